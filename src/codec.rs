@@ -85,7 +85,7 @@ pub(crate) fn encode_into<T: Serialize>(
 }
 
 /// The encoded length of `value`.
-pub(crate) fn length<T: Serialize>(value: &T) -> usize {
+pub(crate) fn encoded_length<T: Serialize>(value: &T) -> usize {
     let mut size = SizeWriter::default();
     // What cannot be encoded is refused before it is proposed.
     let _encodable = bincode::serde::encode_into_writer(value, &mut size, config::standard());
@@ -113,13 +113,13 @@ pub(crate) fn decode<'de, T>(bytes: &'de [u8], limit: usize) -> Result<T, CodecE
 where
     T: Serialize + Deserialize<'de>,
 {
-    let value = decode_non_canonical(bytes, limit)?;
+    let value = decode_without_canonical_check(bytes, limit)?;
     check_canonical(&value, bytes)?;
     Ok(value)
 }
 
 /// As [`decode`], without encoding the value again to compare: for bytes that are neither stored nor hashed.
-pub(crate) fn decode_non_canonical<'de, T: Deserialize<'de>>(
+pub(crate) fn decode_without_canonical_check<'de, T: Deserialize<'de>>(
     bytes: &'de [u8],
     limit: usize,
 ) -> Result<T, CodecError> {
@@ -264,10 +264,10 @@ impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisi
 }
 
 /// Reads the same encoding without serde and without copies, for the hot path of applying a write.
-pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
+pub(crate) struct ZeroCopyDecoder<'a>(pub(crate) &'a [u8]);
 
-impl<'a> Reader<'a> {
-    pub(crate) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+impl<'a> ZeroCopyDecoder<'a> {
+    pub(crate) fn read_byte_array<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (array, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
         Some(*array)
@@ -275,26 +275,26 @@ impl<'a> Reader<'a> {
 
     /// Reads a varint, which must be in its canonical (shortest) encoding.
     #[inline]
-    pub(crate) fn number(&mut self) -> Option<u64> {
-        let [first] = self.array()?;
+    pub(crate) fn read_varint(&mut self) -> Option<u64> {
+        let [first] = self.read_byte_array()?;
         let (number, least) = match first {
             ..=250 => return Some(first.into()),
-            251 => (u16::from_le_bytes(self.array()?).into(), 251),
-            252 => (u32::from_le_bytes(self.array()?).into(), 1 << 16),
-            253 => (u64::from_le_bytes(self.array()?), 1 << 32),
+            251 => (u16::from_le_bytes(self.read_byte_array()?).into(), 251),
+            252 => (u32::from_le_bytes(self.read_byte_array()?).into(), 1 << 16),
+            253 => (u64::from_le_bytes(self.read_byte_array()?), 1 << 32),
             254.. => return None,
         };
         (number >= least).then_some(number)
     }
 
     /// Reads a signed number, which is encoded in zigzag order: 0, -1, 1, -2 and so on.
-    pub(crate) fn signed(&mut self) -> Option<i64> {
-        self.number().map(|number| (number >> 1).cast_signed() ^ -(number & 1).cast_signed())
+    pub(crate) fn read_zigzag_varint(&mut self) -> Option<i64> {
+        self.read_varint().map(|number| (number >> 1).cast_signed() ^ -(number & 1).cast_signed())
     }
 
     /// Reads an `Option`, whose content `read` reads.
-    pub(crate) fn optional<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
-        match self.array()? {
+    pub(crate) fn read_option<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
+        match self.read_byte_array()? {
             [0] => Some(None),
             [1] => read(self).map(Some),
             _ => None,
@@ -302,15 +302,15 @@ impl<'a> Reader<'a> {
     }
 
     #[inline]
-    pub(crate) fn octets(&mut self) -> Option<&'a [u8]> {
-        let length = usize::try_from(self.number()?).ok()?;
+    pub(crate) fn read_length_prefixed(&mut self) -> Option<&'a [u8]> {
+        let length = usize::try_from(self.read_varint()?).ok()?;
         let (octets, rest) = self.0.split_at_checked(length)?;
         self.0 = rest;
         Some(octets)
     }
 }
 
-/// Appends a varint, as [`Reader::number`] reads it.
+/// Appends a varint, as [`ZeroCopyDecoder::read_varint`] reads it.
 #[inline]
 pub(crate) fn put_varint(out: &mut Vec<u8>, number: u64) {
     let [a, b, c, d, e, f, g, h] = number.to_le_bytes();
@@ -322,7 +322,7 @@ pub(crate) fn put_varint(out: &mut Vec<u8>, number: u64) {
     }
 }
 
-/// Appends a byte string, as [`Reader::octets`] reads it.
+/// Appends a byte string, as [`ZeroCopyDecoder::read_length_prefixed`] reads it.
 #[inline]
 pub(crate) fn put_length_prefixed(out: &mut Vec<u8>, octets: &[u8]) {
     put_varint(out, octets.len() as u64);

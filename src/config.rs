@@ -151,7 +151,7 @@ impl Timing {
     }
 
     /// The heartbeat interval and the shortest and longest election timeout, in ticks.
-    pub(crate) fn ticks(&self) -> (u32, u32, u32) {
+    pub(crate) fn heartbeat_and_election_ticks(&self) -> (u32, u32, u32) {
         (
             duration_to_ticks(self.heartbeat).max(1),
             duration_to_ticks(self.election_min),

@@ -50,7 +50,7 @@ impl UnwindSafe for ProgressReporter {}
 impl RefUnwindSafe for ProgressReporter {}
 
 impl ProgressReporter {
-    pub(crate) fn to(report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
+    pub(crate) fn from_callback(report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(report)))
     }
 

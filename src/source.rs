@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use flate2::read::MultiGzDecoder;
 use raftmap_storage::PathKind;
 use raftmap_storage::fs::{Fs, write_all_at};
-use raftmap_storage::os::{OsFile, OsFs, open_stream, unnamed_file};
+use raftmap_storage::os::{OsFile, OsFs, open_file_pipe_or_stdin, unnamed_file};
 use raftmap_storage::snapshot::{IncrementalSnapshotVerifier, SnapshotError, SnapshotFileReader};
 
 use crate::progress::{ProgressReporter, Step};
 
 /// Bytes at the end of a stream that are not verified yet. A short stream is so seen whole, which tells more of what it is.
-const UNVERIFIED_BYTES_MAX: u64 = 16 << 20;
+const BACKUP_STREAM_UNVERIFIED_TAIL_BYTES: u64 = 16 << 20;
 
 /// Why something that was given as a backup was not read as one. It is not known to be damaged.
 #[derive(Debug, thiserror::Error)]
@@ -97,13 +97,13 @@ pub(crate) fn identify_restore_source(
     path: &Path,
     progress: &ProgressReporter,
 ) -> Result<BackupOrDataDirectory, OpenSourceError> {
-    match fs.identify(path).map_err(|source| read_error(path, source))? {
+    match fs.path_kind(path).map_err(|source| read_error(path, source))? {
         kind @ (None
         | Some(
             PathKind::Backup | PathKind::Snapshot | PathKind::DataDirectory | PathKind::Directory,
         )) => Ok(BackupOrDataDirectory::InPlace(kind)),
         Some(PathKind::Stream | PathKind::Gzip) => {
-            Ok(BackupOrDataDirectory::Received(receive_stream(path, progress)?.into()))
+            Ok(BackupOrDataDirectory::Received(spool_and_verify_backup_stream(path, progress)?.into()))
         }
         Some(kind) => Err(wrong_file_kind_error(path, kind, false)),
     }
@@ -125,8 +125,11 @@ pub(crate) fn open_backup(
     }
 }
 
-fn receive_stream(path: &Path, progress: &ProgressReporter) -> Result<SnapshotFileReader, OpenSourceError> {
-    let input = open_stream(path).map_err(|source| read_error(path, source))?;
+fn spool_and_verify_backup_stream(
+    path: &Path,
+    progress: &ProgressReporter,
+) -> Result<SnapshotFileReader, OpenSourceError> {
+    let input = open_file_pipe_or_stdin(path).map_err(|source| read_error(path, source))?;
     if input.is_terminal() {
         return Err(SourceError::Terminal { path: path.into() }.into());
     }
@@ -150,7 +153,7 @@ impl<'a> BackupInputStream<'a> {
     fn new(path: &'a Path, input: impl Read + 'a) -> Result<Self, OpenSourceError> {
         let mut stream = Self { path, input: Box::new(input), gzipped: false, piece: Vec::new() };
         stream.read_piece()?;
-        if PathKind::of_head(&stream.piece) == PathKind::Gzip {
+        if PathKind::detect_from_first_bytes(&stream.piece) == PathKind::Gzip {
             let input = Box::new(MultiGzDecoder::new(io::Cursor::new(stream.piece).chain(stream.input)));
             stream = Self { path, input, gzipped: true, piece: Vec::new() };
             stream.read_piece()?;
@@ -160,7 +163,7 @@ impl<'a> BackupInputStream<'a> {
 
     fn read_piece(&mut self) -> Result<(), SourceError> {
         self.piece.clear();
-        match self.input.by_ref().take(PathKind::HEAD as u64).read_to_end(&mut self.piece) {
+        match self.input.by_ref().take(PathKind::DETECTION_PREFIX_BYTES as u64).read_to_end(&mut self.piece) {
             Ok(_) => Ok(()),
             Err(source) if self.gzipped && source.raw_os_error().is_none() => {
                 Err(SourceError::Gzip { path: self.path.into(), source })
@@ -178,7 +181,7 @@ impl<'a> BackupInputStream<'a> {
     ) -> Result<SnapshotFileReader, OpenSourceError> {
         let (path, gzipped) = (self.path, self.gzipped);
         let no_room = |source| SourceError::Spool { path: path.into(), dir: dir.into(), source };
-        let begins_as = PathKind::of_head(&self.piece);
+        let begins_as = PathKind::detect_from_first_bytes(&self.piece);
         // The start of a backup may be damaged.
         if !matches!(begins_as, PathKind::Backup | PathKind::Unknown) {
             return Err(wrong_file_kind_error(path, begins_as, gzipped));
@@ -193,7 +196,7 @@ impl<'a> BackupInputStream<'a> {
             write_all_at(&file, &self.piece, length).map_err(no_room)?;
             length = end;
             progress.report(Step::Receiving, length, None);
-            match arriving.verify_up_to(&file, length.saturating_sub(UNVERIFIED_BYTES_MAX)) {
+            match arriving.verify_up_to(&file, length.saturating_sub(BACKUP_STREAM_UNVERIFIED_TAIL_BYTES)) {
                 Err(_) if begins_as == PathKind::Unknown => {
                     return Err(wrong_file_kind_error(path, begins_as, gzipped));
                 }
@@ -245,8 +248,8 @@ mod tests {
                 &ProgressReporter::default(),
             )
         };
-        let long = backup(dir, UNVERIFIED_BYTES_MAX + 500_000);
-        let room = UNVERIFIED_BYTES_MAX + (1 << 20);
+        let long = backup(dir, BACKUP_STREAM_UNVERIFIED_TAIL_BYTES + 500_000);
+        let room = BACKUP_STREAM_UNVERIFIED_TAIL_BYTES + (1 << 20);
         assert_eq!(spool(&mut &long[..], room).unwrap().id().length, long.len() as u64);
         assert!(matches!(
             spool(&mut &long[..], 1 << 20),

@@ -37,7 +37,7 @@ pub struct NodeStatusRow {
 }
 
 impl NodeStatusRow {
-    pub fn silent(server: Address, why: String) -> Self {
+    pub fn for_unreachable_server(server: Address, why: String) -> Self {
         let (counters, members, about, info) = Default::default();
         Self {
             address: server.clone(),
@@ -54,11 +54,14 @@ impl NodeStatusRow {
 
     /// The row of a member that is not at its address.
     pub fn at_wrong_address(wrong: WrongAddress) -> Self {
-        let silent = Self::silent(wrong.address.clone(), format!("{}: {}", wrong.address, wrong.fault));
+        let silent = Self::for_unreachable_server(
+            wrong.address.clone(),
+            format!("{}: {}", wrong.address, wrong.fault),
+        );
         Self { wrong_addresses: vec![wrong], ..silent }
     }
 
-    pub fn of(server: Address, address: Address, report: NodeReport) -> Self {
+    pub fn from_report(server: Address, address: Address, report: NodeReport) -> Self {
         Self {
             server,
             address,
@@ -73,7 +76,7 @@ impl NodeStatusRow {
     }
 
     /// The node's release. Earlier ones do not report it, and are known by what they do report.
-    fn version(&self) -> String {
+    fn software_release(&self) -> String {
         match self.counters.get("node_release") {
             Some(number) => format!("{}.{}.{}", number / 1_000_000, number / 1_000 % 1_000, number % 1_000),
             None if self.counters.is_empty() => "0.1".into(),
@@ -92,13 +95,14 @@ impl NodeStatusRow {
     }
 
     /// Whether the node gives leadership away. Releases before 0.4.0 do not report it.
-    pub fn no_lead(&self) -> Option<bool> {
+    pub fn declines_leadership(&self) -> Option<bool> {
         self.counters.get("node_no_lead").map(|flag| *flag > 0)
     }
 
     /// Seconds since the leader heard the member that is expected here, if it has in its term and that is a second or more.
     pub fn seconds_since_heard(&self, members: &Members) -> Option<u64> {
-        Some(members.get(self.expected(members)?)?.heard_ms? / 1_000).filter(|seconds| *seconds > 0)
+        Some(members.get(self.member_id_configured_at_address(members)?)?.heard_ms? / 1_000)
+            .filter(|seconds| *seconds > 0)
     }
 
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
@@ -106,7 +110,7 @@ impl NodeStatusRow {
     }
 
     /// The id of the member that the configuration lists at this address.
-    pub fn expected(&self, members: &Members) -> Option<u64> {
+    pub fn member_id_configured_at_address(&self, members: &Members) -> Option<u64> {
         if let (Err(_), [wrong]) = (&self.answer, &self.wrong_addresses[..]) {
             return Some(wrong.node);
         }
@@ -197,7 +201,7 @@ pub fn quota_source(rows: &[NodeStatusRow]) -> Option<QuotaSource> {
 }
 
 /// The JSON name of a bootstrap state, and its description for the table.
-pub fn bootstrap_state(state: BootstrapState) -> (&'static str, Option<&'static str>) {
+pub fn bootstrap_state_labels(state: BootstrapState) -> (&'static str, Option<&'static str>) {
     match state {
         BootstrapState::AwaitsInit => ("awaits_init", Some("has no log, and waits for raftmap init")),
         BootstrapState::AwaitsPeers => {
@@ -239,7 +243,7 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
         .iter()
         .map(|row| match &row.answer {
             Ok(node) => node_json(row, node, leader, members),
-            Err(error) => json!({ "id": row.expected(members), "address": row.address, "reachable": row.is_refused, "error": error, "silent_s": row.seconds_since_heard(members), "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
+            Err(error) => json!({ "id": row.member_id_configured_at_address(members), "address": row.address, "reachable": row.is_refused, "error": error, "silent_s": row.seconds_since_heard(members), "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
         })
         .collect();
     let ids: Vec<String> = servers_by_cluster_id(rows).keys().map(ToString::to_string).collect();
@@ -294,11 +298,11 @@ pub fn node_json(
         |about: &NodeInfo| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));
     let mut object = json!({
         "cluster_id": row.cluster_id().map(|id| id.to_string()),
-        "bootstrap_state": row.info.as_ref().map(|info| bootstrap_state(info.state).0),
+        "bootstrap_state": row.info.as_ref().map(|info| bootstrap_state_labels(info.state).0),
         "advises_join": row.info.as_ref().map(|info| info.advises_join),
         "seat": role_in_configuration(row, node, members),
         "disk": about.map(|about| about.disk.to_string()),
-        "version": row.version(),
+        "version": row.software_release(),
         "boot": row.counters.get("node_boot"),
         "speaks": row.counters.get("node_speaks"),
         "level": own.map(|own| own.level),
@@ -323,7 +327,7 @@ pub fn node_json(
         "max_raft_state": node.max_raft_state,
         "disk_bytes": node.disk_bytes,
         "disk_free_bytes": row.disk_free_bytes(),
-        "no_lead": row.no_lead(),
+        "no_lead": row.declines_leadership(),
         "snapshot": node.snapshot.0,
         "fsync_p50_us": node.fsync_p50_us,
         "fsync_p99_us": node.fsync_p99_us,

@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::panic::catch_unwind;
 use std::time::Duration;
 
-use raftmap::check::check;
+use raftmap::check::run_linearizability_checkers;
 use raftmap::lines;
 use raftmap_sim::damage::DirectorySwap;
 use raftmap_sim::history::{self, RecordedCall, RecordedCallKind, RecordedOutcome, json_lines};
@@ -70,12 +70,12 @@ fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resen
     );
     tally.print();
     let usual = [
-        "a pack held several requests",
+        "a packed frame held several requests",
         "a write batch held several writes",
-        "a client with write batches called a released server",
+        "a batching client called a server older than 0.3.0",
         "a write batch was split into single calls",
         "several writes shared an entry",
-        "a voter that keeps no leadership began a transfer",
+        "a no-lead voter began a leadership transfer",
     ];
     assert!(tally.worlds < 12 || tally.unreached_marks(usual.into_iter()).next().is_none());
 }
@@ -107,15 +107,15 @@ fn worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory() {
     tally.print();
     let usual = [
         "a batch of entries failed to read a table",
-        "a batch of entries went to a job",
-        "a cold read waited for a reader",
+        "a batch of entries was applied by a background job",
+        "a cold read waited for a reader thread",
         "a damaged table was replaced",
         "a job on the tables outlasted an election timeout",
         "a job on the tables overtook another",
         "a map moved to tables",
         "a node died in a merge or a sweep",
         "a node started on its tables",
-        "a query went to a reader",
+        "a cold read started on a reader thread",
         "a scan jumped over removed pairs",
         "a scrub found damage",
         "a snapshot for a member was written from tables",
@@ -125,7 +125,7 @@ fn worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory() {
         "entries waited for a table to be written",
         "tables were merged",
         "tables were read as a power cut would leave them",
-        "the changes since a member's tables arrived",
+        "an incremental snapshot arrived as a stream",
     ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
     assert!(tally.worlds < TABLE_WORLDS || missed.is_empty(), "never met: {missed:?}");
@@ -150,11 +150,11 @@ fn operator_worlds_keep_all_invariants_when_volumes_are_lost_cloned_or_rolled_ba
     if tally.worlds >= OPERATOR_WORLDS {
         let usual = [
             "a client was told that its cluster has changed",
-            "a cluster of init acknowledged a write",
+            "a cluster created by init acknowledged a write",
             "a cluster served after the operator's mistakes",
-            "a copy was refused beside its original",
+            "a voter connected to the original refused its copy",
             "a node was fenced by a handshake",
-            "a script replaced a disk by tolerates",
+            "a script replaced a disk once tolerates allowed it",
             "restore refused its sources",
         ];
         let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
@@ -182,7 +182,8 @@ fn worlds_with_restores_keep_all_invariants_when_every_machine_is_restored_from_
         Setup::with_restores,
     );
     tally.print();
-    let usual = ["a trial kept a member's flags", "a restored copy was set aside for a sibling"];
+    let usual =
+        ["a trial restore started with a member's flags", "a restored copy was quarantined for a sibling"];
     assert!(tally.worlds < RESTORE_WORLDS || tally.unreached_marks(usual.into_iter()).next().is_none());
 }
 
@@ -194,7 +195,7 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
     let found = [
         (1_000_445, "a member that was replaced or removed was told so"),
         (2_001_518, "a member that was replaced or removed was told so"),
-        (2_001_800, "a node was fenced for its commit mark"),
+        (2_001_800, "a node was fenced because a leader lacked a committed entry"),
         (2_000_962, "a second machine was started under a member's id"),
         (1_000_447, "a node that had bootstrapped again was given a new directory"),
     ];
@@ -212,18 +213,18 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
 #[test]
 fn seeds_that_once_found_bugs_still_pass() {
     const REGRESSION_SEEDS: [(u64, Option<u64>, &str); 12] = [
-        (183, Some(2_000), "a refusal raised a doubt"),
+        (183, Some(2_000), "a rejected append made a leader suspect data loss"),
         (1_001_317, None, "a clerk left a server that was silent to all its calls"),
         (1_001_591, None, "a clerk left a server that was silent to all its calls"),
-        (1_002_892, None, "a leader asked its disk whether it answers"),
-        (1_006_094, None, "a leader asked its disk whether it answers"),
-        (1_015_906, Some(4_000), "a leader asked its disk whether it answers"),
+        (1_002_892, None, "a leader probed its idle disk"),
+        (1_006_094, None, "a leader probed its idle disk"),
+        (1_015_906, Some(4_000), "a leader probed its idle disk"),
         (4_012_548, Some(1_000), "a follower said that it has room again"),
-        (4_012_871, None, "a damaged node refused to start and said where"),
+        (4_012_871, None, "a damaged node refused to start and named the file"),
         (8_031_793, None, "a node stopped by itself"),
-        (8_084_232, None, "there were too many sessions for one more"),
-        (9_543_808, None, "a refusal raised a doubt"),
-        (10_001_906, Some(2_000), "a refusal raised a doubt"),
+        (8_084_232, None, "a session was refused at the session limit"),
+        (9_543_808, None, "a rejected append made a leader suspect data loss"),
+        (10_001_906, Some(2_000), "a rejected append made a leader suspect data loss"),
     ];
     let others = REGRESSION_SEEDS.iter().filter(|(seed, until, met)| {
         // At that time links and bounds were uniform, connections did not break at random, inboxes had room, and there were no
@@ -279,8 +280,11 @@ fn hot_key_worlds_keep_all_invariants_under_contention_and_faults() {
         Setup::with_hot_key(seed, FaultFreePeriod::AtTheEnd)
     });
     tally.print();
-    let usual =
-        ["a transaction came after its turn", "a transaction was committed in its turn", "a turn ran out"];
+    let usual = [
+        "a transaction arrived after its turn had ended",
+        "a transaction was committed in its turn",
+        "a transaction's turn expired",
+    ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
     assert!(tally.worlds < 12 || missed.is_empty(), "never met: {missed:?}");
 }
@@ -335,7 +339,7 @@ fn a_seed_gives_the_same_simulation_in_two_processes() {
 fn a_history_exported_as_json_lines_gets_the_same_linearizability_verdict() {
     let read = |calls: &[RecordedCall]| {
         let text: String = json_lines(calls).map(|line| line + "\n").collect();
-        check(&lines::read_history(text.as_bytes()).expect("our own lines"))
+        run_linearizability_checkers(&lines::read_history(text.as_bytes()).expect("our own lines"))
     };
     let mut world = World::new(Setup::draw_with_static_members(7));
     let report = world.try_run_to_end().expect("nothing is wrong");
@@ -479,7 +483,7 @@ fn damage_to_every_copy_of_a_record_halts_all_nodes_and_names_the_record() {
         world.schedule_after(until, Event::CheckAllHalted(None));
         let nodes = world.nodes.len() as u64;
         let report = world.run_to_end();
-        assert_eq!(report.marks["a damaged node refused to start and said where"], nodes, "seed {seed}");
+        assert_eq!(report.marks["a damaged node refused to start and named the file"], nodes, "seed {seed}");
         halted += 1;
     }
     assert!(halted >= 4, "{halted} worlds had a record in every log");
@@ -502,7 +506,7 @@ fn run_with_rollback_to_divergent_log(seed: u64) -> Option<WorldReport> {
     });
     world.links.set_cut_links(apart.collect());
     while world.step_until(Duration::from_secs(2)) {}
-    let branch = world.nodes[old].disk.kill();
+    let branch = world.nodes[old].disk.fork_after_process_kill();
     world.nodes[old].directory_copies.push(branch);
     world.links.heal_partitions();
     while world.step_until(Duration::from_secs(3)) {}

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use divan::Bencher;
 use raftmap::raft::Version;
 use raftmap::raft::entry::{BootstrapEntry, command_payload};
-use raftmap::raft::membership::configuration::ANY_DISK;
+use raftmap::raft::membership::configuration::WILDCARD_DISK_ID;
 use raftmap::raft::{EvictedEntries, Incarnation, PersistedRaftState, Raft, RaftConfig, ReadError, RoleKind};
 use raftmap::storage::types::{ClusterId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Term};
 
@@ -78,7 +78,7 @@ impl Members {
             for (at, member) in self.0.iter_mut().enumerate() {
                 while member.has_ready() {
                     let ready = member.ready(&mut OnTheHeap).expect("nothing is read");
-                    let from = Incarnation { id: NodeId(at as u64 + 1), disk: ANY_DISK };
+                    let from = Incarnation { id: NodeId(at as u64 + 1), disk: WILDCARD_DISK_ID };
                     messages.extend(ready.messages.into_iter().map(|outbound| (from, outbound)));
                     ready.committed.last().into_iter().for_each(|last| member.applied(last.position.index));
                     ready.batch.into_iter().for_each(|(number, _)| member.on_durable(number));
@@ -94,7 +94,7 @@ fn config(id: u64) -> RaftConfig {
     RaftConfig {
         start: raftmap::raft::Start::default(),
         id: NodeId(id),
-        disk: ANY_DISK,
+        disk: WILDCARD_DISK_ID,
         max_protocol: Version::V1,
         addresses: BTreeMap::new(),
         tick_ms: 10,

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 use crate::endpoint::{self, BoundSocket};
 use crate::frame::{Frame, HELLO, REPLY, REQUEST};
-use crate::identity::{Identity, OutOfReach, SERVER_NAME};
+use crate::identity::{Identity, LoopbackOnlyIdentityError, SERVER_NAME};
 use crate::is_loopback;
 use crate::limits::Limits;
 use crate::queue::{EnqueueError, SendQueue, SendQueueLimits};
@@ -53,7 +53,7 @@ pub enum ConnectError {
         reason: String,
     },
     /// The server is not a node of this client's cluster. Check the addresses and the identity.
-    #[error("{addr} is not a node of this cluster: {refusal}{}", advice_for_refusal(.refusal))]
+    #[error("{addr} is not a node of this cluster: {refusal}{}", advice_for_foreign_cluster(.refusal))]
     Stranger {
         /// The address that was dialled.
         addr: SocketAddr,
@@ -62,7 +62,7 @@ pub enum ConnectError {
     },
     /// The development identity cannot be used with a non-loopback address.
     #[error(transparent)]
-    OutOfReach(#[from] OutOfReach),
+    OutOfReach(#[from] LoopbackOnlyIdentityError),
     /// No socket could be opened.
     #[error("cannot open a socket towards {addr}")]
     Socket {
@@ -98,7 +98,7 @@ impl ConnectError {
 }
 
 /// What to do about a node of another cluster.
-fn advice_for_refusal(refusal: &AdmitError) -> &'static str {
+fn advice_for_foreign_cluster(refusal: &AdmitError) -> &'static str {
     match refusal {
         AdmitError::Cluster { .. } => {
             "; name an identity of its cluster with `ConnectOptions::identity`, and where it runs on a development \
@@ -226,16 +226,24 @@ impl ClientEndpoint {
     ) -> Result<ClientConnection, ConnectError> {
         let (this, closing) = (self.clone(), self.0.closing.subscribe());
         let connecting = async move {
-            let greeted = tokio::time::timeout(timeout, this.greet(addr, hello)).await;
+            let greeted = tokio::time::timeout(timeout, this.connect_and_exchange_hellos(addr, hello)).await;
             let greeted = greeted.map_err(|_| ConnectError::Timeout { addr, timeout })??;
             Ok(this.0.spawn_connection(greeted, Box::new(handler), closing))
         };
         let tasks = &self.0.tasks;
         // A join error means that the task panicked or the runtime has shut down.
-        tasks.handle().spawn(tasks.guard("connect", connecting)).await.unwrap_or(Err(ConnectError::Dead))
+        tasks
+            .handle()
+            .spawn(tasks.with_panic_reporting("connect", connecting))
+            .await
+            .unwrap_or(Err(ConnectError::Dead))
     }
 
-    async fn greet(&self, addr: SocketAddr, hello: Bytes) -> Result<AcceptedHello, ConnectError> {
+    async fn connect_and_exchange_hellos(
+        &self,
+        addr: SocketAddr,
+        hello: Bytes,
+    ) -> Result<GreetedNodeConnection, ConnectError> {
         let refused = |reason: String| ConnectError::Refused { addr, reason };
         self.0.identity.check_address_allowed(addr)?;
         let endpoint = self.0.endpoint_for(addr)?;
@@ -252,7 +260,7 @@ impl ClientEndpoint {
             })?;
         // Closes the connection on every early return, and when the hello exchange is cancelled.
         let guard = CloseConnectionOnDrop(Some(connection.clone()));
-        let node = tls::admit_connection(&connection, &self.0.identity)
+        let node = tls::check_peer_alpn_and_certificate(&connection, &self.0.identity)
             .and_then(|(_, certified)| tls::require_node(&certified, None))
             .map_err(|refusal| ConnectError::Stranger { addr, refusal })?;
         let lost = |error: StreamError| match connection.close_reason() {
@@ -265,12 +273,12 @@ impl ClientEndpoint {
         let mut frames = FrameReader::new(recv, HELLO..=HELLO, CLIENT_HELLO_BYTES_MAX);
         let Frame { payload: hello_response, .. } = frames.next().await.map_err(lost)?;
         frames.accept(REPLY..=REPLY, self.0.limits.reply_frame);
-        guard.keep();
-        Ok(AcceptedHello { connection, send, frames, node, hello_response })
+        guard.disarm();
+        Ok(GreetedNodeConnection { connection, send, frames, node, hello_response })
     }
 }
 
-struct AcceptedHello {
+struct GreetedNodeConnection {
     connection: quinn::Connection,
     send: SendStream,
     frames: FrameReader,
@@ -281,7 +289,7 @@ struct AcceptedHello {
 struct CloseConnectionOnDrop(Option<quinn::Connection>);
 
 impl CloseConnectionOnDrop {
-    fn keep(mut self) {
+    fn disarm(mut self) {
         self.0 = None;
     }
 }
@@ -317,11 +325,11 @@ impl ClientEndpointState {
 
     fn spawn_connection(
         &self,
-        greeted: AcceptedHello,
+        greeted: GreetedNodeConnection,
         handler: Box<dyn ReplyHandler>,
         mut closing: watch::Receiver<()>,
     ) -> ClientConnection {
-        let AcceptedHello { connection, mut send, mut frames, node, hello_response } = greeted;
+        let GreetedNodeConnection { connection, mut send, mut frames, node, hello_response } = greeted;
         let queue = Arc::new(SendQueue::new(SendQueueLimits {
             queue: self.limits.request_queue,
             frame: self.limits.request_frame,
@@ -334,8 +342,9 @@ impl ClientEndpointState {
                 while send.write_all_chunks(&mut queue.take_coalesced().await).await.is_ok() {}
             }
         };
-        let writer = self.tasks.handle().spawn(self.tasks.guard("request writer", writer));
-        let mut handler = ClosedNotifier { handler, connection: connection.clone(), queue: queue.clone() };
+        let writer = self.tasks.handle().spawn(self.tasks.with_panic_reporting("request writer", writer));
+        let mut handler =
+            ReplyHandlerCloseGuard { handler, connection: connection.clone(), queue: queue.clone() };
         self.tasks.spawn("reply reader", async move {
             let closed = handler.connection.clone();
             tokio::select! {
@@ -359,13 +368,13 @@ async fn read_replies(frames: &mut FrameReader, handler: &mut dyn ReplyHandler) 
 }
 
 /// Calls [`ReplyHandler::closed`] on drop, however the reader task ends.
-struct ClosedNotifier {
+struct ReplyHandlerCloseGuard {
     handler: Box<dyn ReplyHandler>,
     connection: quinn::Connection,
     queue: Arc<SendQueue>,
 }
 
-impl ClosedNotifier {
+impl ReplyHandlerCloseGuard {
     fn close_after_error(&self, error: &StreamError) {
         let code = match error {
             StreamError::Frame(_) | StreamError::Content(_) => CloseCode::Malformed,
@@ -379,7 +388,7 @@ impl ClosedNotifier {
     }
 }
 
-impl Drop for ClosedNotifier {
+impl Drop for ReplyHandlerCloseGuard {
     fn drop(&mut self) {
         self.queue.close();
         stream::close(&self.connection, CloseCode::Done, "done");
@@ -420,7 +429,7 @@ impl ClientConnection {
     /// # Errors
     /// [`SendError`]; the message was not sent.
     pub fn send_packed(&self, start: &[u8], message: &[u8]) -> Result<(), SendError> {
-        Ok(self.0.queue.push_packed(0, REQUEST, start, message)?)
+        Ok(self.0.queue.push_into_shared_frame(0, REQUEST, start, message)?)
     }
 
     /// The id of the connected node, from its certificate.

@@ -13,38 +13,38 @@ use quinn_proto::RttEstimator;
 /// On a shorter round trip CUBIC recovers quickly, and every loss counts.
 const LONG_PATH_RTT_MIN: Duration = Duration::from_millis(5);
 /// A queue stands once no packet has been quick for this many round trips. Jitter delays only some packets.
-const QUEUEING_RTT_FACTOR: u32 = 4;
+const STANDING_QUEUE_ROUND_TRIPS: u32 = 4;
 /// The share of lost bytes above which loss counts as congestion.
-const LOSS_PERCENT_MAX: u64 = 3;
+const RANDOM_LOSS_PERCENT_MAX: u64 = 3;
 /// The loss rate is taken over about this many of the latest bytes.
 const LOSS_SAMPLE_BYTES: u64 = 1 << 20;
 
 #[derive(Debug)]
-pub(crate) struct LossTolerantCubic;
+pub(crate) struct LossTolerantCubicFactory;
 
-impl ControllerFactory for LossTolerantCubic {
+impl ControllerFactory for LossTolerantCubicFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(LossFilteringCubic {
+        Box::new(LossTolerantCubicController {
             cubic: Arc::new(CubicConfig::default()).build(now, mtu),
-            path: PathStats::default(),
+            path: CongestionLossClassifier::default(),
         })
     }
 }
 
 /// What is known of a path, to tell random loss from congestion.
 #[derive(Clone, Copy, Debug, Default)]
-struct PathStats {
+struct CongestionLossClassifier {
     /// On a long link, until when the latest quick packet shows that no queue stands.
     unqueued_until: Option<Instant>,
     acked: u64,
     lost: u64,
 }
 
-impl PathStats {
+impl CongestionLossClassifier {
     /// `rtt` is this packet's own round trip.
     fn on_ack(&mut self, now: Instant, bytes: u64, rtt: Duration, rtt_min: Duration) {
         if rtt_min >= LONG_PATH_RTT_MIN && rtt <= rtt_min + rtt_min / 4 {
-            self.unqueued_until = Some(now + rtt_min * QUEUEING_RTT_FACTOR);
+            self.unqueued_until = Some(now + rtt_min * STANDING_QUEUE_ROUND_TRIPS);
         }
         self.acked = self.acked.saturating_add(bytes);
         if self.acked > LOSS_SAMPLE_BYTES {
@@ -56,17 +56,17 @@ impl PathStats {
     fn on_loss(&mut self, now: Instant, bytes: u64) -> bool {
         self.lost = self.lost.saturating_add(bytes);
         // A new connection's first losses say little about the rate.
-        let is_heavy = self.lost > self.acked.max(LOSS_SAMPLE_BYTES / 8) * LOSS_PERCENT_MAX / 100;
+        let is_heavy = self.lost > self.acked.max(LOSS_SAMPLE_BYTES / 8) * RANDOM_LOSS_PERCENT_MAX / 100;
         bytes == 0 || is_heavy || self.unqueued_until.is_none_or(|until| until < now)
     }
 }
 
-struct LossFilteringCubic {
+struct LossTolerantCubicController {
     cubic: Box<dyn Controller>,
-    path: PathStats,
+    path: CongestionLossClassifier,
 }
 
-impl Controller for LossFilteringCubic {
+impl Controller for LossTolerantCubicController {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.path.on_ack(now, bytes, now.saturating_duration_since(sent), rtt.min());
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
@@ -107,7 +107,7 @@ mod tests {
 
     /// Whether a loss counts as congestion within a second, if one packet of every `period` is lost and the round trips take turns.
     fn is_congested(
-        (path, now): &mut (PathStats, Instant),
+        (path, now): &mut (CongestionLossClassifier, Instant),
         period: u64,
         rtts_ms: &[u64],
         rtt_min_ms: u64,
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn congestion_control_ignores_only_light_loss_on_a_high_latency_link_without_queueing() {
-        let mut path = (PathStats::default(), Instant::now());
+        let mut path = (CongestionLossClassifier::default(), Instant::now());
         assert!(!is_congested(&mut path, 100, &[36], 33));
         assert!(path.0.on_loss(path.1, 0), "explicit congestion notification");
         assert!(!is_congested(&mut path, 100, &[36, 60, 80, 60], 33), "jitter");

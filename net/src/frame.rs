@@ -169,8 +169,14 @@ impl Decoder {
     ///
     /// # Errors
     /// As [`next`](Self::next).
-    pub fn begun(&self) -> Result<Option<usize>, FrameError> {
+    pub fn partial_frame_payload_len(&self) -> Result<Option<usize>, FrameError> {
         Ok(self.check_header()?.map(|claim| claim.length))
+    }
+
+    /// The released name of [`Self::partial_frame_payload_len`].
+    #[doc(hidden)]
+    pub fn begun(&self) -> Result<Option<usize>, FrameError> {
+        self.partial_frame_payload_len()
     }
 
     /// Checks that the stream is at a frame boundary, where it may end.

@@ -42,9 +42,11 @@ mod trust;
 mod window;
 
 pub use client::{ClientConnection, ClientEndpoint, ConnectError, ReplyHandler, SendError};
+#[doc(hidden)]
+pub use identity::LoopbackOnlyIdentityError as OutOfReach;
 pub use identity::{
-    Authority, Certified, ClusterId, Fingerprint, Identity, IdentityError, Name, OutOfReach, Role,
-    dev_identity, dev_identity_beside, is_loopback, issue_client, issue_node, new_cluster,
+    Authority, Certified, ClusterId, Fingerprint, Identity, IdentityError, LoopbackOnlyIdentityError, Name,
+    Role, dev_identity, dev_identity_beside, is_loopback, issue_client, issue_node, new_cluster,
 };
 pub use limits::{Limits, LimitsError};
 #[doc(hidden)]

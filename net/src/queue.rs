@@ -16,7 +16,7 @@ use crate::supervise::lock;
 const COPIED_PART_BYTES_MAX: usize = 4 * 1024;
 
 /// After this many messages that came alone, a writer waits for others only once in as many.
-const COALESCE_ATTEMPTS: u32 = 16;
+const LONE_MESSAGES_PER_COALESCE_RETRY: u32 = 16;
 
 /// Limit on the payload of a frame that small messages share.
 pub const PACK_BYTES_MAX: usize = 48 * 1024;
@@ -77,17 +77,22 @@ impl SendQueue {
         *lock(&self.state) = SendQueueState::default();
     }
 
-    pub(crate) fn limit(&self) -> usize {
+    pub(crate) fn capacity_bytes(&self) -> usize {
         self.bounds.queue
     }
 
     /// Adds one frame whose payload is the concatenation of `parts`.
     pub(crate) fn push(&self, kind: u8, parts: &[Bytes]) -> Result<(), EnqueueError> {
-        self.push_reserving(0, kind, parts)
+        self.push_if_headroom_remains(0, kind, parts)
     }
 
     /// As `push`, but only if `spare` bytes stay free afterwards. An empty queue ignores `spare`.
-    pub(crate) fn push_reserving(&self, spare: usize, kind: u8, parts: &[Bytes]) -> Result<(), EnqueueError> {
+    pub(crate) fn push_if_headroom_remains(
+        &self,
+        spare: usize,
+        kind: u8,
+        parts: &[Bytes],
+    ) -> Result<(), EnqueueError> {
         let length: usize = parts.iter().map(Bytes::len).sum();
         if length > self.bounds.frame {
             return Err(EnqueueError::Full);
@@ -97,7 +102,7 @@ impl SendQueue {
             spare,
             |_| HEADER_LEN + length,
             |state| {
-                state.close_pack();
+                state.finish_shared_frame();
                 state.add(&header, parts);
             },
         )
@@ -105,7 +110,7 @@ impl SendQueue {
 
     /// Adds `message` to the last frame, if this method opened it and it has room. Otherwise opens a frame that begins with
     /// `start`.
-    pub(crate) fn push_packed(
+    pub(crate) fn push_into_shared_frame(
         &self,
         spare: usize,
         kind: u8,
@@ -123,7 +128,7 @@ impl SendQueue {
             |state: &SendQueueState| message.len() + if joins(state) { 0 } else { HEADER_LEN + start.len() };
         self.enqueue(spare, bytes, |state| {
             if !joins(state) {
-                state.close_pack();
+                state.finish_shared_frame();
                 state.pack.0 = kind;
                 state.pack.1.extend_from_slice(start);
             }
@@ -174,7 +179,9 @@ impl SendQueue {
             }
             self.ready.notified().await;
         };
-        if in_vain < COALESCE_ATTEMPTS || in_vain.is_multiple_of(COALESCE_ATTEMPTS) {
+        if in_vain < LONE_MESSAGES_PER_COALESCE_RETRY
+            || in_vain.is_multiple_of(LONE_MESSAGES_PER_COALESCE_RETRY)
+        {
             tokio::task::yield_now().await;
         }
         {
@@ -209,7 +216,7 @@ impl SendQueueState {
         }
     }
 
-    fn close_pack(&mut self) {
+    fn finish_shared_frame(&mut self) {
         if !self.pack.1.is_empty() {
             let payload = [self.pack.1.split().freeze()];
             // A pack is far too short to have no header.
@@ -228,7 +235,7 @@ impl SendQueueState {
         if self.queued == 0 {
             return None;
         }
-        self.close_pack();
+        self.finish_shared_frame();
         self.flush_tail();
         self.taken = self.queued.min(most);
         self.queued -= self.taken;
@@ -305,12 +312,12 @@ mod tests {
     async fn small_messages_share_a_frame_in_order_and_within_its_limit() {
         let queue = open(1 << 20);
         for message in [&b"a"[..], b"b"] {
-            queue.push_packed(0, 16, b">", message).unwrap();
+            queue.push_into_shared_frame(0, 16, b">", message).unwrap();
         }
         queue.push(16, &[Bytes::from_static(b"c")]).unwrap();
-        queue.push_packed(0, 16, b">", b"d").unwrap();
-        queue.push_packed(0, 16, b">", &[0; PACK_BYTES_MAX - 1]).unwrap();
-        assert_eq!(queue.push_packed(0, 16, b">", &[0; PACK_BYTES_MAX]), Err(EnqueueError::Full));
+        queue.push_into_shared_frame(0, 16, b">", b"d").unwrap();
+        queue.push_into_shared_frame(0, 16, b">", &[0; PACK_BYTES_MAX - 1]).unwrap();
+        assert_eq!(queue.push_into_shared_frame(0, 16, b">", &[0; PACK_BYTES_MAX]), Err(EnqueueError::Full));
         let seen: Vec<_> =
             frames(&queue.take_coalesced().await).into_iter().map(|frame| frame.payload).collect();
         assert_eq!(seen[..3], [&b">ab"[..], b"c", b">d"]);
@@ -349,8 +356,8 @@ mod tests {
     fn a_push_that_must_leave_a_reserve_is_refused_before_an_ordinary_push() {
         let queue = open(100);
         let payload = [Bytes::from_static(&[0; 34])];
-        assert_eq!(queue.push_reserving(99, 16, &payload), Ok(()), "the queue was empty");
-        assert_eq!(queue.push_reserving(25, 16, &payload), Err(EnqueueError::Full));
+        assert_eq!(queue.push_if_headroom_remains(99, 16, &payload), Ok(()), "the queue was empty");
+        assert_eq!(queue.push_if_headroom_remains(25, 16, &payload), Err(EnqueueError::Full));
         assert_eq!(queue.push(16, &payload), Ok(()));
     }
 

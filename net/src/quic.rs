@@ -8,13 +8,13 @@ use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{AckFrequencyConfig, EndpointConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::congestion::LossTolerantCubic;
+use crate::congestion::LossTolerantCubicFactory;
 use crate::identity::Identity;
 use crate::limits::Limits;
 
 /// At most this many packets go to the kernel in one call (quinn's number), and one call carries at most 64 KiB.
 const GSO_SEGMENTS_MAX: u16 = 10;
-const MTU_LOCAL: u16 = 65_000 / GSO_SEGMENTS_MAX;
+const MTU_LOOPBACK: u16 = 65_000 / GSO_SEGMENTS_MAX;
 const MTU_REMOTE: u16 = 1452;
 pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
 /// The send window of every connection, and the receive window of the side that dials, until it is known to be a peer's.
@@ -63,7 +63,7 @@ pub(crate) fn transport_config(
         .max_idle_timeout(limits.idle.try_into().ok())
         .keep_alive_interval(keep_alive)
         .initial_rtt(Duration::from_millis(20))
-        .congestion_controller_factory(Arc::new(LossTolerantCubic))
+        .congestion_controller_factory(Arc::new(LossTolerantCubicFactory))
         .datagram_receive_buffer_size(None)
         .enable_segmentation_offload(limits.segmentation_offload)
         .allow_spin(false)
@@ -76,7 +76,7 @@ pub(crate) fn transport_config(
 /// Loopback carries packets of up to 64 KiB at the same cost per packet; elsewhere Ethernet's MTU is the limit.
 fn mtu_discovery(local: bool) -> MtuDiscoveryConfig {
     let mut config = MtuDiscoveryConfig::default();
-    config.upper_bound(if local { MTU_LOCAL } else { MTU_REMOTE });
+    config.upper_bound(if local { MTU_LOOPBACK } else { MTU_REMOTE });
     config
 }
 
@@ -93,8 +93,8 @@ pub(crate) fn endpoint_config(identity: &Identity) -> EndpointConfig {
         EndpointConfig::new(Arc::new(StatelessResetKey(identity.derived_secret("raftmap stateless reset"))));
     // Connection ids without a checksum: ids from before a restart must not look invalid, or they would get no stateless reset.
     config.cid_generator(|| Box::new(quinn_proto::RandomConnectionIdGenerator::new(8)));
-    // Cannot fail: `MTU_LOCAL` is a constant above the minimum of 1200.
-    let _ = config.max_udp_payload_size(MTU_LOCAL);
+    // Cannot fail: `MTU_LOOPBACK` is a constant above the minimum of 1200.
+    let _ = config.max_udp_payload_size(MTU_LOOPBACK);
     config
 }
 

@@ -15,7 +15,7 @@ use crate::queue::{EnqueueError, SendQueue, SendQueueLimits};
 use crate::quic;
 use crate::stats::Counters;
 use crate::stream::{
-    self, CloseCode, Credit, FrameReader, MinimumRate, StreamError, write_frame, write_queue,
+    self, CloseCode, Credit, FrameReader, PartialFrameMinimumRate, StreamError, write_frame, write_queue,
 };
 use crate::window::ReceiveWindow;
 
@@ -90,7 +90,7 @@ impl ReplySender {
     /// # Errors
     /// [`SendError::Busy`] if the reply does not fit at the moment, [`SendError::Closed`] if the connection is closed.
     pub fn try_send(&self, parts: &[Bytes]) -> Result<(), SendError> {
-        Ok(self.0.queue.push_reserving(self.0.queue.limit() / 4, REPLY, parts)?)
+        Ok(self.0.queue.push_if_headroom_remains(self.0.queue.capacity_bytes() / 4, REPLY, parts)?)
     }
 
     /// As [`try_send`](Self::try_send), for a small message that shares a reply with others: see
@@ -99,7 +99,7 @@ impl ReplySender {
     /// # Errors
     /// As [`try_send`](Self::try_send).
     pub fn try_send_packed(&self, start: &[u8], message: &[u8]) -> Result<(), SendError> {
-        Ok(self.0.queue.push_packed(self.0.queue.limit() / 4, REPLY, start, message)?)
+        Ok(self.0.queue.push_into_shared_frame(self.0.queue.capacity_bytes() / 4, REPLY, start, message)?)
     }
 
     /// Whether the connection is still open.
@@ -109,7 +109,7 @@ impl ReplySender {
 }
 
 /// A client whose hello was accepted and answered.
-pub(crate) struct AcceptedHello {
+pub(crate) struct GreetedClientConnection {
     connection: Connection,
     send: SendStream,
     frames: FrameReader,
@@ -123,7 +123,7 @@ pub(crate) async fn greet_client(
     shared: &Arc<PeerTransportState>,
     connection: Connection,
     client: Certified,
-) -> Option<AcceptedHello> {
+) -> Option<GreetedClientConnection> {
     let Ok(slot) = shared.client_slots.clone().try_acquire_owned() else {
         shared.counters.clients_turned_away.increment();
         stream::close(&connection, CloseCode::Refused, "too many clients; try another node");
@@ -149,7 +149,7 @@ async fn exchange_hello(
     connection: &Connection,
     client: Certified,
     slot: OwnedSemaphorePermit,
-) -> Result<AcceptedHello, String> {
+) -> Result<GreetedClientConnection, String> {
     let (mut send, recv) = connection.accept_bi().await.map_err(|error| error.to_string())?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, CLIENT_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await.map_err(|error| error.to_string())?;
@@ -167,14 +167,21 @@ async fn exchange_hello(
     let (hello_response, session) = shared.clients.connected(client, hello, replies.clone())?;
     write_frame(&mut send, HELLO, hello_response).await.map_err(|error| error.to_string())?;
     frames.accept(REQUEST..=REQUEST, shared.limits.request_frame);
-    Ok(AcceptedHello { connection: connection.clone(), send, frames, session, replies, _slot: slot })
+    Ok(GreetedClientConnection {
+        connection: connection.clone(),
+        send,
+        frames,
+        session,
+        replies,
+        _slot: slot,
+    })
 }
 
 /// Serves requests and replies until the connection closes.
-pub(crate) async fn serve_client(shared: &Arc<PeerTransportState>, greeted: AcceptedHello) {
-    let AcceptedHello { connection, mut send, mut frames, mut session, replies, _slot } = greeted;
+pub(crate) async fn serve_client(shared: &Arc<PeerTransportState>, greeted: GreetedClientConnection) {
+    let GreetedClientConnection { connection, mut send, mut frames, mut session, replies, _slot } = greeted;
     // Writer and reader are separate tasks, so that a burst on one does not delay the other.
-    let writer = tokio::spawn(shared.tasks.guard("reply writer", {
+    let writer = tokio::spawn(shared.tasks.with_panic_reporting("reply writer", {
         let replies = replies.clone();
         async move { write_queue(&mut send, &replies.0.queue).await }
     }));
@@ -200,7 +207,7 @@ async fn read_client_requests(
 ) -> StreamError {
     let room = Arc::new(Semaphore::new(shared.limits.request_credit));
     let limits = &shared.limits;
-    let min_rate = MinimumRate {
+    let min_rate = PartialFrameMinimumRate {
         timeout: limits.request_patience,
         bytes_per_second: limits.request_pace,
         small: SMALL_REQUEST_BYTES,
@@ -214,7 +221,7 @@ async fn read_client_requests(
         match frames.next_with_min_rate(min_rate, &shared.large_requests, widen).await {
             Ok(Frame { payload, .. }) => {
                 if let Some(size) =
-                    window.read(HEADER_LEN + payload.len(), || (Instant::now(), connection.rtt()))
+                    window.on_frame_read(HEADER_LEN + payload.len(), || (Instant::now(), connection.rtt()))
                 {
                     quic::set_receive_window(connection, size);
                 }

@@ -94,7 +94,7 @@ pub(crate) enum StreamError {
 
 /// The timeout and minimum rate for a partly received frame.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MinimumRate {
+pub(crate) struct PartialFrameMinimumRate {
     /// The longest gap within a frame, and the minimum time allowed for a frame.
     pub(crate) timeout: Duration,
     /// A frame is allowed one more second for each this many bytes.
@@ -133,7 +133,7 @@ impl FrameReader {
     /// credit from `large` while it arrives, and `widen` enlarges the connection's receive window for it.
     pub(crate) async fn next_with_min_rate(
         &mut self,
-        min_rate: MinimumRate,
+        min_rate: PartialFrameMinimumRate,
         large: &Arc<Semaphore>,
         widen: impl Fn(usize),
     ) -> Result<Frame, StreamError> {
@@ -141,7 +141,7 @@ impl FrameReader {
             if let Some(frame) = self.decoder.next()? {
                 return Ok(frame);
             }
-            match self.decoder.begun()? {
+            match self.decoder.partial_frame_payload_len()? {
                 None if self.decoder.finish().is_ok() => self.read_more().await?,
                 None => {
                     let more = tokio::time::timeout(min_rate.timeout, self.read_more());
@@ -163,7 +163,7 @@ impl FrameReader {
     async fn read_rest_of_frame(
         &mut self,
         length: usize,
-        min_rate: MinimumRate,
+        min_rate: PartialFrameMinimumRate,
     ) -> Result<Frame, StreamError> {
         let seconds = length.div_ceil(min_rate.bytes_per_second) as u64;
         let until = Instant::now() + min_rate.timeout + Duration::from_secs(seconds);

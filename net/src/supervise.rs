@@ -59,11 +59,11 @@ impl TaskSupervisor {
         &self.0.handle
     }
 
-    /// Runs `future` on the runtime; [`stopped`](Self::stopped) waits for its end.
+    /// Runs `future` on the runtime; [`wait_for_all_tasks`](Self::wait_for_all_tasks) waits for its end.
     pub(crate) fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         self.0.running.fetch_add(1, Ordering::SeqCst);
         let counted = RunningTaskGuard(self.0.clone());
-        let guarded = self.guard(name, future);
+        let guarded = self.with_panic_reporting(name, future);
         self.0.handle.spawn(async move {
             let _counted = counted;
             guarded.await;
@@ -71,7 +71,7 @@ impl TaskSupervisor {
     }
 
     /// Wraps `future` so that a panic in it is reported.
-    pub(crate) fn guard<F: Future>(
+    pub(crate) fn with_panic_reporting<F: Future>(
         &self,
         name: &'static str,
         future: F,
@@ -88,8 +88,8 @@ impl TaskSupervisor {
     }
 
     /// Reports that the transport has failed.
-    pub(crate) fn report(&self, reason: String) {
-        self.0.report(reason);
+    pub(crate) fn report_transport_failure(&self, reason: String) {
+        self.0.report_transport_failure(reason);
     }
 
     /// Packets that the sockets opened with these tasks have sent.
@@ -106,13 +106,13 @@ impl TaskSupervisor {
     }
 
     /// Returns when [`stop`](Self::stop) was called.
-    pub(crate) async fn stopping(&self) {
+    pub(crate) async fn wait_for_stop_signal(&self) {
         // Cannot fail: `self` owns the sender.
         let _ = self.0.stopping.subscribe().wait_for(|stopping| *stopping).await;
     }
 
     /// Returns when every spawned task has ended.
-    pub(crate) async fn stopped(&self) {
+    pub(crate) async fn wait_for_all_tasks(&self) {
         let mut changed = self.0.changed.subscribe();
         while self.0.running.load(Ordering::SeqCst) > 0 {
             let _ = changed.changed().await;
@@ -121,7 +121,7 @@ impl TaskSupervisor {
 }
 
 impl SupervisorState {
-    fn report(&self, reason: String) {
+    fn report_transport_failure(&self, reason: String) {
         let on_dead = lock(&self.on_dead).take();
         if let Some(on_dead) = on_dead {
             tracing::error!(reason, "the transport is dead");
@@ -148,7 +148,7 @@ pub(crate) struct PanicReporter {
 impl Drop for PanicReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.inner.report(format!("the transport's {} task panicked", self.name));
+            self.inner.report_transport_failure(format!("the transport's {} task panicked", self.name));
         }
     }
 }
@@ -163,7 +163,7 @@ impl Runtime for SupervisedRuntime {
     }
 
     fn spawn(&self, future: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        self.0.handle().spawn(self.0.guard("QUIC", future));
+        self.0.handle().spawn(self.0.with_panic_reporting("QUIC", future));
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
@@ -197,7 +197,7 @@ mod tests {
             });
         }
         SupervisedRuntime(tasks.clone()).spawn(Box::pin(async { panic!("on purpose") }));
-        tasks.stopped().await;
+        tasks.wait_for_all_tasks().await;
         let reason = reports.try_recv().unwrap();
         assert!(reason.contains("panicked"), "{reason}");
         assert!(reports.try_recv().is_err(), "only the first panic is reported");
@@ -208,10 +208,10 @@ mod tests {
         let (tasks, reports) = tasks();
         tasks.spawn("ends", async {});
         let mut set = tokio::task::JoinSet::new();
-        set.spawn(tasks.guard("aborted", std::future::pending::<()>()));
+        set.spawn(tasks.with_panic_reporting("aborted", std::future::pending::<()>()));
         tokio::task::yield_now().await;
         set.shutdown().await;
-        tasks.stopped().await;
+        tasks.wait_for_all_tasks().await;
         assert!(reports.try_recv().is_err());
     }
 }

@@ -1,6 +1,6 @@
 //! The mTLS (TLS 1.3) configuration of servers and clients.
 //!
-//! The handshake proves that both certificates come from the cluster's CA and that the server is a node. [`admit_connection`]
+//! The handshake proves that both certificates come from the cluster's CA and that the server is a node. [`check_peer_alpn_and_certificate`]
 //! checks the rest of the certificate right after the handshake, before any stream data is read.
 
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use rustls::{
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::identity::rights::RESTRICTED_KEY_USAGE_DER;
-use crate::identity::{Certified, Identity, Name, Role, SERVER_NAME, is_restricted};
+use crate::identity::{Certified, Identity, Name, Role, SERVER_NAME, certificate_claims_restricted_rights};
 use crate::limits::Limits;
 use crate::quic::{INITIAL_RECEIVE_WINDOW, transport_config};
 
@@ -99,7 +99,7 @@ pub enum AdmitError {
 }
 
 /// The protocol and the name of the other side of an established connection.
-pub(crate) fn admit_connection(
+pub(crate) fn check_peer_alpn_and_certificate(
     connection: &quinn::Connection,
     ours: &Identity,
 ) -> Result<(Alpn, Certified), AdmitError> {
@@ -204,14 +204,14 @@ pub(crate) fn check_node_certificate(identity: &Identity) -> Result<(), String> 
 /// Whether `identity` trusts a CA of `chain`, which was already verified in its handshake.
 pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> bool {
     let Some((certificate, vouching)) = chain.split_first() else { return false };
-    ClocklessVerifier::of(identity).is_ok_and(|verifier| {
+    FixedTimeClientCertVerifier::of(identity).is_ok_and(|verifier| {
         verifier.verify_client_cert(certificate, vouching, FIXED_VALIDATION_TIME).is_ok()
     })
 }
 
 fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> {
     let provider = crypto_provider();
-    let verifier = Arc::new(ClocklessVerifier::of(identity)?);
+    let verifier = Arc::new(FixedTimeClientCertVerifier::of(identity)?);
     let mut config = rustls::ServerConfig::builder_with_details(provider, Arc::new(FixedClock))
         .with_protocol_versions(&[&version::TLS13])?
         .with_client_cert_verifier(verifier)
@@ -231,7 +231,7 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
     let mut config = rustls::ClientConfig::builder_with_details(provider, Arc::new(FixedClock))
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ClusterNamingVerifier(verifier)))
+        .with_custom_certificate_verifier(Arc::new(ForeignClusterReportingVerifier(verifier)))
         .with_client_auth_cert(identity.chain(), identity.key())?;
     config.alpn_protocols = alpn.offered();
     config.resumption = Resumption::disabled();
@@ -242,9 +242,9 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
 /// The standard server verifier, except that an unknown-issuer error includes the node's name. Such a node belongs to another
 /// cluster, most often another user's.
 #[derive(Debug)]
-struct ClusterNamingVerifier(Arc<WebPkiServerVerifier>);
+struct ForeignClusterReportingVerifier(Arc<WebPkiServerVerifier>);
 
-impl ServerCertVerifier for ClusterNamingVerifier {
+impl ServerCertVerifier for ForeignClusterReportingVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -289,9 +289,9 @@ impl ServerCertVerifier for ClusterNamingVerifier {
 /// The standard client verifier, which checks validity at [`validation_time`] the certificate instead of the current time. It also
 /// accepts a restricted client's key usage.
 #[derive(Debug)]
-struct ClocklessVerifier(Arc<dyn ClientCertVerifier>, Arc<RootCertStore>);
+struct FixedTimeClientCertVerifier(Arc<dyn ClientCertVerifier>, Arc<RootCertStore>);
 
-impl ClocklessVerifier {
+impl FixedTimeClientCertVerifier {
     fn of(identity: &Identity) -> Result<Self, TlsError> {
         let roots = root_store(identity)?;
         Ok(Self(
@@ -301,7 +301,11 @@ impl ClocklessVerifier {
     }
 
     /// Whether this is a restricted client's certificate, with that key usage and a valid chain to a trusted CA.
-    fn accepts_restricted(&self, leaf: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -> bool {
+    fn is_valid_restricted_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+    ) -> bool {
         let (algorithms, usage) = (
             crypto_provider().signature_verification_algorithms.all,
             KeyUsage::required_if_present(RESTRICTED_KEY_USAGE_DER),
@@ -319,11 +323,11 @@ impl ClocklessVerifier {
                 )
                 .is_ok()
         };
-        is_restricted(leaf) && EndEntityCert::try_from(leaf).is_ok_and(is_valid)
+        certificate_claims_restricted_rights(leaf) && EndEntityCert::try_from(leaf).is_ok_and(is_valid)
     }
 }
 
-impl ClientCertVerifier for ClocklessVerifier {
+impl ClientCertVerifier for FixedTimeClientCertVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.0.root_hint_subjects()
     }
@@ -334,7 +338,7 @@ impl ClientCertVerifier for ClocklessVerifier {
         intermediates: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        if self.accepts_restricted(end_entity, intermediates) {
+        if self.is_valid_restricted_client_cert(end_entity, intermediates) {
             return Ok(ClientCertVerified::assertion());
         }
         self.0.verify_client_cert(end_entity, intermediates, validation_time(end_entity))
@@ -363,7 +367,7 @@ impl ClientCertVerifier for ClocklessVerifier {
     }
 }
 
-/// Precedes the node's name in the unknown-issuer error of [`ClusterNamingVerifier`].
+/// Precedes the node's name in the unknown-issuer error of [`ForeignClusterReportingVerifier`].
 pub(crate) const FOREIGN_CLUSTER_ERROR_PREFIX: &str = "not signed by this side's CA: ";
 
 /// Detects a handshake that this side failed because of another cluster's certificate. QUIC carries the reason only as text.
@@ -425,7 +429,7 @@ mod tests {
     #[test]
     fn a_restricted_client_passes_only_the_raftmap_verifier_and_only_with_a_trusted_ca() {
         let (ours, theirs) = (crate::Authority::new().unwrap(), crate::Authority::new().unwrap());
-        let verifier = ClocklessVerifier::of(&ours.issue(&Role::Node(1)).unwrap()).unwrap();
+        let verifier = FixedTimeClientCertVerifier::of(&ours.issue(&Role::Node(1)).unwrap()).unwrap();
         let verdicts = |authority: &crate::Authority, name: &str| {
             let client = authority.issue_for(ours.cluster(), &Role::Client(name.into())).unwrap();
             let verifiers: [&dyn ClientCertVerifier; 2] = [&verifier, &*verifier.0];

@@ -22,7 +22,7 @@ const WINDOW_WIDENING_RTT_MIN: Duration = Duration::from_millis(1);
 const WINDOW_NARROWING_DELAY: Duration = Duration::from_secs(1);
 
 /// The part of the requests' credit that windows may hold. It leaves enough for any one connection's requests.
-pub(crate) fn window_budget(limits: &Limits) -> usize {
+pub(crate) fn credit_budget_for_receive_windows(limits: &Limits) -> usize {
     (limits.all_requests_credit / 2).min(limits.all_requests_credit.saturating_sub(limits.request_credit))
 }
 
@@ -67,7 +67,7 @@ impl ReceiveWindow {
 
     /// Records that a frame was read. Returns the new size, if it changes. `clock` gives the time and the round trip, and is not
     /// called for most frames.
-    pub(crate) fn read(
+    pub(crate) fn on_frame_read(
         &mut self,
         bytes: usize,
         clock: impl FnOnce() -> (Instant, Duration),
@@ -138,7 +138,7 @@ mod tests {
             for _ in 0..round_trips {
                 self.now += rtt;
                 for _ in 0..bytes.min(self.window.size()) / FRAME {
-                    self.window.read(FRAME, || (self.now, rtt));
+                    self.window.on_frame_read(FRAME, || (self.now, rtt));
                 }
             }
             self.window.size()
@@ -195,7 +195,10 @@ mod tests {
 
     #[test]
     fn the_budget_for_receive_windows_leaves_credit_for_requests() {
-        assert_eq!(window_budget(&Limits::default()), 32 << 20);
-        assert_eq!(window_budget(&Limits { all_requests_credit: 5 << 20, ..Limits::default() }), 1 << 20);
+        assert_eq!(credit_budget_for_receive_windows(&Limits::default()), 32 << 20);
+        assert_eq!(
+            credit_budget_for_receive_windows(&Limits { all_requests_credit: 5 << 20, ..Limits::default() }),
+            1 << 20
+        );
     }
 }

@@ -51,8 +51,8 @@ impl AdminConnection {
     }
 
     /// Whether the server can decode the requests that version 0.3.0 added.
-    pub(crate) fn is_since_0_3(&self) -> bool {
-        self.link.info().cluster != ReportedClusterId::NotReported
+    pub(crate) fn server_supports_0_3_requests(&self) -> bool {
+        self.link.cluster_info().cluster != ReportedClusterId::NotReported
     }
 
     pub(crate) async fn request(&mut self, body: RequestBody) -> Result<ResponseBody> {

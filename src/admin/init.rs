@@ -166,7 +166,7 @@ impl ClusterInitRun<'_> {
         &mut self,
         members: &[(u64, Address)],
     ) -> Result<Option<ClusterUuid>, InitError> {
-        match init_plan::next_init_step(&inspect_all(members, self.options).await?)? {
+        match init_plan::next_init_step(&request_cluster_info_from_all(members, self.options).await?)? {
             InitStep::Bootstrap(init) => match check_node_addresses_for_init(&init, self.options).await? {
                 Some(why) => self.waits_for = why,
                 None => self.bootstrap(init).await?,
@@ -209,7 +209,7 @@ impl ClusterInitRun<'_> {
 }
 
 /// Asks all nodes at once which cluster they belong to.
-async fn inspect_all(
+async fn request_cluster_info_from_all(
     members: &[(u64, Address)],
     options: &ConnectOptions,
 ) -> Result<BTreeMap<u64, InspectedNode>, InitError> {

@@ -20,7 +20,7 @@ use crate::wire::client::{RequestBody, ResponseBody};
 /// Between two requests to a member that lags, or has too many backups in progress.
 const BACKUP_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Attempts to find a member while the cluster id changes, which it does once on reaching cluster version 2.
-const BACKUP_ATTEMPTS_MAX: usize = 3;
+const BACKUP_MEMBER_SEARCH_ATTEMPTS_MAX: usize = 3;
 /// How long a server may take to report its status, at most: one that is down must not hold up a call without a deadline.
 const STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
@@ -44,7 +44,7 @@ impl ClusterToBackUp {
             members => members?,
         };
         let id = match members.cluster_version().has_dynamic_membership() {
-            true => Some(ClusterUuid::of_origin(&members.origin)),
+            true => Some(ClusterUuid::from_first_half_of_origin(&members.origin)),
             false => clerk.reported_cluster_id().await?,
         };
         let address = |id| members.get(id)?.address.as_ref()?.socket();
@@ -53,7 +53,7 @@ impl ClusterToBackUp {
     }
 
     /// The servers to ask, in order.
-    fn servers_in_order(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    fn servers_in_order_to_ask(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
         if self.id.is_some() {
             // At cluster version 1 a follower on 0.2.0 or earlier cannot report the id, and it may be the only listed server.
             let leader = self.leader.filter(|leader| !servers.contains(leader));
@@ -66,7 +66,7 @@ impl ClusterToBackUp {
     }
 
     /// Whether a snapshot with `configuration`, from a node that reported the cluster id `reported`, belongs to this cluster.
-    fn is_origin_of(&self, configuration: &[u8], reported: Option<ClusterUuid>) -> bool {
+    fn is_origin_of_snapshot(&self, configuration: &[u8], reported: Option<ClusterUuid>) -> bool {
         match cluster_id_in(configuration) {
             Some(id) => self.id == Some(id),
             None => self.id.is_none() || self.id == reported,
@@ -79,8 +79,8 @@ pub(super) fn cluster_id_in(configuration: &[u8]) -> Option<ClusterUuid> {
 }
 
 /// A point-in-time image of the map that a member keeps for this backup.
-pub(super) struct HeldBackupImage {
-    pub(super) member: BackupImageSource,
+pub(super) struct BackupImageHandle {
+    pub(super) member: BackupMemberConnection,
     /// The image's number on that member.
     pub(super) image: u64,
     pub(super) header: Header,
@@ -88,12 +88,12 @@ pub(super) struct HeldBackupImage {
 }
 
 /// A connection to the member that provides the image.
-pub(super) enum BackupImageSource {
+pub(super) enum BackupMemberConnection {
     Remote(AdminConnection),
     InProcess(LocalNodeConnection),
 }
 
-impl BackupImageSource {
+impl BackupMemberConnection {
     async fn ask(&mut self, ask: RequestBody) -> Result<ResponseBody, Error> {
         match self {
             Self::Remote(member) => member.request(ask).await,
@@ -101,10 +101,10 @@ impl BackupImageSource {
         }
     }
 
-    async fn request_image(mut self, at_least: Index, timeout: Duration) -> Result<HeldBackupImage, Error> {
+    async fn request_image(mut self, at_least: Index, timeout: Duration) -> Result<BackupImageHandle, Error> {
         match request_with_retries(&mut self, RequestBody::Image { at_least }, timeout).await? {
             ResponseBody::Image { image, position, cluster, membership, configuration } => {
-                Ok(HeldBackupImage {
+                Ok(BackupImageHandle {
                     member: self,
                     image,
                     header: Header { position, cluster, membership },
@@ -123,9 +123,9 @@ type EndpointFactory<'a> = &'a (dyn Fn(SocketAddr) -> Result<ClientEndpoint, Err
 pub(super) async fn hold_backup_image_in_process(
     clerk: &Clerk,
     node: LocalNodeConnection,
-) -> Result<HeldBackupImage, Error> {
+) -> Result<BackupImageHandle, Error> {
     let at_least = Index(clerk.read_index().await?);
-    let held = BackupImageSource::InProcess(node).request_image(at_least, clerk.deadline()).await?;
+    let held = BackupMemberConnection::InProcess(node).request_image(at_least, clerk.deadline()).await?;
     match cluster_id_in(&held.configuration).zip(clerk.cluster_id()) {
         Some((own, used)) if own != used => Err(Error::ClusterChanged),
         Some(_) | None => Ok(held),
@@ -133,7 +133,7 @@ pub(super) async fn hold_backup_image_in_process(
 }
 
 /// Gets an image from one of the servers that `clerk` knows.
-pub(super) async fn hold_backup_image_remotely(clerk: &Clerk) -> Result<HeldBackupImage, Error> {
+pub(super) async fn hold_backup_image_remotely(clerk: &Clerk) -> Result<BackupImageHandle, Error> {
     // Tells why no server can be reached, which the lookups would hide.
     clerk.read_index().await?;
     let ((names, endpoint), mut servers) = (clerk.remote_servers(), Vec::new());
@@ -150,8 +150,8 @@ pub(super) async fn hold_backup_image_in_cluster(
     servers: &[SocketAddr],
     endpoints: EndpointFactory<'_>,
     timeout: Duration,
-) -> Result<(HeldBackupImage, Option<ClusterUuid>), Error> {
-    for _ in 0..BACKUP_ATTEMPTS_MAX {
+) -> Result<(BackupImageHandle, Option<ClusterUuid>), Error> {
+    for _ in 0..BACKUP_MEMBER_SEARCH_ATTEMPTS_MAX {
         let target = ClusterToBackUp::discover(clerk).await?;
         let at_least = Index(clerk.read_index().await?.max(target.configured_at));
         // A read index is valid only in the cluster that returned it.
@@ -202,9 +202,11 @@ async fn hold_backup_image_on_first_member(
     endpoints: EndpointFactory<'_>,
     timeout: Duration,
     at_least: Index,
-) -> Result<HeldBackupImage, Error> {
+) -> Result<BackupImageHandle, Error> {
     let mut failed = Error::NoAnswer { deadline: timeout };
-    for server in target.servers_in_order(rank_servers_followers_first(servers, endpoints, timeout).await?) {
+    for server in
+        target.servers_in_order_to_ask(rank_servers_followers_first(servers, endpoints, timeout).await?)
+    {
         let begin = || async move { AdminConnection::connect(server, endpoints(server)?, timeout).await };
         let foreign = || Error::Protocol(format!("{server} does not report the id of this cluster"));
         let held = async {
@@ -223,8 +225,12 @@ async fn hold_backup_image_on_first_member(
             if target.id.zip(reported).is_some_and(|(ours, theirs)| ours != theirs) {
                 return Err(foreign());
             }
-            let held = BackupImageSource::Remote(member).request_image(at_least, timeout).await?;
-            if target.is_origin_of(&held.configuration, reported) { Ok(held) } else { Err(foreign()) }
+            let held = BackupMemberConnection::Remote(member).request_image(at_least, timeout).await?;
+            if target.is_origin_of_snapshot(&held.configuration, reported) {
+                Ok(held)
+            } else {
+                Err(foreign())
+            }
         };
         match held.await {
             Ok(held) => return Ok(held),
@@ -237,7 +243,7 @@ async fn hold_backup_image_on_first_member(
 
 /// Retries the request while the member is busy or lags.
 pub(super) async fn request_with_retries(
-    member: &mut BackupImageSource,
+    member: &mut BackupMemberConnection,
     ask: RequestBody,
     timeout: Duration,
 ) -> Result<ResponseBody, Error> {
@@ -298,9 +304,9 @@ mod tests {
             let members = [(NodeId(1), member)].into();
             Configuration {
                 cluster_version: crate::raft::Version::V2,
-                origin: id.origin(None),
+                origin: id.concat_with_parent_id(None),
                 members,
-                ..Configuration::first(&[].into())
+                ..Configuration::from_bootstrap_voters(&[].into())
             }
             .encode()
             .unwrap()
@@ -308,15 +314,18 @@ mod tests {
         let (known, unknown) =
             (ClusterToBackUp { id: Some(ours), ..ClusterToBackUp::default() }, ClusterToBackUp::default());
         assert!(
-            known.is_origin_of(&configuration(ours), None)
-                && !known.is_origin_of(&configuration(theirs), None)
+            known.is_origin_of_snapshot(&configuration(ours), None)
+                && !known.is_origin_of_snapshot(&configuration(theirs), None)
         );
         assert!(
-            known.is_origin_of(&[], Some(ours))
-                && !known.is_origin_of(&[], Some(theirs))
-                && !known.is_origin_of(&[], None)
+            known.is_origin_of_snapshot(&[], Some(ours))
+                && !known.is_origin_of_snapshot(&[], Some(theirs))
+                && !known.is_origin_of_snapshot(&[], None)
         );
-        assert!(unknown.is_origin_of(&[], None) && !unknown.is_origin_of(&configuration(theirs), None));
+        assert!(
+            unknown.is_origin_of_snapshot(&[], None)
+                && !unknown.is_origin_of_snapshot(&configuration(theirs), None)
+        );
     }
 
     #[test]
@@ -327,9 +336,9 @@ mod tests {
             leader: Some(leader),
             ..ClusterToBackUp::default()
         };
-        assert_eq!(target.servers_in_order(vec![stranger, follower]), [follower]);
-        assert_eq!(target.servers_in_order(vec![stranger]), [stranger], "a forwarded port");
+        assert_eq!(target.servers_in_order_to_ask(vec![stranger, follower]), [follower]);
+        assert_eq!(target.servers_in_order_to_ask(vec![stranger]), [stranger], "a forwarded port");
         let target = ClusterToBackUp { id: Some(ClusterUuid::from_bytes([1; 16])), ..target };
-        assert_eq!(target.servers_in_order(vec![stranger, follower]), [stranger, follower, leader]);
+        assert_eq!(target.servers_in_order_to_ask(vec![stranger, follower]), [stranger, follower, leader]);
     }
 }

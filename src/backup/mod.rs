@@ -21,8 +21,8 @@ use raftmap_storage::os::OsFs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileWriter, file_name};
 
 use self::image::{
-    HeldBackupImage, hold_backup_image_in_cluster, hold_backup_image_in_process, hold_backup_image_remotely,
-    request_with_retries, unexpected_response,
+    BackupImageHandle, hold_backup_image_in_cluster, hold_backup_image_in_process,
+    hold_backup_image_remotely, request_with_retries, unexpected_response,
 };
 use self::partial::PartialBackup;
 #[doc(hidden)]
@@ -159,7 +159,8 @@ pub async fn create_with_id(
     file: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
-    create_from_servers(servers, options, timeout, file, drop, ProgressReporter::to(progress)).await
+    create_from_servers(servers, options, timeout, file, drop, ProgressReporter::from_callback(progress))
+        .await
 }
 
 async fn create_from_servers(
@@ -214,7 +215,7 @@ impl Clerk {
         file: impl AsRef<Path>,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Backup, BackupError> {
-        self.create_backup_boxed(file.as_ref().into(), ProgressReporter::to(progress)).await
+        self.create_backup_boxed(file.as_ref().into(), ProgressReporter::from_callback(progress)).await
     }
 
     /// Boxed, so that it is compiled in this crate.
@@ -238,7 +239,7 @@ impl Clerk {
 
 /// Writes the image to the file, part by part, and verifies it.
 async fn download_image(
-    HeldBackupImage { mut member, image, header, configuration }: HeldBackupImage,
+    BackupImageHandle { mut member, image, header, configuration }: BackupImageHandle,
     output: PartialBackup,
     timeout: Duration,
     mut received: impl FnMut(u64),
@@ -260,7 +261,7 @@ async fn download_image(
     run_blocking_io(move || writer.publish()).await??;
     let published = output.folder.join(file_name(header.position));
     let checked = published.clone();
-    let backup = run_blocking_io(move || VerifiedBackup::read(&checked, &progress)).await??.backup();
+    let backup = run_blocking_io(move || VerifiedBackup::read(&checked, &progress)).await??.summary();
     output.rename_to_target(&published)?;
     Ok(backup)
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::{DirectoryLockMode, Fs, LOCK};
-use raftmap_storage::os::{OsFs, anchored};
+use raftmap_storage::os::{OsFs, absolute_path_if_accessible};
 use raftmap_storage::snapshot::parse_file_name;
 
 use super::{BackupError, run_blocking_io};
@@ -35,7 +35,7 @@ impl PartialBackup {
                 io::Error::other("a backup goes to a plain file, not to a link, pipe or device"),
             ));
         }
-        let file = anchored(&file);
+        let file = absolute_path_if_accessible(&file);
         name.push(".part-");
         remove_abandoned_folders(parent_directory(&file), &name);
         let random = OsFs.entropy().map_err(|source| failed(&file, source))?;

@@ -18,7 +18,7 @@ use crate::source;
 /// # Errors
 /// See [`BackupError`].
 pub fn check(file: &Path) -> Result<Backup, BackupError> {
-    VerifiedBackup::read(file, &ProgressReporter::default()).map(|checked| checked.backup())
+    VerifiedBackup::read(file, &ProgressReporter::default()).map(|checked| checked.summary())
 }
 
 /// As [`check`], and calls `progress` often.
@@ -29,7 +29,7 @@ pub fn check_with_progress(
     file: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Backup, BackupError> {
-    VerifiedBackup::open(file, progress).map(|checked| checked.backup())
+    VerifiedBackup::open(file, progress).map(|checked| checked.summary())
 }
 
 /// A backup that was verified. Its pairs stay in the file.
@@ -50,11 +50,12 @@ impl VerifiedBackup {
         file: &Path,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Self, BackupError> {
-        Self::read(file, &ProgressReporter::to(progress))
+        Self::read(file, &ProgressReporter::from_callback(progress))
     }
 
     pub(super) fn read(file: &Path, progress: &ProgressReporter) -> Result<Self, BackupError> {
-        let (reader, mut restore) = (source::open_backup(file, progress)?, SnapshotDecoder::for_tables());
+        let (reader, mut restore) =
+            (source::open_backup(file, progress)?, SnapshotDecoder::without_keeping_pairs());
         let mut has_read = progress.byte_counter(Step::Reading, reader.content_len());
         for chunk in reader.content() {
             restore
@@ -75,8 +76,8 @@ impl VerifiedBackup {
     }
 
     /// The backup's summary.
-    pub fn backup(&self) -> Backup {
-        summarize(&self.reader, self.outline.pair_count())
+    pub fn summary(&self) -> Backup {
+        summarize_backup(&self.reader, self.outline.pair_count())
     }
 
     /// Passes each pair and its remaining TTL to `visit`, in key order, until that fails.
@@ -96,7 +97,7 @@ impl VerifiedBackup {
         mut visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
         let mut has_read = progress.byte_counter(Step::Reading, self.reader.content_len());
-        let (mut restore, mut visited) = (SnapshotDecoder::for_tables(), Ok(()));
+        let (mut restore, mut visited) = (SnapshotDecoder::without_keeping_pairs(), Ok(()));
         let mut chunks = self.reader.content();
         while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
             let pass = |pair: TableRecord<'_>| {
@@ -115,7 +116,7 @@ fn backup_content_error(file: &Path) -> impl Fn(SnapshotDecodeError) -> BackupEr
     |source| BackupError::Content { path: file.to_path_buf(), source }
 }
 
-fn summarize(reader: &SnapshotFileReader, pairs: u64) -> Backup {
+fn summarize_backup(reader: &SnapshotFileReader, pairs: u64) -> Backup {
     let (id, cluster_id) = (reader.id(), cluster_id_in(reader.roster()));
     Backup { index: id.position.index.0, pairs, bytes: id.length, cluster_id }
 }
@@ -139,7 +140,7 @@ impl Contents {
             restore.feed(&chunk?).map_err(backup_content_error(file))?;
         }
         let map = restore.finish().map_err(backup_content_error(file))?;
-        Ok(Self { backup: summarize(&reader, map.len() as u64), map })
+        Ok(Self { backup: summarize_backup(&reader, map.len() as u64), map })
     }
 
     /// The backup's summary.

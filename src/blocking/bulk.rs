@@ -32,7 +32,7 @@ impl Map {
     where
         R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
     {
-        self.runtime.wait(self.inner.load(rows))
+        self.runtime.wait_without_timers(self.inner.load(rows))
     }
 
     /// Writes a backup of the whole map to `file`, while other threads go on reading and writing. It contains every write that was

@@ -36,7 +36,7 @@ impl TokioExecutor {
 
     /// Unlike tokio's `block_on`, this works within an async task, and within itself. Such a task's cooperative budget is never
     /// refilled while it blocks, so it must not apply.
-    pub(super) fn wait<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
+    pub(super) fn block_on_reentrant<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
         let wait = || pollster::block_on(tokio::task::unconstrained(future));
         let Some(runtime) = self.0.as_ref().filter(|_| has_tokio_context()) else { return wait() };
         let _context = runtime.enter();

@@ -60,7 +60,7 @@ impl Lease {
         Ok(self
             .runtime
             .wait_with_timers(self.inner.try_lock(name.as_ref()))?
-            .map(|lock| self.runtime.wrap(lock)))
+            .map(|lock| self.runtime.wrap_as_blocking(lock)))
     }
 
     /// Acquires the lock `name`, or leaves its wait queue after `timeout` and returns `None`. A free lock is acquired however
@@ -72,7 +72,7 @@ impl Lease {
         Ok(self
             .runtime
             .wait_with_timers(self.inner.lock_timeout(name.as_ref(), timeout))?
-            .map(|lock| self.runtime.wrap(lock)))
+            .map(|lock| self.runtime.wrap_as_blocking(lock)))
     }
 
     /// Acquires one of the `permits` permits of the semaphore `name`, and waits without a time limit for one to be free. All its
@@ -102,7 +102,7 @@ impl Lease {
         Ok(self
             .runtime
             .wait_with_timers(self.inner.claim(key.as_ref(), value.as_ref()))?
-            .map(|lock| self.runtime.wrap(lock)))
+            .map(|lock| self.runtime.wrap_as_blocking(lock)))
     }
 
     forward! { crate::Lease;

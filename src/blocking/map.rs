@@ -34,7 +34,7 @@ impl Map {
     /// Waits for an async call that has no blocking form, such as [`admin::init`](crate::admin::init). Tasks that it
     /// spawns run on the map's background thread, and end when the map is closed.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        self.runtime.block_on(future)
+        self.runtime.block_on_application_future(future)
     }
 
     /// Learns the outcome of a write that ended as [`Error::Unknown`](crate::Error::Unknown), and waits up to `deadline` for it.
@@ -71,7 +71,7 @@ impl Map {
         K: crate::typed::MapKey,
         V: serde::Serialize + serde::de::DeserializeOwned,
     {
-        self.runtime.wrap(self.inner.typed(name))
+        self.runtime.wrap_as_blocking(self.inner.typed(name))
     }
 
     /// Stores `value` under `key`, and renews its TTL in the background until the result is dropped. The key expires `ttl` after

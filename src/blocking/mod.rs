@@ -38,8 +38,8 @@ macro_rules! forward {
     )*};
     (@wait $runtime:expr, $call:expr) => { $runtime.block_on_inline($call) };
     (@timed $runtime:expr, $call:expr) => { $runtime.block_on_inline_with_timers($call) };
-    (@open $runtime:expr, $call:expr) => { $runtime.block_on_inline_with_timers($call).map(|inner| $runtime.wrap(inner)) };
-    (@wrap $runtime:expr, $call:expr) => { $runtime.wrap($call) };
+    (@open $runtime:expr, $call:expr) => { $runtime.block_on_inline_with_timers($call).map(|inner| $runtime.wrap_as_blocking(inner)) };
+    (@wrap $runtime:expr, $call:expr) => { $runtime.wrap_as_blocking($call) };
     (@direct $runtime:expr, $call:expr) => { $call };
 }
 

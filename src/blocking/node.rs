@@ -39,7 +39,7 @@ impl Map {
     /// # Ok(()) }
     /// ```
     pub fn node(&self) -> Option<Node> {
-        Some(self.runtime.weak_handle().wrap(self.runtime.monitor()?))
+        Some(self.runtime.weak_handle().wrap_as_blocking(self.runtime.monitor()?))
     }
 
     /// Gives disk space back now: writes a snapshot of the map, and returns once the older files are deleted. Other calls continue

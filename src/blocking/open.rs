@@ -64,7 +64,7 @@ impl Map {
         let open = async { node.await.map(|node| (node.clerk(), Some(node))) };
         let runtime =
             BlockingRuntime::start(pin!(open)).map_err(|source| StartError::Io { path, source })??;
-        Ok(runtime.wrap(runtime.clerk().clone()))
+        Ok(runtime.wrap_as_blocking(runtime.clerk().clone()))
     }
 
     /// Creates a client of a cluster that runs elsewhere, and returns at once: the first call connects. One server is enough, but
@@ -75,7 +75,7 @@ impl Map {
     pub fn connect(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
         let connect = async { Clerk::connect_by_name(servers, options).map(|clerk| (clerk, None)) };
         let runtime = BlockingRuntime::start(pin!(connect)).map_err(ConnectError::Runtime)??;
-        Ok(runtime.wrap(runtime.clerk().clone()))
+        Ok(runtime.wrap_as_blocking(runtime.clerk().clone()))
     }
 
     /// Closes the map for all its handles, and returns once an embedded node has [shut down](Node::shutdown) and its directory is

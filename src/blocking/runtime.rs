@@ -37,7 +37,7 @@ struct BlockingRuntimeInner {
     node: Option<(Weak<Node>, Monitor)>,
     executor: Weak<TokioExecutor>,
     closed: OnceCell<Result<(), Fault>>,
-    /// For [`BlockingRuntime::block_on`] after the close.
+    /// For [`BlockingRuntime::block_on_application_future`] after the close.
     spare: OnceLock<TokioExecutor>,
 }
 
@@ -73,7 +73,9 @@ impl BlockingRuntime {
     ) -> io::Result<Result<Self, E>> {
         with_tokio_context(|| {
             let executor = Arc::new(TokioExecutor::start()?);
-            Ok(executor.wait(open).map(|(clerk, node)| Self::new(clerk, node.map(Arc::new), executor)))
+            Ok(executor
+                .block_on_reentrant(open)
+                .map(|(clerk, node)| Self::new(clerk, node.map(Arc::new), executor)))
         })
     }
 
@@ -124,7 +126,7 @@ impl BlockingRuntime {
         self.wait_with_timers(self.inner.closed.get_or_init(|| self.inner.close(stop))).clone()
     }
 
-    /// As [`wait`](Self::wait), for a call of the map: this thread may run the replica. A call that ends at once, as a read of a
+    /// As [`wait`](Self::wait_without_timers), for a call of the map: this thread may run the replica. A call that ends at once, as a read of a
     /// lent map does, writes to no memory that the map's other threads use.
     #[inline]
     pub(super) fn block_on_inline<T>(&self, future: impl Future<Output = T>) -> T {
@@ -143,13 +145,13 @@ impl BlockingRuntime {
     }
 
     /// Waits for a future that uses no timer and spawns no task.
-    pub(super) fn wait<T>(&self, future: impl Future<Output = T>) -> T {
+    pub(super) fn wait_without_timers<T>(&self, future: impl Future<Output = T>) -> T {
         self.inner.wait(pin!(future))
     }
 
     /// Waits for any future of this crate, also in the destructor of a thread-local.
     pub(super) fn wait_with_timers<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
-        with_tokio_context(|| self.wait(future))
+        with_tokio_context(|| self.wait_without_timers(future))
     }
 
     /// As [`wait_with_timers`](Self::wait_with_timers). `None`: the timeout passed first.
@@ -162,13 +164,13 @@ impl BlockingRuntime {
     }
 
     /// Waits for a future of the application, which needs a running thread even if the map is closed.
-    pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
+    pub(super) fn block_on_application_future<T>(&self, future: impl Future<Output = T>) -> T {
         let start =
             || with_tokio_context(TokioExecutor::start).unwrap_or_else(|_| TokioExecutor::without_thread());
         match self.inner.executor() {
-            Some(_running) => self.wait(future),
-            None if self.inner.is_forked() => start().wait(pin!(future)),
-            None => self.inner.spare.get_or_init(start).wait(pin!(future)),
+            Some(_running) => self.wait_without_timers(future),
+            None if self.inner.is_forked() => start().block_on_reentrant(pin!(future)),
+            None => self.inner.spare.get_or_init(start).block_on_reentrant(pin!(future)),
         }
     }
 
@@ -178,10 +180,10 @@ impl BlockingRuntime {
     }
 
     pub(super) fn wait_for_next<S: Stream + Unpin>(&self, stream: &mut S) -> Option<S::Item> {
-        self.wait(std::future::poll_fn(|context| Pin::new(&mut *stream).poll_next(context)))
+        self.wait_without_timers(std::future::poll_fn(|context| Pin::new(&mut *stream).poll_next(context)))
     }
 
-    pub(super) fn wrap<T, W: BlockingWrapper<T>>(&self, inner: T) -> W {
+    pub(super) fn wrap_as_blocking<T, W: BlockingWrapper<T>>(&self, inner: T) -> W {
         W::new(inner, self.clone())
     }
 }
@@ -190,8 +192,8 @@ impl BlockingRuntimeInner {
     /// Every blocking call waits here.
     fn wait<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
         match self.executor() {
-            Some(executor) => executor.wait(future),
-            None => TokioExecutor::without_thread().wait(future),
+            Some(executor) => executor.block_on_reentrant(future),
+            None => TokioExecutor::without_thread().block_on_reentrant(future),
         }
     }
 
@@ -205,7 +207,7 @@ impl BlockingRuntimeInner {
         let Some((node, _executor)) = running else { return Ok(()) };
         let stopped = match (stop, node) {
             (NodeStopMode::Gracefully, node) => {
-                node.iter().for_each(|node| node.announce_stop());
+                node.iter().for_each(|node| node.let_reopens_wait_for_directory());
                 self.clerk
                     .close_gracefully(if self.clerk.is_private() {
                         DEFAULT_DEADLINE

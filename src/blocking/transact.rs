@@ -44,7 +44,7 @@ impl Map {
         &self,
         mut body: impl FnMut(&Attempt) -> Result<T, E>,
     ) -> Result<T, E> {
-        self.runtime.transact(&self.inner, |attempt| body(&self.runtime.wrap(attempt)))
+        self.runtime.transact(&self.inner, |attempt| body(&self.runtime.wrap_as_blocking(attempt)))
     }
 }
 
@@ -74,7 +74,10 @@ impl BlockingRuntime {
         mut body: impl FnMut(crate::Attempt) -> Result<T, E>,
     ) -> Result<T, E> {
         let mut last = None;
-        match (self.alternate_call_and_body(clerk, &mut |attempt| last.insert(body(attempt)).is_ok()), last) {
+        match (
+            self.run_transact_body_on_this_thread(clerk, &mut |attempt| last.insert(body(attempt)).is_ok()),
+            last,
+        ) {
             (Err(TransactFailure::Call(error)), _) => Err(error.into()),
             (Ok(()) | Err(TransactFailure::Body), last) => {
                 last.unwrap_or_else(|| unreachable!("the body has run"))
@@ -83,7 +86,7 @@ impl BlockingRuntime {
     }
 
     /// Polls the async call until it wants `body` to run, runs that, and polls on.
-    fn alternate_call_and_body(
+    fn run_transact_body_on_this_thread(
         &self,
         clerk: &Clerk,
         body: &mut dyn FnMut(crate::Attempt) -> bool,

@@ -46,7 +46,7 @@ wrapper! {
 
 impl<K, V> Clone for TypedMap<K, V> {
     fn clone(&self) -> Self {
-        self.runtime.wrap(self.inner.clone())
+        self.runtime.wrap_as_blocking(self.inner.clone())
     }
 }
 
@@ -97,7 +97,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     where
         R: Row<Key = K, Value = V>,
     {
-        self.runtime.wait(self.inner.load(rows))
+        self.runtime.wait_without_timers(self.inner.load(rows))
     }
 
     /// Runs `body` as an optimistic transaction on this map, and returns its result once its writes are on disk. After a conflict
@@ -109,18 +109,19 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         &self,
         mut body: impl FnMut(&TypedAttempt<K, V>) -> Result<T, E>,
     ) -> Result<T, E> {
-        self.runtime
-            .transact(self.inner.clerk(), |attempt| body(&self.runtime.wrap(self.inner.during(&attempt))))
+        self.runtime.transact(self.inner.clerk(), |attempt| {
+            body(&self.runtime.wrap_as_blocking(self.inner.during(&attempt)))
+        })
     }
 
     /// This map within `attempt`, for a transaction over several typed maps of one [`Map`](super::Map).
     pub fn during(&self, attempt: &Attempt) -> TypedAttempt<K, V> {
-        self.runtime.wrap(self.inner.during(attempt.inner()))
+        self.runtime.wrap_as_blocking(self.inner.during(attempt.inner()))
     }
 
     /// This map in `snapshot`, to read several typed maps of one [`Map`](super::Map) at one point in time.
     pub fn at(&self, snapshot: &Snapshot) -> TypedSnapshot<K, V> {
-        self.runtime.wrap(self.inner.at(snapshot.inner()))
+        self.runtime.wrap_as_blocking(self.inner.at(snapshot.inner()))
     }
 }
 

@@ -4,25 +4,25 @@
 use std::ops::AddAssign;
 
 /// At most one in this many checks of a kind may run out of budget.
-const UNDECIDED_CHECKS_MAX: u64 = 1_000;
+const CHECKS_PER_UNDECIDED_CHECK_MIN: u64 = 1_000;
 
 /// Checks of one kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SearchBudgetUse {
+pub struct UndecidedCheckTally {
     /// The total number of checks.
     pub checks: u64,
     /// Checks that ran out of budget, so that their result is unknown.
     pub unknown: u64,
 }
 
-impl SearchBudgetUse {
+impl UndecidedCheckTally {
     /// Whether more than one in a thousand is unknown.
-    pub fn is_exceeded(&self) -> bool {
-        self.unknown.saturating_mul(UNDECIDED_CHECKS_MAX) > self.checks
+    pub fn has_too_many_undecided(&self) -> bool {
+        self.unknown.saturating_mul(CHECKS_PER_UNDECIDED_CHECK_MIN) > self.checks
     }
 }
 
-impl AddAssign for SearchBudgetUse {
+impl AddAssign for UndecidedCheckTally {
     fn add_assign(&mut self, more: Self) {
         self.checks += more.checks;
         self.unknown += more.unknown;
@@ -31,33 +31,33 @@ impl AddAssign for SearchBudgetUse {
 
 /// The checks of all checkers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CheckCounts {
+pub struct LinearizabilityCheckCounts {
     /// Keys checked by the order that their values show; this check always finishes.
     pub ordered: u64,
     /// Responses with a log index, checked by witness.
-    pub answers: SearchBudgetUse,
+    pub answers: UndecidedCheckTally,
     /// Windows of time, by search.
-    pub windows: SearchBudgetUse,
+    pub windows: UndecidedCheckTally,
 }
 
-impl CheckCounts {
+impl LinearizabilityCheckCounts {
     /// The total number of checks.
-    pub fn all(&self) -> u64 {
+    pub fn total(&self) -> u64 {
         self.ordered + self.answers.checks + self.windows.checks
     }
 
     /// The number of checks that ran out of budget.
-    pub fn unknown(&self) -> u64 {
+    pub fn undecided_count(&self) -> u64 {
         self.answers.unknown + self.windows.unknown
     }
 
     /// Whether more than one in a thousand checks of any kind ran out of budget.
-    pub fn too_many_unknown(&self) -> bool {
-        self.answers.is_exceeded() || self.windows.is_exceeded()
+    pub fn has_too_many_undecided(&self) -> bool {
+        self.answers.has_too_many_undecided() || self.windows.has_too_many_undecided()
     }
 }
 
-impl AddAssign for CheckCounts {
+impl AddAssign for LinearizabilityCheckCounts {
     fn add_assign(&mut self, more: Self) {
         self.ordered += more.ordered;
         self.answers += more.answers;

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::content::{PrefixFingerprints, ValueFingerprint};
-use super::history::{Call, FinalValue, Operation, OperationHistory, Reply};
+use super::history::{
+    FinalReadOfKey, HistoryOperationReply, HistoryOperationRequest, Operation, OperationHistory,
+};
 
 /// The operations of one key.
 pub(super) struct KeyHistory<'a> {
@@ -12,7 +14,7 @@ pub(super) struct KeyHistory<'a> {
     /// In the order of the history.
     pub(super) operations: Vec<&'a Operation>,
     /// Its last get.
-    pub(super) last: Option<(&'a Operation, &'a FinalValue)>,
+    pub(super) last: Option<(&'a Operation, &'a FinalReadOfKey)>,
 }
 
 /// All keys with their operations.
@@ -20,9 +22,11 @@ pub(super) fn split_by_key(history: &OperationHistory) -> Vec<KeyHistory<'_>> {
     let mut key_histories: Vec<KeyHistory<'_>> = history
         .keys()
         .map(|key| KeyHistory {
-            name: String::from_utf8_lossy(history.name(key)).into_owned(),
+            name: String::from_utf8_lossy(history.key_name(key)).into_owned(),
             operations: Vec::new(),
-            last: history.last(key).and_then(|last| Some((history.operations().get(last.position)?, last))),
+            last: history
+                .final_read(key)
+                .and_then(|last| Some((history.operations().get(last.position)?, last))),
         })
         .collect();
     for operation in history.operations() {
@@ -37,37 +41,44 @@ impl KeyHistory<'_> {
     /// Whether the key is a log: all its writes are appends of non-empty tokens.
     pub(super) fn is_append_only(&self) -> bool {
         self.operations.iter().all(|operation| match operation.call {
-            Call::Append(token) => !token.is_empty(),
-            Call::Get => true,
-            Call::Put(_) | Call::Compare { .. } | Call::Delete => false,
+            HistoryOperationRequest::Append(token) => !token.is_empty(),
+            HistoryOperationRequest::Get => true,
+            HistoryOperationRequest::Put(_)
+            | HistoryOperationRequest::Compare { .. }
+            | HistoryOperationRequest::Delete => false,
         })
     }
 
     /// The values that the key can have had, if it is a log.
-    pub(super) fn possible_values(&self) -> Option<PossibleValues> {
+    pub(super) fn possible_values_if_append_only(&self) -> Option<PossibleAppendOnlyValues> {
         if !self.is_append_only() {
             return None;
         }
         let seen = self.operations.iter().filter_map(|operation| match operation.reply() {
-            Some(Reply::Found { value, .. }) => Some((value.length(), value)),
-            Some(Reply::Stored { .. } | Reply::Mismatch { .. } | Reply::Deleted { .. } | Reply::Absent)
+            Some(HistoryOperationReply::Found { value, .. }) => Some((value.length(), value)),
+            Some(
+                HistoryOperationReply::Stored { .. }
+                | HistoryOperationReply::Mismatch { .. }
+                | HistoryOperationReply::Deleted { .. }
+                | HistoryOperationReply::Absent,
+            )
             | None => None,
         });
         let prefixes = self.last.map(|(_, last)| PrefixFingerprints::of(&last.value));
-        Some(PossibleValues { seen: seen.collect(), prefixes })
+        Some(PossibleAppendOnlyValues { seen: seen.collect(), prefixes })
     }
 }
 
 /// The values that a log can have had. A log only grows, so it has at most one value of each length; reads reveal some of them.
-pub(super) struct PossibleValues {
+pub(super) struct PossibleAppendOnlyValues {
     seen: BTreeMap<u32, ValueFingerprint>,
     prefixes: Option<PrefixFingerprints>,
 }
 
-impl PossibleValues {
+impl PossibleAppendOnlyValues {
     /// Whether the log can have had this value.
     pub(super) fn is_possible(&self, value: ValueFingerprint) -> bool {
-        let beginning = self.prefixes.as_ref().and_then(|prefixes| prefixes.to(value.length()));
+        let beginning = self.prefixes.as_ref().and_then(|prefixes| prefixes.prefix(value.length()));
         let seen = self.seen.get(&value.length());
         beginning.is_none_or(|beginning| beginning == value) && seen.is_none_or(|seen| *seen == value)
     }

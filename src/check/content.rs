@@ -35,14 +35,14 @@ impl ValueFingerprint {
     /// This content with `more` appended.
     #[must_use]
     pub fn followed_by(self, more: Self) -> Self {
-        let shifted = multiply_mod_prime(self.fingerprint(), base_to_the_power(more.length));
+        let shifted = multiply_mod_prime(self.fingerprint(), fingerprint_base_power(more.length));
         Self::new(self.length.saturating_add(more.length), add_mod_prime(shifted, more.fingerprint()))
     }
 
     /// The rest after the prefix `front`, such that `front.followed_by(rest)` equals `self`.
     pub fn strip_prefix(self, front: Self) -> Option<Self> {
         let length = self.length.checked_sub(front.length)?;
-        let shifted = multiply_mod_prime(front.fingerprint(), base_to_the_power(length));
+        let shifted = multiply_mod_prime(front.fingerprint(), fingerprint_base_power(length));
         Some(Self::new(length, add_mod_prime(self.fingerprint(), FINGERPRINT_PRIME - shifted)))
     }
 
@@ -89,13 +89,13 @@ impl PrefixFingerprints {
     }
 
     /// The first `length` bytes; `None` if out of bounds.
-    pub fn to(&self, length: u32) -> Option<ValueFingerprint> {
+    pub fn prefix(&self, length: u32) -> Option<ValueFingerprint> {
         self.0.get(length as usize).copied()
     }
 
     /// `length` bytes from `start`; `None` if out of bounds.
-    pub fn part(&self, start: u32, length: u32) -> Option<ValueFingerprint> {
-        self.to(start.checked_add(length)?)?.strip_prefix(self.to(start)?)
+    pub fn substring(&self, start: u32, length: u32) -> Option<ValueFingerprint> {
+        self.prefix(start.checked_add(length)?)?.strip_prefix(self.prefix(start)?)
     }
 }
 
@@ -109,7 +109,7 @@ fn multiply_mod_prime(a: u64, b: u64) -> u64 {
     add_mod_prime((product as u64) & FINGERPRINT_PRIME, (product >> 61) as u64)
 }
 
-fn base_to_the_power(mut exponent: u32) -> u64 {
+fn fingerprint_base_power(mut exponent: u32) -> u64 {
     let (mut result, mut square) = (1, FINGERPRINT_BASE);
     while exponent > 0 {
         if exponent & 1 == 1 {
@@ -134,10 +134,10 @@ mod tests {
             let (front, back) = (ValueFingerprint::of(&text[..cut]), ValueFingerprint::of(&text[cut..]));
             assert_eq!(front.followed_by(back), whole, "cut at {cut}");
             assert_eq!(whole.strip_prefix(front), Some(back), "cut at {cut}");
-            assert_eq!(prefixes.to(cut as u32), Some(front));
-            assert_eq!(prefixes.part(cut as u32, 3_000 - cut as u32), Some(back));
+            assert_eq!(prefixes.prefix(cut as u32), Some(front));
+            assert_eq!(prefixes.substring(cut as u32, 3_000 - cut as u32), Some(back));
         }
-        assert_eq!(prefixes.to(3_001), None);
+        assert_eq!(prefixes.prefix(3_001), None);
         assert_eq!(ValueFingerprint::EMPTY.strip_prefix(whole), None);
         assert_eq!(size_of::<ValueFingerprint>(), 12);
     }

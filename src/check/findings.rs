@@ -68,7 +68,7 @@ impl Violations {
     }
 
     /// The kinds that were found, by name, with their counts.
-    pub fn kinds(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
+    pub fn counts_by_kind_name(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
         ViolationKind::ALL
             .iter()
             .map(|(kind, name)| (*name, self.count(*kind)))
@@ -104,7 +104,7 @@ mod tests {
             let mut findings = Violations::default();
             assert!(findings.is_clean());
             findings.note(kind, || "here".into());
-            assert_eq!(findings.kinds().collect::<Vec<_>>(), [(name, 1)]);
+            assert_eq!(findings.counts_by_kind_name().collect::<Vec<_>>(), [(name, 1)]);
             assert_eq!((findings.count(kind), findings.total(), findings.is_clean()), (1, 1, false));
             assert_eq!(findings.examples, [format!("{name}: here")]);
         }

@@ -8,8 +8,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::by_key::PossibleValues;
-use super::history::{Call, Operation, Reply};
+use super::by_key::PossibleAppendOnlyValues;
+use super::history::{HistoryOperationReply, HistoryOperationRequest, Operation};
 use super::model::{ModelKeyState, ModelKeyVersion};
 
 /// The budget of model steps for one window of a history, which also bounds memory.
@@ -41,13 +41,13 @@ type ReachableStates = BTreeMap<(u64, ModelKeyState), Vec<u64>>;
 pub(super) struct LinearizationFrontier<'a> {
     configurations: ReachableStates,
     /// For an append-only key: the values that it can have had.
-    possible_values: Option<&'a PossibleValues>,
+    possible_values: Option<&'a PossibleAppendOnlyValues>,
     steps_left: u64,
 }
 
 impl<'a> LinearizationFrontier<'a> {
     /// A frontier with `state` as its only state.
-    pub(super) fn new(state: ModelKeyState, possible_values: Option<&'a PossibleValues>) -> Self {
+    pub(super) fn new(state: ModelKeyState, possible_values: Option<&'a PossibleAppendOnlyValues>) -> Self {
         Self { configurations: Self::single_state(state), possible_values, steps_left: SEARCH_STEPS_MAX }
     }
 
@@ -67,7 +67,7 @@ impl<'a> LinearizationFrontier<'a> {
     }
 
     /// Returns the indeterminate operations among `bits` that are applied in every state, and stops tracking them.
-    pub(super) fn retire_applied(&mut self, bits: u64) -> u64 {
+    pub(super) fn retire_applied_in_all_states(&mut self, bits: u64) -> u64 {
         let done = self.configurations.values().flatten().fold(bits, |done, unknown| done & unknown);
         for unknown in self.configurations.values_mut().flatten() {
             *unknown &= !done;
@@ -86,7 +86,7 @@ impl<'a> LinearizationFrontier<'a> {
             others,
             alone: others.iter().all(|other| other.operation.reply().is_none()),
             possible_values: self.possible_values,
-            longest: max_value_length(&target.operation),
+            longest: value_length_bound_at_response(&target.operation),
             seen: BTreeMap::new(),
             queue: VecDeque::new(),
             result: BTreeMap::new(),
@@ -121,7 +121,7 @@ struct LinearizationSearch<'a> {
     others: &'a [PendingOperation],
     /// All other pending operations are indeterminate.
     alone: bool,
-    possible_values: Option<&'a PossibleValues>,
+    possible_values: Option<&'a PossibleAppendOnlyValues>,
     /// A longer append-only value cannot lead to the value that the target read.
     longest: u32,
     seen: ReachableStates,
@@ -137,7 +137,7 @@ impl LinearizationSearch<'_> {
             *steps_left = left;
             if let Some(next) = self.step(state, &self.target.operation) {
                 insert_unless_subsumed(&mut self.result, (known, next), unknown);
-                if self.needs_no_reordering(state) {
+                if self.can_skip_other_orders(state) {
                     continue;
                 }
             }
@@ -170,23 +170,37 @@ impl LinearizationSearch<'_> {
     /// Whether the target, which is possible in this state, need not also be tried after other operations. True for a get of a
     /// known version: an earlier write would change the version, and a read may as well come later. True for a put if all other
     /// pending operations are indeterminate, so that none could have read the value that it overwrites.
-    fn needs_no_reordering(&self, state: ModelKeyState) -> bool {
+    fn can_skip_other_orders(&self, state: ModelKeyState) -> bool {
         match (self.target.operation.call, self.target.operation.reply()) {
-            (Call::Get, Some(Reply::Found { version: reported, .. })) => {
+            (HistoryOperationRequest::Get, Some(HistoryOperationReply::Found { version: reported, .. })) => {
                 matches!(state, ModelKeyState::Present { version: ModelKeyVersion::Known(version), .. } if version == reported)
             }
-            (Call::Put(_), Some(Reply::Stored { version })) => self.alone && version != 0,
-            (Call::Get | Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete, _) => false,
+            (HistoryOperationRequest::Put(_), Some(HistoryOperationReply::Stored { version })) => {
+                self.alone && version != 0
+            }
+            (
+                HistoryOperationRequest::Get
+                | HistoryOperationRequest::Put(_)
+                | HistoryOperationRequest::Append(_)
+                | HistoryOperationRequest::Compare { .. }
+                | HistoryOperationRequest::Delete,
+                _,
+            ) => false,
         }
     }
 }
 
 /// The maximum length of an append-only value at the time of this response.
-fn max_value_length(target: &Operation) -> u32 {
+fn value_length_bound_at_response(target: &Operation) -> u32 {
     match target.reply() {
-        Some(Reply::Found { value, .. }) => value.length(),
-        Some(Reply::Absent) => 0,
-        Some(Reply::Stored { .. } | Reply::Mismatch { .. } | Reply::Deleted { .. }) | None => u32::MAX,
+        Some(HistoryOperationReply::Found { value, .. }) => value.length(),
+        Some(HistoryOperationReply::Absent) => 0,
+        Some(
+            HistoryOperationReply::Stored { .. }
+            | HistoryOperationReply::Mismatch { .. }
+            | HistoryOperationReply::Deleted { .. },
+        )
+        | None => u32::MAX,
     }
 }
 
@@ -197,7 +211,8 @@ fn insert_unless_subsumed(
     unknown: u64,
 ) -> bool {
     let (known, state) = at;
-    let mut ways = configurations.range((known, state.with_lowest_version())..=at).flat_map(|(_, ways)| ways);
+    let mut ways =
+        configurations.range((known, state.with_version_bound_zeroed())..=at).flat_map(|(_, ways)| ways);
     if ways.any(|way| way & !unknown == 0) {
         return false;
     }

@@ -23,16 +23,16 @@ pub struct Operation {
     /// The key.
     pub key: KeyId,
     /// The request.
-    pub call: Call,
+    pub call: HistoryOperationRequest,
     /// The invocation time: the request was not sent before it.
     pub invoked_ns: u64,
     /// The outcome, and when it became known.
-    pub outcome: Outcome,
+    pub outcome: HistoryOperationOutcome,
 }
 
 /// The request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Call {
+pub enum HistoryOperationRequest {
     /// Store this value.
     Put(ValueFingerprint),
     /// Append this to the value; an absent key counts as empty.
@@ -52,7 +52,7 @@ pub enum Call {
 
 /// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub enum HistoryOperationOutcome {
     /// No response: the operation took effect once, may still take effect, or never will.
     Unknown,
     /// The operation was not executed, and never will be.
@@ -67,13 +67,13 @@ pub enum Outcome {
         /// The log index of the write, or of the state that was read; 0: not reported.
         index: u64,
         /// The response.
-        reply: Reply,
+        reply: HistoryOperationReply,
     },
 }
 
 /// The response to an executed operation. For an existing key, version 0 means that the version was not reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reply {
+pub enum HistoryOperationReply {
     /// To a put, an append, and a compare whose version matched.
     Stored {
         /// The key's new version.
@@ -104,40 +104,48 @@ impl Operation {
     /// Whether the operation can change the key.
     pub fn is_write(&self) -> bool {
         match self.call {
-            Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete => true,
-            Call::Get => false,
+            HistoryOperationRequest::Put(_)
+            | HistoryOperationRequest::Append(_)
+            | HistoryOperationRequest::Compare { .. }
+            | HistoryOperationRequest::Delete => true,
+            HistoryOperationRequest::Get => false,
         }
     }
 
     /// When its outcome was known, if that ever was.
     pub fn returned_ns(&self) -> Option<u64> {
         match self.outcome {
-            Outcome::Unknown => None,
-            Outcome::Refused { returned_ns } | Outcome::Done { returned_ns, .. } => Some(returned_ns),
+            HistoryOperationOutcome::Unknown => None,
+            HistoryOperationOutcome::Refused { returned_ns }
+            | HistoryOperationOutcome::Done { returned_ns, .. } => Some(returned_ns),
         }
     }
 
     /// Its log index, if reported.
-    pub fn index(&self) -> Option<u64> {
+    pub fn log_index(&self) -> Option<u64> {
         match self.outcome {
-            Outcome::Done { index: 0, .. } | Outcome::Unknown | Outcome::Refused { .. } => None,
-            Outcome::Done { index, .. } => Some(index),
+            HistoryOperationOutcome::Done { index: 0, .. }
+            | HistoryOperationOutcome::Unknown
+            | HistoryOperationOutcome::Refused { .. } => None,
+            HistoryOperationOutcome::Done { index, .. } => Some(index),
         }
     }
 
     /// Its response, if there was one.
-    pub fn reply(&self) -> Option<Reply> {
+    pub fn reply(&self) -> Option<HistoryOperationReply> {
         match self.outcome {
-            Outcome::Unknown | Outcome::Refused { .. } => None,
-            Outcome::Done { reply, .. } => Some(reply),
+            HistoryOperationOutcome::Unknown | HistoryOperationOutcome::Refused { .. } => None,
+            HistoryOperationOutcome::Done { reply, .. } => Some(reply),
         }
     }
 
     /// The value that it tried to write.
-    pub fn written(&self) -> Option<ValueFingerprint> {
+    pub fn value_to_write(&self) -> Option<ValueFingerprint> {
         match self.call {
-            Call::Put(value) | Call::Append(value) | Call::Compare { value, .. } => Some(value),
-            Call::Delete | Call::Get => None,
+            HistoryOperationRequest::Put(value)
+            | HistoryOperationRequest::Append(value)
+            | HistoryOperationRequest::Compare { value, .. } => Some(value),
+            HistoryOperationRequest::Delete | HistoryOperationRequest::Get => None,
         }
     }
 }
@@ -151,7 +159,7 @@ impl fmt::Display for Operation {
 
 /// The last get of a key with the full value, which shows the order of all appends in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FinalValue {
+pub struct FinalReadOfKey {
     /// The position of that get in the history.
     pub position: usize,
     /// Empty where the key is absent.
@@ -164,12 +172,12 @@ pub struct OperationHistory {
     names: Vec<Arc<[u8]>>,
     ids: BTreeMap<Arc<[u8]>, KeyId>,
     operations: Vec<Operation>,
-    last: BTreeMap<KeyId, FinalValue>,
+    last: BTreeMap<KeyId, FinalReadOfKey>,
 }
 
 impl OperationHistory {
     /// The id of this key, assigned on first use.
-    pub fn key(&mut self, name: &[u8]) -> KeyId {
+    pub fn intern_key(&mut self, name: &[u8]) -> KeyId {
         if let Some(id) = self.ids.get(name) {
             return *id;
         }
@@ -180,7 +188,7 @@ impl OperationHistory {
     }
 
     /// The key with this id; empty if the history has none.
-    pub fn name(&self, key: KeyId) -> &[u8] {
+    pub fn key_name(&self, key: KeyId) -> &[u8] {
         self.names.get(key.0 as usize).map_or(&[], |name| name)
     }
 
@@ -196,7 +204,7 @@ impl OperationHistory {
     }
 
     /// Sets the outcome of the operation at `position`.
-    pub fn end(&mut self, position: usize, outcome: Outcome) {
+    pub fn set_outcome(&mut self, position: usize, outcome: HistoryOperationOutcome) {
         if let Some(operation) = self.operations.get_mut(position) {
             operation.outcome = outcome;
         }
@@ -218,26 +226,26 @@ impl OperationHistory {
     }
 
     /// Marks the get at `position` as the last of its key. `value` is what it read, empty if the key was absent.
-    pub fn set_last(&mut self, position: usize, value: Vec<u8>) {
+    pub fn set_final_read(&mut self, position: usize, value: Vec<u8>) {
         if let Some(operation) = self.operations.get(position) {
-            self.last.insert(operation.key, FinalValue { position, value });
+            self.last.insert(operation.key, FinalReadOfKey { position, value });
         }
     }
 
     /// The last get of a key, where there was one.
-    pub fn last(&self, key: KeyId) -> Option<&FinalValue> {
+    pub fn final_read(&self, key: KeyId) -> Option<&FinalReadOfKey> {
         self.last.get(&key)
     }
 
     /// Appends another client's history, translating its key ids.
     pub fn extend(&mut self, other: Self) {
-        let keys: Vec<KeyId> = other.names.iter().map(|name| self.key(name)).collect();
+        let keys: Vec<KeyId> = other.names.iter().map(|name| self.intern_key(name)).collect();
         let here = |key: KeyId| keys.get(key.0 as usize).copied().unwrap_or(key);
         let behind = self.operations.len();
         self.operations.extend(
             other.operations.into_iter().map(|operation| Operation { key: here(operation.key), ..operation }),
         );
-        let shifted = |last: FinalValue| FinalValue { position: last.position + behind, ..last };
+        let shifted = |last: FinalReadOfKey| FinalReadOfKey { position: last.position + behind, ..last };
         self.last.extend(other.last.into_iter().map(|(key, last)| (here(key), shifted(last))));
     }
 }
@@ -247,36 +255,49 @@ mod tests {
     use super::*;
 
     fn get(key: KeyId) -> Operation {
-        Operation { client: 1, number: 7, key, call: Call::Get, invoked_ns: 3, outcome: Outcome::Unknown }
+        Operation {
+            client: 1,
+            number: 7,
+            key,
+            call: HistoryOperationRequest::Get,
+            invoked_ns: 3,
+            outcome: HistoryOperationOutcome::Unknown,
+        }
     }
 
     #[test]
     fn merging_histories_translates_their_key_ids() {
         let (mut one, mut other) = (OperationHistory::default(), OperationHistory::default());
-        let (a, b) = (one.key(b"a"), one.key(b"b"));
-        assert_eq!((a, one.key(b"a")), (KeyId(0), KeyId(0)));
-        let there = other.key(b"b");
+        let (a, b) = (one.intern_key(b"a"), one.intern_key(b"b"));
+        assert_eq!((a, one.intern_key(b"a")), (KeyId(0), KeyId(0)));
+        let there = other.intern_key(b"b");
         assert_eq!(there, KeyId(0));
         one.push(get(a));
         let position = other.push(get(there));
-        other.set_last(position, b"x".to_vec());
+        other.set_final_read(position, b"x".to_vec());
         one.extend(other);
         assert_eq!(one.operations().iter().map(|found| found.key).collect::<Vec<_>>(), [a, b]);
-        assert_eq!(one.last(b), Some(&FinalValue { position: 1, value: b"x".to_vec() }));
-        assert_eq!(one.last(a), None);
-        assert_eq!((one.name(b), one.len(), one.keys().count()), (&b"b"[..], 2, 2));
-        assert_eq!(one.name(KeyId(9)), b"");
+        assert_eq!(one.final_read(b), Some(&FinalReadOfKey { position: 1, value: b"x".to_vec() }));
+        assert_eq!(one.final_read(a), None);
+        assert_eq!((one.key_name(b), one.len(), one.keys().count()), (&b"b"[..], 2, 2));
+        assert_eq!(one.key_name(KeyId(9)), b"");
     }
 
     #[test]
     fn the_outcome_of_a_recorded_operation_can_be_set_later() {
         let mut history = OperationHistory::default();
-        let key = history.key(b"a");
+        let key = history.intern_key(b"a");
         let position = history.push(get(key));
         assert_eq!(history.operations()[position].returned_ns(), None);
-        history.end(position, Outcome::Done { returned_ns: 5, index: 2, reply: Reply::Absent });
+        history.set_outcome(
+            position,
+            HistoryOperationOutcome::Done { returned_ns: 5, index: 2, reply: HistoryOperationReply::Absent },
+        );
         let done = history.operations()[position];
-        assert_eq!((done.returned_ns(), done.index(), done.reply()), (Some(5), Some(2), Some(Reply::Absent)));
+        assert_eq!(
+            (done.returned_ns(), done.log_index(), done.reply()),
+            (Some(5), Some(2), Some(HistoryOperationReply::Absent))
+        );
         assert_eq!(done.to_string(), "c1-000007");
     }
 

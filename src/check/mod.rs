@@ -21,8 +21,11 @@ mod tests;
 mod verdict;
 mod witness;
 
-pub use self::budget::{CheckCounts, SearchBudgetUse};
+pub use self::budget::{LinearizabilityCheckCounts, UndecidedCheckTally};
 pub use self::content::ValueFingerprint;
 pub use self::findings::{ViolationKind, Violations};
-pub use self::history::{Call, FinalValue, KeyId, Operation, OperationHistory, Outcome, Reply};
-pub use self::verdict::{LinearizabilityVerdict, check};
+pub use self::history::{
+    FinalReadOfKey, HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, KeyId,
+    Operation, OperationHistory,
+};
+pub use self::verdict::{LinearizabilityVerdict, run_linearizability_checkers};

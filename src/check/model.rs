@@ -1,7 +1,7 @@
 //! The sequential model of one key: the effect of each operation, and the responses that it may get.
 
 use super::content::ValueFingerprint;
-use super::history::{Call, Operation, Reply};
+use super::history::{HistoryOperationReply, HistoryOperationRequest, Operation};
 
 /// A key at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -48,28 +48,46 @@ impl ModelKeyVersion {
 
 impl ModelKeyState {
     /// The initial state of a key.
-    pub(super) const NEW: Self = Self::Absent(0);
+    pub(super) const INITIAL: Self = Self::Absent(0);
 
     /// The key's state after `operation`; `None` if this state contradicts the response. For an operation without a response,
     /// `None` means that it would change nothing.
     pub(super) fn step(self, operation: &Operation) -> Option<Self> {
         match operation.reply() {
             None => self.step_without_response(operation.call),
-            Some(Reply::Stored { version }) => self.step_stored(operation.call, version),
-            Some(Reply::Mismatch { current }) => match operation.call {
-                Call::Compare { version, .. } if version != current => self.narrowed_to_version(current),
-                Call::Compare { .. } | Call::Put(_) | Call::Append(_) | Call::Delete | Call::Get => None,
+            Some(HistoryOperationReply::Stored { version }) => {
+                self.step_acknowledged_store(operation.call, version)
+            }
+            Some(HistoryOperationReply::Mismatch { current }) => match operation.call {
+                HistoryOperationRequest::Compare { version, .. } if version != current => {
+                    self.narrowed_to_version(current)
+                }
+                HistoryOperationRequest::Compare { .. }
+                | HistoryOperationRequest::Put(_)
+                | HistoryOperationRequest::Append(_)
+                | HistoryOperationRequest::Delete
+                | HistoryOperationRequest::Get => None,
             },
-            Some(Reply::Deleted { existed }) => match (operation.call, existed) {
-                (Call::Delete, true) => self.after_delete(),
-                (Call::Delete, false) => self.narrowed_to_version(0),
-                (Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Get, _) => None,
+            Some(HistoryOperationReply::Deleted { existed }) => match (operation.call, existed) {
+                (HistoryOperationRequest::Delete, true) => self.after_delete(),
+                (HistoryOperationRequest::Delete, false) => self.narrowed_to_version(0),
+                (
+                    HistoryOperationRequest::Put(_)
+                    | HistoryOperationRequest::Append(_)
+                    | HistoryOperationRequest::Compare { .. }
+                    | HistoryOperationRequest::Get,
+                    _,
+                ) => None,
             },
-            Some(Reply::Absent) if operation.call == Call::Get => self.narrowed_to_version(0),
-            Some(Reply::Found { version, value }) if operation.call == Call::Get => {
+            Some(HistoryOperationReply::Absent) if operation.call == HistoryOperationRequest::Get => {
+                self.narrowed_to_version(0)
+            }
+            Some(HistoryOperationReply::Found { version, value })
+                if operation.call == HistoryOperationRequest::Get =>
+            {
                 self.narrowed_to_read(version, value)
             }
-            Some(Reply::Absent | Reply::Found { .. }) => None,
+            Some(HistoryOperationReply::Absent | HistoryOperationReply::Found { .. }) => None,
         }
     }
 
@@ -84,7 +102,7 @@ impl ModelKeyState {
 
     /// This state with the lower bound of its version relaxed to 0. Every state that sorts between the result and `self` has the
     /// same content, and allows every response that `self` allows.
-    pub(super) fn with_lowest_version(self) -> Self {
+    pub(super) fn with_version_bound_zeroed(self) -> Self {
         match self {
             Self::Present { value, version: ModelKeyVersion::Above(_) } => {
                 Self::Present { value, version: ModelKeyVersion::Above(0) }
@@ -94,39 +112,41 @@ impl ModelKeyState {
         }
     }
 
-    fn step_stored(self, call: Call, reported: u64) -> Option<Self> {
+    fn step_acknowledged_store(self, call: HistoryOperationRequest, reported: u64) -> Option<Self> {
         let before = match call {
-            Call::Put(_) | Call::Append(_) => self,
-            Call::Compare { version, .. } => self.narrowed_to_version(version)?,
-            Call::Delete | Call::Get => return None,
+            HistoryOperationRequest::Put(_) | HistoryOperationRequest::Append(_) => self,
+            HistoryOperationRequest::Compare { version, .. } => self.narrowed_to_version(version)?,
+            HistoryOperationRequest::Delete | HistoryOperationRequest::Get => return None,
         };
         let least = before.least_version();
         (reported == 0 || reported > least)
             .then(|| before.after_store(call, ModelKeyVersion::Above(least).narrowed_to(reported)))
     }
 
-    fn step_without_response(self, call: Call) -> Option<Self> {
+    fn step_without_response(self, call: HistoryOperationRequest) -> Option<Self> {
         match call {
-            Call::Put(_) | Call::Append(_) => {
+            HistoryOperationRequest::Put(_) | HistoryOperationRequest::Append(_) => {
                 Some(self.after_store(call, ModelKeyVersion::Above(self.least_version())))
             }
-            Call::Compare { version, .. } => {
+            HistoryOperationRequest::Compare { version, .. } => {
                 let matched = self.narrowed_to_version(version)?;
                 Some(matched.after_store(call, ModelKeyVersion::Above(matched.least_version())))
             }
-            Call::Delete => self.after_delete(),
-            Call::Get => None,
+            HistoryOperationRequest::Delete => self.after_delete(),
+            HistoryOperationRequest::Get => None,
         }
     }
 
     /// The state after a write that stores something.
-    fn after_store(self, call: Call, version: ModelKeyVersion) -> Self {
+    fn after_store(self, call: HistoryOperationRequest, version: ModelKeyVersion) -> Self {
         let value = match (call, self) {
-            (Call::Put(value) | Call::Compare { value, .. }, _) => value,
-            (Call::Append(_), Self::Any) => return Self::Any,
-            (Call::Append(more), Self::Absent(_)) => more,
-            (Call::Append(more), Self::Present { value, .. }) => value.followed_by(more),
-            (Call::Delete | Call::Get, _) => return self,
+            (HistoryOperationRequest::Put(value) | HistoryOperationRequest::Compare { value, .. }, _) => {
+                value
+            }
+            (HistoryOperationRequest::Append(_), Self::Any) => return Self::Any,
+            (HistoryOperationRequest::Append(more), Self::Absent(_)) => more,
+            (HistoryOperationRequest::Append(more), Self::Present { value, .. }) => value.followed_by(more),
+            (HistoryOperationRequest::Delete | HistoryOperationRequest::Get, _) => return self,
         };
         Self::Present { value, version }
     }

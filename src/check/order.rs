@@ -6,7 +6,7 @@
 //! | a register: never appended to | the versions                                       |
 //!
 //! Either order gives an operation a *place*. An operation invoked after another had returned must not have an earlier place: see
-//! [`RealTimeLowerBound`]. A key with both appends and puts, or with one token in two writes, shows no order and is left to the
+//! [`RealTimeOrderLowerBound`]. A key with both appends and puts, or with one token in two writes, shows no order and is left to the
 //! other checkers.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,24 +14,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::by_key::KeyHistory;
 use super::content::{PrefixFingerprints, ValueFingerprint};
 use super::findings::{ViolationKind, Violations};
-use super::history::{Call, Operation, Outcome, Reply};
-use super::real_time::RealTimeLowerBound;
+use super::history::{HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, Operation};
+use super::real_time::RealTimeOrderLowerBound;
 
 /// Checks one key; `false` where it shows no order.
-pub(super) fn check_write_order(key_history: &KeyHistory<'_>, findings: &mut Violations) -> bool {
+pub(super) fn check_order_shown_by_values(key_history: &KeyHistory<'_>, findings: &mut Violations) -> bool {
     let writes = || key_history.operations.iter().filter(|operation| operation.is_write());
     let tokens: BTreeMap<ValueFingerprint, &Operation> =
-        writes().filter_map(|write| Some((write.written()?, *write))).collect();
-    let is_log = writes().all(|write| matches!(write.call, Call::Append(_)));
-    let has_append = writes().any(|write| matches!(write.call, Call::Append(_)));
-    let unique = tokens.len() == writes().filter(|write| write.written().is_some()).count();
+        writes().filter_map(|write| Some((write.value_to_write()?, *write))).collect();
+    let is_log = writes().all(|write| matches!(write.call, HistoryOperationRequest::Append(_)));
+    let has_append = writes().any(|write| matches!(write.call, HistoryOperationRequest::Append(_)));
+    let unique = tokens.len() == writes().filter(|write| write.value_to_write().is_some()).count();
     if !unique || tokens.contains_key(&ValueFingerprint::EMPTY) || has_append && !is_log {
         return false;
     }
     match has_append {
         true => AppendOnlyKeyChecker::check(key_history, &tokens, findings),
         false => {
-            check_overwritten_key(key_history, &tokens, findings);
+            check_register_key(key_history, &tokens, findings);
             true
         }
     }
@@ -69,8 +69,8 @@ impl<'a> AppendOnlyKeyChecker<'a> {
         if !log.split_into_tokens(&last.value, tokens, findings) {
             return false;
         }
-        log.check_tokens(tokens, findings);
-        log.check_order(findings);
+        log.check_appends_in_final_value(tokens, findings);
+        log.check_real_time_append_order(findings);
         log.check_reads(tokens, findings);
         true
     }
@@ -86,7 +86,7 @@ impl<'a> AppendOnlyKeyChecker<'a> {
         let lengths: BTreeSet<u32> = tokens.keys().map(|token| token.length()).collect();
         let (mut start, mut unknown_bytes) = (0, false);
         while (start as usize) < value.len() {
-            let parts = lengths.iter().filter_map(|length| prefixes.part(start, *length));
+            let parts = lengths.iter().filter_map(|length| prefixes.substring(start, *length));
             let mut found = parts.filter_map(|part| Some((part, *tokens.get(&part)?)));
             let Some((token, append)) = found.next() else {
                 if !unknown_bytes {
@@ -101,7 +101,12 @@ impl<'a> AppendOnlyKeyChecker<'a> {
                 return false;
             }
             (start, unknown_bytes) = (start + token.length(), false);
-            self.record_token(token, append, prefixes.to(start).unwrap_or(ValueFingerprint::EMPTY), findings);
+            self.record_token(
+                token,
+                append,
+                prefixes.prefix(start).unwrap_or(ValueFingerprint::EMPTY),
+                findings,
+            );
         }
         true
     }
@@ -126,32 +131,45 @@ impl<'a> AppendOnlyKeyChecker<'a> {
     }
 
     /// Every acknowledged token is in the last value, and no refused one.
-    fn check_tokens(&self, tokens: &BTreeMap<ValueFingerprint, &'a Operation>, findings: &mut Violations) {
+    fn check_appends_in_final_value(
+        &self,
+        tokens: &BTreeMap<ValueFingerprint, &'a Operation>,
+        findings: &mut Violations,
+    ) {
         let name = &self.key_history.name;
         for (token, append) in tokens {
             let is_there = self.positions.contains_key(token);
             match append.outcome {
-                Outcome::Refused { .. } if is_there => {
+                HistoryOperationOutcome::Refused { .. } if is_there => {
                     findings.note(ViolationKind::NeverSent, || {
                         format!("{append} appears in {name} though it was refused")
                     });
                 }
-                Outcome::Done { returned_ns, .. } if !is_there && returned_ns < self.last.invoked_ns => {
+                HistoryOperationOutcome::Done { returned_ns, .. }
+                    if !is_there && returned_ns < self.last.invoked_ns =>
+                {
                     findings.note(ViolationKind::Lost, || format!("{append} is not in {name}"));
                 }
-                Outcome::Unknown | Outcome::Refused { .. } | Outcome::Done { .. } => {}
+                HistoryOperationOutcome::Unknown
+                | HistoryOperationOutcome::Refused { .. }
+                | HistoryOperationOutcome::Done { .. } => {}
             }
         }
     }
 
     /// A token that was acknowledged before another one was sent has the earlier place, and versions rise with places.
-    fn check_order(&self, findings: &mut Violations) {
+    fn check_real_time_append_order(&self, findings: &mut Violations) {
         let (mut latest_invoked, mut highest_version) = (0, 0);
         for (position, (append, _)) in (1..).zip(&self.order) {
             if self.position_of(append) != Some(position) {
                 continue;
             }
-            if let Outcome::Done { returned_ns, reply: Reply::Stored { version }, .. } = append.outcome {
+            if let HistoryOperationOutcome::Done {
+                returned_ns,
+                reply: HistoryOperationReply::Stored { version },
+                ..
+            } = append.outcome
+            {
                 if returned_ns < latest_invoked || version != 0 && version <= highest_version {
                     let name = &self.key_history.name;
                     findings
@@ -164,7 +182,7 @@ impl<'a> AppendOnlyKeyChecker<'a> {
     }
 
     fn position_of(&self, append: &Operation) -> Option<u64> {
-        self.positions.get(&append.written()?).copied()
+        self.positions.get(&append.value_to_write()?).copied()
     }
 
     fn check_reads(&self, tokens: &BTreeMap<ValueFingerprint, &'a Operation>, findings: &mut Violations) {
@@ -174,7 +192,7 @@ impl<'a> AppendOnlyKeyChecker<'a> {
             .collect();
         let mut placed = Vec::new();
         for read in &self.key_history.operations {
-            let Outcome::Done { returned_ns, .. } = read.outcome else { continue };
+            let HistoryOperationOutcome::Done { returned_ns, .. } = read.outcome else { continue };
             let Some((version, value)) = read.reply().and_then(read_result) else { continue };
             match self.ends.get(&value) {
                 Some(position) => placed.push((*read, returned_ns, version, *position)),
@@ -187,9 +205,15 @@ impl<'a> AppendOnlyKeyChecker<'a> {
             }
         }
         steps.extend(placed.iter().map(|(_, returned_ns, _, position)| (*returned_ns, *position)));
-        let floor = RealTimeLowerBound::new(steps);
+        let floor = RealTimeOrderLowerBound::new(steps);
         for (read, returned_ns, version, position) in placed {
-            self.check_read(read, returned_ns, (version, position), floor.at(read.invoked_ns), findings);
+            self.check_read(
+                read,
+                returned_ns,
+                (version, position),
+                floor.for_invocation_at(read.invoked_ns),
+                findings,
+            );
         }
     }
 
@@ -202,7 +226,7 @@ impl<'a> AppendOnlyKeyChecker<'a> {
         findings: &mut Violations,
     ) {
         let name = &self.key_history.name;
-        // `check_tokens` has counted what the last get lacks.
+        // `check_appends_in_final_value` has counted what the last get lacks.
         let is_last = *read == *self.last;
         if position < least && !is_last {
             findings.note(ViolationKind::StaleRead, || {
@@ -216,7 +240,8 @@ impl<'a> AppendOnlyKeyChecker<'a> {
         }
         // A log whose last token was acknowledged has the version that the acknowledgement named.
         let append = position.checked_sub(1).and_then(|before| self.order.get(before as usize));
-        if let Some(Reply::Stored { version: named }) = append.and_then(|(append, _)| append.reply())
+        if let Some(HistoryOperationReply::Stored { version: named }) =
+            append.and_then(|(append, _)| append.reply())
             && !is_last
             && named != version
             && named != 0
@@ -230,25 +255,27 @@ impl<'a> AppendOnlyKeyChecker<'a> {
 }
 
 /// The version and value that a get returned; 0 and empty if the key was absent.
-fn read_result(reply: Reply) -> Option<(u64, ValueFingerprint)> {
+fn read_result(reply: HistoryOperationReply) -> Option<(u64, ValueFingerprint)> {
     match reply {
-        Reply::Absent => Some((0, ValueFingerprint::EMPTY)),
-        Reply::Found { version, value } => Some((version, value)),
-        Reply::Stored { .. } | Reply::Mismatch { .. } | Reply::Deleted { .. } => None,
+        HistoryOperationReply::Absent => Some((0, ValueFingerprint::EMPTY)),
+        HistoryOperationReply::Found { version, value } => Some((version, value)),
+        HistoryOperationReply::Stored { .. }
+        | HistoryOperationReply::Mismatch { .. }
+        | HistoryOperationReply::Deleted { .. } => None,
     }
 }
 
 /// The version that a response proves the key to have had.
-fn version_of(reply: Reply) -> Option<u64> {
+fn version_of(reply: HistoryOperationReply) -> Option<u64> {
     match reply {
-        Reply::Stored { version } | Reply::Mismatch { current: version } | Reply::Found { version, .. } => {
-            Some(version).filter(|version| *version != 0)
-        }
-        Reply::Deleted { .. } | Reply::Absent => None,
+        HistoryOperationReply::Stored { version }
+        | HistoryOperationReply::Mismatch { current: version }
+        | HistoryOperationReply::Found { version, .. } => Some(version).filter(|version| *version != 0),
+        HistoryOperationReply::Deleted { .. } | HistoryOperationReply::Absent => None,
     }
 }
 
-fn check_overwritten_key(
+fn check_register_key(
     key_history: &KeyHistory<'_>,
     tokens: &BTreeMap<ValueFingerprint, &Operation>,
     findings: &mut Violations,
@@ -257,21 +284,22 @@ fn check_overwritten_key(
     let mut versions = VersionsOfWrittenValues::default();
     let mut steps = Vec::new();
     for operation in &key_history.operations {
-        let Outcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
+        let HistoryOperationOutcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
         let Some(version) = version_of(reply) else { continue };
         steps.push((returned_ns, version));
-        if let (Reply::Stored { .. }, Some(token)) = (reply, operation.written()) {
+        if let (HistoryOperationReply::Stored { .. }, Some(token)) = (reply, operation.value_to_write()) {
             versions.record_version(name, token, operation, version, findings);
         }
     }
-    let floor = RealTimeLowerBound::new(steps);
-    let removed = key_history.operations.iter().any(|operation| operation.call == Call::Delete);
+    let floor = RealTimeOrderLowerBound::new(steps);
+    let removed =
+        key_history.operations.iter().any(|operation| operation.call == HistoryOperationRequest::Delete);
     for operation in &key_history.operations {
-        let Outcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
-        let least = floor.at(operation.invoked_ns);
+        let HistoryOperationOutcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
+        let least = floor.for_invocation_at(operation.invoked_ns);
         let version = match reply {
-            Reply::Stored { version: 0 } | Reply::Deleted { .. } => continue,
-            Reply::Stored { version } => {
+            HistoryOperationReply::Stored { version: 0 } | HistoryOperationReply::Deleted { .. } => continue,
+            HistoryOperationReply::Stored { version } => {
                 if version <= least {
                     findings.note(ViolationKind::Reordered, || {
                         format!("{operation} as version {version} of {name}")
@@ -279,11 +307,13 @@ fn check_overwritten_key(
                 }
                 continue;
             }
-            Reply::Found { version: 0, .. } => continue,
-            Reply::Mismatch { current: 0 } | Reply::Absent if removed => continue,
-            Reply::Mismatch { current } => current,
-            Reply::Absent => 0,
-            Reply::Found { version, value } => {
+            HistoryOperationReply::Found { version: 0, .. } => continue,
+            HistoryOperationReply::Mismatch { current: 0 } | HistoryOperationReply::Absent if removed => {
+                continue;
+            }
+            HistoryOperationReply::Mismatch { current } => current,
+            HistoryOperationReply::Absent => 0,
+            HistoryOperationReply::Found { version, value } => {
                 let read = ObservedRead { returned_ns, version, value };
                 check_read_value(name, tokens, &read, &mut versions, findings);
                 version
@@ -316,8 +346,8 @@ fn check_read_value(
         None => findings
             .note(ViolationKind::NeverSent, || format!("a value of {} bytes in {name}", read.value.length())),
         Some(write)
-            if matches!(write.outcome, Outcome::Refused { .. })
-                || matches!(write.reply(), Some(Reply::Mismatch { .. }))
+            if matches!(write.outcome, HistoryOperationOutcome::Refused { .. })
+                || matches!(write.reply(), Some(HistoryOperationReply::Mismatch { .. }))
                 || write.invoked_ns > read.returned_ns =>
         {
             findings.note(ViolationKind::NeverSent, || format!("{write} in {name}, refused or not sent yet"));

@@ -1,12 +1,12 @@
 //! The real-time constraint on the order of operations.
 
 /// The lowest place in the order that an operation may have: the highest among operations that returned before its invocation.
-pub(super) struct RealTimeLowerBound {
+pub(super) struct RealTimeOrderLowerBound {
     /// (return time, highest place so far), sorted by time.
     steps: Vec<(u64, u64)>,
 }
 
-impl RealTimeLowerBound {
+impl RealTimeOrderLowerBound {
     /// From (returned, place) of operations, in any order.
     pub(super) fn new(mut steps: Vec<(u64, u64)>) -> Self {
         steps.sort_unstable();
@@ -19,7 +19,7 @@ impl RealTimeLowerBound {
     }
 
     /// The floor for an operation invoked at `invoked_ns`; 0 if no operation had returned by then.
-    pub(super) fn at(&self, invoked_ns: u64) -> u64 {
+    pub(super) fn for_invocation_at(&self, invoked_ns: u64) -> u64 {
         let before = self.steps.partition_point(|(returned, _)| *returned < invoked_ns);
         before.checked_sub(1).and_then(|step| self.steps.get(step)).map_or(0, |(_, position)| *position)
     }
@@ -31,8 +31,9 @@ mod tests {
 
     #[test]
     fn the_real_time_floor_is_the_highest_position_that_had_returned() {
-        let floor = RealTimeLowerBound::new(vec![(20, 3), (10, 5), (30, 7)]);
-        let at: Vec<u64> = [0, 10, 11, 20, 21, 30, 31].into_iter().map(|invoked| floor.at(invoked)).collect();
+        let floor = RealTimeOrderLowerBound::new(vec![(20, 3), (10, 5), (30, 7)]);
+        let at: Vec<u64> =
+            [0, 10, 11, 20, 21, 30, 31].into_iter().map(|invoked| floor.for_invocation_at(invoked)).collect();
         assert_eq!(
             at,
             [0, 0, 5, 5, 5, 5, 7],

@@ -1,19 +1,19 @@
 //! The search checker looks for any order that respects real time and explains the responses. It works key by key, in windows of
-//! time. A window ends when only operations that never get a response are pending, or after [`SEARCH_WINDOW_MAX`] operations. A
+//! time. A window ends when only operations that never get a response are pending, or after [`SEARCH_WINDOW_RESPONSES_MAX`] operations. A
 //! window that runs out of budget is counted as unknown, and the search resumes after it from an unknown state.
 //!
 //! This checker does not trust log indexes, and assumes only that versions increase. It is meant for few concurrent clients per
 //! key: eight clients with occasional indeterminate writes stay within the budget.
 
-use super::budget::SearchBudgetUse;
-use super::by_key::{KeyHistory, PossibleValues};
+use super::budget::UndecidedCheckTally;
+use super::by_key::{KeyHistory, PossibleAppendOnlyValues};
 use super::findings::{ViolationKind, Violations};
 use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
-use super::history::{Call, Operation, Outcome};
+use super::history::{HistoryOperationOutcome, HistoryOperationRequest, Operation};
 use super::model::ModelKeyState;
 
 /// The maximum number of responses in a window.
-const SEARCH_WINDOW_MAX: u64 = 200;
+const SEARCH_WINDOW_RESPONSES_MAX: u64 = 200;
 /// The maximum number of pending operations per key, including those that never get a response.
 const PENDING_OPERATIONS_MAX: usize = 64;
 /// Operations that a finding names at most.
@@ -22,18 +22,18 @@ const DESCRIBED_OPERATIONS_MAX: usize = 10;
 /// Checks one key, up to the first response that no order explains.
 pub(super) fn search_for_linearization(
     key_history: &KeyHistory<'_>,
-    possible_values: Option<&PossibleValues>,
+    possible_values: Option<&PossibleAppendOnlyValues>,
     findings: &mut Violations,
-) -> SearchBudgetUse {
+) -> UndecidedCheckTally {
     let mut search = KeyLinearizabilityChecker {
         key_history,
-        frontier: LinearizationFrontier::new(ModelKeyState::NEW, possible_values),
+        frontier: LinearizationFrontier::new(ModelKeyState::INITIAL, possible_values),
         pending: Vec::new(),
         free: u64::MAX,
         is_out_of_budget: false,
         has_too_many_pending: false,
         responses: 0,
-        windows: SearchBudgetUse::default(),
+        windows: UndecidedCheckTally::default(),
     };
     for (_, is_end, operation) in invocations_and_returns(key_history) {
         match is_end {
@@ -51,10 +51,10 @@ fn invocations_and_returns<'a>(key_history: &KeyHistory<'a>) -> Vec<(u64, bool, 
     let mut events = Vec::with_capacity(key_history.operations.len() * 2);
     for operation in &key_history.operations {
         match operation.outcome {
-            Outcome::Refused { .. } => {}
-            Outcome::Unknown if operation.call == Call::Get => {}
-            Outcome::Unknown => events.push((operation.invoked_ns, false, *operation)),
-            Outcome::Done { returned_ns, .. } => {
+            HistoryOperationOutcome::Refused { .. } => {}
+            HistoryOperationOutcome::Unknown if operation.call == HistoryOperationRequest::Get => {}
+            HistoryOperationOutcome::Unknown => events.push((operation.invoked_ns, false, *operation)),
+            HistoryOperationOutcome::Done { returned_ns, .. } => {
                 events.push((operation.invoked_ns, false, *operation));
                 events.push((returned_ns.max(operation.invoked_ns), true, *operation));
             }
@@ -76,7 +76,7 @@ struct KeyLinearizabilityChecker<'a> {
     has_too_many_pending: bool,
     /// Responses so far in this window.
     responses: u64,
-    windows: SearchBudgetUse,
+    windows: UndecidedCheckTally,
 }
 
 impl KeyLinearizabilityChecker<'_> {
@@ -99,7 +99,7 @@ impl KeyLinearizabilityChecker<'_> {
         self.free |= target.bit;
         if !self.is_out_of_budget {
             match self.frontier.check_response(target, &self.pending) {
-                ResponseCheck::Explained => self.retire_applied(),
+                ResponseCheck::Explained => self.retire_applied_unknown_writes(),
                 ResponseCheck::Impossible => {
                     findings.note(ViolationKind::NoOrder, || self.describe(operation));
                     return false;
@@ -108,16 +108,17 @@ impl KeyLinearizabilityChecker<'_> {
             }
         }
         let is_quiet = self.pending.iter().all(|pending| pending.operation.reply().is_none());
-        let is_full = self.responses >= SEARCH_WINDOW_MAX && !self.is_out_of_budget;
+        let is_full = self.responses >= SEARCH_WINDOW_RESPONSES_MAX && !self.is_out_of_budget;
         if (is_quiet || is_full) && !self.has_too_many_pending {
             self.close_window();
         }
         true
     }
 
-    fn retire_applied(&mut self) {
+    fn retire_applied_unknown_writes(&mut self) {
         let unknown = self.pending.iter().filter(|pending| pending.operation.reply().is_none());
-        let done = self.frontier.retire_applied(unknown.fold(0, |bits, pending| bits | pending.bit));
+        let done =
+            self.frontier.retire_applied_in_all_states(unknown.fold(0, |bits, pending| bits | pending.bit));
         if done != 0 {
             self.pending.retain(|pending| pending.bit & done == 0);
             self.free |= done;
@@ -129,7 +130,7 @@ impl KeyLinearizabilityChecker<'_> {
             return;
         }
         // A window that ran out of budget lasts until the key is quiet, and counts as all the windows that it spans.
-        let covered = self.responses.div_ceil(SEARCH_WINDOW_MAX);
+        let covered = self.responses.div_ceil(SEARCH_WINDOW_RESPONSES_MAX);
         self.windows.checks += covered;
         if self.is_out_of_budget {
             self.windows.unknown += covered;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::ops::AddAssign;
 
-use super::budget::CheckCounts;
+use super::budget::LinearizabilityCheckCounts;
 use super::findings::Violations;
 use super::history::OperationHistory;
 use super::{by_key, order, search, witness};
@@ -22,18 +22,19 @@ pub struct LinearizabilityVerdict {
     /// Findings of the search over all orders.
     pub search: Violations,
     /// How many checks each checker made.
-    pub checks: CheckCounts,
+    pub checks: LinearizabilityCheckCounts,
 }
 
 /// Runs all checkers on one history. Time and memory per operation are bounded.
-pub fn check(history: &OperationHistory) -> LinearizabilityVerdict {
+pub fn run_linearizability_checkers(history: &OperationHistory) -> LinearizabilityVerdict {
     let mut verdict =
         LinearizabilityVerdict { operations: history.len() as u64, ..LinearizabilityVerdict::default() };
-    witness::check_indexes(history, &mut verdict.witness);
+    witness::check_log_indexes_follow_real_time(history, &mut verdict.witness);
     for key_history in by_key::split_by_key(history) {
         verdict.keys += 1;
-        verdict.checks.ordered += u64::from(order::check_write_order(&key_history, &mut verdict.order));
-        let possible_values = key_history.possible_values();
+        verdict.checks.ordered +=
+            u64::from(order::check_order_shown_by_values(&key_history, &mut verdict.order));
+        let possible_values = key_history.possible_values_if_append_only();
         verdict.checks.answers +=
             witness::check_in_log_order(&key_history, possible_values.as_ref(), &mut verdict.witness);
         verdict.checks.windows +=
@@ -45,7 +46,7 @@ pub fn check(history: &OperationHistory) -> LinearizabilityVerdict {
 impl LinearizabilityVerdict {
     /// Whether there are no findings, and nearly every check finished within its budget.
     pub fn passed(&self) -> bool {
-        self.is_clean() && !self.checks.too_many_unknown()
+        self.is_clean() && !self.checks.has_too_many_undecided()
     }
 
     /// Whether there are no findings.
@@ -59,7 +60,7 @@ impl LinearizabilityVerdict {
     }
 
     /// Descriptions of each checker's first findings.
-    pub fn examples(&self) -> impl Iterator<Item = &str> {
+    pub fn violation_descriptions(&self) -> impl Iterator<Item = &str> {
         self.findings().into_iter().flat_map(|(_, findings)| &findings.examples).map(String::as_str)
     }
 }
@@ -80,7 +81,7 @@ impl AddAssign for LinearizabilityVerdict {
 impl fmt::Display for LinearizabilityVerdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { operations, keys, checks, .. } = self;
-        let CheckCounts { ordered, answers, windows } = checks;
+        let LinearizabilityCheckCounts { ordered, answers, windows } = checks;
         writeln!(f, "history     {operations} operations on {keys} keys")?;
         writeln!(
             f,
@@ -93,14 +94,14 @@ impl fmt::Display for LinearizabilityVerdict {
             answers.unknown, windows.unknown
         )?;
         for (name, findings) in self.findings() {
-            for (kind, count) in findings.kinds() {
+            for (kind, count) in findings.counts_by_kind_name() {
                 writeln!(f, "found       {count} {kind}, by {name}")?;
             }
         }
-        for example in self.examples() {
+        for example in self.violation_descriptions() {
             writeln!(f, "  {example}")?;
         }
-        f.write_str(match (self.is_clean(), checks.too_many_unknown()) {
+        f.write_str(match (self.is_clean(), checks.has_too_many_undecided()) {
             (true, false) => "nothing is wrong",
             (true, true) => "NOT PASSED: more than one check in a thousand of a kind is unknown",
             (false, _) => "NOT PASSED",

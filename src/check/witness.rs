@@ -1,13 +1,15 @@
 //! The witness checker uses the log index in each response. The indexes must agree with real time, and replaying a key's writes
 //! in index order must reproduce the responses. The other checkers do not trust the indexes.
 
-use super::budget::SearchBudgetUse;
-use super::by_key::{KeyHistory, PossibleValues};
+use super::budget::UndecidedCheckTally;
+use super::by_key::{KeyHistory, PossibleAppendOnlyValues};
 use super::findings::{ViolationKind, Violations};
 use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
-use super::history::{Call, Operation, OperationHistory, Outcome, Reply};
+use super::history::{
+    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, Operation, OperationHistory,
+};
 use super::model::{ModelKeyState, ModelKeyVersion};
-use super::real_time::RealTimeLowerBound;
+use super::real_time::RealTimeOrderLowerBound;
 
 /// The maximum number of indeterminate writes (those without a response) tracked per key. Each takes one bit of a mask, as does
 /// the operation being checked.
@@ -15,14 +17,14 @@ const UNKNOWN_OUTCOMES_MAX: u32 = 63;
 
 /// An operation invoked after another had returned must have a higher index; a read may have the same. No two writes share an
 /// index, and a key's version is the index of its last change.
-pub(super) fn check_indexes(history: &OperationHistory, findings: &mut Violations) {
+pub(super) fn check_log_indexes_follow_real_time(history: &OperationHistory, findings: &mut Violations) {
     let operations = history.operations();
-    let steps = operations.iter().filter_map(|done| Some((done.returned_ns()?, done.index()?))).collect();
-    let floor = RealTimeLowerBound::new(steps);
+    let steps = operations.iter().filter_map(|done| Some((done.returned_ns()?, done.log_index()?))).collect();
+    let floor = RealTimeOrderLowerBound::new(steps);
     let mut writes = Vec::new();
     for operation in operations {
-        let Some(index) = operation.index() else { continue };
-        let least = floor.at(operation.invoked_ns) + u64::from(operation.is_write());
+        let Some(index) = operation.log_index() else { continue };
+        let least = floor.for_invocation_at(operation.invoked_ns) + u64::from(operation.is_write());
         if index < least {
             let kind = if operation.is_write() { ViolationKind::Reordered } else { ViolationKind::StaleRead };
             findings.note(kind, || format!("{operation} at index {index}, expected at least {least}"));
@@ -30,7 +32,7 @@ pub(super) fn check_indexes(history: &OperationHistory, findings: &mut Violation
         if operation.is_write() {
             writes.push((index, operation));
         }
-        check_version(operation, index, findings);
+        check_version_against_log_index(operation, index, findings);
     }
     writes.sort_by_key(|(index, _)| *index);
     for pair in writes.windows(2) {
@@ -42,24 +44,24 @@ pub(super) fn check_indexes(history: &OperationHistory, findings: &mut Violation
     }
 }
 
-fn check_version(operation: &Operation, index: u64, findings: &mut Violations) {
+fn check_version_against_log_index(operation: &Operation, index: u64, findings: &mut Violations) {
     match operation.reply() {
-        Some(Reply::Stored { version }) if version != 0 && version != index => {
+        Some(HistoryOperationReply::Stored { version }) if version != 0 && version != index => {
             findings.note(ViolationKind::Reordered, || {
                 format!("{operation} at index {index} as version {version}")
             });
         }
-        Some(Reply::Found { version, .. }) if version > index => {
+        Some(HistoryOperationReply::Found { version, .. }) if version > index => {
             findings.note(ViolationKind::NeverSent, || {
                 format!("{operation} saw version {version} in the state at index {index}")
             });
         }
         Some(
-            Reply::Stored { .. }
-            | Reply::Mismatch { .. }
-            | Reply::Deleted { .. }
-            | Reply::Absent
-            | Reply::Found { .. },
+            HistoryOperationReply::Stored { .. }
+            | HistoryOperationReply::Mismatch { .. }
+            | HistoryOperationReply::Deleted { .. }
+            | HistoryOperationReply::Absent
+            | HistoryOperationReply::Found { .. },
         )
         | None => {}
     }
@@ -68,11 +70,11 @@ fn check_version(operation: &Operation, index: u64, findings: &mut Violations) {
 /// Replays one key in log order. Counts the responses that have an index.
 pub(super) fn check_in_log_order(
     key_history: &KeyHistory<'_>,
-    possible_values: Option<&PossibleValues>,
+    possible_values: Option<&PossibleAppendOnlyValues>,
     findings: &mut Violations,
-) -> SearchBudgetUse {
+) -> UndecidedCheckTally {
     let mut placed: Vec<(u64, &Operation)> =
-        key_history.operations.iter().filter_map(|done| Some((done.index()?, *done))).collect();
+        key_history.operations.iter().filter_map(|done| Some((done.log_index()?, *done))).collect();
     // A read at index n sees the write at n.
     placed.sort_by_key(|(index, operation)| (*index, !operation.is_write()));
     let checks = placed.len() as u64;
@@ -83,7 +85,7 @@ pub(super) fn check_in_log_order(
             break;
         }
     }
-    SearchBudgetUse { checks, unknown: replay.unchecked_responses }
+    UndecidedCheckTally { checks, unknown: replay.unchecked_responses }
 }
 
 struct LogOrderReplay<'a> {
@@ -98,24 +100,24 @@ struct LogOrderReplay<'a> {
 }
 
 impl<'a> LogOrderReplay<'a> {
-    fn new(key_history: &'a KeyHistory<'a>, possible_values: Option<&'a PossibleValues>) -> Self {
+    fn new(key_history: &'a KeyHistory<'a>, possible_values: Option<&'a PossibleAppendOnlyValues>) -> Self {
         // A write whose response has no index counts as indeterminate.
         let unplaced = |operation: &Operation| {
-            let may_be = !matches!(operation.outcome, Outcome::Refused { .. });
-            (may_be && operation.is_write() && operation.index().is_none())
-                .then_some(Operation { outcome: Outcome::Unknown, ..*operation })
+            let may_be = !matches!(operation.outcome, HistoryOperationOutcome::Refused { .. });
+            (may_be && operation.is_write() && operation.log_index().is_none())
+                .then_some(Operation { outcome: HistoryOperationOutcome::Unknown, ..*operation })
         };
         let mut not_yet_invoked: Vec<Operation> =
             key_history.operations.iter().filter_map(|write| unplaced(write)).collect();
         not_yet_invoked.sort_by_key(|operation| std::cmp::Reverse(operation.invoked_ns));
-        let frontier = LinearizationFrontier::new(ModelKeyState::NEW, possible_values);
+        let frontier = LinearizationFrontier::new(ModelKeyState::INITIAL, possible_values);
         let free = u64::MAX >> (u64::BITS - UNKNOWN_OUTCOMES_MAX);
         Self { key_history, frontier, not_yet_invoked, unknown: Vec::new(), free, unchecked_responses: 0 }
     }
 
-    /// `false`: the rest of the key cannot be checked, see [`track_invoked_writes`](Self::track_invoked_writes).
+    /// `false`: the rest of the key cannot be checked, see [`track_unknown_writes_invoked_by`](Self::track_unknown_writes_invoked_by).
     fn check_response(&mut self, operation: &Operation, index: u64, findings: &mut Violations) -> bool {
-        if !self.track_invoked_writes(operation.returned_ns().unwrap_or(u64::MAX)) {
+        if !self.track_unknown_writes_invoked_by(operation.returned_ns().unwrap_or(u64::MAX)) {
             return false;
         }
         self.frontier.reset_budget();
@@ -123,7 +125,7 @@ impl<'a> LogOrderReplay<'a> {
         match self.frontier.check_response(target, &self.unknown) {
             ResponseCheck::Explained => {
                 let bits = self.unknown.iter().fold(0, |bits, pending| bits | pending.bit);
-                let done = self.frontier.retire_applied(bits);
+                let done = self.frontier.retire_applied_in_all_states(bits);
                 self.unknown.retain(|pending| pending.bit & done == 0);
                 self.free |= done;
             }
@@ -131,18 +133,18 @@ impl<'a> LogOrderReplay<'a> {
                 let state = self.frontier.any_state().unwrap_or(ModelKeyState::Any);
                 findings
                     .note(classify_violation(state, operation), || self.describe(index, operation, state));
-                self.resume_after(operation);
+                self.reset_state_from_response(operation);
             }
             ResponseCheck::OutOfBudget => {
                 self.unchecked_responses += 1;
-                self.resume_after(operation);
+                self.reset_state_from_response(operation);
             }
         }
         true
     }
 
     /// Adds the indeterminate writes invoked by `returned_ns`, which may have taken effect. `false`: too many to track.
-    fn track_invoked_writes(&mut self, returned_ns: u64) -> bool {
+    fn track_unknown_writes_invoked_by(&mut self, returned_ns: u64) -> bool {
         while let Some(next) = self.not_yet_invoked.pop_if(|next| next.invoked_ns <= returned_ns) {
             let bit = self.free & self.free.wrapping_neg();
             if bit == 0 {
@@ -155,7 +157,7 @@ impl<'a> LogOrderReplay<'a> {
     }
 
     /// Continues from the state that the response implies, even if it contradicts the previous state.
-    fn resume_after(&mut self, operation: &Operation) {
+    fn reset_state_from_response(&mut self, operation: &Operation) {
         self.frontier.restart(ModelKeyState::Any.step(operation).unwrap_or(ModelKeyState::Any));
     }
 
@@ -169,27 +171,43 @@ impl<'a> LogOrderReplay<'a> {
 /// The operation, with the version that it stored set to its log index.
 fn with_version_at(operation: &Operation, index: u64) -> Operation {
     match operation.outcome {
-        Outcome::Done { returned_ns, index: reported, reply: Reply::Stored { .. } } => Operation {
-            outcome: Outcome::Done { returned_ns, index: reported, reply: Reply::Stored { version: index } },
+        HistoryOperationOutcome::Done {
+            returned_ns,
+            index: reported,
+            reply: HistoryOperationReply::Stored { .. },
+        } => Operation {
+            outcome: HistoryOperationOutcome::Done {
+                returned_ns,
+                index: reported,
+                reply: HistoryOperationReply::Stored { version: index },
+            },
             ..*operation
         },
-        Outcome::Done { .. } | Outcome::Unknown | Outcome::Refused { .. } => *operation,
+        HistoryOperationOutcome::Done { .. }
+        | HistoryOperationOutcome::Unknown
+        | HistoryOperationOutcome::Refused { .. } => *operation,
     }
 }
 
 /// Classifies a response that no order explains.
 fn classify_violation(state: ModelKeyState, operation: &Operation) -> ViolationKind {
     match (operation.call, operation.reply(), state) {
-        (Call::Put(_) | Call::Append(_), _, _) => ViolationKind::Reordered,
-        (Call::Compare { .. } | Call::Delete, _, _) => ViolationKind::Miscompared,
-        (Call::Get, Some(Reply::Found { version, .. }), _) if version < state.least_version() => {
+        (HistoryOperationRequest::Put(_) | HistoryOperationRequest::Append(_), _, _) => {
+            ViolationKind::Reordered
+        }
+        (HistoryOperationRequest::Compare { .. } | HistoryOperationRequest::Delete, _, _) => {
+            ViolationKind::Miscompared
+        }
+        (HistoryOperationRequest::Get, Some(HistoryOperationReply::Found { version, .. }), _)
+            if version < state.least_version() =>
+        {
             ViolationKind::StaleRead
         }
         (
-            Call::Get,
-            Some(Reply::Absent),
+            HistoryOperationRequest::Get,
+            Some(HistoryOperationReply::Absent),
             ModelKeyState::Present { version: ModelKeyVersion::Known(_), .. },
         ) => ViolationKind::StaleRead,
-        (Call::Get, _, _) => ViolationKind::TornRead,
+        (HistoryOperationRequest::Get, _, _) => ViolationKind::TornRead,
     }
 }

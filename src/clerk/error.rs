@@ -327,9 +327,9 @@ fn quota_advice(set_by: Option<QuotaSource>) -> String {
 
 fn limit_from_message(text: &str) -> Option<Limit> {
     let prefixes = [
-        (LimitError::KEY_EMPTY, Limit::KeyEmpty),
-        (LimitError::KEY_TOO_LONG, Limit::KeyLength),
-        (LimitError::VALUE_TOO_LONG, Limit::ValueLength),
+        (LimitError::KEY_EMPTY_MESSAGE, Limit::KeyEmpty),
+        (LimitError::KEY_TOO_LONG_MESSAGE_PREFIX, Limit::KeyLength),
+        (LimitError::VALUE_TOO_LONG_MESSAGE_PREFIX, Limit::ValueLength),
     ];
     // Servers up to 0.2.0 start the refusal of a read with an article.
     let text = text.strip_prefix("a ").unwrap_or(text);

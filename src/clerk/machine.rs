@@ -5,28 +5,29 @@
 //! 6.3). An attempt that was sent and got no definite response leaves a call *doubtful*: from then on only a response for the
 //! same sequence number, never a timeout, can show that the write was not applied.
 //!
-//! | module     | its job                                                                |
-//! |------------|----------------------------------------------------------------------|
-//! | `calls`    | the calls in flight, each in one state, and their timers               |
-//! | `links`    | connection events, and which server a call is sent to                  |
-//! | `search`   | finds the successor of a silent leader                                 |
-//! | `servers`  | the known servers: connections, suspicion, and the pauses of retries   |
-//! | `writes`   | assigns sequence numbers, as many at once as the window allows         |
-//! | `batches`  | sends concurrent writes as one request                                 |
-//! | `reads`    | how fresh a read must be, and which servers may serve it               |
-//! | `lent`     | which reads the map of the in-process node may serve                   |
-//! | `read_snapshots` | which server holds each read snapshot                            |
-//! | `sessions` | opening and closing the session                                        |
-//! | `responses` | what a response or a refusal means for its call, and how calls end     |
-//! | `turns`    | a transaction's unconfirmed reads, and its commit in a turn            |
-//! | `voids`    | settles a doubtful write that the leader refuses                       |
-//! | `private`  | what differs for a private map                                         |
-//! | `cluster`  | the client's current cluster, and which calls a cluster change ends    |
-//! | `close`    | which calls end when the client is closed                              |
-//! | `members`  | keeps the list of servers up to date                                   |
+//! | module           | its job                                                              |
+//! |------------------|----------------------------------------------------------------------|
+//! | `calls`          | the calls in flight, each in one state, and their timers             |
+//! | `links`          | connection events, and which server a call is sent to                |
+//! | `search`         | finds the successor of a silent leader                               |
+//! | `servers`        | the known servers: connections, suspicion, and the pauses of retries |
+//! | `writes`         | assigns sequence numbers, as many at once as the window allows       |
+//! | `batches`        | sends concurrent writes as one request                               |
+//! | `reads`          | how fresh a read must be, and which servers may serve it             |
+//! | `lent`           | which reads the map of the in-process node may serve                 |
+//! | `read_snapshots` | which server holds each read snapshot                                |
+//! | `sessions`       | opening and closing the session                                      |
+//! | `responses`      | what a response or a refusal means for its call, and how calls end   |
+//! | `turns`          | a transaction's unconfirmed reads, and its commit in a turn          |
+//! | `cancellations`  | settles a doubtful write that the leader refuses                     |
+//! | `private`        | what differs for a private map                                       |
+//! | `cluster`        | the client's current cluster, and which calls a cluster change ends  |
+//! | `close`          | which calls end when the client is closed                            |
+//! | `members`        | keeps the list of servers up to date                                 |
 
 mod batches;
 mod calls;
+mod cancellations;
 mod close;
 mod cluster;
 pub mod id_map;
@@ -43,7 +44,6 @@ pub mod sequences;
 pub mod servers;
 mod sessions;
 mod turns;
-mod voids;
 mod writes;
 
 use std::collections::BTreeMap;
@@ -54,19 +54,19 @@ use raftmap_storage::types::Index;
 
 pub(super) use self::batches::BATCHABLE_WRITE_BYTES_MAX;
 use self::batches::WriteBatcher;
-use self::calls::{Call, CallKind, CallState, CallTable, WritePayload};
+use self::calls::{CallKind, CallState, CallTable, ClientCall, WritePayload};
 use self::cluster::CurrentCluster;
-pub use self::cluster::ServerInfo;
+pub use self::cluster::ServerClusterInfo;
 use self::id_map::IdMap;
 pub use self::lent::{LentMap, LentMapLogClock, ReadFreshnessFloor};
 use self::members::MemberListRefresh;
 pub(super) use self::read_snapshots::READ_SNAPSHOT_CLOSE_TIMEOUT;
-use self::read_snapshots::ReadSnapshotServers;
+use self::read_snapshots::ReadSnapshotLocations;
 pub use self::reads::Reads;
 use self::sequences::SequenceNumbers;
 use self::servers::ServerList;
 pub use self::servers::{ConnectFailure, ConnectFailureKind, ServerAddress, ServerId};
-use self::sessions::SessionOpening;
+use self::sessions::OpenSessionRequestInFlight;
 use super::error::Limit;
 use crate::kv::{Command, SessionId, Transaction, UnencodedWrite};
 use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
@@ -152,12 +152,12 @@ pub struct ClientMachine {
     /// Why the latest attempt to open a session was refused.
     open_refusal: Option<Refusal>,
     /// The request to open a session, while one is in flight.
-    opening: Option<SessionOpening>,
+    opening: Option<OpenSessionRequestInFlight>,
     open_not_before: Duration,
     calls: CallTable,
     batches: WriteBatcher,
     member_refresh: MemberListRefresh,
-    holders: ReadSnapshotServers,
+    holders: ReadSnapshotLocations,
     /// The unanswered probes of a search for the leader: at most one request for each server.
     probes: BTreeMap<ServerId, u64>,
     requests: IdMap<u64, CallId>,
@@ -205,7 +205,7 @@ impl ClientMachine {
             calls: CallTable::default(),
             batches: WriteBatcher::default(),
             member_refresh: MemberListRefresh::default(),
-            holders: ReadSnapshotServers::default(),
+            holders: ReadSnapshotLocations::default(),
             probes: BTreeMap::new(),
             requests: IdMap::default(),
             seen: Index(0),
@@ -247,7 +247,7 @@ impl ClientMachine {
         ]
         .into_iter()
         .flatten()
-        .chain(self.servers.search_due_at())
+        .chain(self.servers.leader_search_due_at())
         .min()
         .filter(|at| *at != NO_DEADLINE)
     }
@@ -284,7 +284,8 @@ impl ClientMachine {
 
     /// The number of calls that have not ended.
     pub fn calls_in_flight(&self) -> usize {
-        self.calls.iter().filter(|(_, call)| !call.is_parked()).count() + self.batches.writes_in_flight()
+        self.calls.iter().filter(|(_, call)| !call.is_parked_with_unknown_outcome()).count()
+            + self.batches.writes_in_flight()
     }
 
     // ---- Calls ----
@@ -320,11 +321,16 @@ impl ClientMachine {
     /// from the limit on calls: a backlog of writes must not cost the client its locks.
     pub fn start_renewal(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
         let kind = CallKind::Write { number: None, change: WritePayload::Transaction(transaction) };
-        self.insert_call(now, Call::new(kind, deadline).into_urgent())
+        self.insert_call(now, ClientCall::new(kind, deadline).into_urgent())
     }
 
     /// Starts a query about the cluster, or an admin request.
-    pub fn start_request(&mut self, now: Duration, deadline: Duration, ask: RequestBody) -> CallId {
+    pub fn start_cluster_info_or_admin_call(
+        &mut self,
+        now: Duration,
+        deadline: Duration,
+        ask: RequestBody,
+    ) -> CallId {
         self.start_call(now, deadline, CallKind::NodeInfo(ask))
     }
 
@@ -340,13 +346,16 @@ impl ClientMachine {
         if let Some(outcome) = self.take_parked_outcome(call) {
             return self.finish_call(call, outcome);
         }
-        let Some(parked) = self.calls.get_mut(call).filter(|call| call.is_parked()) else { return };
+        let Some(parked) = self.calls.get_mut(call).filter(|call| call.is_parked_with_unknown_outcome())
+        else {
+            return;
+        };
         // A cluster change has removed its sequence number.
         if parked.doubtful && !parked.is_numbered_write() {
             return self.finish_call(call, CallOutcome::Expired);
         }
         // There may be room by now.
-        parked.void.iter_mut().for_each(|void| void.is_next = false);
+        parked.cancellation.iter_mut().for_each(|cancellation| cancellation.is_next = false);
         self.calls.set_deadline(call, deadline);
         self.calls.set_state(call, CallState::Ready);
         self.send_ready_calls();
@@ -362,10 +371,10 @@ impl ClientMachine {
     }
 
     fn start_call(&mut self, now: Duration, deadline: Duration, kind: CallKind) -> CallId {
-        self.insert_call(now, Call::new(kind, deadline))
+        self.insert_call(now, ClientCall::new(kind, deadline))
     }
 
-    fn insert_call(&mut self, now: Duration, call: Call) -> CallId {
+    fn insert_call(&mut self, now: Duration, call: ClientCall) -> CallId {
         self.flush_and_advance_time(now);
         let id = CallId(self.next_call);
         self.next_call += 1;
@@ -437,7 +446,7 @@ impl ClientMachine {
 
     /// The call ends without a response, which may make its server suspect.
     fn note_abandoned_request(&mut self, id: CallId) {
-        if let Some(&CallState::Sent { server, .. }) = self.calls.get(id).map(Call::state) {
+        if let Some(&CallState::Sent { server, .. }) = self.calls.get(id).map(ClientCall::state) {
             self.servers.record_abandoned_request(self.now, server);
         }
     }
@@ -458,7 +467,7 @@ impl ClientMachine {
 
     /// Resends the long polls that wait at a silent server. They would otherwise notice the silence only when their wait is over.
     fn resend_long_polls(&mut self, silent: ServerId) {
-        let waits = |call: &Call| matches!(*call.state(), CallState::Sent { server, at, .. } if server == silent && at > self.now);
+        let waits = |call: &ClientCall| matches!(*call.state(), CallState::Sent { server, at, .. } if server == silent && at > self.now);
         let waiting: Vec<_> = self.calls.iter().filter(|(_, call)| waits(call)).map(|(id, _)| id).collect();
         waiting.into_iter().for_each(|id| self.calls.set_state(id, CallState::Ready));
     }
@@ -503,7 +512,7 @@ impl ClientMachine {
         let (server, request) = (self.choose_server(id), self.next_request_id());
         let (body, is_since_0_4) = self.downgrade_request_for(server, body);
         // An old server's refusal would not name the request that it means, and would put other calls in doubt.
-        if body.needs_release_0_3() && !self.servers.is_since_0_3(server)
+        if body.needs_release_0_3() && !self.servers.supports_release_0_3_requests(server)
             || body.needs_release_0_4() && !is_since_0_4
         {
             return self.finish_call(
@@ -516,7 +525,7 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
         call.is_bound |= !is_unidentified;
         call.record_attempt(request, &body);
-        let body = turns::with_turn_ticket(body, call.turn.filter(|_| is_since_0_4));
+        let body = turns::attach_turn_id_to_transaction(body, call.turn.filter(|_| is_since_0_4));
         self.holders.record_request(&call.kind, request);
         self.requests.insert(request, id);
         // A long poll's response is not due before its wait is over.
@@ -559,7 +568,7 @@ impl ClientMachine {
         let Some(id) = self.requests.remove(&request) else { return };
         let Some(call) = self.calls.get_mut(id) else { return };
         let latest = call.attempts.last() == Some(&request);
-        call.rule_out_attempt(request);
+        call.mark_attempt_never_executed(request);
         if !call.is_sent() || !latest {
             return;
         }

@@ -121,7 +121,9 @@ impl Clerk {
             let left = self.with_deadline(end.remaining());
             left.read_index().await?;
             match left
-                .run_call(|machine, now, deadline| machine.start_request(now, deadline, RequestBody::Members))
+                .run_call(|machine, now, deadline| {
+                    machine.start_cluster_info_or_admin_call(now, deadline, RequestBody::Members)
+                })
                 .await?
             {
                 ResponseBody::Members(members) if members.leader == Some(members.node) => {
@@ -197,7 +199,7 @@ impl Clerk {
             left().read_index().await?;
             match left()
                 .run_call(|machine, now, deadline| {
-                    machine.start_request(now, deadline, RequestBody::NodeInfo)
+                    machine.start_cluster_info_or_admin_call(now, deadline, RequestBody::NodeInfo)
                 })
                 .await?
             {
@@ -343,7 +345,9 @@ impl Clerk {
     /// The cluster id that the server of the last call reports. Versions up to 0.2.0 report none.
     pub(crate) async fn reported_cluster_id(&self) -> Result<Option<ClusterUuid>> {
         match self
-            .run_call(|machine, now, deadline| machine.start_request(now, deadline, RequestBody::ClusterInfo))
+            .run_call(|machine, now, deadline| {
+                machine.start_cluster_info_or_admin_call(now, deadline, RequestBody::ClusterInfo)
+            })
             .await
         {
             Ok(ResponseBody::ClusterInfo(info)) => Ok(info.cluster_id),
@@ -361,7 +365,7 @@ impl Clerk {
     /// Sends an admin request to the leader once. Returns why it is not fulfilled yet; `None`: it is.
     pub(crate) async fn admin_request_once(&self, admin_request: AdminRequest) -> Result<Option<AdminError>> {
         let (id, ending) = self.start_call(|machine, now, deadline| {
-            machine.start_request(now, deadline, RequestBody::AdminRequest(admin_request))
+            machine.start_cluster_info_or_admin_call(now, deadline, RequestBody::AdminRequest(admin_request))
         });
         let _guard = ForgetCallOnDrop { shared: &self.shared, id: Some(id) };
         match ending.await.map_err(|_| self.shutdown_error())? {

@@ -41,10 +41,10 @@ use tokio::sync::oneshot;
 pub use self::bulk::load::{LoadCause, LoadError, Row};
 pub use self::bulk::put_many::PutManyError;
 pub use self::connection::connect::{ConnectError, ConnectOptions};
-pub(crate) use self::connection::driver::LinkEvents;
+pub(crate) use self::connection::driver::ConnectionEventForwarder;
 use self::connection::driver::{ClientCore, ClientDriverState};
 use self::connection::flush::{self, BatchDestination};
-use self::connection::inline::InlineReplica;
+use self::connection::inline::CallerThreadReplica;
 use self::connection::link::{Connector, LocalServer};
 use self::connection::shelf::LentMapCell;
 use self::error::{Error, Result};
@@ -156,17 +156,17 @@ impl Clerk {
     }
 
     /// A handle for the client's own requests, which try another server after `deadline`. A private map has no other.
-    pub(super) fn with_internal_deadline(&self, deadline: Duration) -> Self {
+    pub(super) fn with_failover_deadline(&self, deadline: Duration) -> Self {
         self.with_deadline(if self.is_private { NO_DEADLINE } else { deadline })
     }
 
     /// Has the node's own runtime flush the write batches that go to the in-process node.
-    pub(crate) fn flush_in_process_on(&self, runtime: &Handle) {
+    pub(crate) fn flush_local_node_batches_on(&self, runtime: &Handle) {
         flush::start_flush_task(&self.shared, BatchDestination::InProcess, runtime);
     }
 
     /// Lets blocking callers run this replica on their own threads.
-    pub(crate) fn set_inline_replica(&self, replica: Weak<dyn InlineReplica>) {
+    pub(crate) fn set_inline_replica(&self, replica: Weak<dyn CallerThreadReplica>) {
         let _set_once = self.shared.replica.set(replica);
     }
 
@@ -176,7 +176,10 @@ impl Clerk {
     }
 
     /// Attaches the in-process node as the client's first server.
-    pub(crate) fn attach_local_node(&self, local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>) {
+    pub(crate) fn attach_local_node(
+        &self,
+        local: impl FnOnce(ConnectionEventForwarder) -> Arc<dyn LocalServer>,
+    ) {
         self.shared.attach_local_node(local);
     }
 
@@ -244,7 +247,7 @@ impl Clerk {
                 return;
             }
             if !state.machine.local_node_has_cluster_id() {
-                state.identify_local_node(now);
+                state.poll_local_node_cluster_id(now);
             }
             if self.bound.is_some_and(|changes| changes != state.machine.cluster_changes()) {
                 let _received_below = sender.send(CallOutcome::ClusterChanged);

@@ -222,7 +222,7 @@ impl Drop for OpenReadSnapshot {
     /// Sends the request without waiting. If it is lost, the snapshot expires.
     fn drop(&mut self) {
         let (close, reads) = (Query::Snapshot(ReadSnapshotRequest::Close(self.id).into()), self.clerk.reads);
-        let clerk = self.clerk.with_internal_deadline(READ_SNAPSHOT_CLOSE_TIMEOUT);
+        let clerk = self.clerk.with_failover_deadline(READ_SNAPSHOT_CLOSE_TIMEOUT);
         let _unawaited =
             clerk.start_call(|machine, now, deadline| machine.start_read(now, deadline, close, reads));
     }

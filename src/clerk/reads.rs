@@ -6,7 +6,7 @@ use std::sync::Arc;
 use raftmap_storage::types::Index;
 use tokio::task::coop::consume_budget;
 
-use super::connection::shelf::LentMapHandle;
+use super::connection::shelf::LentMapWithStartTime;
 use super::error::Result;
 use super::{Clerk, Reads, copy_to_bytes, too_large_error, unexpected_response};
 use crate::kv::{KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, ReadSnapshotQuery, Scan, Versioned};
@@ -179,7 +179,7 @@ impl Clerk {
     }
 
     /// The index of a state that is as fresh as `reads` requires.
-    pub(super) async fn applied_index_for(&self, reads: Reads) -> Result<u64> {
+    pub(super) async fn applied_index_for_consistency(&self, reads: Reads) -> Result<u64> {
         match self.run_query(Query::Len, reads).await? {
             ResponseBody::Len { index, .. } => Ok(index.0),
             other => Err(unexpected_response(&other)),
@@ -201,10 +201,9 @@ impl Clerk {
         }
         self.read_from_lent_map(reads, |loan| {
             let map = &loan.lent.map;
-            let found = map
-                .get(key)
-                .ok()
-                .or_else(|| self.may_read_tables().then(|| map.blocking_clone().get(key).ok())?)?;
+            let found = map.get(key).ok().or_else(|| {
+                self.may_block_on_table_reads().then(|| map.clone_allowing_blocking_reads().get(key).ok())?
+            })?;
             Some((map.applied_index().0, found))
         })
     }
@@ -243,7 +242,7 @@ impl Clerk {
     }
 
     /// The lent map, to be read in place of a read snapshot within the range of `scan`.
-    pub(super) async fn lent_map_for_scan(&self, scan: &Scan) -> Result<Option<Arc<LentMapHandle>>> {
+    pub(super) async fn lent_map_for_scan(&self, scan: &Scan) -> Result<Option<Arc<LentMapWithStartTime>>> {
         check_key_length(self.prefix.len() + scan.longest_key())?;
         consume_budget().await;
         Ok(self.read_from_lent_map(self.reads, |loan| Some(loan.clone())))
@@ -252,26 +251,26 @@ impl Clerk {
     /// Reads from a [`lent_map_for_scan`](Self::lent_map_for_scan), as a server would from a read snapshot. `None`: the node must.
     pub(super) fn read_page_from_loan(
         &self,
-        loan: &LentMapHandle,
+        loan: &LentMapWithStartTime,
         read: fn(Scan) -> ReadSnapshotQuery,
         mut scan: Scan,
     ) -> Option<ResponseBody> {
         scan.prepend_prefix(&self.prefix);
         let (map, read) = (&loan.lent.map, read(scan));
-        let response = map
-            .read(&read)
-            .ok()
-            .or_else(|| self.may_read_tables().then(|| map.blocking_clone().read(&read).ok())?)?;
+        let response = map.serve_read_snapshot_query(&read).ok().or_else(|| {
+            self.may_block_on_table_reads()
+                .then(|| map.clone_allowing_blocking_reads().serve_read_snapshot_query(&read).ok())?
+        })?;
         let mut answer = ResponseBody::Snapshot { index: map.applied_index(), response };
         self.strip_prefix(&mut answer);
         Some(answer)
     }
 
     /// The answer of a lent map. `None`: the node must give it, which also deals with any error of a table.
-    pub(super) fn query_lent_map(&self, loan: &LentMapHandle, query: &Query) -> Option<ResponseBody> {
+    pub(super) fn query_lent_map(&self, loan: &LentMapWithStartTime, query: &Query) -> Option<ResponseBody> {
         let age = || loan.since.elapsed();
         match loan.lent.serve_query(query, age) {
-            Err(_) if self.may_read_tables() => {
+            Err(_) if self.may_block_on_table_reads() => {
                 loan.lent.blocking_clone_for(query).serve_query(query, age).ok()?
             }
             answer => answer.ok()?,
@@ -279,7 +278,7 @@ impl Clerk {
     }
 
     /// Whether this thread may wait for the disk: in a blocking call without a deadline. Any other call uses the cache alone.
-    fn may_read_tables(&self) -> bool {
+    fn may_block_on_table_reads(&self) -> bool {
         !self.has_deadline() && super::connection::inline::may_block()
     }
 
@@ -287,7 +286,7 @@ impl Clerk {
     pub(super) fn read_from_lent_map<T>(
         &self,
         reads: Reads,
-        read: impl FnOnce(&Arc<LentMapHandle>) -> Option<T>,
+        read: impl FnOnce(&Arc<LentMapWithStartTime>) -> Option<T>,
     ) -> Option<T> {
         self.check_usable().ok()?;
         self.shared.read_from_lent_map(reads, self.bound, read)

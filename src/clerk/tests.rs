@@ -2,6 +2,7 @@
 //! outcome.
 
 mod batches;
+mod cancellations;
 mod cluster;
 mod locks;
 mod members;
@@ -11,7 +12,6 @@ mod reads;
 mod search;
 mod servers;
 mod sessions;
-mod voids;
 mod world;
 
 use std::net::SocketAddr;

@@ -117,7 +117,7 @@ impl Clerk {
     ) -> Result<Vec<Option<WithTtl>>> {
         let wanted =
             SelectTarget::Ttls(keys.into_iter().map(|key| SelectedKey(copy_to_bytes(key))).collect());
-        match self.select(ConditionalSelect { conditions: Vec::new(), wanted }).await? {
+        match self.conditional_read(ConditionalSelect { conditions: Vec::new(), wanted }).await? {
             (_, SelectResult::Ttls(ttls)) => Ok(ttls),
             (_, other) => Err(unexpected_response(&other)),
         }

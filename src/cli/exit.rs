@@ -50,7 +50,7 @@ impl From<ProcessExitCode> for ExitCode {
     }
 }
 
-pub(crate) type Outcome = Result<CliExitCode, CliFailure>;
+pub(crate) type CliCommandResult = Result<CliExitCode, CliFailure>;
 
 /// An error message with its exit code.
 #[derive(Debug)]

@@ -44,7 +44,7 @@ pub(super) fn init_logging(command: &CliSubcommand) {
     let layer = tracing_subscriber::fmt::layer().with_writer(|| stderr::StderrLogWriter).with_ansi(false);
     let (registry, targets) = (tracing_subscriber::registry(), targets.unwrap_or(usual));
     if matches!(command, CliSubcommand::Serve(args) if args.log_format == serve::LogFormat::Json) {
-        let targets = targets.with_target(stderr::NOTE_LOG_TARGET, LevelFilter::INFO);
+        let targets = targets.with_target(stderr::CLI_MESSAGE_LOG_TARGET, LevelFilter::INFO);
         registry.with(layer.json().flatten_event(true)).with(targets).init();
         stderr::use_json_on_stderr();
     } else {

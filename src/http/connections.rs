@@ -20,14 +20,14 @@ use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
-use super::routes::MonitoringSite;
+use super::routes::MonitoringHttpServerState;
 
 const HTTP_CONNECTIONS_MAX: u64 = 128;
 /// Connections get at most this share of the file descriptors. The write-ahead log must never lack one.
-const OPEN_FILE_LIMIT_DIVISOR: u64 = 16;
-/// The listener pauses this long after every [`ACCEPTS_AT_ONCE`] connections.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(4);
-const ACCEPTS_AT_ONCE: usize = 8;
+const OPEN_FILE_LIMIT_DIVISOR_FOR_HTTP: u64 = 16;
+/// The listener pauses this long after every [`HTTP_ACCEPTS_BETWEEN_PAUSES`] connections.
+const PAUSE_BETWEEN_ACCEPT_BATCHES: Duration = Duration::from_millis(4);
+const HTTP_ACCEPTS_BETWEEN_PAUSES: usize = 8;
 /// Between two requests that wait in line.
 const PAUSE_BETWEEN_HTTP_REQUESTS: Duration = Duration::from_millis(1);
 /// For a request's head, and so also for an idle connection.
@@ -38,19 +38,19 @@ const HTTP_HEADER_FIELDS_MAX: usize = 100;
 
 /// What a connection is doing.
 #[derive(Default)]
-struct ConnectionActivity {
+struct HttpConnectionRequestFlags {
     has_asked: AtomicBool,
     awaits_response: AtomicBool,
 }
 
-pub(super) async fn accept_connections(socket: TcpListener, site: Arc<MonitoringSite>) {
+pub(super) async fn accept_connections(socket: TcpListener, site: Arc<MonitoringHttpServerState>) {
     let (mut tasks, queue) = (JoinSet::new(), Arc::new(Mutex::new(())));
-    let mut open = VecDeque::<(AbortHandle, Arc<ConnectionActivity>)>::new();
+    let mut open = VecDeque::<(AbortHandle, Arc<HttpConnectionRequestFlags>)>::new();
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let most = (files / OPEN_FILE_LIMIT_DIVISOR).clamp(2, HTTP_CONNECTIONS_MAX) as usize;
+    let most = (files / OPEN_FILE_LIMIT_DIVISOR_FOR_HTTP).clamp(2, HTTP_CONNECTIONS_MAX) as usize;
     loop {
         // The latest connections have had no turn to read their request yet.
-        let young = ACCEPTS_AT_ONCE.min(most / 2);
+        let young = HTTP_ACCEPTS_BETWEEN_PAUSES.min(most / 2);
         for _ in 0..young {
             let accepted = socket.accept().await;
             let Ok((stream, _)) =
@@ -60,27 +60,28 @@ pub(super) async fn accept_connections(socket: TcpListener, site: Arc<Monitoring
             };
             open.retain(|(task, _)| !task.is_finished());
             if open.len() >= most {
-                let is_idle =
-                    |(_, activity): &(_, Arc<ConnectionActivity>)| !activity.awaits_response.load(Relaxed);
+                let is_idle = |(_, activity): &(_, Arc<HttpConnectionRequestFlags>)| {
+                    !activity.awaits_response.load(Relaxed)
+                };
                 let evicted = open.iter().take(most - young).position(is_idle).unwrap_or(0);
                 open.remove(evicted).into_iter().for_each(|(task, _)| task.abort());
             }
-            let activity = Arc::new(ConnectionActivity::default());
+            let activity = Arc::new(HttpConnectionRequestFlags::default());
             open.push_back((
                 tasks.spawn(serve_connection(stream, site.clone(), queue.clone(), activity.clone())),
                 activity,
             ));
         }
-        sleep(ACCEPT_PAUSE).await;
+        sleep(PAUSE_BETWEEN_ACCEPT_BATCHES).await;
         while tasks.try_join_next().is_some() {}
     }
 }
 
 async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    site: Arc<MonitoringSite>,
+    site: Arc<MonitoringHttpServerState>,
     queue: Arc<Mutex<()>>,
-    activity: Arc<ConnectionActivity>,
+    activity: Arc<HttpConnectionRequestFlags>,
 ) {
     let (site, queue, activity) = (&site, &queue, &activity);
     let service = service_fn(|request: hyper::Request<_>| async move {

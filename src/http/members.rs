@@ -16,7 +16,7 @@ pub(super) async fn own_status_row(monitor: &Monitor) -> Result<NodeStatusRow> {
     let report = monitor.report().await?;
     let listed = report.members.as_ref().and_then(|members| members.get(members.node)?.address.clone());
     let address = listed.unwrap_or_else(|| monitor.listen.clone());
-    Ok(NodeStatusRow::of(address.clone(), address, report))
+    Ok(NodeStatusRow::from_report(address.clone(), address, report))
 }
 
 /// This node's id, and a row for it and for each other member that it knows, ordered by id.
@@ -44,8 +44,8 @@ pub(super) async fn status_rows_of_all_members(monitor: &Monitor) -> Result<(u64
                         }),
                     )
                 }
-                Ok(report) => (id, NodeStatusRow::of(address.clone(), address, report)),
-                Err(why) => (id, NodeStatusRow::silent(address, why)),
+                Ok(report) => (id, NodeStatusRow::from_report(address.clone(), address, report)),
+                Err(why) => (id, NodeStatusRow::for_unreachable_server(address, why)),
             }
         });
     }

@@ -10,7 +10,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::{Method, Response, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::absences::MemberAbsences;
+use super::absences::LastSeenByMember;
 use super::history::{self, CounterSample, CounterSampleHistory};
 use super::lock;
 use super::members::{own_status_row, status_rows_of_all_members};
@@ -22,7 +22,7 @@ const HTTP_RESPONSE_CACHE_TIME: Duration = Duration::from_millis(250);
 /// For the node's part of a response.
 const NODE_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The metric that has the verdict of `/readyz`, up to its value.
-const READY_METRIC: &str =
+const READINESS_METRIC_TEXT_PREFIX: &str =
     "# HELP raftmap_ready 1 if this node is ready.\n# TYPE raftmap_ready gauge\nraftmap_ready";
 
 const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
@@ -50,7 +50,7 @@ impl HttpReply {
 
 /// The paths whose responses come from the node.
 #[derive(Clone, Copy)]
-enum NodeQuery {
+enum NodeBackedHttpRoute {
     Readiness,
     Metrics,
     Status,
@@ -61,17 +61,17 @@ type CachedResponse = tokio::sync::Mutex<Option<(Instant, HttpReply)>>;
 type MoreMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 
 #[derive(Default)]
-pub(super) struct MonitoringSite {
+pub(super) struct MonitoringHttpServerState {
     /// `None` while the node loads.
     pub(super) monitor: Mutex<Option<Monitor>>,
     pub(super) more_metrics: Mutex<Option<MoreMetrics>>,
     history: Mutex<CounterSampleHistory>,
-    absences: Mutex<MemberAbsences>,
-    /// The latest response to each [`NodeQuery`]. Requests wait here while one of them asks the node.
+    absences: Mutex<LastSeenByMember>,
+    /// The latest response to each [`NodeBackedHttpRoute`]. Requests wait here while one of them asks the node.
     latest: [Arc<CachedResponse>; 4],
 }
 
-impl MonitoringSite {
+impl MonitoringHttpServerState {
     pub(super) async fn respond(self: &Arc<Self>, method: &Method, path: &str) -> Response<Full<Bytes>> {
         let HttpReply(code, kind, body) = match path {
             _ if method != Method::GET && method != Method::HEAD => {
@@ -84,10 +84,10 @@ impl MonitoringSite {
                 HttpReply::unavailable(Error::Stopped)
             }
             "/livez" => HttpReply::text_line(StatusCode::OK, "live"),
-            "/readyz" => self.cached_reply(NodeQuery::Readiness).await,
-            "/metrics" => self.cached_reply(NodeQuery::Metrics).await,
-            "/status" => self.cached_reply(NodeQuery::Status).await,
-            "/status/cluster" => self.cached_reply(NodeQuery::Cluster).await,
+            "/readyz" => self.cached_reply(NodeBackedHttpRoute::Readiness).await,
+            "/metrics" => self.cached_reply(NodeBackedHttpRoute::Metrics).await,
+            "/status" => self.cached_reply(NodeBackedHttpRoute::Status).await,
+            "/status/cluster" => self.cached_reply(NodeBackedHttpRoute::Cluster).await,
             _ => HttpReply::text_line(
                 StatusCode::NOT_FOUND,
                 "no such path: try /, /livez, /readyz, /metrics or /status",
@@ -110,7 +110,7 @@ impl MonitoringSite {
         lock(&self.monitor).clone()
     }
 
-    async fn cached_reply(self: &Arc<Self>, query: NodeQuery) -> HttpReply {
+    async fn cached_reply(self: &Arc<Self>, query: NodeBackedHttpRoute) -> HttpReply {
         let Some(monitor) = self.monitor() else {
             return HttpReply::unavailable("the node is loading its data directory");
         };
@@ -131,33 +131,37 @@ impl MonitoringSite {
         refreshed.await.unwrap_or_else(HttpReply::unavailable)
     }
 
-    async fn query_node(&self, query: NodeQuery, monitor: &Monitor) -> Result<HttpReply> {
+    async fn query_node(&self, query: NodeBackedHttpRoute, monitor: &Monitor) -> Result<HttpReply> {
         let (mut object, verdict) = match query {
-            NodeQuery::Readiness => {
+            NodeBackedHttpRoute::Readiness => {
                 let verdict = monitor.readiness().await?;
                 let code = if verdict.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
                 return Ok(HttpReply::text_line(code, verdict));
             }
-            NodeQuery::Metrics => {
+            NodeBackedHttpRoute::Metrics => {
                 let is_ready = monitor.readiness().await.is_ok_and(|verdict| verdict.is_ready());
-                let own = format!("{}{READY_METRIC} {}\n", monitor.metrics_text().await?, u8::from(is_ready));
+                let own = format!(
+                    "{}{READINESS_METRIC_TEXT_PREFIX} {}\n",
+                    monitor.metrics_text().await?,
+                    u8::from(is_ready)
+                );
                 let more = lock(&self.more_metrics).clone();
                 return Ok(HttpReply::ok(
                     METRICS_CONTENT_TYPE,
                     own + &more.map(|more| more()).unwrap_or_default(),
                 ));
             }
-            NodeQuery::Status => {
+            NodeBackedHttpRoute::Status => {
                 let verdict = monitor.readiness().await?;
                 (status::status_json(&[own_status_row(monitor).await?])["nodes"][0].take(), verdict)
             }
-            NodeQuery::Cluster => {
+            NodeBackedHttpRoute::Cluster => {
                 let (rows, verdict) =
                     tokio::try_join!(status_rows_of_all_members(monitor), monitor.readiness())?;
                 let mut object = status::status_json(&rows.1);
                 (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).to_json());
                 let nodes = object["nodes"].as_array_mut().into_iter().flatten();
-                nodes.for_each(|node| lock(&self.absences).add_silence_to_status(node));
+                nodes.for_each(|node| lock(&self.absences).add_unreachable_seconds_to_json(node));
                 (object, verdict)
             }
         };
@@ -178,7 +182,7 @@ impl MonitoringSite {
     }
 }
 
-impl fmt::Debug for MonitoringSite {
+impl fmt::Debug for MonitoringHttpServerState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Site")
     }

@@ -10,7 +10,7 @@ use super::command::{Request, RequestId, SessionOwner};
 use super::command_ref::CommandRef;
 use super::operation::{BATCHED_TRANSACTION_TAG, OPERATION_OVERHEAD_BYTES, WriteOperation, WriteRef};
 use super::transaction::{Transact, Transaction};
-use crate::codec::{self, Reader, octets};
+use crate::codec::{self, ZeroCopyDecoder, octets};
 
 /// The most writes in a batch.
 pub const WRITES_PER_BATCH_MAX: usize = 128;
@@ -44,7 +44,7 @@ impl TryFrom<UncheckedWriteBatch> for WriteBatch {
     type Error = &'static str;
 
     fn try_from(UncheckedWriteBatch { first, commands }: UncheckedWriteBatch) -> Result<Self, Self::Error> {
-        let (mut rest, mut count, mut transactions) = (Reader(&commands), 0, 0);
+        let (mut rest, mut count, mut transactions) = (ZeroCopyDecoder(&commands), 0, 0);
         while !rest.0.is_empty() && count < WRITES_PER_BATCH_MAX {
             let operation = WriteOperation::read(&mut rest).ok_or("a write of the batch is malformed")?;
             transactions += usize::from(operation.is_transaction());
@@ -78,7 +78,7 @@ impl WriteBatch {
     /// A batch of one transaction that has passed its [check](Transaction::check). It may be too long to be sent.
     pub(crate) fn from_one_transaction(Transact { id, transaction }: &Transact) -> Self {
         let write = UnencodedWrite::Transaction(transaction);
-        let mut commands = Vec::with_capacity(write.length() + OPERATION_OVERHEAD_BYTES);
+        let mut commands = Vec::with_capacity(write.payload_bytes_bound() + OPERATION_OVERHEAD_BYTES);
         write.encode(&mut commands);
         Self { first: *id, commands: commands.into(), count: 1, transactions: 1 }
     }
@@ -105,7 +105,7 @@ impl WriteBatch {
 
     /// The writes in order, without copies.
     pub(crate) fn operations(&self) -> impl Iterator<Item = (RequestId, WriteOperation<'_>)> {
-        let mut rest = Reader(&self.commands);
+        let mut rest = ZeroCopyDecoder(&self.commands);
         (0..self.count)
             .map_while(move |position| Some((self.request_id_at(position), WriteOperation::read(&mut rest)?)))
     }
@@ -124,10 +124,10 @@ pub(crate) enum UnencodedWrite<'a> {
 }
 
 impl UnencodedWrite<'_> {
-    /// At least [`WriteOperation::length`].
-    pub(crate) fn length(&self) -> usize {
+    /// At least [`WriteOperation::payload_bytes`].
+    pub(crate) fn payload_bytes_bound(&self) -> usize {
         match self {
-            Self::Command(change) => WriteOperation::Command(*change).length(),
+            Self::Command(change) => WriteOperation::Command(*change).payload_bytes(),
             Self::Transaction(transaction) => transaction.encoded_length_bound(),
         }
     }
@@ -157,7 +157,7 @@ pub(crate) struct WriteBatchBuilder {
 impl WriteBatchBuilder {
     /// Adds a write, if there is room for it.
     pub(crate) fn try_push(&mut self, write: UnencodedWrite<'_>) -> bool {
-        let bytes = self.commands.len() + write.length() + OPERATION_OVERHEAD_BYTES;
+        let bytes = self.commands.len() + write.payload_bytes_bound() + OPERATION_OVERHEAD_BYTES;
         let has_room = self.count < WRITES_PER_BATCH_MAX && bytes <= BATCH_BYTES_MAX;
         if has_room {
             write.encode(&mut self.commands);

@@ -227,7 +227,7 @@ pub enum Request {
 
 impl Request {
     /// The owner and id of a request that is executed exactly once.
-    pub fn id(&self) -> Option<(SessionOwner, RequestId)> {
+    pub fn owner_and_request_id(&self) -> Option<(SessionOwner, RequestId)> {
         match self {
             Self::Write { owner, write: Write { id, .. } }
             | Self::Transact { owner, transact: Transact { id, .. } } => Some((*owner, *id)),

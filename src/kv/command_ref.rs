@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::command::{Command, WriteFingerprint};
 use super::limits::{LimitError, Limits};
-use crate::codec::{Reader, put_length_prefixed, put_varint};
+use crate::codec::{ZeroCopyDecoder, put_length_prefixed, put_varint};
 
 /// A [`Command`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,17 +56,17 @@ impl From<CommandRef<'_>> for Command {
 impl<'a> CommandRef<'a> {
     /// Decodes a [`Command`], whose variants are matched by their bincode tags.
     #[inline]
-    pub(super) fn read(rest: &mut Reader<'a>) -> Option<Self> {
-        let tag = rest.number()?;
-        let key = rest.octets()?;
+    pub(super) fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
+        let tag = rest.read_varint()?;
+        let key = rest.read_length_prefixed()?;
         let verb = match tag {
             0 => MapCommandKind::Put,
             1 => MapCommandKind::Append,
             2 => MapCommandKind::Delete,
-            3 => MapCommandKind::CompareAndPut { version: rest.number()? },
+            3 => MapCommandKind::CompareAndPut { version: rest.read_varint()? },
             _ => return None,
         };
-        let value = if verb == MapCommandKind::Delete { &[] } else { rest.octets()? };
+        let value = if verb == MapCommandKind::Delete { &[] } else { rest.read_length_prefixed()? };
         Some(Self { verb, key, value })
     }
 

@@ -12,7 +12,7 @@ use super::transaction::{
     CONDITIONS_AND_STEPS_MAX, Condition, PAIRS_COUNTED_OR_CLEARED_MAX, PUSHED_KEY_SUFFIX_DIGITS, Transaction,
     TransactionError, TransactionStep,
 };
-use crate::codec::Reader;
+use crate::codec::ZeroCopyDecoder;
 
 /// The bytes of a well-formed [`Transaction`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,25 +56,25 @@ pub(crate) enum KeyRangeEnd<'a> {
 }
 
 impl<'a> TransactionRef<'a> {
-    pub(super) fn read(rest: &mut Reader<'a>) -> Option<Self> {
+    pub(super) fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
         let (start, mut counted) = (rest.0, 0_u32);
-        for _ in 0..decode_part_count(rest)? {
+        for _ in 0..decode_condition_or_step_count(rest)? {
             counted = counted.saturating_add(decode_condition(rest, |_| Bytes::new())?.counted_pairs_max());
         }
-        let (step_count, steps_at) = (decode_part_count(rest)?, start.len() - rest.0.len());
+        let (step_count, steps_at) = (decode_condition_or_step_count(rest)?, start.len() - rest.0.len());
         (0..step_count).try_for_each(|_| TransactionStepRef::read(rest).map(drop))?;
         Some(Self { bytes: start.get(..start.len() - rest.0.len())?, steps_at, step_count, counted })
     }
 
     /// Copies of its conditions.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = Condition> + use<'a> {
-        let mut rest = Reader(self.bytes);
-        (0..decode_part_count(&mut rest).unwrap_or(0))
+        let mut rest = ZeroCopyDecoder(self.bytes);
+        (0..decode_condition_or_step_count(&mut rest).unwrap_or(0))
             .map_while(move |_| decode_condition(&mut rest, Bytes::copy_from_slice))
     }
 
     pub(crate) fn steps(&self) -> impl Iterator<Item = TransactionStepRef<'a>> + use<'a> {
-        let mut rest = Reader(self.bytes.get(self.steps_at..).unwrap_or_default());
+        let mut rest = ZeroCopyDecoder(self.bytes.get(self.steps_at..).unwrap_or_default());
         (0..self.step_count).map_while(move |_| TransactionStepRef::read(&mut rest))
     }
 
@@ -85,7 +85,8 @@ impl<'a> TransactionRef<'a> {
 
     /// Whether [`Transaction::check`] is sure to pass.
     pub(super) fn is_surely_within_limits(&self, limits: &Limits) -> bool {
-        let parts = decode_part_count(&mut Reader(self.bytes)).unwrap_or(0) + self.step_count;
+        let parts =
+            decode_condition_or_step_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0) + self.step_count;
         let (key_bytes, value_bytes) = (limits.key_bytes as usize, limits.value_bytes as usize);
         let fits = |TransactionStepRef { verb, key, value, .. }| {
             let added = if verb == TransactionStepKind::Insert { PUSHED_KEY_SUFFIX_DIGITS } else { 0 };
@@ -115,29 +116,29 @@ impl From<TransactionRef<'_>> for Transaction {
 impl<'a> TransactionStepRef<'a> {
     /// Decodes a [`TransactionStep`], whose variants are matched by their bincode tags.
     #[inline]
-    fn read(rest: &mut Reader<'a>) -> Option<Self> {
-        let tag = rest.number()?;
+    fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
+        let tag = rest.read_varint()?;
         if tag == 5 {
             let (key, end) = decode_key_range(rest)?;
             return Some(Self { verb: TransactionStepKind::Clear(end), key, value: &[], ttl_ms: None });
         }
-        let key = rest.octets()?;
+        let key = rest.read_length_prefixed()?;
         let (verb, value, has_ttl) = match tag {
-            0 => (TransactionStepKind::Put, rest.octets()?, true),
-            1 => (TransactionStepKind::Append, rest.octets()?, false),
+            0 => (TransactionStepKind::Put, rest.read_length_prefixed()?, true),
+            1 => (TransactionStepKind::Append, rest.read_length_prefixed()?, false),
             2 => (TransactionStepKind::Delete, &[][..], false),
-            3 => (TransactionStepKind::Add { by: rest.signed()? }, &[][..], true),
-            4 => (TransactionStepKind::Insert, rest.octets()?, true),
+            3 => (TransactionStepKind::Add { by: rest.read_zigzag_varint()? }, &[][..], true),
+            4 => (TransactionStepKind::Insert, rest.read_length_prefixed()?, true),
             6 => (TransactionStepKind::Touch, &[][..], true),
-            7 => (TransactionStepKind::Replace, rest.octets()?, false),
+            7 => (TransactionStepKind::Replace, rest.read_length_prefixed()?, false),
             _ => return None,
         };
-        let ttl_ms = if has_ttl { rest.optional(Reader::number)? } else { None };
+        let ttl_ms = if has_ttl { rest.read_option(ZeroCopyDecoder::read_varint)? } else { None };
         Some(Self { verb, key, value, ttl_ms })
     }
 
-    /// See [`TransactionStep::length`].
-    pub(super) fn length(&self) -> usize {
+    /// See [`TransactionStep::keys_and_value_bytes`].
+    pub(super) fn keys_and_value_bytes(&self) -> usize {
         let end = if let TransactionStepKind::Clear(KeyRangeEnd::Before(Some(end))) = self.verb {
             end.len()
         } else {
@@ -174,28 +175,33 @@ impl KeyRangeEnd<'_> {
     }
 }
 
-fn decode_part_count(rest: &mut Reader<'_>) -> Option<usize> {
-    usize::try_from(rest.number()?).ok().filter(|count| *count <= CONDITIONS_AND_STEPS_MAX)
+fn decode_condition_or_step_count(rest: &mut ZeroCopyDecoder<'_>) -> Option<usize> {
+    usize::try_from(rest.read_varint()?).ok().filter(|count| *count <= CONDITIONS_AND_STEPS_MAX)
 }
 
-fn decode_key_range<'a>(rest: &mut Reader<'a>) -> Option<(&'a [u8], KeyRangeEnd<'a>)> {
-    match (rest.number()?, rest.octets()?) {
+fn decode_key_range<'a>(rest: &mut ZeroCopyDecoder<'a>) -> Option<(&'a [u8], KeyRangeEnd<'a>)> {
+    match (rest.read_varint()?, rest.read_length_prefixed()?) {
         (0, prefix) => Some((prefix, KeyRangeEnd::WithPrefix)),
-        (1, start) => Some((start, KeyRangeEnd::Before(rest.optional(Reader::octets)?))),
+        (1, start) => {
+            Some((start, KeyRangeEnd::Before(rest.read_option(ZeroCopyDecoder::read_length_prefixed)?)))
+        }
         _ => None,
     }
 }
 
 /// Decodes a [`Condition`]. A caller that needs no keys and values passes a `copy` that drops them.
-fn decode_condition(rest: &mut Reader<'_>, copy: impl Fn(&[u8]) -> Bytes) -> Option<Condition> {
-    Some(match rest.number()? {
-        0 => Condition::At { key: copy(rest.octets()?), version: rest.number()? },
-        1 => Condition::Present { key: copy(rest.octets()?) },
-        2 => Condition::Holds { key: copy(rest.octets()?), value: copy(rest.octets()?) },
+fn decode_condition(rest: &mut ZeroCopyDecoder<'_>, copy: impl Fn(&[u8]) -> Bytes) -> Option<Condition> {
+    Some(match rest.read_varint()? {
+        0 => Condition::At { key: copy(rest.read_length_prefixed()?), version: rest.read_varint()? },
+        1 => Condition::Present { key: copy(rest.read_length_prefixed()?) },
+        2 => Condition::Holds {
+            key: copy(rest.read_length_prefixed()?),
+            value: copy(rest.read_length_prefixed()?),
+        },
         3 => {
             let (start, end) = decode_key_range(rest)?;
-            let pairs = u32::try_from(rest.number()?).ok()?..=u32::try_from(rest.number()?).ok()?;
-            Condition::Count { keys: end.into_keys(copy(start), copy), pairs, since: rest.number()? }
+            let pairs = u32::try_from(rest.read_varint()?).ok()?..=u32::try_from(rest.read_varint()?).ok()?;
+            Condition::Count { keys: end.into_keys(copy(start), copy), pairs, since: rest.read_varint()? }
         }
         _ => return None,
     })

@@ -13,7 +13,7 @@ use super::store::ttl::KEYS_EXPIRED_PER_TICK_MAX;
 use super::transaction::{Condition, Transaction};
 
 /// The version bound of the mark's condition. No log reaches this index.
-const LEASE_MARKER_VERSION: u64 = u64::from_be_bytes(*b"\xffleased!");
+const LEASE_MARK_SENTINEL_KEY_VERSION: u64 = u64::from_be_bytes(*b"\xffleased!");
 
 /// A leased key, with the expiry time that its lease has set.
 pub type LeasedKeyExpiry = (Bytes, LogTime);
@@ -22,7 +22,7 @@ impl Transaction {
     /// Marks the TTLs that this transaction sets as those of a lease.
     pub(crate) fn with_lease_mark(self) -> Self {
         let keys = Keys::Range { start: Bytes::new(), end: Some(Bytes::new()) };
-        self.when(Condition::Count { keys, pairs: 0..=0, since: LEASE_MARKER_VERSION })
+        self.when(Condition::Count { keys, pairs: 0..=0, since: LEASE_MARK_SENTINEL_KEY_VERSION })
     }
 
     pub(super) fn has_lease_mark(&self) -> bool {
@@ -33,7 +33,7 @@ impl Transaction {
 impl Condition {
     /// Whether this is the mark, which counts as a transaction's last condition.
     pub(super) fn is_lease_mark(&self) -> bool {
-        matches!(self, Self::Count { since: LEASE_MARKER_VERSION, .. })
+        matches!(self, Self::Count { since: LEASE_MARK_SENTINEL_KEY_VERSION, .. })
     }
 }
 

@@ -180,10 +180,10 @@ pub struct LimitsError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
 pub enum LimitError {
     /// The key is empty. Values may be empty, but the empty key marks the start of a scan.
-    #[error("{}, give it at least one byte", Self::KEY_EMPTY)]
+    #[error("{}, give it at least one byte", Self::KEY_EMPTY_MESSAGE)]
     KeyEmpty,
     /// The key is longer than [`Limits::key_bytes`].
-    #[error("{} {length} bytes is over the cluster's limit of {limit}", Self::KEY_TOO_LONG)]
+    #[error("{} {length} bytes is over the cluster's limit of {limit}", Self::KEY_TOO_LONG_MESSAGE_PREFIX)]
     KeyTooLong {
         /// Bytes of the key.
         length: u64,
@@ -191,7 +191,7 @@ pub enum LimitError {
         limit: u32,
     },
     /// The value, or the result of an append, is longer than [`Limits::value_bytes`].
-    #[error("{} {length} bytes is over the cluster's limit of {limit}", Self::VALUE_TOO_LONG)]
+    #[error("{} {length} bytes is over the cluster's limit of {limit}", Self::VALUE_TOO_LONG_MESSAGE_PREFIX)]
     ValueTooLong {
         /// Bytes of the value.
         length: u64,
@@ -203,7 +203,7 @@ pub enum LimitError {
 /// A server sends a refusal for a limit as text, and clients of every release identify the limit by these prefixes. They are
 /// part of the protocol; the text after them may be reworded.
 impl LimitError {
-    pub(crate) const KEY_EMPTY: &str = "key is empty";
-    pub(crate) const KEY_TOO_LONG: &str = "key of";
-    pub(crate) const VALUE_TOO_LONG: &str = "value of";
+    pub(crate) const KEY_EMPTY_MESSAGE: &str = "key is empty";
+    pub(crate) const KEY_TOO_LONG_MESSAGE_PREFIX: &str = "key of";
+    pub(crate) const VALUE_TOO_LONG_MESSAGE_PREFIX: &str = "value of";
 }

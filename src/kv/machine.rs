@@ -99,7 +99,12 @@ impl StateMachine {
         proposal: Proposal,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<ApplyOutcome> {
-        self.begin_entry(position, proposal.at, max_keys_expired_by(&proposal.request), observer)?;
+        self.advance_log_time_and_expire(
+            position,
+            proposal.at,
+            max_keys_expired_by(&proposal.request),
+            observer,
+        )?;
         match proposal.request {
             Request::Open { owner } => Ok(self.open_session(owner)),
             Request::Close { owner, session } => Ok(self.close_session(owner, session)),
@@ -167,11 +172,11 @@ impl StateMachine {
     ) -> ReadResult<ApplyOutcome> {
         match operation {
             WriteOperation::Command(change) => {
-                self.begin_entry(position, at, KEYS_EXPIRED_PER_WRITE_MAX, observer)?;
+                self.advance_log_time_and_expire(position, at, KEYS_EXPIRED_PER_WRITE_MAX, observer)?;
                 self.execute_command(owner, id, change, observer)
             }
             WriteOperation::Transaction(transaction) => {
-                self.begin_entry(
+                self.advance_log_time_and_expire(
                     position,
                     at,
                     KEYS_EXPIRED_PER_WRITE_MAX + transaction.step_count,
@@ -213,7 +218,7 @@ impl StateMachine {
         self.pairs.ttls.expired_keys(at).take(max_keys_expired_by(&request)).map(|key| key.to_vec()).collect()
     }
 
-    fn begin_entry(
+    fn advance_log_time_and_expire(
         &mut self,
         position: Position,
         at: LogTime,
@@ -315,11 +320,11 @@ impl StateMachine {
     ) -> ReadResult<Result<(Index, R), SessionError>> {
         Ok(match self.sessions.begin_request(owner, id, self.log_time, &self.limits) {
             Err(reason) => Err(reason),
-            Ok((Some(executed), _)) if executed.is_other_request(fingerprint) => {
+            Ok((Some(executed), _)) if executed.has_different_fingerprint(fingerprint) => {
                 Err(SessionError::NumberTaken)
             }
             Ok((Some(ExecutedRequest { at, reply, .. }), _)) => {
-                sometimes!("a write came twice and was answered from its session");
+                sometimes!("a duplicate write was answered from its session");
                 recall(reply).map(|result| (at, result)).ok_or(SessionError::NumberTaken)
             }
             Ok((None, vacancy)) => {
@@ -390,7 +395,7 @@ impl StateMachine {
     }
 
     /// Number of keys with a TTL.
-    pub fn ttls_len(&self) -> usize {
+    pub fn keys_with_ttl_count(&self) -> usize {
         self.pairs.ttls.expiries.len()
     }
 
@@ -415,8 +420,8 @@ impl StateMachine {
     }
 
     /// Number of cached replies that clients have not acknowledged, in all sessions.
-    pub fn replies_len(&self) -> usize {
-        self.sessions.replies_len()
+    pub fn cached_reply_count(&self) -> usize {
+        self.sessions.cached_reply_count()
     }
 
     /// The earliest log time at which a [`Request::Tick`] may remove a session; `None` if there are no sessions.
@@ -425,7 +430,7 @@ impl StateMachine {
     }
 
     /// This state, held still while the map goes on: for a snapshot, or for a digest taken elsewhere.
-    pub fn image(&self) -> SnapshotImage {
+    pub fn snapshot_image(&self) -> SnapshotImage {
         SnapshotImage::new(self.clone())
     }
 
@@ -435,7 +440,7 @@ impl StateMachine {
     /// # Errors
     /// A table cannot be read.
     pub fn digest(&self) -> ReadResult<[u8; 32]> {
-        self.image().digest()
+        self.snapshot_image().digest()
     }
 }
 

@@ -8,6 +8,7 @@
 
 mod batch;
 mod cached_reply;
+mod cancellation;
 mod command;
 mod command_ref;
 mod encoded;
@@ -27,7 +28,6 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod transaction;
-mod void;
 
 pub use self::batch::{BATCH_BYTES_MAX, WRITES_PER_BATCH_MAX, WriteBatch};
 pub(crate) use self::batch::{UnencodedWrite, WriteBatchBuilder};

@@ -6,14 +6,14 @@ use super::command_ref::CommandRef;
 use super::encoded::TransactionRef;
 use super::limits::Limits;
 use super::transaction::{Transact, TransactionError};
-use crate::codec::{Reader, put_varint};
+use crate::codec::{ZeroCopyDecoder, put_varint};
 
 /// The bincode tags of [`Request::Write`] and [`Request::Transact`].
 const WRITE_REQUEST_TAG: u8 = 2;
 const TRANSACT_REQUEST_TAG: u8 = 4;
 /// Precedes a transaction in a batch or a span, where a command begins with its own tag, 0 to 3.
 pub(super) const BATCHED_TRANSACTION_TAG: u8 = 4;
-/// The most bytes that the encoding adds to [`WriteOperation::length`]: a tag, two lengths and a version.
+/// The most bytes that the encoding adds to [`WriteOperation::payload_bytes`]: a tag, two lengths and a version.
 pub(super) const OPERATION_OVERHEAD_BYTES: usize = 1 + 3 * 9;
 /// The same for a write that is the first of a span, or a proposal: also the log time, a byte, the owner and the id.
 pub(super) const ENCODED_WRITE_OVERHEAD_BYTES: usize = 9 + (1 + 16 + 3 * 9) + OPERATION_OVERHEAD_BYTES;
@@ -36,7 +36,7 @@ pub(crate) struct WriteRef<'a> {
 impl<'a> WriteOperation<'a> {
     /// Decodes a write of a batch or a span.
     #[inline]
-    pub(super) fn read(rest: &mut Reader<'a>) -> Option<Self> {
+    pub(super) fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
         let Some(after) = rest.0.strip_prefix(&[BATCHED_TRANSACTION_TAG]) else {
             return CommandRef::read(rest).map(Self::Command);
         };
@@ -60,7 +60,7 @@ impl<'a> WriteOperation<'a> {
     }
 
     /// The bytes of a command's key and value, or of a transaction.
-    pub(super) fn length(&self) -> usize {
+    pub(super) fn payload_bytes(&self) -> usize {
         match self {
             Self::Command(change) => change.key.len() + change.value.len(),
             Self::Transaction(transaction) => transaction.bytes.len(),
@@ -97,8 +97,9 @@ impl<'a> WriteRef<'a> {
     /// Decodes the write in an encoded [`Proposal`](super::Proposal), with its log time. `None` for another kind of request and
     /// for malformed bytes; `Proposal::decode` distinguishes those.
     pub(super) fn read_proposal(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Self)> {
-        let mut rest = Reader(Some(bytes).filter(|bytes| bytes.len() <= limits.proposal_bytes())?);
-        let (at, [tag], (owner, id)) = (LogTime(rest.number()?), rest.array()?, read_request_id(&mut rest)?);
+        let mut rest = ZeroCopyDecoder(Some(bytes).filter(|bytes| bytes.len() <= limits.proposal_bytes())?);
+        let (at, [tag], (owner, id)) =
+            (LogTime(rest.read_varint()?), rest.read_byte_array()?, read_request_id(&mut rest)?);
         let operation = match tag {
             WRITE_REQUEST_TAG => WriteOperation::Command(CommandRef::read(&mut rest)?),
             TRANSACT_REQUEST_TAG => WriteOperation::Transaction(TransactionRef::read(&mut rest)?),
@@ -109,7 +110,7 @@ impl<'a> WriteRef<'a> {
 
     /// An entry's `kind`, and then the encoding of this write's [`Proposal`](super::Proposal).
     pub(crate) fn encode_entry_payload(&self, kind: u8, at: LogTime) -> Vec<u8> {
-        let mut out = Vec::with_capacity(1 + ENCODED_WRITE_OVERHEAD_BYTES + self.operation.length());
+        let mut out = Vec::with_capacity(1 + ENCODED_WRITE_OVERHEAD_BYTES + self.operation.payload_bytes());
         out.push(kind);
         put_varint(&mut out, at.0);
         out.push(if self.operation.is_transaction() { TRANSACT_REQUEST_TAG } else { WRITE_REQUEST_TAG });
@@ -135,9 +136,9 @@ impl From<WriteRef<'_>> for Request {
     }
 }
 
-pub(super) fn read_request_id(rest: &mut Reader<'_>) -> Option<(SessionOwner, RequestId)> {
-    let (owner, session) = (SessionOwner(rest.array()?), SessionId(rest.number()?));
-    Some((owner, RequestId { session, sequence: rest.number()?, acked_below: rest.number()? }))
+pub(super) fn read_request_id(rest: &mut ZeroCopyDecoder<'_>) -> Option<(SessionOwner, RequestId)> {
+    let (owner, session) = (SessionOwner(rest.read_byte_array()?), SessionId(rest.read_varint()?));
+    Some((owner, RequestId { session, sequence: rest.read_varint()?, acked_below: rest.read_varint()? }))
 }
 
 pub(super) fn encode_request_id(out: &mut Vec<u8>, owner: SessionOwner, id: RequestId) {

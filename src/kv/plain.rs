@@ -49,7 +49,7 @@ impl PairStore {
         }
         let mut is_of_lease = false;
         for (position, condition) in transaction.conditions().enumerate() {
-            if let Some(current) = self.found_if_unmet(&condition)? {
+            if let Some(current) = self.found_version_or_count_if_unmet(&condition)? {
                 return Ok(Some(Transacted::Unmet { condition: position, current }));
             }
             is_of_lease = condition.is_lease_mark();

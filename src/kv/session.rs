@@ -47,7 +47,7 @@ pub(super) struct ExecutedRequest {
 
 impl ExecutedRequest {
     /// Whether `asked` is known to differ from the executed request.
-    pub(super) fn is_other_request(&self, asked: WriteFingerprint) -> bool {
+    pub(super) fn has_different_fingerprint(&self, asked: WriteFingerprint) -> bool {
         self.fingerprint.is_some_and(|executed| executed != asked)
     }
 }
@@ -87,7 +87,7 @@ pub(super) struct ReplyCacheSlot<'a> {
 
 impl ReplyCacheSlot<'_> {
     pub(super) fn record(self, executed: ExecutedRequest) {
-        let position = self.session.replies_below(executed.sequence);
+        let position = self.session.count_replies_below(executed.sequence);
         self.session.replies.insert(position, executed);
         *self.replies += 1;
     }
@@ -98,7 +98,7 @@ impl Sessions {
         self.table.len()
     }
 
-    pub(super) fn replies_len(&self) -> usize {
+    pub(super) fn cached_reply_count(&self) -> usize {
         self.replies
     }
 
@@ -119,7 +119,7 @@ impl Sessions {
     /// Opens a session, unless the table is full.
     pub(super) fn open(&mut self, id: SessionId, owner: SessionOwner, now: LogTime, limits: &Limits) -> bool {
         if self.len() as u64 >= u64::from(limits.sessions) {
-            sometimes!("there were too many sessions for one more");
+            sometimes!("a session was refused at the session limit");
             return false;
         }
         let (last_used, queued) = (now, now);
@@ -187,7 +187,7 @@ impl Sessions {
     fn expire_or_requeue(&mut self, id: SessionId, now: LogTime, limits: &Limits) {
         match self.table.get_mut(&id) {
             Some(session) if !session.last_used.has_expired(limits.session_ttl_ms, now) => {
-                sometimes!("a session that was due had been used since");
+                sometimes!("a session queued for expiry had been used since");
                 let session = Arc::make_mut(session);
                 self.queue.remove(&(session.queued, id));
                 session.queued = session.last_used;
@@ -221,11 +221,11 @@ fn live_session<'a>(
 
 impl Session {
     pub(super) fn unacknowledged(&self) -> &[ExecutedRequest] {
-        &self.replies[self.replies_below(self.acked_below)..]
+        &self.replies[self.count_replies_below(self.acked_below)..]
     }
 
     /// How many replies are below `sequence`. The numbers seldom have gaps, and then no search is needed.
-    fn replies_below(&self, sequence: u64) -> usize {
+    fn count_replies_below(&self, sequence: u64) -> usize {
         let replies = &self.replies[..];
         let distance = replies.first().map_or(0, |first| sequence.saturating_sub(first.sequence));
         let most = distance.min(replies.len() as u64) as usize;
@@ -242,7 +242,8 @@ impl Session {
         if acked_below <= self.acked_below {
             return 0;
         }
-        let (before, acknowledged) = (self.replies_below(self.acked_below), self.replies_below(acked_below));
+        let (before, acknowledged) =
+            (self.count_replies_below(self.acked_below), self.count_replies_below(acked_below));
         self.acked_below = acked_below;
         if acknowledged * 4 >= self.replies.len() {
             self.replies.drain(..acknowledged);
@@ -257,7 +258,7 @@ impl Session {
     fn find_cached_reply(&self, sequence: u64, window: u32) -> Result<Option<ExecutedRequest>, SessionError> {
         let acked_below = self.acked_below;
         let Some(distance) = sequence.checked_sub(acked_below) else {
-            sometimes!("a write came again after its client had its answer");
+            sometimes!("a retry arrived after its client had acknowledged the reply");
             return Err(SessionError::BelowAcknowledged { acked_below });
         };
         if distance >= u64::from(window) {
@@ -265,6 +266,10 @@ impl Session {
                 below: acked_below.saturating_add(u64::from(window)),
             });
         }
-        Ok(self.replies.get(self.replies_below(sequence)).filter(|kept| kept.sequence == sequence).copied())
+        Ok(self
+            .replies
+            .get(self.count_replies_below(sequence))
+            .filter(|kept| kept.sequence == sequence)
+            .copied())
     }
 }

@@ -13,7 +13,7 @@ use super::command::{LogTime, Proposal, RequestId, SessionOwner};
 use super::operation::{
     ENCODED_WRITE_OVERHEAD_BYTES, WriteOperation, WriteRef, encode_request_id, read_request_id,
 };
-use crate::codec::{Reader, put_varint};
+use crate::codec::{ZeroCopyDecoder, put_varint};
 
 /// The decoded body of a span entry.
 #[derive(Debug)]
@@ -34,13 +34,14 @@ impl<'a> MultiWriteSpan<'a> {
     /// # Errors
     /// The bytes are anything but that many writes, and zeros.
     pub fn decode(count: usize, body: &'a [u8]) -> Result<Self, MalformedMultiWriteSpan> {
-        Self::read(count, Reader(body)).ok_or(MalformedMultiWriteSpan)
+        Self::read(count, ZeroCopyDecoder(body)).ok_or(MalformedMultiWriteSpan)
     }
 
-    fn read(count: usize, mut rest: Reader<'a>) -> Option<Self> {
-        let (at, mut writes) = (LogTime(rest.number()?), Vec::with_capacity(count.min(rest.0.len() / 2)));
+    fn read(count: usize, mut rest: ZeroCopyDecoder<'a>) -> Option<Self> {
+        let (at, mut writes) =
+            (LogTime(rest.read_varint()?), Vec::with_capacity(count.min(rest.0.len() / 2)));
         while writes.len() < count {
-            let ([more], (owner, first)) = (rest.array()?, read_request_id(&mut rest)?);
+            let ([more], (owner, first)) = (rest.read_byte_array()?, read_request_id(&mut rest)?);
             for sequence in first.sequence..=first.sequence.checked_add(more.into())? {
                 writes.push(WriteRef {
                     owner,
@@ -88,8 +89,8 @@ impl MultiWriteSpanBuilder {
     }
 
     /// An upper bound of its bytes with one more write.
-    pub(crate) fn bytes_bound_with(&self, operation: WriteOperation<'_>) -> usize {
-        self.bytes.len() + operation.length() + ENCODED_WRITE_OVERHEAD_BYTES
+    pub(crate) fn bytes_bound_with_added_write(&self, operation: WriteOperation<'_>) -> usize {
+        self.bytes.len() + operation.payload_bytes() + ENCODED_WRITE_OVERHEAD_BYTES
     }
 
     /// Adds a write. All writes get the log time of the first.
@@ -102,14 +103,14 @@ impl MultiWriteSpanBuilder {
                 self.bytes[offset] += 1;
                 offset
             }
-            Some(_) | None => self.begin_run(owner, id),
+            Some(_) | None => self.begin_same_session_run(owner, id),
         };
         self.run = id.sequence.checked_add(1).map(|sequence| (offset, (owner, RequestId { sequence, ..id })));
         operation.encode(&mut self.bytes);
         self.count += 1;
     }
 
-    fn begin_run(&mut self, owner: SessionOwner, id: RequestId) -> usize {
+    fn begin_same_session_run(&mut self, owner: SessionOwner, id: RequestId) -> usize {
         let offset = self.bytes.len();
         self.bytes.push(0);
         encode_request_id(&mut self.bytes, owner, id);
@@ -118,8 +119,9 @@ impl MultiWriteSpanBuilder {
 
     /// Its write with the log time, if it has exactly one.
     pub(crate) fn single_write(&self) -> Option<(LogTime, WriteRef<'_>)> {
-        let mut rest = Reader(Some(&self.bytes).filter(|_| self.count == 1)?);
-        let (at, [_], (owner, id)) = (LogTime(rest.number()?), rest.array()?, read_request_id(&mut rest)?);
+        let mut rest = ZeroCopyDecoder(Some(&self.bytes).filter(|_| self.count == 1)?);
+        let (at, [_], (owner, id)) =
+            (LogTime(rest.read_varint()?), rest.read_byte_array()?, read_request_id(&mut rest)?);
         Some((at, WriteRef { owner, id, operation: WriteOperation::read(&mut rest)? }))
     }
 
@@ -147,7 +149,7 @@ mod tests {
     fn build_span(writes: &[WriteRef<'_>]) -> MultiWriteSpanBuilder {
         let mut builder = MultiWriteSpanBuilder::default();
         for write in writes {
-            let bound = builder.bytes_bound_with(write.operation);
+            let bound = builder.bytes_bound_with_added_write(write.operation);
             builder.push(LogTime(9), *write);
             assert!(builder.bytes().len() <= bound);
         }
@@ -184,7 +186,7 @@ mod tests {
     fn a_span_entry_with_a_transaction_and_a_command_matches_its_golden_bytes() {
         // One condition: "k" exists. One step: add -1 to "n", without a TTL.
         let transaction = b"\x04\x01\x01\x01k\x01\x03\x01n\x01\0";
-        let operation = WriteOperation::read(&mut Reader(transaction)).unwrap();
+        let operation = WriteOperation::read(&mut ZeroCopyDecoder(transaction)).unwrap();
         let writes =
             [WriteRef { operation, ..write(1, 2, MapCommandKind::Put) }, write(1, 3, MapCommandKind::Delete)];
         let golden = [&[9, 1][..], &[1; 16], &[7, 2, 1], transaction, b"\x02\x01k"].concat();

@@ -20,7 +20,7 @@ pub const PAIRS_COUNTED_OR_CLEARED_MAX: u32 = 1_024;
 const PAIRS_COUNTED_PER_TRANSACTION_MAX: u64 = 4_096;
 /// The most bytes that the encoding adds to the keys and the value of a part. A count has two tags, a byte, two lengths, two
 /// bounds and a version.
-const TRANSACTION_PART_OVERHEAD_BYTES: usize = 3 + 2 * 9 + 2 * 5 + 9;
+const CONDITION_OR_STEP_OVERHEAD_BYTES: usize = 3 + 2 * 9 + 2 * 5 + 9;
 /// The number of digits that [`Transaction::push`] appends to a prefix.
 pub(super) const PUSHED_KEY_SUFFIX_DIGITS: usize = 19;
 
@@ -290,12 +290,12 @@ impl Condition {
     pub(super) fn longest_key(&self) -> usize {
         match self {
             Self::At { key, .. } | Self::Present { key } | Self::Holds { key, .. } => key.len(),
-            Self::Count { keys, .. } => keys.longest_bound(),
+            Self::Count { keys, .. } => keys.longest_bound_length(),
         }
     }
 
     /// The total length of the keys and the value.
-    pub(super) fn length(&self) -> usize {
+    pub(super) fn keys_and_value_bytes(&self) -> usize {
         match self {
             Self::At { key, .. } | Self::Present { key } => key.len(),
             Self::Holds { key, value } => key.len() + value.len(),
@@ -324,7 +324,7 @@ impl TransactionStep {
     }
 
     /// The total length of the keys and the value.
-    pub(super) fn length(&self) -> usize {
+    pub(super) fn keys_and_value_bytes(&self) -> usize {
         match self {
             Self::Put { key, value, .. }
             | Self::Append { key, value }
@@ -475,8 +475,9 @@ impl Transaction {
 
     /// The approximate memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
-        let conditions = self.conditions.iter().map(|condition| size_of::<Condition>() + condition.length());
-        let steps = self.steps.iter().map(|step| size_of::<TransactionStep>() + step.length());
+        let conditions =
+            self.conditions.iter().map(|condition| size_of::<Condition>() + condition.keys_and_value_bytes());
+        let steps = self.steps.iter().map(|step| size_of::<TransactionStep>() + step.keys_and_value_bytes());
         conditions.chain(steps).sum()
     }
 
@@ -485,10 +486,10 @@ impl Transaction {
         let lengths = self
             .conditions
             .iter()
-            .map(Condition::length)
-            .chain(self.steps.iter().map(TransactionStep::length));
-        lengths.fold(TRANSACTION_PART_OVERHEAD_BYTES, |bound, length| {
-            bound + length + TRANSACTION_PART_OVERHEAD_BYTES
+            .map(Condition::keys_and_value_bytes)
+            .chain(self.steps.iter().map(TransactionStep::keys_and_value_bytes));
+        lengths.fold(CONDITION_OR_STEP_OVERHEAD_BYTES, |bound, length| {
+            bound + length + CONDITION_OR_STEP_OVERHEAD_BYTES
         })
     }
 
@@ -506,7 +507,7 @@ impl Transaction {
         let limit = limits.transaction_bytes_max();
         let length = Some(self.encoded_length_bound())
             .filter(|bound| *bound <= limit)
-            .unwrap_or_else(|| codec::length(self));
+            .unwrap_or_else(|| codec::encoded_length(self));
         if length > limit { Err(TransactionError::Length { length, limit }) } else { Ok(()) }
     }
 

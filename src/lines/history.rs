@@ -10,8 +10,13 @@ use std::io::BufRead;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{LineError, insert_as_text_or_base64, next_line, strip_byte_order_mark, text_or_base64};
-use crate::check::{Call, KeyId, Operation, OperationHistory, Outcome, Reply, ValueFingerprint};
+use super::{
+    LineError, decode_text_or_base64_field, insert_as_text_or_base64, next_line, strip_byte_order_mark,
+};
+use crate::check::{
+    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, KeyId, Operation,
+    OperationHistory, ValueFingerprint,
+};
 
 /// The maximum number of operations read from one file, at about 100 bytes of memory each.
 const HISTORY_OPERATIONS_MAX: usize = 20_000_000;
@@ -23,28 +28,30 @@ pub fn operation_to_json_line(operation: &Operation, key: &[u8], value: Option<&
     object.insert("operation".into(), call_name(operation.call).into());
     insert_as_text_or_base64(&mut object, "key", key);
     match operation.call {
-        Call::Put(_) | Call::Append(_) => {
+        HistoryOperationRequest::Put(_) | HistoryOperationRequest::Append(_) => {
             insert_as_text_or_base64(&mut object, "value", value.unwrap_or_default())
         }
-        Call::Compare { version, .. } => {
+        HistoryOperationRequest::Compare { version, .. } => {
             drop(object.insert("value".into(), versioned_json(version, value.unwrap_or_default())));
         }
-        Call::Delete | Call::Get => drop(object.insert("value".into(), Value::Null)),
+        HistoryOperationRequest::Delete | HistoryOperationRequest::Get => {
+            drop(object.insert("value".into(), Value::Null))
+        }
     }
     object.insert("invoked_ns".into(), operation.invoked_ns.into());
     object.insert("returned_ns".into(), json!(operation.returned_ns()));
     object.insert("result".into(), outcome_json(operation.outcome, value.unwrap_or_default()));
-    object.insert("index".into(), json!(operation.index()));
+    object.insert("index".into(), json!(operation.log_index()));
     Value::from(object).to_string()
 }
 
-fn call_name(call: Call) -> &'static str {
+fn call_name(call: HistoryOperationRequest) -> &'static str {
     match call {
-        Call::Put(_) => "put",
-        Call::Append(_) => "append",
-        Call::Compare { .. } => "compare",
-        Call::Delete => "delete",
-        Call::Get => "get",
+        HistoryOperationRequest::Put(_) => "put",
+        HistoryOperationRequest::Append(_) => "append",
+        HistoryOperationRequest::Compare { .. } => "compare",
+        HistoryOperationRequest::Delete => "delete",
+        HistoryOperationRequest::Get => "get",
     }
 }
 
@@ -55,16 +62,16 @@ fn versioned_json(version: u64, value: &[u8]) -> Value {
     object.into()
 }
 
-fn outcome_json(outcome: Outcome, value: &[u8]) -> Value {
+fn outcome_json(outcome: HistoryOperationOutcome, value: &[u8]) -> Value {
     match outcome {
-        Outcome::Unknown => Value::Null,
-        Outcome::Refused { .. } => "refused".into(),
-        Outcome::Done { reply, .. } => match reply {
-            Reply::Stored { version } => json!({ "version": version }),
-            Reply::Mismatch { current } => json!({ "mismatch": current }),
-            Reply::Deleted { existed } => json!({ "existed": existed }),
-            Reply::Absent => json!({ "version": 0, "value": null }),
-            Reply::Found { version, .. } => versioned_json(version, value),
+        HistoryOperationOutcome::Unknown => Value::Null,
+        HistoryOperationOutcome::Refused { .. } => "refused".into(),
+        HistoryOperationOutcome::Done { reply, .. } => match reply {
+            HistoryOperationReply::Stored { version } => json!({ "version": version }),
+            HistoryOperationReply::Mismatch { current } => json!({ "mismatch": current }),
+            HistoryOperationReply::Deleted { existed } => json!({ "existed": existed }),
+            HistoryOperationReply::Absent => json!({ "version": 0, "value": null }),
+            HistoryOperationReply::Found { version, .. } => versioned_json(version, value),
         },
     }
 }
@@ -75,7 +82,7 @@ fn outcome_json(outcome: Outcome, value: &[u8]) -> Value {
 /// The first invalid line, and what is wrong with it.
 pub fn read_history(input: impl BufRead) -> Result<OperationHistory, LineError> {
     let mut whole = OperationHistory::default();
-    read_history_in_parts(input, |_| 0, 1, |history| whole = history)?;
+    read_history_partitioned_by_key(input, |_| 0, 1, |history| whole = history)?;
     Ok(whole)
 }
 
@@ -84,7 +91,7 @@ pub fn read_history(input: impl BufRead) -> Result<OperationHistory, LineError> 
 ///
 /// # Errors
 /// As [`read_history`], and for an operation in a part that is already closed.
-pub fn read_history_in_parts(
+pub fn read_history_partitioned_by_key(
     mut input: impl BufRead,
     part: impl Fn(&[u8]) -> u64,
     open: usize,
@@ -100,9 +107,10 @@ pub fn read_history_in_parts(
         if bytes.trim_ascii().is_empty() {
             continue;
         }
-        let raw: RawLine = serde_json::from_slice(strip_byte_order_mark(line, &bytes))
+        let raw: UnvalidatedHistoryLine = serde_json::from_slice(strip_byte_order_mark(line, &bytes))
             .map_err(|cause| error(describe_json_error(&cause, &bytes)))?;
-        let key = text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref()).map_err(error)?;
+        let key = decode_text_or_base64_field("key", raw.key.as_deref(), raw.key_base64.as_deref())
+            .map_err(error)?;
         let part = part(&key);
         if part < over {
             return Err(error(format!("belongs to part {part}, which is already closed")));
@@ -129,7 +137,7 @@ fn describe_json_error(cause: &serde_json::Error, bytes: &[u8]) -> String {
 /// A line's JSON fields, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RawLine {
+struct UnvalidatedHistoryLine {
     client: u32,
     operation: String,
     key: Option<String>,
@@ -155,7 +163,7 @@ struct HistoryParser {
 }
 
 impl HistoryParser {
-    fn add_line(&mut self, line: usize, raw: &RawLine, key: &[u8]) -> Result<(), String> {
+    fn add_line(&mut self, line: usize, raw: &UnvalidatedHistoryLine, key: &[u8]) -> Result<(), String> {
         if self.history.len() >= HISTORY_OPERATIONS_MAX {
             return Err(format!(
                 "is beyond the {HISTORY_OPERATIONS_MAX} operations that can be checked at once"
@@ -166,15 +174,15 @@ impl HistoryParser {
         let operation = Operation {
             client: raw.client,
             number,
-            key: self.history.key(key),
+            key: self.history.intern_key(key),
             call: parse_call(raw)?,
             invoked_ns: raw.invoked_ns,
             outcome,
         };
-        check_result_kind(&operation)?;
+        check_result_matches_operation(&operation)?;
         let position = self.record_operation(operation);
-        if operation.call == Call::Get && operation.reply().is_some() {
-            self.note_newest(position, operation, seen);
+        if operation.call == HistoryOperationRequest::Get && operation.reply().is_some() {
+            self.track_newest_get_of_key(position, operation, seen);
         }
         Ok(())
     }
@@ -188,21 +196,25 @@ impl HistoryParser {
         };
         let Some(begun) = self.open.get(&name).copied().filter(is_its_begin) else {
             let position = self.history.push(operation);
-            if operation.outcome == Outcome::Unknown {
+            if operation.outcome == HistoryOperationOutcome::Unknown {
                 self.open.insert(name, position);
             }
             return position;
         };
-        if operation.outcome != Outcome::Unknown {
+        if operation.outcome != HistoryOperationOutcome::Unknown {
             self.open.remove(&name);
         }
-        self.history.end(begun, operation.outcome);
+        self.history.set_outcome(begun, operation.outcome);
         begun
     }
 
-    fn note_newest(&mut self, position: usize, operation: Operation, seen: Vec<u8>) {
-        let version = if let Some(Reply::Found { version, .. }) = operation.reply() { version } else { 0 };
-        let age = (operation.index().unwrap_or(0), version, operation.invoked_ns);
+    fn track_newest_get_of_key(&mut self, position: usize, operation: Operation, seen: Vec<u8>) {
+        let version = if let Some(HistoryOperationReply::Found { version, .. }) = operation.reply() {
+            version
+        } else {
+            0
+        };
+        let age = (operation.log_index().unwrap_or(0), version, operation.invoked_ns);
         if self.newest.get(&operation.key).is_none_or(|(newest, _, _)| *newest <= age) {
             self.newest.insert(operation.key, (age, position, seen));
         }
@@ -210,51 +222,55 @@ impl HistoryParser {
 
     fn finish(mut self) -> OperationHistory {
         for (_, position, value) in self.newest.into_values() {
-            self.history.set_last(position, value);
+            self.history.set_final_read(position, value);
         }
         self.history
     }
 }
 
-fn parse_call(raw: &RawLine) -> Result<Call, String> {
+fn parse_call(raw: &UnvalidatedHistoryLine) -> Result<HistoryOperationRequest, String> {
     let value = || {
         let text = raw.value.as_ref().and_then(Value::as_str);
-        text_or_base64("value", text, raw.value_base64.as_deref()).map(|bytes| ValueFingerprint::of(&bytes))
+        decode_text_or_base64_field("value", text, raw.value_base64.as_deref())
+            .map(|bytes| ValueFingerprint::of(&bytes))
     };
     match raw.operation.as_str() {
-        "put" => Ok(Call::Put(value()?)),
-        "append" => Ok(Call::Append(value()?)),
+        "put" => Ok(HistoryOperationRequest::Put(value()?)),
+        "append" => Ok(HistoryOperationRequest::Append(value()?)),
         "compare" => {
             let pair = raw
                 .value
                 .as_ref()
                 .and_then(Value::as_object)
                 .ok_or("is a compare, so its `value` must be an object")?;
-            let version = version_of(pair)?;
-            Ok(Call::Compare { version, value: ValueFingerprint::of(&value_of(pair)?) })
+            let version = parse_version_field(pair)?;
+            Ok(HistoryOperationRequest::Compare {
+                version,
+                value: ValueFingerprint::of(&parse_value_field(pair)?),
+            })
         }
-        "delete" => Ok(Call::Delete),
-        "get" => Ok(Call::Get),
+        "delete" => Ok(HistoryOperationRequest::Delete),
+        "get" => Ok(HistoryOperationRequest::Get),
         other => Err(format!("`{other}` is not an operation: put, append, compare, delete or get")),
     }
 }
 
-fn version_of(object: &Map<String, Value>) -> Result<u64, String> {
+fn parse_version_field(object: &Map<String, Value>) -> Result<u64, String> {
     object
         .get("version")
         .and_then(Value::as_u64)
         .ok_or_else(|| "has no `version` where one is required".into())
 }
 
-fn value_of(object: &Map<String, Value>) -> Result<Vec<u8>, String> {
+fn parse_value_field(object: &Map<String, Value>) -> Result<Vec<u8>, String> {
     let text = |name| object.get(name).and_then(Value::as_str);
-    text_or_base64("value", text("value"), text("value_base64"))
+    decode_text_or_base64_field("value", text("value"), text("value_base64"))
 }
 
 /// The outcome, and the bytes that a get read.
-fn parse_outcome(raw: &RawLine) -> Result<(Outcome, Vec<u8>), String> {
+fn parse_outcome(raw: &UnvalidatedHistoryLine) -> Result<(HistoryOperationOutcome, Vec<u8>), String> {
     let (result, returned_ns) = match (&raw.result, raw.returned_ns) {
-        (None, None) => return Ok((Outcome::Unknown, Vec::new())),
+        (None, None) => return Ok((HistoryOperationOutcome::Unknown, Vec::new())),
         (Some(result), Some(returned_ns)) if returned_ns >= raw.invoked_ns => (result, returned_ns),
         (Some(_), Some(_)) => return Err("returned before it was invoked".into()),
         (Some(_), None) | (None, Some(_)) => {
@@ -262,40 +278,51 @@ fn parse_outcome(raw: &RawLine) -> Result<(Outcome, Vec<u8>), String> {
         }
     };
     if result == "refused" {
-        return Ok((Outcome::Refused { returned_ns }, Vec::new()));
+        return Ok((HistoryOperationOutcome::Refused { returned_ns }, Vec::new()));
     }
     let object = result.as_object().ok_or_else(|| format!("`{result}` is not a result"))?;
     let (reply, seen) = parse_reply(&raw.operation, object)?;
-    Ok((Outcome::Done { returned_ns, index: raw.index.unwrap_or(0), reply }, seen))
+    Ok((HistoryOperationOutcome::Done { returned_ns, index: raw.index.unwrap_or(0), reply }, seen))
 }
 
-fn parse_reply(operation: &str, object: &Map<String, Value>) -> Result<(Reply, Vec<u8>), String> {
+fn parse_reply(
+    operation: &str,
+    object: &Map<String, Value>,
+) -> Result<(HistoryOperationReply, Vec<u8>), String> {
     let nothing = |reply| Ok((reply, Vec::new()));
     if let Some(current) = object.get("mismatch").and_then(Value::as_u64) {
-        return nothing(Reply::Mismatch { current });
+        return nothing(HistoryOperationReply::Mismatch { current });
     }
     if let Some(existed) = object.get("existed").and_then(Value::as_bool) {
-        return nothing(Reply::Deleted { existed });
+        return nothing(HistoryOperationReply::Deleted { existed });
     }
-    let version = version_of(object)?;
+    let version = parse_version_field(object)?;
     if operation != "get" {
-        return nothing(Reply::Stored { version });
+        return nothing(HistoryOperationReply::Stored { version });
     }
     if object.get("value").is_some_and(Value::is_null) {
-        return nothing(Reply::Absent);
+        return nothing(HistoryOperationReply::Absent);
     }
-    let value = value_of(object)?;
-    Ok((Reply::Found { version, value: ValueFingerprint::of(&value) }, value))
+    let value = parse_value_field(object)?;
+    Ok((HistoryOperationReply::Found { version, value: ValueFingerprint::of(&value) }, value))
 }
 
 /// Checks that the result matches the kind of operation.
-fn check_result_kind(operation: &Operation) -> Result<(), String> {
+fn check_result_matches_operation(operation: &Operation) -> Result<(), String> {
     let fits = match (operation.call, operation.reply()) {
         (_, None) => true,
-        (Call::Put(_) | Call::Append(_) | Call::Compare { .. }, Some(Reply::Stored { .. })) => true,
-        (Call::Compare { .. }, Some(Reply::Mismatch { .. })) => true,
-        (Call::Delete, Some(Reply::Deleted { .. })) => true,
-        (Call::Get, Some(Reply::Absent | Reply::Found { .. })) => true,
+        (
+            HistoryOperationRequest::Put(_)
+            | HistoryOperationRequest::Append(_)
+            | HistoryOperationRequest::Compare { .. },
+            Some(HistoryOperationReply::Stored { .. }),
+        ) => true,
+        (HistoryOperationRequest::Compare { .. }, Some(HistoryOperationReply::Mismatch { .. })) => true,
+        (HistoryOperationRequest::Delete, Some(HistoryOperationReply::Deleted { .. })) => true,
+        (
+            HistoryOperationRequest::Get,
+            Some(HistoryOperationReply::Absent | HistoryOperationReply::Found { .. }),
+        ) => true,
         (_, Some(_)) => false,
     };
     fits.then_some(())
@@ -307,12 +334,12 @@ mod tests {
     use super::super::LINE_BYTES_MAX;
     use super::*;
 
-    fn operation(call: Call, outcome: Outcome) -> Operation {
+    fn operation(call: HistoryOperationRequest, outcome: HistoryOperationOutcome) -> Operation {
         Operation { client: 3, number: 1, key: KeyId(0), call, invoked_ns: 10, outcome }
     }
 
-    fn done(reply: Reply) -> Outcome {
-        Outcome::Done { returned_ns: 20, index: 7, reply }
+    fn done(reply: HistoryOperationReply) -> HistoryOperationOutcome {
+        HistoryOperationOutcome::Done { returned_ns: 20, index: 7, reply }
     }
 
     #[test]
@@ -320,27 +347,43 @@ mod tests {
         let strange: &[u8] = &[0xff, 0, b'"'];
         for value in [b"text\n\"".as_slice(), strange, b""] {
             let content = ValueFingerprint::of(value);
-            let compare = Call::Compare { version: 5, value: content };
-            let found = Reply::Found { version: 6, value: content };
+            let compare = HistoryOperationRequest::Compare { version: 5, value: content };
+            let found = HistoryOperationReply::Found { version: 6, value: content };
             for (call, outcome, bytes) in [
-                (Call::Put(content), done(Reply::Stored { version: 7 }), Some(value)),
-                (Call::Append(content), Outcome::Unknown, Some(value)),
-                (Call::Append(content), Outcome::Refused { returned_ns: 11 }, Some(value)),
-                (compare, done(Reply::Stored { version: 7 }), Some(value)),
-                (compare, done(Reply::Mismatch { current: 0 }), Some(value)),
-                (Call::Delete, done(Reply::Deleted { existed: true }), None),
-                (Call::Delete, done(Reply::Deleted { existed: false }), None),
-                (Call::Get, done(Reply::Absent), None),
-                (Call::Get, done(found), Some(value)),
-                (Call::Get, Outcome::Unknown, None),
+                (
+                    HistoryOperationRequest::Put(content),
+                    done(HistoryOperationReply::Stored { version: 7 }),
+                    Some(value),
+                ),
+                (HistoryOperationRequest::Append(content), HistoryOperationOutcome::Unknown, Some(value)),
+                (
+                    HistoryOperationRequest::Append(content),
+                    HistoryOperationOutcome::Refused { returned_ns: 11 },
+                    Some(value),
+                ),
+                (compare, done(HistoryOperationReply::Stored { version: 7 }), Some(value)),
+                (compare, done(HistoryOperationReply::Mismatch { current: 0 }), Some(value)),
+                (
+                    HistoryOperationRequest::Delete,
+                    done(HistoryOperationReply::Deleted { existed: true }),
+                    None,
+                ),
+                (
+                    HistoryOperationRequest::Delete,
+                    done(HistoryOperationReply::Deleted { existed: false }),
+                    None,
+                ),
+                (HistoryOperationRequest::Get, done(HistoryOperationReply::Absent), None),
+                (HistoryOperationRequest::Get, done(found), Some(value)),
+                (HistoryOperationRequest::Get, HistoryOperationOutcome::Unknown, None),
             ] {
                 let written = operation(call, outcome);
                 let text = operation_to_json_line(&written, strange, bytes);
                 let history = read_history(text.as_bytes()).expect("a line that this module wrote");
                 assert_eq!(history.operations(), [written], "{text}");
-                assert_eq!(history.name(KeyId(0)), strange);
+                assert_eq!(history.key_name(KeyId(0)), strange);
                 if outcome == done(found) {
-                    assert_eq!(history.last(KeyId(0)).map(|last| &last.value[..]), Some(value));
+                    assert_eq!(history.final_read(KeyId(0)).map(|last| &last.value[..]), Some(value));
                 }
             }
         }
@@ -348,19 +391,29 @@ mod tests {
 
     #[test]
     fn a_history_line_has_the_documented_fields() {
-        let put = operation(Call::Put(ValueFingerprint::of(b"x")), done(Reply::Stored { version: 7 }));
+        let put = operation(
+            HistoryOperationRequest::Put(ValueFingerprint::of(b"x")),
+            done(HistoryOperationReply::Stored { version: 7 }),
+        );
         let expected = r#"{"client":3,"index":7,"invoked_ns":10,"key":"k","operation":"put","result":{"version":7},"returned_ns":20,"value":"x"}"#;
         assert_eq!(operation_to_json_line(&put, b"k", Some(b"x")), expected);
     }
 
     #[test]
     fn an_invocation_line_and_a_return_line_merge_into_one_operation() {
-        let begun = operation(Call::Put(ValueFingerprint::of(b"x")), Outcome::Unknown);
-        let ended = Operation { outcome: done(Reply::Stored { version: 7 }), ..begun };
+        let begun = operation(
+            HistoryOperationRequest::Put(ValueFingerprint::of(b"x")),
+            HistoryOperationOutcome::Unknown,
+        );
+        let ended = Operation { outcome: done(HistoryOperationReply::Stored { version: 7 }), ..begun };
         let text =
             [begun, ended].map(|operation| operation_to_json_line(&operation, b"k", Some(b"x"))).join("\n");
         assert_eq!(read_history(text.as_bytes()).expect("a history").operations(), [ended]);
-        let removal = Operation { call: Call::Delete, outcome: Outcome::Unknown, ..ended };
+        let removal = Operation {
+            call: HistoryOperationRequest::Delete,
+            outcome: HistoryOperationOutcome::Unknown,
+            ..ended
+        };
         let mixed = format!(
             "{}\n{}",
             operation_to_json_line(&begun, b"k", Some(b"x")),
@@ -376,19 +429,28 @@ mod tests {
     #[test]
     fn the_get_with_the_highest_index_becomes_the_final_read_of_its_key() {
         let get = |index, value: &str| {
-            let reply = Reply::Found { version: 2, value: ValueFingerprint::of(value.as_bytes()) };
-            let outcome = Outcome::Done { returned_ns: 20, index, reply };
-            operation_to_json_line(&operation(Call::Get, outcome), b"k", Some(value.as_bytes()))
+            let reply =
+                HistoryOperationReply::Found { version: 2, value: ValueFingerprint::of(value.as_bytes()) };
+            let outcome = HistoryOperationOutcome::Done { returned_ns: 20, index, reply };
+            operation_to_json_line(
+                &operation(HistoryOperationRequest::Get, outcome),
+                b"k",
+                Some(value.as_bytes()),
+            )
         };
         let text = [get(4, "ab"), get(9, "abc"), get(5, "ab")].join("\n");
         let history = read_history(text.as_bytes()).expect("a history");
-        let last = history.last(KeyId(0)).expect("a last get");
+        let last = history.final_read(KeyId(0)).expect("a last get");
         assert_eq!((last.position, &last.value[..]), (1, b"abc".as_slice()));
     }
 
     #[test]
     fn an_invalid_history_line_is_reported_with_its_number_and_reason() {
-        let good = operation_to_json_line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
+        let good = operation_to_json_line(
+            &operation(HistoryOperationRequest::Delete, HistoryOperationOutcome::Unknown),
+            b"k",
+            None,
+        );
         for (bad, expected) in [
             ("{", "EOF"),
             ("[]", "invalid"),
@@ -418,7 +480,11 @@ mod tests {
 
     #[test]
     fn a_history_file_may_have_a_byte_order_mark_and_reports_a_truncated_line() {
-        let good = operation_to_json_line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
+        let good = operation_to_json_line(
+            &operation(HistoryOperationRequest::Delete, HistoryOperationOutcome::Unknown),
+            b"k",
+            None,
+        );
         assert_eq!(read_history(format!("\u{feff}{good}\r\n").as_bytes()).expect("a history").len(), 1);
         let error =
             read_history(format!("{good}\n{}", &good[..40]).as_bytes()).map(|_| ()).expect_err("cut off");

@@ -13,7 +13,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 
-pub use self::history::{operation_to_json_line, read_history, read_history_in_parts};
+pub use self::history::{operation_to_json_line, read_history, read_history_partitioned_by_key};
 
 /// The maximum line length: the largest value with every byte escaped as six, plus a margin.
 const LINE_BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -56,7 +56,11 @@ fn strip_byte_order_mark(line: usize, bytes: &[u8]) -> &[u8] {
     marked.unwrap_or(bytes)
 }
 
-fn text_or_base64(name: &str, text: Option<&str>, base64: Option<&str>) -> Result<Vec<u8>, String> {
+fn decode_text_or_base64_field(
+    name: &str,
+    text: Option<&str>,
+    base64: Option<&str>,
+) -> Result<Vec<u8>, String> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(base64)) => {

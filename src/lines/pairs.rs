@@ -11,7 +11,9 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use super::{LineError, insert_as_text_or_base64, next_line, strip_byte_order_mark, text_or_base64};
+use super::{
+    LineError, decode_text_or_base64_field, insert_as_text_or_base64, next_line, strip_byte_order_mark,
+};
 
 /// The hint shown after a malformed line.
 const EXAMPLE_PAIR_LINE: &str = r#"a line has one pair: {"key":"color","value":"green"}; for other files see --format, as in --format json"#;
@@ -80,7 +82,7 @@ pub fn starts_like_export(head: &[u8]) -> bool {
 /// A pair as etcd or Consul export it. Their values are base64, and so are etcd's keys.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Foreign {
+pub struct EtcdOrConsulPair {
     key: String,
     value: Option<String>,
     flags: Option<u64>,
@@ -94,12 +96,12 @@ pub struct Foreign {
     _version: Option<IgnoredAny>,
 }
 
-impl Foreign {
+impl EtcdOrConsulPair {
     /// The key and value. A lease or flags are dropped if `lossy` is set, and refused otherwise.
     ///
     /// # Errors
     /// A message that says what is wrong with the pair.
-    pub fn pair(self, lossy: bool) -> Result<(Vec<u8>, Vec<u8>), String> {
+    pub fn decode_key_and_value(self, lossy: bool) -> Result<(Vec<u8>, Vec<u8>), String> {
         let decode = |name, text: &str| {
             STANDARD.decode(text).map_err(|error| format!("`{name}` is not base64: {error}"))
         };
@@ -129,19 +131,23 @@ impl Foreign {
 /// Decodes the pairs of one export of etcd or Consul, and checks what no single pair shows.
 #[derive(Debug, Default)]
 #[non_exhaustive]
-pub struct ForeignExport {
+pub struct EtcdOrConsulExportDecoder {
     /// Consul's partition and namespace of the first pair.
     scope: Option<String>,
     /// `None` before the first pair.
     has_only_keys: Option<bool>,
 }
 
-impl ForeignExport {
-    /// The next key and value, as [`Foreign::pair`] gives them.
+impl EtcdOrConsulExportDecoder {
+    /// The next key and value, as [`EtcdOrConsulPair::decode_key_and_value`] gives them.
     ///
     /// # Errors
-    /// Those of [`Foreign::pair`]. Unless `lossy` is set, also a pair from another Consul namespace than the first.
-    pub fn pair(&mut self, pair: Foreign, lossy: bool) -> Result<(Vec<u8>, Vec<u8>), String> {
+    /// Those of [`EtcdOrConsulPair::decode_key_and_value`]. Unless `lossy` is set, also a pair from another Consul namespace than the first.
+    pub fn decode_next_pair(
+        &mut self,
+        pair: EtcdOrConsulPair,
+        lossy: bool,
+    ) -> Result<(Vec<u8>, Vec<u8>), String> {
         let [partition, namespace] = [&pair.partition, &pair.namespace]
             .map(|name| name.as_deref().filter(|name| !name.is_empty()).unwrap_or("default"));
         let scope = format!("{partition}/{namespace}");
@@ -153,12 +159,12 @@ impl ForeignExport {
             ));
         }
         *self.has_only_keys.get_or_insert(true) &= pair.mod_revision.is_some() && pair.value.is_none();
-        pair.pair(lossy)
+        pair.decode_key_and_value(lossy)
     }
 
     /// Whether there were pairs, all of etcd and without a value. That is what `etcdctl get --keys-only` prints, and also how
     /// etcd exports values that are all empty.
-    pub fn has_only_keys(&self) -> bool {
+    pub fn is_keys_only_etcd_export(&self) -> bool {
         self.has_only_keys == Some(true)
     }
 }
@@ -173,9 +179,9 @@ pub struct ExportReader<R> {
     whole: bool,
     /// Lines may have been removed, so the trailer's count is not checked.
     partial: bool,
-    /// See [`Foreign::pair`].
+    /// See [`EtcdOrConsulPair::decode_key_and_value`].
     lossy: bool,
-    foreign: ForeignExport,
+    foreign: EtcdOrConsulExportDecoder,
     /// The highest `index` of any trailer.
     index: u64,
 }
@@ -183,7 +189,7 @@ pub struct ExportReader<R> {
 /// A line's JSON fields, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RawLine {
+struct UnvalidatedExportLine {
     key: Option<String>,
     key_base64: Option<String>,
     value: Option<String>,
@@ -205,41 +211,41 @@ impl<R: BufRead> ExportReader<R> {
             whole: false,
             partial: false,
             lossy: false,
-            foreign: ForeignExport::default(),
+            foreign: EtcdOrConsulExportDecoder::default(),
             index: 0,
         }
     }
 
     /// Accepts the pairs even if a trailer gives a different count.
     #[must_use]
-    pub fn partial(self, partial: bool) -> Self {
+    pub fn allow_count_mismatch(self, partial: bool) -> Self {
         Self { partial, ..self }
     }
 
     /// Accepts etcd and Consul lines, dropping their leases and flags.
     #[must_use]
-    pub fn lossy(self, lossy: bool) -> Self {
+    pub fn allow_dropping_leases_and_flags(self, lossy: bool) -> Self {
         Self { lossy, ..self }
     }
 
     /// How many lines were read.
-    pub fn lines(&self) -> usize {
+    pub fn lines_read(&self) -> usize {
         self.line
     }
 
     /// Whether the last line read was a trailer, which marks the file as complete.
-    pub fn is_whole(&self) -> bool {
+    pub fn is_last_line_a_trailer(&self) -> bool {
         self.whole
     }
 
     /// The log index that the exporting cluster had reached, as the trailers so far give it; 0 if none does.
-    pub fn index(&self) -> u64 {
+    pub fn log_index_from_trailers(&self) -> u64 {
         self.index
     }
 
-    /// See [`ForeignExport::has_only_keys`]; lines in raftmap's own format do not count.
-    pub fn has_only_keys(&self) -> bool {
-        self.foreign.has_only_keys()
+    /// See [`EtcdOrConsulExportDecoder::is_keys_only_etcd_export`]; lines in raftmap's own format do not count.
+    pub fn is_keys_only_etcd_export(&self) -> bool {
+        self.foreign.is_keys_only_etcd_export()
     }
 
     fn read(&mut self) -> Result<Option<ImportedPair>, String> {
@@ -253,34 +259,36 @@ impl<R: BufRead> ExportReader<R> {
                 return Err("is a backup: `raftmap export --from` converts it to JSON lines".into());
             }
             std::str::from_utf8(text).map_err(|_| "is not UTF-8: save the file with that encoding")?;
-            let raw: RawLine = match serde_json::from_slice(text) {
+            let raw: UnvalidatedExportLine = match serde_json::from_slice(text) {
                 Ok(raw) => raw,
                 Err(error) => {
-                    let foreign = serde_json::from_slice::<Foreign>(text).ok();
+                    let foreign = serde_json::from_slice::<EtcdOrConsulPair>(text).ok();
                     let foreign =
                         foreign.filter(|foreign| foreign.flags.is_some() || foreign.mod_revision.is_some());
-                    let (key, value) =
-                        self.foreign.pair(foreign.ok_or_else(|| describe_json_error(&error))?, self.lossy)?;
-                    return Ok(Some(self.next_counted_pair(key, value, None)));
+                    let (key, value) = self
+                        .foreign
+                        .decode_next_pair(foreign.ok_or_else(|| describe_json_error(&error))?, self.lossy)?;
+                    return Ok(Some(self.count_and_build_pair(key, value, None)));
                 }
             };
             if let Some(declared) = raw.pairs {
                 if raw.key.is_some() || raw.key_base64.is_some() {
                     return Err("has both a key and `pairs`: the count has a line of its own".into());
                 }
-                self.check_count(&declared)?;
+                self.check_trailer_pair_count(&declared)?;
                 self.index = self.index.max(raw.index.and_then(|index| index.as_u64()).unwrap_or(0));
                 continue;
             }
-            let key = text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref())?;
-            let value = text_or_base64("value", raw.value.as_deref(), raw.value_base64.as_deref())?;
+            let key = decode_text_or_base64_field("key", raw.key.as_deref(), raw.key_base64.as_deref())?;
+            let value =
+                decode_text_or_base64_field("value", raw.value.as_deref(), raw.value_base64.as_deref())?;
             let version = raw.version.and_then(|version| version.as_u64()).unwrap_or(0);
-            return Ok(Some(ImportedPair { version, ..self.next_counted_pair(key, value, raw.for_ms) }));
+            return Ok(Some(ImportedPair { version, ..self.count_and_build_pair(key, value, raw.for_ms) }));
         }
         Ok(None)
     }
 
-    fn next_counted_pair(
+    fn count_and_build_pair(
         &mut self,
         key: Vec<u8>,
         value: Vec<u8>,
@@ -296,7 +304,7 @@ impl<R: BufRead> ExportReader<R> {
         }
     }
 
-    fn check_count(&mut self, declared: &Value) -> Result<(), String> {
+    fn check_trailer_pair_count(&mut self, declared: &Value) -> Result<(), String> {
         let counted = std::mem::take(&mut self.counted);
         // Spreadsheets and scripts write 3 as 3.0, or as a text.
         let number = declared.as_str().map_or_else(|| declared.to_string(), str::to_owned);
@@ -336,7 +344,7 @@ mod tests {
     fn read(text: &[u8]) -> (KeysAndValues, bool) {
         let mut pairs = ExportReader::new(text);
         let found = pairs.by_ref().map(|pair| pair.map(|pair| (pair.key, pair.value)));
-        (found.collect::<Result<_, _>>().expect("a file of pairs"), pairs.is_whole())
+        (found.collect::<Result<_, _>>().expect("a file of pairs"), pairs.is_last_line_a_trailer())
     }
 
     #[test]

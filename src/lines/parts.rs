@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{LineError, next_line, strip_byte_order_mark, text_or_base64};
+use super::{LineError, decode_text_or_base64_field, next_line, strip_byte_order_mark};
 
 /// The hint shown after a malformed line.
 const EXAMPLE_TRANSACTION_LINE: &str = r#"a line has one part: {"do":"put","key":"color","value":"green"} or {"when":"at","key":"color","version":7}"#;
@@ -16,7 +16,7 @@ pub const TRANSACTION_INPUT_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 
 /// A condition or a step, with its argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TransactionPart {
+pub enum TransactionConditionOrStep {
     /// The key has this version.
     At(u64),
     /// The key exists.
@@ -39,7 +39,7 @@ pub enum TransactionPart {
     Touch,
 }
 
-impl TransactionPart {
+impl TransactionConditionOrStep {
     fn value(&self) -> &[u8] {
         match self {
             Self::Holds(value) | Self::Put(value) | Self::Append(value) | Self::Insert(value) => value,
@@ -56,7 +56,7 @@ pub struct TransactionLine {
     /// Its key.
     pub key: Vec<u8>,
     /// The condition or step for the key.
-    pub part: TransactionPart,
+    pub part: TransactionConditionOrStep,
     /// The key's TTL.
     pub ttl: Option<Duration>,
 }
@@ -64,7 +64,7 @@ pub struct TransactionLine {
 /// A line's JSON fields, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct RawLine {
+struct UnvalidatedTransactionLine {
     when: Option<String>,
     #[serde(rename = "do")]
     step: Option<String>,
@@ -80,24 +80,27 @@ struct RawLine {
     all: bool,
 }
 
-impl RawLine {
-    fn part(&self) -> Result<TransactionPart, String> {
-        let value = || text_or_base64("value", self.value.as_deref(), self.value_base64.as_deref());
+impl UnvalidatedTransactionLine {
+    fn parse_condition_or_step(&self) -> Result<TransactionConditionOrStep, String> {
+        let value =
+            || decode_text_or_base64_field("value", self.value.as_deref(), self.value_base64.as_deref());
         let part = match (self.when.as_deref(), self.step.as_deref()) {
-            (Some("at"), None) => TransactionPart::At(self.version.ok_or("has no `version`")?),
-            (Some("absent"), None) => TransactionPart::At(0),
-            (Some("present"), None) => TransactionPart::Present,
-            (Some("holds"), None) => TransactionPart::Holds(value()?),
+            (Some("at"), None) => TransactionConditionOrStep::At(self.version.ok_or("has no `version`")?),
+            (Some("absent"), None) => TransactionConditionOrStep::At(0),
+            (Some("present"), None) => TransactionConditionOrStep::Present,
+            (Some("holds"), None) => TransactionConditionOrStep::Holds(value()?),
             (Some(other), None) => {
                 return Err(format!("`when` is `{other}`, it can be at, absent, present or holds"));
             }
-            (None, Some("put")) => TransactionPart::Put(value()?),
-            (None, Some("append")) => TransactionPart::Append(value()?),
-            (None, Some("delete")) => TransactionPart::Delete,
-            (None, Some("add")) => TransactionPart::Add(self.by.ok_or("has no `by`")?),
-            (None, Some("insert")) => TransactionPart::Insert(value()?),
-            (None, Some("clear")) => TransactionPart::Clear,
-            (None, Some("touch")) => self.for_ms.map(|_| TransactionPart::Touch).ok_or("has no `for_ms`")?,
+            (None, Some("put")) => TransactionConditionOrStep::Put(value()?),
+            (None, Some("append")) => TransactionConditionOrStep::Append(value()?),
+            (None, Some("delete")) => TransactionConditionOrStep::Delete,
+            (None, Some("add")) => TransactionConditionOrStep::Add(self.by.ok_or("has no `by`")?),
+            (None, Some("insert")) => TransactionConditionOrStep::Insert(value()?),
+            (None, Some("clear")) => TransactionConditionOrStep::Clear,
+            (None, Some("touch")) => {
+                self.for_ms.map(|_| TransactionConditionOrStep::Touch).ok_or("has no `for_ms`")?
+            }
             (None, Some(other)) => {
                 return Err(format!(
                     "`do` is `{other}`, it can be put, append, delete, add, insert, clear or touch"
@@ -110,29 +113,29 @@ impl RawLine {
         // Refuse fields that do not apply, which would otherwise be silently ignored.
         let takes_value = matches!(
             part,
-            TransactionPart::Holds(_)
-                | TransactionPart::Put(_)
-                | TransactionPart::Append(_)
-                | TransactionPart::Insert(_)
+            TransactionConditionOrStep::Holds(_)
+                | TransactionConditionOrStep::Put(_)
+                | TransactionConditionOrStep::Append(_)
+                | TransactionConditionOrStep::Insert(_)
         );
         let has_value = self.value.is_some() || self.value_base64.is_some();
         let takes_ttl = matches!(
             part,
-            TransactionPart::Put(_)
-                | TransactionPart::Add(_)
-                | TransactionPart::Insert(_)
-                | TransactionPart::Touch
+            TransactionConditionOrStep::Put(_)
+                | TransactionConditionOrStep::Add(_)
+                | TransactionConditionOrStep::Insert(_)
+                | TransactionConditionOrStep::Touch
         );
         let takes_version = self.when.as_deref() == Some("at");
         for (name, has, takes) in [
             ("value", has_value, takes_value),
             ("version", self.version.is_some(), takes_version),
-            ("by", self.by.is_some(), matches!(part, TransactionPart::Add(_))),
+            ("by", self.by.is_some(), matches!(part, TransactionConditionOrStep::Add(_))),
             ("for_ms", self.for_ms.is_some(), takes_ttl),
             (
                 "all",
                 self.all,
-                part == TransactionPart::Clear && self.key.is_none() && self.key_base64.is_none(),
+                part == TransactionConditionOrStep::Clear && self.key.is_none() && self.key_base64.is_none(),
             ),
         ] {
             if has && !takes {
@@ -184,17 +187,19 @@ fn parse_transaction_line(line: usize, text: &[u8]) -> Result<TransactionLine, S
         let message = error.to_string();
         format!("{}; {EXAMPLE_TRANSACTION_LINE}", message.split(" at line ").next().unwrap_or_default())
     };
-    let raw: RawLine = serde_json::from_slice(text).map_err(malformed)?;
+    let raw: UnvalidatedTransactionLine = serde_json::from_slice(text).map_err(malformed)?;
     let key = if raw.all {
         Vec::new()
     } else {
-        text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref())?
+        decode_text_or_base64_field("key", raw.key.as_deref(), raw.key_base64.as_deref())?
     };
-    let part = raw.part()?;
-    if key.is_empty() && part == TransactionPart::Clear && !raw.all {
+    let part = raw.parse_condition_or_step()?;
+    if key.is_empty() && part == TransactionConditionOrStep::Clear && !raw.all {
         return Err(r#"has an empty key, which would clear the whole map: if that is meant, write {"do":"clear","all":true}"#.into());
     }
-    if key.is_empty() && !matches!(part, TransactionPart::Insert(_) | TransactionPart::Clear) {
+    if key.is_empty()
+        && !matches!(part, TransactionConditionOrStep::Insert(_) | TransactionConditionOrStep::Clear)
+    {
         return Err("has an empty key".into());
     }
     Ok(TransactionLine { line, key, part, ttl: raw.for_ms.map(|ms| Duration::from_millis(ms.get())) })
@@ -206,20 +211,23 @@ mod tests {
 
     #[test]
     fn each_transaction_condition_and_step_parses_from_its_json_line() {
-        let check = |text: &str, part: TransactionPart| {
+        let check = |text: &str, part: TransactionConditionOrStep| {
             let lines = read_transaction_lines(text.as_bytes(), 9).unwrap();
             assert_eq!(lines, [TransactionLine { line: 1, key: b"k".to_vec(), part, ttl: None }], "{text}");
         };
-        check(r#"{"when":"at","key":"k","version":7}"#, TransactionPart::At(7));
-        check(r#"{"when":"absent","key":"k"}"#, TransactionPart::At(0));
-        check(r#"{"when":"present","key":"k"}"#, TransactionPart::Present);
-        check(r#"{"when":"holds","key":"k","value":"v"}"#, TransactionPart::Holds(b"v".to_vec()));
-        check(r#"{"do":"put","key_base64":"aw==","value_base64":"/w=="}"#, TransactionPart::Put(vec![0xff]));
-        check(r#"{"do":"append","key":"k","value":""}"#, TransactionPart::Append(vec![]));
-        check(r#"{"do":"delete","key":"k"}"#, TransactionPart::Delete);
-        check(r#"{"do":"add","key":"k","by":-3}"#, TransactionPart::Add(-3));
-        check(r#"{"do":"insert","key":"k","value":"v"}"#, TransactionPart::Insert(b"v".to_vec()));
-        check(r#"{"do":"clear","key":"k"}"#, TransactionPart::Clear);
+        check(r#"{"when":"at","key":"k","version":7}"#, TransactionConditionOrStep::At(7));
+        check(r#"{"when":"absent","key":"k"}"#, TransactionConditionOrStep::At(0));
+        check(r#"{"when":"present","key":"k"}"#, TransactionConditionOrStep::Present);
+        check(r#"{"when":"holds","key":"k","value":"v"}"#, TransactionConditionOrStep::Holds(b"v".to_vec()));
+        check(
+            r#"{"do":"put","key_base64":"aw==","value_base64":"/w=="}"#,
+            TransactionConditionOrStep::Put(vec![0xff]),
+        );
+        check(r#"{"do":"append","key":"k","value":""}"#, TransactionConditionOrStep::Append(vec![]));
+        check(r#"{"do":"delete","key":"k"}"#, TransactionConditionOrStep::Delete);
+        check(r#"{"do":"add","key":"k","by":-3}"#, TransactionConditionOrStep::Add(-3));
+        check(r#"{"do":"insert","key":"k","value":"v"}"#, TransactionConditionOrStep::Insert(b"v".to_vec()));
+        check(r#"{"do":"clear","key":"k"}"#, TransactionConditionOrStep::Clear);
     }
 
     #[test]

@@ -103,12 +103,12 @@ impl TaskAttempt {
 
     /// Runs the reduce task. If map output is unreadable, reruns those map tasks and tries once more.
     fn run_reduce(&self) -> Result<(), TaskAttemptFailure> {
-        let reduced = self.reduce_once();
+        let reduced = self.run_reduce_without_retry();
         let Err(TaskAttemptFailure::Local(Error::Damaged(_) | Error::File { what: "read", .. })) = reduced
         else {
             return reduced;
         };
-        let lost: Vec<u32> = self.all_maps().filter(|map| !self.is_map_output_intact(*map)).collect();
+        let lost: Vec<u32> = self.map_task_numbers().filter(|map| !self.is_map_output_intact(*map)).collect();
         // A missing work directory means that the job is over.
         if lost.is_empty() || !self.paths.work.exists() {
             return reduced;
@@ -122,10 +122,10 @@ impl TaskAttempt {
                 self.reducers,
             )?;
         }
-        self.reduce_once()
+        self.run_reduce_without_retry()
     }
 
-    fn all_maps(&self) -> std::ops::Range<u32> {
+    fn map_task_numbers(&self) -> std::ops::Range<u32> {
         0..self.maps.len() as u32
     }
 
@@ -152,8 +152,8 @@ impl TaskAttempt {
         SortedListMerge::new(&self.control, parts, self.limits.open_files, |number| self.scratch_path(number))
     }
 
-    fn reduce_once(&self) -> Result<(), TaskAttemptFailure> {
-        let merge = self.merge_map_outputs(self.all_maps())?;
+    fn run_reduce_without_retry(&self) -> Result<(), TaskAttemptFailure> {
+        let merge = self.merge_map_outputs(self.map_task_numbers())?;
         let path = self.paths.attempt_result_file(self.task.number, self.number);
         match &self.program {
             Program::Commands { reduce, .. } => {

@@ -16,13 +16,13 @@ use super::control::TaskAttemptControl;
 use super::error::Error;
 use super::input::{InputSplit, InputSplitReader};
 use super::merge::SortedListMerge;
-use super::sorted::{MapOutputPair, PAIR_BYTES_MAX};
+use super::sorted::{MAP_OUTPUT_PAIR_BYTES_MAX, MapOutputPair};
 use super::sorter::MapOutputSorter;
 
 /// The I/O buffer size.
 const COMMAND_IO_BUFFER_BYTES: usize = 256 * 1024;
 /// Bytes kept from the end of a command's standard error, for the failure message.
-const STDERR_BYTES_MAX: usize = 2_000;
+const COMMAND_STDERR_TAIL_BYTES_MAX: usize = 2_000;
 /// The capacity of a pipe, so that one read drains it.
 const PIPE_CAPACITY_BYTES: usize = 64 * 1024;
 
@@ -43,11 +43,15 @@ pub(super) fn run_map_command(
         let mut file = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, &mut lines.file);
         while file.get_ref().limit() > 0 || !file.buffer().is_empty() {
             let copied = match io::copy(&mut (&mut file).take(COMMAND_IO_BUFFER_BYTES as u64), &mut stdin) {
-                Ok(0) => return Err(Error::file("read", &lines.path)(io::ErrorKind::UnexpectedEof.into())),
+                Ok(0) => {
+                    return Err(Error::io_error_mapper("read", &lines.path)(
+                        io::ErrorKind::UnexpectedEof.into(),
+                    ));
+                }
                 Ok(copied) => copied,
                 // The command need not read all of its input.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
-                Err(error) => return Err(Error::file("read", &lines.path)(error)),
+                Err(error) => return Err(Error::io_error_mapper("read", &lines.path)(error)),
             };
             control.add_progress(copied);
         }
@@ -88,11 +92,11 @@ pub(super) fn run_reduce_command(
         Ok(())
     };
     run_with_pipes(shell_command(command, dir), control, feed, |stdout| {
-        let file = File::create(path).map_err(Error::file("write", path))?;
+        let file = File::create(path).map_err(Error::io_error_mapper("write", path))?;
         let mut stdout = BufReader::with_capacity(COMMAND_IO_BUFFER_BYTES, stdout);
         io::copy(&mut stdout, &mut ProgressCountingWriter(&file, control))
-            .map_err(Error::file("write", path))?;
-        Ok(file.sync_all().map_err(Error::file("write", path))?)
+            .map_err(Error::io_error_mapper("write", path))?;
+        Ok(file.sync_all().map_err(Error::io_error_mapper("write", path))?)
     })
 }
 
@@ -169,14 +173,15 @@ fn run_with_pipes(
     feed: impl FnOnce(CommandStdin<'_>) -> Result<(), Error> + Send,
     read: impl FnOnce(ChildStdout) -> Result<(), TaskAttemptFailure>,
 ) -> Result<(), TaskAttemptFailure> {
-    let (ended, end) = io::pipe().map_err(Error::file("run", Path::new("sh")))?;
-    let mut child = shell.spawn().map_err(Error::file("run", Path::new("sh")))?;
+    let (ended, end) = io::pipe().map_err(Error::io_error_mapper("run", Path::new("sh")))?;
+    let mut child = shell.spawn().map_err(Error::io_error_mapper("run", Path::new("sh")))?;
     control.register_child(&child);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
         return Err(TaskAttemptFailure::Program("it has no pipes".into()));
     };
-    ioctl_fionbio(&stdin, true).map_err(|error| Error::file("run", Path::new("sh"))(error.into()))?;
+    ioctl_fionbio(&stdin, true)
+        .map_err(|error| Error::io_error_mapper("run", Path::new("sh"))(error.into()))?;
     thread::scope(|scope| {
         let fed = scope.spawn(|| feed(CommandStdin { pipe: stdin, ended: &ended }));
         let stderr_output = scope.spawn(|| stderr_tail(stderr, &ended));
@@ -184,7 +189,8 @@ fn run_with_pipes(
         if read.is_err() {
             control.kill_process_group_if_any();
         }
-        let status = control.wait_for_child(&mut child).map_err(Error::file("wait for", Path::new("sh")));
+        let status =
+            control.wait_for_child(&mut child).map_err(Error::io_error_mapper("wait for", Path::new("sh")));
         drop(end);
         let fed = fed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         let stderr_output = stderr_output.join().unwrap_or_default();
@@ -214,8 +220,8 @@ fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
         let read = if stderr_output { stderr.read(&mut buffer).unwrap_or(0) } else { 0 };
         goes_on = polled.is_ok() && read > 0 && !over;
         kept.extend_from_slice(&buffer[..read]);
-        if kept.len() > STDERR_BYTES_MAX {
-            kept.drain(..kept.len() - STDERR_BYTES_MAX);
+        if kept.len() > COMMAND_STDERR_TAIL_BYTES_MAX {
+            kept.drain(..kept.len() - COMMAND_STDERR_TAIL_BYTES_MAX);
             let line = memchr(b'\n', &kept).map_or(0, |end| end + 1);
             kept.drain(..line);
         }
@@ -237,7 +243,7 @@ fn for_each_line(
     // The partial line at the end of the previous buffer.
     let mut begun = Vec::new();
     loop {
-        let buffer = stdout.fill_buf().map_err(Error::file("read from", Path::new("sh")))?;
+        let buffer = stdout.fill_buf().map_err(Error::io_error_mapper("read from", Path::new("sh")))?;
         if buffer.is_empty() {
             return if begun.is_empty() { Ok(()) } else { take(&begun) };
         }
@@ -253,9 +259,9 @@ fn for_each_line(
             left = &left[end + 1..];
         }
         begun.extend_from_slice(left);
-        if begun.len() > PAIR_BYTES_MAX {
+        if begun.len() > MAP_OUTPUT_PAIR_BYTES_MAX {
             return Err(TaskAttemptFailure::Program(format!(
-                "it printed a line of more than {PAIR_BYTES_MAX} bytes"
+                "it printed a line of more than {MAP_OUTPUT_PAIR_BYTES_MAX} bytes"
             )));
         }
         stdout.consume(length);

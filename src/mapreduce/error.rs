@@ -44,7 +44,7 @@ pub enum Error {
 
 impl Error {
     /// For `map_err`: wraps an I/O error with the operation and the path.
-    pub(super) fn file(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(super) fn io_error_mapper(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self::File { what, path: path.into(), source }
     }
 }

@@ -94,8 +94,8 @@ impl InputSplit {
     /// Opens the part. `None` if no line starts in it, so that there is nothing to do.
     pub(super) fn open(&self, dir: &Path) -> Result<Option<InputSplitReader>, Error> {
         let path = dir.join(&self.name);
-        let mut file = File::open(&path).map_err(Error::file("read", &path))?;
-        let size = file.metadata().map_err(Error::file("read", &path))?.len();
+        let mut file = File::open(&path).map_err(Error::io_error_mapper("read", &path))?;
+        let size = file.metadata().map_err(Error::io_error_mapper("read", &path))?.len();
         if size != self.size {
             return Err(Error::Refused(format!(
                 "{} has changed since the job began: it had {} bytes, and has {size}",
@@ -104,12 +104,14 @@ impl InputSplit {
             )));
         }
         let mut find = || {
-            let (from, to) =
-                (line_start_offset(&file, self.from, size)?, line_start_offset(&file, self.to, size)?);
+            let (from, to) = (
+                next_line_start_offset(&file, self.from, size)?,
+                next_line_start_offset(&file, self.to, size)?,
+            );
             file.seek(SeekFrom::Start(from))?;
             Ok((from, to))
         };
-        let (from, to) = find().map_err(Error::file("read", &path))?;
+        let (from, to) = find().map_err(Error::io_error_mapper("read", &path))?;
         if from == to && self.from > 0 {
             return Ok(None);
         }
@@ -118,7 +120,7 @@ impl InputSplit {
 }
 
 /// The offset of the first line that starts at or after `at`.
-fn line_start_offset(mut file: &File, at: u64, size: u64) -> io::Result<u64> {
+fn next_line_start_offset(mut file: &File, at: u64, size: u64) -> io::Result<u64> {
     if at == 0 || at >= size {
         return Ok(at.min(size));
     }

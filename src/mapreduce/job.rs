@@ -72,11 +72,11 @@ impl Job {
     }
 
     pub(super) fn input_names(&self) -> Result<Vec<String>, Error> {
-        self.inputs().map(path_as_utf8).collect()
+        self.inputs_except_output_folder().map(path_as_utf8).collect()
     }
 
     /// The input files, excluding the output folder, which `--out results *` also matches from the second run on.
-    fn inputs(&self) -> impl Iterator<Item = &Path> {
+    fn inputs_except_output_folder(&self) -> impl Iterator<Item = &Path> {
         let (name, out) = (self.out.file_name(), canonical_or_same(&self.out));
         let is_out = move |file: &Path| file.file_name() == name && canonical_or_same(file) == out;
         self.files.iter().map(PathBuf::as_path).filter(move |file| !is_out(file))
@@ -87,7 +87,7 @@ impl Job {
         let size = |file: &Path| {
             fs::metadata(Path::new(&record.parameters.dir).join(file)).ok().map(|metadata| metadata.len())
         };
-        let bytes: Option<u64> = self.inputs().map(size).sum();
+        let bytes: Option<u64> = self.inputs_except_output_folder().map(size).sum();
         bytes.is_some_and(|bytes| bytes != record.bytes)
     }
 
@@ -114,7 +114,7 @@ impl Job {
             return refuse(format!("task timeout {:?} is below {TASK_TIMEOUT_MIN:?}", self.patience));
         }
         let (map, reduce) = program.shell_commands();
-        let dir = std::env::current_dir().map_err(Error::file("use", Path::new(".")))?;
+        let dir = std::env::current_dir().map_err(Error::io_error_mapper("use", Path::new(".")))?;
         let mut names = blake3::Hasher::new();
         let files = self.input_names()?;
         if files.is_empty() {

@@ -47,11 +47,11 @@ impl JobPaths {
     }
 
     pub(super) fn create_work_folder(&self) -> Result<(), Error> {
-        fs::create_dir_all(&self.work).map_err(Error::file("make", &self.work))
+        fs::create_dir_all(&self.work).map_err(Error::io_error_mapper("make", &self.work))
     }
 
     /// Checks that this machine sees the job's files.
-    pub(super) fn check_visible(&self) -> Result<(), Error> {
+    pub(super) fn check_job_folders_exist_here(&self) -> Result<(), Error> {
         if self.work.is_dir() && self.dir.is_dir() {
             return Ok(());
         }
@@ -91,7 +91,7 @@ impl JobPaths {
         let open = |path: &PathBuf| Ok((File::open(path)?, path.clone()));
         // The file may be renamed between two tries, but only once.
         let opened = open(&last).or_else(|_| open(&first)).or_else(|_| open(&last));
-        opened.map_err(Error::file("read", &last))
+        opened.map_err(Error::io_error_mapper("read", &last))
     }
 
     /// Renames the files of a committed attempt to their final names. Idempotent.
@@ -159,12 +159,12 @@ fn rename_idempotent(from: &Path, to: &Path) -> Result<(), Error> {
     match fs::rename(from, to) {
         // Another worker has already renamed it.
         Err(error) if error.kind() == io::ErrorKind::NotFound && to.exists() => Ok(()),
-        result => result.map_err(Error::file("rename", from)),
+        result => result.map_err(Error::io_error_mapper("rename", from)),
     }
 }
 
 pub(super) fn sync_folder(folder: &Path) -> Result<(), Error> {
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(Error::file("sync", folder))
+    File::open(folder).and_then(|folder| folder.sync_all()).map_err(Error::io_error_mapper("sync", folder))
 }
 
 /// An entry of `out` that prevents the job `name` from using that folder: anything except the job's own leftovers.
@@ -199,7 +199,7 @@ fn directory_entry_names(folder: &Path) -> Result<Vec<String>, Error> {
     });
     match names {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        names => names.map_err(Error::file("use", folder)),
+        names => names.map_err(Error::io_error_mapper("use", folder)),
     }
 }
 

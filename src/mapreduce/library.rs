@@ -24,7 +24,7 @@ pub(super) fn run_map_function(
     sorter: &mut MapOutputSorter<'_>,
 ) -> Result<(), TaskAttemptFailure> {
     let mut content = Vec::new();
-    lines.file.read_to_end(&mut content).map_err(Error::file("read", &lines.path))?;
+    lines.file.read_to_end(&mut content).map_err(Error::io_error_mapper("read", &lines.path))?;
     let mut result = Ok(());
     program.map(name, &content, &mut |key, rest| {
         control.add_progress(1);
@@ -42,7 +42,7 @@ pub(super) fn run_reduce_function(
     merge: SortedListMerge<'_>,
     path: &Path,
 ) -> Result<(), TaskAttemptFailure> {
-    let mut file = BufWriter::new(File::create(path).map_err(Error::file("write", path))?);
+    let mut file = BufWriter::new(File::create(path).map_err(Error::io_error_mapper("write", path))?);
     let mut pairs = PairsGroupedByKey { merge, next: None, left: 0, error: None };
     pairs.advance();
     while let Some((key, _)) = pairs.next.clone() {
@@ -54,13 +54,16 @@ pub(super) fn run_reduce_function(
         // Skip the values that the program did not consume.
         values.for_each(drop);
         let line = [&key[..], b"\t", &value, b"\n"];
-        line.into_iter().try_for_each(|bytes| file.write_all(bytes)).map_err(Error::file("write", path))?;
+        line.into_iter()
+            .try_for_each(|bytes| file.write_all(bytes))
+            .map_err(Error::io_error_mapper("write", path))?;
     }
     if let Some(error) = pairs.error {
         return Err(error.into());
     }
-    let file = file.into_inner().map_err(|error| Error::file("write", path)(error.into_error()))?;
-    Ok(file.sync_all().map_err(Error::file("write", path))?)
+    let file =
+        file.into_inner().map_err(|error| Error::io_error_mapper("write", path)(error.into_error()))?;
+    Ok(file.sync_all().map_err(Error::io_error_mapper("write", path))?)
 }
 
 struct PairsGroupedByKey<'w> {

@@ -44,7 +44,7 @@ impl<'w> SortedListMerge<'w> {
             written.0.push(path.clone());
             Self::open(control, sources.drain(..open_max.max(2)))?.write_to_file(&path)?;
             sources.push_back(Box::new(move || {
-                let file = File::open(&path).map_err(Error::file("read", &path))?;
+                let file = File::open(&path).map_err(Error::io_error_mapper("read", &path))?;
                 SortedListReader::open(file, path, 0)
             }));
         }

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 use super::error::Error;
 
 /// A key and its value may take 16 MiB together.
-pub(super) const PAIR_BYTES_MAX: usize = 16 << 20;
+pub(super) const MAP_OUTPUT_PAIR_BYTES_MAX: usize = 16 << 20;
 /// A block is closed once it reaches this size.
 const SORTED_LIST_BLOCK_BYTES: usize = 64 * 1024;
 /// Three numbers of ten bytes at most.
@@ -41,7 +41,7 @@ pub(super) struct SortedListWriter {
 
 impl SortedListWriter {
     pub(super) fn create(path: &Path) -> Result<Self, Error> {
-        let file = File::create(path).map_err(Error::file("write", path))?;
+        let file = File::create(path).map_err(Error::io_error_mapper("write", path))?;
         let file = BufWriter::new(file);
         Ok(Self { file, path: path.into(), block: Vec::new(), last: Vec::new(), key: 0, times: 0 })
     }
@@ -81,7 +81,7 @@ impl SortedListWriter {
             .into_iter()
             .try_for_each(|bytes| self.file.write_all(bytes));
         self.block.clear();
-        written.map_err(Error::file("write", &self.path))
+        written.map_err(Error::io_error_mapper("write", &self.path))
     }
 
     /// Ends this list and returns where the next one begins.
@@ -91,7 +91,7 @@ impl SortedListWriter {
             self.write_block()?;
         }
         self.write_block()?;
-        self.file.stream_position().map_err(Error::file("write", &self.path))
+        self.file.stream_position().map_err(Error::io_error_mapper("write", &self.path))
     }
 
     /// Flushes the file and, with `sync`, fsyncs it.
@@ -99,7 +99,7 @@ impl SortedListWriter {
         let flushed = self.file.flush();
         flushed
             .and_then(|()| if sync { self.file.get_ref().sync_all() } else { Ok(()) })
-            .map_err(Error::file("write", &self.path))
+            .map_err(Error::io_error_mapper("write", &self.path))
     }
 }
 
@@ -126,7 +126,7 @@ pub(super) struct SortedListReader {
 impl SortedListReader {
     /// Opens the list that starts at byte `at`, positioned on its first pair; `None` if the list is empty.
     pub(super) fn open(mut file: File, path: PathBuf, at: u64) -> Result<Option<Self>, Error> {
-        file.seek(SeekFrom::Start(at)).map_err(Error::file("read", &path))?;
+        file.seek(SeekFrom::Start(at)).map_err(Error::io_error_mapper("read", &path))?;
         let mut reader = Self { file, path, block: Vec::new(), next: 0, bounds: [0; 3], times: 0 };
         Ok(reader.advance()?.then_some(reader))
     }
@@ -160,16 +160,16 @@ impl SortedListReader {
 
     fn read_block(&mut self) -> Result<bool, Error> {
         let mut header = [0; 8];
-        self.file.read_exact(&mut header).map_err(Error::file("read", &self.path))?;
+        self.file.read_exact(&mut header).map_err(Error::io_error_mapper("read", &self.path))?;
         let [a, b, c, d, crc @ ..] = header;
         let length = u32::from_le_bytes([a, b, c, d]) as usize;
         let damaged = |what| Error::Damaged(format!("{} has {what}", self.path.display()));
-        if length > SORTED_LIST_BLOCK_BYTES + PAIR_BYTES_MAX + PAIR_HEADER_BYTES_MAX {
+        if length > SORTED_LIST_BLOCK_BYTES + MAP_OUTPUT_PAIR_BYTES_MAX + PAIR_HEADER_BYTES_MAX {
             return Err(damaged("a block that is too long"));
         }
         self.block.resize(length, 0);
         self.next = 0;
-        self.file.read_exact(&mut self.block).map_err(Error::file("read", &self.path))?;
+        self.file.read_exact(&mut self.block).map_err(Error::io_error_mapper("read", &self.path))?;
         if crc32fast::hash(&self.block) != u32::from_le_bytes(crc) {
             return Err(damaged("a wrong checksum"));
         }

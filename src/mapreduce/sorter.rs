@@ -13,7 +13,7 @@ use super::attempt::TaskAttemptFailure;
 use super::control::TaskAttemptControl;
 use super::error::Error;
 use super::merge::{ListOpener, SortedListMerge};
-use super::sorted::{MapOutputPair, PAIR_BYTES_MAX, SortedListReader, SortedListWriter};
+use super::sorted::{MAP_OUTPUT_PAIR_BYTES_MAX, MapOutputPair, SortedListReader, SortedListWriter};
 
 /// Reduce tasks are numbered in two bytes.
 pub(super) const REDUCERS_MAX: u32 = u16::MAX as u32;
@@ -80,9 +80,9 @@ impl<'a> MapOutputSorter<'a> {
             return Ok(());
         }
         let length = pair.key.len() + pair.rest.len();
-        if length > PAIR_BYTES_MAX {
+        if length > MAP_OUTPUT_PAIR_BYTES_MAX {
             return Err(TaskAttemptFailure::Program(format!(
-                "it made a key and value of {length} bytes; the limit is {PAIR_BYTES_MAX}"
+                "it made a key and value of {length} bytes; the limit is {MAP_OUTPUT_PAIR_BYTES_MAX}"
             )));
         }
         if self.is_full(length) {
@@ -208,7 +208,7 @@ impl Drop for MapOutputSorter<'_> {
 impl SpillFile {
     fn list_opener(&self, reducer: u32) -> ListOpener<'_> {
         Box::new(move || {
-            let file = File::open(&self.path).map_err(Error::file("read", &self.path))?;
+            let file = File::open(&self.path).map_err(Error::io_error_mapper("read", &self.path))?;
             SortedListReader::open(
                 file,
                 self.path.clone(),

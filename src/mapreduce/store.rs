@@ -10,17 +10,17 @@ use super::error::Error;
 use crate::{Clerk, Compared, Pair, Scan, Written};
 
 /// The deadline of one attempt. The next attempt goes to another server.
-const CALL_DEADLINE: Duration = Duration::from_secs(2);
+const STORE_CALL_ATTEMPT_DEADLINE: Duration = Duration::from_secs(2);
 /// The pause before retrying a call that was refused immediately.
 const CALL_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// A worker gives up after this long without a response. Other workers continue, or the job resumes when it is run again.
-const CALL_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+const STORE_CALL_GIVE_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Limit on concurrent deletes.
 const DELETES_IN_FLIGHT_MAX: usize = 64;
 
 #[derive(Clone, Debug)]
-pub(super) struct RetryingClient {
+pub(super) struct RetryingJobStoreClient {
     clerk: Clerk,
 }
 
@@ -30,9 +30,9 @@ pub(super) struct VersionedValue<T> {
     pub(super) value: T,
 }
 
-impl RetryingClient {
+impl RetryingJobStoreClient {
     pub(super) fn new(clerk: &Clerk) -> Self {
-        Self { clerk: clerk.with_deadline(CALL_DEADLINE) }
+        Self { clerk: clerk.with_deadline(STORE_CALL_ATTEMPT_DEADLINE) }
     }
 
     pub(super) async fn get<T: DeserializeOwned>(
@@ -54,14 +54,14 @@ impl RetryingClient {
         value: &impl Serialize,
     ) -> Result<Option<u64>, Error> {
         let value = serde_json::to_vec(value).map_err(|error| corrupt_record_error(key, &error))?;
-        let end = Instant::now() + CALL_RETRY_TIMEOUT;
+        let end = Instant::now() + STORE_CALL_GIVE_UP_TIMEOUT;
         let mut result = self.clerk.compare_and_put(key, version, &value).await;
         loop {
             result = match result {
                 Ok(Compared::Swapped { version }) => return Ok(Some(version)),
                 Ok(Compared::Mismatch { .. }) => return Ok(None),
                 Err(crate::Error::Unknown(pending)) if Instant::now() < end => {
-                    pending.resolve(CALL_DEADLINE).await.and_then(Written::compared)
+                    pending.resolve(STORE_CALL_ATTEMPT_DEADLINE).await.and_then(Written::compared)
                 }
                 // The outcome is unknown, but reading the key reveals it: no other call writes this value.
                 Err(crate::Error::SessionExpired) => {
@@ -136,7 +136,7 @@ async fn retry_idempotent<T, F>(clerk: &Clerk, mut call: impl FnMut() -> F) -> R
 where
     F: Future<Output = crate::Result<T>>,
 {
-    let end = Instant::now() + CALL_RETRY_TIMEOUT;
+    let end = Instant::now() + STORE_CALL_GIVE_UP_TIMEOUT;
     loop {
         match call().await {
             Ok(value) => return Ok(value),

@@ -72,7 +72,7 @@ impl TaskTable {
     }
 
     /// Advances the observed time. Call it before each poll of the map.
-    pub(super) fn record_poll(&mut self, now: Duration, timeout: Duration) {
+    pub(super) fn advance_observed_time(&mut self, now: Duration, timeout: Duration) {
         self.observed += now.saturating_sub(self.last_poll).min(timeout / POLLS_PER_TASK_TIMEOUT_MIN);
         self.last_poll = now;
     }
@@ -140,7 +140,7 @@ impl TaskTable {
         self.known.iter().map(attempt).collect()
     }
 
-    pub(super) fn tally(&self) -> Tally {
+    pub(super) fn counts_by_state(&self) -> Tally {
         let mut tally = Tally { all: self.known.len() as u32, ..Tally::default() };
         for ObservedTask { task, .. } in &self.known {
             match task.state {
@@ -171,7 +171,7 @@ mod tests {
     /// Polls every second from `from` to `to`, without seeing a change.
     fn poll_every_second(tasks: &mut TaskTable, from: u64, to: u64) {
         for now in from..=to {
-            tasks.record_poll(seconds(now), TASK_TIMEOUT);
+            tasks.advance_observed_time(seconds(now), TASK_TIMEOUT);
         }
     }
 
@@ -196,7 +196,7 @@ mod tests {
         );
         assert_eq!(next_task_number(&tasks), Some(1));
         assert!(!tasks.all_done());
-        assert_eq!(tasks.tally(), Tally { all: 3, done: 1, under_way: 1, given_again: 0 });
+        assert_eq!(tasks.counts_by_state(), Tally { all: 3, done: 1, under_way: 1, given_again: 0 });
     }
 
     #[test]
@@ -233,10 +233,10 @@ mod tests {
         let mut tasks = TaskTable::new(1);
         tasks.record_state(0, 5, TaskRecord::default().claimed_by("a"));
         for now in [8, 16, 24] {
-            tasks.record_poll(seconds(now), TASK_TIMEOUT);
+            tasks.advance_observed_time(seconds(now), TASK_TIMEOUT);
             assert_eq!(next_task_number(&tasks), None);
         }
-        tasks.record_poll(seconds(32), TASK_TIMEOUT);
+        tasks.advance_observed_time(seconds(32), TASK_TIMEOUT);
         assert_eq!(next_task_number(&tasks), Some(0));
     }
 

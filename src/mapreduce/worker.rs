@@ -18,7 +18,7 @@ use super::record::{
     InputPage, JobRecord, JobState, TaskId, TaskKind, TaskRecord, TaskState, input_list_page_key,
     job_run_key_prefix, task_key, task_number_in_key, tasks_key_prefix,
 };
-use super::store::{RetryingClient, parse_json};
+use super::store::{RetryingJobStoreClient, parse_json};
 use super::tasks::TaskTable;
 use super::{Progress, TRIES, Workers, job, submit};
 use crate::Scan;
@@ -26,14 +26,14 @@ use crate::Scan;
 /// The interval at which a worker polls the map.
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a task that failed here is left to other workers, which may be idle.
-const FAILED_TASK_RETRY_DELAY: Duration = TASK_POLL_INTERVAL.saturating_mul(5);
+const FAILED_TASK_SAME_WORKER_RETRY_DELAY: Duration = TASK_POLL_INTERVAL.saturating_mul(5);
 /// A worker keeps sending heartbeats for a program that makes no progress for this many task timeouts.
 const TASK_TIMEOUTS_WITHOUT_PROGRESS_MAX: u32 = 6;
 /// The grace period for stopped attempts. A Rust program may not notice the stop.
 const TASK_STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 pub(super) struct MapReduceWorker {
-    store: RetryingClient,
+    store: RetryingJobStoreClient,
     name: String,
     record: JobRecord,
     paths: JobPaths,
@@ -80,14 +80,14 @@ impl Drop for LocalTaskAttempt {
 
 impl MapReduceWorker {
     pub(super) async fn new(
-        store: RetryingClient,
+        store: RetryingJobStoreClient,
         name: &str,
         record: JobRecord,
         program: Program,
         workers: Workers,
     ) -> Result<Self, Error> {
         let paths = JobPaths::for_job(name, &record);
-        paths.check_visible()?;
+        paths.check_job_folders_exist_here()?;
         let mut files = InputPage::new();
         for page in 0..record.pages {
             let key = input_list_page_key(name, &record.run, page);
@@ -160,14 +160,14 @@ impl MapReduceWorker {
                 }
                 () = tokio::time::sleep(TASK_POLL_INTERVAL) => {}
             }
-            if self.now() >= self.last_poll + TASK_POLL_INTERVAL {
+            if self.time_since_start() >= self.last_poll + TASK_POLL_INTERVAL {
                 self.send_heartbeats().await?;
                 self.poll_job_and_tasks().await?;
             }
         }
     }
 
-    fn now(&self) -> Duration {
+    fn time_since_start(&self) -> Duration {
         self.begun.elapsed()
     }
 
@@ -184,16 +184,16 @@ impl MapReduceWorker {
 
     /// Polls the job record and every task that other workers may have changed.
     async fn poll_job_and_tasks(&mut self) -> Result<(), Error> {
-        self.read_job().await?;
+        self.refresh_job_record().await?;
         for kind in [TaskKind::Map, TaskKind::Reduce] {
             // No reduce task starts before all map tasks are done.
             if kind == TaskKind::Reduce && !self.maps.all_done() {
                 break;
             }
-            let (now, timeout) = (self.now(), self.record.task_timeout());
-            self.tasks_of_kind(kind).record_poll(now, timeout);
+            let (now, timeout) = (self.time_since_start(), self.record.task_timeout());
+            self.tasks_of_kind(kind).advance_observed_time(now, timeout);
             for number in self.tasks_of_kind(kind).running_tasks() {
-                self.read_task(TaskId { kind, number }).await?;
+                self.refresh_task_record(TaskId { kind, number }).await?;
             }
             let end = self.tasks_of_kind(kind).first_unseen_number();
             let after =
@@ -207,11 +207,11 @@ impl MapReduceWorker {
                 self.record_task_state(TaskId { kind, number }, pair.version, parse_json(&key, &pair.value)?);
             }
         }
-        self.last_poll = self.now();
+        self.last_poll = self.time_since_start();
         Ok(())
     }
 
-    async fn read_job(&mut self) -> Result<(), Error> {
+    async fn refresh_job_record(&mut self) -> Result<(), Error> {
         let found = submit::find_job(&self.store, &self.name).await?;
         let record = found.map(|found| found.value).filter(|record| record.run == self.record.run);
         let record = record.ok_or_else(|| Error::NoJob(self.name.clone()))?;
@@ -226,7 +226,7 @@ impl MapReduceWorker {
     }
 
     /// Returns whether the task has a key.
-    async fn read_task(&mut self, task: TaskId) -> Result<bool, Error> {
+    async fn refresh_task_record(&mut self, task: TaskId) -> Result<bool, Error> {
         let read = self.store.get(&self.key_of_task(task)).await?;
         Ok(read.map(|read| self.record_task_state(task, read.version, read.value)).is_some())
     }
@@ -238,7 +238,7 @@ impl MapReduceWorker {
         }
         let with_other = matches!(&task.state, TaskState::Running { by, .. } | TaskState::Done { by, .. } if !by.starts_with(&self.worker_name));
         if self.tasks_of_kind(id.kind).record_state(id.number, version, task) && with_other {
-            self.others_seen_at = Some(self.now());
+            self.others_seen_at = Some(self.time_since_start());
         }
         if self.maps.all_done() && self.attempts.is_empty() {
             self.attempts = Arc::new(self.maps.committed_attempts());
@@ -261,7 +261,7 @@ impl MapReduceWorker {
             let kind = if self.maps.all_done() { TaskKind::Reduce } else { TaskKind::Map };
             let (timeout, left, round, worker_name) = (
                 self.record.task_timeout(),
-                self.failed_task_delay(),
+                self.same_worker_retry_delay(),
                 self.record.round,
                 self.worker_name.clone(),
             );
@@ -283,13 +283,13 @@ impl MapReduceWorker {
             let Some(version) = self.store.compare_and_swap(&self.key_of_task(id), version, &taken).await?
             else {
                 // Another worker claimed the task first, or the job is done and the key is deleted.
-                self.read_job().await?;
-                self.read_task(id).await?;
+                self.refresh_job_record().await?;
+                self.refresh_task_record(id).await?;
                 continue;
             };
             self.record_task_state(id, version, taken);
             // If the job just finished and its keys were deleted, the swap has recreated a stray key.
-            self.read_job().await?;
+            self.refresh_job_record().await?;
             if self.record.state == JobState::Running {
                 self.start_attempt(id, version, by);
             } else {
@@ -300,16 +300,16 @@ impl MapReduceWorker {
     }
 
     /// How long a task that failed here is left to other workers: its program may be missing on this machine only.
-    fn failed_task_delay(&self) -> Duration {
+    fn same_worker_retry_delay(&self) -> Duration {
         match self.others_seen_at {
             _ if self.workers.alone => Duration::ZERO,
-            Some(seen) if self.now() < seen + self.record.task_timeout() => Duration::MAX,
-            Some(_) | None => FAILED_TASK_RETRY_DELAY,
+            Some(seen) if self.time_since_start() < seen + self.record.task_timeout() => Duration::MAX,
+            Some(_) | None => FAILED_TASK_SAME_WORKER_RETRY_DELAY,
         }
     }
 
     fn start_attempt(&mut self, task: TaskId, number: u64, by: String) {
-        let (control, now) = (Arc::new(TaskAttemptControl::default()), self.now());
+        let (control, now) = (Arc::new(TaskAttemptControl::default()), self.time_since_start());
         let attempt = TaskAttempt {
             task,
             number,
@@ -383,7 +383,7 @@ impl MapReduceWorker {
                 self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await?
             {
                 self.record_task_state(id, version, task);
-            } else if !self.read_task(id).await? {
+            } else if !self.refresh_task_record(id).await? {
                 // The job is done, and its keys are gone.
                 return Ok(());
             }
@@ -412,8 +412,8 @@ impl MapReduceWorker {
                 }
                 // Another worker has taken over or finished the task, or the job is done and the key is deleted.
                 None => {
-                    self.read_job().await?;
-                    if !self.read_task(id).await? {
+                    self.refresh_job_record().await?;
+                    if !self.refresh_task_record(id).await? {
                         return Ok(false);
                     }
                 }
@@ -423,7 +423,7 @@ impl MapReduceWorker {
 
     /// Sends a heartbeat for each task whose program has made progress recently.
     async fn send_heartbeats(&mut self) -> Result<(), Error> {
-        let (now, timeout) = (self.now(), self.record.task_timeout());
+        let (now, timeout) = (self.time_since_start(), self.record.task_timeout());
         let mut due = Vec::new();
         for local in self.local.iter_mut().filter(|local| now >= local.last_heartbeat + timeout / 3) {
             let progress = local.control.progress();
@@ -448,7 +448,7 @@ impl MapReduceWorker {
             match self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await? {
                 Some(version) => self.record_task_state(id, version, task),
                 None => {
-                    self.read_task(id).await?;
+                    self.refresh_task_record(id).await?;
                 }
             }
         }
@@ -475,7 +475,7 @@ impl MapReduceWorker {
         })
         .await?;
         let failed = self.maps.failure_count() + self.reduces.failure_count();
-        let given_again = [&self.maps, &self.reduces].map(|tasks| tasks.tally().given_again);
+        let given_again = [&self.maps, &self.reduces].map(|tasks| tasks.counts_by_state().given_again);
         self.set_final_job_state(JobState::Done { failed, given_again }).await
     }
 
@@ -487,7 +487,7 @@ impl MapReduceWorker {
             let record = JobRecord { state, ..found.value };
             self.store.compare_and_swap(&super::record::job_key(&self.name), found.version, &record).await?;
         }
-        self.read_job().await
+        self.refresh_job_record().await
     }
 
     /// Stops the attempts that still run here and, unless the map is `silent`, releases their tasks.
@@ -507,14 +507,19 @@ impl MapReduceWorker {
         let failed = self.maps.failure_count() + self.reduces.failure_count();
         Progress {
             failed,
-            ..Progress::new(&self.name, &self.record, self.maps.tally(), self.reduces.tally())
+            ..Progress::new(
+                &self.name,
+                &self.record,
+                self.maps.counts_by_state(),
+                self.reduces.counts_by_state(),
+            )
         }
     }
 }
 
 /// Deletes a finished job's intermediate files and task keys. The worker that finished the job may have been killed before it did
 /// so, so every worker that sees the job done does it too.
-pub(super) async fn clean_up_done_job(store: &RetryingClient, name: &str, record: &JobRecord) {
+pub(super) async fn clean_up_done_job(store: &RetryingJobStoreClient, name: &str, record: &JobRecord) {
     let paths = JobPaths::for_job(name, record);
     let clean = move || {
         paths.remove_work_folder();

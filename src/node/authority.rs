@@ -55,6 +55,6 @@ use super::StartError;
 /// [`StartError::Storage`]: `dir` is not a data directory, or cannot be read.
 #[doc(alias("for_directory"))]
 pub fn authority_for(dir: impl AsRef<Path>) -> Result<Authority, StartError> {
-    let identity = raftmap_storage::identity_of(&OsFs, dir.as_ref())?;
+    let identity = raftmap_storage::read_data_dir_identity(&OsFs, dir.as_ref())?;
     Ok(Authority::named(ClusterId(identity.cluster.0))?)
 }

@@ -49,7 +49,8 @@ impl Node {
 impl super::Monitor {
     async fn request_compaction(&self, condition: CompactCondition) -> Result<()> {
         self.await_unless_stopped(
-            self.clients.send_input(|requester| ReplicaInput::Compact { requester, condition }),
+            self.clients
+                .send_replica_input_and_wait(|requester| ReplicaInput::Compact { requester, condition }),
         )
         .await
         .map(drop)

@@ -6,26 +6,26 @@
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::{DirGuard, Format};
+use raftmap_storage::{DataDirFormat, DirGuard};
 
 use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 
 /// The format that a cluster version needs, if it is later than what storage sees to.
-fn directory_format_for_version(version: Version) -> Option<Format> {
+fn directory_format_for_version(version: Version) -> Option<DataDirFormat> {
     if version >= Version::V4 {
-        Some(Format::Fourth)
+        Some(DataDirFormat::Fourth)
     } else {
-        version.has_multi_write_spans().then_some(Format::Spans)
+        version.has_multi_write_spans().then_some(DataDirFormat::Spans)
     }
 }
 
 /// The format that this entry needs, if it is a configuration.
-pub(super) fn format_required_by_entry(payload: &[u8]) -> Format {
+pub(super) fn format_required_by_entry(payload: &[u8]) -> DataDirFormat {
     Configuration::decode(payload)
         .ok()
         .and_then(|it| directory_format_for_version(it.cluster_version))
-        .unwrap_or(Format::First)
+        .unwrap_or(DataDirFormat::First)
 }
 
 /// Upgrades the directory to the format that `configuration` needs.
@@ -35,7 +35,7 @@ pub(super) fn require_format_for<F: Fs>(
 ) -> Result<(), SnapshotError> {
     directory
         .zip(directory_format_for_version(configuration.cluster_version))
-        .map_or(Ok(()), |(it, format)| it.require(format))
+        .map_or(Ok(()), |(it, format)| it.upgrade_directory_format(format))
 }
 
 #[cfg(test)]
@@ -67,7 +67,7 @@ mod tests {
 
     fn configuration_at_version(cluster_version: Version, disk: DiskId) -> Configuration {
         let member = Member { disk, role: Role::Voter, address: "a:1".parse().ok() };
-        let first = Configuration::first(&[].into());
+        let first = Configuration::from_bootstrap_voters(&[].into());
         Configuration { cluster_version, members: [(NodeId(1), member)].into(), ..first }
     }
 
@@ -107,7 +107,7 @@ mod tests {
                 &writer,
                 dir,
                 CLUSTER,
-                &map.image(),
+                &map.snapshot_image(),
                 &configuration,
                 Some(&theirs.guard()),
             )

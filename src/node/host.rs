@@ -6,10 +6,10 @@ use std::time::Duration;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::Table;
 use raftmap_storage::types::{Batch, Entry, NodeId, SnapshotId, Term};
-use raftmap_storage::{Counters, Reclaim, Reclaimed, SealedSegment};
+use raftmap_storage::{Counters, SealedSegment, SpaceReclaimOutcome, SpaceReclaimStep};
 
-use super::log::evicted::SegmentJob;
-use super::membership::files::{StateFile, StateFileError};
+use super::log::evicted::SegmentReadOrDropJob;
+use super::membership::files::{StateFileContent, StateFileError};
 use super::membership::{AddressProbeResult, LeaderResponse, PeerAdmission, PeerEvent, RequestToLeader};
 use super::monitor::ClusterView;
 use super::replica::WallClockAnchor;
@@ -19,7 +19,7 @@ use super::tables::jobs::{TableEvent, TableJob};
 use crate::clerk::machine::LentMap;
 use crate::kv::{SessionOwner, SnapshotImage, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
-use crate::raft::{BatchNumber, Incarnation, Message, Outbound, ReadError, SoftState};
+use crate::raft::{BatchNumber, EvictedEntriesReadError, Incarnation, Message, Outbound, SoftState};
 use crate::wire::client::{Refusal, Request, Response, ResponseBody};
 use crate::wire::handshake::PeerNote;
 use crate::wire::members::NodeInfo;
@@ -82,14 +82,14 @@ pub enum ReplicaInput {
     /// The log writer has ended the step of [`ReplicaEffects::reclaim_log_space`].
     Reclaimed {
         /// How it ended.
-        outcome: Reclaimed,
+        outcome: SpaceReclaimOutcome,
         /// As [`ReplicaInput::NoSpace`].
         no_space: bool,
         /// The state of the log's files.
         disk: Box<LogSyncReport>,
     },
     /// Evicted log entries were read back from disk.
-    EvictedRead(Result<Vec<Entry>, ReadError>),
+    EvictedRead(Result<Vec<Entry>, EvictedEntriesReadError>),
     /// Our own snapshot is published, or could not be written.
     SnapshotWritten(Result<SnapshotId, SnapshotError>),
     /// A leader's snapshot has arrived, is published under its name and has been read into a map.
@@ -199,7 +199,7 @@ pub enum BackgroundJob {
     },
     /// Any access to sealed segments. Never queued after other jobs: a snapshot may take minutes, and followers wait for the
     /// entries.
-    ReadEvicted(SegmentJob),
+    ReadEvicted(SegmentReadOrDropJob),
     /// Hold an image for a client's backup.
     HoldImage {
         /// The request.
@@ -257,7 +257,7 @@ pub trait ReplicaEffects {
     /// Like [`submit_batch`](Self::submit_batch), but may block for the sync on a fast disk, which saves two thread switches.
     fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch);
     /// Gives the log writer a step of a compaction; answered by [`ReplicaInput::Reclaimed`].
-    fn reclaim_log_space(&mut self, step: Reclaim);
+    fn reclaim_log_space(&mut self, step: SpaceReclaimStep);
     /// Responds to a client. The response is lost if the client has disconnected.
     fn reply(&mut self, client: ClientId, response: Response);
     /// As [`reply`](Self::reply) for each response, in order.
@@ -268,13 +268,13 @@ pub trait ReplicaEffects {
     /// Starts a background job.
     fn start_job(&mut self, job: BackgroundJob);
     /// Lets the snapshot or the merge that is being written pause once, in favour of the log.
-    fn pause_snapshot(&mut self);
+    fn request_snapshot_or_merge_pause(&mut self);
     /// Role, term or leader changed.
     fn publish_soft_state(&mut self, state: SoftState);
     /// A new configuration is in effect, committed or not: its revoked keys are refused from now on.
     fn publish_configuration(&mut self, configuration: &Arc<Configuration>);
     /// The leader or the configuration may have changed.
-    fn publish_view(&mut self, view: ClusterView);
+    fn publish_cluster_view(&mut self, view: ClusterView);
     /// Makes the relation of log time to the wall clock durable. `false`: the disk is full.
     ///
     /// # Errors
@@ -288,9 +288,9 @@ pub trait ReplicaEffects {
 /// the few files that it makes durable.
 pub trait MembershipEffects {
     /// Handshakes are answered from this admission from now on, and its addresses are dialled.
-    fn publish_admission(&mut self, admission: &Arc<PeerAdmission>);
+    fn publish_handshake_admission_state(&mut self, admission: &Arc<PeerAdmission>);
     /// Sends a note to a connected member whose handshake had an extension. It is lost only with the connection.
-    fn send_note(&mut self, to: NodeId, note: PeerNote);
+    fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote);
     /// Closes the connection to a member, and sends it the reason.
     fn disconnect(&mut self, peer: NodeId, why: &str);
     /// Ends all connections to members, so that each gets a new handshake.
@@ -303,7 +303,7 @@ pub trait MembershipEffects {
     ///
     /// # Errors
     /// A file that must be durable on return was not written.
-    fn store_state_file(&mut self, file: StateFile) -> Result<(), StateFileError>;
+    fn store_state_file(&mut self, file: StateFileContent) -> Result<(), StateFileError>;
     /// Deletes the files that a repair has quarantined.
     fn delete_quarantine(&mut self);
 }
@@ -315,7 +315,7 @@ pub trait HostMeasurements {
         None
     }
     /// The number of reads that lent maps have served, for metrics only.
-    fn lent_reads(&self) -> u64 {
+    fn lent_map_read_count(&self) -> u64 {
         0
     }
     /// Milliseconds since 1970. Read only by a private map whose TTLs run by the wall clock.
@@ -323,7 +323,7 @@ pub trait HostMeasurements {
         None
     }
     /// The bytes received so far of an incoming snapshot, and its length.
-    fn snapshot_progress(&self) -> Option<(u64, u64)> {
+    fn snapshot_bytes_received_and_total(&self) -> Option<(u64, u64)> {
         None
     }
     /// Whether this configuration keeps working once the key is revoked. The error says why not.

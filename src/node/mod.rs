@@ -398,7 +398,7 @@ impl Node {
         if self.is_forked() {
             return Err(StopReason::Forked.into());
         }
-        self.announce_stop();
+        self.let_reopens_wait_for_directory();
         if self.is_private {
             // Sessions do not age while the map is closed, so those of a short-lived program would fill the table.
             let _expires_otherwise = self.clerk.close_session().await;
@@ -438,7 +438,7 @@ impl Node {
     }
 
     /// From now on another open in this process waits for the directory.
-    pub(crate) fn announce_stop(&self) {
+    pub(crate) fn let_reopens_wait_for_directory(&self) {
         self.shared.is_stopping.store(true, Ordering::Release);
     }
 

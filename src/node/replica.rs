@@ -57,8 +57,8 @@ use self::tables::scrub::TableScrubState;
 use self::turns::TransactionTurnQueue;
 use self::writes::quota::QuotaAccounting;
 pub use self::writes::quota::automatic_quota;
-use self::writes::rounds::WriteRounds;
-use self::writes::spans::OpenMultiWriteSpan;
+use self::writes::rounds::WriteProposalRoundScheduler;
+use self::writes::spans::OpenMultiWriteEntry;
 use self::writes::stages::WriteLatencies;
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
 pub use crate::node::host::{
@@ -70,7 +70,7 @@ use crate::node::log::sync_times::LogSyncLatencies;
 use crate::node::membership::Membership;
 use crate::node::stop::StopReason;
 use crate::node::tables::sizes::TableSizeLimits;
-use crate::raft::{Raft, Regression, RoleKind, SoftState};
+use crate::raft::{FollowerLogRegression, Raft, RoleKind, SoftState};
 use crate::wire::client::Refusal;
 
 /// A replica's own settings.
@@ -127,8 +127,8 @@ pub struct Replica {
     /// `Some` while a private map removes what earlier runs have left.
     cleanup: Option<StartupCleanup>,
     no_lead: LeaderTransferSchedule,
-    rounds: WriteRounds,
-    open_span: OpenMultiWriteSpan,
+    rounds: WriteProposalRoundScheduler,
+    open_span: OpenMultiWriteEntry,
     pending: PendingRequests,
     turns: TransactionTurnQueue,
     watches: Watches,
@@ -155,10 +155,10 @@ pub struct Replica {
     cluster_id_proposed_term: Term,
     /// The node is asked to stop.
     shutdown: Option<ShutdownTimers>,
-    /// The voids that this node has appended since its disk filled up.
-    voids_on_full_disk: u32,
+    /// The cancellations that this node has appended since its disk filled up.
+    cancellations_on_full_disk: u32,
     /// Members that lost acknowledged entries: how many since the start, and the latest.
-    regressions: (u64, Option<Regression>),
+    regressions: (u64, Option<FollowerLogRegression>),
 }
 
 /// What the log writer has last reported.
@@ -173,7 +173,7 @@ struct LogDiskStats {
 
 /// How many requests and snapshots a replica currently holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HeldResourceCounts {
+pub struct HeldRequestAndSnapshotCounts {
     /// Requests of clients that wait for the log.
     pub pending_requests: usize,
     /// Turns, and the writes that they hold back.
@@ -213,8 +213,8 @@ impl Replica {
             quota_accounting: QuotaAccounting::new(config.tables),
             evicted: EvictedLogReader::new(sealed),
             no_lead: LeaderTransferSchedule::default(),
-            rounds: WriteRounds::default(),
-            open_span: OpenMultiWriteSpan::default(),
+            rounds: WriteProposalRoundScheduler::default(),
+            open_span: OpenMultiWriteEntry::default(),
             pending: PendingRequests::new(config.pending_max),
             turns: TransactionTurnQueue::default(),
             config,
@@ -233,7 +233,7 @@ impl Replica {
             recovered_last_index,
             cluster_id_proposed_term: Term(0),
             shutdown: None,
-            voids_on_full_disk: 0,
+            cancellations_on_full_disk: 0,
             regressions: (0, None),
         };
         replica.update_log_bound();
@@ -242,7 +242,7 @@ impl Replica {
     }
 
     fn check_fault(&self) -> Result<(), StopReason> {
-        self.fault.as_ref().or(self.membership.fault()).map_or(Ok(()), |fault| Err(fault.clone()))
+        self.fault.as_ref().or(self.membership.stop_reason()).map_or(Ok(()), |fault| Err(fault.clone()))
     }
 
     fn not_leader_refusal(&self) -> Refusal {
@@ -252,20 +252,20 @@ impl Replica {
 
     /// Whether the disk lacks room for more log, or for the snapshot that would allow compaction.
     fn is_disk_full(&self) -> bool {
-        self.raft.no_space() || self.snapshot.no_space()
+        self.raft.is_disk_full() || self.snapshot.has_failed_for_lack_of_space()
     }
 
     /// How many requests and snapshots this replica holds. None is held forever.
-    pub fn held_counts(&self) -> HeldResourceCounts {
-        HeldResourceCounts {
+    pub fn held_request_and_snapshot_counts(&self) -> HeldRequestAndSnapshotCounts {
+        HeldRequestAndSnapshotCounts {
             pending_requests: self.pending.count() + self.rounds.queued_writes() + self.cold_reads.count(),
-            turns: self.turns.count(),
+            turns: self.turns.turn_and_held_write_count(),
             received_snapshots: self.received_snapshots.len(),
         }
     }
 
     /// How often a member reported less than it had acknowledged to this leader, and the latest case.
-    pub fn regressions(&self) -> (u64, Option<Regression>) {
+    pub fn follower_regression_count_and_latest(&self) -> (u64, Option<FollowerLogRegression>) {
         self.regressions
     }
 

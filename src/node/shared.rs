@@ -83,7 +83,7 @@ impl SharedNodeState {
 
     /// Takes no more requests, and serves no more reads from the lent map.
     pub fn close(&self) {
-        self.shelf.close();
+        self.shelf.end_all_loans();
         self.inbox.close();
     }
 
@@ -98,8 +98,8 @@ impl SharedNodeState {
     }
 
     /// The restore epoch: how often the cluster was restored. `None` while the log is empty.
-    pub fn era(&self) -> Option<u32> {
-        lock(&self.admission).as_ref()?.era()
+    pub fn restore_epoch(&self) -> Option<u32> {
+        lock(&self.admission).as_ref()?.restore_epoch()
     }
 
     /// The cluster id, once this node knows that it is committed.

@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap_storage::Reclaim;
+use raftmap_storage::SpaceReclaimStep;
 use raftmap_storage::types::{
     Batch, ClusterId, DiskId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Position, Term,
 };
 
 use super::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
-use super::membership::files::{StateFile, StateFileError};
+use super::membership::files::{StateFileContent, StateFileError};
 use super::membership::tests::NodeSetup;
 use super::membership::{PeerAdmission, PeerEvent, RequestToLeader};
 use super::monitor::ClusterView;
@@ -26,10 +26,10 @@ use crate::clerk::machine::LentMap;
 use crate::kv::{Command, Limits, RequestId, SessionId, SessionOwner, SnapshotImage, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{BootstrapEntry, no_op_payload};
-use crate::raft::membership::configuration::{ANY_DISK, Address, Configuration};
+use crate::raft::membership::configuration::{Address, Configuration, WILDCARD_DISK_ID};
 use crate::raft::{
-    BatchNumber, Incarnation, Message, MessageBody, Outbound, PersistedRaftState, Raft, RaftConfig, RoleKind,
-    SoftState, Start,
+    BatchNumber, Incarnation, Message, MessageBody, NodeRunId, Outbound, PersistedRaftState, Raft,
+    RaftConfig, RoleKind, SoftState,
 };
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
 use crate::wire::handshake::PeerNote;
@@ -105,7 +105,7 @@ impl ReplicaEffects for RecordingHost {
         self.jobs.push(job);
     }
 
-    fn pause_snapshot(&mut self) {
+    fn request_snapshot_or_merge_pause(&mut self) {
         self.pauses += 1;
     }
 
@@ -116,15 +116,15 @@ impl ReplicaEffects for RecordingHost {
         Ok(true)
     }
 
-    fn reclaim_log_space(&mut self, _step: Reclaim) {}
+    fn reclaim_log_space(&mut self, _step: SpaceReclaimStep) {}
     fn lend_map(&mut self, _lent: Option<LentMap>) {}
     fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
-    fn publish_view(&mut self, _view: ClusterView) {}
+    fn publish_cluster_view(&mut self, _view: ClusterView) {}
     fn record_stale_directory(&mut self, _why: &str) {}
 }
 
 impl MembershipEffects for RecordingHost {
-    fn send_note(&mut self, to: NodeId, note: PeerNote) {
+    fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote) {
         self.notes.push((to, note));
     }
 
@@ -132,12 +132,12 @@ impl MembershipEffects for RecordingHost {
         self.reconnects += 1;
     }
 
-    fn publish_admission(&mut self, _admission: &Arc<PeerAdmission>) {}
+    fn publish_handshake_admission_state(&mut self, _admission: &Arc<PeerAdmission>) {}
     fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
     fn send_to_leader(&mut self, _question: RequestToLeader) {}
     fn probe_address(&mut self, _address: Address) {}
-    fn store_state_file(&mut self, file: StateFile) -> Result<(), StateFileError> {
-        if let StateFile::Scrub(mark) = file {
+    fn store_state_file(&mut self, file: StateFileContent) -> Result<(), StateFileError> {
+        if let StateFileContent::Scrub(mark) = file {
             self.scrub_mark = mark;
         }
         Ok(())
@@ -252,7 +252,7 @@ impl TestCluster {
         let admission = |at: usize| self.nodes[at].0.membership().admission();
         let (id, handshake) =
             (member_at(from).id, admission(from).handshake_for(member_at(to).id, address(member_at(to).id)));
-        ReplicaInput::Connection(PeerEvent::Connected(admission(to).new_contact(
+        ReplicaInput::Connection(PeerEvent::Connected(admission(to).wrap_peer_handshake(
             id,
             address(id),
             None,
@@ -367,8 +367,8 @@ fn recovered_log(
 pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> RaftConfig {
     RaftConfig {
         id: NodeId(id),
-        disk: ANY_DISK,
-        start: Start::default(),
+        disk: WILDCARD_DISK_ID,
+        start: NodeRunId::default(),
         max_protocol: Version::V1,
         addresses: BTreeMap::new(),
         tick_ms: 10,
@@ -420,7 +420,7 @@ fn append_request(session: SessionId, sequence: u64, value: &'static str) -> Req
 
 /// The member at this index of a cluster, with any disk id.
 fn member_at(at: usize) -> Incarnation {
-    Incarnation { id: NodeId(at as u64 + 1), disk: ANY_DISK }
+    Incarnation { id: NodeId(at as u64 + 1), disk: WILDCARD_DISK_ID }
 }
 
 fn get_query() -> Query {

@@ -11,7 +11,7 @@ use super::Version;
 use super::entry::{self, VOTERS_MAX};
 use super::membership::configuration::{Address, Configuration};
 use super::membership::history::ConfigurationHistory;
-use super::startup_check::remembered::Start;
+use super::startup_check::remembered::NodeRunId;
 
 /// The limits of one core. All times are in ticks, whose length is the host's choice.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -21,7 +21,7 @@ pub struct RaftConfig {
     /// The id of this node's data directory.
     pub disk: DiskId,
     /// Identifies this run of the node: the boot counter and a random mark.
-    pub start: Start,
+    pub start: NodeRunId,
     /// The newest protocol version that this node supports.
     pub max_protocol: Version,
     /// Addresses of the initial members. The bootstrap configuration has none.
@@ -142,14 +142,14 @@ impl RaftConfig {
     }
 
     /// Ticks without contact after which a new incarnation may replace a member: 10 s by default.
-    pub(super) fn replacement_wait(&self) -> u64 {
+    pub(super) fn member_replacement_wait_ticks(&self) -> u64 {
         20 * u64::from(self.wait_unit_ticks)
     }
 
     /// Ticks for which all voters must have supported a version before the leader raises the cluster version automatically: a
     /// minute by default. Until then an upgrade can be rolled back.
-    pub(super) fn upgrade_wait(&self) -> u64 {
-        6 * self.replacement_wait()
+    pub(super) fn cluster_version_upgrade_wait_ticks(&self) -> u64 {
+        6 * self.member_replacement_wait_ticks()
     }
 
     /// Ticks for which the startup check waits for the peers' greetings: 1 s by default.
@@ -197,15 +197,17 @@ impl RaftConfig {
 
 impl PersistedRaftState {
     /// The position just before the first log entry.
-    pub(super) fn base(&self) -> Position {
+    pub(super) fn position_before_first_entry(&self) -> Position {
         self.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position)
     }
 
     /// The configuration history, from the start of the log.
     pub(super) fn configurations(&self) -> ConfigurationHistory {
-        let base = self.base().index;
-        let mut configurations =
-            ConfigurationHistory::new(base, Arc::new(Configuration::first(&self.membership.voters)));
+        let base = self.position_before_first_entry().index;
+        let mut configurations = ConfigurationHistory::new(
+            base,
+            Arc::new(Configuration::from_bootstrap_voters(&self.membership.voters)),
+        );
         for (index, configuration) in &self.configurations {
             match *index > base {
                 true => configurations.append(*index, configuration.clone()),
@@ -235,7 +237,7 @@ impl PersistedRaftState {
     }
 
     fn check_terms(&self) -> Result<(), ConfigError> {
-        let mut at = self.base();
+        let mut at = self.position_before_first_entry();
         for meta in &self.log {
             let next = Position { index: at.index.next(), term: meta.term };
             if meta.term < at.term {
@@ -253,19 +255,20 @@ impl PersistedRaftState {
     }
 
     fn check_tail(&self) -> Result<(), ConfigError> {
-        let last = Index(self.base().index.0.saturating_add(self.log.len() as u64));
-        let spanned: u64 = self.tail.iter().map(|entry| entry::index_count(&entry.payload)).sum();
+        let last = Index(self.position_before_first_entry().index.0.saturating_add(self.log.len() as u64));
+        let spanned: u64 = self.tail.iter().map(|entry| entry::log_indexes_spanned(&entry.payload)).sum();
         let Some(skipped) = self.log.len().checked_sub(spanned as usize) else {
             let at = self.tail.first().map_or(Position::ZERO, |entry| entry.position);
             return Err(ConfigError::Restored { at, what: "the tail has more entries than the log" });
         };
-        let mut index = Index(self.base().index.0.saturating_add(skipped as u64));
+        let mut index = Index(self.position_before_first_entry().index.0.saturating_add(skipped as u64));
         if index > self.sealed_through.min(last) {
             let at = Position { index, ..Position::ZERO };
             return Err(ConfigError::Restored { at, what: "the entry is neither sealed nor in memory" });
         }
         let found = self.tail.iter().flat_map(|entry| {
-            entry::positions(entry).map(|at| (at, if at == entry.position { entry.payload.len() } else { 0 }))
+            entry::spanned_positions(entry)
+                .map(|at| (at, if at == entry.position { entry.payload.len() } else { 0 }))
         });
         for (meta, found) in self.log.iter().skip(skipped).zip(found) {
             index = index.next();

@@ -19,7 +19,7 @@ use super::message::{Message, MessageBody, Outbound, TERM_MAX};
 use super::ready::{BatchNumber, ReadId, Ready};
 use super::startup_check::greeting::StartupGreetingState;
 use super::timer::{ElectionTimer, RaftRng};
-use super::{EvictedEntries, ReadError};
+use super::{EvictedEntries, EvictedEntriesReadError};
 
 /// Payload bytes that one `Ready` hands out to be applied; one entry always fits.
 const APPLY_BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -28,13 +28,13 @@ const APPLY_BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 const APPLY_BATCH_ENTRIES_MAX: usize = 256;
 /// A member waits for a sync, or for votes, this multiple of its slowest recent sync: one sync here, one at a voter, and one for
 /// the disks' other work.
-const SYNC_TIMEOUT_PER_SLOWEST_SYNC: u64 = 3;
+const SLOWEST_SYNC_TO_TIMEOUT_MULTIPLIER: u64 = 3;
 /// Limit on adaptive timeouts, as a multiple of the minimum election timeout. A disk slower than this counts as stuck.
 const SYNC_TIMEOUT_FACTOR_MAX: u64 = 8;
 /// Bytes per tick (6 MiB/s) that a disk must write to be fast enough for a leader.
-const WRITE_BYTES_PER_TICK_MIN: u64 = 64 * 1024;
+const LEADER_DISK_BYTES_PER_TICK_MIN: u64 = 64 * 1024;
 /// The largest single write of the write-ahead log.
-const WRITE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+const WAL_WRITE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// A hard state's frame: a term and a vote.
 const HARD_STATE_FRAME_BYTES: u64 = frame_len(16);
 
@@ -62,7 +62,7 @@ pub(super) struct RaftCore {
     /// The host's state is damaged, and it applies nothing until a snapshot replaces that.
     pub(super) needs_snapshot: bool,
     /// The peers that have sent a hello since this process started; at most [`MEMBERS_MAX`].
-    pub(super) hellos: BTreeMap<NodeId, PeerHello>,
+    pub(super) hellos: BTreeMap<NodeId, PeerHandshakeInfo>,
     /// If the cluster is as new as this process: the highest version that it and all the members that it has ever met support. No
     /// member was upgraded to that version, so none needs time to roll back. Otherwise version 1.
     pub(super) bootstrapped_with: Version,
@@ -90,7 +90,7 @@ pub(super) struct RaftCore {
 
 /// What is known of a peer from its hello.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct PeerHello {
+pub(super) struct PeerHandshakeInfo {
     /// The disk id in its latest hello.
     pub(super) disk: DiskId,
     /// The newest protocol version that it supports.
@@ -105,7 +105,7 @@ pub(super) struct PeerHello {
 
 impl RaftCore {
     pub(super) fn new(config: RaftConfig, restored: PersistedRaftState) -> Self {
-        let base = restored.base();
+        let base = restored.position_before_first_entry();
         let hard_state = restored.hard_state;
         let configurations = restored.configurations();
         let log = RaftLog::new(base, restored.log, restored.tail, restored.sealed_through, config.tail_bytes);
@@ -166,13 +166,13 @@ impl RaftCore {
     }
 
     /// Whether this node is a voter, incoming or outgoing, in its newest configuration.
-    pub(super) fn has_vote(&self) -> bool {
+    pub(super) fn is_self_voter(&self) -> bool {
         self.configuration().has_vote(self.incarnation())
     }
 
     /// Whether `candidate` already got this term's vote, which may be granted again in case the response was lost. Another
     /// incarnation of the same node does not qualify.
-    pub(super) fn has_our_vote(&self, candidate: Incarnation) -> bool {
+    pub(super) fn has_voted_for(&self, candidate: Incarnation) -> bool {
         self.hard_state.vote == Some(candidate.id)
             && (self.configuration().cluster_version.has_static_membership()
                 || self.voted_for == Some(candidate))
@@ -185,7 +185,11 @@ impl RaftCore {
 
     /// All other nodes in the newest configuration.
     pub(super) fn other_members(&self) -> BTreeSet<NodeId> {
-        self.configuration().named().map(|(id, _)| *id).filter(|id| *id != self.config.id).collect()
+        self.configuration()
+            .members_and_leaving_voters()
+            .map(|(id, _)| *id)
+            .filter(|id| *id != self.config.id)
+            .collect()
     }
 
     /// All other voters, incoming or outgoing, in the newest configuration.
@@ -218,7 +222,7 @@ impl RaftCore {
         let shortest = u64::from(self.config.election_timeout_min());
         self.disk
             .slowest_sync_ticks()
-            .saturating_mul(SYNC_TIMEOUT_PER_SLOWEST_SYNC)
+            .saturating_mul(SLOWEST_SYNC_TO_TIMEOUT_MULTIPLIER)
             .clamp(shortest, self.sync_timeout_max())
     }
 
@@ -226,20 +230,20 @@ impl RaftCore {
         u64::from(self.config.election_timeout_min()) * SYNC_TIMEOUT_FACTOR_MAX
     }
 
-    pub(super) fn next_read(&mut self) -> ReadId {
+    pub(super) fn allocate_read_id(&mut self) -> ReadId {
         self.last_read.0 += 1;
         self.last_read
     }
 
     /// Whether a sync has been pending for so long that another member should lead. Never true if this node alone is a quorum.
-    pub(super) fn is_stuck(&self) -> bool {
-        let writing = self.disk.in_flight_bytes().min(WRITE_BYTES_MAX) / WRITE_BYTES_PER_TICK_MIN;
+    pub(super) fn is_disk_sync_stuck(&self) -> bool {
+        let writing = self.disk.in_flight_bytes().min(WAL_WRITE_BYTES_MAX) / LEADER_DISK_BYTES_PER_TICK_MIN;
         !self.is_quorum_alone() && self.disk.is_stuck(self.now, self.sync_timeout() + writing)
     }
 
     /// Whether reading committed entries has taken so long that another member should lead. Never true if this node alone is a
     /// quorum.
-    pub(super) fn is_stuck_reading(&self) -> bool {
+    pub(super) fn is_stuck_reading_committed_entries(&self) -> bool {
         let hangs = self
             .awaits_evicted
             .iter()
@@ -250,7 +254,7 @@ impl RaftCore {
 
     /// Whether another member should lead, because this node's disk hangs on writes or on reads of committed entries.
     pub(super) fn is_unfit_to_lead(&self) -> bool {
-        self.is_stuck() || self.is_stuck_reading()
+        self.is_disk_sync_stuck() || self.is_stuck_reading_committed_entries()
     }
 
     /// Whether the startup check is over, and this log is as up to date as any log seen in it.
@@ -262,7 +266,7 @@ impl RaftCore {
     pub(super) fn may_campaign(&self) -> bool {
         self.has_passed_startup_check()
             && !self.is_unfit_to_lead()
-            && self.has_vote()
+            && self.is_self_voter()
             && self.term() < TERM_MAX
     }
 
@@ -272,11 +276,11 @@ impl RaftCore {
 
     /// Bytes of the frames above the last durable snapshot, plus one hard state.
     pub(super) fn raft_state_bytes(&self) -> u64 {
-        HARD_STATE_FRAME_BYTES.saturating_add(self.log.bytes())
+        HARD_STATE_FRAME_BYTES.saturating_add(self.log.frame_bytes_above_snapshot())
     }
 
     /// The log's size limit, if it has been reached. A follower cannot take half a span, so space for one is held in reserve.
-    pub(super) fn log_bound_reached(&self) -> Option<u64> {
+    pub(super) fn log_size_limit_if_reached(&self) -> Option<u64> {
         let reserve = if self.configuration().cluster_version.has_multi_write_spans() {
             self.multi_write_span_frame_max()
         } else {
@@ -291,8 +295,8 @@ impl RaftCore {
     }
 
     /// Whether both the log's size limit and the disk leave room for more entries.
-    pub(super) fn has_room(&self) -> bool {
-        !self.no_space && self.log_bound_reached().is_none()
+    pub(super) fn has_room_for_entries(&self) -> bool {
+        !self.no_space && self.log_size_limit_if_reached().is_none()
     }
 
     /// `preallocated_bytes`: frame bytes for which the log has files ready, including the frames that are not durable yet.
@@ -329,7 +333,8 @@ impl RaftCore {
 
     /// The payload bytes of a span that fits within the log's size limit and on the disk, and that every member accepts.
     pub(super) fn room_for_multi_write_span(&self) -> u64 {
-        let in_log = if self.log_bound_reached().is_some() { 0 } else { self.multi_write_span_frame_max() };
+        let in_log =
+            if self.log_size_limit_if_reached().is_some() { 0 } else { self.multi_write_span_frame_max() };
         let frame = in_log.min(self.preallocated_bytes.unwrap_or(u64::MAX));
         frame.saturating_sub(frame_len(FRAME_ALIGN)).min(self.config.payload_max as u64)
     }
@@ -347,21 +352,21 @@ impl RaftCore {
         let has_place =
             self.preallocated_bytes.is_some_and(|preallocated_bytes| preallocated_bytes >= length);
         if !self.reserve_disk_space(entry.payload.len()) {
-            sometimes!("an entry found no place on a disk that is nearly full");
+            sometimes!("an entry was refused on a nearly full disk");
             return false;
         }
-        if self.has_room() {
+        if self.has_room_for_entries() {
             return true;
         }
         let is_older = entry.position.term < self.term();
         // A node that needs a snapshot compacts nothing, and the leader has none for it until it has committed more than is applied here.
-        let cannot_compact = self.committed.max(commit) <= self.log.snapshot()
+        let cannot_compact = self.committed.max(commit) <= self.log.snapshot_index()
             || self.needs_snapshot && commit <= self.applied;
         let awaited = is_older && cannot_compact;
         // Even if no file can be added, the existing files may have space.
         let takes = if self.no_space { is_older && has_place } else { awaited };
         if takes {
-            sometimes!("a full follower took what its leader's no-op waits for");
+            sometimes!("a full follower accepted an entry of an earlier term");
         }
         takes
     }
@@ -369,7 +374,7 @@ impl RaftCore {
     /// Submits an empty batch to an idle disk, to check that it still responds.
     pub(super) fn probe_disk(&mut self) {
         if self.disk.is_idle() {
-            sometimes!("a leader asked its disk whether it answers");
+            sometimes!("a leader probed its idle disk");
             self.disk.force_batch();
         }
     }
@@ -387,7 +392,7 @@ impl RaftCore {
 
     /// Sends a message once the current term is durable; immediately if it already is.
     pub(super) fn send(&mut self, to: NodeId, body: MessageBody) {
-        if self.disk.holds_term(self.term()) {
+        if self.disk.is_durable_in_exactly_term(self.term()) {
             self.send_now(to, self.term(), body);
         } else {
             self.send_after_sync(to, body);
@@ -406,7 +411,7 @@ impl RaftCore {
     /// Sends a vote or an acknowledgement once all state changes so far are durable.
     pub(super) fn send_after_sync(&mut self, to: NodeId, body: MessageBody) {
         let message = Message { term: self.term(), body };
-        self.disk.hold_back(Outbound { to, message });
+        self.disk.hold_message_until_durable(Outbound { to, message });
     }
 
     pub(super) fn record_hello(
@@ -421,7 +426,7 @@ impl RaftCore {
         if self.hellos.len() < MEMBERS_MAX || self.hellos.contains_key(&incarnation.id) {
             self.hellos.insert(
                 incarnation.id,
-                PeerHello { disk: incarnation.disk, max_protocol, since, address, no_lead: false },
+                PeerHandshakeInfo { disk: incarnation.disk, max_protocol, since, address, no_lead: false },
             );
         }
     }
@@ -470,7 +475,7 @@ impl RaftCore {
     /// Withdraws pending acknowledgements of entries above `last`: those entries were dropped before they were written.
     fn withdraw_acks_above(&mut self, last: Index) {
         if self.disk.withdraw_acks_above(last) {
-            sometimes!("an acknowledgement was unsaid");
+            sometimes!("a pending acknowledgement was withdrawn");
         }
     }
 
@@ -487,7 +492,8 @@ impl RaftCore {
 
     /// Raises the commit index to `index`, capped at the end of this log. An entry is committed as a whole.
     pub(super) fn commit(&mut self, index: Index) {
-        self.committed = self.committed.max(self.log.round_down(index.min(self.log.last().index)));
+        self.committed =
+            self.committed.max(self.log.round_down_to_entry_end(index.min(self.log.last().index)));
     }
 
     /// Installs a snapshot from the leader. It replaces the log up to its position, which is above our applied index.
@@ -496,7 +502,7 @@ impl RaftCore {
         // A matching suffix stays: it may hold entries we have acknowledged (Raft paper 7, Figure 13).
         let reset = !self.log.holds(position);
         if !reset {
-            sometimes!("a snapshot came to a log that goes on behind it");
+            sometimes!("a snapshot was installed and the log's suffix kept");
         }
         if reset {
             self.report_truncation_from(self.committed.next());
@@ -506,7 +512,7 @@ impl RaftCore {
         } else {
             self.configurations.install(position.index, configuration);
         }
-        self.disk.mark(SnapshotMark { snapshot, reset });
+        self.disk.queue_snapshot_mark(SnapshotMark { snapshot, reset });
         self.committed = self.committed.max(position.index);
         (self.delivered, self.applied) = (position.index, position.index);
         self.awaits_evicted = None;
@@ -516,42 +522,44 @@ impl RaftCore {
     /// Handles a local snapshot that is now durable under its final name.
     pub(super) fn on_snapshot_published(&mut self, snapshot: SnapshotId) {
         let position = snapshot.position;
-        if position.index <= self.log.snapshot() {
+        if position.index <= self.log.snapshot_index() {
             return; // a newer one is in force, perhaps from the leader
         }
-        let durable = self.disk.durable();
+        let durable = self.disk.durable_index();
         assert!(position.index <= self.applied, "snapshot at {position}, applied {}", self.applied);
         assert!(position.index <= durable, "snapshot at {position}, durable {durable}");
         assert!(self.log.holds(position), "snapshot at {position} is not of this log");
-        self.disk.mark(SnapshotMark { snapshot, reset: false });
+        self.disk.queue_snapshot_mark(SnapshotMark { snapshot, reset: false });
     }
 
     /// Records a completed sync, whatever it made durable. Its duration is capped at the most that can affect the timeouts.
     pub(super) fn on_sync_progress(&mut self) {
-        self.disk
-            .record_sync_duration(self.now, self.sync_timeout_max().div_ceil(SYNC_TIMEOUT_PER_SLOWEST_SYNC));
+        self.disk.record_sync_duration(
+            self.now,
+            self.sync_timeout_max().div_ceil(SLOWEST_SYNC_TO_TIMEOUT_MULTIPLIER),
+        );
     }
 
     /// Batches up to `through` are durable.
     pub(super) fn on_synced(&mut self, through: BatchNumber) {
         self.on_sync_progress();
-        if let Some(snapshot) = self.disk.synced(through, &mut self.ready.messages) {
+        if let Some(snapshot) = self.disk.on_batches_durable(through, &mut self.ready.messages) {
             self.log.compact(snapshot.position.index, snapshot.length);
             self.configurations.compact(snapshot.position.index);
         }
     }
 
     /// Whether there are committed entries to hand out that are not waiting to be read back from disk.
-    pub(super) fn has_committed(&self) -> bool {
+    pub(super) fn has_entries_to_apply(&self) -> bool {
         self.delivered < self.committed && self.awaits_evicted.is_none() && !self.holds_committed
     }
 
     /// The next entries to apply.
-    pub(super) fn next_committed(
+    pub(super) fn next_entries_to_apply(
         &mut self,
         evicted: &mut dyn EvictedEntries,
-    ) -> Result<Vec<Entry>, ReadError> {
-        if !self.has_committed() {
+    ) -> Result<Vec<Entry>, EvictedEntriesReadError> {
+        if !self.has_entries_to_apply() {
             return Ok(Vec::new());
         }
         let limits =
@@ -563,7 +571,7 @@ impl RaftCore {
 
     /// Whether the host has work to do, not counting what the current role has yet to prepare.
     pub(super) fn has_work(&self) -> bool {
-        self.has_committed()
+        self.has_entries_to_apply()
             || self.disk.has_batch(&self.log)
             || self.disk.has_held_messages()
             || !self.ready.is_empty()
@@ -577,7 +585,11 @@ impl RaftCore {
         assert!(self.committed <= last.index, "2: committed {} > last {last}", self.committed);
         assert!(self.delivered <= self.committed, "2: handed out {} > {}", self.delivered, self.committed);
         assert!(self.applied <= self.delivered, "2: applied {} > {}", self.applied, self.delivered);
-        assert!(self.log.snapshot() <= self.committed, "2: snapshot {} uncommitted", self.log.snapshot());
+        assert!(
+            self.log.snapshot_index() <= self.committed,
+            "2: snapshot {} uncommitted",
+            self.log.snapshot_index()
+        );
         self.log.check_boundary_invariants();
         self.disk.check_invariants(&self.log, self.term());
         let is_silent = self.hard_state.vote.is_none() && last == Position::ZERO;
@@ -586,7 +598,7 @@ impl RaftCore {
             let asks =
                 matches!(body, MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true });
             assert!(
-                asks || self.disk.remembers_term(*term),
+                asks || self.disk.is_durable_term_at_least(*term),
                 "3: {body:?} leaves before its term {term} is durable"
             );
         }

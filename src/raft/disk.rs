@@ -26,7 +26,7 @@ pub(super) struct DurabilityTracker {
     mark: Option<SnapshotMark>,
     /// Entries up to this index have been submitted in a batch. `durable <= submitted <= last`.
     submitted: Index,
-    /// The index of the newest snapshot passed to [`Self::mark`], whether or not the mark is durable yet.
+    /// The index of the newest snapshot passed to [`Self::queue_snapshot_mark`], whether or not the mark is durable yet.
     marked: Index,
     /// Batches without a reported sync, oldest first.
     in_flight: VecDeque<UnsyncedBatch>,
@@ -80,17 +80,17 @@ impl DurabilityTracker {
         }
     }
 
-    pub(super) fn durable(&self) -> Index {
+    pub(super) fn durable_index(&self) -> Index {
         self.durable
     }
 
     /// Whether a crash now would still leave this node in `term`.
-    pub(super) fn holds_term(&self, term: Term) -> bool {
+    pub(super) fn is_durable_in_exactly_term(&self, term: Term) -> bool {
         self.durable_term == term
     }
 
     /// Whether a crash now could not make this node forget `term`.
-    pub(super) fn remembers_term(&self, term: Term) -> bool {
+    pub(super) fn is_durable_term_at_least(&self, term: Term) -> bool {
         term <= self.durable_term
     }
 
@@ -135,7 +135,7 @@ impl DurabilityTracker {
     }
 
     /// Whether the next batch replaces the log with a snapshot. That batch cannot carry entries.
-    pub(super) fn awaits_reset(&self) -> bool {
+    pub(super) fn has_pending_log_reset(&self) -> bool {
         self.mark.is_some_and(|mark| mark.reset)
     }
 
@@ -154,11 +154,11 @@ impl DurabilityTracker {
             self.truncate = Some(last);
             self.submitted = last.index;
         }
-        self.clip_in_flight(last.index);
+        self.cap_in_flight_batches_at_index(last.index);
     }
 
     /// Keeps in-flight batches from counting as durable above `last`: other entries may replace those indexes.
-    fn clip_in_flight(&mut self, last: Index) {
+    fn cap_in_flight_batches_at_index(&mut self, last: Index) {
         self.durable = self.durable.min(last);
         for batch in &mut self.in_flight {
             batch.through = batch.through.min(last);
@@ -166,19 +166,19 @@ impl DurabilityTracker {
     }
 
     /// Adds a snapshot mark to the next batch. Returns `false` if a snapshot at least as new is already marked.
-    pub(super) fn mark(&mut self, mark: SnapshotMark) -> bool {
+    pub(super) fn queue_snapshot_mark(&mut self, mark: SnapshotMark) -> bool {
         let index = mark.snapshot.position.index;
         if index <= self.marked {
             return false;
         }
         self.marked = index;
         if mark.reset {
-            self.clip_in_flight(Index(0));
+            self.cap_in_flight_batches_at_index(Index(0));
             self.truncate = None;
             self.submitted = index;
         }
         // A second mark must not cancel a pending reset of the log.
-        let reset = mark.reset || self.awaits_reset();
+        let reset = mark.reset || self.has_pending_log_reset();
         self.mark = Some(SnapshotMark { reset, ..mark });
         true
     }
@@ -203,7 +203,7 @@ impl DurabilityTracker {
         }
         self.is_batch_forced = false;
         let hard_state = std::mem::take(&mut self.hard_state_changed).then_some(hard_state);
-        let entries = log.on_heap_from(self.submitted.next());
+        let entries = log.in_memory_entries_from(self.submitted.next());
         let batch = Batch { hard_state, truncate: self.truncate.take(), entries, snapshot: self.mark.take() };
         self.submitted = log.last().index;
         self.last_number.0 += 1;
@@ -226,7 +226,7 @@ impl DurabilityTracker {
     }
 
     /// Holds a vote or an acknowledgement until all state changes so far are durable.
-    pub(super) fn hold_back(&mut self, message: Outbound) {
+    pub(super) fn hold_message_until_durable(&mut self, message: Outbound) {
         self.held_back.push(message);
     }
 
@@ -258,18 +258,23 @@ impl DurabilityTracker {
 
     /// Call after [`Self::take_batch`]. Held messages are sent once the newest batch is durable, or now if none is in flight.
     pub(super) fn release_held_messages(&mut self, leaving: &mut Vec<Outbound>) {
-        self.held_back.truncate(MESSAGES_AWAITING_SYNC_MAX.saturating_sub(self.waiting_messages()));
+        self.held_back
+            .truncate(MESSAGES_AWAITING_SYNC_MAX.saturating_sub(self.count_messages_awaiting_sync()));
         let then = self.in_flight.back_mut().map_or(leaving, |batch| &mut batch.then);
         then.append(&mut self.held_back);
     }
 
-    fn waiting_messages(&self) -> usize {
+    fn count_messages_awaiting_sync(&self) -> usize {
         self.in_flight.iter().map(|batch| batch.then.len()).sum()
     }
 
     /// Records that batches up to `through` are durable, and moves the messages that waited for them to `leaving`. Returns the
     /// newest snapshot that these batches marked: the log can be compacted up to it.
-    pub(super) fn synced(&mut self, through: BatchNumber, leaving: &mut Vec<Outbound>) -> Option<SnapshotId> {
+    pub(super) fn on_batches_durable(
+        &mut self,
+        through: BatchNumber,
+        leaving: &mut Vec<Outbound>,
+    ) -> Option<SnapshotId> {
         let mut compact = None;
         let done = self.in_flight.partition_point(|batch| batch.number <= through);
         for mut batch in self.in_flight.drain(..done) {
@@ -296,9 +301,9 @@ impl DurabilityTracker {
         let bytes = self.in_flight.iter().map(|batch| batch.bytes).sum::<u64>();
         assert_eq!(self.in_flight_bytes, bytes, "bytes that wait for the disk");
         assert!(
-            self.waiting_messages() <= MESSAGES_AWAITING_SYNC_MAX,
+            self.count_messages_awaiting_sync() <= MESSAGES_AWAITING_SYNC_MAX,
             "{} messages wait",
-            self.waiting_messages()
+            self.count_messages_awaiting_sync()
         );
     }
 }

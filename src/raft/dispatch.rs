@@ -49,7 +49,7 @@ impl Raft {
                 core.send(from, MessageBody::AppendReply(outcome));
             }
             MessageBody::Heartbeat { .. } => {
-                let stuck = core.is_stuck();
+                let stuck = core.is_disk_sync_stuck();
                 core.send(from, MessageBody::HeartbeatReply { round: 0, stuck });
             }
             MessageBody::PreVoteReply { .. }
@@ -96,7 +96,7 @@ impl Raft {
             }
             MessageBody::Heartbeat { commit, round } => {
                 if let Some((follower, core)) = self.follow_leader(from) {
-                    core.remember_leader(incarnation, commit);
+                    core.record_leader_commit_index(incarnation, commit);
                     follower.on_heartbeat(core, from, commit, round);
                 }
                 RoleTransition::Stay
@@ -152,9 +152,9 @@ impl Raft {
 
     fn on_pre_vote(&mut self, from: NodeId, term: Term, last: Position) -> RoleTransition {
         // A node with a stuck disk could not grant the real vote either.
-        let willing = !self.has_recent_leader() && !self.core.is_stuck();
+        let willing = !self.has_recent_leader() && !self.core.is_disk_sync_stuck();
         if !willing {
-            sometimes!("a pre-vote was refused near a leader or by a stuck disk");
+            sometimes!("a pre-vote was refused due to a live leader or a stuck disk");
         }
         let granted = willing && term > self.core.term() && self.is_up_to_date(last);
         if granted {
@@ -183,10 +183,10 @@ impl Raft {
             return RoleTransition::Stay; // not adopted: we hear a leader
         }
         let free = match self.core.hard_state.vote {
-            Some(_) => self.core.has_our_vote(from),
+            Some(_) => self.core.has_voted_for(from),
             None => self.leader().is_none(),
         };
-        let granted = free && self.core.is_vote_known() && self.is_up_to_date(last);
+        let granted = free && self.core.is_own_vote_in_term_certain() && self.is_up_to_date(last);
         if free && !granted {
             sometimes!("a vote was refused for an older log");
         }

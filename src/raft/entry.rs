@@ -84,7 +84,7 @@ pub fn entry_kind(payload: &[u8]) -> Result<EntryKind, EntryKindError> {
         [BOOTSTRAP_ENTRY_TAG, ..] => Ok(EntryKind::Bootstrap),
         [CONFIGURATION, ..] => Ok(EntryKind::Configuration),
         [MULTI_WRITE_SPAN_TAG, 1..=u8::MAX, ..]
-            if payload.len() as u64 >= index_count(payload) * BYTES_PER_LOG_INDEX_MIN as u64 =>
+            if payload.len() as u64 >= log_indexes_spanned(payload) * BYTES_PER_LOG_INDEX_MIN as u64 =>
         {
             Ok(EntryKind::Span)
         }
@@ -94,7 +94,7 @@ pub fn entry_kind(payload: &[u8]) -> Result<EntryKind, EntryKindError> {
 }
 
 /// The number of indexes that an entry with this payload spans.
-pub fn index_count(payload: &[u8]) -> u64 {
+pub fn log_indexes_spanned(payload: &[u8]) -> u64 {
     match payload {
         [MULTI_WRITE_SPAN_TAG, earlier, ..] => u64::from(*earlier) + 1,
         _ => 1,
@@ -103,11 +103,11 @@ pub fn index_count(payload: &[u8]) -> u64 {
 
 /// The first index that an entry spans.
 pub fn first_index(entry: &Entry) -> Index {
-    Index(entry.position.index.0.saturating_sub(index_count(&entry.payload) - 1))
+    Index(entry.position.index.0.saturating_sub(log_indexes_spanned(&entry.payload) - 1))
 }
 
 /// The position of each index that an entry spans.
-pub fn positions(entry: &Entry) -> impl Iterator<Item = Position> + use<> {
+pub fn spanned_positions(entry: &Entry) -> impl Iterator<Item = Position> + use<> {
     let Position { index: last, term } = entry.position;
     (first_index(entry).0..=last.0).map(move |index| Position { index: Index(index), term })
 }
@@ -133,7 +133,7 @@ pub fn multi_write_span_payload(count: usize, body: &[u8]) -> Bytes {
 
 /// The number of commands in a span, and their bytes with the padding.
 pub fn split_multi_write_span_payload(payload: &[u8]) -> (usize, &[u8]) {
-    (index_count(payload) as usize, payload.get(MULTI_WRITE_SPAN_HEADER_BYTES..).unwrap_or_default())
+    (log_indexes_spanned(payload) as usize, payload.get(MULTI_WRITE_SPAN_HEADER_BYTES..).unwrap_or_default())
 }
 
 /// The payload of a no-op.
@@ -304,7 +304,7 @@ pub use self::EntryKind as Kind;
 #[doc(hidden)]
 pub use self::entry_kind as kind;
 #[doc(hidden)]
-pub use self::index_count as span;
+pub use self::log_indexes_spanned as span;
 
 #[cfg(test)]
 mod tests {

@@ -97,7 +97,7 @@ fn describe_leader(leader: Option<NodeId>) -> String {
 
 /// Evicted entries could not be read back. Nothing was sent or applied in their place.
 #[derive(Debug, thiserror::Error)]
-pub enum ReadError {
+pub enum EvictedEntriesReadError {
     /// The store returned an error.
     #[error("cannot read evicted log entries from disk")]
     Store(#[source] Box<dyn Error + Send + Sync>),
@@ -119,9 +119,9 @@ pub enum ReadError {
     },
 }
 
-impl ReadError {
+impl EvictedEntriesReadError {
     /// Wraps an error of the store.
-    pub fn store(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+    pub fn from_store_error(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Store(source.into())
     }
 }

@@ -6,7 +6,7 @@
 //! metas:   [..............|...........................]     every index after `base`
 //! tail:            [......|...........................]     the last entries, with payloads, on the heap
 //! ```
-//! Entries after the snapshot are live: they count in [`RaftLog::bytes`] and are on disk. Trailing entries, which the snapshot
+//! Entries after the snapshot are live: they count in [`RaftLog::frame_bytes_above_snapshot`] and are on disk. Trailing entries, which the snapshot
 //! covers, are kept for slightly lagging followers as long as they are on the heap. If a follower awaits more of them, to
 //! continue after the snapshot that it is being sent, they stay readable in their segments, up to the size of a snapshot. When
 //! the tail is over its limit, it evicts its oldest entry if that entry can be read from disk, or is trailing and not awaited.
@@ -18,8 +18,8 @@ use std::collections::VecDeque;
 
 use raftmap_storage::types::{Entry, EntryMeta, Index, Position, Term, frame_len};
 
-use super::entry::{first_index, index_count};
-use super::{EvictedEntries, ReadError};
+use super::entry::{first_index, log_indexes_spanned};
+use super::{EvictedEntries, EvictedEntriesReadError};
 
 /// Limits on one batch of entries. The first limit reached applies, and one entry always fits.
 #[derive(Clone, Copy, Debug)]
@@ -85,7 +85,7 @@ impl RaftLog {
             forgotten: base.index,
         };
         log.sealed = sealed.min(log.last().index);
-        log.shrink_tail();
+        log.evict_entries_over_memory_limit();
         log
     }
 
@@ -101,12 +101,12 @@ impl RaftLog {
     }
 
     /// The last entry covered by the snapshot.
-    pub(super) fn snapshot(&self) -> Index {
+    pub(super) fn snapshot_index(&self) -> Index {
         self.snapshot
     }
 
     /// Frame bytes of the entries above the snapshot.
-    pub(super) fn bytes(&self) -> u64 {
+    pub(super) fn frame_bytes_above_snapshot(&self) -> u64 {
         self.bytes
     }
 
@@ -129,25 +129,26 @@ impl RaftLog {
 
     /// Whether the entry at this position is in this log.
     pub(super) fn holds(&self, position: Position) -> bool {
-        self.term_at(position.index) == Some(position.term) && !self.splits_entry(position.index)
+        self.term_at(position.index) == Some(position.term)
+            && !self.entry_continues_after_index(position.index)
     }
 
     /// Whether the entry at `index` also spans the next index.
-    pub(super) fn splits_entry(&self, index: Index) -> bool {
+    pub(super) fn entry_continues_after_index(&self, index: Index) -> bool {
         self.meta(index).is_some_and(|meta| meta.payload_len == 0)
     }
 
     /// The highest index up to `index` at which an entry ends.
-    pub(super) fn round_down(&self, mut index: Index) -> Index {
-        while self.splits_entry(index) {
+    pub(super) fn round_down_to_entry_end(&self, mut index: Index) -> Index {
+        while self.entry_continues_after_index(index) {
             index = index.prev();
         }
         index
     }
 
     /// The last index of the entry that spans `index`.
-    fn round_up(&self, mut index: Index) -> Index {
-        while self.splits_entry(index) {
+    fn round_up_to_entry_end(&self, mut index: Index) -> Index {
+        while self.entry_continues_after_index(index) {
             index = index.next();
         }
         index
@@ -186,17 +187,17 @@ impl RaftLog {
         let meta = EntryMeta { term: entry.position.term, payload_len };
         self.bytes += meta_frame_len(&meta);
         self.tail_bytes += entry.payload.len();
-        let earlier = index_count(&entry.payload) as usize - 1;
+        let earlier = log_indexes_spanned(&entry.payload) as usize - 1;
         self.metas.extend(std::iter::repeat_n(EntryMeta { payload_len: 0, ..meta }, earlier));
         self.metas.push_back(meta);
         self.tail.push_back(entry);
-        self.shrink_tail();
+        self.evict_entries_over_memory_limit();
     }
 
     /// Makes `last` the last index.
     pub(super) fn truncate(&mut self, last: Index) {
         assert!(last >= self.snapshot, "truncating to {last}, below the snapshot at {}", self.snapshot);
-        assert!(!self.splits_entry(last), "truncating to {last}, in the middle of an entry");
+        assert!(!self.entry_continues_after_index(last), "truncating to {last}, in the middle of an entry");
         while self.last().index > last {
             self.bytes -= self.metas.pop_back().as_ref().map_or(0, meta_frame_len);
         }
@@ -221,25 +222,25 @@ impl RaftLog {
     }
 
     /// Sets the first index that some follower still needs; `None` if no follower lags.
-    pub(super) fn retain_from(&mut self, awaited: Option<Index>) {
+    pub(super) fn set_first_index_followers_need(&mut self, awaited: Option<Index>) {
         self.awaited = awaited;
         self.release_trailing();
     }
 
     /// Records that one more follower needs the entries from `from` on.
-    pub(super) fn retain_also_from(&mut self, from: Index) {
+    pub(super) fn lower_first_index_followers_need(&mut self, from: Index) {
         self.awaited = Some(self.awaited.map_or(from, |awaited| awaited.min(from)));
     }
 
     /// Returns the index up to which no entry will be read back from disk any more.
-    pub(super) fn forget_evicted(&mut self) -> Index {
+    pub(super) fn release_unneeded_evicted_entries(&mut self) -> Index {
         let unused = self.awaited.map_or(self.snapshot, |awaited| awaited.prev().min(self.snapshot));
         self.forgotten = self.forgotten.max(unused).max(self.base.index);
         self.forgotten
     }
 
     /// Whether the trailing entry at `index` must stay readable after it is evicted from the heap.
-    fn is_awaited(&self, index: Index) -> bool {
+    fn is_needed_by_lagging_follower(&self, index: Index) -> bool {
         self.awaited.is_some_and(|awaited| index >= awaited)
             && index > self.forgotten
             && self.trailing <= self.trailing_max.max(self.trailing_max_floor)
@@ -247,14 +248,14 @@ impl RaftLog {
 
     fn release_trailing(&mut self) {
         self.drop_unneeded_trailing_entries();
-        self.shrink_tail();
+        self.evict_entries_over_memory_limit();
     }
 
     /// Drops the trailing entries that are neither on the heap nor awaited.
     fn drop_unneeded_trailing_entries(&mut self) {
         while self.base.index < self.snapshot
-            && self.first_on_heap() > self.base.index.next()
-            && !self.is_awaited(self.round_up(self.base.index.next()))
+            && self.first_in_memory_index() > self.base.index.next()
+            && !self.is_needed_by_lagging_follower(self.round_up_to_entry_end(self.base.index.next()))
         {
             self.drop_first_entry();
         }
@@ -270,13 +271,13 @@ impl RaftLog {
     }
 
     /// Entries up to `through` can be read back from now on.
-    pub(super) fn seal(&mut self, through: Index) {
+    pub(super) fn mark_evictable_through(&mut self, through: Index) {
         self.sealed = self.sealed.max(through.min(self.last().index));
-        self.shrink_tail();
+        self.evict_entries_over_memory_limit();
     }
 
     /// The first index of the tail, or the next index if the tail is empty.
-    fn first_on_heap(&self) -> Index {
+    fn first_in_memory_index(&self) -> Index {
         self.tail.front().map_or_else(|| self.last().index.next(), first_index)
     }
 
@@ -295,7 +296,7 @@ impl RaftLog {
         }
     }
 
-    fn shrink_tail(&mut self) {
+    fn evict_entries_over_memory_limit(&mut self) {
         while self.tail_bytes > self.tail_bytes_max {
             let Some(first) = self.tail.front() else { return };
             if !self.may_evict(first.position.index) {
@@ -308,11 +309,11 @@ impl RaftLog {
     }
 
     fn may_evict(&self, index: Index) -> bool {
-        index <= self.sealed || (index <= self.snapshot && !self.is_awaited(index))
+        index <= self.sealed || (index <= self.snapshot && !self.is_needed_by_lagging_follower(index))
     }
 
     /// The entries on the heap from `from` to the end. Entries not yet submitted to the disk are always on the heap.
-    pub(super) fn on_heap_from(&self, from: Index) -> Vec<Entry> {
+    pub(super) fn in_memory_entries_from(&self, from: Index) -> Vec<Entry> {
         self.tail_from(from).cloned().collect()
     }
 
@@ -324,10 +325,10 @@ impl RaftLog {
         through: Index,
         EntryBatchLimits { count_max, bytes_max }: EntryBatchLimits,
         evicted: &mut dyn EvictedEntries,
-    ) -> Result<Option<Vec<Entry>>, ReadError> {
-        let heap = self.first_on_heap();
+    ) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
+        let heap = self.first_in_memory_index();
         let through = through.min(Index(from.0.saturating_add(count_max as u64).saturating_sub(1)));
-        let through = through.max(self.round_up(from));
+        let through = through.max(self.round_up_to_entry_end(from));
         if from < heap {
             let through = through.min(heap.prev());
             let Some(mut entries) = evicted.read(from, through, bytes_max)? else { return Ok(None) };
@@ -335,7 +336,11 @@ impl RaftLog {
             let wanted = entries.iter().take_while(|entry| entry.position.index <= through).count();
             entries.truncate(wanted.max(1));
             self.check_read(from, &entries)?;
-            return if entries.is_empty() { Err(ReadError::Missing { from }) } else { Ok(Some(entries)) };
+            return if entries.is_empty() {
+                Err(EvictedEntriesReadError::Missing { from })
+            } else {
+                Ok(Some(entries))
+            };
         }
         let mut bytes = 0;
         let within = |entry: &&Entry| {
@@ -351,11 +356,13 @@ impl RaftLog {
         &self,
         from: Index,
         entries: impl IntoIterator<Item = &'a Entry>,
-    ) -> Result<(), ReadError> {
-        let mut index = self.round_down(from.prev()).next();
+    ) -> Result<(), EvictedEntriesReadError> {
+        let mut index = self.round_down_to_entry_end(from.prev()).next();
         for entry in entries {
-            if first_index(entry) != index || self.position_at(self.round_up(index)) != Some(entry.position) {
-                return Err(ReadError::Mismatch { wanted: index, found: entry.position });
+            if first_index(entry) != index
+                || self.position_at(self.round_up_to_entry_end(index)) != Some(entry.position)
+            {
+                return Err(EvictedEntriesReadError::Mismatch { wanted: index, found: entry.position });
             }
             index = entry.position.index.next();
         }
@@ -367,12 +374,14 @@ impl RaftLog {
         let last = self.last();
         assert!(self.base.index <= self.snapshot && self.snapshot <= last.index, "{self:?}");
         assert!(self.sealed <= last.index.max(self.snapshot), "sealed {} beyond the end", self.sealed);
-        let heap = self.first_on_heap();
+        let heap = self.first_in_memory_index();
         assert!(heap.prev() <= self.sealed.max(self.base.index), "{heap} is the first on the heap, {self:?}");
         let first = self.tail.front().map(|entry| entry.position);
         assert!(first.is_none_or(|first| self.holds(first)), "{first:?} is the first on the heap");
         assert!(
-            ![self.snapshot, heap.prev(), last.index].iter().any(|end| self.splits_entry(*end)),
+            ![self.snapshot, heap.prev(), last.index]
+                .iter()
+                .any(|end| self.entry_continues_after_index(*end)),
             "{self:?}"
         );
         let newest = self.tail.back().map(|entry| entry.position);
@@ -397,7 +406,7 @@ impl RaftLog {
             assert!(meta.term >= term, "terms of the log go back from {term} to {}", meta.term);
             term = meta.term;
         }
-        let checked = self.check_read(self.first_on_heap(), &self.tail);
+        let checked = self.check_read(self.first_in_memory_index(), &self.tail);
         assert!(checked.is_ok(), "heap against records: {checked:?}");
     }
 }

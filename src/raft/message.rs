@@ -6,7 +6,7 @@ use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
 use super::membership::configuration::Configuration;
 use super::startup_check::greeting::Greeting;
-use super::startup_check::remembered::Start;
+use super::startup_check::remembered::NodeRunId;
 
 /// One message to one member.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,7 +82,7 @@ pub enum MessageBody {
     /// Sent on each new connection: asks what the receiver remembers of the sender's data directory (see the startup check).
     GreetingRequest {
         /// Identifies the sender's current run.
-        start: Start,
+        start: NodeRunId,
     },
     /// The response to a `GreetingRequest`.
     Greeting(Box<Greeting>),
@@ -152,7 +152,7 @@ pub enum AppendOutcome {
 impl AppendOutcome {
     /// The response of a node with an empty log to every message from a leader: it needs a snapshot. It rejects no particular
     /// append, since none has the number 0, and does not count as activity of a voter.
-    pub(super) const NOTHING: Self =
+    pub(super) const EMPTY_LOG_REJECTION: Self =
         Self::Rejected { number: 0, prev: Index(0), last: Index(0), conflict: None };
 }
 

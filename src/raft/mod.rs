@@ -53,19 +53,20 @@ use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
 pub use self::config::{ConfigError, PersistedRaftState, RaftConfig};
-pub use self::error::{ChangeError, ProposeError, ReadError, ReadIndexError};
+pub use self::error::{ChangeError, EvictedEntriesReadError, ProposeError, ReadIndexError};
 use self::membership::configuration;
 pub use self::membership::configuration::Incarnation;
 pub use self::membership::version::Version;
 pub use self::message::{Append, AppendOutcome, Message, MessageBody, Outbound};
 pub use self::queries::EntryLookup;
 pub use self::ready::{
-    BatchNumber, Contradiction, ReadId, Ready, Regression, RoleKind, SoftState, StaleDirectoryReport,
+    BatchNumber, FollowerLogRegression, LeaderLacksCommittedEntries, ReadId, Ready, RoleKind, SoftState,
+    StaleDirectoryReport,
 };
-pub use self::role::tolerance::{FaultTolerance, VoterCheck};
+pub use self::role::tolerance::{FaultToleranceCheckResult, VoterLivenessCheck};
 pub use self::startup_check::greeting::Greeting;
-pub use self::startup_check::remembered::{DetectedDataLoss, Known, Start};
-pub use self::status::{PeerState, PeerStatus, Status};
+pub use self::startup_check::remembered::{DetectedDataLoss, NodeRunId, RememberedPeerProgress};
+pub use self::status::{PeerReplicationState, PeerStatus, Status};
 
 use self::core::RaftCore;
 use self::entry::{BootstrapEntry, BootstrapError};
@@ -88,7 +89,7 @@ pub trait EvictedEntries {
         from: Index,
         through: Index,
         bytes_max: usize,
-    ) -> Result<Option<Vec<Entry>>, ReadError>;
+    ) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError>;
 }
 
 /// One member's protocol state.
@@ -157,7 +158,7 @@ impl Raft {
     pub fn bootstrap(&mut self, bootstrap: &BootstrapEntry) -> Result<(), BootstrapError> {
         assert!(!self.core.is_bootstrapped(), "a log is bootstrapped only once");
         let (entry, leader) = (bootstrap.entry()?, self.leader());
-        self.core.append_bootstrap(entry, Configuration::first(&bootstrap.voters));
+        self.core.append_bootstrap(entry, Configuration::from_bootstrap_voters(&bootstrap.voters));
         self.apply_role_transition(RoleTransition::Follow { term: self.core.term(), leader });
         Ok(())
     }
@@ -170,13 +171,13 @@ impl Raft {
     /// Lets a sole member raise the cluster version up to `version` at once, because no way back to an older release is kept.
     pub fn skip_upgrade_wait(&mut self, version: Version) {
         let core = &mut self.core;
-        if core.configuration().named().count() == 1 {
+        if core.configuration().members_and_leaving_voters().count() == 1 {
             core.bootstrapped_with = core.bootstrapped_with.max(version.min(core.config.max_protocol));
         }
     }
 
     /// Defers all promotions until these members can be promoted together, in one change. An empty list lifts the restriction.
-    pub fn set_initial_voters(&mut self, voters: Vec<Incarnation>) {
+    pub fn defer_promotions_until_all_ready(&mut self, voters: Vec<Incarnation>) {
         self.core.initial_voters = voters;
     }
 
@@ -233,7 +234,7 @@ impl Raft {
             return self.respond_to_stale_term(from.id, &body);
         }
         if let MessageBody::Vote { transfer, .. } = &mut body {
-            *transfer &= self.core.configuration().names(from); // leadership is never transferred to a removed node
+            *transfer &= self.core.configuration().contains_incarnation(from); // leadership is never transferred to a removed node
         }
         if term > self.core.term() && self.should_adopt_term(term, &body) {
             self.apply_role_transition(RoleTransition::Follow { term, leader: None });
@@ -248,7 +249,7 @@ impl Raft {
     /// # Errors
     /// [`ProposeError`]: nothing was done.
     pub fn propose(&mut self, payload: Bytes) -> Result<Position, ProposeError> {
-        self.propose_within(self.core.log_bound_reached(), payload)
+        self.propose_unless_log_bound_reached(self.core.log_size_limit_if_reached(), payload)
     }
 
     /// As [`Raft::propose`], but exempt from the log's size limit. The caller bounds such entries.
@@ -256,10 +257,10 @@ impl Raft {
     /// # Errors
     /// As [`Raft::propose`].
     pub fn propose_ignoring_log_bound(&mut self, payload: Bytes) -> Result<Position, ProposeError> {
-        self.propose_within(None, payload)
+        self.propose_unless_log_bound_reached(None, payload)
     }
 
-    fn propose_within(
+    fn propose_unless_log_bound_reached(
         &mut self,
         bound_reached: Option<u64>,
         payload: Bytes,
@@ -293,7 +294,7 @@ impl Raft {
 
     /// Records whether a peer that was just [met](Self::on_peer_connected) transfers leadership whenever it is elected. Such a
     /// voter is the last choice of a leadership transfer.
-    pub fn set_no_lead(&mut self, id: NodeId, no_lead: bool) {
+    pub fn set_peer_declines_leadership(&mut self, id: NodeId, no_lead: bool) {
         self.core.hellos.entry(id).and_modify(|hellos| hellos.no_lead = no_lead);
     }
 
@@ -311,10 +312,10 @@ impl Raft {
     ///
     /// # Errors
     /// [`ChangeError`]: nothing was done.
-    pub fn change(&mut self, next: &Configuration) -> Result<Position, ChangeError> {
+    pub fn propose_configuration(&mut self, next: &Configuration) -> Result<Position, ChangeError> {
         let leader = self.leader();
         match &mut self.role {
-            RaftRole::Leader(leader) => leader.change(&mut self.core, next),
+            RaftRole::Leader(leader) => leader.propose_configuration(&mut self.core, next),
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
                 Err(ChangeError::NotLeader { leader })
             }
@@ -340,9 +341,9 @@ impl Raft {
     ///
     /// # Errors
     /// [`AdminError`]: the members that support only version 1, or what else the cluster is waiting for.
-    pub fn check_version_raised(&self) -> Result<(), AdminError> {
+    pub fn check_cluster_version_at_least_2(&self) -> Result<(), AdminError> {
         match &self.role {
-            RaftRole::Leader(leader) => leader.check_version_raised(&self.core),
+            RaftRole::Leader(leader) => leader.check_cluster_version_at_least_2(&self.core),
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
                 Err(AdminError::NotLeader { leader: self.leader() })
             }
@@ -350,9 +351,9 @@ impl Raft {
     }
 
     /// What the membership change in progress is waiting for, as text, if this node leads.
-    pub fn waits_for(&self) -> Option<String> {
+    pub fn describe_membership_change_wait(&self) -> Option<String> {
         let RaftRole::Leader(leader) = &self.role else { return None };
-        leader.waits_for(&self.core)
+        leader.describe_membership_change_wait(&self.core)
     }
 
     /// The newest configuration, committed or not. It has no members while the log is empty.
@@ -366,13 +367,13 @@ impl Raft {
     }
 
     /// The newest configuration that cannot be rolled back.
-    pub fn settled_configuration(&self) -> &Arc<Configuration> {
-        self.core.configurations.settled(self.core.committed)
+    pub fn newest_irrevocable_configuration(&self) -> &Arc<Configuration> {
+        self.core.configurations.newest_irrevocable(self.core.committed)
     }
 
     /// Whether this node's incarnation is in the newest configuration.
     pub fn is_in_configuration(&self) -> bool {
-        self.configuration().names(self.core.incarnation())
+        self.configuration().contains_incarnation(self.core.incarnation())
     }
 
     /// The configuration at `index`, for a snapshot of it; `None` before the log's beginning.
@@ -417,7 +418,7 @@ impl Raft {
     ///
     /// # Panics
     /// If `through` was never handed out to be applied.
-    pub fn applied(&mut self, through: Index) {
+    pub fn on_applied(&mut self, through: Index) {
         let delivered = self.core.delivered;
         assert!(through <= delivered, "applied {through}, but only {delivered} was handed out");
         self.core.applied = self.core.applied.max(through);
@@ -432,10 +433,10 @@ impl Raft {
     }
 
     /// Entries up to `through` can be read back through [`EvictedEntries`], so the heap may drop them.
-    pub fn sealed(&mut self, through: Index) {
+    pub fn mark_evictable_through(&mut self, through: Index) {
         // An entry that is not durable yet may differ from the sealed entry at the same index.
-        let through = through.min(self.core.disk.durable());
-        self.core.log.seal(through);
+        let through = through.min(self.core.disk.durable_index());
+        self.core.log.mark_evictable_through(through);
     }
 
     /// Reports that some evicted entries have been read back, so that the reads waiting for them are retried.
@@ -454,7 +455,7 @@ impl Raft {
 
     /// Reports whether the disk is full. If so, a follower skips entries, as at the log's size limit, to leave room for votes.
     /// Refusing proposals is up to the host.
-    pub fn set_no_space(&mut self, no_space: bool) {
+    pub fn set_disk_full(&mut self, no_space: bool) {
         self.core.no_space = no_space;
         if let RaftRole::Follower(follower) = &mut self.role {
             follower.report_room_to_leader(&mut self.core);
@@ -475,13 +476,13 @@ impl Raft {
     }
 
     /// Whether the host last reported the disk as full.
-    pub fn no_space(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         self.core.no_space
     }
 
     /// Whether both the disk and the log's size limit leave room for more entries.
-    pub fn has_room(&self) -> bool {
-        self.core.has_room()
+    pub fn has_room_for_entries(&self) -> bool {
+        self.core.has_room_for_entries()
     }
 
     /// Reports that a local snapshot is durable under its final name. The next [`Ready`] marks it, and the log is compacted once
@@ -496,7 +497,7 @@ impl Raft {
     /// Whether the latest hello under this node id came from another incarnation.
     pub fn is_superseded_incarnation(&self, incarnation: Incarnation) -> bool {
         let hellos = self.core.hellos.get(&incarnation.id);
-        incarnation.disk != configuration::ANY_DISK
+        incarnation.disk != configuration::WILDCARD_DISK_ID
             && hellos.is_some_and(|known| known.disk != incarnation.disk)
     }
 
@@ -506,9 +507,9 @@ impl Raft {
         clippy::result_unit_err,
         reason = "the cause is the host's to log; here a failure only means: later"
     )]
-    pub fn snapshot_sent(&mut self, peer: Incarnation, result: Result<SnapshotId, ()>) {
+    pub fn on_snapshot_transfer_result(&mut self, peer: Incarnation, result: Result<SnapshotId, ()>) {
         match &mut self.role {
-            RaftRole::Leader(leader) => leader.snapshot_sent(&self.core, peer, result),
+            RaftRole::Leader(leader) => leader.on_snapshot_transfer_result(&self.core, peer, result),
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {}
         }
     }
@@ -526,11 +527,11 @@ impl Raft {
     ///
     /// # Errors
     /// If an evicted entry cannot be read back. Nothing is lost and the next call retries, but the host should stop the node.
-    pub fn ready(&mut self, evicted: &mut dyn EvictedEntries) -> Result<Ready, ReadError> {
+    pub fn ready(&mut self, evicted: &mut dyn EvictedEntries) -> Result<Ready, EvictedEntriesReadError> {
         if let RaftRole::Leader(leader) = &mut self.role {
             leader.prepare_messages(&mut self.core, evicted)?;
         }
-        let committed = self.core.next_committed(evicted)?;
+        let committed = self.core.next_entries_to_apply(evicted)?;
         let core = &mut self.core;
         if let Some(last) = committed.last() {
             core.delivered = last.position.index;
@@ -557,13 +558,13 @@ impl Raft {
     }
 
     /// Returns the index up to which no entry will be read back any more, so that its segments can be deleted.
-    pub fn forget_evicted(&mut self) -> Index {
-        self.core.log.forget_evicted()
+    pub fn release_unneeded_evicted_entries(&mut self) -> Index {
+        self.core.log.release_unneeded_evicted_entries()
     }
 
     /// Frees disk space by releasing the entries below the snapshot that were kept for followers.
     pub fn release_entries_kept_for_followers(&mut self) {
-        self.core.log.retain_from(None);
+        self.core.log.set_first_index_followers_need(None);
     }
 
     /// Checks the invariants of this module's documentation.
@@ -596,7 +597,7 @@ impl Raft {
         match &self.role {
             // A non-voter does not campaign on a timeout, so it stops reporting its leader here: it may have been removed.
             RaftRole::Follower(follower) => follower.leader.filter(|_| {
-                !follower.timed_out || self.core.has_vote() && self.core.has_passed_startup_check()
+                !follower.timed_out || self.core.is_self_voter() && self.core.has_passed_startup_check()
             }),
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => None,
             RaftRole::Leader(_) => Some(self.core.id()),

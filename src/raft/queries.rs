@@ -3,7 +3,9 @@
 use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::log::EntryBatchLimits;
-use super::{EvictedEntries, PeerStatus, Raft, RaftRole, ReadError, RoleKind, SoftState, Status};
+use super::{
+    EvictedEntries, EvictedEntriesReadError, PeerStatus, Raft, RaftRole, RoleKind, SoftState, Status,
+};
 
 /// What a log has at a position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +39,8 @@ impl Raft {
             last: core.log.last(),
             committed: core.committed,
             applied: core.applied,
-            durable: core.disk.durable(),
-            snapshot: core.log.snapshot(),
+            durable: core.disk.durable_index(),
+            snapshot: core.log.snapshot_index(),
             raft_state_bytes: core.raft_state_bytes(),
             dropped: core.dropped,
             configuration: core.configurations.newest().0,
@@ -50,11 +52,11 @@ impl Raft {
     ///
     /// # Errors
     /// The entry cannot be read back.
-    pub fn look_up(
+    pub fn look_up_entry(
         &self,
         position: Position,
         evicted: &mut dyn EvictedEntries,
-    ) -> Result<EntryLookup, ReadError> {
+    ) -> Result<EntryLookup, EvictedEntriesReadError> {
         let (log, index) = (&self.core.log, position.index);
         let base = log.base();
         if index <= base.index {
@@ -76,23 +78,24 @@ impl Raft {
     /// the snapshot's position.
     pub fn configuration_positions(&self) -> [Position; 2] {
         let (log, configurations) = (&self.core.log, &self.core.configurations);
-        let indexes = [configurations.newest().0, configurations.settled_at(self.core.committed).0];
+        let indexes =
+            [configurations.newest().0, configurations.newest_irrevocable_with_index(self.core.committed).0];
         indexes.map(|index| log.position_at(index).unwrap_or(log.base()))
     }
 
     /// The last index covered by the last durable or installed snapshot; 0 if there is none.
     pub fn snapshot_index(&self) -> Index {
-        self.core.log.snapshot()
+        self.core.log.snapshot_index()
     }
 
     /// Entries up to here are on this node's disk.
-    pub fn durable(&self) -> Index {
-        self.core.disk.durable()
+    pub fn durable_index(&self) -> Index {
+        self.core.disk.durable_index()
     }
 
     /// Whether the next [`Ready`](super::Ready) can hand out committed entries: each hands out a few hundred at most.
-    pub fn has_committed(&self) -> bool {
-        self.core.has_committed()
+    pub fn has_entries_to_apply(&self) -> bool {
+        self.core.has_entries_to_apply()
     }
 
     /// Whether waiting for more committed entries is futile: no leader was heard for an election timeout, or the disk hangs while
@@ -103,15 +106,16 @@ impl Raft {
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => true,
             RaftRole::Leader(_) => false,
         };
-        unled || self.core.is_stuck_reading()
+        unled || self.core.is_stuck_reading_committed_entries()
     }
 
     /// Whether a membership change is in progress, as far as this node knows, and may still need it.
     pub fn is_changing_members(&self) -> bool {
         let (index, configuration) = self.core.configurations.newest();
-        let is_uncommitted = index > self.core.committed && configuration.named().count() > 1;
+        let is_uncommitted =
+            index > self.core.committed && configuration.members_and_leaving_voters().count() > 1;
         match &self.role {
-            RaftRole::Leader(leader) => is_uncommitted || leader.has_change_due(&self.core),
+            RaftRole::Leader(leader) => is_uncommitted || leader.is_automatic_config_change_due(&self.core),
             // A restarted node does not know what is committed until it has a leader.
             RaftRole::Follower(follower) => {
                 !follower.timed_out
@@ -142,7 +146,7 @@ impl Raft {
     }
 
     /// The number of members with a lower id than this node's.
-    pub fn rank(&self) -> usize {
+    pub fn count_members_with_lower_id(&self) -> usize {
         self.core.configuration().members.range(..self.core.id()).count()
     }
 

@@ -39,13 +39,13 @@ pub struct Ready {
     /// 9. Reads whose round is confirmed: answer each once its index is applied.
     pub reads: Vec<(ReadId, Index)>,
     /// 10. Members whose next entry is no longer in the log: stream the latest durable snapshot to each, then
-    ///     report by `Raft::snapshot_sent`.
+    ///     report by `Raft::on_snapshot_transfer_result`.
     pub snapshots_wanted: Vec<Incarnation>,
     /// 11. Members whose log is shorter than what they acknowledged (thesis 3.8: their disk lost synced data or was replaced).
     ///     They do not count towards a quorum until they have caught up.
-    pub regressions: Vec<Regression>,
+    pub regressions: Vec<FollowerLogRegression>,
     /// 12. The leader's log contradicts our committed entries: stop, before doing anything else.
-    pub contradiction: Option<Contradiction>,
+    pub contradiction: Option<LeaderLacksCommittedEntries>,
     /// 13. This node's data directory is stale or has lost data: stop, before doing anything else.
     pub forgot: Option<StaleDirectoryReport>,
 }
@@ -86,7 +86,7 @@ impl Ready {
 
 /// A leader lacks entries that are committed here. No election can cause this: a log was emptied or swapped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Contradiction {
+pub struct LeaderLacksCommittedEntries {
     /// The leader.
     pub leader: NodeId,
     /// The last entry that is committed here.
@@ -106,7 +106,7 @@ pub struct StaleDirectoryReport {
 
 /// A follower whose log is shorter than what it acknowledged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Regression {
+pub struct FollowerLogRegression {
     /// The member.
     pub peer: NodeId,
     /// The highest index it ever acknowledged to this leader.

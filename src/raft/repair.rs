@@ -23,11 +23,11 @@ impl Raft {
     }
 
     /// Reports that the host sends a follower the snapshot at `index`, which no [`Ready`](super::Ready) has asked for.
-    pub fn snapshot_offered(&mut self, to: NodeId, index: Index) {
+    pub fn on_unrequested_snapshot_sent(&mut self, to: NodeId, index: Index) {
         if let RaftRole::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&to)
         {
-            peer.snapshot_offered(index.min(self.core.committed));
+            peer.on_unrequested_snapshot_sent(index.min(self.core.committed));
         }
     }
 }

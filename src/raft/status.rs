@@ -47,7 +47,7 @@ pub struct PeerStatus {
     /// First index to send next.
     pub next: Index,
     /// Its replication mode.
-    pub state: PeerState,
+    pub state: PeerReplicationState,
     /// Heard since the last quorum check.
     pub recent_active: bool,
     /// Milliseconds since it was heard; `None`: never in this term.
@@ -56,7 +56,7 @@ pub struct PeerStatus {
 
 /// How a leader sends to another member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PeerState {
+pub enum PeerReplicationState {
     /// One append at a time, until one matches.
     Probe,
     /// Appends are pipelined.
@@ -67,10 +67,10 @@ pub enum PeerState {
 
 impl PeerStatus {
     pub(super) fn new(core: &RaftCore, id: NodeId, progress: &FollowerProgress) -> Self {
-        let state = match progress.sending() {
-            ReplicationMode::Probe { .. } => PeerState::Probe,
-            ReplicationMode::Replicate => PeerState::Replicate,
-            ReplicationMode::Snapshot(_) => PeerState::Snapshot,
+        let state = match progress.replication_mode() {
+            ReplicationMode::Probe { .. } => PeerReplicationState::Probe,
+            ReplicationMode::Replicate => PeerReplicationState::Replicate,
+            ReplicationMode::Snapshot(_) => PeerReplicationState::Snapshot,
         };
         let (matched, next) = (progress.matched(), progress.next());
         let heard_ms = progress.heard_at().map(|at| core.now.saturating_sub(at) * core.config.tick_ms);

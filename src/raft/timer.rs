@@ -16,7 +16,7 @@ impl RaftRng {
     }
 
     /// Draws a unique origin: the seeds come from all members' entropy.
-    pub(super) fn origin(&mut self) -> [u8; 32] {
+    pub(super) fn random_cluster_origin(&mut self) -> [u8; 32] {
         let mut origin = [0; 32];
         origin.chunks_mut(8).for_each(|part| part.copy_from_slice(&self.next().to_le_bytes()));
         origin
@@ -53,7 +53,7 @@ impl ElectionTimer {
     }
 
     /// Ticks until the time is up.
-    pub(super) fn left(&self) -> u32 {
+    pub(super) fn remaining_ticks(&self) -> u32 {
         self.timeout.saturating_sub(self.elapsed)
     }
 

@@ -13,7 +13,7 @@ impl Raft {
         loop {
             next = match next {
                 RoleTransition::Stay => return,
-                RoleTransition::Follow { term, leader } => self.follow(term, leader),
+                RoleTransition::Follow { term, leader } => self.become_follower(term, leader),
                 RoleTransition::PreCampaign => {
                     let campaign = ElectionCampaign::start_pre_vote(&mut self.core);
                     let then = campaign.outcome(&self.core, RoleTransition::Campaign);
@@ -37,8 +37,8 @@ impl Raft {
         then
     }
 
-    fn follow(&mut self, term: Term, leader: Option<NodeId>) -> RoleTransition {
-        self.remember_followers();
+    fn become_follower(&mut self, term: Term, leader: Option<NodeId>) -> RoleTransition {
+        self.save_progress_to_last_known_states();
         if term > self.core.term() {
             self.core.set_hard_state(term, None);
         }
@@ -52,7 +52,7 @@ impl Raft {
             }
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {}
             RaftRole::Leader(leader) => {
-                self.core.log.retain_from(None);
+                self.core.log.set_first_index_followers_need(None);
                 self.core.ready.reads_failed.extend(leader.abandon_reads());
             }
         }

@@ -10,7 +10,7 @@ use super::entry::{self, EntryKind};
 use super::membership::configuration::{Configuration, Incarnation, MEMBERS_MAX};
 use super::message::{Append, AppendOutcome, INDEX_MAX, Message, MessageBody, TERM_JUMP_MAX, TERM_MAX};
 use super::startup_check::greeting::Greeting;
-use super::startup_check::remembered::Known;
+use super::startup_check::remembered::RememberedPeerProgress;
 
 pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: &Message) -> bool {
     let term = message.term;
@@ -46,7 +46,8 @@ pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: 
         }
         MessageBody::Greeting(greeting) => {
             let Greeting { to: _, last, voters, known } = &**greeting;
-            let Known { followed: _, term: answered, voted, held } = known.unwrap_or_default();
+            let RememberedPeerProgress { followed: _, term: answered, voted, held } =
+                known.unwrap_or_default();
             is_valid_position(*last, term)
                 && voters.len() <= 2 * MEMBERS_MAX
                 && held <= INDEX_MAX
@@ -104,7 +105,7 @@ fn is_sender_accepted(core: &RaftCore, from: Incarnation, body: &MessageBody) ->
             .is_some_and(|hellos| hellos.max_protocol.min(core.config.max_protocol).has_dynamic_membership());
         core.configuration().cluster_version.has_dynamic_membership() || !core.is_bootstrapped() || both_speak
     };
-    core.configuration().names(from) || asks && may_be_newer()
+    core.configuration().contains_incarnation(from) || asks && may_be_newer()
 }
 
 /// Whether each configuration is a valid successor of the previous one, if that one is known.
@@ -134,7 +135,7 @@ fn are_valid_entries(prev: Position, entries: &[Entry], term: Term) -> bool {
     let mut before = prev;
     for entry in entries {
         let position = entry.position;
-        let follows = before.index.0.checked_add(entry::index_count(&entry.payload))
+        let follows = before.index.0.checked_add(entry::log_indexes_spanned(&entry.payload))
             == Some(position.index.0)
             && position.term >= before.term;
         if !follows || !is_valid_position(position, term) || !is_valid_entry(entry) {

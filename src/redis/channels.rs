@@ -50,7 +50,11 @@ impl SubscriberCounts {
     }
 
     /// The subscribers to `channel`. Each match is charged to the draft beforehand, because nothing can interrupt it.
-    fn count_for_channel(&self, channel: &Bytes, draft: &mut TransactionDraft) -> crate::Result<usize> {
+    fn count_subscribers_of_channel(
+        &self,
+        channel: &Bytes,
+        draft: &mut TransactionDraft,
+    ) -> crate::Result<usize> {
         let counts = self.lock_counts();
         let mut sum = counts.get(&(PubSubTopicKind::Channel, channel.clone())).copied().unwrap_or(0);
         for ((_, name), count) in counts.range((PubSubTopicKind::Pattern, Bytes::new())..) {
@@ -85,7 +89,9 @@ pub(super) fn publish(draft: &mut TransactionDraft, command: &RedisCommand) -> C
     RespReply::Array(vec![RespReply::Bulk(channel.clone()), RespReply::Bulk(payload.clone())])
         .encode(RespVersion::Two, &mut message);
     draft.publish(message.freeze());
-    Ok(RespReply::count(draft.database.subscriber_counts.clone().count_for_channel(channel, draft)?))
+    Ok(RespReply::saturating_integer(
+        draft.database.subscriber_counts.clone().count_subscribers_of_channel(channel, draft)?,
+    ))
 }
 
 /// The channels and payloads in a value of [`PUBSUB_MESSAGES_KEY`]. Any client can write that key, so the first malformed message ends them.

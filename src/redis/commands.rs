@@ -236,7 +236,7 @@ pub(super) fn find_command(name: &str) -> Option<&'static CommandSpec> {
 
 impl RedisCommandKind {
     /// Whether the command is evaluated on a draft, and so can share a transaction with others.
-    pub(super) fn runs_on_draft(self) -> bool {
+    pub(super) fn runs_in_transaction_draft(self) -> bool {
         matches!(self, Read(_) | Write(_) | Self::Eval)
     }
 

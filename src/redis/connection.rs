@@ -20,9 +20,9 @@ const SOCKET_READ_BYTES: usize = 16 << 10;
 /// An output buffer of up to this size is used again.
 const OUTPUT_BUFFER_CAPACITY_KEPT: usize = 1 << 10;
 /// How long a client has to read one batch of replies before the next batch is produced.
-const CLIENT_READ_GRACE: Duration = Duration::from_millis(50);
+const WAIT_FOR_CLIENT_TO_READ_REPLIES: Duration = Duration::from_millis(50);
 /// How long replies are held back while the rest of a pipeline is refused.
-const REPLY_BUFFERING_TIME_MAX: Duration = Duration::from_millis(100);
+const REFUSED_PIPELINE_REPLY_DELAY_MAX: Duration = Duration::from_millis(100);
 /// How long a closing connection waits for the client to read its last replies.
 const CONNECTION_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a closed connection discards what the client still sends.
@@ -48,13 +48,13 @@ pub(super) async fn serve_redis_session(
         unsent |= !session.output.is_empty();
         let (is_authenticated, is_subscribed) =
             (session.is_authenticated(), !session.subscriptions.is_empty());
-        if is_authenticated && !permit.count_as_client() {
+        if is_authenticated && !permit.try_count_as_authenticated() {
             session.output.extend_from_slice(b"-ERR max number of clients reached\r\n");
             break;
         }
 
         // A timer is made only where its branch is enabled.
-        let pause = if unsent { CLIENT_READ_GRACE } else { Duration::ZERO };
+        let pause = if unsent { WAIT_FOR_CLIENT_TO_READ_REPLIES } else { Duration::ZERO };
         tokio::select! {
             biased;
             () = async move { sleep_until(login_ends).await }, if !is_authenticated => break,
@@ -102,14 +102,14 @@ async fn execute_input(
         return Ok(has_more);
     }
     // No reply leaves meanwhile, so what arrives is not yet the client's reaction to the timeout.
-    let flush_at = Instant::now() + REPLY_BUFFERING_TIME_MAX;
+    let flush_at = Instant::now() + REFUSED_PIPELINE_REPLY_DELAY_MAX;
     while session.is_open() && session.is_refusing_pipeline() {
         if Instant::now() > flush_at {
             return Ok(true);
         }
         input.reserve(SOCKET_READ_BYTES);
         if !has_more && timeout(Duration::ZERO, reader.read_buf(input)).await.unwrap_or(Ok(0))? == 0 {
-            session.end_pipeline();
+            session.stop_refusing_pipeline();
             break;
         }
         has_more = session.execute_input(parser, input).await;

@@ -71,7 +71,9 @@ impl ConnectionLimiter {
         let mut taken = self.lock_counts();
         if let Some((_, evicted)) = taken.unauthenticated.pop_first() {
             evicted.notify_one();
-            taken.warn_rate_limited("too many Redis connections have not logged in: the oldest are closed");
+            taken.log_throttled_warning(
+                "too many Redis connections have not logged in: the oldest are closed",
+            );
         }
     }
 
@@ -81,7 +83,7 @@ impl ConnectionLimiter {
 }
 
 impl ConnectionCounts {
-    fn warn_rate_limited(&mut self, what: &str) {
+    fn log_throttled_warning(&mut self, what: &str) {
         if self.warned.is_none_or(|at| at.elapsed() >= CONNECTION_LIMIT_WARNING_INTERVAL) {
             self.warned = Some(Instant::now());
             tracing::warn!(clients = self.clients, "{what}");
@@ -91,13 +93,13 @@ impl ConnectionCounts {
 
 impl ConnectionPermit {
     /// Counts the connection as an authenticated client. Returns `false` if the client limit is reached.
-    pub(super) fn count_as_client(&mut self) -> bool {
+    pub(super) fn try_count_as_authenticated(&mut self) -> bool {
         if self.is_client {
             return true;
         }
         let mut taken = self.limiter.lock_counts();
         if taken.clients >= self.limiter.clients_max {
-            taken.warn_rate_limited("the limit of Redis clients is reached: new ones are refused");
+            taken.log_throttled_warning("the limit of Redis clients is reached: new ones are refused");
             return false;
         }
         taken.unauthenticated.remove(&self.id);

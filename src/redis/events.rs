@@ -64,8 +64,10 @@ impl PubSubSubscriptions {
         if self.topics.len() + names.len() > SUBSCRIBED_TOPICS_MAX {
             return Err(err_reply(format!("a connection has {SUBSCRIBED_TOPICS_MAX} subscriptions at most")));
         }
-        let patterns =
-            names.iter().map(|name| checked_pattern(topic, name)).collect::<Result<Vec<_>, _>>()?;
+        let patterns = names
+            .iter()
+            .map(|name| validate_subscription_pattern(topic, name))
+            .collect::<Result<Vec<_>, _>>()?;
         let clerk = self.clerk.clone().unwrap_or_else(|| clerk.with_one_cluster());
         // A new watch begins at such an index by itself.
         let after = if self.is_empty() { None } else { Some(clerk.read_index().await?) };
@@ -84,13 +86,13 @@ impl PubSubSubscriptions {
                 self.subscriber_counts.add_subscriber((topic, name.clone()));
                 PubSubSubscription { pattern, after: after.unwrap_or(0) }
             });
-            self.confirmation(topic, "subscribe", Some(name.clone()))
+            self.subscription_change_reply(topic, "subscribe", Some(name.clone()))
         };
         Ok(names.iter().zip(patterns).map(add).collect())
     }
 
     /// A log index that covers all that was published so far. `None` without subscriptions.
-    pub(super) async fn published_index(&self) -> crate::Result<Option<u64>> {
+    pub(super) async fn log_index_covering_all_published(&self) -> crate::Result<Option<u64>> {
         let Some(clerk) = &self.clerk else { return Ok(None) };
         clerk.read_index().await.map(Some)
     }
@@ -101,7 +103,7 @@ impl PubSubSubscriptions {
             names.extend(self.topics.keys().filter(|(kind, _)| *kind == topic).map(|(_, name)| name.clone()));
         }
         if names.is_empty() {
-            return vec![self.confirmation(topic, "unsubscribe", None)];
+            return vec![self.subscription_change_reply(topic, "unsubscribe", None)];
         }
         let remove = |name: Bytes| {
             if self.topics.remove(&(topic, name.clone())).is_some() {
@@ -110,25 +112,30 @@ impl PubSubSubscriptions {
             if self.topics.is_empty() {
                 (self.clerk, self.events, self.messages) = (None, None, None);
             }
-            self.confirmation(topic, "unsubscribe", Some(name))
+            self.subscription_change_reply(topic, "unsubscribe", Some(name))
         };
         names.into_iter().map(remove).collect()
     }
 
-    fn confirmation(&self, topic: PubSubTopicKind, verb: &str, name: Option<Bytes>) -> RespReply {
+    fn subscription_change_reply(
+        &self,
+        topic: PubSubTopicKind,
+        verb: &str,
+        name: Option<Bytes>,
+    ) -> RespReply {
         let verb = if topic == PubSubTopicKind::Pattern { format!("p{verb}") } else { verb.into() };
         RespReply::Push(vec![
-            RespReply::text(verb),
+            RespReply::bulk_string(verb),
             RespReply::bulk_or_nil(name),
-            RespReply::count(self.topics.len()),
+            RespReply::saturating_integer(self.topics.len()),
         ])
     }
 
     /// The next log entry that has published anything. Never returns without subscriptions.
     pub(super) async fn next_published(&mut self) -> Result<PublishedMessages, MissedPubSubMessages> {
         tokio::select! {
-            event = next_event_if_watching(&mut self.events) => decode_event(event, keyspace_events),
-            event = next_event_if_watching(&mut self.messages) => decode_event(event, published_messages),
+            event = next_event_if_watching(&mut self.events) => watch_event_to_pubsub_messages(event, keyspace_events),
+            event = next_event_if_watching(&mut self.messages) => watch_event_to_pubsub_messages(event, published_messages),
         }
     }
 
@@ -143,7 +150,7 @@ impl PubSubSubscriptions {
             if let Some(watch) = watch
                 && let Some(event) = watch.next_until(index).await.transpose()
             {
-                return decode_event(event, decode).map(Some);
+                return watch_event_to_pubsub_messages(event, decode).map(Some);
             }
         }
         Ok(None)
@@ -183,7 +190,7 @@ async fn next_event_if_watching(watch: &mut Option<Watch>) -> crate::Result<Even
 /// The channels and payloads that one watch finds in a change.
 type DecodeFn = fn(&Change) -> Vec<[Bytes; 2]>;
 
-fn decode_event(
+fn watch_event_to_pubsub_messages(
     event: crate::Result<Event>,
     decode: DecodeFn,
 ) -> Result<PublishedMessages, MissedPubSubMessages> {
@@ -224,7 +231,7 @@ fn may_match_keyspace_events(topic: PubSubTopicKind, name: &[u8], pattern: &Glob
 }
 
 /// Rejects a channel or pattern that can never receive a message.
-fn checked_pattern(topic: PubSubTopicKind, name: &Bytes) -> Result<Glob, ErrorReply> {
+fn validate_subscription_pattern(topic: PubSubTopicKind, name: &Bytes) -> Result<Glob, ErrorReply> {
     let pattern = Glob::new(name)?;
     match !channels::is_keyspace_channel(name) || may_match_keyspace_events(topic, name, &pattern) {
         true => Ok(pattern),

@@ -78,7 +78,7 @@ impl QuorumHealth {
 
     /// Returns once checks that began after `opened` have found this member cut off. A newer connection is left time to ask
     /// `SENTINEL`, or to learn from a reply what is wrong.
-    pub(super) async fn wait_until_cut_off(&self, opened: Instant) {
+    pub(super) async fn wait_until_quorum_lost(&self, opened: Instant) {
         drop(self.cut_off.subscribe().wait_for(|begun| *begun >= Some(opened)).await);
     }
 }

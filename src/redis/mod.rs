@@ -89,7 +89,7 @@ use crate::Clerk;
 /// The timeout of the TLS handshake, and separately of authentication.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after a failed `accept`, for example when file descriptors run out.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const BACKOFF_AFTER_FAILED_ACCEPT: Duration = Duration::from_millis(100);
 
 /// A longer time for a command counts as this one, which an `Instant` can hold.
 const COMMAND_DEADLINE_MAX: Duration = Duration::from_secs(365 * 86_400);
@@ -170,7 +170,7 @@ async fn accept_connections(socket: TcpListener, server: Arc<RedisServerState>) 
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a Redis connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(BACKOFF_AFTER_FAILED_ACCEPT).await;
             }
         }
     }
@@ -191,7 +191,7 @@ async fn serve_connection(
             Some(tls) => Box::pin(tokio::time::timeout(LOGIN_TIMEOUT, tls.accept(stream)).await??),
             None => Box::pin(stream),
         };
-        let cut_off = server.health.wait_until_cut_off(opened);
+        let cut_off = server.health.wait_until_quorum_lost(opened);
         connection::serve_redis_session(stream, RedisSession::new(server.clone(), id, own), permit, cut_off)
             .await
     };

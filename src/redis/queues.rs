@@ -50,7 +50,11 @@ impl<T> KeyQueues<T> {
     }
 
     /// Takes the waiting items that are `wanted` now, beside those that were taken last.
-    pub(super) fn take_matching(&mut self, id: KeyQueueId, wanted: impl FnMut(&mut T) -> bool) -> Vec<T> {
+    pub(super) fn take_waiting_items_matching(
+        &mut self,
+        id: KeyQueueId,
+        wanted: impl FnMut(&mut T) -> bool,
+    ) -> Vec<T> {
         self.queues
             .get_mut(&id)
             .map(|queue| queue.waiting.extract_if(.., wanted).collect())
@@ -58,7 +62,7 @@ impl<T> KeyQueues<T> {
     }
 
     /// The waiting items, now that those taken before are finished. `None`: the queue has ended.
-    pub(super) fn take_waiting(&mut self, id: KeyQueueId) -> Option<Vec<T>> {
+    pub(super) fn take_next_batch_or_end_queue(&mut self, id: KeyQueueId) -> Option<Vec<T>> {
         let queue = self.queues.get_mut(&id)?;
         let finished = if queue.waiting.is_empty() { queue.claimed.len() } else { queue.taken };
         for key in queue.claimed.drain(..finished) {
@@ -84,16 +88,20 @@ mod tests {
     fn items_with_a_common_key_share_a_queue_and_finished_items_release_their_keys() {
         let mut queues = KeyQueues::default();
         let id = queues.push(1, vec!["a".into(), "total".into()]).unwrap();
-        assert_eq!(queues.take_waiting(id), Some(vec![1]));
+        assert_eq!(queues.take_next_batch_or_end_queue(id), Some(vec![1]));
         assert_eq!(queues.push(2, vec!["b".into(), "total".into()]), None);
-        assert_eq!(queues.take_waiting(id), Some(vec![2]));
+        assert_eq!(queues.take_next_batch_or_end_queue(id), Some(vec![2]));
         assert_eq!(
-            (queues.push(4, vec!["total".into()]), queues.take_matching(id, |_| true)),
+            (queues.push(4, vec!["total".into()]), queues.take_waiting_items_matching(id, |_| true)),
             (None, vec![4])
         );
         let other = queues.push(3, vec!["a".into()]).expect("the first item is finished");
         assert_eq!(
-            (queues.take_waiting(id), queues.take_waiting(other), queues.take_waiting(other)),
+            (
+                queues.take_next_batch_or_end_queue(id),
+                queues.take_next_batch_or_end_queue(other),
+                queues.take_next_batch_or_end_queue(other)
+            ),
             (None, Some(vec![3]), None)
         );
         assert!(queues.queues.is_empty() && queues.by_key.is_empty());

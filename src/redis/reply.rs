@@ -49,7 +49,7 @@ pub(super) fn not_an_integer_error() -> ErrorReply {
 }
 
 impl RespReply {
-    pub(super) fn text(text: impl Into<Bytes>) -> Self {
+    pub(super) fn bulk_string(text: impl Into<Bytes>) -> Self {
         Self::Bulk(text.into())
     }
 
@@ -57,7 +57,7 @@ impl RespReply {
         value.map_or(Self::Nil, Self::Bulk)
     }
 
-    pub(super) fn count(count: impl TryInto<i64>) -> Self {
+    pub(super) fn saturating_integer(count: impl TryInto<i64>) -> Self {
         Self::Integer(count.try_into().unwrap_or(i64::MAX))
     }
 

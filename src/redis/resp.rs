@@ -14,7 +14,7 @@ const RESP_LINE_BYTES_MAX: usize = 64 << 10;
 #[error("Protocol error: {0}")]
 pub struct RespProtocolError(&'static str);
 
-const TOO_LONG: RespProtocolError =
+const COMMAND_TOO_LONG_ERROR: RespProtocolError =
     RespProtocolError("the command is too long: a value has 1 MiB at most, a command 4 MiB");
 
 /// An incremental command parser. Input may arrive in arbitrary fragments.
@@ -54,7 +54,7 @@ impl RespParser {
                     self.missing = usize::try_from(count).unwrap_or(0);
                     self.bytes = Some(self.missing.saturating_mul(ARG_OVERHEAD_BYTES))
                         .filter(|bytes| *bytes <= bytes_max)
-                        .ok_or(TOO_LONG)?;
+                        .ok_or(COMMAND_TOO_LONG_ERROR)?;
                 }
                 (0, typed) => {
                     self.args = split_inline_command(typed)
@@ -65,7 +65,7 @@ impl RespParser {
                         parse_canonical_integer(length).and_then(|length| usize::try_from(length).ok());
                     let length = length.ok_or(RespProtocolError("invalid bulk length"))?;
                     if length > bytes_max.saturating_sub(self.bytes) {
-                        return Err(TOO_LONG);
+                        return Err(COMMAND_TOO_LONG_ERROR);
                     }
                     let Some(arg) = input.get(taken..taken + length + 2) else { return Ok(None) };
                     let arg = arg

@@ -20,13 +20,13 @@ use crate::{Clerk, Error, Result, Transacted, Turn};
 /// A commit is not started with less time left, because a definite failure is more useful than an unknown outcome.
 pub(super) const TIME_LEFT_TO_COMMIT_MIN: Duration = Duration::from_millis(300);
 /// A round takes in no further command once it has this many commands or keys, or has evaluated for this long.
-const ROUND_COMMANDS_AND_TIME_MAX: (usize, Duration) = (256, Duration::from_millis(50));
+const REDIS_BATCH_COMMANDS_AND_TIME_MAX: (usize, Duration) = (256, Duration::from_millis(50));
 /// For this long after a conflict, a key's rounds begin with a turn.
 const HOT_KEY_DURATION: Duration = Duration::from_secs(1);
 /// The most keys that are remembered as hot.
 const HOT_KEYS_MAX: usize = 1_024;
 /// The most reads of one round. A script may find out from one value which key it needs next.
-const READS_PER_ROUND_MAX: usize = 3;
+const READ_PASSES_PER_REDIS_BATCH_MAX: usize = 3;
 
 /// The replies of commands that were executed atomically. `None`: a watched key has changed, and nothing was applied.
 pub(super) type Replies = Option<Vec<RespReply>>;
@@ -50,7 +50,7 @@ struct QueuedCommands {
 }
 
 /// How a round has ended.
-enum BatchRoundOutcome {
+enum RedisBatchAttemptOutcome {
     /// For each of its first jobs the result, or `None` if the job is left for the next round.
     Done(Vec<Option<Result<Replies>>>),
     /// Nothing was applied: this key has changed, this long after the read began.
@@ -109,7 +109,8 @@ impl CommandBatcher {
         );
         // Only scripts declare keys. A round that reads none finds out which ones are needed, or needs none.
         if jobs.iter().all(|job| job.keys.is_empty()) {
-            let BatchRoundOutcome::Done(mut results) = self.run_round(&clerk, &mut jobs, None, None).await?
+            let RedisBatchAttemptOutcome::Done(mut results) =
+                self.read_evaluate_and_commit_batch(&clerk, &mut jobs, None, None).await?
             else {
                 return Err(too_late_error());
             };
@@ -119,7 +120,7 @@ impl CommandBatcher {
         }
         match jobs.iter().any(may_write) {
             true => jobs.into_iter().for_each(|job| self.enqueue(job)),
-            false => self.run_rounds_until_done(&clerk, jobs.into(), None).await,
+            false => self.attempt_batches_until_done(&clerk, jobs.into(), None).await,
         }
         result.await.unwrap_or(Err(Error::RuntimeEnded))
     }
@@ -130,15 +131,17 @@ impl CommandBatcher {
         let Some(queue) = lock(&self.waiting).push(job, keys) else { return };
         let rounds = self.clone();
         tokio::spawn(async move {
-            let next = || lock(&rounds.waiting).take_waiting(queue);
+            let next = || lock(&rounds.waiting).take_next_batch_or_end_queue(queue);
             while let Some(jobs) = next() {
-                rounds.run_rounds_until_done(&rounds.root.with_one_cluster(), jobs.into(), Some(queue)).await;
+                rounds
+                    .attempt_batches_until_done(&rounds.root.with_one_cluster(), jobs.into(), Some(queue))
+                    .await;
             }
         });
     }
 
     /// The length of the turn with which these jobs begin, if one of their keys is hot.
-    fn initial_turn_length(&self, jobs: &VecDeque<QueuedCommands>) -> Option<Duration> {
+    fn hot_key_reservation_time(&self, jobs: &VecDeque<QueuedCommands>) -> Option<Duration> {
         let (hot, now) = (lock(&self.hot), Instant::now());
         let mut keys = jobs.iter().filter(|job| may_write(job)).flat_map(|job| &job.keys);
         keys.find_map(|key| hot.get(key).filter(|(until, _)| now < *until)).map(|(_, length)| *length)
@@ -153,7 +156,7 @@ impl CommandBatcher {
     }
 
     /// Runs rounds until each of the jobs has its result.
-    async fn run_rounds_until_done(
+    async fn attempt_batches_until_done(
         &self,
         clerk: &Clerk,
         jobs: VecDeque<QueuedCommands>,
@@ -164,24 +167,25 @@ impl CommandBatcher {
         let (mut jobs, of_other_cluster): (VecDeque<QueuedCommands>, VecDeque<QueuedCommands>) =
             jobs.into_iter().partition(is_here);
         of_other_cluster.into_iter().for_each(|job| _ = job.done.send(Err(Error::ClusterChanged)));
-        let (mut turn, mut most) = (self.initial_turn_length(&jobs), ROUND_COMMANDS_AND_TIME_MAX.0);
+        let (mut turn, mut most) =
+            (self.hot_key_reservation_time(&jobs), REDIS_BATCH_COMMANDS_AND_TIME_MAX.0);
         while !jobs.is_empty() {
-            let count = jobs_fitting_one_round(&jobs).min(most);
+            let count = count_jobs_fitting_one_batch(&jobs).min(most);
             let mut taken: Vec<QueuedCommands> = jobs.drain(..count).collect();
             // Jobs that are left over go before new ones.
-            let open_to = queue.filter(|_| jobs.is_empty() && most >= ROUND_COMMANDS_AND_TIME_MAX.0);
-            let results = match self.run_round(clerk, &mut taken, turn, open_to).await {
-                Ok(BatchRoundOutcome::Done(results)) => {
+            let open_to = queue.filter(|_| jobs.is_empty() && most >= REDIS_BATCH_COMMANDS_AND_TIME_MAX.0);
+            let results = match self.read_evaluate_and_commit_batch(clerk, &mut taken, turn, open_to).await {
+                Ok(RedisBatchAttemptOutcome::Done(results)) => {
                     most += 1;
                     results
                 }
-                Ok(BatchRoundOutcome::Conflict(key, took)) => {
+                Ok(RedisBatchAttemptOutcome::Conflict(key, took)) => {
                     let length = Turn::length_after_conflict(turn.unwrap_or_default(), took);
                     key.into_iter().for_each(|key| self.mark_key_hot(key, length));
                     turn = Some(length);
                     Vec::new()
                 }
-                Ok(BatchRoundOutcome::Late) => taken
+                Ok(RedisBatchAttemptOutcome::Late) => taken
                     .iter()
                     .map(|job| is_too_late_to_commit(job).then(|| Err(too_late_error())))
                     .collect(),
@@ -213,21 +217,21 @@ impl CommandBatcher {
 
     /// Reads the jobs' keys, within a turn of this length if one is given, evaluates the jobs in order, and commits.
     /// The jobs that reach the queue `open_to` before the turn begins are added, if they need no other keys.
-    async fn run_round(
+    async fn read_evaluate_and_commit_batch(
         &self,
         clerk: &Clerk,
         jobs: &mut Vec<QueuedCommands>,
         turn: Option<Duration>,
         open_to: Option<KeyQueueId>,
-    ) -> Result<BatchRoundOutcome> {
+    ) -> Result<RedisBatchAttemptOutcome> {
         let Some(end) = jobs.iter().map(|job| job.end).min() else {
-            return Ok(BatchRoundOutcome::Done(Vec::new()));
+            return Ok(RedisBatchAttemptOutcome::Done(Vec::new()));
         };
         let in_time = || clerk.with_deadline(end - Instant::now());
         let in_database = || in_time().within(&self.database.prefix);
         let mut keys = sorted_keys_of(jobs);
         if !keys.is_empty() && end <= Instant::now() {
-            return Ok(BatchRoundOutcome::Late);
+            return Ok(RedisBatchAttemptOutcome::Late);
         }
         // A change of a watched key ends its job, so a turn would only delay that.
         let reads_more =
@@ -237,18 +241,19 @@ impl CommandBatcher {
             None => None,
         };
         if let Some(queue) = open_to.filter(|_| turn.is_some()) {
-            let mut room = 0..ROUND_COMMANDS_AND_TIME_MAX.0.saturating_sub(jobs.len());
+            let mut room = 0..REDIS_BATCH_COMMANDS_AND_TIME_MAX.0.saturating_sub(jobs.len());
             let is_covered = |job: &QueuedCommands| {
                 job.work.cluster.is_none() && job.keys.iter().all(|key| keys.binary_search(key).is_ok())
             };
             jobs.extend(
-                lock(&self.waiting).take_matching(queue, |job| is_covered(job) && room.next().is_some()),
+                lock(&self.waiting)
+                    .take_waiting_items_matching(queue, |job| is_covered(job) && room.next().is_some()),
             );
         }
         let (begun, mut granted) = (Instant::now(), turn.as_mut().and_then(|turn| turn.found.take()));
         let needs_lua =
             jobs.iter().flat_map(|job| &job.work.commands).any(|command| command.kind.needs_lua());
-        let mut reads_left = if keys.is_empty() { 1 } else { READS_PER_ROUND_MAX };
+        let mut reads_left = if keys.is_empty() { 1 } else { READ_PASSES_PER_REDIS_BATCH_MAX };
         let (draft, results, is_confirmed) = loop {
             let is_confirmed = granted.is_none();
             let found = match granted.take() {
@@ -283,23 +288,23 @@ impl CommandBatcher {
         let is_idle = results.iter().all(Option::is_none);
         // The key from which a script derives others has changed between all reads.
         if is_idle && needs_lua && !keys.is_empty() {
-            return Ok(BatchRoundOutcome::Conflict(None, begun.elapsed()));
+            return Ok(RedisBatchAttemptOutcome::Conflict(None, begun.elapsed()));
         }
         // A commit without writes confirms what was read.
         if !draft.has_writes() && (is_confirmed || is_idle) {
-            return Ok(BatchRoundOutcome::Done(results));
+            return Ok(RedisBatchAttemptOutcome::Done(results));
         }
         if jobs.iter().any(is_too_late_to_commit) {
-            return Ok(BatchRoundOutcome::Late);
+            return Ok(RedisBatchAttemptOutcome::Late);
         }
         let transacted = match turn {
             Some(turn) => turn.commit(&in_time(), draft.into_transaction()?).await?,
             None => in_time().commit(draft.into_transaction()?).await?,
         };
         Ok(match transacted {
-            Transacted::Done { .. } => BatchRoundOutcome::Done(results),
+            Transacted::Done { .. } => RedisBatchAttemptOutcome::Done(results),
             Transacted::Unmet { condition, .. } => {
-                BatchRoundOutcome::Conflict(keys.get(condition).cloned(), begun.elapsed())
+                RedisBatchAttemptOutcome::Conflict(keys.get(condition).cloned(), begun.elapsed())
             }
         })
     }
@@ -343,7 +348,7 @@ fn evaluate_in_order(
                 Ok(Ok(Some(replies)))
             }
         });
-        if has_failed || begun.elapsed() > ROUND_COMMANDS_AND_TIME_MAX.1 {
+        if has_failed || begun.elapsed() > REDIS_BATCH_COMMANDS_AND_TIME_MAX.1 {
             break;
         }
     }
@@ -356,13 +361,13 @@ fn sorted_keys_of(jobs: &[QueuedCommands]) -> Vec<Bytes> {
 }
 
 /// How many of the first jobs share a round: at least one.
-fn jobs_fitting_one_round(jobs: &VecDeque<QueuedCommands>) -> usize {
+fn count_jobs_fitting_one_batch(jobs: &VecDeque<QueuedCommands>) -> usize {
     let mut keys = BTreeSet::new();
     let fits = |job: &&QueuedCommands| {
         keys.extend(job.keys.iter().cloned());
-        keys.len() <= ROUND_COMMANDS_AND_TIME_MAX.0
+        keys.len() <= REDIS_BATCH_COMMANDS_AND_TIME_MAX.0
     };
-    jobs.iter().take(ROUND_COMMANDS_AND_TIME_MAX.0).take_while(fits).count().max(1)
+    jobs.iter().take(REDIS_BATCH_COMMANDS_AND_TIME_MAX.0).take_while(fits).count().max(1)
 }
 
 fn may_write(job: &QueuedCommands) -> bool {

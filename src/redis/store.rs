@@ -66,16 +66,16 @@ impl RedisDatabaseStore {
             ("SET", [key, value]) if !key.is_empty() && key != channels::PUBSUB_MESSAGES_KEY => {
                 clerk.put(key, value).await.map(|_| OK_REPLY)?
             }
-            ("DEL" | "UNLINK", [key]) => RespReply::count(clerk.delete(key).await?),
+            ("DEL" | "UNLINK", [key]) => RespReply::saturating_integer(clerk.delete(key).await?),
             ("DEL" | "UNLINK" | "EXISTS", _) => self.execute_in_chunks(command, end).await?,
             ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..]) if !key.is_empty() => {
                 RespReply::Integer(clerk.add(key, parse_increment(command)?).await?)
             }
-            _ => self.execute_in_round(None, command, end).await?,
+            _ => self.execute_via_batcher(None, command, end).await?,
         })
     }
 
-    async fn execute_in_round(
+    async fn execute_via_batcher(
         &self,
         bound: Option<&Clerk>,
         command: &RedisCommand,
@@ -91,7 +91,7 @@ impl RedisDatabaseStore {
         let bound = self.root.with_one_cluster();
         let (mut pieces, mut sum) = (Vec::from_iter(command.args.chunks(KEYS_PER_READ_MAX).rev()), 0);
         while let Some(keys) = pieces.pop() {
-            match self.execute_in_round(Some(&bound), &command.with_args(keys), end).await {
+            match self.execute_via_batcher(Some(&bound), &command.with_args(keys), end).await {
                 Ok(RespReply::Integer(count)) => (sum, end) = (sum + count, Instant::now() + self.deadline),
                 Ok(other) => return Ok(other),
                 Err(Error::TooLarge(_)) if keys.len() > 1 => {

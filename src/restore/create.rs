@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::os::anchored;
+use raftmap_storage::os::absolute_path_if_accessible;
 use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
 use raftmap_storage::{Identity, OpenError, Options};
 
@@ -13,7 +13,7 @@ use super::recovered::RecoveredState;
 use super::{Found, RestoreError, Restored, target};
 use crate::config::NodeConfig;
 use crate::node::io::state_files::StateFiles;
-use crate::node::membership::files::{ClusterRecord, StateFile, StateFileError};
+use crate::node::membership::files::{ClusterRecord, StateFileContent, StateFileError};
 use crate::node::membership::lineage::RestoreLineage;
 use crate::node::snapshot::save;
 use crate::node::start::{open, sizes};
@@ -30,7 +30,7 @@ pub(super) const RESTORE_INDEX_GAP: u64 = 1 << 32;
 impl<F: Fs> Found<F> {
     pub(super) fn create(self, config: &NodeConfig, address: Address) -> Result<Restored, RestoreError> {
         let Self(left, fs) = self;
-        let (dir, node) = (&anchored(&config.dir), NodeId(config.id));
+        let (dir, node) = (&absolute_path_if_accessible(&config.dir), NodeId(config.id));
         let identity = Identity { cluster: left.cluster, node };
         let payload_max = u32::try_from(sizes::entry_payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = Options::new(config.max_raft_state, payload_max);
@@ -49,24 +49,32 @@ impl<F: Fs> Found<F> {
         let base = Position { index, term: map.applied().term };
         map.jump_to_position(Position { index, term });
         let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
-        let configuration = first_configuration(&fs, configuration, node, incarnation, dir)?;
+        let configuration = restored_cluster_configuration(&fs, configuration, node, incarnation, dir)?;
         let (cluster_id, source_cluster_id) =
-            (ClusterUuid::of_origin(&configuration.origin), left.cluster_id);
-        let configuration = Configuration { origin: cluster_id.origin(source_cluster_id), ..configuration };
+            (ClusterUuid::from_first_half_of_origin(&configuration.origin), left.cluster_id);
+        let configuration =
+            Configuration { origin: cluster_id.concat_with_parent_id(source_cluster_id), ..configuration };
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         record_cluster_id(&files, cluster_id, RestoreLineage::for_restore(&configuration, base), dir)?;
-        let target =
-            save::SnapshotTarget { fs: &fs, dir, cluster: identity.cluster, guard: Some(&wal.guard()) };
+        let target = save::SnapshotWriteDestination {
+            fs: &fs,
+            dir,
+            cluster: identity.cluster,
+            guard: Some(&wal.guard()),
+        };
         let (header, writing) =
             ((map.applied(), &configuration), |bytes| progress.byte_counter(Step::Writing, bytes));
         let written = match &in_file {
-            Some(file) => {
-                save::write_chunks(target, header, file.content(&map), writing(file.content_bytes()))
-            }
+            Some(file) => save::write_chunks(
+                target,
+                header,
+                file.content_with_replaced_head(&map),
+                writing(file.content_bytes()),
+            ),
             None => save::write_chunks(
                 target,
                 header,
-                map.image().into_chunks(),
+                map.snapshot_image().into_chunks(),
                 writing(map.pair_records_bytes()),
             ),
         };
@@ -74,7 +82,7 @@ impl<F: Fs> Found<F> {
         let hard_state = Some(HardState { term, vote: None });
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
         open::sync_all_queued(&mut wal)?;
-        wal.idle()?;
+        wal.sync_last_witness()?;
         Ok(Restored {
             era: configuration.era,
             index: index.0,
@@ -93,7 +101,7 @@ fn record_cluster_id<F: Fs>(
     dir: &Path,
 ) -> Result<(), OpenError> {
     let record = ClusterRecord { id: Some(id), ..ClusterRecord::default() };
-    [StateFile::Cluster(record), StateFile::Lineage(lineage)]
+    [StateFileContent::Cluster(record), StateFileContent::Lineage(lineage)]
         .iter()
         .try_for_each(|file| files.store(file))
         .map_err(|error| {
@@ -117,7 +125,7 @@ pub(super) fn advertised_address(options: &NodeOptions) -> Result<Address, Start
 }
 
 /// The first configuration of the new cluster: a new cluster id and one member. Closed ids and revoked keys stay.
-fn first_configuration(
+fn restored_cluster_configuration(
     fs: &impl Fs,
     before: Configuration,
     node: NodeId,
@@ -125,7 +133,7 @@ fn first_configuration(
     dir: &Path,
 ) -> Result<Configuration, OpenError> {
     let failed = |source| OpenError::Io { op: "generate a cluster id for", path: dir.to_path_buf(), source };
-    let origin = ClusterUuid::from_bytes(fs.entropy().map_err(failed)?).origin(None);
+    let origin = ClusterUuid::from_bytes(fs.entropy().map_err(failed)?).concat_with_parent_id(None);
     let mut configuration = Configuration {
         cluster_version: before.cluster_version.max(Version::V2),
         era: before.era.saturating_add(1),

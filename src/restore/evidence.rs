@@ -18,13 +18,15 @@ use raftmap_storage::names::COMMIT;
 use raftmap_storage::types::{ClusterId, DiskId, Entry, Index, Position, Term};
 
 use super::RestoreError;
-use super::source::OpenedRestoreSource;
+use super::source::OpenedBackupOrDataDirectory;
 use crate::kv::{Limits, Proposal, Request, StateMachine};
 use crate::node::io::state_files::read_cluster_id;
 use crate::node::membership::files::{STATE_FILE_BYTES_MAX, decode_commit_file};
 use crate::node::membership::id_entry;
 use crate::raft::entry::{self, EntryKind};
-use crate::raft::membership::configuration::{ANY_DISK, ClusterUuid, Configuration, LOST_DISK};
+use crate::raft::membership::configuration::{
+    ClusterUuid, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, WILDCARD_DISK_ID,
+};
 
 /// What one source shows of its cluster.
 pub(super) struct RestoreSourceFacts {
@@ -33,7 +35,7 @@ pub(super) struct RestoreSourceFacts {
     pub(super) last: Position,
     /// The certificate authority.
     pub(super) authority: Option<ClusterId>,
-    pub(super) claim: Option<ClusterIdClaim>,
+    pub(super) claim: Option<ClusterIdOfRestoreSource>,
     /// The id that the cluster had at cluster version 1, if it differs from that of `claim`.
     pub(super) earlier_id: Option<ClusterUuid>,
     /// Whether any configuration can be read, of any cluster version.
@@ -50,13 +52,13 @@ pub(super) struct RestoreSourceFacts {
 
 /// The cluster id of a source.
 #[derive(Clone, Copy)]
-pub(super) struct ClusterIdClaim {
+pub(super) struct ClusterIdOfRestoreSource {
     pub(super) id: ClusterUuid,
     /// The term of the entry that carries the id, unless that entry is known to be committed.
     pub(super) pending: Option<Term>,
     /// The id is in a configuration.
     pub(super) configured: bool,
-    /// The configuration's leader did not know the id used at cluster version 1: [`Configuration::replaces_cluster_id`].
+    /// The configuration's leader did not know the id used at cluster version 1: [`Configuration::origin_ignores_version_1_cluster_id`].
     pub(super) replaces: bool,
 }
 
@@ -73,8 +75,11 @@ pub(super) struct EntryFingerprint {
 impl RestoreSourceFacts {
     /// # Errors
     /// [`RestoreError::OtherCluster`]: a snapshot file of another cluster was put into the data directory.
-    pub(super) fn of<F: Fs>(fs: &F, source: &mut OpenedRestoreSource<F>) -> Result<Self, RestoreError> {
-        let bootstrap = source.bootstrap().map(|(bootstrap, _)| bootstrap.cluster);
+    pub(super) fn of<F: Fs>(
+        fs: &F,
+        source: &mut OpenedBackupOrDataDirectory<F>,
+    ) -> Result<Self, RestoreError> {
+        let bootstrap = source.bootstrap_entry_and_empty_map().map(|(bootstrap, _)| bootstrap.cluster);
         let named = source.log.as_ref().and_then(SalvagedLog::identity).map(|identity| identity.cluster);
         let kept = source.log.iter().flat_map(SalvagedLog::kept);
         let logged: Vec<(Position, Configuration)> = kept
@@ -82,32 +87,36 @@ impl RestoreSourceFacts {
             .collect();
         let configurations =
             || source.headers.iter().map(|it| &it.configuration).chain(logged.iter().map(|(_, it)| it));
-        let disks = configurations().flat_map(Configuration::named).map(|(_, member)| member.disk);
+        let disks = configurations()
+            .flat_map(Configuration::members_and_leaving_voters)
+            .map(|(_, member)| member.disk);
         let disks = disks.chain(source.log.as_ref().and_then(SalvagedLog::disk));
         let mut evidence = Self {
             path: source.path.clone(),
-            last: source.last(),
+            last: source.last_entry_position(),
             authority: named.or(source.headers.first().map(|header| header.authority)).or(bootstrap),
             claim: None,
             earlier_id: None,
             has_configuration: bootstrap.is_some() || configurations().next().is_some(),
             has_data: source.snapshot.is_some(),
-            disks: disks.filter(|disk| ![ANY_DISK, LOST_DISK].contains(disk)).collect(),
+            disks: disks
+                .filter(|disk| ![WILDCARD_DISK_ID, LOST_MEMBER_PLACEHOLDER_DISK_ID].contains(disk))
+                .collect(),
             entries: BTreeMap::new(),
             committed: source.headers.iter().map(|header| header.position).collect(),
         };
         let (mut recorded, mut in_entry) = (None, None);
         if let Some(log) = &mut source.log {
             (recorded, in_entry) = (read_cluster_id(fs, &source.path), cluster_id_in_log(log));
-            evidence.read_entries(log);
+            evidence.fingerprint_log_entries(log);
             evidence.read_commit_mark(fs, &source.path);
         }
-        check_snapshots(source, &logged, recorded)?;
+        check_snapshot_cluster_ids(source, &logged, recorded)?;
         evidence.find_cluster_id_claim(source, &logged, recorded, in_entry);
         Ok(evidence)
     }
 
-    fn read_entries<F: Fs>(&mut self, log: &mut SalvagedLog<F>) {
+    fn fingerprint_log_entries<F: Fs>(&mut self, log: &mut SalvagedLog<F>) {
         let mut read = Index(0);
         for index in log.indexes() {
             let Some(entry) = (index > read).then(|| log.entry(index)).flatten() else { continue };
@@ -115,7 +124,8 @@ impl RestoreSourceFacts {
             let is_unique = is_write || entry::entry_kind(&entry.payload) == Ok(EntryKind::Configuration);
             let fingerprint =
                 EntryFingerprint { term: entry.position.term, checksum: entry.payload_crc, is_unique };
-            self.entries.extend(entry::positions(&entry).map(|position| (position.index, fingerprint)));
+            self.entries
+                .extend(entry::spanned_positions(&entry).map(|position| (position.index, fingerprint)));
             read = entry.position.index;
             self.has_data |= is_write;
         }
@@ -137,16 +147,18 @@ impl RestoreSourceFacts {
 
     fn find_cluster_id_claim<F: Fs>(
         &mut self,
-        source: &OpenedRestoreSource<F>,
+        source: &OpenedBackupOrDataDirectory<F>,
         logged: &[(Position, Configuration)],
         recorded: Option<ClusterUuid>,
         in_entry: Option<(Position, ClusterUuid)>,
     ) {
         let configured = |configuration: &Configuration, pending| {
-            let (id, replaces) = (configuration.cluster_id()?, configuration.replaces_cluster_id());
-            Some(ClusterIdClaim { id, pending, configured: true, replaces })
+            let (id, replaces) =
+                (configuration.cluster_id()?, configuration.origin_ignores_version_1_cluster_id());
+            Some(ClusterIdOfRestoreSource { id, pending, configured: true, replaces })
         };
-        let plain = |id, pending| ClusterIdClaim { id, pending, configured: false, replaces: false };
+        let plain =
+            |id, pending| ClusterIdOfRestoreSource { id, pending, configured: false, replaces: false };
         let in_header = source.headers.iter().find_map(|header| configured(&header.configuration, None));
         let in_log = logged.split_last().and_then(|((position, newest), before)| {
             // A leader appends a configuration only after the one before it is committed.
@@ -166,14 +178,14 @@ impl RestoreSourceFacts {
     }
 
     /// Every id that the source's cluster has or had.
-    pub(super) fn ids(&self) -> impl Iterator<Item = ClusterUuid> {
+    pub(super) fn current_and_earlier_cluster_ids(&self) -> impl Iterator<Item = ClusterUuid> {
         self.claim.map(|claim| claim.id).into_iter().chain(self.earlier_id)
     }
 }
 
 /// A snapshot's cluster id is committed, so everything later in the same data directory must have it too.
-fn check_snapshots<F: Fs>(
-    source: &OpenedRestoreSource<F>,
+fn check_snapshot_cluster_ids<F: Fs>(
+    source: &OpenedBackupOrDataDirectory<F>,
     logged: &[(Position, Configuration)],
     recorded: Option<ClusterUuid>,
 ) -> Result<(), RestoreError> {
@@ -181,7 +193,7 @@ fn check_snapshots<F: Fs>(
         let Some(id) = header.configuration.cluster_id() else { continue };
         let newest = logged.last().filter(|(position, _)| position.index > header.position.index);
         let others = source.headers.iter().map(|it| &it.configuration).chain(newest.map(|(_, it)| it));
-        let recorded = recorded.filter(|_| !header.configuration.replaces_cluster_id());
+        let recorded = recorded.filter(|_| !header.configuration.origin_ignores_version_1_cluster_id());
         if others.filter_map(Configuration::cluster_id).chain(recorded).any(|other| other != id) {
             return Err(RestoreError::OtherCluster { one: source.path.clone(), other: header.path.clone() });
         }

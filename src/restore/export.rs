@@ -26,12 +26,14 @@ pub enum ExportedItem<'a> {
 /// As [`look`](super::look) at one data directory, whose tables may have damaged blocks. The result is only for
 /// [`Found::for_each`].
 #[doc(hidden)]
-pub fn look_past_damage(
+pub fn read_damaged_directory_for_export(
     dir: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Found, RestoreError> {
-    let reading =
-        SourceReadOptions { passes_damage: true, ..SourceReadOptions::new(ProgressReporter::to(progress)) };
+    let reading = SourceReadOptions {
+        passes_damage: true,
+        ..SourceReadOptions::new(ProgressReporter::from_callback(progress))
+    };
     Ok(Found(recovered::recover_from_sources(&OsFs, &[dir.into()], &reading)?, OsFs))
 }
 

@@ -22,16 +22,20 @@ impl FileBackedSnapshot {
     }
 
     /// A map that can be scanned. The first call copies the pairs to a table.
-    pub(super) fn map(&self) -> Result<StateMachine, RestoreError> {
-        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).map()?.ok_or(RestoreError::NoBeginning)
+    pub(super) fn to_state_machine(&self) -> Result<StateMachine, RestoreError> {
+        self.snapshot
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .load_state_machine()?
+            .ok_or(RestoreError::NoBeginning)
     }
 
     /// The content with the head of `outline`, which is this snapshot's map without its pairs, at any position.
-    pub(super) fn content(
+    pub(super) fn content_with_replaced_head(
         &self,
         outline: &StateMachine,
     ) -> impl Iterator<Item = Result<Bytes, SnapshotError>> {
-        let head = Bytes::from(outline.image().encoded_head());
+        let head = Bytes::from(outline.snapshot_image().encoded_head());
         // The first chunk holds the whole head.
         let mut replaced = head.len();
         let rest = self.reader.content().map(move |chunk| Ok(chunk?.slice(std::mem::take(&mut replaced)..)));
@@ -48,7 +52,7 @@ impl FileBackedSnapshot {
         mut visit: impl FnMut(TableRecord<'_>) -> Result<(), E>,
     ) -> Result<Result<(), E>, RestoreError> {
         let (mut restore, mut visited, mut chunks) =
-            (SnapshotDecoder::for_tables(), Ok(()), self.reader.content());
+            (SnapshotDecoder::without_keeping_pairs(), Ok(()), self.reader.content());
         while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
             let pass = |pair: TableRecord<'_>| {
                 if visited.is_ok() {

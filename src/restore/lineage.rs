@@ -18,12 +18,12 @@
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Index, Position};
 
-use super::evidence::{ClusterIdClaim, RestoreSourceFacts};
+use super::evidence::{ClusterIdOfRestoreSource, RestoreSourceFacts};
 use super::snapshot::{SourceSnapshot, table_read_error};
-use super::source::{OpenedRestoreSource, up_to_date_rank};
+use super::source::{OpenedBackupOrDataDirectory, up_to_date_rank};
 use super::{RestoreError, Source};
 use crate::kv::StateMachine;
-use crate::node::membership::id_entry::has_writes;
+use crate::node::membership::id_entry::has_applied_client_command;
 use crate::raft::membership::configuration::ClusterUuid;
 
 /// The verdict on the sources. All lists are in the order of the sources.
@@ -32,7 +32,7 @@ pub(super) struct RestoreSourceComparison<'a> {
     /// Equal for linked sources.
     groups: Vec<usize>,
     /// The cluster ids, without those that a later leader has replaced before their commit.
-    claims: Vec<Option<ClusterIdClaim>>,
+    claims: Vec<Option<ClusterIdOfRestoreSource>>,
     /// The newest source with an id, or else with a configuration: its group is restored.
     anchor: usize,
 }
@@ -41,21 +41,22 @@ impl<'a> RestoreSourceComparison<'a> {
     /// Compares the sources, of which there is at least one.
     pub(super) fn of<F: Fs>(
         sources: &'a [RestoreSourceFacts],
-        opened: &mut [OpenedRestoreSource<F>],
+        opened: &mut [OpenedBackupOrDataDirectory<F>],
     ) -> Result<Self, RestoreError> {
         let claims = sources.iter().map(|source| source.claim).collect();
         let mut lineage = Self { sources, groups: (0..sources.len()).collect(), claims, anchor: 0 };
-        for (one, other) in
-            lineage.pairs().filter(|(one, other)| share_history(&sources[*one], &sources[*other]))
+        for (one, other) in lineage
+            .source_index_pairs()
+            .filter(|(one, other)| share_history(&sources[*one], &sources[*other]))
         {
-            lineage.link(one, other);
+            lineage.merge_source_groups(one, other);
         }
-        lineage.drop_uncommitted_ids();
-        lineage.check_ids()?;
-        lineage.check_entries()?;
-        lineage.check_maps(opened)?;
+        lineage.drop_superseded_cluster_ids();
+        lineage.check_cluster_ids_match()?;
+        lineage.check_log_matching()?;
+        lineage.check_states_match_at_snapshots(opened)?;
         lineage.choose_reference_source(opened);
-        lineage.check_committed(opened)?;
+        lineage.check_newest_log_has_all_committed(opened)?;
         Ok(lineage)
     }
 
@@ -69,7 +70,11 @@ impl<'a> RestoreSourceComparison<'a> {
         self.claims[self.anchor].map(|claim| claim.id)
     }
 
-    pub(super) fn describe<F: Fs>(&self, at: usize, source: &OpenedRestoreSource<F>) -> Source {
+    pub(super) fn summarize_source<F: Fs>(
+        &self,
+        at: usize,
+        source: &OpenedBackupOrDataDirectory<F>,
+    ) -> Source {
         let RestoreSourceFacts { path, last, claim, .. } = &self.sources[at];
         Source {
             path: path.clone(),
@@ -82,9 +87,11 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     /// Refuses a result that ends at `end` if an ignored source goes further: that source may be from the intended cluster.
-    pub(super) fn check_ignored(&self, end: Position) -> Result<(), RestoreError> {
-        for source in
-            self.all().filter(|source| !self.is_source_used(*source)).map(|source| &self.sources[source])
+    pub(super) fn check_no_ignored_source_is_ahead(&self, end: Position) -> Result<(), RestoreError> {
+        for source in self
+            .source_indexes()
+            .filter(|source| !self.is_source_used(*source))
+            .map(|source| &self.sources[source])
         {
             let outranks = !source.entries.is_empty() && up_to_date_rank(source.last) > up_to_date_rank(end);
             let has_more = source.has_data && (source.last.index > end.index || source.last.term > end.term);
@@ -96,25 +103,26 @@ impl<'a> RestoreSourceComparison<'a> {
         Ok(())
     }
 
-    fn all(&self) -> impl Iterator<Item = usize> + use<> {
+    fn source_indexes(&self) -> impl Iterator<Item = usize> + use<> {
         0..self.sources.len()
     }
 
-    fn pairs(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
+    fn source_index_pairs(&self) -> impl Iterator<Item = (usize, usize)> + use<> {
         let count = self.sources.len();
         (0..count).flat_map(move |one| (one + 1..count).map(move |other| (one, other)))
     }
 
-    fn link(&mut self, one: usize, other: usize) {
+    fn merge_source_groups(&mut self, one: usize, other: usize) {
         let (kept, merged) = (self.groups[one], self.groups[other]);
         self.groups.iter_mut().filter(|group| **group == merged).for_each(|group| *group = kept);
     }
 
     /// An id not known to be committed is void if a log of a later term continued without it. The two logs must be linked, unless
     /// the first holds only an id entry: at cluster version 1, logs have no link before their first write.
-    fn drop_uncommitted_ids(&mut self) {
+    fn drop_superseded_cluster_ids(&mut self) {
         for (at, source) in self.sources.iter().enumerate() {
-            let Some(ClusterIdClaim { id, pending: Some(term), configured, .. }) = source.claim else {
+            let Some(ClusterIdOfRestoreSource { id, pending: Some(term), configured, .. }) = source.claim
+            else {
                 continue;
             };
             let is_blank = !configured && !source.has_data;
@@ -122,7 +130,9 @@ impl<'a> RestoreSourceComparison<'a> {
                 let is_later =
                     other.last.term > term && up_to_date_rank(other.last) >= up_to_date_rank(source.last);
                 // A log without an id may have lost this very one to damage or compaction.
-                let lacks_id = other.claim.map_or(is_blank, |_| other.ids().all(|other| other != id));
+                let lacks_id = other
+                    .claim
+                    .map_or(is_blank, |_| other.current_and_earlier_cluster_ids().all(|other| other != id));
                 is_later && lacks_id && (is_blank || self.groups[at] == self.groups[other_at])
             };
             if self.sources.iter().enumerate().any(replaces) {
@@ -131,8 +141,8 @@ impl<'a> RestoreSourceComparison<'a> {
         }
     }
 
-    fn check_ids(&self) -> Result<(), RestoreError> {
-        for (one, other) in self.pairs() {
+    fn check_cluster_ids_match(&self) -> Result<(), RestoreError> {
+        for (one, other) in self.source_index_pairs() {
             let authorities = self.sources[one].authority.zip(self.sources[other].authority);
             let ids_differ = self.claims[one].zip(self.claims[other]).is_some_and(|(a, b)| a.id != b.id)
                 && !self.has_replaced_cluster_id(one, other)
@@ -153,8 +163,8 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     /// One leader writes one entry at an index (the Log Matching property, Raft paper 5.3).
-    fn check_entries(&self) -> Result<(), RestoreError> {
-        for (one, other) in self.pairs() {
+    fn check_log_matching(&self) -> Result<(), RestoreError> {
+        for (one, other) in self.source_index_pairs() {
             let mut common = common_entries(&self.sources[one], &self.sources[other]);
             if let Some(entry) = common.find(|entry| !entry.is_equal) {
                 return Err(self.diverged_error(one, other, entry.index));
@@ -164,21 +174,25 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     /// A snapshot has no entries to compare. Another source that reaches its position must compute the same map there.
-    fn check_maps<F: Fs>(&mut self, opened: &mut [OpenedRestoreSource<F>]) -> Result<(), RestoreError> {
-        for one in self.all() {
+    fn check_states_match_at_snapshots<F: Fs>(
+        &mut self,
+        opened: &mut [OpenedBackupOrDataDirectory<F>],
+    ) -> Result<(), RestoreError> {
+        for one in self.source_indexes() {
             let Some(position) = opened[one].snapshot.as_ref().map(SourceSnapshot::position) else {
                 continue;
             };
             let mut digest = None;
-            for other in self.all().filter(|other| *other != one) {
+            for other in self.source_indexes().filter(|other| *other != one) {
                 // Loading a map is slow, and a later entry in common settles the question.
                 let mut common = common_entries(&self.sources[one], &self.sources[other]);
                 if common.any(|entry| entry.is_unique && entry.index >= position.index) {
                     continue;
                 }
                 let mut summary_of = |source: usize| -> Result<_, RestoreError> {
-                    let summary =
-                        |map: StateMachine| Ok((has_writes(&map), map.digest().map_err(table_read_error)?));
+                    let summary = |map: StateMachine| {
+                        Ok((has_applied_client_command(&map), map.digest().map_err(table_read_error)?))
+                    };
                     opened[source].map_at(position)?.map(summary).transpose()
                 };
                 let Some((is_written, theirs)) = summary_of(other)? else { continue };
@@ -189,7 +203,7 @@ impl<'a> RestoreSourceComparison<'a> {
                     Some(ours) if ours != theirs => {
                         return Err(self.diverged_error(one, other, position.index));
                     }
-                    Some(_) if is_written => self.link(one, other),
+                    Some(_) if is_written => self.merge_source_groups(one, other),
                     Some(_) | None => {}
                 }
             }
@@ -197,12 +211,12 @@ impl<'a> RestoreSourceComparison<'a> {
         Ok(())
     }
 
-    fn choose_reference_source<F: Fs>(&mut self, opened: &[OpenedRestoreSource<F>]) {
+    fn choose_reference_source<F: Fs>(&mut self, opened: &[OpenedBackupOrDataDirectory<F>]) {
         let standing = |at: usize| {
             (self.claims[at].is_some(), self.claims[at].is_some() || self.sources[at].has_configuration)
         };
         let anchor = self
-            .all()
+            .source_indexes()
             .max_by_key(|at| (standing(*at), up_to_date_rank(self.sources[*at].last)))
             .unwrap_or_default();
         // An undamaged source needs no other, so two undamaged sources without an id are not assumed to be linked.
@@ -210,14 +224,17 @@ impl<'a> RestoreSourceComparison<'a> {
             self.claims[at].is_some() || [at, anchor].iter().any(|at| opened[*at].damage.is_some())
         };
         let peers: Vec<usize> =
-            self.all().filter(|at| standing(*at) == standing(anchor) && is_needed(*at)).collect();
-        peers.into_iter().for_each(|peer| self.link(anchor, peer));
+            self.source_indexes().filter(|at| standing(*at) == standing(anchor) && is_needed(*at)).collect();
+        peers.into_iter().for_each(|peer| self.merge_source_groups(anchor, peer));
         self.anchor = anchor;
     }
 
     /// The newest log decides the result, so it must have all that is committed (Leader Completeness, Raft paper 5.4).
-    fn check_committed<F: Fs>(&self, opened: &[OpenedRestoreSource<F>]) -> Result<(), RestoreError> {
-        let used = || self.all().filter(|source| self.is_source_used(*source));
+    fn check_newest_log_has_all_committed<F: Fs>(
+        &self,
+        opened: &[OpenedBackupOrDataDirectory<F>],
+    ) -> Result<(), RestoreError> {
+        let used = || self.source_indexes().filter(|source| self.is_source_used(*source));
         let newest =
             used().max_by_key(|source| up_to_date_rank(self.sources[*source].last)).unwrap_or(self.anchor);
         for other in used().filter(|other| *other != newest) {
@@ -237,7 +254,8 @@ impl<'a> RestoreSourceComparison<'a> {
 }
 
 fn share_history(one: &RestoreSourceFacts, other: &RestoreSourceFacts) -> bool {
-    one.ids().any(|id| other.ids().any(|other| other == id))
+    one.current_and_earlier_cluster_ids()
+        .any(|id| other.current_and_earlier_cluster_ids().any(|other| other == id))
         || !one.disks.is_disjoint(&other.disks)
         || common_entries(one, other).any(|entry| entry.is_unique && entry.is_equal)
 }

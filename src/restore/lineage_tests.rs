@@ -24,7 +24,7 @@ use crate::node::start::open;
 use crate::raft::Version;
 use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
-use crate::wire::cluster::CommitMark;
+use crate::wire::cluster::CommittedEntryFingerprint;
 
 const AUTHORITY: ClusterId = ClusterId([7; 16]);
 const X: ClusterUuid = ClusterUuid::from_bytes([0xA1; 16]);
@@ -77,7 +77,7 @@ impl Log {
                 cluster_version: Version::V2,
                 origin,
                 members,
-                ..Configuration::first(&[].into())
+                ..Configuration::from_bootstrap_voters(&[].into())
             }
             .encode()
             .unwrap(),
@@ -86,7 +86,7 @@ impl Log {
 
     /// The configuration of a cluster that shares no data directory with another one.
     fn id(self, id: ClusterUuid) -> Self {
-        self.configuration(id.origin(None), DiskId(id.to_bytes()))
+        self.configuration(id.concat_with_parent_id(None), DiskId(id.to_bytes()))
     }
 
     /// A session, and `count` puts of keys that begin with `prefix`.
@@ -107,8 +107,9 @@ impl Log {
     fn snapshot(&self, dir: &Path) -> raftmap_storage::types::SnapshotId {
         let mut map = StateMachine::new(Limits::default());
         let newest = self.0.iter().filter_map(|entry| source::apply_entry(&mut map, entry).unwrap()).last();
-        let configuration = newest.unwrap_or_else(|| Configuration::first(&[1, 2, 3].map(NodeId).into()));
-        save::write_snapshot(&OsFs, dir, AUTHORITY, &map.image(), &configuration, None).unwrap()
+        let configuration =
+            newest.unwrap_or_else(|| Configuration::from_bootstrap_voters(&[1, 2, 3].map(NodeId).into()));
+        save::write_snapshot(&OsFs, dir, AUTHORITY, &map.snapshot_image(), &configuration, None).unwrap()
     }
 }
 
@@ -133,7 +134,7 @@ impl Sources {
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() }).unwrap();
         wal.push(2, Batch { hard_state, entries, ..Batch::default() }).unwrap();
         open::sync_all_queued(&mut wal).unwrap();
-        wal.idle().unwrap();
+        wal.sync_last_witness().unwrap();
         wal.disk_id()
     }
 
@@ -310,7 +311,7 @@ fn a_newer_source_without_a_cluster_id_is_used_only_if_a_configuration_lists_its
     let disk = sources.dir("second", &Log::new(3).term(4));
     sources.dir("first", &Log::new(2).id(X).puts("x", 20));
     sources.check(&["first", "second"], Unidentified);
-    sources.dir("named", &Log::new(2).configuration(X.origin(None), disk));
+    sources.dir("named", &Log::new(2).configuration(X.concat_with_parent_id(None), disk));
     sources.check(&["named", "second"], Restores(0, Some(X)));
     // The segments still have the data directory's disk id.
     edit(&sources.path("second").join("NODE"), |bytes| bytes[20] ^= 1);
@@ -375,16 +376,21 @@ fn a_restore_refuses_a_newest_log_that_lacks_an_entry_committed_in_another_sourc
     sources.check(&["backup", "longer"], Diverged(14));
     sources.dir("marked", &log);
     sources.check(&["marked", "shorter"], Restores(2, Some(X)));
-    sources.file("marked", COMMIT, |disk| files::encode_commit_file(disk, CommitMark::of(&log.0[9])));
+    sources.file("marked", COMMIT, |disk| {
+        files::encode_commit_file(disk, CommittedEntryFingerprint::of(&log.0[9]))
+    });
     sources.check(&["marked", "shorter"], Diverged(10));
 }
 
 #[test]
 fn an_uncommitted_cluster_id_does_not_make_two_sources_different_clusters() {
     let sources = Sources::new();
-    let disk =
-        sources.dir("configuration", &Log::new(2).configuration(X.origin(None), ELSEWHERE).puts("x", 1));
-    sources.dir("level 2", &Log::new(2).term(3).configuration(Y.origin(None), disk).puts("y", 5));
+    let disk = sources.dir(
+        "configuration",
+        &Log::new(2).configuration(X.concat_with_parent_id(None), ELSEWHERE).puts("x", 1),
+    );
+    sources
+        .dir("level 2", &Log::new(2).term(3).configuration(Y.concat_with_parent_id(None), disk).puts("y", 5));
     sources.check(&["configuration", "level 2"], Restores(5, Some(Y)));
     sources.dir("entry", &Log::new(2).id_entry(X));
     sources.dir("level 1", &Log::new(2).term(3).id_entry(Y).puts("y", 5));
@@ -403,7 +409,7 @@ fn the_cluster_id_drawn_by_an_old_release_supersedes_the_id_of_cluster_version_1
     let (sources, log) = (Sources::new(), Log::new(2).id_entry(X).puts("x", 3));
     let disk = sources.dir("behind", &log);
     sources.record("behind", X);
-    let drawn = Y.origin(Some(ClusterUuid::from_bytes([3; 16])));
+    let drawn = Y.concat_with_parent_id(Some(ClusterUuid::from_bytes([3; 16])));
     sources.backup("raised", &log.clone().configuration(drawn, disk).puts("y", 2));
     sources.check(&["behind", "raised"], Restores(5, Some(Y)));
     sources.backup("stranger", &Log::new(2).puts("y", 9).configuration(drawn, ELSEWHERE));
@@ -434,7 +440,7 @@ fn a_restore_reports_a_quarantined_log_that_is_not_among_its_sources() {
     sources.dir("1", &Log::new(2).id_entry(X).puts("x", 3));
     let (dir, damaged) = (sources.path("1"), sources.path("1").join(DAMAGED));
     assert!(unlisted_damaged(std::slice::from_ref(&dir)).is_empty());
-    raftmap_storage::set_aside(&OsFs, &dir).unwrap();
+    raftmap_storage::quarantine_log(&OsFs, &dir).unwrap();
     assert_eq!(unlisted_damaged(std::slice::from_ref(&dir)), std::slice::from_ref(&damaged));
     assert!(unlisted_damaged(&[dir, damaged.join(".")]).is_empty());
     sources.check(&["1/damaged"], Restores(3, Some(X)));
@@ -455,7 +461,10 @@ fn a_fenced_source_is_restored_under_a_new_id_that_names_its_parent() {
     let restored = restore("new");
     assert_eq!((restored.source_cluster_id, restored.pairs), (Some(X), 3));
     assert_eq!(read_cluster_id(&OsFs, &sources.path("new")), Some(restored.cluster_id));
-    assert_eq!(sources.look(&["new"]).unwrap().0.configuration.origin, restored.cluster_id.origin(Some(X)));
+    assert_eq!(
+        sources.look(&["new"]).unwrap().0.configuration.origin,
+        restored.cluster_id.concat_with_parent_id(Some(X))
+    );
     assert!(![X, restored.cluster_id].contains(&restore("again").cluster_id));
     sources.check(&["old", "new"], OtherCluster);
     sources.check(&["again", "new"], OtherCluster);

@@ -70,12 +70,12 @@ use std::time::Duration;
 
 use raftmap_storage::DAMAGED;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::names::is_of_node;
+use raftmap_storage::names::is_data_dir_file_name;
 use raftmap_storage::os::OsFs;
 
 pub use self::error::RestoreError;
 #[doc(hidden)]
-pub use self::export::{ExportedItem, look_past_damage};
+pub use self::export::{ExportedItem, read_damaged_directory_for_export};
 use self::recovered::RecoveredState;
 use self::snapshot::SourceReadOptions;
 use crate::config::NodeConfig;
@@ -144,7 +144,7 @@ pub struct Restored {
 /// # Errors
 /// See [`RestoreError`]. Damage is not an error as long as a consistent state can be recovered.
 pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
-    look_on(OsFs, sources)
+    read_restore_sources_with_fs(OsFs, sources)
 }
 
 /// As [`look`], and calls `progress` often: now, and while the result is restored.
@@ -159,7 +159,7 @@ pub fn look_with_progress(
         recovered::recover_from_sources(
             &OsFs,
             sources,
-            &SourceReadOptions::new(ProgressReporter::to(progress)),
+            &SourceReadOptions::new(ProgressReporter::from_callback(progress)),
         )?,
         OsFs,
     ))
@@ -167,7 +167,7 @@ pub fn look_with_progress(
 
 /// As [`look`], on the given file system.
 #[doc(hidden)]
-pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
+pub fn read_restore_sources_with_fs<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
     Ok(Found(
         recovered::recover_from_sources(&fs, sources, &SourceReadOptions::new(ProgressReporter::default()))?,
         fs,
@@ -177,8 +177,9 @@ pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreErr
 /// The folders `damaged` in the data directories among `sources` that are not sources themselves. A node quarantines a corrupt
 /// log there, which may hold writes that no source has.
 pub fn unlisted_damaged(sources: &[PathBuf]) -> Vec<PathBuf> {
-    let has_files =
-        |folder: &PathBuf| OsFs.list(folder).is_ok_and(|names| names.iter().any(|name| is_of_node(name)));
+    let has_files = |folder: &PathBuf| {
+        OsFs.list(folder).is_ok_and(|names| names.iter().any(|name| is_data_dir_file_name(name)))
+    };
     let is_listed =
         |folder: &PathBuf| sources.iter().any(|source| canonical_path(source) == canonical_path(folder));
     sources.iter().map(|source| source.join(DAMAGED)).filter(|it| has_files(it) && !is_listed(it)).collect()
@@ -210,7 +211,8 @@ impl<F: Fs> Found<F> {
     /// # Errors
     /// [`RestoreError::Snapshot`]: a source can no longer be read. [`RestoreError::Source`]: that copy has no room.
     pub fn scan(&self, scan: &Scan) -> Result<Page, RestoreError> {
-        let copied = self.0.in_file.as_ref().map(in_file::FileBackedSnapshot::map).transpose()?;
+        let copied =
+            self.0.in_file.as_ref().map(in_file::FileBackedSnapshot::to_state_machine).transpose()?;
         copied.as_ref().unwrap_or(&self.0.map).scan(scan).map_err(snapshot::table_read_error)
     }
 

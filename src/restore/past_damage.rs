@@ -16,7 +16,7 @@ use crate::kv::{Command, LogTime, Proposal, Request, StateMachine, TransactionSt
 /// A replay that goes on once an entry has needed a damaged block. The outcome of that entry is unknown, and so is that of each
 /// later one, which may depend on it.
 #[derive(Default)]
-pub(super) struct DamagedMapExport {
+pub(super) struct DamageTolerantReplay {
     /// Why the first such entry failed.
     damage: Option<SnapshotError>,
     /// The keys that they may change.
@@ -25,9 +25,13 @@ pub(super) struct DamagedMapExport {
     log_time: LogTime,
 }
 
-impl DamagedMapExport {
+impl DamageTolerantReplay {
     /// Applies the next entry, or notes its keys and passes over it.
-    pub(super) fn execute(&mut self, map: &mut StateMachine, entry: &Entry) -> Result<(), RestoreError> {
+    pub(super) fn apply_or_skip_entry(
+        &mut self,
+        map: &mut StateMachine,
+        entry: &Entry,
+    ) -> Result<(), RestoreError> {
         if self.damage.is_none() {
             let mut after = map.clone();
             match source::apply_entry(&mut after, entry) {
@@ -62,8 +66,10 @@ impl DamagedMapExport {
         map.freeze();
         let mut inputs = layer_cursors(&map).map_err(table_read_error)?;
         let mut last: Option<Bytes> = None;
-        while let Some(at) =
-            (0..inputs.len()).filter_map(|at| Some((inputs[at].rank()?, at))).min().map(|(_, at)| at)
+        while let Some(at) = (0..inputs.len())
+            .filter_map(|at| Some((inputs[at].merge_order_key()?, at)))
+            .min()
+            .map(|(_, at)| at)
         {
             let (part, age) = (inputs[at].part, inputs[at].age);
             let visited = match inputs[at].advance().map_err(table_read_error)? {
@@ -149,7 +155,7 @@ struct LayerSalvageCursor<'a> {
 
 impl LayerSalvageCursor<'_> {
     /// The lowest key comes first. Of equal keys a loss does, and then the newest record.
-    fn rank(&self) -> Option<(&Bytes, bool, usize)> {
+    fn merge_order_key(&self) -> Option<(&Bytes, bool, usize)> {
         Some(match self.first.as_ref()? {
             SalvagedTableItem::Lost { from, .. } => (from, false, self.age),
             SalvagedTableItem::Record { key, .. } => (key, true, self.age),
@@ -243,15 +249,16 @@ mod tests {
         let log = Vec::from_iter((1..=ENDS[3]).map(|index| entry(index, &mut random)));
         let (mut map, mut snapshot) = (StateMachine::new(Limits::default()), Vec::new());
         for entry in &log {
-            map = map.blocking_clone();
+            map = map.clone_allowing_blocking_reads();
             source::apply_entry(&mut map, entry).unwrap();
             if ENDS[..3].contains(&entry.position.index.0) {
                 map.freeze();
                 let frozen = map.frozen().unwrap();
-                let mut writer = dir.create(frozen.name(), frozen.horizon()).unwrap();
+                let mut writer = dir.create(frozen.name(), frozen.tombstone_horizon_index()).unwrap();
                 frozen.records().for_each(|record| writer.add(record).unwrap());
                 map.replace_frozen(&writer.publish().unwrap());
-                snapshot = map.image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
+                snapshot =
+                    map.snapshot_image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
             }
         }
         let all = map.scan(&Scan::prefix("")).unwrap().pairs;
@@ -266,10 +273,13 @@ mod tests {
                 bytes[at] ^= 1;
                 fs::write(&path, bytes).unwrap();
                 let Ok(tables) = dir.open_snapshot_tables(ENDS[2]) else { continue };
-                let (mut restore, mut past) = (SnapshotDecoder::for_tables(), DamagedMapExport::default());
+                let (mut restore, mut past) =
+                    (SnapshotDecoder::without_keeping_pairs(), DamageTolerantReplay::default());
                 restore.feed(&snapshot).unwrap();
-                let mut map = restore.finish_on_tables(tables).unwrap().blocking_clone();
-                log[ENDS[2] as usize..].iter().for_each(|entry| past.execute(&mut map, entry).unwrap());
+                let mut map = restore.finish_on_tables(tables).unwrap().clone_allowing_blocking_reads();
+                log[ENDS[2] as usize..]
+                    .iter()
+                    .for_each(|entry| past.apply_or_skip_entry(&mut map, entry).unwrap());
                 let (mut missing, mut lost) = (right.clone(), Vec::new());
                 let check = |item: ExportedItem<'_>| {
                     match item {

@@ -14,9 +14,9 @@ use raftmap_storage::{ContiguousLogRun, SalvagedLog};
 use super::evidence::RestoreSourceFacts;
 use super::in_file::FileBackedSnapshot;
 use super::lineage::RestoreSourceComparison;
-use super::past_damage::DamagedMapExport;
+use super::past_damage::DamageTolerantReplay;
 use super::snapshot::{SourceReadOptions, SourceSnapshot};
-use super::source::{self, OpenedRestoreSource, more_up_to_date, up_to_date_rank};
+use super::source::{self, OpenedBackupOrDataDirectory, more_up_to_date, up_to_date_rank};
 use super::{RestoreError, Source, canonical_path};
 use crate::kv::StateMachine;
 use crate::node::snapshot::load;
@@ -33,7 +33,7 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) map: StateMachine,
     pub(super) in_file: Option<FileBackedSnapshot>,
     /// Only for an export of tables that may be damaged.
-    pub(super) past_damage: Option<DamagedMapExport>,
+    pub(super) past_damage: Option<DamageTolerantReplay>,
     pub(super) progress: ProgressReporter,
     /// The newest configuration among the applied entries.
     pub(super) configuration: Configuration,
@@ -42,7 +42,7 @@ pub(super) struct RecoveredState<F: Fs> {
     /// The index after the map's, if damage is why the replay ended.
     pub(super) missing: Option<Index>,
     /// Keeps the sources locked, so that no node starts from one while it is read or restored.
-    _held: Vec<OpenedRestoreSource<F>>,
+    _held: Vec<OpenedBackupOrDataDirectory<F>>,
 }
 
 /// Reads the sources and merges their content.
@@ -53,15 +53,16 @@ pub(super) fn recover_from_sources<F: Fs>(
 ) -> Result<RecoveredState<F>, RestoreError> {
     let mut named = BTreeSet::new();
     let paths = paths.iter().filter(|path| named.insert(canonical_path(path)));
-    let mut opened =
-        paths.map(|path| OpenedRestoreSource::new(fs, path, reading)).collect::<Result<Vec<_>, _>>()?;
+    let mut opened = paths
+        .map(|path| OpenedBackupOrDataDirectory::new(fs, path, reading))
+        .collect::<Result<Vec<_>, _>>()?;
     if opened.is_empty() {
         return Err(RestoreError::NoSource);
     }
     let merged = merge_restore_sources(fs, &mut opened, reading);
     // An entry that was not read is not lost, and whatever was concluded without it is void.
     for source in &mut opened {
-        if let Some(failure) = source.log.as_mut().and_then(SalvagedLog::take_failure) {
+        if let Some(failure) = source.log.as_mut().and_then(SalvagedLog::take_non_corruption_error) {
             return Err(RestoreError::Directory { path: source.path.clone(), source: failure });
         }
     }
@@ -70,19 +71,20 @@ pub(super) fn recover_from_sources<F: Fs>(
 
 fn merge_restore_sources<F: Fs>(
     fs: &F,
-    opened: &mut [OpenedRestoreSource<F>],
+    opened: &mut [OpenedBackupOrDataDirectory<F>],
     reading: &SourceReadOptions,
 ) -> Result<RecoveredState<F>, RestoreError> {
     let evidence =
         opened.iter_mut().map(|source| RestoreSourceFacts::of(fs, source)).collect::<Result<Vec<_>, _>>()?;
     let lineage = RestoreSourceComparison::of(&evidence, opened)?;
-    let sources = opened.iter().enumerate().map(|(at, source)| lineage.describe(at, source)).collect();
-    let term = opened.iter().map(OpenedRestoreSource::term).max().unwrap_or_default();
+    let sources =
+        opened.iter().enumerate().map(|(at, source)| lineage.summarize_source(at, source)).collect();
+    let term = opened.iter().map(OpenedBackupOrDataDirectory::highest_term_seen).max().unwrap_or_default();
 
     let used = opened.iter_mut().enumerate().filter(|(at, _)| lineage.is_source_used(*at));
-    let mut used: Vec<&mut OpenedRestoreSource<F>> = used.map(|(_, source)| source).collect();
-    let Some((cluster, configuration, map, in_file)) = starting_state(&mut used)? else {
-        lineage.check_ignored(Position::ZERO)?;
+    let mut used: Vec<&mut OpenedBackupOrDataDirectory<F>> = used.map(|(_, source)| source).collect();
+    let Some((cluster, configuration, map, in_file)) = starting_state_for_replay(&mut used)? else {
+        lineage.check_no_ignored_source_is_ahead(Position::ZERO)?;
         return Err(RestoreError::NoBeginning);
     };
     let mut left = RecoveredState {
@@ -92,14 +94,14 @@ fn merge_restore_sources<F: Fs>(
         term,
         map,
         in_file,
-        past_damage: reading.passes_damage.then(DamagedMapExport::default),
+        past_damage: reading.passes_damage.then(DamageTolerantReplay::default),
         progress: reading.progress.clone(),
         configuration,
         missing: None,
         _held: Vec::new(),
     };
     left.replay(&mut used)?;
-    lineage.check_ignored(left.map.applied())?;
+    lineage.check_no_ignored_source_is_ahead(left.map.applied())?;
     left.cluster_id = left.configuration.cluster_id().or(lineage.cluster_id());
     Ok(left)
 }
@@ -107,8 +109,8 @@ fn merge_restore_sources<F: Fs>(
 type StartingState = (ClusterId, Configuration, StateMachine, Option<FileBackedSnapshot>);
 
 /// The starting state: the newest intact snapshot, or else an empty map if a log has its first entry.
-fn starting_state<F: Fs>(
-    opened: &mut [&mut OpenedRestoreSource<F>],
+fn starting_state_for_replay<F: Fs>(
+    opened: &mut [&mut OpenedBackupOrDataDirectory<F>],
 ) -> Result<Option<StartingState>, RestoreError> {
     let logs = opened.iter().filter_map(|source| source.log.as_ref());
     let log_end = logs.map(|log| log.last(Index(u64::MAX)).index).max().unwrap_or_default();
@@ -116,16 +118,18 @@ fn starting_state<F: Fs>(
         opened.iter_mut().filter_map(|source| source.snapshot.as_mut()).collect();
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(up_to_date_rank(snapshot.position())));
     for snapshot in snapshots {
-        let stays_in_file = snapshot.needs_copy() && log_end <= snapshot.position().index;
-        let map = if stays_in_file { snapshot.map_without_pairs()? } else { snapshot.map()? };
+        let stays_in_file = snapshot.needs_copy_to_table() && log_end <= snapshot.position().index;
+        let map =
+            if stays_in_file { snapshot.map_without_pairs()? } else { snapshot.load_state_machine()? };
         if let (Some(map), Ok(configuration)) = (map, load::read_snapshot_configuration(&snapshot.reader)) {
             let in_file = stays_in_file.then(|| FileBackedSnapshot::new(snapshot.clone()));
             return Ok(Some((snapshot.reader.header().cluster, configuration, map, in_file)));
         }
     }
-    let bootstrap = opened.iter_mut().find_map(|source| source.bootstrap());
-    Ok(bootstrap
-        .map(|(bootstrap, map)| (bootstrap.cluster, Configuration::first(&bootstrap.voters), map, None)))
+    let bootstrap = opened.iter_mut().find_map(|source| source.bootstrap_entry_and_empty_map());
+    Ok(bootstrap.map(|(bootstrap, map)| {
+        (bootstrap.cluster, Configuration::from_bootstrap_voters(&bootstrap.voters), map, None)
+    }))
 }
 
 /// For each piece of each log, the highest entry that belongs to the recovered history. All earlier entries of the piece do too.
@@ -133,13 +137,13 @@ type PieceLimits = BTreeMap<(usize, ContiguousLogRun), Index>;
 
 impl<F: Fs> RecoveredState<F> {
     /// Applies the entries after the map's position, stopping at the first that no source has intact.
-    fn replay(&mut self, opened: &mut [&mut OpenedRestoreSource<F>]) -> Result<(), RestoreError> {
+    fn replay(&mut self, opened: &mut [&mut OpenedBackupOrDataDirectory<F>]) -> Result<(), RestoreError> {
         let mut logs: Vec<&mut SalvagedLog<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
         let base = self.map.applied();
         let (mut limit, mut is_cut_short) = (Index(u64::MAX), false);
         let (last, belongs) = loop {
-            match find_history_pieces(&logs, base, limit) {
+            match select_log_pieces_to_replay(&logs, base, limit) {
                 Ok(found) => break found,
                 Err(unknown) => (is_cut_short, limit) = (true, unknown.prev()),
             }
@@ -162,14 +166,15 @@ impl<F: Fs> RecoveredState<F> {
         // A lost header takes the first index of its span with it, and at a log's end the last one too.
         let end = self.map.applied();
         let mut ending_here = logs.iter().filter(|log| log.last(Index(u64::MAX)) == end).peekable();
-        is_cut_short |= ending_here.peek().is_some() && ending_here.all(|log| log.has_lost_end());
+        is_cut_short |=
+            ending_here.peek().is_some() && ending_here.all(|log| log.may_have_lost_tail_entries());
         self.missing = is_cut_short.then(|| end.index.next());
         Ok(())
     }
 
     fn execute(&mut self, entry: &Entry) -> Result<(), RestoreError> {
         if let Some(past_damage) = &mut self.past_damage {
-            return past_damage.execute(&mut self.map, entry);
+            return past_damage.apply_or_skip_entry(&mut self.map, entry);
         }
         if let Some(configuration) = source::apply_entry(&mut self.map, entry)? {
             self.configuration = configuration;
@@ -182,7 +187,7 @@ impl<F: Fs> RecoveredState<F> {
 ///
 /// # Errors
 /// The highest index at which the sources do not determine the right entry.
-fn find_history_pieces<F: Fs>(
+fn select_log_pieces_to_replay<F: Fs>(
     logs: &[&mut SalvagedLog<F>],
     base: Position,
     limit: Index,

@@ -111,14 +111,14 @@ impl SourceSnapshot {
         })
     }
 
-    /// Whether [`map`](Self::map) would copy its pairs to a table.
-    pub(super) fn needs_copy(&self) -> bool {
+    /// Whether [`map`](Self::load_state_machine) would copy its pairs to a table.
+    pub(super) fn needs_copy_to_table(&self) -> bool {
         matches!(self.pairs, SnapshotPairStorage::Large)
     }
 
     /// The map without its pairs. `None`: the content is no valid map.
     pub(super) fn map_without_pairs(&self) -> Result<Option<StateMachine>, RestoreError> {
-        let mut restore = SnapshotDecoder::for_tables();
+        let mut restore = SnapshotDecoder::without_keeping_pairs();
         match self.read(|chunk| _ = restore.feed(chunk)) {
             Err(error @ SnapshotError::Io { .. }) => return Err(RestoreError::Snapshot(error)),
             Err(_) => return Ok(None),
@@ -138,7 +138,7 @@ impl SourceSnapshot {
     }
 
     /// `None`: the content is no valid map.
-    pub(super) fn map(&mut self) -> Result<Option<StateMachine>, RestoreError> {
+    pub(super) fn load_state_machine(&mut self) -> Result<Option<StateMachine>, RestoreError> {
         let loaded = match &self.pairs {
             SnapshotPairStorage::Small => load::read_map_from_snapshot(&self.reader),
             SnapshotPairStorage::Large => match self.copy_to_table() {
@@ -148,11 +148,13 @@ impl SourceSnapshot {
                 }
                 copied => copied?.inspect(|map| self.pairs = SnapshotPairStorage::Copied(map.clone().into())),
             },
-            SnapshotPairStorage::InTables(tables) => tables::read_map_on_tables(&self.reader, tables.clone()),
+            SnapshotPairStorage::InTables(tables) => {
+                tables::load_table_backed_map_from_snapshot(&self.reader, tables.clone())
+            }
             SnapshotPairStorage::Copied(map) => Ok((**map).clone()),
         };
         match loaded {
-            Ok(map) => Ok(Some(map.blocking_clone())),
+            Ok(map) => Ok(Some(map.clone_allowing_blocking_reads())),
             Err(SnapshotLoadError::File(error @ SnapshotError::Io { .. })) => {
                 Err(RestoreError::Snapshot(error))
             }

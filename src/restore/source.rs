@@ -17,7 +17,7 @@ use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::source::{self, BackupOrDataDirectory};
 
-pub(super) struct OpenedRestoreSource<F: Fs> {
+pub(super) struct OpenedBackupOrDataDirectory<F: Fs> {
     pub(super) path: PathBuf,
     /// The backup itself, or the newest intact snapshot in a data directory.
     pub(super) snapshot: Option<SourceSnapshot>,
@@ -36,7 +36,7 @@ pub(super) struct SnapshotHeader {
     pub(super) configuration: Configuration,
 }
 
-impl<F: Fs> OpenedRestoreSource<F> {
+impl<F: Fs> OpenedBackupOrDataDirectory<F> {
     pub(super) fn new(fs: &F, path: &Path, reading: &SourceReadOptions) -> Result<Self, RestoreError> {
         match source::identify_restore_source(fs, path, &reading.progress)? {
             BackupOrDataDirectory::InPlace(_) => Self::open_in_place(fs, path, reading),
@@ -99,23 +99,23 @@ impl<F: Fs> OpenedRestoreSource<F> {
             }
         }
         let headers = files.into_iter().filter_map(|file| SnapshotHeader::read(fs, file)).collect();
-        let outdated = raftmap_storage::forgot::words(fs, path).ok().flatten();
+        let outdated = raftmap_storage::forgot::read_stale_marker_reason(fs, path).ok().flatten();
         Ok(Self { path: path.into(), snapshot, headers, log, damage, outdated })
     }
 
     /// The last entry that the source has, or had before it was damaged.
-    pub(super) fn last(&self) -> Position {
+    pub(super) fn last_entry_position(&self) -> Position {
         let log = self.log.as_ref().map_or(Position::ZERO, |log| log.last(Index(u64::MAX)));
         self.headers.iter().map(|header| header.position).fold(log, more_up_to_date)
     }
 
     /// The highest term that the source has seen.
-    pub(super) fn term(&self) -> Term {
-        self.log.as_ref().map_or(Term(0), SalvagedLog::term).max(self.last().term)
+    pub(super) fn highest_term_seen(&self) -> Term {
+        self.log.as_ref().map_or(Term(0), SalvagedLog::term).max(self.last_entry_position().term)
     }
 
     /// The log's first entry, and the empty map that it describes.
-    pub(super) fn bootstrap(&mut self) -> Option<(BootstrapEntry, StateMachine)> {
+    pub(super) fn bootstrap_entry_and_empty_map(&mut self) -> Option<(BootstrapEntry, StateMachine)> {
         let bootstrap = BootstrapEntry::decode(&self.log.as_mut()?.entry(Index(1))?.payload).ok()?;
         let limits = Limits::decode(&bootstrap.limits).ok()?;
         Some((bootstrap, StateMachine::new(limits)))
@@ -123,7 +123,7 @@ impl<F: Fs> OpenedRestoreSource<F> {
 
     /// Whether the source's own history has another entry at this index, or ends before it in a later term.
     pub(super) fn contradicts(&self, entry: Position) -> bool {
-        let last = self.last();
+        let last = self.last_entry_position();
         if last.index < entry.index {
             return last.term > entry.term;
         }
@@ -141,10 +141,10 @@ impl<F: Fs> OpenedRestoreSource<F> {
         let place = self.log.as_ref().and_then(|log| log.place(position.index));
         let piece = place.filter(|(term, _)| *term == position.term).map(|(_, piece)| piece);
         let map = match snapshot {
-            Some(snapshot) if snapshot.position() == position => return snapshot.map(),
+            Some(snapshot) if snapshot.position() == position => return snapshot.load_state_machine(),
             _ if piece.is_none() => None,
-            Some(snapshot) => snapshot.map()?,
-            None => self.bootstrap().map(|(_, map)| map),
+            Some(snapshot) => snapshot.load_state_machine()?,
+            None => self.bootstrap_entry_and_empty_map().map(|(_, map)| map),
         };
         let Some((mut map, log)) = map.zip(self.log.as_mut()) else { return Ok(None) };
         while map.applied().index < position.index {
@@ -169,7 +169,7 @@ impl SnapshotHeader {
 
     fn new(path: PathBuf, header: &Header, configuration: &[u8]) -> Option<Self> {
         let configuration = match configuration.is_empty() {
-            true => Configuration::first(&header.membership.voters),
+            true => Configuration::from_bootstrap_voters(&header.membership.voters),
             false => Configuration::decode(configuration).ok()?,
         };
         Some(Self { path, position: header.position, authority: header.cluster, configuration })
@@ -224,7 +224,7 @@ pub(super) fn decode_proposals(
             let (count, body) = entry::split_multi_write_span_payload(&entry.payload);
             let span =
                 MultiWriteSpan::decode(count, body).map_err(|error| unsupported_entry(entry, error))?;
-            entry::positions(entry).zip(span.proposals()).collect()
+            entry::spanned_positions(entry).zip(span.proposals()).collect()
         }
     })
 }

@@ -22,7 +22,7 @@ use crate::raft::membership::configuration::Configuration;
 const ENDS: [u64; 3] = [105, 120, 135];
 
 fn first() -> Configuration {
-    Configuration::first(&[NodeId(1), NodeId(2), NodeId(3)].into())
+    Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2), NodeId(3)].into())
 }
 
 /// A member's directory with the whole log, and a snapshot on three tables.
@@ -36,13 +36,13 @@ fn member(parent: &Path, id: u64) -> PathBuf {
         .with_block_bytes(64);
     let mut map = StateMachine::new(Limits::default());
     for (end, number) in ENDS.into_iter().zip(10_000..) {
-        map = map.blocking_clone();
+        map = map.clone_allowing_blocking_reads();
         for index in map.applied().index.0 + 1..=end {
             source::apply_entry(&mut map, &committed_entry(index)).unwrap();
         }
         map.freeze();
-        let target = save::SnapshotTarget { fs: &OsFs, dir: &dir, cluster: CLUSTER, guard: None };
-        save::run_snapshot_job(target, &tables, (map.image(), &first()), drop, |input| {
+        let target = save::SnapshotWriteDestination { fs: &OsFs, dir: &dir, cluster: CLUSTER, guard: None };
+        save::run_snapshot_job(target, &tables, (map.snapshot_image(), &first()), drop, |input| {
             if let ReplicaInput::Tables(TableEvent::Flushed(table)) = &input {
                 map.replace_frozen(table).unwrap();
             } else if let ReplicaInput::SnapshotWritten(written) = input {
@@ -52,7 +52,7 @@ fn member(parent: &Path, id: u64) -> PathBuf {
         });
         open::sync_all_queued(&mut wal).unwrap();
     }
-    wal.idle().unwrap();
+    wal.sync_last_witness().unwrap();
     drop((wal, tables, map));
     // An open unlinks the segments and snapshots that are no longer needed.
     raftmap_storage::open(OsFs, &dir, identity, options).unwrap();
@@ -72,7 +72,7 @@ fn flip(table: &Path) {
 }
 
 fn backup(dir: &Path, map: &StateMachine) -> PathBuf {
-    let snapshot = save::write_snapshot(&OsFs, dir, CLUSTER, &map.image(), &first(), None).unwrap();
+    let snapshot = save::write_snapshot(&OsFs, dir, CLUSTER, &map.snapshot_image(), &first(), None).unwrap();
     dir.join(raftmap_storage::snapshot::file_name(snapshot.position))
 }
 
@@ -166,7 +166,10 @@ fn a_large_backup_alone_is_restored_from_its_file_and_each_step_is_reported() {
     let (mut map, temp) = (maps()[&140].clone(), tempfile::tempdir().unwrap());
     let (sources, new) = ([backup(temp.path(), &map)], temp.path().join("new"));
     let (sender, reports) = std::sync::mpsc::channel();
-    let found = look_as_large(&sources, ProgressReporter::to(move |progress| sender.send(progress).unwrap()));
+    let found = look_as_large(
+        &sources,
+        ProgressReporter::from_callback(move |progress| sender.send(progress).unwrap()),
+    );
     assert!(!found.0.map.has_tables() && found.pairs() == 40);
     let mut keys = Vec::new();
     let take = |item: ExportedItem<'_>| match item {

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::os::{OsFs, anchored, check_writable};
+use raftmap_storage::os::{OsFs, absolute_path_if_accessible, check_writable};
 use raftmap_storage::types::{NodeId, Position};
 use raftmap_storage::{Identity, OpenError, PathKind};
 
@@ -19,7 +19,7 @@ impl Found {
     /// What the restore would return for them.
     pub fn check(&self, options: &NodeOptions) -> Result<(), RestoreError> {
         advertised_address(options)?;
-        let dir = &anchored(&options.config.dir);
+        let dir = &absolute_path_if_accessible(&options.config.dir);
         let kind = check_target_directory(&OsFs, &self.0, dir)?;
         check_writable(dir).map_err(|source| OpenError::Io { op: "write to", path: dir.clone(), source })?;
         if kind != Some(PathKind::DataDirectory) {
@@ -41,14 +41,14 @@ pub(super) fn check_target_directory<F: Fs>(
     left: &RecoveredState<F>,
     dir: &Path,
 ) -> Result<Option<PathKind>, RestoreError> {
-    let kind = fs.identify(dir).ok().flatten();
+    let kind = fs.path_kind(dir).ok().flatten();
     if let Some(kind) = kind.as_ref().filter(|kind| !kind.is_directory()) {
-        return Err(kind.refusal("create a data directory at", dir).into());
+        return Err(kind.wrong_kind_error("create a data directory at", dir).into());
     }
     if left.sources.iter().any(|source| canonical_path(&source.path) == canonical_path(dir)) {
         return Err(RestoreError::NotEmpty { dir: dir.into() });
     }
-    match raftmap_storage::foreign_file(fs, dir)? {
+    match raftmap_storage::find_conflicting_foreign_file(fs, dir)? {
         Some(path) => Err(StartError::ForeignFile { path }.into()),
         None => Ok(kind),
     }

@@ -96,14 +96,14 @@ fn member(dir: &Path, id: u64, random: &mut Random, last: u64, maps: &BTreeMap<u
     let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).unwrap();
     write(&mut wal, random, last);
     if random.below(2) == 0 {
-        let image = maps[&(1 + random.below(last))].image();
-        let configuration = Configuration::first(&[NodeId(1), NodeId(2), NodeId(3)].into());
+        let image = maps[&(1 + random.below(last))].snapshot_image();
+        let configuration = Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2), NodeId(3)].into());
         let snapshot = save::write_snapshot(&OsFs, dir, CLUSTER, &image, &configuration, None).unwrap();
         let snapshot = Some(SnapshotMark { snapshot, reset: false });
         wal.push(10_000, Batch { snapshot, ..Batch::default() }).unwrap();
         open::sync_all_queued(&mut wal).unwrap();
     }
-    wal.idle().unwrap();
+    wal.sync_last_witness().unwrap();
 }
 
 /// Corrupts some bytes of some files.
@@ -214,7 +214,7 @@ fn a_corrupt_span_is_taken_from_another_log_or_is_missing_from_its_first_index()
         let identity = Identity { cluster: CLUSTER, node: NodeId(id) };
         let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
         let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).unwrap();
-        wal.allow_spans(entry::index_count);
+        wal.allow_spans(entry::log_indexes_spanned);
         let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| committed_span(first, last));
         let entries = (1..=2).map(committed_entry).chain(spans).collect();
         let hard_state = Some(HardState { term: Term(20), vote: None });
@@ -243,13 +243,13 @@ fn a_restore_ends_before_the_first_index_of_a_span_whose_header_is_lost() {
         let identity = Identity { cluster: CLUSTER, node: NodeId(1) };
         let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
         let (mut wal, _) = raftmap_storage::open(OsFs, temp.path(), identity, options).unwrap();
-        wal.allow_spans(entry::index_count);
+        wal.allow_spans(entry::log_indexes_spanned);
         let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| committed_span(first, last));
         let entries = (1..=2).map(committed_entry).chain(spans).collect();
         let hard_state = Some(HardState { term: Term(20), vote: None });
         wal.push(1, Batch { hard_state, entries, ..Batch::default() }).unwrap();
         open::sync_all_queued(&mut wal).unwrap();
-        wal.idle().unwrap();
+        wal.sync_last_witness().unwrap();
         drop(wal);
         let path = temp.path().join("seg-0000000000000001.wal");
         let mut bytes = fs::read(&path).unwrap();
@@ -271,7 +271,7 @@ fn a_restore_refuses_a_backup_of_a_later_format_instead_of_skipping_it() {
     use raftmap_storage::snapshot::{Header, SnapshotFileWriter, file_name};
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     member(&temp.path().join("1"), 1, &mut Random::new(1), LAST, &maps);
-    let membership = Configuration::first(&[NodeId(1)].into()).membership();
+    let membership = Configuration::from_bootstrap_voters(&[NodeId(1)].into()).membership();
     let header = Header { position: committed_entry(LAST).position, cluster: CLUSTER, membership };
     let mut writer = SnapshotFileWriter::create(OsFs, temp.path(), header).unwrap();
     writer.write(&[200; 100]).unwrap();
@@ -311,7 +311,7 @@ fn a_restore_creates_a_one_member_cluster_and_leaves_its_sources_unchanged() {
     let both = look(&[old, new.clone()]).map(|found| found.index());
     assert_eq!(both.unwrap(), LAST + RESTORE_INDEX_GAP, "the restored cluster continues its source");
 
-    raftmap_storage::forgot::note(&OsFs, &new, "it had acknowledged more").unwrap();
+    raftmap_storage::forgot::write_stale_marker(&OsFs, &new, "it had acknowledged more").unwrap();
     let second = look(&[new]).unwrap();
     assert_eq!(second.sources()[0].damage.as_deref(), Some("it had acknowledged more"));
     assert_eq!(

@@ -288,22 +288,22 @@ impl Response {
     }
 
     /// Whether this is the result of a write or of a read of some keys, and short enough for a pack. Other responses are rare or long.
-    pub fn is_packable(&self) -> bool {
+    pub fn fits_in_packed_frame(&self) -> bool {
         match &self.body {
             Ok(ResponseBody::Got { found: Some(found), .. }) => {
                 found.value.len() < super::pack::PACKABLE_MESSAGE_BYTES_MAX
             }
             Ok(ResponseBody::Got { found: None, .. }) => true,
             Ok(ResponseBody::Selected { selected, .. }) => {
-                selected.bytes() < super::pack::PACKABLE_MESSAGE_BYTES_MAX
+                selected.approximate_bytes_read() < super::pack::PACKABLE_MESSAGE_BYTES_MAX
             }
-            _ => self.confirms_session(),
+            _ => self.is_response_to_session_write(),
         }
     }
 
     /// Whether this responds to a write in the client's session. Only the cluster that opened the session can do so, so the
     /// client need not check the cluster id again.
-    pub fn confirms_session(&self) -> bool {
+    pub fn is_response_to_session_write(&self) -> bool {
         matches!(
             self.body,
             Ok(ResponseBody::Written { .. }
@@ -562,7 +562,7 @@ pub fn encode_request(request: &Request) -> Result<Bytes, WireError> {
 
 /// Decodes a request.
 pub fn decode_request(bytes: &[u8]) -> Result<Request, WireError> {
-    codec::decode_non_canonical(bytes, REQUEST_BYTES_MAX)
+    codec::decode_without_canonical_check(bytes, REQUEST_BYTES_MAX)
         .map_err(|_| WireError::Malformed { what: "request", length: bytes.len() })
 }
 
@@ -578,6 +578,6 @@ pub fn encode_response(response: &Response) -> Result<Bytes, WireError> {
 
 /// Decodes a response.
 pub fn decode_response(bytes: &[u8]) -> Result<Response, WireError> {
-    codec::decode_non_canonical(bytes, RESPONSE_BYTES_MAX)
+    codec::decode_without_canonical_check(bytes, RESPONSE_BYTES_MAX)
         .map_err(|_| WireError::Malformed { what: "response", length: bytes.len() })
 }

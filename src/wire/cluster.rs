@@ -63,7 +63,7 @@ pub struct ClusterInitRequest {
 
 /// Identifies an entry that a node knew to be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CommitMark {
+pub struct CommittedEntryFingerprint {
     /// The entry's index and term.
     pub position: Position,
     /// Its checksum: a term may have been used twice where a data directory was rolled back.

@@ -15,10 +15,10 @@ use super::client::{
     ServerWelcome, decode_request, decode_response, encode_request, encode_response,
 };
 use super::cluster::{
-    BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, CommitMark, InitialMember,
+    BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, CommittedEntryFingerprint, InitialMember,
 };
 use super::handshake::{
-    ClusterIdSource, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeProcessInfo, PeerNote,
+    ClusterIdSource, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeRunIdAndAddress, PeerNote,
 };
 use super::hello::MemberHello;
 use super::members::{MemberRole, MemberStatus, Members, NodeInfo};
@@ -31,8 +31,10 @@ use crate::kv::{
 };
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX};
-use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
-use crate::raft::{Append, AppendOutcome, Greeting, Incarnation, Known, Message, MessageBody, Start};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
+use crate::raft::{
+    Append, AppendOutcome, Greeting, Incarnation, Message, MessageBody, NodeRunId, RememberedPeerProgress,
+};
 
 fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -102,10 +104,14 @@ fn raft_messages_have_their_golden_bytes() {
     );
     check_message(MessageBody::HeartbeatReply { round: 70_000, stuck: true }, "080000000308fc7011010001");
     check_message(MessageBody::TimeoutNow, "020000000309");
-    check_message(MessageBody::GreetingRequest { start: Start { count: 7, mark: 5 } }, "04000000030a0705");
+    check_message(
+        MessageBody::GreetingRequest { start: NodeRunId { count: 7, mark: 5 } },
+        "04000000030a0705",
+    );
     let voters = vec![Incarnation { id: NodeId(1), disk: DiskId([0xd1; 16]) }];
-    let known = Some(Known { followed: true, term: Term(3), voted: Term(2), held: Index(9) });
-    let greeting = Greeting { to: Start { count: 7, mark: 5 }, last: Position::new(9, 2), voters, known };
+    let known =
+        Some(RememberedPeerProgress { followed: true, term: Term(3), voted: Term(2), held: Index(9) });
+    let greeting = Greeting { to: NodeRunId { count: 7, mark: 5 }, last: Position::new(9, 2), voters, known };
     check_message(
         MessageBody::Greeting(Box::new(greeting)),
         "1d000000030b070509020101d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d10101030209",
@@ -148,7 +154,7 @@ fn an_install_snapshot_message_has_no_wire_encoding() {
     let snapshot = SnapshotId { position: Position::new(1, 1), length: 1, digest: [0; 32] };
     let body = MessageBody::InstallSnapshot {
         snapshot,
-        configuration: Arc::new(Configuration::first(&BTreeSet::new())),
+        configuration: Arc::new(Configuration::from_bootstrap_voters(&BTreeSet::new())),
     };
     assert_eq!(peer::encode(&Message { term: Term(1), body }), Ok(None));
 }
@@ -222,7 +228,7 @@ fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
     for (source, code) in
         [(ClusterIdSource::Entry, 0), (ClusterIdSource::Configuration, 1), (ClusterIdSource::Replacement, 2)]
     {
-        let connected = NodeProcessInfo { id: 8, address: "c:3".parse().expect("an address") };
+        let connected = NodeRunIdAndAddress { id: 8, address: "c:3".parse().expect("an address") };
         let full = HandshakeExtension {
             cluster_id: Some((ClusterUuid::from_bytes([0xab; 16]), source)),
             parent_id: Some(ClusterUuid::from_bytes([0xcd; 16])),
@@ -246,7 +252,7 @@ fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
 /// The handshake extension of an empty node that has heard of a cluster.
 fn sample_extension() -> HandshakeExtension {
     HandshakeExtension {
-        process: NodeProcessInfo { id: 7, address: "a:1".parse().expect("an address") },
+        process: NodeRunIdAndAddress { id: 7, address: "a:1".parse().expect("an address") },
         cluster_id: None,
         parent_id: None,
         has_writes: false,
@@ -362,7 +368,7 @@ fn notes_between_peers_have_their_golden_bytes() {
     let handshake = |extension| PeerNote::Handshake(Box::new(Handshake { hello: sample_hello(), extension }));
     check(handshake(None), &format!("00{plain}00"));
     check(handshake(Some(sample_extension())), &format!("00{plain}010703613a3100000001000000000000"));
-    let mark = CommitMark { position: Position::new(9, 2), checksum: 0x0A0B_0C0D };
+    let mark = CommittedEntryFingerprint { position: Position::new(9, 2), checksum: 0x0A0B_0C0D };
     let report = super::table_report::MemberTableReport {
         base: 5,
         map_bytes: Some(6),
@@ -475,7 +481,7 @@ fn client_requests_have_their_golden_bytes() {
     check_request(RequestBody::Part { image: 1, offset: 2 }, "05090102");
     check_request(RequestBody::Digest, "0506");
     check_request(RequestBody::Members, "050a");
-    let joiner = Joiner {
+    let joiner = JoinRequest {
         incarnation: Incarnation { id: NodeId(3), disk: DiskId([0xd3; 16]) },
         max_protocol: Version::V2,
         address: "a:1".parse().expect("an address"),
@@ -487,7 +493,7 @@ fn client_requests_have_their_golden_bytes() {
         RequestBody::AdminRequest(AdminRequest::Join(joiner.clone())),
         &format!("{golden}00010100"),
     );
-    let copy = Joiner { wanted_role: WantedRole::Copy, origin: Some([7; 32]), ..joiner };
+    let copy = JoinRequest { wanted_role: WantedRole::Copy, origin: Some([7; 32]), ..joiner };
     check_request(
         RequestBody::AdminRequest(AdminRequest::Join(copy)),
         &format!("{golden}0101{}", "07".repeat(32)),

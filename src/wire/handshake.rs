@@ -6,7 +6,7 @@ use raftmap_storage::types::{DiskId, Position, Term};
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
-use super::cluster::{ClusterUuid, CommitMark};
+use super::cluster::{ClusterUuid, CommittedEntryFingerprint};
 use super::hello::{MEMBER_HELLO_BYTES_MAX, MemberHello};
 use super::table_report::MemberTableReport;
 use crate::codec;
@@ -25,7 +25,7 @@ pub struct Handshake {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandshakeExtension {
     /// The sender's process.
-    pub process: NodeProcessInfo,
+    pub process: NodeRunIdAndAddress,
     /// The cluster id, once the sender knows that it is committed.
     pub cluster_id: Option<(ClusterUuid, ClusterIdSource)>,
     /// The id of the cluster from which the sender's was restored.
@@ -44,7 +44,7 @@ pub struct HandshakeExtension {
 
 /// One run of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeProcessInfo {
+pub struct NodeRunIdAndAddress {
     /// Drawn at random at each start: a copy of a data directory has the same id and boot counter as its original.
     pub id: u64,
     /// The address that it advertises.
@@ -72,7 +72,7 @@ pub struct HandshakeReceiverInfo {
     /// The receiver's address in the sender's newest configuration.
     pub address: Option<Address>,
     /// The process that is connected to the sender under this node id from another socket address, and its data directory.
-    pub connected: Option<(NodeProcessInfo, DiskId)>,
+    pub connected: Option<(NodeRunIdAndAddress, DiskId)>,
 }
 
 /// What members tell each other outside of Raft, once they are connected.
@@ -81,11 +81,11 @@ pub enum PeerNote {
     /// The sender's current handshake: its cluster id may have changed.
     Handshake(Box<Handshake>),
     /// Does the receiver's log have this entry, which the sender knows to be committed?
-    CompareMark(CommitMark),
+    CompareMark(CommittedEntryFingerprint),
     /// The response to [`PeerNote::CompareMark`].
     MarkCompared {
         /// The entry.
-        mark: CommitMark,
+        mark: CommittedEntryFingerprint,
         /// The sender's log lacks it. False also where a snapshot has replaced it.
         is_absent: bool,
         /// The term in which the sender leads, if it does.

@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn a_hello_of_protocol_4_ends_its_settings_text_with_a_fixed_suffix() {
-        let log = Configuration::first(&[].into());
+        let log = Configuration::from_bootstrap_voters(&[].into());
         let of = |protocol_max| {
             MemberHello { protocol_max, ..hello().with_no_lead(true) }.with_log_state(&log, &log)
         };
@@ -278,14 +278,17 @@ mod tests {
 
     /// A log at cluster version 2 that began with these bytes.
     fn hello_with_origin(hello: MemberHello, origin: u8) -> MemberHello {
-        let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
+        let first = Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into());
         let configuration = Configuration { cluster_version: Version::V2, origin: [origin; 32], ..first };
         hello.with_log_state(&configuration, &configuration)
     }
 
     #[test]
     fn a_hello_of_protocol_2_shows_whether_the_log_is_empty_and_its_origin() {
-        let (none, first) = (Configuration::first(&[].into()), Configuration::first(&[NodeId(1)].into()));
+        let (none, first) = (
+            Configuration::from_bootstrap_voters(&[].into()),
+            Configuration::from_bootstrap_voters(&[NodeId(1)].into()),
+        );
         let old = MemberHello { protocol_max: Version::V1, ..hello() };
         assert!(old.has_log() && !old.remembers_peers());
         let held_back = old.clone().with_log_state(&first, &first);

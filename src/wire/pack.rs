@@ -19,7 +19,7 @@ pub const PACKED_FRAME_BYTES_MAX: usize = 64 << 10;
 pub const PACKABLE_MESSAGE_BYTES_MAX: usize = 4_096;
 
 /// Replaces the content of `out` with `message` as a pack holds it. Returns `false` if it is too long for a pack.
-pub fn append_to_packed_frame(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
+pub fn try_encode_for_packed_frame(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
     out.clear();
     out.extend_from_slice(&[0, 0]);
     let fits = codec::encode_into(message, out, PACKABLE_MESSAGE_BYTES_MAX).is_ok();
@@ -29,7 +29,7 @@ pub fn append_to_packed_frame(message: &impl Serialize, out: &mut Vec<u8>) -> bo
 }
 
 /// The encoded messages of a frame. `None`: the frame is not a pack. An error ends the list.
-pub fn split_messages(frame: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], WireError>>> {
+pub fn split_packed_frame(frame: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], WireError>>> {
     let mut rest = frame.strip_prefix(PACKED_FRAME_PREFIX)?;
     Some(std::iter::from_fn(move || {
         let unread = Some(std::mem::take(&mut rest)).filter(|unread| !unread.is_empty())?;
@@ -55,22 +55,24 @@ mod tests {
             [(7, RequestBody::Open), (300, RequestBody::Status)].map(|(id, body)| Request { id, body });
         let (mut frame, mut one) = (PACKED_FRAME_PREFIX.to_vec(), Vec::new());
         for request in &requests {
-            assert!(append_to_packed_frame(request, &mut one));
+            assert!(try_encode_for_packed_frame(request, &mut one));
             frame.extend(&one);
         }
         assert_eq!(frame, [0, 250, 1, 2, 0, 7, 0, 4, 0, 251, 44, 1, 5]);
-        let read = split_messages(&frame).unwrap().map(|message| decode_request(message.unwrap()).unwrap());
+        let read =
+            split_packed_frame(&frame).unwrap().map(|message| decode_request(message.unwrap()).unwrap());
         assert!(read.eq(requests));
         assert!(decode_request(&frame).is_err() && decode_response(&frame).is_err());
     }
 
     #[test]
     fn decoding_a_truncated_or_oversized_pack_ends_with_an_error() {
-        let sound =
-            |frame: &[u8]| split_messages(frame).unwrap().map(|message| message.is_ok()).collect::<Vec<_>>();
+        let sound = |frame: &[u8]| {
+            split_packed_frame(frame).unwrap().map(|message| message.is_ok()).collect::<Vec<_>>()
+        };
         assert_eq!(sound(&[0, 250, 1, 1, 0, 9, 2, 0, 9]), [true, false]);
         assert_eq!(sound(&[0, 250, 1, 1]), [false]);
         assert_eq!(sound(&[PACKED_FRAME_PREFIX, &[0; PACKED_FRAME_BYTES_MAX]].concat()), [false]);
-        assert!(!append_to_packed_frame(&vec![0_u8; PACKABLE_MESSAGE_BYTES_MAX], &mut Vec::new()));
+        assert!(!try_encode_for_packed_frame(&vec![0_u8; PACKABLE_MESSAGE_BYTES_MAX], &mut Vec::new()));
     }
 }

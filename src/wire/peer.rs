@@ -15,7 +15,10 @@ use raftmap_storage::types::{Entry, Index, Membership, Position, SnapshotId, Ter
 use super::WireError;
 use crate::codec;
 use crate::raft::membership::configuration::MEMBERS_MAX;
-use crate::raft::{Append, AppendOutcome, Greeting, Incarnation, Known, Message, MessageBody, Start, entry};
+use crate::raft::{
+    Append, AppendOutcome, Greeting, Incarnation, Message, MessageBody, NodeRunId, RememberedPeerProgress,
+    entry,
+};
 
 /// Maximum size of a head in bytes. A head with [`ENTRIES_PER_MESSAGE_MAX`] entries takes less than a tenth of it.
 const MESSAGE_HEAD_BYTES_MAX: usize = 1 << 20;
@@ -81,14 +84,14 @@ enum RaftMessageWireBody {
     },
     TimeoutNow,
     GreetingRequest {
-        start: Start,
+        start: NodeRunId,
     },
     Greeting {
-        to: Start,
+        to: NodeRunId,
         last: Position,
         #[serde(deserialize_with = "codec::deserialize_at_most::<VOTERS_PER_GREETING_MAX, _, _>")]
         voters: Vec<Incarnation>,
-        known: Option<Known>,
+        known: Option<RememberedPeerProgress>,
     },
 }
 
@@ -286,7 +289,7 @@ fn decode_entries(
             return Err(WireError::Malformed { what: "message", length });
         }
         let payload = payloads.split_to(payload_len);
-        index = Index(index.0.saturating_add(entry::index_count(&payload)));
+        index = Index(index.0.saturating_add(entry::log_indexes_spanned(&payload)));
         let entry =
             Entry { position: Position { index, term: head.term }, payload, payload_crc: head.payload_crc };
         if !entry.is_intact() {

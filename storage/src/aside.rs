@@ -28,7 +28,7 @@ pub(crate) const QUARANTINE_MARKER_FILE: &str = "ASIDE";
 ///
 /// # Errors
 /// [`OpenError::InUse`] if the directory is open; otherwise see [`OpenError`]. The call may be retried.
-pub fn set_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
+pub fn quarantine_log<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let _lock = take_lock(fs, dir, DirectoryLockMode::Write)?;
     resume_quarantine(fs, dir)?;
     let names = list_log_files(fs, dir)?;
@@ -106,7 +106,7 @@ fn list_log_files<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         listed => {
             let listed = listed.map_err(OpenError::io("list", dir))?;
-            Ok(listed.into_iter().filter(|name| names::is_of_node(name)).collect())
+            Ok(listed.into_iter().filter(|name| names::is_data_dir_file_name(name)).collect())
         }
     }
 }

@@ -18,12 +18,12 @@ pub const FILE_NAME: &str = "BOOT";
 ///
 /// # Errors
 /// The new count could not be made durable.
-pub fn count<F: Fs>(fs: &F, dir: &Path) -> io::Result<u64> {
+pub fn increment_boot_count<F: Fs>(fs: &F, dir: &Path) -> io::Result<u64> {
     count_from(fs, dir, 1)
 }
 
 /// The counter as it stands, if it can be read.
-pub fn current<F: Fs>(fs: &F, dir: &Path) -> Option<u64> {
+pub fn read_current_boot_count<F: Fs>(fs: &F, dir: &Path) -> Option<u64> {
     read_boot_count(fs, &dir.join(FILE_NAME))
 }
 
@@ -62,6 +62,9 @@ pub(crate) fn read_boot_count<F: Fs>(fs: &F, path: &Path) -> Option<u64> {
     (u32::from_le_bytes(crc) == crc32fast::hash(&count)).then(|| u64::from_le_bytes(count))
 }
 
+#[doc(hidden)]
+pub use self::increment_boot_count as count;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -72,9 +75,12 @@ mod tests {
     fn a_full_disk_does_not_fail_the_boot_counter() {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
         fs.create_dir_all(dir).unwrap();
-        assert_eq!(count(&fs, dir).unwrap(), 1);
+        assert_eq!(increment_boot_count(&fs, dir).unwrap(), 1);
         fs.set_quota(Some(fs.used()));
-        assert_eq!((count(&fs, dir).unwrap(), count(&fs, dir).unwrap()), (2, 2));
+        assert_eq!(
+            (increment_boot_count(&fs, dir).unwrap(), increment_boot_count(&fs, dir).unwrap()),
+            (2, 2)
+        );
     }
 
     #[test]
@@ -82,16 +88,16 @@ mod tests {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
         fs.create_dir_all(dir).unwrap();
         for call in 0..6 {
-            let fs = fs.kill();
+            let fs = fs.fork_after_process_kill();
             fs.fail_nth(call, FaultEffect::Eio);
-            assert!(count(&fs, dir).is_err() || call == 0, "call {call}");
+            assert!(increment_boot_count(&fs, dir).is_err() || call == 0, "call {call}");
         }
     }
 
     #[test]
     fn the_boot_counter_increments_and_restarts_after_damage() {
         let dir = tempfile::tempdir().unwrap();
-        let next = || count(&OsFs, dir.path()).unwrap();
+        let next = || increment_boot_count(&OsFs, dir.path()).unwrap();
         assert_eq!((next(), next(), next()), (1, 2, 3));
         std::fs::write(dir.path().join(FILE_NAME), [1, 2, 3]).unwrap();
         assert_eq!(count_from(&OsFs, dir.path(), LOST).unwrap(), LOST);

@@ -120,7 +120,7 @@ impl OpenError {
     }
 
     /// A frame of the segment at `path` is of a later format.
-    pub(crate) fn later_frame_error(path: &Path) -> Self {
+    pub(crate) fn newer_frame_format_error(path: &Path) -> Self {
         Self::Unsupported { path: path.to_owned(), what: "a record format" }
     }
 
@@ -208,11 +208,11 @@ fn describe_read_failure(damage: &Damage) -> String {
 /// The text of an I/O error that has its own advice.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct ExplainedError(pub(crate) String);
+pub(crate) struct IoErrorTextWithAdvice(pub(crate) String);
 
 /// `advice`, unless `source` has its own.
 pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) -> &'static str {
-    if source.get_ref().is_some_and(|inner| inner.is::<ExplainedError>()) { "" } else { advice }
+    if source.get_ref().is_some_and(|inner| inner.is::<IoErrorTextWithAdvice>()) { "" } else { advice }
 }
 
 fn describe_lock_holder(pid: Option<u32>) -> String {

@@ -29,19 +29,23 @@ const OWN_FILE_MAGICS: [&str; 10] = [
 ///
 /// # Errors
 /// The directory exists, and cannot be listed.
-pub fn foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option<PathBuf>, OpenError> {
+pub fn find_conflicting_foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option<PathBuf>, OpenError> {
     let listed = list_directory(fs, dir)?;
     if has_node_file(&listed) && has_segment(&listed) {
         // A log may lack these, or be older than their names.
-        let is_binary =
-            |name: &str| name == boots::FILE_NAME || names::ALL.contains(&name) && name != names::FENCED;
+        let is_binary = |name: &str| {
+            name == boots::FILE_NAME || names::NODE_STATE_FILE_NAMES.contains(&name) && name != names::FENCED
+        };
         let mut replaced = listed.iter().filter(|name| is_binary(name)).map(|name| dir.join(name));
         return Ok(replaced.find(|path| read_first_bytes(fs, path).is_some_and(|head| is_text(&head))));
     }
     let mut taken: Vec<&str> =
         listed.iter().map(String::as_str).filter(|name| is_reserved_name(name)).collect();
     // The list has no directories, and on some file systems `node` is `NODE`.
-    let fixed = names::OF_LOG.into_iter().chain(names::ALL).chain([LOCK, aside::QUARANTINE_MARKER_FILE]);
+    let fixed = names::LOG_METADATA_FILE_NAMES
+        .into_iter()
+        .chain(names::NODE_STATE_FILE_NAMES)
+        .chain([LOCK, aside::QUARANTINE_MARKER_FILE]);
     taken.extend(fixed.filter(|name| fs.open(&dir.join(name), false).is_ok()));
     match read_first_bytes(fs, &dir.join(LOCK)).as_deref().map(LockFileContent::of) {
         Some(LockFileContent::Padded(_)) => return Ok(None),
@@ -51,7 +55,7 @@ pub fn foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option<PathBuf>, OpenEr
     let Some(first) = taken.first() else { return Ok(None) };
     let is_quarantine =
         |name| fs.list(&dir.join(name)).is_ok_and(|names| has_node_file(&names) || has_segment(&names));
-    let is_ours = taken.iter().any(|name| is_own_file(fs, &dir.join(name)))
+    let is_ours = taken.iter().any(|name| has_raftmap_file_content(fs, &dir.join(name)))
         || [aside::DAMAGED, aside::QUARANTINE_STAGING_DIR].into_iter().any(is_quarantine);
     let path = dir.join(first);
     match (!is_ours).then(|| fs.open(&path, false)) {
@@ -91,20 +95,20 @@ fn has_segment(names: &[String]) -> bool {
 }
 
 fn is_reserved_name(name: &str) -> bool {
-    names::is_of_node(name)
+    names::is_data_dir_file_name(name)
         || [LOCK, aside::QUARANTINE_MARKER_FILE, aside::DAMAGED, aside::QUARANTINE_STAGING_DIR]
             .contains(&name)
 }
 
-fn is_own_file<F: Fs>(fs: &F, path: &Path) -> bool {
+fn has_raftmap_file_content<F: Fs>(fs: &F, path: &Path) -> bool {
     match path.ends_with(boots::FILE_NAME) {
         true => boots::read_boot_count(fs, path).is_some(),
-        false => read_first_bytes(fs, path).is_some_and(|head| has_magic(&head)),
+        false => read_first_bytes(fs, path).is_some_and(|head| starts_with_own_file_magic(&head)),
     }
 }
 
 /// Whether `head` is how a file of a data directory begins.
-pub(crate) fn has_magic(head: &[u8]) -> bool {
+pub(crate) fn starts_with_own_file_magic(head: &[u8]) -> bool {
     OWN_FILE_MAGICS.iter().any(|magic| head.starts_with(magic.as_bytes()))
 }
 

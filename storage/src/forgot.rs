@@ -15,7 +15,7 @@ const STALE_REASON_BYTES_MAX: u64 = 1_024;
 ///
 /// # Errors
 /// Any I/O error.
-pub fn note<F: Fs>(fs: &F, dir: &Path, reason: &str) -> io::Result<()> {
+pub fn write_stale_marker<F: Fs>(fs: &F, dir: &Path, reason: &str) -> io::Result<()> {
     let temp = fs.temp(dir)?;
     write_all_at(&temp, reason.as_bytes(), 0)?;
     temp.sync_data()?;
@@ -26,7 +26,7 @@ pub fn note<F: Fs>(fs: &F, dir: &Path, reason: &str) -> io::Result<()> {
 ///
 /// # Errors
 /// Any I/O error.
-pub fn words<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<String>> {
+pub fn read_stale_marker_reason<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<String>> {
     let file = match fs.open(&dir.join(NAME), false) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
@@ -39,11 +39,16 @@ pub fn words<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<String>> {
 /// Rejects a directory that has the marker as damaged.
 pub(crate) fn refuse_if_marked_stale<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let path = dir.join(NAME);
-    match words(fs, dir).map_err(OpenError::io("read", &path))? {
+    match read_stale_marker_reason(fs, dir).map_err(OpenError::io("read", &path))? {
         Some(reason) => Err(OpenError::damaged(&path, 0, reason)),
         None => Ok(()),
     }
 }
+
+#[doc(hidden)]
+pub use self::read_stale_marker_reason as words;
+#[doc(hidden)]
+pub use self::write_stale_marker as note;
 
 #[cfg(test)]
 mod tests {
@@ -58,13 +63,13 @@ mod tests {
         let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
         let open = || crate::open(fs.clone(), dir, identity, Options::new(Some(1), 100));
         let (wal, before) = open().unwrap();
-        note(&fs, dir, "it had acknowledged entry 9").unwrap();
+        write_stale_marker(&fs, dir, "it had acknowledged entry 9").unwrap();
         drop(wal);
         let refusal = open().map(|_| ()).unwrap_err().to_string();
         assert!(refusal.contains("/data/FORGOT: offset 0: it had acknowledged entry 9;"), "{refusal}");
         assert_eq!(crate::verify(fs.clone(), dir, drop).unwrap_err().to_string(), refusal);
-        crate::set_aside(&fs, dir).unwrap();
-        assert_eq!(words(&fs, dir).unwrap(), None);
+        crate::quarantine_log(&fs, dir).unwrap();
+        assert_eq!(read_stale_marker_reason(&fs, dir).unwrap(), None);
         assert_ne!(open().unwrap().1.disk_id, before.disk_id);
     }
 }

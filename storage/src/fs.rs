@@ -30,7 +30,7 @@ pub trait File: Send + Sync + 'static {
     fn sync_data(&self) -> io::Result<()>;
 
     /// Asks the operating system to forget its copy of these synced bytes, so that the next read goes to the disk. Only a hint.
-    fn uncache(&self, _range: Range<u64>) {}
+    fn evict_from_page_cache(&self, _range: Range<u64>) {}
 
     /// The whole file as one read-only slice, without copying. The file must not shrink or change while any part of the slice
     /// exists.
@@ -160,7 +160,7 @@ pub trait Fs: Clone + Send + Sync + 'static {
     }
 
     /// What `path` is. `None`: there is nothing, or this file system cannot tell. Changes nothing.
-    fn identify(&self, _path: &Path) -> io::Result<Option<PathKind>> {
+    fn path_kind(&self, _path: &Path) -> io::Result<Option<PathKind>> {
         Ok(None)
     }
 

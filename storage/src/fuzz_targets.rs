@@ -26,7 +26,7 @@ use crate::{Options, Wal};
 /// Fuzzes the frame decoder: no input makes it panic, and every accepted frame encodes to the same bytes again.
 ///
 /// Input: salt (8 bytes), segment id (4), offset (4), then the file.
-pub fn record(data: &[u8]) {
+pub fn fuzz_wal_frame_decoder(data: &[u8]) {
     let Some((head, file)) = data.split_first_chunk::<16>() else { return };
     let number = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
     let salt = u64::from(number(0)) | u64::from(number(4)) << 32;
@@ -38,7 +38,7 @@ pub fn record(data: &[u8]) {
     };
     let seed = ChecksumSeed::new(&header);
     let offset = u64::from(number(12)) % (file.len() as u64 + 1) / 8 * 8;
-    check_frame(&seed, file, offset);
+    assert_frame_round_trips(&seed, file, offset);
     record::highest_durable_lsn(&seed, file, offset);
     // Few inputs have valid checksums, so test again with the checksums fixed.
     let mut sealed = file.to_vec();
@@ -49,11 +49,11 @@ pub fn record(data: &[u8]) {
         let witness = frame.durable <= header.id.at(offset);
         let found = record::highest_durable_lsn(&seed, &sealed, offset);
         assert!(found.is_some() || !witness, "a valid frame proves no durable LSN");
-        check_frame(&seed, &sealed, offset);
+        assert_frame_round_trips(&seed, &sealed, offset);
     }
 }
 
-fn check_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) {
+fn assert_frame_round_trips(seed: &ChecksumSeed, file: &[u8], offset: u64) {
     let FrameReadResult::Valid(frame) = record::read_frame_at(seed, file, offset) else { return };
     let Ok(record_read) = frame.record() else { return };
     let mut again = Vec::new();
@@ -101,14 +101,14 @@ fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> boo
 ///
 /// Input: the number of the log to begin with, then edits of 8 bytes each, see `apply_edit`. An odd number above
 /// 127 stands for an empty directory and files given raw, see `directory_from_fuzz_input`.
-pub fn wal_open(data: &[u8]) -> u64 {
+pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
     let Some((&first, rest)) = data.split_first() else { return 0 };
     let (fs, damaged) = match first {
         128.. if first % 2 == 1 => (directory_from_fuzz_input(rest), None),
         _ => {
-            let templates = wal_templates();
+            let templates = fuzz_seed_wals();
             let template = &templates[usize::from(first) % templates.len()];
-            let (fs, steps) = (template.fs.kill(), rest.as_chunks::<8>().0);
+            let (fs, steps) = (template.fs.fork_after_process_kill(), rest.as_chunks::<8>().0);
             let steps = &steps[..steps.len().min(64)];
             steps.iter().for_each(|step| apply_edit(&fs, step));
             let forged =
@@ -119,13 +119,13 @@ pub fn wal_open(data: &[u8]) -> u64 {
     let size = fs.used();
     let proven = damaged.map(|template| template.proven_durable(&fs)).unwrap_or_default();
     check_salvage(&fs, damaged);
-    let checked = verify(fs.kill(), fuzz_directory(), |_| ());
+    let checked = verify(fs.fork_after_process_kill(), fuzz_directory(), |_| ());
     let once = open_and_read(&fs);
-    let again = open_and_read(&fs.kill());
+    let again = open_and_read(&fs.fork_after_process_kill());
     assert_eq!(once, again, "a second open finds another state");
     assert_eq!(
         once.is_ok(),
-        open_and_read(&fs.cut(PowerCutEffect::LoseAll)).is_ok(),
+        open_and_read(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)).is_ok(),
         "a power cut has changed the opened state"
     );
     if let Ok((_, _, snapshot, entries)) = &once {
@@ -158,8 +158,10 @@ pub fn wal_open(data: &[u8]) -> u64 {
 }
 
 /// Checks that entries salvaged from a damaged log equal the written ones, unless they were replaced.
-fn check_salvage(fs: &ModelFs, damaged: Option<&WalTemplate>) {
-    let Ok(mut found) = salvage(fs.kill(), fuzz_directory(), KEPT_ENTRY_TAG) else { return };
+fn check_salvage(fs: &ModelFs, damaged: Option<&FuzzSeedWal>) {
+    let Ok(mut found) = salvage(fs.fork_after_process_kill(), fuzz_directory(), KEPT_ENTRY_TAG) else {
+        return;
+    };
     let last = found.last(Index(u64::MAX));
     let mut read =
         |position: Position| found.entry(position.index).filter(|entry| entry.position == position);
@@ -175,9 +177,9 @@ fn check_salvage(fs: &ModelFs, damaged: Option<&WalTemplate>) {
     }
 }
 
-/// The memory that [`wal_open`] may use for a directory of `directory` bytes: the model disk's copies, and the log's own. The
+/// The memory that [`fuzz_wal_recovery`] may use for a directory of `directory` bytes: the model disk's copies, and the log's own. The
 /// fixed part covers the template logs, which are built once.
-pub fn memory_bound(directory: u64) -> u64 {
+pub fn recovery_fuzz_memory_bound(directory: u64) -> u64 {
     32 * directory + 8 * 1024 * 1024
 }
 
@@ -302,14 +304,14 @@ fn fix_checksums_in_segment(bytes: &mut [u8], offset: u64) {
 
 /// The template logs: just created, a few entries, several segments with a snapshot, one that was killed, one that ends in a
 /// recycled segment and has a recycled spare, and one of spans.
-fn wal_templates() -> &'static [WalTemplate] {
-    static TEMPLATES: OnceLock<Vec<WalTemplate>> = OnceLock::new();
+fn fuzz_seed_wals() -> &'static [FuzzSeedWal] {
+    static TEMPLATES: OnceLock<Vec<FuzzSeedWal>> = OnceLock::new();
     let made = |fs: Option<ModelFs>| {
-        WalTemplate::of(fs.unwrap_or_else(|| panic!("a template log cannot be written")))
+        FuzzSeedWal::of(fs.unwrap_or_else(|| panic!("a template log cannot be written")))
     };
     TEMPLATES.get_or_init(|| {
         (0..4)
-            .map(build_wal_template)
+            .map(build_fuzz_seed_wal)
             .chain([wal_with_recycled_segments(), wal_with_multi_write_spans()])
             .map(made)
             .collect()
@@ -317,7 +319,7 @@ fn wal_templates() -> &'static [WalTemplate] {
 }
 
 /// A log, its entries, and the locations of its frames.
-struct WalTemplate {
+struct FuzzSeedWal {
     fs: ModelFs,
     entries: Vec<Entry>,
     frames: Vec<LocatedFrame>,
@@ -332,7 +334,7 @@ struct LocatedFrame {
     durable: Lsn,
 }
 
-impl WalTemplate {
+impl FuzzSeedWal {
     fn of(fs: ModelFs) -> Self {
         let mut frames = Vec::new();
         let show = |line| {
@@ -341,8 +343,12 @@ impl WalTemplate {
                 frames.push(LocatedFrame { at, bytes, position, durable });
             }
         };
-        assert!(dump(fs.kill(), fuzz_directory(), show).is_ok(), "a template log is intact");
-        let entries = open_and_read(&fs.kill()).map_or_else(|error| panic!("{error}"), |opened| opened.3);
+        assert!(
+            dump(fs.fork_after_process_kill(), fuzz_directory(), show).is_ok(),
+            "a template log is intact"
+        );
+        let entries = open_and_read(&fs.fork_after_process_kill())
+            .map_or_else(|error| panic!("{error}"), |opened| opened.3);
         Self { fs, entries, frames }
     }
 
@@ -366,7 +372,7 @@ fn bytes_at(fs: &ModelFs, at: Lsn, length: u64) -> Option<Vec<u8>> {
     bytes.get(start..start + length as usize).map(<[u8]>::to_vec)
 }
 
-fn build_wal_template(number: u64) -> Option<ModelFs> {
+fn build_fuzz_seed_wal(number: u64) -> Option<ModelFs> {
     let fs = ModelFs::new(number);
     let (mut wal, _) = open(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options()).ok()?;
     let entries = [0, 3, 20, 9][number as usize % 4];
@@ -380,11 +386,11 @@ fn build_wal_template(number: u64) -> Option<ModelFs> {
     if number == 3 {
         wal.push(100, Batch { truncate: Some(Position::new(8, 1)), ..Batch::default() }).ok()?;
         let _ = wal.sync().ok()?;
-        return Some(fs.kill());
+        return Some(fs.fork_after_process_kill());
     }
-    wal.idle().ok()?;
+    wal.sync_last_witness().ok()?;
     drop(wal);
-    Some(fs.cut(PowerCutEffect::LoseAll))
+    Some(fs.fork_after_power_cut(PowerCutEffect::LoseAll))
 }
 
 /// The segments have a second page of frames, which keeps its old bytes.
@@ -405,7 +411,7 @@ fn wal_with_recycled_segments() -> Option<ModelFs> {
         }
     }
     assert!(wal.counters().named().contains(&("log_segments_recycled", 2)));
-    Some(fs.kill())
+    Some(fs.fork_after_process_kill())
 }
 
 fn wal_with_multi_write_spans() -> Option<ModelFs> {
@@ -418,7 +424,7 @@ fn wal_with_multi_write_spans() -> Option<ModelFs> {
             mark_snapshot(&fs, &mut wal, index, b"")?;
         }
     }
-    Some(fs.kill())
+    Some(fs.fork_after_process_kill())
 }
 
 fn append(wal: &mut Wal<ModelFs>, index: u64) -> Option<()> {

@@ -5,7 +5,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::error::{ExplainedError, OpenError};
+use crate::error::{IoErrorTextWithAdvice, OpenError};
 use crate::fs::{File, Fs, read_exact_at};
 use crate::snapshot::{self, TrailerLocation};
 
@@ -96,17 +96,17 @@ const FILE_KIND_MAGICS: &[(&[u8], PathKind)] = &[
 ];
 
 impl PathKind {
-    /// Bytes of a file's start that [`of_head`](Self::of_head) should be given.
-    pub const HEAD: usize = 64 * 1024;
+    /// Bytes of a file's start that [`detect_from_first_bytes`](Self::detect_from_first_bytes) should be given.
+    pub const DETECTION_PREFIX_BYTES: usize = 64 * 1024;
 
     /// The kind of the file or stream that begins with `head`.
     ///
     /// ```
     /// use raftmap_storage::PathKind;
     ///
-    /// assert_eq!(PathKind::of_head(b"age-encryption.org/v1\n").to_string(), "encrypted with age");
+    /// assert_eq!(PathKind::detect_from_first_bytes(b"age-encryption.org/v1\n").to_string(), "encrypted with age");
     /// ```
-    pub fn of_head(head: &[u8]) -> Self {
+    pub fn detect_from_first_bytes(head: &[u8]) -> Self {
         let has_at = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
         // An archive begins with the name of its first file, which may be anything.
         if (has_at(257, b"ustar\0") || has_at(257, b"ustar  \0")) && !has_at(0, &snapshot::SNAPSHOT_MAGIC) {
@@ -124,7 +124,7 @@ impl PathKind {
             | [0x85, _, _, 3, ..]
             | [0xc1, 192..=223, _, 3 | 6, ..] => Self::Encrypted("gpg"),
             _ if has_at(16, b"\xed\xda\x0c\xed") => Self::EtcdSnapshot,
-            _ if crate::foreign::has_magic(head) && !is_text(head) => Self::PartOfDirectory,
+            _ if crate::foreign::starts_with_own_file_magic(head) && !is_text(head) => Self::PartOfDirectory,
             // A login banner or a warning went into the same pipe.
             _ if head
                 .windows(8)
@@ -145,7 +145,7 @@ impl PathKind {
     /// The file's start cannot be read.
     pub fn of_file(file: &impl File) -> io::Result<Self> {
         let length = file.len()?;
-        let mut head = vec![0; length.min(Self::HEAD as u64) as usize];
+        let mut head = vec![0; length.min(Self::DETECTION_PREFIX_BYTES as u64) as usize];
         read_exact_at(file, &mut head, 0)?;
         let tail = |bytes: usize| {
             let mut tail = vec![0; length.min(bytes as u64) as usize];
@@ -154,11 +154,11 @@ impl PathKind {
         };
         let ending = match TrailerLocation::of(&tail(TRAILER_SEARCH_BYTES), length) {
             TrailerLocation::Absent if head.starts_with(&snapshot::SNAPSHOT_MAGIC) => {
-                TrailerLocation::before_padding(&tail(TRAILING_PADDING_BYTES_MAX), length)
+                TrailerLocation::find_before_padding(&tail(TRAILING_PADDING_BYTES_MAX), length)
             }
             ending => ending,
         };
-        Ok(match (Self::of_head(&head), ending) {
+        Ok(match (Self::detect_from_first_bytes(&head), ending) {
             (Self::Backup, _) if snapshot::is_snapshot_of_later_format(&head) => Self::Backup,
             (Self::Backup | Self::Text | Self::Unknown, TrailerLocation::Moved) => Self::AlteredBackup,
             (_, TrailerLocation::InPlace) => Self::Backup,
@@ -199,8 +199,8 @@ impl PathKind {
 
     /// The error for `dir`, which is of this kind and so cannot be used for `op`.
     #[doc(hidden)]
-    pub fn refusal(&self, op: &'static str, dir: &Path) -> OpenError {
-        let why = ExplainedError(format!("it is {self}; {}", self.advice()));
+    pub fn wrong_kind_error(&self, op: &'static str, dir: &Path) -> OpenError {
+        let why = IoErrorTextWithAdvice(format!("it is {self}; {}", self.advice()));
         OpenError::Io { op, path: dir.into(), source: io::Error::new(io::ErrorKind::InvalidInput, why) }
     }
 }
@@ -241,10 +241,10 @@ impl fmt::Display for PathKind {
 
 /// Names what `dir` is, if it is known to be something else than a data directory.
 pub(crate) fn require_log_directory(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
-    match fs.identify(dir) {
+    match fs.path_kind(dir) {
         // The calls that follow report an error more precisely.
         Ok(Some(PathKind::DataDirectory | PathKind::Directory) | None) | Err(_) => Ok(()),
-        Ok(Some(kind)) => Err(kind.refusal("read a log from", dir)),
+        Ok(Some(kind)) => Err(kind.wrong_kind_error("read a log from", dir)),
     }
 }
 
@@ -267,8 +267,9 @@ mod tests {
 
     #[test]
     fn the_kind_of_a_file_is_detected_from_its_first_bytes() {
-        let check =
-            |head: &[u8], text: &str| assert!(PathKind::of_head(head).to_string().contains(text), "{text}");
+        let check = |head: &[u8], text: &str| {
+            assert!(PathKind::detect_from_first_bytes(head).to_string().contains(text), "{text}")
+        };
         let at = |offset: usize, magic: &[u8]| [&vec![0; offset], magic].concat();
         check(b"\x28\xb5\x2f\xfd\x04", "zstd");
         check(b"\xfd7zXZ\0\0", "xz");

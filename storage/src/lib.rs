@@ -70,14 +70,16 @@ pub mod types;
 mod verify;
 mod wal;
 
-pub use aside::{DAMAGED, clear_aside, set_aside};
+#[doc(hidden)]
+pub use aside::quarantine_log as set_aside;
+pub use aside::{DAMAGED, clear_aside, quarantine_log};
 pub use error::{ADVICE, Damage, OpenError, ReadError, StoreError};
-pub use foreign::{foreign_file, has_log};
+pub use foreign::{find_conflicting_foreign_file, has_log};
 pub use kind::PathKind;
 #[doc(hidden)]
 pub use kind::PathKind as Kind;
 pub use lsn::Lsn;
-pub use node_file::{Format, Identity, disk_of, identity_of};
+pub use node_file::{DataDirFormat, Identity, disk_of, read_data_dir_identity};
 pub use options::{Options, segment_bytes};
 pub use recover::{Recovered, open, open_keeping};
 #[doc(hidden)]
@@ -86,5 +88,18 @@ pub use salvage::ContiguousLogRun as Piece;
 pub use salvage::SalvagedLog as Salvaged;
 pub use salvage::{ContiguousLogRun, SalvagedLog, salvage};
 pub use sealed::{SealedSegment, find};
-pub use verify::{DumpLine, Finding, Part, Summary, TableFinding, dump, in_use, verify, verify_with_tables};
-pub use wal::{Chore, ChoreDone, Counters, DirGuard, Reclaim, Reclaimed, Stats, Synced, Wal};
+#[doc(hidden)]
+pub use verify::SegmentRole as Part;
+#[doc(hidden)]
+pub use verify::VerifiedLogFile as Finding;
+pub use verify::{
+    DumpLine, SegmentRole, Summary, TableFinding, VerifiedLogFile, dump, in_use, verify, verify_with_tables,
+};
+#[doc(hidden)]
+pub use wal::WalMaintenanceJob as Chore;
+#[doc(hidden)]
+pub use wal::WalMaintenanceOutcome as ChoreDone;
+pub use wal::{
+    Counters, DirGuard, SpaceReclaimOutcome, SpaceReclaimStep, Stats, Synced, Wal, WalMaintenanceJob,
+    WalMaintenanceOutcome,
+};

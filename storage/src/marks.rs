@@ -7,7 +7,7 @@
 #[macro_export]
 macro_rules! sometimes {
     ($name:literal) => {
-        $crate::marks::record($name)
+        $crate::marks::record_coverage_mark($name)
     };
 }
 
@@ -21,18 +21,18 @@ macro_rules! sometimes {
 
 #[cfg(feature = "model")]
 thread_local! {
-    /// The texts of the `sometimes!` branches that this thread has taken. `None` until it first calls `take`.
+    /// The texts of the `sometimes!` branches that this thread has taken. `None` until it first calls `drain_coverage_marks`.
     static RECORDED: std::cell::RefCell<Option<Vec<&'static str>>> = const { std::cell::RefCell::new(None) };
 }
 
 /// Records that the branch `name` was taken on this thread.
 #[cfg(feature = "model")]
-pub fn record(name: &'static str) {
+pub fn record_coverage_mark(name: &'static str) {
     RECORDED.with_borrow_mut(|recorded| recorded.iter_mut().for_each(|recorded| recorded.push(name)));
 }
 
 /// Passes every mark recorded since the last call to `each`. The first call starts the recording.
 #[cfg(feature = "model")]
-pub fn take(each: impl FnMut(&'static str)) {
+pub fn drain_coverage_marks(each: impl FnMut(&'static str)) {
     RECORDED.with_borrow_mut(|recorded| recorded.get_or_insert_default().drain(..).for_each(each));
 }

@@ -4,7 +4,7 @@
 use crate::{boots, forgot, node_file, segment, snapshot, table};
 
 /// How the log time of a private map relates to the wall clock.
-pub const CLOCK: &str = "CLOCK";
+pub const LOG_CLOCK_FILE: &str = "CLOCK";
 /// The cluster id.
 pub const CLUSTER: &str = "CLUSTER";
 /// The last entry that the node knew to be committed.
@@ -12,22 +12,32 @@ pub const COMMIT: &str = "COMMIT";
 /// Why the node must not start.
 pub const FENCED: &str = "FENCED";
 /// The keys in the snapshot that belong to leases of a private map.
-pub const LEASES: &str = "LEASES";
+pub const LEASED_KEYS_FILE: &str = "LEASES";
 /// What a restored cluster was made from.
-pub const LINEAGE: &str = "LINEAGE";
+pub const RESTORE_LINEAGE_FILE: &str = "LINEAGE";
 /// The data directories of the node's peers.
 pub const PEERS: &str = "PEERS";
 /// How far the scrub of the tables has come.
-pub const SCRUB: &str = "SCRUB";
+pub const SCRUB_PROGRESS_FILE: &str = "SCRUB";
 
-pub(crate) const ALL: [&str; 8] = [CLOCK, CLUSTER, COMMIT, FENCED, LEASES, LINEAGE, PEERS, SCRUB];
+pub(crate) const NODE_STATE_FILE_NAMES: [&str; 8] = [
+    LOG_CLOCK_FILE,
+    CLUSTER,
+    COMMIT,
+    FENCED,
+    LEASED_KEYS_FILE,
+    RESTORE_LINEAGE_FILE,
+    PEERS,
+    SCRUB_PROGRESS_FILE,
+];
 /// The fixed names of this crate's own files, but for the lock and the marker of a quarantine.
-pub(crate) const OF_LOG: [&str; 3] = [node_file::NODE_FILE_NAME, boots::FILE_NAME, forgot::NAME];
+pub(crate) const LOG_METADATA_FILE_NAMES: [&str; 3] =
+    [node_file::NODE_FILE_NAME, boots::FILE_NAME, forgot::NAME];
 
 /// Whether `name` is that of a file of the log, or of one that a node keeps beside it.
-pub fn is_of_node(name: &str) -> bool {
-    OF_LOG.contains(&name)
-        || ALL.contains(&name)
+pub fn is_data_dir_file_name(name: &str) -> bool {
+    LOG_METADATA_FILE_NAMES.contains(&name)
+        || NODE_STATE_FILE_NAMES.contains(&name)
         || segment::parse_file_name(name).is_some()
         || snapshot::parse_file_name(name).is_some()
         || table::TableName::parse(name).is_some()

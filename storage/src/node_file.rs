@@ -1,5 +1,5 @@
 //! The NODE file: the data directory's identity. It is published last when a directory is created, and rewritten with a
-//! later [`Format`] once the directory may hold data that earlier readers do not support, so that they refuse to open it.
+//! later [`DataDirFormat`] once the directory may hold data that earlier readers do not support, so that they refuse to open it.
 //!
 //! | offset | bytes | field          | note                        |
 //! |--------|-------|----------------|-----------------------------|
@@ -23,13 +23,13 @@ use crate::types::{ClusterId, DiskId, NodeId};
 pub(crate) const NODE_FILE_NAME: &str = "NODE";
 const NODE_FILE_LEN: usize = 64;
 const NODE_FILE_MAGIC: [u8; 8] = *b"RAFTNODE";
-const FIRST_FORMAT_VERSION: u32 = Format::First as u32;
-const LATEST_FORMAT_VERSION: u32 = Format::Fourth as u32;
+const FIRST_FORMAT_VERSION: u32 = DataDirFormat::First as u32;
+const LATEST_FORMAT_VERSION: u32 = DataDirFormat::Fourth as u32;
 
 /// The format versions of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
-pub enum Format {
+pub enum DataDirFormat {
     /// Every release reads it.
     First = 1,
     /// The log holds `keep` entries (see `open_keeping`), or a snapshot holds a configuration.
@@ -63,7 +63,7 @@ impl NodeFile {
     }
 
     /// Whether the directory may hold what `format` has introduced.
-    pub(crate) fn allows(&self, format: Format) -> bool {
+    pub(crate) fn has_format_at_least(&self, format: DataDirFormat) -> bool {
         self.version >= format as u32
     }
 
@@ -112,7 +112,7 @@ pub(crate) fn write_node_file<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Res
     let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
     write_all_at(&temp, &node.encode(), 0).map_err(IoFailure::without_effect("write", &path))?;
     temp.sync_data().map_err(IoFailure::without_effect("sync", &path))?;
-    fs.persist(temp, &path).map_err(IoFailure::on_single_name("name", &path))?;
+    fs.persist(temp, &path).map_err(IoFailure::on_single_dir_entry_change("name", &path))?;
     fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))
 }
 
@@ -122,13 +122,14 @@ pub(crate) fn raise_directory_format<F: Fs>(
     fs: &F,
     dir: &Path,
     disk: DiskId,
-    format: Format,
+    format: DataDirFormat,
 ) -> Result<(), IoFailure> {
     let version = format as u32;
-    let raised = read_if_same_disk(fs, dir, disk).and_then(|node| match node.version < version {
-        true => write_node_file(fs, dir, &NodeFile { version, ..node }),
-        false => Ok(()),
-    });
+    let raised =
+        read_node_file_checking_disk_id(fs, dir, disk).and_then(|node| match node.version < version {
+            true => write_node_file(fs, dir, &NodeFile { version, ..node }),
+            false => Ok(()),
+        });
     match raised {
         Err(failed) if failed.lacks_space() || is_out_of_file_descriptors(&failed.source) => {
             tracing::warn!(dir = %dir.display(), error = %failed.source, "cannot upgrade NODE to format version {version} yet, so older releases are not kept out");
@@ -147,7 +148,7 @@ pub fn disk_of<F: Fs>(fs: &F, dir: &Path) -> Option<DiskId> {
 ///
 /// # Errors
 /// NODE is missing, damaged or of a later format.
-pub fn identity_of<F: Fs>(fs: &F, dir: &Path) -> Result<Identity, OpenError> {
+pub fn read_data_dir_identity<F: Fs>(fs: &F, dir: &Path) -> Result<Identity, OpenError> {
     read_node_file(fs, dir).map(|node| node.identity)
 }
 
@@ -177,7 +178,11 @@ pub(crate) fn read_node_file<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, Open
 
 /// Reads NODE and checks that `dir` still has the id `disk`. An operator may have moved the directory from under a running node
 /// and created another at its path, whose files must not be replaced or unlinked.
-pub(crate) fn read_if_same_disk<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Result<NodeFile, IoFailure> {
+pub(crate) fn read_node_file_checking_disk_id<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    disk: DiskId,
+) -> Result<NodeFile, IoFailure> {
     let failed = IoFailure::without_effect("verify the identity of", dir);
     match read_node_file(fs, dir) {
         Ok(node) if node.disk == disk => Ok(node),
@@ -208,7 +213,9 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(NodeFile::decode(&bad, Path::new("NODE")).is_err(), "bit {bit}");
         }
-        for (format, byte) in [(Format::Configurations, 2), (Format::Spans, 3), (Format::Fourth, 4)] {
+        for (format, byte) in
+            [(DataDirFormat::Configurations, 2), (DataDirFormat::Spans, 3), (DataDirFormat::Fourth, 4)]
+        {
             let later = NodeFile { version: format as u32, ..node };
             assert_eq!(later.encode()[8..12], [byte, 0, 0, 0]);
             assert_eq!(NodeFile::decode(&later.encode(), Path::new("NODE")).unwrap(), later);

@@ -40,9 +40,9 @@ impl Options {
         Self { segment_bytes, payload_max, spares: 1, batch_bytes: 4 * 1024 * 1024 }
     }
 
-    /// These settings with segments of about `segment_bytes`, for opening a log that [grows](crate::Wal::grow_to) to them.
+    /// These settings with segments of about `segment_bytes`, for opening a log that [grows](crate::Wal::enable_segment_growth_up_to) to them.
     #[must_use]
-    pub fn starting_at(self, segment_bytes: u64) -> Self {
+    pub fn with_initial_segment_bytes(self, segment_bytes: u64) -> Self {
         let least = segment::segment_capacity_for(0);
         let segment_bytes = segment_bytes.min(self.segment_bytes).max(least);
         Self {

@@ -21,18 +21,18 @@ use std::sync::Arc;
 
 use base::{BaseDir, TempName};
 use bytes::Bytes;
-pub use dir::{DirFile, OsDir, anchored};
+pub use dir::{PinnedDirFile, PinnedDirFs, absolute_path_if_accessible};
 #[doc(hidden)]
-pub use identify::{STDIN_PATH, open_stream, unnamed_file};
-pub use lock::{OsLock, lock_holder, stays_open_here};
+pub use identify::{STDIN_PATH, open_file_pipe_or_stdin, unnamed_file};
+pub use lock::{OsLock, is_dir_held_by_running_node_here, lock_holder};
 #[doc(hidden)]
-pub use owner::{DirectoryOwner, check_writable};
+pub use owner::{ChownTargetUser, check_writable};
 use rustix::process::{Resource, getrlimit};
 
 use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
 use crate::kind::PathKind;
 
-/// The host's file system. Each call resolves its path anew; [`OsDir`] holds on to a directory.
+/// The host's file system. Each call resolves its path anew; [`PinnedDirFs`] holds on to a directory.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct OsFs;
 
@@ -66,7 +66,7 @@ impl File for OsFile {
     }
 
     #[cfg(target_os = "linux")]
-    fn uncache(&self, range: std::ops::Range<u64>) {
+    fn evict_from_page_cache(&self, range: std::ops::Range<u64>) {
         if let Some(length) = std::num::NonZeroU64::new(range.end.saturating_sub(range.start)) {
             let _a_hint =
                 rustix::fs::fadvise(&self.0, range.start, Some(length), rustix::fs::Advice::DontNeed);
@@ -140,7 +140,7 @@ impl Fs for OsFs {
     }
 
     fn temp(&self, dir: &Path) -> io::Result<OsTemp> {
-        BaseDir::CURRENT.temp(&anchored(dir))
+        BaseDir::CURRENT.temp(&absolute_path_if_accessible(dir))
     }
 
     fn persist(&self, temp: OsTemp, to: &Path) -> io::Result<OsFile> {
@@ -148,7 +148,7 @@ impl Fs for OsFs {
     }
 
     fn retire(&self, path: &Path) -> io::Result<OsTemp> {
-        BaseDir::CURRENT.retire(&anchored(path))
+        BaseDir::CURRENT.rename_to_temp_file(&absolute_path_if_accessible(path))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -179,7 +179,7 @@ impl Fs for OsFs {
         mounts::volatile_storage_reason(&BaseDir::CURRENT.open_dir(dir).ok()?)
     }
 
-    fn identify(&self, path: &Path) -> io::Result<Option<PathKind>> {
+    fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {
         identify::identify_path(path)
     }
 

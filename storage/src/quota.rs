@@ -90,8 +90,8 @@ impl<T: File, F: Fs> File for QuotaFile<T, F> {
         self.file.sync_data()
     }
 
-    fn uncache(&self, range: std::ops::Range<u64>) {
-        self.file.uncache(range);
+    fn evict_from_page_cache(&self, range: std::ops::Range<u64>) {
+        self.file.evict_from_page_cache(range);
     }
 
     fn map(&self) -> io::Result<Bytes> {
@@ -160,8 +160,8 @@ impl<F: Fs> Fs for QuotaFs<F> {
         self.inner.fleeting(dir)
     }
 
-    fn identify(&self, path: &Path) -> io::Result<Option<PathKind>> {
-        self.inner.identify(path)
+    fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {
+        self.inner.path_kind(path)
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {

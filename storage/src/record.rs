@@ -353,7 +353,11 @@ pub(crate) fn highest_durable_lsn(seed: &ChecksumSeed, file: &[u8], offset: u64)
 }
 
 /// The end of the last frame from `offset` on whose header is intact, as that header claims it.
-pub(crate) fn frame_end_by_header(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<u64> {
+pub(crate) fn end_of_last_frame_with_intact_header(
+    seed: &ChecksumSeed,
+    file: &[u8],
+    offset: u64,
+) -> Option<u64> {
     intact_headers(seed, file, offset).map(|(at, fields)| at + frame_len(fields.payload_len as u64)).max()
 }
 
@@ -436,7 +440,7 @@ impl FieldReader<'_> {
     }
 
     /// The vote, and whether the snapshot flag is set.
-    fn vote(&mut self) -> Option<(Option<NodeId>, bool)> {
+    fn take_vote_and_snapshot_flag(&mut self) -> Option<(Option<NodeId>, bool)> {
         let (vote, flags) = (self.number()?, self.number()?);
         let known =
             flags & !(HAS_VOTE_FLAG | HAS_SNAPSHOT_FLAG) == 0 && (flags & HAS_VOTE_FLAG != 0 || vote == 0);
@@ -448,7 +452,7 @@ impl FieldReader<'_> {
 fn decode_open(last: Position, payload: &[u8]) -> Option<SegmentOpenRecord> {
     let mut take = FieldReader(payload);
     let previous = Lsn(take.number()?);
-    let (vote, has_snapshot) = take.vote()?;
+    let (vote, has_snapshot) = take.take_vote_and_snapshot_flag()?;
     let hard_state = HardState { term: Term(take.number()?), vote };
     let position = Position { index: Index(take.number()?), term: Term(take.number()?) };
     let snapshot = SnapshotId { position, length: take.number()?, digest: take.bytes()? };
@@ -464,7 +468,7 @@ fn decode_open(last: Position, payload: &[u8]) -> Option<SegmentOpenRecord> {
 
 fn decode_hard_state(term: Term, payload: &[u8]) -> Option<HardState> {
     let mut take = FieldReader(payload);
-    let (vote, has_snapshot) = take.vote()?;
+    let (vote, has_snapshot) = take.take_vote_and_snapshot_flag()?;
     (take.0.is_empty() && !has_snapshot).then_some(HardState { term, vote })
 }
 

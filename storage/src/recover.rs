@@ -29,7 +29,7 @@ use bytes::Bytes;
 use crate::error::{Damage, OpenError};
 use crate::fs::{DirectoryLockMode, File, Fs, LockError};
 use crate::lsn::Lsn;
-use crate::node_file::{self, Format, Identity};
+use crate::node_file::{self, DataDirFormat, Identity};
 use crate::options::Options;
 use crate::sealed::SealedSegment;
 use crate::snapshot::{self, SnapshotError};
@@ -115,7 +115,7 @@ fn open_wal_collecting_entries<F: Fs>(
     let fresh = create::create_if_absent(&fs, dir, identity, &options)?;
     let survey = survey_data_dir(&fs, dir)?;
     survey.check_identity(identity)?;
-    survey.remove_unfinished(&fs)?;
+    survey.remove_temp_files(&fs)?;
     survey.sync(&fs)?;
     let mut walked = walk_log(&fs, &survey, keep)?;
     let ending = cases::decide_tail_repair(&walked)?;
@@ -131,9 +131,9 @@ fn open_wal_collecting_entries<F: Fs>(
     let recovered = build_recovered(&fs, &survey, &walked, fresh, dropped_tail_bytes)?;
     let kept = std::mem::take(&mut walked.replay.kept);
     if walked.replay.has_spans {
-        node_file::raise_directory_format(&fs, dir, survey.node.disk, Format::Spans)?;
+        node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Spans)?;
     } else if !kept.is_empty() || !roster.is_empty() {
-        node_file::raise_directory_format(&fs, dir, survey.node.disk, Format::Configurations)?;
+        node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Configurations)?;
     }
     Ok((resume_wal(fs, options, keep, &survey, walked, cleared, lock)?, recovered, kept))
 }
@@ -165,14 +165,14 @@ pub(crate) fn verify_snapshot<F: Fs>(
     snapshot: Option<&SnapshotId>,
 ) -> Result<Bytes, OpenError> {
     let Some(id) = snapshot else { return Ok(Bytes::new()) };
-    let found = snapshot::verify_recorded(fs, dir, id);
-    found.map(|found| found.roster).map_err(|error| OpenError::of_snapshot(error, dir, id.position))
+    let found = snapshot::verify_snapshot_with_details(fs, dir, id);
+    found.map(|found| found.roster).map_err(|error| OpenError::from_snapshot_error(error, dir, id.position))
 }
 
 impl OpenError {
     /// What it means for an open that the recorded snapshot at `position`, or one of its tables, cannot be read.
     #[doc(hidden)]
-    pub fn of_snapshot(error: SnapshotError, dir: &Path, position: Position) -> Self {
+    pub fn from_snapshot_error(error: SnapshotError, dir: &Path, position: Position) -> Self {
         let damaged =
             |path, offset, what: String| Self::Damaged(Damage { path, offset, entry: Some(position), what });
         match error {
@@ -226,7 +226,7 @@ fn build_recovered<F: Fs>(
         snapshot: state.snapshot,
         log: walked.replay.live_entries().to_vec(),
         last: state.last,
-        tail: walked.tail_entries(state.base().index)?,
+        tail: walked.tail_entries(state.snapshot_position().index)?,
         sealed,
         dropped_tail_bytes,
     })
@@ -263,7 +263,11 @@ fn resume_wal<F: Fs>(
         survey.segments.range(tail.id.plus(1)..).map(|(&id, later)| (id, later.header.capacity)).collect();
     let (dir, disk) = (survey.dir.clone(), survey.node.disk);
     // The first purge deletes whatever recovery could not.
-    let swept = if cleared == ObsoleteFileCleanup::Complete { replay.state.base() } else { Position::ZERO };
+    let swept = if cleared == ObsoleteFileCleanup::Complete {
+        replay.state.snapshot_position()
+    } else {
+        Position::ZERO
+    };
     Ok(Wal::resume(RecoveredWalState {
         fs,
         dir,

@@ -134,12 +134,12 @@ impl<F: Fs> SalvagedLog<F> {
     }
 
     /// Whether damage may have destroyed entries after the [`last`](Self::last) one, together with every trace of their indexes.
-    pub fn has_lost_end(&self) -> bool {
+    pub fn may_have_lost_tail_entries(&self) -> bool {
         self.damage.is_some() && (self.has_lost_end || self.sealed_to.is_some())
     }
 
     /// The error, if [`entry_from_frame`](Self::entry) has returned `None` for a cause other than damage, such as a lack of memory.
-    pub fn take_failure(&mut self) -> Option<OpenError> {
+    pub fn take_non_corruption_error(&mut self) -> Option<OpenError> {
         self.failure.take()
     }
 
@@ -205,32 +205,32 @@ impl<F: Fs> SalvagedLog<F> {
                 && self.damage.is_some()
                 && record::is_frame_of_later_format(seed, bytes, offset)
             {
-                return Err(OpenError::later_frame_error(&self.dir.join(segment::file_name(id))));
+                return Err(OpenError::newer_frame_format_error(&self.dir.join(segment::file_name(id))));
             }
             let rest = bytes.get(offset as usize..).unwrap_or_default();
             offset += match record::read_frame_at(seed, bytes, offset) {
                 FrameReadResult::Valid(frame) => {
-                    self.start_piece_after_gap(id.at(offset), frame.len(), frame.record().ok());
+                    self.start_new_run_after_gap(id.at(offset), frame.len(), frame.record().ok());
                     self.record_frame(id.at(offset), &frame, keep);
                     frame.len()
                 }
                 // The header is intact, so the entry's position and length are reliable.
                 FrameReadResult::Bad { kind: Some(4), position: Some(position), .. } => {
                     let len = record::frame_len_in_header(rest) as u64;
-                    self.start_piece_after_gap(id.at(offset), len, None);
-                    self.put(position, record::extra_indexes_in_header(rest), None);
+                    self.start_new_run_after_gap(id.at(offset), len, None);
+                    self.record_entry_replacing_suffix(position, record::extra_indexes_in_header(rest), None);
                     len
                 }
                 // Most of a spare is zeros: skip them in blocks.
                 FrameReadResult::Zero if rest.starts_with(&[0; 256]) => 256,
-                FrameReadResult::Zero | FrameReadResult::Bad { .. } => STEP,
+                FrameReadResult::Zero | FrameReadResult::Bad { .. } => FRAME_SCAN_STEP_BYTES,
             };
         }
         Ok(())
     }
 
     /// Starts a new piece if there is a gap before the frame at `at`.
-    fn start_piece_after_gap(&mut self, at: Lsn, len: u64, record: Option<WalRecord<'_>>) {
+    fn start_new_run_after_gap(&mut self, at: Lsn, len: u64, record: Option<WalRecord<'_>>) {
         let follows = match record {
             Some(WalRecord::Open(open)) => open.previous == self.next,
             _ => at == self.next,
@@ -261,7 +261,7 @@ impl<F: Fs> SalvagedLog<F> {
             Ok(WalRecord::HardState(hard_state)) => self.term = self.term.max(hard_state.term),
             Ok(WalRecord::Truncate(to)) => self.truncate(to.index),
             Ok(WalRecord::Entry { position, earlier, payload, .. }) => {
-                self.put(position, earlier, Some(at));
+                self.record_entry_replacing_suffix(position, earlier, Some(at));
                 if payload.first() == Some(&keep) {
                     self.kept.push(entry_from_frame(frame));
                 }
@@ -278,7 +278,7 @@ impl<F: Fs> SalvagedLog<F> {
     }
 
     /// Records an entry, which replaces all entries from its first index on: the TRUNCATE frame before it may be lost.
-    fn put(&mut self, position: Position, earlier: u8, at: Option<Lsn>) {
+    fn record_entry_replacing_suffix(&mut self, position: Position, earlier: u8, at: Option<Lsn>) {
         let indexes = record::indexes_of_entry(position, earlier);
         self.truncate(Index(*indexes.start()).prev());
         self.term = self.term.max(position.term);
@@ -307,7 +307,7 @@ impl<F: Fs> SalvagedLog<F> {
 }
 
 /// The scan's step: frames are aligned to it.
-const STEP: u64 = crate::types::FRAME_ALIGN;
+const FRAME_SCAN_STEP_BYTES: u64 = crate::types::FRAME_ALIGN;
 
 fn entry_from_frame(frame: &WalFrame<'_>) -> Entry {
     let (position, payload_crc) = (frame.position, frame.payload_crc);
@@ -347,7 +347,8 @@ fn read_with_lost_sectors_zeroed(file: &impl File) -> io::Result<Vec<u8>> {
     };
     let length = Some(file.len()?).filter(|length| *length <= segment::SEGMENT_CAPACITY_MAX);
     let mut bytes = vec![0; length.unwrap_or(0) as usize];
-    for (part, at) in bytes.chunks_mut(PART).zip((0..).step_by(PART)) {
+    for (part, at) in bytes.chunks_mut(SALVAGE_READ_CHUNK_BYTES).zip((0..).step_by(SALVAGE_READ_CHUNK_BYTES))
+    {
         if is_lost(part, at)? {
             for (sector, at) in part.chunks_mut(SECTOR).zip((at..).step_by(SECTOR)) {
                 if is_lost(sector, at)? {
@@ -359,7 +360,7 @@ fn read_with_lost_sectors_zeroed(file: &impl File) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-const PART: usize = 1 << 20;
+const SALVAGE_READ_CHUNK_BYTES: usize = 1 << 20;
 const SECTOR: usize = 512;
 
 impl<F: Fs> fmt::Debug for SalvagedLog<F> {

@@ -93,7 +93,7 @@ impl SealedSegment {
     }
 
     /// A reference that is dead once the file is no longer mapped.
-    pub(crate) fn mapping(&self) -> Weak<()> {
+    pub(crate) fn weak_mapping_token(&self) -> Weak<()> {
         Arc::downgrade(&self.mapping)
     }
 

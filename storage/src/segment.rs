@@ -25,7 +25,7 @@ use crate::fs::{File, Fs, write_all_at};
 use crate::lsn::SegmentId;
 use crate::record;
 use crate::types::{DiskId, frame_len};
-use crate::wal::ChoreProgress;
+use crate::wal::WalChoreProgress;
 
 /// The format this code writes and reads.
 pub(crate) const SEGMENT_FORMAT_VERSION: u32 = 1;
@@ -173,7 +173,10 @@ impl IoFailure {
     }
 
     /// A failed change of a single name. If the cause is lack of space, nothing has changed.
-    pub(crate) fn on_single_name(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn on_single_dir_entry_change(
+        op: &'static str,
+        path: &Path,
+    ) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { op, path: path.to_owned(), directory_unknown: !is_no_space(&source), source }
     }
 
@@ -195,7 +198,7 @@ pub(crate) fn create_segment<F: Fs>(
     dir: &Path,
     header: &SegmentHeader,
     frames: &[u8],
-    progress: &ChoreProgress,
+    progress: &WalChoreProgress,
 ) -> Result<F::File, IoFailure> {
     let path = dir.join(file_name(header.id));
     let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
@@ -229,7 +232,7 @@ pub(crate) fn recycle_segment<F: Fs>(
 /// Gives a segment its name once its content is durable.
 fn rename_into_place<F: Fs>(fs: &F, dir: &Path, temp: F::Temp, path: &Path) -> Result<F::File, IoFailure> {
     temp.sync_data().map_err(IoFailure::without_effect("sync", path))?;
-    let file = fs.persist(temp, path).map_err(IoFailure::on_single_name("name", path))?;
+    let file = fs.persist(temp, path).map_err(IoFailure::on_single_dir_entry_change("name", path))?;
     fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))?;
     Ok(file)
 }
@@ -245,7 +248,7 @@ pub(crate) fn random_checksum_salt<F: Fs>(fs: &F) -> io::Result<u64> {
 pub(crate) fn fill_zeros(
     file: &impl File,
     range: Range<u64>,
-    progress: Option<&ChoreProgress>,
+    progress: Option<&WalChoreProgress>,
 ) -> io::Result<()> {
     let Range { start: mut from, end: to } = range;
     let zeros = vec![0; ZERO_FILL_CHUNK_BYTES.min(to.saturating_sub(from) as usize)];
@@ -321,11 +324,11 @@ mod tests {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
         fs.create_dir_all(dir).unwrap();
         let header = SegmentHeader {
-            capacity: 3 * ChoreProgress::default().sync_interval_bytes() as u64 + SEGMENT_HEADER_LEN,
+            capacity: 3 * WalChoreProgress::default().sync_interval_bytes() as u64 + SEGMENT_HEADER_LEN,
             ..header()
         };
-        let file = create_segment(&fs, dir, &header, &[], &ChoreProgress::default()).unwrap();
-        assert_eq!((file.len().unwrap(), fs.count(FsOperation::SyncData)), (header.capacity, 3));
+        let file = create_segment(&fs, dir, &header, &[], &WalChoreProgress::default()).unwrap();
+        assert_eq!((file.len().unwrap(), fs.call_count_of(FsOperation::SyncData)), (header.capacity, 3));
     }
 
     #[test]

@@ -13,7 +13,7 @@ pub(crate) struct LogState {
 
 impl LogState {
     /// The last entry that the current snapshot covers; `Position::ZERO` without a snapshot.
-    pub(crate) fn base(&self) -> Position {
+    pub(crate) fn snapshot_position(&self) -> Position {
         self.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position)
     }
 
@@ -35,10 +35,10 @@ impl LogState {
             return Err(format!("truncation to {to} beyond the last entry {}", self.last));
         }
         // Compare with the snapshot that is current at this frame, not the log's final one, which may be above `to`.
-        if to.index < self.base().index {
-            return Err(format!("truncation to {to} below the snapshot of {}", self.base()));
+        if to.index < self.snapshot_position().index {
+            return Err(format!("truncation to {to} below the snapshot of {}", self.snapshot_position()));
         }
-        let known = [self.last, self.base()].into_iter().find(|known| known.index == to.index);
+        let known = [self.last, self.snapshot_position()].into_iter().find(|known| known.index == to.index);
         if known.is_some_and(|known| known.term != to.term) || to.term > self.last.term {
             return Err(format!("truncation to {to}, which is not in the log"));
         }
@@ -59,10 +59,13 @@ impl LogState {
         Ok(())
     }
 
-    pub(crate) fn mark(&mut self, mark: &SnapshotMark) -> Result<(), String> {
+    pub(crate) fn apply_snapshot_mark(&mut self, mark: &SnapshotMark) -> Result<(), String> {
         let to = mark.snapshot.position;
-        if to.index < self.base().index || to.term < self.base().term || to.index.0 == 0 {
-            return Err(format!("snapshot of {to} after the snapshot of {}", self.base()));
+        if to.index < self.snapshot_position().index
+            || to.term < self.snapshot_position().term
+            || to.index.0 == 0
+        {
+            return Err(format!("snapshot of {to} after the snapshot of {}", self.snapshot_position()));
         }
         if to.term > self.hard_state.term {
             return Err(format!("snapshot of {to} in term {}", self.hard_state.term));

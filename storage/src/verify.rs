@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use crate::error::OpenError;
 use crate::fs::{DirectoryLockMode, Fs};
 use crate::lsn::Lsn;
-use crate::node_file::{Format, Identity};
+use crate::node_file::{DataDirFormat, Identity};
 use crate::record::{self, FrameReadResult, kind_name};
 use crate::recover::{self, DataDirSurvey};
 use crate::segment::SEGMENT_HEADER_LEN;
@@ -16,13 +16,13 @@ use crate::{kind, snapshot};
 
 /// A file that was verified and is intact.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Finding {
+pub enum VerifiedLogFile {
     /// A segment of the log.
     Segment {
         /// The file.
         path: PathBuf,
         /// Its role in the log.
-        part: Part,
+        part: SegmentRole,
     },
     /// A snapshot file.
     Snapshot {
@@ -45,7 +45,7 @@ pub struct TableFinding {
 
 /// A segment's role in the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
+pub enum SegmentRole {
     /// Sealed: the log continues in the next segment.
     Sealed,
     /// The log ends in it.
@@ -86,7 +86,7 @@ pub fn in_use<F: Fs>(fs: &F, dir: &Path) -> Option<OpenError> {
 /// # Errors
 /// The error that opening would return; [`OpenError::InUse`] if the directory is open; [`OpenError::Empty`] if it holds no log;
 /// [`OpenError::Io`], with its [`Kind`](crate::PathKind) in words, if it is something else than a data directory.
-pub fn verify<F: Fs>(fs: F, dir: &Path, report: impl FnMut(Finding)) -> Result<Summary, OpenError> {
+pub fn verify<F: Fs>(fs: F, dir: &Path, report: impl FnMut(VerifiedLogFile)) -> Result<Summary, OpenError> {
     verify_with_tables(fs, dir, report, drop)
 }
 
@@ -97,7 +97,7 @@ pub fn verify<F: Fs>(fs: F, dir: &Path, report: impl FnMut(Finding)) -> Result<S
 pub fn verify_with_tables<F: Fs>(
     fs: F,
     dir: &Path,
-    mut report: impl FnMut(Finding),
+    mut report: impl FnMut(VerifiedLogFile),
     report_table: impl FnMut(TableFinding),
 ) -> Result<Summary, OpenError> {
     kind::require_log_directory(&fs, dir)?;
@@ -109,19 +109,19 @@ pub fn verify_with_tables<F: Fs>(
     let end = walked.end.segment_id();
     for (&id, segment) in &survey.segments {
         let part = match id {
-            _ if id < walked.start => Part::Superfluous,
-            _ if id < end => Part::Sealed,
-            _ if id == end => Part::Tail,
-            _ => Part::Spare,
+            _ if id < walked.start => SegmentRole::Superfluous,
+            _ if id < end => SegmentRole::Sealed,
+            _ if id == end => SegmentRole::Tail,
+            _ => SegmentRole::Spare,
         };
-        report(Finding::Segment { path: segment.path.clone(), part });
+        report(VerifiedLogFile::Segment { path: segment.path.clone(), part });
     }
     let state = walked.replay.state;
     recover::verify_snapshot(&fs, dir, state.snapshot.as_ref())?;
     report_snapshots(&fs, &survey, state.snapshot.as_ref(), &mut report);
     let position = state.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
     verify_tables(&fs, &survey, state.snapshot.as_ref(), report_table)
-        .map_err(|error| OpenError::of_snapshot(error, dir, position))?;
+        .map_err(|error| OpenError::from_snapshot_error(error, dir, position))?;
     Ok(Summary {
         identity: survey.node.identity,
         frames: walked.replay.frames,
@@ -137,13 +137,13 @@ fn report_snapshots<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
     in_force: Option<&SnapshotId>,
-    report: &mut impl FnMut(Finding),
+    report: &mut impl FnMut(VerifiedLogFile),
 ) {
     for &position in &survey.snapshots {
         let path = survey.dir.join(snapshot::file_name(position));
         let in_force = in_force.is_some_and(|snapshot| snapshot.position == position);
         if in_force || snapshot::verify_file(fs, &path).is_ok() {
-            report(Finding::Snapshot { path, in_force });
+            report(VerifiedLogFile::Snapshot { path, in_force });
         }
     }
 }
@@ -158,7 +158,7 @@ fn verify_tables<F: Fs>(
     let tables = TableDir::new(fs.clone(), &survey.dir, survey.node.disk, BlockCache::new(0));
     let names = tables.list()?;
     // In an earlier format, a snapshot's content may begin with any bytes.
-    if names.is_empty() && !survey.node.allows(Format::Fourth) {
+    if names.is_empty() && !survey.node.has_format_at_least(DataDirFormat::Fourth) {
         return Ok(());
     }
     let mut needed = Vec::new();
@@ -244,7 +244,7 @@ pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<
                     break Some("a record of a later format");
                 }
                 FrameReadResult::Bad { what, .. } => {
-                    break (segment.written_from(offset) > 0).then_some(what);
+                    break (segment.written_bytes_after(offset) > 0).then_some(what);
                 }
             }
         };

@@ -1,7 +1,7 @@
 //! The writer of the write-ahead log. It queues batches, group-commits as many as fit with one write and one fdatasync, and
 //! reports what is durable.
 //!
-//! One thread owns the log. Preallocating segments (*spares*) and deleting compacted ones (a *purge*) are [`Chore`]s that any
+//! One thread owns the log. Preallocating segments (*spares*) and deleting compacted ones (a *purge*) are [`WalMaintenanceJob`]s that any
 //! thread may run, so a segment rotation costs the writer no more than any other batch. Invariants:
 //!
 //! 1. `durable` advances in one place, after a successful fdatasync, and only over the bytes that it covered.
@@ -27,16 +27,16 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-pub use chore::{Chore, ChoreDone};
+pub use chore::{WalMaintenanceJob, WalMaintenanceOutcome};
 pub(crate) use latch::FailureLatch;
-pub(crate) use pace::ChoreProgress;
-pub use reclaim::{Reclaim, Reclaimed};
+pub(crate) use pace::WalChoreProgress;
+pub use reclaim::{SpaceReclaimOutcome, SpaceReclaimStep};
 pub use stats::{Counters, Stats};
 
 use crate::error::StoreError;
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
-use crate::node_file::{self, Format};
+use crate::node_file::{self, DataDirFormat};
 use crate::options::{ENTRY_PAYLOAD_BYTES_MAX, Options};
 use crate::record::ChecksumSeed;
 use crate::sealed::{EntryOffsetTable, SealedSegment};
@@ -56,7 +56,7 @@ const AMPLE_SPACE_SEGMENTS: u64 = 8;
 const VOTE_RESERVE_BYTES: u64 = 4096;
 
 /// A write-ahead log, open for writing. Dropping it releases the directory at once and without flushing, as a kill would. For a
-/// clean shutdown, call [`Wal::idle`] first.
+/// clean shutdown, call [`Wal::sync_last_witness`] first.
 pub struct Wal<F: Fs> {
     fs: F,
     dir: PathBuf,
@@ -64,12 +64,12 @@ pub struct Wal<F: Fs> {
     /// `None`: all new segments have one size.
     growth: Option<SegmentGrowth>,
     reclaiming: Option<SpaceReclaimState>,
-    /// The first payload byte of entries that require [`Format::Configurations`].
+    /// The first payload byte of entries that require [`DataDirFormat::Configurations`].
     keep: Option<u8>,
     /// The format that one of those entries announces.
-    announced_by: fn(&[u8]) -> Format,
+    announced_by: fn(&[u8]) -> DataDirFormat,
     /// The newest format that an entry has required in this segment. Each segment checks NODE again, in case an upgrade failed.
-    format: Format,
+    format: DataDirFormat,
     disk: DiskId,
     latch: FailureLatch,
     active: ActiveSegment<F>,
@@ -95,7 +95,7 @@ pub struct Wal<F: Fs> {
     /// Reused for every write. Belongs to the unfinished one, if there is one.
     buffer: Vec<u8>,
     running_chore: Option<chore::WalChoreKind>,
-    progress: Arc<ChoreProgress>,
+    progress: Arc<WalChoreProgress>,
     /// The number of chore steps that [`Wal::has_chore_progressed`] has reported.
     steps_reported: u64,
     no_space: NoSpaceState,
@@ -137,7 +137,7 @@ pub(crate) struct LiveSegment {
 }
 
 impl LiveSegment {
-    fn open(&self) -> Lsn {
+    fn open_record_lsn(&self) -> Lsn {
         self.id.at(SEGMENT_HEADER_LEN)
     }
 }
@@ -176,21 +176,21 @@ impl<F: Fs> DirGuard<F> {
     }
 
     pub(crate) fn check_same_directory(&self) -> Result<(), IoFailure> {
-        node_file::read_if_same_disk(&self.fs, &self.dir, self.disk).map(|_| ())
+        node_file::read_node_file_checking_disk_id(&self.fs, &self.dir, self.disk).map(|_| ())
     }
 
-    /// Upgrades the directory to at least `format` now, as [`Wal::require_formats`] does before an entry.
+    /// Upgrades the directory to at least `format` now, as [`Wal::set_format_upgrade_callback`] does before an entry.
     ///
     /// # Errors
     /// The disk has failed, or the directory was replaced.
-    pub fn require(&self, format: Format) -> Result<(), SnapshotError> {
+    pub fn upgrade_directory_format(&self, format: DataDirFormat) -> Result<(), SnapshotError> {
         node_file::raise_directory_format(&self.fs, &self.dir, self.disk, format)
             .map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io { op, path, source })
     }
 
     /// As `check_same_directory`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
-    pub(crate) fn raise(&self) -> Result<(), IoFailure> {
-        node_file::raise_directory_format(&self.fs, &self.dir, self.disk, Format::Configurations)
+    pub(crate) fn check_and_upgrade_to_format_2(&self) -> Result<(), IoFailure> {
+        node_file::raise_directory_format(&self.fs, &self.dir, self.disk, DataDirFormat::Configurations)
     }
 }
 
@@ -241,8 +241,8 @@ impl<F: Fs> Wal<F> {
             growth: None,
             reclaiming: None,
             keep: from.keep,
-            announced_by: |_| Format::First,
-            format: Format::First,
+            announced_by: |_| DataDirFormat::First,
+            format: DataDirFormat::First,
             disk: from.disk,
             latch: FailureLatch::default(),
             active: from.active,
@@ -277,7 +277,8 @@ impl<F: Fs> Wal<F> {
     /// [`StoreError::Failed`] after a failure.
     pub fn push(&mut self, number: u64, batch: Batch) -> Result<(), StoreError> {
         self.latch.check()?;
-        let format = batch.entries.iter().map(|entry| self.format_of(entry)).fold(self.format, Format::max);
+        let format =
+            batch.entries.iter().map(|entry| self.format_of(entry)).fold(self.format, DataDirFormat::max);
         self.queue.push(number, batch, self.options.payload_max)?;
         if format > self.format {
             self.format = format;
@@ -288,13 +289,13 @@ impl<F: Fs> Wal<F> {
     }
 
     /// The oldest format whose readers know this entry.
-    fn format_of(&self, Entry { payload, .. }: &Entry) -> Format {
+    fn format_of(&self, Entry { payload, .. }: &Entry) -> DataDirFormat {
         if (self.queue.span_of)(payload) > 1 {
-            Format::Spans
+            DataDirFormat::Spans
         } else if self.keep.is_some_and(|keep| payload.first() == Some(&keep)) {
-            (self.announced_by)(payload).max(Format::Configurations)
+            (self.announced_by)(payload).max(DataDirFormat::Configurations)
         } else {
-            Format::First
+            DataDirFormat::First
         }
     }
 
@@ -306,15 +307,21 @@ impl<F: Fs> Wal<F> {
 
     /// Before a kept entry (see [`open_keeping`](crate::open_keeping)) is written, upgrades the directory to the format that
     /// `announced_by` gives for it, so that no earlier reader runs on a log that is about to get entries of that format.
-    pub fn require_formats(&mut self, announced_by: fn(&[u8]) -> Format) {
+    pub fn set_format_upgrade_callback(&mut self, announced_by: fn(&[u8]) -> DataDirFormat) {
         self.announced_by = announced_by;
     }
 
     /// Raises the payload limit to `payload_max` bytes, at most 256 MiB; never lowers it. New segments fit such a payload.
-    pub fn allow(&mut self, payload_max: u32) {
+    pub fn raise_payload_limit(&mut self, payload_max: u32) {
         let Options { payload_max: before, segment_bytes, .. } = &mut self.options;
         *before = payload_max.min(ENTRY_PAYLOAD_BYTES_MAX).max(*before);
         *segment_bytes = segment::segment_capacity_for(*before).max(*segment_bytes);
+    }
+
+    /// The released name of [`Self::raise_payload_limit`].
+    #[doc(hidden)]
+    pub fn allow(&mut self, payload_max: u32) {
+        self.raise_payload_limit(payload_max);
     }
 
     /// Whether anything waits for [`Wal::sync`].
@@ -322,12 +329,12 @@ impl<F: Fs> Wal<F> {
         !self.queue.is_empty() || self.unfinished.is_some() || self.must_seal()
     }
 
-    /// Allows a chore that found no space to be retried. Call it about twice a second after [`ChoreDone::no_space`]. A purge that
+    /// Allows a chore that found no space to be retried. Call it about twice a second after [`WalMaintenanceOutcome::no_space`]. A purge that
     /// frees space triggers a retry at once.
     pub fn retry_chores(&mut self) {
         (self.purge_waits, self.chores_wait) = (false, false);
         if self.no_space == NoSpaceState::Wait {
-            sometimes!("a spare that found no space was tried again");
+            sometimes!("a spare segment was retried after a full disk");
             self.no_space = NoSpaceState::Retry;
         }
     }
@@ -341,13 +348,19 @@ impl<F: Fs> Wal<F> {
     /// On a nearly full disk, the frame bytes that are sure to fit into the allocated segments, not counting the queue. `None` if
     /// the disk has room for plenty more segments. Accept no more than this: a vote cannot overtake entries that wait for space.
     ///
-    /// A [growing](Wal::grow_to) log always gives these bytes. It looks at the disk too seldom to promise more.
-    pub fn places(&self) -> Option<u64> {
+    /// A [growing](Wal::enable_segment_growth_up_to) log always gives these bytes. It looks at the disk too seldom to promise more.
+    pub fn preallocated_bytes_if_nearly_full(&self) -> Option<u64> {
         // Only the last segment counts. Any other may be sealed early, for a frame that does not fit or after a snapshot.
         let last = self.spares.back().map(|spare| spare.header.capacity - segment::SEGMENT_CAPACITY_MIN);
         let is_nearly_full = self.free / self.options.segment_bytes < AMPLE_SPACE_SEGMENTS;
         (is_nearly_full || self.growth.is_some())
             .then(|| last.unwrap_or(self.room()).saturating_sub(VOTE_RESERVE_BYTES))
+    }
+
+    /// The released name of [`Self::preallocated_bytes_if_nearly_full`].
+    #[doc(hidden)]
+    pub fn places(&self) -> Option<u64> {
+        self.preallocated_bytes_if_nearly_full()
     }
 
     /// Whether an entry may wait for the next segment: that is ready, or the disk is not known to lack the space for it.

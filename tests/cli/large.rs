@@ -84,7 +84,7 @@ fn a_directory_with_tables_is_verified_exported_restored_and_quarantined() {
     assert!((490..500).contains(&rest.len()) && rest.ends_with(&exported[10..500]), "{}", rest.len());
 
     let count = files_with_prefix(&dir, "table-").len();
-    raftmap::storage::set_aside(&OsFs, &dir).unwrap();
+    raftmap::storage::quarantine_log(&OsFs, &dir).unwrap();
     assert_eq!(
         [files_with_prefix(&dir, "table-").len(), files_with_prefix(&dir.join("damaged"), "table-").len()],
         [0, count]

@@ -36,7 +36,7 @@ async fn check_failed_sync_stops_node(effect: FaultEffect) -> TestResult {
     let fs = ModelFs::new(7);
     let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
-    fs.fail(Fault { on: Some(FsOperation::SyncData), after: 0, effect, lasting: false });
+    fs.schedule_fault(Fault { on: Some(FsOperation::SyncData), after: 0, effect, lasting: false });
     let error = node.put("doubtful", "2").await.expect_err("its sync failed");
     assert!(matches!(error, CallError::Unknown(_)), "{error}");
     // The fault was a single one: later syncs would succeed, and are never tried.
@@ -45,7 +45,7 @@ async fn check_failed_sync_stops_node(effect: FaultEffect) -> TestResult {
     assert!(node.get("kept").await.is_err(), "a stopped node serves nothing");
     drop(node);
 
-    let node = start_single_node(&fs.kill()).await?;
+    let node = start_single_node(&fs.fork_after_process_kill()).await?;
     assert_eq!(node.get("kept").await?.expect("it was acknowledged").value, "1");
     node.put("after", "3").await?;
     Ok(())
@@ -67,14 +67,19 @@ async fn a_failed_log_write_stops_the_node() -> TestResult {
     let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
     let fails = async || {
-        fs.fail(Fault { on: Some(FsOperation::WriteAt), after: 0, effect: FaultEffect::Eio, lasting: false });
+        fs.schedule_fault(Fault {
+            on: Some(FsOperation::WriteAt),
+            after: 0,
+            effect: FaultEffect::Eio,
+            lasting: false,
+        });
         node.put("doubtful", "2").await.is_err()
     };
     // The write of `COMMIT`, on which nothing depends, may meet the fault before the log does.
     assert!(fails().await || fails().await || fails().await);
     wait_for_fault(&node).await;
     drop(node);
-    let node = start_single_node(&fs.kill()).await?;
+    let node = start_single_node(&fs.fork_after_process_kill()).await?;
     assert_eq!(node.get("kept").await?.expect("it was acknowledged").value, "1");
     Ok(())
 }
@@ -85,7 +90,12 @@ async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -
     let fs = ModelFs::new(12);
     let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
-    fs.fail(Fault { on: Some(FsOperation::WriteAt), after: 0, effect: FaultEffect::Enospc, lasting: true });
+    fs.schedule_fault(Fault {
+        on: Some(FsOperation::WriteAt),
+        after: 0,
+        effect: FaultEffect::Enospc,
+        lasting: true,
+    });
     let meanwhile = async {
         eventually("the write to find no room", async || node.node.node_status().await.unwrap().no_space)
             .await;
@@ -100,7 +110,7 @@ async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -
     put_until_accepted(&node, "4").await;
     assert_eq!(node.get("waits").await?.expect("it was acknowledged").value, "2");
     drop(node);
-    let node = start_single_node(&fs.cut(PowerCutEffect::LoseAll)).await?;
+    let node = start_single_node(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)).await?;
     assert_eq!(node.get("again").await?.expect("it was acknowledged").value, "4");
     Ok(())
 }
@@ -114,7 +124,7 @@ async fn a_failed_directory_sync_during_a_snapshot_stops_the_node() -> TestResul
     let segments =
         || fs.files().iter().filter(|path| path.extension().is_some_and(|end| end == "wal")).count();
     eventually("the spare segment", async || segments() > 1).await;
-    fs.fail(Fault {
+    fs.schedule_fault(Fault {
         on: Some(FsOperation::SyncDir),
         after: 0,
         effect: FaultEffect::SyncDropped,
@@ -128,7 +138,7 @@ async fn a_failed_directory_sync_during_a_snapshot_stops_the_node() -> TestResul
     let fault = wait_for_fault(&node).await;
     assert!(fault.contains("sync"), "{fault}");
     drop(node);
-    let node = start_node_with_log_bound(2_000, &fs.cut(PowerCutEffect::LoseAll)).await?;
+    let node = start_node_with_log_bound(2_000, &fs.fork_after_power_cut(PowerCutEffect::LoseAll)).await?;
     assert_eq!(node.get("kept").await?.expect("it was acknowledged").value, "1");
     Ok(())
 }
@@ -139,7 +149,7 @@ async fn a_node_starts_on_a_full_disk() -> TestResult {
     let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
     drop(node);
-    let fs = fs.kill();
+    let fs = fs.fork_after_process_kill();
     fs.set_quota(Some(fs.used()));
     let node = start_single_node(&fs).await?;
     assert_eq!(node.get("kept").await?.expect("it was acknowledged").value, "1");

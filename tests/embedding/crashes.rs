@@ -68,7 +68,7 @@ impl CrashExplorer {
     /// A run that makes every call, and is closed or killed.
     async fn run_workload(&self, disk: &ModelFs, name: &str, closes: bool) -> AckedKeys {
         let (node, mut acked) = (self.open(disk).await.unwrap(), AckedKeys::new());
-        use_all_calls(&node.with_deadline(DEADLINE), name, |key| acked.push((disk.calls(), key)))
+        use_all_calls(&node.with_deadline(DEADLINE), name, |key| acked.push((disk.total_call_count(), key)))
             .await
             .unwrap();
         if closes {
@@ -112,7 +112,8 @@ impl CrashExplorer {
             Some(PowerCutEffect::Torn(seed)),
         ] {
             if self.is_exhaustive || self.random.one_in(if cut.is_none() { kills } else { cuts }) {
-                let left = cut.map_or_else(|| disk.kill(), |cut| disk.cut(cut));
+                let left =
+                    cut.map_or_else(|| disk.fork_after_process_kill(), |cut| disk.fork_after_power_cut(cut));
                 let name = cut.map_or("a kill".into(), |cut| format!("a power cut ({cut:?})"));
                 crashes.extend(self.seen.insert((left.fingerprint(), acked)).then_some((name, left)));
             }
@@ -160,7 +161,7 @@ impl CrashExplorer {
     async fn explore_second_run(self, first_closes: bool) {
         let disk = ModelFs::new(self.seed);
         let earlier = self.run_workload(&disk, "first", first_closes).await;
-        self.explore(disk.kill(), earlier).await;
+        self.explore(disk.fork_after_process_kill(), earlier).await;
     }
 }
 

@@ -45,7 +45,7 @@ async fn run_transactions(disk: &ModelFs, random: &mut Random) -> Vec<(u64, Mode
             }
         }
         assert!(matches!(map.commit(transaction).await.unwrap(), Transacted::Done { .. }));
-        states.push((disk.calls(), model));
+        states.push((disk.total_call_count(), model));
     }
     node.compact().await.unwrap();
     eventually("tables are unlinked", async || calls_on_tables(disk, FsOperation::Remove) > 1).await;
@@ -92,7 +92,8 @@ async fn a_map_that_writes_merges_and_unlinks_tables_survives_a_crash_at_any_cal
             if !is_exhaustive && random.below(5 * photos.len() as u64) >= SAMPLED_CRASHES {
                 continue;
             }
-            let left = cut.map_or_else(|| photo.kill(), |cut| photo.cut(cut));
+            let left =
+                cut.map_or_else(|| photo.fork_after_process_kill(), |cut| photo.fork_after_power_cut(cut));
             if seen.insert((left.fingerprint(), acked)) {
                 let when = format!("seed {seed}: {cut:?} at call {call}, after transaction {acked}");
                 let found = recover_pairs(&left)

@@ -8,7 +8,10 @@ use std::task::{Context, Poll, Waker};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use raftmap::check::{Call, Operation, OperationHistory, Outcome, Reply, ValueFingerprint, check};
+use raftmap::check::{
+    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, Operation, OperationHistory,
+    ValueFingerprint, run_linearizability_checkers,
+};
 use raftmap::cluster::StopReason;
 use raftmap::results::{Pairs, Scan};
 use raftmap::settings::Reads;
@@ -210,8 +213,8 @@ impl Recorder {
         self.shared.is_over.store(true, SeqCst);
         eventually("the threads' end", async || self.threads.iter().all(JoinHandle::is_finished)).await;
         self.threads.into_iter().for_each(|thread| thread.join().unwrap());
-        let verdict = check(&self.shared.history.lock().unwrap());
-        assert!(verdict.is_clean() && verdict.checks.all() > 0, "{verdict}");
+        let verdict = run_linearizability_checkers(&self.shared.history.lock().unwrap());
+        assert!(verdict.is_clean() && verdict.checks.total() > 0, "{verdict}");
     }
 }
 
@@ -222,27 +225,30 @@ impl Recording {
         let (call, result) = if is_write {
             let put = clerk.with_deadline(DEADLINE).put("key", &value).await;
             (
-                Call::Put(ValueFingerprint::of(value.as_bytes())),
-                put.map(|version| (version, Reply::Stored { version })),
+                HistoryOperationRequest::Put(ValueFingerprint::of(value.as_bytes())),
+                put.map(|version| (version, HistoryOperationReply::Stored { version })),
             )
         } else {
-            let found = |found: raftmap::Versioned| Reply::Found {
+            let found = |found: raftmap::Versioned| HistoryOperationReply::Found {
                 version: found.version,
                 value: ValueFingerprint::of(&found.value),
             };
             let got = clerk.get_with_index("key").await;
-            (Call::Get, got.map(|(index, value)| (index, value.map_or(Reply::Absent, found))))
+            (
+                HistoryOperationRequest::Get,
+                got.map(|(index, value)| (index, value.map_or(HistoryOperationReply::Absent, found))),
+            )
         };
         let returned_ns = self.clock.fetch_add(1, SeqCst);
         let outcome = match result {
-            Ok((index, reply)) => Outcome::Done { returned_ns, index, reply },
-            Err(_) if is_write => Outcome::Unknown,
+            Ok((index, reply)) => HistoryOperationOutcome::Done { returned_ns, index, reply },
+            Err(_) if is_write => HistoryOperationOutcome::Unknown,
             Err(_) => return false,
         };
         let mut history = self.history.lock().unwrap();
-        let key = history.key(b"key");
+        let key = history.intern_key(b"key");
         history.push(Operation { client, number, key, call, invoked_ns, outcome });
-        outcome != Outcome::Unknown
+        outcome != HistoryOperationOutcome::Unknown
     }
 }
 

@@ -39,7 +39,7 @@ async fn a_single_node_supports_transactions_after_a_kill_at_any_disk_call_of_it
     first.crash();
     // The log's entries are the last to be written.
     for (call, photo) in disk.take_recorded_states().into_iter().rev().take(20) {
-        let node = start(&photo.kill()).await;
+        let node = start(&photo.fork_after_process_kill()).await;
         // Less than the minute after which any upgrade is final.
         let added = node.with_deadline(DEADLINE / 2).add("runs", 1).await;
         assert!(matches!(added, Ok(1)), "after a kill at call {call}: {added:?}");
@@ -160,7 +160,7 @@ async fn a_full_disk_defers_the_cleanup_and_fails_no_open() {
     }
     first.node.crash();
 
-    let disk = disk.kill();
+    let disk = disk.fork_after_process_kill();
     let second = open(&disk).await;
     assert!(second.get("0").await.unwrap().is_some());
     disk.set_quota(None);

@@ -119,7 +119,7 @@ fn the_session_of_a_client_that_has_put_costs_at_most_200_bytes() {
         let (key, value) = (Bytes::from_static(b"key"), value(b'x', 1_000));
         execute(&mut map, session, 1, Command::Put { key, value });
     }
-    assert_eq!((map.sessions_len() as u64, map.replies_len() as u64), (MANY_CLIENTS, MANY_CLIENTS));
+    assert_eq!((map.sessions_len() as u64, map.cached_reply_count() as u64), (MANY_CLIENTS, MANY_CLIENTS));
     let each = heap_growth_since(before) / MANY_CLIENTS as usize;
     println!("{each} bytes a client that has put something");
     assert!((1..=200).contains(&each), "{each} bytes a client");
@@ -151,7 +151,7 @@ fn pairs_take_little_more_than_their_data() {
         .unwrap();
     }
     let put = heap_growth_since(before);
-    let content: Vec<Vec<u8>> = map.image().chunks().map(Result::unwrap).collect();
+    let content: Vec<Vec<u8>> = map.snapshot_image().chunks().map(Result::unwrap).collect();
     drop(map);
 
     before = HEAP.current_usage();

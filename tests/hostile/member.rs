@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quinn::{Connection, RecvStream, SendStream};
 use raftmap::raft::Version;
 use raftmap::raft::{Append, AppendOutcome, Message, MessageBody};
-use raftmap::wire::cluster::CommitMark;
+use raftmap::wire::cluster::CommittedEntryFingerprint;
 use raftmap::wire::handshake::{Handshake, PeerNote};
 use raftmap::wire::hello::MemberHello;
 use raftmap::wire::{FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, peer};
@@ -166,10 +166,10 @@ fn malformed_handshakes_and_notes_close_their_connection() {
         let endless = [&sound[..], &[7, 253], &(1_u64 << 63).to_le_bytes()].concat();
         let too_long = vec![0; 64 * 1024 + 1];
         let handshakes = [vec![], vec![0xFF; 300], [&sound[..], &[0]].concat(), endless];
-        let mark = CommitMark { position: Position::new(u64::MAX, u64::MAX), checksum: 0 };
+        let mark = CommittedEntryFingerprint { position: Position::new(u64::MAX, u64::MAX), checksum: 0 };
         let absurd = [
             PeerNote::CompareMark(mark),
-            PeerNote::CompareMark(CommitMark { position: Position::ZERO, ..mark }),
+            PeerNote::CompareMark(CommittedEntryFingerprint { position: Position::ZERO, ..mark }),
             PeerNote::MarkCompared { mark, is_absent: true, leader_term: Some(Term(u64::MAX)) },
             PeerNote::MarkCompared { mark, is_absent: false, leader_term: None },
             PeerNote::Handshake(Box::new(Handshake { hello: valid_hello(arena), extension: None })),

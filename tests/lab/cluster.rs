@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raftmap::check::CheckCounts;
+use raftmap::check::LinearizabilityCheckCounts;
 use raftmap::kv::SessionId;
 use raftmap::node::io::inbox::InboxLimits;
 use raftmap::node::replica::ReplicaInput;
@@ -400,7 +400,7 @@ impl Lab {
     /// Restarts and reconnects all members, which must converge within five seconds. Then checks logs, disks, maps and the
     /// clients' history, and returns the number of checks.
     #[track_caller]
-    pub(crate) fn converge_and_check(mut self) -> CheckCounts {
+    pub(crate) fn converge_and_check(mut self) -> LinearizabilityCheckCounts {
         self.restart_all();
         self.make_network_reliable();
         let alike = self.becomes_true_within(millis(5_000), |lab| lab.have_members_converged());
@@ -410,8 +410,11 @@ impl Lab {
         self.world.check_final_state();
         let checks = history::checks_from_counts(|name| self.world.checked.get(name).copied().unwrap_or(0));
         // An inconclusive linearizability check does not count as passed.
-        assert!(!checks.too_many_unknown(), "too many checks came to no end: {checks:?}");
-        assert!(checks.all() > 0 || self.world.history.is_empty(), "clerks called, and nothing was checked");
+        assert!(!checks.has_too_many_undecided(), "too many checks came to no end: {checks:?}");
+        assert!(
+            checks.total() > 0 || self.world.history.is_empty(),
+            "clerks called, and nothing was checked"
+        );
         checks
     }
 

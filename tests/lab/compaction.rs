@@ -71,7 +71,7 @@ impl Lab {
     }
 
     fn snapshots_taken(&self) -> u64 {
-        self.mark_count("a snapshot was marked")
+        self.mark_count("a snapshot was recorded in the log")
     }
 
     fn snapshots_sent(&self) -> u64 {

@@ -144,7 +144,7 @@ impl Workload {
         run.check_after_last_iteration();
         if self.unreliable {
             // The run must include a retried write, or it would not have tested deduplication.
-            assert!(run.lab.mark_count("a write came twice and was answered from its session") > 0);
+            assert!(run.lab.mark_count("a duplicate write was answered from its session") > 0);
         }
         let checks = run.lab.converge_and_check();
         assert!(checks.ordered > 0 || !self.random_keys, "no key showed the order of its writes");

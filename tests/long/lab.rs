@@ -9,7 +9,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use raftmap::check::{Call, KeyId, Operation, OperationHistory, Outcome, Reply, ValueFingerprint};
+use raftmap::check::{
+    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, KeyId, Operation,
+    OperationHistory, ValueFingerprint,
+};
 use raftmap::net::relay::{LinkFaults, Relay};
 use raftmap::{Clerk, Error};
 
@@ -170,10 +173,10 @@ impl Workload {
             number: 0,
         };
         history.extend(last.read_all_keys(&history).await);
-        let verdict = raftmap::check::check(&history);
+        let verdict = raftmap::check::run_linearizability_checkers(&history);
         assert!(verdict.passed(), "{verdict}\n{}", cluster.logs());
         let done = history.operations().iter().filter(|operation| operation.reply().is_some()).count();
-        assert!(done >= 50 && verdict.checks.all() > 0, "{done} operations show nothing: {verdict}");
+        assert!(done >= 50 && verdict.checks.total() > 0, "{done} operations show nothing: {verdict}");
         cluster.wait_all_applied().await;
         cluster.wait_equal_digests().await;
         for id in cluster.addresses.keys() {
@@ -328,7 +331,7 @@ impl Client {
                     let result = self.clerk.append(&name, &token).await;
                     self.record_write(
                         &name,
-                        Call::Append(ValueFingerprint::of(token.as_bytes())),
+                        HistoryOperationRequest::Append(ValueFingerprint::of(token.as_bytes())),
                         begun,
                         result,
                     )
@@ -340,7 +343,7 @@ impl Client {
                     let result = self.clerk.put(&name, &token).await;
                     self.record_write(
                         &name,
-                        Call::Put(ValueFingerprint::of(token.as_bytes())),
+                        HistoryOperationRequest::Put(ValueFingerprint::of(token.as_bytes())),
                         begun,
                         result,
                     )
@@ -356,7 +359,13 @@ impl Client {
         self.history
     }
 
-    async fn record_write(&mut self, name: &str, call: Call, invoked_ns: u64, result: raftmap::Result<u64>) {
+    async fn record_write(
+        &mut self,
+        name: &str,
+        call: HistoryOperationRequest,
+        invoked_ns: u64,
+        result: raftmap::Result<u64>,
+    ) {
         let version = match result {
             Ok(version) => Ok(version),
             Err(Error::Unknown(pending)) => {
@@ -366,16 +375,16 @@ impl Client {
                     .await
                     .ok()
                     .and_then(|written| written.version())
-                    .ok_or(Outcome::Unknown)
+                    .ok_or(HistoryOperationOutcome::Unknown)
             }
-            Err(Error::SessionExpired) => Err(Outcome::Unknown),
+            Err(Error::SessionExpired) => Err(HistoryOperationOutcome::Unknown),
             // Every other error promises that it was not done.
-            Err(_) => Err(Outcome::Refused { returned_ns: self.now() }),
+            Err(_) => Err(HistoryOperationOutcome::Refused { returned_ns: self.now() }),
         };
-        let done = |version| Outcome::Done {
+        let done = |version| HistoryOperationOutcome::Done {
             returned_ns: self.now(),
             index: version,
-            reply: Reply::Stored { version },
+            reply: HistoryOperationReply::Stored { version },
         };
         self.record_operation(name, call, invoked_ns, version.map_or_else(|outcome| outcome, done));
     }
@@ -384,28 +393,33 @@ impl Client {
     async fn get(&mut self, name: &str) -> Option<(usize, Vec<u8>)> {
         let invoked_ns = self.now();
         let (index, found) = self.clerk.get_with_index(name).await.ok()?;
-        let reply = found.as_ref().map_or(Reply::Absent, |found| Reply::Found {
-            version: found.version,
-            value: ValueFingerprint::of(&found.value),
+        let reply = found.as_ref().map_or(HistoryOperationReply::Absent, |found| {
+            HistoryOperationReply::Found { version: found.version, value: ValueFingerprint::of(&found.value) }
         });
-        let outcome = Outcome::Done { returned_ns: self.now(), index, reply };
-        let place = self.record_operation(name, Call::Get, invoked_ns, outcome);
+        let outcome = HistoryOperationOutcome::Done { returned_ns: self.now(), index, reply };
+        let place = self.record_operation(name, HistoryOperationRequest::Get, invoked_ns, outcome);
         Some((place, found.map_or_else(Vec::new, |found| found.value.to_vec())))
     }
 
-    fn record_operation(&mut self, name: &str, call: Call, invoked_ns: u64, outcome: Outcome) -> usize {
-        let key = self.history.key(name.as_bytes());
+    fn record_operation(
+        &mut self,
+        name: &str,
+        call: HistoryOperationRequest,
+        invoked_ns: u64,
+        outcome: HistoryOperationOutcome,
+    ) -> usize {
+        let key = self.history.intern_key(name.as_bytes());
         self.history.push(Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome })
     }
 
     /// Reads every key of the history one last time.
     async fn read_all_keys(mut self, history: &OperationHistory) -> OperationHistory {
         let names: Vec<String> =
-            history.keys().map(|key: KeyId| String::from_utf8_lossy(history.name(key)).into()).collect();
+            history.keys().map(|key: KeyId| String::from_utf8_lossy(history.key_name(key)).into()).collect();
         for name in names {
             self.number += 1;
             let (place, value) = self.get(&name).await.expect("all is well");
-            self.history.set_last(place, value);
+            self.history.set_final_read(place, value);
         }
         self.history
     }

@@ -9,7 +9,7 @@ use raftmap_sim::operator::{BootstrapLayout, RestoreSource};
 use raftmap_sim::setup::{EnabledFaults, Setup};
 use raftmap_sim::world::{Event, World};
 
-const QUARANTINED_MARK: &str = "a restored copy was set aside for a sibling";
+const QUARANTINED_MARK: &str = "a restored copy was quarantined for a sibling";
 const ALL_NODES: [usize; 3] = [0, 1, 2];
 
 fn seconds(count: u64) -> Duration {
@@ -44,7 +44,7 @@ fn run_until_one_cluster(world: &mut World, machines: &[usize]) -> ClusterUuid {
         run_for(world, Duration::from_millis(200));
         let cluster_of = |at: &usize| {
             let replica = &world.nodes[*at].process.as_ref()?.replica;
-            let configuration = replica.raft().settled_configuration();
+            let configuration = replica.raft().newest_irrevocable_configuration();
             let has_all = machines.iter().all(|at| configuration.has_vote(world.nodes[*at].incarnation()));
             let is_led = replica.soft_state().leader.is_some() && !configuration.is_joint();
             replica.membership().cluster_id().filter(|_| has_all && is_led)

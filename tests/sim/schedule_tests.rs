@@ -8,7 +8,7 @@ use raftmap::node::replica::ReplicaInput;
 use raftmap::node::tables::sizes::TableSizeLimits;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::membership::request::{AdminRequest, WantedRole};
-use raftmap::raft::{AppendOutcome, Message, MessageBody, RoleKind, Start, Status};
+use raftmap::raft::{AppendOutcome, Message, MessageBody, NodeRunId, RoleKind, Status};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::peer;
@@ -271,7 +271,7 @@ fn a_flapping_partition_causes_a_bounded_number_of_terms_and_heals() {
     };
     let tally = run_seeds("a_flapping_partition_causes_a_bounded_number_of_terms_and_heals", 6, flapping);
     tally.print();
-    assert!(tally.marks["the network was cut"] >= 50 * tally.worlds, "{:?}", tally.marks);
+    assert!(tally.marks["the network was partitioned"] >= 50 * tally.worlds, "{:?}", tally.marks);
 }
 
 /// Case N9, for one follower: with pre-vote, a returning follower raises no term, however long it was away.
@@ -426,7 +426,7 @@ fn slow_log_reads_for_a_lagging_follower_do_not_slow_commits() {
 /// snapshot to the same follower.
 #[test]
 fn a_snapshot_transfer_that_overlaps_a_leader_change_keeps_all_invariants() {
-    const MARK: &str = "a snapshot went on arriving when another leader was elected";
+    const MARK: &str = "a snapshot transfer continued after a leader change";
     for seed in SEEDS {
         let mut setup = three_nodes_without_faults(seed);
         (setup.max_raft_state, setup.sizes.tail_bytes, setup.fault_duration) =
@@ -763,7 +763,7 @@ fn a_snapshot_that_arrives_together_with_a_failed_sync_stops_the_node_cleanly() 
     assert_eq!(world.run_to_end().marks["a node stopped by itself"], 1);
 }
 
-/// The simulator drops the dead process's `Call`, as the real transport does. On a full disk two starts share one boot counter,
+/// The simulator drops the dead process's `GreetingRequest`, as the real transport does. On a full disk two starts share one boot counter,
 /// so the late message would seem to come from a copy.
 #[test]
 fn a_late_startup_check_from_a_dead_process_is_not_mistaken_for_a_copied_directory() {
@@ -777,8 +777,10 @@ fn a_late_startup_check_from_a_dead_process_is_not_mistaken_for_a_copied_directo
     world.crash(1, Crash::Kill);
     world.schedule_after(millis(100), Event::Start(1));
     step_until(&mut world, |world| world.is_connected_to_later_process(0, 1, dead));
-    let (term, body) =
-        (raft_status(&world, 0).term, MessageBody::GreetingRequest { start: Start { count: 1, mark: 0 } });
+    let (term, body) = (
+        raft_status(&world, 0).term,
+        MessageBody::GreetingRequest { start: NodeRunId { count: 1, mark: 0 } },
+    );
     let call = peer::encode(&Message { term, body }).unwrap().unwrap();
     let inputs =
         |world: &World| world.nodes[0].process.as_ref().expect("it runs").inbox.drain().unwrap().len();
@@ -850,7 +852,7 @@ fn a_leader_whose_cold_read_hangs_keeps_its_term_and_answers_other_calls() {
         world.nodes[leader].process.as_ref().expect("it runs").table_jobs.hanging_read_count()
     };
     step_until(&mut world, |world| hanging(world) == 1);
-    let cold_reads = |world: &World| world.trace.marks["a query went to a reader"];
+    let cold_reads = |world: &World| world.trace.marks["a cold read started on a reader thread"];
     let (term, done, reads) = (world.checker.max_term, world.answered_calls, cold_reads(&world));
     // The read hangs for longer than a leader tolerates a hung disk.
     run_for(&mut world, Duration::from_secs(6));

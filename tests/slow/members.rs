@@ -111,7 +111,7 @@ fn has_rebuilt_member(ids: &[u64], id: u64, before: &Members) -> impl Fn(&Member
     move |members| is_settled(members) && disk(members) != old
 }
 
-/// Three initial_members of five that there will be, and their configuration.
+/// The first three of five members, and their configuration.
 async fn start_three_of_five() -> (Cluster, Members) {
     let flags = [&SHORT_WAITS[..], &["--max-protocol", "2", "--max-raft-state", "64KiB"]].concat();
     let mut cluster = Cluster::prepare(5, &flags);

@@ -68,7 +68,7 @@ fn idle_sessions_use_little_heap_and_snapshot_images_copy_none_of_them() {
     }
 
     let before = HEAP.current_usage();
-    let image = map.image();
+    let image = map.snapshot_image();
     assert_eq!(HEAP.current_usage(), before, "an image allocates");
     write_in_session(&mut map, 3_601_999, 1, (11, 11));
     let copied = HEAP.current_usage() - before;

@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::raft::membership::configuration::{ANY_DISK, Configuration};
+use raftmap::raft::membership::configuration::{Configuration, WILDCARD_DISK_ID};
 use raftmap::raft::{AppendOutcome, Incarnation, Message, MessageBody, Outbound, RoleKind, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
@@ -30,7 +30,7 @@ fn three_nodes() -> Vec<SimNode> {
 
 /// They vote, on whatever disks.
 fn voters(nodes: u64) -> Arc<Configuration> {
-    Arc::new(Configuration::first(&(1..=nodes).map(NodeId).collect()))
+    Arc::new(Configuration::from_bootstrap_voters(&(1..=nodes).map(NodeId).collect()))
 }
 
 fn three_voters() -> Arc<Configuration> {
@@ -38,7 +38,7 @@ fn three_voters() -> Arc<Configuration> {
 }
 
 fn incarnation(id: u64) -> Incarnation {
-    Incarnation { id: NodeId(id), disk: ANY_DISK }
+    Incarnation { id: NodeId(id), disk: WILDCARD_DISK_ID }
 }
 
 fn entry(index: u64, term: u64, text: &'static str) -> Entry {

@@ -110,7 +110,9 @@ impl Authority {
     }
 
     /// Generates the next CA's certificate and key. This CA signs it, so trusting this CA implies trusting the next.
-    pub(super) fn successor(&self) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
+    pub(super) fn generate_cross_signed_next_ca(
+        &self,
+    ) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
         let key = KeyPair::generate()?;
         let mut name = common_name(&format!("{}{}", name::CA_NAME_PREFIX, self.cluster));
         // A separate id distinguishes the new CA from the previous one.
@@ -173,15 +175,15 @@ impl Authority {
     /// # Errors
     /// [`IdentityError::ClientName`] if a client's name is invalid.
     pub fn issue(&self, role: &Role) -> Result<Identity, IdentityError> {
-        let (certificate, key) = self.sign(self.cluster, role)?;
-        self.identity(certificate.der().clone(), &key)
+        let (certificate, key) = self.generate_key_and_certificate(self.cluster, role)?;
+        self.build_identity(certificate.der().clone(), &key)
     }
 
     /// As [`issue`](Self::issue), but the certificate names another cluster, as if a careless CA had signed it.
     #[doc(hidden)]
     pub fn issue_for(&self, cluster: ClusterId, role: &Role) -> Result<Identity, IdentityError> {
-        let (certificate, key) = self.sign(cluster, role)?;
-        self.identity(certificate.der().clone(), &key)
+        let (certificate, key) = self.generate_key_and_certificate(cluster, role)?;
+        self.build_identity(certificate.der().clone(), &key)
     }
 
     /// Issues an identity with a new key into `out`, creating the directory if needed.
@@ -198,7 +200,7 @@ impl Authority {
     /// As [`issue_to`](Self::issue_to).
     #[doc(hidden)]
     pub fn issue_for_to(&self, cluster: ClusterId, role: &Role, out: &Path) -> Result<(), IdentityError> {
-        let (certificate, key) = self.sign(cluster, role)?;
+        let (certificate, key) = self.generate_key_and_certificate(cluster, role)?;
         files::make_dir(out)?;
         files::ensure_absent(out, &[CERT_FILE, KEY_FILE, CA_FILE])?;
         files::write_new_file(&out.join(KEY_FILE), PRIVATE_FILE_MODE, &key.serialize_pem())?;
@@ -207,7 +209,11 @@ impl Authority {
         files::sync_dir_and_parent(out)
     }
 
-    fn sign(&self, cluster: ClusterId, role: &Role) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
+    fn generate_key_and_certificate(
+        &self,
+        cluster: ClusterId,
+        role: &Role,
+    ) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
         let name = Name { cluster, role: role.clone() };
         let mut params = CertificateParams::default();
         params.distinguished_name =
@@ -222,7 +228,7 @@ impl Authority {
                 params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
             }
             Role::Client(name) if name::is_client_name(name) => {}
-            Role::Client(name) if name::is_client(name) => {
+            Role::Client(name) if name::is_client_name_with_optional_rights(name) => {
                 params.extended_key_usages =
                     vec![ExtendedKeyUsagePurpose::Other(rights::RESTRICTED_KEY_USAGE_OID.into())];
             }
@@ -232,7 +238,7 @@ impl Authority {
         Ok((params.signed_by(&key, &self.issuer)?, key))
     }
 
-    fn identity(
+    fn build_identity(
         &self,
         certificate: CertificateDer<'static>,
         key: &KeyPair,

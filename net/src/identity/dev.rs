@@ -80,7 +80,7 @@ pub(super) fn dev_identity_in(dir: &Path, role: &Role) -> Result<Identity, Ident
 
 fn load_or_create_dev_identity(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
     let authority_dir = dir.join(DEV_AUTHORITY_DIR_NAME);
-    create_dir_once(dir, &authority_dir, |new| match legacy_temp_authority() {
+    populate_dir_atomically_if_absent(dir, &authority_dir, |new| match legacy_temp_authority() {
         Some(authority) => authority.save(new),
         None => Authority::new()?.save(new),
     })?;
@@ -89,7 +89,7 @@ fn load_or_create_dev_identity(dir: &Path, role: &Role) -> Result<Identity, Iden
         Role::Client(_) => authority.issue(role)?,
         Role::Node(id) => {
             let node_dir = dir.join(format!("node-{id}"));
-            create_dir_once(dir, &node_dir, |new| authority.issue_to(role, new))?;
+            populate_dir_atomically_if_absent(dir, &node_dir, |new| authority.issue_to(role, new))?;
             Identity::load_as(&node_dir, role)?
         }
     };
@@ -105,7 +105,7 @@ fn legacy_temp_authority() -> Option<Authority> {
 }
 
 /// Unless `place` exists, populates a staging directory and renames it to `place`. Only one of several racing processes does so.
-fn create_dir_once(
+fn populate_dir_atomically_if_absent(
     dir: &Path,
     place: &Path,
     fill: impl FnOnce(&Path) -> Result<(), IdentityError>,

@@ -13,8 +13,10 @@ use super::{ClusterId, files};
 /// Records the cluster name of the node at this loopback port. `None`: it is the development identity's. After a failure, the
 /// node refuses those that join it, and says why.
 #[doc(hidden)]
-pub fn record_dev_name(port: u16, name: Option<ClusterId>) {
-    let Some(path) = dev_name_file_path(port).filter(|_| dev_name_at(port) != name) else { return };
+pub fn record_dev_cluster_id_at_port(port: u16, name: Option<ClusterId>) {
+    let Some(path) = dev_cluster_id_file_path(port).filter(|_| dev_cluster_id_at_port(port) != name) else {
+        return;
+    };
     let _only_for_joiners = match name {
         Some(name) => files::replace_file(&path, files::PRIVATE_FILE_MODE, &name.to_string()).is_ok(),
         None => fs::remove_file(path).is_ok(),
@@ -23,10 +25,10 @@ pub fn record_dev_name(port: u16, name: Option<ClusterId>) {
 
 /// The name that the latest node at this loopback port has recorded.
 #[doc(hidden)]
-pub fn dev_name_at(port: u16) -> Option<ClusterId> {
-    files::read_pem_text(&dev_name_file_path(port)?).ok()?.parse().ok()
+pub fn dev_cluster_id_at_port(port: u16) -> Option<ClusterId> {
+    files::read_pem_text(&dev_cluster_id_file_path(port)?).ok()?.parse().ok()
 }
 
-fn dev_name_file_path(port: u16) -> Option<PathBuf> {
+fn dev_cluster_id_file_path(port: u16) -> Option<PathBuf> {
     Some(dev_certificates_dir().ok()?.join(format!("cluster-at-port-{port}")))
 }

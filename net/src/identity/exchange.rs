@@ -61,12 +61,12 @@ pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     }
     // A crash between the two writes below leaves a successor CA that has no key and has signed nothing.
     let mut kept = authority.trusted_pem.clone();
-    let stillborn = authority.successors();
-    stillborn.iter().for_each(|unused| kept = files::pem_without(&kept, unused));
+    let stillborn = authority.cross_signed_successor_cas();
+    stillborn.iter().for_each(|unused| kept = files::pem_without_certificate(&kept, unused));
     if authority.trusted.len() - stillborn.len() >= TRUSTED_CAS_MAX {
         return Err(ExchangeError::Full { path });
     }
-    let (certificate, key) = authority.successor()?;
+    let (certificate, key) = authority.generate_cross_signed_next_ca()?;
     files::replace_file(&path, PUBLIC_FILE_MODE, &format!("{}\n{}", kept.trim_end(), certificate.pem()))?;
     files::replace_file(&dir.join(CA_KEY_FILE), PRIVATE_FILE_MODE, &key.serialize_pem())?;
     Ok(authority.cluster())
@@ -81,29 +81,33 @@ pub fn drop_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let (authority, path) = (Authority::load(dir)?, dir.join(CA_FILE));
     let Some(before) = authority.previous_ca() else { return Err(ExchangeError::NotBegun { path }) };
     files::replace_file(&dir.join(PREVIOUS_CA_FILE), PUBLIC_FILE_MODE, &authority.trusted_pem)?;
-    files::replace_file(&path, PUBLIC_FILE_MODE, &files::pem_without(&authority.trusted_pem, before))?;
+    files::replace_file(
+        &path,
+        PUBLIC_FILE_MODE,
+        &files::pem_without_certificate(&authority.trusted_pem, before),
+    )?;
     Ok(authority.cluster())
 }
 
 impl Authority {
     /// The previous CA, while it is still trusted.
     fn previous_ca(&self) -> Option<&CertificateDer<'static>> {
-        let own = self.signer()?;
+        let own = self.own_ca_certificate_info()?;
         self.trusted
             .iter()
             .find(|other| CaCertificateInfo::read(other).is_ok_and(|other| own.is_cross_signed_by(&other)))
     }
 
     /// The CAs that this CA has cross-signed.
-    fn successors(&self) -> Vec<CertificateDer<'static>> {
-        let Some(own) = self.signer() else { return Vec::new() };
+    fn cross_signed_successor_cas(&self) -> Vec<CertificateDer<'static>> {
+        let Some(own) = self.own_ca_certificate_info() else { return Vec::new() };
         let follows = |other: &&CertificateDer<'_>| {
             CaCertificateInfo::read(other).is_ok_and(|other| other.is_cross_signed_by(&own))
         };
         self.trusted.iter().filter(follows).cloned().collect()
     }
 
-    fn signer(&self) -> Option<CaCertificateInfo> {
+    fn own_ca_certificate_info(&self) -> Option<CaCertificateInfo> {
         let key = self.issuer.key().subject_public_key_info();
         self.trusted
             .iter()
@@ -209,7 +213,7 @@ mod tests {
         }
         assert!(matches!(new_authority(dir.path()), Err(ExchangeError::Full { .. })));
         let last = files::read_trusted_cas(&path).unwrap().pop().unwrap();
-        fs::write(&path, files::pem_without(&fs::read_to_string(&path).unwrap(), &last)).unwrap();
+        fs::write(&path, files::pem_without_certificate(&fs::read_to_string(&path).unwrap(), &last)).unwrap();
         new_authority(dir.path()).unwrap();
         drop_authority(dir.path()).unwrap();
         assert_eq!(trusted(dir.path()), TRUSTED_CAS_MAX - 1);

@@ -119,7 +119,7 @@ pub(super) fn read_trusted_cas(path: &Path) -> Result<Vec<CertificateDer<'static
 }
 
 /// The text of `ca.pem` with one CA removed.
-pub(super) fn pem_without(text: &str, unwanted: &CertificateDer<'_>) -> String {
+pub(super) fn pem_without_certificate(text: &str, unwanted: &CertificateDer<'_>) -> String {
     let is_kept =
         |part: &&str| CertificateDer::from_pem_slice(part.as_bytes()).is_ok_and(|found| found != *unwanted);
     let kept: String = text.split_inclusive("-----END CERTIFICATE-----").filter(is_kept).collect();

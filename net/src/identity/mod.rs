@@ -35,10 +35,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 pub use authority::{Authority, issue_client, issue_node, issue_restricted_client, new_cluster};
 pub use dev::{dev_identity, dev_identity_beside, is_loopback};
-pub use dev_names::{dev_name_at, record_dev_name};
+pub use dev_names::{dev_cluster_id_at_port, record_dev_cluster_id_at_port};
 pub use exchange::{ExchangeError, drop_authority, new_authority};
 pub use fingerprint::Fingerprint;
-pub(crate) use name::is_restricted;
+pub(crate) use name::certificate_claims_restricted_rights;
 pub use name::{ClusterId, Name, Role};
 pub use rights::{Rights, RightsError};
 #[doc(hidden)]
@@ -148,7 +148,7 @@ pub enum IdentityError {
      with the option `identity`",
     library_function_for_command(command)
 )]
-pub struct OutOfReach {
+pub struct LoopbackOnlyIdentityError {
     addr: SocketAddr,
     command: String,
 }
@@ -208,9 +208,8 @@ impl Identity {
     pub fn resolve(dir: Option<&Path>, addr: SocketAddr, role: &Role) -> Result<Self, IdentityError> {
         match dir {
             Some(dir) => match role {
-                Role::Node(_) => {
-                    Self::load_as(dir, role).and_then(|node| node.check_node(dir).map(|()| node))
-                }
+                Role::Node(_) => Self::load_as(dir, role)
+                    .and_then(|node| node.check_node_certificate_is_valid(dir).map(|()| node)),
                 Role::Client(_) => Self::load(dir),
             },
             None if is_loopback(addr) => dev_identity(role),
@@ -229,7 +228,7 @@ impl Identity {
     }
 
     /// Rejects a node certificate that members or clients trusting the same CAs would reject.
-    fn check_node(&self, dir: &Path) -> Result<(), IdentityError> {
+    fn check_node_certificate_is_valid(&self, dir: &Path) -> Result<(), IdentityError> {
         let [_, path, _] = files::identity_file_paths(dir);
         crate::tls::check_node_certificate(self).map_err(|why| unusable_file_error(&path, "certificate", why))
     }
@@ -295,9 +294,12 @@ impl Identity {
     }
 
     /// Checks that the identity may be used for a connection with `addr`.
-    pub(crate) fn check_address_allowed(&self, addr: SocketAddr) -> Result<(), OutOfReach> {
+    pub(crate) fn check_address_allowed(&self, addr: SocketAddr) -> Result<(), LoopbackOnlyIdentityError> {
         if self.0.loopback_only && !is_loopback(addr) {
-            return Err(OutOfReach { addr, command: command_that_issues_certificate(self.role()) });
+            return Err(LoopbackOnlyIdentityError {
+                addr,
+                command: command_that_issues_certificate(self.role()),
+            });
         }
         Ok(())
     }
@@ -372,3 +374,6 @@ fn malformed_file_error(path: &Path, what: &'static str, why: String) -> Identit
 fn unusable_file_error(path: &Path, what: &'static str, why: String) -> IdentityError {
     IdentityError::Malformed { path: path.into(), what, why }
 }
+
+#[doc(hidden)]
+pub use self::LoopbackOnlyIdentityError as OutOfReach;

@@ -70,7 +70,9 @@ impl FromStr for Role {
     fn from_str(text: &str) -> Result<Self, String> {
         let role = match text.split_once('/') {
             Some(("node", id)) => id.parse().ok().filter(|id| *id > 0).map(Role::Node),
-            Some(("client", name)) if is_client(name) => Some(Role::Client(name.into())),
+            Some(("client", name)) if is_client_name_with_optional_rights(name) => {
+                Some(Role::Client(name.into()))
+            }
             _ => None,
         };
         // Only the canonical form is accepted: "007" and "+7" are not node 7.
@@ -107,7 +109,7 @@ impl FromStr for Name {
 }
 
 /// A client's name, with or without rights.
-pub(super) fn is_client(text: &str) -> bool {
+pub(super) fn is_client_name_with_optional_rights(text: &str) -> bool {
     let is_restricted = |(name, rights): (_, &str)| is_client_name(name) && rights.parse::<Rights>().is_ok();
     is_client_name(text) || text.split_once('?').is_some_and(is_restricted)
 }
@@ -125,12 +127,12 @@ pub(super) fn read_name_and_fingerprint(
     if !rest.is_empty() {
         return Err("bytes after the certificate".into());
     }
-    let name = single_uri(&parsed)?.parse()?;
+    let name = single_uri_subject_alt_name(&parsed)?.parse()?;
     Ok((name, *blake3::hash(parsed.public_key().raw).as_bytes()))
 }
 
 /// Whether any of a certificate's names claims rights, even malformed ones or those of a later version.
-pub(crate) fn is_restricted(certificate: &CertificateDer<'_>) -> bool {
+pub(crate) fn certificate_claims_restricted_rights(certificate: &CertificateDer<'_>) -> bool {
     let Ok((_, parsed)) = X509Certificate::from_der(certificate) else { return false };
     let claims = |name: &GeneralName<'_>| matches!(name, GeneralName::URI(uri) if uri.starts_with(CERTIFICATE_URI_SCHEME) && uri.contains('?'));
     parsed
@@ -193,7 +195,7 @@ pub(super) fn cluster_id_of_ca_key(public_key_info: &[u8]) -> ClusterId {
 }
 
 /// Requires exactly one URI name: with two, the holder could choose its identity.
-fn single_uri<'a>(certificate: &'a X509Certificate<'_>) -> Result<&'a str, String> {
+fn single_uri_subject_alt_name<'a>(certificate: &'a X509Certificate<'_>) -> Result<&'a str, String> {
     let names = certificate
         .subject_alternative_name()
         .map_err(|why| why.to_string())?
@@ -243,8 +245,8 @@ mod tests {
     fn a_certificate_with_rights_of_an_unknown_version_still_counts_as_restricted() {
         let (plain, later) =
             (format!("raftmap://{CLUSTER}/client/a"), format!("raftmap://{CLUSTER}/client/a?v=2"));
-        assert!(is_restricted(&certificate(&[&plain, &later])));
-        assert!(!is_restricted(&certificate(&[&plain, "https://example.org/?a"])));
+        assert!(certificate_claims_restricted_rights(&certificate(&[&plain, &later])));
+        assert!(!certificate_claims_restricted_rights(&certificate(&[&plain, "https://example.org/?a"])));
     }
 
     #[test]

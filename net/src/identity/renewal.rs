@@ -24,7 +24,7 @@ impl Identity {
                 format!("it belongs to cluster {theirs}, this node to {ours}"),
             ));
         }
-        found.check_node(dir)?;
+        found.check_node_certificate_is_valid(dir)?;
         Ok(Some(found))
     }
 

@@ -72,7 +72,13 @@ impl TcpTls {
     pub async fn accept(&self, stream: TcpStream) -> io::Result<impl AsyncRead + AsyncWrite + Send + use<>> {
         let stream = TlsAcceptor::from(self.config.clone()).accept(stream).await?;
         // Another CA may have issued it with `clientAuth`. Nothing behind this connection would enforce its rights.
-        if stream.get_ref().1.peer_certificates().and_then(<[_]>::first).is_some_and(super::is_restricted) {
+        if stream
+            .get_ref()
+            .1
+            .peer_certificates()
+            .and_then(<[_]>::first)
+            .is_some_and(super::certificate_claims_restricted_rights)
+        {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 "the client's certificate is restricted to prefixes",

@@ -31,10 +31,10 @@ async fn accept_connections(shared: Arc<PeerTransportState>) {
     let slots = Arc::new(Semaphore::new(shared.limits.handshakes));
     while let Some(incoming) = shared.endpoint.accept().await {
         let Some((incoming, slot)) = admit_handshake(&shared, &slots, incoming) else { continue };
-        shared.tasks.spawn("handshake", handshake(shared.clone(), incoming, slot));
+        shared.tasks.spawn("handshake", accept_handshake_and_admit(shared.clone(), incoming, slot));
     }
     if !shared.tasks.is_stopping() {
-        shared.tasks.report("the transport's socket is dead".into());
+        shared.tasks.report_transport_failure("the transport's socket is dead".into());
     }
 }
 
@@ -44,7 +44,7 @@ struct RuntimeShutdownDetector(TaskSupervisor);
 impl Drop for RuntimeShutdownDetector {
     fn drop(&mut self) {
         if !self.0.is_stopping() {
-            self.0.report("the tokio runtime on which it was started has ended".into());
+            self.0.report_transport_failure("the tokio runtime on which it was started has ended".into());
         }
     }
 }
@@ -69,7 +69,11 @@ fn admit_handshake(
     Some((incoming, slot))
 }
 
-async fn handshake(shared: Arc<PeerTransportState>, incoming: Incoming, slot: OwnedSemaphorePermit) {
+async fn accept_handshake_and_admit(
+    shared: Arc<PeerTransportState>,
+    incoming: Incoming,
+    slot: OwnedSemaphorePermit,
+) {
     let addr = incoming.remote_address();
     let presented = shared.trust.presented_certificate();
     // `accept` itself can fail, on an invalid first packet.
@@ -87,8 +91,8 @@ async fn handshake(shared: Arc<PeerTransportState>, incoming: Incoming, slot: Ow
             return tracing::debug!(%addr, "handshake took too long");
         }
     };
-    let admitted =
-        tls::admit_connection(&connection, &shared.identity).map_err(|refusal| refusal.to_string());
+    let admitted = tls::check_peer_alpn_and_certificate(&connection, &shared.identity)
+        .map_err(|refusal| refusal.to_string());
     let check_trust = || shared.trust.check(&connection).map_err(|distrust| distrust.to_string());
     match admitted.and_then(|admitted| check_trust().map(|()| admitted)) {
         Ok((alpn @ (Alpn::Peer | Alpn::LegacyPeer), certified)) => {
@@ -146,7 +150,7 @@ async fn admit_peer(
     }
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_acceptor(shared, RemotePeer { node, alpn }, connection.clone(), presented);
-    match greet::with_timeout(shared.limits.handshake, connection.clone(), greeting).await {
+    match greet::run_hello_exchange_or_close(shared.limits.handshake, connection.clone(), greeting).await {
         Ok(established) => {
             if let Err(full) = shared.hand_to_link(node, established) {
                 stream::close(&connection, CloseCode::Refused, &full);

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::PeerTransportState;
 use super::greet::{self, EstablishedPeerConnection, PeerHelloError, RemotePeer};
 use super::link::LinkToPeer;
-use crate::identity::{OutOfReach, SERVER_NAME};
+use crate::identity::{LoopbackOnlyIdentityError, SERVER_NAME};
 use crate::quic;
 use crate::stream::{self, CloseCode};
 use crate::supervise::lock;
@@ -19,7 +19,7 @@ use crate::trust::TrustError;
 #[derive(Debug, thiserror::Error)]
 enum DialError {
     #[error(transparent)]
-    OutOfReach(#[from] OutOfReach),
+    OutOfReach(#[from] LoopbackOnlyIdentityError),
     #[error(transparent)]
     Connect(#[from] quinn::ConnectError),
     #[error("{}", stream::describe_connection_error(.0))]
@@ -54,10 +54,11 @@ fn advice_for_refusal(refusal: &AdmitError) -> &'static str {
 pub(super) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff range of the node with the larger id. Jitter at most halves a wait, so the smaller id has at least a second to dial
 /// first. Handshakes are expensive for both sides, so these extra dials are rare.
-const LARGER_ID_BACKOFF: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(16);
+const LARGER_NODE_ID_DIAL_BACKOFF: RangeInclusive<Duration> =
+    Duration::from_secs(2)..=Duration::from_secs(16);
 /// How many of the next larger node ids dial after one second, and then as often as smaller ids do. The reason: a node with an
 /// empty data directory and no known peers listens for three seconds, then bootstraps its own log.
-const NEIGHBOUR_NODE_IDS: usize = 2;
+const EAGERLY_DIALLING_LARGER_IDS: usize = 2;
 /// Limit on the resolved addresses tried for one host name.
 const RESOLVED_ADDRESSES_MAX: usize = 8;
 
@@ -72,12 +73,12 @@ pub(super) async fn discover_peer_at(
     while !shared.tasks.is_stopping() {
         tokio::select! {
             () = tokio::time::sleep(std::mem::replace(&mut pause, DISCOVERY_INTERVAL)) => {}
-            () = shared.tasks.stopping() => return,
+            () = shared.tasks.wait_for_stop_signal() => return,
         }
         if is_connected() && !shared.handler.seeks_peers() {
             continue;
         }
-        let mut heard = DialOutcomes::default();
+        let mut heard = DialRoundAnswerFlags::default();
         if let Ok((node, established)) = dial_any(&shared, None, &addresses, &mut heard).await {
             let connection = established.connection.clone();
             if let Err(full) = shared.hand_to_link(node, established) {
@@ -85,16 +86,16 @@ pub(super) async fn discover_peer_at(
             }
         }
         if heard.own_id && !heard.silence {
-            addresses.iter().for_each(|address| shared.handler.answered_with_own_id(address));
+            addresses.iter().for_each(|address| shared.handler.on_discovery_found_own_node_id(address));
         } else if heard.answer && !heard.silence {
-            addresses.iter().for_each(|address| shared.handler.answered(address));
+            addresses.iter().for_each(|address| shared.handler.on_discovery_address_answered(address));
         }
     }
 }
 
 /// What came back from the socket addresses of one round of dials.
 #[derive(Default)]
-struct DialOutcomes {
+struct DialRoundAnswerFlags {
     /// A node has answered at one.
     answer: bool,
     /// A node with this node's id has.
@@ -103,7 +104,7 @@ struct DialOutcomes {
     silence: bool,
 }
 
-impl DialOutcomes {
+impl DialRoundAnswerFlags {
     fn record_error(&mut self, error: &DialError) {
         match error {
             DialError::Itself => self.own_id = true,
@@ -132,14 +133,14 @@ pub(super) async fn dial_until_connected(
     loop {
         let between = link.peer..shared.node;
         let is_neighbour =
-            !between.is_empty() && shared.links.read().range(between).count() <= NEIGHBOUR_NODE_IDS;
+            !between.is_empty() && shared.links.read().range(between).count() <= EAGERLY_DIALLING_LARGER_IDS;
         let longest = match (is_neighbour, has_failed) {
             (false, _) => Duration::MAX,
-            (true, false) => *LARGER_ID_BACKOFF.start() / 2,
+            (true, false) => *LARGER_NODE_ID_DIAL_BACKOFF.start() / 2,
             (true, true) => shared.limits.backoff_max,
         };
         tokio::time::sleep(pauses.next(shared.handler.seeks_peers()).min(longest)).await;
-        match dial_any(shared, Some(link.peer), addresses, &mut DialOutcomes::default()).await {
+        match dial_any(shared, Some(link.peer), addresses, &mut DialRoundAnswerFlags::default()).await {
             Ok((_, established)) => return established,
             // The caller also waits for the shutdown, and drops this future.
             Err(_) if shared.tasks.is_stopping() => std::future::pending().await,
@@ -157,7 +158,7 @@ async fn dial_any(
     shared: &PeerTransportState,
     peer: Option<u64>,
     addresses: &[Arc<str>],
-    heard: &mut DialOutcomes,
+    heard: &mut DialRoundAnswerFlags,
 ) -> Result<(u64, EstablishedPeerConnection), String> {
     let (mut tried, mut failures) = (Vec::new(), Vec::new());
     for address in addresses {
@@ -221,12 +222,14 @@ async fn dial(
         stream::close(&connection, CloseCode::Refused, &refusal.to_string());
         DialError::Refused(refusal)
     };
-    let (alpn, certified) = tls::admit_connection(&connection, &shared.identity).map_err(refuse)?;
+    let (alpn, certified) =
+        tls::check_peer_alpn_and_certificate(&connection, &shared.identity).map_err(refuse)?;
     let node = tls::require_node(&certified, None).map_err(refuse)?;
     let remote = RemotePeer { node, alpn };
     if let Err(refusal) = tls::require_node(&certified, peer) {
         // Still show the handler which node now has the peer's address: it may belong to a restored cluster.
-        if remote.is_extended() && node != shared.node && shared.trust.check(&connection).is_ok() {
+        if remote.supports_extended_hello() && node != shared.node && shared.trust.check(&connection).is_ok()
+        {
             let _no_link =
                 tokio::time::timeout(limit, greet::exchange_hellos(shared, remote, address, &connection))
                     .await;
@@ -242,8 +245,8 @@ async fn dial(
         return Err(DialError::Distrusted(distrust));
     }
     if peer.is_none() && shared.links.get(node).is_some_and(|link| link.connected_process().is_some()) {
-        if remote.is_extended() && shared.handler.checks_every_address() {
-            greet::with_timeout(
+        if remote.supports_extended_hello() && shared.handler.checks_all_discovery_addresses() {
+            greet::run_hello_exchange_or_close(
                 limit,
                 connection.clone(),
                 greet::exchange_hellos(shared, remote, address, &connection),
@@ -255,7 +258,7 @@ async fn dial(
     }
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_dialler(shared, remote, address, connection.clone(), presented);
-    Ok((node, greet::with_timeout(limit, connection, greeting).await?))
+    Ok((node, greet::run_hello_exchange_or_close(limit, connection, greeting).await?))
 }
 
 /// The backoff before each dial of a link.
@@ -270,7 +273,7 @@ impl DialBackoff {
         let dials_first = shared.node < peer;
         let first = shared.limits.backoff_min..=shared.limits.backoff_max;
         Self {
-            backoff: Backoff::new(if dials_first { first } else { LARGER_ID_BACKOFF }),
+            backoff: Backoff::new(if dials_first { first } else { LARGER_NODE_ID_DIAL_BACKOFF }),
             dials_first,
             hurry: true,
         }

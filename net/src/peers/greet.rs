@@ -69,12 +69,12 @@ pub(super) struct RemotePeer {
 }
 
 impl RemotePeer {
-    pub(super) fn is_extended(self) -> bool {
+    pub(super) fn supports_extended_hello(self) -> bool {
         self.alpn == Alpn::Peer
     }
 
-    fn hello(self, shared: &PeerTransportState, connection: &Connection) -> Bytes {
-        if self.is_extended() {
+    fn build_outgoing_hello(self, shared: &PeerTransportState, connection: &Connection) -> Bytes {
+        if self.supports_extended_hello() {
             shared.handler.extended_hello(self.node, connection.remote_address())
         } else {
             shared.handler.hello(self.node)
@@ -91,7 +91,7 @@ pub(super) async fn greet_as_dialler(
     presented: CertificateDer<'static>,
 ) -> Result<EstablishedPeerConnection, PeerHelloError> {
     let (mut send, mut frames, hello) = exchange_hellos(shared, remote, address, &connection).await?;
-    if remote.is_extended() {
+    if remote.supports_extended_hello() {
         let Frame { payload: refusal, .. } = frames.next().await?;
         if !refusal.is_empty() {
             return Err(PeerHelloError::RefusedByPeer(stream::format_close_reason(&refusal)));
@@ -117,9 +117,9 @@ pub(super) async fn exchange_hellos(
     connection: &Connection,
 ) -> Result<(SendStream, FrameReader, Bytes), PeerHelloError> {
     let (mut send, recv) = connection.open_bi().await?;
-    let ours = match remote.is_extended() {
-        true => shared.handler.calling_hello(remote.node, connection.remote_address()),
-        false => remote.hello(shared, connection),
+    let ours = match remote.supports_extended_hello() {
+        true => shared.handler.hello_when_dialling(remote.node, connection.remote_address()),
+        false => remote.build_outgoing_hello(shared, connection),
     };
     write_frame(&mut send, HELLO, ours).await?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX);
@@ -140,13 +140,13 @@ pub(super) async fn greet_as_acceptor(
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, PEER_HELLO_BYTES_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
     // Build our hello before the check: what the handler learns from the peer's hello must not change the one that we send.
-    let ours = remote.hello(shared, &connection);
+    let ours = remote.build_outgoing_hello(shared, &connection);
     let refusal = check_hello(shared, remote.node, &hello, &connection, None).err();
-    if let Some(why) = refusal.clone().filter(|_| !remote.is_extended()) {
+    if let Some(why) = refusal.clone().filter(|_| !remote.supports_extended_hello()) {
         return Err(refuse_greeting(&connection, why));
     }
     write_frame(&mut send, HELLO, ours).await?;
-    if remote.is_extended() {
+    if remote.supports_extended_hello() {
         // At least one byte, also where the handler gives no reason.
         let verdict = refusal.as_ref().map_or_else(Bytes::new, |why| format!("{why:1}").into());
         write_frame(&mut send, HELLO, verdict).await?;
@@ -190,7 +190,7 @@ fn refuse_greeting(connection: &Connection, why: String) -> PeerHelloError {
 }
 
 /// Runs a hello exchange with a timeout, and closes the connection if it fails.
-pub(super) async fn with_timeout<T>(
+pub(super) async fn run_hello_exchange_or_close<T>(
     limit: Duration,
     connection: Connection,
     greeting: impl Future<Output = Result<T, PeerHelloError>>,

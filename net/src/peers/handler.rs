@@ -58,23 +58,23 @@ pub trait PeerHandler: Send + Sync + 'static {
     }
 
     /// As [`extended_hello`](Self::extended_hello), on a connection that this node has dialled.
-    fn calling_hello(&self, peer: u64, addr: SocketAddr) -> Bytes {
+    fn hello_when_dialling(&self, peer: u64, addr: SocketAddr) -> Bytes {
         self.extended_hello(peer, addr)
     }
 
     /// Whether [`check_peer`](Self::check_peer) is to see the node at an address of [`Peers::seek`](super::Peers::seek) even if its
     /// id is connected from elsewhere. Must not block.
-    fn checks_every_address(&self) -> bool {
+    fn checks_all_discovery_addresses(&self) -> bool {
         false
     }
 
     /// Reports that a node of this cluster is at this address of [`Peers::seek`](super::Peers::seek), and that no other socket
     /// address of it is silent. Its hello, if there was one, has been checked. Must not block.
-    fn answered(&self, _address: &str) {}
+    fn on_discovery_address_answered(&self, _address: &str) {}
 
-    /// In place of [`answered`](Self::answered), if the node there has this node's id. No hello was exchanged, so it may be another
+    /// In place of [`on_discovery_address_answered`](Self::on_discovery_address_answered), if the node there has this node's id. No hello was exchanged, so it may be another
     /// process. Must not block.
-    fn answered_with_own_id(&self, _address: &str) {}
+    fn on_discovery_found_own_node_id(&self, _address: &str) {}
 
     /// Whether this node urgently needs peers. It then dials smaller ids without waiting for them to dial, and dials the
     /// addresses of [`Peers::seek`](super::Peers::seek) even while a peer is connected. Must not block.

@@ -37,7 +37,7 @@ pub(super) const RENEWAL_CLOSE_REASON: &str = "reconnecting with a new certifica
 const LOGGED_ERRORS_MAX: usize = 8;
 
 /// Accepted connections waiting for the link's task. It fills up only if a peer redials faster than the task takes them.
-pub(super) type Inbox = mpsc::Receiver<EstablishedPeerConnection>;
+pub(super) type PeerConnectionReceiver = mpsc::Receiver<EstablishedPeerConnection>;
 const PENDING_CONNECTIONS_MAX: usize = 4;
 
 /// The desired state of a link.
@@ -71,7 +71,7 @@ pub(crate) struct LinkToPeer {
 }
 
 impl LinkToPeer {
-    pub(super) fn new(peer: u64, target: LinkTarget, limits: &Limits) -> (Arc<Self>, Inbox) {
+    pub(super) fn new(peer: u64, target: LinkTarget, limits: &Limits) -> (Arc<Self>, PeerConnectionReceiver) {
         let (accepted, inbox) = mpsc::channel(PENDING_CONNECTIONS_MAX);
         let link = LinkToPeer {
             peer,
@@ -139,12 +139,12 @@ impl LinkToPeer {
     }
 
     /// Whether to log a connect or disconnect. Of consecutive short-lived connections, only the 1st, 2nd, 4th, 8th ...
-    fn should_log_change(&self) -> bool {
+    fn should_log_connect_or_disconnect(&self) -> bool {
         let brief = self.brief.load(Ordering::Relaxed);
         brief == 0 || brief.is_power_of_two()
     }
 
-    fn record_duration(&self, time: Duration) {
+    fn track_short_lived_connections(&self, time: Duration) {
         let brief = if time < SHORT_CONNECTION_DURATION {
             self.brief.load(Ordering::Relaxed).saturating_add(1)
         } else {
@@ -160,14 +160,14 @@ impl LinkToPeer {
         pace.as_mut().map(|pace| pace.pause_after_sending(Instant::now(), bytes))
     }
 
-    fn open(&self, connection: &Connection, process: PeerProcess) {
+    fn attach_connection(&self, connection: &Connection, process: PeerProcess) {
         self.urgent.open();
         self.log.open();
         *lock(&self.current) = Some((connection.clone(), process));
         lock(&self.failures).clear();
     }
 
-    fn close(&self) {
+    fn detach_connection(&self) {
         *lock(&self.current) = None;
         *lock(&self.log_pace) = None;
         self.urgent.close();
@@ -176,13 +176,17 @@ impl LinkToPeer {
 }
 
 /// Keeps one peer connected, reconnecting as needed, until the transport stops or the link is no longer wanted.
-pub(super) async fn run_peer_link(shared: Arc<PeerTransportState>, link: Arc<LinkToPeer>, mut inbox: Inbox) {
+pub(super) async fn run_peer_link(
+    shared: Arc<PeerTransportState>,
+    link: Arc<LinkToPeer>,
+    mut inbox: PeerConnectionReceiver,
+) {
     let (mut next, mut rivals, mut elsewhere) = (None, DuplicateNodeDetector::default(), None);
     let mut pauses = DialBackoff::new(&shared, link.peer);
     while !shared.tasks.is_stopping() {
         let established = match next.take() {
             Some(established) => Some(established),
-            None => connect(&shared, &link, &mut inbox, &mut pauses).await,
+            None => wait_for_peer_connection(&shared, &link, &mut inbox, &mut pauses).await,
         };
         let Some(established) = established else {
             if shared.remove_if_unused(&link, &inbox) {
@@ -209,10 +213,10 @@ pub(super) async fn run_peer_link(shared: Arc<PeerTransportState>, link: Arc<Lin
 }
 
 /// Waits for the next connection, dialled by either side. `None` if the node is not a peer or the transport is stopping.
-async fn connect(
+async fn wait_for_peer_connection(
     shared: &PeerTransportState,
     link: &LinkToPeer,
-    inbox: &mut Inbox,
+    inbox: &mut PeerConnectionReceiver,
     pauses: &mut DialBackoff,
 ) -> Option<EstablishedPeerConnection> {
     let mut target = link.target.subscribe();
@@ -227,7 +231,7 @@ async fn connect(
             established = dial::dial_until_connected(shared, link, &addresses, pauses), if dials => return Some(established),
             accepted = inbox.recv() => return accepted,
             _ = target.changed() => pauses.skip_next_backoff(),
-            () = shared.tasks.stopping() => {}
+            () = shared.tasks.wait_for_stop_signal() => {}
         }
     }
     None
@@ -239,7 +243,7 @@ fn log_unlisted_address(link: &LinkToPeer, from: SocketAddr, elsewhere: &mut Opt
     // A host name may resolve to any address, so only IP addresses are compared.
     let listed: Option<Vec<SocketAddr>> = addresses.iter().map(|address| address.parse().ok()).collect();
     if listed.is_some_and(|listed| has_peer_address_changed(&listed, from, elsewhere))
-        && link.should_log_change()
+        && link.should_log_connect_or_disconnect()
     {
         let listed = addresses.join(", ");
         tracing::info!(peer = link.peer, %from, listed, "a member connects from an address other than its configured one");
@@ -258,16 +262,16 @@ async fn serve_connection(
     shared: &Arc<PeerTransportState>,
     link: &Arc<LinkToPeer>,
     established: EstablishedPeerConnection,
-    inbox: &mut Inbox,
+    inbox: &mut PeerConnectionReceiver,
 ) -> Option<EstablishedPeerConnection> {
     let (peer, began, process) = (link.peer, Instant::now(), established.process());
     let EstablishedPeerConnection { connection, send, frames, hello, dialled_by_smaller_id, presented } =
         established;
     shared.counters.peer_connections.increment();
-    if link.should_log_change() {
+    if link.should_log_connect_or_disconnect() {
         tracing::info!(peer, addr = %process.addr, "peer connected");
     }
-    link.open(&connection, process.clone());
+    link.attach_connection(&connection, process.clone());
     // A renewal closes only established connections, so it missed one that was still in its handshake.
     if shared.trust.presented_certificate() != presented {
         stream::close(&connection, CloseCode::Done, RENEWAL_CLOSE_REASON);
@@ -302,15 +306,15 @@ async fn serve_connection(
         shared.counters.peer_replaced.increment();
         stream::close(&connection, CloseCode::Replaced, "replaced by a newer connection");
     }
-    link.close();
+    link.detach_connection();
     // Stop all readers before the next connection starts, so that no old frame is delivered after a new one.
     streams.shutdown().await;
     let reason =
         connection.close_reason().map(|error| stream::describe_connection_error(&error)).unwrap_or_default();
-    if link.should_log_change() {
+    if link.should_log_connect_or_disconnect() {
         tracing::info!(peer, reason, "peer disconnected");
     }
-    link.record_duration(began.elapsed());
+    link.track_short_lived_connections(began.elapsed());
     let _nothing_to_refuse = shared.handler.event(Event::Disconnected { peer });
     newer
 }
@@ -379,19 +383,21 @@ fn spawn_streams(
 ) -> Streams {
     let mut streams = Streams::new();
     let tasks = &shared.tasks;
-    streams.spawn(tasks.guard("urgent writer", write_urgent_stream(link.clone(), send)));
-    streams.spawn(
-        tasks.guard(
-            "urgent reader",
-            read_peer_frames(shared.clone(), link.peer, TrafficClass::Urgent, frames),
-        ),
-    );
-    streams.spawn(tasks.guard("log writer", write_log_stream(link.clone(), connection.clone())));
+    streams.spawn(tasks.with_panic_reporting("urgent writer", write_urgent_stream(link.clone(), send)));
+    streams.spawn(tasks.with_panic_reporting(
+        "urgent reader",
+        read_peer_frames(shared.clone(), link.peer, TrafficClass::Urgent, frames),
+    ));
     streams
-        .spawn(tasks.guard("log reader", accept_log_stream(shared.clone(), link.peer, connection.clone())));
-    streams.spawn(
-        tasks.guard("snapshot", snapshot::receive_snapshots(shared.clone(), link.peer, connection.clone())),
-    );
+        .spawn(tasks.with_panic_reporting("log writer", write_log_stream(link.clone(), connection.clone())));
+    streams.spawn(tasks.with_panic_reporting(
+        "log reader",
+        accept_log_stream(shared.clone(), link.peer, connection.clone()),
+    ));
+    streams.spawn(tasks.with_panic_reporting(
+        "snapshot",
+        snapshot::receive_snapshots(shared.clone(), link.peer, connection.clone()),
+    ));
     streams
 }
 

@@ -6,16 +6,16 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::PeerTransportState;
 use super::greet::EstablishedPeerConnection;
-use super::link::{self, Inbox, LinkTarget, LinkToPeer};
+use super::link::{self, LinkTarget, LinkToPeer, PeerConnectionReceiver};
 
 /// With this many links, a node refuses connections from further nodes that are not its peers.
 const PEER_LINKS_MAX: usize = 64;
 
 /// The links by node id. A link stays in the map while its task runs, so a peer has at most one.
 #[derive(Debug, Default)]
-pub(super) struct Links(RwLock<BTreeMap<u64, Arc<LinkToPeer>>>);
+pub(super) struct PeerLinksByNodeId(RwLock<BTreeMap<u64, Arc<LinkToPeer>>>);
 
-impl Links {
+impl PeerLinksByNodeId {
     pub(super) fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<LinkToPeer>>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
@@ -34,8 +34,8 @@ impl Links {
 }
 
 impl PeerTransportState {
-    /// See [`Peers::set`](super::Peers::set).
-    pub(super) fn set(self: &Arc<Self>, mut peers: BTreeMap<u64, Vec<Arc<str>>>) {
+    /// See [`Peers::set_peer_addresses`](super::Peers::set_peer_addresses).
+    pub(super) fn set_peer_addresses(self: &Arc<Self>, mut peers: BTreeMap<u64, Vec<Arc<str>>>) {
         peers.remove(&self.node);
         let mut links = self.links.write();
         for link in links.values().filter(|link| !peers.contains_key(&link.peer)) {
@@ -92,7 +92,7 @@ impl PeerTransportState {
     }
 
     /// Removes a disconnected link, unless it is needed again. Returns whether it was removed, in which case its task ends.
-    pub(super) fn remove_if_unused(&self, link: &LinkToPeer, inbox: &Inbox) -> bool {
+    pub(super) fn remove_if_unused(&self, link: &LinkToPeer, inbox: &PeerConnectionReceiver) -> bool {
         let mut links = self.links.write();
         if matches!(*link.target.borrow(), LinkTarget::Peer(_)) {
             return false;

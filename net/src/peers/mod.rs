@@ -46,7 +46,7 @@ use crate::tls::{self, TlsError};
 use crate::trust::{self, CertificateTrust};
 use crate::{frame, is_loopback};
 use link::LinkToPeer;
-use links::Links;
+use links::PeerLinksByNodeId;
 
 pub use handler::{Event, PeerHandler, PeerProcess, TrafficClass};
 pub use snapshot::{
@@ -138,7 +138,7 @@ impl Port {
     pub async fn bind(listen: SocketAddr, limits: &Limits, timeout: Duration) -> Result<Self, StartError> {
         let bound = BoundSocket::bind_with_retries(listen, limits.socket_buffer, timeout)
             .await
-            .and_then(BoundSocket::check_runtime);
+            .and_then(BoundSocket::check_runtime_has_timer_and_io);
         bound
             .map(|bound| Self { bound: Some(bound) })
             .map_err(|source| StartError::Bind { addr: listen, source })
@@ -177,7 +177,7 @@ pub(crate) struct PeerTransportState {
     local: bool,
     dial_config: Mutex<quinn::ClientConfig>,
     pub(crate) trust: CertificateTrust,
-    links: Links,
+    links: PeerLinksByNodeId,
     handler: Arc<dyn PeerHandler>,
     pub(crate) clients: Arc<dyn ClientService>,
     pub(crate) client_slots: Arc<Semaphore>,
@@ -258,19 +258,21 @@ impl Peers {
             endpoint,
             local,
             dial_config: Mutex::new(dial_config),
-            links: Links::default(),
+            links: PeerLinksByNodeId::default(),
             handler,
             clients,
             client_slots: Arc::new(Semaphore::new(limits.clients)),
             requests_credit: Arc::new(Semaphore::new(limits.all_requests_credit)),
             large_requests: Arc::new(Semaphore::new(limits.large_requests)),
-            windows_share: Arc::new(Semaphore::new(crate::window::window_budget(&limits))),
+            windows_share: Arc::new(Semaphore::new(crate::window::credit_budget_for_receive_windows(
+                &limits,
+            ))),
             counters: Counters::default(),
             tasks,
             limits,
         });
         shared.tasks.spawn("accept", accept::accept_task(shared.clone()));
-        shared.set(
+        shared.set_peer_addresses(
             config.peers.into_iter().map(|(peer, addr)| (peer, vec![addr.to_string().into()])).collect(),
         );
         Ok(Peers { shared })
@@ -354,7 +356,7 @@ impl Peers {
     /// resolved before each dial. Connections to remaining peers stay open, even if their addresses change, and connections to
     /// removed peers are closed. Never blocks, may be called from any thread.
     pub fn set(&self, peers: BTreeMap<u64, Vec<Arc<str>>>) {
-        self.shared.set(peers);
+        self.shared.set_peer_addresses(peers);
     }
 
     /// Dials these addresses to discover nodes, once a second while no peer is connected or [`PeerHandler::seeks_peers`] is true.
@@ -364,7 +366,7 @@ impl Peers {
     }
 
     /// As [`seek`](Self::seek), without the pause before the first dial.
-    pub fn seek_at_once(&self, addresses: Vec<Arc<str>>) {
+    pub fn seek_peers_without_delay(&self, addresses: Vec<Arc<str>>) {
         self.discover_peers_after(Duration::ZERO, addresses);
     }
 
@@ -468,7 +470,7 @@ impl Peers {
     }
 
     /// The [`counters`](Self::counters) of a node that has no network: all are 0.
-    pub fn no_counters() -> Vec<(&'static str, u64)> {
+    pub fn zeroed_counters() -> Vec<(&'static str, u64)> {
         let mut counters = Counters::default().named();
         counters.push(("net_datagrams_sent", 0));
         counters
@@ -479,7 +481,7 @@ impl Peers {
         self.shared.stop();
         let shared = self.shared.clone();
         let ended = async move {
-            shared.tasks.stopped().await;
+            shared.tasks.wait_for_all_tasks().await;
             shared.endpoint.wait_idle().await;
         };
         let ended = async move { tokio::time::timeout(SHUTDOWN_TIMEOUT, ended).await.is_ok() };

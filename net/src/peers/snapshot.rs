@@ -35,7 +35,7 @@ const QUEUED_CHUNKS_MAX: usize = 4;
 /// Largest announcement or reason, in bytes.
 const SNAPSHOT_CONTROL_FRAME_BYTES_MAX: usize = 64 * 1024;
 /// A snapshot this soon after another on the same connection is not rate limited: the log has outrun the first snapshot.
-const SNAPSHOT_REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+const UNTHROTTLED_SNAPSHOT_RESEND_WINDOW: Duration = Duration::from_secs(60);
 
 /// A snapshot that a peer would like to send.
 #[derive(Clone, Debug)]
@@ -155,8 +155,9 @@ pub(super) fn start_sending_snapshot(
     }
     let (shared, link) = (shared.clone(), link.clone());
     shared.clone().tasks.spawn("snapshot sender", async move {
-        let is_outrun = lock(&link.delivered)
-            .is_some_and(|(on, at)| on == connection.stable_id() && at.elapsed() < SNAPSHOT_REPEAT_INTERVAL);
+        let is_outrun = lock(&link.delivered).is_some_and(|(on, at)| {
+            on == connection.stable_id() && at.elapsed() < UNTHROTTLED_SNAPSHOT_RESEND_WINDOW
+        });
         let mut throttle = (!is_outrun).then(SnapshotThrottle::new);
         let sent =
             offer_and_send(&shared, &connection, announcement, body, throttle.as_mut(), &mut report).await;
@@ -288,7 +289,7 @@ pub(super) async fn receive_snapshots(
         let (offer, body) =
             match with_stall_timeout(shared.limits.snapshot_stall, read_offer(peer, recv)).await {
                 Ok(Ok(offered)) => offered,
-                Ok(Err(error)) if is_malformed(&error) => return Err(error),
+                Ok(Err(error)) if is_snapshot_offer_malformed(&error) => return Err(error),
                 Ok(Err(error)) => {
                     count_incomplete_offer(&shared, peer, &error);
                     continue;
@@ -315,7 +316,7 @@ pub(super) async fn receive_snapshots(
 }
 
 /// Whether the offer violates the protocol. A truncated offer does not: its sender gave up.
-fn is_malformed(error: &StreamError) -> bool {
+fn is_snapshot_offer_malformed(error: &StreamError) -> bool {
     match error {
         StreamError::Frame(error) => !matches!(error, FrameError::Truncated(_)),
         StreamError::Content(_) => true,
@@ -356,7 +357,7 @@ async fn receive_snapshot(
     let length = offer.length;
     let mut writing = SnapshotWriterHandle::start(shared, offer);
     let (offset, expects_pauses) =
-        with_stall_timeout(shared.limits.snapshot_verdict, writing.accepted()).await??;
+        with_stall_timeout(shared.limits.snapshot_verdict, writing.wait_for_accepted_offset()).await??;
     let stall = if expects_pauses { shared.limits.snapshot_verdict } else { shared.limits.snapshot_stall };
     if offset > length {
         return Err(SnapshotError::Refused(format!("offset {offset} of {length} bytes")));
@@ -426,7 +427,7 @@ impl SnapshotWriterHandle {
     }
 
     /// The resume offset, and [`SnapshotWriter::expects_pauses`].
-    async fn accepted(&mut self) -> Result<(u64, bool), SnapshotError> {
+    async fn wait_for_accepted_offset(&mut self) -> Result<(u64, bool), SnapshotError> {
         match self.accepted.take() {
             Some(accepted) => match accepted.await {
                 Ok(accepted) => Ok(accepted),

@@ -23,7 +23,7 @@ const LOG_RATE_LIMIT_DURATION_MAX: Duration = Duration::from_secs(30);
 /// A rate limit that caused no pause for this long is lifted: the member has caught up, and commits may depend on it.
 const IDLE_RATE_LIMIT_EXPIRY: Duration = Duration::from_secs(3);
 /// The most lost time that is made up for: timers fire about this late.
-const TIMER_SLACK: Duration = Duration::from_millis(4);
+const PACING_CATCH_UP_MAX: Duration = Duration::from_millis(4);
 
 /// A temporary rate limit, in bytes per second.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,7 @@ impl RateLimit {
 
     /// Records that the stream accepted `bytes` by `now`. Returns the pause before the next write.
     pub(super) fn pause_after_sending(&mut self, now: Instant, bytes: u64) -> Duration {
-        let lost = (now - self.next).saturating_sub(TIMER_SLACK);
+        let lost = (now - self.next).saturating_sub(PACING_CATCH_UP_MAX);
         self.next = self.until.min(self.next + lost + Duration::from_secs_f64(bytes as f64 / self.rate));
         if self.next > now {
             self.held = self.next;

@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// The longest extra delay of a datagram that is held back for reordering.
-const DATAGRAM_HOLD_TIME_MAX: Duration = Duration::from_millis(20);
+const DATAGRAM_REORDER_DELAY_MAX: Duration = Duration::from_millis(20);
 
 /// The network faults injected in one direction. The default forwards every datagram immediately.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -74,13 +74,13 @@ impl AddAssign for DatagramCounts {
 
 /// The delays after which a datagram and its duplicate are sent; `None`: not sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct DatagramDelivery {
+pub(super) struct DatagramSendDelays {
     pub(super) first: Option<Duration>,
     pub(super) copy: Option<Duration>,
 }
 
 #[derive(Debug)]
-pub(super) struct OneWayLink {
+pub(super) struct OneWayFaultInjector {
     state: Mutex<(LinkFaults, FaultRng)>,
     counters: DatagramCounters,
 }
@@ -101,7 +101,7 @@ fn increment_counter(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-impl OneWayLink {
+impl OneWayFaultInjector {
     /// A direction without faults, whose generator is seeded with `seed`.
     pub(super) fn new(seed: u64) -> Self {
         Self {
@@ -115,16 +115,16 @@ impl OneWayLink {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn set(&self, weather: LinkFaults) {
+    pub(super) fn set_faults(&self, weather: LinkFaults) {
         self.state().0 = weather;
     }
 
-    pub(super) fn weather(&self) -> LinkFaults {
+    pub(super) fn faults(&self) -> LinkFaults {
         self.state().0
     }
 
     /// Draws and counts the faults for a datagram that has just arrived.
-    pub(super) fn draw_delivery(&self) -> DatagramDelivery {
+    pub(super) fn draw_delivery(&self) -> DatagramSendDelays {
         let (delivery, decision) = {
             let (weather, rng) = &mut *self.state();
             draw_datagram_faults(weather, rng)
@@ -146,7 +146,7 @@ impl OneWayLink {
     }
 
     /// Counts a successful or failed send.
-    pub(super) fn sent(&self, sent: bool) {
+    pub(super) fn count_send_result(&self, sent: bool) {
         increment_counter(if sent { &self.counters.went } else { &self.counters.overflowed });
     }
 
@@ -172,19 +172,19 @@ enum FaultDecision {
     Passed { held: bool },
 }
 
-fn draw_datagram_faults(weather: &LinkFaults, rng: &mut FaultRng) -> (DatagramDelivery, FaultDecision) {
+fn draw_datagram_faults(weather: &LinkFaults, rng: &mut FaultRng) -> (DatagramSendDelays, FaultDecision) {
     if weather.cut {
-        return (DatagramDelivery::default(), FaultDecision::Cut);
+        return (DatagramSendDelays::default(), FaultDecision::Cut);
     }
     if rng.chance_per_mille(weather.lost_per_mille) {
-        return (DatagramDelivery::default(), FaultDecision::Lost);
+        return (DatagramSendDelays::default(), FaultDecision::Lost);
     }
     let held = rng.chance_per_mille(weather.held_per_mille);
-    let upstream = if held { rng.up_to(DATAGRAM_HOLD_TIME_MAX) } else { Duration::ZERO };
+    let upstream = if held { rng.up_to(DATAGRAM_REORDER_DELAY_MAX) } else { Duration::ZERO };
     let first = weather.delay + rng.up_to(weather.jitter) + upstream;
     let doubled = rng.chance_per_mille(weather.doubled_per_mille);
-    let copy = doubled.then(|| weather.delay + rng.up_to(weather.jitter.max(DATAGRAM_HOLD_TIME_MAX)));
-    (DatagramDelivery { first: Some(first), copy }, FaultDecision::Passed { held })
+    let copy = doubled.then(|| weather.delay + rng.up_to(weather.jitter.max(DATAGRAM_REORDER_DELAY_MAX)));
+    (DatagramSendDelays { first: Some(first), copy }, FaultDecision::Passed { held })
 }
 
 /// The SplitMix64 generator: deterministic for a given seed.
@@ -218,9 +218,9 @@ impl FaultRng {
 mod tests {
     use super::*;
 
-    fn deliveries(weather: LinkFaults, seed: u64) -> (Vec<DatagramDelivery>, DatagramCounts) {
-        let link = OneWayLink::new(seed);
-        link.set(weather);
+    fn deliveries(weather: LinkFaults, seed: u64) -> (Vec<DatagramSendDelays>, DatagramCounts) {
+        let link = OneWayFaultInjector::new(seed);
+        link.set_faults(weather);
         ((0..10_000).map(|_| link.draw_delivery()).collect(), link.counts())
     }
 
@@ -230,7 +230,7 @@ mod tests {
         assert!(
             deliveries
                 .iter()
-                .all(|delivery| *delivery == DatagramDelivery { first: Some(Duration::ZERO), copy: None })
+                .all(|delivery| *delivery == DatagramSendDelays { first: Some(Duration::ZERO), copy: None })
         );
         assert_eq!(counts, DatagramCounts { came: 10_000, ..DatagramCounts::default() });
     }
@@ -238,7 +238,7 @@ mod tests {
     #[test]
     fn a_partitioned_relay_drops_every_datagram() {
         let (deliveries, counts) = deliveries(LinkFaults::CUT, 1);
-        assert!(deliveries.iter().all(|delivery| *delivery == DatagramDelivery::default()));
+        assert!(deliveries.iter().all(|delivery| *delivery == DatagramSendDelays::default()));
         assert_eq!(counts.cut, 10_000);
     }
 
@@ -275,7 +275,7 @@ mod tests {
     #[test]
     fn the_same_seed_gives_the_same_relay_faults() {
         let weather =
-            LinkFaults { lost_per_mille: 500, jitter: DATAGRAM_HOLD_TIME_MAX, ..LinkFaults::default() };
+            LinkFaults { lost_per_mille: 500, jitter: DATAGRAM_REORDER_DELAY_MAX, ..LinkFaults::default() };
         assert_eq!(deliveries(weather, 4), deliveries(weather, 4));
         assert_ne!(deliveries(weather, 4), deliveries(weather, 5));
     }

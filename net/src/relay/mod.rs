@@ -25,7 +25,7 @@ use std::time::Instant;
 use tokio::net::UdpSocket;
 use tokio::task::{JoinHandle, JoinSet};
 
-use link::OneWayLink;
+use link::OneWayFaultInjector;
 use queue::DelayQueue;
 use route::RelayRoutes;
 
@@ -84,7 +84,7 @@ impl Relay {
 
     /// Sets the faults towards the target. Datagrams in flight still arrive.
     pub fn set_faults_to_target(&self, weather: LinkFaults) {
-        self.routes.default_route().there.set(weather);
+        self.routes.default_route().there.set_faults(weather);
     }
 
     /// The released name of [`Self::set_faults_to_target`].
@@ -95,7 +95,7 @@ impl Relay {
 
     /// Sets the faults from the target back to the sources.
     pub fn set_faults_from_target(&self, weather: LinkFaults) {
-        self.routes.default_route().back.set(weather);
+        self.routes.default_route().back.set_faults(weather);
     }
 
     /// The released name of [`Self::set_faults_from_target`].
@@ -106,9 +106,9 @@ impl Relay {
 
     /// Sets the faults of one source, towards the target and back. The default settings no longer apply to that source.
     pub fn set_faults_for_source(&self, source: SocketAddr, there: LinkFaults, back: LinkFaults) {
-        let route = self.routes.own_route(source);
-        route.there.set(there);
-        route.back.set(back);
+        let route = self.routes.get_or_create_source_route(source);
+        route.there.set_faults(there);
+        route.back.set_faults(back);
     }
 
     /// The released name of [`Self::set_faults_for_source`].
@@ -118,13 +118,19 @@ impl Relay {
     }
 
     /// The default fault settings, towards the target and back.
+    pub fn default_faults(&self) -> (LinkFaults, LinkFaults) {
+        self.routes.default_route().faults()
+    }
+
+    /// The released name of [`Self::default_faults`].
+    #[doc(hidden)]
     pub fn weather(&self) -> (LinkFaults, LinkFaults) {
-        self.routes.default_route().weather()
+        self.default_faults()
     }
 
     /// The fault settings in effect for one source, towards the target and back.
     pub fn faults_for_source(&self, source: SocketAddr) -> (LinkFaults, LinkFaults) {
-        self.routes.of(source).weather()
+        self.routes.route_for_source(source).faults()
     }
 
     /// The released name of [`Self::faults_for_source`].
@@ -164,12 +170,12 @@ struct RelayTask {
     target: SocketAddr,
     routes: Arc<RelayRoutes>,
     queue: DelayQueue,
-    sources: BTreeMap<SocketAddr, RelayedSender>,
+    sources: BTreeMap<SocketAddr, RelaySourceState>,
     /// The return-path tasks and the delay queue's task, aborted on drop.
     tasks: JoinSet<()>,
 }
 
-struct RelayedSender {
+struct RelaySourceState {
     /// The socket from which this source's datagrams are sent to the target.
     upstream: Arc<UdpSocket>,
     heard: Instant,
@@ -185,7 +191,13 @@ impl RelayTask {
             let Ok((length, from)) = self.front.recv_from(&mut buffer).await else { continue };
             let Some(datagram) = buffer.get(..length) else { continue };
             let Ok(upstream) = self.upstream_socket(from).await else { continue };
-            forward_datagram(&self.routes.of(from).there, &self.queue, &upstream, self.target, datagram);
+            forward_datagram(
+                &self.routes.route_for_source(from).there,
+                &self.queue,
+                &upstream,
+                self.target,
+                datagram,
+            );
         }
     }
 
@@ -211,7 +223,7 @@ impl RelayTask {
         };
         let returning = self.tasks.spawn(back.run());
         self.sources
-            .insert(from, RelayedSender { upstream: upstream.clone(), heard: Instant::now(), returning });
+            .insert(from, RelaySourceState { upstream: upstream.clone(), heard: Instant::now(), returning });
         Ok(upstream)
     }
 
@@ -247,7 +259,7 @@ impl RelayReturnPath {
                 && let Some(datagram) = buffer.get(..length)
             {
                 forward_datagram(
-                    &self.routes.of(self.source).back,
+                    &self.routes.route_for_source(self.source).back,
                     &self.queue,
                     &self.front,
                     self.source,
@@ -260,7 +272,7 @@ impl RelayReturnPath {
 
 /// Forwards, delays, duplicates or drops a datagram, as drawn by `link`.
 fn forward_datagram(
-    link: &Arc<OneWayLink>,
+    link: &Arc<OneWayFaultInjector>,
     queue: &DelayQueue,
     through: &Arc<UdpSocket>,
     to: SocketAddr,
@@ -269,9 +281,9 @@ fn forward_datagram(
     let delivery = link.draw_delivery();
     for after in [delivery.first, delivery.copy].into_iter().flatten() {
         if after.is_zero() {
-            link.sent(through.try_send_to(datagram, to).is_ok());
+            link.count_send_result(through.try_send_to(datagram, to).is_ok());
         } else if !queue.push(after, link, through, to, datagram) {
-            link.sent(false);
+            link.count_send_result(false);
         }
     }
 }

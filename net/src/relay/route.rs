@@ -4,23 +4,26 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::link::{DatagramCounts, LinkFaults, OneWayLink};
+use super::link::{DatagramCounts, LinkFaults, OneWayFaultInjector};
 
 /// Both directions between sources and the target.
 #[derive(Clone, Debug)]
-pub(super) struct RelayRoute {
-    pub(super) there: Arc<OneWayLink>,
-    pub(super) back: Arc<OneWayLink>,
+pub(super) struct TwoWayFaultInjector {
+    pub(super) there: Arc<OneWayFaultInjector>,
+    pub(super) back: Arc<OneWayFaultInjector>,
 }
 
-impl RelayRoute {
+impl TwoWayFaultInjector {
     /// The two directions get different random sequences from one seed.
     fn new(seed: u64) -> Self {
-        Self { there: Arc::new(OneWayLink::new(seed)), back: Arc::new(OneWayLink::new(!seed)) }
+        Self {
+            there: Arc::new(OneWayFaultInjector::new(seed)),
+            back: Arc::new(OneWayFaultInjector::new(!seed)),
+        }
     }
 
-    pub(super) fn weather(&self) -> (LinkFaults, LinkFaults) {
-        (self.there.weather(), self.back.weather())
+    pub(super) fn faults(&self) -> (LinkFaults, LinkFaults) {
+        (self.there.faults(), self.back.faults())
     }
 }
 
@@ -28,33 +31,33 @@ impl RelayRoute {
 #[derive(Debug)]
 pub(super) struct RelayRoutes {
     seed: u64,
-    default_route: RelayRoute,
-    per_source: Mutex<BTreeMap<SocketAddr, RelayRoute>>,
+    default_route: TwoWayFaultInjector,
+    per_source: Mutex<BTreeMap<SocketAddr, TwoWayFaultInjector>>,
 }
 
 impl RelayRoutes {
     pub(super) fn new(seed: u64) -> Self {
-        Self { seed, default_route: RelayRoute::new(seed), per_source: Mutex::default() }
+        Self { seed, default_route: TwoWayFaultInjector::new(seed), per_source: Mutex::default() }
     }
 
-    fn lock_per_source(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, RelayRoute>> {
+    fn lock_per_source(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, TwoWayFaultInjector>> {
         // A panic elsewhere cannot leave the map inconsistent.
         self.per_source.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn default_route(&self) -> &RelayRoute {
+    pub(super) fn default_route(&self) -> &TwoWayFaultInjector {
         &self.default_route
     }
 
     /// The source's own road, created on first use.
-    pub(super) fn own_route(&self, source: SocketAddr) -> RelayRoute {
+    pub(super) fn get_or_create_source_route(&self, source: SocketAddr) -> TwoWayFaultInjector {
         let mut per_source = self.lock_per_source();
         let seed = self.seed.wrapping_add(1 + per_source.len() as u64);
-        per_source.entry(source).or_insert_with(|| RelayRoute::new(seed)).clone()
+        per_source.entry(source).or_insert_with(|| TwoWayFaultInjector::new(seed)).clone()
     }
 
     /// The road that a source's datagrams take.
-    pub(super) fn of(&self, source: SocketAddr) -> RelayRoute {
+    pub(super) fn route_for_source(&self, source: SocketAddr) -> TwoWayFaultInjector {
         self.lock_per_source().get(&source).unwrap_or(&self.default_route).clone()
     }
 

@@ -5,7 +5,9 @@ use super::operations::{TextOperation, TextRequest, TextResponse, history};
 use crate::check::ViolationKind::{
     self, Doubled, Lost, Miscompared, NeverSent, NoOrder, Reordered, StaleRead, TornRead,
 };
-use crate::check::{CheckCounts, SearchBudgetUse, Violations, check};
+use crate::check::{
+    LinearizabilityCheckCounts, UndecidedCheckTally, Violations, run_linearizability_checkers,
+};
 
 const LOG: &str = "log";
 const REGISTER: &str = "register";
@@ -99,7 +101,7 @@ fn with(mut ops: Vec<TextOperation>, more: TextOperation) -> Vec<TextOperation> 
 }
 
 fn kinds(findings: &Violations) -> Vec<(&'static str, u64)> {
-    findings.kinds().collect()
+    findings.counts_by_kind_name().collect()
 }
 
 fn counts(expected: &[(ViolationKind, u64)]) -> Vec<(&'static str, u64)> {
@@ -107,17 +109,17 @@ fn counts(expected: &[(ViolationKind, u64)]) -> Vec<(&'static str, u64)> {
     for (kind, count) in expected {
         (0..*count).for_each(|_| findings.note(*kind, String::new));
     }
-    findings.kinds().collect()
+    findings.counts_by_kind_name().collect()
 }
 
 /// Checks the order checker's findings, and whether the witness and search checkers find anything.
 #[track_caller]
 fn assert_findings(ops: &[TextOperation], order: &[(ViolationKind, u64)], witness: bool, search: bool) {
-    let verdict = check(&history(ops));
+    let verdict = run_linearizability_checkers(&history(ops));
     assert_eq!(kinds(&verdict.order), counts(order), "{verdict}");
     assert_eq!(!verdict.witness.is_clean(), witness, "{verdict}");
     assert_eq!(kinds(&verdict.search), counts(if search { &[(NoOrder, 1)] } else { &[] }), "{verdict}");
-    assert_eq!((verdict.checks.unknown(), verdict.checks.ordered), (0, 1), "{verdict}");
+    assert_eq!((verdict.checks.undecided_count(), verdict.checks.ordered), (0, 1), "{verdict}");
 }
 
 #[test]
@@ -254,10 +256,10 @@ fn put_versions_that_contradict_real_time_are_flagged() {
 fn without_a_final_read_stale_reads_are_still_found_by_witness_and_search() {
     let mut ops = log();
     ops.pop();
-    let verdict = check(&history(&ops));
+    let verdict = run_linearizability_checkers(&history(&ops));
     assert!(verdict.is_clean() && verdict.checks.ordered == 0, "{verdict}");
     ops.push(get(LOG, (63, 64), 9, (6, &[1, 2])));
-    let verdict = check(&history(&ops));
+    let verdict = run_linearizability_checkers(&history(&ops));
     assert_eq!((verdict.witness.count(StaleRead), verdict.search.count(NoOrder)), (1, 1), "{verdict}");
 }
 
@@ -279,7 +281,8 @@ fn impossible_compare_and_delete_results_are_flagged() {
         (remove((40, 50), true), true),
         (remove((40, 50), false), false),
     ] {
-        let verdict = check(&history(&[put(1, (0, 10), 3), put(2, (20, 30), 4), more.clone()]));
+        let verdict =
+            run_linearizability_checkers(&history(&[put(1, (0, 10), 3), put(2, (20, 30), 4), more.clone()]));
         let expected = if right { vec![] } else { counts(&[(Miscompared, 1)]) };
         assert_eq!(kinds(&verdict.witness), expected, "{more:?}\n{verdict}");
         assert_eq!(verdict.search.is_clean(), right, "{more:?}\n{verdict}");
@@ -289,13 +292,13 @@ fn impossible_compare_and_delete_results_are_flagged() {
 #[test]
 fn a_key_with_two_equal_appends_skips_the_order_checker_but_not_the_others() {
     let ops = [append(1, (0, 10), 5), append(1, (20, 30), 6), last(LOG, (6, &[1, 1]))];
-    let verdict = check(&history(&ops));
+    let verdict = run_linearizability_checkers(&history(&ops));
     assert!(
         verdict.is_clean() && (verdict.checks.ordered, verdict.checks.answers.checks) == (0, 3),
         "{verdict}"
     );
     let ops = [append(1, (0, 10), 5), append(1, (20, 30), 6), last(LOG, (6, &[1]))];
-    let verdict = check(&history(&ops));
+    let verdict = run_linearizability_checkers(&history(&ops));
     assert!(!verdict.witness.is_clean() && !verdict.search.is_clean(), "{verdict}");
 }
 
@@ -308,8 +311,8 @@ fn a_search_that_exceeds_its_budget_is_unknown_and_fails_the_verdict() {
     let strange =
         text_operation(LOG, 99, TextRequest::Get, (10, 11), 0, TextResponse::Found(0, "z".repeat(4_000)));
     ops.push(strange);
-    let verdict = check(&history(&ops));
-    assert_eq!(verdict.checks.windows, SearchBudgetUse { checks: 1, unknown: 1 }, "{verdict}");
+    let verdict = run_linearizability_checkers(&history(&ops));
+    assert_eq!(verdict.checks.windows, UndecidedCheckTally { checks: 1, unknown: 1 }, "{verdict}");
     assert!(
         verdict.is_clean() && !verdict.passed() && verdict.to_string().contains("of a kind is unknown"),
         "{verdict}"
@@ -328,20 +331,20 @@ fn each_response_that_the_witness_cannot_check_counts_as_unknown() {
     ops.extend((2..=4).map(|number| {
         append(number, (20 * u64::from(number), 20 * u64::from(number) + 10), 100 + u64::from(number))
     }));
-    let verdict = check(&history(&ops));
-    assert_eq!(verdict.checks.answers, SearchBudgetUse { checks: 4, unknown: 3 }, "{verdict}");
+    let verdict = run_linearizability_checkers(&history(&ops));
+    assert_eq!(verdict.checks.answers, UndecidedCheckTally { checks: 4, unknown: 3 }, "{verdict}");
 }
 
 #[test]
 fn many_passed_checks_of_one_checker_do_not_hide_unknown_results_of_another() {
-    let budget = |checks, unknown| SearchBudgetUse { checks, unknown };
+    let budget = |checks, unknown| UndecidedCheckTally { checks, unknown };
     for (answers, windows, too_many) in [
         (budget(1_000, 1), budget(1_000, 1), false),
         (budget(999, 1), budget(1_000_000, 0), true),
         (budget(1_000_000, 0), budget(999, 1), true),
         (budget(0, 0), budget(0, 0), false),
     ] {
-        let checks = CheckCounts { ordered: 1_000_000, answers, windows };
-        assert_eq!(checks.too_many_unknown(), too_many, "{checks:?}");
+        let checks = LinearizabilityCheckCounts { ordered: 1_000_000, answers, windows };
+        assert_eq!(checks.has_too_many_undecided(), too_many, "{checks:?}");
     }
 }

@@ -3,7 +3,7 @@
 
 use super::operations::{TextOperation, TextRequest, TextResponse, history};
 use super::world::{HistoryRng, HistoryShape, SHAPE, run};
-use crate::check::{CheckCounts, check};
+use crate::check::{LinearizabilityCheckCounts, run_linearizability_checkers};
 
 const SEEDS: u64 = 40;
 
@@ -22,14 +22,14 @@ fn generated_linearizable_histories_are_never_flagged() {
         HistoryShape { last: false, clients: 3, ..SHAPE },
     ];
     for (number, shape) in shapes.into_iter().enumerate() {
-        let mut checks = CheckCounts::default();
+        let mut checks = LinearizabilityCheckCounts::default();
         for seed in 0..40 {
-            let verdict = check(&history(&run(shape, seed)));
+            let verdict = run_linearizability_checkers(&history(&run(shape, seed)));
             assert!(verdict.is_clean(), "shape {number}, seed {seed}:\n{verdict}");
             checks += verdict.checks;
         }
         // Without the final value of an append-only key, indeterminate appends have too many possible positions.
-        assert!(!checks.too_many_unknown() || !shape.last, "shape {number}: {checks:?}");
+        assert!(!checks.has_too_many_undecided() || !shape.last, "shape {number}: {checks:?}");
     }
 }
 
@@ -47,7 +47,7 @@ fn check_injection_is_found(
             continue;
         }
         count += 1;
-        let verdict = check(&history(&ops));
+        let verdict = run_linearizability_checkers(&history(&ops));
         assert!(!order || !verdict.order.is_clean(), "seed {seed}: not seen by order\n{verdict}");
         assert!(!witness || !verdict.witness.is_clean(), "seed {seed}: not seen by witness\n{verdict}");
         assert!(!search || !verdict.search.is_clean(), "seed {seed}: not seen by search\n{verdict}");

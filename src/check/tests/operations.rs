@@ -1,6 +1,9 @@
 //! Operations with their values as text, so that tests can tamper with them, and their conversion to histories.
 
-use crate::check::{Call, Operation, OperationHistory, Outcome, Reply, ValueFingerprint};
+use crate::check::{
+    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, Operation, OperationHistory,
+    ValueFingerprint,
+};
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum TextRequest {
@@ -64,23 +67,28 @@ impl TextOperation {
     fn operation(&self, history: &mut OperationHistory) -> Operation {
         let of = |text: &str| ValueFingerprint::of(text.as_bytes());
         let call = match &self.request {
-            TextRequest::Put(value) => Call::Put(of(value)),
-            TextRequest::Append(value) => Call::Append(of(value)),
-            TextRequest::Compare(version, value) => Call::Compare { version: *version, value: of(value) },
-            TextRequest::Delete => Call::Delete,
-            TextRequest::Get => Call::Get,
+            TextRequest::Put(value) => HistoryOperationRequest::Put(of(value)),
+            TextRequest::Append(value) => HistoryOperationRequest::Append(of(value)),
+            TextRequest::Compare(version, value) => {
+                HistoryOperationRequest::Compare { version: *version, value: of(value) }
+            }
+            TextRequest::Delete => HistoryOperationRequest::Delete,
+            TextRequest::Get => HistoryOperationRequest::Get,
         };
-        let done = |reply| Outcome::Done { returned_ns: self.returned, index: self.index, reply };
+        let done =
+            |reply| HistoryOperationOutcome::Done { returned_ns: self.returned, index: self.index, reply };
         let outcome = match &self.response {
-            TextResponse::Unknown => Outcome::Unknown,
-            TextResponse::Refused => Outcome::Refused { returned_ns: self.returned },
-            TextResponse::Stored(version) => done(Reply::Stored { version: *version }),
-            TextResponse::Mismatch(current) => done(Reply::Mismatch { current: *current }),
-            TextResponse::Deleted(existed) => done(Reply::Deleted { existed: *existed }),
-            TextResponse::Absent => done(Reply::Absent),
-            TextResponse::Found(version, value) => done(Reply::Found { version: *version, value: of(value) }),
+            TextResponse::Unknown => HistoryOperationOutcome::Unknown,
+            TextResponse::Refused => HistoryOperationOutcome::Refused { returned_ns: self.returned },
+            TextResponse::Stored(version) => done(HistoryOperationReply::Stored { version: *version }),
+            TextResponse::Mismatch(current) => done(HistoryOperationReply::Mismatch { current: *current }),
+            TextResponse::Deleted(existed) => done(HistoryOperationReply::Deleted { existed: *existed }),
+            TextResponse::Absent => done(HistoryOperationReply::Absent),
+            TextResponse::Found(version, value) => {
+                done(HistoryOperationReply::Found { version: *version, value: of(value) })
+            }
         };
-        let (client, number, key) = (self.client, self.number, history.key(self.key.as_bytes()));
+        let (client, number, key) = (self.client, self.number, history.intern_key(self.key.as_bytes()));
         Operation { client, number, key, call, invoked_ns: self.invoked, outcome }
     }
 }
@@ -91,7 +99,7 @@ pub(super) fn history(ops: &[TextOperation]) -> OperationHistory {
         let operation = op.operation(&mut history);
         let position = history.push(operation);
         if op.is_last {
-            history.set_last(position, op.found().map_or(Vec::new(), |(_, value)| value.into()));
+            history.set_final_read(position, op.found().map_or(Vec::new(), |(_, value)| value.into()));
         }
     }
     history

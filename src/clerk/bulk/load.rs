@@ -16,7 +16,7 @@ const BULK_LOAD_TRANSACTION_BYTES_MAX: usize = VALUE_BYTES_MAX as usize;
 /// Bytes that a put takes in a transaction beyond its key and its value, at most.
 const PUT_OVERHEAD_BYTES: usize = 12;
 /// Short pairs are copied into blocks of this size.
-const BULK_LOAD_BLOCK_BYTES: usize = 64 << 10;
+const BULK_LOAD_COPY_BUFFER_BYTES: usize = 64 << 10;
 
 /// An item of a [bulk load](Clerk::load): a pair `(key, value)`, or a `Result` of one.
 pub trait Row {
@@ -212,7 +212,7 @@ impl BulkLoad {
 
     fn queue_pair(&mut self, key: &[u8], value: &[u8]) {
         if self.block.capacity() < key.len() + value.len() {
-            self.block = BytesMut::with_capacity(BULK_LOAD_BLOCK_BYTES.max(key.len() + value.len()));
+            self.block = BytesMut::with_capacity(BULK_LOAD_COPY_BUFFER_BYTES.max(key.len() + value.len()));
         }
         let pair = [key, value].map(|bytes| {
             self.block.extend_from_slice(bytes);
@@ -229,7 +229,7 @@ impl BulkLoad {
             if self.has_transactions {
                 self.commit_next().await?
             } else {
-                self.put_without_transaction().await?
+                self.store_queue_by_independent_puts().await?
             }
         }
         Ok(())
@@ -267,7 +267,7 @@ impl BulkLoad {
     }
 
     /// Stores the queue by independent puts, of which later ones may succeed after one has failed.
-    async fn put_without_transaction(&mut self) -> Result<()> {
+    async fn store_queue_by_independent_puts(&mut self) -> Result<()> {
         let Err(failure) = self.clerk.put_many(self.queue.clone()).await else {
             self.mark_stored(self.queue.len());
             return Ok(());

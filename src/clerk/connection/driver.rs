@@ -10,9 +10,9 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use super::flush::BatchFlushTasks;
-use super::inline::{self, InlineReplica};
+use super::inline::{self, CallerThreadReplica};
 use super::link::{ConnectionListener, Connector, LocalServer, SendOutcome, ServerLink};
-use super::shelf::{LentMapHandle, LentMapReader};
+use super::shelf::{LentMapReader, LentMapWithStartTime};
 use crate::clerk::fork::ForkDetector;
 use crate::clerk::machine::id_map::IdMap;
 use crate::clerk::machine::{
@@ -48,7 +48,7 @@ pub(in crate::clerk) struct ClientCore {
     stand_in: OnceLock<Box<Mutex<ClientDriverState>>>,
     pub(in crate::clerk) borrower: LentMapReader,
     /// The replica of a private map.
-    pub(in crate::clerk) replica: OnceLock<Weak<dyn InlineReplica>>,
+    pub(in crate::clerk) replica: OnceLock<Weak<dyn CallerThreadReplica>>,
 }
 
 /// The state machine, with its callers and connections.
@@ -107,10 +107,10 @@ impl ClientCore {
     /// Attaches the in-process node as the client's first server.
     pub(in crate::clerk) fn attach_local_node(
         self: &Arc<Self>,
-        local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>,
+        local: impl FnOnce(ConnectionEventForwarder) -> Arc<dyn LocalServer>,
     ) {
         let (shared, server, generation) = (Arc::downgrade(self), ServerId(0), 0);
-        let link = ServerLink::Local(local(LinkEvents { shared, server, generation }));
+        let link = ServerLink::Local(local(ConnectionEventForwarder { shared, server, generation }));
         self.apply_input(|state, now| state.on_connected(now, server, Connection { link, generation }));
     }
 
@@ -148,7 +148,7 @@ impl ClientCore {
         &self,
         reads: Reads,
         bound: Option<u64>,
-        read: impl FnOnce(&Arc<LentMapHandle>) -> Option<T>,
+        read: impl FnOnce(&Arc<LentMapWithStartTime>) -> Option<T>,
     ) -> Option<T> {
         self.borrower.read_if_fresh(reads, bound, || self.now(), read)
     }
@@ -173,7 +173,7 @@ impl ClientCore {
             sends.into_iter().for_each(|sending| self.send(sending));
             let mut state = self.lock();
             state.is_sending = false;
-            sends = state.take_unsent();
+            sends = state.take_requests_to_send();
         }
     }
 
@@ -199,7 +199,7 @@ impl ClientCore {
         let weak = Arc::downgrade(self);
         let connector = self.connector.clone();
         self.runtime.spawn(async move {
-            let events = LinkEvents { shared: weak.clone(), server, generation };
+            let events = ConnectionEventForwarder { shared: weak.clone(), server, generation };
             let link = connector.connect_by_name(&address, timeout, events).await;
             let Some(shared) = weak.upgrade() else { return };
             match link {
@@ -276,12 +276,13 @@ impl ClientCore {
 
     /// Ignores poisoning: the state machine changes in whole steps, so a panic elsewhere leaves it consistent.
     fn lock(&self) -> MutexGuard<'_, ClientDriverState> {
-        let state = if self.origin.is_forked() { self.forked_child_state() } else { &self.state };
+        let state =
+            if self.origin.is_forked() { self.shut_down_state_for_forked_child() } else { &self.state };
         state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[cold]
-    fn forked_child_state(&self) -> &Mutex<ClientDriverState> {
+    fn shut_down_state_for_forked_child(&self) -> &Mutex<ClientDriverState> {
         self.stand_in.get_or_init(|| {
             let machine =
                 ClientMachine::new(vec![ServerAddress::Local { alias: None }], UNRESOLVED_WRITES_MAX);
@@ -374,7 +375,7 @@ impl ClientDriverState {
             // Without a timer and connections, no caller would ever get a response.
             self.callers.clear();
         }
-        work.sends = self.take_unsent();
+        work.sends = self.take_requests_to_send();
         work.flusher = self.flushers.flusher_to_wake(&self.machine);
         let wake = self.machine.next_tick_at();
         work.rearm = match (wake, self.timer_at) {
@@ -389,7 +390,7 @@ impl ClientDriverState {
     }
 
     /// The requests that this thread is to pass on: none while another thread does.
-    fn take_unsent(&mut self) -> SmallVec<[PendingSend; 1]> {
+    fn take_requests_to_send(&mut self) -> SmallVec<[PendingSend; 1]> {
         if self.is_sending || self.unsent.is_empty() {
             return SmallVec::new();
         }
@@ -408,14 +409,14 @@ impl ClientDriverState {
 
     /// A server has sent its welcome.
     pub(in crate::clerk) fn on_connected(&mut self, now: Duration, server: ServerId, connection: Connection) {
-        self.identify_local_node(now);
+        self.poll_local_node_cluster_id(now);
         if self.links.len() <= server.0 {
             self.links.resize_with(server.0 + 1, || None);
         }
         if let ServerLink::Remote(place) = &connection.link {
             self.machine.on_welcome(server, place.welcome().node, place.welcome().timing);
         }
-        let info = connection.link.info();
+        let info = connection.link.cluster_info();
         if let Some(slot) = self.links.get_mut(server.0) {
             *slot = Some(connection);
         }
@@ -423,9 +424,9 @@ impl ClientDriverState {
     }
 
     /// The in-process node sends no notices, so the client polls its cluster id.
-    pub(in crate::clerk) fn identify_local_node(&mut self, now: Duration) {
+    pub(in crate::clerk) fn poll_local_node_cluster_id(&mut self, now: Duration) {
         if let Some(Connection { link: ServerLink::Local(node), .. }) = self.connection(ServerId(0)) {
-            let info = node.info();
+            let info = node.cluster_info();
             self.machine.on_server_info(now, ServerId(0), info);
         }
     }
@@ -435,8 +436,8 @@ impl ClientDriverState {
         if self.connection(server).is_some_and(|known| known.generation != generation) {
             return;
         }
-        if !response.confirms_session() || !self.machine.local_node_has_cluster_id() {
-            self.identify_local_node(now);
+        if !response.is_response_to_session_write() || !self.machine.local_node_has_cluster_id() {
+            self.poll_local_node_cluster_id(now);
         }
         self.machine.on_response(now, server, response);
     }
@@ -458,13 +459,13 @@ impl ClientDriverState {
 
 /// Passes a connection's events to the client.
 #[derive(Clone)]
-pub(crate) struct LinkEvents {
+pub(crate) struct ConnectionEventForwarder {
     shared: Weak<ClientCore>,
     server: ServerId,
     generation: u64,
 }
 
-impl LinkEvents {
+impl ConnectionEventForwarder {
     /// The in-process node has stopped, and has answered every request that it took.
     pub(crate) fn on_node_stopped(&self) {
         if let Some(shared) = self.shared.upgrade() {
@@ -487,7 +488,7 @@ impl LinkEvents {
     }
 }
 
-impl ConnectionListener for LinkEvents {
+impl ConnectionListener for ConnectionEventForwarder {
     fn on_response(&self, response: Result<Response, WireError>) {
         match response {
             Ok(response) => self.deliver_responses([response]),
@@ -504,7 +505,7 @@ impl ConnectionListener for LinkEvents {
             shared.apply_input(|state, now| {
                 // If the connection is not registered yet, `on_connected` reads the notice later.
                 let known = state.connection(self.server).filter(|known| known.generation == self.generation);
-                if let Some(info) = known.map(|known| known.link.info()) {
+                if let Some(info) = known.map(|known| known.link.cluster_info()) {
                     state.machine.on_server_info(now, self.server, info);
                 }
             });

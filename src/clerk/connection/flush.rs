@@ -38,7 +38,7 @@ impl Drop for BatchFlushTaskHandle {
 impl BatchFlushTasks {
     /// The task that must be woken for the open batch. Where the node's runtime has ended, the other task stands in.
     pub(super) fn flusher_to_wake(&mut self, machine: &ClientMachine) -> Option<Arc<Notify>> {
-        let is_in_process = machine.address(machine.unflushed_server()?).is_none();
+        let is_in_process = machine.address(machine.open_batch_destination()?).is_none();
         let [remote, in_process] = &mut self.0;
         let flusher = in_process.as_mut().filter(|_| is_in_process).or(remote.as_mut())?;
         (!std::mem::replace(&mut flusher.is_woken, true)).then(|| flusher.wake.clone())
@@ -83,7 +83,7 @@ impl BatchFlushTask {
 
     /// Sends the open batch, unless its size has changed, which is then updated. Returns whether nothing is left to send.
     fn flush_unless_grown(&self, state: &mut ClientDriverState, size: &mut usize) -> bool {
-        let before = std::mem::replace(size, state.machine.unflushed_writes());
+        let before = std::mem::replace(size, state.machine.open_batch_write_count());
         let is_done = *size == 0 || *size == before;
         if let Some(flusher) = state.flushers.0[self.route as usize].as_mut().filter(|_| is_done) {
             flusher.is_woken = false;

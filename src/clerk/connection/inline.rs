@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::panic::RefUnwindSafe;
 
 /// The replica of a private map.
-pub(crate) trait InlineReplica: Send + Sync + RefUnwindSafe {
+pub(crate) trait CallerThreadReplica: Send + Sync + RefUnwindSafe {
     /// Calls `submit`, which sends a request. If the replica is idle, it then serves that request on this thread.
     fn submit_and_serve(&self, submit: &mut dyn FnMut());
 }
@@ -19,13 +19,13 @@ thread_local! {
 /// Runs a blocking call. Only its first request may block the thread: a call with more of them sends them side by side.
 #[inline]
 pub(crate) fn with_blocking_allowed<T>(call: impl FnOnce() -> T) -> T {
-    struct RestoreOnDrop(bool);
-    impl Drop for RestoreOnDrop {
+    struct RestoreBlockingFlagOnDrop(bool);
+    impl Drop for RestoreBlockingFlagOnDrop {
         fn drop(&mut self) {
             MAY_BLOCK.set(self.0);
         }
     }
-    let _outer_call = RestoreOnDrop(MAY_BLOCK.replace(true));
+    let _outer_call = RestoreBlockingFlagOnDrop(MAY_BLOCK.replace(true));
     call()
 }
 

@@ -10,7 +10,7 @@ use tokio::sync::mpsc::UnboundedSender;
 
 use super::pool::{ConnectionPool, ConnectionSlot};
 use crate::clerk::fork::ForkDetector;
-use crate::clerk::machine::ServerInfo;
+use crate::clerk::machine::ServerClusterInfo;
 use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
@@ -41,7 +41,7 @@ pub(crate) trait ConnectionListener: Send + Sync + 'static {
     fn on_responses(&self, responses: Vec<Response>) {
         responses.into_iter().for_each(|response| self.on_response(Ok(response)));
     }
-    /// The server's cluster id has changed: [`ServerLink::info`] has the new one.
+    /// The server's cluster id has changed: [`ServerLink::cluster_info`] has the new one.
     fn on_cluster_info_changed(&self) {}
     fn on_closed(&self);
 }
@@ -51,8 +51,8 @@ pub(crate) trait LocalServer: Send + Sync {
     fn send(&self, request: Request) -> SendOutcome;
 
     /// The node's current cluster id and restore epoch.
-    fn info(&self) -> ServerInfo {
-        ServerInfo::default()
+    fn cluster_info(&self) -> ServerClusterInfo {
+        ServerClusterInfo::default()
     }
 
     /// Opens another connection to the node, whose responses go to `responses`.
@@ -77,10 +77,10 @@ impl ServerLink {
     }
 
     /// What the server last reported about its cluster.
-    pub(crate) fn info(&self) -> ServerInfo {
+    pub(crate) fn cluster_info(&self) -> ServerClusterInfo {
         match self {
-            Self::Local(node) => node.info(),
-            Self::Remote(slot) => slot.info(),
+            Self::Local(node) => node.cluster_info(),
+            Self::Remote(slot) => slot.cluster_info(),
         }
     }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use raftmap_net::{ClientConnection, ClientEndpoint, ConnectError, ReplyHandler, SendError};
 
 use super::link::{ConnectionListener, SendOutcome};
-use crate::clerk::machine::ServerInfo;
+use crate::clerk::machine::ServerClusterInfo;
 use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::client::{
     ClientHello, ReportedClusterId, Request, Response, ServerWelcome, decode_response, encode_request,
@@ -151,10 +151,10 @@ pub(crate) struct ConnectionSlot {
 
 impl ConnectionSlot {
     /// What the server last reported about its cluster.
-    pub(in crate::clerk) fn info(&self) -> ServerInfo {
+    pub(in crate::clerk) fn cluster_info(&self) -> ServerClusterInfo {
         let ServerWelcome { era, cluster, timing, .. } =
             lock(&self.shared.slots).notice.unwrap_or(self.shared.welcome);
-        ServerInfo { era: Some(era), cluster, is_since_0_4: timing.is_some() }
+        ServerClusterInfo { era: Some(era), cluster, is_since_0_4: timing.is_some() }
     }
 
     /// What the server said when the connection began.
@@ -174,7 +174,7 @@ impl ConnectionSlot {
         let takes_packs =
             welcome.cluster != ReportedClusterId::NotReported && length <= pack::PACKABLE_MESSAGE_BYTES_MAX;
         let mut packed = Vec::with_capacity(if takes_packs { length } else { 0 });
-        let sent = if takes_packs && pack::append_to_packed_frame(&request, &mut packed) {
+        let sent = if takes_packs && pack::try_encode_for_packed_frame(&request, &mut packed) {
             connection.send_packed(pack::PACKED_FRAME_PREFIX, &packed)
         } else {
             match encode_request(&request) {
@@ -256,7 +256,7 @@ impl ResponseRouter {
 
 impl ReplyHandler for ResponseRouter {
     fn reply(&mut self, payload: Bytes) {
-        if let Some(messages) = pack::split_messages(&payload) {
+        if let Some(messages) = pack::split_packed_frame(&payload) {
             let undecodable = |error: &WireError| tracing::warn!(%error, "cannot decode a response");
             let responses = messages
                 .filter_map(|message| message.and_then(decode_response).inspect_err(undecodable).ok());

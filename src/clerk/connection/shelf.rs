@@ -17,7 +17,7 @@ const READ_COUNTER_STRIPES: usize = 16;
 /// Holds a node's lent map.
 #[derive(Debug, Default)]
 pub(crate) struct LentMapCell {
-    loan: ArcSwapOption<LentMapHandle>,
+    loan: ArcSwapOption<LentMapWithStartTime>,
     is_closed: AtomicBool,
     reads: [ReadCounterStripe; READ_COUNTER_STRIPES],
 }
@@ -26,7 +26,7 @@ pub(crate) struct LentMapCell {
 impl RefUnwindSafe for LentMapCell {}
 
 #[derive(Debug)]
-pub(in crate::clerk) struct LentMapHandle {
+pub(in crate::clerk) struct LentMapWithStartTime {
     pub(in crate::clerk) lent: LentMap,
     pub(in crate::clerk) since: Instant,
 }
@@ -38,12 +38,12 @@ struct ReadCounterStripe(AtomicU64);
 impl LentMapCell {
     /// Replaces the lent map. `None` withdraws it.
     pub(crate) fn set_lent_map(&self, lent: Option<LentMap>) {
-        self.loan.store(lent.map(|lent| Arc::new(LentMapHandle { lent, since: Instant::now() })));
+        self.loan.store(lent.map(|lent| Arc::new(LentMapWithStartTime { lent, since: Instant::now() })));
     }
 
     /// Ends all loans, also one that the replica is about to make. Call it before the data directory is unlocked: another node
     /// may then acknowledge newer writes.
-    pub(crate) fn close(&self) {
+    pub(crate) fn end_all_loans(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
     }
 
@@ -122,7 +122,7 @@ impl LentMapReader {
         reads: Reads,
         bound: Option<u64>,
         now: impl FnOnce() -> Duration,
-        read: impl FnOnce(&Arc<LentMapHandle>) -> Option<T>,
+        read: impl FnOnce(&Arc<LentMapWithStartTime>) -> Option<T>,
     ) -> Option<T> {
         let (shelf, changes) = (self.shelf.get()?, self.cluster_changes()?);
         let confirmed = self.confirmed.load(Ordering::Acquire).checked_sub(1).map(Duration::from_nanos);

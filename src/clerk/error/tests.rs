@@ -107,7 +107,7 @@ async fn errors_with_a_source() -> Vec<Box<dyn AnyError>> {
         Box::new(raftmap_net::ConnectError::Socket { addr: address, source: refused() }),
         Box::new(raftmap_net::StartError::Limits(limits.validate().unwrap_err())),
         Box::new(raftmap_net::StartError::Bind { addr: address, source: io::ErrorKind::AddrInUse.into() }),
-        Box::new(crate::raft::ReadError::store(refused())),
+        Box::new(crate::raft::EvictedEntriesReadError::from_store_error(refused())),
         Box::new(Error::Connect(ConnectError::Identity(identity()))),
         Box::new(StartError::Identity(identity())),
         Box::new(StartError::Storage(open())),

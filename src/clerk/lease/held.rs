@@ -212,7 +212,7 @@ impl Drop for LeasedKeyGuard {
     fn drop(&mut self) {
         if self.stop_renewing() {
             // No caller waits, so the removal may take as long as it is of any use.
-            self.clerk = self.clerk.with_internal_deadline(self.keeper.ttl);
+            self.clerk = self.clerk.with_failover_deadline(self.keeper.ttl);
             drop(self.spawn_removal(&self.keeper.runtime));
         }
     }

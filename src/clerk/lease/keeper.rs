@@ -104,7 +104,7 @@ impl Clerk {
 
     /// Refuses a key that could be stored, but neither renewed nor released: those transactions name it twice.
     pub(super) fn check_renewable(&self, entry: &LeasedKey, ttl: Duration, limits: &Limits) -> Result<()> {
-        let mut renewal = self.mark_lease_if_private(entry.add_renewal(Transaction::new(), ttl));
+        let mut renewal = self.add_lease_mark_if_private_map(entry.add_renewal(Transaction::new(), ttl));
         renewal.prepend_prefix(&self.prefix);
         let Err(TransactionError::Length { length, limit }) = renewal.check(limits) else { return Ok(()) };
         Err(Error::TooLarge(format!(
@@ -190,7 +190,7 @@ impl Lease {
 }
 
 impl LeaseKeeper {
-    pub(in crate::clerk) fn release_all_count(&self) -> u64 {
+    pub(in crate::clerk) fn number_of_release_all_calls(&self) -> u64 {
         self.releases.load(Ordering::Relaxed)
     }
 
@@ -205,7 +205,7 @@ impl LeaseKeeper {
             condition.into_iter().fold(queue.join_transaction(value, self.ttl), Transaction::when),
             queue.clone(),
         );
-        self.store_and_renew(insert, move |version| queue.entry_at_version(version)).await
+        self.store_and_renew(insert, move |version| queue.contender_key_at_version(version)).await
     }
 
     /// Commits `insert`, and starts renewing the key that it stores. `entry` names that key, given the commit's version. `None`:
@@ -242,7 +242,7 @@ impl LeaseKeeper {
         let sent = clock::time_since_boot();
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
-            match clerk.commit(clerk.mark_lease_if_private(insert.clone())).await {
+            match clerk.commit(clerk.add_lease_mark_if_private_map(insert.clone())).await {
                 // If no server responds at all, the key expires.
                 Err(Error::Unknown(pending)) => break (clerk, pending.transacted(self.ttl).await?),
                 Err(error) if self.clerk.survives_cluster_change(&error) => {}
@@ -277,7 +277,7 @@ impl LeaseKeeper {
                 .iter()
                 .fold(Transaction::new(), |all, (entry, _)| entry.add_renewal(all, self.ttl));
             let sent = clock::time_since_boot();
-            match clerk.with_internal_deadline(self.ttl / 4).commit_renewal(touch).await {
+            match clerk.with_failover_deadline(self.ttl / 4).commit_renewal(touch).await {
                 Ok(Transacted::Done { .. }) => {
                     left.drain(..at_once).for_each(|(_, shared_validity)| {
                         shared_validity.extend_after_renewal(sent, self.ttl)

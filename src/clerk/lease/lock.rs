@@ -159,19 +159,19 @@ impl Lease {
         permits: u32,
         must_wait: &Notify,
     ) -> Result<Lock> {
-        let (queue, releases) = (LockWaitQueue::for_lock(name), self.keeper.release_all_count());
+        let (queue, releases) = (LockWaitQueue::for_lock(name), self.keeper.number_of_release_all_calls());
         // A free lock takes one round trip: the condition shows what otherwise a read of the queue must.
         match self.keeper.join_queue(&queue, value, Some(queue.free_permit_condition(permits))).await {
-            Ok(Some(held)) if held.is_valid() && self.keeper.release_all_count() == releases => {
+            Ok(Some(held)) if held.is_valid() && self.keeper.number_of_release_all_calls() == releases => {
                 return Ok(Lock { held, is_claim: false });
             }
             // Without the condition, a long value may still fit into a transaction.
             Ok(_) | Err(Error::TooLarge(_)) => {}
             Err(error) => return Err(error),
         }
-        while self.keeper.release_all_count() == releases {
+        while self.keeper.number_of_release_all_calls() == releases {
             let Some(held) = self.keeper.join_queue(&queue, value, None).await? else { continue };
-            if self.keeper.release_all_count() == releases
+            if self.keeper.number_of_release_all_calls() == releases
                 && held.wait_until_holder(&queue, permits, must_wait).await?
             {
                 return Ok(Lock { held, is_claim: false });
@@ -361,7 +361,7 @@ impl Clerk {
             other => return Err(unexpected_response(&other)),
         };
         let (next, mut entries) = (scan.next(&page), page.pairs);
-        entries.retain(|pair| queue.may_be_entry(pair));
+        entries.retain(|pair| queue.may_be_contender_key(pair));
         let own = entries.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
         // A key that was removed after the scan still counts, as in the page.
         let mut found = newest.ttls_of(&entries).await?.into_iter();

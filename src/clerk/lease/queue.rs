@@ -75,19 +75,23 @@ impl LockWaitQueue {
     }
 
     /// The key that [`join_transaction`](Self::join_transaction) inserted in the log entry at `version`.
-    pub fn entry_at_version(&self, version: u64) -> LeasedKey {
+    pub fn contender_key_at_version(&self, version: u64) -> LeasedKey {
         LeasedKey { key: self.key_with_suffix(&format!("{version:016x}000")), version }
     }
 
     /// Whether the pair's key is the one that [`join_transaction`](Self::join_transaction) would have given it. An item of an application's queue under
     /// the same name also matches, and differs only by having no TTL.
-    pub fn may_be_entry(&self, pair: &Pair) -> bool {
-        self.entry_at_version(pair.version).key == pair.key
+    pub fn may_be_contender_key(&self, pair: &Pair) -> bool {
+        self.contender_key_at_version(pair.version).key == pair.key
     }
 
     /// The scan of the queue up to and including `entry`.
     pub fn scan_up_to(&self, entry: &LeasedKey) -> Scan {
-        Scan { keys: entry.range_from(self.key_with_suffix("0000")), after: None, limit: SCAN_PAGE_PAIRS_MAX }
+        Scan {
+            keys: entry.range_from_start_through_key(self.key_with_suffix("0000")),
+            after: None,
+            limit: SCAN_PAGE_PAIRS_MAX,
+        }
     }
 }
 
@@ -114,7 +118,7 @@ impl LeasedKey {
         match found.pairs.get(ahead.saturating_sub(permits as usize)) {
             _ if is_there && ahead < permits as usize => LockContenderState::Holds,
             Some(first) if is_there || found.more => {
-                LockContenderState::Waits(self.range_from(first.key.clone()))
+                LockContenderState::Waits(self.range_from_start_through_key(first.key.clone()))
             }
             Some(_) | None => LockContenderState::Gone,
         }
@@ -122,10 +126,10 @@ impl LeasedKey {
 
     /// The range that contains only this key.
     pub fn single_key_range(&self) -> Keys {
-        self.range_from(self.key.clone())
+        self.range_from_start_through_key(self.key.clone())
     }
 
-    fn range_from(&self, start: Bytes) -> Keys {
+    fn range_from_start_through_key(&self, start: Bytes) -> Keys {
         Keys::Range { start, end: Some([&self.key[..], &[0]].concat().into()) }
     }
 }

@@ -25,7 +25,7 @@ pub struct Registration {
 /// The task removes the key when the sender is dropped.
 type KeeperTask = (oneshot::Sender<()>, JoinHandle<Result<()>>);
 
-struct RegisteredKey {
+struct RegistrationRenewer {
     clerk: Clerk,
     /// The key, with the version that this process wrote.
     entry: LeasedKey,
@@ -67,13 +67,13 @@ impl Clerk {
         let ((stored, storing), (kept, dropped)) = (oneshot::channel(), oneshot::channel());
         // The task also does the first put: otherwise the key of a cancelled caller would stay until it expires.
         let task = tokio::spawn(async move {
-            let put = clerk.mark_lease_if_private(Transaction::new().put_for(&key, &value, ttl));
+            let put = clerk.add_lease_mark_if_private_map(Transaction::new().put_for(&key, &value, ttl));
             let version = match clerk.commit_unconditional(put).await {
                 Ok((version, _)) => version,
                 Err(error) => return stored.send(Err(error)).or(Ok(())),
             };
             let _cancelled = stored.send(Ok(()));
-            RegisteredKey { clerk, entry: LeasedKey { key, version }, value, ttl }
+            RegistrationRenewer { clerk, entry: LeasedKey { key, version }, value, ttl }
                 .renew_until_dropped(dropped)
                 .await
         });
@@ -95,7 +95,7 @@ impl Registration {
     }
 }
 
-impl RegisteredKey {
+impl RegistrationRenewer {
     async fn renew_until_dropped(mut self, mut dropped: oneshot::Receiver<()>) -> Result<()> {
         let mut pause = self.ttl / 4;
         while tokio::time::timeout(pause, &mut dropped).await.is_err() {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::calls::{Call, CallKind, CallState, WritePayload};
+use super::calls::{CallKind, CallState, ClientCall, WritePayload};
 use super::servers::SERVER_SILENCE_TIMEOUT;
 use super::{CALLS_IN_FLIGHT_MAX, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::kv::{
@@ -80,19 +80,19 @@ impl WriteBatcher {
 
 impl ClientMachine {
     /// Sets whether concurrent writes share requests. If so, the driver must call [`flush_batch`](Self::flush_batch) soon whenever
-    /// [`unflushed_writes`](Self::unflushed_writes) is not 0.
+    /// [`open_batch_write_count`](Self::open_batch_write_count) is not 0.
     pub fn set_batching(&mut self, is_enabled: bool) {
         self.flush_batch();
         self.batches.is_enabled = is_enabled && !self.is_read_only;
     }
 
     /// The number of writes in the open batch.
-    pub fn unflushed_writes(&self) -> usize {
+    pub fn open_batch_write_count(&self) -> usize {
         self.batches.open.as_ref().map_or(0, |(head, _)| head.deadlines.len())
     }
 
     /// The server to which the open batch will go.
-    pub fn unflushed_server(&self) -> Option<ServerId> {
+    pub fn open_batch_destination(&self) -> Option<ServerId> {
         self.batches.open.as_ref().map(|(head, _)| head.server)
     }
 
@@ -116,12 +116,13 @@ impl ClientMachine {
         write: UnencodedWrite<'_>,
     ) -> Option<CallId> {
         let (now, server) = (self.now.max(now), self.servers.current());
-        let is_in_flight = |id| !self.calls.get(id).is_some_and(Call::is_parked);
+        let is_in_flight = |id| !self.calls.get(id).is_some_and(ClientCall::is_parked_with_unknown_outcome);
         let is_concurrent = now < self.batches.expects_several_until
             || self.numbers.highest_unresolved_call().is_some_and(is_in_flight);
-        let is_known = matches!(write, UnencodedWrite::Command(_)) || self.servers.is_since_0_4(server);
+        let is_known =
+            matches!(write, UnencodedWrite::Command(_)) || self.servers.supports_release_0_4_requests(server);
         let suits = is_known
-            && write.length() <= BATCHABLE_WRITE_BYTES_MAX
+            && write.payload_bytes_bound() <= BATCHABLE_WRITE_BYTES_MAX
             && deadline > now + SERVER_SILENCE_TIMEOUT;
         if !(self.batches.is_enabled && is_concurrent && suits && self.may_send_batch(server)) {
             return None;
@@ -140,7 +141,7 @@ impl ClientMachine {
         self.batches.is_timed =
             self.batches.is_timed && self.batches.writes > 0 || !self.needs_no_timer(deadline);
         self.batches.writes += 1;
-        if self.unflushed_writes() == WRITES_PER_BATCH_MAX {
+        if self.open_batch_write_count() == WRITES_PER_BATCH_MAX {
             self.flush_batch();
         }
         Some(id)
@@ -151,7 +152,7 @@ impl ClientMachine {
         self.calls.are_all_sent()
             && self.calls.len() + self.batches.writes < CALLS_IN_FLIGHT_MAX
             && self.servers.current_is_up()
-            && self.servers.is_since_0_3(server)
+            && self.servers.supports_release_0_3_requests(server)
             && !self.has_unknown_cluster_id(server)
     }
 
@@ -238,7 +239,7 @@ impl ClientMachine {
                 WriteOperation::Command(change) => WritePayload::Command(change.into()),
                 WriteOperation::Transaction(transaction) => WritePayload::Transaction(transaction.into()),
             };
-            let mut call = Call::new(CallKind::Write { number: Some(number), change }, deadline);
+            let mut call = ClientCall::new(CallKind::Write { number: Some(number), change }, deadline);
             call.is_bound = true;
             call.attempts.push(request);
             self.requests.insert(request, id);

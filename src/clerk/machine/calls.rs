@@ -7,8 +7,8 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 use smallvec::SmallVec;
 
+use super::cancellations::InDoubtWriteCancellation;
 use super::id_map::IdMap;
-use super::voids::WriteVoidingState;
 use super::{CallId, CallOutcome, NO_DEADLINE, ServerId};
 use crate::kv::RequestId;
 use crate::kv::{Command, SessionId, Transaction};
@@ -90,7 +90,7 @@ pub(super) enum CallState {
 }
 
 #[derive(Debug)]
-pub(super) struct Call {
+pub(super) struct ClientCall {
     pub(super) kind: CallKind,
     deadline: Duration,
     state: CallState,
@@ -102,8 +102,8 @@ pub(super) struct Call {
     pub(super) pauses: u32,
     /// How the call ends if its deadline passes before another attempt gets a response.
     pub(super) fallback: Option<CallOutcome>,
-    /// Set once a void is sent for the write.
-    pub(super) void: Option<Box<WriteVoidingState>>,
+    /// Set once a cancellation is sent for the write.
+    pub(super) cancellation: Option<Box<InDoubtWriteCancellation>>,
     /// The outcome of a parked write, if it has become known.
     pub(super) outcome: Option<Box<CallOutcome>>,
     /// The sequence number was already refused once as another client's. A second such refusal has a different cause.
@@ -116,7 +116,7 @@ pub(super) struct Call {
     is_urgent: bool,
 }
 
-impl Call {
+impl ClientCall {
     pub(super) fn new(kind: CallKind, deadline: Duration) -> Self {
         Self {
             kind,
@@ -126,7 +126,7 @@ impl Call {
             attempts: SmallVec::new(),
             pauses: 0,
             fallback: None,
-            void: None,
+            cancellation: None,
             outcome: None,
             renumbered: false,
             is_bound: false,
@@ -151,11 +151,11 @@ impl Call {
         self.deadline
     }
 
-    pub(super) fn is_parked(&self) -> bool {
+    pub(super) fn is_parked_with_unknown_outcome(&self) -> bool {
         matches!(self.state, CallState::Parked)
     }
 
-    pub(super) fn is_blocked(&self) -> bool {
+    pub(super) fn awaits_sequence_number(&self) -> bool {
         matches!(self.state, CallState::Blocked)
     }
 
@@ -228,7 +228,7 @@ impl Call {
 /// All calls, indexed by state and by timer.
 #[derive(Debug, Default)]
 pub(super) struct CallTable {
-    all: IdMap<CallId, Box<Call>>,
+    all: IdMap<CallId, Box<ClientCall>>,
     ready: BTreeSet<CallId>,
     /// Urgent calls sort first.
     blocked: BTreeSet<(Reverse<bool>, CallId)>,
@@ -240,24 +240,24 @@ impl CallTable {
         self.all.len()
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (CallId, &Call)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (CallId, &ClientCall)> {
         self.all.iter().map(|(id, call)| (id, &**call))
     }
 
-    pub(super) fn get(&self, id: CallId) -> Option<&Call> {
+    pub(super) fn get(&self, id: CallId) -> Option<&ClientCall> {
         self.all.get(&id).map(|call| &**call)
     }
 
-    pub(super) fn get_mut(&mut self, id: CallId) -> Option<&mut Call> {
+    pub(super) fn get_mut(&mut self, id: CallId) -> Option<&mut ClientCall> {
         self.all.get_mut(&id).map(|call| &mut **call)
     }
 
-    pub(super) fn insert(&mut self, id: CallId, call: Call) {
+    pub(super) fn insert(&mut self, id: CallId, call: ClientCall) {
         self.all.insert(id, Box::new(call));
         self.add_to_indexes(id);
     }
 
-    pub(super) fn remove(&mut self, id: CallId) -> Option<Box<Call>> {
+    pub(super) fn remove(&mut self, id: CallId) -> Option<Box<ClientCall>> {
         self.remove_from_indexes(id);
         self.all.remove(&id)
     }
@@ -270,7 +270,7 @@ impl CallTable {
         self.update_call(id, |call| call.deadline = deadline);
     }
 
-    fn update_call(&mut self, id: CallId, change: impl FnOnce(&mut Call)) {
+    fn update_call(&mut self, id: CallId, change: impl FnOnce(&mut ClientCall)) {
         self.remove_from_indexes(id);
         if let Some(call) = self.all.get_mut(&id) {
             change(call);
@@ -306,7 +306,7 @@ impl CallTable {
     }
 
     /// The first write that waits for a sequence number.
-    pub(super) fn first_blocked(&self) -> Option<CallId> {
+    pub(super) fn first_awaiting_sequence_number(&self) -> Option<CallId> {
         self.blocked.first().map(|(_, id)| *id)
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::calls::Call;
+use super::calls::ClientCall;
 use super::{CallId, CallOutcome, ClientMachine};
 use crate::wire::client::Refusal;
 
@@ -19,10 +19,13 @@ impl ClientMachine {
     /// Whether a caller waits for a write that may have been executed.
     pub fn has_writes_in_flight(&self) -> bool {
         self.batches.writes_in_flight() > 0
-            || self.calls.iter().any(|(_, call)| may_have_been_executed(call) && !call.is_parked())
+            || self
+                .calls
+                .iter()
+                .any(|(_, call)| may_have_been_executed(call) && !call.is_parked_with_unknown_outcome())
     }
 }
 
-fn may_have_been_executed(call: &Call) -> bool {
-    call.is_parked() || call.is_write_in_doubt()
+fn may_have_been_executed(call: &ClientCall) -> bool {
+    call.is_parked_with_unknown_outcome() || call.is_write_in_doubt()
 }

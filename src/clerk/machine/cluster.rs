@@ -19,7 +19,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::calls::{Call, CallKind, WritePayload};
+use super::calls::{CallKind, ClientCall, WritePayload};
 use super::{CallId, CallOutcome, ClientAction, ClientMachine, ConnectFailure, ConnectFailureKind, ServerId};
 use crate::kv::Command;
 use crate::wire::client::{ReportedClusterId, RequestBody, ResponseBody};
@@ -28,7 +28,7 @@ use crate::wire::members::Address;
 
 /// What a server reports about its cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ServerInfo {
+pub struct ServerClusterInfo {
     /// The restore epoch: how often the server's log was restored. `None`: the in-process node has no log.
     pub era: Option<u32>,
     /// The server's cluster id.
@@ -46,7 +46,7 @@ pub(super) struct CurrentCluster {
     /// `id` was given by the caller and never changes.
     is_pinned: bool,
     /// What the in-process node reported last.
-    own_node: Option<ServerInfo>,
+    own_node: Option<ServerClusterInfo>,
     /// The cluster has returned data or a session. Until then a cluster change mixes nothing, and is not counted.
     is_used: bool,
     changes: u64,
@@ -87,7 +87,7 @@ impl ClientMachine {
     }
 
     /// Handles what a connected server reports, in its welcome or later. A refused server gets [`ClientAction::Disconnect`].
-    pub fn on_server_info(&mut self, now: Duration, server: ServerId, info: ServerInfo) {
+    pub fn on_server_info(&mut self, now: Duration, server: ServerId, info: ServerClusterInfo) {
         self.flush_and_advance_time(now);
         if self.servers.address(server).is_none() && self.cluster.own_node.replace(info) == Some(info) {
             return;
@@ -111,7 +111,7 @@ impl ClientMachine {
         }
     }
 
-    fn judge_server_cluster(&self, server: ServerId, info: ServerInfo) -> ServerClusterVerdict {
+    fn judge_server_cluster(&self, server: ServerId, info: ServerClusterInfo) -> ServerClusterVerdict {
         let (ours, theirs) = (&self.cluster, info.cluster.id());
         if theirs.is_some() && theirs == ours.id {
             return ServerClusterVerdict::Accept;
@@ -160,23 +160,23 @@ impl ClientMachine {
         }
     }
 
-    fn accept_server(&mut self, server: ServerId, info: ServerInfo) {
+    fn accept_server(&mut self, server: ServerId, info: ServerClusterInfo) {
         self.is_refused_by_all = false;
         self.cluster.id = info.cluster.id().or(self.cluster.id);
         self.cluster.era = self.cluster.era.max(info.era.unwrap_or(0));
-        self.servers.set_cluster(server, info.cluster);
-        self.servers.set_since_0_4(server, info.is_since_0_4);
+        self.servers.set_reported_cluster_id(server, info.cluster);
+        self.servers.set_supports_release_0_4_requests(server, info.is_since_0_4);
         self.on_link_up(self.now, server);
     }
 
     fn disconnect(&mut self, server: ServerId) {
         self.outputs.push(ClientAction::Disconnect(server));
-        self.servers.set_refused(server);
+        self.servers.mark_rejected_for_wrong_cluster(server);
         self.mark_link_lost(server);
     }
 
     /// Leaves the cluster for that of `server`.
-    fn change_cluster(&mut self, server: ServerId, info: ServerInfo) {
+    fn change_cluster(&mut self, server: ServerId, info: ServerClusterInfo) {
         self.split_all_batches();
         for other in self.servers.connected_remote_servers().into_iter().filter(|other| *other != server) {
             self.disconnect(other);
@@ -220,7 +220,7 @@ impl ClientMachine {
             CallKind::Close(session) => *session = None,
             CallKind::Read { .. } | CallKind::NodeInfo(_) => {}
         }
-        if call.is_parked() {
+        if call.is_parked_with_unknown_outcome() {
             // `resume_unknown_call` ends it: a parked write without a sequence number counts as expired.
         } else if in_doubt {
             self.finish_call(id, CallOutcome::Expired);
@@ -234,9 +234,9 @@ impl ClientMachine {
         // A server of 0.2.0 that was empty at its welcome reports its restore epoch in the list of members.
         if let ResponseBody::Members(members) = answer
             && members.era > self.cluster.era
-            && self.servers.cluster(server) == ReportedClusterId::NotReported
+            && self.servers.reported_cluster_id(server) == ReportedClusterId::NotReported
         {
-            let info = ServerInfo { era: Some(members.era), ..ServerInfo::default() };
+            let info = ServerClusterInfo { era: Some(members.era), ..ServerClusterInfo::default() };
             self.on_server_info(self.now, server, info);
         }
         self.cluster.is_used |=
@@ -244,14 +244,14 @@ impl ClientMachine {
     }
 
     /// Records that the cluster has returned data.
-    pub(super) fn mark_cluster_used(&mut self) {
+    pub(super) fn mark_cluster_has_returned_data(&mut self) {
         self.cluster.is_used = true;
     }
 
     /// Whether this client has a cluster id and the remote server may yet turn out to have another one.
     pub(super) fn has_unknown_cluster_id(&self, server: ServerId) -> bool {
         self.cluster.id.is_some()
-            && self.servers.cluster(server) == ReportedClusterId::NoId
+            && self.servers.reported_cluster_id(server) == ReportedClusterId::NoId
             && self.servers.address(server).is_some()
     }
 }
@@ -269,7 +269,7 @@ pub(super) fn as_linearizable_read(ask: RequestBody) -> RequestBody {
 }
 
 /// Whether a write may depend on versions that were read in the old cluster.
-fn depends_on_versions(call: &Call) -> bool {
+fn depends_on_versions(call: &ClientCall) -> bool {
     let CallKind::Write { change, .. } = &call.kind else { return false };
     match change {
         WritePayload::Command(command) => matches!(command, Command::CompareAndPut { version: 1.., .. }),

@@ -102,8 +102,8 @@ impl LentMap {
     pub fn blocking_clone_for(&self, query: &Query) -> Self {
         let snapshot = if let Query::Snapshot(request) = query { request.id() } else { None };
         Self {
-            map: self.map.blocking_clone(),
-            snapshots: self.snapshots.blocking_clone_of(snapshot),
+            map: self.map.clone_allowing_blocking_reads(),
+            snapshots: self.snapshots.clone_one_for_blocking_reads(snapshot),
             ..*self
         }
     }
@@ -117,7 +117,7 @@ impl ClientMachine {
 
     /// Records that a caller has read a lent map at `index`, so that no later read sees less.
     pub fn record_lent_read(&mut self, index: Index) {
-        self.mark_cluster_used();
+        self.mark_cluster_has_returned_data();
         self.record_response_index(index);
     }
 }

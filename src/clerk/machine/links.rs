@@ -9,7 +9,7 @@ use crate::wire::client::Refusal;
 impl ClientMachine {
     /// The presumed leader. For a read that any member may serve, the first attempt goes to the nearest server.
     pub(super) fn choose_server(&self, id: CallId) -> ServerId {
-        let holder = self.calls.get(id).and_then(|call| self.holders.holder_for(&call.kind));
+        let holder = self.calls.get(id).and_then(|call| self.holders.server_holding_snapshot_for(&call.kind));
         if let Some(holder) = holder.filter(|holder| self.servers.is_up(*holder)) {
             return holder;
         }
@@ -103,7 +103,7 @@ impl ClientMachine {
             if let Some(call) = self.calls.get_mut(id)
                 && let Some(request) = call.attempts.last().copied()
             {
-                call.rule_out_attempt(request);
+                call.mark_attempt_never_executed(request);
                 self.requests.remove(&request);
             }
             self.calls.set_state(id, CallState::Ready);

@@ -54,8 +54,11 @@ impl ClientMachine {
         if !self.servers.any_is_up() {
             return;
         }
-        self.member_refresh.in_flight =
-            Some(self.start_request(self.now, self.now + MEMBER_REFRESH_TIMEOUT, RequestBody::Members));
+        self.member_refresh.in_flight = Some(self.start_cluster_info_or_admin_call(
+            self.now,
+            self.now + MEMBER_REFRESH_TIMEOUT,
+            RequestBody::Members,
+        ));
     }
 
     /// Cancels the refresh in flight, for which no caller waits.

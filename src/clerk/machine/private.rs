@@ -36,12 +36,13 @@ impl ClientMachine {
         let index = body.as_ref().ok().and_then(ResponseBody::index);
         match body {
             Ok(answer) => {
-                call.outcome =
-                    Some(Box::new(call.outcome_if_voided(&answer).unwrap_or(CallOutcome::Done(answer))))
+                call.outcome = Some(Box::new(
+                    call.outcome_if_write_cancelled(&answer).unwrap_or(CallOutcome::Done(answer)),
+                ))
             }
             Err(Refusal::Lost) => return,
             Err(_) => {
-                call.rule_out_attempt(request);
+                call.mark_attempt_never_executed(request);
                 if call.doubtful {
                     return;
                 }

@@ -17,15 +17,15 @@ const TRACKED_READ_SNAPSHOTS_MAX: usize = 16_384;
 pub(in crate::clerk) const READ_SNAPSHOT_CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(super) struct ReadSnapshotServers {
+pub(super) struct ReadSnapshotLocations {
     held: BTreeMap<ReadSnapshotId, ServerId>,
     /// The token of each request to open a snapshot that has no response, by request id.
     opening: BTreeMap<u64, u64>,
 }
 
-impl ReadSnapshotServers {
+impl ReadSnapshotLocations {
     /// The server that holds the read snapshot which this call needs.
-    pub(super) fn holder_for(&self, call: &CallKind) -> Option<ServerId> {
+    pub(super) fn server_holding_snapshot_for(&self, call: &CallKind) -> Option<ServerId> {
         self.held.get(&read_snapshot_request(call)?.id()?).copied()
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::calls::{Call, CallKind, CallState, FirstServerChoice};
+use super::calls::{CallKind, CallState, ClientCall, FirstServerChoice};
 use super::{CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::kv::MirrorLoadProgress;
 use crate::wire::client::{Query, ResponseBody};
@@ -129,7 +129,9 @@ impl ClientMachine {
 
     /// Tries each connected server once, without waiting for a catch-up. Connections that come up meanwhile serve later reads.
     fn try_next_connected_server(&mut self, id: CallId) {
-        let Some(Call { kind: CallKind::Stale { behind, .. }, .. }) = self.calls.get(id) else { return };
+        let Some(ClientCall { kind: CallKind::Stale { behind, .. }, .. }) = self.calls.get(id) else {
+            return;
+        };
         if self.servers.switch_to_connected_except(self.now, behind) {
             return self.calls.set_state(id, CallState::Ready);
         }
@@ -139,7 +141,7 @@ impl ClientMachine {
 
     /// A stale read that ends with a lagging response has tried every server, so the next one skips the wait.
     pub(super) fn note_if_all_servers_lag(&mut self, id: CallId, ending: &CallOutcome) {
-        if let Some(Call { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
+        if let Some(ClientCall { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
             && matches!(ending, CallOutcome::Done(_))
             && self.seen == *seen
         {

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::calls::{Call, CallKind, CallState};
+use super::calls::{CallKind, CallState, ClientCall};
 use super::{BUSY_BACKOFF_RANGE, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 use crate::wire::members::AdminError;
@@ -16,11 +16,11 @@ impl ClientMachine {
     pub fn on_response(&mut self, now: Duration, server: ServerId, response: Response) {
         self.flush_and_advance_time(now);
         if let Ok(answer) = &response.body
-            && !self.servers.is_refused(server)
+            && !self.servers.is_rejected_for_wrong_cluster(server)
         {
             self.note_cluster_from_response(server, answer);
         }
-        if self.servers.is_refused(server) {
+        if self.servers.is_rejected_for_wrong_cluster(server) {
             return;
         }
         match response.body {
@@ -61,10 +61,10 @@ impl ClientMachine {
             self.opening = None;
             self.on_session_open_response(server, body);
         } else if let Ok(ResponseBody::Opened { session }) = body {
-            self.on_late_session(server, session);
+            self.on_late_session_open_response(server, session);
         } else if let Some(id) = self.requests.remove(&request)
             // A parked call can ignore the response. Resuming it resends its sequence number, for which the reply is still cached.
-            && let Some(is_parked) = self.calls.get(id).map(Call::is_parked)
+            && let Some(is_parked) = self.calls.get(id).map(ClientCall::is_parked_with_unknown_outcome)
             && (!is_parked || self.is_private)
         {
             match body {
@@ -83,8 +83,9 @@ impl ClientMachine {
 
     /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.
     fn on_undecodable_request(&mut self, server: ServerId) {
-        let is_new =
-            |call: &Call| call.is_unknown_to_release_0_1() || matches!(call.kind, CallKind::NodeInfo(_));
+        let is_new = |call: &ClientCall| {
+            call.is_unknown_to_release_0_1() || matches!(call.kind, CallKind::NodeInfo(_))
+        };
         let new = self.calls.iter().filter(|(_, call)| is_new(call) && call.is_sent_to(server));
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
             let (Some(call), older) = (self.calls.get_mut(id), AdminError::Older { ids: Vec::new() }) else {
@@ -126,14 +127,14 @@ impl ClientMachine {
             return self.on_session_closed(id);
         }
         if let Some(call) = self.calls.get(id) {
-            if let Some(ending) = call.outcome_if_voided(&answer) {
-                sometimes!("a void settled a doubtful write");
+            if let Some(ending) = call.outcome_if_write_cancelled(&answer) {
+                sometimes!("a cancellation settled a write in doubt");
                 return self.finish_call(id, ending);
             }
             self.holders.record_response(&call.kind, server, &answer);
         }
         let index = answer.index().unwrap_or_default();
-        if let Some(Call { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
+        if let Some(ClientCall { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
             && index < *seen
         {
             return self.retry_stale_read_elsewhere(server, id, answer);
@@ -147,14 +148,14 @@ impl ClientMachine {
     fn on_refusal(&mut self, server: ServerId, id: CallId, request: u64, refusal: Refusal) {
         let Some(call) = self.calls.get_mut(id) else { return };
         call.doubtful |= refusal == Refusal::Lost;
-        let was_void = refusal != Refusal::Lost && call.rule_out_attempt(request);
+        let was_cancellation = refusal != Refusal::Lost && call.mark_attempt_never_executed(request);
         if let Some(ending) = call.outcome_if_all_refused() {
             return self.finish_call(id, ending);
         }
         call.set_fallback(CallOutcome::NotDone(refusal.clone()));
         let is_doubtful_write = call.doubtful && call.is_numbered_write();
         if matches!(refusal, Refusal::SessionExpired | Refusal::BadRequest { .. })
-            && self.alternate_write_and_void(id, was_void)
+            && self.alternate_write_and_cancellation(id, was_cancellation)
         {
             return;
         }
@@ -173,8 +174,8 @@ impl ClientMachine {
                 self.release_sequence_if_blocking(id);
                 self.back_off(id);
             }
-            Refusal::AdminRequest(_) if was_void => {
-                self.on_refusal_of_write_in_doubt(server, id, was_void, refusal)
+            Refusal::AdminRequest(_) if was_cancellation => {
+                self.on_refusal_of_write_in_doubt(server, id, was_cancellation, refusal)
             }
             Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.is_unknown_to_release_0_1() => {
                 self.back_off(id)
@@ -196,7 +197,7 @@ impl ClientMachine {
             | Refusal::AdminRequest(_)
             | Refusal::PermissionDenied { .. }
             | Refusal::NotAllowed => match is_doubtful_write {
-                true => self.on_refusal_of_write_in_doubt(server, id, was_void, refusal),
+                true => self.on_refusal_of_write_in_doubt(server, id, was_cancellation, refusal),
                 false => self.finish_call(id, CallOutcome::NotDone(refusal)),
             },
         }
@@ -230,8 +231,8 @@ impl ClientMachine {
 
     fn timeout_outcome(&self, id: CallId) -> CallOutcome {
         let call = self.calls.get(id);
-        let blocked = call.is_some_and(Call::is_blocked);
-        if let Some(limit) = self.full_window_limit().filter(|_| blocked) {
+        let blocked = call.is_some_and(ClientCall::awaits_sequence_number);
+        if let Some(limit) = self.limit_to_report_for_full_window().filter(|_| blocked) {
             return CallOutcome::Full(limit);
         }
         let open_refusal = self.open_refusal.clone().filter(|_| blocked).map(CallOutcome::NotDone);

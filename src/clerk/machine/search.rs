@@ -22,13 +22,13 @@ impl ClientMachine {
 
     /// Probes the other servers, if the current one has been silent for long enough.
     pub(super) fn search_for_leader_if_due(&mut self) {
-        let Some(after) = self.servers.take_due_search(self.now) else { return };
+        let Some(after) = self.servers.take_due_leader_search(self.now) else { return };
         // A server that answers is looked at again later, without a walk over the calls.
         let heard = Some(self.servers.current_last_response_at()).filter(|heard| self.now < *heard + after);
         match heard.or_else(|| self.silent_since()) {
             Some(since) if self.now < since + after => {
                 self.probes.clear();
-                self.servers.schedule_search(since + after);
+                self.servers.schedule_leader_search(since + after);
             }
             Some(since) if self.now < since + SERVER_SILENCE_TIMEOUT => self.probe_other_servers(),
             Some(_) | None => self.probes.clear(),
@@ -45,8 +45,10 @@ impl ClientMachine {
         let batch = self.batches.next_timeout_at().map(|due| due.saturating_sub(SERVER_SILENCE_TIMEOUT));
         let opening = self.opening.filter(|opening| opening.server == current).map(|opening| opening.at);
         // Calls with short deadlines may all have ended.
-        let ended =
-            self.servers.current_awaited_since().filter(|asked| self.now < *asked + SERVER_SILENCE_TIMEOUT);
+        let ended = self
+            .servers
+            .current_server_unanswered_since()
+            .filter(|asked| self.now < *asked + SERVER_SILENCE_TIMEOUT);
         let oldest = calls.chain(batch).chain(opening).chain(ended).min()?;
         Some(oldest.max(self.servers.current_last_response_at()))
     }
@@ -61,14 +63,14 @@ impl ClientMachine {
                     .push(ClientAction::Send(server, Request { id, body: RequestBody::Read(Query::Len) }));
             }
         }
-        self.servers.schedule_search(self.now + self.servers.retry_timing().no_leader_pause);
+        self.servers.schedule_leader_search(self.now + self.servers.retry_timing().no_leader_pause);
     }
 
     /// Handles the response to a probe.
     pub(super) fn on_probe_response(&mut self, server: ServerId, body: &Result<ResponseBody, Refusal>) {
         self.probes.remove(&server);
         match body {
-            Ok(_) if self.may_succeed_silent_server(server) => {
+            Ok(_) if self.may_replace_silent_server(server) => {
                 sometimes!("a clerk found the successor of a silent leader");
                 self.probes.clear();
                 self.requeue_calls_in_doubt(self.servers.current());
@@ -86,7 +88,7 @@ impl ClientMachine {
     }
 
     /// Whether the current server is still silent, and `server` another node.
-    fn may_succeed_silent_server(&self, server: ServerId) -> bool {
+    fn may_replace_silent_server(&self, server: ServerId) -> bool {
         let waited = self.silent_since().zip(self.servers.retry_timing().search_after);
         waited.is_some_and(|(since, after)| since + after <= self.now)
             && self.servers.other_connected_nodes().contains(&server)

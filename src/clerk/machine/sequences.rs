@@ -58,7 +58,7 @@ impl SequenceNumbers {
     }
 
     /// How many numbers could be drawn now.
-    pub fn free_window(&self) -> u64 {
+    pub fn free_sequence_number_count(&self) -> u64 {
         if self.id.is_some() {
             (self.lowest_unresolved_sequence() + self.window).saturating_sub(self.next)
         } else {
@@ -68,7 +68,7 @@ impl SequenceNumbers {
 
     /// The next number, if a session is open and its window has room.
     pub fn assign_next(&mut self, call: CallId) -> Option<RequestId> {
-        let session = self.id.filter(|_| self.free_window() > 0)?;
+        let session = self.id.filter(|_| self.free_sequence_number_count() > 0)?;
         let sequence = self.next;
         self.next += 1;
         self.unresolved.insert(sequence, call);

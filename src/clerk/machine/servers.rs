@@ -111,7 +111,7 @@ impl RedirectHistory {
             .map_or(now, |(first, _)| first);
         self.refused_between = Some((first, now));
         if leader == Some(named) || first + REDIRECT_LOOP_DETECTION_TIME <= now {
-            sometimes!("a clerk was sent in a circle");
+            sometimes!("a clerk detected a redirect loop");
             (self.refused_between, self.ignored_until) = (None, now + REDIRECT_LOOP_AVOIDED_FOR);
         }
     }

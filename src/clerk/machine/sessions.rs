@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
-use super::calls::{Call, CallKind};
+use super::calls::{CallKind, ClientCall};
 use super::{BUSY_BACKOFF_RANGE, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::kv::SessionId;
 use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 
 /// A request to open a session, in flight.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SessionOpening {
+pub(super) struct OpenSessionRequestInFlight {
     pub(super) request: u64,
     pub(super) server: ServerId,
     pub(super) at: Duration,
@@ -19,12 +19,12 @@ pub(super) struct SessionOpening {
 impl ClientMachine {
     /// Opens a session if blocked writes need one, with one request at a time.
     pub(super) fn open_session_if_needed(&mut self) {
-        let wanted = self.calls.first_blocked().is_some() && !self.numbers.has_session();
+        let wanted = self.calls.first_awaiting_sequence_number().is_some() && !self.numbers.has_session();
         if !wanted || self.opening.is_some() || self.now < self.open_not_before {
             return;
         }
         let (request, server) = (self.next_request_id(), self.servers.current());
-        self.opening = Some(SessionOpening {
+        self.opening = Some(OpenSessionRequestInFlight {
             request,
             server,
             at: self.now,
@@ -39,7 +39,7 @@ impl ClientMachine {
         match self.opening {
             Some(opening) => Some(opening.check),
             None => {
-                let wanted = self.calls.first_blocked().is_some();
+                let wanted = self.calls.first_awaiting_sequence_number().is_some();
                 Some(self.open_not_before).filter(|at| *at > self.now && wanted)
             }
         }
@@ -60,7 +60,7 @@ impl ClientMachine {
     /// Stops waiting for the open request. Its response may still arrive.
     fn abandon_session_open(&mut self) {
         if self.opening.take().is_some() {
-            sometimes!("a clerk opened a session twice, for the answer was late");
+            sometimes!("a clerk stopped waiting for a session to open");
         }
     }
 
@@ -97,7 +97,7 @@ impl ClientMachine {
     }
 
     /// The first session to arrive is used. A surplus one is closed on a best-effort basis, as it would expire anyway.
-    pub(super) fn on_late_session(&mut self, server: ServerId, session: SessionId) {
+    pub(super) fn on_late_session_open_response(&mut self, server: ServerId, session: SessionId) {
         if self.numbers.has_session() {
             let id = self.next_request_id();
             self.outputs
@@ -110,13 +110,13 @@ impl ClientMachine {
 
     /// Fails the writes that were never sent, where waiting would not get them a session.
     fn fail_blocked_writes(&mut self, refusal: &Refusal) {
-        while let Some(id) = self.calls.first_blocked() {
+        while let Some(id) = self.calls.first_awaiting_sequence_number() {
             self.finish_call(id, CallOutcome::NotDone(refusal.clone()));
         }
     }
 
     pub(super) fn on_session_closed(&mut self, id: CallId) {
-        if let Some(Call { kind: CallKind::Close(Some(session)), .. }) = self.calls.get(id) {
+        if let Some(ClientCall { kind: CallKind::Close(Some(session)), .. }) = self.calls.get(id) {
             self.numbers.end_session(*session);
         }
         self.finish_call(id, CallOutcome::Done(ResponseBody::Closed));

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::calls::{Call, CallKind, WritePayload};
+use super::calls::{CallKind, ClientCall, WritePayload};
 use super::{CallId, ClientMachine, ServerId};
 use crate::kv::Transaction;
 use crate::wire::client::{Query, RequestBody};
@@ -12,7 +12,11 @@ use crate::wire::turn::{TransactionTurnId, TransactionTurnRequest};
 impl ClientMachine {
     /// Starts a read of the leader's state that asks no quorum. A commit or a confirmed read must check its result.
     pub fn start_unconfirmed_read(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
-        self.start_request(now, deadline, RequestBody::ReadAtLeader { at_least: self.seen, query })
+        self.start_cluster_info_or_admin_call(
+            now,
+            deadline,
+            RequestBody::ReadAtLeader { at_least: self.seen, query },
+        )
     }
 
     /// Starts a transaction that ends this turn. Others wait for it, so it gets the next free sequence number.
@@ -23,7 +27,7 @@ impl ClientMachine {
         transaction: Transaction,
         turn: Option<TransactionTurnId>,
     ) -> CallId {
-        let mut call = Call::new(
+        let mut call = ClientCall::new(
             CallKind::Write { number: None, change: WritePayload::Transaction(transaction) },
             deadline,
         )
@@ -34,8 +38,12 @@ impl ClientMachine {
 
     /// A refused write gives up a number that holds up later writes, if no attempt with that number can still be executed.
     pub(super) fn release_sequence_if_blocking(&mut self, id: CallId) {
-        if let Some(Call {
-            kind: CallKind::Write { number, .. }, doubtful: false, void: None, attempts, ..
+        if let Some(ClientCall {
+            kind: CallKind::Write { number, .. },
+            doubtful: false,
+            cancellation: None,
+            attempts,
+            ..
         }) = self.calls.get_mut(id)
             && attempts.is_empty()
             && let Some(outrun) = number.take_if(|number| self.numbers.will_block_window(*number))
@@ -46,14 +54,17 @@ impl ClientMachine {
 
     /// The form of a read that `server` can answer, and whether that server has turns.
     pub(super) fn downgrade_request_for(&self, server: ServerId, ask: RequestBody) -> (RequestBody, bool) {
-        match (ask, self.servers.is_since_0_4(server)) {
+        match (ask, self.servers.supports_release_0_4_requests(server)) {
             (RequestBody::ReadAtLeader { query, .. }, false) => (RequestBody::Read(query), false),
             other => other,
         }
     }
 }
 
-pub(super) fn with_turn_ticket(ask: RequestBody, turn: Option<TransactionTurnId>) -> RequestBody {
+pub(super) fn attach_turn_id_to_transaction(
+    ask: RequestBody,
+    turn: Option<TransactionTurnId>,
+) -> RequestBody {
     match (ask, turn) {
         (RequestBody::Transact(transact), Some(ticket)) => {
             RequestBody::Turn(TransactionTurnRequest::Commit { turn_id: ticket, transact }.into())

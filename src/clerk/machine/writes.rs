@@ -1,6 +1,6 @@
 //! Writes: each keeps one sequence number over all attempts, and the session's window limits how many are in flight.
 
-use super::calls::{Call, CallKind, CallState, WritePayload};
+use super::calls::{CallKind, CallState, ClientCall, WritePayload};
 use super::{CallId, CallOutcome, ClientMachine};
 use crate::clerk::error::Limit;
 use crate::kv::{RequestId, Transact, Write};
@@ -10,8 +10,8 @@ impl ClientMachine {
     /// The write's request, with the sequence number drawn at its first attempt. `None`: the write waits for a number.
     pub(super) fn write_request_body(&mut self, id: CallId) -> Option<RequestBody> {
         let call = self.calls.get_mut(id)?;
-        let sends_void = call.void.as_ref().is_some_and(|void| void.is_next)
-            && self.servers.is_since_0_3(self.servers.current());
+        let sends_cancellation = call.cancellation.as_ref().is_some_and(|cancellation| cancellation.is_next)
+            && self.servers.supports_release_0_3_requests(self.servers.current());
         let CallKind::Write { number, change } = &mut call.kind else { return None };
         let Some(drawn) = number.or_else(|| self.numbers.assign_next(id)) else {
             self.calls.set_state(id, CallState::Blocked);
@@ -19,8 +19,8 @@ impl ClientMachine {
         };
         *number = Some(drawn);
         let id = RequestId { acked_below: self.numbers.acked_below(drawn), ..drawn };
-        let void = if sends_void { change.void_transaction() } else { None };
-        Some(match void.map_or_else(|| change.clone(), WritePayload::Transaction) {
+        let cancellation = if sends_cancellation { change.write_cancelling_transaction() } else { None };
+        Some(match cancellation.map_or_else(|| change.clone(), WritePayload::Transaction) {
             WritePayload::Command(command) => RequestBody::Write(Write { id, command }),
             WritePayload::Transaction(transaction) => RequestBody::Transact(Transact { id, transaction }),
         })
@@ -28,19 +28,19 @@ impl ClientMachine {
 
     /// Unblocks only as many writes as there are free numbers. Unblocking all on every response would overload a busy client.
     pub(super) fn unblock_writes(&mut self) {
-        for _ in 0..self.numbers.free_window() {
-            let Some(id) = self.calls.first_blocked() else { return };
+        for _ in 0..self.numbers.free_sequence_number_count() {
+            let Some(id) = self.calls.first_awaiting_sequence_number() else { return };
             self.calls.set_state(id, CallState::Ready);
         }
     }
 
     /// The limit that a full window is reported as. `None` if the window has room, or is full because the servers are silent.
-    pub(super) fn full_window_limit(&self) -> Option<Limit> {
-        if !self.numbers.has_session() || self.numbers.free_window() > 0 {
+    pub(super) fn limit_to_report_for_full_window(&self) -> Option<Limit> {
+        if !self.numbers.has_session() || self.numbers.free_sequence_number_count() > 0 {
             return None;
         }
         let lowest = self.numbers.lowest_unresolved_call().and_then(|call| self.calls.get(call));
-        if lowest.is_some_and(Call::is_parked) {
+        if lowest.is_some_and(ClientCall::is_parked_with_unknown_outcome) {
             return Some(Limit::Unresolved);
         }
         Some(Limit::Writes).filter(|_| self.servers.current_responded_recently(self.now))

@@ -7,8 +7,8 @@ use tokio::sync::mpsc;
 
 use super::*;
 use crate::clerk::connection::link::Connector;
-use crate::clerk::machine::ServerInfo;
-use crate::clerk::{Clerk, ConnectOptions, LinkEvents};
+use crate::clerk::machine::ServerClusterInfo;
+use crate::clerk::{Clerk, ConnectOptions, ConnectionEventForwarder};
 use crate::kv::{Condition, Transacted, Transaction};
 use crate::wire::client::ReportedClusterId;
 use crate::wire::cluster::ClusterUuid;
@@ -164,7 +164,7 @@ impl ClientPair {
         } else {
             ReportedClusterId::Id(id)
         };
-        let info = ServerInfo { era: Some(self.era.into()), cluster, is_since_0_4: server == A };
+        let info = ServerClusterInfo { era: Some(self.era.into()), cluster, is_since_0_4: server == A };
         self.apply_to_both(|machine, now| machine.on_server_info(now, server, info));
     }
 
@@ -226,14 +226,14 @@ fn a_lone_write_is_sent_at_once_without_batching() {
     machine.on_server_info(
         ms(5),
         A,
-        ServerInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: true },
+        ServerClusterInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: true },
     );
     machine.set_batching(true);
     machine.start_write(ms(10), ms(1_000), put_command("alone"));
     assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, A)), (7, 2, 2));
     machine.start_write(ms(10), ms(1_000), put_command("second"));
     machine.start_write(ms(10), ms(1_000), put_command("third"));
-    assert_eq!((machine.take_outputs(), machine.unflushed_writes()), (Vec::new(), 2));
+    assert_eq!((machine.take_outputs(), machine.open_batch_write_count()), (Vec::new(), 2));
     machine.flush_batch();
     let batch = take_only_request(&mut machine, A);
     let results = vec![(Index(9), Reply::Put { version: 9 }); batch.single_request_count()];
@@ -248,14 +248,14 @@ fn a_lone_write_is_sent_at_once_without_batching() {
 /// An in-process node that opens a session and answers nothing else. It reports how many writes each request has, after waiting
 /// for `gate`.
 struct BatchSizeRecorder {
-    events: LinkEvents,
+    events: ConnectionEventForwarder,
     gate: Arc<Mutex<()>>,
     sizes: mpsc::UnboundedSender<usize>,
 }
 
 impl LocalServer for BatchSizeRecorder {
-    fn info(&self) -> ServerInfo {
-        ServerInfo {
+    fn cluster_info(&self) -> ServerClusterInfo {
+        ServerClusterInfo {
             era: Some(0),
             cluster: ReportedClusterId::Id(ClusterUuid::from_bytes([1; 16])),
             is_since_0_4: true,
@@ -296,7 +296,7 @@ fn no_request_overtakes_a_batch_that_another_thread_is_sending() {
     // The client's own runtime is never driven, so no timer resends a request.
     let idle = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (clerk, mut sizes) = idle.block_on(async { client_of_recorder(&gate) });
-    clerk.flush_in_process_on(runtime.handle());
+    clerk.flush_local_node_batches_on(runtime.handle());
     let closed = gate.lock();
     drop(clerk.begin_put(b"k", b"short"));
     assert_eq!(sizes.blocking_recv(), Some(0));
@@ -312,7 +312,7 @@ fn a_batch_for_the_local_node_is_flushed_if_either_the_client_or_the_node_runtim
     let idle = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (node, gate) = (tokio::runtime::Runtime::new().unwrap(), Arc::default());
     let (clerk, mut sizes) = idle.block_on(async { client_of_recorder(&gate) });
-    clerk.flush_in_process_on(node.handle());
+    clerk.flush_local_node_batches_on(node.handle());
     drop(clerk.begin_put(b"k", b"second"));
     let flushed = node.block_on(async { tokio::time::timeout(ms(60_000), sizes.recv()).await });
     assert_eq!((flushed, sizes.blocking_recv()), (Ok(Some(0)), Some(1)));

@@ -1,24 +1,28 @@
 //! A client that meets servers of more than one cluster.
 
 use super::*;
-use crate::clerk::machine::ServerInfo;
+use crate::clerk::machine::ServerClusterInfo;
 use crate::kv::Condition;
 use crate::wire::client::ReportedClusterId;
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::{MemberStatus, Members};
 
 const C: ServerId = ServerId(2);
-const EMPTY_SERVER: ServerInfo =
-    ServerInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: false };
-const SERVER_OF_0_2: ServerInfo =
-    ServerInfo { era: Some(0), cluster: ReportedClusterId::NotReported, is_since_0_4: false };
+const EMPTY_SERVER: ServerClusterInfo =
+    ServerClusterInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: false };
+const SERVER_OF_0_2: ServerClusterInfo =
+    ServerClusterInfo { era: Some(0), cluster: ReportedClusterId::NotReported, is_since_0_4: false };
 
 fn cluster_id(byte: u8) -> ClusterUuid {
     ClusterUuid::from_bytes([byte; 16])
 }
 
-fn server_of_cluster(byte: u8, era: u32) -> ServerInfo {
-    ServerInfo { era: Some(era), cluster: ReportedClusterId::Id(cluster_id(byte)), is_since_0_4: false }
+fn server_of_cluster(byte: u8, era: u32) -> ServerClusterInfo {
+    ServerClusterInfo {
+        era: Some(era),
+        cluster: ReportedClusterId::Id(cluster_id(byte)),
+        is_since_0_4: false,
+    }
 }
 
 /// Three servers; the first is connected, belongs to cluster 1, and has opened session 7.
@@ -29,7 +33,7 @@ fn client_of_cluster_1() -> ClientMachine {
 }
 
 /// Whether the server's connection is kept.
-fn accepts_server(machine: &mut ClientMachine, at: u64, server: ServerId, info: ServerInfo) -> bool {
+fn accepts_server(machine: &mut ClientMachine, at: u64, server: ServerId, info: ServerClusterInfo) -> bool {
     machine.on_server_info(ms(at), server, info);
     !machine.take_outputs().contains(&ClientAction::Disconnect(server))
 }
@@ -99,7 +103,7 @@ fn a_client_switches_to_a_later_restore_epoch_at_once_and_never_to_an_earlier_ep
 fn a_restore_epoch_from_a_member_list_makes_the_client_refuse_earlier_epochs() {
     let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
     machine.on_server_info(ms(0), A, SERVER_OF_0_2);
-    let call = machine.start_request(ms(0), ms(1_000), RequestBody::Members);
+    let call = machine.start_cluster_info_or_admin_call(ms(0), ms(1_000), RequestBody::Members);
     let (asked, members) = (take_only_request(&mut machine, A), vec![MemberStatus::default()]);
     let restored = ResponseBody::Members(Box::new(Members { era: 1, members, ..Members::default() }));
     respond(&mut machine, 1, A, asked.id, Ok(restored.clone()));
@@ -202,7 +206,7 @@ fn a_pinned_client_sends_no_request_until_a_server_reports_the_pinned_cluster_id
 #[test]
 fn an_embedded_client_accepts_any_cluster_while_its_node_is_empty_and_then_only_that_of_its_node() {
     let mut machine = ClientMachine::new(vec![local_server(), remote_server(2), remote_server(3)], 4);
-    machine.on_server_info(ms(0), A, ServerInfo { era: None, ..EMPTY_SERVER });
+    machine.on_server_info(ms(0), A, ServerClusterInfo { era: None, ..EMPTY_SERVER });
     assert!(
         accepts_server(&mut machine, 1, B, server_of_cluster(1, 0))
             && accepts_server(&mut machine, 2, C, server_of_cluster(2, 0))

@@ -4,7 +4,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::*;
-use crate::clerk::{Clerk, Connector, LinkEvents};
+use crate::clerk::{Clerk, ConnectionEventForwarder, Connector};
 use crate::kv::{Condition, Limits, Transacted};
 use crate::wire::members::NodeInfo;
 
@@ -24,7 +24,7 @@ impl RequestLog {
 }
 
 /// An in-process node that responds at once, so that no request is sent twice. It refuses to show a wait queue.
-struct LockNode(LinkEvents, Arc<RequestLog>);
+struct LockNode(ConnectionEventForwarder, Arc<RequestLog>);
 
 impl LocalServer for LockNode {
     fn send(&self, Request { id, body }: Request) -> SendOutcome {

@@ -1,7 +1,7 @@
 //! A client whose cluster changes its members.
 
 use super::*;
-use crate::clerk::{Clerk, ConnectOptions, Connector, LinkEvents, MemberError};
+use crate::clerk::{Clerk, ConnectOptions, ConnectionEventForwarder, Connector, MemberError};
 use crate::wire::members::{MemberRole, MemberStatus, Members};
 
 const C: ServerId = ServerId(2);
@@ -100,7 +100,7 @@ fn a_leaving_member_is_not_added_to_the_server_list() {
 #[test]
 fn a_member_list_request_to_an_old_server_fails_at_once_as_unsupported() {
     let mut machine = client_with_member_refresh(vec![remote_server(1)]);
-    machine.start_request(ms(1), ms(900), RequestBody::Members);
+    machine.start_cluster_info_or_admin_call(ms(1), ms(900), RequestBody::Members);
     take_only_request(&mut machine, A);
     respond(&mut machine, 2, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
     assert!(matches!(
@@ -110,7 +110,7 @@ fn a_member_list_request_to_an_old_server_fails_at_once_as_unsupported() {
 }
 
 /// An in-process node that grants every admin request, and has no leader for any other request.
-struct GrantsThenLosesQuorum(LinkEvents);
+struct GrantsThenLosesQuorum(ConnectionEventForwarder);
 
 impl LocalServer for GrantsThenLosesQuorum {
     fn send(&self, Request { id, body }: Request) -> SendOutcome {

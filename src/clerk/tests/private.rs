@@ -1,7 +1,7 @@
 //! The client of a private map, whose node may be silent for any time.
 
 use super::*;
-use crate::clerk::machine::{NO_DEADLINE, ServerInfo};
+use crate::clerk::machine::{NO_DEADLINE, ServerClusterInfo};
 use crate::wire::client::ReportedClusterId;
 
 const DAY: u64 = 86_400_000;
@@ -13,7 +13,7 @@ fn private_client_without_session() -> ClientMachine {
     machine.on_server_info(
         ms(0),
         A,
-        ServerInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: true },
+        ServerClusterInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: true },
     );
     machine
 }
@@ -53,7 +53,7 @@ fn a_write_with_a_deadline_times_out_in_a_batch_of_writes_without_deadlines() {
     let mut machine = private_client_with_session();
     (0..2).for_each(|_| _ = machine.start_write(ms(10), NO_DEADLINE, put_command("x")));
     let call = machine.start_write(ms(10), ms(2_000), put_command("x"));
-    assert_eq!(machine.unflushed_writes(), 2);
+    assert_eq!(machine.open_batch_write_count(), 2);
     machine.flush_batch();
     machine.take_outputs();
     let mut now = ms(10);

@@ -1,7 +1,7 @@
 //! Read snapshots that no caller gets.
 
 use super::*;
-use crate::clerk::machine::ServerInfo;
+use crate::clerk::machine::ServerClusterInfo;
 use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse};
 use crate::wire::client::ReportedClusterId;
 
@@ -9,7 +9,7 @@ fn connect_server(machine: &mut ClientMachine, at: u64, server: ServerId) {
     machine.on_server_info(
         ms(at),
         server,
-        ServerInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
+        ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
     );
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use super::super::{Clerk, ConnectOptions, LinkEvents};
+use super::super::{Clerk, ConnectOptions, ConnectionEventForwarder};
 use super::*;
 use crate::clerk::connection::link::Connector;
 use crate::kv::{self, Limits, LogTime, Proposal, SessionOwner, StateMachine};
@@ -244,7 +244,7 @@ fn a_client_stops_opening_a_session_once_the_waiting_write_has_timed_out() {
 
 /// An in-process node that records every request, and responds with success at once.
 struct RecordingNode {
-    events: LinkEvents,
+    events: ConnectionEventForwarder,
     asked: Arc<Mutex<Vec<RequestBody>>>,
 }
 

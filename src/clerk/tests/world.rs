@@ -11,7 +11,7 @@ use raftmap_storage::types::{NodeId, Position};
 
 use crate::clerk::Reads;
 use crate::clerk::machine::{
-    CallId, CallOutcome, ClientAction, ClientMachine, ServerAddress, ServerId, ServerInfo,
+    CallId, CallOutcome, ClientAction, ClientMachine, ServerAddress, ServerClusterInfo, ServerId,
     UnsentRequestReason,
 };
 use crate::kv::{
@@ -94,11 +94,11 @@ struct WriteOutcomes {
     not_done: Vec<u64>,
     /// Writes without a reported outcome: each may be applied once or not at all.
     unreported: usize,
-    /// Voids that were executed.
-    voided: usize,
+    /// Cancellations that were executed.
+    cancelled: usize,
     /// The token of each number that was executed, and in which log that was.
     executed: BTreeMap<(SessionId, u64), (u64, usize)>,
-    /// Tokens that were executed, lost when an earlier copy was put back, and then voided: from this log on they are not there.
+    /// Tokens that were executed, lost when an earlier copy was put back, and then cancelled: from this log on they are not there.
     rolled_back: BTreeMap<u64, usize>,
 }
 
@@ -121,7 +121,7 @@ struct World {
     old_servers: bool,
     ttl_ms: u64,
     leader: Option<usize>,
-    /// For the time being, the leader refuses all but voids and retries of executed writes with this.
+    /// For the time being, the leader refuses all but cancellations and retries of executed writes with this.
     no_room: Option<Refusal>,
     /// By time, then by the order in which they were made.
     events: BTreeMap<(u64, u64), Event>,
@@ -327,7 +327,7 @@ impl World {
                 machine.on_server_info(
                     ms(self.now),
                     ServerId(server),
-                    ServerInfo { era: None, cluster, is_since_0_4: true },
+                    ServerClusterInfo { era: None, cluster, is_since_0_4: true },
                 );
             }
             Event::Connected { clerk, server, succeeds: false } => {
@@ -407,7 +407,7 @@ impl World {
     fn is_subject_to_quota(&self, ask: &RequestBody) -> bool {
         let request = match ask.clone() {
             RequestBody::Write(write) => kv::Request::Write { owner: OWNER, write },
-            RequestBody::Transact(transact) if !transact.transaction.is_void() => {
+            RequestBody::Transact(transact) if !transact.transaction.cancels_in_doubt_write() => {
                 kv::Request::Transact { owner: OWNER, transact }
             }
             _ => return false,
@@ -469,7 +469,7 @@ impl World {
     }
 
     fn record_execution(&mut self, request: &kv::Request, outcome: ApplyOutcome) {
-        let Some((_, id)) = request.id() else { return };
+        let Some((_, id)) = request.owner_and_request_id() else { return };
         let (number, log) = ((id.session, id.sequence), self.ended.len());
         match outcome {
             ApplyOutcome::Executed { .. }
@@ -484,7 +484,7 @@ impl World {
                 self.outcomes.executed.extend(token.map(|token| (number, (token, log))));
             }
             ApplyOutcome::Transacted { .. } => {
-                self.outcomes.voided += 1;
+                self.outcomes.cancelled += 1;
                 let earlier = self.outcomes.executed.get(&number).filter(|(_, its_log)| *its_log < log);
                 self.outcomes.rolled_back.extend(earlier.map(|(token, its_log)| (*token, its_log + 1)));
             }
@@ -641,7 +641,7 @@ fn parse_tokens(log: &[u8]) -> impl Iterator<Item = u64> {
 /// The map as a snapshot keeps it.
 fn through_snapshot(map: &StateMachine) -> StateMachine {
     let mut restore = SnapshotDecoder::new();
-    map.image()
+    map.snapshot_image()
         .chunks()
         .map(Result::unwrap)
         .for_each(|chunk| restore.feed(&chunk).expect("the snapshot was just written"));
@@ -653,7 +653,7 @@ fn under_random_faults_every_reported_call_outcome_matches_the_map() {
     let one = std::env::var("RAFTMAP_SEED").ok().and_then(|seed| seed.parse().ok());
     let seeds = one.map_or(SEEDS, |seed| seed..=seed);
     let (mut done, mut not_done, mut unreported) = (0, 0, 0);
-    let (mut found, mut missed, mut voided) = (0, 0, 0);
+    let (mut found, mut missed, mut cancelled) = (0, 0, 0);
     for seed in seeds {
         let (outcomes, reads) = World::new(seed).run();
         found += reads.0;
@@ -661,12 +661,12 @@ fn under_random_faults_every_reported_call_outcome_matches_the_map() {
         done += outcomes.done.len();
         not_done += outcomes.not_done.len();
         unreported += outcomes.unreported;
-        voided += outcomes.voided;
+        cancelled += outcomes.cancelled;
     }
     // A run with few successes, or few writes in doubt, would prove little.
     let is_significant = done > 7_000 && not_done > 7_000 && unreported > 1_500;
     assert!(is_significant || one.is_some(), "{done} done, {not_done} not done, {unreported} unreported");
-    assert!(voided > 200 || one.is_some(), "{voided} voids were executed");
+    assert!(cancelled > 200 || one.is_some(), "{cancelled} cancellations were executed");
     let is_significant = found > 5_000 && missed > 100;
     assert!(is_significant || one.is_some(), "{found} stale reads saw all known tokens, {missed} did not");
 }

@@ -106,7 +106,7 @@ impl TransactionAttemptState {
     }
 
     /// Adds what this attempt has read and written to the keys and ranges of the next turn, ahead of those of earlier attempts.
-    fn add_turn_keys(&self, (keys, ranges): &mut (Vec<Bytes>, Vec<Keys>)) {
+    fn add_accessed_keys_to_next_turn(&self, (keys, ranges): &mut (Vec<Bytes>, Vec<Keys>)) {
         let own = self.read.keys().chain(&self.missed.0).chain(self.written.keys()).cloned();
         let mut known = BTreeSet::new();
         *keys = own
@@ -127,7 +127,7 @@ impl TransactionAttemptState {
     }
 
     /// Reads the keys from the values that came with the turn, if all are there.
-    fn read_from_turn_values(&mut self, keys: &[Bytes]) -> bool {
+    fn read_from_values_sent_with_turn(&mut self, keys: &[Bytes]) -> bool {
         let has_all = keys.iter().all(|key| self.granted.contains_key(key));
         if has_all {
             self.read.extend(keys.iter().filter_map(|key| self.granted.remove_entry(key)));
@@ -143,7 +143,7 @@ impl TransactionAttemptState {
 
     /// Whether the value of `key` follows from this attempt's earlier reads and writes.
     fn knows_value_of(&self, key: &Bytes) -> bool {
-        self.read.contains_key(key) || self.written.overwrites(key)
+        self.read.contains_key(key) || self.written.blindly_overwrites_key(key)
     }
 }
 
@@ -171,7 +171,7 @@ impl Attempt {
         let _in_turn = self.reads.lock().await;
         let new: Vec<Bytes> =
             keys.iter().filter(|key| !self.lock_state().knows_value_of(key)).cloned().collect();
-        if !self.lock_state().read_from_turn_values(&new) {
+        if !self.lock_state().read_from_values_sent_with_turn(&new) {
             let wanted = SelectTarget::Keys(new.iter().cloned().map(SelectedKey).collect());
             match self.select_if_reads_current(wanted).await?.1 {
                 SelectResult::Values(values) => self.lock_state().read.extend(new.into_iter().zip(values)),
@@ -321,8 +321,8 @@ impl Attempt {
         );
         let select = ConditionalSelect { conditions, wanted: wanted.clone() };
         let read = match self.confirms_reads {
-            true => clerk.select(select).await.map(|read| (read, true)),
-            false => clerk.select_at_leader(select).await,
+            true => clerk.conditional_read(select).await.map(|read| (read, true)),
+            false => clerk.conditional_read_at_leader(select).await,
         };
         let mut notes = self.lock_state();
         notes.is_unanswered =
@@ -356,7 +356,7 @@ impl Attempt {
         let clerk = self.clerk.with_deadline(
             self.budget.deadline.remaining().max((length / 5).min(COMMIT_DEADLINE_MARGIN_MAX)),
         );
-        match clerk.select(select).await {
+        match clerk.conditional_read(select).await {
             Ok((_, selected)) => Ok(selected != SelectResult::Unmet),
             Err(Error::TooLarge(_)) => Ok(false),
             Err(error) => Err(error),
@@ -470,7 +470,7 @@ impl Clerk {
             }
             drop(turn);
             (budget.was_contended, length) = (true, Turn::length_after_conflict(length, begun.elapsed()));
-            attempt.lock_state().add_turn_keys(&mut cover);
+            attempt.lock_state().add_accessed_keys_to_next_turn(&mut cover);
             bound = clerk.with_one_cluster();
             turn = match bound
                 .with_deadline(budget.next_request_deadline()?)

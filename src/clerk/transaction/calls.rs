@@ -77,12 +77,12 @@ impl Clerk {
     /// replaces it.
     pub(in crate::clerk) async fn commit_renewal(&self, transaction: Transaction) -> Result<Transacted> {
         self.resolving(Duration::ZERO)
-            .commit_with(ClientMachine::start_renewal, self.mark_lease_if_private(transaction))
+            .commit_with(ClientMachine::start_renewal, self.add_lease_mark_if_private_map(transaction))
             .await
     }
 
     /// Marks a transaction that sets the TTLs of a lease or a registration: the next run of a private map removes those keys.
-    pub(in crate::clerk) fn mark_lease_if_private(&self, transaction: Transaction) -> Transaction {
+    pub(in crate::clerk) fn add_lease_mark_if_private_map(&self, transaction: Transaction) -> Transaction {
         if self.is_private() { transaction.with_lease_mark() } else { transaction }
     }
 
@@ -142,21 +142,24 @@ impl Clerk {
     ) -> Result<(u64, Vec<Option<Versioned>>)> {
         let keys = keys.into_iter().map(|key| SelectedKey(Bytes::copy_from_slice(key.as_ref())));
         let select = ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::Keys(keys.collect()) };
-        match self.select(select).await? {
+        match self.conditional_read(select).await? {
             (index, SelectResult::Values(values)) => Ok((index, values)),
             (_, other) => Err(unexpected_response(&other)),
         }
     }
 
     /// A conditional read. Also returns the log index of the state that was read.
-    pub(in crate::clerk) async fn select(&self, select: ConditionalSelect) -> Result<(u64, SelectResult)> {
+    pub(in crate::clerk) async fn conditional_read(
+        &self,
+        select: ConditionalSelect,
+    ) -> Result<(u64, SelectResult)> {
         self.check_select_size(&select)?;
         into_select_result(self.run_query(Query::Select(select), self.reads).await?)
     }
 
-    /// As [`select`](Self::select) from the leader's state, on a handle without a prefix. Also returns whether the read is
+    /// As [`select`](Self::conditional_read) from the leader's state, on a handle without a prefix. Also returns whether the read is
     /// linearizable: it is only if that costs nothing.
-    pub(in crate::clerk) async fn select_at_leader(
+    pub(in crate::clerk) async fn conditional_read_at_leader(
         &self,
         select: ConditionalSelect,
     ) -> Result<((u64, SelectResult), bool)> {

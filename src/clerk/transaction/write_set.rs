@@ -81,7 +81,7 @@ impl WriteSet {
     }
 
     /// Whether the new value of `key` does not depend on the stored one.
-    pub(in crate::clerk) fn overwrites(&self, key: &Bytes) -> bool {
+    pub(in crate::clerk) fn blindly_overwrites_key(&self, key: &Bytes) -> bool {
         let overwrites = |step: &TransactionStep| {
             matches!(
                 step,

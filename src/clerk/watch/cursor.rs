@@ -191,7 +191,7 @@ impl MirrorState {
     }
 
     /// As `view`, for a reader that relies on the copy until the next update.
-    pub fn take_view(&mut self) -> View {
+    pub fn take_view_as_update_baseline(&mut self) -> View {
         self.has_viewed_undelivered |= !self.undelivered.is_empty();
         self.shown.clone()
     }
@@ -228,7 +228,7 @@ impl MirrorState {
             return;
         }
         if request.through != MirrorLoadProgress::Nothing && response.after != request.after {
-            sometimes!("a follower loaded its copy again");
+            sometimes!("a mirror restarted loading its keys");
             self.load_restarts += u32::from(self.is_loading());
             self.loading = Some((View::default(), MirrorLoadProgress::Nothing));
         } else if let Some((view, through)) = self.loading.take() {

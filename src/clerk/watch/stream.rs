@@ -51,7 +51,7 @@ impl Clerk {
     /// As [`get`](Self::get). [`Error::Unsupported`](crate::Error::Unsupported): the member that was asked is too old.
     pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
         let mut bound = self.with_one_cluster();
-        let now = bound.applied_index_for(self.reads).await?;
+        let now = bound.applied_index_for_consistency(self.reads).await?;
         let mut cursor = WatchCursor { keys, after: after.unwrap_or(now) };
         let events = cursor.apply_response(bound.request_changes(cursor.next_request(0)).await?).into_iter();
         let (sender, deliveries) = mpsc::channel(BUFFERED_WATCH_RESPONSES_MAX);

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 
 /// Reduces the addresses that a host name resolved to: drops duplicates, and drops the IPv6 ones if there is an IPv4 one.
 /// Otherwise one machine would count twice, and few nodes listen on the IPv6 address of `localhost`.
-pub(crate) fn keep_one_ip_family(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
+pub(crate) fn dedup_addresses_preferring_ipv4(found: impl Iterator<Item = SocketAddr>) -> Vec<SocketAddr> {
     let mut addresses: Vec<SocketAddr> = found.collect();
     addresses.sort_unstable();
     addresses.dedup();
@@ -17,7 +17,7 @@ pub(crate) fn keep_one_ip_family(found: impl Iterator<Item = SocketAddr>) -> Vec
 pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, String> {
     let whole =
         if text.trim().starts_with(':') { format!("0.0.0.0{}", text.trim()) } else { text.trim().into() };
-    let found = whole.to_socket_addrs().map(keep_one_ip_family).unwrap_or_default();
+    let found = whole.to_socket_addrs().map(dedup_addresses_preferring_ipv4).unwrap_or_default();
     match found[..] {
         [address] => Ok(address),
         [] => Err(format!("`{text}` is not an address: write IP:PORT, for example 127.0.0.1:7001")),

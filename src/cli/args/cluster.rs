@@ -7,8 +7,8 @@ use std::time::Duration;
 use raftmap::net::identity::{self, Rights};
 use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions, admin};
 
-use crate::cli::args::address::keep_one_ip_family;
-use crate::cli::args::commas::{CommaList, comma_separated};
+use crate::cli::args::address::dedup_addresses_preferring_ipv4;
+use crate::cli::args::commas::{CommaList, comma_list_parser};
 use crate::cli::args::members::parse_server_address;
 use crate::cli::args::{duration, standalone};
 use crate::cli::exit::{CliFailure, chain};
@@ -17,7 +17,7 @@ use crate::cli::exit::{CliFailure, chain};
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ClusterConnectionArgs {
     /// Node addresses, separated by commas; a subset is enough. Default: the standalone node of `raftmap serve`
-    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server_address))]
+    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_list_parser(parse_server_address))]
     servers: Vec<CommaList<Address>>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
@@ -36,13 +36,13 @@ impl ClusterConnectionArgs {
     }
 
     /// The rights in this identity's certificate, if it is restricted.
-    pub(crate) fn rights(&self) -> Option<Rights> {
+    pub(crate) fn certificate_rights(&self) -> Option<Rights> {
         identity::show(self.identity.as_deref()?).ok()?.name.role.rights()
     }
 
     /// A key that this identity may write, if it may write any: for a request that must name a key, and changes nothing.
     pub(crate) fn key_within_write_rights(&self) -> Vec<u8> {
-        let rights = self.rights();
+        let rights = self.certificate_rights();
         let shortest = rights.iter().flat_map(Rights::writable).min_by_key(|prefix| prefix.len());
         shortest.filter(|prefix| !prefix.is_empty()).unwrap_or(b"i").to_vec()
     }
@@ -88,11 +88,11 @@ impl ClusterConnectionArgs {
 
     /// A client with this command's timeout. Its calls fail once the servers belong to a different cluster.
     pub(crate) fn connect(&self) -> Result<Clerk, CliFailure> {
-        Ok(self.connect_across_clusters()?.with_one_cluster())
+        Ok(self.connect_allowing_cluster_change()?.with_one_cluster())
     }
 
     /// Like [`Self::connect`], but new calls continue after the cluster has changed.
-    pub(crate) fn connect_across_clusters(&self) -> Result<Clerk, CliFailure> {
+    pub(crate) fn connect_allowing_cluster_change(&self) -> Result<Clerk, CliFailure> {
         Ok(connect(&self.servers()?, &self.options(), self.cluster_id)?.with_deadline(self.timeout))
     }
 }
@@ -124,6 +124,8 @@ pub(crate) fn cluster_id_mismatch_message(
 /// Resolves a name, which may stand for several servers, to at least one address.
 pub(crate) async fn resolve_server_address(server: &Address) -> Result<Vec<SocketAddr>, String> {
     let found = tokio::net::lookup_host(server.as_str()).await;
-    let found = keep_one_ip_family(found.map_err(|error| format!("{server} cannot be resolved: {error}"))?);
+    let found = dedup_addresses_preferring_ipv4(
+        found.map_err(|error| format!("{server} cannot be resolved: {error}"))?,
+    );
     if found.is_empty() { Err(format!("{server} has no address")) } else { Ok(found) }
 }

@@ -22,7 +22,7 @@ pub(crate) fn is_standard_stream(path: &Path) -> bool {
 /// The path by which the library reads the source that this argument means. Warns of one that gives less than it seems to.
 pub(crate) fn backup_source_path(argument: PathBuf) -> PathBuf {
     let path = if is_standard_stream(&argument) { STDIN_PATH.into() } else { argument };
-    if let Ok(Some(kind @ PathKind::Snapshot)) = OsFs.identify(&path) {
+    if let Ok(Some(kind @ PathKind::Snapshot)) = OsFs.path_kind(&path) {
         output::print_note(&format!("raftmap: {} is {kind}; for those, {}", path.display(), kind.advice()));
     }
     path

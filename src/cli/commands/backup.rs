@@ -9,7 +9,7 @@ use serde_json::json;
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::size;
 use crate::cli::args::spool::{BackupTempFile, backup_source_path, is_standard_stream};
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress::{self, LatestBackupProgress};
 
@@ -55,7 +55,7 @@ impl BackupArgs {
     }
 }
 
-pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResult {
     let spool = args
         .out
         .as_deref()
@@ -63,7 +63,7 @@ pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> Outcome {
         .map(|_| BackupTempFile::for_stdout())
         .transpose()?;
     let steps = LatestBackupProgress::default();
-    let reporter = steps.reporter();
+    let reporter = steps.progress_callback();
     let backup = match (spool.as_ref().map(|spool| spool.path.clone()).or(args.out), args.check) {
         (Some(out), _) => {
             let cluster = args.cluster;

@@ -10,7 +10,7 @@ use serde_json::json;
 
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::duration;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, OutputStyle};
 
 /// Timeout for closing a session. A session that is not closed expires.
@@ -59,7 +59,10 @@ where
 }
 
 /// Returns `exit` even if the result could not be printed, because the operation has already taken effect.
-pub(in crate::cli) fn exit_despite_print_error(printed: std::io::Result<()>, exit: CliExitCode) -> Outcome {
+pub(in crate::cli) fn exit_code_ignoring_print_error(
+    printed: std::io::Result<()>,
+    exit: CliExitCode,
+) -> CliCommandResult {
     if let Err(error) = printed {
         output::print_note(&format!("raftmap: done, but the result cannot be printed: {error}"));
     }
@@ -130,7 +133,7 @@ pub(crate) struct PutArgs {
 }
 
 impl PutArgs {
-    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
+    pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, value, ttl) = (key_bytes(self.key), self.value.bytes()?, self.ttl);
         let version = call_once(&self.cluster, |clerk| async move {
             match ttl {
@@ -139,7 +142,7 @@ impl PutArgs {
             }
         });
         let version = version.await?;
-        exit_despite_print_error(print_key_version(style, version), CliExitCode::Done)
+        exit_code_ignoring_print_error(print_key_version(style, version), CliExitCode::Done)
     }
 }
 
@@ -162,11 +165,11 @@ pub(crate) struct AppendArgs {
 }
 
 impl AppendArgs {
-    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
+    pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, value) = (key_bytes(self.key), self.value.bytes()?);
         let version =
             call_once(&self.cluster, |clerk| async move { clerk.append(&key, &value).await }).await?;
-        exit_despite_print_error(print_key_version(style, version), CliExitCode::Done)
+        exit_code_ignoring_print_error(print_key_version(style, version), CliExitCode::Done)
     }
 }
 
@@ -189,7 +192,7 @@ pub(crate) struct AddToCounterArgs {
 }
 
 impl AddToCounterArgs {
-    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
+    pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, by) = (key_bytes(self.key), self.by);
         let sum = call_once(&self.cluster, |clerk| async move {
             match clerk.add(&key, by).await {
@@ -198,7 +201,10 @@ impl AddToCounterArgs {
             }
         });
         let sum = sum.await?.map_err(|why| CliFailure::not_done(format!("nothing was added: {why}")))?;
-        exit_despite_print_error(style.print(|| sum.to_string(), || json!({ "sum": sum })), CliExitCode::Done)
+        exit_code_ignoring_print_error(
+            style.print(|| sum.to_string(), || json!({ "sum": sum })),
+            CliExitCode::Done,
+        )
     }
 }
 
@@ -216,12 +222,12 @@ pub(crate) struct TouchTtlArgs {
 }
 
 impl TouchTtlArgs {
-    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
+    pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, ttl) = (key_bytes(self.key), self.ttl);
         let existed = call_once(&self.cluster, |clerk| async move { clerk.touch(&key, ttl).await }).await?;
         let message = || if existed { "touched" } else { "was absent" }.to_owned();
         let printed = style.print(message, || json!({ "existed": existed }));
-        exit_despite_print_error(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
+        exit_code_ignoring_print_error(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
     }
 }
 
@@ -262,7 +268,7 @@ fn parse_read_consistency(text: &str) -> Result<Reads, String> {
 }
 
 impl GetArgs {
-    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
+    pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, reads) = (key_bytes(self.key), if self.stale { Reads::Any } else { self.reads });
         let wanted = key.clone();
         let found = call_once(&self.cluster, |clerk| async move {
@@ -308,7 +314,7 @@ pub(crate) struct DeleteArgs {
 }
 
 impl DeleteArgs {
-    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
+    pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let Some(key) = self.key.map(key_bytes) else {
             let prefix = self.prefix.map(key_bytes).unwrap_or_default();
             if prefix.is_empty() && !self.all {
@@ -321,7 +327,7 @@ impl DeleteArgs {
         let existed = call_once(&self.cluster, |clerk| async move { clerk.delete(&key).await }).await?;
         let message = || if existed { "deleted" } else { "was absent" }.to_owned();
         let printed = style.print(message, || json!({ "existed": existed }));
-        exit_despite_print_error(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
+        exit_code_ignoring_print_error(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
     }
 }
 
@@ -329,7 +335,7 @@ async fn delete_keys_with_prefix(
     cluster: &ClusterConnectionArgs,
     prefix: &[u8],
     style: OutputStyle,
-) -> Outcome {
+) -> CliCommandResult {
     let (clerk, mut deleted) = (cluster.connect()?, 0);
     let result = clerk.delete_all_counting(Keys::prefix(prefix), &mut deleted).await;
     let _expires = clerk.with_deadline(SESSION_CLOSE_TIMEOUT).close_session().await;
@@ -344,7 +350,7 @@ async fn delete_keys_with_prefix(
         error => error.into(),
     })?;
     let printed = style.print(|| format!("{deleted} keys deleted"), || json!({ "deleted": deleted }));
-    exit_despite_print_error(printed, if deleted > 0 { CliExitCode::Done } else { CliExitCode::No })
+    exit_code_ignoring_print_error(printed, if deleted > 0 { CliExitCode::Done } else { CliExitCode::No })
 }
 
 /// Store a value if the key still has this version; exit code 1 if it has another one.
@@ -368,7 +374,7 @@ pub(crate) struct CompareAndSwapArgs {
 }
 
 impl CompareAndSwapArgs {
-    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
+    pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, version, value) = (key_bytes(self.key), self.version, self.value.bytes()?);
         let compared =
             call_once(
@@ -378,14 +384,14 @@ impl CompareAndSwapArgs {
         match compared.await? {
             Compared::Swapped { version } => {
                 let json = || json!({ "swapped": true, "version": version });
-                exit_despite_print_error(
+                exit_code_ignoring_print_error(
                     style.print(|| format!("version {version}"), json),
                     CliExitCode::Done,
                 )
             }
             Compared::Mismatch { current } => {
                 let message = || format!("not stored: the version is {current}, not {version}");
-                exit_despite_print_error(
+                exit_code_ignoring_print_error(
                     style.print(message, || json!({ "swapped": false, "current": current })),
                     CliExitCode::No,
                 )

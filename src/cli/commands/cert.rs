@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::member;
 use crate::cli::args::cluster::ClusterConnectionArgs;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 
 #[derive(Debug, clap::Subcommand)]
@@ -111,7 +111,7 @@ Exit codes: 0 revoked, 1 refused, 3 requested but not committed in time, 4 not a
 
 Example: raftmap cert revoke secrets/app --identity secrets/operator";
 
-pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> CliCommandResult {
     match command {
         CertSubcommand::NewCluster { name, for_dir, out } => {
             let authority = match for_dir {
@@ -155,7 +155,7 @@ pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> Outcome 
             print_ca_rotation_step(style, &format!("the only authority of cluster {cluster}"), &dir, &next)
         }
         CertSubcommand::Revoke { key, cluster } => {
-            let key = fingerprint_of_argument(&key, cluster.options().identity.as_deref())?;
+            let key = fingerprint_from_path_or_text(&key, cluster.options().identity.as_deref())?;
             cluster.connect()?.revoke_key(key.0).await.map_err(member::to_failure)?;
             print_text_or_json(
                 style,
@@ -189,7 +189,7 @@ fn client_rights(
 }
 
 /// The fingerprint of the certificate or identity at the path `key`, or else `key` parsed as a fingerprint.
-fn fingerprint_of_argument(key: &str, own: Option<&Path>) -> Result<Fingerprint, CliFailure> {
+fn fingerprint_from_path_or_text(key: &str, own: Option<&Path>) -> Result<Fingerprint, CliFailure> {
     if Path::new(key).exists() {
         let shown = identity::show(Path::new(key)).map_err(to_failure)?;
         // A certificate of another cluster is a mix-up: revoking it would leave the intended key valid.
@@ -253,12 +253,12 @@ fn to_failure(error: IdentityError) -> CliFailure {
     }
 }
 
-fn print_issued_certificate(style: OutputStyle, made: &str, dir: &Path) -> Outcome {
+fn print_issued_certificate(style: OutputStyle, made: &str, dir: &Path) -> CliCommandResult {
     let human = || format!("{made} is in {}; keep its key to yourself", dir.display());
     print_text_or_json(style, human, || json!({ "made": made, "dir": dir }))
 }
 
-fn print_ca_rotation_step(style: OutputStyle, made: &str, dir: &Path, next: &str) -> Outcome {
+fn print_ca_rotation_step(style: OutputStyle, made: &str, dir: &Path, next: &str) -> CliCommandResult {
     let human = || format!("{made} is in {}; {next}", dir.display());
     print_text_or_json(style, human, || json!({ "made": made, "dir": dir, "next": next }))
 }
@@ -267,7 +267,7 @@ fn print_text_or_json(
     style: OutputStyle,
     human: impl FnOnce() -> String,
     json: impl FnOnce() -> serde_json::Value,
-) -> Outcome {
+) -> CliCommandResult {
     if let Err(error) = style.print(human, json) {
         output::print_note(&format!("raftmap: done, but the result cannot be printed: {error}"));
     }

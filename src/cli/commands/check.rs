@@ -7,7 +7,7 @@ use raftmap::lines;
 use serde_json::{Map, Value, json};
 
 use crate::cli::args::files;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::OutputStyle;
 
 const CHECK_HELP: &str = "\
@@ -27,7 +27,7 @@ pub(crate) struct CheckHistoryArgs {
     file: PathBuf,
 }
 
-pub(crate) fn run(args: &CheckHistoryArgs, style: OutputStyle) -> Outcome {
+pub(crate) fn run(args: &CheckHistoryArgs, style: OutputStyle) -> CliCommandResult {
     let input = files::open_text_file(&args.file)
         .map_err(|error| CliFailure::usage(format!("cannot open {}: {error}", args.file.display())))?;
     let history = lines::read_history(input).map_err(|error| {
@@ -36,7 +36,7 @@ pub(crate) fn run(args: &CheckHistoryArgs, style: OutputStyle) -> Outcome {
     if history.is_empty() {
         return Err(CliFailure::usage(format!("{} holds no operation", args.file.display())));
     }
-    let verdict = check::check(&history);
+    let verdict = check::run_linearizability_checkers(&history);
     style.print(|| verdict.to_string(), || verdict_json(&verdict))?;
     Ok(if verdict.passed() { CliExitCode::Done } else { CliExitCode::No })
 }
@@ -44,17 +44,19 @@ pub(crate) fn run(args: &CheckHistoryArgs, style: OutputStyle) -> Outcome {
 fn verdict_json(verdict: &LinearizabilityVerdict) -> Value {
     let mut found = Map::new();
     for (name, findings) in verdict.findings() {
-        let kinds: Map<String, Value> =
-            findings.kinds().map(|(kind, count)| (kind.replace(' ', "_"), count.into())).collect();
+        let kinds: Map<String, Value> = findings
+            .counts_by_kind_name()
+            .map(|(kind, count)| (kind.replace(' ', "_"), count.into()))
+            .collect();
         found.insert(name.into(), kinds.into());
     }
     json!({
         "passed": verdict.passed(),
         "operations": verdict.operations,
         "keys": verdict.keys,
-        "checks": verdict.checks.all(),
-        "unknown": verdict.checks.unknown(),
+        "checks": verdict.checks.total(),
+        "unknown": verdict.checks.undecided_count(),
         "found": found,
-        "examples": verdict.examples().collect::<Vec<_>>(),
+        "examples": verdict.violation_descriptions().collect::<Vec<_>>(),
     })
 }

@@ -3,7 +3,7 @@
 use clap_complete::Shell;
 use serde_json::json;
 
-use crate::cli::exit::{CliExitCode, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode};
 use crate::cli::terminal::output::OutputStyle;
 
 const COMPLETIONS_HELP: &str = "\
@@ -19,7 +19,11 @@ pub(crate) struct ShellCompletionsArgs {
     shell: Shell,
 }
 
-pub(crate) fn run(args: &ShellCompletionsArgs, mut command: clap::Command, style: OutputStyle) -> Outcome {
+pub(crate) fn run(
+    args: &ShellCompletionsArgs,
+    mut command: clap::Command,
+    style: OutputStyle,
+) -> CliCommandResult {
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, "raftmap", &mut script);
     let script = String::from_utf8_lossy(&script);

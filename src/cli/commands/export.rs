@@ -16,9 +16,9 @@ use super::scan::scan_failure;
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::size;
 use crate::cli::args::spool;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter};
-use crate::cli::terminal::progress::{LatestBackupProgress, ProgressReporter, StatusLine};
+use crate::cli::terminal::progress::{LatestBackupProgress, StatusLine, ThrottledProgressPrinter};
 
 const EXPORT_HELP: &str = "\
 One line per pair, in key order: {\"key\":\"color\",\"value\":\"green\",\"version\":812}. Bytes that are not UTF-8 are in \
@@ -78,13 +78,13 @@ impl ExportSource {
         skip_damaged: bool,
         progress: impl Fn(library::Progress) + Send + Sync + 'static,
     ) -> Result<Self, CliFailure> {
-        if !OsFs.identify(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory())) {
+        if !OsFs.path_kind(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory())) {
             return VerifiedBackup::open(&path, progress)
                 .map(|checked| Self::Backup(checked.into()))
                 .map_err(backup::to_failure);
         }
         let found = match skip_damaged {
-            true => restore::look_past_damage(&path, progress),
+            true => restore::read_damaged_directory_for_export(&path, progress),
             false => restore::look_with_progress(std::slice::from_ref(&path), progress),
         };
         let found = found.map_err(|error| match error {
@@ -108,11 +108,11 @@ impl ExportSource {
     }
 
     /// A log index: later pages hold everything written up to it, unless that was changed since.
-    async fn index(&self) -> raftmap::Result<u64> {
+    async fn read_log_index(&self) -> raftmap::Result<u64> {
         match self {
             // Any key will do, even an absent one: only the index matters.
             Self::Cluster(clerk) => Ok(clerk.read_index().await?),
-            Self::Backup(checked) => Ok(checked.backup().index),
+            Self::Backup(checked) => Ok(checked.summary().index),
             Self::Directory(found) => Ok(found.index()),
         }
     }
@@ -184,11 +184,11 @@ pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> ra
     Ok(page.pairs.iter().zip(found).filter_map(line).collect())
 }
 
-pub(crate) async fn run(args: ExportArgs) -> Outcome {
+pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
     let source = match args.from {
         Some(from) => {
             let steps = LatestBackupProgress::default();
-            let reporter = steps.reporter();
+            let reporter = steps.progress_callback();
             let read =
                 move || ExportSource::read(spool::backup_source_path(from), args.skip_damaged, reporter);
             steps.run_blocking("reading the source", read).await?
@@ -196,8 +196,8 @@ pub(crate) async fn run(args: ExportArgs) -> Outcome {
         None => ExportSource::Cluster(args.cluster.connect()?),
     };
     let mut list = ListPrinter::new(ListOutputStyle::JsonLines, "pairs");
-    let index = source.index().await?;
-    let mut progress = ProgressReporter::new(StatusLine::unless_stdout_is_terminal());
+    let index = source.read_log_index().await?;
+    let mut progress = ThrottledProgressPrinter::new(StatusLine::unless_stdout_is_terminal());
     let (mut count, mut bytes, mut losses) = (0, 0, 0);
     let take = |item| {
         match item {

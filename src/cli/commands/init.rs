@@ -8,9 +8,9 @@ use raftmap::{Address, ConnectOptions};
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::cli::args::commas::{CommaList, comma_separated};
+use crate::cli::args::commas::{CommaList, comma_list_parser};
 use crate::cli::args::{duration, members};
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::OutputStyle;
 use crate::cli::terminal::progress;
 
@@ -33,7 +33,7 @@ Example:
 #[command(after_help = INIT_HELP)]
 pub(crate) struct InitArgs {
     /// All initial members
-    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = comma_separated(members::parse_member_id_and_address), required = true)]
+    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = comma_list_parser(members::parse_member_id_and_address), required = true)]
     peers: Vec<CommaList<(u64, Address)>>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
@@ -43,7 +43,10 @@ pub(crate) struct InitArgs {
     timeout: Duration,
 }
 
-pub(crate) async fn run(InitArgs { peers, identity, timeout }: InitArgs, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(
+    InitArgs { peers, identity, timeout }: InitArgs,
+    style: OutputStyle,
+) -> CliCommandResult {
     let peers = peers.concat();
     let options = ConnectOptions { identity };
     let state = watch::Sender::new("waiting for all nodes to answer".to_owned());

@@ -3,10 +3,10 @@
 use std::path::{Path, PathBuf};
 
 use raftmap::storage::os::OsFs;
-use raftmap::storage::{self, Damage, DumpLine, Finding, OpenError, Part, Summary};
+use raftmap::storage::{self, Damage, DumpLine, OpenError, SegmentRole, Summary, VerifiedLogFile};
 use serde_json::{Map, Value, json};
 
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{ListPrinter, OutputStyle};
 
 #[derive(Debug, clap::Subcommand)]
@@ -33,14 +33,14 @@ pub(crate) enum LogSubcommand {
     },
 }
 
-pub(crate) fn run(command: LogSubcommand, style: OutputStyle) -> Outcome {
+pub(crate) fn run(command: LogSubcommand, style: OutputStyle) -> CliCommandResult {
     match command {
         LogSubcommand::Verify { dir } => verify_data_directory(&dir, style),
         LogSubcommand::Dump { dir } => dump_log(&dir, style),
     }
 }
 
-fn verify_data_directory(dir: &Path, style: OutputStyle) -> Outcome {
+fn verify_data_directory(dir: &Path, style: OutputStyle) -> CliCommandResult {
     let (mut findings, mut tables) = (Vec::new(), Vec::new());
     let summary = storage::verify_with_tables(
         OsFs,
@@ -91,14 +91,14 @@ fn damage_json_fields(damage: &Damage) -> Map<String, Value> {
 /// An intact file, and what it is.
 type IntactFile = (PathBuf, &'static str);
 
-fn describe_intact_file(finding: Finding) -> IntactFile {
+fn describe_intact_file(finding: VerifiedLogFile) -> IntactFile {
     match finding {
-        Finding::Segment { path, part: Part::Sealed } => (path, "sealed segment"),
-        Finding::Segment { path, part: Part::Tail } => (path, "segment in use"),
-        Finding::Segment { path, part: Part::Spare } => (path, "spare segment"),
-        Finding::Segment { path, part: Part::Superfluous } => (path, "superfluous segment"),
-        Finding::Snapshot { path, in_force: true } => (path, "snapshot in force"),
-        Finding::Snapshot { path, in_force: false } => (path, "superfluous snapshot"),
+        VerifiedLogFile::Segment { path, part: SegmentRole::Sealed } => (path, "sealed segment"),
+        VerifiedLogFile::Segment { path, part: SegmentRole::Tail } => (path, "segment in use"),
+        VerifiedLogFile::Segment { path, part: SegmentRole::Spare } => (path, "spare segment"),
+        VerifiedLogFile::Segment { path, part: SegmentRole::Superfluous } => (path, "superfluous segment"),
+        VerifiedLogFile::Snapshot { path, in_force: true } => (path, "snapshot in force"),
+        VerifiedLogFile::Snapshot { path, in_force: false } => (path, "superfluous snapshot"),
     }
 }
 
@@ -132,7 +132,7 @@ fn intact_files_json(findings: &[IntactFile], summary: &Summary) -> Value {
 }
 
 /// Frames are printed as they are read: a log may be larger than memory.
-fn dump_log(dir: &Path, style: OutputStyle) -> Outcome {
+fn dump_log(dir: &Path, style: OutputStyle) -> CliCommandResult {
     let mut list = ListPrinter::new(style.into(), "lines");
     let mut printed = Ok(());
     let read = storage::dump(OsFs, dir, |line| {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::OutputStyle;
 
 #[derive(Debug, clap::Args)]
@@ -19,7 +19,7 @@ pub(crate) fn run(
     ManPagesArgs { out }: &ManPagesArgs,
     command: clap::Command,
     style: OutputStyle,
-) -> Outcome {
+) -> CliCommandResult {
     let written = std::fs::create_dir_all(out).and_then(|()| clap_mangen::generate_to(command, out));
     written.map_err(|error| {
         CliFailure::new(CliExitCode::Storage, format!("cannot write to {}: {error}", out.display()))

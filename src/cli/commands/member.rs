@@ -7,7 +7,7 @@ use raftmap::{Clerk, ClusterUuid, MemberError, MemberStatus, Members};
 use serde_json::{Value, json};
 
 use crate::cli::args::cluster::ClusterConnectionArgs;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress;
 
@@ -73,7 +73,7 @@ pub(crate) struct LeadershipTransferArgs {
     cluster: ClusterConnectionArgs,
 }
 
-pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCommandResult {
     match command {
         MemberSubcommand::List(MemberListArgs { cluster }) => {
             let clerk = cluster.connect()?;
@@ -93,7 +93,7 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> Outcom
                     ));
                 }
                 Ok::<_, CliFailure>((
-                    if was_member { "is out".into() } else { non_member_text(id, &members) },
+                    if was_member { "is out".into() } else { removed_non_member_message(id, &members) },
                     members,
                 ))
             };
@@ -127,7 +127,7 @@ pub(super) async fn read_gauge(clerk: &Clerk, name: &str) -> Option<u64> {
 }
 
 /// At cluster version 1, the cluster keeps no list of removed ids.
-fn non_member_text(id: u64, members: &Members) -> String {
+fn removed_non_member_message(id: u64, members: &Members) -> String {
     match members.level > 1 {
         true => format!("was no member, and stays out until: raftmap member allow {id}"),
         false => "was no member".into(),

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::member::{read_gauge, to_failure};
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::size::{self, SizeLimit};
-use crate::cli::exit::{CliExitCode, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode};
 use crate::cli::terminal::output::{self, OutputStyle};
 
 const QUOTA_HELP: &str = "\
@@ -42,7 +42,7 @@ fn parse_quota(text: &str) -> Result<SizeLimit, String> {
 }
 
 /// Sets the quota if one is given, and prints it.
-pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyle) -> CliCommandResult {
     let clerk = cluster.connect()?;
     if let Some(SizeLimit(bytes)) = set {
         clerk.set_quota(bytes).await.map_err(to_failure)?;

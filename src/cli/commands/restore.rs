@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 
 use raftmap::errors::SourceError;
 use raftmap::restore::{self, AcceptLostWrites, Found, RestoreError, Source};
-use raftmap::storage::os::DirectoryOwner;
+use raftmap::storage::os::ChownTargetUser;
 use raftmap::{Address, ClusterUuid, NodeConfig, NodeOptions};
 use serde_json::{Value, json};
 
 use crate::cli::args::address::parse_address;
 use crate::cli::args::members::parse_server_address;
 use crate::cli::args::spool::{self, is_standard_stream};
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress::LatestBackupProgress;
 
@@ -62,7 +62,7 @@ pub(crate) struct RestoreArgs {
 }
 
 /// Inspects the sources, and restores if `--accept-lost-writes` is given.
-pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommandResult {
     if args.from.iter().filter(|source| is_standard_stream(source)).count() > 1 {
         return Err(CliFailure::usage("--from names `-` twice, and standard input holds one backup"));
     }
@@ -76,7 +76,7 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> Outcome {
         ));
     }
     let steps = LatestBackupProgress::default();
-    let reporter = steps.reporter();
+    let reporter = steps.progress_callback();
     let found = steps
         .run_blocking("reading the sources", move || restore::look_with_progress(&args.from, reporter))
         .await
@@ -99,7 +99,7 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> Outcome {
         return Err(failure.with_details(restore_json_fields(&found, &unlisted)));
     }
     let (mut fields, losses) = (restore_json_fields(&found, &unlisted), data_loss_warnings(&found));
-    let owner = DirectoryOwner::of(&args.dir);
+    let owner = ChownTargetUser::of(&args.dir);
     let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
     let restored = steps
         .run_blocking(&doing, move || found.restore(&options, AcceptLostWrites))
@@ -126,7 +126,7 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> Outcome {
 }
 
 /// A service that runs as the owner could not open root's files. The restore is done even if this fails.
-fn chown_restored_directory(owner: &DirectoryOwner, dir: &Path) {
+fn chown_restored_directory(owner: &ChownTargetUser, dir: &Path) {
     let dir = dir.display();
     output::print_note(&match owner.chown_created_files() {
         Ok(()) => format!("raftmap: {dir} and its files now belong to {owner}, in whose directory they are"),

@@ -7,7 +7,7 @@ use raftmap::Keys;
 
 use super::export;
 use crate::cli::args::cluster::ClusterConnectionArgs;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter, OutputStyle};
 
 /// Pairs per scan request.
@@ -48,7 +48,7 @@ pub(crate) struct ScanArgs {
 }
 
 impl ScanArgs {
-    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
+    pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let clerk = self.cluster.connect()?;
         let style = if self.json_lines { ListOutputStyle::JsonLines } else { style.into() };
         let mut list = ListPrinter::new(style, "pairs");

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
-use raftmap::lines::parts::{self, TransactionLine, TransactionPart};
+use raftmap::lines::parts::{self, TransactionConditionOrStep, TransactionLine};
 use raftmap::{AbortReason, Condition, Error, Keys, Transacted, Transaction};
 use serde_json::json;
 
-use super::calls::{call_once, exit_despite_print_error};
+use super::calls::{call_once, exit_code_ignoring_print_error};
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::files;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::OutputStyle;
 
 /// Maximum number of conditions and steps together.
@@ -46,7 +46,7 @@ pub(crate) struct TransactArgs {
 }
 
 impl TransactArgs {
-    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
+    pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let refused = |what: String| CliFailure::usage(format!("{}: {what}", self.file.display()));
         let input = files::open_text_file(&self.file)
             .map_err(|error| refused(format!("cannot be opened: {error}")))?;
@@ -58,10 +58,12 @@ impl TransactArgs {
         let (conditions, steps): (Vec<TransactionLine>, Vec<TransactionLine>) =
             lines.into_iter().partition(is_transaction_condition);
         let condition_lines: Vec<usize> = conditions.iter().map(|line| line.line).collect();
-        let returns_number =
-            steps.iter().any(|line| matches!(line.part, TransactionPart::Add(_) | TransactionPart::Clear));
+        let returns_number = steps.iter().any(|line| {
+            matches!(line.part, TransactionConditionOrStep::Add(_) | TransactionConditionOrStep::Clear)
+        });
         let step_lines: Vec<usize> = steps.iter().map(|line| line.line).collect();
-        let transaction = conditions.into_iter().chain(steps).fold(Transaction::new(), add_line);
+        let transaction =
+            conditions.into_iter().chain(steps).fold(Transaction::new(), add_line_to_transaction);
         let outcome = call_once(&self.cluster, |clerk| async move {
             match clerk.commit(transaction).await {
                 Err(Error::Undone(aborted)) => Ok(Err(aborted)),
@@ -78,12 +80,12 @@ impl TransactArgs {
                     }
                 };
                 let json = || json!({ "done": true, "version": version, "number": number });
-                exit_despite_print_error(style.print(message, json), CliExitCode::Done)
+                exit_code_ignoring_print_error(style.print(message, json), CliExitCode::Done)
             }
             Ok(Transacted::Unmet { condition, current }) => {
                 let line = condition_lines.get(condition).copied().unwrap_or_default();
                 let message = || format!("not done: line {line} is not met, the version is {current}");
-                exit_despite_print_error(
+                exit_code_ignoring_print_error(
                     style.print(message, || json!({ "done": false, "line": line, "current": current })),
                     CliExitCode::No,
                 )
@@ -105,27 +107,32 @@ impl TransactArgs {
 }
 
 fn is_transaction_condition(line: &TransactionLine) -> bool {
-    matches!(line.part, TransactionPart::At(_) | TransactionPart::Present | TransactionPart::Holds(_))
+    matches!(
+        line.part,
+        TransactionConditionOrStep::At(_)
+            | TransactionConditionOrStep::Present
+            | TransactionConditionOrStep::Holds(_)
+    )
 }
 
-fn add_line(
+fn add_line_to_transaction(
     transaction: Transaction,
     TransactionLine { key, part, ttl, .. }: TransactionLine,
 ) -> Transaction {
     match (part, ttl) {
-        (TransactionPart::At(version), _) => transaction.when(Condition::at(key, version)),
-        (TransactionPart::Present, _) => transaction.when(Condition::present(key)),
-        (TransactionPart::Holds(value), _) => transaction.when(Condition::holds(key, value)),
-        (TransactionPart::Put(value), Some(ttl)) => transaction.put_for(key, value, ttl),
-        (TransactionPart::Put(value), None) => transaction.put(key, value),
-        (TransactionPart::Append(value), _) => transaction.append(key, value),
-        (TransactionPart::Delete, _) => transaction.delete(key),
-        (TransactionPart::Add(by), Some(ttl)) => transaction.add_for(key, by, ttl),
-        (TransactionPart::Add(by), None) => transaction.add(key, by),
-        (TransactionPart::Insert(value), Some(ttl)) => transaction.push_for(key, value, ttl),
-        (TransactionPart::Insert(value), None) => transaction.push(key, value),
-        (TransactionPart::Touch, Some(ttl)) => transaction.touch(key, ttl),
-        (TransactionPart::Touch, None) => transaction.keep(key),
-        (TransactionPart::Clear, _) => transaction.clear(Keys::prefix(key)),
+        (TransactionConditionOrStep::At(version), _) => transaction.when(Condition::at(key, version)),
+        (TransactionConditionOrStep::Present, _) => transaction.when(Condition::present(key)),
+        (TransactionConditionOrStep::Holds(value), _) => transaction.when(Condition::holds(key, value)),
+        (TransactionConditionOrStep::Put(value), Some(ttl)) => transaction.put_for(key, value, ttl),
+        (TransactionConditionOrStep::Put(value), None) => transaction.put(key, value),
+        (TransactionConditionOrStep::Append(value), _) => transaction.append(key, value),
+        (TransactionConditionOrStep::Delete, _) => transaction.delete(key),
+        (TransactionConditionOrStep::Add(by), Some(ttl)) => transaction.add_for(key, by, ttl),
+        (TransactionConditionOrStep::Add(by), None) => transaction.add(key, by),
+        (TransactionConditionOrStep::Insert(value), Some(ttl)) => transaction.push_for(key, value, ttl),
+        (TransactionConditionOrStep::Insert(value), None) => transaction.push(key, value),
+        (TransactionConditionOrStep::Touch, Some(ttl)) => transaction.touch(key, ttl),
+        (TransactionConditionOrStep::Touch, None) => transaction.keep(key),
+        (TransactionConditionOrStep::Clear, _) => transaction.clear(Keys::prefix(key)),
     }
 }

@@ -7,7 +7,7 @@ use raftmap::{Change, Event, Keys};
 use serde_json::{Value, json};
 
 use crate::cli::args::cluster::ClusterConnectionArgs;
-use crate::cli::exit::{CliExitCode, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode};
 use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter, OutputStyle};
 
 const WATCH_HELP: &str = "\
@@ -38,8 +38,8 @@ pub(crate) struct WatchArgs {
 
 impl WatchArgs {
     /// Prints changes until `--limit` is reached, the process is stopped, or stdout is closed.
-    pub(crate) async fn run(self, style: OutputStyle) -> Outcome {
-        let clerk = self.cluster.connect_across_clusters()?;
+    pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
+        let clerk = self.cluster.connect_allowing_cluster_change()?;
         let mut watch = clerk.watch(Keys::prefix(self.prefix.into_vec()), self.after).await?;
         let style =
             if style == OutputStyle::Json { ListOutputStyle::JsonLines } else { ListOutputStyle::Human };

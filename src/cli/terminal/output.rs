@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 use super::stderr;
 
 /// Part of the line that `serve` prints once its log is open.
-pub(crate) const LISTENS_ON_MESSAGE: &str = "listens on";
+pub(crate) const SERVE_LISTENING_MESSAGE: &str = "listens on";
 
 /// Delay before retrying a write that would block.
 const OUTPUT_RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -68,12 +68,12 @@ fn write_to_stdout(parts: &[&[u8]]) -> io::Result<()> {
 pub(crate) fn stdout() -> Stdout {
     stderr::flush_stderr();
     let out = io::stdout().lock();
-    Stdout { is_terminal: out.is_terminal(), out: RetryingWriter(out) }
+    Stdout { is_terminal: out.is_terminal(), out: WouldBlockRetryingWriter(out) }
 }
 
 /// The only way to stdout. Each write holds whole characters.
 pub(crate) struct Stdout {
-    out: RetryingWriter<io::StdoutLock<'static>>,
+    out: WouldBlockRetryingWriter<io::StdoutLock<'static>>,
     is_terminal: bool,
 }
 
@@ -170,9 +170,9 @@ pub(crate) fn print_note(text: &str) {
 }
 
 /// A writer that retries on `WouldBlock`: another process may have made a shared pipe or terminal non-blocking.
-pub(crate) struct RetryingWriter<W>(pub(crate) W);
+pub(crate) struct WouldBlockRetryingWriter<W>(pub(crate) W);
 
-impl<W> RetryingWriter<W> {
+impl<W> WouldBlockRetryingWriter<W> {
     fn retry<T>(&mut self, mut act: impl FnMut(&mut W) -> io::Result<T>) -> io::Result<T> {
         loop {
             match act(&mut self.0) {
@@ -183,7 +183,7 @@ impl<W> RetryingWriter<W> {
     }
 }
 
-impl<W: Write> Write for RetryingWriter<W> {
+impl<W: Write> Write for WouldBlockRetryingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.retry(|out| out.write(bytes))
     }

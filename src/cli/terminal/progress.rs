@@ -62,13 +62,13 @@ impl StatusLine {
 }
 
 /// For work that reports its own progress. Dropping it clears the progress line.
-pub(in crate::cli) struct ProgressReporter {
+pub(in crate::cli) struct ThrottledProgressPrinter {
     status_line: StatusLine,
     begun: Instant,
     due: Duration,
 }
 
-impl ProgressReporter {
+impl ThrottledProgressPrinter {
     pub(in crate::cli) fn new(status_line: StatusLine) -> Self {
         Self { status_line, begun: Instant::now(), due: PROGRESS_UPDATE_INTERVAL }
     }
@@ -90,7 +90,7 @@ impl ProgressReporter {
     }
 }
 
-impl Drop for ProgressReporter {
+impl Drop for ThrottledProgressPrinter {
     fn drop(&mut self) {
         self.status_line.clear();
     }
@@ -122,7 +122,7 @@ pub(in crate::cli) struct LatestBackupProgress(Arc<Mutex<Option<backup::Progress
 
 impl LatestBackupProgress {
     /// The function for the library to call.
-    pub(in crate::cli) fn reporter(&self) -> impl Fn(backup::Progress) + Send + Sync + use<> {
+    pub(in crate::cli) fn progress_callback(&self) -> impl Fn(backup::Progress) + Send + Sync + use<> {
         let latest = self.0.clone();
         move |progress| *latest.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress)
     }
@@ -153,7 +153,7 @@ pub(in crate::cli) fn with_byte_count(activity: &str, done: u64, total: Option<u
 }
 
 async fn report_progress_forever(activity: impl AsyncFn() -> String) -> Infallible {
-    let mut progress = ProgressReporter::new(StatusLine::new());
+    let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
     loop {
         tokio::time::sleep(PROGRESS_UPDATE_INTERVAL).await;
         let message = activity().await;

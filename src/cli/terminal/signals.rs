@@ -61,9 +61,9 @@ pub(crate) const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal:
 pub(crate) const SUSPEND_SIGNALS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
 /// Catches the signals that a wrapper forwards to its child command, so that they do not kill the wrapper.
-pub(crate) struct SignalListener(Vec<(Signal, tokio::signal::unix::Signal)>);
+pub(crate) struct ForwardedSignalListener(Vec<(Signal, tokio::signal::unix::Signal)>);
 
-impl SignalListener {
+impl ForwardedSignalListener {
     pub(crate) fn new() -> io::Result<Self> {
         Self::of(STOP_SIGNALS.into_iter().chain([Signal::HUP, Signal::USR1, Signal::USR2, Signal::ALARM]))
     }

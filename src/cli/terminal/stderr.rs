@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raftmap::printable;
 
-use super::output::RetryingWriter;
+use super::output::WouldBlockRetryingWriter;
 use super::wording::replace_option_names_with_flags;
 
 /// Capacity of the queue in bytes.
@@ -19,7 +19,7 @@ const STDERR_QUEUE_BYTES_MAX: usize = 1 << 20;
 const STDERR_FLUSH_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The log target of the command's own messages in JSON. `RAFTMAP_LOG` does not filter it.
-pub(crate) const NOTE_LOG_TARGET: &str = "raftmap::note";
+pub(crate) const CLI_MESSAGE_LOG_TARGET: &str = "raftmap::note";
 
 static QUEUE: StderrQueue = StderrQueue::new();
 static IS_JSON: AtomicBool = AtomicBool::new(false);
@@ -35,15 +35,15 @@ pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
     let bare = text.strip_prefix("raftmap: ").unwrap_or(text);
     match (IS_JSON.load(Ordering::Relaxed), is_error) {
         (false, _) => queue_stderr_lines(format!("{}\n", printable::escape_controls(text)).as_bytes()),
-        (true, false) => tracing::info!(target: NOTE_LOG_TARGET, "{bare}"),
-        (true, true) => tracing::error!(target: NOTE_LOG_TARGET, "{bare}"),
+        (true, false) => tracing::info!(target: CLI_MESSAGE_LOG_TARGET, "{bare}"),
+        (true, true) => tracing::error!(target: CLI_MESSAGE_LOG_TARGET, "{bare}"),
     }
 }
 
 /// Prints a refusal of the command line, before anything is queued.
 pub(crate) fn print_usage_error(text: &str) {
     // A failure cannot be reported anywhere.
-    let _gone = RetryingWriter(io::stderr()).write_all(printable::escape_controls(text).as_bytes());
+    let _gone = WouldBlockRetryingWriter(io::stderr()).write_all(printable::escape_controls(text).as_bytes());
 }
 
 /// Queues whole lines, each with its newline, as they are: never a user's text.
@@ -153,7 +153,7 @@ impl StderrQueue {
 
     /// The writer thread's loop. Never returns.
     fn write_forever(&self, out: impl Write) {
-        let mut out = RetryingWriter(out);
+        let mut out = WouldBlockRetryingWriter(out);
         loop {
             let (lines, lost) = self.take_lines();
             let mut failed = 0;
@@ -167,7 +167,7 @@ impl StderrQueue {
                 let message = match IS_JSON.load(Ordering::Relaxed) {
                     true => format!(
                         "{}\n",
-                        serde_json::json!({ "level": "WARN", "message": message, "target": NOTE_LOG_TARGET })
+                        serde_json::json!({ "level": "WARN", "message": message, "target": CLI_MESSAGE_LOG_TARGET })
                     ),
                     false => format!("raftmap: {message}\n"),
                 };

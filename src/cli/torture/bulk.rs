@@ -13,7 +13,7 @@ use tokio::time::sleep;
 
 use super::clients::TortureSharedState;
 use super::cluster::outcomes;
-use super::large::TableStats;
+use super::large::TortureTableActivity;
 use super::settings::{BULK_KEY_COUNT, BULK_VALUE_BYTES_MAX, CLUSTER_SETTLE_TIMEOUT};
 use super::stats::Problem;
 use crate::cli::random::SeededRandom;
@@ -41,14 +41,14 @@ struct TortureBulkWriter {
     clerk: Clerk,
     shared: Arc<TortureSharedState>,
     random: SeededRandom,
-    model: ExpectedValues,
+    model: BulkWriterExpectedValues,
     burst_at: Instant,
     reads: u64,
     writes: u64,
 }
 
 /// What one writer's keys may hold.
-struct ExpectedValues {
+struct BulkWriterExpectedValues {
     numbers: Range<u64>,
     /// Each key's latest acknowledged write.
     stamps: Vec<ValueSeed>,
@@ -80,7 +80,7 @@ impl TortureBulkWriters {
             clerk: clerk.with_deadline(BULK_CALL_DEADLINE),
             shared: shared.clone(),
             random: SeededRandom::branch(seed, u64::MAX - 4 - number),
-            model: ExpectedValues::new(
+            model: BulkWriterExpectedValues::new(
                 number * BULK_KEY_COUNT / BULK_WRITERS..(number + 1) * BULK_KEY_COUNT / BULK_WRITERS,
             ),
             burst_at: Instant::now(),
@@ -91,7 +91,7 @@ impl TortureBulkWriters {
     }
 
     /// Overwrites, deletes and reads until the clients are told to stop.
-    pub(super) fn work(self) -> RunningTortureBulkWriters {
+    pub(super) fn spawn_all(self) -> RunningTortureBulkWriters {
         RunningTortureBulkWriters(self.0.into_iter().map(TortureBulkWriter::work).collect())
     }
 
@@ -99,7 +99,7 @@ impl TortureBulkWriters {
     ///
     /// # Errors
     /// A key is wrong, or cannot be read.
-    pub(super) async fn audit(&mut self, usage: &mut TableStats) -> Result<(), Problem> {
+    pub(super) async fn audit(&mut self, usage: &mut TortureTableActivity) -> Result<(), Problem> {
         for writer in &mut self.0 {
             let (clerk, all) =
                 (writer.clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT), writer.model.numbers.clone());
@@ -115,7 +115,7 @@ impl TortureBulkWriters {
 impl RunningTortureBulkWriters {
     /// # Errors
     /// A read was wrong, or a write's outcome stayed unknown.
-    pub(super) async fn end(mut self) -> Result<TortureBulkWriters, Problem> {
+    pub(super) async fn join_all(mut self) -> Result<TortureBulkWriters, Problem> {
         let mut writers = Vec::new();
         while let Some(ended) = self.0.join_next().await {
             writers.push(ended.map_err(|error| format!("a client ended early: {error}"))??);
@@ -206,7 +206,7 @@ impl TortureBulkWriter {
     }
 }
 
-impl ExpectedValues {
+impl BulkWriterExpectedValues {
     fn new(numbers: Range<u64>) -> Self {
         Self { stamps: numbers.clone().map(|_| Some(0)).collect(), numbers, unknown_writes: Vec::new() }
     }
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn a_bulk_read_must_return_the_last_write_or_a_write_with_unknown_outcome() {
-        let mut model = ExpectedValues::new(10..13);
+        let mut model = BulkWriterExpectedValues::new(10..13);
         model.record_write(10, Some(5));
         model.record_write(11, None);
         model.unknown_writes.push((12, None));

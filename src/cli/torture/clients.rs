@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use raftmap::check::{Call, Operation, OperationHistory, Outcome, ValueFingerprint};
+use raftmap::check::{
+    HistoryOperationOutcome, HistoryOperationRequest, Operation, OperationHistory, ValueFingerprint,
+};
 use raftmap::lines;
 use raftmap::{Clerk, Command, Error, Written};
 
@@ -22,7 +24,7 @@ const REGISTER_KEY_COUNT: u64 = 4;
 /// Keys that clients also delete.
 const DELETABLE_KEY_COUNT: u64 = 2;
 /// After about this many bytes a log continues under a new key, so that reading it stays cheap.
-const APPENDED_BYTES_PER_KEY: u64 = 2 * 1024;
+const APPEND_KEY_ROLLOVER_BYTES: u64 = 2 * 1024;
 /// The size of a put value: normally, and while the Raft logs should grow fast.
 const PUT_VALUE_BYTES_RANGE: (usize, usize) = (512, 6 * 1024);
 /// The most operations that a client issues per cycle. Bounds memory, at about 100 bytes each.
@@ -190,53 +192,68 @@ impl TortureClient {
         let _expires = self.clerk.with_deadline(Duration::from_millis(500)).close_session().await;
     }
 
-    fn choose_operation(&mut self, cycle: u64) -> (String, Option<Command>, Call) {
+    fn choose_operation(&mut self, cycle: u64) -> (String, Option<Command>, HistoryOperationRequest) {
         self.number += 1;
         let token = format!("c{}-{:06};", self.id, self.number);
         match self.random.below(100) {
             0..40 => {
                 let (log, bytes) = (self.random.below(APPEND_KEY_COUNT), token.len() as u64);
                 let key = append_workload_key(cycle, log, self.shared.add_appended_bytes(log, bytes));
-                let call = Call::Append(ValueFingerprint::of(token.as_bytes()));
+                let call = HistoryOperationRequest::Append(ValueFingerprint::of(token.as_bytes()));
                 (key.clone(), Some(Command::Append { key: key.into(), value: token.into() }), call)
             }
             40..55 => {
                 let log = self.random.below(APPEND_KEY_COUNT);
-                (append_workload_key(cycle, log, self.shared.add_appended_bytes(log, 0)), None, Call::Get)
+                (
+                    append_workload_key(cycle, log, self.shared.add_appended_bytes(log, 0)),
+                    None,
+                    HistoryOperationRequest::Get,
+                )
             }
             55..85 => {
                 let key = register_workload_key(cycle, self.random.below(REGISTER_KEY_COUNT));
-                self.register_operation(key, token)
+                self.choose_register_operation(key, token)
             }
             _ => {
                 let key = deletable_workload_key(cycle, self.random.below(DELETABLE_KEY_COUNT));
-                self.deletable_key_operation(key, token)
+                self.choose_deletable_key_operation(key, token)
             }
         }
     }
 
-    fn register_operation(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
+    fn choose_register_operation(
+        &mut self,
+        key: String,
+        token: String,
+    ) -> (String, Option<Command>, HistoryOperationRequest) {
         let large = self.shared.large.load(Ordering::Relaxed);
         let (bytes, puts) = if large { (PUT_VALUE_BYTES_RANGE.1, 8) } else { (PUT_VALUE_BYTES_RANGE.0, 5) };
         let value = format!("{token:.<bytes$}");
         match self.random.below(10) {
             chance if chance < puts => put_operation(key, value),
-            _ => (key, None, Call::Get),
+            _ => (key, None, HistoryOperationRequest::Get),
         }
     }
 
-    fn deletable_key_operation(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
+    fn choose_deletable_key_operation(
+        &mut self,
+        key: String,
+        token: String,
+    ) -> (String, Option<Command>, HistoryOperationRequest) {
         match self.random.below(10) {
             0..3 => put_operation(key, token),
-            3..5 => (key.clone(), Some(Command::Delete { key: key.into() }), Call::Delete),
+            3..5 => (key.clone(), Some(Command::Delete { key: key.into() }), HistoryOperationRequest::Delete),
             5..7 => {
                 // Put if absent: the reply shows whether another client was first.
-                let call = Call::Compare { version: 0, value: ValueFingerprint::of(token.as_bytes()) };
+                let call = HistoryOperationRequest::Compare {
+                    version: 0,
+                    value: ValueFingerprint::of(token.as_bytes()),
+                };
                 let command =
                     Command::CompareAndPut { key: key.clone().into(), version: 0, value: token.into() };
                 (key, Some(command), call)
             }
-            _ => (key, None, Call::Get),
+            _ => (key, None, HistoryOperationRequest::Get),
         }
     }
 
@@ -245,16 +262,16 @@ impl TortureClient {
         history: &mut OperationHistory,
         key: String,
         command: Command,
-        call: Call,
+        call: HistoryOperationRequest,
         timeout: Duration,
     ) -> Result<(), HistoryLedgerWriteError> {
-        let mut operation = self.operation(history, &key, call);
+        let mut operation = self.new_history_operation(history, &key, call);
         let value = outcomes::written_value(&command);
         self.ledger
             .append_and_sync(|| lines::operation_to_json_line(&operation, key.as_bytes(), value.as_deref()))
             .await?;
         let result = self.clerk.write(command).await;
-        operation.outcome = self.outcome(result, timeout).await;
+        operation.outcome = self.resolve_write_outcome(result, timeout).await;
         history.push(operation);
         if operation.reply().is_some() {
             self.shared.acked.fetch_add(1, Ordering::Relaxed);
@@ -271,7 +288,7 @@ impl TortureClient {
         history: &mut OperationHistory,
         key: String,
     ) -> Result<(), HistoryLedgerWriteError> {
-        let mut operation = self.operation(history, &key, Call::Get);
+        let mut operation = self.new_history_operation(history, &key, HistoryOperationRequest::Get);
         let Ok((index, found)) = self.clerk.get_with_index(&key).await else {
             history.push(operation);
             tokio::time::sleep(ERROR_BACKOFF).await;
@@ -280,7 +297,7 @@ impl TortureClient {
                 .append(|| lines::operation_to_json_line(&operation, key.as_bytes(), None))
                 .await;
         };
-        operation.outcome = Outcome::Done {
+        operation.outcome = HistoryOperationOutcome::Done {
             returned_ns: self.shared.elapsed_ns(),
             index,
             reply: outcomes::history_reply_of_read(found.as_ref()),
@@ -293,9 +310,21 @@ impl TortureClient {
             .await
     }
 
-    fn operation(&self, history: &mut OperationHistory, key: &str, call: Call) -> Operation {
-        let (key, invoked_ns) = (history.key(key.as_bytes()), self.shared.elapsed_ns());
-        Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome: Outcome::Unknown }
+    fn new_history_operation(
+        &self,
+        history: &mut OperationHistory,
+        key: &str,
+        call: HistoryOperationRequest,
+    ) -> Operation {
+        let (key, invoked_ns) = (history.intern_key(key.as_bytes()), self.shared.elapsed_ns());
+        Operation {
+            client: self.id,
+            number: self.number,
+            key,
+            call,
+            invoked_ns,
+            outcome: HistoryOperationOutcome::Unknown,
+        }
     }
 
     async fn back_off_after_failure(&self, operation: &Operation) {
@@ -305,7 +334,11 @@ impl TortureClient {
     }
 
     /// A write's outcome. An unknown outcome is retried until `timeout` after the client was told to stop.
-    async fn outcome(&self, result: raftmap::Result<Written>, timeout: Duration) -> Outcome {
+    async fn resolve_write_outcome(
+        &self,
+        result: raftmap::Result<Written>,
+        timeout: Duration,
+    ) -> HistoryOperationOutcome {
         let mut stopped = None;
         let more = || {
             let over =
@@ -323,8 +356,8 @@ impl TortureClient {
     }
 }
 
-fn put_operation(key: String, value: String) -> (String, Option<Command>, Call) {
-    let call = Call::Put(ValueFingerprint::of(value.as_bytes()));
+fn put_operation(key: String, value: String) -> (String, Option<Command>, HistoryOperationRequest) {
+    let call = HistoryOperationRequest::Put(ValueFingerprint::of(value.as_bytes()));
     (key.clone(), Some(Command::Put { key: key.into(), value: value.into() }), call)
 }
 
@@ -340,7 +373,7 @@ pub(crate) fn torture_cycle_of_key(key: &[u8]) -> u64 {
 }
 
 fn append_workload_key(cycle: u64, log: u64, bytes: u64) -> String {
-    format!("{}log-{log}/{:05}", cycle_key_prefix(cycle), bytes / APPENDED_BYTES_PER_KEY)
+    format!("{}log-{log}/{:05}", cycle_key_prefix(cycle), bytes / APPEND_KEY_ROLLOVER_BYTES)
 }
 
 fn register_workload_key(cycle: u64, number: u64) -> String {

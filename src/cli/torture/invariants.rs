@@ -57,7 +57,7 @@ pub(super) struct WorkloadObservations {
 
 impl WorkloadObservations {
     /// The number of observations to check, by name.
-    pub(super) fn sizes(&self) -> [(&'static str, u64); 6] {
+    pub(super) fn counts_by_name(&self) -> [(&'static str, u64); 6] {
         let [transfers, views, events, counts] =
             [self.transfers.len(), self.views.len(), self.events.len(), self.counts.len()]
                 .map(|size| size as u64);
@@ -76,7 +76,7 @@ impl WorkloadObservations {
         self.transfers.sort_by_key(|transfer| transfer.version);
         self.counts.sort();
         let states = self.replay_transfers()?;
-        self.views.iter().try_for_each(|view| self.check_view(&states, view))?;
+        self.views.iter().try_for_each(|view| self.check_observed_balances(&states, view))?;
         for Range { start: after, end: reported } in &self.events {
             let next = states.range(after + 1..).next().map(|(version, _)| version);
             if next != Some(reported) {
@@ -111,7 +111,11 @@ impl WorkloadObservations {
         Ok(states)
     }
 
-    fn check_view(&self, states: &BTreeMap<u64, Balances>, view: &ObservedBalances) -> Result<(), Problem> {
+    fn check_observed_balances(
+        &self,
+        states: &BTreeMap<u64, Balances>,
+        view: &ObservedBalances,
+    ) -> Result<(), Problem> {
         let ObservedBalances { by, index, balances, as_of, at_least } = view;
         let state = states.range(..=index).next_back().map(|(_, state)| *state).unwrap_or_default();
         if state != *balances {

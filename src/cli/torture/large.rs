@@ -11,20 +11,20 @@ use crate::cli::random::SeededRandom;
 
 /// Draws the memory of each machine. The draws have a random stream of their own, so they change no fault.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeMemoryLimits {
+pub(crate) struct RandomNodeMemoryLimits {
     random: SeededRandom,
     memories: BTreeMap<u64, u64>,
 }
 
-impl NodeMemoryLimits {
+impl RandomNodeMemoryLimits {
     pub(crate) fn new(seed: u64, ids: &[u64]) -> Self {
         let mut drawn = Self { random: SeededRandom::branch(seed, u64::MAX - 3), memories: BTreeMap::new() };
-        ids.iter().for_each(|id| drawn.redraw(*id));
+        ids.iter().for_each(|id| drawn.pick_new_limit(*id));
         drawn
     }
 
     /// Gives a node another machine. At most one has room for the whole map, and the others' memories differ if they can.
-    pub(crate) fn redraw(&mut self, id: u64) {
+    pub(crate) fn pick_new_limit(&mut self, id: u64) {
         self.memories.remove(&id);
         let is_free = |memory: &u64| !self.memories.values().any(|other| other == memory);
         let small: Vec<u64> = SMALL_NODE_MEMORY_LIMITS.into_iter().filter(is_free).collect();
@@ -64,7 +64,7 @@ const REPORTED_TABLE_COUNTERS: [(&str, &str, &str); 5] = [
 
 /// What the nodes have done with tables. The counts are lower bounds: a killed node takes its latest ones along.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TableStats {
+pub(crate) struct TortureTableActivity {
     /// The sums of [`REPORTED_TABLE_COUNTERS`].
     counts: [u64; REPORTED_TABLE_COUNTERS.len()],
     /// Each node's process, and its counts at the latest look.
@@ -80,20 +80,20 @@ pub(crate) struct TableStats {
     pub(crate) damage_repaired: u64,
 }
 
-impl TableStats {
+impl TortureTableActivity {
     /// Adds what the nodes have counted since the last look. Returns how many of them have tables.
     pub(crate) async fn sample_counters(&mut self, nodes: &NodeProcesses) -> usize {
         let all = nodes.counters().await;
         for (id, counters) in &all {
             let counts = REPORTED_TABLE_COUNTERS.map(|(name, ..)| counters.get(name).copied().unwrap_or(0));
-            self.add(*id, nodes.pid(*id), counts);
+            self.add_counter_increases(*id, nodes.pid(*id), counts);
         }
         all.values()
             .filter(|counters| counters.get("map_tables_now").is_some_and(|tables| *tables > 0))
             .count()
     }
 
-    pub(super) fn add(
+    pub(super) fn add_counter_increases(
         &mut self,
         id: u64,
         process: Option<u32>,
@@ -127,7 +127,7 @@ impl TableStats {
     }
 }
 
-impl fmt::Display for TableStats {
+impl fmt::Display for TortureTableActivity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let counts = REPORTED_TABLE_COUNTERS
             .iter()
@@ -154,12 +154,12 @@ mod tests {
     fn drawn_node_memories_differ_and_at_most_one_holds_the_whole_map() {
         let mut with_roomy = 0;
         for seed in 0..100 {
-            let mut memories = NodeMemoryLimits::new(seed, &[1, 2, 3]);
+            let mut memories = RandomNodeMemoryLimits::new(seed, &[1, 2, 3]);
             with_roomy +=
                 u64::from(memories.memories.values().any(|memory| *memory == LARGE_NODE_MEMORY_LIMIT));
             for id in [2, 1, 3, 3, 1] {
                 assert_eq!(memories.memories.values().collect::<BTreeSet<_>>().len(), 3, "{memories:?}");
-                memories.redraw(id);
+                memories.pick_new_limit(id);
             }
         }
         assert!((20..50).contains(&with_roomy), "{with_roomy}");
@@ -179,9 +179,9 @@ mod tests {
 
     #[test]
     fn table_counters_accumulate_across_node_restarts() {
-        let mut used = TableStats::default();
+        let mut used = TortureTableActivity::default();
         for (id, process, count, sum) in [(1, 7, 3, 3), (1, 7, 5, 5), (2, 8, 1, 6), (1, 9, 6, 12)] {
-            used.add(id, Some(process), [count; 5]);
+            used.add_counter_increases(id, Some(process), [count; 5]);
             assert_eq!(used.tables_written(), sum);
         }
     }

@@ -28,14 +28,14 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use self::catalogue::FaultKind;
-use self::cluster::directory::RunDirectory;
-use self::cluster::nodes::PeerFlags;
+use self::catalogue::TortureFaultKind;
+use self::cluster::directory::TortureRunDirectory;
+use self::cluster::nodes::PeerCommandLineStyle;
 use self::ledger::HistoryLedger;
 use self::report::TortureReport;
 use self::run::{TortureParameters, TortureRun};
 use self::totals::TortureTotals;
-use super::exit::{CliExitCode, CliFailure, Outcome, chain};
+use super::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use super::random::random_seed;
 use super::terminal::output::{self, OutputStyle};
 use super::terminal::signals;
@@ -43,8 +43,8 @@ use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
 /// The fault kinds used without `--faults`.
-const DEFAULT_FAULT_KINDS: [FaultKind; 4] =
-    [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk];
+const DEFAULT_FAULT_KINDS: [TortureFaultKind; 4] =
+    [TortureFaultKind::Kill, TortureFaultKind::Stop, TortureFaultKind::Partition, TortureFaultKind::Disk];
 /// Without `--faults`, runs of at least this length also include operator mistakes. One mistake may take longer than a shorter run.
 const RUN_LENGTH_FOR_OPERATOR_FAULTS: Duration = Duration::from_secs(60);
 /// The ledger's default file name in the run's directory.
@@ -97,7 +97,7 @@ pub(crate) struct TortureArgs {
     clients: u64,
     /// Faults to inject. Default: kill, stop, partition and disk, plus operator in a run of a minute or more, and damage with --large
     #[arg(long, value_parser = fault_kind_parser(), value_delimiter = ',')]
-    faults: Vec<Option<FaultKind>>,
+    faults: Vec<Option<TortureFaultKind>>,
     /// Make the map outgrow the nodes' memory
     #[arg(long)]
     large: bool,
@@ -138,20 +138,20 @@ fn parse_minutes(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a fault kind, or the empty item after a comma.
-fn fault_kind_parser() -> impl TypedValueParser<Value = Option<FaultKind>> {
-    let values = FaultKind::ALL
+fn fault_kind_parser() -> impl TypedValueParser<Value = Option<TortureFaultKind>> {
+    let values = TortureFaultKind::ALL
         .iter()
         .filter_map(ValueEnum::to_possible_value)
         .chain([PossibleValue::new("").hide(true)]);
-    PossibleValuesParser::new(values).map(|name| FaultKind::from_str(&name, false).ok())
+    PossibleValuesParser::new(values).map(|name| TortureFaultKind::from_str(&name, false).ok())
 }
 
 impl TortureArgs {
-    fn fault_kinds(&self) -> Result<BTreeSet<FaultKind>, CliFailure> {
+    fn fault_kinds(&self) -> Result<BTreeSet<TortureFaultKind>, CliFailure> {
         if self.faults.is_empty() {
             let (mistake, damage) = (
-                (self.minutes >= RUN_LENGTH_FOR_OPERATOR_FAULTS).then_some(FaultKind::Operator),
-                self.large.then_some(FaultKind::Damage),
+                (self.minutes >= RUN_LENGTH_FOR_OPERATOR_FAULTS).then_some(TortureFaultKind::Operator),
+                self.large.then_some(TortureFaultKind::Damage),
             );
             return Ok(DEFAULT_FAULT_KINDS.into_iter().chain(mistake).chain(damage).collect());
         }
@@ -159,14 +159,14 @@ impl TortureArgs {
         if named.is_empty() || named.contains(&None) {
             return Err(CliFailure::usage("--faults has an empty item"));
         }
-        let fault_kinds: BTreeSet<FaultKind> = named.iter().flatten().copied().collect();
+        let fault_kinds: BTreeSet<TortureFaultKind> = named.iter().flatten().copied().collect();
         if fault_kinds.len() != named.len() {
             return Err(CliFailure::usage("--faults names a kind twice: name each once"));
         }
         Ok(fault_kinds)
     }
 
-    fn history_path(&self, directory: &RunDirectory) -> Result<PathBuf, CliFailure> {
+    fn history_path(&self, directory: &TortureRunDirectory) -> Result<PathBuf, CliFailure> {
         let Some(path) = &self.history else { return Ok(directory.path().join(HISTORY_FILE)) };
         if path.exists() {
             let message = format!(
@@ -189,12 +189,13 @@ impl TortureArgs {
 }
 
 /// Runs the test, prints the report, and keeps the data on failure.
-pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResult {
     let fault_kinds = args.fault_kinds()?;
-    let directory = RunDirectory::new(args.dir.as_deref(), "raftmap-torture-")?;
+    let directory = TortureRunDirectory::new(args.dir.as_deref(), "raftmap-torture-")?;
     let (history, seed) = (args.history_path(&directory)?, args.seed()?);
-    let peer_flags = if seed.is_multiple_of(2) { PeerFlags::Join } else { PeerFlags::Peers };
-    let is_large = args.large || fault_kinds.contains(&FaultKind::Damage);
+    let peer_flags =
+        if seed.is_multiple_of(2) { PeerCommandLineStyle::Join } else { PeerCommandLineStyle::Peers };
+    let is_large = args.large || fault_kinds.contains(&TortureFaultKind::Damage);
     let report = TortureReport {
         seed,
         nodes: args.nodes,
@@ -206,7 +207,7 @@ pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> Outcome {
     };
     let mut report = run_torture_until_done(report, args.minutes, directory.path(), &history).await?;
     if let Some(path) = &args.tally {
-        match TortureTotals::add_to(path, &report) {
+        match TortureTotals::add_run_to_file(path, &report) {
             Ok(totals) => report.totals = Some(totals),
             Err(message) => report.stats.add_problem(message),
         }
@@ -253,7 +254,7 @@ async fn run_torture_until_done(
         () = torture.run() => None,
         name = signals => Some(format!("stopped by a second {name}: the remaining checks were skipped")),
     };
-    let mut report = torture.end().await;
+    let mut report = torture.kill_nodes_and_report().await;
     if let Some(message) = cut_off {
         report.stats.add_problem(message);
     }
@@ -270,7 +271,7 @@ mod tests {
         for name in ["slip", "operator"] {
             assert_eq!(
                 fault_kind_parser().parse_ref(&command, None, name.as_ref()).ok(),
-                Some(Some(FaultKind::Operator))
+                Some(Some(TortureFaultKind::Operator))
             );
         }
     }

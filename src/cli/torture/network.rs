@@ -65,7 +65,7 @@ impl FaultyNetwork {
     ///
     /// # Errors
     /// No port is free for another relay.
-    pub(crate) async fn readdress_restarted_node(
+    pub(crate) async fn update_addresses_for_wiped_node(
         &mut self,
         nodes: &mut NodeProcesses,
         id: u64,
@@ -116,7 +116,7 @@ impl FaultyNetwork {
     }
 
     /// Applies these conditions to all links, including the clients'.
-    pub(crate) fn set_conditions(&mut self, conditions: LinkFaults) {
+    pub(crate) fn set_link_faults(&mut self, conditions: LinkFaults) {
         (self.cuts, self.conditions) = (BTreeSet::new(), conditions);
         self.update_relays();
     }
@@ -182,7 +182,7 @@ mod tests {
         let mut nodes = NodeProcesses::new(Path::new("unused"), 3).expect("ports");
         let mut network = FaultyNetwork::with_relays(&mut nodes, 1).await.expect("relays");
         let before = network.counts();
-        network.set_conditions(conditions);
+        network.set_link_faults(conditions);
         let socket = std::net::UdpSocket::bind(ANY_LOOPBACK_PORT).expect("a socket");
         for _ in 0..SENT {
             socket.send_to(b"x", network.addresses(&nodes)[0]).expect("sent");
@@ -230,8 +230,8 @@ mod tests {
         assert_eq!(network.relays[&2].faults_for_source(homes[0]), (cut, good));
         assert_eq!(network.relays[&1].faults_for_source(homes[1]), (good, cut));
         assert_eq!(network.relays[&3].faults_for_source(homes[0]), (good, good));
-        assert_eq!(network.relays[&2].weather(), (good, good), "clients get through");
-        network.set_conditions(good);
+        assert_eq!(network.relays[&2].default_faults(), (good, good), "clients get through");
+        network.set_link_faults(good);
         assert_eq!(network.relays[&2].faults_for_source(homes[0]), (good, good));
     }
 
@@ -242,7 +242,7 @@ mod tests {
         let before = network.addresses(&nodes);
         network.cut_links([(1, 2)].into());
         nodes.move_to_new_address(1).expect("a port");
-        network.readdress_restarted_node(&mut nodes, 1).await.expect("a relay");
+        network.update_addresses_for_wiped_node(&mut nodes, 1).await.expect("a relay");
         let home = nodes.address(1).expect("it is there");
         assert_eq!(network.relays[&2].faults_for_source(home), (LinkFaults::CUT, LinkFaults::default()));
         let after = network.addresses(&nodes);

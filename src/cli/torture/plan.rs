@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::net::relay::LinkFaults;
 
-use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
+use super::catalogue::{FaultVariant, OperatorMistake, TortureFaultKind};
 use crate::cli::random::SeededRandom;
 
 /// One fault.
@@ -49,7 +49,7 @@ impl PlannedFault {
     }
 
     /// The directed links that this fault cuts, as `(from, to)`.
-    pub(crate) fn cuts(&self, leader: Option<u64>) -> BTreeSet<(u64, u64)> {
+    pub(crate) fn links_to_cut(&self, leader: Option<u64>) -> BTreeSet<(u64, u64)> {
         let (order, victims) = (&self.order, self.victims(leader));
         let victim = |node: &u64| victims.contains(node);
         let place = |node: &u64| order.iter().position(|other| other == node).unwrap_or(0);
@@ -121,12 +121,12 @@ const KILL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const TORTURE_CYCLE_LENGTHS: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(40));
 
 impl FaultPlan {
-    pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<FaultKind>) -> Self {
-        let mut variants = FaultVariant::of(kinds, nodes.len() as u64);
-        variants.retain(|variant| variant.kind() != FaultKind::Operator);
+    pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<TortureFaultKind>) -> Self {
+        let mut variants = FaultVariant::applicable_variants(kinds, nodes.len() as u64);
+        variants.retain(|variant| variant.kind() != TortureFaultKind::Operator);
         let mistakes =
             OperatorMistakePicker { random: SeededRandom::branch(seed, u64::MAX - 2), bag: Vec::new() };
-        let mistakes = kinds.contains(&FaultKind::Operator).then_some(mistakes);
+        let mistakes = kinds.contains(&TortureFaultKind::Operator).then_some(mistakes);
         let random = SeededRandom::branch(seed, u64::MAX);
         let mut plan = Self { random, nodes, variants, bag: Vec::new(), schedule: None, mistakes };
         plan.refill_variant_pool();
@@ -160,7 +160,7 @@ impl FaultPlan {
     }
 
     /// The faults and the length of the next cycle. `left` is the run's remaining time.
-    pub(crate) fn cycle(&mut self, left: Duration) -> (Vec<PlannedFault>, Duration) {
+    pub(crate) fn draw_next_cycle(&mut self, left: Duration) -> (Vec<PlannedFault>, Duration) {
         if self.has_only_mistakes() {
             return (Vec::new(), Duration::ZERO);
         }
@@ -232,13 +232,15 @@ impl FaultPlan {
     /// Draws a fault's duration: between 1/200 and 1/3 of the cycle, depending on its kind.
     fn draw_duration(&mut self, variant: FaultVariant, length: Duration) -> Duration {
         let (least, most) = match variant.kind() {
-            FaultKind::Kill => (length / 200, length / 10),
-            FaultKind::Stop if self.random.below(4) == 0 => (length / 5, length / 3),
-            FaultKind::Stop => (length / 100, length / 6),
-            FaultKind::Partition => (length / 20, length / 5),
-            FaultKind::Damage => (length / 10, length / 6),
-            FaultKind::Disk => (length / 6, length / 4),
-            FaultKind::Wipe | FaultKind::Replace | FaultKind::Operator => (length / 4, length / 3),
+            TortureFaultKind::Kill => (length / 200, length / 10),
+            TortureFaultKind::Stop if self.random.below(4) == 0 => (length / 5, length / 3),
+            TortureFaultKind::Stop => (length / 100, length / 6),
+            TortureFaultKind::Partition => (length / 20, length / 5),
+            TortureFaultKind::Damage => (length / 10, length / 6),
+            TortureFaultKind::Disk => (length / 6, length / 4),
+            TortureFaultKind::Wipe | TortureFaultKind::Replace | TortureFaultKind::Operator => {
+                (length / 4, length / 3)
+            }
         };
         self.draw_between(least.min(FAULT_DURATION_MAX), most.min(FAULT_DURATION_MAX))
     }
@@ -300,12 +302,13 @@ const UPTIME_BEFORE_RECOVERY_KILL_MAX: Duration = Duration::from_millis(25);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::torture::report::FAULTS_PER_VARIANT_MIN;
+    use crate::cli::torture::report::FAULTS_PER_VARIANT_TO_EXPECT_EFFECT;
 
     const LONG: Duration = Duration::from_secs(1_800);
 
-    fn kinds() -> BTreeSet<FaultKind> {
-        [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk].into()
+    fn kinds() -> BTreeSet<TortureFaultKind> {
+        [TortureFaultKind::Kill, TortureFaultKind::Stop, TortureFaultKind::Partition, TortureFaultKind::Disk]
+            .into()
     }
 
     fn plan(seed: u64, nodes: u64) -> FaultPlan {
@@ -330,7 +333,7 @@ mod tests {
     fn the_same_seed_gives_the_same_fault_plan() {
         let cycles = |seed| {
             let mut plan = plan(seed, 3);
-            (0..20).map(|_| plan.cycle(LONG)).collect::<Vec<_>>()
+            (0..20).map(|_| plan.draw_next_cycle(LONG)).collect::<Vec<_>>()
         };
         assert_eq!(cycles(5), cycles(5));
         assert_ne!(cycles(5), cycles(6));
@@ -340,28 +343,35 @@ mod tests {
     fn operator_mistakes_each_occur_once_per_round_and_change_no_other_fault() {
         let all = BTreeSet::from(OperatorMistake::ALL);
         let (mut without, mut seen) = (plan(5, 3), BTreeSet::new());
-        let mut with =
-            FaultPlan::new(5, vec![1, 2, 3], &kinds().into_iter().chain([FaultKind::Operator]).collect());
+        let mut with = FaultPlan::new(
+            5,
+            vec![1, 2, 3],
+            &kinds().into_iter().chain([TortureFaultKind::Operator]).collect(),
+        );
         for _ in &all {
             seen.extend(with.next_mistakes().into_iter().map(|(mistake, _)| mistake));
-            assert_eq!((with.cycle(LONG), Vec::new()), (without.cycle(LONG), without.next_mistakes()));
+            assert_eq!(
+                (with.draw_next_cycle(LONG), Vec::new()),
+                (without.draw_next_cycle(LONG), without.next_mistakes())
+            );
         }
         assert_eq!(seen, all);
-        let mut alone = FaultPlan::new(5, vec![1, 2, 3], &[FaultKind::Operator].into());
+        let mut alone = FaultPlan::new(5, vec![1, 2, 3], &[TortureFaultKind::Operator].into());
         assert_eq!(
             alone.next_mistakes().into_iter().map(|(mistake, _)| mistake).collect::<BTreeSet<_>>(),
             all
         );
-        assert_eq!(alone.cycle(LONG), (Vec::new(), Duration::ZERO));
+        assert_eq!(alone.draw_next_cycle(LONG), (Vec::new(), Duration::ZERO));
     }
 
     #[test]
     fn a_short_run_has_a_fault_of_each_kind() {
         for seed in 0..200 {
             let short = Duration::from_secs(12);
-            let (planned_faults, length) = plan(seed, 3).cycle(short);
+            let (planned_faults, length) = plan(seed, 3).draw_next_cycle(short);
             assert_eq!(length, short);
-            let seen: BTreeSet<FaultKind> = planned_faults.iter().map(|fault| fault.variant.kind()).collect();
+            let seen: BTreeSet<TortureFaultKind> =
+                planned_faults.iter().map(|fault| fault.variant.kind()).collect();
             assert_eq!(seen, kinds(), "seed {seed}: {planned_faults:?}");
         }
     }
@@ -369,8 +379,8 @@ mod tests {
     /// An end-to-end test deletes all data directories while the nodes are down, and relies on this seed.
     #[test]
     fn the_seed_of_the_data_loss_test_kills_all_nodes_early_and_for_over_a_second() {
-        let mut plan = FaultPlan::new(923, vec![1, 2, 3], &[FaultKind::Kill].into());
-        let (planned_faults, _) = plan.cycle(Duration::from_secs(15));
+        let mut plan = FaultPlan::new(923, vec![1, 2, 3], &[TortureFaultKind::Kill].into());
+        let (planned_faults, _) = plan.draw_next_cycle(Duration::from_secs(15));
         assert_eq!(planned_faults[1].variant, FaultVariant::KillAll, "{planned_faults:?}");
         assert!(
             planned_faults[1].duration > Duration::from_secs(1)
@@ -384,7 +394,7 @@ mod tests {
     #[test]
     fn the_seeds_of_the_leader_and_five_node_tests_give_their_expected_faults() {
         let short = Duration::from_secs(12);
-        let (planned_faults, _) = plan(9623, 3).cycle(short);
+        let (planned_faults, _) = plan(9623, 3).draw_next_cycle(short);
         let first: Vec<FaultVariant> = planned_faults.iter().take(4).map(|fault| fault.variant).collect();
         assert_eq!(
             first,
@@ -401,8 +411,8 @@ mod tests {
             "{planned_faults:?}"
         );
 
-        let kinds = [FaultKind::Kill, FaultKind::Partition].into();
-        let (planned_faults, _) = FaultPlan::new(66_522, (1..=5).collect(), &kinds).cycle(short);
+        let kinds = [TortureFaultKind::Kill, TortureFaultKind::Partition].into();
+        let (planned_faults, _) = FaultPlan::new(66_522, (1..=5).collect(), &kinds).draw_next_cycle(short);
         let first: Vec<FaultVariant> = planned_faults.iter().take(4).map(|fault| fault.variant).collect();
         assert_eq!(
             first,
@@ -415,33 +425,39 @@ mod tests {
     fn a_plan_has_every_variant_of_the_requested_fault_kinds_and_no_other() {
         let mut plan = plan(1, 5);
         let seen: BTreeSet<FaultVariant> =
-            (0..8).flat_map(|_| plan.cycle(LONG).0).map(|fault| fault.variant).collect();
-        assert_eq!(seen.len(), FaultVariant::of(&kinds(), 5).len(), "{seen:?}");
-        let mut stops = FaultPlan::new(1, vec![1, 2, 3], &[FaultKind::Stop].into());
-        assert!(stops.cycle(LONG).0.iter().all(|fault| fault.variant.kind() == FaultKind::Stop));
+            (0..8).flat_map(|_| plan.draw_next_cycle(LONG).0).map(|fault| fault.variant).collect();
+        assert_eq!(seen.len(), FaultVariant::applicable_variants(&kinds(), 5).len(), "{seen:?}");
+        let mut stops = FaultPlan::new(1, vec![1, 2, 3], &[TortureFaultKind::Stop].into());
+        assert!(
+            stops.draw_next_cycle(LONG).0.iter().all(|fault| fault.variant.kind() == TortureFaultKind::Stop)
+        );
         let mut three = self::plan(1, 3);
-        assert!((0..20).flat_map(|_| three.cycle(LONG).0).all(|fault| fault.variant != FaultVariant::Ring));
+        assert!(
+            (0..20)
+                .flat_map(|_| three.draw_next_cycle(LONG).0)
+                .all(|fault| fault.variant != FaultVariant::Ring)
+        );
     }
 
-    /// The report fails a run for a missing variant only after [`FAULTS_PER_VARIANT_MIN`] faults per variant.
+    /// The report fails a run for a missing variant only after [`FAULTS_PER_VARIANT_TO_EXPECT_EFFECT`] faults per variant.
     #[test]
     fn a_half_hour_plan_has_every_fault_variant_as_often_as_the_report_requires() {
         for (seed, nodes) in (0..20).flat_map(|seed| [(seed, 3), (seed, 5)]) {
             let (mut plan, mut left) = (plan(seed, nodes), LONG);
             let (mut planned_faults, mut seen) = (0, BTreeMap::new());
             while !left.is_zero() {
-                let (more, length) = plan.cycle(left);
+                let (more, length) = plan.draw_next_cycle(left);
                 planned_faults += more.len() as u64;
                 more.iter().for_each(|fault| *seen.entry(fault.variant).or_insert(0_u64) += 1);
                 left -= length;
             }
-            let variants = FaultVariant::of(&kinds(), nodes);
+            let variants = FaultVariant::applicable_variants(&kinds(), nodes);
             assert!(
-                planned_faults >= FAULTS_PER_VARIANT_MIN * variants.len() as u64 * 3 / 2,
+                planned_faults >= FAULTS_PER_VARIANT_TO_EXPECT_EFFECT * variants.len() as u64 * 3 / 2,
                 "seed {seed}: {planned_faults} acts"
             );
             assert!(
-                variants.iter().all(|variant| seen[variant] >= FAULTS_PER_VARIANT_MIN),
+                variants.iter().all(|variant| seen[variant] >= FAULTS_PER_VARIANT_TO_EXPECT_EFFECT),
                 "seed {seed}: {seen:?}"
             );
         }
@@ -450,7 +466,7 @@ mod tests {
     #[test]
     fn faults_end_within_their_cycle_and_faults_of_one_kind_never_overlap() {
         for seed in 0..100 {
-            let (planned_faults, length) = plan(seed, 5).cycle(LONG);
+            let (planned_faults, length) = plan(seed, 5).draw_next_cycle(LONG);
             assert!(length >= TORTURE_CYCLE_LENGTHS.0 && length <= TORTURE_CYCLE_LENGTHS.1);
             let mut free = BTreeMap::new();
             for fault in &planned_faults {
@@ -473,7 +489,7 @@ mod tests {
             let mut plan = FaultPlan::periodic_kills(seed, vec![1, 2, 3], every);
             let (mut begun, mut times, mut others) = (Duration::ZERO, Vec::new(), BTreeSet::new());
             while begun < LONG {
-                let (planned_faults, length) = plan.cycle(LONG - begun);
+                let (planned_faults, length) = plan.draw_next_cycle(LONG - begun);
                 for (place, fault) in planned_faults.iter().enumerate() {
                     let leader = place % 2 == 0;
                     assert_eq!(
@@ -497,10 +513,11 @@ mod tests {
 
     #[test]
     fn periodic_kills_are_bounded_in_number_and_downtime() {
-        let (planned_faults, _) = FaultPlan::periodic_kills(1, vec![1], Duration::from_nanos(1)).cycle(LONG);
+        let (planned_faults, _) =
+            FaultPlan::periodic_kills(1, vec![1], Duration::from_nanos(1)).draw_next_cycle(LONG);
         assert!(planned_faults.len() <= 800, "{}", planned_faults.len());
-        let (planned_faults, length) =
-            FaultPlan::periodic_kills(1, vec![1], Duration::from_secs(15)).cycle(TORTURE_CYCLE_LENGTHS.0);
+        let (planned_faults, length) = FaultPlan::periodic_kills(1, vec![1], Duration::from_secs(15))
+            .draw_next_cycle(TORTURE_CYCLE_LENGTHS.0);
         assert_eq!(
             (planned_faults.len(), length),
             (1, TORTURE_CYCLE_LENGTHS.0),
@@ -524,15 +541,16 @@ mod tests {
         assert_eq!(fault(FaultVariant::FullMajority, 3).victims(Some(1)), [2, 3], "never with the leader");
         assert_eq!(fault(FaultVariant::StopLeader, 3).victims(None), [1]);
         assert!(
-            FaultVariant::StopLeader.has_target(Some(1))
-                && !FaultVariant::StopLeader.has_target(None)
-                && FaultVariant::StopOne.has_target(None)
+            FaultVariant::StopLeader.is_target_available(Some(1))
+                && !FaultVariant::StopLeader.is_target_available(None)
+                && FaultVariant::StopOne.is_target_available(None)
         );
     }
 
     #[test]
     fn each_partition_variant_cuts_the_expected_links() {
-        let cuts = |variant, nodes| fault(variant, nodes).cuts(Some(2)).into_iter().collect::<Vec<_>>();
+        let cuts =
+            |variant, nodes| fault(variant, nodes).links_to_cut(Some(2)).into_iter().collect::<Vec<_>>();
         assert_eq!(cuts(FaultVariant::Isolate, 3), [(1, 2), (1, 3), (2, 1), (3, 1)]);
         assert_eq!(cuts(FaultVariant::IsolateLeader, 3), [(1, 2), (2, 1), (2, 3), (3, 2)]);
         assert_eq!(cuts(FaultVariant::MuteLeader, 3), [(2, 1), (2, 3)]);
@@ -548,7 +566,7 @@ mod tests {
     #[test]
     fn only_link_degrading_faults_set_delay_loss_or_duplication() {
         let mut plan = plan(3, 3);
-        for fault in (0..20).flat_map(|_| plan.cycle(LONG).0) {
+        for fault in (0..20).flat_map(|_| plan.draw_next_cycle(LONG).0) {
             let bad = [
                 FaultVariant::Slow,
                 FaultVariant::Lossy,

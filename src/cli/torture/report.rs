@@ -8,26 +8,26 @@ use std::time::Duration;
 use raftmap::net::relay::DatagramCounts;
 use serde_json::{Map, Value, json};
 
-use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
-use super::cluster::nodes::PeerFlags;
+use super::catalogue::{FaultVariant, OperatorMistake, TortureFaultKind};
+use super::cluster::nodes::PeerCommandLineStyle;
 use super::stats::{PeakUsage, TortureStats};
 use super::totals::TortureTotals;
 
 /// A cycle with fewer acknowledged operations is idle. A run fails if more than one in ten of its cycles are idle.
-pub(crate) const ACKNOWLEDGED_WRITES_MIN: u64 = 50;
+pub(crate) const ACKED_OPERATIONS_PER_CYCLE_MIN: u64 = 50;
 /// Once this many faults per variant have been started, a variant that never took effect fails the run.
-pub(crate) const FAULTS_PER_VARIANT_MIN: u64 = 6;
+pub(crate) const FAULTS_PER_VARIANT_TO_EXPECT_EFFECT: u64 = 6;
 /// A run's parameters and results.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TortureReport {
     pub(crate) seed: u64,
     pub(crate) nodes: u64,
     pub(crate) clients: u64,
-    pub(crate) fault_kinds: BTreeSet<FaultKind>,
+    pub(crate) fault_kinds: BTreeSet<TortureFaultKind>,
     /// Whether the map outgrows the nodes' memory.
     pub(crate) is_large: bool,
     /// The members' command line, and so how the cluster was bootstrapped.
-    pub(crate) peer_flags: PeerFlags,
+    pub(crate) peer_flags: PeerCommandLineStyle,
     pub(crate) ran: Duration,
     pub(crate) stats: TortureStats,
     pub(crate) datagrams: DatagramCounts,
@@ -74,7 +74,9 @@ impl TortureReport {
         if self.is_large && (stats.tables.bulk_writes == 0 || stats.tables.bulk_reads == 0) {
             return Some("the bulk keys were not both written and read".into());
         }
-        if self.fault_kinds.contains(&FaultKind::Damage) && stats.count_of_kind(FaultKind::Damage) == 0 {
+        if self.fault_kinds.contains(&TortureFaultKind::Damage)
+            && stats.count_of_kind(TortureFaultKind::Damage) == 0
+        {
             let damaged = stats.tables.damaged;
             return Some(format!("none of {damaged} damaged tables was found and repaired"));
         }
@@ -92,7 +94,7 @@ impl TortureReport {
         if stats.idle_cycles * 10 > stats.cycles {
             let (idle, cycles) = (stats.idle_cycles, stats.cycles);
             return Some(format!(
-                "{idle} of {cycles} cycles acknowledged fewer than {ACKNOWLEDGED_WRITES_MIN} operations"
+                "{idle} of {cycles} cycles acknowledged fewer than {ACKED_OPERATIONS_PER_CYCLE_MIN} operations"
             ));
         }
         self.too_many_inconclusive_checks()
@@ -101,34 +103,34 @@ impl TortureReport {
     /// A message if too many checks were inconclusive.
     pub(crate) fn too_many_inconclusive_checks(&self) -> Option<String> {
         let checks = &self.stats.checks;
-        checks.too_many_unknown().then(|| {
-            let (unknown, checks) = (checks.unknown(), checks.all());
+        checks.has_too_many_undecided().then(|| {
+            let (unknown, checks) = (checks.undecided_count(), checks.total());
             format!("{unknown} of {checks} checks were inconclusive, more than one in a thousand of a kind")
         })
     }
 
     /// The applicable variants that never took effect.
     fn variants_without_effect(&self) -> Vec<FaultVariant> {
-        let mut variants = FaultVariant::of(&self.fault_kinds, self.nodes);
+        let mut variants = FaultVariant::applicable_variants(&self.fault_kinds, self.nodes);
         variants.retain(|variant| self.stats.count_of_variant(*variant) == 0);
         variants
     }
 
     /// Whether enough faults ran to expect every variant of this kind. Mistakes cannot miss, so one round is enough for them.
-    fn ran_enough_faults(&self, kind: FaultKind) -> bool {
-        let mistakes = self.stats.count_of_kind(FaultKind::Operator);
-        if kind == FaultKind::Operator {
+    fn ran_enough_faults(&self, kind: TortureFaultKind) -> bool {
+        let mistakes = self.stats.count_of_kind(TortureFaultKind::Operator);
+        if kind == TortureFaultKind::Operator {
             return mistakes >= OperatorMistake::ALL.len() as u64;
         }
-        let variants = FaultVariant::of(&self.fault_kinds, self.nodes)
+        let variants = FaultVariant::applicable_variants(&self.fault_kinds, self.nodes)
             .into_iter()
-            .filter(|variant| variant.kind() != FaultKind::Operator);
-        self.stats.begun >= mistakes + FAULTS_PER_VARIANT_MIN * variants.count() as u64
+            .filter(|variant| variant.kind() != TortureFaultKind::Operator);
+        self.stats.begun >= mistakes + FAULTS_PER_VARIANT_TO_EXPECT_EFFECT * variants.count() as u64
     }
 
     /// Each applicable variant of a kind, and how often it took effect.
-    fn effective_faults(&self, kind: FaultKind) -> Vec<(&'static str, u64)> {
-        let variants = FaultVariant::of(&[kind].into(), self.nodes).into_iter();
+    fn effective_faults(&self, kind: TortureFaultKind) -> Vec<(&'static str, u64)> {
+        let variants = FaultVariant::applicable_variants(&[kind].into(), self.nodes).into_iter();
         let variants = variants.filter(|_| self.fault_kinds.contains(&kind));
         variants.map(|variant| (variant.name().1, self.stats.count_of_variant(variant))).collect()
     }
@@ -138,7 +140,8 @@ impl TortureReport {
     }
 
     pub(crate) fn json(&self) -> Value {
-        let parts = [self.run_json(), self.faults_json(), self.operations_json(), self.findings_json()];
+        let parts =
+            [self.run_summary_json(), self.faults_json(), self.operations_json(), self.findings_json()];
         let members = parts.into_iter().filter_map(|part| match part {
             Value::Object(members) => Some(members),
             _ => None,
@@ -146,7 +149,7 @@ impl TortureReport {
         Value::Object(members.flatten().collect())
     }
 
-    fn run_json(&self) -> Value {
+    fn run_summary_json(&self) -> Value {
         let stats = &self.stats;
         json!({
             "passed": self.passed(),
@@ -157,7 +160,7 @@ impl TortureReport {
             "clients": self.clients,
             "faults": self.fault_kinds.iter().map(|kind| kind.json_name()).collect::<Vec<_>>(),
             "tables": self.is_large.then(|| stats.tables.json()),
-            "bootstrap": if self.peer_flags == PeerFlags::Join { "init" } else { "peers" },
+            "bootstrap": if self.peer_flags == PeerCommandLineStyle::Join { "init" } else { "peers" },
             "cluster_id": stats.cluster_id.map(|id| id.to_string()),
             "seconds": self.ran.as_secs(),
             "cycles": stats.cycles,
@@ -178,17 +181,17 @@ impl TortureReport {
         json!({
             "faults_begun": stats.begun,
             "never_fired": self.variants_without_effect().into_iter().map(FaultVariant::json_name).collect::<Vec<_>>(),
-            "kills": by_variant(FaultKind::Kill),
+            "kills": by_variant(TortureFaultKind::Kill),
             "processes_killed": stats.processes_killed,
             "restarts": stats.restarts,
-            "pauses": by_variant(FaultKind::Stop),
+            "pauses": by_variant(TortureFaultKind::Stop),
             "pause_max_ms": longest_ms(&stats.pauses),
-            "partitions": by_variant(FaultKind::Partition),
-            "disk_full": by_variant(FaultKind::Disk),
-            "wiped": by_variant(FaultKind::Wipe),
-            "replaced": by_variant(FaultKind::Replace),
-            "slips": by_variant(FaultKind::Operator),
-            "damage": by_variant(FaultKind::Damage),
+            "partitions": by_variant(TortureFaultKind::Partition),
+            "disk_full": by_variant(TortureFaultKind::Disk),
+            "wiped": by_variant(TortureFaultKind::Wipe),
+            "replaced": by_variant(TortureFaultKind::Replace),
+            "slips": by_variant(TortureFaultKind::Operator),
+            "damage": by_variant(TortureFaultKind::Damage),
             "refused_starts": stats.refused_starts,
             "datagrams": {
                 "sent": datagrams.came,
@@ -236,8 +239,8 @@ impl TortureReport {
             "stale": stats.findings_of_kind("stale read"),
             "findings": stats.found,
             "recipes": stats.recipes,
-            "checks": stats.checks.all(),
-            "checks_unknown": stats.checks.unknown(),
+            "checks": stats.checks.total(),
+            "checks_unknown": stats.checks.undecided_count(),
             "read_again": stats.read_again,
             "changed_later": stats.changed_later,
             "audited": stats.audited,
@@ -265,7 +268,7 @@ impl TortureReport {
             writeln!(text, "recipes     {}", judged.join(", "))?;
         }
         let DatagramCounts { came, cut, lost, doubled, held, .. } = self.datagrams;
-        if self.fault_kinds.contains(&FaultKind::Partition) {
+        if self.fault_kinds.contains(&TortureFaultKind::Partition) {
             writeln!(
                 text,
                 "datagrams   {came}: {cut} cut off, {lost} lost, {doubled} doubled, {held} held back"
@@ -275,7 +278,7 @@ impl TortureReport {
         writeln!(text, "processes   {kills} killed, {restarts} restarts, {refused} refused on a full disk")
     }
 
-    fn write_figures(&self, text: &mut String) -> fmt::Result {
+    fn write_statistics(&self, text: &mut String) -> fmt::Result {
         let stats = &self.stats;
         let (cycles, operations, rate) = (stats.cycles, stats.operations(), self.operations_per_second());
         writeln!(text, "operations  {operations} in {} s and {cycles} cycles, {rate}/s", self.ran.as_secs())?;
@@ -307,7 +310,8 @@ impl TortureReport {
         let (lost, doubled, stale) = (of("lost"), of("doubled"), of("stale read"));
         let others = stats.found.values().sum::<u64>() - lost - doubled - stale;
         writeln!(text, "checked     {lost} lost, {doubled} doubled, {stale} stale, {others} other findings")?;
-        let (checks, unknown, again) = (stats.checks.all(), stats.checks.unknown(), stats.read_again);
+        let (checks, unknown, again) =
+            (stats.checks.total(), stats.checks.undecided_count(), stats.read_again);
         let (changed, verified) = (stats.changed_later, stats.verified);
         writeln!(
             text,
@@ -326,7 +330,7 @@ impl fmt::Display for TortureReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut text = String::new();
         self.write_faults(&mut text)?;
-        self.write_figures(&mut text)?;
+        self.write_statistics(&mut text)?;
         self.write_findings(&mut text)?;
         for problem in self.stats.failure_messages() {
             writeln!(text, "  {problem}")?;
@@ -355,7 +359,9 @@ fn longest_ms(times: &[Duration]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{CheckCounts, LinearizabilityVerdict, SearchBudgetUse, ViolationKind as Found};
+    use raftmap::check::{
+        LinearizabilityCheckCounts, LinearizabilityVerdict, UndecidedCheckTally, ViolationKind as Found,
+    };
 
     use super::*;
 
@@ -370,13 +376,19 @@ mod tests {
             fired,
             acknowledged_writes: 1_000,
             audited: 10,
-            checks: CheckCounts {
-                answers: SearchBudgetUse { checks: 5_000, unknown: 0 },
-                ..CheckCounts::default()
+            checks: LinearizabilityCheckCounts {
+                answers: UndecidedCheckTally { checks: 5_000, unknown: 0 },
+                ..LinearizabilityCheckCounts::default()
             },
             ..TortureStats::default()
         };
-        let fault_kinds = [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk].into();
+        let fault_kinds = [
+            TortureFaultKind::Kill,
+            TortureFaultKind::Stop,
+            TortureFaultKind::Partition,
+            TortureFaultKind::Disk,
+        ]
+        .into();
         TortureReport { seed: 7, nodes: 3, fault_kinds, stats, complete: true, ..TortureReport::default() }
     }
 
@@ -431,11 +443,11 @@ mod tests {
     fn a_run_with_a_large_map_fails_without_written_tables_or_a_repaired_damage() {
         assert_fails(|report| report.is_large = true, "no node wrote a table");
         let mut large = TortureReport { is_large: true, ..passing_report() };
-        large.stats.tables.add(1, None, [1; 5]);
+        large.stats.tables.add_counter_increases(1, None, [1; 5]);
         assert_fails(|report| *report = large.clone(), "the bulk keys were not both written and read");
         (large.stats.tables.bulk_writes, large.stats.tables.bulk_reads) = (1, 1);
         assert!(large.passed() && large.json()["tables"]["written_min"] == 1, "{large}");
-        large.fault_kinds.insert(FaultKind::Damage);
+        large.fault_kinds.insert(TortureFaultKind::Damage);
         (large.stats.tables.damaged, large.stats.tables.damage_found) = (2, 1);
         assert_fails(|report| *report = large.clone(), "none of 2 damaged tables was found and repaired");
         large.stats.fired.insert(FaultVariant::DamageStopped, 1);
@@ -444,11 +456,11 @@ mod tests {
 
     #[test]
     fn a_long_run_fails_if_a_fault_variant_never_took_effect() {
-        let all = FaultVariant::of(&passing_report().fault_kinds, 3);
+        let all = FaultVariant::applicable_variants(&passing_report().fault_kinds, 3);
         for missing in &all {
             let fired =
                 all.iter().filter(|variant| *variant != missing).map(|variant| (*variant, 1)).collect();
-            let enough = FAULTS_PER_VARIANT_MIN * all.len() as u64;
+            let enough = FAULTS_PER_VARIANT_TO_EXPECT_EFFECT * all.len() as u64;
             let stats = TortureStats { begun: enough, fired, ..passing_report().stats };
             let message = format!("`{missing}` never took effect in {enough} faults");
             assert_fails(|report| report.stats = stats.clone(), &message);
@@ -468,7 +480,7 @@ mod tests {
     #[test]
     fn a_run_fails_if_a_due_operator_mistake_never_took_effect() {
         let with = |report: &mut TortureReport, count| {
-            report.fault_kinds.insert(FaultKind::Operator);
+            report.fault_kinds.insert(TortureFaultKind::Operator);
             report.stats.fired.insert(FaultVariant::Operator(OperatorMistake::Unmounted), count);
         };
         assert_fails(|report| with(report, 0), "no fault of the kind `operator` took effect");
@@ -496,7 +508,7 @@ mod tests {
             "holds 1009 operations, 1010 were done",
         );
         let mut unknown = verdict.clone();
-        unknown.checks.windows = SearchBudgetUse { checks: 9, unknown: 1 };
+        unknown.checks.windows = UndecidedCheckTally { checks: 9, unknown: 1 };
         assert_fails(|report| report.stats.record_ledger_verdict(&unknown), "1 of 9 checks");
         let mut stale = verdict;
         stale.search.note(Found::StaleRead, || "at 7".into());

@@ -17,16 +17,16 @@ use tokio::task::JoinHandle;
 
 use super::audit::{self, TORTURE_CYCLES_WITH_KEYS, TortureAuditor};
 use super::bulk::{RunningTortureBulkWriters, TortureBulkWriters};
-use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
+use super::catalogue::{FaultVariant, OperatorMistake, TortureFaultKind};
 use super::clients::{ClientCycleResult, TortureClient, TortureSharedState, torture_cycle_of_key};
-use super::cluster::nodes::{NodeProcesses, PeerFlags};
+use super::cluster::nodes::{NodeProcesses, PeerCommandLineStyle};
 use super::faults::FaultInjector;
 use super::invariants::WorkloadObservations;
 use super::ledger::{HistoryLedger, HistoryLedgerThread};
 use super::network::FaultyNetwork;
 use super::operator::OperatorMistakeRunner;
 use super::plan::{FaultPlan, PlannedFault};
-use super::report::{ACKNOWLEDGED_WRITES_MIN, TortureReport};
+use super::report::{ACKED_OPERATIONS_PER_CYCLE_MIN, TortureReport};
 use super::settings::{CLUSTER_SETTLE_TIMEOUT, LARGE_MAP_SERVE_ARGS, TORTURE_SERVE_ARGS};
 use super::stats::{Problem, TortureStats};
 use super::workloads::CoordinationWorkloads;
@@ -36,7 +36,7 @@ use crate::cli::exit::chain;
 const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A ledger with more operations is checked cycle by cycle, because each operation takes a few hundred bytes of memory.
-const SINGLE_CHECK_OPERATIONS_MAX: u64 = 5_000_000;
+const WHOLE_HISTORY_CHECK_OPERATIONS_MAX: u64 = 5_000_000;
 
 /// The parameters of a run.
 pub(crate) struct TortureParameters {
@@ -98,7 +98,7 @@ impl TortureRun {
     }
 
     /// Kills all nodes and returns the report, even if the run was cancelled.
-    pub(crate) async fn end(mut self) -> TortureReport {
+    pub(crate) async fn kill_nodes_and_report(mut self) -> TortureReport {
         self.shared.status_line.clear();
         if let Some(nodes) = &mut self.nodes {
             let _killed_on_drop = tokio::time::timeout(KILL_TIMEOUT, nodes.kill_all()).await;
@@ -118,10 +118,10 @@ impl TortureRun {
         let nodes =
             NodeProcesses::new(&self.parameters.dir, self.report.nodes).map_err(|error| cannot(&error))?;
         let nodes = self.nodes.insert(match self.report.is_large {
-            true => nodes.with_settings(&LARGE_MAP_SERVE_ARGS).with_memory_limits(seed),
-            false => nodes.with_settings(&TORTURE_SERVE_ARGS),
+            true => nodes.with_extra_serve_args(&LARGE_MAP_SERVE_ARGS).with_memory_limits(seed),
+            false => nodes.with_extra_serve_args(&TORTURE_SERVE_ARGS),
         });
-        let network = match self.report.fault_kinds.contains(&FaultKind::Partition) {
+        let network = match self.report.fault_kinds.contains(&TortureFaultKind::Partition) {
             true => FaultyNetwork::with_relays(nodes, seed).await.map_err(|error| cannot(&error))?,
             false => FaultyNetwork::direct(),
         };
@@ -157,7 +157,7 @@ impl TortureRun {
     async fn run_cycles(&mut self, mut workload: TortureWorkload) -> Result<(), Problem> {
         let (begun, mut left) = (Instant::now(), self.parameters.load);
         for cycle in 1.. {
-            let (planned_faults, length) = workload.plan.cycle(left);
+            let (planned_faults, length) = workload.plan.draw_next_cycle(left);
             self.run_cycle(&mut workload, cycle, planned_faults, length, left).await?;
             left = match self.parameters.kill_every.is_some() || workload.plan.has_only_mistakes() {
                 true => self.parameters.load.saturating_sub(begun.elapsed()),
@@ -192,7 +192,7 @@ impl TortureRun {
         let (status_line, shared, load) =
             (self.shared.status_line, self.shared.clone(), self.parameters.load);
         let working = workload.start_clients(cycle, CLUSTER_SETTLE_TIMEOUT);
-        let bulk = workload.bulk.take().map(TortureBulkWriters::work);
+        let bulk = workload.bulk.take().map(TortureBulkWriters::spawn_all);
         let (begun, ends) = (Instant::now(), self.parameters.kill_every.is_some());
         let recipes = CoordinationWorkloads::new(
             &workload.recipe_clerks,
@@ -219,12 +219,12 @@ impl TortureRun {
         status_line.show("healed; resolving unknown outcomes and checking");
         let stats = &mut self.report.stats;
         stats.load += begun.elapsed().min(length);
-        let healed = stats.record_result(healed);
+        let healed = stats.record_problem_and_is_ok(healed);
         let history = workload.join_clients(working).await?;
         let observations = self.check_observations(recipes).await;
-        let built = self.report.stats.record_result(observations);
+        let built = self.report.stats.record_problem_and_is_ok(observations);
         let bulk = self.check_bulk_writers(bulk).await.map(|bulk| workload.bulk = bulk);
-        let built = self.report.stats.record_result(bulk) && built;
+        let built = self.report.stats.record_problem_and_is_ok(bulk) && built;
         let acknowledged = self.count_cycle_operations(&history);
         let (settled, verdict) = self.audit_cycle(&mut workload.auditor, history, since).await?;
         self.shared
@@ -249,7 +249,7 @@ impl TortureRun {
             nodes.ids().into_iter().for_each(|id| network.set_addresses_of(nodes, id));
             let played =
                 OperatorMistakeRunner::new(nodes, &self.shared, stats, peer_flags, CLUSTER_SETTLE_TIMEOUT)
-                    .play(mistake, &order)
+                    .inject_and_revert(mistake, &order)
                     .await;
             played.map_err(|problem| format!("{}: {problem}", FaultVariant::Operator(mistake)))?;
         }
@@ -264,7 +264,7 @@ impl TortureRun {
     ) -> Result<(), Problem> {
         let Some(recipes) = recipes else { return Ok(()) };
         let observations = recipes.await.map_err(|error| format!("a client ended early: {error}"))??;
-        for (name, size) in observations.sizes() {
+        for (name, size) in observations.counts_by_name() {
             *self.report.stats.recipes.entry(name).or_default() += size;
         }
         observations.check()
@@ -275,7 +275,7 @@ impl TortureRun {
         working: Option<RunningTortureBulkWriters>,
     ) -> Result<Option<TortureBulkWriters>, Problem> {
         let Some(working) = working else { return Ok(None) };
-        let mut bulk = working.end().await?;
+        let mut bulk = working.join_all().await?;
         bulk.audit(&mut self.report.stats.tables).await?;
         Ok(Some(bulk))
     }
@@ -283,11 +283,11 @@ impl TortureRun {
     /// Counts a cycle's operations, and returns how many were acknowledged.
     fn count_cycle_operations(&mut self, history: &OperationHistory) -> u64 {
         let stats = &mut self.report.stats;
-        let before = stats.acknowledged();
+        let before = stats.acknowledged_operation_count();
         stats.count_operations(history);
         stats.unresolved = self.shared.unresolved.load(Ordering::Relaxed);
-        let acknowledged = stats.acknowledged() - before;
-        stats.idle_cycles += u64::from(acknowledged < ACKNOWLEDGED_WRITES_MIN);
+        let acknowledged = stats.acknowledged_operation_count() - before;
+        stats.idle_cycles += u64::from(acknowledged < ACKED_OPERATIONS_PER_CYCLE_MIN);
         acknowledged
     }
 
@@ -299,14 +299,15 @@ impl TortureRun {
         since: Instant,
     ) -> Result<(bool, LinearizabilityVerdict), Problem> {
         let (nodes, _, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
-        let settled = audit::wait_until_settled(nodes, CLUSTER_SETTLE_TIMEOUT, stats).await;
-        let settled = stats.record_result(settled);
+        let settled = audit::wait_until_cluster_converges(nodes, CLUSTER_SETTLE_TIMEOUT, stats).await;
+        let settled = stats.record_problem_and_is_ok(settled);
         if settled {
             stats.converged.push(since.elapsed());
         }
         let verdict = auditor.audit(history, stats).await?;
         stats.record_verdict(&verdict);
-        audit::check_resource_bounds(nodes, auditor.map_bytes(), CLUSTER_SETTLE_TIMEOUT, stats).await?;
+        audit::check_resource_bounds(nodes, auditor.map_bytes_upper_bound(), CLUSTER_SETTLE_TIMEOUT, stats)
+            .await?;
         stats.write_batches = stats.write_batches.max(nodes.counter_sum("node_write_batches").await);
         stats.span_transactions =
             stats.span_transactions.max(nodes.counter_sum("node_span_transactions").await);
@@ -324,7 +325,7 @@ impl TortureRun {
     async fn check_history_ledger(&mut self) {
         let Some(path) = self.parameters.ledger.clone() else { return };
         let stats = &mut self.report.stats;
-        let at_once = stats.operations() <= SINGLE_CHECK_OPERATIONS_MAX;
+        let at_once = stats.operations() <= WHOLE_HISTORY_CHECK_OPERATIONS_MAX;
         match tokio::task::spawn_blocking(move || check_ledger_file(&path, at_once)).await {
             Ok(Ok(verdict)) => stats.record_ledger_verdict(&verdict),
             Ok(Err(problem)) => stats.add_problem(problem),
@@ -358,7 +359,7 @@ async fn bootstrap_cluster(
     for id in nodes.ids() {
         nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
     }
-    if report.peer_flags == PeerFlags::Join
+    if report.peer_flags == PeerCommandLineStyle::Join
         && let Err(error) = nodes.init(limit).await
     {
         return Err(nodes
@@ -377,8 +378,8 @@ fn check_ledger_file(ledger: &Path, at_once: bool) -> Result<LinearizabilityVerd
     // Each key belongs to one cycle, so checking cycle by cycle omits only the comparison of log indexes across cycles.
     let part = |key: &[u8]| if at_once { 0 } else { torture_cycle_of_key(key) };
     let mut verdict = LinearizabilityVerdict::default();
-    lines::read_history_in_parts(file, part, TORTURE_CYCLES_WITH_KEYS, |history| {
-        verdict += raftmap::check::check(&history)
+    lines::read_history_partitioned_by_key(file, part, TORTURE_CYCLES_WITH_KEYS, |history| {
+        verdict += raftmap::check::run_linearizability_checkers(&history)
     })
     .map_err(|error| cannot(&error))?;
     Ok(verdict)
@@ -454,7 +455,10 @@ async fn finish_history_ledger(thread: HistoryLedgerThread) -> Result<(), Proble
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{Call, KeyId, Operation, Outcome, Reply, ValueFingerprint};
+    use raftmap::check::{
+        HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, KeyId, Operation,
+        ValueFingerprint,
+    };
 
     use super::*;
     use crate::cli::torture::clients::cycle_key_prefix;
@@ -463,7 +467,8 @@ mod tests {
     /// the put.
     fn ledger(dir: &Path, cycles: u64, stale: u64) -> PathBuf {
         let line = |cycle: u64, invoked_ns: u64, call, reply| {
-            let outcome = Outcome::Done { returned_ns: invoked_ns + 5, index: invoked_ns, reply };
+            let outcome =
+                HistoryOperationOutcome::Done { returned_ns: invoked_ns + 5, index: invoked_ns, reply };
             let operation = Operation { client: 1, number: 1, key: KeyId(0), call, invoked_ns, outcome };
             lines::operation_to_json_line(
                 &operation,
@@ -474,11 +479,26 @@ mod tests {
         let (mut text, value) = (String::new(), ValueFingerprint::of(b"v"));
         for cycle in 1..=cycles {
             let version = 100 * cycle;
-            let found = Reply::Found { version, value };
-            text += &line(cycle, version, Call::Put(value), Reply::Stored { version });
-            text += &line(cycle, version + 10, Call::Get, if cycle == stale { Reply::Absent } else { found });
+            let found = HistoryOperationReply::Found { version, value };
+            text += &line(
+                cycle,
+                version,
+                HistoryOperationRequest::Put(value),
+                HistoryOperationReply::Stored { version },
+            );
+            text += &line(
+                cycle,
+                version + 10,
+                HistoryOperationRequest::Get,
+                if cycle == stale { HistoryOperationReply::Absent } else { found },
+            );
             if cycle > 2 {
-                text += &line(cycle - 2, version + 20, Call::Delete, Reply::Deleted { existed: true });
+                text += &line(
+                    cycle - 2,
+                    version + 20,
+                    HistoryOperationRequest::Delete,
+                    HistoryOperationReply::Deleted { existed: true },
+                );
             }
         }
         let path = dir.join("ledger");

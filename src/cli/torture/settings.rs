@@ -65,11 +65,11 @@ pub(crate) fn disk_bytes_max(map_bytes: u64) -> u64 {
 }
 
 /// What the bulk adds to that bound: tables of up to twice its size, their merge, and a transfer or quarantined tables.
-pub(crate) const BULK_DISK_BYTES_MAX: u64 =
+pub(crate) const BULK_DATA_EXTRA_DISK_BYTES_MAX: u64 =
     5 * BULK_KEY_COUNT * (BULK_VALUE_BYTES_MAX / 2 + SNAPSHOT_OVERHEAD_PER_PAIR);
 
 /// The bound on a node's peak memory: several times the usual 40 MB.
-pub(crate) const MEMORY_BYTES_MAX: u64 = 128 << 20;
+pub(crate) const NODE_PEAK_MEMORY_BYTES_MAX: u64 = 128 << 20;
 
 #[cfg(test)]
 mod tests {

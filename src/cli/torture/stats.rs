@@ -4,10 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftmap::ClusterUuid;
-use raftmap::check::{CheckCounts, LinearizabilityVerdict, Operation, OperationHistory, Outcome};
+use raftmap::check::{
+    HistoryOperationOutcome, LinearizabilityCheckCounts, LinearizabilityVerdict, Operation, OperationHistory,
+};
 
-use super::catalogue::{FaultKind, FaultVariant};
-use super::large::TableStats;
+use super::catalogue::{FaultVariant, TortureFaultKind};
+use super::large::TortureTableActivity;
 
 /// The most problem messages that are kept, and the most finding messages.
 const REPORTED_PROBLEMS_MAX: usize = 50;
@@ -70,11 +72,11 @@ pub(crate) struct TortureStats {
     pub(crate) span_transactions: u64,
     pub(crate) turn_commits: u64,
     /// All zero without `--large`.
-    pub(crate) tables: TableStats,
+    pub(crate) tables: TortureTableActivity,
     /// How many transactions, views, watch events, locks and expiries were checked, by name.
     pub(crate) recipes: BTreeMap<&'static str, u64>,
     /// Summed over all histories.
-    pub(crate) checks: CheckCounts,
+    pub(crate) checks: LinearizabilityCheckCounts,
     pub(crate) found: BTreeMap<&'static str, u64>,
     /// Keys of earlier cycles that were read again, and how many of them had changed.
     pub(crate) read_again: u64,
@@ -118,7 +120,7 @@ impl TortureStats {
     }
 
     /// Records the problem, if any. Returns whether `ended` is `Ok`.
-    pub(crate) fn record_result(&mut self, ended: Result<(), Problem>) -> bool {
+    pub(crate) fn record_problem_and_is_ok(&mut self, ended: Result<(), Problem>) -> bool {
         ended.map_err(|problem| self.add_problem(problem)).is_ok()
     }
 
@@ -127,7 +129,7 @@ impl TortureStats {
         self.examples.iter().chain(&self.problems).map(String::as_str).collect()
     }
 
-    fn add_example(&mut self, message: String) {
+    fn add_violation_description(&mut self, message: String) {
         if self.examples.len() < REPORTED_PROBLEMS_MAX {
             self.examples.push(message);
         }
@@ -138,11 +140,11 @@ impl TortureStats {
         self.failovers.extend(failover_durations(&std::mem::take(&mut self.leader_kills), history));
         for operation in history.operations() {
             match operation.outcome {
-                Outcome::Done { .. } if operation.is_write() => self.acknowledged_writes += 1,
-                Outcome::Done { .. } => self.answered_reads += 1,
-                Outcome::Unknown if operation.is_write() => self.unknown += 1,
-                Outcome::Unknown => self.unanswered_reads += 1,
-                Outcome::Refused { .. } => self.refused += 1,
+                HistoryOperationOutcome::Done { .. } if operation.is_write() => self.acknowledged_writes += 1,
+                HistoryOperationOutcome::Done { .. } => self.answered_reads += 1,
+                HistoryOperationOutcome::Unknown if operation.is_write() => self.unknown += 1,
+                HistoryOperationOutcome::Unknown => self.unanswered_reads += 1,
+                HistoryOperationOutcome::Refused { .. } => self.refused += 1,
             }
         }
     }
@@ -155,7 +157,7 @@ impl TortureStats {
         }
         for (checker, findings) in verdict.findings() {
             for example in &findings.examples {
-                self.add_example(format!("{example} (by {checker})"));
+                self.add_violation_description(format!("{example} (by {checker})"));
             }
         }
     }
@@ -168,12 +170,12 @@ impl TortureStats {
             let found = self.found.entry(kind).or_default();
             *found = count.max(*found);
         }
-        for example in verdict.examples() {
-            self.add_example(format!("the ledger: {example}"));
+        for example in verdict.violation_descriptions() {
+            self.add_violation_description(format!("the ledger: {example}"));
         }
         let checks = verdict.checks;
-        if checks.too_many_unknown() {
-            let (unknown, checks) = (checks.unknown(), checks.all());
+        if checks.has_too_many_undecided() {
+            let (unknown, checks) = (checks.undecided_count(), checks.total());
             self.add_problem(format!("the ledger: {unknown} of {checks} checks were inconclusive"));
         }
         let (held, done) = (verdict.operations, self.operations() + self.audited);
@@ -183,13 +185,13 @@ impl TortureStats {
     }
 
     /// Writes acknowledged and reads answered.
-    pub(crate) fn acknowledged(&self) -> u64 {
+    pub(crate) fn acknowledged_operation_count(&self) -> u64 {
         self.acknowledged_writes + self.answered_reads
     }
 
     /// All client operations.
     pub(crate) fn operations(&self) -> u64 {
-        self.acknowledged() + self.unanswered_reads + self.unknown + self.refused
+        self.acknowledged_operation_count() + self.unanswered_reads + self.unknown + self.refused
     }
 
     /// How often a variant took effect.
@@ -198,7 +200,7 @@ impl TortureStats {
     }
 
     /// How often any variant of a kind took effect.
-    pub(crate) fn count_of_kind(&self, kind: FaultKind) -> u64 {
+    pub(crate) fn count_of_kind(&self, kind: TortureFaultKind) -> u64 {
         self.fired.iter().filter(|(variant, _)| variant.kind() == kind).map(|(_, count)| count).sum()
     }
 
@@ -212,7 +214,9 @@ impl TortureStats {
 /// summed.
 fn findings_by_kind(verdict: &LinearizabilityVerdict) -> BTreeMap<&'static str, u64> {
     let mut found = BTreeMap::new();
-    for (kind, count) in verdict.findings().into_iter().flat_map(|(_, findings)| findings.kinds()) {
+    for (kind, count) in
+        verdict.findings().into_iter().flat_map(|(_, findings)| findings.counts_by_kind_name())
+    {
         let most = found.entry(kind).or_default();
         *most = count.max(*most);
     }
@@ -232,7 +236,9 @@ fn failover_durations(leader_kills: &[LeaderKill], history: &OperationHistory) -
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{Call, KeyId, Reply, ValueFingerprint, ViolationKind as Found};
+    use raftmap::check::{
+        HistoryOperationReply, HistoryOperationRequest, KeyId, ValueFingerprint, ViolationKind as Found,
+    };
 
     use super::*;
 
@@ -270,23 +276,27 @@ mod tests {
         }
     }
 
-    fn put(invoked_ns: u64, outcome: Outcome) -> Operation {
-        let call = Call::Put(ValueFingerprint::of(b"x"));
+    fn put(invoked_ns: u64, outcome: HistoryOperationOutcome) -> Operation {
+        let call = HistoryOperationRequest::Put(ValueFingerprint::of(b"x"));
         Operation { client: 0, number: 1, key: KeyId(0), call, invoked_ns, outcome }
     }
 
-    fn acked(returned_ns: u64, version: u64) -> Outcome {
-        Outcome::Done { returned_ns, index: version, reply: Reply::Stored { version } }
+    fn acked(returned_ns: u64, version: u64) -> HistoryOperationOutcome {
+        HistoryOperationOutcome::Done {
+            returned_ns,
+            index: version,
+            reply: HistoryOperationReply::Stored { version },
+        }
     }
 
     #[test]
     fn failover_time_is_measured_from_the_kill_to_the_next_acknowledged_write() {
         let mut history = OperationHistory::default();
-        history.key(b"k");
+        history.intern_key(b"k");
         for write in [
             put(90, acked(101, 1)),  // may have been the killed leader's last response
             put(101, acked(140, 2)), // sent before it was gone
-            put(103, Outcome::Unknown),
+            put(103, HistoryOperationOutcome::Unknown),
             put(104, acked(510, 3)),
             put(511, acked(520, 4)),
         ] {

@@ -9,7 +9,7 @@ use raftmap::storage::fs::{File, Fs, write_all_at};
 use raftmap::storage::os::OsFs;
 use serde::{Deserialize, Serialize};
 
-use super::catalogue::FaultKind;
+use super::catalogue::TortureFaultKind;
 use super::report::TortureReport;
 use super::stats::Problem;
 
@@ -76,7 +76,7 @@ impl TortureTotals {
     ///
     /// # Errors
     /// As [`load`](Self::load) and [`save`](Self::save).
-    pub(crate) fn add_to(path: &Path, report: &TortureReport) -> Result<Self, Problem> {
+    pub(crate) fn add_run_to_file(path: &Path, report: &TortureReport) -> Result<Self, Problem> {
         let mut totals = Self::load(path)?;
         totals.add(report);
         totals.save(path)?;
@@ -104,8 +104,8 @@ impl TortureTotals {
         self.reads += stats.answered_reads;
         self.unknown += stats.unknown;
         self.unresolved += stats.unresolved;
-        self.checks += stats.checks.all();
-        self.checks_unknown += stats.checks.unknown();
+        self.checks += stats.checks.total();
+        self.checks_unknown += stats.checks.undecided_count();
         let of = |kind| stats.findings_of_kind(kind);
         let (lost, doubled, stale) = (of("lost"), of("doubled"), of("stale read"));
         self.lost += lost;
@@ -123,7 +123,7 @@ impl TortureTotals {
         }
     }
 
-    fn effective_faults(&self, kind: FaultKind) -> u64 {
+    fn effective_faults(&self, kind: TortureFaultKind) -> u64 {
         self.faults.get(&kind.json_name()).map_or(0, |variants| variants.values().sum())
     }
 }
@@ -133,7 +133,7 @@ impl fmt::Display for TortureTotals {
         let Self { runs, passed, acknowledged, lost, doubled, stale, problems, .. } = self;
         let minutes = self.seconds as f64 / 60.0;
         let [kills, pauses, partitions, full, wiped, replaced, mistakes, damaged] =
-            FaultKind::ALL.map(|kind| self.effective_faults(kind));
+            TortureFaultKind::ALL.map(|kind| self.effective_faults(kind));
         let gone = match wiped + replaced {
             0 => String::new(),
             _ => format!(", {wiped} emptied directories, {replaced} replaced machines"),
@@ -182,7 +182,7 @@ mod tests {
             answered_reads: 100,
             ..TortureStats::default()
         };
-        let fault_kinds = [FaultKind::Kill].into();
+        let fault_kinds = [TortureFaultKind::Kill].into();
         TortureReport {
             seed,
             nodes: 3,
@@ -199,12 +199,12 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("tally.json");
         assert_eq!(TortureTotals::load(&path).expect("none yet").next_seed(), None);
-        TortureTotals::add_to(&path, &report(7)).expect("added");
+        TortureTotals::add_run_to_file(&path, &report(7)).expect("added");
         let mut lossy = report(5);
         lossy.stats.found.insert("lost", 4);
         lossy.stats.found.insert("torn read", 1);
         lossy.stats.add_problem("lost: x".into());
-        let totals = TortureTotals::add_to(&path, &lossy).expect("added");
+        let totals = TortureTotals::add_run_to_file(&path, &lossy).expect("added");
         assert_eq!(TortureTotals::load(&path), Ok(totals.clone()));
         assert_eq!(totals.next_seed(), Some(8), "of the highest so far");
         assert_eq!((totals.runs, totals.passed, totals.seconds, totals.cycles), (2, 1, 180, 6));
@@ -225,7 +225,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("notes.txt");
         std::fs::write(&path, "mine").expect("written");
-        let refused = TortureTotals::add_to(&path, &report(1)).expect_err("no tally");
+        let refused = TortureTotals::add_run_to_file(&path, &report(1)).expect_err("no tally");
         assert!(
             refused.contains("notes.txt is not a tally file") && refused.contains("name another file"),
             "{refused}"

@@ -56,7 +56,7 @@ impl CoordinationWorkloads {
                 self.contend_for_permits(one),
                 self.contend_for_permits(one),
                 self.contend_for_permits(other),
-                self.check_registration(other),
+                self.check_deleted_registration_returns(other),
                 self.increment_hot_key(one),
                 self.increment_hot_key(one),
                 self.increment_hot_key(other),
@@ -125,7 +125,7 @@ impl CoordinationWorkloads {
             return Ok(());
         };
         let mut at_least = 0;
-        while self.pause_and_is_running().await || at_least < self.last_transfer() {
+        while self.pause_and_is_running().await || at_least < self.last_transfer_version() {
             let view = follower.view();
             if view.index() != at_least {
                 let (index, balances) = (view.index(), ACCOUNT_KEYS.map(|key| parse_number(view.get(key))));
@@ -149,7 +149,7 @@ impl CoordinationWorkloads {
         else {
             return Ok(());
         };
-        while !self.shared.is_stopped() || after < self.last_transfer() {
+        while !self.shared.is_stopped() || after < self.last_transfer_version() {
             let Ok(event) = timeout(WORKLOAD_STEP_PAUSE, watch.next()).await else { continue };
             after = match event.map_err(|error| format!("a watch has ended: {error}"))? {
                 Event::Gap { until, .. } => until,
@@ -230,7 +230,7 @@ impl CoordinationWorkloads {
     }
 
     /// Deletes a registration's key repeatedly, and waits for it to be recreated.
-    async fn check_registration(&self, clerk: &Clerk) -> Result<(), Problem> {
+    async fn check_deleted_registration_returns(&self, clerk: &Clerk) -> Result<(), Problem> {
         let Some(here) = self.retry_until_ok(|| clerk.register("here", "", WORKLOAD_DEADLINE_AND_TTL)).await
         else {
             return Ok(());
@@ -303,7 +303,7 @@ impl CoordinationWorkloads {
         !self.shared.is_stopped()
     }
 
-    fn last_transfer(&self) -> u64 {
+    fn last_transfer_version(&self) -> u64 {
         self.observations().transfers.iter().map(|transfer| transfer.version).max().unwrap_or(0)
     }
 

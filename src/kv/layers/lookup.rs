@@ -49,7 +49,7 @@ impl<'a> FoundPair<'a> {
 
 impl StorageLayers {
     /// The pair of a key that has none in the newest layer.
-    pub(in crate::kv) fn find(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
+    pub(in crate::kv) fn find_below_newest_layer(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
         if *key > *self.older.last_key || self.tombstones.get(key).is_some() {
             return Ok(None);
         }
@@ -91,8 +91,9 @@ impl StorageLayers {
             self.tree_bytes -= table_record_bytes(pair.key, 0);
             return Ok(None);
         }
-        let found =
-            self.find(pair.key)?.map(|found| (found.value_length(), matches!(found, FoundPair::InTable(..))));
+        let found = self
+            .find_below_newest_layer(pair.key)?
+            .map(|found| (found.value_length(), matches!(found, FoundPair::InTable(..))));
         self.lookups += u64::from(found.is_some_and(|(_, is_in_table)| is_in_table));
         Ok(found.map(|(length, _)| length))
     }

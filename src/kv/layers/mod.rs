@@ -6,7 +6,7 @@
 //!
 //! The layers are no replicated state: members with different layers have the same pairs, outcomes and digest. A read of a table
 //! may fail, and **an error is never an absence**. With [`BlockAccess::Cached`], which a map has unless it was made
-//! [`blocking_clone`](StateMachine::blocking_clone), no read touches a file.
+//! [`clone_allowing_blocking_reads`](StateMachine::clone_allowing_blocking_reads), no read touches a file.
 
 mod lookup;
 mod scan;
@@ -95,12 +95,12 @@ impl FrozenTree {
     }
 
     /// The horizon of its table. The first frozen tree is a whole map, which kept no tombstones.
-    pub fn horizon(&self) -> u64 {
+    pub fn tombstone_horizon_index(&self) -> u64 {
         if self.name.after == 0 { self.name.through } else { 0 }
     }
 
     /// Its memory in bytes.
-    pub fn bytes(&self) -> u64 {
+    pub fn memory_bytes(&self) -> u64 {
         self.bytes
     }
 
@@ -121,7 +121,7 @@ impl FrozenTree {
 
 impl PairStore {
     /// These pairs, for a thread that may wait for the disk.
-    pub(super) fn blocking_clone(&self) -> Self {
+    pub(super) fn clone_allowing_blocking_reads(&self) -> Self {
         let layers =
             self.layers.clone().map(|layers| StorageLayers { access: BlockAccess::Blocking, ..layers });
         Self { tree: self.tree.clone(), layers, ttls: self.ttls.clone(), ..*self }
@@ -146,24 +146,24 @@ impl StateMachine {
     }
 
     /// The memory of what has changed since the last freeze, in bytes. Before the first, that is the whole map.
-    pub fn tree_bytes(&self) -> u64 {
+    pub fn active_tree_memory_bytes(&self) -> u64 {
         self.pairs.layers.as_ref().map_or_else(|| self.footprint(), |layers| layers.tree_bytes)
     }
 
     /// How many keys that have changed since the last freeze were looked up in a table.
-    pub fn table_lookups(&self) -> u64 {
+    pub fn table_lookups_since_freeze(&self) -> u64 {
         self.pairs.layers.as_ref().map_or(0, |layers| layers.lookups)
     }
 
     /// The [`Table::record_bytes`] of one table that holds the whole map.
-    pub fn live_record_bytes(&self) -> u64 {
+    pub fn bytes_if_merged_into_one_table(&self) -> u64 {
         self.pairs.bytes + self.pairs.length as u64 * RECORD_OVERHEAD_BYTES
     }
 
     /// A clone whose reads wait for the disk, where others end with [`TableError::NotCached`].
     #[must_use]
-    pub fn blocking_clone(&self) -> Self {
-        Self { pairs: self.pairs.blocking_clone(), sessions: self.sessions.clone(), ..*self }
+    pub fn clone_allowing_blocking_reads(&self) -> Self {
+        Self { pairs: self.pairs.clone_allowing_blocking_reads(), sessions: self.sessions.clone(), ..*self }
     }
 
     /// Brings into the block cache what a write of `key` will read. Only a hint: the write finds any error again.
@@ -175,7 +175,8 @@ impl StateMachine {
     /// last one.
     pub fn freeze(&mut self) {
         let after = self.tables().last().map_or(0, |table| table.name().through);
-        let (name, bytes) = (TableName { after, through: self.applied.index.0 }, self.tree_bytes());
+        let (name, bytes) =
+            (TableName { after, through: self.applied.index.0 }, self.active_tree_memory_bytes());
         if self.frozen().is_some() || name.through <= after {
             return;
         }
@@ -228,7 +229,7 @@ impl StateMachine {
 
     /// Continues as `later`: a clone of this map that has applied more entries. This map's tables may have been replaced meanwhile,
     /// and stay; its tree was not frozen. Returns the former state.
-    pub fn advance_to(&mut self, mut later: Self) -> Self {
+    pub fn replace_with_later_clone(&mut self, mut later: Self) -> Self {
         if let Some((own, later)) = self.pairs.layers.as_ref().zip(later.pairs.layers.as_mut()) {
             (later.older, later.access) = (own.older.clone(), own.access);
         }

@@ -14,7 +14,7 @@ use crate::kv::query::scan::Pair;
 use crate::kv::store::tree::{Located, PairTree};
 
 /// A run of removed pairs is noted whenever it has grown by this many.
-const REMOVED_PAIRS_PER_RUN_RECORD: u32 = 16;
+const REMOVED_RUN_RECORDING_INTERVAL_PAIRS: u32 = 16;
 /// A scan that may not block gives up after this many removed pairs: it must not take long either.
 const NONBLOCKING_SCAN_REMOVED_PAIRS_MAX: u32 = 2_048;
 
@@ -24,7 +24,7 @@ pub(in crate::kv) struct MergedScan<'a> {
     #[expect(clippy::vec_box, reason = "they change places at every step, and a cursor is large")]
     sources: Vec<Box<LayerCursor<'a>>>,
     /// The layers that have tombstones in the range, each with its age, newest first.
-    tombstones: Vec<(usize, LayerTombstones<'a>)>,
+    tombstones: Vec<(usize, LayerTombstoneCursor<'a>)>,
     start: &'a [u8],
     end: Option<&'a [u8]>,
     direction: Direction,
@@ -39,10 +39,10 @@ pub(in crate::kv) struct MergedScan<'a> {
 struct LayerCursor<'a> {
     /// 0 for the newest layer.
     age: usize,
-    pairs: LayerPairs<'a>,
+    pairs: LayerPairSource<'a>,
 }
 
-enum LayerPairs<'a> {
+enum LayerPairSource<'a> {
     Tree(Option<Located<'a>>, Box<dyn Iterator<Item = Located<'a>> + 'a>),
     Table(TableCursor, Option<RunOfRemovedPairs>),
 }
@@ -56,7 +56,7 @@ struct RunOfRemovedPairs {
     index: u64,
 }
 
-enum LayerTombstones<'a> {
+enum LayerTombstoneCursor<'a> {
     Tree(&'a PairTree),
     Table(Box<TableCursor>),
 }
@@ -76,9 +76,10 @@ impl<'a> MergedScan<'a> {
                 Direction::Ascending => Box::new(pairs.ascending(start)),
                 Direction::Descending => Box::new(pairs.descending(end)),
             };
-            scan.sources.push(Box::new(LayerCursor { age, pairs: LayerPairs::Tree(pairs.next(), pairs) }));
+            scan.sources
+                .push(Box::new(LayerCursor { age, pairs: LayerPairSource::Tree(pairs.next(), pairs) }));
             scan.tombstones
-                .extend(tombstones.page_for(start).map(|_| (age, LayerTombstones::Tree(tombstones))));
+                .extend(tombstones.page_for(start).map(|_| (age, LayerTombstoneCursor::Tree(tombstones))));
         }
         for (age, table) in (2..).zip(layers.older.tables.iter().rev()) {
             if let Some(mut cursor) = scan.cursor_if_overlapping(table, TablePart::Pairs) {
@@ -87,10 +88,11 @@ impl<'a> MergedScan<'a> {
                     (Direction::Descending, Some(end)) => seek_past(&mut cursor, end)?,
                     (Direction::Descending, None) => {}
                 }
-                scan.sources.push(Box::new(LayerCursor { age, pairs: LayerPairs::Table(cursor, None) }));
+                scan.sources.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Table(cursor, None) }));
             }
             let tombstones = scan.cursor_if_overlapping(table, TablePart::Tombstones);
-            scan.tombstones.extend(tombstones.map(|cursor| (age, LayerTombstones::Table(cursor.into()))));
+            scan.tombstones
+                .extend(tombstones.map(|cursor| (age, LayerTombstoneCursor::Table(cursor.into()))));
         }
         scan.sources.retain(|source| source.key().is_some());
         scan.sources.sort_by(|one, other| one.merge_order(other, direction));
@@ -108,8 +110,8 @@ impl<'a> MergedScan<'a> {
     pub(in crate::kv) fn current_key(&mut self) -> ReadResult<Option<(&[u8], u64)>> {
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => None,
-            Some(LayerPairs::Tree(next, _)) => next.map(|(_, pair)| (pair.key, pair.version)),
-            Some(LayerPairs::Table(cursor, _)) => {
+            Some(LayerPairSource::Tree(next, _)) => next.map(|(_, pair)| (pair.key, pair.version)),
+            Some(LayerPairSource::Table(cursor, _)) => {
                 let version = cursor.version()?;
                 cursor.key().map(|key| (key, version))
             }
@@ -121,18 +123,18 @@ impl<'a> MergedScan<'a> {
         self.skipped -= 2;
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => None,
-            Some(LayerPairs::Tree(next, _)) => next.map(|(page, pair)| Pair {
+            Some(LayerPairSource::Tree(next, _)) => next.map(|(page, pair)| Pair {
                 key: Bytes::copy_from_slice(pair.key),
                 value: page.value(pair),
                 version: pair.version,
             }),
             // Where most records are skipped, each pair would keep a block of its own in memory.
-            Some(LayerPairs::Table(cursor, _)) if self.skipped > 0 => {
+            Some(LayerPairSource::Table(cursor, _)) if self.skipped > 0 => {
                 let TableRecord { key, value, version, .. } = cursor.record()?;
                 Some(Pair { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value), version })
             }
-            Some(LayerPairs::Table(cursor, _)) => {
-                let (key, value) = cursor.shared()?;
+            Some(LayerPairSource::Table(cursor, _)) => {
+                let (key, value) = cursor.key_and_value_zero_copy()?;
                 Some(Pair { key, value, version: cursor.version()? })
             }
         })
@@ -188,12 +190,12 @@ impl<'a> MergedScan<'a> {
             return Ok(());
         };
         match (&mut source.pairs, removal) {
-            (LayerPairs::Tree(next, rest), _) => *next = rest.next(),
-            (LayerPairs::Table(cursor, run), None) => {
+            (LayerPairSource::Tree(next, rest), _) => *next = rest.next(),
+            (LayerPairSource::Table(cursor, run), None) => {
                 *run = None;
                 cursor.step()?;
             }
-            (LayerPairs::Table(cursor, run), Some(index)) => {
+            (LayerPairSource::Table(cursor, run), Some(index)) => {
                 let from = || Bytes::copy_from_slice(cursor.key().unwrap_or_default());
                 let run = run.get_or_insert_with(|| RunOfRemovedPairs { from: from(), passed: 0, index });
                 run.index = run.index.max(index);
@@ -222,7 +224,7 @@ impl RunOfRemovedPairs {
         let (table, key) = (cursor.table(), cursor.key().unwrap_or_default());
         let noted = self
             .passed
-            .is_multiple_of(REMOVED_PAIRS_PER_RUN_RECORD / 2)
+            .is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS / 2)
             .then(|| table.removed_range_containing(key, now))
             .flatten();
         self.passed = self.passed.wrapping_add(1);
@@ -235,7 +237,7 @@ impl RunOfRemovedPairs {
             self.index = self.index.max(index);
             return seek_past(cursor, &far);
         }
-        if self.passed.is_multiple_of(REMOVED_PAIRS_PER_RUN_RECORD) {
+        if self.passed.is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS) {
             let (from, to) = (self.from.clone(), Bytes::copy_from_slice(key));
             let (first, last) = if direction == Direction::Ascending { (from, to) } else { (to, from) };
             table.record_removed_range(RemovedKeyRange { first, last, index: self.index });
@@ -253,8 +255,8 @@ impl LayerCursor<'_> {
     #[inline]
     fn key(&self) -> Option<&[u8]> {
         match &self.pairs {
-            LayerPairs::Tree(next, _) => next.map(|(_, pair)| pair.key),
-            LayerPairs::Table(cursor, _) => cursor.key(),
+            LayerPairSource::Tree(next, _) => next.map(|(_, pair)| pair.key),
+            LayerPairSource::Table(cursor, _) => cursor.key(),
         }
     }
 
@@ -264,7 +266,7 @@ impl LayerCursor<'_> {
     }
 }
 
-impl LayerTombstones<'_> {
+impl LayerTombstoneCursor<'_> {
     /// The index at which this layer has removed `key`. Keys are asked for in the scan's order.
     fn removal_index_of(&mut self, key: &[u8]) -> ReadResult<Option<u64>> {
         match self {

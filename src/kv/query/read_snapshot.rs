@@ -141,15 +141,15 @@ impl ReadSnapshotStates {
         id: ReadSnapshotId,
         read: &ReadSnapshotQuery,
     ) -> ReadResult<Option<ReadSnapshotResponse>> {
-        self.0.get(&id).map(|(pairs, _)| pairs.read(read)).transpose()
+        self.0.get(&id).map(|(pairs, _)| pairs.serve_read_snapshot_query(read)).transpose()
     }
 
     /// Only the state of `id`, for a thread that may wait for the disk.
     #[must_use]
-    pub fn blocking_clone_of(&self, id: Option<ReadSnapshotId>) -> Self {
+    pub fn clone_one_for_blocking_reads(&self, id: Option<ReadSnapshotId>) -> Self {
         let held = id.and_then(|id| self.0.get_key_value(&id));
         Self(
-            held.map(|(id, (pairs, until))| (*id, (Arc::new(pairs.blocking_clone()), *until)))
+            held.map(|(id, (pairs, until))| (*id, (Arc::new(pairs.clone_allowing_blocking_reads()), *until)))
                 .into_iter()
                 .collect(),
         )
@@ -218,7 +218,7 @@ impl ReadSnapshots {
     }
 
     /// A number that changes whenever a read snapshot is opened or released.
-    pub fn revision(&self) -> u64 {
+    pub fn open_and_release_counter(&self) -> u64 {
         self.revision
     }
 
@@ -228,25 +228,25 @@ impl ReadSnapshots {
     }
 
     /// An upper bound of the memory that they keep alive beside `map`, in bytes.
-    pub fn bytes(&self, map: &StateMachine) -> u64 {
-        self.replaced_bytes(map) + self.flushed_tree_bytes()
+    pub fn retained_bytes_bound(&self, map: &StateMachine) -> u64 {
+        self.retained_overwritten_bytes(map) + self.retained_flushed_tree_bytes()
     }
 
-    fn replaced_bytes(&self, map: &StateMachine) -> u64 {
+    fn retained_overwritten_bytes(&self, map: &StateMachine) -> u64 {
         let oldest = self.held.0.get_min();
         oldest.map_or(0, |(_, (pairs, _))| {
             map.pairs.tree.retained.bytes.saturating_sub(pairs.tree.retained.bytes)
         })
     }
 
-    fn flushed_tree_bytes(&self) -> u64 {
+    fn retained_flushed_tree_bytes(&self) -> u64 {
         let held = self.written_trees.iter().filter(|(indexes, _)| self.held.has_state_in_range(indexes));
         held.map(|(_, bytes)| bytes).sum()
     }
 
     /// A table has replaced `frozen` in `map`. From now on read snapshots may keep `bytes_max` of such trees beyond their limit.
     pub fn on_frozen_tree_written(&mut self, frozen: &FrozenTree, map: &StateMachine, bytes_max: u64) {
-        self.written_trees.push((frozen.name().after..=map.applied_index().0, frozen.bytes()));
+        self.written_trees.push((frozen.name().after..=map.applied_index().0, frozen.memory_bytes()));
         self.written_trees.retain(|(indexes, _)| self.held.has_state_in_range(indexes));
         self.written_bytes_max = bytes_max;
     }
@@ -279,7 +279,7 @@ impl ReadSnapshots {
                     layers: map.pairs.layers.clone(),
                     ..PairStore::default()
                 };
-                map.pairs.tree.retained.set_newest(Some(&pairs.tree));
+                map.pairs.tree.retained.set_newest_snapshot_tree(Some(&pairs.tree));
                 self.held.0.insert(id, (pairs.into(), now.saturating_add(self.limits.lifetime)));
                 self.revision += 1;
                 (id.index, ReadSnapshotResponse::Opened)
@@ -307,13 +307,17 @@ impl ReadSnapshots {
 
     /// Releases the oldest while the writes to `map` have left them more memory than they may keep.
     pub fn enforce_memory_limit(&mut self, map: &mut StateMachine) {
-        while self.replaced_bytes(map) + self.flushed_tree_bytes().saturating_sub(self.written_bytes_max)
+        while self.retained_overwritten_bytes(map)
+            + self.retained_flushed_tree_bytes().saturating_sub(self.written_bytes_max)
             > self.limits.bytes as u64
             && let Some((oldest, _)) = self.held.0.get_min()
         {
             self.release(*oldest);
         }
-        map.pairs.tree.retained.set_newest(self.held.0.get_max().map(|(_, (pairs, _))| &pairs.tree));
+        map.pairs
+            .tree
+            .retained
+            .set_newest_snapshot_tree(self.held.0.get_max().map(|(_, (pairs, _))| &pairs.tree));
     }
 
     /// Releases all, because the map is replaced: each would keep the whole old map alive.
@@ -328,13 +332,13 @@ impl StateMachine {
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn read(&self, read: &ReadSnapshotQuery) -> ReadResult<ReadSnapshotResponse> {
-        self.pairs.read(read)
+    pub fn serve_read_snapshot_query(&self, read: &ReadSnapshotQuery) -> ReadResult<ReadSnapshotResponse> {
+        self.pairs.serve_read_snapshot_query(read)
     }
 }
 
 impl PairStore {
-    fn read(&self, read: &ReadSnapshotQuery) -> ReadResult<ReadSnapshotResponse> {
+    fn serve_read_snapshot_query(&self, read: &ReadSnapshotQuery) -> ReadResult<ReadSnapshotResponse> {
         Ok(match read {
             ReadSnapshotQuery::Keys(keys) => self
                 .get_each(keys, |_, found| found)?

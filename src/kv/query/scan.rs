@@ -41,7 +41,7 @@ impl Scan {
 
     /// The length of the longest key in the request.
     pub fn longest_key(&self) -> usize {
-        self.keys.longest_bound().max(self.after.as_ref().map_or(0, Bytes::len))
+        self.keys.longest_bound_length().max(self.after.as_ref().map_or(0, Bytes::len))
     }
 
     /// The scan for the page after `page`, which this scan returned; `None` if that was the last page.
@@ -144,7 +144,7 @@ impl Keys {
     }
 
     /// The length of the longer bound.
-    pub(in crate::kv) fn longest_bound(&self) -> usize {
+    pub(in crate::kv) fn longest_bound_length(&self) -> usize {
         match self {
             Self::Prefix(prefix) => prefix.len(),
             Self::Range { start, end } => start.len().max(end.as_ref().map_or(0, Bytes::len)),
@@ -269,7 +269,7 @@ fn fill_page<'a>(pairs: impl Iterator<Item = Located<'a>>, limit: u32) -> Page {
             break;
         }
         current.take_if(|(stored, _)| stored.records().as_ptr() != from.records().as_ptr());
-        let (key, value) = match current.get_or_insert_with(|| (from, from.shared_records())) {
+        let (key, value) = match current.get_or_insert_with(|| (from, from.records_as_shared_bytes())) {
             (_, Some(records)) => (records.slice_ref(pair.key), records.slice_ref(pair.value)),
             (_, None) => (Bytes::copy_from_slice(pair.key), from.value(pair)),
         };

@@ -90,7 +90,7 @@ pub enum SelectResult {
 
 impl SelectResult {
     /// The approximate number of bytes read.
-    pub fn bytes(&self) -> usize {
+    pub fn approximate_bytes_read(&self) -> usize {
         match self {
             Self::Values(values) => values.iter().flatten().map(|found| found.value.len()).sum(),
             Self::Ttls(ttls) => ttls.iter().flatten().map(|with_ttl| with_ttl.found.value.len()).sum(),
@@ -128,7 +128,7 @@ impl ConditionalSelect {
         keys + self
             .conditions
             .iter()
-            .map(|condition| size_of::<Condition>() + condition.length())
+            .map(|condition| size_of::<Condition>() + condition.keys_and_value_bytes())
             .sum::<usize>()
     }
 }

@@ -72,7 +72,7 @@ pub struct KeyChange {
 impl WatchRequest {
     /// The length of the longest key in the request.
     pub fn longest_key(&self) -> usize {
-        self.keys.longest_bound().max(if let MirrorLoadProgress::Key(key) = &self.through {
+        self.keys.longest_bound_length().max(if let MirrorLoadProgress::Key(key) = &self.through {
             key.len()
         } else {
             0
@@ -119,12 +119,12 @@ impl StateMachine {
     /// # Errors
     /// A table cannot be read.
     pub fn serve_watch(&self, history: &ChangeHistory, watch: &WatchRequest) -> ReadResult<WatchResponse> {
-        let (response, scan) = self.watch_changes(history, watch);
+        let (response, scan) = self.watch_response_and_pending_scan(history, watch);
         Ok(WatchResponse { page: scan.map(|scan| self.scan(&scan)).transpose()?, ..response })
     }
 
     /// The response to a watch request without its page, and the scan of this very state that gives the page, if it has one.
-    pub(crate) fn watch_changes(
+    pub(crate) fn watch_response_and_pending_scan(
         &self,
         history: &ChangeHistory,
         watch: &WatchRequest,
@@ -132,7 +132,9 @@ impl StateMachine {
         let applied = self.applied.index.0;
         let response = match watch.through {
             MirrorLoadProgress::Nothing => WatchResponse::without_changes(applied..applied),
-            MirrorLoadProgress::Key(_) | MirrorLoadProgress::All => changes_that_fit(history, watch, applied),
+            MirrorLoadProgress::Key(_) | MirrorLoadProgress::All => {
+                watch_response_of_entries_that_fit(history, watch, applied)
+            }
         };
         let after = match &watch.through {
             MirrorLoadProgress::Nothing => None,
@@ -146,7 +148,7 @@ impl StateMachine {
 
     /// The changes of the first entry that has any, omitting the first `skip`. Until the last of them is included, the response's
     /// index is the one before that entry.
-    pub(crate) fn watch_entry_part(
+    pub(crate) fn watch_response_for_partial_entry(
         &self,
         history: &ChangeHistory,
         watch: &WatchRequest,
@@ -174,7 +176,11 @@ impl StateMachine {
 }
 
 /// As many whole entries as fit into one response.
-fn changes_that_fit(history: &ChangeHistory, watch: &WatchRequest, applied: u64) -> WatchResponse {
+fn watch_response_of_entries_that_fit(
+    history: &ChangeHistory,
+    watch: &WatchRequest,
+    applied: u64,
+) -> WatchResponse {
     let after = watch.after.max(history.complete_after()).min(applied);
     let (mut response, mut bytes) = (WatchResponse::without_changes(after..applied), 0);
     for changed in history

@@ -85,7 +85,7 @@ impl SnapshotRecordKind {
     /// The maximum body length for this kind, checked before the body is buffered.
     pub(in crate::kv) fn body_bytes_max(self, version: u8, limits: &Limits) -> usize {
         match self {
-            Self::Head => SnapshotHeadRecord::length(version),
+            Self::Head => SnapshotHeadRecord::encoded_bytes(version),
             Self::Pair => PAIR_RECORD_FIXED_BYTES + limits.key_bytes as usize + limits.value_bytes as usize,
             Self::Session => SESSION_RECORD_FIXED_BYTES + limits.window as usize * ENCODED_CACHED_REPLY_BYTES,
             Self::Ttl => TTL_RECORD_FIXED_BYTES + limits.key_bytes as usize,
@@ -102,11 +102,11 @@ impl SnapshotHeadRecord {
             applied: machine.applied,
             pairs: machine.pairs.length as u64,
             sessions: machine.sessions.len() as u64,
-            ttls: machine.ttls_len() as u64,
+            ttls: machine.keys_with_ttl_count() as u64,
         }
     }
 
-    fn length(version: u8) -> usize {
+    fn encoded_bytes(version: u8) -> usize {
         if version == FIRST_SNAPSHOT_FORMAT_VERSION {
             SNAPSHOT_HEAD_RECORD_BYTES
         } else {
@@ -115,7 +115,7 @@ impl SnapshotHeadRecord {
     }
 
     pub(in crate::kv) fn encode(&self, version: u8, out: &mut Vec<u8>) {
-        encode_record_header(out, SnapshotRecordKind::Head, Self::length(version));
+        encode_record_header(out, SnapshotRecordKind::Head, Self::encoded_bytes(version));
         let Limits { key_bytes, value_bytes, sessions, session_ttl_ms, window } = self.limits;
         [key_bytes, value_bytes, sessions, window].into_iter().for_each(|number| out.put_u32_le(number));
         let Position { index, term } = self.applied;
@@ -150,12 +150,16 @@ pub(in crate::kv) struct StoredPair<'a> {
 
 impl StoredPair<'_> {
     /// The length of the pair's record in bytes.
-    pub(in crate::kv) fn length(&self) -> usize {
+    pub(in crate::kv) fn record_bytes(&self) -> usize {
         SNAPSHOT_RECORD_HEADER_BYTES + PAIR_RECORD_FIXED_BYTES + self.key.len() + self.value.len()
     }
 
     pub(in crate::kv) fn encode(&self, out: &mut impl BufMut) {
-        encode_record_header(out, SnapshotRecordKind::Pair, self.length() - SNAPSHOT_RECORD_HEADER_BYTES);
+        encode_record_header(
+            out,
+            SnapshotRecordKind::Pair,
+            self.record_bytes() - SNAPSHOT_RECORD_HEADER_BYTES,
+        );
         out.put_u64_le(self.version);
         out.put_u32_le(length_as_u32(self.key.len()));
         out.put_slice(self.key);

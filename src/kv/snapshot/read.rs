@@ -109,7 +109,7 @@ impl SnapshotWithoutPairs {
     }
 
     pub(crate) fn ttl_count(&self) -> u64 {
-        self.map.ttls_len() as u64
+        self.map.keys_with_ttl_count() as u64
     }
 
     pub(crate) fn ttl(&self, key: &[u8]) -> Option<Duration> {
@@ -137,7 +137,7 @@ enum ExpectedSnapshotItem {
 }
 
 impl ExpectedSnapshotItem {
-    fn length(self) -> usize {
+    fn bytes_needed(self) -> usize {
         match self {
             Self::Version => 1,
             Self::Header(_) => SNAPSHOT_RECORD_HEADER_BYTES,
@@ -175,7 +175,7 @@ impl SnapshotDecoder {
     }
 
     /// A decoder that keeps no pairs, for a map that will have them in tables. It also accepts a content without pairs.
-    pub fn for_tables() -> Self {
+    pub fn without_keeping_pairs() -> Self {
         Self { is_for_tables: true, ..Self::new() }
     }
 
@@ -192,7 +192,7 @@ impl SnapshotDecoder {
         self.feed_and_pass_pairs(bytes, |_| {})
     }
 
-    /// As [`SnapshotDecoder::feed`]. A decoder [`for_tables`](Self::for_tables) passes each pair to `pass`, in key order.
+    /// As [`SnapshotDecoder::feed`]. A decoder [`without_keeping_pairs`](Self::without_keeping_pairs) passes each pair to `pass`, in key order.
     ///
     /// # Errors
     /// As [`SnapshotDecoder::feed`].
@@ -229,12 +229,14 @@ impl SnapshotDecoder {
     }
 
     /// The position, the limits, and the number and the bytes of the pairs, once a content without pairs has been fed.
-    pub(crate) fn summary(&self) -> Result<(Position, Limits, (u64, u64)), SnapshotDecodeError> {
+    pub(crate) fn position_limits_and_pair_totals(
+        &self,
+    ) -> Result<(Position, Limits, (u64, u64)), SnapshotDecodeError> {
         let SnapshotHeadRecord { applied, limits, pairs, .. } = self.head;
         self.check_complete().map(|()| (applied, limits, (pairs, self.data_bytes.unwrap_or(0))))
     }
 
-    /// As [`SnapshotDecoder::check_complete_with_pairs`], and returns what a decoder [`for_tables`](Self::for_tables) has kept.
+    /// As [`SnapshotDecoder::check_complete_with_pairs`], and returns what a decoder [`without_keeping_pairs`](Self::without_keeping_pairs) has kept.
     pub(crate) fn finish_without_pairs(self) -> Result<SnapshotWithoutPairs, SnapshotDecodeError> {
         self.check_complete_with_pairs()?;
         Ok(SnapshotWithoutPairs { end: self.record, map: self.into_state_machine()? })
@@ -253,7 +255,7 @@ impl SnapshotDecoder {
         }
     }
 
-    /// As [`SnapshotDecoder::finish`], for a decoder [`for_tables`](Self::for_tables). `tables` have the pairs, oldest first. If
+    /// As [`SnapshotDecoder::finish`], for a decoder [`without_keeping_pairs`](Self::without_keeping_pairs). `tables` have the pairs, oldest first. If
     /// they do not begin at index 0, the map is of no use before [`StateMachine::stack_on_tables_of`].
     ///
     /// # Errors
@@ -282,7 +284,7 @@ impl SnapshotDecoder {
         pass: &mut impl FnMut(TableRecord<'_>),
     ) -> Result<(), SnapshotDecodeError> {
         while !bytes.is_empty() {
-            let wanted = self.next.length().saturating_sub(self.pending.len());
+            let wanted = self.next.bytes_needed().saturating_sub(self.pending.len());
             if wanted == 0 {
                 return Err(self.damage_error("bytes after the last record"));
             }
@@ -315,7 +317,7 @@ impl SnapshotDecoder {
             ExpectedSnapshotItem::Header(kind) => self.read_header(kind, bytes),
             ExpectedSnapshotItem::Body(kind, _) => {
                 match kind {
-                    SnapshotRecordKind::Head => self.read_head(bytes)?,
+                    SnapshotRecordKind::Head => self.read_head_record(bytes)?,
                     SnapshotRecordKind::Pair => self.read_pair(bytes, pass)?,
                     SnapshotRecordKind::Session => self.read_session(bytes)?,
                     SnapshotRecordKind::Ttl => self.read_ttl(bytes)?,
@@ -339,7 +341,7 @@ impl SnapshotDecoder {
     fn next_expected_record(&self) -> ExpectedSnapshotItem {
         if self.omits_pairs && self.data_bytes.is_none() {
             ExpectedSnapshotItem::Header(SnapshotRecordKind::Tables)
-        } else if !self.omits_pairs && self.pairs.length() < self.head.pairs {
+        } else if !self.omits_pairs && self.pairs.pair_count() < self.head.pairs {
             ExpectedSnapshotItem::Header(SnapshotRecordKind::Pair)
         } else if (self.machine.sessions.len() as u64) < self.head.sessions {
             ExpectedSnapshotItem::Header(SnapshotRecordKind::Session)
@@ -371,23 +373,26 @@ impl SnapshotDecoder {
     fn read_header(&mut self, expected: SnapshotRecordKind, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         let mut header = SnapshotRecordReader(bytes);
         let kind = header.array().and_then(|[byte]| SnapshotRecordKind::from_byte(byte));
-        self.require(kind == Some(expected), "unexpected record kind")?;
+        self.require_or_report_damage(kind == Some(expected), "unexpected record kind")?;
         let length = header.u32().map_or(usize::MAX, |length| length as usize);
-        self.require(
+        self.require_or_report_damage(
             length <= expected.body_bytes_max(self.version, &self.head.limits),
             "length over the limits",
         )?;
         // No body is empty, and an empty one would never be complete.
-        self.require(length > 0, "empty body")?;
+        self.require_or_report_damage(length > 0, "empty body")?;
         self.next = ExpectedSnapshotItem::Body(expected, length);
         Ok(())
     }
 
-    fn read_head(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
+    fn read_head_record(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         let head = SnapshotHeadRecord::decode(self.version, SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("wrong head length"))?;
-        self.require(head.limits.check_ranges_with_any_window().is_ok(), "limits out of range")?;
-        self.require(
+        self.require_or_report_damage(
+            head.limits.check_ranges_with_any_window().is_ok(),
+            "limits out of range",
+        )?;
+        self.require_or_report_damage(
             head.sessions <= u64::from(head.limits.sessions),
             "more sessions than the limits allow",
         )?;
@@ -395,8 +400,8 @@ impl SnapshotDecoder {
         let together =
             if self.version == FIRST_SNAPSHOT_FORMAT_VERSION { 1 } else { CONDITIONS_AND_STEPS_MAX as u64 };
         let made = head.pairs.div_ceil(together).saturating_add(head.sessions);
-        self.require(made <= head.applied.index.0, "more records than entries")?;
-        self.require(head.ttls <= head.pairs, "more TTLs than pairs")?;
+        self.require_or_report_damage(made <= head.applied.index.0, "more records than entries")?;
+        self.require_or_report_damage(head.ttls <= head.pairs, "more TTLs than pairs")?;
         self.machine = StateMachine::new(head.limits);
         self.machine.log_time = head.log_time;
         self.machine.applied = head.applied;
@@ -413,10 +418,16 @@ impl SnapshotDecoder {
         let pair = decode_pair(SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("pair shorter than its key"))?;
         let limits = &self.head.limits;
-        self.require(limits.check_key(pair.key).is_ok(), "key outside the limits")?;
-        self.require(limits.check_value(pair.value.len() as u64).is_ok(), "value outside the limits")?;
-        self.require(pair.key > self.pairs.last_key(), "keys out of order")?;
-        self.require((1..=self.head.applied.index.0).contains(&pair.version), "version out of range")?;
+        self.require_or_report_damage(limits.check_key(pair.key).is_ok(), "key outside the limits")?;
+        self.require_or_report_damage(
+            limits.check_value(pair.value.len() as u64).is_ok(),
+            "value outside the limits",
+        )?;
+        self.require_or_report_damage(pair.key > self.pairs.last_key(), "keys out of order")?;
+        self.require_or_report_damage(
+            (1..=self.head.applied.index.0).contains(&pair.version),
+            "version out of range",
+        )?;
         if self.is_for_tables {
             self.pairs.count_without_storing(pair);
             pass(TableRecord {
@@ -435,10 +446,16 @@ impl SnapshotDecoder {
         let (id, session) = decode_session(self.version, SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("malformed session"))?;
         let rises = self.machine.sessions.table.get_max().is_none_or(|(last, _)| *last < id);
-        self.require(rises, "sessions out of order")?;
-        self.require((1..=self.head.applied.index.0).contains(&id.0), "session id out of range")?;
-        self.require(session.queued <= session.last_used, "session queued after its last use")?;
-        self.require(session.last_used <= self.head.log_time, "session used in the future")?;
+        self.require_or_report_damage(rises, "sessions out of order")?;
+        self.require_or_report_damage(
+            (1..=self.head.applied.index.0).contains(&id.0),
+            "session id out of range",
+        )?;
+        self.require_or_report_damage(
+            session.queued <= session.last_used,
+            "session queued after its last use",
+        )?;
+        self.require_or_report_damage(session.last_used <= self.head.log_time, "session used in the future")?;
         self.check_replies(id, &session)?;
         self.machine.sessions.insert(id, session);
         Ok(())
@@ -448,26 +465,29 @@ impl SnapshotDecoder {
         let (end, key) = decode_ttl_record(SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("TTL without an expiry time"))?;
         let rises = self.ttls.expiries.get_max().is_none_or(|(last, _)| last[..] < *key);
-        self.require(rises, "TTLs out of order")?;
+        self.require_or_report_damage(rises, "TTLs out of order")?;
         self.ttls.set(key, Some(end));
         Ok(())
     }
 
     fn check_replies(&self, id: SessionId, session: &Session) -> Result<(), SnapshotDecodeError> {
-        self.require(session.acked_below > 0, "sequence numbers start at 1")?;
+        self.require_or_report_damage(session.acked_below > 0, "sequence numbers start at 1")?;
         let rising = session.replies.is_sorted_by(|one, next| one.sequence < next.sequence);
-        self.require(rising, "replies out of order")?;
+        self.require_or_report_damage(rising, "replies out of order")?;
         let window = u64::from(self.head.limits.window);
         let entries = id.0.saturating_add(1)..=self.head.applied.index.0;
         for executed in &session.replies {
             let distance = executed.sequence.checked_sub(session.acked_below);
-            self.require(distance.is_some_and(|distance| distance < window), "reply outside the window")?;
-            self.require(entries.contains(&executed.at.0), "reply index out of range")?;
+            self.require_or_report_damage(
+                distance.is_some_and(|distance| distance < window),
+                "reply outside the window",
+            )?;
+            self.require_or_report_damage(entries.contains(&executed.at.0), "reply index out of range")?;
         }
         Ok(())
     }
 
-    fn require(&self, holds: bool, what: &'static str) -> Result<(), SnapshotDecodeError> {
+    fn require_or_report_damage(&self, holds: bool, what: &'static str) -> Result<(), SnapshotDecodeError> {
         if holds { Ok(()) } else { Err(self.damage_error(what)) }
     }
 

@@ -46,7 +46,7 @@ impl SnapshotImage {
     }
 
     /// The frozen tree, if that was frozen at this very position: with the tables before it, it holds all pairs.
-    pub fn frozen(&self) -> Option<&FrozenTree> {
+    pub fn tree_frozen_at_this_position(&self) -> Option<&FrozenTree> {
         self.machine.frozen().filter(|frozen| frozen.name().through == self.applied().index.0)
     }
 
@@ -70,8 +70,9 @@ impl SnapshotImage {
     /// As [`chunks`](Self::chunks), and releases each page once it is read: the map need not copy that page for a later write.
     pub fn into_chunks(self) -> SnapshotChunks {
         let start = self.encoded_head();
-        let scan =
-            self.has_tables().then(|| (Box::new(self.machine.pairs.blocking_clone()), Scan::prefix("")));
+        let scan = self
+            .has_tables()
+            .then(|| (Box::new(self.machine.pairs.clone_allowing_blocking_reads()), Scan::prefix("")));
         SnapshotChunks { scan, ..SnapshotChunks::new(start, self.machine) }
     }
 
@@ -96,14 +97,14 @@ impl SnapshotImage {
     /// # Errors
     /// A table cannot be read.
     pub fn digest(&self) -> ReadResult<[u8; 32]> {
-        self.digest_until(|| false).map(Option::unwrap_or_default)
+        self.digest_unless_cancelled(|| false).map(Option::unwrap_or_default)
     }
 
     /// As [`digest`](Self::digest). `None`: `is_cancelled` has become true.
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn digest_until(&self, is_cancelled: impl Fn() -> bool) -> ReadResult<Option<[u8; 32]>> {
+    pub fn digest_unless_cancelled(&self, is_cancelled: impl Fn() -> bool) -> ReadResult<Option<[u8; 32]>> {
         let mut hasher = blake3::Hasher::new();
         let (mut chunks, mut chunk) = (self.chunks(), Vec::new());
         while chunks.fill_chunk(&mut chunk)? {
@@ -171,7 +172,7 @@ impl SnapshotChunks {
             self.read += unread.len();
         } else if let Some(pair) = format::PairRecordIter(unread).next() {
             pair.encode(chunk);
-            self.read += pair.length();
+            self.read += pair.record_bytes();
         } else if let Some(Pair { key, value, version }) = self.next_scanned_pair()? {
             StoredPair { key: &key, value: &value, version }.encode(chunk);
         } else if let Some((id, session)) = self.sessions.next() {

@@ -29,7 +29,7 @@ impl fmt::Debug for PairStoreBuilder {
 }
 
 impl PairStoreBuilder {
-    pub(in crate::kv) fn length(&self) -> u64 {
+    pub(in crate::kv) fn pair_count(&self) -> u64 {
         self.pairs.length as u64
     }
 
@@ -40,7 +40,7 @@ impl PairStoreBuilder {
 
     /// Adds a pair whose key is after [`PairStoreBuilder::last_key`].
     pub(in crate::kv) fn push(&mut self, pair: StoredPair<'_>) {
-        if self.filling.len() + pair.length() > LEAF_PAGE_BYTES_MAX {
+        if self.filling.len() + pair.record_bytes() > LEAF_PAGE_BYTES_MAX {
             self.end_page();
         }
         pair.encode(&mut self.filling);

@@ -65,16 +65,16 @@ impl PairStore {
 
 impl WriteOperation<'_> {
     /// An upper bound of this write's [`FootprintGrowth`], whatever the map holds.
-    pub(crate) fn growth_bound(&self) -> u64 {
+    pub(crate) fn footprint_growth_bound(&self) -> u64 {
         match self {
             Self::Command(CommandRef { verb: MapCommandKind::Delete, .. }) => 0,
-            Self::Command(_) => self.length() as u64 + PAIR_FOOTPRINT_BYTES,
+            Self::Command(_) => self.payload_bytes() as u64 + PAIR_FOOTPRINT_BYTES,
             Self::Transaction(transaction) => {
                 let each = PAIR_FOOTPRINT_BYTES
                     + TTL_FOOTPRINT_BYTES
                     + COUNTER_VALUE_DIGITS_MAX
                     + 3 * PUSHED_KEY_SUFFIX_DIGITS as u64;
-                transaction.steps().map(|step| 3 * step.length() as u64 + each).sum()
+                transaction.steps().map(|step| 3 * step.keys_and_value_bytes() as u64 + each).sum()
             }
         }
     }
@@ -93,7 +93,7 @@ impl WriteOperation<'_> {
     }
 
     /// Whether it has the shape with which a lock joins its queue.
-    pub(crate) fn is_lock_request(&self) -> bool {
+    pub(crate) fn looks_like_lock_queue_join(&self) -> bool {
         let joins =
             |step: TransactionStepRef<'_>| step.verb == TransactionStepKind::Insert && step.value.is_empty();
         matches!(self, Self::Transaction(it) if it.step_count == 1 && it.steps().all(joins))
@@ -118,7 +118,7 @@ impl StateMachine {
     }
 
     /// An upper bound of what a write adds to [`ttl_bytes`](Self::ttl_bytes) if it is applied next.
-    pub(crate) fn ttl_growth(&self, operation: WriteOperation<'_>) -> u64 {
+    pub(crate) fn ttl_bytes_growth_bound(&self, operation: WriteOperation<'_>) -> u64 {
         let WriteOperation::Transaction(transaction) = operation else { return 0 };
         let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some());
         let new = with_ttl.filter(|step| {
@@ -134,7 +134,7 @@ impl StateMachine {
 
     /// The bytes that the pairs take in a snapshot.
     pub(crate) fn pair_records_bytes(&self) -> u64 {
-        let header = StoredPair { key: &[], value: &[], version: 0 }.length();
+        let header = StoredPair { key: &[], value: &[], version: 0 }.record_bytes();
         self.pairs.bytes + (self.pairs.length * header) as u64
     }
 

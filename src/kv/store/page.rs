@@ -30,7 +30,8 @@ impl LeafPage {
 
     /// A page of these pairs, which must be in ascending key order.
     pub(in crate::kv) fn from_pairs(pairs: &[StoredPair<'_>]) -> Self {
-        let mut page: Arc<[u8]> = iter::repeat_n(0, pairs.iter().map(StoredPair::length).sum()).collect();
+        let mut page: Arc<[u8]> =
+            iter::repeat_n(0, pairs.iter().map(StoredPair::record_bytes).sum()).collect();
         if let Some(mut room) = Arc::get_mut(&mut page) {
             pairs.iter().for_each(|pair| pair.encode(&mut room));
         }
@@ -39,7 +40,8 @@ impl LeafPage {
 
     /// A page of the records `before`, then `pair`, then the records `after`.
     fn with_pair_between(before: &[u8], pair: StoredPair<'_>, after: &[u8]) -> Self {
-        let mut page: Arc<[u8]> = iter::repeat_n(0, before.len() + pair.length() + after.len()).collect();
+        let mut page: Arc<[u8]> =
+            iter::repeat_n(0, before.len() + pair.record_bytes() + after.len()).collect();
         if let Some(mut room) = Arc::get_mut(&mut page) {
             room.put_slice(before);
             pair.encode(&mut room);
@@ -109,14 +111,14 @@ impl LeafPage {
     }
 
     /// The records without a copy, for a scan to slice. `None` for the page of a long pair: its key must not keep it alive.
-    pub(in crate::kv) fn shared_records(&self) -> Option<Bytes> {
+    pub(in crate::kv) fn records_as_shared_bytes(&self) -> Option<Bytes> {
         (self.0.len() <= LEAF_PAGE_BYTES_MAX).then(|| Bytes::from_owner(Arc::clone(&self.0)))
     }
 
     /// Stores a pair, in place if the old value has the same length and the page is not shared. Returns the old value's length,
     /// if any, and the pages split off, which belong after this one.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> (Option<usize>, [Option<Self>; 2]) {
-        let (range, length) = (self.record_range(pair.key), pair.length());
+        let (range, length) = (self.record_range(pair.key), pair.record_bytes());
         let replaced = (pair.value.len() + range.len()).checked_sub(length).filter(|_| !range.is_empty());
         if range.len() == length
             && let Some(page) = Arc::get_mut(&mut self.0)
@@ -150,7 +152,11 @@ impl LeafPage {
     }
 
     /// The records below `first` and those above `last`, unless others lie between them.
-    pub(in crate::kv) fn records_around(&self, first: &[u8], last: &[u8]) -> Option<(&[u8], &[u8])> {
+    pub(in crate::kv) fn records_before_and_after(
+        &self,
+        first: &[u8],
+        last: &[u8],
+    ) -> Option<(&[u8], &[u8])> {
         let (before, after) = self.0.split_at(self.record_range(first).start);
         PairRecordIter(after).next().is_none_or(|next| next.key > last).then_some((before, after))
     }
@@ -159,7 +165,7 @@ impl LeafPage {
     fn record_range(&self, key: &[u8]) -> Range<usize> {
         let mut start = 0;
         for pair in self.pairs() {
-            let end = start + pair.length();
+            let end = start + pair.record_bytes();
             match pair.key.cmp(key) {
                 Ordering::Less => start = end,
                 Ordering::Equal => return start..end,

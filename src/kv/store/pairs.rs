@@ -45,7 +45,7 @@ impl PairStore {
     pub(in crate::kv) fn find(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
         match (self.tree.get(key), &self.layers) {
             (Some((page, pair)), _) => Ok(Some(FoundPair::InTree(page, pair))),
-            (None, Some(layers)) => layers.find(key),
+            (None, Some(layers)) => layers.find_below_newest_layer(key),
             (None, None) => Ok(None),
         }
     }
@@ -68,7 +68,7 @@ impl PairStore {
             }
         }
         let Some(layers) = &self.layers else { return Ok(None) };
-        layers.find(key)?.map(|found| found.read_versioned()).transpose()
+        layers.find_below_newest_layer(key)?.map(|found| found.read_versioned()).transpose()
     }
 
     /// Executes one change for the entry at index `version`.
@@ -158,13 +158,14 @@ impl PairStore {
         // `pairs[next..end]` are the next pairs that fit into a page, and have `bytes`.
         let (mut next, mut end, mut bytes) = (0, 0, 0);
         while let Some(first) = pairs.get(next) {
-            while let Some(pair) =
-                pairs.get(end).filter(|pair| end == next || bytes + pair.length() <= LEAF_PAGE_BYTES_MAX)
+            while let Some(pair) = pairs
+                .get(end)
+                .filter(|pair| end == next || bytes + pair.record_bytes() <= LEAF_PAGE_BYTES_MAX)
             {
-                (end, bytes) = (end + 1, bytes + pair.length());
+                (end, bytes) = (end + 1, bytes + pair.record_bytes());
             }
             let page = &pairs[next..end];
-            if self.tree.put_page(page) {
+            if self.tree.try_insert_as_new_page(page) {
                 for pair in page {
                     if self.count_stored_pair(*pair, None)? {
                         self.set_expiry(pair.key, None);
@@ -174,7 +175,7 @@ impl PairStore {
             } else {
                 self.put(first.key, first.value, version)?;
                 self.set_expiry(first.key, None);
-                (next, bytes) = (next + 1, bytes - first.length());
+                (next, bytes) = (next + 1, bytes - first.record_bytes());
             }
         }
         Ok(())
@@ -229,7 +230,7 @@ impl PairStore {
             let Some((_, key)) = self.ttls.earliest_expiry().filter(|(end, _)| *end <= now).cloned() else {
                 break;
             };
-            sometimes!("a key went by itself");
+            sometimes!("a key expired");
             // The keys of a snapshot's TTLs are not looked up in its tables.
             if !self.delete(&key)? {
                 self.set_expiry(&key, None);

@@ -7,7 +7,7 @@ use super::key::CompactKey;
 /// Children of a branch, at most.
 pub(super) const BRANCH_CHILDREN_MAX: usize = 64;
 /// Bytes of a key in its head. The eighth byte of the number is their count.
-const SEPARATOR_HEAD_BYTES: usize = 7;
+const KEY_BYTES_PER_SEPARATOR_HEAD: usize = 7;
 /// Heads in a cache line.
 const SEPARATOR_HEADS_PER_CACHE_LINE: usize = 8;
 /// The head of an unused slot, above that of any key.
@@ -28,9 +28,10 @@ pub(super) struct SeparatorKeys {
 #[inline]
 fn split_key_into_head_and_tail(rest: &[u8]) -> (u64, &[u8]) {
     match rest.first_chunk() {
-        Some(bytes) => {
-            (u64::from_be_bytes(*bytes) & !0xFF | SEPARATOR_HEAD_BYTES as u64, &rest[SEPARATOR_HEAD_BYTES..])
-        }
+        Some(bytes) => (
+            u64::from_be_bytes(*bytes) & !0xFF | KEY_BYTES_PER_SEPARATOR_HEAD as u64,
+            &rest[KEY_BYTES_PER_SEPARATOR_HEAD..],
+        ),
         None => {
             let bytes = rest.iter().enumerate().map(|(at, byte)| u64::from(*byte) << (56 - 8 * at));
             (bytes.fold(rest.len() as u64, |head, byte| head | byte), &[])

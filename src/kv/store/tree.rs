@@ -43,21 +43,21 @@ pub(in crate::kv) struct ReadSnapshotMemoryCounter {
 
 impl ReadSnapshotMemoryCounter {
     /// Sets the newest read snapshot's clone of the tree.
-    pub(in crate::kv) fn set_newest(&mut self, newest: Option<&PairTree>) {
+    pub(in crate::kv) fn set_newest_snapshot_tree(&mut self, newest: Option<&PairTree>) {
         self.newest = newest.map_or_else(Weak::new, |tree| Arc::downgrade(&tree.root));
     }
 
     /// The bytes that a read snapshot keeps alive if `child` is replaced. Other clones of the tree do not count.
     #[inline]
-    fn held_bytes(&self, child: &TreeChild) -> u64 {
+    fn bytes_retained_if_child_replaced(&self, child: &TreeChild) -> u64 {
         match child {
-            TreeChild::Branch(branch) => self.held_branch_bytes(branch),
-            TreeChild::Page(page) => self.held_page_bytes(page),
+            TreeChild::Branch(branch) => self.bytes_retained_if_branch_replaced(branch),
+            TreeChild::Page(page) => self.bytes_retained_if_page_replaced(page),
         }
     }
 
     #[inline]
-    fn held_page_bytes(&self, page: &LeafPage) -> u64 {
+    fn bytes_retained_if_page_replaced(&self, page: &LeafPage) -> u64 {
         let is_held = |root: Arc<TreeBranch>| {
             root.page_for(page.first_key()).is_some_and(|held| held.is_same_allocation(page))
         };
@@ -69,7 +69,7 @@ impl ReadSnapshotMemoryCounter {
     }
 
     #[inline]
-    fn held_branch_bytes(&self, branch: &Arc<TreeBranch>) -> u64 {
+    fn bytes_retained_if_branch_replaced(&self, branch: &Arc<TreeBranch>) -> u64 {
         // If the snapshot has the branch, any key below it leads there.
         let is_held = |root: Arc<TreeBranch>| {
             let key = branch.page_for(&[]).map_or(&[][..], LeafPage::first_key);
@@ -276,7 +276,7 @@ fn make_branch_writable<'a>(
     branch: &'a mut Arc<TreeBranch>,
     retained: &mut ReadSnapshotMemoryCounter,
 ) -> &'a mut TreeBranch {
-    retained.bytes += retained.held_branch_bytes(branch);
+    retained.bytes += retained.bytes_retained_if_branch_replaced(branch);
     Arc::make_mut(branch)
 }
 
@@ -338,7 +338,7 @@ impl TreeBranch {
                 replaced
             }
             Some(TreeChild::Page(page)) => {
-                let (held, old) = (retained.held_page_bytes(page), page.records().as_ptr());
+                let (held, old) = (retained.bytes_retained_if_page_replaced(page), page.records().as_ptr());
                 let (replaced, more) = page.put(pair);
                 // A pair that goes before or after a full page leaves that page as it is.
                 if held > 0
@@ -373,7 +373,7 @@ impl TreeBranch {
         match self.children.get_mut(at) {
             Some(TreeChild::Branch(below)) => make_branch_writable(below, retained).remove(key, retained),
             Some(TreeChild::Page(page)) => {
-                retained.bytes += retained.held_page_bytes(page);
+                retained.bytes += retained.bytes_retained_if_page_replaced(page);
                 page.remove(key);
             }
             None => return,
@@ -406,8 +406,10 @@ impl TreeBranch {
             _ => return,
         };
         // The neighbour may be held, whatever the page of this write is.
-        retained.bytes +=
-            self.children[left..=left + 1].iter().map(|child| retained.held_bytes(child)).sum::<u64>();
+        retained.bytes += self.children[left..=left + 1]
+            .iter()
+            .map(|child| retained.bytes_retained_if_child_replaced(child))
+            .sum::<u64>();
         self.children[left] = match (&self.children[left], &self.children[left + 1]) {
             (TreeChild::Page(one), TreeChild::Page(next)) => TreeChild::Page(one.concat(next)),
             (TreeChild::Branch(one), TreeChild::Branch(next)) => {

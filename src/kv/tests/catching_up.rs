@@ -107,9 +107,9 @@ impl Snapshot {
         if self.index == 0 {
             return StateMachine::new(SMALL_LIMITS);
         }
-        let mut restore = SnapshotDecoder::for_tables();
+        let mut restore = SnapshotDecoder::without_keeping_pairs();
         restore.feed(&self.content).unwrap();
-        restore.finish_on_tables(tables).unwrap().blocking_clone()
+        restore.finish_on_tables(tables).unwrap().clone_allowing_blocking_reads()
     }
 }
 
@@ -149,12 +149,13 @@ impl Member {
     fn advance_snapshot(&mut self) {
         let Some(image) = self.flush.take() else {
             self.map.freeze();
-            self.map = self.map.blocking_clone();
-            self.flush = Some(self.map.image()).filter(|image| image.frozen().is_some());
+            self.map = self.map.clone_allowing_blocking_reads();
+            self.flush = Some(self.map.snapshot_image())
+                .filter(|image| image.tree_frozen_at_this_position().is_some());
             return;
         };
-        let frozen = image.frozen().unwrap();
-        let mut writer = self.dir.create(frozen.name(), frozen.horizon()).unwrap();
+        let frozen = image.tree_frozen_at_this_position().unwrap();
+        let mut writer = self.dir.create(frozen.name(), frozen.tombstone_horizon_index()).unwrap();
         frozen.records().for_each(|record| writer.add(record).unwrap());
         if self.map.replace_frozen(&writer.publish().unwrap()).is_some() {
             let index = image.applied().index.0;
@@ -190,7 +191,7 @@ impl Member {
 
     /// What a member whose tables reach `index` lacks of this one's newest snapshot.
     fn changes_since(&self, index: u64) -> Option<Transfer> {
-        let (changes, mut records) = (MergedTableView::since(self.map.tables(), index)?, Vec::new());
+        let (changes, mut records) = (MergedTableView::changes_since(self.map.tables(), index)?, Vec::new());
         let keep = |record: TableRecord<'_>| {
             records.push((record.part, record.key.into(), record.value.into(), record.version));
             Ok(())
@@ -200,7 +201,7 @@ impl Member {
     }
 
     fn receive(&mut self, Transfer { name, records, snapshot }: Transfer) {
-        let mut writer = match self.dir.receive(name, self.recorded.index) {
+        let mut writer = match self.dir.create_writer_for_received_table(name, self.recorded.index) {
             Err(SnapshotError::Mismatch { .. }) => return,
             writer => writer.unwrap(),
         };
@@ -224,7 +225,10 @@ impl Member {
         if random.one_in(2) {
             table_dir(&disk).unlink_obsolete(self.recorded.index, true).unwrap();
         }
-        *self = Self::start(disk.cut(PowerCutEffect::Some(random.next_u64())), self.recorded.clone());
+        *self = Self::start(
+            disk.fork_after_power_cut(PowerCutEffect::Some(random.next_u64())),
+            self.recorded.clone(),
+        );
     }
 
     fn assert_equals_plain_map(&self, history: &CommittedLog, random: &mut Random) {

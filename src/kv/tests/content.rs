@@ -103,7 +103,7 @@ fn snapshot_content_matches_its_golden_bytes() {
         &[2, 0, 0, 0, 0, 0, 0, 0],          // version
         &[2, 0, 0, 0, 0, 0, 0, 0],          // length
     ];
-    assert_eq!(snapshot_bytes(&log.map.image()), expected.concat());
+    assert_eq!(snapshot_bytes(&log.map.snapshot_image()), expected.concat());
     let digest: String = log.map.digest().unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(digest, blake3::hash(&expected.concat()).to_hex().as_str());
 }
@@ -111,15 +111,15 @@ fn snapshot_content_matches_its_golden_bytes() {
 #[test]
 fn a_snapshot_restores_the_same_state_for_any_chunk_size() {
     let log = log_with_every_record_kind();
-    let content = snapshot_bytes(&log.map.image());
+    let content = snapshot_bytes(&log.map.snapshot_image());
     for piece in [1, 2, 3, 7, 64, content.len()] {
         let restored = restore_in_chunks(&content, piece).unwrap();
-        assert_eq!(snapshot_bytes(&restored.image()), content, "{piece}");
+        assert_eq!(snapshot_bytes(&restored.snapshot_image()), content, "{piece}");
         assert_eq!(restored.applied(), log.map.applied());
         assert_eq!(restored.log_time(), log.map.log_time());
         assert_eq!(restored.limits(), log.map.limits());
         assert_eq!(restored.data_bytes(), log.map.data_bytes());
-        assert_eq!(restored.replies_len(), log.map.replies_len());
+        assert_eq!(restored.cached_reply_count(), log.map.cached_reply_count());
         assert_eq!(restored.next_session_expiry(), log.map.next_session_expiry());
     }
 }
@@ -127,14 +127,15 @@ fn a_snapshot_restores_the_same_state_for_any_chunk_size() {
 #[test]
 fn an_empty_map_round_trips_through_a_snapshot() {
     let map = StateMachine::new(Limits::default());
-    let restored = restore_in_chunks(&snapshot_bytes(&map.image()), 9).unwrap();
+    let restored = restore_in_chunks(&snapshot_bytes(&map.snapshot_image()), 9).unwrap();
     assert_eq!((restored.applied(), restored.digest().unwrap()), (Position::ZERO, map.digest().unwrap()));
 }
 
 #[test]
 fn retried_writes_get_the_same_outcomes_after_a_snapshot_restore() {
     let mut log = log_with_every_record_kind();
-    let mut restored = Log { map: restore_in_chunks(&snapshot_bytes(&log.map.image()), 50).unwrap() };
+    let mut restored =
+        Log { map: restore_in_chunks(&snapshot_bytes(&log.map.snapshot_image()), 50).unwrap() };
     let session = SessionId(2);
     let asked = [vec![append("c", "!")], commands_with_every_reply()].concat();
     for sequence in 1..=20 {
@@ -159,7 +160,8 @@ fn the_session_expiry_queue_round_trips_through_a_snapshot() {
         log.write(600, *session, (1, 1), put("a", "x"));
     }
     log.apply(1_000, Request::Tick);
-    let mut restored = Log { map: restore_in_chunks(&snapshot_bytes(&log.map.image()), 1_000).unwrap() };
+    let mut restored =
+        Log { map: restore_in_chunks(&snapshot_bytes(&log.map.snapshot_image()), 1_000).unwrap() };
     for at in [1_000, 1_000, 1_000, 1_600, 1_600] {
         log.apply(at, Request::Tick);
         restored.apply(at, Request::Tick);
@@ -195,7 +197,7 @@ fn the_digest_depends_on_the_state_and_not_on_the_order_of_writes() {
 #[test]
 fn a_point_in_time_image_is_unchanged_by_later_writes_to_the_map() {
     let mut log = log_with_every_record_kind();
-    let image = log.map.image();
+    let image = log.map.snapshot_image();
     let (content, digest) = (snapshot_bytes(&image), image.digest().unwrap());
     log.write(1_100, SessionId(2), (14, 14), delete("d"));
     log.write(1_100, SessionId(2), (15, 15), put("d", "newer"));
@@ -223,7 +225,7 @@ fn snapshot_chunks_are_bounded_in_size() {
         });
     }
     log.write_in_new_session(Command::Put { key: bytes("big"), value: Bytes::from(vec![7; 1024 * 1024]) });
-    let image = log.map.image();
+    let image = log.map.snapshot_image();
     let lengths: Vec<usize> = image.chunks().map(Result::unwrap).map(|chunk| chunk.len()).collect();
     let (big, rest): (Vec<usize>, Vec<usize>) = lengths.iter().partition(|length| **length > 1024 * 1024);
     assert_eq!(big.len(), 1);
@@ -238,7 +240,7 @@ fn snapshot_chunks_are_bounded_in_size() {
 
 #[test]
 fn snapshot_content_truncated_at_any_byte_is_rejected_as_incomplete() {
-    let content = snapshot_bytes(&log_with_every_record_kind().map.image());
+    let content = snapshot_bytes(&log_with_every_record_kind().map.snapshot_image());
     for cut in 0..content.len() {
         let result = restore_in_chunks(&content[..cut], 64);
         assert_eq!(result.err(), Some(SnapshotDecodeError::Incomplete { at: cut as u64 }));
@@ -247,7 +249,7 @@ fn snapshot_content_truncated_at_any_byte_is_rejected_as_incomplete() {
 
 #[test]
 fn snapshot_content_with_trailing_bytes_is_rejected() {
-    let mut content = snapshot_bytes(&log_with_every_record_kind().map.image());
+    let mut content = snapshot_bytes(&log_with_every_record_kind().map.snapshot_image());
     content.push(0);
     for piece in [1, content.len()] {
         assert_eq!(damage_reason(restore_in_chunks(&content, piece)), "bytes after the last record");
@@ -258,13 +260,13 @@ fn snapshot_content_with_trailing_bytes_is_rejected() {
 /// differently.
 #[test]
 fn snapshot_content_with_a_flipped_bit_is_rejected_or_reencodes_to_the_same_bytes() {
-    let content = snapshot_bytes(&log_with_every_record_kind().map.image());
+    let content = snapshot_bytes(&log_with_every_record_kind().map.snapshot_image());
     let mut refused = 0;
     for bit in 0..content.len() * 8 {
         let mut flipped = content.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
         match restore_in_chunks(&flipped, 100) {
-            Ok(map) => assert!(snapshot_bytes(&map.image()) == flipped, "bit {bit} was overlooked"),
+            Ok(map) => assert!(snapshot_bytes(&map.snapshot_image()) == flipped, "bit {bit} was overlooked"),
             Err(_) => refused += 1,
         }
     }
@@ -283,7 +285,7 @@ fn snapshot_content_of_a_newer_format_is_rejected_with_both_version_numbers() {
 
 #[test]
 fn the_snapshot_decoder_repeats_its_first_error_on_every_later_call() {
-    let content = snapshot_bytes(&log_with_every_record_kind().map.image());
+    let content = snapshot_bytes(&log_with_every_record_kind().map.snapshot_image());
     let mut restore = SnapshotDecoder::new();
     assert_eq!(restore.feed(&[9]), Err(SnapshotDecodeError::Version { found: 9 }));
     assert_eq!(restore.feed(&content), Err(SnapshotDecodeError::Version { found: 9 }));
@@ -296,7 +298,7 @@ fn invalid_snapshot_content_is_rejected_with_the_name_of_the_failed_check() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open_session(256, ALICE);
     log.write(513, session, (2, 1), append("key", "v1"));
-    let content = snapshot_bytes(&log.map.image());
+    let content = snapshot_bytes(&log.map.snapshot_image());
     let check = |position: usize, byte: u8, expected: &str| {
         let mut broken = content.clone();
         broken[position] = byte;
@@ -341,7 +343,7 @@ fn snapshot_records_out_of_order_are_rejected() {
     log.write(0, one, (1, 1), put("a", "x"));
     log.write(0, two, (1, 1), put("b", "x"));
     log.write(0, two, (2, 1), delete("c"));
-    let content = snapshot_bytes(&log.map.image());
+    let content = snapshot_bytes(&log.map.snapshot_image());
     let (head, pair, session, reply) = (70, 5 + 12 + 2, 5 + 48 + 33, 33);
     let swapped = |at: usize, first: usize, second: usize| {
         let (before, rest) = content.split_at(at);
@@ -361,7 +363,7 @@ fn snapshot_records_out_of_order_are_rejected() {
 fn an_oversized_snapshot_record_is_rejected_before_its_body_arrives() {
     let mut log = Log::new(SMALL_LIMITS);
     log.write_in_new_session(put("a", "x"));
-    let content = snapshot_bytes(&log.map.image());
+    let content = snapshot_bytes(&log.map.snapshot_image());
     let mut restore = SnapshotDecoder::new();
     restore.feed(&content[..71]).unwrap();
     let error = SnapshotDecodeError::Damaged { at: 70, what: "length over the limits" };

@@ -89,7 +89,10 @@ fn closed_sessions_are_removed_from_the_expiry_queue() {
         log.write(1, session, (1, 1), put("a", "x"));
         log.close_session(2, ALICE, session);
     }
-    assert_eq!((log.map.sessions_len(), log.map.replies_len(), log.map.next_session_expiry()), (0, 0, None));
+    assert_eq!(
+        (log.map.sessions_len(), log.map.cached_reply_count(), log.map.next_session_expiry()),
+        (0, 0, None)
+    );
 }
 
 #[test]

@@ -30,12 +30,12 @@ impl LayeredMap {
 
     fn freeze(&mut self) {
         self.map.freeze();
-        self.map = self.map.blocking_clone();
+        self.map = self.map.clone_allowing_blocking_reads();
     }
 
     fn flush(&mut self) {
         let Some(frozen) = self.map.frozen() else { return };
-        let mut writer = self.dir.create(frozen.name(), frozen.horizon()).unwrap();
+        let mut writer = self.dir.create(frozen.name(), frozen.tombstone_horizon_index()).unwrap();
         frozen.records().for_each(|record| writer.add(record).unwrap());
         assert!(self.map.replace_frozen(&writer.publish().unwrap()).is_some());
     }
@@ -50,12 +50,15 @@ impl LayeredMap {
         self.flush();
         self.freeze();
         self.flush();
-        let mut restore = SnapshotDecoder::for_tables();
-        self.map.image().into_chunks_without_pairs().for_each(|chunk| restore.feed(&chunk.unwrap()).unwrap());
+        let mut restore = SnapshotDecoder::without_keeping_pairs();
+        self.map
+            .snapshot_image()
+            .into_chunks_without_pairs()
+            .for_each(|chunk| restore.feed(&chunk.unwrap()).unwrap());
         self.map = restore
             .finish_on_tables(self.dir.recover(self.map.applied_index().0).unwrap())
             .unwrap()
-            .blocking_clone();
+            .clone_allowing_blocking_reads();
     }
 
     /// Returns whether the map was restarted.
@@ -141,19 +144,19 @@ fn a_map_with_lsm_layers_matches_the_reference_model_under_random_requests() {
             assert_eq!(outcome, model.apply(&SMALL_LIMITS, &proposal), "entry {index}: {proposal:?}");
             plain.apply(position, proposal).unwrap();
             if layered.change_layers_at_random(&mut rng) {
-                plain = restore_in_chunks(&snapshot_bytes(&plain.image()), 100).unwrap();
+                plain = restore_in_chunks(&snapshot_bytes(&plain.snapshot_image()), 100).unwrap();
                 model.forget_fingerprints();
                 assert_eq!(layered.map.digest().unwrap(), plain.digest().unwrap(), "entry {index}");
             }
             model.assert_equals(&layered.map);
             let read = random_read(&mut rng, |rng| format!("k{}", rng.below(12)).into());
             assert_eq!(
-                layered.map.read(&read).unwrap(),
-                plain.read(&read).unwrap(),
+                layered.map.serve_read_snapshot_query(&read).unwrap(),
+                plain.serve_read_snapshot_query(&read).unwrap(),
                 "entry {index}: {read:?}"
             );
         }
-        assert!(snapshot_bytes(&layered.map.image()) == snapshot_bytes(&plain.image()));
+        assert!(snapshot_bytes(&layered.map.snapshot_image()) == snapshot_bytes(&plain.snapshot_image()));
     });
 }
 
@@ -181,7 +184,11 @@ fn scans_of_old_and_new_states_are_correct_around_long_runs_of_deleted_keys() {
                 let (ours, theirs) =
                     &states[states.len() - 1 - rng.below(states.len().min(6) as u64) as usize];
                 let read = random_read(&mut rng, |rng| key(rng.below(500)));
-                assert_eq!(ours.read(&read).unwrap(), theirs.read(&read).unwrap(), "{read:?}");
+                assert_eq!(
+                    ours.serve_read_snapshot_query(&read).unwrap(),
+                    theirs.serve_read_snapshot_query(&read).unwrap(),
+                    "{read:?}"
+                );
                 assert_eq!((ours.len(), ours.footprint()), (theirs.len(), theirs.footprint()));
             }
         }
@@ -204,9 +211,9 @@ fn the_head_of_a_drained_queue_is_found_without_reading_the_taken_items() {
             layered.map.scan(&Scan { limit: 1, ..Scan::prefix("q/") }).unwrap().pairs.remove(0)
         };
         assert_eq!(head(&layered).key, key(taken));
-        let before = layered.fs.calls();
+        let before = layered.fs.total_call_count();
         head(&layered);
-        layered.fs.calls() - before
+        layered.fs.total_call_count() - before
     };
     let reads = [1_000, 2_000, 2_900].map(&mut reads_for_head);
     assert!(reads.iter().all(|reads| (1..60).contains(reads)), "{reads:?}");
@@ -218,21 +225,22 @@ fn a_non_blocking_read_of_an_uncached_table_reports_a_cache_miss_and_not_an_abse
     layered.commit(Transaction::new().put("key", "value"));
     layered.map.freeze();
     layered.flush();
-    let (map, before) = (&mut layered.map, layered.fs.calls());
+    let (map, before) = (&mut layered.map, layered.fs.total_call_count());
     assert!(matches!(map.get(b"key"), Err(TableError::NotCached)));
     assert!(matches!(map.scan(&Scan::prefix("")), Err(TableError::NotCached)));
     assert!(matches!(map.clone().pairs.delete(b"key"), Err(TableError::NotCached)));
-    assert_eq!(layered.fs.calls(), before, "a cached read touched the file");
-    assert_eq!(map.blocking_clone().get(b"key").unwrap().unwrap().value, "value");
+    assert_eq!(layered.fs.total_call_count(), before, "a cached read touched the file");
+    assert_eq!(map.clone_allowing_blocking_reads().get(b"key").unwrap().unwrap().value, "value");
 }
 
 #[test]
 fn a_snapshot_with_its_pairs_in_tables_matches_its_golden_bytes_and_never_loads_as_an_empty_map() {
     let mut layered = LayeredMap::new(SMALL_LIMITS, 0);
     layered.commit(Transaction::new().put("key", "value"));
-    let with_pairs = snapshot_bytes(&layered.map.image());
+    let with_pairs = snapshot_bytes(&layered.map.snapshot_image());
     layered.restart();
-    let content: Vec<u8> = layered.map.image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
+    let content: Vec<u8> =
+        layered.map.snapshot_image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
     let head = &with_pairs[1..78];
     assert_eq!(content, [&[130], head, &[5, 8, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0]].concat());
     assert_eq!(restore_in_chunks(&content, 7).unwrap_err(), SnapshotDecodeError::NeedsTables);

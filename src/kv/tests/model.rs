@@ -152,7 +152,7 @@ fn run_seed(seed: u64, steps: u64) {
         assert!(remembered == expected || refused, "step {step}: {remembered:?}");
         if rng.below(40) == 0 {
             let piece = 1 + rng.below(200) as usize;
-            log.map = restore_in_chunks(&snapshot_bytes(&log.map.image()), piece).unwrap();
+            log.map = restore_in_chunks(&snapshot_bytes(&log.map.snapshot_image()), piece).unwrap();
             model.forget_fingerprints();
             model.assert_equals(&log.map);
             assert_eq!(log.map.digest().unwrap(), untouched.map.digest().unwrap(), "step {step}");
@@ -197,7 +197,7 @@ fn requests_with_extreme_numbers_never_panic_the_state_machine() {
             log.apply(at, request);
         }
         assert_eq!(
-            restore_in_chunks(&snapshot_bytes(&log.map.image()), 77).unwrap().digest().unwrap(),
+            restore_in_chunks(&snapshot_bytes(&log.map.snapshot_image()), 77).unwrap().digest().unwrap(),
             log.map.digest().unwrap(),
             "seed {seed}"
         );

@@ -203,11 +203,11 @@ impl Model {
             .unwrap();
         let found = page.pairs.iter().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)));
         assert!(found.eq(self.pairs.clone()), "pairs differ");
-        assert_eq!(map.ttls_len(), self.expiries.len());
+        assert_eq!(map.keys_with_ttl_count(), self.expiries.len());
         assert_eq!(map.next_key_expiry(), self.expiries.values().min().copied().map(LogTime));
         assert_eq!(map.sessions_len(), self.sessions.len());
         let replies: usize = self.sessions.values().map(|session| session.replies.len()).sum();
-        assert_eq!(map.replies_len(), replies);
+        assert_eq!(map.cached_reply_count(), replies);
     }
 }
 

@@ -19,7 +19,7 @@ fn assert_equals_model(pairs: &PairStore, model: &Model) {
     assert_eq!(pairs.bytes, bytes as u64);
     pairs.tree.check_and_count_branches();
     let stored = pairs.tree.pages_from(&[]).flat_map(|page| {
-        let bytes: usize = page.pairs().map(|pair| pair.length()).sum();
+        let bytes: usize = page.pairs().map(|pair| pair.record_bytes()).sum();
         assert!(bytes <= LEAF_PAGE_BYTES_MAX || page.pairs().count() == 1, "a page of {bytes} bytes");
         page.pairs().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)))
     });

@@ -126,7 +126,7 @@ fn compare_in_place_with_overlay(
         assert_eq!((ours, in_place.map.footprint()), (theirs, decoded.map.footprint()), "step {step}");
         assert!(in_place.map.leased_keys().eq(decoded.map.leased_keys()), "step {step}");
         if step % 200 == 0 {
-            images.push((in_place.map.image(), decoded.map.digest().unwrap()));
+            images.push((in_place.map.snapshot_image(), decoded.map.digest().unwrap()));
         }
     }
     assert!(taken > steps / 3, "{taken}");

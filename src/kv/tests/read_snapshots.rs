@@ -81,7 +81,7 @@ fn the_memory_counted_for_read_snapshots_covers_every_page_they_keep_alive() {
         let live: BTreeSet<_> = map.pairs.tree.pages_from(&[]).map(|page| page.records().as_ptr()).collect();
         let kept =
             old.pages_from(&[]).map(|page| page.records()).filter(|page| !live.contains(&page.as_ptr()));
-        let (kept, counted) = (kept.map(<[u8]>::len).sum::<usize>() as u64, held.bytes(&map));
+        let (kept, counted) = (kept.map(<[u8]>::len).sum::<usize>() as u64, held.retained_bytes_bound(&map));
         assert!((kept..2 * kept).contains(&counted), "seed {seed}: {kept} bytes are kept, {counted} counted");
     }
 }
@@ -91,9 +91,9 @@ fn pages_held_only_by_other_clones_of_the_map_are_not_charged_to_a_read_snapshot
     let (mut map, held) = (map_with_pairs(1_000), &mut ReadSnapshots::new(LIMITS));
     open_read_snapshot(held, &mut map, 1);
     let counted = [1, 2, 3].map(|version| {
-        let _image = map.image();
+        let _image = map.snapshot_image();
         map.pairs.put(&7_u64.to_be_bytes(), &[1; 100], version).unwrap();
-        held.bytes(&map)
+        held.retained_bytes_bound(&map)
     });
     assert!(counted[0] > 0 && counted[2] == counted[0], "{counted:?}");
 }
@@ -110,7 +110,7 @@ fn repeated_puts_and_deletes_of_a_key_are_charged_to_a_read_snapshot_once() {
             map.pairs.put(key, b"1", version).unwrap();
             let _before_the_delete = map.pairs.tree.clone();
             map.pairs.delete(key).unwrap();
-            held.bytes(&map)
+            held.retained_bytes_bound(&map)
         });
         assert!(counted[0] < 20_000 && counted[2] == counted[0], "{neighbour_bytes}: {counted:?}");
     }

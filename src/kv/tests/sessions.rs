@@ -39,7 +39,7 @@ fn a_different_command_with_an_executed_sequence_number_is_refused_and_changes_n
     }
     assert_eq!(log.write(0, session, (1, 1), append("a", "x")), duplicate(2, reply));
     // Snapshots keep replies without their fingerprints.
-    let (digest, content) = (log.map.digest().unwrap(), snapshot_bytes(&log.map.image()));
+    let (digest, content) = (log.map.digest().unwrap(), snapshot_bytes(&log.map.snapshot_image()));
     log.map = restore_in_chunks(&content, 100).unwrap();
     assert_eq!(log.map.digest().unwrap(), digest);
     assert_eq!(log.write(0, session, (1, 1), delete("a")), duplicate(2, reply));
@@ -78,13 +78,13 @@ fn acknowledged_replies_still_in_memory_are_neither_counted_nor_snapshotted() {
     let session = log.open_session(0, ALICE);
     for sequence in 1..200_u64 {
         log.write(0, session, (sequence, sequence.saturating_sub(39).max(1)), put("k", "v"));
-        assert_eq!(log.map.replies_len() as u64, sequence.min(40));
+        assert_eq!(log.map.cached_reply_count() as u64, sequence.min(40));
         assert!(log.map.sessions.table[&session].replies.len() <= 40 * 4 / 3);
-        let restored = restore_in_chunks(&snapshot_bytes(&log.map.image()), 100).unwrap();
-        assert_eq!(restored.replies_len(), log.map.replies_len());
+        let restored = restore_in_chunks(&snapshot_bytes(&log.map.snapshot_image()), 100).unwrap();
+        assert_eq!(restored.cached_reply_count(), log.map.cached_reply_count());
     }
     log.close_session(0, ALICE, session);
-    assert_eq!(log.map.replies_len(), 0);
+    assert_eq!(log.map.cached_reply_count(), 0);
 }
 
 #[test]
@@ -143,15 +143,15 @@ fn a_sessions_acknowledgement_never_decreases_and_frees_cached_replies() {
     (1..=4).for_each(|sequence| {
         log.write(0, session, (sequence, 1), append("k", "x"));
     });
-    assert_eq!(log.map.replies_len(), 4);
+    assert_eq!(log.map.cached_reply_count(), 4);
     log.write(0, session, (5, 4), append("k", "x"));
-    assert_eq!(log.map.replies_len(), 2);
+    assert_eq!(log.map.cached_reply_count(), 2);
     // A late, older request does not lower the acknowledgement.
     assert!(matches!(log.write(0, session, (5, 1), append("k", "x")), ApplyOutcome::Duplicate { .. }));
     let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: 4 });
     assert_eq!(log.write(0, session, (3, 1), append("k", "x")), acknowledged);
     log.close_session(0, ALICE, session);
-    assert_eq!(log.map.replies_len(), 0);
+    assert_eq!(log.map.cached_reply_count(), 0);
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn the_acknowledgement_in_a_write_takes_effect_before_the_write_is_checked() {
     // A request that acknowledges its own sequence number is refused.
     let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: 10 });
     assert_eq!(log.write(0, session, (6, 10), append("k", "x")), acknowledged);
-    assert_eq!(log.map.replies_len(), 0);
+    assert_eq!(log.map.cached_reply_count(), 0);
 }
 
 #[test]
@@ -256,7 +256,7 @@ fn a_session_releases_its_reply_memory_once_a_burst_of_writes_is_acknowledged() 
     (1..=1_024).for_each(|sequence| {
         log.write(0, session, (sequence, 1), put("a", "x"));
     });
-    assert_eq!(log.map.replies_len(), 1_024);
+    assert_eq!(log.map.cached_reply_count(), 1_024);
     log.write(0, session, (1_025, 1_025), put("a", "x"));
     let session = log.map.sessions.table.get(&session).unwrap();
     assert_eq!((session.replies.len(), session.replies.spilled()), (1, false));

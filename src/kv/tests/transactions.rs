@@ -119,7 +119,7 @@ fn a_duplicate_transaction_is_executed_once_even_after_a_snapshot_restore() {
     assert_eq!(log.write(0, session, (1, 1), put("n", "1")), refused(SessionError::NumberTaken));
     log.write(0, session, (2, 1), put("a", "x"));
     assert_eq!(log.apply(0, add(2)), refused(SessionError::NumberTaken));
-    let mut restored = Log { map: restore_in_chunks(&snapshot_bytes(&log.map.image()), 7).unwrap() };
+    let mut restored = Log { map: restore_in_chunks(&snapshot_bytes(&log.map.snapshot_image()), 7).unwrap() };
     assert_eq!(restored.apply(0, add(1)), first);
     assert_eq!(restored.apply(0, add(2)), refused(SessionError::NumberTaken), "a write's number");
     assert_eq!(restored.write(0, session, (1, 1), put("n", "1")), refused(SessionError::NumberTaken));
@@ -132,13 +132,13 @@ fn a_duplicate_transaction_is_executed_once_even_after_a_snapshot_restore() {
 fn snapshots_switch_to_format_version_2_at_the_first_transaction() {
     let mut log = Log::new(SMALL_LIMITS);
     log.write_in_new_session(put("a", "x"));
-    assert_eq!(snapshot_bytes(&log.map.image())[0], 1);
+    assert_eq!(snapshot_bytes(&log.map.snapshot_image())[0], 1);
     let _unmet = log.transact(Transaction::new().when(Condition::absent("a")));
-    let content = snapshot_bytes(&log.map.image());
+    let content = snapshot_bytes(&log.map.snapshot_image());
     assert_eq!(content[0], 2);
     let mut restored = Log { map: restore_in_chunks(&content, 9).unwrap() };
     restored.write_in_new_session(put("a", "y"));
-    assert_eq!(snapshot_bytes(&restored.map.image())[0], 2);
+    assert_eq!(snapshot_bytes(&restored.map.snapshot_image())[0], 2);
 }
 
 #[test]
@@ -270,7 +270,7 @@ fn many_pairs_stored_by_one_transaction_round_trip_through_a_snapshot() {
     let mut log = Log::new(Limits::default());
     let many = (0..1_000).fold(Transaction::new(), |all, number| all.put(format!("{number}"), ""));
     assert_eq!(log.transact(many), done(2, 0));
-    let restored = restore_in_chunks(&snapshot_bytes(&log.map.image()), 100).unwrap();
+    let restored = restore_in_chunks(&snapshot_bytes(&log.map.snapshot_image()), 100).unwrap();
     assert_eq!((restored.len(), restored.digest().unwrap()), (1_000, log.map.digest().unwrap()));
 }
 
@@ -306,7 +306,7 @@ fn a_ttl_is_changed_by_touch_and_put_but_not_by_add_or_append() {
     ));
     let _sum = log.transact(Transaction::new().add_for("n", 1, seconds(9)));
     log.write_in_new_session(append("n", "0"));
-    assert_eq!((log.version("a"), log.map.ttls_len()), (version, 2), "the same version");
+    assert_eq!((log.version("a"), log.map.keys_with_ttl_count()), (version, 2), "the same version");
     log.apply(2_000, Request::Tick);
     assert_eq!((log.value("a"), log.value("n")), (Some(b"1".to_vec()), None));
     log.write_in_new_session(put("a", "2"));
@@ -319,7 +319,7 @@ fn a_ttl_is_changed_by_touch_and_put_but_not_by_add_or_append() {
 fn a_snapshot_keeps_ttls_and_is_rejected_if_a_ttl_has_no_key() {
     let mut log = Log::new(SMALL_LIMITS);
     let _done = log.transact(Transaction::new().put_for("a", "x", seconds(2)).put_for("b", "y", seconds(3)));
-    let content = snapshot_bytes(&log.map.image());
+    let content = snapshot_bytes(&log.map.snapshot_image());
     let restored = restore_in_chunks(&content, 7).unwrap();
     assert_eq!(
         (restored.next_key_expiry(), restored.digest().unwrap()),
@@ -335,7 +335,7 @@ fn a_snapshot_keeps_ttls_and_is_rejected_if_a_ttl_has_no_key() {
         let mut flipped = content.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
         if let Ok(map) = restore_in_chunks(&flipped, 100) {
-            assert!(snapshot_bytes(&map.image()) == flipped, "bit {bit} was overlooked");
+            assert!(snapshot_bytes(&map.snapshot_image()) == flipped, "bit {bit} was overlooked");
         }
     }
 }

@@ -10,14 +10,15 @@ const ROOMY_LIMITS: Limits = Limits { key_bytes: 64, value_bytes: 64, ..SMALL_LI
 
 /// Asserts that the zero-copy decoder and serde agree on these bytes.
 fn assert_decoders_agree(bytes: &[u8]) {
-    let expected = Proposal::decode(bytes, &ROOMY_LIMITS).ok().filter(|it| it.request.id().is_some());
+    let expected =
+        Proposal::decode(bytes, &ROOMY_LIMITS).ok().filter(|it| it.request.owner_and_request_id().is_some());
     let read = WriteRef::read_proposal(bytes, &ROOMY_LIMITS);
     assert_eq!(read.map(|(at, write)| Proposal { at, request: write.into() }), expected, "{bytes:?}");
     let Some(((at, write), Proposal { request, .. })) = read.zip(expected) else { return };
     assert_eq!(write.encode_entry_payload(1, at), [&[1], bytes].concat());
     assert_eq!(Some(write.operation.fingerprint()), request.fingerprint());
     if let Request::Transact { transact: Transact { transaction, .. }, .. } = request {
-        assert!(write.operation.length() <= transaction.encoded_length_bound());
+        assert!(write.operation.payload_bytes() <= transaction.encoded_length_bound());
         for limits in [SMALL_LIMITS, ROOMY_LIMITS, Limits { key_bytes: 20, value_bytes: 1, ..SMALL_LIMITS }] {
             assert_eq!(write.operation.check(&limits), transaction.check(&limits), "{transaction:?}");
         }

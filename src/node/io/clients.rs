@@ -105,7 +105,7 @@ impl ConnectedClients {
     }
 
     /// The number of refusals of each kind. The kinds that alerts look for are listed before they first happen.
-    pub fn counters(&self) -> BTreeMap<&'static str, u64> {
+    pub fn refusal_counts_by_kind(&self) -> BTreeMap<&'static str, u64> {
         let usual = [
             Refusal::Busy,
             Refusal::NoSpace,

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use super::local::CloseLocalLinksOnDrop;
 use super::ticker::Ticker;
-use crate::clerk::connection::inline::InlineReplica;
+use crate::clerk::connection::inline::CallerThreadReplica;
 use crate::node::replica::{Replica, ReplicaAdvanceOutcome, ReplicaHost, ReplicaInput};
 use crate::node::shared::{SharedNodeState, lock};
 use crate::node::stop::StopReason;
@@ -65,12 +65,13 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
     /// return every pending request has had a response, except after a crash or a panic. Also returns the host.
     pub async fn run(&self) -> (Result<(), StopReason>, Option<H>) {
         let _links = CloseLocalLinksOnDrop(&self.shared);
-        let mut wait = lock(&self.state).as_mut().and_then(ReplicaDriverState::schedule_wakeup);
+        let mut wait =
+            lock(&self.state).as_mut().and_then(ReplicaDriverState::time_until_wakeup_unless_ending);
         while let Some(time) = wait {
             self.shared.inbox.wait(time).await;
             wait = lock(&self.state).as_mut().and_then(|engine| {
                 engine.run_iteration(&self.shared);
-                engine.schedule_wakeup()
+                engine.time_until_wakeup_unless_ending()
             });
         }
         let engine = lock(&self.state).take();
@@ -78,7 +79,7 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
     }
 
     /// Takes a caller's turns. Returns whether the task may sleep on.
-    fn run_inline(&self) -> bool {
+    fn run_iterations_on_caller_thread(&self) -> bool {
         let Ok(mut engine) = self.state.try_lock() else { return false };
         let Some(engine) = engine.as_mut() else { return false };
         for _ in 0..INLINE_REPLICA_ITERATIONS_MAX {
@@ -94,11 +95,13 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
 // A panic of the replica ends it.
 impl<H> RefUnwindSafe for ReplicaDriver<H> {}
 
-impl<H: ReplicaHost + Send> InlineReplica for ReplicaDriver<H> {
+impl<H: ReplicaHost + Send> CallerThreadReplica for ReplicaDriver<H> {
     fn submit_and_serve(&self, submit: &mut dyn FnMut()) {
-        let Some(mut stand_in) = self.shared.inbox.take_over() else { return submit() };
+        let Some(mut stand_in) = self.shared.inbox.try_claim_replica_for_inline_run() else {
+            return submit();
+        };
         submit();
-        stand_in.is_done = self.run_inline();
+        stand_in.is_done = self.run_iterations_on_caller_thread();
     }
 }
 
@@ -133,7 +136,7 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
     }
 
     /// How long the task waits for an input. `None`: it ends.
-    fn schedule_wakeup(&mut self) -> Option<Duration> {
+    fn time_until_wakeup_unless_ending(&mut self) -> Option<Duration> {
         self.wake_at = match self.next {
             ReplicaDriverAction::Sleep => self.ticker.defer_idle_ticks(&self.replica),
             ReplicaDriverAction::RunAgain => Duration::ZERO,

@@ -37,7 +37,7 @@ impl FreeDiskSpaceCache {
 
     /// The free bytes: from `measure` if the disk is quick, or else from an earlier call.
     pub(super) fn free_bytes(&self, measure: impl FnOnce() -> Option<u64> + Send + 'static) -> Option<u64> {
-        self.receive_measurement(Duration::ZERO);
+        self.wait_for_running_measurement(Duration::ZERO);
         match self.in_progress.take() {
             None if self.latest.get().at.elapsed() >= FREE_SPACE_MEASUREMENT_INTERVAL => {
                 let (sender, receiver) = sync_channel(1);
@@ -46,7 +46,7 @@ impl FreeDiskSpaceCache {
                     .name("raftmap-statfs".into())
                     .spawn(move || sender.send(FreeSpaceMeasurement::now(measure())));
                 self.in_progress.set(Some(receiver));
-                self.receive_measurement(FREE_SPACE_MEASUREMENT_TIMEOUT);
+                self.wait_for_running_measurement(FREE_SPACE_MEASUREMENT_TIMEOUT);
             }
             under_way => self.in_progress.set(under_way),
         }
@@ -54,7 +54,7 @@ impl FreeDiskSpaceCache {
         bytes.filter(|_| at.elapsed() < REPORTED_FREE_SPACE_AGE_MAX)
     }
 
-    fn receive_measurement(&self, wait: Duration) {
+    fn wait_for_running_measurement(&self, wait: Duration) {
         let Some(receiver) = self.in_progress.take() else { return };
         match receiver.recv_timeout(wait) {
             Ok(measured) => self.latest.set(measured),
@@ -78,7 +78,7 @@ mod tests {
         assert_eq!(free.free_bytes(move || disk.recv().ok()), Some(7));
         assert_eq!(free.free_bytes(|| Some(1)), Some(7));
         response.send(5).unwrap();
-        free.receive_measurement(Duration::from_secs(60));
+        free.wait_for_running_measurement(Duration::from_secs(60));
         assert_eq!(free.free_bytes(|| Some(5)), Some(5));
     }
 }

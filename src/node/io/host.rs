@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raftmap_net::Peers;
-use raftmap_storage::Reclaim;
+use raftmap_storage::SpaceReclaimStep;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Batch, NodeId};
 use tokio::sync::{mpsc, watch};
@@ -17,7 +17,7 @@ use super::state_files::StateFiles;
 use crate::clerk::machine::LentMap;
 use crate::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
 use crate::node::log::threads::LogWriterHandle;
-use crate::node::membership::files::{StateFile, StateFileError};
+use crate::node::membership::files::{StateFileContent, StateFileError};
 use crate::node::membership::revocation;
 use crate::node::membership::{PeerAdmission, RequestToLeader};
 use crate::node::monitor::ClusterView;
@@ -34,7 +34,7 @@ use crate::wire::handshake::PeerNote;
 use crate::wire::hello::MemberHello;
 use crate::wire::members::NodeInfo;
 
-pub(in crate::node) struct LiveHost<F: Fs> {
+pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
     /// `None` for a private map.
     pub(in crate::node) peers: Option<PeerSender>,
     pub(in crate::node) writer: LogWriterHandle<F>,
@@ -60,13 +60,13 @@ pub(in crate::node) struct LiveHost<F: Fs> {
     pub(in crate::node) memory_at_start: Cell<Option<u64>>,
 }
 
-impl<F: Fs> LiveHost<F> {
+impl<F: Fs> ProductionReplicaHost<F> {
     fn network(&self) -> Option<&Peers> {
         self.peers.as_ref().map(|output| &*output.peers)
     }
 }
 
-impl<F: Fs> ReplicaEffects for LiveHost<F> {
+impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
     fn send(&mut self, outbound: Outbound) {
         self.peers.as_ref().inspect(|peers| peers.send(&outbound));
     }
@@ -79,7 +79,7 @@ impl<F: Fs> ReplicaEffects for LiveHost<F> {
         self.writer.submit_inline(number, batch);
     }
 
-    fn reclaim_log_space(&mut self, step: Reclaim) {
+    fn reclaim_log_space(&mut self, step: SpaceReclaimStep) {
         self.writer.reclaim(step);
     }
 
@@ -99,7 +99,7 @@ impl<F: Fs> ReplicaEffects for LiveHost<F> {
         self.jobs.start(job);
     }
 
-    fn pause_snapshot(&mut self) {
+    fn request_snapshot_or_merge_pause(&mut self) {
         self.jobs.pause_snapshot();
     }
 
@@ -112,7 +112,7 @@ impl<F: Fs> ReplicaEffects for LiveHost<F> {
         self.network().inspect(|peers| peers.revoke(&configuration.revoked));
     }
 
-    fn publish_view(&mut self, view: ClusterView) {
+    fn publish_cluster_view(&mut self, view: ClusterView) {
         if *self.views.borrow() != view {
             self.views.send_replace(view);
         }
@@ -123,18 +123,18 @@ impl<F: Fs> ReplicaEffects for LiveHost<F> {
     }
 
     fn record_stale_directory(&mut self, why: &str) {
-        self.files.record_rollback(why);
+        self.files.record_stale_directory(why);
     }
 }
 
-impl<F: Fs> MembershipEffects for LiveHost<F> {
-    fn publish_admission(&mut self, admission: &Arc<PeerAdmission>) {
+impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
+    fn publish_handshake_admission_state(&mut self, admission: &Arc<PeerAdmission>) {
         self.shared.set_admission(admission);
         self.network().inspect(|peers| set_dial_addresses(peers, admission));
     }
 
-    fn send_note(&mut self, to: NodeId, note: PeerNote) {
-        self.peers.as_ref().inspect(|peers| peers.send_note(to, &note));
+    fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote) {
+        self.peers.as_ref().inspect(|peers| peers.send_peer_control_message(to, &note));
     }
 
     fn disconnect(&mut self, peer: NodeId, why: &str) {
@@ -153,16 +153,16 @@ impl<F: Fs> MembershipEffects for LiveHost<F> {
         self.reachability.as_ref().inspect(|reachability| reachability.probe(address, || {}));
     }
 
-    fn store_state_file(&mut self, file: StateFile) -> Result<(), StateFileError> {
+    fn store_state_file(&mut self, file: StateFileContent) -> Result<(), StateFileError> {
         match file {
-            StateFile::Cluster(_) | StateFile::Fenced(_) | StateFile::Lineage(_) => {
+            StateFileContent::Cluster(_) | StateFileContent::Fenced(_) | StateFileContent::Lineage(_) => {
                 return self.files.store(&file);
             }
             // The mark is a hint for a restore: no other member can ask a sole voter to truncate its log.
-            StateFile::Commit { mark, .. } if self.peers.is_none() => {
-                self.jobs.store_state_file(StateFile::Commit { mark, sync: false });
+            StateFileContent::Commit { mark, .. } if self.peers.is_none() => {
+                self.jobs.store_state_file(StateFileContent::Commit { mark, sync: false });
             }
-            StateFile::Commit { .. } | StateFile::Peers(_) | StateFile::Scrub(_) => {
+            StateFileContent::Commit { .. } | StateFileContent::Peers(_) | StateFileContent::Scrub(_) => {
                 self.jobs.store_state_file(file)
             }
         }
@@ -178,12 +178,12 @@ impl<F: Fs> MembershipEffects for LiveHost<F> {
     }
 }
 
-impl<F: Fs> HostMeasurements for LiveHost<F> {
+impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
     fn free_bytes(&self) -> Option<u64> {
         self.files.free_bytes()
     }
 
-    fn lent_reads(&self) -> u64 {
+    fn lent_map_read_count(&self) -> u64 {
         self.shared.shelf.reads_served()
     }
 
@@ -191,7 +191,7 @@ impl<F: Fs> HostMeasurements for LiveHost<F> {
         Some(super::private_files::wall_clock_ms())
     }
 
-    fn snapshot_progress(&self) -> Option<(u64, u64)> {
+    fn snapshot_bytes_received_and_total(&self) -> Option<(u64, u64)> {
         self.receive_progress
             .read()
             .map(|SnapshotReceiveProgress { received_bytes, total_bytes }| (received_bytes, total_bytes))
@@ -219,13 +219,13 @@ impl<F: Fs> HostMeasurements for LiveHost<F> {
     }
 
     fn counters(&self) -> Vec<(&'static str, u64)> {
-        let mut counters = self.network().map_or_else(Peers::no_counters, Peers::counters);
-        counters.extend(self.shared.inbox.counters());
-        counters.extend(self.shared.clients.counters());
+        let mut counters = self.network().map_or_else(Peers::zeroed_counters, Peers::counters);
+        counters.extend(self.shared.inbox.request_count_and_queue_time());
+        counters.extend(self.shared.clients.refusal_counts_by_kind());
         let SnapshotReceiveProgress { received_bytes, total_bytes } =
             self.receive_progress.read().unwrap_or_default();
         counters.extend([
-            ("node_release", release_number()),
+            ("node_release", build_version_as_number()),
             ("node_boot", self.hello.boot),
             ("node_speaks", self.hello.protocol_max.0.into()),
             ("node_filled_bytes_now", received_bytes),
@@ -246,7 +246,7 @@ impl<F: Fs> HostMeasurements for LiveHost<F> {
 }
 
 /// This build's version as one number: 0.3.1 is 3001.
-fn release_number() -> u64 {
+fn build_version_as_number() -> u64 {
     let parts =
         [env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"), env!("CARGO_PKG_VERSION_PATCH")];
     parts.iter().fold(0, |number, part| number * 1_000 + part.parse().unwrap_or(0))

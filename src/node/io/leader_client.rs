@@ -16,14 +16,15 @@ use crate::wire::members::AdminRequest;
 const LEADER_REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Starts the task, which sends one request at a time and ends when the sender is dropped.
-pub(in crate::node) fn start_leader_client(
+pub(in crate::node) fn spawn_leader_request_task(
     clerk: Clerk,
     shared: Arc<SharedNodeState>,
 ) -> mpsc::Sender<RequestToLeader> {
     let (sender, mut leader_requests) = mpsc::channel(1);
     tokio::spawn(async move {
         while let Some(request) = leader_requests.recv().await {
-            let response = send_request(&clerk.with_deadline(LEADER_REQUEST_TIMEOUT), request).await;
+            let response =
+                send_join_or_member_list_request(&clerk.with_deadline(LEADER_REQUEST_TIMEOUT), request).await;
             // A request that was queued meanwhile is out of date.
             while leader_requests.try_recv().is_ok() {}
             if let Some(response) = response {
@@ -35,7 +36,7 @@ pub(in crate::node) fn start_leader_client(
     sender
 }
 
-async fn send_request(
+async fn send_join_or_member_list_request(
     clerk: &Clerk,
     RequestToLeader { joiner, peer_sockets }: RequestToLeader,
 ) -> Option<LeaderResponse> {

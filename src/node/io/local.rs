@@ -9,31 +9,31 @@ use tokio::sync::{mpsc, oneshot};
 use super::clients::ResponseSink;
 use super::inbox::InboxLane;
 use super::serve;
-use crate::clerk::LinkEvents;
+use crate::clerk::ConnectionEventForwarder;
 use crate::clerk::connection::link::{ConnectionListener, LocalServer, SendOutcome};
 use crate::clerk::error::{Error, Result};
-use crate::clerk::machine::ServerInfo;
+use crate::clerk::machine::ServerClusterInfo;
 use crate::kv::SessionOwner;
 use crate::node::replica::{ClientId, ReplicaInput, Requester};
 use crate::node::shared::{SharedNodeState, lock};
 use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
 #[derive(Clone, Debug)]
-pub(in crate::node) struct LocalClients {
+pub(in crate::node) struct InProcessClientGateway {
     shared: Arc<SharedNodeState>,
     owner: SessionOwner,
-    pending_calls: Arc<PendingCalls>,
+    pending_calls: Arc<PendingNodeHandleRequests>,
     handle_client_id: ClientId,
 }
 
 /// Pending requests of the `Node` handle itself.
 #[derive(Debug, Default)]
-struct PendingCalls {
+struct PendingNodeHandleRequests {
     next_id: AtomicU64,
     waiting: Mutex<HashMap<u64, oneshot::Sender<Response>>>,
 }
 
-impl ResponseSink for PendingCalls {
+impl ResponseSink for PendingNodeHandleRequests {
     fn reply(&self, response: Response) {
         let waiting = lock(&self.waiting).remove(&response.id);
         if let Some(waiting) = waiting {
@@ -42,9 +42,9 @@ impl ResponseSink for PendingCalls {
     }
 }
 
-impl LocalClients {
+impl InProcessClientGateway {
     pub(in crate::node) fn new(shared: Arc<SharedNodeState>, owner: SessionOwner) -> Self {
-        let pending_calls = Arc::new(PendingCalls::default());
+        let pending_calls = Arc::new(PendingNodeHandleRequests::default());
         let handle_client_id = shared.clients.add(pending_calls.clone());
         Self { shared, owner, pending_calls, handle_client_id }
     }
@@ -58,7 +58,7 @@ impl LocalClients {
     }
 
     /// Gives the replica an input that no client can send, and waits for its response.
-    pub(in crate::node) async fn send_input(
+    pub(in crate::node) async fn send_replica_input_and_wait(
         &self,
         input: impl FnOnce(Requester) -> ReplicaInput,
     ) -> Result<ResponseBody> {
@@ -83,17 +83,20 @@ impl LocalClients {
     }
 
     /// Opens an in-process connection for a client.
-    pub(in crate::node) fn connect_clerk(&self, events: LinkEvents) -> Arc<dyn LocalServer> {
-        let client = self.shared.clients.add(Arc::new(ClerkResponseSink { events }));
-        Arc::new(ClerkLink { shared: self.shared.clone(), owner: self.owner, client })
+    pub(in crate::node) fn open_in_process_connection(
+        &self,
+        events: ConnectionEventForwarder,
+    ) -> Arc<dyn LocalServer> {
+        let client = self.shared.clients.add(Arc::new(InProcessClientResponseSink { events }));
+        Arc::new(InProcessClientConnection { shared: self.shared.clone(), owner: self.owner, client })
     }
 }
 
-struct ClerkResponseSink {
-    events: LinkEvents,
+struct InProcessClientResponseSink {
+    events: ConnectionEventForwarder,
 }
 
-impl ResponseSink for ClerkResponseSink {
+impl ResponseSink for InProcessClientResponseSink {
     fn reply(&self, response: Response) {
         self.events.deliver_responses([response]);
     }
@@ -122,15 +125,19 @@ impl ResponseSink for mpsc::UnboundedSender<Response> {
     }
 }
 
-struct ClerkLink {
+struct InProcessClientConnection {
     shared: Arc<SharedNodeState>,
     owner: SessionOwner,
     client: ClientId,
 }
 
-impl LocalServer for ClerkLink {
-    fn info(&self) -> ServerInfo {
-        ServerInfo { cluster: self.shared.cluster_id().into(), era: self.shared.era(), is_since_0_4: true }
+impl LocalServer for InProcessClientConnection {
+    fn cluster_info(&self) -> ServerClusterInfo {
+        ServerClusterInfo {
+            cluster: self.shared.cluster_id().into(),
+            era: self.shared.restore_epoch(),
+            is_since_0_4: true,
+        }
     }
 
     fn connect(&self, responses: mpsc::UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {
@@ -150,7 +157,7 @@ impl LocalServer for ClerkLink {
     }
 }
 
-impl Drop for ClerkLink {
+impl Drop for InProcessClientConnection {
     fn drop(&mut self) {
         self.shared.clients.remove(self.client);
     }

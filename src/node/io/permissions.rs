@@ -62,7 +62,9 @@ impl ClientPermissions {
             RequestBody::Transact(transact) => {
                 limited.map_or(Ok(()), |limited| limited.check_transaction(&transact.transaction))
             }
-            RequestBody::Turn(request) => limited.map_or(Ok(()), |limited| limited.check_turn(request)),
+            RequestBody::Turn(request) => {
+                limited.map_or(Ok(()), |limited| limited.check_transaction_turn(request))
+            }
             RequestBody::Read(query)
             | RequestBody::Stale(query)
             | RequestBody::ReadAt { query, .. }
@@ -138,7 +140,7 @@ impl KeyPermissionChecker<'_> {
     }
 
     /// A turn delays the writers of its keys, so only a writer may take one.
-    fn check_turn(self, request: &TransactionTurnRequest) -> Result<(), Refusal> {
+    fn check_transaction_turn(self, request: &TransactionTurnRequest) -> Result<(), Refusal> {
         match request {
             TransactionTurnRequest::Take { keys, .. } => {
                 keys.keys.iter().try_for_each(|key| self.check_key(&key.0, KeyAccess::Write))?;
@@ -174,17 +176,17 @@ impl KeyPermissionChecker<'_> {
     }
 
     fn check_key(self, key: &[u8], access: KeyAccess) -> Result<(), Refusal> {
-        self.require_prefix(access, |prefix| key.starts_with(prefix))
+        self.require_permitted_prefix(access, |prefix| key.starts_with(prefix))
             .ok_or_else(|| permission_denied(key, false, access))
     }
 
     /// A range is refused whole, never filtered: a partial result would pass for a complete one.
     fn check_range(self, keys: &Keys, access: KeyAccess) -> Result<(), Refusal> {
-        self.require_prefix(access, |prefix| keys.is_within_prefix(prefix))
+        self.require_permitted_prefix(access, |prefix| keys.is_within_prefix(prefix))
             .ok_or_else(|| permission_denied(keys.start_key(), true, access))
     }
 
-    fn require_prefix(self, access: KeyAccess, covers: impl Fn(&[u8]) -> bool) -> Option<()> {
+    fn require_permitted_prefix(self, access: KeyAccess, covers: impl Fn(&[u8]) -> bool) -> Option<()> {
         match access {
             KeyAccess::Read => self.0.readable().any(covers).then_some(()),
             KeyAccess::Write => self.0.writable().any(covers).then_some(()),
@@ -202,7 +204,7 @@ mod tests {
     use raftmap_storage::types::{DiskId, Index};
 
     use super::*;
-    use crate::raft::membership::request::Joiner;
+    use crate::raft::membership::request::JoinRequest;
     use crate::raft::{Incarnation, Version};
     use crate::wire::members::WantedRole;
 
@@ -253,7 +255,7 @@ mod tests {
     fn only_a_nodes_own_certificate_may_request_its_join() {
         let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
         let (address, wanted_role) = ("a:1".parse().unwrap(), WantedRole::Copy);
-        let join = RequestBody::AdminRequest(AdminRequest::Join(Joiner {
+        let join = RequestBody::AdminRequest(AdminRequest::Join(JoinRequest {
             incarnation,
             max_protocol: Version::V2,
             address,

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::names::{CLOCK, LEASES};
+use raftmap_storage::names::{LEASED_KEYS_FILE, LOG_CLOCK_FILE};
 use raftmap_storage::types::{DiskId, Index, Term};
 
 use super::state_files::StateFiles;
@@ -33,12 +33,12 @@ impl<F: Fs> StateFiles<F> {
     ///
     /// # Errors
     /// The disk has failed.
-    pub(in crate::node) fn load_wall_clock(
+    pub(in crate::node) fn load_wall_clock_mapping_for_term(
         &self,
         logged: Term,
         term: Term,
     ) -> Result<WallClockMapping, String> {
-        let found = self.read_optional(CLOCK, CLOCK_FILE_BYTES, decode_clock_file);
+        let found = self.read_optional(LOG_CLOCK_FILE, CLOCK_FILE_BYTES, decode_clock_file);
         let Some(anchor) = found.filter(|anchor| anchor.term >= logged) else {
             return Ok(WallClockMapping::new(None));
         };
@@ -48,7 +48,7 @@ impl<F: Fs> StateFiles<F> {
 
     /// Makes `CLOCK` durable. `false`: the disk is full.
     pub(super) fn store_clock_anchor(&self, anchor: WallClockAnchor) -> Result<bool, String> {
-        match self.overwrite_durably(CLOCK, &encode_clock_file(self.disk(), anchor)) {
+        match self.overwrite_durably(LOG_CLOCK_FILE, &encode_clock_file(self.disk_id(), anchor)) {
             Ok(()) => Ok(true),
             Err(StateFileError::NoSpace) => Ok(false),
             Err(StateFileError::Failed(why)) => Err(why),
@@ -59,17 +59,20 @@ impl<F: Fs> StateFiles<F> {
     pub(in crate::node) fn store_leased_keys(&self, image: &SnapshotImage) {
         let mut leased = image.leased_keys().peekable();
         if leased.peek().is_some() {
-            self.replace_or_warn(LEASES, &encode_leases_file(self.disk(), image.applied().index, leased));
+            self.replace_or_warn(
+                LEASED_KEYS_FILE,
+                &encode_leases_file(self.disk_id(), image.applied().index, leased),
+            );
         }
     }
 
     /// Tells a map that was just loaded from its snapshot which keys are leased. The file may be that of a later snapshot, which
     /// a crash kept out of the log: the keys that changed in between are then set by their entries.
     pub(in crate::node) fn load_leased_keys(&self, map: &mut StateMachine) {
-        if map.ttls_len() == 0 {
+        if map.keys_with_ttl_count() == 0 {
             return;
         }
-        let found = self.read_optional(LEASES, LEASES_FILE_BYTES_MAX, decode_leases_file);
+        let found = self.read_optional(LEASED_KEYS_FILE, LEASES_FILE_BYTES_MAX, decode_leases_file);
         if let Some((_, leased)) = found.filter(|(index, _)| *index >= map.applied_index()) {
             leased.iter().for_each(|key| map.restore_leased_key(key));
         }

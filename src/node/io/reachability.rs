@@ -17,7 +17,7 @@ use crate::node::membership::AddressProbeResult;
 use crate::node::replica::ReplicaInput;
 use crate::node::shared::{SharedNodeState, lock};
 use crate::raft::Incarnation;
-use crate::raft::membership::configuration::{ANY_DISK, MEMBERS_MAX};
+use crate::raft::membership::configuration::{MEMBERS_MAX, WILDCARD_DISK_ID};
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::members::Address;
 
@@ -56,7 +56,7 @@ impl AddressProber {
         }
         let this = self.clone();
         self.runtime.spawn(async move {
-            let responder = probe_all_sockets(&this.endpoint, &address)
+            let responder = probe_all_resolved_addresses(&this.endpoint, &address)
                 .await
                 .unwrap_or_else(AddressProbeResult::Unreachable);
             lock(&this.running).remove(&address);
@@ -68,7 +68,7 @@ impl AddressProber {
 }
 
 /// Dials all addresses of a name at once: `localhost` has one on which few nodes listen.
-async fn probe_all_sockets(
+async fn probe_all_resolved_addresses(
     endpoint: &ClientEndpoint,
     address: &Address,
 ) -> Result<AddressProbeResult, String> {
@@ -94,8 +94,8 @@ async fn probe_socket(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<Ad
     let ResponseBody::Status(status) = conversation.request(RequestBody::Status).await? else {
         return Err(unexpected());
     };
-    let (incarnation, cluster_id) = match conversation.is_since_0_3() {
-        false => (Incarnation { id: status.id, disk: ANY_DISK }, None),
+    let (incarnation, cluster_id) = match conversation.server_supports_0_3_requests() {
+        false => (Incarnation { id: status.id, disk: WILDCARD_DISK_ID }, None),
         true => match conversation.request(RequestBody::ClusterInfo).await? {
             ResponseBody::ClusterInfo(info) => {
                 (Incarnation { id: NodeId(info.node), disk: info.disk }, info.cluster_id)

@@ -15,7 +15,7 @@ use crate::wire::client::{
 };
 use crate::wire::pack;
 
-pub(super) struct RemoteClient {
+pub(super) struct RemoteClientResponseSink {
     pub(super) replies: ReplySender,
     pub(super) hello: ClientHello,
     /// `None` for a client of version 0.2.0 or earlier.
@@ -36,7 +36,7 @@ pub(super) struct ClusterIdNotifier {
 
 impl ClusterIdNotifier {
     fn send_notice_if_changed(&self, response: &Response, hello: &ClientHello, replies: &ReplySender) {
-        if response.confirms_session() && self.has_sent_id.load(Ordering::Acquire) {
+        if response.is_response_to_session_write() && self.has_sent_id.load(Ordering::Acquire) {
             return;
         }
         let mut last_sent = lock(&self.last_sent);
@@ -46,7 +46,7 @@ impl ClusterIdNotifier {
         }
         let welcome = ServerWelcome {
             node: self.node,
-            era: self.shared.era().unwrap_or(0),
+            era: self.shared.restore_epoch().unwrap_or(0),
             cluster,
             timing: Some(self.timing),
         };
@@ -58,7 +58,7 @@ impl ClusterIdNotifier {
     }
 }
 
-impl ResponseSink for RemoteClient {
+impl ResponseSink for RemoteClientResponseSink {
     fn reply(&self, response: Response) {
         self.reply_all(&mut std::iter::once(response));
     }
@@ -72,24 +72,25 @@ impl ResponseSink for RemoteClient {
             if let Err(refusal) = &mut response.body {
                 self.hello.downgrade_refusal(refusal);
             }
-            let is_packed =
-                takes_packs && response.is_packable() && pack::append_to_packed_frame(&response, &mut packed);
+            let is_packed = takes_packs
+                && response.fits_in_packed_frame()
+                && pack::try_encode_for_packed_frame(&response, &mut packed);
             if !is_packed || self.replies.try_send_packed(pack::PACKED_FRAME_PREFIX, &packed).is_err() {
-                self.send_unpacked(response);
+                self.send_single_response(response);
             }
         }
     }
 }
 
-impl RemoteClient {
-    fn send_unpacked(&self, response: Response) {
+impl RemoteClientResponseSink {
+    fn send_single_response(&self, response: Response) {
         let id = response.id;
         let bytes = encode_response(&response).or_else(|error| {
             let body = Err(Refusal::TooLarge { what: error.to_string() });
             encode_response(&Response { id, body })
         });
         let Ok(bytes) = bytes else { return };
-        if !is_safe_to_retry(&response) {
+        if !is_response_to_read(&response) {
             self.replies.send(&[bytes]);
         } else if self.replies.try_send(&[bytes]) == Err(SendError::Busy) {
             // Backpressure: a client that requested much at once is not a slow reader, so it is told to retry.
@@ -101,7 +102,7 @@ impl RemoteClient {
 }
 
 /// Whether this responds to a read. Only those responses are large, and safe to request again.
-fn is_safe_to_retry(response: &Response) -> bool {
+fn is_response_to_read(response: &Response) -> bool {
     match &response.body {
         // A repeated request would open a second one.
         Ok(ResponseBody::Snapshot { response, .. }) => *response != ReadSnapshotResponse::Opened,

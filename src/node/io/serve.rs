@@ -12,11 +12,11 @@ use super::clients::ResponseSink;
 use super::inbox::{Inbox, InboxLane, InboxPushError};
 use super::permissions::ClientPermissions;
 use super::reachability::AddressProber;
-use super::remote_client::{ClusterIdNotifier, RemoteClient};
+use super::remote_client::{ClusterIdNotifier, RemoteClientResponseSink};
 use crate::kv::SessionOwner;
 use crate::node::replica::{ClientId, ReplicaInput};
 use crate::node::shared::SharedNodeState;
-use crate::raft::membership::request::{AdminError, AdminRequest, Joiner};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest};
 use crate::raft::{RoleKind, SoftState};
 use crate::wire::client::{
     ClientHello, Refusal, Request, RequestBody, Response, ServerTiming, ServerWelcome, decode_request,
@@ -24,7 +24,7 @@ use crate::wire::client::{
 use crate::wire::{WireError, pack};
 
 /// The session owner for a certificate. It depends on cluster and role only, so a renewed certificate keeps its sessions.
-pub fn session_owner(name: &Name) -> SessionOwner {
+pub fn session_owner_for_certificate(name: &Name) -> SessionOwner {
     let digest = blake3::hash(name.to_string().as_bytes());
     let mut owner = SessionOwner::default();
     owner.0.iter_mut().zip(digest.as_bytes()).for_each(|(to, from)| *to = *from);
@@ -52,7 +52,7 @@ impl ClientService for ClientAcceptor {
         let cluster = self.shared.cluster_id().into();
         let welcome = ServerWelcome {
             node: self.node,
-            era: self.shared.era().unwrap_or(0),
+            era: self.shared.restore_epoch().unwrap_or(0),
             cluster,
             timing: Some(self.timing),
         };
@@ -64,11 +64,15 @@ impl ClientService for ClientAcceptor {
             last_sent: Mutex::new(cluster),
             has_sent_id: AtomicBool::new(cluster.id().is_some()),
         });
-        let replies =
-            Arc::new(RemoteClient { replies, hello, notifier, accepts_packs: AtomicBool::new(false) });
-        let connection = ServedClient {
+        let replies = Arc::new(RemoteClientResponseSink {
+            replies,
+            hello,
+            notifier,
+            accepts_packs: AtomicBool::new(false),
+        });
+        let connection = ClientConnectionRequestHandler {
             client: self.shared.clients.add(replies.clone()),
-            owner: session_owner(&client.name),
+            owner: session_owner_for_certificate(&client.name),
             permissions: ClientPermissions::for_role(client.name.role),
             key_fingerprint: client.fingerprint,
             replies,
@@ -80,21 +84,21 @@ impl ClientService for ClientAcceptor {
     }
 }
 
-struct ServedClient {
+struct ClientConnectionRequestHandler {
     client: ClientId,
     owner: SessionOwner,
     permissions: ClientPermissions,
     /// The fingerprint of the certificate's key.
     key_fingerprint: [u8; 32],
-    replies: Arc<RemoteClient>,
+    replies: Arc<RemoteClientResponseSink>,
     shared: Arc<SharedNodeState>,
     soft_state: watch::Receiver<SoftState>,
     prober: Arc<AddressProber>,
 }
 
-impl ServedClient {
+impl ClientConnectionRequestHandler {
     /// Submits a join request after a probe of its address, by which the replica judges it.
-    fn probe_and_submit_join(&self, id: u64, joiner: Joiner, length: usize) {
+    fn probe_and_submit_join(&self, id: u64, joiner: JoinRequest, length: usize) {
         let (shared, replies, client, owner) =
             (self.shared.clone(), self.replies.clone(), self.client, self.owner);
         self.prober.probe(joiner.address.clone(), move || {
@@ -106,10 +110,10 @@ impl ServedClient {
     }
 }
 
-impl ClientSession for ServedClient {
+impl ClientSession for ClientConnectionRequestHandler {
     /// The inbox has its own bounds, so the flow-control credit is returned at once.
     fn request(&mut self, payload: Bytes, _credit: Credit) {
-        let Some(messages) = pack::split_messages(&payload) else {
+        let Some(messages) = pack::split_packed_frame(&payload) else {
             return self.decode_and_serve(Ok(&payload));
         };
         self.replies.accepts_packs.store(true, Ordering::Relaxed);
@@ -117,7 +121,7 @@ impl ClientSession for ServedClient {
     }
 }
 
-impl ServedClient {
+impl ClientConnectionRequestHandler {
     /// Decodes one request, and queues or refuses it.
     fn decode_and_serve(&self, message: Result<&[u8], WireError>) {
         let length = message.as_ref().map_or(0, |message| message.len());
@@ -167,7 +171,7 @@ impl ServedClient {
     }
 }
 
-impl Drop for ServedClient {
+impl Drop for ClientConnectionRequestHandler {
     fn drop(&mut self) {
         self.shared.clients.remove(self.client);
     }

@@ -4,18 +4,18 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
-use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, LINEAGE, PEERS, SCRUB};
+use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, PEERS, RESTORE_LINEAGE_FILE, SCRUB_PROGRESS_FILE};
 use raftmap_storage::types::DiskId;
 use raftmap_storage::{DirGuard, disk_of};
 
 use crate::node::membership::files::{
-    self, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFile, StateFileError,
+    self, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFileContent, StateFileError,
 };
 use crate::node::membership::lineage::RestoreLineage;
 use crate::node::stop::chain;
 use crate::node::tables::damage::ScrubResumeMark;
 use crate::raft::membership::configuration::ClusterUuid;
-use crate::wire::cluster::CommitMark;
+use crate::wire::cluster::CommittedEntryFingerprint;
 
 /// The files of one open data directory. Every call blocks on the disk.
 #[derive(Clone)]
@@ -44,14 +44,14 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// The mark in `COMMIT`, which a power cut may have torn.
-    pub(in crate::node) fn read_commit_mark(&self) -> io::Result<Option<CommitMark>> {
+    pub(in crate::node) fn read_commit_mark(&self) -> io::Result<Option<CommittedEntryFingerprint>> {
         let found =
             read_state_file(&self.fs, &self.dir, COMMIT)?.and_then(|bytes| files::decode_commit_file(&bytes));
         Ok(found.filter(|(disk, _)| *disk == self.disk).map(|(_, mark)| mark))
     }
 
     /// The content of `PEERS`.
-    pub(in crate::node) fn read_peers(&self) -> io::Result<PeerStartRecords> {
+    pub(in crate::node) fn read_peer_start_records(&self) -> io::Result<PeerStartRecords> {
         let Some(bytes) = read_state_file(&self.fs, &self.dir, PEERS)? else {
             return Ok(PeerStartRecords::new());
         };
@@ -63,7 +63,7 @@ impl<F: Fs> StateFiles<F> {
 
     /// The mark in `SCRUB`. Without one, a pass begins.
     pub(in crate::node) fn read_scrub_mark(&self) -> ScrubResumeMark {
-        let found = read_state_file(&self.fs, &self.dir, SCRUB)
+        let found = read_state_file(&self.fs, &self.dir, SCRUB_PROGRESS_FILE)
             .ok()
             .flatten()
             .and_then(|it| files::decode_scrub_file(&it));
@@ -74,22 +74,30 @@ impl<F: Fs> StateFiles<F> {
     ///
     /// # Errors
     /// See [`StateFileError`]. Nothing depends on `COMMIT`, `PEERS` and `SCRUB`: a failure there is only logged.
-    pub fn store(&self, file: &StateFile) -> Result<(), StateFileError> {
+    pub fn store(&self, file: &StateFileContent) -> Result<(), StateFileError> {
         let (name, written) = match file {
-            StateFile::Cluster(record) => return self.replace_durably(CLUSTER, &record.encode(self.disk)),
-            StateFile::Fenced(why) => {
+            StateFileContent::Cluster(record) => {
+                return self.replace_durably(CLUSTER, &record.encode(self.disk));
+            }
+            StateFileContent::Fenced(why) => {
                 return self.replace_durably(FENCED, &files::encode_fenced_file(self.disk, why));
             }
-            StateFile::Lineage(lineage) => return self.replace_durably(LINEAGE, &lineage.encode(self.disk)),
-            StateFile::Commit { mark, sync } => {
+            StateFileContent::Lineage(lineage) => {
+                return self.replace_durably(RESTORE_LINEAGE_FILE, &lineage.encode(self.disk));
+            }
+            StateFileContent::Commit { mark, sync } => {
                 (COMMIT, self.overwrite(COMMIT, &files::encode_commit_file(self.disk, *mark), *sync))
             }
-            StateFile::Scrub(mark) => (
-                SCRUB,
-                self.overwrite(SCRUB, &files::encode_scrub_file(self.disk, mark), mark.suspect.is_some()),
+            StateFileContent::Scrub(mark) => (
+                SCRUB_PROGRESS_FILE,
+                self.overwrite(
+                    SCRUB_PROGRESS_FILE,
+                    &files::encode_scrub_file(self.disk, mark),
+                    mark.suspect.is_some(),
+                ),
             ),
             // No fsync of the directory: a failure is reported only once, and the log writer must be the one to see it.
-            StateFile::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers_file(peers))),
+            StateFileContent::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers_file(peers))),
         };
         self.warn_unless_written(name, written);
         Ok(())
@@ -101,7 +109,7 @@ impl<F: Fs> StateFiles<F> {
         }
     }
 
-    pub(super) fn disk(&self) -> DiskId {
+    pub(super) fn disk_id(&self) -> DiskId {
         self.disk
     }
 
@@ -142,8 +150,8 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// Records why this data directory has lost state, so that the next start treats it as damaged.
-    pub fn record_rollback(&self, why: &str) {
-        if let Err(error) = raftmap_storage::forgot::note(&self.fs, &self.dir, why) {
+    pub fn record_stale_directory(&self, why: &str) {
+        if let Err(error) = raftmap_storage::forgot::write_stale_marker(&self.fs, &self.dir, why) {
             tracing::warn!(dir = %self.dir.display(), %error, "cannot record the rollback, so the peers will have to report it again: {why}");
         }
     }
@@ -195,12 +203,13 @@ pub fn read_cluster_id(fs: &impl Fs, dir: &Path) -> Option<ClusterUuid> {
 }
 
 /// The content of `LINEAGE` in the data directory `dir`, whose id is `disk`. Without it, a restored log counts as written to.
-pub(in crate::node) fn read_lineage(
+pub(in crate::node) fn read_restore_lineage(
     fs: &impl Fs,
     dir: &Path,
     disk: DiskId,
 ) -> io::Result<Option<RestoreLineage>> {
-    let found = read_state_file(fs, dir, LINEAGE)?.and_then(|bytes| RestoreLineage::decode(&bytes));
+    let found =
+        read_state_file(fs, dir, RESTORE_LINEAGE_FILE)?.and_then(|bytes| RestoreLineage::decode(&bytes));
     Ok(found.filter(|(named, _)| *named == disk).map(|(_, lineage)| lineage))
 }
 
@@ -252,8 +261,8 @@ mod tests {
         ClusterRecord { id: Some(ID), ..ClusterRecord::default() }
     }
 
-    fn mark(index: u64) -> CommitMark {
-        CommitMark { position: Position::new(index, 2), checksum: 3 }
+    fn mark(index: u64) -> CommittedEntryFingerprint {
+        CommittedEntryFingerprint { position: Position::new(index, 2), checksum: 3 }
     }
 
     fn peers() -> PeerStartRecords {
@@ -261,12 +270,12 @@ mod tests {
             .into()
     }
 
-    fn sample_files() -> [(&'static str, StateFile); 4] {
+    fn sample_files() -> [(&'static str, StateFileContent); 4] {
         [
-            (CLUSTER, StateFile::Cluster(sample_record())),
-            (FENCED, StateFile::Fenced("why".into())),
-            (COMMIT, StateFile::Commit { mark: mark(9), sync: false }),
-            (PEERS, StateFile::Peers(peers())),
+            (CLUSTER, StateFileContent::Cluster(sample_record())),
+            (FENCED, StateFileContent::Fenced("why".into())),
+            (COMMIT, StateFileContent::Commit { mark: mark(9), sync: false }),
+            (PEERS, StateFileContent::Peers(peers())),
         ]
     }
 
@@ -276,9 +285,13 @@ mod tests {
         let fs = ModelFs::new(1);
         let (files, _wal) = open(&fs);
         for (name, file) in sample_files() {
-            let before = fs.count(FsOperation::SyncDir);
+            let before = fs.call_count_of(FsOperation::SyncDir);
             assert_eq!(files.store(&file), Ok(()));
-            assert_eq!(fs.count(FsOperation::SyncDir) > before, [CLUSTER, FENCED].contains(&name), "{name}");
+            assert_eq!(
+                fs.call_count_of(FsOperation::SyncDir) > before,
+                [CLUSTER, FENCED].contains(&name),
+                "{name}"
+            );
         }
         assert_eq!(
             (files.read_cluster_record().unwrap(), read_cluster_id(&fs, Path::new(DIR))),
@@ -286,7 +299,7 @@ mod tests {
         );
         assert_eq!(read_fence_reason(&fs, Path::new(DIR)).unwrap().as_deref(), Some("why"));
         assert_eq!(
-            (files.read_commit_mark().unwrap(), files.read_peers().unwrap()),
+            (files.read_commit_mark().unwrap(), files.read_peer_start_records().unwrap()),
             (Some(mark(9)), peers())
         );
     }
@@ -295,12 +308,13 @@ mod tests {
     fn the_commit_mark_is_overwritten_in_place_and_synced_only_on_request() {
         let fs = ModelFs::new(1);
         let (files, _wal) = open(&fs);
-        files.store(&StateFile::Commit { mark: mark(1), sync: false }).unwrap();
+        files.store(&StateFileContent::Commit { mark: mark(1), sync: false }).unwrap();
         for (index, sync) in [(2, false), (3, true)] {
-            let (renames, syncs) = (fs.count(FsOperation::Persist), fs.count(FsOperation::SyncData));
-            files.store(&StateFile::Commit { mark: mark(index), sync }).unwrap();
+            let (renames, syncs) =
+                (fs.call_count_of(FsOperation::Persist), fs.call_count_of(FsOperation::SyncData));
+            files.store(&StateFileContent::Commit { mark: mark(index), sync }).unwrap();
             assert_eq!(
-                (fs.count(FsOperation::Persist), fs.count(FsOperation::SyncData) > syncs),
+                (fs.call_count_of(FsOperation::Persist), fs.call_count_of(FsOperation::SyncData) > syncs),
                 (renames, sync)
             );
             assert_eq!(files.read_commit_mark().unwrap(), Some(mark(index)));

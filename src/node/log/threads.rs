@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
-use raftmap_storage::{Chore, Reclaim, StoreError, Wal};
+use raftmap_storage::{SpaceReclaimStep, StoreError, Wal, WalMaintenanceJob};
 
 use super::writer::{LogWriter, LogWriterAction, LogWriterCommand, LogWriterOutput};
 use crate::node::io::inbox::InboxLane;
@@ -41,7 +41,7 @@ impl<F: Fs> LogWriterHandle<F> {
     }
 
     /// Queues a step of giving disk space back.
-    pub fn reclaim(&self, step: Reclaim) {
+    pub fn reclaim(&self, step: SpaceReclaimStep) {
         let _stopped = self.messages.send(LogWriterMessage::Command(LogWriterCommand::Reclaim(step)));
     }
 
@@ -92,10 +92,11 @@ pub fn start_log_writer<F: Fs>(
     let done = messages.clone();
     // A panic of either thread stops the node: a leader without a disk must not stay leader.
     let close = CloseNodeOnDrop(shared.clone());
-    let (chores, chores_end) = worker::start_worker("raftmap-segment", threading, move |chore: Chore<F>| {
-        let _owned = &close;
-        let _stopped = done.send(LogWriterMessage::Command(LogWriterCommand::ChoreDone(chore.run())));
-    })?;
+    let (chores, chores_end) =
+        worker::start_worker("raftmap-segment", threading, move |chore: WalMaintenanceJob<F>| {
+            let _owned = &close;
+            let _stopped = done.send(LogWriterMessage::Command(LogWriterCommand::ChoreDone(chore.run())));
+        })?;
     let log = LogWriter::new(wal);
     let close = CloseNodeOnDrop(shared.clone());
     let writer = Arc::new(Mutex::new(LogWriterState {
@@ -132,7 +133,7 @@ fn run_log_thread<F: Fs>(
         }
         match writer.poll() {
             LogWriterAction::Sync => writer.sync()?,
-            LogWriterAction::SyncWitness => writer.log.sync_witness()?,
+            LogWriterAction::SyncWitness => writer.log.sync_last_durability_witness()?,
             LogWriterAction::End => return Ok(()),
             LogWriterAction::Wait(until) => {
                 let time = until.map_or(Duration::MAX, |until| until.saturating_sub(writer.now()));
@@ -153,7 +154,7 @@ struct LogWriterState<F: Fs> {
     shared: Arc<SharedNodeState>,
     /// The latest batch that the writer has taken.
     last_taken: Option<BatchNumber>,
-    chores: WorkSender<Chore<F>>,
+    chores: WorkSender<WalMaintenanceJob<F>>,
     started: Instant,
 }
 

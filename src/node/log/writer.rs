@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
-use raftmap_storage::{Chore, ChoreDone, Reclaim, StoreError, Synced, Wal};
+use raftmap_storage::{SpaceReclaimStep, StoreError, Synced, Wal, WalMaintenanceJob, WalMaintenanceOutcome};
 
 use crate::node::host::{LogSyncReport, ReplicaInput};
 use crate::raft::BatchNumber;
@@ -36,9 +36,9 @@ pub enum LogWriterCommand<F: Fs> {
     /// A batch to be made durable.
     Write(BatchNumber, Batch),
     /// The result of the chore that was handed out.
-    ChoreDone(Result<ChoreDone<F>, StoreError>),
+    ChoreDone(Result<WalMaintenanceOutcome<F>, StoreError>),
     /// A step of giving disk space back, answered by [`ReplicaInput::Reclaimed`].
-    Reclaim(Reclaim),
+    Reclaim(SpaceReclaimStep),
     /// No more orders follow: finish what is queued.
     Stop,
 }
@@ -48,7 +48,7 @@ pub struct LogWriterOutput<F: Fs> {
     /// An input for the replica.
     pub report: Option<ReplicaInput>,
     /// A chore to run in the background. Its result comes back as an [`LogWriterCommand::ChoreDone`].
-    pub chore: Option<Chore<F>>,
+    pub chore: Option<WalMaintenanceJob<F>>,
     /// The writer's own next step.
     pub step: LogWriterAction,
 }
@@ -58,7 +58,7 @@ pub struct LogWriterOutput<F: Fs> {
 pub enum LogWriterAction {
     /// [`LogWriter::sync`], and [`LogWriter::on_synced`] when that has ended.
     Sync,
-    /// [`LogWriter::sync_witness`].
+    /// [`LogWriter::sync_last_durability_witness`].
     SyncWitness,
     /// Wait for an order, or until this time.
     Wait(Option<Duration>),
@@ -111,12 +111,12 @@ impl<F: Fs> LogWriter<F> {
             LogWriterCommand::Write(number, batch) => {
                 // The log must accept any entry that the Raft core accepts: a member may learn its cluster's limits late.
                 let largest = batch.entries.iter().map(|entry| entry.payload.len()).max().unwrap_or(0);
-                self.wal.allow(u32::try_from(largest).unwrap_or(u32::MAX));
+                self.wal.raise_payload_limit(u32::try_from(largest).unwrap_or(u32::MAX));
                 self.wal.push(number.0, batch)
             }
             LogWriterCommand::ChoreDone(done) => self.on_chore_done(done?, now),
             LogWriterCommand::Reclaim(step) => {
-                self.wal.reclaim(step);
+                self.wal.begin_space_reclaim(step);
                 Ok(())
             }
             LogWriterCommand::Stop => {
@@ -126,7 +126,7 @@ impl<F: Fs> LogWriter<F> {
         }
     }
 
-    fn on_chore_done(&mut self, done: ChoreDone<F>, now: Duration) -> Result<(), StoreError> {
+    fn on_chore_done(&mut self, done: WalMaintenanceOutcome<F>, now: Duration) -> Result<(), StoreError> {
         if done.no_space() {
             self.retry_at = Some(now + NO_SPACE_RETRY_DELAY);
         } else if done.is_put_off() {
@@ -159,21 +159,21 @@ impl<F: Fs> LogWriter<F> {
         }
         let chore = if self.stopping { None } else { self.wal.next_chore() };
         let report = self
-            .report_reclaim()
-            .or_else(|| self.report_space_change())
+            .take_reclaim_outcome()
+            .or_else(|| self.take_disk_full_change())
             .or_else(|| self.report_chore_progress(now));
         LogWriterOutput { report, chore, step: self.next_step(now) }
     }
 
     /// Whether the requested step has ended. The report includes the state of the disk's space, since a poll has only one.
-    fn report_reclaim(&mut self) -> Option<ReplicaInput> {
-        let outcome = self.wal.reclaimed()?;
+    fn take_reclaim_outcome(&mut self) -> Option<ReplicaInput> {
+        let outcome = self.wal.take_space_reclaim_outcome()?;
         self.no_space = self.wal.no_space();
         Some(ReplicaInput::Reclaimed { outcome, no_space: self.no_space, disk: self.disk_usage().into() })
     }
 
     /// Whether the disk has filled up, or has room again.
-    fn report_space_change(&mut self) -> Option<ReplicaInput> {
+    fn take_disk_full_change(&mut self) -> Option<ReplicaInput> {
         let before = std::mem::replace(&mut self.no_space, self.wal.no_space());
         (before != self.no_space).then_some(ReplicaInput::NoSpace(self.no_space))
     }
@@ -231,7 +231,7 @@ impl<F: Fs> LogWriter<F> {
         LogSyncReport {
             disk_bytes: self.wal.disk_bytes(),
             log_bytes: self.wal.log_bytes(),
-            log_capacity_bytes: self.wal.places(),
+            log_capacity_bytes: self.wal.preallocated_bytes_if_nearly_full(),
             expects_spare: self.wal.expects_spare(),
             free_bytes: self.wal.free_bytes(),
             counters: self.wal.counters(),
@@ -243,9 +243,9 @@ impl<F: Fs> LogWriter<F> {
     ///
     /// # Errors
     /// As [`sync`](Self::sync).
-    pub fn sync_witness(&mut self) -> Result<(), StoreError> {
+    pub fn sync_last_durability_witness(&mut self) -> Result<(), StoreError> {
         self.idle_sync_at = None;
-        self.wal.idle()
+        self.wal.sync_last_witness()
     }
 }
 

@@ -22,8 +22,8 @@ use super::admission::dialling::can_be_dialled;
 use super::peers::PeerHandshake;
 use crate::node::host::MembershipEffects;
 use crate::raft::Incarnation;
-use crate::raft::membership::configuration::{ANY_DISK, Address, ClusterUuid, MEMBERS_MAX};
-use crate::raft::membership::request::{AdminError, Joiner};
+use crate::raft::membership::configuration::{Address, ClusterUuid, MEMBERS_MAX, WILDCARD_DISK_ID};
+use crate::raft::membership::request::{AdminError, JoinRequest};
 use crate::wire::addresses::{AddressFault, NodeAddresses, WrongAddress};
 
 /// Ticks between two checks of the addresses, and until an unanswered probe is repeated for the first time.
@@ -51,7 +51,7 @@ pub enum AddressProbeResult {
 
 /// The probes of one run, and what they have shown.
 #[derive(Debug)]
-pub(super) struct AddressBook {
+pub(super) struct AddressProbeTracker {
     /// `None`: this node has no network, and probes nothing.
     listen: Option<SocketAddr>,
     probes: BTreeMap<Address, AddressProbeState>,
@@ -71,7 +71,7 @@ struct AddressProbeState {
 
 /// The claim that a node is at an address.
 #[derive(Clone, Copy, Debug)]
-struct AddressClaim<'a> {
+struct NodeAddressClaim<'a> {
     id: NodeId,
     address: &'a Address,
     liveness: MemberLivenessEvidence<'a>,
@@ -96,12 +96,12 @@ enum AddressVerdict {
     Wrong(AddressFault),
 }
 
-impl AddressBook {
+impl AddressProbeTracker {
     pub(super) fn new(listen: Option<SocketAddr>) -> Self {
         Self { listen, probes: BTreeMap::new(), next_check_tick: 0, wrong: Vec::new() }
     }
 
-    fn probe_entry(&mut self, address: Address) -> &mut AddressProbeState {
+    fn get_or_insert_probe_state(&mut self, address: Address) -> &mut AddressProbeState {
         if self.probes.len() >= REMEMBERED_ADDRESS_PROBES_MAX && !self.probes.contains_key(&address) {
             let first = self.probes.iter().min_by_key(|(_, probe)| probe.due_tick).map(|(at, _)| at.clone());
             first.into_iter().for_each(|first| _ = self.probes.remove(&first));
@@ -131,7 +131,7 @@ impl Membership {
         (book.wrong, book.next_check_tick) = (wrong, now + ADDRESS_CHECK_INTERVAL_TICKS);
         book.probes.retain(|address, probe| now < probe.due_tick || claimed.contains(address));
         for address in due {
-            let probe = book.probe_entry(address.clone());
+            let probe = book.get_or_insert_probe_state(address.clone());
             if probe.due_tick <= now {
                 probe.due_tick = now + ADDRESS_PROBE_INTERVAL_TICKS;
                 host.probe_address(address);
@@ -147,7 +147,7 @@ impl Membership {
         host: &mut impl MembershipEffects,
     ) {
         self.on_same_id_probe_finished(&address, &responder);
-        let probe = self.addresses.probe_entry(address);
+        let probe = self.addresses.get_or_insert_probe_state(address);
         probe.failures = if matches!(responder, AddressProbeResult::Unreachable(_)) {
             probe.failures.saturating_add(1)
         } else {
@@ -173,32 +173,32 @@ impl Membership {
         self.check_addresses(host);
     }
 
-    fn needs_probe(&self, claim: AddressClaim<'_>) -> bool {
+    fn needs_probe(&self, claim: NodeAddressClaim<'_>) -> bool {
         let is_absent = matches!(claim.liveness, MemberLivenessEvidence::Unknown);
         let is_open = if is_absent {
             self.now_tick >= ADDRESS_PROBE_INTERVAL_TICKS
         } else {
             self.judge_address(claim) != AddressVerdict::Confirmed
         };
-        is_open && self.admission.supports_extension() && self.node_connected_at(claim).is_none()
+        is_open && self.admission.uses_handshake_extension() && self.node_connected_at(claim).is_none()
     }
 
     /// The addresses that clients or the configuration may get, in order of node id.
-    fn address_claims(&self) -> Vec<AddressClaim<'_>> {
+    fn address_claims(&self) -> Vec<NodeAddressClaim<'_>> {
         let (admission, configuration) = (&self.admission, &self.admission.log.newest);
         let own = self.own_address_claim();
         let advertised = admission.peers.connected().filter_map(|contact| {
             let address = &contact.extension()?.process.address;
-            Some(AddressClaim {
+            Some(NodeAddressClaim {
                 id: contact.id,
                 address,
                 liveness: MemberLivenessEvidence::Connected(contact),
             })
         });
-        let listed = configuration.named().filter_map(|(id, member)| {
+        let listed = configuration.members_and_leaving_voters().filter_map(|(id, member)| {
             let incarnation = Incarnation { id: *id, disk: member.disk };
             let address = member.address.as_ref().or(admission.local.peers.get(id))?;
-            let claim = AddressClaim { id: *id, address, liveness: self.liveness_of(incarnation) };
+            let claim = NodeAddressClaim { id: *id, address, liveness: self.liveness_of(incarnation) };
             // A member that has moved replaces its entry by itself.
             let is_replaced = match claim.liveness {
                 MemberLivenessEvidence::ThisNode => {
@@ -214,9 +214,9 @@ impl Membership {
         claims
     }
 
-    fn own_address_claim(&self) -> AddressClaim<'_> {
+    fn own_address_claim(&self) -> NodeAddressClaim<'_> {
         let own = &self.admission.local;
-        AddressClaim {
+        NodeAddressClaim {
             id: own.hello.node,
             address: &own.process.address,
             liveness: MemberLivenessEvidence::ThisNode,
@@ -224,7 +224,7 @@ impl Membership {
     }
 
     fn liveness_of(&self, member: Incarnation) -> MemberLivenessEvidence<'_> {
-        let is_member = |disk| [disk, ANY_DISK].contains(&member.disk);
+        let is_member = |disk| [disk, WILDCARD_DISK_ID].contains(&member.disk);
         match self.admission.connected_peer(member.id) {
             _ if member.id == self.admission.local.hello.node
                 && is_member(self.admission.local.hello.disk) =>
@@ -239,7 +239,7 @@ impl Membership {
 
 /// Judging an address.
 impl Membership {
-    fn judge_address(&self, claim: AddressClaim<'_>) -> AddressVerdict {
+    fn judge_address(&self, claim: NodeAddressClaim<'_>) -> AddressVerdict {
         if !can_be_dialled(claim.address) {
             return AddressVerdict::Inconclusive;
         }
@@ -268,7 +268,7 @@ impl Membership {
                     };
                 }
             };
-        let has_disk = |running: Incarnation| [running.disk, ANY_DISK].contains(&found.disk);
+        let has_disk = |running: Incarnation| [running.disk, WILDCARD_DISK_ID].contains(&found.disk);
         let is_same = match claim.liveness {
             MemberLivenessEvidence::ThisNode => has_disk(self.admission.incarnation()),
             MemberLivenessEvidence::Connected(contact) => has_disk(contact.incarnation()),
@@ -286,7 +286,7 @@ impl Membership {
     }
 
     /// The node whose socket has this address: this one, or a connected peer.
-    fn node_connected_at(&self, claim: AddressClaim<'_>) -> Option<Incarnation> {
+    fn node_connected_at(&self, claim: NodeAddressClaim<'_>) -> Option<Incarnation> {
         let plain = |socket: SocketAddr| (socket.ip().to_canonical(), socket.port());
         let address = plain(claim.address.socket()?);
         let own = self.addresses.listen.map(|listen| (listen, self.admission.incarnation()));
@@ -297,19 +297,21 @@ impl Membership {
     }
 
     /// Whether the node of this claim and another member are connected by other addresses than loopback.
-    fn is_on_another_machine(&self, claim: AddressClaim<'_>) -> bool {
+    fn is_on_another_machine(&self, claim: NodeAddressClaim<'_>) -> bool {
         let is_remote = |contact: &PeerHandshake| !contact.socket.ip().to_canonical().is_loopback();
         match claim.liveness {
             MemberLivenessEvidence::ThisNode => {
                 let members = self.admission.peers.connected();
-                members.filter(|peer| self.admission.log.newest.names(peer.incarnation())).any(is_remote)
+                members
+                    .filter(|peer| self.admission.log.newest.contains_incarnation(peer.incarnation()))
+                    .any(is_remote)
             }
             MemberLivenessEvidence::Connected(contact) => is_remote(contact),
             MemberLivenessEvidence::Joining(_) | MemberLivenessEvidence::Unknown => false,
         }
     }
 
-    fn as_wrong_address(&self, claim: AddressClaim<'_>) -> Option<WrongAddress> {
+    fn as_wrong_address(&self, claim: NodeAddressClaim<'_>) -> Option<WrongAddress> {
         let AddressVerdict::Wrong(fault) = self.judge_address(claim) else { return None };
         let is_advertised = match claim.liveness {
             MemberLivenessEvidence::ThisNode => *claim.address == self.admission.local.process.address,
@@ -325,7 +327,7 @@ impl Membership {
     /// The address that a connected member advertises, if it was found there.
     fn confirmed_address(&self, member: Incarnation) -> Option<&Address> {
         let address = self.admission.advertised_address_of(member)?;
-        let claim = AddressClaim { id: member.id, address, liveness: self.liveness_of(member) };
+        let claim = NodeAddressClaim { id: member.id, address, liveness: self.liveness_of(member) };
         (self.judge_address(claim) == AddressVerdict::Confirmed).then_some(address)
     }
 }
@@ -340,7 +342,7 @@ impl Membership {
         configured: Option<&Address>,
     ) -> Option<Address> {
         let (admission, liveness) = (&self.admission, self.liveness_of(member));
-        let verdict = |address| self.judge_address(AddressClaim { id: member.id, address, liveness });
+        let verdict = |address| self.judge_address(NodeAddressClaim { id: member.id, address, liveness });
         let is_usable = |address: &_| !matches!(verdict(*address), AddressVerdict::Wrong(_));
         let listen = || self.addresses.listen.map(Address::from).filter(can_be_dialled);
         let is_found_here = || {
@@ -348,7 +350,7 @@ impl Membership {
                 || self.judge_address(self.own_address_claim()) == AddressVerdict::Confirmed
         };
         // A node that has moved may be a copy, whose clients must not find the originals.
-        let has_moved = admission.has_changed_address();
+        let has_moved = admission.advertises_other_address_than_config();
         match liveness {
             MemberLivenessEvidence::ThisNode if has_moved && is_found_here() => {
                 Some(admission.local.process.address.clone())
@@ -390,7 +392,8 @@ impl Membership {
             AddressVerdict::Pending => return Err(probe_pending_error(own.address)),
             AddressVerdict::Wrong(fault) => fault,
             AddressVerdict::Inconclusive => {
-                match listed.map(|address| (address, self.judge_address(AddressClaim { address, ..own }))) {
+                match listed.map(|address| (address, self.judge_address(NodeAddressClaim { address, ..own })))
+                {
                     Some((_, AddressVerdict::Confirmed)) => AddressFault::NoAnswer,
                     Some((listed, AddressVerdict::Pending)) => return Err(probe_pending_error(listed)),
                     Some((_, AddressVerdict::Inconclusive | AddressVerdict::Wrong(_))) | None => {
@@ -404,15 +407,17 @@ impl Membership {
     }
 
     /// Whether the leader may write a joiner's address into the configuration. The network probes it before it passes a request on.
-    pub(super) fn check_joiner_address(&self, joiner: &Joiner) -> Result<(), AdminError> {
-        let Joiner { incarnation, address, .. } = joiner;
+    pub(super) fn check_joiner_address(&self, joiner: &JoinRequest) -> Result<(), AdminError> {
+        let JoinRequest { incarnation, address, .. } = joiner;
         let configuration = &self.admission.log.newest;
         // A joiner with a log that is not a member is told that, wherever it is.
-        let is_written =
-            match configuration.member(incarnation.id).filter(|_| configuration.names(*incarnation)) {
-                Some(member) => member.address.as_ref() != Some(address),
-                None => joiner.origin.is_none(),
-            };
+        let is_written = match configuration
+            .member(incarnation.id)
+            .filter(|_| configuration.contains_incarnation(*incarnation))
+        {
+            Some(member) => member.address.as_ref() != Some(address),
+            None => joiner.origin.is_none(),
+        };
         if !is_written || self.addresses.listen.is_none() {
             return Ok(());
         }
@@ -420,7 +425,7 @@ impl Membership {
             return self.check_own_address();
         }
         let probed = self.addresses.probes.get(address).and_then(|probe| probe.result.as_ref());
-        let claim = AddressClaim {
+        let claim = NodeAddressClaim {
             id: incarnation.id,
             address,
             liveness: MemberLivenessEvidence::Joining(*incarnation),
@@ -456,7 +461,7 @@ impl Membership {
         let listed = self.admission.log.newest.member(own.id).and_then(|member| member.address.as_ref());
         listed.is_some_and(|address| {
             can_be_dialled(address)
-                && self.node_connected_at(AddressClaim { address, ..own })
+                && self.node_connected_at(NodeAddressClaim { address, ..own })
                     == Some(self.admission.incarnation())
         })
     }

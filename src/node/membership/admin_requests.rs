@@ -3,7 +3,7 @@
 use super::Membership;
 use crate::raft::membership::configuration::Role;
 use crate::raft::{Raft, RoleKind};
-use crate::wire::members::{AdminError, AdminRequest, Joiner};
+use crate::wire::members::{AdminError, AdminRequest, JoinRequest};
 
 impl Membership {
     /// Takes the next step for an admin request from a node or an operator.
@@ -21,7 +21,7 @@ impl Membership {
         if self.awaits_initial_members(raft) {
             return Err(AdminError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
-        if self.awaits_siblings() {
+        if self.must_delay_member_change_for_siblings() {
             let waits_for = "the other restored nodes to answer or to give way".into();
             return Err(AdminError::UnderWay { waits_for });
         }
@@ -32,7 +32,7 @@ impl Membership {
             let advertised = self
                 .admission
                 .advertised_address_of(joiner.incarnation)
-                .filter(|_| raft.configuration().names(joiner.incarnation));
+                .filter(|_| raft.configuration().contains_incarnation(joiner.incarnation));
             let own = (joiner.incarnation == self.admission.incarnation())
                 .then_some(&self.admission.local.process.address);
             if let Some(first) = advertised.or(own).filter(|address| **address != joiner.address) {
@@ -41,17 +41,17 @@ impl Membership {
                 });
             }
             self.check_joiner_address(joiner)?;
-            self.record_own_address(raft)?;
+            self.add_own_address_to_configuration(raft)?;
         }
         raft.admin_request(admin_request)
     }
 
     /// Writes this leader's address into the configuration before it adds a member. Otherwise the new members of a copied cluster
     /// would dial the original node, and fence it.
-    pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), AdminError> {
+    pub(super) fn add_own_address_to_configuration(&self, raft: &mut Raft) -> Result<(), AdminError> {
         let own = raft.configuration().members.get(&self.admission.incarnation().id);
-        let is_recorded =
-            !self.admission.has_changed_address() || own.is_none_or(|own| own.role != Role::Voter);
+        let is_recorded = !self.admission.advertises_other_address_than_config()
+            || own.is_none_or(|own| own.role != Role::Voter);
         if is_recorded {
             return Ok(());
         }
@@ -62,6 +62,6 @@ impl Membership {
             (Err(AdminError::Refused(_)), None) if self.is_listed_at_own_socket() => return Ok(()),
             (Err(error), _) => return Err(error),
         };
-        raft.admin_request(&AdminRequest::Join(Joiner { address, ..self.own_join_request(raft) }))
+        raft.admin_request(&AdminRequest::Join(JoinRequest { address, ..self.own_join_request(raft) }))
     }
 }

@@ -18,20 +18,20 @@ use self::callers::DialledClusters;
 use super::lineage::RestoreLineage;
 use super::peers::{Peer, PeerHandshake, PeerTable};
 use super::siblings::RestoredNodeWaitReason;
-use crate::raft::membership::configuration::{ANY_DISK, Address, ClusterUuid, Configuration};
+use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, WILDCARD_DISK_ID};
 use crate::raft::{Incarnation, Version};
 use crate::wire::handshake::{
-    ClusterIdSource, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeProcessInfo,
+    ClusterIdSource, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeRunIdAndAddress,
 };
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
 /// The facts that are constant for one run of a node.
 #[derive(Clone, Debug)]
-pub struct LocalNodeFacts {
+pub struct LocalNodeHandshakeConstants {
     /// Its hello, without what depends on its log or on the receiver.
     pub hello: MemberHello,
     /// The id and address of this process.
-    pub process: NodeProcessInfo,
+    pub process: NodeRunIdAndAddress,
     /// The members on its command line, including itself.
     pub peers: BTreeMap<NodeId, Address>,
     /// The addresses after `--join`.
@@ -87,7 +87,7 @@ impl AdmissionLogSummary {
     fn cluster_id_with_source(&self) -> Option<(ClusterUuid, ClusterIdSource)> {
         let source = match self.newest.cluster_id() == self.cluster_id {
             false => ClusterIdSource::Entry,
-            true if self.newest.replaces_cluster_id() => ClusterIdSource::Replacement,
+            true if self.newest.origin_ignores_version_1_cluster_id() => ClusterIdSource::Replacement,
             true => ClusterIdSource::Configuration,
         };
         Some((self.cluster_id?, source))
@@ -133,7 +133,7 @@ impl HandshakeRefusalCause {
 /// The state from which handshakes are built and checked.
 #[derive(Clone, Debug)]
 pub struct PeerAdmission {
-    pub(super) local: Arc<LocalNodeFacts>,
+    pub(super) local: Arc<LocalNodeHandshakeConstants>,
     pub(super) log: AdmissionLogSummary,
     pub(super) peers: PeerTable,
     /// Bytes of memory that this node may use, if it knows of a limit.
@@ -150,7 +150,7 @@ pub struct PeerAdmission {
 
 impl PeerAdmission {
     pub(super) fn new(
-        local: LocalNodeFacts,
+        local: LocalNodeHandshakeConstants,
         log: AdmissionLogSummary,
         peers: PeerTable,
         lineage: Option<RestoreLineage>,
@@ -191,7 +191,7 @@ impl PeerAdmission {
             hello.protocol_min = hello.protocol_min.max(Version::V2);
         }
         let hello = self.restored_info().into_iter().fold(hello, MemberHello::with_restored_info);
-        let named = self.log.newest.disk_of(peer).filter(|disk| *disk != ANY_DISK);
+        let named = self.log.newest.disk_of(peer).filter(|disk| *disk != WILDCARD_DISK_ID);
         hello.with_receiver_disk(named.or_else(|| Some(self.peers.get(peer)?.last_start?.disk)))
     }
 
@@ -200,10 +200,10 @@ impl PeerAdmission {
         let (log, member) = (&self.log, self.log.newest.member(peer));
         let process =
             |contact: &PeerHandshake| Some((contact.extension()?.process.clone(), contact.hello().disk));
-        let extension = self.supports_extension().then(|| HandshakeExtension {
+        let extension = self.uses_handshake_extension().then(|| HandshakeExtension {
             process: self.local.process.clone(),
             cluster_id: log.cluster_id_with_source(),
-            parent_id: log.newest.parent_id(),
+            parent_id: log.newest.restored_from_cluster_id(),
             has_writes: log.has_writes,
             awaits_leader: log.awaits_leader,
             multi_voter_configuration: (log.committed.voters().count() > 1)
@@ -233,24 +233,24 @@ impl PeerAdmission {
     }
 
     /// Whether this node uses the handshake extension. Limited to protocol 1, it behaves like version 0.1.0.
-    pub fn supports_extension(&self) -> bool {
+    pub fn uses_handshake_extension(&self) -> bool {
         self.local.hello.protocol_max.has_dynamic_membership()
     }
 
     /// Whether the membership may change: the node supports protocol 2, or its log requires it.
     pub fn members_may_change(&self) -> bool {
-        self.supports_extension() || self.log.committed.cluster_id().is_some()
+        self.uses_handshake_extension() || self.log.committed.cluster_id().is_some()
     }
 
     /// Wraps a peer's handshake, without the extension if this node does not use one.
-    pub fn new_contact(
+    pub fn wrap_peer_handshake(
         &self,
         id: NodeId,
         socket: SocketAddr,
         dialled_address: Option<Address>,
         mut handshake: Handshake,
     ) -> PeerHandshake {
-        handshake.extension.take_if(|_| !self.supports_extension());
+        handshake.extension.take_if(|_| !self.uses_handshake_extension());
         PeerHandshake { id, socket, dialled_address, handshake: Arc::new(handshake) }
     }
 }
@@ -262,15 +262,22 @@ impl PeerAdmission {
     /// # Errors
     /// The reason for the refusal, and its consequence.
     pub fn check_new_connection(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
-        self.check_peer(contact)?;
-        if contact.dialled_address.is_some() { Ok(()) } else { self.check_inbound_peer(contact) }
+        self.check_peer_may_stay_connected(contact)?;
+        if contact.dialled_address.is_some() {
+            Ok(())
+        } else {
+            self.refuse_uninvited_caller_if_no_log(contact)
+        }
     }
 
     /// Whether a peer may stay connected, whichever side has dialled.
-    pub(super) fn check_peer(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
+    pub(super) fn check_peer_may_stay_connected(
+        &self,
+        contact: &PeerHandshake,
+    ) -> Result<(), HandshakeRefusal> {
         let (ours, theirs) = (self.hello_for(contact.id), contact.hello());
         if theirs.node == contact.id && theirs.cluster == ours.cluster {
-            self.check_fencing(contact)?;
+            self.refuse_if_handshake_fences_self(contact)?;
         }
         ours.check_compatible(theirs, contact.id)
             .map_err(|message| HandshakeRefusalCause::Incompatible.with_message(message))?;
@@ -291,7 +298,7 @@ impl PeerAdmission {
             )));
         }
         match (self.is_same_cluster(contact), self.log.cluster_id.zip(contact.handshake.cluster_id())) {
-            (Some(false), Some((our_id, their_id))) if self.is_sibling(contact) => {
+            (Some(false), Some((our_id, their_id))) if self.is_restored_from_same_parent_cluster(contact) => {
                 return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
                     "node {} (cluster {their_id}) and node {} (cluster {our_id}) were restored separately, and have different logs: \
                      unless one is a trial, only one of the two clusters may go on",
@@ -308,8 +315,8 @@ impl PeerAdmission {
             (Some(_), _) => {}
             (None, _) => legacy::check_same_cluster(self, &ours, theirs)?,
         }
-        self.check_against_dialled_clusters(contact)?;
-        self.check_second_process(contact)
+        self.refuse_undialled_cluster_if_no_log(contact)?;
+        self.check_not_duplicate_process(contact)
     }
 
     /// Whether the peer's cluster id is this node's. `None`: one of the two has none, or does not send it.
@@ -324,7 +331,7 @@ impl PeerAdmission {
                 extension.receiver.disk == Some(self.local.hello.disk)
             }
             (ClusterIdSource::Replacement, ClusterIdSource::Entry) => {
-                self.log.newest.names(contact.incarnation())
+                self.log.newest.contains_incarnation(contact.incarnation())
             }
             (ClusterIdSource::Entry | ClusterIdSource::Configuration | ClusterIdSource::Replacement, _) => {
                 false
@@ -334,9 +341,9 @@ impl PeerAdmission {
 
     /// A process that a voter refuses as the second one of its data directory holds no other voter's connection: the first
     /// process may be cut off from that voter for a moment, and then both would have a quorum.
-    fn check_second_process(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
+    fn check_not_duplicate_process(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let (id, log) = (self.local.hello.node, &self.log);
-        if let Some(first) = self.original_process_address(contact) {
+        if let Some(first) = self.address_of_process_to_yield_to(contact) {
             return Err(HandshakeRefusalCause::SecondProcess.with_message(format!(
                 "node {id} runs twice, from one data directory and its copy: node {} is connected to the process at {first}, which \
                  keeps its place; stop one of the two",
@@ -360,7 +367,7 @@ impl PeerAdmission {
 
     /// The address of another process of this data directory that is connected to this voter, if this process must stand back: it
     /// has only just started, or its address is not the one in the voter's configuration.
-    fn original_process_address<'a>(&self, contact: &'a PeerHandshake) -> Option<&'a Address> {
+    fn address_of_process_to_yield_to<'a>(&self, contact: &'a PeerHandshake) -> Option<&'a Address> {
         let (own, receiver) = (&self.local.process, &contact.extension()?.receiver);
         let (first, disk) = receiver.connected.as_ref()?;
         let is_other = *disk == self.local.hello.disk && first.id != own.id;
@@ -387,7 +394,7 @@ impl PeerAdmission {
         // Protocol 1 identifies members by node id only.
         let by_id_alone = self.local.hello.protocol_max.has_static_membership();
         if existing.incarnation() != newer.incarnation() {
-            let names = |contact: &PeerHandshake| self.log.newest.names(contact.incarnation());
+            let names = |contact: &PeerHandshake| self.log.newest.contains_incarnation(contact.incarnation());
             if by_id_alone || names(newer) && !names(existing) {
                 return Ok(true);
             }
@@ -412,16 +419,18 @@ impl PeerAdmission {
     }
 
     /// The connected peers that have a log, in another data directory than the one that the configuration names for their id.
-    pub(super) fn replaced_peers(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn peers_with_unlisted_data_directory(&self) -> impl Iterator<Item = NodeId> {
         let newest = &self.log.newest;
         let is_replaced = |peer: &&PeerHandshake| {
-            peer.hello().has_log() && newest.member(peer.id).is_some() && !newest.names(peer.incarnation())
+            peer.hello().has_log()
+                && newest.member(peer.id).is_some()
+                && !newest.contains_incarnation(peer.incarnation())
         };
         self.peers.connected().filter(is_replaced).map(|peer| peer.id)
     }
 
     /// Whether a voter refuses this node as the second process of its data directory.
-    pub fn is_suspended_as_duplicate(&self) -> bool {
+    pub fn is_refused_as_duplicate_process(&self) -> bool {
         self.peers.iter().any(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess))
     }
 }
@@ -441,7 +450,7 @@ impl PeerAdmission {
     }
 
     /// The restore epoch: how often the cluster was restored. `None`: the log is empty.
-    pub fn era(&self) -> Option<u32> {
+    pub fn restore_epoch(&self) -> Option<u32> {
         self.log.has_log().then_some(self.log.committed.era)
     }
 

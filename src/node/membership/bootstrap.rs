@@ -50,7 +50,7 @@ pub(super) enum BootstrapDecision {
 }
 
 /// The tick from which a majority of the initial members is enough.
-pub(super) fn majority_deadline_tick(bootstrap: &BootstrapEntry, wait_unit_ticks: u32) -> u64 {
+pub(super) fn tick_when_majority_may_bootstrap(bootstrap: &BootstrapEntry, wait_unit_ticks: u32) -> u64 {
     match bootstrap.voters.len() {
         1 => duration_to_ticks(SOLE_MEMBER_BOOTSTRAP_WAIT).into(),
         _ => u64::from(wait_unit_ticks) * u64::from(BOOTSTRAP_WAIT_ELECTION_TIMEOUTS),
@@ -110,7 +110,11 @@ fn protocol_1_peers(admission: &PeerAdmission) -> Vec<NodeId> {
 
 impl Membership {
     /// Bootstraps an empty log, or records that this node never will, once that is decided.
-    pub(super) fn bootstrap_or_join(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
+    pub(super) fn bootstrap_or_record_join_decision(
+        &mut self,
+        raft: &mut Raft,
+        host: &mut impl MembershipEffects,
+    ) {
         if raft.is_bootstrapped() {
             self.bootstrap_deadline_tick = None;
             return;

@@ -2,14 +2,14 @@
 
 use raftmap_storage::types::{Entry, NodeId};
 
-use super::files::{ClusterRecord, StateFile, StateFileError};
+use super::files::{ClusterRecord, StateFileContent, StateFileError};
 use super::{Membership, id_entry};
 use crate::kv::StateMachine;
 use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
 use crate::raft::Raft;
 use crate::raft::membership::configuration::ClusterUuid;
-use crate::wire::cluster::CommitMark;
+use crate::wire::cluster::CommittedEntryFingerprint;
 
 impl Membership {
     /// The cluster id, once this node knows that it is committed.
@@ -23,7 +23,7 @@ impl Membership {
     }
 
     /// This command is applied to `map` next: it may be the one that gives the cluster its id.
-    pub fn before_applying_command(
+    pub fn learn_cluster_id_from_command(
         &mut self,
         entry: &Entry,
         map: &StateMachine,
@@ -41,7 +41,7 @@ impl Membership {
         {
             Some(id) if self.cluster_id().is_none() => {
                 self.update_cluster_record(host, |record| {
-                    (record.id, record.id_entry) = (Some(id), Some(CommitMark::of(entry)))
+                    (record.id, record.id_entry) = (Some(id), Some(CommittedEntryFingerprint::of(entry)))
                 });
             }
             Some(_) => {}
@@ -53,14 +53,14 @@ impl Membership {
     }
 
     /// A snapshot from this leader has replaced the map. At cluster version 1 it has no cluster id, so the leader's is adopted.
-    pub fn on_snapshot_installed(
+    pub fn adopt_cluster_id_after_snapshot(
         &mut self,
         leader: NodeId,
         map: &StateMachine,
         raft: &mut Raft,
         host: &mut impl MembershipEffects,
     ) {
-        self.has_writes |= id_entry::has_writes(map);
+        self.has_writes |= id_entry::has_applied_client_command(map);
         let theirs = self.admission.connected_peer(leader).and_then(|contact| contact.handshake.cluster_id());
         if !id_entry::has_applied_no_command(map) {
             self.proposed_cluster_id = None;
@@ -93,7 +93,7 @@ impl Membership {
 
     pub(super) fn store_cluster_record(&mut self, host: &mut impl MembershipEffects) {
         let Some(record) = self.cluster_record.clone().filter(|_| self.record_needs_storing) else { return };
-        match host.store_state_file(StateFile::Cluster(record)) {
+        match host.store_state_file(StateFileContent::Cluster(record)) {
             Ok(()) => self.record_needs_storing = false,
             // A full disk is no reason to stop: the log has the same id.
             Err(StateFileError::NoSpace) => {}

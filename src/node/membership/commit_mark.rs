@@ -8,11 +8,11 @@
 use raftmap_storage::types::{Entry, Index, NodeId, Term};
 
 use super::Membership;
-use super::files::StateFile;
+use super::files::StateFileContent;
 use crate::node::host::MembershipEffects;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::{EntryLookup, EvictedEntries, Incarnation, Message, MessageBody, Raft, RoleKind};
-use crate::wire::cluster::CommitMark;
+use crate::wire::cluster::CommittedEntryFingerprint;
 use crate::wire::handshake::PeerNote;
 
 /// Ticks between two writes of `COMMIT`. None is synced, and no client waits for one.
@@ -22,42 +22,42 @@ const COMMIT_FILE_WRITE_INTERVAL_TICKS: u64 = 10;
 #[derive(Debug, Default)]
 pub(super) struct CommitMarkTracker {
     /// The mark that this run started with, until this node knows again that the entry is committed.
-    unconfirmed: Option<CommitMark>,
+    unconfirmed: Option<CommittedEntryFingerprint>,
     /// The latest append from a leader that has not confirmed the mark yet.
     held_append: Option<(Incarnation, Message)>,
     /// The latest entry that was applied.
-    applied: Option<CommitMark>,
+    applied: Option<CommittedEntryFingerprint>,
     /// An applied entry to record once it is durable here. Under load the latest applied entry may never be durable in time.
-    awaiting_sync: Option<CommitMark>,
+    awaiting_sync: Option<CommittedEntryFingerprint>,
     /// The mark that this run last wrote to `COMMIT`.
-    written: Option<CommitMark>,
+    written: Option<CommittedEntryFingerprint>,
 }
 
 impl CommitMarkTracker {
     /// The marks of a run that starts with this one, whose entry is in the log.
-    pub(super) fn new(mark: Option<CommitMark>) -> Self {
+    pub(super) fn new(mark: Option<CommittedEntryFingerprint>) -> Self {
         Self { unconfirmed: mark, ..Self::default() }
     }
 
     /// Whether `COMMIT` has the latest mark.
-    pub(super) fn is_written(&self) -> bool {
+    pub(super) fn is_latest_mark_stored(&self) -> bool {
         self.written == self.applied
     }
 
     /// The latest entry that was applied in its own term.
-    pub(super) fn applied_index(&self) -> Option<Index> {
+    pub(super) fn last_index_applied_in_own_term(&self) -> Option<Index> {
         self.applied.map(|mark| mark.position.index)
     }
 }
 
 impl Membership {
     /// Records the last entry just applied, while this node is in `term`.
-    pub fn on_entry_applied(&mut self, last: &Entry, term: Term) {
+    pub fn advance_commit_mark(&mut self, last: &Entry, term: Term) {
         let marks = &mut self.commit_marks;
         marks.unconfirmed.take_if(|mark| mark.position.index <= last.position.index);
         // An entry of an earlier term may be missing from a deposed leader of a term in between (Raft paper, Figure 8).
         if last.position.term == term {
-            marks.applied = Some(CommitMark::of(last));
+            marks.applied = Some(CommittedEntryFingerprint::of(last));
         }
     }
 
@@ -74,7 +74,7 @@ impl Membership {
 
     fn store_commit_mark(&mut self, sync: bool, raft: &Raft, host: &mut impl MembershipEffects) {
         let marks = &mut self.commit_marks;
-        let is_durable = |mark: &CommitMark| mark.position.index <= raft.durable();
+        let is_durable = |mark: &CommittedEntryFingerprint| mark.position.index <= raft.durable_index();
         let durable = marks.applied.filter(is_durable).or(marks.awaiting_sync.filter(is_durable));
         if durable.is_some() || marks.awaiting_sync.is_none() {
             marks.awaiting_sync = marks.applied;
@@ -84,14 +84,14 @@ impl Membership {
         } else {
             durable.filter(|mark| marks.written != Some(*mark))
         };
-        if let Some(mark) = due.filter(|_| self.admission.supports_extension()) {
+        if let Some(mark) = due.filter(|_| self.admission.uses_handshake_extension()) {
             marks.written = Some(mark);
-            let _nothing_depends_on_it = host.store_state_file(StateFile::Commit { mark, sync });
+            let _nothing_depends_on_it = host.store_state_file(StateFileContent::Commit { mark, sync });
         }
     }
 
     /// The mark, if `peer` can confirm it and has not yet.
-    fn commit_mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommitMark> {
+    fn commit_mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommittedEntryFingerprint> {
         let mark = self.commit_marks.unconfirmed?;
         let peer = self.admission.peers.get(peer).filter(|peer| !peer.has_confirmed_mark)?;
         peer.contact.as_ref()?.extension().map(|_| mark)
@@ -100,7 +100,7 @@ impl Membership {
     /// Asks a peer to confirm the mark. Returns whether this node needs the response before it follows that peer.
     pub fn request_commit_mark_confirmation(&self, peer: NodeId, host: &mut impl MembershipEffects) -> bool {
         let mark = self.commit_mark_unconfirmed_by(peer);
-        mark.into_iter().for_each(|mark| host.send_note(peer, PeerNote::CompareMark(mark)));
+        mark.into_iter().for_each(|mark| host.send_peer_control_message(peer, PeerNote::CompareMark(mark)));
         mark.is_some()
     }
 
@@ -124,7 +124,7 @@ impl Membership {
     }
 
     /// Responds to peers that asked to confirm a mark, unless the entry is still being read from disk.
-    pub fn answer_commit_mark_comparisons(
+    pub fn answer_commit_mark_confirm_requests(
         &mut self,
         raft: &Raft,
         evicted: &mut dyn EvictedEntries,
@@ -132,7 +132,7 @@ impl Membership {
     ) {
         let asked = self.admission.peers.iter().filter_map(|(id, peer)| Some((id, peer.mark_to_compare?)));
         for (peer, mark) in asked.collect::<Vec<_>>() {
-            let is_absent = match raft.look_up(mark.position, evicted) {
+            let is_absent = match raft.look_up_entry(mark.position, evicted) {
                 Ok(EntryLookup::Reading) => continue,
                 Ok(EntryLookup::Entry(checksum)) => checksum != mark.checksum,
                 Ok(EntryLookup::Absent) => true,
@@ -142,12 +142,20 @@ impl Membership {
             let state = raft.soft_state();
             let leads = (state.role == RoleKind::Leader).then_some(state.term);
             self.peer_mut(peer).mark_to_compare = None;
-            host.send_note(peer, PeerNote::MarkCompared { mark, is_absent, leader_term: leads });
+            host.send_peer_control_message(
+                peer,
+                PeerNote::MarkCompared { mark, is_absent, leader_term: leads },
+            );
         }
     }
 
     /// A peer's log has the entry of `mark`.
-    pub(super) fn on_commit_mark_confirmed(&mut self, peer: NodeId, mark: CommitMark, raft: &mut Raft) {
+    pub(super) fn on_commit_mark_confirmed(
+        &mut self,
+        peer: NodeId,
+        mark: CommittedEntryFingerprint,
+        raft: &mut Raft,
+    ) {
         if self.commit_mark_unconfirmed_by(peer) != Some(mark) {
             return;
         }
@@ -162,7 +170,7 @@ impl Membership {
         &mut self,
         leader: NodeId,
         term: Term,
-        mark: CommitMark,
+        mark: CommittedEntryFingerprint,
         host: &mut impl MembershipEffects,
     ) {
         if self.commit_mark_unconfirmed_by(leader) != Some(mark) || term < mark.position.term {

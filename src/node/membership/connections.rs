@@ -6,7 +6,7 @@ use raftmap_storage::types::NodeId;
 
 use super::Membership;
 use super::admission::{HandshakeRefusal, HandshakeRefusalCause, legacy};
-use super::files::{PeerStartRecord, StateFile};
+use super::files::{PeerStartRecord, StateFileContent};
 use super::peers::{ConnectionState, Peer, PeerHandshake};
 use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
@@ -51,7 +51,7 @@ impl Membership {
         if let PeerEvent::Connected(contact) | PeerEvent::Refused(contact, _) | PeerEvent::Dialled(contact) =
             &event
         {
-            self.record_restored_peer(contact);
+            self.record_sighting_of_restored_cluster(contact);
         }
         match event {
             PeerEvent::Dialled(contact) => self.record_dialled_cluster(&contact, host),
@@ -63,10 +63,10 @@ impl Membership {
                 self.peer_mut(id).connection = ConnectionState::Down;
             }
             PeerEvent::Disconnected(_) => {}
-            PeerEvent::Note(id, note) => self.on_note(id, note, raft, evicted, host),
+            PeerEvent::Note(id, note) => self.on_peer_control_message(id, note, raft, evicted, host),
         }
-        self.bootstrap_or_join(raft, host);
-        self.resolve_siblings(raft, host);
+        self.bootstrap_or_record_join_decision(raft, host);
+        self.resolve_restored_sibling_conflicts(raft, host);
         self.refresh_from_raft(raft, host);
     }
 
@@ -96,7 +96,7 @@ impl Membership {
 
     /// Whether a leader's messages for this member would reach a replaced incarnation. That node would follow forever and hold
     /// the connection; without messages it asks the leader, and learns that it was replaced.
-    pub fn is_connected_as_replaced(&self, member: NodeId) -> bool {
+    pub fn is_replaced_incarnation_connected(&self, member: NodeId) -> bool {
         self.replaced_peers.contains(&member)
     }
 
@@ -110,7 +110,7 @@ impl Membership {
             return;
         }
         raft.on_peer_connected(contact.incarnation(), max_protocol, contact.socket);
-        raft.set_no_lead(id, hello.declines_leadership());
+        raft.set_peer_declines_leadership(id, hello.declines_leadership());
         if contact.extension().is_some() {
             // The handshake that the network sent may be from before this node's latest change.
             self.resend_handshake(&contact, host);
@@ -121,14 +121,14 @@ impl Membership {
     /// Sends this node's current handshake to a connected peer, if the peer supports notes.
     pub(super) fn resend_handshake(&self, peer: &PeerHandshake, host: &mut impl MembershipEffects) {
         if peer.extension().is_some() {
-            host.send_note(
+            host.send_peer_control_message(
                 peer.id,
                 PeerNote::Handshake(Box::new(self.admission.handshake_for(peer.id, peer.socket))),
             );
         }
     }
 
-    fn on_note(
+    fn on_peer_control_message(
         &mut self,
         id: NodeId,
         note: PeerNote,
@@ -147,7 +147,7 @@ impl Membership {
             PeerNote::Handshake(_) => {}
             PeerNote::CompareMark(mark) => {
                 self.peer_mut(id).mark_to_compare = Some(mark);
-                self.answer_commit_mark_comparisons(raft, evicted, host);
+                self.answer_commit_mark_confirm_requests(raft, evicted, host);
             }
             PeerNote::MarkCompared { mark, is_absent: false, .. } => {
                 self.on_commit_mark_confirmed(id, mark, raft)
@@ -162,13 +162,13 @@ impl Membership {
 
     /// Checks the handshake of an established connection, and records it or closes the connection.
     fn admit_connection(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) -> bool {
-        if let Err(refusal) = self.admission.check_peer(contact) {
+        if let Err(refusal) = self.admission.check_peer_may_stay_connected(contact) {
             self.peer_mut(contact.id).connection = ConnectionState::ClosedByUs;
             host.disconnect(contact.id, &refusal.message);
             self.on_handshake_refused(contact, refusal, host);
             return false;
         }
-        self.record_peer_start(contact, host);
+        self.record_peer_disk_id_and_boot(contact, host);
         self.learn_restore_base(contact, host);
         let peer = self.peer_mut(contact.id);
         (peer.contact, peer.connection, peer.last_refusal) =
@@ -185,7 +185,7 @@ impl Membership {
 
     /// Records the peer's data directory. An empty one is not recorded: the peer must learn, also after a restart, that it had
     /// another one before.
-    fn record_peer_start(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) {
+    fn record_peer_disk_id_and_boot(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) {
         let theirs = contact.hello();
         if !theirs.has_log() {
             return;
@@ -209,7 +209,7 @@ impl Membership {
         }) {
             self.log_peer_error(contact, message);
         }
-        self.store_peers(host);
+        self.store_peers_file(host);
     }
 
     /// Records the space on a peer's disk. A peer that may move to tables, and has not measured its disk yet, keeps the last figure.
@@ -224,14 +224,14 @@ impl Membership {
         let disk_space = report.map_bytes.and(report.disk_space.or(before.disk_space));
         if disk_space != before.disk_space {
             self.peer_mut(contact.id).last_start = Some(PeerStartRecord { disk_space, ..before });
-            self.store_peers(host);
+            self.store_peers_file(host);
         }
     }
 
-    fn store_peers(&self, host: &mut impl MembershipEffects) {
-        let last_starts = self.admission.peers.last_starts(&self.admission.log.newest);
+    fn store_peers_file(&self, host: &mut impl MembershipEffects) {
+        let last_starts = self.admission.peers.last_peer_start_records(&self.admission.log.newest);
         // If the file is lost, the next handshake with each peer records it again.
-        let _best_effort = host.store_state_file(StateFile::Peers(last_starts));
+        let _best_effort = host.store_state_file(StateFileContent::Peers(last_starts));
     }
 
     fn on_handshake_refused(
@@ -293,7 +293,7 @@ impl Membership {
     }
 
     /// Forgets refusals that no handshake has renewed: the peer may be gone.
-    pub(super) fn expire_refusals(&mut self) {
+    pub(super) fn expire_handshake_refusals(&mut self) {
         let is_over = |refused: Option<(HandshakeRefusalCause, u64)>| {
             refused.is_some_and(|(_, at)| self.now_tick >= at + HANDSHAKE_REFUSAL_TTL_TICKS)
         };

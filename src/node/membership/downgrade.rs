@@ -20,7 +20,7 @@ impl Membership {
     pub fn sole_member_blocking_upgrade(&self, raft: &Raft) -> Option<NodeId> {
         let configuration = raft.configuration();
         let version = Some(configuration.cluster_version).filter(|version| *version < Version::NEWEST)?;
-        let members = configuration.named().map(|(id, _)| *id);
+        let members = configuration.members_and_leaving_voters().map(|(id, _)| *id);
         let mut holders =
             members.filter(|id| self.max_protocol_of(*id).is_some_and(|protocol| protocol <= version));
         holders.next().filter(|_| holders.next().is_none())
@@ -40,7 +40,7 @@ impl Membership {
 
     /// Whether the configuration may get its first quota, which release 0.2.0 cannot read.
     pub(super) fn check_members_support_quota(&self, raft: &Raft) -> Result<(), AdminError> {
-        let members = || raft.configuration().named().map(|(id, _)| *id);
+        let members = || raft.configuration().members_and_leaving_voters().map(|(id, _)| *id);
         let is_older = |id: &NodeId| {
             *id != self.admission.incarnation().id
                 && !self.admission.peers.get(*id).is_some_and(Peer::supports_quota)

@@ -14,7 +14,7 @@ use super::lineage::RestoreLineage;
 use crate::codec;
 use crate::node::tables::damage::{ScrubResumeMark, TableFileOffset};
 use crate::raft::membership::configuration::ClusterUuid;
-use crate::wire::cluster::{ClusterInitRequest, CommitMark};
+use crate::wire::cluster::{ClusterInitRequest, CommittedEntryFingerprint};
 
 /// Maximum size of any of these files.
 pub const STATE_FILE_BYTES_MAX: usize = 32 * 1024;
@@ -35,7 +35,7 @@ const PEER_RECORD_BYTES_BY_VERSION: [usize; 2] = [40, 48];
 
 /// New content for one of the files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StateFile {
+pub enum StateFileContent {
     /// `CLUSTER`: durable before the node goes on.
     Cluster(ClusterRecord),
     /// `FENCED`, with the reason: durable before the node exits.
@@ -45,7 +45,7 @@ pub enum StateFile {
     /// `COMMIT`: written in the background.
     Commit {
         /// The entry.
-        mark: CommitMark,
+        mark: CommittedEntryFingerprint,
         /// Whether the file is synced, as it is at a graceful shutdown.
         sync: bool,
     },
@@ -70,7 +70,7 @@ pub struct ClusterRecord {
     /// The cluster id, once it is known to be committed.
     pub id: Option<ClusterUuid>,
     /// The entry that carried the id, at cluster version 1: the fallback commit mark.
-    pub id_entry: Option<CommitMark>,
+    pub id_entry: Option<CommittedEntryFingerprint>,
     /// The initial members, from the request of `init` until they all vote.
     pub init: Option<ClusterInitRequest>,
 }
@@ -91,7 +91,7 @@ pub struct PeerStartRecord {
 /// The content of `PEERS`: the latest incarnation of each peer that had a log.
 pub type PeerStartRecords = BTreeMap<NodeId, PeerStartRecord>;
 
-impl CommitMark {
+impl CommittedEntryFingerprint {
     /// The mark of an entry.
     pub fn of(entry: &Entry) -> Self {
         Self { position: entry.position, checksum: entry.payload_crc }
@@ -109,29 +109,32 @@ impl ClusterRecord {
     /// The data directory that the file names, and the record. `None`: the file is corrupt.
     pub fn decode(bytes: &[u8]) -> Option<(DiskId, Self)> {
         let (disk, body) = strip_magic_and_hash(bytes, CLUSTER_FILE_MAGIC)?.split_first_chunk()?;
-        Some((DiskId(*disk), decode_body(body)?))
+        Some((DiskId(*disk), decode_state_file_body(body)?))
     }
 }
 
-fn decode_body<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<T> {
+fn decode_state_file_body<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<T> {
     codec::decode(body, STATE_FILE_BYTES_MAX).ok()
 }
 
 /// The bytes of `COMMIT` in the data directory `disk`.
-pub fn encode_commit_file(disk: DiskId, mark: CommitMark) -> Vec<u8> {
-    let CommitMark { position: Position { index, term }, checksum } = mark;
+pub fn encode_commit_file(disk: DiskId, mark: CommittedEntryFingerprint) -> Vec<u8> {
+    let CommittedEntryFingerprint { position: Position { index, term }, checksum } = mark;
     let (index, term) = (index.0.to_le_bytes(), term.0.to_le_bytes());
     append_hash([COMMIT_FILE_MAGIC, &disk.0, &index, &term, &checksum.to_le_bytes()].concat())
 }
 
 /// The data directory that `COMMIT` names, and the mark. `None`: the file is torn or corrupt.
-pub fn decode_commit_file(bytes: &[u8]) -> Option<(DiskId, CommitMark)> {
+pub fn decode_commit_file(bytes: &[u8]) -> Option<(DiskId, CommittedEntryFingerprint)> {
     let (disk, rest) =
         strip_magic_and_hash(bytes.get(..COMMIT_FILE_BYTES)?, COMMIT_FILE_MAGIC)?.split_first_chunk()?;
     let (index, rest) = rest.split_first_chunk()?;
     let (term, checksum) = rest.split_first_chunk()?;
     let position = Position::new(u64::from_le_bytes(*index), u64::from_le_bytes(*term));
-    Some((DiskId(*disk), CommitMark { position, checksum: u32::from_le_bytes(checksum.try_into().ok()?) }))
+    Some((
+        DiskId(*disk),
+        CommittedEntryFingerprint { position, checksum: u32::from_le_bytes(checksum.try_into().ok()?) },
+    ))
 }
 
 /// The bytes of `SCRUB` in the data directory `disk`.
@@ -225,7 +228,7 @@ pub(in crate::node) mod tests {
     use crate::wire::cluster::InitialMember;
 
     pub(in crate::node) const DISK: DiskId = DiskId([0xD1; 16]);
-    const MARK: CommitMark = CommitMark {
+    const MARK: CommittedEntryFingerprint = CommittedEntryFingerprint {
         position: Position { index: raftmap_storage::types::Index(9), term: raftmap_storage::types::Term(3) },
         checksum: 0x0A0B_0C0D,
     };

@@ -34,11 +34,11 @@ pub fn cluster_id_in_command(map: &StateMachine, body: &[u8]) -> Option<ClusterU
 
 /// Whether no command was applied to the map, not even this entry.
 pub fn has_applied_no_command(map: &StateMachine) -> bool {
-    map.log_time() < CLUSTER_ID_ENTRY_LOG_TIME && !has_writes(map)
+    map.log_time() < CLUSTER_ID_ENTRY_LOG_TIME && !has_applied_client_command(map)
 }
 
 /// Whether a client's command was applied to the map.
-pub fn has_writes(map: &StateMachine) -> bool {
+pub fn has_applied_client_command(map: &StateMachine) -> bool {
     map.log_time() > CLUSTER_ID_ENTRY_LOG_TIME || map.sessions_len() > 0 || !map.is_empty()
 }
 
@@ -58,9 +58,9 @@ mod tests {
         assert_eq!(cluster_id_in_command(&map, &body), Some(id));
         let mut used = StateMachine::new(Limits::default());
         map.apply(Position::new(1, 1), cluster_id_proposal(id)).unwrap();
-        assert_eq!((cluster_id_in_command(&map, &body), has_writes(&map)), (None, false));
+        assert_eq!((cluster_id_in_command(&map, &body), has_applied_client_command(&map)), (None, false));
         let open = Proposal { at: LogTime(0), request: Request::Open { owner: SessionOwner::default() } };
         used.apply(Position::new(1, 1), open).unwrap();
-        assert_eq!((cluster_id_in_command(&used, &body), has_writes(&used)), (None, true));
+        assert_eq!((cluster_id_in_command(&used, &body), has_applied_client_command(&used)), (None, true));
     }
 }

@@ -2,10 +2,10 @@
 //! at first, adds the other initial members as learners, and serves once they all vote.
 
 use super::Membership;
-use super::files::{ClusterRecord, StateFile, StateFileError};
+use super::files::{ClusterRecord, StateFileContent, StateFileError};
 use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
-use crate::raft::membership::request::{AdminRequest, Joiner, WantedRole};
+use crate::raft::membership::request::{AdminRequest, JoinRequest, WantedRole};
 use crate::raft::{Raft, Version};
 use crate::wire::cluster::{BootstrapState, ClusterInitRequest};
 
@@ -34,7 +34,7 @@ impl Membership {
             ));
         }
         let record = ClusterRecord { init: Some(init), ..ClusterRecord::default() };
-        match host.store_state_file(StateFile::Cluster(record.clone())) {
+        match host.store_state_file(StateFileContent::Cluster(record.clone())) {
             Ok(()) => self.cluster_record = Some(record),
             Err(StateFileError::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
             Err(StateFileError::Failed(why)) => {
@@ -43,7 +43,7 @@ impl Membership {
             }
         }
         tracing::info!("bootstrapping a new cluster for `admin::init`");
-        self.bootstrap_or_join(raft, host);
+        self.bootstrap_or_record_join_decision(raft, host);
         // The core must know of the other members before it chooses a cluster version.
         self.add_initial_members(raft, host);
         Ok(())
@@ -64,21 +64,24 @@ impl Membership {
     /// Takes the next step towards a configuration in which all initial members vote.
     pub(super) fn add_initial_members(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
         let Some(init) = self.pending_init() else { return };
-        let (own, settled) = (self.admission.incarnation(), raft.settled_configuration());
+        let (own, settled) = (self.admission.incarnation(), raft.newest_irrevocable_configuration());
         let has_others = settled.voters().any(|voter| voter.id != own.id);
         if self.cluster_id().is_some() && !settled.is_joint() && (has_others || init.members.len() == 1) {
-            raft.set_initial_voters(Vec::new());
+            raft.defer_promotions_until_all_ready(Vec::new());
             return self.update_cluster_record(host, |record| record.init = None);
         }
         if raft.configuration().voters().count() > 1 {
-            return raft.set_initial_voters(Vec::new());
+            return raft.defer_promotions_until_all_ready(Vec::new());
         }
-        raft.set_initial_voters(init.members.iter().map(|member| member.incarnation).collect());
-        let missing =
-            init.members.iter().find(|member| !raft.configuration().names(member.incarnation)).cloned();
-        if let Some(member) = missing.filter(|_| self.record_own_address(raft).is_ok()) {
+        raft.defer_promotions_until_all_ready(init.members.iter().map(|member| member.incarnation).collect());
+        let missing = init
+            .members
+            .iter()
+            .find(|member| !raft.configuration().contains_incarnation(member.incarnation))
+            .cloned();
+        if let Some(member) = missing.filter(|_| self.add_own_address_to_configuration(raft).is_ok()) {
             let wanted_role = WantedRole::Vote { replacing: None };
-            let joiner = Joiner {
+            let joiner = JoinRequest {
                 incarnation: member.incarnation,
                 // Its handshake was checked against the cluster version, and is again at each connection.
                 max_protocol: Version::NEWEST,

@@ -12,11 +12,11 @@ use super::Membership;
 use super::admission::HandshakeRefusalCause;
 use crate::node::host::{HostMeasurements, MembershipEffects};
 use crate::node::stop::StopReason;
-use crate::raft::membership::configuration::LOST_DISK;
+use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use crate::raft::{Raft, RoleKind};
 use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskIdPrefix;
-use crate::wire::members::{AdminError, Joiner, MemberRole, Members, WantedRole};
+use crate::wire::members::{AdminError, JoinRequest, MemberRole, Members, WantedRole};
 
 /// Ticks between two checks of this node's membership.
 const MEMBERSHIP_CHECK_INTERVAL_TICKS: u64 = 100;
@@ -26,7 +26,7 @@ const FIRST_MEMBERSHIP_CHECK_TICKS: u64 = 10;
 const LEADERLESS_MEMBERSHIP_CHECKS_MAX: u32 = 5;
 /// Checks between two requests of a node that has no other reason to ask: at cluster version 1 others may know a configuration
 /// with disk ids, and a learner may have been restarted with other flags.
-const CHECKS_PER_MEMBER_LIST_REQUEST: u32 = 10;
+const JOIN_CHECKS_PER_MEMBER_LIST_REQUEST: u32 = 10;
 /// Ticks for which a refusal counts as evidence of which node is at a peer's address.
 const RECENT_HANDSHAKE_REFUSAL_TICKS: u64 = 300;
 /// Ticks between two log lines on the same topic.
@@ -36,7 +36,7 @@ const JOIN_PROGRESS_LOG_INTERVAL_TICKS: u64 = 1_000;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestToLeader {
     /// The request to add this node, or to update its entry. `None` asks for the members.
-    pub joiner: Option<Joiner>,
+    pub joiner: Option<JoinRequest>,
     /// More addresses at which to look for the leader: the command line may list no members, or only removed ones.
     pub peer_sockets: Vec<SocketAddr>,
 }
@@ -137,7 +137,7 @@ impl Membership {
         raft: &Raft,
         host: &mut (impl MembershipEffects + HostMeasurements),
     ) {
-        if self.now_tick < self.join.next_check_tick || !self.admission.supports_extension() {
+        if self.now_tick < self.join.next_check_tick || !self.admission.uses_handshake_extension() {
             return;
         }
         if self.join.checks == 0 && self.bootstrap_state(raft) == BootstrapState::AwaitsInit {
@@ -153,15 +153,15 @@ impl Membership {
         if own_role != OwnMemberRole::NonMember {
             join.waits_for = None;
         }
-        if self.admission.is_suspended_as_duplicate() {
+        if self.admission.is_refused_as_duplicate_process() {
             return;
         }
         let is_leaderless = self.join.leaderless_checks >= LEADERLESS_MEMBERSHIP_CHECKS_MAX;
-        if is_leaderless && self.is_among_foreign_peers(raft) {
+        if is_leaderless && self.do_foreign_peers_prevent_quorum(raft) {
             return self.stop_for_wrong_cluster();
         }
         if own_role == OwnMemberRole::NonMember && !self.join.is_joining {
-            if self.join.leaderless_checks >= CHECKS_PER_MEMBER_LIST_REQUEST {
+            if self.join.leaderless_checks >= JOIN_CHECKS_PER_MEMBER_LIST_REQUEST {
                 let message = format!(
                     "node {id} has no vote, and finds no leader to add it: start the other members, or bootstrap a new cluster \
                      with `admin::init`; if a majority of the data directories is permanently lost, see `raftmap::restore`"
@@ -172,9 +172,9 @@ impl Membership {
         }
         let is_due = (raft.configuration().cluster_version.has_static_membership()
             || own_role == OwnMemberRole::Learner)
-            && self.join.checks.is_multiple_of(CHECKS_PER_MEMBER_LIST_REQUEST);
+            && self.join.checks.is_multiple_of(JOIN_CHECKS_PER_MEMBER_LIST_REQUEST);
         // A node in its startup check may yet turn out to be a copy.
-        let has_moved = self.admission.has_changed_address()
+        let has_moved = self.admission.advertises_other_address_than_config()
             && !raft.is_in_startup_check()
             && self.may_record_own_address(raft.soft_state().role == RoleKind::Leader);
         if own_role == OwnMemberRole::NonMember || is_leaderless || has_moved || is_due {
@@ -182,7 +182,9 @@ impl Membership {
         } else if own_role == OwnMemberRole::Voter && self.join.is_joining {
             self.send_to_leader(None, host);
         }
-        if let Some((here, of)) = host.snapshot_progress().filter(|_| own_role != OwnMemberRole::Voter) {
+        if let Some((here, of)) =
+            host.snapshot_bytes_received_and_total().filter(|_| own_role != OwnMemberRole::Voter)
+        {
             let message =
                 format!("node {id} is receiving a snapshot: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
             self.join.log_progress(self.now_tick, JoinLogTopic::Snapshot, message);
@@ -208,8 +210,8 @@ impl Membership {
         }
     }
 
-    pub(super) fn own_join_request(&self, raft: &Raft) -> Joiner {
-        Joiner {
+    pub(super) fn own_join_request(&self, raft: &Raft) -> JoinRequest {
+        JoinRequest {
             incarnation: self.admission.incarnation(),
             max_protocol: self.admission.local.hello.protocol_max,
             address: self.admission.local.process.address.clone(),
@@ -218,9 +220,9 @@ impl Membership {
         }
     }
 
-    fn send_to_leader(&self, joiner: Option<Joiner>, host: &mut impl MembershipEffects) {
+    fn send_to_leader(&self, joiner: Option<JoinRequest>, host: &mut impl MembershipEffects) {
         let connected = self.admission.peers.connected().map(|contact| contact.socket);
-        let is_outside = !self.admission.log.newest.names(self.admission.incarnation());
+        let is_outside = !self.admission.log.newest.contains_incarnation(self.admission.incarnation());
         host.send_to_leader(RequestToLeader {
             joiner,
             peer_sockets: connected.filter(|_| is_outside).collect(),
@@ -251,7 +253,7 @@ impl Membership {
             join.log_progress(
                 self.now_tick,
                 JoinLogTopic::Started,
-                format!("node {id} {}", describe_replacement(members, id)),
+                format!("node {id} {}", describe_incarnation_replacement(members, id)),
             );
             self.send_to_leader(Some(self.own_join_request(raft)), host);
         } else if own_role == OwnMemberRole::Voter && std::mem::take(&mut join.is_joining) {
@@ -333,7 +335,7 @@ impl Membership {
     }
 
     /// Whether nodes of another cluster respond in place of so many voters that the rest are not a quorum.
-    fn is_among_foreign_peers(&self, raft: &Raft) -> bool {
+    fn do_foreign_peers_prevent_quorum(&self, raft: &Raft) -> bool {
         let is_stranger = |id| match self.admission.peers.get(id).and_then(|peer| peer.last_refusal) {
             Some((HandshakeRefusalCause::OtherCluster, at)) => {
                 self.now_tick < at + RECENT_HANDSHAKE_REFUSAL_TICKS
@@ -355,7 +357,7 @@ impl Membership {
     fn maybe_delete_quarantine(&self, host: &mut impl MembershipEffects) {
         match self.quarantine {
             Some(quarantine) if quarantine.cluster_id == self.cluster_id() => host.delete_quarantine(),
-            Some(_) if self.quarantined_copy_is_covered() => host.delete_quarantine(),
+            Some(_) if self.cluster_has_all_quarantined_entries() => host.delete_quarantine(),
             Some(_) => {
                 tracing::warn!(dir = %self.dir, "the files in `damaged` stay: they are not known to be of this cluster")
             }
@@ -369,9 +371,9 @@ fn has_vote(members: &Members, id: u64) -> bool {
 }
 
 /// Describes, for the log, whether a node with a new data directory replaces an earlier incarnation.
-fn describe_replacement(members: &Members, id: u64) -> String {
+fn describe_incarnation_replacement(members: &Members, id: u64) -> String {
     let before = members.get(id).and_then(|member| Some((member.disk?, member.heard_ms)));
-    match before.filter(|(disk, _)| *disk != LOST_DISK) {
+    match before.filter(|(disk, _)| *disk != LOST_MEMBER_PLACEHOLDER_DISK_ID) {
         Some((disk, heard_ms)) => {
             let silent = heard_ms.map_or_else(String::new, |ms| format!(", silent for {} s", ms / 1_000));
             format!(
@@ -395,15 +397,15 @@ mod tests {
         let check = |disk, heard_ms, message: &str| {
             let member = MemberStatus { id: 3, disk, heard_ms, ..MemberStatus::default() };
             let members = Members { members: vec![member], ..Members::default() };
-            let logged_topic = describe_replacement(&members, 3);
+            let logged_topic = describe_incarnation_replacement(&members, 3);
             assert!(logged_topic.ends_with(message), "{logged_topic}");
         };
         let disk = Some(DiskId([0xd3; 16]));
         check(disk, Some(41_234), "it takes the place of disk d3d3d3d3, silent for 41 s");
         check(disk, None, "it takes the place of disk d3d3d3d3");
-        check(Some(LOST_DISK), None, "joins a cluster that exists");
+        check(Some(LOST_MEMBER_PLACEHOLDER_DISK_ID), None, "joins a cluster that exists");
         check(None, None, "joins a cluster that exists");
-        assert_eq!(describe_replacement(&Members::default(), 3), "joins a cluster that exists");
+        assert_eq!(describe_incarnation_replacement(&Members::default(), 3), "joins a cluster that exists");
     }
 
     #[test]

@@ -36,10 +36,10 @@ impl RestoreLineage {
     /// Of a directory that a restore has just made, with this first configuration.
     pub fn for_restore(configuration: &Configuration, base: Position) -> Self {
         Self {
-            parent: configuration.parent_id(),
+            parent: configuration.restored_from_cluster_id(),
             base,
             no_writes_through: Some(base.index),
-            settings_checksum: settings_checksum(configuration),
+            settings_checksum: removals_revocations_quota_checksum(configuration),
             has_served: false,
             has_yielded: false,
         }
@@ -51,16 +51,16 @@ impl RestoreLineage {
     }
 
     /// Whether the newest configuration has one voter, and the removed nodes, the revoked keys and the quota of the restore.
-    pub fn matches_configuration(&self, newest: &Configuration) -> bool {
+    pub fn is_config_unchanged_since_restore(&self, newest: &Configuration) -> bool {
         newest.voters().count() == 1
             && !newest.is_joint()
-            && settings_checksum(newest) == self.settings_checksum
+            && removals_revocations_quota_checksum(newest) == self.settings_checksum
     }
 
     /// Whether this restore has every committed entry that `other` has.
     pub(super) fn includes_entries_of(&self, other: &Self) -> bool {
         // Sources without a cluster id may be of any cluster.
-        let is_later = self.parent.is_some() && recency_key(self.base) > recency_key(other.base);
+        let is_later = self.parent.is_some() && log_recency_key(self.base) > log_recency_key(other.base);
         self.parent == other.parent && (self.base == other.base || is_later)
     }
 
@@ -78,12 +78,12 @@ impl RestoreLineage {
     }
 }
 
-fn settings_checksum(configuration: &Configuration) -> u32 {
+fn removals_revocations_quota_checksum(configuration: &Configuration) -> u32 {
     codec::checksum(&(&configuration.closed, &configuration.revoked, configuration.quota))
 }
 
 /// The key by which elections compare logs (Raft paper 5.4.1).
-pub(super) fn recency_key(base: Position) -> (u64, u64) {
+pub(super) fn log_recency_key(base: Position) -> (u64, u64) {
     (base.term.0, base.index.0)
 }
 

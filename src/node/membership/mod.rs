@@ -32,21 +32,23 @@ use std::sync::Arc;
 
 use raftmap_storage::types::NodeId;
 
-use self::addresses::AddressBook;
 pub use self::addresses::AddressProbeResult;
+use self::addresses::AddressProbeTracker;
 use self::admission::{AdmissionLogSummary, legacy};
-pub use self::admission::{HandshakeRefusal, HandshakeRefusalCause, LocalNodeFacts, PeerAdmission};
+pub use self::admission::{
+    HandshakeRefusal, HandshakeRefusalCause, LocalNodeHandshakeConstants, PeerAdmission,
+};
 use self::commit_mark::CommitMarkTracker;
 pub use self::connections::PeerEvent;
-use self::files::{ClusterRecord, PeerStartRecords, StateFile};
+use self::files::{ClusterRecord, PeerStartRecords, StateFileContent};
 use self::join::JoinState;
 pub use self::join::{LeaderResponse, RequestToLeader};
 use self::lineage::RestoreLineage;
 pub use self::peers::PeerHandshake;
 use self::peers::{Peer, PeerTable};
-pub use self::repair::{MemberLocation, check_may_quarantine};
+pub use self::repair::{MemberDiskAddressAndCluster, check_may_quarantine};
 pub use self::siblings::RestoredNodeWaitReason;
-use self::siblings::SiblingClusters;
+use self::siblings::RestoredSiblingClusterTracker;
 use crate::kv::StateMachine;
 use crate::node::host::{HostMeasurements, MembershipEffects};
 use crate::node::stop::StopReason;
@@ -54,7 +56,7 @@ use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
 use crate::raft::membership::request::WantedRole;
 use crate::raft::{Raft, Version};
-use crate::wire::cluster::{ClusterInfo, CommitMark};
+use crate::wire::cluster::{ClusterInfo, CommittedEntryFingerprint};
 
 /// Ticks between two tries to write `CLUSTER` on a full disk.
 const CLUSTER_FILE_RETRY_TICKS: u64 = 100;
@@ -66,7 +68,7 @@ const MEMORY_CHECK_INTERVAL_TICKS: u64 = 300;
 #[derive(Clone, Debug)]
 pub struct MembershipSettings {
     /// The node's own hello, process and addresses.
-    pub local: LocalNodeFacts,
+    pub local: LocalNodeHandshakeConstants,
     /// The address of its socket. `None`: it has no network.
     pub listen: Option<SocketAddr>,
     /// The data directory's path, for messages.
@@ -89,7 +91,7 @@ pub struct RecoveredMembership {
     /// The content of `CLUSTER`.
     pub cluster_record: Option<ClusterRecord>,
     /// The committed entry that the file `COMMIT` names, if the log has that entry.
-    pub commit_mark: Option<CommitMark>,
+    pub commit_mark: Option<CommittedEntryFingerprint>,
     /// The content of `PEERS`.
     pub last_starts: PeerStartRecords,
     /// The files that a repair has quarantined.
@@ -128,9 +130,9 @@ pub struct Membership {
     admission: Arc<PeerAdmission>,
     /// The host's copy of the admission is out of date.
     admission_needs_publishing: bool,
-    /// [`PeerAdmission::is_suspended_as_duplicate`], cached because every message needs it.
+    /// [`PeerAdmission::is_refused_as_duplicate_process`], cached because every message needs it.
     is_suspended_as_duplicate: bool,
-    /// [`PeerAdmission::replaced_peers`], cached because every message of a leader needs it.
+    /// [`PeerAdmission::peers_with_unlisted_data_directory`], cached because every message of a leader needs it.
     replaced_peers: Vec<NodeId>,
     dir: String,
     /// Ticks since the start.
@@ -151,9 +153,9 @@ pub struct Membership {
     /// The result of [`Self::sole_member_blocking_upgrade`] at the latest tick.
     version_holder: Option<NodeId>,
     join: JoinState,
-    addresses: AddressBook,
+    addresses: AddressProbeTracker,
     commit_marks: CommitMarkTracker,
-    siblings: SiblingClusters,
+    siblings: RestoredSiblingClusterTracker,
     fault: Option<StopReason>,
 }
 
@@ -187,10 +189,10 @@ impl Membership {
         let (is_empty, joins) = (!raft.is_bootstrapped(), !local.join.is_empty());
         let may_bootstrap = is_empty && !joins && cluster_record.is_none() && quarantine.is_none();
         let has_id = cluster_record.as_ref().is_some_and(|cluster_record| cluster_record.id.is_some());
-        let peers = PeerTable::new(legacy::initial_peer_starts(last_starts, has_id, raft));
+        let peers = PeerTable::new(legacy::peer_start_records_at_startup(last_starts, has_id, raft));
         let log = AdmissionLogSummary {
             newest: raft.configuration().clone(),
-            committed: raft.settled_configuration().clone(),
+            committed: raft.newest_irrevocable_configuration().clone(),
             configuration_positions: raft.configuration_positions(),
             cluster_id: None,
             has_writes: false,
@@ -210,22 +212,23 @@ impl Membership {
             record_needs_storing: false,
             quarantine,
             bootstrap_deadline_tick: may_bootstrap
-                .then(|| bootstrap::majority_deadline_tick(&bootstrap, wait_unit_ticks)),
+                .then(|| bootstrap::tick_when_majority_may_bootstrap(&bootstrap, wait_unit_ticks)),
             bootstrap,
             bootstrapped_alone,
-            proposed_cluster_id: (admission.supports_extension() && id_entry::has_applied_no_command(map))
-                .then_some(random_cluster_id),
-            has_writes: has_writes || id_entry::has_writes(map),
+            proposed_cluster_id: (admission.uses_handshake_extension()
+                && id_entry::has_applied_no_command(map))
+            .then_some(random_cluster_id),
+            has_writes: has_writes || id_entry::has_applied_client_command(map),
             has_advised_join: false,
             version_holder: None,
             join: JoinState::new(wanted_role, is_empty && joins),
-            addresses: AddressBook::new(listen),
+            addresses: AddressProbeTracker::new(listen),
             commit_marks: CommitMarkTracker::new(commit_mark),
-            siblings: SiblingClusters::new(&admission, startup_wait_ticks.into()),
+            siblings: RestoredSiblingClusterTracker::new(&admission, startup_wait_ticks.into()),
             fault: None,
             admission: Arc::new(admission),
         };
-        Arc::make_mut(&mut membership.admission).log = membership.log_view(raft);
+        Arc::make_mut(&mut membership.admission).log = membership.admission_log_summary(raft);
         membership.update_restore_wait();
         raft.set_cluster_id(membership.cluster_id().or(membership.proposed_cluster_id));
         // A log of release 0.1.0 gets no cluster id once it has writes. Any other is still at version 1 because its first start was
@@ -243,7 +246,7 @@ impl Membership {
     }
 
     /// Why the node must stop, if it must.
-    pub fn fault(&self) -> Option<&StopReason> {
+    pub fn stop_reason(&self) -> Option<&StopReason> {
         self.fault.as_ref()
     }
 
@@ -262,24 +265,28 @@ impl Membership {
     /// Whether no tick has an effect before the next input: no other node is known, and the configuration and the state files
     /// are up to date.
     pub fn is_quiescent(&self) -> bool {
-        (self.commit_marks.is_written() || !self.admission.supports_extension())
+        (self.commit_marks.is_latest_mark_stored() || !self.admission.uses_handshake_extension())
             && self.admission.peers.iter().next().is_none()
             && self.admission.seed_addresses.is_empty()
-            && !self.admission.has_changed_address()
+            && !self.admission.advertises_other_address_than_config()
             && self.quarantine.is_none()
             && self.cluster_id_to_propose().is_none()
             && !self.record_needs_storing
     }
 
     /// What keeps this node out of its cluster, as it was logged.
-    pub fn wait_reason(&self, raft: &Raft) -> Option<String> {
+    pub fn reason_not_in_cluster(&self, raft: &Raft) -> Option<String> {
         let refusing = self
             .admission
             .peers
             .iter()
             .find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess));
         let second = refusing.and_then(|(_, peer)| Some(peer.last_error.as_ref()?.0.clone()));
-        let init = || self.pending_init().filter(|_| self.awaits_initial_members(raft)).and(raft.waits_for());
+        let init = || {
+            self.pending_init()
+                .filter(|_| self.awaits_initial_members(raft))
+                .and(raft.describe_membership_change_wait())
+        };
         let second = second.or_else(|| self.siblings.waits_for.clone());
         second.or_else(|| Some(format!("init waits for {}", init()?))).or_else(|| self.join.waits_for.clone())
     }
@@ -311,7 +318,7 @@ impl Membership {
         let incarnation = self.admission.incarnation();
         let (cluster_id, state) = (self.cluster_id(), self.bootstrap_state(raft));
         let (advises_join, is_learner) =
-            (self.should_advise_join(), self.join.configured_role == WantedRole::Copy);
+            (self.should_recommend_join_option(), self.join.configured_role == WantedRole::Copy);
         ClusterInfo {
             node: incarnation.id.0,
             disk: incarnation.disk,
@@ -329,10 +336,10 @@ impl Membership {
         }
         self.now_tick += 1;
         if self.now_tick.is_multiple_of(CLUSTER_FILE_RETRY_TICKS) {
-            self.expire_refusals();
+            self.expire_handshake_refusals();
             self.expire_dialled_clusters();
             self.store_cluster_record(host);
-            if !self.has_advised_join && self.should_advise_join() {
+            if !self.has_advised_join && self.should_recommend_join_option() {
                 self.has_advised_join = true;
                 tracing::warn!(
                     "this node was started without `NodeOptions::join`, and would bootstrap a second cluster if data directories were \
@@ -341,18 +348,18 @@ impl Membership {
             }
         }
         self.warn_if_upgrade_blocker_left(raft);
-        self.bootstrap_or_join(raft, host);
+        self.bootstrap_or_record_join_decision(raft, host);
         self.refresh_from_raft(raft, host);
         self.check_addresses(host);
         self.add_initial_members(raft, host);
-        self.resolve_siblings(raft, host);
+        self.resolve_restored_sibling_conflicts(raft, host);
         self.check_own_membership(raft, host);
         self.maybe_store_commit_mark(raft, host);
     }
 
     /// Takes in what has changed in Raft: the configuration, the leader, the end of the startup check.
     pub fn refresh_from_raft(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
-        let (before, view) = (&self.admission.log, self.log_view(raft));
+        let (before, view) = (&self.admission.log, self.admission_log_summary(raft));
         let has_other_log = (before.cluster_id, before.has_log(), before.awaits_leader)
             != (view.cluster_id, view.has_log(), view.awaits_leader);
         // A member that has just started learns only now that it must not replicate to an older release.
@@ -367,7 +374,7 @@ impl Membership {
         }
         let stood_back = self.is_suspended_as_duplicate;
         if self.admission_needs_publishing {
-            self.is_suspended_as_duplicate = self.admission.is_suspended_as_duplicate();
+            self.is_suspended_as_duplicate = self.admission.is_refused_as_duplicate_process();
         }
         if has_other_log || is_raised || self.is_suspended_as_duplicate && !stood_back {
             self.recheck_connections(host);
@@ -376,8 +383,8 @@ impl Membership {
             self.admission.peers.connected().for_each(|peer| self.resend_handshake(peer, host));
         }
         if std::mem::take(&mut self.admission_needs_publishing) {
-            self.replaced_peers = self.admission.replaced_peers().collect();
-            host.publish_admission(&self.admission);
+            self.replaced_peers = self.admission.peers_with_unlisted_data_directory().collect();
+            host.publish_handshake_admission_state(&self.admission);
         }
     }
 
@@ -386,7 +393,7 @@ impl Membership {
         if self.fault.is_some() {
             return;
         }
-        let outcome = match host.store_state_file(StateFile::Fenced(why.into())) {
+        let outcome = match host.store_state_file(StateFileContent::Fenced(why.into())) {
             Ok(()) => format!("it does not start again while {}/FENCED exists", self.dir),
             Err(_) => "the file FENCED could not be written, so do not start it again".into(),
         };
@@ -395,9 +402,9 @@ impl Membership {
         )));
     }
 
-    fn log_view(&self, raft: &Raft) -> AdmissionLogSummary {
+    fn admission_log_summary(&self, raft: &Raft) -> AdmissionLogSummary {
         let (newest, settled, has_begun) =
-            (raft.configuration(), raft.settled_configuration(), raft.is_bootstrapped());
+            (raft.configuration(), raft.newest_irrevocable_configuration(), raft.is_bootstrapped());
         let before = &self.admission.log;
         let is_same = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.committed, settled);
         let recorded = self.cluster_record.as_ref().and_then(|record| record.id);
@@ -419,7 +426,7 @@ impl Membership {
     }
 
     /// Whether the command line would bootstrap, and a member is on another host.
-    fn should_advise_join(&self) -> bool {
+    fn should_recommend_join_option(&self) -> bool {
         let own = &self.admission.local;
         let host = |address: &Address| address.as_str().rsplit_once(':').map(|(host, _)| host.to_owned());
         let is_elsewhere =
@@ -427,7 +434,7 @@ impl Membership {
         let others =
             || self.admission.addresses_to_dial().into_iter().filter(|(id, _)| *id != own.hello.node);
         let could_join =
-            own.join.is_empty() && self.admission.supports_extension() && self.admission.log.has_log();
+            own.join.is_empty() && self.admission.uses_handshake_extension() && self.admission.log.has_log();
         could_join && others().any(|(_, addresses)| addresses.iter().any(is_elsewhere))
     }
 

@@ -10,7 +10,7 @@ use super::admission::HandshakeRefusalCause;
 use super::files::{PeerStartRecord, PeerStartRecords};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Address, Configuration, MEMBERS_MAX};
-use crate::wire::cluster::CommitMark;
+use crate::wire::cluster::CommittedEntryFingerprint;
 use crate::wire::handshake::{Handshake, HandshakeExtension};
 use crate::wire::hello::MemberHello;
 
@@ -66,7 +66,7 @@ pub(super) struct Peer {
     /// The peer has confirmed this node's commit mark on this connection.
     pub(super) has_confirmed_mark: bool,
     /// The mark that the peer asked to confirm, while its entry is read from disk.
-    pub(super) mark_to_compare: Option<CommitMark>,
+    pub(super) mark_to_compare: Option<CommittedEntryFingerprint>,
 }
 
 /// The state of the connection to a peer.
@@ -138,7 +138,7 @@ impl PeerTable {
     }
 
     /// The content of `PEERS`: the incarnations of the members, or of all peers while the log is empty.
-    pub(super) fn last_starts(&self, configuration: &Configuration) -> PeerStartRecords {
+    pub(super) fn last_peer_start_records(&self, configuration: &Configuration) -> PeerStartRecords {
         let members = self
             .iter()
             .filter(|(id, _)| configuration.members.is_empty() || configuration.member(*id).is_some());

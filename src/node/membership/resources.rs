@@ -10,7 +10,7 @@ use crate::raft::Incarnation;
 
 impl Membership {
     /// The connected peers that take reports of tables.
-    pub fn peers_with_tables(&self) -> impl Iterator<Item = NodeId> {
+    pub fn peers_accepting_table_reports(&self) -> impl Iterator<Item = NodeId> {
         let takes_them =
             |peer: &&PeerHandshake| peer.extension().is_some() && peer.hello().protocol_max.has_tables();
         let own = self.admission.local.hello.protocol_max;
@@ -23,7 +23,7 @@ impl Membership {
     }
 
     /// The bytes that a peer's disk has for tables, as it has last reported them.
-    pub fn disk_space_of(&self, peer: NodeId) -> Option<u64> {
+    pub fn peer_disk_bytes_for_tables(&self, peer: NodeId) -> Option<u64> {
         self.admission.peers.get(peer)?.last_start?.disk_space
     }
 

@@ -41,7 +41,7 @@ mod tests {
     #[test]
     fn revoking_a_key_is_refused_if_the_leader_or_a_majority_needs_the_key() {
         let ids = [1, 2, 3];
-        let mut configuration = Configuration::first(&ids.map(NodeId).into());
+        let mut configuration = Configuration::from_bootstrap_voters(&ids.map(NodeId).into());
         let mut keys: BTreeMap<u64, Fingerprint> =
             ids.into_iter().map(|id| (id, Fingerprint([id as u8; 32]))).collect();
         let may = |key, configuration: &Configuration, keys: &_| {

@@ -27,8 +27,8 @@ use raftmap_storage::types::{Entry, NodeId};
 
 use super::addresses::AddressProbeResult;
 use super::admission::PeerAdmission;
-use super::files::{StateFile, StateFileError};
-use super::lineage::{self, RestoreLineage, recency_key};
+use super::files::{StateFileContent, StateFileError};
+use super::lineage::{self, RestoreLineage, log_recency_key};
 use super::peers::PeerHandshake;
 use super::{CLUSTER_FILE_RETRY_TICKS, Membership};
 use crate::kv::StateMachine;
@@ -59,7 +59,7 @@ pub enum RestoredNodeWaitReason {
 
 /// What this node knows of other restored clusters.
 #[derive(Debug)]
-pub(super) struct SiblingClusters {
+pub(super) struct RestoredSiblingClusterTracker {
     /// The startup wait, in ticks.
     startup_wait_ticks: u64,
     /// The addresses that have not answered in this run.
@@ -92,7 +92,7 @@ struct SiblingClusterSighting {
 
 impl SiblingClusterSighting {
     /// Whether it is of a sibling that may have acknowledged writes.
-    fn has_served(&self) -> bool {
+    fn may_have_acknowledged_writes(&self) -> bool {
         self.is_sibling
             && self.restored_info.is_none_or(|account| account.has_served && account.represents_cluster)
     }
@@ -112,7 +112,7 @@ enum SiblingClusterVerdict {
     Yield,
 }
 
-impl SiblingClusters {
+impl RestoredSiblingClusterTracker {
     pub(super) fn new(admission: &PeerAdmission, startup_wait_ticks: u64) -> Self {
         let unanswered =
             admission.seed_addresses.iter().filter(|_| admission.is_restored_sole_voter()).cloned().collect();
@@ -130,7 +130,7 @@ impl SiblingClusters {
 }
 
 /// Implements the table in the module documentation. `is_mutual`: the other cluster has dialled this node.
-fn judge_sibling(
+fn judge_restored_sibling_cluster(
     own: (RestoredClusterInfo, NodeId),
     peer: NodeId,
     sighting: &SiblingClusterSighting,
@@ -142,11 +142,11 @@ fn judge_sibling(
     }
     let Some(theirs) = sighting.restored_info else { return Some(SiblingClusterVerdict::AwaitOperator) };
     let rank = |(it, id): (RestoredClusterInfo, NodeId)| {
-        (it.stage, it.base.map(recency_key), it.has_served, Reverse(id))
+        (it.stage, it.base.map(log_recency_key), it.has_served, Reverse(id))
     };
     if rank((theirs, peer)) < rank(own) {
         // It takes this node for a trial, and will not give way.
-        if sighting.has_served() && !sighting.has_dialled_us {
+        if sighting.may_have_acknowledged_writes() && !sighting.has_dialled_us {
             return Some(SiblingClusterVerdict::AwaitOperator);
         }
         return (!has_writes).then_some(SiblingClusterVerdict::AwaitOtherYielding);
@@ -158,7 +158,7 @@ fn judge_sibling(
     Some(match ours.base.zip(theirs.base) {
         _ if !is_mutual => SiblingClusterVerdict::AwaitOperator,
         _ if has_writes => SiblingClusterVerdict::FenceWithWrites,
-        Some((ours, theirs)) if recency_key(ours) > recency_key(theirs) => {
+        Some((ours, theirs)) if log_recency_key(ours) > log_recency_key(theirs) => {
             SiblingClusterVerdict::FenceWithNewerSource
         }
         Some(_) => SiblingClusterVerdict::Yield,
@@ -173,7 +173,7 @@ impl PeerAdmission {
     }
 
     /// What this node waits for before it serves, if it was restored.
-    pub fn restore_wait(&self) -> RestoredNodeWaitReason {
+    pub fn restored_node_wait_reason(&self) -> RestoredNodeWaitReason {
         self.restore_wait
     }
 
@@ -204,29 +204,30 @@ impl PeerAdmission {
     }
 
     /// The peer's cluster, if both it and this node's were restored, and neither from the other.
-    fn other_restored_cluster(&self, contact: &PeerHandshake) -> Option<ClusterUuid> {
+    fn peer_cluster_id_if_restored_separately(&self, contact: &PeerHandshake) -> Option<ClusterUuid> {
         let (ours, extension, theirs) =
             (&self.log.newest, contact.extension()?, contact.handshake.cluster_id()?);
         let is_restored = extension.parent_id.is_some() || contact.hello().restored_info().is_some();
-        let is_in_line = [ours.cluster_id(), ours.parent_id()].contains(&Some(theirs))
+        let is_in_line = [ours.cluster_id(), ours.restored_from_cluster_id()].contains(&Some(theirs))
             || extension.parent_id == ours.cluster_id();
         let has_our_ca = contact.hello().cluster == self.local.hello.cluster;
         (ours.era > 0 && is_restored && !is_in_line && has_our_ca).then_some(theirs)
     }
 
     /// Whether the peer's cluster is a sibling of this node's. A sole voter tells its parent only when it is dialled.
-    pub(super) fn is_sibling(&self, contact: &PeerHandshake) -> bool {
+    pub(super) fn is_restored_from_same_parent_cluster(&self, contact: &PeerHandshake) -> bool {
         let (ours, era) = (&self.log.newest, contact.hello().restored_info().map(|account| account.era));
         let parent = contact.extension().and_then(|extension| extension.parent_id);
-        self.other_restored_cluster(contact).is_some()
-            && (parent == ours.parent_id() || parent.is_none() && contact.dialled_address.is_none())
+        self.peer_cluster_id_if_restored_separately(contact).is_some()
+            && (parent == ours.restored_from_cluster_id()
+                || parent.is_none() && contact.dialled_address.is_none())
             && era.is_none_or(|era| era == ours.era)
     }
 }
 
 impl Membership {
     /// Takes in a handshake, whether or not it was admitted.
-    pub(super) fn record_restored_peer(&mut self, contact: &PeerHandshake) {
+    pub(super) fn record_sighting_of_restored_cluster(&mut self, contact: &PeerHandshake) {
         let (siblings, seen_tick) = (&mut self.siblings, self.now_tick);
         siblings.dialled.retain(|(_, id), sighting| {
             (*id, sighting.socket) != (contact.id, contact.socket) || {
@@ -234,11 +235,13 @@ impl Membership {
                 contact.dialled_address.is_none() && contact.handshake.cluster_id() == Some(sighting.cluster)
             }
         });
-        let Some(cluster) = self.admission.other_restored_cluster(contact) else { return };
+        let Some(cluster) = self.admission.peer_cluster_id_if_restored_separately(contact) else { return };
         match contact.dialled_address.clone() {
             Some(address) if siblings.dialled.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
-                let (is_sibling, restored_info) =
-                    (self.admission.is_sibling(contact), contact.hello().restored_info());
+                let (is_sibling, restored_info) = (
+                    self.admission.is_restored_from_same_parent_cluster(contact),
+                    contact.hello().restored_info(),
+                );
                 let has_dialled_us = siblings.callers.contains_key(&cluster);
                 let sighting = SiblingClusterSighting {
                     cluster,
@@ -287,7 +290,8 @@ impl Membership {
         let (AddressProbeResult::Node { cluster_id, .. }, true) = (responder, was_asked) else { return };
         // A trial finds the cluster that it was restored from.
         let ours = &self.admission.log.newest;
-        let is_twin = cluster_id.is_some() && ![ours.cluster_id(), ours.parent_id()].contains(cluster_id);
+        let is_twin = cluster_id.is_some()
+            && ![ours.cluster_id(), ours.restored_from_cluster_id()].contains(cluster_id);
         self.on_seed_answered(address);
         if is_twin && self.admission.restore_wait != RestoredNodeWaitReason::Nothing {
             self.siblings.same_id_addresses.insert(address.clone());
@@ -310,32 +314,39 @@ impl Membership {
     /// This command is applied next, to a log that has no write so far.
     pub(super) fn record_if_first_client_write(&mut self, entry: &Entry, map: &StateMachine) {
         if lineage::is_client_write(entry, map.limits()) {
-            self.mark_lineage_written();
+            self.mark_log_written_since_restore();
         }
     }
 
-    fn mark_lineage_written(&mut self) {
+    fn mark_log_written_since_restore(&mut self) {
         self.admission_mut().lineage.iter_mut().for_each(|lineage| lineage.no_writes_through = None);
     }
 
     /// Decides whether this node serves, waits or stops.
-    pub(super) fn resolve_siblings(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
+    pub(super) fn resolve_restored_sibling_conflicts(
+        &mut self,
+        raft: &Raft,
+        host: &mut impl MembershipEffects,
+    ) {
         if raft.configuration().era == 0 || self.fault.is_some() {
             return;
         }
         self.refresh_from_raft(raft, host);
-        let is_changed = |lineage: RestoreLineage| !lineage.matches_configuration(raft.configuration());
+        let is_changed =
+            |lineage: RestoreLineage| !lineage.is_config_unchanged_since_restore(raft.configuration());
         if self.admission.has_no_writes_since_restore() && self.admission.lineage.is_some_and(is_changed) {
-            self.mark_lineage_written();
+            self.mark_log_written_since_restore();
         }
         let own = self.admission.restored_info().map(|account| (account, self.admission.incarnation().id));
-        let (now, SiblingClusters { startup_wait_ticks, dialled, callers, .. }) =
+        let (now, RestoredSiblingClusterTracker { startup_wait_ticks, dialled, callers, .. }) =
             (self.now_tick, &mut self.siblings);
         dialled.retain(|(_, id), sighting| {
-            let defers =
-                |own| judge_sibling(own, *id, sighting, false) == Some(SiblingClusterVerdict::AwaitOperator);
+            let defers = |own| {
+                judge_restored_sibling_cluster(own, *id, sighting, false)
+                    == Some(SiblingClusterVerdict::AwaitOperator)
+            };
             now < sighting.seen_tick + SIBLING_CLUSTER_TTL_TICKS.max(*startup_wait_ticks)
-                || sighting.has_served() && own.is_some_and(defers)
+                || sighting.may_have_acknowledged_writes() && own.is_some_and(defers)
         });
         callers.retain(|_, (_, last)| now < *last + SIBLING_CLUSTER_TTL_TICKS);
         // A grown cluster dials only so that a late sibling learns that it is listed.
@@ -345,7 +356,10 @@ impl Membership {
         }
         self.update_restore_wait();
         // An entry that is not applied yet may be a write.
-        let applied = self.commit_marks.applied_index().filter(|applied| *applied == raft.last_index());
+        let applied = self
+            .commit_marks
+            .last_index_applied_in_own_term()
+            .filter(|applied| *applied == raft.last_index());
         match self.most_severe_sibling_verdict().filter(|_| applied.is_some()) {
             Some((
                 verdict @ (SiblingClusterVerdict::FenceWithNewerSource
@@ -381,7 +395,12 @@ impl Membership {
         let (own, siblings) = ((account, self.admission.incarnation().id), &self.siblings);
         let verdicts = siblings.dialled.iter().filter_map(|((address, id), sighting)| {
             let is_mutual = siblings.callers.contains_key(&sighting.cluster);
-            Some((judge_sibling(own, *id, sighting, is_mutual)?, Reverse(id), address, sighting.cluster))
+            Some((
+                judge_restored_sibling_cluster(own, *id, sighting, is_mutual)?,
+                Reverse(id),
+                address,
+                sighting.cluster,
+            ))
         });
         let (verdict, Reverse(id), address, cluster) = verdicts.max()?;
         Some((verdict, format!("node {id} at {address} was restored too, as cluster {cluster}")))
@@ -389,7 +408,7 @@ impl Membership {
 
     /// Whether a restored node has begun to call, and may be a sibling with a newer source that this node is about to dial.
     fn has_new_inbound_restored_peer(&self) -> bool {
-        let SiblingClusters { callers, dialled, .. } = &self.siblings;
+        let RestoredSiblingClusterTracker { callers, dialled, .. } = &self.siblings;
         let is_new = |(cluster, (first, _)): (&ClusterUuid, &(u64, u64))| {
             self.now_tick < first + DIAL_BACK_TIMEOUT_TICKS
                 && dialled.values().all(|sighting| sighting.cluster != *cluster)
@@ -398,7 +417,7 @@ impl Membership {
     }
 
     /// Whether a change of members must wait: it would make this node outrank a sibling that should go on.
-    pub(super) fn awaits_siblings(&self) -> bool {
+    pub(super) fn must_delay_member_change_for_siblings(&self) -> bool {
         self.siblings.waits_for.is_some() || self.has_new_inbound_restored_peer()
     }
 
@@ -507,7 +526,7 @@ impl Membership {
         if self.now_tick < self.siblings.next_store_tick {
             return false;
         }
-        let stored = host.store_state_file(StateFile::Lineage(lineage));
+        let stored = host.store_state_file(StateFileContent::Lineage(lineage));
         match &stored {
             Ok(()) => self.admission_mut().lineage = Some(lineage),
             Err(StateFileError::NoSpace) => {
@@ -519,7 +538,7 @@ impl Membership {
     }
 
     /// Whether the quarantined files are a restored copy that has given way, and this node's cluster has all that it had.
-    pub(super) fn quarantined_copy_is_covered(&self) -> bool {
+    pub(super) fn cluster_has_all_quarantined_entries(&self) -> bool {
         let copy = self.quarantine.and_then(|quarantine| quarantine.lineage).filter(|copy| copy.has_yielded);
         self.admission.lineage.zip(copy).is_some_and(|(ours, copy)| ours.includes_entries_of(&copy))
     }

@@ -15,9 +15,9 @@ use crate::kv::Limits;
 use crate::node::log::evicted::EvictedLogReader;
 use crate::raft::Version;
 use crate::raft::entry::no_op_payload;
-use crate::raft::membership::configuration::{Configuration, LOST_DISK, Member, Role};
-use crate::raft::{Greeting, Incarnation, Message, MessageBody, PersistedRaftState, RaftConfig, Start};
-use crate::wire::handshake::{Handshake, NodeProcessInfo, PeerNote};
+use crate::raft::membership::configuration::{Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, Member, Role};
+use crate::raft::{Greeting, Incarnation, Message, MessageBody, NodeRunId, PersistedRaftState, RaftConfig};
+use crate::wire::handshake::{Handshake, NodeRunIdAndAddress, PeerNote};
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
 mod addresses;
@@ -57,9 +57,9 @@ fn configuration_with_disks(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Confi
     let members = voters.iter().map(member).collect();
     Configuration {
         cluster_version: Version::V2,
-        origin: cluster.origin(None),
+        origin: cluster.concat_with_parent_id(None),
         members,
-        ..Configuration::first(&[].into())
+        ..Configuration::from_bootstrap_voters(&[].into())
     }
 }
 
@@ -103,7 +103,7 @@ impl NodeSetup {
             peers: BTreeMap::new(),
             joins: false,
             bootstrap_hash_byte: 0,
-            committed: Configuration::first(&[].into()),
+            committed: Configuration::from_bootstrap_voters(&[].into()),
             snapshot: Position::new(5, 1),
             uncommitted: None,
             no_ops: 0,
@@ -120,7 +120,10 @@ impl NodeSetup {
 
     /// A node with the bootstrap entry of nodes 1 to 3 and itself.
     pub(in crate::node) fn at_version_1(id: u64) -> Self {
-        Self { committed: Configuration::first(&[1, 2, 3, id].map(NodeId).into()), ..Self::empty(id) }
+        Self {
+            committed: Configuration::from_bootstrap_voters(&[1, 2, 3, id].map(NodeId).into()),
+            ..Self::empty(id)
+        }
     }
 
     /// A node whose snapshot has this configuration.
@@ -188,10 +191,10 @@ impl NodeSetup {
             bootstrap: [self.bootstrap_hash_byte; 32],
             settings_text: format!("terms {}", self.bootstrap_hash_byte),
         };
-        let process = NodeProcessInfo { id: self.process, address: self.address.clone() };
+        let process = NodeRunIdAndAddress { id: self.process, address: self.address.clone() };
         let join = (1..=3).filter(|_| self.joins).map(address).collect();
         let settings = MembershipSettings {
-            local: LocalNodeFacts { hello, process, peers: self.peers.clone(), join },
+            local: LocalNodeHandshakeConstants { hello, process, peers: self.peers.clone(), join },
             listen: self.listen,
             dir: "/data".into(),
             wanted_role: WantedRole::Vote { replacing: None },
@@ -239,7 +242,7 @@ impl NodeSetup {
         let config = RaftConfig {
             id: NodeId(self.id),
             disk: self.disk,
-            start: Start::default(),
+            start: NodeRunId::default(),
             max_protocol: self.max_protocol,
             addresses: self.peers.clone(),
             ..crate::node::tests::raft_config(self.id, None)
@@ -266,7 +269,7 @@ impl NodeSetup {
 /// The effects that a node has requested from its host.
 #[derive(Default)]
 struct RecordingHost {
-    files: Vec<StateFile>,
+    files: Vec<StateFileContent>,
     /// Why no file is written.
     store_error: Option<StateFileError>,
     notes: Vec<(NodeId, PeerNote)>,
@@ -276,7 +279,7 @@ struct RecordingHost {
 }
 
 impl MembershipEffects for RecordingHost {
-    fn send_note(&mut self, to: NodeId, note: PeerNote) {
+    fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote) {
         self.notes.push((to, note));
     }
 
@@ -288,7 +291,7 @@ impl MembershipEffects for RecordingHost {
         self.probes.push(address);
     }
 
-    fn store_state_file(&mut self, file: StateFile) -> Result<(), StateFileError> {
+    fn store_state_file(&mut self, file: StateFileContent) -> Result<(), StateFileError> {
         self.store_error.clone().map_or(Ok(()), Err)?;
         self.files.push(file);
         Ok(())
@@ -298,7 +301,7 @@ impl MembershipEffects for RecordingHost {
         self.has_deleted_quarantine = true;
     }
 
-    fn publish_admission(&mut self, _admission: &Arc<PeerAdmission>) {}
+    fn publish_handshake_admission_state(&mut self, _admission: &Arc<PeerAdmission>) {}
     fn reconnect_peers(&mut self) {}
     fn send_to_leader(&mut self, _question: RequestToLeader) {}
 }
@@ -321,7 +324,7 @@ impl TestNode {
         let id = handshake.hello.node;
         let from =
             handshake.extension.as_ref().map_or(address(id.0), |extension| extension.process.address.clone());
-        self.admission().new_contact(id, from.socket().unwrap(), None, handshake)
+        self.admission().wrap_peer_handshake(id, from.socket().unwrap(), None, handshake)
     }
 
     fn deliver_event(&mut self, event: PeerEvent) {
@@ -380,7 +383,7 @@ impl TestNode {
     /// Before this, Raft hears nothing on a new connection.
     fn receive_greeting(&mut self, peer: u64) {
         let greeting =
-            Greeting { to: Start::default(), last: Position::ZERO, voters: Vec::new(), known: None };
+            Greeting { to: NodeRunId::default(), last: Position::ZERO, voters: Vec::new(), known: None };
         self.raft.step(
             incarnation(peer),
             Message { term: Term(1), body: MessageBody::Greeting(Box::new(greeting)) },
@@ -404,8 +407,8 @@ impl TestNode {
     /// Whether it has written `FENCED`. Then it stops, too.
     #[track_caller]
     fn is_fenced(&self) -> bool {
-        let is_fenced = self.host.files.iter().any(|file| matches!(file, StateFile::Fenced(_)));
-        assert_eq!(self.membership.fault().is_some(), is_fenced, "{:?}", self.membership.fault());
+        let is_fenced = self.host.files.iter().any(|file| matches!(file, StateFileContent::Fenced(_)));
+        assert_eq!(self.membership.stop_reason().is_some(), is_fenced, "{:?}", self.membership.stop_reason());
         is_fenced
     }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 pub use self::changes::{ClusterChanges, ClusterView};
-use super::io::local::LocalClients;
+use super::io::local::InProcessClientGateway;
 use super::shared::SharedNodeState;
 use super::stop::StopReason;
 use crate::clerk::Clerk;
@@ -41,7 +41,7 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 #[derive(Clone, Debug)]
 pub struct Monitor {
     pub(super) clerk: Clerk,
-    pub(super) clients: LocalClients,
+    pub(super) clients: InProcessClientGateway,
     pub(crate) shared: Arc<SharedNodeState>,
     pub(super) stopped: watch::Receiver<bool>,
     pub(super) views: watch::Receiver<ClusterView>,

@@ -96,7 +96,7 @@ impl Replica {
     ) -> Result<(), StopReason> {
         let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
         self.write_latencies.on_committed(last, now);
-        if !self.map.has_tables() && self.backlog.is_empty() && !self.is_tree_full() {
+        if !self.map.has_tables() && self.backlog.is_empty() && !self.is_memtable_full() {
             return self.apply_in_place(now, &committed, host);
         }
         self.backlog.entries.extend(committed);
@@ -129,7 +129,7 @@ impl Replica {
         {
             // Under load a batch is out at all other times.
             self.maybe_snapshot(host);
-            if self.is_tree_full() {
+            if self.is_memtable_full() {
                 sometimes!("entries waited for a table to be written");
                 break;
             }
@@ -142,15 +142,15 @@ impl Replica {
     }
 
     /// Whether committed entries wait for another try of a read, or of writing a table.
-    pub(super) fn has_failed_to_apply(&self) -> bool {
+    pub(super) fn is_apply_awaiting_io_retry(&self) -> bool {
         self.backlog.retry_ticks > 0
             || self.apply_waits_for_space()
-            || !self.snapshot.has_no_retry_pending() && self.is_tree_full()
+            || !self.snapshot.has_no_retry_pending() && self.is_memtable_full()
     }
 
     /// Whether committed entries wait for disk space.
     pub(super) fn apply_waits_for_space(&self) -> bool {
-        !self.backlog.entries.is_empty() && self.is_disk_full() && self.is_tree_full()
+        !self.backlog.entries.is_empty() && self.is_disk_full() && self.is_memtable_full()
     }
 
     /// Applies the first entries of the backlog, or gives them to a job. Raft's own entries end a batch, and read no table.
@@ -163,14 +163,17 @@ impl Replica {
             let next = self.backlog.entries.pop_front();
             return self.apply_in_place(now, next.as_slice(), host);
         }
-        let tree_bytes_max = self.tree_bytes_max();
+        let tree_bytes_max = self.memtable_bytes_max();
         match apply_to_clone(self.map.clone(), commands.clone(), tree_bytes_max) {
             Ok(applied) => self.adopt_applied_batch(now, applied, host),
             Err(ApplyBatchError::Entry(fault)) => return Err(fault),
             Err(ApplyBatchError::Table(_)) => {
-                sometimes!("a batch of entries went to a job");
-                let (map, entries, keys_max) =
-                    (self.map.blocking_clone(), commands.cloned().collect(), self.tables.sizes.batch_keys);
+                sometimes!("a batch of entries was applied by a background job");
+                let (map, entries, keys_max) = (
+                    self.map.clone_allowing_blocking_reads(),
+                    commands.cloned().collect(),
+                    self.tables.sizes.batch_keys,
+                );
                 host.start_job(BackgroundJob::Tables(TableJob::Apply(
                     ApplyBatch { map, entries, tree_bytes_max, keys_max }.into(),
                 )));
@@ -198,7 +201,7 @@ impl Replica {
             Err(ApplyBatchError::Table(error)) => {
                 self.backlog.retry_ticks = APPLY_READ_RETRY_TICKS;
                 if let Some(damage) = TableDamage::from_read_error(&error) {
-                    sometimes!("a batch of entries met damage");
+                    sometimes!("applying a batch of entries hit a damaged table");
                     self.on_needed_block_damaged(damage, host);
                     return self.check_fault();
                 }
@@ -213,15 +216,15 @@ impl Replica {
     fn adopt_applied_batch(&mut self, now: Duration, applied: AppliedBatch, host: &mut impl ReplicaHost) {
         let entries: Vec<Entry> = self.backlog.entries.drain(..applied.entries).collect();
         entries.iter().for_each(|entry| {
-            self.membership.before_applying_command(entry, &self.map, &mut self.raft, host)
+            self.membership.learn_cluster_id_from_command(entry, &self.map, &mut self.raft, host)
         });
         self.withdraw_lent_map(host);
-        let before = self.map.advance_to(applied.map);
+        let before = self.map.replace_with_later_clone(applied.map);
         applied
             .changes
             .changes_after(0)
             .for_each(|(index, key, effect)| self.watches.on_key_changed(index, key, effect));
-        self.count_span_transactions(applied.span_transactions);
+        self.count_multi_write_entry_transactions(applied.span_transactions);
         self.lend_map(host);
         let (mut unsent, Self { watches, pending, write_latencies, .. }) =
             (UnsentResponses::new(host), self as &mut Self);
@@ -252,11 +255,11 @@ impl Replica {
 
     fn after_apply(&mut self, entries: &[Entry], host: &mut impl ReplicaHost) {
         let Some(last) = entries.last() else { return };
-        self.raft.applied(last.position.index);
+        self.raft.on_applied(last.position.index);
         self.quota_accounting.release_through(last.position.index);
         self.throttle_snapshot_writing(host);
         self.throttle_merges(entries, host);
-        self.membership.on_entry_applied(last, self.soft_state.term);
+        self.membership.advance_commit_mark(last, self.soft_state.term);
     }
 
     fn apply_entry(
@@ -277,14 +280,14 @@ impl Replica {
             }
             EntryKind::Bootstrap | EntryKind::Configuration => self.map.skip_entry(position),
             EntryKind::Command | EntryKind::Span => {
-                self.membership.before_applying_command(entry, &self.map, &mut self.raft, host);
+                self.membership.learn_cluster_id_from_command(entry, &self.map, &mut self.raft, host);
                 let Self { map, watches, pending, write_latencies, .. } = self;
                 match apply_commands(
                     map,
                     entry,
                     &mut WriteResultDispatcher { now, watches, pending, write_latencies, unsent, host },
                 ) {
-                    Ok(transactions) => self.count_span_transactions(transactions),
+                    Ok(transactions) => self.count_multi_write_entry_transactions(transactions),
                     Err(ApplyBatchError::Entry(fault)) => return Err(fault),
                     Err(ApplyBatchError::Table(error)) => return Err(storage_stop_reason(&error)),
                 }
@@ -293,7 +296,7 @@ impl Replica {
         Ok(())
     }
 
-    fn count_span_transactions(&mut self, transactions: usize) {
+    fn count_multi_write_entry_transactions(&mut self, transactions: usize) {
         if transactions > 0 {
             sometimes!("a transaction was applied from a span");
             self.counters.span_transactions += transactions as u64;

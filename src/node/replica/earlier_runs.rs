@@ -44,7 +44,7 @@ impl Replica {
     }
 
     /// Refuses all writes until the cleanup has ended: it takes every session and every leased key for an earlier run's.
-    pub(super) fn check_cleanup_finished(&self) -> Result<(), Refusal> {
+    pub(super) fn check_startup_cleanup_finished(&self) -> Result<(), Refusal> {
         match self.cleanup {
             None => Ok(()),
             Some(_) if self.is_disk_full() => Err(Refusal::NoSpace),
@@ -70,15 +70,15 @@ impl Replica {
             self.cleanup = None;
             return true;
         }
-        let is_stalled =
-            !has_proposed && (self.raft.has_room() || now >= since + CLEANUP_SNAPSHOT_WAIT_TIMEOUT);
+        let is_stalled = !has_proposed
+            && (self.raft.has_room_for_entries() || now >= since + CLEANUP_SNAPSHOT_WAIT_TIMEOUT);
         self.cleanup = Some(StartupCleanup { started_at: Some((since, at)), is_stalled });
         has_proposed || is_stalled && !was_stalled
     }
 
     fn propose_startup_removals(&mut self, at: LogTime) -> Result<(), Refusal> {
         let map = self.map.clone();
-        let mut propose = |request| match self.raft.no_space() {
+        let mut propose = |request| match self.raft.is_disk_full() {
             true => Err(Refusal::NoSpace),
             false => self.append_proposal(Proposal { at, request }),
         };

@@ -79,7 +79,7 @@ impl LogClock {
     }
 
     /// Shortens the pause by the ticks that the host has slept through.
-    pub(super) fn skip_ticks(&mut self, now: Duration) {
+    pub(super) fn deduct_slept_ticks_from_entry_timer(&mut self, now: Duration) {
         self.ticks_until_entry = self
             .ticks_until_entry
             .saturating_sub(duration_to_ticks(now.saturating_sub(self.last_reading)).saturating_sub(1));
@@ -90,7 +90,7 @@ impl LogClock {
         let slept = now.saturating_sub(self.last_reading);
         if slept > LOG_CLOCK_STEP_MAX
             && self
-                .time_until_next_entry(map)
+                .time_until_next_time_entry(map)
                 .is_some_and(|due| slept <= due.saturating_add(LOG_CLOCK_STEP_MAX))
         {
             (self.elapsed, self.last_reading) = (self.elapsed + slept, now);
@@ -99,7 +99,7 @@ impl LogClock {
     }
 
     /// The log time at which an entry is due that only advances it.
-    fn next_entry_time(&self, map: &StateMachine) -> Option<LogTime> {
+    fn next_time_entry_log_time(&self, map: &StateMachine) -> Option<LogTime> {
         let (key_expiry, logged) = (map.next_key_expiry(), map.log_time().0);
         let unwritten =
             logged.saturating_sub(self.base.0).clamp(UNLOGGED_TIME_MS_AT_TERM_START, UNLOGGED_TIME_MS_MAX);
@@ -111,8 +111,9 @@ impl LogClock {
     }
 
     /// The time from the latest reading until such an entry is due.
-    pub(super) fn time_until_next_entry(&self, map: &StateMachine) -> Option<Duration> {
-        self.next_entry_time(map).map(|due| Duration::from_millis(due.0.saturating_sub(self.latest.0)))
+    pub(super) fn time_until_next_time_entry(&self, map: &StateMachine) -> Option<Duration> {
+        self.next_time_entry_log_time(map)
+            .map(|due| Duration::from_millis(due.0.saturating_sub(self.latest.0)))
     }
 
     pub(super) fn tick(&mut self) {
@@ -122,7 +123,7 @@ impl LogClock {
     /// Whether the leader should propose an entry now, because log time stands still without writes. If so, a pause begins.
     pub(super) fn poll_time_entry(&mut self, now: Duration, map: &StateMachine) -> bool {
         let (now, key_expiry, due) =
-            (self.log_time_at(now), map.next_key_expiry(), self.next_entry_time(map));
+            (self.log_time_at(now), map.next_key_expiry(), self.next_time_entry_log_time(map));
         if key_expiry.is_some() {
             self.ticks_until_entry = self.ticks_until_entry.min(TTL_TIME_ENTRY_INTERVAL_TICKS);
         }

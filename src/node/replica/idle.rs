@@ -14,8 +14,8 @@ pub const IDLE_SLEEP_TICKS_MAX: u32 = 300;
 impl Replica {
     /// The number of ticks until one does something, at least 1. `u32::MAX`: none will before the next input.
     pub fn ticks_until_next_action(&self) -> u32 {
-        let is_quiet = self.held_counts().pending_requests == 0
-            && self.turns.count() == 0
+        let is_quiet = self.held_request_and_snapshot_counts().pending_requests == 0
+            && self.turns.turn_and_held_write_count() == 0
             && self.backlog.is_empty()
             && self.shutdown.is_none()
             && self.cleanup.is_none()

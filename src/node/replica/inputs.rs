@@ -11,7 +11,7 @@ use crate::node::host::{BackgroundJob, LatencyKind, LogSyncReport, ReplicaHost, 
 use crate::node::log::evicted::UnreadableEntry;
 use crate::node::membership::PeerEvent;
 use crate::node::stop::{StopReason, chain};
-use crate::raft::ReadError;
+use crate::raft::EvictedEntriesReadError;
 use crate::wire::client::{Refusal, Response};
 use crate::wire::handshake::PeerNote;
 
@@ -32,20 +32,20 @@ impl Replica {
             ReplicaInput::ProbeFinished(address, responder) => {
                 self.membership.on_probe_finished(address, responder, host);
                 self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
-                host.publish_view(self.cluster_view());
+                host.publish_cluster_view(self.cluster_view());
             }
             ReplicaInput::Client { client, owner, request } => {
                 self.handle_client_request(now, client, owner, request, host)
             }
             ReplicaInput::Durable(durable) => {
                 host.record_latency(LatencyKind::Sync, durable.sync_duration);
-                if durable.through.is_none() && self.raft.no_space() {
+                if durable.through.is_none() && self.raft.is_disk_full() {
                     self.abort_compaction(Refusal::NoSpace, host);
                 }
-                let base = self.tables.recorded_table_index();
+                let base = self.tables.recorded_snapshot_index_if_in_tables();
                 self.on_durable(now, durable);
                 // Before a received snapshot is acknowledged: the leader may send the next one at once.
-                if base != self.tables.recorded_table_index() {
+                if base != self.tables.recorded_snapshot_index_if_in_tables() {
                     self.send_table_report_if_changed(host);
                 }
             }
@@ -53,7 +53,7 @@ impl Replica {
                 self.queue_compaction_request(requester, condition, host)
             }
             ReplicaInput::Reclaimed { outcome, no_space, disk } => {
-                if no_space != self.raft.no_space() {
+                if no_space != self.raft.is_disk_full() {
                     self.step(now, ReplicaInput::NoSpace(no_space), host);
                 }
                 self.on_log_space_reclaimed(outcome, &disk, host);
@@ -73,7 +73,7 @@ impl Replica {
             }
             ReplicaInput::Tables(event) => self.on_table_event(now, event, host),
             ReplicaInput::NoSpace(no_space) => {
-                self.raft.set_no_space(no_space);
+                self.raft.set_disk_full(no_space);
                 self.drop_trailing_log_if_disk_full();
             }
             ReplicaInput::Failed(fault) => self.fault = Some(fault),
@@ -91,7 +91,7 @@ impl Replica {
                 {
                     host.reply(client, Response { id, body: Err(Refusal::Stopping) });
                 }
-                self.refuse_turns(&Refusal::Stopping, host);
+                self.refuse_transaction_turn_waiters(&Refusal::Stopping, host);
                 self.cold_reads.refuse_all(&Refusal::Stopping, host);
                 self.pending.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
                 self.watches.refuse_all(self.map.applied().index.0, &Refusal::Stopping, host);
@@ -128,10 +128,10 @@ impl Replica {
         self.raft.set_preallocated_bytes(durable.log_capacity_bytes, durable.expects_spare);
         if let Some(segment) = durable.sealed {
             // Must follow `on_durable`: the core treats only durable entries as sealed.
-            self.raft.sealed(segment.last());
+            self.raft.mark_evictable_through(segment.last());
             self.evicted.add_segment(segment);
         }
-        self.evicted.drop_segments_through(self.raft.forget_evicted());
+        self.evicted.drop_segments_through(self.raft.release_unneeded_evicted_entries());
     }
 
     pub(super) fn record_disk_usage(&mut self, durable: &LogSyncReport) {
@@ -142,7 +142,11 @@ impl Replica {
         self.disk.free_bytes = durable.free_bytes;
     }
 
-    fn on_evicted_read(&mut self, entries: Result<Vec<Entry>, ReadError>, host: &mut impl ReplicaHost) {
+    fn on_evicted_read(
+        &mut self,
+        entries: Result<Vec<Entry>, EvictedEntriesReadError>,
+        host: &mut impl ReplicaHost,
+    ) {
         match self.evicted.on_read_finished(entries) {
             Ok(()) => {}
             Err(UnreadableEntry { from, error }) if from <= self.raft.snapshot_index() => {
@@ -155,7 +159,7 @@ impl Replica {
             }
         }
         self.raft.on_evicted_read();
-        self.membership.answer_commit_mark_comparisons(&self.raft, &mut self.evicted, host);
+        self.membership.answer_commit_mark_confirm_requests(&self.raft, &mut self.evicted, host);
         self.evicted
             .take_next_read()
             .into_iter()
@@ -176,7 +180,7 @@ impl Replica {
         self.membership.tick(&mut self.raft, host);
         self.propose_cluster_id();
         self.update_quota();
-        self.transfer_leadership_if_no_lead(now);
+        self.transfer_leadership_if_set_not_to_lead(now);
         self.accumulate_merge_wait(now);
         self.transfer_leadership_if_damaged();
         self.serve_repair_requests(host);
@@ -194,6 +198,6 @@ impl Replica {
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
         self.update_private_log_time(now, host);
         self.maybe_propose_time_entry(now);
-        self.advance_turns(now, host);
+        self.advance_transaction_turns(now, host);
     }
 }

@@ -35,7 +35,7 @@ impl Replica {
     pub(super) fn transfer_leadership_if_stopping(&mut self, now: Duration) {
         let Some(leaving @ ShutdownTimers { transfer_ticks: None, .. }) = self.shutdown else { return };
         if !self.awaits_membership_change(leaving) {
-            self.write_log_time(now);
+            self.propose_log_time_before_stepping_down(now);
             let ticks = if self.raft.transfer_leadership() { SHUTDOWN_LEADER_TRANSFER_TICKS } else { 0 };
             self.shutdown = Some(ShutdownTimers { transfer_ticks: Some(ticks), ..leaving });
         }

@@ -1,6 +1,6 @@
 //! Serves requests for the member list and each member's health, as this node knows them.
 //!
-//! A follower answers at once. A leader first counts its voters ([`Raft::check_voters`](crate::raft::Raft::check_voters)).
+//! A follower answers at once. A leader first counts its voters ([`Raft::start_voter_liveness_check`](crate::raft::Raft::start_voter_liveness_check)).
 //! A request never joins a check that began before it arrived, and at most one check begins in a tick, so the
 //! heartbeats do not grow with the number of clients.
 
@@ -11,8 +11,8 @@ use raftmap_storage::types::{Index, NodeId};
 
 use super::{Replica, ReplicaHost, Requester};
 use crate::node::monitor::ClusterView;
-use crate::raft::membership::configuration::{ANY_DISK, Configuration, Member, Role};
-use crate::raft::{FaultTolerance, Incarnation, RoleKind, Status, VoterCheck};
+use crate::raft::membership::configuration::{Configuration, Member, Role, WILDCARD_DISK_ID};
+use crate::raft::{FaultToleranceCheckResult, Incarnation, RoleKind, Status, VoterLivenessCheck};
 use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
 
@@ -22,9 +22,9 @@ pub(super) struct MemberListRequests {
     /// Requests that arrived since the latest check began.
     queued: Vec<Requester>,
     /// Running checks, oldest first, each with the requests that it answers.
-    running: VecDeque<(VoterCheck, Vec<Requester>)>,
+    running: VecDeque<(VoterLivenessCheck, Vec<Requester>)>,
     /// The check that began last, running or not.
-    latest_check: Option<VoterCheck>,
+    latest_check: Option<VoterLivenessCheck>,
 }
 
 impl MemberListRequests {
@@ -63,7 +63,7 @@ impl Replica {
             && !requests.latest_check.is_some_and(|check| self.raft.is_check_from_this_tick(&check))
         {
             let requesters = std::mem::take(&mut requests.queued);
-            requests.latest_check = self.raft.check_voters();
+            requests.latest_check = self.raft.start_voter_liveness_check();
             match requests.latest_check {
                 Some(check) => requests.running.push_back((check, requesters)),
                 None => self.reply_members(&requesters, None, host),
@@ -72,9 +72,9 @@ impl Replica {
         // A later check requires at least as much as an earlier one, so none ends before the oldest.
         while let Some((check, _)) = self.member_requests.running.front() {
             let tolerates = match self.raft.tolerance_without(check, &self.damaged_members()) {
-                FaultTolerance::Pending => return,
-                FaultTolerance::Voters(voters) => u32::try_from(voters).ok(),
-                FaultTolerance::NotLeader => None,
+                FaultToleranceCheckResult::Pending => return,
+                FaultToleranceCheckResult::Voters(voters) => u32::try_from(voters).ok(),
+                FaultToleranceCheckResult::NotLeader => None,
             };
             let Some((_, requesters)) = self.member_requests.running.pop_front() else { return };
             self.reply_members(&requesters, tolerates, host);
@@ -85,8 +85,11 @@ impl Replica {
         // Until the leader has committed the end of joint consensus, the next leader may still need the old voters.
         let knows_commit =
             self.soft_state.role == RoleKind::Leader && self.map.applied().term == self.soft_state.term;
-        let in_force =
-            if knows_commit { self.raft.settled_configuration() } else { self.raft.configuration() };
+        let in_force = if knows_commit {
+            self.raft.newest_irrevocable_configuration()
+        } else {
+            self.raft.configuration()
+        };
         let members = self.member_list(tolerates, in_force);
         for &Requester { client, id } in requesters {
             host.reply(client, Response { id, body: Ok(ResponseBody::Members(Box::new(members.clone()))) });
@@ -122,19 +125,19 @@ impl Replica {
         Members {
             node: status.id.0,
             leader: status.leader.map(|leader| leader.0),
-            level: configuration.cluster_version.level(),
+            level: configuration.cluster_version.client_visible_version(),
             era: configuration.era,
             origin: configuration.origin,
             index: status.configuration.0,
             tolerates,
-            waits_for: self.raft.waits_for(),
+            waits_for: self.raft.describe_membership_change_wait(),
             members,
         }
     }
 
     /// Where clients are sent for this node, whether or not it is a member.
     fn client_address_of(&self, id: NodeId, member: Option<&Member>) -> Option<Address> {
-        let incarnation = Incarnation { id, disk: member.map_or(ANY_DISK, |member| member.disk) };
+        let incarnation = Incarnation { id, disk: member.map_or(WILDCARD_DISK_ID, |member| member.disk) };
         let configured = self.config.addresses.get(&id).copied().map(Address::from);
         let listed = member.and_then(|member| member.address.as_ref());
         self.membership.address_for_clients(incarnation, listed, configured.as_ref())
@@ -154,7 +157,7 @@ impl Replica {
         };
         MemberStatus {
             id: id.0,
-            disk: Some(member.disk).filter(|disk| *disk != ANY_DISK),
+            disk: Some(member.disk).filter(|disk| *disk != WILDCARD_DISK_ID),
             role: to_member_role(member.role),
             address: self.client_address_of(id, Some(member)),
             heard_ms,

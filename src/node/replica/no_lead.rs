@@ -56,7 +56,7 @@ impl Replica {
         }
     }
 
-    pub(super) fn transfer_leadership_if_no_lead(&mut self, now: Duration) {
+    pub(super) fn transfer_leadership_if_set_not_to_lead(&mut self, now: Duration) {
         if self.soft_state.role != RoleKind::Leader {
             self.no_lead.followed_at = now;
         }
@@ -79,8 +79,8 @@ impl Replica {
         };
         let able: Vec<NodeId> = status.peers.iter().filter(is_able).map(|peer| peer.id).collect();
         if let Some(to) = self.no_lead.choose_successor(now, &able) {
-            sometimes!("a voter that keeps no leadership began a transfer");
-            self.write_log_time(now);
+            sometimes!("a no-lead voter began a leadership transfer");
+            self.propose_log_time_before_stepping_down(now);
             let _under_way =
                 self.membership.handle_admin_request(&AdminRequest::Lead(Some(to)), &mut self.raft);
         }

@@ -133,7 +133,7 @@ impl PendingRequests {
 
     /// Attaches a retry to the entry of a pending write. `false`: no such write is pending.
     pub fn attach_retry(&mut self, write: &WriteId, requester: Requester) -> bool {
-        let place = self.index_by_write_id.get(write).map(|index| self.writes_before(*index));
+        let place = self.index_by_write_id.get(write).map(|index| self.write_count_before_index(*index));
         let Some(waiter) = place.and_then(|place| self.writes.get_mut(place)) else { return false };
         waiter.retries.push(requester);
         self.retry_count += 1;
@@ -141,7 +141,7 @@ impl PendingRequests {
     }
 
     /// How many writes wait for entries before `index`.
-    fn writes_before(&self, index: Index) -> usize {
+    fn write_count_before_index(&self, index: Index) -> usize {
         self.writes.partition_point(|waiter| waiter.position.index < index)
     }
 
@@ -178,13 +178,13 @@ impl PendingRequests {
 
     /// Entries from `from` on were replaced.
     pub fn fail_writes_from(&mut self, from: Index, host: &mut impl ReplicaHost) {
-        let lost = self.writes.split_off(self.writes_before(from));
+        let lost = self.writes.split_off(self.write_count_before_index(from));
         self.refuse_writes(lost, &Refusal::Lost, host);
     }
 
     /// A snapshot replaced all entries up to `through`: their outcome is unknown.
     pub fn fail_writes_through(&mut self, through: Index, host: &mut impl ReplicaHost) {
-        let kept = self.writes.split_off(self.writes_before(through.next()));
+        let kept = self.writes.split_off(self.write_count_before_index(through.next()));
         let lost = std::mem::replace(&mut self.writes, kept);
         self.refuse_writes(lost, &Refusal::Lost, host);
     }
@@ -271,7 +271,7 @@ impl PendingRequests {
     }
 
     /// Holds a read that the block cache could not serve, until there is an idle reader.
-    pub fn queue_cold_read(&mut self, read: ReadWaiter) {
+    pub fn queue_read_for_idle_disk_reader(&mut self, read: ReadWaiter) {
         self.count_read(&read);
         self.cold_reads.push_back(read);
     }

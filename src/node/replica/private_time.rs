@@ -91,7 +91,7 @@ impl PrivateMapClocks {
 impl Replica {
     /// How long this node may sleep before a TTL or a session needs a tick. `None`: neither ever does.
     pub(in crate::node) fn time_until_expiry_check(&self) -> Option<Duration> {
-        let sleep = self.expiry.time_until_next_entry(&self.map)?;
+        let sleep = self.expiry.time_until_next_time_entry(&self.map)?;
         Some(match &self.private_time {
             Some(PrivateMapClocks { wall_clock: None, .. }) => sleep,
             Some(PrivateMapClocks { wall_clock: Some(_), .. }) => sleep.min(WALL_CLOCK_TTL_SLEEP_MAX),
@@ -107,7 +107,7 @@ impl Replica {
         if self.soft_state.role != RoleKind::Leader || self.map.applied().term != self.soft_state.term {
             return;
         }
-        self.expiry.skip_ticks(now);
+        self.expiry.deduct_slept_ticks_from_entry_timer(now);
         let wall = time.wall_clock.as_mut().and_then(|clock| Some((clock, host.wall_clock_ms()?)));
         let Some((clock, wall_ms)) = wall else { return self.expiry.count_time_asleep(now, &self.map) };
         self.expiry.restart_at(now, clock.read_log_time(wall_ms, self.expiry.latest(), self.soft_state.term));
@@ -121,7 +121,7 @@ impl Replica {
     }
 
     /// Keeps the sessions of a private map from expiring by an entry that is stamped `now`, in steps of half their TTL.
-    pub(super) fn renew_sessions(&mut self, now: Duration) -> Result<(), Refusal> {
+    pub(super) fn renew_private_map_sessions(&mut self, now: Duration) -> Result<(), Refusal> {
         let step = self.map.limits().session_ttl_ms.div_ceil(2);
         while let Some(time) = self.private_time.as_mut().filter(|_| self.cleanup.is_none()) {
             let latest = self.expiry.log_time_at(now);

@@ -52,7 +52,7 @@ impl Replica {
 
     /// Any member that has applied `at_least` serves the read. Otherwise it redirects to the leader, which is faster than waiting
     /// for replication. The leader confirms the read, so a response below `at_least` means a different log.
-    pub(super) fn handle_read_at_index(
+    pub(super) fn handle_read_with_min_applied_index(
         &mut self,
         at_least: Index,
         read: ReadWaiter,
@@ -63,7 +63,7 @@ impl Replica {
         let is_follower = self.soft_state.role == RoleKind::Follower;
         match read.query {
             // Silence from a member that is partitioned, or accepts no entries, would look like "nothing has changed".
-            Query::WatchRequest(_) if !is_led || is_follower && !self.raft.has_room() => {
+            Query::WatchRequest(_) if !is_led || is_follower && !self.raft.has_room_for_entries() => {
                 self.queue_linearizable_read(read, host)
             }
             Query::WatchRequest(watch)
@@ -145,7 +145,7 @@ impl Replica {
             if answered % KEYS_PER_PREFETCH_MAX == 0 && self.pending.ready_read_keys().nth(1).is_some() {
                 self.map.prefetch_keys(self.pending.ready_read_keys());
             }
-            let has_idle_reader = self.has_idle_reader();
+            let has_idle_reader = self.has_idle_disk_reader();
             let Some(read) =
                 (cost < READ_BATCH_COST_MAX).then(|| self.pending.next_ready_read(has_idle_reader)).flatten()
             else {
@@ -156,7 +156,7 @@ impl Replica {
         // Every `advance` ends here. Before the responses, so that a new read snapshot is lent when its client learns of it.
         self.lend_map(host);
         host.reply_all(responses);
-        self.grant_turns(now, host);
+        self.grant_transaction_turns(now, host);
         // Watches have their own budget, so that neither they nor reads starve the other.
         let (mut cost, is_leader) = (0, self.soft_state.role == RoleKind::Leader);
         let source = WatchContext { map: &self.map, is_leader, redirect: self.not_leader_refusal() };
@@ -218,7 +218,8 @@ impl Replica {
             Query::Len => (1, ResponseBody::Len { index, pairs: self.map.len() as u64 }),
             Query::Select(select) => {
                 let selected = self.map.select(select, self.log_time_for_ttls())?;
-                let pages = selected.bytes() * SCAN_PAGE_READ_COST / SCAN_PAGE_BYTES_MAX as usize;
+                let pages =
+                    selected.approximate_bytes_read() * SCAN_PAGE_READ_COST / SCAN_PAGE_BYTES_MAX as usize;
                 (1 + select.pairs_examined() + pages, ResponseBody::Selected { index, selected })
             }
             Query::WatchRequest(watch) => (
@@ -227,7 +228,7 @@ impl Replica {
             ),
             Query::Entry { watch, skip } => (
                 2 * SCAN_PAGE_READ_COST,
-                ResponseBody::WatchResponse(Box::new(self.map.watch_entry_part(
+                ResponseBody::WatchResponse(Box::new(self.map.watch_response_for_partial_entry(
                     self.watches.history(),
                     watch,
                     *skip,

@@ -7,7 +7,7 @@ use raftmap_storage::types::{Batch, Index};
 use super::Replica;
 use crate::node::host::{BackgroundJob, ReplicaHost};
 use crate::node::stop::{StopReason, chain};
-use crate::raft::{Contradiction, Ready, RoleKind, SoftState, StaleDirectoryReport, entry};
+use crate::raft::{LeaderLacksCommittedEntries, Ready, RoleKind, SoftState, StaleDirectoryReport, entry};
 use crate::wire::client::Refusal;
 
 /// Whether everything that was ready is done.
@@ -58,7 +58,7 @@ impl Replica {
                 self.raft.ready(&mut self.evicted).map_err(|error| StopReason::Storage(chain(&error)))?;
             self.handle_ready(now, ready, host)?;
             self.check_fault()?;
-            if self.raft.has_committed() {
+            if self.raft.has_entries_to_apply() {
                 // Under load there may always be more to apply, so snapshots and reads cannot wait until that ends.
                 self.maybe_snapshot(host);
                 self.start_table_maintenance(host);
@@ -73,13 +73,13 @@ impl Replica {
         self.start_table_maintenance(host);
         self.answer_reads(now, host);
         let has_more = has_applied
-            || self.raft.has_committed()
+            || self.raft.has_entries_to_apply()
             || has_cleaned
             || self.has_merged_for_compaction()
             || self.pending.has_ready_reads()
-            || self.pending.has_cold_reads() && self.has_idle_reader()
+            || self.pending.has_cold_reads() && self.has_idle_disk_reader()
             || self.watches.has_woken()
-            || self.has_compaction_to_record();
+            || self.is_compaction_snapshot_unrecorded();
         Ok(if has_more { ReplicaAdvanceOutcome::MoreWork } else { ReplicaAdvanceOutcome::Done })
     }
 
@@ -90,8 +90,8 @@ impl Replica {
         ready: Ready,
         host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
-        self.withdraw_map_if_outdated(host);
-        if let Some(Contradiction { leader, committed, shown }) = ready.contradiction {
+        self.withdraw_lent_map_if_outdated(host);
+        if let Some(LeaderLacksCommittedEntries { leader, committed, shown }) = ready.contradiction {
             let why = format!(
                 "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: some \
                  member was started on the wrong data directory; stop all members, give each the directory that it last used, \
@@ -107,8 +107,9 @@ impl Replica {
                 "the data directory is {why}; start the node again, and it is rebuilt from the other members"
             )));
         }
-        let is_withheld =
-            |to| self.soft_state.role == RoleKind::Leader && self.membership.is_connected_as_replaced(to);
+        let is_withheld = |to| {
+            self.soft_state.role == RoleKind::Leader && self.membership.is_replaced_incarnation_connected(to)
+        };
         ready
             .messages
             .into_iter()
@@ -145,7 +146,7 @@ impl Replica {
         self.check_fault()?;
         if let Some(configuration) = &ready.configuration {
             host.publish_configuration(configuration);
-            host.publish_view(self.cluster_view());
+            host.publish_cluster_view(self.cluster_view());
             // A leader may have moved since it was elected.
             self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
         }
@@ -170,7 +171,7 @@ impl Replica {
     /// do, so that a quorum still responds to the leader if all disks stall at once.
     fn may_sync_inline(&self, batch: &Batch) -> bool {
         let Batch { entries, hard_state: None, truncate: None, snapshot: None } = batch else { return false };
-        let indexes = entries.iter().map(|entry| entry::index_count(&entry.payload) as usize).sum();
+        let indexes = entries.iter().map(|entry| entry::log_indexes_spanned(&entry.payload) as usize).sum();
         let is_small = (1..=INLINE_SYNC_ENTRIES_MAX).contains(&indexes)
             && entries.iter().all(|entry| entry.payload.len() <= INLINE_SYNC_ENTRY_BYTES_MAX);
         is_small && (self.raft.is_follower_spare_for_quorum() || self.is_sole_member())
@@ -189,13 +190,13 @@ impl Replica {
         } else if was_leader {
             // Our entries may still commit under the next leader, so their outcome is unknown.
             self.pending.fail_all(&Refusal::Lost, &self.not_leader_refusal(), host);
-            self.refuse_turns(&self.not_leader_refusal(), host);
+            self.refuse_transaction_turn_waiters(&self.not_leader_refusal(), host);
             self.transfers.drop_streams();
         }
         if state.leader.is_some() {
-            self.offer_received_snapshots();
+            self.offer_received_snapshots_to_raft();
         }
         host.publish_soft_state(state);
-        host.publish_view(self.cluster_view());
+        host.publish_cluster_view(self.cluster_view());
     }
 }

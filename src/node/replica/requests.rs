@@ -6,7 +6,7 @@ use super::pending::{ReadWaiter, WriteOrigin};
 use super::writes::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::{BackgroundJob, ClientId, Replica, ReplicaHost, Requester};
 use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, WriteBatch};
-use crate::raft::membership::request::{AdminError, AdminRequest, Joiner};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest};
 use crate::raft::{RoleKind, Version};
 use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
@@ -27,7 +27,7 @@ impl Replica {
                 .response_ids()
                 .for_each(|id| host.reply(client, Response { id, body: Err(refusal.clone()) }));
         }
-        self.dispatch_unless_held(now, client, owner, request, host);
+        self.dispatch_unless_keys_are_locked(now, client, owner, request, host);
     }
 
     /// Handles a request that no turn holds back.
@@ -69,18 +69,27 @@ impl Replica {
             | RequestBody::ReadAtLeader { query, .. }
                 if query.longest_key_len() > KEY_BYTES_MAX as usize =>
             {
-                let what = format!("{} more than {KEY_BYTES_MAX} bytes", kv::LimitError::KEY_TOO_LONG);
+                let what = format!(
+                    "{} more than {KEY_BYTES_MAX} bytes",
+                    kv::LimitError::KEY_TOO_LONG_MESSAGE_PREFIX
+                );
                 return host.reply(client, Response { id, body: Err(Refusal::TooLarge { what }) });
             }
             RequestBody::Read(query) => return self.handle_linearizable_read(read(query), host),
             RequestBody::ReadAt { at_least, query } => {
-                return self.handle_read_at_index(at_least, read(query), host);
+                return self.handle_read_with_min_applied_index(at_least, read(query), host);
             }
             RequestBody::ReadAtLeader { at_least, query } => {
                 return self.handle_leader_local_read(at_least, read(query), host);
             }
             RequestBody::Turn(request) => {
-                return self.handle_turn_request(now, Requester { client, id }, owner, *request, host);
+                return self.handle_transaction_turn_request(
+                    now,
+                    Requester { client, id },
+                    owner,
+                    *request,
+                    host,
+                );
             }
             RequestBody::Stale(_) if self.pending.is_full_of_reads() => {
                 return host.reply(client, Response { id, body: Err(Refusal::Busy) });
@@ -122,7 +131,11 @@ impl Replica {
                 });
             }
             RequestBody::Digest => {
-                return host.start_job(BackgroundJob::Digest { client, id, image: self.map.image() });
+                return host.start_job(BackgroundJob::Digest {
+                    client,
+                    id,
+                    image: self.map.snapshot_image(),
+                });
             }
             RequestBody::Members => return self.handle_members_request(Requester { client, id }, host),
             RequestBody::NodeInfo => {
@@ -149,7 +162,7 @@ impl Replica {
             }
             RequestBody::AdminRequest(admin_request) => {
                 if matches!(admin_request, AdminRequest::Lead(to) if to != self.soft_state.leader) {
-                    self.write_log_time(now);
+                    self.propose_log_time_before_stepping_down(now);
                 }
                 let body = self.handle_admin_request(&admin_request, host);
                 return host.reply(client, Response { id, body });
@@ -164,13 +177,13 @@ impl Replica {
 
     /// Whether this leader is alone with tables, and has yet to raise the cluster version, as after a restore of an earlier
     /// release's backup. Until then a joiner may have no tables, and would load the whole map whatever its memory.
-    fn would_send_map_into_memory(&self, joiner: &Joiner) -> bool {
+    fn joiner_would_load_tables_into_memory(&self, joiner: &JoinRequest) -> bool {
         self.raft
             .soft_state()
             .leader
             .is_some_and(|leader| leader == self.raft.status().id && leader != joiner.incarnation.id)
             && self.is_sole_member()
-            && self.needs_tables()
+            && self.next_snapshot_writes_table()
             && self.raft.max_protocol().min(joiner.max_protocol).has_tables()
             && !self.raft.configuration().cluster_version.has_tables()
     }
@@ -196,7 +209,7 @@ impl Replica {
             return Err(Refusal::AdminRequest(AdminError::Refused(why)));
         }
         if let AdminRequest::Join(joiner) = admin_request
-            && self.would_send_map_into_memory(joiner)
+            && self.joiner_would_load_tables_into_memory(joiner)
         {
             // Its tables have ended the way back already.
             self.raft.skip_upgrade_wait(Version::V4);

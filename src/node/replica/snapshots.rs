@@ -60,7 +60,7 @@ impl SnapshotState {
         self.retry_ticks == 0
     }
 
-    pub(super) fn no_space(&self) -> bool {
+    pub(super) fn has_failed_for_lack_of_space(&self) -> bool {
         self.no_space
     }
 
@@ -69,7 +69,7 @@ impl SnapshotState {
     }
 
     /// The frozen tree has its table.
-    pub(super) fn on_tree_flushed(&mut self) {
+    pub(super) fn on_memtable_flushed(&mut self) {
         self.frozen_image.iter_mut().for_each(|(image, _)| image.release_pairs());
     }
 
@@ -95,7 +95,7 @@ impl SnapshotState {
     }
 
     /// The size of the map that the log's bound follows.
-    fn map_bytes(&self) -> u64 {
+    fn map_bytes_for_log_bound(&self) -> u64 {
         self.latest_bytes().max(self.largest_map_bytes)
     }
 
@@ -122,7 +122,7 @@ impl Replica {
             let most = self.tables.sizes.log_bytes;
             return Some(self.config.max_raft_state.map_or(most, |configured| configured.min(most)));
         }
-        let snapshot_bytes = self.snapshot.map_bytes();
+        let snapshot_bytes = self.snapshot.map_bytes_for_log_bound();
         self.config
             .max_raft_state
             .map(|configured| self.config.log_growth.log_bound(configured, snapshot_bytes))
@@ -144,7 +144,7 @@ impl Replica {
     fn grow_log_bound_with_map(&mut self) {
         if self.config.log_growth == LogGrowthPolicy::Long
             && !self.map.has_tables()
-            && self.map.pair_records_bytes() > self.snapshot.map_bytes()
+            && self.map.pair_records_bytes() > self.snapshot.map_bytes_for_log_bound()
         {
             self.snapshot.largest_map_bytes = self.map.pair_records_bytes();
             self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
@@ -155,7 +155,8 @@ impl Replica {
     /// as the latest, or larger by a whole log of new keys.
     fn has_space_to_grow_log(&self) -> bool {
         let next = |latest: u64| latest.saturating_add(latest.max(self.log_bound().unwrap_or(0)));
-        self.snapshot.map_bytes() == 0 || self.disk.free_bytes > next(self.snapshot.map_bytes())
+        self.snapshot.map_bytes_for_log_bound() == 0
+            || self.disk.free_bytes > next(self.snapshot.map_bytes_for_log_bound())
     }
 
     /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.
@@ -167,7 +168,7 @@ impl Replica {
         {
             self.take_snapshot(host);
         }
-        let durable = self.raft.durable();
+        let durable = self.raft.durable_index();
         let taken = self.snapshot.awaiting_durable_log.take_if(|(image, _)| image.applied().index <= durable);
         if let Some((image, configuration)) = taken {
             self.snapshot.is_writing_file = true;
@@ -177,22 +178,25 @@ impl Replica {
 
     fn take_snapshot(&mut self, host: &mut impl ReplicaHost) {
         let may_freeze = !self.backlog.has_running_job() && !self.flush_waits_for_merges();
-        let must_freeze =
-            self.map.frozen().is_none() && self.map.tree_bytes() >= self.tables.sizes.tree_bytes;
+        let must_freeze = self.map.frozen().is_none()
+            && self.map.active_tree_memory_bytes() >= self.tables.sizes.tree_bytes;
         if self.snapshot.frozen_image.is_some() && !(may_freeze && must_freeze) {
             return self.snapshot.awaiting_durable_log.clone_from(&self.snapshot.frozen_image);
         }
         // A snapshot that is only written again keeps its form.
-        if self.needs_tables() && self.map.applied_index() > self.snapshot.latest_index() {
+        if self.next_snapshot_writes_table() && self.map.applied_index() > self.snapshot.latest_index() {
             if !may_freeze {
                 return;
             }
-            self.freeze_tree(host);
+            self.freeze_memtable(host);
         }
         self.tables.on_snapshot_taken(&self.map);
         self.snapshot.awaiting_durable_log = Some(self.image_with_configuration());
-        self.snapshot.frozen_image =
-            self.snapshot.awaiting_durable_log.clone().filter(|(image, _)| image.frozen().is_some());
+        self.snapshot.frozen_image = self
+            .snapshot
+            .awaiting_durable_log
+            .clone()
+            .filter(|(image, _)| image.tree_frozen_at_this_position().is_some());
     }
 
     /// Slows the snapshot that is being written, in favour of writes, while the log is below its bound and no member waits.
@@ -206,7 +210,7 @@ impl Replica {
                 && bound.is_some_and(|bound| self.raft.raft_state_bytes() < bound)
         };
         if self.snapshot.is_writing_file && !self.map.has_tables() && has_time() {
-            host.pause_snapshot();
+            host.request_snapshot_or_merge_pause();
         }
     }
 
@@ -216,12 +220,12 @@ impl Replica {
         if self.snapshot.latest.is_some() || due < SNAPSHOT_STAGGER_LOG_BYTES_MIN {
             return due;
         }
-        due - due / 3 * (self.raft.rank() as u64 % 3)
+        due - due / 3 * (self.raft.count_members_with_lower_id() as u64 % 3)
     }
 
     /// The current map, and the configuration at its applied index: a later configuration may still be truncated.
     pub(super) fn image_with_configuration(&self) -> (SnapshotImage, Arc<Configuration>) {
-        (self.map.image(), self.configuration_at(self.map.applied().index))
+        (self.map.snapshot_image(), self.configuration_at(self.map.applied().index))
     }
 
     /// The configuration at an index that this log covers.
@@ -232,7 +236,7 @@ impl Replica {
     fn is_snapshot_due(&self) -> bool {
         if !self.snapshot.awaited_by.is_empty()
             && self.snapshot.may_begin_snapshot()
-            && self.snapshot_suits_empty_member(self.map.applied().index)
+            && self.can_snapshot_seed_empty_member(self.map.applied().index)
         {
             return true;
         }
@@ -240,7 +244,7 @@ impl Replica {
         if self.repair_requests.needs_snapshot_beyond.is_some_and(is_missing) {
             return self.snapshot.may_begin_snapshot();
         }
-        if self.needs_tables() {
+        if self.next_snapshot_writes_table() {
             let near = self.log_bound().is_some_and(|bound| self.is_log_near_bound(bound, bound));
             return self.may_take_snapshot()
                 && (near || self.snapshot.frozen_image.is_some() || self.is_flush_due());
@@ -262,7 +266,7 @@ impl Replica {
         let most =
             self.staggered_snapshot_threshold(snapshot_threshold_bytes(bound, self.raft.sends_snapshot()));
         // On a full disk a snapshot pays as soon as a segment may go.
-        let most = if self.raft.no_space() { least / 4 } else { most };
+        let most = if self.raft.is_disk_full() { least / 4 } else { most };
         let frames = self.config.log_bytes_max.saturating_add((bound - least).saturating_mul(2));
         let near = self.raft.raft_state_bytes() >= most || self.disk.log_bytes >= frames;
         // After a snapshot that found no room, keep retrying: nothing else shows that there is room again.
@@ -285,7 +289,8 @@ impl Replica {
 
     /// Compacts a log without a bound, which ignores snapshots otherwise, if the latest one covers `through`.
     pub(super) fn compact_unbounded_log_to_snapshot(&mut self, through: Index) {
-        let covers = |latest: &SnapshotId| (through..=self.raft.durable()).contains(&latest.position.index);
+        let covers =
+            |latest: &SnapshotId| (through..=self.raft.durable_index()).contains(&latest.position.index);
         if let (None, Some(latest)) = (self.log_bound(), self.snapshot.latest.filter(covers)) {
             self.raft.snapshot_published(latest);
         }
@@ -346,16 +351,16 @@ impl Replica {
     /// Drops the entries that the snapshot covers: followers that need them get the snapshot.
     pub(super) fn drop_trailing_log(&mut self) {
         self.raft.release_entries_kept_for_followers();
-        self.evicted.drop_segments_through(self.raft.forget_evicted());
+        self.evicted.drop_segments_through(self.raft.release_unneeded_evicted_entries());
     }
 
     /// Whether an empty log could start from a snapshot at `index`. Once configurations have disk ids, the snapshot's must have
     /// them too, or the receiver could mistake an earlier incarnation of its node id for itself.
     /// And once the cluster version allows tables, the snapshot's must too if a member needs them to load it.
-    pub(super) fn snapshot_suits_empty_member(&self, index: Index) -> bool {
+    pub(super) fn can_snapshot_seed_empty_member(&self, index: Index) -> bool {
         let version = self.configuration_at(index).cluster_version;
         let is_too_large = || {
-            self.raft.settled_configuration().cluster_version.has_tables()
+            self.raft.newest_irrevocable_configuration().cluster_version.has_tables()
                 && self.transfers.any_peer_lacks_memory_for(self.map.footprint())
         };
         (version.has_dynamic_membership()

@@ -123,7 +123,7 @@ impl Replica {
         NodeInfo {
             waits_for: self
                 .membership
-                .wait_reason(&self.raft)
+                .reason_not_in_cluster(&self.raft)
                 .or_else(|| self.raft.is_in_startup_check().then(startup_wait))
                 .or_else(|| self.damage_message().filter(|_| self.awaits_repair())),
             removed: configuration.closed.iter().map(|id| id.0).collect(),
@@ -152,15 +152,15 @@ impl Replica {
             ("node_turn_commits", self.counters.turn_commits),
             ("node_asked_write", self.counters.writes),
             ("node_asked_transaction", self.counters.transactions),
-            ("node_asked_read", self.counters.reads + host.lent_reads()),
+            ("node_asked_read", self.counters.reads + host.lent_map_read_count()),
             ("node_asked_watch", self.counters.watches),
             ("node_asked_other", self.counters.other_requests),
             (WRONG_ADDRESSES_GAUGE, self.membership.wrong_addresses().len() as u64),
             ("raft_regressions", self.regressions.0),
             ("map_followers_now", self.watches.len() as u64),
-            ("map_lives_now", self.map.ttls_len() as u64),
+            ("map_lives_now", self.map.keys_with_ttl_count() as u64),
             ("map_read_snapshots_now", self.read_snapshots.count() as u64),
-            ("map_read_snapshot_bytes_now", self.read_snapshots.bytes(&self.map)),
+            ("map_read_snapshot_bytes_now", self.read_snapshots.retained_bytes_bound(&self.map)),
             ("map_history_since", self.watches.history().complete_after()),
         ];
         let own = own
@@ -174,7 +174,7 @@ impl Replica {
             )
             .chain(self.membership.own_memory_limit().map(|memory| (MEMORY_LIMIT_GAUGE, memory)))
             .chain(self.table_status().counters())
-            .chain(self.write_latencies.counters());
+            .chain(self.write_latencies.write_count_and_stage_micros());
         own.chain(self.disk.counters.named()).chain(host.counters()).collect()
     }
 }

@@ -28,15 +28,15 @@ pub(super) struct TableState {
     /// The memory that the sizes were last derived from.
     memory: Option<u64>,
     /// The newest snapshot, written or installed.
-    latest: SnapshotSummary,
+    latest: MapSummaryAtSnapshot,
     /// It holds all pairs, although the map has them in a table.
     has_whole_snapshot: bool,
     /// The snapshots whose records are on their way to the disk.
-    submitted: VecDeque<(BatchNumber, SnapshotSummary)>,
+    submitted: VecDeque<(BatchNumber, MapSummaryAtSnapshot)>,
     /// The snapshot that a restart would begin from.
-    pub(super) recorded: SnapshotSummary,
+    pub(super) recorded: MapSummaryAtSnapshot,
     /// The map as of the snapshot that is being written.
-    writing: SnapshotSummary,
+    writing: MapSummaryAtSnapshot,
     pub(super) merges: TableMerges,
     /// The tables of snapshots that came too late to be installed. Once the recorded snapshot reaches one, a sweep takes it for
     /// the replacement of the tables within its range, so the map must too.
@@ -57,23 +57,27 @@ pub(super) struct TableState {
 
 /// The map at the index of a snapshot.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct SnapshotSummary {
+pub(super) struct MapSummaryAtSnapshot {
     pub(super) index: Index,
     has_tables: bool,
-    /// See [`StateMachine::live_record_bytes`].
+    /// See [`StateMachine::bytes_if_merged_into_one_table`].
     pub(super) live_bytes: u64,
 }
 
-impl SnapshotSummary {
+impl MapSummaryAtSnapshot {
     fn of(map: &StateMachine) -> Self {
-        Self { index: map.applied_index(), has_tables: map.has_tables(), live_bytes: map.live_record_bytes() }
+        Self {
+            index: map.applied_index(),
+            has_tables: map.has_tables(),
+            live_bytes: map.bytes_if_merged_into_one_table(),
+        }
     }
 }
 
 impl TableState {
     /// `map` is at the recorded snapshot.
     pub(super) fn new(sizes: TableSizeLimits, map: &StateMachine) -> Self {
-        let recorded = SnapshotSummary::of(map);
+        let recorded = MapSummaryAtSnapshot::of(map);
         Self {
             sizes,
             memory: None,
@@ -101,7 +105,7 @@ impl TableState {
 
     /// A snapshot of `map` is taken.
     pub(super) fn on_snapshot_taken(&mut self, map: &StateMachine) {
-        self.writing = SnapshotSummary::of(map);
+        self.writing = MapSummaryAtSnapshot::of(map);
         self.has_files |= map.has_tables();
     }
 
@@ -118,7 +122,8 @@ impl TableState {
 
     /// `map` has replaced the replica's. Its snapshot file has all pairs, unless it was streamed.
     pub(super) fn on_snapshot_installed(&mut self, map: &StateMachine, is_streamed: bool) {
-        (self.latest, self.has_whole_snapshot) = (SnapshotSummary::of(map), map.has_tables() && !is_streamed);
+        (self.latest, self.has_whole_snapshot) =
+            (MapSummaryAtSnapshot::of(map), map.has_tables() && !is_streamed);
     }
 
     /// `map` has arrived, and is not installed.
@@ -127,7 +132,7 @@ impl TableState {
     }
 
     /// The index of the recorded snapshot, if tables have its pairs.
-    pub(super) fn recorded_table_index(&self) -> Option<Index> {
+    pub(super) fn recorded_snapshot_index_if_in_tables(&self) -> Option<Index> {
         self.recorded.has_tables.then_some(self.recorded.index)
     }
 
@@ -186,14 +191,14 @@ impl Replica {
     }
 
     pub(super) fn is_sole_member(&self) -> bool {
-        self.raft.configuration().named().count() == 1
+        self.raft.configuration().members_and_leaving_voters().count() == 1
     }
 
     /// Whether the map has tables, or may move to them. That waits until no member needs a way back to 0.3.0.
     pub(super) fn may_have_tables(&self) -> bool {
         let is_allowed = || {
             self.is_sole_member() && self.raft.max_protocol().has_tables()
-                || self.raft.settled_configuration().cluster_version.has_tables()
+                || self.raft.newest_irrevocable_configuration().cluster_version.has_tables()
         };
         self.map.has_tables()
             || self.config.max_raft_state.is_some() && self.tables.sizes.map_bytes < u64::MAX && is_allowed()
@@ -201,7 +206,7 @@ impl Replica {
 
     /// Whether the next snapshot writes a table.
     #[inline]
-    pub(super) fn needs_tables(&self) -> bool {
+    pub(super) fn next_snapshot_writes_table(&self) -> bool {
         let footprint = self.map.footprint();
         self.map.has_tables()
             || footprint > self.tables.sizes.map_bytes
@@ -210,7 +215,7 @@ impl Replica {
     }
 
     /// The size of the tree at which applying waits. On a full disk a restart must still be able to apply its log.
-    pub(super) fn tree_bytes_max(&self) -> u64 {
+    pub(super) fn memtable_bytes_max(&self) -> u64 {
         let TableSizeLimits { map_bytes, tree_bytes, .. } = self.tables.sizes;
         let usual = if self.map.has_tables() {
             tree_bytes + tree_bytes / 2
@@ -222,28 +227,28 @@ impl Replica {
 
     /// Whether applying waits until the tree is frozen. One that a snapshot was loaded into cannot be before its next entry.
     #[inline]
-    pub(super) fn is_tree_full(&self) -> bool {
-        self.needs_tables()
-            && self.map.tree_bytes() >= self.tree_bytes_max()
+    pub(super) fn is_memtable_full(&self) -> bool {
+        self.next_snapshot_writes_table()
+            && self.map.active_tree_memory_bytes() >= self.memtable_bytes_max()
             && self.map.applied_index() > self.tables.latest.index
     }
 
     /// Whether the map needs a snapshot, however short the log is.
     pub(super) fn is_flush_due(&self) -> bool {
         let (sizes, latest) = (&self.tables.sizes, self.tables.latest);
-        let shrunk = latest.live_bytes.saturating_sub(self.map.live_record_bytes());
+        let shrunk = latest.live_bytes.saturating_sub(self.map.bytes_if_merged_into_one_table());
         // A snapshot also writes all sessions and TTLs, which is worth it only after as much log.
         let outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.latest_bytes();
         !self.map.has_tables()
-            || self.map.tree_bytes() >= sizes.tree_bytes
-            || self.map.table_lookups() >= sizes.lookups_max && outweighs_snapshot
+            || self.map.active_tree_memory_bytes() >= sizes.tree_bytes
+            || self.map.table_lookups_since_freeze() >= sizes.lookups_max && outweighs_snapshot
             || shrunk > (latest.live_bytes / 8).max(sizes.slack_bytes)
             // The snapshot of a leader or of a map in memory takes the space of the pairs a second time.
             || self.tables.has_whole_snapshot && sizes.merges_enabled
     }
 
     /// Freezes the tree for the snapshot that is taken next.
-    pub(super) fn freeze_tree(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn freeze_memtable(&mut self, host: &mut impl ReplicaHost) {
         if !self.map.has_tables() {
             sometimes!("a map moved to tables");
             tracing::info!(
@@ -288,7 +293,7 @@ impl Replica {
         // Or the end of the loan would free the tree on this thread.
         self.withdraw_lent_map(host);
         let Some(frozen) = self.map.replace_frozen(&table) else { return self.retire_tables([table]) };
-        self.snapshot.on_tree_flushed();
+        self.snapshot.on_memtable_flushed();
         self.counters.tables_written += 1;
         self.read_snapshots.on_frozen_tree_written(&frozen, &self.map, self.tables.sizes.held_tree_bytes);
         host.start_job(BackgroundJob::Tables(TableJob::DropTree(frozen)));
@@ -309,13 +314,13 @@ impl Replica {
     pub(super) fn start_table_maintenance(&mut self, host: &mut impl ReplicaHost) {
         if self.tables.has_files || self.tables.wants_sweep {
             self.update_repair_state(host);
-            self.adopt_late_tables(host);
+            self.adopt_tables_of_late_snapshots(host);
             self.maybe_sweep_unused_tables(host);
             self.start_merges(host);
         }
     }
 
-    fn adopt_late_tables(&mut self, host: &mut impl ReplicaHost) {
+    fn adopt_tables_of_late_snapshots(&mut self, host: &mut impl ReplicaHost) {
         let recorded = self.tables.recorded.index.0;
         while let Some(at) = self.tables.late_tables.iter().position(|table| table.name().through <= recorded)
         {
@@ -337,7 +342,7 @@ impl Replica {
         }
         let retired = tables.retired.extract_if(.., |table| !table.is_shared()).collect();
         tables.retired_awaited_since.take_if(|_| tables.retired.is_empty());
-        let (SnapshotSummary { index, has_tables, .. }, cache_bytes) =
+        let (MapSummaryAtSnapshot { index, has_tables, .. }, cache_bytes) =
             (tables.recorded, tables.sizes.cache_bytes);
         host.start_job(BackgroundJob::Tables(TableJob::Sweep {
             recorded_index: index.0,

@@ -24,7 +24,7 @@ use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, Respon
 use crate::wire::turn::{HELD_WRITE_SEQUENCE_LAG_MAX, TransactionTurnId, TransactionTurnRequest};
 
 impl Replica {
-    pub(super) fn handle_turn_request(
+    pub(super) fn handle_transaction_turn_request(
         &mut self,
         now: Duration,
         requester @ Requester { client, id }: Requester,
@@ -49,25 +49,25 @@ impl Replica {
             }
             TransactionTurnRequest::Commit { turn_id, transact } => {
                 let request = Request { id, body: RequestBody::Transact(transact) };
-                if self.end_turn(owner, turn_id, host) {
+                if self.end_transaction_turn(owner, turn_id, host) {
                     sometimes!("a transaction was committed in its turn");
                     self.counters.turn_commits += 1;
                     self.dispatch_request(now, client, owner, request, host);
                 } else {
-                    sometimes!("a transaction came after its turn");
-                    self.dispatch_unless_held(now, client, owner, request, host);
+                    sometimes!("a transaction arrived after its turn had ended");
+                    self.dispatch_unless_keys_are_locked(now, client, owner, request, host);
                 }
             }
             TransactionTurnRequest::End(turn_id) => {
-                self.end_turn(owner, turn_id, host);
+                self.end_transaction_turn(owner, turn_id, host);
                 requester.reply(Ok(ResponseBody::Granted), host);
             }
         }
-        self.advance_turns(now, host);
+        self.advance_transaction_turns(now, host);
     }
 
     /// Returns whether the turn had begun.
-    fn end_turn(
+    fn end_transaction_turn(
         &mut self,
         owner: SessionOwner,
         ticket: TransactionTurnId,
@@ -80,7 +80,7 @@ impl Replica {
 
     /// Passes a request on, unless it is a write to a key of a turn.
     #[inline]
-    pub(super) fn dispatch_unless_held(
+    pub(super) fn dispatch_unless_keys_are_locked(
         &mut self,
         now: Duration,
         client: ClientId,
@@ -90,12 +90,12 @@ impl Replica {
     ) {
         match self.turns.has_no_locked_keys() {
             true => self.dispatch_request(now, client, owner, request, host),
-            false => self.dispatch_or_hold_for_turn(now, client, owner, request, host),
+            false => self.dispatch_or_hold_for_transaction_turn(now, client, owner, request, host),
         }
     }
 
     #[cold]
-    fn dispatch_or_hold_for_turn(
+    fn dispatch_or_hold_for_transaction_turn(
         &mut self,
         now: Duration,
         client: ClientId,
@@ -103,7 +103,7 @@ impl Replica {
         request: Request,
         host: &mut impl ReplicaHost,
     ) {
-        if let Some(number) = first_request_id(&request.body)
+        if let Some(number) = request_id_of_first_write(&request.body)
             .filter(|it| it.sequence.saturating_sub(it.acked_below) >= HELD_WRITE_SEQUENCE_LAG_MAX)
         {
             let is_outrun = |held: RequestId| {
@@ -111,7 +111,7 @@ impl Replica {
                     && number.sequence.saturating_sub(held.sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX
             };
             for held in self.turns.take_writes(|held| {
-                held.owner == owner && first_request_id(&held.request.body).is_some_and(is_outrun)
+                held.owner == owner && request_id_of_first_write(&held.request.body).is_some_and(is_outrun)
             }) {
                 Requester { client: held.client, id: held.request.id }.reply(Err(Refusal::Busy), host);
             }
@@ -120,9 +120,9 @@ impl Replica {
             let singles = request.clone().into_singles();
             // The batch's other writes do not wait.
             if singles.iter().any(|single| self.turns.locks_any_of(&keys_changed_by(&single.body))) {
-                return singles
-                    .into_iter()
-                    .for_each(|single| self.dispatch_or_hold_for_turn(now, client, owner, single, host));
+                return singles.into_iter().for_each(|single| {
+                    self.dispatch_or_hold_for_transaction_turn(now, client, owner, single, host)
+                });
             }
         }
         let (keys, id) = (keys_changed_by(&request.body), request.id);
@@ -138,8 +138,8 @@ impl Replica {
     }
 
     /// Ends the turns that are over, proposes the writes that waited for them, and begins the next ones.
-    pub(super) fn advance_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
-        if self.turns.count() == 0 {
+    pub(super) fn advance_transaction_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+        if self.turns.turn_and_held_write_count() == 0 {
             return;
         }
         self.turns
@@ -154,11 +154,11 @@ impl Replica {
             self.begin_write_round(now, host);
             self.turns.set_drain_index(self.raft.last_index());
         }
-        self.grant_turns(now, host);
+        self.grant_transaction_turns(now, host);
     }
 
     /// Begins the turns whose earlier writes are applied.
-    pub(super) fn grant_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn grant_transaction_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         let (index, log_time) = (self.map.applied().index, self.expiry.latest());
         for (requester, keys) in self.turns.activate_drained_turns(now, index) {
             let select = ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::Ttls(keys) };
@@ -173,13 +173,13 @@ impl Replica {
     }
 
     /// Refuses all that waits: this node no longer leads, or stops.
-    pub(super) fn refuse_turns(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
+    pub(super) fn refuse_transaction_turn_waiters(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
         self.turns.clear().into_iter().for_each(|requester| requester.reply(Err(refusal.clone()), host));
     }
 }
 
 /// The sequence number of a request's first write.
-fn first_request_id(request_body: &RequestBody) -> Option<RequestId> {
+fn request_id_of_first_write(request_body: &RequestBody) -> Option<RequestId> {
     match request_body {
         RequestBody::Write(write) => Some(write.id),
         RequestBody::Transact(transact) => Some(transact.id),

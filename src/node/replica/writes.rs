@@ -30,7 +30,7 @@ impl Replica {
             return;
         }
         self.update_private_log_time(now, host);
-        let _reopened_by_the_client_otherwise = self.renew_sessions(now);
+        let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
         let leads = self.check_leadership().map(|()| self.expiry.log_time_at(now));
         for queued in self.rounds.take_queued() {
             match (&leads, &queued.writes) {
@@ -38,7 +38,11 @@ impl Replica {
                     queued.requesters().for_each(|requester| requester.reply(Err(refusal.clone()), host))
                 }
                 (Ok(at), QueuedWrites::Session(request)) => self
-                    .propose_session(Proposal { at: *at, request: request.clone() }, queued.origin, host)
+                    .propose_session_open_or_close(
+                        Proposal { at: *at, request: request.clone() },
+                        queued.origin,
+                        host,
+                    )
                     .unwrap_or_else(|refusal| queued.origin.requester.reply(Err(refusal), host)),
                 (Ok(at), QueuedWrites::Command(..) | QueuedWrites::Batch(..)) => {
                     queued.writes().for_each(|(origin, write)| {
@@ -48,7 +52,7 @@ impl Replica {
                 }
             }
         }
-        self.propose_span(host);
+        self.propose_open_multi_write_entry(host);
         self.rounds.on_round_started(now, self.raft.last_index());
     }
 
@@ -62,7 +66,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         self.update_private_log_time(now, host);
-        let _reopened_by_the_client_otherwise = self.renew_sessions(now);
+        let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
         let writes = match request {
             kv::Request::Write { owner, write } => QueuedWrites::Command(owner, write),
             kv::Request::Transact { owner, transact } => {
@@ -78,7 +82,7 @@ impl Replica {
             at.and_then(|at| self.propose_write((now, at), write, origin, Some(growth), host))
                 .unwrap_or_else(|refusal| origin.requester.reply(Err(refusal), host));
         }
-        self.propose_span(host);
+        self.propose_open_multi_write_entry(host);
     }
 
     fn check_leadership(&self) -> Result<(), Refusal> {
@@ -93,7 +97,7 @@ impl Replica {
             Some(NotServingReason::Initializing | NotServingReason::Restored) => {
                 Err(self.not_leader_refusal())
             }
-            None => self.check_cleanup_finished(),
+            None => self.check_startup_cleanup_finished(),
         }
     }
 
@@ -107,18 +111,18 @@ impl Replica {
     pub(super) fn must_finish_writes_before_stop(&self) -> bool {
         self.is_stopping_as_sole_member()
             && self.pending.write_count() > 0
-            && !self.raft.no_space()
-            && !self.has_failed_to_apply()
+            && !self.raft.is_disk_full()
+            && !self.is_apply_awaiting_io_retry()
     }
 
     /// Whether there is room for one more write, on the disk and among the pending ones.
     fn check_write_capacity(&self) -> Result<(), Refusal> {
-        if self.raft.no_space() {
+        if self.raft.is_disk_full() {
             sometimes!("a write was refused for a full disk");
             return Err(Refusal::NoSpace);
         }
         if self.pending.is_full_of_writes() {
-            sometimes!("a write was refused for those that wait");
+            sometimes!("a write was refused at the limit of pending writes");
             return Err(Refusal::Busy);
         }
         Ok(())
@@ -145,22 +149,22 @@ impl Replica {
         if retry_id.is_some_and(|it| {
             !self.pending.is_full_of_writes() && self.pending.attach_retry(&it, origin.requester)
         }) {
-            sometimes!("a write came again before its entry was applied");
+            sometimes!("a retry arrived before its write was applied");
             return Ok(());
         }
         if !self.is_disk_full() {
-            self.voids_on_full_disk = 0;
+            self.cancellations_on_full_disk = 0;
         } else if self.reply_from_session_cache(origin.requester, &write.into(), host) {
             return Ok(());
-        } else if operation.is_void() {
-            let position = self.append_void(write, host)?;
+        } else if operation.cancels_in_doubt_write() {
+            let position = self.append_write_cancellation(write, host)?;
             self.pending.add_write(position, retry_id, origin);
             return Ok(());
         }
         self.check_write_capacity()?;
         let ttl_growth =
             if self.map_exceeds_a_voters_memory() { self.check_table_space(now, operation)? } else { 0 };
-        let growth = operation.growth_bound();
+        let growth = operation.footprint_growth_bound();
         let mut exemption = None;
         if let Some(quota) = self.quota_if_request_may_exceed(growth)? {
             let request = write.into();
@@ -178,14 +182,14 @@ impl Replica {
     }
 
     /// Proposes to open or close a session.
-    fn propose_session(
+    fn propose_session_open_or_close(
         &mut self,
         proposal: Proposal,
         origin: WriteOrigin,
         host: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
         self.check_write_capacity()?;
-        let position = self.append_outside_span(self.encode_proposal(&proposal)?, host)?;
+        let position = self.append_after_open_multi_write_entry(self.encode_proposal(&proposal)?, host)?;
         self.pending.add_write(position, None, origin);
         self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())
@@ -193,7 +197,7 @@ impl Replica {
 
     /// Checks that the cluster version allows transactions: members of version 0.1.0 stop at an entry that holds one.
     fn check_transactions_supported(&self) -> Result<(), Refusal> {
-        self.raft.check_version_raised().map_err(|error| match error {
+        self.raft.check_cluster_version_at_least_2().map_err(|error| match error {
             AdminError::NotLeader { .. } => self.not_leader_refusal(),
             error => Refusal::AdminRequest(error),
         })
@@ -213,14 +217,14 @@ impl Replica {
             && self.raft.configuration().cluster_version.has_static_membership()
             && self.append_proposal(id_entry::cluster_id_proposal(id)).is_ok()
         {
-            sometimes!("a cluster id was proposed at level 1");
+            sometimes!("a cluster id was proposed at cluster version 1");
             self.cluster_id_proposed_term = self.soft_state.term;
         }
     }
 
     /// Appends one entry, stamped with log time.
     fn append_stamped_request(&mut self, now: Duration, request: kv::Request) -> Result<Position, Refusal> {
-        self.renew_sessions(now)?;
+        self.renew_private_map_sessions(now)?;
         let at = self.expiry.log_time_at(now);
         self.append_proposal(Proposal { at, request })
     }
@@ -238,8 +242,8 @@ impl Replica {
     pub(super) fn append_payload(&mut self, payload: Bytes) -> Result<Position, Refusal> {
         self.raft.propose(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),
-            ProposeError::LogFull { .. } if self.snapshot.no_space() => {
-                sometimes!("a write was refused for a snapshot that had no room");
+            ProposeError::LogFull { .. } if self.snapshot.has_failed_for_lack_of_space() => {
+                sometimes!("a write was refused because a snapshot had no disk space");
                 Refusal::NoSpace
             }
             ProposeError::Busy { .. }
@@ -257,13 +261,13 @@ impl Replica {
             && !self.awaits_repair()
             && self.expiry.poll_time_entry(now, &self.map)
         {
-            sometimes!("a leader moved log time on where nobody wrote");
+            sometimes!("a leader proposed an entry only to advance log time");
             let _retried_after_the_pause = self.append_stamped_request(now, kv::Request::Tick);
         }
     }
 
     /// A leader that is about to stop or transfer leadership writes its log time, from which the next leader continues.
-    pub(super) fn write_log_time(&mut self, now: Duration) {
+    pub(super) fn propose_log_time_before_stepping_down(&mut self, now: Duration) {
         if self.soft_state.role == RoleKind::Leader
             && self.map.next_key_expiry().is_some()
             && !self.is_disk_full()

@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn the_parts_of_a_backup_add_up_to_the_image_and_the_latest_part_can_be_retried() {
-        let image = sample_map().image();
+        let image = sample_map().snapshot_image();
         let mut parts = BackupImageParts::new(image.chunks());
         let mut content = Vec::new();
         loop {
@@ -235,11 +235,15 @@ mod tests {
     #[test]
     fn a_backup_image_is_released_when_its_client_disconnects() {
         let (shared, image, (sender, responses)) =
-            (Arc::<SharedNodeState>::default(), sample_map().image(), channel());
+            (Arc::<SharedNodeState>::default(), sample_map().snapshot_image(), channel());
         let mut images = BackupImages::new(shared.clone(), ClusterId([1; 16]));
         let hold = |images: &mut BackupImages| {
             let client = shared.clients.add(Arc::new(ResponseChannel(sender.clone())));
-            images.hold(Requester { client, id: 1 }, image.clone(), &Configuration::first(&BTreeSet::new()));
+            images.hold(
+                Requester { client, id: 1 },
+                image.clone(),
+                &Configuration::from_bootstrap_voters(&BTreeSet::new()),
+            );
             (client, responses.recv().unwrap().body)
         };
         let held: Vec<_> = (0..BACKUP_IMAGES_MAX).map(|_| hold(&mut images)).collect();

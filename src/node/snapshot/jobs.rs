@@ -17,13 +17,13 @@ use raftmap_storage::types::ClusterId;
 use super::backup::BackupImages;
 use super::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
 use super::receive::SnapshotReceiver;
-use super::save::{SnapshotTarget, run_snapshot_job};
+use super::save::{SnapshotWriteDestination, run_snapshot_job};
 use super::send::SnapshotSendAttempt;
 use crate::node::io::inbox::{Inbox, InboxLane};
 use crate::node::io::state_files::StateFiles;
 use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
-use crate::node::log::evicted::SegmentJob;
-use crate::node::membership::files::StateFile;
+use crate::node::log::evicted::SegmentReadOrDropJob;
+use crate::node::membership::files::StateFileContent;
 use crate::node::replica::{BackgroundJob, ReplicaInput};
 use crate::node::shared::{CloseNodeOnDrop, SharedNodeState, lock};
 use crate::node::tables::damage::TableDamage;
@@ -61,13 +61,13 @@ pub struct JobResources<F: Fs> {
 
 /// A job for the second thread.
 enum FileWorkerTask {
-    Segments(SegmentJob),
+    Segments(SegmentReadOrDropJob),
     /// [`UnwrittenFiles`] has a file.
     StoreStateFiles,
 }
 
 /// The latest unwritten content of each file, so that a slow disk builds no queue.
-type UnwrittenFiles = Arc<Mutex<Vec<StateFile>>>;
+type UnwrittenFiles = Arc<Mutex<Vec<StateFileContent>>>;
 
 /// Hands each thread its jobs, and never waits. Threads that have ended take none; the node is stopping then.
 pub struct JobSender {
@@ -130,7 +130,7 @@ impl JobSender {
     }
 
     /// Writes a file in the background, replacing earlier content that is still queued.
-    pub fn store_state_file(&self, file: StateFile) {
+    pub fn store_state_file(&self, file: StateFileContent) {
         let mut unwritten = lock(&self.unwritten);
         let is_first = unwritten.is_empty();
         unwritten.retain(|waiting| discriminant(waiting) != discriminant(&file));
@@ -216,7 +216,7 @@ impl<F: Fs> JobRunner<F> {
                 let wrote = |bytes| std::thread::sleep(pace.pause_after(bytes, Instant::now()));
                 let report = |input| _ = shared.inbox.push(InboxLane::Internal, input);
                 run_snapshot_job(
-                    SnapshotTarget { fs, dir, cluster: *cluster, guard: Some(guard) },
+                    SnapshotWriteDestination { fs, dir, cluster: *cluster, guard: Some(guard) },
                     tables,
                     (image, &configuration),
                     wrote,
@@ -242,7 +242,7 @@ impl<F: Fs> JobRunner<F> {
             BackgroundJob::HoldImage { .. } | BackgroundJob::SendImagePart { .. } => {}
             BackgroundJob::Digest { client, id, image } => {
                 let (applied, digest) =
-                    (image.applied().index, image.digest_until(|| self.threads.is_cancelled()));
+                    (image.applied().index, image.digest_unless_cancelled(|| self.threads.is_cancelled()));
                 let body = match digest {
                     Ok(digest) => {
                         digest.map(|digest| ResponseBody::Digest { applied, digest }).ok_or(Refusal::Stopping)
@@ -287,7 +287,7 @@ fn start_file_worker<F: Fs>(
     })
 }
 
-fn run_segment_job(read_job: SegmentJob, inbox: &Inbox) {
+fn run_segment_job(read_job: SegmentReadOrDropJob, inbox: &Inbox) {
     if let Some(input) = read_job.run() {
         let _stopping = inbox.push(InboxLane::Internal, input);
     }
@@ -298,7 +298,7 @@ mod tests {
     use raftmap_storage::types::Position;
 
     use super::*;
-    use crate::wire::cluster::CommitMark;
+    use crate::wire::cluster::CommittedEntryFingerprint;
 
     #[test]
     fn only_the_latest_content_of_each_state_file_is_queued_for_a_slow_disk() {
@@ -319,15 +319,15 @@ mod tests {
             pause,
             start_on_table_thread: Box::new(Some),
         };
-        let commit = |checksum| StateFile::Commit {
-            mark: CommitMark { position: Position::ZERO, checksum },
+        let commit = |checksum| StateFileContent::Commit {
+            mark: CommittedEntryFingerprint { position: Position::ZERO, checksum },
             sync: false,
         };
         for checksum in 0..100 {
-            sender.store_state_file(StateFile::Peers([].into()));
+            sender.store_state_file(StateFileContent::Peers([].into()));
             sender.store_state_file(commit(checksum));
         }
-        assert_eq!(*lock(&sender.unwritten), [StateFile::Peers([].into()), commit(99)]);
+        assert_eq!(*lock(&sender.unwritten), [StateFileContent::Peers([].into()), commit(99)]);
         drop(sender);
         assert_eq!(woken.iter().count(), 1);
     }

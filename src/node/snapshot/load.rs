@@ -125,7 +125,9 @@ pub(in crate::node) fn check_snapshot_position(
 /// The file is intact, but this version cannot decode its configuration.
 pub fn read_snapshot_configuration(reader: &SnapshotFileReader) -> Result<Configuration, ConfigurationError> {
     match reader.roster() {
-        bytes if bytes.is_empty() => Ok(Configuration::first(&reader.header().membership.voters)),
+        bytes if bytes.is_empty() => {
+            Ok(Configuration::from_bootstrap_voters(&reader.header().membership.voters))
+        }
         bytes => Configuration::decode(bytes),
     }
 }
@@ -150,7 +152,7 @@ mod tests {
     #[test]
     fn loading_a_snapshot_on_a_thread_gives_the_same_map_and_errors_as_inline() {
         let map = StateMachine::new(Limits::default());
-        let whole: Vec<u8> = map.image().chunks().flat_map(Result::unwrap).collect();
+        let whole: Vec<u8> = map.snapshot_image().chunks().flat_map(Result::unwrap).collect();
         let build = |length, content: &[u8]| {
             let mut building = SnapshotMapBuilder::new(length);
             content.chunks(1).for_each(|byte| building.feed(byte));

@@ -18,7 +18,7 @@ use crate::node::tables::jobs::TableEvent;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 
 /// Where a snapshot is written.
-pub struct SnapshotTarget<'a, F: Fs> {
+pub struct SnapshotWriteDestination<'a, F: Fs> {
     /// The disk.
     pub fs: &'a F,
     /// The directory.
@@ -42,7 +42,7 @@ pub fn write_snapshot<F: Fs>(
     guard: Option<&DirGuard<F>>,
 ) -> Result<SnapshotId, SnapshotError> {
     write_chunks(
-        SnapshotTarget { fs, dir, cluster, guard },
+        SnapshotWriteDestination { fs, dir, cluster, guard },
         (image.applied(), configuration),
         image.chunks(),
         drop,
@@ -51,18 +51,20 @@ pub fn write_snapshot<F: Fs>(
 
 /// Carries out [`BackgroundJob::WriteSnapshot`](crate::node::host::Job::WriteSnapshot), and passes its results to `report`. Calls `wrote` with the length of each chunk.
 pub fn run_snapshot_job<F: Fs>(
-    target: SnapshotTarget<'_, F>,
+    target: SnapshotWriteDestination<'_, F>,
     tables: &TableDir<F>,
     (image, configuration): (SnapshotImage, &Configuration),
     wrote: impl FnMut(usize),
     mut report: impl FnMut(ReplicaInput),
 ) {
-    let (position, flushed) =
-        (image.applied(), image.frozen().map(|frozen| tables::flush_frozen_tree(tables, frozen)));
+    let (position, flushed) = (
+        image.applied(),
+        image.tree_frozen_at_this_position().map(|frozen| tables::flush_frozen_memtable(tables, frozen)),
+    );
     let (fs, dir, has_tables) = (target.fs, target.dir, image.has_tables());
     let chunks = if has_tables { image.into_chunks_without_pairs() } else { image.into_chunks() };
     match flushed {
-        Some(Err(error)) => return report(write_result_to_input(Err(error))),
+        Some(Err(error)) => return report(snapshot_write_result_to_input(Err(error))),
         Some(Ok(table)) => report(ReplicaInput::Tables(TableEvent::Flushed(table))),
         None => {}
     }
@@ -78,12 +80,12 @@ pub fn run_snapshot_job<F: Fs>(
             false => Ok(id),
         }
     });
-    report(write_result_to_input(result));
+    report(snapshot_write_result_to_input(result));
 }
 
 /// As [`write_snapshot`], for any content at this position. Calls `wrote` with the length of each chunk.
 pub(crate) fn write_chunks<F: Fs>(
-    SnapshotTarget { fs, dir, cluster, guard }: SnapshotTarget<'_, F>,
+    SnapshotWriteDestination { fs, dir, cluster, guard }: SnapshotWriteDestination<'_, F>,
     (position, configuration): (Position, &Configuration),
     chunks: impl Iterator<Item = Result<impl AsRef<[u8]>, impl Into<SnapshotError>>>,
     mut wrote: impl FnMut(usize),
@@ -119,7 +121,7 @@ pub fn encode_configuration(configuration: &Configuration) -> Result<Bytes, Conf
 }
 
 /// The replica's input for the result of writing a snapshot. After a disk failure its content is unknown, and the node must stop.
-pub fn write_result_to_input(result: Result<SnapshotId, SnapshotError>) -> ReplicaInput {
+pub fn snapshot_write_result_to_input(result: Result<SnapshotId, SnapshotError>) -> ReplicaInput {
     match result {
         Err(error) if error.is_final() => ReplicaInput::Failed(StopReason::Storage(chain(&error))),
         result => ReplicaInput::SnapshotWritten(result),
@@ -140,7 +142,7 @@ mod tests {
     fn a_snapshot_file_preserves_the_cluster_configuration_and_the_map() {
         let (fs, dir, cluster) = (ModelFs::new(1), Path::new("/d"), ClusterId([1; 16]));
         fs.create_dir_all(dir).unwrap();
-        let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
+        let first = Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into());
         let mut named = Configuration { cluster_version: crate::raft::Version::V2, ..first.clone() };
         for Member { disk, address, .. } in named.members.values_mut() {
             (*disk, *address) = (DiskId([4; 16]), Some("a:1".parse().unwrap()));
@@ -149,7 +151,8 @@ mod tests {
         let mut map = StateMachine::new(Limits::default());
         for (index, configuration) in [(1, first), (2, named)] {
             map.skip_entry(Position::new(index, 1));
-            let snapshot = write_snapshot(&fs, dir, cluster, &map.image(), &configuration, None).unwrap();
+            let snapshot =
+                write_snapshot(&fs, dir, cluster, &map.snapshot_image(), &configuration, None).unwrap();
             let reader = SnapshotFileReader::open(&fs, dir, &snapshot).unwrap();
             let (found, restored) = (
                 read_configuration_of_cluster(&reader, cluster).unwrap(),

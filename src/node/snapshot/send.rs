@@ -19,7 +19,7 @@ use crate::node::stop::chain;
 use crate::node::tables::jobs::{TableJobContext, input_for_read_error};
 use crate::node::tables::threads::TableThreads;
 use crate::raft::Incarnation;
-use crate::raft::membership::configuration::ANY_DISK;
+use crate::raft::membership::configuration::WILDCARD_DISK_ID;
 use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
 /// One attempt to send a snapshot.
@@ -106,7 +106,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
     ) -> Result<(SnapshotTransferOffer, SnapshotTransferBody<F>), String> {
         let Self { fs, dir, shared, threads, peer, announcement } = &**self;
         // Another incarnation of this node id is not a member yet. With a log it would be mistaken for a former member.
-        if peer.disk != ANY_DISK
+        if peer.disk != WILDCARD_DISK_ID
             && shared.connected_peer(peer.id).map(|connected| connected.disk) != Some(peer.disk)
         {
             return Err("the peer is not connected with the expected disk id".into());
@@ -123,7 +123,8 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         }
         let own = SnapshotFileReader::open_verified(fs, dir, &announcement.snapshot)
             .map_err(|error| self.report_if_snapshot_damaged(&error))?;
-        let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::can_begin_with(&own)) else {
+        let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::is_snapshot_file_without_pairs(&own))
+        else {
             let whole = snapshot_with_all_pairs((fs, dir), own, tables, || threads.is_cancelled());
             let whole = whole
                 .map_err(SnapshotStreamSendError::from)
@@ -154,7 +155,9 @@ impl<F: Fs> SnapshotSendAttempt<F> {
     /// The tables or the snapshot file beside them could not be read. Returns the error's text.
     fn report_read_failure(&self, error: &SnapshotStreamSendError) -> String {
         match error {
-            SnapshotStreamSendError::Load(SnapshotLoadError::File(error)) if is_of_snapshot_file(error) => {
+            SnapshotStreamSendError::Load(SnapshotLoadError::File(error))
+                if is_snapshot_file_damage(error) =>
+            {
                 return self.report_if_snapshot_damaged(error);
             }
             SnapshotStreamSendError::Load(SnapshotLoadError::File(error)) => {
@@ -188,7 +191,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
 }
 
 /// Whether the error is damage of a snapshot file, which can be written again, and not of a table.
-fn is_of_snapshot_file(error: &SnapshotError) -> bool {
+fn is_snapshot_file_damage(error: &SnapshotError) -> bool {
     let (SnapshotError::Damaged { path, .. } | SnapshotError::Unreadable { path, .. }) = error else {
         return false;
     };

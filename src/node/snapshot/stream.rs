@@ -26,7 +26,7 @@ use raftmap_storage::table::{
 
 use super::load::{SnapshotLoadError, check_snapshot_position};
 use super::receive::SnapshotReceiveError;
-use super::tables::{read_map_on_tables, snapshot_needs_tables};
+use super::tables::{load_table_backed_map_from_snapshot, snapshot_needs_tables};
 use crate::kv::{Limits, SnapshotDecoder, StateMachine};
 use crate::node::shared::lock;
 
@@ -114,7 +114,7 @@ impl OutgoingSnapshotStream {
 
     /// Whether a stream can begin with this file. One with all pairs is kept if it stands where its node writes one without, and
     /// is sent as it is.
-    pub fn can_begin_with(snapshot: &SnapshotFileReader) -> bool {
+    pub fn is_snapshot_file_without_pairs(snapshot: &SnapshotFileReader) -> bool {
         snapshot_needs_tables(snapshot).unwrap_or(true)
     }
 
@@ -129,14 +129,14 @@ impl OutgoingSnapshotStream {
     ) -> Result<u64, SnapshotStreamSendError> {
         let mut bytes = 0;
         if self.base_index() == 0 {
-            let map = read_map_on_tables(&snapshot, self.changes.tables().to_vec())?;
+            let map = load_table_backed_map_from_snapshot(&snapshot, self.changes.tables().to_vec())?;
             bytes = map.data_bytes() + map.len() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
         } else {
             let count = |record: TableRecord<'_>| {
                 bytes += (STREAM_RECORD_HEADER_BYTES + record.key.len() + record.value.len()) as u64;
                 Ok(())
             };
-            if !self.changes.for_each(is_cancelled, count).map_err(read_error)? {
+            if !self.changes.for_each(is_cancelled, count).map_err(to_stream_send_error)? {
                 return Err(SnapshotStreamSendError::Cancelled);
             }
         }
@@ -173,7 +173,7 @@ impl OutgoingSnapshotStream {
     }
 }
 
-fn read_error(error: impl Into<SnapshotError>) -> SnapshotStreamSendError {
+fn to_stream_send_error(error: impl Into<SnapshotError>) -> SnapshotStreamSendError {
     SnapshotLoadError::File(error.into()).into()
 }
 
@@ -190,7 +190,7 @@ impl SnapshotStreamEncoder {
         };
         checkpoints.retain(|checkpoint| checkpoint.offset <= offset);
         let end = checkpoints.back().cloned().unwrap_or_default();
-        let records = changes.records_after(&end.key).map_err(read_error)?;
+        let records = changes.records_after(&end.key).map_err(to_stream_send_error)?;
         Ok(Self { records, end, buffer: Vec::new(), checkpoints })
     }
 
@@ -253,7 +253,7 @@ impl SnapshotStreamEncoder {
             if is_cancelled() {
                 return Err(SnapshotStreamSendError::Cancelled);
             }
-            if !records.step(put).map_err(read_error)? {
+            if !records.step(put).map_err(to_stream_send_error)? {
                 return Err(SnapshotStreamSendError::Miscounted);
             }
         }
@@ -302,7 +302,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             after < name.through && length >= snapshot.id().length + STREAM_CRC_BYTES,
             "its announcement",
         )?;
-        let table = dir.receive(name, dir.highest_covered_index()?)?;
+        let table = dir.create_writer_for_received_table(name, dir.highest_covered_index()?)?;
         let (pending, last_key, pairs, longest_key_and_value) = Default::default();
         Ok(Self {
             snapshot,
@@ -378,10 +378,10 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         let reader = SnapshotFileReader::open_verified(fs, dir, &id)?;
         let admitted = admit(&reader)?;
         ensure_stream_is_valid(snapshot_needs_tables(&reader)?, "its snapshot file")?;
-        let mut restore = SnapshotDecoder::for_tables();
+        let mut restore = SnapshotDecoder::without_keeping_pairs();
         reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
         let (position, Limits { key_bytes, value_bytes, .. }, pairs) =
-            restore.summary().map_err(SnapshotLoadError::from)?;
+            restore.position_limits_and_pair_totals().map_err(SnapshotLoadError::from)?;
         ensure_stream_is_valid(position == id.position, "its position")?;
         ensure_stream_is_valid(
             self.longest_key_and_value.0 <= key_bytes as usize

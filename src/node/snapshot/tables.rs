@@ -12,11 +12,11 @@ use super::load::{SnapshotLoadError, check_snapshot_position};
 use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine};
 
 /// Writes a frozen tree, even an empty one: the tables must cover every index.
-pub(super) fn flush_frozen_tree<F: Fs>(
+pub(super) fn flush_frozen_memtable<F: Fs>(
     dir: &TableDir<F>,
     frozen: &FrozenTree,
 ) -> Result<Table, SnapshotError> {
-    let mut writer = dir.create(frozen.name(), frozen.horizon())?;
+    let mut writer = dir.create(frozen.name(), frozen.tombstone_horizon_index())?;
     frozen.records().try_for_each(|record| writer.add(record))?;
     writer.publish()
 }
@@ -33,11 +33,11 @@ pub fn snapshot_needs_tables(reader: &SnapshotFileReader) -> Result<bool, Snapsh
 ///
 /// # Errors
 /// See [`SnapshotLoadError`].
-pub fn read_map_on_tables(
+pub fn load_table_backed_map_from_snapshot(
     reader: &SnapshotFileReader,
     tables: Vec<Table>,
 ) -> Result<StateMachine, SnapshotLoadError> {
-    let mut restore = SnapshotDecoder::for_tables();
+    let mut restore = SnapshotDecoder::without_keeping_pairs();
     reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
     check_snapshot_position(restore.finish_on_tables(tables)?, reader)
 }
@@ -53,8 +53,8 @@ impl<F: Fs> SnapshotToTableConverter<F> {
     pub(crate) fn new(dir: &TableDir<F>, index: u64) -> Self {
         sometimes!("a snapshot was loaded into a table");
         Self {
-            restore: SnapshotDecoder::for_tables(),
-            writer: dir.receive(TableName { after: 0, through: index }, 0),
+            restore: SnapshotDecoder::without_keeping_pairs(),
+            writer: dir.create_writer_for_received_table(TableName { after: 0, through: index }, 0),
         }
     }
 
@@ -92,7 +92,7 @@ pub fn snapshot_with_all_pairs<F: Fs>(
         return Ok(Some(reader));
     }
     sometimes!("a snapshot for a member was written from tables");
-    let map = read_map_on_tables(&reader, tables)?;
+    let map = load_table_backed_map_from_snapshot(&reader, tables)?;
     // A file that cannot fit would fill the disk for the log.
     if fs.available_space(dir).is_ok_and(|free| free < map.pair_records_bytes() + reader.id().length) {
         return Err(SnapshotError::NoSpace {
@@ -101,7 +101,7 @@ pub fn snapshot_with_all_pairs<F: Fs>(
         }
         .into());
     }
-    let image = map.image();
+    let image = map.snapshot_image();
     let mut writer = SnapshotWriter::with_roster(fs.clone(), dir, reader.header().clone(), reader.roster())?;
     for chunk in image.into_chunks() {
         if is_cancelled() {

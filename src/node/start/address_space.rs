@@ -40,7 +40,7 @@ pub(super) fn usable_address_space_bytes(threads: impl FnOnce() -> u64) -> Optio
     let threads = threads();
     let process = INITIAL_MAPPINGS.get_or_init(|| {
         let process = ProcessMemoryMappings::measure();
-        if address_space.is_some_and(|limit| process.arena_bytes(threads) > limit / 4) {
+        if address_space.is_some_and(|limit| process.malloc_arena_bytes_for_threads(threads) > limit / 4) {
             tracing::warn!(
                 "the allocator reserves much of this process's limit on address space, which lowers the quota: start the process \
                  with MALLOC_ARENA_MAX=1"
@@ -48,7 +48,7 @@ pub(super) fn usable_address_space_bytes(threads: impl FnOnce() -> u64) -> Optio
         }
         process
     });
-    process.bytes_left_within(address_space, data, threads)
+    process.bytes_left_within_rlimits(address_space, data, threads)
 }
 
 impl ProcessMemoryMappings {
@@ -63,18 +63,24 @@ impl ProcessMemoryMappings {
         Self { address_space: bytes("VmSize:"), data: bytes("VmData:"), extra_arenas }
     }
 
-    fn arena_bytes(&self, threads: u64) -> u64 {
+    fn malloc_arena_bytes_for_threads(&self, threads: u64) -> u64 {
         self.extra_arenas.min(threads) * MALLOC_ARENA_BYTES
     }
 
-    fn bytes_left_within(&self, address_space: Option<u64>, data: Option<u64>, threads: u64) -> Option<u64> {
+    fn bytes_left_within_rlimits(
+        &self,
+        address_space: Option<u64>,
+        data: Option<u64>,
+        threads: u64,
+    ) -> Option<u64> {
         let left = |limit: u64, mapped: u64| {
             limit.saturating_sub(mapped + MAPPED_IO_BUFFER_BYTES + threads * THREAD_STACK_BYTES)
         };
         let address_space = address_space.map(|limit| {
             let left = left(limit, self.address_space);
             // Where arenas take everything, the map still has the room within one of them.
-            left.saturating_sub(self.arena_bytes(threads)).max(left.min(MALLOC_ARENA_BYTES / 2))
+            left.saturating_sub(self.malloc_arena_bytes_for_threads(threads))
+                .max(left.min(MALLOC_ARENA_BYTES / 2))
         });
         address_space.into_iter().chain(data.map(|limit| left(limit, self.data))).min()
     }
@@ -99,7 +105,7 @@ mod tests {
         let left = |extra_arenas, address_space: Option<u64>, data: Option<u64>| {
             let process = ProcessMemoryMappings { address_space: 50 << 20, data: 10 << 20, extra_arenas };
             let [address_space, data] = [address_space, data].map(|limit| limit.map(|limit| limit << 20));
-            process.bytes_left_within(address_space, data, 10).map(|bytes| bytes >> 20)
+            process.bytes_left_within_rlimits(address_space, data, 10).map(|bytes| bytes >> 20)
         };
         assert_eq!(left(0, None, None), None);
         assert_eq!(left(0, Some(512), None), Some(512 - 50 - 36));

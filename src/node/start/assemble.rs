@@ -17,9 +17,9 @@ use crate::clerk::machine::servers::ServerAddress;
 use crate::node::error::StartError;
 use crate::node::io::driver::ReplicaDriver;
 use crate::node::io::free_space::FreeDiskSpaceCache;
-use crate::node::io::host::{self, LiveHost};
+use crate::node::io::host::{self, ProductionReplicaHost};
 use crate::node::io::inbox::InboxLimits;
-use crate::node::io::local::LocalClients;
+use crate::node::io::local::InProcessClientGateway;
 use crate::node::io::peers::{InboundPeerHandler, PeerSender};
 use crate::node::io::reachability::AddressProber;
 use crate::node::io::renewal::IdentityReloader;
@@ -82,7 +82,7 @@ fn assemble_node<F: Fs>(
         ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current())
     });
     let endpoint = endpoint.transpose().map_err(raftmap_net::StartError::Identity)?;
-    let clients = LocalClients::new(shared.clone(), serve::session_owner(&name));
+    let clients = InProcessClientGateway::new(shared.clone(), serve::session_owner_for_certificate(&name));
     let clerk = new_local_clerk(&options, endpoint.clone(), &clients);
     clerk.set_lent_map_cell(shared.shelf.clone());
     let timing = ServerTiming::new(config.timing.heartbeat, config.timing.election_min);
@@ -119,8 +119,8 @@ fn assemble_node<F: Fs>(
         peers.revoke(&replica.raft().configuration().revoked);
         host::set_dial_addresses(peers, &admission);
         let sought = admission.seed_addresses().iter().map(|address| address.as_str().into()).collect();
-        if admission.restore_wait() == RestoredNodeWaitReason::Answers {
-            peers.seek_at_once(sought)
+        if admission.restored_node_wait_reason() == RestoredNodeWaitReason::Answers {
+            peers.seek_peers_without_delay(sought)
         } else {
             peers.seek(sought)
         }
@@ -142,9 +142,9 @@ fn assemble_node<F: Fs>(
     };
     let (jobs, job_workers) = jobs.start_workers(options.thread_policy()).map_err(no_thread)?;
     let peer_output = peers.clone().map(|peers| PeerSender { peers });
-    let leader_requests = leader_client::start_leader_client(clerk.clone(), shared.clone());
+    let leader_requests = leader_client::spawn_leader_request_task(clerk.clone(), shared.clone());
     let (view_sender, views) = watch::channel(replica.cluster_view());
-    let host = LiveHost {
+    let host = ProductionReplicaHost {
         peers: peer_output,
         writer,
         shared: shared.clone(),
@@ -187,7 +187,7 @@ fn assemble_node<F: Fs>(
         listen,
         expects_peers: options.lists_other_nodes(),
     };
-    clerk.flush_in_process_on(runtime.handle());
+    clerk.flush_local_node_batches_on(runtime.handle());
     let options = Box::new(options);
     Ok(Node {
         clerk,
@@ -204,7 +204,11 @@ fn assemble_node<F: Fs>(
 }
 
 /// The node's own client, which tries this node first.
-fn new_local_clerk(options: &NodeOptions, endpoint: Option<ClientEndpoint>, clients: &LocalClients) -> Clerk {
+fn new_local_clerk(
+    options: &NodeOptions,
+    endpoint: Option<ClientEndpoint>,
+    clients: &InProcessClientGateway,
+) -> Clerk {
     let mut members = options.members();
     let own = ServerAddress::Local { alias: members.remove(&NodeId(options.config.id)) };
     let others = members.into_values().chain(options.join.iter().cloned()).map(ServerAddress::Remote);
@@ -213,7 +217,7 @@ fn new_local_clerk(options: &NodeOptions, endpoint: Option<ClientEndpoint>, clie
         Some(_) => Clerk::for_private_map(connector),
         None => Clerk::new(std::iter::once(own).chain(others).collect(), connector),
     };
-    clerk.attach_local_node(|events| clients.connect_clerk(events));
+    clerk.attach_local_node(|events| clients.open_in_process_connection(events));
     clerk
 }
 

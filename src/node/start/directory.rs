@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raftmap_storage::fs::{File, Fs};
-use raftmap_storage::os::{OsDir, anchored};
-use raftmap_storage::{PathKind, foreign_file, has_log};
+use raftmap_storage::os::{PinnedDirFs, absolute_path_if_accessible};
+use raftmap_storage::{PathKind, find_conflicting_foreign_file, has_log};
 
 use crate::node::options::NodeOptions;
 use crate::node::{Node, StartError, StartFuture};
@@ -15,20 +15,23 @@ use crate::node::{Node, StartError, StartFuture};
 /// a second open in this process does not wait for the lock.
 pub(in crate::node) fn start_in_directory<S>(
     mut options: NodeOptions,
-    start: impl FnOnce(OsDir, NodeOptions) -> S + Send + 'static,
+    start: impl FnOnce(PinnedDirFs, NodeOptions) -> S + Send + 'static,
 ) -> StartFuture
 where
     S: Future<Output = Result<Node, StartError>> + Send,
 {
     let config = &mut options.config;
     // The identity is not held by a descriptor: its files are renewed by replacing the directory, or a link to it.
-    (config.dir, config.identity) = (anchored(&config.dir), config.identity.as_deref().map(anchored));
-    let mut dir = OsDir::new(&config.dir);
+    (config.dir, config.identity) = (
+        absolute_path_if_accessible(&config.dir),
+        config.identity.as_deref().map(absolute_path_if_accessible),
+    );
+    let mut dir = PinnedDirFs::new(&config.dir);
     if let Some(timeout) = options.private.as_ref().and_then(|private| private.lock_timeout) {
         dir = dir.lock_timeout(timeout);
     }
     if options.is_read_only() {
-        dir = dir.read_only();
+        dir = dir.read_only_with_memory_overlay();
     }
     Box::pin(async move {
         let starting = Arc::new(());
@@ -49,10 +52,12 @@ where
 pub(super) fn check_directory<F: Fs>(fs: &F, options: &NodeOptions) -> Result<(), StartError> {
     let dir = &options.config.dir;
     // A path that cannot be looked at fails below.
-    if let Some(kind) = fs.identify(dir).ok().flatten().filter(|kind| !may_hold_log(kind, options)) {
-        return Err(kind.refusal("keep a log in", dir).into());
+    if let Some(kind) =
+        fs.path_kind(dir).ok().flatten().filter(|kind| !is_plausible_data_directory(kind, options))
+    {
+        return Err(kind.wrong_kind_error("keep a log in", dir).into());
     }
-    if let Some(path) = foreign_file(fs, dir)? {
+    if let Some(path) = find_conflicting_foreign_file(fs, dir)? {
         return Err(StartError::ForeignFile { path });
     }
     if options.is_read_only() && !has_log(fs, dir)? {
@@ -62,7 +67,7 @@ pub(super) fn check_directory<F: Fs>(fs: &F, options: &NodeOptions) -> Result<()
 }
 
 /// A new, empty log one level above the data, or among certificates, is a mistaken path that would look like lost data.
-fn may_hold_log(kind: &PathKind, options: &NodeOptions) -> bool {
+fn is_plausible_data_directory(kind: &PathKind, options: &NodeOptions) -> bool {
     let config = &options.config;
     let is_own = |identity: &PathBuf| identity.canonicalize().ok() == config.dir.canonicalize().ok();
     match kind {
@@ -79,7 +84,8 @@ pub(super) fn read_only_options<F: Fs>(fs: &F, options: &NodeOptions) -> NodeOpt
     let (mut options, dir) = (options.clone(), &options.config.dir);
     let length = |name: &String| fs.open(&dir.join(name), false).and_then(|file| file.len()).unwrap_or(0);
     let names = fs.list(dir).unwrap_or_default();
-    let stored: u64 = names.iter().filter(|name| raftmap_storage::names::is_of_node(name)).map(length).sum();
+    let stored: u64 =
+        names.iter().filter(|name| raftmap_storage::names::is_data_dir_file_name(name)).map(length).sum();
     let bound = &mut options.config.max_raft_state;
     *bound = bound.map(|bound| bound.saturating_add(stored.saturating_mul(2)));
     options

@@ -66,13 +66,13 @@ impl Node {
 
     #[inline(never)]
     fn open_boxed(dir: PathBuf, private: OpenOptions) -> StartFuture {
-        directory::start_in_directory(private_options(dir, private), Self::open_private)
+        directory::start_in_directory(private_map_node_options(dir, private), Self::open_private)
     }
 
     /// As [`open_with`](Self::open_with), on another file system than the operating system's.
     #[doc(hidden)]
     pub async fn open_on<F: Fs>(fs: F, dir: PathBuf, options: OpenOptions) -> Result<Self, StartError> {
-        Self::open_private(fs, private_options(dir, options)).await
+        Self::open_private(fs, private_map_node_options(dir, options)).await
     }
 
     async fn open_private<F: Fs>(fs: F, options: NodeOptions) -> Result<Self, StartError> {
@@ -83,7 +83,13 @@ impl Node {
         // A new log gets a name like that of a CA. One for this name can be made when the map grows into a cluster.
         let name = fs.entropy().map_err(|source| StartError::Io { path: dir.clone(), source })?;
         let is_alone = |opened: &OpenedNode<F>| {
-            opened.replica.raft().configuration().named().map(|(id, _)| *id).eq([NodeId(PRIVATE_NODE_ID)])
+            opened
+                .replica
+                .raft()
+                .configuration()
+                .members_and_leaving_voters()
+                .map(|(id, _)| *id)
+                .eq([NodeId(PRIVATE_NODE_ID)])
         };
         let opened = match open_on_blocking_thread(&fs, &options, ClusterId(name)).await {
             Ok(opened) if is_alone(&opened) => opened,
@@ -110,7 +116,7 @@ impl Node {
     }
 }
 
-fn private_options(dir: PathBuf, private: OpenOptions) -> NodeOptions {
+fn private_map_node_options(dir: PathBuf, private: OpenOptions) -> NodeOptions {
     let mut config = NodeConfig::new(PRIVATE_NODE_ID, dir, (Ipv4Addr::LOCALHOST, 0).into());
     config.max_raft_state = private.max_raft_state.or(config.max_raft_state);
     let mut options = NodeOptions::of(config);

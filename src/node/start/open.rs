@@ -16,15 +16,17 @@ use super::bootstrap::{
     write_bootstrap_entry,
 };
 use super::recovered::{decode_configurations, last_sealed_index, read_membership_files};
-use super::settings::{RandomIds, initial_hello, raft_config, replica_config, with_required_protocol};
+use super::settings::{
+    RandomSeedAndIdsOfRun, initial_hello, raft_config, replica_config, with_required_protocol,
+};
 use super::sizes::{NodeSizeLimits, entry_payload_max};
 use super::snapshot::{self, LoadedSnapshot};
 use super::{directory, memory, restored};
 use crate::config::duration_to_ticks;
 use crate::kv::{Limits, StateMachine};
 use crate::node::io::state_files::{self, StateFiles};
-use crate::node::membership::files::{StateFile, StateFileError};
-use crate::node::membership::{LocalNodeFacts, Membership, MembershipSettings};
+use crate::node::membership::files::{StateFileContent, StateFileError};
+use crate::node::membership::{LocalNodeHandshakeConstants, Membership, MembershipSettings};
 use crate::node::options::NodeOptions;
 use crate::node::replica::{LogGrowthPolicy, Replica};
 use crate::node::stop::chain;
@@ -32,8 +34,8 @@ use crate::node::tables::sizes::TableSizeLimits;
 use crate::node::{StartError, format};
 use crate::raft::entry::{self, CONFIGURATION};
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::{PersistedRaftState, Raft, RaftConfig, Start, Version};
-use crate::wire::handshake::NodeProcessInfo;
+use crate::raft::{NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
+use crate::wire::handshake::NodeRunIdAndAddress;
 use crate::wire::hello::MemberHello;
 
 /// A node's parts, ready to run.
@@ -82,14 +84,16 @@ pub fn open_node<F: Fs>(
     };
     let sizes = NodeSizeLimits { tables, ..sizes };
     // Without the stored name, every reopening of a private map would take two attempts.
-    let stored = options.private.as_ref().and_then(|_| raftmap_storage::identity_of(fs, &config.dir).ok());
-    let opened = open_with_sizes(fs, options, stored.map_or(cluster, |stored| stored.cluster), &sizes);
+    let stored =
+        options.private.as_ref().and_then(|_| raftmap_storage::read_data_dir_identity(fs, &config.dir).ok());
+    let opened =
+        open_node_with_size_limits(fs, options, stored.map_or(cluster, |stored| stored.cluster), &sizes);
     let Err(StartError::Storage(OpenError::WrongIdentity { found_cluster, found_node, .. })) = &opened else {
         return opened;
     };
     match &config.identity {
         _ if found_node.0 != config.id => opened,
-        None => open_with_sizes(fs, options, *found_cluster, &sizes),
+        None => open_node_with_size_limits(fs, options, *found_cluster, &sizes),
         Some(identity) => Err(StartError::OtherCluster {
             identity: identity.clone(),
             certified: cluster,
@@ -103,7 +107,7 @@ pub fn open_node<F: Fs>(
 ///
 /// # Errors
 /// As [`open`].
-pub fn open_with_sizes<F: Fs>(
+pub fn open_node_with_size_limits<F: Fs>(
     fs: &F,
     options: &NodeOptions,
     cluster: ClusterId,
@@ -112,7 +116,7 @@ pub fn open_with_sizes<F: Fs>(
     loop {
         match open_unless_yielded_to_sibling(fs, options, cluster, sizes)? {
             Some(opened) => return Ok(opened),
-            None => raftmap_storage::set_aside(fs, &options.config.dir)?,
+            None => raftmap_storage::quarantine_log(fs, &options.config.dir)?,
         }
     }
 }
@@ -131,14 +135,15 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     }
     let configured = bootstrap_from_options(options, cluster)?;
     let identity = Identity { cluster, node: NodeId(config.id) };
-    let first = sizes.first_segment_bytes.map_or(sizes.log, |bytes| sizes.log.starting_at(bytes));
+    let first =
+        sizes.first_segment_bytes.map_or(sizes.log, |bytes| sizes.log.with_initial_segment_bytes(bytes));
     let (mut wal, mut recovered, kept) =
         raftmap_storage::open_keeping(fs.clone(), &config.dir, identity, first, CONFIGURATION)?;
     if sizes.first_segment_bytes.is_some() {
-        wal.grow_to(sizes.log)?;
+        wal.enable_segment_growth_up_to(sizes.log)?;
     }
-    wal.allow_spans(entry::index_count);
-    wal.require_formats(format::format_required_by_entry);
+    wal.allow_spans(entry::log_indexes_spanned);
+    wal.set_format_upgrade_callback(format::format_required_by_entry);
     // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
     let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
     wal.recycle_segments(if options.log_growth == LogGrowthPolicy::Fixed { log_bytes_max } else { u64::MAX });
@@ -151,7 +156,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     }
     let unknown = if recovered.fresh { 1 } else { boots::LOST };
     // Only peers tell runs apart by the count, and none meets a private map.
-    let uncounted = options.private.as_ref().and_then(|_| boots::current(fs, &config.dir));
+    let uncounted = options.private.as_ref().and_then(|_| boots::read_current_boot_count(fs, &config.dir));
     let boot = uncounted.map_or_else(|| boots::count_from(fs, &config.dir, unknown), Ok).map_err(io)?;
     let files = StateFiles::new(fs.clone(), &config.dir, wal.disk_id(), wal.guard());
     let mut found =
@@ -176,13 +181,14 @@ fn open_unless_yielded_to_sibling<F: Fs>(
             )?,
             None => {
                 if !recovered.fresh {
-                    tables
-                        .recover(0)
-                        .map_err(|error| OpenError::of_snapshot(error, &config.dir, Position::ZERO))?;
+                    tables.recover(0).map_err(|error| {
+                        OpenError::from_snapshot_error(error, &config.dir, Position::ZERO)
+                    })?;
                 }
                 let (voters, limits) =
                     if waits { (BTreeSet::new(), config.limits) } else { read_bootstrap_entry(&recovered)? };
-                let (configuration, map) = (Configuration::first(&voters).into(), StateMachine::new(limits));
+                let (configuration, map) =
+                    (Configuration::from_bootstrap_voters(&voters).into(), StateMachine::new(limits));
                 LoadedSnapshot { configuration, map, has_built_table: false }
             }
         };
@@ -199,7 +205,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     }
     if let Some((_, newest)) = configurations.last().filter(|(_, it)| it.era > 0 && options.private.is_none())
     {
-        let stored = state_files::read_lineage(fs, &config.dir, wal.disk_id()).map_err(io)?;
+        let stored = state_files::read_restore_lineage(fs, &config.dir, wal.disk_id()).map_err(io)?;
         found.lineage = restored::current_lineage(
             stored,
             (identity.node, wal.disk_id()),
@@ -218,7 +224,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
                 return Ok(None);
             }
             if stored != Some(*lineage)
-                && let Err(StateFileError::Failed(why)) = files.store(&StateFile::Lineage(*lineage))
+                && let Err(StateFileError::Failed(why)) = files.store(&StateFileContent::Lineage(*lineage))
             {
                 return Err(io(io::Error::other(why)));
             }
@@ -234,9 +240,9 @@ fn open_unless_yielded_to_sibling<F: Fs>(
             (membership.voters.clone(), map.limits().encode().map_err(bootstrap_error)?.into());
     }
     let options = &with_required_protocol(options, &configurations, awaits_leader);
-    let RandomIds { seed, process_id: process, cluster_id } =
-        RandomIds::new(fs.entropy().map_err(io)?, config.id);
-    let start = Start { count: boot, mark: seed as u16 }; // any part of it will do
+    let RandomSeedAndIdsOfRun { seed, process_id: process, cluster_id } =
+        RandomSeedAndIdsOfRun::new(fs.entropy().map_err(io)?, config.id);
+    let start = NodeRunId { count: boot, mark: seed as u16 }; // any part of it will do
     let mut hello = initial_hello(options, &wal, boot, &begun, map.limits())?
         .with_run_nonce(start.mark)
         .with_no_lead(options.no_lead);
@@ -244,9 +250,9 @@ fn open_unless_yielded_to_sibling<F: Fs>(
         // Protocol 1 cannot add this node, and no initial member may count it as one of them.
         hello.protocol_min = Version::V2;
     }
-    let process = NodeProcessInfo { id: process, address: options.advertised_address() };
+    let process = NodeRunIdAndAddress { id: process, address: options.advertised_address() };
     let settings = MembershipSettings {
-        local: LocalNodeFacts {
+        local: LocalNodeHandshakeConstants {
             hello: hello.clone(),
             process,
             peers: options.members(),
@@ -270,14 +276,15 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     let membership = Membership::new(settings, found, &mut raft, &map);
     let mut replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
     replica.set_disk_bytes(wal.disk_bytes());
-    replica.set_initial_table_state(tables.room(), has_built_table);
+    replica.set_initial_table_state(tables.capacity_bytes_for_tables(), has_built_table);
     if replica.map().has_tables() {
         replica.resume_scrub(files.read_scrub_mark());
     }
     if let Some(private) = &options.private {
         let status = replica.raft().status();
-        let wall_clock =
-            private.wall_clock_ttls.then(|| files.load_wall_clock(status.last.term, status.term.next()));
+        let wall_clock = private
+            .wall_clock_ttls
+            .then(|| files.load_wall_clock_mapping_for_term(status.last.term, status.term.next()));
         replica.start_as_private_map(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
     }
     Ok(Some(OpenedNode {

@@ -4,11 +4,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raftmap_net::identity::{dev_name_at, record_dev_name};
+use raftmap_net::identity::{dev_cluster_id_at_port, record_dev_cluster_id_at_port};
 use raftmap_net::{Identity, Port, Role, dev_identity_beside, is_loopback};
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::os::stays_open_here;
+use raftmap_storage::os::is_dir_held_by_running_node_here;
 use raftmap_storage::types::{ClusterId, NodeId};
 use tokio::sync::watch;
 
@@ -46,14 +46,14 @@ pub(in crate::node) fn load_identity(options: &NodeOptions) -> Result<Identity, 
 pub(in crate::node) fn cluster_name(options: &NodeOptions, identity: &Identity) -> ClusterId {
     let joined = options.join.iter().filter(|_| options.config.identity.is_none());
     let mut ports = joined.filter_map(|address| address.as_str().rsplit_once(':')?.1.parse().ok());
-    ClusterId(ports.find_map(dev_name_at).unwrap_or(identity.cluster()).0)
+    ClusterId(ports.find_map(dev_cluster_id_at_port).unwrap_or(identity.cluster()).0)
 }
 
 /// Lets other nodes of the development identity find the name of this node's log.
 pub(in crate::node) fn record_cluster_name(options: &NodeOptions, identity: &Identity, name: ClusterId) {
     if options.config.identity.is_none() {
         let name = Some(raftmap_net::ClusterId(name.0)).filter(|name| *name != identity.cluster());
-        record_dev_name(options.config.listen.port(), name);
+        record_dev_cluster_id_at_port(options.config.listen.port(), name);
     }
 }
 
@@ -67,7 +67,7 @@ pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Re
         bound => return Ok(bound?),
     };
     let in_use = match in_use {
-        Some(in_use) if stays_open_here(&config.dir) => return Err(in_use.into()),
+        Some(in_use) if is_dir_held_by_running_node_here(&config.dir) => return Err(in_use.into()),
         in_use => in_use,
     };
     let by = in_use.map_or_else(|| "unknown".into(), |in_use| in_use.to_string());

@@ -15,7 +15,7 @@ use crate::node::membership::RecoveredMembership;
 use crate::node::stop::chain;
 use crate::raft::entry;
 use crate::raft::membership::configuration::Configuration;
-use crate::wire::cluster::CommitMark;
+use crate::wire::cluster::CommittedEntryFingerprint;
 
 /// Reads the state files beside a log that has `configurations` configuration entries.
 pub(super) fn read_membership_files<F: Fs>(
@@ -30,8 +30,8 @@ pub(super) fn read_membership_files<F: Fs>(
         files.read_commit_mark()?,
         cluster_record.as_ref().and_then(|cluster_record| cluster_record.id_entry),
     ];
-    let is_in_log = |mark: &CommitMark| {
-        read_entry(log, mark.position.index).is_ok_and(|entry| CommitMark::of(&entry) == *mark)
+    let is_in_log = |mark: &CommittedEntryFingerprint| {
+        read_entry(log, mark.position.index).is_ok_and(|entry| CommittedEntryFingerprint::of(&entry) == *mark)
     };
     // No-ops are one byte. A write needs a session, so it takes two commands; the id entry is one.
     let others = configurations + usize::from(log.snapshot.is_none());
@@ -40,7 +40,7 @@ pub(super) fn read_membership_files<F: Fs>(
     Ok(RecoveredMembership {
         cluster_record,
         commit_mark: marks.into_iter().flatten().find(is_in_log),
-        last_starts: files.read_peers()?,
+        last_starts: files.read_peer_start_records()?,
         quarantine: repair::read_quarantine(fs, dir)?,
         has_writes: commands > 1,
         bootstrapped_alone: false,

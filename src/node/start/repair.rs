@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raftmap_net::{ClientEndpoint, Identity};
 use raftmap_storage::fs::Fs;
-use raftmap_storage::names::is_of_node;
+use raftmap_storage::names::is_data_dir_file_name;
 use raftmap_storage::snapshot::SnapshotFileReader;
 use raftmap_storage::types::NodeId;
 use raftmap_storage::{DAMAGED, Damage, OpenError, disk_of, salvage};
@@ -20,8 +20,8 @@ use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::StartError;
-use crate::node::io::state_files::{read_cluster_id, read_lineage};
-use crate::node::membership::{MemberLocation, QuarantinedFiles, check_may_quarantine};
+use crate::node::io::state_files::{read_cluster_id, read_restore_lineage};
+use crate::node::membership::{MemberDiskAddressAndCluster, QuarantinedFiles, check_may_quarantine};
 use crate::node::options::{NodeOptions, Repair};
 use crate::node::snapshot::load;
 use crate::raft::entry::CONFIGURATION;
@@ -62,7 +62,7 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
         return None;
     };
     let (member, address) = (members.get(node), options.advertised_address());
-    let found = MemberLocation {
+    let found = MemberDiskAddressAndCluster {
         disk: disk_of(fs, &options.config.dir),
         address: Some(&address),
         cluster_id: read_quarantine(fs, &options.config.dir)
@@ -70,7 +70,7 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
             .flatten()
             .and_then(|files| files.cluster_id),
     };
-    let listed = MemberLocation {
+    let listed = MemberDiskAddressAndCluster {
         disk: member.and_then(|member| member.disk),
         address: member.and_then(|member| member.address.as_ref()),
         cluster_id,
@@ -89,7 +89,7 @@ async fn other_member_addresses<F: Fs>(fs: &F, options: &NodeOptions) -> Vec<Add
     let (fs, dir, id) = (fs.clone(), options.config.dir.clone(), NodeId(options.config.id));
     let configurations =
         tokio::task::spawn_blocking(move || salvage_configurations(&fs, &dir)).await.unwrap_or_default();
-    let logged = configurations.iter().flat_map(Configuration::named);
+    let logged = configurations.iter().flat_map(Configuration::members_and_leaving_voters);
     let logged = logged.filter_map(|(id, member)| Some((*id, member.address.clone()?)));
     let others = options.members().into_iter().chain(logged).filter(|(other, _)| *other != id);
     deduplicate(options.join.iter().cloned().chain(others.map(|(_, address)| address)))
@@ -128,7 +128,7 @@ pub(in crate::node) async fn quarantine_files<F: Fs>(
     options: &NodeOptions,
 ) -> Result<(), StartError> {
     let (fs, dir) = (fs.clone(), options.config.dir.clone());
-    let moved = tokio::task::spawn_blocking(move || raftmap_storage::set_aside(&fs, &dir)).await;
+    let moved = tokio::task::spawn_blocking(move || raftmap_storage::quarantine_log(&fs, &dir)).await;
     Ok(moved.map_err(crate::node::open_task_error)??)
 }
 
@@ -142,9 +142,9 @@ pub(in crate::node) fn read_quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<
     // Version 0.2.0 wrote no `CLUSTER`.
     let logged = || salvage_configurations(fs, &damaged).iter().find_map(Configuration::cluster_id);
     let cluster_id = || disk_of(fs, &damaged).and_then(|_| read_cluster_id(fs, &damaged).or_else(logged));
-    let lineage = || read_lineage(fs, &damaged, disk_of(fs, &damaged)?).ok()?;
+    let lineage = || read_restore_lineage(fs, &damaged, disk_of(fs, &damaged)?).ok()?;
     Ok(names
         .iter()
-        .any(|name| is_of_node(name))
+        .any(|name| is_data_dir_file_name(name))
         .then(|| QuarantinedFiles { cluster_id: cluster_id(), lineage: lineage() }))
 }

@@ -31,13 +31,13 @@ pub(super) fn current_lineage(
     // Version 0.3.0 wrote no such file. Its restore leaves a sole voter that has never voted, in a term that is one above the sources'.
     let is_new = log.last == snapshot
         && (log.hard_state.term, log.hard_state.vote) == (snapshot.term, None)
-        && newest.named().count() == 1
+        && newest.members_and_leaving_voters().count() == 1
         && newest.has_vote(Incarnation { id, disk });
     let base = Position { term: Term(snapshot.term.0.saturating_sub(1)), ..snapshot };
     let mut lineage = stored.or_else(|| is_new.then(|| RestoreLineage::for_restore(newest, base)))?;
     let may_be_write =
         |index| read_entry(log, Index(index)).map_or(true, |entry| is_client_write(&entry, limits));
-    let is_unchanged = lineage.matches_configuration(newest);
+    let is_unchanged = lineage.is_config_unchanged_since_restore(newest);
     lineage.no_writes_through = lineage.no_writes_through.filter(|through| {
         is_unchanged && snapshot.index <= *through && !(through.next().0..=log.last.index.0).any(may_be_write)
     });
@@ -49,12 +49,16 @@ pub(super) fn current_lineage(
 pub(in crate::node) async fn yields_to_sibling_cluster(node: &Node) -> bool {
     let begun = Instant::now();
     while !node.monitor.has_stopped() {
-        let timeout =
-            match node.shared.admission().map(|admission| admission.restore_wait()).unwrap_or_default() {
-                RestoredNodeWaitReason::Nothing => return false,
-                RestoredNodeWaitReason::Answers => FIRST_PEER_RESPONSES_TIMEOUT,
-                RestoredNodeWaitReason::Sibling => SIBLING_CLUSTER_WAIT_TIMEOUT,
-            };
+        let timeout = match node
+            .shared
+            .admission()
+            .map(|admission| admission.restored_node_wait_reason())
+            .unwrap_or_default()
+        {
+            RestoredNodeWaitReason::Nothing => return false,
+            RestoredNodeWaitReason::Answers => FIRST_PEER_RESPONSES_TIMEOUT,
+            RestoredNodeWaitReason::Sibling => SIBLING_CLUSTER_WAIT_TIMEOUT,
+        };
         if begun.elapsed() >= timeout {
             return false;
         }

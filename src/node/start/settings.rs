@@ -17,7 +17,7 @@ use crate::node::options::{NodeOptions, Repair};
 use crate::node::replica::ReplicaConfig;
 use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
-use crate::raft::{RaftConfig, Start, Version};
+use crate::raft::{NodeRunId, RaftConfig, Version};
 use crate::wire::hello::MemberHello;
 
 /// Segments that the frames on disk may fill beyond twice the log's bound before they trigger a snapshot. A purge leaves this
@@ -34,7 +34,7 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> R
         // The snapshot of a read-only map would stay in memory.
         shrink_threshold_bytes: if options.is_read_only() { u64::MAX } else { sizes.shrink_threshold_bytes },
         first_segment_bytes: sizes.first_segment_bytes,
-        addresses: numeric_addresses(options),
+        addresses: members_with_ip_addresses(options),
         pending_max: sizes.pending_requests,
         writes_before_batching: sizes.writes_before_batching,
         history_bytes: sizes.history_bytes,
@@ -50,7 +50,7 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> R
 }
 
 /// The members that have IP addresses rather than host names.
-fn numeric_addresses(options: &NodeOptions) -> BTreeMap<NodeId, SocketAddr> {
+fn members_with_ip_addresses(options: &NodeOptions) -> BTreeMap<NodeId, SocketAddr> {
     options.members().into_iter().filter_map(|(id, address)| Some((id, address.socket()?))).collect()
 }
 
@@ -58,11 +58,11 @@ pub(super) fn raft_config(
     options: &NodeOptions,
     limits: &Limits,
     sizes: &NodeSizeLimits,
-    (disk, start): (DiskId, Start),
+    (disk, start): (DiskId, NodeRunId),
     seed: u64,
 ) -> RaftConfig {
     let config = &options.config;
-    let (heartbeat_ticks, election_min, election_max) = config.timing.ticks();
+    let (heartbeat_ticks, election_min, election_max) = config.timing.heartbeat_and_election_ticks();
     RaftConfig {
         id: NodeId(config.id),
         disk,
@@ -128,14 +128,14 @@ pub(super) fn initial_hello<F: Fs>(
 }
 
 /// The random numbers of one run.
-pub(super) struct RandomIds {
+pub(super) struct RandomSeedAndIdsOfRun {
     /// For election timeouts.
     pub(super) seed: u64,
     pub(super) process_id: u64,
     pub(super) cluster_id: ClusterUuid,
 }
 
-impl RandomIds {
+impl RandomSeedAndIdsOfRun {
     pub(super) fn new(entropy: [u8; 16], id: u64) -> Self {
         let digest = *blake3::Hasher::new().update(&entropy).update(&id.to_le_bytes()).finalize().as_bytes();
         let number =

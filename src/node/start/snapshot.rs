@@ -36,13 +36,15 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
             (SnapshotFileReader::open_verified(fs, &config.dir, snapshot)?, snapshot.position.index.0);
         let configuration = load::read_configuration_of_cluster(&reader, cluster)?;
         if tables::snapshot_needs_tables(&reader)? {
-            let map = tables::read_map_on_tables(&reader, dir.recover(index)?)?;
+            let map = tables::load_table_backed_map_from_snapshot(&reader, dir.recover(index)?)?;
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
         dir.recover(0)?;
-        let is_allowed = configuration.named().count() == 1 && max_protocol.has_tables()
+        let is_allowed = configuration.members_and_leaving_voters().count() == 1 && max_protocol.has_tables()
             || configuration.cluster_version.has_tables();
-        let has_room = || dir.room().is_none_or(|room| room > snapshot.length + snapshot.length / 8);
+        let has_room = || {
+            dir.capacity_bytes_for_tables().is_none_or(|room| room > snapshot.length + snapshot.length / 8)
+        };
         if snapshot.length <= map_bytes || !is_allowed || !has_room() {
             return Ok(LoadedSnapshot {
                 configuration,
@@ -60,7 +62,7 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
     };
     load().map_err(|error| match error {
         SnapshotLoadError::File(error) => {
-            OpenError::of_snapshot(error, &config.dir, snapshot.position).into()
+            OpenError::from_snapshot_error(error, &config.dir, snapshot.position).into()
         }
         error => StartError::Snapshot(chain(&error)),
     })

@@ -83,7 +83,7 @@ pub enum TableEvent {
     Merged(Vec<Table>, Option<Table>),
     /// See [`TableJob::Sweep`].
     Swept {
-        /// See [`TableDir::room`].
+        /// See [`TableDir::capacity_bytes_for_tables`].
         disk_space: Option<u64>,
         /// Whether all obsolete tables are unlinked.
         is_complete: bool,
@@ -99,7 +99,7 @@ pub trait TableJobContext {
     /// Whether the node is stopping.
     fn is_cancelled(&self) -> bool;
     /// As [`is_cancelled`](Self::is_cancelled), for a merge to call before each record. It may pause in favour of the log.
-    fn merge_cancel_check(&self) -> impl Fn() -> bool {
+    fn throttling_merge_cancel_check(&self) -> impl Fn() -> bool {
         || self.is_cancelled()
     }
     /// May bring into the cache what writes of these keys will read, several at once.
@@ -120,7 +120,7 @@ impl TableJob {
                 TableEvent::GrowthMeasured(job_id, map.growth_of(&request))
             }
             Self::Merge { inputs, recorded_index, tombstones } => {
-                match dir.merge(&inputs, recorded_index, tombstones, runner.merge_cancel_check()) {
+                match dir.merge(&inputs, recorded_index, tombstones, runner.throttling_merge_cancel_check()) {
                     Ok(merged) => TableEvent::Merged(inputs, merged),
                     Err(error) => return Some(input_for_failed_merge(inputs, &error)),
                 }
@@ -146,7 +146,7 @@ impl TableJob {
                 };
                 drop(retired);
                 dir.cache().resize(cache_bytes);
-                let swept = TableEvent::Swept { disk_space: dir.room(), is_complete };
+                let swept = TableEvent::Swept { disk_space: dir.capacity_bytes_for_tables(), is_complete };
                 match damage {
                     Some(damage) => TableEvent::Damaged(damage, Some(swept.into())),
                     None => swept,
@@ -164,7 +164,7 @@ fn input_for_failed_merge(inputs: Vec<Table>, error: &SnapshotError) -> ReplicaI
     ReplicaInput::Tables(match TableDamage::from_error(error).filter(is_input) {
         Some(damage) => TableEvent::Damaged(damage, Some(TableEvent::Merged(inputs, None).into())),
         // A sweep would take a result that was damaged at birth for the replacement of its inputs. A start does not.
-        None if stops_node(error) => return ReplicaInput::Failed(storage_stop_reason(error)),
+        None if is_fatal_storage_error(error) => return ReplicaInput::Failed(storage_stop_reason(error)),
         None => {
             tracing::warn!(error = chain(error), "tables could not be merged; trying again");
             TableEvent::Merged(inputs, None)
@@ -176,12 +176,12 @@ fn input_for_failed_merge(inputs: Vec<Table>, error: &SnapshotError) -> ReplicaI
 pub fn input_for_read_error(error: &SnapshotError) -> Option<ReplicaInput> {
     match TableDamage::from_error(error) {
         Some(damage) => Some(ReplicaInput::Tables(TableEvent::Damaged(damage, None))),
-        None => stops_node(error).then(|| ReplicaInput::Failed(storage_stop_reason(error))),
+        None => is_fatal_storage_error(error).then(|| ReplicaInput::Failed(storage_stop_reason(error))),
     }
 }
 
 /// Whether the disk has failed, or a file is damaged.
-fn stops_node(error: &SnapshotError) -> bool {
+fn is_fatal_storage_error(error: &SnapshotError) -> bool {
     error.is_final() || matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
 }
 

@@ -11,10 +11,10 @@ use crate::node::replica::automatic_quota;
 /// The share of a node that knows no limit on its memory, and finds tables in its directory.
 const DEFAULT_IN_MEMORY_MAP_BYTES: u64 = 256 << 20;
 /// A larger tree makes a restart slow, and saves few merges.
-const UNFLUSHED_TREE_BYTES_MAX: u64 = 128 << 20;
+const MEMTABLE_BYTES_MAX: u64 = 128 << 20;
 const LOG_BYTES_WITH_TABLES_MIN: u64 = 1 << 20;
 const TRAILING_LOG_BYTES_MAX: u64 = 256 << 20;
-const TABLE_SLACK_BYTES_MAX: u64 = 16 << 20;
+const TOLERATED_SUPERSEDED_TABLE_BYTES_MAX: u64 = 16 << 20;
 /// Each concurrent cold read may hold a response of two mebibytes, and its thread a heap of its own.
 const MEMORY_PER_READER_THREAD: u64 = 16 << 20;
 /// The blocks that are read ahead for a batch must still be in the cache when it is applied.
@@ -64,7 +64,7 @@ impl TableSizeLimits {
     /// The sizes for a node with this much memory. Without a limit, a map never moves to tables.
     pub fn for_memory(memory: Option<u64>) -> Self {
         let share = memory.map_or(DEFAULT_IN_MEMORY_MAP_BYTES, automatic_quota);
-        let tree_bytes = (share / 3).min(UNFLUSHED_TREE_BYTES_MAX);
+        let tree_bytes = (share / 3).min(MEMTABLE_BYTES_MAX);
         Self {
             // The eighth is more than the headroom: a map within its automatic quota stays in memory.
             map_bytes: memory.map_or(u64::MAX, |_| share + share / 8),
@@ -77,7 +77,7 @@ impl TableSizeLimits {
             held_tree_bytes: share,
             block_bytes: TABLE_BLOCK_BYTES,
             tables_max: 96,
-            slack_bytes: tree_bytes.min(TABLE_SLACK_BYTES_MAX),
+            slack_bytes: tree_bytes.min(TOLERATED_SUPERSEDED_TABLE_BYTES_MAX),
             readers: memory.map_or(TABLE_READER_THREADS_MAX, |it| {
                 (it / MEMORY_PER_READER_THREAD).clamp(2, TABLE_READER_THREADS_MAX as u64) as usize
             }),

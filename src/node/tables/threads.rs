@@ -127,7 +127,7 @@ impl TableJobContext for TableThreads {
         self.0.is_stopping.load(Ordering::Relaxed)
     }
 
-    fn merge_cancel_check(&self) -> impl Fn() -> bool {
+    fn throttling_merge_cancel_check(&self) -> impl Fn() -> bool {
         let (pace, records) =
             (RefCell::new(SnapshotWriteThrottle::new(&self.0.pause, Instant::now())), Cell::new(0_usize));
         move || {

@@ -88,7 +88,7 @@ fn each_write_of_a_batch_counts_against_the_inbox_limit() {
 fn cluster_at_version(version: Version) -> (TestCluster, usize, RequestId) {
     let mut cluster = members::cluster_with_protocols(None, [Version::V4, Version::V4, version]);
     let leader = cluster.leader();
-    assert_eq!(cluster.nodes[leader].0.raft().settled_configuration().cluster_version, version);
+    assert_eq!(cluster.nodes[leader].0.raft().newest_irrevocable_configuration().cluster_version, version);
     let first = RequestId { session: cluster.open_session(leader), sequence: 1, acked_below: 1 };
     (cluster, leader, first)
 }

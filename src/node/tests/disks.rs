@@ -19,9 +19,12 @@ fn on_a_full_disk_writes_are_refused_and_reads_are_served() {
     assert_eq!(value_of(cluster.call(leader, RequestBody::Read(get_query()))), "ab");
 }
 
-fn void_request(session: SessionId, sequence: u64) -> RequestBody {
+fn cancellation_request(session: SessionId, sequence: u64) -> RequestBody {
     let id = RequestId { session, sequence, acked_below: 1 };
-    RequestBody::Transact(crate::kv::Transact { id, transaction: crate::kv::Transaction::void_for_key(b"k") })
+    RequestBody::Transact(crate::kv::Transact {
+        id,
+        transaction: crate::kv::Transaction::cancelling_in_doubt_write_of(b"k"),
+    })
 }
 
 fn is_unmet(response: &Result<ResponseBody, Refusal>) -> bool {
@@ -29,7 +32,7 @@ fn is_unmet(response: &Result<ResponseBody, Refusal>) -> bool {
 }
 
 #[test]
-fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_void_writes() {
+fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_write_cancellations() {
     let mut cluster = bootstrapped_cluster();
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -38,7 +41,7 @@ fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_void_w
     cluster.step(leader, ReplicaInput::NoSpace(true));
     let (log_time, last) = (cluster.nodes[leader].0.map().log_time(), cluster.nodes[leader].0.status().last);
     assert_eq!(
-        cluster.call(leader, void_request(session, 1)),
+        cluster.call(leader, cancellation_request(session, 1)),
         Err(Refusal::SessionExpired),
         "the number is taken"
     );
@@ -47,7 +50,7 @@ fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_void_w
 
     cluster.run_ticks(100);
     assert_eq!(cluster.call(leader, append_request(session, 2, "b")), Err(Refusal::NoSpace));
-    assert!(is_unmet(&cluster.call(leader, void_request(session, 2))));
+    assert!(is_unmet(&cluster.call(leader, cancellation_request(session, 2))));
     assert_eq!(cluster.nodes[leader].0.map().log_time(), log_time);
     cluster.step(leader, ReplicaInput::NoSpace(false));
     assert!(cluster.call(leader, append_request(session, 2, "b")).is_err(), "an attempt that comes late");
@@ -55,7 +58,7 @@ fn a_leader_with_a_full_disk_answers_retries_from_the_session_and_accepts_void_w
 }
 
 #[test]
-fn a_full_log_accepts_a_void_write_if_the_disk_has_no_space_for_a_snapshot() {
+fn a_full_log_accepts_a_write_cancellation_if_the_disk_has_no_space_for_a_snapshot() {
     let mut cluster = cluster_with_log_bound(Some(2_000));
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
@@ -66,13 +69,13 @@ fn a_full_log_accepts_a_void_write_if_the_disk_has_no_space_for_a_snapshot() {
     };
     assert!((1..100).any(is_refused));
     assert_eq!(
-        cluster.call(leader, void_request(session, 100)),
+        cluster.call(leader, cancellation_request(session, 100)),
         Err(Refusal::Busy),
         "the snapshot is being written"
     );
     cluster.step(leader, ReplicaInput::SnapshotWritten(Err(no_space_error())));
     assert_eq!(cluster.call(leader, append_request(session, 100, "x")), Err(Refusal::NoSpace));
-    assert!(is_unmet(&cluster.call(leader, void_request(session, 100))));
+    assert!(is_unmet(&cluster.call(leader, cancellation_request(session, 100))));
 }
 
 #[test]

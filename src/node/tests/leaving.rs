@@ -2,7 +2,7 @@
 
 use super::members::{bootstrapped_cluster, empty_node};
 use super::*;
-use crate::raft::membership::request::{AdminRequest, Joiner, WantedRole};
+use crate::raft::membership::request::{AdminRequest, JoinRequest, WantedRole};
 
 /// Two voters and a third member that is about to be promoted: the leader, its follower and the joiner.
 fn cluster_promoting_a_joiner() -> (TestCluster, [usize; 3]) {
@@ -12,7 +12,7 @@ fn cluster_promoting_a_joiner() -> (TestCluster, [usize; 3]) {
     cluster.nodes[joiner] = empty_node(joiner as u64 + 1, 77);
     cluster.connect_to_all(joiner);
     cluster.run_ticks(1_100);
-    let join = RequestBody::AdminRequest(AdminRequest::Join(Joiner {
+    let join = RequestBody::AdminRequest(AdminRequest::Join(JoinRequest {
         incarnation: cluster.incarnation(joiner),
         max_protocol: Version::V2,
         address: address(member_at(joiner).id).into(),
@@ -29,7 +29,7 @@ fn cluster_promoting_a_joiner() -> (TestCluster, [usize; 3]) {
         }
         cluster.run_ticks(1);
     }
-    panic!("{:?}", cluster.nodes[leader].0.raft().waits_for());
+    panic!("{:?}", cluster.nodes[leader].0.raft().describe_membership_change_wait());
 }
 
 impl TestCluster {

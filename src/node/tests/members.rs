@@ -8,7 +8,7 @@ use crate::kv::{
     Transacted, Transaction,
 };
 use crate::node::replica::ReceivedSnapshot;
-use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
 
 /// A node whose log is empty, and which may begin a cluster of three.
 pub(super) fn empty_node(id: u64, disk: u8) -> (Replica, RecordingHost) {
@@ -196,7 +196,7 @@ fn a_member_with_a_new_disk_gets_a_snapshot_and_votes_again() {
     let lost = (leader + 1) % 3;
     cluster.nodes[lost] = empty_node(lost as u64 + 1, 77);
     cluster.connect_to_all(lost);
-    let joiner = Joiner {
+    let joiner = JoinRequest {
         incarnation: cluster.incarnation(lost),
         max_protocol: Version::V2,
         address: address(member_at(lost).id).into(),
@@ -215,7 +215,7 @@ fn a_member_with_a_new_disk_gets_a_snapshot_and_votes_again() {
         cluster.run_ticks(10);
         cluster.run_snapshot_jobs(leader);
         rounds += 1;
-        assert!(rounds < 100, "{:?}", cluster.nodes[leader].0.raft().waits_for());
+        assert!(rounds < 100, "{:?}", cluster.nodes[leader].0.raft().describe_membership_change_wait());
     }
     cluster.run_ticks(10);
     assert_eq!(value_of(cluster.call(lost, RequestBody::Stale(get_query()))), "a");

@@ -255,7 +255,7 @@ fn received_snapshot_input(from: usize, term: Term, index: u64, limits: Limits) 
         from: NodeId(from as u64 + 1),
         term,
         snapshot: SnapshotId { position: map.applied(), length: 1, digest: [0; 32] },
-        configuration: Arc::new(Configuration::first(&(1..=3).map(NodeId).collect())),
+        configuration: Arc::new(Configuration::from_bootstrap_voters(&(1..=3).map(NodeId).collect())),
         map,
     }))
 }
@@ -321,7 +321,7 @@ fn a_snapshot_received_without_a_leader_is_installed_under_the_next_leader() {
     let mut hear = |input| {
         replica.step(Duration::ZERO, input, &mut host);
         let _wholly = replica.advance(Duration::ZERO, &mut host).expect("no disk");
-        (replica.map().applied().index, replica.held_counts().received_snapshots)
+        (replica.map().applied().index, replica.held_request_and_snapshot_counts().received_snapshots)
     };
     hear(from_leader(MessageBody::Vote { last: Position::new(200, 1), transfer: false }));
     assert_eq!(hear(received_snapshot_input(2, Term(1), 120, Limits::default())), (Index(0), 1));

@@ -16,7 +16,7 @@ use crate::kv::{Transact, Transaction, WriteBatch};
 use crate::node::replica::{IDLE_SLEEP_TICKS_MAX, ReceivedSnapshot};
 use crate::node::snapshot::load;
 use crate::node::snapshot::receive::SnapshotReceiver;
-use crate::node::snapshot::save::{self, SnapshotTarget};
+use crate::node::snapshot::save::{self, SnapshotWriteDestination};
 use crate::node::snapshot::tables::snapshot_with_all_pairs;
 use crate::node::tables::jobs::{TableEvent, TableJob, TableJobContext};
 use crate::node::tables::sizes::TableSizeLimits;
@@ -105,7 +105,7 @@ impl TableCluster {
         large.cluster.run_ticks(10);
         large.run_all_jobs();
         for (replica, _) in &large.cluster.nodes {
-            assert_eq!((replica.map().tables().len(), replica.map().tree_bytes()), (1, 0));
+            assert_eq!((replica.map().tables().len(), replica.map().active_tree_memory_bytes()), (1, 0));
         }
         let read = large.send_get(CACHED_KEY);
         large.run_all_jobs();
@@ -215,7 +215,7 @@ impl TableCluster {
         let ((fs, tables), dir, mut inputs) = (self.disks[at].clone(), Path::new(DIR), Vec::new());
         match job {
             BackgroundJob::WriteSnapshot { image, configuration } => {
-                let target = SnapshotTarget { fs: &fs, dir, cluster: CLUSTER, guard: None };
+                let target = SnapshotWriteDestination { fs: &fs, dir, cluster: CLUSTER, guard: None };
                 save::run_snapshot_job(target, &tables, (image, &configuration), drop, |input| {
                     inputs.push(input)
                 });
@@ -290,14 +290,14 @@ fn a_cold_read_that_hangs_delays_no_heartbeat_no_commit_and_no_other_read() {
     let mut cluster = TableCluster::of_three();
     let (leader, states) =
         (cluster.leader, |cluster: &TableCluster| [0, 1, 2].map(|at| cluster.replica(at).soft_state()));
-    let (before, calls) = (states(&cluster), cluster.disks[leader].0.calls());
+    let (before, calls) = (states(&cluster), cluster.disks[leader].0.total_call_count());
     let cold = cluster.send_get(UNCACHED_KEY);
     let hanging = cluster.take_job(leader, is_read_job).expect("the value is not in the cache");
     cluster.cluster.run_ticks(1_000);
     assert_eq!(states(&cluster), before);
     cluster.write(put("zz", "new"));
     assert_eq!([cluster.read(CACHED_KEY), cluster.read("zz")], [OLD_VALUE, "new"]);
-    assert_eq!(cluster.disks[leader].0.calls(), calls, "the replica has read no file");
+    assert_eq!(cluster.disks[leader].0.total_call_count(), calls, "the replica has read no file");
     let other = cluster.send_get("k07");
     cluster.run_all_jobs();
     assert_eq!(cluster.take_response(other).map(value_of).as_deref(), Some(OLD_VALUE));
@@ -341,7 +341,7 @@ fn the_last_member_serves_no_older_value_than_the_removed_members_had_applied() 
             .send_request(leader, RequestBody::AdminRequest(AdminRequest::Remove(member_at(other).id)));
         cluster.run_ticks_and_jobs(5);
     }
-    assert_eq!(cluster.replica(leader).raft().configuration().named().count(), 1);
+    assert_eq!(cluster.replica(leader).raft().configuration().members_and_leaving_voters().count(), 1);
     let read = cluster.send_get(UNCACHED_KEY);
     cluster.run_all_jobs();
     cluster.run_job(leader, hanging);
@@ -379,7 +379,7 @@ fn a_failed_apply_job_leaves_the_map_unchanged_and_is_retried() {
     let before = cluster.replica(0).map().digest().unwrap();
     let write = cluster.send_write(Command::Append { key: UNCACHED_KEY.into(), value: "!".into() });
     let batch = cluster.take_job(0, is_apply_job).expect("the value is not in the cache");
-    cluster.disks[0].0.fail(Fault {
+    cluster.disks[0].0.schedule_fault(Fault {
         on: Some(FsOperation::ReadAt),
         after: 0,
         effect: FaultEffect::Eio,
@@ -457,7 +457,7 @@ fn a_merge_takes_only_tables_whose_snapshot_is_recorded() {
 fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
     for (on, effect) in [(FsOperation::List, FaultEffect::Eio), (FsOperation::Remove, FaultEffect::Enospc)] {
         let mut cluster = TableCluster::sole_node(TableSizeLimits { tables_max: 2, ..small_table_sizes() });
-        cluster.disks[0].0.fail(Fault { on: Some(on), after: 0, effect, lasting: true });
+        cluster.disks[0].0.schedule_fault(Fault { on: Some(on), after: 0, effect, lasting: true });
         cluster.fill_tree();
         cluster.run_ticks_and_jobs(10);
         assert_eq!(
@@ -549,7 +549,7 @@ fn sent_spans(cluster: &TableCluster) -> Vec<u64> {
         MessageBody::Append(Append { entries, .. }) => entries.as_slice(),
         _ => &[],
     });
-    entries.map(|it| entry::index_count(&it.payload)).collect()
+    entries.map(|it| entry::log_indexes_spanned(&it.payload)).collect()
 }
 
 /// After how many of these commands a snapshot begins.
@@ -611,7 +611,7 @@ fn a_snapshot_file_that_finds_no_room_is_tried_again_without_another_table() {
         let (full, dir, mut inputs) = (ModelFs::new(9), Path::new(DIR), Vec::new());
         full.create_dir_all(dir).unwrap();
         full.set_quota(Some(0));
-        let target = SnapshotTarget { fs: &full, dir, cluster: CLUSTER, guard: None };
+        let target = SnapshotWriteDestination { fs: &full, dir, cluster: CLUSTER, guard: None };
         save::run_snapshot_job(target, &cluster.disks[0].1, (image, &configuration), drop, |input| {
             inputs.push(input)
         });
@@ -632,7 +632,7 @@ fn a_stopping_node_does_not_wait_for_a_failing_apply_job() {
     cluster.cluster.step(0, ReplicaInput::BeginShutdown);
     cluster.cluster.run_until_idle();
     assert!(!cluster.replica(0).is_ready_to_stop(), "the write may still get its result");
-    cluster.disks[0].0.fail(Fault {
+    cluster.disks[0].0.schedule_fault(Fault {
         on: Some(FsOperation::ReadAt),
         after: 0,
         effect: FaultEffect::Eio,

@@ -6,10 +6,11 @@
 use raftmap_storage::types::{DiskId, NodeId};
 
 use super::configuration::{
-    ANY_DISK, Address, CLOSED_IDS_OR_REVOKED_KEYS_MAX, Configuration, LOST_DISK, MEMBERS_MAX, Member, Role,
+    Address, BARRED_NODES_OR_REVOKED_KEYS_MAX, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, MEMBERS_MAX,
+    Member, Role, WILDCARD_DISK_ID,
 };
 use super::request::{
-    AdminError, AdminRequest, Joiner, WAITING_FOR_COMMIT_TEXT, WAITING_FOR_TRANSFER_TEXT, WantedRole,
+    AdminError, AdminRequest, JoinRequest, WAITING_FOR_COMMIT_TEXT, WAITING_FOR_TRANSFER_TEXT, WantedRole,
 };
 use crate::raft::ChangeError;
 use crate::raft::Version;
@@ -29,21 +30,23 @@ impl Leader {
     ) -> Result<(), AdminError> {
         let wanted = match admin_request {
             AdminRequest::Join(joiner) => match self.with_joiner(core, joiner) {
-                Err(error) if error.is_final() => return Err(self.error_once_confirmed(core, error)),
+                Err(error) if error.is_final() => {
+                    return Err(self.defer_error_until_quorum_confirms(core, error));
+                }
                 wanted => wanted?,
             },
             // An outgoing voter's vote is needed until the joint configuration ends.
             AdminRequest::Remove(id) if core.configuration().leaving().any(|(leaves, _)| leaves == id) => {
-                return Err(self.under_way_error(core));
+                return Err(self.change_in_progress_error(core));
             }
             AdminRequest::Remove(id) => self.configuration_without(core, *id)?,
             AdminRequest::Allow(id) => {
                 changed_configuration(core.configuration(), |next| _ = next.closed.remove(id))
             }
             AdminRequest::Lead(to) => return self.transfer_on_request(core, *to),
-            AdminRequest::Revoke(key) => self.with_revoked(core, *key)?,
+            AdminRequest::Revoke(key) => self.configuration_with_revoked_key(core, *key)?,
             AdminRequest::Quota(Some(_)) if core.configuration().cluster_version.has_static_membership() => {
-                Some(self.with_disk_ids(core, &[])?)
+                Some(self.first_configuration_with_disk_ids(core, &[])?)
             }
             AdminRequest::Quota(bytes) => {
                 changed_configuration(core.configuration(), |next| next.quota = *bytes)
@@ -52,15 +55,15 @@ impl Leader {
         match wanted {
             Some(next) => self.append_requested_configuration(core, next),
             None if core.committed >= core.configurations.newest().0 => Ok(()),
-            None => Err(self.under_way_error(core)),
+            None => Err(self.change_in_progress_error(core)),
         }
     }
 
     /// A final error stops the joiner for good, so return it only if the configuration is committed and a quorum confirms this
     /// leader.
-    fn error_once_confirmed(&mut self, core: &mut RaftCore, error: AdminError) -> AdminError {
-        if !self.may_change(core) {
-            return self.under_way_error(core);
+    fn defer_error_until_quorum_confirms(&mut self, core: &mut RaftCore, error: AdminError) -> AdminError {
+        if !self.may_append_configuration(core) {
+            return self.change_in_progress_error(core);
         }
         let configuration = core.configurations.newest().1.clone();
         self.confirm_quorums_respond(core, &configuration).err().unwrap_or(error)
@@ -72,8 +75,8 @@ impl Leader {
         mut next: Configuration,
     ) -> Result<(), AdminError> {
         let before = core.configuration();
-        if !self.may_change(core) || before.is_joint() {
-            return Err(self.under_way_error(core));
+        if !self.may_append_configuration(core) || before.is_joint() {
+            return Err(self.change_in_progress_error(core));
         }
         if next.cluster_version == before.cluster_version && !next.voters().eq(before.voters()) {
             next.outgoing = before.incoming_voters();
@@ -81,13 +84,13 @@ impl Leader {
         if next.is_joint() {
             self.confirm_quorums_respond(core, &next)?;
         }
-        match self.change(core, &next) {
+        match self.propose_configuration(core, &next) {
             Ok(_) | Err(ChangeError::UnderWay | ChangeError::NotLeader { .. }) => {
-                Err(self.under_way_error(core))
+                Err(self.change_in_progress_error(core))
             }
             Err(ChangeError::LeaderLeaves) => {
                 self.transfer_leadership(core, None);
-                Err(self.under_way_error(core))
+                Err(self.change_in_progress_error(core))
             }
             Err(ChangeError::NoMajority) => {
                 Err(self.no_majority_error(core, FollowerProgress::is_recently_active))
@@ -106,21 +109,25 @@ impl Leader {
             Some(id) if self.peers.get(&id).is_some_and(|peer| !peer.is_recently_active()) => {
                 Err(AdminError::UnderWay { waits_for: format!("node {id} to answer") })
             }
-            to if self.transfer_leadership(core, to) => Err(self.under_way_error(core)),
+            to if self.transfer_leadership(core, to) => Err(self.change_in_progress_error(core)),
             _ => Err(AdminError::Refused("there is no other node to lead".into())),
         }
     }
 
-    fn with_revoked(&self, core: &RaftCore, key: [u8; 32]) -> Result<Option<Configuration>, AdminError> {
+    fn configuration_with_revoked_key(
+        &self,
+        core: &RaftCore,
+        key: [u8; 32],
+    ) -> Result<Option<Configuration>, AdminError> {
         let configuration = core.configuration();
         if configuration.cluster_version.has_static_membership() {
-            return self.with_disk_ids(core, &[]).map(Some);
+            return self.first_configuration_with_disk_ids(core, &[]).map(Some);
         }
-        if configuration.revoked.len() == CLOSED_IDS_OR_REVOKED_KEYS_MAX
+        if configuration.revoked.len() == BARRED_NODES_OR_REVOKED_KEYS_MAX
             && !configuration.revoked.contains(&key)
         {
             return Err(AdminError::Refused(format!(
-                "{CLOSED_IDS_OR_REVOKED_KEYS_MAX} keys are already revoked, which is the limit: rotate the CA"
+                "{BARRED_NODES_OR_REVOKED_KEYS_MAX} keys are already revoked, which is the limit: rotate the CA"
             )));
         }
         Ok(changed_configuration(configuration, |next| _ = next.revoked.insert(key)))
@@ -140,13 +147,14 @@ impl Leader {
             return configuration
                 .members
                 .contains_key(&id)
-                .then(|| self.with_disk_ids(core, &[id]))
+                .then(|| self.first_configuration_with_disk_ids(core, &[id]))
                 .transpose();
         }
-        if configuration.closed.len() == CLOSED_IDS_OR_REVOKED_KEYS_MAX && !configuration.closed.contains(&id)
+        if configuration.closed.len() == BARRED_NODES_OR_REVOKED_KEYS_MAX
+            && !configuration.closed.contains(&id)
         {
             return Err(AdminError::Refused(format!(
-                "{CLOSED_IDS_OR_REVOKED_KEYS_MAX} removed nodes are recorded, which is the limit: allow some that will not return"
+                "{BARRED_NODES_OR_REVOKED_KEYS_MAX} removed nodes are recorded, which is the limit: allow some that will not return"
             )));
         }
         Ok(changed_configuration(configuration, |next| {
@@ -156,31 +164,39 @@ impl Leader {
     }
 
     /// The newest configuration with the joiner as a member.
-    fn with_joiner(&self, core: &RaftCore, joiner: &Joiner) -> Result<Option<Configuration>, AdminError> {
+    fn with_joiner(
+        &self,
+        core: &RaftCore,
+        joiner: &JoinRequest,
+    ) -> Result<Option<Configuration>, AdminError> {
         let (configuration, incarnation) = (core.configuration(), joiner.incarnation);
         if joiner.max_protocol < configuration.cluster_version.max(Version::V2) {
             return Err(AdminError::Older { ids: vec![incarnation.id] });
         }
         if configuration.cluster_version.has_static_membership() {
             if joiner.origin.is_some() {
-                return if configuration.names(incarnation) { Ok(None) } else { Err(AdminError::Foreign) };
+                return if configuration.contains_incarnation(incarnation) {
+                    Ok(None)
+                } else {
+                    Err(AdminError::Foreign)
+                };
             }
             // The joiner sent the request while its log was empty, and has since bootstrapped the cluster with the others. A node
             // that stays empty sends no response that counts, and eventually times out.
-            let answered =
-                self.peers.get(&incarnation.id).and_then(FollowerProgress::disk) == Some(incarnation.disk);
-            if answered && !self.is_silent(core, incarnation.id) {
+            let answered = self.peers.get(&incarnation.id).and_then(FollowerProgress::last_heard_disk_id)
+                == Some(incarnation.disk);
+            if answered && !self.is_silent_long_enough_to_replace(core, incarnation.id) {
                 return Ok(None);
             }
             self.check_id_is_free(core, incarnation.id)?;
-            let replacing = joiner.wanted_role.replacing();
+            let replacing = joiner.wanted_role.member_to_replace();
             let lost: Vec<NodeId> = replacing.into_iter().chain([incarnation.id]).collect();
-            return self.with_disk_ids(core, &lost).map(Some);
+            return self.first_configuration_with_disk_ids(core, &lost).map(Some);
         }
         match configuration.disk_of(incarnation.id) {
             Some(disk) if disk == incarnation.disk => {
                 let joiner =
-                    Joiner { wanted_role: self.effective_wanted_role(core, joiner), ..joiner.clone() };
+                    JoinRequest { wanted_role: self.effective_wanted_role(core, joiner), ..joiner.clone() };
                 Ok(changed_configuration(configuration, |next| next.update_from_join_request(&joiner)))
             }
             Some(_) if joiner.origin.is_none() => {
@@ -194,10 +210,12 @@ impl Leader {
 
     /// A joiner with no member to replace may name one only if that member is unreachable: a repeated request may carry an id
     /// that was reused after the replaced member left.
-    fn effective_wanted_role(&self, core: &RaftCore, joiner: &Joiner) -> WantedRole {
-        let lives = |other| other == core.id() || !self.is_silent(core, other);
+    fn effective_wanted_role(&self, core: &RaftCore, joiner: &JoinRequest) -> WantedRole {
+        let lives = |other| other == core.id() || !self.is_silent_long_enough_to_replace(core, other);
         match core.configuration().members.get(&joiner.incarnation.id).map(|member| member.role) {
-            Some(Role::Joining { replacing: None }) if joiner.wanted_role.replacing().is_some_and(lives) => {
+            Some(Role::Joining { replacing: None })
+                if joiner.wanted_role.member_to_replace().is_some_and(lives) =>
+            {
                 WantedRole::Vote { replacing: None }
             }
             Some(_) | None => joiner.wanted_role,
@@ -209,7 +227,7 @@ impl Leader {
         let heard = match self.peers.get(&id) {
             _ if id == core.id() => Some(core.now),
             None => return Ok(()),
-            Some(_) if self.is_silent(core, id) => return Ok(()),
+            Some(_) if self.is_silent_long_enough_to_replace(core, id) => return Ok(()),
             Some(peer) => peer.heard_at(),
         };
         let Some(heard) = heard else {
@@ -223,8 +241,8 @@ impl Leader {
     }
 
     /// The first configuration with disk ids (cluster version 2 or later). Unreachable members in `lost` do not block it: if their disk id
-    /// is unknown they get [`LOST_DISK`], which no data directory has.
-    pub(in crate::raft) fn with_disk_ids(
+    /// is unknown they get [`LOST_MEMBER_PLACEHOLDER_DISK_ID`], which no data directory has.
+    pub(in crate::raft) fn first_configuration_with_disk_ids(
         &self,
         core: &RaftCore,
         lost: &[NodeId],
@@ -234,7 +252,7 @@ impl Leader {
             _ if *id == core.id() => core.config.max_protocol.has_static_membership(),
             known => known.is_some_and(|known| known.max_protocol.has_static_membership()),
         };
-        let is_lost = |id: &NodeId| lost.contains(id) && self.is_silent(core, *id);
+        let is_lost = |id: &NodeId| lost.contains(id) && self.is_silent_long_enough_to_replace(core, *id);
         let older: Vec<NodeId> = voters.filter(|id| is_older(id) && !is_lost(id)).collect();
         if !older.is_empty() {
             return Err(AdminError::Older { ids: older });
@@ -243,7 +261,7 @@ impl Leader {
         next.cluster_version = self.highest_common_version(core).unwrap_or(Version::V2);
         for (id, member) in &mut next.members {
             let disk = self.initial_voter_disk_id(core, *id);
-            let gone = || is_lost(id).then_some(LOST_DISK);
+            let gone = || is_lost(id).then_some(LOST_MEMBER_PLACEHOLDER_DISK_ID);
             let waits_for = || format!("node {id} to be connected");
             member.disk =
                 disk.or_else(gone).ok_or_else(|| AdminError::UnderWay { waits_for: waits_for() })?;
@@ -259,16 +277,19 @@ impl Leader {
         if id == core.id() {
             return Some(core.config.disk);
         }
-        let answers =
-            self.peers.get(&id).filter(|_| !self.is_silent(core, id)).and_then(FollowerProgress::disk);
+        let answers = self
+            .peers
+            .get(&id)
+            .filter(|_| !self.is_silent_long_enough_to_replace(core, id))
+            .and_then(FollowerProgress::last_heard_disk_id);
         let disk = answers.or_else(|| core.hellos.get(&id).map(|known| known.disk));
-        disk.filter(|disk| *disk != ANY_DISK)
+        disk.filter(|disk| *disk != WILDCARD_DISK_ID)
     }
 
     /// Whether a member has been unreachable for so long that a new incarnation may replace it.
-    fn is_silent(&self, core: &RaftCore, id: NodeId) -> bool {
+    fn is_silent_long_enough_to_replace(&self, core: &RaftCore, id: NodeId) -> bool {
         let since = self.peers.get(&id).map_or(self.began, FollowerProgress::silent_since);
-        core.now.saturating_sub(since) >= core.config.replacement_wait()
+        core.now.saturating_sub(since) >= core.config.member_replacement_wait_ticks()
     }
 
     /// Checks with a new heartbeat round that every quorum of `next` responds. A member heard recently may have died since, and a
@@ -284,7 +305,7 @@ impl Leader {
         let (round, since) = match self.asked.filter(|(_, since)| is_fresh(*since)) {
             Some(asked) => asked,
             None => {
-                let asked = (self.next_round(core), core.now);
+                let asked = (self.broadcast_heartbeat_round(core), core.now);
                 *self.asked.insert(asked)
             }
         };
@@ -306,13 +327,14 @@ impl Leader {
         AdminError::NoMajority { heard: heard.map(|incarnation| incarnation.id).collect() }
     }
 
-    fn under_way_error(&self, core: &RaftCore) -> AdminError {
-        let waits_for = self.waits_for(core).unwrap_or_else(|| "the next heartbeat".into());
+    fn change_in_progress_error(&self, core: &RaftCore) -> AdminError {
+        let waits_for =
+            self.describe_membership_change_wait(core).unwrap_or_else(|| "the next heartbeat".into());
         AdminError::UnderWay { waits_for }
     }
 
     /// What the membership change in progress, if any, is waiting for.
-    pub(in crate::raft) fn waits_for(&self, core: &RaftCore) -> Option<String> {
+    pub(in crate::raft) fn describe_membership_change_wait(&self, core: &RaftCore) -> Option<String> {
         let (index, configuration) = core.configurations.newest();
         if self.is_transferring_leadership() {
             Some(WAITING_FOR_TRANSFER_TEXT.into())
@@ -324,14 +346,19 @@ impl Leader {
             Some("joint consensus to end".into())
         } else {
             let joins = |(id, member): (&NodeId, &Member)| {
-                matches!(member.role, Role::Joining { .. }).then(|| self.joiner_waits_for(core, *id))
+                matches!(member.role, Role::Joining { .. })
+                    .then(|| self.describe_joiner_promotion_wait(core, *id))
             };
             configuration.members.iter().find_map(joins)
         }
     }
 
-    fn joiner_waits_for(&self, core: &RaftCore, id: NodeId) -> String {
-        if self.peers.get(&id).is_some_and(|peer| matches!(peer.sending(), ReplicationMode::Snapshot(_))) {
+    fn describe_joiner_promotion_wait(&self, core: &RaftCore, id: NodeId) -> String {
+        if self
+            .peers
+            .get(&id)
+            .is_some_and(|peer| matches!(peer.replication_mode(), ReplicationMode::Snapshot(_)))
+        {
             return format!("node {id} to install a snapshot");
         }
         let is_silent = |id: &NodeId| !self.peers.get(id).is_some_and(FollowerProgress::is_recently_active);
@@ -351,7 +378,7 @@ impl Leader {
 }
 
 /// The newest configuration with a joiner added that is not a member yet.
-fn with_new_member(configuration: &Configuration, joiner: &Joiner) -> Result<Configuration, AdminError> {
+fn with_new_member(configuration: &Configuration, joiner: &JoinRequest) -> Result<Configuration, AdminError> {
     let incarnation = joiner.incarnation;
     // Only members, including the initial ones, ever receive a log of this cluster.
     if joiner.origin.is_some_and(|origin| origin != configuration.origin && origin != [0; 32]) {
@@ -384,7 +411,7 @@ fn changed_configuration(
 }
 
 impl WantedRole {
-    fn replacing(self) -> Option<NodeId> {
+    fn member_to_replace(self) -> Option<NodeId> {
         match self {
             Self::Vote { replacing } => replacing,
             Self::Copy => None,
@@ -404,10 +431,12 @@ impl Configuration {
     }
 
     /// Updates a member's address and role from its join request. A voter stays a voter.
-    fn update_from_join_request(&mut self, joiner: &Joiner) {
+    fn update_from_join_request(&mut self, joiner: &JoinRequest) {
         let id = joiner.incarnation.id;
-        let other =
-            joiner.wanted_role.replacing().filter(|other| *other != id && self.members.contains_key(other));
+        let other = joiner
+            .wanted_role
+            .member_to_replace()
+            .filter(|other| *other != id && self.members.contains_key(other));
         let Some(member) = self.members.get_mut(&id) else { return };
         member.address = Some(joiner.address.clone());
         member.role = match (member.role, joiner.wanted_role) {

@@ -19,12 +19,12 @@ use crate::raft::role::progress::FollowerProgress;
 /// Configurations.
 impl Leader {
     /// Appends a configuration requested by an operator or a joiner.
-    pub(in crate::raft) fn change(
+    pub(in crate::raft) fn propose_configuration(
         &mut self,
         core: &mut RaftCore,
         next: &Configuration,
     ) -> Result<Position, ChangeError> {
-        if !self.may_change(core) || core.configuration().is_joint() {
+        if !self.may_append_configuration(core) || core.configuration().is_joint() {
             return Err(ChangeError::UnderWay);
         }
         next.check_valid_successor_of(core.configuration()).map_err(ChangeError::Refused)?;
@@ -50,7 +50,9 @@ impl Leader {
             if core.applied < self.first {
                 return Err(ChangeError::UnderWay);
             }
-            let origin = core.cluster_id.map_or_else(|| core.random.origin(), |id| id.origin(None));
+            let origin = core
+                .cluster_id
+                .map_or_else(|| core.random.random_cluster_origin(), |id| id.concat_with_parent_id(None));
             self.append(core, Configuration { origin, ..next.clone() }.encode()?)
         } else {
             self.append(core, next.encode()?)
@@ -62,7 +64,7 @@ impl Leader {
     }
 
     /// Whether a configuration may be appended: the no-op and the last configuration are committed, and no transfer is running.
-    pub(in crate::raft) fn may_change(&self, core: &RaftCore) -> bool {
+    pub(in crate::raft) fn may_append_configuration(&self, core: &RaftCore) -> bool {
         let settled = core.committed >= self.first && core.committed >= core.configurations.newest().0;
         settled && !self.is_transferring_leadership()
     }
@@ -84,13 +86,15 @@ impl Leader {
 
     /// Takes the automatic membership steps. Called once per tick.
     pub(in crate::raft) fn advance_membership(&mut self, core: &mut RaftCore) {
-        if !self.may_change(core) {
+        if !self.may_append_configuration(core) {
             return;
         }
         let next = match core.configuration().cluster_version {
             Version::V1 if !self.is_upgrade_final(core) => None,
-            Version::V1 => self.with_disk_ids(core, &self.absent_initial_members(core)).ok(),
-            _ => self.next_configuration(core).or_else(|| self.with_next_version(core)),
+            Version::V1 => self
+                .first_configuration_with_disk_ids(core, &self.initial_members_no_longer_awaited(core))
+                .ok(),
+            _ => self.next_configuration(core).or_else(|| self.configuration_with_next_version(core)),
         };
         let Some(next) = next else { return };
         // Check even if this leader must transfer leadership first: the next leader would lack the quorum too.
@@ -103,16 +107,19 @@ impl Leader {
     }
 
     /// Whether joint consensus is to be ended, or a joiner to be promoted.
-    pub(in crate::raft) fn has_change_due(&self, core: &RaftCore) -> bool {
+    pub(in crate::raft) fn is_automatic_config_change_due(&self, core: &RaftCore) -> bool {
         self.next_configuration(core).is_some()
     }
 
     /// `Ok` if the newest configuration has cluster version 2 or later; otherwise the reason why not.
-    pub(in crate::raft) fn check_version_raised(&self, core: &RaftCore) -> Result<(), AdminError> {
+    pub(in crate::raft) fn check_cluster_version_at_least_2(
+        &self,
+        core: &RaftCore,
+    ) -> Result<(), AdminError> {
         if core.configuration().cluster_version.has_transactions() {
             return Ok(());
         }
-        self.with_disk_ids(core, &[])?;
+        self.first_configuration_with_disk_ids(core, &[])?;
         let waits_for = match self.is_upgrade_final(core) {
             true => "the next heartbeat",
             false => "the upgrade to become final, a minute after the last member was upgraded",
@@ -124,14 +131,16 @@ impl Leader {
     /// enough. An unreachable voter may be in the middle of a rollback.
     fn is_upgrade_final(&self, core: &RaftCore) -> bool {
         let is_new = self.is_first_leader() || core.bootstrapped_with.has_dynamic_membership();
-        let absent = self.absent_initial_members(core);
+        let absent = self.initial_members_no_longer_awaited(core);
         let is_ready = |id| self.supports_version(core, id, Version::V2, is_new) || absent.contains(&id);
         core.configuration().members.keys().copied().all(is_ready)
     }
 
     /// Whether a member is reachable and supports `version`: for long enough to call its upgrade final, unless `at_once`.
     fn supports_version(&self, core: &RaftCore, id: NodeId, version: Version, at_once: bool) -> bool {
-        let is_final = |since: u64| at_once || core.now.saturating_sub(since) >= core.config.upgrade_wait();
+        let is_final = |since: u64| {
+            at_once || core.now.saturating_sub(since) >= core.config.cluster_version_upgrade_wait_ticks()
+        };
         if id == core.id() {
             return core.config.max_protocol >= version && is_final(0);
         }
@@ -148,7 +157,9 @@ impl Leader {
     pub(super) fn highest_common_version(&self, core: &RaftCore) -> Option<Version> {
         let is_of_all = |version: &Version| {
             let at_once = core.bootstrapped_with >= *version;
-            core.configuration().named().all(|(id, _)| self.supports_version(core, *id, *version, at_once))
+            core.configuration()
+                .members_and_leaving_voters()
+                .all(|(id, _)| self.supports_version(core, *id, *version, at_once))
         };
         let least = Version::V3.0.max(core.configuration().cluster_version.0.saturating_add(1));
         (least..=Version::NEWEST.0)
@@ -159,16 +170,16 @@ impl Leader {
     }
 
     /// The newest configuration at a later cluster version, once the upgrade to it is final.
-    fn with_next_version(&self, core: &RaftCore) -> Option<Configuration> {
+    fn configuration_with_next_version(&self, core: &RaftCore) -> Option<Configuration> {
         let cluster_version = self.highest_common_version(core)?;
         Some(Configuration { cluster_version, ..Configuration::clone(core.configuration()) })
     }
 
     /// The initial members that a new cluster no longer waits for. One that arrives in time votes at once, even if it runs 0.1.0;
     /// one that arrives later must install a snapshot first.
-    fn absent_initial_members(&self, core: &RaftCore) -> Vec<NodeId> {
-        let is_over =
-            self.is_first_leader() && core.now.saturating_sub(self.began) >= core.config.upgrade_wait();
+    fn initial_members_no_longer_awaited(&self, core: &RaftCore) -> Vec<NodeId> {
+        let is_over = self.is_first_leader()
+            && core.now.saturating_sub(self.began) >= core.config.cluster_version_upgrade_wait_ticks();
         core.other_voters().into_iter().filter(|id| is_over && !core.hellos.contains_key(id)).collect()
     }
 
@@ -181,7 +192,7 @@ impl Leader {
     fn next_configuration(&self, core: &RaftCore) -> Option<Configuration> {
         let configuration = core.configuration();
         if configuration.is_joint() {
-            return Some(configuration.left());
+            return Some(configuration.without_outgoing_voters());
         }
         // The joiner that replaces this leader comes last. Otherwise, when all members are being replaced, each leader would pass
         // the change on to the next, for ever.
@@ -258,5 +269,5 @@ pub(in crate::raft) fn check_membership_invariants(core: &RaftCore, first: Index
         "10: a configuration from before our no-op"
     );
     assert!(uncommitted.next().is_none() || core.committed < first, "10: two configurations are under way");
-    assert!(core.has_vote(), "12: a leader without a vote");
+    assert!(core.is_self_voter(), "12: a leader without a vote");
 }

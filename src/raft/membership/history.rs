@@ -35,12 +35,12 @@ impl ConfigurationHistory {
 
     /// The newest configuration that cannot be rolled back, given the commit index. Every configuration but the last qualifies: a
     /// leader appends one only after its predecessor is committed.
-    pub fn settled(&self, committed: Index) -> &Arc<Configuration> {
-        &self.settled_at(committed).1
+    pub fn newest_irrevocable(&self, committed: Index) -> &Arc<Configuration> {
+        &self.newest_irrevocable_with_index(committed).1
     }
 
-    /// Like [`Self::settled`], with the index of its entry.
-    pub fn settled_at(&self, committed: Index) -> &(Index, Arc<Configuration>) {
+    /// Like [`Self::newest_irrevocable`], with the index of its entry.
+    pub fn newest_irrevocable_with_index(&self, committed: Index) -> &(Index, Arc<Configuration>) {
         let through = committed.max(self.newest().0.prev());
         self.later.iter().rfind(|(at, _)| *at <= through).unwrap_or(&self.first)
     }

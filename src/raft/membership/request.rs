@@ -18,7 +18,7 @@ pub(super) const WAITING_FOR_COMMIT_TEXT: &str = "a quorum to commit entry";
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AdminRequest {
     /// An incarnation that is not in the configuration becomes a member.
-    Join(Joiner),
+    Join(JoinRequest),
     /// The node is removed, and can rejoin only after [`AdminRequest::Allow`].
     Remove(NodeId),
     /// The node may join again after it was removed.
@@ -33,7 +33,7 @@ pub enum AdminRequest {
 
 /// A node that requests membership.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Joiner {
+pub struct JoinRequest {
     /// Its node id and disk id.
     pub incarnation: Incarnation,
     /// The newest protocol version that it supports.

@@ -53,8 +53,8 @@ impl Version {
         self >= Self::V4
     }
 
-    /// [`Members::level`](crate::Members::level). Released programs wait for it to equal 2, and later versions add nothing for them.
-    pub fn level(self) -> u16 {
+    /// [`Members::client_visible_version`](crate::Members::client_visible_version). Released programs wait for it to equal 2, and later versions add nothing for them.
+    pub fn client_visible_version(self) -> u16 {
         self.min(Self::V2).to_u16()
     }
 

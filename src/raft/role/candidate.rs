@@ -27,7 +27,7 @@ impl ElectionCampaign {
         for other in core.other_voters() {
             core.send_now(other, term, MessageBody::PreVote { last });
         }
-        Self::begin(core)
+        Self::with_own_vote(core)
     }
 
     /// Enters the next term, votes for this node and requests votes. The requests are sent after our own vote is durable, so it
@@ -39,10 +39,10 @@ impl ElectionCampaign {
         for other in core.other_voters() {
             core.send_after_sync(other, MessageBody::Vote { last, transfer });
         }
-        Self::begin(core)
+        Self::with_own_vote(core)
     }
 
-    fn begin(core: &mut RaftCore) -> Self {
+    fn with_own_vote(core: &mut RaftCore) -> Self {
         Self { timer: core.new_timer(None), votes: BTreeMap::from([(core.id(), true)]) }
     }
 

@@ -8,7 +8,7 @@ use crate::raft::RoleTransition;
 use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::message::{Append, AppendOutcome, MessageBody};
-use crate::raft::ready::Contradiction;
+use crate::raft::ready::LeaderLacksCommittedEntries;
 use crate::raft::timer::ElectionTimer;
 
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl Follower {
 
     /// Ticks until the election timeout fires.
     pub(in crate::raft) fn ticks_until_due(&self) -> u32 {
-        self.timer.left()
+        self.timer.remaining_ticks()
     }
 
     /// Campaigns for a leadership transfer, but only at the request of our own leader: any other would be disruptive (thesis
@@ -79,25 +79,25 @@ impl Follower {
     ) {
         self.restart_timer(core);
         if !core.is_bootstrapped() {
-            return core.send(from, MessageBody::AppendReply(AppendOutcome::NOTHING));
+            return core.send(from, MessageBody::AppendReply(AppendOutcome::EMPTY_LOG_REJECTION));
         }
         // Commit only up to `verified`: after it, a damaged disk may have left entries that differ from the leader's.
         if commit > self.verified {
             sometimes!("a follower was told of a commit beyond what it had verified");
         }
         core.commit(commit.min(self.verified));
-        let stuck = core.is_stuck();
+        let stuck = core.is_disk_sync_stuck();
         core.send(from, MessageBody::HeartbeatReply { round, stuck });
     }
 
     pub(in crate::raft) fn on_append(&mut self, core: &mut RaftCore, from: NodeId, append: Append) {
         self.restart_timer(core);
         if !core.is_bootstrapped() {
-            return core.send(from, MessageBody::AppendReply(AppendOutcome::NOTHING));
+            return core.send(from, MessageBody::AppendReply(AppendOutcome::EMPTY_LOG_REJECTION));
         }
         let commit = append.commit;
-        if core.disk.awaits_reset() {
-            sometimes!("an append came while a log was being replaced");
+        if core.disk.has_pending_log_reset() {
+            sometimes!("an append arrived while a snapshot was resetting the log");
             // The batch that resets the log cannot carry entries after the snapshot. The leader will resend them.
             return;
         }
@@ -106,7 +106,8 @@ impl Follower {
             Err(shown) => {
                 core.dropped += 1;
                 let committed = core.committed_position();
-                core.ready.contradiction = Some(Contradiction { leader: from, committed, shown });
+                core.ready.contradiction =
+                    Some(LeaderLacksCommittedEntries { leader: from, committed, shown });
                 return;
             }
         };
@@ -116,7 +117,7 @@ impl Follower {
                 // A faulty leader may have truncated its own entries.
                 self.verified = self.verified.max(matched).min(core.log.last().index);
                 core.commit(commit.min(matched)); // Raft paper, Figure 2: the last *new* entry
-                core.lift_restriction_if_caught_up(matched, commit);
+                core.lift_vote_restriction_if_caught_up(matched, commit);
             }
             AppendOutcome::Rejected { .. } => {}
         }
@@ -125,7 +126,8 @@ impl Follower {
 
     /// After skipping entries, tells the leader that there is room again, without waiting for its next heartbeat.
     pub(in crate::raft) fn report_room_to_leader(&mut self, core: &mut RaftCore) {
-        let Some(leader) = self.leader.filter(|_| self.has_skipped_entries && core.has_room()) else {
+        let Some(leader) = self.leader.filter(|_| self.has_skipped_entries && core.has_room_for_entries())
+        else {
             return;
         };
         sometimes!("a follower said that it has room again");
@@ -150,7 +152,7 @@ impl Follower {
         let repairs = core.needs_snapshot && core.applied < shown.index && shown.index <= committed.index;
         if shown.index > committed.index && shown.term < committed.term || repairs && !core.log.holds(shown) {
             core.dropped += 1;
-            core.ready.contradiction = Some(Contradiction { leader: from, committed, shown });
+            core.ready.contradiction = Some(LeaderLacksCommittedEntries { leader: from, committed, shown });
             return;
         }
         if repairs {
@@ -193,7 +195,7 @@ fn accept_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, P
                 core.truncate(last);
             }
             if !core.accepts_entry(&entry, commit.min(matched)) {
-                sometimes!("a full follower left entries out");
+                sometimes!("a follower with a full log skipped entries");
                 return Ok(AppendOutcome::Accepted { matched, full: true });
             }
             core.append(entry);

@@ -12,10 +12,10 @@ use crate::raft::core::RaftCore;
 use crate::raft::entry::{self, EntryKind};
 use crate::raft::log::EntryBatchLimits;
 use crate::raft::membership::change;
-use crate::raft::membership::configuration::{ANY_DISK, Incarnation};
+use crate::raft::membership::configuration::{Incarnation, WILDCARD_DISK_ID};
 use crate::raft::message::{Append, AppendOutcome, MessageBody};
-use crate::raft::ready::{ReadId, Regression};
-use crate::raft::{EvictedEntries, ProposeError, ReadError, ReadIndexError, RoleTransition};
+use crate::raft::ready::{FollowerLogRegression, ReadId};
+use crate::raft::{EvictedEntries, EvictedEntriesReadError, ProposeError, ReadIndexError, RoleTransition};
 
 #[derive(Debug)]
 pub(in crate::raft) struct Leader {
@@ -59,14 +59,14 @@ impl Leader {
         };
         leader.sync_peers_with_configuration(core);
         // Keep all entries until the followers' first responses show what they need.
-        core.log.retain_from(Some(Index(0)));
+        core.log.set_first_index_followers_need(Some(Index(0)));
         leader.append(core, entry::no_op_payload());
         leader
     }
 
     pub(in crate::raft) fn append(&mut self, core: &mut RaftCore, payload: Bytes) -> Position {
         let position = Position {
-            index: Index(core.log.last().index.0 + entry::index_count(&payload)),
+            index: Index(core.log.last().index.0 + entry::log_indexes_spanned(&payload)),
             term: core.term(),
         };
         self.uncommitted_bytes += payload.len() as u64;
@@ -82,7 +82,7 @@ impl Leader {
     ) -> Result<Position, ProposeError> {
         match entry::entry_kind(&payload)? {
             EntryKind::Command => {}
-            EntryKind::Span if allows_spans(core) => {}
+            EntryKind::Span if allows_multi_write_spans(core) => {}
             EntryKind::NoOp | EntryKind::Bootstrap | EntryKind::Configuration | EntryKind::Span => {
                 return Err(ProposeError::OwnKind);
             }
@@ -94,42 +94,42 @@ impl Leader {
             sometimes!("a proposal was refused for a full log");
             return Err(ProposeError::LogFull { bytes: core.raft_state_bytes(), max });
         }
-        let (bytes, max) = (self.pending_bytes(core), core.config.uncommitted_bytes_max);
+        let (bytes, max) = (self.uncommitted_or_unsynced_bytes(core), core.config.uncommitted_bytes_max);
         if bytes > 0 && bytes.saturating_add(payload.len() as u64) > max {
-            sometimes!("a proposal was refused for what is not committed");
+            sometimes!("a proposal was refused at the limit of uncommitted bytes");
             return Err(ProposeError::Busy { bytes, max });
         }
         if !core.reserve_disk_space(payload.len()) {
-            sometimes!("an entry found no place on a disk that is nearly full");
+            sometimes!("an entry was refused on a nearly full disk");
             return Err(ProposeError::Busy { bytes, max: bytes });
         }
         Ok(self.append(core, payload))
     }
 
     /// If the followers' disks are faster, committed entries may still be waiting for our disk.
-    fn pending_bytes(&self, core: &RaftCore) -> u64 {
+    fn uncommitted_or_unsynced_bytes(&self, core: &RaftCore) -> u64 {
         self.uncommitted_bytes.max(core.disk.in_flight_bytes())
     }
 
     /// See [`Raft::room_for_multi_write_span`](crate::raft::Raft::room_for_multi_write_span).
     pub(in crate::raft) fn room_for_multi_write_span(&self, core: &RaftCore) -> u64 {
-        if self.is_transferring_leadership() || !allows_spans(core) {
+        if self.is_transferring_leadership() || !allows_multi_write_spans(core) {
             return 0;
         }
         core.room_for_multi_write_span()
-            .min(core.config.uncommitted_bytes_max.saturating_sub(self.pending_bytes(core)))
+            .min(core.config.uncommitted_bytes_max.saturating_sub(self.uncommitted_or_unsynced_bytes(core)))
     }
 
     pub(in crate::raft) fn read_index(&mut self, core: &mut RaftCore) -> Result<ReadId, ReadIndexError> {
         // Until our no-op commits, the commit index may lag what earlier leaders have acknowledged (thesis 6.4).
         if core.committed < self.first {
-            sometimes!("a read waited for its leader's first entry");
+            sometimes!("a read waited for its leader's no-op to commit");
             return Err(ReadIndexError::NotReady);
         }
         if self.reads.len() >= PENDING_READS_MAX {
             return Err(ReadIndexError::Busy { max: PENDING_READS_MAX });
         }
-        let id = core.next_read();
+        let id = core.allocate_read_id();
         self.reads.add(id);
         Ok(id)
     }
@@ -137,21 +137,24 @@ impl Leader {
     pub(in crate::raft) fn tick(&mut self, core: &mut RaftCore) -> RoleTransition {
         // A leader whose disk hangs cannot count its own replica, or cannot apply entries, so it steps down.
         if core.is_unfit_to_lead() {
-            sometimes!("a leader with a stuck disk made way");
+            sometimes!("a leader with a stuck disk stepped down");
             return RoleTransition::Follow { term: core.term(), leader: None };
         }
         self.quorum_elapsed = self.quorum_elapsed.saturating_add(1);
         if self.quorum_elapsed >= core.config.election_timeout_min() {
             self.quorum_elapsed = 0;
             if !self.check_quorum(core) {
-                sometimes!("a leader without its majority made way");
+                sometimes!("a leader without a quorum stepped down");
                 return RoleTransition::Follow { term: core.term(), leader: None };
             }
             self.commit_at_quorum_check = core.committed;
             self.retain_entries_for_followers(core);
             // A hung disk is detected by writing to it. Probe it if writes may have stopped: there is no room, too much is
             // waiting for followers, or the disk is only being read.
-            if !core.has_room() || core.committed < core.log.last().index || core.awaits_evicted.is_some() {
+            if !core.has_room_for_entries()
+                || core.committed < core.log.last().index
+                || core.awaits_evicted.is_some()
+            {
                 core.probe_disk();
             }
         }
@@ -215,7 +218,7 @@ impl Leader {
     /// load, a follower would need one snapshot after another. On a full disk the entries are not kept.
     fn retain_entries_for_followers(&self, core: &mut RaftCore) {
         let awaited = self.peers.values().filter_map(FollowerProgress::first_needed_index).min();
-        core.log.retain_from(awaited.filter(|_| !core.no_space));
+        core.log.set_first_index_followers_need(awaited.filter(|_| !core.no_space));
     }
 
     fn retry_snapshots(&mut self, core: &mut RaftCore) {
@@ -253,7 +256,7 @@ impl Leader {
         peer.recent_active |= !stuck;
         // A follower with a stuck disk still knows its term, which is all that a read needs to confirm.
         peer.round = peer.round.max(round);
-        peer.on_liveness(core.now, core.config.election_ticks.1);
+        peer.on_heard_from_follower(core.now, core.config.election_ticks.1);
         self.confirm_reads(core);
         if !stuck {
             // A voter that is being removed may be the only one that can send a snapshot.
@@ -268,7 +271,7 @@ impl Leader {
     }
 
     /// Sends a new round of heartbeats to all followers, and returns the round number that their responses will carry.
-    pub(in crate::raft) fn next_round(&mut self, core: &mut RaftCore) -> u64 {
+    pub(in crate::raft) fn broadcast_heartbeat_round(&mut self, core: &mut RaftCore) -> u64 {
         let round = self.reads.begin_empty_round();
         self.send_heartbeats(core, |_| true);
         round
@@ -306,14 +309,14 @@ impl Leader {
             holds_all && !(awaits_better && has_no_lead(member))
         };
         let (now, timeout) = (core.now, core.config.heartbeat_ticks);
-        if let Some(next) = transfer_leadership.next(now, timeout, is_able, has_no_lead) {
+        if let Some(next) = transfer_leadership.next_transfer_target(now, timeout, is_able, has_no_lead) {
             sometimes!("a leader asked a follower to take over");
             core.send(next, MessageBody::TimeoutNow);
         }
     }
 
     pub(in crate::raft) fn confirm_reads(&mut self, core: &mut RaftCore) {
-        if !self.reads.is_running() {
+        if !self.reads.is_round_in_flight() {
             return;
         }
         let confirmed = core.configuration().quorum_value(self.value_per_voter(
@@ -330,7 +333,7 @@ impl Leader {
         incarnation: Incarnation,
         outcome: AppendOutcome,
     ) {
-        if outcome == AppendOutcome::NOTHING {
+        if outcome == AppendOutcome::EMPTY_LOG_REJECTION {
             return self.send_snapshot_to_empty_member(core, incarnation);
         }
         let from = incarnation.id;
@@ -341,7 +344,7 @@ impl Leader {
         peer.on_response(incarnation.disk, core.now);
         match outcome {
             AppendOutcome::Accepted { matched, full } => {
-                if core.log.splits_entry(matched)
+                if core.log.entry_continues_after_index(matched)
                     || !peer.on_accepted(matched, full, core.log.base().index, core.committed)
                 {
                     core.dropped += 1;
@@ -355,7 +358,11 @@ impl Leader {
                 match peer.on_rejected(number, prev, last, conflict, hint) {
                     AppendRejectionEffect::Late | AppendRejectionEffect::BackUp => {}
                     AppendRejectionEffect::Regressed { acknowledged, shown } => {
-                        core.ready.regressions.push(Regression { peer: from, acknowledged, shown });
+                        core.ready.regressions.push(FollowerLogRegression {
+                            peer: from,
+                            acknowledged,
+                            shown,
+                        });
                     }
                 }
             }
@@ -364,7 +371,7 @@ impl Leader {
 
     /// Resets the progress of a member that has connected: it may have restarted, so it must show again what it holds.
     pub(in crate::raft) fn reset_progress(&mut self, core: &RaftCore, incarnation: Incarnation) {
-        if !core.configuration().names(incarnation) {
+        if !core.configuration().contains_incarnation(incarnation) {
             return;
         }
         let Some(peer) = self.peers.get_mut(&incarnation.id) else { return };
@@ -387,13 +394,13 @@ impl Leader {
             return;
         }
         let Some(peer) = self.peers.get_mut(&incarnation.id) else { return };
-        if peer.disk().is_some_and(|disk| disk != incarnation.disk) {
+        if peer.last_heard_disk_id().is_some_and(|disk| disk != incarnation.disk) {
             peer.reset_progress(core.committed, inflight_limits(core), core.now);
         }
         peer.on_response(incarnation.disk, core.now);
         peer.on_empty_log();
         if peer.needs_initial_snapshot(core.now, &core.config) {
-            sometimes!("a snapshot filled an empty log");
+            sometimes!("a snapshot was requested for an empty member");
             request_snapshot(core, incarnation.id, peer);
         }
     }
@@ -402,7 +409,7 @@ impl Leader {
     pub(in crate::raft) fn advance_commit(&mut self, core: &mut RaftCore) {
         let index = core.configuration().quorum_value(self.value_per_voter(
             core,
-            core.disk.durable(),
+            core.disk.durable_index(),
             FollowerProgress::index_counted_for_commit,
         ));
         // Counting replicas does not commit an entry of an earlier term: a later leader may still overwrite it. It commits with
@@ -411,7 +418,7 @@ impl Leader {
             return;
         }
         if core.log.term_at(index) != Some(core.term()) {
-            sometimes!("copies of an old term's entry committed nothing");
+            sometimes!("an earlier term's entry on a quorum was not committed");
             return;
         }
         let committed = core.log.payload_bytes(core.committed.next(), index);
@@ -421,7 +428,7 @@ impl Leader {
 
     /// Records the result of a snapshot transfer. The result for a removed incarnation is ignored: it says nothing about the next
     /// one.
-    pub(in crate::raft) fn snapshot_sent(
+    pub(in crate::raft) fn on_snapshot_transfer_result(
         &mut self,
         core: &RaftCore,
         incarnation: Incarnation,
@@ -429,7 +436,8 @@ impl Leader {
     ) {
         let last = core.log.last().index;
         let result = result.map(|snapshot| snapshot.position.index.min(last));
-        let is_named = incarnation.disk == ANY_DISK || core.configuration().names(incarnation);
+        let is_named =
+            incarnation.disk == WILDCARD_DISK_ID || core.configuration().contains_incarnation(incarnation);
         if let Some(peer) = self.peers.get_mut(&incarnation.id).filter(|_| is_named) {
             peer.on_snapshot_result(result, core.now);
         }
@@ -446,8 +454,8 @@ impl Leader {
         &mut self,
         core: &mut RaftCore,
         evicted: &mut dyn EvictedEntries,
-    ) -> Result<(), ReadError> {
-        if self.reads.begin(core.committed) {
+    ) -> Result<(), EvictedEntriesReadError> {
+        if self.reads.try_begin_round(core.committed) {
             self.send_heartbeats(core, |_| true);
             self.confirm_reads(core); // in case this node alone is a quorum
         }
@@ -486,7 +494,12 @@ impl Leader {
         }
         self.peers.values().for_each(|peer| peer.check_invariants(last));
         // Without building a set: the simulator checks this after every input.
-        let others = || core.configuration().named().map(|(id, _)| id).filter(|id| **id != core.config.id);
+        let others = || {
+            core.configuration()
+                .members_and_leaving_voters()
+                .map(|(id, _)| id)
+                .filter(|id| **id != core.config.id)
+        };
         let same = others().all(|id| self.peers.contains_key(id))
             && self.peers.keys().all(|peer| others().any(|id| id == peer));
         assert!(same, "11: {:?}", self.peers.keys());
@@ -503,8 +516,8 @@ pub(in crate::raft) fn inflight_limits(core: &RaftCore) -> EntryBatchLimits {
 }
 
 /// Whether every member can read spans, by a configuration that cannot be rolled back.
-fn allows_spans(core: &RaftCore) -> bool {
-    core.configurations.settled(core.committed).cluster_version.has_multi_write_spans()
+fn allows_multi_write_spans(core: &RaftCore) -> bool {
+    core.configurations.newest_irrevocable(core.committed).cluster_version.has_multi_write_spans()
 }
 
 /// The last entry that a follower may be sent.
@@ -513,9 +526,9 @@ fn last_sendable_index(core: &RaftCore, peer: &FollowerProgress) -> Index {
 }
 
 fn request_snapshot(core: &mut RaftCore, to: NodeId, peer: &mut FollowerProgress) {
-    peer.on_snapshot_requested(core.log.snapshot());
-    core.log.retain_also_from(peer.next());
-    let disk = core.configuration().disk_of(to).unwrap_or(ANY_DISK);
+    peer.on_snapshot_requested(core.log.snapshot_index());
+    core.log.lower_first_index_followers_need(peer.next());
+    let disk = core.configuration().disk_of(to).unwrap_or(WILDCARD_DISK_ID);
     core.ready.snapshots_wanted.push(Incarnation { id: to, disk });
 }
 
@@ -525,17 +538,17 @@ fn send_append(
     to: NodeId,
     peer: &mut FollowerProgress,
     evicted: &mut dyn EvictedEntries,
-) -> Result<bool, ReadError> {
+) -> Result<bool, EvictedEntriesReadError> {
     // The end of a log that differs from ours, or a step back by one, may lie inside one of our entries.
-    peer.rewind_next_to(core.log.round_down(peer.next().prev()).next());
+    peer.rewind_next_to(core.log.round_down_to_entry_end(peer.next().prev()).next());
     let Some(prev) = core.log.position_at(peer.next().prev()) else {
-        sometimes!("a follower's next entry was gone");
+        sometimes!("a follower's next entry was compacted");
         request_snapshot(core, to, peer);
         return Ok(false);
     };
     let last = last_sendable_index(core, peer);
     if peer.must_send_empty_append() {
-        sometimes!("an append only asked, for its window was full");
+        sometimes!("an empty append was sent because the window was full");
     }
     let entries = if peer.must_send_empty_append() || peer.next() > last {
         Vec::new()
@@ -553,7 +566,7 @@ fn send_append(
     let through = entries.last().map_or(prev.index, |entry| entry.position.index);
     let bytes = entries.iter().map(|entry| entry.payload.len()).sum();
     let commit = core.committed;
-    let number = peer.sent(through, bytes, commit);
+    let number = peer.record_sent_append(through, bytes, commit);
     core.send(to, MessageBody::Append(Append { number, prev, commit, entries }));
     Ok(true)
 }
@@ -566,6 +579,6 @@ fn next_index_after_rejection(core: &RaftCore, last: Index, conflict: Option<Pos
     if core.log.term_at(ours) == Some(conflict.term) {
         return ours.next();
     }
-    sometimes!("a whole term was skipped on the way back");
+    sometimes!("log backtracking skipped a whole term");
     conflict.index
 }

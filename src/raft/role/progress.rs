@@ -180,11 +180,11 @@ impl FollowerProgress {
 
     /// The follower's disk id, if it has sent a response.
     pub(in crate::raft) fn responding_disk_id(&self) -> Option<DiskId> {
-        self.disk().filter(|_| self.has_responded)
+        self.last_heard_disk_id().filter(|_| self.has_responded)
     }
 
     /// The disk id that was heard last.
-    pub(in crate::raft) fn disk(&self) -> Option<DiskId> {
+    pub(in crate::raft) fn last_heard_disk_id(&self) -> Option<DiskId> {
         self.heard.map(|(disk, _)| disk)
     }
 
@@ -209,12 +209,12 @@ impl FollowerProgress {
     /// Moves the next index back to `first`, where its entry begins. `matched` is the end of an entry, and so stays below it.
     pub(in crate::raft) fn rewind_next_to(&mut self, first: Index) {
         if first < self.next {
-            sometimes!("a probe went back to the start of a span");
+            sometimes!("a follower's next index went back to the start of a span");
             self.next = first;
         }
     }
 
-    pub(in crate::raft) fn sending(&self) -> ReplicationMode {
+    pub(in crate::raft) fn replication_mode(&self) -> ReplicationMode {
         self.sending
     }
 
@@ -235,12 +235,12 @@ impl FollowerProgress {
     }
 
     /// Whether the follower has answered `round` with a working disk, and holds the log up to `index`.
-    pub(in crate::raft) fn confirms(&self, round: u64, index: Index) -> bool {
+    pub(in crate::raft) fn has_confirmed_round_and_index(&self, round: u64, index: Index) -> bool {
         self.round >= round && !self.stuck && !self.reconnected && self.index_counted_for_commit() >= index
     }
 
     /// Schedules an append, even an empty one, to a follower that has reconnected: the response shows what it holds.
-    pub(in crate::raft) fn verify_if_reconnected(&mut self) {
+    pub(in crate::raft) fn schedule_append_if_reconnected(&mut self) {
         self.must_probe |= self.reconnected && self.sending == ReplicationMode::Replicate;
     }
 
@@ -261,7 +261,7 @@ impl FollowerProgress {
     }
 
     /// Records an append up to `through`, with `bytes` of payload and the commit index `commit`. Returns its number.
-    pub(in crate::raft) fn sent(&mut self, through: Index, bytes: usize, commit: Index) -> u64 {
+    pub(in crate::raft) fn record_sent_append(&mut self, through: Index, bytes: usize, commit: Index) -> u64 {
         self.appends += 1;
         self.sent = self.sent.max(through);
         self.commit_sent = self.commit_sent.max(commit.min(through));
@@ -303,7 +303,7 @@ impl FollowerProgress {
 
     /// The follower was heard, so overdue appends may be resent. If a snapshot was sent more than `timeout` ticks ago and never
     /// acknowledged, the follower is probed.
-    pub(in crate::raft) fn on_liveness(&mut self, now: u64, timeout: u32) {
+    pub(in crate::raft) fn on_heard_from_follower(&mut self, now: u64, timeout: u32) {
         if !std::mem::take(&mut self.overdue) {
             return;
         }
@@ -313,7 +313,7 @@ impl FollowerProgress {
             ReplicationMode::Snapshot(SnapshotTransferState::Sent { at })
                 if now.saturating_sub(*at) > u64::from(timeout) =>
             {
-                sometimes!("a snapshot that was handed over was asked about");
+                sometimes!("a leader probed a follower after sending a snapshot");
                 self.become_probe(self.sent.next());
             }
             ReplicationMode::Snapshot(
@@ -446,7 +446,7 @@ impl FollowerProgress {
 
     /// Handles the first sign of data loss by probing the follower again.
     fn suspect_data_loss(&mut self, ack_trust: AckTrust) -> AppendRejectionEffect {
-        sometimes!("a refusal raised a doubt");
+        sometimes!("a rejected append made a leader suspect data loss");
         self.ack_trust = ack_trust;
         self.become_probe(self.matched.next());
         AppendRejectionEffect::BackUp
@@ -485,7 +485,7 @@ impl FollowerProgress {
     }
 
     /// Records a snapshot that the host sends beside the appends. The follower may acknowledge it.
-    pub(in crate::raft) fn snapshot_offered(&mut self, snapshot: Index) {
+    pub(in crate::raft) fn on_unrequested_snapshot_sent(&mut self, snapshot: Index) {
         self.sent = self.sent.max(snapshot);
     }
 

@@ -54,7 +54,7 @@ impl PendingReads {
     }
 
     /// Begins a round if possible. Its heartbeats must be built after this call.
-    pub(in crate::raft) fn begin(&mut self, committed: Index) -> bool {
+    pub(in crate::raft) fn try_begin_round(&mut self, committed: Index) -> bool {
         if !self.can_begin() {
             return false;
         }
@@ -73,7 +73,7 @@ impl PendingReads {
         running.ids.into_iter().map(|id| (id, running.index)).collect()
     }
 
-    pub(in crate::raft) fn is_running(&self) -> bool {
+    pub(in crate::raft) fn is_round_in_flight(&self) -> bool {
         self.running.is_some()
     }
 

@@ -21,9 +21,9 @@ use crate::raft::{Raft, RaftRole, quorum};
 /// never get the leader's answer; the difference is for their round trip.
 const VOTER_CHECK_TIMEOUT_MS: u64 = 200;
 
-/// One count of the voters, begun by [`Raft::check_voters`]. The host keeps it; the leader stores nothing for it.
+/// One count of the voters, begun by [`Raft::start_voter_liveness_check`]. The host keeps it; the leader stores nothing for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct VoterCheck {
+pub struct VoterLivenessCheck {
     /// The leader's term: rounds are numbered within it.
     term: Term,
     /// Heartbeats of this round and of later ones were sent after the check began.
@@ -34,9 +34,9 @@ pub struct VoterCheck {
     began: u64,
 }
 
-/// The state of a [`VoterCheck`].
+/// The state of a [`VoterLivenessCheck`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FaultTolerance {
+pub enum FaultToleranceCheckResult {
     /// A voter may still answer or catch up, and the timeout has not passed.
     Pending,
     /// The number of further voters that may fail while a quorum remains.
@@ -47,27 +47,36 @@ pub enum FaultTolerance {
 
 impl Raft {
     /// Sends a round of heartbeats to count the voters. `None` unless this node leads.
-    pub fn check_voters(&mut self) -> Option<VoterCheck> {
+    pub fn start_voter_liveness_check(&mut self) -> Option<VoterLivenessCheck> {
         let RaftRole::Leader(leader) = &mut self.role else { return None };
         let core = &mut self.core;
-        leader.peers.values_mut().for_each(FollowerProgress::verify_if_reconnected);
+        leader.peers.values_mut().for_each(FollowerProgress::schedule_append_if_reconnected);
         // A new leader's commit index may be behind its predecessor's, which is below the no-op (thesis 6.4).
         let committed = core.committed.max(leader.first);
-        Some(VoterCheck { term: core.term(), round: leader.next_round(core), committed, began: core.now })
+        Some(VoterLivenessCheck {
+            term: core.term(),
+            round: leader.broadcast_heartbeat_round(core),
+            committed,
+            began: core.now,
+        })
     }
 
     /// Whether no tick has passed since `check` began.
-    pub fn is_check_from_this_tick(&self, check: &VoterCheck) -> bool {
+    pub fn is_check_from_this_tick(&self, check: &VoterLivenessCheck) -> bool {
         check.began == self.core.now
     }
 
     /// The result of `check`. Ask again after further inputs while it is pending.
-    pub fn tolerance(&self, check: &VoterCheck) -> FaultTolerance {
+    pub fn tolerance(&self, check: &VoterLivenessCheck) -> FaultToleranceCheckResult {
         self.tolerance_without(check, &[])
     }
 
     /// As [`tolerance`](Self::tolerance), if the `damaged` members count as failed.
-    pub fn tolerance_without(&self, check: &VoterCheck, damaged: &[NodeId]) -> FaultTolerance {
+    pub fn tolerance_without(
+        &self,
+        check: &VoterLivenessCheck,
+        damaged: &[NodeId],
+    ) -> FaultToleranceCheckResult {
         match &self.role {
             RaftRole::Leader(leader) if check.term == self.core.term() => {
                 leader.tolerance(&self.core, check, damaged)
@@ -75,26 +84,35 @@ impl Raft {
             RaftRole::Leader(_)
             | RaftRole::Follower(_)
             | RaftRole::PreCandidate(_)
-            | RaftRole::Candidate(_) => FaultTolerance::NotLeader,
+            | RaftRole::Candidate(_) => FaultToleranceCheckResult::NotLeader,
         }
     }
 }
 
 impl Leader {
-    fn tolerance(&self, core: &RaftCore, check: &VoterCheck, damaged: &[NodeId]) -> FaultTolerance {
+    fn tolerance(
+        &self,
+        core: &RaftCore,
+        check: &VoterLivenessCheck,
+        damaged: &[NodeId],
+    ) -> FaultToleranceCheckResult {
         let (configured_at, configuration) = core.configurations.newest();
         // A voter that lacks the newest configuration would need the quorum of an older one to elect a leader.
         let required = check.committed.max(configured_at);
         let counts = |voter: &Incarnation| match self.peers.get(&voter.id) {
             Some(peer) => {
-                let is_configured = |disk| configuration.names(Incarnation { id: voter.id, disk });
-                peer.responding_disk_id().is_some_and(is_configured) && peer.confirms(check.round, required)
+                let is_configured =
+                    |disk| configuration.contains_incarnation(Incarnation { id: voter.id, disk });
+                peer.responding_disk_id().is_some_and(is_configured)
+                    && peer.has_confirmed_round_and_index(check.round, required)
             }
-            None => voter.id == core.id() && !core.is_stuck() && core.disk.durable() >= required,
+            None => {
+                voter.id == core.id() && !core.is_disk_sync_stuck() && core.disk.durable_index() >= required
+            }
         };
         // A voter that is down or needs a snapshot would delay every answer by the whole timeout.
         let is_expected = |peer: &FollowerProgress| {
-            peer.is_recently_active() && !matches!(peer.sending(), ReplicationMode::Snapshot(_))
+            peer.is_recently_active() && !matches!(peer.replication_mode(), ReplicationMode::Snapshot(_))
         };
         let is_awaited =
             |voter: Incarnation| !counts(&voter) && self.peers.get(&voter.id).is_none_or(is_expected);
@@ -102,11 +120,11 @@ impl Leader {
         if waited_ms < VOTER_CHECK_TIMEOUT_MS
             && configuration.voters().chain(configuration.outgoing()).any(is_awaited)
         {
-            return FaultTolerance::Pending;
+            return FaultToleranceCheckResult::Pending;
         }
         let counts = |voter: &Incarnation| counts(voter) && !damaged.contains(&voter.id);
         let incoming = spare_voters(configuration.voters(), counts);
-        FaultTolerance::Voters(if configuration.is_joint() {
+        FaultToleranceCheckResult::Voters(if configuration.is_joint() {
             incoming.min(spare_voters(configuration.outgoing(), counts))
         } else {
             incoming

@@ -56,7 +56,7 @@ impl LeadershipTransfer {
     }
 
     /// The next member to ask, among those that are able to take over. `None` until the member asked last has had `timeout` ticks.
-    pub(in crate::raft) fn next(
+    pub(in crate::raft) fn next_transfer_target(
         &mut self,
         now: u64,
         timeout: u32,

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::{Index, NodeId, Position, Term};
 
-use super::remembered::{Known, LastKnownPeerStates, ReportedDirectoryState, Start};
+use super::remembered::{LastKnownPeerStates, NodeRunId, RememberedPeerProgress, ReportedDirectoryState};
 use super::wait::StartupCheck;
 use crate::raft::Version;
 use crate::raft::core::RaftCore;
@@ -20,13 +20,13 @@ use crate::raft::{Raft, RaftRole, RoleTransition};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Greeting {
     /// The run that sent the `GreetingRequest`. Other runs from the same data directory ignore this greeting.
-    pub to: Start,
+    pub to: NodeRunId,
     /// The last entry of the sender's log.
     pub last: Position,
     /// The incoming and outgoing voters in the sender's newest configuration.
     pub voters: Vec<Incarnation>,
     /// What the sender remembers of the caller's data directory. Set only if the cluster version allows rebuilding it.
-    pub known: Option<Known>,
+    pub known: Option<RememberedPeerProgress>,
 }
 
 /// A core's state for receiving and sending greetings.
@@ -62,12 +62,12 @@ impl RaftCore {
     }
 
     /// Whether this node can be sure of how it voted in its current term.
-    pub(in crate::raft) fn is_vote_known(&self) -> bool {
+    pub(in crate::raft) fn is_own_vote_in_term_certain(&self) -> bool {
         self.term() > self.greetings.lost_votes_through
     }
 
     /// Lifts the startup check's restriction once this log matches the leader's up to `commit`, an entry of the current term.
-    pub(in crate::raft) fn lift_restriction_if_caught_up(&mut self, matched: Index, commit: Index) {
+    pub(in crate::raft) fn lift_vote_restriction_if_caught_up(&mut self, matched: Index, commit: Index) {
         if self.greetings.startup_check.is_some()
             && commit <= matched
             && self.log.term_at(commit) == Some(self.term())
@@ -79,24 +79,24 @@ impl RaftCore {
     /// The commit index to put in heartbeats. Followers remember it as held by this node, so it must be durable here.
     pub(in crate::raft) fn durable_commit_index(&self, committed: Index) -> Index {
         if self.config.max_protocol.has_dynamic_membership() {
-            committed.min(self.disk.durable())
+            committed.min(self.disk.durable_index())
         } else {
             committed
         }
     }
 
     /// Remembers the commit index of a leader's heartbeat. Not at cluster version 1, where it may not be durable on the leader.
-    pub(in crate::raft) fn remember_leader(&mut self, leader: Incarnation, commit: Index) {
-        if self.configurations.settled(self.committed).cluster_version.has_dynamic_membership() {
-            self.peer_states_including(leader).on_leading(leader, commit);
+    pub(in crate::raft) fn record_leader_commit_index(&mut self, leader: Incarnation, commit: Index) {
+        if self.configurations.newest_irrevocable(self.committed).cluster_version.has_dynamic_membership() {
+            self.peer_states_after_ensuring_record(leader).record_peer_leader_commit(leader, commit);
         }
     }
 
     /// Adds a record for `incarnation` if there is none: a node whose log was empty when it connected never sent a `GreetingRequest`.
-    fn peer_states_including(&mut self, incarnation: Incarnation) -> &mut LastKnownPeerStates {
+    fn peer_states_after_ensuring_record(&mut self, incarnation: Incarnation) -> &mut LastKnownPeerStates {
         let (others, configuration) = (&mut self.greetings.others, self.configurations.newest().1);
         if !others.has_record_of(incarnation) {
-            others.on_startup_check_request(incarnation, Start::default(), |id| {
+            others.on_startup_check_request(incarnation, NodeRunId::default(), |id| {
                 configuration.disk_of(id).is_some()
             });
         }
@@ -131,7 +131,7 @@ impl Raft {
         max_protocol: Version,
         address: SocketAddr,
     ) {
-        self.remember_followers();
+        self.save_progress_to_last_known_states();
         if let RaftRole::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&incarnation.id)
         {
@@ -155,12 +155,12 @@ impl Raft {
     }
 
     /// Responds to a `GreetingRequest` from the run `start` of `from`.
-    pub(in crate::raft) fn send_greeting(&mut self, from: Incarnation, start: Start) {
-        self.remember_followers();
+    pub(in crate::raft) fn send_greeting(&mut self, from: Incarnation, start: NodeRunId) {
+        self.save_progress_to_last_known_states();
         let core = &mut self.core;
         let can_be_filled =
-            core.configurations.settled(core.committed).cluster_version.has_dynamic_membership();
-        let known = core.greetings.others.of(from, start).filter(|_| can_be_filled);
+            core.configurations.newest_irrevocable(core.committed).cluster_version.has_dynamic_membership();
+        let known = core.greetings.others.remembered_progress_for_run(from, start).filter(|_| can_be_filled);
         let configuration = core.configurations.newest().1;
         core.greetings.others.on_startup_check_request(from, start, |id| configuration.disk_of(id).is_some());
         let voters = configuration.voters().chain(configuration.outgoing()).collect();
@@ -173,11 +173,15 @@ impl Raft {
     }
 
     /// Copies the followers' progress into the memories, which outlast this leader's term.
-    pub(in crate::raft) fn remember_followers(&mut self) {
+    pub(in crate::raft) fn save_progress_to_last_known_states(&mut self) {
         let RaftRole::Leader(leader) = &self.role else { return };
         let (term, committed) = (self.core.term(), self.core.committed);
         for (incarnation, held) in leader.acknowledged_indexes() {
-            self.core.peer_states_including(incarnation).on_response(incarnation, term, held.min(committed));
+            self.core.peer_states_after_ensuring_record(incarnation).on_response(
+                incarnation,
+                term,
+                held.min(committed),
+            );
         }
     }
 
@@ -191,7 +195,7 @@ impl Raft {
         let shown =
             ReportedDirectoryState { term: core.term(), vote: core.hard_state.vote, last: core.log.last() };
         if let Some(loss) = greeting.known.and_then(|known| known.find_loss(by.id, shown)) {
-            sometimes!("a node was told that its disk has forgotten something");
+            sometimes!("a node was told that its data directory is stale");
             core.ready.forgot = Some(StaleDirectoryReport { by: by.id, loss });
             return;
         }

@@ -11,7 +11,7 @@ use crate::raft::membership::configuration::{Incarnation, MEMBERS_MAX};
 
 /// Identifies one run of a node from its data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Start {
+pub struct NodeRunId {
     /// The boot counter: how many times the node has been started from this directory.
     pub count: u64,
     /// Drawn at random, because a copy of the directory has the same boot counter.
@@ -20,7 +20,7 @@ pub struct Start {
 
 /// What a node remembers of a peer's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Known {
+pub struct RememberedPeerProgress {
     /// A later run than the caller has taken part in the cluster.
     pub followed: bool,
     /// The highest term in which the peer responded.
@@ -70,7 +70,7 @@ pub(in crate::raft) struct ReportedDirectoryState {
     pub(in crate::raft) last: Position,
 }
 
-impl Known {
+impl RememberedPeerProgress {
     /// What `shown` lacks of what node `by` remembers.
     pub(in crate::raft) fn find_loss(
         &self,
@@ -100,12 +100,12 @@ pub(in crate::raft) struct LastKnownPeerStates(BTreeMap<NodeId, LastKnownPeerSta
 struct LastKnownPeerState {
     disk: DiskId,
     /// The run that sent a `GreetingRequest` on the newest connection.
-    calls: Option<Start>,
+    calls: Option<NodeRunId>,
     /// The peer's latest process that went past its startup check and took part in Raft.
-    took_part: Option<Start>,
+    took_part: Option<NodeRunId>,
     /// The process that did so before that one.
-    before: Option<Start>,
-    known: Known,
+    before: Option<NodeRunId>,
+    known: RememberedPeerProgress,
 }
 
 impl LastKnownPeerStates {
@@ -113,7 +113,7 @@ impl LastKnownPeerStates {
     pub(in crate::raft) fn on_startup_check_request(
         &mut self,
         from: Incarnation,
-        start: Start,
+        start: NodeRunId,
         is_member: impl Fn(NodeId) -> bool,
     ) {
         if self.0.len() >= MEMBERS_MAX && !self.0.contains_key(&from.id) {
@@ -124,7 +124,7 @@ impl LastKnownPeerStates {
             calls: None,
             took_part: None,
             before: None,
-            known: Known::default(),
+            known: RememberedPeerProgress::default(),
         };
         let hellos = self.0.entry(from.id).or_insert_with(new);
         if hellos.disk != from.disk {
@@ -149,22 +149,28 @@ impl LastKnownPeerStates {
 
     /// Records that the peer voted for this node in `term`.
     pub(in crate::raft) fn on_vote(&mut self, from: Incarnation, term: Term) {
-        self.merge_known(from, Known { term, voted: term, ..Known::default() });
+        self.merge_remembered_progress(
+            from,
+            RememberedPeerProgress { term, voted: term, ..RememberedPeerProgress::default() },
+        );
     }
 
     /// Records that the peer responded in `term`, and holds the committed entries up to `held`.
     pub(in crate::raft) fn on_response(&mut self, from: Incarnation, term: Term, held: Index) {
-        self.merge_known(from, Known { term, held, ..Known::default() });
+        self.merge_remembered_progress(
+            from,
+            RememberedPeerProgress { term, held, ..RememberedPeerProgress::default() },
+        );
     }
 
     /// Records that the peer leads, and holds the committed entries up to `held`.
-    pub(in crate::raft) fn on_leading(&mut self, from: Incarnation, held: Index) {
+    pub(in crate::raft) fn record_peer_leader_commit(&mut self, from: Incarnation, held: Index) {
         if let Some(hellos) = self.0.get_mut(&from.id).filter(|hellos| hellos.disk == from.disk) {
             hellos.known.held = hellos.known.held.max(held);
         }
     }
 
-    fn merge_known(&mut self, from: Incarnation, update: Known) {
+    fn merge_remembered_progress(&mut self, from: Incarnation, update: RememberedPeerProgress) {
         let Some(hellos) = self.0.get_mut(&from.id).filter(|hellos| hellos.disk == from.disk) else { return };
         if let Some(calls) = hellos.calls
             && hellos.took_part.is_none_or(|last| last != calls && last.count <= calls.count)
@@ -178,12 +184,16 @@ impl LastKnownPeerStates {
     }
 
     /// What to tell the run `start` of this incarnation.
-    pub(in crate::raft) fn of(&self, incarnation: Incarnation, start: Start) -> Option<Known> {
+    pub(in crate::raft) fn remembered_progress_for_run(
+        &self,
+        incarnation: Incarnation,
+        start: NodeRunId,
+    ) -> Option<RememberedPeerProgress> {
         let hellos = self.0.get(&incarnation.id).filter(|hellos| hellos.disk == incarnation.disk)?;
         // With equal boot counters, a run that returns after another has taken part shows that there are two processes.
         let is_back = hellos.before == Some(start) && hellos.took_part != Some(start);
         let followed = is_back || hellos.took_part.is_some_and(|last| last.count > start.count);
-        Some(Known { followed, ..hellos.known })
+        Some(RememberedPeerProgress { followed, ..hellos.known })
     }
 }
 
@@ -192,40 +202,49 @@ mod tests {
     use super::*;
 
     const THIRD: Incarnation = Incarnation { id: NodeId(3), disk: DiskId([3; 16]) };
-    const KNOWN: Known = Known { followed: false, term: Term(5), voted: Term(5), held: Index(90) };
+    const KNOWN: RememberedPeerProgress =
+        RememberedPeerProgress { followed: false, term: Term(5), voted: Term(5), held: Index(90) };
     const SHOWN: ReportedDirectoryState = ReportedDirectoryState {
         term: Term(5),
         vote: Some(NodeId(1)),
         last: Position { index: Index(90), term: Term(4) },
     };
 
-    const fn start(count: u64, mark: u16) -> Start {
-        Start { count, mark }
+    const fn start(count: u64, mark: u16) -> NodeRunId {
+        NodeRunId { count, mark }
     }
 
     #[track_caller]
-    fn check(known: Known, shown: ReportedDirectoryState, expected: Option<DetectedDataLoss>) {
+    fn check(
+        known: RememberedPeerProgress,
+        shown: ReportedDirectoryState,
+        expected: Option<DetectedDataLoss>,
+    ) {
         assert_eq!(known.find_loss(NodeId(1), shown), expected, "{known:?} {shown:?}");
     }
 
     #[test]
     fn a_response_that_arrives_before_its_call_is_not_credited_to_a_cloned_directory() {
         let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
-        let (original, copy) = (Start { count: 1, mark: 7 }, Start { count: 2, mark: 8 });
+        let (original, copy) = (NodeRunId { count: 1, mark: 7 }, NodeRunId { count: 2, mark: 8 });
         let mut others = LastKnownPeerStates::default();
         others.on_startup_check_request(incarnation, copy, |_| true);
         others.on_connected(incarnation);
         others.on_response(incarnation, Term(3), Index(9));
         assert_eq!(
-            others.of(incarnation, original),
-            Some(Known { term: Term(3), held: Index(9), ..Known::default() })
+            others.remembered_progress_for_run(incarnation, original),
+            Some(RememberedPeerProgress {
+                term: Term(3),
+                held: Index(9),
+                ..RememberedPeerProgress::default()
+            })
         );
     }
 
     #[test]
     fn an_intact_data_directory_shows_no_loss() {
         check(
-            Known::default(),
+            RememberedPeerProgress::default(),
             ReportedDirectoryState { term: Term(0), vote: None, last: Position::ZERO },
             None,
         );
@@ -240,7 +259,7 @@ mod tests {
 
     #[test]
     fn lost_entries_terms_and_votes_are_each_reported() {
-        check(Known { followed: true, ..KNOWN }, SHOWN, Some(DetectedDataLoss::Followed));
+        check(RememberedPeerProgress { followed: true, ..KNOWN }, SHOWN, Some(DetectedDataLoss::Followed));
         let last = Position::new(89, 4);
         check(
             KNOWN,
@@ -269,23 +288,35 @@ mod tests {
     fn remembered_peer_state_is_tied_to_the_disk_id() {
         let (mut others, first) = (LastKnownPeerStates::default(), start(7, 0));
         others.on_response(THIRD, Term(5), Index(9));
-        assert_eq!(others.of(THIRD, first), None, "the peer sent no call");
+        assert_eq!(others.remembered_progress_for_run(THIRD, first), None, "the peer sent no call");
         others.on_startup_check_request(THIRD, first, |_| true);
-        assert_eq!(others.of(THIRD, first), Some(Known::default()));
+        assert_eq!(others.remembered_progress_for_run(THIRD, first), Some(RememberedPeerProgress::default()));
         others.on_response(THIRD, Term(5), Index(9));
         others.on_vote(THIRD, Term(4));
-        let known = Known { followed: false, term: Term(5), voted: Term(4), held: Index(9) };
-        assert_eq!(others.of(THIRD, first), Some(known));
+        let known = RememberedPeerProgress { followed: false, term: Term(5), voted: Term(4), held: Index(9) };
+        assert_eq!(others.remembered_progress_for_run(THIRD, first), Some(known));
         let other = Incarnation { disk: DiskId([4; 16]), ..THIRD };
         others.on_vote(other, Term(9));
-        assert_eq!((others.of(other, first), others.of(THIRD, first)), (None, Some(known)));
+        assert_eq!(
+            (
+                others.remembered_progress_for_run(other, first),
+                others.remembered_progress_for_run(THIRD, first)
+            ),
+            (None, Some(known))
+        );
         others.on_startup_check_request(other, first, |_| true);
-        assert_eq!((others.of(other, first), others.of(THIRD, first)), (Some(Known::default()), None));
+        assert_eq!(
+            (
+                others.remembered_progress_for_run(other, first),
+                others.remembered_progress_for_run(THIRD, first)
+            ),
+            (Some(RememberedPeerProgress::default()), None)
+        );
     }
 
     /// Replays calls from these runs, each of which takes part or not. Checks which runs then count as superseded.
     #[track_caller]
-    fn check_superseded(starts: &[(Start, bool)], superseded: &[Start], current: &[Start]) {
+    fn check_superseded(starts: &[(NodeRunId, bool)], superseded: &[NodeRunId], current: &[NodeRunId]) {
         let mut others = LastKnownPeerStates::default();
         for (start, takes_part) in starts {
             others.on_startup_check_request(THIRD, *start, |_| true);
@@ -293,7 +324,9 @@ mod tests {
                 others.on_response(THIRD, Term(5), Index(9));
             }
         }
-        let is_superseded = |start: &Start| others.of(THIRD, *start).is_some_and(|known| known.followed);
+        let is_superseded = |start: &NodeRunId| {
+            others.remembered_progress_for_run(THIRD, *start).is_some_and(|known| known.followed)
+        };
         assert!(superseded.iter().all(is_superseded) && !current.iter().any(is_superseded), "{starts:?}");
     }
 
@@ -318,7 +351,8 @@ mod tests {
                 id > NodeId(2)
             });
         }
-        let of = |id| others.of(Incarnation { id: NodeId(id), ..THIRD }, first).is_some();
+        let of =
+            |id| others.remembered_progress_for_run(Incarnation { id: NodeId(id), ..THIRD }, first).is_some();
         assert_eq!((of(2), of(3), of(MEMBERS_MAX as u64 + 1)), (false, true, true));
     }
 }

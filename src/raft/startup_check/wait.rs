@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use raftmap_storage::types::{Index, NodeId, Position, Term};
 
-use crate::raft::membership::configuration::{ANY_DISK, Configuration, Incarnation};
+use crate::raft::membership::configuration::{Configuration, Incarnation, WILDCARD_DISK_ID};
 
 /// A startup check in progress, or its result.
 #[derive(Debug)]
@@ -54,7 +54,7 @@ impl StartupCheck {
         self.greeted.insert(by);
         self.voters.extend(voters);
         self.term = self.term.max(term);
-        if election_rank(last) > election_rank(self.longest) {
+        if log_up_to_dateness_key(last) > log_up_to_dateness_key(self.longest) {
             self.longest = last;
         }
     }
@@ -68,7 +68,7 @@ impl StartupCheck {
         greets: impl Fn(NodeId) -> bool,
     ) -> bool {
         let is = |named: Incarnation, incarnation: &Incarnation| {
-            named.id == incarnation.id && [incarnation.disk, ANY_DISK].contains(&named.disk)
+            named.id == incarnation.id && [incarnation.disk, WILDCARD_DISK_ID].contains(&named.disk)
         };
         let voters =
             configuration.voters().chain(configuration.outgoing()).chain(self.voters.iter().copied());
@@ -79,12 +79,12 @@ impl StartupCheck {
 
     /// Whether a log that ends in `last` is at least as up to date as the longest one.
     pub(in crate::raft) fn covers_longest_log(&self, last: Position) -> bool {
-        election_rank(last) >= election_rank(self.longest)
+        log_up_to_dateness_key(last) >= log_up_to_dateness_key(self.longest)
     }
 }
 
 /// The key by which elections compare logs (Raft paper 5.4.1).
-fn election_rank(last: Position) -> (Term, Index) {
+fn log_up_to_dateness_key(last: Position) -> (Term, Index) {
     (last.term, last.index)
 }
 
@@ -99,7 +99,7 @@ mod tests {
     }
 
     fn first(voters: u64) -> Configuration {
-        Configuration::first(&(1..=voters).map(NodeId).collect())
+        Configuration::from_bootstrap_voters(&(1..=voters).map(NodeId).collect())
     }
 
     #[test]

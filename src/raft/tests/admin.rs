@@ -7,8 +7,8 @@ use super::harness::steady::{
     request_twice, run_ticks, settle, static_cluster,
 };
 use super::members::request_change;
-use crate::raft::membership::configuration::CLOSED_IDS_OR_REVOKED_KEYS_MAX;
-use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
+use crate::raft::membership::configuration::BARRED_NODES_OR_REVOKED_KEYS_MAX;
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
 use crate::raft::{ChangeError, Version, entry};
 
 fn under_way(waits_for: &str) -> Result<(), AdminError> {
@@ -23,11 +23,14 @@ fn assert_refused(response: Result<(), AdminError>, reason: &str) {
 #[test]
 fn setting_a_quota_raises_the_cluster_version_first() {
     let (mut cluster, quota) = (static_cluster(3, Version::V2), AdminRequest::Quota(Some(4096)));
-    assert!(matches!(node(&mut cluster, 1).check_version_raised(), Err(AdminError::UnderWay { .. })));
+    assert!(matches!(
+        node(&mut cluster, 1).check_cluster_version_at_least_2(),
+        Err(AdminError::UnderWay { .. })
+    ));
     assert_eq!(request(&mut cluster, &quota), under_way("a quorum to commit entry 3"));
     let raised = configuration(&mut cluster);
     assert_eq!((raised.cluster_version, raised.quota), (Version::V2, None));
-    assert_eq!(node(&mut cluster, 1).check_version_raised(), Ok(()));
+    assert_eq!(node(&mut cluster, 1).check_cluster_version_at_least_2(), Ok(()));
     assert_eq!(request_twice(&mut cluster, &quota), Ok(()));
     assert_eq!(node(&mut cluster, 2).configuration().quota, Some(4096));
 }
@@ -37,7 +40,7 @@ fn setting_a_quota_is_refused_while_a_member_supports_only_protocol_1() {
     let mut cluster = static_cluster(3, Version::V1);
     let older = Err(AdminError::Older { ids: vec![LEADER] });
     assert_eq!(request(&mut cluster, &AdminRequest::Quota(Some(4096))), older);
-    assert_eq!(node(&mut cluster, 1).check_version_raised(), older);
+    assert_eq!(node(&mut cluster, 1).check_cluster_version_at_least_2(), older);
     assert_eq!(request(&mut cluster, &AdminRequest::Quota(None)), Ok(()), "it is the default");
 }
 
@@ -77,11 +80,11 @@ fn the_limit_on_revoked_keys_refuses_only_new_keys() {
     let mut cluster = dynamic_cluster(3);
     let mut next = configuration(&mut cluster);
     next.revoked =
-        (1..CLOSED_IDS_OR_REVOKED_KEYS_MAX).map(|byte| [u8::try_from(byte).unwrap(); 32]).collect();
+        (1..BARRED_NODES_OR_REVOKED_KEYS_MAX).map(|byte| [u8::try_from(byte).unwrap(); 32]).collect();
     commit(&mut cluster, next);
     assert_eq!(request_twice(&mut cluster, &AdminRequest::Revoke([0; 32])), Ok(()));
     let full = configuration(&mut cluster);
-    assert_eq!(full.revoked.len(), CLOSED_IDS_OR_REVOKED_KEYS_MAX);
+    assert_eq!(full.revoked.len(), BARRED_NODES_OR_REVOKED_KEYS_MAX);
     let mut new_key = [0; 32];
     new_key[0] = 1;
     assert_refused(request(&mut cluster, &AdminRequest::Revoke(new_key)), "rotate the CA");
@@ -93,7 +96,7 @@ fn the_limit_on_revoked_keys_refuses_only_new_keys() {
 fn the_limit_on_removed_nodes_refuses_only_new_removals() {
     let (mut cluster, remove) = (dynamic_cluster(3), |id| AdminRequest::Remove(NodeId(id)));
     let mut full = configuration(&mut cluster);
-    full.closed = (100..).take(CLOSED_IDS_OR_REVOKED_KEYS_MAX).map(NodeId).collect();
+    full.closed = (100..).take(BARRED_NODES_OR_REVOKED_KEYS_MAX).map(NodeId).collect();
     commit(&mut cluster, full.clone());
     assert_refused(request(&mut cluster, &remove(9)), "removed nodes are recorded");
     assert_eq!(request(&mut cluster, &remove(100)), Ok(()));
@@ -110,12 +113,12 @@ fn a_second_membership_change_waits_until_joint_consensus_ends() {
     next.members.remove(&NodeId(3));
     let joint = request_change(&mut cluster, LEADER, next.clone()).unwrap();
     next.quota = Some(4096);
-    assert_eq!(node(&mut cluster, 1).change(&next), Err(ChangeError::UnderWay));
+    assert_eq!(node(&mut cluster, 1).propose_configuration(&next), Err(ChangeError::UnderWay));
     settle(&mut cluster);
     assert_eq!(node(&mut cluster, 1).commit_index(), joint.index);
-    assert_eq!(node(&mut cluster, 1).change(&next), Err(ChangeError::UnderWay));
+    assert_eq!(node(&mut cluster, 1).propose_configuration(&next), Err(ChangeError::UnderWay));
     run_ticks(&mut cluster, 3);
-    assert!(node(&mut cluster, 1).change(&next).is_ok());
+    assert!(node(&mut cluster, 1).propose_configuration(&next).is_ok());
 }
 
 #[test]
@@ -141,7 +144,7 @@ fn a_no_lead_voter_is_the_last_choice_of_a_leadership_transfer() {
             Version::V2,
             ([127, 0, 0, 1], 7000).into(),
         );
-        node(&mut cluster, 1).set_no_lead(NodeId(no_lead), true);
+        node(&mut cluster, 1).set_peer_declines_leadership(NodeId(no_lead), true);
         crashed.into_iter().for_each(|id| cluster.crash(NodeId(id), 0));
         assert!(node(&mut cluster, 1).transfer_leadership());
         settle(&mut cluster);
@@ -156,7 +159,7 @@ fn a_no_lead_voter_is_the_last_choice_of_a_leadership_transfer() {
 #[test]
 fn a_leader_that_needs_a_snapshot_transfers_leadership_although_it_cannot_commit() {
     let mut cluster = dynamic_cluster(5);
-    (3..=5).for_each(|id| node(&mut cluster, id).set_no_space(true));
+    (3..=5).for_each(|id| node(&mut cluster, id).set_disk_full(true));
     node(&mut cluster, 1).propose(entry::command_payload(b"stuck")).unwrap();
     settle(&mut cluster);
     let status = node(&mut cluster, 1).status();
@@ -170,7 +173,7 @@ fn a_leader_that_needs_a_snapshot_transfers_leadership_although_it_cannot_commit
 #[test]
 fn a_leader_that_needs_a_snapshot_transfers_leadership_to_an_outgoing_voter() {
     let mut cluster = dynamic_cluster(3);
-    node(&mut cluster, 2).set_no_space(true);
+    node(&mut cluster, 2).set_disk_full(true);
     let mut next = configuration(&mut cluster);
     next.members.remove(&NodeId(3));
     request_change(&mut cluster, LEADER, next).unwrap();
@@ -187,7 +190,7 @@ fn a_leader_that_needs_a_snapshot_transfers_leadership_to_an_outgoing_voter() {
 fn no_leadership_transfer_begins_if_the_only_other_member_is_a_learner() {
     let mut cluster = dynamic_cluster(1);
     let leader = node(&mut cluster, 1);
-    let _under_way = leader.admin_request(&AdminRequest::Join(Joiner {
+    let _under_way = leader.admin_request(&AdminRequest::Join(JoinRequest {
         incarnation: incarnation(2),
         max_protocol: Version::V2,
         address: "a:2".parse().unwrap(),

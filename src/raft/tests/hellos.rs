@@ -5,7 +5,7 @@ use raftmap_storage::types::NodeId;
 use super::harness::cluster::{config, disk_id};
 use super::harness::steady::incarnation;
 use super::units::{drain_messages, follower_of_two, restored};
-use crate::raft::membership::configuration::{ANY_DISK, MEMBERS_MAX};
+use crate::raft::membership::configuration::{MEMBERS_MAX, WILDCARD_DISK_ID};
 use crate::raft::{Incarnation, MessageBody, Raft, RaftConfig, Version};
 
 fn hello(raft: &mut Raft, from: Incarnation) {
@@ -30,7 +30,7 @@ fn a_hello_with_a_new_disk_id_marks_the_old_incarnation_as_displaced() {
     hello(&mut raft, on_second_disk(2));
     assert!(raft.is_superseded_incarnation(incarnation(2)));
     assert!(!raft.is_superseded_incarnation(on_second_disk(2)));
-    assert!(!raft.is_superseded_incarnation(Incarnation { id: NodeId(2), disk: ANY_DISK }));
+    assert!(!raft.is_superseded_incarnation(Incarnation { id: NodeId(2), disk: WILDCARD_DISK_ID }));
     assert!(called_peers(&mut raft).is_empty(), "protocol 1 has no calls");
 }
 

@@ -8,17 +8,17 @@ use super::harness::steady::{
     request_twice, run_ticks, static_cluster,
 };
 use super::members::member;
-use crate::raft::membership::configuration::{LOST_DISK, MEMBERS_MAX, Role};
-use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
+use crate::raft::membership::configuration::{LOST_MEMBER_PLACEHOLDER_DISK_ID, MEMBERS_MAX, Role};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
 use crate::raft::{Incarnation, Version};
 
 fn with_log(id: u64, origin: [u8; 32]) -> AdminRequest {
-    AdminRequest::Join(Joiner { origin: Some(origin), ..newcomer(id) })
+    AdminRequest::Join(JoinRequest { origin: Some(origin), ..newcomer(id) })
 }
 
 fn replacing(id: u64, other: u64) -> AdminRequest {
     let wanted_role = WantedRole::Vote { replacing: Some(NodeId(other)) };
-    AdminRequest::Join(Joiner { wanted_role, ..newcomer(id) })
+    AdminRequest::Join(JoinRequest { wanted_role, ..newcomer(id) })
 }
 
 #[track_caller]
@@ -31,7 +31,7 @@ fn role(cluster: &mut Cluster, id: u64) -> Role {
 }
 
 fn waits_for(cluster: &mut Cluster) -> Option<String> {
-    node(cluster, 1).waits_for()
+    node(cluster, 1).describe_membership_change_wait()
 }
 
 #[test]
@@ -60,7 +60,8 @@ fn a_new_disk_cannot_take_the_id_of_a_live_member() {
     let mut cluster = static_cluster(3, Version::V2);
     for id in [1, 2] {
         let incarnation = Incarnation { id: NodeId(id), disk: disk_id(NodeId(id), 2) };
-        let response = request(&mut cluster, &AdminRequest::Join(Joiner { incarnation, ..newcomer(id) }));
+        let response =
+            request(&mut cluster, &AdminRequest::Join(JoinRequest { incarnation, ..newcomer(id) }));
         assert_eq!(response, Err(AdminError::Taken { address: format!("n{id}:1"), heard_ms: 0 }));
     }
 }
@@ -70,9 +71,9 @@ fn an_empty_initial_member_counts_as_lost_once_it_has_timed_out() {
     let (mut cluster, join) = (static_cluster(3, Version::V2), AdminRequest::Join(newcomer(3)));
     assert_eq!(request(&mut cluster, &join), Ok(()), "it has bootstrapped since it asked");
     cluster.crash(NodeId(3), 0);
-    run_ticks(&mut cluster, config(LEADER).replacement_wait());
+    run_ticks(&mut cluster, config(LEADER).member_replacement_wait_ticks());
     assert!(matches!(request(&mut cluster, &join), Err(AdminError::UnderWay { .. })));
-    assert_eq!(configuration(&mut cluster).disk_of(NodeId(3)), Some(LOST_DISK));
+    assert_eq!(configuration(&mut cluster).disk_of(NodeId(3)), Some(LOST_MEMBER_PLACEHOLDER_DISK_ID));
 }
 
 #[test]
@@ -114,7 +115,7 @@ fn the_leader_reports_a_joiner_that_needs_a_snapshot() {
     assert_eq!(waits_for(&mut cluster).as_deref(), Some("node 4 to install a snapshot"));
     assert!(node(&mut cluster, 1).sends_snapshot());
     let follower = node(&mut cluster, 2);
-    assert_eq!((follower.waits_for(), follower.sends_snapshot()), (None, false));
+    assert_eq!((follower.describe_membership_change_wait(), follower.sends_snapshot()), (None, false));
 }
 
 #[test]
@@ -139,7 +140,7 @@ fn a_joiner_that_has_caught_up_waits_only_for_a_quorum() {
 #[test]
 fn the_initial_voters_are_promoted_together() {
     let mut cluster = dynamic_cluster(1);
-    node(&mut cluster, 1).set_initial_voters(vec![incarnation(2), incarnation(3)]);
+    node(&mut cluster, 1).defer_promotions_until_all_ready(vec![incarnation(2), incarnation(3)]);
     for (id, voters) in [(2, 1), (3, 3)] {
         cluster.join(NodeId(id), Some(LEADER));
         assert!(request(&mut cluster, &AdminRequest::Join(newcomer(id))).is_err());

@@ -7,12 +7,12 @@ use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId};
 use super::harness::cluster::config;
 use super::units::{NoStore, drain_messages, follower_of_two, from_leader as from_peer, restored};
 use crate::raft::entry::{self, VOTERS_MAX};
-use crate::raft::membership::configuration::{ANY_DISK, Configuration};
+use crate::raft::membership::configuration::{Configuration, WILDCARD_DISK_ID};
 use crate::raft::message::TERM_MAX;
 use crate::raft::role::read_index::PENDING_READS_MAX;
 use crate::raft::{
-    Append, AppendOutcome, EvictedEntries, Incarnation, MessageBody, PersistedRaftState, Raft, ReadError,
-    ReadIndexError, RoleKind,
+    Append, AppendOutcome, EvictedEntries, EvictedEntriesReadError, Incarnation, MessageBody,
+    PersistedRaftState, Raft, ReadIndexError, RoleKind,
 };
 
 /// No term follows the maximum, so no election can start in it.
@@ -48,7 +48,7 @@ fn a_candidate_that_loses_in_the_maximum_term_stops_campaigning() {
 struct HungStore;
 
 impl EvictedEntries for HungStore {
-    fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, ReadError> {
+    fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
         Ok(None)
     }
 }
@@ -117,15 +117,15 @@ fn a_follower_with_a_full_disk_accepts_a_no_op_but_no_commands() {
     let accepted = |matched, full| {
         [MessageBody::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full })].to_vec()
     };
-    raft.set_no_space(true);
+    raft.set_disk_full(true);
     assert_eq!(append(&mut raft, 2, entry::no_op_payload()), accepted(2, false));
     assert_eq!(append(&mut raft, 3, entry::command_payload(b"x")), accepted(2, true));
     assert_eq!(raft.status().last, Position::new(2, 2));
-    raft.set_no_space(true);
+    raft.set_disk_full(true);
     assert_eq!(bodies(&mut raft), []);
-    raft.set_no_space(false);
+    raft.set_disk_full(false);
     assert_eq!(bodies(&mut raft), accepted(2, false));
-    raft.set_no_space(false);
+    raft.set_disk_full(false);
     assert_eq!(bodies(&mut raft), []);
     assert_eq!(append(&mut raft, 3, entry::command_payload(b"x")), accepted(3, false));
 }
@@ -170,7 +170,8 @@ fn a_snapshot_with_too_many_voters_is_dropped() {
     for (voters, taken) in [(VOTERS_MAX, true), (VOTERS_MAX + 1, false)] {
         let mut raft = follower_of_two(&[1], 1000);
         let snapshot = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
-        let configuration = Arc::new(Configuration::first(&(1..=voters as u64).map(NodeId).collect()));
+        let configuration =
+            Arc::new(Configuration::from_bootstrap_voters(&(1..=voters as u64).map(NodeId).collect()));
         from_peer(&mut raft, 2, MessageBody::InstallSnapshot { snapshot, configuration });
         let status = raft.status();
         assert_eq!((status.committed == Index(9), status.dropped == 0), (taken, taken), "{voters} voters");
@@ -183,7 +184,7 @@ fn a_snapshot_transfer_result_for_a_non_member_is_ignored() {
     let mut raft = leader_of_two();
     let _ = raft.ready(&mut NoStore).unwrap();
     let before = raft.status();
-    raft.snapshot_sent(Incarnation { id: NodeId(9), disk: ANY_DISK }, Err(()));
+    raft.on_snapshot_transfer_result(Incarnation { id: NodeId(9), disk: WILDCARD_DISK_ID }, Err(()));
     raft.check_invariants();
     assert_eq!((raft.status(), raft.has_ready()), (before, false));
 }
@@ -207,7 +208,7 @@ fn a_leader_with_a_full_disk_probes_it_and_steps_down_if_the_probe_hangs() {
     let mut raft = leader_of_two();
     let mut asked = Vec::new();
     for (no_space, ends) in [(false, 0), (true, 1)] {
-        raft.set_no_space(no_space);
+        raft.set_disk_full(no_space);
         for _ in 0..10 {
             raft.tick();
             from_peer(&mut raft, 2, MessageBody::HeartbeatReply { round: 0, stuck: false });

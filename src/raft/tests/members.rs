@@ -9,7 +9,7 @@ use super::harness::cluster::{Cluster, address};
 use super::harness::rng::TestRng;
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, Member, Role};
-use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
 use crate::raft::{ChangeError, Incarnation};
 
 /// A member of a configuration.
@@ -18,10 +18,10 @@ pub(super) fn member(incarnation: Incarnation, role: Role) -> Member {
 }
 
 /// A node's join request.
-pub(super) fn joiner(cluster: &Cluster, id: NodeId, wanted_role: WantedRole) -> Joiner {
+pub(super) fn joiner(cluster: &Cluster, id: NodeId, wanted_role: WantedRole) -> JoinRequest {
     let configuration = cluster.members[&id].raft.as_ref().unwrap().configuration();
     let origin = (!configuration.members.is_empty()).then_some(configuration.origin);
-    Joiner {
+    JoinRequest {
         incarnation: cluster.incarnation(id),
         max_protocol: cluster.members[&id].config.max_protocol.max(Version::V2),
         address: address(id),
@@ -49,7 +49,7 @@ pub(super) fn request_change(
     if before.cluster_version == next.cluster_version && !next.voters().eq(before.voters()) {
         next.outgoing = before.incoming_voters();
     }
-    raft.change(&next)
+    raft.propose_configuration(&next)
 }
 
 /// One random membership event.

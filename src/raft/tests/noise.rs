@@ -6,11 +6,11 @@ use raftmap_storage::types::{Entry, Index, Membership, NodeId, Position, Snapsho
 
 use super::harness::cluster::config;
 use super::harness::rng::TestRng;
-use crate::raft::membership::configuration::{ANY_DISK, Configuration};
+use crate::raft::membership::configuration::{Configuration, WILDCARD_DISK_ID};
 use crate::raft::message::AppendOutcome;
 use crate::raft::{
-    Append, BatchNumber, EvictedEntries, Incarnation, Message, MessageBody, PersistedRaftState, Raft,
-    ReadError, entry,
+    Append, BatchNumber, EvictedEntries, EvictedEntriesReadError, Incarnation, Message, MessageBody,
+    PersistedRaftState, Raft, entry,
 };
 
 const MESSAGES: usize = 30_000;
@@ -83,15 +83,23 @@ impl TestRng {
     fn snapshot(&mut self) -> MessageBody {
         let snapshot = SnapshotId { position: self.position(), length: self.number(), digest: [0; 32] };
         let voters = (0..self.below(4)).map(|_| NodeId(self.number())).chain([NodeId(1)]).collect();
-        MessageBody::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&voters)) }
+        MessageBody::InstallSnapshot {
+            snapshot,
+            configuration: Arc::new(Configuration::from_bootstrap_voters(&voters)),
+        }
     }
 }
 
 struct NoStore;
 
 impl EvictedEntries for NoStore {
-    fn read(&mut self, from: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, ReadError> {
-        Err(ReadError::Missing { from })
+    fn read(
+        &mut self,
+        from: Index,
+        _: Index,
+        _: usize,
+    ) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
+        Err(EvictedEntriesReadError::Missing { from })
     }
 }
 
@@ -107,7 +115,10 @@ fn random_call(raft: &mut Raft, rng: &mut TestRng, term: u64) {
     }
     let from = NodeId(1 + rng.below(4) as u64);
     let term = if rng.below(8) == 0 { rng.number() } else { term + rng.below(2) as u64 };
-    raft.step(Incarnation { id: from, disk: ANY_DISK }, Message { term: Term(term), body: rng.body() });
+    raft.step(
+        Incarnation { id: from, disk: WILDCARD_DISK_ID },
+        Message { term: Term(term), body: rng.body() },
+    );
     raft.check_invariants();
     if rng.below(4) == 0 {
         let _follower_or_full = raft.propose(entry::command_payload(&[1; 30]));

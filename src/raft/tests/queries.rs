@@ -8,14 +8,16 @@ use super::harness::cluster::{Cluster, config};
 use super::harness::steady::{LEADER, commit, configuration, dynamic_cluster, node, run_ticks, settle};
 use super::units::{NoStore, drain_messages, follower_of_two, from_leader};
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::{Append, BatchNumber, EntryLookup, MessageBody, Ready, Regression, SoftState, entry};
+use crate::raft::{
+    Append, BatchNumber, EntryLookup, FollowerLogRegression, MessageBody, Ready, SoftState, entry,
+};
 
 fn snapshot() -> SnapshotId {
     SnapshotId { position: Position::new(5, 2), length: 1, digest: [0; 32] }
 }
 
 fn two_voters() -> Arc<Configuration> {
-    Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()))
+    Arc::new(Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into()))
 }
 
 #[test]
@@ -31,7 +33,7 @@ fn a_log_lookup_distinguishes_compacted_entries_from_absent_entries() {
     let append =
         Append { number: 1, prev: snapshot().position, commit: Index(5), entries: vec![entry.clone()] };
     from_leader(&mut raft, 3, MessageBody::Append(append));
-    let look_up = |index, term| raft.look_up(Position::new(index, term), &mut NoStore).unwrap();
+    let look_up = |index, term| raft.look_up_entry(Position::new(index, term), &mut NoStore).unwrap();
     assert_eq!(look_up(4, 1), EntryLookup::Compacted);
     assert_eq!(look_up(4, 3), EntryLookup::Absent, "no term below the snapshot is above the snapshot's");
     assert_eq!(look_up(5, 2), EntryLookup::Compacted);
@@ -111,7 +113,7 @@ fn a_leader_with_unfinished_work_needs_every_tick() {
 #[test]
 fn a_ready_with_any_field_set_is_not_empty() {
     assert!(Ready::default().is_empty());
-    let regression = Regression { peer: NodeId(2), acknowledged: Index(2), shown: Index(1) };
+    let regression = FollowerLogRegression { peer: NodeId(2), acknowledged: Index(2), shown: Index(1) };
     let readies = [
         Ready { batch: Some((BatchNumber(1), Batch::default())), ..Ready::default() },
         Ready { status: Some(SoftState::default()), ..Ready::default() },

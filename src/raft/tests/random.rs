@@ -48,7 +48,8 @@ fn multi_index_entries_stay_atomic_under_random_faults() {
     let mut spans = 0;
     for_each_seed(|seed| {
         let committed_entries = run_with_faults(seed, seed % 2 == 1, Version::V3).committed_entries;
-        spans += committed_entries.iter().filter(|entry| entry::index_count(&entry.payload) > 1).count();
+        spans +=
+            committed_entries.iter().filter(|entry| entry::log_indexes_spanned(&entry.payload) > 1).count();
     });
     assert!(spans > 0, "no span was committed");
 }
@@ -211,7 +212,7 @@ fn propose(cluster: &mut Cluster, id: NodeId, step: usize, size: usize) {
 fn seal(cluster: &mut Cluster, id: NodeId) {
     let last = cluster.members[&id].disk.last().index;
     if let Some(raft) = cluster.raft(id) {
-        raft.sealed(last);
+        raft.mark_evictable_through(last);
         raft.check_invariants();
     }
 }
@@ -222,7 +223,7 @@ fn transfer_snapshots(cluster: &mut Cluster, rng: &mut TestRng) {
     let Some(raft) = cluster.raft(from) else { return };
     let status = raft.status();
     for peer in status.peers {
-        if peer.state != crate::raft::PeerState::Snapshot || !rng.per_mille(100) {
+        if peer.state != crate::raft::PeerReplicationState::Snapshot || !rng.per_mille(100) {
             continue;
         }
         if !members::has_snapshot_for_joiners(cluster, from) {
@@ -234,7 +235,7 @@ fn transfer_snapshots(cluster: &mut Cluster, rng: &mut TestRng) {
         let result = if arrives { snapshot.ok_or(()) } else { Err(()) };
         let incarnation = cluster.incarnation(peer.id);
         if let Some(raft) = cluster.raft(from) {
-            raft.snapshot_sent(incarnation, result);
+            raft.on_snapshot_transfer_result(incarnation, result);
         }
         cluster.process_ready(from);
         if let (Ok(snapshot), true) = (result, rng.per_mille(900)) {

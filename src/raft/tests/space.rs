@@ -61,7 +61,7 @@ fn a_follower_reports_room_when_its_log_limit_is_lifted() {
 fn a_follower_with_a_full_disk_accepts_only_older_term_entries_that_fit_its_segments() {
     for (places, matched) in [(Some(4096), 2), (None, 1)] {
         let mut raft = follower_of_two(&[1], 1000);
-        raft.set_no_space(true);
+        raft.set_disk_full(true);
         raft.set_preallocated_bytes(places, false);
         from_leader(&mut raft, 3, append(&[2, 3]));
         assert_eq!(responses(&mut raft), [accepted(matched, true)]);

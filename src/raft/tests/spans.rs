@@ -45,7 +45,8 @@ fn restart(cluster: &mut Cluster, id: NodeId, max_protocol: Version) {
 
 #[test]
 fn spans_are_refused_until_every_member_has_supported_them_for_the_upgrade_wait() {
-    let (mut cluster, upgrade_wait) = (three_members(Version::V2), config(NodeId(1)).upgrade_wait());
+    let (mut cluster, upgrade_wait) =
+        (three_members(Version::V2), config(NodeId(1)).cluster_version_upgrade_wait_ticks());
     let version_after = |cluster: &mut Cluster, ticks| {
         run(cluster, ticks);
         let raft = leader(cluster);
@@ -81,7 +82,7 @@ fn a_new_cluster_begins_at_version_3_and_admits_no_older_node() {
 
 #[test]
 fn version_4_waits_for_every_member_and_may_follow_version_2_directly() {
-    let upgrade_wait = config(NodeId(1)).upgrade_wait();
+    let upgrade_wait = config(NodeId(1)).cluster_version_upgrade_wait_ticks();
     let version_after = |cluster: &mut Cluster, ticks| {
         run(cluster, ticks);
         leader(cluster).configuration().cluster_version
@@ -127,7 +128,7 @@ fn a_deposed_leader_whose_log_ends_inside_a_span_of_its_successor_catches_up() {
     run(&mut cluster, 10);
     cluster.start(deposed);
     assert_eq!(cluster.raft(deposed).unwrap().status().last, lost);
-    assert!(leader(&mut cluster).core.log.splits_entry(lost.index));
+    assert!(leader(&mut cluster).core.log.entry_continues_after_index(lost.index));
     cluster.connect(deposed);
     run(&mut cluster, 20);
     assert_eq!(cluster.raft(deposed).unwrap().status().last, last);

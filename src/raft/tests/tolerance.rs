@@ -9,21 +9,21 @@ use super::harness::steady::{
 use crate::raft::log::EntryBatchLimits;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::raft::role::progress::FollowerProgress;
-use crate::raft::{FaultTolerance, MessageBody, Version};
+use crate::raft::{FaultToleranceCheckResult, MessageBody, Version};
 
 #[test]
 fn a_fault_tolerance_check_is_valid_only_for_its_leader_and_term() {
     let mut cluster = dynamic_cluster(3);
-    assert_eq!(node(&mut cluster, 2).check_voters(), None);
-    let check = node(&mut cluster, 1).check_voters().unwrap();
+    assert_eq!(node(&mut cluster, 2).start_voter_liveness_check(), None);
+    let check = node(&mut cluster, 1).start_voter_liveness_check().unwrap();
     settle(&mut cluster);
-    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultTolerance::Voters(1));
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultToleranceCheckResult::Voters(1));
     for (from, to) in [(1, NodeId(2)), (2, LEADER)] {
         let response = node(&mut cluster, from).admin_request(&AdminRequest::Lead(Some(to)));
         assert!(matches!(response, Err(AdminError::UnderWay { .. })));
         settle(&mut cluster);
         assert_eq!(cluster.leader(), Some(to));
-        assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultTolerance::NotLeader);
+        assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultToleranceCheckResult::NotLeader);
     }
 }
 
@@ -33,25 +33,25 @@ fn a_voter_that_never_responded_adds_no_fault_tolerance() {
     cluster.crash(NodeId(3), 0);
     elect(&mut cluster);
     run_ticks(&mut cluster, UNRESPONSIVE_TICKS);
-    let check = node(&mut cluster, 1).check_voters().unwrap();
+    let check = node(&mut cluster, 1).start_voter_liveness_check().unwrap();
     settle(&mut cluster);
-    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultTolerance::Voters(0));
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultToleranceCheckResult::Voters(0));
 }
 
 #[test]
 fn a_reconnected_voter_adds_fault_tolerance_only_after_it_accepts_a_probe() {
     let mut cluster = dynamic_cluster(3);
     node(&mut cluster, 1).on_peer_connected(incarnation(3), Version::V1, ([127, 0, 0, 1], 7000).into());
-    let check = node(&mut cluster, 1).check_voters().unwrap();
+    let check = node(&mut cluster, 1).start_voter_liveness_check().unwrap();
     cluster.process_ready(LEADER);
     let at = cluster.network.iter().position(|sent| matches!(sent.message.body, MessageBody::Append(_)));
     let probe = cluster.network.remove(at.unwrap()).unwrap();
     assert_eq!(probe.to, NodeId(3));
     settle(&mut cluster);
-    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultTolerance::Pending);
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultToleranceCheckResult::Pending);
     cluster.deliver(probe);
     settle(&mut cluster);
-    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultTolerance::Voters(1));
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultToleranceCheckResult::Voters(1));
 }
 
 #[test]
@@ -59,9 +59,9 @@ fn a_follower_confirms_a_voter_check_only_with_the_round_the_entries_and_a_worki
     let mut peer = FollowerProgress::new(Index(9), EntryBatchLimits { count_max: 8, bytes_max: 1000 }, 0);
     assert!(peer.on_accepted(Index(9), false, Index(0), Index(9)));
     peer.round = 2;
-    assert!(peer.confirms(2, Index(9)));
-    assert!(!peer.confirms(3, Index(9)));
-    assert!(!peer.confirms(2, Index(10)));
+    assert!(peer.has_confirmed_round_and_index(2, Index(9)));
+    assert!(!peer.has_confirmed_round_and_index(3, Index(9)));
+    assert!(!peer.has_confirmed_round_and_index(2, Index(10)));
     peer.stuck = true;
-    assert!(!peer.confirms(2, Index(9)));
+    assert!(!peer.has_confirmed_round_and_index(2, Index(9)));
 }

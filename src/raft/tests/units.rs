@@ -21,8 +21,8 @@ use crate::raft::membership::configuration::Configuration;
 use crate::raft::role::progress::{AppendRejectionEffect, FollowerProgress, ReplicationMode};
 use crate::raft::role::read_index::PendingReads;
 use crate::raft::{
-    Append, AppendOutcome, BatchNumber, EvictedEntries, Incarnation, Message, MessageBody, Outbound, Raft,
-    RaftConfig, ReadError, ReadId, entry,
+    Append, AppendOutcome, BatchNumber, EvictedEntries, EvictedEntriesReadError, Incarnation, Message,
+    MessageBody, Outbound, Raft, RaftConfig, ReadId, entry,
 };
 
 const IN_TERM_1: HardState = HardState { term: Term(1), vote: None };
@@ -46,7 +46,12 @@ fn log(terms: &[u64], tail: usize) -> RaftLog {
 struct Store(Vec<Entry>);
 
 impl EvictedEntries for Store {
-    fn read(&mut self, from: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, ReadError> {
+    fn read(
+        &mut self,
+        from: Index,
+        _: Index,
+        _: usize,
+    ) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
         Ok(Some(self.0.iter().filter(|entry| entry.position.index >= from).cloned().collect()))
     }
 }
@@ -54,8 +59,8 @@ impl EvictedEntries for Store {
 pub(super) struct NoStore;
 
 impl EvictedEntries for NoStore {
-    fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, ReadError> {
-        Err(ReadError::store("no such segment"))
+    fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
+        Err(EvictedEntriesReadError::from_store_error("no such segment"))
     }
 }
 
@@ -66,16 +71,16 @@ fn indexes(entries: &[Entry]) -> Vec<u64> {
 #[test]
 fn reads_share_rounds_and_are_confirmed_once() {
     let mut reads = PendingReads::default();
-    assert!(!reads.begin(Index(1)), "no read is waiting");
+    assert!(!reads.try_begin_round(Index(1)), "no read is waiting");
     reads.add(ReadId(1));
     reads.add(ReadId(2));
-    assert!(reads.begin(Index(7)));
+    assert!(reads.try_begin_round(Index(7)));
     reads.add(ReadId(3));
-    assert!(!reads.begin(Index(8)), "one round at a time");
+    assert!(!reads.try_begin_round(Index(8)), "one round at a time");
     assert_eq!(reads.confirm(0), []);
     assert_eq!(reads.confirm(1), [(ReadId(1), Index(7)), (ReadId(2), Index(7))]);
     assert_eq!(reads.confirm(1), []);
-    assert!(reads.begin(Index(9)));
+    assert!(reads.try_begin_round(Index(9)));
     reads.add(ReadId(4));
     assert_eq!(reads.abandon().collect::<Vec<_>>(), [ReadId(3), ReadId(4)]);
 }
@@ -195,10 +200,10 @@ fn a_late_seal_report_does_not_evict_entries_that_replaced_the_sealed_entries() 
         2,
         MessageBody::Append(Append { number: 1, prev, commit: Index(0), entries: entries.clone() }),
     );
-    raft.sealed(Index(3));
+    raft.mark_evictable_through(Index(3));
     let (number, batch) = raft.ready(&mut NoStore).unwrap().batch.unwrap();
     assert_eq!(batch.entries, entries);
-    raft.sealed(Index(3));
+    raft.mark_evictable_through(Index(3));
     raft.on_durable(number);
     raft.check_invariants();
 }
@@ -236,7 +241,7 @@ fn entries_dropped_by_a_snapshot_before_their_write_are_not_acknowledged() {
     let prev = Position::new(1, 1);
     from_leader(&mut raft, 2, MessageBody::Append(Append { number: 1, prev, commit: Index(0), entries }));
     let snapshot = SnapshotId { position: Position::new(3, 3), length: 1, digest: [0; 32] };
-    let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
+    let configuration = Arc::new(Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into()));
     from_leader(&mut raft, 3, MessageBody::InstallSnapshot { snapshot, configuration });
     let output = drain_messages(&mut raft);
     let output: Vec<_> = output.iter().map(|sent| (sent.message.term.0, &sent.message.body)).collect();
@@ -248,7 +253,7 @@ fn entries_dropped_by_a_snapshot_before_their_write_are_not_acknowledged() {
 fn an_append_is_ignored_while_a_snapshot_resets_the_log() {
     let mut raft = follower_of_two(&[1, 1, 1], 1000);
     let snapshot = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
-    let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
+    let configuration = Arc::new(Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into()));
     from_leader(&mut raft, 2, MessageBody::InstallSnapshot { snapshot, configuration });
     let append = MessageBody::Append(Append {
         number: 1,
@@ -282,7 +287,7 @@ fn an_older_local_snapshot_is_ignored_after_a_newer_snapshot() {
         }),
     );
     assert_eq!(raft.ready(&mut NoStore).unwrap().committed.len(), 3);
-    raft.applied(Index(3));
+    raft.on_applied(Index(3));
     raft.snapshot_published(snapshot(3));
     raft.snapshot_published(snapshot(2));
     let (number, batch) = raft.ready(&mut NoStore).unwrap().batch.unwrap();
@@ -299,7 +304,7 @@ fn an_older_local_snapshot_is_ignored_after_a_newer_snapshot() {
 fn a_local_snapshot_is_ignored_after_a_leader_snapshot_has_reset_the_log() {
     let mut raft = follower_of_two(&[1, 1, 1], 1000);
     let newer = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
-    let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
+    let configuration = Arc::new(Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into()));
     from_leader(&mut raft, 2, MessageBody::InstallSnapshot { snapshot: newer, configuration });
     // This snapshot was being written when the leader's arrived, and belongs to the dropped log.
     raft.snapshot_published(SnapshotId { position: Position::new(3, 1), length: 1, digest: [0; 32] });

@@ -9,12 +9,14 @@ use super::members::member;
 use super::units::{follower_of_two, from_leader, restored};
 use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX, Role};
 use crate::raft::message::INDEX_MAX;
-use crate::raft::{Append, ConfigError, Greeting, Known, MessageBody, Raft, Start, Version};
+use crate::raft::{
+    Append, ConfigError, Greeting, MessageBody, NodeRunId, Raft, RememberedPeerProgress, Version,
+};
 
 /// An encoded configuration of cluster version 2.
 fn encoded(voters: &[u64]) -> Bytes {
     let members = voters.iter().map(|id| (NodeId(*id), member(incarnation(*id), Role::Voter))).collect();
-    let empty = Configuration::first(&[].into());
+    let empty = Configuration::from_bootstrap_voters(&[].into());
     Configuration { cluster_version: Version::V2, members, ..empty }.encode().unwrap()
 }
 
@@ -40,10 +42,10 @@ fn a_greeting_with_an_impossible_value_is_dropped() {
         raft.status().dropped == 1
     };
     let voters = |count| (1..).take(count).map(incarnation).collect();
-    let known = Known { followed: false, term: Term(2), voted: Term(2), held: INDEX_MAX };
+    let known = RememberedPeerProgress { followed: false, term: Term(2), voted: Term(2), held: INDEX_MAX };
     // Each value is at its limit.
     let valid = || Greeting {
-        to: Start::default(),
+        to: NodeRunId::default(),
         last: Position::new(1, 2),
         voters: voters(2 * MEMBERS_MAX),
         known: Some(known),
@@ -51,9 +53,18 @@ fn a_greeting_with_an_impossible_value_is_dropped() {
     assert!(!is_dropped(valid()));
     assert!(is_dropped(Greeting { last: Position::new(1, 3), ..valid() }));
     assert!(is_dropped(Greeting { voters: voters(2 * MEMBERS_MAX + 1), ..valid() }));
-    assert!(is_dropped(Greeting { known: Some(Known { held: INDEX_MAX.next(), ..known }), ..valid() }));
-    assert!(is_dropped(Greeting { known: Some(Known { term: Term(1), ..known }), ..valid() }));
-    assert!(is_dropped(Greeting { known: Some(Known { term: Term(3), ..known }), ..valid() }));
+    assert!(is_dropped(Greeting {
+        known: Some(RememberedPeerProgress { held: INDEX_MAX.next(), ..known }),
+        ..valid()
+    }));
+    assert!(is_dropped(Greeting {
+        known: Some(RememberedPeerProgress { term: Term(1), ..known }),
+        ..valid()
+    }));
+    assert!(is_dropped(Greeting {
+        known: Some(RememberedPeerProgress { term: Term(3), ..known }),
+        ..valid()
+    }));
 }
 
 #[test]

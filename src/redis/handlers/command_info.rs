@@ -11,10 +11,10 @@ use crate::redis::resp::upper_case_arg;
 pub(in crate::redis) fn command_introspection(command: &RedisCommand) -> CommandResult {
     let verb = command.args.first().map_or("INFO".into(), |verb| upper_case_arg(verb));
     Ok(match (verb.as_str(), command.args.get(1..).unwrap_or_default()) {
-        ("COUNT", []) => RespReply::count(COMMAND_TABLE.len()),
-        ("LIST", []) => {
-            RespReply::Array(COMMAND_TABLE.iter().map(|row| RespReply::text(row.0.to_lowercase())).collect())
-        }
+        ("COUNT", []) => RespReply::saturating_integer(COMMAND_TABLE.len()),
+        ("LIST", []) => RespReply::Array(
+            COMMAND_TABLE.iter().map(|row| RespReply::bulk_string(row.0.to_lowercase())).collect(),
+        ),
         ("INFO", []) => RespReply::Array(COMMAND_TABLE.iter().map(describe_command).collect()),
         ("INFO", names) if names.len() > 1_024 => {
             return Err(err_reply("COMMAND INFO takes 1024 names at most"));
@@ -70,7 +70,7 @@ fn describe_command((name, arity, keys, kind): &CommandSpec) -> RespReply {
         KeyArgPositions::Pairs => [1, -1, 2],
     };
     let flags = RespReply::Array(flag.into_iter().map(RespReply::Status).collect());
-    let head = [RespReply::text(name.to_lowercase()), RespReply::Integer(arity), flags];
+    let head = [RespReply::bulk_string(name.to_lowercase()), RespReply::Integer(arity), flags];
     let empty = std::iter::repeat_n(RespReply::Array(Vec::new()), 4);
     RespReply::Array(head.into_iter().chain(limiter.map(RespReply::Integer)).chain(empty).collect())
 }

@@ -33,7 +33,7 @@ impl ScanCursors {
     pub(in crate::redis) fn new_cursor(&self, after: Bytes) -> i64 {
         let known = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.last += 1;
-        insert_bounded(&mut known.unused, known.last, after);
+        insert_cursor_evicting_oldest(&mut known.unused, known.last, after);
         known.last
     }
 
@@ -41,12 +41,12 @@ impl ScanCursors {
         let (known, cursor) =
             (&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), parse_canonical_integer(cursor)?);
         let after = known.unused.remove(&cursor).or_else(|| known.used.remove(&cursor))?;
-        insert_bounded(&mut known.used, cursor, after.clone());
+        insert_cursor_evicting_oldest(&mut known.used, cursor, after.clone());
         Some(after)
     }
 }
 
-fn insert_bounded(cursors: &mut BTreeMap<i64, Bytes>, cursor: i64, after: Bytes) {
+fn insert_cursor_evicting_oldest(cursors: &mut BTreeMap<i64, Bytes>, cursor: i64, after: Bytes) {
     if cursors.len() == SCAN_CURSORS_MAX {
         cursors.pop_first();
     }

@@ -74,7 +74,7 @@ impl ExpiryUnit {
 pub(in crate::redis) fn time(_: &RedisCommand) -> CommandResult {
     let now = unix_time();
     let parts = [now.as_secs(), now.subsec_micros().into()];
-    Ok(RespReply::Array(parts.map(|part| RespReply::text(part.to_string())).into()))
+    Ok(RespReply::Array(parts.map(|part| RespReply::bulk_string(part.to_string())).into()))
 }
 
 fn unix_time() -> Duration {

@@ -8,7 +8,7 @@ use crate::redis::reply::{CommandResult, ErrorReply, RespReply, err_reply};
 const FIXED_POINT_DECIMALS: usize = 17;
 const FIXED_POINT_ONE: u128 = 10_u128.pow(FIXED_POINT_DECIMALS as u32);
 /// The longest number, as in Redis.
-const FLOAT_DIGITS_MAX: usize = 5 << 10;
+const FLOAT_ARG_TEXT_BYTES_MAX: usize = 5 << 10;
 
 pub(in crate::redis) fn incrbyfloat(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, by], _) = command.split_args()?;
@@ -20,13 +20,14 @@ pub(in crate::redis) fn incrbyfloat(draft: &mut TransactionDraft, command: &Redi
         None => return Err(err_reply("increment would produce NaN or Infinity")),
     };
     draft.set(key, sum.clone().into(), NewTtl::Unchanged);
-    Ok(RespReply::text(sum))
+    Ok(RespReply::bulk_string(sum))
 }
 
 /// The number as `f64`, and in fixed point if it fits.
 fn parse_float(arg: &[u8]) -> Result<(f64, Option<i128>), ErrorReply> {
     let invalid = || err_reply("value is not a valid float");
-    let text = str::from_utf8(arg).ok().filter(|text| text.len() < FLOAT_DIGITS_MAX).ok_or_else(invalid)?;
+    let text =
+        str::from_utf8(arg).ok().filter(|text| text.len() < FLOAT_ARG_TEXT_BYTES_MAX).ok_or_else(invalid)?;
     let float = text.parse::<f64>().ok().filter(|float| !float.is_nan()).ok_or_else(invalid)?;
     let plain = if text.contains(['e', 'E']) { float.to_string() } else { text.into() };
     let (whole, fraction) = plain.split_once('.').unwrap_or((&plain, ""));

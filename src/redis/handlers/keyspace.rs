@@ -43,7 +43,7 @@ pub(in crate::redis) async fn scan(
     let page = if wants_strings { clerk.scan(scan.clone()).await? } else { Page::default() };
     let next = scan.next(&page).and_then(|next| next.after).map_or(0, |after| cursors.new_cursor(after));
     Ok(RespReply::Array(vec![
-        RespReply::text(next.to_string()),
+        RespReply::bulk_string(next.to_string()),
         RespReply::Array(matching_keys(page, &pattern).collect()),
     ]))
 }

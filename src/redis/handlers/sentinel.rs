@@ -41,8 +41,8 @@ pub(in crate::redis) fn sentinel(
     match (upper_case_arg(verb).as_str(), args) {
         ("GET-MASTER-ADDR-BY-NAME", [name]) if name == SENTINEL_MASTER_NAME && quorum.is_ok() => {
             Ok(RespReply::Array(vec![
-                RespReply::text(own.host.clone()),
-                RespReply::text(own.port.to_string()),
+                RespReply::bulk_string(own.host.clone()),
+                RespReply::bulk_string(own.port.to_string()),
             ]))
         }
         ("GET-MASTER-ADDR-BY-NAME", [_]) => Ok(RespReply::NilArray),
@@ -77,7 +77,7 @@ fn describe_sentinel_master(own: &HostAndPort, is_up: bool) -> RespReply {
         fields
             .iter()
             .flat_map(|(name, value)| [name, value])
-            .map(|arg| RespReply::text(arg.to_string()))
+            .map(|arg| RespReply::bulk_string(arg.to_string()))
             .collect(),
     )
 }

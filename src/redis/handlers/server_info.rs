@@ -35,7 +35,10 @@ pub(in crate::redis) fn config(command: &RedisCommand, databases: usize) -> Comm
     let pair = |(name, value): &(&'static str, &str)| {
         // Redis repeats a name as the client has spelled it.
         let spelled = patterns.iter().find(|pattern| pattern.eq_ignore_ascii_case(name.as_bytes()));
-        [RespReply::Bulk(spelled.cloned().unwrap_or((*name).into())), RespReply::text(value.to_string())]
+        [
+            RespReply::Bulk(spelled.cloned().unwrap_or((*name).into())),
+            RespReply::bulk_string(value.to_string()),
+        ]
     };
     Ok(RespReply::Map(asked.flat_map(pair).collect()))
 }
@@ -71,22 +74,28 @@ pub(in crate::redis) async fn info(
         }
         sections.push(section);
     }
-    Ok(RespReply::text(sections.join("\r\n")))
+    Ok(RespReply::bulk_string(sections.join("\r\n")))
 }
 
 pub(in crate::redis) fn role_reply() -> RespReply {
-    RespReply::Array(vec![RespReply::text("master"), RespReply::Integer(0), RespReply::Array(Vec::new())])
+    RespReply::Array(vec![
+        RespReply::bulk_string("master"),
+        RespReply::Integer(0),
+        RespReply::Array(Vec::new()),
+    ])
 }
 
 pub(in crate::redis) fn hello_reply(version: RespVersion, id: i64) -> RespReply {
     let fields = [
-        ("server", RespReply::text("raftmap")),
-        ("version", RespReply::text(REPORTED_REDIS_VERSION)),
+        ("server", RespReply::bulk_string("raftmap")),
+        ("version", RespReply::bulk_string(REPORTED_REDIS_VERSION)),
         ("proto", RespReply::Integer(version as i64)),
         ("id", RespReply::Integer(id)),
-        ("mode", RespReply::text("standalone")),
-        ("role", RespReply::text("master")),
+        ("mode", RespReply::bulk_string("standalone")),
+        ("role", RespReply::bulk_string("master")),
         ("modules", RespReply::Array(Vec::new())),
     ];
-    RespReply::Map(fields.into_iter().flat_map(|(name, value)| [RespReply::text(name), value]).collect())
+    RespReply::Map(
+        fields.into_iter().flat_map(|(name, value)| [RespReply::bulk_string(name), value]).collect(),
+    )
 }

@@ -25,7 +25,7 @@ pub(in crate::redis) fn mget(draft: &mut TransactionDraft, command: &RedisComman
 
 pub(in crate::redis) fn strlen(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], _) = command.split_args()?;
-    Ok(RespReply::count(draft.get(key).unwrap_or_default().len()))
+    Ok(RespReply::saturating_integer(draft.get(key).unwrap_or_default().len()))
 }
 
 pub(in crate::redis) fn getrange(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
@@ -40,7 +40,7 @@ pub(in crate::redis) fn getrange(draft: &mut TransactionDraft, command: &RedisCo
 }
 
 pub(in crate::redis) fn exists(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
-    Ok(RespReply::count(command.args.iter().filter_map(|key| draft.get(key)).count()))
+    Ok(RespReply::saturating_integer(command.args.iter().filter_map(|key| draft.get(key)).count()))
 }
 
 pub(in crate::redis) fn type_of_key(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
@@ -128,7 +128,7 @@ pub(in crate::redis) fn msetnx(draft: &mut TransactionDraft, command: &RedisComm
     if are_absent {
         mset(draft, command)?;
     }
-    Ok(RespReply::count(are_absent))
+    Ok(RespReply::saturating_integer(are_absent))
 }
 
 fn key_value_args(command: &RedisCommand) -> Result<&[[Bytes; 2]], ErrorReply> {
@@ -182,7 +182,7 @@ pub(in crate::redis) fn setrange(draft: &mut TransactionDraft, command: &RedisCo
         usize::try_from(parse_integer_arg(offset)?).map_err(|_| err_reply("offset is out of range"))?;
     let old = draft.get(key).unwrap_or_default();
     if part.is_empty() {
-        Ok(RespReply::count(old.len()))
+        Ok(RespReply::saturating_integer(old.len()))
     } else {
         overwrite_range(draft, key, &old, offset, part)
     }
@@ -203,7 +203,7 @@ fn overwrite_range(
     value.resize(length, 0);
     value[offset..end].copy_from_slice(part);
     draft.set(key, value.into(), NewTtl::Unchanged);
-    Ok(RespReply::count(length))
+    Ok(RespReply::saturating_integer(length))
 }
 
 /// The signed amount that `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
@@ -229,7 +229,7 @@ pub(in crate::redis) fn incrby(draft: &mut TransactionDraft, command: &RedisComm
 }
 
 pub(in crate::redis) fn del(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
-    Ok(RespReply::count(command.args.iter().filter_map(|key| draft.remove(key)).count()))
+    Ok(RespReply::saturating_integer(command.args.iter().filter_map(|key| draft.remove(key)).count()))
 }
 
 pub(in crate::redis) fn delex(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
@@ -251,7 +251,7 @@ pub(in crate::redis) fn delifeq(draft: &mut TransactionDraft, command: &RedisCom
 }
 
 fn remove_if(draft: &mut TransactionDraft, key: &Bytes, only: ValueCondition<'_>) -> CommandResult {
-    Ok(RespReply::count(only.is_met(draft.get(key)) && draft.remove(key).is_some()))
+    Ok(RespReply::saturating_integer(only.is_met(draft.get(key)) && draft.remove(key).is_some()))
 }
 
 pub(in crate::redis) fn rename(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
@@ -298,14 +298,14 @@ pub(in crate::redis) fn expire(
     command: &RedisCommand,
     unit: ExpiryUnit,
 ) -> CommandResult {
-    const OPTIONS: [&str; 4] = ["NX", "XX", "GT", "LT"];
+    const EXPIRE_OPTION_NAMES: [&str; 4] = ["NX", "XX", "GT", "LT"];
     let ([key, time], options) = command.split_args()?;
     let options: Vec<String> = options.iter().map(|option| upper_case_arg(option)).collect();
-    if let Some(other) = options.iter().find(|option| !OPTIONS.contains(&option.as_str())) {
+    if let Some(other) = options.iter().find(|option| !EXPIRE_OPTION_NAMES.contains(&option.as_str())) {
         return Err(err_reply(format!("Unsupported option {other}")));
     }
     let [if_none, if_any, if_longer, if_shorter] =
-        OPTIONS.map(|known| options.iter().any(|option| option == known));
+        EXPIRE_OPTION_NAMES.map(|known| options.iter().any(|option| option == known));
     if if_none && (if_any || if_longer || if_shorter) {
         return Err(err_reply("NX and XX, GT or LT options at the same time are not compatible"));
     }
@@ -338,6 +338,6 @@ pub(in crate::redis) fn ttl(
     Ok(match (draft.get(key), draft.remaining_ttl(key)) {
         (None, _) => RespReply::Integer(-2),
         (Some(_), None) => RespReply::Integer(-1),
-        (Some(_), Some(left)) => RespReply::count(unit.ttl_in_unit(left)),
+        (Some(_), Some(left)) => RespReply::saturating_integer(unit.ttl_in_unit(left)),
     })
 }

@@ -60,9 +60,9 @@ impl ScriptBudget {
         let steps = steps.min(SCRIPT_STEPS_MAX + 1);
         let used = self.used.fetch_add(steps, Ordering::Relaxed) + steps;
         if used > SCRIPT_STEPS_MAX {
-            Err(self.stop(ScriptBudgetExceeded::Steps))
+            Err(self.record_first_stop_reason(ScriptBudgetExceeded::Steps))
         } else if used % u64::from(SCRIPT_STEPS_PER_CLOCK_CHECK) < steps && self.is_out_of_time() {
-            Err(self.stop(ScriptBudgetExceeded::Time))
+            Err(self.record_first_stop_reason(ScriptBudgetExceeded::Time))
         } else {
             Ok(())
         }
@@ -79,7 +79,7 @@ impl ScriptBudget {
     }
 
     /// Returns the first reason that was given.
-    pub(super) fn stop(&self, why: ScriptBudgetExceeded) -> ScriptBudgetExceeded {
+    pub(super) fn record_first_stop_reason(&self, why: ScriptBudgetExceeded) -> ScriptBudgetExceeded {
         self.used.store(SCRIPT_STEPS_MAX + 1, Ordering::Relaxed);
         *lock(&self.stopped).get_or_insert(why)
     }

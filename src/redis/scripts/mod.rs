@@ -129,10 +129,12 @@ impl LuaScriptEngine {
     fn script_subcommand(&self, command: &RedisCommand) -> CommandResult {
         let ([verb], args) = command.split_args()?;
         match (upper_case_arg(verb).as_str(), args) {
-            ("LOAD", [source]) => self.compile_and_cache(source).map(RespReply::text),
+            ("LOAD", [source]) => self.compile_and_cache(source).map(RespReply::bulk_string),
             ("EXISTS", [_, ..]) => {
                 let exists = |sha: &Bytes| {
-                    RespReply::count(self.cache.find(&upper_case_arg(sha).to_ascii_lowercase()).is_some())
+                    RespReply::saturating_integer(
+                        self.cache.find(&upper_case_arg(sha).to_ascii_lowercase()).is_some(),
+                    )
                 };
                 Ok(RespReply::Array(args.iter().map(exists).collect()))
             }

@@ -27,7 +27,7 @@ pub(super) const LUA_MEMORY_BYTES_MAX: usize = 32 << 20;
 /// A state with more memory in use is not inherited.
 const REUSED_LUA_STATE_BYTES_MAX: usize = 512 << 10;
 
-static PRELUDE: LuaModule = LuaModule::new("=prelude", include_str!("prelude.lua"));
+static PRELUDE: BundledLuaModule = BundledLuaModule::new("=prelude", include_str!("prelude.lua"));
 
 pub(super) struct ScriptCall<'a> {
     pub(super) sha: &'a str,
@@ -53,13 +53,13 @@ struct LuaInterpreter {
 }
 
 /// Lua code of our own, which a process compiles once.
-pub(super) struct LuaModule {
+pub(super) struct BundledLuaModule {
     name: &'static str,
     source: &'static str,
     bytecode: OnceLock<Vec<u8>>,
 }
 
-impl LuaModule {
+impl BundledLuaModule {
     pub(super) const fn new(name: &'static str, source: &'static str) -> Self {
         Self { name, source, bytecode: OnceLock::new() }
     }
@@ -162,7 +162,7 @@ impl LuaInterpreter {
             let execute = scope.create_function_mut(|lua, args: LuaTable| {
                 let args = reader.read_args(&args)?;
                 let reply = execute_redis_call(reader.draft, args, call.is_read_only)
-                    .map_err(|_| budget.stop(ScriptBudgetExceeded::Size))?;
+                    .map_err(|_| budget.record_first_stop_reason(ScriptBudgetExceeded::Size))?;
                 values::to_lua(lua, &reply)
             })?;
             self.run.call((script, execute, keys, args))

@@ -31,7 +31,7 @@ impl LuaValueReader<'_> {
         self.charge_bytes(0)?;
         Ok(match value {
             LuaValue::Boolean(true) => RespReply::Integer(1),
-            LuaValue::Integer(number) => RespReply::count(*number),
+            LuaValue::Integer(number) => RespReply::saturating_integer(*number),
             LuaValue::Number(number) => RespReply::Integer(*number as i64),
             LuaValue::String(text) => RespReply::Bulk(self.read_bytes(text)?),
             LuaValue::Table(table) => self.read_table(table, depth)?,
@@ -78,7 +78,7 @@ impl LuaValueReader<'_> {
     fn charge_bytes(&mut self, bytes: usize) -> Result<(), ScriptBudgetExceeded> {
         self.draft
             .charge_bytes(ARG_OVERHEAD_BYTES + bytes)
-            .map_err(|_| self.budget.stop(ScriptBudgetExceeded::Size))?;
+            .map_err(|_| self.budget.record_first_stop_reason(ScriptBudgetExceeded::Size))?;
         self.budget.spend_steps(1 + bytes as u64 / BYTES_PER_SCRIPT_STEP)
     }
 }

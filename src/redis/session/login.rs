@@ -55,7 +55,7 @@ impl RedisSession {
         Ok(server_info::hello_reply(version, self.id))
     }
 
-    pub(super) fn client(&mut self, command: &RedisCommand) -> CommandResult {
+    pub(super) fn handle_client_subcommand(&mut self, command: &RedisCommand) -> CommandResult {
         let ([verb], args) = command.split_args()?;
         match (upper_case_arg(verb).as_str(), args) {
             ("ID", []) => Ok(RespReply::Integer(self.id)),

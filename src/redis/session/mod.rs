@@ -94,7 +94,7 @@ impl RedisSession {
     }
 
     async fn run_and_reply(&mut self, command: Result<RedisCommand, ErrorReply>) {
-        match command.and_then(|command| self.admit_or_queue(command)) {
+        match command.and_then(|command| self.admit_or_queue_in_multi(command)) {
             Ok(Some(command)) => match self.dispatch(command).await {
                 Ok(Some(reply)) => self.reply(reply),
                 Ok(None) => {}
@@ -113,9 +113,9 @@ impl RedisSession {
     }
 
     /// Returns the command if it is to run now, or `None` if `MULTI` queued it.
-    fn admit_or_queue(&mut self, command: RedisCommand) -> Result<Option<RedisCommand>, ErrorReply> {
+    fn admit_or_queue_in_multi(&mut self, command: RedisCommand) -> Result<Option<RedisCommand>, ErrorReply> {
         let (name, is_authenticated, is_subscriber_only) =
-            (command.name, self.is_authenticated(), self.is_subscriber_only());
+            (command.name, self.is_authenticated(), self.is_in_resp2_subscriber_mode());
         let lacks_lua = command.kind.needs_lua() && !self.current_database().runs_scripts();
         let leaves_database = matches!(command.kind, RedisCommandKind::Select)
             && self.parse_database_number(&command).is_ok_and(|database| database != self.database);
@@ -153,7 +153,7 @@ impl RedisSession {
     }
 
     /// RESP2 cannot distinguish a reply from a pushed message, so a subscribed client is restricted.
-    fn is_subscriber_only(&self) -> bool {
+    fn is_in_resp2_subscriber_mode(&self) -> bool {
         self.version == RespVersion::Two && !self.subscriptions.is_empty()
     }
 
@@ -165,9 +165,9 @@ impl RedisSession {
             }
             RedisCommandKind::Script => self.current_database().execute_one(&command, self.end).await?,
             RedisCommandKind::Local(run) => run(&command)?,
-            RedisCommandKind::Dbsize => {
-                RespReply::count(keyspace::count_keys(&self.database_unless_timed_out()?.clerk).await?)
-            }
+            RedisCommandKind::Dbsize => RespReply::saturating_integer(
+                keyspace::count_keys(&self.database_unless_timed_out()?.clerk).await?,
+            ),
             RedisCommandKind::Keys => {
                 keyspace::keys(&self.database_unless_timed_out()?.clerk, &command).await?
             }
@@ -175,7 +175,7 @@ impl RedisSession {
                 keyspace::scan(&self.database_unless_timed_out()?.clerk, &self.server.cursors, &command)
                     .await?
             }
-            RedisCommandKind::Flush => self.flush(&command).await?,
+            RedisCommandKind::Flush => self.flushdb_or_flushall(&command).await?,
             RedisCommandKind::Watch => self.watch(command.args).await?,
             RedisCommandKind::Unwatch => self.unwatch(),
             RedisCommandKind::Multi => self.multi()?,
@@ -188,10 +188,10 @@ impl RedisSession {
                 self.unsubscribe(topic, command.args).await;
                 return Ok(None);
             }
-            RedisCommandKind::Ping if self.is_subscriber_only() => {
+            RedisCommandKind::Ping if self.is_in_resp2_subscriber_mode() => {
                 self.check_quorum().await?;
                 RespReply::Array(vec![
-                    RespReply::text("pong"),
+                    RespReply::bulk_string("pong"),
                     RespReply::Bulk(command.args.pop().unwrap_or_default()),
                 ])
             }
@@ -209,7 +209,7 @@ impl RedisSession {
             RedisCommandKind::Config => server_info::config(&command, self.server.stores.len())?,
             RedisCommandKind::Auth => self.auth(&command.args)?,
             RedisCommandKind::Hello => self.hello(&command.args)?,
-            RedisCommandKind::Client => self.client(&command)?,
+            RedisCommandKind::Client => self.handle_client_subcommand(&command)?,
             RedisCommandKind::Reset => {
                 self.push_pending_messages().await;
                 if !self.is_open() {
@@ -236,7 +236,7 @@ impl RedisSession {
         database.ok_or_else(|| err_reply("DB index is out of range: each --redis-prefix makes one database"))
     }
 
-    async fn flush(&mut self, command: &RedisCommand) -> CommandResult {
+    async fn flushdb_or_flushall(&mut self, command: &RedisCommand) -> CommandResult {
         let own = std::slice::from_ref(self.database_unless_timed_out()?);
         for store in if command.name == "FLUSHALL" { &self.server.stores } else { own } {
             keyspace::flush_database(&store.clerk, command).await?;

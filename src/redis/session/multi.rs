@@ -20,7 +20,7 @@ pub(super) struct MultiExecQueue {
 
 impl MultiExecQueue {
     pub(super) fn queue(&mut self, command: RedisCommand) -> Result<(), ErrorReply> {
-        let on_draft = command.kind.runs_on_draft()
+        let on_draft = command.kind.runs_in_transaction_draft()
             || matches!(
                 command.kind,
                 RedisCommandKind::Local(_) | RedisCommandKind::Ping | RedisCommandKind::Script
@@ -115,7 +115,7 @@ impl RedisSession {
                 RedisCommandKind::Select => self.parse_database_number(command).map(|_| OK_REPLY),
                 RedisCommandKind::Config => server_info::config(command, self.server.stores.len()),
                 RedisCommandKind::Info => self.info(command).await,
-                RedisCommandKind::Client => self.client(command),
+                RedisCommandKind::Client => self.handle_client_subcommand(command),
                 _ => continue,
             });
         }

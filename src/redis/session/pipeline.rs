@@ -17,7 +17,7 @@ use crate::redis::store::{DEFAULT_COMMAND_DEADLINE, RedisDatabaseStore};
 /// The most pipelined commands that are batched into one transaction.
 const BATCH_COMMANDS_MAX: usize = 256;
 /// A script joins a batch only among its first commands, because the scripts of a transaction share one time limit.
-const BATCH_SCRIPTS_MAX: usize = 32;
+const SCRIPT_POSITION_IN_BATCH_MAX: usize = 32;
 /// Replies are flushed after this time or `REPLY_FLUSH_BYTES`, because a client that gets no reply resends its whole pipeline.
 const REPLY_FLUSH_INTERVAL: Duration = Duration::from_millis(100);
 const REPLY_FLUSH_BYTES: usize = 1 << 20;
@@ -81,10 +81,10 @@ impl RedisSession {
             && self.subscriptions.is_empty()
             && !self.is_refusing_pipeline();
         let fits = match command.kind.needs_lua() {
-            true => batch < BATCH_SCRIPTS_MAX && self.current_database().runs_scripts(),
+            true => batch < SCRIPT_POSITION_IN_BATCH_MAX && self.current_database().runs_scripts(),
             false => batch < BATCH_COMMANDS_MAX,
         };
-        is_plain && command.kind.runs_on_draft() && fits
+        is_plain && command.kind.runs_in_transaction_draft() && fits
     }
 
     /// Executes a batch in one transaction. If the transaction is rejected, the commands run one by one.
@@ -129,7 +129,7 @@ impl RedisSession {
     }
 
     /// All input that has arrived is answered.
-    pub(in crate::redis) fn end_pipeline(&mut self) {
+    pub(in crate::redis) fn stop_refusing_pipeline(&mut self) {
         self.late_until = None;
     }
 

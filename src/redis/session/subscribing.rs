@@ -43,7 +43,7 @@ impl RedisSession {
 
     /// Pushes all that was published so far, or closes the connection.
     pub(super) async fn push_pending_messages(&mut self) {
-        let index = match self.subscriptions.published_index().await {
+        let index = match self.subscriptions.log_index_covering_all_published().await {
             Ok(Some(index)) => index,
             Ok(None) => return,
             Err(_) => return self.push_published(Err(MissedPubSubMessages)),

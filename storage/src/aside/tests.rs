@@ -19,7 +19,7 @@ fn open<F: Fs>(fs: &F, dir: &Path) -> Result<DiskId, OpenError> {
         let hard_state = Some(HardState { term: Term(1), vote: None });
         wal.push(1, Batch { hard_state, ..Batch::default() }).unwrap();
         let _synced = wal.sync().unwrap();
-        wal.idle().unwrap();
+        wal.sync_last_witness().unwrap();
     }
     Ok(recovered.disk_id)
 }
@@ -35,7 +35,7 @@ fn files(fs: &ModelFs, dir: &Path) -> Files {
 /// Creates a log and damages a segment header. Returns the files.
 fn damage(fs: &ModelFs) -> Files {
     open(fs, Path::new(DIR)).unwrap();
-    boots::count(fs, Path::new(DIR)).unwrap();
+    boots::increment_boot_count(fs, Path::new(DIR)).unwrap();
     assert!(fs.flip(&Path::new(DIR).join("seg-0000000000000001.wal"), 20, 0));
     assert!(matches!(open(fs, Path::new(DIR)), Err(OpenError::Damaged(_))));
     files(fs, Path::new(DIR))
@@ -47,16 +47,16 @@ fn damage(fs: &ModelFs) -> Files {
 fn a_crash_during_a_quarantine_leaves_the_log_in_place_or_wholly_quarantined() {
     let (fs, dir, aside) = (ModelFs::new(1), Path::new(DIR), Path::new("/data/damaged"));
     let first = damage(&fs);
-    set_aside(&fs, dir).unwrap();
+    quarantine_log(&fs, dir).unwrap();
     assert_eq!(files(&fs, aside), first);
     assert!(files(&fs, dir).is_empty() && files(&fs, &dir.join(QUARANTINE_STAGING_DIR)).is_empty());
     let second = damage(&fs);
     fs.put(&dir.join("notes"), b"foreign".to_vec());
     fs.record_states();
-    set_aside(&fs, dir).unwrap();
+    quarantine_log(&fs, dir).unwrap();
     let mut outcomes = [0; 2];
     for (call, disk_state) in fs.take_recorded_states() {
-        for after in disk_state.cuts(64, call).chain([disk_state.kill()]) {
+        for after in disk_state.power_cut_outcomes(64, call).chain([disk_state.fork_after_process_kill()]) {
             match open(&after, dir) {
                 Ok(_) => {
                     outcomes[0] += 1;
@@ -68,7 +68,7 @@ fn a_crash_during_a_quarantine_leaves_the_log_in_place_or_wholly_quarantined() {
                 Err(OpenError::Damaged(_)) => {
                     outcomes[1] += 1;
                     assert_eq!(files(&after, aside), first, "after call {call}");
-                    set_aside(&after, dir).unwrap();
+                    quarantine_log(&after, dir).unwrap();
                     assert_eq!(files(&after, aside), second, "after call {call}");
                 }
                 Err(error) => panic!("after call {call}: {error}"),
@@ -79,7 +79,7 @@ fn a_crash_during_a_quarantine_leaves_the_log_in_place_or_wholly_quarantined() {
     }
     assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
     // A quarantine of an empty directory must not delete the earlier quarantine.
-    set_aside(&fs, dir).unwrap();
+    quarantine_log(&fs, dir).unwrap();
     assert_eq!(files(&fs, aside), second);
     clear_aside(&fs, dir).unwrap();
     clear_aside(&fs, dir).unwrap();
@@ -92,7 +92,7 @@ fn real_files_are_quarantined_and_then_deleted() {
     let (dir, fs) = (temp.path(), crate::quota::QuotaFs::new(OsFs, 300_000));
     let disk = open(&fs, dir).unwrap();
     let left = fs.available_space(dir).unwrap();
-    set_aside(&fs, dir).unwrap();
+    quarantine_log(&fs, dir).unwrap();
     assert_eq!(fs.available_space(dir).unwrap(), left, "quarantined files count towards the quota");
     assert_ne!(open(&fs, dir).unwrap(), disk);
     let there = crate::verify(OsFs, &dir.join(DAMAGED), |_| {}).unwrap();

@@ -50,44 +50,54 @@ fn injected_result(effect: Option<FaultEffect>) -> io::Result<()> {
 
 impl File for ModelFile {
     fn len(&self) -> io::Result<u64> {
-        self.fs.call(FsOperation::Len, &self.path, None, |state, effect| {
+        self.fs.run_call_with_fault_injection(FsOperation::Len, &self.path, None, |state, effect| {
             injected_result(effect)?;
             Ok(state.inode(self.inode)?.cached.len() as u64)
         })
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.fs.call(FsOperation::ReadAt, &self.path, Some((offset, buf.len())), |state, effect| {
-            injected_result(effect)?;
-            let short = effect == Some(FaultEffect::Short);
-            let inode = state.inode(self.inode)?;
-            if inode.touches_unreadable(offset, buf.len()) {
-                return Err(FaultEffect::Eio.error());
-            }
-            let there = inode.cached.len().saturating_sub(offset as usize).min(buf.len());
-            let length = if short && there > 1 { there / 2 } else { there };
-            inode.cached.read(offset as usize, &mut buf[..length]);
-            Ok(length)
-        })
+        self.fs.run_call_with_fault_injection(
+            FsOperation::ReadAt,
+            &self.path,
+            Some((offset, buf.len())),
+            |state, effect| {
+                injected_result(effect)?;
+                let short = effect == Some(FaultEffect::Short);
+                let inode = state.inode(self.inode)?;
+                if inode.touches_unreadable(offset, buf.len()) {
+                    return Err(FaultEffect::Eio.error());
+                }
+                let there = inode.cached.len().saturating_sub(offset as usize).min(buf.len());
+                let length = if short && there > 1 { there / 2 } else { there };
+                inode.cached.read(offset as usize, &mut buf[..length]);
+                Ok(length)
+            },
+        )
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
-        self.fs.call(FsOperation::WriteAt, &self.path, Some((offset, buf.len())), |state, effect| {
-            if !self.writable {
-                return Err(io::ErrorKind::PermissionDenied.into());
-            }
-            state.write(self.inode, buf, offset, effect)
-        })
+        self.fs.run_call_with_fault_injection(
+            FsOperation::WriteAt,
+            &self.path,
+            Some((offset, buf.len())),
+            |state, effect| {
+                if !self.writable {
+                    return Err(io::ErrorKind::PermissionDenied.into());
+                }
+                state.write(self.inode, buf, offset, effect)
+            },
+        )
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.fs.call(FsOperation::SyncData, &self.path, None, |state, effect| {
+        self.fs.run_call_with_fault_injection(FsOperation::SyncData, &self.path, None, |state, effect| {
             let (outcome, result) = sync_outcome(effect);
             let inode = state.inode(self.inode)?;
             match outcome {
                 SyncOutcome::Whole => inode.sync(),
-                SyncOutcome::Dropped(None) => inode.sync_dropping(|| false),
-                SyncOutcome::Dropped(Some(mut random)) => inode.sync_dropping(|| random.one_in(2)),
+                SyncOutcome::Dropped(None) => inode.fail_sync_and_mark_clean(|| false),
+                SyncOutcome::Dropped(Some(mut random)) => inode.fail_sync_and_mark_clean(|| random.one_in(2)),
                 SyncOutcome::Lied(mut random) => inode.sync_only_some_sectors(|| random.one_in(2)),
                 SyncOutcome::Strayed(mut random) => state.disk.sync_misdirected(self.inode, &mut random),
             }
@@ -96,7 +106,7 @@ impl File for ModelFile {
     }
 
     fn map(&self) -> io::Result<Bytes> {
-        self.fs.call(FsOperation::Map, &self.path, None, |state, effect| {
+        self.fs.run_call_with_fault_injection(FsOperation::Map, &self.path, None, |state, effect| {
             injected_result(effect)?;
             let mut image = state.inode(self.inode)?.cached.to_vec();
             if let Some(FaultEffect::Misread(seed)) = effect {
@@ -168,7 +178,7 @@ impl Fs for ModelFs {
     type Lock = ModelLock;
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.call(FsOperation::CreateDirAll, dir, None, |state, effect| {
+        self.run_call_with_fault_injection(FsOperation::CreateDirAll, dir, None, |state, effect| {
             injected_result(effect)?;
             state.disk.directories.insert(dir.to_path_buf());
             Ok(())
@@ -176,7 +186,7 @@ impl Fs for ModelFs {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.call(FsOperation::List, dir, None, |state, effect| {
+        self.run_call_with_fault_injection(FsOperation::List, dir, None, |state, effect| {
             injected_result(effect)?;
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
@@ -189,7 +199,7 @@ impl Fs for ModelFs {
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<ModelFile> {
-        self.call(FsOperation::Open, path, None, |state, effect| {
+        self.run_call_with_fault_injection(FsOperation::Open, path, None, |state, effect| {
             injected_result(effect)?;
             let inode = state.disk.find(path).ok_or(io::ErrorKind::NotFound)?;
             state.file(self, inode, path, writable)
@@ -197,7 +207,7 @@ impl Fs for ModelFs {
     }
 
     fn temp(&self, dir: &Path) -> io::Result<ModelTempFile> {
-        self.call(FsOperation::Temp, dir, None, |state, effect| {
+        self.run_call_with_fault_injection(FsOperation::Temp, dir, None, |state, effect| {
             injected_result(effect)?;
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
@@ -210,7 +220,7 @@ impl Fs for ModelFs {
 
     fn persist(&self, mut temp: ModelTempFile, to: &Path) -> io::Result<ModelFile> {
         let from = temp.file.path.clone();
-        self.call(FsOperation::Persist, to, None, |state, effect| {
+        self.run_call_with_fault_injection(FsOperation::Persist, to, None, |state, effect| {
             let failed = injected_result(effect);
             // A rename that finds no space changes nothing.
             if failed.is_ok() || effect != Some(FaultEffect::Enospc) && state.random.one_in(2) {
@@ -223,7 +233,7 @@ impl Fs for ModelFs {
     }
 
     fn retire(&self, path: &Path) -> io::Result<ModelTempFile> {
-        self.call(FsOperation::Persist, path, None, |state, effect| {
+        self.run_call_with_fault_injection(FsOperation::Persist, path, None, |state, effect| {
             let inode = state.disk.find(path).ok_or(io::ErrorKind::NotFound)?;
             let (to, failed) = (temp_name(state, path.parent().unwrap_or(path)), injected_result(effect));
             if failed.is_ok() || effect != Some(FaultEffect::Enospc) && state.random.one_in(2) {
@@ -235,14 +245,14 @@ impl Fs for ModelFs {
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.call(FsOperation::Remove, path, None, |state, effect| {
+        self.run_call_with_fault_injection(FsOperation::Remove, path, None, |state, effect| {
             injected_result(effect)?;
             if state.disk.unlink(path) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
         })
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.call(FsOperation::Link, to, None, |state, effect| {
+        self.run_call_with_fault_injection(FsOperation::Link, to, None, |state, effect| {
             injected_result(effect)?;
             if state.disk.find(to).is_some() {
                 return Err(io::ErrorKind::AlreadyExists.into());
@@ -253,20 +263,22 @@ impl Fs for ModelFs {
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
         // The directory stays: names that a power cut brings back need it.
-        self.call(FsOperation::RemoveDir, dir, None, |_, effect| injected_result(effect))
+        self.run_call_with_fault_injection(FsOperation::RemoveDir, dir, None, |_, effect| {
+            injected_result(effect)
+        })
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.call(FsOperation::SyncDir, dir, None, |state, effect| {
+        self.run_call_with_fault_injection(FsOperation::SyncDir, dir, None, |state, effect| {
             let (outcome, result) = sync_outcome(effect);
             match outcome {
                 // `Lied` and `Strayed` affect sectors, and a model directory has none.
                 SyncOutcome::Whole | SyncOutcome::Lied(_) | SyncOutcome::Strayed(_) => {
                     state.disk.sync_directory(dir)
                 }
-                SyncOutcome::Dropped(None) => state.disk.sync_directory_dropping(dir, || false),
+                SyncOutcome::Dropped(None) => state.disk.fail_directory_sync_and_mark_clean(dir, || false),
                 SyncOutcome::Dropped(Some(mut random)) => {
-                    state.disk.sync_directory_dropping(dir, || random.one_in(2));
+                    state.disk.fail_directory_sync_and_mark_clean(dir, || random.one_in(2));
                 }
             }
             result
@@ -278,7 +290,7 @@ impl Fs for ModelFs {
     }
 
     fn claim(&self, dir: &Path, claim: DirectoryLockMode) -> Result<ModelLock, LockError> {
-        let held = self.call(FsOperation::Lock, dir, None, |state, effect| {
+        let held = self.run_call_with_fault_injection(FsOperation::Lock, dir, None, |state, effect| {
             injected_result(effect)?;
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
@@ -304,14 +316,14 @@ impl Fs for ModelFs {
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
-        self.call(FsOperation::AvailableSpace, dir, None, |state, effect| {
+        self.run_call_with_fault_injection(FsOperation::AvailableSpace, dir, None, |state, effect| {
             injected_result(effect)?;
             Ok(state.quota.map_or(u64::MAX, |quota| quota.saturating_sub(state.disk.used())))
         })
     }
 
     fn entropy(&self) -> io::Result<[u8; 16]> {
-        self.call(FsOperation::Entropy, Path::new(""), None, |state, effect| {
+        self.run_call_with_fault_injection(FsOperation::Entropy, Path::new(""), None, |state, effect| {
             injected_result(effect)?;
             let mut bytes = [0; 16];
             bytes[..8].copy_from_slice(&state.random.next_u64().to_le_bytes());

@@ -55,12 +55,12 @@ impl UnsyncedItems {
     }
 
     /// How many outcomes there are; saturates.
-    pub(super) fn outcomes(&self) -> u64 {
+    pub(super) fn power_cut_outcome_count(&self) -> u64 {
         self.0.iter().fold(1, |product, (_, choices)| product.saturating_mul(*choices))
     }
 
-    /// Outcome `number` of [`UnsyncedItems::outcomes`]: 0 loses everything, the last keeps everything.
-    pub(super) fn outcome(&self, disk: &ModelDisk, mut number: u64) -> ModelDisk {
+    /// Outcome `number` of [`UnsyncedItems::power_cut_outcome_count`]: 0 loses everything, the last keeps everything.
+    pub(super) fn disk_for_power_cut_outcome(&self, disk: &ModelDisk, mut number: u64) -> ModelDisk {
         self.apply_choices(disk, |choices| {
             let choice = number % choices;
             number /= choices;
@@ -68,7 +68,7 @@ impl UnsyncedItems {
         })
     }
 
-    pub(super) fn cut(&self, disk: &ModelDisk, cut: PowerCutEffect) -> ModelDisk {
+    pub(super) fn disk_after_power_cut(&self, disk: &ModelDisk, cut: PowerCutEffect) -> ModelDisk {
         match cut {
             PowerCutEffect::LoseAll => self.apply_choices(disk, |_| (0, SECTOR_BYTES)),
             PowerCutEffect::KeepAll => self.apply_choices(disk, |choices| (choices - 1, SECTOR_BYTES)),
@@ -125,5 +125,9 @@ fn inodes_reachable_after_cut(disk: &ModelDisk) -> BTreeSet<InodeId> {
     let temporary = |path: &PathBuf| {
         path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with("tmp-"))
     };
-    disk.names.iter().filter(|(path, _)| !temporary(path)).flat_map(|(_, name)| name.candidates()).collect()
+    disk.names
+        .iter()
+        .filter(|(path, _)| !temporary(path))
+        .flat_map(|(_, name)| name.possible_inodes_after_power_cut())
+        .collect()
 }

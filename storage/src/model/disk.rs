@@ -88,13 +88,13 @@ impl ModelInode {
                 self.lost.remove(&sector);
             }
         }
-        self.rewrite_lost_in_page(
+        self.mark_lost_sectors_dirty(
             first / SECTORS_PER_PAGE * SECTORS_PER_PAGE,
             (last / SECTORS_PER_PAGE + 1) * SECTORS_PER_PAGE,
         );
     }
 
-    fn rewrite_lost_in_page(&mut self, from: u64, to: u64) {
+    fn mark_lost_sectors_dirty(&mut self, from: u64, to: u64) {
         let again: Vec<u64> = self.lost.range(from..to).copied().collect();
         for sector in again {
             self.lost.remove(&sector);
@@ -113,7 +113,7 @@ impl ModelInode {
     }
 
     /// A sync that fails and marks everything clean. Each sector reaches the disk or not as `reaches` says.
-    pub(super) fn sync_dropping(&mut self, mut reaches: impl FnMut() -> bool) {
+    pub(super) fn fail_sync_and_mark_clean(&mut self, mut reaches: impl FnMut() -> bool) {
         if std::mem::take(&mut self.dirty_length) && reaches() {
             self.persist_length();
         }
@@ -164,7 +164,7 @@ impl ModelInode {
     }
 
     /// What readers see and the disk does not hold, from the first such byte to the last.
-    pub(super) fn unsynced(&self) -> Vec<u8> {
+    pub(super) fn unsynced_bytes(&self) -> Vec<u8> {
         let sectors: BTreeSet<u64> = self.dirty.keys().chain(&self.lost).copied().collect();
         let (mut seen, mut held) = (Vec::new(), Vec::new());
         for sector in sectors {
@@ -217,7 +217,7 @@ impl ModelDirEntry {
     }
 
     /// Every inode this name may lead to after a power cut.
-    pub(super) fn candidates(&self) -> impl Iterator<Item = InodeId> + '_ {
+    pub(super) fn possible_inodes_after_power_cut(&self) -> impl Iterator<Item = InodeId> + '_ {
         self.dirty.iter().copied().chain([self.durable]).flatten()
     }
 }
@@ -293,7 +293,11 @@ impl ModelDisk {
     }
 
     /// A directory sync that fails: each change reaches the disk or not, and all count as clean afterwards.
-    pub(super) fn sync_directory_dropping(&mut self, directory: &Path, mut reaches: impl FnMut() -> bool) {
+    pub(super) fn fail_directory_sync_and_mark_clean(
+        &mut self,
+        directory: &Path,
+        mut reaches: impl FnMut() -> bool,
+    ) {
         for name in self.names_in(directory) {
             if !std::mem::take(&mut name.dirty).is_empty() && reaches() {
                 name.durable = name.current;
@@ -308,13 +312,18 @@ impl ModelDisk {
 
     /// Removes names that refer to no inode, now or after any crash.
     fn drop_dead_names(&mut self) {
-        self.names.retain(|_, name| name.current.is_some() || name.candidates().next().is_some());
+        self.names.retain(|_, name| {
+            name.current.is_some() || name.possible_inodes_after_power_cut().next().is_some()
+        });
     }
 
     /// Removes inodes that are not open and that no name refers to, now or after any crash.
     fn drop_dead_files(&mut self) {
-        let named: BTreeSet<InodeId> =
-            self.names.values().flat_map(|name| name.candidates().chain(name.current)).collect();
+        let named: BTreeSet<InodeId> = self
+            .names
+            .values()
+            .flat_map(|name| name.possible_inodes_after_power_cut().chain(name.current))
+            .collect();
         self.inodes.retain(|id, inode| named.contains(id) || Arc::strong_count(&inode.open) > 1);
     }
 

@@ -27,7 +27,7 @@ pub enum FsOperation {
 
 impl FsOperation {
     /// Whether the call changes what a power cut would leave.
-    pub fn changes(self) -> bool {
+    pub fn affects_crash_state(self) -> bool {
         match self {
             Self::WriteAt | Self::SyncData | Self::Temp | Self::Persist | Self::Remove | Self::SyncDir => {
                 true
@@ -95,9 +95,9 @@ pub struct Fault {
 
 /// The scheduled faults, counted down as calls come in.
 #[derive(Clone, Debug, Default)]
-pub(super) struct FaultPlan(Vec<Fault>);
+pub(super) struct ScheduledFsFaults(Vec<Fault>);
 
-impl FaultPlan {
+impl ScheduledFsFaults {
     pub(super) fn add(&mut self, fault: Fault) {
         self.0.push(fault);
     }

@@ -1,8 +1,8 @@
 //! An in-memory disk with fault injection: it loses, keeps and tears unsynced writes, fails calls, runs full and flips bits. For
 //! tests, fuzzing and the simulator; needs the feature `model`, so it is never in a release.
 //!
-//! A [`ModelFs`] is a handle; clones share the disk. Crashes do not modify it: [`ModelFs::kill`], [`ModelFs::cut`] and
-//! [`ModelFs::cuts`] return new disks in the post-crash state, with all locks free, no faults scheduled and the call count at 0.
+//! A [`ModelFs`] is a handle; clones share the disk. Crashes do not modify it: [`ModelFs::fork_after_process_kill`], [`ModelFs::fork_after_power_cut`] and
+//! [`ModelFs::power_cut_outcomes`] return new disks in the post-crash state, with all locks free, no faults scheduled and the call count at 0.
 //! So one run can be crashed at each of its calls: see [`ModelFs::record_states`].
 //!
 //! Assumptions: a 512-byte sector is written atomically (unless tearing is requested) and does not affect its neighbours; a
@@ -26,7 +26,7 @@ pub use crash::PowerCutEffect;
 use crash::UnsyncedItems;
 pub use disk::SECTOR_BYTES;
 use disk::{InodeId, ModelDisk, ModelInode};
-use fault::FaultPlan;
+use fault::ScheduledFsFaults;
 pub use fault::{Fault, FaultEffect, FsOperation};
 pub use random::Random;
 
@@ -82,7 +82,7 @@ pub struct TracedFsCall {
 #[derive(Debug)]
 struct ModelFsState {
     disk: ModelDisk,
-    plan: FaultPlan,
+    plan: ScheduledFsFaults,
     random: Random,
     quota: Option<u64>,
     /// A write hit the quota since the last `take_quota_hit`.
@@ -109,13 +109,13 @@ impl std::fmt::Debug for AfterCallHook {
 impl ModelFs {
     /// An empty disk. The seed decides entropy, and how far failing writes get.
     pub fn new(seed: u64) -> Self {
-        Self::with(ModelDisk::default(), Random::new(seed), None)
+        Self::from_disk(ModelDisk::default(), Random::new(seed), None)
     }
 
-    fn with(disk: ModelDisk, random: Random, quota: Option<u64>) -> Self {
+    fn from_disk(disk: ModelDisk, random: Random, quota: Option<u64>) -> Self {
         let state = ModelFsState {
             disk,
-            plan: FaultPlan::default(),
+            plan: ScheduledFsFaults::default(),
             random,
             quota,
             quota_hit: false,
@@ -140,18 +140,18 @@ impl ModelFs {
         let mut state = self.state();
         let mut random = Random::new(state.random.next_u64());
         let disk = change(&state.disk, &mut random);
-        Self::with(disk, random, state.quota)
+        Self::from_disk(disk, random, state.quota)
     }
 
     /// The process is killed: the cache survives with all that was never synced, temporary files stay, locks
     /// are free.
-    pub fn kill(&self) -> Self {
+    pub fn fork_after_process_kill(&self) -> Self {
         self.fork(|disk, _| disk.clone())
     }
 
-    /// As [`ModelFs::kill`], and the clean pages of some files are evicted from the cache: where a failed sync dropped bytes,
+    /// As [`ModelFs::fork_after_process_kill`], and the clean pages of some files are evicted from the cache: where a failed sync dropped bytes,
     /// readers now see what the disk holds.
-    pub fn kill_and_evict(&self) -> Self {
+    pub fn fork_after_kill_and_eviction(&self) -> Self {
         self.fork(|disk, random| {
             let mut disk = disk.clone();
             disk.evict_some(random);
@@ -160,32 +160,32 @@ impl ModelFs {
     }
 
     /// The power is cut.
-    pub fn cut(&self, cut: PowerCutEffect) -> Self {
-        self.fork(|disk, _| UnsyncedItems::of(disk).cut(disk, cut))
+    pub fn fork_after_power_cut(&self, cut: PowerCutEffect) -> Self {
+        self.fork(|disk, _| UnsyncedItems::of(disk).disk_after_power_cut(disk, cut))
     }
 
     /// The outcomes of a power cut: all of them if there are at most `bound`. Otherwise `bound` outcomes: lose everything, keep
     /// everything, and a sample chosen by `seed`.
-    pub fn cuts(&self, bound: u64, seed: u64) -> impl Iterator<Item = Self> + use<> {
+    pub fn power_cut_outcomes(&self, bound: u64, seed: u64) -> impl Iterator<Item = Self> + use<> {
         let disk = self.state().disk.clone();
         let items = UnsyncedItems::of(&disk);
-        let outcomes = items.outcomes();
+        let outcomes = items.power_cut_outcome_count();
         let mut random = Random::new(seed);
         let this = self.clone();
         (0..outcomes.min(bound)).map(move |number| {
             let after = match number {
-                number if outcomes <= bound => items.outcome(&disk, number),
-                0 => items.cut(&disk, PowerCutEffect::LoseAll),
-                1 => items.cut(&disk, PowerCutEffect::KeepAll),
-                _ => items.cut(&disk, PowerCutEffect::Some(random.next_u64())),
+                number if outcomes <= bound => items.disk_for_power_cut_outcome(&disk, number),
+                0 => items.disk_after_power_cut(&disk, PowerCutEffect::LoseAll),
+                1 => items.disk_after_power_cut(&disk, PowerCutEffect::KeepAll),
+                _ => items.disk_after_power_cut(&disk, PowerCutEffect::Some(random.next_u64())),
             };
             this.fork(|_, _| after)
         })
     }
 
     /// How many outcomes a power cut may have now; saturates.
-    pub fn outcomes(&self) -> u64 {
-        UnsyncedItems::of(&self.state().disk).outcomes()
+    pub fn power_cut_outcome_count(&self) -> u64 {
+        UnsyncedItems::of(&self.state().disk).power_cut_outcome_count()
     }
 
     /// From now on, records a copy of the disk (a "photo") after each call that changes it.
@@ -203,7 +203,7 @@ impl ModelFs {
         let random = &mut state.random;
         states
             .into_iter()
-            .map(|(call, disk)| (call, Self::with(disk, Random::new(random.next_u64()), quota)))
+            .map(|(call, disk)| (call, Self::from_disk(disk, Random::new(random.next_u64()), quota)))
             .collect()
     }
 
@@ -214,19 +214,19 @@ impl ModelFs {
     }
 
     /// Schedules a fault.
-    pub fn fail(&self, fault: Fault) {
+    pub fn schedule_fault(&self, fault: Fault) {
         self.state().plan.add(fault);
     }
 
     /// Schedules one fault for the call that follows `after` more calls of any kind.
     pub fn fail_nth(&self, after: u64, effect: FaultEffect) {
-        self.fail(Fault { on: None, after, effect, lasting: false });
+        self.schedule_fault(Fault { on: None, after, effect, lasting: false });
     }
 
     /// Runs `work` with these faults in place of the scheduled ones, which count none of its calls.
     pub fn with_faults<T>(&self, faults: impl IntoIterator<Item = Fault>, work: impl FnOnce() -> T) -> T {
         let scheduled = std::mem::take(&mut self.state().plan);
-        faults.into_iter().for_each(|fault| self.fail(fault));
+        faults.into_iter().for_each(|fault| self.schedule_fault(fault));
         let result = work();
         self.state().plan = scheduled;
         result
@@ -259,12 +259,12 @@ impl ModelFs {
     }
 
     /// Calls made so far.
-    pub fn calls(&self) -> u64 {
+    pub fn total_call_count(&self) -> u64 {
         self.state().calls
     }
 
     /// Calls of one kind made so far.
-    pub fn count(&self, op: FsOperation) -> u64 {
+    pub fn call_count_of(&self, op: FsOperation) -> u64 {
         self.state().counts.get(&op).copied().unwrap_or(0)
     }
 
@@ -275,7 +275,7 @@ impl ModelFs {
 
     /// For each file that `which` selects and that has any, the bytes that are visible but not durable: from the first such byte
     /// to the last, without the synced sectors in between.
-    pub fn unsynced(&self, which: impl Fn(&Path) -> bool) -> Vec<Vec<u8>> {
+    pub fn unsynced_bytes_per_file(&self, which: impl Fn(&Path) -> bool) -> Vec<Vec<u8>> {
         let state = self.state();
         let files = state
             .disk
@@ -283,7 +283,7 @@ impl ModelFs {
             .iter()
             .filter_map(|(path, name)| Some((path, state.disk.inodes.get(&name.current?)?)));
         let dirty = files.filter(|(path, inode)| inode.has_unsynced() && which(path));
-        dirty.map(|(_, inode)| inode.unsynced()).filter(|bytes| !bytes.is_empty()).collect()
+        dirty.map(|(_, inode)| inode.unsynced_bytes()).filter(|bytes| !bytes.is_empty()).collect()
     }
 
     /// From now on, records calls for [`ModelFs::trace`].
@@ -365,7 +365,7 @@ impl ModelFs {
     }
 
     /// Counts a call, picks the fault that is due for it, if any, and runs it.
-    fn call<T>(
+    fn run_call_with_fault_injection<T>(
         &self,
         op: FsOperation,
         path: &Path,
@@ -385,7 +385,7 @@ impl ModelFs {
         }
         let result = act(&mut state, effect);
         let ModelFsState { disk, states, .. } = &mut *state;
-        if let Some(states) = states.as_mut().filter(|_| op.changes()) {
+        if let Some(states) = states.as_mut().filter(|_| op.affects_crash_state()) {
             states.push((number, disk.clone()));
         }
         if let Some(mut hook) = state.hook.take() {

@@ -34,13 +34,13 @@ fn first_bytes(fs: &ModelFs) -> Vec<u8> {
 fn each_unsynced_sector_survives_a_power_cut_independently() {
     let fs = disk(3 * SECTOR_BYTES);
     write(&fs, &[2; 3 * SECTOR_BYTES], 0);
-    assert_eq!(fs.outcomes(), 8);
-    let found: BTreeSet<Vec<u8>> = fs.cuts(100, 0).map(|after| first_bytes(&after)).collect();
+    assert_eq!(fs.power_cut_outcome_count(), 8);
+    let found: BTreeSet<Vec<u8>> = fs.power_cut_outcomes(100, 0).map(|after| first_bytes(&after)).collect();
     assert_eq!(found.len(), 8);
     assert_eq!(first_bytes(&fs), [2, 2, 2]);
-    assert_eq!(first_bytes(&fs.kill()), [2, 2, 2]);
-    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [1, 1, 1]);
-    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::KeepAll)), [2, 2, 2]);
+    assert_eq!(first_bytes(&fs.fork_after_process_kill()), [2, 2, 2]);
+    assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)), [1, 1, 1]);
+    assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::KeepAll)), [2, 2, 2]);
 }
 
 #[test]
@@ -48,9 +48,9 @@ fn the_reported_unsynced_bytes_span_the_first_to_the_last_changed_byte() {
     for (offset, length) in [(0, 1), (31, 2), (33, 5), (SECTOR_BYTES - 1, 2), (7, SECTOR_BYTES + 40)] {
         let fs = disk(3 * SECTOR_BYTES);
         write(&fs, &vec![2; length], offset as u64);
-        assert_eq!(fs.unsynced(|_| true), [vec![2; length]], "at {offset}");
+        assert_eq!(fs.unsynced_bytes_per_file(|_| true), [vec![2; length]], "at {offset}");
         write(&fs, &vec![1; length], offset as u64);
-        assert_eq!(fs.unsynced(|_| true).len(), 0, "written back at {offset}");
+        assert_eq!(fs.unsynced_bytes_per_file(|_| true).len(), 0, "written back at {offset}");
     }
 }
 
@@ -68,10 +68,10 @@ fn the_disk_fingerprint_changes_when_a_hashed_page_is_rewritten() {
 fn synced_bytes_survive_a_power_cut() {
     let fs = disk(SECTOR_BYTES);
     let file = write(&fs, &[2; SECTOR_BYTES], 0);
-    assert_eq!(fs.unsynced(|path| path == path_of("a")), [[2; SECTOR_BYTES]]);
+    assert_eq!(fs.unsynced_bytes_per_file(|path| path == path_of("a")), [[2; SECTOR_BYTES]]);
     file.sync_data().unwrap();
-    assert_eq!((fs.unsynced(|_| true).len(), fs.outcomes()), (0, 1));
-    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [2]);
+    assert_eq!((fs.unsynced_bytes_per_file(|_| true).len(), fs.power_cut_outcome_count()), (0, 1));
+    assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)), [2]);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn any_unsynced_version_of_a_sector_may_survive_a_power_cut() {
     for version in 2..=4 {
         write(&fs, &[version; SECTOR_BYTES], 0);
     }
-    let found: BTreeSet<Vec<u8>> = fs.cuts(100, 0).map(|after| first_bytes(&after)).collect();
+    let found: BTreeSet<Vec<u8>> = fs.power_cut_outcomes(100, 0).map(|after| first_bytes(&after)).collect();
     assert_eq!(found, [vec![1], vec![2], vec![3], vec![4]].into());
 }
 
@@ -88,7 +88,7 @@ fn any_unsynced_version_of_a_sector_may_survive_a_power_cut() {
 fn an_unsynced_file_length_survives_a_power_cut_independently_of_the_bytes() {
     let fs = disk(SECTOR_BYTES);
     write(&fs, &[2; SECTOR_BYTES], SECTOR_BYTES as u64);
-    let found: BTreeSet<Vec<u8>> = fs.cuts(100, 0).map(|after| first_bytes(&after)).collect();
+    let found: BTreeSet<Vec<u8>> = fs.power_cut_outcomes(100, 0).map(|after| first_bytes(&after)).collect();
     assert_eq!(found, [vec![1], vec![1, 0], vec![1, 2]].into());
 }
 
@@ -97,7 +97,7 @@ fn a_sector_is_torn_only_by_a_tearing_power_cut() {
     let fs = disk(SECTOR_BYTES);
     write(&fs, &[2; SECTOR_BYTES], 0);
     let torn = |cut| {
-        let bytes = fs.cut(cut).peek(&path_of("a")).unwrap();
+        let bytes = fs.fork_after_power_cut(cut).peek(&path_of("a")).unwrap();
         bytes.contains(&1) && bytes.contains(&2)
     };
     assert!((0..50).any(|seed| torn(PowerCutEffect::Torn(seed))));
@@ -114,14 +114,14 @@ fn renames_and_unlinks_are_durable_only_after_a_directory_sync() {
     temp.sync_data().unwrap();
     fs.persist(temp, &path_of("b")).unwrap();
     assert_eq!(fs.files(), [path_of("b")]);
-    let found: BTreeSet<Vec<PathBuf>> = fs.cuts(100, 0).map(|after| after.files()).collect();
+    let found: BTreeSet<Vec<PathBuf>> = fs.power_cut_outcomes(100, 0).map(|after| after.files()).collect();
     assert!(found.contains(&vec![]) && found.contains(&vec![path_of("b")]), "{found:?}");
     fs.sync_dir(dir).unwrap();
-    assert_eq!(fs.cut(PowerCutEffect::LoseAll).files(), [path_of("b")]);
+    assert_eq!(fs.fork_after_power_cut(PowerCutEffect::LoseAll).files(), [path_of("b")]);
     fs.remove(&path_of("b")).unwrap();
-    assert_eq!(fs.cut(PowerCutEffect::LoseAll).files(), [path_of("b")]);
+    assert_eq!(fs.fork_after_power_cut(PowerCutEffect::LoseAll).files(), [path_of("b")]);
     fs.sync_dir(dir).unwrap();
-    assert!(fs.cut(PowerCutEffect::LoseAll).files().is_empty());
+    assert!(fs.fork_after_power_cut(PowerCutEffect::LoseAll).files().is_empty());
 }
 
 #[test]
@@ -130,8 +130,8 @@ fn unsynced_unlinks_survive_a_power_cut_independently() {
     fs.put(&path_of("b"), vec![1]);
     fs.remove(&path_of("a")).unwrap();
     fs.remove(&path_of("b")).unwrap();
-    let found: BTreeSet<usize> = fs.cuts(100, 0).map(|after| after.files().len()).collect();
-    assert_eq!((fs.outcomes(), found), (4, [0, 1, 2].into()));
+    let found: BTreeSet<usize> = fs.power_cut_outcomes(100, 0).map(|after| after.files().len()).collect();
+    assert_eq!((fs.power_cut_outcome_count(), found), (4, [0, 1, 2].into()));
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn a_power_cut_after_a_rename_leaves_the_old_or_the_new_file() {
     write_all_at(&temp, &[2], 0).unwrap();
     temp.sync_data().unwrap();
     fs.persist(temp, &path_of("a")).unwrap();
-    let found: BTreeSet<Vec<u8>> = fs.cuts(100, 0).map(|after| first_bytes(&after)).collect();
+    let found: BTreeSet<Vec<u8>> = fs.power_cut_outcomes(100, 0).map(|after| first_bytes(&after)).collect();
     assert_eq!(found, [vec![1], vec![2]].into());
 }
 
@@ -149,7 +149,7 @@ fn a_power_cut_after_a_rename_leaves_the_old_or_the_new_file() {
 fn a_failed_sync_can_leave_the_page_cache_newer_than_the_disk() {
     let fs = disk(SECTOR_BYTES);
     let file = write(&fs, &[2; SECTOR_BYTES], 0);
-    fs.fail(Fault {
+    fs.schedule_fault(Fault {
         on: Some(FsOperation::SyncData),
         after: 0,
         effect: FaultEffect::SyncDropped,
@@ -158,9 +158,9 @@ fn a_failed_sync_can_leave_the_page_cache_newer_than_the_disk() {
     assert!(file.sync_data().is_err());
     file.sync_data().unwrap();
     assert_eq!(first_bytes(&fs), [2]);
-    assert_eq!(first_bytes(&fs.kill()), [2]);
-    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::KeepAll)), [1]);
-    assert!((0..20).any(|_| first_bytes(&fs.kill_and_evict()) == [1]));
+    assert_eq!(first_bytes(&fs.fork_after_process_kill()), [2]);
+    assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::KeepAll)), [1]);
+    assert!((0..20).any(|_| first_bytes(&fs.fork_after_kill_and_eviction()) == [1]));
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn a_later_write_to_a_page_also_persists_the_sectors_that_a_failed_sync_dropped(
     let mut expected = vec![2; 8];
     expected[0] = 3;
     expected.extend([1; 8]);
-    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), expected);
+    assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)), expected);
 }
 
 #[test]
@@ -183,7 +183,7 @@ fn rewriting_the_bytes_of_a_failed_sync_makes_them_durable() {
     fs.fail_nth(0, FaultEffect::SyncDropped);
     assert!(file.sync_data().is_err());
     write(&fs, &[2; SECTOR_BYTES], 0).sync_data().unwrap();
-    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [2]);
+    assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)), [2]);
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn an_injected_sync_error_may_still_have_persisted_all_bytes() {
     let file = write(&fs, &[2; SECTOR_BYTES], 0);
     fs.fail_nth(0, FaultEffect::SyncKept);
     assert!(file.sync_data().is_err());
-    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [2]);
+    assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)), [2]);
 }
 
 #[test]
@@ -203,7 +203,7 @@ fn a_later_directory_sync_does_not_repair_a_failed_directory_sync() {
     assert!(fs.sync_dir(Path::new(DIR)).is_err());
     fs.sync_dir(Path::new(DIR)).unwrap();
     assert!(fs.files().is_empty());
-    assert_eq!(fs.cut(PowerCutEffect::KeepAll).files(), [path_of("a")]);
+    assert_eq!(fs.fork_after_power_cut(PowerCutEffect::KeepAll).files(), [path_of("a")]);
 }
 
 #[test]
@@ -215,12 +215,17 @@ fn an_injected_fault_fails_only_the_chosen_call_unless_it_is_lasting() {
     assert!(file.read_at(&mut buf, 0).is_ok());
     assert!(file.read_at(&mut buf, 0).is_err());
     assert!(file.read_at(&mut buf, 0).is_ok());
-    fs.fail(Fault { on: Some(FsOperation::SyncData), after: 0, effect: FaultEffect::Eio, lasting: true });
+    fs.schedule_fault(Fault {
+        on: Some(FsOperation::SyncData),
+        after: 0,
+        effect: FaultEffect::Eio,
+        lasting: true,
+    });
     assert!(file.read_at(&mut buf, 0).is_ok());
     assert!(file.sync_data().is_err() && file.sync_data().is_err());
     fs.heal();
     assert!(file.sync_data().is_ok());
-    assert_eq!(fs.count(FsOperation::SyncData), 3);
+    assert_eq!(fs.call_count_of(FsOperation::SyncData), 3);
 }
 
 #[test]
@@ -257,7 +262,7 @@ fn a_lock_is_held_until_dropped_or_killed() {
     // The lock holds even if its file is deleted.
     fs.remove(&path_of("LOCK")).unwrap();
     assert!(matches!(lock(&fs), Err(LockError::Held { pid: Some(_) })));
-    assert!(lock(&fs.kill()).is_ok());
+    assert!(lock(&fs.fork_after_process_kill()).is_ok());
     drop(held);
     assert!(lock(&fs).is_ok());
 }
@@ -266,7 +271,7 @@ fn a_lock_is_held_until_dropped_or_killed() {
 fn a_killed_process_leaves_its_temporary_files() {
     let fs = disk(0);
     let temp = fs.temp(Path::new(DIR)).unwrap();
-    let killed = fs.kill();
+    let killed = fs.fork_after_process_kill();
     drop(temp);
     assert_eq!(fs.files(), [path_of("a")]);
     assert_eq!(killed.files().len(), 2);
@@ -281,7 +286,8 @@ fn recorded_states_show_the_disk_after_each_changing_call() {
     fs.record_states();
     write(&fs, &[2; SECTOR_BYTES], 0).sync_data().unwrap();
     let states = fs.take_recorded_states();
-    let seen: Vec<_> = states.iter().map(|(call, disk_state)| (*call, disk_state.outcomes())).collect();
+    let seen: Vec<_> =
+        states.iter().map(|(call, disk_state)| (*call, disk_state.power_cut_outcome_count())).collect();
     assert_eq!(seen, [(0, 1), (2, 2), (3, 1)]);
     assert_eq!(first_bytes(&states[0].1), [1]);
 }
@@ -291,7 +297,7 @@ fn bad_sectors_and_flipped_bits_persist_through_a_power_cut() {
     let fs = disk(2 * SECTOR_BYTES);
     assert!(fs.flip(&path_of("a"), 600, 1) && !fs.flip(&path_of("a"), 5000, 1));
     fs.make_unreadable(&path_of("a"), 0);
-    let after = fs.cut(PowerCutEffect::LoseAll);
+    let after = fs.fork_after_power_cut(PowerCutEffect::LoseAll);
     let file = after.open(&path_of("a"), false).unwrap();
     assert!(file.read_at(&mut [0; 1], 511).is_err());
     let mut byte = [0];
@@ -304,7 +310,7 @@ fn bad_sectors_and_flipped_bits_persist_through_a_power_cut() {
 fn sampled_power_cuts_include_losing_all_and_keeping_all() {
     let fs = disk(40 * SECTOR_BYTES);
     write(&fs, &[2; 40 * SECTOR_BYTES], 0);
-    let found: Vec<Vec<u8>> = fs.cuts(50, 9).map(|after| first_bytes(&after)).collect();
+    let found: Vec<Vec<u8>> = fs.power_cut_outcomes(50, 9).map(|after| first_bytes(&after)).collect();
     assert_eq!(found.len(), 50);
     assert!(found.contains(&vec![1; 40]) && found.contains(&vec![2; 40]));
     assert!(found.iter().collect::<BTreeSet<_>>().len() > 40);
@@ -324,7 +330,7 @@ fn the_same_seed_gives_the_model_disk_the_same_entropy() {
 fn sectors_lost_by_a_lying_sync_stay_readable_until_the_cache_is_dropped() {
     let lied = |seed| {
         let fs = disk(8 * SECTOR_BYTES);
-        fs.fail(Fault {
+        fs.schedule_fault(Fault {
             on: Some(FsOperation::SyncData),
             after: 0,
             effect: FaultEffect::SyncLied(seed),
@@ -332,13 +338,13 @@ fn sectors_lost_by_a_lying_sync_stay_readable_until_the_cache_is_dropped() {
         });
         write(&fs, &[2; 8 * SECTOR_BYTES], 0).sync_data().unwrap();
         assert_eq!(fs.take_injected_faults(), [(FsOperation::SyncData, FaultEffect::SyncLied(seed))]);
-        assert_eq!(first_bytes(&fs.kill()), [2; 8], "the cache still has the sectors");
-        first_bytes(&fs.cut(PowerCutEffect::LoseAll))
+        assert_eq!(first_bytes(&fs.fork_after_process_kill()), [2; 8], "the cache still has the sectors");
+        first_bytes(&fs.fork_after_power_cut(PowerCutEffect::LoseAll))
     };
     let found: BTreeSet<Vec<u8>> = (0..20).map(lied).collect();
     assert!(found.len() > 10 && found.iter().flatten().all(|byte| [1, 2].contains(byte)), "{found:?}");
     let fs = disk(SECTOR_BYTES);
-    fs.fail(Fault {
+    fs.schedule_fault(Fault {
         on: Some(FsOperation::SyncData),
         after: 0,
         effect: FaultEffect::SyncLied(0),
@@ -347,7 +353,7 @@ fn sectors_lost_by_a_lying_sync_stay_readable_until_the_cache_is_dropped() {
     write(&fs, &[2; SECTOR_BYTES], 0).sync_data().unwrap();
     // A later write to the page persists the lost sectors too, if its sync is honest.
     write(&fs, &[3; SECTOR_BYTES], 0).sync_data().unwrap();
-    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [3]);
+    assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)), [3]);
 }
 
 #[test]
@@ -355,14 +361,14 @@ fn a_misdirected_write_lands_elsewhere_and_leaves_its_target_unchanged() {
     let strayed = |seed| {
         let fs = disk(8 * SECTOR_BYTES);
         fs.put(&path_of("b"), vec![9; 4 * SECTOR_BYTES]);
-        fs.fail(Fault {
+        fs.schedule_fault(Fault {
             on: Some(FsOperation::SyncData),
             after: 0,
             effect: FaultEffect::SyncStrayed(seed),
             lasting: false,
         });
         write(&fs, &[2; SECTOR_BYTES], 3 * SECTOR_BYTES as u64).sync_data().unwrap();
-        let after = fs.cut(PowerCutEffect::LoseAll);
+        let after = fs.fork_after_power_cut(PowerCutEffect::LoseAll);
         (
             first_bytes(&after),
             after.peek(&path_of("b")).unwrap().chunks(SECTOR_BYTES).any(|sector| sector[0] == 2),
@@ -383,19 +389,24 @@ fn bit_rot_is_visible_only_after_the_page_cache_is_dropped() {
     assert!(fs.flip_bit_behind_cache(&path_of("a"), SECTOR_BYTES, 1));
     assert!(!fs.flip_bit_behind_cache(&path_of("a"), 2 * SECTOR_BYTES, 1));
     assert_eq!(first_bytes(&fs), [1, 1]);
-    assert_eq!(first_bytes(&fs.kill()), [1, 1]);
-    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::KeepAll)), [1, 3]);
-    let evicted = (0..20).map(|_| first_bytes(&fs.kill_and_evict()));
+    assert_eq!(first_bytes(&fs.fork_after_process_kill()), [1, 1]);
+    assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::KeepAll)), [1, 3]);
+    let evicted = (0..20).map(|_| first_bytes(&fs.fork_after_kill_and_eviction()));
     assert!(evicted.into_iter().any(|bytes| bytes == [1, 3]));
     // Overwriting the sector repairs it.
     write(&fs, &[5; SECTOR_BYTES], SECTOR_BYTES as u64).sync_data().unwrap();
-    assert_eq!(first_bytes(&fs.cut(PowerCutEffect::LoseAll)), [1, 5]);
+    assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)), [1, 5]);
 }
 
 #[test]
 fn an_injected_misread_corrupts_only_one_memory_map() {
     let fs = disk(SECTOR_BYTES);
-    fs.fail(Fault { on: Some(FsOperation::Map), after: 0, effect: FaultEffect::Misread(7), lasting: false });
+    fs.schedule_fault(Fault {
+        on: Some(FsOperation::Map),
+        after: 0,
+        effect: FaultEffect::Misread(7),
+        lasting: false,
+    });
     let file = fs.open(&path_of("a"), false).unwrap();
     let map = || file.map().unwrap();
     let (first, second) = (map(), map());

@@ -95,7 +95,7 @@ impl BaseDir {
         };
         match sync::sync_data_and_metadata(&parent) {
             // Nor was a read-only one.
-            Err(error) if sync::is_sync_needless(&parent, &error) => Ok(()),
+            Err(error) if sync::is_read_only_mount_sync_error(&parent, &error) => Ok(()),
             synced => synced,
         }
     }
@@ -136,7 +136,7 @@ impl BaseDir {
         Ok(file)
     }
 
-    pub(super) fn retire(&self, from: &Path) -> io::Result<OsTemp> {
+    pub(super) fn rename_to_temp_file(&self, from: &Path) -> io::Result<OsTemp> {
         let file = self.open(from, true)?;
         // Another name belongs to a copy of the directory, which must not change.
         if file.0.metadata()?.nlink() > 1 {

@@ -18,7 +18,7 @@ use crate::kind::PathKind;
 /// As [`OsFs`], but one directory is opened by the first call that finds it. From then on, every path that begins with its path
 /// leads into that directory, whatever is renamed, and wherever a symbolic link or the current directory points.
 #[derive(Clone)]
-pub struct OsDir {
+pub struct PinnedDirFs {
     path: Arc<Path>,
     opened: Arc<OnceLock<BaseDir>>,
     lock_timeout: Option<Duration>,
@@ -34,7 +34,7 @@ struct ResolvedPath<'a> {
     overlay: Option<&'a InMemoryWriteOverlay>,
 }
 
-impl OsDir {
+impl PinnedDirFs {
     /// Holds the directory at `path`, which need not exist yet.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         let path = path.into().into();
@@ -49,7 +49,7 @@ impl OsDir {
 
     /// Never creates or changes the directory: writes to it succeed, but stay in memory. Its lock is shared with other readers.
     #[must_use]
-    pub fn read_only(self) -> Self {
+    pub fn read_only_with_memory_overlay(self) -> Self {
         Self { overlay: Some(Arc::default()), ..self }
     }
 
@@ -90,15 +90,15 @@ impl OsDir {
     }
 }
 
-impl std::fmt::Debug for OsDir {
+impl std::fmt::Debug for PinnedDirFs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("OsDir").field("path", &self.path).finish_non_exhaustive()
     }
 }
 
-impl Fs for OsDir {
-    type File = DirFile<OsFile>;
-    type Temp = DirFile<OsTemp>;
+impl Fs for PinnedDirFs {
+    type File = PinnedDirFile<OsFile>;
+    type Temp = PinnedDirFile<OsTemp>;
     type Lock = OsLock;
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -116,29 +116,29 @@ impl Fs for OsDir {
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
         let ResolvedPath { base, path, overlay } = self.resolve(path)?;
-        Ok(DirFile(match overlay {
-            Some(overlay) => FileStorage::InMemory(overlay.open(base, path, writable)?),
-            None => FileStorage::OnDisk(base.open(path, writable)?),
+        Ok(PinnedDirFile(match overlay {
+            Some(overlay) => DiskOrOverlayFile::InMemory(overlay.open(base, path, writable)?),
+            None => DiskOrOverlayFile::OnDisk(base.open(path, writable)?),
         }))
     }
 
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
-        Ok(DirFile(match overlay {
-            Some(_) => FileStorage::InMemory(OverlayFile::default()),
-            None => FileStorage::OnDisk(base.temp(path)?),
+        Ok(PinnedDirFile(match overlay {
+            Some(_) => DiskOrOverlayFile::InMemory(OverlayFile::default()),
+            None => DiskOrOverlayFile::OnDisk(base.temp(path)?),
         }))
     }
 
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
         let ResolvedPath { base, path, overlay } = self.resolve(to)?;
-        Ok(DirFile(match (temp.0, overlay) {
-            (FileStorage::OnDisk(temp), None) => FileStorage::OnDisk(base.persist(temp, path)?),
-            (FileStorage::InMemory(temp), Some(overlay)) => {
+        Ok(PinnedDirFile(match (temp.0, overlay) {
+            (DiskOrOverlayFile::OnDisk(temp), None) => DiskOrOverlayFile::OnDisk(base.persist(temp, path)?),
+            (DiskOrOverlayFile::InMemory(temp), Some(overlay)) => {
                 overlay.persist(&temp, path);
-                FileStorage::InMemory(temp)
+                DiskOrOverlayFile::InMemory(temp)
             }
-            (FileStorage::OnDisk(_), Some(_)) | (FileStorage::InMemory(_), None) => {
+            (DiskOrOverlayFile::OnDisk(_), Some(_)) | (DiskOrOverlayFile::InMemory(_), None) => {
                 return Err(io::ErrorKind::CrossesDevices.into());
             }
         }))
@@ -147,7 +147,7 @@ impl Fs for OsDir {
     fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
         match self.resolve(path)? {
             ResolvedPath { base, path, overlay: None } => {
-                Ok(DirFile(FileStorage::OnDisk(base.retire(path)?)))
+                Ok(PinnedDirFile(DiskOrOverlayFile::OnDisk(base.rename_to_temp_file(path)?)))
             }
             ResolvedPath { overlay: Some(_), .. } => Err(io::ErrorKind::Unsupported.into()),
         }
@@ -199,8 +199,8 @@ impl Fs for OsDir {
         mounts::volatile_storage_reason(&base.open_dir(path).ok()?)
     }
 
-    fn identify(&self, path: &Path) -> io::Result<Option<PathKind>> {
-        OsFs.identify(path)
+    fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {
+        OsFs.path_kind(path)
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
@@ -213,26 +213,26 @@ impl Fs for OsDir {
     }
 }
 
-/// An open file of an [`OsDir`].
+/// An open file of an [`PinnedDirFs`].
 #[derive(Debug)]
-pub struct DirFile<T>(FileStorage<T>);
+pub struct PinnedDirFile<T>(DiskOrOverlayFile<T>);
 
 #[derive(Debug)]
-enum FileStorage<T> {
+enum DiskOrOverlayFile<T> {
     OnDisk(T),
     InMemory(OverlayFile),
 }
 
-impl<T: File> DirFile<T> {
+impl<T: File> PinnedDirFile<T> {
     fn file(&self) -> &dyn File {
         match &self.0 {
-            FileStorage::OnDisk(file) => file,
-            FileStorage::InMemory(file) => file,
+            DiskOrOverlayFile::OnDisk(file) => file,
+            DiskOrOverlayFile::InMemory(file) => file,
         }
     }
 }
 
-impl<T: File> File for DirFile<T> {
+impl<T: File> File for PinnedDirFile<T> {
     fn len(&self) -> io::Result<u64> {
         self.file().len()
     }
@@ -249,8 +249,8 @@ impl<T: File> File for DirFile<T> {
         self.file().sync_data()
     }
 
-    fn uncache(&self, range: std::ops::Range<u64>) {
-        self.file().uncache(range);
+    fn evict_from_page_cache(&self, range: std::ops::Range<u64>) {
+        self.file().evict_from_page_cache(range);
     }
 
     fn map(&self) -> io::Result<Bytes> {
@@ -259,8 +259,8 @@ impl<T: File> File for DirFile<T> {
 
     fn mapped(self) -> io::Result<Arc<dyn MappedFile>> {
         match self.0 {
-            FileStorage::OnDisk(file) => file.mapped(),
-            FileStorage::InMemory(file) => file.mapped(),
+            DiskOrOverlayFile::OnDisk(file) => file.mapped(),
+            DiskOrOverlayFile::InMemory(file) => file.mapped(),
         }
     }
 }
@@ -268,7 +268,7 @@ impl<T: File> File for DirFile<T> {
 /// A path that names the same file after a change of the current directory. It stays relative if the directories above the current
 /// one cannot be searched, as after `sudo -u`.
 #[doc(hidden)]
-pub fn anchored(path: &Path) -> PathBuf {
+pub fn absolute_path_if_accessible(path: &Path) -> PathBuf {
     let is_reachable = || std::env::current_dir().is_ok_and(|current| current.exists());
     let absolute = (path.is_relative() && is_reachable()).then(|| std::path::absolute(path).ok());
     absolute.flatten().unwrap_or_else(|| path.into())

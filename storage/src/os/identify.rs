@@ -6,7 +6,7 @@ use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
 use super::base::{BaseDir, parent_directory};
-use super::{OsFile, OsTemp, anchored, owner};
+use super::{OsFile, OsTemp, absolute_path_if_accessible, owner};
 use crate::fs::LOCK;
 use crate::kind::PathKind;
 use crate::table::TableName;
@@ -54,7 +54,9 @@ fn identify_file(path: &Path) -> io::Result<PathKind> {
         }
         kind @ (PathKind::Backup | PathKind::Table) => kind,
         _ if TableName::parse(name).is_some() && has_log(parent_directory(path)) => PathKind::Table,
-        _ if (name == LOCK || crate::names::is_of_node(name)) && has_log(parent_directory(path)) => {
+        _ if (name == LOCK || crate::names::is_data_dir_file_name(name))
+            && has_log(parent_directory(path)) =>
+        {
             PathKind::PartOfDirectory
         }
         kind => kind,
@@ -67,7 +69,7 @@ fn identify_directory(dir: &Path) -> PathKind {
         return PathKind::DataDirectory;
     }
     let names = sorted_entry_names(dir);
-    if names.iter().any(|name| crate::names::is_of_node(name)) {
+    if names.iter().any(|name| crate::names::is_data_dir_file_name(name)) {
         return PathKind::DataDirectory;
     }
     let is_quarantine =
@@ -99,7 +101,7 @@ fn sorted_entry_names(dir: &Path) -> Vec<String> {
 }
 
 /// Opens a file or a pipe to be read in order. Standard input is not opened anew, which fails for a socket or another user's pipe.
-pub fn open_stream(path: &Path) -> io::Result<fs::File> {
+pub fn open_file_pipe_or_stdin(path: &Path) -> io::Result<fs::File> {
     match path == Path::new(STDIN_PATH) {
         true => Ok(io::stdin().as_fd().try_clone_to_owned()?.into()),
         false => Ok(BaseDir::CURRENT.open(path, false)?.0),
@@ -108,7 +110,7 @@ pub fn open_stream(path: &Path) -> io::Result<fs::File> {
 
 /// A new file in `dir` that has no name, so that not even a killed process leaves it behind.
 pub fn unnamed_file(dir: &Path) -> io::Result<OsFile> {
-    let OsTemp { file, name } = BaseDir::CURRENT.temp(&anchored(dir))?;
+    let OsTemp { file, name } = BaseDir::CURRENT.temp(&absolute_path_if_accessible(dir))?;
     drop(name);
     Ok(file)
 }

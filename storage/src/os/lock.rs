@@ -32,13 +32,13 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug)]
 pub struct OsLock {
     /// Released before the directory, so that the next holder of that finds this one free.
-    _file: Option<LockedFile>,
-    _directory: Option<LockedFile>,
+    _file: Option<FlockGuard>,
+    _directory: Option<FlockGuard>,
     _listed: LockHolderRegistration,
 }
 
 #[derive(Debug)]
-struct LockedFile {
+struct FlockGuard {
     file: fs::File,
     /// The process that took the lock.
     pid: u32,
@@ -46,7 +46,7 @@ struct LockedFile {
 
 /// A child process shares the open file from its fork until its exec or exit. So a close alone may not release the lock, and an
 /// unlock in the child would release the parent's.
-impl Drop for LockedFile {
+impl Drop for FlockGuard {
     fn drop(&mut self) {
         if self.pid == std::process::id() {
             let _ends_with_the_close = flock(&self.file, FlockOperation::Unlock);
@@ -92,7 +92,8 @@ pub(super) fn lock_directory(
     // Lock the directory before touching LOCK: a new LOCK file must not hide the current holder's process id.
     let directory = base.open_dir(dir).map_err(LockError::Io)?;
     let inode = directory.metadata().map_err(LockError::Io)?;
-    let wait = LockWait { base, named, lock_file: &dir.join(LOCK), inode: &inode, request: &request };
+    let wait =
+        DirectoryLockAcquirer { base, named, lock_file: &dir.join(LOCK), inode: &inode, request: &request };
     let directory = match wait.lock(directory) {
         Err(LockError::Io(error)) => {
             tracing::warn!(dir = %named.display(), %error, "this file system does not lock directories: LOCK alone guards it");
@@ -100,7 +101,7 @@ pub(super) fn lock_directory(
         }
         locked => Some(locked?),
     };
-    let opened = LockFile::open(base, wait.lock_file, request.writes).map_err(LockError::Io)?;
+    let opened = OpenedPidLockFile::open(base, wait.lock_file, request.writes).map_err(LockError::Io)?;
     let file = opened.map(|opened| wait.lock_and_write_pid(opened)).transpose()?;
     Ok(OsLock {
         _file: file,
@@ -113,21 +114,26 @@ pub(super) fn lock_directory(
 pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
     let (base, request) =
         (&BaseDir::CURRENT, &LockRequest::new(DirectoryLockMode::Write, Some(INSPECTION_LOCK_TIMEOUT)));
-    let opened = LockFile::open_or_create(base, path).map_err(LockError::Io)?;
+    let opened = OpenedPidLockFile::open_or_create(base, path).map_err(LockError::Io)?;
     let inode = opened.file.metadata().map_err(LockError::Io)?;
-    let file =
-        LockWait { base, named: base::parent_directory(path), lock_file: path, inode: &inode, request }
-            .lock_and_write_pid(opened)?;
+    let file = DirectoryLockAcquirer {
+        base,
+        named: base::parent_directory(path),
+        lock_file: path,
+        inode: &inode,
+        request,
+    }
+    .lock_and_write_pid(opened)?;
     Ok(OsLock { _file: Some(file), _directory: None, _listed: LockHolderRegistration::new(&inode, None) })
 }
 
-struct LockFile {
+struct OpenedPidLockFile {
     file: fs::File,
     /// The file is certainly raftmap's, and open for writing. Any other is locked, and not written.
     takes_pid: bool,
 }
 
-impl LockFile {
+impl OpenedPidLockFile {
     /// `None` if a reader finds no file.
     fn open(base: &BaseDir, path: &Path, writes: bool) -> io::Result<Option<Self>> {
         match if writes { Self::open_or_create(base, path) } else { Self::read_only(base, path) } {
@@ -163,7 +169,7 @@ impl LockFile {
     }
 }
 
-struct LockWait<'a> {
+struct DirectoryLockAcquirer<'a> {
     base: &'a BaseDir,
     named: &'a Path,
     lock_file: &'a Path,
@@ -172,9 +178,9 @@ struct LockWait<'a> {
     request: &'a LockRequest,
 }
 
-impl LockWait<'_> {
+impl DirectoryLockAcquirer<'_> {
     /// flock belongs to the open file, not to the process, so a second open in this process is refused like any other.
-    fn lock(&self, file: fs::File) -> Result<LockedFile, LockError> {
+    fn lock(&self, file: fs::File) -> Result<FlockGuard, LockError> {
         let LockRequest { operation, began, timeout, .. } = *self.request;
         let mut has_logged = false;
         while let Err(error) = flock(&file, operation) {
@@ -187,7 +193,7 @@ impl LockWait<'_> {
             let left = timeout.saturating_sub(began.elapsed());
             if left.is_zero() || self.request.stays.as_ref().is_some_and(|stays| !stays()) {
                 let pid = if hold == LocalLockState::No {
-                    self.other_process(file)
+                    self.other_holder_pid(file)
                 } else {
                     Some(std::process::id())
                 };
@@ -199,21 +205,21 @@ impl LockWait<'_> {
             }
             std::thread::sleep(LOCK_POLL_INTERVAL.min(left));
         }
-        Ok(LockedFile { file, pid: std::process::id() })
+        Ok(FlockGuard { file, pid: std::process::id() })
     }
 
     /// The id in the lock file, unless it would mislead: readers do not write theirs, and this process's own id stands for a
     /// process in another PID namespace.
-    fn other_process(&self, file: fs::File) -> Option<u32> {
+    fn other_holder_pid(&self, file: fs::File) -> Option<u32> {
         if flock(&file, FlockOperation::NonBlockingLockShared).is_ok() {
-            drop(LockedFile { file, pid: std::process::id() });
+            drop(FlockGuard { file, pid: std::process::id() });
             return None;
         }
         read_holder_pid(self.base, self.lock_file).filter(|pid| *pid != std::process::id())
     }
 
     /// Also writes the process id, for information only: on a full disk the lock holds without it.
-    fn lock_and_write_pid(&self, opened: LockFile) -> Result<LockedFile, LockError> {
+    fn lock_and_write_pid(&self, opened: OpenedPidLockFile) -> Result<FlockGuard, LockError> {
         let locked = self.lock(opened.file)?;
         let name =
             |file| write_all_at(&OsFile(file), lock_file::encode_lock_holder(locked.pid).as_bytes(), 0);
@@ -234,7 +240,7 @@ pub fn lock_holder(dir: &Path) -> Option<u32> {
 
 /// Whether a node of this process has `dir` open, and is not stopping.
 #[doc(hidden)]
-pub fn stays_open_here(dir: &Path) -> bool {
+pub fn is_dir_held_by_running_node_here(dir: &Path) -> bool {
     dir.metadata().is_ok_and(|inode| holders::local_lock_state(&inode) == LocalLockState::Stays)
 }
 
@@ -254,7 +260,7 @@ fn read_lock_content(file: &fs::File) -> LockFileContent {
 mod tests {
     use super::*;
     use crate::fs::Fs;
-    use crate::os::{OsDir, OsFs};
+    use crate::os::{OsFs, PinnedDirFs};
 
     fn lock_without_waiting(dir: &Path) -> Result<OsLock, LockError> {
         lock_directory(
@@ -289,7 +295,7 @@ mod tests {
                 std::thread::sleep(STOPPING_HOLDER_GRACE + 10 * LOCK_POLL_INTERVAL);
                 drop(held);
             });
-            OsDir::new(temp.path())
+            PinnedDirFs::new(temp.path())
                 .lock_timeout(Duration::MAX)
                 .claim(temp.path(), DirectoryLockMode::Write)
                 .unwrap();
@@ -301,15 +307,15 @@ mod tests {
     fn the_wait_for_a_lock_ends_when_its_caller_cancels() {
         let temp = tempfile::tempdir().unwrap();
         let _held = lock_without_waiting(temp.path()).unwrap();
-        let dir = OsDir::new(temp.path()).lock_timeout(Duration::MAX);
+        let dir = PinnedDirFs::new(temp.path()).lock_timeout(Duration::MAX);
         dir.refuse_local_lockers_while(|| false);
         assert!(matches!(dir.claim(temp.path(), DirectoryLockMode::Write), Err(LockError::Held { .. })));
     }
 
     /// Simulates a fork: other descriptors of the same open files.
-    fn forked(lock: &OsLock) -> Vec<LockedFile> {
+    fn forked(lock: &OsLock) -> Vec<FlockGuard> {
         let inherit =
-            |locked: &LockedFile| LockedFile { file: locked.file.try_clone().unwrap(), pid: locked.pid + 1 };
+            |locked: &FlockGuard| FlockGuard { file: locked.file.try_clone().unwrap(), pid: locked.pid + 1 };
         lock._file.iter().chain(&lock._directory).map(inherit).collect()
     }
 

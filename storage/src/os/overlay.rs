@@ -143,8 +143,9 @@ impl File for OverlayFile {
     fn sync_data(&self) -> io::Result<()> {
         let content = lock(&self.0);
         let Some(OsFile(file)) = content.file_if_unchanged() else { return Ok(()) };
-        sync::sync_file_data(file)
-            .or_else(|error| if sync::is_sync_needless(file, &error) { Ok(()) } else { Err(error) })
+        sync::sync_file_data(file).or_else(|error| {
+            if sync::is_read_only_mount_sync_error(file, &error) { Ok(()) } else { Err(error) }
+        })
     }
 
     fn map(&self) -> io::Result<Bytes> {

@@ -10,7 +10,7 @@ use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat, statat};
 use rustix::process::geteuid;
 
 use super::base::BaseDir;
-use crate::error::ExplainedError;
+use crate::error::IoErrorTextWithAdvice;
 use crate::fs::LOCK;
 
 const ROOT_UID: u32 = 0;
@@ -34,7 +34,7 @@ pub(super) fn explain_permission_error(base: BorrowedFd<'_>, path: &Path, error:
     let why = format!(
         "{error}: {name} has the owner {owner} and the mode {mode:04o}, and this process runs as {own}; {advice}"
     );
-    io::Error::new(error.kind(), ExplainedError(why))
+    io::Error::new(error.kind(), IoErrorTextWithAdvice(why))
 }
 
 /// `path`, and each directory on the way to it, from the last to the first.
@@ -71,7 +71,7 @@ pub fn check_writable(dir: &Path) -> io::Result<()> {
 
 /// The user in whose directory root is about to create a data directory, and who could not open root's files.
 #[derive(Debug)]
-pub struct DirectoryOwner {
+pub struct ChownTargetUser {
     uid: u32,
     gid: u32,
     /// The user's directory.
@@ -80,7 +80,7 @@ pub struct DirectoryOwner {
     below: PathBuf,
 }
 
-impl DirectoryOwner {
+impl ChownTargetUser {
     /// The owner of `dir`, or of its nearest ancestor that exists. `None` unless that is another user and this process is root's.
     pub fn of(dir: &Path) -> Option<Self> {
         let (home, found) = nearest_existing(dir).ok()?;
@@ -107,8 +107,10 @@ impl DirectoryOwner {
             self.chown(&dir)?;
             base = BaseDir::from(dir);
         }
-        for name in
-            base.list(Path::new("."))?.iter().filter(|name| *name == LOCK || crate::names::is_of_node(name))
+        for name in base
+            .list(Path::new("."))?
+            .iter()
+            .filter(|name| *name == LOCK || crate::names::is_data_dir_file_name(name))
         {
             let file = base.open_with(name.as_ref(), flags, Mode::empty())?;
             // A second name may be anywhere.
@@ -124,7 +126,7 @@ impl DirectoryOwner {
     }
 }
 
-impl std::fmt::Display for DirectoryOwner {
+impl std::fmt::Display for ChownTargetUser {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&user_name(self.uid))
     }

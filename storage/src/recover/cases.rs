@@ -127,8 +127,8 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailRepair, OpenE
                 (FoundAtLogEnd::Bad, LogEndLocation::Inside, _) => {
                     sometimes!("a log ended in the middle of a batch")
                 }
-                (_, LogEndLocation::Start, _) => sometimes!("a log ended before the OPEN of a segment"),
-                (_, _, TailRepair::Keep) => sometimes!("a log ended as it was attested"),
+                (_, LogEndLocation::Start, _) => sometimes!("a log ended before a segment's OPEN frame"),
+                (_, _, TailRepair::Keep) => sometimes!("a recovered log needed no repair of its tail"),
                 _ => {}
             }
             // Checked last: damage also causes missing entries, and should be reported as the cause.

@@ -11,7 +11,7 @@ use crate::record::{self, ChecksumSeed, FrameReadResult, OPEN_FRAME_LEN, Segment
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot;
 use crate::types::{DiskId, HardState, Position, Term};
-use crate::wal::ChoreProgress;
+use crate::wal::WalChoreProgress;
 
 use super::survey::read_segment;
 
@@ -50,7 +50,7 @@ pub(super) fn create_if_absent<F: Fs>(
         SEGMENT_HEADER_LEN,
         &mut frame,
     );
-    segment::create_segment(fs, dir, &header, &frame, &ChoreProgress::default())?;
+    segment::create_segment(fs, dir, &header, &frame, &WalChoreProgress::default())?;
     node_file::write_node_file(fs, dir, &NodeFile::new(disk, identity))?;
     Ok(true)
 }

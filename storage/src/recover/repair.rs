@@ -25,7 +25,7 @@ pub(super) fn apply_tail_repair<F: Fs>(
     ending: TailRepair,
 ) -> Result<(), OpenError> {
     if let Some(before) = &walked.before_tail {
-        sometimes!("a segment before the last was written again");
+        sometimes!("recovery rewrote the segment before the last");
         // That segment is complete: it ends with SEAL.
         let from = first_offset_not_proven_durable(walked, before);
         let file = fs.open(&before.path, true).map_err(OpenError::io("open", &before.path))?;

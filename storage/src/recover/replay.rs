@@ -46,14 +46,14 @@ pub(crate) struct ReplayedSegment {
 
 /// Where the log continues after a frame.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum AfterFrame {
+pub(crate) enum NextReplayPosition {
     Frame,
     Segment(SegmentId),
 }
 
 impl WalReplay {
     /// A replay that collects the entries whose payload begins with `keep`.
-    pub(crate) fn collecting(keep: Option<u8>) -> Self {
+    pub(crate) fn collecting_entries_tagged(keep: Option<u8>) -> Self {
         Self { keep, ..Self::default() }
     }
 
@@ -64,13 +64,13 @@ impl WalReplay {
         header: &SegmentHeader,
         offset: u64,
         frame: &WalFrame<'_>,
-    ) -> Result<AfterFrame, String> {
+    ) -> Result<NextReplayPosition, String> {
         let at = header.id.at(offset);
         let record = frame.record()?;
         self.check_frame_position(header, at, frame, &record)?;
-        let mut next = AfterFrame::Frame;
+        let mut next = NextReplayPosition::Frame;
         match record {
-            WalRecord::Open(open) => self.open(at, &open, frame.durable)?,
+            WalRecord::Open(open) => self.apply_segment_open(at, &open, frame.durable)?,
             WalRecord::HardState(hard_state) => self.state.set_hard_state(hard_state)?,
             WalRecord::Truncate(to) => self.truncate(to)?,
             WalRecord::Entry { position, earlier, payload, payload_crc } => {
@@ -80,13 +80,13 @@ impl WalReplay {
                     self.kept.push(Entry { position, payload, payload_crc });
                 }
             }
-            WalRecord::Snapshot(mark) => self.mark(&mark)?,
+            WalRecord::Snapshot(mark) => self.apply_snapshot_mark(&mark)?,
             WalRecord::Synced => {}
             WalRecord::Seal { next: id } => {
                 if id != header.id.plus(1) {
                     return Err(format!("SEAL leads from segment {} to {id}", header.id));
                 }
-                next = AfterFrame::Segment(id);
+                next = NextReplayPosition::Segment(id);
             }
         }
         self.durable = frame.durable;
@@ -137,7 +137,7 @@ impl WalReplay {
         Ok(())
     }
 
-    fn open(&mut self, at: Lsn, open: &SegmentOpenRecord, durable: Lsn) -> Result<(), String> {
+    fn apply_segment_open(&mut self, at: Lsn, open: &SegmentOpenRecord, durable: Lsn) -> Result<(), String> {
         if durable != open.previous {
             return Err(format!("OPEN has durable_lsn {durable}, the prior SEAL ends at {}", open.previous));
         }
@@ -173,7 +173,7 @@ impl WalReplay {
         self.metas.push(EntryMeta { term, payload_len });
         self.ends.resize(inner, false);
         self.ends.push(true);
-        self.table()?.push(record::indexes_of_entry(position, earlier), offset);
+        self.current_offset_table()?.push(record::indexes_of_entry(position, earlier), offset);
         Ok(())
     }
 
@@ -185,15 +185,15 @@ impl WalReplay {
         // After a truncation to before the first replayed entry, `metas` starts at the next entry appended.
         self.first = self.first.min(to.index.next());
         self.kept.retain(|entry| entry.position.index <= to.index);
-        self.table()?.truncate(to.index);
+        self.current_offset_table()?.truncate(to.index);
         Ok(())
     }
 
-    fn mark(&mut self, mark: &SnapshotMark) -> Result<(), String> {
+    fn apply_snapshot_mark(&mut self, mark: &SnapshotMark) -> Result<(), String> {
         if !mark.reset {
             self.check_entry_matches(mark.snapshot.position)?;
         }
-        self.state.mark(mark)?;
+        self.state.apply_snapshot_mark(mark)?;
         self.holds_snapshot = true;
         self.kept.retain(|entry| entry.position.index > mark.snapshot.position.index);
         if mark.reset {
@@ -201,13 +201,13 @@ impl WalReplay {
             self.ends.clear();
             self.kept.clear();
             self.first = self.state.last.index.next();
-            self.table()?.clear();
+            self.current_offset_table()?.clear();
         }
         Ok(())
     }
 
     /// The offset table of the current segment. Its OPEN came first, see [`WalReplay::check_frame_position`].
-    fn table(&mut self) -> Result<&mut EntryOffsetTable, String> {
+    fn current_offset_table(&mut self) -> Result<&mut EntryOffsetTable, String> {
         let segment = self.segments.last_mut().ok_or("no OPEN before it")?;
         Ok(&mut segment.table)
     }
@@ -226,7 +226,7 @@ impl WalReplay {
 
     /// Checks, after the last frame, that every entry above the snapshot was replayed.
     pub(crate) fn check_complete(&self) -> Result<(), String> {
-        let (base, last) = (self.state.base().index, self.state.last.index);
+        let (base, last) = (self.state.snapshot_position().index, self.state.last.index);
         match last.0.checked_sub(base.0) == Some(self.live_entries().len() as u64) {
             true => Ok(()),
             false => Err(format!("of the entries above {base} up to {last} some are missing")),
@@ -235,7 +235,7 @@ impl WalReplay {
 
     /// The entries above the snapshot.
     pub(crate) fn live_entries(&self) -> &[EntryMeta] {
-        let skip = self.state.base().index.next().0.saturating_sub(self.first.0) as usize;
+        let skip = self.state.snapshot_position().index.next().0.saturating_sub(self.first.0) as usize;
         self.metas.get(skip..).unwrap_or_default()
     }
 }

@@ -59,7 +59,10 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
             snapshots.push(position);
         } else if temp_names::is_leftover_temp_file(fs, dir, &name, node.disk) {
             unfinished.push(name);
-        } else if !NON_LOG_FILE_NAMES.iter().chain(&crate::names::ALL).any(|known| *known == name)
+        } else if !NON_LOG_FILE_NAMES
+            .iter()
+            .chain(&crate::names::NODE_STATE_FILE_NAMES)
+            .any(|known| *known == name)
             && TableName::parse(&name).is_none()
         {
             tracing::warn!(dir = %dir.display(), name, "unknown file ignored");
@@ -92,7 +95,7 @@ impl DataDirSurvey {
 
     /// Unlinks temporary files; nothing refers to them. If the file system needs space even to unlink, they stay until the next
     /// open.
-    pub(super) fn remove_unfinished<F: Fs>(&self, fs: &F) -> Result<(), OpenError> {
+    pub(super) fn remove_temp_files<F: Fs>(&self, fs: &F) -> Result<(), OpenError> {
         self.unfinished.iter().try_for_each(|name| {
             let path = self.dir.join(name);
             match fs.remove(&path) {
@@ -148,7 +151,7 @@ fn survey_segment<F: Fs>(
     let mut head = vec![0; (SEGMENT_HEADER_LEN + record::OPEN_FRAME_LEN) as usize];
     read_at(&file, &path, &mut head)?;
     if record::is_frame_of_later_format(&ChecksumSeed::new(&header), &head, SEGMENT_HEADER_LEN) {
-        return Err(OpenError::later_frame_error(&path));
+        return Err(OpenError::newer_frame_format_error(&path));
     }
     // The walk diagnoses a first frame that is not a valid OPEN. Here it only means that the log cannot start in this segment.
     let open = match record::read_frame_at(&ChecksumSeed::new(&header), &head, SEGMENT_HEADER_LEN) {

@@ -9,7 +9,7 @@ use crate::record::{self, ChecksumSeed, FrameReadResult, OPEN_FRAME_LEN, WalReco
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::types::{Entry, Index, Position};
 
-use super::replay::{AfterFrame, WalReplay};
+use super::replay::{NextReplayPosition, WalReplay};
 use super::survey::{DataDirSurvey, read_segment};
 
 /// Bytes that a disk writes whole or not at all.
@@ -64,12 +64,13 @@ pub(crate) struct LoadedSegment {
 
 impl LoadedSegment {
     /// Bytes from `offset`, where the valid frames end, up to the last non-zero byte that was written to this segment.
-    pub(crate) fn written_from(&self, offset: u64) -> u64 {
+    pub(crate) fn written_bytes_after(&self, offset: u64) -> u64 {
         let mut end = self.bytes.len() as u64;
         // In a recycled file only two things are surely not of an earlier use: the sector in which the last valid frame ends,
         // which was written whole, and frames with an intact header.
         if self.bytes.ends_with(&segment::RECYCLED_SEGMENT_MARK) {
-            let claimed = record::frame_end_by_header(&self.seed, &self.bytes, offset).unwrap_or(0);
+            let claimed =
+                record::end_of_last_frame_with_intact_header(&self.seed, &self.bytes, offset).unwrap_or(0);
             end = end.min(claimed.max(offset.next_multiple_of(SECTOR_BYTES)));
         }
         let mut behind = self.bytes.get(offset as usize..end as usize).unwrap_or_default();
@@ -91,7 +92,7 @@ pub(crate) fn walk_log<F: Fs>(
     let newest_loaded = load_segment(fs, survey, newest)?;
     let start = first_segment_to_replay(fs, survey, &newest_loaded)?;
     let mut cached = Some(newest_loaded);
-    let mut replay = WalReplay::collecting(keep);
+    let mut replay = WalReplay::collecting_entries_tagged(keep);
     let mut before_tail = None;
     let mut id = start;
     let (tail, offset, at_end) = loop {
@@ -161,7 +162,7 @@ fn first_segment_to_replay<F: Fs>(
         return Ok(id);
     }
     if record::is_frame_of_later_format(&newest.seed, &newest.bytes, end) {
-        return Err(OpenError::later_frame_error(&newest.path));
+        return Err(OpenError::newer_frame_format_error(&newest.path));
     }
     // If the valid frames end before the synced bytes do, the SNAPSHOT record may be after the damage, which the walk will
     // report.
@@ -209,7 +210,7 @@ fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<Segme
             FrameReadResult::Valid(frame) => frame,
             FrameReadResult::Zero => return Ok(SegmentEnd::At(offset, LogEndContent::Zero)),
             FrameReadResult::Bad { .. } if is_later(offset) => {
-                return Err(OpenError::later_frame_error(&segment.path));
+                return Err(OpenError::newer_frame_format_error(&segment.path));
             }
             FrameReadResult::Bad { kind, position, what } => {
                 return Ok(SegmentEnd::At(offset, LogEndContent::Bad { kind, position, what }));
@@ -217,15 +218,15 @@ fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<Segme
         };
         let next = replay.apply(&segment.header, offset, &frame).map_err(|what| {
             if is_later(offset) {
-                return OpenError::later_frame_error(&segment.path);
+                return OpenError::newer_frame_format_error(&segment.path);
             }
             let entry = (frame.kind == 4).then_some(frame.position);
             let what = format!("{} frame does not follow: {what}", kind_name(frame.kind));
             OpenError::Damaged(Damage { path: segment.path.clone(), offset, entry, what })
         })?;
         match next {
-            AfterFrame::Frame => offset += frame.len(),
-            AfterFrame::Segment(id) => return Ok(SegmentEnd::Sealed(id)),
+            NextReplayPosition::Frame => offset += frame.len(),
+            NextReplayPosition::Segment(id) => return Ok(SegmentEnd::Sealed(id)),
         }
     }
 }
@@ -256,7 +257,7 @@ impl WalkedLog {
 
     /// Bytes after the log's end that were written to this segment.
     pub(crate) fn bytes_after_end(&self) -> u64 {
-        self.tail.written_from(self.end.offset())
+        self.tail.written_bytes_after(self.end.offset())
     }
 
     /// The entries above `base` in the last segment, with copies of their payloads.

@@ -39,9 +39,9 @@ fn log() -> ModelFs {
     let mark = Some(SnapshotMark { snapshot, reset: false });
     wal.push(3, Batch { snapshot: mark, ..Batch::default() }).unwrap();
     settle(&mut wal);
-    wal.idle().unwrap();
+    wal.sync_last_witness().unwrap();
     drop(wal);
-    fs.kill()
+    fs.fork_after_process_kill()
 }
 
 fn segments(fs: &ModelFs) -> Vec<PathBuf> {
@@ -69,7 +69,7 @@ fn salvage_loses_only_the_entries_near_a_flipped_bit() {
     let fs = log();
     for path in segments(&fs) {
         for byte in (0..8192).step_by(61) {
-            let fs = fs.kill();
+            let fs = fs.fork_after_process_kill();
             fs.flip(&path, byte, (byte % 8) as u8);
             let mut found = salvage(fs, Path::new(DIR), 0).unwrap();
             let whole = (11..=100).filter(|index| match found.entry(Index(*index)) {
@@ -96,7 +96,7 @@ fn salvage_loses_only_the_entries_of_a_missing_segment() {
     let paths = segments(&fs);
     let mut last = 0;
     for path in &paths {
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         fs.delete(path);
         if let Ok(mut found) = salvage(fs, Path::new(DIR), 0) {
             last = (11..=100).filter(|index| found.entry(Index(*index)).is_some()).count();

@@ -280,7 +280,7 @@ impl TrailerLocation {
 
     /// The same for a long `tail` that has no trailer near its end. Only an intact one at the place that it records counts: the
     /// content may hold anything.
-    pub(crate) fn before_padding(tail: &[u8], length: u64) -> Self {
+    pub(crate) fn find_before_padding(tail: &[u8], length: u64) -> Self {
         let is_trailer = |(after, bytes): (usize, &[u8])| {
             bytes.starts_with(&TRAILER_MAGIC)
                 && decode_trailer(bytes).is_ok_and(|it| it.length == length - after as u64)

@@ -35,7 +35,7 @@ pub(crate) use format::{
 pub use read::IncrementalSnapshotVerifier;
 #[doc(hidden)]
 pub use read::SnapshotFileReader as Reader;
-pub(crate) use read::verify_recorded;
+pub(crate) use read::verify_snapshot_with_details;
 pub use read::{Content, SnapshotFileReader, read_header, verify, verify_file};
 #[doc(hidden)]
 pub use write::SnapshotFileReceiver as Receiver;

@@ -193,11 +193,11 @@ impl Iterator for Content<'_> {
 /// [`SnapshotError::Missing`], [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`],
 /// [`SnapshotError::Unsupported`], or [`SnapshotError::Io`] where the file cannot be opened at all.
 pub fn verify<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<Header, SnapshotError> {
-    verify_recorded(fs, dir, id).map(|checked| checked.header)
+    verify_snapshot_with_details(fs, dir, id).map(|checked| checked.header)
 }
 
 /// As [`verify`], and returns everything that the check found.
-pub(crate) fn verify_recorded<F: Fs>(
+pub(crate) fn verify_snapshot_with_details<F: Fs>(
     fs: &F,
     dir: &Path,
     id: &SnapshotId,

@@ -159,7 +159,7 @@ fn every_flipped_bit_in_a_snapshot_is_reported_at_its_section() {
             _ => trailer,
         };
         for bit in 0..8 {
-            let fs = fs.kill();
+            let fs = fs.fork_after_process_kill();
             assert!(fs.flip(&path(), byte, bit));
             assert_eq!(damaged_at(&fs, &id), place as u64, "bit {bit} of byte {byte}");
             assert!(verify_file(&fs, &path()).is_err());
@@ -176,7 +176,7 @@ fn a_flipped_bit_in_a_later_chunk_names_that_chunk() {
     let fs = disk();
     let id = write(&fs, &pattern(3 * CHUNK)).unwrap();
     for number in 0..3 {
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         let start = header_len() + number * CHUNK_WITH_CRC_BYTES;
         assert!(fs.flip(&path(), start + 4 + 777, 3));
         assert_eq!(damaged_at(&fs, &id), start as u64);
@@ -200,7 +200,7 @@ fn a_truncated_or_extended_snapshot_file_is_refused() {
     let fs = disk();
     let id = write(&fs, &pattern(300)).unwrap();
     for length in 0..id.length {
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         fs.damage(&path(), |bytes| {
             bytes.truncate(length as usize);
             true
@@ -209,7 +209,7 @@ fn a_truncated_or_extended_snapshot_file_is_refused() {
         assert!(matches!(verify_file(&fs, &path()), Err(SnapshotError::Damaged { .. })), "{length}");
     }
     for more in 1..200 {
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         fs.damage(&path(), |bytes| {
             bytes.extend(vec![0; more]);
             true
@@ -305,7 +305,7 @@ fn a_snapshot_error_before_any_write_is_retryable_and_later_errors_are_fatal() {
         (FsOperation::Persist, true),
     ] {
         let fs = disk();
-        fs.fail(Fault { on: Some(op), after: 0, effect: FaultEffect::Eio, lasting: false });
+        fs.schedule_fault(Fault { on: Some(op), after: 0, effect: FaultEffect::Eio, lasting: false });
         let error = write(&fs, b"content").unwrap_err();
         assert_eq!(error.is_final(), is_final, "{op:?}: {error}");
         write(&fs, b"content").unwrap();
@@ -364,9 +364,9 @@ fn a_large_snapshot_is_synced_in_steps_while_it_is_written() {
     for _ in 0..17 {
         writer.write(&piece).unwrap();
     }
-    assert_eq!(fs.count(FsOperation::SyncData), 8);
+    assert_eq!(fs.call_count_of(FsOperation::SyncData), 8);
     writer.publish().unwrap();
-    assert_eq!(fs.count(FsOperation::SyncData), 9);
+    assert_eq!(fs.call_count_of(FsOperation::SyncData), 9);
 }
 
 #[test]
@@ -374,7 +374,8 @@ fn publishing_a_snapshot_syncs_the_file_renames_it_and_syncs_the_directory() {
     let fs = disk();
     fs.keep_trace();
     write(&fs, b"content").unwrap();
-    let order: Vec<FsOperation> = fs.trace().iter().map(|step| step.op).filter(|op| op.changes()).collect();
+    let order: Vec<FsOperation> =
+        fs.trace().iter().map(|step| step.op).filter(|op| op.affects_crash_state()).collect();
     let expected = [
         FsOperation::Temp,
         FsOperation::WriteAt,
@@ -393,9 +394,9 @@ fn a_snapshot_under_its_final_name_is_complete_after_any_crash() {
     let fs = disk();
     fs.record_states();
     let id = write(&fs, &pattern(1500)).unwrap();
-    let done = fs.calls();
+    let done = fs.total_call_count();
     for (call, disk_state) in fs.take_recorded_states() {
-        for after in disk_state.cuts(256, call).chain([disk_state.kill()]) {
+        for after in disk_state.power_cut_outcomes(256, call).chain([disk_state.fork_after_process_kill()]) {
             match verify(&after, Path::new(DIR), &id) {
                 Ok(_) => {}
                 Err(SnapshotError::Missing { .. }) => assert!(call < done, "the published file is missing"),
@@ -403,7 +404,7 @@ fn a_snapshot_under_its_final_name_is_complete_after_any_crash() {
             }
         }
     }
-    assert!(verify(&fs.cut(PowerCutEffect::LoseAll), Path::new(DIR), &id).is_ok());
+    assert!(verify(&fs.fork_after_power_cut(PowerCutEffect::LoseAll), Path::new(DIR), &id).is_ok());
 }
 
 #[test]
@@ -418,7 +419,7 @@ fn an_io_failure_at_any_call_publishes_no_damaged_snapshot() {
     let calls = {
         let fs = disk();
         write(&fs, &pattern(CHUNK + 5)).unwrap();
-        fs.calls()
+        fs.total_call_count()
     };
     for effect in effects {
         for nth in 0..calls {
@@ -426,10 +427,10 @@ fn an_io_failure_at_any_call_publishes_no_damaged_snapshot() {
             fs.fail_nth(nth, effect);
             let written = write(&fs, &pattern(CHUNK + 5));
             for after in [
-                fs.kill(),
-                fs.cut(PowerCutEffect::LoseAll),
-                fs.cut(PowerCutEffect::KeepAll),
-                fs.cut(PowerCutEffect::Some(nth)),
+                fs.fork_after_process_kill(),
+                fs.fork_after_power_cut(PowerCutEffect::LoseAll),
+                fs.fork_after_power_cut(PowerCutEffect::KeepAll),
+                fs.fork_after_power_cut(PowerCutEffect::Some(nth)),
             ] {
                 match (&written, verify_file(&after, &path())) {
                     (_, Ok(_)) | (Err(_), Err(SnapshotError::Missing { .. })) => {}
@@ -509,9 +510,10 @@ fn a_received_snapshot_equals_the_sent_file() {
     assert_eq!(receiver.publish().unwrap(), header());
     assert_eq!(fs.peek(&path()).unwrap(), raw);
     assert_eq!(read(&fs, &id).unwrap(), pattern(CHUNK + 1000));
-    let trace = { fs.count(FsOperation::SyncData) >= 1 && fs.count(FsOperation::SyncDir) == 1 };
+    let trace =
+        { fs.call_count_of(FsOperation::SyncData) >= 1 && fs.call_count_of(FsOperation::SyncDir) == 1 };
     assert!(trace);
-    assert!(verify(&fs.cut(PowerCutEffect::LoseAll), Path::new(DIR), &id).is_ok());
+    assert!(verify(&fs.fork_after_power_cut(PowerCutEffect::LoseAll), Path::new(DIR), &id).is_ok());
 }
 
 #[test]

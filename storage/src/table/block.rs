@@ -101,7 +101,7 @@ impl TableBlock {
     }
 
     #[inline]
-    fn start(&self, entry: usize) -> Option<usize> {
+    fn entry_start_offset(&self, entry: usize) -> Option<usize> {
         let offset = self.bytes.get(self.offsets + entry * ENTRY_OFFSET_BYTES..)?.first_chunk()?;
         Some(u32::from_le_bytes(*offset) as usize)
     }
@@ -109,8 +109,8 @@ impl TableBlock {
     /// The ranges of an entry's key and payload, both within the block.
     #[inline]
     pub(super) fn entry(&self, entry: usize) -> Option<(Range<usize>, Range<usize>)> {
-        let end = self.start(entry + 1)?;
-        let mut rest = self.bytes.get(self.start(entry)?..end)?;
+        let end = self.entry_start_offset(entry + 1)?;
+        let mut rest = self.bytes.get(self.entry_start_offset(entry)?..end)?;
         let length = take_varint(&mut rest).filter(|length| *length <= rest.len() as u64)? as usize;
         let key = end - rest.len();
         Some((key..key + length, key + length..end))
@@ -156,7 +156,8 @@ impl TableBlock {
 
     /// Whether a key with this hash may lie below an index block of the lowest level.
     pub(super) fn bloom_filter_may_contain(&self, hash: u32) -> Option<bool> {
-        let filter = self.bytes.get(self.start(self.count)?..self.offsets).filter(|it| !it.is_empty())?;
+        let filter =
+            self.bytes.get(self.entry_start_offset(self.count)?..self.offsets).filter(|it| !it.is_empty())?;
         Some(filter_probes(hash, filter.len()).all(|(byte, bit)| filter[byte] & bit != 0))
     }
 }

@@ -63,7 +63,9 @@ impl BlockCache {
     pub fn resize(&self, capacity: u64) {
         if self.0.capacity.swap(capacity, Ordering::Relaxed) != capacity {
             let blocks = self.0.blocks.get().into_iter().flatten().flatten();
-            blocks.zip(capacity_shares(capacity)).for_each(|(blocks, share)| blocks.set_capacity(share));
+            blocks
+                .zip(cache_capacity_per_block_kind(capacity))
+                .for_each(|(blocks, share)| blocks.set_capacity(share));
         }
     }
 
@@ -101,7 +103,8 @@ impl BlockCache {
             return;
         }
         let create = || {
-            let [index, data] = capacity_shares(self.0.capacity.load(Ordering::Relaxed)).map(new_block_cache);
+            let [index, data] =
+                cache_capacity_per_block_kind(self.0.capacity.load(Ordering::Relaxed)).map(new_block_cache);
             Some([index?, data?])
         };
         if let Some(blocks) = self.0.blocks.get_or_init(create) {
@@ -117,7 +120,7 @@ impl std::fmt::Debug for BlockCache {
 }
 
 /// The bytes for each [`BlockKind`].
-fn capacity_shares(capacity: u64) -> [u64; 2] {
+fn cache_capacity_per_block_kind(capacity: u64) -> [u64; 2] {
     [capacity / 4 * 3, capacity / 4]
 }
 

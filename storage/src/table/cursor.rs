@@ -70,8 +70,11 @@ enum TableCursorState {
 impl TableCursor {
     /// A cursor at the first record in this direction.
     pub fn new(table: Table, part: TablePart, direction: Direction, access: BlockAccess) -> Self {
-        let state =
-            if table.part(part).is_some() { TableCursorState::Unread } else { TableCursorState::Ended };
+        let state = if table.part_footer(part).is_some() {
+            TableCursorState::Unread
+        } else {
+            TableCursorState::Ended
+        };
         Self {
             table,
             part,
@@ -117,7 +120,7 @@ impl TableCursor {
     /// See [`TableError`].
     #[inline]
     pub fn version(&mut self) -> Result<u64, TableError> {
-        self.read_first().map(|()| self.version)
+        self.load_first_record_if_unread().map(|()| self.version)
     }
 
     /// The current record.
@@ -144,7 +147,7 @@ impl TableCursor {
     /// # Errors
     /// See [`TableError`].
     #[inline]
-    pub fn shared(&mut self) -> Result<(Bytes, Bytes), TableError> {
+    pub fn key_and_value_zero_copy(&mut self) -> Result<(Bytes, Bytes), TableError> {
         self.read_value()?;
         let value = match &self.value {
             BlockValue::Inline(range) => self.data.bytes.slice(range.clone()),
@@ -159,7 +162,7 @@ impl TableCursor {
     /// See [`TableError`].
     #[inline]
     pub fn step(&mut self) -> Result<(), TableError> {
-        self.read_first()?;
+        self.load_first_record_if_unread()?;
         match self.next_entry(&self.data, self.at) {
             _ if self.state == TableCursorState::Ended => Ok(()),
             Some(at) => self.move_to_entry(at),
@@ -219,7 +222,7 @@ impl TableCursor {
     }
 
     #[inline]
-    fn read_first(&mut self) -> Result<(), TableError> {
+    fn load_first_record_if_unread(&mut self) -> Result<(), TableError> {
         if self.state != TableCursorState::Unread {
             return Ok(());
         }
@@ -234,7 +237,7 @@ impl TableCursor {
 
     #[inline]
     fn read_value(&mut self) -> Result<(), TableError> {
-        self.read_first()?;
+        self.load_first_record_if_unread()?;
         if let (BlockValue::OutOfLine(handle), None) = (&self.value, &self.apart) {
             self.apart = Some(self.fetch(BlockKind::Data, *handle)?);
         }
@@ -284,7 +287,7 @@ impl TableCursor {
     ) -> Result<(), TableError> {
         let handle = self.table.require_well_formed(&index, index.child(at))?;
         self.path.push((index, at));
-        let is_index = self.table.part(self.part).is_some_and(|part| self.path.len() < part.levels);
+        let is_index = self.table.part_footer(self.part).is_some_and(|part| self.path.len() < part.levels);
         let bytes = self.fetch(if is_index { BlockKind::Index } else { BlockKind::Data }, handle)?;
         let block = self.table.block_of(bytes, handle)?;
         if is_index {
@@ -297,12 +300,14 @@ impl TableCursor {
     fn fetch(&mut self, kind: BlockKind, handle: BlockHandle) -> Result<Bytes, TableError> {
         self.reads = self.reads.saturating_add((kind == BlockKind::Data).into());
         match (self.access, kind) {
-            _ if self.reads <= CACHED_READS_AFTER_SEEK => self.table.load(kind, handle, self.access),
+            _ if self.reads <= CACHED_READS_AFTER_SEEK => {
+                self.table.read_through_cache(kind, handle, self.access)
+            }
             (BlockAccess::Cached, _) => Err(TableError::NotCached),
-            (BlockAccess::Blocking, BlockKind::Index) => self.table.read(handle),
+            (BlockAccess::Blocking, BlockKind::Index) => self.table.read_bypassing_cache(handle),
             // Only a read of the block alone tells whether it is the block that is damaged.
             (BlockAccess::Blocking, BlockKind::Data) => {
-                self.read_ahead(handle).map_or_else(|| self.table.read(handle), Ok)
+                self.read_ahead(handle).map_or_else(|| self.table.read_bypassing_cache(handle), Ok)
             }
         }
     }

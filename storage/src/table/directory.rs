@@ -19,7 +19,7 @@ use super::name::{TableName, tables_covering_index, without_merge_results};
 use super::read::Table;
 use super::write::TableWriter;
 use crate::fs::{File, Fs};
-use crate::node_file::Format;
+use crate::node_file::DataDirFormat;
 use crate::segment::IoFailure;
 use crate::snapshot::{OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, SnapshotError};
 use crate::types::DiskId;
@@ -73,7 +73,7 @@ impl<F: Fs> TableDir<F> {
     }
 
     /// The bytes that tables can have here: what is free, and what they take now. `None`: not known.
-    pub fn room(&self) -> Option<u64> {
+    pub fn capacity_bytes_for_tables(&self) -> Option<u64> {
         let before = self.used.load(Ordering::Relaxed);
         let free = self.fs.available_space(&self.path).ok()?;
         Some(free.saturating_add(before.max(self.used.load(Ordering::Relaxed))))
@@ -104,7 +104,7 @@ impl<F: Fs> TableDir<F> {
     /// # Errors
     /// It is missing, of another name or directory, or [`Table::open`] fails.
     pub fn open(&self, name: TableName) -> Result<Table, SnapshotError> {
-        self.open_file(name).and_then(|file| self.table_of(file, name))
+        self.open_file(name).and_then(|file| self.open_table_checking_identity(file, name))
     }
 
     /// Opens the tables of the snapshot at `index`, oldest first. Changes nothing.
@@ -127,14 +127,14 @@ impl<F: Fs> TableDir<F> {
             let file = self.open_file(*name)?;
             // A copy of the directory may not be durable yet.
             file.sync_data().map_err(|error| SnapshotError::io("sync", &self.path_of(*name), error))?;
-            self.table_of(file, *name)
+            self.open_table_checking_identity(file, *name)
         };
         let tables = needed.iter().map(open).collect::<Result<_, _>>()?;
         self.unlink(names.into_iter().filter(|name| !needed.contains(name)).collect())?;
         Ok(tables)
     }
 
-    /// Begins a table of what this node has applied. See [`Table::horizon`].
+    /// Begins a table of what this node has applied. See [`Table::tombstone_horizon`].
     ///
     /// # Errors
     /// [`SnapshotError::NoSpace`], [`SnapshotError::Io`].
@@ -147,7 +147,11 @@ impl<F: Fs> TableDir<F> {
     ///
     /// # Errors
     /// [`SnapshotError::Mismatch`] if the table would leave a gap. Otherwise as [`create`](Self::create).
-    pub fn receive(&self, name: TableName, recorded: u64) -> Result<TableWriter<F>, SnapshotError> {
+    pub fn create_writer_for_received_table(
+        &self,
+        name: TableName,
+        recorded: u64,
+    ) -> Result<TableWriter<F>, SnapshotError> {
         if name.after > recorded {
             let what = "the changes begin above this node's tables";
             return Err(SnapshotError::Mismatch { path: self.path_of(name), what });
@@ -169,7 +173,7 @@ impl<F: Fs> TableDir<F> {
     ) -> Result<Option<Table>, SnapshotError> {
         let inputs = &tables[..tables.partition_point(|table| table.name().through <= recorded)];
         let Some(changes) = MergedTableView::merged(inputs, tombstones) else { return Ok(None) };
-        let mut writer = self.create(changes.name(), changes.horizon())?;
+        let mut writer = self.create(changes.name(), changes.tombstone_horizon())?;
         let is_complete = changes.for_each(is_cancelled, |record| Ok(writer.add(record)?))?;
         is_complete.then(|| writer.publish()).transpose()
     }
@@ -214,7 +218,7 @@ impl<F: Fs> TableDir<F> {
 
     /// Gives a synced file its name, durably.
     pub(super) fn persist(&self, temp: F::Temp, path: &Path) -> Result<F::File, SnapshotError> {
-        self.guard.as_ref().map_or(Ok(()), |guard| guard.require(Format::Fourth))?;
+        self.guard.as_ref().map_or(Ok(()), |guard| guard.upgrade_directory_format(DataDirFormat::Fourth))?;
         let renamed = self.fs.persist(temp, path);
         let file = renamed.map_err(|error| SnapshotError::io("rename a temporary file to", path, error))?;
         self.sync().map(|()| file)
@@ -245,9 +249,10 @@ impl<F: Fs> TableDir<F> {
         })
     }
 
-    fn table_of(&self, file: F::File, name: TableName) -> Result<Table, SnapshotError> {
+    fn open_table_checking_identity(&self, file: F::File, name: TableName) -> Result<Table, SnapshotError> {
         let path = self.path_of(name);
-        match Table::open_counted(file, &path, &self.cache, Some(self.disk_use()))? {
+        match Table::open_tracking_disk_usage(file, &path, &self.cache, Some(self.new_disk_usage_tracker()))?
+        {
             table if table.name() != name => {
                 Err(SnapshotError::damaged(&path, 0, "it is another table, renamed"))
             }
@@ -262,7 +267,7 @@ impl<F: Fs> TableDir<F> {
         self.path.join(name.to_string())
     }
 
-    pub(super) fn disk_use(&self) -> TableDiskUsage {
+    pub(super) fn new_disk_usage_tracker(&self) -> TableDiskUsage {
         TableDiskUsage { total: self.used.clone(), bytes: 0 }
     }
 }

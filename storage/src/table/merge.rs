@@ -32,16 +32,16 @@ impl MergedTableView {
             _ if oldest.after > 0 => 0,
             TombstonePolicy::KeepRecent => oldest.through,
             TombstonePolicy::DropAll => through,
-            TombstonePolicy::KeepAll => tables.first()?.horizon(),
+            TombstonePolicy::KeepAll => tables.first()?.tombstone_horizon(),
         };
         Some(Self { tables: tables.into(), name: TableName { after: oldest.after, through }, horizon })
     }
 
     /// What a map that is at `index` lacks of the map of these tables. That is the whole map if tombstones since then are gone.
     /// `None`: it lacks nothing.
-    pub fn since(tables: &[Table], index: u64) -> Option<Self> {
+    pub fn changes_since(tables: &[Table], index: u64) -> Option<Self> {
         let through = Some(tables.last()?.name().through).filter(|through| index < *through)?;
-        let after = if index < tables.first()?.horizon() { 0 } else { index };
+        let after = if index < tables.first()?.tombstone_horizon() { 0 } else { index };
         let tables = tables.iter().filter(|table| table.name().through > after).cloned().collect();
         Some(Self {
             tables,
@@ -55,8 +55,8 @@ impl MergedTableView {
         self.name
     }
 
-    /// See [`Table::horizon`].
-    pub fn horizon(&self) -> u64 {
+    /// See [`Table::tombstone_horizon`].
+    pub fn tombstone_horizon(&self) -> u64 {
         self.horizon
     }
 

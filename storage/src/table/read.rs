@@ -67,10 +67,10 @@ impl Table {
     /// # Errors
     /// Those bytes are damaged, of a later format, or cannot be read.
     pub fn open(file: impl File, path: &Path, cache: &BlockCache) -> Result<Self, SnapshotError> {
-        Self::open_counted(file, path, cache, None)
+        Self::open_tracking_disk_usage(file, path, cache, None)
     }
 
-    pub(super) fn open_counted(
+    pub(super) fn open_tracking_disk_usage(
         file: impl File,
         path: &Path,
         cache: &BlockCache,
@@ -108,7 +108,7 @@ impl Table {
     }
 
     /// It has every tombstone above this index. Only a table that begins at index 0 may lack any.
-    pub fn horizon(&self) -> u64 {
+    pub fn tombstone_horizon(&self) -> u64 {
         self.0.footer.horizon
     }
 
@@ -134,13 +134,13 @@ impl Table {
 
     /// One part's share of the [`record_bytes`](Self::record_bytes).
     pub fn bytes_of(&self, part: TablePart) -> u64 {
-        self.part(part).map_or(0, |part| part.bytes + part.records * RECORD_OVERHEAD_BYTES)
+        self.part_footer(part).map_or(0, |part| part.bytes + part.records * RECORD_OVERHEAD_BYTES)
     }
 
     /// The first and the last key of a part; `None` if it has no records.
     #[inline]
     pub fn key_range(&self, part: TablePart) -> Option<(&Bytes, &Bytes)> {
-        self.part(part).map(|part| (&part.first_key, &part.last_key))
+        self.part_footer(part).map(|part| (&part.first_key, &part.last_key))
     }
 
     /// Whether both are clones of one table.
@@ -164,7 +164,7 @@ impl Table {
         access: BlockAccess,
     ) -> Result<Option<FoundRecord>, TableError> {
         let in_range = |part: &&PartFooter| *part.first_key <= *key && *key <= *part.last_key;
-        let Some(footer) = self.part(part).filter(in_range) else { return Ok(None) };
+        let Some(footer) = self.part_footer(part).filter(in_range) else { return Ok(None) };
         let child = |index: &TableBlock| {
             self.require_well_formed(index, index.child_for(key).and_then(|at| index.child(at)))
         };
@@ -200,7 +200,7 @@ impl Table {
     pub fn value(&self, found: &FoundRecord, access: BlockAccess) -> Result<Bytes, TableError> {
         match &found.value {
             BlockValue::Inline(range) => Ok(Bytes::copy_from_slice(&found.block[range.clone()])),
-            BlockValue::OutOfLine(handle) => self.load(BlockKind::Data, *handle, access),
+            BlockValue::OutOfLine(handle) => self.read_through_cache(BlockKind::Data, *handle, access),
         }
     }
 
@@ -211,7 +211,7 @@ impl Table {
 
     /// A noted range that holds `key`, and whose removals were all before `index`.
     pub fn removed_range_containing(&self, key: &[u8], index: u64) -> Option<RemovedKeyRange> {
-        self.0.removed.lock().unwrap_or_else(PoisonError::into_inner).around(key, index)
+        self.0.removed.lock().unwrap_or_else(PoisonError::into_inner).newest_containing_key(key, index)
     }
 
     /// Reads every byte that is not in the cache, and checks the order, the versions and the number of the records.
@@ -245,7 +245,7 @@ impl Table {
             }
             let is_described =
                 |it: &PartFooter| (it.records, it.bytes, &*it.last_key) == (records, bytes, &last);
-            if !self.part(part).is_none_or(is_described) {
+            if !self.part_footer(part).is_none_or(is_described) {
                 return Err(damaged("the footer describes other records").into());
             }
         }
@@ -253,7 +253,7 @@ impl Table {
     }
 
     #[inline]
-    pub(super) fn part(&self, part: TablePart) -> Option<&PartFooter> {
+    pub(super) fn part_footer(&self, part: TablePart) -> Option<&PartFooter> {
         self.0.footer.parts[part as usize].as_ref()
     }
 
@@ -267,7 +267,7 @@ impl Table {
         handle: BlockHandle,
         access: BlockAccess,
     ) -> Result<TableBlock, TableError> {
-        self.block_of(self.load(kind, handle, access)?, handle)
+        self.block_of(self.read_through_cache(kind, handle, access)?, handle)
     }
 
     pub(super) fn block_of(&self, bytes: Bytes, handle: BlockHandle) -> Result<TableBlock, TableError> {
@@ -275,7 +275,7 @@ impl Table {
     }
 
     /// The bytes of a handle, through the cache.
-    pub(super) fn load(
+    pub(super) fn read_through_cache(
         &self,
         kind: BlockKind,
         handle: BlockHandle,
@@ -293,7 +293,7 @@ impl Table {
     }
 
     /// The bytes of a handle, from the file.
-    pub(super) fn read(&self, handle: BlockHandle) -> Result<Bytes, TableError> {
+    pub(super) fn read_bypassing_cache(&self, handle: BlockHandle) -> Result<Bytes, TableError> {
         self.0.read(handle)
     }
 
@@ -302,8 +302,8 @@ impl Table {
         crate::fs::read_exact_at(&*self.0.file, buffer, offset).is_ok()
     }
 
-    pub(super) fn uncache(&self, range: std::ops::Range<u64>) {
-        self.0.file.uncache(range);
+    pub(super) fn evict_from_page_cache(&self, range: std::ops::Range<u64>) {
+        self.0.file.evict_from_page_cache(range);
     }
 
     /// Reads again what the open has read outside of blocks.

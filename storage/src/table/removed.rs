@@ -11,7 +11,7 @@ use bytes::Bytes;
 /// The most notes for one table.
 const REMOVED_RANGES_MAX: usize = 128;
 /// The most notes of one growing range. The shorter ones serve readers of a state that is a few entries old.
-const REMOVAL_STAGES_MAX: usize = 4;
+const REMOVED_RANGE_VERSIONS_MAX: usize = 4;
 
 /// All pairs of a table from `first` to `last`, both included, were removed by entries up to `index`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,14 +34,14 @@ impl RemovedKeyRanges {
         self.0.retain(|other| {
             let is_stage = range.first <= other.first && other.last <= range.last;
             stages += usize::from(is_stage);
-            !is_stage || stages < REMOVAL_STAGES_MAX
+            !is_stage || stages < REMOVED_RANGE_VERSIONS_MAX
         });
         self.0.truncate(REMOVED_RANGES_MAX - 1);
         self.0.push_front(range);
     }
 
     /// The newest note that holds `key`, of removals before `index`.
-    pub(super) fn around(&self, key: &[u8], index: u64) -> Option<RemovedKeyRange> {
+    pub(super) fn newest_containing_key(&self, key: &[u8], index: u64) -> Option<RemovedKeyRange> {
         self.0
             .iter()
             .find(|range| range.index < index && *range.first <= *key && *key <= *range.last)

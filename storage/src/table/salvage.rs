@@ -34,11 +34,11 @@ pub struct TableSalvageCursor {
     /// The number of index levels.
     levels: usize,
     /// The blocks from the root down.
-    path: Vec<OpenBlock>,
+    path: Vec<SalvageBlockPosition>,
 }
 
 #[derive(Debug)]
-struct OpenBlock {
+struct SalvageBlockPosition {
     block: TableBlock,
     /// The entry that comes next.
     next: usize,
@@ -55,13 +55,13 @@ pub fn next_possible_key(key: &[u8]) -> Bytes {
 impl Table {
     /// See [`TableSalvageCursor`].
     pub fn salvage_cursor(&self, part: TablePart) -> TableSalvageCursor {
-        let root = self.key_range(part).map(|(first, last)| OpenBlock {
+        let root = self.key_range(part).map(|(first, last)| SalvageBlockPosition {
             block: self.root(part).clone(),
             next: 0,
             from: first.clone(),
             below: next_possible_key(last),
         });
-        let levels = self.part(part).map_or(0, |part| part.levels);
+        let levels = self.part_footer(part).map_or(0, |part| part.levels);
         TableSalvageCursor { table: self.clone(), levels, path: root.into_iter().collect() }
     }
 }
@@ -83,7 +83,7 @@ impl TableSalvageCursor {
                 let (version, value) = table.require_well_formed(block, block.record(payload))?;
                 let value = match value {
                     BlockValue::Inline(range) => Some(block.bytes.slice(range)),
-                    BlockValue::OutOfLine(handle) => none_if_damaged(table.read(handle))?,
+                    BlockValue::OutOfLine(handle) => none_if_damaged(table.read_bypassing_cache(handle))?,
                 };
                 return Ok(Some(match value {
                     Some(value) => SalvagedTableItem::Record { key, value, version },
@@ -94,8 +94,10 @@ impl TableSalvageCursor {
             let below =
                 if at + 1 < block.count { block.bytes.slice(entry(at + 1)?.0) } else { open.below.clone() };
             let child = table.require_well_formed(block, block.child(at))?;
-            match none_if_damaged(table.read(child).and_then(|bytes| table.block_of(bytes, child)))? {
-                Some(block) => self.path.push(OpenBlock { block, next: 0, from, below }),
+            match none_if_damaged(
+                table.read_bypassing_cache(child).and_then(|bytes| table.block_of(bytes, child)),
+            )? {
+                Some(block) => self.path.push(SalvageBlockPosition { block, next: 0, from, below }),
                 None => return Ok(Some(SalvagedTableItem::Lost { from, below })),
             }
         }

@@ -26,7 +26,7 @@ impl Table {
     /// The first damage, or a failed read.
     pub fn scrub(&self, range: Range<u64>) -> Result<(), TableError> {
         let range = range.start.min(self.file_bytes())..range.end.min(self.file_bytes());
-        self.uncache(range.clone());
+        self.evict_from_page_cache(range.clone());
         let mut window = vec![0; range.end.saturating_sub(range.start) as usize];
         if !self.read_unchecked(&mut window, range.start) {
             window.clear();
@@ -34,7 +34,7 @@ impl Table {
         self.check_header_and_footer()?;
         let step = TableRangeScrubber { table: self, range, window: window.into() };
         let mut parts =
-            [TablePart::Pairs, TablePart::Tombstones].into_iter().filter_map(|part| self.part(part));
+            [TablePart::Pairs, TablePart::Tombstones].into_iter().filter_map(|part| self.part_footer(part));
         parts.try_for_each(|part| step.descend(part.root, part.levels, 0))
     }
 }
@@ -71,6 +71,6 @@ impl TableRangeScrubber<'_> {
             let bytes = self.window.get(start..)?.get(..handle.length as usize)?;
             (crc32fast::hash(bytes) == handle.crc).then(|| self.window.slice_ref(bytes))
         };
-        in_window().map_or_else(|| self.table.read(handle), Ok)
+        in_window().map_or_else(|| self.table.read_bypassing_cache(handle), Ok)
     }
 }

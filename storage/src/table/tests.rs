@@ -109,7 +109,7 @@ fn a_merge_keeps_the_newest_record_and_drops_tombstones_only_up_to_the_horizon()
                 records[from..].iter().flatten().map(|(key, it)| (key.clone(), it.clone())).collect();
             expected.retain(|_, (value, version)| value.is_some() || *version > horizon);
             let merged = dir.merge(&tables[from..], 300, tombstones, || false).unwrap().unwrap();
-            assert_eq!((merged.horizon(), read_all(&merged)), (horizon, expected), "seed {seed}");
+            assert_eq!((merged.tombstone_horizon(), read_all(&merged)), (horizon, expected), "seed {seed}");
         }
     }
 }

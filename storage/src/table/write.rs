@@ -64,7 +64,7 @@ impl<F: Fs> TableWriter<F> {
             .fs
             .temp(&dir.path)
             .map_err(|error| SnapshotError::io(CREATE_TEMP_OPERATION_TEXT, &path, error))?;
-        let (block_bytes, disk_use) = (dir.block_bytes, dir.disk_use());
+        let (block_bytes, disk_use) = (dir.block_bytes, dir.new_disk_usage_tracker());
         let output = TableTempFile {
             temp,
             path,
@@ -113,7 +113,7 @@ impl<F: Fs> TableWriter<F> {
         self.output.sync()?;
         let TableTempFile { temp, path, disk_use, .. } = self.output;
         let file = self.dir.persist(temp, &path)?;
-        Table::open_counted(file, &path, &self.dir.cache, Some(disk_use))
+        Table::open_tracking_disk_usage(file, &path, &self.dir.cache, Some(disk_use))
     }
 
     fn check_usable(&self) -> Result<(), SnapshotError> {
@@ -133,7 +133,7 @@ impl TablePartBuilder {
         }
         let is_apart = value.len() > output.block_bytes / 2;
         let length = BlockBuilder::ENTRY_OVERHEAD + key.len() + if is_apart { 0 } else { value.len() };
-        let (data, room) = (&self.levels[0], output.room());
+        let (data, room) = (&self.levels[0], output.aligned_block_length());
         if data.count() > 0 && data.length() + length > room {
             let shared = key.iter().zip(&self.last_key).take_while(|(one, other)| one == other).count();
             if data.length() >= BLOCK_TO_KEY_SIZE_RATIO * shared {
@@ -209,7 +209,7 @@ impl<F: Fs> TableTempFile<F> {
     }
 
     /// The length at which a block that begins now ends at a multiple of the block size, without being very short.
-    fn room(&self) -> usize {
+    fn aligned_block_length(&self) -> usize {
         let room = self.block_bytes - (self.offset() % self.block_bytes as u64) as usize;
         if room < self.block_bytes / 4 { room + self.block_bytes } else { room }
     }

@@ -15,7 +15,7 @@ fn intact_log() -> (ModelFs, Vec<Entry>) {
     log.hard_state(2, None);
     log.entries(65, 2, 60);
     log.sync_all();
-    log.wal.idle().unwrap();
+    log.wal.sync_last_witness().unwrap();
     drop(log);
     let log = open_model(&fs).unwrap();
     let all = log.all();
@@ -26,7 +26,8 @@ fn intact_log() -> (ModelFs, Vec<Entry>) {
 }
 
 fn damage_on_open(fs: &ModelFs) -> Damage {
-    let offline = crate::verify(fs.kill(), Path::new(DIR), |_| {}).map(|summary| summary.last);
+    let offline =
+        crate::verify(fs.fork_after_process_kill(), Path::new(DIR), |_| {}).map(|summary| summary.last);
     match open_model(fs).map(|log| log.recovered.last) {
         Err(OpenError::Damaged(damage)) => {
             let text = OpenError::Damaged(damage.clone()).to_string();
@@ -50,7 +51,7 @@ fn a_flipped_bit_in_the_log_is_reported_at_its_frame_or_is_harmless() {
         let len = fs.peek(&path).unwrap().len();
         // One bit of every byte. `tests/crash` flips all bits.
         for byte in (0..len).step_by(7) {
-            let fs = fs.kill();
+            let fs = fs.fork_after_process_kill();
             assert!(fs.flip(&path, byte, (byte % 8) as u8));
             match open_model(&fs) {
                 Ok(log) => {
@@ -111,7 +112,7 @@ fn a_segment_truncated_to_any_length_is_reported_as_damage() {
     let (fs, _) = intact_log();
     for id in segments(&fs) {
         for len in (0..8192).step_by(37).chain([4095, 4096, 4097, 8184, 8191]) {
-            let fs = fs.kill();
+            let fs = fs.fork_after_process_kill();
             fs.damage(&segment(id), |bytes| {
                 bytes.truncate(len);
                 true
@@ -139,7 +140,7 @@ fn a_missing_segment_is_reported_as_damage_unless_it_was_a_spare() {
     let all = segments(&fs);
     let begun = frames(&fs).last().unwrap().0;
     for id in all {
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         fs.delete(&segment(id));
         if id > begun {
             // Only a spare.
@@ -171,13 +172,13 @@ fn damage_before_the_snapshot_record_is_reported_in_its_segment_and_not_as_missi
     log.sync_all();
     log.entries(2, 1, 60);
     log.sync_all();
-    log.wal.idle().unwrap();
+    log.wal.sync_last_witness().unwrap();
     drop(log);
     let all = frames(&fs);
     let mark = all.iter().position(|frame| frame.2 == "SNAPSHOT").unwrap();
     assert!(mark > 2 && all.len() > mark + 2 && all.iter().all(|frame| frame.0 == 3), "{all:?}");
     for (id, offset, kind, _) in &all[..all.len() - 1] {
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         fs.flip(&segment(*id), *offset as usize + 9, 1);
         let damage = damage_on_open(&fs);
         assert_eq!((damage.path.clone(), damage.offset), (segment(*id), *offset), "{kind}: {damage}");
@@ -197,16 +198,16 @@ fn a_directory_that_lost_all_segments_is_reported_as_damaged() {
 fn swapped_and_duplicated_segments_are_reported_as_damage() {
     let (fs, _) = intact_log();
     let (first, second) = (fs.peek(&segment(1)).unwrap(), fs.peek(&segment(2)).unwrap());
-    let swapped = fs.kill();
+    let swapped = fs.fork_after_process_kill();
     swapped.put(&segment(1), second.clone());
     swapped.put(&segment(2), first.clone());
     assert_eq!(damage_on_open(&swapped).path, segment(1));
-    let duplicated = fs.kill();
+    let duplicated = fs.fork_after_process_kill();
     duplicated.put(&segment(2), first.clone());
     let damage = damage_on_open(&duplicated);
     assert_eq!(damage.path, segment(2));
     assert!(damage.what.contains("seg-0000000000000001.wal"), "{damage}");
-    let beyond = fs.kill();
+    let beyond = fs.fork_after_process_kill();
     beyond.put(&segment(99), first);
     assert_eq!(damage_on_open(&beyond).path, segment(99));
 }
@@ -234,7 +235,7 @@ fn a_frame_copied_from_another_offset_or_segment_is_reported_as_damage() {
     // Copies an entry's frame over the next frame of its file, and then a frame from another file.
     let at: Vec<u64> = frames(&fs).iter().filter(|f| f.0 == 1 && f.2 == "ENTRY").map(|f| f.1).collect();
     let (from, to) = (at[3] as usize, at[4] as usize);
-    let copied = fs.kill();
+    let copied = fs.fork_after_process_kill();
     copied.damage(&segment(1), |bytes| {
         bytes.copy_within(from..from + 104, to);
         true
@@ -254,7 +255,7 @@ fn zeroed_frames_that_were_provably_synced_are_reported_as_damage() {
     let (fs, _) = intact_log();
     let all = frames(&fs);
     for (id, offset, kind, _) in &all[..all.len() - 1] {
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         fs.damage(&segment(*id), |bytes| {
             bytes[*offset as usize..*offset as usize + 40].fill(0);
             true
@@ -276,12 +277,12 @@ fn an_unreadable_sector_is_damage_and_not_the_end_of_the_log() {
 fn a_log_with_a_missing_or_damaged_node_file_is_refused() {
     let (fs, _) = intact_log();
     let node = Path::new(DIR).join("NODE");
-    let without = fs.kill();
+    let without = fs.fork_after_process_kill();
     without.delete(&node);
     let error = open_model(&without).err().unwrap();
     assert!(matches!(&error, OpenError::Damaged(damage) if damage.path == node), "{error}");
     for byte in 0..64 {
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         fs.flip(&node, byte, 3);
         assert_eq!(damage_on_open(&fs).path, node);
     }
@@ -296,12 +297,12 @@ fn a_log_with_a_missing_or_damaged_node_file_is_refused() {
 fn a_missing_or_damaged_snapshot_is_reported_with_its_path() {
     let (fs, _) = intact_log();
     let path = Path::new(DIR).join(snapshot::file_name(Position::new(20, 1)));
-    let missing = fs.kill();
+    let missing = fs.fork_after_process_kill();
     missing.delete(&path);
     let damage = damage_on_open(&missing);
     assert_eq!((damage.path, damage.entry), (path.clone(), Some(Position::new(20, 1))));
     for byte in 0..fs.peek(&path).unwrap().len() {
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         fs.flip(&path, byte, 5);
         assert_eq!(damage_on_open(&fs).path, path, "byte {byte}");
     }
@@ -336,7 +337,7 @@ fn damage_in_an_unreferenced_snapshot_does_not_fail_verification() {
     let reported = || {
         let mut reported = Vec::new();
         crate::verify(fs.clone(), Path::new(DIR), |finding| reported.push(finding)).unwrap();
-        reported.contains(&crate::Finding::Snapshot { path: path.clone(), in_force: false })
+        reported.contains(&crate::VerifiedLogFile::Snapshot { path: path.clone(), in_force: false })
     };
     assert!(reported());
     fs.flip(&path, 100, 0);
@@ -372,7 +373,7 @@ fn each_missing_file_is_reported_as_damage_unless_it_is_dispensable() {
     let (fs, expected) = intact_log();
     let used: Vec<_> = frames(&fs).iter().map(|frame| segment(frame.0)).collect();
     for path in fs.files() {
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         fs.delete(&path);
         let name = path.file_name().and_then(|name| name.to_str()).unwrap();
         if ["LOCK", "BOOT"].contains(&name) || name.starts_with("seg-") && !used.contains(&path) {
@@ -390,7 +391,7 @@ fn each_missing_file_is_reported_as_damage_unless_it_is_dispensable() {
 fn each_emptied_file_is_reported_as_damage_unless_it_is_dispensable() {
     let (fs, expected) = intact_log();
     for path in fs.files() {
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         fs.damage(&path, |bytes| {
             bytes.clear();
             true
@@ -451,11 +452,14 @@ fn salvage_offers_the_snapshot_of_a_log_without_segments() {
 fn salvage_drops_the_entries_that_an_installed_snapshot_replaced() {
     let fs = ModelFs::new(1);
     let mut log = one_segment(&fs, 9);
-    assert_eq!(crate::salvage(fs.kill(), Path::new(DIR), KEEP).unwrap().kept(), [entry(7, 1, 60)]);
+    assert_eq!(
+        crate::salvage(fs.fork_after_process_kill(), Path::new(DIR), KEEP).unwrap().kept(),
+        [entry(7, 1, 60)]
+    );
     log.snapshot(5, 3, true);
     // No chore runs, so the old entries are still on the disk.
     assert_eq!(log.sync().unwrap().through, Some(log.number));
-    let mut found = crate::salvage(fs.kill(), Path::new(DIR), KEEP).unwrap();
+    let mut found = crate::salvage(fs.fork_after_process_kill(), Path::new(DIR), KEEP).unwrap();
     assert!(found.damage().is_none() && found.kept().is_empty());
     assert_eq!((found.indexes(), found.last(Index(u64::MAX))), (vec![Index(5)], Position::new(5, 3)));
     assert_eq!(found.entry(Index(5)), None);
@@ -469,7 +473,7 @@ fn a_quarantine_takes_the_files_that_a_node_keeps_beside_its_log() {
     for name in names.into_iter().chain(["notes"]) {
         fs.put(&dir.join(name), name.into());
     }
-    crate::set_aside(&fs, dir).unwrap();
+    crate::quarantine_log(&fs, dir).unwrap();
     assert_eq!(fs.list(dir).unwrap(), ["LOCK", "notes"]);
     for name in names {
         assert_eq!(fs.peek(&dir.join(crate::DAMAGED).join(name)).unwrap(), name.as_bytes());

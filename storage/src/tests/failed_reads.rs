@@ -115,7 +115,7 @@ fn used_directory() -> ModelFs {
     log.sync_all();
     log.snapshot(5, 1, false);
     log.sync_all();
-    fs.kill()
+    fs.fork_after_process_kill()
 }
 
 /// Runs `read` with a failure at each of its calls in turn. `EIO` is the disk's own verdict only if it is repeated.
@@ -123,7 +123,7 @@ fn with_each_call_failing(fs: &ModelFs, read: impl Fn(Failing<ModelFs>)) {
     for (errno, times) in [(Errno::NOMEM, 1), (Errno::NOMEM, 1 << 32), (Errno::ACCESS, 1), (Errno::IO, 1)] {
         for first in 0.. {
             let plan = Arc::new(Mutex::new(FailurePlan { errno, failing: first..first + times, calls: 0 }));
-            read(Failing { inner: fs.kill(), plan: plan.clone() });
+            read(Failing { inner: fs.fork_after_process_kill(), plan: plan.clone() });
             if plan.lock().unwrap().calls <= first {
                 break;
             }
@@ -156,6 +156,6 @@ fn a_transient_read_error_does_not_silently_shorten_a_salvaged_log() {
     with_each_call_failing(&fs, |fs| {
         let Ok(mut log) = crate::salvage(fs, Path::new(DIR), KEEP) else { return };
         let read = (1..=100).filter_map(|index| log.entry(Index(index))).count();
-        assert!(read == 100 || log.take_failure().is_some(), "{read} entries");
+        assert!(read == 100 || log.take_non_corruption_error().is_some(), "{read} entries");
     });
 }

@@ -98,7 +98,8 @@ fn assert_refused(segments: &[ForgedSegment], text: &str) {
         segments.iter().map(|forged| fs.peek(&segment(forged.header.id.0))).collect::<Vec<_>>()
     };
     let before = bytes(&fs);
-    let offline = crate::verify(fs.kill(), Path::new(DIR), |_| {}).map(|summary| summary.last);
+    let offline =
+        crate::verify(fs.fork_after_process_kill(), Path::new(DIR), |_| {}).map(|summary| summary.last);
     match (open_model(&fs).map(|log| log.recovered.last), offline) {
         (Err(OpenError::Damaged(online)), Err(offline)) => {
             assert!(online.what.contains(text), "{text}: {online}");
@@ -427,7 +428,10 @@ fn a_frame_payload_with_missing_extra_or_reserved_bytes_is_refused() {
 /// Checks that the log is neither opened, verified nor salvaged, and is not called damaged.
 fn assert_later_format(fs: &ModelFs) {
     let dir = Path::new(DIR);
-    let (verified, salvaged) = (crate::verify(fs.kill(), dir, drop), crate::salvage(fs.kill(), dir, KEEP));
+    let (verified, salvaged) = (
+        crate::verify(fs.fork_after_process_kill(), dir, drop),
+        crate::salvage(fs.fork_after_process_kill(), dir, KEEP),
+    );
     for error in [open_model(fs).err(), verified.err(), salvaged.err()] {
         assert!(
             matches!(error, Some(OpenError::Unsupported { .. } | OpenError::Version { .. })),

@@ -173,7 +173,7 @@ fn segments(fs: &ModelFs) -> Vec<u64> {
 /// The segment, offset, kind and durable_lsn of each frame.
 fn frames(fs: &ModelFs) -> Vec<(u64, u64, &'static str, crate::Lsn)> {
     let mut frames = Vec::new();
-    crate::dump(fs.kill(), Path::new(DIR), |line| {
+    crate::dump(fs.fork_after_process_kill(), Path::new(DIR), |line| {
         if let crate::DumpLine::Frame { at, kind, durable, .. } = line {
             frames.push((at.segment(), at.offset(), kind, durable));
         }

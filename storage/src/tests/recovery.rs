@@ -15,7 +15,7 @@ fn a_thousand_restarts_do_not_grow_the_directory() {
     log.entries(100, 1, 60);
     log.sync_all();
     drop(log);
-    let (mut fs, expected) = (fs.kill(), entries(1..=100, 1, 60));
+    let (mut fs, expected) = (fs.fork_after_process_kill(), entries(1..=100, 1, 60));
     let mut settled = None;
     for restart in 0..1000 {
         let mut log = open_model(&fs).unwrap();
@@ -27,8 +27,8 @@ fn a_thousand_restarts_do_not_grow_the_directory() {
         }
         drop(log);
         fs = match restart % 2 {
-            0 => fs.kill(),
-            _ => fs.cut(crate::model::PowerCutEffect::Some(restart)),
+            0 => fs.fork_after_process_kill(),
+            _ => fs.fork_after_power_cut(crate::model::PowerCutEffect::Some(restart)),
         };
         let now = (fs.used(), frames(&fs).len());
         assert!(restart < 4 || settled == Some(now), "restart {restart}: {now:?} after {settled:?}");
@@ -46,7 +46,7 @@ fn a_thousand_restarts_with_a_vote_each_stay_within_a_few_segments() {
         log.sync_all();
         log.chores();
         drop(log);
-        fs = fs.cut(crate::model::PowerCutEffect::Some(term));
+        fs = fs.fork_after_power_cut(crate::model::PowerCutEffect::Some(term));
         assert!(fs.used() <= 5 * 8192, "{} bytes after {term} restarts", fs.used());
     }
 }
@@ -61,7 +61,7 @@ fn a_log_on_real_files_keeps_its_entries_across_restarts() {
     log.sync_all();
     log.snapshot(60, 1, false);
     log.sync_all();
-    log.wal.idle().unwrap();
+    log.wal.sync_last_witness().unwrap();
     log.chores();
     assert_eq!(log.sealed_entry(61), entry(61, 1, 60));
     drop(log);
@@ -111,7 +111,7 @@ fn an_unsynced_copy_of_a_directory_survives_a_power_cut_once_it_was_opened() {
     log.sync_all();
     log.snapshot(100, 1, false);
     log.sync_all();
-    let whole = log.wal.idle().map(|()| fs.kill()).unwrap();
+    let whole = log.wal.sync_last_witness().map(|()| fs.fork_after_process_kill()).unwrap();
 
     let copy = ModelFs::new(2);
     copy.create_dir_all(Path::new(DIR)).unwrap();
@@ -123,7 +123,7 @@ fn an_unsynced_copy_of_a_directory_survives_a_power_cut_once_it_was_opened() {
     let mut log = open_model(&copy).unwrap();
     log.entries(1, 1, 60);
     log.sync_all();
-    for after in copy.cuts(50, 7) {
+    for after in copy.power_cut_outcomes(50, 7) {
         let log = open_model(&after).unwrap();
         assert_eq!(log.all(), entries(101..=206, 1, 60));
     }
@@ -145,7 +145,7 @@ fn a_running_log_does_not_change_another_directory_moved_to_its_path() {
     drop(open_model(&theirs).unwrap());
     fs.files().iter().for_each(|path| fs.delete(path));
     theirs.files().iter().for_each(|path| fs.put(path, theirs.peek(path).unwrap()));
-    let before = fs.kill();
+    let before = fs.fork_after_process_kill();
     let error = log.wal.next_chore().unwrap().run().err().unwrap();
     assert!(error.source().unwrap().to_string().contains("put in its place"), "{error}");
     let membership = Membership { voters: [IDENTITY.node].into() };
@@ -203,7 +203,7 @@ fn with_unacknowledged_batch() -> (ModelFs, usize, Vec<u8>) {
     // Its own SYNCED was never written.
     let mut bytes = fs.peek(&segment(1)).unwrap();
     bytes[synced..].fill(0);
-    (fs.kill(), begin, bytes[..synced].to_vec())
+    (fs.fork_after_process_kill(), begin, bytes[..synced].to_vec())
 }
 
 #[test]
@@ -268,7 +268,7 @@ fn entries_dropped_from_a_torn_tail_never_reappear() {
     log.entries(1, 2, 33);
     log.sync_all();
     drop(log);
-    for after in fs.cuts(32, 3) {
+    for after in fs.power_cut_outcomes(32, 3) {
         assert_eq!(open_model(&after).unwrap().recovered.last, Position::new(5, 2));
     }
 }
@@ -279,7 +279,7 @@ fn an_interrupted_creation_of_a_directory_starts_over() {
     fs.record_states();
     drop(open_model(&fs).unwrap());
     for (call, disk_state) in fs.take_recorded_states() {
-        for after in disk_state.cuts(32, call).chain([disk_state.kill()]) {
+        for after in disk_state.power_cut_outcomes(32, call).chain([disk_state.fork_after_process_kill()]) {
             let log = open_model(&after).unwrap_or_else(|error| panic!("after call {call}: {error}"));
             assert_eq!(log.recovered.last, Position::ZERO);
             drop(log);
@@ -321,7 +321,7 @@ fn segments_left_over_from_a_purge_are_not_taken_for_a_gap() {
     while segments(&fs)[0] <= 4 {
         log.hard_state(1, None);
         log.sync_all();
-        log.wal.idle().unwrap();
+        log.wal.sync_last_witness().unwrap();
         log.chores();
     }
     drop(log);
@@ -347,11 +347,16 @@ fn a_segment_that_recovery_cannot_unlink_is_deleted_by_the_first_purge() {
     let old = fs.peek(&segment(1)).unwrap();
     log.snapshot(200, 1, false);
     log.sync_all();
-    log.wal.idle().unwrap();
+    log.wal.sync_last_witness().unwrap();
     log.chores();
     drop(log);
     fs.put(&segment(1), old);
-    fs.fail(Fault { on: Some(FsOperation::Remove), after: 0, effect: FaultEffect::Enospc, lasting: false });
+    fs.schedule_fault(Fault {
+        on: Some(FsOperation::Remove),
+        after: 0,
+        effect: FaultEffect::Enospc,
+        lasting: false,
+    });
     let mut log = open_model(&fs).unwrap();
     assert!(segments(&fs).contains(&1));
     log.chores();
@@ -364,7 +369,12 @@ fn a_temporary_file_whose_unlink_finds_no_space_does_not_fail_the_open() {
     drop(open_model(&fs).unwrap());
     let unfinished = Path::new(DIR).join(crate::temp_names::temp_file_name(99));
     fs.put(&unfinished, b"something".to_vec());
-    fs.fail(Fault { on: Some(FsOperation::Remove), after: 0, effect: FaultEffect::Enospc, lasting: false });
+    fs.schedule_fault(Fault {
+        on: Some(FsOperation::Remove),
+        after: 0,
+        effect: FaultEffect::Enospc,
+        lasting: false,
+    });
     drop(open_model(&fs).unwrap());
     assert!(fs.peek(&unfinished).is_some());
     drop(open_model(&fs).unwrap());
@@ -447,7 +457,7 @@ fn the_directory_format_is_upgraded_before_the_first_configuration_entry_is_writ
     drop(log);
     let mut versions = [0; 2];
     for (call, disk_state) in fs.take_recorded_states() {
-        for after in disk_state.cuts(8, call).chain([disk_state.kill()]) {
+        for after in disk_state.power_cut_outcomes(8, call).chain([disk_state.fork_after_process_kill()]) {
             let before = version(&after);
             versions[usize::from(before) - 1] += 1;
             let holds_it = open_model(&after).unwrap().recovered.last.index.0 == 7;
@@ -456,7 +466,7 @@ fn the_directory_format_is_upgraded_before_the_first_configuration_entry_is_writ
     }
     assert!(versions[0] > 0 && versions[1] > 0, "{versions:?}");
     // A copied directory may have an older NODE, and a full disk may have had no room for the upgrade.
-    let full = open_model(&ModelFs::new(1)).map(|log| log.fs.kill()).unwrap();
+    let full = open_model(&ModelFs::new(1)).map(|log| log.fs.fork_after_process_kill()).unwrap();
     let mut log = open_model(&full).unwrap();
     log.hard_state(1, None);
     log.sync_all();
@@ -488,7 +498,7 @@ fn the_directory_format_is_upgraded_before_a_snapshot_with_a_configuration_is_pu
     writer.guarded(log.wal.guard()).publish().unwrap();
     assert_eq!(version(&fs), 2);
     for (call, disk_state) in fs.take_recorded_states() {
-        for after in disk_state.cuts(8, call).chain([disk_state.kill()]) {
+        for after in disk_state.power_cut_outcomes(8, call).chain([disk_state.fork_after_process_kill()]) {
             let named = after.files().iter().any(|path| path.extension().is_some_and(|word| word == "snap"));
             assert!(!named || version(&after) == 2, "after call {call}");
         }
@@ -507,7 +517,12 @@ fn an_io_error_at_the_unlink_of_a_leftover_fails_the_open_and_loses_nothing() {
         drop(log);
         let leftover = Path::new(DIR).join(name);
         fs.put(&leftover, b"something".to_vec());
-        fs.fail(Fault { on: Some(FsOperation::Remove), after: 0, effect: FaultEffect::Eio, lasting: false });
+        fs.schedule_fault(Fault {
+            on: Some(FsOperation::Remove),
+            after: 0,
+            effect: FaultEffect::Eio,
+            lasting: false,
+        });
         let error = open_model(&fs).err().unwrap();
         assert!(matches!(&error, OpenError::Io { op: "unlink", path, .. } if *path == leftover), "{error}");
         assert_eq!(open_model(&fs).unwrap().all(), entries(1..=3, 1, 20));

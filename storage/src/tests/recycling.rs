@@ -66,13 +66,13 @@ fn a_log_in_steady_state_recycles_segments_instead_of_creating_files() {
     let fs = ModelFs::new(1);
     let mut log = recycling(&fs, Path::new(DIR), 100);
     log.cycle();
-    let salts = fs.count(FsOperation::Entropy);
+    let salts = fs.call_count_of(FsOperation::Entropy);
     for cycle in 1..=5 {
         log.cycle();
         assert_eq!((log.recycled(), log.files("tmp-"), log.files("seg-")), (3 * cycle, 3, 2));
         assert_eq!(log.wal.disk_bytes() / SEGMENT, 5);
     }
-    assert_eq!(fs.count(FsOperation::Entropy), salts);
+    assert_eq!(fs.call_count_of(FsOperation::Entropy), salts);
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn a_segment_that_an_earlier_open_may_have_mapped_is_not_recycled() {
 fn a_segment_of_another_size_is_not_recycled() {
     let mut log = recycling(&ModelFs::new(1), Path::new(DIR), 8);
     log.cycle();
-    log.wal.allow(SEGMENT as u32);
+    log.wal.raise_payload_limit(SEGMENT as u32);
     log.rotate(3);
     assert_eq!((log.recycled(), log.files("tmp-")), (0, 0));
 }
@@ -190,10 +190,14 @@ fn old_frames_in_a_recycled_segment_are_never_reported_as_a_torn_tail() {
             log.sync_all();
         }
         ends.push(SEGMENT - record::SEGMENT_END_RESERVE_BYTES - log.wal.room());
-        for disk in [fs.kill(), fs.cut(PowerCutEffect::LoseAll)] {
-            assert_eq!(verify(disk.kill(), dir, |_| ()).unwrap().tail_bytes, 0, "step {step}");
+        for disk in [fs.fork_after_process_kill(), fs.fork_after_power_cut(PowerCutEffect::LoseAll)] {
+            assert_eq!(
+                verify(disk.fork_after_process_kill(), dir, |_| ()).unwrap().tail_bytes,
+                0,
+                "step {step}"
+            );
             let show = |line| assert!(!matches!(line, DumpLine::End { what: Some(_), .. }), "{line:?}");
-            dump(disk.kill(), dir, show).unwrap();
+            dump(disk.fork_after_process_kill(), dir, show).unwrap();
             let recovered = Log::open(&disk, dir, large_segment_options()).unwrap().recovered;
             assert_eq!((recovered.last, recovered.dropped_tail_bytes), (log.last, 0));
         }
@@ -214,7 +218,7 @@ fn a_torn_tail_in_a_recycled_segment_is_reported() {
     for (kept, dropped) in [(0..1, 1), (0..100, 100), (1040..3120, 3120)] {
         let (mut bytes, kept) = (before.clone(), end + kept.start..end + kept.end);
         bytes[kept.clone()].copy_from_slice(&after[kept]);
-        let disk = fs.kill();
+        let disk = fs.fork_after_process_kill();
         disk.put(&segment(6), bytes);
         let recovered = Log::open(&disk, Path::new(DIR), large_segment_options()).unwrap().recovered;
         assert_eq!((recovered.last, recovered.dropped_tail_bytes), (last, dropped));
@@ -227,8 +231,8 @@ fn salvage_ignores_the_old_frames_of_a_recycled_segment() {
     let mut log = in_recycled_segment(&fs);
     log.entries(2, 1, 100);
     log.sync_all();
-    let disk = fs.kill();
-    let sound = salvage(disk.kill(), Path::new(DIR), KEEP).unwrap().indexes();
+    let disk = fs.fork_after_process_kill();
+    let sound = salvage(disk.fork_after_process_kill(), Path::new(DIR), KEEP).unwrap().indexes();
     // In a damaged log every byte is scanned, also of the spare.
     assert!(disk.flip(&segment(6), 4096, 0));
     let found = salvage(disk, Path::new(DIR), KEEP).unwrap();
@@ -238,10 +242,10 @@ fn salvage_ignores_the_old_frames_of_a_recycled_segment() {
 
 #[test]
 fn the_fuzz_target_for_recovery_covers_a_recycled_log() {
-    assert!(crate::fuzz_targets::wal_open(&[4]) > 2 * 12288);
+    assert!(crate::fuzz_targets::fuzz_wal_recovery(&[4]) > 2 * 12288);
     for offset in (4096_u32..12288).step_by(200) {
         for segment in [4, 5] {
-            crate::fuzz_targets::wal_open(
+            crate::fuzz_targets::fuzz_wal_recovery(
                 &[[4, 0, segment, 1, 0].as_slice(), &offset.to_le_bytes()].concat(),
             );
         }

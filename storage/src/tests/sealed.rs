@@ -20,7 +20,7 @@ fn an_overwritten_entry_is_read_from_the_newest_sealed_segment() {
     assert_eq!(log.sealed_entry(51), entry(51, 2, 60));
     assert_eq!(log.sealed_entry(100), entry(100, 2, 60));
 
-    let log = open_model(&fs.kill()).unwrap();
+    let log = open_model(&fs.fork_after_process_kill()).unwrap();
     let expected: Vec<Entry> = entries(1..=50, 1, 60).into_iter().chain(entries(51..=150, 2, 60)).collect();
     assert_eq!(log.all(), expected);
     let terms: Vec<u64> = log.recovered.log.iter().map(|meta| meta.term.0).collect();
@@ -35,7 +35,7 @@ fn reading_an_absent_or_corrupted_entry_from_a_sealed_segment_is_an_error() {
     log.entries(100, 1, 60);
     log.sync_all();
     drop(log);
-    let fs = fs.kill();
+    let fs = fs.fork_after_process_kill();
     let log = open_model(&fs).unwrap();
     let first = &log.sealed[0];
     let absent = Index(first.last().0 + 1);

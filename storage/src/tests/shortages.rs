@@ -122,7 +122,7 @@ fn a_purged_segment_that_cannot_be_kept_is_unlinked() {
         log.wal.chore_done(done).unwrap();
         assert_eq!(segments(&fs.inner)[0], 3, "{refusal:?}");
         assert_eq!(log.wal.kept_bytes(), kept * options().segment_bytes, "{refusal:?}");
-        assert_eq!(open_model(&fs.inner.kill()).unwrap().all(), entries(101..=120, 1, 60));
+        assert_eq!(open_model(&fs.inner.fork_after_process_kill()).unwrap().all(), entries(101..=120, 1, 60));
     }
 }
 
@@ -135,7 +135,7 @@ fn a_format_upgrade_that_finds_no_free_descriptor_is_done_at_the_next_open() {
     log.entries(7, 1, 20);
     log.sync_all();
     assert_eq!(format_version(&fs.inner), 1);
-    let after = fs.inner.kill();
+    let after = fs.inner.fork_after_process_kill();
     assert_eq!(open_model(&after).unwrap().all(), entries(1..=7, 1, 20));
     assert_eq!(format_version(&after), 2);
 }

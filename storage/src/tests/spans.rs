@@ -64,15 +64,15 @@ fn spans_survive_rotation_truncation_and_power_cuts_whole() {
     let first = &log.sealed[0];
     let read: Vec<Entry> = first.entries(Index(2)..=Index(60)).map(Result::unwrap).collect();
     assert_eq!(read, written[1..3], "each entry once, also the one that goes beyond the range");
-    for (number, after) in fs.cuts(32, 7).enumerate() {
+    for (number, after) in fs.power_cut_outcomes(32, 7).enumerate() {
         assert_eq!(entries_of(&open_with_spans(&after)), written, "cut {number}");
     }
     drop(log);
     let mut spans = 0;
     let count = |line| spans += usize::from(matches!(line, crate::DumpLine::Frame { kind: "SPAN", .. }));
-    crate::dump(fs.kill(), Path::new(DIR), count).unwrap();
+    crate::dump(fs.fork_after_process_kill(), Path::new(DIR), count).unwrap();
     assert_eq!(spans, 39 + 13, "also those that were truncated");
-    let mut salvaged = crate::salvage(fs.kill(), Path::new(DIR), 0).unwrap();
+    let mut salvaged = crate::salvage(fs.fork_after_process_kill(), Path::new(DIR), 0).unwrap();
     let mut found: Vec<Entry> =
         salvaged.indexes().into_iter().map(|at| salvaged.entry(at).unwrap()).collect();
     assert_eq!(found.len() as u64, written[39].position.index.0);
@@ -95,7 +95,7 @@ fn the_first_span_upgrades_the_directory_format_even_after_a_full_disk() {
         log.sync_all();
         fs.set_quota(None);
         drop(log);
-        let fs = fs.kill();
+        let fs = fs.fork_after_process_kill();
         assert_eq!(open_with_spans(&fs).recovered.last, Position::new(3, 1));
         assert_eq!(format_version(&fs), 3);
     }

@@ -51,7 +51,7 @@ fn with_a_stale_spare(effect: FaultEffect) -> Log<ModelFs> {
     open_model(&fs).unwrap().chores();
     let log = open_model(&fs).unwrap();
     fs.set_quota(Some(fs.used()));
-    fs.fail(Fault { on: Some(FsOperation::Remove), after: 0, effect, lasting: false });
+    fs.schedule_fault(Fault { on: Some(FsOperation::Remove), after: 0, effect, lasting: false });
     log
 }
 
@@ -83,12 +83,12 @@ fn a_spare_segment_that_blocks_the_writer_is_filled_with_fewer_syncs() {
     for (count, waits, syncs) in [(1, false, 7), (60, true, 2)] {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
-        log.wal.allow(6 << 20);
+        log.wal.raise_payload_limit(6 << 20);
         log.hard_state(1, None);
         log.entries(count, 1, 60);
         assert_eq!(log.sync().unwrap().waiting_for_spare, waits);
-        let before = fs.count(FsOperation::SyncData);
+        let before = fs.call_count_of(FsOperation::SyncData);
         log.chores();
-        assert_eq!((segments(&fs), fs.count(FsOperation::SyncData) - before), (vec![1, 2], syncs));
+        assert_eq!((segments(&fs), fs.call_count_of(FsOperation::SyncData) - before), (vec![1, 2], syncs));
     }
 }

@@ -5,15 +5,15 @@ use std::thread;
 
 use super::*;
 use crate::os::OsFs;
-use crate::{Chore, ChoreDone};
+use crate::{WalMaintenanceJob, WalMaintenanceOutcome};
 
 fn is_send<T: Send>() {}
 
 #[test]
 fn the_log_and_its_maintenance_jobs_are_send() {
     is_send::<Wal<OsFs>>();
-    is_send::<Chore<OsFs>>();
-    is_send::<ChoreDone<OsFs>>();
+    is_send::<WalMaintenanceJob<OsFs>>();
+    is_send::<WalMaintenanceOutcome<OsFs>>();
     is_send::<Wal<ModelFs>>();
     is_send::<Arc<SealedSegment>>();
 }
@@ -22,7 +22,7 @@ fn the_log_and_its_maintenance_jobs_are_send() {
 fn writes_continue_while_another_thread_creates_and_unlinks_segments() {
     let temp = tempfile::tempdir().unwrap();
     let mut log = Log::open(&OsFs, temp.path(), options()).unwrap();
-    let (chores, inbox) = mpsc::channel::<Chore<OsFs>>();
+    let (chores, inbox) = mpsc::channel::<WalMaintenanceJob<OsFs>>();
     let (outbox, done) = mpsc::channel();
     thread::scope(|scope| {
         scope.spawn(move || inbox.iter().for_each(|chore| outbox.send(chore.run().unwrap()).unwrap()));

@@ -16,7 +16,7 @@ fn synced_entries_and_hard_state_are_recovered() {
     assert_eq!(log.sync().unwrap().through, Some(through));
     drop(log);
 
-    let log = open_model(&fs.kill()).unwrap();
+    let log = open_model(&fs.fork_after_process_kill()).unwrap();
     assert!(!log.recovered.fresh);
     assert_eq!(log.recovered.disk_id, disk_id);
     assert_eq!(log.recovered.hard_state, HardState { term: Term(3), vote: Some(NodeId(2)) });
@@ -37,7 +37,7 @@ fn acknowledged_entries_survive_every_power_cut() {
         log.sync_all();
     }
     assert!(log.wal.stats().rotations > 2);
-    for (number, after) in fs.cuts(64, 7).enumerate() {
+    for (number, after) in fs.power_cut_outcomes(64, 7).enumerate() {
         let log = open_model(&after).unwrap();
         assert_eq!(log.all(), entries(1..=200, 1, 50), "cut {number}");
     }
@@ -110,8 +110,11 @@ fn an_empty_batch_syncs_the_disk_and_uses_no_space() {
     log.push(Batch::default());
     assert_eq!(log.sync().unwrap().through, Some(term + 1));
     assert_eq!((log.wal.room(), log.wal.stats().syncs), (room, syncs + 1));
-    assert_eq!(open_model(&fs.cut(PowerCutEffect::LoseAll)).unwrap().recovered.hard_state.term, Term(term));
-    fs.fail(Fault {
+    assert_eq!(
+        open_model(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)).unwrap().recovered.hard_state.term,
+        Term(term)
+    );
+    fs.schedule_fault(Fault {
         on: Some(FsOperation::SyncData),
         after: 0,
         effect: FaultEffect::SyncKept,
@@ -140,7 +143,7 @@ fn without_a_spare_the_log_fills_its_segment_and_then_waits() {
     log.sync_all();
     let count = log.last.index.0;
     drop(log);
-    assert_eq!(open_model(&fs.kill()).unwrap().all(), entries(1..=count, 1, 60));
+    assert_eq!(open_model(&fs.fork_after_process_kill()).unwrap().all(), entries(1..=count, 1, 60));
 }
 
 /// The host would wait for a chore that never comes.
@@ -150,12 +153,17 @@ fn a_write_retried_after_enospc_uses_a_spare_created_meanwhile() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(60, 1, 60);
-    fs.fail(Fault { on: Some(FsOperation::WriteAt), after: 0, effect: FaultEffect::Enospc, lasting: false });
+    fs.schedule_fault(Fault {
+        on: Some(FsOperation::WriteAt),
+        after: 0,
+        effect: FaultEffect::Enospc,
+        lasting: false,
+    });
     assert!(log.sync().unwrap().waiting_for_spare && log.wal.no_space());
     log.chores();
     assert!(!log.sync().unwrap().waiting_for_spare && log.wal.queued());
     log.sync_all();
-    assert_eq!(open_model(&fs.kill()).unwrap().all(), entries(1..=60, 1, 60));
+    assert_eq!(open_model(&fs.fork_after_process_kill()).unwrap().all(), entries(1..=60, 1, 60));
 }
 
 #[test]
@@ -169,7 +177,7 @@ fn segments_covered_by_a_snapshot_are_purged() {
         log.sync_all();
         log.snapshot(round * 50 - 3, 1, false);
         log.sync_all();
-        log.wal.idle().unwrap();
+        log.wal.sync_last_witness().unwrap();
         log.chores();
         most = most.max(segments(&fs).len());
         assert_eq!(log.wal.disk_bytes(), {
@@ -183,7 +191,7 @@ fn segments_covered_by_a_snapshot_are_purged() {
     assert_eq!(snapshots, 1);
     assert!(log.wal.log_bytes() < 4 * 4096, "{}", log.wal.log_bytes());
     drop(log);
-    let log = open_model(&fs.kill()).unwrap();
+    let log = open_model(&fs.fork_after_process_kill()).unwrap();
     assert_eq!(log.recovered.snapshot.unwrap().position, Position::new(1497, 1));
     assert_eq!(log.all(), entries(1498..=1500, 1, 60));
 }
@@ -199,7 +207,7 @@ fn hard_states_alone_do_not_grow_the_directory() {
     }
     assert!(log.wal.stats().rotations > 5);
     drop(log);
-    let log = open_model(&fs.kill()).unwrap();
+    let log = open_model(&fs.fork_after_process_kill()).unwrap();
     assert_eq!(log.recovered.hard_state, HardState { term: Term(1000), vote: Some(NodeId(1)) });
 }
 
@@ -216,10 +224,10 @@ fn a_segment_is_purged_only_after_the_open_frame_of_the_next_is_durable() {
     // OPEN of segment 2 is written and not synced: a power cut now leaves segment 1 alone to begin the log.
     log.chores();
     assert_eq!(segments(&fs), [1, 2, 3]);
-    for after in fs.cuts(64, 1) {
+    for after in fs.power_cut_outcomes(64, 1) {
         open_model(&after).unwrap();
     }
-    log.wal.idle().unwrap();
+    log.wal.sync_last_witness().unwrap();
     log.chores();
     assert_eq!(segments(&fs), [2, 3]);
 }
@@ -235,7 +243,7 @@ fn an_installed_snapshot_empties_the_log() {
     log.entries(3, 4, 60);
     log.sync_all();
     drop(log);
-    let log = open_model(&fs.kill()).unwrap();
+    let log = open_model(&fs.fork_after_process_kill()).unwrap();
     assert_eq!(log.recovered.snapshot.unwrap().position, Position::new(1000, 3));
     assert_eq!(log.recovered.last, Position::new(1003, 4));
     assert_eq!(log.all(), entries(1001..=1003, 4, 60));
@@ -251,7 +259,7 @@ fn an_installed_snapshot_may_reset_the_log_to_a_lower_index() {
     log.snapshot(30, 3, true);
     log.entries(2, 4, 60);
     log.sync_all();
-    let log = open_model(&fs.kill()).unwrap();
+    let log = open_model(&fs.fork_after_process_kill()).unwrap();
     assert_eq!(log.recovered.last, Position::new(32, 4));
     assert_eq!(log.all(), entries(31..=32, 4, 60));
 }
@@ -310,12 +318,12 @@ fn the_log_refuses_all_calls_after_a_failed_write_or_sync() {
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, None);
         log.sync_all();
-        fs.fail(Fault { on: Some(on), after: 0, effect, lasting: false });
+        fs.schedule_fault(Fault { on: Some(on), after: 0, effect, lasting: false });
         log.entries(1, 1, 10);
         assert!(matches!(log.sync(), Err(StoreError::Io { .. })), "{effect:?}");
         // The disk works again, and that changes nothing.
         assert!(matches!(log.sync(), Err(StoreError::Failed { .. })));
-        assert!(matches!(log.wal.idle(), Err(StoreError::Failed { .. })));
+        assert!(matches!(log.wal.sync_last_witness(), Err(StoreError::Failed { .. })));
         assert!(matches!(log.wal.push(9, Batch::default()), Err(StoreError::Failed { .. })));
         assert!(log.wal.next_chore().is_none());
     }
@@ -333,7 +341,7 @@ fn an_io_error_in_segment_maintenance_fails_the_log() {
         log.hard_state(1, None);
         let chore = log.wal.next_chore().unwrap();
         assert!(log.wal.next_chore().is_none(), "only one chore runs at a time");
-        fs.fail(Fault { on: Some(on), after: 0, effect, lasting: false });
+        fs.schedule_fault(Fault { on: Some(on), after: 0, effect, lasting: false });
         assert!(matches!(chore.run(), Err(StoreError::Io { .. })), "{on:?}");
         assert!(matches!(log.sync(), Err(StoreError::Failed { .. })), "{on:?}");
     }
@@ -373,7 +381,7 @@ fn a_full_disk_is_reported_and_the_log_resumes_when_space_is_freed() {
     log.sync_all();
     let last = log.last;
     drop(log);
-    assert_eq!(open_model(&fs.kill()).unwrap().recovered.last, last);
+    assert_eq!(open_model(&fs.fork_after_process_kill()).unwrap().recovered.last, last);
 }
 
 /// The active segment is sealed early, with more of it unused than is reserved for votes.
@@ -390,7 +398,8 @@ fn the_space_reported_on_a_nearly_full_disk_fits_and_leaves_room_for_a_vote() {
         }
         fs.set_quota(Some(fs.used() + options.segment_bytes + 100));
         log.sync_all();
-        let count = log.wal.places().expect("the disk is nearly full") / frame_len(length);
+        let count =
+            log.wal.preallocated_bytes_if_nearly_full().expect("the disk is nearly full") / frame_len(length);
         assert!(count > 1, "the spare counts");
         for _ in 0..count.div_ceil(16) {
             log.entries((count + 2 - log.last.index.0).min(16), 1, length as usize);
@@ -408,7 +417,7 @@ fn running_out_of_space_while_creating_a_spare_does_not_fail_the_log() {
     for (op, after) in [(FsOperation::WriteAt, 1), (FsOperation::Persist, 0)] {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
-        fs.fail(Fault { on: Some(op), after, effect: FaultEffect::Enospc, lasting: false });
+        fs.schedule_fault(Fault { on: Some(op), after, effect: FaultEffect::Enospc, lasting: false });
         log.chores();
         assert!(log.wal.no_space(), "{op:?}");
         let files = fs.list(Path::new(DIR)).unwrap();
@@ -428,10 +437,10 @@ fn an_idle_log_syncs_its_last_synced_marker_once() {
     log.hard_state(1, None);
     log.sync_all();
     assert_eq!(log.wal.stats().idle_syncs, 0);
-    log.wal.idle().unwrap();
-    log.wal.idle().unwrap();
+    log.wal.sync_last_witness().unwrap();
+    log.wal.sync_last_witness().unwrap();
     assert_eq!(log.wal.stats().idle_syncs, 1);
-    let disk = fs.cut(crate::model::PowerCutEffect::LoseAll);
+    let disk = fs.fork_after_power_cut(crate::model::PowerCutEffect::LoseAll);
     assert_eq!(frames(&disk), frames(&fs));
 }
 
@@ -484,8 +493,8 @@ fn larger_entries_are_accepted_after_the_payload_limit_is_raised() {
     log.hard_state(1, None);
     log.entries(20, 1, 60);
     log.sync_all();
-    log.wal.allow(50_000);
-    log.wal.allow(10);
+    log.wal.raise_payload_limit(50_000);
+    log.wal.raise_payload_limit(10);
     log.entries(3, 1, 50_000);
     log.entries(3, 1, 60);
     log.sync_all();
@@ -506,7 +515,7 @@ fn the_largest_entry_fits_into_the_smallest_segment() {
             log.sync_all();
         }
         drop(log);
-        assert_eq!(open_model(&fs.kill()).unwrap().all(), entries(1..=12, 1, len));
+        assert_eq!(open_model(&fs.fork_after_process_kill()).unwrap().all(), entries(1..=12, 1, len));
     }
 }
 
@@ -552,7 +561,12 @@ fn with_a_purge_due(fs: &ModelFs) -> Log<ModelFs> {
 fn a_purge_whose_unlink_finds_no_space_is_retried_later() {
     let fs = ModelFs::new(1);
     let mut log = with_a_purge_due(&fs);
-    fs.fail(Fault { on: Some(FsOperation::Remove), after: 1, effect: FaultEffect::Enospc, lasting: false });
+    fs.schedule_fault(Fault {
+        on: Some(FsOperation::Remove),
+        after: 1,
+        effect: FaultEffect::Enospc,
+        lasting: false,
+    });
     let done = log.wal.next_chore().unwrap().run().unwrap();
     assert!(done.no_space());
     log.wal.chore_done(done).unwrap();
@@ -561,7 +575,7 @@ fn a_purge_whose_unlink_finds_no_space_is_retried_later() {
     log.wal.retry_chores();
     log.chores();
     assert!(!segments(&fs).contains(&2));
-    assert_eq!(open_model(&fs.kill()).unwrap().recovered.last, Position::new(120, 1));
+    assert_eq!(open_model(&fs.fork_after_process_kill()).unwrap().recovered.last, Position::new(120, 1));
 }
 
 #[test]
@@ -574,7 +588,7 @@ fn a_purge_tolerates_a_missing_segment_but_fails_on_an_io_error() {
             // Another process has removed the file already.
             None => fs.delete(&segment(1)),
             Some(effect) => {
-                fs.fail(Fault { on: Some(FsOperation::Remove), after: 0, effect, lasting: false })
+                fs.schedule_fault(Fault { on: Some(FsOperation::Remove), after: 0, effect, lasting: false })
             }
         }
         assert_eq!(chore.run().is_err(), fails, "{effect:?}");

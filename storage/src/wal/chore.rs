@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use super::growth::capacity_within;
-use super::recycle::{RecyclableSegment, RecyclePlan, SpareSegmentSource, UsedSegment};
-use super::{ChoreProgress, FailureLatch, NoSpaceState, SpareSegment, Wal};
+use super::recycle::{RecyclableSegment, RecyclePlan, SealedRecycleCandidate, SpareSegmentSource};
+use super::{FailureLatch, NoSpaceState, SpareSegment, Wal, WalChoreProgress};
 use crate::error::{StoreError, is_no_space, is_out_of_file_descriptors};
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
@@ -23,23 +23,23 @@ use crate::types::{DiskId, Position};
 /// the outcome to [`Wal::chore_done`].
 #[doc(alias("SegmentMaintenance"))]
 #[must_use]
-pub struct Chore<F: Fs> {
-    work: ChoreWork<F>,
-    context: ChoreContext<F>,
+pub struct WalMaintenanceJob<F: Fs> {
+    work: WalChoreWork<F>,
+    context: WalChoreContext<F>,
 }
 
 /// The directory in which a chore works, and what the chore shares with the log.
-struct ChoreContext<F: Fs> {
+struct WalChoreContext<F: Fs> {
     fs: F,
     dir: PathBuf,
     disk: DiskId,
     latch: FailureLatch,
-    progress: Arc<ChoreProgress>,
+    progress: Arc<WalChoreProgress>,
     /// Held while the chore runs, even when the log is dropped meanwhile.
     _lock: Arc<Mutex<F::Lock>>,
 }
 
-enum ChoreWork<F: Fs> {
+enum WalChoreWork<F: Fs> {
     /// Create the segment `id`, replacing any file that an earlier run left under its name.
     Spare { id: SegmentId, sizes: RangeInclusive<u64>, source: SpareSegmentSource<F> },
     /// Unlink or keep the segments before `start`, oldest first, and unlink the snapshot files below `base`.
@@ -57,9 +57,9 @@ pub(super) enum WalChoreKind {
     Deleting,
 }
 
-/// The outcome of a [`Chore`].
+/// The outcome of a [`WalMaintenanceJob`].
 #[must_use]
-pub struct ChoreDone<F: Fs>(WalChoreOutcome<F>);
+pub struct WalMaintenanceOutcome<F: Fs>(WalChoreOutcome<F>);
 
 enum WalChoreOutcome<F: Fs> {
     Spare {
@@ -87,7 +87,7 @@ enum WalChoreOutcome<F: Fs> {
     PutOff,
 }
 
-impl<F: Fs> ChoreDone<F> {
+impl<F: Fs> WalMaintenanceOutcome<F> {
     /// Whether the chore failed for lack of disk space: call [`Wal::retry_chores`] after a while.
     pub fn no_space(&self) -> bool {
         matches!(self.0, WalChoreOutcome::NoRoom { .. } | WalChoreOutcome::NotPurged)
@@ -101,22 +101,26 @@ impl<F: Fs> ChoreDone<F> {
 
 impl<F: Fs> Wal<F> {
     /// The next chore to run, if any; `None` while another chore is outstanding.
-    pub fn next_chore(&mut self) -> Option<Chore<F>> {
+    pub fn next_chore(&mut self) -> Option<WalMaintenanceJob<F>> {
         if self.running_chore.is_some() || self.chores_wait || self.latch.is_set() {
             return None;
         }
         self.release_unneeded_files();
         let work = match self.progress.is_awaited() {
-            true => self.spare().or_else(|| self.purge()),
-            false => self.purge().or_else(|| self.spare()),
+            true => self.plan_spare_segment_creation().or_else(|| self.plan_segment_purge()),
+            false => self.plan_segment_purge().or_else(|| self.plan_spare_segment_creation()),
         };
-        let work = work.or_else(|| self.release()).or_else(|| self.discard())?;
+        let work = work
+            .or_else(|| self.plan_unlinking_surplus_segments())
+            .or_else(|| self.plan_stale_spare_removal())?;
         self.running_chore = Some(match work {
-            ChoreWork::Spare { .. } => WalChoreKind::Creating,
-            ChoreWork::Purge { .. } | ChoreWork::Release(_) | ChoreWork::Discard(_) => WalChoreKind::Deleting,
+            WalChoreWork::Spare { .. } => WalChoreKind::Creating,
+            WalChoreWork::Purge { .. } | WalChoreWork::Release(_) | WalChoreWork::Discard(_) => {
+                WalChoreKind::Deleting
+            }
         });
         let lock = Arc::clone(&self.lock);
-        let context = ChoreContext {
+        let context = WalChoreContext {
             fs: self.fs.clone(),
             dir: self.dir.clone(),
             disk: self.disk,
@@ -124,14 +128,14 @@ impl<F: Fs> Wal<F> {
             progress: self.progress.clone(),
             _lock: lock,
         };
-        Some(Chore { work, context })
+        Some(WalMaintenanceJob { work, context })
     }
 
     /// Records a chore's outcome.
     ///
     /// # Errors
     /// [`StoreError::Failed`] after a failure.
-    pub fn chore_done(&mut self, done: ChoreDone<F>) -> Result<(), StoreError> {
+    pub fn chore_done(&mut self, done: WalMaintenanceOutcome<F>) -> Result<(), StoreError> {
         self.latch.check()?;
         self.running_chore = None;
         match done.0 {
@@ -165,83 +169,91 @@ impl<F: Fs> Wal<F> {
 
     fn on_space_freed(&mut self) {
         if self.no_space == NoSpaceState::Wait {
-            sometimes!("a purge made room for a spare");
+            sometimes!("a purge freed space for a spare segment");
             self.no_space = NoSpaceState::Retry;
         }
     }
 
-    fn release(&mut self) -> Option<ChoreWork<F>> {
-        self.pool.take_surplus().map(ChoreWork::Release)
+    fn plan_unlinking_surplus_segments(&mut self) -> Option<WalChoreWork<F>> {
+        self.pool.take_surplus().map(WalChoreWork::Release)
     }
 
-    fn spare(&mut self) -> Option<ChoreWork<F>> {
+    fn plan_spare_segment_creation(&mut self) -> Option<WalChoreWork<F>> {
         let id = self.active.header.id.plus(1 + self.spares.len() as u64);
         let wanted = self.spares.len() < self.options.spares
             && self.no_space != NoSpaceState::Wait
             && id < SEGMENT_ID_LIMIT;
         (wanted && self.wants_spare()).then(|| {
             let sizes = self.next_capacity();
-            ChoreWork::Spare { id, source: self.pool.source(*sizes.end()), sizes }
+            WalChoreWork::Spare { id, source: self.pool.take_spare_source(*sizes.end()), sizes }
         })
     }
 
     /// Every open would read a stale spare that no new one replaces.
-    fn discard(&self) -> Option<ChoreWork<F>> {
+    fn plan_stale_spare_removal(&self) -> Option<WalChoreWork<F>> {
         let &(id, _) = self.stale.iter().max().filter(|_| !self.wants_spare() && !self.purge_waits)?;
-        Some(ChoreWork::Discard(id))
+        Some(WalChoreWork::Discard(id))
     }
 
     /// A segment may be deleted once recovery would start after it: at the newest segment from which on the log has every entry
     /// above the snapshot, and whose OPEN is durable. Relying on an unsynced OPEN could leave a log without a start after a power
     /// cut.
-    fn purge(&self) -> Option<ChoreWork<F>> {
-        let start = self.purge_start(self.durable).filter(|_| !self.purge_waits)?;
-        Some(ChoreWork::Purge { start, base: self.settled.base(), keep: self.keep(start) })
+    fn plan_segment_purge(&self) -> Option<WalChoreWork<F>> {
+        let start = self.oldest_segment_to_keep(self.durable).filter(|_| !self.purge_waits)?;
+        Some(WalChoreWork::Purge {
+            start,
+            base: self.settled.snapshot_position(),
+            keep: self.plan_segment_recycling(start),
+        })
     }
 
     /// The oldest segment to keep once all before `durable` is durable, if any file is obsolete then.
-    pub(super) fn purge_start(&self, durable: Lsn) -> Option<SegmentId> {
-        let base = self.settled.base();
-        let starts = |segment: &&super::LiveSegment| segment.before <= base.index && segment.open() < durable;
+    pub(super) fn oldest_segment_to_keep(&self, durable: Lsn) -> Option<SegmentId> {
+        let base = self.settled.snapshot_position();
+        let starts = |segment: &&super::LiveSegment| {
+            segment.before <= base.index && segment.open_record_lsn() < durable
+        };
         let start = self.live.iter().rev().find(starts)?.id;
         let wanted = self.live.front().is_some_and(|oldest| oldest.id < start) || self.swept != base;
         wanted.then_some(start)
     }
 }
 
-impl<F: Fs> Chore<F> {
+impl<F: Fs> WalMaintenanceJob<F> {
     /// Runs the chore. Lack of disk space is an outcome, not an error.
     ///
     /// # Errors
     /// [`StoreError::Io`], which also fails the log that issued the chore.
-    pub fn run(self) -> Result<ChoreDone<F>, StoreError> {
+    pub fn run(self) -> Result<WalMaintenanceOutcome<F>, StoreError> {
         self.context.run(self.work)
     }
 }
 
-impl<F: Fs> ChoreContext<F> {
-    fn run(&self, work: ChoreWork<F>) -> Result<ChoreDone<F>, StoreError> {
+impl<F: Fs> WalChoreContext<F> {
+    fn run(&self, work: WalChoreWork<F>) -> Result<WalMaintenanceOutcome<F>, StoreError> {
         self.latch.check()?;
-        let done = node_file::read_if_same_disk(&self.fs, &self.dir, self.disk).and_then(|_| match work {
-            ChoreWork::Spare { id, sizes, source } => self.spare(id, &sizes, source),
-            ChoreWork::Purge { start, base, keep } => self.purge(start, base, keep),
-            ChoreWork::Release(kept) => self.release(kept),
-            ChoreWork::Discard(id) => self.discard(id),
-        });
+        let done = node_file::read_node_file_checking_disk_id(&self.fs, &self.dir, self.disk).and_then(
+            |_| match work {
+                WalChoreWork::Spare { id, sizes, source } => self.provide_spare_segment(id, &sizes, source),
+                WalChoreWork::Purge { start, base, keep } => self.purge(start, base, keep),
+                WalChoreWork::Release(kept) => self.unlink_recyclable_segments(kept),
+                WalChoreWork::Discard(id) => self.unlink_stale_spare(id),
+            },
+        );
         match done {
             Err(failed) if is_transient_shortage(&failed) => {
                 let IoFailure { op, path, source, .. } = failed;
                 tracing::warn!(path = %path.display(), error = %source, "cannot {op} this path; retrying soon");
-                Ok(ChoreDone(WalChoreOutcome::PutOff))
+                Ok(WalMaintenanceOutcome(WalChoreOutcome::PutOff))
             }
             Err(failed) => Err(self.latch.fail(failed.op, &failed.path, 0, failed.source)),
-            Ok(done) => Ok(ChoreDone(done)),
+            Ok(done) => Ok(WalMaintenanceOutcome(done)),
         }
     }
 
     /// Creates a spare. On a full disk it unlinks the stale spare of the same name and retries: at startup that may be the only
     /// space.
-    fn spare(
+    fn provide_spare_segment(
         &self,
         id: SegmentId,
         sizes: &RangeInclusive<u64>,
@@ -272,7 +284,7 @@ impl<F: Fs> ChoreContext<F> {
     /// Unlinks the file that an earlier run left under a segment's name. Returns whether there was one.
     fn unlink_leftover(&self, id: SegmentId) -> Result<bool, IoFailure> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
-            Ok(true) => sometimes!("a spare of a former life made way for a new one"),
+            Ok(true) => sometimes!("a spare segment of an earlier run was unlinked"),
             Ok(false) => return Ok(false),
             Err(failed) if failed.lacks_space() => return Ok(false),
             Err(failed) => return Err(failed),
@@ -281,7 +293,7 @@ impl<F: Fs> ChoreContext<F> {
         Ok(true)
     }
 
-    fn discard(&self, id: SegmentId) -> Result<WalChoreOutcome<F>, IoFailure> {
+    fn unlink_stale_spare(&self, id: SegmentId) -> Result<WalChoreOutcome<F>, IoFailure> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
             Err(failed) if failed.lacks_space() => return Ok(WalChoreOutcome::NotPurged),
             gone => gone?,
@@ -325,7 +337,10 @@ impl<F: Fs> ChoreContext<F> {
             .map_err(IoFailure::without_effect("get the free space of", &self.dir))
     }
 
-    fn release(&self, kept: VecDeque<RecyclableSegment<F>>) -> Result<WalChoreOutcome<F>, IoFailure> {
+    fn unlink_recyclable_segments(
+        &self,
+        kept: VecDeque<RecyclableSegment<F>>,
+    ) -> Result<WalChoreOutcome<F>, IoFailure> {
         for file in kept {
             drop(file);
             self.progress.record_step();
@@ -352,7 +367,7 @@ impl<F: Fs> ChoreContext<F> {
         for (at, name) in names.iter().filter(passed).chain(names.iter().filter(old)).enumerate() {
             let id = segment::parse_file_name(name);
             if at > 0 && self.progress.is_awaited() {
-                sometimes!("a purge made way for a spare");
+                sometimes!("a purge was interrupted for a spare segment");
                 (reached, swept) = (id.unwrap_or(start), None);
                 break;
             }
@@ -371,7 +386,7 @@ impl<F: Fs> ChoreContext<F> {
     fn keep_or_unlink(
         &self,
         path: &Path,
-        used: Option<&UsedSegment>,
+        used: Option<&SealedRecycleCandidate>,
     ) -> Result<Option<RecyclableSegment<F>>, IoFailure> {
         if let Some(used) = used {
             match self.fs.retire(path) {

@@ -13,7 +13,7 @@ use crate::options::Options;
 use crate::segment::{SEGMENT_CAPACITY_MIN, SEGMENT_HEADER_LEN};
 
 /// A growing log wants a spare at the latest when its active segment has this little room.
-const SEGMENT_ROOM_BYTES_MIN: u64 = 2 * VOTE_RESERVE_BYTES;
+const SPARE_TRIGGER_ROOM_BYTES: u64 = 2 * VOTE_RESERVE_BYTES;
 
 /// A hard state, a no-op and a configuration of one member, each with its witness, take less than this.
 const ELECTION_RESERVE_BYTES: u64 = 1_024;
@@ -28,11 +28,11 @@ pub(super) struct SegmentGrowth {
 
 impl<F: Fs> Wal<F> {
     /// Lets the segments double in size, from that with which the log was opened up to that of `options`, which replace the
-    /// log's. Queued frames that need a larger segment get one. Open the log with [`Options::starting_at`].
+    /// log's. Queued frames that need a larger segment get one. Open the log with [`Options::with_initial_segment_bytes`].
     ///
     /// # Errors
     /// [`OpenError::Options`], or the disk does not tell its free space.
-    pub fn grow_to(&mut self, options: Options) -> Result<(), OpenError> {
+    pub fn enable_segment_growth_up_to(&mut self, options: Options) -> Result<(), OpenError> {
         options.validate()?;
         let least = self.options.segment_bytes.min(options.segment_bytes);
         self.growth = Some(SegmentGrowth { least, since: self.counters.bytes });
@@ -50,7 +50,7 @@ impl<F: Fs> Wal<F> {
     /// Whether the log is to have its spares now.
     pub(super) fn wants_spare(&self) -> bool {
         let Some(SegmentGrowth { since, .. }) = self.growth else { return true };
-        let expected = 2 * (self.counters.bytes - since) + self.queue.bytes() + SEGMENT_ROOM_BYTES_MIN;
+        let expected = 2 * (self.counters.bytes - since) + self.queue.bytes() + SPARE_TRIGGER_ROOM_BYTES;
         // Only a new spare shows that a full disk has room again.
         self.room() < expected || self.no_space != NoSpaceState::Fine || self.is_rotating()
     }

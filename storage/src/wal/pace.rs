@@ -9,12 +9,12 @@ const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 const AWAITED_SYNC_INTERVAL_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Default)]
-pub(crate) struct ChoreProgress {
+pub(crate) struct WalChoreProgress {
     awaited: AtomicBool,
     steps: AtomicU64,
 }
 
-impl ChoreProgress {
+impl WalChoreProgress {
     /// Whether the writer is blocked until the chore finishes.
     pub(crate) fn is_awaited(&self) -> bool {
         self.awaited.load(Ordering::Relaxed)

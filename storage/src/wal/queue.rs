@@ -46,7 +46,7 @@ impl QueuedWalOp {
             QueuedWalOp::HardState(hard_state) => state.set_hard_state(*hard_state),
             QueuedWalOp::Truncate(to) => state.truncate(*to),
             QueuedWalOp::Entry(entry, earlier) => state.append(entry.position, *earlier),
-            QueuedWalOp::Snapshot(mark) => state.mark(mark),
+            QueuedWalOp::Snapshot(mark) => state.apply_snapshot_mark(mark),
             QueuedWalOp::Nothing => Ok(()),
         }
     }

@@ -4,10 +4,10 @@
 use super::{NoSpaceState, Wal};
 use crate::fs::Fs;
 
-/// A step of giving disk space back: see [`Wal::reclaim`].
+/// A step of giving disk space back: see [`Wal::begin_space_reclaim`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Reclaim {
+pub enum SpaceReclaimStep {
     /// Continues the log in a new segment of the smallest size, unless the active one is that small and has no entry.
     Rotate,
     /// Deletes the segments and snapshots that the current snapshot has made obsolete, the segments that are kept for reuse, and
@@ -15,10 +15,10 @@ pub enum Reclaim {
     Purge,
 }
 
-/// How a step of [`Wal::reclaim`] has ended.
+/// How a step of [`Wal::begin_space_reclaim`] has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Reclaimed {
+pub enum SpaceReclaimOutcome {
     /// It is done.
     Done,
     /// The disk lacks the space for it.
@@ -39,29 +39,29 @@ pub(super) enum SpaceReclaimState {
 }
 
 impl<F: Fs> Wal<F> {
-    /// Begins a step, in place of any earlier one. Syncs and chores carry it out, and [`Wal::reclaimed`] reports its end.
-    pub fn reclaim(&mut self, step: Reclaim) {
+    /// Begins a step, in place of any earlier one. Syncs and chores carry it out, and [`Wal::take_space_reclaim_outcome`] reports its end.
+    pub fn begin_space_reclaim(&mut self, step: SpaceReclaimStep) {
         self.retry_chores();
         self.growth.iter_mut().for_each(|growth| growth.since = self.counters.bytes);
         let is_fresh = self.active.header.capacity <= self.capacity_min()
             && self.live.back().is_some_and(|active| active.before == self.written.last.index);
         self.reclaiming = Some(match step {
-            Reclaim::Rotate if is_fresh => SpaceReclaimState::Rotated,
-            Reclaim::Rotate => SpaceReclaimState::Clearing,
-            Reclaim::Purge => SpaceReclaimState::Purging,
+            SpaceReclaimStep::Rotate if is_fresh => SpaceReclaimState::Rotated,
+            SpaceReclaimStep::Rotate => SpaceReclaimState::Clearing,
+            SpaceReclaimStep::Purge => SpaceReclaimState::Purging,
         });
     }
 
     /// `Some`, once, when the step has ended. It does not wait for a shortage to pass.
-    pub fn reclaimed(&mut self) -> Option<Reclaimed> {
+    pub fn take_space_reclaim_outcome(&mut self) -> Option<SpaceReclaimOutcome> {
         let outcome = match self.reclaiming? {
-            SpaceReclaimState::Rotated => Reclaimed::Done,
-            SpaceReclaimState::Purging if !self.has_files_to_delete() => Reclaimed::Done,
-            _ if self.unfinished.is_some() => Reclaimed::NoSpace,
-            _ if self.chores_wait => Reclaimed::PutOff,
-            SpaceReclaimState::Purging if self.purge_waits => Reclaimed::NoSpace,
+            SpaceReclaimState::Rotated => SpaceReclaimOutcome::Done,
+            SpaceReclaimState::Purging if !self.has_files_to_delete() => SpaceReclaimOutcome::Done,
+            _ if self.unfinished.is_some() => SpaceReclaimOutcome::NoSpace,
+            _ if self.chores_wait => SpaceReclaimOutcome::PutOff,
+            SpaceReclaimState::Purging if self.purge_waits => SpaceReclaimOutcome::NoSpace,
             SpaceReclaimState::Sealing if self.spares.is_empty() && self.no_space == NoSpaceState::Wait => {
-                Reclaimed::NoSpace
+                SpaceReclaimOutcome::NoSpace
             }
             SpaceReclaimState::Clearing | SpaceReclaimState::Sealing | SpaceReclaimState::Purging => {
                 return None;
@@ -75,7 +75,7 @@ impl<F: Fs> Wal<F> {
     fn has_files_to_delete(&self) -> bool {
         let has_spares = self.running_chore.is_some() || !self.spares.is_empty() || !self.stale.is_empty();
         self.running_chore == Some(super::chore::WalChoreKind::Deleting)
-            || self.purge_start(self.active.header.id.at(self.active.offset)).is_some()
+            || self.oldest_segment_to_keep(self.active.header.id.at(self.active.offset)).is_some()
             || self.pool.bytes() > 0
             || has_spares && !self.wants_spare()
     }

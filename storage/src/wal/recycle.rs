@@ -20,12 +20,12 @@ const RECYCLABLE_SEGMENTS_MAX: u64 = 64;
 
 /// A segment that this writer sealed.
 #[derive(Clone)]
-pub(super) struct UsedSegment {
+pub(super) struct SealedRecycleCandidate {
     pub(super) header: SegmentHeader,
     mapping: Weak<()>,
 }
 
-impl UsedSegment {
+impl SealedRecycleCandidate {
     fn is_unmapped(&self) -> bool {
         let unmapped = self.mapping.strong_count() == 0;
         // The last reader's accesses come before the writes that follow.
@@ -36,7 +36,7 @@ impl UsedSegment {
 
 /// A purged segment whose old name is durably gone.
 pub(super) struct RecyclableSegment<F: Fs> {
-    pub(super) used: UsedSegment,
+    pub(super) used: SealedRecycleCandidate,
     pub(super) file: F::Temp,
 }
 
@@ -52,7 +52,7 @@ pub(super) enum SpareSegmentSource<F: Fs> {
 
 /// The segments that a purge keeps, if the disk has `free_min` bytes free.
 pub(super) struct RecyclePlan {
-    pub(super) segments: Vec<UsedSegment>,
+    pub(super) segments: Vec<SealedRecycleCandidate>,
     pub(super) free_min: u64,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct SegmentRecyclePool<F: Fs> {
     /// 0 turns recycling off.
     bytes_max: u64,
     /// Sealed and not purged yet, oldest first.
-    sealed: Vec<UsedSegment>,
+    sealed: Vec<SealedRecycleCandidate>,
     /// Oldest first.
     kept: VecDeque<RecyclableSegment<F>>,
     /// Space is short: all kept files are to be unlinked.
@@ -78,7 +78,7 @@ impl<F: Fs> SegmentRecyclePool<F> {
     }
 
     pub(super) fn on_sealed(&mut self, header: SegmentHeader, segment: &SealedSegment) {
-        self.sealed.push(UsedSegment { header, mapping: segment.mapping() });
+        self.sealed.push(SealedRecycleCandidate { header, mapping: segment.weak_mapping_token() });
     }
 
     /// Records a purge that left no segment before `start`.
@@ -88,7 +88,7 @@ impl<F: Fs> SegmentRecyclePool<F> {
     }
 
     /// Takes the source of a spare of `capacity` bytes.
-    pub(super) fn source(&mut self, capacity: u64) -> SpareSegmentSource<F> {
+    pub(super) fn take_spare_source(&mut self, capacity: u64) -> SpareSegmentSource<F> {
         let usable =
             |kept: &RecyclableSegment<F>| kept.used.header.capacity == capacity && kept.used.is_unmapped();
         match self.kept.iter().position(usable).and_then(|at| self.kept.remove(at)) {
@@ -128,7 +128,7 @@ impl<F: Fs> Wal<F> {
     }
 
     /// What a purge of the segments before `start` keeps.
-    pub(super) fn keep(&self, start: SegmentId) -> RecyclePlan {
+    pub(super) fn plan_segment_recycling(&self, start: SegmentId) -> RecyclePlan {
         let SegmentRecyclePool { bytes_max, sealed, kept, .. } = &self.pool;
         let capacity = self.options.segment_bytes;
         let room = (bytes_max / capacity).min(RECYCLABLE_SEGMENTS_MAX).saturating_sub(kept.len() as u64);

@@ -73,7 +73,7 @@ impl<F: Fs> Wal<F> {
     ///
     /// # Errors
     /// As [`Wal::sync`].
-    pub fn idle(&mut self) -> Result<(), StoreError> {
+    pub fn sync_last_witness(&mut self) -> Result<(), StoreError> {
         self.latch.check()?;
         if !self.unsynced_witness || self.unfinished.is_some() {
             return Ok(());
@@ -84,6 +84,12 @@ impl<F: Fs> Wal<F> {
         Ok(())
     }
 
+    /// The released name of [`Self::sync_last_witness`].
+    #[doc(hidden)]
+    pub fn idle(&mut self) -> Result<(), StoreError> {
+        self.sync_last_witness()
+    }
+
     /// Encodes as much of the queue as fits into the buffer, followed by SEAL if the segment should end there.
     fn fill_buffer(&mut self) -> PendingWalWrite {
         self.buffer.clear();
@@ -91,24 +97,24 @@ impl<F: Fs> Wal<F> {
         while let Some(op) = self.queue.front() {
             let len = op.frame_len();
             // The segment is full. The space after `frames_end` is reserved for SYNCED and SEAL.
-            if len > 0 && self.end() + len > self.active.header.frames_end() {
+            if len > 0 && self.next_frame_offset() + len > self.active.header.frames_end() {
                 sometimes!("a segment had no room for the next frame");
                 filled.blocked = true;
                 break;
             }
             // The write is full. A frame larger than any write goes alone.
             if !self.buffer.is_empty() && self.buffer.len() as u64 + len > self.options.batch_bytes as u64 {
-                sometimes!("more was queued than one write takes");
+                sometimes!("the log's queue exceeded the size of one write");
                 break;
             }
             self.active.largest = self.active.largest.max(len);
-            self.append_front(&mut filled.through);
+            self.encode_next_queued_op(&mut filled.through);
         }
         // SEAL names the next segment, so sealing needs a spare. Until there is one, a blocked frame waits.
         if (filled.blocked || self.wants_rotation() || self.must_seal() && self.queue.is_empty())
             && let Some(spare) = self.spares.front()
         {
-            let end = self.end();
+            let end = self.next_frame_offset();
             let seal = WalRecord::Seal { next: spare.header.id };
             record::encode_wal_frame(&seal, self.durable, &self.active.seed, end, &mut self.buffer);
             filled.seals = true;
@@ -117,14 +123,14 @@ impl<F: Fs> Wal<F> {
     }
 
     /// The offset of the next frame.
-    fn end(&self) -> u64 {
+    fn next_frame_offset(&self) -> u64 {
         self.active.offset + self.buffer.len() as u64
     }
 
     /// Moves the queue's first operation into the buffer.
-    fn append_front(&mut self, through: &mut Option<u64>) {
+    fn encode_next_queued_op(&mut self, through: &mut Option<u64>) {
         let Some((op, ends)) = self.queue.pop() else { return };
-        let offset = self.end();
+        let offset = self.next_frame_offset();
         let active = &mut self.active;
         if let Some(record) = op.record() {
             record::encode_wal_frame(&record, self.durable, &active.seed, offset, &mut self.buffer);
@@ -153,8 +159,9 @@ impl<F: Fs> Wal<F> {
     fn wants_rotation(&self) -> bool {
         let SegmentHeader { capacity, .. } = self.active.header;
         let likely = self.active.largest.min(capacity / 8);
-        let nearly_full = self.end() + record::SYNCED_FRAME_LEN + likely > self.active.header.frames_end();
-        let half_used = self.active.holds_snapshot && self.end() >= capacity / 2;
+        let nearly_full =
+            self.next_frame_offset() + record::SYNCED_FRAME_LEN + likely > self.active.header.frames_end();
+        let half_used = self.active.holds_snapshot && self.next_frame_offset() >= capacity / 2;
         !self.buffer.is_empty() && (nearly_full || half_used)
     }
 
@@ -269,7 +276,7 @@ impl<F: Fs> Wal<F> {
             holds_snapshot: false,
         };
         let full = std::mem::replace(&mut self.active, next);
-        self.format = crate::node_file::Format::First;
+        self.format = crate::node_file::DataDirFormat::First;
         let map = full.file.mapped().map_err(|source| self.latch.fail("map", &full.path, 0, source))?;
         let sealed = SealedSegment::new(full.path, full.header.id, full.seed, full.table, map);
         self.pool.on_sealed(full.header, &sealed);
@@ -297,7 +304,7 @@ fn write_unless_full(
     match written {
         Ok(()) => Ok(true),
         Err(error) if is_no_space(&error) => {
-            sometimes!("a write in place found no room");
+            sometimes!("a write inside a segment found the disk full");
             Ok(false)
         }
         Err(source) => Err(latch.fail("write", path, offset, source)),

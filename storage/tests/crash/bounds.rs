@@ -15,9 +15,9 @@ fn repeated_crashes_without_writes_leave_the_log_files_unchanged() {
     let mut world = World::new(21, false);
     world.run(&[Append(6, 500), Sync, Snapshot(2), Sync, Append(3, 100), Sync, Append(2, 100)]).unwrap();
     for crash in [
-        ModelFs::kill,
-        |fs: &ModelFs| fs.cut(PowerCutEffect::Some(4)),
-        |fs: &ModelFs| fs.cut(PowerCutEffect::LoseAll),
+        ModelFs::fork_after_process_kill,
+        |fs: &ModelFs| fs.fork_after_power_cut(PowerCutEffect::Some(4)),
+        |fs: &ModelFs| fs.fork_after_power_cut(PowerCutEffect::LoseAll),
     ] {
         let mut fs = crash(&world.fs);
         let (_, state) = open_and_read(&fs).unwrap();
@@ -40,7 +40,7 @@ fn votes_alone_do_not_fill_the_disk() {
         assert!(world.fs.used() < 6 * 8192, "{} bytes", world.fs.used());
     }
     assert!(world.wal().stats().rotations > 5);
-    let (_, state) = open_and_read(&world.fs.cut(PowerCutEffect::LoseAll)).unwrap();
+    let (_, state) = open_and_read(&world.fs.fork_after_power_cut(PowerCutEffect::LoseAll)).unwrap();
     world.history.find_state(&state).unwrap();
 }
 

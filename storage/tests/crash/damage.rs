@@ -80,8 +80,8 @@ pub(crate) const SCRIPT: &[LogStep] = &[
 
 impl SmallLog {
     pub(crate) fn new(disk: &ModelFs, history: &StateHistory) -> Self {
-        let (_, whole) = open_and_read(&disk.kill()).unwrap();
-        Self { disk: disk.kill(), history: history.clone(), whole }
+        let (_, whole) = open_and_read(&disk.fork_after_process_kill()).unwrap();
+        Self { disk: disk.fork_after_process_kill(), history: history.clone(), whole }
     }
 
     /// The log of [`SCRIPT`] after a clean stop and a power cut.
@@ -95,7 +95,7 @@ impl SmallLog {
         world.run(&SCRIPT[..steps]).unwrap();
         world.run(&[Idle]).unwrap();
         let (disk, history, _) = world.finish();
-        Self::new(&disk.cut(PowerCutEffect::LoseAll), &history)
+        Self::new(&disk.fork_after_power_cut(PowerCutEffect::LoseAll), &history)
     }
 
     /// Every file, with its bytes.
@@ -115,7 +115,9 @@ impl SmallLog {
         how: &str,
     ) -> DamageOutcome {
         let fail = |what: String| -> ! { panic!("{how} at byte {byte} of {}: {what}", path.display()) };
-        let offline = verify(damaged.kill(), dir(), |_| ()).map(|_| ()).map_err(|error| error.to_string());
+        let offline = verify(damaged.fork_after_process_kill(), dir(), |_| ())
+            .map(|_| ())
+            .map_err(|error| error.to_string());
         let opened = try_open(damaged);
         if offline.as_ref().err() != opened.as_ref().err().map(|error| error.to_string()).as_ref() {
             fail(format!("offline {offline:?}, opened {:?}", opened.as_ref().err()));

@@ -15,8 +15,13 @@ use LogStep::*;
 /// The possible disks after a crash of `disk`: power cuts, also with torn sectors, and a killed process with and without its page
 /// cache.
 pub(crate) fn outcomes(disk: &ModelFs, bound: u64, seed: u64) -> impl Iterator<Item = ModelFs> {
-    let torn = [disk.cut(PowerCutEffect::Torn(seed)), disk.cut(PowerCutEffect::Torn(seed + 1))];
-    disk.cuts(bound, seed).chain(torn).chain([disk.kill(), disk.kill_and_evict()])
+    let torn = [
+        disk.fork_after_power_cut(PowerCutEffect::Torn(seed)),
+        disk.fork_after_power_cut(PowerCutEffect::Torn(seed + 1)),
+    ];
+    disk.power_cut_outcomes(bound, seed)
+        .chain(torn)
+        .chain([disk.fork_after_process_kill(), disk.fork_after_kill_and_eviction()])
 }
 
 /// Opens each distinct disk once. A failure prints the command that reproduces it.
@@ -56,8 +61,8 @@ impl Explorer {
 
     /// Opens a crashed disk, with a second crash after each call of the recovery, and after its end.
     pub(crate) fn recover(&mut self, disk: &ModelFs, moment: &Moment) {
-        let as_found = disk.kill();
-        let offline = verify(disk.kill(), dir(), |_| ());
+        let as_found = disk.fork_after_process_kill();
+        let offline = verify(disk.fork_after_process_kill(), dir(), |_| ());
         disk.record_states();
         let state = self.open(disk, moment, "after a crash");
         match offline {
@@ -95,7 +100,7 @@ impl Explorer {
         let used = world.run(&[Append(2, 50), Vote, Sync]);
         used.unwrap_or_else(|error| panic!("{} after call {}: {error}", self.name, moment.call));
         for cut in [PowerCutEffect::LoseAll, PowerCutEffect::KeepAll, PowerCutEffect::Some(moment.call)] {
-            let found = open_and_read(&world.fs.cut(cut)).map(|(_, found)| found);
+            let found = open_and_read(&world.fs.fork_after_power_cut(cut)).map(|(_, found)| found);
             let found =
                 found.unwrap_or_else(|error| panic!("{} after call {}: {error}", self.name, moment.call));
             find_state(&world.history.states, world.history.acked, &found)

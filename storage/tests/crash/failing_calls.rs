@@ -49,18 +49,18 @@ fn run(nth: u64, effect: FaultEffect) -> Option<(ModelFs, World)> {
         Ok(world) => world,
         Err(_) => {
             fs.heal();
-            World::on(fs.kill(), false)
+            World::on(fs.fork_after_process_kill(), false)
                 .unwrap_or_else(|error| panic!("{effect:?} at call {nth}, then opened: {error}"))
         }
     };
-    let calls = fs.calls();
+    let calls = fs.total_call_count();
     for act in SCRIPT {
         if world.act(*act).is_err() {
             check_failure_is_permanent(&mut world, *act, nth, effect);
             break;
         }
     }
-    (calls.max(fs.calls()) > nth).then_some((fs, world))
+    (calls.max(fs.total_call_count()) > nth).then_some((fs, world))
 }
 
 /// After a failed sync or chore, every call on the log must fail.
@@ -70,8 +70,10 @@ fn check_failure_is_permanent(world: &mut World, act: LogStep, nth: u64, effect:
         Sync | SyncOnce | Chores | RunChore | Idle | GiveBack(_) => {
             let wal = world.wal();
             let pushed = wal.push(u64::MAX, Batch::default());
-            let all =
-                pushed.is_err() && wal.sync().is_err() && wal.idle().is_err() && wal.next_chore().is_none();
+            let all = pushed.is_err()
+                && wal.sync().is_err()
+                && wal.sync_last_witness().is_err()
+                && wal.next_chore().is_none();
             assert!(all, "{effect:?} at call {nth}: {act:?} failed, and the log goes on");
         }
         Append(..) | Span(..) | Vote | Overwrite(_) | Truncate(_) | Snapshot(_) | Install(_) => {}
@@ -92,9 +94,11 @@ fn check(nth: u64, effect: FaultEffect) -> bool {
     for after in outcomes(&disk, sample(6, 256), nth) {
         let when = format!("{effect:?} at call {nth}, then a crash");
         let state = open_and_check_history(&after, &history, &when);
-        for again in
-            [after.cut(PowerCutEffect::LoseAll), after.cut(PowerCutEffect::KeepAll), after.kill_and_evict()]
-        {
+        for again in [
+            after.fork_after_power_cut(PowerCutEffect::LoseAll),
+            after.fork_after_power_cut(PowerCutEffect::KeepAll),
+            after.fork_after_kill_and_eviction(),
+        ] {
             let later = open_and_check_history(&again, &history, &when);
             assert_eq!(later, state, "{when}: the recovered state did not persist");
         }
@@ -138,25 +142,25 @@ fn an_open_that_fails_at_any_call_can_be_repeated_without_loss() {
         .unwrap();
     let (history, disk) = (world.history, world.fs);
     for start in [
-        disk.kill(),
-        disk.cut(PowerCutEffect::LoseAll),
-        disk.cut(PowerCutEffect::KeepAll),
-        disk.cut(PowerCutEffect::Some(1)),
+        disk.fork_after_process_kill(),
+        disk.fork_after_power_cut(PowerCutEffect::LoseAll),
+        disk.fork_after_power_cut(PowerCutEffect::KeepAll),
+        disk.fork_after_power_cut(PowerCutEffect::Some(1)),
     ] {
         for effect in EFFECTS {
             for nth in 0.. {
-                let fs = start.kill();
+                let fs = start.fork_after_process_kill();
                 fs.fail_nth(nth, effect);
                 let opened = try_open(&fs).map(|_| ());
-                if fs.calls() <= nth {
+                if fs.total_call_count() <= nth {
                     break;
                 }
                 fs.heal();
                 for after in [
-                    fs.kill(),
-                    fs.kill_and_evict(),
-                    fs.cut(PowerCutEffect::LoseAll),
-                    fs.cut(PowerCutEffect::Some(nth)),
+                    fs.fork_after_process_kill(),
+                    fs.fork_after_kill_and_eviction(),
+                    fs.fork_after_power_cut(PowerCutEffect::LoseAll),
+                    fs.fork_after_power_cut(PowerCutEffect::Some(nth)),
                 ] {
                     let when = format!("{effect:?} at call {nth} of opening ({opened:?}), opened again");
                     open_and_check_history(&after, &history, &when);
@@ -185,7 +189,7 @@ fn the_log_resumes_after_the_disk_fills_up_at_any_size() {
             }
         }
         assert!(full, "quota {quota} was never reached");
-        let after = world.fs.cut(PowerCutEffect::Some(quota));
+        let after = world.fs.fork_after_power_cut(PowerCutEffect::Some(quota));
         let (_, state) = open_and_read(&after).unwrap_or_else(|error| panic!("quota {quota}: {error}"));
         world.history.find_state(&state).unwrap_or_else(|error| panic!("quota {quota}: {error}"));
         fs.set_quota(None);

@@ -39,7 +39,7 @@ const SCRIPT: &[LogStep] = &[
 /// Runs the script until the `nth` call of this kind fails; `None` if there is no such call.
 fn run(on: FsOperation, nth: u64, effect: FaultEffect) -> Option<Moment> {
     let fs = ModelFs::new(5);
-    fs.fail(Fault { on: Some(on), after: nth, effect, lasting: false });
+    fs.schedule_fault(Fault { on: Some(on), after: nth, effect, lasting: false });
     let history = match World::on(fs.clone(), false) {
         Ok(mut world) => {
             let _ = world.run(SCRIPT);
@@ -47,7 +47,7 @@ fn run(on: FsOperation, nth: u64, effect: FaultEffect) -> Option<Moment> {
         }
         Err(_) => crate::history::StateHistory::default(),
     };
-    (fs.count(on) > nth).then_some(Moment { disk: fs, call: nth, history, act: None })
+    (fs.call_count_of(on) > nth).then_some(Moment { disk: fs, call: nth, history, act: None })
 }
 
 fn explore(name: &'static str, on: FsOperation, effect: impl Fn(u64) -> FaultEffect) {

@@ -29,7 +29,7 @@ fn flip_all(small: &SmallLog) -> FlipCounts {
             if blank && !exhaustive() && !at.is_multiple_of(16 * step) {
                 continue;
             }
-            let flipped = small.disk.kill();
+            let flipped = small.disk.fork_after_process_kill();
             assert!(flipped.flip(&path, byte, bit));
             match small.open_and_classify(&flipped, &path, &bytes, byte, "a flipped bit") {
                 DamageOutcome::Same => tally.same += 1,
@@ -57,7 +57,7 @@ fn a_bit_flipped_after_a_kill_never_silently_loses_acknowledged_state() {
     world.run(SCRIPT).unwrap();
     world.run(&[Append(2, 200), SyncOnce, Append(1, 100)]).unwrap();
     let (disk, history, _) = world.finish();
-    let tally = flip_all(&SmallLog::new(&disk.kill(), &history));
+    let tally = flip_all(&SmallLog::new(&disk.fork_after_process_kill(), &history));
     assert!(tally.refused > 500 && tally.same > 20, "{tally:?}");
 }
 
@@ -70,6 +70,7 @@ fn a_bit_flipped_in_an_unsynced_tail_loses_only_unacknowledged_state() {
     let in_flight =
         moments.iter().rev().find(|moment| moment.history.acked + 3 == moment.history.states.len() - 1);
     let moment = in_flight.expect("the last write before its sync");
-    let tally = flip_all(&SmallLog::new(&moment.disk.cut(PowerCutEffect::KeepAll), &moment.history));
+    let tally =
+        flip_all(&SmallLog::new(&moment.disk.fork_after_power_cut(PowerCutEffect::KeepAll), &moment.history));
     assert!(tally.lost_unacknowledged > 50, "{tally:?}");
 }

@@ -30,7 +30,12 @@ const SCRIPT: &[LogStep] = &[
 fn log_with_full_disk(nth: u64, lasting: bool) -> Option<World> {
     let fs = ModelFs::new(nth + 1);
     let mut world = World::on(fs.clone(), true).expect("a disk without faults");
-    fs.fail(Fault { on: Some(FsOperation::WriteAt), after: nth, effect: FaultEffect::Enospc, lasting });
+    fs.schedule_fault(Fault {
+        on: Some(FsOperation::WriteAt),
+        after: nth,
+        effect: FaultEffect::Enospc,
+        lasting,
+    });
     for act in SCRIPT {
         // A snapshot may have no room either, and a log that needs a spare has to wait.
         let _full = world.act(*act);

@@ -1,7 +1,7 @@
 //! Segments that grow, and shrink again on request: their sizes, a crash after every call, and every call failing.
 
 use raftmap_storage::model::{Fault, FaultEffect, ModelFs};
-use raftmap_storage::{Options, Reclaim, Reclaimed};
+use raftmap_storage::{Options, SpaceReclaimOutcome, SpaceReclaimStep};
 
 use crate::explore::Explorer;
 use crate::world::{LogStep, Moment, World, segments};
@@ -10,7 +10,8 @@ use LogStep::*;
 
 const OPTIONS: Options =
     Options { segment_bytes: 32 << 10, payload_max: 20_000, spares: 1, batch_bytes: 8192 };
-const COMPACT: &[LogStep] = &[GiveBack(Reclaim::Rotate), Snapshot(0), Sync, GiveBack(Reclaim::Purge)];
+const COMPACT: &[LogStep] =
+    &[GiveBack(SpaceReclaimStep::Rotate), Snapshot(0), Sync, GiveBack(SpaceReclaimStep::Purge)];
 
 fn world(seed: u64, records_states: bool) -> World {
     World::growing(ModelFs::new(seed), OPTIONS, records_states).unwrap()
@@ -54,7 +55,7 @@ fn a_log_with_few_writes_creates_no_spare_segment_and_deletes_a_stale_spare() {
     let mut world = World::with(ModelFs::new(3), OPTIONS, false).unwrap();
     world.run(&[Chores]).unwrap();
     assert_eq!(sizes(&world), [32, 32]);
-    let mut world = World::growing(world.fs.kill(), OPTIONS, false).unwrap();
+    let mut world = World::growing(world.fs.fork_after_process_kill(), OPTIONS, false).unwrap();
     world.run(&[Append(1, 100), Sync, Chores]).unwrap();
     assert_eq!(sizes(&world), [32]);
     world.run(&[Append(10, 1_000), Sync, Chores]).unwrap();
@@ -69,10 +70,10 @@ fn a_spare_stays_small_on_a_nearly_full_disk_and_a_forced_rotation_reports_no_sp
     assert_eq!(sizes(&world), [8, 8]);
     world.run(&[Append(6, 600), Sync]).unwrap();
     world.fs.set_quota(Some(world.fs.used()));
-    world.wal().reclaim(Reclaim::Rotate);
+    world.wal().begin_space_reclaim(SpaceReclaimStep::Rotate);
     let chore = world.wal().next_chore().unwrap();
     world.wal().chore_done(chore.run().unwrap()).unwrap();
-    assert_eq!(world.wal().reclaimed(), Some(Reclaimed::NoSpace));
+    assert_eq!(world.wal().take_space_reclaim_outcome(), Some(SpaceReclaimOutcome::NoSpace));
 }
 
 #[test]
@@ -94,11 +95,11 @@ fn io_errors_while_segments_grow_and_shrink_lose_no_acknowledged_state() {
     {
         for nth in (first % every as u64..).step_by(every) {
             let mut world = world(6, false);
-            world.fs.fail(Fault { on: None, after: nth, effect, lasting: false });
-            let (calls, script) = (world.fs.calls(), script());
+            world.fs.schedule_fault(Fault { on: None, after: nth, effect, lasting: false });
+            let (calls, script) = (world.fs.total_call_count(), script());
             let mut before_kill = script.iter().take_while(|act| **act != Kill);
             let went_on = before_kill.all(|act| world.attempt(*act).unwrap());
-            if world.fs.calls() - calls <= nth {
+            if world.fs.total_call_count() - calls <= nth {
                 break;
             }
             world.fs.heal();

@@ -58,22 +58,26 @@ fn pick_fault(random: &mut Random) -> Fault {
 
 fn pick_crash(random: &mut Random, fs: &ModelFs) -> ModelFs {
     match random.below(7) {
-        0 => fs.kill(),
-        1 => fs.kill_and_evict(),
-        2 => fs.cut(PowerCutEffect::LoseAll),
-        3 => fs.cut(PowerCutEffect::KeepAll),
-        4 => fs.cut(PowerCutEffect::Torn(random.next_u64())),
-        _ => fs.cut(PowerCutEffect::Some(random.next_u64())),
+        0 => fs.fork_after_process_kill(),
+        1 => fs.fork_after_kill_and_eviction(),
+        2 => fs.fork_after_power_cut(PowerCutEffect::LoseAll),
+        3 => fs.fork_after_power_cut(PowerCutEffect::KeepAll),
+        4 => fs.fork_after_power_cut(PowerCutEffect::Torn(random.next_u64())),
+        _ => fs.fork_after_power_cut(PowerCutEffect::Some(random.next_u64())),
     }
 }
 
 /// The disk after a recovery that crashed or failed at one of its calls.
 fn half_recovered(fs: &ModelFs, options: Options, random: &mut Random) -> Result<ModelFs, String> {
     if random.one_in(2) {
-        fs.fail(pick_fault(random));
+        fs.schedule_fault(pick_fault(random));
         let injected = !attempt_open(fs, options)?;
         fs.heal();
-        return Ok(if injected && random.one_in(2) { fs.kill() } else { pick_crash(random, fs) });
+        return Ok(if injected && random.one_in(2) {
+            fs.fork_after_process_kill()
+        } else {
+            pick_crash(random, fs)
+        });
     }
     fs.record_states();
     open_and_read_with(fs, options).map(|_| ())?;
@@ -105,7 +109,7 @@ fn run(seed: u64) -> Result<(), String> {
     let mut world = World::with(ModelFs::new(seed), pick_options(&mut random), false)?;
     for _ in 0..4 + random.below(6) {
         if random.one_in(3) {
-            world.fs.fail(pick_fault(&mut random));
+            world.fs.schedule_fault(pick_fault(&mut random));
         }
         for _ in 0..random.below(25) {
             let act = pick_act(&mut random, world.options.payload_max);
@@ -128,11 +132,11 @@ fn random_operations_faults_and_crashes_lose_no_acknowledged_state() {
         None => 0..sample(600, 100_000),
     };
     let mut recycled = 0;
-    marks::take(|_| ());
+    marks::drain_coverage_marks(|_| ());
     for seed in seeds {
         let replay = "cargo test -p raftmap-storage --test crash random_operations_faults_and_crashes_lose_no_acknowledged_state";
         run(seed).unwrap_or_else(|error| panic!("{error}\nRAFTMAP_SEED={seed} {replay}"));
-        marks::take(|mark| recycled += u64::from(mark == "a purged segment was recycled"));
+        marks::drain_coverage_marks(|mark| recycled += u64::from(mark == "a purged segment was recycled"));
     }
     println!("{recycled} segments recycled");
     assert!(recycled > 20 || wanted.is_some(), "{recycled} segments recycled");

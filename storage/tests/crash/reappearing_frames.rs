@@ -41,7 +41,7 @@ fn batch_across_page_boundary() -> (ModelFs, usize) {
     let fs = ModelFs::new(31);
     let (mut wal, _) = open_and_read(&fs);
     write(&mut wal, 1, &[item(1, 100)]);
-    wal.idle().unwrap();
+    wal.sync_last_witness().unwrap();
     let front = (2 * PAGE - wal.durable().offset() - FRAME_HEADER) as usize;
     fs.record_states();
     write(&mut wal, 2, &[item(2, front), item(3, 100)]);
@@ -53,27 +53,27 @@ fn batch_across_page_boundary() -> (ModelFs, usize) {
 fn a_truncated_frame_does_not_reappear_after_a_failed_sync_during_recovery() {
     let (written, front) = batch_across_page_boundary();
     let mut cut_off = 0;
-    for torn in written.cuts(sample(60, 1 << 12), 1) {
+    for torn in written.power_cut_outcomes(sample(60, 1 << 12), 1) {
         for nth in 0.. {
-            let failing = torn.kill();
+            let failing = torn.fork_after_process_kill();
             let sync = Fault {
                 on: Some(FsOperation::SyncData),
                 after: nth,
                 effect: FaultEffect::SyncDropped,
                 lasting: false,
             };
-            failing.fail(sync);
+            failing.schedule_fault(sync);
             if open_wide(&failing).is_ok() {
                 break;
             }
-            let fs = failing.kill();
+            let fs = failing.fork_after_process_kill();
             let (mut wal, mut state) = open_and_read(&fs);
             cut_off += u64::from(state.items.len() == 1);
             let new = item(100, front);
             write(&mut wal, state.last().index.0 + 1, &[new]);
             drop(wal);
             state.items.push(new);
-            for after in fs.cuts(sample(8, 256), nth) {
+            for after in fs.power_cut_outcomes(sample(8, 256), nth) {
                 assert_eq!(open_and_read(&after).1, state, "sync {nth} of the first recovery failed");
             }
         }

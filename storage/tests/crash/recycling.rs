@@ -69,10 +69,10 @@ fn io_errors_while_segments_are_recycled_lose_no_acknowledged_state() {
             let mut world = world(32, false);
             world.run(&ROUND.repeat(2)).unwrap();
             let before = recycled(&mut world);
-            world.fs.fail(Fault { on: None, after: nth, effect, lasting: false });
-            let calls = world.fs.calls();
+            world.fs.schedule_fault(Fault { on: None, after: nth, effect, lasting: false });
+            let calls = world.fs.total_call_count();
             let went_on = ROUND.iter().all(|act| world.attempt(*act).unwrap());
-            if world.fs.calls() - calls <= nth {
+            if world.fs.total_call_count() - calls <= nth {
                 assert!(went_on && recycled(&mut world) > before, "the round recycles nothing");
                 break;
             }
@@ -95,10 +95,10 @@ fn io_errors_while_segments_are_recycled_lose_no_acknowledged_state() {
 fn damage_in_a_recycled_segment_is_not_taken_for_the_end_of_the_log() {
     let mut world = world(33, false);
     world.run(&ROUND.repeat(4)).unwrap();
-    let earlier = world.fs.kill();
+    let earlier = world.fs.fork_after_process_kill();
     world.run(&[TO_PAGE_END, Sync, Chores, Append(2, 600), Sync, Idle]).unwrap();
     let (disk, history, _) = world.finish();
-    let small = SmallLog::new(&disk.cut(PowerCutEffect::LoseAll), &history);
+    let small = SmallLog::new(&disk.fork_after_power_cut(PowerCutEffect::LoseAll), &history);
     let in_use = |(_, bytes): &(_, Vec<u8>)| bytes.ends_with(b"RECYCLED") && bytes[4096] != 0;
     let mut named = small.files().into_iter().filter(|(path, _)| path.extension().is_some());
     let (path, bytes) = named.rfind(in_use).expect("the log ends in a recycled segment");
@@ -109,7 +109,7 @@ fn damage_in_a_recycled_segment_is_not_taken_for_the_end_of_the_log() {
         .find(|old| old.len() == SEGMENT && frames(old).len() > 5)
         .unwrap();
     for byte in (4096..witness).step_by(sample(23, 1) as usize) {
-        let flipped = small.disk.kill();
+        let flipped = small.disk.fork_after_process_kill();
         assert!(flipped.flip(&path, byte, byte as u8 % 8));
         assert_eq!(
             small.open_and_classify(&flipped, &path, &bytes, byte, "a flipped bit"),
@@ -120,7 +120,7 @@ fn damage_in_a_recycled_segment_is_not_taken_for_the_end_of_the_log() {
         let mut lost = bytes.clone();
         lost[start..start + 512].copy_from_slice(&old[start..start + 512]);
         let byte = (start..start + 512).find(|&at| lost[at] != bytes[at]).unwrap();
-        let damaged = small.disk.kill();
+        let damaged = small.disk.fork_after_process_kill();
         damaged.put(&path, lost);
         assert_eq!(
             small.open_and_classify(&damaged, &path, &bytes, byte, "a lost write"),

@@ -21,7 +21,7 @@ fn replace(
     let start = sector * SECTOR_BYTES;
     let old = &bytes[start..bytes.len().min(start + SECTOR_BYTES)];
     let first = old.iter().zip(by).position(|(old, new)| old != new)?;
-    let damaged = small.disk.kill();
+    let damaged = small.disk.fork_after_process_kill();
     damaged.damage(path, |bytes| {
         let length = old.len().min(by.len());
         bytes[start..start + length].copy_from_slice(&by[..length]);
@@ -107,7 +107,7 @@ fn a_frame_copied_over_another_frame_is_refused() {
         let starts = crate::damage::frames(bytes);
         for (from, length) in &starts {
             for (to, _) in starts.iter().filter(|(to, _)| to != from && to + length <= bytes.len()) {
-                let damaged = small.disk.kill();
+                let damaged = small.disk.fork_after_process_kill();
                 damaged.damage(path, |bytes| {
                     bytes.copy_within(*from..from + length, *to);
                     true

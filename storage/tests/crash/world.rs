@@ -10,7 +10,8 @@ use raftmap_storage::types::{
     SnapshotMark, Term,
 };
 use raftmap_storage::{
-    Chore, ChoreDone, Identity, OpenError, Options, Reclaim, Recovered, Wal, find, open, open_keeping,
+    Identity, OpenError, Options, Recovered, SpaceReclaimStep, Wal, WalMaintenanceJob, WalMaintenanceOutcome,
+    find, open, open_keeping,
 };
 
 use crate::history::{Item, State, StateHistory};
@@ -61,7 +62,7 @@ pub(crate) enum LogStep {
     /// That thread runs the chore. The log does not get the result yet.
     RunChore,
     /// Begins a step of giving space back, and runs syncs and chores until it has ended.
-    GiveBack(Reclaim),
+    GiveBack(SpaceReclaimStep),
     /// The last witness is made durable.
     Idle,
     /// Clean stop, and opened again.
@@ -97,8 +98,8 @@ pub(crate) struct World {
     records_states: bool,
     acting: Option<LogStep>,
     /// A chore that another thread has taken, and one that it has finished.
-    chore: Option<Chore<ModelFs>>,
-    done: Option<ChoreDone<ModelFs>>,
+    chore: Option<WalMaintenanceJob<ModelFs>>,
+    done: Option<WalMaintenanceOutcome<ModelFs>>,
 }
 
 /// The state of a recovered log, with every entry read back.
@@ -251,10 +252,10 @@ impl World {
             self.fs.record_states();
         }
         self.note();
-        let first = if self.grows { self.options.starting_at(0) } else { self.options };
+        let first = if self.grows { self.options.with_initial_segment_bytes(0) } else { self.options };
         let (mut wal, state) = open_and_read_with(&self.fs, first)?;
         if self.grows {
-            wal.grow_to(self.options).map_err(text)?;
+            wal.enable_segment_growth_up_to(self.options).map_err(text)?;
         }
         wal.recycle_segments(2 * self.options.segment_bytes);
         let at = self.history.find_state(&state)?;
@@ -266,7 +267,7 @@ impl World {
 
     fn note(&mut self) {
         if self.records_states {
-            self.known.push((self.fs.calls(), self.history.clone(), self.acting));
+            self.known.push((self.fs.total_call_count(), self.history.clone(), self.acting));
         }
     }
 
@@ -314,10 +315,12 @@ impl World {
             LogStep::GiveBack(step) => self.give_back(step),
             LogStep::Idle => self.go_idle(),
             LogStep::Reopen => {
-                self.wal().idle().map_err(text).and_then(|()| self.recover_on(self.fs.clone()))
+                self.wal().sync_last_witness().map_err(text).and_then(|()| self.recover_on(self.fs.clone()))
             }
-            LogStep::Kill => self.recover_on(self.fs.kill()),
-            LogStep::PowerCut(seed) => self.recover_on(self.fs.cut(PowerCutEffect::Some(seed))),
+            LogStep::Kill => self.recover_on(self.fs.fork_after_process_kill()),
+            LogStep::PowerCut(seed) => {
+                self.recover_on(self.fs.fork_after_power_cut(PowerCutEffect::Some(seed)))
+            }
         }
     }
 
@@ -430,15 +433,15 @@ impl World {
         Ok(())
     }
 
-    fn give_back(&mut self, step: Reclaim) -> Result<(), String> {
-        self.wal().reclaim(step);
+    fn give_back(&mut self, step: SpaceReclaimStep) -> Result<(), String> {
+        self.wal().begin_space_reclaim(step);
         for _ in 0..4 {
             self.chores()?;
             self.sync()?;
-            if self.wal().reclaimed().is_some() {
+            if self.wal().take_space_reclaim_outcome().is_some() {
                 return Ok(());
             }
-            self.wal().idle().map_err(text)?;
+            self.wal().sync_last_witness().map_err(text)?;
         }
         Err(format!("{step:?} does not end"))
     }
@@ -446,7 +449,7 @@ impl World {
     /// The log has been idle for a while.
     fn go_idle(&mut self) -> Result<(), String> {
         self.wal().retry_chores();
-        self.wal().idle().map_err(text)
+        self.wal().sync_last_witness().map_err(text)
     }
 
     fn run_chore(&mut self) -> Result<(), String> {

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use raftmap::storage::{self, Finding};
+use raftmap::storage::{self, VerifiedLogFile};
 
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::process::{MemberLayout, MemberProcess, ProcessExit, STORAGE_EXIT_CODE};
@@ -20,7 +20,7 @@ pub(crate) struct SweepArgs {
     /// One part alone: start, recover, append, rotate, snapshot or vote
     #[arg(long)]
     part: Option<String>,
-    /// Of the places n, only every so many-th
+    /// Inject only at every N-th call: 1, 1+N, 1+2N, ...
     #[arg(long, default_value_t = 1)]
     every: u64,
 }
@@ -293,7 +293,7 @@ fn check_log_rotated(members: &MemberLayout) -> Result<()> {
     for dir in members.dirs.values() {
         let mut went_on = false;
         let summary = storage::verify(storage::os::OsFs, dir, |finding| {
-            if let Finding::Segment { path, part: storage::Part::Tail } = finding {
+            if let VerifiedLogFile::Segment { path, part: storage::SegmentRole::Tail } = finding {
                 went_on = !path.ends_with(FIRST_SEGMENT);
             }
         });

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use raftmap::kv::StateMachine;
 use raftmap::node::membership::{
-    LocalNodeFacts, Membership, MembershipSettings, PeerAdmission, RecoveredMembership,
+    LocalNodeHandshakeConstants, Membership, MembershipSettings, PeerAdmission, RecoveredMembership,
 };
 use raftmap::raft::Version;
 use raftmap::raft::entry::BootstrapEntry;
 use raftmap::raft::membership::configuration::{ClusterUuid, Configuration};
 use raftmap::raft::membership::request::WantedRole;
 use raftmap::raft::{PersistedRaftState, Raft};
-use raftmap::wire::handshake::{Handshake, NodeProcessInfo};
+use raftmap::wire::handshake::{Handshake, NodeRunIdAndAddress};
 use raftmap::wire::hello::MemberHello;
 use raftmap::{Limits, NodeConfig, NodeOptions, Timing};
 use raftmap_net::identity::read_certificate;
@@ -69,7 +69,10 @@ fn check_duration(text: &str) {
     assert!(time <= Duration::from_secs(365 * 24 * 3600), "{text} is {time:?}");
     assert_eq!(duration::parse_duration(&format!("{}ms", time.as_millis())), Ok(time), "{text}");
     assert_eq!(duration::parse_positive_duration(text).is_ok(), !time.is_zero(), "{text}");
-    assert!(duration::parse_millisecond_setting(text).ok().is_none_or(|same| same == time), "{text}");
+    assert!(
+        duration::parse_duration_catching_m_for_ms_typo(text).ok().is_none_or(|same| same == time),
+        "{text}"
+    );
 }
 
 fn check_member_list(text: &str) {
@@ -216,7 +219,7 @@ fn hellos(mut input: Input<'_>) {
     };
     let welcome = theirs.node == authenticated && differs & 5 == 0 && same_log && speak;
     let handshake = Handshake { hello: theirs.clone(), extension: None };
-    let refused = admission.check_new_connection(&admission.new_contact(
+    let refused = admission.check_new_connection(&admission.wrap_peer_handshake(
         authenticated,
         ([127, 0, 0, 1], 1).into(),
         None,
@@ -235,7 +238,7 @@ fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
             Arc::new(Configuration {
                 cluster_version: Version::V2,
                 origin,
-                ..Configuration::first(&[peer].into())
+                ..Configuration::from_bootstrap_voters(&[peer].into())
             }),
         )
     });
@@ -244,10 +247,15 @@ fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
         ..PersistedRaftState::default()
     };
     let mut raft = Raft::new(raft_step::config(&mut Input::new(&[])), restored).unwrap();
-    let process = NodeProcessInfo { id: 1, address: "a:1".parse().unwrap() };
+    let process = NodeRunIdAndAddress { id: 1, address: "a:1".parse().unwrap() };
     let settings = MembershipSettings {
         listen: None,
-        local: LocalNodeFacts { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
+        local: LocalNodeHandshakeConstants {
+            hello: hello.clone(),
+            process,
+            peers: [].into(),
+            join: Vec::new(),
+        },
         dir: String::new(),
         wanted_role: WantedRole::Copy,
         bootstrap: BootstrapEntry {

@@ -48,7 +48,7 @@ pub(crate) fn message(data: &[u8]) {
 /// Splits a packed frame with this `content`. The messages must cover all of the content, unless the last result is an error.
 fn packed(content: &[u8]) {
     let frame = [pack::PACKED_FRAME_PREFIX, content].concat();
-    let messages: Vec<_> = pack::split_messages(&frame).expect("it has the prefix of a pack").collect();
+    let messages: Vec<_> = pack::split_packed_frame(&frame).expect("it has the prefix of a pack").collect();
     let length: usize = messages.iter().flatten().map(|message| 2 + message.len()).sum();
     assert_eq!(length == content.len(), messages.last().is_none_or(Result::is_ok));
     for message in messages.into_iter().flatten() {
@@ -234,7 +234,7 @@ fn check_generated_peer_message(numbers: &[u8]) {
     if let MessageBody::Append(Append { prev, entries, .. }) = &mut sent.body {
         let mut index = prev.index;
         for entry in entries {
-            index.0 = index.0.saturating_add(raftmap::raft::entry::index_count(&entry.payload));
+            index.0 = index.0.saturating_add(raftmap::raft::entry::log_indexes_spanned(&entry.payload));
             entry.position.index = index;
             *entry = raftmap_storage::types::Entry::new(entry.position, entry.payload.clone());
         }

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::raft::{Append, AppendOutcome, Greeting, Known, Message, MessageBody, Start, entry};
+use raftmap::raft::{
+    Append, AppendOutcome, Greeting, Message, MessageBody, NodeRunId, RememberedPeerProgress, entry,
+};
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
 use crate::input::Input;
@@ -46,12 +48,16 @@ fn body(input: &mut Input<'_>, term: Term) -> MessageBody {
         9 => MessageBody::Heartbeat { commit: Index(input.number()), round: input.number() },
         10 => MessageBody::HeartbeatReply { round: input.number(), stuck: input.coin() },
         11 => installed(input),
-        12 => MessageBody::GreetingRequest { start: Start { count: input.number(), mark: 0 } },
+        12 => MessageBody::GreetingRequest { start: NodeRunId { count: input.number(), mark: 0 } },
         13 => {
-            let (to, last) = (Start { count: input.below(3) as u64, mark: 0 }, position(input));
+            let (to, last) = (NodeRunId { count: input.below(3) as u64, mark: 0 }, position(input));
             let [term, voted, held] = [(); 3].map(|()| input.number());
-            let known =
-                Known { followed: input.coin(), term: Term(term), voted: Term(voted), held: Index(held) };
+            let known = RememberedPeerProgress {
+                followed: input.coin(),
+                term: Term(term),
+                voted: Term(voted),
+                held: Index(held),
+            };
             let known = input.coin().then_some(known);
             MessageBody::Greeting(Box::new(Greeting { to, last, voters: Vec::new(), known }))
         }
@@ -62,7 +68,10 @@ fn body(input: &mut Input<'_>, term: Term) -> MessageBody {
 fn installed(input: &mut Input<'_>) -> MessageBody {
     let snapshot = SnapshotId { position: position(input), length: input.number(), digest: [0; 32] };
     let voters = (0..input.below(4)).map(|_| NodeId(input.number())).chain([NodeId(1)]).collect();
-    MessageBody::InstallSnapshot { snapshot, configuration: Arc::new(Configuration::first(&voters)) }
+    MessageBody::InstallSnapshot {
+        snapshot,
+        configuration: Arc::new(Configuration::from_bootstrap_voters(&voters)),
+    }
 }
 
 pub(crate) fn position(input: &mut Input<'_>) -> Position {
@@ -87,7 +96,7 @@ fn entries(input: &mut Input<'_>, prev: Position, term: Term) -> Vec<Entry> {
                 2 => entry::multi_write_span_payload(2 + usize::from(shape / 8 % 3), &[shape]),
                 _ => entry::command_payload(&[shape; 40][..usize::from(shape % 41)]),
             };
-            at.index.0 = at.index.0.saturating_add(entry::index_count(&payload) - 1);
+            at.index.0 = at.index.0.saturating_add(entry::log_indexes_spanned(&payload) - 1);
             Entry::new(at, payload)
         })
         .collect()

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use raftmap::raft::Version;
-use raftmap::raft::membership::configuration::ANY_DISK;
+use raftmap::raft::membership::configuration::WILDCARD_DISK_ID;
 use raftmap::raft::message::{INDEX_MAX, TERM_JUMP_MAX, TERM_MAX};
 use raftmap::raft::{
     Append, AppendOutcome, BatchNumber, Incarnation, Message, MessageBody, Outbound, PersistedRaftState,
@@ -47,14 +47,14 @@ fn run_calls(mut input: Input<'_>) {
 }
 
 fn incarnation(id: NodeId) -> Incarnation {
-    Incarnation { id, disk: ANY_DISK }
+    Incarnation { id, disk: WILDCARD_DISK_ID }
 }
 
 pub(crate) fn config(input: &mut Input<'_>) -> RaftConfig {
     RaftConfig {
         id: ME,
-        disk: ANY_DISK,
-        start: raftmap::raft::Start { count: 1, mark: 0 },
+        disk: WILDCARD_DISK_ID,
+        start: raftmap::raft::NodeRunId { count: 1, mark: 0 },
         max_protocol: Version::V1,
         addresses: BTreeMap::new(),
         tick_ms: 10,
@@ -144,12 +144,12 @@ impl Member {
             25 => self.raft.on_durable(BatchNumber(0)),
             26 => {
                 self.applied = self.delivered.index;
-                self.raft.applied(self.applied);
+                self.raft.on_applied(self.applied);
             }
-            27 => self.raft.sealed(self.disk.last().index),
+            27 => self.raft.mark_evictable_through(self.disk.last().index),
             28 => self.publish(input),
             29 => self.report_snapshot(input),
-            30 => self.raft.set_no_space(input.coin()),
+            30 => self.raft.set_disk_full(input.coin()),
             _ => self.crash(input.below(8)),
         }
     }
@@ -218,7 +218,7 @@ impl Member {
     fn report_snapshot(&mut self, input: &mut Input<'_>) {
         let result = if input.coin() { self.disk.snapshot.ok_or(()) } else { Err(()) };
         let to = self.wanted.pop_first().unwrap_or_else(|| incarnation(NodeId(input.number())));
-        self.raft.snapshot_sent(to, result);
+        self.raft.on_snapshot_transfer_result(to, result);
     }
 
     /// Keeps the first `kept` unsynced frames, and loses all other volatile state.
@@ -232,7 +232,7 @@ impl Member {
         self.state = self.disk.hard_state;
         self.delivered = self.disk.base();
         (self.applied, self.commit) = (self.delivered.index, self.delivered.index);
-        self.raft.applied(self.applied);
+        self.raft.on_applied(self.applied);
     }
 
     fn take_all_ready(&mut self) {
@@ -253,7 +253,7 @@ impl Member {
             assert!(snapshot.position.index > self.delivered.index, "the map goes back");
             self.delivered = snapshot.position;
             self.applied = snapshot.position.index;
-            self.raft.applied(self.applied);
+            self.raft.on_applied(self.applied);
         }
         for entry in &ready.committed {
             assert_eq!(

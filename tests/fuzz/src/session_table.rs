@@ -137,7 +137,7 @@ fn command(input: &mut Input<'_>, model: &Model) -> Command {
 fn restored(map: &StateMachine, piece: usize) -> StateMachine {
     let mut restore = SnapshotDecoder::new();
     let content: Vec<u8> =
-        map.image().chunks().map(Result::unwrap).flat_map(|chunk| chunk.to_vec()).collect();
+        map.snapshot_image().chunks().map(Result::unwrap).flat_map(|chunk| chunk.to_vec()).collect();
     content.chunks(piece).for_each(|bytes| restore.feed(bytes).unwrap());
     let again = restore.finish().unwrap();
     assert_eq!(again.digest().unwrap(), map.digest().unwrap(), "the restored map differs");

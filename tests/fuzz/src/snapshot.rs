@@ -132,7 +132,7 @@ fn restore(mut input: Input<'_>) {
         (Ok(map), Ok(same)) => {
             assert_eq!(map.digest().unwrap(), same.digest().unwrap());
             let again: Vec<u8> =
-                map.image().chunks().map(Result::unwrap).flat_map(|chunk| chunk.to_vec()).collect();
+                map.snapshot_image().chunks().map(Result::unwrap).flat_map(|chunk| chunk.to_vec()).collect();
             assert!(again == content, "the map has another content");
         }
         (Err(error), Err(same)) => assert_eq!(error, same),
@@ -277,5 +277,5 @@ fn contents() -> &'static [Vec<u8>] {
 }
 
 fn content(map: &StateMachine) -> Vec<u8> {
-    map.image().chunks().map(Result::unwrap).flat_map(|chunk| chunk.to_vec()).collect()
+    map.snapshot_image().chunks().map(Result::unwrap).flat_map(|chunk| chunk.to_vec()).collect()
 }

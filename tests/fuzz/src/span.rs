@@ -19,8 +19,11 @@ pub(crate) fn span(data: &[u8]) {
 
     // Session 1 belongs to the owner of the first write.
     let mut joined = StateMachine::new(Limits::default());
-    let (owner, _) =
-        span.proposals().next().and_then(|first| first.request.id()).expect("a span holds writes");
+    let (owner, _) = span
+        .proposals()
+        .next()
+        .and_then(|first| first.request.owner_and_request_id())
+        .expect("a span holds writes");
     joined.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } }).unwrap();
     let mut single = joined.clone();
     for (place, proposal) in span.proposals().enumerate() {

@@ -230,7 +230,8 @@ fn scan(
             seeking.seek(key)?;
             assert!(expected.is_none() || seeking.key() == Some(key), "a seek misses {key:?}");
             let mut cached = cursor(BlockAccess::Cached);
-            let _may_miss = cached.seek(&[key, b"\0"].concat()).and_then(|()| cached.shared());
+            let _may_miss =
+                cached.seek(&[key, b"\0"].concat()).and_then(|()| cached.key_and_value_zero_copy());
         }
         count += 1;
         assert!(count <= table.file_bytes().pow(2), "a scan does not end");

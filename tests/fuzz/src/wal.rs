@@ -15,13 +15,15 @@ const MEMORY: usize = 32 * 1024 * 1024;
 
 /// Runs [`fuzz_targets::record`] under a heap bound, which allows for a copy of the file and for re-encoded frames.
 pub(crate) fn record(data: &[u8]) {
-    memory::within(4 * data.len() + memory::SLACK, "a file's frames", || fuzz_targets::record(data));
+    memory::within(4 * data.len() + memory::SLACK, "a file's frames", || {
+        fuzz_targets::fuzz_wal_frame_decoder(data)
+    });
 }
 
 /// Runs [`fuzz_targets::wal_open`] under a heap bound that depends on the size of the directory's files.
 pub(crate) fn wal_open(data: &[u8]) {
-    let (bytes, taken) = memory::taken(|| fuzz_targets::wal_open(data));
-    let bound = fuzz_targets::memory_bound(bytes);
+    let (bytes, taken) = memory::taken(|| fuzz_targets::fuzz_wal_recovery(data));
+    let bound = fuzz_targets::recovery_fuzz_memory_bound(bytes);
     assert!(taken as u64 <= bound, "{taken} bytes of heap for {bytes} bytes of files, {bound} are allowed");
 }
 
@@ -42,7 +44,7 @@ fn run_steps(mut input: Input<'_>) -> Result<(), String> {
     while !input.is_empty() && acts < STEPS_MAX {
         acts += 1;
         match input.byte() % 32 {
-            0..=1 => world.fs.fail(draw_fault(&mut input)),
+            0..=1 => world.fs.schedule_fault(draw_fault(&mut input)),
             2..=4 => crash_and_recover(&mut world, &mut input)?,
             number => {
                 let act = draw_step(number, &mut input, chosen.payload_max);
@@ -103,7 +105,7 @@ fn crash_and_recover(world: &mut World, input: &mut Input<'_>) -> Result<(), Str
     world.fs.heal();
     let mut fs = crashed_disk(&world.fs, input);
     if input.below(4) == 1 {
-        fs.fail(draw_fault(input));
+        fs.schedule_fault(draw_fault(input));
         let _opened = attempt_open(&fs, world.options)?;
         fs.heal();
         fs = crashed_disk(&fs, input);
@@ -120,11 +122,11 @@ fn crash_and_recover(world: &mut World, input: &mut Input<'_>) -> Result<(), Str
 
 fn crashed_disk(fs: &ModelFs, input: &mut Input<'_>) -> ModelFs {
     match input.below(8) {
-        0 => fs.kill(),
-        1 => fs.kill_and_evict(),
-        2 => fs.cut(PowerCutEffect::LoseAll),
-        3 => fs.cut(PowerCutEffect::KeepAll),
-        4 => fs.cut(PowerCutEffect::Torn(u64::from(input.u16()))),
-        _ => fs.cut(PowerCutEffect::Some(u64::from(input.u16()))),
+        0 => fs.fork_after_process_kill(),
+        1 => fs.fork_after_kill_and_eviction(),
+        2 => fs.fork_after_power_cut(PowerCutEffect::LoseAll),
+        3 => fs.fork_after_power_cut(PowerCutEffect::KeepAll),
+        4 => fs.fork_after_power_cut(PowerCutEffect::Torn(u64::from(input.u16()))),
+        _ => fs.fork_after_power_cut(PowerCutEffect::Some(u64::from(input.u16()))),
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::clerk::machine::{
-    CallId, CallOutcome, ClientAction, ClientMachine, Reads, ServerAddress, ServerId, ServerInfo,
+    CallId, CallOutcome, ClientAction, ClientMachine, Reads, ServerAddress, ServerClusterInfo, ServerId,
 };
 use raftmap::kv::{Command, Reply, SessionOwner};
 use raftmap::wire::client::{
@@ -39,7 +39,7 @@ pub struct Client {
     /// The connection to each server.
     connections: BTreeMap<ServerId, u64>,
     /// The cluster information that each server last reported.
-    server_infos: BTreeMap<ServerId, ServerInfo>,
+    server_infos: BTreeMap<ServerId, ServerClusterInfo>,
     /// The pack of requests that is being filled, by connection.
     open_packs: BTreeMap<u64, Vec<u8>>,
     /// Calls in flight, each with its index in the history.
@@ -98,7 +98,7 @@ impl World {
                 return;
             }
             if !self.clients[client_index].calls.is_empty() {
-                self.trace.sometimes("a client called by the clock and waited for nobody");
+                self.trace.sometimes("an open-loop client called with calls still in flight");
             }
         }
         let (now, load) = (self.now, self.setup.load.clone());
@@ -183,7 +183,7 @@ impl World {
         let flush = self
             .setup
             .pack_delay
-            .filter(|_| client.machine.unflushed_writes() > 0)
+            .filter(|_| client.machine.open_batch_write_count() > 0)
             .map(|wait| self.now + wait);
         if let Some(wake) = client.machine.next_tick_at().into_iter().chain(flush).min()
             && client.wake_at.is_none_or(|earlier| wake < earlier || earlier < self.now)
@@ -240,12 +240,12 @@ impl World {
     }
 
     /// The cluster information that a node reports to clients.
-    pub fn server_info(&self, node: usize) -> ServerInfo {
+    pub fn server_info(&self, node: usize) -> ServerClusterInfo {
         let admission = self.admission(node);
-        let era = admission.and_then(|admission| admission.era());
+        let era = admission.and_then(|admission| admission.restore_epoch());
         let cluster = admission.and_then(|admission| admission.cluster_id()).into();
         let cluster = if self.is_server_before_0_3(node) { ReportedClusterId::NotReported } else { cluster };
-        ServerInfo { era, cluster, is_since_0_4: self.is_since_0_4(node) }
+        ServerClusterInfo { era, cluster, is_since_0_4: self.is_since_0_4(node) }
     }
 
     /// Closes the connection to a server that the client refuses because it belongs to another cluster.
@@ -281,11 +281,11 @@ impl World {
             self.trace.sometimes("a write batch held a transaction");
         }
         if !takes_packs && client.is_multiple_of(2) {
-            self.trace.sometimes("a client with write batches called a released server");
+            self.trace.sometimes("a batching client called a server older than 0.3.0");
         }
         let (wait, mut message) =
             (self.setup.pack_delay.filter(|_| takes_packs && client.is_multiple_of(2)), Vec::new());
-        let Some(wait) = wait.filter(|_| pack::append_to_packed_frame(request, &mut message)) else {
+        let Some(wait) = wait.filter(|_| pack::try_encode_for_packed_frame(request, &mut message)) else {
             self.send_pack(client, number);
             return self.send_frame(client, number, encode_request(request).expect("within its limit"));
         };
@@ -319,7 +319,7 @@ impl World {
         self.trace.hash_bytes(&bytes);
         match self.links.draw_stream_delay(LinkEnd::Client(client), LinkEnd::Node(connection.node)) {
             Some(time) if self.links.draw_connection_break() => {
-                self.trace.sometimes("a connection broke with what a client asked");
+                self.trace.sometimes("a connection broke and lost a client's request");
                 self.schedule_after(time, Event::Disconnect { connection: number });
             }
             Some(time) => self.schedule_after(time, Event::Request { connection: number, bytes }),
@@ -338,7 +338,7 @@ impl World {
         request
     }
 
-    pub fn on_client_response(&mut self, number: u64, response: Response, info: ServerInfo) {
+    pub fn on_client_response(&mut self, number: u64, response: Response, info: ServerClusterInfo) {
         let Some(connection) = self.connections.open.get(&number).copied() else { return };
         // A node that has learnt its cluster id since the welcome sends a notice before the response.
         let client = &mut self.clients[connection.client];
@@ -352,7 +352,7 @@ impl World {
     /// Crashes and restarts a random client. Its calls are never retried, and its session is abandoned.
     pub fn restart_random_client(&mut self) {
         let at = self.fault_rng.index_below(self.clients.len());
-        self.trace.sometimes("a client began anew");
+        self.trace.sometimes("a client restarted");
         self.restart_client_at(at);
     }
 
@@ -401,7 +401,7 @@ impl World {
             | CallOutcome::ReadOnly
             | CallOutcome::Full(_) => RecordedOutcome::NotDone,
             CallOutcome::Expired => {
-                self.trace.sometimes("a session expired under a doubtful write");
+                self.trace.sometimes("a session expired with a write in doubt");
                 RecordedOutcome::Unknown
             }
             CallOutcome::Unknown => return self.retry_or_abandon_unknown_call(client_index, call),

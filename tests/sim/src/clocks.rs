@@ -40,7 +40,7 @@ impl World {
             return;
         };
         process.clock_frozen_since = Some(now);
-        self.trace.sometimes("a clock stood still");
+        self.trace.sometimes("a clock froze");
         self.schedule_after(time, Event::UnfreezeClock(node_index, number));
     }
 
@@ -64,7 +64,7 @@ impl World {
         node.clock_jump =
             Some(ClockJump { process_number: node.process_number, until: self.now + shortest, campaigns: 0 });
         self.trace.record_event(self.now, node_index, "leaps", ahead.as_millis() as u64, 0);
-        self.trace.sometimes("a clock leapt");
+        self.trace.sometimes("a clock jumped forward");
         self.schedule_wake(node_index, Duration::ZERO);
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap::node::replica::ReplicaInput;
 use raftmap::node::start::open;
-use raftmap::raft::ReadError;
+use raftmap::raft::EvictedEntriesReadError;
 use raftmap::storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
 
 use crate::atlas::{
@@ -68,7 +68,7 @@ impl World {
         };
         (node.damage, node.allowance.is_disk_damaged) = (DiskDamage::Latent, true);
         let after = self.fault_rng.below(4);
-        node.disk.fail(Fault { on: Some(FsOperation::SyncData), after, effect, lasting: false });
+        node.disk.schedule_fault(Fault { on: Some(FsOperation::SyncData), after, effect, lasting: false });
     }
 
     /// Flips a bit in the next segment that is memory-mapped. A node that reads that entry stops, and finds it intact after a
@@ -82,7 +82,7 @@ impl World {
             effect: FaultEffect::Misread(seed),
             lasting: false,
         };
-        self.nodes[node_index].disk.fail(misread);
+        self.nodes[node_index].disk.schedule_fault(misread);
     }
 
     /// Until the faults end, a damaged disk fails every read of entries that its snapshot covers. A single flipped bit is hit
@@ -95,7 +95,9 @@ impl World {
         let snapshot = process.replica.raft().snapshot_index();
         let trails = entries.first().is_some_and(|entry| entry.position.index <= snapshot);
         match trails && node.allowance.is_disk_damaged && self.faults_ended_at.is_none() {
-            true => ReplicaInput::EvictedRead(Err(ReadError::store("a sector cannot be read"))),
+            true => ReplicaInput::EvictedRead(Err(EvictedEntriesReadError::from_store_error(
+                "a sector cannot be read",
+            ))),
             false => input,
         }
     }
@@ -105,7 +107,7 @@ impl World {
         if matches!(self.nodes[node_index].damage, DiskDamage::Latent) && crash != Crash::Kill {
             let found = recovery_outcome(&self.nodes[node_index], &disk);
             if !self.is_damage_allowed(node_index, &found) {
-                self.trace.sometimes("the atlas kept a disk from harm");
+                self.trace.sometimes("the fault atlas forbade damage to a disk");
                 self.nodes[node_index].disk = whole;
                 return;
             }
@@ -140,7 +142,7 @@ impl World {
                     node.last_index_before_loss.max(Some(node.shadow.durable.last()));
                 node.shadow.roll_back_to(found);
                 node.data_loss_terms.push(term);
-                self.trace.sometimes("a disk lost what others hold, and could not know");
+                self.trace.sometimes("a disk lost state undetected that other nodes hold");
             }
             RecoveryOutcome::Refused(_) => {
                 node.damage = DiskDamage::Unopenable(sound);
@@ -162,8 +164,8 @@ impl World {
         }
         let crash = self.draw_crash();
         self.crash(at, crash);
-        let sound = self.nodes[at].disk.kill();
-        let disk = self.nodes[at].disk.kill();
+        let sound = self.nodes[at].disk.fork_after_process_kill();
+        let disk = self.nodes[at].disk.fork_after_process_kill();
         if let Some(what) = damage_random_file(&disk, &mut self.fault_rng) {
             let found = recovery_outcome(&self.nodes[at], &disk);
             // A lost sector or file may also remove the frames that prove a sync, so only bit flips are checked.
@@ -176,11 +178,11 @@ impl World {
                 self.trace.sometimes(what);
                 self.nodes[at].allowance.is_disk_damaged = true;
                 if matches!(found, RecoveryOutcome::Intact) {
-                    self.trace.sometimes("damage did not matter");
+                    self.trace.sometimes("disk damage lost no durable state");
                 }
                 self.adopt_damaged_disk(at, disk, sound, found, DiskDamage::None);
             } else {
-                self.trace.sometimes("the atlas kept a disk from harm");
+                self.trace.sometimes("the fault atlas forbade damage to a disk");
             }
         }
         self.schedule_after(Duration::from_millis(50), Event::Start(at));
@@ -198,7 +200,7 @@ impl World {
             "node {} refuses, and has touched its files",
             node_index + 1
         );
-        self.trace.sometimes("a damaged node refused to start and said where");
+        self.trace.sometimes("a damaged node refused to start and named the file");
         if unopenable_nodes(&self.nodes).count() == self.nodes.len() {
             return; // after total damage, no node has an intact copy
         }
@@ -290,10 +292,10 @@ impl World {
         self.trace.sometimes(match swap {
             DirectorySwap::RolledBack => "a directory was rolled back",
             DirectorySwap::Emptied => "a directory was emptied",
-            DirectorySwap::Copied => "a node went on from a copy of its directory",
-            DirectorySwap::Restored => "a sound copy was brought back",
+            DirectorySwap::Copied => "a node restarted on a copy of its directory",
+            DirectorySwap::Restored => "a damaged directory was replaced by its intact copy",
         });
-        let sound = disk.kill();
+        let sound = disk.fork_after_process_kill();
         // A copy has its original's damage, detected or not.
         self.nodes[node_index].allowance.is_disk_damaged &= swap != DirectorySwap::Emptied;
         self.adopt_damaged_disk(node_index, disk, sound, found, DiskDamage::None);
@@ -315,13 +317,14 @@ impl World {
         assert!(refuses(&message, "in use"), "a second process: {message:?}");
         let other = (at + 1) % self.nodes.len();
         if other != at {
-            let copy = node.disk.kill();
+            let copy = node.disk.fork_after_process_kill();
             let config = &self.nodes[other].config;
             let opened =
-                open::open_with_sizes(&copy, &config.clone().into(), CLUSTER, &node.sizes).map(|_| ());
+                open::open_node_with_size_limits(&copy, &config.clone().into(), CLUSTER, &node.sizes)
+                    .map(|_| ());
             let message = opened.map_err(|error| error.to_string());
             assert!(refuses(&message, "belongs to node"), "a foreign copy: {message:?}");
-            self.trace.sometimes("a copy was started as another node");
+            self.trace.sometimes("a copied directory was opened under another node id");
         }
         self.trace.sometimes("a second process was started on a directory");
     }

@@ -12,7 +12,7 @@ use raftmap::raft::{MessageBody, RoleKind};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::{ModelFs, PowerCutEffect};
 use raftmap::storage::types::{Index, Term};
-use raftmap::storage::{clear_aside, forgot, set_aside};
+use raftmap::storage::{clear_aside, forgot, quarantine_log};
 
 use crate::atlas::{DiskDamage, RecoveryOutcome, recovery_outcome};
 use crate::damage::{copy_disk, damage_random_file};
@@ -79,9 +79,10 @@ impl World {
                 .as_ref()
                 .is_some_and(|(_, of)| of.members == raft.configuration().members);
             let is_settled =
-                raft.status().configuration <= raft.durable() && !raft.configuration().is_joint();
+                raft.status().configuration <= raft.durable_index() && !raft.configuration().is_joint();
             if !has_one && is_settled && !node.allowance.allows_failure() {
-                node.directory_faults.older_copy = Some((node.disk.kill(), raft.configuration().clone()));
+                node.directory_faults.older_copy =
+                    Some((node.disk.fork_after_process_kill(), raft.configuration().clone()));
             }
         }
     }
@@ -127,7 +128,7 @@ impl World {
         self.crash(node_index, crash);
         self.heal_disk(node_index);
         self.schedule_after(Duration::from_millis(50), Event::Start(node_index));
-        let (disk, what) = change(self, self.nodes[node_index].disk.kill())?;
+        let (disk, what) = change(self, self.nodes[node_index].disk.fork_after_process_kill())?;
         let node = &mut self.nodes[node_index];
         match recovery_outcome(node, &disk) {
             RecoveryOutcome::Refused(_) => {
@@ -143,7 +144,7 @@ impl World {
                     (node.process_number + 1, true);
                 self.adopt_damaged_disk(
                     node_index,
-                    disk.kill(),
+                    disk.fork_after_process_kill(),
                     disk,
                     RecoveryOutcome::SilentLoss(found),
                     DiskDamage::None,
@@ -208,7 +209,7 @@ impl World {
         if matches!(fault, DirectoryFault::RolledBack { term } if has_all && status.leader.is_some() && status.term >= term)
         {
             node.directory_faults.active = None;
-            self.trace.sometimes("a disk that had forgotten caught up, and nobody knew");
+            self.trace.sometimes("a rolled-back disk caught up undetected");
         } else if TICK * (unled + 6) > self.setup.timing.election_max * 2 {
             self.crash_and_restart(node_index);
         }
@@ -243,7 +244,7 @@ impl World {
         self.crash(node_index, Crash::Kill);
         self.heal_disk(node_index);
         let node = &mut self.nodes[node_index];
-        forgot::note(&node.disk, node.dir(), why).expect("the disk is well");
+        forgot::write_stale_marker(&node.disk, node.dir(), why).expect("the disk is well");
         node.directory_faults.active =
             Some(DirectoryFault::Damaged { committed: self.checker.committed().len() });
         self.schedule_after(Duration::from_millis(10), Event::Start(node_index));
@@ -261,18 +262,23 @@ impl World {
             return true;
         }
         self.heal_disk(node_index);
-        let (node, disk) = (&self.nodes[node_index], self.nodes[node_index].disk.kill());
+        let (node, disk) = (&self.nodes[node_index], self.nodes[node_index].disk.fork_after_process_kill());
         assert!(node.open_on_disk(&disk).is_err(), "node {} starts, and is damaged", node.id());
         // An unlink that a failed sync has dropped comes undone at a power cut. That is new damage, at a time when the
         // cluster may have no failure to spare.
         disk.sync_dir(node.dir()).expect("the disk is well");
-        let unseen =
-            disk.cut(PowerCutEffect::LoseAll).files().into_iter().filter(|path| !disk.files().contains(path));
+        let unseen = disk
+            .fork_after_power_cut(PowerCutEffect::LoseAll)
+            .files()
+            .into_iter()
+            .filter(|path| !disk.files().contains(path));
         unseen.for_each(|path| disk.delete(&path));
-        set_aside(&disk, node.dir()).and_then(|()| clear_aside(&disk, node.dir())).expect("the disk is well");
+        quarantine_log(&disk, node.dir())
+            .and_then(|()| clear_aside(&disk, node.dir()))
+            .expect("the disk is well");
         self.wipe_disk(node_index);
         self.nodes[node_index].disk = disk;
-        self.trace.sometimes("a damaged directory was set aside, to be filled anew");
+        self.trace.sometimes("a damaged directory was quarantined for a rebuild");
         false
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftmap::kv::SnapshotImage;
-use raftmap::node::log::evicted::SegmentJob;
+use raftmap::node::log::evicted::SegmentReadOrDropJob;
 use raftmap::node::replica::{BackgroundJob, LogSyncReport, ReplicaInput};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::Recovered;
@@ -162,7 +162,7 @@ impl World {
         if !self.setup.checks_invariants || matches!(node.damage, DiskDamage::Latent) {
             return Ok(());
         }
-        let unsynced = node.disk.unsynced(is_segment);
+        let unsynced = node.disk.unsynced_bytes_per_file(is_segment);
         if unsynced.len() <= 1 && unsynced.iter().all(|bytes| is_synced_or_open_frame(bytes)) {
             return Ok(());
         }
@@ -193,11 +193,13 @@ impl World {
         if matches!(node.damage, DiskDamage::Latent) {
             return;
         }
-        self.trace.sometimes("a disk was looked at while its node ran");
-        let kept = node.recover_copy(&node.disk.cut(PowerCutEffect::LoseAll)).and_then(|recovered| {
-            node.shadow.check_durable_state_kept(&ModelLog::from_recovered(&recovered)?)?;
-            self.checker.check_log_size(node, log_frame_bytes(&recovered))
-        });
+        self.trace.sometimes("a running node's disk was checked for its durable log");
+        let kept = node.recover_copy(&node.disk.fork_after_power_cut(PowerCutEffect::LoseAll)).and_then(
+            |recovered| {
+                node.shadow.check_durable_state_kept(&ModelLog::from_recovered(&recovered)?)?;
+                self.checker.check_log_size(node, log_frame_bytes(&recovered))
+            },
+        );
         self.expect_check(kept.map_err(|error| format!("{} after a sync: {error}", node.id())));
     }
 
@@ -205,7 +207,7 @@ impl World {
         let before = self.segment_count(node_index);
         if let Some(process) = &mut self.nodes[node_index].process {
             if process.disk_call_starts.last_completed_sync > process.disk_call_starts.chore {
-                self.trace.sometimes("a later sync ended before a chore");
+                self.trace.sometimes("a later sync ended before segment maintenance");
             }
             process.writer.run_maintenance();
             if self.segment_count(node_index) < before {
@@ -230,7 +232,7 @@ impl World {
             return;
         }
         let left = node
-            .recover_copy(&node.disk.cut(PowerCutEffect::LoseAll))
+            .recover_copy(&node.disk.fork_after_power_cut(PowerCutEffect::LoseAll))
             .and_then(|recovered| ModelLog::from_recovered(&recovered));
         let kept = left.and_then(|left| node.shadow.check_durable_state_kept(&left));
         self.expect_check(kept.map_err(|error| format!("{} after a purge: {error}", node.id())));
@@ -267,7 +269,7 @@ impl World {
 
     pub fn run_evicted_read(&mut self, node_index: usize) {
         let Some(process) = &mut self.nodes[node_index].process else { return };
-        let input = process.read_jobs.pop_front().and_then(SegmentJob::run);
+        let input = process.read_jobs.pop_front().and_then(SegmentReadOrDropJob::run);
         if !process.read_jobs.is_empty() {
             self.schedule_evicted_read(node_index);
         }
@@ -340,7 +342,7 @@ impl World {
         let (index, has_tables) = (image.applied().index, image.has_tables());
         process.arrivals.drop_obsolete_transfer(index);
         // An image whose table was written by an earlier attempt has dropped its pairs.
-        let has_pairs = !has_tables || image.frozen().is_some();
+        let has_pairs = !has_tables || image.tree_frozen_at_this_position().is_some();
         let digest =
             (self.setup.checks_invariants && has_pairs).then(|| node.without_disk_faults(|| image.digest()));
         let digest = digest.and_then(|digest| node.ok_unless_damaged(digest));

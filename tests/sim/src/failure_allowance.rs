@@ -56,7 +56,7 @@ impl World {
         let before = std::mem::replace(&mut node.allowance.was_healthy, well);
         if well && before {
             node.allowance.has_recent_fault = false;
-            return self.trace.sometimes("a disk's faults were over and nobody is excused by them");
+            return self.trace.sometimes("a node's failure allowance ended on a healthy disk");
         }
         self.schedule_allowance_check(node_index);
     }

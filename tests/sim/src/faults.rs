@@ -87,7 +87,12 @@ pub const DELAYED_FAULT_MARKS: [(&str, &[&str]); 11] = [
     ),
     (
         "HarmRunning",
-        &["a map was misread", "a sync lied", "a write went astray", "bits rotted under a running node"],
+        &[
+            "a memory-mapped segment was misread",
+            "a sync reported success without syncing",
+            "a disk write was misdirected",
+            "bits rotted under a running node",
+        ],
     ),
     (
         "HarmResting",
@@ -107,21 +112,21 @@ pub const DELAYED_FAULT_MARKS: [(&str, &[&str]); 11] = [
         &[
             "a directory was emptied",
             "a directory was rolled back",
-            "a node went on from a copy of its directory",
+            "a node restarted on a copy of its directory",
         ],
     ),
     ("FullDisk", &["a write found the disk full"]),
     (TORN_WRITES, &["the power was cut and sectors torn"]),
-    (CRASH_IN_RECOVERY, &["a recovery was crashed"]),
+    (CRASH_IN_RECOVERY, &["a node crashed during recovery"]),
     (TOTAL_DAMAGE, &["every copy of a record was damaged and every node halted"]),
     (
         BROKEN_MINORITY,
         &[
-            "the end came with a damaged node",
-            "the end came with a dead node",
-            "the end came with a disk that hangs",
-            "the end came with a node cut off",
-            "the end came with a stopped process",
+            "a node stayed damaged after the faults ended",
+            "a node stayed down after the faults ended",
+            "a disk stayed hung after the faults ended",
+            "a node stayed cut off after the faults ended",
+            "a node stayed paused after the faults ended",
         ],
     ),
 ];
@@ -197,7 +202,7 @@ impl World {
                 && matches!(node.damage, DiskDamage::None)
                 && !node.is_held_down
             {
-                node.directory_copies.push(node.disk.kill());
+                node.directory_copies.push(node.disk.fork_after_process_kill());
             }
         }
     }
@@ -260,7 +265,7 @@ impl World {
         for at in self.draw_target_nodes() {
             if self.fault_rng.below(3) == 0 && self.nodes[at].process.is_some() {
                 self.nodes[at].crashes_in_next_job = true;
-                self.trace.sometimes("a node will die in the midst of writing");
+                self.trace.sometimes("a crash was armed for a node's next disk job");
                 continue;
             }
             let crash = self.draw_crash();
@@ -308,7 +313,7 @@ impl World {
         let leader = self.leader().unwrap_or(0);
         self.links.partition(shape, self.nodes.len(), self.clients.len(), leader, &mut self.fault_rng);
         if self.links.is_any_node_link_cut() {
-            self.trace.sometimes("the network was cut");
+            self.trace.sometimes("the network was partitioned");
             self.trace.sometimes(shape.coverage_mark());
         }
         let time = self.fault_rng.duration_between(Duration::from_millis(50), Duration::from_secs(4));
@@ -354,7 +359,7 @@ impl World {
         let lasting = self.fault_rng.below(4) == 0;
         self.allow_disk_failures(at);
         self.nodes[at].was_full |= matches!(effect, FaultEffect::Enospc);
-        self.nodes[at].disk.fail(Fault { on, after, effect, lasting });
+        self.nodes[at].disk.schedule_fault(Fault { on, after, effect, lasting });
         self.trace.sometimes("a disk call was made to fail");
         if lasting {
             self.nodes[at].lasting_fault_count = Some(0);

@@ -115,7 +115,7 @@ impl World {
         let minority = (self.nodes.len() - 1) / 2;
         self.broken_nodes = unopenable_nodes(&self.nodes).take(minority).collect();
         if !self.broken_nodes.is_empty() {
-            self.trace.sometimes("the end came with a damaged node");
+            self.trace.sometimes("a node stayed damaged after the faults ended");
         }
         let room = minority - self.broken_nodes.len();
         let more = self.fault_rng.between(room.min(1) as u64, room as u64) as usize;
@@ -141,22 +141,22 @@ impl World {
             PermanentFault::Dead => {
                 let crash = self.draw_crash();
                 self.crash(node_index, crash);
-                self.trace.sometimes("the end came with a dead node");
+                self.trace.sometimes("a node stayed down after the faults ended");
             }
             PermanentFault::CutOff => {
                 self.links.isolate_permanently(LinkEnd::Node(node_index));
-                self.trace.sometimes("the end came with a node cut off");
+                self.trace.sometimes("a node stayed cut off after the faults ended");
             }
             PermanentFault::Stopped => match &mut self.nodes[node_index].process {
                 Some(process) => {
                     process.paused.get_or_insert_default();
-                    self.trace.sometimes("the end came with a stopped process");
+                    self.trace.sometimes("a node stayed paused after the faults ended");
                 }
-                None => self.trace.sometimes("the end came with a dead node"),
+                None => self.trace.sometimes("a node stayed down after the faults ended"),
             },
             PermanentFault::DiskHangs => {
                 self.nodes[node_index].disk_slowdown = HUNG_DISK_SLOWDOWN;
-                self.trace.sometimes("the end came with a disk that hangs");
+                self.trace.sometimes("a disk stayed hung after the faults ended");
             }
         }
     }
@@ -277,7 +277,7 @@ impl World {
         for node in self.healthy_nodes() {
             let process = node.process.as_ref().ok_or_else(|| format!("node {} does not run", node.id()))?;
             self.unanswered.check_all_answered(&self.connections, node)?;
-            let held = process.replica.held_counts();
+            let held = process.replica.held_request_and_snapshot_counts();
             let busy = process.writer.has_orders() || process.writer.is_syncing() || !process.jobs.is_empty();
             if held != Default::default() || busy {
                 return Err(format!("node {} still holds {held:?}, or has work: {busy}", node.id()));
@@ -322,15 +322,19 @@ impl World {
             let (applied, digest) =
                 (process.replica.map().applied_index(), node.map_digest(process.replica.map()));
             let digest = digest.expect("all damage is repaired");
-            self.model
-                .iter()
-                .for_each(|model| model.assert_equals_map(&process.replica.map().blocking_clone()));
+            self.model.iter().for_each(|model| {
+                model.assert_equals_map(&process.replica.map().clone_allowing_blocking_reads())
+            });
             self.expect_check(self.check_disk_usage_bound(at));
             let checked = self.checker.check_map_digest(node.id(), applied, digest);
             self.expect_check(checked);
             // The durable state must survive a power cut at the very end.
             let latent = matches!(node.damage, DiskDamage::Latent);
-            let disk = if latent { node.disk.kill() } else { node.disk.cut(PowerCutEffect::LoseAll) };
+            let disk = if latent {
+                node.disk.fork_after_process_kill()
+            } else {
+                node.disk.fork_after_power_cut(PowerCutEffect::LoseAll)
+            };
             let recovered = self.expect_check(self.nodes[at].recover_copy(&disk));
             let checked = self.nodes[at].shadow.check_and_adopt_recovered(&recovered);
             self.expect_check(checked);
@@ -355,7 +359,7 @@ impl World {
     fn append_final_reads(&mut self) {
         let map =
             self.healthy_nodes().find_map(|node| node.process.as_ref()).expect("somebody runs").replica.map();
-        let map = map.blocking_clone();
+        let map = map.clone_allowing_blocking_reads();
         let keys: BTreeSet<&String> = self.history.iter().map(|call| &call.key).collect();
         let read = |key: &String| {
             let found = map.get(key.as_bytes()).unwrap()?;

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftmap::check::{
-    Call as Ask, CheckCounts, KeyId, LinearizabilityVerdict, Operation, OperationHistory, Outcome, Reply,
-    SearchBudgetUse, ValueFingerprint, check,
+    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest as Ask, KeyId,
+    LinearizabilityCheckCounts, LinearizabilityVerdict, Operation, OperationHistory, UndecidedCheckTally,
+    ValueFingerprint, run_linearizability_checkers,
 };
 use raftmap::lines;
 
@@ -19,13 +20,13 @@ pub const INCONCLUSIVE_WITNESS_CHECKS_LABEL: &str = "answers without an end";
 pub const INCONCLUSIVE_SEARCH_CHECKS_LABEL: &str = "windows without an end";
 
 /// Builds the linearizability checker's counts from `count`, which looks up a label for one world or for a tally.
-pub fn checks_from_counts(count: impl Fn(&str) -> u64) -> CheckCounts {
-    let budget = |checks, unknown| SearchBudgetUse { checks: count(checks), unknown: count(unknown) };
+pub fn checks_from_counts(count: impl Fn(&str) -> u64) -> LinearizabilityCheckCounts {
+    let budget = |checks, unknown| UndecidedCheckTally { checks: count(checks), unknown: count(unknown) };
     let (answers, windows) = (
         budget(WITNESS_CHECKS_LABEL, INCONCLUSIVE_WITNESS_CHECKS_LABEL),
         budget(SEARCH_CHECKS_LABEL, INCONCLUSIVE_SEARCH_CHECKS_LABEL),
     );
-    CheckCounts { ordered: count(ORDER_CHECKS_LABEL), answers, windows }
+    LinearizabilityCheckCounts { ordered: count(ORDER_CHECKS_LABEL), answers, windows }
 }
 
 /// A call of a client.
@@ -94,13 +95,13 @@ pub fn final_reads(
 pub fn check_history(calls: &[RecordedCall]) -> LinearizabilityVerdict {
     let mut history = OperationHistory::default();
     for (number, call) in (1..).zip(calls) {
-        let operation = to_checker_operation(number, call, history.key(call.key.as_bytes()));
+        let operation = to_checker_operation(number, call, history.intern_key(call.key.as_bytes()));
         let place = history.push(operation);
         if call.client == FINAL_READER {
-            history.set_last(place, value_read(call).unwrap_or_default().as_bytes().to_vec());
+            history.set_final_read(place, value_read(call).unwrap_or_default().as_bytes().to_vec());
         }
     }
-    check(&history)
+    run_linearizability_checkers(&history)
 }
 
 /// The history in the JSON Lines format that `raftmap check` reads.
@@ -143,16 +144,20 @@ fn to_checker_operation(number: u32, call: &RecordedCall, key: KeyId) -> Operati
         RecordedCallKind::Read => Ask::Get,
     };
     let returned_ns = call.returned.unwrap_or(Duration::MAX).as_nanos() as u64;
-    let done = |index: &u64, reply| Outcome::Done { returned_ns, index: *index, reply };
+    let done = |index: &u64, reply| HistoryOperationOutcome::Done { returned_ns, index: *index, reply };
     let outcome = match &call.outcome {
-        RecordedOutcome::Unknown => Outcome::Unknown,
-        RecordedOutcome::NotDone => Outcome::Refused { returned_ns },
-        RecordedOutcome::Written { index } => done(index, Reply::Stored { version: *index }),
-        RecordedOutcome::Removed { index, existed } => done(index, Reply::Deleted { existed: *existed }),
-        RecordedOutcome::Mismatch { index, current } => done(index, Reply::Mismatch { current: *current }),
-        RecordedOutcome::Read { index, found: None } => done(index, Reply::Absent),
+        RecordedOutcome::Unknown => HistoryOperationOutcome::Unknown,
+        RecordedOutcome::NotDone => HistoryOperationOutcome::Refused { returned_ns },
+        RecordedOutcome::Written { index } => done(index, HistoryOperationReply::Stored { version: *index }),
+        RecordedOutcome::Removed { index, existed } => {
+            done(index, HistoryOperationReply::Deleted { existed: *existed })
+        }
+        RecordedOutcome::Mismatch { index, current } => {
+            done(index, HistoryOperationReply::Mismatch { current: *current })
+        }
+        RecordedOutcome::Read { index, found: None } => done(index, HistoryOperationReply::Absent),
         RecordedOutcome::Read { index, found: Some((version, text)) } => {
-            done(index, Reply::Found { version: *version, value: value(text) })
+            done(index, HistoryOperationReply::Found { version: *version, value: value(text) })
         }
     };
     let invoked_ns = call.invoked.as_nanos() as u64;

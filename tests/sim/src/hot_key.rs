@@ -103,7 +103,7 @@ impl World {
             IncrementStep::TakeTurn(ticket) => {
                 let (cover, length_ms) =
                     (TransactionTurnKeys { keys, ranges: Vec::new() }, task.turn_length.as_millis() as u32);
-                machine.start_request(
+                machine.start_cluster_info_or_admin_call(
                     now,
                     deadline,
                     RequestBody::Turn(

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use raftmap::raft::Incarnation;
-use raftmap::raft::membership::configuration::{ANY_DISK, Configuration};
+use raftmap::raft::membership::configuration::{Configuration, WILDCARD_DISK_ID};
 use raftmap::storage::types::Index;
 
 use crate::node::SimNode;
@@ -15,7 +15,7 @@ pub type LostDisks = Vec<(Incarnation, ModelLog)>;
 
 /// Whether `incarnation`, which a configuration may name without a disk id, matches `one`.
 pub fn matches_incarnation(incarnation: Incarnation, one: Incarnation) -> bool {
-    incarnation.id == one.id && (incarnation.disk == ANY_DISK || incarnation.disk == one.disk)
+    incarnation.id == one.id && (incarnation.disk == WILDCARD_DISK_ID || incarnation.disk == one.disk)
 }
 
 /// Whether a quorum of one of these configurations holds this entry. A leader may have appended another configuration since it
@@ -64,7 +64,7 @@ impl CommittedConfigurations {
                 configuration.members.iter().map(|(id, member)| Incarnation { id: *id, disk: member.disk });
             members
                 .chain(configuration.outgoing())
-                .filter(|incarnation| incarnation.disk != ANY_DISK)
+                .filter(|incarnation| incarnation.disk != WILDCARD_DISK_ID)
                 .collect()
         };
         let named = incarnations(configuration);

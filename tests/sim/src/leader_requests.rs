@@ -108,17 +108,17 @@ impl World {
                 let gone = self
                     .checker
                     .committed_configuration()
-                    .is_none_or(|configuration| !configuration.names(incarnation));
+                    .is_none_or(|configuration| !configuration.contains_incarnation(incarnation));
                 assert!(gone, "{incarnation:?} is reported as removed, and is in the configuration");
                 self.trace.sometimes("a member that was replaced or removed was told so");
                 true
             }
             LeaderResponse::Refused(AdminError::Closed { .. }) => {
-                self.trace.sometimes("a member that was removed by hand was not let in again");
+                self.trace.sometimes("a member removed by an administrator could not rejoin");
                 true
             }
             LeaderResponse::Refused(AdminError::Taken { .. }) => {
-                self.trace.sometimes("a second machine under an id was told so");
+                self.trace.sometimes("a joiner was refused because its id was taken");
                 false
             }
             LeaderResponse::Refused(_) | LeaderResponse::Members(_) => false,

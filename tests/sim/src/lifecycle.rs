@@ -83,7 +83,8 @@ impl World {
         self.trace.record_event(self.now, node_index, "starts", node.process_number, 0);
         // The recovered state must survive another crash, even before anything else is written.
         let latent = matches!(node.damage, DiskDamage::Latent);
-        let left = if latent { node.disk.kill() } else { node.disk.cut(cut) };
+        let left =
+            if latent { node.disk.fork_after_process_kill() } else { node.disk.fork_after_power_cut(cut) };
         let recovered = self.expect_check(node.recover_copy(&left));
         let last = node.process.as_ref().map(|process| process.replica.raft().status().last);
         assert_eq!(last, Some(recovered.last), "node {}: opened, and then found again", node_index + 1);
@@ -113,7 +114,7 @@ impl World {
     }
 
     fn retry_start_later(&mut self, node_index: usize) {
-        self.trace.sometimes("a node could not start for its disk");
+        self.trace.sometimes("a disk fault kept a node from starting");
         let time = Duration::from_millis(self.follow_up_rng.between(100, 500));
         self.schedule_after(time, Event::Start(node_index));
     }
@@ -159,7 +160,7 @@ impl World {
 
     /// Opens the directory, and crashes after a random disk call of the recovery.
     fn crash_in_recovery(&mut self, node_index: usize) {
-        self.trace.sometimes("a recovery was crashed");
+        self.trace.sometimes("a node crashed during recovery");
         let node = &self.nodes[node_index];
         let disk = node.disk.clone();
         disk.record_states();
@@ -181,9 +182,14 @@ impl World {
                 && step.range.is_some_and(|(offset, _)| offset == 4_096)
         };
         if disk.trace().iter().any(opens) {
-            self.trace.sometimes("a node died behind the OPEN of a segment");
+            self.trace.sometimes("a node crashed at the write of a segment's OPEN frame");
         }
-        self.adopt_crashed_disk(node_index, disk_after_crash(photo, crash), photo.kill(), crash);
+        self.adopt_crashed_disk(
+            node_index,
+            disk_after_crash(photo, crash),
+            photo.fork_after_process_kill(),
+            crash,
+        );
     }
 
     /// Hits the coverage marks of the armed disk faults that have actually occurred.
@@ -207,7 +213,7 @@ impl World {
         self.nodes[node_index].crashes_in_next_job = false;
         let Some(mut process) = self.nodes[node_index].process.take() else { return };
         self.trace.record_event(self.now, node_index, "crashes", self.nodes[node_index].process_number, 0);
-        let tears = !self.nodes[node_index].disk.unsynced(|_| true).is_empty();
+        let tears = !self.nodes[node_index].disk.unsynced_bytes_per_file(|_| true).is_empty();
         self.trace.sometimes(match crash {
             Crash::Kill => "a node was killed",
             Crash::Evict => "a node was killed and its cache dropped",
@@ -226,7 +232,12 @@ impl World {
         );
         midst.extend(process.table_jobs.is_changing_files().then_some(InterruptedWork::Tables));
         if midst.is_empty() || self.disk_rng.below(4) == 0 {
-            self.adopt_crashed_disk(node_index, disk_after_crash(&disk, crash), disk.kill(), crash);
+            self.adopt_crashed_disk(
+                node_index,
+                disk_after_crash(&disk, crash),
+                disk.fork_after_process_kill(),
+                crash,
+            );
         } else {
             disk.record_states();
             disk.keep_trace();
@@ -236,7 +247,8 @@ impl World {
                     let _unheard = process.writer.complete_sync(Duration::ZERO);
                 }
                 (InterruptedWork::Snapshot, Some(BackgroundJob::WriteSnapshot { image, configuration })) => {
-                    flushed = image.frozen().map(|frozen| (frozen.name(), image.applied()));
+                    flushed =
+                        image.tree_frozen_at_this_position().map(|frozen| (frozen.name(), image.applied()));
                     let _unheard =
                         process.table_jobs.write_snapshot(&self.nodes[node_index], image, &configuration);
                     self.trace.sometimes("a node died writing a snapshot");
@@ -247,10 +259,10 @@ impl World {
                 }
                 (InterruptedWork::Chore | InterruptedWork::Snapshot, _) => {
                     process.writer.run_maintenance();
-                    self.trace.sometimes("a node died in a chore");
+                    self.trace.sometimes("a node crashed during segment maintenance");
                 }
             }
-            self.trace.sometimes("a node died in the midst of writing");
+            self.trace.sometimes("a node crashed in the middle of disk work");
             self.crash_at_random_disk_call(node_index, &disk, crash);
             let node = &self.nodes[node_index];
             if let Some((table, position)) = flushed
@@ -292,7 +304,7 @@ impl World {
         let is_out = self
             .checker
             .committed_configuration()
-            .is_some_and(|configuration| !configuration.names(node.incarnation()));
+            .is_some_and(|configuration| !configuration.contains_incarnation(node.incarnation()));
         if node.process.as_ref().is_some_and(|process| process.is_dismissed) || is_fenced && is_out {
             return self.retire_node(node_index);
         }
@@ -338,8 +350,8 @@ fn disk_fault_mark(op: FsOperation, effect: FaultEffect) -> Option<&'static str>
             | FaultEffect::Enospc,
         ) => "a sync failed and dropped its pages",
         (FsOperation::SyncData, FaultEffect::SyncKept) => "a sync failed and everything was on the disk",
-        (FsOperation::SyncData, FaultEffect::SyncLied(_)) => "a sync lied",
-        (FsOperation::SyncData, FaultEffect::SyncStrayed(_)) => "a write went astray",
+        (FsOperation::SyncData, FaultEffect::SyncLied(_)) => "a sync reported success without syncing",
+        (FsOperation::SyncData, FaultEffect::SyncStrayed(_)) => "a disk write was misdirected",
         (
             FsOperation::SyncDir,
             FaultEffect::Short
@@ -353,7 +365,7 @@ fn disk_fault_mark(op: FsOperation, effect: FaultEffect) -> Option<&'static str>
         (FsOperation::WriteAt, FaultEffect::Eio | FaultEffect::Enospc) => "a write failed",
         (FsOperation::WriteAt, FaultEffect::Short) => "a write was short",
         (FsOperation::ReadAt, FaultEffect::Eio) => "a read failed",
-        (FsOperation::Map, FaultEffect::Misread(_)) => "a map was misread",
+        (FsOperation::Map, FaultEffect::Misread(_)) => "a memory-mapped segment was misread",
         (_, FaultEffect::Eio | FaultEffect::Enospc) => "another disk call failed",
         (_, _) => return None,
     })
@@ -361,8 +373,8 @@ fn disk_fault_mark(op: FsOperation, effect: FaultEffect) -> Option<&'static str>
 
 fn disk_after_crash(disk: &ModelFs, crash: Crash) -> ModelFs {
     match crash {
-        Crash::Kill => disk.kill(),
-        Crash::Evict => disk.kill_and_evict(),
-        Crash::Power(cut) => disk.cut(cut),
+        Crash::Kill => disk.fork_after_process_kill(),
+        Crash::Evict => disk.fork_after_kill_and_eviction(),
+        Crash::Power(cut) => disk.fork_after_power_cut(cut),
     }
 }

@@ -142,17 +142,17 @@ impl World {
                 let crash = self.draw_crash();
                 self.crash(at, crash);
                 self.move_disk_to_new_machine(at);
-                self.trace.sometimes("a machine moved");
+                self.trace.sometimes("a node moved to a new address");
             }
             MembershipFault::Remove
                 if self.may_leave_its_address(at) && self.existing_machines().count() > 1 =>
             {
                 self.queue_admin_request(AdminRequest::Remove(self.nodes[at].id()));
-                self.trace.sometimes("a member was to be removed");
+                self.trace.sometimes("the removal of a member was requested");
             }
             MembershipFault::TransferLeadership => {
                 self.queue_admin_request(AdminRequest::Lead(Some(self.nodes[at].id())));
-                self.trace.sometimes("a member was to lead");
+                self.trace.sometimes("a leadership transfer was requested");
             }
             MembershipFault::DuplicateId
                 if self.may_leave_its_address(at) && self.existing_machines().count() < MACHINES_MAX =>
@@ -183,11 +183,11 @@ impl World {
         {
             let bytes = self.fault_rng.pick(&[None, Some(quota / 4), Some(quota)]);
             self.queue_admin_request(AdminRequest::Quota(bytes));
-            return self.trace.sometimes("a quota was to be set");
+            return self.trace.sometimes("a change of the quota was requested");
         }
         let key = [self.fault_rng.below(4) as u8; 32];
         self.queue_admin_request(AdminRequest::Revoke(key));
-        self.trace.sometimes("a key was to be revoked");
+        self.trace.sometimes("the revocation of a key was requested");
     }
 
     /// The machines that are not retired, running or not.
@@ -293,7 +293,7 @@ impl World {
                 ModelFs::new(self.nodes.len() as u64),
                 WantedRole::Vote { replacing: None },
             );
-            self.trace.sometimes("a member that was removed by hand was allowed back");
+            self.trace.sometimes("a member removed by an administrator was allowed back");
         }
     }
 
@@ -357,7 +357,7 @@ impl World {
     fn move_disk_to_new_machine(&mut self, node_index: usize) {
         // The disk's faults and their failure allowance stay with the old machine.
         self.heal_disk(node_index);
-        let (id, disk) = (self.nodes[node_index].id(), self.nodes[node_index].disk.kill());
+        let (id, disk) = (self.nodes[node_index].id(), self.nodes[node_index].disk.fork_after_process_kill());
         let to = self.create_and_start_machine(id, disk, self.nodes[node_index].wanted_role);
         let node = &mut self.nodes[node_index];
         node.is_retired = true;
@@ -400,11 +400,11 @@ impl World {
         let seated = || {
             self.existing_machines()
                 .map(|at| self.nodes[at].incarnation())
-                .filter(|incarnation| configuration.names(*incarnation))
+                .filter(|incarnation| configuration.contains_incarnation(*incarnation))
         };
         // A duplicate that was admitted and later wiped is the only machine left with its id, and must stay.
         let is_taken = |own: Incarnation| {
-            !configuration.names(own) && seated().any(|incarnation| incarnation.id == own.id)
+            !configuration.contains_incarnation(own) && seated().any(|incarnation| incarnation.id == own.id)
         };
         let may_wait = |node: &SimNode| node.has_duplicate_id || node.shadow.durable.last() == Index(0);
         let waits = |at: &usize| may_wait(&self.nodes[*at]) && is_taken(self.nodes[*at].incarnation());
@@ -504,7 +504,7 @@ impl World {
                     Some((AdminRequest::Allow(id), _)) => self.start_allowed_member(id),
                     _ => {}
                 }
-                self.trace.sometimes("a wish about members was granted");
+                self.trace.sometimes("an admin request was granted");
             }
             Err(Refusal::NotLeader { leader }) => {
                 let leader = leader.map(|(_, address)| node_index_of(address));
@@ -512,7 +512,7 @@ impl World {
             }
             Err(Refusal::AdminRequest(AdminError::Refused(_) | AdminError::LastVoter)) => {
                 self.admin_requests.pending.remove(&number);
-                self.trace.sometimes("a wish about members was refused");
+                self.trace.sometimes("an admin request was refused");
             }
             Err(Refusal::AdminRequest(_) | Refusal::Busy) => {}
             other => panic!("an answer to another question: {other:?}"),
@@ -544,7 +544,7 @@ impl World {
             && voters.iter().all(|incarnation| {
                 others.iter().any(|node| incarnations::matches_incarnation(*incarnation, node.incarnation()))
             })
-            && learners.iter().all(|node| configuration.names(node.incarnation()));
+            && learners.iter().all(|node| configuration.contains_incarnation(node.incarnation()));
         if all && !configuration.is_joint() && configuration.cluster_version.has_dynamic_membership() {
             return Ok(());
         }

@@ -92,9 +92,9 @@ impl PartitionShape {
     pub fn coverage_mark(self) -> &'static str {
         match self {
             Self::IsolateOne => "one node was cut off",
-            Self::Halves => "the network was cut in two",
-            Self::Bridge => "one node saw both parts of a cut network",
-            Self::Ring => "the network was a ring",
+            Self::Halves => "the network was partitioned in two",
+            Self::Bridge => "one node bridged a network partition",
+            Self::Ring => "the network was partitioned into a ring",
             Self::OneWay => "a node was cut off one way",
         }
     }

@@ -12,8 +12,8 @@ use raftmap::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
 use raftmap::node::io::inbox::{Inbox, InboxLimits};
 use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::io::ticker::Ticker;
-use raftmap::node::log::evicted::SegmentJob;
-use raftmap::node::membership::files::{StateFile, StateFileError};
+use raftmap::node::log::evicted::SegmentReadOrDropJob;
+use raftmap::node::membership::files::{StateFileContent, StateFileError};
 use raftmap::node::membership::{PeerAdmission, RequestToLeader};
 use raftmap::node::monitor::ClusterView;
 use raftmap::node::replica::{BackgroundJob, ClientId, Replica, WallClockAnchor};
@@ -21,7 +21,7 @@ use raftmap::node::snapshot::receive::SnapshotReceiver;
 use raftmap::node::start::open::{self, OpenedNode};
 use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::node::stop::StopReason;
-use raftmap::raft::membership::configuration::{ANY_DISK, Address, Configuration};
+use raftmap::raft::membership::configuration::{Address, Configuration, WILDCARD_DISK_ID};
 use raftmap::raft::membership::request::WantedRole;
 use raftmap::raft::{BatchNumber, Incarnation, Outbound, SoftState};
 use raftmap::storage::model::ModelFs;
@@ -164,7 +164,7 @@ pub struct SimProcess {
     pub is_wake_scheduled: bool,
     pub jobs: VecDeque<BackgroundJob>,
     /// The queue of the thread that reads evicted log entries.
-    pub read_jobs: VecDeque<SegmentJob>,
+    pub read_jobs: VecDeque<SegmentReadOrDropJob>,
     pub table_jobs: TableJobs,
     pub arrivals: SnapshotReceiver<ModelFs>,
     /// The events that arrived while the process was paused.
@@ -242,7 +242,7 @@ pub enum Effect {
     AskLeader(RequestToLeader),
     Probe(Address),
     DeleteQuarantine,
-    Reclaim(raftmap::storage::Reclaim),
+    Reclaim(raftmap::storage::SpaceReclaimStep),
     StaleDirectory(String),
     LendLinearizable(Option<Index>),
 }
@@ -276,7 +276,7 @@ impl ReplicaEffects for EffectBuffer {
         self.submit_batch(number, batch);
     }
 
-    fn reclaim_log_space(&mut self, step: raftmap::storage::Reclaim) {
+    fn reclaim_log_space(&mut self, step: raftmap::storage::SpaceReclaimStep) {
         self.others.push(Effect::Reclaim(step));
     }
 
@@ -307,16 +307,16 @@ impl ReplicaEffects for EffectBuffer {
         self.others.push(Effect::StaleDirectory(why.into()));
     }
 
-    fn pause_snapshot(&mut self) {}
+    fn request_snapshot_or_merge_pause(&mut self) {}
     fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
-    fn publish_view(&mut self, _view: ClusterView) {}
+    fn publish_cluster_view(&mut self, _view: ClusterView) {}
     fn store_clock_anchor(&mut self, _anchor: WallClockAnchor) -> Result<bool, StopReason> {
         Ok(true)
     }
 }
 
 impl MembershipEffects for EffectBuffer {
-    fn send_note(&mut self, to: NodeId, note: PeerNote) {
+    fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote) {
         self.others.push(Effect::Note(to, note));
     }
 
@@ -336,7 +336,7 @@ impl MembershipEffects for EffectBuffer {
         self.others.push(Effect::Probe(address));
     }
 
-    fn store_state_file(&mut self, file: StateFile) -> Result<(), StateFileError> {
+    fn store_state_file(&mut self, file: StateFileContent) -> Result<(), StateFileError> {
         self.files.as_ref().map_or(Ok(()), |files| files.store(&file))
     }
 
@@ -344,7 +344,7 @@ impl MembershipEffects for EffectBuffer {
         self.others.push(Effect::DeleteQuarantine);
     }
 
-    fn publish_admission(&mut self, _admission: &Arc<PeerAdmission>) {}
+    fn publish_handshake_admission_state(&mut self, _admission: &Arc<PeerAdmission>) {}
 }
 
 impl HostMeasurements for EffectBuffer {
@@ -424,13 +424,13 @@ impl SimNode {
 
     /// The node id together with the current disk id.
     pub fn incarnation(&self) -> Incarnation {
-        Incarnation { id: self.id(), disk: self.disk_id.unwrap_or(ANY_DISK) }
+        Incarnation { id: self.id(), disk: self.disk_id.unwrap_or(WILDCARD_DISK_ID) }
     }
 
     /// Whether a configuration's `incarnation` names this node. At cluster version 1, any disk matches.
     pub fn is_incarnation(&self, incarnation: Incarnation) -> bool {
         self.id() == incarnation.id
-            && (incarnation.disk == ANY_DISK || self.disk_id == Some(incarnation.disk))
+            && (incarnation.disk == WILDCARD_DISK_ID || self.disk_id == Some(incarnation.disk))
     }
 
     pub fn dir(&self) -> &Path {
@@ -452,7 +452,7 @@ impl SimNode {
 
     /// Recovers a copy of the disk, without its quota. The disk itself is unchanged.
     pub fn recover_copy(&self, disk: &ModelFs) -> Result<Recovered, String> {
-        let disk = disk.kill();
+        let disk = disk.fork_after_process_kill();
         disk.set_quota(None);
         let identity = Identity { cluster: CLUSTER, node: self.id() };
         let opened = raftmap::storage::open(disk, self.dir(), identity, self.sizes.log);
@@ -501,7 +501,7 @@ impl SimNode {
 
     /// Opens the directory on `disk`, as a starting process does.
     pub fn open_on_disk(&self, disk: &ModelFs) -> Result<OpenedNode<ModelFs>, StartError> {
-        open::open_with_sizes(disk, &self.options(self.config.clone()), CLUSTER, &self.sizes)
+        open::open_node_with_size_limits(disk, &self.options(self.config.clone()), CLUSTER, &self.sizes)
     }
 
     /// Opens the directory as a starting process does.
@@ -517,7 +517,8 @@ impl SimNode {
             self.sizes.tables = crate::tables::draw_table_sizes(rng);
             self.scrub_period = Some(Duration::from_millis(rng.pick(&[500, 2_000, 8_000])));
         }
-        let opened = open::open_with_sizes(&self.disk, &self.options(config), CLUSTER, &self.sizes);
+        let opened =
+            open::open_node_with_size_limits(&self.disk, &self.options(config), CLUSTER, &self.sizes);
         let opened = opened.map_err(|error| error_chain(&error))?;
         self.process_number += 1;
         self.repaired_by.clear();

@@ -160,7 +160,7 @@ impl World {
     fn report_address_answered(&mut self, node_index: usize, other: usize) {
         if self
             .admission(node_index)
-            .is_some_and(|admission| admission.restore_wait() != RestoredNodeWaitReason::Nothing)
+            .is_some_and(|admission| admission.restored_node_wait_reason() != RestoredNodeWaitReason::Nothing)
         {
             self.push_input(
                 node_index,
@@ -181,7 +181,7 @@ impl World {
             (process.replica.membership().admission(), &process.peer_connections);
         let configuration = process.replica.raft().configuration();
         if !admission.dials_all_seed_addresses()
-            && configuration.named().all(|(id, _)| *id == own || links.contains_key(id))
+            && configuration.members_and_leaving_voters().all(|(id, _)| *id == own || links.contains_key(id))
             && !links.is_empty()
         {
             return Vec::new();
@@ -205,7 +205,7 @@ impl World {
             admission.seed_addresses().iter().filter_map(|address| address.socket()).map(node_index_of);
         let sought = joined.filter(|to| wanted_role && links.values().all(|link| link.peer_index != *to));
         let sought = sought.map(|to| Dial { target: DialTarget::JoinAddress(to), remaining_nodes: vec![to] });
-        let is_patient = admission.restore_wait() == RestoredNodeWaitReason::Nothing;
+        let is_patient = admission.restored_node_wait_reason() == RestoredNodeWaitReason::Nothing;
         let first = |target| {
             if matches!(target, DialTarget::JoinAddress(_)) && is_patient {
                 process.started_at + REDIAL_DELAY
@@ -247,7 +247,8 @@ impl World {
         let is_needed = match dial.target {
             DialTarget::Member(id) => self.peer_link(from, id).is_none(),
             DialTarget::JoinAddress(_) => self.peer_link(from, self.nodes[to].id()).is_none_or(|link| {
-                link.peer_index != to && self.admission(from).is_some_and(|it| it.checks_every_address())
+                link.peer_index != to
+                    && self.admission(from).is_some_and(|it| it.must_identify_every_dialled_peer())
             }),
         };
         let is_through =
@@ -327,7 +328,7 @@ impl World {
         let bytes = bytes.expect("a handshake has bytes");
         self.trace.hash_bytes(&bytes);
         let reported = Handshake::decode(&bytes).expect("the simulated network corrupts nothing");
-        self.admission(node_index).expect("it runs").new_contact(
+        self.admission(node_index).expect("it runs").wrap_peer_handshake(
             self.nodes[of].id(),
             node_address(of),
             dialled,
@@ -352,7 +353,7 @@ impl World {
         if let Some(process) = self.nodes[node_index]
             .process
             .as_ref()
-            .filter(|_| contact.dialled_address.is_some() && admission.checks_every_address())
+            .filter(|_| contact.dialled_address.is_some() && admission.must_identify_every_dialled_peer())
         {
             // The next input or tick wakes the replica.
             let dialled = ReplicaInput::Connection(PeerEvent::Dialled(contact.clone()));

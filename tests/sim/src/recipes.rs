@@ -386,14 +386,14 @@ impl World {
                         if asked == lock_queue().join_transaction(b"", TTL) =>
                     {
                         own.candidacy = Some(LockCandidacy {
-                            place: lock_queue().entry_at_version(version),
+                            place: lock_queue().contender_key_at_version(version),
                             valid_until: sure,
                             holds: false,
                         });
                     }
                     Ok(Transacted::Done { version, .. }) if asked == try_lock_transaction(permits) => {
                         own.candidacy = Some(LockCandidacy {
-                            place: lock_queue().entry_at_version(version),
+                            place: lock_queue().contender_key_at_version(version),
                             valid_until: sure,
                             holds: true,
                         });
@@ -443,9 +443,9 @@ impl World {
                     .partition_point(|pair| pair.0 < key);
                 assert!(ahead < self.lock_permits() as usize, "{standing:?} holds behind {ahead} others");
                 if ahead > 0 {
-                    self.trace.sometimes("a client was sure of a second permit");
+                    self.trace.sometimes("a client held a second permit with a valid lease");
                 }
-                self.trace.sometimes("a client was sure of the lock");
+                self.trace.sometimes("a client held the lock with a valid lease");
             }
         }
     }

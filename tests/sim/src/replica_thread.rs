@@ -10,7 +10,7 @@ use raftmap::node::io::serve::submit_request;
 use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::replica::{ClientId, LogSyncReport, ReplicaAdvanceOutcome, ReplicaInput, automatic_quota};
 use raftmap::raft::{
-    BatchNumber, Incarnation, Message, MessageBody, Outbound, Regression, RoleKind, SoftState,
+    BatchNumber, FollowerLogRegression, Incarnation, Message, MessageBody, Outbound, RoleKind, SoftState,
 };
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, DiskId};
@@ -133,7 +133,7 @@ impl World {
             && process.writer.can_sync_inline()
         {
             process.waits_for_disk = true;
-            self.trace.sometimes("a follower synced a batch on the spot");
+            self.trace.sometimes("a follower synced a batch inline");
         }
         (buffer.files, process.lent) = (None, buffer.lent.take());
         if process.replica.awaits_repair() {
@@ -146,8 +146,9 @@ impl World {
             self.election_budget += 2 * u64::from(!awaited_repair || is_elected);
         }
         if self.setup.tables.is_some() {
-            self.has_quota_by_disk |= process.replica.raft().configuration().named().count() == 1
-                || matches!(process.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
+            self.has_quota_by_disk |=
+                process.replica.raft().configuration().members_and_leaving_voters().count() == 1
+                    || matches!(process.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
             node.check_replica_left_tables_alone();
         }
         let number = self.nodes[node_index].process_number;
@@ -196,7 +197,9 @@ impl World {
             model.apply_committed(self.checker.committed());
             // An entry must be visible once it is committed, unless a single node has yet to apply it from its tables.
             let due = match self.nodes[node_index].process.as_ref().filter(|_| self.setup.tables.is_some()) {
-                Some(SimProcess { replica, .. }) if replica.raft().configuration().named().count() == 1 => {
+                Some(SimProcess { replica, .. })
+                    if replica.raft().configuration().members_and_leaving_voters().count() == 1 =>
+                {
                     replica.map().applied_index().0
                 }
                 Some(_) => committed.0,
@@ -210,7 +213,7 @@ impl World {
         process.note_configuration();
         self.nodes[node_index].configuration = process.configurations.last().cloned();
         let Some(process) = &mut self.nodes[node_index].process else { return };
-        let (named, latest) = process.replica.regressions();
+        let (named, latest) = process.replica.follower_regression_count_and_latest();
         if named > process.regressions_reported {
             process.regressions_reported = named;
             self.check_reported_regression(node_index, latest);
@@ -243,8 +246,8 @@ impl World {
     }
 
     /// Checks that a member that a leader reports for losing acknowledged entries has really lost data.
-    fn check_reported_regression(&mut self, node_index: usize, regression: Option<Regression>) {
-        let Some(Regression { peer, acknowledged, shown }) = regression else { return };
+    fn check_reported_regression(&mut self, node_index: usize, regression: Option<FollowerLogRegression>) {
+        let Some(FollowerLogRegression { peer, acknowledged, shown }) = regression else { return };
         let Some(place) = self.node_reached_as(node_index, peer) else { return };
         let node = &self.nodes[place];
         // A message from before the member caught up may still be in flight.
@@ -263,7 +266,7 @@ impl World {
             losses > 0 && (*named <= losses || behind),
             "{peer} lost data {losses} times, and is reported at {shown} after {acknowledged}, {named} times"
         );
-        self.trace.sometimes("a leader named a member that lost what it had acknowledged");
+        self.trace.sometimes("a leader reported a member that lost acknowledged entries");
     }
 
     /// Carries out a replica's effects. Batches come first, because commits and messages are checked against them.
@@ -287,7 +290,7 @@ impl World {
                     .iter_mut()
                     .for_each(|process| process.lent_linearizable_index = index),
                 Effect::StaleDirectory(why) if self.has_operator() => {
-                    self.with_state_files(node_index, |files| files.record_rollback(&why))
+                    self.with_state_files(node_index, |files| files.record_stale_directory(&why))
                 }
                 Effect::StaleDirectory(why) => self.on_stale_directory_detected(node_index, &why),
                 Effect::Note(to, note) => self.send_note(node_index, to, &note),
@@ -363,7 +366,7 @@ impl World {
             self.trace.sometimes(if mark.reset {
                 "a log was reset by a snapshot"
             } else {
-                "a snapshot was marked"
+                "a snapshot was recorded in the log"
             });
         }
         let last = batch.entries.last().map_or(0, |entry| entry.position.index.0);
@@ -432,8 +435,8 @@ impl World {
         }
         let marks = [
             (befell.lost, "a message was lost"),
-            (befell.duplicated, "a message was doubled"),
-            (befell.duplicated_by_degraded_link, "a bad link doubled a message"),
+            (befell.duplicated, "a message was duplicated"),
+            (befell.duplicated_by_degraded_link, "a degraded link duplicated a message"),
             (befell.slowed, "one direction of a link was slow"),
             (befell.reordered, "a message overtook another"),
             (befell.cut_one_way, "a client was cut off one way"),
@@ -477,17 +480,17 @@ impl World {
             Err(_) if matches!(lane, InboxLane::Peer(_)) => {
                 self.trace.sometimes("an inbox had no room for entries")
             }
-            Err(_) => self.trace.sometimes("an inbox had no room for what is urgent"),
+            Err(_) => self.trace.sometimes("an inbox had no room for an urgent message"),
         }
     }
 
     pub fn deliver_client_frame(&mut self, connection: u64, node_index: usize, frame: &Bytes) {
-        let Some(messages) = pack::split_messages(frame) else {
+        let Some(messages) = pack::split_packed_frame(frame) else {
             return self.deliver_client_request(connection, node_index, frame);
         };
         for (place, message) in messages.enumerate() {
             if place == 1 {
-                self.trace.sometimes("a pack held several requests");
+                self.trace.sometimes("a packed frame held several requests");
             }
             self.deliver_client_request(connection, node_index, message.expect("it was packed"));
         }
@@ -543,7 +546,7 @@ impl World {
         }
         match self.links.draw_stream_delay(LinkEnd::Node(node_index), LinkEnd::Client(found.client)) {
             Some(time) if self.links.draw_connection_break() => {
-                self.trace.sometimes("a connection broke with what a client was told");
+                self.trace.sometimes("a connection broke and lost a response to a client");
                 self.schedule_after(time, Event::Disconnect { connection: client.0 });
             }
             Some(time) => {

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raftmap::node::snapshot::save;
 use raftmap::raft::membership::request::WantedRole;
-use raftmap::restore::{AcceptLostWrites, look_on};
+use raftmap::restore::{AcceptLostWrites, read_restore_sources_with_fs};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::file_name;
@@ -22,7 +22,7 @@ impl World {
         let sources = self.prepare_restore_sources(&disk);
         let last = self.checker.committed().len() as u64;
         self.existing_machines().collect::<Vec<_>>().into_iter().for_each(|at| self.retire_node(at));
-        let found = look_on(disk.clone(), &sources).expect("one source is whole");
+        let found = read_restore_sources_with_fs(disk.clone(), &sources).expect("one source is whole");
         assert_eq!((found.index(), found.missing()), (last, None), "restored from {found:?}");
         let config = NodeConfig { max_raft_state: Some(MAX_RAFT_STATE_MIN), ..self.nodes[0].config.clone() };
         let restored = found.restore(&config.into(), AcceptLostWrites).expect("the disk is well");
@@ -38,7 +38,7 @@ impl World {
         // The invariant checker and the model follow a single log from its first entry, which a restored cluster does not have.
         (self.setup.checks_invariants, self.model) = (false, None);
         self.wipe_disk(0);
-        (self.nodes[0].disk, self.nodes[0].is_retired) = (disk.kill(), false);
+        (self.nodes[0].disk, self.nodes[0].is_retired) = (disk.fork_after_process_kill(), false);
         self.start_node(0);
         (0..2).for_each(|_| self.add_member(WantedRole::Vote { replacing: None }));
         for client in 0..self.clients.len() {
@@ -65,14 +65,15 @@ impl World {
                 disk,
                 dir,
                 CLUSTER,
-                &replica.map().image(),
+                &replica.map().snapshot_image(),
                 replica.raft().configuration(),
                 None,
             );
             return vec![dir.join(file_name(backup.expect("the disk is well").position))];
         }
         let copy = |at: usize| {
-            let (left, dir) = (self.nodes[at].disk.kill(), PathBuf::from(format!("/left-{at}")));
+            let (left, dir) =
+                (self.nodes[at].disk.fork_after_process_kill(), PathBuf::from(format!("/left-{at}")));
             if at != whole {
                 damage_random_file(&left, &mut self.follow_up_rng);
                 if let Some(table) = table_names(&left).first().filter(|_| self.table_rng.below(2) == 0) {

@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use raftmap::kv::{Limits, MultiWriteSpan, Proposal};
-use raftmap::raft::entry::{EntryKind, command_body, entry_kind, positions, split_multi_write_span_payload};
+use raftmap::raft::entry::{
+    EntryKind, command_body, entry_kind, spanned_positions, split_multi_write_span_payload,
+};
 use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, Position, SnapshotMark, Term};
 use raftmap_storage::{Recovered, find};
 
@@ -14,7 +16,7 @@ pub type EntryFingerprint = (Term, u32);
 /// An entry's fingerprint at each index that it spans.
 pub fn fingerprints(entry: &Entry) -> impl Iterator<Item = (Index, EntryFingerprint)> + use<> {
     let crc = entry.payload_crc;
-    positions(entry).map(move |Position { index, term }| (index, (term, crc)))
+    spanned_positions(entry).map(move |Position { index, term }| (index, (term, crc)))
 }
 
 /// Whether the entry needs cluster version 4.

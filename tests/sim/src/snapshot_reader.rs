@@ -56,7 +56,7 @@ impl SnapshotReader {
             (ReadSnapshotRequest::Read(id, read), response) => {
                 assert_eq!(response, expected_response(model, read, id.index.0), "{request:?}");
                 (response != expected_response(model, read, model.last_index()))
-                    .then_some("a read snapshot showed what had changed since")
+                    .then_some("a read snapshot returned data that had since changed")
             }
             other => panic!("an answer to another question: {other:?}"),
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::kv::{SnapshotImage, StateMachine};
 use raftmap::node::replica::{BackgroundJob, ReplicaInput};
-use raftmap::node::snapshot::save::{self, SnapshotTarget};
+use raftmap::node::snapshot::save::{self, SnapshotWriteDestination};
 use raftmap::node::tables::jobs::{TableEvent, TableJob, TableJobContext};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
@@ -101,7 +101,8 @@ impl TableJobs {
         image: SnapshotImage,
         configuration: &Configuration,
     ) -> Vec<ReplicaInput> {
-        let target = SnapshotTarget { fs: &node.disk, dir: node.dir(), cluster: CLUSTER, guard: None };
+        let target =
+            SnapshotWriteDestination { fs: &node.disk, dir: node.dir(), cluster: CLUSTER, guard: None };
         let mut inputs = Vec::new();
         save::run_snapshot_job(target, &self.dir, (image, configuration), drop, |input| inputs.push(input));
         inputs

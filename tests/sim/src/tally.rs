@@ -113,7 +113,7 @@ impl Tally {
     /// An error message if more than one in a thousand linearizability checks of a kind were inconclusive.
     pub fn inconclusive_checks_error(&self) -> Option<String> {
         let checks = history::checks_from_counts(|name| self.checked.get(name).copied().unwrap_or(0));
-        checks.too_many_unknown().then(|| format!("too many checks came to no end: {checks:?}"))
+        checks.has_too_many_undecided().then(|| format!("too many checks came to no end: {checks:?}"))
     }
 
     /// Prints the summary of a run.

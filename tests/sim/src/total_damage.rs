@@ -37,7 +37,7 @@ impl World {
         let record = Position { index, term: self.checker.committed()[index.0 as usize - 1].0 };
         for (at, disk) in disks.into_iter().enumerate() {
             let node = &mut self.nodes[at];
-            (node.damage, node.disk) = (DiskDamage::Unopenable(node.disk.kill()), disk);
+            (node.damage, node.disk) = (DiskDamage::Unopenable(node.disk.fork_after_process_kill()), disk);
             self.schedule_at(self.now, Event::Start(at));
         }
         Some(record)
@@ -55,7 +55,7 @@ impl World {
         let (term, crc) = self.checker.committed()[index.0 as usize - 1];
         let mut disks = Vec::new();
         for node in &self.nodes {
-            let disk = node.disk.kill();
+            let disk = node.disk.fork_after_process_kill();
             for (path, offset) in frame_locations(&disk, index, crc) {
                 assert!(disk.flip(&path, offset + 41, 3));
             }

@@ -12,7 +12,7 @@ use raftmap::node::snapshot::stream::{OutgoingSnapshotStream, SnapshotStreamSend
 use raftmap::node::snapshot::tables::snapshot_with_all_pairs;
 use raftmap::node::tables::jobs::input_for_read_error;
 use raftmap::raft::Incarnation;
-use raftmap::raft::membership::configuration::ANY_DISK;
+use raftmap::raft::membership::configuration::WILDCARD_DISK_ID;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::SnapshotFileReader;
 use raftmap::storage::table::Table;
@@ -75,7 +75,7 @@ impl World {
         let piece = (self.scheduling_rng.between(50, 2_000) as usize).max(length / 64);
         let pause = Duration::from_millis(self.scheduling_rng.pick(&[0, 0, 5, 50]));
         let from_life = node.process_number;
-        let is_it = |to: &usize| peer.disk == ANY_DISK || self.nodes[*to].incarnation() == peer;
+        let is_it = |to: &usize| peer.disk == WILDCARD_DISK_ID || self.nodes[*to].incarnation() == peer;
         let Some(to) = self.node_reached_as(from, peer.id).filter(is_it) else {
             return self.push_input(from, ReplicaInput::SnapshotSent { peer, result: Err(()) });
         };
@@ -121,7 +121,8 @@ impl World {
             self.push_input(from, ReplicaInput::SnapshotDamaged(snapshot));
             return None;
         };
-        let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::can_begin_with(&own)) else {
+        let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::is_snapshot_file_without_pairs(&own))
+        else {
             let whole = self.self_contained_snapshot(from, own, tables)?;
             return Some((*whole.id(), TransferBody::File(whole.raw()), whole.id().length as usize));
         };
@@ -212,7 +213,7 @@ impl World {
         let (receiving, mut arriving) = match transfer.receiving.take() {
             Some(receiving) => {
                 if self.checker.has_leader_after(transfer.term) {
-                    self.trace.sometimes("a snapshot went on arriving when another leader was elected");
+                    self.trace.sometimes("a snapshot transfer continued after a leader change");
                 }
                 receiving
             }
@@ -245,7 +246,7 @@ impl World {
         let arrived = arriving.finish().map_err(|refused| self.on_snapshot_refused(transfer.to, refused))?;
         match &transfer.body {
             TransferBody::Stream(stream) if stream.base_index() > 0 => {
-                self.trace.sometimes("the changes since a member's tables arrived")
+                self.trace.sometimes("an incremental snapshot arrived as a stream")
             }
             TransferBody::Stream(_) => self.trace.sometimes("a whole map arrived as a stream"),
             TransferBody::File(_) => {}
@@ -261,7 +262,7 @@ impl World {
         let node = &self.nodes[transfer.to];
         let process = node.process.as_ref().filter(|process| process.paused.is_none()).ok_or(())?;
         // An offer travels on a connection to one incarnation, so it never reaches a later disk of that machine.
-        if transfer.peer.disk != ANY_DISK && node.incarnation() != transfer.peer {
+        if transfer.peer.disk != WILDCARD_DISK_ID && node.incarnation() != transfer.peer {
             return Err(());
         }
         let from = self.nodes[transfer.from].id();

@@ -7,9 +7,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap::clerk::machine::ServerClusterInfo;
 use raftmap::clerk::machine::ServerId;
-use raftmap::clerk::machine::ServerInfo;
-use raftmap::storage::marks::take as take_marks;
+use raftmap::storage::marks::drain_coverage_marks as take_marks;
 use raftmap::storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
 use raftmap::storage::types::{DiskId, NodeId};
 use raftmap::wire::client::Response;
@@ -85,7 +85,7 @@ pub enum Event {
         connection: u64,
         response: Box<Response>,
         /// The node's cluster information when it sent the response.
-        info: ServerInfo,
+        info: ServerClusterInfo,
     },
     Connected {
         client: usize,
@@ -455,7 +455,12 @@ impl World {
             node.clock_offset = setup.clock_offsets.get(at).copied().unwrap_or_default();
             if setup.planted_bug == Some(PlantedBug::LyingDisks) {
                 let effect = FaultEffect::SyncLied(seed);
-                node.disk.fail(Fault { on: Some(FsOperation::SyncData), after: 40, effect, lasting: true });
+                node.disk.schedule_fault(Fault {
+                    on: Some(FsOperation::SyncData),
+                    after: 40,
+                    effect,
+                    lasting: true,
+                });
             }
             node
         });

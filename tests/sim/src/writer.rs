@@ -9,7 +9,7 @@ use raftmap::node::replica::ReplicaInput;
 use raftmap::raft::BatchNumber;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::Batch;
-use raftmap::storage::{Chore, Reclaim, StoreError, Wal};
+use raftmap::storage::{SpaceReclaimStep, StoreError, Wal, WalMaintenanceJob};
 
 /// The real log writer, with its queue of commands and the disk work in progress.
 pub struct SimLogWriter {
@@ -18,7 +18,7 @@ pub struct SimLogWriter {
     /// The sync in progress, if any.
     syncing: Option<SyncKind>,
     /// The maintenance in progress, which a crash may leave half done.
-    pub chore: Option<Chore<ModelFs>>,
+    pub chore: Option<WalMaintenanceJob<ModelFs>>,
     /// When the thread is to be woken, in the world's time.
     pub wake_at: Option<Duration>,
 }
@@ -49,7 +49,7 @@ impl SimLogWriter {
         self.orders.push_back(LogWriterCommand::Write(number, batch));
     }
 
-    pub fn reclaim(&mut self, step: Reclaim) {
+    pub fn reclaim(&mut self, step: SpaceReclaimStep) {
         self.orders.push_back(LogWriterCommand::Reclaim(step));
     }
 
@@ -97,7 +97,7 @@ impl SimLogWriter {
     pub fn complete_sync(&mut self, clock: Duration) -> Result<Option<ReplicaInput>, StoreError> {
         match self.syncing.take() {
             Some(SyncKind::Batches) => self.log.sync().map(|synced| self.log.on_synced(synced, clock)),
-            Some(SyncKind::Witness) => self.log.sync_witness().map(|()| None),
+            Some(SyncKind::Witness) => self.log.sync_last_durability_witness().map(|()| None),
             None => Ok(None),
         }
     }

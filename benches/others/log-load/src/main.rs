@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use raftmap_storage::os::OsFs;
 use raftmap_storage::snapshot::{Header, SnapshotFileWriter};
 use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, Membership, NodeId, Position, SnapshotMark, Term};
-use raftmap_storage::{Chore, Identity, Options, open};
+use raftmap_storage::{WalMaintenanceJob, Identity, Options, open};
 
 type Failed = Box<dyn std::error::Error>;
 
@@ -26,7 +26,7 @@ fn main() -> Result<(), Failed> {
     wal.recycle_segments(2 * LOG_BYTES_MAX);
     wal.push(0, Batch { hard_state: Some(HardState { term: Term(1), vote: None }), ..Batch::default() })?;
     // As in a node, another thread makes the next files.
-    let ((chores, to_do), (done, results)) = (channel::<Chore<OsFs>>(), channel());
+    let ((chores, to_do), (done, results)) = (channel::<WalMaintenanceJob<OsFs>>(), channel());
     std::thread::spawn(move || to_do.iter().try_for_each(|chore| done.send(chore.run())));
     let (mut start, mut micros, mut last) = (Instant::now(), Vec::new(), 0);
     let mut compacted_at = 0;

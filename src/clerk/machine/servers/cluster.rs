@@ -10,12 +10,12 @@ const CONNECT_FAILURE_REMEMBERED_FOR: Duration = Duration::from_secs(5);
 
 impl ServerList {
     /// What the server reported about its cluster.
-    pub fn cluster(&self, server: ServerId) -> ReportedClusterId {
+    pub fn reported_cluster_id(&self, server: ServerId) -> ReportedClusterId {
         self.list.get(server.0).map_or(ReportedClusterId::NotReported, |server| server.cluster)
     }
 
     /// Records what the server reports about its cluster.
-    pub fn set_cluster(&mut self, server: ServerId, cluster: ReportedClusterId) {
+    pub fn set_reported_cluster_id(&mut self, server: ServerId, cluster: ReportedClusterId) {
         if let Some(found) = self.list.get_mut(server.0) {
             (found.cluster, found.is_since_0_3) = (cluster, cluster != ReportedClusterId::NotReported);
         }
@@ -29,29 +29,29 @@ impl ServerList {
     }
 
     /// Whether the server can decode the requests that version 0.3.0 added.
-    pub fn is_since_0_3(&self, server: ServerId) -> bool {
+    pub fn supports_release_0_3_requests(&self, server: ServerId) -> bool {
         self.list.get(server.0).is_some_and(|server| server.is_since_0_3)
     }
 
     /// Records whether the server supports client protocol 4.
-    pub fn set_since_0_4(&mut self, server: ServerId, is_since_0_4: bool) {
+    pub fn set_supports_release_0_4_requests(&mut self, server: ServerId, is_since_0_4: bool) {
         self.list.get_mut(server.0).into_iter().for_each(|found| found.is_since_0_4 = is_since_0_4);
     }
 
     /// Whether the server can decode the requests that version 0.4.0 added.
-    pub fn is_since_0_4(&self, server: ServerId) -> bool {
+    pub fn supports_release_0_4_requests(&self, server: ServerId) -> bool {
         self.list.get(server.0).is_some_and(|server| server.is_since_0_4)
     }
 
     /// Ignores the server's responses until its next connection is accepted.
-    pub fn set_refused(&mut self, server: ServerId) {
+    pub fn mark_rejected_for_wrong_cluster(&mut self, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.is_refused = true;
         }
     }
 
     /// Whether the server's latest connection was closed because of its cluster.
-    pub fn is_refused(&self, server: ServerId) -> bool {
+    pub fn is_rejected_for_wrong_cluster(&self, server: ServerId) -> bool {
         self.list.get(server.0).is_some_and(|server| server.is_refused)
     }
 

@@ -29,21 +29,21 @@ impl ServerList {
             .search_after
             .filter(|after| *after < SERVER_SILENCE_TIMEOUT && self.list.len() > 1)
         {
-            self.schedule_search(now + after);
+            self.schedule_leader_search(now + after);
         }
     }
 
     /// Makes a search due at this time at the latest.
-    pub(in crate::clerk::machine) fn schedule_search(&mut self, at: Duration) {
+    pub(in crate::clerk::machine) fn schedule_leader_search(&mut self, at: Duration) {
         self.search_at = Some(self.search_at.map_or(at, |earlier| earlier.min(at)));
     }
 
-    pub(in crate::clerk::machine) fn search_due_at(&self) -> Option<Duration> {
+    pub(in crate::clerk::machine) fn leader_search_due_at(&self) -> Option<Duration> {
         self.search_at
     }
 
     /// If a search is due, returns the silence that it takes.
-    pub(in crate::clerk::machine) fn take_due_search(&mut self, now: Duration) -> Option<Duration> {
+    pub(in crate::clerk::machine) fn take_due_leader_search(&mut self, now: Duration) -> Option<Duration> {
         self.search_at
             .take_if(|at| *at <= now)
             .and(self.retry_timing.search_after)
@@ -56,7 +56,7 @@ impl ServerList {
     }
 
     /// When the current server was first asked after that.
-    pub(in crate::clerk::machine) fn current_awaited_since(&self) -> Option<Duration> {
+    pub(in crate::clerk::machine) fn current_server_unanswered_since(&self) -> Option<Duration> {
         self.list.get(self.current)?.awaited_since
     }
 

@@ -18,12 +18,12 @@ use serde_json::{Value, json};
 use self::histogram::LatencyHistogram;
 use self::keys::{BenchKeyChooser, BenchKeyOrder};
 use self::recipes::BenchClientWorkload;
-use self::stages::StageLatencies;
+use self::stages::MeanWriteStageLatencies;
 use self::target::BenchCluster;
 
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::duration;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::random::SeededRandom;
 use crate::cli::terminal::output::{self, OutputStyle};
 
@@ -141,7 +141,7 @@ fn parse_warm_up(text: &str) -> Result<Duration, String> {
     (warm_up <= BENCH_WARM_UP_MAX).then_some(warm_up).ok_or_else(|| format!("`{text}` is longer than a day"))
 }
 
-pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult {
     let target = match args.embedded {
         true => BenchCluster::embedded(args.nodes, args.dir.as_deref()).await?,
         false => BenchCluster::External(args.cluster.clone()),
@@ -174,7 +174,7 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> Outcome {
             .add(task.await.map_err(|error| CliFailure::not_done(format!("a client ended early: {error}")))?);
     }
     let measured = Instant::now().min(end).saturating_duration_since(begin);
-    let stages = StageLatencies::between(&before, &target.counter_sums().await);
+    let stages = MeanWriteStageLatencies::between(&before, &target.counter_sums().await);
     close_sessions(clerks).await;
     target.shut_down().await?;
     let summary = BenchSummary::new(&args, measured, measurements, stages);
@@ -246,7 +246,7 @@ impl BenchClient {
             if started >= end {
                 break;
             }
-            let result = self.call(&key).await;
+            let result = self.perform_operation(&key).await;
             let ended = Instant::now();
             let counts = ended >= begin && ended < end;
             match result {
@@ -256,7 +256,7 @@ impl BenchClient {
                     if ended >= begin {
                         measurements.record_error(error);
                     }
-                    repeated = self.numbers.repeats_after_error().then_some(number);
+                    repeated = self.numbers.retries_same_key_after_error().then_some(number);
                     tokio::time::sleep(ERROR_BACKOFF).await;
                 }
             }
@@ -264,7 +264,7 @@ impl BenchClient {
         measurements
     }
 
-    async fn call(&mut self, key: &[u8]) -> Result<(), Error> {
+    async fn perform_operation(&mut self, key: &[u8]) -> Result<(), Error> {
         let reads = self.read_ratio > 0 && self.random.below(100) < u64::from(self.read_ratio);
         match &mut self.work {
             _ if reads => self.clerk.get(key).await.map(drop),
@@ -336,7 +336,7 @@ struct BenchSummary {
     errors: u64,
     first_errors: Vec<String>,
     histogram: LatencyHistogram,
-    stages: Option<StageLatencies>,
+    stages: Option<MeanWriteStageLatencies>,
 }
 
 impl BenchSummary {
@@ -344,7 +344,7 @@ impl BenchSummary {
         args: &BenchArgs,
         measured: Duration,
         mut measurements: BenchMeasurements,
-        stages: Option<StageLatencies>,
+        stages: Option<MeanWriteStageLatencies>,
     ) -> Self {
         measurements.microseconds.sort_unstable();
         let times = &measurements.microseconds;
@@ -385,7 +385,7 @@ impl BenchSummary {
             self.p99,
             self.max,
             self.errors,
-            self.stages.as_ref().map(StageLatencies::to_text).unwrap_or_default(),
+            self.stages.as_ref().map(MeanWriteStageLatencies::to_text).unwrap_or_default(),
             self.histogram.to_text()
         )
     }
@@ -403,7 +403,7 @@ impl BenchSummary {
             "max_us": self.max,
             "errors": self.errors,
             "histogram": self.histogram.json(),
-            "stages_us": self.stages.as_ref().map(StageLatencies::json),
+            "stages_us": self.stages.as_ref().map(MeanWriteStageLatencies::json),
         })
     }
 }

@@ -16,9 +16,9 @@ const LATENCY_STAGE_COUNTERS: [(&str, &str, &str); 6] = [
 
 /// The counters of all nodes, added up by name.
 #[derive(Debug, Default)]
-pub(super) struct CounterSums(BTreeMap<String, u64>);
+pub(super) struct NodeCounterSums(BTreeMap<String, u64>);
 
-impl CounterSums {
+impl NodeCounterSums {
     pub(super) fn add(&mut self, counters: &BTreeMap<String, u64>) {
         for (name, count) in counters {
             *self.0.entry(name.clone()).or_default() += count;
@@ -33,11 +33,11 @@ impl CounterSums {
 
 /// Mean microseconds at each stage.
 #[derive(Debug, PartialEq)]
-pub(super) struct StageLatencies(Vec<(&'static str, u64)>);
+pub(super) struct MeanWriteStageLatencies(Vec<(&'static str, u64)>);
 
-impl StageLatencies {
+impl MeanWriteStageLatencies {
     /// `None` if nothing was written, or the nodes run an old version without these counters.
-    pub(super) fn between(before: &CounterSums, after: &CounterSums) -> Option<Self> {
+    pub(super) fn between(before: &NodeCounterSums, after: &NodeCounterSums) -> Option<Self> {
         let mean = |(stage, time, count): &(&'static str, &str, &str)| {
             let calls = after.increase_since(before, count);
             Some((*stage, after.increase_since(before, time).checked_div(calls)?))
@@ -63,7 +63,7 @@ mod tests {
     #[test]
     fn stage_latencies_are_means_over_the_writes_between_two_samples() {
         let counter_sums = |factor: u64| {
-            let mut counter_sums = CounterSums::default();
+            let mut counter_sums = NodeCounterSums::default();
             let named = |name: &str, count| BTreeMap::from([(name.to_owned(), count)]);
             for (at, (_, time, count)) in (1..).zip(LATENCY_STAGE_COUNTERS) {
                 counter_sums.add(&named(time, 100 * at * factor));
@@ -72,15 +72,18 @@ mod tests {
             }
             counter_sums
         };
-        let stages =
-            StageLatencies::between(&counter_sums(1), &counter_sums(3)).expect("something was written");
+        let stages = MeanWriteStageLatencies::between(&counter_sums(1), &counter_sums(3))
+            .expect("something was written");
         assert_eq!(
             stages.to_text().lines().last(),
             Some(
                 "on the leader, mean us of a write: queue 10, propose 20, sync 30, replicate 40, apply 50, reply 60"
             )
         );
-        assert_eq!(StageLatencies::between(&counter_sums(1), &counter_sums(1)), None);
-        assert_eq!(StageLatencies::between(&CounterSums::default(), &CounterSums::default()), None);
+        assert_eq!(MeanWriteStageLatencies::between(&counter_sums(1), &counter_sums(1)), None);
+        assert_eq!(
+            MeanWriteStageLatencies::between(&NodeCounterSums::default(), &NodeCounterSums::default()),
+            None
+        );
     }
 }

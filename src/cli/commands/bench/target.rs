@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use raftmap::{Clerk, Node, admin, local_cluster};
 
-use super::stages::CounterSums;
+use super::stages::NodeCounterSums;
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::exit::{CliFailure, chain};
-use crate::cli::torture::cluster::directory::RunDirectory;
+use crate::cli::torture::cluster::directory::TortureRunDirectory;
 
 /// Timeout of a metrics request. Short, so that a node that is down does not delay the benchmark.
 const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -16,13 +16,13 @@ const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) enum BenchCluster {
     External(ClusterConnectionArgs),
     /// The leader first.
-    Embedded(Vec<Node>, RunDirectory),
+    Embedded(Vec<Node>, TortureRunDirectory),
 }
 
 impl BenchCluster {
     /// Starts a cluster, with its data below `dir` or in a temporary directory. A single node is opened as an application would.
     pub(super) async fn embedded(members: u8, dir: Option<&Path>) -> Result<Self, CliFailure> {
-        let directory = RunDirectory::new(dir, "raftmap-bench-")?;
+        let directory = TortureRunDirectory::new(dir, "raftmap-bench-")?;
         if members == 1 {
             let node = Node::open(directory.path().join("1"))
                 .await
@@ -50,8 +50,8 @@ impl BenchCluster {
     }
 
     /// The sum of the nodes' counters. A node that does not respond, or runs an old version, adds nothing.
-    pub(super) async fn counter_sums(&self) -> CounterSums {
-        let mut counter_sums = CounterSums::default();
+    pub(super) async fn counter_sums(&self) -> NodeCounterSums {
+        let mut counter_sums = NodeCounterSums::default();
         match self {
             Self::External(cluster) => {
                 for address in cluster.addresses().await.unwrap_or_default() {

@@ -4,12 +4,12 @@ use raftmap::lines::pairs::ImportedPair;
 use raftmap::{Clerk, Compared, Condition, PutManyError, Transacted, Transaction};
 use tokio::task::JoinSet;
 
-use super::{Batch, ImportCounts};
+use super::{ImportBatch, ImportCounts};
 
 /// Puts a batch concurrently. On failure, returns the first line whose pair may be missing, and the error.
 pub(super) async fn put_batch(
     clerk: &Clerk,
-    batch: Batch,
+    batch: ImportBatch,
     if_absent: bool,
     done: &mut ImportCounts,
 ) -> Result<(), (usize, raftmap::Error)> {
@@ -44,7 +44,7 @@ pub(super) async fn put_batch(
 }
 
 /// A put that was in flight when the cluster changed reports only an expired session. The next call reveals the cause.
-pub(super) async fn has_changed_cluster(clerk: &Clerk, error: &raftmap::Error) -> bool {
+pub(super) async fn is_caused_by_cluster_change(clerk: &Clerk, error: &raftmap::Error) -> bool {
     use raftmap::Error::{ClusterChanged, SessionExpired};
     matches!(error, ClusterChanged | SessionExpired) && matches!(clerk.len().await, Err(ClusterChanged))
 }

@@ -13,7 +13,7 @@ const CSV_DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// Maximum number of lines with text above the header, such as a title or Excel's `sep=;`.
 const LINES_ABOVE_CSV_HEADER_MAX: usize = 10;
 /// A column with a word that starts so changes what a pair means.
-const ESSENTIAL_COLUMN_PREFIXES: [&str; 5] = ["ttl", "expir", "lease", "timeout", "base64"];
+const UNIGNORABLE_CSV_COLUMN_PREFIXES: [&str; 5] = ["ttl", "expir", "lease", "timeout", "base64"];
 
 /// What the user says about a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
@@ -83,7 +83,7 @@ impl CsvLayoutArgs {
         *self != Self::default()
     }
 
-    fn names_columns(&self) -> bool {
+    fn has_key_or_value_column(&self) -> bool {
         self.key_column.is_some() || self.value_column.is_some()
     }
 
@@ -194,17 +194,17 @@ impl CsvColumns {
             words.any(|word| {
                 word == "for"
                     || word.ends_with("ttl")
-                    || ESSENTIAL_COLUMN_PREFIXES.iter().any(|start| word.starts_with(start))
+                    || UNIGNORABLE_CSV_COLUMN_PREFIXES.iter().any(|start| word.starts_with(start))
             })
         };
-        if let Some(at) = others.iter().find(is_essential).filter(|_| !layout.names_columns()) {
+        if let Some(at) = others.iter().find(is_essential).filter(|_| !layout.has_key_or_value_column()) {
             return Err(format!(
                 "the column `{}` would be lost: a TTL is whole milliseconds in a column `for_ms`; --key-column and \
                  --value-column leave other columns out",
                 names[*at]
             ));
         }
-        if !others.is_empty() && !layout.names_columns() {
+        if !others.is_empty() && !layout.has_key_or_value_column() {
             let label = |at: &usize| match names[*at].as_str() {
                 "" => format!("number {}", at + 1),
                 name => format!("`{name}`"),
@@ -219,7 +219,7 @@ impl CsvColumns {
         Ok(Self { key, value, ttl, count, count_min, is_aligned })
     }
 
-    fn of_first_pair(row: &CsvRow, layout: &CsvLayoutArgs) -> Result<Self, String> {
+    fn from_first_row_without_header(row: &CsvRow, layout: &CsvLayoutArgs) -> Result<Self, String> {
         let position = |given: &Option<String>, usual| match given {
             None => Ok(usual),
             Some(text) => text.parse().map(|number: NonZeroUsize| number.get() - 1).map_err(|_| {
@@ -227,7 +227,7 @@ impl CsvColumns {
             }),
         };
         let (key, value) = (position(&layout.key_column, 0)?, position(&layout.value_column, 1)?);
-        let count = if layout.names_columns() { row.cells.len() } else { 2 };
+        let count = if layout.has_key_or_value_column() { row.cells.len() } else { 2 };
         Ok(Self { key, value, ttl: None, count, count_min: count, is_aligned: false })
     }
 
@@ -237,7 +237,7 @@ impl CsvColumns {
         cells.any(|cell| !cell.is_quoted && cell.text.trim_ascii().len() < cell.text.len())
     }
 
-    fn pair(&self, CsvRow { line, cells }: CsvRow) -> Result<ImportedPair, String> {
+    fn row_to_pair(&self, CsvRow { line, cells }: CsvRow) -> Result<ImportedPair, String> {
         if !cells.iter().skip(self.count).all(CsvCell::is_blank) {
             return Err(format!(
                 "has a cell outside the table's {} columns: put a value that holds the delimiter in double quotes",
@@ -298,7 +298,7 @@ pub(super) fn read_csv_pairs(
         let at_line = |why: String| format!("line {line}: {why}");
         let is_header = is_header(&row.cells, &names);
         if columns.is_none() && filled > 0 && layout.no_header {
-            columns = Some(CsvColumns::of_first_pair(&row, layout).map_err(at_line)?);
+            columns = Some(CsvColumns::from_first_row_without_header(&row, layout).map_err(at_line)?);
         }
         match &columns {
             _ if filled == 0 => {}
@@ -322,7 +322,7 @@ pub(super) fn read_csv_pairs(
                 };
                 first_with_rows = first_with_rows.or(row.cells.iter().any(has_rows).then_some(line));
                 first_blank = first_blank.or(columns.has_unquoted_edge_blank(&row).then_some(line));
-                sink(columns.pair(row).map_err(at_line)?)?;
+                sink(columns.row_to_pair(row).map_err(at_line)?)?;
             }
         }
         if columns.is_none() && notes.len() > LINES_ABOVE_CSV_HEADER_MAX {

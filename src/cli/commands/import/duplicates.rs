@@ -50,7 +50,7 @@ impl DuplicateKeyDetector {
         Err(format!("{unit} {line}: `{key}` has another value in {unit} {earlier}: remove one of the two"))
     }
 
-    pub(super) fn note(&self) -> Option<String> {
+    pub(super) fn replaced_lines_warning(&self) -> Option<String> {
         self.first.as_ref().map(|first| match self.replaced.len() {
             1 => first.clone(),
             lines => format!("{first}; {lines} lines in all are replaced"),

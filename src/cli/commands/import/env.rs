@@ -26,7 +26,7 @@ const DOTENV_BLANKS: [char; 5] = [' ', '\t', '\u{b}', '\u{c}', '\u{a0}'];
 const DOTENV_LINE_ENDS: [char; 4] = ['\n', '\r', '\u{2028}', '\u{2029}'];
 const DOTENV_QUOTES: [char; 2] = ['\'', '"'];
 /// The advice for a pair that no line of a `.env` file expresses.
-const OTHER_FORMAT_ADVICE: &str = "import this pair from CSV or JSON";
+const DOTENV_USE_OTHER_FORMAT_ADVICE: &str = "import this pair from CSV or JSON";
 
 /// Whether `line`, the first that is neither empty nor a comment, is meant as an assignment.
 pub(super) fn looks_like_dotenv_assignment(line: &str) -> bool {
@@ -57,7 +57,7 @@ pub(super) fn read_dotenv_pairs(input: impl BufRead, sink: PairSink<'_>) -> Resu
         let value = parse_value(&text[start..]).map_err(refused)?.into();
         sink(ImportedPair { line, key, value, ttl: None, version: 0 })?;
     }
-    Ok(lines.count())
+    Ok(lines.line_count())
 }
 
 /// What the three readers disagree on. A `String` is the value that the author is likely to have meant.
@@ -86,7 +86,9 @@ impl DotenvAmbiguity {
             Self::Colon => ("`KEY: VALUE`", "write KEY=VALUE".into()),
             Self::Name => (
                 "this key",
-                format!("use only ASCII letters, digits, `_`, `.` and `-`, or {OTHER_FORMAT_ADVICE}"),
+                format!(
+                    "use only ASCII letters, digits, `_`, `.` and `-`, or {DOTENV_USE_OTHER_FORMAT_ADVICE}"
+                ),
             ),
             Self::ByteOrderMark => ("a byte order mark after the first line", "remove it".into()),
             Self::LineEnd => (
@@ -141,7 +143,7 @@ fn quoting_advice(meant: &str) -> &'static str {
     ];
     let mut working =
         ways.into_iter().filter(|(written, _)| parse_value(written).is_ok_and(|read| read == meant));
-    working.next().map_or(OTHER_FORMAT_ADVICE, |(_, advice)| advice)
+    working.next().map_or(DOTENV_USE_OTHER_FORMAT_ADVICE, |(_, advice)| advice)
 }
 
 /// Splits a line into its key, and the text from the value's first character on. `None`: an empty line, or a comment.
@@ -213,7 +215,7 @@ fn parse_unquoted(text: &str) -> Result<String, DotenvAmbiguity> {
         Err(DotenvAmbiguity::Backtick(value.into()))
     } else if value.contains('#') {
         Err(DotenvAmbiguity::Hash(value.into()))
-    } else if has_variable(value) {
+    } else if has_variable_expansion(value) {
         Err(DotenvAmbiguity::Dollar(value.into()))
     } else if value.starts_with(is_space_to_some) || value.ends_with(is_space_to_some) {
         Err(DotenvAmbiguity::Space(value.into()))
@@ -239,11 +241,11 @@ fn parse_double_quoted(inside: &str) -> Result<String, DotenvAmbiguity> {
         return Err(DotenvAmbiguity::Backslash(without_escapes(inside, '"')));
     }
     let value = inside.replace("\\n", "\n").replace("\\r", "\r");
-    if has_variable(&value) { Err(DotenvAmbiguity::Dollar(value)) } else { Ok(value) }
+    if has_variable_expansion(&value) { Err(DotenvAmbiguity::Dollar(value)) } else { Ok(value) }
 }
 
 /// Whether Compose expands something in `text`. Its names ignore case, so the long s and the Kelvin sign are letters too.
-fn has_variable(text: &str) -> bool {
+fn has_variable_expansion(text: &str) -> bool {
     let begins_variable = |char: char| char.is_ascii_alphabetic() || "_{$\u{17f}\u{212a}".contains(char);
     text.match_indices('$').any(|(at, _)| text[at + 1..].starts_with(begins_variable))
 }

@@ -4,19 +4,19 @@ use std::cell::Cell;
 use std::fmt;
 use std::io::{BufRead, BufReader, Read};
 
-use raftmap::lines::pairs::{Foreign, ForeignExport, ImportedPair};
+use raftmap::lines::pairs::{EtcdOrConsulExportDecoder, EtcdOrConsulPair, ImportedPair};
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::formats::{BoundedReader, ImportFormat, ImportOptions, PairSink};
+use super::formats::{ImportFormat, ImportOptions, PairSink, RecordSizeLimitedReader};
 
 /// Reads the document, or a list of pairs in it.
 struct JsonPairReader<'a, 'b> {
     format: ImportFormat,
     options: &'a ImportOptions,
-    export: ForeignExport,
+    export: EtcdOrConsulExportDecoder,
     sink: PairSink<'b>,
-    /// See [`BoundedReader`].
+    /// See [`RecordSizeLimitedReader`].
     read: &'a Cell<usize>,
     pairs: usize,
     /// The sink's error, kept separate from parse errors.
@@ -40,11 +40,11 @@ pub(super) fn read_json_pairs(
     let input = head.strip_prefix(mark).unwrap_or(&head).chain(input);
     let read = Cell::new(0);
     let mut document =
-        serde_json::Deserializer::from_reader(BufReader::new(BoundedReader { input, read: &read }));
+        serde_json::Deserializer::from_reader(BufReader::new(RecordSizeLimitedReader { input, read: &read }));
     let mut reader = JsonPairReader {
         format,
         options,
-        export: ForeignExport::default(),
+        export: EtcdOrConsulExportDecoder::default(),
         sink,
         read: &read,
         pairs: 0,
@@ -60,13 +60,15 @@ pub(super) fn read_json_pairs(
         | ImportFormat::Properties => ("a JSON object", document.deserialize_map(&mut reader)),
     };
     match ended.and_then(|()| document.end()) {
-        Ok(()) => options.check_values(reader.export.has_only_keys()).map(|()| reader.pairs),
+        Ok(()) => {
+            options.reject_keys_only_export(reader.export.is_keys_only_etcd_export()).map(|()| reader.pairs)
+        }
         Err(error) => Err(reader.stopped.unwrap_or_else(|| format!("as {name}: {error}"))),
     }
 }
 
 impl JsonPairReader<'_, '_> {
-    fn put<E: de::Error>(&mut self, pair: Result<(Vec<u8>, Vec<u8>), String>) -> Result<(), E> {
+    fn send_pair_to_sink<E: de::Error>(&mut self, pair: Result<(Vec<u8>, Vec<u8>), String>) -> Result<(), E> {
         self.read.set(0);
         self.pairs += 1;
         let (key, value) = pair.map_err(|why| E::custom(format!("pair {}: {why}", self.pairs)))?;
@@ -134,15 +136,15 @@ impl<'de> Visitor<'de> for &mut JsonPairReader<'_, '_> {
             return self.read_etcd_members(members);
         }
         while let Some((key, value)) = members.next_entry::<String, Box<RawValue>>()? {
-            self.put(json_value_bytes(&key, &value).map(|value| (key.into(), value)))?;
+            self.send_pair_to_sink(json_value_bytes(&key, &value).map(|value| (key.into(), value)))?;
         }
         Ok(())
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        while let Some(entry) = list.next_element::<Foreign>()? {
-            let pair = self.export.pair(entry, self.options.lossy);
-            self.put(pair)?;
+        while let Some(entry) = list.next_element::<EtcdOrConsulPair>()? {
+            let pair = self.export.decode_next_pair(entry, self.options.lossy);
+            self.send_pair_to_sink(pair)?;
         }
         Ok(())
     }

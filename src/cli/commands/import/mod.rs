@@ -20,14 +20,14 @@ use raftmap::lines::pairs::ImportedPair;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
-use self::batches::{has_changed_cluster, put_batch};
+use self::batches::{is_caused_by_cluster_change, put_batch};
 use self::formats::{ImportFileSummary, ImportFormat, ImportOptions};
-use self::versions::{LogIndexAdvancer, version_at_insertion};
+use self::versions::{LogIndexAdvancer, version_of_auto_generated_key};
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::files::TextReader;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, OutputStyle};
-use crate::cli::terminal::progress::{ProgressReporter, StatusLine};
+use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
 
 /// Maximum pairs per batch.
 const IMPORT_BATCH_PAIRS_MAX: usize = 256;
@@ -87,7 +87,7 @@ pub(crate) struct ImportArgs {
     cluster: ClusterConnectionArgs,
 }
 
-type Batch = BTreeMap<Vec<u8>, ImportedPair>;
+type ImportBatch = BTreeMap<Vec<u8>, ImportedPair>;
 
 /// The input, ready to be put.
 struct ImportInput {
@@ -105,7 +105,7 @@ struct ImportCounts {
 }
 
 /// Checks the file, then puts it batch by batch.
-pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> CliCommandResult {
     let clerk = args.cluster.connect()?;
     let mut versions =
         LogIndexAdvancer::new(&clerk, args.cluster.key_within_write_rights(), args.max_advance);
@@ -113,19 +113,19 @@ pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> Outcome {
     let format = source.format;
     let (mut batches, end) = args.read_in_batches(source);
     let mut done = ImportCounts::default();
-    let mut progress = ProgressReporter::new(StatusLine::new());
+    let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
     let mut first = 1;
     while let Some(batch) = batches.recv().await {
         // Before the pairs are put, so that no concurrent `insert` can replace one of them.
-        let inserted: Vec<u64> = batch.values().filter_map(version_at_insertion).collect();
+        let inserted: Vec<u64> = batch.values().filter_map(version_of_auto_generated_key).collect();
         let passed = async {
-            versions.check_can_advance_to(inserted.iter().copied().max()).await?;
+            versions.reject_unreachable_insert_version(inserted.iter().copied().max()).await?;
             versions.advance_past(inserted, &mut progress).await.map_err(log_advance_failure)
         };
         passed.await.map_err(|failure| with_resume_hint(failure, &done, Some(first)))?;
         let last = batch.values().map(|pair| pair.line).max().unwrap_or(0);
         if let Err((line, error)) = put_batch(&clerk, batch, args.if_absent, &mut done).await {
-            if has_changed_cluster(&clerk, &error).await {
+            if is_caused_by_cluster_change(&clerk, &error).await {
                 // No `--from-line`: the earlier lines went into the old cluster.
                 let failure = CliFailure::from(raftmap::Error::ClusterChanged);
                 return Err(failure
@@ -141,7 +141,7 @@ pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> Outcome {
     }
     let end = end.await.unwrap_or_else(|_| Err("cannot be read: its reader has ended".into()));
     let end = end.map_err(|why| with_resume_hint(args.invalid_input(why), &done, Some(first)))?;
-    let inserts_behind = versions.is_behind();
+    let inserts_behind = versions.is_log_behind_imported_versions();
     let passed = versions.advance_past(vec![end.index], &mut progress).await;
     passed.map_err(|error| with_resume_hint(log_advance_failure(error), &done, None))?;
     drop(progress);
@@ -199,16 +199,16 @@ impl ImportArgs {
         }
     }
 
-    fn name(&self) -> String {
+    fn input_display_name(&self) -> String {
         if self.file == Path::new("-") { "standard input".into() } else { self.file.display().to_string() }
     }
 
     fn invalid_input(&self, what: impl std::fmt::Display) -> CliFailure {
-        CliFailure::usage(format!("{}: {what}", self.name()))
+        CliFailure::usage(format!("{}: {what}", self.input_display_name()))
     }
 
-    fn note(&self, what: &str) {
-        output::print_note(&format!("raftmap: {}: {what}", self.name()));
+    fn print_note_about_input(&self, what: &str) {
+        output::print_note(&format!("raftmap: {}: {what}", self.input_display_name()));
     }
 
     /// Reads on a separate thread, one batch ahead. Pairs between the last full batch and an error are dropped. If a batch has a
@@ -216,12 +216,12 @@ impl ImportArgs {
     fn read_in_batches(
         &self,
         ImportInput { format, input, replaced }: ImportInput,
-    ) -> (mpsc::Receiver<Batch>, oneshot::Receiver<Result<ImportFileSummary, String>>) {
+    ) -> (mpsc::Receiver<ImportBatch>, oneshot::Receiver<Result<ImportFileSummary, String>>) {
         let ((sender, batches), (ended, end)) = (mpsc::channel(1), oneshot::channel());
         let (options, from_line, if_absent) = (self.options(), self.from_line, self.if_absent);
         // Detached: the thread may still be blocked on a pipe when the command ends. If it cannot start, `ended` is dropped.
         let _detached = std::thread::Builder::new().name("raftmap-import".into()).spawn(move || {
-            let (mut batch, mut bytes) = (Batch::new(), 0);
+            let (mut batch, mut bytes) = (ImportBatch::new(), 0);
             let send = |batch| sender.blocking_send(batch).map_err(|_| "the import has stopped".to_owned());
             let end = format.read(input, &options, &mut |pair| {
                 let is_wanted = pair.line >= from_line && !replaced.contains(&pair.line);

@@ -50,7 +50,7 @@ pub(super) fn read_java_properties(
     let note = first_unlike_env.map(|line| {
         format!("quotes, ` #` and blanks at the end stay in a value, as in Java, first in line {line}; --format env removes them")
     });
-    Ok(ImportFileSummary { lines: lines.count(), index: 0, notes: note.into_iter().collect() })
+    Ok(ImportFileSummary { lines: lines.line_count(), index: 0, notes: note.into_iter().collect() })
 }
 
 /// `None` for any other escape: Java reads `C:\temp` with a tab, which its author hardly meant.

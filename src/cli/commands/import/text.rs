@@ -18,7 +18,7 @@ impl<R: BufRead> RecordLineReader<R> {
     }
 
     /// The number of lines read.
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn line_count(&self) -> usize {
         self.count
     }
 

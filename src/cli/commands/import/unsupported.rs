@@ -46,7 +46,7 @@ pub(super) fn import_advice_by_content(head: &[u8]) -> Option<String> {
     let is_binary = has_codes && std::str::from_utf8(head).is_err_and(|error| error.error_len().is_some());
     let is_wide = head.iter().take(4).any(|byte| *byte == 0);
     known
-        .or_else(|| import_advice_by_file_kind(&PathKind::of_head(head)))
+        .or_else(|| import_advice_by_file_kind(&PathKind::detect_from_first_bytes(head)))
         .or_else(|| (is_binary || is_wide).then(|| BINARY_IMPORT_ADVICE.into()))
 }
 

@@ -10,11 +10,11 @@ use raftmap::{Clerk, Limits};
 
 use super::duplicates::DuplicateKeyDetector;
 use super::formats::{self, ImportFileSummary, ImportFormat};
-use super::versions::{LogIndexAdvancer, version_at_insertion};
+use super::versions::{LogIndexAdvancer, version_of_auto_generated_key};
 use super::{ImportArgs, ImportInput};
 use crate::cli::args::files::{self, TextReader};
 use crate::cli::exit::{CliExitCode, CliFailure};
-use crate::cli::terminal::progress::{ProgressReporter, StatusLine};
+use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
 
 impl ImportArgs {
     /// Copies a pipe to a temporary file. `None`: its pairs are to be put as they arrive.
@@ -49,7 +49,8 @@ impl ImportArgs {
         let unreadable = |error: io::Error| self.invalid_input(format!("cannot be opened: {error}"));
         let mut input = files::open_text_file(&self.file).map_err(unreadable)?;
         let head = formats::read_file_head(&mut input).map_err(unreadable)?;
-        let format = ImportFormat::of(given, &self.file, &head).map_err(|why| self.invalid_input(why))?;
+        let format = ImportFormat::given_or_detected(given, &self.file, &head)
+            .map_err(|why| self.invalid_input(why))?;
         let is_pipe = !self.file.is_file() || self.file == Path::new("-");
         let copy = if is_pipe { self.spool_pipe(format, &head, &mut input)? } else { None };
         if is_pipe && copy.is_none() {
@@ -72,8 +73,11 @@ impl ImportArgs {
             self.validate_pairs(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
         let (end, inserted) = checked?;
         limits?;
-        versions.check_can_advance_to(inserted).await?;
-        end.notes.iter().chain(&duplicates.note()).for_each(|note| self.note(note));
+        versions.reject_unreachable_insert_version(inserted).await?;
+        end.notes
+            .iter()
+            .chain(&duplicates.replaced_lines_warning())
+            .for_each(|note| self.print_note_about_input(note));
         Ok(ImportInput { format, input: again().map_err(unreadable)?, replaced: duplicates.replaced })
     }
 
@@ -86,8 +90,8 @@ impl ImportArgs {
         duplicates: &mut DuplicateKeyDetector,
     ) -> Result<(ImportFileSummary, Option<u64>), CliFailure> {
         let (unit, mut progress, mut inserted) =
-            (format.position_unit(), ProgressReporter::new(StatusLine::new()), None);
-        let (rights, mut exit) = (self.cluster.rights(), CliExitCode::Usage);
+            (format.position_unit(), ThrottledProgressPrinter::new(StatusLine::new()), None);
+        let (rights, mut exit) = (self.cluster.certificate_rights(), CliExitCode::Usage);
         let end = format.read(input, &self.options(), &mut |pair| {
             let ImportedPair { line, ref key, ref value, .. } = pair;
             progress.report_if_due(|| format!("checking {unit} {line}"));
@@ -100,7 +104,7 @@ impl ImportArgs {
                 let key = String::from_utf8_lossy(key);
                 return Err(format!("{unit} {line}: permission denied: this certificate does not allow writing the key {key:?}"));
             }
-            inserted = inserted.max(version_at_insertion(&pair));
+            inserted = inserted.max(version_of_auto_generated_key(&pair));
             let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
             fits.map_err(|error| format!("{unit} {line}: {error}"))
         });

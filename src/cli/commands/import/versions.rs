@@ -9,7 +9,7 @@ use raftmap::lines::pairs::ImportedPair;
 use tokio::task::JoinSet;
 
 use crate::cli::exit::CliFailure;
-use crate::cli::terminal::progress::ProgressReporter;
+use crate::cli::terminal::progress::ThrottledProgressPrinter;
 
 /// Maximum number of entries in flight.
 const NO_OP_ENTRIES_IN_FLIGHT_MAX: u64 = 256;
@@ -51,7 +51,10 @@ impl<'a> LogIndexAdvancer<'a> {
     }
 
     /// Refuses a key that `insert` created at a version the log cannot be advanced to: a later `insert` could overwrite it.
-    pub(super) async fn check_can_advance_to(&mut self, inserted: Option<u64>) -> Result<(), CliFailure> {
+    pub(super) async fn reject_unreachable_insert_version(
+        &mut self,
+        inserted: Option<u64>,
+    ) -> Result<(), CliFailure> {
         let Some(version) = inserted.filter(|version| !self.is_off && *version > self.reached) else {
             return Ok(());
         };
@@ -70,10 +73,10 @@ impl<'a> LogIndexAdvancer<'a> {
     pub(super) async fn advance_past(
         &mut self,
         versions: Vec<u64>,
-        progress: &mut ProgressReporter,
+        progress: &mut ThrottledProgressPrinter,
     ) -> raftmap::Result<()> {
         self.wanted = versions.iter().copied().fold(self.wanted, u64::max);
-        if !self.is_behind() || versions.is_empty() {
+        if !self.is_log_behind_imported_versions() || versions.is_empty() {
             return Ok(());
         }
         self.reached = self.clerk.read_index().await?;
@@ -90,7 +93,7 @@ impl<'a> LogIndexAdvancer<'a> {
     }
 
     /// Whether any version seen so far is beyond the end of the log.
-    pub(super) fn is_behind(&self) -> bool {
+    pub(super) fn is_log_behind_imported_versions(&self) -> bool {
         self.missing_entries().is_some()
     }
 
@@ -111,12 +114,12 @@ async fn write_no_op_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap
 }
 
 /// The version at which `insert` created this pair's key. A zero-padded number has the same form, but is rarely that low.
-pub(super) fn version_at_insertion(pair: &ImportedPair) -> Option<u64> {
-    version_in_key(&pair.key).filter(|version| *version <= pair.version)
+pub(super) fn version_of_auto_generated_key(pair: &ImportedPair) -> Option<u64> {
+    parse_version_from_generated_key(&pair.key).filter(|version| *version <= pair.version)
 }
 
 /// The version in a key of the form that `insert` makes: a prefix, the version in 16 hexadecimal digits, and the step in 3.
-fn version_in_key(key: &[u8]) -> Option<u64> {
+fn parse_version_from_generated_key(key: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(key.last_chunk::<19>()?).ok()?;
     // No log reaches 2^48 entries, so keys that end in a hash are not mistaken for inserted ones.
     if !digits.starts_with("0000") || !digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
@@ -137,8 +140,8 @@ mod tests {
 
     #[test]
     fn a_version_is_parsed_only_from_keys_in_the_format_that_insert_generates() {
-        assert_eq!(version_in_key(b"jobs/00000000000001af002"), Some(0x1af));
-        assert_eq!(version_in_key(b"\xff0000000100000007000"), Some((1 << 32) + 7));
+        assert_eq!(parse_version_from_generated_key(b"jobs/00000000000001af002"), Some(0x1af));
+        assert_eq!(parse_version_from_generated_key(b"\xff0000000100000007000"), Some((1 << 32) + 7));
         for key in [
             "",
             "jobs/1",
@@ -147,7 +150,7 @@ mod tests {
             "00000000000001AF002",
             "000000000000001éf02",
         ] {
-            assert_eq!(version_in_key(key.as_bytes()), None, "{key}");
+            assert_eq!(parse_version_from_generated_key(key.as_bytes()), None, "{key}");
         }
     }
 }

@@ -27,7 +27,7 @@ for round in 1 2 3 4 5; do
     for file in $(grep -lF "$1" /proc/[0-9]*/environ); do id=${file#/proc/}; kill -s KILL "${id%/*}"; done
 done"#;
 
-pub(super) struct ProcessTree {
+pub(super) struct ChildProcessTree {
     command: Child,
     watchdog: Child,
     child_ended: unix::Signal,
@@ -35,7 +35,7 @@ pub(super) struct ProcessTree {
     inherited: Vec<u32>,
 }
 
-impl ProcessTree {
+impl ChildProcessTree {
     pub(super) fn start(command_line: &[OsString], token: u64) -> io::Result<Self> {
         let (program, arguments) = command_line.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         #[cfg(target_os = "linux")]
@@ -65,7 +65,7 @@ impl ProcessTree {
                 _ = self.child_ended.recv() => {}
             }
             // Reaps the orphans.
-            self.processes();
+            self.reap_and_list_running_pids();
         }
     }
 
@@ -73,7 +73,7 @@ impl ProcessTree {
     pub(super) async fn wait_for_all(&mut self) -> io::Result<ExitStatus> {
         let status = self.wait().await?;
         let mut pause = PROCESS_POLL_INTERVAL;
-        while !self.processes().is_empty() {
+        while !self.reap_and_list_running_pids().is_empty() {
             let _or_a_child_ended = tokio::time::timeout(pause, self.child_ended.recv()).await;
             pause = (pause * 2).min(Duration::from_secs(1));
         }
@@ -93,7 +93,7 @@ impl ProcessTree {
 
     /// Stops all processes, then this one, and returns after SIGCONT. Job control reaches only one process group, and the lock is
     /// not renewed while this process is stopped.
-    pub(super) async fn suspend(&self) {
+    pub(super) async fn suspend_tree_and_self(&self) {
         // An editor restores the terminal before it suspends itself.
         tokio::time::sleep(PROCESS_SUSPEND_DELAY).await;
         // The second round catches processes forked during the first.
@@ -106,11 +106,11 @@ impl ProcessTree {
     }
 
     pub(super) fn signal_all(&self, signal: Signal) {
-        self.processes().into_iter().for_each(|id| _ = signals::send_signal(id, signal));
+        self.reap_and_list_running_pids().into_iter().for_each(|id| _ = signals::send_signal(id, signal));
     }
 
     /// The running processes among the command and its descendants, parents first. Reaps the orphans that have exited.
-    pub(super) fn processes(&self) -> Vec<u32> {
+    pub(super) fn reap_and_list_running_pids(&self) -> Vec<u32> {
         let (mut children, own) = (child_pids_by_parent(), std::process::id());
         let is_orphan = |id: &u32| {
             ![self.command.id(), self.watchdog.id()].contains(&Some(*id)) && !self.inherited.contains(id)
@@ -125,7 +125,7 @@ impl ProcessTree {
             self.command.id().into_iter().chain(orphans.iter().copied().filter(runs)).collect();
         // An orphan may have forked after the table was read, and ended since. Its children are in the next one.
         if found.is_empty() && !orphans.is_empty() {
-            return self.processes();
+            return self.reap_and_list_running_pids();
         }
         with_descendant_pids(found, &mut children)
     }

@@ -11,12 +11,12 @@ use std::time::Duration;
 
 use raftmap::{Lease, Lock};
 
-use self::job::ProcessTree;
+use self::job::ChildProcessTree;
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::duration;
 use crate::cli::exit::{CliExitCode, CliFailure, ProcessExitCode};
 use crate::cli::terminal::output;
-use crate::cli::terminal::signals::{self, Signal, SignalListener};
+use crate::cli::terminal::signals::{self, ForwardedSignalListener, Signal};
 
 /// The maximum delay between SIGTERM and SIGKILL, and the timeout for releasing the lock.
 const KILL_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -78,8 +78,8 @@ impl LockArgs {
         if name.is_empty() {
             return Err(CliFailure::usage("the lock's name is empty"));
         }
-        let mut relay =
-            SignalListener::new().map_err(|error| CliFailure::not_done(format!("cannot start: {error}")))?;
+        let mut relay = ForwardedSignalListener::new()
+            .map_err(|error| CliFailure::not_done(format!("cannot start: {error}")))?;
         let Some(lock) = self.acquire(&mut relay).await? else {
             output::print_note(&format!(
                 "raftmap: another client holds `{}`",
@@ -103,7 +103,7 @@ impl LockArgs {
     }
 
     /// Acquires the lock. `None` if another client holds it for longer than this command waits.
-    async fn acquire(&self, relay: &mut SignalListener) -> Result<Option<Lock>, CliFailure> {
+    async fn acquire(&self, relay: &mut ForwardedSignalListener) -> Result<Option<Lock>, CliFailure> {
         let stopped = |signal: Signal| {
             CliFailure::not_done(format!(
                 "{} came before the lock was acquired",
@@ -142,13 +142,13 @@ impl LockArgs {
     async fn run_while_held(
         &self,
         lock: &Lock,
-        relay: &mut SignalListener,
+        relay: &mut ForwardedSignalListener,
     ) -> io::Result<Option<ExitStatus>> {
         let long_enough = tokio::time::sleep(self.at_least.unwrap_or_default());
         // Before the command starts: an uncaught SIGTSTP would stop this process alone, and the command would outlive the lease.
-        let suspends = SignalListener::of(signals::SUSPEND_SIGNALS.into_iter())?;
+        let suspends = ForwardedSignalListener::of(signals::SUSPEND_SIGNALS.into_iter())?;
         let (mut job, grace) =
-            (ProcessTree::start(&self.command, lock.token())?, KILL_GRACE_PERIOD.min(self.ttl / 10));
+            (ChildProcessTree::start(&self.command, lock.token())?, KILL_GRACE_PERIOD.min(self.ttl / 10));
         let ended = tokio::select! {
             ended = supervise_locked_command(&mut job, lock, relay, suspends) => Some(ended?),
             () = wait_until_expiry_within(lock, grace) => None,
@@ -174,10 +174,10 @@ impl LockArgs {
 
 /// Forwards signals until the command and all its descendants have exited. Returns its status, and whether it was told to stop.
 async fn supervise_locked_command(
-    job: &mut ProcessTree,
+    job: &mut ChildProcessTree,
     lock: &Lock,
-    relay: &mut SignalListener,
-    mut suspends: SignalListener,
+    relay: &mut ForwardedSignalListener,
+    mut suspends: ForwardedSignalListener,
 ) -> io::Result<(ExitStatus, bool)> {
     let (mut stop, mut last, mut has_ended, mut has_reported) = (None, None::<Signal>, false, false);
     loop {
@@ -201,7 +201,7 @@ async fn supervise_locked_command(
                 }
             }
             _ = suspends.next() => {
-                job.suspend().await;
+                job.suspend_tree_and_self().await;
                 if lock.valid_for().is_zero() {
                     job.signal_all(Signal::KILL);
                     return std::future::pending().await;
@@ -210,7 +210,7 @@ async fn supervise_locked_command(
             }
             () = tokio::time::sleep(LOCK_WAIT_NOTICE_DELAY), if has_ended && !has_reported => {
                 has_reported = true;
-                let left: Vec<String> = job.processes().iter().map(u32::to_string).collect();
+                let left: Vec<String> = job.reap_and_list_running_pids().iter().map(u32::to_string).collect();
                 output::print_note(&format!("raftmap: the command has ended; the lock is held until its processes {} have exited", left.join(", ")));
             }
         }

@@ -11,10 +11,10 @@ use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions};
 use tokio::sync::watch;
 
 use self::node::EmbeddedJobNode;
-use crate::cli::args::commas::{CommaList, comma_separated};
+use crate::cli::args::commas::{CommaList, comma_list_parser};
 use crate::cli::args::members::parse_server_address;
 use crate::cli::args::{duration, size, standalone};
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::OutputStyle;
 use crate::cli::terminal::progress::StatusLine;
 use crate::cli::terminal::signals;
@@ -58,7 +58,7 @@ pub(crate) enum MapReduceSubcommand {
 #[derive(Debug, clap::Args)]
 struct MapReduceClusterArgs {
     /// Node addresses, separated by commas; a subset is enough
-    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server_address))]
+    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_list_parser(parse_server_address))]
     servers: Vec<CommaList<Address>>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
@@ -172,7 +172,7 @@ impl WorkerResourceArgs {
     }
 }
 
-pub(crate) async fn run(command: MapReduceSubcommand, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(command: MapReduceSubcommand, style: OutputStyle) -> CliCommandResult {
     match command {
         MapReduceSubcommand::Run(args) => args.run(style).await,
         MapReduceSubcommand::Work(args) => {
@@ -195,7 +195,7 @@ pub(crate) async fn run(command: MapReduceSubcommand, style: OutputStyle) -> Out
 }
 
 impl MapReduceRunArgs {
-    async fn run(self, style: OutputStyle) -> Outcome {
+    async fn run(self, style: OutputStyle) -> CliCommandResult {
         let mut job = Job::new(self.files, self.out);
         job.name = self.job.unwrap_or(job.name);
         (job.reducers, job.split, job.patience) = (self.reducers, self.split, self.task_timeout);
@@ -233,7 +233,7 @@ async fn run_with_progress(
     workers: &Workers,
     style: OutputStyle,
     job: impl Future<Output = Result<Progress, Error>>,
-) -> Outcome {
+) -> CliCommandResult {
     let stop_signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;
     let (begun, status_line, mut job) = (Instant::now(), StatusLine::new(), std::pin::pin!(job));
     let ended = tokio::select! {

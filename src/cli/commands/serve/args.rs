@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap::{Address, NodeConfig, NodeOptions, Repair, redis};
 
 use crate::cli::args::address::parse_address;
-use crate::cli::args::commas::{CommaList, comma_separated};
+use crate::cli::args::commas::{CommaList, comma_list_parser};
 use crate::cli::args::members::parse_server_address;
 use crate::cli::args::size::{self, SizeLimit};
 use crate::cli::args::{duration, members, standalone};
@@ -57,11 +57,11 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "RAFTMAP_LISTEN", value_name = "IP:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
     /// All initial members, including this one. Without --join, a quorum of them with empty data directories bootstraps a cluster
-    #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = comma_separated(members::parse_member_id_and_address))]
+    #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = comma_list_parser(members::parse_member_id_and_address))]
     #[arg(requires_all = ["id", "dir", "listen"])]
     peers: Vec<CommaList<(u64, Address)>>,
     /// Addresses of members: this node joins their cluster, or waits for `raftmap init`, and never bootstraps by itself
-    #[arg(long, env = "RAFTMAP_JOIN", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server_address))]
+    #[arg(long, env = "RAFTMAP_JOIN", value_name = "HOST:PORT,…", value_parser = comma_list_parser(parse_server_address))]
     #[arg(requires_all = ["id", "dir", "listen"])]
     join: Vec<CommaList<Address>>,
     /// The address at which members and clients reach this node. Default: its own entry in --peers, or --listen
@@ -98,13 +98,13 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
     /// The leader's heartbeat interval [default: 50ms]
-    #[arg(long, env = "RAFTMAP_HEARTBEAT", value_name = "DURATION", value_parser = duration::parse_millisecond_setting)]
+    #[arg(long, env = "RAFTMAP_HEARTBEAT", value_name = "DURATION", value_parser = duration::parse_duration_catching_m_for_ms_typo)]
     heartbeat: Option<Duration>,
     /// Minimum election timeout: time without a heartbeat before a follower starts an election [default: 250ms]
-    #[arg(long, env = "RAFTMAP_ELECTION_MIN", value_name = "DURATION", value_parser = duration::parse_millisecond_setting)]
+    #[arg(long, env = "RAFTMAP_ELECTION_MIN", value_name = "DURATION", value_parser = duration::parse_duration_catching_m_for_ms_typo)]
     election_min: Option<Duration>,
     /// Maximum election timeout: each follower picks a random timeout between the two [default: 500ms]
-    #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_millisecond_setting)]
+    #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_duration_catching_m_for_ms_typo)]
     election_max: Option<Duration>,
     /// Maximum key size; must be equal on all members, and is fixed at bootstrap [default: 4KiB]
     #[arg(long, env = "RAFTMAP_LIMIT_KEY", value_name = "SIZE", value_parser = parse_u32_size::<16>)]
@@ -192,7 +192,7 @@ struct BootstrapSetting<T> {
 
 impl<T: Copy> BootstrapSetting<T> {
     /// Only a new data directory refuses a doubtful value: an existing one starts with no other.
-    fn value_for_directory(&self, flag: &str, dir: &Path) -> Result<T, CliFailure> {
+    fn value_checked_if_directory_is_new(&self, flag: &str, dir: &Path) -> Result<T, CliFailure> {
         match self.objection.as_ref().filter(|_| !dir.join("NODE").exists()) {
             Some(objection) => Err(CliFailure::usage(format!("{flag}: {objection}"))),
             None => Ok(self.value),
@@ -251,13 +251,14 @@ impl ServeArgs {
         config.timing.election_min = self.election_min.unwrap_or(config.timing.election_min);
         config.timing.election_max = self.election_max.unwrap_or(config.timing.election_max);
         if let Some(bytes) = &self.limit_key {
-            config.limits.key_bytes = bytes.value_for_directory("--limit-key", &config.dir)?;
+            config.limits.key_bytes = bytes.value_checked_if_directory_is_new("--limit-key", &config.dir)?;
         }
         if let Some(bytes) = &self.limit_value {
-            config.limits.value_bytes = bytes.value_for_directory("--limit-value", &config.dir)?;
+            config.limits.value_bytes =
+                bytes.value_checked_if_directory_is_new("--limit-value", &config.dir)?;
         }
         if let Some(ttl) = &self.session_ttl {
-            let ttl = ttl.value_for_directory("--session-ttl", &config.dir)?;
+            let ttl = ttl.value_checked_if_directory_is_new("--session-ttl", &config.dir)?;
             config.limits.session_ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         }
         Ok(config)
@@ -356,8 +357,11 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let limits =
             [parse_u32_size::<16>("12").expect("a size"), parse_u32_size::<16>("12B").expect("a size")];
-        let taken =
-            || limits.each_ref().map(|limit| limit.value_for_directory("--limit-key", dir.path()).ok());
+        let taken = || {
+            limits
+                .each_ref()
+                .map(|limit| limit.value_checked_if_directory_is_new("--limit-key", dir.path()).ok())
+        };
         assert_eq!(taken(), [None, Some(12)]);
         std::fs::write(dir.path().join("NODE"), "").expect("a file");
         assert_eq!(taken(), [Some(12); 2]);

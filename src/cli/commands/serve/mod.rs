@@ -7,15 +7,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::net::IdentityError;
-use raftmap::storage::os::{OsDir, OsFs};
+use raftmap::storage::os::{OsFs, PinnedDirFs};
 use raftmap::storage::quota::QuotaFs;
 use raftmap::{Fault, Node, NodeOptions, StartError, StopReason, http, redis};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use self::args::warn_of_small_sizes;
 use crate::cli::args::standalone;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
-use crate::cli::terminal::output::LISTENS_ON_MESSAGE;
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
+use crate::cli::terminal::output::SERVE_LISTENING_MESSAGE;
 use crate::cli::terminal::{output, signals, stderr, systemd};
 
 pub(in crate::cli) use self::args::{LogFormat, ServeArgs, environment_variables};
@@ -43,7 +43,7 @@ fn raise_file_limit() {
 }
 
 /// Runs a node until it is asked to stop, or stops by itself.
-pub(crate) async fn run(args: ServeArgs) -> Outcome {
+pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
     let (exit_with_stdin, disk_quota, alone) = (args.exit_with_stdin, args.disk_quota, args.id.is_none());
     raise_file_limit();
     let (config, redis, http) = (args.node_config()?, args.redis_options()?, args.http);
@@ -72,7 +72,7 @@ pub(crate) async fn run(args: ServeArgs) -> Outcome {
         };
         http.iter().for_each(|http| http.show(Some(node.monitor())));
         let _redis = serve_redis(&node, redis.as_ref(), report).await?;
-        report(&format!("{LISTENS_ON_MESSAGE} {listen}"));
+        report(&format!("{SERVE_LISTENING_MESSAGE} {listen}"));
         startup_hint.iter().for_each(|message| output::print_note(message));
 
         let ready = async || {
@@ -135,10 +135,10 @@ async fn serve_redis(
 
 /// Whether other members have shown that this data directory has lost state.
 fn is_directory_marked_stale(dir: &Path) -> bool {
-    raftmap::storage::forgot::words(&OsFs, dir).is_ok_and(|message| message.is_some())
+    raftmap::storage::forgot::read_stale_marker_reason(&OsFs, dir).is_ok_and(|message| message.is_some())
 }
 
-async fn shut_down_node(node: Node, report: impl Fn(&str)) -> Outcome {
+async fn shut_down_node(node: Node, report: impl Fn(&str)) -> CliCommandResult {
     match tokio::time::timeout(NODE_SHUTDOWN_TIMEOUT, node.shutdown()).await {
         Ok(Ok(())) => Ok(CliExitCode::Done),
         Ok(Err(fault @ (Fault::Thread(_) | Fault::Network(_)))) => {
@@ -155,7 +155,7 @@ async fn shut_down_node(node: Node, report: impl Fn(&str)) -> Outcome {
 
 async fn start_node(options: NodeOptions, dir: &Path, disk_quota: Option<u64>) -> Result<Node, StartError> {
     match disk_quota {
-        Some(bytes) => Node::start_on(QuotaFs::new(OsDir::new(dir), bytes), options).await,
+        Some(bytes) => Node::start_on(QuotaFs::new(PinnedDirFs::new(dir), bytes), options).await,
         None => Node::start(options).await,
     }
 }

@@ -4,11 +4,11 @@ use raftmap::admin;
 use serde_json::{Value, json};
 
 use crate::cli::args::cluster::ClusterConnectionArgs;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output;
 
 /// Prints one JSON object with each server's applied index and digest. Each server reads its whole map for that.
-pub(super) async fn compare_member_digests(cluster: &ClusterConnectionArgs) -> Outcome {
+pub(super) async fn compare_member_digests(cluster: &ClusterConnectionArgs) -> CliCommandResult {
     let mut queries = tokio::task::JoinSet::new();
     for address in cluster.addresses().await? {
         let (options, timeout) = (cluster.options(), cluster.timeout);

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use self::text::format_status_table;
 use crate::cli::args::cluster::{ClusterConnectionArgs, cluster_id_mismatch_message, resolve_server_address};
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::wording::replace_option_names_with_flags;
 
@@ -53,7 +53,7 @@ pub(crate) struct StatusArgs {
 async fn query_status_by_host_name(server: Address, cluster: ClusterConnectionArgs) -> Vec<NodeStatusRow> {
     let addresses = match resolve_server_address(&server).await {
         Ok(addresses) => addresses,
-        Err(why) => return vec![NodeStatusRow::silent(server, why)],
+        Err(why) => return vec![NodeStatusRow::for_unreachable_server(server, why)],
     };
     let mut queries = tokio::task::JoinSet::new();
     for address in addresses {
@@ -74,7 +74,7 @@ async fn query_status_at_address(
         Err(error) => {
             return NodeStatusRow {
                 address: address.into(),
-                ..NodeStatusRow::silent(server, server_error_text(address, &error))
+                ..NodeStatusRow::for_unreachable_server(server, server_error_text(address, &error))
             };
         }
     };
@@ -88,14 +88,14 @@ async fn query_status_at_address(
             address: address.into(),
             info,
             is_refused: true,
-            ..NodeStatusRow::silent(server, why)
+            ..NodeStatusRow::for_unreachable_server(server, why)
         };
     }
-    NodeStatusRow::of(server, address.into(), report)
+    NodeStatusRow::from_report(server, address.into(), report)
 }
 
 /// Queries all servers concurrently and prints their status.
-pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResult {
     // Fail early on an unusable identity, instead of reporting every server as unreachable.
     args.cluster.connect()?;
     if args.digests {
@@ -177,11 +177,15 @@ async fn query_server_statuses(
 /// The addresses of members without a row, if an unreachable server is at no member's address, which means `--servers` is stale.
 fn moved_member_addresses(rows: &[NodeStatusRow]) -> Vec<Address> {
     let members = newest_members(rows);
-    if !rows.iter().any(|row| row.answer.is_err() && row.expected(members).is_none()) {
+    if !rows.iter().any(|row| row.answer.is_err() && row.member_id_configured_at_address(members).is_none()) {
         return Vec::new();
     }
     let id = |row: &NodeStatusRow| {
-        row.answer.as_ref().ok().map(|node| node.id.0).or_else(|| row.expected(members))
+        row.answer
+            .as_ref()
+            .ok()
+            .map(|node| node.id.0)
+            .or_else(|| row.member_id_configured_at_address(members))
     };
     let missing = members.members.iter().filter(|member| rows.iter().all(|row| id(row) != Some(member.id)));
     missing.filter_map(|member| member.address.clone()).collect()

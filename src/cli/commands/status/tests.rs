@@ -5,7 +5,7 @@ use raftmap::storage::types::{DiskId, Index, NodeId, Term};
 use raftmap::{ClusterInfo, ClusterUuid, MemberRole, NodeInfo, NodeStatus};
 use serde_json::json;
 
-use super::text::why_cluster_version_is_1;
+use super::text::cluster_version_1_explanation;
 use super::*;
 
 fn node(id: u64, role: &str, term: u64, last: u64) -> NodeStatus {
@@ -37,7 +37,10 @@ fn rows() -> Vec<NodeStatusRow> {
         NodeStatusRow {
             answer,
             counters,
-            ..NodeStatusRow::silent(SocketAddr::from(([127, 0, 0, 1], port)).into(), String::new())
+            ..NodeStatusRow::for_unreachable_server(
+                SocketAddr::from(([127, 0, 0, 1], port)).into(),
+                String::new(),
+            )
         }
     };
     vec![
@@ -234,7 +237,7 @@ fn status_shows_each_nodes_bootstrap_state_and_the_advice_to_use_join() {
 fn status_names_the_node_that_holds_the_cluster_at_version_1() {
     let mut rows = rows();
     rows[0].counters.insert("node_speaks".into(), 2);
-    assert!(why_cluster_version_is_1(&rows).contains("while node 2 supports"));
+    assert!(cluster_version_1_explanation(&rows).contains("while node 2 supports"));
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! The text of `raftmap status`: a row for each server, and the lines below them.
 
 use raftmap::status::{
-    NodeStatusRow, bootstrap_state, cluster_version, entries_behind_leader, find_leader, map_bytes_and_quota,
-    newest_members, responding_nodes, role_in_configuration, servers_by_cluster_id,
+    NodeStatusRow, bootstrap_state_labels, cluster_version, entries_behind_leader, find_leader,
+    map_bytes_and_quota, newest_members, responding_nodes, role_in_configuration, servers_by_cluster_id,
 };
 use raftmap::{Members, NodeStatus};
 
@@ -37,7 +37,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
             Ok(node) => node_status_cells(row, node, leader, members),
             Err(_) => {
                 let state = if row.is_refused { "other cluster" } else { "unreachable" };
-                let id = row.expected(members).map_or("?".into(), |id| id.to_string());
+                let id = row.member_id_configured_at_address(members).map_or("?".into(), |id| id.to_string());
                 let silence = row.seconds_since_heard(members).filter(|_| !row.is_refused);
                 let silence = silence.map(|seconds| format!(" for {seconds} s")).unwrap_or_default();
                 vec![id, row.address.to_string(), format!("{state}{silence}")]
@@ -51,7 +51,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
         1 => lines.push(format!(
             "cluster version 1; {}; {}",
             fault_tolerance_text(members),
-            why_cluster_version_is_1(rows)
+            cluster_version_1_explanation(rows)
         )),
         _ => lines.push(format!(
             "cluster version {}; {}",
@@ -80,7 +80,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
     lines.join("\n")
 }
 
-pub(super) fn why_cluster_version_is_1(rows: &[NodeStatusRow]) -> String {
+pub(super) fn cluster_version_1_explanation(rows: &[NodeStatusRow]) -> String {
     let older = rows.iter().filter(|row| row.counters.get("node_speaks").is_none_or(|speaks| *speaks < 2));
     let older: Vec<String> = older.filter_map(|row| Some(row.answer.as_ref().ok()?.id.to_string())).collect();
     match older.is_empty() {
@@ -101,7 +101,7 @@ fn node_status_cells(
         .install_progress()
         .map(|(here, of)| format!("{} of {}", size::format_bytes(here), size::format_bytes(of)));
     let role = if node.role == "pre-candidate" { "seeks a leader" } else { &node.role };
-    let no_lead = (row.no_lead() == Some(true)).then_some("--no-lead");
+    let no_lead = (row.declines_leadership() == Some(true)).then_some("--no-lead");
     let sync_time = |micros| if node.syncs > 0 { format!("{micros}us") } else { "-".into() };
     let role = [Some(role), seat, no_lead, filled.as_deref(), full]
         .into_iter()
@@ -142,7 +142,7 @@ fn cluster_summary_lines(rows: &[NodeStatusRow]) -> Vec<String> {
     };
     for NodeStatusRow { address, info, .. } in rows {
         let Some(info) = info else { continue };
-        lines.extend(bootstrap_state(info.state).1.map(|state| format!("{address}: {state}")));
+        lines.extend(bootstrap_state_labels(info.state).1.map(|state| format!("{address}: {state}")));
         if info.advises_join {
             lines.push(format!(
                 "{address}: start it with --join: its present command line would bootstrap a second cluster if data \

@@ -10,7 +10,9 @@ use tokio::time::{Instant, sleep};
 use super::AUDIT_POLL_INTERVAL;
 use crate::cli::torture::cluster::nodes::NodeProcesses;
 use crate::cli::torture::large::map_bytes_over_memory_limit;
-use crate::cli::torture::settings::{BULK_DISK_BYTES_MAX, LOG_BYTES_MAX, MEMORY_BYTES_MAX, disk_bytes_max};
+use crate::cli::torture::settings::{
+    BULK_DATA_EXTRA_DISK_BYTES_MAX, LOG_BYTES_MAX, NODE_PEAK_MEMORY_BYTES_MAX, disk_bytes_max,
+};
 use crate::cli::torture::stats::{Problem, TortureStats};
 
 /// Checks each node's log, disk and memory usage against its bounds.
@@ -23,8 +25,8 @@ pub(crate) async fn check_resource_bounds(
     timeout: Duration,
     stats: &mut TortureStats,
 ) -> Result<(), Problem> {
-    let disk_bound =
-        disk_bytes_max(map_bytes) + if nodes.have_memory_limits() { BULK_DISK_BYTES_MAX } else { 0 };
+    let disk_bound = disk_bytes_max(map_bytes)
+        + if nodes.have_memory_limits() { BULK_DATA_EXTRA_DISK_BYTES_MAX } else { 0 };
     for (id, status) in wait_for_all_statuses(nodes, timeout).await? {
         let log = status.raft_state_bytes;
         if !stats.log.record_and_is_within(log, LOG_BYTES_MAX) {
@@ -42,9 +44,9 @@ pub(crate) async fn check_resource_bounds(
             ));
         }
         let Some(memory) = nodes.pid(id).and_then(peak_resident_bytes) else { continue };
-        if !stats.memory.record_and_is_within(memory, MEMORY_BYTES_MAX) {
+        if !stats.memory.record_and_is_within(memory, NODE_PEAK_MEMORY_BYTES_MAX) {
             stats.add_problem(format!(
-                "node {id} took {memory} bytes of memory, above the bound of {MEMORY_BYTES_MAX}"
+                "node {id} took {memory} bytes of memory, above the bound of {NODE_PEAK_MEMORY_BYTES_MAX}"
             ));
         }
     }
@@ -64,7 +66,7 @@ async fn wait_for_all_statuses(
 ) -> Result<BTreeMap<u64, NodeStatus>, Problem> {
     let begun = Instant::now();
     while begun.elapsed() < timeout {
-        let statuses = nodes.statuses_after(begun.elapsed()).await;
+        let statuses = nodes.statuses_with_growing_timeout(begun.elapsed()).await;
         if statuses.len() == nodes.running_count() {
             return Ok(statuses);
         }

@@ -12,7 +12,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raftmap::check::{self, Call, LinearizabilityVerdict, Operation, OperationHistory, Outcome};
+use raftmap::check::{
+    self, HistoryOperationOutcome, HistoryOperationRequest, LinearizabilityVerdict, Operation,
+    OperationHistory,
+};
 use raftmap::lines;
 use raftmap::{Clerk, Command};
 
@@ -23,7 +26,7 @@ use super::settings::{CLUSTER_SETTLE_TIMEOUT, SNAPSHOT_OVERHEAD_PER_PAIR};
 use super::stats::{Problem, TortureStats};
 
 pub(crate) use self::bounds::check_resource_bounds;
-pub(crate) use self::settle::{check_one_cluster_id, wait_for_leader, wait_until_settled};
+pub(crate) use self::settle::{check_one_cluster_id, wait_for_leader, wait_until_cluster_converges};
 
 const AUDIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of past cycles whose keys are retained.
@@ -38,7 +41,7 @@ pub(crate) struct TortureAuditor {
     clerk: Clerk,
     shared: Arc<TortureSharedState>,
     ledger: HistoryLedger,
-    older: VecDeque<BTreeMap<String, Outcome>>,
+    older: VecDeque<BTreeMap<String, HistoryOperationOutcome>>,
     /// The peak total size of the keys and values of all retained cycles.
     map_bytes: u64,
 }
@@ -51,7 +54,7 @@ impl TortureAuditor {
     }
 
     /// An upper bound on the map's size between cycles.
-    pub(crate) fn map_bytes(&self) -> u64 {
+    pub(crate) fn map_bytes_upper_bound(&self) -> u64 {
         self.map_bytes
     }
 
@@ -64,20 +67,21 @@ impl TortureAuditor {
         mut history: OperationHistory,
         stats: &mut TortureStats,
     ) -> Result<LinearizabilityVerdict, Problem> {
-        let names: Vec<Vec<u8>> = history.keys().map(|key| history.name(key).to_vec()).collect();
+        let names: Vec<Vec<u8>> = history.keys().map(|key| history.key_name(key).to_vec()).collect();
         let mut seen = BTreeMap::new();
         for name in names {
             let name = String::from_utf8_lossy(&name).into_owned();
             let (mut operation, value) = self.read(&name).await?;
-            operation.key = history.key(name.as_bytes());
+            operation.key = history.intern_key(name.as_bytes());
             let place = history.push(operation);
-            history.set_last(place, value);
+            history.set_final_read(place, value);
             seen.insert(name, operation.outcome);
         }
         self.recheck_earlier_cycles(stats).await?;
         self.older.push_back(seen);
         self.map_bytes = self.map_bytes.max(self.older.iter().flatten().map(pair_bytes).sum());
-        let checked = tokio::task::spawn_blocking(move || check::check(&history)).await;
+        let checked =
+            tokio::task::spawn_blocking(move || check::run_linearizability_checkers(&history)).await;
         checked.map_err(|error| format!("the check itself ended early: {error}"))
     }
 
@@ -110,12 +114,12 @@ impl TortureAuditor {
     }
 
     async fn read(&mut self, name: &str) -> Result<(Operation, Vec<u8>), Problem> {
-        let mut operation = self.operation(Call::Get);
+        let mut operation = self.new_history_operation(HistoryOperationRequest::Get);
         let read = self.clerk.get_with_index(name).await;
         if let Ok((index, found)) = &read {
             let (returned_ns, reply) =
                 (self.shared.elapsed_ns(), outcomes::history_reply_of_read(found.as_ref()));
-            operation.outcome = Outcome::Done { returned_ns, index: *index, reply };
+            operation.outcome = HistoryOperationOutcome::Done { returned_ns, index: *index, reply };
         }
         let value = read.as_ref().ok().and_then(|(_, found)| Some(found.as_ref()?.value.to_vec()));
         let written = self
@@ -128,7 +132,7 @@ impl TortureAuditor {
     }
 
     async fn remove(&mut self, name: &str) -> Result<(), Problem> {
-        let mut operation = self.operation(Call::Delete);
+        let mut operation = self.new_history_operation(HistoryOperationRequest::Delete);
         self.ledger
             .append_and_sync(|| lines::operation_to_json_line(&operation, name.as_bytes(), None))
             .await
@@ -142,26 +146,33 @@ impl TortureAuditor {
         written.map(drop).map_err(|error| format!("cannot remove {name} after healing: {error}"))
     }
 
-    fn operation(&mut self, call: Call) -> Operation {
+    fn new_history_operation(&mut self, call: HistoryOperationRequest) -> Operation {
         self.number += 1;
         self.shared.audited.fetch_add(1, Ordering::Relaxed);
         let invoked_ns = self.shared.elapsed_ns();
         let key = check::KeyId(0);
-        Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome: Outcome::Unknown }
+        Operation {
+            client: self.id,
+            number: self.number,
+            key,
+            call,
+            invoked_ns,
+            outcome: HistoryOperationOutcome::Unknown,
+        }
     }
 }
 
-fn reply_of(outcome: Outcome) -> Option<check::Reply> {
+fn reply_of(outcome: HistoryOperationOutcome) -> Option<check::HistoryOperationReply> {
     match outcome {
-        Outcome::Done { reply, .. } => Some(reply),
-        Outcome::Unknown | Outcome::Refused { .. } => None,
+        HistoryOperationOutcome::Done { reply, .. } => Some(reply),
+        HistoryOperationOutcome::Unknown | HistoryOperationOutcome::Refused { .. } => None,
     }
 }
 
 /// The bytes that a key and its value take in the map.
-fn pair_bytes((key, outcome): (&String, &Outcome)) -> u64 {
+fn pair_bytes((key, outcome): (&String, &HistoryOperationOutcome)) -> u64 {
     let value = match reply_of(*outcome) {
-        Some(check::Reply::Found { value, .. }) => value.length(),
+        Some(check::HistoryOperationReply::Found { value, .. }) => value.length(),
         _ => 0,
     };
     key.len() as u64 + u64::from(value) + SNAPSHOT_OVERHEAD_PER_PAIR
@@ -178,9 +189,15 @@ mod tests {
     #[test]
     fn a_pairs_size_is_its_key_plus_its_value_plus_a_fixed_overhead() {
         let value = check::ValueFingerprint::of(b"four");
-        let found =
-            Outcome::Done { returned_ns: 2, index: 1, reply: check::Reply::Found { version: 1, value } };
+        let found = HistoryOperationOutcome::Done {
+            returned_ns: 2,
+            index: 1,
+            reply: check::HistoryOperationReply::Found { version: 1, value },
+        };
         assert_eq!(pair_bytes((&"key".to_owned(), &found)), 3 + 4 + SNAPSHOT_OVERHEAD_PER_PAIR);
-        assert_eq!(pair_bytes((&"key".to_owned(), &Outcome::Unknown)), 3 + SNAPSHOT_OVERHEAD_PER_PAIR);
+        assert_eq!(
+            pair_bytes((&"key".to_owned(), &HistoryOperationOutcome::Unknown)),
+            3 + SNAPSHOT_OVERHEAD_PER_PAIR
+        );
     }
 }

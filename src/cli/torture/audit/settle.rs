@@ -14,7 +14,7 @@ use crate::cli::torture::stats::{Problem, TortureStats};
 ///
 /// # Errors
 /// One of these conditions did not hold in time.
-pub(crate) async fn wait_until_settled(
+pub(crate) async fn wait_until_cluster_converges(
     nodes: &mut NodeProcesses,
     timeout: Duration,
     stats: &mut TortureStats,
@@ -54,7 +54,7 @@ pub(crate) async fn wait_for_leader(nodes: &mut NodeProcesses, limit: Duration) 
     let begun = Instant::now();
     while begun.elapsed() < limit {
         nodes.take_unexpected_exit().map_or(Ok(()), |ended| Err(ended.message))?;
-        let statuses = nodes.statuses_after(begun.elapsed()).await;
+        let statuses = nodes.statuses_with_growing_timeout(begun.elapsed()).await;
         if let Some(leader) = leader_of(&statuses).filter(|_| statuses.len() == nodes.running_count()) {
             return Ok(leader);
         }
@@ -70,7 +70,7 @@ pub(crate) async fn wait_for_leader(nodes: &mut NodeProcesses, limit: Duration) 
 async fn wait_for_disk_space(nodes: &NodeProcesses, timeout: Duration) -> Result<(), Problem> {
     let begun = Instant::now();
     loop {
-        let statuses = nodes.statuses_after(begun.elapsed()).await;
+        let statuses = nodes.statuses_with_growing_timeout(begun.elapsed()).await;
         let has_room = |id: &u64| statuses.get(id).is_some_and(|status| !status.no_space);
         let running = nodes.ids().into_iter().filter(|id| nodes.is_running(*id));
         let full: Vec<u64> = running.filter(|id| !has_room(id)).collect();

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use crate::cli::exit::CliFailure;
 
 #[derive(Debug)]
-pub(crate) enum RunDirectory {
+pub(crate) enum TortureRunDirectory {
     Given(PathBuf),
     Temporary(tempfile::TempDir),
 }
 
-impl RunDirectory {
+impl TortureRunDirectory {
     /// The given directory, which must be empty, or a temporary one whose name begins with `prefix`.
     pub(crate) fn new(given: Option<&Path>, prefix: &str) -> Result<Self, CliFailure> {
         let Some(dir) = given else {
@@ -62,20 +62,20 @@ mod tests {
     fn a_run_directory_that_is_not_empty_is_refused() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let fresh = dir.path().join("run");
-        assert!(RunDirectory::new(Some(&fresh), "").is_ok(), "it is made");
-        assert!(RunDirectory::new(Some(&fresh), "").is_ok(), "it is still empty");
+        assert!(TortureRunDirectory::new(Some(&fresh), "").is_ok(), "it is made");
+        assert!(TortureRunDirectory::new(Some(&fresh), "").is_ok(), "it is still empty");
         std::fs::write(fresh.join("node-1.log"), b"").expect("written");
-        assert!(RunDirectory::new(Some(&fresh), "").is_err());
+        assert!(TortureRunDirectory::new(Some(&fresh), "").is_err());
     }
 
     #[test]
     fn a_temporary_run_directory_is_kept_after_a_failure_and_deleted_otherwise() {
-        let directory = RunDirectory::new(None, "raftmap-test-").expect("temporary directory");
+        let directory = TortureRunDirectory::new(None, "raftmap-test-").expect("temporary directory");
         let path = directory.path().to_owned();
         assert_eq!(directory.keep_or_delete(false).as_deref(), Some(path.as_path()));
         assert!(path.exists());
         std::fs::remove_dir(path).expect("removed");
-        let directory = RunDirectory::new(None, "raftmap-test-").expect("temporary directory");
+        let directory = TortureRunDirectory::new(None, "raftmap-test-").expect("temporary directory");
         let path = directory.path().to_owned();
         assert_eq!(directory.keep_or_delete(true), None);
         assert!(!path.exists());

@@ -17,9 +17,9 @@ use raftmap::{Address, ClusterUuid, ConnectOptions, NodeStatus};
 use tokio::process::{Child, Command};
 
 use crate::cli::random::{SeededRandom, random_seed};
-use crate::cli::terminal::output::LISTENS_ON_MESSAGE;
+use crate::cli::terminal::output::SERVE_LISTENING_MESSAGE;
 use crate::cli::terminal::signals::{self, Signal};
-use crate::cli::torture::large::NodeMemoryLimits;
+use crate::cli::torture::large::RandomNodeMemoryLimits;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 
 /// The nodes' ports, below the ephemeral range. Otherwise a client socket could take the port of a node that is briefly down.
@@ -37,7 +37,7 @@ const QUOTED_LOG_LINES: usize = 3;
 
 /// What a node's command line says about the other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum PeerFlags {
+pub(crate) enum PeerCommandLineStyle {
     /// `--peers`: a majority with empty data directories bootstraps a cluster.
     #[default]
     Peers,
@@ -53,7 +53,7 @@ pub(crate) struct NodeProcesses {
     /// Extra `serve` arguments for all nodes.
     settings: Vec<String>,
     /// With `--large`, their memories.
-    memories: Option<NodeMemoryLimits>,
+    memories: Option<RandomNodeMemoryLimits>,
     members: BTreeMap<u64, NodeProcess>,
     /// Holding a TCP port of the same number keeps other runs from choosing it.
     reserved: Vec<TcpListener>,
@@ -63,7 +63,7 @@ struct NodeProcess {
     address: SocketAddr,
     /// The addresses of all nodes, as given to this node.
     peers: BTreeMap<u64, SocketAddr>,
-    peer_flags: PeerFlags,
+    peer_flags: PeerCommandLineStyle,
     child: Option<Child>,
     /// The size of the node's log file before its latest start.
     log_bytes_before: u64,
@@ -91,7 +91,7 @@ impl NodeProcesses {
         let member = |address: &SocketAddr| NodeProcess {
             address: *address,
             peers: addresses.clone(),
-            peer_flags: PeerFlags::default(),
+            peer_flags: PeerCommandLineStyle::default(),
             child: None,
             log_bytes_before: 0,
         };
@@ -100,13 +100,13 @@ impl NodeProcesses {
     }
 
     /// Sets extra `serve` arguments for all nodes.
-    pub(crate) fn with_settings(self, settings: &[&str]) -> Self {
+    pub(crate) fn with_extra_serve_args(self, settings: &[&str]) -> Self {
         Self { settings: settings.iter().map(|setting| (*setting).to_owned()).collect(), ..self }
     }
 
     /// Gives each node a `--memory`.
     pub(crate) fn with_memory_limits(self, seed: u64) -> Self {
-        Self { memories: Some(NodeMemoryLimits::new(seed, &self.ids())), ..self }
+        Self { memories: Some(RandomNodeMemoryLimits::new(seed, &self.ids())), ..self }
     }
 
     /// Whether the map is to outgrow the nodes' memory.
@@ -115,24 +115,24 @@ impl NodeProcesses {
     }
 
     /// Draws a new `--memory` for a node, if it has one.
-    pub(crate) fn redraw_memory(&mut self, id: u64) {
-        self.memories.iter_mut().for_each(|memories| memories.redraw(id));
+    pub(crate) fn pick_new_memory_limit(&mut self, id: u64) {
+        self.memories.iter_mut().for_each(|memories| memories.pick_new_limit(id));
     }
 
     /// A second set of nodes, as many as these and with their settings, at new addresses and with `--join`. The new nodes know
     /// only each other.
-    pub(crate) fn at_new_addresses(&self, dir: &Path) -> io::Result<Self> {
+    pub(crate) fn second_cluster_at_new_addresses(&self, dir: &Path) -> io::Result<Self> {
         let mut nodes = Self {
             settings: self.settings.clone(),
             memories: self.memories.clone(),
             ..Self::new(dir, self.members.len() as u64)?
         };
-        nodes.set_peer_flags(&self.ids(), PeerFlags::Join);
+        nodes.set_peer_flags(&self.ids(), PeerCommandLineStyle::Join);
         Ok(nodes)
     }
 
     /// Gives these nodes another command line, from their next start on.
-    pub(crate) fn set_peer_flags(&mut self, ids: &[u64], peer_flags: PeerFlags) {
+    pub(crate) fn set_peer_flags(&mut self, ids: &[u64], peer_flags: PeerCommandLineStyle) {
         for (_, member) in self.members.iter_mut().filter(|(id, _)| ids.contains(id)) {
             member.peer_flags = peer_flags;
         }
@@ -198,7 +198,7 @@ impl NodeProcesses {
 
     /// Starts or restarts a node. Its stderr is appended to `node-<id>.log`.
     pub(crate) fn start(&mut self, id: u64) -> io::Result<()> {
-        let log = OpenOptions::new().create(true).append(true).open(self.log_path(id))?;
+        let log = OpenOptions::new().create(true).append(true).open(self.stderr_log_path(id))?;
         let dir = self.directory(id);
         let Some(member) = self.members.get_mut(&id) else { return Err(io::ErrorKind::NotFound.into()) };
         member.log_bytes_before = log.metadata()?.len();
@@ -238,8 +238,8 @@ impl NodeProcesses {
     }
 
     /// Whether a node has reported opening its write-ahead log since its latest start.
-    pub(crate) fn has_recovered(&self, id: u64) -> bool {
-        self.has_logged(id, LISTENS_ON_MESSAGE)
+    pub(crate) fn has_logged_wal_opened(&self, id: u64) -> bool {
+        self.has_logged(id, SERVE_LISTENING_MESSAGE)
     }
 
     /// Whether a node has logged this text since its latest start.
@@ -249,13 +249,13 @@ impl NodeProcesses {
 
     /// Whether a node has logged this text since its log file had `before` bytes.
     pub(crate) fn has_logged_since(&self, id: u64, before: u64, message: &str) -> bool {
-        let logged = fs::read(self.log_path(id)).unwrap_or_default();
+        let logged = fs::read(self.stderr_log_path(id)).unwrap_or_default();
         String::from_utf8_lossy(logged.get(before as usize..).unwrap_or_default()).contains(message)
     }
 
     /// The size of a node's log file.
-    pub(crate) fn log_bytes(&self, id: u64) -> u64 {
-        fs::metadata(self.log_path(id)).map_or(0, |metadata| metadata.len())
+    pub(crate) fn stderr_log_bytes(&self, id: u64) -> u64 {
+        fs::metadata(self.stderr_log_path(id)).map_or(0, |metadata| metadata.len())
     }
 
     /// Sends SIGKILL to a node and waits until it is gone.
@@ -290,7 +290,7 @@ impl NodeProcesses {
     }
 
     fn describe_exit(&self, id: u64, status: ExitStatus) -> UnexpectedNodeExit {
-        let log = fs::read(self.log_path(id)).unwrap_or_default();
+        let log = fs::read(self.stderr_log_path(id)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log).into_owned();
         let lines: Vec<&str> = log.lines().collect();
         let last = lines.get(lines.len().saturating_sub(QUOTED_LOG_LINES)..).unwrap_or_default().join(" | ");
@@ -298,18 +298,18 @@ impl NodeProcesses {
         UnexpectedNodeExit { node: id, code: status.code(), message }
     }
 
-    fn log_path(&self, id: u64) -> PathBuf {
+    fn stderr_log_path(&self, id: u64) -> PathBuf {
         self.dir.join(format!("node-{id}.log"))
     }
 
     /// The status of each running node that responds.
     pub(crate) async fn statuses(&self) -> BTreeMap<u64, NodeStatus> {
-        self.statuses_after(Duration::ZERO).await
+        self.statuses_with_growing_timeout(Duration::ZERO).await
     }
 
     /// As [`statuses`](Self::statuses), for a caller that has polled in vain for `waited`. The timeout grows with that time,
     /// because a busy machine may never get a response from all nodes within [`STATUS_TIMEOUT`].
-    pub(crate) async fn statuses_after(&self, waited: Duration) -> BTreeMap<u64, NodeStatus> {
+    pub(crate) async fn statuses_with_growing_timeout(&self, waited: Duration) -> BTreeMap<u64, NodeStatus> {
         let timeout = STATUS_TIMEOUT.max(waited / 2);
         let query = |address| async move {
             raftmap::admin::status(address, &ConnectOptions::default(), timeout).await.ok()
@@ -373,16 +373,20 @@ impl NodeProcess {
         self.peers.get(&id).copied().unwrap_or(self.address)
     }
 
-    /// The `serve` arguments for this member's [`PeerFlags`].
+    /// The `serve` arguments for this member's [`PeerCommandLineStyle`].
     fn arguments(&self, id: u64) -> Vec<String> {
         let list = |item: fn((&u64, &SocketAddr)) -> String| {
             self.peers.iter().map(item).collect::<Vec<_>>().join(",")
         };
         let advertise = format!("--advertise={}", self.advertised(id));
         match self.peer_flags {
-            PeerFlags::Peers => vec!["--peers".into(), list(|(peer, address)| format!("{peer}={address}"))],
-            PeerFlags::Join => vec![advertise, "--join".into(), list(|(_, address)| address.to_string())],
-            PeerFlags::Alone => vec![advertise],
+            PeerCommandLineStyle::Peers => {
+                vec!["--peers".into(), list(|(peer, address)| format!("{peer}={address}"))]
+            }
+            PeerCommandLineStyle::Join => {
+                vec![advertise, "--join".into(), list(|(_, address)| address.to_string())]
+            }
+            PeerCommandLineStyle::Alone => vec![advertise],
         }
     }
 }
@@ -428,12 +432,12 @@ mod tests {
     fn log_lines_from_before_a_restart_do_not_count_as_recovery() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut nodes = NodeProcesses::new(dir.path(), 3).expect("ports");
-        assert!(!nodes.has_recovered(1), "it never ran");
+        assert!(!nodes.has_logged_wal_opened(1), "it never ran");
         let message = "raftmap: node 1 listens on 127.0.0.1:1\n";
-        fs::write(nodes.log_path(1), message).expect("written");
-        assert!(nodes.has_recovered(1));
+        fs::write(nodes.stderr_log_path(1), message).expect("written");
+        assert!(nodes.has_logged_wal_opened(1));
         nodes.members.get_mut(&1).expect("a member").log_bytes_before = message.len() as u64;
-        assert!(!nodes.has_recovered(1));
+        assert!(!nodes.has_logged_wal_opened(1));
     }
 
     #[test]

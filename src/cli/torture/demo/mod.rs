@@ -10,13 +10,13 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use self::report::DemoSummary;
-use super::catalogue::FaultKind;
-use super::cluster::directory::RunDirectory;
+use super::catalogue::TortureFaultKind;
+use super::cluster::directory::TortureRunDirectory;
 use super::ledger::{HistoryLedger, HistoryLedgerThread};
 use super::report::TortureReport;
 use super::run::{TortureParameters, TortureRun};
 use crate::cli::args::duration;
-use crate::cli::exit::{CliExitCode, CliFailure, Outcome, chain};
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::random::random_seed;
 use crate::cli::terminal::output::OutputStyle;
 use crate::cli::terminal::signals;
@@ -78,16 +78,16 @@ impl DemoArgs {
 }
 
 /// Runs the demo, prints the report, and keeps the data on failure.
-pub(crate) async fn run(args: DemoArgs, style: OutputStyle) -> Outcome {
+pub(crate) async fn run(args: DemoArgs, style: OutputStyle) -> CliCommandResult {
     args.validate()?;
     let stop_signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;
-    let directory = RunDirectory::new(args.dir.as_deref(), "raftmap-demo-")?;
+    let directory = TortureRunDirectory::new(args.dir.as_deref(), "raftmap-demo-")?;
     let ledger = open_history_ledger(args.history.as_deref())?;
     let report = TortureReport {
         seed: args.seed.unwrap_or_else(random_seed),
         nodes: args.nodes,
         clients: args.clients.into(),
-        fault_kinds: [FaultKind::Kill].into(),
+        fault_kinds: [TortureFaultKind::Kill].into(),
         ..TortureReport::default()
     };
     let load = Duration::from_secs(args.seconds);
@@ -101,7 +101,7 @@ pub(crate) async fn run(args: DemoArgs, style: OutputStyle) -> Outcome {
         done = tokio::time::timeout(limit, torture.run()) => done.is_err().then(|| format!("cut off after {limit:?}")),
         signal = stop_signal => Some(format!("stopped by {signal}")),
     };
-    let mut summary = DemoSummary(torture.end().await);
+    let mut summary = DemoSummary(torture.kill_nodes_and_report().await);
     if let Some(message) = cut_off {
         summary.0.stats.add_problem(message);
     }

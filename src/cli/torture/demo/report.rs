@@ -36,13 +36,13 @@ impl DemoSummary {
 
     fn operations_per_second(&self) -> u64 {
         let stats = &self.0.stats;
-        let operations = stats.acknowledged() + stats.unknown + stats.refused;
+        let operations = stats.acknowledged_operation_count() + stats.unknown + stats.refused;
         (operations as f64 / stats.load.as_secs_f64().max(0.001)).round() as u64
     }
 
     /// The number of findings of one kind, or [`None`] if nothing was checked.
     fn findings_of_kind(&self, name: &str) -> Option<u64> {
-        (self.0.stats.checks.all() > 0).then(|| self.0.stats.findings_of_kind(name))
+        (self.0.stats.checks.total() > 0).then(|| self.0.stats.findings_of_kind(name))
     }
 
     /// Values that were not measured are `null`.
@@ -79,7 +79,7 @@ impl DemoSummary {
         })
     }
 
-    fn write_figures(&self, text: &mut String) -> fmt::Result {
+    fn write_statistics(&self, text: &mut String) -> fmt::Result {
         let stats = &self.0.stats;
         let (acked, unknown, reads) = (stats.acknowledged_writes, stats.unknown, stats.answered_reads);
         writeln!(text, "writes      {acked} acknowledged, {unknown} unknown, {} refused", stats.refused)?;
@@ -128,7 +128,7 @@ impl DemoSummary {
 impl fmt::Display for DemoSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (mut text, seed) = (String::new(), self.0.seed);
-        self.write_figures(&mut text)?;
+        self.write_statistics(&mut text)?;
         self.write_checks(&mut text)?;
         match (self.passed(), self.why_inconclusive()) {
             (true, _) => write!(text, "all is well (seed {seed})"),
@@ -155,7 +155,7 @@ fn milliseconds(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{CheckCounts, SearchBudgetUse};
+    use raftmap::check::{LinearizabilityCheckCounts, UndecidedCheckTally};
 
     use super::*;
     use crate::cli::torture::stats::TortureStats;
@@ -171,9 +171,9 @@ mod tests {
             leaders_killed: 1,
             failovers: vec![Duration::from_millis(400)],
             replicas_equal: Some(true),
-            checks: CheckCounts {
-                answers: SearchBudgetUse { checks: 1_999, unknown: 1 },
-                ..CheckCounts::default()
+            checks: LinearizabilityCheckCounts {
+                answers: UndecidedCheckTally { checks: 1_999, unknown: 1 },
+                ..LinearizabilityCheckCounts::default()
             },
             ..TortureStats::default()
         };
@@ -222,7 +222,7 @@ mod tests {
         );
         let mut unseen = passing_summary();
         unseen.0.stats.failovers.clear();
-        unseen.0.stats.checks = CheckCounts::default();
+        unseen.0.stats.checks = LinearizabilityCheckCounts::default();
         let json = unseen.json();
         for name in ["failover_p50_ms", "failover_max_ms", "lost", "stale_reads"] {
             assert_eq!(json[name], Value::Null, "{name}");

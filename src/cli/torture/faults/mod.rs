@@ -9,10 +9,10 @@ use raftmap::net::relay::{DatagramCounts, LinkFaults};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use self::damage::InjectedDamage;
+use self::damage::TableDamageAwaitingRepair;
 use self::periodic_kills::KilledNode;
 use self::rebuild::MemberRebuild;
-use super::catalogue::{FaultKind, FaultVariant};
+use super::catalogue::{FaultVariant, TortureFaultKind};
 use super::clients::TortureSharedState;
 use super::cluster::nodes::{NodeProcesses, leader_of};
 use super::network::FaultyNetwork;
@@ -64,9 +64,9 @@ pub(crate) struct FaultInjector<'a> {
     /// The member that lost its data directory and is not a voter again yet.
     rebuild: Option<MemberRebuild>,
     /// The table that is damaged and not replaced yet.
-    damage: Option<InjectedDamage>,
+    damage: Option<TableDamageAwaitingRepair>,
     /// The active fault kinds. One fault per kind runs at a time, because healing one would also heal the other.
-    active: BTreeSet<FaultKind>,
+    active: BTreeSet<TortureFaultKind>,
 }
 
 #[derive(Debug)]
@@ -197,15 +197,15 @@ impl<'a> FaultInjector<'a> {
         match step {
             FaultStep::Begin(fault) => self.begin(fault).await,
             FaultStep::Start(nodes) => {
-                self.active.remove(&FaultKind::Kill);
+                self.active.remove(&TortureFaultKind::Kill);
                 self.start(&nodes)
             }
             FaultStep::Continue(nodes) => {
-                self.active.remove(&FaultKind::Stop);
+                self.active.remove(&TortureFaultKind::Stop);
                 self.resume(&nodes)
             }
             FaultStep::Reconnect => {
-                self.active.remove(&FaultKind::Partition);
+                self.active.remove(&TortureFaultKind::Partition);
                 self.restore_links();
                 Ok(())
             }
@@ -215,14 +215,14 @@ impl<'a> FaultInjector<'a> {
                     self.schedule(Instant::now() + FULL_DISK_POLL_INTERVAL, FaultStep::FreeDisks(nodes));
                     return Ok(());
                 }
-                self.active.remove(&FaultKind::Disk);
+                self.active.remove(&TortureFaultKind::Disk);
                 self.free_disks(nodes).await
             }
             FaultStep::AwaitRecovery(recovering) => {
-                self.await_recovery(recovering);
+                self.schedule_kill_during_recovery(recovering);
                 Ok(())
             }
-            FaultStep::EndRecovery(recovering) => self.end_recovery(recovering).await,
+            FaultStep::EndRecovery(recovering) => self.kill_recovering_node(recovering).await,
             FaultStep::RestartKilled(killed) => self.restart_and_await_catch_up(killed).await,
             FaultStep::CheckRebuilt => self.check_rebuilt().await,
             FaultStep::CheckRepaired => {
@@ -237,7 +237,7 @@ impl<'a> FaultInjector<'a> {
     }
 
     async fn begin(&mut self, fault: PlannedFault) -> Result<(), Problem> {
-        if self.active.iter().any(|kind| kind.excludes(fault.variant.kind())) {
+        if self.active.iter().any(|kind| kind.must_not_overlap_with(fault.variant.kind())) {
             self.postpone(fault);
             return Ok(());
         }
@@ -248,13 +248,15 @@ impl<'a> FaultInjector<'a> {
         }
         self.check_exits()?;
         let may_begin = match fault.variant.kind() {
-            FaultKind::Wipe | FaultKind::Replace => self.may_lose_member(fault.variant, leader).await,
-            FaultKind::Damage => self.may_damage(&fault, leader).await?,
-            FaultKind::Kill
-            | FaultKind::Stop
-            | FaultKind::Partition
-            | FaultKind::Disk
-            | FaultKind::Operator => !fault.is_periodic_kill || leader.is_some(),
+            TortureFaultKind::Wipe | TortureFaultKind::Replace => {
+                self.can_cluster_afford_member_loss(fault.variant, leader).await
+            }
+            TortureFaultKind::Damage => self.prepare_for_table_damage(&fault, leader).await?,
+            TortureFaultKind::Kill
+            | TortureFaultKind::Stop
+            | TortureFaultKind::Partition
+            | TortureFaultKind::Disk
+            | TortureFaultKind::Operator => !fault.is_periodic_kill || leader.is_some(),
         };
         if !may_begin {
             self.postpone(fault);
@@ -273,19 +275,19 @@ impl<'a> FaultInjector<'a> {
         // End as planned, unless finding the leader left less than half of the duration.
         let end = (self.begun + fault.at + fault.duration).max(Instant::now() + fault.duration / 2);
         match fault.variant.kind() {
-            FaultKind::Kill if fault.variant == FaultVariant::KillInRecovery => {
+            TortureFaultKind::Kill if fault.variant == FaultVariant::KillInRecovery => {
                 self.begin_kills_in_recovery(fault).await
             }
-            FaultKind::Kill => self.begin_kill(fault, leader, alone, end).await,
-            FaultKind::Stop => self.begin_sigstop(&fault, leader, end),
-            FaultKind::Partition => {
+            TortureFaultKind::Kill => self.begin_kill(fault, leader, alone, end).await,
+            TortureFaultKind::Stop => self.begin_sigstop(&fault, leader, end),
+            TortureFaultKind::Partition => {
                 self.begin_network_fault(&fault, leader, end);
                 Ok(())
             }
-            FaultKind::Disk => self.begin_disk_full(&fault, leader, end),
-            FaultKind::Wipe | FaultKind::Replace => self.begin_data_loss(fault, leader).await,
-            FaultKind::Damage => self.begin_damage(&fault, leader).await,
-            FaultKind::Operator => Err(format!("`{}` was planned among other faults", fault.variant)),
+            TortureFaultKind::Disk => self.begin_disk_full(&fault, leader, end),
+            TortureFaultKind::Wipe | TortureFaultKind::Replace => self.begin_data_loss(fault, leader).await,
+            TortureFaultKind::Damage => self.begin_table_damage(&fault, leader).await,
+            TortureFaultKind::Operator => Err(format!("`{}` was planned among other faults", fault.variant)),
         }
     }
 
@@ -316,7 +318,7 @@ impl<'a> FaultInjector<'a> {
     ) -> Result<(), Problem> {
         let (victims, before) = (fault.victims(leader), self.shared.elapsed_ns());
         if self.kill(&victims).await? == victims.len() {
-            self.count_if_on_target(fault.variant, leader);
+            self.count_fault_if_target_hit(fault.variant, leader);
         }
         let after = self.shared.elapsed_ns();
         let led = leader.is_some_and(|leader| victims.contains(&leader));
@@ -343,7 +345,7 @@ impl<'a> FaultInjector<'a> {
             stopped += usize::from(self.signal(*id, Signal::STOP)?);
         }
         if stopped == victims.len() {
-            self.count_if_on_target(fault.variant, leader);
+            self.count_fault_if_target_hit(fault.variant, leader);
             self.paused_since = Some(Instant::now());
         }
         self.schedule(end, FaultStep::Continue(victims));
@@ -352,10 +354,11 @@ impl<'a> FaultInjector<'a> {
 
     fn begin_network_fault(&mut self, fault: &PlannedFault, leader: Option<u64>, end: Instant) {
         // The fault counts once it has affected a datagram.
-        self.network_fault = fault.variant.has_target(leader).then(|| (fault.variant, self.network.counts()));
+        self.network_fault =
+            fault.variant.is_target_available(leader).then(|| (fault.variant, self.network.counts()));
         match fault.conditions == LinkFaults::default() {
-            true => self.network.cut_links(fault.cuts(leader)),
-            false => self.network.set_conditions(fault.conditions),
+            true => self.network.cut_links(fault.links_to_cut(leader)),
+            false => self.network.set_link_faults(fault.conditions),
         }
         self.schedule(end, FaultStep::Reconnect);
     }
@@ -370,8 +373,10 @@ impl<'a> FaultInjector<'a> {
         for id in &victims {
             self.fill_disk(*id)?;
         }
-        self.disk_fault =
-            fault.variant.has_target(leader).then(|| (fault.variant, victims.iter().copied().collect()));
+        self.disk_fault = fault
+            .variant
+            .is_target_available(leader)
+            .then(|| (fault.variant, victims.iter().copied().collect()));
         self.shared.set_large_values(true);
         self.schedule(end, FaultStep::FreeDisks(victims));
         Ok(())
@@ -379,7 +384,7 @@ impl<'a> FaultInjector<'a> {
 
     /// Restores all links, and counts the network fault if it affected a datagram.
     fn restore_links(&mut self) {
-        self.network.set_conditions(LinkFaults::default());
+        self.network.set_link_faults(LinkFaults::default());
         if let Some((variant, _)) = self
             .network_fault
             .take()
@@ -438,8 +443,8 @@ impl<'a> FaultInjector<'a> {
     }
 
     /// Counts the fault if it hit its intended target.
-    fn count_if_on_target(&mut self, variant: FaultVariant, leader: Option<u64>) {
-        if variant.has_target(leader) {
+    fn count_fault_if_target_hit(&mut self, variant: FaultVariant, leader: Option<u64>) {
+        if variant.is_target_available(leader) {
             self.count_fault(variant);
         }
     }
@@ -462,7 +467,7 @@ impl<'a> FaultInjector<'a> {
     fn restart_for_recovery_kill(&mut self, recovering: KillsDuringRecovery) -> Result<(), Problem> {
         self.start(&[recovering.node])?;
         match recovering.uptimes.is_empty() {
-            true => drop(self.active.remove(&FaultKind::Kill)),
+            true => drop(self.active.remove(&TortureFaultKind::Kill)),
             false => self.schedule(Instant::now(), FaultStep::AwaitRecovery(recovering)),
         }
         Ok(())
@@ -470,7 +475,7 @@ impl<'a> FaultInjector<'a> {
 
     /// Schedules the kill, timed from when the node locks its data directory, which can be late on a busy machine. A node that
     /// refused a full disk has exited and is not waited for.
-    fn await_recovery(&mut self, mut recovering: KillsDuringRecovery) {
+    fn schedule_kill_during_recovery(&mut self, mut recovering: KillsDuringRecovery) {
         let now = Instant::now();
         if !self.nodes.holds_directory_lock(recovering.node) && self.nodes.is_running(recovering.node) {
             return self.schedule(now + DIRECTORY_LOCK_POLL_INTERVAL, FaultStep::AwaitRecovery(recovering));
@@ -480,11 +485,11 @@ impl<'a> FaultInjector<'a> {
     }
 
     /// Kills the node. The fault counts once a kill lands after the directory was locked and before the node listened.
-    async fn end_recovery(&mut self, mut recovering: KillsDuringRecovery) -> Result<(), Problem> {
+    async fn kill_recovering_node(&mut self, mut recovering: KillsDuringRecovery) -> Result<(), Problem> {
         let node = recovering.node;
         if self.nodes.is_running(node) {
             self.kill(&[node]).await?;
-            if !self.nodes.has_recovered(node) && !recovering.cut_short {
+            if !self.nodes.has_logged_wal_opened(node) && !recovering.cut_short {
                 recovering.cut_short = true;
                 self.count_fault(FaultVariant::KillInRecovery);
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::{FAULT_POLL_INTERVAL, FaultInjector, FaultStep};
-use crate::cli::torture::catalogue::FaultKind;
+use crate::cli::torture::catalogue::TortureFaultKind;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
 use raftmap::status::find_leader;
@@ -42,8 +42,10 @@ impl FaultInjector<'_> {
             self.start(&[node])?;
             killed.started = Some(Instant::now());
         }
-        let statuses =
-            self.nodes.statuses_after(killed.started.map_or(Duration::ZERO, |at| at.elapsed())).await;
+        let statuses = self
+            .nodes
+            .statuses_with_growing_timeout(killed.started.map_or(Duration::ZERO, |at| at.elapsed()))
+            .await;
         let leader = find_leader(statuses.values());
         if let Some(leader) = leader.filter(|_| killed.leaderless) {
             let after = at.elapsed().as_millis();
@@ -58,7 +60,7 @@ impl FaultInjector<'_> {
                 let message =
                     format!("restarted node {node} after {down} ms; it has caught up {back} ms later");
                 self.shared.print_event(&message);
-                self.active.remove(&FaultKind::Kill);
+                self.active.remove(&TortureFaultKind::Kill);
                 return Ok(());
             }
             if started.elapsed() > CLUSTER_SETTLE_TIMEOUT {

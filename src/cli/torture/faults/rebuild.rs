@@ -9,7 +9,7 @@ use raftmap::{Clerk, ConnectOptions, MemberRole, Members};
 use tokio::time::{Instant, sleep};
 
 use super::{FaultInjector, FaultStep};
-use crate::cli::torture::catalogue::{FaultKind, FaultVariant};
+use crate::cli::torture::catalogue::{FaultVariant, TortureFaultKind};
 use crate::cli::torture::plan::PlannedFault;
 use crate::cli::torture::stats::Problem;
 
@@ -48,8 +48,13 @@ pub(super) fn are_all_voters(members: &Members) -> bool {
 
 impl FaultInjector<'_> {
     /// Whether the cluster can lose a member: all members are voters, and none is joining or leaving.
-    pub(super) async fn may_lose_member(&self, variant: FaultVariant, leader: Option<u64>) -> bool {
-        variant.has_target(leader) && self.members().await.is_some_and(|members| are_all_voters(&members))
+    pub(super) async fn can_cluster_afford_member_loss(
+        &self,
+        variant: FaultVariant,
+        leader: Option<u64>,
+    ) -> bool {
+        variant.is_target_available(leader)
+            && self.members().await.is_some_and(|members| are_all_voters(&members))
     }
 
     /// Deletes a member's data directory, moves it to a new address for `replace`, and restarts it empty.
@@ -74,13 +79,13 @@ impl FaultInjector<'_> {
             }
             Ok(()) | Err(_) => {}
         }
-        self.nodes.redraw_memory(node);
-        if variant.kind() == FaultKind::Replace {
+        self.nodes.pick_new_memory_limit(node);
+        if variant.kind() == TortureFaultKind::Replace {
             self.nodes
                 .move_to_new_address(node)
                 .map_err(|error| format!("cannot replace node {node}: {error}"))?;
         }
-        let told = self.network.readdress_restarted_node(self.nodes, node).await;
+        let told = self.network.update_addresses_for_wiped_node(self.nodes, node).await;
         told.map_err(|error| format!("cannot tell node {node} where the others are: {error}"))?;
         self.start(&[node])?;
         self.rebuild = Some(MemberRebuild { node, variant, since: Instant::now(), before });

@@ -55,7 +55,7 @@ async fn a_fault_on_several_nodes_counts_only_if_all_its_victims_were_running() 
             faults.start(running).expect("started");
             let (fault, end) = (fault(variant), Instant::now());
             match variant.kind() {
-                FaultKind::Stop => faults.begin_sigstop(&fault, Some(3), end).expect("signalled"),
+                TortureFaultKind::Stop => faults.begin_sigstop(&fault, Some(3), end).expect("signalled"),
                 _ => faults.begin_kill(fault, Some(3), false, end).await.expect("killed"),
             }
             assert_eq!(faults.stats.count_of_variant(variant), counted, "{variant} of {running:?}");
@@ -91,18 +91,18 @@ async fn a_kill_in_recovery_counts_only_between_locking_the_directory_and_listen
             let Some((_, FaultStep::AwaitRecovery(recovering))) = faults.steps.pop_first() else {
                 panic!("no wait")
             };
-            faults.await_recovery(recovering);
+            faults.schedule_kill_during_recovery(recovering);
         }
         fake_directory_lock(faults.nodes, &dir);
         let Some((_, FaultStep::AwaitRecovery(recovering))) = faults.steps.pop_first() else {
             panic!("no wait")
         };
-        faults.await_recovery(recovering);
+        faults.schedule_kill_during_recovery(recovering);
         let Some((_, FaultStep::EndRecovery(recovering))) = faults.steps.pop_first() else {
             panic!("no end")
         };
         fs::write(dir.join("node-1.log"), logged).expect("written");
-        faults.end_recovery(recovering).await.expect("killed");
+        faults.kill_recovering_node(recovering).await.expect("killed");
         assert_eq!(faults.stats.count_of_variant(FaultVariant::KillInRecovery), counted, "{logged}");
         let Some((_, FaultStep::AwaitRecovery(recovering))) = faults.steps.pop_first() else {
             panic!("no wait")

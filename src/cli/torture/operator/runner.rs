@@ -18,7 +18,7 @@ use crate::cli::terminal::signals::Signal;
 use crate::cli::torture::audit;
 use crate::cli::torture::catalogue::{FaultVariant, OperatorMistake};
 use crate::cli::torture::clients::TortureSharedState;
-use crate::cli::torture::cluster::nodes::{NodeProcesses, PeerFlags};
+use crate::cli::torture::cluster::nodes::{NodeProcesses, PeerCommandLineStyle};
 use crate::cli::torture::stats::{Problem, TortureStats};
 
 const MISTAKE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,7 +32,7 @@ pub(crate) struct OperatorMistakeRunner<'a> {
     pub(super) nodes: &'a mut NodeProcesses,
     pub(super) stats: &'a mut TortureStats,
     /// The members' usual command line.
-    pub(super) peer_flags: PeerFlags,
+    pub(super) peer_flags: PeerCommandLineStyle,
     /// The timeout of each wait.
     pub(super) timeout: Duration,
     shared: &'a TortureSharedState,
@@ -49,7 +49,7 @@ impl<'a> OperatorMistakeRunner<'a> {
         nodes: &'a mut NodeProcesses,
         shared: &'a TortureSharedState,
         stats: &'a mut TortureStats,
-        peer_flags: PeerFlags,
+        peer_flags: PeerCommandLineStyle,
         timeout: Duration,
     ) -> Self {
         let scratch_dir = nodes.root().join("mistake");
@@ -69,13 +69,17 @@ impl<'a> OperatorMistakeRunner<'a> {
     ///
     /// # Errors
     /// The mistake caused harm, or did not take effect.
-    pub(crate) async fn play(mut self, mistake: OperatorMistake, order: &[u64]) -> Result<(), Problem> {
+    pub(crate) async fn inject_and_revert(
+        mut self,
+        mistake: OperatorMistake,
+        order: &[u64],
+    ) -> Result<(), Problem> {
         self.shared.set_slow_mode(true);
         self.wait_until_serving().await?;
         self.shared.print_event(&format!("{}, order {order:?}", FaultVariant::Operator(mistake)));
         self.stats.begun += 1;
         fs::create_dir_all(&self.scratch_dir).map_err(error_context("make a directory"))?;
-        let played = self.play_script(mistake, order).await;
+        let played = self.run_mistake_scenario(mistake, order).await;
         played.and(self.revert().await)?;
         self.wait_until_serving().await?;
         self.check_value(&self.clerk()?, FOREIGN_CLUSTER_MARKER_KEY, None).await?;
@@ -94,13 +98,13 @@ impl<'a> OperatorMistakeRunner<'a> {
                 fs::rename(&dir, self.scratch_dir.join(format!("in-place-of-{id}")))
                     .map_err(error_context("unmount a volume"))?;
             }
-            fs::rename(self.volume(*id), dir).map_err(error_context("mount a volume"))?;
+            fs::rename(self.unmounted_volume_path(*id), dir).map_err(error_context("mount a volume"))?;
         }
         self.nodes.set_peer_flags(&self.nodes.ids(), self.peer_flags);
         self.start(&unmounted)
     }
 
-    fn volume(&self, id: u64) -> PathBuf {
+    fn unmounted_volume_path(&self, id: u64) -> PathBuf {
         self.scratch_dir.join(format!("volume-{id}"))
     }
 }
@@ -136,10 +140,10 @@ impl OperatorMistakeRunner<'_> {
     }
 
     /// Kills these members, and takes their data directories away until the mistake is over.
-    pub(super) async fn unmount(&mut self, ids: &[u64]) -> Result<(), Problem> {
+    pub(super) async fn kill_and_move_data_away(&mut self, ids: &[u64]) -> Result<(), Problem> {
         self.kill(ids).await?;
         for id in ids {
-            fs::rename(self.nodes.directory(*id), self.volume(*id))
+            fs::rename(self.nodes.directory(*id), self.unmounted_volume_path(*id))
                 .map_err(error_context("unmount a volume"))?;
             self.unmounted.push(*id);
         }
@@ -147,14 +151,17 @@ impl OperatorMistakeRunner<'_> {
     }
 
     /// Nodes with other addresses and data directories. They are killed when they are dropped.
-    pub(super) fn at_new_addresses(&self) -> Result<NodeProcesses, Problem> {
-        self.nodes.at_new_addresses(&self.scratch_dir).map_err(error_context("find addresses"))
+    pub(super) fn extra_nodes_at_new_addresses(&self) -> Result<NodeProcesses, Problem> {
+        self.nodes.second_cluster_at_new_addresses(&self.scratch_dir).map_err(error_context("find addresses"))
     }
 
     /// Returns nodes [`elsewhere`](Self::elsewhere), where `ids` have a copy of their member's data directory. The members are
     /// paused during the copy, as for a volume snapshot.
-    pub(super) async fn copy(&mut self, ids: &[u64]) -> Result<NodeProcesses, Problem> {
-        let (copies, nodes) = (self.at_new_addresses()?, &*self.nodes);
+    pub(super) async fn clone_members_to_new_addresses(
+        &mut self,
+        ids: &[u64],
+    ) -> Result<NodeProcesses, Problem> {
+        let (copies, nodes) = (self.extra_nodes_at_new_addresses()?, &*self.nodes);
         let signal = |signal| ids.iter().try_for_each(|id| nodes.signal(*id, signal).map(drop));
         let frozen = signal(Signal::STOP);
         sleep(SIGSTOP_DELAY).await;
@@ -172,11 +179,12 @@ impl OperatorMistakeRunner<'_> {
         ids: &[u64],
     ) -> Result<(), Problem> {
         start_nodes(others, ids)?;
-        self.wait_until("the copies listen", async |_| ids.iter().all(|id| others.has_recovered(*id))).await
+        self.wait_until("the copies listen", async |_| ids.iter().all(|id| others.has_logged_wal_opened(*id)))
+            .await
     }
 
     /// Writes a value that no earlier call wrote, and returns it.
-    pub(super) async fn put(&self, clerk: &Clerk, key: &str) -> Result<String, Problem> {
+    pub(super) async fn put_unique_value(&self, clerk: &Clerk, key: &str) -> Result<String, Problem> {
         let value = self.shared.elapsed_ns().to_string();
         clerk
             .with_deadline(self.timeout)
@@ -230,7 +238,7 @@ impl OperatorMistakeRunner<'_> {
 
     /// Keeps the current state for `time`, while a forgotten job runs `init` again. `init` may fail, but must not bootstrap a
     /// cluster.
-    pub(super) async fn hold_and_retry_init(&mut self, time: Duration) -> Result<(), Problem> {
+    pub(super) async fn wait_while_rerunning_init(&mut self, time: Duration) -> Result<(), Problem> {
         let end = Instant::now() + time;
         if let Some(second) = self.nodes.init(time).await.ok().filter(|cluster| cluster.created) {
             return Err(format!("init has bootstrapped a second cluster, {}", second.cluster_id));
@@ -240,13 +248,13 @@ impl OperatorMistakeRunner<'_> {
     }
 
     /// Like `hold`, while copies run: the members must keep their addresses, votes, connections and clients.
-    pub(super) async fn hold_undisturbed(&mut self, time: Duration) -> Result<(), Problem> {
+    pub(super) async fn wait_and_check_members_unaffected(&mut self, time: Duration) -> Result<(), Problem> {
         let end = Instant::now() + time;
         while Instant::now() < end {
             if let Some(id) = self.members().await.and_then(|members| self.node_at_wrong_address(&members)) {
                 return Err(format!("node {id} is listed at another address than its own"));
             }
-            self.hold_and_retry_init(time / 4).await?;
+            self.wait_while_rerunning_init(time / 4).await?;
         }
         self.wait_until_serving().await
     }

@@ -8,9 +8,9 @@ use crate::kv::store::separators::{self, BRANCH_CHILDREN_MAX};
 impl PairTree {
     /// Stores `pairs`, which are in ascending order and fit into a page, as a page of their own. Returns `false`, and stores
     /// nothing, unless all are new, and belong right after one pair of a page that has no room for them.
-    pub(in crate::kv) fn put_page(&mut self, pairs: &[StoredPair<'_>]) -> bool {
+    pub(in crate::kv) fn try_insert_as_new_page(&mut self, pairs: &[StoredPair<'_>]) -> bool {
         let [first, .., last] = pairs else { return false };
-        let is_stored = make_branch_writable(&mut self.root, &mut self.retained).put_page(
+        let is_stored = make_branch_writable(&mut self.root, &mut self.retained).try_insert_as_new_page(
             pairs,
             (*first, *last),
             &mut self.retained,
@@ -22,7 +22,7 @@ impl PairTree {
 
 impl TreeBranch {
     /// The caller splits a branch that has become too wide.
-    fn put_page(
+    fn try_insert_as_new_page(
         &mut self,
         pairs: &[StoredPair<'_>],
         (first, last): (StoredPair<'_>, StoredPair<'_>),
@@ -35,20 +35,23 @@ impl TreeBranch {
         match self.children.get_mut(at) {
             Some(TreeChild::Branch(below)) => {
                 let below = make_branch_writable(below, retained);
-                let is_stored = below.put_page(pairs, (first, last), retained);
+                let is_stored = below.try_insert_as_new_page(pairs, (first, last), retained);
                 if below.children.len() > BRANCH_CHILDREN_MAX {
                     let (separator, right) = below.split();
                     self.insert_after(at, &separator, right);
                 }
                 is_stored
             }
-            Some(TreeChild::Page(page)) if page.records().len() + first.length() > LEAF_PAGE_BYTES_MAX => {
-                let Some((before @ [_, ..], after)) = page.records_around(first.key, last.key) else {
+            Some(TreeChild::Page(page))
+                if page.records().len() + first.record_bytes() > LEAF_PAGE_BYTES_MAX =>
+            {
+                let Some((before @ [_, ..], after)) = page.records_before_and_after(first.key, last.key)
+                else {
                     return false;
                 };
                 let later = (!after.is_empty()).then(|| LeafPage::from_records(after));
                 if later.is_some() {
-                    retained.bytes += retained.held_page_bytes(page);
+                    retained.bytes += retained.bytes_retained_if_page_replaced(page);
                     *page = LeafPage::from_records(before);
                 }
                 let separator = separators::shortest_separator_between(page.last_key(), first.key);

@@ -20,7 +20,7 @@ use crate::node::replica::ReplicaInput;
 use crate::node::shared::{ConnectedPeer, SharedNodeState, lock};
 use crate::node::snapshot::receive::{IncomingSnapshot, SnapshotReceiveError, SnapshotReceiver};
 use crate::raft::Incarnation;
-use crate::raft::membership::configuration::ANY_DISK;
+use crate::raft::membership::configuration::WILDCARD_DISK_ID;
 use crate::wire::handshake::{Handshake, PeerNote};
 use crate::wire::peer::{self};
 use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT};
@@ -51,29 +51,29 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         self.admission().dials_all_seed_addresses()
     }
 
-    fn calling_hello(&self, peer: u64, socket: SocketAddr) -> Bytes {
+    fn hello_when_dialling(&self, peer: u64, socket: SocketAddr) -> Bytes {
         self.admission().outbound_handshake_for(NodeId(peer), socket).encode().unwrap_or_default()
     }
 
-    fn checks_every_address(&self) -> bool {
-        self.admission().checks_every_address()
+    fn checks_all_discovery_addresses(&self) -> bool {
+        self.admission().must_identify_every_dialled_peer()
     }
 
-    fn answered(&self, address: &str) {
+    fn on_discovery_address_answered(&self, address: &str) {
         if let Some(address) = address
             .parse()
             .ok()
-            .filter(|_| self.admission().restore_wait() != RestoredNodeWaitReason::Nothing)
+            .filter(|_| self.admission().restored_node_wait_reason() != RestoredNodeWaitReason::Nothing)
         {
             self.report_event(PeerEvent::SeedAnswered(address));
         }
     }
 
-    fn answered_with_own_id(&self, address: &str) {
+    fn on_discovery_found_own_node_id(&self, address: &str) {
         if let Some(address) = address
             .parse()
             .ok()
-            .filter(|_| self.admission().restore_wait() != RestoredNodeWaitReason::Nothing)
+            .filter(|_| self.admission().restored_node_wait_reason() != RestoredNodeWaitReason::Nothing)
         {
             self.report_event(PeerEvent::SeedAnsweredWithOwnId(address));
         }
@@ -89,27 +89,29 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     }
 
     fn check_peer(&self, peer: u64, connection: &PeerProcess, dialled: Option<&str>) -> Result<(), String> {
-        let contact = self.decode_contact(peer, connection, dialled)?;
+        let contact = self.decode_peer_handshake(peer, connection, dialled)?;
         let admission = self.admission();
         if let Err(refusal) = admission.check_new_connection(&contact) {
             let message = refusal.message.clone();
             self.report_event(PeerEvent::Refused(contact, refusal));
             return Err(message);
         }
-        if contact.dialled_address.is_some() && admission.checks_every_address() {
+        if contact.dialled_address.is_some() && admission.must_identify_every_dialled_peer() {
             self.report_event(PeerEvent::Dialled(contact));
         }
         Ok(())
     }
 
     fn is_another(&self, peer: u64, own_role: &PeerProcess, newer: &PeerProcess) -> Result<bool, String> {
-        let contact = |connection| self.decode_contact(peer, connection, None);
+        let contact = |connection| self.decode_peer_handshake(peer, connection, None);
         self.admission().replaces_connection(&contact(own_role)?, &contact(newer)?)
     }
 
     fn connected(&self, peer: u64, address: SocketAddr, hello: Bytes) {
         // The hello was already decoded successfully when it was checked.
-        let Ok(contact) = self.decode_contact(peer, &PeerProcess::new(address, hello), None) else { return };
+        let Ok(contact) = self.decode_peer_handshake(peer, &PeerProcess::new(address, hello), None) else {
+            return;
+        };
         let theirs = contact.hello();
         tracing::debug!(peer, disk = %theirs.disk, boot = theirs.boot, "connected");
         lock(&self.shared.connected_peers)
@@ -151,14 +153,15 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
             .shared
             .connected_peer(from)
             .is_some_and(|connected| connected.max_protocol.has_static_membership());
-        let is_empty = self.admission().era().is_none();
+        let is_empty = self.admission().restore_epoch().is_none();
         if is_old && is_empty {
             return Err(
                 "an empty data directory cannot become a voter until all members support protocol 2".into()
             );
         }
         let transfer = self.snapshot_receiver.accept(from, &offer.announcement, offer.length);
-        let transfer = transfer.map_err(|refused| report_receive_error(&self.shared.inbox, refused))?;
+        let transfer =
+            transfer.map_err(|refused| report_snapshot_receive_error(&self.shared.inbox, refused))?;
         let offset = transfer.offset();
         let writer = SnapshotSink { transfer, shared: self.shared.clone(), _guard: self.guard.clone() };
         Ok(SnapshotAccept { offset, writer: Box::new(writer) })
@@ -184,14 +187,14 @@ impl<F: Fs> InboundPeerHandler<F> {
         self.shared.admission().unwrap_or_else(|| self.initial_admission.clone())
     }
 
-    fn decode_contact(
+    fn decode_peer_handshake(
         &self,
         peer: u64,
         connection: &PeerProcess,
         dialled: Option<&str>,
     ) -> Result<PeerHandshake, String> {
         let handshake = Handshake::decode(&connection.hello).map_err(|error| error.to_string())?;
-        Ok(self.admission().new_contact(
+        Ok(self.admission().wrap_peer_handshake(
             NodeId(peer),
             connection.addr,
             dialled.and_then(|address| address.parse().ok()),
@@ -207,7 +210,7 @@ impl<F: Fs> InboundPeerHandler<F> {
         let message = peer::decode(payload).map_err(|error| error.to_string())?;
         let lane = InboxLane::for_message(&message, payload.len());
         let id = NodeId(peer);
-        let disk = self.shared.connected_peer(id).map_or(ANY_DISK, |connected| connected.disk);
+        let disk = self.shared.connected_peer(id).map_or(WILDCARD_DISK_ID, |connected| connected.disk);
         let from = Incarnation { id, disk };
         if self.shared.inbox.push(lane, ReplicaInput::Peer { from, message }).is_err() {
             tracing::debug!(peer, "the inbox is full: a message was dropped");
@@ -225,7 +228,9 @@ struct SnapshotSink<F: Fs> {
 
 impl<F: Fs> SnapshotWriter for SnapshotSink<F> {
     fn chunk(&mut self, bytes: Bytes) -> Result<(), String> {
-        self.transfer.write_chunk(&bytes).map_err(|refused| report_receive_error(&self.shared.inbox, refused))
+        self.transfer
+            .write_chunk(&bytes)
+            .map_err(|refused| report_snapshot_receive_error(&self.shared.inbox, refused))
     }
 
     fn expects_pauses(&self) -> bool {
@@ -234,14 +239,15 @@ impl<F: Fs> SnapshotWriter for SnapshotSink<F> {
 
     fn finish(self: Box<Self>) -> Result<(), String> {
         let Self { transfer, shared, _guard } = *self;
-        let arrived = transfer.finish().map_err(|refused| report_receive_error(&shared.inbox, refused))?;
+        let arrived =
+            transfer.finish().map_err(|refused| report_snapshot_receive_error(&shared.inbox, refused))?;
         let input = ReplicaInput::SnapshotArrived(Box::new(arrived));
         shared.inbox.push(InboxLane::Internal, input).map_err(|_| "the node is stopping".into())
     }
 }
 
 /// Reports a disk failure to the replica. Returns the message for the sender.
-fn report_receive_error(inbox: &Inbox, refused: SnapshotReceiveError) -> String {
+fn report_snapshot_receive_error(inbox: &Inbox, refused: SnapshotReceiveError) -> String {
     if let Some(fault) = refused.fault {
         let _stopping = inbox.push(InboxLane::Internal, ReplicaInput::Failed(fault));
     }

@@ -35,7 +35,7 @@ impl PeerSender {
 
     /// Sends a note. If the send queue is full, closes the connection: the next handshake repeats everything that notes have
     /// said.
-    pub fn send_note(&self, to: NodeId, note: &PeerNote) {
+    pub fn send_peer_control_message(&self, to: NodeId, note: &PeerNote) {
         if !note
             .encode()
             .is_ok_and(|bytes| self.peers.send(to.0, TrafficClass::Urgent, FRAME_KIND_PEER_NOTE, &[bytes]))

@@ -32,7 +32,7 @@ fn offered_snapshot() -> (SnapshotOffer, Bytes) {
     let membership = Membership { voters: [NodeId(1), NodeId(2)].into() };
     let header = Header { position: map.applied(), cluster: CLUSTER, membership: membership.clone() };
     let mut writer = SnapshotFileWriter::create(fs.clone(), dir, header).unwrap();
-    map.image().chunks().map(Result::unwrap).for_each(|chunk| writer.write(&chunk).unwrap());
+    map.snapshot_image().chunks().map(Result::unwrap).for_each(|chunk| writer.write(&chunk).unwrap());
     let snapshot = writer.publish().unwrap();
     let announcement = SnapshotAnnouncement { term: Term(2), snapshot, membership }.encode().unwrap();
     let body = SnapshotFileReader::open(&fs, dir, &snapshot).unwrap().raw();
@@ -209,7 +209,7 @@ fn a_disk_failure_while_receiving_a_snapshot_stops_the_node() {
     ] {
         let fs = ModelFs::new(5);
         let input = peer_input(&fs);
-        fs.fail(model::Fault { on: Some(on), after: 0, effect, lasting: false });
+        fs.schedule_fault(model::Fault { on: Some(on), after: 0, effect, lasting: false });
         assert!(receive_snapshot(&input, &offer, &body).is_err(), "{on:?}");
         let inputs = input.shared.inbox.drain().unwrap();
         assert!(

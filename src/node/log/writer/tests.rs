@@ -36,7 +36,7 @@ struct WriterFixture {
 impl WriterFixture {
     /// The next sync of this kind fails, and loses its unsynced data.
     fn fail_next_sync(&self, op: FsOperation) {
-        self.fs.fail(model::Fault {
+        self.fs.schedule_fault(model::Fault {
             on: Some(op),
             after: 0,
             effect: FaultEffect::SyncDropped,
@@ -61,7 +61,7 @@ impl WriterFixture {
         fixture.run_until_idle();
         fixture.now = ms(100);
         assert_eq!(fixture.poll().step, LogWriterAction::SyncWitness);
-        fixture.writer.sync_witness().unwrap();
+        fixture.writer.sync_last_durability_witness().unwrap();
         fixture
     }
 
@@ -109,7 +109,7 @@ impl WriterFixture {
         }
     }
 
-    fn run_chore(&mut self, chore: Chore<ModelFs>) {
+    fn run_chore(&mut self, chore: WalMaintenanceJob<ModelFs>) {
         self.send_command(LogWriterCommand::ChoreDone(chore.run()));
     }
 
@@ -259,10 +259,10 @@ fn a_log_writer_that_waits_for_space_keeps_syncing_to_show_that_the_disk_respond
     }
     for _ in 0..3 {
         fixture.now += LOG_WRITER_POLL_INTERVAL;
-        let before = fixture.fs.count(FsOperation::SyncData);
+        let before = fixture.fs.call_count_of(FsOperation::SyncData);
         assert_eq!(fixture.poll().step, LogWriterAction::Sync);
         assert!(fixture.sync().expect("the disk has answered").through.is_none());
-        assert_eq!(fixture.fs.count(FsOperation::SyncData), before + 1);
+        assert_eq!(fixture.fs.call_count_of(FsOperation::SyncData), before + 1);
     }
 }
 
@@ -291,7 +291,7 @@ fn a_full_disk_is_reported_once_and_retried_after_a_delay_until_space_returns() 
     let mut fixture = WriterFixture::idle().with_full_disk();
     let LogWriterOutput { report, chore, .. } = fixture.poll();
     assert!(matches!(report, Some(ReplicaInput::NoSpace(true))) && chore.is_none(), "{report:?}");
-    fixture.writer.sync_witness().unwrap();
+    fixture.writer.sync_last_durability_witness().unwrap();
     let due = fixture.now + NO_SPACE_RETRY_DELAY;
     for free in [false, true] {
         let LogWriterOutput { report, chore, step } = fixture.poll();
@@ -346,7 +346,7 @@ fn after_a_failed_sync_the_log_writer_refuses_all_work() {
     assert_eq!(fixture.poll().step, LogWriterAction::Sync);
     assert!(matches!(fixture.writer.sync(), Err(StoreError::Io { op: "sync", .. })));
     assert!(matches!(fixture.writer.sync(), Err(StoreError::Failed { .. })));
-    assert!(matches!(fixture.writer.sync_witness(), Err(StoreError::Failed { .. })));
+    assert!(matches!(fixture.writer.sync_last_durability_witness(), Err(StoreError::Failed { .. })));
     let command = LogWriterCommand::Write(BatchNumber(9), Batch::default());
     assert!(matches!(fixture.writer.handle_command(command, fixture.now), Err(StoreError::Failed { .. })));
     assert!(fixture.poll().chore.is_none());
@@ -384,7 +384,7 @@ fn an_idle_log_writer_syncs_its_last_sync_marker_once_and_sleeps() {
     fixture.now = ms(99);
     assert_eq!(fixture.poll().step, LogWriterAction::SyncWitness);
     let before = fixture.writer.wal.stats().idle_syncs;
-    fixture.writer.sync_witness().unwrap();
+    fixture.writer.sync_last_durability_witness().unwrap();
     assert_eq!(fixture.writer.wal.stats().idle_syncs, before + 1);
     assert_eq!(fixture.poll().step, LogWriterAction::Wait(None));
 }
@@ -400,7 +400,7 @@ fn an_idle_log_writer_purges_obsolete_segments_after_its_last_sync() {
     let before = fixture.segment_count();
     fixture.now += IDLE_LOG_SYNC_DELAY;
     assert_eq!(fixture.poll().step, LogWriterAction::SyncWitness);
-    fixture.writer.sync_witness().unwrap();
+    fixture.writer.sync_last_durability_witness().unwrap();
     let purge = fixture.poll().chore.expect("the OPEN is durable now");
     fixture.run_chore(purge);
     assert!(fixture.segment_count() < before);
@@ -438,7 +438,7 @@ fn a_graceful_stop_of_the_log_writer_syncs_all_queued_batches() {
         assert!(chore.is_none(), "a stopping writer starts no chore");
         match step {
             LogWriterAction::Sync => drop(fixture.sync()),
-            LogWriterAction::SyncWitness => fixture.writer.sync_witness().unwrap(),
+            LogWriterAction::SyncWitness => fixture.writer.sync_last_durability_witness().unwrap(),
             LogWriterAction::Wait(_) | LogWriterAction::End => {}
         }
         steps.push(step);
@@ -453,7 +453,7 @@ fn a_graceful_stop_of_the_log_writer_syncs_all_queued_batches() {
             LogWriterAction::End
         ]
     );
-    let disk = fixture.fs.cut(model::PowerCutEffect::LoseAll);
+    let disk = fixture.fs.fork_after_power_cut(model::PowerCutEffect::LoseAll);
     let (_, recovered) = open(&disk, OPTIONS);
     assert_eq!(recovered.last.index.0, fixture.entries);
 }

@@ -20,7 +20,10 @@ pub(in crate::node::membership) type DialledClusters = BTreeMap<ClusterUuid, u64
 
 impl PeerAdmission {
     /// Refuses a call to this node, if that is empty, from a cluster that does not have it as a member.
-    pub(super) fn check_inbound_peer(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
+    pub(super) fn refuse_uninvited_caller_if_no_log(
+        &self,
+        contact: &PeerHandshake,
+    ) -> Result<(), HandshakeRefusal> {
         let is_unlisted = contact.extension().is_some_and(|extension| extension.receiver.disk.is_none());
         if self.log.has_log() || contact.hello().origin_bits().is_none() || !is_unlisted {
             return Ok(());
@@ -33,7 +36,7 @@ impl PeerAdmission {
     }
 
     /// Refuses a peer of this node, if that is empty, whose cluster is not the one at this node's own addresses.
-    pub(super) fn check_against_dialled_clusters(
+    pub(super) fn refuse_undialled_cluster_if_no_log(
         &self,
         contact: &PeerHandshake,
     ) -> Result<(), HandshakeRefusal> {
@@ -49,7 +52,7 @@ impl PeerAdmission {
     }
 
     /// Whether this node must learn who answers each dial, also where it makes no connection of it.
-    pub fn checks_every_address(&self) -> bool {
+    pub fn must_identify_every_dialled_peer(&self) -> bool {
         !self.log.has_log() || self.is_restored_sole_voter() || self.has_restored_caller
     }
 }

@@ -6,7 +6,7 @@ use raftmap_storage::types::NodeId;
 
 use super::PeerAdmission;
 use crate::raft::Incarnation;
-use crate::raft::membership::configuration::{ANY_DISK, Address};
+use crate::raft::membership::configuration::{Address, WILDCARD_DISK_ID};
 
 pub(in crate::node::membership) fn can_be_dialled(address: &Address) -> bool {
     address.socket().is_none_or(|socket| !socket.ip().is_unspecified() && socket.port() > 0)
@@ -21,7 +21,7 @@ impl PeerAdmission {
         }
         let of_member = |id: &NodeId, logged: Option<_>| {
             // A node that has moved may be a copy, whose log lists the addresses of the original cluster.
-            let ordered = if self.has_changed_address() {
+            let ordered = if self.advertises_other_address_than_config() {
                 [configured.get(id), logged]
             } else {
                 [logged, configured.get(id)]
@@ -30,7 +30,10 @@ impl PeerAdmission {
             addresses.dedup();
             addresses
         };
-        configuration.named().map(|(id, member)| (*id, of_member(id, member.address.as_ref()))).collect()
+        configuration
+            .members_and_leaving_voters()
+            .map(|(id, member)| (*id, of_member(id, member.address.as_ref())))
+            .collect()
     }
 
     /// Whether to dial all `--join` addresses even though a peer is connected: that peer may be unable to lead, or a restored
@@ -48,12 +51,12 @@ impl PeerAdmission {
     pub(in crate::node::membership) fn advertised_address_of(&self, peer: Incarnation) -> Option<&Address> {
         let contact = self
             .connected_peer(peer.id)
-            .filter(|contact| [contact.hello().disk, ANY_DISK].contains(&peer.disk))?;
+            .filter(|contact| [contact.hello().disk, WILDCARD_DISK_ID].contains(&peer.disk))?;
         Some(&contact.extension()?.process.address).filter(|address| can_be_dialled(address))
     }
 
     /// Whether the configuration has another address for this node than the one that it advertises.
-    pub(in crate::node::membership) fn has_changed_address(&self) -> bool {
+    pub(in crate::node::membership) fn advertises_other_address_than_config(&self) -> bool {
         let (own, listed) = (&self.local.process.address, self.log.newest.member(self.local.hello.node));
         can_be_dialled(own)
             && listed.and_then(|member| member.address.as_ref()).is_some_and(|listed| listed != own)

@@ -10,15 +10,20 @@ use raftmap_storage::types::NodeId;
 
 use super::{HandshakeRefusal, HandshakeRefusalCause, PeerAdmission};
 use crate::node::membership::peers::PeerHandshake;
-use crate::raft::membership::configuration::LOST_DISK;
+use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use crate::wire::hello::DiskIdPrefix;
 
 impl PeerAdmission {
     /// Refuses a handshake that fences this node, or would if it had no leader.
-    pub(super) fn check_fencing(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
+    pub(super) fn refuse_if_handshake_fences_self(
+        &self,
+        contact: &PeerHandshake,
+    ) -> Result<(), HandshakeRefusal> {
         let (own, peer) = (self.local.hello.node, contact.id);
         if self.is_restored_successor(contact) {
-            return Err(HandshakeRefusalCause::Successor.with_message(self.superseded_message(peer)));
+            return Err(
+                HandshakeRefusalCause::Successor.with_message(self.superseded_by_restore_message(peer))
+            );
         }
         let why = if self.is_stale_sole_voter(contact) {
             format!(
@@ -27,13 +32,13 @@ impl PeerAdmission {
             )
         } else if !self.is_of_other_cluster(contact) || self.is_parent_cluster_of(contact) {
             return Ok(());
-        } else if self.is_missing_member_with_own_cluster(contact) {
+        } else if self.is_initial_member_with_rival_cluster(contact) {
             format!(
                 "node {own} bootstrapped a cluster without node {peer}, which has the log of another cluster, with writes: were \
                  volumes not mounted, or was `NodeConfig::peers` extended? Start node {own} with its own volume, or with a new \
                  data directory and `NodeOptions::join`"
             )
-        } else if self.bootstrapped_with_a_members_id(contact) {
+        } else if self.bootstrapped_alone_but_peer_lists_us(contact) {
             format!(
                 "node {own} began a new log alone, but is a member of the cluster of node {peer}: its volume is lost or not \
                  mounted; start it with that volume, or with a new data directory and `NodeOptions::join`"
@@ -45,7 +50,7 @@ impl PeerAdmission {
     }
 
     /// Why this node is fenced for a member of the cluster that was restored from its own.
-    fn superseded_message(&self, peer: NodeId) -> String {
+    fn superseded_by_restore_message(&self, peer: NodeId) -> String {
         let own = self.local.hello.node;
         format!(
             "the cluster of node {own} was restored, and node {peer} of the restored cluster answers at a voter's address; to join \
@@ -72,14 +77,14 @@ impl PeerAdmission {
 
     /// Whether the peer is an initial member that this cluster was bootstrapped without and has not met since, and the peer's own
     /// cluster has writes and expects this node.
-    fn is_missing_member_with_own_cluster(&self, contact: &PeerHandshake) -> bool {
+    fn is_initial_member_with_rival_cluster(&self, contact: &PeerHandshake) -> bool {
         let configuration = &self.log.newest;
         let was_met = || {
             self.peers.get(contact.id).is_some_and(|peer| peer.last_start.is_some() && !peer.is_unconfirmed)
         };
         let is_missing = match configuration.disk_of(contact.id) {
             Some(_) if configuration.cluster_version.has_static_membership() => !was_met(),
-            disk => disk == Some(LOST_DISK),
+            disk => disk == Some(LOST_MEMBER_PLACEHOLDER_DISK_ID),
         };
         let expects_this_node = match contact.extension() {
             Some(extension) => {
@@ -88,12 +93,12 @@ impl PeerAdmission {
             }
             None => contact.hello().receiver_disk().is_some(),
         };
-        let is_missing = is_missing && self.has_dialled_voter(contact);
+        let is_missing = is_missing && self.was_dialled_at_voter_address(contact);
         is_missing && expects_this_node
     }
 
     /// Whether this run began the log alone, and the peer's cluster knows this node by another data directory.
-    fn bootstrapped_with_a_members_id(&self, contact: &PeerHandshake) -> bool {
+    fn bootstrapped_alone_but_peer_lists_us(&self, contact: &PeerHandshake) -> bool {
         let own = DiskIdPrefix::of(self.local.hello.disk);
         self.log.bootstrapped_alone
             && self.is_only_voter()
@@ -116,7 +121,7 @@ impl PeerAdmission {
 
     /// Whether the peer's cluster was restored from this one, and the peer is at a voter's address.
     fn is_restored_successor(&self, contact: &PeerHandshake) -> bool {
-        self.is_parent_cluster_of(contact) && self.has_dialled_voter(contact)
+        self.is_parent_cluster_of(contact) && self.was_dialled_at_voter_address(contact)
     }
 
     fn is_parent_cluster_of(&self, contact: &PeerHandshake) -> bool {
@@ -127,7 +132,7 @@ impl PeerAdmission {
     }
 
     /// Whether this node has reached the peer by dialling a voter's address.
-    fn has_dialled_voter(&self, contact: &PeerHandshake) -> bool {
+    fn was_dialled_at_voter_address(&self, contact: &PeerHandshake) -> bool {
         let Some(dialled) = &contact.dialled_address else { return false };
         // The `--join` addresses do not count: they outlast their members. At cluster version 1 only `--peers` has addresses.
         let voters = self.log.newest.incoming_voters();

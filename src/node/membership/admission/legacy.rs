@@ -6,13 +6,13 @@
 //! the other's, a data directory of another cluster has come back.
 //!
 //! Version 0.1.0 remembered no disk ids. With a log of that version, each initial member counts as last seen with the disk id
-//! [`LOST_DISK`] until it is met again, so that a wiped member does not mistake itself for a late initial member.
+//! [`LOST_MEMBER_PLACEHOLDER_DISK_ID`] until it is met again, so that a wiped member does not mistake itself for a late initial member.
 
 use raftmap_storage::types::Index;
 
 use super::{HandshakeRefusal, HandshakeRefusalCause, PeerAdmission};
 use crate::node::membership::files::{PeerStartRecord, PeerStartRecords};
-use crate::raft::membership::configuration::LOST_DISK;
+use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use crate::raft::{Incarnation, Raft};
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
@@ -47,10 +47,13 @@ pub(in crate::node::membership) fn check_same_cluster(
             "this cluster was restored, and node {peer} has a log from before, or of another cluster; nothing of it was touched"
         )));
     }
-    let before =
-        admission.peers.get(peer).and_then(|peer| peer.last_start).filter(|before| before.disk != LOST_DISK);
-    let has_begun_anew = has_bootstrapped_again(before, ours, theirs);
-    if has_begun_anew || has_foreign_log(admission, theirs) {
+    let before = admission
+        .peers
+        .get(peer)
+        .and_then(|peer| peer.last_start)
+        .filter(|before| before.disk != LOST_MEMBER_PLACEHOLDER_DISK_ID);
+    let has_begun_anew = has_peer_bootstrapped_second_log(before, ours, theirs);
+    if has_begun_anew || peer_has_separately_bootstrapped_log(admission, theirs) {
         // An initial member that never connected may have the other log, and only a cluster id tells it from a late member.
         let stops = has_begun_anew && log.cluster_id.is_none();
         return Err(if stops { HandshakeRefusalCause::Indistinguishable } else { HandshakeRefusalCause::OtherCluster }.with_message(format!(
@@ -65,7 +68,11 @@ pub(in crate::node::membership) fn check_same_cluster(
 
 /// Whether an initial member has bootstrapped a second log in another data directory, while no configuration has disk ids yet.
 /// Under protocol 2 a replacement directory cannot get such a log in any other way.
-fn has_bootstrapped_again(before: Option<PeerStartRecord>, ours: &MemberHello, theirs: &MemberHello) -> bool {
+fn has_peer_bootstrapped_second_log(
+    before: Option<PeerStartRecord>,
+    ours: &MemberHello,
+    theirs: &MemberHello,
+) -> bool {
     let is_level_1 = |hello: &MemberHello| {
         hello.protocol_max.has_dynamic_membership() && hello.has_log() && hello.origin_bits().is_none()
     };
@@ -75,9 +82,9 @@ fn has_bootstrapped_again(before: Option<PeerStartRecord>, ours: &MemberHello, t
 
 /// Whether another log was bootstrapped in a data directory that this node's configuration does not name. After a restart a node
 /// does not know which configuration is committed, so the newest counts.
-fn has_foreign_log(admission: &PeerAdmission, theirs: &MemberHello) -> bool {
+fn peer_has_separately_bootstrapped_log(admission: &PeerAdmission, theirs: &MemberHello) -> bool {
     let newest = &admission.log.newest;
-    let is_named = newest.names(Incarnation { id: theirs.node, disk: theirs.disk });
+    let is_named = newest.contains_incarnation(Incarnation { id: theirs.node, disk: theirs.disk });
     newest.cluster_id().is_some_and(|id| theirs.has_log() && !is_named && !theirs.matches_cluster_id(id))
 }
 
@@ -87,8 +94,10 @@ fn conflicting_histories_message(
     ours: &MemberHello,
     theirs: &MemberHello,
 ) -> Option<String> {
-    let (before, knows) =
-        (before?.disk, theirs.receiver_disk().filter(|disk| *disk != DiskIdPrefix::of(LOST_DISK))?);
+    let (before, knows) = (
+        before?.disk,
+        theirs.receiver_disk().filter(|disk| *disk != DiskIdPrefix::of(LOST_MEMBER_PLACEHOLDER_DISK_ID))?,
+    );
     let (here, there) = (DiskIdPrefix::of(ours.disk), DiskIdPrefix::of(theirs.disk));
     // An empty log has no history, whichever peers its node has met.
     (ours.has_log() && theirs.has_log() && before != theirs.disk && knows != here).then(|| {
@@ -111,7 +120,9 @@ pub(in crate::node::membership) fn directory_change_warning(
 ) -> Option<String> {
     let known = DiskIdPrefix::of(before.disk);
     // The configuration tells each side which data directory of a member is valid.
-    if before.disk == LOST_DISK || before.disk != theirs.disk && ours.origin_bits().is_some() {
+    if before.disk == LOST_MEMBER_PLACEHOLDER_DISK_ID
+        || before.disk != theirs.disk && ours.origin_bits().is_some()
+    {
         return None;
     }
     if before.disk == theirs.disk {
@@ -137,7 +148,7 @@ pub(in crate::node::membership) fn directory_change_warning(
 
 /// The peer incarnations to start with. A log at cluster version 1 that has had a leader, remembers no peer and has no cluster id
 /// was written by version 0.1.0.
-pub(in crate::node::membership) fn initial_peer_starts(
+pub(in crate::node::membership) fn peer_start_records_at_startup(
     remembered: PeerStartRecords,
     has_cluster_id: bool,
     raft: &Raft,
@@ -152,6 +163,16 @@ pub(in crate::node::membership) fn initial_peer_starts(
     }
     let others = configuration.members.keys().filter(|id| **id != status.id);
     others
-        .map(|id| (*id, PeerStartRecord { disk: LOST_DISK, boot: 0, memory: None, disk_space: None }))
+        .map(|id| {
+            (
+                *id,
+                PeerStartRecord {
+                    disk: LOST_MEMBER_PLACEHOLDER_DISK_ID,
+                    boot: 0,
+                    memory: None,
+                    disk_space: None,
+                },
+            )
+        })
         .collect()
 }

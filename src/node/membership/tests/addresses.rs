@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::wire::addresses::AddressFault;
-use crate::wire::members::{AdminError, Joiner};
+use crate::wire::members::{AdminError, JoinRequest};
 
 fn parse_address(text: &str) -> Address {
     text.parse().unwrap()
@@ -31,8 +31,12 @@ fn with_node_2_listed_at(listed: Address, setup: NodeSetup) -> NodeSetup {
 impl TestNode {
     /// A peer connects from this socket, whatever it advertises.
     fn accept_from(&mut self, peer: &NodeSetup, from: Address) {
-        let contact =
-            self.admission().new_contact(NodeId(peer.id), from.socket().unwrap(), None, peer.handshake());
+        let contact = self.admission().wrap_peer_handshake(
+            NodeId(peer.id),
+            from.socket().unwrap(),
+            None,
+            peer.handshake(),
+        );
         self.check_and_report(contact).unwrap();
         self.membership.reprobe_peer(NodeId(peer.id), &mut self.host);
     }
@@ -161,7 +165,7 @@ fn a_leader_records_its_advertised_address_unless_a_probe_shows_it_wrong() {
 #[test]
 fn a_joiner_with_an_empty_log_is_refused_until_it_answers_at_its_advertised_address() {
     let (mut node, at) = (voter(1).start(), parse_address("four:1"));
-    let joiner = Joiner {
+    let joiner = JoinRequest {
         incarnation: incarnation(4),
         max_protocol: Version::V2,
         address: at.clone(),
@@ -179,7 +183,7 @@ fn a_joiner_with_an_empty_log_is_refused_until_it_answers_at_its_advertised_addr
         assert!(refusal.contains(why), "{refusal}");
     }
     assert_eq!(
-        node.membership.check_joiner_address(&Joiner { origin: Some([1; 32]), ..joiner.clone() }),
+        node.membership.check_joiner_address(&JoinRequest { origin: Some([1; 32]), ..joiner.clone() }),
         Ok(())
     );
     node.finish_probe(&at, Some((4, 4, CLUSTER_A)));

@@ -30,7 +30,7 @@ fn nodes_with_different_cluster_ids_refuse_each_others_handshakes() {
         NodeSetup::at_version_2(
             2,
             Configuration {
-                origin: CLUSTER_B.origin(Some(CLUSTER_B)),
+                origin: CLUSTER_B.concat_with_parent_id(Some(CLUSTER_B)),
                 ..configuration_with_disks(CLUSTER_B, THREE_VOTERS)
             },
         )
@@ -128,7 +128,7 @@ fn a_duplicate_process_suspends_itself_if_it_has_a_new_address_or_has_just_start
             node.accept(&node_connected_to(peer, &first)),
             is_suspended.then_some(HandshakeRefusalCause::SecondProcess)
         );
-        assert_eq!(node.admission().is_suspended_as_duplicate(), is_suspended);
+        assert_eq!(node.admission().is_refused_as_duplicate_process(), is_suspended);
         assert_eq!(
             node.membership.is_held_in_startup_check(&node.raft),
             second.is_in_startup_check && is_suspended
@@ -179,7 +179,7 @@ fn a_suspended_duplicate_process_disconnects_from_all_other_voters() {
     assert_eq!(copy.host.disconnected, [NodeId(3)]);
     assert_eq!(copy.accept(&free), Some(HandshakeRefusalCause::Suspended));
     assert!(!copy.membership.accepts_messages_from(NodeId(2)));
-    assert!(copy.membership.wait_reason(&copy.raft).unwrap().contains("runs twice"));
+    assert!(copy.membership.reason_not_in_cluster(&copy.raft).unwrap().contains("runs twice"));
     taken.deliver_event(PeerEvent::Disconnected(NodeId(1)));
     assert_eq!([copy.accept(&taken), copy.accept(&free)], [None; 2], "the original is gone");
     assert!(copy.membership.accepts_messages_from(NodeId(3)));
@@ -233,7 +233,7 @@ fn an_outgoing_voter_is_dialled_until_joint_consensus_ends() {
         dial_order_for_node_2(NodeSetup::at_version_2(1, joint.clone()).with_peers([1])),
         Some(vec![address(2)])
     );
-    assert_eq!(dial_order_for_node_2(NodeSetup::at_version_2(1, joint.left())), None);
+    assert_eq!(dial_order_for_node_2(NodeSetup::at_version_2(1, joint.without_outgoing_voters())), None);
 }
 
 #[test]

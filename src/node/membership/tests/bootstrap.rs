@@ -217,7 +217,7 @@ fn an_empty_node_that_meets_a_cluster_records_the_cluster_and_waits_for_a_leader
             true => assert_eq!(node.dial(&other), None),
             false => assert_eq!(node.accept(&other), Some(HandshakeRefusalCause::Uninvited)),
         }
-        assert!(node.host.files.contains(&StateFile::Cluster(ClusterRecord::default())));
+        assert!(node.host.files.contains(&StateFileContent::Cluster(ClusterRecord::default())));
         assert_eq!(node.membership.bootstrap_state(&node.raft), BootstrapState::AwaitsLeader);
     }
 }
@@ -312,7 +312,7 @@ fn init_bootstraps_no_log_unless_its_member_list_is_durable() {
         node.host.store_error = Some(fails);
         assert!(node.request_init(THREE_VOTERS).expect_err(text).contains(text));
         node.tick(1);
-        assert_eq!((node.raft.is_bootstrapped(), node.membership.fault().is_some()), (false, stops));
+        assert_eq!((node.raft.is_bootstrapped(), node.membership.stop_reason().is_some()), (false, stops));
     }
 }
 
@@ -321,7 +321,7 @@ fn init_bootstraps_a_sole_voter_that_serves_no_client_yet_even_after_a_crash() {
     let record = ClusterRecord { init: Some(init_request(THREE_VOTERS)), ..ClusterRecord::default() };
     let mut asked = NodeSetup::joiner(1).start();
     assert_eq!(asked.request_init(THREE_VOTERS), Ok(()));
-    assert_eq!(asked.host.files, [StateFile::Cluster(record.clone())]);
+    assert_eq!(asked.host.files, [StateFileContent::Cluster(record.clone())]);
     let mut restarted = NodeSetup {
         recovered: RecoveredMembership { cluster_record: Some(record), ..RecoveredMembership::default() },
         ..NodeSetup::joiner(1)

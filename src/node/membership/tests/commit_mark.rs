@@ -7,8 +7,8 @@ fn entry(index: u64, term: u64) -> Entry {
     Entry::new(Position::new(index, term), no_op_payload())
 }
 
-fn mark(index: u64, term: u64) -> CommitMark {
-    CommitMark::of(&entry(index, term))
+fn mark(index: u64, term: u64) -> CommittedEntryFingerprint {
+    CommittedEntryFingerprint::of(&entry(index, term))
 }
 
 /// A voter with a snapshot at 5 and entries 6 and 7, all of term 2.
@@ -56,7 +56,7 @@ fn a_peer_responds_to_a_commit_mark_with_whether_its_log_lacks_the_entry() {
     check(mark(7, 2), false);
     check(mark(8, 2), true);
     check(mark(7, 3), true);
-    check(CommitMark { checksum: 1, ..mark(7, 2) }, true); // the term was used twice
+    check(CommittedEntryFingerprint { checksum: 1, ..mark(7, 2) }, true); // the term was used twice
     // A compacted entry can be compared only with the snapshot's term.
     check(mark(3, 1), false);
     check(mark(5, 2), false);
@@ -120,9 +120,9 @@ fn an_append_is_held_until_the_leader_confirms_the_commit_mark_and_a_vote_is_not
 fn the_commit_mark_needs_no_confirmation_from_an_old_release_or_once_its_entry_is_applied() {
     assert!(restarted_with_mark(Handshake { extension: None, ..voter(2).handshake() }).accepts_heartbeat());
     let mut node = restarted_with_mark(voter(2).handshake());
-    node.membership.on_entry_applied(&entry(6, 2), Term(3));
+    node.membership.advance_commit_mark(&entry(6, 2), Term(3));
     assert!(!node.accepts_heartbeat());
-    node.membership.on_entry_applied(&entry(7, 2), Term(3));
+    node.membership.advance_commit_mark(&entry(7, 2), Term(3));
     assert!(node.accepts_heartbeat());
 }
 
@@ -130,11 +130,12 @@ fn the_commit_mark_needs_no_confirmation_from_an_old_release_or_once_its_entry_i
 fn the_commit_mark_records_a_durable_entry_of_the_current_term_and_is_synced_at_shutdown() {
     let check = |setup: NodeSetup, applied: Entry, term, is_written: bool| {
         let mut node = setup.start();
-        node.membership.on_entry_applied(&applied, Term(term));
+        node.membership.advance_commit_mark(&applied, Term(term));
         node.tick(30);
         node.membership.sync_commit_mark(&node.raft, &mut node.host);
-        node.host.files.retain(|file| matches!(file, StateFile::Commit { .. }));
-        let both = [false, true].map(|sync| StateFile::Commit { mark: CommitMark::of(&applied), sync });
+        node.host.files.retain(|file| matches!(file, StateFileContent::Commit { .. }));
+        let both = [false, true]
+            .map(|sync| StateFileContent::Commit { mark: CommittedEntryFingerprint::of(&applied), sync });
         assert_eq!(node.host.files, if is_written { &both[..] } else { &[] });
     };
     check(voter(1), entry(7, 2), 2, true);

@@ -28,7 +28,7 @@ fn a_node_is_fenced_if_a_missing_initial_member_has_the_writes_of_another_cluste
     let with = |third: &[(u64, u8)]| {
         NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, &[&[(1, 1), (2, 2)], third].concat()))
     };
-    check_dial(&with(&[(3, LOST_DISK.0[0])]), &sound, FENCED);
+    check_dial(&with(&[(3, LOST_MEMBER_PLACEHOLDER_DISK_ID.0[0])]), &sound, FENCED);
     check_dial(&with(&[(3, 9)]), &sound, REFUSED);
     check_dial(&with(&[]), &sound, REFUSED);
 }
@@ -99,7 +99,7 @@ fn restored_from(parent: ClusterUuid) -> NodeSetup {
         2,
         Configuration {
             era: 1,
-            origin: CLUSTER_B.origin(Some(parent)),
+            origin: CLUSTER_B.concat_with_parent_id(Some(parent)),
             ..configuration_with_disks(CLUSTER_B, &[(2, 8)])
         },
     )
@@ -159,13 +159,13 @@ fn an_inbound_connection_from_another_cluster_neither_fences_nor_stops_a_member(
     let stranger =
         NodeSetup::at_version_2(2, configuration_with_disks(CLUSTER_B, &[(2, 8)])).on_disk(8).start();
     for dials in [false, true] {
-        assert!(node.membership.fault().is_none());
+        assert!(node.membership.stop_reason().is_none());
         for _ in 0..10 {
             assert!(node.accept(&stranger).is_some() && (!dials || node.dial(&stranger).is_some()));
             node.tick(100);
         }
     }
-    assert!(matches!(node.membership.fault(), Some(StopReason::WrongCluster(_))));
+    assert!(matches!(node.membership.stop_reason(), Some(StopReason::WrongCluster(_))));
 }
 
 #[test]
@@ -173,6 +173,6 @@ fn a_fenced_node_stops_even_if_the_fenced_file_cannot_be_written() {
     let mut node = NodeSetup::at_version_2(1, configuration_with_disks(CLUSTER_A, THREE_VOTERS)).start();
     node.host.store_error = Some(StateFileError::NoSpace);
     node.membership.fence("why", &mut node.host);
-    let fault = node.membership.fault().unwrap().to_string();
+    let fault = node.membership.stop_reason().unwrap().to_string();
     assert!(fault.contains("do not start it again"), "{fault}");
 }

@@ -15,8 +15,9 @@ impl TestNode {
 
     /// The latest content of `PEERS`.
     fn stored_peers(&self) -> PeerStartRecords {
-        let peers =
-            |file: &StateFile| if let StateFile::Peers(peers) = file { Some(peers.clone()) } else { None };
+        let peers = |file: &StateFileContent| {
+            if let StateFileContent::Peers(peers) = file { Some(peers.clone()) } else { None }
+        };
         self.host.files.iter().rev().find_map(peers).unwrap_or_default()
     }
 }
@@ -32,7 +33,7 @@ fn check_refused(ours: &NodeSetup, theirs: &NodeSetup, cause: HandshakeRefusalCa
     let refusal = node.accept_release_0_2(theirs).expect_err("the hello differs");
     assert!(refusal.cause == cause && text.iter().all(|word| refusal.message.contains(word)), "{refusal:?}");
     assert_eq!(
-        node.membership.fault().is_some(),
+        node.membership.stop_reason().is_some(),
         matches!(cause, HandshakeRefusalCause::Indistinguishable | HandshakeRefusalCause::Fenced)
     );
 }
@@ -286,7 +287,7 @@ fn a_log_of_release_0_1_treats_all_initial_members_as_previously_connected() {
     .start();
     assert_eq!(
         [again.known_disk_of(2), again.known_disk_of(3)],
-        [disk(2), LOST_DISK].map(|disk| Some(DiskIdPrefix::of(disk)))
+        [disk(2), LOST_MEMBER_PLACEHOLDER_DISK_ID].map(|disk| Some(DiskIdPrefix::of(disk)))
     );
     assert_eq!(
         inherited(1).with_cluster_id(CLUSTER_A).start().known_disk_of(3),

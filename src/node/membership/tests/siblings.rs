@@ -11,7 +11,7 @@ fn restored_node(id: u64, index: u64) -> NodeSetup {
     let cluster = ClusterUuid::from_bytes([id as u8; 16]);
     let first = Configuration {
         era: 1,
-        origin: cluster.origin(Some(CLUSTER_A)),
+        origin: cluster.concat_with_parent_id(Some(CLUSTER_A)),
         ..configuration_with_disks(cluster, &[(id, id as u8)])
     };
     let snapshot = Position::new(index, 1);
@@ -39,8 +39,8 @@ fn start_as_leader(setup: &NodeSetup) -> TestNode {
         let ready = node.raft.ready(&mut EvictedLogReader::new(Vec::new())).unwrap();
         ready.batch.into_iter().for_each(|(number, _)| node.raft.on_durable(number));
         if let Some(last) = ready.committed.last() {
-            node.raft.applied(last.position.index);
-            node.membership.on_entry_applied(last, last.position.term);
+            node.raft.on_applied(last.position.index);
+            node.membership.advance_commit_mark(last, last.position.term);
         }
     }
     node.tick(1);
@@ -58,14 +58,14 @@ enum SiblingOutcome {
 use SiblingOutcome::{IsFenced, Serves, Waits, Yields};
 
 fn outcome(node: &TestNode) -> SiblingOutcome {
-    match (node.membership.fault(), node.membership.not_serving_reason(&node.raft)) {
+    match (node.membership.stop_reason(), node.membership.not_serving_reason(&node.raft)) {
         (Some(StopReason::GaveWay(_)), _) => {
-            assert!(matches!(node.host.files.last(), Some(StateFile::Lineage(it)) if it.has_yielded));
+            assert!(matches!(node.host.files.last(), Some(StateFileContent::Lineage(it)) if it.has_yielded));
             Yields
         }
         _ if node.is_fenced() => IsFenced,
         (_, Some(NotServingReason::Restored)) => {
-            assert!(node.membership.wait_reason(&node.raft).unwrap().contains("was restored"));
+            assert!(node.membership.reason_not_in_cluster(&node.raft).unwrap().contains("was restored"));
             Waits
         }
         _ => Serves,
@@ -94,7 +94,9 @@ fn a_restored_node_serves_once_all_its_addresses_have_answered_or_its_wait_is_ov
     let mut node = start_as_leader(&with_own_writes(restored_node(1, 5)));
     (1..=2).for_each(|id| node.deliver_event(PeerEvent::SeedAnswered(address(id))));
     assert_eq!(outcome(&node), Waits);
-    assert!(node.membership.wait_reason(&node.raft).unwrap().contains("an answer from 127.0.0.1:7003,"));
+    assert!(
+        node.membership.reason_not_in_cluster(&node.raft).unwrap().contains("an answer from 127.0.0.1:7003,")
+    );
     node.deliver_event(PeerEvent::SeedAnswered(address(3)));
     assert_eq!(outcome(&node), Serves);
 
@@ -191,7 +193,7 @@ fn a_restored_node_with_writes_keeps_serving_beside_an_unrelated_restored_cluste
     let of = |parent, era| {
         let mut setup = with_own_writes(restored_node(1, 5));
         (setup.committed.origin, setup.committed.era) =
-            (ClusterUuid::from_bytes([1; 16]).origin(parent), era);
+            (ClusterUuid::from_bytes([1; 16]).concat_with_parent_id(parent), era);
         setup
     };
     check_outcomes(&restored_node(2, 5), &of(Some(CLUSTER_B), 1), [Serves, Serves, Waits]);
@@ -201,14 +203,14 @@ fn a_restored_node_with_writes_keeps_serving_beside_an_unrelated_restored_cluste
         1,
         Configuration {
             era: 1,
-            origin: CLUSTER_A.origin(Some(CLUSTER_B)),
+            origin: CLUSTER_A.concat_with_parent_id(Some(CLUSTER_B)),
             ..configuration_with_disks(CLUSTER_A, &[(1, 1)])
         },
     );
     check_outcomes(&restored_node(2, 5), &parent, [Serves, Serves, Serves]);
     // Sources without a cluster id.
     let mut two = restored_node(2, 5);
-    two.committed.origin = ClusterUuid::from_bytes([2; 16]).origin(None);
+    two.committed.origin = ClusterUuid::from_bytes([2; 16]).concat_with_parent_id(None);
     check_outcomes(&two, &of(None, 1), [Serves, Waits, Yields]);
 }
 
@@ -224,7 +226,7 @@ fn a_restored_node_yields_to_a_larger_restored_cluster_only_once_that_has_a_lead
         other.follow_leader(3);
         assert!(!other.admission().dials_all_seed_addresses() && other.accept(&node).is_some());
         assert!(other.admission().dials_all_seed_addresses() && other.dial(&node).is_some());
-        assert!(node.dial(&other).is_some() && other.membership.fault().is_none());
+        assert!(node.dial(&other).is_some() && other.membership.stop_reason().is_none());
         assert_eq!(outcome(&node), if expected == Waits { Yields } else { IsFenced });
     }
 }

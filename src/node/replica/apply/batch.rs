@@ -72,7 +72,7 @@ pub(super) fn apply_commands(
     let (count, body) = entry::split_multi_write_span_payload(&entry.payload);
     let span = MultiWriteSpan::decode(count, body)
         .map_err(|error| ApplyBatchError::Entry(undecodable_entry_error(entry, &error)))?;
-    for (position_in_batch, position) in entry::positions(entry).enumerate() {
+    for (position_in_batch, position) in entry::spanned_positions(entry).enumerate() {
         let changed =
             |key: &[u8], effect: KeyEffect<'_>| results.on_key_changed(position.index.0, key, effect);
         let outcome = map
@@ -131,7 +131,7 @@ pub(super) fn apply_to_clone<'a>(
     for entry in entries {
         span_transactions += apply_commands(&mut map, entry, &mut kept)?;
         applied += 1;
-        if map.tree_bytes() >= tree_bytes_max || kept.bytes >= APPLY_BATCH_CHANGED_BYTES_MAX {
+        if map.active_tree_memory_bytes() >= tree_bytes_max || kept.bytes >= APPLY_BATCH_CHANGED_BYTES_MAX {
             break;
         }
     }

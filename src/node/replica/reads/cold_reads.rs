@@ -60,7 +60,7 @@ impl PendingColdRequest {
 }
 
 impl Replica {
-    pub(in crate::node::replica) fn has_idle_reader(&self) -> bool {
+    pub(in crate::node::replica) fn has_idle_disk_reader(&self) -> bool {
         self.cold_reads.count() < self.tables.sizes.readers
     }
 
@@ -70,21 +70,23 @@ impl Replica {
         read: ReadWaiter,
         host: &mut impl ReplicaHost,
     ) {
-        if !self.has_idle_reader() {
-            sometimes!("a cold read waited for a reader");
-            return self.pending.queue_cold_read(read);
+        if !self.has_idle_disk_reader() {
+            sometimes!("a cold read waited for a reader thread");
+            return self.pending.queue_read_for_idle_disk_reader(read);
         }
-        sometimes!("a query went to a reader");
+        sometimes!("a cold read started on a reader thread");
         let requester = Requester { client: read.client, id: read.id };
         let (pending, query) = match read.query {
-            Query::WatchRequest(watch) => match self.map.watch_changes(self.watches.history(), &watch) {
-                (response, Some(scan)) => {
-                    (PendingColdRequest::Mirror(requester, response.into()), Query::Scan(scan))
+            Query::WatchRequest(watch) => {
+                match self.map.watch_response_and_pending_scan(self.watches.history(), &watch) {
+                    (response, Some(scan)) => {
+                        (PendingColdRequest::Mirror(requester, response.into()), Query::Scan(scan))
+                    }
+                    (response, None) => {
+                        return requester.reply(Ok(ResponseBody::WatchResponse(response.into())), host);
+                    }
                 }
-                (response, None) => {
-                    return requester.reply(Ok(ResponseBody::WatchResponse(response.into())), host);
-                }
-            },
+            }
             query => (PendingColdRequest::Query(requester, read.arrived_at), query),
         };
         let clock = Some(LentMapLogClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO });
@@ -129,13 +131,13 @@ impl Replica {
         request: kv::Request,
         host: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
-        if !self.has_idle_reader() {
+        if !self.has_idle_disk_reader() {
             return Err(Refusal::Busy);
         }
-        sometimes!("a write near the quota waited for a reader");
+        sometimes!("a write near the quota waited for a cold read");
         let (ticket, map) = (
             self.cold_reads.add(PendingColdRequest::Write(origin, request.clone().into())),
-            self.map.blocking_clone(),
+            self.map.clone_allowing_blocking_reads(),
         );
         host.start_job(BackgroundJob::Tables(TableJob::MeasureGrowth {
             job_id: ticket,
@@ -165,7 +167,7 @@ impl Replica {
     fn refusal_for_table_error(&mut self, error: &TableError, host: &mut impl ReplicaHost) -> Refusal {
         if let Some(damage) = TableDamage::from_read_error(error) {
             self.on_needed_block_damaged(damage, host);
-            sometimes!("a cold read met damage");
+            sometimes!("a cold read hit a damaged table");
             return match (self.awaits_repair(), &self.fault) {
                 (true, _) => self.not_leader_refusal(),
                 (false, Some(_)) => Refusal::Stopping,

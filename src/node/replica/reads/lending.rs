@@ -45,13 +45,13 @@ impl Replica {
         let is_linearizable = state.role == RoleKind::Leader
             && self.raft.configuration().is_quorum(|voter| Some(voter.id) == state.leader)
             && applied.term == state.term
-            && (applied.index == self.raft.commit_index() || self.is_sole_member_with_backlog())
+            && (applied.index == self.raft.commit_index() || self.is_sole_member_with_apply_backlog())
             && self.membership.not_serving_reason(&self.raft).is_none();
         Some(LentMapConditions { applied: applied.index, is_linearizable })
     }
 
     /// Whether entries wait for the disk that no other node has. A member that was just removed may have shown some.
-    fn is_sole_member_with_backlog(&self) -> bool {
+    fn is_sole_member_with_apply_backlog(&self) -> bool {
         !self.backlog.is_empty()
             && self.is_sole_member()
             && self.raft.configuration_positions()[0].index <= self.map.applied_index()
@@ -64,13 +64,13 @@ impl Replica {
 
     /// Lends the map if it may be lent, or brings the loan up to date.
     pub(in crate::node::replica) fn lend_map(&mut self, host: &mut impl ReplicaHost) {
-        let has_clock = self.soft_state.role == RoleKind::Leader && self.map.ttls_len() > 0;
+        let has_clock = self.soft_state.role == RoleKind::Leader && self.map.keys_with_ttl_count() > 0;
         let clock = has_clock.then(|| LentMapLogClock {
             log_time: self.expiry.latest(),
             runs_for: self.private_time.as_ref().and(self.time_until_expiry_check()).unwrap_or_default()
                 + LOG_CLOCK_STEP_MAX,
         });
-        let read_snapshots_revision = self.read_snapshots.revision();
+        let read_snapshots_revision = self.read_snapshots.open_and_release_counter();
         let loan = self.lent_map_conditions().map(|conditions| LentMapState {
             conditions,
             read_snapshots_revision,
@@ -93,7 +93,7 @@ impl Replica {
     }
 
     /// Withdraws a loan whose terms no longer hold.
-    pub(in crate::node::replica) fn withdraw_map_if_outdated(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::replica) fn withdraw_lent_map_if_outdated(&mut self, host: &mut impl ReplicaHost) {
         if self.map_loan.is_some_and(|loan| Some(loan.conditions) != self.lent_map_conditions()) {
             self.withdraw_lent_map(host);
         }

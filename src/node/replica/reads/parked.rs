@@ -52,11 +52,11 @@ impl ParkedWatches {
             .count_by_client
             .get(&requester.client)
             .is_some_and(|count| *count >= PARKED_WATCHES_PER_CLIENT_MAX);
-        if is_greedy || self.bytes + request_bytes(&watch) > PARKED_WATCH_BYTES_MAX {
+        if is_greedy || self.bytes + watch_request_memory_bytes(&watch) > PARKED_WATCH_BYTES_MAX {
             return false;
         }
         *self.count_by_client.entry(requester.client).or_default() += 1;
-        self.bytes += request_bytes(&watch);
+        self.bytes += watch_request_memory_bytes(&watch);
         self.last_sequence += 1;
         let (ticket, prefix) = ((self.ticks + u64::from(ticks), self.last_sequence), indexed_prefix(&watch));
         self.by_prefix.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_default().insert(ticket);
@@ -119,7 +119,7 @@ impl ParkedWatches {
 
     pub(super) fn next_woken(&mut self) -> Option<ParkedWatch> {
         let parked = self.woken.pop_front()?;
-        self.bytes -= request_bytes(&parked.watch);
+        self.bytes -= watch_request_memory_bytes(&parked.watch);
         match self.count_by_client.get_mut(&parked.requester.client) {
             Some(count @ 2..) => *count -= 1,
             Some(_) | None => _ = self.count_by_client.remove(&parked.requester.client),
@@ -133,6 +133,6 @@ fn indexed_prefix(watch: &WatchRequest) -> &[u8] {
     shared.get(..WATCH_INDEX_PREFIX_BYTES_MAX).unwrap_or(shared)
 }
 
-fn request_bytes(watch: &WatchRequest) -> usize {
+fn watch_request_memory_bytes(watch: &WatchRequest) -> usize {
     PARKED_WATCH_OVERHEAD_BYTES + 3 * watch.longest_key()
 }

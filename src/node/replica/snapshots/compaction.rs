@@ -4,7 +4,7 @@
 //! happens only if it frees more than it writes, so it at most doubles what a node writes.
 
 use raftmap_storage::types::Index;
-use raftmap_storage::{Reclaim, Reclaimed};
+use raftmap_storage::{SpaceReclaimOutcome, SpaceReclaimStep};
 
 use crate::node::replica::{BackgroundJob, CompactCondition, LogSyncReport, Replica, ReplicaHost, Requester};
 use crate::wire::client::{Refusal, Response, ResponseBody};
@@ -109,7 +109,7 @@ impl Replica {
             }
             CompactionStage::Merging if self.has_merged_for_compaction() => {
                 self.compaction.stage = CompactionStage::Purging;
-                host.reclaim_log_space(Reclaim::Purge);
+                host.reclaim_log_space(SpaceReclaimStep::Purge);
             }
             CompactionStage::Snapshotting(through) => self.compact_unbounded_log_to_snapshot(through),
             CompactionStage::Rotating | CompactionStage::Merging | CompactionStage::Purging => {}
@@ -131,11 +131,11 @@ impl Replica {
         };
         let (stage, step) = if self.compaction.queued_requests.iter().any(is_wanted) || self.has_map_shrunk()
         {
-            sometimes!("a compaction began ahead of the log's bound");
+            sometimes!("a compaction began before the log reached its bound");
             self.compaction.peak_map_bytes = self.estimated_snapshot_bytes();
-            (CompactionStage::Rotating, Reclaim::Rotate)
+            (CompactionStage::Rotating, SpaceReclaimStep::Rotate)
         } else if !self.compaction.queued_requests.is_empty() {
-            (CompactionStage::Purging, Reclaim::Purge)
+            (CompactionStage::Purging, SpaceReclaimStep::Purge)
         } else {
             return;
         };
@@ -144,7 +144,8 @@ impl Replica {
             .queued_requests
             .iter()
             .any(|(_, condition)| *condition == CompactCondition::Always);
-        self.compaction.merges_all_tables = is_asked && self.map.has_tables() || self.has_wasteful_tables();
+        self.compaction.merges_all_tables =
+            is_asked && self.map.has_tables() || self.are_tables_much_larger_than_map();
         self.compaction.current_requesters =
             self.compaction.queued_requests.drain(..).map(|(requester, _)| requester).collect();
         self.compaction.stage = stage;
@@ -154,7 +155,7 @@ impl Replica {
     /// The log has ended a step.
     pub(in crate::node::replica) fn on_log_space_reclaimed(
         &mut self,
-        outcome: Reclaimed,
+        outcome: SpaceReclaimOutcome,
         disk: &LogSyncReport,
         host: &mut impl ReplicaHost,
     ) {
@@ -163,9 +164,9 @@ impl Replica {
         match self.compaction.stage {
             // A snapshot that cannot fit would fill the disk for others.
             CompactionStage::Rotating
-                if host
-                    .free_bytes()
-                    .is_some_and(|free| free < self.map.data_bytes().min(self.map.tree_bytes())) =>
+                if host.free_bytes().is_some_and(|free| {
+                    free < self.map.data_bytes().min(self.map.active_tree_memory_bytes())
+                }) =>
             {
                 self.compaction.finish(&Err(Refusal::NoSpace), host);
             }
@@ -178,8 +179,8 @@ impl Replica {
                     _ if self.compaction.merges_all_tables && self.tables.merges.full_merge_failed => {
                         Err(Refusal::NoSpace)
                     }
-                    Reclaimed::Done => Ok(ResponseBody::Status(self.status().into())),
-                    Reclaimed::NoSpace => Err(Refusal::NoSpace),
+                    SpaceReclaimOutcome::Done => Ok(ResponseBody::Status(self.status().into())),
+                    SpaceReclaimOutcome::NoSpace => Err(Refusal::NoSpace),
                     _ => Err(Refusal::Busy),
                 };
                 self.compaction.finish(&response, host);
@@ -189,7 +190,7 @@ impl Replica {
     }
 
     /// Whether the compaction's snapshot has yet to be handed to the log.
-    pub(in crate::node::replica) fn has_compaction_to_record(&self) -> bool {
+    pub(in crate::node::replica) fn is_compaction_snapshot_unrecorded(&self) -> bool {
         self.compaction.awaited_snapshot_index().is_some() && self.raft.has_ready()
     }
 
@@ -220,7 +221,7 @@ impl Replica {
     }
 
     /// Whether merges have been cut short, as a program with short runs does.
-    fn has_wasteful_tables(&self) -> bool {
+    fn are_tables_much_larger_than_map(&self) -> bool {
         self.table_bytes() > 3 * self.estimated_snapshot_bytes() + self.tables.sizes.slack_bytes
     }
 
@@ -229,7 +230,7 @@ impl Replica {
         let (fair, log) =
             (2 * self.estimated_snapshot_bytes() + WASTED_BYTES_TO_COMPACT_MIN, self.disk.log_bytes);
         let files = self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
-        self.has_wasteful_tables()
+        self.are_tables_much_larger_than_map()
             || self.compaction.peak_map_bytes > fair
             || log > fair
             || files > LOG_FILES_TO_LOG_BYTES_RATIO_MAX * (log + WASTED_BYTES_TO_COMPACT_MIN) + fair

@@ -4,7 +4,7 @@ use raftmap_storage::types::{Position, SnapshotId};
 
 use crate::node::replica::{BackgroundJob, ReceivedSnapshot, Replica, ReplicaHost};
 use crate::node::stop::StopReason;
-use crate::raft::membership::configuration::ANY_DISK;
+use crate::raft::membership::configuration::WILDCARD_DISK_ID;
 use crate::raft::{Incarnation, Message, MessageBody, RoleKind, SoftState};
 
 impl Replica {
@@ -26,12 +26,12 @@ impl Replica {
         }
         self.counters.count_received_snapshot(&arrived);
         self.received_snapshots.push(arrived);
-        self.offer_received_snapshots();
+        self.offer_received_snapshots_to_raft();
     }
 
     /// Tells the core which snapshots have arrived. Everything in a snapshot is committed, so a later term's
     /// leader has it too: an election makes no snapshot wrong.
-    pub(in crate::node::replica) fn offer_received_snapshots(&mut self) {
+    pub(in crate::node::replica) fn offer_received_snapshots_to_raft(&mut self) {
         for ReceivedSnapshot { from, term, snapshot, configuration, map, .. } in &self.received_snapshots {
             // Changes need the tables before them, also if another of these snapshots is installed first.
             let can_stack_on =
@@ -49,7 +49,7 @@ impl Replica {
             }
             let body =
                 MessageBody::InstallSnapshot { snapshot: *snapshot, configuration: configuration.clone() };
-            self.raft.step(Incarnation { id: from, disk: ANY_DISK }, Message { term, body });
+            self.raft.step(Incarnation { id: from, disk: WILDCARD_DISK_ID }, Message { term, body });
         }
     }
 
@@ -96,7 +96,7 @@ impl Replica {
         self.backlog.clear();
         self.tables.on_snapshot_installed(&self.map, arrived.streamed_bytes.is_some());
         self.snapshot.no_space = false;
-        self.membership.on_snapshot_installed(arrived.from, &self.map, &mut self.raft, host);
+        self.membership.adopt_cluster_id_after_snapshot(arrived.from, &self.map, &mut self.raft, host);
         self.pending.fail_writes_through(snapshot.position.index, host);
         Ok(())
     }

@@ -52,7 +52,7 @@ struct SnapshotStreamTransfer {
 }
 
 impl SnapshotTransfers {
-    pub(in crate::node::replica) fn report_of(&self, peer: NodeId) -> MemberTableReport {
+    pub(in crate::node::replica) fn table_report_of_peer(&self, peer: NodeId) -> MemberTableReport {
         self.reports.get(&peer).copied().unwrap_or_default()
     }
 
@@ -66,7 +66,7 @@ impl SnapshotTransfers {
     }
 
     pub(in crate::node::replica) fn is_damaged(&self, peer: NodeId) -> bool {
-        self.report_of(peer).damaged_at.is_some()
+        self.table_report_of_peer(peer).damaged_at.is_some()
     }
 
     /// Whether a stream is under way. One that its member refuses at once is not.
@@ -109,12 +109,16 @@ impl Replica {
     fn table_report(&self) -> MemberTableReport {
         let map_bytes = self.tables.sizes.map_bytes;
         let may_move = self.config.max_raft_state.is_some() && map_bytes < u64::MAX;
-        let is_allowed = self.raft.settled_configuration().cluster_version.has_tables();
+        let is_allowed = self.raft.newest_irrevocable_configuration().cluster_version.has_tables();
         let is_sound = self.map.has_tables() && self.damage().is_none();
         MemberTableReport {
-            base: self.tables.recorded_table_index().filter(|_| is_sound).map_or(0, |index| index.0),
+            base: self
+                .tables
+                .recorded_snapshot_index_if_in_tables()
+                .filter(|_| is_sound)
+                .map_or(0, |index| index.0),
             map_bytes: if self.map.has_tables() { Some(0) } else { may_move.then_some(map_bytes) },
-            disk_space: self.rounded_disk_space().filter(|_| is_allowed && self.may_have_tables()),
+            disk_space: self.rounded_disk_bytes_for_tables().filter(|_| is_allowed && self.may_have_tables()),
             is_low_on_space: self.map.has_tables() && self.is_low_on_space(),
             damaged_at: self.awaits_repair().then(|| self.map.applied_index().0),
         }
@@ -125,8 +129,8 @@ impl Replica {
         let report = self.table_report();
         if std::mem::replace(&mut self.transfers.last_sent_report, report) != report {
             self.membership
-                .peers_with_tables()
-                .for_each(|peer| host.send_note(peer, PeerNote::Tables(report)));
+                .peers_accepting_table_reports()
+                .for_each(|peer| host.send_peer_control_message(peer, PeerNote::Tables(report)));
         }
     }
 
@@ -138,8 +142,10 @@ impl Replica {
     ) {
         self.transfers.reports.remove(&peer);
         self.transfers.unreported.remove(&peer);
-        let (report, is_connected) =
-            (self.table_report(), self.membership.peers_with_tables().any(|connected| connected == peer));
+        let (report, is_connected) = (
+            self.table_report(),
+            self.membership.peers_accepting_table_reports().any(|connected| connected == peer),
+        );
         if is_connected && self.membership.memory_limit_of(peer).is_some() {
             self.transfers.unreported.insert(peer);
         }
@@ -147,13 +153,13 @@ impl Replica {
         if is_connected
             && (report != MemberTableReport::default() || self.membership.own_memory_limit().is_some())
         {
-            host.send_note(peer, PeerNote::Tables(report));
+            host.send_peer_control_message(peer, PeerNote::Tables(report));
         }
         self.send_table_report_if_changed(host);
     }
 
     pub(in crate::node::replica) fn on_table_report(&mut self, peer: NodeId, report: MemberTableReport) {
-        if self.membership.peers_with_tables().any(|connected| connected == peer) {
+        if self.membership.peers_accepting_table_reports().any(|connected| connected == peer) {
             self.transfers.reports.insert(peer, report);
             self.transfers.unreported.remove(&peer);
         }
@@ -187,7 +193,7 @@ impl Replica {
         let is_repair = self.transfers.is_damaged(peer.id);
         self.transfers.sending.insert(peer, is_repair);
         if is_repair {
-            self.raft.snapshot_offered(peer.id, snapshot.position.index);
+            self.raft.on_unrequested_snapshot_sent(peer.id, snapshot.position.index);
         }
     }
 
@@ -200,11 +206,11 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         if self.map.has_tables() && self.transfers.unreported.remove(&peer.id) {
-            return self.raft.snapshot_sent(peer, Err(()));
+            return self.raft.on_snapshot_transfer_result(peer, Err(()));
         }
         let is_needed = |table: &&Table| table.name().through <= snapshot.position.index.0;
         let tables: Vec<_> = self.map.tables().iter().filter(is_needed).cloned().collect();
-        let MemberTableReport { base, map_bytes, .. } = self.transfers.report_of(peer.id);
+        let MemberTableReport { base, map_bytes, .. } = self.transfers.table_report_of_peer(peer.id);
         let is_streamed = configuration.cluster_version.has_tables()
             && self
                 .tables
@@ -213,7 +219,7 @@ impl Replica {
                 .is_some_and(|(live, most)| live >= most);
         // A member may have a later snapshot than the leader knows of. It then ignores this one, which must still be valid.
         let after = base.min(snapshot.position.index.0.saturating_sub(1));
-        let Some(changes) = MergedTableView::since(&tables, after).filter(|_| is_streamed) else {
+        let Some(changes) = MergedTableView::changes_since(&tables, after).filter(|_| is_streamed) else {
             let term = self.soft_state.term;
             self.record_transfer_start(peer, snapshot);
             return host.start_job(BackgroundJob::SendSnapshot {
@@ -258,7 +264,7 @@ impl Replica {
             }
             (Err(()), _) => {}
         }
-        self.raft.snapshot_sent(peer, result);
+        self.raft.on_snapshot_transfer_result(peer, result);
     }
 }
 
@@ -268,7 +274,7 @@ impl Replica {
         // An empty data directory that replaces a lost one must first be added to the configuration. With a log before that, it
         // would be mistaken for a former member, and be told that it was removed.
         if self.raft.is_superseded_incarnation(peer) {
-            return self.raft.snapshot_sent(peer, Err(()));
+            return self.raft.on_snapshot_transfer_result(peer, Err(()));
         }
         // The core learns the result of a repair's transfer as if it had asked for it.
         if self.transfers.is_repairing(peer) || self.resume_stream(peer, host) {
@@ -277,7 +283,7 @@ impl Replica {
         let Some(snapshot) = self
             .snapshot
             .latest_undamaged()
-            .filter(|latest| self.snapshot_suits_empty_member(latest.position.index))
+            .filter(|latest| self.can_snapshot_seed_empty_member(latest.position.index))
         else {
             sometimes!("a snapshot was taken for a member that waits for one");
             return self.snapshot.awaited_by.push(peer);
@@ -294,7 +300,7 @@ impl Replica {
         for peer in std::mem::take(&mut self.snapshot.awaited_by) {
             match is_written && self.soft_state.role == RoleKind::Leader {
                 true => self.send_snapshot(peer, host),
-                false => self.raft.snapshot_sent(peer, Err(())),
+                false => self.raft.on_snapshot_transfer_result(peer, Err(())),
             }
         }
     }

@@ -19,7 +19,7 @@ const MERGE_TIER_SIZE_RATIO: u64 = 3;
 const DISJOINT_TABLES_MERGE_SIZE_RATIO: u64 = 24;
 const RUNNING_MERGES_MAX: usize = 2;
 /// The most bytes of the second merge, which keeps the tables few while the first runs.
-const CONCURRENT_MERGE_BYTES_MAX: u64 = 1 << 30;
+const SECOND_CONCURRENT_MERGE_BYTES_MAX: u64 = 1 << 30;
 /// Entries of this many bytes at once are a light load.
 const LIGHT_WRITE_LOAD_BYTES: usize = 4 << 10;
 /// Ticks between a failed merge and the next.
@@ -82,14 +82,14 @@ impl TableMerges {
 
 impl Replica {
     /// The tables that the recorded snapshot needs.
-    fn recorded_tables(&self) -> &[Table] {
+    fn tables_of_recorded_snapshot(&self) -> &[Table] {
         let tables = self.map.tables();
         &tables[..tables.partition_point(|table| table.name().through <= self.tables.recorded.index.0)]
     }
 
     /// The bytes of the records that a merge of all tables would drop.
     pub(super) fn superseded_bytes(&self) -> u64 {
-        total_record_bytes(self.recorded_tables()).saturating_sub(self.tables.recorded.live_bytes)
+        total_record_bytes(self.tables_of_recorded_snapshot()).saturating_sub(self.tables.recorded.live_bytes)
     }
 
     /// Whether the next table must wait, and so in the end the writers: merges have fallen behind.
@@ -112,7 +112,7 @@ impl Replica {
         let is_light =
             || applied.iter().map(|entry| entry.payload.len()).sum::<usize>() <= LIGHT_WRITE_LOAD_BYTES;
         if self.tables.merges.is_running() && !self.tables.merges.is_full_merge_requested() && is_light() {
-            host.pause_snapshot();
+            host.request_snapshot_or_merge_pause();
         }
     }
 
@@ -127,7 +127,7 @@ impl Replica {
         let superseded = self.superseded_bytes();
         // A leader stops writes for that, but a follower must merge while it still can.
         let is_pressed = self.soft_state.role != RoleKind::Leader && self.is_low_on_space();
-        let kept = if self.transfers.has_streams() { self.oldest_tombstone_bytes() } else { 0 };
+        let kept = if self.transfers.has_streams() { self.tombstone_bytes_in_oldest_table() } else { 0 };
         if kept > 0 {
             self.tables.schedule_unused_table_sweep();
         }
@@ -140,7 +140,7 @@ impl Replica {
         if is_due && !is_merging_all {
             // No other merge begins meanwhile, or there might always be one.
             if self.tables.merges.is_running()
-                || self.start_merge(0..self.recorded_tables().len(), tombstones, host)
+                || self.start_merge(0..self.tables_of_recorded_snapshot().len(), tombstones, host)
             {
                 return;
             }
@@ -155,13 +155,13 @@ impl Replica {
         {}
         // Nothing tells an idle node that its disk has room again.
         if !self.tables.merges.is_running()
-            && (is_due || self.recorded_tables().len() >= self.tables.sizes.tables_max)
+            && (is_due || self.tables_of_recorded_snapshot().len() >= self.tables.sizes.tables_max)
         {
             self.tables.schedule_unused_table_sweep();
         }
     }
 
-    fn oldest_tombstone_bytes(&self) -> u64 {
+    fn tombstone_bytes_in_oldest_table(&self) -> u64 {
         self.map.tables().first().map_or(0, |oldest| oldest.bytes_of(TablePart::Tombstones))
     }
 
@@ -171,7 +171,7 @@ impl Replica {
         let few = self.tables.recorded.live_bytes / 8 + self.tables.sizes.slack_bytes / 4;
         if self.is_sole_member() || self.is_low_on_space() {
             TombstonePolicy::DropAll
-        } else if self.oldest_tombstone_bytes() <= few || self.transfers.has_streams() {
+        } else if self.tombstone_bytes_in_oldest_table() <= few || self.transfers.has_streams() {
             TombstonePolicy::KeepAll
         } else {
             TombstonePolicy::KeepRecent
@@ -180,10 +180,10 @@ impl Replica {
 
     /// The tables of the next merge by size.
     fn next_tier_to_merge(&self) -> Option<Range<usize>> {
-        let (tables, running) = (self.recorded_tables(), &self.tables.merges.running);
+        let (tables, running) = (self.tables_of_recorded_snapshot(), &self.tables.merges.running);
         let busy_through = running.iter().map(|merge| merge.name.through).max().unwrap_or(0);
         let first = tables.partition_point(|table| table.name().through <= busy_through);
-        let bytes_max = if running.is_empty() { u64::MAX } else { CONCURRENT_MERGE_BYTES_MAX }
+        let bytes_max = if running.is_empty() { u64::MAX } else { SECOND_CONCURRENT_MERGE_BYTES_MAX }
             .min(self.free_bytes_for_merges());
         let (count, most) = (self.map.tables().len(), self.tables.sizes.tables_max);
         let fitting = (first..tables.len().saturating_sub(1))
@@ -210,7 +210,7 @@ impl Replica {
         tombstones: TombstonePolicy,
         host: &mut impl ReplicaHost,
     ) -> bool {
-        let (inputs, recorded) = (self.recorded_tables()[range].to_vec(), self.tables.recorded);
+        let (inputs, recorded) = (self.tables_of_recorded_snapshot()[range].to_vec(), self.tables.recorded);
         let Some((oldest, newest)) = inputs.first().zip(inputs.last()) else { return false };
         let name = TableName { after: oldest.name().after, through: newest.name().through };
         let mut bytes = total_file_bytes(&inputs);

@@ -84,13 +84,14 @@ impl Replica {
     }
 
     /// Whether a leader can learn of the damage: below cluster version 4 it may take no reports of tables.
-    fn can_be_repaired(&self) -> bool {
-        self.config.repair_enabled && self.raft.settled_configuration().cluster_version.has_tables()
+    fn can_report_damage_to_leader(&self) -> bool {
+        self.config.repair_enabled
+            && self.raft.newest_irrevocable_configuration().cluster_version.has_tables()
     }
 
     /// The damage, and what follows from it.
     pub(in crate::node::replica) fn damage_message(&self) -> Option<String> {
-        let remedy = match (self.has_other_voter(), self.can_be_repaired()) {
+        let remedy = match (self.has_other_voter(), self.can_report_damage_to_leader()) {
             (true, true) if self.lacks_space_for_whole_map() => {
                 "this node serves nothing, and its disk has no room for a second copy of the map: free some space, or replace this member"
             }
@@ -146,7 +147,7 @@ impl Replica {
 
     /// The time between two reads of the damaged block: it may be the path to the disk that has failed, on all members at once.
     /// After each relapse a repair gets twice as long to finish. `None`: no read can clear the damage.
-    pub(super) fn recheck_backoff(&self) -> Option<Duration> {
+    pub(super) fn damaged_block_recheck_backoff(&self) -> Option<Duration> {
         let (damage, (shortest, longest)) =
             (self.damage().filter(|it| !it.is_missing)?, DAMAGED_BLOCK_RECHECK_BACKOFF_RANGE);
         let relapses =
@@ -180,7 +181,8 @@ impl Replica {
             self.counters.repairs += 1;
             self.retire_tables([table]);
         }
-        let is_awaited = self.repair.damage.is_some() && self.can_be_repaired() && self.has_other_voter();
+        let is_awaited =
+            self.repair.damage.is_some() && self.can_report_damage_to_leader() && self.has_other_voter();
         if std::mem::replace(&mut self.repair.is_awaited, is_awaited) != is_awaited {
             self.raft.set_needs_snapshot(is_awaited);
             self.tables.merges.invalidate_plan();
@@ -195,7 +197,7 @@ impl Replica {
         let redirect = self.not_leader_refusal();
         self.withdraw_lent_map(host);
         self.read_snapshots.clear();
-        self.refuse_turns(&redirect, host);
+        self.refuse_transaction_turn_waiters(&redirect, host);
         self.pending.fail_all(&Refusal::Lost, &redirect, host);
         self.watches.refuse_all(self.map.applied().index.0, &redirect, host);
     }
@@ -203,7 +205,7 @@ impl Replica {
     /// A leader that awaits repair leads only until another voter has its log.
     pub(in crate::node::replica) fn transfer_leadership_if_damaged(&mut self) {
         if self.awaits_repair() && self.soft_state.role == RoleKind::Leader {
-            sometimes!("a damaged leader began a transfer");
+            sometimes!("a damaged leader began a leadership transfer");
             self.raft.transfer_leadership();
         }
     }

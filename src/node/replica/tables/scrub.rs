@@ -9,7 +9,7 @@ use std::time::Duration;
 use raftmap_storage::table::{Table, TableError};
 
 use crate::config::duration_to_ticks;
-use crate::node::membership::files::StateFile;
+use crate::node::membership::files::StateFileContent;
 use crate::node::replica::{BackgroundJob, Replica, ReplicaHost};
 use crate::node::stop::chain;
 use crate::node::tables::damage::{ScrubResumeMark, TableDamage, TableFileOffset};
@@ -112,7 +112,7 @@ impl Replica {
             return Some(Duration::ZERO);
         };
         let pause = match bytes {
-            _ if self.damage().is_some() => self.recheck_backoff()?,
+            _ if self.damage().is_some() => self.damaged_block_recheck_backoff()?,
             _ if self.scrub.must_recheck_suspect => Duration::ZERO,
             None => period / FIRST_SCRUB_STEP_PERIOD_DIVISOR,
             Some(bytes) => share_of_period(period, bytes, self.table_bytes()),
@@ -236,7 +236,7 @@ impl Replica {
     }
 
     fn store_scrub_mark(&self, host: &mut impl ReplicaHost) {
-        let _only_repeats_steps_if_lost = host.store_state_file(StateFile::Scrub(self.scrub.mark));
+        let _only_repeats_steps_if_lost = host.store_state_file(StateFileContent::Scrub(self.scrub.mark));
     }
 }
 

@@ -38,16 +38,19 @@ impl Replica {
     }
 
     /// The bytes that the disk has for tables. They are rounded down, so that they do not follow every file of other programs.
-    pub(in crate::node::replica) fn rounded_disk_space(&self) -> Option<u64> {
+    pub(in crate::node::replica) fn rounded_disk_bytes_for_tables(&self) -> Option<u64> {
         let room = self.tables.disk_space.0.filter(|room| *room > 0)?;
         Some(room & u64::MAX << room.ilog2().saturating_sub(6))
     }
 
     /// The quota that a voter's disk allows, if its map may move to tables.
-    pub(in crate::node::replica) fn disk_quota(&self, voter: NodeId) -> Option<(u64, QuotaSource)> {
+    pub(in crate::node::replica) fn quota_allowed_by_voter_disk(
+        &self,
+        voter: NodeId,
+    ) -> Option<(u64, QuotaSource)> {
         let space = match voter == self.membership.node_id() {
-            true => self.rounded_disk_space().filter(|_| self.may_have_tables()),
-            false => self.membership.disk_space_of(voter),
+            true => self.rounded_disk_bytes_for_tables().filter(|_| self.may_have_tables()),
+            false => self.membership.peer_disk_bytes_for_tables(voter),
         }?;
         // A leader that has the map in memory sends a snapshot file, which a member keeps beside the table that it builds from it.
         let may_be_in_memory = |voter: Incarnation| {
@@ -64,7 +67,9 @@ impl Replica {
     /// Measures the disk now and then while it may set the quota of a cluster: no write shows a follower that it has room again.
     pub(in crate::node::replica) fn maybe_schedule_disk_measurement(&mut self) {
         let is_near = |space: u64| self.map.footprint() > space / DISK_TO_QUOTA_RATIO / 2;
-        if !self.is_sole_member() && self.may_have_tables() && self.rounded_disk_space().is_some_and(is_near)
+        if !self.is_sole_member()
+            && self.may_have_tables()
+            && self.rounded_disk_bytes_for_tables().is_some_and(is_near)
         {
             self.tables.schedule_unused_table_sweep();
         }
@@ -75,12 +80,15 @@ impl Replica {
         self.tables
             .disk_space
             .0
-            .is_none_or(|room| room / 2 > table_file_bytes_for(self.map.live_record_bytes()))
+            .is_none_or(|room| room / 2 > table_file_bytes_for(self.map.bytes_if_merged_into_one_table()))
     }
 
     /// Whether the disk lacks room for the whole map beside the tables.
     pub(super) fn lacks_space_for_whole_map(&self) -> bool {
-        self.tables.disk_space.0.is_some_and(|room| room < self.table_bytes() + self.map.live_record_bytes())
+        self.tables
+            .disk_space
+            .0
+            .is_some_and(|room| room < self.table_bytes() + self.map.bytes_if_merged_into_one_table())
     }
 
     /// The memory that TTLs may have, given half a share. A map that would fit in memory may have as many as it could have there.
@@ -91,11 +99,15 @@ impl Replica {
 
     /// Whether the disk lacks room for the two trees, the log, and a merge of all tables.
     pub(in crate::node::replica) fn is_low_on_space(&self) -> bool {
-        let trees = self.map.tree_bytes() + self.map.frozen().map_or(0, |frozen| frozen.bytes());
+        let trees =
+            self.map.active_tree_memory_bytes() + self.map.frozen().map_or(0, |frozen| frozen.memory_bytes());
         // The files that the log has are no part of the room.
         let log = self.log_bound().unwrap_or(0).saturating_mul(2).saturating_sub(self.disk.disk_bytes);
         let log = log.min(self.map.footprint());
-        let needed = self.table_bytes() + table_file_bytes_for(self.map.live_record_bytes()) + trees + log;
+        let needed = self.table_bytes()
+            + table_file_bytes_for(self.map.bytes_if_merged_into_one_table())
+            + trees
+            + log;
         self.tables.disk_space.0.is_some_and(|room| room < needed)
     }
 
@@ -124,15 +136,18 @@ impl Replica {
             }
             self.check_quorum_has_space()?;
         }
-        let growth = self.map.ttl_growth(operation);
+        let growth = self.map.ttl_bytes_growth_bound(operation);
         let half_share = self.quota_accounting.strictest_limits.ttl_bytes;
-        let quota =
-            if operation.is_lock_request() { half_share * 2 } else { self.ttl_memory_limit(half_share) };
+        let quota = if operation.looks_like_lock_queue_join() {
+            half_share * 2
+        } else {
+            self.ttl_memory_limit(half_share)
+        };
         let used = self.map.ttl_bytes();
         if growth == 0 || used + self.quota_accounting.reserved_for_ttls() + growth <= quota {
             return Ok(growth);
         }
-        sometimes!("a TTL was refused for its memory");
+        sometimes!("a TTL was refused at the memory limit for TTLs");
         Err(if used + growth <= quota {
             Refusal::Busy
         } else {
@@ -145,12 +160,13 @@ impl Replica {
         if !self.transfers.is_any_peer_low_on_space() {
             return Ok(());
         }
-        let (configuration, report) = (self.raft.configuration(), |id| self.transfers.report_of(id));
+        let (configuration, report) =
+            (self.raft.configuration(), |id| self.transfers.table_report_of_peer(id));
         if configuration.is_quorum(|voter| !report(voter.id).is_low_on_space) {
             return Ok(());
         }
-        sometimes!("a write was refused for the disks of the followers");
-        let merged = table_file_bytes_for(self.map.live_record_bytes()) * 5 / 2;
+        sometimes!("a write was refused because followers lacked disk space");
+        let merged = table_file_bytes_for(self.map.bytes_if_merged_into_one_table()) * 5 / 2;
         let has_room_after_merge = |MemberTableReport { is_low_on_space, disk_space, .. }| {
             !is_low_on_space
                 || disk_space.is_some_and(|space| space > merged + self.tables.sizes.log_bytes * 3)

@@ -16,7 +16,7 @@ pub(in crate::node::replica) struct MergeWriteStallTimer {
 
 impl Replica {
     fn writes_wait_for_merges(&self) -> bool {
-        self.map.has_tables() && self.is_tree_full() && self.flush_waits_for_merges()
+        self.map.has_tables() && self.is_memtable_full() && self.flush_waits_for_merges()
     }
 
     /// Call it at each tick.
@@ -50,8 +50,9 @@ impl Replica {
             bytes,
             superseded_bytes: self.superseded_bytes(),
             transient_bytes: table.directory_bytes().saturating_sub(bytes),
-            full_merge_bytes: table_file_bytes_for(self.map.live_record_bytes()),
-            tree_bytes: self.map.tree_bytes() + self.map.frozen().map_or(0, |frozen| frozen.bytes()),
+            full_merge_bytes: table_file_bytes_for(self.map.bytes_if_merged_into_one_table()),
+            tree_bytes: self.map.active_tree_memory_bytes()
+                + self.map.frozen().map_or(0, |frozen| frozen.memory_bytes()),
             cache_bytes: cache.bytes(),
             cache_limit_bytes: sizes.cache_bytes,
             ttl_bytes: self.map.ttl_bytes(),

@@ -17,13 +17,13 @@ use crate::wire::turn::{
 /// The most turns, waiting ones included, and the most bytes of their keys. Each event looks at them all.
 const TRANSACTION_TURNS_AND_BYTES_MAX: (usize, usize) = (1_024, 1 << 20);
 /// The most ranges of all turns. Each write during a turn is compared with them.
-const KEY_RANGES_OF_ALL_TURNS_MAX: usize = 256;
+const TRANSACTION_TURN_KEY_RANGES_TOTAL_MAX: usize = 256;
 /// The most writes that are held back, and their bytes.
 const HELD_WRITES_AND_BYTES_MAX: (usize, usize) = (8_192, 32 << 20);
 /// How long a client keeps its place without asking again. Meanwhile it is passed over.
 const TRANSACTION_TURN_POLL_GAP_MAX: Duration = Duration::from_secs(1);
 /// How long a turn waits for the writes before it. On a full disk they might never be applied.
-const EARLIER_WRITES_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+const TRANSACTION_TURN_WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Keys and ranges of keys.
 #[derive(Clone, Debug, Default)]
@@ -45,7 +45,7 @@ impl KeySet {
         self.keys.extend(other.keys.iter().cloned());
         // Many writes may push under one prefix. Beyond the limit, only fairness suffers.
         for range in &other.ranges {
-            if self.ranges.len() < 2 * KEY_RANGES_OF_ALL_TURNS_MAX && !self.ranges.contains(range) {
+            if self.ranges.len() < 2 * TRANSACTION_TURN_KEY_RANGES_TOTAL_MAX && !self.ranges.contains(range) {
                 self.ranges.push(range.clone());
             }
         }
@@ -124,7 +124,7 @@ pub(in crate::node::replica) struct TransactionTurnQueue {
 
 impl TransactionTurnQueue {
     /// The number of turns and of writes that are held back.
-    pub(in crate::node::replica) fn count(&self) -> usize {
+    pub(in crate::node::replica) fn turn_and_held_write_count(&self) -> usize {
         self.turns.len() + self.writes.len()
     }
 
@@ -157,7 +157,7 @@ impl TransactionTurnQueue {
             });
         if self.turns.len() >= TRANSACTION_TURNS_AND_BYTES_MAX.0
             || all_bytes > TRANSACTION_TURNS_AND_BYTES_MAX.1
-            || ranges > KEY_RANGES_OF_ALL_TURNS_MAX
+            || ranges > TRANSACTION_TURN_KEY_RANGES_TOTAL_MAX
         {
             return Err(Refusal::Busy);
         }
@@ -213,7 +213,7 @@ impl TransactionTurnQueue {
                 }
             };
             if is_over && turn.state != TransactionTurnState::Queued {
-                sometimes!("a turn ran out");
+                sometimes!("a transaction's turn expired");
             }
             if let Some(requester) = turn
                 .waiting_request
@@ -273,7 +273,7 @@ impl TransactionTurnQueue {
                 (turn.state, has_claimed) = (
                     TransactionTurnState::Draining {
                         through: None,
-                        until: now + EARLIER_WRITES_DRAIN_TIMEOUT,
+                        until: now + TRANSACTION_TURN_WRITE_DRAIN_TIMEOUT,
                     },
                     true,
                 );

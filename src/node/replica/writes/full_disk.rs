@@ -8,8 +8,8 @@ use crate::raft::ProposeError;
 use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::wire::client::{Refusal, Response, response_for_outcome};
 
-/// The most voids that a leader appends while its disk stays full. Each has less than 400 bytes.
-const VOID_WRITES_ON_FULL_DISK_MAX: u32 = 4_096;
+/// The most cancellations that a leader appends while its disk stays full. Each has less than 400 bytes.
+const WRITE_CANCELLATIONS_ON_FULL_DISK_MAX: u32 = 4_096;
 
 impl Replica {
     /// Answers a retry from its session's cached reply, if there is one. Returns whether there was.
@@ -20,22 +20,24 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) -> bool {
         let Some(outcome) = self.map.cached_outcome(request) else { return false };
-        sometimes!("a write came again on a full disk and was answered from its session");
+        sometimes!("a retry on a full disk was answered from its session");
         host.reply(requester.client, Response { id: requester.id, body: response_for_outcome(outcome) });
         true
     }
 
-    /// Appends a void, if it fits into the files that the log has. It does not advance log time: nothing expires on a full disk.
-    pub(super) fn append_void(
+    /// Appends a cancellation, if it fits into the files that the log has. It does not advance log time: nothing expires on a full disk.
+    pub(super) fn append_write_cancellation(
         &mut self,
-        void: WriteRef<'_>,
+        cancellation: WriteRef<'_>,
         host: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
-        if self.voids_on_full_disk >= VOID_WRITES_ON_FULL_DISK_MAX || self.pending.is_full_of_writes() {
+        if self.cancellations_on_full_disk >= WRITE_CANCELLATIONS_ON_FULL_DISK_MAX
+            || self.pending.is_full_of_writes()
+        {
             return Err(Refusal::NoSpace);
         }
-        self.propose_span(host);
-        let payload = void.encode_entry_payload(COMMAND_ENTRY_TAG, self.map.log_time()).into();
+        self.propose_open_multi_write_entry(host);
+        let payload = cancellation.encode_entry_payload(COMMAND_ENTRY_TAG, self.map.log_time()).into();
         let position = self.raft.propose_ignoring_log_bound(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),
             ProposeError::Busy { .. }
@@ -44,8 +46,8 @@ impl Replica {
             | ProposeError::OwnKind
             | ProposeError::Kind(_) => Refusal::NoSpace,
         })?;
-        sometimes!("a void was appended on a full disk");
-        self.voids_on_full_disk += 1;
+        sometimes!("a cancellation was appended on a full disk");
+        self.cancellations_on_full_disk += 1;
         Ok(position)
     }
 }

@@ -19,7 +19,7 @@ impl Replica {
         // The other half is for the unused ends of segments, and for other programs.
         let capacity_bytes = free.saturating_sub(least) / 2;
         if capacity_bytes < raftmap_storage::types::frame_len(payload_len as u64) {
-            sometimes!("a write was refused for a file that would not fit");
+            sometimes!("a write was refused because no segment would fit");
             return Err(Refusal::NoSpace);
         }
         self.raft.set_preallocated_bytes(Some(capacity_bytes), false);

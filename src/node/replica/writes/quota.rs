@@ -22,13 +22,13 @@ use crate::wire::quota::{Quota, QuotaSource};
 const PROCESS_RESERVED_MEMORY_BYTES: u64 = 512 << 20;
 /// Copies of the map that must fit: the map, the image that a snapshot or backup holds while every pair is overwritten, and a
 /// snapshot that is being installed.
-const MAP_COPIES_IN_MEMORY: u64 = 3;
+const MAP_COPIES_BUDGETED_IN_MEMORY: u64 = 3;
 /// The assumed growth of the map per byte of unapplied log entries.
 const MAP_GROWTH_PER_LOG_BYTE: u64 = 4;
 
 /// The default quota, given the smallest memory of any voter.
 pub fn automatic_quota(memory: u64) -> u64 {
-    (memory - PROCESS_RESERVED_MEMORY_BYTES.min(memory / 2)) / MAP_COPIES_IN_MEMORY
+    (memory - PROCESS_RESERVED_MEMORY_BYTES.min(memory / 2)) / MAP_COPIES_BUDGETED_IN_MEMORY
 }
 
 #[derive(Debug, Default)]
@@ -155,8 +155,9 @@ impl Replica {
     }
 
     /// What the voter with this memory can hold, but at least `least`, and why.
-    fn voter_capacity(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
-        let (on_disk, in_memory) = (self.disk_quota(voter), automatic_quota(memory).max(least));
+    fn voter_map_capacity_bytes(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
+        let (on_disk, in_memory) =
+            (self.quota_allowed_by_voter_disk(voter), automatic_quota(memory).max(least));
         on_disk.filter(|(quota, _)| *quota > in_memory).unwrap_or(match self.private_time {
             Some(_) => (in_memory, QuotaSource::Process { memory }),
             None => (in_memory, QuotaSource::Member { id: voter.0, memory }),
@@ -165,8 +166,10 @@ impl Replica {
 
     /// The least that a voter can hold.
     fn smallest_voter_capacity(&self, least: u64) -> Option<(u64, QuotaSource)> {
-        let capacities =
-            self.membership.voter_memory_limits().map(|(memory, id)| self.voter_capacity(memory, id, least));
+        let capacities = self
+            .membership
+            .voter_memory_limits()
+            .map(|(memory, id)| self.voter_map_capacity_bytes(memory, id, least));
         capacities.min_by_key(|(quota, _)| *quota)
     }
 
@@ -174,7 +177,7 @@ impl Replica {
     pub(in crate::node::replica) fn update_quota(&mut self) {
         self.tables.set_memory_limit(self.membership.own_memory_limit());
         let (used, smallest) = (self.map.footprint(), self.membership.smallest_voter_memory());
-        let has_tables = self.raft.settled_configuration().cluster_version.has_tables();
+        let has_tables = self.raft.newest_irrevocable_configuration().cluster_version.has_tables();
         let other = smallest.filter(|(_, voter)| has_tables && *voter != self.membership.node_id());
         self.quota_accounting.strictest_limits =
             StrictestVoterTableLimits::of(self.tables.sizes, other.map(|(memory, _)| memory));
@@ -260,7 +263,7 @@ impl Replica {
             return Ok(None);
         }
         let wait = || {
-            sometimes!("a write near the quota waited for those before it");
+            sometimes!("a write near the quota waited for earlier writes");
             Err(Refusal::Busy)
         };
         if growth.changed.iter().any(|key| accounting.freed_keys.contains(key)) {

@@ -21,7 +21,7 @@ const WRITE_ROUND_DELAY_MAX: Duration = Duration::from_millis(20);
 /// Writes that are worth a round of their own: by their number, or by their bytes.
 const FULL_ROUND_WRITES_AND_BYTES: (usize, usize) = (1_024, 512 << 10);
 /// A batch of this many writes starts a round at once: its client has gathered them already, and would only sit idle meanwhile.
-const LARGE_BATCH_WRITES: usize = 16;
+const BATCH_WRITES_TO_START_ROUND_AT_ONCE: usize = 16;
 
 /// A request that is not proposed yet.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ pub(in crate::node::replica) enum QueuedWrites {
 }
 
 impl QueuedWriteRequest {
-    fn count(&self) -> usize {
+    fn write_count(&self) -> usize {
         if let QueuedWrites::Batch(_, batch) = &self.writes { batch.count() } else { 1 }
     }
 
@@ -63,12 +63,12 @@ impl QueuedWriteRequest {
     /// The destination of each write's response.
     pub(in crate::node::replica) fn requesters(&self) -> impl Iterator<Item = Requester> + use<> {
         let Requester { client, id } = self.origin.requester;
-        (id..=u64::MAX).take(self.count()).map(move |id| Requester { client, id })
+        (id..=u64::MAX).take(self.write_count()).map(move |id| Requester { client, id })
     }
 }
 
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct WriteRounds {
+pub(in crate::node::replica) struct WriteProposalRoundScheduler {
     /// In order of arrival.
     queued: Vec<QueuedWriteRequest>,
     queued_write_count: usize,
@@ -80,11 +80,11 @@ pub(in crate::node::replica) struct WriteRounds {
     slow_rounds: u8,
 }
 
-impl WriteRounds {
+impl WriteProposalRoundScheduler {
     /// Adds a request of this size to the next round. Returns whether that round is full.
     pub(in crate::node::replica) fn add(&mut self, request: QueuedWriteRequest, bytes: usize) -> bool {
-        self.queued_write_count += request.count();
-        self.has_large_batch |= request.count() >= LARGE_BATCH_WRITES;
+        self.queued_write_count += request.write_count();
+        self.has_large_batch |= request.write_count() >= BATCH_WRITES_TO_START_ROUND_AT_ONCE;
         self.queued_bytes += bytes;
         self.queued.push(request);
         self.queued_write_count >= FULL_ROUND_WRITES_AND_BYTES.0
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn one_fast_replication_round_ends_the_overlapping_of_rounds() {
-        let (mut rounds, mut now) = (WriteRounds::default(), Duration::ZERO);
+        let (mut rounds, mut now) = (WriteProposalRoundScheduler::default(), Duration::ZERO);
         let mut overlaps_after = |last, took| {
             rounds.on_round_started(now, Index(last));
             rounds.on_round_started(now, Index(last + 1));

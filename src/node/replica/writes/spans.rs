@@ -14,7 +14,7 @@ use crate::wire::client::Refusal;
 
 /// The writes that have a position, and are not proposed yet. Empty between rounds.
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct OpenMultiWriteSpan {
+pub(in crate::node::replica) struct OpenMultiWriteEntry {
     writes: MultiWriteSpanBuilder,
     /// The payload bytes that it may reach.
     bytes_max: u64,
@@ -22,18 +22,19 @@ pub(in crate::node::replica) struct OpenMultiWriteSpan {
     amplifying_writes_left: usize,
 }
 
-impl OpenMultiWriteSpan {
+impl OpenMultiWriteEntry {
     fn has_room(&self, operation: WriteOperation<'_>) -> bool {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
             && self.amplifying_writes_left > 0
-            && entry::multi_write_span_payload_len(count, self.writes.bytes_bound_with(operation)) as u64
+            && entry::multi_write_span_payload_len(count, self.writes.bytes_bound_with_added_write(operation))
+                as u64
                 <= self.bytes_max
     }
 }
 
 impl Replica {
-    /// Gives a write that is within the limits the next index. [`Replica::propose_span`] must follow before any other entry.
+    /// Gives a write that is within the limits the next index. [`Replica::propose_open_multi_write_entry`] must follow before any other entry.
     pub(super) fn append_write(
         &mut self,
         at: LogTime,
@@ -41,19 +42,26 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
         let may_join = !write.operation.is_transaction()
-            || self.raft.settled_configuration().cluster_version.has_transactions_in_multi_write_spans();
+            || self
+                .raft
+                .newest_irrevocable_configuration()
+                .cluster_version
+                .has_transactions_in_multi_write_spans();
         if !may_join && self.open_span.writes.count() > 0 {
             sometimes!("a transaction ended a span below cluster version 4");
         }
         if self.open_span.writes.count() == 0 || !self.open_span.has_room(write.operation) {
-            self.propose_span(host);
+            self.propose_open_multi_write_entry(host);
             // The Raft core of a node that began with an empty log allows any limits. That of a restarted follower does not.
             let room = self.raft.room_for_multi_write_span().min(entry_payload_max(self.map.limits()) as u64);
             (self.open_span.bytes_max, self.open_span.amplifying_writes_left) =
                 (room, self.quota_accounting.strictest_limits.amplifying_writes);
         }
         if !(may_join && self.open_span.has_room(write.operation)) {
-            return self.append_outside_span(write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(), host);
+            return self.append_after_open_multi_write_entry(
+                write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(),
+                host,
+            );
         }
         self.open_span.writes.push(at, write);
         if self.map_exceeds_a_voters_memory() || self.raft.configuration().quota.is_some() {
@@ -64,18 +72,18 @@ impl Replica {
     }
 
     /// Appends an ordinary entry behind the writes that have their positions.
-    pub(super) fn append_outside_span(
+    pub(super) fn append_after_open_multi_write_entry(
         &mut self,
         payload: Bytes,
         host: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
-        self.propose_span(host);
+        self.propose_open_multi_write_entry(host);
         self.reserve_log_space(payload.len(), host)?;
         self.append_payload(payload)
     }
 
     /// Proposes the open span, if there is one. A single write becomes an ordinary entry.
-    pub(super) fn propose_span(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn propose_open_multi_write_entry(&mut self, host: &mut impl ReplicaHost) {
         let writes = &mut self.open_span.writes;
         let payload = match writes.single_write() {
             None if writes.count() == 0 => return,

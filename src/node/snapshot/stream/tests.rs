@@ -10,7 +10,7 @@ use super::*;
 use crate::kv::{Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
 use crate::node::host::{ReceivedSnapshot, ReplicaInput};
 use crate::node::snapshot::receive::SnapshotReceiver;
-use crate::node::snapshot::save::{SnapshotTarget, run_snapshot_job, write_snapshot};
+use crate::node::snapshot::save::{SnapshotWriteDestination, run_snapshot_job, write_snapshot};
 use crate::node::tables::jobs::TableEvent;
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, Member as Seat};
@@ -20,8 +20,10 @@ const CLUSTER: ClusterId = ClusterId([1; 16]);
 const OWNER: SessionOwner = SessionOwner([1; 16]);
 
 fn configuration() -> Configuration {
-    let mut configuration =
-        Configuration { cluster_version: Version::V4, ..Configuration::first(&[NodeId(1)].into()) };
+    let mut configuration = Configuration {
+        cluster_version: Version::V4,
+        ..Configuration::from_bootstrap_voters(&[NodeId(1)].into())
+    };
     for Seat { disk, address, .. } in configuration.members.values_mut() {
         (*disk, *address) = (DiskId([4; 16]), Some("a:1".parse().unwrap()));
     }
@@ -50,7 +52,7 @@ impl TestMember {
 
     fn apply(&mut self, request: Request) {
         let (mut map, position) =
-            (self.map.blocking_clone(), Position::new(self.map.applied_index().0 + 1, 1));
+            (self.map.clone_allowing_blocking_reads(), Position::new(self.map.applied_index().0 + 1, 1));
         map.apply(position, Proposal { at: LogTime(0), request }).unwrap();
         self.map = map;
     }
@@ -68,26 +70,25 @@ impl TestMember {
 
     fn write_snapshot(&mut self) -> SnapshotId {
         self.map.freeze();
-        let (target, mut id) =
-            (SnapshotTarget { fs: &self.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None }, None);
-        run_snapshot_job(
-            target,
-            &self.dir,
-            (self.map.image(), &configuration()),
-            drop,
-            |input| match input {
+        let (target, mut id) = (
+            SnapshotWriteDestination { fs: &self.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None },
+            None,
+        );
+        run_snapshot_job(target, &self.dir, (self.map.snapshot_image(), &configuration()), drop, |input| {
+            match input {
                 ReplicaInput::Tables(TableEvent::Flushed(table)) => drop(self.map.replace_frozen(&table)),
                 ReplicaInput::SnapshotWritten(written) => id = written.ok(),
                 other => panic!("{other:?}"),
-            },
-        );
+            }
+        });
         id.unwrap()
     }
 
     /// Takes a snapshot, and returns the offer and the stream of the changes after `base`.
     fn offer_changes(&mut self, base: u64) -> (Bytes, OutgoingSnapshotStream) {
         let snapshot = self.write_snapshot();
-        let stream = OutgoingSnapshotStream::new(MergedTableView::since(self.map.tables(), base).unwrap());
+        let stream =
+            OutgoingSnapshotStream::new(MergedTableView::changes_since(self.map.tables(), base).unwrap());
         stream
             .open(SnapshotFileReader::open(&self.fs, Path::new("/d"), &snapshot).unwrap(), || false)
             .unwrap();
@@ -205,9 +206,11 @@ fn a_map_in_memory_does_not_reuse_a_late_streams_file_without_pairs_as_its_snaps
     });
     let (offer, stream) = leader.offer_changes(0);
     member.receive(&offer, &read_whole_stream(&stream)).unwrap();
-    let (target, mut inputs) =
-        (SnapshotTarget { fs: &member.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None }, Vec::new());
-    run_snapshot_job(target, &member.dir, (member.map.image(), &configuration()), drop, |input| {
+    let (target, mut inputs) = (
+        SnapshotWriteDestination { fs: &member.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None },
+        Vec::new(),
+    );
+    run_snapshot_job(target, &member.dir, (member.map.snapshot_image(), &configuration()), drop, |input| {
         inputs.push(input)
     });
     assert!(
@@ -223,7 +226,8 @@ fn a_member_with_tables_builds_a_table_from_a_snapshot_file_whatever_its_memory(
     member.arrivals = member.arrivals.with_tables(member.dir.clone(), u64::MAX);
     leader.write("a", Some(2));
     let snapshot =
-        write_snapshot(&leader.fs, path, CLUSTER, &leader.map.image(), &configuration(), None).unwrap();
+        write_snapshot(&leader.fs, path, CLUSTER, &leader.map.snapshot_image(), &configuration(), None)
+            .unwrap();
     let bytes = SnapshotFileReader::open(&leader.fs, path, &snapshot)
         .unwrap()
         .read_checked(0, snapshot.length as usize);

@@ -33,9 +33,15 @@ fn the_table_of_a_snapshot_that_comes_too_late_is_unlinked() {
         (dir.list().unwrap(), cluster.replica(leader).raft().configuration().clone());
     map.skip_entry(Position::new(1, 1));
     let snapshot =
-        save::write_snapshot(&fs, Path::new(DIR), CLUSTER, &map.image(), &configuration, None).unwrap();
+        save::write_snapshot(&fs, Path::new(DIR), CLUSTER, &map.snapshot_image(), &configuration, None)
+            .unwrap();
     map.freeze();
-    map.replace_frozen(&dir.receive(TableName { after: 0, through: 1 }, 0).unwrap().publish().unwrap());
+    map.replace_frozen(
+        &dir.create_writer_for_received_table(TableName { after: 0, through: 1 }, 0)
+            .unwrap()
+            .publish()
+            .unwrap(),
+    );
     let (from, term) = (member_at(leader).id, cluster.replica(leader).soft_state().term);
     cluster.cluster.step(
         follower,
@@ -74,7 +80,7 @@ fn the_table_of_a_late_snapshot_replaces_older_tables_both_on_disk_and_in_the_ma
     names.retain(|name| parse_file_name(name).is_some());
     let newest = Path::new(DIR).join(names.iter().max().unwrap());
     let snapshot = *SnapshotFileReader::of_file(fs.open(&newest, false).unwrap(), &newest).unwrap().id();
-    let changes = MergedTableView::since(leader.map().tables(), 0).unwrap();
+    let changes = MergedTableView::changes_since(leader.map().tables(), 0).unwrap();
     let stream = Some(OutgoingSnapshotStream::new(changes).into());
     let (peer, tables) = (member_at(follower), Vec::new());
     cluster.run_job(
@@ -127,7 +133,7 @@ fn a_leader_keeps_all_tombstones_while_it_streams_a_snapshot() {
     }
     let tables = cluster.replica(cluster.leader).map().tables();
     assert_eq!(tables.len(), 1, "the deletes were merged");
-    assert!(tables[0].horizon() <= began);
+    assert!(tables[0].tombstone_horizon() <= began);
 }
 
 #[test]
@@ -139,7 +145,8 @@ fn the_table_of_a_late_snapshot_that_overlaps_two_tables_is_added_to_the_map() {
     let mut map = cluster.replica(0).map().clone();
     let boundary = map.tables()[0].name().through;
     let name = TableName { after: boundary - 1, through: boundary + 1 };
-    let late = cluster.disks[0].1.receive(name, boundary).unwrap().publish().unwrap();
+    let late =
+        cluster.disks[0].1.create_writer_for_received_table(name, boundary).unwrap().publish().unwrap();
     assert_eq!(map.replace_tables(&late).map(|replaced| replaced.len()), Some(0));
     let on_disk = cluster.disks[0].1.open_snapshot_tables(map.applied_index().0).unwrap();
     assert!(map.tables().iter().map(Table::name).eq(on_disk.iter().map(Table::name)));

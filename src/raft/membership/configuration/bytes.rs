@@ -21,7 +21,9 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use raftmap_storage::types::{DiskId, NodeId};
 
-use super::{ANY_DISK, Address, CLOSED_IDS_OR_REVOKED_KEYS_MAX, Configuration, MEMBERS_MAX, Member, Role};
+use super::{
+    Address, BARRED_NODES_OR_REVOKED_KEYS_MAX, Configuration, MEMBERS_MAX, Member, Role, WILDCARD_DISK_ID,
+};
 use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
 
@@ -74,13 +76,13 @@ impl Configuration {
             bytes.put_u64_le(id.0);
             bytes.put_u8(role);
             bytes.put_u64_le(replacing.map_or(0, |id| id.0));
-            put_disk_and_address(&mut bytes, member);
+            encode_member_disk_id_and_address(&mut bytes, member);
         }
         put_count(&mut bytes, self.outgoing.len());
         for (id, voter) in &self.outgoing {
             bytes.put_u64_le(id.0);
             if !self.members.contains_key(id) {
-                put_disk_and_address(&mut bytes, voter);
+                encode_member_disk_id_and_address(&mut bytes, voter);
             }
         }
         put_count(&mut bytes, self.closed.len());
@@ -107,19 +109,26 @@ impl Configuration {
         let (cluster_version, era) =
             (Version(u16::from_le_bytes(input.array()?).into()), u32::from_le_bytes(input.array()?));
         let origin = input.array()?;
-        let members = input.ascending_pairs(MEMBERS_MAX, |input| Ok((input.id()?, input.member()?)))?;
+        let members = input.read_map_with_ascending_keys(MEMBERS_MAX, |input| {
+            Ok((input.read_node_id()?, input.read_member()?))
+        })?;
         let configuration = Self {
             cluster_version,
             era,
             origin,
-            outgoing: input.ascending_pairs(MEMBERS_MAX, |input| input.outgoing(&members))?,
+            outgoing: input
+                .read_map_with_ascending_keys(MEMBERS_MAX, |input| input.read_outgoing_voter(&members))?,
             members,
             closed: input
-                .ascending_pairs(CLOSED_IDS_OR_REVOKED_KEYS_MAX, |input| Ok((input.id()?, ())))?
+                .read_map_with_ascending_keys(BARRED_NODES_OR_REVOKED_KEYS_MAX, |input| {
+                    Ok((input.read_node_id()?, ()))
+                })?
                 .into_keys()
                 .collect(),
             revoked: input
-                .ascending_pairs(CLOSED_IDS_OR_REVOKED_KEYS_MAX, |input| Ok((input.array()?, ())))?
+                .read_map_with_ascending_keys(BARRED_NODES_OR_REVOKED_KEYS_MAX, |input| {
+                    Ok((input.array()?, ()))
+                })?
                 .into_keys()
                 .collect(),
             quota: (version == CONFIGURATION_FORMAT_VERSION)
@@ -136,7 +145,7 @@ impl Configuration {
     /// Checks the rules that hold for every configuration, independent of its predecessor.
     fn check(&self) -> Result<(), ConfigurationError> {
         let ids = || self.members.keys().chain(self.outgoing.keys()).chain(&self.closed);
-        let named = || self.named().map(|(_, member)| member);
+        let named = || self.members_and_leaving_voters().map(|(_, member)| member);
         let is_unchanged = |(id, voter): (&NodeId, &Member)| {
             voter.role == Role::Voter && self.members.get(id).is_none_or(|member| member == voter)
         };
@@ -144,13 +153,13 @@ impl Configuration {
             (self.cluster_version.has_dynamic_membership(), "cluster version 1 has only a bootstrap entry"),
             (named().count() <= MEMBERS_MAX, "more nodes than can be members"),
             (
-                self.closed.len() <= CLOSED_IDS_OR_REVOKED_KEYS_MAX
-                    && self.revoked.len() <= CLOSED_IDS_OR_REVOKED_KEYS_MAX,
+                self.closed.len() <= BARRED_NODES_OR_REVOKED_KEYS_MAX
+                    && self.revoked.len() <= BARRED_NODES_OR_REVOKED_KEYS_MAX,
                 "too many removed nodes or revoked keys",
             ),
             (self.voters().next().is_some(), "no voters"),
             (ids().all(|id| *id != NodeId(0)), "a node without an id"),
-            (named().all(|member| member.disk != ANY_DISK), "a member without a disk id"),
+            (named().all(|member| member.disk != WILDCARD_DISK_ID), "a member without a disk id"),
             (named().all(|member| member.address.is_some()), "a member without an address"),
             (self.outgoing.iter().all(is_unchanged), "an outgoing voter differs from its member entry"),
             (self.closed.iter().all(|id| !self.members.contains_key(id)), "a removed node that is a member"),
@@ -167,7 +176,7 @@ fn put_count(bytes: &mut BytesMut, count: usize) {
 }
 
 /// Writes a member's disk id and address.
-fn put_disk_and_address(bytes: &mut BytesMut, member: &Member) {
+fn encode_member_disk_id_and_address(bytes: &mut BytesMut, member: &Member) {
     let address = member.address.as_ref().map_or("", Address::as_str);
     bytes.put_slice(&member.disk.0);
     bytes.put_u8(address.len() as u8); // an address has at most 255 bytes
@@ -184,32 +193,38 @@ impl ConfigurationDecoder<'_> {
         Ok(*taken)
     }
 
-    fn id(&mut self) -> Result<NodeId, ConfigurationError> {
+    fn read_node_id(&mut self) -> Result<NodeId, ConfigurationError> {
         Ok(NodeId(u64::from_le_bytes(self.array()?)))
     }
 
-    fn member(&mut self) -> Result<Member, ConfigurationError> {
+    fn read_member(&mut self) -> Result<Member, ConfigurationError> {
         let [role] = self.array()?;
-        let replacing = Some(self.id()?).filter(|id| *id != NodeId(0));
+        let replacing = Some(self.read_node_id()?).filter(|id| *id != NodeId(0));
         let role = match (role, replacing) {
             (VOTER_ROLE_TAG, None) => Role::Voter,
             (LEARNER_ROLE_TAG, None) => Role::Learner,
             (JOINING_ROLE_TAG, replacing) => Role::Joining { replacing },
             _ => return Err(Malformed("an unknown role")),
         };
-        self.disk_and_address(role)
+        self.read_member_disk_id_and_address(role)
     }
 
-    fn outgoing(
+    fn read_outgoing_voter(
         &mut self,
         members: &BTreeMap<NodeId, Member>,
     ) -> Result<(NodeId, Member), ConfigurationError> {
-        let id = self.id()?;
-        Ok((id, members.get(&id).cloned().map_or_else(|| self.disk_and_address(Role::Voter), Ok)?))
+        let id = self.read_node_id()?;
+        Ok((
+            id,
+            members
+                .get(&id)
+                .cloned()
+                .map_or_else(|| self.read_member_disk_id_and_address(Role::Voter), Ok)?,
+        ))
     }
 
     /// Reads the disk id and address of a member with this role.
-    fn disk_and_address(&mut self, role: Role) -> Result<Member, ConfigurationError> {
+    fn read_member_disk_id_and_address(&mut self, role: Role) -> Result<Member, ConfigurationError> {
         let disk = DiskId(self.array()?);
         let [length] = self.array()?;
         let (address, rest) =
@@ -220,7 +235,7 @@ impl ConfigurationDecoder<'_> {
     }
 
     /// Reads a two-byte count, then that many pairs with ascending keys.
-    fn ascending_pairs<K: Ord, V>(
+    fn read_map_with_ascending_keys<K: Ord, V>(
         &mut self,
         count_max: usize,
         read: impl Fn(&mut Self) -> Result<(K, V), ConfigurationError>,

@@ -39,12 +39,12 @@ impl ClusterUuid {
     }
 
     /// The first half of an origin.
-    pub(crate) fn of_origin(origin: &[u8; 32]) -> Self {
+    pub(crate) fn from_first_half_of_origin(origin: &[u8; 32]) -> Self {
         Self(std::array::from_fn(|at| origin[at]))
     }
 
     /// The origin of a cluster with this id: the id, then the id of the cluster it was restored from, or zeros.
-    pub(crate) fn origin(self, parent: Option<Self>) -> [u8; 32] {
+    pub(crate) fn concat_with_parent_id(self, parent: Option<Self>) -> [u8; 32] {
         let mut origin = [0; 32];
         origin[..16].copy_from_slice(&self.0);
         origin[16..].copy_from_slice(&parent.map_or([0; 16], Self::to_bytes));
@@ -78,16 +78,17 @@ impl FromStr for ClusterUuid {
 impl Configuration {
     /// The cluster id in this configuration. `None` at cluster version 1, where the id is in a log entry.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
-        (self.cluster_version.has_dynamic_membership()).then(|| ClusterUuid::of_origin(&self.origin))
+        (self.cluster_version.has_dynamic_membership())
+            .then(|| ClusterUuid::from_first_half_of_origin(&self.origin))
     }
 
     /// The id of the cluster from which this one was restored. Version 0.2.0 wrote random bytes there, which match no cluster.
-    pub fn parent_id(&self) -> Option<ClusterUuid> {
+    pub fn restored_from_cluster_id(&self) -> Option<ClusterUuid> {
         self.second_half_of_origin().filter(|_| self.era > 0)
     }
 
     /// Whether a leader drew the origin at random, unaware of the id from cluster version 1, as release 0.2.0 does.
-    pub fn replaces_cluster_id(&self) -> bool {
+    pub fn origin_ignores_version_1_cluster_id(&self) -> bool {
         self.era == 0 && self.second_half_of_origin().is_some()
     }
 
@@ -113,15 +114,19 @@ mod tests {
     #[test]
     fn an_origin_holds_the_cluster_id_and_the_parent_cluster_id() {
         let (id, parent) = (ClusterUuid([1; 16]), ClusterUuid([2; 16]));
-        let first = Configuration::first(&[].into());
+        let first = Configuration::from_bootstrap_voters(&[].into());
         let read = |era, origin| {
             let configuration =
                 Configuration { cluster_version: crate::raft::Version::V2, era, origin, ..first.clone() };
-            (configuration.cluster_id(), configuration.parent_id(), configuration.replaces_cluster_id())
+            (
+                configuration.cluster_id(),
+                configuration.restored_from_cluster_id(),
+                configuration.origin_ignores_version_1_cluster_id(),
+            )
         };
         assert_eq!(first.cluster_id(), None);
-        assert_eq!(read(0, id.origin(None)), (Some(id), None, false));
-        assert_eq!(read(1, id.origin(Some(parent))), (Some(id), Some(parent), false));
-        assert_eq!(read(0, id.origin(Some(parent))), (Some(id), None, true));
+        assert_eq!(read(0, id.concat_with_parent_id(None)), (Some(id), None, false));
+        assert_eq!(read(1, id.concat_with_parent_id(Some(parent))), (Some(id), Some(parent), false));
+        assert_eq!(read(0, id.concat_with_parent_id(Some(parent))), (Some(id), None, true));
     }
 }

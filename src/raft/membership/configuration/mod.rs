@@ -24,12 +24,12 @@ pub use self::cluster_id::{ClusterUuid, ClusterUuidError};
 /// Maximum number of nodes in a configuration, including the outgoing voters.
 pub const MEMBERS_MAX: usize = VOTERS_MAX;
 /// Maximum number of closed ids, and of revoked keys, in a configuration.
-pub const CLOSED_IDS_OR_REVOKED_KEYS_MAX: usize = 256;
+pub const BARRED_NODES_OR_REVOKED_KEYS_MAX: usize = 256;
 
 /// A wildcard that matches any disk id. Only in configurations of [`Version::V1`].
-pub const ANY_DISK: DiskId = DiskId([0; 16]);
+pub const WILDCARD_DISK_ID: DiskId = DiskId([0; 16]);
 /// The disk id of a member that was lost before its real id was recorded. No data directory has this id.
-pub const LOST_DISK: DiskId = DiskId([0xFF; 16]);
+pub const LOST_MEMBER_PLACEHOLDER_DISK_ID: DiskId = DiskId([0xFF; 16]);
 
 /// A node id with the id of one data directory. Votes belong to incarnations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -101,8 +101,8 @@ pub enum VoteTally {
 /// Quorums.
 impl Configuration {
     /// The configuration of a log whose bootstrap entry names these voters.
-    pub fn first(voters: &BTreeSet<NodeId>) -> Self {
-        let member = Member { disk: ANY_DISK, role: Role::Voter, address: None };
+    pub fn from_bootstrap_voters(voters: &BTreeSet<NodeId>) -> Self {
+        let member = Member { disk: WILDCARD_DISK_ID, role: Role::Voter, address: None };
         Self {
             cluster_version: Version::V1,
             era: 0,
@@ -143,7 +143,7 @@ impl Configuration {
     }
 
     /// The members, plus the leaving voters, whose votes are needed until joint consensus ends.
-    pub fn named(&self) -> impl Iterator<Item = (&NodeId, &Member)> {
+    pub fn members_and_leaving_voters(&self) -> impl Iterator<Item = (&NodeId, &Member)> {
         self.members.iter().chain(self.leaving())
     }
 
@@ -192,18 +192,19 @@ impl Configuration {
     }
 
     /// Whether this incarnation is in the configuration, in any role.
-    pub fn names(&self, incarnation: Incarnation) -> bool {
-        self.disk_of(incarnation.id).is_some_and(|disk| disk == incarnation.disk || disk == ANY_DISK)
+    pub fn contains_incarnation(&self, incarnation: Incarnation) -> bool {
+        self.disk_of(incarnation.id).is_some_and(|disk| disk == incarnation.disk || disk == WILDCARD_DISK_ID)
     }
 
     /// Whether this incarnation is an incoming or outgoing voter.
     pub fn has_vote(&self, incarnation: Incarnation) -> bool {
         let votes = |id| self.members.get(&id).is_some_and(|member| member.role == Role::Voter);
-        self.names(incarnation) && (votes(incarnation.id) || self.outgoing.contains_key(&incarnation.id))
+        self.contains_incarnation(incarnation)
+            && (votes(incarnation.id) || self.outgoing.contains_key(&incarnation.id))
     }
 
     /// The configuration that ends joint consensus: this one without the outgoing voters.
-    pub fn left(&self) -> Self {
+    pub fn without_outgoing_voters(&self) -> Self {
         Self { outgoing: BTreeMap::new(), ..self.clone() }
     }
 
@@ -213,7 +214,7 @@ impl Configuration {
     /// The rule that it breaks.
     pub fn check_valid_successor_of(&self, before: &Self) -> Result<(), &'static str> {
         if before.is_joint() {
-            let leaves = *self == before.left();
+            let leaves = *self == before.without_outgoing_voters();
             return if leaves {
                 Ok(())
             } else {
@@ -239,7 +240,7 @@ impl Configuration {
     /// A node must not change its disk id in one step: late responses from the old incarnation would count for the new one.
     fn check_disk_ids_unchanged(&self, before: &Self) -> Result<(), &'static str> {
         let stays = |(id, member): (&NodeId, &Member)| {
-            before.disk_of(*id).is_none_or(|disk| disk == member.disk || disk == ANY_DISK)
+            before.disk_of(*id).is_none_or(|disk| disk == member.disk || disk == WILDCARD_DISK_ID)
         };
         if self.members.iter().all(stays) {
             Ok(())

@@ -67,7 +67,7 @@ fn membership_requires_both_the_node_id_and_the_disk_id_to_match() {
     let check = |id, number, named, votes| {
         let incarnation = Incarnation { id: NodeId(id), disk: disk(number) };
         assert_eq!(
-            (joint.names(incarnation), joint.has_vote(incarnation)),
+            (joint.contains_incarnation(incarnation), joint.has_vote(incarnation)),
             (named, votes),
             "node {id} on disk {number}"
         );
@@ -78,7 +78,7 @@ fn membership_requires_both_the_node_id_and_the_disk_id_to_match() {
     check(1, 9, false, false);
     check(3, 9, false, false);
     check(9, 9, false, false);
-    let first = Configuration::first(&[NodeId(1)].into());
+    let first = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
     assert!(
         first.has_vote(Incarnation { id: NodeId(1), disk: disk(9) }),
         "the bootstrap configuration has no disk ids"
@@ -129,7 +129,7 @@ fn a_member_must_be_removed_before_its_disk_id_changes() {
 
 #[test]
 fn the_origin_is_set_once_and_the_cluster_version_never_decreases() {
-    let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
+    let first = Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into());
     let named = configuration(&[1, 2], &[], &[]);
     assert_eq!(named.check_valid_successor_of(&first), Ok(()));
     assert_eq!(first.check_valid_successor_of(&named), Err("the cluster version cannot decrease"));

@@ -12,11 +12,11 @@ use raftmap_storage::types::{
 use super::disk::{Disk, Queue, at_each_index, frames};
 use crate::raft::Version;
 use crate::raft::log::EntryBatchLimits;
-use crate::raft::membership::configuration::{ANY_DISK, Address, Configuration};
+use crate::raft::membership::configuration::{Address, Configuration, WILDCARD_DISK_ID};
 use crate::raft::message::AppendOutcome;
 use crate::raft::{
-    Incarnation, Message, MessageBody, Outbound, PersistedRaftState, Raft, RaftConfig, ReadId,
-    ReadIndexError, Ready, RoleKind, Start, entry,
+    Incarnation, Message, MessageBody, NodeRunId, Outbound, PersistedRaftState, Raft, RaftConfig, ReadId,
+    ReadIndexError, Ready, RoleKind, entry,
 };
 
 /// A message in flight.
@@ -73,14 +73,14 @@ pub(in crate::raft::tests) struct Cluster {
     /// A disk has lost synced data, so a committed entry need not be on a majority any more.
     pub(in crate::raft::tests) has_lost_data: bool,
     /// The voter check that a script began last.
-    pub(in crate::raft::tests) voter_check: Option<crate::raft::VoterCheck>,
+    pub(in crate::raft::tests) voter_check: Option<crate::raft::VoterLivenessCheck>,
 }
 
 pub(in crate::raft::tests) fn config(id: NodeId) -> RaftConfig {
     RaftConfig {
         id,
         disk: disk_id(id, 1),
-        start: Start::default(),
+        start: NodeRunId::default(),
         max_protocol: Version::V1,
         addresses: (1..=9).map(|id| (NodeId(id), address(NodeId(id)))).collect(),
         tick_ms: 10,
@@ -172,7 +172,7 @@ impl Cluster {
     /// Whether this incarnation's disk still exists and holds the entry.
     pub(in crate::raft::tests) fn is_on_disk(&self, incarnation: Incarnation, position: Position) -> bool {
         let has_disk =
-            |member: &Member| incarnation.disk == ANY_DISK || member.config.disk == incarnation.disk;
+            |member: &Member| incarnation.disk == WILDCARD_DISK_ID || member.config.disk == incarnation.disk;
         self.members
             .get(&incarnation.id)
             .is_some_and(|member| has_disk(member) && member.disk.holds(position))
@@ -181,7 +181,7 @@ impl Cluster {
     /// The configuration in effect after these entries, which start at index 1.
     pub(in crate::raft::tests) fn configuration_of(&self, content: &[Entry]) -> Arc<Configuration> {
         configurations(content).last().map_or_else(
-            || Arc::new(Configuration::first(&self.initial_members)),
+            || Arc::new(Configuration::from_bootstrap_voters(&self.initial_members)),
             |(_, configuration)| configuration,
         )
     }
@@ -348,7 +348,7 @@ impl Cluster {
         }
         let member = self.members.get_mut(&id).unwrap();
         let applied = Index(member.machine.len() as u64);
-        member.raft.as_mut().unwrap().applied(applied);
+        member.raft.as_mut().unwrap().on_applied(applied);
     }
 
     /// The oldest batch becomes durable.
@@ -430,7 +430,7 @@ impl Cluster {
             // By the configuration in effect at that entry: the next one may have been appended since.
             let is_on = |incarnation: Incarnation| {
                 let is_named = |lost: &Incarnation| {
-                    lost.id == incarnation.id && [lost.disk, ANY_DISK].contains(&incarnation.disk)
+                    lost.id == incarnation.id && [lost.disk, WILDCARD_DISK_ID].contains(&incarnation.disk)
                 };
                 let was_on =
                     self.lost.iter().any(|(lost, disk)| is_named(lost) && disk.holds(entry.position));

@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use raftmap_storage::types::{Batch, Entry, EntryMeta, HardState, Index, Position, SnapshotId, SnapshotMark};
 
-use crate::raft::{BatchNumber, EvictedEntries, ReadError, entry};
+use crate::raft::{BatchNumber, EvictedEntries, EvictedEntriesReadError, entry};
 
 /// The durable state, which a node finds after a crash.
 #[derive(Clone, Debug, Default)]
@@ -34,7 +34,7 @@ pub(crate) enum Frame {
 
 /// A copy of the entry for each index that it spans.
 pub(crate) fn at_each_index(entry: Entry) -> impl Iterator<Item = Entry> {
-    let span = entry::index_count(&entry.payload) as usize;
+    let span = entry::log_indexes_spanned(&entry.payload) as usize;
     std::iter::repeat_n(entry, span)
 }
 
@@ -131,13 +131,13 @@ impl EvictedEntries for Disk {
         from: Index,
         through: Index,
         bytes_max: usize,
-    ) -> Result<Option<Vec<Entry>>, ReadError> {
+    ) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
         if self.slow && !self.here.contains(&from) {
             self.reading.insert(from);
             return Ok(None);
         }
         let first = self.base().index.0 + 1 - self.evicted.len() as u64;
-        let skipped = from.0.checked_sub(first).ok_or(ReadError::Missing { from })?;
+        let skipped = from.0.checked_sub(first).ok_or(EvictedEntriesReadError::Missing { from })?;
         let mut bytes = 0;
         let mut entries = Vec::new();
         let all = (from.0..).zip(self.evicted.iter().chain(&self.log).skip(skipped as usize));

@@ -53,10 +53,10 @@ use super::trace::{describe, describe_configuration, role};
 use crate::raft::Version;
 use crate::raft::entry;
 use crate::raft::membership::configuration::{Configuration, Role};
-use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
 use crate::raft::message::AppendOutcome;
 use crate::raft::tests::members::{joiner, member, record_disk_ids, request_change};
-use crate::raft::{Append, Incarnation, Message, MessageBody, PeerState, RoleKind, Start};
+use crate::raft::{Append, Incarnation, Message, MessageBody, NodeRunId, PeerReplicationState, RoleKind};
 
 /// Runs `src/raft/testscripts/{name}.txt`; `name` includes the folder.
 pub(in crate::raft::tests) fn run(name: &str) {
@@ -226,7 +226,7 @@ fn command(cluster: &mut Cluster, line: &str) {
         }
         "check_voters" => {
             let id = node(args.get(1));
-            cluster.voter_check = cluster.raft(id).unwrap().check_voters();
+            cluster.voter_check = cluster.raft(id).unwrap().start_voter_liveness_check();
             cluster.process_ready(id);
         }
         "tolerance" => {
@@ -380,7 +380,7 @@ fn admin_request(cluster: &mut Cluster, args: &CommandArgs<'_>) {
             let joiner = joiner(cluster, target.unwrap(), wanted_role);
             let origin = joiner.origin.filter(|_| !args.has("empty"));
             let address = if args.has("moved") { address(NodeId(90)) } else { joiner.address };
-            AdminRequest::Join(Joiner { max_protocol: args.max_protocol(), origin, address, ..joiner })
+            AdminRequest::Join(JoinRequest { max_protocol: args.max_protocol(), origin, address, ..joiner })
         }
         "remove" => AdminRequest::Remove(target.unwrap()),
         "allow" => AdminRequest::Allow(target.unwrap()),
@@ -475,7 +475,7 @@ fn transfer(cluster: &mut Cluster, args: &CommandArgs<'_>) {
     }
     let incarnation = cluster.incarnation(to);
     if let Some(sender) = cluster.raft(from) {
-        sender.snapshot_sent(incarnation, result);
+        sender.on_snapshot_transfer_result(incarnation, result);
     }
     cluster.process_ready(from);
     if !args.has("fail") && !args.has("unheard") && !args.has("early") {
@@ -528,12 +528,13 @@ fn inject(cluster: &mut Cluster, args: &CommandArgs<'_>) {
                 true => SnapshotId { position, length: 0, digest: [0; 32] },
                 false => cluster.add_file(content),
             };
-            let configuration = Arc::new(Configuration::first(&cluster.ids().into_iter().collect()));
+            let configuration =
+                Arc::new(Configuration::from_bootstrap_voters(&cluster.ids().into_iter().collect()));
             MessageBody::InstallSnapshot { snapshot, configuration }
         }
         "TimeoutNow" => MessageBody::TimeoutNow,
         "GreetingRequest" => {
-            MessageBody::GreetingRequest { start: Start { count: args.number("start"), mark: 0 } }
+            MessageBody::GreetingRequest { start: NodeRunId { count: args.number("start"), mark: 0 } }
         }
         unknown => panic!("message: {unknown}"),
     };
@@ -580,9 +581,9 @@ fn status(cluster: &mut Cluster, id: NodeId) {
     }
     for peer in &status.peers {
         let state = match peer.state {
-            PeerState::Probe => "probe",
-            PeerState::Replicate => "replicate",
-            PeerState::Snapshot => "snapshot",
+            PeerReplicationState::Probe => "probe",
+            PeerReplicationState::Replicate => "replicate",
+            PeerReplicationState::Snapshot => "snapshot",
         };
         write!(line, " [n{} matched={} next={} {state}]", peer.id, peer.matched, peer.next).unwrap();
     }

@@ -4,7 +4,7 @@ use raftmap_storage::types::NodeId;
 
 use super::cluster::{Cluster, address, config, disk_id};
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
 use crate::raft::tests::members::{record_disk_ids, request_change};
 use crate::raft::{Incarnation, Raft, RaftConfig, RoleKind, Version};
 
@@ -101,8 +101,8 @@ pub(in crate::raft::tests) fn request_twice(
 }
 
 /// A node with an empty log that wants to become a voter.
-pub(in crate::raft::tests) fn newcomer(id: u64) -> Joiner {
-    Joiner {
+pub(in crate::raft::tests) fn newcomer(id: u64) -> JoinRequest {
+    JoinRequest {
         incarnation: incarnation(id),
         max_protocol: Version::V2,
         address: address(NodeId(id)),

@@ -8,7 +8,9 @@ use super::cluster::Cluster;
 use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::message::AppendOutcome;
-use crate::raft::{Append, Known, Message, MessageBody, Ready, RoleKind, SoftState, StaleDirectoryReport};
+use crate::raft::{
+    Append, Message, MessageBody, Ready, RememberedPeerProgress, RoleKind, SoftState, StaleDirectoryReport,
+};
 
 pub(in crate::raft::tests) fn role(role: RoleKind) -> &'static str {
     match role {
@@ -49,10 +51,13 @@ pub(in crate::raft::tests) fn describe(message: &Message) -> String {
         MessageBody::TimeoutNow => "TimeoutNow".into(),
         MessageBody::GreetingRequest { start } => format!("GreetingRequest start={}", start.count),
         MessageBody::Greeting(greeting) => {
-            let known = greeting.known.map_or(String::new(), |Known { followed, term, voted, held }| {
-                let followed = if followed { " followed" } else { "" };
-                format!(" knows{followed} term={term} voted={voted} held={held}")
-            });
+            let known = greeting.known.map_or(
+                String::new(),
+                |RememberedPeerProgress { followed, term, voted, held }| {
+                    let followed = if followed { " followed" } else { "" };
+                    format!(" knows{followed} term={term} voted={voted} held={held}")
+                },
+            );
             format!("Greeting start={} last={}{known}", greeting.to.count, greeting.last)
         }
     };
@@ -90,7 +95,7 @@ fn describe_entry(entry: &Entry) -> String {
             let body = String::from_utf8_lossy(&entry.payload[1..]).into_owned();
             body.trim_end_matches('.').to_owned()
         }
-        Ok(EntryKind::Span) => format!("span of {}", entry::index_count(&entry.payload)),
+        Ok(EntryKind::Span) => format!("span of {}", entry::log_indexes_spanned(&entry.payload)),
         Err(error) => error.to_string(),
     };
     if content == entry.position.to_string() { content } else { format!("{}:{content}", entry.position) }

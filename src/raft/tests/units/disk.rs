@@ -16,11 +16,11 @@ fn the_durable_index_excludes_synced_entries_that_were_truncated() {
     disk.hard_state_changed();
     let (second, batch) = disk.take_batch(IN_TERM_1, &log, 0).unwrap();
     assert_eq!((batch.truncate, indexes(&batch.entries)), (Some(Position::new(1, 1)), vec![2]));
-    disk.synced(first, &mut Vec::new());
-    assert_eq!(disk.durable(), Index(1));
+    disk.on_batches_durable(first, &mut Vec::new());
+    assert_eq!(disk.durable_index(), Index(1));
     disk.check_invariants(&log, Term(2));
-    disk.synced(second, &mut Vec::new());
-    assert_eq!(disk.durable(), Index(2));
+    disk.on_batches_durable(second, &mut Vec::new());
+    assert_eq!(disk.durable_index(), Index(2));
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn the_disk_counts_as_stuck_only_after_the_sync_timeout() {
     disk.record_sync_duration(16, 1000);
     assert!(!disk.is_stuck(26, 10), "a part of the batch is durable, so the disk is working");
     assert!(disk.is_stuck(27, 10));
-    disk.synced(number, &mut Vec::new());
+    disk.on_batches_durable(number, &mut Vec::new());
     assert!(!disk.is_stuck(1000, 10));
 }
 
@@ -74,7 +74,7 @@ fn a_bounded_number_of_messages_is_held_until_the_newest_batch_is_durable() {
     let mut hold_and_release = |disk: &mut DurabilityTracker, count| {
         let body = MessageBody::VoteReply { granted: false };
         let message = Outbound { to: NodeId(2), message: Message { term: Term(1), body } };
-        (0..count).for_each(|_| disk.hold_back(message.clone()));
+        (0..count).for_each(|_| disk.hold_message_until_durable(message.clone()));
         disk.release_held_messages(&mut leaving);
         std::mem::take(&mut leaving).len()
     };
@@ -85,9 +85,9 @@ fn a_bounded_number_of_messages_is_held_until_the_newest_batch_is_durable() {
     let (second, _) = disk.take_batch(IN_TERM_1, &log(&[1], 1000), 0).unwrap();
     assert_eq!(hold_and_release(&mut disk, 5_000), 0);
     disk.check_invariants(&log(&[1], 1000), Term(1));
-    disk.synced(first, &mut leaving);
+    disk.on_batches_durable(first, &mut leaving);
     assert_eq!(std::mem::take(&mut leaving).len(), 2);
-    disk.synced(second, &mut leaving);
+    disk.on_batches_durable(second, &mut leaving);
     assert_eq!(leaving.len(), 4_094);
 }
 
@@ -97,10 +97,10 @@ fn only_the_newest_snapshot_is_recorded_in_a_batch() {
     let mut disk = DurabilityTracker::new(Term(1), Index(0), Index(3));
     let snapshot = |index| SnapshotId { position: Position::new(index, 1), length: 0, digest: [0; 32] };
     let mark = |index| SnapshotMark { snapshot: snapshot(index), reset: false };
-    assert!(disk.mark(mark(2)));
-    assert!(!disk.mark(mark(2)));
-    assert!(!disk.mark(mark(1)));
+    assert!(disk.queue_snapshot_mark(mark(2)));
+    assert!(!disk.queue_snapshot_mark(mark(2)));
+    assert!(!disk.queue_snapshot_mark(mark(1)));
     let (number, batch) = disk.take_batch(HardState::default(), &log, 0).unwrap();
     assert_eq!(batch.snapshot, Some(mark(2)));
-    assert_eq!(disk.synced(number, &mut Vec::new()), Some(snapshot(2)));
+    assert_eq!(disk.on_batches_durable(number, &mut Vec::new()), Some(snapshot(2)));
 }

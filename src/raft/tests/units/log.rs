@@ -27,17 +27,17 @@ fn the_log_finds_the_term_of_an_index_and_the_bounds_of_a_term() {
 fn the_log_size_stays_correct_through_truncation_compaction_and_reset() {
     let mut log = log(&[1, 1, 2, 2, 2], 1000);
     let frame = frame_len(10);
-    assert_eq!(log.bytes(), 5 * frame);
+    assert_eq!(log.frame_bytes_above_snapshot(), 5 * frame);
     log.truncate(Index(4));
-    assert_eq!(log.bytes(), 4 * frame);
+    assert_eq!(log.frame_bytes_above_snapshot(), 4 * frame);
     log.compact(Index(3), 0);
-    assert_eq!(log.bytes(), frame);
+    assert_eq!(log.frame_bytes_above_snapshot(), frame);
     log.check_invariants();
     log.compact(Index(2), 0); // late news of an older one
-    assert_eq!(log.bytes(), frame);
+    assert_eq!(log.frame_bytes_above_snapshot(), frame);
     assert_eq!(log.payload_bytes(Index(1), Index(9)), 40);
     log.reset(Position::new(9, 3));
-    assert_eq!((log.bytes(), log.last()), (0, Position::new(9, 3)));
+    assert_eq!((log.frame_bytes_above_snapshot(), log.last()), (0, Position::new(9, 3)));
     log.append(entry_of_size(10, 3, 10));
     log.check_invariants();
 }
@@ -51,7 +51,7 @@ fn the_log_evicts_only_sealed_or_compacted_entries() {
         read.map(|entries| indexes(&entries.unwrap()))
     };
     assert_eq!(read(&log, 1, &mut NoStore).unwrap(), [1, 2, 3, 4, 5]);
-    log.seal(Index(2));
+    log.mark_evictable_through(Index(2));
     log.check_invariants();
     assert!(read(&log, 2, &mut NoStore).is_err());
     assert_eq!(read(&log, 3, &mut NoStore).unwrap(), [3, 4, 5]);
@@ -82,11 +82,17 @@ fn a_log_read_respects_its_limits_but_returns_at_least_one_entry() {
 #[test]
 fn missing_or_mismatched_entries_from_the_store_are_an_error() {
     let mut log = log(&[1, 1, 1, 1, 1], 0);
-    log.seal(Index(5));
+    log.mark_evictable_through(Index(5));
     let read = |mut store: Store| log.read(Index(1), Index(5), limits(9, 1000), &mut store);
-    assert!(matches!(read(Store(Vec::new())), Err(ReadError::Missing { from: Index(1) })));
-    assert!(matches!(read(Store(vec![entry_of_size(2, 1, 10)])), Err(ReadError::Mismatch { .. })));
-    assert!(matches!(read(Store(vec![entry_of_size(1, 2, 10)])), Err(ReadError::Mismatch { .. })));
+    assert!(matches!(read(Store(Vec::new())), Err(EvictedEntriesReadError::Missing { from: Index(1) })));
+    assert!(matches!(
+        read(Store(vec![entry_of_size(2, 1, 10)])),
+        Err(EvictedEntriesReadError::Mismatch { .. })
+    ));
+    assert!(matches!(
+        read(Store(vec![entry_of_size(1, 2, 10)])),
+        Err(EvictedEntriesReadError::Mismatch { .. })
+    ));
     let gap = Store(vec![entry_of_size(1, 1, 10), entry_of_size(3, 1, 10)]);
-    assert!(matches!(read(gap), Err(ReadError::Mismatch { wanted: Index(2), .. })));
+    assert!(matches!(read(gap), Err(EvictedEntriesReadError::Mismatch { wanted: Index(2), .. })));
 }

@@ -2,7 +2,7 @@
 
 use mlua::prelude::{Lua, LuaTable, LuaValue};
 
-use super::{JSON_DEPTH_MAX, JsonFailure, SCRIPT_STEPS_PER_JSON_VALUE, number};
+use super::{JSON_DEPTH_MAX, LuaCjsonError, SCRIPT_STEPS_PER_JSON_VALUE, number};
 use crate::redis::scripts::budget::{BYTES_PER_SCRIPT_STEP, ScriptBudget};
 
 enum JsonToken {
@@ -37,9 +37,9 @@ pub(super) fn decode_json_to_lua(
     budget: &ScriptBudget,
     text: &[u8],
     settings: &LuaTable,
-) -> Result<LuaValue, JsonFailure> {
+) -> Result<LuaValue, LuaCjsonError> {
     if text.get(..2).is_some_and(|first| first.contains(&0)) {
-        return Err(JsonFailure::Invalid("JSON parser does not support UTF-16 or UTF-32".into()));
+        return Err(LuaCjsonError::Invalid("JSON parser does not support UTF-16 or UTF-32".into()));
     }
     budget.spend_steps(text.len() as u64 / BYTES_PER_SCRIPT_STEP)?;
     let takes_any_number = settings.raw_get("decode_invalid_numbers")?;
@@ -52,7 +52,7 @@ pub(super) fn decode_json_to_lua(
 }
 
 impl LuaJsonDecoder<'_> {
-    fn read_value(&mut self, depth_max: usize) -> Result<LuaValue, JsonFailure> {
+    fn read_value(&mut self, depth_max: usize) -> Result<LuaValue, LuaCjsonError> {
         let (mut open, mut token) = (Vec::new(), self.next_token()?);
         loop {
             let mut value = match token {
@@ -60,7 +60,7 @@ impl LuaJsonDecoder<'_> {
                 JsonToken::Mark(b'[' | b'{') if open.len() == depth_max => {
                     let (depth, at) = (depth_max + 1, self.at);
                     let why = format!("Found too many nested data structures ({depth}) at character {at}");
-                    return Err(JsonFailure::Invalid(why));
+                    return Err(LuaCjsonError::Invalid(why));
                 }
                 JsonToken::Mark(bracket @ (b'[' | b'{')) => {
                     match (bracket, self.lua.create_table()?, self.next_token()?) {
@@ -102,7 +102,7 @@ impl LuaJsonDecoder<'_> {
         &mut self,
         open: &mut TableBeingDecoded,
         value: LuaValue,
-    ) -> Result<Option<LuaTable>, JsonFailure> {
+    ) -> Result<Option<LuaTable>, LuaCjsonError> {
         self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE)?;
         match open {
             TableBeingDecoded::Array(table, index) => {
@@ -128,7 +128,7 @@ impl LuaJsonDecoder<'_> {
     }
 
     /// Also reads the colon.
-    fn read_object_key(&mut self, token: JsonToken) -> Result<LuaValue, JsonFailure> {
+    fn read_object_key(&mut self, token: JsonToken) -> Result<LuaValue, LuaCjsonError> {
         let JsonToken::Value(key @ LuaValue::String(_)) = token else {
             return Err(self.unexpected_token_error("object key string", &token));
         };
@@ -138,7 +138,7 @@ impl LuaJsonDecoder<'_> {
         }
     }
 
-    fn next_token(&mut self) -> Result<JsonToken, JsonFailure> {
+    fn next_token(&mut self) -> Result<JsonToken, LuaCjsonError> {
         self.budget.spend_steps(1)?;
         self.at += self.text[self.at..].iter().take_while(|byte| b" \t\n\r".contains(byte)).count();
         self.start = self.at;
@@ -168,7 +168,7 @@ impl LuaJsonDecoder<'_> {
         Ok(token)
     }
 
-    fn read_string(&mut self) -> Result<JsonToken, JsonFailure> {
+    fn read_string(&mut self) -> Result<JsonToken, LuaCjsonError> {
         let mut bytes = Vec::new();
         self.at += 1;
         let why = loop {
@@ -202,7 +202,7 @@ impl LuaJsonDecoder<'_> {
         Ok(JsonToken::Invalid(why))
     }
 
-    fn unexpected_token_error(&self, what: &str, found: &JsonToken) -> JsonFailure {
+    fn unexpected_token_error(&self, what: &str, found: &JsonToken) -> LuaCjsonError {
         let found = match found {
             JsonToken::Mark(b'{') => "T_OBJ_BEGIN",
             JsonToken::Mark(b'}') => "T_OBJ_END",
@@ -217,7 +217,7 @@ impl LuaJsonDecoder<'_> {
             JsonToken::End => "T_END",
             JsonToken::Invalid(why) => why,
         };
-        JsonFailure::Invalid(format!("Expected {what} but found {found} at character {}", self.start + 1))
+        LuaCjsonError::Invalid(format!("Expected {what} but found {found} at character {}", self.start + 1))
     }
 }
 

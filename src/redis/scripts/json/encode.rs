@@ -2,7 +2,7 @@
 
 use mlua::prelude::{Lua, LuaFunction, LuaTable, LuaValue};
 
-use super::{JSON_DEPTH_MAX, JsonFailure, SCRIPT_STEPS_PER_JSON_VALUE, number};
+use super::{JSON_DEPTH_MAX, LuaCjsonError, SCRIPT_STEPS_PER_JSON_VALUE, number};
 use crate::redis::scripts::budget::{BYTES_PER_SCRIPT_STEP, ScriptBudget};
 use crate::redis::scripts::sandbox::LUA_MEMORY_BYTES_MAX;
 
@@ -35,7 +35,7 @@ pub(super) fn encode_lua_as_json(
     value: LuaValue,
     settings: &LuaTable,
     next: &LuaFunction,
-) -> Result<LuaValue, JsonFailure> {
+) -> Result<LuaValue, LuaCjsonError> {
     let depth_max = JSON_DEPTH_MAX.min(settings.raw_get("encode_max_depth")?);
     let digits = settings.raw_get("encode_number_precision")?;
     let mut encoder = LuaJsonEncoder { budget, settings, next, digits, text: Vec::new() };
@@ -43,7 +43,7 @@ pub(super) fn encode_lua_as_json(
     loop {
         match due {
             Some(LuaValue::Table(_)) if open.len() == depth_max => {
-                return Err(JsonFailure::Invalid(format!(
+                return Err(LuaCjsonError::Invalid(format!(
                     "Cannot serialise, excessive nesting ({})",
                     depth_max + 1
                 )));
@@ -60,7 +60,7 @@ pub(super) fn encode_lua_as_json(
 
 impl LuaJsonEncoder<'_> {
     /// Writes a value, but of a table only its bracket.
-    fn begin_value(&mut self, value: LuaValue) -> Result<Option<TableBeingEncoded>, JsonFailure> {
+    fn begin_value(&mut self, value: LuaValue) -> Result<Option<TableBeingEncoded>, LuaCjsonError> {
         self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE)?;
         match value {
             LuaValue::Table(table) => {
@@ -82,7 +82,7 @@ impl LuaJsonEncoder<'_> {
     }
 
     /// Writes what comes before the table's next value and returns that value, or else writes the table's end.
-    fn next_table_value(&mut self, open: &mut TableBeingEncoded) -> Result<Option<LuaValue>, JsonFailure> {
+    fn next_table_value(&mut self, open: &mut TableBeingEncoded) -> Result<Option<LuaValue>, LuaCjsonError> {
         match open {
             TableBeingEncoded::Array { written, length, .. } if written == length => {
                 self.write(b"]").map(|()| None)
@@ -106,7 +106,7 @@ impl LuaJsonEncoder<'_> {
     }
 
     /// 0 for an object.
-    fn array_length(&self, table: &LuaTable) -> Result<usize, JsonFailure> {
+    fn array_length(&self, table: &LuaTable) -> Result<usize, LuaCjsonError> {
         let (mut length, mut items) = (0, 0_usize);
         for pair in table.pairs::<LuaValue, LuaValue>() {
             self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE / 2)?;
@@ -125,11 +125,11 @@ impl LuaJsonEncoder<'_> {
         match ratio > 0 && length > items.saturating_mul(ratio) && length > safe {
             false => Ok(length),
             true if self.settings.raw_get("sparse_convert")? => Ok(0),
-            true => Err(JsonFailure::Invalid("Cannot serialise table: excessively sparse array".into())),
+            true => Err(LuaCjsonError::Invalid("Cannot serialise table: excessively sparse array".into())),
         }
     }
 
-    fn write_key(&mut self, key: &LuaValue) -> Result<(), JsonFailure> {
+    fn write_key(&mut self, key: &LuaValue) -> Result<(), LuaCjsonError> {
         self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE)?;
         if let LuaValue::String(text) = key {
             self.write_string(&text.as_bytes())?;
@@ -142,7 +142,7 @@ impl LuaJsonEncoder<'_> {
         self.write(b"\":")
     }
 
-    fn write_number(&mut self, number: f64) -> Result<(), JsonFailure> {
+    fn write_number(&mut self, number: f64) -> Result<(), LuaCjsonError> {
         if number.is_finite() {
             self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE)?;
             return self.write(number::format_like_printf_g(number, self.digits).as_bytes());
@@ -156,7 +156,7 @@ impl LuaJsonEncoder<'_> {
         }
     }
 
-    fn write_string(&mut self, mut rest: &[u8]) -> Result<(), JsonFailure> {
+    fn write_string(&mut self, mut rest: &[u8]) -> Result<(), LuaCjsonError> {
         self.budget.spend_steps(rest.len() as u64 / BYTES_PER_SCRIPT_STEP)?;
         self.write(b"\"")?;
         while let Some(at) = rest.iter().position(|byte| matches!(byte, ..b' ' | b'"' | b'/' | b'\\' | 0x7f))
@@ -179,9 +179,9 @@ impl LuaJsonEncoder<'_> {
     }
 
     /// A table can hold one string many times, so the text may be far larger than the state.
-    fn write(&mut self, bytes: &[u8]) -> Result<(), JsonFailure> {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), LuaCjsonError> {
         if self.text.len() + bytes.len() > LUA_MEMORY_BYTES_MAX {
-            return Err(JsonFailure::Invalid("not enough memory".into()));
+            return Err(LuaCjsonError::Invalid("not enough memory".into()));
         }
         self.text.extend_from_slice(bytes);
         Ok(())
@@ -192,7 +192,7 @@ fn as_number(value: &LuaValue) -> Option<f64> {
     value.as_number().or(value.as_integer().map(|integer| integer as f64))
 }
 
-fn cannot_serialise_error(value: &LuaValue, why: &str) -> JsonFailure {
+fn cannot_serialise_error(value: &LuaValue, why: &str) -> LuaCjsonError {
     let kind = if value.is_null() { "userdata" } else { value.type_name() };
-    JsonFailure::Invalid(format!("Cannot serialise {kind}: {why}"))
+    LuaCjsonError::Invalid(format!("Cannot serialise {kind}: {why}"))
 }

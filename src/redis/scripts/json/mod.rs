@@ -11,28 +11,28 @@ use mlua::IntoLuaMulti;
 use mlua::prelude::{Lua, LuaFunction, LuaMultiValue, LuaResult, LuaTable, LuaValue};
 
 use super::budget::{ScriptBudget, ScriptBudgetExceeded};
-use super::sandbox::{LuaModule, metered_function};
+use super::sandbox::{BundledLuaModule, metered_function};
 
 /// The deepest nesting, whatever a script sets. Each level holds two of the 8,000 references that Rust can have into a state.
 const JSON_DEPTH_MAX: usize = 2_000;
 /// What one value costs, besides its bytes.
 const SCRIPT_STEPS_PER_JSON_VALUE: u64 = 8;
 
-static LIBRARY: LuaModule = LuaModule::new("=cjson", include_str!("library.lua"));
+static LIBRARY: BundledLuaModule = BundledLuaModule::new("=cjson", include_str!("library.lua"));
 
-enum JsonFailure {
+enum LuaCjsonError {
     /// For the script, which may catch it.
     Invalid(String),
     Lua(mlua::Error),
 }
 
-impl From<mlua::Error> for JsonFailure {
+impl From<mlua::Error> for LuaCjsonError {
     fn from(error: mlua::Error) -> Self {
         Self::Lua(error)
     }
 }
 
-impl From<ScriptBudgetExceeded> for JsonFailure {
+impl From<ScriptBudgetExceeded> for LuaCjsonError {
     fn from(why: ScriptBudgetExceeded) -> Self {
         Self::Lua(why.into())
     }
@@ -58,10 +58,10 @@ pub(super) fn load_cjson(lua: &Lua, budget: &Arc<ScriptBudget>, basics: LuaBuilt
 }
 
 /// As those of `pcall`.
-fn to_pcall_results(lua: &Lua, outcome: Result<LuaValue, JsonFailure>) -> LuaResult<LuaMultiValue> {
+fn to_pcall_results(lua: &Lua, outcome: Result<LuaValue, LuaCjsonError>) -> LuaResult<LuaMultiValue> {
     match outcome {
         Ok(value) => (true, value).into_lua_multi(lua),
-        Err(JsonFailure::Invalid(why)) => (false, why).into_lua_multi(lua),
-        Err(JsonFailure::Lua(error)) => Err(error),
+        Err(LuaCjsonError::Invalid(why)) => (false, why).into_lua_multi(lua),
+        Err(LuaCjsonError::Lua(error)) => Err(error),
     }
 }

@@ -67,7 +67,7 @@ impl Explorer {
     fn explore<T>(&mut self, before: &[Step], play: impl FnOnce(&mut Node) -> T) -> T {
         let mut node = Node::new(true);
         node.run(before);
-        let (first, played) = (node.log.fs.calls(), play(&mut node));
+        let (first, played) = (node.log.fs.total_call_count(), play(&mut node));
         let (_, _, moments) = node.log.finish();
         moments.iter().skip_while(|moment| moment.call < first).for_each(|moment| self.crash(moment));
         played

@@ -29,7 +29,7 @@ fn calls() -> Vec<(u64, FsOperation)> {
     node.run(SCRIPT);
     let is_wanted = |(nth, call): &(u64, raftmap_storage::model::TracedFsCall)| {
         let is_on_segment = call.path.to_string_lossy().contains("seg-");
-        exhaustive() || !is_on_segment && (call.op.changes() || nth.is_multiple_of(5))
+        exhaustive() || !is_on_segment && (call.op.affects_crash_state() || nth.is_multiple_of(5))
     };
     (0..).zip(node.log.fs.trace()).filter(is_wanted).map(|(nth, call)| (nth, call.op)).collect()
 }
@@ -44,7 +44,7 @@ fn fail(nth: u64, op: FsOperation, effect: FaultEffect) {
             Err(failure) => {
                 let may_stop = matches!(failure, Failure::Log(_)) || effect != FaultEffect::Enospc;
                 assert!(
-                    may_stop || op == FsOperation::SyncDir || !op.changes(),
+                    may_stop || op == FsOperation::SyncDir || !op.affects_crash_state(),
                     "{when}: a full disk stops the node: {failure:?}"
                 );
                 // Another thread has not seen the failure yet.
@@ -104,7 +104,7 @@ fn a_table_recovery_that_fails_at_any_call_can_be_repeated() {
     let history = &node.log.history;
     // Killed before the merge's directory sync, and after it.
     for (_, disk_state) in node.log.fs.take_recorded_states().iter().rev().take(2) {
-        let sound = disk_state.kill();
+        let sound = disk_state.fork_after_process_kill();
         sound.keep_trace();
         let (_, log_calls) = start(&sound, history).unwrap();
         let calls = (0..).zip(sound.trace());
@@ -113,11 +113,11 @@ fn a_table_recovery_that_fails_at_any_call_can_be_repeated() {
         for ((nth, _), effect) in
             calls.flat_map(|call| [(call.clone(), FaultEffect::Eio), (call, FaultEffect::Enospc)])
         {
-            let disk = disk_state.kill();
+            let disk = disk_state.fork_after_process_kill();
             disk.fail_nth(nth, effect);
             let _may_fail = start(&disk, history);
             start_twice(
-                &disk.kill(),
+                &disk.fork_after_process_kill(),
                 history,
                 &[PowerCutEffect::KeepAll],
                 &format!("{effect:?} at call {nth} of a start"),

@@ -155,9 +155,9 @@ impl SampleTable {
 
     /// The reads of one lookup: the index levels below the root, and a data block.
     fn reads_of_a_get(&self) -> u64 {
-        let (table, before) = (self.dir.open(NAME).unwrap(), self.fs.calls());
+        let (table, before) = (self.dir.open(NAME).unwrap(), self.fs.total_call_count());
         table.get(TablePart::Pairs, &[2], BlockAccess::Blocking).unwrap().unwrap();
-        self.fs.calls() - before
+        self.fs.total_call_count() - before
     }
 }
 

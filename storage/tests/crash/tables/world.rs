@@ -114,7 +114,7 @@ fn tables_of(fs: &ModelFs, wal: &Wal<ModelFs>) -> TableDir<ModelFs> {
 pub(super) fn start(disk: &ModelFs, history: &StateHistory) -> Result<(u64, u64), String> {
     let (wal, state) = open_and_read(disk)?;
     history.find_state(&state)?;
-    let (dir, index, calls) = (tables_of(disk, &wal), state.base().index.0, disk.calls());
+    let (dir, index, calls) = (tables_of(disk, &wal), state.base().index.0, disk.total_call_count());
     let tables = dir.recover(index).map_err(|error| error.to_string())?;
     let found = map_of(&tables).map_err(|error| error.to_string())?;
     if found != pairs(changes(TableName { after: 0, through: index })) {
@@ -164,7 +164,7 @@ impl Node {
             Step::Install(after, through) => {
                 let name = TableName { after, through };
                 let records = if after == 0 { pairs(changes(name)) } else { changes(name) };
-                write(self.dir.receive(name, self.recorded)?, &records)?;
+                write(self.dir.create_writer_for_received_table(name, self.recorded)?, &records)?;
                 self.log.act(LogStep::Install(through - self.last()))?;
             }
             Step::Record => {
@@ -213,7 +213,7 @@ impl Node {
 pub(super) fn start_twice(disk: &ModelFs, history: &StateHistory, cuts: &[PowerCutEffect], when: &str) {
     let (index, _) = start(disk, history).unwrap_or_else(|error| panic!("{error}\n{when}"));
     for cut in cuts {
-        let later = start(&disk.cut(*cut), history).map(|(index, _)| index);
+        let later = start(&disk.fork_after_power_cut(*cut), history).map(|(index, _)| index);
         assert_eq!(later, Ok(index), "{when}, a start, and a power cut ({cut:?})");
     }
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::admin::init_plan::{self, InitStep};
-use raftmap::restore::{AcceptLostWrites, look_on};
+use raftmap::restore::{AcceptLostWrites, read_restore_sources_with_fs};
 use raftmap::storage::model::ModelFs;
 use raftmap::wire::client::{RequestBody, Response, ResponseBody};
 use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig};
@@ -169,9 +169,13 @@ impl World {
         let mounted = self
             .member_machines()
             .into_iter()
-            .map(|at| (self.nodes[at].disk.kill(), self.nodes[at].volume.clone()));
-        let shelved =
-            self.ledger.unmounted.iter().flatten().map(|(_, disk, volume)| (disk.kill(), volume.clone()));
+            .map(|at| (self.nodes[at].disk.fork_after_process_kill(), self.nodes[at].volume.clone()));
+        let shelved = self
+            .ledger
+            .unmounted
+            .iter()
+            .flatten()
+            .map(|(_, disk, volume)| (disk.fork_after_process_kill(), volume.clone()));
         let all: Vec<(ModelFs, Volume)> =
             mounted.chain(shelved).filter(|(_, volume)| volume.has_log).collect();
         let count = self.fault_rng.between(1, 3) as usize;
@@ -194,7 +198,7 @@ impl World {
         let mut clusters: Vec<_> = sources.iter().filter_map(|(_, volume)| volume.cluster).collect();
         clusters.sort_unstable();
         clusters.dedup();
-        let Ok(found) = look_on(disk.clone(), &paths) else {
+        let Ok(found) = read_restore_sources_with_fs(disk.clone(), &paths) else {
             return self.trace.sometimes("restore refused its sources");
         };
         assert!(clusters.len() <= 1, "restore takes the sources of several clusters: {clusters:?}");
@@ -317,7 +321,7 @@ impl World {
             return;
         }
         self.ledger.liveness.is_untouched = false;
-        self.trace.sometimes("a script replaced a disk by tolerates");
+        self.trace.sometimes("a script replaced a disk once tolerates allowed it");
         self.stop_machine(node_index);
         self.mount_empty(node_index);
         self.set_peer_flags(node_index, PeerFlagChoice::Join);

@@ -309,7 +309,7 @@ impl World {
     fn allow_cluster_divergence(&mut self, id: ClusterUuid) {
         if !std::mem::replace(&mut self.cluster_record(id).may_diverge, true) {
             self.admin_requests.log.push(format!("{:.2?} cluster {id} is excused", self.now));
-            self.trace.sometimes("a stale directory took part unchecked, which excuses its cluster");
+            self.trace.sometimes("an undetected stale directory exempted its cluster from checks");
         }
     }
 
@@ -441,7 +441,7 @@ impl World {
                 "cluster {id} acknowledges a write before machine {at}, which init lists, has joined"
             );
         }
-        self.trace.sometimes("a cluster of init acknowledged a write");
+        self.trace.sometimes("a cluster created by init acknowledged a write");
     }
 
     /// Checks that the quarantined files that a node deletes belong to its own cluster, or to a sibling without writes.
@@ -456,7 +456,7 @@ impl World {
             "node {} of cluster {has:?} deletes the files of cluster {had:?}",
             node.id()
         );
-        self.trace.sometimes("quarantined files were deleted after a refill");
+        self.trace.sometimes("quarantined files were deleted after a rebuild");
     }
 
     /// Records the cluster of the response that a client is about to read.

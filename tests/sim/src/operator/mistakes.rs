@@ -175,7 +175,7 @@ impl World {
         for at in self.member_machines() {
             let node = &mut self.nodes[at];
             if node.volume_snapshot.is_none() || self.fault_rng.below(4) == 0 {
-                node.volume_snapshot = Some((node.disk.kill(), node.volume.clone()));
+                node.volume_snapshot = Some((node.disk.fork_after_process_kill(), node.volume.clone()));
             }
         }
     }
@@ -239,7 +239,11 @@ impl World {
     /// Unmounts the volume and keeps it, and gives the machine an empty one. Returns the index of the kept volume.
     pub(super) fn unmount_and_keep_volume(&mut self, node_index: usize) -> usize {
         let node = &self.nodes[node_index];
-        self.ledger.unmounted.push(Some((node.id(), node.disk.kill(), node.volume.clone())));
+        self.ledger.unmounted.push(Some((
+            node.id(),
+            node.disk.fork_after_process_kill(),
+            node.volume.clone(),
+        )));
         self.mount_empty(node_index);
         self.ledger.unmounted.len() - 1
     }
@@ -279,7 +283,7 @@ impl World {
     /// Copies a node's volume: from its earlier snapshot if `older` is set and there is one, or else as it is now.
     fn copy_volume(&mut self, node_index: usize, older: bool) -> (ModelFs, Volume) {
         let node = &self.nodes[node_index];
-        let now = || (node.disk.kill(), node.volume.clone());
+        let now = || (node.disk.fork_after_process_kill(), node.volume.clone());
         let (disk, volume) = node.volume_snapshot.clone().filter(|_| older).unwrap_or_else(now);
         (copy_disk(&disk, self.disk_rng.next_u64()), Volume { is_copy: true, ..volume })
     }
@@ -298,8 +302,10 @@ impl World {
         behind.retain(|other| *other != node_index);
         behind.sort_by_key(|other| !self.is_leader(*other));
         behind.truncate(tolerated);
-        self.nodes[node_index].volume_snapshot =
-            Some((self.nodes[node_index].disk.kill(), self.nodes[node_index].volume.clone()));
+        self.nodes[node_index].volume_snapshot = Some((
+            self.nodes[node_index].disk.fork_after_process_kill(),
+            self.nodes[node_index].volume.clone(),
+        ));
         behind.iter().for_each(|other| self.stop_machine(*other));
         let time = self.fault_rng.duration_between(Duration::from_secs(1), Duration::from_secs(3));
         self.schedule_after(time, Event::Operator(OperatorStep::EndOutage { at: node_index, behind }));
@@ -321,7 +327,7 @@ impl World {
     }
 
     fn damage_volume(&mut self, node_index: usize) {
-        let disk = self.nodes[node_index].disk.kill();
+        let disk = self.nodes[node_index].disk.fork_after_process_kill();
         let node = &mut self.nodes[node_index];
         if node.volume.has_log
             && damage_random_file(&disk, &mut self.fault_rng).is_some()
@@ -390,7 +396,8 @@ impl World {
         moved.iter().for_each(|at| self.stop_machine(*at));
         let (pairs, skew) = (self.create_machines_like(moved), self.operator().start_skew);
         for (old, new) in pairs.iter().copied() {
-            let (disk, volume) = (self.nodes[old].disk.kill(), self.nodes[old].volume.clone());
+            let (disk, volume) =
+                (self.nodes[old].disk.fork_after_process_kill(), self.nodes[old].volume.clone());
             self.mount_empty(old);
             self.mount_volume(new, disk, volume);
             self.nodes[old].is_retired = true;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::node::snapshot::save;
-use raftmap::restore::{AcceptLostWrites, look_on};
+use raftmap::restore::{AcceptLostWrites, read_restore_sources_with_fs};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::file_name;
@@ -76,7 +76,9 @@ impl World {
         let applied = replica.map().applied_index();
         let configuration = replica.raft().configuration_at(applied).filter(|_| applied.0 > 1)?;
         disk.create_dir_all(dir).expect("the disk is well");
-        let write = || save::write_snapshot(&disk, dir, CLUSTER, &replica.map().image(), configuration, None);
+        let write = || {
+            save::write_snapshot(&disk, dir, CLUSTER, &replica.map().snapshot_image(), configuration, None)
+        };
         let backup = self.nodes[node_index].without_disk_faults(write);
         Some(RestoreSource(disk, dir.join(file_name(backup.expect("the disk is well").position))))
     }
@@ -84,7 +86,7 @@ impl World {
     /// A copy of a machine's data directory.
     pub fn copy_directory_of(&mut self, node_index: usize) -> RestoreSource {
         let disk = ModelFs::new(self.disk_rng.next_u64());
-        for (path, bytes) in files_and_tables(&self.nodes[node_index].disk.kill()) {
+        for (path, bytes) in files_and_tables(&self.nodes[node_index].disk.fork_after_process_kill()) {
             if path.parent() == Some(self.nodes[node_index].dir()) {
                 disk.put(&Path::new(SOURCE_DIR).join(path.file_name().expect("a file")), bytes);
             }
@@ -98,7 +100,9 @@ impl World {
         self.stop_machine(node_index);
         self.unmount_and_keep_volume(node_index);
         let disk = copy_disk(source, self.disk_rng.next_u64());
-        let Ok(found) = look_on(disk.clone(), std::slice::from_ref(path)) else { return };
+        let Ok(found) = read_restore_sources_with_fs(disk.clone(), std::slice::from_ref(path)) else {
+            return;
+        };
         let (node, parent) = (&self.nodes[node_index], found.cluster_id());
         let config =
             NodeConfig { max_raft_state: Some(MAX_RAFT_STATE_MIN), peers: [].into(), ..node.config.clone() };
@@ -158,7 +162,7 @@ impl World {
             return None;
         }
         self.nodes[at].volume.is_trial = true;
-        self.trace.sometimes("a trial kept a member's flags");
+        self.trace.sometimes("a trial restore started with a member's flags");
         self.start_node(at);
         Some(at)
     }
@@ -338,6 +342,6 @@ impl World {
         };
         (node.shadow, node.configuration, node.directory_faults.first_valid_process) =
             (ShadowLog::default(), None, node.process_number);
-        self.trace.sometimes("a restored copy was set aside for a sibling");
+        self.trace.sometimes("a restored copy was quarantined for a sibling");
     }
 }

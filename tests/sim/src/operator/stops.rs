@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use raftmap::node::membership::{MemberLocation, PeerHandshake, check_may_quarantine};
+use raftmap::node::membership::{MemberDiskAddressAndCluster, PeerHandshake, check_may_quarantine};
 use raftmap::raft::MessageBody;
-use raftmap::raft::membership::configuration::LOST_DISK;
+use raftmap::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use raftmap::storage::types::{Index, Term};
-use raftmap::storage::{disk_of, set_aside};
+use raftmap::storage::{disk_of, quarantine_log};
 
 use super::Volume;
 use super::restores::HandshakeHistory;
@@ -78,7 +78,8 @@ impl World {
             });
         let lacks_initial_member = is_at_a_voters
             && configuration.disk_of(peer.id()).is_some_and(|disk| {
-                disk == LOST_DISK || configuration.cluster_version.has_static_membership()
+                disk == LOST_MEMBER_PLACEHOLDER_DISK_ID
+                    || configuration.cluster_version.has_static_membership()
             });
         let never_met = node.disk_id.is_some_and(|disk| !self.ledger.has_met.contains(&(disk, peer.id())));
         let their_writes = their_id.and_then(|id| self.ledger.clusters[&id].acknowledged.first());
@@ -87,7 +88,7 @@ impl World {
         let has_another_disk = listed.is_some_and(|member| Some(member.disk) != node.disk_id)
             && their_raft.configuration().cluster_version.has_dynamic_membership();
         let end = |position: raftmap::storage::types::Position| (position.term, position.index);
-        let has_grown = their_raft.settled_configuration().voters().count() > 1
+        let has_grown = their_raft.newest_irrevocable_configuration().voters().count() > 1
             && end(their_raft.configuration_positions()[1]) > end(raft.configuration_positions()[0]);
         let parent = self.cluster_of(other).and_then(|id| self.ledger.clusters.get(&id)?.parent);
         let is_child =
@@ -157,7 +158,7 @@ impl World {
         run.met_successor_in = run.met_successor_in.or(may_succeed_silent_server.then_some(state.term));
         if refused_by.is_some() {
             run.refused_by = refused_by;
-            self.trace.sometimes("a copy was refused beside its original");
+            self.trace.sometimes("a voter connected to the original refused its copy");
         }
     }
 
@@ -177,7 +178,7 @@ impl World {
             peer.id()
         );
         let names_directories = peer.process.as_ref().is_some_and(|process| {
-            process.replica.raft().settled_configuration().cluster_version.has_dynamic_membership()
+            process.replica.raft().newest_irrevocable_configuration().cluster_version.has_dynamic_membership()
         });
         if let Some(disk) = node.disk_id.filter(|_| peer.volume.has_log) {
             self.ledger.has_met.insert((disk, peer.id()));
@@ -199,7 +200,7 @@ impl World {
     pub(super) fn check_fenced_in_time(&mut self, node_index: usize) {
         let node = &mut self.nodes[node_index];
         let Some(process) = &mut node.process else { return };
-        let has_failed = process.replica.membership().fault().is_some();
+        let has_failed = process.replica.membership().stop_reason().is_some();
         node.volume.knows_of_existing_log |= std::mem::take(&mut process.fencing.has_met_existing_log)
             && !node.volume.has_log
             && !has_failed
@@ -252,7 +253,7 @@ impl World {
                 || node.volume.cluster.is_none()
                 || self.has_stale_leader(node_index);
             self.trace.sometimes(if lacks_commit {
-                "a node was fenced for its commit mark"
+                "a node was fenced because a leader lacked a committed entry"
             } else {
                 "a node was fenced by a handshake"
             });
@@ -264,7 +265,7 @@ impl World {
                 || process.fencing.met_successor_in.is_some_and(|term| !has_leader || term < state.term)
                 || lacks_commit && is_excused
         } else if why.contains("a stale copy, or has lost synced data") {
-            self.trace.sometimes("a node was told that its disk has forgotten something");
+            self.trace.sometimes("a node was told that its data directory is stale");
             node.disk_id.is_some_and(|disk| self.ledger.copied_disks.contains(&disk))
         } else if gives_way {
             self.has_met_sibling(node_index)
@@ -336,15 +337,20 @@ impl World {
     fn quarantine_damaged_volume(&mut self, node_index: usize) {
         self.heal_disk(node_index);
         let node = &self.nodes[node_index];
-        let (disk, own) = (node.disk.kill(), disk_of(&node.disk, node.dir()));
+        let (disk, own) = (node.disk.fork_after_process_kill(), disk_of(&node.disk, node.dir()));
         let here = node_address(node_index).into();
-        let found = MemberLocation { disk: own, address: Some(&here), cluster_id: node.volume.quarantined };
+        let found = MemberDiskAddressAndCluster {
+            disk: own,
+            address: Some(&here),
+            cluster_id: node.volume.quarantined,
+        };
         let confirms = |leader: &usize| {
             let Some(process) = &self.nodes[*leader].process else { return false };
             let (configuration, cluster_id) =
                 (process.replica.raft().configuration(), process.replica.membership().cluster_id());
             let address = configuration.member(node.id()).and_then(|member| member.address.as_ref());
-            let listed = MemberLocation { disk: configuration.disk_of(node.id()), address, cluster_id };
+            let listed =
+                MemberDiskAddressAndCluster { disk: configuration.disk_of(node.id()), address, cluster_id };
             let agrees = configuration.cluster_version.has_dynamic_membership()
                 && check_may_quarantine(found, listed).is_ok();
             self.is_leader(*leader)
@@ -355,7 +361,7 @@ impl World {
         let Some(leader) = (0..self.nodes.len()).find(confirms) else {
             return self.schedule_start_within(node_index, Duration::from_secs(1));
         };
-        set_aside(&disk, node.dir()).expect("the disk is well");
+        quarantine_log(&disk, node.dir()).expect("the disk is well");
         let volume = Volume {
             knows_of_existing_log: true,
             quarantined: node.volume.cluster,
@@ -366,7 +372,7 @@ impl World {
         (node.disk, node.disk_id, node.volume, node.shadow) = (disk, None, volume, ShadowLog::default());
         (node.directory_faults.first_valid_process, node.repaired_by) =
             (node.process_number + 1, vec![node_address(leader)]);
-        self.trace.sometimes("a damaged directory was set aside, to be filled anew");
+        self.trace.sometimes("a damaged directory was quarantined for a rebuild");
         self.schedule_after(Duration::from_millis(10), Event::Start(node_index));
     }
 

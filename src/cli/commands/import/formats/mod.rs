@@ -45,7 +45,7 @@ pub(super) struct ImportOptions {
 
 impl ImportOptions {
     /// etcd omits an empty value, so only a value elsewhere in an export tells it from a list of keys.
-    pub(super) fn check_values(&self, has_only_keys: bool) -> Result<(), String> {
+    pub(super) fn reject_keys_only_export(&self, has_only_keys: bool) -> Result<(), String> {
         if has_only_keys && !self.empty_values {
             return Err("has no value at all, as after `etcdctl get --keys-only`, and would blank its keys: export it \
                         without that flag; if all values are empty, pass --empty-values"
@@ -104,7 +104,7 @@ impl ImportFormat {
     }
 
     /// The format of a file that starts with `head`: `given`, or else detected, with JSON lines as the default.
-    pub(super) fn of(given: Option<Self>, name: &Path, head: &[u8]) -> Result<Self, String> {
+    pub(super) fn given_or_detected(given: Option<Self>, name: &Path, head: &[u8]) -> Result<Self, String> {
         // A variable's name may begin like a signature, as `REDIS00_HOST` does.
         let is_env = std::str::from_utf8(head).is_ok_and(|text| {
             !text.contains('\0')
@@ -158,7 +158,7 @@ impl ImportFormat {
     }
 }
 
-/// Reads the first bytes of `input`, for [`ImportFormat::of`].
+/// Reads the first bytes of `input`, for [`ImportFormat::given_or_detected`].
 pub(super) fn read_file_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     // Stop after the first line of JSON lines, so that a slow pipe does not block detection.
@@ -172,8 +172,8 @@ pub(super) fn read_file_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
 
 /// Whether JSON lines that start with `head` may be a list of etcd's keys. Only their end can tell.
 pub(super) fn may_be_export_without_values(head: &[u8]) -> bool {
-    let mut pairs = ExportReader::new(head).lossy(true);
-    !matches!(pairs.next(), Some(Ok(_))) || pairs.has_only_keys()
+    let mut pairs = ExportReader::new(head).allow_dropping_leases_and_flags(true);
+    !matches!(pairs.next(), Some(Ok(_))) || pairs.is_keys_only_etcd_export()
 }
 
 fn read_json_lines(
@@ -181,26 +181,32 @@ fn read_json_lines(
     options: &ImportOptions,
     sink: PairSink<'_>,
 ) -> Result<ImportFileSummary, String> {
-    let mut pairs = ExportReader::new(input).partial(options.partial).lossy(options.lossy);
+    let mut pairs = ExportReader::new(input)
+        .allow_count_mismatch(options.partial)
+        .allow_dropping_leases_and_flags(options.lossy);
     for pair in &mut pairs {
         sink(pair.map_err(|error| error.to_string())?)?;
     }
-    options.check_values(pairs.has_only_keys())?;
-    if !pairs.is_whole() && !options.partial {
+    options.reject_keys_only_export(pairs.is_keys_only_etcd_export())?;
+    if !pairs.is_last_line_a_trailer() && !options.partial {
         return Err(
             "has no last line that says how many pairs there are, so some may be missing; --partial takes it as it is".into()
         );
     }
-    Ok(ImportFileSummary { lines: pairs.lines(), index: pairs.index(), notes: Vec::new() })
+    Ok(ImportFileSummary {
+        lines: pairs.lines_read(),
+        index: pairs.log_index_from_trailers(),
+        notes: Vec::new(),
+    })
 }
 
 /// Fails once more than [`IMPORT_RECORD_BYTES_MAX`] bytes were read since `read` was reset to 0: the parser would buffer them all.
-pub(super) struct BoundedReader<'a, R> {
+pub(super) struct RecordSizeLimitedReader<'a, R> {
     pub(super) input: R,
     pub(super) read: &'a Cell<usize>,
 }
 
-impl<R: Read> Read for BoundedReader<'_, R> {
+impl<R: Read> Read for RecordSizeLimitedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.read.get() > IMPORT_RECORD_BYTES_MAX {
             return Err(io::Error::other(format!(

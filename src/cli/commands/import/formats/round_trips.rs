@@ -176,7 +176,7 @@ fn random_properties_file(random: &mut LcgRandom) -> GeneratedImportFile {
 }
 
 /// As an editor, PowerShell or `gzip` leaves it.
-fn encode_at_random(random: &mut LcgRandom, text: &str) -> Vec<u8> {
+fn apply_random_encoding_and_gzip(random: &mut LcgRandom, text: &str) -> Vec<u8> {
     let marked = format!("\u{feff}{text}");
     let bytes: Vec<u8> = match random.below(6) {
         0 => marked.into(),
@@ -211,7 +211,7 @@ fn random_maps_round_trip_through_each_import_format() {
         ] {
             let GeneratedImportFile { name, text, options, map } = write(&mut random);
             let text_of = |bytes| String::from_utf8(bytes).unwrap();
-            let bytes = encode_at_random(&mut random, &text);
+            let bytes = apply_random_encoding_and_gzip(&mut random, &text);
             let found = std::panic::catch_unwind(|| {
                 let (pairs, _) = read_pairs(name, &bytes, &options)?;
                 Ok::<Vec<_>, String>(

@@ -12,12 +12,12 @@ pub(super) fn read_pairs(
 ) -> Result<(Vec<ImportedPair>, Vec<String>), String> {
     let open = || files::decompress_and_decode(io::Cursor::new(bytes.to_vec())).unwrap();
     let given = options.layout.is_given().then_some(ImportFormat::Csv);
-    let format = ImportFormat::of(given, name.as_ref(), &read_file_head(open()).unwrap())?;
+    let format = ImportFormat::given_or_detected(given, name.as_ref(), &read_file_head(open()).unwrap())?;
     let (mut pairs, mut duplicates) = (Vec::new(), DuplicateKeyDetector::default());
     let end = format
         .read(open(), options, &mut |pair| duplicates.check(format, &pair).map(|()| pairs.push(pair)))?;
     pairs.retain(|pair| !duplicates.replaced.contains(&pair.line));
-    Ok((pairs, end.notes.into_iter().chain(duplicates.note()).collect()))
+    Ok((pairs, end.notes.into_iter().chain(duplicates.replaced_lines_warning()).collect()))
 }
 
 /// The pairs as `key=value`, joined by `|`.

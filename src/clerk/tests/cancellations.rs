@@ -1,7 +1,7 @@
 //! A doubtful write that meets the quota or a full disk.
 
 use super::*;
-use crate::clerk::machine::ServerInfo;
+use crate::clerk::machine::ServerClusterInfo;
 use crate::kv::Transacted;
 use crate::wire::client::ReportedClusterId;
 
@@ -11,8 +11,8 @@ fn unmet_response() -> ResponseBody {
     ResponseBody::Transacted { index: Index(10), result: Ok(Transacted::Unmet { condition: 0, current: 9 }) }
 }
 
-/// The first attempt of a write was lost with the connection to A, and B has refused the second one. Returns the void.
-fn client_that_sent_a_void(refusal: &Refusal) -> (ClientMachine, CallId, Request) {
+/// The first attempt of a write was lost with the connection to A, and B has refused the second one. Returns the cancellation.
+fn client_that_sent_a_cancellation(refusal: &Refusal) -> (ClientMachine, CallId, Request) {
     let mut machine = client_with_session();
     let call = machine.start_write(ms(10), ms(5_000), put_command("x"));
     take_only_request(&mut machine, A);
@@ -21,24 +21,27 @@ fn client_that_sent_a_void(refusal: &Refusal) -> (ClientMachine, CallId, Request
     machine.on_server_info(
         ms(12),
         B,
-        ServerInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
+        ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
     );
     let second = take_only_request(&mut machine, B);
     respond(&mut machine, 13, B, second.id, Err(refusal.clone()));
-    let void = take_only_request(&mut machine, B);
-    let RequestBody::Transact(transact) = &void.body else { panic!("{void:?}") };
-    assert!(transact.transaction.is_void() && transact.id.sequence == session_sequence_and_ack(&second).1);
-    (machine, call, void)
+    let cancellation = take_only_request(&mut machine, B);
+    let RequestBody::Transact(transact) = &cancellation.body else { panic!("{cancellation:?}") };
+    assert!(
+        transact.transaction.cancels_in_doubt_write()
+            && transact.id.sequence == session_sequence_and_ack(&second).1
+    );
+    (machine, call, cancellation)
 }
 
 #[test]
-fn an_executed_void_makes_the_refusal_of_a_write_in_doubt_definite_and_frees_its_sequence_number() {
+fn an_executed_cancellation_makes_the_refusal_of_a_write_in_doubt_definite_and_frees_its_sequence_number() {
     let denied = Refusal::PermissionDenied { key: "k".into(), is_range: false, is_write: true };
     for refusal in
         [QUOTA, Refusal::NoSpace, denied, Refusal::NotAllowed, Refusal::TooLarge { what: "".into() }]
     {
-        let (mut machine, call, void) = client_that_sent_a_void(&refusal);
-        respond(&mut machine, 14, B, void.id, Ok(unmet_response()));
+        let (mut machine, call, cancellation) = client_that_sent_a_cancellation(&refusal);
+        respond(&mut machine, 14, B, cancellation.id, Ok(unmet_response()));
         assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(refusal));
         machine.start_write(ms(15), ms(5_000), put_command("y"));
         assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, B)), (7, 3, 3));
@@ -46,9 +49,9 @@ fn an_executed_void_makes_the_refusal_of_a_write_in_doubt_definite_and_frees_its
 }
 
 #[test]
-fn if_a_void_finds_its_write_already_executed_the_client_fetches_the_reply_and_keeps_the_session() {
-    let (mut machine, call, void) = client_that_sent_a_void(&QUOTA);
-    respond(&mut machine, 14, B, void.id, Err(Refusal::SessionExpired));
+fn if_a_cancellation_finds_its_write_already_executed_the_client_fetches_the_reply_and_keeps_the_session() {
+    let (mut machine, call, cancellation) = client_that_sent_a_cancellation(&QUOTA);
+    respond(&mut machine, 14, B, cancellation.id, Err(Refusal::SessionExpired));
     let again = take_only_request(&mut machine, B);
     assert_eq!(session_sequence_and_ack(&again), (7, 2, 2));
     respond_written(&mut machine, 15, B, again.id);
@@ -57,9 +60,9 @@ fn if_a_void_finds_its_write_already_executed_the_client_fetches_the_reply_and_k
 }
 
 #[test]
-fn a_write_in_doubt_fails_as_expired_if_its_void_and_its_retry_both_find_no_session() {
-    let (mut machine, call, void) = client_that_sent_a_void(&QUOTA);
-    respond(&mut machine, 14, B, void.id, Err(Refusal::SessionExpired));
+fn a_write_in_doubt_fails_as_expired_if_its_cancellation_and_its_retry_both_find_no_session() {
+    let (mut machine, call, cancellation) = client_that_sent_a_cancellation(&QUOTA);
+    respond(&mut machine, 14, B, cancellation.id, Err(Refusal::SessionExpired));
     let again = take_only_request(&mut machine, B);
     respond(&mut machine, 15, B, again.id, Err(Refusal::SessionExpired));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);
@@ -67,9 +70,9 @@ fn a_write_in_doubt_fails_as_expired_if_its_void_and_its_retry_both_find_no_sess
 
 /// A node of 0.3.0 on a full disk.
 #[test]
-fn a_write_stays_unknown_if_its_void_is_refused_too() {
-    let (mut machine, call, void) = client_that_sent_a_void(&Refusal::NoSpace);
-    respond(&mut machine, 14, B, void.id, Err(Refusal::NoSpace));
+fn a_write_stays_unknown_if_its_cancellation_is_refused_too() {
+    let (mut machine, call, cancellation) = client_that_sent_a_cancellation(&Refusal::NoSpace);
+    respond(&mut machine, 14, B, cancellation.id, Err(Refusal::NoSpace));
     assert!(machine.take_outputs().is_empty());
     machine.tick(ms(200));
     let again = take_only_request(&mut machine, B);
@@ -80,19 +83,19 @@ fn a_write_stays_unknown_if_its_void_is_refused_too() {
 }
 
 #[test]
-fn a_void_whose_response_is_lost_is_resent_when_the_write_in_doubt_is_resumed() {
-    let (mut machine, call, _) = client_that_sent_a_void(&QUOTA);
+fn a_cancellation_whose_response_is_lost_is_resent_when_the_write_in_doubt_is_resumed() {
+    let (mut machine, call, _) = client_that_sent_a_cancellation(&QUOTA);
     machine.tick(ms(5_000));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unknown);
     machine.on_server_info(
         ms(5_001),
         B,
-        ServerInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
+        ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
     );
     machine.resume_unknown_call(ms(5_002), call, ms(9_000));
     let again = take_only_request(&mut machine, B);
     respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));
-    let void = take_only_request(&mut machine, B);
-    respond(&mut machine, 5_004, B, void.id, Ok(unmet_response()));
+    let cancellation = take_only_request(&mut machine, B);
+    respond(&mut machine, 5_004, B, cancellation.id, Ok(unmet_response()));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(QUOTA));
 }
