@@ -19,7 +19,7 @@ pub(super) fn sync_data_and_metadata(file: &File) -> io::Result<()> {
 }
 
 #[cfg(target_vendor = "apple")]
-pub(super) use self::sync_data_and_metadata as data;
+pub(super) use self::sync_data_and_metadata as sync_file_data;
 
 #[cfg(target_vendor = "apple")]
 pub(super) fn sync_data_and_metadata(file: &File) -> io::Result<()> {
