@@ -262,6 +262,7 @@ const PURE_PATHS: &[&str] = &[
     "src/clerk/lease/queue.rs",
     "src/node/log/writer.rs",
     "src/node/host.rs",
+    "src/node/host",
     "src/node/membership",
     "src/node/replica.rs",
     "src/node/replica",
