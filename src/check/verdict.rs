@@ -33,7 +33,7 @@ pub fn run_linearizability_checkers(history: &OperationHistory) -> Linearizabili
     for key_history in by_key::split_by_key(history) {
         verdict.keys += 1;
         verdict.checks.ordered +=
-            u64::from(order::check_order_shown_by_values(&key_history, &mut verdict.order));
+            u64::from(order::check_append_order_of_one_key(&key_history, &mut verdict.order));
         let possible_values = key_history.possible_values_if_append_only();
         verdict.checks.answers +=
             witness::check_in_log_order(&key_history, possible_values.as_ref(), &mut verdict.witness);

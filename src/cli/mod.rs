@@ -190,7 +190,7 @@ pub(crate) fn main() -> ExitCode {
     ) {
         allocator::reexec_with_one_malloc_arena();
     }
-    stderr::install_panic_hook();
+    stderr::route_panic_messages_to_stderr_queue();
     logging::init_logging(&cli.command);
     let style = if cli.json { OutputStyle::Json } else { OutputStyle::Human };
     let writes_backup_to_stdout =

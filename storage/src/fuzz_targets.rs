@@ -118,7 +118,7 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
     };
     let size = fs.used();
     let proven = damaged.map(|template| template.proven_durable(&fs)).unwrap_or_default();
-    check_salvage(&fs, damaged);
+    check_salvaged_entries_equal_written(&fs, damaged);
     let checked = verify(fs.fork_after_process_kill(), fuzz_directory(), |_| ());
     let once = open_and_read(&fs);
     let again = open_and_read(&fs.fork_after_process_kill());
@@ -158,7 +158,7 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
 }
 
 /// Checks that entries salvaged from a damaged log equal the written ones, unless they were replaced.
-fn check_salvage(fs: &ModelFs, damaged: Option<&FuzzSeedWal>) {
+fn check_salvaged_entries_equal_written(fs: &ModelFs, damaged: Option<&FuzzSeedWal>) {
     let Ok(mut found) = salvage(fs.fork_after_process_kill(), fuzz_directory(), KEPT_ENTRY_TAG) else {
         return;
     };

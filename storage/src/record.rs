@@ -59,8 +59,8 @@ pub(crate) enum WalRecord<'a> {
     HardState(HardState),
     /// 3. The log's new last entry: the only way to roll the log back.
     Truncate(Position),
-    /// 4. The next entry. It spans `earlier` indexes before that of its position.
-    Entry { position: Position, earlier: u8, payload: &'a [u8], payload_crc: u32 },
+    /// 4. The next entry. It spans `extra_indexes` indexes before that of its position.
+    Entry { position: Position, extra_indexes: u8, payload: &'a [u8], payload_crc: u32 },
     /// 5. A snapshot replaces all entries up to its position.
     Snapshot(SnapshotMark),
     /// 6. A witness: carries only its durable_lsn.
@@ -138,8 +138,8 @@ pub(crate) fn encode_wal_frame(
 
     let header = &mut out[start..start + FRAME_HEADER_BYTES];
     header[0] = record.kind();
-    if let WalRecord::Entry { earlier, .. } = record {
-        header[1] = *earlier;
+    if let WalRecord::Entry { extra_indexes, .. } = record {
+        header[1] = *extra_indexes;
     }
     header[4..8].copy_from_slice(&(payload_len as u32).to_le_bytes());
     header[8..16].copy_from_slice(&position.index.0.to_le_bytes());
@@ -208,7 +208,7 @@ fn put_hard_state(out: &mut Vec<u8>, hard_state: &HardState, snapshot: bool) {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WalFrame<'a> {
     pub(crate) kind: u8,
-    pub(crate) earlier: u8,
+    pub(crate) extra_indexes: u8,
     pub(crate) position: Position,
     pub(crate) durable: Lsn,
     pub(crate) payload: &'a [u8],
@@ -264,8 +264,8 @@ pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -
     if padding.iter().any(|&byte| byte != 0) {
         return bad("the padding after the payload is not zero");
     }
-    let FrameHeaderFields { kind, earlier, position, durable, payload_crc, .. } = fields;
-    FrameReadResult::Valid(WalFrame { kind, earlier, position, durable, payload, payload_crc })
+    let FrameHeaderFields { kind, extra_indexes, position, durable, payload_crc, .. } = fields;
+    FrameReadResult::Valid(WalFrame { kind, extra_indexes, position, durable, payload, payload_crc })
 }
 
 /// Whether the frame at `offset` has an intact header, and a kind or fields that this release never writes. It is neither torn nor
@@ -296,14 +296,14 @@ pub(crate) fn extra_indexes_in_header(header: &[u8]) -> u8 {
     header.get(1).copied().unwrap_or(0)
 }
 
-/// The indexes of an entry at `position` that spans `earlier` ones before it.
-pub(crate) fn indexes_of_entry(position: Position, earlier: u8) -> RangeInclusive<u64> {
-    position.index.0.saturating_sub(earlier.into())..=position.index.0
+/// The indexes of an entry at `position` that spans `extra_indexes` ones before it.
+pub(crate) fn indexes_of_entry(position: Position, extra_indexes: u8) -> RangeInclusive<u64> {
+    position.index.0.saturating_sub(extra_indexes.into())..=position.index.0
 }
 
 struct FrameHeaderFields {
     kind: u8,
-    earlier: u8,
+    extra_indexes: u8,
     payload_len: usize,
     position: Position,
     durable: Lsn,
@@ -324,7 +324,7 @@ fn decode_header_fields(
     }
     Some(FrameHeaderFields {
         kind: header[0],
-        earlier: header[1],
+        extra_indexes: header[1],
         payload_len: le32(header, 4) as usize,
         position: Position { index: Index(le64(header, 8)), term: Term(le64(header, 16)) },
         durable: Lsn(le64(header, 24)),
@@ -404,7 +404,7 @@ impl<'a> WalFrame<'a> {
             )
         };
         match self.kind {
-            kind if kind != 4 && self.earlier > 0 => Err(wrong()),
+            kind if kind != 4 && self.extra_indexes > 0 => Err(wrong()),
             1 => decode_open(self.position, self.payload).map(WalRecord::Open).ok_or_else(wrong),
             2 if self.position.index == Index(0) => decode_hard_state(self.position.term, self.payload)
                 .map(WalRecord::HardState)
@@ -412,7 +412,7 @@ impl<'a> WalFrame<'a> {
             3 if self.payload.is_empty() => Ok(WalRecord::Truncate(self.position)),
             4 => Ok(WalRecord::Entry {
                 position: self.position,
-                earlier: self.earlier,
+                extra_indexes: self.extra_indexes,
                 payload: self.payload,
                 payload_crc: self.payload_crc,
             }),

@@ -182,7 +182,7 @@ impl<F: Fs> SalvagedLog<F> {
         let (_, seed, bytes) = self.loaded.as_ref()?;
         match record::read_frame_at(seed, bytes, at.offset()) {
             FrameReadResult::Valid(frame)
-                if record::indexes_of_entry(frame.position, frame.earlier).contains(&index.0) =>
+                if record::indexes_of_entry(frame.position, frame.extra_indexes).contains(&index.0) =>
             {
                 Some(entry_from_frame(&frame))
             }
@@ -260,8 +260,8 @@ impl<F: Fs> SalvagedLog<F> {
             }
             Ok(WalRecord::HardState(hard_state)) => self.term = self.term.max(hard_state.term),
             Ok(WalRecord::Truncate(to)) => self.truncate(to.index),
-            Ok(WalRecord::Entry { position, earlier, payload, .. }) => {
-                self.record_entry_replacing_suffix(position, earlier, Some(at));
+            Ok(WalRecord::Entry { position, extra_indexes, payload, .. }) => {
+                self.record_entry_replacing_suffix(position, extra_indexes, Some(at));
                 if payload.first() == Some(&keep) {
                     self.kept.push(entry_from_frame(frame));
                 }
@@ -278,8 +278,8 @@ impl<F: Fs> SalvagedLog<F> {
     }
 
     /// Records an entry, which replaces all entries from its first index on: the TRUNCATE frame before it may be lost.
-    fn record_entry_replacing_suffix(&mut self, position: Position, earlier: u8, at: Option<Lsn>) {
-        let indexes = record::indexes_of_entry(position, earlier);
+    fn record_entry_replacing_suffix(&mut self, position: Position, extra_indexes: u8, at: Option<Lsn>) {
+        let indexes = record::indexes_of_entry(position, extra_indexes);
         self.truncate(Index(*indexes.start()).prev());
         self.term = self.term.max(position.term);
         let place = SalvagedEntry { term: position.term, piece: self.piece, at };

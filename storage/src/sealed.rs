@@ -191,8 +191,8 @@ impl SealedSegment {
             FrameReadResult::Bad { position, what, .. } => return damaged(position, what.to_owned()),
         };
         match frame.record() {
-            Ok(WalRecord::Entry { position, earlier, payload, payload_crc })
-                if record::indexes_of_entry(position, earlier).contains(&index.0) =>
+            Ok(WalRecord::Entry { position, extra_indexes, payload, payload_crc })
+                if record::indexes_of_entry(position, extra_indexes).contains(&index.0) =>
             {
                 Ok(Entry { position, payload: Bytes::copy_from_slice(payload), payload_crc })
             }

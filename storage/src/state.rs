@@ -46,9 +46,9 @@ impl LogState {
         Ok(())
     }
 
-    /// Appends an entry that spans `earlier` indexes before its own.
-    pub(crate) fn append(&mut self, entry: Position, earlier: u8) -> Result<(), String> {
-        if self.last.index.0.checked_add(1 + u64::from(earlier)) != Some(entry.index.0) {
+    /// Appends an entry that spans `extra_indexes` indexes before its own.
+    pub(crate) fn append(&mut self, entry: Position, extra_indexes: u8) -> Result<(), String> {
+        if self.last.index.0.checked_add(1 + u64::from(extra_indexes)) != Some(entry.index.0) {
             return Err(format!("entry {entry} after {}", self.last));
         }
         if entry.term < self.last.term || entry.term > self.hard_state.term {

@@ -230,7 +230,7 @@ pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<
                 FrameReadResult::Valid(frame) => {
                     show(DumpLine::Frame {
                         at: id.at(offset),
-                        kind: if frame.earlier > 0 { "SPAN" } else { kind_name(frame.kind) },
+                        kind: if frame.extra_indexes > 0 { "SPAN" } else { kind_name(frame.kind) },
                         position: frame.position,
                         payload_len: frame.payload.len() as u64,
                         durable: frame.durable,

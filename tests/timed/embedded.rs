@@ -91,7 +91,7 @@ async fn dials_of_a_silent_address_back_off() {
 
 /// A crashed or dropped node can only release its port while the next start waits.
 #[tokio::test]
-async fn a_restart_on_a_single_threaded_runtime_does_not_wait_for_the_port() {
+async fn a_restart_after_a_crash_or_drop_is_prompt_on_a_single_threaded_runtime() {
     let nodes = Nodes::prepare(1);
     let mut quickest = [Duration::MAX; 3];
     for life in 0..12 {

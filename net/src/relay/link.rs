@@ -115,8 +115,8 @@ impl OneWayFaultInjector {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn set_faults(&self, weather: LinkFaults) {
-        self.state().0 = weather;
+    pub(super) fn set_faults(&self, faults: LinkFaults) {
+        self.state().0 = faults;
     }
 
     pub(super) fn faults(&self) -> LinkFaults {
@@ -126,8 +126,8 @@ impl OneWayFaultInjector {
     /// Draws and counts the faults for a datagram that has just arrived.
     pub(super) fn draw_delivery(&self) -> DatagramSendDelays {
         let (delivery, decision) = {
-            let (weather, rng) = &mut *self.state();
-            draw_datagram_faults(weather, rng)
+            let (faults, rng) = &mut *self.state();
+            draw_datagram_faults(faults, rng)
         };
         increment_counter(&self.counters.came);
         match decision {
@@ -172,18 +172,18 @@ enum FaultDecision {
     Passed { held: bool },
 }
 
-fn draw_datagram_faults(weather: &LinkFaults, rng: &mut FaultRng) -> (DatagramSendDelays, FaultDecision) {
-    if weather.cut {
+fn draw_datagram_faults(faults: &LinkFaults, rng: &mut FaultRng) -> (DatagramSendDelays, FaultDecision) {
+    if faults.cut {
         return (DatagramSendDelays::default(), FaultDecision::Cut);
     }
-    if rng.chance_per_mille(weather.lost_per_mille) {
+    if rng.chance_per_mille(faults.lost_per_mille) {
         return (DatagramSendDelays::default(), FaultDecision::Lost);
     }
-    let held = rng.chance_per_mille(weather.held_per_mille);
+    let held = rng.chance_per_mille(faults.held_per_mille);
     let upstream = if held { rng.up_to(DATAGRAM_REORDER_DELAY_MAX) } else { Duration::ZERO };
-    let first = weather.delay + rng.up_to(weather.jitter) + upstream;
-    let doubled = rng.chance_per_mille(weather.doubled_per_mille);
-    let copy = doubled.then(|| weather.delay + rng.up_to(weather.jitter.max(DATAGRAM_REORDER_DELAY_MAX)));
+    let first = faults.delay + rng.up_to(faults.jitter) + upstream;
+    let doubled = rng.chance_per_mille(faults.doubled_per_mille);
+    let copy = doubled.then(|| faults.delay + rng.up_to(faults.jitter.max(DATAGRAM_REORDER_DELAY_MAX)));
     (DatagramSendDelays { first: Some(first), copy }, FaultDecision::Passed { held })
 }
 
@@ -218,9 +218,9 @@ impl FaultRng {
 mod tests {
     use super::*;
 
-    fn deliveries(weather: LinkFaults, seed: u64) -> (Vec<DatagramSendDelays>, DatagramCounts) {
+    fn deliveries(faults: LinkFaults, seed: u64) -> (Vec<DatagramSendDelays>, DatagramCounts) {
         let link = OneWayFaultInjector::new(seed);
-        link.set_faults(weather);
+        link.set_faults(faults);
         ((0..10_000).map(|_| link.draw_delivery()).collect(), link.counts())
     }
 
@@ -244,13 +244,13 @@ mod tests {
 
     #[test]
     fn a_relay_loses_duplicates_and_reorders_at_the_configured_rates() {
-        let weather = LinkFaults {
+        let faults = LinkFaults {
             lost_per_mille: 100,
             doubled_per_mille: 50,
             held_per_mille: 200,
             ..LinkFaults::default()
         };
-        let (deliveries, counts) = deliveries(weather, 2);
+        let (deliveries, counts) = deliveries(faults, 2);
         let near = |count: u64, wanted: u64| count.abs_diff(wanted) < wanted / 5;
         assert!(near(counts.lost, 1_000), "{counts:?}");
         assert!(near(counts.doubled, 450) && near(counts.held, 1_800), "{counts:?}");
@@ -274,9 +274,9 @@ mod tests {
 
     #[test]
     fn the_same_seed_gives_the_same_relay_faults() {
-        let weather =
+        let faults =
             LinkFaults { lost_per_mille: 500, jitter: DATAGRAM_REORDER_DELAY_MAX, ..LinkFaults::default() };
-        assert_eq!(deliveries(weather, 4), deliveries(weather, 4));
-        assert_ne!(deliveries(weather, 4), deliveries(weather, 5));
+        assert_eq!(deliveries(faults, 4), deliveries(faults, 4));
+        assert_ne!(deliveries(faults, 4), deliveries(faults, 5));
     }
 }

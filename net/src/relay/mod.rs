@@ -3,8 +3,8 @@
 //!
 //! ```text
 //! source ──> [listen | one socket for each source] ──> target
-//!              there: its weather, seed and counts
-//!        <──   back:  its weather, seed and counts   <──
+//!              there: its faults, seed and counts
+//!        <──   back:  its faults, seed and counts   <──
 //! ```
 //!
 //! A source reaches the target by sending to the relay's address. The target sees each source under one relay address, which is
@@ -83,25 +83,25 @@ impl Relay {
     }
 
     /// Sets the faults towards the target. Datagrams in flight still arrive.
-    pub fn set_faults_to_target(&self, weather: LinkFaults) {
-        self.routes.default_route().there.set_faults(weather);
+    pub fn set_faults_to_target(&self, faults: LinkFaults) {
+        self.routes.default_route().there.set_faults(faults);
     }
 
     /// The released name of [`Self::set_faults_to_target`].
     #[doc(hidden)]
-    pub fn set_there(&self, weather: LinkFaults) {
-        self.set_faults_to_target(weather);
+    pub fn set_there(&self, faults: LinkFaults) {
+        self.set_faults_to_target(faults);
     }
 
     /// Sets the faults from the target back to the sources.
-    pub fn set_faults_from_target(&self, weather: LinkFaults) {
-        self.routes.default_route().back.set_faults(weather);
+    pub fn set_faults_from_target(&self, faults: LinkFaults) {
+        self.routes.default_route().back.set_faults(faults);
     }
 
     /// The released name of [`Self::set_faults_from_target`].
     #[doc(hidden)]
-    pub fn set_back(&self, weather: LinkFaults) {
-        self.set_faults_from_target(weather);
+    pub fn set_back(&self, faults: LinkFaults) {
+        self.set_faults_from_target(faults);
     }
 
     /// Sets the faults of one source, towards the target and back. The default settings no longer apply to that source.

@@ -103,7 +103,12 @@ impl Clerk {
     }
 
     /// Refuses a key that could be stored, but neither renewed nor released: those transactions name it twice.
-    pub(super) fn check_renewable(&self, entry: &LeasedKey, ttl: Duration, limits: &Limits) -> Result<()> {
+    pub(super) fn check_leased_key_fits_renewal(
+        &self,
+        entry: &LeasedKey,
+        ttl: Duration,
+        limits: &Limits,
+    ) -> Result<()> {
         let mut renewal = self.add_lease_mark_if_private_map(entry.add_renewal(Transaction::new(), ttl));
         renewal.prepend_prefix(&self.prefix);
         let Err(TransactionError::Length { length, limit }) = renewal.check(limits) else { return Ok(()) };
@@ -216,7 +221,7 @@ impl LeaseKeeper {
         entry: impl Fn(u64) -> LeasedKey + Send + 'static,
     ) -> Result<Option<LeasedKeyGuard>> {
         self.clerk.check_usable()?;
-        self.clerk.check_renewable(&entry(u64::MAX), self.ttl, &self.limits)?;
+        self.clerk.check_leased_key_fits_renewal(&entry(u64::MAX), self.ttl, &self.limits)?;
         if self.lock_renewed_keys().len() >= KEYS_PER_LEASE_MAX {
             return Err(Error::TooLarge(format!(
                 "a lease keeps {KEYS_PER_LEASE_MAX} locks at most, make another one"

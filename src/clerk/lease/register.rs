@@ -59,7 +59,7 @@ impl Clerk {
         check_lease_ttl(ttl)?;
         self.check_usable()?;
         let (clerk, key, value) = (self.clone(), copy_to_bytes(key), copy_to_bytes(value));
-        self.check_renewable(
+        self.check_leased_key_fits_renewal(
             &LeasedKey { key: key.clone(), version: u64::MAX },
             ttl,
             &self.cached_limits().await?,

@@ -69,7 +69,7 @@ pub(crate) fn dropped_stderr_lines() -> usize {
 }
 
 /// Sends panic messages through the queue too: other threads may be waiting for the panicking thread, so it must not block.
-pub(crate) fn install_panic_hook() {
+pub(crate) fn route_panic_messages_to_stderr_queue() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
         let trace = std::backtrace::Backtrace::capture();

@@ -18,12 +18,12 @@ use super::settings::{BULK_KEY_COUNT, BULK_VALUE_BYTES_MAX, CLUSTER_SETTLE_TIMEO
 use super::stats::Problem;
 use crate::cli::random::SeededRandom;
 
-const BULK_WRITERS: u64 = 4;
+const TORTURE_BULK_WRITER_COUNT: u64 = 4;
 /// The most keys of a scan under load.
-const BULK_SCAN_KEYS: u64 = 20;
+const KEYS_PER_BULK_SCAN: u64 = 20;
 /// Each writer overwrites so many keys at once, at this interval. A member that is away for a few seconds thus misses more than its
 /// leader keeps of the log, also on a slow machine.
-const BULK_OVERWRITE_BURST: (u64, Duration) = (64, Duration::from_secs(1));
+const BULK_OVERWRITES_PER_BURST: (u64, Duration) = (64, Duration::from_secs(1));
 const BULK_CALL_DEADLINE: Duration = Duration::from_secs(3);
 /// Between two operations of a writer: usually, and after a failure or during an operator mistake.
 const BULK_WRITER_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
@@ -81,13 +81,14 @@ impl TortureBulkWriters {
             shared: shared.clone(),
             random: SeededRandom::branch(seed, u64::MAX - 4 - number),
             model: BulkWriterExpectedValues::new(
-                number * BULK_KEY_COUNT / BULK_WRITERS..(number + 1) * BULK_KEY_COUNT / BULK_WRITERS,
+                number * BULK_KEY_COUNT / TORTURE_BULK_WRITER_COUNT
+                    ..(number + 1) * BULK_KEY_COUNT / TORTURE_BULK_WRITER_COUNT,
             ),
             burst_at: Instant::now(),
             reads: 0,
             writes: 0,
         };
-        Ok(Self((0..BULK_WRITERS).map(writer).collect()))
+        Ok(Self((0..TORTURE_BULK_WRITER_COUNT).map(writer).collect()))
     }
 
     /// Overwrites, deletes and reads until the clients are told to stop.
@@ -145,13 +146,13 @@ impl TortureBulkWriter {
         // Any member may answer the second kind, from its own tables.
         let reader = self.clerk.with_reads([Reads::Newest, Reads::Own][self.random.below(2) as usize]);
         match self.random.below(100) {
-            _ if self.burst_at.elapsed() > BULK_OVERWRITE_BURST.1 && !self.shared.is_slow() => {
+            _ if self.burst_at.elapsed() > BULK_OVERWRITES_PER_BURST.1 && !self.shared.is_slow() => {
                 self.burst_at = Instant::now();
-                self.write(number..end.min(number + BULK_OVERWRITE_BURST.0), true).await
+                self.write(number..end.min(number + BULK_OVERWRITES_PER_BURST.0), true).await
             }
             0..30 => self.write(number..number + 1, true).await,
             30..40 => self.write(number..number + 1, false).await,
-            40..50 => self.scan(&reader, number..end.min(number + BULK_SCAN_KEYS)).await,
+            40..50 => self.scan(&reader, number..end.min(number + KEYS_PER_BULK_SCAN)).await,
             _ => match reader.get(bulk_key(number)).await {
                 Ok(found) => self.check(number, found.as_ref().map(|found| &found.value[..])).map(Ok),
                 Err(error) => Ok(Err(error)),

@@ -34,7 +34,7 @@ const CLIENT_CALL_DEADLINE: Duration = Duration::from_secs(3);
 /// A client's backoff after a failed operation.
 const ERROR_BACKOFF: Duration = Duration::from_millis(50);
 /// The pause between a client's operations in slow mode.
-const SLOW_MODE_PAUSE: Duration = Duration::from_millis(50);
+const THROTTLED_TORTURE_CLIENT_PAUSE: Duration = Duration::from_millis(50);
 
 /// The update interval of the status line.
 const THROUGHPUT_REFRESH_INTERVAL: Duration = Duration::from_millis(100);
@@ -175,7 +175,7 @@ impl TortureClient {
         let mut written = Ok(());
         while !self.shared.is_stopped() && history.len() < CYCLE_OPERATIONS_MAX && written.is_ok() {
             if self.shared.is_slow() {
-                tokio::time::sleep(SLOW_MODE_PAUSE).await;
+                tokio::time::sleep(THROTTLED_TORTURE_CLIENT_PAUSE).await;
             }
             let (key, command, call) = self.choose_operation(cycle);
             written = match command {

@@ -54,7 +54,7 @@ pub(crate) fn map_bytes_over_memory_limit(counters: &BTreeMap<String, u64>) -> O
 }
 
 /// The counters of the nodes that the report has: each with its name in JSON, and its label in the text.
-const REPORTED_TABLE_COUNTERS: [(&str, &str, &str); 5] = [
+const NODE_TABLE_COUNTERS_IN_TORTURE_REPORT: [(&str, &str, &str); 5] = [
     ("map_tables_written", "written_min", "written"),
     ("map_table_merges", "merges_min", "merges"),
     ("map_cold_reads", "cold_reads_min", "cold reads"),
@@ -65,10 +65,10 @@ const REPORTED_TABLE_COUNTERS: [(&str, &str, &str); 5] = [
 /// What the nodes have done with tables. The counts are lower bounds: a killed node takes its latest ones along.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TortureTableActivity {
-    /// The sums of [`REPORTED_TABLE_COUNTERS`].
-    counts: [u64; REPORTED_TABLE_COUNTERS.len()],
+    /// The sums of [`NODE_TABLE_COUNTERS_IN_TORTURE_REPORT`].
+    counts: [u64; NODE_TABLE_COUNTERS_IN_TORTURE_REPORT.len()],
     /// Each node's process, and its counts at the latest look.
-    latest: BTreeMap<u64, (Option<u32>, [u64; REPORTED_TABLE_COUNTERS.len()])>,
+    latest: BTreeMap<u64, (Option<u32>, [u64; NODE_TABLE_COUNTERS_IN_TORTURE_REPORT.len()])>,
     /// The cycles at whose end members with tables were compared with one without.
     pub(crate) mixed_cycles: u64,
     /// The reads of bulk keys that were checked, and the acknowledged writes.
@@ -85,7 +85,8 @@ impl TortureTableActivity {
     pub(crate) async fn sample_counters(&mut self, nodes: &NodeProcesses) -> usize {
         let all = nodes.counters().await;
         for (id, counters) in &all {
-            let counts = REPORTED_TABLE_COUNTERS.map(|(name, ..)| counters.get(name).copied().unwrap_or(0));
+            let counts = NODE_TABLE_COUNTERS_IN_TORTURE_REPORT
+                .map(|(name, ..)| counters.get(name).copied().unwrap_or(0));
             self.add_counter_increases(*id, nodes.pid(*id), counts);
         }
         all.values()
@@ -97,7 +98,7 @@ impl TortureTableActivity {
         &mut self,
         id: u64,
         process: Option<u32>,
-        counts: [u64; REPORTED_TABLE_COUNTERS.len()],
+        counts: [u64; NODE_TABLE_COUNTERS_IN_TORTURE_REPORT.len()],
     ) {
         let latest = self.latest.insert(id, (process, counts)).filter(|(earlier, _)| *earlier == process);
         let before = latest.map(|(_, counts)| counts).unwrap_or_default();
@@ -119,7 +120,7 @@ impl TortureTableActivity {
             "damage_found": self.damage_found,
             "damage_repaired": self.damage_repaired,
         });
-        REPORTED_TABLE_COUNTERS
+        NODE_TABLE_COUNTERS_IN_TORTURE_REPORT
             .iter()
             .zip(self.counts)
             .for_each(|((_, name, _), count)| all[name] = count.into());
@@ -129,7 +130,7 @@ impl TortureTableActivity {
 
 impl fmt::Display for TortureTableActivity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts = REPORTED_TABLE_COUNTERS
+        let counts = NODE_TABLE_COUNTERS_IN_TORTURE_REPORT
             .iter()
             .zip(self.counts)
             .map(|((.., label), count)| format!("{count} {label}"));

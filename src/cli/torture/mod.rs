@@ -48,7 +48,7 @@ const DEFAULT_FAULT_KINDS: [TortureFaultKind; 4] =
 /// Without `--faults`, runs of at least this length also include operator mistakes. One mistake may take longer than a shorter run.
 const RUN_LENGTH_FOR_OPERATOR_FAULTS: Duration = Duration::from_secs(60);
 /// The ledger's default file name in the run's directory.
-const HISTORY_FILE: &str = "history.jsonl";
+const TORTURE_HISTORY_FILE_NAME: &str = "history.jsonl";
 
 const TORTURE_HELP: &str = "\
 Runs cycles of 20 to 50 s. Each injects faults chosen by the seed, heals them, and checks: one leader, equal replicas,
@@ -167,7 +167,7 @@ impl TortureArgs {
     }
 
     fn history_path(&self, directory: &TortureRunDirectory) -> Result<PathBuf, CliFailure> {
-        let Some(path) = &self.history else { return Ok(directory.path().join(HISTORY_FILE)) };
+        let Some(path) = &self.history else { return Ok(directory.path().join(TORTURE_HISTORY_FILE_NAME)) };
         if path.exists() {
             let message = format!(
                 "--history {} exists: name a new file, a ledger is never overwritten",

@@ -114,7 +114,7 @@ struct KillSchedule {
 /// The longest duration of any fault.
 const FAULT_DURATION_MAX: Duration = Duration::from_secs(10);
 /// The longest downtime after a periodic kill, whatever the interval.
-const DOWNTIME_MAX: Duration = Duration::from_secs(3);
+const KILLED_NODE_DOWNTIME_MAX: Duration = Duration::from_secs(3);
 /// The shortest kill interval. No node restarts faster, so a shorter one would only make the plan long.
 const KILL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 /// The approximate range of a cycle's length: faults run for this long before healing and checks.
@@ -182,7 +182,7 @@ impl FaultPlan {
                 break;
             }
             // The downtime is sometimes shorter than an election, but usually longer.
-            let tenth = schedule.every.min(DOWNTIME_MAX * 2) / 10;
+            let tenth = schedule.every.min(KILLED_NODE_DOWNTIME_MAX * 2) / 10;
             let duration = self.draw_between(tenth, tenth * 5);
             planned_faults.push(PlannedFault {
                 is_periodic_kill: true,
@@ -498,7 +498,8 @@ mod tests {
                         "{planned_faults:?}"
                     );
                     assert!(
-                        fault.duration >= every.min(DOWNTIME_MAX * 2) / 10 && fault.duration <= every / 2,
+                        fault.duration >= every.min(KILLED_NODE_DOWNTIME_MAX * 2) / 10
+                            && fault.duration <= every / 2,
                         "{fault:?}"
                     );
                     times.push(begun + fault.at);
@@ -523,7 +524,7 @@ mod tests {
             (1, TORTURE_CYCLE_LENGTHS.0),
             "a short remainder gets no cycle of its own"
         );
-        assert!(planned_faults[0].duration <= DOWNTIME_MAX);
+        assert!(planned_faults[0].duration <= KILLED_NODE_DOWNTIME_MAX);
     }
 
     #[test]

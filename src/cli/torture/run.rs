@@ -15,7 +15,7 @@ use raftmap::{Clerk, ConnectOptions};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::audit::{self, TORTURE_CYCLES_WITH_KEYS, TortureAuditor};
+use super::audit::{self, TORTURE_CYCLES_WHOSE_KEYS_ARE_KEPT, TortureAuditor};
 use super::bulk::{RunningTortureBulkWriters, TortureBulkWriters};
 use super::catalogue::{FaultVariant, OperatorMistake, TortureFaultKind};
 use super::clients::{ClientCycleResult, TortureClient, TortureSharedState, torture_cycle_of_key};
@@ -149,7 +149,7 @@ impl TortureRun {
         let written = finish_history_ledger(ledger_thread).await;
         self.report.stats.audited = self.shared.audited.load(Ordering::Relaxed);
         self.verify_directories().await;
-        self.check_history_ledger().await;
+        self.recheck_whole_run_from_ledger().await;
         ended.and(written)
     }
 
@@ -322,7 +322,7 @@ impl TortureRun {
     }
 
     /// Rechecks the whole run from its ledger: consistency across cycles, and that no operation is missing.
-    async fn check_history_ledger(&mut self) {
+    async fn recheck_whole_run_from_ledger(&mut self) {
         let Some(path) = self.parameters.ledger.clone() else { return };
         let stats = &mut self.report.stats;
         let at_once = stats.operations() <= WHOLE_HISTORY_CHECK_OPERATIONS_MAX;
@@ -378,7 +378,7 @@ fn check_ledger_file(ledger: &Path, at_once: bool) -> Result<LinearizabilityVerd
     // Each key belongs to one cycle, so checking cycle by cycle omits only the comparison of log indexes across cycles.
     let part = |key: &[u8]| if at_once { 0 } else { torture_cycle_of_key(key) };
     let mut verdict = LinearizabilityVerdict::default();
-    lines::read_history_partitioned_by_key(file, part, TORTURE_CYCLES_WITH_KEYS, |history| {
+    lines::read_history_partitioned_by_key(file, part, TORTURE_CYCLES_WHOSE_KEYS_ARE_KEPT, |history| {
         verdict += raftmap::check::run_linearizability_checkers(&history)
     })
     .map_err(|error| cannot(&error))?;

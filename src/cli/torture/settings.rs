@@ -38,7 +38,7 @@ pub(crate) const DISK_QUOTA: u64 = 64 << 20;
 pub(crate) const LARGE_MAP_DISK_QUOTA: u64 = 256 << 20;
 
 /// The file that uses up the quota of a node's data directory.
-pub(crate) const DISK_FILLER_FILE: &str = "ballast";
+pub(crate) const DISK_FILLER_FILE_NAME: &str = "ballast";
 /// The exit code of a node that starts on a full disk.
 pub(crate) const NO_SPACE_EXIT_CODE: i32 = 5;
 

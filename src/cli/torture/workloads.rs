@@ -14,7 +14,7 @@ use super::invariants::{
 use super::stats::Problem;
 use crate::cli::random::SeededRandom;
 
-const ACCOUNT_KEYS: [&str; BANK_ACCOUNT_COUNT] = ["account/0", "account/1", "account/2", "account/3"];
+const BANK_ACCOUNT_KEYS: [&str; BANK_ACCOUNT_COUNT] = ["account/0", "account/1", "account/2", "account/3"];
 const WORKLOAD_STEP_PAUSE: Duration = Duration::from_millis(25);
 /// The deadline of a call, and the TTL of a lease or a key.
 const WORKLOAD_DEADLINE_AND_TTL: Duration = Duration::from_secs(1);
@@ -82,8 +82,10 @@ impl CoordinationWorkloads {
         while self.pause_and_is_running().await {
             let mut moved: Balances = std::array::from_fn(|_| random.below(1_000) as i64);
             moved[0] -= moved.iter().sum::<i64>();
-            let transfer =
-                ACCOUNT_KEYS.iter().zip(moved).fold(Transaction::new(), |all, (key, by)| all.add(key, by));
+            let transfer = BANK_ACCOUNT_KEYS
+                .iter()
+                .zip(moved)
+                .fold(Transaction::new(), |all, (key, by)| all.add(key, by));
             let called = self.shared.elapsed_ns();
             if let Some(version) = self.commit(clerk, transfer).await? {
                 self.observations().transfers.push(BankTransfer {
@@ -109,7 +111,7 @@ impl CoordinationWorkloads {
             Reads::Within(age) => ("a bounded-staleness read", now.saturating_sub(age.as_nanos() as u64)),
             _ => ("a read-your-writes read", 0),
         };
-        let Ok((index, found)) = clerk.with_reads(reads).get_many(ACCOUNT_KEYS).await else {
+        let Ok((index, found)) = clerk.with_reads(reads).get_many(BANK_ACCOUNT_KEYS).await else {
             sleep(WORKLOAD_STEP_PAUSE).await;
             return false;
         };
@@ -128,7 +130,8 @@ impl CoordinationWorkloads {
         while self.pause_and_is_running().await || at_least < self.last_transfer_version() {
             let view = follower.view();
             if view.index() != at_least {
-                let (index, balances) = (view.index(), ACCOUNT_KEYS.map(|key| parse_number(view.get(key))));
+                let (index, balances) =
+                    (view.index(), BANK_ACCOUNT_KEYS.map(|key| parse_number(view.get(key))));
                 self.observations().views.push(ObservedBalances {
                     by: "a mirror",
                     index,

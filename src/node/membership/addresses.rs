@@ -382,7 +382,7 @@ impl Membership {
     }
 
     /// Whether this node, as the leader, may write the address that it advertises into the configuration.
-    pub(super) fn check_own_address(&self) -> Result<(), AdminError> {
+    pub(super) fn check_leader_may_record_own_address(&self) -> Result<(), AdminError> {
         let (own, configuration) = (self.own_address_claim(), &self.admission.log.newest);
         let listed = configuration.member(own.id).and_then(|member| member.address.as_ref());
         let listed = listed.filter(|_| configuration.members.len() > 1);
@@ -407,7 +407,7 @@ impl Membership {
     }
 
     /// Whether the leader may write a joiner's address into the configuration. The network probes it before it passes a request on.
-    pub(super) fn check_joiner_address(&self, joiner: &JoinRequest) -> Result<(), AdminError> {
+    pub(super) fn check_may_record_joiner_address(&self, joiner: &JoinRequest) -> Result<(), AdminError> {
         let JoinRequest { incarnation, address, .. } = joiner;
         let configuration = &self.admission.log.newest;
         // A joiner with a log that is not a member is told that, wherever it is.
@@ -422,7 +422,7 @@ impl Membership {
             return Ok(());
         }
         if *incarnation == self.admission.incarnation() {
-            return self.check_own_address();
+            return self.check_leader_may_record_own_address();
         }
         let probed = self.addresses.probes.get(address).and_then(|probe| probe.result.as_ref());
         let claim = NodeAddressClaim {
@@ -449,7 +449,7 @@ impl Membership {
     /// Whether it is of any use to ask the leader to record the address that this node advertises.
     pub(super) fn may_record_own_address(&self, leads: bool) -> bool {
         if leads {
-            self.check_own_address().is_ok()
+            self.check_leader_may_record_own_address().is_ok()
         } else {
             self.as_wrong_address(self.own_address_claim()).is_none()
         }

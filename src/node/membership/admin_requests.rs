@@ -40,7 +40,7 @@ impl Membership {
                     waits_for: format!("its other process, at {first}, to stop"),
                 });
             }
-            self.check_joiner_address(joiner)?;
+            self.check_may_record_joiner_address(joiner)?;
             self.add_own_address_to_configuration(raft)?;
         }
         raft.admin_request(admin_request)
@@ -56,7 +56,7 @@ impl Membership {
             return Ok(());
         }
         let listed_by_init = self.pending_init().and_then(|init| init.members.first());
-        let address = match (self.check_own_address(), listed_by_init) {
+        let address = match (self.check_leader_may_record_own_address(), listed_by_init) {
             (Ok(()), _) => self.admission.local.process.address.clone(),
             (Err(AdminError::Refused(_)), Some(own)) => own.address.clone(),
             (Err(AdminError::Refused(_)), None) if self.is_listed_at_own_socket() => return Ok(()),

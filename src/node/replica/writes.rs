@@ -116,7 +116,7 @@ impl Replica {
     }
 
     /// Whether there is room for one more write, on the disk and among the pending ones.
-    fn check_write_capacity(&self) -> Result<(), Refusal> {
+    fn check_disk_and_pending_write_limit(&self) -> Result<(), Refusal> {
         if self.raft.is_disk_full() {
             sometimes!("a write was refused for a full disk");
             return Err(Refusal::NoSpace);
@@ -161,9 +161,12 @@ impl Replica {
             self.pending.add_write(position, retry_id, origin);
             return Ok(());
         }
-        self.check_write_capacity()?;
-        let ttl_growth =
-            if self.map_exceeds_a_voters_memory() { self.check_table_space(now, operation)? } else { 0 };
+        self.check_disk_and_pending_write_limit()?;
+        let ttl_growth = if self.map_exceeds_a_voters_memory() {
+            self.check_voters_have_table_space(now, operation)?
+        } else {
+            0
+        };
         let growth = operation.footprint_growth_bound();
         let mut exemption = None;
         if let Some(quota) = self.quota_if_request_may_exceed(growth)? {
@@ -171,7 +174,7 @@ impl Replica {
             let Ok(growth) = tried.map_or_else(|| self.map.growth_of(&request), Ok) else {
                 return self.start_cold_quota_check(origin, request, host);
             };
-            exemption = self.check_near_quota(now, quota, &request, growth)?;
+            exemption = self.check_growth_fits_quota(now, quota, &request, growth)?;
         }
         let position = self.append_write(at, write, host)?;
         self.quota_accounting.reserve(position.index, growth, exemption);
@@ -188,7 +191,7 @@ impl Replica {
         origin: WriteOrigin,
         host: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
-        self.check_write_capacity()?;
+        self.check_disk_and_pending_write_limit()?;
         let position = self.append_after_open_multi_write_entry(self.encode_proposal(&proposal)?, host)?;
         self.pending.add_write(position, None, origin);
         self.write_latencies.on_proposed(origin.arrived_at);

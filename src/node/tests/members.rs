@@ -138,7 +138,7 @@ fn connected_initial_members_bootstrap_and_record_their_disk_ids() {
 
 /// Its cluster may allow more than the defaults that it has until then.
 #[test]
-fn a_node_with_an_empty_log_redirects_a_large_write_instead_of_applying_default_limits() {
+fn a_node_with_an_empty_log_refuses_a_large_write_as_not_leader_instead_of_too_large() {
     let mut cluster = TestCluster::unstarted(vec![empty_node(1, 1)]);
     let (session, key, value) = (SessionId(1), Bytes::from(vec![b'k'; 5_000]), Bytes::new());
     let transaction = Transaction::new().put(key.clone(), "");

@@ -178,14 +178,14 @@ impl Follower {
 fn accept_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, Position> {
     let Append { number, prev, commit, entries } = append;
     // Committed entries are in every leader's log (Leader Completeness), including those that we have compacted.
-    check_against_committed(core, prev)?;
+    check_no_conflict_with_committed(core, prev)?;
     if prev.index > core.committed && !core.log.holds(prev) {
         return Ok(reject_append(core, number, prev.index));
     }
     let mut matched = prev.index;
     for entry in entries {
         let position = entry.position;
-        check_against_committed(core, position)?;
+        check_no_conflict_with_committed(core, position)?;
         let known = position.index <= core.committed || core.log.holds(position);
         if !known {
             if core.log.last().index > matched {
@@ -208,7 +208,7 @@ fn accept_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, P
 
 /// Fails if a different entry is committed at this index. Below the start of the log only the term can show that: terms never
 /// decrease, so no term there is above the term at the commit index.
-fn check_against_committed(core: &RaftCore, position: Position) -> Result<(), Position> {
+fn check_no_conflict_with_committed(core: &RaftCore, position: Position) -> Result<(), Position> {
     let committed = core.committed_position();
     let agrees = match core.log.term_at(position.index) {
         _ if position.index > committed.index => true,

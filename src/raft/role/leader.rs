@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId};
 
 use super::progress::{AppendRejectionEffect, FollowerProgress};
-use super::read_index::{PENDING_READS_MAX, PendingReads};
+use super::read_index::{PENDING_READS_MAX, UnconfirmedReads};
 use super::transfer::LeadershipTransfer;
 use crate::raft::core::RaftCore;
 use crate::raft::entry::{self, EntryKind};
@@ -21,7 +21,7 @@ use crate::raft::{EvictedEntries, EvictedEntriesReadError, ProposeError, ReadInd
 pub(in crate::raft) struct Leader {
     /// The progress of every other node in the newest configuration.
     pub(in crate::raft) peers: BTreeMap<NodeId, FollowerProgress>,
-    reads: PendingReads,
+    reads: UnconfirmedReads,
     /// The index of this term's no-op. Once it commits, the leader has "committed in its term".
     pub(in crate::raft) first: Index,
     /// Payload bytes above the commit index.
@@ -46,7 +46,7 @@ impl Leader {
         let last = core.log.last().index;
         let mut leader = Self {
             peers: BTreeMap::new(),
-            reads: PendingReads::default(),
+            reads: UnconfirmedReads::default(),
             first: last.next(),
             uncommitted_bytes: core.log.payload_bytes(core.committed.next(), last),
             heartbeat_elapsed: 0,

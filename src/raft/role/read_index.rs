@@ -12,7 +12,7 @@ use crate::raft::ready::ReadId;
 pub(in crate::raft) const PENDING_READS_MAX: usize = 65_536;
 
 #[derive(Debug, Default)]
-pub(in crate::raft) struct PendingReads {
+pub(in crate::raft) struct UnconfirmedReads {
     /// Reads that arrived after the current round began.
     waiting: Vec<ReadId>,
     /// The newest round, running or done; 0 before the first.
@@ -22,14 +22,14 @@ pub(in crate::raft) struct PendingReads {
 
 #[derive(Debug)]
 struct RunningReadRound {
-    /// The round that began for these reads; at most `PendingReads::round`.
+    /// The round that began for these reads; at most `UnconfirmedReads::round`.
     round: u64,
     /// The commit index when the round began: at or above the one when each of its reads arrived.
     index: Index,
     ids: Vec<ReadId>,
 }
 
-impl PendingReads {
+impl UnconfirmedReads {
     pub(in crate::raft) fn len(&self) -> usize {
         self.waiting.len() + self.running.as_ref().map_or(0, |running| running.ids.len())
     }

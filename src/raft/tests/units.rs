@@ -19,7 +19,7 @@ use crate::raft::entry::VOTERS_MAX;
 use crate::raft::log::{EntryBatchLimits, RaftLog};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::role::progress::{AppendRejectionEffect, FollowerProgress, ReplicationMode};
-use crate::raft::role::read_index::PendingReads;
+use crate::raft::role::read_index::UnconfirmedReads;
 use crate::raft::{
     Append, AppendOutcome, BatchNumber, EvictedEntries, EvictedEntriesReadError, Incarnation, Message,
     MessageBody, Outbound, Raft, RaftConfig, ReadId, entry,
@@ -70,7 +70,7 @@ fn indexes(entries: &[Entry]) -> Vec<u64> {
 
 #[test]
 fn reads_share_rounds_and_are_confirmed_once() {
-    let mut reads = PendingReads::default();
+    let mut reads = UnconfirmedReads::default();
     assert!(!reads.try_begin_round(Index(1)), "no read is waiting");
     reads.add(ReadId(1));
     reads.add(ReadId(2));

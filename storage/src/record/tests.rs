@@ -25,7 +25,7 @@ fn records() -> [WalRecord<'static>; 7] {
         WalRecord::Truncate(Position::new(40, 6)),
         WalRecord::Entry {
             position: entry,
-            earlier: 0,
+            extra_indexes: 0,
             payload: b"payload",
             payload_crc: payload_crc(entry, b"payload"),
         },
@@ -176,7 +176,7 @@ fn a_frame_longer_than_its_file_is_bad_and_still_names_its_entry() {
 fn a_frame_with_valid_checksums_and_invalid_fields_is_an_error() {
     let frame = |kind, payload: &'static [u8]| WalFrame {
         kind,
-        earlier: 0,
+        extra_indexes: 0,
         position: Position::ZERO,
         durable: Lsn(0),
         payload,

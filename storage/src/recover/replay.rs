@@ -67,14 +67,14 @@ impl WalReplay {
     ) -> Result<NextReplayPosition, String> {
         let at = header.id.at(offset);
         let record = frame.record()?;
-        self.check_frame_position(header, at, frame, &record)?;
+        self.check_frame_order_and_durable_lsn(header, at, frame, &record)?;
         let mut next = NextReplayPosition::Frame;
         match record {
             WalRecord::Open(open) => self.apply_segment_open(at, &open, frame.durable)?,
             WalRecord::HardState(hard_state) => self.state.set_hard_state(hard_state)?,
             WalRecord::Truncate(to) => self.truncate(to)?,
-            WalRecord::Entry { position, earlier, payload, payload_crc } => {
-                self.append(position, earlier, payload.len() as u32, offset)?;
+            WalRecord::Entry { position, extra_indexes, payload, payload_crc } => {
+                self.append(position, extra_indexes, payload.len() as u32, offset)?;
                 if self.keep.is_some_and(|keep| payload.first() == Some(&keep)) {
                     let payload = Bytes::copy_from_slice(payload);
                     self.kept.push(Entry { position, payload, payload_crc });
@@ -105,7 +105,7 @@ impl WalReplay {
 
     /// Checks the rules for every frame: OPEN comes first and only first, durable_lsn never decreases or exceeds the frame's own
     /// LSN, and the space reserved for SYNCED and SEAL is free.
-    fn check_frame_position(
+    fn check_frame_order_and_durable_lsn(
         &self,
         header: &SegmentHeader,
         at: Lsn,
@@ -162,23 +162,23 @@ impl WalReplay {
     fn append(
         &mut self,
         position: Position,
-        earlier: u8,
+        extra_indexes: u8,
         payload_len: u32,
         offset: u64,
     ) -> Result<(), String> {
-        self.state.append(position, earlier)?;
-        self.has_spans |= earlier > 0;
-        let (term, inner) = (position.term, self.metas.len() + usize::from(earlier));
+        self.state.append(position, extra_indexes)?;
+        self.has_spans |= extra_indexes > 0;
+        let (term, inner) = (position.term, self.metas.len() + usize::from(extra_indexes));
         self.metas.resize(inner, EntryMeta { term, payload_len: 0 });
         self.metas.push(EntryMeta { term, payload_len });
         self.ends.resize(inner, false);
         self.ends.push(true);
-        self.current_offset_table()?.push(record::indexes_of_entry(position, earlier), offset);
+        self.current_offset_table()?.push(record::indexes_of_entry(position, extra_indexes), offset);
         Ok(())
     }
 
     fn truncate(&mut self, to: Position) -> Result<(), String> {
-        self.check_entry_matches(to)?;
+        self.check_replayed_entry_has_term(to)?;
         self.state.truncate(to)?;
         self.metas.truncate(to.index.next().0.saturating_sub(self.first.0) as usize);
         self.ends.truncate(self.metas.len());
@@ -191,7 +191,7 @@ impl WalReplay {
 
     fn apply_snapshot_mark(&mut self, mark: &SnapshotMark) -> Result<(), String> {
         if !mark.reset {
-            self.check_entry_matches(mark.snapshot.position)?;
+            self.check_replayed_entry_has_term(mark.snapshot.position)?;
         }
         self.state.apply_snapshot_mark(mark)?;
         self.holds_snapshot = true;
@@ -206,14 +206,14 @@ impl WalReplay {
         Ok(())
     }
 
-    /// The offset table of the current segment. Its OPEN came first, see [`WalReplay::check_frame_position`].
+    /// The offset table of the current segment. Its OPEN came first, see [`WalReplay::check_frame_order_and_durable_lsn`].
     fn current_offset_table(&mut self) -> Result<&mut EntryOffsetTable, String> {
         let segment = self.segments.last_mut().ok_or("no OPEN before it")?;
         Ok(&mut segment.table)
     }
 
     /// Checks that the entry at `position.index`, if it was replayed, has `position.term` and ends there.
-    fn check_entry_matches(&self, position: Position) -> Result<(), String> {
+    fn check_replayed_entry_has_term(&self, position: Position) -> Result<(), String> {
         let at = position.index.0.checked_sub(self.first.0).and_then(|at| usize::try_from(at).ok());
         match at.and_then(|at| self.metas.get(at).zip(self.ends.get(at))) {
             Some((meta, _)) if meta.term != position.term => {

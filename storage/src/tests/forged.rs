@@ -52,7 +52,7 @@ impl ForgedSegment {
     fn entries(mut self, range: std::ops::RangeInclusive<u64>, len: usize) -> Self {
         for made in entries(range, 1, len) {
             let record = WalRecord::Entry {
-                earlier: 0,
+                extra_indexes: 0,
                 position: made.position,
                 payload: &made.payload,
                 payload_crc: made.payload_crc,
@@ -154,7 +154,8 @@ fn an_entry_in_the_space_reserved_for_synced_and_seal_is_refused() {
     let payload = vec![b'x'; room - frame + 8];
     let position = Position::new(1, 1);
     let made = Entry::new(position, Bytes::from(payload.clone()));
-    let entry = WalRecord::Entry { position, earlier: 0, payload: &payload, payload_crc: made.payload_crc };
+    let entry =
+        WalRecord::Entry { position, extra_indexes: 0, payload: &payload, payload_crc: made.payload_crc };
     assert_refused(&[begun.then(&entry)], "a frame in the space reserved");
 }
 
@@ -185,12 +186,15 @@ fn an_open_frame_that_contradicts_the_previous_segment_is_refused() {
         &next(SegmentOpenRecord { last: Position::new(1, 1), ..reported }, end),
         "OPEN differs from the log before it",
     );
-    let earlier = Lsn(end.0 - 8);
+    let extra_indexes = Lsn(end.0 - 8);
     assert_refused(
-        &next(SegmentOpenRecord { previous: earlier, ..reported }, earlier),
+        &next(SegmentOpenRecord { previous: extra_indexes, ..reported }, extra_indexes),
         "OPEN differs from the log before it",
     );
-    assert_refused(&next(SegmentOpenRecord { previous: earlier, ..reported }, end), "OPEN has durable_lsn");
+    assert_refused(
+        &next(SegmentOpenRecord { previous: extra_indexes, ..reported }, end),
+        "OPEN has durable_lsn",
+    );
 }
 
 /// A segment is opened only after the SEAL before it was synced. Here only the OPEN shows that, and its durable_lsn is too low.
@@ -272,10 +276,10 @@ fn a_log_with_non_contiguous_entries_or_an_invalid_truncation_is_refused() {
 
 #[test]
 fn a_log_with_a_misplaced_or_split_span_is_refused() {
-    let span = |last, earlier| {
+    let span = |last, extra_indexes| {
         let Entry { position, payload, payload_crc } = entry(last, 1, 60);
         let three = ForgedSegment::first().then(&state(1, None)).entries(1..=3, 60);
-        three.then(&WalRecord::Entry { position, earlier, payload: &payload, payload_crc })
+        three.then(&WalRecord::Entry { position, extra_indexes, payload: &payload, payload_crc })
     };
     assert_eq!(open_model(&directory(&[span(6, 2).synced()])).unwrap().recovered.last, Position::new(6, 1));
     assert_refused(&[span(6, 1)], "entry 6@1 after 3@1");
@@ -389,7 +393,8 @@ fn a_used_directory_without_its_node_file_is_damage_and_not_created_again() {
 #[test]
 fn a_frame_payload_with_missing_extra_or_reserved_bytes_is_refused() {
     let frame = |kind, position, payload: &[u8]| {
-        let frame = record::WalFrame { kind, earlier: 0, position, durable: Lsn(0), payload, payload_crc: 0 };
+        let frame =
+            record::WalFrame { kind, extra_indexes: 0, position, durable: Lsn(0), payload, payload_crc: 0 };
         frame
             .record()
             .map(|_| ())

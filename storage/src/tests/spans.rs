@@ -12,9 +12,9 @@ fn open_with_spans(fs: &ModelFs) -> Log<ModelFs> {
     Log { fs: fs.clone(), dir: DIR.into(), wal, recovered, sealed, last, number: 0 }
 }
 
-fn append(log: &mut Log<ModelFs>, earlier: u8, term: u64) -> Entry {
-    log.last = Position::new(log.last.index.0 + 1 + u64::from(earlier), term);
-    let entry = Entry::new(log.last, Bytes::from(vec![earlier; 300]));
+fn append(log: &mut Log<ModelFs>, extra_indexes: u8, term: u64) -> Entry {
+    log.last = Position::new(log.last.index.0 + 1 + u64::from(extra_indexes), term);
+    let entry = Entry::new(log.last, Bytes::from(vec![extra_indexes; 300]));
     log.push(Batch { entries: vec![entry.clone()], ..Batch::default() });
     entry
 }
@@ -43,8 +43,12 @@ fn entries_of(log: &Log<ModelFs>) -> Vec<Entry> {
 fn a_span_frame_stores_its_count_of_earlier_indexes_in_its_second_byte() {
     let header =
         SegmentHeader { disk: crate::types::DiskId([1; 16]), id: SegmentId(1), salt: 2, capacity: 8192 };
-    let span =
-        WalRecord::Entry { position: Position::new(300, 2), earlier: 255, payload: b"p", payload_crc: 9 };
+    let span = WalRecord::Entry {
+        position: Position::new(300, 2),
+        extra_indexes: 255,
+        payload: b"p",
+        payload_crc: 9,
+    };
     let mut bytes = Vec::new();
     record::encode_wal_frame(&span, crate::Lsn(0), &record::ChecksumSeed::new(&header), 4096, &mut bytes);
     assert_eq!(bytes[..18], [4, 255, 0, 0, 1, 0, 0, 0, 44, 1, 0, 0, 0, 0, 0, 0, 2, 0]);
@@ -122,9 +126,12 @@ fn an_upgrade_of_the_format_that_found_no_space_is_repeated_in_the_next_segment(
 fn an_entry_whose_index_differs_from_its_span_is_refused() {
     let mut log = open_with_spans(&ModelFs::new(1));
     log.hard_state(1, None);
-    for (index, earlier) in [(3, 0), (3, 1), (3, 3), (1, 1)] {
-        let entries = vec![Entry::new(Position::new(index, 1), Bytes::from(vec![earlier]))];
+    for (index, extra_indexes) in [(3, 0), (3, 1), (3, 3), (1, 1)] {
+        let entries = vec![Entry::new(Position::new(index, 1), Bytes::from(vec![extra_indexes]))];
         let refused = log.wal.push(9, Batch { entries, ..Batch::default() });
-        assert!(matches!(refused, Err(StoreError::OutOfOrder { .. })), "{index}, {earlier}: {refused:?}");
+        assert!(
+            matches!(refused, Err(StoreError::OutOfOrder { .. })),
+            "{index}, {extra_indexes}: {refused:?}"
+        );
     }
 }

@@ -23,8 +23,8 @@ impl QueuedWalOp {
         match self {
             QueuedWalOp::HardState(hard_state) => Some(WalRecord::HardState(*hard_state)),
             QueuedWalOp::Truncate(to) => Some(WalRecord::Truncate(*to)),
-            &QueuedWalOp::Entry(Entry { position, ref payload, payload_crc }, earlier) => {
-                Some(WalRecord::Entry { position, earlier, payload, payload_crc })
+            &QueuedWalOp::Entry(Entry { position, ref payload, payload_crc }, extra_indexes) => {
+                Some(WalRecord::Entry { position, extra_indexes, payload, payload_crc })
             }
             QueuedWalOp::Snapshot(mark) => Some(WalRecord::Snapshot(*mark)),
             QueuedWalOp::Nothing => None,
@@ -45,7 +45,7 @@ impl QueuedWalOp {
         match self {
             QueuedWalOp::HardState(hard_state) => state.set_hard_state(*hard_state),
             QueuedWalOp::Truncate(to) => state.truncate(*to),
-            QueuedWalOp::Entry(entry, earlier) => state.append(entry.position, *earlier),
+            QueuedWalOp::Entry(entry, extra_indexes) => state.append(entry.position, *extra_indexes),
             QueuedWalOp::Snapshot(mark) => state.apply_snapshot_mark(mark),
             QueuedWalOp::Nothing => Ok(()),
         }
@@ -118,8 +118,8 @@ fn batch_to_ops(batch: Batch, span_of: fn(&[u8]) -> u64) -> impl Iterator<Item =
     let head = hard_state.map(QueuedWalOp::HardState).into_iter().chain(truncate.map(QueuedWalOp::Truncate));
     let entries = entries.into_iter().map(move |entry| {
         // With a span out of range the entry does not follow the one before it, and is refused for that.
-        let earlier = u8::try_from(span_of(&entry.payload).wrapping_sub(1)).unwrap_or(0);
-        QueuedWalOp::Entry(entry, earlier)
+        let extra_indexes = u8::try_from(span_of(&entry.payload).wrapping_sub(1)).unwrap_or(0);
+        QueuedWalOp::Entry(entry, extra_indexes)
     });
     head.chain(entries).chain(snapshot.map(QueuedWalOp::Snapshot))
 }

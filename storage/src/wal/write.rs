@@ -138,8 +138,8 @@ impl<F: Fs> Wal<F> {
         let followed = op.apply(&mut self.written);
         assert!(followed.is_ok(), "checked when it was queued: {followed:?}");
         match op {
-            QueuedWalOp::Entry(entry, earlier) => {
-                active.table.push(record::indexes_of_entry(entry.position, earlier), offset)
+            QueuedWalOp::Entry(entry, extra_indexes) => {
+                active.table.push(record::indexes_of_entry(entry.position, extra_indexes), offset)
             }
             QueuedWalOp::Truncate(to) => active.table.truncate(to.index),
             QueuedWalOp::Snapshot(mark) => {

@@ -32,7 +32,7 @@ const AUDIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of past cycles whose keys are retained.
 const PAST_TORTURE_CYCLES_KEPT: usize = 2;
 /// The number of cycles with live keys: the current one and the retained ones.
-pub(crate) const TORTURE_CYCLES_WITH_KEYS: usize = PAST_TORTURE_CYCLES_KEPT + 1;
+pub(crate) const TORTURE_CYCLES_WHOSE_KEYS_ARE_KEPT: usize = PAST_TORTURE_CYCLES_KEPT + 1;
 
 /// An ordinary client that reads all keys after each cycle, and remembers the results of earlier cycles.
 pub(crate) struct TortureAuditor {

@@ -33,7 +33,7 @@ const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(3);
 /// The digest of a large map takes time to compute.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of log lines quoted when a node exits unexpectedly.
-const QUOTED_LOG_LINES: usize = 3;
+const NODE_LOG_LINES_QUOTED_IN_FAILURE: usize = 3;
 
 /// What a node's command line says about the other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -293,7 +293,10 @@ impl NodeProcesses {
         let log = fs::read(self.stderr_log_path(id)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log).into_owned();
         let lines: Vec<&str> = log.lines().collect();
-        let last = lines.get(lines.len().saturating_sub(QUOTED_LOG_LINES)..).unwrap_or_default().join(" | ");
+        let last = lines
+            .get(lines.len().saturating_sub(NODE_LOG_LINES_QUOTED_IN_FAILURE)..)
+            .unwrap_or_default()
+            .join(" | ");
         let message = format!("node {id} exited unexpectedly ({status}): {last}");
         UnexpectedNodeExit { node: id, code: status.code(), message }
     }

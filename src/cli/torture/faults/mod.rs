@@ -17,7 +17,7 @@ use super::clients::TortureSharedState;
 use super::cluster::nodes::{NodeProcesses, leader_of};
 use super::network::FaultyNetwork;
 use super::plan::PlannedFault;
-use super::settings::{DISK_FILLER_FILE, DISK_QUOTA, LARGE_MAP_DISK_QUOTA, NO_SPACE_EXIT_CODE};
+use super::settings::{DISK_FILLER_FILE_NAME, DISK_QUOTA, LARGE_MAP_DISK_QUOTA, NO_SPACE_EXIT_CODE};
 use super::stats::{LeaderKill, Problem, TortureStats};
 use crate::cli::terminal::signals::Signal;
 
@@ -31,7 +31,7 @@ const FAULT_POSTPONE_DELAY: Duration = Duration::from_millis(100);
 const DIRECTORY_LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Attempts to find the leader, as nodes may be busy, paused or down.
-const LEADER_QUERIES_MAX: usize = 3;
+const LEADER_LOOKUP_ATTEMPTS_MAX: usize = 3;
 
 /// Attempts to see the nodes report their full disks, after all other faults are healed.
 const FULL_DISK_QUERIES_MAX: usize = 20;
@@ -224,7 +224,7 @@ impl<'a> FaultInjector<'a> {
             }
             FaultStep::EndRecovery(recovering) => self.kill_recovering_node(recovering).await,
             FaultStep::RestartKilled(killed) => self.restart_and_await_catch_up(killed).await,
-            FaultStep::CheckRebuilt => self.check_rebuilt().await,
+            FaultStep::CheckRebuilt => self.poll_rebuilt_member_votes().await,
             FaultStep::CheckRepaired => {
                 self.check_repaired().await;
                 Ok(())
@@ -407,7 +407,7 @@ impl<'a> FaultInjector<'a> {
 
     /// The leader, according to the nodes that respond.
     async fn leader(&self) -> Option<u64> {
-        for _ in 0..LEADER_QUERIES_MAX {
+        for _ in 0..LEADER_LOOKUP_ATTEMPTS_MAX {
             if let Some(leader) = leader_of(&self.nodes.statuses().await) {
                 return Some(leader);
             }
@@ -518,7 +518,7 @@ impl<'a> FaultInjector<'a> {
 
     /// Puts a file into a node's directory that takes up all of its quota.
     fn fill_disk(&mut self, id: u64) -> Result<(), Problem> {
-        let path = self.nodes.directory(id).join(DISK_FILLER_FILE);
+        let path = self.nodes.directory(id).join(DISK_FILLER_FILE_NAME);
         let quota = if self.nodes.have_memory_limits() { LARGE_MAP_DISK_QUOTA } else { DISK_QUOTA };
         let disk_fault = File::create(&path).and_then(|file| file.set_len(quota));
         disk_fault.map_err(|error| format!("cannot create {}: {error}", path.display()))?;
@@ -538,7 +538,7 @@ impl<'a> FaultInjector<'a> {
         }
         self.shared.set_large_values(false);
         for id in full {
-            let path = self.nodes.directory(id).join(DISK_FILLER_FILE);
+            let path = self.nodes.directory(id).join(DISK_FILLER_FILE_NAME);
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(format!("cannot remove {}: {error}", path.display()));

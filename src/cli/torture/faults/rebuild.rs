@@ -97,7 +97,7 @@ impl FaultInjector<'_> {
     ///
     /// # Errors
     /// Never fails: `await_rebuilt` enforces the timeout.
-    pub(super) async fn check_rebuilt(&mut self) -> Result<(), Problem> {
+    pub(super) async fn poll_rebuilt_member_votes(&mut self) -> Result<(), Problem> {
         let Some(rebuild) = self.rebuild.clone() else { return Ok(()) };
         let MemberRebuild { node, variant, since, .. } = rebuild;
         if self.members().await.is_some_and(|members| rebuild.is_done(&members)) {
@@ -126,7 +126,7 @@ impl FaultInjector<'_> {
             }
             sleep(REBUILD_POLL_INTERVAL).await;
             self.check_exits()?;
-            self.check_rebuilt().await?;
+            self.poll_rebuilt_member_votes().await?;
         }
         Ok(())
     }

@@ -124,7 +124,7 @@ impl Replica {
 
     /// Whether this leader may propose a write to a map that some voter has in tables. Returns the most memory that the write adds
     /// in TTLs.
-    pub(in crate::node::replica) fn check_table_space(
+    pub(in crate::node::replica) fn check_voters_have_table_space(
         &mut self,
         now: Duration,
         operation: WriteOperation<'_>,

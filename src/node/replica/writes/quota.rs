@@ -221,7 +221,7 @@ impl Replica {
         self.quota_accounting.has_warned &= used > quota / 10 * 7;
     }
 
-    /// The quota, if a request that adds at most `bound` bytes may not fit: it then needs a trial, and [`Self::check_near_quota`].
+    /// The quota, if a request that adds at most `bound` bytes may not fit: it then needs a trial, and [`Self::check_growth_fits_quota`].
     #[inline]
     pub(super) fn quota_if_request_may_exceed(&self, bound: u64) -> Result<Option<u64>, Refusal> {
         let Some(quota) = self.raft.configuration().quota.or(self.quota_accounting.automatic) else {
@@ -241,7 +241,7 @@ impl Replica {
 
     /// Whether this leader may propose a request with this growth. Log time must have been read for its entry.
     #[cold]
-    pub(super) fn check_near_quota(
+    pub(super) fn check_growth_fits_quota(
         &mut self,
         now: Duration,
         quota: u64,

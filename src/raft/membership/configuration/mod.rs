@@ -221,12 +221,12 @@ impl Configuration {
                 Err("the outgoing voters must leave first, and nothing else change")
             };
         }
-        self.check_same_cluster(before)?;
+        self.check_same_cluster_and_no_downgrade(before)?;
         self.check_disk_ids_unchanged(before)?;
         self.check_voters_change_jointly(before)
     }
 
-    fn check_same_cluster(&self, before: &Self) -> Result<(), &'static str> {
+    fn check_same_cluster_and_no_downgrade(&self, before: &Self) -> Result<(), &'static str> {
         let is_first = before.cluster_version.has_static_membership(); // `self` is the first with an origin
         if self.cluster_version < before.cluster_version {
             Err("the cluster version cannot decrease")
