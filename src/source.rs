@@ -223,14 +223,18 @@ fn read_error(path: &Path, source: io::Error) -> SourceError {
 
 #[cfg(test)]
 mod tests {
-    use raftmap_storage::snapshot::{Header, SnapshotFileWriter, file_name};
-    use raftmap_storage::types::{ClusterId, Membership, Position};
+    use raftmap_storage::snapshot::{SnapshotFileHeader, SnapshotFileWriter, file_name};
+    use raftmap_storage::types::{ClusterId, Position, StaticMembership};
 
     use super::*;
 
     fn backup(dir: &Path, content: u64) -> Vec<u8> {
         let position = Position::new(content, 1);
-        let header = Header { position, cluster: ClusterId([1; 16]), membership: Membership::default() };
+        let header = SnapshotFileHeader {
+            position,
+            cluster: ClusterId([1; 16]),
+            membership: StaticMembership::default(),
+        };
         let mut writer = SnapshotFileWriter::create(OsFs, dir, header).unwrap();
         writer.write(&vec![7; content as usize]).unwrap();
         writer.publish().unwrap();

@@ -14,7 +14,7 @@ use crate::endpoint::{self, BoundSocket};
 use crate::frame::{Frame, HELLO, REPLY, REQUEST};
 use crate::identity::{Identity, LoopbackOnlyIdentityError, SERVER_NAME};
 use crate::is_loopback;
-use crate::limits::Limits;
+use crate::limits::TransportLimits;
 use crate::queue::{EnqueueError, SendQueue, SendQueueLimits};
 use crate::server::CLIENT_HELLO_BYTES_MAX;
 use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame};
@@ -33,7 +33,7 @@ pub trait ReplyHandler: Send + 'static {
 
 /// Why a connection to a node failed.
 #[derive(Debug, thiserror::Error)]
-pub enum ConnectError {
+pub enum NodeConnectError {
     /// The node did not respond in time. Retry, or try another node.
     #[error(
         "no answer from {addr} within {timeout:?}: is a node up there, and does UDP pass, in packets of 1,200 bytes?"
@@ -76,7 +76,7 @@ pub enum ConnectError {
     Dead,
 }
 
-impl ConnectError {
+impl NodeConnectError {
     /// Whether the error is an identity mismatch, which no retry can fix: the server is not a node of this identity's cluster, one
     /// side no longer trusts the other's certificate, or the identity may not be used with that address.
     pub fn is_about_identity(&self) -> bool {
@@ -138,7 +138,7 @@ pub struct ClientEndpoint(Arc<ClientEndpointState>);
 struct ClientEndpointState {
     /// The initial identity. A renewed identity has the same name and is valid for the same addresses.
     identity: Identity,
-    limits: Limits,
+    limits: TransportLimits,
     configs: Mutex<QuicClientConfigs>,
     /// Each change closes the connections that were begun before it.
     closing: watch::Sender<()>,
@@ -157,7 +157,7 @@ struct QuicClientConfigs {
 }
 
 impl QuicClientConfigs {
-    fn new(identity: &Identity, limits: &Limits) -> Result<Self, TlsError> {
+    fn new(identity: &Identity, limits: &TransportLimits) -> Result<Self, TlsError> {
         let config = |local| tls::client_config(identity, Alpn::Client, limits, local);
         Ok(Self { local: config(true)?, remote: config(false)? })
     }
@@ -173,7 +173,7 @@ impl ClientEndpoint {
     ///
     /// # Errors
     /// [`TlsError`] if the identity's certificate, key and CAs do not match.
-    pub fn new(identity: Identity, limits: Limits, runtime: &Handle) -> Result<Self, TlsError> {
+    pub fn new(identity: Identity, limits: TransportLimits, runtime: &Handle) -> Result<Self, TlsError> {
         let dead = Arc::new(AtomicBool::new(false));
         let on_dead = {
             let dead = dead.clone();
@@ -216,18 +216,18 @@ impl ClientEndpoint {
     /// then receives the replies; it is never called if connecting fails. Can be awaited on any executor.
     ///
     /// # Errors
-    /// [`ConnectError`].
+    /// [`NodeConnectError`].
     pub async fn connect<H: ReplyHandler>(
         &self,
         addr: SocketAddr,
         hello: Bytes,
         handler: H,
         timeout: Duration,
-    ) -> Result<ClientConnection, ConnectError> {
+    ) -> Result<ClientConnection, NodeConnectError> {
         let (this, closing) = (self.clone(), self.0.closing.subscribe());
         let connecting = async move {
             let greeted = tokio::time::timeout(timeout, this.connect_and_exchange_hellos(addr, hello)).await;
-            let greeted = greeted.map_err(|_| ConnectError::Timeout { addr, timeout })??;
+            let greeted = greeted.map_err(|_| NodeConnectError::Timeout { addr, timeout })??;
             Ok(this.0.spawn_connection(greeted, Box::new(handler), closing))
         };
         let tasks = &self.0.tasks;
@@ -236,15 +236,15 @@ impl ClientEndpoint {
             .handle()
             .spawn(tasks.with_panic_reporting("connect", connecting))
             .await
-            .unwrap_or(Err(ConnectError::Dead))
+            .unwrap_or(Err(NodeConnectError::Dead))
     }
 
     async fn connect_and_exchange_hellos(
         &self,
         addr: SocketAddr,
         hello: Bytes,
-    ) -> Result<GreetedNodeConnection, ConnectError> {
-        let refused = |reason: String| ConnectError::Refused { addr, reason };
+    ) -> Result<GreetedNodeConnection, NodeConnectError> {
+        let refused = |reason: String| NodeConnectError::Refused { addr, reason };
         self.0.identity.check_address_allowed(addr)?;
         let endpoint = self.0.endpoint_for(addr)?;
         let config = lock(&self.0.configs).config_for(addr);
@@ -252,9 +252,9 @@ impl ClientEndpoint {
         let connection = connecting.map_err(|error| refused(error.to_string()))?;
         let connection =
             connection.await.map_err(|error| match tls::foreign_cluster_error(&error, &self.0.identity) {
-                Some(refusal) => ConnectError::Stranger { addr, refusal },
+                Some(refusal) => NodeConnectError::Stranger { addr, refusal },
                 None if error == ConnectionError::TimedOut => {
-                    ConnectError::Timeout { addr, timeout: self.0.limits.idle }
+                    NodeConnectError::Timeout { addr, timeout: self.0.limits.idle }
                 }
                 None => refused(stream::describe_connection_error(&error)),
             })?;
@@ -262,7 +262,7 @@ impl ClientEndpoint {
         let guard = CloseConnectionOnDrop(Some(connection.clone()));
         let node = tls::check_peer_alpn_and_certificate(&connection, &self.0.identity)
             .and_then(|(_, certified)| tls::require_node(&certified, None))
-            .map_err(|refusal| ConnectError::Stranger { addr, refusal })?;
+            .map_err(|refusal| NodeConnectError::Stranger { addr, refusal })?;
         let lost = |error: StreamError| match connection.close_reason() {
             Some(reason) => refused(stream::describe_connection_error(&reason)),
             None => refused(error.to_string()),
@@ -303,9 +303,9 @@ impl Drop for CloseConnectionOnDrop {
 }
 
 impl ClientEndpointState {
-    fn endpoint_for(&self, addr: SocketAddr) -> Result<Endpoint, ConnectError> {
+    fn endpoint_for(&self, addr: SocketAddr) -> Result<Endpoint, NodeConnectError> {
         if self.dead.load(Ordering::SeqCst) {
-            return Err(ConnectError::Dead);
+            return Err(NodeConnectError::Dead);
         }
         let (slot, any) = match addr {
             SocketAddr::V4(_) => (&self.v4, SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))),
@@ -319,7 +319,7 @@ impl ClientEndpointState {
             .and_then(|bound| {
                 endpoint::open_quic_endpoint(bound, &self.identity, None, &self.limits, &self.tasks)
             })
-            .map_err(|source| ConnectError::Socket { addr, source })?;
+            .map_err(|source| NodeConnectError::Socket { addr, source })?;
         Ok(slot.insert(opened).clone())
     }
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use quinn::{Endpoint, ServerConfig};
 
 use crate::identity::Identity;
-use crate::limits::Limits;
+use crate::limits::TransportLimits;
 use crate::quic;
 use crate::socket::NoSocket;
 use crate::supervise::{SupervisedRuntime, TaskSupervisor};
@@ -90,7 +90,7 @@ pub(crate) fn open_quic_endpoint(
     bound: BoundSocket,
     identity: &Identity,
     server: Option<ServerConfig>,
-    limits: &Limits,
+    limits: &TransportLimits,
     tasks: &TaskSupervisor,
 ) -> io::Result<Endpoint> {
     if let (Some(got), Some(_)) = (bound.short, &server) {

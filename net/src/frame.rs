@@ -106,7 +106,7 @@ pub fn header(kind: u8, parts: &[Bytes]) -> Option<[u8; HEADER_LEN]> {
 ///
 /// Memory use depends on the bytes received, never on the length that a header claims.
 #[derive(Debug)]
-pub struct Decoder {
+pub struct FrameDecoder {
     kinds: RangeInclusive<u8>,
     limit: usize,
     buffer: BytesMut,
@@ -119,10 +119,10 @@ struct CheckedFrameHeader {
     crc: u32,
 }
 
-impl Decoder {
+impl FrameDecoder {
     /// Accepts frames of these kinds with at most `limit` payload bytes.
     pub fn new(kinds: RangeInclusive<u8>, limit: usize) -> Self {
-        Decoder { kinds, limit, buffer: BytesMut::new() }
+        FrameDecoder { kinds, limit, buffer: BytesMut::new() }
     }
 
     /// Changes the accepted kinds and size limit, from the next frame on.
@@ -214,6 +214,10 @@ impl Decoder {
     }
 }
 
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::FrameDecoder as Decoder;
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -225,7 +229,7 @@ mod tests {
     }
 
     fn decode(bytes: &[u8]) -> Result<Option<Frame>, FrameError> {
-        let mut decoder = Decoder::new(16..=20, 1024);
+        let mut decoder = FrameDecoder::new(16..=20, 1024);
         decoder.extend(bytes);
         decoder.next()
     }
@@ -248,7 +252,7 @@ mod tests {
     fn frames_decode_alike_however_the_stream_is_split() {
         let stream = [encode(16, b"one"), encode(17, b""), encode(20, &[7; 1024])].concat();
         for step in [1, 2, 3, 15, 16, 17, 40, stream.len()] {
-            let mut decoder = Decoder::new(16..=20, 1024);
+            let mut decoder = FrameDecoder::new(16..=20, 1024);
             let mut seen = Vec::new();
             for chunk in stream.chunks(step) {
                 decoder.extend(chunk);
@@ -276,7 +280,7 @@ mod tests {
     fn a_truncated_frame_is_found_at_the_end_of_the_stream() {
         let sound = encode(16, b"some payload");
         for cut in 1..sound.len() {
-            let mut decoder = Decoder::new(16..=20, 1024);
+            let mut decoder = FrameDecoder::new(16..=20, 1024);
             decoder.extend(&sound[..cut]);
             assert_eq!(decoder.next(), Ok(None));
             assert_eq!(decoder.finish(), Err(FrameError::Truncated(cut)));
@@ -290,7 +294,7 @@ mod tests {
             bytes[8..12].copy_from_slice(&length.to_le_bytes());
             assert_eq!(decode(&bytes), Err(FrameError::Length { kind: 16, length, limit: 1024 }));
         }
-        let mut decoder = Decoder::new(16..=20, usize::MAX);
+        let mut decoder = FrameDecoder::new(16..=20, usize::MAX);
         let mut bytes = encode(16, b"");
         bytes[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
         decoder.extend(&bytes);

@@ -1,6 +1,6 @@
 //! raftmap's transport: framed messages over QUIC with mTLS. Independent of Raft and of storage.
 //!
-//! A node runs [`Peers`]: one UDP port for its peers and its clients. A client runs a [`ClientEndpoint`]. Both present an
+//! A node runs [`PeerTransport`]: one UDP port for its peers and its clients. A client runs a [`ClientEndpoint`]. Both present an
 //! [`Identity`], and no data is exchanged before both certificates are verified. Messages are opaque to this crate: a kind and a
 //! payload, in the format that [`frame`] describes.
 //!
@@ -41,27 +41,57 @@ mod tls;
 mod trust;
 mod window;
 
-pub use client::{ClientConnection, ClientEndpoint, ConnectError, ReplyHandler, SendError};
+pub use client::{ClientConnection, ClientEndpoint, NodeConnectError, ReplyHandler, SendError};
 #[doc(hidden)]
 pub use identity::LoopbackOnlyIdentityError as OutOfReach;
 pub use identity::{
-    Authority, Certified, ClusterId, Fingerprint, Identity, IdentityError, LoopbackOnlyIdentityError, Name,
-    Role, dev_identity, dev_identity_beside, is_loopback, issue_client, issue_node, new_cluster,
+    Authority, CertificateName, CertificateRole, CertifiedPeer, ClusterId, Fingerprint, Identity,
+    IdentityError, LoopbackOnlyIdentityError, dev_identity, dev_identity_beside, is_loopback, issue_client,
+    issue_node, new_cluster,
 };
-pub use limits::{Limits, LimitsError};
+pub use limits::{TransportLimits, TransportLimitsError};
 #[doc(hidden)]
 pub use peers::PeerProcess as Rival;
 #[doc(hidden)]
 pub use peers::TrafficClass as Class;
 pub use peers::{
-    Event, PeerConfig, PeerHandler, PeerProcess, Peers, Port, RenewError, SnapshotAccept, SnapshotBody,
-    SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter, StartError, TrafficClass,
+    BoundPort, PeerConfig, PeerHandler, PeerProcess, PeerTransport, RenewError, SnapshotAccept, SnapshotBody,
+    SnapshotOffer, SnapshotReport, SnapshotSendError, SnapshotWriter, TrafficClass, TransportEvent,
+    TransportStartError,
 };
 pub use queue::PACK_BYTES_MAX;
 pub use server::{ClientService, ClientSession, ReplySender};
-pub use stats::Stats;
-pub use stream::Credit;
+pub use stats::TransportStats;
+pub use stream::ReceiveCredit;
 pub use supervise::OnDead;
 /// The name of [`AdmitError`] in version 0.1.0.
 pub use tls::AdmitError as Refusal;
 pub use tls::{AdmitError, TlsError};
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::BoundPort as Port;
+#[doc(hidden)]
+pub use self::CertificateName as Name;
+#[doc(hidden)]
+pub use self::CertificateRole as Role;
+#[doc(hidden)]
+pub use self::CertifiedPeer as Certified;
+#[doc(hidden)]
+pub use self::NodeConnectError as ConnectError;
+#[doc(hidden)]
+pub use self::PeerTransport as Peers;
+#[doc(hidden)]
+pub use self::ReceiveCredit as Credit;
+#[doc(hidden)]
+pub use self::SnapshotSendError as SnapshotError;
+#[doc(hidden)]
+pub use self::TransportEvent as Event;
+#[doc(hidden)]
+pub use self::TransportLimits as Limits;
+#[doc(hidden)]
+pub use self::TransportLimitsError as LimitsError;
+#[doc(hidden)]
+pub use self::TransportStartError as StartError;
+#[doc(hidden)]
+pub use self::TransportStats as Stats;

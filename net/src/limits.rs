@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-/// The transport's limits; sizes are in bytes. [`Limits::default`] suits three to seven nodes on a local network.
+/// The transport's limits; sizes are in bytes. [`TransportLimits::default`] suits three to seven nodes on a local network.
 #[derive(Clone, Debug)]
-pub struct Limits {
+pub struct TransportLimits {
     /// Timeout for the TLS handshake together with the hello exchange.
     pub handshake: Duration,
     /// Idle timeout: a connection that receives nothing for this long is closed. Must exceed `keep_alive`.
@@ -61,9 +61,9 @@ pub struct Limits {
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
-impl Default for Limits {
+impl Default for TransportLimits {
     fn default() -> Self {
-        Limits {
+        TransportLimits {
             handshake: Duration::from_millis(500),
             idle: Duration::from_millis(1500),
             keep_alive: Duration::from_millis(500),
@@ -95,7 +95,7 @@ impl Default for Limits {
 /// Two limits that contradict each other.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("limit {low} = {low_value} must be {rule} {high} = {high_value}")]
-pub struct LimitsError {
+pub struct TransportLimitsError {
     low: &'static str,
     low_value: u128,
     rule: &'static str,
@@ -103,12 +103,12 @@ pub struct LimitsError {
     high_value: u128,
 }
 
-impl Limits {
+impl TransportLimits {
     /// Checks that the limits are consistent with each other.
     ///
     /// # Errors
     /// The first inconsistent pair, with both values.
-    pub fn validate(&self) -> Result<(), LimitsError> {
+    pub fn validate(&self) -> Result<(), TransportLimitsError> {
         let below = |low, low_value: Duration, high, high_value: Duration| {
             check_limit_pair(
                 "below",
@@ -155,8 +155,8 @@ fn check_limit_pair(
     holds: bool,
     (low, low_value): (&'static str, u128),
     (high, high_value): (&'static str, u128),
-) -> Result<(), LimitsError> {
-    if holds { Ok(()) } else { Err(LimitsError { low, low_value, rule, high, high_value }) }
+) -> Result<(), TransportLimitsError> {
+    if holds { Ok(()) } else { Err(TransportLimitsError { low, low_value, rule, high, high_value }) }
 }
 
 #[cfg(test)]
@@ -165,23 +165,26 @@ mod tests {
 
     #[test]
     fn the_default_transport_limits_are_valid() {
-        assert_eq!(Limits::default().validate(), Ok(()));
+        assert_eq!(TransportLimits::default().validate(), Ok(()));
     }
 
     #[test]
     fn contradictory_transport_limits_are_refused_with_both_values() {
-        let limits = Limits { keep_alive: Duration::from_secs(2), ..Limits::default() };
+        let limits = TransportLimits { keep_alive: Duration::from_secs(2), ..TransportLimits::default() };
         let refusal = limits.validate().unwrap_err().to_string();
         assert_eq!(refusal, "limit keep_alive (ms) = 2000 must be below idle (ms) = 1500");
-        let limits = Limits { request_pace: 0, ..Limits::default() };
+        let limits = TransportLimits { request_pace: 0, ..TransportLimits::default() };
         let refusal = limits.validate().unwrap_err().to_string();
         assert_eq!(refusal, "limit request_pace = 0 must be above nothing = 0");
         for (timeout, rule) in [(0, "nothing (ms) = 0 must be below"), (86_400, "must be below a day (ms)")] {
-            let limits = Limits { request_patience: Duration::from_secs(timeout), ..Limits::default() };
+            let limits = TransportLimits {
+                request_patience: Duration::from_secs(timeout),
+                ..TransportLimits::default()
+            };
             let refusal = limits.validate().unwrap_err().to_string();
             assert!(refusal.contains(rule), "{refusal}");
         }
-        let limits = Limits { log_frame: 16 * MIB, ..Limits::default() };
+        let limits = TransportLimits { log_frame: 16 * MIB, ..TransportLimits::default() };
         assert!(limits.validate().is_err(), "a frame that never fits its queue would never leave");
     }
 }

@@ -256,7 +256,7 @@ impl SendQueueState {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frame::{Decoder, Frame};
+    use crate::frame::{Frame, FrameDecoder};
 
     fn open(limit: usize) -> SendQueue {
         let queue = SendQueue::new(SendQueueLimits { queue: limit, frame: 1 << 20 });
@@ -265,7 +265,7 @@ mod tests {
     }
 
     fn frames(chunks: &[Bytes]) -> Vec<Frame> {
-        let mut decoder = Decoder::new(16..=255, 1 << 20);
+        let mut decoder = FrameDecoder::new(16..=255, 1 << 20);
         chunks.iter().for_each(|chunk| decoder.extend(chunk));
         std::iter::from_fn(|| decoder.next().unwrap()).collect()
     }

@@ -10,7 +10,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::congestion::LossTolerantCubicFactory;
 use crate::identity::Identity;
-use crate::limits::Limits;
+use crate::limits::TransportLimits;
 
 /// At most this many packets go to the kernel in one call (quinn's number), and one call carries at most 64 KiB.
 const GSO_SEGMENTS_MAX: u16 = 10;
@@ -48,7 +48,7 @@ pub(crate) fn widen_window_for_request(connection: &quinn::Connection, window: u
 }
 
 pub(crate) fn transport_config(
-    limits: &Limits,
+    limits: &TransportLimits,
     keep_alive: Option<Duration>,
     local: bool,
 ) -> TransportConfig {

@@ -9,13 +9,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::client::SendError;
 use crate::frame::{Frame, HEADER_LEN, HELLO, REPLY, REQUEST};
-use crate::identity::Certified;
+use crate::identity::CertifiedPeer;
 use crate::peers::PeerTransportState;
 use crate::queue::{EnqueueError, SendQueue, SendQueueLimits};
 use crate::quic;
 use crate::stats::Counters;
 use crate::stream::{
-    self, CloseCode, Credit, FrameReader, PartialFrameMinimumRate, StreamError, write_frame, write_queue,
+    self, CloseCode, FrameReader, PartialFrameMinimumRate, ReceiveCredit, StreamError, write_frame,
+    write_queue,
 };
 use crate::window::ReceiveWindow;
 
@@ -34,7 +35,7 @@ pub trait ClientService: Send + Sync + 'static {
     /// Why the client is refused, as text for the client.
     fn connected(
         &self,
-        client: Certified,
+        client: CertifiedPeer,
         hello: Bytes,
         replies: ReplySender,
     ) -> Result<(Bytes, Box<dyn ClientSession>), String>;
@@ -44,7 +45,7 @@ pub trait ClientService: Send + Sync + 'static {
 pub trait ClientSession: Send {
     /// Handles one request. Runs on a transport task: it must not block, and a panic stops the transport. `payload` is a slice of
     /// a larger buffer. Drop `credit`, its flow-control credit, once the request is processed.
-    fn request(&mut self, payload: Bytes, credit: Credit);
+    fn request(&mut self, payload: Bytes, credit: ReceiveCredit);
 }
 
 /// Sends replies to one client, in any order and from any thread. Cheap to clone.
@@ -122,7 +123,7 @@ pub(crate) struct GreetedClientConnection {
 pub(crate) async fn greet_client(
     shared: &Arc<PeerTransportState>,
     connection: Connection,
-    client: Certified,
+    client: CertifiedPeer,
 ) -> Option<GreetedClientConnection> {
     let Ok(slot) = shared.client_slots.clone().try_acquire_owned() else {
         shared.counters.clients_turned_away.increment();
@@ -147,7 +148,7 @@ pub(crate) async fn greet_client(
 async fn exchange_hello(
     shared: &Arc<PeerTransportState>,
     connection: &Connection,
-    client: Certified,
+    client: CertifiedPeer,
     slot: OwnedSemaphorePermit,
 ) -> Result<GreetedClientConnection, String> {
     let (mut send, recv) = connection.accept_bi().await.map_err(|error| error.to_string())?;
@@ -225,7 +226,7 @@ async fn read_client_requests(
                 {
                     quic::set_receive_window(connection, size);
                 }
-                let credit = Credit::take(&room, Some(&shared.requests_credit), payload.len()).await;
+                let credit = ReceiveCredit::take(&room, Some(&shared.requests_credit), payload.len()).await;
                 session.request(payload, credit);
             }
             Err(error) => return error,

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Declares one counter per line. Programs may destructure [`Stats`], so `fields` is frozen: add new counters to `named`.
+/// Declares one counter per line. Programs may destructure [`TransportStats`], so `fields` is frozen: add new counters to `named`.
 macro_rules! counters {
     (
         fields { $($(#[$doc:meta])* $name:ident,)* }
@@ -10,7 +10,7 @@ macro_rules! counters {
     ) => {
         /// The transport's counters since it started. Every field is monotonic.
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-        pub struct Stats { $($(#[$doc])* pub $name: u64,)* }
+        pub struct TransportStats { $($(#[$doc])* pub $name: u64,)* }
 
         #[derive(Debug, Default)]
         pub(crate) struct Counters {
@@ -19,8 +19,8 @@ macro_rules! counters {
         }
 
         impl Counters {
-            pub(crate) fn read(&self) -> Stats {
-                Stats { $($name: self.$name.get(),)* }
+            pub(crate) fn read(&self) -> TransportStats {
+                TransportStats { $($name: self.$name.get(),)* }
             }
 
             /// Every counter with its name, prefixed with `net_`.

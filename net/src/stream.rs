@@ -9,7 +9,7 @@ use quinn::{ConnectionError, ReadError, RecvStream, SendStream, VarInt, WriteErr
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::frame::{self, Decoder, Frame, FrameError};
+use crate::frame::{self, Frame, FrameDecoder, FrameError};
 use crate::queue::SendQueue;
 
 /// The QUIC application error code with which a connection is closed.
@@ -107,12 +107,12 @@ pub(crate) struct PartialFrameMinimumRate {
 #[derive(Debug)]
 pub(crate) struct FrameReader {
     stream: RecvStream,
-    decoder: Decoder,
+    decoder: FrameDecoder,
 }
 
 impl FrameReader {
     pub(crate) fn new(stream: RecvStream, kinds: RangeInclusive<u8>, limit: usize) -> Self {
-        FrameReader { stream, decoder: Decoder::new(kinds, limit) }
+        FrameReader { stream, decoder: FrameDecoder::new(kinds, limit) }
     }
 
     /// Changes the accepted kinds and size limit, from the next frame on.
@@ -152,7 +152,7 @@ impl FrameReader {
                 }
                 Some(length) => {
                     // Until credit is available, the connection's receive window bounds the incoming bytes.
-                    let _room = Credit::take(large, None, length).await;
+                    let _room = ReceiveCredit::take(large, None, length).await;
                     widen(length);
                     return self.read_rest_of_frame(length, min_rate).await;
                 }
@@ -226,26 +226,26 @@ pub(crate) async fn write_queue(stream: &mut SendStream, queue: &SendQueue) -> R
 ///
 /// Keep it with the frame, and drop it once the frame is processed.
 #[derive(Debug, Default)]
-pub struct Credit {
+pub struct ReceiveCredit {
     _room: Option<(OwnedSemaphorePermit, Option<OwnedSemaphorePermit>)>,
 }
 
-impl Credit {
+impl ReceiveCredit {
     /// Acquires credit for `bytes` plus a header, first from `own`, then from `shared`.
     pub(crate) async fn take(own: &Arc<Semaphore>, shared: Option<&Arc<Semaphore>>, bytes: usize) -> Self {
         // Limits are checked to fit a u32, and a frame to fit its credit.
         let bytes = u32::try_from(bytes + frame::HEADER_LEN).unwrap_or(u32::MAX);
-        let Ok(own) = own.clone().acquire_many_owned(bytes).await else { return Credit::default() };
+        let Ok(own) = own.clone().acquire_many_owned(bytes).await else { return ReceiveCredit::default() };
         let shared = match shared {
             Some(shared) => shared.clone().acquire_many_owned(bytes).await.ok(),
             None => None,
         };
-        Credit { _room: Some((own, shared)) }
+        ReceiveCredit { _room: Some((own, shared)) }
     }
 
     /// Acquires credit for `bytes` from both `own` and `shared`, if that needs no waiting.
     pub(crate) fn try_take(own: &Arc<Semaphore>, shared: &Arc<Semaphore>, bytes: usize) -> Option<Self> {
         let take = |from: &Arc<Semaphore>| from.clone().try_acquire_many_owned(bytes.try_into().ok()?).ok();
-        Some(Credit { _room: Some((take(own)?, Some(take(shared)?))) })
+        Some(ReceiveCredit { _room: Some((take(own)?, Some(take(shared)?))) })
     }
 }

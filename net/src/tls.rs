@@ -21,8 +21,11 @@ use rustls::{
 use webpki::{EndEntityCert, KeyUsage};
 
 use crate::identity::rights::RESTRICTED_KEY_USAGE_DER;
-use crate::identity::{Certified, Identity, Name, Role, SERVER_NAME, certificate_claims_restricted_rights};
-use crate::limits::Limits;
+use crate::identity::{
+    CertificateName, CertificateRole, CertifiedPeer, Identity, SERVER_NAME,
+    certificate_claims_restricted_rights,
+};
+use crate::limits::TransportLimits;
 use crate::quic::{INITIAL_RECEIVE_WINDOW, transport_config};
 
 /// The application protocol of a connection, negotiated by ALPN.
@@ -86,7 +89,7 @@ pub enum AdmitError {
     #[error("the presented certificate is for {found}, {wanted} is needed here")]
     Role {
         /// The role in its certificate.
-        found: Role,
+        found: CertificateRole,
         /// What would be accepted.
         wanted: String,
     },
@@ -102,12 +105,12 @@ pub enum AdmitError {
 pub(crate) fn check_peer_alpn_and_certificate(
     connection: &quinn::Connection,
     ours: &Identity,
-) -> Result<(Alpn, Certified), AdmitError> {
+) -> Result<(Alpn, CertifiedPeer), AdmitError> {
     let alpn = negotiated_alpn(connection).ok_or(AdmitError::Protocol)?;
     let chain =
         peer_chain(connection).ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
     let leaf = chain.first().ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
-    let certified = Certified::read(leaf).map_err(AdmitError::Name)?;
+    let certified = CertifiedPeer::read(leaf).map_err(AdmitError::Name)?;
     let (theirs, ours) = (certified.name.cluster, ours.cluster());
     if theirs != ours {
         return Err(AdmitError::Cluster { theirs, ours });
@@ -121,12 +124,12 @@ pub(crate) fn peer_chain(connection: &quinn::Connection) -> Option<Vec<Certifica
 }
 
 /// The node id of the other side, which must be a node.
-pub(crate) fn require_node(certified: &Certified, wanted: Option<u64>) -> Result<u64, AdmitError> {
+pub(crate) fn require_node(certified: &CertifiedPeer, wanted: Option<u64>) -> Result<u64, AdmitError> {
     match (&certified.name.role, wanted) {
-        (Role::Node(id), None) => Ok(*id),
-        (Role::Node(id), Some(wanted)) if *id == wanted => Ok(*id),
+        (CertificateRole::Node(id), None) => Ok(*id),
+        (CertificateRole::Node(id), Some(wanted)) if *id == wanted => Ok(*id),
         (found, Some(wanted)) => {
-            Err(AdmitError::Role { found: found.clone(), wanted: Role::Node(wanted).to_string() })
+            Err(AdmitError::Role { found: found.clone(), wanted: CertificateRole::Node(wanted).to_string() })
         }
         (found, None) => Err(AdmitError::Role { found: found.clone(), wanted: "a node".into() }),
     }
@@ -141,7 +144,7 @@ fn negotiated_alpn(connection: &quinn::Connection) -> Option<Alpn> {
 /// The server configuration, which serves peers and clients on one port.
 pub(crate) fn server_config(
     identity: &Identity,
-    limits: &Limits,
+    limits: &TransportLimits,
     local: bool,
 ) -> Result<ServerConfig, TlsError> {
     let crypto = QuicServerConfig::try_from(rustls_server(identity)?)?;
@@ -159,7 +162,7 @@ pub(crate) fn server_config(
 pub(crate) fn client_config(
     identity: &Identity,
     alpn: Alpn,
-    limits: &Limits,
+    limits: &TransportLimits,
     local: bool,
 ) -> Result<ClientConfig, TlsError> {
     let crypto = QuicClientConfig::try_from(rustls_client(identity, alpn)?)?;
@@ -258,7 +261,7 @@ impl ServerCertVerifier for ForeignClusterReportingVerifier {
         let Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) = verified else {
             return verified;
         };
-        let Ok(Certified { name, .. }) = Certified::read(end_entity) else { return verified };
+        let Ok(CertifiedPeer { name, .. }) = CertifiedPeer::read(end_entity) else { return verified };
         // The name is unverified: use it only in error messages.
         Err(rustls::Error::General(format!("{FOREIGN_CLUSTER_ERROR_PREFIX}{name}")))
     }
@@ -374,7 +377,7 @@ pub(crate) const FOREIGN_CLUSTER_ERROR_PREFIX: &str = "not signed by this side's
 pub(crate) fn foreign_cluster_error(error: &quinn::ConnectionError, ours: &Identity) -> Option<AdmitError> {
     let quinn::ConnectionError::TransportError(error) = error else { return None };
     let (_, name) = error.reason.split_once(FOREIGN_CLUSTER_ERROR_PREFIX)?;
-    let (theirs, ours) = (name.parse::<Name>().ok()?.cluster, ours.cluster());
+    let (theirs, ours) = (name.parse::<CertificateName>().ok()?.cluster, ours.cluster());
     (theirs != ours).then_some(AdmitError::Cluster { theirs, ours })
 }
 
@@ -395,7 +398,7 @@ const FIXED_VALIDATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::fro
 /// The time at which a certificate must be valid: [`FIXED_VALIDATION_TIME`], or its `notBefore` if that is later.
 fn validation_time(certificate: &CertificateDer<'_>) -> UnixTime {
     FIXED_VALIDATION_TIME
-        .max(UnixTime::since_unix_epoch(Duration::from_secs(Certified::not_before(certificate))))
+        .max(UnixTime::since_unix_epoch(Duration::from_secs(CertifiedPeer::not_before(certificate))))
 }
 
 /// A clock that always returns [`FIXED_VALIDATION_TIME`].
@@ -429,9 +432,10 @@ mod tests {
     #[test]
     fn a_restricted_client_passes_only_the_raftmap_verifier_and_only_with_a_trusted_ca() {
         let (ours, theirs) = (crate::Authority::new().unwrap(), crate::Authority::new().unwrap());
-        let verifier = FixedTimeClientCertVerifier::of(&ours.issue(&Role::Node(1)).unwrap()).unwrap();
+        let verifier =
+            FixedTimeClientCertVerifier::of(&ours.issue(&CertificateRole::Node(1)).unwrap()).unwrap();
         let verdicts = |authority: &crate::Authority, name: &str| {
-            let client = authority.issue_for(ours.cluster(), &Role::Client(name.into())).unwrap();
+            let client = authority.issue_for(ours.cluster(), &CertificateRole::Client(name.into())).unwrap();
             let verifiers: [&dyn ClientCertVerifier; 2] = [&verifier, &*verifier.0];
             verifiers.map(|verifier| {
                 verifier.verify_client_cert(client.certificate(), &[], FIXED_VALIDATION_TIME).is_ok()

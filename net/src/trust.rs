@@ -10,7 +10,7 @@ use quinn::Connection;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 
-use crate::identity::{Certified, Fingerprint, Identity, Role};
+use crate::identity::{CertificateRole, CertifiedPeer, Fingerprint, Identity};
 use crate::tls;
 
 /// Parts of the reasons with which a node of any release refuses a certificate. Clients recognize them, so they must stay.
@@ -21,9 +21,9 @@ pub(crate) const CA_DROPPED_CLOSE_REASON: &str = " was dropped";
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TrustError {
     #[error("the certificate of {0} is from a CA that was dropped; it needs a new one, from `net::identity`")]
-    Authority(Role),
+    Authority(CertificateRole),
     #[error("the key of {0} is revoked; it needs a new identity, from `net::identity`")]
-    Revoked(Role),
+    Revoked(CertificateRole),
     #[error("no readable certificate was presented")]
     Unnamed,
 }
@@ -95,7 +95,8 @@ impl CertificateTrust {
 
 impl TrustState {
     fn check(&self, connection: &Connection) -> Result<(), TrustError> {
-        let Certified { name, fingerprint } = peer_certificate_of(connection).ok_or(TrustError::Unnamed)?;
+        let CertifiedPeer { name, fingerprint } =
+            peer_certificate_of(connection).ok_or(TrustError::Unnamed)?;
         if self.revoked.contains(&fingerprint) {
             return Err(TrustError::Revoked(name.role));
         }
@@ -111,6 +112,6 @@ pub(crate) fn check_peer_is_trusted(identity: &Identity, connection: &Connection
 }
 
 /// The name and fingerprint in the other side's certificate.
-pub(crate) fn peer_certificate_of(connection: &Connection) -> Option<Certified> {
-    Certified::read(tls::peer_chain(connection)?.first()?).ok()
+pub(crate) fn peer_certificate_of(connection: &Connection) -> Option<CertifiedPeer> {
+    CertifiedPeer::read(tls::peer_chain(connection)?.first()?).ok()
 }

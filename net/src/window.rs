@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Semaphore;
 
-use crate::limits::Limits;
+use crate::limits::TransportLimits;
 use crate::quic::{INITIAL_RECEIVE_WINDOW, STREAM_WINDOW};
-use crate::stream::Credit;
+use crate::stream::ReceiveCredit;
 
 const RECEIVE_WINDOW_MIN: usize = INITIAL_RECEIVE_WINDOW as usize;
 const RECEIVE_WINDOW_MAX: usize = STREAM_WINDOW as usize;
@@ -22,7 +22,7 @@ const WINDOW_WIDENING_RTT_MIN: Duration = Duration::from_millis(1);
 const WINDOW_NARROWING_DELAY: Duration = Duration::from_secs(1);
 
 /// The part of the requests' credit that windows may hold. It leaves enough for any one connection's requests.
-pub(crate) fn credit_budget_for_receive_windows(limits: &Limits) -> usize {
+pub(crate) fn credit_budget_for_receive_windows(limits: &TransportLimits) -> usize {
     (limits.all_requests_credit / 2).min(limits.all_requests_credit.saturating_sub(limits.request_credit))
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct ReceiveWindow {
     /// Bytes that the client may still send beyond `size`, since the window has narrowed.
     excess: usize,
     /// Covers all of `size + excess` above [`RECEIVE_WINDOW_MIN`].
-    credit: Vec<Credit>,
+    credit: Vec<ReceiveCredit>,
     /// The start of the current measurement, and the bytes read in it.
     since: Instant,
     read: usize,
@@ -102,7 +102,7 @@ impl ReceiveWindow {
     fn widen(&mut self) -> Option<usize> {
         let wider = Some((self.size * WINDOW_GROWTH_FACTOR).min(RECEIVE_WINDOW_MAX))
             .filter(|wider| *wider > self.size && self.excess == 0)?;
-        self.credit.push(Credit::try_take(&self.share, &self.requests_credit, wider - self.size)?);
+        self.credit.push(ReceiveCredit::try_take(&self.share, &self.requests_credit, wider - self.size)?);
         self.size = wider;
         Some(wider)
     }
@@ -195,9 +195,12 @@ mod tests {
 
     #[test]
     fn the_budget_for_receive_windows_leaves_credit_for_requests() {
-        assert_eq!(credit_budget_for_receive_windows(&Limits::default()), 32 << 20);
+        assert_eq!(credit_budget_for_receive_windows(&TransportLimits::default()), 32 << 20);
         assert_eq!(
-            credit_budget_for_receive_windows(&Limits { all_requests_credit: 5 << 20, ..Limits::default() }),
+            credit_budget_for_receive_windows(&TransportLimits {
+                all_requests_credit: 5 << 20,
+                ..TransportLimits::default()
+            }),
             1 << 20
         );
     }

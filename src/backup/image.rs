@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_net::ClientEndpoint;
-use raftmap_storage::snapshot::Header;
+use raftmap_storage::snapshot::SnapshotFileHeader;
 use raftmap_storage::types::Index;
 
 use crate::admin::AdminConnection;
@@ -83,7 +83,7 @@ pub(super) struct BackupImageHandle {
     pub(super) member: BackupMemberConnection,
     /// The image's number on that member.
     pub(super) image: u64,
-    pub(super) header: Header,
+    pub(super) header: SnapshotFileHeader,
     pub(super) configuration: Bytes,
 }
 
@@ -107,7 +107,7 @@ impl BackupMemberConnection {
                 Ok(BackupImageHandle {
                     member: self,
                     image,
-                    header: Header { position, cluster, membership },
+                    header: SnapshotFileHeader { position, cluster, membership },
                     configuration,
                 })
             }

@@ -7,7 +7,7 @@ use raftmap_storage::types::{Index, Position};
 
 use super::cached_reply::CachedReply;
 use super::command::{
-    ApplyOutcome, LogTime, Proposal, Request, RequestId, SessionError, SessionId, SessionOwner,
+    ApplyOutcome, LogTime, Proposal, RequestId, SessionError, SessionId, SessionOwner, StateMachineRequest,
     WriteFingerprint,
 };
 use super::command_ref::CommandRef;
@@ -106,20 +106,16 @@ impl StateMachine {
             observer,
         )?;
         match proposal.request {
-            Request::Open { owner } => Ok(self.open_session(owner)),
-            Request::Close { owner, session } => Ok(self.close_session(owner, session)),
-            Request::Write { owner, write } => {
+            StateMachineRequest::Open { owner } => Ok(self.open_session(owner)),
+            StateMachineRequest::Close { owner, session } => Ok(self.close_session(owner, session)),
+            StateMachineRequest::Write { owner, write } => {
                 self.execute_command(owner, write.id, (&write.command).into(), observer)
             }
-            Request::Tick => Ok(ApplyOutcome::Ticked),
-            Request::Transact { owner, transact: Transact { id, transaction } } => self.execute_transaction(
-                owner,
-                id,
-                transaction.fingerprint(),
-                |pairs, version, now, limits| {
+            StateMachineRequest::Tick => Ok(ApplyOutcome::Ticked),
+            StateMachineRequest::Transact { owner, transact: Transact { id, transaction } } => self
+                .execute_transaction(owner, id, transaction.fingerprint(), |pairs, version, now, limits| {
                     pairs.transact_on_overlay(&transaction, version, now, limits, observer)
-                },
-            ),
+                }),
         }
     }
 
@@ -378,7 +374,7 @@ impl StateMachine {
         self.pairs.scan(scan)
     }
 
-    /// The earliest log time at which a [`Request::Tick`] may remove a key; `None` if no key has a TTL.
+    /// The earliest log time at which a [`StateMachineRequest::Tick`] may remove a key; `None` if no key has a TTL.
     pub fn next_key_expiry(&self) -> Option<LogTime> {
         self.pairs.ttls.earliest_expiry().map(|(end, _)| *end)
     }
@@ -424,7 +420,7 @@ impl StateMachine {
         self.sessions.cached_reply_count()
     }
 
-    /// The earliest log time at which a [`Request::Tick`] may remove a session; `None` if there are no sessions.
+    /// The earliest log time at which a [`StateMachineRequest::Tick`] may remove a session; `None` if there are no sessions.
     pub fn next_session_expiry(&self) -> Option<LogTime> {
         self.sessions.next_expiry(&self.limits)
     }

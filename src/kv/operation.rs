@@ -1,14 +1,16 @@
 //! A write of either kind, a command or a transaction, borrowed from the request or the entry that holds it. Batches, spans, the
 //! leader and the map all handle writes in this form.
 
-use super::command::{LogTime, Request, RequestId, SessionId, SessionOwner, Write, WriteFingerprint};
+use super::command::{
+    LogTime, RequestId, SessionId, SessionOwner, StateMachineRequest, Write, WriteFingerprint,
+};
 use super::command_ref::CommandRef;
 use super::encoded::TransactionRef;
 use super::limits::Limits;
 use super::transaction::{Transact, TransactionError};
 use crate::codec::{ZeroCopyDecoder, put_varint};
 
-/// The bincode tags of [`Request::Write`] and [`Request::Transact`].
+/// The bincode tags of [`StateMachineRequest::Write`] and [`StateMachineRequest::Transact`].
 const WRITE_REQUEST_TAG: u8 = 2;
 const TRANSACT_REQUEST_TAG: u8 = 4;
 /// Precedes a transaction in a batch or a span, where a command begins with its own tag, 0 to 3.
@@ -76,7 +78,7 @@ impl<'a> WriteOperation<'a> {
         key.into_iter().chain(steps.into_iter().flatten().map(|step| step.key))
     }
 
-    /// See [`Request::fingerprint`].
+    /// See [`StateMachineRequest::fingerprint`].
     pub(crate) fn fingerprint(&self) -> WriteFingerprint {
         match self {
             Self::Command(change) => change.fingerprint(),
@@ -123,7 +125,7 @@ impl<'a> WriteRef<'a> {
     }
 }
 
-impl From<WriteRef<'_>> for Request {
+impl From<WriteRef<'_>> for StateMachineRequest {
     fn from(WriteRef { owner, id, operation }: WriteRef<'_>) -> Self {
         match operation {
             WriteOperation::Command(change) => {

@@ -196,7 +196,7 @@ mod tests {
         let expected = crate::kv::Transaction::new().when(crate::kv::Condition::present("k")).add("n", -1);
         let first = span.proposals().next().unwrap().request;
         assert!(
-            matches!(first, crate::kv::Request::Transact { transact, .. } if transact.transaction == expected)
+            matches!(first, crate::kv::StateMachineRequest::Transact { transact, .. } if transact.transaction == expected)
         );
         assert!((0..golden.len()).all(|length| MultiWriteSpan::decode(2, &golden[..length]).is_err()));
         assert_eq!(build_span(&writes[..1]).single_write(), Some((LogTime(9), writes[0])));

@@ -131,7 +131,7 @@ fn is_zero(number: &u32) -> bool {
 }
 
 impl JobRecord {
-    pub(super) fn task_timeout(&self) -> Duration {
+    pub(super) fn worker_heartbeat_timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
 

@@ -190,7 +190,7 @@ impl MapReduceWorker {
             if kind == TaskKind::Reduce && !self.maps.all_done() {
                 break;
             }
-            let (now, timeout) = (self.time_since_start(), self.record.task_timeout());
+            let (now, timeout) = (self.time_since_start(), self.record.worker_heartbeat_timeout());
             self.tasks_of_kind(kind).advance_observed_time(now, timeout);
             for number in self.tasks_of_kind(kind).running_tasks() {
                 self.refresh_task_record(TaskId { kind, number }).await?;
@@ -260,7 +260,7 @@ impl MapReduceWorker {
         while self.local.len() < self.workers.count && self.record.state == JobState::Running {
             let kind = if self.maps.all_done() { TaskKind::Reduce } else { TaskKind::Map };
             let (timeout, left, round, worker_name) = (
-                self.record.task_timeout(),
+                self.record.worker_heartbeat_timeout(),
                 self.same_worker_retry_delay(),
                 self.record.round,
                 self.worker_name.clone(),
@@ -303,7 +303,9 @@ impl MapReduceWorker {
     fn same_worker_retry_delay(&self) -> Duration {
         match self.others_seen_at {
             _ if self.workers.alone => Duration::ZERO,
-            Some(seen) if self.time_since_start() < seen + self.record.task_timeout() => Duration::MAX,
+            Some(seen) if self.time_since_start() < seen + self.record.worker_heartbeat_timeout() => {
+                Duration::MAX
+            }
             Some(_) | None => FAILED_TASK_SAME_WORKER_RETRY_DELAY,
         }
     }
@@ -423,7 +425,7 @@ impl MapReduceWorker {
 
     /// Sends a heartbeat for each task whose program has made progress recently.
     async fn send_heartbeats(&mut self) -> Result<(), Error> {
-        let (now, timeout) = (self.time_since_start(), self.record.task_timeout());
+        let (now, timeout) = (self.time_since_start(), self.record.worker_heartbeat_timeout());
         let mut due = Vec::new();
         for local in self.local.iter_mut().filter(|local| now >= local.last_heartbeat + timeout / 3) {
             let progress = local.control.progress();

@@ -111,7 +111,7 @@ pub enum StartError {
     },
     /// The network could not be started.
     #[error(transparent)]
-    Network(#[from] raftmap_net::StartError),
+    Network(#[from] raftmap_net::TransportStartError),
     /// [`Node::open`](crate::Node::open) was given the data directory of a member that needs other members.
     #[error(
         "{} is the data directory of a cluster member, which cannot run without a network: start it with its id and address",

@@ -35,7 +35,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use raftmap_net::{IdentityError, Peers};
+use raftmap_net::{IdentityError, PeerTransport};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{ClusterId, Index};
 use tokio::runtime::Handle;
@@ -83,7 +83,7 @@ pub struct Node {
     monitor: Monitor,
     shared: Arc<SharedNodeState>,
     /// `None` once it stops, and for a private map.
-    peers: Mutex<Option<Arc<Peers>>>,
+    peers: Mutex<Option<Arc<PeerTransport>>>,
     identity_reloader: Option<IdentityReloader>,
     has_stopped: watch::Receiver<bool>,
     soft_state: watch::Receiver<SoftState>,
@@ -259,7 +259,7 @@ impl Node {
 
     /// The transport's counters; `None` once the node has stopped, and for a private map.
     #[doc(hidden)]
-    pub fn net_stats(&self) -> Option<raftmap_net::Stats> {
+    pub fn net_stats(&self) -> Option<raftmap_net::TransportStats> {
         lock(&self.peers).as_ref().map(|peers| peers.stats())
     }
 

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap_storage::types::{HardState, Index, NodeId, SnapshotId, Term};
-use raftmap_storage::{Counters, SealedSegment};
+use raftmap_storage::{SealedSegment, WalCounters};
 
 use self::apply::ApplyBacklog;
 pub use self::apply::batch::{AppliedBatch, ApplyBatch, ApplyBatchError};
@@ -165,7 +165,7 @@ pub struct Replica {
 #[derive(Default)]
 struct LogDiskStats {
     syncs: LogSyncLatencies,
-    counters: Counters,
+    counters: WalCounters,
     disk_bytes: u64,
     log_bytes: u64,
     free_bytes: u64,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raftmap_net::Peers;
+use raftmap_net::PeerTransport;
 use raftmap_storage::fs::Fs;
 use tokio::sync::watch;
 use tokio::task::{JoinError, JoinHandle as Task};
@@ -22,7 +22,7 @@ pub(super) struct NodeThreads<F: Fs> {
 /// Stops the node's threads in order when the replica's task ends, for any reason. The returned channel then turns `true`.
 pub(super) fn supervise_threads<F: Fs>(
     threads: NodeThreads<F>,
-    peers: Option<Arc<Peers>>,
+    peers: Option<Arc<PeerTransport>>,
     shared: Arc<SharedNodeState>,
     runtime: NodeRuntime,
     threading: ThreadStartPolicy,

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::SpaceReclaimStep;
 use raftmap_storage::types::{
-    Batch, ClusterId, DiskId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Position, Term,
+    Batch, ClusterId, DiskId, Entry, EntryMeta, HardState, Index, NodeId, Position, StaticMembership, Term,
 };
 
 use super::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
@@ -169,7 +169,7 @@ struct TestCluster {
 
 impl TestCluster {
     fn new(count: u64, limits: Limits, max_raft_state: Option<u64>) -> Self {
-        let membership = Membership { voters: (1..=count).map(NodeId).collect() };
+        let membership = StaticMembership { voters: (1..=count).map(NodeId).collect() };
         Self::from_replicas((1..=count).map(|id| replica(id, &membership, limits, max_raft_state)).collect())
     }
 
@@ -299,7 +299,7 @@ impl TestCluster {
     }
 }
 
-fn replica(id: u64, membership: &Membership, limits: Limits, max_raft_state: Option<u64>) -> Replica {
+fn replica(id: u64, membership: &StaticMembership, limits: Limits, max_raft_state: Option<u64>) -> Replica {
     replica_with_log((1, 0), id, membership, limits, max_raft_state)
 }
 
@@ -307,7 +307,7 @@ fn replica(id: u64, membership: &Membership, limits: Limits, max_raft_state: Opt
 fn replica_with_log(
     (last, sealed): (u64, usize),
     id: u64,
-    membership: &Membership,
+    membership: &StaticMembership,
     limits: Limits,
     max_raft_state: Option<u64>,
 ) -> Replica {
@@ -329,7 +329,7 @@ fn replica_from_setup(setup: &NodeSetup, mut raft: Raft, limits: Limits, config:
 fn raft_with_log(
     (last, sealed): (u64, usize),
     id: u64,
-    membership: &Membership,
+    membership: &StaticMembership,
     limits: Limits,
     max_raft_state: Option<u64>,
 ) -> Raft {
@@ -339,7 +339,7 @@ fn raft_with_log(
 
 fn recovered_log(
     (last, sealed): (u64, usize),
-    membership: &Membership,
+    membership: &StaticMembership,
     limits: Limits,
 ) -> PersistedRaftState {
     let bootstrap = BootstrapEntry {
@@ -389,7 +389,7 @@ pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> RaftConfig {
     }
 }
 
-fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> ReplicaConfig {
+fn replica_config(membership: &StaticMembership, max_raft_state: Option<u64>) -> ReplicaConfig {
     ReplicaConfig {
         shrink_threshold_bytes: u64::MAX,
         first_segment_bytes: None,
@@ -439,7 +439,7 @@ fn value_of(response: Result<ResponseBody, Refusal>) -> String {
 
 /// Node 1 of three, whose disk had a log up to 5, and a constructor of messages from node 2, the leader of term 2.
 fn restarted_follower() -> (Replica, RecordingHost, impl Fn(MessageBody) -> ReplicaInput) {
-    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     let replica = replica_with_log((5, 0), 1, &membership, Limits::default(), None);
     let from_leader =
         |body| ReplicaInput::Peer { from: member_at(1), message: Message { term: Term(2), body } };

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftmap_storage::types::{
-    DiskId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Position, SnapshotId,
+    DiskId, Entry, EntryMeta, HardState, Index, NodeId, Position, SnapshotId, StaticMembership,
 };
 
 use super::Version;
@@ -69,7 +69,7 @@ pub struct PersistedRaftState {
     /// The snapshot that replaces the start of the log. The host has restored the map from it.
     pub snapshot: Option<SnapshotId>,
     /// The voters of the bootstrap entry, or none. Ignored if `configurations` has a configuration for the start of the log.
-    pub membership: Membership,
+    pub membership: StaticMembership,
     /// The snapshot's configuration, if it has one, and those of the entries above it, in order.
     pub configurations: Vec<(Index, Arc<Configuration>)>,
     /// Every live entry above the snapshot, in order.
@@ -82,7 +82,7 @@ pub struct PersistedRaftState {
 
 /// Why a Raft core could not be started.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ConfigError {
+pub enum RaftConfigError {
     /// Node ids count from 1.
     #[error("node id 0 is not a member: choose ids from 1")]
     NodeIdZero,
@@ -167,9 +167,9 @@ impl RaftConfig {
     ///
     /// # Errors
     /// The first invalid limit.
-    pub fn validate(&self) -> Result<(), ConfigError> {
+    pub fn validate(&self) -> Result<(), RaftConfigError> {
         if self.id.0 == 0 {
-            return Err(ConfigError::NodeIdZero);
+            return Err(RaftConfigError::NodeIdZero);
         }
         let limits = [
             ("heartbeat_ticks", u64::from(self.heartbeat_ticks)),
@@ -182,14 +182,14 @@ impl RaftConfig {
             ("log_bytes_max", self.log_bytes_max.unwrap_or(1)),
         ];
         if let Some((field, _)) = limits.into_iter().find(|(_, limit)| *limit == 0) {
-            return Err(ConfigError::Zero { field });
+            return Err(RaftConfigError::Zero { field });
         }
         let (min, max) = self.election_ticks;
         if min > max {
-            return Err(ConfigError::ElectionRange { min, max });
+            return Err(RaftConfigError::ElectionRange { min, max });
         }
         if min <= self.heartbeat_ticks {
-            return Err(ConfigError::ElectionTooShort { heartbeat: self.heartbeat_ticks, election: min });
+            return Err(RaftConfigError::ElectionTooShort { heartbeat: self.heartbeat_ticks, election: min });
         }
         Ok(())
     }
@@ -223,48 +223,48 @@ impl PersistedRaftState {
     }
 
     /// Checks the restored state against the core's invariants.
-    pub(super) fn validate(&self, id: NodeId) -> Result<(), ConfigError> {
+    pub(super) fn validate(&self, id: NodeId) -> Result<(), RaftConfigError> {
         let voters = &self.membership.voters;
         // Once the log has configuration entries, a node may hold it without being a member yet.
         if self.configurations.is_empty() && !self.is_empty() && !voters.contains(&id) {
-            return Err(ConfigError::NotAVoter { id, voters: voters.iter().copied().collect() });
+            return Err(RaftConfigError::NotAVoter { id, voters: voters.iter().copied().collect() });
         }
         if voters.len() > VOTERS_MAX {
-            return Err(ConfigError::TooManyVoters { count: voters.len() });
+            return Err(RaftConfigError::TooManyVoters { count: voters.len() });
         }
         self.check_terms()?;
         self.check_tail()
     }
 
-    fn check_terms(&self) -> Result<(), ConfigError> {
+    fn check_terms(&self) -> Result<(), RaftConfigError> {
         let mut at = self.position_before_first_entry();
         for meta in &self.log {
             let next = Position { index: at.index.next(), term: meta.term };
             if meta.term < at.term {
-                return Err(ConfigError::Restored { at: next, what: "the term goes back" });
+                return Err(RaftConfigError::Restored { at: next, what: "the term goes back" });
             }
             at = next;
         }
         if self.log.last().is_some_and(|meta| meta.payload_len == 0) {
-            return Err(ConfigError::Restored { at, what: "the entry is empty" });
+            return Err(RaftConfigError::Restored { at, what: "the entry is empty" });
         }
         if at.term > self.hard_state.term {
-            return Err(ConfigError::Restored { at, what: "its term is above the node's" });
+            return Err(RaftConfigError::Restored { at, what: "its term is above the node's" });
         }
         Ok(())
     }
 
-    fn check_tail(&self) -> Result<(), ConfigError> {
+    fn check_tail(&self) -> Result<(), RaftConfigError> {
         let last = Index(self.position_before_first_entry().index.0.saturating_add(self.log.len() as u64));
         let spanned: u64 = self.tail.iter().map(|entry| entry::log_indexes_spanned(&entry.payload)).sum();
         let Some(skipped) = self.log.len().checked_sub(spanned as usize) else {
             let at = self.tail.first().map_or(Position::ZERO, |entry| entry.position);
-            return Err(ConfigError::Restored { at, what: "the tail has more entries than the log" });
+            return Err(RaftConfigError::Restored { at, what: "the tail has more entries than the log" });
         };
         let mut index = Index(self.position_before_first_entry().index.0.saturating_add(skipped as u64));
         if index > self.sealed_through.min(last) {
             let at = Position { index, ..Position::ZERO };
-            return Err(ConfigError::Restored { at, what: "the entry is neither sealed nor in memory" });
+            return Err(RaftConfigError::Restored { at, what: "the entry is neither sealed nor in memory" });
         }
         let found = self.tail.iter().flat_map(|entry| {
             entry::spanned_positions(entry)
@@ -274,7 +274,7 @@ impl PersistedRaftState {
             index = index.next();
             let expected = Position { index, term: meta.term };
             if found != (expected, meta.payload_len as usize) {
-                return Err(ConfigError::Restored {
+                return Err(RaftConfigError::Restored {
                     at: expected,
                     what: "the entry differs from its metadata",
                 });

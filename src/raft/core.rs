@@ -17,7 +17,7 @@ use super::membership::configuration::{ClusterUuid, Configuration, Incarnation, 
 use super::membership::history::ConfigurationHistory;
 use super::message::{Message, MessageBody, Outbound, TERM_MAX};
 use super::ready::{BatchNumber, ReadId, Ready};
-use super::startup_check::greeting::StartupGreetingState;
+use super::startup_check::greeting::StaleDirectoryCheckState;
 use super::timer::{ElectionTimer, RaftRng};
 use super::{EvictedEntries, EvictedEntriesReadError};
 
@@ -66,7 +66,7 @@ pub(super) struct RaftCore {
     /// If the cluster is as new as this process: the highest version that it and all the members that it has ever met support. No
     /// member was upgraded to that version, so none needs time to roll back. Otherwise version 1.
     pub(super) bootstrapped_with: Version,
-    pub(super) greetings: StartupGreetingState,
+    pub(super) greetings: StaleDirectoryCheckState,
     /// The cluster id that this node, as leader, writes into the first version 2 configuration. `None`: use a random origin.
     pub(super) cluster_id: Option<ClusterUuid>,
     /// The initial members of a cluster that `init` bootstrapped here: the only voter promotes all of them in one change.
@@ -127,7 +127,7 @@ impl RaftCore {
             needs_snapshot: false,
             hellos: BTreeMap::new(),
             bootstrapped_with,
-            greetings: StartupGreetingState::default(),
+            greetings: StaleDirectoryCheckState::default(),
             cluster_id: None,
             initial_voters: Vec::new(),
             now: 0,

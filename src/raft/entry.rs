@@ -15,7 +15,7 @@
 use std::collections::BTreeSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raftmap_storage::types::{ClusterId, Entry, Index, Membership, NodeId, Position};
+use raftmap_storage::types::{ClusterId, Entry, Index, NodeId, Position, StaticMembership};
 
 /// Maximum number of voters in a bootstrap entry.
 pub const VOTERS_MAX: usize = 64;
@@ -214,8 +214,8 @@ impl BootstrapEntry {
     }
 
     /// The initial voters.
-    pub fn membership(&self) -> Membership {
-        Membership { voters: self.voters.clone() }
+    pub fn membership(&self) -> StaticMembership {
+        StaticMembership { voters: self.voters.clone() }
     }
 
     /// The payload; equal values give equal bytes.

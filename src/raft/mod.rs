@@ -52,7 +52,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
-pub use self::config::{ConfigError, PersistedRaftState, RaftConfig};
+pub use self::config::{PersistedRaftState, RaftConfig, RaftConfigError};
 pub use self::error::{ChangeError, EvictedEntriesReadError, ProposeError, ReadIndexError};
 use self::membership::configuration;
 pub use self::membership::configuration::Incarnation;
@@ -66,7 +66,7 @@ pub use self::ready::{
 pub use self::role::tolerance::{FaultToleranceCheckResult, VoterLivenessCheck};
 pub use self::startup_check::greeting::Greeting;
 pub use self::startup_check::remembered::{DetectedDataLoss, NodeRunId, RememberedPeerProgress};
-pub use self::status::{PeerReplicationState, PeerStatus, Status};
+pub use self::status::{PeerReplicationState, PeerStatus, RaftStatus};
 
 use self::core::RaftCore;
 use self::entry::{BootstrapEntry, BootstrapError};
@@ -136,7 +136,7 @@ impl Raft {
     ///
     /// # Errors
     /// If a limit is invalid, or the restored state is inconsistent.
-    pub fn new(config: RaftConfig, restored: PersistedRaftState) -> Result<Self, ConfigError> {
+    pub fn new(config: RaftConfig, restored: PersistedRaftState) -> Result<Self, RaftConfigError> {
         config.validate()?;
         restored.validate(config.id)?;
         let mut core = RaftCore::new(config, restored);
@@ -211,7 +211,7 @@ impl Raft {
     }
 
     /// Handles `message` from `from`, whose identity the host has authenticated. Invalid messages are dropped and counted in
-    /// [`Status::dropped`].
+    /// [`RaftStatus::dropped`].
     pub fn step(&mut self, from: Incarnation, message: Message) {
         if !self.core.is_bootstrapped() && !validate::is_allowed_on_empty_log(&message.body) {
             return;

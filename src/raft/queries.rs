@@ -4,7 +4,7 @@ use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::log::EntryBatchLimits;
 use super::{
-    EvictedEntries, EvictedEntriesReadError, PeerStatus, Raft, RaftRole, RoleKind, SoftState, Status,
+    EvictedEntries, EvictedEntriesReadError, PeerStatus, Raft, RaftRole, RaftStatus, RoleKind, SoftState,
 };
 
 /// What a log has at a position.
@@ -22,7 +22,7 @@ pub enum EntryLookup {
 
 impl Raft {
     /// The current state of this core.
-    pub fn status(&self) -> Status {
+    pub fn status(&self) -> RaftStatus {
         let (core, SoftState { term, leader, role }) = (&self.core, self.soft_state());
         let peers = match &self.role {
             RaftRole::Leader(leader) => {
@@ -31,7 +31,7 @@ impl Raft {
             }
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => Vec::new(),
         };
-        Status {
+        RaftStatus {
             id: core.id(),
             term,
             role,

@@ -8,7 +8,7 @@ use super::role::progress::{FollowerProgress, ReplicationMode};
 
 /// The state of a Raft core at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Status {
+pub struct RaftStatus {
     /// This node.
     pub id: NodeId,
     /// Its term.

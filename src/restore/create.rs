@@ -7,7 +7,7 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::absolute_path_if_accessible;
 use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
-use raftmap_storage::{Identity, OpenError, Options};
+use raftmap_storage::{DataDirIdentity, OpenError, WalOptions};
 
 use super::recovered::RecoveredState;
 use super::{Found, RestoreError, Restored, target};
@@ -31,9 +31,9 @@ impl<F: Fs> Found<F> {
     pub(super) fn create(self, config: &NodeConfig, address: Address) -> Result<Restored, RestoreError> {
         let Self(left, fs) = self;
         let (dir, node) = (&absolute_path_if_accessible(&config.dir), NodeId(config.id));
-        let identity = Identity { cluster: left.cluster, node };
+        let identity = DataDirIdentity { cluster: left.cluster, node };
         let payload_max = u32::try_from(sizes::entry_payload_max(left.map.limits())).unwrap_or(u32::MAX);
-        let log = Options::new(config.max_raft_state, payload_max);
+        let log = WalOptions::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
         target::check_target_directory(&fs, &left, dir)?;
         let (mut wal, recovered, _) =

@@ -8,13 +8,14 @@ use raftmap_storage::snapshot::file_name;
 use raftmap_storage::types::{
     Batch, ClusterId, DiskId, Entry, HardState, NodeId, Position, SnapshotMark, Term,
 };
-use raftmap_storage::{DumpLine, Identity, Options, disk_of};
+use raftmap_storage::{DataDirIdentity, DumpLine, WalOptions, disk_of};
 use tempfile::TempDir;
 
 use super::*;
 use crate::config::NodeConfig;
 use crate::kv::{
-    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
+    Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner, StateMachine,
+    StateMachineRequest, Write,
 };
 use crate::node::io::state_files::read_cluster_id;
 use crate::node::membership::files::{self, ClusterRecord};
@@ -92,12 +93,15 @@ impl Log {
     /// A session, and `count` puts of keys that begin with `prefix`.
     fn puts(self, prefix: &str, count: u64) -> Self {
         let (at, owner, session) = (LogTime(2), SessionOwner::default(), SessionId(self.last() + 1));
-        (1..=count).fold(self.command(Proposal { at, request: Request::Open { owner } }), |log, sequence| {
-            let command =
-                Command::Put { key: format!("{prefix}{sequence}").into(), value: vec![0; 50].into() };
-            let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
-            log.command(Proposal { at, request: Request::Write { owner, write } })
-        })
+        (1..=count).fold(
+            self.command(Proposal { at, request: StateMachineRequest::Open { owner } }),
+            |log, sequence| {
+                let command =
+                    Command::Put { key: format!("{prefix}{sequence}").into(), value: vec![0; 50].into() };
+                let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
+                log.command(Proposal { at, request: StateMachineRequest::Write { owner, write } })
+            },
+        )
     }
 
     fn up_to(&self, index: u64) -> Self {
@@ -126,8 +130,9 @@ impl Sources {
     }
 
     fn write(&self, name: &str, authority: ClusterId, batch: impl FnOnce(&Path) -> Batch) -> DiskId {
-        let (dir, identity) = (self.path(name), Identity { cluster: authority, node: NodeId(1) });
-        let options = Options { segment_bytes: 65_536, payload_max: 1_000, spares: 1, batch_bytes: 16_384 };
+        let (dir, identity) = (self.path(name), DataDirIdentity { cluster: authority, node: NodeId(1) });
+        let options =
+            WalOptions { segment_bytes: 65_536, payload_max: 1_000, spares: 1, batch_bytes: 16_384 };
         let (mut wal, _) = raftmap_storage::open(OsFs, &dir, identity, options).unwrap();
         let hard_state = Some(HardState { term: Term(9), vote: None });
         let Batch { snapshot, entries, .. } = batch(&dir);

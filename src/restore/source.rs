@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Header, SnapshotError, SnapshotFileReader, read_header};
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileHeader, SnapshotFileReader, read_header};
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{SalvagedLog, salvage};
 
@@ -167,7 +167,7 @@ impl SnapshotHeader {
         Self::new(path, &header, &configuration)
     }
 
-    fn new(path: PathBuf, header: &Header, configuration: &[u8]) -> Option<Self> {
+    fn new(path: PathBuf, header: &SnapshotFileHeader, configuration: &[u8]) -> Option<Self> {
         let configuration = match configuration.is_empty() {
             true => Configuration::from_bootstrap_voters(&header.membership.voters),
             false => Configuration::decode(configuration).ok()?,

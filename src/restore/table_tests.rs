@@ -6,7 +6,7 @@ use raftmap_storage::model::Random;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{BlockCache, TableDir, TableName};
 use raftmap_storage::types::{Batch, NodeId, SnapshotMark};
-use raftmap_storage::{Identity, OpenError, Options};
+use raftmap_storage::{DataDirIdentity, OpenError, WalOptions};
 
 use super::tests::{CLUSTER, LAST, all, committed_entry, maps, write};
 use super::*;
@@ -27,8 +27,9 @@ fn first() -> Configuration {
 
 /// A member's directory with the whole log, and a snapshot on three tables.
 fn member(parent: &Path, id: u64) -> PathBuf {
-    let (dir, identity) = (parent.join(id.to_string()), Identity { cluster: CLUSTER, node: NodeId(id) });
-    let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
+    let (dir, identity) =
+        (parent.join(id.to_string()), DataDirIdentity { cluster: CLUSTER, node: NodeId(id) });
+    let options = WalOptions { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
     let (mut wal, _) = raftmap_storage::open(OsFs, &dir, identity, options).unwrap();
     write(&mut wal, &mut Random::new(id), LAST);
     let tables = TableDir::new(OsFs, &dir, wal.disk_id(), BlockCache::new(1 << 20))

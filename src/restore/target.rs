@@ -5,7 +5,7 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::{OsFs, absolute_path_if_accessible, check_writable};
 use raftmap_storage::types::{NodeId, Position};
-use raftmap_storage::{Identity, OpenError, PathKind};
+use raftmap_storage::{DataDirIdentity, OpenError, PathKind};
 
 use super::create::advertised_address;
 use super::recovered::RecoveredState;
@@ -25,7 +25,7 @@ impl Found {
         if kind != Some(PathKind::DataDirectory) {
             return Ok(());
         }
-        let identity = Identity { cluster: self.0.cluster, node: NodeId(options.config.id) };
+        let identity = DataDirIdentity { cluster: self.0.cluster, node: NodeId(options.config.id) };
         match raftmap_storage::verify(OsFs, dir, drop) {
             Ok(log) if log.identity == identity && log.last == Position::ZERO => Ok(()),
             Err(OpenError::Empty { .. }) => Ok(()),

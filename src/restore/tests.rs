@@ -6,13 +6,14 @@ use std::fs;
 use raftmap_storage::model::Random;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, NodeId, Position, SnapshotMark, Term};
-use raftmap_storage::{DumpLine, Identity, Options, Wal};
+use raftmap_storage::{DataDirIdentity, DumpLine, Wal, WalOptions};
 
 use super::create::RESTORE_INDEX_GAP;
 use super::*;
 use crate::config::NodeConfig;
 use crate::kv::{
-    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
+    Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner, StateMachine,
+    StateMachineRequest, Write,
 };
 use crate::node::snapshot::save;
 use crate::node::start::open;
@@ -31,20 +32,20 @@ pub(super) fn committed_entry(index: u64) -> Entry {
             let limits = Limits::default().encode().unwrap().into();
             BootstrapEntry { cluster: CLUSTER, voters, limits }.encode().unwrap()
         }
-        2 => command(Request::Open { owner: SessionOwner::default() }),
+        2 => command(StateMachineRequest::Open { owner: SessionOwner::default() }),
         _ => {
             let (key, value) = (vec![index as u8 % 40].into(), vec![index as u8; 60].into());
             let write = Write {
                 id: RequestId { session: SessionId(2), sequence: index, acked_below: index },
                 command: Command::Put { key, value },
             };
-            command(Request::Write { owner: SessionOwner::default(), write })
+            command(StateMachineRequest::Write { owner: SessionOwner::default(), write })
         }
     };
     Entry::new(Position::new(index, term), payload)
 }
 
-fn command(request: Request) -> bytes::Bytes {
+fn command(request: StateMachineRequest) -> bytes::Bytes {
     let mut body = Vec::new();
     Proposal { at: LogTime(0), request }.encode_into(&mut body, &Limits::default()).unwrap();
     entry::command_payload(&body)
@@ -91,8 +92,8 @@ pub(super) fn write(wal: &mut Wal<OsFs>, random: &mut Random, last: u64) {
 }
 
 fn member(dir: &Path, id: u64, random: &mut Random, last: u64, maps: &BTreeMap<u64, StateMachine>) {
-    let identity = Identity { cluster: CLUSTER, node: NodeId(id) };
-    let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
+    let identity = DataDirIdentity { cluster: CLUSTER, node: NodeId(id) };
+    let options = WalOptions { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
     let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).unwrap();
     write(&mut wal, random, last);
     if random.below(2) == 0 {
@@ -165,8 +166,8 @@ fn a_restore_ignores_overwritten_entries_whose_truncation_record_is_lost() {
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     let dirs = [temp.path().join("1"), temp.path().join("2")];
     for (dir, id) in dirs.iter().zip(1..) {
-        let identity = Identity { cluster: CLUSTER, node: NodeId(id) };
-        let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
+        let identity = DataDirIdentity { cluster: CLUSTER, node: NodeId(id) };
+        let options = WalOptions { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
         let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).unwrap();
         let hard_state = Some(HardState { term: Term(20), vote: None });
         let stale = (6..=15).map(|index| Entry::new(Position::new(index, 3), entry::no_op_payload()));
@@ -199,7 +200,7 @@ fn committed_span(first: u64, last: u64) -> Entry {
     let mut span = crate::kv::MultiWriteSpanBuilder::default();
     for entry in (first..=last).map(committed_entry) {
         let proposal = Proposal::decode(&entry.payload[1..], &Limits::default()).unwrap();
-        let Request::Write { owner, write } = proposal.request else { panic!("{proposal:?}") };
+        let StateMachineRequest::Write { owner, write } = proposal.request else { panic!("{proposal:?}") };
         let operation = crate::kv::WriteOperation::Command((&write.command).into());
         span.push(proposal.at, crate::kv::WriteRef { owner, id: write.id, operation });
     }
@@ -211,8 +212,8 @@ fn a_corrupt_span_is_taken_from_another_log_or_is_missing_from_its_first_index()
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     let dirs = [temp.path().join("1"), temp.path().join("2")];
     for ((dir, id), corrupt) in dirs.iter().zip(1..).zip([14, 19]) {
-        let identity = Identity { cluster: CLUSTER, node: NodeId(id) };
-        let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
+        let identity = DataDirIdentity { cluster: CLUSTER, node: NodeId(id) };
+        let options = WalOptions { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
         let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).unwrap();
         wal.allow_spans(entry::log_indexes_spanned);
         let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| committed_span(first, last));
@@ -240,8 +241,8 @@ fn a_restore_ends_before_the_first_index_of_a_span_whose_header_is_lost() {
     let lost: [(&[u64], u64); 4] = [(&[14], 10), (&[14, 19], 10), (&[9, 19], 3), (&[22], 20)];
     for (lost, missing) in lost {
         let temp = tempfile::tempdir().unwrap();
-        let identity = Identity { cluster: CLUSTER, node: NodeId(1) };
-        let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
+        let identity = DataDirIdentity { cluster: CLUSTER, node: NodeId(1) };
+        let options = WalOptions { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
         let (mut wal, _) = raftmap_storage::open(OsFs, temp.path(), identity, options).unwrap();
         wal.allow_spans(entry::log_indexes_spanned);
         let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| committed_span(first, last));
@@ -268,11 +269,12 @@ fn a_restore_ends_before_the_first_index_of_a_span_whose_header_is_lost() {
 
 #[test]
 fn a_restore_refuses_a_backup_of_a_later_format_instead_of_skipping_it() {
-    use raftmap_storage::snapshot::{Header, SnapshotFileWriter, file_name};
+    use raftmap_storage::snapshot::{SnapshotFileHeader, SnapshotFileWriter, file_name};
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     member(&temp.path().join("1"), 1, &mut Random::new(1), LAST, &maps);
     let membership = Configuration::from_bootstrap_voters(&[NodeId(1)].into()).membership();
-    let header = Header { position: committed_entry(LAST).position, cluster: CLUSTER, membership };
+    let header =
+        SnapshotFileHeader { position: committed_entry(LAST).position, cluster: CLUSTER, membership };
     let mut writer = SnapshotFileWriter::create(OsFs, temp.path(), header).unwrap();
     writer.write(&[200; 100]).unwrap();
     let backup = temp.path().join(file_name(writer.publish().unwrap().position));

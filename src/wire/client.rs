@@ -5,7 +5,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use raftmap_storage::types::{ClusterId, Index, Membership, NodeId, Position};
+use raftmap_storage::types::{ClusterId, Index, NodeId, Position, StaticMembership};
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
@@ -372,7 +372,7 @@ pub enum ResponseBody {
         /// The cluster that the map belongs to.
         cluster: ClusterId,
         /// The voters at that point of the log.
-        membership: Membership,
+        membership: StaticMembership,
         /// The cluster configuration, encoded as in snapshots; empty at cluster version 1.
         #[serde(with = "octets")]
         configuration: Bytes,

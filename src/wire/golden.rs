@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_storage::types::{
-    ClusterId, DiskId, Entry, Index, Membership, NodeId, Position, SnapshotId, Term,
+    ClusterId, DiskId, Entry, Index, NodeId, Position, SnapshotId, StaticMembership, Term,
 };
 
 use super::WireError;
@@ -186,7 +186,7 @@ fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
     let announcement = SnapshotAnnouncement {
         term: Term(3),
         snapshot: SnapshotId { position: Position::new(9, 2), length: 1_000, digest: [6; 32] },
-        membership: Membership { voters: [NodeId(1), NodeId(2)].into() },
+        membership: StaticMembership { voters: [NodeId(1), NodeId(2)].into() },
     };
     let bytes = announcement.encode().expect("encodes");
     assert_eq!(
@@ -531,7 +531,7 @@ fn client_responses_have_their_golden_bytes() {
         "050007090707070707070707070707070707070707070707070707070707070707070707",
     );
     check_response(Ok(ResponseBody::Metrics([("a", 7)].into_iter().collect())), "05000801016107");
-    let membership = Membership { voters: [NodeId(1)].into() };
+    let membership = StaticMembership { voters: [NodeId(1)].into() };
     let (position, cluster) = (Position::new(9, 2), ClusterId([7; 16]));
     check_response(
         Ok(ResponseBody::Image {

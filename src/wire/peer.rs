@@ -10,7 +10,7 @@
 use bytes::{BufMut, Bytes};
 use serde::{Deserialize, Serialize};
 
-use raftmap_storage::types::{Entry, Index, Membership, Position, SnapshotId, Term};
+use raftmap_storage::types::{Entry, Index, Position, SnapshotId, StaticMembership, Term};
 
 use super::WireError;
 use crate::codec;
@@ -110,7 +110,7 @@ pub struct SnapshotAnnouncement {
     /// The file that follows, byte for byte.
     pub snapshot: SnapshotId,
     /// The voters at that point of the log.
-    pub membership: Membership,
+    pub membership: StaticMembership,
 }
 
 impl SnapshotAnnouncement {

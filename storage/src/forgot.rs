@@ -55,13 +55,13 @@ mod tests {
     use super::*;
     use crate::model::ModelFs;
     use crate::types::{ClusterId, NodeId};
-    use crate::{Identity, Options};
+    use crate::{DataDirIdentity, WalOptions};
 
     #[test]
     fn a_directory_marked_as_stale_refuses_to_open_until_it_is_quarantined() {
         let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
-        let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
-        let open = || crate::open(fs.clone(), dir, identity, Options::new(Some(1), 100));
+        let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+        let open = || crate::open(fs.clone(), dir, identity, WalOptions::new(Some(1), 100));
         let (wal, before) = open().unwrap();
         write_stale_marker(&fs, dir, "it had acknowledged entry 9").unwrap();
         drop(wal);

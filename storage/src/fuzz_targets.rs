@@ -10,18 +10,18 @@ use bytes::Bytes;
 
 use crate::lsn::{Lsn, SegmentId};
 use crate::model::{ModelFs, PowerCutEffect};
-use crate::node_file::Identity;
+use crate::node_file::DataDirIdentity;
 use crate::record::{self, ChecksumSeed, FrameReadResult};
-use crate::recover::{Recovered, open, open_keeping};
+use crate::recover::{RecoveredLog, open, open_keeping};
 use crate::salvage::salvage;
 use crate::segment::{self, SegmentHeader};
 use crate::snapshot;
 use crate::types::{
-    Batch, ClusterId, DiskId, Entry, FRAME_HEADER, HardState, Index, Membership, NodeId, Position,
-    SnapshotMark, Term, frame_len, payload_crc,
+    Batch, ClusterId, DiskId, Entry, FRAME_HEADER, HardState, Index, NodeId, Position, SnapshotMark,
+    StaticMembership, Term, frame_len, payload_crc,
 };
 use crate::verify::{DumpLine, dump, verify};
-use crate::{Options, Wal};
+use crate::{Wal, WalOptions};
 
 /// Fuzzes the frame decoder: no input makes it panic, and every accepted frame encodes to the same bytes again.
 ///
@@ -196,7 +196,7 @@ fn open_and_read(fs: &ModelFs) -> Result<OpenedState, String> {
     Ok((recovered.hard_state, recovered.last, recovered.snapshot, entries))
 }
 
-fn every_entry(recovered: &Recovered) -> Vec<Entry> {
+fn every_entry(recovered: &RecoveredLog) -> Vec<Entry> {
     let base = recovered.snapshot.map_or(0, |snapshot| snapshot.position.index.0);
     let read = |index| {
         let in_tail = recovered.tail.iter().find(|entry| entry.position.index == index).cloned();
@@ -220,12 +220,12 @@ fn fuzz_directory() -> &'static Path {
     Path::new("/data")
 }
 
-fn fuzz_identity() -> Identity {
-    Identity { cluster: ClusterId([7; 16]), node: NodeId(1) }
+fn fuzz_identity() -> DataDirIdentity {
+    DataDirIdentity { cluster: ClusterId([7; 16]), node: NodeId(1) }
 }
 
-fn fuzz_wal_options() -> Options {
-    Options { segment_bytes: 8192, payload_max: 600, spares: 1, batch_bytes: 2048 }
+fn fuzz_wal_options() -> WalOptions {
+    WalOptions { segment_bytes: 8192, payload_max: 600, spares: 1, batch_bytes: 2048 }
 }
 
 /// The names that files in a directory may have.
@@ -400,7 +400,7 @@ fn wal_with_recycled_segments() -> Option<ModelFs> {
         fs.clone(),
         fuzz_directory(),
         fuzz_identity(),
-        Options { segment_bytes: 12288, ..fuzz_wal_options() },
+        WalOptions { segment_bytes: 12288, ..fuzz_wal_options() },
     )
     .ok()?;
     wal.recycle_segments(u64::MAX);
@@ -446,9 +446,12 @@ fn sync(wal: &mut Wal<ModelFs>) -> Option<()> {
 }
 
 fn mark_snapshot(fs: &ModelFs, wal: &mut Wal<ModelFs>, index: u64, roster: &[u8]) -> Option<()> {
-    let membership = Membership { voters: [NodeId(1)].into() };
-    let header =
-        snapshot::Header { position: Position::new(index, 1), cluster: fuzz_identity().cluster, membership };
+    let membership = StaticMembership { voters: [NodeId(1)].into() };
+    let header = snapshot::SnapshotFileHeader {
+        position: Position::new(index, 1),
+        cluster: fuzz_identity().cluster,
+        membership,
+    };
     let mut writer =
         snapshot::SnapshotFileWriter::with_roster(fs.clone(), fuzz_directory(), header, roster).ok()?;
     writer.write(b"content").ok()?;

@@ -263,7 +263,7 @@ fn is_text(head: &[u8]) -> bool {
 mod tests {
     use super::*;
     use crate::model::ModelFs;
-    use crate::types::{ClusterId, Membership, Position};
+    use crate::types::{ClusterId, Position, StaticMembership};
 
     #[test]
     fn the_kind_of_a_file_is_detected_from_its_first_bytes() {
@@ -295,8 +295,11 @@ mod tests {
     fn a_damaged_backup_is_still_detected_as_a_backup_and_a_resized_backup_as_altered() {
         let (fs, dir, position) = (ModelFs::new(1), Path::new("/d"), Position::new(1, 1));
         fs.create_dir_all(dir).unwrap();
-        let header =
-            snapshot::Header { position, cluster: ClusterId([1; 16]), membership: Membership::default() };
+        let header = snapshot::SnapshotFileHeader {
+            position,
+            cluster: ClusterId([1; 16]),
+            membership: StaticMembership::default(),
+        };
         let mut writer = snapshot::SnapshotFileWriter::create(fs.clone(), dir, header).unwrap();
         writer.write(b"two\nlines\n").unwrap();
         writer.publish().unwrap();

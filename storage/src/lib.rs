@@ -3,7 +3,7 @@
 //! This crate has no notion of Raft roles or the network. [`types`] holds the basic types that the whole project shares.
 //! `FORMAT.md` in the crate's root specifies the on-disk format.
 //!
-//! [`open`] opens a data directory and returns a [`Wal`] and the [`Recovered`] state. [`Wal::push`] queues batches, [`Wal::sync`]
+//! [`open`] opens a data directory and returns a [`Wal`] and the [`RecoveredLog`] state. [`Wal::push`] queues batches, [`Wal::sync`]
 //! makes them durable, and older entries are read back from [`SealedSegment`]s. [`verify()`] and [`dump`] inspect a directory
 //! offline. The crate starts no threads.
 //!
@@ -79,9 +79,9 @@ pub use kind::PathKind;
 #[doc(hidden)]
 pub use kind::PathKind as Kind;
 pub use lsn::Lsn;
-pub use node_file::{DataDirFormat, Identity, disk_of, read_data_dir_identity};
-pub use options::{Options, segment_bytes};
-pub use recover::{Recovered, open, open_keeping};
+pub use node_file::{DataDirFormat, DataDirIdentity, disk_of, read_data_dir_identity};
+pub use options::{WalOptions, segment_bytes};
+pub use recover::{RecoveredLog, open, open_keeping};
 #[doc(hidden)]
 pub use salvage::ContiguousLogRun as Piece;
 #[doc(hidden)]
@@ -93,13 +93,28 @@ pub use verify::SegmentRole as Part;
 #[doc(hidden)]
 pub use verify::VerifiedLogFile as Finding;
 pub use verify::{
-    DumpLine, SegmentRole, Summary, TableFinding, VerifiedLogFile, dump, in_use, verify, verify_with_tables,
+    DumpLine, SegmentRole, TableFinding, VerifiedDirectorySummary, VerifiedLogFile, dump, in_use, verify,
+    verify_with_tables,
 };
 #[doc(hidden)]
 pub use wal::WalMaintenanceJob as Chore;
 #[doc(hidden)]
 pub use wal::WalMaintenanceOutcome as ChoreDone;
 pub use wal::{
-    Counters, DirGuard, SpaceReclaimOutcome, SpaceReclaimStep, Stats, Synced, Wal, WalMaintenanceJob,
-    WalMaintenanceOutcome,
+    DirGuard, SpaceReclaimOutcome, SpaceReclaimStep, Stats, Wal, WalCounters, WalMaintenanceJob,
+    WalMaintenanceOutcome, WalSyncOutcome,
 };
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::DataDirIdentity as Identity;
+#[doc(hidden)]
+pub use self::RecoveredLog as Recovered;
+#[doc(hidden)]
+pub use self::VerifiedDirectorySummary as Summary;
+#[doc(hidden)]
+pub use self::WalCounters as Counters;
+#[doc(hidden)]
+pub use self::WalOptions as Options;
+#[doc(hidden)]
+pub use self::WalSyncOutcome as Synced;

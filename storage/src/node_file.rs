@@ -42,7 +42,7 @@ pub enum DataDirFormat {
 
 /// The cluster and node that a data directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct DataDirIdentity {
     /// The cluster.
     pub cluster: ClusterId,
     /// The member.
@@ -53,12 +53,12 @@ pub struct Identity {
 pub(crate) struct NodeFile {
     version: u32,
     pub(crate) disk: DiskId,
-    pub(crate) identity: Identity,
+    pub(crate) identity: DataDirIdentity,
 }
 
 impl NodeFile {
     /// A NODE file of format version 1.
-    pub(crate) fn new(disk: DiskId, identity: Identity) -> Self {
+    pub(crate) fn new(disk: DiskId, identity: DataDirIdentity) -> Self {
         Self { version: FIRST_FORMAT_VERSION, disk, identity }
     }
 
@@ -102,7 +102,11 @@ impl NodeFile {
         disk.0.copy_from_slice(&bytes[16..32]);
         cluster.0.copy_from_slice(&bytes[32..48]);
         node.copy_from_slice(&bytes[48..56]);
-        Ok(Self { version, disk, identity: Identity { cluster, node: NodeId(u64::from_le_bytes(node)) } })
+        Ok(Self {
+            version,
+            disk,
+            identity: DataDirIdentity { cluster, node: NodeId(u64::from_le_bytes(node)) },
+        })
     }
 }
 
@@ -148,7 +152,7 @@ pub fn disk_of<F: Fs>(fs: &F, dir: &Path) -> Option<DiskId> {
 ///
 /// # Errors
 /// NODE is missing, damaged or of a later format.
-pub fn read_data_dir_identity<F: Fs>(fs: &F, dir: &Path) -> Result<Identity, OpenError> {
+pub fn read_data_dir_identity<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirIdentity, OpenError> {
     read_node_file(fs, dir).map(|node| node.identity)
 }
 
@@ -198,7 +202,7 @@ mod tests {
 
     #[test]
     fn the_node_file_matches_the_golden_bytes_and_detects_every_flipped_bit() {
-        let identity = Identity { cluster: ClusterId([0xC1; 16]), node: NodeId(7) };
+        let identity = DataDirIdentity { cluster: ClusterId([0xC1; 16]), node: NodeId(7) };
         let node = NodeFile::new(DiskId([0xD5; 16]), identity);
         let bytes = node.encode();
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();

@@ -8,7 +8,7 @@ const SEGMENT_BYTES_MIN: u64 = 64 * 1024;
 /// Largest segment size, unless a single entry needs more.
 const SEGMENT_BYTES_MAX: u64 = 16 * 1024 * 1024;
 const SPARE_SEGMENTS_MAX: usize = 8;
-/// Upper limit of `Options::payload_max`.
+/// Upper limit of `WalOptions::payload_max`.
 pub(crate) const ENTRY_PAYLOAD_BYTES_MAX: u32 = 256 * 1024 * 1024;
 
 /// The segment size for a log bounded at `max_raft_state` bytes (`None`: unbounded): a quarter of the bound, between 64 KiB and
@@ -21,7 +21,7 @@ pub fn segment_bytes(max_raft_state: Option<u64>, payload_max: u32) -> u64 {
 
 /// Log settings. They may differ between members, and between restarts on the same directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Options {
+pub struct WalOptions {
     /// Size of a new segment in bytes, from [`segment_bytes`]. Existing segments keep their size.
     pub segment_bytes: u64,
     /// Largest accepted payload in bytes; at most 256 MiB.
@@ -33,7 +33,7 @@ pub struct Options {
     pub batch_bytes: usize,
 }
 
-impl Options {
+impl WalOptions {
     /// Default settings for a log bounded at `max_raft_state` bytes with payloads of at most `payload_max` bytes.
     pub fn new(max_raft_state: Option<u64>, payload_max: u32) -> Self {
         let segment_bytes = segment_bytes(max_raft_state, payload_max);

@@ -29,8 +29,8 @@ use bytes::Bytes;
 use crate::error::{Damage, OpenError};
 use crate::fs::{DirectoryLockMode, File, Fs, LockError};
 use crate::lsn::Lsn;
-use crate::node_file::{self, DataDirFormat, Identity};
-use crate::options::Options;
+use crate::node_file::{self, DataDirFormat, DataDirIdentity};
+use crate::options::WalOptions;
 use crate::sealed::SealedSegment;
 use crate::snapshot::{self, SnapshotError};
 use crate::types::{DiskId, Entry, EntryMeta, HardState, Position, SnapshotId};
@@ -42,7 +42,7 @@ pub(crate) use walk::{WalkedLog, load_segment, walk_log};
 
 /// The state recovered from a data directory.
 #[derive(Debug)]
-pub struct Recovered {
+pub struct RecoveredLog {
     /// The directory's id.
     pub disk_id: DiskId,
     /// This call created the log.
@@ -70,9 +70,9 @@ pub struct Recovered {
 pub fn open<F: Fs>(
     fs: F,
     dir: &Path,
-    identity: Identity,
-    options: Options,
-) -> Result<(Wal<F>, Recovered), OpenError> {
+    identity: DataDirIdentity,
+    options: WalOptions,
+) -> Result<(Wal<F>, RecoveredLog), OpenError> {
     open_wal_collecting_entries(fs, dir, identity, options, None).map(|(wal, recovered, _)| (wal, recovered))
 }
 
@@ -86,20 +86,20 @@ pub fn open<F: Fs>(
 pub fn open_keeping<F: Fs>(
     fs: F,
     dir: &Path,
-    identity: Identity,
-    options: Options,
+    identity: DataDirIdentity,
+    options: WalOptions,
     keep: u8,
-) -> Result<(Wal<F>, Recovered, Vec<Entry>), OpenError> {
+) -> Result<(Wal<F>, RecoveredLog, Vec<Entry>), OpenError> {
     open_wal_collecting_entries(fs, dir, identity, options, Some(keep))
 }
 
 fn open_wal_collecting_entries<F: Fs>(
     fs: F,
     dir: &Path,
-    identity: Identity,
-    options: Options,
+    identity: DataDirIdentity,
+    options: WalOptions,
     keep: Option<u8>,
-) -> Result<(Wal<F>, Recovered, Vec<Entry>), OpenError> {
+) -> Result<(Wal<F>, RecoveredLog, Vec<Entry>), OpenError> {
     options.validate()?;
     fs.create_dir_all(dir).map_err(OpenError::io("make", dir))?;
     let lock = take_lock(&fs, dir, DirectoryLockMode::Write)?;
@@ -209,7 +209,7 @@ fn build_recovered<F: Fs>(
     walked: &WalkedLog,
     fresh: bool,
     dropped_tail_bytes: u64,
-) -> Result<Recovered, OpenError> {
+) -> Result<RecoveredLog, OpenError> {
     let state = walked.replay.state;
     let mut sealed = Vec::new();
     for segment in walked.replay.segments.iter().filter(|segment| segment.id != walked.end.segment_id()) {
@@ -219,7 +219,7 @@ fn build_recovered<F: Fs>(
         let (path, table) = (found.path.clone(), segment.table.clone());
         sealed.push(Arc::new(SealedSegment::new(path, segment.id, found.seed(), table, map)));
     }
-    Ok(Recovered {
+    Ok(RecoveredLog {
         disk_id: survey.node.disk,
         fresh,
         hard_state: state.hard_state,
@@ -234,7 +234,7 @@ fn build_recovered<F: Fs>(
 
 fn resume_wal<F: Fs>(
     fs: F,
-    options: Options,
+    options: WalOptions,
     keep: Option<u8>,
     survey: &DataDirSurvey,
     walked: WalkedLog,

@@ -16,7 +16,7 @@ use crate::error::{Damage, OpenError};
 use crate::fs::{DirectoryLockMode, File, Fs};
 use crate::lsn::{Lsn, SegmentId};
 use crate::media::{self, ReadFailure};
-use crate::node_file::{self, Identity};
+use crate::node_file::{self, DataDirIdentity};
 use crate::record::{self, ChecksumSeed, FrameReadResult, WalFrame, WalRecord};
 use crate::recover;
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
@@ -27,7 +27,7 @@ use crate::types::{DiskId, Entry, Index, Position, Term};
 pub struct SalvagedLog<F: Fs> {
     fs: F,
     dir: PathBuf,
-    identity: Option<Identity>,
+    identity: Option<DataDirIdentity>,
     disk: Option<DiskId>,
     damage: Option<Damage>,
     term: Term,
@@ -114,7 +114,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
 
 impl<F: Fs> SalvagedLog<F> {
     /// The cluster and node that the log belongs to; `None` if NODE is lost.
-    pub fn identity(&self) -> Option<Identity> {
+    pub fn identity(&self) -> Option<DataDirIdentity> {
         self.identity
     }
 

@@ -113,7 +113,7 @@ pub struct EntryMeta {
 
 /// The cluster's members. Fixed by the bootstrap entry; snapshots carry them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Membership {
+pub struct StaticMembership {
     /// The members that count towards a quorum, for elections and for replication.
     pub voters: BTreeSet<NodeId>,
 }
@@ -221,3 +221,7 @@ impl fmt::Display for DiskId {
         hex(f, &self.0)
     }
 }
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::StaticMembership as Membership;

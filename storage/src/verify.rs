@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use crate::error::OpenError;
 use crate::fs::{DirectoryLockMode, Fs};
 use crate::lsn::Lsn;
-use crate::node_file::{DataDirFormat, Identity};
+use crate::node_file::{DataDirFormat, DataDirIdentity};
 use crate::record::{self, FrameReadResult, kind_name};
 use crate::recover::{self, DataDirSurvey};
 use crate::segment::SEGMENT_HEADER_LEN;
@@ -58,9 +58,9 @@ pub enum SegmentRole {
 
 /// The contents of an intact data directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Summary {
+pub struct VerifiedDirectorySummary {
     /// The cluster and node that the directory belongs to.
-    pub identity: Identity,
+    pub identity: DataDirIdentity,
     /// The number of frames that recovery replays.
     pub frames: u64,
     /// The last entry.
@@ -86,7 +86,11 @@ pub fn in_use<F: Fs>(fs: &F, dir: &Path) -> Option<OpenError> {
 /// # Errors
 /// The error that opening would return; [`OpenError::InUse`] if the directory is open; [`OpenError::Empty`] if it holds no log;
 /// [`OpenError::Io`], with its [`Kind`](crate::PathKind) in words, if it is something else than a data directory.
-pub fn verify<F: Fs>(fs: F, dir: &Path, report: impl FnMut(VerifiedLogFile)) -> Result<Summary, OpenError> {
+pub fn verify<F: Fs>(
+    fs: F,
+    dir: &Path,
+    report: impl FnMut(VerifiedLogFile),
+) -> Result<VerifiedDirectorySummary, OpenError> {
     verify_with_tables(fs, dir, report, drop)
 }
 
@@ -99,7 +103,7 @@ pub fn verify_with_tables<F: Fs>(
     dir: &Path,
     mut report: impl FnMut(VerifiedLogFile),
     report_table: impl FnMut(TableFinding),
-) -> Result<Summary, OpenError> {
+) -> Result<VerifiedDirectorySummary, OpenError> {
     kind::require_log_directory(&fs, dir)?;
     let _lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
     crate::forgot::refuse_if_marked_stale(&fs, dir)?;
@@ -122,7 +126,7 @@ pub fn verify_with_tables<F: Fs>(
     let position = state.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
     verify_tables(&fs, &survey, state.snapshot.as_ref(), report_table)
         .map_err(|error| OpenError::from_snapshot_error(error, dir, position))?;
-    Ok(Summary {
+    Ok(VerifiedDirectorySummary {
         identity: survey.node.identity,
         frames: walked.replay.frames,
         last: state.last,

@@ -31,13 +31,13 @@ pub use chore::{WalMaintenanceJob, WalMaintenanceOutcome};
 pub(crate) use latch::FailureLatch;
 pub(crate) use pace::WalChoreProgress;
 pub use reclaim::{SpaceReclaimOutcome, SpaceReclaimStep};
-pub use stats::{Counters, Stats};
+pub use stats::{Stats, WalCounters};
 
 use crate::error::StoreError;
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
 use crate::node_file::{self, DataDirFormat};
-use crate::options::{ENTRY_PAYLOAD_BYTES_MAX, Options};
+use crate::options::{ENTRY_PAYLOAD_BYTES_MAX, WalOptions};
 use crate::record::ChecksumSeed;
 use crate::sealed::{EntryOffsetTable, SealedSegment};
 use crate::segment::{self, IoFailure, SEGMENT_HEADER_LEN, SegmentHeader};
@@ -60,7 +60,7 @@ const VOTE_RESERVE_BYTES: u64 = 4096;
 pub struct Wal<F: Fs> {
     fs: F,
     dir: PathBuf,
-    options: Options,
+    options: WalOptions,
     /// `None`: all new segments have one size.
     growth: Option<SegmentGrowth>,
     reclaiming: Option<SpaceReclaimState>,
@@ -107,7 +107,7 @@ pub struct Wal<F: Fs> {
     chores_wait: bool,
     /// Snapshot files below this position have been unlinked.
     swept: Position,
-    counters: Counters,
+    counters: WalCounters,
     /// Shared with chores, so that the directory stays locked until a running chore has finished.
     lock: Arc<Mutex<F::Lock>>,
 }
@@ -204,7 +204,7 @@ impl<F: Fs> Clone for DirGuard<F> {
 /// The result of one [`Wal::sync`].
 #[derive(Debug, Default)]
 #[must_use]
-pub struct Synced {
+pub struct WalSyncOutcome {
     /// The highest batch number that is now fully durable, with all before it; `None` if it did not advance.
     pub through: Option<u64>,
     /// A segment that was just sealed: its entries can be read back from it.
@@ -220,7 +220,7 @@ pub struct Synced {
 pub(crate) struct RecoveredWalState<F: Fs> {
     pub(crate) fs: F,
     pub(crate) dir: PathBuf,
-    pub(crate) options: Options,
+    pub(crate) options: WalOptions,
     pub(crate) keep: Option<u8>,
     pub(crate) disk: DiskId,
     pub(crate) active: ActiveSegment<F>,
@@ -265,12 +265,12 @@ impl<F: Fs> Wal<F> {
             purge_waits: false,
             chores_wait: false,
             swept: from.swept,
-            counters: Counters::default(),
+            counters: WalCounters::default(),
             lock: Arc::new(Mutex::new(from.lock)),
         }
     }
 
-    /// Queues a batch. The caller must bound the queue's length. [`Synced::through`] reports `number` once the batch is durable.
+    /// Queues a batch. The caller must bound the queue's length. [`WalSyncOutcome::through`] reports `number` once the batch is durable.
     ///
     /// # Errors
     /// [`StoreError::TooLarge`] and [`StoreError::OutOfOrder`] refuse the batch and change nothing;
@@ -313,7 +313,7 @@ impl<F: Fs> Wal<F> {
 
     /// Raises the payload limit to `payload_max` bytes, at most 256 MiB; never lowers it. New segments fit such a payload.
     pub fn raise_payload_limit(&mut self, payload_max: u32) {
-        let Options { payload_max: before, segment_bytes, .. } = &mut self.options;
+        let WalOptions { payload_max: before, segment_bytes, .. } = &mut self.options;
         *before = payload_max.min(ENTRY_PAYLOAD_BYTES_MAX).max(*before);
         *segment_bytes = segment::segment_capacity_for(*before).max(*segment_bytes);
     }
@@ -447,7 +447,7 @@ impl<F: Fs> Wal<F> {
     }
 
     /// All counters, to be read by name.
-    pub fn counters(&self) -> Counters {
+    pub fn counters(&self) -> WalCounters {
         self.counters
     }
 }

@@ -13,14 +13,14 @@ use std::process::{Command, Stdio};
 use bytes::Bytes;
 use raftmap_storage::os::OsFs;
 use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, NodeId, Position, Term};
-use raftmap_storage::{Identity, Options, Recovered, Wal, find, open};
+use raftmap_storage::{DataDirIdentity, RecoveredLog, Wal, WalOptions, find, open};
 
 const DIR: &str = "RAFTMAP_TEST_KILL_DIR";
 const ROUNDS: u64 = 12;
 
-fn open_dir(dir: &Path) -> (Wal<OsFs>, Recovered) {
-    let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
-    let options = Options { segment_bytes: 16384, payload_max: 1024, spares: 1, batch_bytes: 1 << 20 };
+fn open_dir(dir: &Path) -> (Wal<OsFs>, RecoveredLog) {
+    let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+    let options = WalOptions { segment_bytes: 16384, payload_max: 1024, spares: 1, batch_bytes: 1 << 20 };
     open(OsFs, dir, identity, options).unwrap()
 }
 
@@ -84,7 +84,7 @@ fn a_killed_process_loses_no_entry_that_was_reported_durable() {
 }
 
 /// Every entry, from the heap or from a sealed segment, is the one that was written there.
-fn check_entries(recovered: &Recovered) {
+fn check_entries(recovered: &RecoveredLog) {
     let tail_from = recovered.tail.first().map_or(recovered.last.index.next(), |entry| entry.position.index);
     for index in (1..=recovered.last.index.0).map(raftmap_storage::types::Index) {
         let entry = match index < tail_from {

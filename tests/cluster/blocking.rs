@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raftmap::blocking::Map;
 use raftmap::errors::StartError;
-use raftmap::net::{Authority, ClusterId, Role};
+use raftmap::net::{Authority, CertificateRole, ClusterId};
 use raftmap::results::Event;
 use raftmap::{ConnectOptions, Error, Keys, Node, NodeConfig, NodeOptions};
 use support::{DEADLINE, Member, eventually, eventually_blocking, free_address, free_addresses, node_config};
@@ -72,7 +72,7 @@ fn the_directory_of_a_private_map_becomes_the_first_member_of_a_cluster_with_cer
     let (path, addresses) = (|name: &str| dir.path().join(name), free_addresses(2));
     open(path("1")).put("color", "green").unwrap();
     let config = |authority: &Authority, id: u64, identity: &str| {
-        authority.issue_to(&Role::Node(id), &path(identity)).unwrap();
+        authority.issue_to(&CertificateRole::Node(id), &path(identity)).unwrap();
         NodeConfig {
             identity: Some(path(identity)),
             ..node_config(id, path(&id.to_string()), addresses[&id])

@@ -2,7 +2,7 @@
 
 use std::error::Error;
 
-use raftmap::storage::model::{Fault, FaultEffect, FsOperation, ModelFs, PowerCutEffect};
+use raftmap::storage::model::{FaultEffect, FsOperation, ModelFs, PowerCutEffect, ScheduledFsFault};
 use raftmap::{Clerk, Error as CallError, Node, NodeConfig};
 use support::{Member, eventually, free_address, node_config, within_deadline};
 
@@ -36,7 +36,7 @@ async fn check_failed_sync_stops_node(effect: FaultEffect) -> TestResult {
     let fs = ModelFs::new(7);
     let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
-    fs.schedule_fault(Fault { on: Some(FsOperation::SyncData), after: 0, effect, lasting: false });
+    fs.schedule_fault(ScheduledFsFault { on: Some(FsOperation::SyncData), after: 0, effect, lasting: false });
     let error = node.put("doubtful", "2").await.expect_err("its sync failed");
     assert!(matches!(error, CallError::Unknown(_)), "{error}");
     // The fault was a single one: later syncs would succeed, and are never tried.
@@ -67,7 +67,7 @@ async fn a_failed_log_write_stops_the_node() -> TestResult {
     let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
     let fails = async || {
-        fs.schedule_fault(Fault {
+        fs.schedule_fault(ScheduledFsFault {
             on: Some(FsOperation::WriteAt),
             after: 0,
             effect: FaultEffect::Eio,
@@ -90,7 +90,7 @@ async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -
     let fs = ModelFs::new(12);
     let node = start_single_node(&fs).await?;
     node.put("kept", "1").await?;
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::WriteAt),
         after: 0,
         effect: FaultEffect::Enospc,
@@ -124,7 +124,7 @@ async fn a_failed_directory_sync_during_a_snapshot_stops_the_node() -> TestResul
     let segments =
         || fs.files().iter().filter(|path| path.extension().is_some_and(|end| end == "wal")).count();
     eventually("the spare segment", async || segments() > 1).await;
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::SyncDir),
         after: 0,
         effect: FaultEffect::SyncDropped,

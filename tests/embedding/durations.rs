@@ -81,7 +81,7 @@ async fn extreme_deadlines_and_timeouts_cause_no_panic() {
             admin::digest(address, &options, time),
             admin::init(&members, &options, time),
             backup::create(&servers, &options, time, &file, |_| {}),
-            async { net::Port::bind(([127, 0, 0, 1], 0).into(), &net::Limits::default(), time).await },
+            async { net::BoundPort::bind(([127, 0, 0, 1], 0).into(), &net::TransportLimits::default(), time).await },
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use raftmap::blocking::{self, Map};
 use raftmap::cluster::authority_for;
 use raftmap::errors::{MemberError, StartError};
-use raftmap::net::Role;
+use raftmap::net::CertificateRole;
 use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::typed::TypedError;
 use raftmap::{ConnectOptions, Error, NodeConfig, NodeOptions, Result};
@@ -26,7 +26,7 @@ fn a_private_map_grows_to_three_members_with_certificates_and_shrinks_again() ->
     for (name, authority) in ["original", "restored"].into_iter().zip(authorities) {
         let member = |id: u64| -> Result<NodeOptions> {
             let identity = home.join(format!("{name}-identity-{id}"));
-            authority.issue_to(&Role::Node(id), &identity)?;
+            authority.issue_to(&CertificateRole::Node(id), &identity)?;
             let dir = if id == 1 { home.join(name) } else { home.join(format!("{name}-{id}")) };
             Ok(NodeConfig { identity: Some(identity), ..node_config(id, dir, addresses[&id]) }.into())
         };

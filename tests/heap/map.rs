@@ -6,14 +6,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    ApplyOutcome, Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner,
-    SnapshotDecoder, StateMachine, Write,
+    ApplyOutcome, Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner, SnapshotDecoder,
+    StateMachine, StateMachineRequest, Write,
 };
 use raftmap::node::io::inbox::InboxLimits;
 use raftmap::node::replica::{ClientId, ReplicaInput};
 use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::raft::RoleKind;
-use raftmap::storage::Options;
+use raftmap::storage::WalOptions;
 use raftmap::storage::types::Position;
 use raftmap::wire::client::{Query, Request as Asked, RequestBody, ResponseBody};
 use raftmap_sim::client::SESSION_OWNER;
@@ -39,13 +39,13 @@ fn value(byte: u8, length: usize) -> Bytes {
 // ---- Writes: the map and its sessions ----
 
 #[allow(clippy::unwrap_used, reason = "only a table can fail")]
-fn apply(map: &mut StateMachine, request: Request) -> ApplyOutcome {
+fn apply(map: &mut StateMachine, request: StateMachineRequest) -> ApplyOutcome {
     let position = Position::new(map.applied().index.0 + 1, 1);
     map.apply(position, Proposal { at: LogTime(0), request }).unwrap()
 }
 
 fn open_session(map: &mut StateMachine) -> SessionId {
-    match apply(map, Request::Open { owner: SESSION_OWNER }) {
+    match apply(map, StateMachineRequest::Open { owner: SESSION_OWNER }) {
         ApplyOutcome::Opened { session } => session,
         other => panic!("{other:?}"),
     }
@@ -56,7 +56,7 @@ fn execute(map: &mut StateMachine, session: SessionId, sequence: u64, command: C
     let owner: SessionOwner = SESSION_OWNER;
     let outcome = apply(
         map,
-        Request::Write {
+        StateMachineRequest::Write {
             owner,
             write: Write { id: RequestId { session, sequence, acked_below: 1 }, command },
         },
@@ -129,7 +129,7 @@ fn the_session_of_a_client_that_has_put_costs_at_most_200_bytes() {
 fn put_proposal(session: SessionId, sequence: u64, key: u64, value: Bytes) -> Proposal {
     let command = Command::Put { key: Bytes::from(format!("key-{key:012}")), value };
     let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
-    Proposal { at: LogTime(0), request: Request::Write { owner: SESSION_OWNER, write } }
+    Proposal { at: LogTime(0), request: StateMachineRequest::Write { owner: SESSION_OWNER, write } }
 }
 
 /// The overhead of pairs of 16 and 256 bytes, put in any order, and restored from a snapshot.
@@ -204,7 +204,7 @@ fn world_with_large_values() -> World {
     let mut setup = Setup::draw_with_static_members(1);
     let limits = Limits::default();
     let payload_max = limits.proposal_bytes() as u32 + 1;
-    let log = Options { segment_bytes: 4 * MIB as u64, payload_max, spares: 1, batch_bytes: 4 * MIB };
+    let log = WalOptions { segment_bytes: 4 * MIB as u64, payload_max, spares: 1, batch_bytes: 4 * MIB };
     setup.nodes = 1;
     (setup.limits, setup.max_raft_state, setup.inbox) = (limits, None, InboxLimits::default());
     setup.sizes =

@@ -8,8 +8,8 @@ use raftmap::kv::SessionId;
 use raftmap::node::io::inbox::InboxLimits;
 use raftmap::node::replica::ReplicaInput;
 use raftmap::node::start::sizes::NodeSizeLimits;
-use raftmap::raft::{RoleKind, Status};
-use raftmap::storage::Options;
+use raftmap::raft::{RaftStatus, RoleKind};
+use raftmap::storage::WalOptions;
 use raftmap::{Limits, Timing};
 use raftmap_sim::history;
 use raftmap_sim::net::{LinkEnd, PartitionShape};
@@ -61,7 +61,7 @@ impl LabBuilder {
         // One value must hold the tokens of the longest test: three commands every 10 ms for 14 seconds, at six bytes each.
         let limits = Limits { key_bytes: 64, value_bytes: 32 * 1_024, sessions: 1_024, ..Limits::default() };
         let payload_max = limits.proposal_bytes() as u32 + 1;
-        let log = Options { segment_bytes: 64 * 1_024, payload_max, spares: 2, batch_bytes: 4 << 20 };
+        let log = WalOptions { segment_bytes: 64 * 1_024, payload_max, spares: 2, batch_bytes: 4 << 20 };
         setup.nodes = nodes;
         setup.timing = Timing::default();
         setup.max_raft_state = None;
@@ -198,7 +198,7 @@ impl Lab {
         self.member_indexes().filter(|at| !self.is_running(*at)).collect()
     }
 
-    pub(crate) fn status(&self, node_index: usize) -> Option<Status> {
+    pub(crate) fn status(&self, node_index: usize) -> Option<RaftStatus> {
         self.world.nodes[node_index].process.as_ref().map(|process| process.replica.raft().status())
     }
 
@@ -419,8 +419,8 @@ impl Lab {
     }
 
     fn have_members_converged(&self) -> bool {
-        let states: Option<Vec<Status>> = self.member_indexes().map(|at| self.status(at)).collect();
-        let alike = |it: &Status, first: &Status| {
+        let states: Option<Vec<RaftStatus>> = self.member_indexes().map(|at| self.status(at)).collect();
+        let alike = |it: &RaftStatus, first: &RaftStatus| {
             (it.last, it.committed, it.applied) == (first.last, first.last.index, first.last.index)
         };
         let Some(states) = states else { return false };

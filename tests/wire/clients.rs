@@ -11,7 +11,7 @@ use crate::endpoints::*;
 fn start_single_server(
     runtime: &tokio::runtime::Runtime,
     authority: &Authority,
-    limits: Limits,
+    limits: TransportLimits,
 ) -> RunningTransport {
     let mut plan = TransportPlan::new(node_identity(authority, 1), free_address(), &[]);
     plan.limits = limits;
@@ -20,7 +20,7 @@ fn start_single_server(
 
 /// The reason for which `connect` is refused. A client that was stalled may see the end of the stream or a reset in its place,
 /// and asks again.
-fn refusal_reason(connect: impl Fn() -> ConnectError) -> String {
+fn refusal_reason(connect: impl Fn() -> NodeConnectError) -> String {
     eventually_blocking("a reason", || {
         let error = connect().to_string();
         if error.ends_with("reset by peer") || error.ends_with("has ended") { Err(error) } else { Ok(error) }
@@ -62,8 +62,11 @@ fn many_requests_are_in_flight_at_once() {
 fn both_sides_notice_a_closed_connection() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
-    let server =
-        start_single_server(&runtime, &authority, Limits { clients: 1, ..limits_without_timeouts() });
+    let server = start_single_server(
+        &runtime,
+        &authority,
+        TransportLimits { clients: 1, ..limits_without_timeouts() },
+    );
     let (connection, received) =
         connect(&runtime, client_identity(&authority, "alice"), server.addr).unwrap();
     let bob = || connect(&runtime, client_identity(&authority, "bob"), server.addr);
@@ -110,7 +113,7 @@ fn oversized_and_excess_requests_are_refused_as_busy() {
     let server = start_single_server(&runtime, &authority, limits_without_timeouts());
     let (connection, received) =
         connect(&runtime, client_identity(&authority, "alice"), server.addr).unwrap();
-    let limit = Limits::default().request_frame;
+    let limit = TransportLimits::default().request_frame;
     assert_eq!(connection.send(&[vec![0; limit + 1].into()]), Err(SendError::Busy));
     // Held by the service, they use up the connection's credit, and then the client's queue.
     let mut held = vec![0; 256 << 10];
@@ -160,14 +163,14 @@ fn the_error_for_a_silent_server_mentions_udp() {
     let silent = std::net::UdpSocket::bind(any_port()).unwrap();
     // Either the call's timeout or the idle timeout ends the wait.
     for (timeout, idle) in [(short, UNREACHABLE_TIMEOUT), (DEADLINE, short)] {
-        let limits = Limits { idle, keep_alive: short / 2, ..limits_without_timeouts() };
+        let limits = TransportLimits { idle, keep_alive: short / 2, ..limits_without_timeouts() };
         let endpoint =
             ClientEndpoint::new(client_identity(&authority, "alice"), limits, runtime.handle()).unwrap();
         let (ear, _heard) = std::sync::mpsc::channel();
         let connecting =
             endpoint.connect(silent.local_addr().unwrap(), "hi".into(), ClientEventForwarder(ear), timeout);
         let error = runtime.block_on(connecting).unwrap_err();
-        assert!(matches!(error, ConnectError::Timeout { timeout, .. } if timeout == short), "{error}");
+        assert!(matches!(error, NodeConnectError::Timeout { timeout, .. } if timeout == short), "{error}");
         assert!(error.to_string().contains("UDP") && !error.is_about_identity(), "{error}");
     }
 }

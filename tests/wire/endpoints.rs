@@ -17,13 +17,13 @@ pub(crate) const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Limits whose timeouts never fire, so that a stalled machine loses no connection. A dial to an address where no node
 /// listens does not end either.
-pub(crate) fn limits_without_timeouts() -> Limits {
-    Limits {
+pub(crate) fn limits_without_timeouts() -> TransportLimits {
+    TransportLimits {
         handshake: UNREACHABLE_TIMEOUT,
         idle: UNREACHABLE_TIMEOUT,
         request_patience: UNREACHABLE_TIMEOUT,
         snapshot_stall: UNREACHABLE_TIMEOUT,
-        ..Limits::default()
+        ..TransportLimits::default()
     }
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct TestHandler {
     /// Every hello that it was asked to check.
     pub(crate) checked_hellos: Mutex<Vec<(u64, Bytes, Option<String>)>>,
     pub(crate) seeks_peers: AtomicBool,
-    events: Mutex<Sender<Event>>,
+    events: Mutex<Sender<TransportEvent>>,
     refuse_hello: Mutex<Option<String>>,
     refuse_rivals: Option<String>,
     snapshot: SnapshotAcceptor,
@@ -70,13 +70,13 @@ impl PeerHandler for TestHandler {
         }
     }
 
-    fn event(&self, event: Event) -> Result<(), String> {
-        if let Event::Frame { payload, .. } = &event
+    fn event(&self, event: TransportEvent) -> Result<(), String> {
+        if let TransportEvent::Frame { payload, .. } = &event
             && &payload[..] == b"panic"
         {
             panic!("on purpose");
         }
-        if let Event::Frame { payload, .. } = &event
+        if let TransportEvent::Frame { payload, .. } = &event
             && &payload[..] == b"nonsense"
         {
             return Err("nonsense is no message".into());
@@ -106,15 +106,15 @@ impl PeerHandler for TestHandler {
 pub(crate) struct EchoService;
 
 pub(crate) struct EchoSession {
-    client: Certified,
+    client: CertifiedPeer,
     replies: ReplySender,
-    held: Vec<Credit>,
+    held: Vec<ReceiveCredit>,
 }
 
 impl ClientService for EchoService {
     fn connected(
         &self,
-        client: Certified,
+        client: CertifiedPeer,
         hello: Bytes,
         replies: ReplySender,
     ) -> Result<(Bytes, Box<dyn ClientSession>), String> {
@@ -126,7 +126,7 @@ impl ClientService for EchoService {
 }
 
 impl ClientSession for EchoSession {
-    fn request(&mut self, payload: Bytes, credit: Credit) {
+    fn request(&mut self, payload: Bytes, credit: ReceiveCredit) {
         match &payload[..] {
             b"who am i" => self.replies.send(&[self.client.name.role.to_string().into()]),
             b"panic" => panic!("on purpose"),
@@ -143,9 +143,9 @@ impl ClientSession for EchoSession {
 
 /// A running node under test.
 pub(crate) struct RunningTransport {
-    pub(crate) peers: Peers,
+    pub(crate) peers: PeerTransport,
     pub(crate) addr: SocketAddr,
-    pub(crate) events: Receiver<Event>,
+    pub(crate) events: Receiver<TransportEvent>,
     pub(crate) dead: Receiver<String>,
     pub(crate) rivals: Receiver<[PeerProcess; 2]>,
     pub(crate) node: Arc<TestHandler>,
@@ -156,7 +156,7 @@ pub(crate) struct TransportPlan {
     pub(crate) identity: Identity,
     pub(crate) listen: SocketAddr,
     pub(crate) peers: BTreeMap<u64, SocketAddr>,
-    pub(crate) limits: Limits,
+    pub(crate) limits: TransportLimits,
     pub(crate) extended_hello: Option<Bytes>,
     pub(crate) refuse_hello: Option<String>,
     pub(crate) refuse_rivals: Option<String>,
@@ -200,7 +200,8 @@ impl TransportPlan {
             limits: self.limits,
         };
         let peers =
-            Peers::start(config, node.clone(), Arc::new(EchoService), on_dead, runtime.handle()).unwrap();
+            PeerTransport::start(config, node.clone(), Arc::new(EchoService), on_dead, runtime.handle())
+                .unwrap();
         RunningTransport { addr: peers.local_addr().unwrap(), peers, events, dead, rivals, node }
     }
 }
@@ -210,14 +211,14 @@ impl RunningTransport {
         *self.node.refuse_hello.lock().unwrap() = reason.map(Into::into);
     }
 
-    pub(crate) fn next_event(&self) -> Event {
+    pub(crate) fn next_event(&self) -> TransportEvent {
         self.events.recv_timeout(DEADLINE).expect("an event")
     }
 
     /// The next event, which must be a connection.
     pub(crate) fn expect_connected(&self) -> (u64, Bytes) {
         match self.next_event() {
-            Event::Connected { peer, hello } => (peer, hello),
+            TransportEvent::Connected { peer, hello } => (peer, hello),
             other => panic!("{other:?} instead of a connection"),
         }
     }
@@ -225,7 +226,7 @@ impl RunningTransport {
     /// The next event, which must be the end of a connection.
     pub(crate) fn expect_disconnected(&self) -> u64 {
         match self.next_event() {
-            Event::Disconnected { peer } => peer,
+            TransportEvent::Disconnected { peer } => peer,
             other => panic!("{other:?} instead of a disconnection"),
         }
     }
@@ -233,7 +234,7 @@ impl RunningTransport {
     /// The next event, which must be a frame.
     pub(crate) fn expect_frame(&self) -> (u64, TrafficClass, u8, Bytes) {
         match self.next_event() {
-            Event::Frame { peer, class, kind, payload, credit: _ } => (peer, class, kind, payload),
+            TransportEvent::Frame { peer, class, kind, payload, credit: _ } => (peer, class, kind, payload),
             other => panic!("{other:?} instead of a frame"),
         }
     }
@@ -257,11 +258,11 @@ pub(crate) fn any_port() -> SocketAddr {
 }
 
 pub(crate) fn node_identity(authority: &Authority, id: u64) -> Identity {
-    authority.issue(&Role::Node(id)).unwrap()
+    authority.issue(&CertificateRole::Node(id)).unwrap()
 }
 
 pub(crate) fn client_identity(authority: &Authority, name: &str) -> Identity {
-    authority.issue(&Role::Client(name.into())).unwrap()
+    authority.issue(&CertificateRole::Client(name.into())).unwrap()
 }
 
 /// Nodes 1 and 2, connected. Only node 1 dials: a second dial could replace the connection.
@@ -306,7 +307,7 @@ pub(crate) fn connect(
     runtime: &Runtime,
     identity: Identity,
     addr: SocketAddr,
-) -> Result<(ClientConnection, Receiver<ClientEvent>), ConnectError> {
+) -> Result<(ClientConnection, Receiver<ClientEvent>), NodeConnectError> {
     let endpoint = ClientEndpoint::new(identity, limits_without_timeouts(), runtime.handle()).unwrap();
     let (ear, received) = channel();
     let connection =

@@ -43,7 +43,7 @@ fn a_certificate_of_another_authority_or_cluster_is_refused() {
         ("forged", &Authority::new().unwrap(), home.cluster(), "error 48"),
         ("astray", &home, ClusterId([9; 16]), "it belongs to cluster 0909"),
     ] {
-        authority.issue_for_to(cluster, &Role::Node(1), &world.dir.path().join(name)).unwrap();
+        authority.issue_for_to(cluster, &CertificateRole::Node(1), &world.dir.path().join(name)).unwrap();
         let end = world.refusal_reason(world.credentials_of(name), PEER_ALPN);
         assert!(is_close_reason(&end, message), "{message}: {end}");
     }
@@ -147,7 +147,7 @@ fn a_frame_that_the_handler_rejects_closes_the_peer_connection() {
 #[test]
 fn a_connection_without_a_hello_is_closed_and_frees_its_handshake_slot() {
     let world = ServerFixture::new(|plan| {
-        (plan.limits.handshakes, plan.limits.handshake) = (1, Limits::default().handshake)
+        (plan.limits.handshakes, plan.limits.handshake) = (1, TransportLimits::default().handshake)
     });
     let connect = async || world.dial(world.credentials_of("eve"), CLIENT_ALPN).await;
     world.block_on(run_on_new_connection("silence", connect, async |connection| {
@@ -174,7 +174,7 @@ fn a_connection_over_the_handshake_limit_waits_for_a_free_slot() {
 
 #[test]
 fn a_partial_or_trickled_hello_closes_the_connection() {
-    let world = ServerFixture::new(|plan| plan.limits.handshake = Limits::default().handshake);
+    let world = ServerFixture::new(|plan| plan.limits.handshake = TransportLimits::default().handshake);
     let half = async |connection: &Connection| {
         let (mut send, _recv) = connection.open_bi().await.ok()?;
         send.write_all(&frame(HELLO, b"hi")[..10]).await.ok()?;

@@ -26,8 +26,8 @@ fn identity_files_are_created_once_with_private_keys_and_load_again() {
         assert_eq!(permission_bits(&at(key)), 0o600, "{key}");
     }
     let (node, client) = (Identity::load(&at("n3")).unwrap(), Identity::load(&at("alice")).unwrap());
-    assert_eq!((node.role(), node.cluster()), (&Role::Node(3), cluster));
-    assert_eq!(client.role(), &Role::Client("alice".into()));
+    assert_eq!((node.role(), node.cluster()), (&CertificateRole::Node(3), cluster));
+    assert_eq!(client.role(), &CertificateRole::Client("alice".into()));
     assert_ne!(node.fingerprint(), client.fingerprint());
     assert_eq!(node.fingerprint(), Identity::load(&at("n3")).unwrap().fingerprint());
 
@@ -76,9 +76,9 @@ fn a_renewed_identity_must_match_the_cluster_and_id_of_the_running_node() {
         authority.save(&at(&authority.cluster().to_string())).unwrap();
     }
     for (name, id) in [("used", 1), ("renewed", 1), ("two", 2)] {
-        home.issue_to(&Role::Node(id), &at(name)).unwrap();
+        home.issue_to(&CertificateRole::Node(id), &at(name)).unwrap();
     }
-    foreign.issue_to(&Role::Node(1), &at("foreign")).unwrap();
+    foreign.issue_to(&CertificateRole::Node(1), &at("foreign")).unwrap();
     let used = Identity::load(&at("used")).unwrap();
     assert!(used.renewed(&at("used")).unwrap().is_none());
     let renewed = used.renewed(&at("renewed")).unwrap().expect("another certificate");
@@ -133,19 +133,19 @@ fn an_address_beyond_loopback_requires_the_matching_identity() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let far = "192.0.2.1:7001".parse().unwrap();
-    let refusal = Identity::resolve(None, far, &Role::Node(4)).unwrap_err();
+    let refusal = Identity::resolve(None, far, &CertificateRole::Node(4)).unwrap_err();
     assert!(
         matches!(&refusal, IdentityError::Needed { command, .. } if command.contains("cert node --id 4"))
     );
     assert!(refusal.to_string().contains("`identity::issue_node`"), "{refusal}");
     new_cluster(&at("ca")).unwrap();
     issue_node(&at("ca"), 1, &at("n1")).unwrap();
-    assert!(Identity::resolve(Some(&at("n1")), far, &Role::Node(1)).is_ok());
+    assert!(Identity::resolve(Some(&at("n1")), far, &CertificateRole::Node(1)).is_ok());
     assert!(
-        Identity::resolve(Some(&at("n1")), far, &Role::Client("x".into())).is_ok(),
+        Identity::resolve(Some(&at("n1")), far, &CertificateRole::Client("x".into())).is_ok(),
         "a node may be a client"
     );
-    let refusal = Identity::resolve(Some(&at("n1")), far, &Role::Node(4)).unwrap_err();
+    let refusal = Identity::resolve(Some(&at("n1")), far, &CertificateRole::Node(4)).unwrap_err();
     assert!(matches!(refusal, IdentityError::WrongRole { .. }), "{refusal}");
 }
 
@@ -153,7 +153,7 @@ fn an_address_beyond_loopback_requires_the_matching_identity() {
 #[test]
 fn processes_that_race_share_one_development_identity() {
     if std::env::var_os("RAFTMAP_DEV_DIR_CHILD").is_some() {
-        let identity = Identity::resolve(None, any_port(), &Role::Node(1)).unwrap();
+        let identity = Identity::resolve(None, any_port(), &CertificateRole::Node(1)).unwrap();
         return println!("cluster={} fingerprint={:?}", identity.cluster(), identity.fingerprint());
     }
     let dir = tempfile::tempdir().unwrap();
@@ -182,11 +182,12 @@ fn processes_that_race_share_one_development_identity() {
 /// Run as a process of its own by the test below: without a home directory, and without room for temporary
 /// files.
 fn run_child_without_home(data: &Path) {
-    let refusal = dev_identity(&Role::Client("app".into())).unwrap_err();
+    let refusal = dev_identity(&CertificateRole::Client("app".into())).unwrap_err();
     let words = format!("{refusal}: {}", std::error::Error::source(&refusal).unwrap());
     let home = std::env::var("RAFTMAP_HOMELESS_WORDS").unwrap();
     assert!(words.contains(&home) && words.contains("RAFTMAP_DEV_DIR"), "{words}");
-    let start = |id: u64| dev_identity_beside(&data.join(id.to_string()), &Role::Node(id)).unwrap();
+    let start =
+        |id: u64| dev_identity_beside(&data.join(id.to_string()), &CertificateRole::Node(id)).unwrap();
     let nodes = [start(1), start(2), start(1)];
     assert_eq!(nodes[0].cluster(), nodes[1].cluster());
     assert_eq!(nodes[0].fingerprint(), nodes[2].fingerprint());
@@ -225,7 +226,7 @@ fn check_start_without_home(home: &Path, words: &str) {
 }
 
 /// `caller` dials node 2 of `home`, and expects node `expected` there. Returns the caller's counters after the dial has failed.
-fn assert_never_connects(home: &Authority, caller: Identity, expected: u64) -> Stats {
+fn assert_never_connects(home: &Authority, caller: Identity, expected: u64) -> TransportStats {
     let runtime = runtime();
     let two = TransportPlan::new(node_identity(home, 2), free_address(), &[]).start(&runtime);
     let one = TransportPlan::new(caller, free_address(), &[(expected, two.addr)]).start(&runtime);
@@ -243,7 +244,7 @@ fn a_peer_of_another_certificate_authority_is_refused() {
 #[test]
 fn another_cluster_under_the_same_authority_is_refused() {
     let home = Authority::new().unwrap();
-    assert_never_connects(&home, home.issue_for(ClusterId([9; 16]), &Role::Node(1)).unwrap(), 2);
+    assert_never_connects(&home, home.issue_for(ClusterId([9; 16]), &CertificateRole::Node(1)).unwrap(), 2);
 }
 
 #[test]
@@ -263,9 +264,9 @@ fn a_client_of_another_authority_or_cluster_is_refused() {
     for expected in [&theirs, &ours, "`ConnectOptions::identity`", "RAFTMAP_DEV_DIR"] {
         assert!(refused.to_string().contains(expected), "{expected}: {refused}");
     }
-    let lost = home.issue_for(ClusterId([9; 16]), &Role::Client("eve".into())).unwrap();
+    let lost = home.issue_for(ClusterId([9; 16]), &CertificateRole::Client("eve".into())).unwrap();
     let refused = connect(&runtime, lost, server.addr).unwrap_err();
-    assert!(matches!(refused, ConnectError::Stranger { .. }), "{refused}");
+    assert!(matches!(refused, NodeConnectError::Stranger { .. }), "{refused}");
     assert!(connect(&runtime, client_identity(&home, "alice"), server.addr).is_ok());
 }
 
@@ -334,7 +335,7 @@ fn a_node_starts_only_with_a_certificate_chain_that_its_peers_accept() {
             fs::write(dir.path().join(file), text).unwrap();
             fs::set_permissions(dir.path().join(file), fs::Permissions::from_mode(0o600)).unwrap();
         }
-        Identity::resolve(Some(dir.path()), free_address(), &Role::Node(id))
+        Identity::resolve(Some(dir.path()), free_address(), &CertificateRole::Node(id))
             .map_err(|error| error.to_string())
     };
     assert!(start(1, "node.raftmap", "").unwrap_err().contains("intermediate"));

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use raftmap_net::{Limits, identity};
+use raftmap_net::{TransportLimits, identity};
 use rustls::Side;
 use rustls::crypto::ring::cipher_suite::TLS13_AES_128_GCM_SHA256;
 use rustls::quic::{ClientConnection, Suite, Version};
@@ -86,7 +86,7 @@ fn client_hello(world: &ServerFixture, parameters: Vec<u8>) -> Vec<u8> {
 /// A server that has room for all handshakes, and gives up those that do not go on.
 fn server_with_short_handshake_timeout() -> ServerFixture {
     ServerFixture::new(|plan| {
-        (plan.limits.handshakes, plan.limits.handshake) = (4_096, Limits::default().handshake)
+        (plan.limits.handshakes, plan.limits.handshake) = (4_096, TransportLimits::default().handshake)
     })
 }
 

@@ -219,9 +219,13 @@ fn no_frame_of_an_old_connection_is_delivered_after_its_disconnect() {
         let mut arrived = false;
         for event in two.events.try_iter() {
             match event {
-                Event::Connected { .. } => assert!(!std::mem::replace(&mut stands, true), "two at a time"),
-                Event::Disconnected { .. } => assert!(std::mem::take(&mut stands), "it was told twice"),
-                Event::Frame { payload, .. } => {
+                TransportEvent::Connected { .. } => {
+                    assert!(!std::mem::replace(&mut stands, true), "two at a time")
+                }
+                TransportEvent::Disconnected { .. } => {
+                    assert!(std::mem::take(&mut stands), "it was told twice")
+                }
+                TransportEvent::Frame { payload, .. } => {
                     assert!(stands, "a frame of a connection that is over");
                     arrived |= payload[..] == [turn];
                 }

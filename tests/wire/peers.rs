@@ -39,7 +39,7 @@ fn three_nodes_connect_in_any_start_order() {
     let addrs: Vec<_> = (1..=3).map(|id| (id, free_address())).collect();
     let start = |id: u64| {
         let plan = TransportPlan::new(node_identity(&authority, id), addrs[id as usize - 1].1, &addrs);
-        TransportPlan { limits: Limits::default(), ..plan }.start(&runtime)
+        TransportPlan { limits: TransportLimits::default(), ..plan }.start(&runtime)
     };
     let two = start(2);
     eventually_blocking("a dial has failed", || two.peers.stats().dials_failed > 0);
@@ -54,7 +54,7 @@ fn a_silent_peer_is_disconnected_after_the_idle_timeout() {
     let (authority, home, doomed) = (Authority::new().unwrap(), runtime(), runtime());
     let two = TransportPlan::new(node_identity(&authority, 2), free_address(), &[]).start(&doomed);
     let mut plan = TransportPlan::new(node_identity(&authority, 1), free_address(), &[(2, two.addr)]);
-    plan.limits.idle = Limits::default().idle;
+    plan.limits.idle = TransportLimits::default().idle;
     let one = plan.start(&home);
     one.expect_connected();
     // As after SIGKILL: the socket is silent, and no connection is closed.
@@ -117,7 +117,7 @@ fn binding_waits_for_a_port_that_is_being_released() {
             pause(Duration::from_millis(1500)).await;
             drop(held);
         });
-        let port = Port::bind(addr, &Limits::default(), DEADLINE).await.unwrap();
+        let port = BoundPort::bind(addr, &TransportLimits::default(), DEADLINE).await.unwrap();
         assert_eq!(port.local_addr().unwrap(), addr);
     });
 }
@@ -155,7 +155,7 @@ fn a_full_send_queue_drops_frames_and_never_blocks() {
     assert!(queued < 400, "100 MiB do not fit");
     assert_eq!(one.peers.stats().dropped_full, 400 - queued as u64);
     // 4 MiB of credit are enough for 15 frames with their headers.
-    let held: Vec<Event> = (0..15).map(|_| two.next_event()).collect();
+    let held: Vec<TransportEvent> = (0..15).map(|_| two.next_event()).collect();
     queued += fill();
     two.assert_no_event_for(Duration::from_millis(300));
     // While the log is stuck for want of credit, votes and heartbeats go on.
@@ -172,7 +172,7 @@ fn a_full_send_queue_drops_frames_and_never_blocks() {
 fn a_frame_over_its_class_limit_is_dropped() {
     let runtime = runtime();
     let (one, _two) = connected_pair(&runtime, |_, _| {});
-    let limit = Limits::default().urgent_frame;
+    let limit = TransportLimits::default().urgent_frame;
     assert!(one.peers.send(2, TrafficClass::Urgent, TEST_FRAME_KIND, &[Bytes::from(vec![0; limit])]));
     assert!(!one.peers.send(
         2,
@@ -213,12 +213,12 @@ fn the_transport_refuses_to_start_with_contradictory_limits_or_a_wrong_certifica
         listen: any_port(),
         identity: client_identity(&authority, "alice"),
         peers: [].into(),
-        limits: Limits::default(),
+        limits: TransportLimits::default(),
     };
     let node_handler =
         TransportPlan::new(node_identity(&authority, 1), any_port(), &[]).start(&runtime).node.clone();
     let start = |config: PeerConfig| {
-        Peers::start(
+        PeerTransport::start(
             config,
             node_handler.clone(),
             std::sync::Arc::new(EchoService),
@@ -226,14 +226,14 @@ fn the_transport_refuses_to_start_with_contradictory_limits_or_a_wrong_certifica
             runtime.handle(),
         )
     };
-    assert!(matches!(start(config.clone()), Err(StartError::NotANode(Role::Client(_)))));
+    assert!(matches!(start(config.clone()), Err(TransportStartError::NotANode(CertificateRole::Client(_)))));
     config.identity = node_identity(&authority, 1);
     config.limits.keep_alive = Duration::from_secs(60);
-    assert!(matches!(start(config.clone()), Err(StartError::Limits(_))));
-    config.limits = Limits::default();
+    assert!(matches!(start(config.clone()), Err(TransportStartError::Limits(_))));
+    config.limits = TransportLimits::default();
     let taken = std::net::UdpSocket::bind(any_port()).unwrap();
     config.listen = taken.local_addr().unwrap();
-    assert!(matches!(start(config), Err(StartError::Bind { .. })));
+    assert!(matches!(start(config), Err(TransportStartError::Bind { .. })));
 }
 
 #[test]

@@ -57,7 +57,7 @@ impl Drop for RecordingWriter {
 fn pair_with_receiver(
     runtime: &tokio::runtime::Runtime,
     kept: ReceiverState,
-    change: impl Fn(u64, &mut Limits),
+    change: impl Fn(u64, &mut TransportLimits),
 ) -> (RunningTransport, RunningTransport, Arc<Mutex<ReceiverState>>) {
     let kept = Arc::new(Mutex::new(kept));
     let (one, two) = connected_pair(runtime, |id, plan| {
@@ -92,14 +92,19 @@ fn snapshot_body(length: usize) -> Bytes {
 }
 
 /// The sender's reports; a test may end before them.
-fn send_snapshot(one: &RunningTransport, body: &Bytes) -> Result<Receiver<SnapshotReport>, SnapshotError> {
+fn send_snapshot(
+    one: &RunningTransport,
+    body: &Bytes,
+) -> Result<Receiver<SnapshotReport>, SnapshotSendError> {
     let (report, reports) = channel();
     let report = Box::new(move |output| drop(report.send(output)));
     one.peers.send_snapshot(2, "index 7".into(), body.clone(), report).map(|()| reports)
 }
 
 /// The last report, and the one before it if there is one.
-fn wait_for_transfer_result(reports: &Receiver<SnapshotReport>) -> (Option<u64>, Result<(), SnapshotError>) {
+fn wait_for_transfer_result(
+    reports: &Receiver<SnapshotReport>,
+) -> (Option<u64>, Result<(), SnapshotSendError>) {
     let mut progress = None;
     loop {
         match reports.recv_timeout(DEADLINE).unwrap() {
@@ -143,7 +148,10 @@ fn a_resumed_snapshot_transfer_skips_the_bytes_already_received() {
     // More than there is, is a mistake that must not pass for a whole body.
     kept.lock().unwrap().bytes.push(0);
     let refused = wait_for_transfer_result(&send_snapshot(&one, &body).unwrap()).1.unwrap_err();
-    assert!(matches!(&refused, SnapshotError::Refused(why) if why.contains("offset 300001")), "{refused}");
+    assert!(
+        matches!(&refused, SnapshotSendError::Refused(why) if why.contains("offset 300001")),
+        "{refused}"
+    );
 }
 
 #[test]
@@ -151,7 +159,7 @@ fn a_snapshot_refusal_at_any_step_reaches_the_sender_with_its_reason() {
     let runtime = runtime();
     let (one, _two) = connected_pair(&runtime, |_, _| {});
     let refused = wait_for_transfer_result(&send_snapshot(&one, &snapshot_body(1000)).unwrap()).1;
-    assert_eq!(refused, Err(SnapshotError::Refused("no snapshots here".into())));
+    assert_eq!(refused, Err(SnapshotSendError::Refused("no snapshots here".into())));
 
     let (one, two, kept) = pair_with_receiver(
         &runtime,
@@ -160,7 +168,7 @@ fn a_snapshot_refusal_at_any_step_reaches_the_sender_with_its_reason() {
     );
     let refused =
         wait_for_transfer_result(&send_snapshot(&one, &snapshot_body(LARGE_SNAPSHOT_BYTES)).unwrap()).1;
-    assert_eq!(refused, Err(SnapshotError::Refused("disk full".into())));
+    assert_eq!(refused, Err(SnapshotSendError::Refused("disk full".into())));
     assert_eq!(kept.lock().unwrap().finished, 0);
     // The connection stays open.
     one.peers.send(2, TrafficClass::Urgent, TEST_FRAME_KIND, &["still here".into()]);
@@ -173,7 +181,7 @@ fn a_second_concurrent_snapshot_transfer_to_a_peer_is_refused_as_busy() {
     let (one, _two, kept) = pair_with_receiver(&runtime, stuck_receiver(), |_, _| {});
     let body = snapshot_body(300_000);
     let first = send_snapshot(&one, &body).unwrap();
-    assert_eq!(send_snapshot(&one, &body).unwrap_err(), SnapshotError::Busy);
+    assert_eq!(send_snapshot(&one, &body).unwrap_err(), SnapshotSendError::Busy);
     kept.lock().unwrap().is_stuck = false;
     assert_eq!(wait_for_transfer_result(&first).1, Ok(()));
     kept.lock().unwrap().bytes.clear();
@@ -182,7 +190,7 @@ fn a_second_concurrent_snapshot_transfer_to_a_peer_is_refused_as_busy() {
     let alone =
         TransportPlan::new(node_identity(&Authority::new().unwrap(), 1), any_port(), &[(2, free_address())])
             .start(&runtime);
-    assert_eq!(send_snapshot(&alone, &body).unwrap_err(), SnapshotError::NotConnected);
+    assert_eq!(send_snapshot(&alone, &body).unwrap_err(), SnapshotSendError::NotConnected);
 }
 
 #[test]
@@ -197,7 +205,7 @@ fn a_stuck_receiver_ends_the_snapshot_transfer() {
         assert!(
             matches!(
                 (impatient, &ended),
-                (1, SnapshotError::Stalled(SHORT_TIMEOUT)) | (2, SnapshotError::Lost(_))
+                (1, SnapshotSendError::Stalled(SHORT_TIMEOUT)) | (2, SnapshotSendError::Lost(_))
             ),
             "{ended}"
         );
@@ -213,7 +221,7 @@ fn a_lost_connection_ends_the_snapshot_transfer() {
     let reports = send_snapshot(&one, &body).unwrap();
     eventually_blocking("some of it is there", || !kept.lock().unwrap().bytes.is_empty());
     runtime.block_on(two.peers.shutdown());
-    assert!(matches!(wait_for_transfer_result(&reports).1, Err(SnapshotError::Lost(_))));
+    assert!(matches!(wait_for_transfer_result(&reports).1, Err(SnapshotSendError::Lost(_))));
     assert_eq!(one.expect_disconnected(), 2);
     assert_transfer_is_abandoned(&kept);
     assert!(body.starts_with(&kept.lock().unwrap().bytes));
@@ -224,7 +232,7 @@ fn a_panic_in_the_snapshot_writer_is_reported() {
     let runtime = runtime();
     let (one, two) = connected_pair(&runtime, |_, plan| plan.snapshot = Box::new(|_| panic!("on purpose")));
     let ended = wait_for_transfer_result(&send_snapshot(&one, &snapshot_body(1000)).unwrap()).1;
-    assert!(matches!(ended, Err(SnapshotError::Refused(_) | SnapshotError::Lost(_))), "{ended:?}");
+    assert!(matches!(ended, Err(SnapshotSendError::Refused(_) | SnapshotSendError::Lost(_))), "{ended:?}");
     assert!(two.dead.recv_timeout(DEADLINE).unwrap().contains("snapshot writer"));
 }
 
@@ -263,7 +271,7 @@ fn an_unreadable_snapshot_body_ends_only_its_own_transfer() {
         SnapshotReport::Ended(ended) => Some(ended),
         SnapshotReport::Progress { .. } => None,
     });
-    assert_eq!(ended, Some(Err(SnapshotError::Lost("input/output error".into()))));
+    assert_eq!(ended, Some(Err(SnapshotSendError::Lost("input/output error".into()))));
     assert_transfer_is_abandoned(&kept);
     assert!(one.peers.is_connected(2));
 }
@@ -287,6 +295,6 @@ fn verifying_a_snapshot_may_take_longer_than_the_chunk_timeout() {
     assert_eq!(wait_for_transfer_result(&reports).1, Ok(()));
 
     let (reports, kept, _nodes) = sent(2 * SHORT_TIMEOUT);
-    assert_eq!(wait_for_transfer_result(&reports).1, Err(SnapshotError::Stalled(2 * SHORT_TIMEOUT)));
+    assert_eq!(wait_for_transfer_result(&reports).1, Err(SnapshotSendError::Stalled(2 * SHORT_TIMEOUT)));
     kept.lock().unwrap().is_stuck = false;
 }

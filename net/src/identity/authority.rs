@@ -9,7 +9,7 @@ use rcgen::{
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
 
 use super::files::{self, PRIVATE_FILE_MODE, PUBLIC_FILE_MODE};
-use super::name::{self, CaCertificateInfo, ClusterId, Name, Role};
+use super::name::{self, CaCertificateInfo, CertificateName, CertificateRole, ClusterId};
 use super::rights::{self, Rights};
 use super::{
     CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, malformed_file_error,
@@ -31,7 +31,7 @@ pub fn new_cluster(dir: &Path) -> Result<ClusterId, IdentityError> {
 /// # Errors
 /// [`IdentityError::Exists`] if `out` already holds an identity, or any error from loading the CA.
 pub fn issue_node(cluster_dir: &Path, id: u64, out: &Path) -> Result<(), IdentityError> {
-    Authority::load(cluster_dir)?.issue_to(&Role::Node(id), out)
+    Authority::load(cluster_dir)?.issue_to(&CertificateRole::Node(id), out)
 }
 
 /// Issues an identity for client `name` into `out`, signed by the CA in `cluster_dir`.
@@ -39,7 +39,8 @@ pub fn issue_node(cluster_dir: &Path, id: u64, out: &Path) -> Result<(), Identit
 /// # Errors
 /// [`IdentityError::ClientName`] if the name is invalid; otherwise as [`issue_node`].
 pub fn issue_client(cluster_dir: &Path, name: &str, out: &Path) -> Result<(), IdentityError> {
-    Authority::load(cluster_dir)?.issue_to(&Role::Client(check_unrestricted_name(name)?.into()), out)
+    Authority::load(cluster_dir)?
+        .issue_to(&CertificateRole::Client(check_unrestricted_name(name)?.into()), out)
 }
 
 /// Checks a client's name, which must not bring rights of its own.
@@ -58,7 +59,7 @@ pub fn issue_restricted_client(
     out: &Path,
 ) -> Result<(), IdentityError> {
     Authority::load(cluster_dir)?
-        .issue_to(&Role::Client(format!("{}?{rights}", check_unrestricted_name(name)?)), out)
+        .issue_to(&CertificateRole::Client(format!("{}?{rights}", check_unrestricted_name(name)?)), out)
 }
 
 /// A cluster's certificate authority (CA), with its private key.
@@ -174,14 +175,14 @@ impl Authority {
     ///
     /// # Errors
     /// [`IdentityError::ClientName`] if a client's name is invalid.
-    pub fn issue(&self, role: &Role) -> Result<Identity, IdentityError> {
+    pub fn issue(&self, role: &CertificateRole) -> Result<Identity, IdentityError> {
         let (certificate, key) = self.generate_key_and_certificate(self.cluster, role)?;
         self.build_identity(certificate.der().clone(), &key)
     }
 
     /// As [`issue`](Self::issue), but the certificate names another cluster, as if a careless CA had signed it.
     #[doc(hidden)]
-    pub fn issue_for(&self, cluster: ClusterId, role: &Role) -> Result<Identity, IdentityError> {
+    pub fn issue_for(&self, cluster: ClusterId, role: &CertificateRole) -> Result<Identity, IdentityError> {
         let (certificate, key) = self.generate_key_and_certificate(cluster, role)?;
         self.build_identity(certificate.der().clone(), &key)
     }
@@ -190,7 +191,7 @@ impl Authority {
     ///
     /// # Errors
     /// [`IdentityError::Exists`] if `out` already holds an identity, [`IdentityError::Io`] if it cannot be written.
-    pub fn issue_to(&self, role: &Role, out: &Path) -> Result<(), IdentityError> {
+    pub fn issue_to(&self, role: &CertificateRole, out: &Path) -> Result<(), IdentityError> {
         self.issue_for_to(self.cluster, role, out)
     }
 
@@ -199,7 +200,12 @@ impl Authority {
     /// # Errors
     /// As [`issue_to`](Self::issue_to).
     #[doc(hidden)]
-    pub fn issue_for_to(&self, cluster: ClusterId, role: &Role, out: &Path) -> Result<(), IdentityError> {
+    pub fn issue_for_to(
+        &self,
+        cluster: ClusterId,
+        role: &CertificateRole,
+        out: &Path,
+    ) -> Result<(), IdentityError> {
         let (certificate, key) = self.generate_key_and_certificate(cluster, role)?;
         files::make_dir(out)?;
         files::ensure_absent(out, &[CERT_FILE, KEY_FILE, CA_FILE])?;
@@ -212,9 +218,9 @@ impl Authority {
     fn generate_key_and_certificate(
         &self,
         cluster: ClusterId,
-        role: &Role,
+        role: &CertificateRole,
     ) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
-        let name = Name { cluster, role: role.clone() };
+        let name = CertificateName { cluster, role: role.clone() };
         let mut params = CertificateParams::default();
         params.distinguished_name =
             common_name(format!("raftmap {role}").split('?').next().unwrap_or_default());
@@ -222,17 +228,17 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         match role {
-            Role::Node(0) => return Err(IdentityError::NodeId),
-            Role::Node(_) => {
+            CertificateRole::Node(0) => return Err(IdentityError::NodeId),
+            CertificateRole::Node(_) => {
                 params.subject_alt_names.push(SanType::DnsName(SERVER_NAME.try_into()?));
                 params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
             }
-            Role::Client(name) if name::is_client_name(name) => {}
-            Role::Client(name) if name::is_client_name_with_optional_rights(name) => {
+            CertificateRole::Client(name) if name::is_client_name(name) => {}
+            CertificateRole::Client(name) if name::is_client_name_with_optional_rights(name) => {
                 params.extended_key_usages =
                     vec![ExtendedKeyUsagePurpose::Other(rights::RESTRICTED_KEY_USAGE_OID.into())];
             }
-            Role::Client(name) => return Err(IdentityError::ClientName { name: name.clone() }),
+            CertificateRole::Client(name) => return Err(IdentityError::ClientName { name: name.clone() }),
         }
         let key = KeyPair::generate()?;
         Ok((params.signed_by(&key, &self.issuer)?, key))

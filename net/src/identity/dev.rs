@@ -14,7 +14,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use super::files::{self, current_uid, identity_io_error};
-use super::{Authority, Identity, IdentityError, Role};
+use super::{Authority, CertificateRole, Identity, IdentityError};
 
 const DEV_DIR_MODE: u32 = 0o700;
 const DEV_AUTHORITY_DIR_NAME: &str = "authority";
@@ -35,7 +35,7 @@ pub fn is_loopback(addr: SocketAddr) -> bool {
 ///
 /// # Errors
 /// [`IdentityError`] if the directory belongs to another user, is accessible to other users, or cannot be created.
-pub fn dev_identity(role: &Role) -> Result<Identity, IdentityError> {
+pub fn dev_identity(role: &CertificateRole) -> Result<Identity, IdentityError> {
     dev_identity_in(&dev_certificates_dir()?, role)
 }
 
@@ -45,7 +45,7 @@ pub fn dev_identity(role: &Role) -> Result<Identity, IdentityError> {
 ///
 /// # Errors
 /// As [`dev_identity`].
-pub fn dev_identity_beside(data: &Path, role: &Role) -> Result<Identity, IdentityError> {
+pub fn dev_identity_beside(data: &Path, role: &CertificateRole) -> Result<Identity, IdentityError> {
     let homeless = match dev_certificates_dir() {
         Ok(dir) => return dev_identity_in(&dir, role),
         Err(homeless) => homeless,
@@ -67,7 +67,7 @@ pub fn dev_identity_beside(data: &Path, role: &Role) -> Result<Identity, Identit
     dev_identity_in(&dir, role)
 }
 
-pub(super) fn dev_identity_in(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
+pub(super) fn dev_identity_in(dir: &Path, role: &CertificateRole) -> Result<Identity, IdentityError> {
     check_dev_dir_is_private(dir, current_uid())?;
     load_or_create_dev_identity(dir, role).map_err(|error| match error {
         IdentityError::Malformed { path, what, why } => {
@@ -78,7 +78,7 @@ pub(super) fn dev_identity_in(dir: &Path, role: &Role) -> Result<Identity, Ident
     })
 }
 
-fn load_or_create_dev_identity(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
+fn load_or_create_dev_identity(dir: &Path, role: &CertificateRole) -> Result<Identity, IdentityError> {
     let authority_dir = dir.join(DEV_AUTHORITY_DIR_NAME);
     populate_dir_atomically_if_absent(dir, &authority_dir, |new| match legacy_temp_authority() {
         Some(authority) => authority.save(new),
@@ -86,8 +86,8 @@ fn load_or_create_dev_identity(dir: &Path, role: &Role) -> Result<Identity, Iden
     })?;
     let authority = Authority::load(&authority_dir)?;
     let identity = match role {
-        Role::Client(_) => authority.issue(role)?,
-        Role::Node(id) => {
+        CertificateRole::Client(_) => authority.issue(role)?,
+        CertificateRole::Node(id) => {
             let node_dir = dir.join(format!("node-{id}"));
             populate_dir_atomically_if_absent(dir, &node_dir, |new| authority.issue_to(role, new))?;
             Identity::load_as(&node_dir, role)?
@@ -190,7 +190,7 @@ mod tests {
     use tokio::runtime::Handle;
 
     use super::*;
-    use crate::{ClientEndpoint, ConnectError, Limits, ReplyHandler};
+    use crate::{ClientEndpoint, NodeConnectError, ReplyHandler, TransportLimits};
 
     fn own_dir() -> tempfile::TempDir {
         let dir = tempfile::tempdir().unwrap();
@@ -206,7 +206,7 @@ mod tests {
                 let start = |id| {
                     scope.spawn({
                         let dir = dir.path();
-                        move || dev_identity_in(dir, &Role::Node(id)).unwrap()
+                        move || dev_identity_in(dir, &CertificateRole::Node(id)).unwrap()
                     })
                 };
                 let starts: Vec<_> = [1, 2, 3, 1, 2, 3].map(start).into_iter().collect();
@@ -220,13 +220,13 @@ mod tests {
     #[test]
     fn a_development_identity_keeps_its_key_despite_a_leftover_staging_directory() {
         let dir = own_dir();
-        let first = dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
+        let first = dev_identity_in(dir.path(), &CertificateRole::Node(1)).unwrap();
         fs::create_dir(dir.path().join(STAGING_DIR_NAME)).unwrap();
         fs::write(dir.path().join(STAGING_DIR_NAME).join("key.pem"), "half").unwrap();
-        dev_identity_in(dir.path(), &Role::Node(2)).unwrap();
-        let again = dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
+        dev_identity_in(dir.path(), &CertificateRole::Node(2)).unwrap();
+        let again = dev_identity_in(dir.path(), &CertificateRole::Node(1)).unwrap();
         assert_eq!(first.derived_secret("x"), again.derived_secret("x"));
-        let client = dev_identity_in(dir.path(), &Role::Client("c".into())).unwrap();
+        let client = dev_identity_in(dir.path(), &CertificateRole::Client("c".into())).unwrap();
         assert_eq!(client.cluster(), first.cluster());
     }
 
@@ -234,9 +234,9 @@ mod tests {
     #[test]
     fn an_existing_development_identity_is_loaded_without_writing_a_file() {
         let dir = own_dir();
-        let made = dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
+        let made = dev_identity_in(dir.path(), &CertificateRole::Node(1)).unwrap();
         fs::remove_file(dir.path().join("lock")).unwrap();
-        let found = dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
+        let found = dev_identity_in(dir.path(), &CertificateRole::Node(1)).unwrap();
         assert_eq!(found.fingerprint(), made.fingerprint());
         assert!(!dir.path().join("lock").exists(), "a file was made");
     }
@@ -245,9 +245,9 @@ mod tests {
     #[test]
     fn the_error_for_a_damaged_development_identity_advises_removing_its_directory() {
         let dir = own_dir();
-        dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
+        dev_identity_in(dir.path(), &CertificateRole::Node(1)).unwrap();
         fs::write(dir.path().join("authority/ca.pem"), "").unwrap();
-        let refusal = dev_identity_in(dir.path(), &Role::Node(1)).unwrap_err().to_string();
+        let refusal = dev_identity_in(dir.path(), &CertificateRole::Node(1)).unwrap_err().to_string();
         assert!(refusal.contains(&format!("when {} is removed", dir.path().display())), "{refusal}");
     }
 
@@ -263,14 +263,15 @@ mod tests {
     async fn the_development_identity_is_refused_for_non_loopback_addresses() {
         let dir = own_dir();
         let far = "192.0.2.1:7001".parse().unwrap();
-        for role in [Role::Node(1), Role::Client("c".into())] {
+        for role in [CertificateRole::Node(1), CertificateRole::Client("c".into())] {
             let identity = dev_identity_in(dir.path(), &role).unwrap();
             assert_eq!(identity.check_address_allowed("127.0.0.1:7001".parse().unwrap()), Ok(()));
-            let endpoint = ClientEndpoint::new(identity, Limits::default(), &Handle::current()).unwrap();
+            let endpoint =
+                ClientEndpoint::new(identity, TransportLimits::default(), &Handle::current()).unwrap();
             let hello = Bytes::from_static(b"hello");
             let refusal =
                 endpoint.connect(far, hello, IgnoreReplies, Duration::from_millis(100)).await.unwrap_err();
-            assert!(matches!(refusal, ConnectError::OutOfReach(_)), "{refusal}");
+            assert!(matches!(refusal, NodeConnectError::OutOfReach(_)), "{refusal}");
         }
     }
 
@@ -278,7 +279,7 @@ mod tests {
     fn an_identity_directory_with_open_permissions_or_another_owner_is_refused() {
         let dir = own_dir();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o750)).unwrap();
-        let refusal = dev_identity_in(dir.path(), &Role::Node(1)).unwrap_err();
+        let refusal = dev_identity_in(dir.path(), &CertificateRole::Node(1)).unwrap_err();
         assert!(
             matches!(refusal, IdentityError::Permissions { mode: 0o750, wanted: 0o700, .. }),
             "{refusal}"

@@ -136,7 +136,7 @@ impl Identity {
 mod tests {
     use std::fs;
 
-    use super::super::{CERT_FILE, KEY_FILE, Role};
+    use super::super::{CERT_FILE, CertificateRole, KEY_FILE};
     use super::*;
 
     fn authority() -> (tempfile::TempDir, ClusterId) {
@@ -156,14 +156,14 @@ mod tests {
         let dir = dir.path();
         for round in 0..3 {
             assert_eq!(new_authority(dir).unwrap(), cluster);
-            let identity = Authority::load(dir).unwrap().issue(&Role::Node(1)).unwrap();
+            let identity = Authority::load(dir).unwrap().issue(&CertificateRole::Node(1)).unwrap();
             assert_eq!(
                 (identity.cluster(), identity.chain().len(), trusted(dir)),
                 (cluster, 2, 2),
                 "{round}"
             );
             assert_eq!(drop_authority(dir).unwrap(), cluster);
-            let identity = Authority::load(dir).unwrap().issue(&Role::Node(1)).unwrap();
+            let identity = Authority::load(dir).unwrap().issue(&CertificateRole::Node(1)).unwrap();
             assert_eq!((identity.cluster(), trusted(dir)), (cluster, 1), "{round}");
         }
     }
@@ -224,7 +224,10 @@ mod tests {
         let (dir, _) = authority();
         let (other, _) = authority();
         let node = tempfile::tempdir().unwrap();
-        Authority::load(dir.path()).unwrap().issue_to(&Role::Node(1), &node.path().join("1")).unwrap();
+        Authority::load(dir.path())
+            .unwrap()
+            .issue_to(&CertificateRole::Node(1), &node.path().join("1"))
+            .unwrap();
         let error_text = |dir: &Path| {
             let refused = [new_authority(dir).unwrap_err(), drop_authority(dir).unwrap_err()];
             assert_eq!(refused[0].to_string(), refused[1].to_string());

@@ -39,7 +39,7 @@ pub use dev_names::{dev_cluster_id_at_port, record_dev_cluster_id_at_port};
 pub use exchange::{ExchangeError, drop_authority, new_authority};
 pub use fingerprint::Fingerprint;
 pub(crate) use name::certificate_claims_restricted_rights;
-pub use name::{ClusterId, Name, Role};
+pub use name::{CertificateName, CertificateRole, ClusterId};
 pub use rights::{Rights, RightsError};
 #[doc(hidden)]
 pub use shown::CertificateSummary as Shown;
@@ -121,9 +121,9 @@ pub enum IdentityError {
         /// The identity's directory.
         path: PathBuf,
         /// The role in the certificate.
-        found: Role,
+        found: CertificateRole,
         /// The required role.
-        wanted: Role,
+        wanted: CertificateRole,
     },
     /// No identity was given, and the development identity is for loopback addresses only. Issue an identity.
     #[error(
@@ -158,7 +158,7 @@ pub struct LoopbackOnlyIdentityError {
 pub struct Identity(Arc<IdentityMaterial>);
 
 struct IdentityMaterial {
-    name: Name,
+    name: CertificateName,
     fingerprint: [u8; 32],
     authorities: Vec<CertificateDer<'static>>,
     certificate: CertificateDer<'static>,
@@ -205,12 +205,16 @@ impl Identity {
     /// # Errors
     /// [`IdentityError::Needed`] if `dir` is `None` and `addr` is not loopback; [`IdentityError::WrongRole`] if a node is given
     /// an identity that is not its own. A client may use any identity.
-    pub fn resolve(dir: Option<&Path>, addr: SocketAddr, role: &Role) -> Result<Self, IdentityError> {
+    pub fn resolve(
+        dir: Option<&Path>,
+        addr: SocketAddr,
+        role: &CertificateRole,
+    ) -> Result<Self, IdentityError> {
         match dir {
             Some(dir) => match role {
-                Role::Node(_) => Self::load_as(dir, role)
+                CertificateRole::Node(_) => Self::load_as(dir, role)
                     .and_then(|node| node.check_node_certificate_is_valid(dir).map(|()| node)),
-                Role::Client(_) => Self::load(dir),
+                CertificateRole::Client(_) => Self::load(dir),
             },
             None if is_loopback(addr) => dev_identity(role),
             None => Err(IdentityError::Needed { addr, command: command_that_issues_certificate(role) }),
@@ -218,7 +222,7 @@ impl Identity {
     }
 
     /// As [`load`](Self::load), but the identity must have this role.
-    fn load_as(dir: &Path, role: &Role) -> Result<Self, IdentityError> {
+    fn load_as(dir: &Path, role: &CertificateRole) -> Result<Self, IdentityError> {
         let identity = Self::load(dir)?;
         if identity.role() != role {
             let (found, wanted) = (identity.role().clone(), role.clone());
@@ -234,7 +238,7 @@ impl Identity {
     }
 
     /// Which node or client this is.
-    pub fn role(&self) -> &Role {
+    pub fn role(&self) -> &CertificateRole {
         &self.0.name.role
     }
 
@@ -244,7 +248,7 @@ impl Identity {
     }
 
     /// Cluster and role together.
-    pub fn name(&self) -> &Name {
+    pub fn name(&self) -> &CertificateName {
         &self.0.name
     }
 
@@ -324,24 +328,24 @@ impl Identity {
 
 /// Parses the name in an unverified certificate. For tests and fuzzing: real connections verify the chain first.
 #[doc(hidden)]
-pub fn read_certificate(der: &[u8]) -> Result<Certified, String> {
-    Certified::read(&CertificateDer::from(der))
+pub fn read_certificate(der: &[u8]) -> Result<CertifiedPeer, String> {
+    CertifiedPeer::read(&CertificateDer::from(der))
 }
 
 /// The authenticated identity of the other side of a connection, from its certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Certified {
+pub struct CertifiedPeer {
     /// Its cluster and role.
-    pub name: Name,
+    pub name: CertificateName,
     /// The BLAKE3 hash of its public key, unchanged as long as it keeps the key.
     pub fingerprint: [u8; 32],
 }
 
-impl Certified {
+impl CertifiedPeer {
     /// Reads the name from a certificate whose chain was verified already.
     pub(crate) fn read(certificate: &CertificateDer<'_>) -> Result<Self, String> {
         name::read_name_and_fingerprint(certificate)
-            .map(|(name, fingerprint)| Certified { name, fingerprint })
+            .map(|(name, fingerprint)| CertifiedPeer { name, fingerprint })
     }
 
     /// A certificate's `notBefore`, in seconds since the Unix epoch.
@@ -350,10 +354,10 @@ impl Certified {
     }
 }
 
-fn command_that_issues_certificate(role: &Role) -> String {
+fn command_that_issues_certificate(role: &CertificateRole) -> String {
     match role {
-        Role::Node(id) => format!("`raftmap cert node --id {id} --cluster DIR --out DIR`"),
-        Role::Client(_) => "`raftmap cert client --name NAME --cluster DIR --out DIR`".into(),
+        CertificateRole::Node(id) => format!("`raftmap cert node --id {id} --cluster DIR --out DIR`"),
+        CertificateRole::Client(_) => "`raftmap cert client --name NAME --cluster DIR --out DIR`".into(),
     }
 }
 
@@ -377,3 +381,11 @@ fn unusable_file_error(path: &Path, what: &'static str, why: String) -> Identity
 
 #[doc(hidden)]
 pub use self::LoopbackOnlyIdentityError as OutOfReach;
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::CertificateName as Name;
+#[doc(hidden)]
+pub use self::CertificateRole as Role;
+#[doc(hidden)]
+pub use self::CertifiedPeer as Certified;

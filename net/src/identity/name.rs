@@ -38,7 +38,7 @@ impl FromStr for ClusterId {
 
 /// The role that a certificate grants its holder.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Role {
+pub enum CertificateRole {
     /// A member of the cluster, by its id, at least 1. May also act as a client.
     Node(u64),
     /// A client, by a name of 1 to 64 letters, digits, '.', '_' or '-'. A restricted client's name is followed by '?' and its
@@ -46,32 +46,32 @@ pub enum Role {
     Client(String),
 }
 
-impl Role {
+impl CertificateRole {
     /// What a restricted client may access. `None`: the whole map.
     pub fn rights(&self) -> Option<Rights> {
-        let Role::Client(name) = self else { return None };
+        let CertificateRole::Client(name) = self else { return None };
         // A role from a certificate always parses. Any other gets no rights.
         name.split_once('?').map(|(_, rights)| rights.parse().unwrap_or_default())
     }
 }
 
-impl fmt::Display for Role {
+impl fmt::Display for CertificateRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Role::Node(id) => write!(f, "node/{id}"),
-            Role::Client(name) => write!(f, "client/{name}"),
+            CertificateRole::Node(id) => write!(f, "node/{id}"),
+            CertificateRole::Client(name) => write!(f, "client/{name}"),
         }
     }
 }
 
-impl FromStr for Role {
+impl FromStr for CertificateRole {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         let role = match text.split_once('/') {
-            Some(("node", id)) => id.parse().ok().filter(|id| *id > 0).map(Role::Node),
+            Some(("node", id)) => id.parse().ok().filter(|id| *id > 0).map(CertificateRole::Node),
             Some(("client", name)) if is_client_name_with_optional_rights(name) => {
-                Some(Role::Client(name.into()))
+                Some(CertificateRole::Client(name.into()))
             }
             _ => None,
         };
@@ -83,20 +83,20 @@ impl FromStr for Role {
 
 /// The name in a certificate: a cluster and a role.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Name {
+pub struct CertificateName {
     /// The cluster.
     pub cluster: ClusterId,
     /// The node or client within that cluster.
-    pub role: Role,
+    pub role: CertificateRole,
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for CertificateName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{CERTIFICATE_URI_SCHEME}{}/{}", self.cluster, self.role)
     }
 }
 
-impl FromStr for Name {
+impl FromStr for CertificateName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -104,7 +104,7 @@ impl FromStr for Name {
             .strip_prefix(CERTIFICATE_URI_SCHEME)
             .ok_or_else(|| format!("{text:?} does not start with {CERTIFICATE_URI_SCHEME}"))?;
         let (cluster, role) = rest.split_once('/').ok_or_else(|| format!("{text:?} names no role"))?;
-        Ok(Name { cluster: cluster.parse()?, role: role.parse()? })
+        Ok(CertificateName { cluster: cluster.parse()?, role: role.parse()? })
     }
 }
 
@@ -122,7 +122,7 @@ pub(super) fn is_client_name(name: &str) -> bool {
 /// The name and the fingerprint of a certificate.
 pub(super) fn read_name_and_fingerprint(
     certificate: &CertificateDer<'_>,
-) -> Result<(Name, [u8; 32]), String> {
+) -> Result<(CertificateName, [u8; 32]), String> {
     let (rest, parsed) = X509Certificate::from_der(certificate).map_err(|why| why.to_string())?;
     if !rest.is_empty() {
         return Err("bytes after the certificate".into());
@@ -270,7 +270,7 @@ mod tests {
             ["node/1", "node/18446744073709551615", "client/alice", "client/a.b_c-9", "client/a?v=1&read=b/c"]
         {
             let text = format!("raftmap://{CLUSTER}/{role}");
-            assert_eq!(text.parse::<Name>().unwrap().to_string(), text);
+            assert_eq!(text.parse::<CertificateName>().unwrap().to_string(), text);
         }
     }
 
@@ -296,13 +296,19 @@ mod tests {
             "node/1/",
             "",
         ] {
-            assert!(format!("raftmap://{CLUSTER}/{role}").parse::<Name>().is_err(), "{role:?} passed");
+            assert!(
+                format!("raftmap://{CLUSTER}/{role}").parse::<CertificateName>().is_err(),
+                "{role:?} passed"
+            );
         }
         for cluster in
             ["", "0011", &CLUSTER.to_uppercase(), &format!("{CLUSTER}0"), "+0112233445566778899aabbccddeef"]
         {
-            assert!(format!("raftmap://{cluster}/node/1").parse::<Name>().is_err(), "{cluster:?} passed");
+            assert!(
+                format!("raftmap://{cluster}/node/1").parse::<CertificateName>().is_err(),
+                "{cluster:?} passed"
+            );
         }
-        assert!(format!("http://{CLUSTER}/node/1").parse::<Name>().is_err());
+        assert!(format!("http://{CLUSTER}/node/1").parse::<CertificateName>().is_err());
     }
 }

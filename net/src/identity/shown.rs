@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use super::name::{self, CaCertificateInfo};
-use super::{Fingerprint, IdentityError, Name, files, malformed_file_error};
+use super::{CertificateName, Fingerprint, IdentityError, files, malformed_file_error};
 
 /// A summary of a certificate and of the CAs that its identity trusts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CertificateSummary {
     /// Its cluster and role.
-    pub name: Name,
+    pub name: CertificateName,
     /// The fingerprint of its public key.
     pub fingerprint: Fingerprint,
     /// The number of trusted CAs; 0 for a single certificate file.

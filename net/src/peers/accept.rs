@@ -10,7 +10,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::PeerTransportState;
 use super::greet::{self, PeerHelloError, RemotePeer};
 use super::link::LinkToPeer;
-use crate::identity::Certified;
+use crate::identity::CertifiedPeer;
 use crate::quic;
 use crate::server;
 use crate::stream::{self, CloseCode, StreamError};
@@ -126,7 +126,7 @@ fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, erro
 async fn admit_peer(
     shared: &Arc<PeerTransportState>,
     connection: Connection,
-    (alpn, certified): (Alpn, &Certified),
+    (alpn, certified): (Alpn, &CertifiedPeer),
     presented: CertificateDer<'static>,
 ) {
     let node = match tls::require_node(certified, None) {

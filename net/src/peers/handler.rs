@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 
 use super::{SnapshotAccept, SnapshotOffer};
-use crate::stream::Credit;
+use crate::stream::ReceiveCredit;
 
 /// A frame's priority. Each class has its own stream, queue and credit, which avoids head-of-line blocking between classes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub enum TrafficClass {
 
 /// A transport event. For one peer, the order is `Connected`, any number of frames, `Disconnected`.
 #[derive(Debug)]
-pub enum Event {
+pub enum TransportEvent {
     /// A connection to `peer` is established, and each side has accepted the other's hello.
     Connected {
         /// The peer's node id, from its certificate.
@@ -42,7 +42,7 @@ pub enum Event {
         /// The payload, a slice of a larger buffer: copy it if it is kept for long.
         payload: Bytes,
         /// The frame's flow-control credit; drop it once the frame is processed.
-        credit: Credit,
+        credit: ReceiveCredit,
     },
 }
 
@@ -62,13 +62,13 @@ pub trait PeerHandler: Send + Sync + 'static {
         self.extended_hello(peer, addr)
     }
 
-    /// Whether [`check_peer`](Self::check_peer) is to see the node at an address of [`Peers::seek`](super::Peers::seek) even if its
+    /// Whether [`check_peer`](Self::check_peer) is to see the node at an address of [`PeerTransport::seek`](super::PeerTransport::seek) even if its
     /// id is connected from elsewhere. Must not block.
     fn checks_all_discovery_addresses(&self) -> bool {
         false
     }
 
-    /// Reports that a node of this cluster is at this address of [`Peers::seek`](super::Peers::seek), and that no other socket
+    /// Reports that a node of this cluster is at this address of [`PeerTransport::seek`](super::PeerTransport::seek), and that no other socket
     /// address of it is silent. Its hello, if there was one, has been checked. Must not block.
     fn on_discovery_address_answered(&self, _address: &str) {}
 
@@ -77,7 +77,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn on_discovery_found_own_node_id(&self, _address: &str) {}
 
     /// Whether this node urgently needs peers. It then dials smaller ids without waiting for them to dial, and dials the
-    /// addresses of [`Peers::seek`](super::Peers::seek) even while a peer is connected. Must not block.
+    /// addresses of [`PeerTransport::seek`](super::PeerTransport::seek) even while a peer is connected. Must not block.
     fn seeks_peers(&self) -> bool {
         false
     }
@@ -118,16 +118,16 @@ pub trait PeerHandler: Send + Sync + 'static {
     }
 
     /// Called when `peer` has connected from `addr` with `hello`, before any frame of that connection. By default it delivers an
-    /// [`Event::Connected`]. Must not block.
+    /// [`TransportEvent::Connected`]. Must not block.
     fn connected(&self, peer: u64, _addr: SocketAddr, hello: Bytes) {
-        let _nothing_to_refuse = self.event(Event::Connected { peer, hello });
+        let _nothing_to_refuse = self.event(TransportEvent::Connected { peer, hello });
     }
 
     /// Handles an event. Runs on a transport task: it must not block, and a panic stops the transport.
     ///
     /// # Errors
     /// Why a frame is invalid, as text for both sides' logs. The connection is closed with that reason.
-    fn event(&self, event: Event) -> Result<(), String>;
+    fn event(&self, event: TransportEvent) -> Result<(), String>;
 
     /// Accepts or refuses a snapshot that a peer offers. Runs on its own thread and may block, as may the writer.
     ///

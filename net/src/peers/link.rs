@@ -19,12 +19,12 @@ use super::dial::{self, DialBackoff};
 use super::greet::EstablishedPeerConnection;
 use super::rivals::DuplicateNodeDetector;
 use super::throttle::{BYTES_BETWEEN_PAUSES, RateLimit};
-use super::{Event, PeerProcess, PeerTransportState, TrafficClass, snapshot};
+use super::{PeerProcess, PeerTransportState, TrafficClass, TransportEvent, snapshot};
 use crate::frame::{FIRST_USER_KIND, Frame};
-use crate::limits::Limits;
+use crate::limits::TransportLimits;
 use crate::queue::{SendQueue, SendQueueLimits};
 use crate::quic::STREAM_WINDOW;
-use crate::stream::{self, CloseCode, Credit, FrameReader, StreamError, write_queue};
+use crate::stream::{self, CloseCode, FrameReader, ReceiveCredit, StreamError, write_queue};
 use crate::supervise::lock;
 
 const URGENT_STREAM_PRIORITY: i32 = 2;
@@ -71,7 +71,11 @@ pub(crate) struct LinkToPeer {
 }
 
 impl LinkToPeer {
-    pub(super) fn new(peer: u64, target: LinkTarget, limits: &Limits) -> (Arc<Self>, PeerConnectionReceiver) {
+    pub(super) fn new(
+        peer: u64,
+        target: LinkTarget,
+        limits: &TransportLimits,
+    ) -> (Arc<Self>, PeerConnectionReceiver) {
         let (accepted, inbox) = mpsc::channel(PENDING_CONNECTIONS_MAX);
         let link = LinkToPeer {
             peer,
@@ -315,7 +319,7 @@ async fn serve_connection(
         tracing::info!(peer, reason, "peer disconnected");
     }
     link.track_short_lived_connections(began.elapsed());
-    let _nothing_to_refuse = shared.handler.event(Event::Disconnected { peer });
+    let _nothing_to_refuse = shared.handler.event(TransportEvent::Disconnected { peer });
     newer
 }
 
@@ -446,8 +450,8 @@ async fn read_peer_frames(
     let room = Arc::new(Semaphore::new(room));
     loop {
         let Frame { kind, payload } = frames.next().await?;
-        let credit = Credit::take(&room, None, payload.len()).await;
-        let event = Event::Frame { peer, class, kind, payload, credit };
+        let credit = ReceiveCredit::take(&room, None, payload.len()).await;
+        let event = TransportEvent::Frame { peer, class, kind, payload, credit };
         shared.handler.event(event).map_err(StreamError::Content)?;
     }
 }

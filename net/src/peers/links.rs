@@ -34,7 +34,7 @@ impl PeerLinksByNodeId {
 }
 
 impl PeerTransportState {
-    /// See [`Peers::set_peer_addresses`](super::Peers::set_peer_addresses).
+    /// See [`PeerTransport::set_peer_addresses`](super::PeerTransport::set_peer_addresses).
     pub(super) fn set_peer_addresses(self: &Arc<Self>, mut peers: BTreeMap<u64, Vec<Arc<str>>>) {
         peers.remove(&self.node);
         let mut links = self.links.write();

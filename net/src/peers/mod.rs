@@ -8,7 +8,7 @@
 //! stream, and each snapshot its own stream with the lowest priority.
 //!
 //! Sending never blocks: a frame for a peer that is disconnected, or whose queue is full, is dropped and counted, since Raft
-//! tolerates message loss. Receiving applies backpressure per stream through [`Credit`]: a stream is read only while its
+//! tolerates message loss. Receiving applies backpressure per stream through [`ReceiveCredit`]: a stream is read only while its
 //! unprocessed frames fit its limit.
 
 mod accept;
@@ -35,11 +35,11 @@ use tokio::sync::Semaphore;
 use crate::endpoint::{self, BoundSocket};
 #[cfg(doc)]
 use crate::identity::Certified;
-use crate::identity::{Fingerprint, Identity, Role};
-use crate::limits::{Limits, LimitsError};
+use crate::identity::{CertificateRole, Fingerprint, Identity};
+use crate::limits::{TransportLimits, TransportLimitsError};
 use crate::queue::EnqueueError;
 use crate::server::ClientService;
-use crate::stats::{Counters, Stats};
+use crate::stats::{Counters, TransportStats};
 use crate::stream::{self, CloseCode};
 use crate::supervise::{OnDead, TaskSupervisor, lock};
 use crate::tls::{self, TlsError};
@@ -48,33 +48,33 @@ use crate::{frame, is_loopback};
 use link::LinkToPeer;
 use links::PeerLinksByNodeId;
 
-pub use handler::{Event, PeerHandler, PeerProcess, TrafficClass};
+pub use handler::{PeerHandler, PeerProcess, TrafficClass, TransportEvent};
 pub use snapshot::{
-    SnapshotAccept, SnapshotBody, SnapshotError, SnapshotOffer, SnapshotReport, SnapshotWriter,
+    SnapshotAccept, SnapshotBody, SnapshotOffer, SnapshotReport, SnapshotSendError, SnapshotWriter,
 };
 
 /// A node's identity, listen address and peer addresses.
 #[derive(Clone, Debug)]
 pub struct PeerConfig {
-    /// The UDP address for peers and clients. Port 0 takes any free one; see [`Peers::local_addr`].
+    /// The UDP address for peers and clients. Port 0 takes any free one; see [`PeerTransport::local_addr`].
     pub listen: SocketAddr,
     /// This node's identity: its role must be a node.
     pub identity: Identity,
     /// The other nodes by id. This node's own entry may be among them and is ignored.
     pub peers: BTreeMap<u64, SocketAddr>,
     /// Size limits and timeouts.
-    pub limits: Limits,
+    pub limits: TransportLimits,
 }
 
 /// Why a node's transport does not start.
 #[derive(Debug, thiserror::Error)]
-pub enum StartError {
+pub enum TransportStartError {
     /// The limits contradict each other.
     #[error("the configured network limits contradict each other")]
-    Limits(#[from] LimitsError),
+    Limits(#[from] TransportLimitsError),
     /// The identity is a client's. Use a node's.
     #[error("identity is {0}, but a node identity is needed; make one with `identity::issue_node`")]
-    NotANode(Role),
+    NotANode(CertificateRole),
     /// The identity's certificate, key and CAs do not match.
     #[error("this node's identity (certificate, key and CA) cannot be used for TLS")]
     Identity(#[from] TlsError),
@@ -122,26 +122,30 @@ fn bind_error_advice(error: &std::io::Error) -> &'static str {
 
 /// A bound port that is not served yet. Binding early lets a second process detect the conflict before it changes anything.
 #[derive(Debug)]
-pub struct Port {
-    /// `None`: see [`Port::offline`].
+pub struct BoundPort {
+    /// `None`: see [`BoundPort::offline`].
     bound: Option<BoundSocket>,
 }
 
-impl Port {
+impl BoundPort {
     /// Binds `listen`. `timeout` is the timeout for a process or transport that holds the address to release it.
     ///
     /// # Errors
-    /// [`StartError::Bind`].
+    /// [`TransportStartError::Bind`].
     ///
     /// # Panics
     /// Outside a tokio runtime with time and I/O enabled. Panicking here is better than later, when something depends on them.
-    pub async fn bind(listen: SocketAddr, limits: &Limits, timeout: Duration) -> Result<Self, StartError> {
+    pub async fn bind(
+        listen: SocketAddr,
+        limits: &TransportLimits,
+        timeout: Duration,
+    ) -> Result<Self, TransportStartError> {
         let bound = BoundSocket::bind_with_retries(listen, limits.socket_buffer, timeout)
             .await
             .and_then(BoundSocket::check_runtime_has_timer_and_io);
         bound
             .map(|bound| Self { bound: Some(bound) })
-            .map_err(|source| StartError::Bind { addr: listen, source })
+            .map_err(|source| TransportStartError::Bind { addr: listen, source })
     }
 
     /// No port at all: a transport on it opens no socket, and has neither peers nor clients.
@@ -162,7 +166,7 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A node's running transport. Dropping it closes every connection without waiting.
 #[derive(Debug)]
-pub struct Peers {
+pub struct PeerTransport {
     shared: Arc<PeerTransportState>,
 }
 
@@ -171,7 +175,7 @@ pub(crate) struct PeerTransportState {
     node: u64,
     /// The initial identity. A renewed identity has the same name and is valid for the same addresses.
     pub(crate) identity: Identity,
-    pub(crate) limits: Limits,
+    pub(crate) limits: TransportLimits,
     endpoint: Endpoint,
     /// Whether the endpoint listens on a loopback address.
     local: bool,
@@ -194,7 +198,7 @@ impl std::fmt::Debug for PeerTransportState {
     }
 }
 
-impl Peers {
+impl PeerTransport {
     /// Listens, starts dialling, and from then on calls `handler` and `clients`. `on_dead` is called once if a panic or a broken
     /// socket stops the transport. The node must then stop, because it no longer receives anything.
     ///
@@ -202,41 +206,41 @@ impl Peers {
     /// `on_dead`. Blocks for up to a second if a stopping transport still holds the address.
     ///
     /// # Errors
-    /// [`StartError`]; nothing was started.
+    /// [`TransportStartError`]; nothing was started.
     pub fn start(
         config: PeerConfig,
         handler: Arc<dyn PeerHandler>,
         clients: Arc<dyn ClientService>,
         on_dead: OnDead,
         runtime: &Handle,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, TransportStartError> {
         config.limits.validate()?;
         let bound = BoundSocket::bind_blocking(config.listen, config.limits.socket_buffer)
-            .map_err(|source| StartError::Bind { addr: config.listen, source })?;
-        Self::start_on(Port { bound: Some(bound) }, config, handler, clients, on_dead, runtime)
+            .map_err(|source| TransportStartError::Bind { addr: config.listen, source })?;
+        Self::start_on(BoundPort { bound: Some(bound) }, config, handler, clients, on_dead, runtime)
     }
 
     /// As [`start`](Self::start), on a port that is already bound to `config.listen`. Does not block.
     ///
     /// # Errors
-    /// [`StartError`]; nothing was started.
+    /// [`TransportStartError`]; nothing was started.
     pub fn start_on(
-        port: Port,
+        port: BoundPort,
         config: PeerConfig,
         handler: Arc<dyn PeerHandler>,
         clients: Arc<dyn ClientService>,
         on_dead: OnDead,
         runtime: &Handle,
-    ) -> Result<Self, StartError> {
+    ) -> Result<Self, TransportStartError> {
         config.limits.validate()?;
-        let Role::Node(node) = *config.identity.role() else {
-            return Err(StartError::NotANode(config.identity.role().clone()));
+        let CertificateRole::Node(node) = *config.identity.role() else {
+            return Err(TransportStartError::NotANode(config.identity.role().clone()));
         };
         let tasks = TaskSupervisor::new(runtime.clone(), on_dead);
         let local = is_loopback(config.listen);
         let server_config = tls::server_config(&config.identity, &config.limits, local)?;
         let dial_config = tls::client_config(&config.identity, tls::Alpn::Peer, &config.limits, local)?;
-        let dead = |source| StartError::Bind { addr: config.listen, source };
+        let dead = |source| TransportStartError::Bind { addr: config.listen, source };
         let endpoint = match port.bound {
             Some(bound) => bound.drop_stale_packets().and_then(|()| {
                 endpoint::open_quic_endpoint(
@@ -275,7 +279,7 @@ impl Peers {
         shared.set_peer_addresses(
             config.peers.into_iter().map(|(peer, addr)| (peer, vec![addr.to_string().into()])).collect(),
         );
-        Ok(Peers { shared })
+        Ok(PeerTransport { shared })
     }
 
     /// Presents `identity` and trusts its CAs from now on; connections that are no longer trusted are closed. If the certificate
@@ -330,7 +334,7 @@ impl Peers {
         }
     }
 
-    /// Replaces the set of revoked keys, given as in [`Certified::fingerprint`]. Connections that use a revoked key are closed,
+    /// Replaces the set of revoked keys, given as in [`CertifiedPeer::fingerprint`]. Connections that use a revoked key are closed,
     /// and new ones are refused. Never blocks, may be called from any thread.
     pub fn revoke(&self, keys: &BTreeSet<[u8; 32]>) {
         self.shared.trust.revoke(keys);
@@ -401,29 +405,29 @@ impl Peers {
     /// `report` is called with the progress and finally, exactly once, with the result.
     ///
     /// # Errors
-    /// [`SnapshotError::NotConnected`], or [`SnapshotError::Busy`] during another transfer to `to`; `report` is not called.
+    /// [`SnapshotSendError::NotConnected`], or [`SnapshotSendError::Busy`] during another transfer to `to`; `report` is not called.
     pub fn send_snapshot(
         &self,
         to: u64,
         announcement: Bytes,
         body: Bytes,
         report: Box<dyn FnMut(SnapshotReport) + Send>,
-    ) -> Result<(), SnapshotError> {
+    ) -> Result<(), SnapshotSendError> {
         self.send_streamed_snapshot(to, announcement, Arc::new(body), report)
     }
 
     /// As [`send_snapshot`](Self::send_snapshot), with a body that is read incrementally.
     ///
     /// # Errors
-    /// As [`send_snapshot`](Self::send_snapshot). A read error ends the transfer with [`SnapshotError::Lost`].
+    /// As [`send_snapshot`](Self::send_snapshot). A read error ends the transfer with [`SnapshotSendError::Lost`].
     pub fn send_streamed_snapshot(
         &self,
         to: u64,
         announcement: Bytes,
         body: Arc<dyn SnapshotBody>,
         report: Box<dyn FnMut(SnapshotReport) + Send>,
-    ) -> Result<(), SnapshotError> {
-        let link = self.shared.links.get(to).ok_or(SnapshotError::NotConnected)?;
+    ) -> Result<(), SnapshotSendError> {
+        let link = self.shared.links.get(to).ok_or(SnapshotSendError::NotConnected)?;
         snapshot::start_sending_snapshot(&self.shared, &link, announcement, body, report)
     }
 
@@ -435,7 +439,7 @@ impl Peers {
         announcement: Bytes,
         body: Arc<dyn SnapshotBody>,
         report: Box<dyn FnMut(SnapshotReport) + Send>,
-    ) -> Result<(), SnapshotError> {
+    ) -> Result<(), SnapshotSendError> {
         self.send_streamed_snapshot(to, announcement, body, report)
     }
 
@@ -458,11 +462,11 @@ impl Peers {
     }
 
     /// The transport's counters since it started.
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> TransportStats {
         self.shared.counters.read()
     }
 
-    /// All counters by name, including those that [`Stats`] lacks.
+    /// All counters by name, including those that [`TransportStats`] lacks.
     pub fn counters(&self) -> Vec<(&'static str, u64)> {
         let mut counters = self.shared.counters.named();
         counters.push(("net_datagrams_sent", self.shared.tasks.datagrams_sent()));
@@ -492,7 +496,7 @@ impl Peers {
     }
 }
 
-impl Drop for Peers {
+impl Drop for PeerTransport {
     fn drop(&mut self) {
         self.shared.stop();
     }

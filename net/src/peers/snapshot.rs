@@ -95,7 +95,7 @@ pub trait SnapshotWriter: Send {
     fn finish(self: Box<Self>) -> Result<(), String>;
 
     /// Whether the sender may need long to produce the next bytes. Its silence then ends the transfer only with the connection, or
-    /// after [`Limits::snapshot_verdict`](crate::Limits::snapshot_verdict).
+    /// after [`TransportLimits::snapshot_verdict`](crate::TransportLimits::snapshot_verdict).
     fn expects_pauses(&self) -> bool {
         false
     }
@@ -110,12 +110,12 @@ pub enum SnapshotReport {
         sent: u64,
     },
     /// The transfer is over; nothing follows. `Ok` means that the receiver has all of it and has kept it.
-    Ended(Result<(), SnapshotError>),
+    Ended(Result<(), SnapshotSendError>),
 }
 
 /// Why a snapshot was not transferred.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-pub enum SnapshotError {
+pub enum SnapshotSendError {
     /// The node is not connected. Retry once it is.
     #[error("the snapshot was not sent, because the receiving node is not connected: try again once it is")]
     NotConnected,
@@ -133,9 +133,9 @@ pub enum SnapshotError {
     Lost(String),
 }
 
-impl From<StreamError> for SnapshotError {
+impl From<StreamError> for SnapshotSendError {
     fn from(error: StreamError) -> Self {
-        SnapshotError::Lost(error.to_string())
+        SnapshotSendError::Lost(error.to_string())
     }
 }
 
@@ -148,10 +148,10 @@ pub(super) fn start_sending_snapshot(
     announcement: Bytes,
     body: Arc<dyn SnapshotBody>,
     mut report: Report,
-) -> Result<(), SnapshotError> {
-    let connection = link.connection().ok_or(SnapshotError::NotConnected)?;
+) -> Result<(), SnapshotSendError> {
+    let connection = link.connection().ok_or(SnapshotSendError::NotConnected)?;
     if link.sending_snapshot.swap(true, Ordering::SeqCst) {
-        return Err(SnapshotError::Busy);
+        return Err(SnapshotSendError::Busy);
     }
     let (shared, link) = (shared.clone(), link.clone());
     shared.clone().tasks.spawn("snapshot sender", async move {
@@ -181,10 +181,10 @@ async fn offer_and_send(
     body: Arc<dyn SnapshotBody>,
     throttle: Option<&mut SnapshotThrottle>,
     report: &mut Report,
-) -> Result<(), SnapshotError> {
+) -> Result<(), SnapshotSendError> {
     let stall = shared.limits.snapshot_stall;
     let opened = with_stall_timeout(stall, connection.open_bi()).await?;
-    let (mut send, recv) = opened.map_err(|error| SnapshotError::Lost(error.to_string()))?;
+    let (mut send, recv) = opened.map_err(|error| SnapshotSendError::Lost(error.to_string()))?;
     // Fails only on a closed stream, which the first write then reports.
     let _ = send.set_priority(SNAPSHOT_STREAM_PRIORITY);
     let mut responses =
@@ -203,7 +203,7 @@ async fn offer_and_send(
     }
 }
 
-fn accepted_offset(response: Frame, length: u64) -> Result<u64, SnapshotError> {
+fn accepted_offset(response: Frame, length: u64) -> Result<u64, SnapshotSendError> {
     if response.kind != SNAPSHOT_ACCEPT {
         return Err(refusal_error(&response));
     }
@@ -211,7 +211,7 @@ fn accepted_offset(response: Frame, length: u64) -> Result<u64, SnapshotError> {
     offset
         .map(u64::from_le_bytes)
         .filter(|offset| *offset <= length)
-        .ok_or_else(|| SnapshotError::Lost("the receiver asks for an offset past the end".into()))
+        .ok_or_else(|| SnapshotSendError::Lost("the receiver asks for an offset past the end".into()))
 }
 
 async fn send_body(
@@ -222,7 +222,7 @@ async fn send_body(
     offset: u64,
     mut throttle: Option<&mut SnapshotThrottle>,
     report: &mut Report,
-) -> Result<(), SnapshotError> {
+) -> Result<(), SnapshotSendError> {
     let (mut sent, mut piece) = (offset, Bytes::new());
     while sent < body.length() {
         if piece.is_empty() {
@@ -249,33 +249,36 @@ async fn send_body(
             tokio::time::sleep(pause.min(stall / 4)).await;
         }
     }
-    send.finish().map_err(|error| SnapshotError::Lost(error.to_string()))
+    send.finish().map_err(|error| SnapshotSendError::Lost(error.to_string()))
 }
 
 /// Reads the next piece of the body on a blocking thread, so that a slow disk does not stall the runtime.
-async fn read_snapshot_chunk(body: &Arc<dyn SnapshotBody>, offset: u64) -> Result<Bytes, SnapshotError> {
+async fn read_snapshot_chunk(body: &Arc<dyn SnapshotBody>, offset: u64) -> Result<Bytes, SnapshotSendError> {
     let (body, length) = (body.clone(), SNAPSHOT_READ_CHUNK_BYTES.min(body.length() - offset) as usize);
     let read = tokio::task::spawn_blocking(move || body.read(offset, length));
     match read.await.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(piece) if piece.len() == length => Ok(piece),
         Ok(piece) => {
-            Err(SnapshotError::Lost(format!("{} bytes were read at {offset}, not {length}", piece.len())))
+            Err(SnapshotSendError::Lost(format!("{} bytes were read at {offset}, not {length}", piece.len())))
         }
-        Err(text) => Err(SnapshotError::Lost(text)),
+        Err(text) => Err(SnapshotSendError::Lost(text)),
     }
 }
 
-fn refusal_error(response: &Frame) -> SnapshotError {
+fn refusal_error(response: &Frame) -> SnapshotSendError {
     match response.kind {
         SNAPSHOT_REFUSE => {
-            SnapshotError::Refused(String::from_utf8_lossy(&response.payload).escape_debug().to_string())
+            SnapshotSendError::Refused(String::from_utf8_lossy(&response.payload).escape_debug().to_string())
         }
-        kind => SnapshotError::Lost(format!("unexpected response of kind {kind}")),
+        kind => SnapshotSendError::Lost(format!("unexpected response of kind {kind}")),
     }
 }
 
-async fn with_stall_timeout<T>(limit: Duration, future: impl Future<Output = T>) -> Result<T, SnapshotError> {
-    tokio::time::timeout(limit, future).await.map_err(|_| SnapshotError::Stalled(limit))
+async fn with_stall_timeout<T>(
+    limit: Duration,
+    future: impl Future<Output = T>,
+) -> Result<T, SnapshotSendError> {
+    tokio::time::timeout(limit, future).await.map_err(|_| SnapshotSendError::Stalled(limit))
 }
 
 /// Receives what a peer sends, one snapshot after the other. Ends with the connection.
@@ -301,7 +304,7 @@ pub(super) async fn receive_snapshots(
             };
         match receive_snapshot(&shared, offer, &mut send, body).await {
             Ok(()) => shared.counters.snapshots_received.increment(),
-            Err(SnapshotError::Refused(reason)) => {
+            Err(SnapshotSendError::Refused(reason)) => {
                 if shared.counters.snapshots_refused.increment_and_should_log() {
                     tracing::warn!(peer, reason, "snapshot refused");
                 }
@@ -353,14 +356,14 @@ async fn receive_snapshot(
     offer: SnapshotOffer,
     send: &mut SendStream,
     mut recv: RecvStream,
-) -> Result<(), SnapshotError> {
+) -> Result<(), SnapshotSendError> {
     let length = offer.length;
     let mut writing = SnapshotWriterHandle::start(shared, offer);
     let (offset, expects_pauses) =
         with_stall_timeout(shared.limits.snapshot_verdict, writing.wait_for_accepted_offset()).await??;
     let stall = if expects_pauses { shared.limits.snapshot_verdict } else { shared.limits.snapshot_stall };
     if offset > length {
-        return Err(SnapshotError::Refused(format!("offset {offset} of {length} bytes")));
+        return Err(SnapshotSendError::Refused(format!("offset {offset} of {length} bytes")));
     }
     write_frame(send, SNAPSHOT_ACCEPT, offset.to_le_bytes().to_vec().into()).await?;
     copy_snapshot_body(stall, &mut recv, length - offset, &mut writing).await?;
@@ -377,7 +380,7 @@ async fn copy_snapshot_body(
     recv: &mut RecvStream,
     mut left: u64,
     writing: &mut SnapshotWriterHandle,
-) -> Result<(), SnapshotError> {
+) -> Result<(), SnapshotSendError> {
     let mut chunk = BytesMut::with_capacity(SNAPSHOT_RECEIVE_CHUNK_BYTES);
     loop {
         let part =
@@ -387,7 +390,7 @@ async fn copy_snapshot_body(
         let Some(part) = part else { break };
         left = left
             .checked_sub(part.bytes.len() as u64)
-            .ok_or_else(|| SnapshotError::Refused("more bytes than were announced".into()))?;
+            .ok_or_else(|| SnapshotSendError::Refused("more bytes than were announced".into()))?;
         chunk.extend_from_slice(&part.bytes);
         if chunk.len() >= SNAPSHOT_RECEIVE_CHUNK_BYTES {
             with_stall_timeout(stall, writing.chunk(chunk.split().freeze())).await??;
@@ -395,7 +398,7 @@ async fn copy_snapshot_body(
         }
     }
     if left > 0 {
-        return Err(SnapshotError::Refused(format!("{left} bytes fewer than were announced")));
+        return Err(SnapshotSendError::Refused(format!("{left} bytes fewer than were announced")));
     }
     if !chunk.is_empty() {
         with_stall_timeout(stall, writing.chunk(chunk.freeze())).await??;
@@ -427,7 +430,7 @@ impl SnapshotWriterHandle {
     }
 
     /// The resume offset, and [`SnapshotWriter::expects_pauses`].
-    async fn wait_for_accepted_offset(&mut self) -> Result<(u64, bool), SnapshotError> {
+    async fn wait_for_accepted_offset(&mut self) -> Result<(u64, bool), SnapshotSendError> {
         match self.accepted.take() {
             Some(accepted) => match accepted.await {
                 Ok(accepted) => Ok(accepted),
@@ -437,22 +440,22 @@ impl SnapshotWriterHandle {
         }
     }
 
-    async fn chunk(&mut self, bytes: Bytes) -> Result<(), SnapshotError> {
+    async fn chunk(&mut self, bytes: Bytes) -> Result<(), SnapshotSendError> {
         self.send_chunk(Some(bytes)).await
     }
 
-    async fn finish(&mut self) -> Result<(), SnapshotError> {
+    async fn finish(&mut self) -> Result<(), SnapshotSendError> {
         self.send_chunk(None).await?;
         match self.verdict.take() {
             Some(verdict) => match verdict.await {
-                Ok(verdict) => verdict.map_err(SnapshotError::Refused),
-                Err(_) => Err(SnapshotError::Refused("the receiver failed".into())),
+                Ok(verdict) => verdict.map_err(SnapshotSendError::Refused),
+                Err(_) => Err(SnapshotSendError::Refused("the receiver failed".into())),
             },
-            None => Err(SnapshotError::Refused("the receiver failed".into())),
+            None => Err(SnapshotSendError::Refused("the receiver failed".into())),
         }
     }
 
-    async fn send_chunk(&mut self, chunk: Option<Bytes>) -> Result<(), SnapshotError> {
+    async fn send_chunk(&mut self, chunk: Option<Bytes>) -> Result<(), SnapshotSendError> {
         let given = match &self.chunks {
             Some(chunks) => chunks.send(chunk).await.is_ok(),
             None => false,
@@ -461,13 +464,15 @@ impl SnapshotWriterHandle {
     }
 
     /// Why the writer's thread ended by itself.
-    async fn failure_reason(&mut self) -> SnapshotError {
+    async fn failure_reason(&mut self) -> SnapshotSendError {
         self.chunks = None;
         let verdict = match self.verdict.take() {
             Some(verdict) => verdict.await.ok(),
             None => None,
         };
-        SnapshotError::Refused(verdict.and_then(Result::err).unwrap_or_else(|| "the receiver failed".into()))
+        SnapshotSendError::Refused(
+            verdict.and_then(Result::err).unwrap_or_else(|| "the receiver failed".into()),
+        )
     }
 }
 

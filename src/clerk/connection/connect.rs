@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
-use raftmap_net::{ClientEndpoint, Identity, IdentityError, Role, TlsError, is_loopback};
+use raftmap_net::{CertificateRole, ClientEndpoint, Identity, IdentityError, TlsError, is_loopback};
 use tokio::runtime::Handle;
 
 use super::link::Connector;
@@ -41,7 +41,7 @@ impl ConnectOptions {
     /// An endpoint whose connections are not shared with other clients.
     pub(crate) fn new_endpoint(&self, servers: &[Address]) -> Result<ClientEndpoint, ConnectError> {
         let identity = self.identity_for(servers)?;
-        Ok(ClientEndpoint::new(identity, raftmap_net::Limits::default(), &Handle::current())?)
+        Ok(ClientEndpoint::new(identity, raftmap_net::TransportLimits::default(), &Handle::current())?)
     }
 
     fn identity_for(&self, servers: &[Address]) -> Result<Identity, ConnectError> {
@@ -53,7 +53,7 @@ impl ConnectOptions {
         let beyond = servers.iter().filter_map(Address::socket).find(|server| !is_loopback(*server));
         let address = beyond.unwrap_or((Ipv4Addr::LOCALHOST, 0).into());
         // With the development identity, every client has an operator's rights.
-        let role = Role::Client(format!("operator-{}", std::process::id()));
+        let role = CertificateRole::Client(format!("operator-{}", std::process::id()));
         Ok(Identity::resolve(self.identity.as_deref(), address, &role)?)
     }
 }

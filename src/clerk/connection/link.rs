@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use raftmap_net::{ClientEndpoint, Identity, Limits, TlsError};
+use raftmap_net::{ClientEndpoint, Identity, TlsError, TransportLimits};
 use tokio::runtime::{self, Handle};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -129,7 +129,7 @@ impl Connector {
             Ok(shared) => shared,
             // The holder may be a thread of the parent, which never unlocks here.
             Err(_) if may_be_orphaned => {
-                return Ok(Self::new(ClientEndpoint::new(identity, Limits::default(), &runtime)?));
+                return Ok(Self::new(ClientEndpoint::new(identity, TransportLimits::default(), &runtime)?));
             }
             Err(_) => SHARED_CONNECTORS.lock().unwrap_or_else(PoisonError::into_inner),
         };
@@ -141,7 +141,7 @@ impl Connector {
         {
             return Ok(Self(found));
         }
-        let made = Self::new(ClientEndpoint::new(identity.clone(), Limits::default(), &runtime)?);
+        let made = Self::new(ClientEndpoint::new(identity.clone(), TransportLimits::default(), &runtime)?);
         shared.push((runtime.id(), identity, Arc::downgrade(&made.0)));
         Ok(made)
     }

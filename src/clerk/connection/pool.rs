@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap_net::{ClientConnection, ClientEndpoint, ConnectError, ReplyHandler, SendError};
+use raftmap_net::{ClientConnection, ClientEndpoint, NodeConnectError, ReplyHandler, SendError};
 
 use super::link::{ConnectionListener, SendOutcome};
 use crate::clerk::machine::ServerClusterInfo;
@@ -58,7 +58,7 @@ impl ConnectionPool {
         if let Some(slot) = self.join_open_connection(address, &listener) {
             return Ok(slot);
         }
-        let _turn = turn.map_err(|_| ConnectError::Timeout { addr: address, timeout })?;
+        let _turn = turn.map_err(|_| NodeConnectError::Timeout { addr: address, timeout })?;
         let shared = Arc::new(SharedConnection::dial(endpoint, address, timeout).await?);
         // Join before publishing the connection, or other clients could take all slots.
         let slot = shared.take_slot(&listener);
@@ -92,12 +92,12 @@ impl ConnectionPool {
     }
 }
 
-impl From<ConnectError> for ConnectFailure {
-    fn from(error: ConnectError) -> Self {
+impl From<NodeConnectError> for ConnectFailure {
+    fn from(error: NodeConnectError) -> Self {
         let cause = match error {
             _ if error.is_revoked() => ConnectFailureKind::Revoked,
             _ if error.is_about_identity() => ConnectFailureKind::Stranger,
-            ConnectError::Refused { .. } => ConnectFailureKind::Refusal,
+            NodeConnectError::Refused { .. } => ConnectFailureKind::Refusal,
             _ => ConnectFailureKind::Silence,
         };
         Self { why: crate::clerk::error::chain(&error), cause }

@@ -96,7 +96,8 @@ async fn errors_with_a_source() -> Vec<Box<dyn AnyError>> {
     let address = ([127, 0, 0, 1], 1).into();
     let ended = tokio::spawn(std::future::pending::<()>());
     ended.abort();
-    let limits = raftmap_net::Limits { idle: Duration::ZERO, ..raftmap_net::Limits::default() };
+    let limits =
+        raftmap_net::TransportLimits { idle: Duration::ZERO, ..raftmap_net::TransportLimits::default() };
     vec![
         Box::new(identity()),
         Box::new(open()),
@@ -104,16 +105,22 @@ async fn errors_with_a_source() -> Vec<Box<dyn AnyError>> {
         Box::new(SnapshotError::Unreadable { path: path(), offset: 7, source: refused() }),
         Box::new(SnapshotError::NoSpace { path: path(), source: refused() }),
         Box::new(SnapshotError::Io { op, path: path(), source: refused() }),
-        Box::new(raftmap_net::ConnectError::Socket { addr: address, source: refused() }),
-        Box::new(raftmap_net::StartError::Limits(limits.validate().unwrap_err())),
-        Box::new(raftmap_net::StartError::Bind { addr: address, source: io::ErrorKind::AddrInUse.into() }),
+        Box::new(raftmap_net::NodeConnectError::Socket { addr: address, source: refused() }),
+        Box::new(raftmap_net::TransportStartError::Limits(limits.validate().unwrap_err())),
+        Box::new(raftmap_net::TransportStartError::Bind {
+            addr: address,
+            source: io::ErrorKind::AddrInUse.into(),
+        }),
         Box::new(crate::raft::EvictedEntriesReadError::from_store_error(refused())),
         Box::new(Error::Connect(ConnectError::Identity(identity()))),
         Box::new(StartError::Identity(identity())),
         Box::new(StartError::Storage(open())),
         Box::new(StartError::Store(store())),
         Box::new(StartError::Io { path: path(), source: refused() }),
-        Box::new(StartError::Network(raftmap_net::StartError::Bind { addr: address, source: refused() })),
+        Box::new(StartError::Network(raftmap_net::TransportStartError::Bind {
+            addr: address,
+            source: refused(),
+        })),
         Box::new(StartError::Panicked(ended.await.unwrap_err())),
         #[cfg(feature = "mapreduce")]
         Box::new(crate::mapreduce::Error::File { what: "read", path: path(), source: refused() }),

@@ -406,9 +406,9 @@ impl World {
 
     fn is_subject_to_quota(&self, ask: &RequestBody) -> bool {
         let request = match ask.clone() {
-            RequestBody::Write(write) => kv::Request::Write { owner: OWNER, write },
+            RequestBody::Write(write) => kv::StateMachineRequest::Write { owner: OWNER, write },
             RequestBody::Transact(transact) if !transact.transaction.cancels_in_doubt_write() => {
-                kv::Request::Transact { owner: OWNER, transact }
+                kv::StateMachineRequest::Transact { owner: OWNER, transact }
             }
             _ => return false,
         };
@@ -425,10 +425,10 @@ impl World {
     fn execute(&mut self, request: Request) -> Result<ResponseBody, Refusal> {
         let owner = OWNER;
         let request = match request.body {
-            RequestBody::Open => kv::Request::Open { owner },
-            RequestBody::Close { session } => kv::Request::Close { owner, session },
-            RequestBody::Write(write) => kv::Request::Write { owner, write },
-            RequestBody::Transact(transact) => kv::Request::Transact { owner, transact },
+            RequestBody::Open => kv::StateMachineRequest::Open { owner },
+            RequestBody::Close { session } => kv::StateMachineRequest::Close { owner, session },
+            RequestBody::Write(write) => kv::StateMachineRequest::Write { owner, write },
+            RequestBody::Transact(transact) => kv::StateMachineRequest::Transact { owner, transact },
             other @ (RequestBody::Read(_)
             | RequestBody::Stale(_)
             | RequestBody::Status
@@ -468,7 +468,7 @@ impl World {
         }
     }
 
-    fn record_execution(&mut self, request: &kv::Request, outcome: ApplyOutcome) {
+    fn record_execution(&mut self, request: &kv::StateMachineRequest, outcome: ApplyOutcome) {
         let Some((_, id)) = request.owner_and_request_id() else { return };
         let (number, log) = ((id.session, id.sequence), self.ended.len());
         match outcome {

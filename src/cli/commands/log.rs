@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use raftmap::storage::os::OsFs;
-use raftmap::storage::{self, Damage, DumpLine, OpenError, SegmentRole, Summary, VerifiedLogFile};
+use raftmap::storage::{
+    self, Damage, DumpLine, OpenError, SegmentRole, VerifiedDirectorySummary, VerifiedLogFile,
+};
 use serde_json::{Map, Value, json};
 
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
@@ -102,7 +104,7 @@ fn describe_intact_file(finding: VerifiedLogFile) -> IntactFile {
     }
 }
 
-fn intact_files_text(findings: &[IntactFile], summary: &Summary) -> String {
+fn intact_files_text(findings: &[IntactFile], summary: &VerifiedDirectorySummary) -> String {
     let mut lines: Vec<String> =
         findings.iter().map(|(path, what)| format!("{}: {what}, sound", path.display())).collect();
     let snapshot = summary.snapshot.map_or("none".into(), |snapshot| snapshot.position.to_string());
@@ -113,7 +115,7 @@ fn intact_files_text(findings: &[IntactFile], summary: &Summary) -> String {
     lines.join("\n")
 }
 
-fn intact_files_json(findings: &[IntactFile], summary: &Summary) -> Value {
+fn intact_files_json(findings: &[IntactFile], summary: &VerifiedDirectorySummary) -> Value {
     let files: Vec<Value> =
         findings.iter().map(|(path, what)| json!({ "path": path, "what": what })).collect();
     json!({

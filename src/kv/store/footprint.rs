@@ -1,7 +1,7 @@
 //! The map's size as the quota counts it, and by how much a write would change that.
 
 use super::pairs::PairStore;
-use crate::kv::command::Request;
+use crate::kv::command::StateMachineRequest;
 use crate::kv::command_ref::{CommandRef, MapCommandKind};
 use crate::kv::encoded::{TransactionStepKind, TransactionStepRef};
 use crate::kv::layers::ReadResult;
@@ -142,13 +142,13 @@ impl StateMachine {
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn growth_of(&self, request: &Request) -> ReadResult<FootprintGrowth> {
+    pub fn growth_of(&self, request: &StateMachineRequest) -> ReadResult<FootprintGrowth> {
         let (mut trial, version, mut changed) = (self.pairs.clone(), self.applied.index.next().0, Vec::new());
         let mut observer = |key: &[u8], _: KeyEffect<'_>| changed.push(key.to_vec());
         let mut conditions = Vec::new();
         trial.layers.iter_mut().for_each(|layers| layers.index = version);
         match request {
-            Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {
+            StateMachineRequest::Write { write, .. } if !self.sessions.has_executed(write.id) => {
                 let mut change = CommandRef::from(&write.command);
                 if let MapCommandKind::CompareAndPut { version } = change.verb {
                     conditions.push(Condition::at(change.key, version));
@@ -156,7 +156,7 @@ impl StateMachine {
                 }
                 trial.execute_command(change, version, &self.limits, &mut observer)?;
             }
-            Request::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
+            StateMachineRequest::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
                 let mut steps = transact.transaction.clone();
                 // A transaction outside the limits is aborted, and its conditions may count too many pairs.
                 if steps.check_parts(&self.limits).is_ok() {
@@ -170,11 +170,11 @@ impl StateMachine {
                     )?;
                 }
             }
-            Request::Write { .. }
-            | Request::Transact { .. }
-            | Request::Open { .. }
-            | Request::Close { .. }
-            | Request::Tick => {}
+            StateMachineRequest::Write { .. }
+            | StateMachineRequest::Transact { .. }
+            | StateMachineRequest::Open { .. }
+            | StateMachineRequest::Close { .. }
+            | StateMachineRequest::Tick => {}
         }
         let (mut added, mut freed) = (0, Vec::new());
         for key in &changed {

@@ -4,7 +4,7 @@
 use imbl::{OrdMap, OrdSet};
 
 use super::key::CompactKey;
-use crate::kv::command::{LogTime, Request};
+use crate::kv::command::{LogTime, StateMachineRequest};
 
 /// The maximum number of expired pairs that one write removes. Hundreds of writes are applied in a batch, and each waits for the
 /// removals of all of them.
@@ -13,11 +13,15 @@ pub(in crate::kv) const KEYS_EXPIRED_PER_WRITE_MAX: usize = 1;
 pub(in crate::kv) const KEYS_EXPIRED_PER_TICK_MAX: usize = 1_024;
 
 /// The maximum number of expired keys that an entry removes: more than it can give a TTL, so expiry keeps up with any load.
-pub(in crate::kv) fn max_keys_expired_by(request: &Request) -> usize {
+pub(in crate::kv) fn max_keys_expired_by(request: &StateMachineRequest) -> usize {
     match request {
-        Request::Tick => KEYS_EXPIRED_PER_TICK_MAX,
-        Request::Transact { transact, .. } => KEYS_EXPIRED_PER_WRITE_MAX + transact.transaction.steps.len(),
-        Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => KEYS_EXPIRED_PER_WRITE_MAX,
+        StateMachineRequest::Tick => KEYS_EXPIRED_PER_TICK_MAX,
+        StateMachineRequest::Transact { transact, .. } => {
+            KEYS_EXPIRED_PER_WRITE_MAX + transact.transaction.steps.len()
+        }
+        StateMachineRequest::Open { .. }
+        | StateMachineRequest::Close { .. }
+        | StateMachineRequest::Write { .. } => KEYS_EXPIRED_PER_WRITE_MAX,
     }
 }
 

@@ -24,7 +24,7 @@ type PlainMap = BTreeMap<Bytes, Versioned>;
 
 /// The committed entries, and the plain map after each. The first opens the session of the others.
 struct CommittedLog {
-    requests: Vec<Request>,
+    requests: Vec<StateMachineRequest>,
     states: Vec<PlainMap>,
 }
 
@@ -79,11 +79,11 @@ fn table_dir(fs: &ModelFs) -> TableDir<ModelFs> {
 
 impl CommittedLog {
     fn new() -> Self {
-        Self { requests: vec![Request::Open { owner: ALICE }], states: vec![PlainMap::new(); 2] }
+        Self { requests: vec![StateMachineRequest::Open { owner: ALICE }], states: vec![PlainMap::new(); 2] }
     }
 
     /// The entry at `index`, which is committed now if it is the next.
-    fn request(&mut self, index: u64, random: &mut Random) -> Request {
+    fn request(&mut self, index: u64, random: &mut Random) -> StateMachineRequest {
         if index > self.requests.len() as u64 {
             let (key, value) = (key(random.below(KEYS)), index.to_string());
             let mut state = self.states.last().unwrap().clone();
@@ -95,7 +95,7 @@ impl CommittedLog {
                 delete(&key)
             };
             let id = RequestId { session: SessionId(1), sequence: index - 1, acked_below: index - 1 };
-            self.requests.push(Request::Write { owner: ALICE, write: Write { id, command } });
+            self.requests.push(StateMachineRequest::Write { owner: ALICE, write: Write { id, command } });
             self.states.push(state);
         }
         self.requests[index as usize - 1].clone()

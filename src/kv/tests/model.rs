@@ -20,7 +20,7 @@ impl Rng {
 }
 
 /// A random request, valid most of the time.
-pub(super) fn random_request(rng: &mut Rng, model: &Model) -> Request {
+pub(super) fn random_request(rng: &mut Rng, model: &Model) -> StateMachineRequest {
     let owner = if rng.below(8) == 0 { BOB } else { ALICE };
     let session = match rng.below(12) {
         0 => SessionId(rng.below(model.index + 2)),
@@ -30,9 +30,9 @@ pub(super) fn random_request(rng: &mut Rng, model: &Model) -> Request {
         }
     };
     match rng.below(100) {
-        0..5 => Request::Open { owner },
-        5..7 => Request::Close { owner, session },
-        7..9 => Request::Tick,
+        0..5 => StateMachineRequest::Open { owner },
+        5..7 => StateMachineRequest::Close { owner, session },
+        7..9 => StateMachineRequest::Tick,
         _ => {
             let acked = model.sessions.get(&session.0).map_or(1, |found| found.acked_below);
             let sequence = (acked + rng.below(8)).saturating_sub(1);
@@ -43,12 +43,12 @@ pub(super) fn random_request(rng: &mut Rng, model: &Model) -> Request {
             };
             if rng.below(4) == 0 {
                 let transaction = random_transaction(rng, model);
-                return Request::Transact {
+                return StateMachineRequest::Transact {
                     owner,
                     transact: Transact { id: RequestId { session, sequence, acked_below }, transaction },
                 };
             }
-            Request::Write {
+            StateMachineRequest::Write {
                 owner,
                 write: Write {
                     id: RequestId { session, sequence, acked_below },
@@ -187,9 +187,9 @@ fn requests_with_extreme_numbers_never_panic_the_state_machine() {
                 _ => put("", ""),
             };
             let request = match rng.below(6) {
-                0 | 1 => Request::Open { owner: ALICE },
-                2 => Request::Close { owner: ALICE, session },
-                _ => Request::Write {
+                0 | 1 => StateMachineRequest::Open { owner: ALICE },
+                2 => StateMachineRequest::Close { owner: ALICE, session },
+                _ => StateMachineRequest::Write {
                     owner: ALICE,
                     write: Write { id: RequestId { session, sequence, acked_below }, command },
                 },

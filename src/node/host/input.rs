@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Entry, NodeId, SnapshotId, Term};
-use raftmap_storage::{Counters, SealedSegment, SpaceReclaimOutcome};
+use raftmap_storage::{SealedSegment, SpaceReclaimOutcome, WalCounters};
 
 use crate::kv::{SessionOwner, StateMachine};
 use crate::node::host::ReplicaEffects;
@@ -137,7 +137,7 @@ pub struct LogSyncReport {
     /// Bytes that were free on the disk when the log made its latest file; 0: not known.
     pub free_bytes: u64,
     /// The log's counters.
-    pub counters: Counters,
+    pub counters: WalCounters,
 }
 
 /// A snapshot from a leader, ready to replace the map.

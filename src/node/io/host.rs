@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raftmap_net::Peers;
+use raftmap_net::PeerTransport;
 use raftmap_storage::SpaceReclaimStep;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Batch, NodeId};
@@ -61,7 +61,7 @@ pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
 }
 
 impl<F: Fs> ProductionReplicaHost<F> {
-    fn network(&self) -> Option<&Peers> {
+    fn network(&self) -> Option<&PeerTransport> {
         self.peers.as_ref().map(|output| &*output.peers)
     }
 }
@@ -219,7 +219,8 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
     }
 
     fn counters(&self) -> Vec<(&'static str, u64)> {
-        let mut counters = self.network().map_or_else(Peers::zeroed_counters, Peers::counters);
+        let mut counters =
+            self.network().map_or_else(PeerTransport::zeroed_counters, PeerTransport::counters);
         counters.extend(self.shared.inbox.request_count_and_queue_time());
         counters.extend(self.shared.clients.refusal_counts_by_kind());
         let SnapshotReceiveProgress { received_bytes, total_bytes } =
@@ -253,7 +254,7 @@ fn build_version_as_number() -> u64 {
 }
 
 /// Gives the network the members' addresses to dial.
-pub(in crate::node) fn set_dial_addresses(peers: &Peers, admission: &PeerAdmission) {
+pub(in crate::node) fn set_dial_addresses(peers: &PeerTransport, admission: &PeerAdmission) {
     let members = admission.addresses_to_dial().into_iter();
     peers.set(members.map(|(id, all)| (id.0, all.iter().map(|one| one.as_str().into()).collect())).collect());
 }

@@ -1,7 +1,7 @@
 //! What each kind of identity may request. Every request from the network is checked here, before the replica sees it.
 
 use bytes::Bytes;
-use raftmap_net::Role;
+use raftmap_net::CertificateRole;
 use raftmap_net::identity::Rights;
 use raftmap_storage::types::NodeId;
 
@@ -13,13 +13,13 @@ use crate::wire::turn::TransactionTurnRequest;
 /// What one certificate allows.
 #[derive(Debug)]
 pub(super) struct ClientPermissions {
-    role: Role,
+    role: CertificateRole,
     /// `None`: the whole map.
     rights: Option<Rights>,
 }
 
 impl ClientPermissions {
-    pub(super) fn for_role(role: Role) -> Self {
+    pub(super) fn for_role(role: CertificateRole) -> Self {
         Self { rights: role.rights(), role }
     }
 
@@ -34,7 +34,11 @@ impl ClientPermissions {
         let limited = self.rights.as_ref().map(KeyPermissionChecker);
         match request_body {
             // A member that removes itself repeats the request until that is final.
-            RequestBody::AdminRequest(AdminRequest::Remove(id)) if self.role == Role::Node(id.0) => Ok(()),
+            RequestBody::AdminRequest(AdminRequest::Remove(id))
+                if self.role == CertificateRole::Node(id.0) =>
+            {
+                Ok(())
+            }
             RequestBody::Image { .. }
             | RequestBody::Part { .. }
             | RequestBody::Init(_)
@@ -46,7 +50,7 @@ impl ClientPermissions {
                 | AdminRequest::Quota(_),
             ) => only_if(self.is_operator(is_removed)),
             RequestBody::AdminRequest(AdminRequest::Join(joiner)) => {
-                only_if(self.role == Role::Node(joiner.incarnation.id.0))
+                only_if(self.role == CertificateRole::Node(joiner.incarnation.id.0))
             }
             RequestBody::Write(write) => {
                 limited.map_or(Ok(()), |limited| limited.check_key(write.command.key(), KeyAccess::Write))
@@ -89,8 +93,8 @@ impl ClientPermissions {
 
     fn is_operator(&self, is_removed: impl Fn(NodeId) -> bool) -> bool {
         match &self.role {
-            Role::Node(id) => !is_removed(NodeId(*id)),
-            Role::Client(name) => {
+            CertificateRole::Node(id) => !is_removed(NodeId(*id)),
+            CertificateRole::Client(name) => {
                 self.rights.is_none() && (name == "operator" || name.starts_with("operator-"))
             }
         }
@@ -229,13 +233,13 @@ mod tests {
                 ("operator-2?v=1", false),
             ] {
                 assert_eq!(
-                    is_allowed(&Role::Client(name.into()), &request_body),
+                    is_allowed(&CertificateRole::Client(name.into()), &request_body),
                     may,
                     "{name}: {request_body:?}"
                 );
             }
-            assert!(is_allowed(&Role::Node(1), &request_body));
-            assert!(!is_allowed(&Role::Node(REMOVED.0), &request_body));
+            assert!(is_allowed(&CertificateRole::Node(1), &request_body));
+            assert!(!is_allowed(&CertificateRole::Node(REMOVED.0), &request_body));
         }
     }
 
@@ -247,7 +251,7 @@ mod tests {
             (RequestBody::Image { at_least: Index(0) }, false),
             (RequestBody::Read(Query::Get { key: "k".into() }), true),
         ] {
-            assert_eq!(is_allowed(&Role::Node(REMOVED.0), &request_body), may, "{request_body:?}");
+            assert_eq!(is_allowed(&CertificateRole::Node(REMOVED.0), &request_body), may, "{request_body:?}");
         }
     }
 
@@ -262,7 +266,8 @@ mod tests {
             wanted_role,
             origin: None,
         }));
-        let requesters = [Role::Node(2), Role::Node(3), Role::Client("operator".into())];
+        let requesters =
+            [CertificateRole::Node(2), CertificateRole::Node(3), CertificateRole::Client("operator".into())];
         assert_eq!(requesters.map(|role| is_allowed(&role, &join)), [true, false, false]);
     }
 
@@ -270,7 +275,7 @@ mod tests {
     fn a_restricted_client_may_read_only_its_own_prefix_from_a_read_snapshot() {
         use crate::kv::{ReadSnapshotId, ReadSnapshotQuery, ReadSnapshotRequest, Scan, SelectedKey};
         let (role, id) =
-            (Role::Client("app?v=1&read=a/".into()), ReadSnapshotId { index: Index(1), token: 1 });
+            (CertificateRole::Client("app?v=1&read=a/".into()), ReadSnapshotId { index: Index(1), token: 1 });
         for (prefix, may) in [("a/", true), ("", false), ("b/", false)] {
             let scans = [ReadSnapshotQuery::Page, ReadSnapshotQuery::PageBack, ReadSnapshotQuery::Count]
                 .map(|read| read(Scan::prefix(prefix)));
@@ -285,7 +290,7 @@ mod tests {
     #[test]
     fn each_condition_and_step_of_a_batched_transaction_needs_permission_for_its_keys() {
         use crate::kv::{RequestId, SessionId, WriteBatch};
-        let (role, new) = (Role::Client("app?v=1&write=a/".into()), Transaction::new);
+        let (role, new) = (CertificateRole::Client("app?v=1&write=a/".into()), Transaction::new);
         let first = RequestId { session: SessionId(1), sequence: 1, acked_below: 1 };
         for (last, may) in [
             (new().when(Condition::present("a/k")).clear(Keys::prefix("a/")), true),
@@ -298,7 +303,7 @@ mod tests {
         }
     }
 
-    fn is_allowed(role: &Role, request_body: &RequestBody) -> bool {
+    fn is_allowed(role: &CertificateRole, request_body: &RequestBody) -> bool {
         ClientPermissions::for_role(role.clone()).check(request_body, |id| id == REMOVED).is_ok()
     }
 

@@ -4,7 +4,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use raftmap_net::{ClientEndpoint, Identity, IdentityError, Peers};
+use raftmap_net::{ClientEndpoint, Identity, IdentityError, PeerTransport};
 use tokio::sync::Mutex;
 
 /// The identity that the node presents, and the directory from which it is reloaded.
@@ -20,7 +20,7 @@ pub(in crate::node) struct IdentityReloader {
 
 impl IdentityReloader {
     /// Reloads the identity from the directory. Returns whether it changed.
-    pub(in crate::node) async fn reload(&self, peers: &Peers) -> Result<bool, IdentityError> {
+    pub(in crate::node) async fn reload(&self, peers: &PeerTransport) -> Result<bool, IdentityError> {
         let Some(dir) = &self.dir else { return Ok(false) };
         let mut shown = self.current_identity.lock().await;
         let (before, place) = (shown.clone(), dir.clone());

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use raftmap_net::{Certified, ClientService, ClientSession, Credit, Name, ReplySender};
+use raftmap_net::{CertificateName, CertifiedPeer, ClientService, ClientSession, ReceiveCredit, ReplySender};
 use raftmap_storage::types::NodeId;
 use tokio::sync::watch;
 
@@ -24,7 +24,7 @@ use crate::wire::client::{
 use crate::wire::{WireError, pack};
 
 /// The session owner for a certificate. It depends on cluster and role only, so a renewed certificate keeps its sessions.
-pub fn session_owner_for_certificate(name: &Name) -> SessionOwner {
+pub fn session_owner_for_certificate(name: &CertificateName) -> SessionOwner {
     let digest = blake3::hash(name.to_string().as_bytes());
     let mut owner = SessionOwner::default();
     owner.0.iter_mut().zip(digest.as_bytes()).for_each(|(to, from)| *to = *from);
@@ -43,7 +43,7 @@ pub(in crate::node) struct ClientAcceptor {
 impl ClientService for ClientAcceptor {
     fn connected(
         &self,
-        client: Certified,
+        client: CertifiedPeer,
         hello: Bytes,
         replies: ReplySender,
     ) -> Result<(Bytes, Box<dyn ClientSession>), String> {
@@ -112,7 +112,7 @@ impl ClientConnectionRequestHandler {
 
 impl ClientSession for ClientConnectionRequestHandler {
     /// The inbox has its own bounds, so the flow-control credit is returned at once.
-    fn request(&mut self, payload: Bytes, _credit: Credit) {
+    fn request(&mut self, payload: Bytes, _credit: ReceiveCredit) {
         let Some(messages) = pack::split_packed_frame(&payload) else {
             return self.decode_and_serve(Ok(&payload));
         };

@@ -251,8 +251,8 @@ mod tests {
     const ID: ClusterUuid = ClusterUuid::from_bytes([7; 16]);
 
     fn open(fs: &ModelFs) -> (StateFiles<ModelFs>, Wal<ModelFs>) {
-        let identity = raftmap_storage::Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
-        let options = raftmap_storage::Options::new(Some(1_000), 512);
+        let identity = raftmap_storage::DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+        let options = raftmap_storage::WalOptions::new(Some(1_000), 512);
         let (wal, _) = raftmap_storage::open(fs.clone(), Path::new(DIR), identity, options).unwrap();
         (StateFiles::new(fs.clone(), Path::new(DIR), wal.disk_id(), wal.guard()), wal)
     }

@@ -225,7 +225,7 @@ mod tests {
     use bytes::Bytes;
     use raftmap_storage::os::OsFs;
     use raftmap_storage::types::{Batch, ClusterId, HardState, NodeId, Position, Term};
-    use raftmap_storage::{Identity, Options, Wal};
+    use raftmap_storage::{DataDirIdentity, Wal, WalOptions};
 
     use super::*;
 
@@ -233,8 +233,8 @@ mod tests {
 
     /// A log of 64 KiB segments, which hold some 120 entries each.
     fn open_log(dir: &std::path::Path) -> Wal<OsFs> {
-        let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
-        let options = Options::new(Some(1_000), 512);
+        let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+        let options = WalOptions::new(Some(1_000), 512);
         let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).expect("opens");
         let hard_state = Some(HardState { term: Term(2), vote: None });
         wal.push(1, Batch { hard_state, ..Batch::default() }).expect("queued");

@@ -208,7 +208,7 @@ mod tests {
 
     use raftmap_storage::model::ModelFs;
     use raftmap_storage::types::{ClusterId, NodeId};
-    use raftmap_storage::{Identity, Options};
+    use raftmap_storage::{DataDirIdentity, WalOptions};
 
     use super::*;
 
@@ -216,8 +216,8 @@ mod tests {
     fn dropping_the_log_threads_unlocks_the_data_directory() {
         let fs = ModelFs::new(1);
         let open = || {
-            let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
-            let options = Options::new(Some(1_000), 512);
+            let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+            let options = WalOptions::new(Some(1_000), 512);
             raftmap_storage::open(fs.clone(), Path::new("/log"), identity, options)
         };
         let (wal, _) = open().unwrap();

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::Batch;
-use raftmap_storage::{SpaceReclaimStep, StoreError, Synced, Wal, WalMaintenanceJob, WalMaintenanceOutcome};
+use raftmap_storage::{
+    SpaceReclaimStep, StoreError, Wal, WalMaintenanceJob, WalMaintenanceOutcome, WalSyncOutcome,
+};
 
 use crate::node::host::{LogSyncReport, ReplicaInput};
 use crate::raft::BatchNumber;
@@ -182,7 +184,9 @@ impl<F: Fs> LogWriter<F> {
     fn report_chore_progress(&mut self, now: Duration) -> Option<ReplicaInput> {
         self.poll_at.filter(|at| *at <= now && !self.wal.no_space())?;
         self.poll_at = Some(now + LOG_WRITER_POLL_INTERVAL);
-        self.wal.has_chore_progressed().then(|| self.sync_report(Synced::default(), LOG_WRITER_POLL_INTERVAL))
+        self.wal
+            .has_chore_progressed()
+            .then(|| self.sync_report(WalSyncOutcome::default(), LOG_WRITER_POLL_INTERVAL))
     }
 
     fn next_step(&mut self, now: Duration) -> LogWriterAction {
@@ -203,13 +207,13 @@ impl<F: Fs> LogWriter<F> {
     ///
     /// # Errors
     /// The first failure is final: what reached the disk is unknown.
-    pub fn sync(&mut self) -> Result<Synced, StoreError> {
+    pub fn sync(&mut self) -> Result<WalSyncOutcome, StoreError> {
         self.wal.sync()
     }
 
     /// The sync has ended. Returns the report for the replica.
     #[must_use]
-    pub fn on_synced(&mut self, synced: Synced, now: Duration) -> Option<ReplicaInput> {
+    pub fn on_synced(&mut self, synced: WalSyncOutcome, now: Duration) -> Option<ReplicaInput> {
         self.poll_at = synced.waiting_for_spare.then_some(now + LOG_WRITER_POLL_INTERVAL);
         self.idle_sync_at = Some(now + IDLE_LOG_SYNC_DELAY);
         let took = now.saturating_sub(self.sync_started_at);
@@ -217,7 +221,7 @@ impl<F: Fs> LogWriter<F> {
         synced.answered.then(|| self.sync_report(synced, took))
     }
 
-    fn sync_report(&self, synced: Synced, sync_duration: Duration) -> ReplicaInput {
+    fn sync_report(&self, synced: WalSyncOutcome, sync_duration: Duration) -> ReplicaInput {
         ReplicaInput::Durable(LogSyncReport {
             through: synced.through.map(BatchNumber),
             sealed: synced.sealed,

@@ -9,7 +9,7 @@
 //! | one knows it by another directory, or has a configuration that names some   | joins, and records that |
 //! | one is empty, and has heard of a cluster                                    | waits                  |
 //! | all have said hello                                                         | bootstraps             |
-//! | a majority with this node has, for [`BOOTSTRAP_WAIT_ELECTION_TIMEOUTS`]                     | bootstraps             |
+//! | a majority with this node has, for [`MISSING_INITIAL_MEMBER_WAIT_ELECTION_TIMEOUTS`]                     | bootstraps             |
 //! | either, but only with those of 0.1.0, which remembers no directories        | joins                  |
 //! | none is listed, and none has called within [`SOLE_MEMBER_BOOTSTRAP_WAIT`]                | bootstraps             |
 
@@ -31,7 +31,7 @@ use crate::wire::hello::DiskIdPrefix;
 
 /// How long the initial members wait for a missing one, in longest election timeouts: 5 s by default. Programs that start a
 /// majority wait 10 s for a leader.
-const BOOTSTRAP_WAIT_ELECTION_TIMEOUTS: u32 = 10;
+const MISSING_INITIAL_MEMBER_WAIT_ELECTION_TIMEOUTS: u32 = 10;
 /// How long a node without peers listens for members that joined an earlier data directory of its id. Two of them dial every
 /// second; a client's first call times out after 5 s by default.
 const SOLE_MEMBER_BOOTSTRAP_WAIT: Duration = Duration::from_secs(3);
@@ -53,7 +53,7 @@ pub(super) enum BootstrapDecision {
 pub(super) fn tick_when_majority_may_bootstrap(bootstrap: &BootstrapEntry, wait_unit_ticks: u32) -> u64 {
     match bootstrap.voters.len() {
         1 => duration_to_ticks(SOLE_MEMBER_BOOTSTRAP_WAIT).into(),
-        _ => u64::from(wait_unit_ticks) * u64::from(BOOTSTRAP_WAIT_ELECTION_TIMEOUTS),
+        _ => u64::from(wait_unit_ticks) * u64::from(MISSING_INITIAL_MEMBER_WAIT_ELECTION_TIMEOUTS),
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::private_time::{PrivateMapClocks, WallClockMapping};
 use super::{Replica, ReplicaHost};
-use crate::kv::{Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
+use crate::kv::{Command, LogTime, Proposal, RequestId, SessionId, SessionOwner, StateMachineRequest, Write};
 use crate::raft::{RoleKind, Version};
 use crate::wire::client::Refusal;
 
@@ -83,19 +83,22 @@ impl Replica {
             false => self.append_proposal(Proposal { at, request }),
         };
         for (session, owner) in map.session_owners().take(REMOVALS_PER_CLEANUP_ROUND_MAX) {
-            propose(Request::Close { owner, session })?;
+            propose(StateMachineRequest::Close { owner, session })?;
         }
         // Deletes need a session, for which the table must have room.
         if map.sessions_len() <= REMOVALS_PER_CLEANUP_ROUND_MAX && map.leased_keys().next().is_some() {
             let owner = SessionOwner::default();
-            let session = SessionId(propose(Request::Open { owner })?.index.0);
+            let session = SessionId(propose(StateMachineRequest::Open { owner })?.index.0);
             for (sequence, (key, _)) in (1..).zip(map.leased_keys().take(REMOVALS_PER_CLEANUP_ROUND_MAX)) {
                 let id = RequestId { session, sequence, acked_below: sequence };
-                propose(Request::Write { owner, write: Write { id, command: Command::Delete { key } } })?;
+                propose(StateMachineRequest::Write {
+                    owner,
+                    write: Write { id, command: Command::Delete { key } },
+                })?;
             }
-            propose(Request::Close { owner, session })?;
+            propose(StateMachineRequest::Close { owner, session })?;
         }
         (0..map.ticks_needed_to_expire_keys(at, EXPIRY_ENTRIES_PER_CLEANUP_ROUND_MAX))
-            .try_for_each(|_| propose(Request::Tick).map(drop))
+            .try_for_each(|_| propose(StateMachineRequest::Tick).map(drop))
     }
 }

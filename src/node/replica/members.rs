@@ -12,7 +12,7 @@ use raftmap_storage::types::{Index, NodeId};
 use super::{Replica, ReplicaHost, Requester};
 use crate::node::monitor::ClusterView;
 use crate::raft::membership::configuration::{Configuration, Member, Role, WILDCARD_DISK_ID};
-use crate::raft::{FaultToleranceCheckResult, Incarnation, RoleKind, Status, VoterLivenessCheck};
+use crate::raft::{FaultToleranceCheckResult, Incarnation, RaftStatus, RoleKind, VoterLivenessCheck};
 use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
 
@@ -149,7 +149,7 @@ impl Replica {
         address.and_then(|address| address.socket()).or_else(|| self.membership.socket_of(id))
     }
 
-    fn member_status(&self, status: &Status, id: NodeId, member: &Member) -> MemberStatus {
+    fn member_status(&self, status: &RaftStatus, id: NodeId, member: &Member) -> MemberStatus {
         let (heard_ms, matched) = match status.peers.iter().find(|peer| peer.id == id) {
             Some(peer) => (peer.heard_ms, peer.matched),
             None if id == status.id && status.role == RoleKind::Leader => (Some(0), status.durable),

@@ -52,8 +52,10 @@ impl Replica {
             {
                 return host.reply(client, Response { id, body: Err(self.not_leader_refusal()) });
             }
-            RequestBody::Open => QueuedWrites::Session(kv::Request::Open { owner }),
-            RequestBody::Close { session } => QueuedWrites::Session(kv::Request::Close { owner, session }),
+            RequestBody::Open => QueuedWrites::Session(kv::StateMachineRequest::Open { owner }),
+            RequestBody::Close { session } => {
+                QueuedWrites::Session(kv::StateMachineRequest::Close { owner, session })
+            }
             RequestBody::WriteBatch(batch) => QueuedWrites::Batch(owner, batch),
             RequestBody::Write(write) => QueuedWrites::Command(owner, write),
             RequestBody::Transact(transact) => {

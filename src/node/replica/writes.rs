@@ -61,18 +61,20 @@ impl Replica {
         &mut self,
         now: Duration,
         origin: WriteOrigin,
-        request: kv::Request,
+        request: kv::StateMachineRequest,
         growth: FootprintGrowth,
         host: &mut impl ReplicaHost,
     ) {
         self.update_private_log_time(now, host);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
         let writes = match request {
-            kv::Request::Write { owner, write } => QueuedWrites::Command(owner, write),
-            kv::Request::Transact { owner, transact } => {
+            kv::StateMachineRequest::Write { owner, write } => QueuedWrites::Command(owner, write),
+            kv::StateMachineRequest::Transact { owner, transact } => {
                 QueuedWrites::Batch(owner, WriteBatch::from_one_transaction(&transact))
             }
-            kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => return,
+            kv::StateMachineRequest::Open { .. }
+            | kv::StateMachineRequest::Close { .. }
+            | kv::StateMachineRequest::Tick => return,
         };
         let (queued, at) = (
             QueuedWriteRequest { origin, writes },
@@ -226,7 +228,11 @@ impl Replica {
     }
 
     /// Appends one entry, stamped with log time.
-    fn append_stamped_request(&mut self, now: Duration, request: kv::Request) -> Result<Position, Refusal> {
+    fn append_stamped_request(
+        &mut self,
+        now: Duration,
+        request: kv::StateMachineRequest,
+    ) -> Result<Position, Refusal> {
         self.renew_private_map_sessions(now)?;
         let at = self.expiry.log_time_at(now);
         self.append_proposal(Proposal { at, request })
@@ -265,7 +271,7 @@ impl Replica {
             && self.expiry.poll_time_entry(now, &self.map)
         {
             sometimes!("a leader proposed an entry only to advance log time");
-            let _retried_after_the_pause = self.append_stamped_request(now, kv::Request::Tick);
+            let _retried_after_the_pause = self.append_stamped_request(now, kv::StateMachineRequest::Tick);
         }
     }
 
@@ -275,7 +281,8 @@ impl Replica {
             && self.map.next_key_expiry().is_some()
             && !self.is_disk_full()
         {
-            let _refused_while_it_hands_over = self.append_stamped_request(now, kv::Request::Tick);
+            let _refused_while_it_hands_over =
+                self.append_stamped_request(now, kv::StateMachineRequest::Tick);
         }
     }
 }

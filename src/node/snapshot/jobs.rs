@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use raftmap_net::Peers;
+use raftmap_net::PeerTransport;
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::table::{TableDir, TableError};
@@ -46,7 +46,7 @@ pub struct JobResources<F: Fs> {
     /// Where results and answers go.
     pub shared: Arc<SharedNodeState>,
     /// How members are reached. `None` for a private map.
-    pub peers: Option<Arc<Peers>>,
+    pub peers: Option<Arc<PeerTransport>>,
     /// Keeps the data directory locked while a snapshot is written.
     pub guard: DirGuard<F>,
     /// The small files beside the log.

@@ -5,7 +5,9 @@ use std::path::Path;
 use bytes::Bytes;
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Header, SnapshotError, SnapshotFileReader, SnapshotFileWriter, file_name};
+use raftmap_storage::snapshot::{
+    SnapshotError, SnapshotFileHeader, SnapshotFileReader, SnapshotFileWriter, file_name,
+};
 use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 
@@ -90,7 +92,7 @@ pub(crate) fn write_chunks<F: Fs>(
     chunks: impl Iterator<Item = Result<impl AsRef<[u8]>, impl Into<SnapshotError>>>,
     mut wrote: impl FnMut(usize),
 ) -> Result<SnapshotId, SnapshotError> {
-    let header = Header { position, cluster, membership: configuration.membership() };
+    let header = SnapshotFileHeader { position, cluster, membership: configuration.membership() };
     let bytes = encode_configuration(configuration).map_err(|_| SnapshotError::Unsupported {
         path: dir.join(file_name(position)),
         what: "a configuration that cannot be written",

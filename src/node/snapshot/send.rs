@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmap_net::{Peers, SnapshotBody, SnapshotReport};
+use raftmap_net::{PeerTransport, SnapshotBody, SnapshotReport};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, verify};
 use raftmap_storage::table::Table;
@@ -63,7 +63,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
     /// Starts the transfer. Reads from disk, so call it where blocking is allowed.
     pub(in crate::node) fn start(
         self,
-        peers: &Peers,
+        peers: &PeerTransport,
         tables: Vec<Table>,
         stream: Option<Arc<OutgoingSnapshotStream>>,
     ) {
@@ -74,7 +74,9 @@ impl<F: Fs> SnapshotSendAttempt<F> {
             move |report: SnapshotReport| match report {
                 SnapshotReport::Progress { .. } => {}
                 // Only the receiver has checked the digest, so our file may be the corrupt one.
-                SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotError::Refused(_))) if is_file => {
+                SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotSendError::Refused(_)))
+                    if is_file =>
+                {
                     let this = this.clone();
                     tokio::task::spawn_blocking(move || {
                         let verified = verify(&this.fs, &this.dir, &this.announcement.snapshot);

@@ -3,7 +3,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
-use raftmap_net::{ClientEndpoint, ClusterId, Identity, Name, PeerConfig, Peers, Port, Role};
+use raftmap_net::{
+    BoundPort, CertificateName, CertificateRole, ClientEndpoint, ClusterId, Identity, PeerConfig,
+    PeerTransport,
+};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
@@ -39,7 +42,7 @@ use crate::wire::client::ServerTiming;
 
 /// The bound port and the identity of a node that does not accept connections yet.
 pub(in crate::node) struct BoundNetwork {
-    pub(in crate::node) port: Port,
+    pub(in crate::node) port: BoundPort,
     pub(in crate::node) identity: Identity,
 }
 
@@ -76,12 +79,15 @@ fn assemble_node<F: Fs>(
     let name = match &network {
         Some(network) => network.identity.name().clone(),
         // Each run of a private map is a new owner of sessions.
-        None => Name { cluster: ClusterId(fs.entropy().map_err(no_thread)?), role: Role::Node(config.id) },
+        None => CertificateName {
+            cluster: ClusterId(fs.entropy().map_err(no_thread)?),
+            role: CertificateRole::Node(config.id),
+        },
     };
     let endpoint = network.as_ref().map(|BoundNetwork { identity, .. }| {
-        ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current())
+        ClientEndpoint::new(identity.clone(), raftmap_net::TransportLimits::default(), &Handle::current())
     });
-    let endpoint = endpoint.transpose().map_err(raftmap_net::StartError::Identity)?;
+    let endpoint = endpoint.transpose().map_err(raftmap_net::TransportStartError::Identity)?;
     let clients = InProcessClientGateway::new(shared.clone(), serve::session_owner_for_certificate(&name));
     let clerk = new_local_clerk(&options, endpoint.clone(), &clients);
     clerk.set_lent_map_cell(shared.shelf.clone());
@@ -222,13 +228,13 @@ fn new_local_clerk(
 }
 
 fn start_network<F: Fs>(
-    port: Port,
+    port: BoundPort,
     options: &NodeOptions,
     identity: Identity,
     input: InboundPeerHandler<F>,
     service: ClientAcceptor,
     runtime: &Handle,
-) -> Result<Arc<Peers>, StartError> {
+) -> Result<Arc<PeerTransport>, StartError> {
     let config = &options.config;
     let peer_config = PeerConfig {
         listen: config.listen,
@@ -241,11 +247,12 @@ fn start_network<F: Fs>(
             .iter()
             .filter_map(|(id, all)| Some((id.0, all.first()?.socket()?)))
             .collect(),
-        limits: raftmap_net::Limits::default(),
+        limits: raftmap_net::TransportLimits::default(),
     };
     let shared = input.shared.clone();
     // A leader that cannot receive messages must not stay leader.
     let on_dead = Box::new(move |reason| shared.stop_with_fault(StopReason::Network(reason)));
-    let peers = Peers::start_on(port, peer_config, Arc::new(input), Arc::new(service), on_dead, runtime)?;
+    let peers =
+        PeerTransport::start_on(port, peer_config, Arc::new(input), Arc::new(service), on_dead, runtime)?;
     Ok(Arc::new(peers))
 }

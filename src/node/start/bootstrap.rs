@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Batch, ClusterId, Entry, EntryMeta, Index, NodeId};
-use raftmap_storage::{Recovered, Wal};
+use raftmap_storage::{RecoveredLog, Wal};
 
 use super::open::sync_all_queued;
 use super::recovered::read_entry;
@@ -28,7 +28,7 @@ pub(super) fn bootstrap_from_options(
 /// Makes the bootstrap entry durable before the node sends any message.
 pub(super) fn write_bootstrap_entry<F: Fs>(
     wal: &mut Wal<F>,
-    recovered: &mut Recovered,
+    recovered: &mut RecoveredLog,
     entry: Entry,
 ) -> Result<(), StartError> {
     let hard_state = BOOTSTRAP_HARD_STATE;
@@ -47,7 +47,9 @@ pub(super) fn write_bootstrap_entry<F: Fs>(
 }
 
 /// The voters and the limits in the bootstrap entry.
-pub(super) fn read_bootstrap_entry(recovered: &Recovered) -> Result<(BTreeSet<NodeId>, Limits), StartError> {
+pub(super) fn read_bootstrap_entry(
+    recovered: &RecoveredLog,
+) -> Result<(BTreeSet<NodeId>, Limits), StartError> {
     let bootstrap =
         BootstrapEntry::decode(&read_entry(recovered, Index(1)).map_err(StartError::Bootstrap)?.payload)
             .map_err(bootstrap_error)?;

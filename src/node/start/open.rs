@@ -8,8 +8,8 @@ use std::sync::Arc;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::names::FENCED;
 use raftmap_storage::table::{BlockCache, TableDir};
-use raftmap_storage::types::{ClusterId, Index, Membership as Voters, NodeId, Position};
-use raftmap_storage::{Identity, OpenError, Recovered, Wal, boots};
+use raftmap_storage::types::{ClusterId, Index, NodeId, Position, StaticMembership as Voters};
+use raftmap_storage::{DataDirIdentity, OpenError, RecoveredLog, Wal, boots};
 
 use super::bootstrap::{
     bootstrap_error, bootstrap_from_options, check_bootstrap_settings, read_bootstrap_entry,
@@ -134,7 +134,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
         return Err(StartError::Fenced { path: config.dir.join(FENCED), why });
     }
     let configured = bootstrap_from_options(options, cluster)?;
-    let identity = Identity { cluster, node: NodeId(config.id) };
+    let identity = DataDirIdentity { cluster, node: NodeId(config.id) };
     let first =
         sizes.first_segment_bytes.map_or(sizes.log, |bytes| sizes.log.with_initial_segment_bytes(bytes));
     let (mut wal, mut recovered, kept) =
@@ -361,7 +361,7 @@ pub fn sync_all_queued<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
 
 fn restore_raft(
     config: RaftConfig,
-    recovered: Recovered,
+    recovered: RecoveredLog,
     membership: Voters,
     configurations: Vec<(Index, Arc<Configuration>)>,
 ) -> Result<Raft, StartError> {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap_net::identity::{dev_cluster_id_at_port, record_dev_cluster_id_at_port};
-use raftmap_net::{Identity, Port, Role, dev_identity_beside, is_loopback};
+use raftmap_net::{BoundPort, CertificateRole, Identity, dev_identity_beside, is_loopback};
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::is_dir_held_by_running_node_here;
@@ -35,7 +35,7 @@ fn first_non_loopback_address(options: &NodeOptions) -> SocketAddr {
 /// The node's mTLS identity.
 pub(in crate::node) fn load_identity(options: &NodeOptions) -> Result<Identity, StartError> {
     let config = &options.config;
-    let (role, farthest) = (Role::Node(config.id), first_non_loopback_address(options));
+    let (role, farthest) = (CertificateRole::Node(config.id), first_non_loopback_address(options));
     Ok(match &config.identity {
         None if is_loopback(farthest) => dev_identity_beside(&config.dir, &role)?,
         dir => Identity::resolve(dir.as_deref(), farthest, &role)?,
@@ -58,10 +58,12 @@ pub(in crate::node) fn record_cluster_name(options: &NodeOptions, identity: &Ide
 }
 
 /// Binds the node's address before its directory is touched. A process that holds the address is this node, running or exiting.
-pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<Port, StartError> {
-    let limits = raftmap_net::Limits::default();
-    let in_use = match Port::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT_IN_PROCESS).await {
-        Err(raftmap_net::StartError::Bind { source, .. }) if source.kind() == io::ErrorKind::AddrInUse => {
+pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<BoundPort, StartError> {
+    let limits = raftmap_net::TransportLimits::default();
+    let in_use = match BoundPort::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT_IN_PROCESS).await {
+        Err(raftmap_net::TransportStartError::Bind { source, .. })
+            if source.kind() == io::ErrorKind::AddrInUse =>
+        {
             directory_in_use_error(fs, config).await
         }
         bound => return Ok(bound?),
@@ -72,7 +74,7 @@ pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Re
     };
     let by = in_use.map_or_else(|| "unknown".into(), |in_use| in_use.to_string());
     tracing::warn!(listen = %config.listen, by, "the address is in use: waiting {PORT_RELEASE_TIMEOUT:?} for it to be released");
-    match Port::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT).await {
+    match BoundPort::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT).await {
         Err(error) => Err(directory_in_use_error(fs, config).await.map_or(error.into(), StartError::Storage)),
         Ok(port) => Ok(port),
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use raftmap_storage::Recovered;
+use raftmap_storage::RecoveredLog;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Entry, Index};
 
@@ -22,7 +22,7 @@ pub(super) fn read_membership_files<F: Fs>(
     fs: &F,
     dir: &Path,
     files: &StateFiles<F>,
-    log: &Recovered,
+    log: &RecoveredLog,
     configurations: usize,
 ) -> io::Result<RecoveredMembership> {
     let cluster_record = files.read_cluster_record()?;
@@ -61,7 +61,7 @@ pub(super) fn decode_configurations(
 }
 
 /// An entry above the log's snapshot; otherwise why there is none.
-pub(super) fn read_entry(recovered: &Recovered, index: Index) -> Result<Entry, String> {
+pub(super) fn read_entry(recovered: &RecoveredLog, index: Index) -> Result<Entry, String> {
     if let Some(entry) = recovered.tail.iter().find(|entry| entry.position.index == index) {
         return Ok(entry.clone());
     }
@@ -75,6 +75,6 @@ pub(super) fn read_entry(recovered: &Recovered, index: Index) -> Result<Entry, S
 }
 
 /// The last index that is only in sealed segments: the one before the in-memory tail.
-pub(super) fn last_sealed_index(recovered: &Recovered) -> Index {
+pub(super) fn last_sealed_index(recovered: &RecoveredLog) -> Index {
     recovered.tail.first().map_or(recovered.last.index, |first| entry::first_index(first).prev())
 }

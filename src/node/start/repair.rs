@@ -115,7 +115,8 @@ async fn request_members(others: &[Address], identity: &Identity) -> Option<(Mem
     if others.is_empty() {
         return None;
     }
-    let endpoint = ClientEndpoint::new(identity.clone(), raftmap_net::Limits::default(), &Handle::current());
+    let endpoint =
+        ClientEndpoint::new(identity.clone(), raftmap_net::TransportLimits::default(), &Handle::current());
     let servers = others.iter().cloned().map(ServerAddress::Remote).collect();
     let clerk =
         Clerk::new(servers, Connector::new(endpoint.ok()?)).with_deadline(MEMBER_LIST_REQUEST_TIMEOUT);

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmap_storage::Recovered;
+use raftmap_storage::RecoveredLog;
 use raftmap_storage::types::{DiskId, Index, NodeId, Position, Term};
 use tokio::time::{Instant, sleep};
 
@@ -24,7 +24,7 @@ const SIBLING_CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 pub(super) fn current_lineage(
     stored: Option<RestoreLineage>,
     (id, disk): (NodeId, DiskId),
-    (log, newest): (&Recovered, &Configuration),
+    (log, newest): (&RecoveredLog, &Configuration),
     limits: &Limits,
 ) -> Option<RestoreLineage> {
     let snapshot = log.snapshot.filter(|_| newest.era > 0)?.position;

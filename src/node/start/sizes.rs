@@ -1,6 +1,6 @@
 //! The sizes of a node's log, queues and tables.
 
-use raftmap_storage::Options;
+use raftmap_storage::WalOptions;
 
 use super::memory;
 use crate::kv::{Limits, ReadSnapshotLimits};
@@ -13,7 +13,7 @@ use crate::wire::peer::ENTRIES_PER_MESSAGE_MAX;
 #[derive(Clone, Copy, Debug)]
 pub struct NodeSizeLimits {
     /// The log's segments, spares and writes.
-    pub log: Options,
+    pub log: WalOptions,
     /// The size of the first segment, if segments grow from that to their size in `log`.
     pub first_segment_bytes: Option<u64>,
     /// Bytes by which the map must shrink, and by half, before that alone starts a compaction.
@@ -47,7 +47,7 @@ pub struct NodeSizeLimits {
 impl NodeSizeLimits {
     /// What production uses for a log bounded at `max_raft_state` bytes with payloads of at most `entry_payload_max`.
     pub fn new(max_raft_state: Option<u64>, payload_max: u32) -> Self {
-        let log = Options::new(max_raft_state, payload_max);
+        let log = WalOptions::new(max_raft_state, payload_max);
         Self {
             log,
             first_segment_bytes: None,
@@ -80,12 +80,12 @@ impl NodeSizeLimits {
     /// These sizes, with shorter queues and smaller segments if memory is short: entries stay in memory until their segment is sealed.
     pub(super) fn limited_to_memory(self, memory: Option<u64>) -> Self {
         // The segments of a log with this bound are a quarter of it.
-        let short = Options::new(memory.map(|memory| memory / 8), self.log.payload_max);
+        let short = WalOptions::new(memory.map(|memory| memory / 8), self.log.payload_max);
         let segment_bytes = self.log.segment_bytes.min(short.segment_bytes);
         let tables = TableSizeLimits::for_memory(memory);
         let uncommitted = usize::try_from(self.uncommitted_bytes).unwrap_or(usize::MAX);
         Self {
-            log: Options { segment_bytes, ..self.log },
+            log: WalOptions { segment_bytes, ..self.log },
             shrink_threshold_bytes: 2 * segment_bytes,
             tail_bytes: memory::queue_bytes_max(self.tail_bytes, memory),
             inflight_bytes: memory::queue_bytes_max(self.inflight_bytes, memory),

@@ -35,7 +35,7 @@ pub enum TableJob {
         /// The state to read, which blocks.
         map: Box<StateMachine>,
         /// The write.
-        request: kv::Request,
+        request: kv::StateMachineRequest,
     },
     /// Merge tables, and report [`TableEvent::Merged`]. Two run at a time.
     Merge {

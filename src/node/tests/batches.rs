@@ -186,7 +186,7 @@ fn a_batched_transaction_is_refused_at_cluster_version_1() {
 #[test]
 fn a_span_is_no_larger_than_the_clusters_limits_allow_an_entry_to_be() {
     let limits = Limits { value_bytes: 1_000, ..Limits::default() };
-    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     let replica = |id| {
         let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
         let (mut setup, disk) = (NodeSetup::empty(id).on_disk(id as u8), DiskId([id as u8; 16]));

@@ -84,7 +84,7 @@ fn a_stale_read_after_a_restart_is_refused_if_a_hanging_disk_prevents_an_electio
 /// Three nodes of which the first leads, the second has nothing of the first's log, and the third is cut off.
 /// The first must read the beginning of its log back, for the second.
 fn leader_of_a_sealed_log() -> TestCluster {
-    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     let found = [(5, 4), (1, 0), (1, 0)].into_iter().zip(1..);
     let nodes = found.map(|(found, id)| {
         (replica_with_log(found, id, &membership, Limits::default(), Some(1 << 30)), RecordingHost::default())

@@ -23,7 +23,7 @@ fn empty_node_with(
 ) -> (Replica, RecordingHost) {
     let (mut setup, disk) = (NodeSetup::empty(id).on_disk(disk), DiskId([disk; 16]));
     setup.max_protocol = max_protocol;
-    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
     let raft = RaftConfig { disk, max_protocol, addresses, ..raft_config(id, max_raft_state) };
     let raft = Raft::new(raft, PersistedRaftState::default()).expect("valid");

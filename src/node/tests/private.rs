@@ -15,7 +15,7 @@ fn sole_voter(limits: Limits) -> TestCluster {
     let bootstrap =
         BootstrapEntry { cluster: ClusterId([9; 16]), voters, limits: limits.encode().unwrap().into() };
     raft.bootstrap(&bootstrap).expect("valid");
-    let config = replica_config(&Membership { voters: bootstrap.voters }, None);
+    let config = replica_config(&StaticMembership { voters: bootstrap.voters }, None);
     TestCluster::from_replicas(vec![replica_from_setup(&NodeSetup::empty(1), raft, limits, config)])
 }
 

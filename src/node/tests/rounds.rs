@@ -4,7 +4,7 @@ use super::*;
 
 /// A cluster whose disks hang, with one write in progress. Returns the leader, the session and that write's index.
 fn cluster_with_round_in_progress() -> (TestCluster, usize, SessionId, Index) {
-    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     let replica = |id| {
         let raft = raft_with_log((1, 0), id, &membership, Limits::default(), None);
         let config = ReplicaConfig { pending_max: 100, ..replica_config(&membership, None) };

@@ -7,7 +7,7 @@ use raftmap_storage::types::SnapshotId;
 use super::*;
 use crate::node::replica::ReceivedSnapshot;
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::{Append, Status};
+use crate::raft::{Append, RaftStatus};
 
 #[test]
 fn a_snapshot_starts_near_the_log_bound_and_writes_are_refused_until_it_compacts_the_log() {
@@ -75,7 +75,7 @@ fn members_begin_their_first_large_snapshots_a_third_of_a_cycle_apart() {
 fn a_log_bound_that_grows_with_the_map_makes_snapshots_less_frequent() {
     const BOUND: u64 = 1_000;
     const MAP: u64 = 20 * BOUND;
-    let (limits, membership) = (Limits::default(), Membership { voters: [NodeId(1)].into() });
+    let (limits, membership) = (Limits::default(), StaticMembership { voters: [NodeId(1)].into() });
     let snapshots_in_ten_maps_of_log = |log_growth, free_bytes| {
         let raft = raft_with_log((1, 0), 1, &membership, limits, Some(BOUND));
         let config = ReplicaConfig { log_growth, ..replica_config(&membership, Some(BOUND)) };
@@ -161,7 +161,7 @@ fn a_snapshot_begins_while_there_is_still_more_to_apply() {
     let mut cluster = TestCluster::new(3, Limits::default(), Some(200_000));
     let leader = cluster.leader();
     let follower = (leader + 1) % 3;
-    let Status { term, last, committed, .. } = cluster.nodes[follower].0.raft().status();
+    let RaftStatus { term, last, committed, .. } = cluster.nodes[follower].0.raft().status();
     let entry = |index| Entry::new(Position { index: Index(index), term }, no_op_payload());
     let from_leader = |body| ReplicaInput::Peer { from: member_at(leader), message: Message { term, body } };
     for (number, first) in (1..).zip([last.index.0 + 1, last.index.0 + 3_001]) {

@@ -7,7 +7,7 @@ mod transfers;
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
+use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 use raftmap_storage::snapshot::SnapshotFileReader;
 use raftmap_storage::table::{BlockCache, TableDir, TableName, TablePart};
 
@@ -71,7 +71,7 @@ impl TableCluster {
     }
 
     fn sole_node_with(adjust: impl FnOnce(ReplicaConfig) -> ReplicaConfig) -> Self {
-        let (limits, membership) = (Limits::default(), Membership { voters: [NodeId(1)].into() });
+        let (limits, membership) = (Limits::default(), StaticMembership { voters: [NodeId(1)].into() });
         let raft = RaftConfig { max_protocol: Version::V4, ..raft_config(1, MAX_RAFT_STATE) };
         let raft = Raft::new(raft, recovered_log((1, 0), &membership, limits)).expect("valid");
         let config = adjust(ReplicaConfig {
@@ -379,7 +379,7 @@ fn a_failed_apply_job_leaves_the_map_unchanged_and_is_retried() {
     let before = cluster.replica(0).map().digest().unwrap();
     let write = cluster.send_write(Command::Append { key: UNCACHED_KEY.into(), value: "!".into() });
     let batch = cluster.take_job(0, is_apply_job).expect("the value is not in the cache");
-    cluster.disks[0].0.schedule_fault(Fault {
+    cluster.disks[0].0.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::ReadAt),
         after: 0,
         effect: FaultEffect::Eio,
@@ -457,7 +457,7 @@ fn a_merge_takes_only_tables_whose_snapshot_is_recorded() {
 fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
     for (on, effect) in [(FsOperation::List, FaultEffect::Eio), (FsOperation::Remove, FaultEffect::Enospc)] {
         let mut cluster = TableCluster::sole_node(TableSizeLimits { tables_max: 2, ..small_table_sizes() });
-        cluster.disks[0].0.schedule_fault(Fault { on: Some(on), after: 0, effect, lasting: true });
+        cluster.disks[0].0.schedule_fault(ScheduledFsFault { on: Some(on), after: 0, effect, lasting: true });
         cluster.fill_tree();
         cluster.run_ticks_and_jobs(10);
         assert_eq!(
@@ -632,7 +632,7 @@ fn a_stopping_node_does_not_wait_for_a_failing_apply_job() {
     cluster.cluster.step(0, ReplicaInput::BeginShutdown);
     cluster.cluster.run_until_idle();
     assert!(!cluster.replica(0).is_ready_to_stop(), "the write may still get its result");
-    cluster.disks[0].0.schedule_fault(Fault {
+    cluster.disks[0].0.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::ReadAt),
         after: 0,
         effect: FaultEffect::Eio,

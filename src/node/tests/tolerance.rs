@@ -83,7 +83,7 @@ fn a_voter_that_reconnects_with_a_wiped_log_does_not_count_towards_fault_toleran
         cluster.open_session(leader);
         let incarnation = member_at(follower);
         if is_emptied {
-            let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+            let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
             cluster.nodes[follower] =
                 (replica(incarnation.id.0, &membership, Limits::default(), None), RecordingHost::default());
             cluster.run_ticks(5); // its term is durable now

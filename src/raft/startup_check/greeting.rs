@@ -31,7 +31,7 @@ pub struct Greeting {
 
 /// A core's state for receiving and sending greetings.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct StartupGreetingState {
+pub(in crate::raft) struct StaleDirectoryCheckState {
     /// This run's startup check, for as long as it restricts the node.
     startup_check: Option<StartupCheck>,
     /// In terms up to this one, the node may have cast a vote that its data directory has lost.

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raftmap_storage::types::{Entry, Index, Membership, NodeId, Position, SnapshotId, Term};
+use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, StaticMembership, Term};
 
 use super::harness::cluster::config;
 use super::harness::rng::TestRng;
@@ -104,7 +104,7 @@ impl EvictedEntries for NoStore {
 }
 
 fn core() -> Raft {
-    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     Raft::new(config(NodeId(1)), PersistedRaftState { membership, ..PersistedRaftState::default() }).unwrap()
 }
 

@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_storage::types::{
-    Entry, EntryMeta, HardState, Index, Membership, NodeId, Position, SnapshotId, SnapshotMark, Term,
+    Entry, EntryMeta, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, StaticMembership, Term,
     frame_len,
 };
 
 use super::harness::cluster::{config, disk_id};
-use crate::raft::config::{ConfigError, PersistedRaftState};
+use crate::raft::config::{PersistedRaftState, RaftConfigError};
 use crate::raft::disk::DurabilityTracker;
 use crate::raft::entry::VOTERS_MAX;
 use crate::raft::log::{EntryBatchLimits, RaftLog};
@@ -89,18 +89,18 @@ fn reads_share_rounds_and_are_confirmed_once() {
 fn an_invalid_raft_config_is_refused_with_its_reason() {
     let good = config(NodeId(1));
     assert_eq!(good.validate(), Ok(()));
-    let check = |change: &dyn Fn(&mut crate::raft::RaftConfig), expected: ConfigError| {
+    let check = |change: &dyn Fn(&mut crate::raft::RaftConfig), expected: RaftConfigError| {
         let mut config = good.clone();
         change(&mut config);
         assert_eq!(config.validate(), Err(expected));
     };
-    check(&|config| config.id = NodeId(0), ConfigError::NodeIdZero);
-    check(&|config| config.append_bytes_max = 0, ConfigError::Zero { field: "append_bytes_max" });
-    check(&|config| config.log_bytes_max = Some(0), ConfigError::Zero { field: "log_bytes_max" });
-    check(&|config| config.election_ticks = (9, 8), ConfigError::ElectionRange { min: 9, max: 8 });
+    check(&|config| config.id = NodeId(0), RaftConfigError::NodeIdZero);
+    check(&|config| config.append_bytes_max = 0, RaftConfigError::Zero { field: "append_bytes_max" });
+    check(&|config| config.log_bytes_max = Some(0), RaftConfigError::Zero { field: "log_bytes_max" });
+    check(&|config| config.election_ticks = (9, 8), RaftConfigError::ElectionRange { min: 9, max: 8 });
     check(
         &|config| config.election_ticks = (3, 8),
-        ConfigError::ElectionTooShort { heartbeat: 3, election: 3 },
+        RaftConfigError::ElectionTooShort { heartbeat: 3, election: 3 },
     );
 }
 
@@ -109,7 +109,7 @@ pub(super) fn restored(terms: &[u64], term: u64) -> PersistedRaftState {
     let tail = terms.iter().zip(1..).map(|(term, index)| entry_of_size(index, *term, 10)).collect();
     PersistedRaftState {
         hard_state: HardState { term: Term(term), vote: None },
-        membership: Membership { voters: [NodeId(1), NodeId(2)].into() },
+        membership: StaticMembership { voters: [NodeId(1), NodeId(2)].into() },
         log,
         tail,
         ..PersistedRaftState::default()
@@ -121,7 +121,7 @@ fn inconsistent_restored_state_is_refused_at_startup() {
     let start = |restored| Raft::new(config(NodeId(1)), restored);
     let refused = |restored| match start(restored) {
         Ok(_) => panic!("started"),
-        Err(ConfigError::Restored { at, what }) => (at.index.0, what),
+        Err(RaftConfigError::Restored { at, what }) => (at.index.0, what),
         Err(other) => panic!("{other}"),
     };
     assert!(start(restored(&[1, 2, 2], 2)).is_ok());
@@ -142,10 +142,10 @@ fn inconsistent_restored_state_is_refused_at_startup() {
     assert_eq!(refused(moved), (1, "the entry differs from its metadata"));
     let mut crowd = restored(&[1], 1);
     crowd.membership.voters = (1..=VOTERS_MAX as u64 + 1).map(NodeId).collect();
-    assert!(matches!(start(crowd), Err(ConfigError::TooManyVoters { count: 65 })));
+    assert!(matches!(start(crowd), Err(RaftConfigError::TooManyVoters { count: 65 })));
     let mut stranger = restored(&[1], 1);
     stranger.membership.voters = [NodeId(2)].into();
-    assert!(matches!(start(stranger), Err(ConfigError::NotAVoter { .. })));
+    assert!(matches!(start(stranger), Err(RaftConfigError::NotAVoter { .. })));
 }
 
 #[test]

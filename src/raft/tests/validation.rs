@@ -10,7 +10,7 @@ use super::units::{follower_of_two, from_leader, restored};
 use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX, Role};
 use crate::raft::message::INDEX_MAX;
 use crate::raft::{
-    Append, ConfigError, Greeting, MessageBody, NodeRunId, Raft, RememberedPeerProgress, Version,
+    Append, Greeting, MessageBody, NodeRunId, Raft, RaftConfigError, RememberedPeerProgress, Version,
 };
 
 /// An encoded configuration of cluster version 2.
@@ -71,7 +71,7 @@ fn a_greeting_with_an_impossible_value_is_dropped() {
 fn a_restored_log_cannot_end_inside_a_span() {
     let mut restored = restored(&[1, 1], 1);
     restored.log[1].payload_len = 0;
-    let expected = ConfigError::Restored { at: Position::new(2, 1), what: "the entry is empty" };
+    let expected = RaftConfigError::Restored { at: Position::new(2, 1), what: "the entry is empty" };
     assert_eq!(Raft::new(config(NodeId(1)), restored).err(), Some(expected));
 }
 
@@ -81,6 +81,6 @@ fn a_restored_snapshot_without_a_configuration_must_name_this_node() {
     restored.snapshot = Some(SnapshotId { position: Position::new(5, 1), length: 1, digest: [0; 32] });
     restored.sealed_through = Index(5);
     assert!(Raft::new(config(NodeId(1)), restored.clone()).is_ok());
-    let expected = ConfigError::NotAVoter { id: NodeId(3), voters: vec![NodeId(1), NodeId(2)] };
+    let expected = RaftConfigError::NotAVoter { id: NodeId(3), voters: vec![NodeId(1), NodeId(2)] };
     assert_eq!(Raft::new(config(NodeId(3)), restored).err(), Some(expected));
 }

@@ -6,15 +6,15 @@ use super::*;
 use crate::model::ModelFs;
 use crate::os::OsFs;
 use crate::types::{Batch, ClusterId, DiskId, HardState, NodeId, Term};
-use crate::{Identity, Options, boots};
+use crate::{DataDirIdentity, WalOptions, boots};
 
 const DIR: &str = "/data";
 
 type Files = BTreeMap<String, Vec<u8>>;
 
 fn open<F: Fs>(fs: &F, dir: &Path) -> Result<DiskId, OpenError> {
-    let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
-    let (mut wal, recovered) = crate::open(fs.clone(), dir, identity, Options::new(Some(1), 100))?;
+    let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+    let (mut wal, recovered) = crate::open(fs.clone(), dir, identity, WalOptions::new(Some(1), 100))?;
     if recovered.fresh {
         let hard_state = Some(HardState { term: Term(1), vote: None });
         wal.push(1, Batch { hard_state, ..Batch::default() }).unwrap();

@@ -82,7 +82,7 @@ impl FaultEffect {
 
 /// A scheduled fault.
 #[derive(Clone, Copy, Debug)]
-pub struct Fault {
+pub struct ScheduledFsFault {
     /// Only calls of this kind count; `None` counts all.
     pub on: Option<FsOperation>,
     /// The number of calls that succeed before the fault fires.
@@ -95,10 +95,10 @@ pub struct Fault {
 
 /// The scheduled faults, counted down as calls come in.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ScheduledFsFaults(Vec<Fault>);
+pub(super) struct ScheduledFsFaults(Vec<ScheduledFsFault>);
 
 impl ScheduledFsFaults {
-    pub(super) fn add(&mut self, fault: Fault) {
+    pub(super) fn add(&mut self, fault: ScheduledFsFault) {
         self.0.push(fault);
     }
 

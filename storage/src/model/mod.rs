@@ -27,7 +27,7 @@ use crash::UnsyncedItems;
 pub use disk::SECTOR_BYTES;
 use disk::{InodeId, ModelDisk, ModelInode};
 use fault::ScheduledFsFaults;
-pub use fault::{Fault, FaultEffect, FsOperation};
+pub use fault::{FaultEffect, FsOperation, ScheduledFsFault};
 pub use random::Random;
 
 /// Limit on the recorded faulted calls, since a lasting fault fires indefinitely.
@@ -214,17 +214,21 @@ impl ModelFs {
     }
 
     /// Schedules a fault.
-    pub fn schedule_fault(&self, fault: Fault) {
+    pub fn schedule_fault(&self, fault: ScheduledFsFault) {
         self.state().plan.add(fault);
     }
 
     /// Schedules one fault for the call that follows `after` more calls of any kind.
     pub fn fail_nth(&self, after: u64, effect: FaultEffect) {
-        self.schedule_fault(Fault { on: None, after, effect, lasting: false });
+        self.schedule_fault(ScheduledFsFault { on: None, after, effect, lasting: false });
     }
 
     /// Runs `work` with these faults in place of the scheduled ones, which count none of its calls.
-    pub fn with_faults<T>(&self, faults: impl IntoIterator<Item = Fault>, work: impl FnOnce() -> T) -> T {
+    pub fn with_faults<T>(
+        &self,
+        faults: impl IntoIterator<Item = ScheduledFsFault>,
+        work: impl FnOnce() -> T,
+    ) -> T {
         let scheduled = std::mem::take(&mut self.state().plan);
         faults.into_iter().for_each(|fault| self.schedule_fault(fault));
         let result = work();

@@ -149,7 +149,7 @@ fn a_power_cut_after_a_rename_leaves_the_old_or_the_new_file() {
 fn a_failed_sync_can_leave_the_page_cache_newer_than_the_disk() {
     let fs = disk(SECTOR_BYTES);
     let file = write(&fs, &[2; SECTOR_BYTES], 0);
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::SyncData),
         after: 0,
         effect: FaultEffect::SyncDropped,
@@ -215,7 +215,7 @@ fn an_injected_fault_fails_only_the_chosen_call_unless_it_is_lasting() {
     assert!(file.read_at(&mut buf, 0).is_ok());
     assert!(file.read_at(&mut buf, 0).is_err());
     assert!(file.read_at(&mut buf, 0).is_ok());
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::SyncData),
         after: 0,
         effect: FaultEffect::Eio,
@@ -330,7 +330,7 @@ fn the_same_seed_gives_the_model_disk_the_same_entropy() {
 fn sectors_lost_by_a_lying_sync_stay_readable_until_the_cache_is_dropped() {
     let lied = |seed| {
         let fs = disk(8 * SECTOR_BYTES);
-        fs.schedule_fault(Fault {
+        fs.schedule_fault(ScheduledFsFault {
             on: Some(FsOperation::SyncData),
             after: 0,
             effect: FaultEffect::SyncLied(seed),
@@ -344,7 +344,7 @@ fn sectors_lost_by_a_lying_sync_stay_readable_until_the_cache_is_dropped() {
     let found: BTreeSet<Vec<u8>> = (0..20).map(lied).collect();
     assert!(found.len() > 10 && found.iter().flatten().all(|byte| [1, 2].contains(byte)), "{found:?}");
     let fs = disk(SECTOR_BYTES);
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::SyncData),
         after: 0,
         effect: FaultEffect::SyncLied(0),
@@ -361,7 +361,7 @@ fn a_misdirected_write_lands_elsewhere_and_leaves_its_target_unchanged() {
     let strayed = |seed| {
         let fs = disk(8 * SECTOR_BYTES);
         fs.put(&path_of("b"), vec![9; 4 * SECTOR_BYTES]);
-        fs.schedule_fault(Fault {
+        fs.schedule_fault(ScheduledFsFault {
             on: Some(FsOperation::SyncData),
             after: 0,
             effect: FaultEffect::SyncStrayed(seed),
@@ -401,7 +401,7 @@ fn bit_rot_is_visible_only_after_the_page_cache_is_dropped() {
 #[test]
 fn an_injected_misread_corrupts_only_one_memory_map() {
     let fs = disk(SECTOR_BYTES);
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::Map),
         after: 0,
         effect: FaultEffect::Misread(7),

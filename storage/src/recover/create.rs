@@ -5,8 +5,8 @@ use std::path::Path;
 use crate::error::OpenError;
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
-use crate::node_file::{self, Identity, NodeFile};
-use crate::options::Options;
+use crate::node_file::{self, DataDirIdentity, NodeFile};
+use crate::options::WalOptions;
 use crate::record::{self, ChecksumSeed, FrameReadResult, OPEN_FRAME_LEN, SegmentOpenRecord, WalRecord};
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot;
@@ -27,8 +27,8 @@ const FIRST_OPEN_RECORD: SegmentOpenRecord = SegmentOpenRecord {
 pub(super) fn create_if_absent<F: Fs>(
     fs: &F,
     dir: &Path,
-    identity: Identity,
-    options: &Options,
+    identity: DataDirIdentity,
+    options: &WalOptions,
 ) -> Result<bool, OpenError> {
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
     let disk = if names.iter().any(|name| name == node_file::NODE_FILE_NAME) {
@@ -61,7 +61,7 @@ pub(super) fn create_if_absent<F: Fs>(
 fn incomplete_directory_id<F: Fs>(
     fs: &F,
     dir: &Path,
-    identity: Identity,
+    identity: DataDirIdentity,
     names: &[String],
 ) -> Result<Option<DiskId>, OpenError> {
     let node = node_file::read_node_file(fs, dir)?;

@@ -7,7 +7,7 @@ use crate::error::{OpenError, is_no_space};
 use crate::fs::{File, Fs, LOCK, read_exact_at};
 use crate::lsn::SegmentId;
 use crate::media::{self, ReadFailure};
-use crate::node_file::{self, Identity, NodeFile};
+use crate::node_file::{self, DataDirIdentity, NodeFile};
 use crate::record::{self, ChecksumSeed, FrameReadResult, SegmentOpenRecord, WalRecord};
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
 use crate::snapshot;
@@ -79,7 +79,7 @@ impl DataDirSurvey {
         self.segments.get(&id).ok_or_else(missing)
     }
 
-    pub(super) fn check_identity(&self, wanted: Identity) -> Result<(), OpenError> {
+    pub(super) fn check_identity(&self, wanted: DataDirIdentity) -> Result<(), OpenError> {
         let found = self.node.identity;
         if found == wanted {
             return Ok(());

@@ -3,7 +3,7 @@
 use super::*;
 use crate::model::ModelFs;
 use crate::types::{Batch, ClusterId, HardState, NodeId, SnapshotMark};
-use crate::{Options, Wal};
+use crate::{Wal, WalOptions};
 
 const DIR: &str = "/data";
 
@@ -23,8 +23,8 @@ fn settle(wal: &mut Wal<ModelFs>) {
 /// Entries 1 to 100, of which the last 60 were written twice, and a snapshot of the first 10.
 fn log() -> ModelFs {
     let (fs, dir) = (ModelFs::new(1), Path::new(DIR));
-    let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
-    let options = Options { segment_bytes: 8192, payload_max: 600, spares: 1, batch_bytes: 2048 };
+    let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+    let options = WalOptions { segment_bytes: 8192, payload_max: 600, spares: 1, batch_bytes: 2048 };
     let (mut wal, _) = crate::open(fs.clone(), dir, identity, options).unwrap();
     let hard_state = |term| Some(HardState { term: Term(term), vote: None });
     let old = (1..=90).map(|index| Entry::new(Position::new(index, 1), Bytes::from(vec![index as u8; 100])));
@@ -33,8 +33,12 @@ fn log() -> ModelFs {
     let (truncate, entries) = (Some(Position::new(39, 1)), (40..=100).map(entry_at).collect());
     wal.push(2, Batch { hard_state: hard_state(7), truncate, entries, snapshot: None }).unwrap();
     settle(&mut wal);
-    let membership = crate::types::Membership::default();
-    let header = snapshot::Header { position: Position::new(10, 1), cluster: identity.cluster, membership };
+    let membership = crate::types::StaticMembership::default();
+    let header = snapshot::SnapshotFileHeader {
+        position: Position::new(10, 1),
+        cluster: identity.cluster,
+        membership,
+    };
     let snapshot = snapshot::SnapshotFileWriter::create(fs.clone(), dir, header).unwrap().publish().unwrap();
     let mark = Some(SnapshotMark { snapshot, reset: false });
     wal.push(3, Batch { snapshot: mark, ..Batch::default() }).unwrap();

@@ -38,8 +38,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::Header;
-use crate::types::{ClusterId, Index, Membership, NodeId, Position, Term};
+use super::SnapshotFileHeader;
+use crate::types::{ClusterId, Index, NodeId, Position, StaticMembership, Term};
 
 /// Bytes of content in every chunk but the last.
 pub const CHUNK: usize = 64 * 1024;
@@ -131,7 +131,7 @@ pub(super) fn verify_chunk(number: u64, chunk: &[u8]) -> Option<&[u8]> {
 
 /// Encodes the header, with the configuration instead of the voters unless `roster` is empty. The caller has checked
 /// [`MEMBERS_MAX`] and [`ROSTER_MAX`].
-pub(super) fn encode_header(header: &Header, roster: &[u8]) -> Vec<u8> {
+pub(super) fn encode_header(header: &SnapshotFileHeader, roster: &[u8]) -> Vec<u8> {
     let voters: Vec<u8> = header.membership.voters.iter().flat_map(|voter| voter.0.to_le_bytes()).collect();
     let (version, count, members) = match roster {
         [] => (FORMAT_VERSION_WITH_VOTERS, header.membership.voters.len(), &voters[..]),
@@ -174,7 +174,7 @@ pub(super) fn header_len(start: &[u8]) -> Result<usize, SnapshotFormatError> {
 }
 
 /// Decodes a header of exactly its claimed length, and its configuration. Version 1 has no configuration, version 2 no voters.
-pub(super) fn decode_header(bytes: &[u8]) -> Result<(Header, Bytes), SnapshotFormatError> {
+pub(super) fn decode_header(bytes: &[u8]) -> Result<(SnapshotFileHeader, Bytes), SnapshotFormatError> {
     if header_len(bytes)? != bytes.len() || !has_valid_crc(bytes) {
         return Err(SnapshotFormatError::Damaged("the header's checksum does not match"));
     }
@@ -199,10 +199,10 @@ pub(super) fn decode_header(bytes: &[u8]) -> Result<(Header, Bytes), SnapshotFor
     if u32_at(bytes, bytes.len() - HEADER_TAIL_BYTES)? != 0 {
         return Err(SnapshotFormatError::Unsupported("a header field"));
     }
-    let header = Header {
+    let header = SnapshotFileHeader {
         position: Position { index: Index(u64_at(bytes, 16)?), term: Term(u64_at(bytes, 24)?) },
         cluster: ClusterId(array_at(bytes, 32)?),
-        membership: Membership { voters },
+        membership: StaticMembership { voters },
     };
     Ok((header, roster))
 }
@@ -328,8 +328,9 @@ mod tests {
     }
 
     fn with_roster(roster: &[u8]) -> Vec<u8> {
-        let membership = Membership { voters: [NodeId(1), NodeId(2), NodeId(3)].into() };
-        let header = Header { position: Position::new(7, 2), cluster: ClusterId([1; 16]), membership };
+        let membership = StaticMembership { voters: [NodeId(1), NodeId(2), NodeId(3)].into() };
+        let header =
+            SnapshotFileHeader { position: Position::new(7, 2), cluster: ClusterId([1; 16]), membership };
         encode_header(&header, roster)
     }
 

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{advice_unless_explained, is_out_of_file_descriptors};
 use crate::media::ReadFailure;
-use crate::types::{ClusterId, Index, Membership, Position, Term};
+use crate::types::{ClusterId, Index, Position, StaticMembership, Term};
 
 pub use format::{CHUNK, MEMBERS_MAX, ROSTER_MAX};
 pub(crate) use format::{
@@ -36,7 +36,7 @@ pub use read::IncrementalSnapshotVerifier;
 #[doc(hidden)]
 pub use read::SnapshotFileReader as Reader;
 pub(crate) use read::verify_snapshot_with_details;
-pub use read::{Content, SnapshotFileReader, read_header, verify, verify_file};
+pub use read::{SnapshotContentReader, SnapshotFileReader, read_header, verify, verify_file};
 #[doc(hidden)]
 pub use write::SnapshotFileReceiver as Receiver;
 #[doc(hidden)]
@@ -45,14 +45,14 @@ pub use write::{SYNC_STEP, SnapshotFileReceiver, SnapshotFileWriter};
 
 /// A snapshot's metadata, stored before its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct SnapshotFileHeader {
     /// The last entry whose effect the content holds.
     pub position: Position,
     /// The cluster it belongs to.
     pub cluster: ClusterId,
     /// The voters at `position`: at most [`MEMBERS_MAX`], and empty if the file has a configuration, see
     /// [`SnapshotFileReader::roster`].
-    pub membership: Membership,
+    pub membership: StaticMembership,
 }
 
 /// Operations of [`SnapshotError::Io`] whose failure leaves the disk unchanged.
@@ -221,3 +221,9 @@ pub fn parse_file_name(name: &str) -> Option<Position> {
     // Reject signs, capitals and other widths, which would give one snapshot several names.
     (file_name(position) == name).then_some(position)
 }
+
+// The names of earlier releases.
+#[doc(hidden)]
+pub use self::SnapshotContentReader as Content;
+#[doc(hidden)]
+pub use self::SnapshotFileHeader as Header;

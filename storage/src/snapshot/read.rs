@@ -12,7 +12,7 @@ use super::format::{
     self, CHUNK_CRC_BYTES, CHUNK_WITH_CRC_BYTES, SNAPSHOT_HEADER_BYTES_MIN, SNAPSHOT_TRAILER_BYTES,
     SnapshotChunkLayout, SnapshotFormatError, decode_header, decode_trailer, verify_chunk,
 };
-use super::{Header, OPEN_OPERATION_TEXT, SnapshotError, file_name, parse_file_name};
+use super::{OPEN_OPERATION_TEXT, SnapshotError, SnapshotFileHeader, file_name, parse_file_name};
 use crate::fs::{File, Fs, MappedFile};
 use crate::media;
 use crate::types::SnapshotId;
@@ -105,7 +105,7 @@ impl SnapshotFileReader {
     }
 
     /// The snapshot's metadata.
-    pub fn header(&self) -> &Header {
+    pub fn header(&self) -> &SnapshotFileHeader {
         &self.checked.header
     }
 
@@ -126,8 +126,8 @@ impl SnapshotFileReader {
 
     /// The content in order, in slices of [`super::CHUNK`] bytes (the last may be shorter). Each is verified again when it is
     /// returned: its pages may have been evicted and read back corrupt.
-    pub fn content(&self) -> Content<'_> {
-        Content { reader: self, next: 0 }
+    pub fn content(&self) -> SnapshotContentReader<'_> {
+        SnapshotContentReader { reader: self, next: 0 }
     }
 
     /// Up to `length` raw bytes of the file from `offset` on, to be sent to a peer's [`super::SnapshotFileReceiver`]. Blocks on
@@ -169,12 +169,12 @@ impl SnapshotFileReader {
 
 /// The content of a [`SnapshotFileReader`], chunk by chunk. Ends after the first error.
 #[derive(Debug)]
-pub struct Content<'a> {
+pub struct SnapshotContentReader<'a> {
     reader: &'a SnapshotFileReader,
     next: u64,
 }
 
-impl Iterator for Content<'_> {
+impl Iterator for SnapshotContentReader<'_> {
     type Item = Result<Bytes, SnapshotError>;
 
     fn next(&mut self) -> Option<Self::Item> {
@@ -192,7 +192,7 @@ impl Iterator for Content<'_> {
 /// # Errors
 /// [`SnapshotError::Missing`], [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`],
 /// [`SnapshotError::Unsupported`], or [`SnapshotError::Io`] where the file cannot be opened at all.
-pub fn verify<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<Header, SnapshotError> {
+pub fn verify<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<SnapshotFileHeader, SnapshotError> {
     verify_snapshot_with_details(fs, dir, id).map(|checked| checked.header)
 }
 
@@ -210,7 +210,7 @@ pub(crate) fn verify_snapshot_with_details<F: Fs>(
 ///
 /// # Errors
 /// As [`verify`].
-pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, Header), SnapshotError> {
+pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, SnapshotFileHeader), SnapshotError> {
     let checked = verify_snapshot_file(&open_snapshot_file(fs, path)?, path)?;
     let name = path.file_name().and_then(|name| name.to_str()).and_then(parse_file_name);
     if name.is_some_and(|named| named != checked.id.position) {
@@ -228,7 +228,7 @@ pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, Header), S
 ///
 /// # Errors
 /// As [`verify`], for the header alone.
-pub fn read_header<F: Fs>(fs: &F, path: &Path) -> Result<(Header, Bytes), SnapshotError> {
+pub fn read_header<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotFileHeader, Bytes), SnapshotError> {
     let file = open_snapshot_file(fs, path)?;
     let (header, roster, _) = SnapshotVerifier::new(path).header(&file, file_len(&file, path)?)?;
     Ok((header, roster))
@@ -239,7 +239,7 @@ const BAD_CHUNK_TEXT: &str = "a chunk's checksum does not match";
 #[derive(Clone, Debug)]
 pub(crate) struct VerifiedSnapshotFile {
     pub(super) id: SnapshotId,
-    pub(super) header: Header,
+    pub(super) header: SnapshotFileHeader,
     pub(crate) roster: Bytes,
     layout: SnapshotChunkLayout,
 }
@@ -386,7 +386,11 @@ impl SnapshotVerifier {
     }
 
     /// The header, its roster, and its length; `end` is where the trailer begins.
-    fn header(&mut self, file: &impl File, end: u64) -> Result<(Header, Bytes, u64), SnapshotError> {
+    fn header(
+        &mut self,
+        file: &impl File,
+        end: u64,
+    ) -> Result<(SnapshotFileHeader, Bytes, u64), SnapshotError> {
         let claimed = format::header_len(self.read(file, 0, SNAPSHOT_HEADER_BYTES_MIN)?);
         let length = claimed.map_err(|fault| self.format_error(0, fault))?;
         if length as u64 > end {

@@ -10,7 +10,7 @@ use super::format::{
 };
 use super::*;
 use crate::fs::{File, Fs};
-use crate::model::{Fault, FaultEffect, FsOperation, ModelFs, PowerCutEffect};
+use crate::model::{FaultEffect, FsOperation, ModelFs, PowerCutEffect, ScheduledFsFault};
 use crate::types::{NodeId, SnapshotId};
 
 const DIR: &str = "/data";
@@ -21,11 +21,11 @@ fn disk() -> ModelFs {
     fs
 }
 
-fn header() -> Header {
-    Header {
+fn header() -> SnapshotFileHeader {
+    SnapshotFileHeader {
         position: Position::new(0x1234, 7),
         cluster: ClusterId(*b"0123456789abcdef"),
-        membership: Membership { voters: [NodeId(1), NodeId(2), NodeId(0x0303)].into() },
+        membership: StaticMembership { voters: [NodeId(1), NodeId(2), NodeId(0x0303)].into() },
     }
 }
 
@@ -116,7 +116,7 @@ fn a_snapshot_with_a_configuration_matches_the_golden_bytes() {
     assert_eq!(hex, GOLDEN_ROSTER);
     let reader = SnapshotFileReader::open(&fs, Path::new(DIR), &id).unwrap();
     assert_eq!(&reader.roster()[..], b"\x03\x01the roster");
-    assert_eq!(reader.header(), &Header { membership: Membership::default(), ..header() });
+    assert_eq!(reader.header(), &SnapshotFileHeader { membership: StaticMembership::default(), ..header() });
     let longer = [0; ROSTER_MAX + 1];
     let refused = SnapshotFileWriter::with_roster(fs, Path::new(DIR), header(), &longer).err().unwrap();
     assert!(matches!(refused, SnapshotError::Unsupported { .. }), "{refused}");
@@ -305,7 +305,12 @@ fn a_snapshot_error_before_any_write_is_retryable_and_later_errors_are_fatal() {
         (FsOperation::Persist, true),
     ] {
         let fs = disk();
-        fs.schedule_fault(Fault { on: Some(op), after: 0, effect: FaultEffect::Eio, lasting: false });
+        fs.schedule_fault(ScheduledFsFault {
+            on: Some(op),
+            after: 0,
+            effect: FaultEffect::Eio,
+            lasting: false,
+        });
         let error = write(&fs, b"content").unwrap_err();
         assert_eq!(error.is_final(), is_final, "{op:?}: {error}");
         write(&fs, b"content").unwrap();
@@ -347,7 +352,7 @@ fn snapshot_content_damaged_after_verification_is_not_returned() {
 #[test]
 fn a_snapshot_header_with_too_many_voters_is_refused() {
     let voters = (1..=MEMBERS_MAX as u64).map(NodeId).collect();
-    let most = Header { membership: Membership { voters }, ..header() };
+    let most = SnapshotFileHeader { membership: StaticMembership { voters }, ..header() };
     let id = SnapshotFileWriter::create(disk(), Path::new(DIR), most.clone()).unwrap().publish().unwrap();
     assert!(id.length > 4000);
     let mut more = most;

@@ -7,7 +7,9 @@ use super::format::{
     self, CHUNK_CRC_BYTES, CHUNK_WITH_CRC_BYTES, SNAPSHOT_HEADER_BYTES_MIN, SNAPSHOT_TRAILER_BYTES,
     SnapshotTrailer, encode_header, encode_trailer,
 };
-use super::{CREATE_TEMP_OPERATION_TEXT, Header, MEMBERS_MAX, ROSTER_MAX, SnapshotError, file_name, read};
+use super::{
+    CREATE_TEMP_OPERATION_TEXT, MEMBERS_MAX, ROSTER_MAX, SnapshotError, SnapshotFileHeader, file_name, read,
+};
 use crate::fs::{File, Fs, write_all_at};
 use crate::segment::IoFailure;
 use crate::types::{Position, SnapshotId};
@@ -35,7 +37,7 @@ impl<F: Fs> SnapshotFileWriter<F> {
     ///
     /// # Errors
     /// [`SnapshotError::TooManyMembers`], [`SnapshotError::NoSpace`], [`SnapshotError::Io`].
-    pub fn create(fs: F, dir: &Path, header: Header) -> Result<Self, SnapshotError> {
+    pub fn create(fs: F, dir: &Path, header: SnapshotFileHeader) -> Result<Self, SnapshotError> {
         Self::with_roster(fs, dir, header, &[])
     }
 
@@ -44,7 +46,12 @@ impl<F: Fs> SnapshotFileWriter<F> {
     ///
     /// # Errors
     /// As [`SnapshotFileWriter::create`]; [`SnapshotError::Unsupported`] for a longer roster.
-    pub fn with_roster(fs: F, dir: &Path, header: Header, roster: &[u8]) -> Result<Self, SnapshotError> {
+    pub fn with_roster(
+        fs: F,
+        dir: &Path,
+        header: SnapshotFileHeader,
+        roster: &[u8],
+    ) -> Result<Self, SnapshotError> {
         let members = header.membership.voters.len();
         if members > MEMBERS_MAX {
             return Err(SnapshotError::TooManyMembers { members });
@@ -225,7 +232,7 @@ impl<F: Fs> SnapshotFileReceiver<F> {
     /// [`SnapshotError::Mismatch`], [`SnapshotError::Damaged`] or [`SnapshotError::Unsupported`] publish nothing;
     /// [`SnapshotError::Exists`] if a different intact snapshot of the same position exists; the others as for
     /// [`SnapshotFileWriter::publish`].
-    pub fn publish(mut self) -> Result<Header, SnapshotError> {
+    pub fn publish(mut self) -> Result<SnapshotFileHeader, SnapshotError> {
         self.output.check_usable()?;
         if self.output.offset != self.id.length {
             return Err(self.mismatch_error("fewer bytes than announced"));

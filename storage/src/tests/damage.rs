@@ -159,7 +159,7 @@ fn a_missing_segment_is_reported_as_damage_unless_it_was_a_spare() {
 fn damage_before_the_snapshot_record_is_reported_in_its_segment_and_not_as_missing_segments() {
     let fs = ModelFs::new(1);
     // Large enough that a snapshot record causes no rotation.
-    let options = Options { segment_bytes: 16_384, ..options() };
+    let options = WalOptions { segment_bytes: 16_384, ..options() };
     let mut log = Log::open(&fs, Path::new(DIR), options).unwrap();
     log.hard_state(1, Some(1));
     while log.wal.stats().rotations < 2 {

@@ -488,7 +488,11 @@ fn a_snapshot_header_whose_count_does_not_fit_its_length_is_damaged() {
         (2, 0, 0, "does not fit its configuration"),
     ] {
         let (fs, dir, position) = (directory(&[]), Path::new(DIR), Position::new(1, 1));
-        let header = snapshot::Header { position, cluster: CLUSTER, membership: Membership::default() };
+        let header = snapshot::SnapshotFileHeader {
+            position,
+            cluster: CLUSTER,
+            membership: StaticMembership::default(),
+        };
         let writer =
             snapshot::SnapshotFileWriter::with_roster(fs.clone(), dir, header, &vec![1; bytes]).unwrap();
         let id = writer.publish().unwrap();

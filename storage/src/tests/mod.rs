@@ -24,22 +24,24 @@ use crate::lsn::SegmentId;
 use crate::model::ModelFs;
 use crate::snapshot;
 use crate::types::{
-    Batch, ClusterId, Entry, HardState, Index, Membership, NodeId, Position, SnapshotId, SnapshotMark, Term,
+    Batch, ClusterId, Entry, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark, StaticMembership,
+    Term,
 };
 use crate::{
-    Identity, OpenError, Options, Recovered, SealedSegment, StoreError, Synced, Wal, find, open, open_keeping,
+    DataDirIdentity, OpenError, RecoveredLog, SealedSegment, StoreError, Wal, WalOptions, WalSyncOutcome,
+    find, open, open_keeping,
 };
 
 const CLUSTER: ClusterId = ClusterId([0xC1; 16]);
-const IDENTITY: Identity = Identity { cluster: CLUSTER, node: NodeId(1) };
+const IDENTITY: DataDirIdentity = DataDirIdentity { cluster: CLUSTER, node: NodeId(1) };
 const DIR: &str = "/data/1";
 const PAYLOAD_MAX: u32 = 1024;
 /// Entries 7, 70 to 79, and so on are kept.
 const KEEP: u8 = b'7';
 
 /// Segments of 8 KiB: 4 KiB of header, and a few dozen small entries.
-fn options() -> Options {
-    Options { segment_bytes: 8192, payload_max: PAYLOAD_MAX, spares: 1, batch_bytes: 1 << 20 }
+fn options() -> WalOptions {
+    WalOptions { segment_bytes: 8192, payload_max: PAYLOAD_MAX, spares: 1, batch_bytes: 1 << 20 }
 }
 
 /// A log, with the state that a node would keep beside it.
@@ -47,7 +49,7 @@ struct Log<F: Fs> {
     fs: F,
     dir: PathBuf,
     wal: Wal<F>,
-    recovered: Recovered,
+    recovered: RecoveredLog,
     sealed: Vec<Arc<SealedSegment>>,
     last: Position,
     number: u64,
@@ -58,7 +60,7 @@ fn open_model(fs: &ModelFs) -> Result<Log<ModelFs>, OpenError> {
 }
 
 impl<F: Fs> Log<F> {
-    fn open(fs: &F, dir: &Path, options: Options) -> Result<Self, OpenError> {
+    fn open(fs: &F, dir: &Path, options: WalOptions) -> Result<Self, OpenError> {
         let (wal, recovered, kept) = open_keeping(fs.clone(), dir, IDENTITY, options, KEEP)?;
         let sealed = recovered.sealed.clone();
         let last = recovered.last;
@@ -76,7 +78,7 @@ impl<F: Fs> Log<F> {
     }
 
     /// Syncs once, and records a sealed segment.
-    fn sync(&mut self) -> Result<Synced, StoreError> {
+    fn sync(&mut self) -> Result<WalSyncOutcome, StoreError> {
         let synced = self.wal.sync()?;
         self.sealed.extend(synced.sealed.clone());
         Ok(synced)
@@ -143,8 +145,9 @@ impl<F: Fs> Log<F> {
 }
 
 fn publish<F: Fs>(fs: &F, dir: &Path, index: u64, term: u64) -> SnapshotId {
-    let membership = Membership { voters: [NodeId(1)].into() };
-    let header = snapshot::Header { position: Position::new(index, term), cluster: CLUSTER, membership };
+    let membership = StaticMembership { voters: [NodeId(1)].into() };
+    let header =
+        snapshot::SnapshotFileHeader { position: Position::new(index, term), cluster: CLUSTER, membership };
     let mut writer = snapshot::SnapshotFileWriter::create(fs.clone(), dir, header).unwrap();
     writer.write(format!("everything up to {index}").as_bytes()).unwrap();
     writer.publish().unwrap()

@@ -77,17 +77,17 @@ fn a_write_beyond_the_file_size_limit_is_an_error_instead_of_a_signal() {
         return;
     }
     let temp = tempfile::tempdir().unwrap();
-    let large = Options { segment_bytes: 1 << 20, ..options() };
+    let large = WalOptions { segment_bytes: 1 << 20, ..options() };
     let refused = Log::open(&OsFs, temp.path(), large).err().unwrap().source().unwrap().to_string();
     assert!(refused.contains("ulimit -f"), "{refused}");
     // A write within the limit succeeds, and a snapshot beyond it fails as on a full disk.
     let mut log = Log::open(&OsFs, temp.path(), options()).unwrap();
     log.hard_state(1, None);
     log.sync_all();
-    let header = snapshot::Header {
+    let header = snapshot::SnapshotFileHeader {
         position: Position::new(1, 1),
         cluster: CLUSTER,
-        membership: Membership { voters: [NodeId(1)].into() },
+        membership: StaticMembership { voters: [NodeId(1)].into() },
     };
     let mut writer = snapshot::SnapshotFileWriter::create(OsFs, temp.path(), header).unwrap();
     let error = writer.write(&[7; 1 << 20]).unwrap_err();

@@ -4,7 +4,7 @@ use std::error::Error as _;
 
 use super::*;
 use crate::fs::write_all_at;
-use crate::model::{Fault, FaultEffect, FsOperation};
+use crate::model::{FaultEffect, FsOperation, ScheduledFsFault};
 use crate::os::{OsFs, lock_holder};
 
 #[test]
@@ -148,8 +148,12 @@ fn a_running_log_does_not_change_another_directory_moved_to_its_path() {
     let before = fs.fork_after_process_kill();
     let error = log.wal.next_chore().unwrap().run().err().unwrap();
     assert!(error.source().unwrap().to_string().contains("put in its place"), "{error}");
-    let membership = Membership { voters: [IDENTITY.node].into() };
-    let header = snapshot::Header { position: Position::new(101, 1), cluster: IDENTITY.cluster, membership };
+    let membership = StaticMembership { voters: [IDENTITY.node].into() };
+    let header = snapshot::SnapshotFileHeader {
+        position: Position::new(101, 1),
+        cluster: IDENTITY.cluster,
+        membership,
+    };
     let writer = snapshot::SnapshotFileWriter::create(fs.clone(), Path::new(DIR), header).unwrap();
     let error = writer.guarded(log.wal.guard()).publish().unwrap_err();
     assert!(error.is_final(), "{error}");
@@ -172,9 +176,10 @@ fn an_outstanding_chore_keeps_the_directory_locked() {
 fn another_members_directory_is_refused_with_both_identities_in_the_error() {
     let fs = ModelFs::new(1);
     drop(open_model(&fs).unwrap());
-    for other in
-        [Identity { node: NodeId(2), ..IDENTITY }, Identity { cluster: ClusterId([0xC2; 16]), ..IDENTITY }]
-    {
+    for other in [
+        DataDirIdentity { node: NodeId(2), ..IDENTITY },
+        DataDirIdentity { cluster: ClusterId([0xC2; 16]), ..IDENTITY },
+    ] {
         let error = open(fs.clone(), Path::new(DIR), other, options()).err().unwrap();
         assert!(matches!(error, OpenError::WrongIdentity { .. }));
         let text = error.to_string();
@@ -351,7 +356,7 @@ fn a_segment_that_recovery_cannot_unlink_is_deleted_by_the_first_purge() {
     log.chores();
     drop(log);
     fs.put(&segment(1), old);
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::Remove),
         after: 0,
         effect: FaultEffect::Enospc,
@@ -369,7 +374,7 @@ fn a_temporary_file_whose_unlink_finds_no_space_does_not_fail_the_open() {
     drop(open_model(&fs).unwrap());
     let unfinished = Path::new(DIR).join(crate::temp_names::temp_file_name(99));
     fs.put(&unfinished, b"something".to_vec());
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::Remove),
         after: 0,
         effect: FaultEffect::Enospc,
@@ -390,7 +395,7 @@ fn new_size_options_apply_from_the_next_segment() {
     log.sync_all();
     log.chores();
     drop(log);
-    let larger = Options { segment_bytes: 65536, payload_max: 50_000, ..options() };
+    let larger = WalOptions { segment_bytes: 65536, payload_max: 50_000, ..options() };
     let mut log = Log::open(&fs, Path::new(DIR), larger).unwrap();
     log.entries(3, 1, 50_000);
     log.sync_all();
@@ -433,7 +438,7 @@ fn a_stale_spare_unlinked_for_space_no_longer_counts_as_disk_usage() {
     log.chores();
     drop(log);
     fs.set_quota(Some(fs.used()));
-    let larger = Options { segment_bytes: 1 << 20, ..options() };
+    let larger = WalOptions { segment_bytes: 1 << 20, ..options() };
     let mut log = Log::open(&fs, Path::new(DIR), larger).unwrap();
     let before = log.wal.disk_bytes();
     log.chores();
@@ -488,10 +493,10 @@ fn the_directory_format_is_upgraded_before_a_snapshot_with_a_configuration_is_pu
     let fs = ModelFs::new(1);
     let log = open_model(&fs).unwrap();
     fs.record_states();
-    let header = snapshot::Header {
+    let header = snapshot::SnapshotFileHeader {
         position: Position::new(9, 1),
         cluster: IDENTITY.cluster,
-        membership: Membership::default(),
+        membership: StaticMembership::default(),
     };
     let writer =
         snapshot::SnapshotFileWriter::with_roster(fs.clone(), Path::new(DIR), header, b"roster").unwrap();
@@ -517,7 +522,7 @@ fn an_io_error_at_the_unlink_of_a_leftover_fails_the_open_and_loses_nothing() {
         drop(log);
         let leftover = Path::new(DIR).join(name);
         fs.put(&leftover, b"something".to_vec());
-        fs.schedule_fault(Fault {
+        fs.schedule_fault(ScheduledFsFault {
             on: Some(FsOperation::Remove),
             after: 0,
             effect: FaultEffect::Eio,
@@ -537,8 +542,8 @@ fn an_open_upgrades_the_format_for_a_snapshot_with_a_configuration() {
         let format_version = || fs.peek(&dir.join("NODE")).unwrap()[8];
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, None);
-        let (position, membership) = (Position::new(3, 1), Membership::default());
-        let header = snapshot::Header { position, cluster: CLUSTER, membership };
+        let (position, membership) = (Position::new(3, 1), StaticMembership::default());
+        let header = snapshot::SnapshotFileHeader { position, cluster: CLUSTER, membership };
         // A writer without a guard leaves NODE as it is, like one whose upgrade found no space.
         let writer =
             snapshot::SnapshotFileWriter::with_roster(fs.clone(), dir, header, roster.as_bytes()).unwrap();

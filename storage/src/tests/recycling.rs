@@ -9,8 +9,8 @@ use crate::{DumpLine, dump, salvage, verify};
 
 const SEGMENT: u64 = 16384;
 
-fn large_segment_options() -> Options {
-    Options { segment_bytes: SEGMENT, ..options() }
+fn large_segment_options() -> WalOptions {
+    WalOptions { segment_bytes: SEGMENT, ..options() }
 }
 
 fn recycling<F: Fs>(fs: &F, dir: &Path, segments: u64) -> Log<F> {

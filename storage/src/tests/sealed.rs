@@ -86,7 +86,7 @@ impl MappedFile for BadSectorFile {
 #[test]
 fn consecutive_entries_are_read_ahead_and_a_bad_sector_fails_only_its_entry() {
     let fs = ModelFs::new(1);
-    let options = Options { segment_bytes: 256 * 1024, payload_max: 100_000, ..options() };
+    let options = WalOptions { segment_bytes: 256 * 1024, payload_max: 100_000, ..options() };
     let mut log = Log::open(&fs, Path::new(DIR), options).unwrap();
     log.hard_state(1, None);
     // One of them is larger than what is read at once.

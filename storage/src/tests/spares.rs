@@ -1,7 +1,7 @@
 //! Spare segments on a disk that is full or nearly so, and the pace at which they are written.
 
 use super::*;
-use crate::model::{Fault, FaultEffect, FsOperation};
+use crate::model::{FaultEffect, FsOperation, ScheduledFsFault};
 
 /// Writes entries, without chores, until the active segment is sealed.
 fn seal(log: &mut Log<ModelFs>) {
@@ -35,7 +35,7 @@ fn a_spare_segment_is_expected_unless_the_disk_is_known_to_lack_the_space() {
 #[test]
 fn a_disk_is_not_full_while_one_of_two_spares_is_left() {
     let fs = ModelFs::new(1);
-    let mut log = Log::open(&fs, Path::new(DIR), Options { spares: 2, ..options() }).unwrap();
+    let mut log = Log::open(&fs, Path::new(DIR), WalOptions { spares: 2, ..options() }).unwrap();
     log.hard_state(1, None);
     fs.set_quota(Some(fs.used() + options().segment_bytes + 100));
     log.chores();
@@ -51,7 +51,7 @@ fn with_a_stale_spare(effect: FaultEffect) -> Log<ModelFs> {
     open_model(&fs).unwrap().chores();
     let log = open_model(&fs).unwrap();
     fs.set_quota(Some(fs.used()));
-    fs.schedule_fault(Fault { on: Some(FsOperation::Remove), after: 0, effect, lasting: false });
+    fs.schedule_fault(ScheduledFsFault { on: Some(FsOperation::Remove), after: 0, effect, lasting: false });
     log
 }
 

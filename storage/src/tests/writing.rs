@@ -1,7 +1,7 @@
 //! The writer: batches, rotation, purge, the latch, and a disk without space.
 
 use super::*;
-use crate::model::{Fault, FaultEffect, FsOperation, PowerCutEffect};
+use crate::model::{FaultEffect, FsOperation, PowerCutEffect, ScheduledFsFault};
 use crate::types::frame_len;
 
 #[test]
@@ -46,7 +46,7 @@ fn acknowledged_entries_survive_every_power_cut() {
 #[test]
 fn queued_batches_share_one_sync() {
     let fs = ModelFs::new(1);
-    let mut log = Log::open(&fs, Path::new(DIR), Options { segment_bytes: 65536, ..options() }).unwrap();
+    let mut log = Log::open(&fs, Path::new(DIR), WalOptions { segment_bytes: 65536, ..options() }).unwrap();
     log.hard_state(1, None);
     for _ in 0..100 {
         log.entries(1, 1, 50);
@@ -76,7 +76,7 @@ fn a_batch_split_across_segments_is_reported_durable_with_its_last_frame() {
 #[test]
 fn one_write_is_limited_to_batch_bytes() {
     let fs = ModelFs::new(1);
-    let mut log = Log::open(&fs, Path::new(DIR), Options { batch_bytes: 300, ..options() }).unwrap();
+    let mut log = Log::open(&fs, Path::new(DIR), WalOptions { batch_bytes: 300, ..options() }).unwrap();
     log.hard_state(1, None);
     log.entries(10, 1, 60); // 104 bytes each
     let steps: Vec<_> =
@@ -114,7 +114,7 @@ fn an_empty_batch_syncs_the_disk_and_uses_no_space() {
         open_model(&fs.fork_after_power_cut(PowerCutEffect::LoseAll)).unwrap().recovered.hard_state.term,
         Term(term)
     );
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::SyncData),
         after: 0,
         effect: FaultEffect::SyncKept,
@@ -153,7 +153,7 @@ fn a_write_retried_after_enospc_uses_a_spare_created_meanwhile() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(60, 1, 60);
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::WriteAt),
         after: 0,
         effect: FaultEffect::Enospc,
@@ -318,7 +318,7 @@ fn the_log_refuses_all_calls_after_a_failed_write_or_sync() {
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, None);
         log.sync_all();
-        fs.schedule_fault(Fault { on: Some(on), after: 0, effect, lasting: false });
+        fs.schedule_fault(ScheduledFsFault { on: Some(on), after: 0, effect, lasting: false });
         log.entries(1, 1, 10);
         assert!(matches!(log.sync(), Err(StoreError::Io { .. })), "{effect:?}");
         // The disk works again, and that changes nothing.
@@ -341,7 +341,7 @@ fn an_io_error_in_segment_maintenance_fails_the_log() {
         log.hard_state(1, None);
         let chore = log.wal.next_chore().unwrap();
         assert!(log.wal.next_chore().is_none(), "only one chore runs at a time");
-        fs.schedule_fault(Fault { on: Some(on), after: 0, effect, lasting: false });
+        fs.schedule_fault(ScheduledFsFault { on: Some(on), after: 0, effect, lasting: false });
         assert!(matches!(chore.run(), Err(StoreError::Io { .. })), "{on:?}");
         assert!(matches!(log.sync(), Err(StoreError::Failed { .. })), "{on:?}");
     }
@@ -387,7 +387,7 @@ fn a_full_disk_is_reported_and_the_log_resumes_when_space_is_freed() {
 /// The active segment is sealed early, with more of it unused than is reserved for votes.
 #[test]
 fn the_space_reported_on_a_nearly_full_disk_fits_and_leaves_room_for_a_vote() {
-    let options = Options { segment_bytes: 65_536, payload_max: 32_768, ..options() };
+    let options = WalOptions { segment_bytes: 65_536, payload_max: 32_768, ..options() };
     for (length, snapshots) in [(100, true), (1_000, true), (9_000, false), (21_000, false)] {
         let fs = ModelFs::new(1);
         let mut log = Log::open(&fs, Path::new(DIR), options).unwrap();
@@ -417,7 +417,12 @@ fn running_out_of_space_while_creating_a_spare_does_not_fail_the_log() {
     for (op, after) in [(FsOperation::WriteAt, 1), (FsOperation::Persist, 0)] {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
-        fs.schedule_fault(Fault { on: Some(op), after, effect: FaultEffect::Enospc, lasting: false });
+        fs.schedule_fault(ScheduledFsFault {
+            on: Some(op),
+            after,
+            effect: FaultEffect::Enospc,
+            lasting: false,
+        });
         log.chores();
         assert!(log.wal.no_space(), "{op:?}");
         let files = fs.list(Path::new(DIR)).unwrap();
@@ -471,16 +476,16 @@ fn the_segment_size_is_a_quarter_of_the_log_bound_and_fits_the_largest_entry() {
     check(None, 1 << 20, 16 << 20);
     check(Some(1000), 1 << 20, (1 << 20) + 8192);
     for payload_max in [0, 1, 1 << 20, 256 << 20] {
-        let options = Options::new(Some(1000), payload_max);
+        let options = WalOptions::new(Some(1000), payload_max);
         assert!(options.validate().is_ok(), "{payload_max}");
     }
     for wrong in [
-        Options { spares: 0, ..options() },
-        Options { spares: 9, ..options() },
-        Options { segment_bytes: 4096, ..options() },
-        Options { segment_bytes: 8193, ..options() },
-        Options { segment_bytes: 1 << 31, ..options() },
-        Options { payload_max: u32::MAX, ..options() },
+        WalOptions { spares: 0, ..options() },
+        WalOptions { spares: 9, ..options() },
+        WalOptions { segment_bytes: 4096, ..options() },
+        WalOptions { segment_bytes: 8193, ..options() },
+        WalOptions { segment_bytes: 1 << 31, ..options() },
+        WalOptions { payload_max: u32::MAX, ..options() },
     ] {
         assert!(matches!(wrong.validate(), Err(OpenError::Options { .. })), "{wrong:?}");
     }
@@ -508,7 +513,8 @@ fn the_largest_entry_fits_into_the_smallest_segment() {
     for len in PAYLOAD_MAX as usize - 16..=PAYLOAD_MAX as usize {
         let fs = ModelFs::new(1);
         let bytes = crate::segment::segment_capacity_for(PAYLOAD_MAX);
-        let mut log = Log::open(&fs, Path::new(DIR), Options { segment_bytes: bytes, ..options() }).unwrap();
+        let mut log =
+            Log::open(&fs, Path::new(DIR), WalOptions { segment_bytes: bytes, ..options() }).unwrap();
         log.hard_state(1, None);
         for _ in 0..12 {
             log.entries(1, 1, len);
@@ -561,7 +567,7 @@ fn with_a_purge_due(fs: &ModelFs) -> Log<ModelFs> {
 fn a_purge_whose_unlink_finds_no_space_is_retried_later() {
     let fs = ModelFs::new(1);
     let mut log = with_a_purge_due(&fs);
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::Remove),
         after: 1,
         effect: FaultEffect::Enospc,
@@ -587,9 +593,12 @@ fn a_purge_tolerates_a_missing_segment_but_fails_on_an_io_error() {
         match effect {
             // Another process has removed the file already.
             None => fs.delete(&segment(1)),
-            Some(effect) => {
-                fs.schedule_fault(Fault { on: Some(FsOperation::Remove), after: 0, effect, lasting: false })
-            }
+            Some(effect) => fs.schedule_fault(ScheduledFsFault {
+                on: Some(FsOperation::Remove),
+                after: 0,
+                effect,
+                lasting: false,
+            }),
         }
         assert_eq!(chore.run().is_err(), fails, "{effect:?}");
         assert_eq!(segments(&fs).contains(&2), fails, "{effect:?}");

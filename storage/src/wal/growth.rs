@@ -1,6 +1,6 @@
 //! The size of the next segment, and when it is created.
 //!
-//! By default every segment has [`Options::segment_bytes`], and the spares are created at once. A *growing* log begins with a
+//! By default every segment has [`WalOptions::segment_bytes`], and the spares are created at once. A *growing* log begins with a
 //! small segment, doubles the size with each new one, and creates a spare only when the active segment is about to fill up. So a
 //! short run with few writes creates no file.
 
@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use super::{NoSpaceState, VOTE_RESERVE_BYTES, Wal};
 use crate::error::OpenError;
 use crate::fs::Fs;
-use crate::options::Options;
+use crate::options::WalOptions;
 use crate::segment::{SEGMENT_CAPACITY_MIN, SEGMENT_HEADER_LEN};
 
 /// A growing log wants a spare at the latest when its active segment has this little room.
@@ -28,11 +28,11 @@ pub(super) struct SegmentGrowth {
 
 impl<F: Fs> Wal<F> {
     /// Lets the segments double in size, from that with which the log was opened up to that of `options`, which replace the
-    /// log's. Queued frames that need a larger segment get one. Open the log with [`Options::with_initial_segment_bytes`].
+    /// log's. Queued frames that need a larger segment get one. Open the log with [`WalOptions::with_initial_segment_bytes`].
     ///
     /// # Errors
     /// [`OpenError::Options`], or the disk does not tell its free space.
-    pub fn enable_segment_growth_up_to(&mut self, options: Options) -> Result<(), OpenError> {
+    pub fn enable_segment_growth_up_to(&mut self, options: WalOptions) -> Result<(), OpenError> {
         options.validate()?;
         let least = self.options.segment_bytes.min(options.segment_bytes);
         self.growth = Some(SegmentGrowth { least, since: self.counters.bytes });

@@ -12,12 +12,12 @@ macro_rules! counters {
 
         /// All counters since the log was opened.
         #[derive(Clone, Copy, Debug, Default)]
-        pub struct Counters {
+        pub struct WalCounters {
             $(pub(super) $name: u64,)*
             $($(#[$named_doc])* pub(super) $named: u64,)*
         }
 
-        impl Counters {
+        impl WalCounters {
             pub(super) fn stats(&self) -> Stats {
                 Stats { $($name: self.$name,)* }
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::queue::QueuedWalOp;
 use super::reclaim::SpaceReclaimState;
-use super::{ActiveSegment, FailureLatch, LiveSegment, SpareSegment, Synced, Wal};
+use super::{ActiveSegment, FailureLatch, LiveSegment, SpareSegment, Wal, WalSyncOutcome};
 use crate::error::{StoreError, is_no_space};
 use crate::fs::{File, Fs, write_all_at};
 use crate::record::{self, ChecksumSeed, SegmentOpenRecord, WalRecord};
@@ -37,13 +37,13 @@ impl<F: Fs> Wal<F> {
     ///
     /// # Errors
     /// [`StoreError::Io`], and [`StoreError::Failed`] on every later call: what reached the disk is unknown.
-    pub fn sync(&mut self) -> Result<Synced, StoreError> {
+    pub fn sync(&mut self) -> Result<WalSyncOutcome, StoreError> {
         self.latch.check()?;
         let mut write = match self.unfinished.take() {
             Some(write) => write,
             None => self.fill_buffer(),
         };
-        let mut synced = Synced { waiting_for_spare: write.blocked, ..Synced::default() };
+        let mut synced = WalSyncOutcome { waiting_for_spare: write.blocked, ..WalSyncOutcome::default() };
         if self.buffer.is_empty() {
             // On a full disk nothing can be written, so only this probe shows whether the disk still responds.
             synced.answered = write.through.is_some() || write.blocked && self.no_space();

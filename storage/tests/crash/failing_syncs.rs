@@ -1,7 +1,7 @@
 //! Syncs that fail, in both ways that were measured on real file systems, then crashes, also during recovery. The hard case: the
 //! cache shows clean bytes that the disk does not hold. A recovery that trusts them lets them vanish, or reappear, later.
 
-use raftmap_storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
+use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 
 use crate::explore::Explorer;
 use crate::sample;
@@ -39,7 +39,7 @@ const SCRIPT: &[LogStep] = &[
 /// Runs the script until the `nth` call of this kind fails; `None` if there is no such call.
 fn run(on: FsOperation, nth: u64, effect: FaultEffect) -> Option<Moment> {
     let fs = ModelFs::new(5);
-    fs.schedule_fault(Fault { on: Some(on), after: nth, effect, lasting: false });
+    fs.schedule_fault(ScheduledFsFault { on: Some(on), after: nth, effect, lasting: false });
     let history = match World::on(fs.clone(), false) {
         Ok(mut world) => {
             let _ = world.run(SCRIPT);

@@ -1,7 +1,7 @@
 //! A copy-on-write file system may have no room for a write in place. The write is retried with the same bytes and offset. It was
 //! not acknowledged, so any part of it that a crash leaves is a torn tail.
 
-use raftmap_storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
+use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 
 use crate::explore::{Explorer, outcomes};
 use crate::sample;
@@ -30,7 +30,7 @@ const SCRIPT: &[LogStep] = &[
 fn log_with_full_disk(nth: u64, lasting: bool) -> Option<World> {
     let fs = ModelFs::new(nth + 1);
     let mut world = World::on(fs.clone(), true).expect("a disk without faults");
-    fs.schedule_fault(Fault {
+    fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::WriteAt),
         after: nth,
         effect: FaultEffect::Enospc,

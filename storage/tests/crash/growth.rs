@@ -1,15 +1,15 @@
 //! Segments that grow, and shrink again on request: their sizes, a crash after every call, and every call failing.
 
-use raftmap_storage::model::{Fault, FaultEffect, ModelFs};
-use raftmap_storage::{Options, SpaceReclaimOutcome, SpaceReclaimStep};
+use raftmap_storage::model::{FaultEffect, ModelFs, ScheduledFsFault};
+use raftmap_storage::{SpaceReclaimOutcome, SpaceReclaimStep, WalOptions};
 
 use crate::explore::Explorer;
 use crate::world::{LogStep, Moment, World, segments};
 
 use LogStep::*;
 
-const OPTIONS: Options =
-    Options { segment_bytes: 32 << 10, payload_max: 20_000, spares: 1, batch_bytes: 8192 };
+const OPTIONS: WalOptions =
+    WalOptions { segment_bytes: 32 << 10, payload_max: 20_000, spares: 1, batch_bytes: 8192 };
 const COMPACT: &[LogStep] =
     &[GiveBack(SpaceReclaimStep::Rotate), Snapshot(0), Sync, GiveBack(SpaceReclaimStep::Purge)];
 
@@ -95,7 +95,7 @@ fn io_errors_while_segments_grow_and_shrink_lose_no_acknowledged_state() {
     {
         for nth in (first % every as u64..).step_by(every) {
             let mut world = world(6, false);
-            world.fs.schedule_fault(Fault { on: None, after: nth, effect, lasting: false });
+            world.fs.schedule_fault(ScheduledFsFault { on: None, after: nth, effect, lasting: false });
             let (calls, script) = (world.fs.total_call_count(), script());
             let mut before_kill = script.iter().take_while(|act| **act != Kill);
             let went_on = before_kill.all(|act| world.attempt(*act).unwrap());

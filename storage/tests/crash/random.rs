@@ -1,14 +1,14 @@
 //! Random steps, faults and crashes, checked against the history of the log's states. Every failure prints its seed.
 
-use raftmap_storage::model::{Fault, FaultEffect, FsOperation, ModelFs, PowerCutEffect, Random};
-use raftmap_storage::{Options, marks};
+use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, PowerCutEffect, Random, ScheduledFsFault};
+use raftmap_storage::{WalOptions, marks};
 
 use crate::sample;
 use crate::world::{LogStep, World, attempt_open, open_and_read_with, options};
 
 /// Small segments that rotate all the time, or several pages with frames that end where pages do.
-fn pick_options(random: &mut Random) -> Options {
-    let wide = Options { segment_bytes: 16384, payload_max: 5000, spares: 2, batch_bytes: 8192 };
+fn pick_options(random: &mut Random) -> WalOptions {
+    let wide = WalOptions { segment_bytes: 16384, payload_max: 5000, spares: 2, batch_bytes: 8192 };
     if random.one_in(2) { wide } else { options() }
 }
 
@@ -39,7 +39,7 @@ fn pick_act(random: &mut Random, payload_max: u32) -> LogStep {
     }
 }
 
-fn pick_fault(random: &mut Random) -> Fault {
+fn pick_fault(random: &mut Random) -> ScheduledFsFault {
     let effect = match random.below(6) {
         0 => FaultEffect::Eio,
         1 => FaultEffect::Enospc,
@@ -53,7 +53,7 @@ fn pick_fault(random: &mut Random) -> Fault {
         1 => Some(FsOperation::SyncDir),
         _ => Some(FsOperation::SyncData),
     };
-    Fault { on, after: random.below(12), effect, lasting: false }
+    ScheduledFsFault { on, after: random.below(12), effect, lasting: false }
 }
 
 fn pick_crash(random: &mut Random, fs: &ModelFs) -> ModelFs {
@@ -68,7 +68,7 @@ fn pick_crash(random: &mut Random, fs: &ModelFs) -> ModelFs {
 }
 
 /// The disk after a recovery that crashed or failed at one of its calls.
-fn half_recovered(fs: &ModelFs, options: Options, random: &mut Random) -> Result<ModelFs, String> {
+fn half_recovered(fs: &ModelFs, options: WalOptions, random: &mut Random) -> Result<ModelFs, String> {
     if random.one_in(2) {
         fs.schedule_fault(pick_fault(random));
         let injected = !attempt_open(fs, options)?;

@@ -2,9 +2,9 @@
 //! loses its start, a recovery whose sync fails after writing zeros, a second recovery that reads zeros where the disk holds the
 //! frame, and a page boundary between the two frames, beyond which the clean page is not written again.
 
-use raftmap_storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
+use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 use raftmap_storage::types::{Batch, Entry, FRAME_HEADER, HardState, Position, Term};
-use raftmap_storage::{OpenError, Options, Recovered, Wal, open};
+use raftmap_storage::{OpenError, RecoveredLog, Wal, WalOptions, open};
 
 use crate::history::{Item, State};
 use crate::sample;
@@ -12,8 +12,8 @@ use crate::world::{dir, identity, read_state};
 
 const PAGE: u64 = 4096;
 
-fn open_wide(fs: &ModelFs) -> Result<(Wal<ModelFs>, Recovered), OpenError> {
-    let options = Options { segment_bytes: 4 * PAGE, payload_max: 5000, spares: 1, batch_bytes: 16384 };
+fn open_wide(fs: &ModelFs) -> Result<(Wal<ModelFs>, RecoveredLog), OpenError> {
+    let options = WalOptions { segment_bytes: 4 * PAGE, payload_max: 5000, spares: 1, batch_bytes: 16384 };
     open(fs.clone(), dir(), identity(), options)
 }
 
@@ -56,7 +56,7 @@ fn a_truncated_frame_does_not_reappear_after_a_failed_sync_during_recovery() {
     for torn in written.power_cut_outcomes(sample(60, 1 << 12), 1) {
         for nth in 0.. {
             let failing = torn.fork_after_process_kill();
-            let sync = Fault {
+            let sync = ScheduledFsFault {
                 on: Some(FsOperation::SyncData),
                 after: nth,
                 effect: FaultEffect::SyncDropped,

@@ -1,7 +1,7 @@
 //! Segments that are recycled more than once: crashed after every call, with every call failing, and damaged.
 
-use raftmap_storage::Options;
-use raftmap_storage::model::{Fault, FaultEffect, ModelFs, PowerCutEffect};
+use raftmap_storage::WalOptions;
+use raftmap_storage::model::{FaultEffect, ModelFs, PowerCutEffect, ScheduledFsFault};
 
 use crate::damage::{DamageOutcome, SmallLog, frames};
 use crate::explore::Explorer;
@@ -20,7 +20,8 @@ const TO_PAGE_END: LogStep = Append(1, 3880);
 const SEGMENT: usize = 16384;
 
 fn world(seed: u64, records_states: bool) -> World {
-    let options = Options { segment_bytes: SEGMENT as u64, payload_max: 4000, spares: 1, batch_bytes: 8192 };
+    let options =
+        WalOptions { segment_bytes: SEGMENT as u64, payload_max: 4000, spares: 1, batch_bytes: 8192 };
     World::with(ModelFs::new(seed), options, records_states).unwrap()
 }
 
@@ -69,7 +70,7 @@ fn io_errors_while_segments_are_recycled_lose_no_acknowledged_state() {
             let mut world = world(32, false);
             world.run(&ROUND.repeat(2)).unwrap();
             let before = recycled(&mut world);
-            world.fs.schedule_fault(Fault { on: None, after: nth, effect, lasting: false });
+            world.fs.schedule_fault(ScheduledFsFault { on: None, after: nth, effect, lasting: false });
             let calls = world.fs.total_call_count();
             let went_on = ROUND.iter().all(|act| world.attempt(*act).unwrap());
             if world.fs.total_call_count() - calls <= nth {

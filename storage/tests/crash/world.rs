@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use raftmap_storage::model::{ModelFs, PowerCutEffect};
-use raftmap_storage::snapshot::{Header, SnapshotFileWriter};
+use raftmap_storage::snapshot::{SnapshotFileHeader, SnapshotFileWriter};
 use raftmap_storage::types::{
-    Batch, ClusterId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Position, SnapshotId,
-    SnapshotMark, Term,
+    Batch, ClusterId, Entry, EntryMeta, HardState, Index, NodeId, Position, SnapshotId, SnapshotMark,
+    StaticMembership, Term,
 };
 use raftmap_storage::{
-    Identity, OpenError, Options, Recovered, SpaceReclaimStep, Wal, WalMaintenanceJob, WalMaintenanceOutcome,
-    find, open, open_keeping,
+    DataDirIdentity, OpenError, RecoveredLog, SpaceReclaimStep, Wal, WalMaintenanceJob,
+    WalMaintenanceOutcome, WalOptions, find, open, open_keeping,
 };
 
 use crate::history::{Item, State, StateHistory};
@@ -25,13 +25,13 @@ pub(crate) fn dir() -> &'static Path {
     Path::new(DIR)
 }
 
-pub(crate) fn identity() -> Identity {
-    Identity { cluster: ClusterId([7; 16]), node: NodeId(1) }
+pub(crate) fn identity() -> DataDirIdentity {
+    DataDirIdentity { cluster: ClusterId([7; 16]), node: NodeId(1) }
 }
 
 /// Segments of 8 KiB, half of it header: a few entries fill one.
-pub(crate) fn options() -> Options {
-    Options { segment_bytes: 8192, payload_max: 600, spares: 1, batch_bytes: 2048 }
+pub(crate) fn options() -> WalOptions {
+    WalOptions { segment_bytes: 8192, payload_max: 600, spares: 1, batch_bytes: 2048 }
 }
 
 /// One step of a script.
@@ -86,7 +86,7 @@ pub(crate) struct Moment {
 /// A log and its history.
 pub(crate) struct World {
     pub(crate) fs: ModelFs,
-    pub(crate) options: Options,
+    pub(crate) options: WalOptions,
     /// Whether the segments grow from the smallest size to that of `options`.
     grows: bool,
     pub(crate) wal: Option<Wal<ModelFs>>,
@@ -103,7 +103,7 @@ pub(crate) struct World {
 }
 
 /// The state of a recovered log, with every entry read back.
-pub(crate) fn read_state(recovered: &Recovered) -> Result<State, String> {
+pub(crate) fn read_state(recovered: &RecoveredLog) -> Result<State, String> {
     let base = recovered.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
     let mut items = Vec::new();
     while items.len() < recovered.log.len() {
@@ -126,7 +126,7 @@ pub(crate) fn read_state(recovered: &Recovered) -> Result<State, String> {
     Ok(state)
 }
 
-fn read_entry(recovered: &Recovered, index: Index) -> Result<Entry, String> {
+fn read_entry(recovered: &RecoveredLog, index: Index) -> Result<Entry, String> {
     let begins_there = |entry: &&Entry| entry.position.index.0 == index.0 + span_of(&entry.payload) - 1;
     if let Some(entry) = recovered.tail.iter().find(begins_there) {
         return Ok(entry.clone());
@@ -150,7 +150,7 @@ pub(crate) fn open_and_read(fs: &ModelFs) -> Result<(Wal<ModelFs>, State), Strin
     open_and_read_with(fs, options())
 }
 
-pub(crate) fn open_and_read_with(fs: &ModelFs, options: Options) -> Result<(Wal<ModelFs>, State), String> {
+pub(crate) fn open_and_read_with(fs: &ModelFs, options: WalOptions) -> Result<(Wal<ModelFs>, State), String> {
     let opened = open_keeping(fs.clone(), dir(), identity(), options, KEEP);
     let (mut wal, recovered, kept) = opened.map_err(|error| error.to_string())?;
     wal.allow_spans(span_of);
@@ -167,7 +167,7 @@ pub(crate) fn open_and_read_with(fs: &ModelFs, options: Options) -> Result<(Wal<
 }
 
 /// Opens a crashed disk that may have a fault scheduled. Returns whether it opened.
-pub(crate) fn attempt_open(fs: &ModelFs, options: Options) -> Result<bool, String> {
+pub(crate) fn attempt_open(fs: &ModelFs, options: WalOptions) -> Result<bool, String> {
     match open_and_read_with(fs, options) {
         Ok(_) => Ok(true),
         Err(_) if was_fault_injected(fs) => Ok(false),
@@ -179,7 +179,7 @@ fn was_fault_injected(fs: &ModelFs) -> bool {
     !fs.take_injected_faults().is_empty()
 }
 
-pub(crate) fn try_open(fs: &ModelFs) -> Result<(Wal<ModelFs>, Recovered), OpenError> {
+pub(crate) fn try_open(fs: &ModelFs) -> Result<(Wal<ModelFs>, RecoveredLog), OpenError> {
     open(fs.clone(), dir(), identity(), options())
 }
 
@@ -201,14 +201,14 @@ impl World {
     }
 
     /// The same, with other options than the usual ones.
-    pub(crate) fn with(fs: ModelFs, options: Options, records_states: bool) -> Result<Self, String> {
+    pub(crate) fn with(fs: ModelFs, options: WalOptions, records_states: bool) -> Result<Self, String> {
         let mut world = Self { options, ..Self::closed(fs, records_states) };
         world.open()?;
         Ok(world)
     }
 
     /// The same, with segments that grow to those of `options`.
-    pub(crate) fn growing(fs: ModelFs, options: Options, records_states: bool) -> Result<Self, String> {
+    pub(crate) fn growing(fs: ModelFs, options: WalOptions, records_states: bool) -> Result<Self, String> {
         let mut world = Self { options, grows: true, ..Self::closed(fs, records_states) };
         world.open()?;
         Ok(world)
@@ -399,8 +399,8 @@ impl World {
     }
 
     fn publish(&self, position: Position) -> Result<SnapshotId, String> {
-        let membership = Membership { voters: [NodeId(1)].into() };
-        let header = Header { position, cluster: identity().cluster, membership };
+        let membership = StaticMembership { voters: [NodeId(1)].into() };
+        let header = SnapshotFileHeader { position, cluster: identity().cluster, membership };
         let mut writer = SnapshotFileWriter::create(self.fs.clone(), dir(), header).map_err(text)?;
         writer.write(position.to_string().as_bytes()).map_err(text)?;
         writer.publish().map_err(text)

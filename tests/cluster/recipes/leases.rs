@@ -24,7 +24,7 @@ async fn a_claim_is_exclusive_and_is_lost_to_another_write() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_election_observer_follows_the_lock_holder_across_a_crash_and_ignores_waiters() {
+async fn an_election_observer_ignores_waiters_and_sees_a_lock_handover_despite_a_raft_leader_crash() {
     let mut cluster = Nodes::start(3).await;
     let map = cluster.clerk();
     let lease = map.lease(HOUR).await.unwrap();

@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use raftmap::kv::StateMachine;
-use raftmap::net::{Identity as Certificate, Role};
+use raftmap::net::{CertificateRole, Identity as Certificate};
 use raftmap::node::snapshot::load;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::snapshot::SnapshotFileReader;
 use raftmap::storage::types::{ClusterId, HardState, Index, NodeId, Position};
-use raftmap::storage::{self, Identity, OpenError, Options, Recovered};
+use raftmap::storage::{self, DataDirIdentity, OpenError, RecoveredLog, WalOptions};
 
 use crate::cluster::{LOG_BYTES, NODES, VALUE_BYTES};
 use crate::ledger::{AckedWrite, BlockLogPosition, Election, Ledger};
@@ -46,7 +46,7 @@ impl fmt::Display for Violation {
 /// One directory as recovery found it.
 struct RecoveredNode {
     node: u64,
-    recovered: Recovered,
+    recovered: RecoveredLog,
     /// The map in the latest snapshot, if there is a snapshot.
     map: Option<StateMachine>,
 }
@@ -85,8 +85,8 @@ fn recover(dir: &Path, node: u64) -> Result<RecoveredNode, String> {
         Err(OpenError::Io { source, .. }) if source.kind() == io::ErrorKind::NotFound => None,
         Err(error) => return Err(describe(error)),
     };
-    let identity = Identity { cluster: development_cluster_id()?, node: NodeId(node) };
-    let options = Options::new(Some(LOG_BYTES), 2 * VALUE_BYTES);
+    let identity = DataDirIdentity { cluster: development_cluster_id()?, node: NodeId(node) };
+    let options = WalOptions::new(Some(LOG_BYTES), 2 * VALUE_BYTES);
     let (wal, recovered) = storage::open(OsFs, &dir, identity, options).map_err(describe)?;
     drop(wal);
     let opened = (recovered.last, recovered.hard_state);
@@ -109,7 +109,7 @@ fn recover(dir: &Path, node: u64) -> Result<RecoveredNode, String> {
 fn development_cluster_id() -> Result<ClusterId, String> {
     let loopback = SocketAddr::from(([127, 0, 0, 1], 1));
     let certificate =
-        Certificate::resolve(None, loopback, &Role::Node(1)).map_err(|error| error.to_string())?;
+        Certificate::resolve(None, loopback, &CertificateRole::Node(1)).map_err(|error| error.to_string())?;
     Ok(ClusterId(certificate.cluster().0))
 }
 

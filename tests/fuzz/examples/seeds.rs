@@ -8,8 +8,8 @@ use std::path::Path;
 use bytes::Bytes;
 use raftmap::kv::{
     Command, Keys, Limits, LogTime, Page, Pair, Proposal, ReadSnapshotId, ReadSnapshotQuery,
-    ReadSnapshotRequest, ReadSnapshotResponse, Reply, Request, RequestId, SCAN_PAGE_PAIRS_MAX, Scan,
-    SelectedKey, SessionId, SessionOwner, Versioned, Write,
+    ReadSnapshotRequest, ReadSnapshotResponse, Reply, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SelectedKey,
+    SessionId, SessionOwner, StateMachineRequest, Versioned, Write,
 };
 use raftmap::raft::Version;
 use raftmap::raft::entry::{ENCODED_LIMITS_BYTES_MAX, VOTERS_MAX};
@@ -23,10 +23,10 @@ use raftmap::wire::peer::{self, ENTRIES_PER_MESSAGE_MAX, SnapshotAnnouncement};
 use raftmap_net::frame::header;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
-use raftmap_storage::snapshot::{Header, SnapshotFileWriter, file_name};
+use raftmap_storage::snapshot::{SnapshotFileHeader, SnapshotFileWriter, file_name};
 use raftmap_storage::table::{BlockCache, TableDir, TableName, TablePart, TableRecord};
 use raftmap_storage::types::{
-    ClusterId, DiskId, Entry, Index, Membership, NodeId, Position, SnapshotId, Term,
+    ClusterId, DiskId, Entry, Index, NodeId, Position, SnapshotId, StaticMembership, Term,
 };
 
 fn main() {
@@ -175,7 +175,7 @@ fn messages() {
         let bytes = peer::encode(&Message { term: Term(3), body }).unwrap().unwrap();
         save("message", name, &[&[0], &bytes]);
     }
-    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     let snapshot = SnapshotId { position: Position::new(8, 2), length: 1000, digest: [9; 32] };
     let announcement = SnapshotAnnouncement { term: Term(3), snapshot, membership: membership.clone() };
     save("message", "announcement", &[&[1], &announcement.encode().unwrap()]);
@@ -236,7 +236,7 @@ fn longest_messages() {
 
     let announced = |count: u64| {
         let snapshot = SnapshotId { position: Position::new(1, 1), length: 1, digest: [9; 32] };
-        let membership = Membership { voters: (0..count).map(NodeId).collect() };
+        let membership = StaticMembership { voters: (0..count).map(NodeId).collect() };
         SnapshotAnnouncement { term: Term(1), snapshot, membership }.encode()
     };
     let count = (1..).find(|count| announced(*count).is_err()).unwrap();
@@ -301,8 +301,10 @@ fn answers() {
         );
     }
     let owner = SessionOwner([3; 16]);
-    let request =
-        Request::Write { owner, write: Write { id: RequestId { session, sequence, acked_below }, command } };
+    let request = StateMachineRequest::Write {
+        owner,
+        write: Write { id: RequestId { session, sequence, acked_below }, command },
+    };
     let mut proposal = Vec::new();
     Proposal { at: LogTime(1000), request }.encode_into(&mut proposal, &Limits::default()).unwrap();
     save("message", "proposal", &[&[9], &proposal]);
@@ -339,8 +341,9 @@ fn read_snapshots() {
 fn snapshots() {
     let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
     fs.create_dir_all(dir).unwrap();
-    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
-    let header = Header { position: Position::new(8, 2), cluster: ClusterId([7; 16]), membership };
+    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
+    let header =
+        SnapshotFileHeader { position: Position::new(8, 2), cluster: ClusterId([7; 16]), membership };
     let mut writer = SnapshotFileWriter::create(fs.clone(), dir, header).unwrap();
     writer.write(b"some content").unwrap();
     let _id = writer.publish().unwrap();

@@ -19,7 +19,7 @@ use raftmap::wire::handshake::{Handshake, NodeRunIdAndAddress};
 use raftmap::wire::hello::MemberHello;
 use raftmap::{Limits, NodeConfig, NodeOptions, Timing};
 use raftmap_net::identity::read_certificate;
-use raftmap_net::{Name, Role};
+use raftmap_net::{CertificateName, CertificateRole};
 use raftmap_storage::types::{ClusterId, DiskId, Index, NodeId};
 
 use crate::input::Input;
@@ -123,9 +123,9 @@ fn settings(mut input: Input<'_>) {
 }
 
 fn name(text: &str) {
-    if let Ok(name) = text.parse::<Name>() {
+    if let Ok(name) = text.parse::<CertificateName>() {
         assert_eq!(name.to_string(), text);
-        assert_ne!(name.role, Role::Node(0));
+        assert_ne!(name.role, CertificateRole::Node(0));
     }
 }
 
@@ -140,7 +140,7 @@ fn certificate(der: &[u8]) {
 
 /// Finds every raftmap name among a certificate's subject alternative names, without the X.509 parser: by searching for the
 /// extension's OID, and reading the URI items (tag 6) in the extension.
-fn names_in(der: &[u8]) -> Vec<Name> {
+fn names_in(der: &[u8]) -> Vec<CertificateName> {
     const ALTERNATIVE_NAMES: &[u8] = &[0x06, 0x03, 0x55, 0x1d, 0x11];
     let starts = (0..der.len()).filter(|at| der[*at..].starts_with(ALTERNATIVE_NAMES));
     let mut names = Vec::new();
@@ -151,7 +151,7 @@ fn names_in(der: &[u8]) -> Vec<Name> {
         let Some((0x30, mut list, _)) = item(octets) else { continue };
         while let Some((tag, content, behind)) = item(list) {
             let name = std::str::from_utf8(content).ok().filter(|_| tag == 0x86);
-            names.extend(name.and_then(|name| name.parse::<Name>().ok()));
+            names.extend(name.and_then(|name| name.parse::<CertificateName>().ok()));
             list = behind;
         }
     }

@@ -1,7 +1,7 @@
 //! The wire's stream decoder. For any bytes in chunks of any size, each decoded frame encodes to the same bytes and is within the
 //! limit. Memory use depends on the bytes received, never on a claimed length. A valid stream decodes to exactly its frames.
 
-use raftmap_net::frame::{Decoder, FIRST_USER_KIND, Frame, FrameError, HEADER_LEN, header};
+use raftmap_net::frame::{FIRST_USER_KIND, Frame, FrameDecoder, FrameError, HEADER_LEN, header};
 
 use crate::input::Input;
 use crate::memory;
@@ -31,7 +31,7 @@ fn check_round_trip(mut input: Input<'_>, piece: usize) {
         sent.push(Frame { kind, payload });
     }
     let limit = sent.iter().map(|frame| frame.payload.len()).max().unwrap_or(0);
-    let mut decoder = Decoder::new(FIRST_USER_KIND..=FIRST_USER_KIND + 3, limit);
+    let mut decoder = FrameDecoder::new(FIRST_USER_KIND..=FIRST_USER_KIND + 3, limit);
     let mut came = Vec::new();
     for bytes in stream.chunks(piece) {
         decoder.extend(bytes);
@@ -48,7 +48,7 @@ fn check(stream: &[u8], piece: usize, limit: usize) {
 }
 
 fn decode(stream: &[u8], piece: usize, limit: usize) -> End {
-    let mut decoder = Decoder::new(FIRST_USER_KIND..=FIRST_USER_KIND + 3, limit);
+    let mut decoder = FrameDecoder::new(FIRST_USER_KIND..=FIRST_USER_KIND + 3, limit);
     let mut read = 0;
     for bytes in stream.chunks(piece) {
         decoder.extend(bytes);

@@ -20,7 +20,7 @@ use raftmap::wire::handshake::{Handshake, PeerNote};
 use raftmap::wire::hello::MemberHello;
 use raftmap::wire::pack;
 use raftmap::wire::peer::{self, ENTRIES_PER_MESSAGE_MAX, SnapshotAnnouncement};
-use raftmap_storage::types::{DiskId, Membership, NodeId, Position, SnapshotId, Term};
+use raftmap_storage::types::{DiskId, NodeId, Position, SnapshotId, StaticMembership, Term};
 
 use crate::input::Input;
 use crate::{client_messages, memory, messages};
@@ -272,7 +272,8 @@ fn check_generated_message(input: &mut Input<'_>) {
             let position = messages::position(input);
             let snapshot = SnapshotId { position, length, digest: [input.byte(); 32] };
             let voters = (0..input.below(200)).map(|_| NodeId(input.number())).collect();
-            let announcement = SnapshotAnnouncement { term, snapshot, membership: Membership { voters } };
+            let announcement =
+                SnapshotAnnouncement { term, snapshot, membership: StaticMembership { voters } };
             assert_round_trip(&announcement, SnapshotAnnouncement::encode, SnapshotAnnouncement::decode);
         }
     }

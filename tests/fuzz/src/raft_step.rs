@@ -11,7 +11,7 @@ use raftmap::raft::{
     Append, AppendOutcome, BatchNumber, Incarnation, Message, MessageBody, Outbound, PersistedRaftState,
     Raft, RaftConfig, ReadId, Ready, entry,
 };
-use raftmap_storage::types::{HardState, Index, Membership, NodeId, Position, SnapshotId, Term};
+use raftmap_storage::types::{HardState, Index, NodeId, Position, SnapshotId, StaticMembership, Term};
 
 use crate::input::Input;
 use crate::{memory, messages};
@@ -93,7 +93,7 @@ struct Member {
 
 /// Starts a core of three voters from its disk.
 fn start(config: &RaftConfig, disk: &Disk) -> Raft {
-    let membership = Membership { voters: (1..=3).map(NodeId).collect() };
+    let membership = StaticMembership { voters: (1..=3).map(NodeId).collect() };
     let restored = PersistedRaftState {
         hard_state: disk.hard_state,
         snapshot: disk.snapshot,

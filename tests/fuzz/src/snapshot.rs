@@ -5,15 +5,16 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use raftmap::kv::{
-    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, SnapshotDecoder,
-    StateMachine, Write,
+    Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner, SnapshotDecoder, StateMachine,
+    StateMachineRequest, Write,
 };
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::{ModelFs, SECTOR_BYTES};
 use raftmap_storage::snapshot::{
-    CHUNK, Header, SnapshotFileReader, SnapshotFileReceiver, SnapshotFileWriter, file_name, verify_file,
+    CHUNK, SnapshotFileHeader, SnapshotFileReader, SnapshotFileReceiver, SnapshotFileWriter, file_name,
+    verify_file,
 };
-use raftmap_storage::types::{ClusterId, Membership, NodeId, Position, SnapshotId};
+use raftmap_storage::types::{ClusterId, NodeId, Position, SnapshotId, StaticMembership};
 
 use crate::input::Input;
 use crate::memory;
@@ -108,7 +109,7 @@ fn receive_in_pieces(
     announced: SnapshotId,
     sent: &[u8],
     piece: usize,
-) -> Result<Header, String> {
+) -> Result<SnapshotFileHeader, String> {
     let text = |error: raftmap_storage::snapshot::SnapshotError| error.to_string();
     let mut receiver = SnapshotFileReceiver::create(fs.clone(), dir(), announced, 1 << 20).map_err(text)?;
     for bytes in sent.chunks(piece) {
@@ -230,8 +231,8 @@ fn intact_file(input: &mut Input<'_>) -> &'static (SnapshotId, Vec<u8>) {
 
 fn file(content: &[u8], voters: u64, configuration: &[u8]) -> (SnapshotId, Vec<u8>) {
     let fs = empty_disk();
-    let membership = Membership { voters: (1..=voters).map(NodeId).collect() };
-    let header = Header { position: position(), cluster: ClusterId([7; 16]), membership };
+    let membership = StaticMembership { voters: (1..=voters).map(NodeId).collect() };
+    let header = SnapshotFileHeader { position: position(), cluster: ClusterId([7; 16]), membership };
     let mut writer = SnapshotFileWriter::with_roster(fs.clone(), dir(), header, configuration)
         .expect("a disk without faults");
     writer.write(content).expect("a disk without faults");
@@ -254,8 +255,8 @@ fn contents() -> &'static [Vec<u8>] {
         let owner = SessionOwner([3; 16]);
         for index in 1..=20 {
             let request = match index {
-                1..=3 => Request::Open { owner },
-                _ => Request::Write {
+                1..=3 => StateMachineRequest::Open { owner },
+                _ => StateMachineRequest::Write {
                     owner,
                     write: Write {
                         id: RequestId {

@@ -1,8 +1,8 @@
 //! The log on a model disk: opening arbitrary directories, and surviving arbitrary steps and crashes.
 
-use raftmap_storage::Options;
+use raftmap_storage::WalOptions;
 use raftmap_storage::fuzz_targets;
-use raftmap_storage::model::{Fault, FaultEffect, FsOperation, ModelFs, PowerCutEffect};
+use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, PowerCutEffect, ScheduledFsFault};
 
 use crate::input::Input;
 use crate::memory;
@@ -37,7 +37,7 @@ pub(crate) fn wal_ops(data: &[u8]) {
 }
 
 fn run_steps(mut input: Input<'_>) -> Result<(), String> {
-    let wide = Options { segment_bytes: 16384, payload_max: 5000, spares: 2, batch_bytes: 8192 };
+    let wide = WalOptions { segment_bytes: 16384, payload_max: 5000, spares: 2, batch_bytes: 8192 };
     let chosen = if input.coin() { wide } else { options() };
     let mut world = World::with(ModelFs::new(1), chosen, false)?;
     let mut acts = 0;
@@ -85,7 +85,7 @@ fn draw_size(input: &mut Input<'_>, payload_max: u32) -> usize {
     sizes[input.below(sizes.len())].min(payload_max as usize)
 }
 
-fn draw_fault(input: &mut Input<'_>) -> Fault {
+fn draw_fault(input: &mut Input<'_>) -> ScheduledFsFault {
     let effect = match input.below(6) {
         0 => FaultEffect::Eio,
         1 => FaultEffect::Enospc,
@@ -96,7 +96,7 @@ fn draw_fault(input: &mut Input<'_>) -> Fault {
     };
     let on = [None, Some(FsOperation::SyncDir), Some(FsOperation::SyncData), Some(FsOperation::SyncData)]
         [input.below(4)];
-    Fault { on, after: input.below(12) as u64, effect, lasting: false }
+    ScheduledFsFault { on, after: input.below(12) as u64, effect, lasting: false }
 }
 
 /// A crash that keeps any subset of the unsynced writes, perhaps another during recovery, and a recovery that completes. The

@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftmap::node::replica::ReplicaInput;
 use raftmap::node::start::open;
 use raftmap::raft::EvictedEntriesReadError;
-use raftmap::storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
+use raftmap::storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 
 use crate::atlas::{
     DiskDamage, RecoveryOutcome, check_one_copy_left, is_damage_survivable, majority_size, recovery_outcome,
@@ -68,7 +68,12 @@ impl World {
         };
         (node.damage, node.allowance.is_disk_damaged) = (DiskDamage::Latent, true);
         let after = self.fault_rng.below(4);
-        node.disk.schedule_fault(Fault { on: Some(FsOperation::SyncData), after, effect, lasting: false });
+        node.disk.schedule_fault(ScheduledFsFault {
+            on: Some(FsOperation::SyncData),
+            after,
+            effect,
+            lasting: false,
+        });
     }
 
     /// Flips a bit in the next segment that is memory-mapped. A node that reads that entry stops, and finds it intact after a
@@ -76,7 +81,7 @@ impl World {
     fn inject_misread(&mut self, node_index: usize, seed: u64) {
         // The flipped bit is noticed only when the entry is read back, perhaps much later.
         self.nodes[node_index].allowance.is_disk_damaged = true;
-        let misread = Fault {
+        let misread = ScheduledFsFault {
             on: Some(FsOperation::Map),
             after: 0,
             effect: FaultEffect::Misread(seed),

@@ -6,7 +6,7 @@ use raftmap::kv::SnapshotImage;
 use raftmap::node::log::evicted::SegmentReadOrDropJob;
 use raftmap::node::replica::{BackgroundJob, LogSyncReport, ReplicaInput};
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::storage::Recovered;
+use raftmap::storage::RecoveredLog;
 use raftmap::storage::model::PowerCutEffect;
 use raftmap::storage::snapshot::SnapshotError;
 use raftmap::storage::types::frame_len;
@@ -393,7 +393,7 @@ fn is_synced_or_open_frame(bytes: &[u8]) -> bool {
 }
 
 /// The total size of the entry frames after the snapshot, plus one hard state frame.
-fn log_frame_bytes(recovered: &Recovered) -> u64 {
+fn log_frame_bytes(recovered: &RecoveredLog) -> u64 {
     let entries = recovered
         .log
         .iter()

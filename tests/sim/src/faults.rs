@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raftmap::node::replica::ReplicaInput;
 use raftmap::raft::RoleKind;
-use raftmap::storage::model::{Fault, FaultEffect, FsOperation, PowerCutEffect};
+use raftmap::storage::model::{FaultEffect, FsOperation, PowerCutEffect, ScheduledFsFault};
 
 use crate::atlas::DiskDamage;
 use crate::lifecycle::Crash;
@@ -359,7 +359,7 @@ impl World {
         let lasting = self.fault_rng.below(4) == 0;
         self.allow_disk_failures(at);
         self.nodes[at].was_full |= matches!(effect, FaultEffect::Enospc);
-        self.nodes[at].disk.schedule_fault(Fault { on, after, effect, lasting });
+        self.nodes[at].disk.schedule_fault(ScheduledFsFault { on, after, effect, lasting });
         self.trace.sometimes("a disk call was made to fail");
         if lasting {
             self.nodes[at].lasting_fault_count = Some(0);

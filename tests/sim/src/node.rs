@@ -26,7 +26,7 @@ use raftmap::raft::membership::request::WantedRole;
 use raftmap::raft::{BatchNumber, Incarnation, Outbound, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, ClusterId, DiskId, Index, NodeId, Term};
-use raftmap::storage::{Identity, Recovered};
+use raftmap::storage::{DataDirIdentity, RecoveredLog};
 use raftmap::wire::client::Response;
 use raftmap::wire::handshake::PeerNote;
 use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig, NodeOptions, StartError};
@@ -451,10 +451,10 @@ impl SimNode {
     }
 
     /// Recovers a copy of the disk, without its quota. The disk itself is unchanged.
-    pub fn recover_copy(&self, disk: &ModelFs) -> Result<Recovered, String> {
+    pub fn recover_copy(&self, disk: &ModelFs) -> Result<RecoveredLog, String> {
         let disk = disk.fork_after_process_kill();
         disk.set_quota(None);
-        let identity = Identity { cluster: CLUSTER, node: self.id() };
+        let identity = DataDirIdentity { cluster: CLUSTER, node: self.id() };
         let opened = raftmap::storage::open(disk, self.dir(), identity, self.sizes.log);
         opened.map(|(_, recovered)| recovered).map_err(|error| error.to_string())
     }

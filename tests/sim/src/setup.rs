@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftmap::node::io::inbox::InboxLimits;
 use raftmap::node::start::sizes::NodeSizeLimits;
-use raftmap::storage::Options;
+use raftmap::storage::WalOptions;
 use raftmap::{Limits, NodeConfig, Timing};
 
 use crate::faults::enabled_fault_names;
@@ -504,7 +504,7 @@ fn draw_sizes(
 ) -> NodeSizeLimits {
     let payload_max = limits.proposal_bytes() as u32 + 1;
     let usual = NodeSizeLimits::new(max_raft_state, payload_max);
-    let log = Options {
+    let log = WalOptions {
         segment_bytes,
         payload_max,
         spares: rng.between(1, 3) as usize,

@@ -8,7 +8,7 @@ use raftmap::raft::entry::{
     EntryKind, command_body, entry_kind, spanned_positions, split_multi_write_span_payload,
 };
 use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, Position, SnapshotMark, Term};
-use raftmap_storage::{Recovered, find};
+use raftmap_storage::{RecoveredLog, find};
 
 /// An entry's term and checksum, which identify it at its index.
 pub type EntryFingerprint = (Term, u32);
@@ -149,7 +149,7 @@ impl ModelLog {
     }
 
     /// The log that recovery found.
-    pub fn from_recovered(recovered: &Recovered) -> Result<Self, String> {
+    pub fn from_recovered(recovered: &RecoveredLog) -> Result<Self, String> {
         let base = recovered.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
         let tail: BTreeMap<Index, u32> =
             recovered.tail.iter().flat_map(fingerprints).map(|(index, (_, crc))| (index, crc)).collect();
@@ -298,7 +298,7 @@ impl ShadowLog {
     }
 
     /// Checks and adopts the log that a new process has recovered: everything durable, and whatever else survived the crash.
-    pub fn check_and_adopt_recovered(&mut self, recovered: &Recovered) -> Result<(), String> {
+    pub fn check_and_adopt_recovered(&mut self, recovered: &RecoveredLog) -> Result<(), String> {
         let found = ModelLog::from_recovered(recovered)?;
         self.check_durable_state_kept(&found)?;
         self.check_one_vote_per_term(found.hard_state)?;

@@ -10,7 +10,7 @@ use raftmap::node::replica::{BackgroundJob, ReplicaInput};
 use raftmap::node::snapshot::save::{self, SnapshotWriteDestination};
 use raftmap::node::tables::jobs::{TableEvent, TableJob, TableJobContext};
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
+use raftmap::storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 use raftmap::storage::table::TableDir;
 
 use crate::node::{CLUSTER, SimNode};
@@ -120,7 +120,7 @@ pub fn is_table_job(job: &BackgroundJob) -> bool {
 }
 
 /// Runs `work`. If `fault` is given, it replaces the disk's other faults meanwhile.
-pub fn with_fault<T>(disk: &ModelFs, fault: Option<Fault>, work: impl FnOnce() -> T) -> T {
+pub fn with_fault<T>(disk: &ModelFs, fault: Option<ScheduledFsFault>, work: impl FnOnce() -> T) -> T {
     match fault {
         Some(fault) => disk.with_faults([fault], work),
         None => work(),
@@ -168,7 +168,7 @@ impl World {
     }
 
     /// Sometimes draws a disk fault for the next job. The fault grants no failure allowance, so the node must keep running.
-    pub fn draw_job_fault(&mut self, writes: bool) -> Option<Fault> {
+    pub fn draw_job_fault(&mut self, writes: bool) -> Option<ScheduledFsFault> {
         let failing = self.setup.tables.filter(|_| self.faults_ended_at.is_none())?.failing;
         let rng = &mut self.table_rng;
         let (on, effect) = if writes && rng.below(2) == 0 {
@@ -176,7 +176,8 @@ impl World {
         } else {
             (FsOperation::ReadAt, FaultEffect::Eio)
         };
-        let fault = Fault { on: Some(on), after: rng.pick(&[0, 0, 0, 1, 2, 5]), effect, lasting: false };
+        let fault =
+            ScheduledFsFault { on: Some(on), after: rng.pick(&[0, 0, 0, 1, 2, 5]), effect, lasting: false };
         rng.chance_per_mille(failing).then_some(fault)
     }
 

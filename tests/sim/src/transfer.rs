@@ -16,7 +16,7 @@ use raftmap::raft::membership::configuration::WILDCARD_DISK_ID;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::SnapshotFileReader;
 use raftmap::storage::table::Table;
-use raftmap::storage::types::{Membership, SnapshotId, Term};
+use raftmap::storage::types::{SnapshotId, StaticMembership, Term};
 use raftmap::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
 use crate::net::LinkEnd;
@@ -61,7 +61,7 @@ impl World {
         peer: Incarnation,
         term: Term,
         (snapshot, tables, stream): (SnapshotId, Vec<Table>, Option<Arc<OutgoingSnapshotStream>>),
-        membership: Membership,
+        membership: StaticMembership,
     ) {
         let Some((sent, body, length)) = self.open_body(from, snapshot, tables, stream) else {
             return self.push_input(from, ReplicaInput::SnapshotSent { peer, result: Err(()) });

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raftmap::clerk::machine::ServerClusterInfo;
 use raftmap::clerk::machine::ServerId;
 use raftmap::storage::marks::drain_coverage_marks as take_marks;
-use raftmap::storage::model::{Fault, FaultEffect, FsOperation, ModelFs};
+use raftmap::storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 use raftmap::storage::types::{DiskId, NodeId};
 use raftmap::wire::client::Response;
 
@@ -455,7 +455,7 @@ impl World {
             node.clock_offset = setup.clock_offsets.get(at).copied().unwrap_or_default();
             if setup.planted_bug == Some(PlantedBug::LyingDisks) {
                 let effect = FaultEffect::SyncLied(seed);
-                node.disk.schedule_fault(Fault {
+                node.disk.schedule_fault(ScheduledFsFault {
                     on: Some(FsOperation::SyncData),
                     after: 40,
                     effect,

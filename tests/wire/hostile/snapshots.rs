@@ -110,5 +110,5 @@ fn a_snapshot_refusal_that_follows_the_stream_stop_still_reaches_the_sender() {
         pause(SHORT_TIMEOUT).await;
         let _stopped_or_not = send.write_all(&frame(SNAPSHOT_REFUSE, b"disk full")).await;
     });
-    assert_eq!(reports.recv_timeout(DEADLINE).unwrap(), Err(SnapshotError::Refused("disk full".into())));
+    assert_eq!(reports.recv_timeout(DEADLINE).unwrap(), Err(SnapshotSendError::Refused("disk full".into())));
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use raftmap_storage::os::OsFs;
 use raftmap_storage::snapshot::{Header, SnapshotFileWriter};
 use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, Membership, NodeId, Position, SnapshotMark, Term};
-use raftmap_storage::{WalMaintenanceJob, Identity, Options, open};
+use raftmap_storage::{WalMaintenanceJob, DataDirIdentity, WalOptions, open};
 
 type Failed = Box<dyn std::error::Error>;
 
@@ -20,8 +20,8 @@ fn main() -> Result<(), Failed> {
         return Err("log-load DIR BATCH VALUE_BYTES SECONDS".into());
     };
     let (batch, bytes, seconds): (u64, usize, u64) = (batch.parse()?, bytes.parse()?, seconds.parse()?);
-    let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
-    let (mut wal, _) = open(OsFs, Path::new(dir), identity, Options::new(None, 1 << 20))?;
+    let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+    let (mut wal, _) = open(OsFs, Path::new(dir), identity, WalOptions::new(None, 1 << 20))?;
     // As a node does with a fixed bound.
     wal.recycle_segments(2 * LOG_BYTES_MAX);
     wal.push(0, Batch { hard_state: Some(HardState { term: Term(1), vote: None }), ..Batch::default() })?;

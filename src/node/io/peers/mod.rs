@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use raftmap_net::{Event, PeerHandler, PeerProcess, SnapshotAccept, SnapshotOffer, SnapshotWriter};
+use raftmap_net::{PeerHandler, PeerProcess, SnapshotAccept, SnapshotOffer, SnapshotWriter, TransportEvent};
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
@@ -119,19 +119,19 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         self.report_event(PeerEvent::Connected(contact));
     }
 
-    fn event(&self, event: Event) -> Result<(), String> {
+    fn event(&self, event: TransportEvent) -> Result<(), String> {
         match event {
-            Event::Connected { .. } => {}
-            Event::Disconnected { peer } => {
+            TransportEvent::Connected { .. } => {}
+            TransportEvent::Disconnected { peer } => {
                 tracing::debug!(peer, "disconnected");
                 lock(&self.shared.connected_peers).remove(&NodeId(peer));
                 self.report_event(PeerEvent::Disconnected(NodeId(peer)));
             }
             // The inbox has its own bounds, so the frame's flow-control credit is returned at once.
-            Event::Frame { peer, kind: FRAME_KIND_RAFT | FRAME_KIND_GREETING, payload, .. } => {
+            TransportEvent::Frame { peer, kind: FRAME_KIND_RAFT | FRAME_KIND_GREETING, payload, .. } => {
                 return self.enqueue_message(peer, &payload);
             }
-            Event::Frame { peer, kind: FRAME_KIND_PEER_NOTE, payload, .. } => {
+            TransportEvent::Frame { peer, kind: FRAME_KIND_PEER_NOTE, payload, .. } => {
                 let note = PeerNote::decode(&payload).map_err(|error| error.to_string())?;
                 let input = ReplicaInput::Connection(PeerEvent::Note(NodeId(peer), note));
                 // The error closes the connection. The next handshake repeats the content of all notes.
@@ -140,7 +140,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
                     .push(InboxLane::Urgent(payload.len()), input)
                     .map_err(|_| "the inbox is too full for a note")?;
             }
-            Event::Frame { peer, kind, .. } => {
+            TransportEvent::Frame { peer, kind, .. } => {
                 tracing::warn!(peer, kind, "a message of an unknown kind was ignored: the sender is newer");
             }
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use raftmap_net::{Peers, TrafficClass};
+use raftmap_net::{PeerTransport, TrafficClass};
 use raftmap_storage::types::NodeId;
 
 use crate::raft::{Message, MessageBody, Outbound};
@@ -13,7 +13,7 @@ use crate::wire::{FRAME_KIND_GREETING, FRAME_KIND_PEER_NOTE, FRAME_KIND_RAFT, pe
 #[derive(Clone)]
 pub struct PeerSender {
     /// The network.
-    pub peers: Arc<Peers>,
+    pub peers: Arc<PeerTransport>,
 }
 
 impl PeerSender {

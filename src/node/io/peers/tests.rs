@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use raftmap_net::TrafficClass;
 use raftmap_storage::model::{self, ModelFs};
-use raftmap_storage::snapshot::{Header, SnapshotFileWriter};
-use raftmap_storage::types::{ClusterId, Entry, Index, Membership, Position, Term};
+use raftmap_storage::snapshot::{SnapshotFileHeader, SnapshotFileWriter};
+use raftmap_storage::types::{ClusterId, Entry, Index, Position, StaticMembership, Term};
 
 use super::*;
 use crate::kv::{
@@ -29,8 +29,9 @@ fn offered_snapshot() -> (SnapshotOffer, Bytes) {
     fs.create_dir_all(dir).unwrap();
     let mut map = StateMachine::new(Limits::default());
     (1..=5).for_each(|at| map.skip_entry(Position::new(at, 1)));
-    let membership = Membership { voters: [NodeId(1), NodeId(2)].into() };
-    let header = Header { position: map.applied(), cluster: CLUSTER, membership: membership.clone() };
+    let membership = StaticMembership { voters: [NodeId(1), NodeId(2)].into() };
+    let header =
+        SnapshotFileHeader { position: map.applied(), cluster: CLUSTER, membership: membership.clone() };
     let mut writer = SnapshotFileWriter::create(fs.clone(), dir, header).unwrap();
     map.snapshot_image().chunks().map(Result::unwrap).for_each(|chunk| writer.write(&chunk).unwrap());
     let snapshot = writer.publish().unwrap();
@@ -41,8 +42,8 @@ fn offered_snapshot() -> (SnapshotOffer, Bytes) {
 
 fn peer_input(fs: &ModelFs) -> InboundPeerHandler<ModelFs> {
     let dir = PathBuf::from("/ours");
-    let identity = raftmap_storage::Identity { cluster: CLUSTER, node: NodeId(1) };
-    let options = raftmap_storage::Options::new(Some(1_000), 512);
+    let identity = raftmap_storage::DataDirIdentity { cluster: CLUSTER, node: NodeId(1) };
+    let options = raftmap_storage::WalOptions::new(Some(1_000), 512);
     let (wal, _) = raftmap_storage::open(fs.clone(), &dir, identity, options).unwrap();
     let initial_admission = NodeSetup::at_version_1(1).admission();
     let snapshot_receiver = SnapshotReceiver::new(fs.clone(), dir, CLUSTER);
@@ -74,11 +75,16 @@ async fn a_peer_message_carries_the_disk_id_from_the_handshake_of_its_connection
         input.connected(2, address, handshake.encode().unwrap());
         let message = Message { term: Term(1), body: MessageBody::Heartbeat { commit: Index(1), round: 1 } };
         let payload = peer::encode(&message).unwrap().unwrap();
-        let credit = raftmap_net::Credit::default();
-        let frame =
-            Event::Frame { peer: 2, class: TrafficClass::Urgent, kind: FRAME_KIND_RAFT, payload, credit };
+        let credit = raftmap_net::ReceiveCredit::default();
+        let frame = TransportEvent::Frame {
+            peer: 2,
+            class: TrafficClass::Urgent,
+            kind: FRAME_KIND_RAFT,
+            payload,
+            credit,
+        };
         input.event(frame).unwrap();
-        input.event(Event::Disconnected { peer: 2 }).unwrap();
+        input.event(TransportEvent::Disconnected { peer: 2 }).unwrap();
         let contact = PeerHandshake {
             id: NodeId(2),
             socket: address,
@@ -209,7 +215,7 @@ fn a_disk_failure_while_receiving_a_snapshot_stops_the_node() {
     ] {
         let fs = ModelFs::new(5);
         let input = peer_input(&fs);
-        fs.schedule_fault(model::Fault { on: Some(on), after: 0, effect, lasting: false });
+        fs.schedule_fault(model::ScheduledFsFault { on: Some(on), after: 0, effect, lasting: false });
         assert!(receive_snapshot(&input, &offer, &body).is_err(), "{on:?}");
         let inputs = input.shared.inbox.drain().unwrap();
         assert!(
@@ -232,7 +238,7 @@ fn a_received_snapshot_of_another_cluster_is_refused() {
 /// One frame that could never be sent would stop a leader for good.
 #[test]
 fn the_largest_request_response_and_append_fit_the_frame_limits() {
-    let frames = raftmap_net::Limits::default();
+    let frames = raftmap_net::TransportLimits::default();
     let limits = Limits { key_bytes: KEY_BYTES_MAX, value_bytes: VALUE_BYTES_MAX, ..Limits::default() };
     limits.validate().unwrap();
     let (key, value) = (vec![1; KEY_BYTES_MAX as usize], vec![2; VALUE_BYTES_MAX as usize]);

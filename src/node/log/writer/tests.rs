@@ -5,7 +5,7 @@ use std::path::Path;
 use bytes::Bytes;
 use raftmap_storage::model::{self, FaultEffect, FsOperation, ModelFs};
 use raftmap_storage::types::{ClusterId, Entry, HardState, NodeId, Position, SnapshotMark, Term};
-use raftmap_storage::{Identity, Options, Recovered, snapshot};
+use raftmap_storage::{DataDirIdentity, RecoveredLog, WalOptions, snapshot};
 
 use super::*;
 
@@ -16,10 +16,11 @@ fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-const OPTIONS: Options = Options { segment_bytes: 12_288, payload_max: 2_000, spares: 1, batch_bytes: 2_500 };
+const OPTIONS: WalOptions =
+    WalOptions { segment_bytes: 12_288, payload_max: 2_000, spares: 1, batch_bytes: 2_500 };
 
-fn open(fs: &ModelFs, options: Options) -> (Wal<ModelFs>, Recovered) {
-    let identity = Identity { cluster: CLUSTER, node: NodeId(1) };
+fn open(fs: &ModelFs, options: WalOptions) -> (Wal<ModelFs>, RecoveredLog) {
+    let identity = DataDirIdentity { cluster: CLUSTER, node: NodeId(1) };
     raftmap_storage::open(fs.clone(), Path::new(DIR), identity, options).unwrap()
 }
 
@@ -36,7 +37,7 @@ struct WriterFixture {
 impl WriterFixture {
     /// The next sync of this kind fails, and loses its unsynced data.
     fn fail_next_sync(&self, op: FsOperation) {
-        self.fs.schedule_fault(model::Fault {
+        self.fs.schedule_fault(model::ScheduledFsFault {
             on: Some(op),
             after: 0,
             effect: FaultEffect::SyncDropped,
@@ -48,7 +49,7 @@ impl WriterFixture {
         Self::with_options(OPTIONS)
     }
 
-    fn with_options(options: Options) -> Self {
+    fn with_options(options: WalOptions) -> Self {
         let fs = ModelFs::new(1);
         let (wal, _) = open(&fs, options);
         Self { fs, writer: LogWriter::new(wal), now: Duration::ZERO, batches: 0, entries: 0 }
@@ -90,10 +91,10 @@ impl WriterFixture {
     }
 
     fn submit_snapshot_record(&mut self) {
-        let header = snapshot::Header {
+        let header = snapshot::SnapshotFileHeader {
             position: Position::new(self.entries, 1),
             cluster: CLUSTER,
-            membership: raftmap_storage::types::Membership { voters: [NodeId(1)].into() },
+            membership: raftmap_storage::types::StaticMembership { voters: [NodeId(1)].into() },
         };
         let writer = snapshot::SnapshotFileWriter::create(self.fs.clone(), Path::new(DIR), header).unwrap();
         let mark = SnapshotMark { snapshot: writer.publish().unwrap(), reset: false };
@@ -233,7 +234,7 @@ fn is_progress_report(report: Option<ReplicaInput>) -> bool {
 #[test]
 fn a_log_writer_that_waits_for_a_large_spare_segment_reports_progress() {
     let mut fixture =
-        WriterFixture::with_options(Options { segment_bytes: 3 << 20, payload_max: 1 << 20, ..OPTIONS });
+        WriterFixture::with_options(WalOptions { segment_bytes: 3 << 20, payload_max: 1 << 20, ..OPTIONS });
     fixture.submit_hard_state(1);
     // The writer does not get the chore's result yet.
     let done = fixture.poll().chore.expect("a spare").run();

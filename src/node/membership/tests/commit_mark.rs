@@ -117,7 +117,7 @@ fn an_append_is_held_until_the_leader_confirms_the_commit_mark_and_a_vote_is_not
 }
 
 #[test]
-fn the_commit_mark_needs_no_confirmation_from_an_old_release_or_once_its_entry_is_applied() {
+fn a_peer_need_not_confirm_the_commit_mark_if_it_runs_an_old_release_or_the_entry_is_applied() {
     assert!(restarted_with_mark(Handshake { extension: None, ..voter(2).handshake() }).accepts_heartbeat());
     let mut node = restarted_with_mark(voter(2).handshake());
     node.membership.advance_commit_mark(&entry(6, 2), Term(3));

@@ -3,7 +3,7 @@
 //! The leader knows such a write only by its shape, which other writes may have too. So the more common a shape is, the smaller its
 //! share of the headroom: a cache or a queue that has filled the map still leaves room for a lock.
 
-use crate::kv::{Condition, FootprintGrowth, Request, TransactionStep, WriteConditionState};
+use crate::kv::{Condition, FootprintGrowth, StateMachineRequest, TransactionStep, WriteConditionState};
 
 /// The headroom is this fraction of the quota, within [`QUOTA_HEADROOM_BYTES_MIN`] and [`QUOTA_HEADROOM_BYTES_MAX`].
 const QUOTA_TO_HEADROOM_RATIO: u64 = 16;
@@ -63,12 +63,16 @@ pub(super) enum QuotaHeadroomShare {
 
 impl QuotaHeadroomShare {
     /// The share of a write that grows the map. `None`: it stops at the quota.
-    pub(in crate::node::replica) fn for_request(request: &Request, growth: &FootprintGrowth) -> Option<Self> {
+    pub(in crate::node::replica) fn for_request(
+        request: &StateMachineRequest,
+        growth: &FootprintGrowth,
+    ) -> Option<Self> {
         let (conditions, steps) = match request {
-            Request::Transact { transact, .. } => transact.transaction.parts(),
-            Request::Write { .. } | Request::Open { .. } | Request::Close { .. } | Request::Tick => {
-                (&[][..], &[][..])
-            }
+            StateMachineRequest::Transact { transact, .. } => transact.transaction.parts(),
+            StateMachineRequest::Write { .. }
+            | StateMachineRequest::Open { .. }
+            | StateMachineRequest::Close { .. }
+            | StateMachineRequest::Tick => (&[][..], &[][..]),
         };
         match steps {
             [TransactionStep::Insert { prefix, value, ttl_ms: Some(_) }]

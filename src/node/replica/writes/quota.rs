@@ -12,7 +12,7 @@ use std::time::Duration;
 use raftmap_storage::types::{Index, NodeId};
 
 use super::headroom::{QuotaHeadroom, QuotaHeadroomShare};
-use crate::kv::{FootprintGrowth, Request, WriteConditionState};
+use crate::kv::{FootprintGrowth, StateMachineRequest, WriteConditionState};
 use crate::node::replica::Replica;
 use crate::node::tables::sizes::TableSizeLimits;
 use crate::wire::client::Refusal;
@@ -245,7 +245,7 @@ impl Replica {
         &mut self,
         now: Duration,
         quota: u64,
-        request: &Request,
+        request: &StateMachineRequest,
         growth: FootprintGrowth,
     ) -> Result<Option<QuotaExemption>, Refusal> {
         let is_expiry_due = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use crate::kv::{Request, SessionOwner, Write, WriteBatch, WriteOperation, WriteRef};
+use crate::kv::{SessionOwner, StateMachineRequest, Write, WriteBatch, WriteOperation, WriteRef};
 use crate::node::replica::Requester;
 use crate::node::replica::pending::WriteOrigin;
 
@@ -34,7 +34,7 @@ pub(in crate::node::replica) struct QueuedWriteRequest {
 #[derive(Debug)]
 pub(in crate::node::replica) enum QueuedWrites {
     /// Opens or closes a session.
-    Session(Request),
+    Session(StateMachineRequest),
     /// A batch of one command, whose value need not be copied.
     Command(SessionOwner, Write),
     Batch(SessionOwner, WriteBatch),

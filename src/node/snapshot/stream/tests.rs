@@ -7,7 +7,7 @@ use raftmap_storage::table::BlockCache;
 use raftmap_storage::types::{ClusterId, DiskId, NodeId, Position, SnapshotId, Term};
 
 use super::*;
-use crate::kv::{Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
+use crate::kv::{Command, LogTime, Proposal, RequestId, SessionId, SessionOwner, StateMachineRequest, Write};
 use crate::node::host::{ReceivedSnapshot, ReplicaInput};
 use crate::node::snapshot::receive::SnapshotReceiver;
 use crate::node::snapshot::save::{SnapshotWriteDestination, run_snapshot_job, write_snapshot};
@@ -46,11 +46,11 @@ impl TestMember {
         );
         let arrivals = SnapshotReceiver::new(fs.clone(), path.into(), CLUSTER).with_tables(dir.clone(), 0);
         let mut member = Self { fs, dir, arrivals, map: StateMachine::new(Limits::default()) };
-        member.apply(Request::Open { owner: OWNER });
+        member.apply(StateMachineRequest::Open { owner: OWNER });
         member
     }
 
-    fn apply(&mut self, request: Request) {
+    fn apply(&mut self, request: StateMachineRequest) {
         let (mut map, position) =
             (self.map.clone_allowing_blocking_reads(), Position::new(self.map.applied_index().0 + 1, 1));
         map.apply(position, Proposal { at: LogTime(0), request }).unwrap();
@@ -65,7 +65,7 @@ impl TestMember {
             None => Command::Delete { key },
         };
         let id = RequestId { session: SessionId(1), sequence, acked_below: sequence };
-        self.apply(Request::Write { owner: OWNER, write: Write { id, command } });
+        self.apply(StateMachineRequest::Write { owner: OWNER, write: Write { id, command } });
     }
 
     fn write_snapshot(&mut self) -> SnapshotId {

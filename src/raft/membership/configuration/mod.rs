@@ -10,7 +10,7 @@ mod cluster_id;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raftmap_storage::types::{DiskId, Membership, NodeId};
+use raftmap_storage::types::{DiskId, NodeId, StaticMembership};
 use serde::{Deserialize, Serialize};
 
 use crate::raft::Version;
@@ -116,8 +116,8 @@ impl Configuration {
     }
 
     /// The incoming voters, in the form that snapshots of [`Version::V1`] store.
-    pub fn membership(&self) -> Membership {
-        Membership { voters: self.voter_ids() }
+    pub fn membership(&self) -> StaticMembership {
+        StaticMembership { voters: self.voter_ids() }
     }
 
     /// The incoming voters, ordered by id. Outside joint consensus these are all the voters.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_storage::types::{
-    DiskId, Entry, HardState, Index, Membership, NodeId, Position, SnapshotId, Term,
+    DiskId, Entry, HardState, Index, NodeId, Position, SnapshotId, StaticMembership, Term,
 };
 
 use super::disk::{Disk, Queue, at_each_index, frames};
@@ -260,7 +260,7 @@ impl Cluster {
         let restored = PersistedRaftState {
             hard_state: member.disk.hard_state,
             snapshot: member.disk.snapshot,
-            membership: Membership { voters },
+            membership: StaticMembership { voters },
             configurations: snapshot.into_iter().chain(configurations(&member.disk.log)).collect(),
             log: member.disk.metas(),
             tail,
