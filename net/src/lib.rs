@@ -10,12 +10,12 @@
 //! # fn start(handler: Arc<dyn PeerHandler>, clients: Arc<dyn ClientService>, runtime: &tokio::runtime::Handle)
 //! #     -> Result<(), Box<dyn std::error::Error>> {
 //! let listen: SocketAddr = "127.0.0.1:7001".parse()?;
-//! let identity = Identity::resolve(None, listen, &Role::Node(1))?;
+//! let identity = Identity::resolve(None, listen, &CertificateRole::Node(1))?;
 //! let peers = [(2, "127.0.0.1:7002".parse()?)].into();
-//! let config = PeerConfig { listen, identity, peers, limits: Limits::default() };
+//! let config = PeerConfig { listen, identity, peers, limits: TransportLimits::default() };
 //! let on_dead = Box::new(|reason| eprintln!("stopping: {reason}"));
-//! let peers = Peers::start(config, handler, clients, on_dead, runtime)?;
-//! peers.send(2, Class::Urgent, frame::FIRST_USER_KIND, &["are you there?".into()]);
+//! let peers = PeerTransport::start(config, handler, clients, on_dead, runtime)?;
+//! peers.send(2, TrafficClass::Urgent, frame::FIRST_USER_KIND, &["are you there?".into()]);
 //! # Ok(())
 //! # }
 //! ```

@@ -10,12 +10,12 @@
 //! ```
 //! use bytes::Bytes;
 //! use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, NodeId, Position, Term};
-//! use raftmap_storage::{Identity, Options, os::OsFs};
+//! use raftmap_storage::{DataDirIdentity, WalOptions, os::OsFs};
 //!
 //! # let temp = tempfile::tempdir().unwrap();
 //! # let dir = temp.path();
-//! let identity = Identity { cluster: ClusterId([7; 16]), node: NodeId(1) };
-//! let options = Options::new(Some(1 << 20), 64 * 1024);
+//! let identity = DataDirIdentity { cluster: ClusterId([7; 16]), node: NodeId(1) };
+//! let options = WalOptions::new(Some(1 << 20), 64 * 1024);
 //! let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options)?;
 //! let entry = Entry::new(Position::new(1, 1), Bytes::from_static(b"first"));
 //! let hard_state = Some(HardState { term: Term(1), vote: None });

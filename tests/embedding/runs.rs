@@ -230,12 +230,12 @@ async fn two_of_three_voters_serve_when_the_first_stops_as_soon_as_it_reports_th
         }
         // Without a pause, which would miss the joint consensus.
         let mut members = nodes[1].members().await.unwrap();
-        let promoted = tokio::time::timeout(support::DEADLINE, async {
+        let promoted = support::finishes_within_deadline(async {
             while members.voters() < 3 {
                 members = nodes[1].members().await.unwrap();
             }
         });
-        if promoted.await.is_err() {
+        if !promoted.await {
             panic!("the joiners have no vote: {members:#?}\n{}", nodes.describe().await);
         }
         nodes.shutdown(1).await;

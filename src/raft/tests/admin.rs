@@ -173,10 +173,11 @@ fn a_leader_that_needs_a_snapshot_transfers_leadership_although_it_cannot_commit
 #[test]
 fn a_leader_that_needs_a_snapshot_transfers_leadership_to_an_outgoing_voter() {
     let mut cluster = dynamic_cluster(3);
-    node(&mut cluster, 2).set_disk_full(true);
     let mut next = configuration(&mut cluster);
     next.members.remove(&NodeId(3));
-    request_change(&mut cluster, LEADER, next).unwrap();
+    commit(&mut cluster, next);
+    node(&mut cluster, 2).set_disk_full(true);
+    node(&mut cluster, 1).propose(entry::command_payload(b"stuck")).unwrap();
     settle(&mut cluster);
     assert!(node(&mut cluster, 3).configuration().is_joint());
     node(&mut cluster, 1).set_needs_snapshot(true);

@@ -34,6 +34,6 @@ pub use self::processes::{Cluster, ClusterFiles, Identities, SHORT_WAITS, copy_d
 pub use self::program::Program;
 pub use self::running::{RunningProcess, SingleNode};
 pub use self::wait::{
-    DEADLINE, Observation, TIMEOUT, assert_stays_pending, eventually, eventually_blocking, pause,
-    pause_blocking, within_deadline,
+    DEADLINE, Observation, TIMEOUT, assert_stays_pending, eventually, eventually_blocking,
+    finishes_within_deadline, pause, pause_blocking, within_deadline,
 };

@@ -108,6 +108,11 @@ pub fn within_deadline<F: IntoFuture>(future: F) -> impl Future<Output = F::Outp
     }
 }
 
+/// As [`within_deadline`], for a test that collects evidence before it fails.
+pub async fn finishes_within_deadline(future: impl Future<Output = ()>) -> bool {
+    tokio::time::timeout(DEADLINE, future).await.is_ok()
+}
+
 /// Fails the test if a future that must never finish in this situation does so within `window`. A slow machine passes this
 /// too, so the test must first wait until the situation has arisen.
 #[track_caller]
