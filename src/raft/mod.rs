@@ -83,7 +83,7 @@ pub trait EvictedEntries {
     /// Their checksums are verified. `None` while they are being read: retry after [`Raft::on_evicted_read`].
     ///
     /// # Errors
-    /// [`ReadError`] if the entry at `from` cannot be read. An empty result must never be returned instead.
+    /// [`EvictedEntriesReadError`] if the entry at `from` cannot be read. An empty result must never be returned instead.
     fn read(
         &mut self,
         from: Index,

@@ -8,7 +8,7 @@ use raftmap::node::replica::ReplicaInput;
 use raftmap::node::tables::sizes::TableSizeLimits;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::membership::request::{AdminRequest, WantedRole};
-use raftmap::raft::{AppendOutcome, Message, MessageBody, NodeRunId, RoleKind, Status};
+use raftmap::raft::{AppendOutcome, Message, MessageBody, NodeRunId, RaftStatus, RoleKind};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::peer;
@@ -299,7 +299,7 @@ fn a_flapping_follower_does_not_depose_the_leader() {
 const BOTH_WAYS: fn(usize, usize) -> [(LinkEnd, LinkEnd); 2] =
     |a, b| [(LinkEnd::Node(a), LinkEnd::Node(b)), (LinkEnd::Node(b), LinkEnd::Node(a))];
 
-fn raft_status(world: &World, node_index: usize) -> Status {
+fn raft_status(world: &World, node_index: usize) -> RaftStatus {
     world.nodes[node_index].process.as_ref().expect("it runs").replica.raft().status()
 }
 
@@ -467,7 +467,7 @@ fn an_acknowledgement_of_unsent_entries_commits_nothing() {
         let leader = world.leader().expect("a leader");
         world.links.set_cut_links(apart.into_iter().chain(BOTH_WAYS(0, 1)).collect());
         run_until(&mut world, Duration::from_secs(3) + millis(150));
-        let Status { term, last, committed, .. } = raft_status(&world, leader);
+        let RaftStatus { term, last, committed, .. } = raft_status(&world, leader);
         assert!(last.index > committed, "seed {seed}: nothing waits for a majority");
         let body = MessageBody::AppendReply(AppendOutcome::Accepted { matched: last.index, full: false });
         let bytes = peer::encode(&Message { term, body }).unwrap().unwrap();
@@ -517,7 +517,7 @@ fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
         let holds =
             |world: &World| world.nodes[follower].shadow.log.last() > raft_status(world, leader).committed;
         step_until(&mut world, holds);
-        let Status { term, last, .. } = raft_status(&world, leader);
+        let RaftStatus { term, last, .. } = raft_status(&world, leader);
         let process_number = world.nodes[leader].process_number;
         world.nodes[leader].process.as_mut().expect("it runs").paused = Some(Vec::new());
         // The acknowledgement must arrive after the first leader has resumed.
@@ -533,7 +533,7 @@ fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
         assert!(terms(&world)[1] > Some(term), "seed {seed}: the first leader's entry was synced alone");
         world.schedule_after(millis(20), Event::Resume(leader, process_number));
         let acknowledged = |world: &World| {
-            let Status { peers, .. } = raft_status(world, leader);
+            let RaftStatus { peers, .. } = raft_status(world, leader);
             peers.iter().any(|peer| peer.id.0 == follower as u64 + 1 && peer.matched >= last.index)
         };
         step_until(&mut world, acknowledged);

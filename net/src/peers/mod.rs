@@ -334,7 +334,8 @@ impl PeerTransport {
         }
     }
 
-    /// Replaces the set of revoked keys, given as in [`CertifiedPeer::fingerprint`]. Connections that use a revoked key are closed,
+    /// Replaces the set of revoked keys, given as in [`CertifiedPeer::fingerprint`](crate::CertifiedPeer::fingerprint).
+    /// Connections that use a revoked key are closed,
     /// and new ones are refused. Never blocks, may be called from any thread.
     pub fn revoke(&self, keys: &BTreeSet<[u8; 32]>) {
         self.shared.trust.revoke(keys);

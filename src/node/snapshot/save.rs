@@ -51,7 +51,7 @@ pub fn write_snapshot<F: Fs>(
     )
 }
 
-/// Carries out [`BackgroundJob::WriteSnapshot`](crate::node::host::Job::WriteSnapshot), and passes its results to `report`. Calls `wrote` with the length of each chunk.
+/// Carries out [`BackgroundJob::WriteSnapshot`](crate::node::host::BackgroundJob::WriteSnapshot), and passes its results to `report`. Calls `wrote` with the length of each chunk.
 pub fn run_snapshot_job<F: Fs>(
     target: SnapshotWriteDestination<'_, F>,
     tables: &TableDir<F>,

@@ -103,10 +103,10 @@ pub fn open_node<F: Fs>(
     }
 }
 
-/// As [`open`], with other sizes than production's.
+/// As [`open_node`], with other sizes than production's.
 ///
 /// # Errors
-/// As [`open`].
+/// As [`open_node`].
 pub fn open_node_with_size_limits<F: Fs>(
     fs: &F,
     options: &NodeOptions,
