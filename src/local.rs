@@ -57,15 +57,15 @@ pub fn free_addresses(nodes: u64) -> io::Result<BTreeMap<u64, SocketAddr>> {
 }
 
 /// Above the ports of most services, and below the ephemeral range.
-const LOCAL_CLUSTER_PORTS: Range<u16> = 16_384..32_768;
+const LOOPBACK_NODE_PORTS: Range<u16> = 16_384..32_768;
 
 fn free_address() -> io::Result<SocketAddr> {
     static NEXT: OnceLock<AtomicU16> = OnceLock::new();
     // Concurrent processes start at different ports.
     let next = NEXT.get_or_init(|| AtomicU16::new(RandomState::new().hash_one(()) as u16));
-    for _ in LOCAL_CLUSTER_PORTS {
-        let port = LOCAL_CLUSTER_PORTS.start
-            + next.fetch_add(1, Ordering::Relaxed) % (LOCAL_CLUSTER_PORTS.end - LOCAL_CLUSTER_PORTS.start);
+    for _ in LOOPBACK_NODE_PORTS {
+        let port = LOOPBACK_NODE_PORTS.start
+            + next.fetch_add(1, Ordering::Relaxed) % (LOOPBACK_NODE_PORTS.end - LOOPBACK_NODE_PORTS.start);
         if let Ok(socket) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)) {
             return socket.local_addr();
         }

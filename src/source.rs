@@ -10,9 +10,9 @@ use flate2::read::MultiGzDecoder;
 use raftmap_storage::PathKind;
 use raftmap_storage::fs::{Fs, write_all_at};
 use raftmap_storage::os::{OsFile, OsFs, open_file_pipe_or_stdin, unnamed_file};
-use raftmap_storage::snapshot::{IncrementalSnapshotVerifier, SnapshotError, SnapshotFileReader};
+use raftmap_storage::snapshot::{ArrivingSnapshotVerifier, SnapshotError, SnapshotFileReader};
 
-use crate::progress::{ProgressReporter, Step};
+use crate::progress::{BackupOrRestoreProgressReporter, Step};
 
 /// Bytes at the end of a stream that are not verified yet. A short stream is so seen whole, which tells more of what it is.
 const BACKUP_STREAM_UNVERIFIED_TAIL_BYTES: u64 = 16 << 20;
@@ -95,7 +95,7 @@ pub(crate) enum BackupOrDataDirectory {
 pub(crate) fn identify_restore_source(
     fs: &impl Fs,
     path: &Path,
-    progress: &ProgressReporter,
+    progress: &BackupOrRestoreProgressReporter,
 ) -> Result<BackupOrDataDirectory, OpenSourceError> {
     match fs.path_kind(path).map_err(|source| read_error(path, source))? {
         kind @ (None
@@ -112,7 +112,7 @@ pub(crate) fn identify_restore_source(
 /// Opens and verifies a backup.
 pub(crate) fn open_backup(
     path: &Path,
-    progress: &ProgressReporter,
+    progress: &BackupOrRestoreProgressReporter,
 ) -> Result<SnapshotFileReader, OpenSourceError> {
     match identify_restore_source(&OsFs, path, progress)? {
         BackupOrDataDirectory::InPlace(Some(kind)) if kind.is_directory() => {
@@ -127,7 +127,7 @@ pub(crate) fn open_backup(
 
 fn spool_and_verify_backup_stream(
     path: &Path,
-    progress: &ProgressReporter,
+    progress: &BackupOrRestoreProgressReporter,
 ) -> Result<SnapshotFileReader, OpenSourceError> {
     let input = open_file_pipe_or_stdin(path).map_err(|source| read_error(path, source))?;
     if input.is_terminal() {
@@ -177,7 +177,7 @@ impl<'a> BackupInputStream<'a> {
         mut self,
         dir: &Path,
         room: u64,
-        progress: &ProgressReporter,
+        progress: &BackupOrRestoreProgressReporter,
     ) -> Result<SnapshotFileReader, OpenSourceError> {
         let (path, gzipped) = (self.path, self.gzipped);
         let no_room = |source| SourceError::Spool { path: path.into(), dir: dir.into(), source };
@@ -187,7 +187,7 @@ impl<'a> BackupInputStream<'a> {
             return Err(wrong_file_kind_error(path, begins_as, gzipped));
         }
         let file: OsFile = unnamed_file(dir).map_err(no_room)?;
-        let (mut arriving, mut length) = (IncrementalSnapshotVerifier::new(path), 0);
+        let (mut arriving, mut length) = (ArrivingSnapshotVerifier::new(path), 0);
         while !self.piece.is_empty() {
             let end = length + self.piece.len() as u64;
             if end > room {
@@ -249,7 +249,7 @@ mod tests {
             BackupInputStream::new(path, input).unwrap().spool_to_temp_file(
                 dir,
                 room,
-                &ProgressReporter::default(),
+                &BackupOrRestoreProgressReporter::default(),
             )
         };
         let long = backup(dir, BACKUP_STREAM_UNVERIFIED_TAIL_BYTES + 500_000);

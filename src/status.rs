@@ -232,7 +232,7 @@ pub fn role_in_configuration(
     (!members.members.is_empty()).then(|| match members.get(node.id.0) {
         None => "out",
         Some(member) if member.disk.is_some_and(is_anothers) => "retired",
-        Some(member) => role_name(member),
+        Some(member) => membership_role_name(member),
     })
 }
 
@@ -338,7 +338,7 @@ pub fn node_json(
         "lag": entries_behind_leader(node, leader),
         "counters": row.counters,
     });
-    object["disk_spare_bytes"] = metrics.disk_spare_bytes().into();
+    object["disk_spare_bytes"] = metrics.disk_free_or_reclaimable_bytes().into();
     (object["memory"], object["tables"]) = (json!(metrics.memory()), json!(metrics.tables()));
     let count = |name: &str| row.counters.get(&format!("node_snapshots_{name}"));
     let transfers = ["sent_whole", "sent_changes", "received_whole", "received_changes", "received_bytes"];
@@ -346,7 +346,7 @@ pub fn node_json(
     object
 }
 
-pub fn role_name(member: &MemberStatus) -> &'static str {
+pub fn membership_role_name(member: &MemberStatus) -> &'static str {
     match member.role {
         MemberRole::Voter => "voter",
         MemberRole::Learner => "learner",

@@ -344,7 +344,7 @@ fn a_history_exported_as_json_lines_gets_the_same_linearizability_verdict() {
     let mut world = World::new(Setup::draw_with_static_members(7));
     let report = world.try_run_to_end().expect("nothing is wrong");
     let verdict = read(&world.history);
-    assert!(verdict.passed() && verdict.operations > 500, "{verdict}");
+    assert!(verdict.is_clean_and_conclusive() && verdict.operations > 500, "{verdict}");
     let looked = [
         (history::CALLS_LABEL, verdict.operations),
         (history::ORDER_CHECKS_LABEL, verdict.checks.ordered),

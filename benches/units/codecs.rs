@@ -48,7 +48,7 @@ fn append() -> Message {
 #[divan::bench]
 fn append_out(bencher: Bencher<'_, '_>) {
     let append = append();
-    bencher.bench(|| peer::encode_parts(&append).expect("within the limits"));
+    bencher.bench(|| peer::encode_message_in_parts(&append).expect("within the limits"));
 }
 
 #[divan::bench]

@@ -18,7 +18,7 @@ use crate::limits::TransportLimits;
 use crate::queue::{EnqueueError, SendQueue, SendQueueLimits};
 use crate::server::CLIENT_HELLO_BYTES_MAX;
 use crate::stream::{self, CloseCode, FrameReader, StreamError, write_frame};
-use crate::supervise::{TaskSupervisor, lock};
+use crate::supervise::{TransportTaskSupervisor, lock};
 use crate::tls::{self, AdmitError, Alpn, TlsError};
 use crate::trust::{CA_DROPPED_CLOSE_REASON, REVOKED_CLOSE_REASON};
 
@@ -142,7 +142,7 @@ struct ClientEndpointState {
     configs: Mutex<QuicClientConfigs>,
     /// Each change closes the connections that were begun before it.
     closing: watch::Sender<()>,
-    tasks: TaskSupervisor,
+    tasks: TransportTaskSupervisor,
     dead: Arc<AtomicBool>,
     /// One socket per address family, opened on first use.
     v4: Mutex<Option<Endpoint>>,
@@ -184,7 +184,7 @@ impl ClientEndpoint {
             closing: watch::Sender::new(()),
             identity,
             limits,
-            tasks: TaskSupervisor::new(runtime.clone(), on_dead),
+            tasks: TransportTaskSupervisor::new(runtime.clone(), on_dead),
             dead,
             v4: Mutex::new(None),
             v6: Mutex::new(None),
@@ -339,7 +339,7 @@ impl ClientEndpointState {
             let queue = queue.clone();
             async move {
                 // The reader task reports the closed connection; here an error only stops the writer.
-                while send.write_all_chunks(&mut queue.take_coalesced().await).await.is_ok() {}
+                while send.write_all_chunks(&mut queue.take_after_yielding_for_more().await).await.is_ok() {}
             }
         };
         let writer = self.tasks.handle().spawn(self.tasks.with_panic_reporting("request writer", writer));
@@ -354,7 +354,7 @@ impl ClientEndpointState {
             }
             writer.abort();
         });
-        ClientConnection(Arc::new(OpenClientConnection { connection, queue, node, hello_response }))
+        ClientConnection(Arc::new(ClientConnectionState { connection, queue, node, hello_response }))
     }
 }
 
@@ -403,10 +403,10 @@ impl Drop for ReplyHandlerCloseGuard {
 
 /// A connection to one node. Cheap to clone; the last clone dropped closes it.
 #[derive(Clone, Debug)]
-pub struct ClientConnection(Arc<OpenClientConnection>);
+pub struct ClientConnection(Arc<ClientConnectionState>);
 
 #[derive(Debug)]
-struct OpenClientConnection {
+struct ClientConnectionState {
     connection: quinn::Connection,
     queue: Arc<SendQueue>,
     node: u64,
@@ -453,7 +453,7 @@ impl ClientConnection {
     }
 }
 
-impl Drop for OpenClientConnection {
+impl Drop for ClientConnectionState {
     fn drop(&mut self) {
         stream::close(&self.connection, CloseCode::Done, "done");
     }

@@ -11,7 +11,7 @@ use crate::identity::Identity;
 use crate::limits::TransportLimits;
 use crate::quic;
 use crate::socket::NoSocket;
-use crate::supervise::{SupervisedRuntime, TaskSupervisor};
+use crate::supervise::{SupervisedRuntime, TransportTaskSupervisor};
 
 /// How long to wait for an address that a stopping transport of this process may still hold.
 const BIND_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -91,7 +91,7 @@ pub(crate) fn open_quic_endpoint(
     identity: &Identity,
     server: Option<ServerConfig>,
     limits: &TransportLimits,
-    tasks: &TaskSupervisor,
+    tasks: &TransportTaskSupervisor,
 ) -> io::Result<Endpoint> {
     if let (Some(got), Some(_)) = (bound.short, &server) {
         let wanted = limits.socket_buffer;
@@ -111,7 +111,10 @@ pub(crate) fn open_quic_endpoint(
 }
 
 /// Opens an endpoint that has no socket, and so never has a connection.
-pub(crate) fn open_offline_endpoint(identity: &Identity, tasks: &TaskSupervisor) -> io::Result<Endpoint> {
+pub(crate) fn open_offline_endpoint(
+    identity: &Identity,
+    tasks: &TransportTaskSupervisor,
+) -> io::Result<Endpoint> {
     let (_context, runtime) = (tasks.handle().enter(), Arc::new(SupervisedRuntime(tasks.clone())));
     Endpoint::new_with_abstract_socket(quic::endpoint_config(identity), None, Arc::new(NoSocket), runtime)
 }

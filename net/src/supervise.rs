@@ -26,7 +26,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// Spawns tasks, reports their panics, and signals them to stop. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct TaskSupervisor(Arc<SupervisorState>);
+pub(crate) struct TransportTaskSupervisor(Arc<SupervisorState>);
 
 struct SupervisorState {
     handle: Handle,
@@ -37,15 +37,15 @@ struct SupervisorState {
     datagrams_sent: Arc<AtomicU64>,
 }
 
-impl fmt::Debug for TaskSupervisor {
+impl fmt::Debug for TransportTaskSupervisor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Tasks").field("running", &self.0.running).finish_non_exhaustive()
     }
 }
 
-impl TaskSupervisor {
+impl TransportTaskSupervisor {
     pub(crate) fn new(handle: Handle, on_dead: OnDead) -> Self {
-        TaskSupervisor(Arc::new(SupervisorState {
+        TransportTaskSupervisor(Arc::new(SupervisorState {
             handle,
             on_dead: Mutex::new(Some(on_dead)),
             stopping: watch::Sender::new(false),
@@ -155,7 +155,7 @@ impl Drop for PanicReporter {
 
 /// The tokio runtime adapter for quinn. It also reports panics in quinn's own tasks, which one hostile packet may cause.
 #[derive(Debug)]
-pub(crate) struct SupervisedRuntime(pub(crate) TaskSupervisor);
+pub(crate) struct SupervisedRuntime(pub(crate) TransportTaskSupervisor);
 
 impl Runtime for SupervisedRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
@@ -182,9 +182,15 @@ mod tests {
 
     use super::*;
 
-    fn tasks() -> (TaskSupervisor, mpsc::Receiver<String>) {
+    fn tasks() -> (TransportTaskSupervisor, mpsc::Receiver<String>) {
         let (dead, reports) = mpsc::channel();
-        (TaskSupervisor::new(Handle::current(), Box::new(move |reason| dead.send(reason).unwrap())), reports)
+        (
+            TransportTaskSupervisor::new(
+                Handle::current(),
+                Box::new(move |reason| dead.send(reason).unwrap()),
+            ),
+            reports,
+        )
     }
 
     #[tokio::test]

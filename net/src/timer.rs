@@ -12,33 +12,33 @@ use quinn::AsyncTimer;
 use tokio::time::{Sleep, sleep_until};
 
 /// A connection is busy while this many resets take less than this time. Heartbeats alone cause far fewer.
-const FREQUENT_RESETS_THRESHOLD: (u32, Duration) = (64, Duration::from_millis(100));
+const BUSY_CONNECTION_TIMER_RESET_RATE: (u32, Duration) = (64, Duration::from_millis(100));
 
 /// Wakes its thread only at its latest deadline, unless its connection is busy. Must be created and reset within a runtime.
 #[derive(Debug)]
 pub(crate) struct QuicTimer {
     sleep: Pin<Box<Sleep>>,
-    reset_rate: TimerResetRate,
+    reset_rate: BusyConnectionDetector,
 }
 
 /// How often a timer is reset.
 #[derive(Debug)]
-struct TimerResetRate {
+struct BusyConnectionDetector {
     since: Instant,
     resets: u32,
     is_busy: bool,
 }
 
-impl TimerResetRate {
+impl BusyConnectionDetector {
     /// Counts a reset. Returns whether the connection is busy.
     fn record_reset_and_check_busy(&mut self, now: impl FnOnce() -> Instant) -> bool {
         self.resets += 1;
-        if self.resets == FREQUENT_RESETS_THRESHOLD.0 {
+        if self.resets == BUSY_CONNECTION_TIMER_RESET_RATE.0 {
             let now = now();
             *self = Self {
                 since: now,
                 resets: 0,
-                is_busy: now.duration_since(self.since) < FREQUENT_RESETS_THRESHOLD.1,
+                is_busy: now.duration_since(self.since) < BUSY_CONNECTION_TIMER_RESET_RATE.1,
             };
         }
         self.is_busy
@@ -47,7 +47,7 @@ impl TimerResetRate {
 
 impl QuicTimer {
     pub(crate) fn new(deadline: Instant) -> Self {
-        let reset_rate = TimerResetRate { since: Instant::now(), resets: 0, is_busy: false };
+        let reset_rate = BusyConnectionDetector { since: Instant::now(), resets: 0, is_busy: false };
         Self { sleep: Box::pin(sleep_until(deadline.into())), reset_rate }
     }
 }
@@ -76,13 +76,13 @@ mod tests {
     #[test]
     fn a_connection_counts_as_busy_only_while_its_timer_is_reset_often() {
         let mut now = Instant::now();
-        let mut reset_rate = TimerResetRate { since: now, resets: 0, is_busy: false };
+        let mut reset_rate = BusyConnectionDetector { since: now, resets: 0, is_busy: false };
         let mut busy_after = |gap_us| {
             let reset = |_| {
                 now += Duration::from_micros(gap_us);
                 reset_rate.record_reset_and_check_busy(|| now)
             };
-            (0..FREQUENT_RESETS_THRESHOLD.0).map(reset).fold(false, |_, is_busy| is_busy)
+            (0..BUSY_CONNECTION_TIMER_RESET_RATE.0).map(reset).fold(false, |_, is_busy| is_busy)
         };
         assert_eq!([10_000, 200, 200, 10_000].map(&mut busy_after), [false, true, true, false]);
     }

@@ -177,7 +177,7 @@ pub(crate) fn check_identity_for_tls(identity: &Identity) -> Result<(), TlsError
 }
 
 /// Checks that peers trusting the same CAs will accept this node certificate, both as a server and as a client.
-pub(crate) fn check_node_certificate(identity: &Identity) -> Result<(), String> {
+pub(crate) fn check_peers_will_accept_certificate(identity: &Identity) -> Result<(), String> {
     let verifiers = || {
         let (roots, provider) = (root_store(identity)?, crypto_provider());
         let dialling =
@@ -186,8 +186,11 @@ pub(crate) fn check_node_certificate(identity: &Identity) -> Result<(), String> 
     };
     let (dialling, dialled) = verifiers().map_err(|why| why.to_string())?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|why| why.to_string())?;
-    let (certificate, moment, chain) =
-        (identity.certificate(), validation_time(identity.certificate()), identity.chain());
+    let (certificate, moment, chain) = (
+        identity.certificate(),
+        later_of_fixed_time_and_not_before(identity.certificate()),
+        identity.chain(),
+    );
     let intermediates = chain.get(1..).unwrap_or_default();
     dialling
         .verify_server_cert(certificate, intermediates, &name, &[], moment)
@@ -256,7 +259,7 @@ impl ServerCertVerifier for ForeignClusterReportingVerifier {
         ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let now = validation_time(end_entity);
+        let now = later_of_fixed_time_and_not_before(end_entity);
         let verified = self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         let Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) = verified else {
             return verified;
@@ -289,7 +292,7 @@ impl ServerCertVerifier for ForeignClusterReportingVerifier {
     }
 }
 
-/// The standard client verifier, which checks validity at [`validation_time`] the certificate instead of the current time. It also
+/// The standard client verifier, which checks validity at [`later_of_fixed_time_and_not_before`] the certificate instead of the current time. It also
 /// accepts a restricted client's key usage.
 #[derive(Debug)]
 struct FixedTimeClientCertVerifier(Arc<dyn ClientCertVerifier>, Arc<RootCertStore>);
@@ -319,7 +322,7 @@ impl FixedTimeClientCertVerifier {
                     algorithms,
                     &self.1.roots,
                     intermediates,
-                    validation_time(leaf),
+                    later_of_fixed_time_and_not_before(leaf),
                     usage,
                     None,
                     None,
@@ -344,7 +347,7 @@ impl ClientCertVerifier for FixedTimeClientCertVerifier {
         if self.is_valid_restricted_client_cert(end_entity, intermediates) {
             return Ok(ClientCertVerified::assertion());
         }
-        self.0.verify_client_cert(end_entity, intermediates, validation_time(end_entity))
+        self.0.verify_client_cert(end_entity, intermediates, later_of_fixed_time_and_not_before(end_entity))
     }
 
     fn verify_tls12_signature(
@@ -396,7 +399,7 @@ pub(crate) fn is_tls_alert(error: &quinn::ConnectionError) -> bool {
 const FIXED_VALIDATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
 
 /// The time at which a certificate must be valid: [`FIXED_VALIDATION_TIME`], or its `notBefore` if that is later.
-fn validation_time(certificate: &CertificateDer<'_>) -> UnixTime {
+fn later_of_fixed_time_and_not_before(certificate: &CertificateDer<'_>) -> UnixTime {
     FIXED_VALIDATION_TIME
         .max(UnixTime::since_unix_epoch(Duration::from_secs(CertifiedPeer::not_before(certificate))))
 }
@@ -435,7 +438,9 @@ mod tests {
         let verifier =
             FixedTimeClientCertVerifier::of(&ours.issue(&CertificateRole::Node(1)).unwrap()).unwrap();
         let verdicts = |authority: &crate::Authority, name: &str| {
-            let client = authority.issue_for(ours.cluster(), &CertificateRole::Client(name.into())).unwrap();
+            let client = authority
+                .issue_with_cluster_id_override(ours.cluster(), &CertificateRole::Client(name.into()))
+                .unwrap();
             let verifiers: [&dyn ClientCertVerifier; 2] = [&verifier, &*verifier.0];
             verifiers.map(|verifier| {
                 verifier.verify_client_cert(client.certificate(), &[], FIXED_VALIDATION_TIME).is_ok()

@@ -64,7 +64,7 @@ impl CertificateTrust {
     }
 
     /// The certificate that this side presents.
-    pub(crate) fn presented_certificate(&self) -> CertificateDer<'static> {
+    pub(crate) fn own_certificate(&self) -> CertificateDer<'static> {
         self.0.borrow().identity.certificate().clone()
     }
 

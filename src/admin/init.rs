@@ -251,7 +251,7 @@ async fn check_node_addresses_for_init(
         reported.extend(addresses.map(|addresses| (id, addresses)));
     }
     let mut asking = tokio::task::JoinSet::new();
-    for address in init_addresses::addresses_to_dial(init, &reported) {
+    for address in init_addresses::unlisted_addresses_to_dial(init, &reported) {
         let options = options.clone();
         asking.spawn(async move {
             let asked = tokio::time::timeout(

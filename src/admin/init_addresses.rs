@@ -15,12 +15,15 @@ use crate::wire::members::Address;
 pub type ReportedAddresses = BTreeMap<u64, NodeAddresses>;
 
 /// The addresses that `init` has not dialled yet.
-pub fn addresses_to_dial(init: &ClusterInitRequest, reported: &ReportedAddresses) -> BTreeSet<Address> {
+pub fn unlisted_addresses_to_dial(
+    init: &ClusterInitRequest,
+    reported: &ReportedAddresses,
+) -> BTreeSet<Address> {
     let all = reported.values().flat_map(|node| node.join.iter().chain([&node.advertised]));
     all.filter(|address| member_listed_at(init, address).is_none()).cloned().collect()
 }
 
-/// What `init` must wait for, if anything. `found` has the nodes that answered at the addresses of [`addresses_to_dial`].
+/// What `init` must wait for, if anything. `found` has the nodes that answered at the addresses of [`unlisted_addresses_to_dial`].
 ///
 /// # Errors
 /// A node advertises a wrong address, or the list lacks a node.
@@ -120,7 +123,9 @@ mod tests {
             wrong: Vec::new(),
         };
         let reported = ReportedAddresses::from([(2, node("10.0.0.2:1")), (3, node(advertised))]);
-        assert!(addresses_to_dial(&init, &reported).iter().all(|at| !at.as_str().starts_with("10.")));
+        assert!(
+            unlisted_addresses_to_dial(&init, &reported).iter().all(|at| !at.as_str().starts_with("10."))
+        );
         let info = |(node, disk, state)| {
             let disk = DiskId([disk; 16]);
             (

@@ -18,11 +18,11 @@ use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::wire::client::{RequestBody, ResponseBody};
 
 /// Between two requests to a member that lags, or has too many backups in progress.
-const BACKUP_RETRY_DELAY: Duration = Duration::from_millis(50);
+const BACKUP_MEMBER_BUSY_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Attempts to find a member while the cluster id changes, which it does once on reaching cluster version 2.
 const BACKUP_MEMBER_SEARCH_ATTEMPTS_MAX: usize = 3;
 /// How long a server may take to report its status, at most: one that is down must not hold up a call without a deadline.
-const STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(60);
+const BACKUP_MEMBER_STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The cluster that a client talks to, as its leader describes it.
 #[derive(Default)]
@@ -102,7 +102,7 @@ impl BackupMemberConnection {
     }
 
     async fn request_image(mut self, at_least: Index, timeout: Duration) -> Result<BackupImageHandle, Error> {
-        match request_with_retries(&mut self, RequestBody::Image { at_least }, timeout).await? {
+        match request_retrying_while_busy(&mut self, RequestBody::Image { at_least }, timeout).await? {
             ResponseBody::Image { image, position, cluster, membership, configuration } => {
                 Ok(BackupImageHandle {
                     member: self,
@@ -125,7 +125,7 @@ pub(super) async fn hold_backup_image_in_process(
     node: LocalNodeConnection,
 ) -> Result<BackupImageHandle, Error> {
     let at_least = Index(clerk.read_index().await?);
-    let held = BackupMemberConnection::InProcess(node).request_image(at_least, clerk.deadline()).await?;
+    let held = BackupMemberConnection::InProcess(node).request_image(at_least, clerk.call_timeout()).await?;
     match cluster_id_in(&held.configuration).zip(clerk.cluster_id()) {
         Some((own, used)) if own != used => Err(Error::ClusterChanged),
         Some(_) | None => Ok(held),
@@ -141,7 +141,9 @@ pub(super) async fn hold_backup_image_remotely(clerk: &Clerk) -> Result<BackupIm
     for name in names {
         servers.extend(tokio::net::lookup_host(name.as_str()).await.into_iter().flatten());
     }
-    Ok(hold_backup_image_in_cluster(clerk, &servers, &|_| Ok(endpoint.clone()), clerk.deadline()).await?.0)
+    Ok(hold_backup_image_in_cluster(clerk, &servers, &|_| Ok(endpoint.clone()), clerk.call_timeout())
+        .await?
+        .0)
 }
 
 /// Gets an image with all acknowledged writes of the cluster that `clerk` talks to, and that cluster's id.
@@ -175,10 +177,14 @@ async fn rank_servers_followers_first(
     let (mut found, mut failed) = (Vec::new(), None);
     for server in servers {
         let status = async {
-            AdminConnection::connect(*server, endpoints(*server)?, timeout.min(STATUS_TIMEOUT_MAX))
-                .await?
-                .request(RequestBody::Status)
-                .await
+            AdminConnection::connect(
+                *server,
+                endpoints(*server)?,
+                timeout.min(BACKUP_MEMBER_STATUS_TIMEOUT_MAX),
+            )
+            .await?
+            .request(RequestBody::Status)
+            .await
         };
         match status.await {
             Ok(ResponseBody::Status(status)) => {
@@ -242,7 +248,7 @@ async fn hold_backup_image_on_first_member(
 }
 
 /// Retries the request while the member is busy or lags.
-pub(super) async fn request_with_retries(
+pub(super) async fn request_retrying_while_busy(
     member: &mut BackupMemberConnection,
     ask: RequestBody,
     timeout: Duration,
@@ -250,7 +256,9 @@ pub(super) async fn request_with_retries(
     let end = DeadlineCountdown::start(timeout);
     loop {
         match member.ask(ask.clone()).await {
-            Err(Error::Busy(_)) if !end.remaining().is_zero() => tokio::time::sleep(BACKUP_RETRY_DELAY).await,
+            Err(Error::Busy(_)) if !end.remaining().is_zero() => {
+                tokio::time::sleep(BACKUP_MEMBER_BUSY_RETRY_DELAY).await
+            }
             Err(Error::Busy(_)) => {
                 return Err(Error::Busy(
                     "other backups are running already, or the node is still catching up: try again",

@@ -22,7 +22,7 @@ use raftmap_storage::snapshot::{SnapshotError, SnapshotFileWriter, file_name};
 
 use self::image::{
     BackupImageHandle, hold_backup_image_in_cluster, hold_backup_image_in_process,
-    hold_backup_image_remotely, request_with_retries, unexpected_response,
+    hold_backup_image_remotely, request_retrying_while_busy, unexpected_response,
 };
 use self::partial::PartialBackup;
 #[doc(hidden)]
@@ -31,7 +31,7 @@ pub use self::read::{Contents, check, check_with_progress};
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectOptions};
 use crate::kv::SnapshotDecodeError;
-use crate::progress::ProgressReporter;
+use crate::progress::BackupOrRestoreProgressReporter;
 pub use crate::progress::{Progress, Step};
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::source::{OpenSourceError, SourceError};
@@ -145,7 +145,7 @@ pub async fn create(
     file: &Path,
     progress: impl FnMut(u64),
 ) -> Result<Backup, BackupError> {
-    create_from_servers(servers, options, timeout, file, progress, ProgressReporter::default())
+    create_from_servers(servers, options, timeout, file, progress, BackupOrRestoreProgressReporter::default())
         .await
         .map(|(backup, _)| backup)
 }
@@ -159,8 +159,15 @@ pub async fn create_with_id(
     file: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
-    create_from_servers(servers, options, timeout, file, drop, ProgressReporter::from_callback(progress))
-        .await
+    create_from_servers(
+        servers,
+        options,
+        timeout,
+        file,
+        drop,
+        BackupOrRestoreProgressReporter::from_callback(progress),
+    )
+    .await
 }
 
 async fn create_from_servers(
@@ -169,7 +176,7 @@ async fn create_from_servers(
     timeout: Duration,
     file: &Path,
     received: impl FnMut(u64),
-    progress: ProgressReporter,
+    progress: BackupOrRestoreProgressReporter,
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
     let output = PartialBackup::begin(file).await?;
     let clerk = Clerk::connect(servers, options).map_err(Error::from)?.with_deadline(timeout);
@@ -203,7 +210,7 @@ impl Clerk {
     /// # Errors
     /// See [`BackupError`].
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Backup, BackupError> {
-        self.create_backup_boxed(file.as_ref().into(), ProgressReporter::default()).await
+        self.create_backup_boxed(file.as_ref().into(), BackupOrRestoreProgressReporter::default()).await
     }
 
     /// As [`backup`](Self::backup), and calls `progress` often, from any thread.
@@ -215,7 +222,11 @@ impl Clerk {
         file: impl AsRef<Path>,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Backup, BackupError> {
-        self.create_backup_boxed(file.as_ref().into(), ProgressReporter::from_callback(progress)).await
+        self.create_backup_boxed(
+            file.as_ref().into(),
+            BackupOrRestoreProgressReporter::from_callback(progress),
+        )
+        .await
     }
 
     /// Boxed, so that it is compiled in this crate.
@@ -223,7 +234,7 @@ impl Clerk {
     fn create_backup_boxed(
         &self,
         file: PathBuf,
-        progress: ProgressReporter,
+        progress: BackupOrRestoreProgressReporter,
     ) -> Pin<Box<dyn Future<Output = Result<Backup, BackupError>> + Send + '_>> {
         Box::pin(async move {
             self.check_usable()?;
@@ -232,7 +243,7 @@ impl Clerk {
                 Some(node) => hold_backup_image_in_process(self, node).await?,
                 None => hold_backup_image_remotely(self).await?,
             };
-            download_image(held, output, self.deadline(), drop, progress).await
+            download_image(held, output, self.call_timeout(), drop, progress).await
         })
     }
 }
@@ -243,12 +254,13 @@ async fn download_image(
     output: PartialBackup,
     timeout: Duration,
     mut received: impl FnMut(u64),
-    progress: ProgressReporter,
+    progress: BackupOrRestoreProgressReporter,
 ) -> Result<Backup, BackupError> {
     let mut writer = SnapshotFileWriter::with_roster(OsFs, &output.folder, header.clone(), &configuration)?;
     let (mut offset, mut last) = (0, false);
     while !last {
-        let answer = request_with_retries(&mut member, RequestBody::Part { image, offset }, timeout).await?;
+        let answer =
+            request_retrying_while_busy(&mut member, RequestBody::Part { image, offset }, timeout).await?;
         let ResponseBody::Part { bytes, last: is_last } = answer else {
             return Err(unexpected_response(&answer).into());
         };

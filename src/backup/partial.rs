@@ -37,7 +37,7 @@ impl PartialBackup {
         }
         let file = absolute_path_if_accessible(&file);
         name.push(".part-");
-        remove_abandoned_folders(parent_directory(&file), &name);
+        remove_abandoned_backup_folders(parent_directory(&file), &name);
         let random = OsFs.entropy().map_err(|source| failed(&file, source))?;
         name.push(format!("{:032x}", u128::from_le_bytes(random)));
         let folder = parent_directory(&file).join(name);
@@ -56,7 +56,7 @@ impl PartialBackup {
 
 impl Drop for PartialBackup {
     fn drop(&mut self) {
-        remove_temp_folder(&self.folder);
+        remove_partial_backup_folder(&self.folder);
     }
 }
 
@@ -65,7 +65,7 @@ fn parent_directory(file: &Path) -> &Path {
 }
 
 /// Removes the leftovers of killed backups to the same file: folders whose lock is not held.
-fn remove_abandoned_folders(parent: &Path, prefix: &OsStr) {
+fn remove_abandoned_backup_folders(parent: &Path, prefix: &OsStr) {
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let folder = entry.path();
         let is_random = |rest: &[u8]| rest.len() == 32 && rest.iter().all(u8::is_ascii_hexdigit);
@@ -73,13 +73,13 @@ fn remove_abandoned_folders(parent: &Path, prefix: &OsStr) {
             && folder.join(LOCK).exists()
             && let Ok(_lock) = OsFs.claim(&folder, DirectoryLockMode::Look)
         {
-            remove_temp_folder(&folder);
+            remove_partial_backup_folder(&folder);
         }
     }
 }
 
 /// Removes a folder that holds only a backup's temporary files. A folder with any other content is left alone.
-fn remove_temp_folder(folder: &Path) {
+fn remove_partial_backup_folder(folder: &Path) {
     let is_ours = |name: &str| name == LOCK || name.starts_with("tmp-") || parse_file_name(name).is_some();
     let Ok(entries) = std::fs::read_dir(folder) else { return };
     let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();

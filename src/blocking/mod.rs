@@ -36,9 +36,9 @@ macro_rules! forward {
             forward!(@$how self.runtime, self.inner.$name($($argument),*))
         }
     )*};
-    (@wait $runtime:expr, $call:expr) => { $runtime.block_on_inline($call) };
-    (@timed $runtime:expr, $call:expr) => { $runtime.block_on_inline_with_timers($call) };
-    (@open $runtime:expr, $call:expr) => { $runtime.block_on_inline_with_timers($call).map(|inner| $runtime.wrap_as_blocking(inner)) };
+    (@wait $runtime:expr, $call:expr) => { $runtime.wait_may_run_replica($call) };
+    (@timed $runtime:expr, $call:expr) => { $runtime.wait_with_timers_may_run_replica($call) };
+    (@open $runtime:expr, $call:expr) => { $runtime.wait_with_timers_may_run_replica($call).map(|inner| $runtime.wrap_as_blocking(inner)) };
     (@wrap $runtime:expr, $call:expr) => { $runtime.wrap_as_blocking($call) };
     (@direct $runtime:expr, $call:expr) => { $call };
 }

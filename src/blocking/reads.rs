@@ -56,7 +56,7 @@ impl Iterator for Pairs {
     type Item = Result<Pair>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.runtime.block_on_inline(self.inner.next())
+        self.runtime.wait_may_run_replica(self.inner.next())
     }
 }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_core::Stream;
 use tokio::sync::OnceCell;
 
-use super::executor::{TokioExecutor, with_tokio_context};
+use super::executor::{TokioExecutor, with_live_tokio_thread_local};
 use crate::clerk::connection::inline;
 use crate::clerk::fork::ForkGuarded;
 use crate::cluster::{Fault, Monitor, StopReason};
@@ -18,7 +18,7 @@ use crate::settings::DEFAULT_DEADLINE;
 use crate::{Clerk, Error, Node, Result};
 
 /// How long a close waits for a cluster to answer the last writes and to close the session.
-const MAP_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const WRITE_DRAIN_AND_SESSION_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Shared by all handles of one map.
 #[derive(Clone, Debug)]
@@ -71,7 +71,7 @@ impl BlockingRuntime {
     pub(super) fn start<E: Send>(
         open: Pin<&mut (dyn Future<Output = Result<OpenedMap, E>> + Send)>,
     ) -> io::Result<Result<Self, E>> {
-        with_tokio_context(|| {
+        with_live_tokio_thread_local(|| {
             let executor = Arc::new(TokioExecutor::start()?);
             Ok(executor
                 .block_on_reentrant(open)
@@ -129,9 +129,9 @@ impl BlockingRuntime {
     /// As [`wait`](Self::wait_without_timers), for a call of the map: this thread may run the replica. A call that ends at once, as a read of a
     /// lent map does, writes to no memory that the map's other threads use.
     #[inline]
-    pub(super) fn block_on_inline<T>(&self, future: impl Future<Output = T>) -> T {
+    pub(super) fn wait_may_run_replica<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(tokio::task::unconstrained(future));
-        inline::with_blocking_allowed(|| {
+        inline::run_marked_as_blocking_caller(|| {
             match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(result) => result,
                 Poll::Pending => self.inner.wait(future),
@@ -140,8 +140,11 @@ impl BlockingRuntime {
     }
 
     /// As [`wait_with_timers`](Self::wait_with_timers), for a call of the map: this thread may run the replica.
-    pub(super) fn block_on_inline_with_timers<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
-        inline::with_blocking_allowed(|| self.wait_with_timers(future))
+    pub(super) fn wait_with_timers_may_run_replica<T: Send>(
+        &self,
+        future: impl Future<Output = T> + Send,
+    ) -> T {
+        inline::run_marked_as_blocking_caller(|| self.wait_with_timers(future))
     }
 
     /// Waits for a future that uses no timer and spawns no task.
@@ -151,7 +154,7 @@ impl BlockingRuntime {
 
     /// Waits for any future of this crate, also in the destructor of a thread-local.
     pub(super) fn wait_with_timers<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
-        with_tokio_context(|| self.wait_without_timers(future))
+        with_live_tokio_thread_local(|| self.wait_without_timers(future))
     }
 
     /// As [`wait_with_timers`](Self::wait_with_timers). `None`: the timeout passed first.
@@ -165,8 +168,10 @@ impl BlockingRuntime {
 
     /// Waits for a future of the application, which needs a running thread even if the map is closed.
     pub(super) fn block_on_application_future<T>(&self, future: impl Future<Output = T>) -> T {
-        let start =
-            || with_tokio_context(TokioExecutor::start).unwrap_or_else(|_| TokioExecutor::without_thread());
+        let start = || {
+            with_live_tokio_thread_local(TokioExecutor::start)
+                .unwrap_or_else(|_| TokioExecutor::threadless_for_failing_calls())
+        };
         match self.inner.executor() {
             Some(_running) => self.wait_without_timers(future),
             None if self.inner.is_forked() => start().block_on_reentrant(pin!(future)),
@@ -193,7 +198,7 @@ impl BlockingRuntimeInner {
     fn wait<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
         match self.executor() {
             Some(executor) => executor.block_on_reentrant(future),
-            None => TokioExecutor::without_thread().block_on_reentrant(future),
+            None => TokioExecutor::threadless_for_failing_calls().block_on_reentrant(future),
         }
     }
 
@@ -212,7 +217,7 @@ impl BlockingRuntimeInner {
                     .close_gracefully(if self.clerk.is_private() {
                         DEFAULT_DEADLINE
                     } else {
-                        MAP_CLOSE_TIMEOUT
+                        WRITE_DRAIN_AND_SESSION_CLOSE_TIMEOUT
                     })
                     .await;
                 if let Some(node) = node { node.stop().await } else { Ok(()) }

@@ -114,7 +114,7 @@ impl BlockingRuntime {
                         Poll::Pending
                     }
                 });
-            let Some(attempt) = self.block_on_inline_with_timers(step)? else { return Ok(()) };
+            let Some(attempt) = self.wait_with_timers_may_run_replica(step)? else { return Ok(()) };
             swap(TransactThreadMessage::Ran { is_ok: body(attempt) });
         }
     }

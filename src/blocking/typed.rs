@@ -169,7 +169,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> Iterator for TypedPairs<K, V> {
     type Item = Result<(K, V)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.runtime.block_on_inline(self.inner.next())
+        self.runtime.wait_may_run_replica(self.inner.next())
     }
 }
 

@@ -100,7 +100,7 @@ impl<'a> LinearizationFrontier<'a> {
                 }
             }
         }
-        if !search.run(&mut self.steps_left) {
+        if !search.run_to_end_within_budget(&mut self.steps_left) {
             return ResponseCheck::OutOfBudget;
         }
         if search.result.is_empty() {
@@ -131,7 +131,7 @@ struct LinearizationSearch<'a> {
 
 impl LinearizationSearch<'_> {
     /// `false`: out of budget.
-    fn run(&mut self, steps_left: &mut u64) -> bool {
+    fn run_to_end_within_budget(&mut self, steps_left: &mut u64) -> bool {
         while let Some(((known, state), unknown)) = self.queue.pop_front() {
             let Some(left) = steps_left.checked_sub(1 + self.others.len() as u64) else { return false };
             *steps_left = left;

@@ -21,7 +21,7 @@ mod tests;
 mod verdict;
 mod witness;
 
-pub use self::budget::{LinearizabilityCheckCounts, UndecidedCheckTally};
+pub use self::budget::{LinearizabilityCheckCounts, TotalAndUndecidedChecks};
 pub use self::content::ValueFingerprint;
 pub use self::findings::{ViolationKind, Violations};
 pub use self::history::{

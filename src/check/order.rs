@@ -18,7 +18,10 @@ use super::history::{HistoryOperationOutcome, HistoryOperationReply, HistoryOper
 use super::real_time::RealTimeOrderLowerBound;
 
 /// Checks one key; `false` where it shows no order.
-pub(super) fn check_append_order_of_one_key(key_history: &KeyHistory<'_>, findings: &mut Violations) -> bool {
+pub(super) fn check_key_order_by_unique_values(
+    key_history: &KeyHistory<'_>,
+    findings: &mut Violations,
+) -> bool {
     let writes = || key_history.operations.iter().filter(|operation| operation.is_write());
     let tokens: BTreeMap<ValueFingerprint, &Operation> =
         writes().filter_map(|write| Some((write.value_to_write()?, *write))).collect();

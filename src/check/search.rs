@@ -5,7 +5,7 @@
 //! This checker does not trust log indexes, and assumes only that versions increase. It is meant for few concurrent clients per
 //! key: eight clients with occasional indeterminate writes stay within the budget.
 
-use super::budget::UndecidedCheckTally;
+use super::budget::TotalAndUndecidedChecks;
 use super::by_key::{KeyHistory, PossibleAppendOnlyValues};
 use super::findings::{ViolationKind, Violations};
 use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
@@ -24,7 +24,7 @@ pub(super) fn search_for_linearization(
     key_history: &KeyHistory<'_>,
     possible_values: Option<&PossibleAppendOnlyValues>,
     findings: &mut Violations,
-) -> UndecidedCheckTally {
+) -> TotalAndUndecidedChecks {
     let mut search = KeyLinearizabilityChecker {
         key_history,
         frontier: LinearizationFrontier::new(ModelKeyState::INITIAL, possible_values),
@@ -33,7 +33,7 @@ pub(super) fn search_for_linearization(
         is_out_of_budget: false,
         has_too_many_pending: false,
         responses: 0,
-        windows: UndecidedCheckTally::default(),
+        windows: TotalAndUndecidedChecks::default(),
     };
     for (_, is_end, operation) in invocations_and_returns(key_history) {
         match is_end {
@@ -76,7 +76,7 @@ struct KeyLinearizabilityChecker<'a> {
     has_too_many_pending: bool,
     /// Responses so far in this window.
     responses: u64,
-    windows: UndecidedCheckTally,
+    windows: TotalAndUndecidedChecks,
 }
 
 impl KeyLinearizabilityChecker<'_> {

@@ -33,7 +33,7 @@ pub fn run_linearizability_checkers(history: &OperationHistory) -> Linearizabili
     for key_history in by_key::split_by_key(history) {
         verdict.keys += 1;
         verdict.checks.ordered +=
-            u64::from(order::check_append_order_of_one_key(&key_history, &mut verdict.order));
+            u64::from(order::check_key_order_by_unique_values(&key_history, &mut verdict.order));
         let possible_values = key_history.possible_values_if_append_only();
         verdict.checks.answers +=
             witness::check_in_log_order(&key_history, possible_values.as_ref(), &mut verdict.witness);
@@ -45,23 +45,26 @@ pub fn run_linearizability_checkers(history: &OperationHistory) -> Linearizabili
 
 impl LinearizabilityVerdict {
     /// Whether there are no findings, and nearly every check finished within its budget.
-    pub fn passed(&self) -> bool {
+    pub fn is_clean_and_conclusive(&self) -> bool {
         self.is_clean() && !self.checks.has_too_many_undecided()
     }
 
     /// Whether there are no findings.
     pub fn is_clean(&self) -> bool {
-        self.findings().iter().all(|(_, findings)| findings.is_clean())
+        self.violations_by_checker().iter().all(|(_, findings)| findings.is_clean())
     }
 
     /// What each checker found, under its name.
-    pub fn findings(&self) -> [(&'static str, &Violations); 3] {
+    pub fn violations_by_checker(&self) -> [(&'static str, &Violations); 3] {
         [("order", &self.order), ("witness", &self.witness), ("search", &self.search)]
     }
 
     /// Descriptions of each checker's first findings.
     pub fn violation_descriptions(&self) -> impl Iterator<Item = &str> {
-        self.findings().into_iter().flat_map(|(_, findings)| &findings.examples).map(String::as_str)
+        self.violations_by_checker()
+            .into_iter()
+            .flat_map(|(_, findings)| &findings.examples)
+            .map(String::as_str)
     }
 }
 
@@ -93,7 +96,7 @@ impl fmt::Display for LinearizabilityVerdict {
             "unknown     {} answers and {} windows ran out of budget",
             answers.unknown, windows.unknown
         )?;
-        for (name, findings) in self.findings() {
+        for (name, findings) in self.violations_by_checker() {
             for (kind, count) in findings.counts_by_kind_name() {
                 writeln!(f, "found       {count} {kind}, by {name}")?;
             }

@@ -1,7 +1,7 @@
 //! The witness checker uses the log index in each response. The indexes must agree with real time, and replaying a key's writes
 //! in index order must reproduce the responses. The other checkers do not trust the indexes.
 
-use super::budget::UndecidedCheckTally;
+use super::budget::TotalAndUndecidedChecks;
 use super::by_key::{KeyHistory, PossibleAppendOnlyValues};
 use super::findings::{ViolationKind, Violations};
 use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
@@ -72,7 +72,7 @@ pub(super) fn check_in_log_order(
     key_history: &KeyHistory<'_>,
     possible_values: Option<&PossibleAppendOnlyValues>,
     findings: &mut Violations,
-) -> UndecidedCheckTally {
+) -> TotalAndUndecidedChecks {
     let mut placed: Vec<(u64, &Operation)> =
         key_history.operations.iter().filter_map(|done| Some((done.log_index()?, *done))).collect();
     // A read at index n sees the write at n.
@@ -85,7 +85,7 @@ pub(super) fn check_in_log_order(
             break;
         }
     }
-    UndecidedCheckTally { checks, unknown: replay.unchecked_responses }
+    TotalAndUndecidedChecks { checks, unknown: replay.unchecked_responses }
 }
 
 struct LogOrderReplay<'a> {

@@ -58,7 +58,7 @@ use self::calls::{CallKind, CallState, CallTable, ClientCall, WritePayload};
 use self::cluster::CurrentCluster;
 pub use self::cluster::ServerClusterInfo;
 use self::id_map::IdMap;
-pub use self::lent::{LentMap, LentMapLogClock, ReadFreshnessFloor};
+pub use self::lent::{LentMapLogClock, MapLentForInProcessReads, ReadFreshnessFloor};
 use self::members::MemberListRefresh;
 pub(super) use self::read_snapshots::READ_SNAPSHOT_CLOSE_TIMEOUT;
 use self::read_snapshots::ReadSnapshotLocations;
@@ -92,7 +92,7 @@ impl From<CallId> for u64 {
 /// An action for the driver.
 #[derive(Debug, PartialEq, Eq)]
 pub enum ClientAction {
-    /// Connect to the server, and report the result with `on_server_info` or `on_connect_failed`.
+    /// Connect to the server, and report the result with `on_server_cluster_info` or `on_connect_failed`.
     Connect(ServerId),
     /// Close the server's connection, and report no further events of it.
     Disconnect(ServerId),
@@ -185,12 +185,12 @@ pub struct ClientMachine {
 impl ClientMachine {
     /// Needs at least one server. At most `window` writes may have a sequence number and no response. Numbers start at 1.
     pub fn new(servers: Vec<ServerAddress>, window: u64) -> Self {
-        Self::with_random(servers, window, || 0)
+        Self::with_random_first_sequence_numbers(servers, window, || 0)
     }
 
     /// As [`new`](Self::new), but each session's sequence numbers start at a value drawn from `random`. A client needs that if
     /// its cluster may be bootstrapped again, or its process may be cloned.
-    pub fn with_random(
+    pub fn with_random_first_sequence_numbers(
         servers: Vec<ServerAddress>,
         window: u64,
         random: impl FnMut() -> u64 + Send + 'static,
@@ -342,7 +342,7 @@ impl ClientMachine {
 
     /// Retries a call that ended as `Unknown`, with the same sequence number.
     pub fn resume_unknown_call(&mut self, now: Duration, call: CallId, deadline: Duration) {
-        self.flush_and_advance_time(now);
+        self.flush_batch_and_set_clock(now);
         if let Some(outcome) = self.take_parked_outcome(call) {
             return self.finish_call(call, outcome);
         }
@@ -363,7 +363,7 @@ impl ClientMachine {
 
     /// The caller has dropped the call. A write's sequence number is abandoned: the write is executed at most once.
     pub fn forget_call(&mut self, now: Duration, call: CallId) {
-        self.flush_and_advance_time(now);
+        self.flush_batch_and_set_clock(now);
         self.split_batch_of_call(call);
         self.note_abandoned_request(call);
         self.remove_call(call);
@@ -375,7 +375,7 @@ impl ClientMachine {
     }
 
     fn insert_call(&mut self, now: Duration, call: ClientCall) -> CallId {
-        self.flush_and_advance_time(now);
+        self.flush_batch_and_set_clock(now);
         let id = CallId(self.next_call);
         self.next_call += 1;
         if self.is_read_only && call.kind.changes_map() {
@@ -383,7 +383,7 @@ impl ClientMachine {
             return id;
         }
         // A slow disk must not fail the calls of a private map. Each has a caller that waits, which bounds them.
-        let is_exempt = call.is_urgent() || self.needs_no_timer(call.deadline());
+        let is_exempt = call.is_urgent() || self.is_private_map_call_without_deadline(call.deadline());
         if self.calls.len() + self.batches.writes_in_flight() >= CALLS_IN_FLIGHT_MAX && !is_exempt {
             self.outputs.push(ClientAction::Finish(id, CallOutcome::Full(Limit::Calls)));
             return id;
@@ -412,15 +412,15 @@ impl ClientMachine {
     // ---- Time ----
 
     /// Sends the open batch, and advances the time. Every input but a batched write calls this first.
-    fn flush_and_advance_time(&mut self, now: Duration) {
+    fn flush_batch_and_set_clock(&mut self, now: Duration) {
         self.flush_batch();
         self.now = self.now.max(now);
     }
 
     /// Fires the timers that are due.
     pub fn tick(&mut self, now: Duration) {
-        self.flush_and_advance_time(now);
-        self.split_due_batches();
+        self.flush_batch_and_set_clock(now);
+        self.split_timed_out_batches();
         while let Some(id) = self.calls.take_due_timer(self.now) {
             self.on_call_timer(id);
         }
@@ -510,7 +510,7 @@ impl ClientMachine {
     fn send_call(&mut self, id: CallId) {
         let Some(body) = self.request_body_for(id) else { return };
         let (server, request) = (self.choose_server(id), self.next_request_id());
-        let (body, is_since_0_4) = self.downgrade_request_for(server, body);
+        let (body, is_since_0_4) = self.compatible_read_and_turn_support(server, body);
         // An old server's refusal would not name the request that it means, and would put other calls in doubt.
         if body.needs_release_0_3() && !self.servers.supports_release_0_3_requests(server)
             || body.needs_release_0_4() && !is_since_0_4
@@ -562,7 +562,7 @@ impl ClientMachine {
 
     /// Reports that a request was not sent: once for each of its [`ids`](Request::response_ids). It cannot have had an effect, so it does not make its call doubtful.
     pub fn on_request_unsent(&mut self, now: Duration, request: u64, why: UnsentRequestReason) {
-        self.flush_and_advance_time(now);
+        self.flush_batch_and_set_clock(now);
         self.split_batch_of_request(request);
         self.on_session_open_unsent(request);
         let Some(id) = self.requests.remove(&request) else { return };

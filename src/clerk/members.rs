@@ -21,7 +21,7 @@ use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, Member
 const MEMBER_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A voter counts as down if the leader has heard another one this many milliseconds more recently.
-const VOTER_DOWN_AFTER_MS: u64 = 1_000;
+const TRANSFER_CANDIDATE_EXTRA_SILENCE_MS_MAX: u64 = 1_000;
 
 /// Why a membership change or another admin request failed.
 #[derive(Debug, thiserror::Error)]
@@ -389,7 +389,7 @@ fn leadership_transfer_candidates(members: &Members) -> Vec<u64> {
     heard.sort_unstable();
     heard
         .into_iter()
-        .filter(|(_, heard_ms, _)| heard_ms - latest < VOTER_DOWN_AFTER_MS)
+        .filter(|(_, heard_ms, _)| heard_ms - latest < TRANSFER_CANDIDATE_EXTRA_SILENCE_MS_MAX)
         .map(|(.., id)| id)
         .collect()
 }

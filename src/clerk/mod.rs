@@ -67,7 +67,7 @@ pub use self::watch::mirror::Mirror;
 pub use self::watch::stream::Watch;
 pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, SESSION_WINDOW_MIN};
-use crate::wire::client::{Refusal, ResponseBody, ServerTiming};
+use crate::wire::client::{RaftTimingReportedToClient, Refusal, ResponseBody};
 
 /// How long a call may take, unless [`Clerk::with_deadline`] sets another deadline. The calls of a private map have none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
@@ -76,7 +76,7 @@ pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
 const UNRESOLVED_WRITES_MAX: u64 = SESSION_WINDOW_MIN as u64;
 
 /// The id of a call that was refused before it began. The state machine's ids start at 1.
-const UNSTARTED_CALL_ID: CallId = CallId(0);
+const REFUSED_BEFORE_START_CALL_ID: CallId = CallId(0);
 
 /// A client of the replicated map.
 ///
@@ -110,14 +110,15 @@ pub struct Clerk {
 impl Clerk {
     /// A client of these servers. The first call connects, with the certificate of `connector`.
     pub(crate) fn new(servers: Vec<ServerAddress>, connector: Connector) -> Self {
-        let mut machine = ClientMachine::with_random(servers, UNRESOLVED_WRITES_MAX, random_u64);
-        machine.start_member_refresh();
+        let mut machine =
+            ClientMachine::with_random_first_sequence_numbers(servers, UNRESOLVED_WRITES_MAX, random_u64);
+        machine.enable_periodic_member_refresh();
         Self::from_machine(machine, connector)
     }
 
     /// The client of a private map, whose calls have no deadline unless one is set.
     pub(crate) fn for_private_map(connector: Connector) -> Self {
-        let mut machine = ClientMachine::with_random(
+        let mut machine = ClientMachine::with_random_first_sequence_numbers(
             vec![ServerAddress::Local { alias: None }],
             UNRESOLVED_WRITES_MAX,
             random_u64,
@@ -156,7 +157,7 @@ impl Clerk {
     }
 
     /// A handle for the client's own requests, which try another server after `deadline`. A private map has no other.
-    pub(super) fn with_failover_deadline(&self, deadline: Duration) -> Self {
+    pub(super) fn with_deadline_unless_private_map(&self, deadline: Duration) -> Self {
         self.with_deadline(if self.is_private { NO_DEADLINE } else { deadline })
     }
 
@@ -184,7 +185,7 @@ impl Clerk {
     }
 
     /// Tells the client which node the in-process one is, and its timing: that node sends no welcome.
-    pub(crate) fn set_local_node_timing(&self, node: NodeId, timing: ServerTiming) {
+    pub(crate) fn set_local_node_timing(&self, node: NodeId, timing: RaftTimingReportedToClient) {
         self.shared.apply_input(|state, _| state.machine.on_welcome(ServerId(0), node, Some(timing)));
     }
 
@@ -237,7 +238,7 @@ impl Clerk {
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
     ) -> (CallId, oneshot::Receiver<CallOutcome>) {
         let (sender, receiver) = oneshot::channel();
-        let mut id = UNSTARTED_CALL_ID;
+        let mut id = REFUSED_BEFORE_START_CALL_ID;
         let input = |state: &mut ClientDriverState, now: Duration| {
             if self.is_forked() {
                 return;

@@ -8,7 +8,7 @@ use futures_core::Stream;
 
 use super::error::Result;
 use super::{Clerk, Snapshot, unexpected_response};
-use crate::kv::{Keys, Page, Pair, ReadSnapshotQuery, ReadSnapshotResponse, SCAN_PAGE_PAIRS_MAX, Scan};
+use crate::kv::{Keys, Page, Pair, ReadSnapshotResponse, ReadSnapshotSelection, SCAN_PAGE_PAIRS_MAX, Scan};
 use crate::wire::client::ResponseBody;
 
 /// The size of the first page. Each later page may be four times as large, so a reader that stops early has fetched little.
@@ -30,7 +30,7 @@ pub struct Pairs {
 pub(super) enum ScanPageSource {
     Map(Clerk),
     MapBack(Clerk),
-    Snapshot(Snapshot, fn(Scan) -> ReadSnapshotQuery),
+    Snapshot(Snapshot, fn(Scan) -> ReadSnapshotSelection),
 }
 
 impl Clerk {
@@ -73,11 +73,11 @@ impl Clerk {
         let lent = self
             .lent_map_for_scan(&scan)
             .await?
-            .and_then(|loan| self.read_page_from_loan(&loan, ReadSnapshotQuery::PageBack, scan.clone()));
+            .and_then(|loan| self.read_page_from_loan(&loan, ReadSnapshotSelection::PageBack, scan.clone()));
         match lent {
             Some(ResponseBody::Snapshot { response: ReadSnapshotResponse::Page(page), .. }) => Ok(page),
             Some(other) => Err(unexpected_response(&other)),
-            None => self.snapshot().await?.read_page(ReadSnapshotQuery::PageBack(scan)).await,
+            None => self.snapshot().await?.read_page(ReadSnapshotSelection::PageBack(scan)).await,
         }
     }
 }

@@ -10,7 +10,7 @@ use super::pairs::{Pairs, ScanPageSource};
 use super::transaction::calls::{check_read_size, values_too_long_error};
 use super::{Clerk, Reads, copy_to_bytes, random_u64, unexpected_response};
 use crate::kv::{
-    Keys, Page, ReadSnapshotId, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse, Scan,
+    Keys, Page, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection, Scan,
     SelectedKey, Versioned,
 };
 use crate::wire::client::{Query, ResponseBody};
@@ -82,7 +82,8 @@ impl Clerk {
             let part = |scan| async {
                 // The parts of a large range let the thread's other tasks run between them.
                 tokio::task::coop::consume_budget().await;
-                self.read_page_from_loan(&loan, ReadSnapshotQuery::Count, scan).ok_or(Error::SnapshotExpired)
+                self.read_page_from_loan(&loan, ReadSnapshotSelection::Count, scan)
+                    .ok_or(Error::SnapshotExpired)
             };
             // A part that needs the disk is for the node, which then counts the whole range.
             if let Ok(count) = count_keys_in_parts(keys.clone(), part).await {
@@ -117,7 +118,7 @@ impl Snapshot {
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Vec<Option<Versioned>>> {
         match self
-            .read(ReadSnapshotQuery::Keys(
+            .read(ReadSnapshotSelection::Keys(
                 keys.into_iter().map(|key| SelectedKey(copy_to_bytes(key))).collect(),
             ))
             .await?
@@ -132,13 +133,13 @@ impl Snapshot {
 
     /// The pairs of a range in ascending key order, read page by page.
     pub fn range(&self, keys: Keys) -> Pairs {
-        Pairs::new(ScanPageSource::Snapshot(self.clone(), ReadSnapshotQuery::Page), keys)
+        Pairs::new(ScanPageSource::Snapshot(self.clone(), ReadSnapshotSelection::Page), keys)
     }
 
     /// The pairs of a range in descending key order, read page by page.
     #[doc(alias("rev", "reverse", "last"))]
     pub fn range_back(&self, keys: Keys) -> Pairs {
-        Pairs::new(ScanPageSource::Snapshot(self.clone(), ReadSnapshotQuery::PageBack), keys)
+        Pairs::new(ScanPageSource::Snapshot(self.clone(), ReadSnapshotSelection::PageBack), keys)
     }
 
     /// The number of pairs in a range. The member counts them, 50,000 per request, and sends none.
@@ -146,7 +147,7 @@ impl Snapshot {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn count(&self, keys: Keys) -> Result<u64> {
-        count_keys_in_parts(keys, |scan| self.read(ReadSnapshotQuery::Count(scan))).await
+        count_keys_in_parts(keys, |scan| self.read(ReadSnapshotSelection::Count(scan))).await
     }
 
     /// A handle to this snapshot whose keys are under the prefix of `clerk`.
@@ -159,14 +160,14 @@ impl Snapshot {
         &self.open.clerk
     }
 
-    pub(super) async fn read_page(&self, read: ReadSnapshotQuery) -> Result<Page> {
+    pub(super) async fn read_page(&self, read: ReadSnapshotSelection) -> Result<Page> {
         match self.read(read).await? {
             ResponseBody::Snapshot { response: ReadSnapshotResponse::Page(page), .. } => Ok(page),
             other => Err(unexpected_response(&other)),
         }
     }
 
-    async fn read(&self, read: ReadSnapshotQuery) -> Result<ResponseBody> {
+    async fn read(&self, read: ReadSnapshotSelection) -> Result<ResponseBody> {
         let clerk = Clerk { prefix: self.prefix.clone(), ..self.open.clerk.clone() };
         let request = ReadSnapshotRequest::Read(self.open.id, read);
         let keys = request.keys_and_scan().0.len();
@@ -222,7 +223,7 @@ impl Drop for OpenReadSnapshot {
     /// Sends the request without waiting. If it is lost, the snapshot expires.
     fn drop(&mut self) {
         let (close, reads) = (Query::Snapshot(ReadSnapshotRequest::Close(self.id).into()), self.clerk.reads);
-        let clerk = self.clerk.with_failover_deadline(READ_SNAPSHOT_CLOSE_TIMEOUT);
+        let clerk = self.clerk.with_deadline_unless_private_map(READ_SNAPSHOT_CLOSE_TIMEOUT);
         let _unawaited =
             clerk.start_call(|machine, now, deadline| machine.start_read(now, deadline, close, reads));
     }

@@ -9,11 +9,11 @@ use super::error::{Error, Result};
 use crate::wire::report::{NodeReport, Readiness};
 
 /// Between two looks at a node that is catching up. A follower learns of a commit a tick or two after the leader.
-const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(30);
+const NODE_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 impl Clerk {
     /// Has a quorum confirm the commit index, then gives the node that `report` asks the rest of `timeout` to apply it.
-    pub(crate) async fn check_readiness<F>(
+    pub(crate) async fn check_node_catches_up_to_commit<F>(
         &self,
         report: impl Fn() -> F,
         timeout: Duration,
@@ -29,7 +29,7 @@ impl Clerk {
         loop {
             match report().await?.readiness(committed) {
                 Readiness::CatchingUp { .. } if begun.elapsed() < timeout => {
-                    sleep(READINESS_POLL_INTERVAL).await
+                    sleep(NODE_CATCH_UP_POLL_INTERVAL).await
                 }
                 verdict => return Ok(verdict),
             }

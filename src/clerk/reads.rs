@@ -9,7 +9,7 @@ use tokio::task::coop::consume_budget;
 use super::connection::shelf::LentMapWithStartTime;
 use super::error::Result;
 use super::{Clerk, Reads, copy_to_bytes, too_large_error, unexpected_response};
-use crate::kv::{KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, ReadSnapshotQuery, Scan, Versioned};
+use crate::kv::{KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, ReadSnapshotSelection, Scan, Versioned};
 use crate::wire::client::{Query, ResponseBody};
 
 impl Clerk {
@@ -252,7 +252,7 @@ impl Clerk {
     pub(super) fn read_page_from_loan(
         &self,
         loan: &LentMapWithStartTime,
-        read: fn(Scan) -> ReadSnapshotQuery,
+        read: fn(Scan) -> ReadSnapshotSelection,
         mut scan: Scan,
     ) -> Option<ResponseBody> {
         scan.prepend_prefix(&self.prefix);

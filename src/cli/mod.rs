@@ -87,7 +87,7 @@ enum CliSubcommand {
     /// Delete a key, or all keys with a prefix
     Delete(calls::DeleteArgs),
     /// Compare and swap: store a value if the key has the given version
-    Cas(calls::CompareAndSwapArgs),
+    Cas(calls::CompareVersionAndPutArgs),
     /// Change several keys atomically, if conditions are met
     Transact(transact::TransactArgs),
     /// Set or renew a key's TTL

@@ -15,7 +15,7 @@ const COUNTER_SAMPLES_MAX: usize = 151;
 
 /// A node's counters at one time.
 #[derive(Debug)]
-pub(super) struct CounterSample {
+pub(super) struct NodeCountersAtInstant {
     at: Instant,
     applied: u64,
     leader: Option<u64>,
@@ -24,7 +24,7 @@ pub(super) struct CounterSample {
     timed: [(u64, f64); 3],
 }
 
-impl CounterSample {
+impl NodeCountersAtInstant {
     pub(super) async fn take(monitor: &Monitor) -> Option<Self> {
         let status = monitor.status().await.ok()?;
         let (applied, leader, term) = (status.applied.0, status.leader.map(|leader| leader.0), status.term.0);
@@ -57,10 +57,10 @@ impl CounterSample {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct CounterSampleHistory(VecDeque<CounterSample>);
+pub(super) struct CounterSampleHistory(VecDeque<NodeCountersAtInstant>);
 
 impl CounterSampleHistory {
-    pub(super) fn add(&mut self, sample: CounterSample) {
+    pub(super) fn add(&mut self, sample: NodeCountersAtInstant) {
         self.0.push_back(sample);
         self.0.drain(..self.0.len().saturating_sub(COUNTER_SAMPLES_MAX));
     }

@@ -11,7 +11,7 @@ use hyper::{Method, Response, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::absences::LastSeenByMember;
-use super::history::{self, CounterSample, CounterSampleHistory};
+use super::history::{self, CounterSampleHistory, NodeCountersAtInstant};
 use super::lock;
 use super::members::{own_status_row, status_rows_of_all_members};
 use crate::status;
@@ -173,7 +173,7 @@ impl MonitoringHttpServerState {
         loop {
             sleep(history::COUNTER_SAMPLE_INTERVAL).await;
             if let Some(monitor) = self.monitor()
-                && let Some(sample) = CounterSample::take(&monitor).await
+                && let Some(sample) = NodeCountersAtInstant::take(&monitor).await
             {
                 lock(&self.history).add(sample);
                 lock(&self.absences).record_connections(monitor.connections());

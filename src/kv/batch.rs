@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::{RequestId, SessionOwner, StateMachineRequest};
 use super::command_ref::CommandRef;
-use super::operation::{BATCHED_TRANSACTION_TAG, OPERATION_OVERHEAD_BYTES, WriteOperation, WriteRef};
+use super::operation::{BATCHED_TRANSACTION_TAG, WRITE_OPERATION_OVERHEAD_BYTES, WriteOperation, WriteRef};
 use super::transaction::{Transact, Transaction};
 use crate::codec::{self, ZeroCopyDecoder, octets};
 
@@ -60,16 +60,22 @@ impl TryFrom<UncheckedWriteBatch> for WriteBatch {
 
 impl WriteBatch {
     /// A batch of the first of these commands, as many as fit, numbered from `first` on. `None` if there is none.
-    pub fn from_commands(first: RequestId, commands: &[super::Command]) -> Option<Self> {
-        Self::from_writes(first, commands.iter().map(|command| UnencodedWrite::Command(command.into())))
+    pub fn from_commands_that_fit(first: RequestId, commands: &[super::Command]) -> Option<Self> {
+        Self::from_writes_that_fit(
+            first,
+            commands.iter().map(|command| UnencodedWrite::Command(command.into())),
+        )
     }
 
-    /// As [`WriteBatch::from_commands`], for transactions.
-    pub fn from_transactions(first: RequestId, transactions: &[Transaction]) -> Option<Self> {
-        Self::from_writes(first, transactions.iter().map(UnencodedWrite::Transaction))
+    /// As [`WriteBatch::from_commands_that_fit`], for transactions.
+    pub fn from_transactions_that_fit(first: RequestId, transactions: &[Transaction]) -> Option<Self> {
+        Self::from_writes_that_fit(first, transactions.iter().map(UnencodedWrite::Transaction))
     }
 
-    fn from_writes<'a>(first: RequestId, writes: impl Iterator<Item = UnencodedWrite<'a>>) -> Option<Self> {
+    fn from_writes_that_fit<'a>(
+        first: RequestId,
+        writes: impl Iterator<Item = UnencodedWrite<'a>>,
+    ) -> Option<Self> {
         let mut builder = WriteBatchBuilder::default();
         writes.take_while(|write| builder.try_push(*write)).for_each(drop);
         (builder.count > 0).then(|| builder.take_batch(first))
@@ -78,7 +84,8 @@ impl WriteBatch {
     /// A batch of one transaction that has passed its [check](Transaction::check). It may be too long to be sent.
     pub(crate) fn from_one_transaction(Transact { id, transaction }: &Transact) -> Self {
         let write = UnencodedWrite::Transaction(transaction);
-        let mut commands = Vec::with_capacity(write.payload_bytes_bound() + OPERATION_OVERHEAD_BYTES);
+        let mut commands =
+            Vec::with_capacity(write.key_and_value_bytes_bound() + WRITE_OPERATION_OVERHEAD_BYTES);
         write.encode(&mut commands);
         Self { first: *id, commands: commands.into(), count: 1, transactions: 1 }
     }
@@ -125,7 +132,7 @@ pub(crate) enum UnencodedWrite<'a> {
 
 impl UnencodedWrite<'_> {
     /// At least [`WriteOperation::payload_bytes`].
-    pub(crate) fn payload_bytes_bound(&self) -> usize {
+    pub(crate) fn key_and_value_bytes_bound(&self) -> usize {
         match self {
             Self::Command(change) => WriteOperation::Command(*change).payload_bytes(),
             Self::Transaction(transaction) => transaction.encoded_length_bound(),
@@ -157,7 +164,7 @@ pub(crate) struct WriteBatchBuilder {
 impl WriteBatchBuilder {
     /// Adds a write, if there is room for it.
     pub(crate) fn try_push(&mut self, write: UnencodedWrite<'_>) -> bool {
-        let bytes = self.commands.len() + write.payload_bytes_bound() + OPERATION_OVERHEAD_BYTES;
+        let bytes = self.commands.len() + write.key_and_value_bytes_bound() + WRITE_OPERATION_OVERHEAD_BYTES;
         let has_room = self.count < WRITES_PER_BATCH_MAX && bytes <= BATCH_BYTES_MAX;
         if has_room {
             write.encode(&mut self.commands);
@@ -213,7 +220,7 @@ mod tests {
             let swap =
                 |version| Command::CompareAndPut { key: "k".into(), version, value: vec![1; length].into() };
             let commands: Vec<_> = (0..200).map(|position| swap(u64::MAX - position)).collect();
-            let batch = WriteBatch::from_commands(FIRST, &commands).unwrap();
+            let batch = WriteBatch::from_commands_that_fit(FIRST, &commands).unwrap();
             let expected = (2..)
                 .zip(commands)
                 .map(|(sequence, command)| Write { id: RequestId { sequence, ..FIRST }, command })

@@ -11,7 +11,7 @@ use super::command::{ApplyOutcome, Proposal, StateMachineRequest};
 use super::machine::StateMachine;
 use super::operation::WriteOperation;
 use super::store::pairs::PairStore;
-use super::transaction::{Condition, Transaction, TransactionStep};
+use super::transaction::{Condition, Transaction, TransactionWriteStep};
 
 /// No key ever has this version.
 const IMPOSSIBLE_KEY_VERSION: u64 = u64::MAX;
@@ -34,14 +34,14 @@ impl Transaction {
     /// The key of the first step, or where its range starts. `None`: there is no step.
     pub(crate) fn first_written_key(&self) -> Option<&[u8]> {
         Some(match self.parts().1.first()? {
-            TransactionStep::Put { key, .. }
-            | TransactionStep::Append { key, .. }
-            | TransactionStep::Delete { key }
-            | TransactionStep::Add { key, .. }
-            | TransactionStep::Touch { key, .. }
-            | TransactionStep::Replace { key, .. }
-            | TransactionStep::Insert { prefix: key, .. } => key,
-            TransactionStep::Clear { keys } => keys.start_key(),
+            TransactionWriteStep::Put { key, .. }
+            | TransactionWriteStep::Append { key, .. }
+            | TransactionWriteStep::Delete { key }
+            | TransactionWriteStep::Add { key, .. }
+            | TransactionWriteStep::Touch { key, .. }
+            | TransactionWriteStep::Replace { key, .. }
+            | TransactionWriteStep::Insert { prefix: key, .. } => key,
+            TransactionWriteStep::Clear { keys } => keys.start_key(),
         })
     }
 }

@@ -10,7 +10,7 @@ use super::limits::Limits;
 use super::query::scan::Keys;
 use super::transaction::{
     CONDITIONS_AND_STEPS_MAX, Condition, PAIRS_COUNTED_OR_CLEARED_MAX, PUSHED_KEY_SUFFIX_DIGITS, Transaction,
-    TransactionError, TransactionStep,
+    TransactionLimitError, TransactionWriteStep,
 };
 use crate::codec::ZeroCopyDecoder;
 
@@ -25,10 +25,10 @@ pub(crate) struct TransactionRef<'a> {
     counted: u32,
 }
 
-/// A [`TransactionStep`] that borrows its key and value.
+/// A [`TransactionWriteStep`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TransactionStepRef<'a> {
-    pub(crate) verb: TransactionStepKind<'a>,
+    pub(crate) verb: TransactionWriteStepKind<'a>,
     /// Of an insert: the prefix. Of a clear: where the range starts.
     pub(crate) key: &'a [u8],
     /// Empty if the step has none.
@@ -37,7 +37,7 @@ pub(crate) struct TransactionStepRef<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TransactionStepKind<'a> {
+pub(crate) enum TransactionWriteStepKind<'a> {
     Put,
     Append,
     Delete,
@@ -89,7 +89,7 @@ impl<'a> TransactionRef<'a> {
             decode_condition_or_step_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0) + self.step_count;
         let (key_bytes, value_bytes) = (limits.key_bytes as usize, limits.value_bytes as usize);
         let fits = |TransactionStepRef { verb, key, value, .. }| {
-            let added = if verb == TransactionStepKind::Insert { PUSHED_KEY_SUFFIX_DIGITS } else { 0 };
+            let added = if verb == TransactionWriteStepKind::Insert { PUSHED_KEY_SUFFIX_DIGITS } else { 0 };
             (1..=key_bytes).contains(&(key.len() + added)) && value.len() <= value_bytes
         };
         parts <= CONDITIONS_AND_STEPS_MAX
@@ -99,7 +99,7 @@ impl<'a> TransactionRef<'a> {
     }
 
     /// See [`Transaction::check`].
-    pub(super) fn check(&self, limits: &Limits) -> Result<(), TransactionError> {
+    pub(super) fn check(&self, limits: &Limits) -> Result<(), TransactionLimitError> {
         if self.is_surely_within_limits(limits) { Ok(()) } else { Transaction::from(*self).check(limits) }
     }
 }
@@ -108,38 +108,38 @@ impl From<TransactionRef<'_>> for Transaction {
     fn from(transaction: TransactionRef<'_>) -> Self {
         Self {
             conditions: transaction.conditions().collect(),
-            steps: transaction.steps().map(TransactionStep::from).collect(),
+            steps: transaction.steps().map(TransactionWriteStep::from).collect(),
         }
     }
 }
 
 impl<'a> TransactionStepRef<'a> {
-    /// Decodes a [`TransactionStep`], whose variants are matched by their bincode tags.
+    /// Decodes a [`TransactionWriteStep`], whose variants are matched by their bincode tags.
     #[inline]
     fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
         let tag = rest.read_varint()?;
         if tag == 5 {
             let (key, end) = decode_key_range(rest)?;
-            return Some(Self { verb: TransactionStepKind::Clear(end), key, value: &[], ttl_ms: None });
+            return Some(Self { verb: TransactionWriteStepKind::Clear(end), key, value: &[], ttl_ms: None });
         }
         let key = rest.read_length_prefixed()?;
         let (verb, value, has_ttl) = match tag {
-            0 => (TransactionStepKind::Put, rest.read_length_prefixed()?, true),
-            1 => (TransactionStepKind::Append, rest.read_length_prefixed()?, false),
-            2 => (TransactionStepKind::Delete, &[][..], false),
-            3 => (TransactionStepKind::Add { by: rest.read_zigzag_varint()? }, &[][..], true),
-            4 => (TransactionStepKind::Insert, rest.read_length_prefixed()?, true),
-            6 => (TransactionStepKind::Touch, &[][..], true),
-            7 => (TransactionStepKind::Replace, rest.read_length_prefixed()?, false),
+            0 => (TransactionWriteStepKind::Put, rest.read_length_prefixed()?, true),
+            1 => (TransactionWriteStepKind::Append, rest.read_length_prefixed()?, false),
+            2 => (TransactionWriteStepKind::Delete, &[][..], false),
+            3 => (TransactionWriteStepKind::Add { by: rest.read_zigzag_varint()? }, &[][..], true),
+            4 => (TransactionWriteStepKind::Insert, rest.read_length_prefixed()?, true),
+            6 => (TransactionWriteStepKind::Touch, &[][..], true),
+            7 => (TransactionWriteStepKind::Replace, rest.read_length_prefixed()?, false),
             _ => return None,
         };
         let ttl_ms = if has_ttl { rest.read_option(ZeroCopyDecoder::read_varint)? } else { None };
         Some(Self { verb, key, value, ttl_ms })
     }
 
-    /// See [`TransactionStep::keys_and_value_bytes`].
+    /// See [`TransactionWriteStep::keys_and_value_bytes`].
     pub(super) fn keys_and_value_bytes(&self) -> usize {
-        let end = if let TransactionStepKind::Clear(KeyRangeEnd::Before(Some(end))) = self.verb {
+        let end = if let TransactionWriteStepKind::Clear(KeyRangeEnd::Before(Some(end))) = self.verb {
             end.len()
         } else {
             0
@@ -148,20 +148,20 @@ impl<'a> TransactionStepRef<'a> {
     }
 }
 
-impl From<TransactionStepRef<'_>> for TransactionStep {
+impl From<TransactionStepRef<'_>> for TransactionWriteStep {
     fn from(TransactionStepRef { verb, key, value, ttl_ms }: TransactionStepRef<'_>) -> Self {
         let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
         match verb {
-            TransactionStepKind::Put => Self::Put { key, value, ttl_ms },
-            TransactionStepKind::Append => Self::Append { key, value },
-            TransactionStepKind::Delete => Self::Delete { key },
-            TransactionStepKind::Add { by } => Self::Add { key, by, ttl_ms },
-            TransactionStepKind::Insert => Self::Insert { prefix: key, value, ttl_ms },
-            TransactionStepKind::Clear(end) => {
+            TransactionWriteStepKind::Put => Self::Put { key, value, ttl_ms },
+            TransactionWriteStepKind::Append => Self::Append { key, value },
+            TransactionWriteStepKind::Delete => Self::Delete { key },
+            TransactionWriteStepKind::Add { by } => Self::Add { key, by, ttl_ms },
+            TransactionWriteStepKind::Insert => Self::Insert { prefix: key, value, ttl_ms },
+            TransactionWriteStepKind::Clear(end) => {
                 Self::Clear { keys: end.into_keys(key, Bytes::copy_from_slice) }
             }
-            TransactionStepKind::Touch => Self::Touch { key, ttl_ms },
-            TransactionStepKind::Replace => Self::Replace { key, value },
+            TransactionWriteStepKind::Touch => Self::Touch { key, ttl_ms },
+            TransactionWriteStepKind::Replace => Self::Replace { key, value },
         }
     }
 }

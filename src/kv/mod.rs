@@ -44,7 +44,7 @@ pub(crate) use self::operation::{WriteOperation, WriteRef};
 pub use self::prefix::PrefixableKeys;
 pub use self::query::history::{ChangeHistory, KeyChangeObserver, KeyEffect};
 pub use self::query::read_snapshot::{
-    ReadSnapshotId, ReadSnapshotLimits, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse,
+    ReadSnapshotId, ReadSnapshotLimits, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection,
     ReadSnapshotStates, ReadSnapshots,
 };
 pub use self::query::scan::{Keys, Page, Pair, SCAN_PAGE_BYTES_MAX, SCAN_PAGE_PAIRS_MAX, Scan};
@@ -62,7 +62,7 @@ pub use self::store::pairs::Versioned;
 pub use self::store::tree::KEYS_PER_PREFETCH_MAX;
 pub use self::transaction::{
     AbortReason, Aborted, CONDITIONS_AND_STEPS_MAX, Condition, PAIRS_COUNTED_OR_CLEARED_MAX, Transact,
-    Transacted, Transaction, TransactionError, TransactionStep,
+    Transacted, Transaction, TransactionLimitError, TransactionWriteStep,
 };
 pub(crate) use self::transaction::{add_to_decimal, pushed_key, pushed_keys_range};
 pub use crate::codec::CodecError;

@@ -7,7 +7,7 @@ use super::command::{
 use super::command_ref::CommandRef;
 use super::encoded::TransactionRef;
 use super::limits::Limits;
-use super::transaction::{Transact, TransactionError};
+use super::transaction::{Transact, TransactionLimitError};
 use crate::codec::{ZeroCopyDecoder, put_varint};
 
 /// The bincode tags of [`StateMachineRequest::Write`] and [`StateMachineRequest::Transact`].
@@ -16,9 +16,9 @@ const TRANSACT_REQUEST_TAG: u8 = 4;
 /// Precedes a transaction in a batch or a span, where a command begins with its own tag, 0 to 3.
 pub(super) const BATCHED_TRANSACTION_TAG: u8 = 4;
 /// The most bytes that the encoding adds to [`WriteOperation::payload_bytes`]: a tag, two lengths and a version.
-pub(super) const OPERATION_OVERHEAD_BYTES: usize = 1 + 3 * 9;
+pub(super) const WRITE_OPERATION_OVERHEAD_BYTES: usize = 1 + 3 * 9;
 /// The same for a write that is the first of a span, or a proposal: also the log time, a byte, the owner and the id.
-pub(super) const ENCODED_WRITE_OVERHEAD_BYTES: usize = 9 + (1 + 16 + 3 * 9) + OPERATION_OVERHEAD_BYTES;
+pub(super) const ENCODED_WRITE_OVERHEAD_BYTES: usize = 9 + (1 + 16 + 3 * 9) + WRITE_OPERATION_OVERHEAD_BYTES;
 
 /// What a write does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +87,7 @@ impl<'a> WriteOperation<'a> {
     }
 
     /// Checks it against `limits`, as far as is possible without the map.
-    pub(crate) fn check(&self, limits: &Limits) -> Result<(), TransactionError> {
+    pub(crate) fn check(&self, limits: &Limits) -> Result<(), TransactionLimitError> {
         match self {
             Self::Command(change) => Ok(change.check(limits)?),
             Self::Transaction(transaction) => transaction.check(limits),

@@ -14,8 +14,8 @@ use super::query::history::KeyChangeObserver;
 use super::query::scan::Keys;
 use super::store::pairs::PairStore;
 use super::transaction::{
-    AbortReason, Aborted, Condition, PAIRS_COUNTED_OR_CLEARED_MAX, Transacted, Transaction, TransactionStep,
-    add_to_decimal, pushed_key,
+    AbortReason, Aborted, Condition, PAIRS_COUNTED_OR_CLEARED_MAX, Transacted, Transaction,
+    TransactionWriteStep, add_to_decimal, pushed_key,
 };
 
 /// The pending changes of the steps so far.
@@ -130,22 +130,26 @@ impl<'a> TransactionOverlay<'a> {
         Self { pairs, limits, version, now, changed, expiries, stored: 0, cleared: 0, number: 0 }
     }
 
-    fn apply_step(&mut self, position: usize, step: &TransactionStep) -> Result<(), TransactionStepFailure> {
+    fn apply_step(
+        &mut self,
+        position: usize,
+        step: &TransactionWriteStep,
+    ) -> Result<(), TransactionStepFailure> {
         match step {
-            TransactionStep::Put { key, value, ttl_ms } => {
+            TransactionWriteStep::Put { key, value, ttl_ms } => {
                 self.set_ttl(key, *ttl_ms);
                 self.store(key.clone(), value.clone())
             }
-            TransactionStep::Append { key, value } => {
+            TransactionWriteStep::Append { key, value } => {
                 let whole = [&self.value(key)?.unwrap_or_default(), &value[..]].concat();
                 self.store(key.clone(), whole.into())
             }
-            TransactionStep::Replace { key, value } => self.store(key.clone(), value.clone()),
-            TransactionStep::Delete { key } => {
+            TransactionWriteStep::Replace { key, value } => self.store(key.clone(), value.clone()),
+            TransactionWriteStep::Delete { key } => {
                 self.remove(key.clone());
                 Ok(())
             }
-            TransactionStep::Add { key, by, ttl_ms } => {
+            TransactionWriteStep::Add { key, by, ttl_ms } => {
                 let found = self.value(key)?;
                 if found.is_none() {
                     self.set_ttl(key, *ttl_ms);
@@ -153,12 +157,12 @@ impl<'a> TransactionOverlay<'a> {
                 self.number = add_to_decimal(found.as_deref(), *by)?;
                 self.store(key.clone(), self.number.to_string().into())
             }
-            TransactionStep::Insert { prefix, value, ttl_ms } => {
+            TransactionWriteStep::Insert { prefix, value, ttl_ms } => {
                 let key = pushed_key(prefix, self.version, position);
                 self.set_ttl(&key, *ttl_ms);
                 self.store(key, value.clone())
             }
-            TransactionStep::Touch { key, ttl_ms } => {
+            TransactionWriteStep::Touch { key, ttl_ms } => {
                 let is_there = self.contains_key(key)?;
                 if is_there {
                     self.set_ttl(key, *ttl_ms);
@@ -166,7 +170,7 @@ impl<'a> TransactionOverlay<'a> {
                 self.number = is_there.into();
                 Ok(())
             }
-            TransactionStep::Clear { keys } => self.clear(keys),
+            TransactionWriteStep::Clear { keys } => self.clear(keys),
         }
     }
 

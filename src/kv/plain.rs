@@ -8,7 +8,7 @@ use std::borrow::Cow;
 use smallvec::SmallVec;
 
 use super::command::LogTime;
-use super::encoded::{TransactionRef, TransactionStepKind, TransactionStepRef};
+use super::encoded::{TransactionRef, TransactionStepRef, TransactionWriteStepKind};
 use super::layers::ReadResult;
 use super::limits::Limits;
 use super::query::history::{KeyChangeObserver, KeyEffect};
@@ -54,8 +54,9 @@ impl PairStore {
             }
             is_of_lease = condition.is_lease_mark();
         }
-        let is_put =
-            |step: TransactionStepRef<'_>| step.verb == TransactionStepKind::Put && step.ttl_ms.is_none();
+        let is_put = |step: TransactionStepRef<'_>| {
+            step.verb == TransactionWriteStepKind::Put && step.ttl_ms.is_none()
+        };
         if transaction.step_count >= PUTS_FOR_BULK_INSERT_MIN && transaction.steps().all(is_put) {
             return self.apply_bulk_puts(transaction, version, limits, observer);
         }
@@ -85,12 +86,12 @@ impl PairStore {
         let (mut plan, mut number, mut stored) = (StepPlan::new(), 0, 0);
         for (position, TransactionStepRef { verb, key, value, ttl_ms }) in transaction.steps().enumerate() {
             let (value, ttl_ms) = match verb {
-                TransactionStepKind::Put | TransactionStepKind::Insert => {
+                TransactionWriteStepKind::Put | TransactionWriteStepKind::Insert => {
                     (PlannedStepValue::Stored(value.into()), Some(ttl_ms))
                 }
-                TransactionStepKind::Replace => (PlannedStepValue::Stored(value.into()), None),
-                TransactionStepKind::Delete => (PlannedStepValue::Removed, None),
-                TransactionStepKind::Add { by } => {
+                TransactionWriteStepKind::Replace => (PlannedStepValue::Stored(value.into()), None),
+                TransactionWriteStepKind::Delete => (PlannedStepValue::Removed, None),
+                TransactionWriteStepKind::Add { by } => {
                     let found = self.value(key)?;
                     let Ok(sum) = add_to_decimal(found.as_deref(), by) else { return Ok(None) };
                     number = sum;
@@ -99,11 +100,11 @@ impl PairStore {
                         found.is_none().then_some(ttl_ms),
                     )
                 }
-                TransactionStepKind::Touch => {
+                TransactionWriteStepKind::Touch => {
                     number = self.find(key)?.is_some().into();
                     (PlannedStepValue::Kept, (number == 1).then_some(ttl_ms))
                 }
-                TransactionStepKind::Append | TransactionStepKind::Clear(_) => return Ok(None),
+                TransactionWriteStepKind::Append | TransactionWriteStepKind::Clear(_) => return Ok(None),
             };
             if let PlannedStepValue::Stored(value) = &value {
                 if limits.check_value(value.len() as u64).is_err() {
@@ -111,7 +112,7 @@ impl PairStore {
                 }
                 stored += value.len() as u64;
             }
-            let key = match verb == TransactionStepKind::Insert {
+            let key = match verb == TransactionWriteStepKind::Insert {
                 true => Vec::from(pushed_key(key, version, position)).into(),
                 false => key.into(),
             };

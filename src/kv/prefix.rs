@@ -3,11 +3,11 @@
 use bytes::Bytes;
 
 use super::command::Command;
-use super::query::read_snapshot::{ReadSnapshotQuery, ReadSnapshotRequest};
+use super::query::read_snapshot::{ReadSnapshotRequest, ReadSnapshotSelection};
 use super::query::scan::{Keys, Scan};
 use super::query::select::{ConditionalSelect, SelectTarget};
 use super::query::watch::{MirrorLoadProgress, WatchRequest};
-use super::transaction::{Condition, Transaction, TransactionStep};
+use super::transaction::{Condition, Transaction, TransactionWriteStep};
 
 /// A type that contains keys.
 pub trait PrefixableKeys {
@@ -82,14 +82,14 @@ impl PrefixableKeys for Transaction {
         self.conditions.iter_mut().for_each(|condition| condition.prepend_prefix(prefix));
         for step in &mut self.steps {
             match step {
-                TransactionStep::Put { key, .. }
-                | TransactionStep::Append { key, .. }
-                | TransactionStep::Delete { key }
-                | TransactionStep::Add { key, .. }
-                | TransactionStep::Insert { prefix: key, .. }
-                | TransactionStep::Touch { key, .. }
-                | TransactionStep::Replace { key, .. } => key.prepend_prefix(prefix),
-                TransactionStep::Clear { keys } => keys.prepend_prefix(prefix),
+                TransactionWriteStep::Put { key, .. }
+                | TransactionWriteStep::Append { key, .. }
+                | TransactionWriteStep::Delete { key }
+                | TransactionWriteStep::Add { key, .. }
+                | TransactionWriteStep::Insert { prefix: key, .. }
+                | TransactionWriteStep::Touch { key, .. }
+                | TransactionWriteStep::Replace { key, .. } => key.prepend_prefix(prefix),
+                TransactionWriteStep::Clear { keys } => keys.prepend_prefix(prefix),
             }
         }
     }
@@ -118,14 +118,14 @@ impl PrefixableKeys for ReadSnapshotRequest {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
             Self::Open { .. } | Self::Close(_) => {}
-            Self::Read(_, ReadSnapshotQuery::Keys(keys)) => {
+            Self::Read(_, ReadSnapshotSelection::Keys(keys)) => {
                 keys.iter_mut().for_each(|key| key.0.prepend_prefix(prefix))
             }
             Self::Read(
                 _,
-                ReadSnapshotQuery::Page(scan)
-                | ReadSnapshotQuery::PageBack(scan)
-                | ReadSnapshotQuery::Count(scan),
+                ReadSnapshotSelection::Page(scan)
+                | ReadSnapshotSelection::PageBack(scan)
+                | ReadSnapshotSelection::Count(scan),
             ) => scan.prepend_prefix(prefix),
         }
     }

@@ -54,7 +54,7 @@ impl<'a> MultiWriteSpan<'a> {
     }
 
     /// A copy of each write, as the proposal that it stands for.
-    pub fn proposals(&self) -> impl Iterator<Item = Proposal> {
+    pub fn copy_writes_as_proposals(&self) -> impl Iterator<Item = Proposal> {
         self.writes.iter().map(|write| Proposal { at: self.at, request: (*write).into() })
     }
 
@@ -194,7 +194,7 @@ mod tests {
         let span = MultiWriteSpan::decode(2, &golden).unwrap();
         assert_eq!((span.transaction_count(), &span.writes[..]), (1, &writes[..]));
         let expected = crate::kv::Transaction::new().when(crate::kv::Condition::present("k")).add("n", -1);
-        let first = span.proposals().next().unwrap().request;
+        let first = span.copy_writes_as_proposals().next().unwrap().request;
         assert!(
             matches!(first, crate::kv::StateMachineRequest::Transact { transact, .. } if transact.transaction == expected)
         );

@@ -45,7 +45,7 @@ pub struct Transaction {
     #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
     pub(super) conditions: Vec<Condition>,
     #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
-    pub(super) steps: Vec<TransactionStep>,
+    pub(super) steps: Vec<TransactionWriteStep>,
 }
 
 /// A precondition of a [`Transaction`].
@@ -89,7 +89,7 @@ pub enum Condition {
 
 /// One change within a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum TransactionStep {
+pub enum TransactionWriteStep {
     /// Store a value.
     Put {
         /// The key.
@@ -224,7 +224,7 @@ pub enum AbortReason {
 
 /// Why a transaction cannot be proposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-pub enum TransactionError {
+pub enum TransactionLimitError {
     /// A key or a value is outside the limits.
     #[error(transparent)]
     Outside(#[from] LimitError),
@@ -304,7 +304,7 @@ impl Condition {
     }
 }
 
-impl TransactionStep {
+impl TransactionWriteStep {
     fn check(&self, limits: &Limits) -> Result<(), LimitError> {
         match self {
             Self::Put { key, value, .. } | Self::Append { key, value } | Self::Replace { key, value } => {
@@ -352,7 +352,7 @@ impl Transaction {
     /// Stores `value` under `key`, replacing any old value and removing any TTL.
     #[must_use]
     pub fn put(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.with_step(TransactionStep::Put {
+        self.with_step(TransactionWriteStep::Put {
             key: copy_to_bytes(key),
             value: copy_to_bytes(value),
             ttl_ms: None,
@@ -362,7 +362,7 @@ impl Transaction {
     /// Stores `value` under `key`, which expires after `ttl`.
     #[must_use]
     pub fn put_for(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.with_step(TransactionStep::Put {
+        self.with_step(TransactionWriteStep::Put {
             key: copy_to_bytes(key),
             value: copy_to_bytes(value),
             ttl_ms: Some(ttl_as_millis(ttl)),
@@ -372,38 +372,42 @@ impl Transaction {
     /// Stores `value` under `key` and keeps the key's TTL.
     #[must_use]
     pub fn replace(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.with_step(TransactionStep::Replace { key: copy_to_bytes(key), value: copy_to_bytes(value) })
+        self.with_step(TransactionWriteStep::Replace { key: copy_to_bytes(key), value: copy_to_bytes(value) })
     }
 
     /// Appends `value` to the value of `key`, creating the key if it is absent.
     #[must_use]
     pub fn append(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.with_step(TransactionStep::Append { key: copy_to_bytes(key), value: copy_to_bytes(value) })
+        self.with_step(TransactionWriteStep::Append { key: copy_to_bytes(key), value: copy_to_bytes(value) })
     }
 
     /// Removes `key` if it exists.
     #[must_use]
     pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
-        self.with_step(TransactionStep::Delete { key: copy_to_bytes(key) })
+        self.with_step(TransactionWriteStep::Delete { key: copy_to_bytes(key) })
     }
 
     /// Adds to the decimal number that `key` holds; an absent key counts as 0.
     #[must_use]
     pub fn add(self, key: impl AsRef<[u8]>, by: i64) -> Self {
-        self.with_step(TransactionStep::Add { key: copy_to_bytes(key), by, ttl_ms: None })
+        self.with_step(TransactionWriteStep::Add { key: copy_to_bytes(key), by, ttl_ms: None })
     }
 
     /// As [`add`](Self::add). If this creates the key, the key expires after `ttl`; later additions do not extend the TTL.
     #[must_use]
     pub fn add_for(self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Self {
-        self.with_step(TransactionStep::Add { key: copy_to_bytes(key), by, ttl_ms: Some(ttl_as_millis(ttl)) })
+        self.with_step(TransactionWriteStep::Add {
+            key: copy_to_bytes(key),
+            by,
+            ttl_ms: Some(ttl_as_millis(ttl)),
+        })
     }
 
     /// Stores `value` under a new key that sorts after all keys previously pushed with this prefix: `prefix`, then 19
     /// hexadecimal digits (16 for the transaction's version, 3 for the step). See [`pushed_keys`](Self::pushed_keys).
     #[must_use]
     pub fn push(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.with_step(TransactionStep::Insert {
+        self.with_step(TransactionWriteStep::Insert {
             prefix: copy_to_bytes(prefix),
             value: copy_to_bytes(value),
             ttl_ms: None,
@@ -413,7 +417,7 @@ impl Transaction {
     /// As [`push`](Self::push), but the new key expires after `ttl`.
     #[must_use]
     pub fn push_for(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.with_step(TransactionStep::Insert {
+        self.with_step(TransactionWriteStep::Insert {
             prefix: copy_to_bytes(prefix),
             value: copy_to_bytes(value),
             ttl_ms: Some(ttl_as_millis(ttl)),
@@ -423,34 +427,37 @@ impl Transaction {
     /// Sets `key`, if it exists, to expire `ttl` from now. Its value and version are unchanged.
     #[must_use]
     pub fn touch(self, key: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.with_step(TransactionStep::Touch { key: copy_to_bytes(key), ttl_ms: Some(ttl_as_millis(ttl)) })
+        self.with_step(TransactionWriteStep::Touch {
+            key: copy_to_bytes(key),
+            ttl_ms: Some(ttl_as_millis(ttl)),
+        })
     }
 
     /// Removes the TTL of `key`, if the key exists. Its value and version are unchanged.
     #[must_use]
     pub fn keep(self, key: impl AsRef<[u8]>) -> Self {
-        self.with_step(TransactionStep::Touch { key: copy_to_bytes(key), ttl_ms: None })
+        self.with_step(TransactionWriteStep::Touch { key: copy_to_bytes(key), ttl_ms: None })
     }
 
     /// Removes all keys in a range, which may hold at most 1,024.
     #[must_use]
     pub fn clear(self, keys: Keys) -> Self {
-        self.with_step(TransactionStep::Clear { keys })
+        self.with_step(TransactionWriteStep::Clear { keys })
     }
 
-    pub(crate) fn from_steps(steps: Vec<TransactionStep>) -> Self {
+    pub(crate) fn from_steps(steps: Vec<TransactionWriteStep>) -> Self {
         Self { conditions: Vec::new(), steps }
     }
 
-    pub(crate) fn with_step(mut self, step: TransactionStep) -> Self {
+    pub(crate) fn with_step(mut self, step: TransactionWriteStep) -> Self {
         self.steps.push(step);
         self
     }
 
     /// The keys that the push steps create, in their order, if the transaction is committed at `version`.
     pub fn pushed_keys(&self, version: u64) -> Vec<Bytes> {
-        let pushed = |(position, step): (usize, &TransactionStep)| {
-            if let TransactionStep::Insert { prefix, .. } = step {
+        let pushed = |(position, step): (usize, &TransactionWriteStep)| {
+            if let TransactionWriteStep::Insert { prefix, .. } = step {
                 Some(pushed_key(prefix, version, position))
             } else {
                 None
@@ -461,7 +468,7 @@ impl Transaction {
 
     /// The conditions and steps, for tests that model the map.
     #[doc(hidden)]
-    pub fn parts(&self) -> (&[Condition], &[TransactionStep]) {
+    pub fn parts(&self) -> (&[Condition], &[TransactionWriteStep]) {
         (&self.conditions, &self.steps)
     }
 
@@ -477,7 +484,8 @@ impl Transaction {
     pub(crate) fn memory_bytes(&self) -> usize {
         let conditions =
             self.conditions.iter().map(|condition| size_of::<Condition>() + condition.keys_and_value_bytes());
-        let steps = self.steps.iter().map(|step| size_of::<TransactionStep>() + step.keys_and_value_bytes());
+        let steps =
+            self.steps.iter().map(|step| size_of::<TransactionWriteStep>() + step.keys_and_value_bytes());
         conditions.chain(steps).sum()
     }
 
@@ -487,7 +495,7 @@ impl Transaction {
             .conditions
             .iter()
             .map(Condition::keys_and_value_bytes)
-            .chain(self.steps.iter().map(TransactionStep::keys_and_value_bytes));
+            .chain(self.steps.iter().map(TransactionWriteStep::keys_and_value_bytes));
         lengths.fold(CONDITION_OR_STEP_OVERHEAD_BYTES, |bound, length| {
             bound + length + CONDITION_OR_STEP_OVERHEAD_BYTES
         })
@@ -501,30 +509,30 @@ impl Transaction {
     /// Checks the transaction against `limits`, as far as is possible without the map; call this before proposing it.
     ///
     /// # Errors
-    /// [`TransactionError`] says which limit and by how much.
-    pub fn check(&self, limits: &Limits) -> Result<(), TransactionError> {
+    /// [`TransactionLimitError`] says which limit and by how much.
+    pub fn check(&self, limits: &Limits) -> Result<(), TransactionLimitError> {
         self.check_parts(limits)?;
         let limit = limits.transaction_bytes_max();
         let length = Some(self.encoded_length_bound())
             .filter(|bound| *bound <= limit)
             .unwrap_or_else(|| codec::encoded_length(self));
-        if length > limit { Err(TransactionError::Length { length, limit }) } else { Ok(()) }
+        if length > limit { Err(TransactionLimitError::Length { length, limit }) } else { Ok(()) }
     }
 
     /// As [`check`](Self::check) without the length check, for a transaction decoded from an entry, whose length is bounded.
     ///
     /// # Errors
     /// As [`check`](Self::check).
-    pub fn check_parts(&self, limits: &Limits) -> Result<(), TransactionError> {
+    pub fn check_parts(&self, limits: &Limits) -> Result<(), TransactionLimitError> {
         let found = self.conditions.len() + self.steps.len();
         if found > CONDITIONS_AND_STEPS_MAX {
-            return Err(TransactionError::Parts { found });
+            return Err(TransactionLimitError::Parts { found });
         }
         self.steps.iter().try_for_each(|step| step.check(limits))?;
         let counted = || self.conditions.iter().map(|condition| u64::from(condition.counted_pairs_max()));
         let alone = counted().find(|pairs| *pairs > u64::from(PAIRS_COUNTED_OR_CLEARED_MAX));
         let together = Some(counted().sum()).filter(|pairs| *pairs > PAIRS_COUNTED_PER_TRANSACTION_MAX);
-        alone.or(together).map_or(Ok(()), |found| Err(TransactionError::Counted { found }))
+        alone.or(together).map_or(Ok(()), |found| Err(TransactionLimitError::Counted { found }))
     }
 }
 

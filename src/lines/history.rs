@@ -246,7 +246,7 @@ fn parse_call(raw: &UnvalidatedHistoryLine) -> Result<HistoryOperationRequest, S
             let version = parse_version_field(pair)?;
             Ok(HistoryOperationRequest::Compare {
                 version,
-                value: ValueFingerprint::of(&parse_value_field(pair)?),
+                value: ValueFingerprint::of(&parse_history_value_field(pair)?),
             })
         }
         "delete" => Ok(HistoryOperationRequest::Delete),
@@ -262,7 +262,7 @@ fn parse_version_field(object: &Map<String, Value>) -> Result<u64, String> {
         .ok_or_else(|| "has no `version` where one is required".into())
 }
 
-fn parse_value_field(object: &Map<String, Value>) -> Result<Vec<u8>, String> {
+fn parse_history_value_field(object: &Map<String, Value>) -> Result<Vec<u8>, String> {
     let text = |name| object.get(name).and_then(Value::as_str);
     decode_text_or_base64_field("value", text("value"), text("value_base64"))
 }
@@ -303,7 +303,7 @@ fn parse_reply(
     if object.get("value").is_some_and(Value::is_null) {
         return nothing(HistoryOperationReply::Absent);
     }
-    let value = parse_value_field(object)?;
+    let value = parse_history_value_field(object)?;
     Ok((HistoryOperationReply::Found { version, value: ValueFingerprint::of(&value) }, value))
 }
 

@@ -50,7 +50,7 @@ impl TransactionConditionOrStep {
 
 /// A line of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TransactionLine {
+pub struct ConditionOrStepInputLine {
     /// The line number, from 1.
     pub line: usize,
     /// Its key.
@@ -154,7 +154,7 @@ impl UnvalidatedTransactionLine {
 pub fn read_transaction_lines(
     mut input: impl BufRead,
     parts_max: usize,
-) -> Result<Vec<TransactionLine>, LineError> {
+) -> Result<Vec<ConditionOrStepInputLine>, LineError> {
     let (mut lines, mut bytes, mut number, mut length) = (Vec::new(), Vec::new(), 0, 0);
     loop {
         number += 1;
@@ -182,7 +182,7 @@ pub fn read_transaction_lines(
     }
 }
 
-fn parse_transaction_line(line: usize, text: &[u8]) -> Result<TransactionLine, String> {
+fn parse_transaction_line(line: usize, text: &[u8]) -> Result<ConditionOrStepInputLine, String> {
     let malformed = |error: serde_json::Error| {
         let message = error.to_string();
         format!("{}; {EXAMPLE_TRANSACTION_LINE}", message.split(" at line ").next().unwrap_or_default())
@@ -202,7 +202,12 @@ fn parse_transaction_line(line: usize, text: &[u8]) -> Result<TransactionLine, S
     {
         return Err("has an empty key".into());
     }
-    Ok(TransactionLine { line, key, part, ttl: raw.for_ms.map(|ms| Duration::from_millis(ms.get())) })
+    Ok(ConditionOrStepInputLine {
+        line,
+        key,
+        part,
+        ttl: raw.for_ms.map(|ms| Duration::from_millis(ms.get())),
+    })
 }
 
 #[cfg(test)]
@@ -213,7 +218,11 @@ mod tests {
     fn each_transaction_condition_and_step_parses_from_its_json_line() {
         let check = |text: &str, part: TransactionConditionOrStep| {
             let lines = read_transaction_lines(text.as_bytes(), 9).unwrap();
-            assert_eq!(lines, [TransactionLine { line: 1, key: b"k".to_vec(), part, ttl: None }], "{text}");
+            assert_eq!(
+                lines,
+                [ConditionOrStepInputLine { line: 1, key: b"k".to_vec(), part, ttl: None }],
+                "{text}"
+            );
         };
         check(r#"{"when":"at","key":"k","version":7}"#, TransactionConditionOrStep::At(7));
         check(r#"{"when":"absent","key":"k"}"#, TransactionConditionOrStep::At(0));

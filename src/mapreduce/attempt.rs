@@ -108,7 +108,8 @@ impl TaskAttempt {
         else {
             return reduced;
         };
-        let lost: Vec<u32> = self.map_task_numbers().filter(|map| !self.is_map_output_intact(*map)).collect();
+        let lost: Vec<u32> =
+            self.all_map_task_numbers().filter(|map| !self.is_map_output_intact(*map)).collect();
         // A missing work directory means that the job is over.
         if lost.is_empty() || !self.paths.work.exists() {
             return reduced;
@@ -125,7 +126,7 @@ impl TaskAttempt {
         self.run_reduce_without_retry()
     }
 
-    fn map_task_numbers(&self) -> std::ops::Range<u32> {
+    fn all_map_task_numbers(&self) -> std::ops::Range<u32> {
         0..self.maps.len() as u32
     }
 
@@ -141,7 +142,7 @@ impl TaskAttempt {
     fn is_map_output_intact(&self, map: u32) -> bool {
         let read = || -> Result<(), Error> {
             let mut part = self.merge_map_outputs(map..map + 1)?;
-            while part.next()?.is_some() {}
+            while part.next_pair_and_repeat_count()?.is_some() {}
             Ok(())
         };
         read().is_ok()
@@ -153,7 +154,7 @@ impl TaskAttempt {
     }
 
     fn run_reduce_without_retry(&self) -> Result<(), TaskAttemptFailure> {
-        let merge = self.merge_map_outputs(self.map_task_numbers())?;
+        let merge = self.merge_map_outputs(self.all_map_task_numbers())?;
         let path = self.paths.attempt_result_file(self.task.number, self.number);
         match &self.program {
             Program::Commands { reduce, .. } => {

@@ -78,7 +78,7 @@ pub(super) fn run_reduce_command(
             BufWriter::with_capacity(COMMAND_IO_BUFFER_BYTES, ProgressCountingWriter(stdin, control)),
             Vec::new(),
         );
-        while let Some((pair, times)) = merge.next()? {
+        while let Some((pair, times)) = merge.next_pair_and_repeat_count()? {
             lines.clear();
             for bytes in [pair.key, pair.rest, b"\n"] {
                 lines.extend_from_slice(bytes);

@@ -77,7 +77,7 @@ struct PairsGroupedByKey<'w> {
 
 impl PairsGroupedByKey<'_> {
     fn advance(&mut self) {
-        self.next = match self.merge.next() {
+        self.next = match self.merge.next_pair_and_repeat_count() {
             Ok(Some((pair, times))) => {
                 self.left = times;
                 Some((Bytes::copy_from_slice(pair.key), Bytes::copy_from_slice(pair.rest)))

@@ -18,7 +18,7 @@ use super::error::Error;
 /// A key and its value may take 16 MiB together.
 pub(super) const MAP_OUTPUT_PAIR_BYTES_MAX: usize = 16 << 20;
 /// A block is closed once it reaches this size.
-const SORTED_LIST_BLOCK_BYTES: usize = 64 * 1024;
+const SORTED_LIST_FILE_BLOCK_BYTES: usize = 64 * 1024;
 /// Three numbers of ten bytes at most.
 const PAIR_HEADER_BYTES_MAX: usize = 30;
 
@@ -72,7 +72,7 @@ impl SortedListWriter {
             self.block.append(&mut self.last);
             self.times = 0;
         }
-        if self.block.len() >= SORTED_LIST_BLOCK_BYTES { self.write_block() } else { Ok(()) }
+        if self.block.len() >= SORTED_LIST_FILE_BLOCK_BYTES { self.write_block() } else { Ok(()) }
     }
 
     fn write_block(&mut self) -> Result<(), Error> {
@@ -164,7 +164,7 @@ impl SortedListReader {
         let [a, b, c, d, crc @ ..] = header;
         let length = u32::from_le_bytes([a, b, c, d]) as usize;
         let damaged = |what| Error::Damaged(format!("{} has {what}", self.path.display()));
-        if length > SORTED_LIST_BLOCK_BYTES + MAP_OUTPUT_PAIR_BYTES_MAX + PAIR_HEADER_BYTES_MAX {
+        if length > SORTED_LIST_FILE_BLOCK_BYTES + MAP_OUTPUT_PAIR_BYTES_MAX + PAIR_HEADER_BYTES_MAX {
             return Err(damaged("a block that is too long"));
         }
         self.block.resize(length, 0);

@@ -75,7 +75,7 @@ impl<'a> MapOutputSorter<'a> {
     }
 
     pub(super) fn add(&mut self, pair: MapOutputPair<'_>) -> Result<(), TaskAttemptFailure> {
-        let hash = if self.seen.is_some() { hash_pair(pair) } else { 0 };
+        let hash = if self.seen.is_some() { pair_hash_for_deduplication(pair) } else { 0 };
         if self.count_if_duplicate(pair, hash) {
             return Ok(());
         }
@@ -126,7 +126,7 @@ impl<'a> MapOutputSorter<'a> {
         let text = &self.text;
         match &mut self.seen {
             Some(seen) => {
-                seen.insert_unique(of_pair, kept, |kept| hash_pair(kept.pair(text)));
+                seen.insert_unique(of_pair, kept, |kept| pair_hash_for_deduplication(kept.pair(text)));
                 if seen.len() == DEDUPLICATION_SAMPLE_PAIRS && self.repeated < DEDUPLICATION_SAMPLE_PAIRS {
                     self.pairs.extend(seen.drain());
                     self.seen = None;
@@ -249,7 +249,7 @@ fn reducer_of(key: &[u8], reducers: u32) -> u32 {
 }
 
 /// The hash for the deduplication table, which uses the highest and the lowest bits.
-fn hash_pair(pair: MapOutputPair<'_>) -> u64 {
+fn pair_hash_for_deduplication(pair: MapOutputPair<'_>) -> u64 {
     u64::from(fnv1a(fnv1a(FNV_OFFSET_BASIS, pair.key), pair.rest)).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
@@ -288,7 +288,7 @@ mod tests {
             let source = [Box::new(source) as ListOpener<'_>];
             let mut merge = SortedListMerge::new(&control, source, 2, |_| unreachable!()).unwrap();
             let mut found = Vec::new();
-            while let Some((pair, times)) = merge.next().unwrap() {
+            while let Some((pair, times)) = merge.next_pair_and_repeat_count().unwrap() {
                 found.extend((0..times).map(|_| (pair.key.to_vec(), pair.rest.to_vec())));
             }
             assert_eq!(found, expected);

@@ -8,7 +8,7 @@ use super::record::{
 };
 use super::store::{RetryingJobStoreClient, parse_json};
 use super::submit::{check_job_record_format, find_job};
-use super::tasks::{Tally, TaskTable};
+use super::tasks::{PhaseTaskTable, Tally};
 use crate::{Clerk, Scan};
 
 /// The progress of a job.
@@ -119,7 +119,7 @@ async fn read_progress(
     }
     let (mut tallies, mut hands, mut failed) = (Vec::new(), Vec::new(), 0);
     for kind in [TaskKind::Map, TaskKind::Reduce] {
-        let mut tasks = TaskTable::new(record.task_count(kind));
+        let mut tasks = PhaseTaskTable::new(record.task_count(kind));
         for pair in store.scan_all(Scan::prefix(tasks_key_prefix(name, &record.run, kind))).await? {
             let Some(number) = task_number_in_key(&pair.key) else { continue };
             let task: TaskRecord = parse_json(&String::from_utf8_lossy(&pair.key), &pair.value)?;

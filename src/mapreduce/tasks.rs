@@ -9,11 +9,11 @@ use super::record::{TaskRecord, TaskState};
 
 /// One poll adds at most the task timeout divided by this to the observed time. A worker that has not polled for long has no
 /// evidence that others were silent; yet if every poll is slow, this many polls still suffice.
-const POLLS_PER_TASK_TIMEOUT_MIN: u32 = 4;
+const POLLS_BEFORE_TASK_TIMES_OUT_MIN: u32 = 4;
 
 /// The tasks of one kind, by number.
 #[derive(Debug)]
-pub(super) struct TaskTable {
+pub(super) struct PhaseTaskTable {
     known: Vec<ObservedTask>,
     /// All tasks below this number are done.
     first_open: usize,
@@ -49,7 +49,7 @@ pub struct Tally {
     pub given_again: u32,
 }
 
-impl TaskTable {
+impl PhaseTaskTable {
     pub(super) fn new(count: u32) -> Self {
         let known = vec![ObservedTask::default(); count as usize];
         Self { known, first_open: 0, end: 0, last_poll: Duration::ZERO, observed: Duration::ZERO }
@@ -73,7 +73,7 @@ impl TaskTable {
 
     /// Advances the observed time. Call it before each poll of the map.
     pub(super) fn advance_observed_time(&mut self, now: Duration, timeout: Duration) {
-        self.observed += now.saturating_sub(self.last_poll).min(timeout / POLLS_PER_TASK_TIMEOUT_MIN);
+        self.observed += now.saturating_sub(self.last_poll).min(timeout / POLLS_BEFORE_TASK_TIMES_OUT_MIN);
         self.last_poll = now;
     }
 
@@ -169,19 +169,19 @@ mod tests {
     }
 
     /// Polls every second from `from` to `to`, without seeing a change.
-    fn poll_every_second(tasks: &mut TaskTable, from: u64, to: u64) {
+    fn poll_every_second(tasks: &mut PhaseTaskTable, from: u64, to: u64) {
         for now in from..=to {
             tasks.advance_observed_time(seconds(now), TASK_TIMEOUT);
         }
     }
 
-    fn next_task_number(tasks: &TaskTable) -> Option<u32> {
+    fn next_task_number(tasks: &PhaseTaskTable) -> Option<u32> {
         tasks.next_claimable(TASK_TIMEOUT, Duration::ZERO, |_| false).map(|(number, _)| number)
     }
 
     #[test]
     fn waiting_tasks_are_claimed_in_order_and_a_done_task_stays_done() {
-        let mut tasks = TaskTable::new(3);
+        let mut tasks = PhaseTaskTable::new(3);
         assert_eq!(next_task_number(&tasks), Some(0));
         let taken = TaskRecord::default().claimed_by("a");
         tasks.record_state(0, 5, taken.clone());
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn a_worker_keeps_its_task_while_it_sends_heartbeats_and_loses_it_after_the_timeout() {
-        let mut tasks = TaskTable::new(1);
+        let mut tasks = PhaseTaskTable::new(1);
         let taken = TaskRecord::default().claimed_by("a");
         poll_every_second(&mut tasks, 0, 3);
         tasks.record_state(0, 5, taken.clone());
@@ -218,7 +218,7 @@ mod tests {
     /// The map was unreachable, or this process was paused, so heartbeats could not be sent or seen.
     #[test]
     fn time_without_polls_does_not_count_toward_another_workers_task_timeout() {
-        let mut tasks = TaskTable::new(1);
+        let mut tasks = PhaseTaskTable::new(1);
         poll_every_second(&mut tasks, 0, 1);
         tasks.record_state(0, 5, TaskRecord::default().claimed_by("a"));
         poll_every_second(&mut tasks, 100, 107);
@@ -230,7 +230,7 @@ mod tests {
     /// On a machine so busy that every poll is slow, a dead worker is still detected.
     #[test]
     fn a_dead_workers_task_times_out_even_if_polls_are_slow() {
-        let mut tasks = TaskTable::new(1);
+        let mut tasks = PhaseTaskTable::new(1);
         tasks.record_state(0, 5, TaskRecord::default().claimed_by("a"));
         for now in [8, 16, 24] {
             tasks.advance_observed_time(seconds(now), TASK_TIMEOUT);
@@ -242,8 +242,8 @@ mod tests {
 
     #[test]
     fn a_task_that_failed_on_this_worker_is_left_to_other_workers_for_a_while() {
-        let mut tasks = TaskTable::new(2);
-        let next = |tasks: &TaskTable| {
+        let mut tasks = PhaseTaskTable::new(2);
+        let next = |tasks: &PhaseTaskTable| {
             let failed_here = |task: &TaskRecord| task.failed_by == "a";
             tasks.next_claimable(TASK_TIMEOUT, seconds(5), failed_here).map(|(number, _)| number)
         };
@@ -258,7 +258,7 @@ mod tests {
 
     #[test]
     fn tasks_of_workers_known_to_be_dead_are_claimable_without_a_timeout() {
-        let mut tasks = TaskTable::new(1);
+        let mut tasks = PhaseTaskTable::new(1);
         tasks.record_state(0, 5, TaskRecord::default().claimed_by("a"));
         tasks.mark_running_as_waiting();
         let (number, known) = tasks.next_claimable(TASK_TIMEOUT, Duration::ZERO, |_| false).unwrap();

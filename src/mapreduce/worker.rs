@@ -19,7 +19,7 @@ use super::record::{
     job_run_key_prefix, task_key, task_number_in_key, tasks_key_prefix,
 };
 use super::store::{RetryingJobStoreClient, parse_json};
-use super::tasks::TaskTable;
+use super::tasks::PhaseTaskTable;
 use super::{Progress, TRIES, Workers, job, submit};
 use crate::Scan;
 
@@ -28,7 +28,7 @@ const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a task that failed here is left to other workers, which may be idle.
 const FAILED_TASK_SAME_WORKER_RETRY_DELAY: Duration = TASK_POLL_INTERVAL.saturating_mul(5);
 /// A worker keeps sending heartbeats for a program that makes no progress for this many task timeouts.
-const TASK_TIMEOUTS_WITHOUT_PROGRESS_MAX: u32 = 6;
+const STALLED_TASK_KEEPALIVE_TIMEOUTS_MAX: u32 = 6;
 /// The grace period for stopped attempts. A Rust program may not notice the stop.
 const TASK_STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
@@ -47,8 +47,8 @@ pub(super) struct MapReduceWorker {
     /// When another worker was last seen active.
     others_seen_at: Option<Duration>,
     parts: Arc<Vec<InputSplit>>,
-    maps: TaskTable,
-    reduces: TaskTable,
+    maps: PhaseTaskTable,
+    reduces: PhaseTaskTable,
     /// The committed attempt of each map task, once all are done.
     attempts: Arc<Vec<u64>>,
     local: Vec<LocalTaskAttempt>,
@@ -102,7 +102,7 @@ impl MapReduceWorker {
                 parts.len()
             )));
         }
-        let number = |kind| TaskTable::new(record.task_count(kind));
+        let number = |kind| PhaseTaskTable::new(record.task_count(kind));
         Ok(Self {
             maps: number(TaskKind::Map),
             reduces: number(TaskKind::Reduce),
@@ -135,7 +135,7 @@ impl MapReduceWorker {
     async fn claim_and_run_tasks(&mut self) -> Result<(), Error> {
         self.poll_job_and_tasks().await?;
         if self.workers.alone {
-            self.take_over_from_dead_workers();
+            self.free_tasks_of_all_earlier_workers();
         }
         loop {
             match &self.record.state {
@@ -171,7 +171,7 @@ impl MapReduceWorker {
         self.begun.elapsed()
     }
 
-    fn tasks_of_kind(&mut self, kind: TaskKind) -> &mut TaskTable {
+    fn tasks_of_kind(&mut self, kind: TaskKind) -> &mut PhaseTaskTable {
         match kind {
             TaskKind::Map => &mut self.maps,
             TaskKind::Reduce => &mut self.reduces,
@@ -193,7 +193,7 @@ impl MapReduceWorker {
             let (now, timeout) = (self.time_since_start(), self.record.worker_heartbeat_timeout());
             self.tasks_of_kind(kind).advance_observed_time(now, timeout);
             for number in self.tasks_of_kind(kind).running_tasks() {
-                self.refresh_task_record(TaskId { kind, number }).await?;
+                self.refresh_task_record_if_exists(TaskId { kind, number }).await?;
             }
             let end = self.tasks_of_kind(kind).first_unseen_number();
             let after =
@@ -226,7 +226,7 @@ impl MapReduceWorker {
     }
 
     /// Returns whether the task has a key.
-    async fn refresh_task_record(&mut self, task: TaskId) -> Result<bool, Error> {
+    async fn refresh_task_record_if_exists(&mut self, task: TaskId) -> Result<bool, Error> {
         let read = self.store.get(&self.key_of_task(task)).await?;
         Ok(read.map(|read| self.record_task_state(task, read.version, read.value)).is_some())
     }
@@ -246,7 +246,7 @@ impl MapReduceWorker {
     }
 
     /// Takes over from earlier workers, all dead: frees their tasks and deletes their uncommitted files.
-    fn take_over_from_dead_workers(&mut self) {
+    fn free_tasks_of_all_earlier_workers(&mut self) {
         self.maps.mark_running_as_waiting();
         self.reduces.mark_running_as_waiting();
         let counts = [self.maps.committed_attempts(), self.reduces.committed_attempts()].concat();
@@ -284,7 +284,7 @@ impl MapReduceWorker {
             else {
                 // Another worker claimed the task first, or the job is done and the key is deleted.
                 self.refresh_job_record().await?;
-                self.refresh_task_record(id).await?;
+                self.refresh_task_record_if_exists(id).await?;
                 continue;
             };
             self.record_task_state(id, version, taken);
@@ -385,7 +385,7 @@ impl MapReduceWorker {
                 self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await?
             {
                 self.record_task_state(id, version, task);
-            } else if !self.refresh_task_record(id).await? {
+            } else if !self.refresh_task_record_if_exists(id).await? {
                 // The job is done, and its keys are gone.
                 return Ok(());
             }
@@ -415,7 +415,7 @@ impl MapReduceWorker {
                 // Another worker has taken over or finished the task, or the job is done and the key is deleted.
                 None => {
                     self.refresh_job_record().await?;
-                    if !self.refresh_task_record(id).await? {
+                    if !self.refresh_task_record_if_exists(id).await? {
                         return Ok(false);
                     }
                 }
@@ -432,7 +432,7 @@ impl MapReduceWorker {
             if progress != local.progress {
                 (local.progress, local.last_progress) = (progress, now);
             }
-            if now < local.last_progress + timeout * TASK_TIMEOUTS_WITHOUT_PROGRESS_MAX {
+            if now < local.last_progress + timeout * STALLED_TASK_KEEPALIVE_TIMEOUTS_MAX {
                 local.last_heartbeat = now;
                 due.push((local.task, local.by.clone()));
             }
@@ -450,7 +450,7 @@ impl MapReduceWorker {
             match self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await? {
                 Some(version) => self.record_task_state(id, version, task),
                 None => {
-                    self.refresh_task_record(id).await?;
+                    self.refresh_task_record_if_exists(id).await?;
                 }
             }
         }

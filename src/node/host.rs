@@ -11,14 +11,14 @@ use raftmap_storage::types::{Batch, NodeId, SnapshotId, Term};
 
 pub use self::input::{ClientId, CompactCondition, LogSyncReport, ReceivedSnapshot, ReplicaInput, Requester};
 use super::log::evicted::SegmentReadOrDropJob;
-use super::membership::files::{StateFileContent, StateFileError};
+use super::membership::files::{StateFileWrite, StateFileWriteError};
 use super::membership::{PeerAdmission, RequestToLeader};
 use super::monitor::ClusterView;
 use super::replica::WallClockAnchor;
 use super::snapshot::stream::OutgoingSnapshotStream;
 use super::stop::StopReason;
 use super::tables::jobs::TableJob;
-use crate::clerk::machine::LentMap;
+use crate::clerk::machine::MapLentForInProcessReads;
 use crate::kv::{SnapshotImage, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Incarnation, Outbound, SoftState};
@@ -125,7 +125,7 @@ pub trait ReplicaEffects {
     fn reply_all(&mut self, responses: Vec<(ClientId, Response)>);
     /// Lends the map to the in-process client, in place of any earlier loan. `None` withdraws it: no read that begins afterwards
     /// may see it.
-    fn lend_map(&mut self, lent: Option<LentMap>);
+    fn lend_map(&mut self, lent: Option<MapLentForInProcessReads>);
     /// Starts a background job.
     fn start_job(&mut self, job: BackgroundJob);
     /// Lets the snapshot or the merge that is being written pause once, in favour of the log.
@@ -164,7 +164,7 @@ pub trait MembershipEffects {
     ///
     /// # Errors
     /// A file that must be durable on return was not written.
-    fn store_state_file(&mut self, file: StateFileContent) -> Result<(), StateFileError>;
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileWriteError>;
     /// Deletes the files that a repair has quarantined.
     fn delete_quarantine(&mut self);
 }

@@ -146,7 +146,7 @@ impl Node {
         preflight::check_peers_reachable(&options)?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         let identity = preflight::load_identity(&options)?;
-        let port = preflight::bind_port(&fs, &options.config).await?;
+        let port = preflight::bind_port_waiting_for_release(&fs, &options.config).await?;
         if let Ok(listen) = port.local_addr() {
             // With port 0, advertise the port that was actually bound.
             options.config.listen.set_port(listen.port());
@@ -171,7 +171,7 @@ impl Node {
                 open_on_blocking_thread(&fs, &options, preflight::cluster_name(&options, &identity)).await?
             }
         };
-        preflight::record_cluster_name(&options, &identity, opened.hello.cluster);
+        preflight::record_dev_cluster_name_for_joiners(&options, &identity, opened.hello.cluster);
         let network = BoundNetwork { port, identity };
         let awaits_peers = opened.replica.membership().cluster_info(opened.replica.raft()).state
             == BootstrapState::AwaitsPeers;

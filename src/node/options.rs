@@ -12,7 +12,7 @@ use super::replica::LogGrowthPolicy;
 use crate::config::{MEMBER_MEMORY_MIN, NodeConfig, PRIVATE_MAP_MEMORY_MIN, duration_to_ticks};
 use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
-use crate::raft::membership::request::WantedRole;
+use crate::raft::membership::request::JoinerWantedRole;
 
 const DEFAULT_SCRUB_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
@@ -38,7 +38,7 @@ pub struct NodeOptions {
     named_peers: BTreeMap<u64, Address>,
     pub(crate) join: Vec<Address>,
     pub(super) advertise: Option<Address>,
-    pub(crate) wanted_role: WantedRole,
+    pub(crate) wanted_role: JoinerWantedRole,
     pub(crate) repair: Repair,
     pub(crate) startup_wait: Duration,
     wait_unit: Option<Duration>,
@@ -126,7 +126,7 @@ impl NodeOptions {
             named_peers: BTreeMap::new(),
             join: Vec::new(),
             advertise: None,
-            wanted_role: WantedRole::Vote { replacing: None },
+            wanted_role: JoinerWantedRole::Vote { replacing: None },
             repair: Repair::default(),
             startup_wait: Duration::ZERO,
             wait_unit: None,
@@ -167,13 +167,13 @@ impl NodeOptions {
     /// Replaces the member `id`, which is removed when this node becomes a voter, so the cluster is never one voter short.
     #[must_use]
     pub fn replacing(self, id: u64) -> Self {
-        Self { wanted_role: WantedRole::Vote { replacing: Some(NodeId(id)) }, ..self }
+        Self { wanted_role: JoinerWantedRole::Vote { replacing: Some(NodeId(id)) }, ..self }
     }
 
     /// Makes this node a permanent learner: it never votes, and holds a copy for reads.
     #[must_use]
     pub fn without_vote(self) -> Self {
-        Self { wanted_role: WantedRole::Copy, ..self }
+        Self { wanted_role: JoinerWantedRole::Copy, ..self }
     }
 
     /// Makes this voter transfer leadership as soon as another voter can take it: for a small or distant machine that is there to

@@ -30,7 +30,7 @@ use raftmap_storage::types::{HardState, Index, NodeId, SnapshotId, Term};
 use raftmap_storage::{SealedSegment, WalCounters};
 
 use self::apply::ApplyBacklog;
-pub use self::apply::batch::{AppliedBatch, ApplyBatch, ApplyBatchError};
+pub use self::apply::batch::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
 use self::earlier_runs::StartupCleanup;
 use self::expiry::LogClock;
 pub use self::idle::IDLE_SLEEP_TICKS_MAX;
@@ -256,7 +256,7 @@ impl Replica {
     }
 
     /// How many requests and snapshots this replica holds. None is held forever.
-    pub fn held_request_and_snapshot_counts(&self) -> HeldRequestAndSnapshotCounts {
+    pub fn held_request_and_received_snapshot_counts(&self) -> HeldRequestAndSnapshotCounts {
         HeldRequestAndSnapshotCounts {
             pending_requests: self.pending.count() + self.rounds.queued_writes() + self.cold_reads.count(),
             turns: self.turns.turn_and_held_write_count(),

@@ -36,8 +36,9 @@ pub(super) fn supervise_threads<F: Fs>(
         let LogWriterThreads { writer, chores, stop } = writer;
         drop(stop);
         let writer = writer.join().unwrap_or_else(|_| thread("the log writer"));
-        let chores = thread("the segment maintenance thread").filter(|_| chores.join());
-        let jobs = thread("the snapshot writer").filter(|_| jobs.map(WorkerJoinHandle::join).contains(&true));
+        let chores = thread("the segment maintenance thread").filter(|_| chores.join_and_report_panic());
+        let jobs = thread("the snapshot writer")
+            .filter(|_| jobs.map(WorkerJoinHandle::join_and_report_panic).contains(&true));
         // The log writer's error takes precedence, because it says what to do.
         if let Some(found) = writer.or(replica).or(chores).or(jobs) {
             tracing::error!(fault = %found, "the node has stopped by itself");
@@ -63,7 +64,7 @@ pub(super) fn stop_node_with_runtime(
     mut ended: watch::Receiver<bool>,
 ) -> impl Future<Output = ()> {
     // Created outside the future: a runtime may end before it first polls the task.
-    let stop = StopNodeOnDrop(Some(shared));
+    let stop = StopNodeOnRuntimeEnd(Some(shared));
     async move {
         // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
         let _gone = ended.wait_for(|ended| *ended).await;
@@ -71,15 +72,15 @@ pub(super) fn stop_node_with_runtime(
     }
 }
 
-struct StopNodeOnDrop(Option<Arc<SharedNodeState>>);
+struct StopNodeOnRuntimeEnd(Option<Arc<SharedNodeState>>);
 
-impl StopNodeOnDrop {
+impl StopNodeOnRuntimeEnd {
     fn disarm(mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for StopNodeOnDrop {
+impl Drop for StopNodeOnRuntimeEnd {
     fn drop(&mut self) {
         let runtime_ended =
             || StopReason::Network("the tokio runtime on which the node was started has ended".into());

@@ -13,7 +13,7 @@ use raftmap_storage::types::{
 };
 
 use super::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
-use super::membership::files::{StateFileContent, StateFileError};
+use super::membership::files::{StateFileWrite, StateFileWriteError};
 use super::membership::tests::NodeSetup;
 use super::membership::{PeerAdmission, PeerEvent, RequestToLeader};
 use super::monitor::ClusterView;
@@ -22,7 +22,7 @@ use super::replica::{
     ReplicaInput, WallClockAnchor,
 };
 use super::stop::StopReason;
-use crate::clerk::machine::LentMap;
+use crate::clerk::machine::MapLentForInProcessReads;
 use crate::kv::{Command, Limits, RequestId, SessionId, SessionOwner, SnapshotImage, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{BootstrapEntry, no_op_payload};
@@ -117,7 +117,7 @@ impl ReplicaEffects for RecordingHost {
     }
 
     fn reclaim_log_space(&mut self, _step: SpaceReclaimStep) {}
-    fn lend_map(&mut self, _lent: Option<LentMap>) {}
+    fn lend_map(&mut self, _lent: Option<MapLentForInProcessReads>) {}
     fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
     fn publish_cluster_view(&mut self, _view: ClusterView) {}
     fn record_stale_directory(&mut self, _why: &str) {}
@@ -136,8 +136,8 @@ impl MembershipEffects for RecordingHost {
     fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
     fn send_to_leader(&mut self, _question: RequestToLeader) {}
     fn probe_address(&mut self, _address: Address) {}
-    fn store_state_file(&mut self, file: StateFileContent) -> Result<(), StateFileError> {
-        if let StateFileContent::Scrub(mark) = file {
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileWriteError> {
+        if let StateFileWrite::Scrub(mark) = file {
             self.scrub_mark = mark;
         }
         Ok(())

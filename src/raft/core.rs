@@ -34,7 +34,7 @@ const SYNC_TIMEOUT_FACTOR_MAX: u64 = 8;
 /// Bytes per tick (6 MiB/s) that a disk must write to be fast enough for a leader.
 const LEADER_DISK_BYTES_PER_TICK_MIN: u64 = 64 * 1024;
 /// The largest single write of the write-ahead log.
-const WAL_WRITE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+const STUCK_SYNC_CHECK_WRITE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// A hard state's frame: a term and a vote.
 const HARD_STATE_FRAME_BYTES: u64 = frame_len(16);
 
@@ -202,7 +202,7 @@ impl RaftCore {
     /// slow. The speed of the other disks is unknown, so each failed election doubles the timeout until a leader is heard.
     pub(super) fn new_timer(&mut self, leader: Option<NodeId>) -> ElectionTimer {
         let (min, max) = self.config.election_ticks;
-        let failed_elections = if leader.is_some() { 0 } else { self.failed_elections() };
+        let failed_elections = if leader.is_some() { 0 } else { self.leaderless_terms_since_last_entry() };
         let doublings = failed_elections.min(SYNC_TIMEOUT_FACTOR_MAX.ilog2());
         let timeout = (self.sync_timeout() << doublings).min(self.sync_timeout_max());
         let more = u32::try_from(timeout).unwrap_or(u32::MAX).saturating_sub(min);
@@ -211,7 +211,7 @@ impl RaftCore {
 
     /// The number of terms between the last entry's term and ours. Their elections failed: a leader starts its term with an
     /// entry.
-    fn failed_elections(&self) -> u32 {
+    fn leaderless_terms_since_last_entry(&self) -> u32 {
         let terms = self.term().0.saturating_sub(self.log.last().term.0);
         u32::try_from(terms).unwrap_or(u32::MAX).saturating_sub(1)
     }
@@ -237,7 +237,8 @@ impl RaftCore {
 
     /// Whether a sync has been pending for so long that another member should lead. Never true if this node alone is a quorum.
     pub(super) fn is_disk_sync_stuck(&self) -> bool {
-        let writing = self.disk.in_flight_bytes().min(WAL_WRITE_BYTES_MAX) / LEADER_DISK_BYTES_PER_TICK_MIN;
+        let writing = self.disk.in_flight_bytes().min(STUCK_SYNC_CHECK_WRITE_BYTES_MAX)
+            / LEADER_DISK_BYTES_PER_TICK_MIN;
         !self.is_quorum_alone() && self.disk.is_stuck(self.now, self.sync_timeout() + writing)
     }
 
@@ -253,7 +254,7 @@ impl RaftCore {
     }
 
     /// Whether another member should lead, because this node's disk hangs on writes or on reads of committed entries.
-    pub(super) fn is_unfit_to_lead(&self) -> bool {
+    pub(super) fn is_disk_too_stuck_to_lead(&self) -> bool {
         self.is_disk_sync_stuck() || self.is_stuck_reading_committed_entries()
     }
 
@@ -265,7 +266,7 @@ impl RaftCore {
     /// A candidate must be able to make its vote durable, and a leader its log.
     pub(super) fn may_campaign(&self) -> bool {
         self.has_passed_startup_check()
-            && !self.is_unfit_to_lead()
+            && !self.is_disk_too_stuck_to_lead()
             && self.is_self_voter()
             && self.term() < TERM_MAX
     }
@@ -303,7 +304,7 @@ impl RaftCore {
     pub(super) fn set_preallocated_bytes(&mut self, preallocated_bytes: Option<u64>, expects_spare: bool) {
         self.expects_spare = expects_spare;
         self.preallocated_bytes = preallocated_bytes.map(|preallocated_bytes| {
-            let (entries, bytes) = self.disk.unwritten_entries_and_bytes(&self.log);
+            let (entries, bytes) = self.disk.unsynced_entries_and_bytes(&self.log);
             preallocated_bytes
                 .saturating_sub(bytes)
                 .saturating_sub(entries.saturating_mul(frame_len(FRAME_ALIGN)))
@@ -321,7 +322,7 @@ impl RaftCore {
         let Some(preallocated_bytes) = &mut self.preallocated_bytes else { return true };
         let left = preallocated_bytes.checked_sub(frame_len(payload_len as u64));
         let takes =
-            left.is_some() || self.expects_spare && self.disk.unwritten_entries_and_bytes(&self.log).0 == 0;
+            left.is_some() || self.expects_spare && self.disk.unsynced_entries_and_bytes(&self.log).0 == 0;
         if takes {
             *preallocated_bytes = left.unwrap_or(0);
         } else if self.disk.is_idle() {
@@ -332,7 +333,7 @@ impl RaftCore {
     }
 
     /// The payload bytes of a span that fits within the log's size limit and on the disk, and that every member accepts.
-    pub(super) fn room_for_multi_write_span(&self) -> u64 {
+    pub(super) fn multi_write_span_bytes_available(&self) -> u64 {
         let in_log =
             if self.log_size_limit_if_reached().is_some() { 0 } else { self.multi_write_span_frame_max() };
         let frame = in_log.min(self.preallocated_bytes.unwrap_or(u64::MAX));
@@ -343,7 +344,7 @@ impl RaftCore {
     /// earlier terms below it that cannot be compacted yet: nothing commits until the no-op does (thesis 3.6.2). A leader with a
     /// higher limit may have more such entries than fit here. `commit`: the leader's commit index, capped at what this log
     /// matches.
-    pub(super) fn accepts_entry(&mut self, entry: &Entry, commit: Index) -> bool {
+    pub(super) fn try_reserve_room_for_received_entry(&mut self, entry: &Entry, commit: Index) -> bool {
         // Configurations are always accepted: otherwise a member that the log is waiting for could never be replaced.
         if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::NoOp | EntryKind::Configuration)) {
             return true;
@@ -579,7 +580,7 @@ impl RaftCore {
 
     /// Panics if an invariant on term, log or commit index is broken (numbered as in the `raft` module's documentation). Checks
     /// only the ends of the log.
-    pub(super) fn check_boundary_invariants(&self) {
+    pub(super) fn check_invariants_at_log_ends(&self) {
         let last = self.log.last();
         assert!(last.term <= self.term(), "1: last entry {last} above term {}", self.term());
         assert!(self.committed <= last.index, "2: committed {} > last {last}", self.committed);
@@ -604,9 +605,9 @@ impl RaftCore {
         }
     }
 
-    /// As [`Self::check_boundary_invariants`], for the whole log.
+    /// As [`Self::check_invariants_at_log_ends`], for the whole log.
     pub(super) fn check_invariants(&self) {
-        self.check_boundary_invariants();
+        self.check_invariants_at_log_ends();
         self.log.check_invariants();
         self.configurations.check_invariants(self.log.last().index);
     }

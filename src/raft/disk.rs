@@ -100,7 +100,7 @@ impl DurabilityTracker {
 
     /// The number and payload bytes of the entries that still need disk space. Truncated entries of submitted batches count,
     /// because they are written all the same.
-    pub(super) fn unwritten_entries_and_bytes(&self, log: &RaftLog) -> (u64, u64) {
+    pub(super) fn unsynced_entries_and_bytes(&self, log: &RaftLog) -> (u64, u64) {
         let last = log.last().index;
         let in_flight: u64 = self.in_flight.iter().map(|batch| batch.entries).sum();
         let bytes = self.in_flight_bytes + log.payload_bytes(self.submitted.next(), last);

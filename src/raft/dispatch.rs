@@ -96,7 +96,7 @@ impl Raft {
             }
             MessageBody::Heartbeat { commit, round } => {
                 if let Some((follower, core)) = self.follow_leader(from) {
-                    core.record_leader_commit_index(incarnation, commit);
+                    core.remember_leader_holds_log_through(incarnation, commit);
                     follower.on_heartbeat(core, from, commit, round);
                 }
                 RoleTransition::Stay

@@ -218,13 +218,13 @@ impl RaftLog {
         }
         self.snapshot = self.snapshot.max(snapshot);
         self.trailing_max = length;
-        self.release_trailing();
+        self.drop_and_evict_unneeded_entries();
     }
 
     /// Sets the first index that some follower still needs; `None` if no follower lags.
     pub(super) fn set_first_index_followers_need(&mut self, awaited: Option<Index>) {
         self.awaited = awaited;
-        self.release_trailing();
+        self.drop_and_evict_unneeded_entries();
     }
 
     /// Records that one more follower needs the entries from `from` on.
@@ -246,7 +246,7 @@ impl RaftLog {
             && self.trailing <= self.trailing_max.max(self.trailing_max_floor)
     }
 
-    fn release_trailing(&mut self) {
+    fn drop_and_evict_unneeded_entries(&mut self) {
         self.drop_unneeded_trailing_entries();
         self.evict_entries_over_memory_limit();
     }

@@ -63,7 +63,7 @@ pub use self::ready::{
     BatchNumber, FollowerLogRegression, LeaderLacksCommittedEntries, ReadId, Ready, RoleKind, SoftState,
     StaleDirectoryReport,
 };
-pub use self::role::tolerance::{FaultToleranceCheckResult, VoterLivenessCheck};
+pub use self::role::tolerance::{ToleratedVoterFailures, VoterLivenessCheck};
 pub use self::startup_check::greeting::Greeting;
 pub use self::startup_check::remembered::{DetectedDataLoss, NodeRunId, RememberedPeerProgress};
 pub use self::status::{PeerReplicationState, PeerStatus, RaftStatus};
@@ -224,9 +224,9 @@ impl Raft {
             return self.send_greeting(from, start);
         }
         if let MessageBody::Greeting(greeting) = &message.body {
-            return self.on_greeting(from, message.term, greeting);
+            return self.on_startup_check_reply(from, message.term, greeting);
         }
-        if self.core.is_in_startup_check() || self.core.awaits_greeting(from.id) {
+        if self.core.is_in_startup_check() || self.core.awaits_startup_check_reply(from.id) {
             return; // the sender retries whatever matters
         }
         let Message { term, mut body } = message;
@@ -276,9 +276,9 @@ impl Raft {
 
     /// The payload bytes of the largest [span](entry) that [`Raft::propose`] accepts now, without passing any limit. 0 on a node
     /// that does not lead, and below cluster version 3.
-    pub fn room_for_multi_write_span(&self) -> u64 {
+    pub fn multi_write_span_bytes_available(&self) -> u64 {
         match &self.role {
-            RaftRole::Leader(leader) => leader.room_for_multi_write_span(&self.core),
+            RaftRole::Leader(leader) => leader.multi_write_span_bytes_available(&self.core),
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => 0,
         }
     }
@@ -404,7 +404,7 @@ impl Raft {
                 leader.advance_commit(&mut self.core);
                 leader.maybe_send_timeout_now(&mut self.core);
             }
-            RaftRole::Follower(follower) => follower.report_room_to_leader(&mut self.core),
+            RaftRole::Follower(follower) => follower.tell_leader_if_log_has_room_again(&mut self.core),
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {}
         }
     }
@@ -458,7 +458,7 @@ impl Raft {
     pub fn set_disk_full(&mut self, no_space: bool) {
         self.core.no_space = no_space;
         if let RaftRole::Follower(follower) = &mut self.role {
-            follower.report_room_to_leader(&mut self.core);
+            follower.tell_leader_if_log_has_room_again(&mut self.core);
         }
     }
 
@@ -466,7 +466,7 @@ impl Raft {
     pub fn set_log_bound(&mut self, bytes_max: Option<u64>) {
         self.core.config.log_bytes_max = bytes_max;
         if let RaftRole::Follower(follower) = &mut self.role {
-            follower.report_room_to_leader(&mut self.core);
+            follower.tell_leader_if_log_has_room_again(&mut self.core);
         }
     }
 
@@ -563,7 +563,7 @@ impl Raft {
     }
 
     /// Frees disk space by releasing the entries below the snapshot that were kept for followers.
-    pub fn release_entries_kept_for_followers(&mut self) {
+    pub fn free_log_disk_space_kept_for_followers(&mut self) {
         self.core.log.set_first_index_followers_need(None);
     }
 
@@ -572,7 +572,7 @@ impl Raft {
     /// # Panics
     /// If an invariant is broken. The message starts with its number.
     pub fn check_invariants(&self) {
-        self.check_boundary_invariants();
+        self.check_invariants_at_log_ends();
         self.core.check_invariants();
     }
 
@@ -580,8 +580,8 @@ impl Raft {
     ///
     /// # Panics
     /// If an invariant is broken. The message starts with its number.
-    pub fn check_boundary_invariants(&self) {
-        self.core.check_boundary_invariants();
+    pub fn check_invariants_at_log_ends(&self) {
+        self.core.check_invariants_at_log_ends();
         let own_vote = self.core.hard_state.vote == Some(self.core.id());
         match &self.role {
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) => {}

@@ -137,7 +137,7 @@ impl Raft {
 
     /// Whether no tick has an effect before the next input: this node leads a cluster of one, all is committed, and the cluster
     /// version is final.
-    pub fn is_quiescent(&self) -> bool {
+    pub fn is_idle_sole_leader(&self) -> bool {
         let (core, configuration) = (&self.core, self.core.configuration());
         matches!(&self.role, RaftRole::Leader(leader) if leader.peers().is_empty())
             && core.committed == core.log.last().index

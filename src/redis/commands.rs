@@ -9,7 +9,7 @@ use bytes::Bytes;
 use self::RedisCommandKind::{Local, Read, Write};
 use super::channels::{self, PubSubTopicKind};
 use super::draft::TransactionDraft;
-use super::handlers::expiry::{self, ExpiryUnit};
+use super::handlers::expiry::{self, ExpiryUnitAndBase};
 use super::handlers::{command_info, float, server_info, strings};
 use super::reply::{CommandResult, ErrorReply, err_reply};
 use super::resp::{ARG_OVERHEAD_BYTES, parse_integer_arg, upper_case_arg};
@@ -94,13 +94,13 @@ pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
         "SETEX",
         3..=3,
         KeyArgPositions::First,
-        Write(|draft, command| strings::setex(draft, command, ExpiryUnit::Ex)),
+        Write(|draft, command| strings::setex(draft, command, ExpiryUnitAndBase::Ex)),
     ),
     (
         "PSETEX",
         3..=3,
         KeyArgPositions::First,
-        Write(|draft, command| strings::setex(draft, command, ExpiryUnit::Px)),
+        Write(|draft, command| strings::setex(draft, command, ExpiryUnitAndBase::Px)),
     ),
     ("MSET", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Pairs, Write(strings::mset)),
     ("MSETNX", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Pairs, Write(strings::msetnx)),
@@ -125,50 +125,50 @@ pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
         "EXPIRE",
         2..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::First,
-        Write(|draft, command| strings::expire(draft, command, ExpiryUnit::Ex)),
+        Write(|draft, command| strings::expire(draft, command, ExpiryUnitAndBase::Ex)),
     ),
     (
         "PEXPIRE",
         2..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::First,
-        Write(|draft, command| strings::expire(draft, command, ExpiryUnit::Px)),
+        Write(|draft, command| strings::expire(draft, command, ExpiryUnitAndBase::Px)),
     ),
     (
         "EXPIREAT",
         2..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::First,
-        Write(|draft, command| strings::expire(draft, command, ExpiryUnit::ExAt)),
+        Write(|draft, command| strings::expire(draft, command, ExpiryUnitAndBase::ExAt)),
     ),
     (
         "PEXPIREAT",
         2..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::First,
-        Write(|draft, command| strings::expire(draft, command, ExpiryUnit::PxAt)),
+        Write(|draft, command| strings::expire(draft, command, ExpiryUnitAndBase::PxAt)),
     ),
     ("PERSIST", 1..=1, KeyArgPositions::First, Write(strings::persist)),
     (
         "TTL",
         1..=1,
         KeyArgPositions::First,
-        Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::Ex)),
+        Read(|draft, command| strings::ttl(draft, command, ExpiryUnitAndBase::Ex)),
     ),
     (
         "PTTL",
         1..=1,
         KeyArgPositions::First,
-        Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::Px)),
+        Read(|draft, command| strings::ttl(draft, command, ExpiryUnitAndBase::Px)),
     ),
     (
         "EXPIRETIME",
         1..=1,
         KeyArgPositions::First,
-        Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::ExAt)),
+        Read(|draft, command| strings::ttl(draft, command, ExpiryUnitAndBase::ExAt)),
     ),
     (
         "PEXPIRETIME",
         1..=1,
         KeyArgPositions::First,
-        Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::PxAt)),
+        Read(|draft, command| strings::ttl(draft, command, ExpiryUnitAndBase::PxAt)),
     ),
     ("PUBLISH", 2..=2, KeyArgPositions::None, Write(channels::publish)),
     ("EVAL", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Counted, RedisCommandKind::Eval),

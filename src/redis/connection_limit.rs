@@ -12,7 +12,7 @@ use rustix::process::{Resource, getrlimit};
 use tokio::sync::Notify;
 
 /// The most authenticated clients.
-const REDIS_CLIENTS_MAX: usize = 1_024;
+const AUTHENTICATED_REDIS_CLIENTS_MAX: usize = 1_024;
 /// A quarter of the file descriptors, and at least this many, are reserved for the rest of the process.
 const RESERVED_FILE_DESCRIPTORS_MIN: u64 = 64;
 /// The minimum interval between warnings.
@@ -49,9 +49,9 @@ impl ConnectionLimiter {
     pub(super) fn new() -> Self {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let room = files.saturating_sub(RESERVED_FILE_DESCRIPTORS_MIN.max(files / 4));
-        let connections_max = room.clamp(2, 2 * REDIS_CLIENTS_MAX as u64) as usize;
-        let clients_max = REDIS_CLIENTS_MAX.min(connections_max - connections_max.div_ceil(8));
-        if clients_max < REDIS_CLIENTS_MAX {
+        let connections_max = room.clamp(2, 2 * AUTHENTICATED_REDIS_CLIENTS_MAX as u64) as usize;
+        let clients_max = AUTHENTICATED_REDIS_CLIENTS_MAX.min(connections_max - connections_max.div_ceil(8));
+        if clients_max < AUTHENTICATED_REDIS_CLIENTS_MAX {
             tracing::warn!(
                 "the limit of {files} open files leaves room for {clients_max} Redis clients: raise `ulimit -n`"
             );

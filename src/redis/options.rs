@@ -75,7 +75,7 @@ pub enum ListenError {
     },
 }
 
-pub(super) struct AccessControl {
+pub(super) struct RedisTlsAndPassword {
     pub(super) tls: Option<TcpTls>,
     /// Hashes of the password as written in its file, and with whitespace trimmed. Hashes are compared in constant time.
     pub(super) password: Option<[blake3::Hash; 2]>,
@@ -104,7 +104,7 @@ impl Options {
         RedisDatabase::from_prefixes(&self.prefixes).and(self.load_access_control()).map(drop)
     }
 
-    pub(super) fn load_access_control(&self) -> Result<AccessControl, ListenError> {
+    pub(super) fn load_access_control(&self) -> Result<RedisTlsAndPassword, ListenError> {
         let tls = self.tls.as_deref().map(TcpTls::load).transpose()?;
         let read = |path: &Path| {
             read_password_hashes(path).map_err(|source| ListenError::Password { path: path.into(), source })
@@ -112,7 +112,7 @@ impl Options {
         let password = self.password_file.as_deref().map(read).transpose()?;
         let is_protected = tls.as_ref().is_some_and(|tls| tls.checks_clients() || password.is_some());
         match is_protected || is_loopback(self.address) {
-            true => Ok(AccessControl { tls, password }),
+            true => Ok(RedisTlsAndPassword { tls, password }),
             false => Err(ListenError::Unprotected { address: self.address }),
         }
     }

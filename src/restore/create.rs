@@ -13,7 +13,7 @@ use super::recovered::RecoveredState;
 use super::{Found, RestoreError, Restored, target};
 use crate::config::NodeConfig;
 use crate::node::io::state_files::StateFiles;
-use crate::node::membership::files::{ClusterRecord, StateFileContent, StateFileError};
+use crate::node::membership::files::{ClusterRecord, StateFileWrite, StateFileWriteError};
 use crate::node::membership::lineage::RestoreLineage;
 use crate::node::snapshot::save;
 use crate::node::start::{open, sizes};
@@ -101,13 +101,13 @@ fn record_cluster_id<F: Fs>(
     dir: &Path,
 ) -> Result<(), OpenError> {
     let record = ClusterRecord { id: Some(id), ..ClusterRecord::default() };
-    [StateFileContent::Cluster(record), StateFileContent::Lineage(lineage)]
+    [StateFileWrite::Cluster(record), StateFileWrite::Lineage(lineage)]
         .iter()
         .try_for_each(|file| files.store(file))
         .map_err(|error| {
             let source = match error {
-                StateFileError::NoSpace => io::ErrorKind::StorageFull.into(),
-                StateFileError::Failed(why) => io::Error::other(why),
+                StateFileWriteError::NoSpace => io::ErrorKind::StorageFull.into(),
+                StateFileWriteError::Failed(why) => io::Error::other(why),
             };
             OpenError::Io { op: "record the cluster id in", path: dir.into(), source }
         })

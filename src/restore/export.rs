@@ -4,12 +4,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap_storage::os::OsFs;
-use raftmap_storage::table::{TablePart, TableRecord};
+use raftmap_storage::table::{PairsOrTombstonesPart, TableRecord};
 
 use super::snapshot::SourceReadOptions;
 use super::{Found, RestoreError, recovered};
 use crate::kv::{Pair, Scan};
-use crate::progress::{Progress, ProgressReporter};
+use crate::progress::{BackupOrRestoreProgressReporter, Progress};
 
 /// A pair, or keys that damage has made uncertain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub fn read_damaged_directory_for_export(
 ) -> Result<Found, RestoreError> {
     let reading = SourceReadOptions {
         passes_damage: true,
-        ..SourceReadOptions::new(ProgressReporter::from_callback(progress))
+        ..SourceReadOptions::new(BackupOrRestoreProgressReporter::from_callback(progress))
     };
     Ok(Found(recovered::recover_from_sources(&OsFs, &[dir.into()], &reading)?, OsFs))
 }
@@ -67,7 +67,7 @@ impl Found {
         while let Some(scan) = rest {
             let page = self.scan(&scan)?;
             for Pair { key, value, version } in &page.pairs {
-                let pair = TableRecord { part: TablePart::Pairs, key, value, version: *version };
+                let pair = TableRecord { part: PairsOrTombstonesPart::Pairs, key, value, version: *version };
                 if let Err(error) = visit(ExportedItem::Pair(pair, self.ttl(key))) {
                     return Ok(Err(error));
                 }

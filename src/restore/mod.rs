@@ -81,7 +81,7 @@ use self::snapshot::SourceReadOptions;
 use crate::config::NodeConfig;
 use crate::kv::{Page, Scan};
 use crate::node::NodeOptions;
-use crate::progress::{Progress, ProgressReporter};
+use crate::progress::{BackupOrRestoreProgressReporter, Progress};
 use crate::raft::membership::configuration::ClusterUuid;
 
 /// Explicit consent to data loss, required before anything is written: writes acknowledged after the end of the sources, or by
@@ -159,7 +159,7 @@ pub fn look_with_progress(
         recovered::recover_from_sources(
             &OsFs,
             sources,
-            &SourceReadOptions::new(ProgressReporter::from_callback(progress)),
+            &SourceReadOptions::new(BackupOrRestoreProgressReporter::from_callback(progress)),
         )?,
         OsFs,
     ))
@@ -169,7 +169,11 @@ pub fn look_with_progress(
 #[doc(hidden)]
 pub fn read_restore_sources_with_fs<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
     Ok(Found(
-        recovered::recover_from_sources(&fs, sources, &SourceReadOptions::new(ProgressReporter::default()))?,
+        recovered::recover_from_sources(
+            &fs,
+            sources,
+            &SourceReadOptions::new(BackupOrRestoreProgressReporter::default()),
+        )?,
         fs,
     ))
 }

@@ -5,13 +5,15 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::table::{SalvagedTableItem, TableError, TablePart, TableRecord, next_possible_key};
+use raftmap_storage::table::{
+    PairsOrTombstonesPart, SalvagedTableItem, TableError, TableRecord, next_possible_key,
+};
 use raftmap_storage::types::Entry;
 
 use super::export::ExportedItem;
 use super::snapshot::table_read_error;
 use super::{RestoreError, source};
-use crate::kv::{Command, LogTime, Proposal, StateMachine, StateMachineRequest, TransactionStep};
+use crate::kv::{Command, LogTime, Proposal, StateMachine, StateMachineRequest, TransactionWriteStep};
 
 /// A replay that goes on once an entry has needed a damaged block. The outcome of that entry is unknown, and so is that of each
 /// later one, which may depend on it.
@@ -92,7 +94,7 @@ impl DamageTolerantReplay {
                     let time_passed = self.log_time.0.saturating_sub(map.log_time().0);
                     let has_expired =
                         self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
-                    match is_newest && part == TablePart::Pairs && !is_in_doubt && !has_expired {
+                    match is_newest && part == PairsOrTombstonesPart::Pairs && !is_in_doubt && !has_expired {
                         true => visit(ExportedItem::Pair(
                             TableRecord { part, key: &key, value: &value, version },
                             ttl,
@@ -127,14 +129,14 @@ fn keys_written_by(request: &StateMachineRequest, index: u64) -> Option<Vec<Byte
             let mut keys = transact.transaction.pushed_keys(index);
             for step in transact.transaction.parts().1 {
                 match step {
-                    TransactionStep::Put { key, .. }
-                    | TransactionStep::Append { key, .. }
-                    | TransactionStep::Delete { key }
-                    | TransactionStep::Add { key, .. }
-                    | TransactionStep::Replace { key, .. }
-                    | TransactionStep::Touch { key, .. } => keys.push(key.clone()),
-                    TransactionStep::Insert { .. } => {}
-                    TransactionStep::Clear { .. } => return None,
+                    TransactionWriteStep::Put { key, .. }
+                    | TransactionWriteStep::Append { key, .. }
+                    | TransactionWriteStep::Delete { key }
+                    | TransactionWriteStep::Add { key, .. }
+                    | TransactionWriteStep::Replace { key, .. }
+                    | TransactionWriteStep::Touch { key, .. } => keys.push(key.clone()),
+                    TransactionWriteStep::Insert { .. } => {}
+                    TransactionWriteStep::Clear { .. } => return None,
                 }
             }
             Some(keys)
@@ -146,7 +148,7 @@ type RemainingRemnants<'a> = Box<dyn Iterator<Item = Result<SalvagedTableItem, T
 
 /// One part of one layer.
 struct LayerSalvageCursor<'a> {
-    part: TablePart,
+    part: PairsOrTombstonesPart,
     /// 0 for the newest layer.
     age: usize,
     first: Option<SalvagedTableItem>,
@@ -172,7 +174,7 @@ impl LayerSalvageCursor<'_> {
 /// The inputs of a map whose tree is empty.
 fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, TableError> {
     let mut inputs = Vec::new();
-    for part in [TablePart::Pairs, TablePart::Tombstones] {
+    for part in [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones] {
         let frozen = map.frozen().into_iter().flat_map(|frozen| frozen.records());
         let frozen = frozen.filter(move |record| record.part == part).map(
             |TableRecord { key, value, version, .. }| {

@@ -20,7 +20,7 @@ use super::source::{self, OpenedBackupOrDataDirectory, more_up_to_date, up_to_da
 use super::{RestoreError, Source, canonical_path};
 use crate::kv::StateMachine;
 use crate::node::snapshot::load;
-use crate::progress::ProgressReporter;
+use crate::progress::BackupOrRestoreProgressReporter;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// The recovered state.
@@ -34,7 +34,7 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) in_file: Option<FileBackedSnapshot>,
     /// Only for an export of tables that may be damaged.
     pub(super) past_damage: Option<DamageTolerantReplay>,
-    pub(super) progress: ProgressReporter,
+    pub(super) progress: BackupOrRestoreProgressReporter,
     /// The newest configuration among the applied entries.
     pub(super) configuration: Configuration,
     /// The highest term in any source.

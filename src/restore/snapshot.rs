@@ -15,7 +15,7 @@ use crate::node::snapshot::load::{self, SnapshotLoadError};
 use crate::node::snapshot::tables::{self, SnapshotToTableConverter};
 use crate::node::start::memory;
 use crate::node::tables::sizes::TableSizeLimits;
-use crate::progress::{ProgressReporter, Step};
+use crate::progress::{BackupOrRestoreProgressReporter, Step};
 use crate::source::SourceError;
 
 /// The block cache of each source, for the lookups of a replay.
@@ -34,11 +34,11 @@ pub(super) struct SourceReadOptions {
     pub(super) is_loaded: fn(u64) -> bool,
     /// Whether tables are used without being verified: see [`past_damage`](super::past_damage).
     pub(super) passes_damage: bool,
-    pub(super) progress: ProgressReporter,
+    pub(super) progress: BackupOrRestoreProgressReporter,
 }
 
 impl SourceReadOptions {
-    pub(super) fn new(progress: ProgressReporter) -> Self {
+    pub(super) fn new(progress: BackupOrRestoreProgressReporter) -> Self {
         let is_loaded = |bytes| bytes <= IN_MEMORY_SNAPSHOT_BYTES_MAX && fits_in_memory(bytes);
         Self { is_loaded, passes_damage: false, progress }
     }
@@ -57,7 +57,7 @@ pub(super) struct SourceSnapshot {
     /// The source that it belongs to.
     source: PathBuf,
     pairs: SnapshotPairStorage,
-    progress: ProgressReporter,
+    progress: BackupOrRestoreProgressReporter,
 }
 
 #[derive(Clone)]
@@ -199,7 +199,10 @@ fn open_tables<F: Fs>(
     of(disk.or_else(of_a_table).unwrap_or(DiskId([0; 16]))).open_snapshot_tables(snapshot.index.0)
 }
 
-fn verify_source_tables(tables: &[Table], progress: &ProgressReporter) -> Result<(), SnapshotError> {
+fn verify_source_tables(
+    tables: &[Table],
+    progress: &BackupOrRestoreProgressReporter,
+) -> Result<(), SnapshotError> {
     let mut report = progress.byte_counter(Step::Verifying, tables.iter().map(Table::record_bytes).sum());
     let mut unreported = 0;
     for table in tables {

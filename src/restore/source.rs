@@ -224,7 +224,7 @@ pub(super) fn decode_proposals(
             let (count, body) = entry::split_multi_write_span_payload(&entry.payload);
             let span =
                 MultiWriteSpan::decode(count, body).map_err(|error| unsupported_entry(entry, error))?;
-            entry::spanned_positions(entry).zip(span.proposals()).collect()
+            entry::spanned_positions(entry).zip(span.copy_writes_as_proposals()).collect()
         }
     })
 }

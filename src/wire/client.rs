@@ -15,7 +15,9 @@ use super::members::{Members, NodeInfo};
 use super::quota::{Quota, QuotaSource};
 pub use super::status::{Metrics, NodeStatus};
 use super::turn::TransactionTurnRequest;
-pub use super::welcome::{ClientHello, ReportedClusterId, ServerHello, ServerTiming, ServerWelcome};
+pub use super::welcome::{
+    ClientHello, RaftTimingReportedToClient, ReportedClusterId, ServerHello, ServerWelcome,
+};
 use crate::codec::{self, octets, text};
 pub use crate::kv::Aborted;
 use crate::kv::{
@@ -291,11 +293,11 @@ impl Response {
     pub fn fits_in_packed_frame(&self) -> bool {
         match &self.body {
             Ok(ResponseBody::Got { found: Some(found), .. }) => {
-                found.value.len() < super::pack::PACKABLE_MESSAGE_BYTES_MAX
+                found.value.len() < super::pack::PACKED_REQUEST_OR_RESPONSE_BYTES_MAX
             }
             Ok(ResponseBody::Got { found: None, .. }) => true,
             Ok(ResponseBody::Selected { selected, .. }) => {
-                selected.approximate_bytes_read() < super::pack::PACKABLE_MESSAGE_BYTES_MAX
+                selected.approximate_bytes_read() < super::pack::PACKED_REQUEST_OR_RESPONSE_BYTES_MAX
             }
             _ => self.is_response_to_session_write(),
         }

@@ -141,7 +141,7 @@ impl Metrics {
 
     /// The space on the node's disk that is free, or that merges give back by themselves. Unlike the free space alone, it does
     /// not rise and fall with each merge. `None`: the node does not report its free space.
-    pub fn disk_spare_bytes(&self) -> Option<u64> {
+    pub fn disk_free_or_reclaimable_bytes(&self) -> Option<u64> {
         let tables = self.tables().unwrap_or_default();
         Some(
             self.counter(DISK_FREE_GAUGE)?

@@ -18,20 +18,21 @@ use super::cluster::{
     BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, CommittedEntryFingerprint, InitialMember,
 };
 use super::handshake::{
-    ClusterIdSource, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeRunIdAndAddress, PeerNote,
+    ClusterIdLocationInLog, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeRunIdAndAddress,
+    PeerNote,
 };
 use super::hello::MemberHello;
 use super::members::{MemberRole, MemberStatus, Members, NodeInfo};
 use super::peer::{self, SnapshotAnnouncement};
 use crate::kv::{
     AbortReason, Aborted, Command, Condition, ConditionalSelect, KeyChange, Keys, MirrorLoadProgress, Page,
-    Pair, ReadSnapshotId, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse, Reply, RequestId,
+    Pair, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection, Reply, RequestId,
     Scan, SelectResult, SelectTarget, SelectedKey, SessionId, Transact, Transacted, Transaction, Versioned,
     WatchRequest, WatchResponse, WithTtl, Write,
 };
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX};
-use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{
     Append, AppendOutcome, Greeting, Incarnation, Message, MessageBody, NodeRunId, RememberedPeerProgress,
 };
@@ -128,7 +129,7 @@ fn large_entry_payloads_are_encoded_in_order_without_a_copy() {
     let body =
         MessageBody::Append(Append { number: 4, prev: Position::new(7, 2), commit: Index(6), entries });
     let message = Message { term: Term(3), body };
-    let parts = peer::encode_parts(&message).expect("encodes").expect("is sent");
+    let parts = peer::encode_message_in_parts(&message).expect("encodes").expect("is sent");
     for large in &payloads[1..3] {
         assert!(
             parts.iter().any(|part| part.as_ptr() == large.as_ptr()),
@@ -225,9 +226,11 @@ fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
     check(None, "");
     check(Some(sample_extension()), "0703613a3100000001000000000000");
     let (id, parent, disk) = ("ab".repeat(16), "cd".repeat(16), "d3".repeat(16));
-    for (source, code) in
-        [(ClusterIdSource::Entry, 0), (ClusterIdSource::Configuration, 1), (ClusterIdSource::Replacement, 2)]
-    {
+    for (source, code) in [
+        (ClusterIdLocationInLog::Entry, 0),
+        (ClusterIdLocationInLog::Configuration, 1),
+        (ClusterIdLocationInLog::Replacement, 2),
+    ] {
         let connected = NodeRunIdAndAddress { id: 8, address: "c:3".parse().expect("an address") };
         let full = HandshakeExtension {
             cluster_id: Some((ClusterUuid::from_bytes([0xab; 16]), source)),
@@ -267,14 +270,15 @@ fn sample_extension() -> HandshakeExtension {
 fn write_batches_and_their_responses_have_their_golden_bytes() {
     let commands = [Command::Put { key: "k".into(), value: "v".into() }, Command::Delete { key: "d".into() }];
     let first = RequestId { session: SessionId(7), sequence: 2, acked_below: 1 };
-    let batch = crate::kv::WriteBatch::from_commands(first, &commands).expect("two commands");
+    let batch = crate::kv::WriteBatch::from_commands_that_fit(first, &commands).expect("two commands");
     check_request(RequestBody::WriteBatch(batch), "05120702010800016b0176020164");
     let results = vec![(Index(8), Reply::Put { version: 8 }), (Index(9), Reply::Delete { existed: true })];
     check_response(Ok(ResponseBody::WrittenBatch(results)), "05001302080008090201");
 
     use crate::kv::{AbortReason, Aborted, Transacted, Transaction};
     let transactions = [Transaction::new().add("n", 1), Transaction::new()];
-    let batch = crate::kv::WriteBatch::from_transactions(first, &transactions).expect("two transactions");
+    let batch =
+        crate::kv::WriteBatch::from_transactions_that_fit(first, &transactions).expect("two transactions");
     check_request(RequestBody::WriteBatch(batch), "05120702010b04000103016e0200040000");
     let done = Ok(Transacted::Done { version: 8, number: 1 });
     let results = vec![(Index(8), done), (Index(9), Err(Aborted { step: 2, why: AbortReason::Overflow }))];
@@ -428,7 +432,7 @@ fn cluster_info_and_init_messages_have_their_golden_bytes() {
 fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
     let id = ReportedClusterId::Id(ClusterUuid::from_bytes([0xab; 16]));
     let welcome = |era, cluster| ServerWelcome { node: NodeId(7), era, cluster, timing: None };
-    let timing = Some(super::client::ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
+    let timing = Some(super::client::RaftTimingReportedToClient { heartbeat_ms: 10, election_min_ms: 50 });
     let newest = |cluster| ServerWelcome { timing, ..welcome(3, cluster) };
     let up_to = |protocol_max| ClientHello { protocol_min: 1, protocol_max };
     let with_id = format!("03070301{}", "ab".repeat(16));
@@ -485,7 +489,7 @@ fn client_requests_have_their_golden_bytes() {
         incarnation: Incarnation { id: NodeId(3), disk: DiskId([0xd3; 16]) },
         max_protocol: Version::V2,
         address: "a:1".parse().expect("an address"),
-        wanted_role: WantedRole::Vote { replacing: Some(NodeId(1)) },
+        wanted_role: JoinerWantedRole::Vote { replacing: Some(NodeId(1)) },
         origin: None,
     };
     let golden = format!("050b0003{}0203613a31", "d3".repeat(16));
@@ -493,7 +497,7 @@ fn client_requests_have_their_golden_bytes() {
         RequestBody::AdminRequest(AdminRequest::Join(joiner.clone())),
         &format!("{golden}00010100"),
     );
-    let copy = JoinRequest { wanted_role: WantedRole::Copy, origin: Some([7; 32]), ..joiner };
+    let copy = JoinRequest { wanted_role: JoinerWantedRole::Copy, origin: Some([7; 32]), ..joiner };
     check_request(
         RequestBody::AdminRequest(AdminRequest::Join(copy)),
         &format!("{golden}0101{}", "07".repeat(32)),
@@ -724,12 +728,12 @@ fn read_snapshot_messages_have_their_golden_bytes() {
     for (request, golden) in [
         (ReadSnapshotRequest::Open { token: 7 }, "0007"),
         (
-            ReadSnapshotRequest::Read(id, ReadSnapshotQuery::Keys(vec![SelectedKey("k".into())])),
+            ReadSnapshotRequest::Read(id, ReadSnapshotSelection::Keys(vec![SelectedKey("k".into())])),
             "0106070001016b",
         ),
-        (ReadSnapshotRequest::Read(id, ReadSnapshotQuery::Page(scan())), "0106070100017001017109"),
-        (ReadSnapshotRequest::Read(id, ReadSnapshotQuery::PageBack(scan())), "0106070200017001017109"),
-        (ReadSnapshotRequest::Read(id, ReadSnapshotQuery::Count(scan())), "0106070300017001017109"),
+        (ReadSnapshotRequest::Read(id, ReadSnapshotSelection::Page(scan())), "0106070100017001017109"),
+        (ReadSnapshotRequest::Read(id, ReadSnapshotSelection::PageBack(scan())), "0106070200017001017109"),
+        (ReadSnapshotRequest::Read(id, ReadSnapshotSelection::Count(scan())), "0106070300017001017109"),
         (ReadSnapshotRequest::Close(id), "020607"),
     ] {
         let body = RequestBody::Read(Query::Snapshot(request.into()));

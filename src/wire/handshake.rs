@@ -27,7 +27,7 @@ pub struct HandshakeExtension {
     /// The sender's process.
     pub process: NodeRunIdAndAddress,
     /// The cluster id, once the sender knows that it is committed.
-    pub cluster_id: Option<(ClusterUuid, ClusterIdSource)>,
+    pub cluster_id: Option<(ClusterUuid, ClusterIdLocationInLog)>,
     /// The id of the cluster from which the sender's was restored.
     pub parent_id: Option<ClusterUuid>,
     /// The sender's log holds a client's command.
@@ -53,7 +53,7 @@ pub struct NodeRunIdAndAddress {
 
 /// Where a log stores the cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ClusterIdSource {
+pub enum ClusterIdLocationInLog {
     /// In an entry, at cluster version 1.
     Entry,
     /// In the configuration.

@@ -16,7 +16,7 @@ use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 /// The bit in [`MemberHello::features`] that is set if the sender's log is not empty.
 const HELLO_HAS_LOG_BIT: u64 = 1;
 /// The bits in [`MemberHello::features`] that tell origins apart; 0: none.
-const HELLO_CLUSTER_ORIGIN_MASK: u64 = 0x000F_FFFE;
+const HELLO_CLUSTER_ID_FINGERPRINT_MASK: u64 = 0x000F_FFFE;
 /// The bits in [`MemberHello::features`] that distinguish two runs with the same boot counter.
 const HELLO_RUN_NONCE_MASK: u64 = 0xFFF0_0000;
 /// Part of [`MemberHello::settings_text`] if the sender does not keep leadership. No bit of `features` is free, and releases up to 0.3.0
@@ -91,7 +91,7 @@ impl MemberHello {
     pub fn with_log_state(self, newest: &Configuration, settled: &Configuration) -> Self {
         let cluster_version = settled.cluster_version;
         let begun = if newest.members.is_empty() { 0 } else { HELLO_HAS_LOG_BIT };
-        let origin = settled.cluster_id().map_or(0, origin_bits_of);
+        let origin = settled.cluster_id().map_or(0, fingerprint_of_cluster_id);
         let protocol_max = self.protocol_max.max(cluster_version);
         Self {
             settings_text: [
@@ -101,7 +101,9 @@ impl MemberHello {
             .concat(),
             protocol_min: self.protocol_min.max(cluster_version),
             protocol_max,
-            features: self.features & !(HELLO_HAS_LOG_BIT | HELLO_CLUSTER_ORIGIN_MASK) | begun | origin,
+            features: self.features & !(HELLO_HAS_LOG_BIT | HELLO_CLUSTER_ID_FINGERPRINT_MASK)
+                | begun
+                | origin,
             ..self
         }
     }
@@ -151,19 +153,19 @@ impl MemberHello {
     }
 
     /// Whether the sender would report having met the receiver. Version 0.1.0 does not remember its peers.
-    pub fn remembers_peers(&self) -> bool {
+    pub fn remembers_peer_disk_ids(&self) -> bool {
         self.protocol_max.has_dynamic_membership() || self.features & HELLO_HAS_LOG_BIT != 0
     }
 
     /// The bits that represent the origin of the sender's log, if it has one.
-    pub fn origin_bits(&self) -> Option<u64> {
-        Some(self.features & HELLO_CLUSTER_ORIGIN_MASK)
+    pub fn cluster_id_fingerprint(&self) -> Option<u64> {
+        Some(self.features & HELLO_CLUSTER_ID_FINGERPRINT_MASK)
             .filter(|origin| self.protocol_max.has_dynamic_membership() && *origin != 0)
     }
 
     /// Whether the sender's origin bits match this cluster id.
     pub fn matches_cluster_id(&self, id: ClusterUuid) -> bool {
-        self.origin_bits() == Some(origin_bits_of(id))
+        self.cluster_id_fingerprint() == Some(fingerprint_of_cluster_id(id))
     }
 
     /// Encodes the message.
@@ -202,9 +204,9 @@ impl MemberHello {
 }
 
 /// The bits that represent a configuration's origin. Never 0, which means no origin.
-fn origin_bits_of(id: ClusterUuid) -> u64 {
+fn fingerprint_of_cluster_id(id: ClusterUuid) -> u64 {
     let [first, second, third, fourth, ..] = id.to_bytes();
-    (u64::from(u32::from_be_bytes([first, second, third, fourth])) & HELLO_CLUSTER_ORIGIN_MASK)
+    (u64::from(u32::from_be_bytes([first, second, third, fourth])) & HELLO_CLUSTER_ID_FINGERPRINT_MASK)
         .max(HELLO_HAS_LOG_BIT << 1)
 }
 
@@ -290,12 +292,12 @@ mod tests {
             Configuration::from_bootstrap_voters(&[NodeId(1)].into()),
         );
         let old = MemberHello { protocol_max: Version::V1, ..hello() };
-        assert!(old.has_log() && !old.remembers_peers());
+        assert!(old.has_log() && !old.remembers_peer_disk_ids());
         let held_back = old.clone().with_log_state(&first, &first);
         assert_eq!(held_back, MemberHello { features: 1, ..old.clone() });
-        assert!(held_back.remembers_peers());
+        assert!(held_back.remembers_peer_disk_ids());
         let empty = hello().with_log_state(&none, &none);
-        assert_eq!((empty.features, empty.has_log(), empty.origin_bits()), (0, false, None));
+        assert_eq!((empty.features, empty.has_log(), empty.cluster_id_fingerprint()), (0, false, None));
         let begun = hello().with_receiver_disk(Some(DiskId([0xAB; 16]))).with_log_state(&first, &first);
         assert_eq!((begun.features, begun.protocol_min.0, begun.has_log()), (0xABAB_ABAB_0000_0001, 1, true));
         let named = hello_with_origin(old, 7);

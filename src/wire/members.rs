@@ -8,7 +8,7 @@ use crate::kv::Limits;
 use crate::raft::membership::configuration::BARRED_NODES_OR_REVOKED_KEYS_MAX;
 
 pub use crate::raft::membership::configuration::{Address, Incarnation, MEMBERS_MAX};
-pub use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
+pub use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 
 /// The members of a cluster, as one member reports them. Only the leader knows the health of the others.
 ///

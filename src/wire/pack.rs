@@ -16,20 +16,20 @@ pub const PACKED_FRAME_PREFIX: &[u8] = &[0, 250, 1];
 /// A longer pack is refused, so that one frame cannot hold a great many messages.
 pub const PACKED_FRAME_BYTES_MAX: usize = 64 << 10;
 /// A longer message gets a frame of its own, which saves copying it.
-pub const PACKABLE_MESSAGE_BYTES_MAX: usize = 4_096;
+pub const PACKED_REQUEST_OR_RESPONSE_BYTES_MAX: usize = 4_096;
 
 /// Replaces the content of `out` with `message` as a pack holds it. Returns `false` if it is too long for a pack.
 pub fn try_encode_for_packed_frame(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
     out.clear();
     out.extend_from_slice(&[0, 0]);
-    let fits = codec::encode_into(message, out, PACKABLE_MESSAGE_BYTES_MAX).is_ok();
+    let fits = codec::encode_into(message, out, PACKED_REQUEST_OR_RESPONSE_BYTES_MAX).is_ok();
     let length = (out.len() - 2) as u16;
     out[..2].copy_from_slice(&length.to_le_bytes());
     fits
 }
 
 /// The encoded messages of a frame. `None`: the frame is not a pack. An error ends the list.
-pub fn split_packed_frame(frame: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], WireError>>> {
+pub fn split_packed_client_frame(frame: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], WireError>>> {
     let mut rest = frame.strip_prefix(PACKED_FRAME_PREFIX)?;
     Some(std::iter::from_fn(move || {
         let unread = Some(std::mem::take(&mut rest)).filter(|unread| !unread.is_empty())?;
@@ -59,8 +59,9 @@ mod tests {
             frame.extend(&one);
         }
         assert_eq!(frame, [0, 250, 1, 2, 0, 7, 0, 4, 0, 251, 44, 1, 5]);
-        let read =
-            split_packed_frame(&frame).unwrap().map(|message| decode_request(message.unwrap()).unwrap());
+        let read = split_packed_client_frame(&frame)
+            .unwrap()
+            .map(|message| decode_request(message.unwrap()).unwrap());
         assert!(read.eq(requests));
         assert!(decode_request(&frame).is_err() && decode_response(&frame).is_err());
     }
@@ -68,11 +69,14 @@ mod tests {
     #[test]
     fn decoding_a_truncated_or_oversized_pack_ends_with_an_error() {
         let sound = |frame: &[u8]| {
-            split_packed_frame(frame).unwrap().map(|message| message.is_ok()).collect::<Vec<_>>()
+            split_packed_client_frame(frame).unwrap().map(|message| message.is_ok()).collect::<Vec<_>>()
         };
         assert_eq!(sound(&[0, 250, 1, 1, 0, 9, 2, 0, 9]), [true, false]);
         assert_eq!(sound(&[0, 250, 1, 1]), [false]);
         assert_eq!(sound(&[PACKED_FRAME_PREFIX, &[0; PACKED_FRAME_BYTES_MAX]].concat()), [false]);
-        assert!(!try_encode_for_packed_frame(&vec![0_u8; PACKABLE_MESSAGE_BYTES_MAX], &mut Vec::new()));
+        assert!(!try_encode_for_packed_frame(
+            &vec![0_u8; PACKED_REQUEST_OR_RESPONSE_BYTES_MAX],
+            &mut Vec::new()
+        ));
     }
 }

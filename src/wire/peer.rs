@@ -31,7 +31,7 @@ const COPIED_PAYLOAD_BYTES_MAX: usize = 4 * 1024;
 /// Maximum entries in one message: an empty entry takes 3 bytes on the wire, and about 70 in memory.
 pub const ENTRIES_PER_MESSAGE_MAX: usize = 4096;
 /// Maximum voters in a greeting: the incoming and the outgoing voters of a configuration.
-const VOTERS_PER_GREETING_MAX: usize = 2 * MEMBERS_MAX;
+const STARTUP_CHECK_GREETING_VOTERS_MAX: usize = 2 * MEMBERS_MAX;
 /// Maximum size of an announcement in bytes. One with as many members as a snapshot's header holds takes about half.
 const SNAPSHOT_ANNOUNCEMENT_BYTES_MAX: usize = 8 * 1024;
 
@@ -89,7 +89,7 @@ enum RaftMessageWireBody {
     Greeting {
         to: NodeRunId,
         last: Position,
-        #[serde(deserialize_with = "codec::deserialize_at_most::<VOTERS_PER_GREETING_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::deserialize_at_most::<STARTUP_CHECK_GREETING_VOTERS_MAX, _, _>")]
         voters: Vec<Incarnation>,
         known: Option<RememberedPeerProgress>,
     },
@@ -163,12 +163,12 @@ impl SnapshotTransferOffer {
 
 /// Encodes a message into one buffer. `None` for messages that are never sent between members.
 pub fn encode(message: &Message) -> Result<Option<Bytes>, WireError> {
-    let parts = encode_parts(message)?;
+    let parts = encode_message_in_parts(message)?;
     Ok(parts.map(|parts| if let [whole] = &parts[..] { whole.clone() } else { parts.concat().into() }))
 }
 
 /// Like [`encode`], but in consecutive parts, so that large payloads are not copied for each recipient.
-pub fn encode_parts(message: &Message) -> Result<Option<Vec<Bytes>>, WireError> {
+pub fn encode_message_in_parts(message: &Message) -> Result<Option<Vec<Bytes>>, WireError> {
     let Some((body, entries)) = to_wire_body(&message.body) else { return Ok(None) };
     let copied =
         entries.iter().map(|entry| entry.payload.len()).filter(|length| *length <= COPIED_PAYLOAD_BYTES_MAX);

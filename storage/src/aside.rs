@@ -21,7 +21,7 @@ pub const DAMAGED: &str = "damaged";
 /// The staging directory of a quarantine in progress.
 pub(crate) const QUARANTINE_STAGING_DIR: &str = "damaged.part";
 /// Marks a quarantine in progress: while it exists, the other files must not be opened as a log.
-pub(crate) const QUARANTINE_MARKER_FILE: &str = "ASIDE";
+pub(crate) const QUARANTINE_IN_PROGRESS_MARKER_FILE: &str = "ASIDE";
 
 /// Quarantines a log that does not open: moves its files into `damaged/`, where [`crate::verify()`] and [`crate::dump`] can
 /// inspect them. An earlier quarantine is deleted once all the new files are staged. Files that are not part of a log stay.
@@ -31,12 +31,12 @@ pub(crate) const QUARANTINE_MARKER_FILE: &str = "ASIDE";
 pub fn quarantine_log<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let _lock = take_lock(fs, dir, DirectoryLockMode::Write)?;
     resume_quarantine(fs, dir)?;
-    let names = list_log_files(fs, dir)?;
+    let names = list_node_data_files(fs, dir)?;
     if names.is_empty() {
         return Ok(());
     }
     hard_link_files(fs, dir, &dir.join(QUARANTINE_STAGING_DIR), &names)?;
-    let mark = dir.join(QUARANTINE_MARKER_FILE);
+    let mark = dir.join(QUARANTINE_IN_PROGRESS_MARKER_FILE);
     let temp = fs.temp(dir).map_err(OpenError::io("make", &mark))?;
     temp.sync_data().map_err(OpenError::io("sync", &mark))?;
     fs.persist(temp, &mark).map_err(OpenError::io("name", &mark))?;
@@ -49,23 +49,23 @@ pub fn quarantine_log<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
 /// # Errors
 /// A file system call failed. The call may be retried.
 pub fn clear_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    remove_log_files(fs, &dir.join(DAMAGED))
+    remove_node_data_files_and_dir(fs, &dir.join(DAMAGED))
 }
 
 /// Completes an interrupted quarantine, or cleans up after it. The caller holds the directory's lock.
 pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let (part, damaged) = (dir.join(QUARANTINE_STAGING_DIR), dir.join(DAMAGED));
     // Without staged files, the marker is another program's file.
-    if list_directory(fs, dir)?.iter().any(|name| name == QUARANTINE_MARKER_FILE)
-        && !list_log_files(fs, &part)?.is_empty()
+    if list_directory(fs, dir)?.iter().any(|name| name == QUARANTINE_IN_PROGRESS_MARKER_FILE)
+        && !list_node_data_files(fs, &part)?.is_empty()
     {
-        remove_files(fs, dir, &list_log_files(fs, dir)?)?;
-        remove_log_files(fs, &damaged)?;
-        hard_link_files(fs, &part, &damaged, &list_log_files(fs, &part)?)?;
-        remove_files(fs, dir, &[QUARANTINE_MARKER_FILE.to_owned()])?;
+        remove_files(fs, dir, &list_node_data_files(fs, dir)?)?;
+        remove_node_data_files_and_dir(fs, &damaged)?;
+        hard_link_files(fs, &part, &damaged, &list_node_data_files(fs, &part)?)?;
+        remove_files(fs, dir, &[QUARANTINE_IN_PROGRESS_MARKER_FILE.to_owned()])?;
         tracing::warn!(to = %damaged.display(), "quarantined the files of the log");
     }
-    remove_log_files(fs, &part)
+    remove_node_data_files_and_dir(fs, &part)
 }
 
 /// Hard-links the files into `to`, durably.
@@ -87,8 +87,8 @@ fn remove_files<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Result<(), OpenE
 }
 
 /// Removes a log's files from a directory, and then the directory if it had no others.
-fn remove_log_files<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    let names = list_log_files(fs, dir)?;
+fn remove_node_data_files_and_dir<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
+    let names = list_node_data_files(fs, dir)?;
     if names.is_empty() {
         return Ok(());
     }
@@ -101,7 +101,7 @@ fn list_directory<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
 }
 
 /// The names of the log's files, and of the files that a node keeps beside the log. None if the directory does not exist.
-fn list_log_files<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
+fn list_node_data_files<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     match fs.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         listed => {

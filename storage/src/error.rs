@@ -216,13 +216,13 @@ pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) 
 }
 
 fn describe_lock_holder(pid: Option<u32>) -> String {
-    const ADVICE: &str = "which may run in another container; stop that process first";
+    const STOP_LOCK_HOLDER_ADVICE: &str = "which may run in another container; stop that process first";
     match pid {
         Some(pid) if pid == std::process::id() => {
             format!("this process ({pid}): share the handle that is open, or close it first")
         }
-        Some(pid) => format!("process {pid}, {ADVICE}"),
-        None => format!("another process, {ADVICE}"),
+        Some(pid) => format!("process {pid}, {STOP_LOCK_HOLDER_ADVICE}"),
+        None => format!("another process, {STOP_LOCK_HOLDER_ADVICE}"),
     }
 }
 

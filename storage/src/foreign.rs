@@ -45,7 +45,7 @@ pub fn find_conflicting_foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option
     let fixed = names::LOG_METADATA_FILE_NAMES
         .into_iter()
         .chain(names::NODE_STATE_FILE_NAMES)
-        .chain([LOCK, aside::QUARANTINE_MARKER_FILE]);
+        .chain([LOCK, aside::QUARANTINE_IN_PROGRESS_MARKER_FILE]);
     taken.extend(fixed.filter(|name| fs.open(&dir.join(name), false).is_ok()));
     match read_first_bytes(fs, &dir.join(LOCK)).as_deref().map(LockFileContent::of) {
         Some(LockFileContent::Padded(_)) => return Ok(None),
@@ -96,7 +96,7 @@ fn has_segment(names: &[String]) -> bool {
 
 fn is_reserved_name(name: &str) -> bool {
     names::is_data_dir_file_name(name)
-        || [LOCK, aside::QUARANTINE_MARKER_FILE, aside::DAMAGED, aside::QUARANTINE_STAGING_DIR]
+        || [LOCK, aside::QUARANTINE_IN_PROGRESS_MARKER_FILE, aside::DAMAGED, aside::QUARANTINE_STAGING_DIR]
             .contains(&name)
 }
 

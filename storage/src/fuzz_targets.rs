@@ -68,14 +68,14 @@ fn assert_frame_round_trips(seed: &ChecksumSeed, file: &[u8], offset: u64) {
 
 /// Turns the bytes at `offset` into a frame with valid checksums. Kind, span, index, term and payload stay unchanged.
 fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> bool {
-    const HEADER: usize = FRAME_HEADER as usize;
-    let Some(frame) = file.get_mut(offset as usize..).filter(|frame| frame.len() >= HEADER) else {
+    const FRAME_HEADER_LEN: usize = FRAME_HEADER as usize;
+    let Some(frame) = file.get_mut(offset as usize..).filter(|frame| frame.len() >= FRAME_HEADER_LEN) else {
         return false;
     };
     if frame[0] == 0 {
         return false;
     }
-    let (header, payload) = frame.split_at_mut(HEADER);
+    let (header, payload) = frame.split_at_mut(FRAME_HEADER_LEN);
     let field = |at: usize| {
         let mut number = [0; 8];
         number.copy_from_slice(&header[at..at + 8]);
@@ -159,7 +159,8 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
 
 /// Checks that entries salvaged from a damaged log equal the written ones, unless they were replaced.
 fn check_salvaged_entries_equal_written(fs: &ModelFs, damaged: Option<&FuzzSeedWal>) {
-    let Ok(mut found) = salvage(fs.fork_after_process_kill(), fuzz_directory(), KEPT_ENTRY_TAG) else {
+    let Ok(mut found) = salvage(fs.fork_after_process_kill(), fuzz_directory(), OPEN_KEEPING_PAYLOAD_TAG)
+    else {
         return;
     };
     let last = found.last(Index(u64::MAX));
@@ -186,12 +187,17 @@ pub fn recovery_fuzz_memory_bound(directory: u64) -> u64 {
 type OpenedState = (HardState, Position, Option<crate::types::SnapshotId>, Vec<Entry>);
 
 fn open_and_read(fs: &ModelFs) -> Result<OpenedState, String> {
-    let (wal, recovered, kept) =
-        open_keeping(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options(), KEPT_ENTRY_TAG)
-            .map_err(|error| error.to_string())?;
+    let (wal, recovered, kept) = open_keeping(
+        fs.clone(),
+        fuzz_directory(),
+        fuzz_identity(),
+        fuzz_wal_options(),
+        OPEN_KEEPING_PAYLOAD_TAG,
+    )
+    .map_err(|error| error.to_string())?;
     drop(wal);
     let entries = every_entry(&recovered);
-    let to_keep = entries.iter().filter(|entry| entry.payload.first() == Some(&KEPT_ENTRY_TAG));
+    let to_keep = entries.iter().filter(|entry| entry.payload.first() == Some(&OPEN_KEEPING_PAYLOAD_TAG));
     assert!(to_keep.eq(&kept), "kept {kept:?} of {entries:?}");
     Ok((recovered.hard_state, recovered.last, recovered.snapshot, entries))
 }
@@ -214,7 +220,7 @@ fn every_entry(recovered: &RecoveredLog) -> Vec<Entry> {
 }
 
 /// The first payload byte of entry 9 in each template log.
-const KEPT_ENTRY_TAG: u8 = 9;
+const OPEN_KEEPING_PAYLOAD_TAG: u8 = 9;
 
 fn fuzz_directory() -> &'static Path {
     Path::new("/data")

@@ -62,7 +62,7 @@ pub enum PathKind {
 }
 
 /// Bytes of a file's end in which a backup's trailer is looked for, and of its start in which its magic is.
-const TRAILER_SEARCH_BYTES: usize = 4096;
+const BACKUP_MAGIC_AND_TRAILER_SEARCH_BYTES: usize = 4096;
 /// Bytes of a file's end in which an intact trailer is looked for: a tape or `dd conv=sync` pads a backup to a whole block.
 const TRAILING_PADDING_BYTES_MAX: usize = 4 << 20;
 /// The shortest first line that is taken for base64, and not for a word.
@@ -128,7 +128,7 @@ impl PathKind {
             // A login banner or a warning went into the same pipe.
             _ if head
                 .windows(8)
-                .take(TRAILER_SEARCH_BYTES)
+                .take(BACKUP_MAGIC_AND_TRAILER_SEARCH_BYTES)
                 .any(|bytes| bytes == snapshot::SNAPSHOT_MAGIC) =>
             {
                 Self::AlteredBackup
@@ -152,7 +152,7 @@ impl PathKind {
             let at = length - tail.len() as u64;
             read_exact_at(file, &mut tail, at).map(|()| tail).unwrap_or_default()
         };
-        let ending = match TrailerLocation::of(&tail(TRAILER_SEARCH_BYTES), length) {
+        let ending = match TrailerLocation::of(&tail(BACKUP_MAGIC_AND_TRAILER_SEARCH_BYTES), length) {
             TrailerLocation::Absent if head.starts_with(&snapshot::SNAPSHOT_MAGIC) => {
                 TrailerLocation::find_before_padding(&tail(TRAILING_PADDING_BYTES_MAX), length)
             }
@@ -240,7 +240,7 @@ impl fmt::Display for PathKind {
 }
 
 /// Names what `dir` is, if it is known to be something else than a data directory.
-pub(crate) fn require_log_directory(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
+pub(crate) fn reject_known_non_data_directory(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
     match fs.path_kind(dir) {
         // The calls that follow report an error more precisely.
         Ok(Some(PathKind::DataDirectory | PathKind::Directory) | None) | Err(_) => Ok(()),

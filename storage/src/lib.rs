@@ -93,8 +93,8 @@ pub use verify::SegmentRole as Part;
 #[doc(hidden)]
 pub use verify::VerifiedLogFile as Finding;
 pub use verify::{
-    DumpLine, SegmentRole, TableFinding, VerifiedDirectorySummary, VerifiedLogFile, dump, in_use, verify,
-    verify_with_tables,
+    DumpLine, SegmentRole, VerifiedDirectorySummary, VerifiedLogFile, VerifiedTableFile, dump, in_use,
+    verify, verify_with_tables,
 };
 #[doc(hidden)]
 pub use wal::WalMaintenanceJob as Chore;

@@ -15,14 +15,14 @@ const MEDIA_ERRNOS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
 
 /// Why a read failed.
 #[derive(Debug)]
-pub(crate) enum ReadFailure {
+pub(crate) enum MediaOrOtherReadError {
     /// The bytes are lost.
     Media(io::Error),
     /// The bytes may be intact.
     Other(io::Error),
 }
 
-impl From<io::Error> for ReadFailure {
+impl From<io::Error> for MediaOrOtherReadError {
     fn from(error: io::Error) -> Self {
         let is_lost = match Errno::from_io_error(&error) {
             Some(errno) => MEDIA_ERRNOS.contains(&errno),
@@ -38,12 +38,10 @@ pub(crate) fn read_detecting_media_errors(
     file: &(impl File + ?Sized),
     buf: &mut [u8],
     offset: u64,
-) -> Result<(), ReadFailure> {
-    match read_exact_at(file, buf, offset).map_err(ReadFailure::from) {
-        Err(ReadFailure::Media(first)) => {
-            Err(read_exact_at(file, buf, offset)
-                .map_or_else(ReadFailure::from, |()| ReadFailure::Other(first)))
-        }
+) -> Result<(), MediaOrOtherReadError> {
+    match read_exact_at(file, buf, offset).map_err(MediaOrOtherReadError::from) {
+        Err(MediaOrOtherReadError::Media(first)) => Err(read_exact_at(file, buf, offset)
+            .map_or_else(MediaOrOtherReadError::from, |()| MediaOrOtherReadError::Other(first))),
         other => other,
     }
 }

@@ -24,7 +24,7 @@ use bytes::Bytes;
 pub use dir::{PinnedDirFile, PinnedDirFs, absolute_path_if_accessible};
 #[doc(hidden)]
 pub use identify::{STDIN_PATH, open_file_pipe_or_stdin, unnamed_file};
-pub use lock::{OsLock, is_dir_held_by_running_node_here, lock_holder};
+pub use lock::{OsLock, is_dir_held_by_running_node_in_process, lock_holder};
 #[doc(hidden)]
 pub use owner::{ChownTargetUser, check_writable};
 use rustix::process::{Resource, getrlimit};
@@ -180,7 +180,7 @@ impl Fs for OsFs {
     }
 
     fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {
-        identify::identify_path(path)
+        identify::identify_path_by_content(path)
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {

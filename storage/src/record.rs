@@ -26,11 +26,11 @@ use crate::types::{
 };
 
 pub(crate) const FRAME_HEADER_BYTES: usize = FRAME_HEADER as usize;
-const OPEN_RECORD_PAYLOAD_BYTES: usize = 96;
+const SEGMENT_OPEN_PAYLOAD_BYTES: usize = 96;
 const HARD_STATE_PAYLOAD_BYTES: usize = 16;
 const SNAPSHOT_MARK_PAYLOAD_BYTES: usize = 48;
 const SEAL_RECORD_PAYLOAD_BYTES: usize = 8;
-pub(crate) const OPEN_FRAME_LEN: u64 = frame_len(OPEN_RECORD_PAYLOAD_BYTES as u64);
+pub(crate) const SEGMENT_OPEN_FRAME_LEN: u64 = frame_len(SEGMENT_OPEN_PAYLOAD_BYTES as u64);
 pub(crate) const HARD_STATE_FRAME_LEN: u64 = frame_len(HARD_STATE_PAYLOAD_BYTES as u64);
 pub(crate) const TRUNCATE_FRAME_LEN: u64 = frame_len(0);
 pub(crate) const SNAPSHOT_MARK_FRAME_LEN: u64 = frame_len(SNAPSHOT_MARK_PAYLOAD_BYTES as u64);
@@ -277,7 +277,7 @@ pub(crate) fn is_frame_of_later_format(seed: &ChecksumSeed, file: &[u8], offset:
         && match read_frame(seed, rest, offset) {
             FrameReadResult::Valid(frame) => frame.record().is_err(),
             FrameReadResult::Bad { kind: Some(1), .. } => {
-                frame_len_in_header(header) as u64 != OPEN_FRAME_LEN
+                frame_len_in_header(header) as u64 != SEGMENT_OPEN_FRAME_LEN
             }
             FrameReadResult::Bad { kind: Some(2..=7), .. } | FrameReadResult::Zero => false,
             FrameReadResult::Bad { .. } => true,

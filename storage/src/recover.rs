@@ -36,7 +36,7 @@ use crate::snapshot::{self, SnapshotError};
 use crate::types::{DiskId, Entry, EntryMeta, HardState, Position, SnapshotId};
 use crate::wal::{ActiveSegment, LiveSegment, RecoveredWalState, Wal};
 use crate::{aside, forgot};
-use repair::ObsoleteFileCleanup;
+use repair::ObsoleteFileCleanupOutcome;
 pub(crate) use survey::{DataDirSurvey, survey_data_dir};
 pub(crate) use walk::{WalkedLog, load_segment, walk_log};
 
@@ -238,7 +238,7 @@ fn resume_wal<F: Fs>(
     keep: Option<u8>,
     survey: &DataDirSurvey,
     walked: WalkedLog,
-    cleared: ObsoleteFileCleanup,
+    cleared: ObsoleteFileCleanupOutcome,
     lock: F::Lock,
 ) -> Result<Wal<F>, OpenError> {
     let mut live = VecDeque::new();
@@ -263,7 +263,7 @@ fn resume_wal<F: Fs>(
         survey.segments.range(tail.id.plus(1)..).map(|(&id, later)| (id, later.header.capacity)).collect();
     let (dir, disk) = (survey.dir.clone(), survey.node.disk);
     // The first purge deletes whatever recovery could not.
-    let swept = if cleared == ObsoleteFileCleanup::Complete {
+    let swept = if cleared == ObsoleteFileCleanupOutcome::Complete {
         replay.state.snapshot_position()
     } else {
         Position::ZERO

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::error::{Damage, OpenError};
 use crate::fs::{DirectoryLockMode, File, Fs};
 use crate::lsn::{Lsn, SegmentId};
-use crate::media::{self, ReadFailure};
+use crate::media::{self, MediaOrOtherReadError};
 use crate::node_file::{self, DataDirIdentity};
 use crate::record::{self, ChecksumSeed, FrameReadResult, WalFrame, WalRecord};
 use crate::recover;
@@ -31,7 +31,7 @@ pub struct SalvagedLog<F: Fs> {
     disk: Option<DiskId>,
     damage: Option<Damage>,
     term: Term,
-    entries: BTreeMap<Index, SalvagedEntry>,
+    entries: BTreeMap<Index, EntryKnownToBeWritten>,
     /// The piece that is being read.
     piece: ContiguousLogRun,
     pieces: u64,
@@ -54,7 +54,7 @@ pub struct ContiguousLogRun(u64);
 
 /// A log entry that is known to have been written, even if its frame is now lost or unreadable.
 #[derive(Clone, Copy, Debug)]
-struct SalvagedEntry {
+struct EntryKnownToBeWritten {
     term: Term,
     piece: ContiguousLogRun,
     /// The frame's LSN; `None` if the entry cannot be read.
@@ -67,7 +67,7 @@ struct SalvagedEntry {
 /// [`OpenError::InUse`], [`OpenError::Empty`], [`OpenError::Version`], [`OpenError::Unsupported`] and [`OpenError::Io`], never
 /// [`OpenError::Damaged`].
 pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, OpenError> {
-    crate::kind::require_log_directory(&fs, dir)?;
+    crate::kind::reject_known_non_data_directory(&fs, dir)?;
     let lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
     let ids: Vec<SegmentId> = names.iter().filter_map(|name| segment::parse_file_name(name)).collect();
@@ -282,7 +282,7 @@ impl<F: Fs> SalvagedLog<F> {
         let indexes = record::indexes_of_entry(position, extra_indexes);
         self.truncate(Index(*indexes.start()).prev());
         self.term = self.term.max(position.term);
-        let place = SalvagedEntry { term: position.term, piece: self.piece, at };
+        let place = EntryKnownToBeWritten { term: position.term, piece: self.piece, at };
         self.entries.extend(indexes.map(|index| (Index(index), place)));
         (self.has_lost_end, self.sealed_to) = (false, None);
     }
@@ -290,7 +290,7 @@ impl<F: Fs> SalvagedLog<F> {
     /// Records that an entry existed at `position`, even if its frame was not found.
     fn note_position(&mut self, position: Position) {
         if position != Position::ZERO {
-            let place = SalvagedEntry { term: position.term, piece: self.piece, at: None };
+            let place = EntryKnownToBeWritten { term: position.term, piece: self.piece, at: None };
             let there = self.entries.entry(position.index).or_insert(place);
             if there.term != position.term {
                 *there = place;
@@ -324,10 +324,10 @@ fn load_segment<F: Fs>(
     let mut bytes = match fs.open(&path, false).and_then(|file| read_with_lost_sectors_zeroed(&file)) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => match ReadFailure::from(error) {
+        Err(error) => match MediaOrOtherReadError::from(error) {
             // The file system has lost the inode.
-            ReadFailure::Media(_) if fs.open(&path, false).is_err() => return Ok(None),
-            ReadFailure::Media(error) | ReadFailure::Other(error) => {
+            MediaOrOtherReadError::Media(_) if fs.open(&path, false).is_err() => return Ok(None),
+            MediaOrOtherReadError::Media(error) | MediaOrOtherReadError::Other(error) => {
                 return Err(OpenError::io("read", &path)(error));
             }
         },
@@ -342,15 +342,17 @@ fn load_segment<F: Fs>(
 fn read_with_lost_sectors_zeroed(file: &impl File) -> io::Result<Vec<u8>> {
     let is_lost = |buf: &mut [u8], at| match media::read_detecting_media_errors(file, buf, at) {
         Ok(()) => Ok(false),
-        Err(ReadFailure::Media(_)) => Ok(true),
-        Err(ReadFailure::Other(error)) => Err(error),
+        Err(MediaOrOtherReadError::Media(_)) => Ok(true),
+        Err(MediaOrOtherReadError::Other(error)) => Err(error),
     };
     let length = Some(file.len()?).filter(|length| *length <= segment::SEGMENT_CAPACITY_MAX);
     let mut bytes = vec![0; length.unwrap_or(0) as usize];
     for (part, at) in bytes.chunks_mut(SALVAGE_READ_CHUNK_BYTES).zip((0..).step_by(SALVAGE_READ_CHUNK_BYTES))
     {
         if is_lost(part, at)? {
-            for (sector, at) in part.chunks_mut(SECTOR).zip((at..).step_by(SECTOR)) {
+            for (sector, at) in
+                part.chunks_mut(SALVAGE_SECTOR_BYTES).zip((at..).step_by(SALVAGE_SECTOR_BYTES))
+            {
                 if is_lost(sector, at)? {
                     sector.fill(0);
                 }
@@ -361,7 +363,7 @@ fn read_with_lost_sectors_zeroed(file: &impl File) -> io::Result<Vec<u8>> {
 }
 
 const SALVAGE_READ_CHUNK_BYTES: usize = 1 << 20;
-const SECTOR: usize = 512;
+const SALVAGE_SECTOR_BYTES: usize = 512;
 
 impl<F: Fs> fmt::Debug for SalvagedLog<F> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::error::{Damage, ReadError, UNREADABLE_TEXT};
 use crate::fs::MappedFile;
 use crate::lsn::SegmentId;
-use crate::media::ReadFailure;
+use crate::media::MediaOrOtherReadError;
 use crate::record::{self, ChecksumSeed, FrameReadResult, WalRecord, read_frame};
 use crate::types::{Entry, Index};
 
@@ -51,11 +51,11 @@ impl EntryOffsetTable {
     /// Each entry's last index, and its offset.
     pub(crate) fn entries(&self) -> impl Iterator<Item = (Index, u64)> + '_ {
         let all = (0..).zip(&self.offsets).map(|(at, &offset)| (Index(self.first.0 + at), u64::from(offset)));
-        all.filter(|(index, _)| !self.continues_after(*index))
+        all.filter(|(index, _)| !self.entry_spans_next_index(*index))
     }
 
     /// Whether the entry at `index` also spans the next index.
-    fn continues_after(&self, index: Index) -> bool {
+    fn entry_spans_next_index(&self, index: Index) -> bool {
         let next = index.0.checked_add(1).and_then(|next| self.offset(Index(next)));
         next.is_some() && next == self.offset(index)
     }
@@ -150,16 +150,18 @@ impl SealedSegment {
         let (mut start, mut ahead) = (0, Ok(Bytes::new()));
         let last = indexes.end().0;
         let is_last_of_entry =
-            move |index: &u64| *index == last || !self.table.continues_after(Index(*index));
+            move |index: &u64| *index == last || !self.table.entry_spans_next_index(Index(*index));
         (indexes.start().0..=last).filter(is_last_of_entry).map(move |index| {
             self.verified_entry(Index(index), |offset| {
                 // If read-ahead fails, read frame by frame: a bad sector must not fail earlier entries, or be retried for each.
                 let Ok(bytes) = &ahead else { return self.frame(offset) };
-                if let Some(frame) = offset.checked_sub(start).and_then(|at| whole_frame(bytes, at)) {
+                if let Some(frame) =
+                    offset.checked_sub(start).and_then(|at| whole_frame_in_read_ahead(bytes, at))
+                {
                     return Ok(frame);
                 }
                 (start, ahead) = (offset, self.file.read(offset, READ_AHEAD_BYTES));
-                let frame = ahead.as_ref().ok().and_then(|bytes| whole_frame(bytes, 0));
+                let frame = ahead.as_ref().ok().and_then(|bytes| whole_frame_in_read_ahead(bytes, 0));
                 frame.map_or_else(|| self.frame(offset), Ok)
             })
         })
@@ -176,12 +178,12 @@ impl SealedSegment {
         let damaged = |entry, what: String| {
             Err(ReadError::Damaged(Damage { path: self.path.clone(), offset, entry, what }))
         };
-        let bytes = match frame_at(offset as usize).map_err(ReadFailure::from) {
+        let bytes = match frame_at(offset as usize).map_err(MediaOrOtherReadError::from) {
             Ok(bytes) => bytes,
-            Err(ReadFailure::Media(error)) => {
+            Err(MediaOrOtherReadError::Media(error)) => {
                 return damaged(None, format!("entry {index} cannot be read: {error}"));
             }
-            Err(ReadFailure::Other(error)) => {
+            Err(MediaOrOtherReadError::Other(error)) => {
                 return damaged(None, format!("{UNREADABLE_TEXT} of entry {index}: {error}"));
             }
         };
@@ -204,7 +206,7 @@ impl SealedSegment {
 }
 
 /// The frame at `at`, if `bytes` contains all of its claimed length.
-fn whole_frame(bytes: &Bytes, at: usize) -> Option<Bytes> {
+fn whole_frame_in_read_ahead(bytes: &Bytes, at: usize) -> Option<Bytes> {
     let rest = bytes.get(at..)?;
     let length = record::frame_len_in_header(rest.get(..record::FRAME_HEADER_BYTES)?);
     (length <= rest.len()).then(|| bytes.slice(at..at + length))

@@ -40,9 +40,9 @@ pub(crate) const SEGMENT_ID_LIMIT: SegmentId = SegmentId(1 << 32);
 pub(crate) const SEGMENT_CAPACITY_MAX: u64 = 1 << 30;
 /// The smallest valid segment: header, OPEN, and the space reserved for SYNCED and SEAL.
 pub(crate) const SEGMENT_CAPACITY_MIN: u64 =
-    SEGMENT_HEADER_LEN + record::OPEN_FRAME_LEN + record::SEGMENT_END_RESERVE_BYTES;
+    SEGMENT_HEADER_LEN + record::SEGMENT_OPEN_FRAME_LEN + record::SEGMENT_END_RESERVE_BYTES;
 /// The last bytes of a recycled file, until the log overwrites them: what follows the frames may be of an earlier use.
-pub(crate) const RECYCLED_SEGMENT_MARK: [u8; 8] = *b"RECYCLED";
+pub(crate) const REUSED_SEGMENT_STALE_TAIL_MARK: [u8; 8] = *b"RECYCLED";
 /// Zeros are written in pieces of this many bytes. Linux caches each piece as one folio, and a small write to a large folio costs
 /// more CPU time at every sync.
 const ZERO_FILL_CHUNK_BYTES: usize = 64 << 10;
@@ -224,8 +224,12 @@ pub(crate) fn recycle_segment<F: Fs>(
     let mut head = vec![0; 2 * SEGMENT_HEADER_LEN as usize];
     head[..HEADER_FIELDS_LEN].copy_from_slice(&header.encode());
     write_all_at(&temp, &head, 0).map_err(IoFailure::without_effect("write", &path))?;
-    write_all_at(&temp, &RECYCLED_SEGMENT_MARK, header.capacity - RECYCLED_SEGMENT_MARK.len() as u64)
-        .map_err(IoFailure::without_effect("write", &path))?;
+    write_all_at(
+        &temp,
+        &REUSED_SEGMENT_STALE_TAIL_MARK,
+        header.capacity - REUSED_SEGMENT_STALE_TAIL_MARK.len() as u64,
+    )
+    .map_err(IoFailure::without_effect("write", &path))?;
     rename_into_place(fs, dir, temp, &path)
 }
 

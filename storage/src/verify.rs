@@ -36,7 +36,7 @@ pub enum VerifiedLogFile {
 /// A table file that was verified and is intact. Only a map that is larger than memory has tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct TableFinding {
+pub struct VerifiedTableFile {
     /// The file.
     pub path: PathBuf,
     /// The current snapshot needs it. Others are unlinked at the next open.
@@ -102,9 +102,9 @@ pub fn verify_with_tables<F: Fs>(
     fs: F,
     dir: &Path,
     mut report: impl FnMut(VerifiedLogFile),
-    report_table: impl FnMut(TableFinding),
+    report_table: impl FnMut(VerifiedTableFile),
 ) -> Result<VerifiedDirectorySummary, OpenError> {
-    kind::require_log_directory(&fs, dir)?;
+    kind::reject_known_non_data_directory(&fs, dir)?;
     let _lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
     crate::forgot::refuse_if_marked_stale(&fs, dir)?;
     let survey = recover::survey_data_dir(&fs, dir)?;
@@ -157,7 +157,7 @@ fn verify_tables<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
     snapshot: Option<&SnapshotId>,
-    mut report: impl FnMut(TableFinding),
+    mut report: impl FnMut(VerifiedTableFile),
 ) -> Result<(), SnapshotError> {
     let tables = TableDir::new(fs.clone(), &survey.dir, survey.node.disk, BlockCache::new(0));
     let names = tables.list()?;
@@ -177,7 +177,7 @@ fn verify_tables<F: Fs>(
     for name in names {
         let in_force = needed.iter().any(|table| table.name() == name);
         if in_force || tables.open(name).and_then(|table| table.verify()).is_ok() {
-            report(TableFinding { path: survey.dir.join(name.to_string()), in_force });
+            report(VerifiedTableFile { path: survey.dir.join(name.to_string()), in_force });
         }
     }
     Ok(())
@@ -222,7 +222,7 @@ pub enum DumpLine {
 /// # Errors
 /// As [`verify`], but only for NODE and segment headers: a damaged frame is shown, and is not an error.
 pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<(), OpenError> {
-    kind::require_log_directory(&fs, dir)?;
+    kind::reject_known_non_data_directory(&fs, dir)?;
     let _lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
     let survey = recover::survey_data_dir(&fs, dir)?;
     for &id in survey.segments.keys() {

@@ -44,7 +44,7 @@ use crate::segment::{self, IoFailure, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot::SnapshotError;
 use crate::state::LogState;
 use crate::types::{Batch, DiskId, Entry, Index, Position};
-use growth::SegmentGrowth;
+use growth::SegmentSizeDoubling;
 use queue::WalWriteQueue;
 use reclaim::SpaceReclaimState;
 use recycle::SegmentRecyclePool;
@@ -62,7 +62,7 @@ pub struct Wal<F: Fs> {
     dir: PathBuf,
     options: WalOptions,
     /// `None`: all new segments have one size.
-    growth: Option<SegmentGrowth>,
+    growth: Option<SegmentSizeDoubling>,
     reclaiming: Option<SpaceReclaimState>,
     /// The first payload byte of entries that require [`DataDirFormat::Configurations`].
     keep: Option<u8>,
@@ -326,7 +326,7 @@ impl<F: Fs> Wal<F> {
 
     /// Whether anything waits for [`Wal::sync`].
     pub fn queued(&self) -> bool {
-        !self.queue.is_empty() || self.unfinished.is_some() || self.must_seal()
+        !self.queue.is_empty() || self.unfinished.is_some() || self.is_reclaim_rotation_ready()
     }
 
     /// Allows a chore that found no space to be retried. Call it about twice a second after [`WalMaintenanceOutcome::no_space`]. A purge that

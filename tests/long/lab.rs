@@ -174,7 +174,7 @@ impl Workload {
         };
         history.extend(last.read_all_keys(&history).await);
         let verdict = raftmap::check::run_linearizability_checkers(&history);
-        assert!(verdict.passed(), "{verdict}\n{}", cluster.logs());
+        assert!(verdict.is_clean_and_conclusive(), "{verdict}\n{}", cluster.logs());
         let done = history.operations().iter().filter(|operation| operation.reply().is_some()).count();
         assert!(done >= 50 && verdict.checks.total() > 0, "{done} operations show nothing: {verdict}");
         cluster.wait_all_applied().await;

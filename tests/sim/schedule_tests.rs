@@ -7,7 +7,7 @@ use raftmap::cluster::StopReason;
 use raftmap::node::replica::ReplicaInput;
 use raftmap::node::tables::sizes::TableSizeLimits;
 use raftmap::raft::membership::configuration::Configuration;
-use raftmap::raft::membership::request::{AdminRequest, WantedRole};
+use raftmap::raft::membership::request::{AdminRequest, JoinerWantedRole};
 use raftmap::raft::{AppendOutcome, Message, MessageBody, NodeRunId, RaftStatus, RoleKind};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
@@ -636,11 +636,12 @@ fn a_learner_joins_and_a_removed_member_comes_back_once_it_is_allowed() {
             }
         };
         let (third, empty) = (NodeId(3), || ModelFs::new(seed));
-        world.create_and_start_machine(NodeId(4), empty(), WantedRole::Copy);
+        world.create_and_start_machine(NodeId(4), empty(), JoinerWantedRole::Copy);
         world.queue_admin_request(AdminRequest::Remove(third));
         wait(&mut world, &|world| world.admin_requests.are_all_finished());
         world.retire_node(2);
-        let refused = world.create_and_start_machine(third, empty(), WantedRole::Vote { replacing: None });
+        let refused =
+            world.create_and_start_machine(third, empty(), JoinerWantedRole::Vote { replacing: None });
         wait(&mut world, &|world| world.nodes[refused].is_retired);
         world.queue_admin_request(AdminRequest::Allow(third));
         wait(&mut world, &|world| world.admin_requests.are_all_finished());
@@ -666,7 +667,7 @@ fn a_sole_voter_serves_local_reads_until_the_cluster_has_grown_to_three() {
             world.nodes[0].process.as_ref().is_some_and(|process| process.lent_linearizable_index.is_some())
         };
         step_until(&mut world, lends);
-        world.create_and_start_machine(NodeId(4), ModelFs::new(seed), WantedRole::Copy);
+        world.create_and_start_machine(NodeId(4), ModelFs::new(seed), JoinerWantedRole::Copy);
         step_until(&mut world, |world| {
             world.checker.committed_configuration().is_some_and(|all| all.members.len() == 2)
         });
@@ -680,7 +681,7 @@ fn a_sole_voter_serves_local_reads_until_the_cluster_has_grown_to_three() {
             world.create_and_start_machine(
                 NodeId(id),
                 ModelFs::new(seed + id),
-                WantedRole::Vote { replacing: None },
+                JoinerWantedRole::Vote { replacing: None },
             );
         }
         let has_grown = |all: &Configuration| all.voters().count() == 3 && !all.is_joint();
@@ -708,7 +709,7 @@ fn clients_that_refresh_the_member_list_survive_the_loss_of_their_only_seed_serv
         setup.load.refreshes_members = keeps_up;
         let mut world = World::new(setup);
         run_for(&mut world, Duration::from_secs(2));
-        (0..2).for_each(|_| world.add_member(WantedRole::Vote { replacing: None }));
+        (0..2).for_each(|_| world.add_member(JoinerWantedRole::Vote { replacing: None }));
         step_until(&mut world, |world| world.check_membership_converged().is_ok());
         run_for(&mut world, Duration::from_secs(6));
         world.retire_node(0);
@@ -766,7 +767,7 @@ fn a_snapshot_that_arrives_together_with_a_failed_sync_stops_the_node_cleanly() 
 /// The simulator drops the dead process's `GreetingRequest`, as the real transport does. On a full disk two starts share one boot counter,
 /// so the late message would seem to come from a copy.
 #[test]
-fn a_late_startup_check_from_a_dead_process_is_not_mistaken_for_a_copied_directory() {
+fn the_simulator_drops_a_late_greeting_request_from_a_dead_process() {
     let mut world = World::new(Setup {
         protocols: Protocols::AllV2,
         fault_duration: LONGER_THAN_ANY_TEST,
@@ -809,12 +810,15 @@ fn a_second_machine_with_a_members_id_joins_once_the_first_is_replaced() {
         }
     };
     wait(&mut world, &|world| world.check_membership_converged().is_ok());
-    let second =
-        world.create_and_start_machine(NodeId(3), ModelFs::new(0), WantedRole::Vote { replacing: None });
+    let second = world.create_and_start_machine(
+        NodeId(3),
+        ModelFs::new(0),
+        JoinerWantedRole::Vote { replacing: None },
+    );
     world.nodes[second].has_duplicate_id = true;
     run_for(&mut world, Duration::from_secs(2));
     assert!(world.nodes[second].process.is_some() && raft_status(&world, second).applied.0 == 0, "it waits");
-    world.add_member(WantedRole::Vote { replacing: Some(NodeId(3)) });
+    world.add_member(JoinerWantedRole::Vote { replacing: Some(NodeId(3)) });
     let votes = |world: &World| {
         let own = world.nodes[second].incarnation();
         let configuration = world.checker.committed_configuration().expect("a configuration");

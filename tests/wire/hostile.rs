@@ -43,7 +43,13 @@ fn a_certificate_of_another_authority_or_cluster_is_refused() {
         ("forged", &Authority::new().unwrap(), home.cluster(), "error 48"),
         ("astray", &home, ClusterId([9; 16]), "it belongs to cluster 0909"),
     ] {
-        authority.issue_for_to(cluster, &CertificateRole::Node(1), &world.dir.path().join(name)).unwrap();
+        authority
+            .issue_to_dir_with_cluster_id_override(
+                cluster,
+                &CertificateRole::Node(1),
+                &world.dir.path().join(name),
+            )
+            .unwrap();
         let end = world.refusal_reason(world.credentials_of(name), PEER_ALPN);
         assert!(is_close_reason(&end, message), "{message}: {end}");
     }

@@ -244,7 +244,11 @@ fn a_peer_of_another_certificate_authority_is_refused() {
 #[test]
 fn another_cluster_under_the_same_authority_is_refused() {
     let home = Authority::new().unwrap();
-    assert_never_connects(&home, home.issue_for(ClusterId([9; 16]), &CertificateRole::Node(1)).unwrap(), 2);
+    assert_never_connects(
+        &home,
+        home.issue_with_cluster_id_override(ClusterId([9; 16]), &CertificateRole::Node(1)).unwrap(),
+        2,
+    );
 }
 
 #[test]
@@ -264,7 +268,9 @@ fn a_client_of_another_authority_or_cluster_is_refused() {
     for expected in [&theirs, &ours, "`ConnectOptions::identity`", "RAFTMAP_DEV_DIR"] {
         assert!(refused.to_string().contains(expected), "{expected}: {refused}");
     }
-    let lost = home.issue_for(ClusterId([9; 16]), &CertificateRole::Client("eve".into())).unwrap();
+    let lost = home
+        .issue_with_cluster_id_override(ClusterId([9; 16]), &CertificateRole::Client("eve".into()))
+        .unwrap();
     let refused = connect(&runtime, lost, server.addr).unwrap_err();
     assert!(matches!(refused, NodeConnectError::Stranger { .. }), "{refused}");
     assert!(connect(&runtime, client_identity(&home, "alice"), server.addr).is_ok());

@@ -182,7 +182,11 @@ impl Authority {
 
     /// As [`issue`](Self::issue), but the certificate names another cluster, as if a careless CA had signed it.
     #[doc(hidden)]
-    pub fn issue_for(&self, cluster: ClusterId, role: &CertificateRole) -> Result<Identity, IdentityError> {
+    pub fn issue_with_cluster_id_override(
+        &self,
+        cluster: ClusterId,
+        role: &CertificateRole,
+    ) -> Result<Identity, IdentityError> {
         let (certificate, key) = self.generate_key_and_certificate(cluster, role)?;
         self.build_identity(certificate.der().clone(), &key)
     }
@@ -192,7 +196,7 @@ impl Authority {
     /// # Errors
     /// [`IdentityError::Exists`] if `out` already holds an identity, [`IdentityError::Io`] if it cannot be written.
     pub fn issue_to(&self, role: &CertificateRole, out: &Path) -> Result<(), IdentityError> {
-        self.issue_for_to(self.cluster, role, out)
+        self.issue_to_dir_with_cluster_id_override(self.cluster, role, out)
     }
 
     /// As [`issue_to`](Self::issue_to), but the certificate names another cluster.
@@ -200,7 +204,7 @@ impl Authority {
     /// # Errors
     /// As [`issue_to`](Self::issue_to).
     #[doc(hidden)]
-    pub fn issue_for_to(
+    pub fn issue_to_dir_with_cluster_id_override(
         &self,
         cluster: ClusterId,
         role: &CertificateRole,

@@ -14,7 +14,8 @@ use super::{ClusterId, files};
 /// node refuses those that join it, and says why.
 #[doc(hidden)]
 pub fn record_dev_cluster_id_at_port(port: u16, name: Option<ClusterId>) {
-    let Some(path) = dev_cluster_id_file_path(port).filter(|_| dev_cluster_id_at_port(port) != name) else {
+    let Some(path) = dev_cluster_id_file_path(port).filter(|_| recorded_dev_cluster_id_at_port(port) != name)
+    else {
         return;
     };
     let _only_for_joiners = match name {
@@ -25,7 +26,7 @@ pub fn record_dev_cluster_id_at_port(port: u16, name: Option<ClusterId>) {
 
 /// The name that the latest node at this loopback port has recorded.
 #[doc(hidden)]
-pub fn dev_cluster_id_at_port(port: u16) -> Option<ClusterId> {
+pub fn recorded_dev_cluster_id_at_port(port: u16) -> Option<ClusterId> {
     files::read_pem_text(&dev_cluster_id_file_path(port)?).ok()?.parse().ok()
 }
 

@@ -17,7 +17,7 @@ use super::name::CaCertificateInfo;
 use super::{Authority, CA_FILE, CA_KEY_FILE, ClusterId, Identity, IdentityError};
 
 /// A backup of `ca.pem` from before the old CA was dropped.
-const PREVIOUS_CA_FILE: &str = "ca-before.pem";
+const CA_BUNDLE_BACKUP_FILE: &str = "ca-before.pem";
 
 /// Why a step of a CA rotation was refused. Nothing was changed.
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +80,7 @@ pub fn drop_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let _held_until_return = files::lock_dir(dir)?;
     let (authority, path) = (Authority::load(dir)?, dir.join(CA_FILE));
     let Some(before) = authority.previous_ca() else { return Err(ExchangeError::NotBegun { path }) };
-    files::replace_file(&dir.join(PREVIOUS_CA_FILE), PUBLIC_FILE_MODE, &authority.trusted_pem)?;
+    files::replace_file(&dir.join(CA_BUNDLE_BACKUP_FILE), PUBLIC_FILE_MODE, &authority.trusted_pem)?;
     files::replace_file(
         &path,
         PUBLIC_FILE_MODE,
@@ -121,8 +121,9 @@ impl Identity {
     /// only the previous CA.
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
         let has_signed = |authority: &&CertificateDer<'_>| {
-            CaCertificateInfo::read(authority)
-                .is_ok_and(|signer| signer.is_cross_signed() && signer.has_signed(self.certificate()))
+            CaCertificateInfo::read(authority).is_ok_and(|signer| {
+                signer.is_cross_signed() && signer.is_named_as_issuer_of(self.certificate())
+            })
         };
         let signer = self.authorities().iter().find(has_signed).cloned();
         std::iter::once(self.certificate().clone())
@@ -181,7 +182,7 @@ mod tests {
         assert!(matches!(new_authority(dir), Err(ExchangeError::UnderWay { .. })));
         assert_eq!(files(), during);
         drop_authority(dir).unwrap();
-        assert_eq!(fs::read(dir.join(PREVIOUS_CA_FILE)).unwrap(), during[0], "a step back is possible");
+        assert_eq!(fs::read(dir.join(CA_BUNDLE_BACKUP_FILE)).unwrap(), during[0], "a step back is possible");
         assert!(matches!(drop_authority(dir), Err(ExchangeError::NotBegun { .. })));
     }
 

@@ -35,7 +35,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 pub use authority::{Authority, issue_client, issue_node, issue_restricted_client, new_cluster};
 pub use dev::{dev_identity, dev_identity_beside, is_loopback};
-pub use dev_names::{dev_cluster_id_at_port, record_dev_cluster_id_at_port};
+pub use dev_names::{record_dev_cluster_id_at_port, recorded_dev_cluster_id_at_port};
 pub use exchange::{ExchangeError, drop_authority, new_authority};
 pub use fingerprint::Fingerprint;
 pub(crate) use name::certificate_claims_restricted_rights;
@@ -234,7 +234,8 @@ impl Identity {
     /// Rejects a node certificate that members or clients trusting the same CAs would reject.
     fn check_node_certificate_is_valid(&self, dir: &Path) -> Result<(), IdentityError> {
         let [_, path, _] = files::identity_file_paths(dir);
-        crate::tls::check_node_certificate(self).map_err(|why| unusable_file_error(&path, "certificate", why))
+        crate::tls::check_peers_will_accept_certificate(self)
+            .map_err(|why| unusable_file_error(&path, "certificate", why))
     }
 
     /// Which node or client this is.

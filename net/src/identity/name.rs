@@ -182,7 +182,7 @@ impl CaCertificateInfo {
     }
 
     /// Whether this CA issued `certificate`. Compares names only; the signature is not verified.
-    pub(super) fn has_signed(&self, certificate: &CertificateDer<'_>) -> bool {
+    pub(super) fn is_named_as_issuer_of(&self, certificate: &CertificateDer<'_>) -> bool {
         X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.issuer().as_raw() == self.name)
     }
 }

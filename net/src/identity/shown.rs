@@ -33,7 +33,8 @@ pub fn show(path: &Path) -> Result<CertificateSummary, IdentityError> {
     let trusted = if is_dir { files::read_trusted_cas(&ca_path)? } else { Vec::new() };
     let chain = || std::iter::once(&certificate).chain(&intermediates);
     let has_signed = |authority| {
-        CaCertificateInfo::read(authority).is_ok_and(|signer| chain().any(|link| signer.has_signed(link)))
+        CaCertificateInfo::read(authority)
+            .is_ok_and(|signer| chain().any(|link| signer.is_named_as_issuer_of(link)))
     };
     let signed_by = trusted.iter().position(has_signed).map(|place| place + 1);
     Ok(CertificateSummary {

@@ -14,7 +14,7 @@ use crate::identity::CertifiedPeer;
 use crate::quic;
 use crate::server;
 use crate::stream::{self, CloseCode, StreamError};
-use crate::supervise::TaskSupervisor;
+use crate::supervise::TransportTaskSupervisor;
 use crate::tls::{self, Alpn};
 
 /// Accepts connections until the transport stops. If the endpoint closes earlier, the transport is reported dead.
@@ -39,7 +39,7 @@ async fn accept_connections(shared: Arc<PeerTransportState>) {
 }
 
 /// Reports a runtime shutdown: if this is dropped before the transport was stopped, all tasks were dropped.
-struct RuntimeShutdownDetector(TaskSupervisor);
+struct RuntimeShutdownDetector(TransportTaskSupervisor);
 
 impl Drop for RuntimeShutdownDetector {
     fn drop(&mut self) {
@@ -75,7 +75,7 @@ async fn accept_handshake_and_admit(
     slot: OwnedSemaphorePermit,
 ) {
     let addr = incoming.remote_address();
-    let presented = shared.trust.presented_certificate();
+    let presented = shared.trust.own_certificate();
     // `accept` itself can fail, on an invalid first packet.
     let shaken = async { incoming.accept()?.await };
     let connection = match tokio::time::timeout(shared.limits.handshake, shaken).await {

@@ -208,7 +208,7 @@ async fn dial(
 ) -> Result<(u64, EstablishedPeerConnection), DialError> {
     shared.identity.check_address_allowed(addr)?;
     let limit = shared.limits.handshake;
-    let presented = shared.trust.presented_certificate();
+    let presented = shared.trust.own_certificate();
     let config = lock(&shared.dial_config).clone();
     let connecting = shared.endpoint.connect_with(config, addr, SERVER_NAME)?;
     let connection = tokio::time::timeout(limit, connecting).await.map_err(|_| DialError::Timeout(limit))?;

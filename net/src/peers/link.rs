@@ -42,7 +42,7 @@ const PENDING_CONNECTIONS_MAX: usize = 4;
 
 /// The desired state of a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum LinkTarget {
+pub(super) enum DesiredLinkState {
     /// A peer, to be dialled at any of these addresses.
     Peer(Arc<[Arc<str>]>),
     /// A node that dialled in but is not a configured peer.
@@ -54,7 +54,7 @@ pub(super) enum LinkTarget {
 #[derive(Debug)]
 pub(crate) struct LinkToPeer {
     pub(crate) peer: u64,
-    pub(super) target: watch::Sender<LinkTarget>,
+    pub(super) target: watch::Sender<DesiredLinkState>,
     urgent: SendQueue,
     log: SendQueue,
     current: Mutex<Option<(Connection, PeerProcess)>>,
@@ -73,7 +73,7 @@ pub(crate) struct LinkToPeer {
 impl LinkToPeer {
     pub(super) fn new(
         peer: u64,
-        target: LinkTarget,
+        target: DesiredLinkState,
         limits: &TransportLimits,
     ) -> (Arc<Self>, PeerConnectionReceiver) {
         let (accepted, inbox) = mpsc::channel(PENDING_CONNECTIONS_MAX);
@@ -119,8 +119,8 @@ impl LinkToPeer {
     /// The peer's addresses as they were given.
     pub(super) fn addresses(&self) -> Arc<[Arc<str>]> {
         match &*self.target.borrow() {
-            LinkTarget::Peer(addresses) => addresses.clone(),
-            LinkTarget::Guest | LinkTarget::Gone => Arc::default(),
+            DesiredLinkState::Peer(addresses) => addresses.clone(),
+            DesiredLinkState::Guest | DesiredLinkState::Gone => Arc::default(),
         }
     }
 
@@ -226,7 +226,7 @@ async fn wait_for_peer_connection(
     let mut target = link.target.subscribe();
     let dials = shared.node < link.peer || shared.handler.members_may_change();
     while !shared.tasks.is_stopping() {
-        let LinkTarget::Peer(addresses) = target.borrow_and_update().clone() else {
+        let DesiredLinkState::Peer(addresses) = target.borrow_and_update().clone() else {
             return inbox.try_recv().ok();
         };
         tokio::select! {
@@ -277,7 +277,7 @@ async fn serve_connection(
     }
     link.attach_connection(&connection, process.clone());
     // A renewal closes only established connections, so it missed one that was still in its handshake.
-    if shared.trust.presented_certificate() != presented {
+    if shared.trust.own_certificate() != presented {
         stream::close(&connection, CloseCode::Done, RENEWAL_CLOSE_REASON);
     }
     shared.handler.connected(peer, process.addr, hello);
@@ -341,9 +341,9 @@ fn check_may_replace_connection(
     }
 }
 
-async fn wait_until_removed(target: &mut watch::Receiver<LinkTarget>) {
+async fn wait_until_removed(target: &mut watch::Receiver<DesiredLinkState>) {
     // Cannot fail: the link owns the sender.
-    let _ = target.wait_for(|target| *target == LinkTarget::Gone).await;
+    let _ = target.wait_for(|target| *target == DesiredLinkState::Gone).await;
 }
 
 /// Closes the connection after a stream error. Only a malformed frame is logged.

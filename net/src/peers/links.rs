@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::PeerTransportState;
 use super::greet::EstablishedPeerConnection;
-use super::link::{self, LinkTarget, LinkToPeer, PeerConnectionReceiver};
+use super::link::{self, DesiredLinkState, LinkToPeer, PeerConnectionReceiver};
 
 /// With this many links, a node refuses connections from further nodes that are not its peers.
 const PEER_LINKS_MAX: usize = 64;
@@ -40,15 +40,15 @@ impl PeerTransportState {
         let mut links = self.links.write();
         for link in links.values().filter(|link| !peers.contains_key(&link.peer)) {
             link.target.send_if_modified(|target| match target {
-                LinkTarget::Peer(_) => {
-                    *target = LinkTarget::Gone;
+                DesiredLinkState::Peer(_) => {
+                    *target = DesiredLinkState::Gone;
                     true
                 }
-                LinkTarget::Guest | LinkTarget::Gone => false,
+                DesiredLinkState::Guest | DesiredLinkState::Gone => false,
             });
         }
         for (peer, addresses) in peers {
-            let target = LinkTarget::Peer(addresses.into());
+            let target = DesiredLinkState::Peer(addresses.into());
             match links.get(&peer) {
                 Some(link) => {
                     link.target
@@ -74,7 +74,7 @@ impl PeerTransportState {
             None if links.len() >= PEER_LINKS_MAX => {
                 return Err(format!("node {} has {PEER_LINKS_MAX} links already", self.node));
             }
-            None => self.start_link(&mut links, peer, LinkTarget::Guest),
+            None => self.start_link(&mut links, peer, DesiredLinkState::Guest),
         };
         link.accepted.try_send(established).map_err(|_| "too many connections at once".into())
     }
@@ -83,7 +83,7 @@ impl PeerTransportState {
         self: &Arc<Self>,
         links: &mut BTreeMap<u64, Arc<LinkToPeer>>,
         peer: u64,
-        target: LinkTarget,
+        target: DesiredLinkState,
     ) -> Arc<LinkToPeer> {
         let (link, inbox) = LinkToPeer::new(peer, target, &self.limits);
         links.insert(peer, link.clone());
@@ -94,14 +94,14 @@ impl PeerTransportState {
     /// Removes a disconnected link, unless it is needed again. Returns whether it was removed, in which case its task ends.
     pub(super) fn remove_if_unused(&self, link: &LinkToPeer, inbox: &PeerConnectionReceiver) -> bool {
         let mut links = self.links.write();
-        if matches!(*link.target.borrow(), LinkTarget::Peer(_)) {
+        if matches!(*link.target.borrow(), DesiredLinkState::Peer(_)) {
             return false;
         }
         if inbox.is_empty() {
             links.remove(&link.peer);
             return true;
         }
-        link.target.send_replace(LinkTarget::Guest);
+        link.target.send_replace(DesiredLinkState::Guest);
         false
     }
 }

@@ -41,7 +41,7 @@ use crate::queue::EnqueueError;
 use crate::server::ClientService;
 use crate::stats::{Counters, TransportStats};
 use crate::stream::{self, CloseCode};
-use crate::supervise::{OnDead, TaskSupervisor, lock};
+use crate::supervise::{OnDead, TransportTaskSupervisor, lock};
 use crate::tls::{self, TlsError};
 use crate::trust::{self, CertificateTrust};
 use crate::{frame, is_loopback};
@@ -189,7 +189,7 @@ pub(crate) struct PeerTransportState {
     pub(crate) large_requests: Arc<Semaphore>,
     pub(crate) windows_share: Arc<Semaphore>,
     pub(crate) counters: Counters,
-    pub(crate) tasks: TaskSupervisor,
+    pub(crate) tasks: TransportTaskSupervisor,
 }
 
 impl std::fmt::Debug for PeerTransportState {
@@ -236,7 +236,7 @@ impl PeerTransport {
         let CertificateRole::Node(node) = *config.identity.role() else {
             return Err(TransportStartError::NotANode(config.identity.role().clone()));
         };
-        let tasks = TaskSupervisor::new(runtime.clone(), on_dead);
+        let tasks = TransportTaskSupervisor::new(runtime.clone(), on_dead);
         let local = is_loopback(config.listen);
         let server_config = tls::server_config(&config.identity, &config.limits, local)?;
         let dial_config = tls::client_config(&config.identity, tls::Alpn::Peer, &config.limits, local)?;
@@ -293,7 +293,8 @@ impl PeerTransport {
         let links: Vec<_> = links.read().values().cloned().collect();
         let connections = || links.iter().filter_map(|link| link.connection());
         // Only members can block a renewal. Another node's connection is simply closed.
-        let members = links.iter().filter(|link| matches!(*link.target.borrow(), link::LinkTarget::Peer(_)));
+        let members =
+            links.iter().filter(|link| matches!(*link.target.borrow(), link::DesiredLinkState::Peer(_)));
         let is_stranger = |connection| trust::check_peer_is_trusted(identity, &connection).is_err();
         let strangers: Vec<u64> =
             members.filter(|link| link.connection().is_some_and(is_stranger)).map(|link| link.peer).collect();

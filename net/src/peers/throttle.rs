@@ -19,9 +19,9 @@ const BANDWIDTH_PROBE_TIME_AND_BYTES: (Duration, u64) = (Duration::from_millis(6
 /// Interval between two probes, and therefore a snapshot's longest pause.
 const BANDWIDTH_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the log keeps the snapshot's rate limit at most. The rate is not probed again: the log may have little to send.
-const LOG_RATE_LIMIT_DURATION_MAX: Duration = Duration::from_secs(30);
+const REPLICATION_RATE_LIMIT_DURATION_MAX: Duration = Duration::from_secs(30);
 /// A rate limit that caused no pause for this long is lifted: the member has caught up, and commits may depend on it.
-const IDLE_RATE_LIMIT_EXPIRY: Duration = Duration::from_secs(3);
+const UNREACHED_RATE_LIMIT_EXPIRY: Duration = Duration::from_secs(3);
 /// The most lost time that is made up for: timers fire about this late.
 const PACING_CATCH_UP_MAX: Duration = Duration::from_millis(4);
 
@@ -37,7 +37,7 @@ pub(super) struct RateLimit {
 
 impl RateLimit {
     pub(super) fn is_over(&self, now: Instant) -> bool {
-        now >= self.until.min(self.held + IDLE_RATE_LIMIT_EXPIRY)
+        now >= self.until.min(self.held + UNREACHED_RATE_LIMIT_EXPIRY)
     }
 
     /// Records that the stream accepted `bytes` by `now`. Returns the pause before the next write.
@@ -97,8 +97,11 @@ impl SnapshotThrottle {
     }
 
     /// The rate limit for the log after a delivered snapshot. `None` after a short snapshot, which had too few probes.
-    pub(super) fn rate_limit_for_log(&self, now: Instant) -> Option<RateLimit> {
-        self.probes.iter().all(Option::is_some).then(|| self.rate_limit(now, LOG_RATE_LIMIT_DURATION_MAX))
+    pub(super) fn replication_rate_limit_after_snapshot(&self, now: Instant) -> Option<RateLimit> {
+        self.probes
+            .iter()
+            .all(Option::is_some)
+            .then(|| self.rate_limit(now, REPLICATION_RATE_LIMIT_DURATION_MAX))
     }
 
     fn rate_limit(&self, now: Instant, lasts: Duration) -> RateLimit {
@@ -169,12 +172,12 @@ mod tests {
     fn log_traffic_keeps_the_rate_limit_of_a_long_snapshot_for_a_limited_time() {
         let (mut now, mut throttle) = (Instant::now(), SnapshotThrottle::new());
         let begun = now;
-        while throttle.rate_limit_for_log(now).is_none() {
+        while throttle.replication_rate_limit_after_snapshot(now).is_none() {
             // 64 MiB a second, of which a probe measures at least 48.
             now += throttle.pause_after_sending(now, CHUNK).max(Duration::from_secs(1) / 1024);
         }
         assert!(now - begun > 2 * BANDWIDTH_PROBE_INTERVAL);
-        let mut pace = throttle.rate_limit_for_log(now).unwrap();
+        let mut pace = throttle.replication_rate_limit_after_snapshot(now).unwrap();
         let pause = pace.pause_after_sending(now, 40 << 20).as_secs_f64();
         assert!((0.95..1.05).contains(&pause), "{pause}");
         let seconds_with = |bytes| {

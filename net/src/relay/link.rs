@@ -97,7 +97,7 @@ struct DatagramCounters {
     overflowed: AtomicU64,
 }
 
-fn increment_counter(counter: &AtomicU64) {
+fn increment_relay_counter(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
@@ -129,25 +129,25 @@ impl OneWayFaultInjector {
             let (faults, rng) = &mut *self.state();
             draw_datagram_faults(faults, rng)
         };
-        increment_counter(&self.counters.came);
+        increment_relay_counter(&self.counters.came);
         match decision {
-            FaultDecision::Cut => increment_counter(&self.counters.cut),
-            FaultDecision::Lost => increment_counter(&self.counters.lost),
-            FaultDecision::Passed { held } if held => increment_counter(&self.counters.held),
+            FaultDecision::Cut => increment_relay_counter(&self.counters.cut),
+            FaultDecision::Lost => increment_relay_counter(&self.counters.lost),
+            FaultDecision::Passed { held } if held => increment_relay_counter(&self.counters.held),
             FaultDecision::Passed { .. } => {}
         }
         if delivery.copy.is_some() {
-            increment_counter(&self.counters.doubled);
+            increment_relay_counter(&self.counters.doubled);
         }
         if delivery.first.is_some_and(|after| after > Duration::ZERO) {
-            increment_counter(&self.counters.delayed);
+            increment_relay_counter(&self.counters.delayed);
         }
         delivery
     }
 
     /// Counts a successful or failed send.
     pub(super) fn count_send_result(&self, sent: bool) {
-        increment_counter(if sent { &self.counters.went } else { &self.counters.overflowed });
+        increment_relay_counter(if sent { &self.counters.went } else { &self.counters.overflowed });
     }
 
     pub(super) fn counts(&self) -> DatagramCounts {

@@ -27,7 +27,7 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use link::OneWayFaultInjector;
 use queue::DelayQueue;
-use route::RelayRoutes;
+use route::RelayFaultInjectorsBySource;
 
 #[doc(hidden)]
 pub use link::DatagramCounts as Counts;
@@ -47,7 +47,7 @@ const SOCKET_BUFFER_BYTES: usize = 1 << 20;
 pub struct Relay {
     address: SocketAddr,
     target: SocketAddr,
-    routes: Arc<RelayRoutes>,
+    routes: Arc<RelayFaultInjectorsBySource>,
     task: JoinHandle<()>,
 }
 
@@ -59,7 +59,7 @@ impl Relay {
     pub async fn bind(listen: SocketAddr, target: SocketAddr, seed: u64) -> io::Result<Self> {
         let front = Arc::new(bind_relay_socket(listen).await?);
         let address = front.local_addr()?;
-        let routes = Arc::new(RelayRoutes::new(seed));
+        let routes = Arc::new(RelayFaultInjectorsBySource::new(seed));
         let relay_task = RelayTask {
             front,
             target,
@@ -168,7 +168,7 @@ async fn bind_relay_socket(address: SocketAddr) -> io::Result<UdpSocket> {
 struct RelayTask {
     front: Arc<UdpSocket>,
     target: SocketAddr,
-    routes: Arc<RelayRoutes>,
+    routes: Arc<RelayFaultInjectorsBySource>,
     queue: DelayQueue,
     sources: BTreeMap<SocketAddr, RelaySourceState>,
     /// The return-path tasks and the delay queue's task, aborted on drop.
@@ -246,7 +246,7 @@ struct RelayReturnPath {
     front: Arc<UdpSocket>,
     target: SocketAddr,
     source: SocketAddr,
-    routes: Arc<RelayRoutes>,
+    routes: Arc<RelayFaultInjectorsBySource>,
     queue: DelayQueue,
 }
 

@@ -29,13 +29,13 @@ impl TwoWayFaultInjector {
 
 /// The default road, and the roads of sources with their own fault settings.
 #[derive(Debug)]
-pub(super) struct RelayRoutes {
+pub(super) struct RelayFaultInjectorsBySource {
     seed: u64,
     default_route: TwoWayFaultInjector,
     per_source: Mutex<BTreeMap<SocketAddr, TwoWayFaultInjector>>,
 }
 
-impl RelayRoutes {
+impl RelayFaultInjectorsBySource {
     pub(super) fn new(seed: u64) -> Self {
         Self { seed, default_route: TwoWayFaultInjector::new(seed), per_source: Mutex::default() }
     }

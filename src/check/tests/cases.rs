@@ -6,7 +6,7 @@ use crate::check::ViolationKind::{
     self, Doubled, Lost, Miscompared, NeverSent, NoOrder, Reordered, StaleRead, TornRead,
 };
 use crate::check::{
-    LinearizabilityCheckCounts, UndecidedCheckTally, Violations, run_linearizability_checkers,
+    LinearizabilityCheckCounts, TotalAndUndecidedChecks, Violations, run_linearizability_checkers,
 };
 
 const LOG: &str = "log";
@@ -312,9 +312,11 @@ fn a_search_that_exceeds_its_budget_is_unknown_and_fails_the_verdict() {
         text_operation(LOG, 99, TextRequest::Get, (10, 11), 0, TextResponse::Found(0, "z".repeat(4_000)));
     ops.push(strange);
     let verdict = run_linearizability_checkers(&history(&ops));
-    assert_eq!(verdict.checks.windows, UndecidedCheckTally { checks: 1, unknown: 1 }, "{verdict}");
+    assert_eq!(verdict.checks.windows, TotalAndUndecidedChecks { checks: 1, unknown: 1 }, "{verdict}");
     assert!(
-        verdict.is_clean() && !verdict.passed() && verdict.to_string().contains("of a kind is unknown"),
+        verdict.is_clean()
+            && !verdict.is_clean_and_conclusive()
+            && verdict.to_string().contains("of a kind is unknown"),
         "{verdict}"
     );
 }
@@ -332,12 +334,12 @@ fn each_response_that_the_witness_cannot_check_counts_as_unknown() {
         append(number, (20 * u64::from(number), 20 * u64::from(number) + 10), 100 + u64::from(number))
     }));
     let verdict = run_linearizability_checkers(&history(&ops));
-    assert_eq!(verdict.checks.answers, UndecidedCheckTally { checks: 4, unknown: 3 }, "{verdict}");
+    assert_eq!(verdict.checks.answers, TotalAndUndecidedChecks { checks: 4, unknown: 3 }, "{verdict}");
 }
 
 #[test]
 fn many_passed_checks_of_one_checker_do_not_hide_unknown_results_of_another() {
-    let budget = |checks, unknown| UndecidedCheckTally { checks, unknown };
+    let budget = |checks, unknown| TotalAndUndecidedChecks { checks, unknown };
     for (answers, windows, too_many) in [
         (budget(1_000, 1), budget(1_000, 1), false),
         (budget(999, 1), budget(1_000_000, 0), true),

@@ -51,7 +51,7 @@ fn check_injection_is_found(
         assert!(!order || !verdict.order.is_clean(), "seed {seed}: not seen by order\n{verdict}");
         assert!(!witness || !verdict.witness.is_clean(), "seed {seed}: not seen by witness\n{verdict}");
         assert!(!search || !verdict.search.is_clean(), "seed {seed}: not seen by search\n{verdict}");
-        assert!(!verdict.passed(), "seed {seed}");
+        assert!(!verdict.is_clean_and_conclusive(), "seed {seed}");
     }
     assert!(count > SEEDS / 3, "only {count} histories allowed the injection");
 }

@@ -9,7 +9,7 @@ use bytes::{Bytes, BytesMut};
 
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
-use crate::kv::{CONDITIONS_AND_STEPS_MAX, Transaction, TransactionStep, VALUE_BYTES_MAX};
+use crate::kv::{CONDITIONS_AND_STEPS_MAX, Transaction, TransactionWriteStep, VALUE_BYTES_MAX};
 
 /// The most bytes in one transaction, unless it has only one pair. This much is within the default limits.
 const BULK_LOAD_TRANSACTION_BYTES_MAX: usize = VALUE_BYTES_MAX as usize;
@@ -245,7 +245,7 @@ impl BulkLoad {
             (count, bytes) = (count + 1, bytes + encoded_put_bytes(pair));
         }
         let puts = self.queue.iter().take(count).cloned();
-        let puts = puts.map(|(key, value)| TransactionStep::Put { key, value, ttl_ms: None });
+        let puts = puts.map(|(key, value)| TransactionWriteStep::Put { key, value, ttl_ms: None });
         match self.clerk.apply(Transaction::from_steps(puts.collect())).await {
             Ok(_) => {
                 self.mark_stored(count);

@@ -19,7 +19,7 @@ use crate::wire::members::Address;
 /// A node that stops at once responds to nothing, so a request that has waited this long is followed by a probe.
 const LIVENESS_PROBE_DELAY: Duration = Duration::from_secs(1);
 /// The request id of the probes. Other ids start at 1.
-const PROBE_REQUEST_ID: u64 = 0;
+const LIVENESS_PROBE_REQUEST_ID: u64 = 0;
 
 /// Sequential requests to the in-process node. Dropping this disconnects, and the node frees what it holds for the connection.
 pub(crate) struct LocalNodeConnection {
@@ -48,7 +48,7 @@ impl LocalNodeConnection {
                 Err(_) if end.remaining().is_zero() => {
                     return Err(Error::NoAnswer { deadline: self.deadline });
                 }
-                Err(_) => request = Some(Request { id: PROBE_REQUEST_ID, body: RequestBody::Quota }),
+                Err(_) => request = Some(Request { id: LIVENESS_PROBE_REQUEST_ID, body: RequestBody::Quota }),
             }
         }
     }
@@ -79,7 +79,7 @@ impl Clerk {
     }
 
     /// The deadline of this handle's calls.
-    pub(crate) fn deadline(&self) -> Duration {
+    pub(crate) fn call_timeout(&self) -> Duration {
         self.deadline
     }
 }

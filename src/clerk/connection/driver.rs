@@ -164,7 +164,7 @@ impl ClientCore {
             // A caller that was dropped removes its call itself.
             let _gone = caller.send(ending);
         }
-        for PendingConnect { server, address, timeout, generation } in work.connects {
+        for ConnectionAttemptToStart { server, address, timeout, generation } in work.connects {
             self.connect(server, address, timeout, generation);
         }
         let mut sends = work.sends;
@@ -249,7 +249,7 @@ impl ClientCore {
     }
 
     /// Returns once new calls are refused.
-    pub(in crate::clerk) async fn wait_closed(&self) {
+    pub(in crate::clerk) async fn wait_until_new_calls_are_refused(&self) {
         let closing = self.closing.notified();
         if !self.is_closed() {
             closing.await;
@@ -293,14 +293,14 @@ impl ClientCore {
 
 /// The I/O that results from an input, to be done outside the lock.
 struct PendingIo {
-    connects: Vec<PendingConnect>,
+    connects: Vec<ConnectionAttemptToStart>,
     sends: SmallVec<[PendingSend; 1]>,
     endings: Vec<(oneshot::Sender<CallOutcome>, CallOutcome)>,
     rearm: bool,
     flusher: Option<Arc<Notify>>,
 }
 
-struct PendingConnect {
+struct ConnectionAttemptToStart {
     server: ServerId,
     address: Address,
     timeout: Duration,
@@ -352,7 +352,8 @@ impl ClientDriverState {
                     let generation = self.next_connection_generation();
                     let address = self.machine.address(server).cloned();
                     let timeout = self.machine.handshake_timeout(server);
-                    let connecting = |address| PendingConnect { server, address, timeout, generation };
+                    let connecting =
+                        |address| ConnectionAttemptToStart { server, address, timeout, generation };
                     work.connects.extend(address.map(connecting));
                 }
                 ClientAction::Disconnect(server) => {
@@ -420,14 +421,14 @@ impl ClientDriverState {
         if let Some(slot) = self.links.get_mut(server.0) {
             *slot = Some(connection);
         }
-        self.machine.on_server_info(now, server, info);
+        self.machine.on_server_cluster_info(now, server, info);
     }
 
     /// The in-process node sends no notices, so the client polls its cluster id.
     pub(in crate::clerk) fn poll_local_node_cluster_id(&mut self, now: Duration) {
         if let Some(Connection { link: ServerLink::Local(node), .. }) = self.connection(ServerId(0)) {
             let info = node.cluster_info();
-            self.machine.on_server_info(now, ServerId(0), info);
+            self.machine.on_server_cluster_info(now, ServerId(0), info);
         }
     }
 
@@ -506,7 +507,7 @@ impl ConnectionListener for ConnectionEventForwarder {
                 // If the connection is not registered yet, `on_connected` reads the notice later.
                 let known = state.connection(self.server).filter(|known| known.generation == self.generation);
                 if let Some(info) = known.map(|known| known.link.cluster_info()) {
-                    state.machine.on_server_info(now, self.server, info);
+                    state.machine.on_server_cluster_info(now, self.server, info);
                 }
             });
         }

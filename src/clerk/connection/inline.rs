@@ -18,7 +18,7 @@ thread_local! {
 
 /// Runs a blocking call. Only its first request may block the thread: a call with more of them sends them side by side.
 #[inline]
-pub(crate) fn with_blocking_allowed<T>(call: impl FnOnce() -> T) -> T {
+pub(crate) fn run_marked_as_blocking_caller<T>(call: impl FnOnce() -> T) -> T {
     struct RestoreBlockingFlagOnDrop(bool);
     impl Drop for RestoreBlockingFlagOnDrop {
         fn drop(&mut self) {

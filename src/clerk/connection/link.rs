@@ -8,7 +8,7 @@ use raftmap_net::{ClientEndpoint, Identity, TlsError, TransportLimits};
 use tokio::runtime::{self, Handle};
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::pool::{ConnectionPool, ConnectionSlot};
+use super::pool::{ConnectionPool, PooledConnectionHandle};
 use crate::clerk::fork::ForkDetector;
 use crate::clerk::machine::ServerClusterInfo;
 use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
@@ -65,7 +65,7 @@ pub(crate) trait LocalServer: Send + Sync {
 #[derive(Clone)]
 pub(crate) enum ServerLink {
     Local(Arc<dyn LocalServer>),
-    Remote(Arc<ConnectionSlot>),
+    Remote(Arc<PooledConnectionHandle>),
 }
 
 impl ServerLink {

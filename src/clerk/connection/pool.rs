@@ -1,7 +1,7 @@
 //! The connection pool. Clients in one process share a connection (a `SharedConnection`), so that their concurrent requests leave in one
 //! packet: a packet costs both ends as much as several requests.
 //!
-//! Sessions stay separate. Request ids are multiplexed by the number of the client's slot (a `ConnectionSlot`) on the connection.
+//! Sessions stay separate. Request ids are multiplexed by the number of the client's slot (a `PooledConnectionHandle`) on the connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,7 +22,7 @@ use crate::wire::{WireError, pack};
 /// Clients per connection. With more, they would wait long for each other's large values.
 const CLIENTS_PER_CONNECTION_MAX: usize = 8;
 /// Slots that one connection ever assigns. No slot is reused, so a late response cannot reach another client.
-const SLOTS_PER_CONNECTION_MAX: u64 = 1 << 16;
+const SLOTS_EVER_ASSIGNED_PER_CONNECTION_MAX: u64 = 1 << 16;
 /// A request id holds the slot number in the bits above the client's own id.
 const REQUEST_ID_SLOT_SHIFT: u32 = 48;
 
@@ -48,7 +48,7 @@ impl ConnectionPool {
         address: SocketAddr,
         timeout: Duration,
         listener: impl ConnectionListener,
-    ) -> Result<ConnectionSlot, ConnectFailure> {
+    ) -> Result<PooledConnectionHandle, ConnectFailure> {
         let listener: Arc<dyn ConnectionListener> = Arc::new(listener);
         if let Some(slot) = self.join_open_connection(address, &listener) {
             return Ok(slot);
@@ -81,7 +81,7 @@ impl ConnectionPool {
         &self,
         address: SocketAddr,
         listener: &Arc<dyn ConnectionListener>,
-    ) -> Option<ConnectionSlot> {
+    ) -> Option<PooledConnectionHandle> {
         let mut all = lock(&self.open);
         let connections = all.get_mut(&address)?;
         let slot = join_first_with_room(connections, listener);
@@ -107,7 +107,7 @@ impl From<NodeConnectError> for ConnectFailure {
 fn join_first_with_room(
     connections: &mut Vec<Weak<SharedConnection>>,
     listener: &Arc<dyn ConnectionListener>,
-) -> Option<ConnectionSlot> {
+) -> Option<PooledConnectionHandle> {
     connections.retain(|shared| shared.strong_count() > 0);
     connections.iter().filter_map(Weak::upgrade).find_map(|shared| shared.take_slot(listener))
 }
@@ -115,7 +115,7 @@ fn join_first_with_room(
 #[derive(Debug)]
 struct SharedConnection {
     connection: ClientConnection,
-    slots: Arc<Mutex<ConnectionSlotTable>>,
+    slots: Arc<Mutex<PooledConnectionSlotTable>>,
     welcome: ServerWelcome,
 }
 
@@ -128,7 +128,7 @@ impl SharedConnection {
         let malformed =
             |error: WireError| ConnectFailure { why: error.to_string(), cause: ConnectFailureKind::Refusal };
         let hello = ClientHello::CURRENT.encode().map_err(malformed)?;
-        let slots = Arc::new(Mutex::new(ConnectionSlotTable::default()));
+        let slots = Arc::new(Mutex::new(PooledConnectionSlotTable::default()));
         let replies = ResponseRouter(slots.clone());
         let connection = endpoint.connect(address, hello, replies, timeout).await?;
         let welcome = ServerWelcome::decode(connection.hello()).map_err(malformed)?;
@@ -136,20 +136,20 @@ impl SharedConnection {
     }
 
     /// `None` if the connection is full or closed.
-    fn take_slot(self: &Arc<Self>, listener: &Arc<dyn ConnectionListener>) -> Option<ConnectionSlot> {
+    fn take_slot(self: &Arc<Self>, listener: &Arc<dyn ConnectionListener>) -> Option<PooledConnectionHandle> {
         let number = lock(&self.slots).assign_slot(listener)?;
-        Some(ConnectionSlot { shared: self.clone(), number })
+        Some(PooledConnectionHandle { shared: self.clone(), number })
     }
 }
 
 /// A client's slot on a shared connection. Dropping the last slot closes the connection.
 #[derive(Debug)]
-pub(crate) struct ConnectionSlot {
+pub(crate) struct PooledConnectionHandle {
     shared: Arc<SharedConnection>,
     number: u64,
 }
 
-impl ConnectionSlot {
+impl PooledConnectionHandle {
     /// What the server last reported about its cluster.
     pub(in crate::clerk) fn cluster_info(&self) -> ServerClusterInfo {
         let ServerWelcome { era, cluster, timing, .. } =
@@ -164,15 +164,15 @@ impl ConnectionSlot {
 
     /// Stops the connection from assigning further slots.
     pub(in crate::clerk) fn prevent_reuse(&self) {
-        lock(&self.shared.slots).next = SLOTS_PER_CONNECTION_MAX;
+        lock(&self.shared.slots).next = SLOTS_EVER_ASSIGNED_PER_CONNECTION_MAX;
     }
 
     pub(in crate::clerk) fn send(&self, request: Request) -> SendOutcome {
         let request = Request { id: request.id | self.number << REQUEST_ID_SLOT_SHIFT, ..request };
         let SharedConnection { connection, welcome, .. } = &*self.shared;
         let length = request.approximate_len();
-        let takes_packs =
-            welcome.cluster != ReportedClusterId::NotReported && length <= pack::PACKABLE_MESSAGE_BYTES_MAX;
+        let takes_packs = welcome.cluster != ReportedClusterId::NotReported
+            && length <= pack::PACKED_REQUEST_OR_RESPONSE_BYTES_MAX;
         let mut packed = Vec::with_capacity(if takes_packs { length } else { 0 });
         let sent = if takes_packs && pack::try_encode_for_packed_frame(&request, &mut packed) {
             connection.send_packed(pack::PACKED_FRAME_PREFIX, &packed)
@@ -194,7 +194,7 @@ impl ConnectionSlot {
     }
 }
 
-impl Drop for ConnectionSlot {
+impl Drop for PooledConnectionHandle {
     fn drop(&mut self) {
         let left = lock(&self.shared.slots).listeners.remove(&self.number);
         // Dropped outside the lock: the listener may hold the last reference to other state.
@@ -204,7 +204,7 @@ impl Drop for ConnectionSlot {
 
 /// The listeners of one connection, by slot.
 #[derive(Default)]
-struct ConnectionSlotTable {
+struct PooledConnectionSlotTable {
     listeners: BTreeMap<u64, Arc<dyn ConnectionListener>>,
     next: u64,
     is_closed: bool,
@@ -212,17 +212,17 @@ struct ConnectionSlotTable {
     notice: Option<ServerWelcome>,
 }
 
-impl std::fmt::Debug for ConnectionSlotTable {
+impl std::fmt::Debug for PooledConnectionSlotTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Clerks").field("here", &self.listeners.len()).finish_non_exhaustive()
     }
 }
 
-impl ConnectionSlotTable {
+impl PooledConnectionSlotTable {
     fn assign_slot(&mut self, listener: &Arc<dyn ConnectionListener>) -> Option<u64> {
         if self.is_closed
             || self.listeners.len() >= CLIENTS_PER_CONNECTION_MAX
-            || self.next >= SLOTS_PER_CONNECTION_MAX
+            || self.next >= SLOTS_EVER_ASSIGNED_PER_CONNECTION_MAX
         {
             return None;
         }
@@ -236,7 +236,7 @@ impl ConnectionSlotTable {
 /// The response id that nodes of 0.1.0 use for a request that they cannot decode.
 const UNDECODABLE_REQUEST_ID: u64 = 0;
 
-struct ResponseRouter(Arc<Mutex<ConnectionSlotTable>>);
+struct ResponseRouter(Arc<Mutex<PooledConnectionSlotTable>>);
 
 impl ResponseRouter {
     /// Gives each client its responses in one call.
@@ -256,7 +256,7 @@ impl ResponseRouter {
 
 impl ReplyHandler for ResponseRouter {
     fn reply(&mut self, payload: Bytes) {
-        if let Some(messages) = pack::split_packed_frame(&payload) {
+        if let Some(messages) = pack::split_packed_client_frame(&payload) {
             let undecodable = |error: &WireError| tracing::warn!(%error, "cannot decode a response");
             let responses = messages
                 .filter_map(|message| message.and_then(decode_response).inspect_err(undecodable).ok());
@@ -321,7 +321,7 @@ mod tests {
 
     #[test]
     fn a_shared_connection_routes_responses_by_slot_and_reports_its_close_to_all_clients() {
-        let slots = Arc::new(Mutex::new(ConnectionSlotTable::default()));
+        let slots = Arc::new(Mutex::new(PooledConnectionSlotTable::default()));
         let heard = [(); 3].map(|()| Arc::new(RecordingListener::default()));
         let join = |one: &Arc<RecordingListener>| {
             let listener: Arc<dyn ConnectionListener> = one.clone();
@@ -344,13 +344,13 @@ mod tests {
 
     #[test]
     fn a_shared_connection_assigns_no_slot_when_full_or_out_of_slot_numbers() {
-        let mut slots = ConnectionSlotTable::default();
+        let mut slots = PooledConnectionSlotTable::default();
         let listener: Arc<dyn ConnectionListener> = Arc::new(RecordingListener::default());
         let taken =
             (0..=CLIENTS_PER_CONNECTION_MAX as u64).map(|_| slots.assign_slot(&listener)).collect::<Vec<_>>();
         assert_eq!(taken.iter().flatten().count(), CLIENTS_PER_CONNECTION_MAX);
         slots.listeners.clear();
-        slots.next = SLOTS_PER_CONNECTION_MAX;
+        slots.next = SLOTS_EVER_ASSIGNED_PER_CONNECTION_MAX;
         assert_eq!(slots.assign_slot(&listener), None);
     }
 }

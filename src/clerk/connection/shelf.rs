@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use raftmap_storage::types::Index;
 
-use crate::clerk::machine::{ClientMachine, LentMap, ReadFreshnessFloor, Reads};
+use crate::clerk::machine::{ClientMachine, MapLentForInProcessReads, ReadFreshnessFloor, Reads};
 
 /// The counters of reads. Threads take them in turn, and share one only beyond this many.
 const READ_COUNTER_STRIPES: usize = 16;
@@ -27,7 +27,7 @@ impl RefUnwindSafe for LentMapCell {}
 
 #[derive(Debug)]
 pub(in crate::clerk) struct LentMapWithStartTime {
-    pub(in crate::clerk) lent: LentMap,
+    pub(in crate::clerk) lent: MapLentForInProcessReads,
     pub(in crate::clerk) since: Instant,
 }
 
@@ -37,7 +37,7 @@ struct ReadCounterStripe(AtomicU64);
 
 impl LentMapCell {
     /// Replaces the lent map. `None` withdraws it.
-    pub(crate) fn set_lent_map(&self, lent: Option<LentMap>) {
+    pub(crate) fn set_lent_map(&self, lent: Option<MapLentForInProcessReads>) {
         self.loan.store(lent.map(|lent| Arc::new(LentMapWithStartTime { lent, since: Instant::now() })));
     }
 

@@ -16,7 +16,7 @@ use crate::clerk::error::{Error, Result};
 use crate::clerk::fork::ForkGuarded;
 use crate::clerk::watch::feed::AbortOnDrop;
 use crate::clerk::{Clerk, Reads};
-use crate::kv::{Condition, Limits, PrefixableKeys, Transacted, Transaction, TransactionError};
+use crate::kv::{Condition, Limits, PrefixableKeys, Transacted, Transaction, TransactionLimitError};
 
 /// The shortest and longest TTL of a lease.
 const LEASE_TTL_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(86_400));
@@ -111,7 +111,9 @@ impl Clerk {
     ) -> Result<()> {
         let mut renewal = self.add_lease_mark_if_private_map(entry.add_renewal(Transaction::new(), ttl));
         renewal.prepend_prefix(&self.prefix);
-        let Err(TransactionError::Length { length, limit }) = renewal.check(limits) else { return Ok(()) };
+        let Err(TransactionLimitError::Length { length, limit }) = renewal.check(limits) else {
+            return Ok(());
+        };
         Err(Error::TooLarge(format!(
             "renewing this key takes a transaction of {length} bytes, and the limit is {limit}: use a shorter name"
         )))
@@ -282,7 +284,7 @@ impl LeaseKeeper {
                 .iter()
                 .fold(Transaction::new(), |all, (entry, _)| entry.add_renewal(all, self.ttl));
             let sent = clock::time_since_boot();
-            match clerk.with_failover_deadline(self.ttl / 4).commit_renewal(touch).await {
+            match clerk.with_deadline_unless_private_map(self.ttl / 4).commit_renewal(touch).await {
                 Ok(Transacted::Done { .. }) => {
                     left.drain(..at_once).for_each(|(_, shared_validity)| {
                         shared_validity.extend_after_renewal(sent, self.ttl)

@@ -314,7 +314,7 @@ impl Lock {
     }
 
     /// As [`release`](Self::release), unless the lock is released already, or its key is known to be gone.
-    pub(crate) async fn release_if_renewed(&self) -> Result<()> {
+    pub(crate) async fn release_unless_released_or_gone(&self) -> Result<()> {
         if self.held.stop_renewing() { self.held.release().await } else { Ok(()) }
     }
 }

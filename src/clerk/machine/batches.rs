@@ -122,9 +122,9 @@ impl ClientMachine {
         let is_known =
             matches!(write, UnencodedWrite::Command(_)) || self.servers.supports_release_0_4_requests(server);
         let suits = is_known
-            && write.payload_bytes_bound() <= BATCHABLE_WRITE_BYTES_MAX
+            && write.key_and_value_bytes_bound() <= BATCHABLE_WRITE_BYTES_MAX
             && deadline > now + SERVER_SILENCE_TIMEOUT;
-        if !(self.batches.is_enabled && is_concurrent && suits && self.may_send_batch(server)) {
+        if !(self.batches.is_enabled && is_concurrent && suits && self.can_batch_writes_to(server)) {
             return None;
         }
         let id = CallId(self.next_call);
@@ -138,8 +138,8 @@ impl ClientMachine {
             || WriteBatchHeader { first_call: id.0, server, at: now, deadlines: Vec::with_capacity(16) };
         let (head, _) = self.batches.open.get_or_insert_with(|| (head(), number));
         head.deadlines.push(deadline);
-        self.batches.is_timed =
-            self.batches.is_timed && self.batches.writes > 0 || !self.needs_no_timer(deadline);
+        self.batches.is_timed = self.batches.is_timed && self.batches.writes > 0
+            || !self.is_private_map_call_without_deadline(deadline);
         self.batches.writes += 1;
         if self.open_batch_write_count() == WRITES_PER_BATCH_MAX {
             self.flush_batch();
@@ -148,7 +148,7 @@ impl ClientMachine {
     }
 
     /// Whether an ordinary write would be sent at once, to a server of this client's cluster that knows batches.
-    fn may_send_batch(&self, server: ServerId) -> bool {
+    fn can_batch_writes_to(&self, server: ServerId) -> bool {
         self.calls.are_all_sent()
             && self.calls.len() + self.batches.writes < CALLS_IN_FLIGHT_MAX
             && self.servers.current_is_up()
@@ -199,7 +199,7 @@ impl ClientMachine {
         self.batches
             .find_sent_batch(request, |sent| sent.first_request)
             .into_iter()
-            .for_each(|at| self.split_batch(at));
+            .for_each(|at| self.split_sent_batch_into_calls(at));
     }
 
     /// Splits the batch of this call, if it is part of one.
@@ -207,25 +207,25 @@ impl ClientMachine {
         self.batches
             .find_sent_batch(call.0, |sent| sent.head.first_call)
             .into_iter()
-            .for_each(|at| self.split_batch(at));
+            .for_each(|at| self.split_sent_batch_into_calls(at));
     }
 
     /// Splits the batches whose timers are due.
-    pub(super) fn split_due_batches(&mut self) {
+    pub(super) fn split_timed_out_batches(&mut self) {
         while self.batches.sent.front().is_some_and(|sent| sent.head.at + SERVER_SILENCE_TIMEOUT <= self.now)
         {
-            self.split_batch(0);
+            self.split_sent_batch_into_calls(0);
         }
     }
 
     pub(super) fn split_all_batches(&mut self) {
         while !self.batches.sent.is_empty() {
-            self.split_batch(0);
+            self.split_sent_batch_into_calls(0);
         }
     }
 
     /// Replaces a sent batch by the calls that its writes would be if each had been sent alone.
-    fn split_batch(&mut self, at: usize) {
+    fn split_sent_batch_into_calls(&mut self, at: usize) {
         let Some(SentWriteBatch { head, first_request, batch, ended }) = self.batches.sent.remove(at) else {
             return;
         };

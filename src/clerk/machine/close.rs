@@ -9,7 +9,7 @@ use crate::wire::client::Refusal;
 impl ClientMachine {
     /// Ends every call that has certainly had no effect. The writes that may have been executed go on.
     pub fn end_calls_without_effect(&mut self, now: Duration) {
-        self.flush_and_advance_time(now);
+        self.flush_batch_and_set_clock(now);
         let harmless = self.calls.iter().filter(|(_, call)| !may_have_been_executed(call));
         for id in harmless.map(|(id, _)| id).collect::<Vec<CallId>>() {
             self.finish_call(id, CallOutcome::NotDone(Refusal::Stopping));

@@ -87,8 +87,8 @@ impl ClientMachine {
     }
 
     /// Handles what a connected server reports, in its welcome or later. A refused server gets [`ClientAction::Disconnect`].
-    pub fn on_server_info(&mut self, now: Duration, server: ServerId, info: ServerClusterInfo) {
-        self.flush_and_advance_time(now);
+    pub fn on_server_cluster_info(&mut self, now: Duration, server: ServerId, info: ServerClusterInfo) {
+        self.flush_batch_and_set_clock(now);
         if self.servers.address(server).is_none() && self.cluster.own_node.replace(info) == Some(info) {
             return;
         }
@@ -99,7 +99,7 @@ impl ClientMachine {
                 self.accept_server(server, info);
             }
             ServerClusterVerdict::Refuse(cause, why) => {
-                self.disconnect(server);
+                self.disconnect_for_wrong_cluster(server);
                 if cause == ConnectFailureKind::OtherCluster && !self.servers.any_is_up_in_our_cluster() {
                     // The decision to change cluster needs a recent connection attempt to every server.
                     self.outputs.extend(self.servers.all_due_to_connect(self.now).map(ClientAction::Connect));
@@ -169,7 +169,7 @@ impl ClientMachine {
         self.on_link_up(self.now, server);
     }
 
-    fn disconnect(&mut self, server: ServerId) {
+    fn disconnect_for_wrong_cluster(&mut self, server: ServerId) {
         self.outputs.push(ClientAction::Disconnect(server));
         self.servers.mark_rejected_for_wrong_cluster(server);
         self.mark_link_lost(server);
@@ -179,10 +179,10 @@ impl ClientMachine {
     fn change_cluster(&mut self, server: ServerId, info: ServerClusterInfo) {
         self.split_all_batches();
         for other in self.servers.connected_remote_servers().into_iter().filter(|other| *other != server) {
-            self.disconnect(other);
+            self.disconnect_for_wrong_cluster(other);
         }
         self.servers.forget_failures();
-        self.reset_member_refresh();
+        self.forget_old_cluster_member_list_index();
         let from = std::mem::replace(&mut self.cluster.id, info.cluster.id());
         self.cluster.era = info.era.unwrap_or(self.cluster.era);
         if !std::mem::take(&mut self.cluster.is_used) {
@@ -237,7 +237,7 @@ impl ClientMachine {
             && self.servers.reported_cluster_id(server) == ReportedClusterId::NotReported
         {
             let info = ServerClusterInfo { era: Some(members.era), ..ServerClusterInfo::default() };
-            self.on_server_info(self.now, server, info);
+            self.on_server_cluster_info(self.now, server, info);
         }
         self.cluster.is_used |=
             answer.index().is_some() || matches!(answer, ResponseBody::Opened { .. } | ResponseBody::Granted);

@@ -13,7 +13,7 @@ use crate::wire::client::{Query, ResponseBody};
 
 /// A node's applied state. It shares its memory with the node's map, and never changes.
 #[derive(Clone, Debug)]
-pub struct LentMap {
+pub struct MapLentForInProcessReads {
     /// The map, without its sessions.
     pub map: StateMachine,
     /// The node's read snapshots.
@@ -49,7 +49,7 @@ impl ReadFreshnessFloor {
     }
 }
 
-impl LentMap {
+impl MapLentForInProcessReads {
     /// Whether this state is as fresh as `reads` requires, for a client with this floor.
     pub fn is_fresh_enough(
         &self,
@@ -68,7 +68,7 @@ impl LentMap {
     /// The answer to `query`, when the loan has lasted for `age`. `None`: the query changes what the replica holds, or waits.
     ///
     /// # Errors
-    /// A table cannot be read, or not without waiting: see [`LentMap::blocking_clone_for`].
+    /// A table cannot be read, or not without waiting: see [`MapLentForInProcessReads::blocking_clone_for`].
     pub fn serve_query(
         &self,
         query: &Query,

@@ -34,7 +34,7 @@ impl MemberListRefresh {
 
 impl ClientMachine {
     /// Starts refreshing the list of servers periodically.
-    pub fn start_member_refresh(&mut self) {
+    pub fn enable_periodic_member_refresh(&mut self) {
         self.member_refresh.due = Some(self.now + MEMBER_REFRESH_INTERVAL);
     }
 
@@ -74,7 +74,7 @@ impl ClientMachine {
     }
 
     /// The next list of members comes from another cluster, so its index is not comparable with the latest one.
-    pub(super) fn reset_member_refresh(&mut self) {
+    pub(super) fn forget_old_cluster_member_list_index(&mut self) {
         self.cancel_member_refresh();
         self.member_refresh.latest = (0, 0);
     }

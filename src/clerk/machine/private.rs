@@ -20,7 +20,7 @@ impl ClientMachine {
     }
 
     /// Whether a call with this deadline needs no timer at all.
-    pub(super) fn needs_no_timer(&self, deadline: Duration) -> bool {
+    pub(super) fn is_private_map_call_without_deadline(&self, deadline: Duration) -> bool {
         self.is_private && deadline == NO_DEADLINE
     }
 

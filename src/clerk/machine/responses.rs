@@ -14,7 +14,7 @@ const UNDECODABLE_REQUEST_ID: u64 = 0;
 impl ClientMachine {
     /// Handles a response from a server.
     pub fn on_response(&mut self, now: Duration, server: ServerId, response: Response) {
-        self.flush_and_advance_time(now);
+        self.flush_batch_and_set_clock(now);
         if let Ok(answer) = &response.body
             && !self.servers.is_rejected_for_wrong_cluster(server)
         {
@@ -78,7 +78,9 @@ impl ClientMachine {
             // Too late for its call, but follow the redirect: later calls with such short deadlines would all fail here.
             self.follow_redirect(server, &refusal);
         }
-        opened_snapshot.into_iter().for_each(|snapshot| self.close_read_snapshot_if_unused(server, snapshot));
+        opened_snapshot
+            .into_iter()
+            .for_each(|snapshot| self.close_new_read_snapshot_if_unclaimed(server, snapshot));
     }
 
     /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.
@@ -218,7 +220,7 @@ impl ClientMachine {
                 CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { waits_for })),
             );
         }
-        let ending = self.outcome_for_private_map(self.timeout_outcome(id));
+        let ending = self.outcome_for_private_map(self.why_call_was_not_executed(id));
         self.note_if_all_servers_lag(id, &ending);
         self.finish_call(id, ending);
     }
@@ -229,7 +231,7 @@ impl ClientMachine {
         failure.or_else(|| is_circle.then(|| "the node that answers there does not lead".into()))
     }
 
-    fn timeout_outcome(&self, id: CallId) -> CallOutcome {
+    fn why_call_was_not_executed(&self, id: CallId) -> CallOutcome {
         let call = self.calls.get(id);
         let blocked = call.is_some_and(ClientCall::awaits_sequence_number);
         if let Some(limit) = self.limit_to_report_for_full_window().filter(|_| blocked) {

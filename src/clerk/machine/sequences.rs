@@ -19,16 +19,16 @@ pub struct SequenceNumbers {
     /// By sequence number.
     unresolved: IdMap<u64, CallId>,
     window: u64,
-    random: RandomSource,
+    random: FirstSequenceNumberRng,
 }
 
 /// Draws random numbers only when they are needed, so that two clones of a process draw different ones.
-struct RandomSource(Box<dyn FnMut() -> u64 + Send>);
+struct FirstSequenceNumberRng(Box<dyn FnMut() -> u64 + Send>);
 
 impl SequenceNumbers {
     /// Starts without a session. At most `window` numbers may be unresolved at once. `random` picks each session's first number.
     pub fn new(window: u64, random: impl FnMut() -> u64 + Send + 'static) -> Self {
-        let random = RandomSource(Box::new(random));
+        let random = FirstSequenceNumberRng(Box::new(random));
         Self { id: None, next: 1, unresolved: IdMap::default(), window, random }
     }
 
@@ -108,7 +108,7 @@ impl SequenceNumbers {
     }
 }
 
-impl fmt::Debug for RandomSource {
+impl fmt::Debug for FirstSequenceNumberRng {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Random")
     }

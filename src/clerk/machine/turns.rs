@@ -11,7 +11,12 @@ use crate::wire::turn::{TransactionTurnId, TransactionTurnRequest};
 
 impl ClientMachine {
     /// Starts a read of the leader's state that asks no quorum. A commit or a confirmed read must check its result.
-    pub fn start_unconfirmed_read(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
+    pub fn start_unconfirmed_read_at_leader(
+        &mut self,
+        now: Duration,
+        deadline: Duration,
+        query: Query,
+    ) -> CallId {
         self.start_cluster_info_or_admin_call(
             now,
             deadline,
@@ -53,7 +58,11 @@ impl ClientMachine {
     }
 
     /// The form of a read that `server` can answer, and whether that server has turns.
-    pub(super) fn downgrade_request_for(&self, server: ServerId, ask: RequestBody) -> (RequestBody, bool) {
+    pub(super) fn compatible_read_and_turn_support(
+        &self,
+        server: ServerId,
+        ask: RequestBody,
+    ) -> (RequestBody, bool) {
         match (ask, self.servers.supports_release_0_4_requests(server)) {
             (RequestBody::ReadAtLeader { query, .. }, false) => (RequestBody::Read(query), false),
             other => other,

@@ -165,7 +165,7 @@ impl ClientPair {
             ReportedClusterId::Id(id)
         };
         let info = ServerClusterInfo { era: Some(self.era.into()), cluster, is_since_0_4: server == A };
-        self.apply_to_both(|machine, now| machine.on_server_info(now, server, info));
+        self.apply_to_both(|machine, now| machine.on_server_cluster_info(now, server, info));
     }
 
     fn random_step(&mut self) {
@@ -223,7 +223,7 @@ fn a_client_that_batches_writes_has_the_same_requests_outcomes_and_timers_as_wit
 #[test]
 fn a_lone_write_is_sent_at_once_without_batching() {
     let mut machine = client_with_session();
-    machine.on_server_info(
+    machine.on_server_cluster_info(
         ms(5),
         A,
         ServerClusterInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: true },

@@ -18,7 +18,7 @@ fn client_that_sent_a_cancellation(refusal: &Refusal) -> (ClientMachine, CallId,
     take_only_request(&mut machine, A);
     machine.on_link_down(ms(11), A);
     machine.take_outputs();
-    machine.on_server_info(
+    machine.on_server_cluster_info(
         ms(12),
         B,
         ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
@@ -87,7 +87,7 @@ fn a_cancellation_whose_response_is_lost_is_resent_when_the_write_in_doubt_is_re
     let (mut machine, call, _) = client_that_sent_a_cancellation(&QUOTA);
     machine.tick(ms(5_000));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unknown);
-    machine.on_server_info(
+    machine.on_server_cluster_info(
         ms(5_001),
         B,
         ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },

@@ -28,13 +28,13 @@ fn server_of_cluster(byte: u8, era: u32) -> ServerClusterInfo {
 /// Three servers; the first is connected, belongs to cluster 1, and has opened session 7.
 fn client_of_cluster_1() -> ClientMachine {
     let mut machine = client_with_session();
-    machine.on_server_info(ms(4), A, server_of_cluster(1, 0));
+    machine.on_server_cluster_info(ms(4), A, server_of_cluster(1, 0));
     machine
 }
 
 /// Whether the server's connection is kept.
 fn accepts_server(machine: &mut ClientMachine, at: u64, server: ServerId, info: ServerClusterInfo) -> bool {
-    machine.on_server_info(ms(at), server, info);
+    machine.on_server_cluster_info(ms(at), server, info);
     !machine.take_outputs().contains(&ClientAction::Disconnect(server))
 }
 
@@ -48,7 +48,7 @@ fn a_client_refuses_another_cluster_while_any_server_of_its_own_may_respond() {
     machine.on_connect_failed(ms(9), C, "silent".into());
     assert!(!accepts_server(&mut machine, 10, B, server_of_cluster(2, 0)), "A is connected");
     machine.on_link_down(ms(20), A);
-    machine.on_server_info(ms(200), B, server_of_cluster(2, 0));
+    machine.on_server_cluster_info(ms(200), B, server_of_cluster(2, 0));
     assert_eq!(
         machine.take_outputs(),
         [ClientAction::Disconnect(B), ClientAction::Connect(A), ClientAction::Connect(C)]
@@ -90,7 +90,7 @@ fn a_server_too_old_to_report_a_cluster_id_is_trusted_until_it_redirects_to_anot
 #[test]
 fn a_client_switches_to_a_later_restore_epoch_at_once_and_never_to_an_earlier_epoch() {
     let mut machine = client_of_cluster_1();
-    machine.on_server_info(ms(10), B, server_of_cluster(2, 1));
+    machine.on_server_cluster_info(ms(10), B, server_of_cluster(2, 1));
     assert_eq!(machine.take_outputs(), [ClientAction::Disconnect(A)]);
     machine.on_link_down(ms(20), B);
     [B, C].into_iter().for_each(|server| machine.on_connect_failed(ms(30), server, "silent".into()));
@@ -102,7 +102,7 @@ fn a_client_switches_to_a_later_restore_epoch_at_once_and_never_to_an_earlier_ep
 #[test]
 fn a_restore_epoch_from_a_member_list_makes_the_client_refuse_earlier_epochs() {
     let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
-    machine.on_server_info(ms(0), A, SERVER_OF_0_2);
+    machine.on_server_cluster_info(ms(0), A, SERVER_OF_0_2);
     let call = machine.start_cluster_info_or_admin_call(ms(0), ms(1_000), RequestBody::Members);
     let (asked, members) = (take_only_request(&mut machine, A), vec![MemberStatus::default()]);
     let restored = ResponseBody::Members(Box::new(Members { era: 1, members, ..Members::default() }));
@@ -121,7 +121,7 @@ fn a_cluster_change_fails_the_calls_in_flight_and_new_writes_open_a_new_session(
         start_len_read(&mut machine, 7, Reads::Newest),
     );
     machine.take_outputs();
-    machine.on_server_info(ms(10), B, server_of_cluster(2, 1));
+    machine.on_server_cluster_info(ms(10), B, server_of_cluster(2, 1));
     let (write, read) = (
         ClientAction::Finish(write, CallOutcome::Expired),
         ClientAction::Finish(read, CallOutcome::ClusterChanged),
@@ -150,7 +150,7 @@ fn an_unsent_call_survives_a_cluster_change_unless_it_depends_on_the_old_cluster
         machine.start_transaction(ms(6), ms(1_000), Transaction::new().when(Condition::at("k", 9)));
     let close = machine.close_session(ms(6), ms(1_000));
     machine.take_outputs();
-    machine.on_server_info(ms(10), B, server_of_cluster(2, 1));
+    machine.on_server_cluster_info(ms(10), B, server_of_cluster(2, 1));
     let mut outputs = machine.take_outputs();
     assert!(
         matches!(outputs.pop(), Some(ClientAction::Send(B, Request { body: RequestBody::Open, .. }))),
@@ -192,10 +192,10 @@ fn a_pinned_client_sends_no_request_until_a_server_reports_the_pinned_cluster_id
     let call = machine.start_write(ms(0), ms(5_000), put_command("x"));
     machine.take_outputs();
     for info in [EMPTY_SERVER, SERVER_OF_0_2] {
-        machine.on_server_info(ms(1), A, info);
+        machine.on_server_cluster_info(ms(1), A, info);
         assert_eq!(machine.take_outputs(), [ClientAction::Disconnect(A)]);
     }
-    machine.on_server_info(ms(2), A, server_of_cluster(2, 1));
+    machine.on_server_cluster_info(ms(2), A, server_of_cluster(2, 1));
     let CallOutcome::Unreached(why) = take_outcome_of(&mut machine, call) else {
         panic!("the call must fail at once")
     };
@@ -206,12 +206,12 @@ fn a_pinned_client_sends_no_request_until_a_server_reports_the_pinned_cluster_id
 #[test]
 fn an_embedded_client_accepts_any_cluster_while_its_node_is_empty_and_then_only_that_of_its_node() {
     let mut machine = ClientMachine::new(vec![local_server(), remote_server(2), remote_server(3)], 4);
-    machine.on_server_info(ms(0), A, ServerClusterInfo { era: None, ..EMPTY_SERVER });
+    machine.on_server_cluster_info(ms(0), A, ServerClusterInfo { era: None, ..EMPTY_SERVER });
     assert!(
         accepts_server(&mut machine, 1, B, server_of_cluster(1, 0))
             && accepts_server(&mut machine, 2, C, server_of_cluster(2, 0))
     );
-    machine.on_server_info(ms(3), A, server_of_cluster(1, 0));
+    machine.on_server_cluster_info(ms(3), A, server_of_cluster(1, 0));
     assert_eq!(
         (machine.take_outputs(), machine.cluster_id()),
         (vec![ClientAction::Disconnect(C)], Some(cluster_id(1)))
@@ -227,7 +227,7 @@ fn an_embedded_client_accepts_any_cluster_while_its_node_is_empty_and_then_only_
 fn an_old_server_that_redirects_to_another_cluster_gets_no_request_of_a_newer_protocol() {
     let mut machine = client_with_session();
     machine.set_batching(true);
-    machine.on_server_info(ms(4), A, SERVER_OF_0_2);
+    machine.on_server_cluster_info(ms(4), A, SERVER_OF_0_2);
     machine.on_connect_failed(
         ms(5),
         B,

@@ -21,7 +21,7 @@ fn members_response(index: u64, ports: &[u16]) -> Result<ResponseBody, Refusal> 
 /// A client that refreshes its server list, connected to A at time 0.
 fn client_with_member_refresh(servers: Vec<ServerAddress>) -> ClientMachine {
     let mut machine = ClientMachine::new(servers, 4);
-    machine.start_member_refresh();
+    machine.enable_periodic_member_refresh();
     machine.on_link_up(ms(0), A);
     machine.take_outputs();
     machine

@@ -10,7 +10,7 @@ fn private_client_without_session() -> ClientMachine {
     let mut machine = ClientMachine::new(vec![local_server()], 4);
     machine.make_private();
     machine.set_batching(true);
-    machine.on_server_info(
+    machine.on_server_cluster_info(
         ms(0),
         A,
         ServerClusterInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: true },

@@ -6,7 +6,7 @@ use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse};
 use crate::wire::client::ReportedClusterId;
 
 fn connect_server(machine: &mut ClientMachine, at: u64, server: ServerId) {
-    machine.on_server_info(
+    machine.on_server_cluster_info(
         ms(at),
         server,
         ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },

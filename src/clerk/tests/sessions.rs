@@ -174,8 +174,9 @@ fn a_session_that_belongs_to_another_client_is_replaced_transparently_only_once(
 #[test]
 fn each_session_starts_at_a_random_sequence_number() {
     let mut random = [u64::MAX, 400].into_iter();
-    let mut machine =
-        ClientMachine::with_random(vec![local_server()], 4, move || random.next().expect("two sessions"));
+    let mut machine = ClientMachine::with_random_first_sequence_numbers(vec![local_server()], 4, move || {
+        random.next().expect("two sessions")
+    });
     let call = machine.start_write(ms(0), ms(1_000), put_command("x"));
     let open = take_only_request(&mut machine, A);
     respond(&mut machine, 1, A, open.id, Ok(ResponseBody::Opened { session: SessionId(7) }));

@@ -142,7 +142,9 @@ impl Client {
     fn new(seed: u64) -> Self {
         let servers = (0..3).map(|server| ServerAddress::Remote(address(server).into())).collect();
         let mut random = Lcg(seed);
-        let machine = ClientMachine::with_random(servers, 4, move || random.below(1 << 31) << 31);
+        let machine = ClientMachine::with_random_first_sequence_numbers(servers, 4, move || {
+            random.below(1 << 31) << 31
+        });
         Self { machine, links: [Link::default(); 3], known: BTreeSet::new(), has_waited: false }
     }
 }
@@ -324,7 +326,7 @@ impl World {
                 links[server].up = true;
                 let cluster =
                     if self.old_servers { ReportedClusterId::NotReported } else { ReportedClusterId::NoId };
-                machine.on_server_info(
+                machine.on_server_cluster_info(
                     ms(self.now),
                     ServerId(server),
                     ServerClusterInfo { era: None, cluster, is_since_0_4: true },

@@ -119,7 +119,9 @@ impl TransactionAttemptState {
             Condition::At { .. } | Condition::Present { .. } | Condition::Holds { .. } => None,
         });
         let earlier = std::mem::take(ranges);
-        for range in scanned.chain(self.missed.1.clone()).chain(self.written.ranges()).chain(earlier) {
+        for range in
+            scanned.chain(self.missed.1.clone()).chain(self.written.cleared_or_pushed_ranges()).chain(earlier)
+        {
             if ranges.len() < KEY_RANGES_PER_TURN_MAX && !ranges.contains(&range) {
                 ranges.push(range);
             }

@@ -174,7 +174,9 @@ impl Clerk {
             }
             None => {
                 let answer = self
-                    .run_call(|machine, now, deadline| machine.start_unconfirmed_read(now, deadline, query))
+                    .run_call(|machine, now, deadline| {
+                        machine.start_unconfirmed_read_at_leader(now, deadline, query)
+                    })
                     .await?;
                 Ok((into_select_result(answer)?, false))
             }

@@ -57,7 +57,7 @@ impl Drop for Turn {
         if let Some(end) =
             self.ticket.map(|ticket| RequestBody::Turn(TransactionTurnRequest::End(ticket).into()))
         {
-            let clerk = self.clerk.with_failover_deadline(TRANSACTION_TURN_DURATION_RANGE.1);
+            let clerk = self.clerk.with_deadline_unless_private_map(TRANSACTION_TURN_DURATION_RANGE.1);
             let _unawaited = clerk.start_call(|machine, now, deadline| {
                 machine.start_cluster_info_or_admin_call(now, deadline, end)
             });

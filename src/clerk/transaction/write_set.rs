@@ -6,15 +6,17 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use crate::clerk::error::{Error, Result};
-use crate::kv::{Aborted, Keys, TransactionStep, Versioned, add_to_decimal, pushed_key, pushed_keys_range};
+use crate::kv::{
+    Aborted, Keys, TransactionWriteStep, Versioned, add_to_decimal, pushed_key, pushed_keys_range,
+};
 
 /// The steps on ranges are committed first. That equals the caller's order, because a clear drops the earlier steps in its range.
 #[derive(Debug, Default)]
 pub(in crate::clerk) struct WriteSet {
     /// The clears and pushes, in order.
-    on_ranges: Vec<TransactionStep>,
+    on_ranges: Vec<TransactionWriteStep>,
     /// The steps on each key, in order, from its latest put or delete on.
-    on_keys: BTreeMap<Bytes, Vec<TransactionStep>>,
+    on_keys: BTreeMap<Bytes, Vec<TransactionWriteStep>>,
     /// The version of the commit.
     version: Arc<OnceLock<u64>>,
 }
@@ -35,17 +37,19 @@ impl PushedKey {
 }
 
 impl WriteSet {
-    pub(in crate::clerk) fn push(&mut self, step: TransactionStep) {
+    pub(in crate::clerk) fn push(&mut self, step: TransactionWriteStep) {
         match &step {
-            TransactionStep::Put { key, .. } | TransactionStep::Delete { key } => {
+            TransactionWriteStep::Put { key, .. } | TransactionWriteStep::Delete { key } => {
                 _ = self.on_keys.insert(key.clone(), vec![step])
             }
-            TransactionStep::Append { key, .. }
-            | TransactionStep::Add { key, .. }
-            | TransactionStep::Touch { key, .. }
-            | TransactionStep::Replace { key, .. } => self.on_keys.entry(key.clone()).or_default().push(step),
-            TransactionStep::Insert { .. } => self.on_ranges.push(step),
-            TransactionStep::Clear { keys } => {
+            TransactionWriteStep::Append { key, .. }
+            | TransactionWriteStep::Add { key, .. }
+            | TransactionWriteStep::Touch { key, .. }
+            | TransactionWriteStep::Replace { key, .. } => {
+                self.on_keys.entry(key.clone()).or_default().push(step)
+            }
+            TransactionWriteStep::Insert { .. } => self.on_ranges.push(step),
+            TransactionWriteStep::Clear { keys } => {
                 self.on_keys.retain(|key, _| !keys.contains(key));
                 self.on_ranges.push(step);
             }
@@ -62,7 +66,7 @@ impl WriteSet {
     }
 
     /// All steps, in the order of the commit.
-    pub(in crate::clerk) fn steps(&self) -> impl Iterator<Item = TransactionStep> {
+    pub(in crate::clerk) fn steps(&self) -> impl Iterator<Item = TransactionWriteStep> {
         self.on_ranges.iter().chain(self.on_keys.values().flatten()).cloned()
     }
 
@@ -72,22 +76,22 @@ impl WriteSet {
     }
 
     /// The ranges that it clears or pushes into.
-    pub(in crate::clerk) fn ranges(&self) -> impl Iterator<Item = Keys> {
+    pub(in crate::clerk) fn cleared_or_pushed_ranges(&self) -> impl Iterator<Item = Keys> {
         self.on_ranges.iter().filter_map(|step| match step {
-            TransactionStep::Clear { keys } => Some(keys.clone()),
-            TransactionStep::Insert { prefix, .. } => Some(pushed_keys_range(prefix)),
+            TransactionWriteStep::Clear { keys } => Some(keys.clone()),
+            TransactionWriteStep::Insert { prefix, .. } => Some(pushed_keys_range(prefix)),
             _ => None,
         })
     }
 
     /// Whether the new value of `key` does not depend on the stored one.
     pub(in crate::clerk) fn blindly_overwrites_key(&self, key: &Bytes) -> bool {
-        let overwrites = |step: &TransactionStep| {
+        let overwrites = |step: &TransactionWriteStep| {
             matches!(
                 step,
-                TransactionStep::Put { .. }
-                    | TransactionStep::Delete { .. }
-                    | TransactionStep::Replace { .. }
+                TransactionWriteStep::Put { .. }
+                    | TransactionWriteStep::Delete { .. }
+                    | TransactionWriteStep::Replace { .. }
             )
         };
         self.is_cleared(key) || self.on_keys.get(key).is_some_and(|steps| steps.iter().any(overwrites))
@@ -96,7 +100,7 @@ impl WriteSet {
     fn is_cleared(&self, key: &Bytes) -> bool {
         self.on_ranges
             .iter()
-            .any(|step| matches!(step, TransactionStep::Clear { keys } if keys.contains(key)))
+            .any(|step| matches!(step, TransactionWriteStep::Clear { keys } if keys.contains(key)))
     }
 
     /// The value of `key` after these writes, given the `stored` one. A written value has version 0.
@@ -112,21 +116,21 @@ impl WriteSet {
         for (position, step) in self.on_keys.get(key).into_iter().flatten().enumerate() {
             let old = found.as_ref().map(|found| &found.value[..]);
             let new = match step {
-                TransactionStep::Put { value, .. } | TransactionStep::Replace { value, .. } => {
+                TransactionWriteStep::Put { value, .. } | TransactionWriteStep::Replace { value, .. } => {
                     Some(value.clone())
                 }
-                TransactionStep::Append { value, .. } => {
+                TransactionWriteStep::Append { value, .. } => {
                     Some([old.unwrap_or_default(), value].concat().into())
                 }
-                TransactionStep::Add { by, .. } => {
+                TransactionWriteStep::Add { by, .. } => {
                     let aborted =
                         |why| Error::Undone(Aborted { step: self.count_steps_before(key) + position, why });
                     Some(add_to_decimal(old, *by).map_err(aborted)?.to_string().into())
                 }
-                TransactionStep::Delete { .. } => None,
-                TransactionStep::Touch { .. }
-                | TransactionStep::Insert { .. }
-                | TransactionStep::Clear { .. } => continue,
+                TransactionWriteStep::Delete { .. } => None,
+                TransactionWriteStep::Touch { .. }
+                | TransactionWriteStep::Insert { .. }
+                | TransactionWriteStep::Clear { .. } => continue,
             };
             found = new.map(|value| Versioned { value, version: 0 });
         }

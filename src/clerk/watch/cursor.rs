@@ -259,12 +259,12 @@ impl MirrorState {
             }
         }
         match through {
-            MirrorLoadProgress::All => self.publish_view(view),
+            MirrorLoadProgress::All => self.replace_view_and_record_changes(view),
             MirrorLoadProgress::Nothing | MirrorLoadProgress::Key(_) => self.loading = Some((view, through)),
         }
     }
 
-    fn publish_view(&mut self, new: View) {
+    fn replace_view_and_record_changes(&mut self, new: View) {
         let old = std::mem::replace(&mut self.shown, new.clone());
         self.load_restarts = 0;
         // The initial load is not reported as an update.

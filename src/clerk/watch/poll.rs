@@ -67,8 +67,9 @@ impl Clerk {
         &self,
         watch: &WatchRequest,
     ) -> Result<WatchResponse> {
-        let long_polling =
-            self.with_failover_deadline(Duration::from_millis(watch.wait_ms.into()) + LONG_POLL_GRACE_PERIOD);
+        let long_polling = self.with_deadline_unless_private_map(
+            Duration::from_millis(watch.wait_ms.into()) + LONG_POLL_GRACE_PERIOD,
+        );
         let mut warn_at = Some(clock::time_since_boot() + LONG_POLL_GRACE_PERIOD);
         loop {
             match long_polling.request_changes(watch.clone()).await {

@@ -14,7 +14,7 @@ pub(crate) fn dedup_addresses_preferring_ipv4(found: impl Iterator<Item = Socket
 }
 
 /// Parses a listen address. `:7001` means every interface, and a host name is resolved immediately.
-pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, String> {
+pub(crate) fn parse_listen_address(text: &str) -> Result<SocketAddr, String> {
     let whole =
         if text.trim().starts_with(':') { format!("0.0.0.0{}", text.trim()) } else { text.trim().into() };
     let found = whole.to_socket_addrs().map(dedup_addresses_preferring_ipv4).unwrap_or_default();

@@ -29,12 +29,12 @@ pub(crate) fn backup_source_path(argument: PathBuf) -> PathBuf {
 }
 
 /// A file in a directory that only this user can enter. Dropping it deletes both.
-pub(crate) struct BackupTempFile {
+pub(crate) struct StdoutBackupSpoolFile {
     pub(crate) path: PathBuf,
     dir: TempDir,
 }
 
-impl BackupTempFile {
+impl StdoutBackupSpoolFile {
     /// The place for a backup that [`copy_to_stdout`](Self::copy_to_stdout) will write to standard output.
     pub(crate) fn for_stdout() -> Result<Self, CliFailure> {
         if io::stdout().is_terminal() {

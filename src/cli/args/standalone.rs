@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use raftmap::storage::os::OsFs;
 use raftmap::{ConnectOptions, NodeConfig};
 
-use super::address::parse_address;
+use super::address::parse_listen_address;
 use crate::cli::exit::{CliExitCode, CliFailure};
 
 pub(crate) const STANDALONE_NODE_ID: u64 = 1;
@@ -21,7 +21,7 @@ const STANDALONE_PORT: u16 = 7238;
 /// The environment variable that overrides the address, for both the node and the commands.
 const STANDALONE_ADDRESS_VARIABLE: &str = "RAFTMAP_ADDRESS";
 /// How long a node that was just started may take to bind its address.
-const STANDALONE_START_TIMEOUT: Duration = Duration::from_secs(1);
+const STANDALONE_BIND_WAIT_MAX: Duration = Duration::from_secs(1);
 const STANDALONE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Timeout of a status request to a local node.
 const STANDALONE_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
@@ -29,7 +29,7 @@ const STANDALONE_STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) fn standalone_address() -> Result<SocketAddr, CliFailure> {
     match non_empty_env_variable(STANDALONE_ADDRESS_VARIABLE) {
         None => Ok((Ipv4Addr::LOCALHOST, STANDALONE_PORT).into()),
-        Some(text) => parse_address(&text.to_string_lossy())
+        Some(text) => parse_listen_address(&text.to_string_lossy())
             .map_err(|error| CliFailure::usage(format!("{STANDALONE_ADDRESS_VARIABLE}: {error}"))),
     }
 }
@@ -50,10 +50,10 @@ fn non_empty_env_variable(name: &str) -> Option<OsString> {
     env::var_os(name).filter(|value| !value.is_empty())
 }
 
-/// The address for a command without `--servers`. Waits for a starting node to bind it, up to `timeout` or [`STANDALONE_START_TIMEOUT`].
+/// The address for a command without `--servers`. Waits for a starting node to bind it, up to `timeout` or [`STANDALONE_BIND_WAIT_MAX`].
 pub(crate) fn wait_for_standalone_node(timeout: Duration) -> Result<SocketAddr, CliFailure> {
     let address = standalone_address()?;
-    let end = Instant::now() + timeout.min(STANDALONE_START_TIMEOUT);
+    let end = Instant::now() + timeout.min(STANDALONE_BIND_WAIT_MAX);
     while can_bind(address) {
         if Instant::now() >= end {
             return Err(CliFailure::not_done(format!(

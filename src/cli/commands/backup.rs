@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::size;
-use crate::cli::args::spool::{BackupTempFile, backup_source_path, is_standard_stream};
+use crate::cli::args::spool::{StdoutBackupSpoolFile, backup_source_path, is_standard_stream};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress::{self, LatestBackupProgress};
@@ -60,7 +60,7 @@ pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResul
         .out
         .as_deref()
         .filter(|out| is_standard_stream(out))
-        .map(|_| BackupTempFile::for_stdout())
+        .map(|_| StdoutBackupSpoolFile::for_stdout())
         .transpose()?;
     let steps = LatestBackupProgress::default();
     let reporter = steps.progress_callback();

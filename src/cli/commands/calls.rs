@@ -76,7 +76,7 @@ fn key_bytes(key: OsString) -> Vec<u8> {
 /// The value of a write, in one of its forms.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-struct ValueArgs {
+struct InlineOrStdinValueArgs {
     /// The value: any bytes; `-` reads it from standard input
     #[arg(value_name = "VALUE")]
     typed: Option<OsString>,
@@ -85,7 +85,7 @@ struct ValueArgs {
     exact: Option<OsString>,
 }
 
-impl ValueArgs {
+impl InlineOrStdinValueArgs {
     fn bytes(self) -> Result<Vec<u8>, CliFailure> {
         match (self.exact, self.typed) {
             (Some(exact), _) => Ok(exact.into_vec()),
@@ -124,7 +124,7 @@ pub(crate) struct PutArgs {
     /// The key: any bytes, not empty
     key: OsString,
     #[command(flatten)]
-    value: ValueArgs,
+    value: InlineOrStdinValueArgs,
     /// TTL: the key expires after this long. Default: never
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     ttl: Option<Duration>,
@@ -159,7 +159,7 @@ pub(crate) struct AppendArgs {
     /// The key: any bytes, not empty; created if it is absent
     key: OsString,
     #[command(flatten)]
-    value: ValueArgs,
+    value: InlineOrStdinValueArgs,
     #[command(flatten)]
     cluster: ClusterConnectionArgs,
 }
@@ -362,18 +362,18 @@ raftmap cas [OPTIONS] <KEY> <VERSION> <VALUE>
 Examples:
   raftmap cas lock 0 mine      only if `lock` is absent
   raftmap cas --value \"$value\" -- \"$key\" \"$version\"      in scripts: safe for any value, even `-`")]
-pub(crate) struct CompareAndSwapArgs {
+pub(crate) struct CompareVersionAndPutArgs {
     /// The key
     key: OsString,
     /// The version to replace, as `put`, `append` or `get --json` printed it; 0: only if the key is absent
     version: u64,
     #[command(flatten)]
-    value: ValueArgs,
+    value: InlineOrStdinValueArgs,
     #[command(flatten)]
     cluster: ClusterConnectionArgs,
 }
 
-impl CompareAndSwapArgs {
+impl CompareVersionAndPutArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, version, value) = (key_bytes(self.key), self.version, self.value.bytes()?);
         let compared =

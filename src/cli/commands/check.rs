@@ -38,12 +38,12 @@ pub(crate) fn run(args: &CheckHistoryArgs, style: OutputStyle) -> CliCommandResu
     }
     let verdict = check::run_linearizability_checkers(&history);
     style.print(|| verdict.to_string(), || verdict_json(&verdict))?;
-    Ok(if verdict.passed() { CliExitCode::Done } else { CliExitCode::No })
+    Ok(if verdict.is_clean_and_conclusive() { CliExitCode::Done } else { CliExitCode::No })
 }
 
 fn verdict_json(verdict: &LinearizabilityVerdict) -> Value {
     let mut found = Map::new();
-    for (name, findings) in verdict.findings() {
+    for (name, findings) in verdict.violations_by_checker() {
         let kinds: Map<String, Value> = findings
             .counts_by_kind_name()
             .map(|(kind, count)| (kind.replace(' ', "_"), count.into()))
@@ -51,7 +51,7 @@ fn verdict_json(verdict: &LinearizabilityVerdict) -> Value {
         found.insert(name.into(), kinds.into());
     }
     json!({
-        "passed": verdict.passed(),
+        "passed": verdict.is_clean_and_conclusive(),
         "operations": verdict.operations,
         "keys": verdict.keys,
         "checks": verdict.checks.total(),

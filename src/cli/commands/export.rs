@@ -62,7 +62,7 @@ enum ExportSource {
 }
 
 /// What a source gives.
-enum ExportItem {
+enum ExportLineOrOmission {
     /// The line of a pair, and the bytes of its key and its value.
     Line(Value, usize),
     /// A pair without the prefix.
@@ -121,10 +121,10 @@ impl ExportSource {
     async fn export(
         &self,
         prefix: &[u8],
-        mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
+        mut take: impl FnMut(ExportLineOrOmission) -> Result<(), CliFailure>,
     ) -> Result<(), CliFailure> {
         let line = |key: &[u8], value: &[u8], version, ttl| {
-            ExportItem::Line(pairs::pair_to_json(key, value, version, ttl), key.len() + value.len())
+            ExportLineOrOmission::Line(pairs::pair_to_json(key, value, version, ttl), key.len() + value.len())
         };
         match self {
             Self::Cluster(clerk) => {
@@ -134,7 +134,7 @@ impl ExportSource {
                     let page = clerk.scan(scan.clone()).await.map_err(failed)?;
                     let mut bytes = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
                     for line in page_as_json_lines(clerk, &page).await.map_err(failed)? {
-                        take(ExportItem::Line(line, std::mem::take(&mut bytes)))?;
+                        take(ExportLineOrOmission::Line(line, std::mem::take(&mut bytes)))?;
                     }
                     rest = scan.next(&page);
                 }
@@ -142,7 +142,7 @@ impl ExportSource {
             Self::Backup(checked) => checked
                 .for_each(|pair, ttl| match pair.key.starts_with(prefix) {
                     true => take(line(pair.key, pair.value, pair.version, ttl)),
-                    false => take(ExportItem::Skipped),
+                    false => take(ExportLineOrOmission::Skipped),
                 })
                 .map_err(backup::to_failure)??,
             Self::Directory(found) => found
@@ -150,9 +150,9 @@ impl ExportSource {
                     take(match exported {
                         ExportedItem::Pair(pair, ttl) => line(pair.key, pair.value, pair.version, ttl),
                         ExportedItem::LostKey(key) => {
-                            ExportItem::Lost(format!("the key \"{}\"", key.escape_ascii()))
+                            ExportLineOrOmission::Lost(format!("the key \"{}\"", key.escape_ascii()))
                         }
-                        ExportedItem::LostKeys(from, below) => ExportItem::Lost(format!(
+                        ExportedItem::LostKeys(from, below) => ExportLineOrOmission::Lost(format!(
                             "the keys from \"{}\" to before \"{}\"",
                             from.escape_ascii(),
                             below.escape_ascii()
@@ -201,12 +201,12 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
     let (mut count, mut bytes, mut losses) = (0, 0, 0);
     let take = |item| {
         match item {
-            ExportItem::Line(line, length) => {
+            ExportLineOrOmission::Line(line, length) => {
                 (count, bytes) = (count + 1, bytes + length as u64);
                 list.push(String::new, || line)?;
             }
-            ExportItem::Skipped => {}
-            ExportItem::Lost(keys) => {
+            ExportLineOrOmission::Skipped => {}
+            ExportLineOrOmission::Lost(keys) => {
                 losses += 1;
                 output::print_note(&format!("raftmap: damage may have left out {keys}"));
             }

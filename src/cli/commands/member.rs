@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmap::status::role_name;
+use raftmap::status::membership_role_name;
 use raftmap::{Clerk, ClusterUuid, MemberError, MemberStatus, Members};
 use serde_json::{Value, json};
 
@@ -214,7 +214,7 @@ fn member_row_cells(members: &Members, member: &MemberStatus) -> Vec<String> {
     let unknown = || "?".to_owned();
     vec![
         member.id.to_string(),
-        format!("{}{mark}", role_name(member)),
+        format!("{}{mark}", membership_role_name(member)),
         member.address.as_ref().map_or_else(unknown, ToString::to_string),
         member.disk.map_or_else(|| "any".into(), |disk| disk.to_string().chars().take(8).collect()),
         member.heard_ms.map_or_else(|| "never".into(), last_heard_text),
@@ -233,7 +233,7 @@ fn members_json(members: &Members, cluster_id: Option<ClusterUuid>) -> Value {
     let one = |member: &MemberStatus| {
         json!({
             "id": member.id,
-            "role": role_name(member),
+            "role": membership_role_name(member),
             "address": member.address.as_ref().map(ToString::to_string),
             "disk": member.disk.map(|disk| disk.to_string()),
             "reachable": is_reachable(member),

@@ -9,7 +9,7 @@ use raftmap::storage::os::ChownTargetUser;
 use raftmap::{Address, ClusterUuid, NodeConfig, NodeOptions};
 use serde_json::{Value, json};
 
-use crate::cli::args::address::parse_address;
+use crate::cli::args::address::parse_listen_address;
 use crate::cli::args::members::parse_server_address;
 use crate::cli::args::spool::{self, is_standard_stream};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
@@ -51,7 +51,7 @@ pub(crate) struct RestoreArgs {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
     /// The address that the new member will listen on
-    #[arg(long, value_name = "IP:PORT", value_parser = parse_address)]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen_address)]
     listen: SocketAddr,
     /// The address at which members and clients will reach it. Default: --listen
     #[arg(long, value_name = "HOST:PORT", value_parser = parse_server_address)]

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use raftmap::lines::parts::{self, TransactionConditionOrStep, TransactionLine};
+use raftmap::lines::parts::{self, ConditionOrStepInputLine, TransactionConditionOrStep};
 use raftmap::{AbortReason, Condition, Error, Keys, Transacted, Transaction};
 use serde_json::json;
 
@@ -55,7 +55,7 @@ impl TransactArgs {
         if lines.is_empty() {
             return Err(refused("has no condition and no step".into()));
         }
-        let (conditions, steps): (Vec<TransactionLine>, Vec<TransactionLine>) =
+        let (conditions, steps): (Vec<ConditionOrStepInputLine>, Vec<ConditionOrStepInputLine>) =
             lines.into_iter().partition(is_transaction_condition);
         let condition_lines: Vec<usize> = conditions.iter().map(|line| line.line).collect();
         let returns_number = steps.iter().any(|line| {
@@ -106,7 +106,7 @@ impl TransactArgs {
     }
 }
 
-fn is_transaction_condition(line: &TransactionLine) -> bool {
+fn is_transaction_condition(line: &ConditionOrStepInputLine) -> bool {
     matches!(
         line.part,
         TransactionConditionOrStep::At(_)
@@ -117,7 +117,7 @@ fn is_transaction_condition(line: &TransactionLine) -> bool {
 
 fn add_line_to_transaction(
     transaction: Transaction,
-    TransactionLine { key, part, ttl, .. }: TransactionLine,
+    ConditionOrStepInputLine { key, part, ttl, .. }: ConditionOrStepInputLine,
 ) -> Transaction {
     match (part, ttl) {
         (TransactionConditionOrStep::At(version), _) => transaction.when(Condition::at(key, version)),

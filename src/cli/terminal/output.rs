@@ -65,19 +65,19 @@ fn write_to_stdout(parts: &[&[u8]]) -> io::Result<()> {
 }
 
 /// Locks stdout, after flushing stderr to keep the two in order.
-pub(crate) fn stdout() -> Stdout {
+pub(crate) fn stdout() -> TerminalEscapingStdout {
     stderr::flush_stderr();
     let out = io::stdout().lock();
-    Stdout { is_terminal: out.is_terminal(), out: WouldBlockRetryingWriter(out) }
+    TerminalEscapingStdout { is_terminal: out.is_terminal(), out: WouldBlockRetryingWriter(out) }
 }
 
 /// The only way to stdout. Each write holds whole characters.
-pub(crate) struct Stdout {
+pub(crate) struct TerminalEscapingStdout {
     out: WouldBlockRetryingWriter<io::StdoutLock<'static>>,
     is_terminal: bool,
 }
 
-impl Write for Stdout {
+impl Write for TerminalEscapingStdout {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match self.is_terminal {
             true => self.out.write_all(printable::escape_bytes(bytes).as_bytes()).map(|()| bytes.len()),
@@ -112,7 +112,7 @@ impl From<OutputStyle> for ListOutputStyle {
 
 /// Streams items to stdout, because the whole list may not fit in memory.
 pub(crate) struct ListPrinter {
-    out: BufWriter<Stdout>,
+    out: BufWriter<TerminalEscapingStdout>,
     style: ListOutputStyle,
     /// The text to write before the next JSON array element.
     before: String,

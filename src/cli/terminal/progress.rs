@@ -14,7 +14,7 @@ use crate::cli::args::size;
 /// Delay before the first report, and the update interval on a terminal.
 const PROGRESS_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between reports when stderr is not a terminal.
-const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(10);
+const NON_TERMINAL_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum width of the status line.
 const STATUS_LINE_WIDTH_MAX: u16 = 79;
@@ -85,7 +85,7 @@ impl ThrottledProgressPrinter {
             self.due = lasted + PROGRESS_UPDATE_INTERVAL;
         } else {
             output::print_note(&message);
-            self.due = lasted + PROGRESS_LINE_INTERVAL;
+            self.due = lasted + NON_TERMINAL_PROGRESS_INTERVAL;
         }
     }
 }

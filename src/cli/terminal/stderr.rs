@@ -91,7 +91,7 @@ pub(crate) struct StderrLogWriter;
 
 impl Write for StderrLogWriter {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
-        queue_stderr_lines(format_log_line(&String::from_utf8_lossy(lines)).as_bytes());
+        queue_stderr_lines(escape_log_event_to_one_line(&String::from_utf8_lossy(lines)).as_bytes());
         Ok(lines.len())
     }
 
@@ -101,7 +101,7 @@ impl Write for StderrLogWriter {
 }
 
 /// A line feed within an event is escaped: what follows it would pass for another event.
-fn format_log_line(event: &str) -> String {
+fn escape_log_event_to_one_line(event: &str) -> String {
     format!(
         "{}\n",
         printable::escape_to_one_line(&replace_option_names_with_flags(
@@ -220,7 +220,10 @@ mod tests {
 
     #[test]
     fn a_log_event_is_one_printable_line() {
-        assert_eq!(format_log_line("WARN dir=a\nERROR \u{202e}\n"), "WARN dir=a\\u000aERROR \\u202e\n");
+        assert_eq!(
+            escape_log_event_to_one_line("WARN dir=a\nERROR \u{202e}\n"),
+            "WARN dir=a\\u000aERROR \\u202e\n"
+        );
     }
 
     #[test]

@@ -26,7 +26,8 @@ const KEYS_PER_BULK_SCAN: u64 = 20;
 const BULK_OVERWRITES_PER_BURST: (u64, Duration) = (64, Duration::from_secs(1));
 const BULK_CALL_DEADLINE: Duration = Duration::from_secs(3);
 /// Between two operations of a writer: usually, and after a failure or during an operator mistake.
-const BULK_WRITER_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+const BULK_WRITER_USUAL_PAUSE_AND_BACKOFF: (Duration, Duration) =
+    (Duration::from_millis(5), Duration::from_millis(100));
 
 /// What a key holds: the value that follows from this stamp, or nothing.
 type ValueSeed = Option<u64>;
@@ -74,7 +75,7 @@ impl TortureBulkWriters {
             if begun.elapsed() > CLUSTER_SETTLE_TIMEOUT {
                 return Err(format!("cannot make the map outgrow the nodes' memory: {error}"));
             }
-            sleep(BULK_WRITER_PAUSES.1).await;
+            sleep(BULK_WRITER_USUAL_PAUSE_AND_BACKOFF.1).await;
         }
         let writer = |number: u64| TortureBulkWriter {
             clerk: clerk.with_deadline(BULK_CALL_DEADLINE),
@@ -130,9 +131,9 @@ impl TortureBulkWriter {
         while !self.shared.is_stopped() {
             let is_served = self.run_one_operation().await?.is_ok();
             sleep(if is_served && !self.shared.is_slow() {
-                BULK_WRITER_PAUSES.0
+                BULK_WRITER_USUAL_PAUSE_AND_BACKOFF.0
             } else {
-                BULK_WRITER_PAUSES.1
+                BULK_WRITER_USUAL_PAUSE_AND_BACKOFF.1
             })
             .await;
         }
@@ -148,10 +149,10 @@ impl TortureBulkWriter {
         match self.random.below(100) {
             _ if self.burst_at.elapsed() > BULK_OVERWRITES_PER_BURST.1 && !self.shared.is_slow() => {
                 self.burst_at = Instant::now();
-                self.write(number..end.min(number + BULK_OVERWRITES_PER_BURST.0), true).await
+                self.put_or_delete_keys(number..end.min(number + BULK_OVERWRITES_PER_BURST.0), true).await
             }
-            0..30 => self.write(number..number + 1, true).await,
-            30..40 => self.write(number..number + 1, false).await,
+            0..30 => self.put_or_delete_keys(number..number + 1, true).await,
+            30..40 => self.put_or_delete_keys(number..number + 1, false).await,
             40..50 => self.scan(&reader, number..end.min(number + KEYS_PER_BULK_SCAN)).await,
             _ => match reader.get(bulk_key(number)).await {
                 Ok(found) => self.check(number, found.as_ref().map(|found| &found.value[..])).map(Ok),
@@ -161,7 +162,11 @@ impl TortureBulkWriter {
     }
 
     /// Puts or deletes these keys concurrently.
-    async fn write(&mut self, numbers: Range<u64>, puts: bool) -> Result<raftmap::Result<()>, Problem> {
+    async fn put_or_delete_keys(
+        &mut self,
+        numbers: Range<u64>,
+        puts: bool,
+    ) -> Result<raftmap::Result<()>, Problem> {
         let stamp = puts.then(|| self.random.next());
         let send = |number| {
             let (clerk, shared) = (self.clerk.clone(), self.shared.clone());

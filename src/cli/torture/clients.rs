@@ -26,7 +26,7 @@ const DELETABLE_KEY_COUNT: u64 = 2;
 /// After about this many bytes a log continues under a new key, so that reading it stays cheap.
 const APPEND_KEY_ROLLOVER_BYTES: u64 = 2 * 1024;
 /// The size of a put value: normally, and while the Raft logs should grow fast.
-const PUT_VALUE_BYTES_RANGE: (usize, usize) = (512, 6 * 1024);
+const PUT_VALUE_BYTES_USUAL_AND_LARGE: (usize, usize) = (512, 6 * 1024);
 /// The most operations that a client issues per cycle. Bounds memory, at about 100 bytes each.
 const CYCLE_OPERATIONS_MAX: usize = 200_000;
 /// The deadline of a call. After it the outcome is unknown and must be resolved.
@@ -198,14 +198,15 @@ impl TortureClient {
         match self.random.below(100) {
             0..40 => {
                 let (log, bytes) = (self.random.below(APPEND_KEY_COUNT), token.len() as u64);
-                let key = append_workload_key(cycle, log, self.shared.add_appended_bytes(log, bytes));
+                let key =
+                    append_key_for_bytes_appended(cycle, log, self.shared.add_appended_bytes(log, bytes));
                 let call = HistoryOperationRequest::Append(ValueFingerprint::of(token.as_bytes()));
                 (key.clone(), Some(Command::Append { key: key.into(), value: token.into() }), call)
             }
             40..55 => {
                 let log = self.random.below(APPEND_KEY_COUNT);
                 (
-                    append_workload_key(cycle, log, self.shared.add_appended_bytes(log, 0)),
+                    append_key_for_bytes_appended(cycle, log, self.shared.add_appended_bytes(log, 0)),
                     None,
                     HistoryOperationRequest::Get,
                 )
@@ -227,7 +228,11 @@ impl TortureClient {
         token: String,
     ) -> (String, Option<Command>, HistoryOperationRequest) {
         let large = self.shared.large.load(Ordering::Relaxed);
-        let (bytes, puts) = if large { (PUT_VALUE_BYTES_RANGE.1, 8) } else { (PUT_VALUE_BYTES_RANGE.0, 5) };
+        let (bytes, puts) = if large {
+            (PUT_VALUE_BYTES_USUAL_AND_LARGE.1, 8)
+        } else {
+            (PUT_VALUE_BYTES_USUAL_AND_LARGE.0, 5)
+        };
         let value = format!("{token:.<bytes$}");
         match self.random.below(10) {
             chance if chance < puts => put_operation(key, value),
@@ -372,7 +377,7 @@ pub(crate) fn torture_cycle_of_key(key: &[u8]) -> u64 {
     key.and_then(|key| key.split_once('/')?.0.parse().ok()).unwrap_or(0)
 }
 
-fn append_workload_key(cycle: u64, log: u64, bytes: u64) -> String {
+fn append_key_for_bytes_appended(cycle: u64, log: u64, bytes: u64) -> String {
     format!("{}log-{log}/{:05}", cycle_key_prefix(cycle), bytes / APPEND_KEY_ROLLOVER_BYTES)
 }
 

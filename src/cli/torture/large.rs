@@ -6,7 +6,7 @@ use std::fmt;
 use serde_json::{Value, json};
 
 use super::cluster::nodes::NodeProcesses;
-use super::settings::{LARGE_NODE_MEMORY_LIMIT, SMALL_NODE_MEMORY_LIMITS};
+use super::settings::{NODE_MEMORY_THAT_FITS_WHOLE_MAP, SMALL_NODE_MEMORY_LIMITS};
 use crate::cli::random::SeededRandom;
 
 /// Draws the memory of each machine. The draws have a random stream of their own, so they change no fault.
@@ -28,11 +28,15 @@ impl RandomNodeMemoryLimits {
         self.memories.remove(&id);
         let is_free = |memory: &u64| !self.memories.values().any(|other| other == memory);
         let small: Vec<u64> = SMALL_NODE_MEMORY_LIMITS.into_iter().filter(is_free).collect();
-        let is_roomy = self.random.below(6) == 0 && is_free(&LARGE_NODE_MEMORY_LIMIT);
+        let is_roomy = self.random.below(6) == 0 && is_free(&NODE_MEMORY_THAT_FITS_WHOLE_MAP);
         let small = small.get(self.random.below(small.len() as u64) as usize).copied();
         self.memories.insert(
             id,
-            if is_roomy { LARGE_NODE_MEMORY_LIMIT } else { small.unwrap_or(SMALL_NODE_MEMORY_LIMITS[0]) },
+            if is_roomy {
+                NODE_MEMORY_THAT_FITS_WHOLE_MAP
+            } else {
+                small.unwrap_or(SMALL_NODE_MEMORY_LIMITS[0])
+            },
         );
     }
 
@@ -43,7 +47,7 @@ impl RandomNodeMemoryLimits {
 
 /// What a node with these counters holds of its map in memory, and the bound on that, if it exceeds the bound: half of the node's
 /// memory. The bulk alone is larger than that on the smallest nodes.
-pub(crate) fn map_bytes_over_memory_limit(counters: &BTreeMap<String, u64>) -> Option<(u64, u64)> {
+pub(crate) fn map_memory_use_if_over_bound(counters: &BTreeMap<String, u64>) -> Option<(u64, u64)> {
     let of = |name: &str| counters.get(name).copied().unwrap_or(0);
     let held = match of("map_tables_now") {
         0 => of("map_used_bytes_now"),
@@ -156,8 +160,9 @@ mod tests {
         let mut with_roomy = 0;
         for seed in 0..100 {
             let mut memories = RandomNodeMemoryLimits::new(seed, &[1, 2, 3]);
-            with_roomy +=
-                u64::from(memories.memories.values().any(|memory| *memory == LARGE_NODE_MEMORY_LIMIT));
+            with_roomy += u64::from(
+                memories.memories.values().any(|memory| *memory == NODE_MEMORY_THAT_FITS_WHOLE_MAP),
+            );
             for id in [2, 1, 3, 3, 1] {
                 assert_eq!(memories.memories.values().collect::<BTreeSet<_>>().len(), 3, "{memories:?}");
                 memories.pick_new_limit(id);
@@ -170,7 +175,7 @@ mod tests {
     fn a_map_above_half_of_a_nodes_memory_is_reported_as_excess() {
         let excess = |counters: &[(&str, u64)]| {
             let all = counters.iter().chain(&[("node_memory_bytes_now", 16), ("map_used_bytes_now", 12)]);
-            map_bytes_over_memory_limit(&all.map(|(name, count)| (name.to_string(), *count)).collect())
+            map_memory_use_if_over_bound(&all.map(|(name, count)| (name.to_string(), *count)).collect())
         };
         assert_eq!(excess(&[]), Some((12, 8)));
         let with_tables =

@@ -81,7 +81,7 @@ pub(crate) struct FaultPlan {
     /// The variants to draw, last first, before any variant repeats.
     bag: Vec<FaultVariant>,
     /// Set if the plan has only periodic kills.
-    schedule: Option<KillSchedule>,
+    schedule: Option<PeriodicKillTiming>,
     /// Set if mistakes were requested.
     mistakes: Option<OperatorMistakePicker>,
 }
@@ -105,7 +105,7 @@ impl OperatorMistakePicker {
 
 /// The schedule of periodic kills.
 #[derive(Clone, Debug)]
-struct KillSchedule {
+struct PeriodicKillTiming {
     every: Duration,
     /// The time of the next kill, relative to the start of the cycle.
     next: Duration,
@@ -144,7 +144,7 @@ impl FaultPlan {
     pub(crate) fn periodic_kills(seed: u64, nodes: Vec<u64>, every: Duration) -> Self {
         let every = every.max(KILL_INTERVAL_MIN);
         Self {
-            schedule: Some(KillSchedule { every, next: every }),
+            schedule: Some(PeriodicKillTiming { every, next: every }),
             ..Self::new(seed, nodes, &BTreeSet::new())
         }
     }
@@ -175,7 +175,11 @@ impl FaultPlan {
     }
 
     /// Every cycle starts by killing the leader, however the previous cycle ended.
-    fn draw_periodic_kills(&mut self, mut schedule: KillSchedule, length: Duration) -> Vec<PlannedFault> {
+    fn draw_periodic_kills(
+        &mut self,
+        mut schedule: PeriodicKillTiming,
+        length: Duration,
+    ) -> Vec<PlannedFault> {
         let mut planned_faults = Vec::new();
         for variant in [FaultVariant::KillLeader, FaultVariant::KillOne].into_iter().cycle() {
             if schedule.next >= length {

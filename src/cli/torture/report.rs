@@ -75,16 +75,18 @@ impl TortureReport {
             return Some("the bulk keys were not both written and read".into());
         }
         if self.fault_kinds.contains(&TortureFaultKind::Damage)
-            && stats.count_of_kind(TortureFaultKind::Damage) == 0
+            && stats.effective_faults_of_kind(TortureFaultKind::Damage) == 0
         {
             let damaged = stats.tables.damaged;
             return Some(format!("none of {damaged} damaged tables was found and repaired"));
         }
-        if let Some(kind) = self.fault_kinds.iter().find(|kind| stats.count_of_kind(**kind) == 0) {
+        if let Some(kind) = self.fault_kinds.iter().find(|kind| stats.effective_faults_of_kind(**kind) == 0) {
             return Some(format!("no fault of the kind `{}` took effect", kind));
         }
-        if let Some(variant) =
-            self.variants_without_effect().into_iter().find(|variant| self.ran_enough_faults(variant.kind()))
+        if let Some(variant) = self
+            .variants_without_effect()
+            .into_iter()
+            .find(|variant| self.ran_enough_to_expect_every_variant(variant.kind()))
         {
             return Some(format!("`{variant}` never took effect in {} faults", stats.begun));
         }
@@ -112,13 +114,13 @@ impl TortureReport {
     /// The applicable variants that never took effect.
     fn variants_without_effect(&self) -> Vec<FaultVariant> {
         let mut variants = FaultVariant::applicable_variants(&self.fault_kinds, self.nodes);
-        variants.retain(|variant| self.stats.count_of_variant(*variant) == 0);
+        variants.retain(|variant| self.stats.effective_faults_of_variant(*variant) == 0);
         variants
     }
 
     /// Whether enough faults ran to expect every variant of this kind. Mistakes cannot miss, so one round is enough for them.
-    fn ran_enough_faults(&self, kind: TortureFaultKind) -> bool {
-        let mistakes = self.stats.count_of_kind(TortureFaultKind::Operator);
+    fn ran_enough_to_expect_every_variant(&self, kind: TortureFaultKind) -> bool {
+        let mistakes = self.stats.effective_faults_of_kind(TortureFaultKind::Operator);
         if kind == TortureFaultKind::Operator {
             return mistakes >= OperatorMistake::ALL.len() as u64;
         }
@@ -132,7 +134,7 @@ impl TortureReport {
     fn effective_faults(&self, kind: TortureFaultKind) -> Vec<(&'static str, u64)> {
         let variants = FaultVariant::applicable_variants(&[kind].into(), self.nodes).into_iter();
         let variants = variants.filter(|_| self.fault_kinds.contains(&kind));
-        variants.map(|variant| (variant.name().1, self.stats.count_of_variant(variant))).collect()
+        variants.map(|variant| (variant.name().1, self.stats.effective_faults_of_variant(variant))).collect()
     }
 
     fn operations_per_second(&self) -> u64 {
@@ -140,8 +142,12 @@ impl TortureReport {
     }
 
     pub(crate) fn json(&self) -> Value {
-        let parts =
-            [self.run_summary_json(), self.faults_json(), self.operations_json(), self.findings_json()];
+        let parts = [
+            self.verdict_and_parameters_json(),
+            self.faults_json(),
+            self.operations_json(),
+            self.findings_json(),
+        ];
         let members = parts.into_iter().filter_map(|part| match part {
             Value::Object(members) => Some(members),
             _ => None,
@@ -149,7 +155,7 @@ impl TortureReport {
         Value::Object(members.flatten().collect())
     }
 
-    fn run_summary_json(&self) -> Value {
+    fn verdict_and_parameters_json(&self) -> Value {
         let stats = &self.stats;
         json!({
             "passed": self.passed(),
@@ -257,7 +263,12 @@ impl TortureReport {
             let variants: Vec<String> =
                 variants.map(|(name, count)| format!("{count} {}", name.replace('_', " "))).collect();
             let kind_name = kind.to_string();
-            writeln!(text, "{kind_name:<12}{}: {}", stats.count_of_kind(*kind), variants.join(", "))?;
+            writeln!(
+                text,
+                "{kind_name:<12}{}: {}",
+                stats.effective_faults_of_kind(*kind),
+                variants.join(", ")
+            )?;
         }
         if self.is_large {
             write!(text, "{}", stats.tables)?;
@@ -360,7 +371,7 @@ fn longest_ms(times: &[Duration]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use raftmap::check::{
-        LinearizabilityCheckCounts, LinearizabilityVerdict, UndecidedCheckTally, ViolationKind as Found,
+        LinearizabilityCheckCounts, LinearizabilityVerdict, TotalAndUndecidedChecks, ViolationKind as Found,
     };
 
     use super::*;
@@ -377,7 +388,7 @@ mod tests {
             acknowledged_writes: 1_000,
             audited: 10,
             checks: LinearizabilityCheckCounts {
-                answers: UndecidedCheckTally { checks: 5_000, unknown: 0 },
+                answers: TotalAndUndecidedChecks { checks: 5_000, unknown: 0 },
                 ..LinearizabilityCheckCounts::default()
             },
             ..TortureStats::default()
@@ -508,7 +519,7 @@ mod tests {
             "holds 1009 operations, 1010 were done",
         );
         let mut unknown = verdict.clone();
-        unknown.checks.windows = UndecidedCheckTally { checks: 9, unknown: 1 };
+        unknown.checks.windows = TotalAndUndecidedChecks { checks: 9, unknown: 1 };
         assert_fails(|report| report.stats.record_ledger_verdict(&unknown), "1 of 9 checks");
         let mut stale = verdict;
         stale.search.note(Found::StaleRead, || "at 7".into());

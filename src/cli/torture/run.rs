@@ -15,7 +15,7 @@ use raftmap::{Clerk, ConnectOptions};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::audit::{self, TORTURE_CYCLES_WHOSE_KEYS_ARE_KEPT, TortureAuditor};
+use super::audit::{self, TORTURE_CYCLES_WHOSE_KEYS_ARE_KEPT, TortureReadBackClient};
 use super::bulk::{RunningTortureBulkWriters, TortureBulkWriters};
 use super::catalogue::{FaultVariant, OperatorMistake, TortureFaultKind};
 use super::clients::{ClientCycleResult, TortureClient, TortureSharedState, torture_cycle_of_key};
@@ -71,7 +71,7 @@ struct TortureWorkload {
     clients: Vec<TortureClient>,
     /// The clients for transactions, mirrors and locks.
     recipe_clerks: [Clerk; 2],
-    auditor: TortureAuditor,
+    auditor: TortureReadBackClient,
     /// With `--large`, between cycles.
     bulk: Option<TortureBulkWriters>,
     plan: FaultPlan,
@@ -146,7 +146,7 @@ impl TortureRun {
         }
         let ended = self.run_cycles(workload).await;
         status_line.show("checking");
-        let written = finish_history_ledger(ledger_thread).await;
+        let written = join_ledger_writer_thread(ledger_thread).await;
         self.report.stats.audited = self.shared.audited.load(Ordering::Relaxed);
         self.verify_directories().await;
         self.recheck_whole_run_from_ledger().await;
@@ -294,7 +294,7 @@ impl TortureRun {
     /// Checks the healed cluster and its resource bounds. Returns whether it settled, and the verdict on the clients' history.
     async fn audit_cycle(
         &mut self,
-        auditor: &mut TortureAuditor,
+        auditor: &mut TortureReadBackClient,
         history: OperationHistory,
         since: Instant,
     ) -> Result<(bool, LinearizabilityVerdict), Problem> {
@@ -442,11 +442,11 @@ fn build_workload(
         Ok(TortureClient::new(id, seed, clerk, shared.clone(), ledger.clone()))
     };
     let clients = (1..=count).map(client).collect::<Result<_, raftmap::ConnectError>>()?;
-    let auditor = TortureAuditor::new(count + 1, clerk()?, shared.clone(), ledger.clone());
+    let auditor = TortureReadBackClient::new(count + 1, clerk()?, shared.clone(), ledger.clone());
     Ok(TortureWorkload { shared, clients, recipe_clerks: [clerk()?, clerk()?], auditor, bulk: None, plan })
 }
 
-async fn finish_history_ledger(thread: HistoryLedgerThread) -> Result<(), Problem> {
+async fn join_ledger_writer_thread(thread: HistoryLedgerThread) -> Result<(), Problem> {
     let finished = tokio::task::spawn_blocking(|| thread.finish()).await;
     finished
         .map_err(|error| error.to_string())?
@@ -511,7 +511,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         for at_once in [true, false] {
             let fine = check_ledger_file(&ledger(dir.path(), 9, 0), at_once).expect("a ledger");
-            assert!(fine.passed() && (fine.operations, fine.keys) == (25, 9), "{fine}");
+            assert!(fine.is_clean_and_conclusive() && (fine.operations, fine.keys) == (25, 9), "{fine}");
             for stale in [1, 5, 9] {
                 let wrong = check_ledger_file(&ledger(dir.path(), 9, stale), at_once).expect("a ledger");
                 assert!(!wrong.is_clean() && wrong.operations == 25, "{stale}: {wrong}");

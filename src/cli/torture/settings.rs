@@ -26,14 +26,14 @@ pub(crate) const LARGE_MAP_SERVE_ARGS: [&str; 8] = [
 ];
 /// With `--large`: the memories of nodes whose map moves to tables at 3 to 6 MiB, and of one that keeps it in memory.
 pub(crate) const SMALL_NODE_MEMORY_LIMITS: [u64; 5] = [16 << 20, 20 << 20, 24 << 20, 28 << 20, 32 << 20];
-pub(crate) const LARGE_NODE_MEMORY_LIMIT: u64 = 256 << 20;
+pub(crate) const NODE_MEMORY_THAT_FITS_WHOLE_MAP: u64 = 256 << 20;
 /// The [bulk](super::bulk) has 12 MiB at first, and up to a quarter less once its deletes and puts balance.
 pub(crate) const BULK_KEY_COUNT: u64 = 6_000;
 pub(crate) const BULK_VALUE_BYTES_MAX: u64 = 4 << 10;
 
 /// The values in [`TORTURE_SERVE_ARGS`], in bytes.
 const MAX_RAFT_STATE: u64 = 256 << 10;
-const TORTURE_VALUE_BYTES_MAX: u64 = 16 << 10;
+const TORTURE_NODE_VALUE_SIZE_LIMIT: u64 = 16 << 10;
 pub(crate) const DISK_QUOTA: u64 = 64 << 20;
 pub(crate) const LARGE_MAP_DISK_QUOTA: u64 = 256 << 20;
 
@@ -43,9 +43,9 @@ pub(crate) const DISK_FILLER_FILE_NAME: &str = "ballast";
 pub(crate) const NO_SPACE_EXIT_CODE: i32 = 5;
 
 /// The largest log entry: a value, plus room for its key, session and framing.
-const LOG_ENTRY_BYTES_MAX: u64 = TORTURE_VALUE_BYTES_MAX + 4_096;
+const LOG_ENTRY_BYTES_MAX: u64 = TORTURE_NODE_VALUE_SIZE_LIMIT + 4_096;
 /// The bound on the log after the latest snapshot. A node takes no more entries at twice `--max-raft-state`; one may overshoot.
-pub(crate) const LOG_BYTES_MAX: u64 = 2 * MAX_RAFT_STATE + LOG_ENTRY_BYTES_MAX;
+pub(crate) const OBSERVED_LOG_BYTES_ALLOWED: u64 = 2 * MAX_RAFT_STATE + LOG_ENTRY_BYTES_MAX;
 /// Segments allowed beyond twice `--max-raft-state`. A snapshot is due at four, as only whole segments are deleted. The other
 /// four: the active one, a spare, a spare from before a restart, and one being created.
 const EXTRA_LOG_SEGMENTS_ALLOWED: u64 = 4 + 4;
@@ -85,7 +85,7 @@ mod tests {
         assert_eq!(argument_bytes("--max-raft-state"), MAX_RAFT_STATE);
         assert_eq!(
             (argument_bytes("--limit-value"), argument_bytes("--disk-quota")),
-            (TORTURE_VALUE_BYTES_MAX, DISK_QUOTA)
+            (TORTURE_NODE_VALUE_SIZE_LIMIT, DISK_QUOTA)
         );
         assert_eq!(
             (&LARGE_MAP_SERVE_ARGS[..5], size::parse_byte_size(LARGE_MAP_SERVE_ARGS[5])),
@@ -97,6 +97,6 @@ mod tests {
     fn the_disk_and_log_bounds_are_small_multiples_of_the_log_limit() {
         let usual = disk_bytes_max(512 << 10);
         assert!((1 << 20..4 << 20).contains(&usual), "{usual}");
-        assert!(usual < 20 * MAX_RAFT_STATE && LOG_BYTES_MAX < 3 * MAX_RAFT_STATE);
+        assert!(usual < 20 * MAX_RAFT_STATE && OBSERVED_LOG_BYTES_ALLOWED < 3 * MAX_RAFT_STATE);
     }
 }

@@ -155,7 +155,7 @@ impl TortureStats {
         for (kind, count) in findings_by_kind(verdict) {
             *self.found.entry(kind).or_default() += count;
         }
-        for (checker, findings) in verdict.findings() {
+        for (checker, findings) in verdict.violations_by_checker() {
             for example in &findings.examples {
                 self.add_violation_description(format!("{example} (by {checker})"));
             }
@@ -195,12 +195,12 @@ impl TortureStats {
     }
 
     /// How often a variant took effect.
-    pub(crate) fn count_of_variant(&self, variant: FaultVariant) -> u64 {
+    pub(crate) fn effective_faults_of_variant(&self, variant: FaultVariant) -> u64 {
         self.fired.get(&variant).copied().unwrap_or(0)
     }
 
     /// How often any variant of a kind took effect.
-    pub(crate) fn count_of_kind(&self, kind: TortureFaultKind) -> u64 {
+    pub(crate) fn effective_faults_of_kind(&self, kind: TortureFaultKind) -> u64 {
         self.fired.iter().filter(|(variant, _)| variant.kind() == kind).map(|(_, count)| count).sum()
     }
 
@@ -215,7 +215,7 @@ impl TortureStats {
 fn findings_by_kind(verdict: &LinearizabilityVerdict) -> BTreeMap<&'static str, u64> {
     let mut found = BTreeMap::new();
     for (kind, count) in
-        verdict.findings().into_iter().flat_map(|(_, findings)| findings.counts_by_kind_name())
+        verdict.violations_by_checker().into_iter().flat_map(|(_, findings)| findings.counts_by_kind_name())
     {
         let most = found.entry(kind).or_default();
         *most = count.max(*most);

@@ -123,7 +123,7 @@ impl TortureTotals {
         }
     }
 
-    fn effective_faults(&self, kind: TortureFaultKind) -> u64 {
+    fn effective_faults_in_all_runs(&self, kind: TortureFaultKind) -> u64 {
         self.faults.get(&kind.json_name()).map_or(0, |variants| variants.values().sum())
     }
 }
@@ -133,7 +133,7 @@ impl fmt::Display for TortureTotals {
         let Self { runs, passed, acknowledged, lost, doubled, stale, problems, .. } = self;
         let minutes = self.seconds as f64 / 60.0;
         let [kills, pauses, partitions, full, wiped, replaced, mistakes, damaged] =
-            TortureFaultKind::ALL.map(|kind| self.effective_faults(kind));
+            TortureFaultKind::ALL.map(|kind| self.effective_faults_in_all_runs(kind));
         let gone = match wiped + replaced {
             0 => String::new(),
             _ => format!(", {wiped} emptied directories, {replaced} replaced machines"),

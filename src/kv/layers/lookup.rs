@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use raftmap_storage::table::{self, BlockAccess, Table, TablePart};
+use raftmap_storage::table::{self, DiskWaitPolicy, PairsOrTombstonesPart, Table};
 
 use super::{ReadResult, StorageLayers};
 use crate::kv::snapshot::format::StoredPair;
@@ -13,7 +13,7 @@ use crate::kv::store::pairs::Versioned;
 /// A pair in some layer. Its value is read only when it is needed.
 pub(in crate::kv) enum FoundPair<'a> {
     InTree(&'a LeafPage, StoredPair<'a>),
-    InTable(&'a Table, table::FoundRecord, BlockAccess),
+    InTable(&'a Table, table::FoundRecord, DiskWaitPolicy),
 }
 
 impl<'a> FoundPair<'a> {
@@ -63,9 +63,9 @@ impl StorageLayers {
         }
         // Tombstones matter only above a pair, so a new key costs one filter a table.
         for (at, table) in self.older.tables.iter().enumerate().rev() {
-            let Some(found) = table.get(TablePart::Pairs, key, self.access)? else { continue };
+            let Some(found) = table.get(PairsOrTombstonesPart::Pairs, key, self.access)? else { continue };
             for newer in &self.older.tables[at + 1..] {
-                if newer.get(TablePart::Tombstones, key, self.access)?.is_some() {
+                if newer.get(PairsOrTombstonesPart::Tombstones, key, self.access)?.is_some() {
                     return Ok(None);
                 }
             }

@@ -5,7 +5,7 @@
 //! [`StorageLayers`].
 //!
 //! The layers are no replicated state: members with different layers have the same pairs, outcomes and digest. A read of a table
-//! may fail, and **an error is never an absence**. With [`BlockAccess::Cached`], which a map has unless it was made
+//! may fail, and **an error is never an absence**. With [`DiskWaitPolicy::Cached`], which a map has unless it was made
 //! [`clone_allowing_blocking_reads`](StateMachine::clone_allowing_blocking_reads), no read touches a file.
 
 mod lookup;
@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_storage::table::{
-    BlockAccess, RECORD_OVERHEAD_BYTES, Table, TableError, TableName, TablePart, TableRecord,
+    DiskWaitPolicy, PairsOrTombstonesPart, RECORD_OVERHEAD_BYTES, Table, TableError, TableName, TableRecord,
 };
 
 pub(super) use self::lookup::FoundPair;
@@ -37,7 +37,7 @@ pub(super) struct StorageLayers {
     /// How many of its keys were found in a table. A restart repeats those lookups.
     lookups: u64,
     older: Arc<ImmutableLayers>,
-    access: BlockAccess,
+    access: DiskWaitPolicy,
     /// The entry that is being applied, or was applied last.
     pub(super) index: u64,
 }
@@ -63,7 +63,8 @@ pub struct FrozenTree {
 
 impl ImmutableLayers {
     fn new(frozen: Option<FrozenTree>, tables: Vec<Table>) -> Arc<Self> {
-        let of_tables = tables.iter().filter_map(|table| Some(&table.key_range(TablePart::Pairs)?.1[..]));
+        let of_tables =
+            tables.iter().filter_map(|table| Some(&table.key_range(PairsOrTombstonesPart::Pairs)?.1[..]));
         let of_frozen = frozen.iter().filter_map(|frozen| Some(frozen.pairs.descending(None).next()?.1.key));
         let last_key = Bytes::copy_from_slice(of_tables.chain(of_frozen).max().unwrap_or_default());
         Arc::new(Self { frozen, tables, last_key })
@@ -82,7 +83,7 @@ impl StorageLayers {
             tree_bytes: 0,
             lookups: 0,
             older,
-            access: BlockAccess::Cached,
+            access: DiskWaitPolicy::Cached,
             index,
         }
     }
@@ -106,16 +107,16 @@ impl FrozenTree {
 
     /// The records of its table, each part in key order.
     pub fn records(&self) -> impl Iterator<Item = TableRecord<'_>> {
-        [(TablePart::Pairs, &self.pairs), (TablePart::Tombstones, &self.tombstones)].into_iter().flat_map(
-            |(part, tree)| {
+        [(PairsOrTombstonesPart::Pairs, &self.pairs), (PairsOrTombstonesPart::Tombstones, &self.tombstones)]
+            .into_iter()
+            .flat_map(|(part, tree)| {
                 tree.ascending(&[]).map(move |(_, it)| TableRecord {
                     part,
                     key: it.key,
                     value: it.value,
                     version: it.version,
                 })
-            },
-        )
+            })
     }
 }
 
@@ -123,7 +124,7 @@ impl PairStore {
     /// These pairs, for a thread that may wait for the disk.
     pub(super) fn clone_allowing_blocking_reads(&self) -> Self {
         let layers =
-            self.layers.clone().map(|layers| StorageLayers { access: BlockAccess::Blocking, ..layers });
+            self.layers.clone().map(|layers| StorageLayers { access: DiskWaitPolicy::Blocking, ..layers });
         Self { tree: self.tree.clone(), layers, ttls: self.ttls.clone(), ..*self }
     }
 }

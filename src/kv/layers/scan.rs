@@ -6,7 +6,8 @@
 
 use bytes::Bytes;
 use raftmap_storage::table::{
-    BlockAccess, Direction, RemovedKeyRange, Table, TableCursor, TableError, TablePart, TableRecord,
+    Direction, DiskWaitPolicy, PairsOrTombstonesPart, ScanSkipHint, Table, TableCursor, TableError,
+    TableRecord,
 };
 
 use super::{ReadResult, StorageLayers};
@@ -82,7 +83,7 @@ impl<'a> MergedScan<'a> {
                 .extend(tombstones.page_for(start).map(|_| (age, LayerTombstoneCursor::Tree(tombstones))));
         }
         for (age, table) in (2..).zip(layers.older.tables.iter().rev()) {
-            if let Some(mut cursor) = scan.cursor_if_overlapping(table, TablePart::Pairs) {
+            if let Some(mut cursor) = scan.cursor_if_overlapping(table, PairsOrTombstonesPart::Pairs) {
                 match (direction, end) {
                     (Direction::Ascending, _) => cursor.seek(start)?,
                     (Direction::Descending, Some(end)) => seek_past(&mut cursor, end)?,
@@ -90,7 +91,7 @@ impl<'a> MergedScan<'a> {
                 }
                 scan.sources.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Table(cursor, None) }));
             }
-            let tombstones = scan.cursor_if_overlapping(table, TablePart::Tombstones);
+            let tombstones = scan.cursor_if_overlapping(table, PairsOrTombstonesPart::Tombstones);
             scan.tombstones
                 .extend(tombstones.map(|cursor| (age, LayerTombstoneCursor::Table(cursor.into()))));
         }
@@ -100,7 +101,7 @@ impl<'a> MergedScan<'a> {
     }
 
     /// A cursor, if the part may have keys in the range.
-    fn cursor_if_overlapping(&self, table: &Table, part: TablePart) -> Option<TableCursor> {
+    fn cursor_if_overlapping(&self, table: &Table, part: PairsOrTombstonesPart) -> Option<TableCursor> {
         let (first, last) = table.key_range(part)?;
         let overlaps = **last >= *self.start && self.end.is_none_or(|end| **first < *end);
         overlaps.then(|| TableCursor::new(table.clone(), part, self.direction, self.layers.access))
@@ -161,12 +162,13 @@ impl<'a> MergedScan<'a> {
                 break;
             }
             let mut newer = self.tombstones.iter_mut().take_while(|(age, _)| *age < first.age);
-            let Some(index) = newer.find_map(|(_, it)| it.removal_index_of(key).transpose()).transpose()?
+            let Some(index) = newer.find_map(|(_, it)| it.tombstone_index_of(key).transpose()).transpose()?
             else {
                 break;
             };
             self.removed = self.removed.saturating_add(1);
-            if self.layers.access == BlockAccess::Cached && self.removed > NONBLOCKING_SCAN_REMOVED_PAIRS_MAX
+            if self.layers.access == DiskWaitPolicy::Cached
+                && self.removed > NONBLOCKING_SCAN_REMOVED_PAIRS_MAX
             {
                 return Err(TableError::NotCached);
             }
@@ -225,10 +227,10 @@ impl RunOfRemovedPairs {
         let noted = self
             .passed
             .is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS / 2)
-            .then(|| table.removed_range_containing(key, now))
+            .then(|| table.scan_skip_hint_containing(key, now))
             .flatten();
         self.passed = self.passed.wrapping_add(1);
-        if let Some(RemovedKeyRange { first, last, index }) = noted {
+        if let Some(ScanSkipHint { first, last, index }) = noted {
             sometimes!("a scan jumped over removed pairs");
             let (near, far) = if direction == Direction::Ascending { (first, last) } else { (last, first) };
             if direction.order(&near, &self.from).is_lt() {
@@ -240,7 +242,7 @@ impl RunOfRemovedPairs {
         if self.passed.is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS) {
             let (from, to) = (self.from.clone(), Bytes::copy_from_slice(key));
             let (first, last) = if direction == Direction::Ascending { (from, to) } else { (to, from) };
-            table.record_removed_range(RemovedKeyRange { first, last, index: self.index });
+            table.add_scan_skip_hint(ScanSkipHint { first, last, index: self.index });
         }
         cursor.step()
     }
@@ -268,7 +270,7 @@ impl LayerCursor<'_> {
 
 impl LayerTombstoneCursor<'_> {
     /// The index at which this layer has removed `key`. Keys are asked for in the scan's order.
-    fn removal_index_of(&mut self, key: &[u8]) -> ReadResult<Option<u64>> {
+    fn tombstone_index_of(&mut self, key: &[u8]) -> ReadResult<Option<u64>> {
         match self {
             Self::Tree(tree) => Ok(tree.get(key).map(|(_, tombstone)| tombstone.version)),
             Self::Table(cursor) => {

@@ -41,14 +41,14 @@ pub enum ReadSnapshotRequest {
         token: u64,
     },
     /// Reads from a held state.
-    Read(ReadSnapshotId, ReadSnapshotQuery),
+    Read(ReadSnapshotId, ReadSnapshotSelection),
     /// Releases a held state.
     Close(ReadSnapshotId),
 }
 
 /// The data that one request reads from a read snapshot.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ReadSnapshotQuery {
+pub enum ReadSnapshotSelection {
     /// The values of some keys.
     Keys(
         #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
@@ -139,7 +139,7 @@ impl ReadSnapshotStates {
     pub fn read(
         &self,
         id: ReadSnapshotId,
-        read: &ReadSnapshotQuery,
+        read: &ReadSnapshotSelection,
     ) -> ReadResult<Option<ReadSnapshotResponse>> {
         self.0.get(&id).map(|(pairs, _)| pairs.serve_read_snapshot_query(read)).transpose()
     }
@@ -174,12 +174,12 @@ impl ReadSnapshotRequest {
     pub fn keys_and_scan(&self) -> (&[SelectedKey], Option<&Scan>) {
         match self {
             Self::Open { .. } | Self::Close(_) => (&[], None),
-            Self::Read(_, ReadSnapshotQuery::Keys(keys)) => (keys, None),
+            Self::Read(_, ReadSnapshotSelection::Keys(keys)) => (keys, None),
             Self::Read(
                 _,
-                ReadSnapshotQuery::Page(scan)
-                | ReadSnapshotQuery::PageBack(scan)
-                | ReadSnapshotQuery::Count(scan),
+                ReadSnapshotSelection::Page(scan)
+                | ReadSnapshotSelection::PageBack(scan)
+                | ReadSnapshotSelection::Count(scan),
             ) => (&[], Some(scan)),
         }
     }
@@ -213,7 +213,7 @@ impl ReadSnapshots {
     }
 
     /// The states that are held now.
-    pub fn states(&self) -> ReadSnapshotStates {
+    pub fn clone_held_states(&self) -> ReadSnapshotStates {
         self.held.clone()
     }
 
@@ -332,20 +332,23 @@ impl StateMachine {
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn serve_read_snapshot_query(&self, read: &ReadSnapshotQuery) -> ReadResult<ReadSnapshotResponse> {
+    pub fn serve_read_snapshot_query(
+        &self,
+        read: &ReadSnapshotSelection,
+    ) -> ReadResult<ReadSnapshotResponse> {
         self.pairs.serve_read_snapshot_query(read)
     }
 }
 
 impl PairStore {
-    fn serve_read_snapshot_query(&self, read: &ReadSnapshotQuery) -> ReadResult<ReadSnapshotResponse> {
+    fn serve_read_snapshot_query(&self, read: &ReadSnapshotSelection) -> ReadResult<ReadSnapshotResponse> {
         Ok(match read {
-            ReadSnapshotQuery::Keys(keys) => self
+            ReadSnapshotSelection::Keys(keys) => self
                 .get_each(keys, |_, found| found)?
                 .map_or(ReadSnapshotResponse::TooLong, ReadSnapshotResponse::Values),
-            ReadSnapshotQuery::Page(scan) => ReadSnapshotResponse::Page(self.scan(scan)?),
-            ReadSnapshotQuery::PageBack(scan) => ReadSnapshotResponse::Page(self.scan_back(scan)?),
-            ReadSnapshotQuery::Count(scan) => {
+            ReadSnapshotSelection::Page(scan) => ReadSnapshotResponse::Page(self.scan(scan)?),
+            ReadSnapshotSelection::PageBack(scan) => ReadSnapshotResponse::Page(self.scan_back(scan)?),
+            ReadSnapshotSelection::Count(scan) => {
                 let (limit, mut seen, mut last) =
                     (scan.limit.clamp(1, PAIRS_COUNTED_PER_REQUEST_MAX), 0, None);
                 self.for_each_key(&scan.keys, scan.after.as_deref(), |key, _| {

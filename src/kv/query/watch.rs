@@ -119,12 +119,12 @@ impl StateMachine {
     /// # Errors
     /// A table cannot be read.
     pub fn serve_watch(&self, history: &ChangeHistory, watch: &WatchRequest) -> ReadResult<WatchResponse> {
-        let (response, scan) = self.watch_response_and_pending_scan(history, watch);
+        let (response, scan) = self.watch_response_and_mirror_load_scan(history, watch);
         Ok(WatchResponse { page: scan.map(|scan| self.scan(&scan)).transpose()?, ..response })
     }
 
     /// The response to a watch request without its page, and the scan of this very state that gives the page, if it has one.
-    pub(crate) fn watch_response_and_pending_scan(
+    pub(crate) fn watch_response_and_mirror_load_scan(
         &self,
         history: &ChangeHistory,
         watch: &WatchRequest,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmap_storage::table::{Table, TablePart, TableRecord};
+use raftmap_storage::table::{PairsOrTombstonesPart, Table, TableRecord};
 use raftmap_storage::types::Position;
 use thiserror::Error;
 
@@ -431,7 +431,7 @@ impl SnapshotDecoder {
         if self.is_for_tables {
             self.pairs.count_without_storing(pair);
             pass(TableRecord {
-                part: TablePart::Pairs,
+                part: PairsOrTombstonesPart::Pairs,
                 key: pair.key,
                 value: pair.value,
                 version: pair.version,

@@ -18,7 +18,7 @@ use crate::kv::session::Session;
 use crate::kv::store::key::CompactKey;
 use crate::kv::store::page::{LEAF_PAGE_BYTES_MAX, LeafPage};
 use crate::kv::store::pairs::PairStore;
-use crate::kv::store::tree::{LeafPageIntoIter, PairTree};
+use crate::kv::store::tree::{PairTree, PairTreeIntoPages};
 
 /// A chunk ends with the record that fills it to this many bytes.
 const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
@@ -57,7 +57,7 @@ impl SnapshotImage {
     }
 
     /// The leased keys, which the content of a snapshot does not tell from other keys with a TTL.
-    pub(crate) fn leased_keys(&self) -> impl Iterator<Item = crate::kv::LeasedKeyExpiry> {
+    pub(crate) fn keys_held_by_leases(&self) -> impl Iterator<Item = crate::kv::LeasedKeyExpiry> {
         self.machine.leased_keys()
     }
 
@@ -69,7 +69,7 @@ impl SnapshotImage {
 
     /// As [`chunks`](Self::chunks), and releases each page once it is read: the map need not copy that page for a later write.
     pub fn into_chunks(self) -> SnapshotChunks {
-        let start = self.encoded_head();
+        let start = self.encoded_version_and_head_record();
         let scan = self
             .has_tables()
             .then(|| (Box::new(self.machine.pairs.clone_allowing_blocking_reads()), Scan::prefix("")));
@@ -77,7 +77,7 @@ impl SnapshotImage {
     }
 
     /// The start of that content: its version and its head, whose length depends on the version alone.
-    pub(crate) fn encoded_head(&self) -> Vec<u8> {
+    pub(crate) fn encoded_version_and_head_record(&self) -> Vec<u8> {
         let mut start = vec![self.machine.version];
         SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
         start
@@ -121,7 +121,7 @@ impl SnapshotImage {
 pub struct SnapshotChunks {
     /// The version and the head, or a chunk that has failed halfway: the start of the next chunk.
     start: Vec<u8>,
-    pages: LeafPageIntoIter,
+    pages: PairTreeIntoPages,
     page: LeafPage,
     /// The bytes of `page` that are in chunks already.
     read: usize,

@@ -3,7 +3,7 @@
 use super::pairs::PairStore;
 use crate::kv::command::StateMachineRequest;
 use crate::kv::command_ref::{CommandRef, MapCommandKind};
-use crate::kv::encoded::{TransactionStepKind, TransactionStepRef};
+use crate::kv::encoded::{TransactionStepRef, TransactionWriteStepKind};
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 use crate::kv::operation::WriteOperation;
@@ -86,7 +86,9 @@ impl WriteOperation<'_> {
             Self::Transaction(transaction) => transaction.steps().any(|step| {
                 !matches!(
                     step.verb,
-                    TransactionStepKind::Delete | TransactionStepKind::Clear(_) | TransactionStepKind::Touch
+                    TransactionWriteStepKind::Delete
+                        | TransactionWriteStepKind::Clear(_)
+                        | TransactionWriteStepKind::Touch
                 )
             }),
         }
@@ -94,8 +96,9 @@ impl WriteOperation<'_> {
 
     /// Whether it has the shape with which a lock joins its queue.
     pub(crate) fn looks_like_lock_queue_join(&self) -> bool {
-        let joins =
-            |step: TransactionStepRef<'_>| step.verb == TransactionStepKind::Insert && step.value.is_empty();
+        let joins = |step: TransactionStepRef<'_>| {
+            step.verb == TransactionWriteStepKind::Insert && step.value.is_empty()
+        };
         matches!(self, Self::Transaction(it) if it.step_count == 1 && it.steps().all(joins))
     }
 
@@ -104,9 +107,9 @@ impl WriteOperation<'_> {
     pub(crate) fn may_amplify_writes(&self) -> bool {
         match self {
             Self::Command(change) => change.verb == MapCommandKind::Append,
-            Self::Transaction(transaction) => transaction
-                .steps()
-                .any(|step| matches!(step.verb, TransactionStepKind::Append | TransactionStepKind::Clear(_))),
+            Self::Transaction(transaction) => transaction.steps().any(|step| {
+                matches!(step.verb, TransactionWriteStepKind::Append | TransactionWriteStepKind::Clear(_))
+            }),
         }
     }
 }
@@ -122,7 +125,7 @@ impl StateMachine {
         let WriteOperation::Transaction(transaction) = operation else { return 0 };
         let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some());
         let new = with_ttl.filter(|step| {
-            step.verb == TransactionStepKind::Insert || !self.pairs.ttls.expiries.contains_key(step.key)
+            step.verb == TransactionWriteStepKind::Insert || !self.pairs.ttls.expiries.contains_key(step.key)
         });
         new.map(|step| TTL_FOOTPRINT_BYTES + 2 * (step.key.len() + PUSHED_KEY_SUFFIX_DIGITS) as u64).sum()
     }

@@ -243,8 +243,8 @@ impl PairTree {
     }
 
     /// All pages in order. The iterator keeps none that it has passed.
-    pub(in crate::kv) fn into_pages(self) -> LeafPageIntoIter {
-        LeafPageIntoIter { path: vec![vec![TreeChild::Branch(self.root)].into_iter()] }
+    pub(in crate::kv) fn into_pages(self) -> PairTreeIntoPages {
+        PairTreeIntoPages { path: vec![vec![TreeChild::Branch(self.root)].into_iter()] }
     }
 
     /// The number of branches, each checked against the rules of the tree.
@@ -503,12 +503,12 @@ impl<'a> Iterator for LeafPageIter<'a> {
 }
 
 /// The pages of a [`PairTree`] that is consumed.
-pub(in crate::kv) struct LeafPageIntoIter {
+pub(in crate::kv) struct PairTreeIntoPages {
     /// The remaining children of each branch on the path from the root.
     path: Vec<vec::IntoIter<TreeChild>>,
 }
 
-impl Iterator for LeafPageIntoIter {
+impl Iterator for PairTreeIntoPages {
     type Item = LeafPage;
 
     fn next(&mut self) -> Option<LeafPage> {

@@ -10,7 +10,8 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::model::{ModelFs, PowerCutEffect, Random};
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{
-    BlockCache, MergedTableView, Table, TableDir, TableName, TablePart, TableRecord, TombstonePolicy,
+    BlockCache, MergedTableView, PairsOrTombstonesPart, Table, TableDir, TableName, TableRecord,
+    TombstonePolicy,
 };
 use raftmap_storage::types::DiskId;
 
@@ -38,7 +39,7 @@ struct Snapshot {
 /// Another member's changes, on their way.
 struct Transfer {
     name: TableName,
-    records: Vec<(TablePart, Vec<u8>, Vec<u8>, u64)>,
+    records: Vec<(PairsOrTombstonesPart, Vec<u8>, Vec<u8>, u64)>,
     snapshot: Snapshot,
 }
 

@@ -101,17 +101,17 @@ fn commit(map: &mut StateMachine, transaction: Transaction) {
     *map = log.map;
 }
 
-fn random_read(rng: &mut Rng, key: impl Fn(&mut Rng) -> Bytes) -> ReadSnapshotQuery {
+fn random_read(rng: &mut Rng, key: impl Fn(&mut Rng) -> Bytes) -> ReadSnapshotSelection {
     let keys = match rng.below(3) {
         0 => Keys::Prefix(key(rng).slice(..rng.below(3) as usize)),
         _ => Keys::Range { start: key(rng), end: (rng.below(2) == 0).then(|| key(rng)) },
     };
     let scan = Scan { keys, after: (rng.below(3) == 0).then(|| key(rng)), limit: 1 + rng.below(8) as u32 };
     match rng.below(4) {
-        0 => ReadSnapshotQuery::Page(scan),
-        1 => ReadSnapshotQuery::PageBack(scan),
-        2 => ReadSnapshotQuery::Count(scan),
-        _ => ReadSnapshotQuery::Keys(vec![SelectedKey(key(rng)), SelectedKey(key(rng))]),
+        0 => ReadSnapshotSelection::Page(scan),
+        1 => ReadSnapshotSelection::PageBack(scan),
+        2 => ReadSnapshotSelection::Count(scan),
+        _ => ReadSnapshotSelection::Keys(vec![SelectedKey(key(rng)), SelectedKey(key(rng))]),
     }
 }
 

@@ -240,27 +240,27 @@ fn transact(
             None => _ = next_expiries.remove(key),
         };
         let (key, value) = match requested {
-            TransactionStep::Put { key, value, ttl_ms } => {
+            TransactionWriteStep::Put { key, value, ttl_ms } => {
                 set_ttl(key, ttl_ms);
                 (key.to_vec(), value.to_vec())
             }
-            TransactionStep::Replace { key, value } => (key.to_vec(), value.to_vec()),
-            TransactionStep::Append { key, value: tail } => {
+            TransactionWriteStep::Replace { key, value } => (key.to_vec(), value.to_vec()),
+            TransactionWriteStep::Append { key, value: tail } => {
                 (key.to_vec(), [value(key), tail.to_vec()].concat())
             }
-            TransactionStep::Insert { prefix, value, ttl_ms } => {
+            TransactionWriteStep::Insert { prefix, value, ttl_ms } => {
                 let key = [&prefix[..], format!("{version:016x}{step:03x}").as_bytes()].concat();
                 set_ttl(&key, ttl_ms);
                 (key, value.to_vec())
             }
-            TransactionStep::Touch { key, ttl_ms } => {
+            TransactionWriteStep::Touch { key, ttl_ms } => {
                 number = next.contains_key(&key[..]).into();
                 if number == 1 {
                     set_ttl(key, ttl_ms);
                 }
                 continue;
             }
-            TransactionStep::Add { key, by, ttl_ms } => {
+            TransactionWriteStep::Add { key, by, ttl_ms } => {
                 if !next.contains_key(&key[..]) {
                     set_ttl(key, ttl_ms);
                 }
@@ -272,12 +272,12 @@ fn transact(
                 number = old.checked_add(*by).ok_or(Aborted { step, why: AbortReason::Overflow })?;
                 (key.to_vec(), number.to_string().into_bytes())
             }
-            TransactionStep::Delete { key } => {
+            TransactionWriteStep::Delete { key } => {
                 next.remove(&key[..]);
                 set_ttl(key, &None);
                 continue;
             }
-            TransactionStep::Clear { keys } => {
+            TransactionWriteStep::Clear { keys } => {
                 let before = next.len();
                 next.retain(|key, _| !keys.contains(key));
                 next_expiries.retain(|key, _| !keys.contains(key));

@@ -7,7 +7,7 @@ use raftmap_storage::random::SplitMix64;
 
 use super::*;
 use crate::kv::{
-    ReadSnapshotId, ReadSnapshotLimits, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse,
+    ReadSnapshotId, ReadSnapshotLimits, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection,
     ReadSnapshots,
 };
 
@@ -27,7 +27,7 @@ fn open_read_snapshot(held: &mut ReadSnapshots, map: &mut StateMachine, second: 
 fn is_held(held: &mut ReadSnapshots, map: &mut StateMachine, token: u64) -> bool {
     let read = ReadSnapshotRequest::Read(
         ReadSnapshotId { index: Index(0), token },
-        ReadSnapshotQuery::Keys(Vec::new()),
+        ReadSnapshotSelection::Keys(Vec::new()),
     );
     held.serve(Duration::ZERO, map, &read).unwrap().1 != ReadSnapshotResponse::Gone
 }

@@ -173,7 +173,7 @@ fn every_transaction_result_round_trips_through_the_session_cache() {
 fn transactions_over_the_limits_on_parts_bytes_or_counted_pairs_are_refused() {
     let many = |parts: usize| (0..parts).fold(Transaction::new(), |transaction, _| transaction.add("n", 1));
     assert_eq!(many(1_024).check(&Limits::default()), Ok(()));
-    assert_eq!(many(1_025).check(&Limits::default()), Err(TransactionError::Parts { found: 1_025 }));
+    assert_eq!(many(1_025).check(&Limits::default()), Err(TransactionLimitError::Parts { found: 1_025 }));
     let mut log = Log::new(Limits::default());
     assert_eq!(log.transact(many(1_024)), done(2, 1_024));
     assert_eq!(log.transact(many(1_025)), aborted(0, AbortReason::Outside));
@@ -181,10 +181,16 @@ fn transactions_over_the_limits_on_parts_bytes_or_counted_pairs_are_refused() {
     let count = |pairs| Condition::Count { keys: Keys::prefix(""), pairs: 0..=pairs, since: 0 };
     let counts = |number, pairs| (0..number).fold(Transaction::new(), |all, _| all.when(count(pairs)));
     assert_eq!(many(16).check(&SMALL_LIMITS), Ok(()));
-    assert_eq!(many(21).check(&SMALL_LIMITS), Err(TransactionError::Length { length: 107, limit: 82 }));
+    assert_eq!(many(21).check(&SMALL_LIMITS), Err(TransactionLimitError::Length { length: 107, limit: 82 }));
     assert_eq!(counts(4, 1_024).check(&Limits::default()), Ok(()));
-    assert_eq!(counts(5, 1_000).check(&Limits::default()), Err(TransactionError::Counted { found: 5_000 }));
-    assert_eq!(counts(1, 1_025).check(&Limits::default()), Err(TransactionError::Counted { found: 1_025 }));
+    assert_eq!(
+        counts(5, 1_000).check(&Limits::default()),
+        Err(TransactionLimitError::Counted { found: 5_000 })
+    );
+    assert_eq!(
+        counts(1, 1_025).check(&Limits::default()),
+        Err(TransactionLimitError::Counted { found: 1_025 })
+    );
 
     let key = "k".repeat(9);
     let long = LimitError::KeyTooLong { length: 9, limit: 8 };

@@ -14,10 +14,10 @@ use super::free_space::FreeDiskSpaceCache;
 use super::peers::PeerSender;
 use super::reachability::AddressProber;
 use super::state_files::StateFiles;
-use crate::clerk::machine::LentMap;
+use crate::clerk::machine::MapLentForInProcessReads;
 use crate::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
 use crate::node::log::threads::LogWriterHandle;
-use crate::node::membership::files::{StateFileContent, StateFileError};
+use crate::node::membership::files::{StateFileWrite, StateFileWriteError};
 use crate::node::membership::revocation;
 use crate::node::membership::{PeerAdmission, RequestToLeader};
 use crate::node::monitor::ClusterView;
@@ -91,7 +91,7 @@ impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
         self.shared.clients.reply_all(responses);
     }
 
-    fn lend_map(&mut self, lent: Option<LentMap>) {
+    fn lend_map(&mut self, lent: Option<MapLentForInProcessReads>) {
         self.shared.shelf.set_lent_map(lent);
     }
 
@@ -153,16 +153,16 @@ impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
         self.reachability.as_ref().inspect(|reachability| reachability.probe(address, || {}));
     }
 
-    fn store_state_file(&mut self, file: StateFileContent) -> Result<(), StateFileError> {
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileWriteError> {
         match file {
-            StateFileContent::Cluster(_) | StateFileContent::Fenced(_) | StateFileContent::Lineage(_) => {
+            StateFileWrite::Cluster(_) | StateFileWrite::Fenced(_) | StateFileWrite::Lineage(_) => {
                 return self.files.store(&file);
             }
             // The mark is a hint for a restore: no other member can ask a sole voter to truncate its log.
-            StateFileContent::Commit { mark, .. } if self.peers.is_none() => {
-                self.jobs.store_state_file(StateFileContent::Commit { mark, sync: false });
+            StateFileWrite::Commit { mark, .. } if self.peers.is_none() => {
+                self.jobs.store_state_file(StateFileWrite::Commit { mark, sync: false });
             }
-            StateFileContent::Commit { .. } | StateFileContent::Peers(_) | StateFileContent::Scrub(_) => {
+            StateFileWrite::Commit { .. } | StateFileWrite::Peers(_) | StateFileWrite::Scrub(_) => {
                 self.jobs.store_state_file(file)
             }
         }

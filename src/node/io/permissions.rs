@@ -5,7 +5,9 @@ use raftmap_net::CertificateRole;
 use raftmap_net::identity::Rights;
 use raftmap_storage::types::NodeId;
 
-use crate::kv::{Condition, KEY_BYTES_MAX, Keys, SelectTarget, Transaction, TransactionStep, WriteOperation};
+use crate::kv::{
+    Condition, KEY_BYTES_MAX, Keys, SelectTarget, Transaction, TransactionWriteStep, WriteOperation,
+};
 use crate::raft::membership::request::AdminRequest;
 use crate::wire::client::{Query, Refusal, RequestBody};
 use crate::wire::turn::TransactionTurnRequest;
@@ -164,18 +166,18 @@ impl KeyPermissionChecker<'_> {
         })
     }
 
-    fn check_step(self, step: &TransactionStep) -> Result<(), Refusal> {
+    fn check_step(self, step: &TransactionWriteStep) -> Result<(), Refusal> {
         match step {
-            TransactionStep::Put { key, .. }
-            | TransactionStep::Append { key, .. }
-            | TransactionStep::Delete { key }
-            | TransactionStep::Add { key, .. }
-            | TransactionStep::Touch { key, .. }
-            | TransactionStep::Replace { key, .. } => self.check_key(key, KeyAccess::Write),
-            TransactionStep::Insert { prefix, .. } => {
+            TransactionWriteStep::Put { key, .. }
+            | TransactionWriteStep::Append { key, .. }
+            | TransactionWriteStep::Delete { key }
+            | TransactionWriteStep::Add { key, .. }
+            | TransactionWriteStep::Touch { key, .. }
+            | TransactionWriteStep::Replace { key, .. } => self.check_key(key, KeyAccess::Write),
+            TransactionWriteStep::Insert { prefix, .. } => {
                 self.check_range(&Keys::Prefix(prefix.clone()), KeyAccess::Write)
             }
-            TransactionStep::Clear { keys } => self.check_range(keys, KeyAccess::Write),
+            TransactionWriteStep::Clear { keys } => self.check_range(keys, KeyAccess::Write),
         }
     }
 
@@ -210,7 +212,7 @@ mod tests {
     use super::*;
     use crate::raft::membership::request::JoinRequest;
     use crate::raft::{Incarnation, Version};
-    use crate::wire::members::WantedRole;
+    use crate::wire::members::JoinerWantedRole;
 
     const REMOVED: NodeId = NodeId(7);
 
@@ -258,7 +260,7 @@ mod tests {
     #[test]
     fn only_a_nodes_own_certificate_may_request_its_join() {
         let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
-        let (address, wanted_role) = ("a:1".parse().unwrap(), WantedRole::Copy);
+        let (address, wanted_role) = ("a:1".parse().unwrap(), JoinerWantedRole::Copy);
         let join = RequestBody::AdminRequest(AdminRequest::Join(JoinRequest {
             incarnation,
             max_protocol: Version::V2,
@@ -273,13 +275,16 @@ mod tests {
 
     #[test]
     fn a_restricted_client_may_read_only_its_own_prefix_from_a_read_snapshot() {
-        use crate::kv::{ReadSnapshotId, ReadSnapshotQuery, ReadSnapshotRequest, Scan, SelectedKey};
+        use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotSelection, Scan, SelectedKey};
         let (role, id) =
             (CertificateRole::Client("app?v=1&read=a/".into()), ReadSnapshotId { index: Index(1), token: 1 });
         for (prefix, may) in [("a/", true), ("", false), ("b/", false)] {
-            let scans = [ReadSnapshotQuery::Page, ReadSnapshotQuery::PageBack, ReadSnapshotQuery::Count]
-                .map(|read| read(Scan::prefix(prefix)));
-            for read in scans.into_iter().chain([ReadSnapshotQuery::Keys(vec![SelectedKey(prefix.into())])]) {
+            let scans =
+                [ReadSnapshotSelection::Page, ReadSnapshotSelection::PageBack, ReadSnapshotSelection::Count]
+                    .map(|read| read(Scan::prefix(prefix)));
+            for read in
+                scans.into_iter().chain([ReadSnapshotSelection::Keys(vec![SelectedKey(prefix.into())])])
+            {
                 let request_body =
                     RequestBody::Stale(Query::Snapshot(ReadSnapshotRequest::Read(id, read).into()));
                 assert_eq!(is_allowed(&role, &request_body), may, "{request_body:?}");
@@ -298,7 +303,7 @@ mod tests {
             (new().put("a/k", "").add("b/k", 1), false),
             (new().clear(Keys::Range { start: "a/".into(), end: None }), false),
         ] {
-            let batch = WriteBatch::from_transactions(first, &[new().add("a/n", 1), last]).unwrap();
+            let batch = WriteBatch::from_transactions_that_fit(first, &[new().add("a/n", 1), last]).unwrap();
             assert_eq!(is_allowed(&role, &RequestBody::WriteBatch(batch.clone())), may, "{batch:?}");
         }
     }

@@ -10,7 +10,7 @@ use raftmap_storage::types::{DiskId, Index, Term};
 
 use super::state_files::StateFiles;
 use crate::kv::{LeasedKeyExpiry, LogTime, SnapshotImage, StateMachine};
-use crate::node::membership::files::{StateFileError, append_hash, strip_magic_and_hash};
+use crate::node::membership::files::{StateFileWriteError, append_hash, strip_magic_and_hash};
 use crate::node::replica::{WallClockAnchor, WallClockMapping};
 
 /// Magic and format version.
@@ -50,14 +50,14 @@ impl<F: Fs> StateFiles<F> {
     pub(super) fn store_clock_anchor(&self, anchor: WallClockAnchor) -> Result<bool, String> {
         match self.overwrite_durably(LOG_CLOCK_FILE, &encode_clock_file(self.disk_id(), anchor)) {
             Ok(()) => Ok(true),
-            Err(StateFileError::NoSpace) => Ok(false),
-            Err(StateFileError::Failed(why)) => Err(why),
+            Err(StateFileWriteError::NoSpace) => Ok(false),
+            Err(StateFileWriteError::Failed(why)) => Err(why),
         }
     }
 
     /// Records the leased keys of an image, before its snapshot is written. That syncs the directory.
     pub(in crate::node) fn store_leased_keys(&self, image: &SnapshotImage) {
-        let mut leased = image.leased_keys().peekable();
+        let mut leased = image.keys_held_by_leases().peekable();
         if leased.peek().is_some() {
             self.replace_or_warn(
                 LEASED_KEYS_FILE,
@@ -115,15 +115,20 @@ fn decode_leases_file(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<LeasedKeyExpi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::membership::files::tests::{DISK, check_golden_file};
+    use crate::node::membership::files::tests::{SAMPLE_DISK_ID, check_golden_file};
 
     #[test]
     fn the_clock_file_has_its_golden_bytes() {
         let anchor = WallClockAnchor { term: Term(3), log_time: LogTime(9), wall_ms: 1 << 40 };
         let numbers = "030000000000000009000000000000000000000000010000";
         let golden = format!("52414654434c434b01000000{}{numbers}", "d1".repeat(16));
-        check_golden_file(&encode_clock_file(DISK, anchor), &golden, decode_clock_file, (DISK, anchor));
-        assert_eq!(encode_clock_file(DISK, anchor).len(), CLOCK_FILE_BYTES);
+        check_golden_file(
+            &encode_clock_file(SAMPLE_DISK_ID, anchor),
+            &golden,
+            decode_clock_file,
+            (SAMPLE_DISK_ID, anchor),
+        );
+        assert_eq!(encode_clock_file(SAMPLE_DISK_ID, anchor).len(), CLOCK_FILE_BYTES);
     }
 
     #[test]
@@ -131,7 +136,7 @@ mod tests {
         let leased = vec![(Bytes::from("a"), LogTime(7)), (Bytes::from("bc"), LogTime(256))];
         let body = "0900000000000000070000000000000001000000610001000000000000020000006263";
         let golden = format!("524146544c45415301000000{}{body}", "d1".repeat(16));
-        let bytes = encode_leases_file(DISK, Index(9), leased.iter().cloned());
-        check_golden_file(&bytes, &golden, decode_leases_file, (DISK, (Index(9), leased)));
+        let bytes = encode_leases_file(SAMPLE_DISK_ID, Index(9), leased.iter().cloned());
+        check_golden_file(&bytes, &golden, decode_leases_file, (SAMPLE_DISK_ID, (Index(9), leased)));
     }
 }

@@ -10,8 +10,8 @@ use super::clients::ResponseSink;
 use crate::kv::ReadSnapshotResponse;
 use crate::node::shared::{SharedNodeState, lock};
 use crate::wire::client::{
-    ClientHello, Refusal, ReportedClusterId, Response, ResponseBody, ServerTiming, ServerWelcome,
-    encode_response,
+    ClientHello, RaftTimingReportedToClient, Refusal, ReportedClusterId, Response, ResponseBody,
+    ServerWelcome, encode_response,
 };
 use crate::wire::pack;
 
@@ -28,7 +28,7 @@ pub(super) struct RemoteClientResponseSink {
 pub(super) struct ClusterIdNotifier {
     pub(super) shared: Arc<SharedNodeState>,
     pub(super) node: NodeId,
-    pub(super) timing: ServerTiming,
+    pub(super) timing: RaftTimingReportedToClient,
     /// Locked until a notice is queued, so that no response of another thread overtakes it.
     pub(super) last_sent: Mutex<ReportedClusterId>,
     pub(super) has_sent_id: AtomicBool,

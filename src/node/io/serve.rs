@@ -19,7 +19,8 @@ use crate::node::shared::SharedNodeState;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest};
 use crate::raft::{RoleKind, SoftState};
 use crate::wire::client::{
-    ClientHello, Refusal, Request, RequestBody, Response, ServerTiming, ServerWelcome, decode_request,
+    ClientHello, RaftTimingReportedToClient, Refusal, Request, RequestBody, Response, ServerWelcome,
+    decode_request,
 };
 use crate::wire::{WireError, pack};
 
@@ -35,7 +36,7 @@ pub fn session_owner_for_certificate(name: &CertificateName) -> SessionOwner {
 pub(in crate::node) struct ClientAcceptor {
     pub(in crate::node) shared: Arc<SharedNodeState>,
     pub(in crate::node) node: NodeId,
-    pub(in crate::node) timing: ServerTiming,
+    pub(in crate::node) timing: RaftTimingReportedToClient,
     pub(in crate::node) soft_state: watch::Receiver<SoftState>,
     pub(in crate::node) prober: Arc<AddressProber>,
 }
@@ -113,7 +114,7 @@ impl ClientConnectionRequestHandler {
 impl ClientSession for ClientConnectionRequestHandler {
     /// The inbox has its own bounds, so the flow-control credit is returned at once.
     fn request(&mut self, payload: Bytes, _credit: ReceiveCredit) {
-        let Some(messages) = pack::split_packed_frame(&payload) else {
+        let Some(messages) = pack::split_packed_client_frame(&payload) else {
             return self.decode_and_serve(Ok(&payload));
         };
         self.replies.accepts_packs.store(true, Ordering::Relaxed);

@@ -9,7 +9,7 @@ use raftmap_storage::types::DiskId;
 use raftmap_storage::{DirGuard, disk_of};
 
 use crate::node::membership::files::{
-    self, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFileContent, StateFileError,
+    self, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFileWrite, StateFileWriteError,
 };
 use crate::node::membership::lineage::RestoreLineage;
 use crate::node::stop::chain;
@@ -73,22 +73,22 @@ impl<F: Fs> StateFiles<F> {
     /// Writes one file.
     ///
     /// # Errors
-    /// See [`StateFileError`]. Nothing depends on `COMMIT`, `PEERS` and `SCRUB`: a failure there is only logged.
-    pub fn store(&self, file: &StateFileContent) -> Result<(), StateFileError> {
+    /// See [`StateFileWriteError`]. Nothing depends on `COMMIT`, `PEERS` and `SCRUB`: a failure there is only logged.
+    pub fn store(&self, file: &StateFileWrite) -> Result<(), StateFileWriteError> {
         let (name, written) = match file {
-            StateFileContent::Cluster(record) => {
+            StateFileWrite::Cluster(record) => {
                 return self.replace_durably(CLUSTER, &record.encode(self.disk));
             }
-            StateFileContent::Fenced(why) => {
+            StateFileWrite::Fenced(why) => {
                 return self.replace_durably(FENCED, &files::encode_fenced_file(self.disk, why));
             }
-            StateFileContent::Lineage(lineage) => {
+            StateFileWrite::Lineage(lineage) => {
                 return self.replace_durably(RESTORE_LINEAGE_FILE, &lineage.encode(self.disk));
             }
-            StateFileContent::Commit { mark, sync } => {
+            StateFileWrite::Commit { mark, sync } => {
                 (COMMIT, self.overwrite(COMMIT, &files::encode_commit_file(self.disk, *mark), *sync))
             }
-            StateFileContent::Scrub(mark) => (
+            StateFileWrite::Scrub(mark) => (
                 SCRUB_PROGRESS_FILE,
                 self.overwrite(
                     SCRUB_PROGRESS_FILE,
@@ -97,7 +97,7 @@ impl<F: Fs> StateFiles<F> {
                 ),
             ),
             // No fsync of the directory: a failure is reported only once, and the log writer must be the one to see it.
-            StateFileContent::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers_file(peers))),
+            StateFileWrite::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers_file(peers))),
         };
         self.warn_unless_written(name, written);
         Ok(())
@@ -134,19 +134,19 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// Writes a file of a fixed length. If it exists, that takes one sync and no space.
-    pub(super) fn overwrite_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
+    pub(super) fn overwrite_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileWriteError> {
         let Ok(file) = self.fs.open(&self.dir.join(name), true) else {
             return self.replace_durably(name, bytes);
         };
         match self.guard.check().and_then(|()| write_all_at(&file, bytes, 0)).and_then(|()| file.sync_data())
         {
-            Err(error) if is_no_space(&error) => Err(StateFileError::NoSpace),
+            Err(error) if is_no_space(&error) => Err(StateFileWriteError::NoSpace),
             written => written.map_err(|error| self.write_error(name, &error)),
         }
     }
 
-    fn write_error(&self, name: &str, error: &io::Error) -> StateFileError {
-        StateFileError::Failed(format!("cannot write {}: {error}", self.dir.join(name).display()))
+    fn write_error(&self, name: &str, error: &io::Error) -> StateFileWriteError {
+        StateFileWriteError::Failed(format!("cannot write {}: {error}", self.dir.join(name).display()))
     }
 
     /// Records why this data directory has lost state, so that the next start treats it as damaged.
@@ -168,10 +168,10 @@ impl<F: Fs> StateFiles<F> {
         }
     }
 
-    fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
+    fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileWriteError> {
         let failed = |error| self.write_error(name, &error);
         match self.replace(name, bytes) {
-            Err(error) if is_no_space(&error) => Err(StateFileError::NoSpace),
+            Err(error) if is_no_space(&error) => Err(StateFileWriteError::NoSpace),
             replaced => replaced.and_then(|()| self.fs.sync_dir(&self.dir)).map_err(failed),
         }
     }
@@ -270,12 +270,12 @@ mod tests {
             .into()
     }
 
-    fn sample_files() -> [(&'static str, StateFileContent); 4] {
+    fn sample_files() -> [(&'static str, StateFileWrite); 4] {
         [
-            (CLUSTER, StateFileContent::Cluster(sample_record())),
-            (FENCED, StateFileContent::Fenced("why".into())),
-            (COMMIT, StateFileContent::Commit { mark: mark(9), sync: false }),
-            (PEERS, StateFileContent::Peers(peers())),
+            (CLUSTER, StateFileWrite::Cluster(sample_record())),
+            (FENCED, StateFileWrite::Fenced("why".into())),
+            (COMMIT, StateFileWrite::Commit { mark: mark(9), sync: false }),
+            (PEERS, StateFileWrite::Peers(peers())),
         ]
     }
 
@@ -308,11 +308,11 @@ mod tests {
     fn the_commit_mark_is_overwritten_in_place_and_synced_only_on_request() {
         let fs = ModelFs::new(1);
         let (files, _wal) = open(&fs);
-        files.store(&StateFileContent::Commit { mark: mark(1), sync: false }).unwrap();
+        files.store(&StateFileWrite::Commit { mark: mark(1), sync: false }).unwrap();
         for (index, sync) in [(2, false), (3, true)] {
             let (renames, syncs) =
                 (fs.call_count_of(FsOperation::Persist), fs.call_count_of(FsOperation::SyncData));
-            files.store(&StateFileContent::Commit { mark: mark(index), sync }).unwrap();
+            files.store(&StateFileWrite::Commit { mark: mark(index), sync }).unwrap();
             assert_eq!(
                 (fs.call_count_of(FsOperation::Persist), fs.call_count_of(FsOperation::SyncData) > syncs),
                 (renames, sync)

@@ -63,7 +63,7 @@ pub fn start_worker<T: Send + 'static>(
     if has_thread {
         worker.spawn_thread(Duration::MAX)?;
     }
-    Ok((WorkSender(worker.clone()), WorkerJoinHandle(Box::new(move || worker.join()))))
+    Ok((WorkSender(worker.clone()), WorkerJoinHandle(Box::new(move || worker.join_and_report_panic()))))
 }
 
 impl<T: Send + 'static> WorkSender<T> {
@@ -105,7 +105,7 @@ impl WorkerJoinHandle {
     }
 
     /// Waits until the sender is dropped and all work is done, then drops what the worker owns. Returns whether it panicked.
-    pub fn join(self) -> bool {
+    pub fn join_and_report_panic(self) -> bool {
         (self.0)()
     }
 }
@@ -139,7 +139,7 @@ impl<T: Send + 'static> Worker<T> {
         }
     }
 
-    fn join(&self) -> bool {
+    fn join_and_report_panic(&self) -> bool {
         let waited = self.changed.wait_while(lock(&self.state), |state| state.has_sender || state.has_thread);
         let mut state = waited.unwrap_or_else(PoisonError::into_inner);
         let (run, has_panicked) = (state.run.take(), state.has_panicked);
@@ -165,7 +165,7 @@ mod tests {
         drop(sender.0.changed.wait_while(lock(&sender.0.state), |state| state.has_thread).unwrap());
         (100..200).for_each(|item| sender.send(item));
         drop(sender);
-        assert!(!end.join());
+        assert!(!end.join_and_report_panic());
         let results: Vec<_> = results.iter().collect();
         assert!(results.iter().map(|(item, _)| *item).eq(0..200));
         assert_ne!(results[99].1, results[100].1);
@@ -180,7 +180,7 @@ mod tests {
             (1..=3).for_each(|item| sender.send(item));
             assert_eq!(results.iter().collect::<Vec<_>>(), [1]);
             drop(sender);
-            assert!(end.join());
+            assert!(end.join_and_report_panic());
         }
     }
 }

@@ -71,7 +71,7 @@ struct AddressProbeState {
 
 /// The claim that a node is at an address.
 #[derive(Clone, Copy, Debug)]
-struct NodeAddressClaim<'a> {
+struct ExpectedNodeAtAddress<'a> {
     id: NodeId,
     address: &'a Address,
     liveness: MemberLivenessEvidence<'a>,
@@ -117,9 +117,9 @@ impl Membership {
         if self.now_tick < self.addresses.next_check_tick || self.addresses.listen.is_none() {
             return;
         }
-        let (now, claims) = (self.now_tick, self.address_claims());
+        let (now, claims) = (self.now_tick, self.addresses_to_verify());
         let mut wrong: Vec<WrongAddress> =
-            claims.iter().filter_map(|claim| self.as_wrong_address(*claim)).collect();
+            claims.iter().filter_map(|claim| self.wrong_address_by_who_answers(*claim)).collect();
         wrong.dedup_by_key(|wrong| wrong.node);
         wrong.truncate(MEMBERS_MAX);
         let due = claims.iter().filter(|claim| self.needs_probe(**claim)).map(|claim| claim.address.clone());
@@ -162,7 +162,7 @@ impl Membership {
 
     /// A peer has connected. It may have moved, also to an address at which no node answered before.
     pub fn reprobe_peer(&mut self, peer: NodeId, host: &mut impl MembershipEffects) {
-        let of_peer = self.address_claims().into_iter().filter(|claim| claim.id == peer);
+        let of_peer = self.addresses_to_verify().into_iter().filter(|claim| claim.id == peer);
         for address in of_peer.map(|claim| claim.address.clone()).collect::<Vec<_>>() {
             self.addresses.probes.remove(&address);
         }
@@ -173,23 +173,23 @@ impl Membership {
         self.check_addresses(host);
     }
 
-    fn needs_probe(&self, claim: NodeAddressClaim<'_>) -> bool {
+    fn needs_probe(&self, claim: ExpectedNodeAtAddress<'_>) -> bool {
         let is_absent = matches!(claim.liveness, MemberLivenessEvidence::Unknown);
         let is_open = if is_absent {
             self.now_tick >= ADDRESS_PROBE_INTERVAL_TICKS
         } else {
-            self.judge_address(claim) != AddressVerdict::Confirmed
+            self.judge_address_by_who_answers(claim) != AddressVerdict::Confirmed
         };
         is_open && self.admission.uses_handshake_extension() && self.node_connected_at(claim).is_none()
     }
 
     /// The addresses that clients or the configuration may get, in order of node id.
-    fn address_claims(&self) -> Vec<NodeAddressClaim<'_>> {
+    fn addresses_to_verify(&self) -> Vec<ExpectedNodeAtAddress<'_>> {
         let (admission, configuration) = (&self.admission, &self.admission.log.newest);
         let own = self.own_address_claim();
         let advertised = admission.peers.connected().filter_map(|contact| {
             let address = &contact.extension()?.process.address;
-            Some(NodeAddressClaim {
+            Some(ExpectedNodeAtAddress {
                 id: contact.id,
                 address,
                 liveness: MemberLivenessEvidence::Connected(contact),
@@ -198,11 +198,14 @@ impl Membership {
         let listed = configuration.members_and_leaving_voters().filter_map(|(id, member)| {
             let incarnation = Incarnation { id: *id, disk: member.disk };
             let address = member.address.as_ref().or(admission.local.peers.get(id))?;
-            let claim = NodeAddressClaim { id: *id, address, liveness: self.liveness_of(incarnation) };
+            let claim = ExpectedNodeAtAddress { id: *id, address, liveness: self.liveness_of(incarnation) };
             // A member that has moved replaces its entry by itself.
             let is_replaced = match claim.liveness {
                 MemberLivenessEvidence::ThisNode => {
-                    matches!(self.judge_address(own), AddressVerdict::Confirmed | AddressVerdict::Pending)
+                    matches!(
+                        self.judge_address_by_who_answers(own),
+                        AddressVerdict::Confirmed | AddressVerdict::Pending
+                    )
                 }
                 _ => member.address.is_some() && self.confirmed_address(incarnation).is_some(),
             };
@@ -214,9 +217,9 @@ impl Membership {
         claims
     }
 
-    fn own_address_claim(&self) -> NodeAddressClaim<'_> {
+    fn own_address_claim(&self) -> ExpectedNodeAtAddress<'_> {
         let own = &self.admission.local;
-        NodeAddressClaim {
+        ExpectedNodeAtAddress {
             id: own.hello.node,
             address: &own.process.address,
             liveness: MemberLivenessEvidence::ThisNode,
@@ -239,7 +242,7 @@ impl Membership {
 
 /// Judging an address.
 impl Membership {
-    fn judge_address(&self, claim: NodeAddressClaim<'_>) -> AddressVerdict {
+    fn judge_address_by_who_answers(&self, claim: ExpectedNodeAtAddress<'_>) -> AddressVerdict {
         if !can_be_dialled(claim.address) {
             return AddressVerdict::Inconclusive;
         }
@@ -286,7 +289,7 @@ impl Membership {
     }
 
     /// The node whose socket has this address: this one, or a connected peer.
-    fn node_connected_at(&self, claim: NodeAddressClaim<'_>) -> Option<Incarnation> {
+    fn node_connected_at(&self, claim: ExpectedNodeAtAddress<'_>) -> Option<Incarnation> {
         let plain = |socket: SocketAddr| (socket.ip().to_canonical(), socket.port());
         let address = plain(claim.address.socket()?);
         let own = self.addresses.listen.map(|listen| (listen, self.admission.incarnation()));
@@ -297,7 +300,7 @@ impl Membership {
     }
 
     /// Whether the node of this claim and another member are connected by other addresses than loopback.
-    fn is_on_another_machine(&self, claim: NodeAddressClaim<'_>) -> bool {
+    fn is_on_another_machine(&self, claim: ExpectedNodeAtAddress<'_>) -> bool {
         let is_remote = |contact: &PeerHandshake| !contact.socket.ip().to_canonical().is_loopback();
         match claim.liveness {
             MemberLivenessEvidence::ThisNode => {
@@ -311,8 +314,8 @@ impl Membership {
         }
     }
 
-    fn as_wrong_address(&self, claim: NodeAddressClaim<'_>) -> Option<WrongAddress> {
-        let AddressVerdict::Wrong(fault) = self.judge_address(claim) else { return None };
+    fn wrong_address_by_who_answers(&self, claim: ExpectedNodeAtAddress<'_>) -> Option<WrongAddress> {
+        let AddressVerdict::Wrong(fault) = self.judge_address_by_who_answers(claim) else { return None };
         let is_advertised = match claim.liveness {
             MemberLivenessEvidence::ThisNode => *claim.address == self.admission.local.process.address,
             MemberLivenessEvidence::Connected(contact) => {
@@ -327,8 +330,8 @@ impl Membership {
     /// The address that a connected member advertises, if it was found there.
     fn confirmed_address(&self, member: Incarnation) -> Option<&Address> {
         let address = self.admission.advertised_address_of(member)?;
-        let claim = NodeAddressClaim { id: member.id, address, liveness: self.liveness_of(member) };
-        (self.judge_address(claim) == AddressVerdict::Confirmed).then_some(address)
+        let claim = ExpectedNodeAtAddress { id: member.id, address, liveness: self.liveness_of(member) };
+        (self.judge_address_by_who_answers(claim) == AddressVerdict::Confirmed).then_some(address)
     }
 }
 
@@ -342,12 +345,14 @@ impl Membership {
         configured: Option<&Address>,
     ) -> Option<Address> {
         let (admission, liveness) = (&self.admission, self.liveness_of(member));
-        let verdict = |address| self.judge_address(NodeAddressClaim { id: member.id, address, liveness });
+        let verdict = |address| {
+            self.judge_address_by_who_answers(ExpectedNodeAtAddress { id: member.id, address, liveness })
+        };
         let is_usable = |address: &_| !matches!(verdict(*address), AddressVerdict::Wrong(_));
         let listen = || self.addresses.listen.map(Address::from).filter(can_be_dialled);
         let is_found_here = || {
             self.addresses.listen.is_none()
-                || self.judge_address(self.own_address_claim()) == AddressVerdict::Confirmed
+                || self.judge_address_by_who_answers(self.own_address_claim()) == AddressVerdict::Confirmed
         };
         // A node that has moved may be a copy, whose clients must not find the originals.
         let has_moved = admission.advertises_other_address_than_config();
@@ -386,14 +391,15 @@ impl Membership {
         let (own, configuration) = (self.own_address_claim(), &self.admission.log.newest);
         let listed = configuration.member(own.id).and_then(|member| member.address.as_ref());
         let listed = listed.filter(|_| configuration.members.len() > 1);
-        let fault = match self.judge_address(own) {
+        let fault = match self.judge_address_by_who_answers(own) {
             _ if self.addresses.listen.is_none() => return Ok(()),
             AddressVerdict::Confirmed => return Ok(()),
             AddressVerdict::Pending => return Err(probe_pending_error(own.address)),
             AddressVerdict::Wrong(fault) => fault,
             AddressVerdict::Inconclusive => {
-                match listed.map(|address| (address, self.judge_address(NodeAddressClaim { address, ..own })))
-                {
+                match listed.map(|address| {
+                    (address, self.judge_address_by_who_answers(ExpectedNodeAtAddress { address, ..own }))
+                }) {
                     Some((_, AddressVerdict::Confirmed)) => AddressFault::NoAnswer,
                     Some((listed, AddressVerdict::Pending)) => return Err(probe_pending_error(listed)),
                     Some((_, AddressVerdict::Inconclusive | AddressVerdict::Wrong(_))) | None => {
@@ -425,12 +431,12 @@ impl Membership {
             return self.check_leader_may_record_own_address();
         }
         let probed = self.addresses.probes.get(address).and_then(|probe| probe.result.as_ref());
-        let claim = NodeAddressClaim {
+        let claim = ExpectedNodeAtAddress {
             id: incarnation.id,
             address,
             liveness: MemberLivenessEvidence::Joining(*incarnation),
         };
-        let why = match (self.judge_address(claim), probed) {
+        let why = match (self.judge_address_by_who_answers(claim), probed) {
             (AddressVerdict::Confirmed, _) => return Ok(()),
             (AddressVerdict::Pending, _) => return Err(probe_pending_error(address)),
             (AddressVerdict::Wrong(AddressFault::NoAnswer), Some(AddressProbeResult::Unreachable(why))) => {
@@ -451,7 +457,7 @@ impl Membership {
         if leads {
             self.check_leader_may_record_own_address().is_ok()
         } else {
-            self.as_wrong_address(self.own_address_claim()).is_none()
+            self.wrong_address_by_who_answers(self.own_address_claim()).is_none()
         }
     }
 
@@ -461,7 +467,7 @@ impl Membership {
         let listed = self.admission.log.newest.member(own.id).and_then(|member| member.address.as_ref());
         listed.is_some_and(|address| {
             can_be_dialled(address)
-                && self.node_connected_at(NodeAddressClaim { address, ..own })
+                && self.node_connected_at(ExpectedNodeAtAddress { address, ..own })
                     == Some(self.admission.incarnation())
         })
     }
@@ -476,7 +482,8 @@ impl Membership {
         let own = &self.admission.local;
         NodeAddresses {
             advertised: own.process.address.clone(),
-            is_confirmed: self.judge_address(self.own_address_claim()) == AddressVerdict::Confirmed,
+            is_confirmed: self.judge_address_by_who_answers(self.own_address_claim())
+                == AddressVerdict::Confirmed,
             join: own.join.iter().take(MEMBERS_MAX).cloned().collect(),
             wrong: self.addresses.wrong.clone(),
         }

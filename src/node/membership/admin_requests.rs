@@ -18,7 +18,7 @@ impl Membership {
         if raft.soft_state().role != RoleKind::Leader {
             return raft.admin_request(admin_request);
         }
-        if self.awaits_initial_members(raft) {
+        if self.awaits_promotion_of_initial_members(raft) {
             return Err(AdminError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
         if self.must_delay_member_change_for_siblings() {

@@ -21,7 +21,7 @@ use super::siblings::RestoredNodeWaitReason;
 use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, WILDCARD_DISK_ID};
 use crate::raft::{Incarnation, Version};
 use crate::wire::handshake::{
-    ClusterIdSource, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeRunIdAndAddress,
+    ClusterIdLocationInLog, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeRunIdAndAddress,
 };
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
@@ -84,11 +84,11 @@ impl AdmissionLogSummary {
         self.cluster_id.or(self.newest.cluster_id())
     }
 
-    fn cluster_id_with_source(&self) -> Option<(ClusterUuid, ClusterIdSource)> {
+    fn cluster_id_with_source(&self) -> Option<(ClusterUuid, ClusterIdLocationInLog)> {
         let source = match self.newest.cluster_id() == self.cluster_id {
-            false => ClusterIdSource::Entry,
-            true if self.newest.origin_ignores_version_1_cluster_id() => ClusterIdSource::Replacement,
-            true => ClusterIdSource::Configuration,
+            false => ClusterIdLocationInLog::Entry,
+            true if self.newest.origin_ignores_version_1_cluster_id() => ClusterIdLocationInLog::Replacement,
+            true => ClusterIdLocationInLog::Configuration,
         };
         Some((self.cluster_id?, source))
     }
@@ -266,7 +266,7 @@ impl PeerAdmission {
         if contact.dialled_address.is_some() {
             Ok(())
         } else {
-            self.refuse_uninvited_caller_if_no_log(contact)
+            self.refuse_if_no_log_and_unlisted_by_caller(contact)
         }
     }
 
@@ -327,15 +327,18 @@ impl PeerAdmission {
         Some(match (our_source, their_source) {
             _ if ours == theirs => true,
             // The new id holds for every data directory that its configuration names.
-            (ClusterIdSource::Entry, ClusterIdSource::Replacement) => {
+            (ClusterIdLocationInLog::Entry, ClusterIdLocationInLog::Replacement) => {
                 extension.receiver.disk == Some(self.local.hello.disk)
             }
-            (ClusterIdSource::Replacement, ClusterIdSource::Entry) => {
+            (ClusterIdLocationInLog::Replacement, ClusterIdLocationInLog::Entry) => {
                 self.log.newest.contains_incarnation(contact.incarnation())
             }
-            (ClusterIdSource::Entry | ClusterIdSource::Configuration | ClusterIdSource::Replacement, _) => {
-                false
-            }
+            (
+                ClusterIdLocationInLog::Entry
+                | ClusterIdLocationInLog::Configuration
+                | ClusterIdLocationInLog::Replacement,
+                _,
+            ) => false,
         })
     }
 

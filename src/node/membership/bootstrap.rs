@@ -92,7 +92,9 @@ pub(super) fn decide_bootstrap(
     let have_all_come = without.is_empty() && bootstrap.voters.len() > 1;
     if !(have_all_come || is_late && is_majority(initial_members().count())) {
         BootstrapDecision::Wait
-    } else if is_majority(initial_members().filter(|contact| contact.hello().remembers_peers()).count()) {
+    } else if is_majority(
+        initial_members().filter(|contact| contact.hello().remembers_peer_disk_ids()).count(),
+    ) {
         BootstrapDecision::Bootstrap { missing: without }
     } else {
         BootstrapDecision::AwaitUpgrade { older: protocol_1_peers(admission) }
@@ -129,7 +131,7 @@ impl Membership {
                 .admission
                 .peers
                 .connected()
-                .any(|peer| peer.hello().has_log() && peer.hello().remembers_peers())
+                .any(|peer| peer.hello().has_log() && peer.hello().remembers_peer_disk_ids())
             {
                 self.update_cluster_record(host, |_| {});
             }

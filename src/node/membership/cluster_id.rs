@@ -2,7 +2,7 @@
 
 use raftmap_storage::types::{Entry, NodeId};
 
-use super::files::{ClusterRecord, StateFileContent, StateFileError};
+use super::files::{ClusterRecord, StateFileWrite, StateFileWriteError};
 use super::{Membership, id_entry};
 use crate::kv::StateMachine;
 use crate::node::host::MembershipEffects;
@@ -33,7 +33,10 @@ impl Membership {
         if self.admission.has_no_writes_since_restore() {
             self.record_if_first_client_write(entry, map);
         }
-        if self.has_writes && self.proposed_cluster_id.is_none() && !id_entry::has_applied_no_command(map) {
+        if self.has_writes
+            && self.proposed_cluster_id.is_none()
+            && !id_entry::has_applied_no_command_or_cluster_id(map)
+        {
             return;
         }
         match crate::raft::entry::command_body(&entry.payload)
@@ -62,7 +65,7 @@ impl Membership {
     ) {
         self.has_writes |= id_entry::has_applied_client_command(map);
         let theirs = self.admission.connected_peer(leader).and_then(|contact| contact.handshake.cluster_id());
-        if !id_entry::has_applied_no_command(map) {
+        if !id_entry::has_applied_no_command_or_cluster_id(map) {
             self.proposed_cluster_id = None;
             if self.cluster_id().is_none() && raft.configuration().cluster_id().is_none() && theirs.is_some()
             {
@@ -93,11 +96,11 @@ impl Membership {
 
     pub(super) fn store_cluster_record(&mut self, host: &mut impl MembershipEffects) {
         let Some(record) = self.cluster_record.clone().filter(|_| self.record_needs_storing) else { return };
-        match host.store_state_file(StateFileContent::Cluster(record)) {
+        match host.store_state_file(StateFileWrite::Cluster(record)) {
             Ok(()) => self.record_needs_storing = false,
             // A full disk is no reason to stop: the log has the same id.
-            Err(StateFileError::NoSpace) => {}
-            Err(StateFileError::Failed(why)) => self.fault = Some(StopReason::Storage(why)),
+            Err(StateFileWriteError::NoSpace) => {}
+            Err(StateFileWriteError::Failed(why)) => self.fault = Some(StopReason::Storage(why)),
         }
     }
 }

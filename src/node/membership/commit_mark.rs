@@ -8,7 +8,7 @@
 use raftmap_storage::types::{Entry, Index, NodeId, Term};
 
 use super::Membership;
-use super::files::StateFileContent;
+use super::files::StateFileWrite;
 use crate::node::host::MembershipEffects;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::{EntryLookup, EvictedEntries, Incarnation, Message, MessageBody, Raft, RoleKind};
@@ -68,7 +68,7 @@ impl Membership {
     }
 
     /// Syncs the mark at a graceful shutdown.
-    pub fn sync_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
+    pub fn fsync_commit_mark_at_shutdown(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
         self.store_commit_mark(true, raft, host);
     }
 
@@ -86,7 +86,7 @@ impl Membership {
         };
         if let Some(mark) = due.filter(|_| self.admission.uses_handshake_extension()) {
             marks.written = Some(mark);
-            let _nothing_depends_on_it = host.store_state_file(StateFileContent::Commit { mark, sync });
+            let _nothing_depends_on_it = host.store_state_file(StateFileWrite::Commit { mark, sync });
         }
     }
 

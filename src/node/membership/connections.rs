@@ -6,7 +6,7 @@ use raftmap_storage::types::NodeId;
 
 use super::Membership;
 use super::admission::{HandshakeRefusal, HandshakeRefusalCause, legacy};
-use super::files::{PeerStartRecord, StateFileContent};
+use super::files::{PeerStartRecord, StateFileWrite};
 use super::peers::{ConnectionState, Peer, PeerHandshake};
 use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
@@ -51,12 +51,14 @@ impl Membership {
         if let PeerEvent::Connected(contact) | PeerEvent::Refused(contact, _) | PeerEvent::Dialled(contact) =
             &event
         {
-            self.record_sighting_of_restored_cluster(contact);
+            self.record_separately_restored_cluster(contact);
         }
         match event {
             PeerEvent::Dialled(contact) => self.record_dialled_cluster(&contact, host),
             PeerEvent::SeedAnswered(address) => self.on_seed_answered(&address),
-            PeerEvent::SeedAnsweredWithOwnId(address) => self.on_seed_answered_with_own_id(address, host),
+            PeerEvent::SeedAnsweredWithOwnId(address) => {
+                self.probe_seed_that_answered_with_own_id(address, host)
+            }
             PeerEvent::Connected(contact) => self.on_connected(contact, raft, host),
             PeerEvent::Refused(contact, refusal) => self.on_handshake_refused(&contact, refusal, host),
             PeerEvent::Disconnected(id) if self.admission.connected_peer(id).is_some() => {
@@ -231,7 +233,7 @@ impl Membership {
     fn store_peers_file(&self, host: &mut impl MembershipEffects) {
         let last_starts = self.admission.peers.last_peer_start_records(&self.admission.log.newest);
         // If the file is lost, the next handshake with each peer records it again.
-        let _best_effort = host.store_state_file(StateFileContent::Peers(last_starts));
+        let _best_effort = host.store_state_file(StateFileWrite::Peers(last_starts));
     }
 
     fn on_handshake_refused(

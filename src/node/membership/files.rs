@@ -25,7 +25,7 @@ const COMMIT_FILE_MAGIC: &[u8] = b"RAFTCOMM\x01\0\0\0";
 const PEERS_FILE_MAGIC: &[u8] = b"RAFTPEER\x01\0\0\0";
 const SCRUB_FILE_MAGIC: &[u8] = b"RAFTSCRB\x01\0\0\0";
 /// Only once a peer has reported its disk, at a cluster version that no earlier release runs.
-const PEERS_FILE_WITH_DISKS_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
+const PEERS_FILE_WITH_DISK_SPACE_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
 /// `FENCED` is text, for the operator who decides whether to delete it.
 const FENCED_FILE_PREFIX: &str = "raftmap fenced 1, data directory ";
 /// Bytes of `COMMIT`: it is overwritten in place, within one sector.
@@ -35,7 +35,7 @@ const PEER_RECORD_BYTES_BY_VERSION: [usize; 2] = [40, 48];
 
 /// New content for one of the files.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StateFileContent {
+pub enum StateFileWrite {
     /// `CLUSTER`: durable before the node goes on.
     Cluster(ClusterRecord),
     /// `FENCED`, with the reason: durable before the node exits.
@@ -57,7 +57,7 @@ pub enum StateFileContent {
 
 /// Why a file was not written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StateFileError {
+pub enum StateFileWriteError {
     /// The disk is full. The old content stays, and a later try may succeed.
     NoSpace,
     /// The disk has failed, for this reason: the node must stop.
@@ -178,7 +178,7 @@ pub fn decode_fenced_file(bytes: &[u8], disk: DiskId) -> Option<String> {
 /// The bytes of `PEERS`.
 pub fn encode_peers_file(peers: &PeerStartRecords) -> Vec<u8> {
     let has_disks = peers.values().any(|peer| peer.disk_space.is_some());
-    let mut bytes = if has_disks { PEERS_FILE_WITH_DISKS_MAGIC } else { PEERS_FILE_MAGIC }.to_vec();
+    let mut bytes = if has_disks { PEERS_FILE_WITH_DISK_SPACE_MAGIC } else { PEERS_FILE_MAGIC }.to_vec();
     for (node, PeerStartRecord { disk, boot, memory, disk_space }) in peers {
         bytes.extend(node.0.to_le_bytes().into_iter().chain(disk.0).chain(boot.to_le_bytes()));
         bytes.extend(memory.unwrap_or(0).to_le_bytes());
@@ -190,7 +190,7 @@ pub fn encode_peers_file(peers: &PeerStartRecords) -> Vec<u8> {
 /// The content of `PEERS`. `None`: the file is corrupt.
 pub fn decode_peers_file(bytes: &[u8]) -> Option<PeerStartRecords> {
     let mut versions =
-        [PEERS_FILE_MAGIC, PEERS_FILE_WITH_DISKS_MAGIC].into_iter().zip(PEER_RECORD_BYTES_BY_VERSION);
+        [PEERS_FILE_MAGIC, PEERS_FILE_WITH_DISK_SPACE_MAGIC].into_iter().zip(PEER_RECORD_BYTES_BY_VERSION);
     let peers = versions
         .find_map(|(magic, length)| Some(strip_magic_and_hash(bytes, magic)?.chunks_exact(length)))?;
     let known = |number: &[u8; 8]| Some(u64::from_le_bytes(*number)).filter(|number| *number > 0);
@@ -227,7 +227,7 @@ pub(in crate::node) mod tests {
     use crate::raft::Incarnation;
     use crate::wire::cluster::InitialMember;
 
-    pub(in crate::node) const DISK: DiskId = DiskId([0xD1; 16]);
+    pub(in crate::node) const SAMPLE_DISK_ID: DiskId = DiskId([0xD1; 16]);
     const MARK: CommittedEntryFingerprint = CommittedEntryFingerprint {
         position: Position { index: raftmap_storage::types::Index(9), term: raftmap_storage::types::Term(3) },
         checksum: 0x0A0B_0C0D,
@@ -255,7 +255,7 @@ pub(in crate::node) mod tests {
     #[test]
     fn the_cluster_file_has_its_golden_bytes() {
         let member = InitialMember {
-            incarnation: Incarnation { id: NodeId(2), disk: DISK },
+            incarnation: Incarnation { id: NodeId(2), disk: SAMPLE_DISK_ID },
             address: "a:1".parse().unwrap(),
         };
         let record = ClusterRecord {
@@ -265,14 +265,24 @@ pub(in crate::node) mod tests {
         };
         let (disk, id) = ("d1".repeat(16), "07".repeat(16));
         let golden = format!("52414654434c555301000000{disk}01{id}010903fc0d0c0b0a010102{disk}03613a31");
-        check_golden_file(&record.encode(DISK), &golden, ClusterRecord::decode, (DISK, record.clone()));
+        check_golden_file(
+            &record.encode(SAMPLE_DISK_ID),
+            &golden,
+            ClusterRecord::decode,
+            (SAMPLE_DISK_ID, record.clone()),
+        );
     }
 
     #[test]
     fn the_commit_file_has_its_golden_bytes() {
         let golden =
             format!("52414654434f4d4d01000000{}090000000000000003000000000000000d0c0b0a", "d1".repeat(16));
-        check_golden_file(&encode_commit_file(DISK, MARK), &golden, decode_commit_file, (DISK, MARK));
+        check_golden_file(
+            &encode_commit_file(SAMPLE_DISK_ID, MARK),
+            &golden,
+            decode_commit_file,
+            (SAMPLE_DISK_ID, MARK),
+        );
     }
 
     #[test]
@@ -287,10 +297,10 @@ pub(in crate::node) mod tests {
             let mark = ScrubResumeMark { through_index: 1, next: location(2), suspect };
             let golden = numbers.map(|number| format!("0{number}00000000000000")).concat();
             check_golden_file(
-                &encode_scrub_file(DISK, &mark),
+                &encode_scrub_file(SAMPLE_DISK_ID, &mark),
                 &format!("{head}{disk}{golden}"),
                 decode_scrub_file,
-                (DISK, mark),
+                (SAMPLE_DISK_ID, mark),
             );
         }
     }
@@ -298,7 +308,10 @@ pub(in crate::node) mod tests {
     #[test]
     fn the_peers_file_has_its_golden_bytes() {
         let peers = PeerStartRecords::from([
-            (NodeId(1), PeerStartRecord { disk: DISK, boot: 7, memory: Some(1 << 32), disk_space: None }),
+            (
+                NodeId(1),
+                PeerStartRecord { disk: SAMPLE_DISK_ID, boot: 7, memory: Some(1 << 32), disk_space: None },
+            ),
             (
                 NodeId(3),
                 PeerStartRecord { disk: DiskId([0xD3; 16]), boot: 1, memory: None, disk_space: None },
@@ -319,11 +332,11 @@ pub(in crate::node) mod tests {
 
     #[test]
     fn the_fenced_file_is_text_and_is_ignored_only_if_it_names_another_data_directory() {
-        let bytes = encode_fenced_file(DISK, "why");
+        let bytes = encode_fenced_file(SAMPLE_DISK_ID, "why");
         let golden = format!("raftmap fenced 1, data directory {}\nwhy\n", "d1".repeat(16));
         assert_eq!(bytes, golden.as_bytes());
-        assert_eq!(decode_fenced_file(&bytes, DISK).as_deref(), Some("why"));
+        assert_eq!(decode_fenced_file(&bytes, SAMPLE_DISK_ID).as_deref(), Some("why"));
         assert_eq!(decode_fenced_file(&bytes, DiskId([2; 16])), None);
-        assert!(decode_fenced_file(b"", DISK).is_some());
+        assert!(decode_fenced_file(b"", SAMPLE_DISK_ID).is_some());
     }
 }

@@ -2,10 +2,10 @@
 //! at first, adds the other initial members as learners, and serves once they all vote.
 
 use super::Membership;
-use super::files::{ClusterRecord, StateFileContent, StateFileError};
+use super::files::{ClusterRecord, StateFileWrite, StateFileWriteError};
 use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
-use crate::raft::membership::request::{AdminRequest, JoinRequest, WantedRole};
+use crate::raft::membership::request::{AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{Raft, Version};
 use crate::wire::cluster::{BootstrapState, ClusterInitRequest};
 
@@ -34,10 +34,10 @@ impl Membership {
             ));
         }
         let record = ClusterRecord { init: Some(init), ..ClusterRecord::default() };
-        match host.store_state_file(StateFileContent::Cluster(record.clone())) {
+        match host.store_state_file(StateFileWrite::Cluster(record.clone())) {
             Ok(()) => self.cluster_record = Some(record),
-            Err(StateFileError::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
-            Err(StateFileError::Failed(why)) => {
+            Err(StateFileWriteError::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
+            Err(StateFileWriteError::Failed(why)) => {
                 self.fault = Some(StopReason::Storage(why.clone()));
                 return Err(why);
             }
@@ -55,7 +55,7 @@ impl Membership {
     }
 
     /// Whether this node has bootstrapped a cluster for `init`, and is still its only voter.
-    pub(super) fn awaits_initial_members(&self, raft: &Raft) -> bool {
+    pub(super) fn awaits_promotion_of_initial_members(&self, raft: &Raft) -> bool {
         self.pending_init().is_some_and(|init| {
             !init.members.iter().all(|member| raft.configuration().has_vote(member.incarnation))
         })
@@ -80,7 +80,7 @@ impl Membership {
             .find(|member| !raft.configuration().contains_incarnation(member.incarnation))
             .cloned();
         if let Some(member) = missing.filter(|_| self.add_own_address_to_configuration(raft).is_ok()) {
-            let wanted_role = WantedRole::Vote { replacing: None };
+            let wanted_role = JoinerWantedRole::Vote { replacing: None };
             let joiner = JoinRequest {
                 incarnation: member.incarnation,
                 // Its handshake was checked against the cluster version, and is again at each connection.

@@ -16,7 +16,7 @@ use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use crate::raft::{Raft, RoleKind};
 use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskIdPrefix;
-use crate::wire::members::{AdminError, JoinRequest, MemberRole, Members, WantedRole};
+use crate::wire::members::{AdminError, JoinRequest, JoinerWantedRole, MemberRole, Members};
 
 /// Ticks between two checks of this node's membership.
 const MEMBERSHIP_CHECK_INTERVAL_TICKS: u64 = 100;
@@ -54,9 +54,9 @@ pub enum LeaderResponse {
 #[derive(Debug)]
 pub(super) struct JoinState {
     /// The role that the command line asks for.
-    pub(super) configured_role: WantedRole,
+    pub(super) configured_role: JoinerWantedRole,
     /// The role that this node requests: `asked`, without the member to replace once that replacement is complete.
-    wanted_role: WantedRole,
+    wanted_role: JoinerWantedRole,
     next_check_tick: u64,
     checks: u32,
     /// Consecutive checks without a leader.
@@ -89,7 +89,7 @@ enum OwnMemberRole {
 }
 
 impl JoinState {
-    pub(super) fn new(wanted_role: WantedRole, is_in_a_hurry: bool) -> Self {
+    pub(super) fn new(wanted_role: JoinerWantedRole, is_in_a_hurry: bool) -> Self {
         Self {
             configured_role: wanted_role,
             wanted_role,
@@ -168,7 +168,7 @@ impl Membership {
                 );
                 self.join.log_progress(self.now_tick, JoinLogTopic::Failure, message);
             }
-            return self.send_to_leader(None, host);
+            return self.ask_leader_to_join_or_list_members(None, host);
         }
         let is_due = (raft.configuration().cluster_version.has_static_membership()
             || own_role == OwnMemberRole::Learner)
@@ -178,9 +178,9 @@ impl Membership {
             && !raft.is_in_startup_check()
             && self.may_record_own_address(raft.soft_state().role == RoleKind::Leader);
         if own_role == OwnMemberRole::NonMember || is_leaderless || has_moved || is_due {
-            self.send_to_leader(Some(self.own_join_request(raft)), host);
+            self.ask_leader_to_join_or_list_members(Some(self.own_join_request(raft)), host);
         } else if own_role == OwnMemberRole::Voter && self.join.is_joining {
-            self.send_to_leader(None, host);
+            self.ask_leader_to_join_or_list_members(None, host);
         }
         if let Some((here, of)) =
             host.snapshot_bytes_received_and_total().filter(|_| own_role != OwnMemberRole::Voter)
@@ -189,7 +189,7 @@ impl Membership {
                 format!("node {id} is receiving a snapshot: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
             self.join.log_progress(self.now_tick, JoinLogTopic::Snapshot, message);
         }
-        let wanted = if self.join.wanted_role == WantedRole::Copy {
+        let wanted = if self.join.wanted_role == JoinerWantedRole::Copy {
             OwnMemberRole::Learner
         } else {
             OwnMemberRole::Voter
@@ -220,7 +220,11 @@ impl Membership {
         }
     }
 
-    fn send_to_leader(&self, joiner: Option<JoinRequest>, host: &mut impl MembershipEffects) {
+    fn ask_leader_to_join_or_list_members(
+        &self,
+        joiner: Option<JoinRequest>,
+        host: &mut impl MembershipEffects,
+    ) {
         let connected = self.admission.peers.connected().map(|contact| contact.socket);
         let is_outside = !self.admission.log.newest.contains_incarnation(self.admission.incarnation());
         host.send_to_leader(RequestToLeader {
@@ -247,15 +251,15 @@ impl Membership {
         if own_role == OwnMemberRole::NonMember && !join.is_joining {
             join.is_joining = true;
             // This id is already a voter, so the replacement is complete: a node that has the other id now joined later.
-            if has_vote(members, id) && join.wanted_role != WantedRole::Copy {
-                join.wanted_role = WantedRole::Vote { replacing: None };
+            if has_vote(members, id) && join.wanted_role != JoinerWantedRole::Copy {
+                join.wanted_role = JoinerWantedRole::Vote { replacing: None };
             }
             join.log_progress(
                 self.now_tick,
                 JoinLogTopic::Started,
                 format!("node {id} {}", describe_incarnation_replacement(members, id)),
             );
-            self.send_to_leader(Some(self.own_join_request(raft)), host);
+            self.ask_leader_to_join_or_list_members(Some(self.own_join_request(raft)), host);
         } else if own_role == OwnMemberRole::Voter && std::mem::take(&mut join.is_joining) {
             let tolerates =
                 members.tolerates.map(|count| format!("; of {} voters {count} may fail", members.voters()));
@@ -264,7 +268,7 @@ impl Membership {
                 JoinLogTopic::Finished,
                 format!("node {id} votes{}", tolerates.unwrap_or_default()),
             );
-            if let WantedRole::Vote { replacing: Some(NodeId(other)) } = join.configured_role
+            if let JoinerWantedRole::Vote { replacing: Some(NodeId(other)) } = join.configured_role
                 && other != id
                 && has_vote(members, other)
             {
@@ -410,7 +414,7 @@ mod tests {
 
     #[test]
     fn join_progress_is_logged_at_most_once_per_interval_unless_its_topic_changes() {
-        let mut join = JoinState::new(WantedRole::Copy, false);
+        let mut join = JoinState::new(JoinerWantedRole::Copy, false);
         let mut log = |now, topic, message: &str| {
             join.log_progress(now, topic, message.into());
             join.last_logged.as_ref().map(|(_, message, _)| message.clone()).unwrap()

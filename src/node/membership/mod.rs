@@ -40,13 +40,13 @@ pub use self::admission::{
 };
 use self::commit_mark::CommitMarkTracker;
 pub use self::connections::PeerEvent;
-use self::files::{ClusterRecord, PeerStartRecords, StateFileContent};
+use self::files::{ClusterRecord, PeerStartRecords, StateFileWrite};
 use self::join::JoinState;
 pub use self::join::{LeaderResponse, RequestToLeader};
 use self::lineage::RestoreLineage;
 pub use self::peers::PeerHandshake;
 use self::peers::{Peer, PeerTable};
-pub use self::repair::{MemberDiskAddressAndCluster, check_may_quarantine};
+pub use self::repair::{MemberDiskAddressAndCluster, check_may_quarantine_damaged_directory};
 pub use self::siblings::RestoredNodeWaitReason;
 use self::siblings::RestoredSiblingClusterTracker;
 use crate::kv::StateMachine;
@@ -54,7 +54,7 @@ use crate::node::host::{HostMeasurements, MembershipEffects};
 use crate::node::stop::StopReason;
 use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
-use crate::raft::membership::request::WantedRole;
+use crate::raft::membership::request::JoinerWantedRole;
 use crate::raft::{Raft, Version};
 use crate::wire::cluster::{ClusterInfo, CommittedEntryFingerprint};
 
@@ -74,7 +74,7 @@ pub struct MembershipSettings {
     /// The data directory's path, for messages.
     pub dir: String,
     /// The role that it asks for.
-    pub wanted_role: WantedRole,
+    pub wanted_role: JoinerWantedRole,
     /// The first log entry, if the node bootstraps from its command line.
     pub bootstrap: BootstrapEntry,
     /// The unit of the wait for missing initial members. Outside tests, the longest election timeout.
@@ -115,7 +115,7 @@ pub struct QuarantinedFiles {
 
 /// Why a leader serves no client yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotServingReason {
+pub enum LeaderNotServingYetReason {
     /// The cluster id is about to be committed.
     NoClusterId,
     /// `init` has bootstrapped the cluster, and this node is its only voter so far.
@@ -216,7 +216,7 @@ impl Membership {
             bootstrap,
             bootstrapped_alone,
             proposed_cluster_id: (admission.uses_handshake_extension()
-                && id_entry::has_applied_no_command(map))
+                && id_entry::has_applied_no_command_or_cluster_id(map))
             .then_some(random_cluster_id),
             has_writes: has_writes || id_entry::has_applied_client_command(map),
             has_advised_join: false,
@@ -284,7 +284,7 @@ impl Membership {
         let second = refusing.and_then(|(_, peer)| Some(peer.last_error.as_ref()?.0.clone()));
         let init = || {
             self.pending_init()
-                .filter(|_| self.awaits_initial_members(raft))
+                .filter(|_| self.awaits_promotion_of_initial_members(raft))
                 .and(raft.describe_membership_change_wait())
         };
         let second = second.or_else(|| self.siblings.waits_for.clone());
@@ -292,14 +292,14 @@ impl Membership {
     }
 
     /// Why this node, if it leads, answers no write and no confirmed read yet.
-    pub fn not_serving_reason(&self, raft: &Raft) -> Option<NotServingReason> {
-        if self.awaits_initial_members(raft) {
-            return Some(NotServingReason::Initializing);
+    pub fn leader_not_serving_yet_reason(&self, raft: &Raft) -> Option<LeaderNotServingYetReason> {
+        if self.awaits_promotion_of_initial_members(raft) {
+            return Some(LeaderNotServingYetReason::Initializing);
         }
         if self.siblings.waits_for.is_some() {
-            return Some(NotServingReason::Restored);
+            return Some(LeaderNotServingYetReason::Restored);
         }
-        self.cluster_id_to_propose().map(|_| NotServingReason::NoClusterId)
+        self.cluster_id_to_propose().map(|_| LeaderNotServingYetReason::NoClusterId)
     }
 
     /// This node's id.
@@ -318,7 +318,7 @@ impl Membership {
         let incarnation = self.admission.incarnation();
         let (cluster_id, state) = (self.cluster_id(), self.bootstrap_state(raft));
         let (advises_join, is_learner) =
-            (self.should_recommend_join_option(), self.join.configured_role == WantedRole::Copy);
+            (self.should_recommend_join_option(), self.join.configured_role == JoinerWantedRole::Copy);
         ClusterInfo {
             node: incarnation.id.0,
             disk: incarnation.disk,
@@ -393,7 +393,7 @@ impl Membership {
         if self.fault.is_some() {
             return;
         }
-        let outcome = match host.store_state_file(StateFileContent::Fenced(why.into())) {
+        let outcome = match host.store_state_file(StateFileWrite::Fenced(why.into())) {
             Ok(()) => format!("it does not start again while {}/FENCED exists", self.dir),
             Err(_) => "the file FENCED could not be written, so do not start it again".into(),
         };

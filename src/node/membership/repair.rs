@@ -20,7 +20,7 @@ pub struct MemberDiskAddressAndCluster<'a> {
 ///
 /// # Errors
 /// Why the files must stay as they are.
-pub fn check_may_quarantine(
+pub fn check_may_quarantine_damaged_directory(
     found: MemberDiskAddressAndCluster<'_>,
     listed: MemberDiskAddressAndCluster<'_>,
 ) -> Result<(), String> {

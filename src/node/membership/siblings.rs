@@ -27,7 +27,7 @@ use raftmap_storage::types::{Entry, NodeId};
 
 use super::addresses::AddressProbeResult;
 use super::admission::PeerAdmission;
-use super::files::{StateFileContent, StateFileError};
+use super::files::{StateFileWrite, StateFileWriteError};
 use super::lineage::{self, RestoreLineage, log_recency_key};
 use super::peers::PeerHandshake;
 use super::{CLUSTER_FILE_RETRY_TICKS, Membership};
@@ -41,7 +41,7 @@ use crate::wire::restored::{RestoredClusterInfo, RestoredClusterStage};
 /// Ticks for which a sibling that no longer answers still counts, unless the startup wait is longer: it may be restarting.
 const SIBLING_CLUSTER_TTL_TICKS: u64 = 500;
 /// Ticks within which this node has dialled a new caller, if that is at one of its addresses.
-const DIAL_BACK_TIMEOUT_TICKS: u64 = 200;
+const SIBLING_CALLER_DIAL_BACK_TICKS: u64 = 200;
 /// Maximum of the siblings that are remembered, and of the callers.
 const TRACKED_SIBLING_CLUSTERS_MAX: usize = 4 * MEMBERS_MAX;
 
@@ -173,7 +173,7 @@ impl PeerAdmission {
     }
 
     /// What this node waits for before it serves, if it was restored.
-    pub fn restored_node_wait_reason(&self) -> RestoredNodeWaitReason {
+    pub fn restored_node_not_serving_reason(&self) -> RestoredNodeWaitReason {
         self.restore_wait
     }
 
@@ -227,7 +227,7 @@ impl PeerAdmission {
 
 impl Membership {
     /// Takes in a handshake, whether or not it was admitted.
-    pub(super) fn record_sighting_of_restored_cluster(&mut self, contact: &PeerHandshake) {
+    pub(super) fn record_separately_restored_cluster(&mut self, contact: &PeerHandshake) {
         let (siblings, seen_tick) = (&mut self.siblings, self.now_tick);
         siblings.dialled.retain(|(_, id), sighting| {
             (*id, sighting.socket) != (contact.id, contact.socket) || {
@@ -271,7 +271,7 @@ impl Membership {
     }
 
     /// This node's id has answered at this address: the node itself, or another with the same command line.
-    pub(super) fn on_seed_answered_with_own_id(
+    pub(super) fn probe_seed_that_answered_with_own_id(
         &mut self,
         address: Address,
         host: &mut impl MembershipEffects,
@@ -410,7 +410,7 @@ impl Membership {
     fn has_new_inbound_restored_peer(&self) -> bool {
         let RestoredSiblingClusterTracker { callers, dialled, .. } = &self.siblings;
         let is_new = |(cluster, (first, _)): (&ClusterUuid, &(u64, u64))| {
-            self.now_tick < first + DIAL_BACK_TIMEOUT_TICKS
+            self.now_tick < first + SIBLING_CALLER_DIAL_BACK_TICKS
                 && dialled.values().all(|sighting| sighting.cluster != *cluster)
         };
         self.admission.has_no_writes_since_restore() && callers.iter().any(is_new)
@@ -424,7 +424,7 @@ impl Membership {
     /// Decides whether this node serves, and logs each new reason why not.
     pub(super) fn update_restore_wait(&mut self) {
         let wait = self.siblings.startup_wait_ticks
-            + if self.has_new_inbound_restored_peer() { DIAL_BACK_TIMEOUT_TICKS } else { 0 };
+            + if self.has_new_inbound_restored_peer() { SIBLING_CALLER_DIAL_BACK_TICKS } else { 0 };
         if self.now_tick >= wait || !self.admission.is_restored_sole_voter() {
             self.siblings.unanswered.clear();
         }
@@ -526,13 +526,13 @@ impl Membership {
         if self.now_tick < self.siblings.next_store_tick {
             return false;
         }
-        let stored = host.store_state_file(StateFileContent::Lineage(lineage));
+        let stored = host.store_state_file(StateFileWrite::Lineage(lineage));
         match &stored {
             Ok(()) => self.admission_mut().lineage = Some(lineage),
-            Err(StateFileError::NoSpace) => {
+            Err(StateFileWriteError::NoSpace) => {
                 self.siblings.next_store_tick = self.now_tick + CLUSTER_FILE_RETRY_TICKS
             }
-            Err(StateFileError::Failed(why)) => self.fault = Some(StopReason::Storage(why.clone())),
+            Err(StateFileWriteError::Failed(why)) => self.fault = Some(StopReason::Storage(why.clone())),
         }
         stored.is_ok()
     }

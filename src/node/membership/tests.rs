@@ -9,7 +9,7 @@ use raftmap_storage::types::{
 };
 
 use super::files::PeerStartRecord;
-use super::files::StateFileError;
+use super::files::StateFileWriteError;
 use super::*;
 use crate::kv::Limits;
 use crate::node::log::evicted::EvictedLogReader;
@@ -197,7 +197,7 @@ impl NodeSetup {
             local: LocalNodeHandshakeConstants { hello, process, peers: self.peers.clone(), join },
             listen: self.listen,
             dir: "/data".into(),
-            wanted_role: WantedRole::Vote { replacing: None },
+            wanted_role: JoinerWantedRole::Vote { replacing: None },
             bootstrap: self.bootstrap(self.peers.keys().copied().collect()),
             wait_unit_ticks: ELECTION_TICKS,
             startup_wait_ticks: 2 * ELECTION_TICKS,
@@ -269,9 +269,9 @@ impl NodeSetup {
 /// The effects that a node has requested from its host.
 #[derive(Default)]
 struct RecordingHost {
-    files: Vec<StateFileContent>,
+    files: Vec<StateFileWrite>,
     /// Why no file is written.
-    store_error: Option<StateFileError>,
+    store_error: Option<StateFileWriteError>,
     notes: Vec<(NodeId, PeerNote)>,
     disconnected: Vec<NodeId>,
     has_deleted_quarantine: bool,
@@ -291,7 +291,7 @@ impl MembershipEffects for RecordingHost {
         self.probes.push(address);
     }
 
-    fn store_state_file(&mut self, file: StateFileContent) -> Result<(), StateFileError> {
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileWriteError> {
         self.store_error.clone().map_or(Ok(()), Err)?;
         self.files.push(file);
         Ok(())
@@ -407,7 +407,7 @@ impl TestNode {
     /// Whether it has written `FENCED`. Then it stops, too.
     #[track_caller]
     fn is_fenced(&self) -> bool {
-        let is_fenced = self.host.files.iter().any(|file| matches!(file, StateFileContent::Fenced(_)));
+        let is_fenced = self.host.files.iter().any(|file| matches!(file, StateFileWrite::Fenced(_)));
         assert_eq!(self.membership.stop_reason().is_some(), is_fenced, "{:?}", self.membership.stop_reason());
         is_fenced
     }

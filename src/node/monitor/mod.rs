@@ -25,7 +25,7 @@ const READINESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long this node may take to say why it is not ready, once a deadline has passed.
 const NOT_READY_REASON_QUERY_TIMEOUT: Duration = Duration::from_millis(200);
 /// Between two tries at a full queue.
-const BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
+const MONITOR_BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// Observes a [`Node`](crate::Node), for an application's own health checks and metrics. It is cheap to clone, and does not keep
 /// the node running.
@@ -76,7 +76,7 @@ impl Monitor {
     /// # Errors
     /// As [`report`](Self::report).
     pub async fn readiness(&self) -> Result<Readiness> {
-        self.clerk.check_readiness(|| self.report(), READINESS_TIMEOUT).await
+        self.clerk.check_node_catches_up_to_commit(|| self.report(), READINESS_TIMEOUT).await
     }
 
     /// This node's metrics in the Prometheus text format 0.0.4, which can be appended to an application's own. Needs the feature
@@ -160,7 +160,9 @@ impl Monitor {
     async fn request_retrying_busy(&self, body: RequestBody) -> Result<ResponseBody> {
         loop {
             match self.clients.request(body.clone()).await {
-                Err(Error::Busy(_)) if self.clerk.is_private() => tokio::time::sleep(BUSY_RETRY_DELAY).await,
+                Err(Error::Busy(_)) if self.clerk.is_private() => {
+                    tokio::time::sleep(MONITOR_BUSY_RETRY_DELAY).await
+                }
                 response => return response,
             }
         }

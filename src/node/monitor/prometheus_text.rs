@@ -104,7 +104,7 @@ pub(super) fn encode_prometheus_text(
     all.add_unlabelled(
         "disk_spare_bytes",
         "That space, and what merges of tables give back by themselves.",
-        metrics.disk_spare_bytes(),
+        metrics.disk_free_or_reclaimable_bytes(),
     );
     let log_growth = status.max_raft_state.unwrap_or(0).saturating_sub(status.raft_state_bytes);
     let copy = metrics.tables().map(|tables| tables.full_merge_bytes).or(count("map_used_bytes_now"));

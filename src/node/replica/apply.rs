@@ -13,7 +13,7 @@ use std::time::Duration;
 use raftmap_storage::types::{Entry, Position};
 
 use self::batch::{
-    AppliedBatch, ApplyBatch, ApplyBatchError, WriteObserver, apply_commands, apply_to_clone,
+    AppliedEntryBatch, ApplyBatch, ApplyBatchError, WriteObserver, apply_commands, apply_to_clone,
     undecodable_entry_error,
 };
 use self::responses::ResponseBatcher;
@@ -42,7 +42,7 @@ pub(super) struct ApplyBacklog {
     /// A job has the first of them, or had them before a snapshot replaced the map.
     has_running_job: bool,
     /// What it has returned.
-    result: Option<Box<Result<AppliedBatch, ApplyBatchError>>>,
+    result: Option<Box<Result<AppliedEntryBatch, ApplyBatchError>>>,
     retry_ticks: u32,
 }
 
@@ -55,7 +55,7 @@ impl ApplyBacklog {
         self.has_running_job
     }
 
-    pub(super) fn on_job_finished(&mut self, result: Box<Result<AppliedBatch, ApplyBatchError>>) {
+    pub(super) fn on_job_finished(&mut self, result: Box<Result<AppliedEntryBatch, ApplyBatchError>>) {
         self.result = Some(result);
     }
 
@@ -64,7 +64,7 @@ impl ApplyBacklog {
         self.entries.clear();
     }
 
-    pub(super) fn tick(&mut self) {
+    pub(super) fn tick_read_retry_delay(&mut self) {
         self.retry_ticks = self.retry_ticks.saturating_sub(1);
     }
 }
@@ -96,7 +96,7 @@ impl Replica {
     ) -> Result<(), StopReason> {
         let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
         self.write_latencies.on_committed(last, now);
-        if !self.map.has_tables() && self.backlog.is_empty() && !self.is_memtable_full() {
+        if !self.map.has_tables() && self.backlog.is_empty() && !self.apply_waits_for_memtable_freeze() {
             return self.apply_in_place(now, &committed, host);
         }
         self.backlog.entries.extend(committed);
@@ -129,7 +129,7 @@ impl Replica {
         {
             // Under load a batch is out at all other times.
             self.maybe_snapshot(host);
-            if self.is_memtable_full() {
+            if self.apply_waits_for_memtable_freeze() {
                 sometimes!("entries waited for a table to be written");
                 break;
             }
@@ -145,12 +145,12 @@ impl Replica {
     pub(super) fn is_apply_awaiting_io_retry(&self) -> bool {
         self.backlog.retry_ticks > 0
             || self.apply_waits_for_space()
-            || !self.snapshot.has_no_retry_pending() && self.is_memtable_full()
+            || !self.snapshot.has_no_retry_pending() && self.apply_waits_for_memtable_freeze()
     }
 
     /// Whether committed entries wait for disk space.
     pub(super) fn apply_waits_for_space(&self) -> bool {
-        !self.backlog.entries.is_empty() && self.is_disk_full() && self.is_memtable_full()
+        !self.backlog.entries.is_empty() && self.is_disk_full() && self.apply_waits_for_memtable_freeze()
     }
 
     /// Applies the first entries of the backlog, or gives them to a job. Raft's own entries end a batch, and read no table.
@@ -163,7 +163,7 @@ impl Replica {
             let next = self.backlog.entries.pop_front();
             return self.apply_in_place(now, next.as_slice(), host);
         }
-        let tree_bytes_max = self.memtable_bytes_max();
+        let tree_bytes_max = self.memtable_bytes_that_stall_apply();
         match apply_to_clone(self.map.clone(), commands.clone(), tree_bytes_max) {
             Ok(applied) => self.adopt_applied_batch(now, applied, host),
             Err(ApplyBatchError::Entry(fault)) => return Err(fault),
@@ -186,7 +186,7 @@ impl Replica {
     fn handle_batch_result(
         &mut self,
         now: Duration,
-        result: Result<AppliedBatch, ApplyBatchError>,
+        result: Result<AppliedEntryBatch, ApplyBatchError>,
         host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
         match result {
@@ -213,7 +213,12 @@ impl Replica {
     }
 
     /// Makes the state after a batch the map's, in one step.
-    fn adopt_applied_batch(&mut self, now: Duration, applied: AppliedBatch, host: &mut impl ReplicaHost) {
+    fn adopt_applied_batch(
+        &mut self,
+        now: Duration,
+        applied: AppliedEntryBatch,
+        host: &mut impl ReplicaHost,
+    ) {
         let entries: Vec<Entry> = self.backlog.entries.drain(..applied.entries).collect();
         entries.iter().for_each(|entry| {
             self.membership.learn_cluster_id_from_command(entry, &self.map, &mut self.raft, host)

@@ -13,11 +13,11 @@ use crate::raft::{RoleKind, Version};
 use crate::wire::client::Refusal;
 
 /// The most sessions, and the most leased keys, that one round removes.
-const REMOVALS_PER_CLEANUP_ROUND_MAX: usize = 16_384;
+const STARTUP_REMOVALS_PER_ROUND_MAX: usize = 16_384;
 /// The most ticks of one round. Each removes a thousand expired keys.
-const EXPIRY_ENTRIES_PER_CLEANUP_ROUND_MAX: usize = 64;
+const STARTUP_EXPIRY_ENTRIES_PER_ROUND_MAX: usize = 64;
 /// How long reads wait for a snapshot that makes room in a full log.
-const CLEANUP_SNAPSHOT_WAIT_TIMEOUT: Duration = Duration::from_secs(60);
+const STARTUP_CLEANUP_FULL_LOG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The removal of what earlier runs have left.
 #[derive(Debug, Default)]
@@ -39,7 +39,7 @@ impl Replica {
     }
 
     /// Whether the map may still hold what earlier runs have left, and reads wait for its removal. They do not on a full disk.
-    pub fn awaits_startup_cleanup(&self) -> bool {
+    pub fn awaits_startup_session_and_key_cleanup(&self) -> bool {
         self.cleanup.as_ref().is_some_and(|cleanup| !cleanup.is_stalled) && !self.is_disk_full()
     }
 
@@ -62,7 +62,7 @@ impl Replica {
         {
             return false;
         }
-        self.update_private_log_time(now, host);
+        self.update_private_map_log_time(now, host);
         let (since, at) = started_at.unwrap_or_else(|| (now, self.expiry.log_time_at(now)));
         let proposed = self.propose_startup_removals(at);
         let has_proposed = self.raft.last_index() > last;
@@ -71,7 +71,7 @@ impl Replica {
             return true;
         }
         let is_stalled = !has_proposed
-            && (self.raft.has_room_for_entries() || now >= since + CLEANUP_SNAPSHOT_WAIT_TIMEOUT);
+            && (self.raft.has_room_for_entries() || now >= since + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
         self.cleanup = Some(StartupCleanup { started_at: Some((since, at)), is_stalled });
         has_proposed || is_stalled && !was_stalled
     }
@@ -82,14 +82,14 @@ impl Replica {
             true => Err(Refusal::NoSpace),
             false => self.append_proposal(Proposal { at, request }),
         };
-        for (session, owner) in map.session_owners().take(REMOVALS_PER_CLEANUP_ROUND_MAX) {
+        for (session, owner) in map.session_owners().take(STARTUP_REMOVALS_PER_ROUND_MAX) {
             propose(StateMachineRequest::Close { owner, session })?;
         }
         // Deletes need a session, for which the table must have room.
-        if map.sessions_len() <= REMOVALS_PER_CLEANUP_ROUND_MAX && map.leased_keys().next().is_some() {
+        if map.sessions_len() <= STARTUP_REMOVALS_PER_ROUND_MAX && map.leased_keys().next().is_some() {
             let owner = SessionOwner::default();
             let session = SessionId(propose(StateMachineRequest::Open { owner })?.index.0);
-            for (sequence, (key, _)) in (1..).zip(map.leased_keys().take(REMOVALS_PER_CLEANUP_ROUND_MAX)) {
+            for (sequence, (key, _)) in (1..).zip(map.leased_keys().take(STARTUP_REMOVALS_PER_ROUND_MAX)) {
                 let id = RequestId { session, sequence, acked_below: sequence };
                 propose(StateMachineRequest::Write {
                     owner,
@@ -98,7 +98,7 @@ impl Replica {
             }
             propose(StateMachineRequest::Close { owner, session })?;
         }
-        (0..map.ticks_needed_to_expire_keys(at, EXPIRY_ENTRIES_PER_CLEANUP_ROUND_MAX))
+        (0..map.ticks_needed_to_expire_keys(at, STARTUP_EXPIRY_ENTRIES_PER_ROUND_MAX))
             .try_for_each(|_| propose(StateMachineRequest::Tick).map(drop))
     }
 }

@@ -20,7 +20,7 @@ const TTL_TIME_ENTRY_INTERVAL_TICKS: u32 = 10;
 const UNLOGGED_TIME_MS_MAX: u64 = 5_000;
 /// Log time that may pass without an entry at the start of a term, while there are keys with a TTL. The allowance doubles up to
 /// `UNLOGGED_TIME_MS_MAX`, so that at least half of a short term's time counts towards TTLs.
-const UNLOGGED_TIME_MS_AT_TERM_START: u64 = 250;
+const UNLOGGED_TIME_MS_MAX_AT_TERM_START: u64 = 250;
 
 /// For what, besides expired keys, the leader proposes an entry that only advances log time.
 #[derive(Clone, Copy, Debug)]
@@ -86,7 +86,7 @@ impl LogClock {
     }
 
     /// Counts the whole time since the latest reading, if the host may have slept through it. It was paused if it woke up late.
-    pub(super) fn count_time_asleep(&mut self, now: Duration, map: &StateMachine) {
+    pub(super) fn count_idle_sleep_as_log_time(&mut self, now: Duration, map: &StateMachine) {
         let slept = now.saturating_sub(self.last_reading);
         if slept > LOG_CLOCK_STEP_MAX
             && self
@@ -101,8 +101,9 @@ impl LogClock {
     /// The log time at which an entry is due that only advances it.
     fn next_time_entry_log_time(&self, map: &StateMachine) -> Option<LogTime> {
         let (key_expiry, logged) = (map.next_key_expiry(), map.log_time().0);
-        let unwritten =
-            logged.saturating_sub(self.base.0).clamp(UNLOGGED_TIME_MS_AT_TERM_START, UNLOGGED_TIME_MS_MAX);
+        let unwritten = logged
+            .saturating_sub(self.base.0)
+            .clamp(UNLOGGED_TIME_MS_MAX_AT_TERM_START, UNLOGGED_TIME_MS_MAX);
         let checkpoint = key_expiry
             .filter(|_| self.policy.writes_log_time)
             .map(|_| LogTime(logged.saturating_add(unwritten)));

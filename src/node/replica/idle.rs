@@ -14,7 +14,7 @@ pub const IDLE_SLEEP_TICKS_MAX: u32 = 300;
 impl Replica {
     /// The number of ticks until one does something, at least 1. `u32::MAX`: none will before the next input.
     pub fn ticks_until_next_action(&self) -> u32 {
-        let is_quiet = self.held_request_and_snapshot_counts().pending_requests == 0
+        let is_quiet = self.held_request_and_received_snapshot_counts().pending_requests == 0
             && self.turns.turn_and_held_write_count() == 0
             && self.backlog.is_empty()
             && self.shutdown.is_none()
@@ -26,7 +26,7 @@ impl Replica {
         if !is_quiet {
             return 1;
         }
-        let is_at_rest = self.raft.is_quiescent()
+        let is_at_rest = self.raft.is_idle_sole_leader()
             && self.membership.is_quiescent()
             && self.snapshot.has_no_retry_pending()
             && self.tables.merges.has_no_retry_pending()

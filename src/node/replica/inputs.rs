@@ -46,7 +46,7 @@ impl Replica {
                 self.on_durable(now, durable);
                 // Before a received snapshot is acknowledged: the leader may send the next one at once.
                 if base != self.tables.recorded_snapshot_index_if_in_tables() {
-                    self.send_table_report_if_changed(host);
+                    self.broadcast_table_report_if_changed(host);
                 }
             }
             ReplicaInput::Compact { requester, condition } => {
@@ -84,7 +84,7 @@ impl Replica {
             }
             ReplicaInput::Stop => {
                 self.withdraw_lent_map(host);
-                self.membership.sync_commit_mark(&self.raft, host);
+                self.membership.fsync_commit_mark_at_shutdown(&self.raft, host);
                 self.compaction.refuse_all(host);
                 for Requester { client, id } in
                     self.rounds.take_queued().iter().flat_map(QueuedWriteRequest::requesters)
@@ -185,18 +185,18 @@ impl Replica {
         self.transfer_leadership_if_damaged();
         self.serve_repair_requests(host);
         self.snapshot.tick();
-        self.backlog.tick();
+        self.backlog.tick_read_retry_delay();
         self.tables.tick();
         self.maybe_start_scrub_step(now, host);
         self.maybe_schedule_disk_measurement();
         self.transfers.tick();
-        self.send_table_report_if_changed(host);
+        self.broadcast_table_report_if_changed(host);
         if self.apply_waits_for_space() {
             self.pending.fail_unapplied_reads(&Refusal::NoSpace, host);
         }
         self.expiry.tick();
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
-        self.update_private_log_time(now, host);
+        self.update_private_map_log_time(now, host);
         self.maybe_propose_time_entry(now);
         self.advance_transaction_turns(now, host);
     }

@@ -12,7 +12,7 @@ use raftmap_storage::types::{Index, NodeId};
 use super::{Replica, ReplicaHost, Requester};
 use crate::node::monitor::ClusterView;
 use crate::raft::membership::configuration::{Configuration, Member, Role, WILDCARD_DISK_ID};
-use crate::raft::{FaultToleranceCheckResult, Incarnation, RaftStatus, RoleKind, VoterLivenessCheck};
+use crate::raft::{Incarnation, RaftStatus, RoleKind, ToleratedVoterFailures, VoterLivenessCheck};
 use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
 
@@ -72,9 +72,9 @@ impl Replica {
         // A later check requires at least as much as an earlier one, so none ends before the oldest.
         while let Some((check, _)) = self.member_requests.running.front() {
             let tolerates = match self.raft.tolerance_without(check, &self.damaged_members()) {
-                FaultToleranceCheckResult::Pending => return,
-                FaultToleranceCheckResult::Voters(voters) => u32::try_from(voters).ok(),
-                FaultToleranceCheckResult::NotLeader => None,
+                ToleratedVoterFailures::Pending => return,
+                ToleratedVoterFailures::Voters(voters) => u32::try_from(voters).ok(),
+                ToleratedVoterFailures::NotLeader => None,
             };
             let Some((_, requesters)) = self.member_requests.running.pop_front() else { return };
             self.reply_members(&requesters, tolerates, host);

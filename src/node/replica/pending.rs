@@ -220,7 +220,7 @@ impl PendingRequests {
     }
 
     /// Queues a read that is served from whatever this node has applied.
-    pub fn queue_local_read(&mut self, read: ReadWaiter) {
+    pub fn queue_local_read_as_ready(&mut self, read: ReadWaiter) {
         self.count_read(&read);
         self.ready_reads.push_back(read);
     }

@@ -23,7 +23,7 @@ const CLOCK_ANCHOR_STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The most renewals in a row: nearly two years with the default session TTL. After a longer sleep or leap of the wall clock the
 /// sessions expire, and their client opens a new one.
-const CONSECUTIVE_SESSION_RENEWALS_MAX: u64 = 32_768;
+const SESSION_RENEWALS_AFTER_TIME_JUMP_MAX: u64 = 32_768;
 
 /// A log time and a wall-clock time that were the same moment. It stays as long as the wall clock is not set back, so rounding
 /// errors do not add up over many runs.
@@ -101,7 +101,7 @@ impl Replica {
     }
 
     /// Brings the log time of a private map up to date, before it is read.
-    pub(super) fn update_private_log_time(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn update_private_map_log_time(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         let Some(time) = &mut self.private_time else { return };
         // Log time is known once the earlier terms are applied.
         if self.soft_state.role != RoleKind::Leader || self.map.applied().term != self.soft_state.term {
@@ -109,7 +109,9 @@ impl Replica {
         }
         self.expiry.deduct_slept_ticks_from_entry_timer(now);
         let wall = time.wall_clock.as_mut().and_then(|clock| Some((clock, host.wall_clock_ms()?)));
-        let Some((clock, wall_ms)) = wall else { return self.expiry.count_time_asleep(now, &self.map) };
+        let Some((clock, wall_ms)) = wall else {
+            return self.expiry.count_idle_sleep_as_log_time(now, &self.map);
+        };
         self.expiry.restart_at(now, clock.read_log_time(wall_ms, self.expiry.latest(), self.soft_state.term));
         let Some(anchor) = clock.anchor.filter(|_| clock.store_at.is_some_and(|at| at <= now)) else {
             return;
@@ -126,7 +128,7 @@ impl Replica {
         while let Some(time) = self.private_time.as_mut().filter(|_| self.cleanup.is_none()) {
             let latest = self.expiry.log_time_at(now);
             let is_near = |renewed: &LogTime| {
-                latest.0.saturating_sub(renewed.0) / step.max(1) <= CONSECUTIVE_SESSION_RENEWALS_MAX
+                latest.0.saturating_sub(renewed.0) / step.max(1) <= SESSION_RENEWALS_AFTER_TIME_JUMP_MAX
             };
             let Some(renewed) =
                 time.sessions_renewed_at.filter(|renewed| self.map.sessions_len() > 0 && is_near(renewed))

@@ -15,7 +15,7 @@ use super::{ClientId, LatencyKind, Replica, ReplicaHost, Requester};
 use crate::kv::{
     KEYS_PER_PREFETCH_MAX, LogTime, MirrorLoadProgress, ReadResult, ReadSnapshotRequest, SCAN_PAGE_BYTES_MAX,
 };
-use crate::node::membership::NotServingReason;
+use crate::node::membership::LeaderNotServingYetReason;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 
@@ -45,14 +45,14 @@ impl Replica {
             && self.applied_state_is_linearizable()
             && !self.pending.is_full_of_reads()
         {
-            true => self.pending.queue_local_read(read),
+            true => self.pending.queue_local_read_as_ready(read),
             false => self.queue_linearizable_read(read, host),
         }
     }
 
     /// Any member that has applied `at_least` serves the read. Otherwise it redirects to the leader, which is faster than waiting
     /// for replication. The leader confirms the read, so a response below `at_least` means a different log.
-    pub(super) fn handle_read_with_min_applied_index(
+    pub(super) fn read_locally_if_applied_else_linearizably(
         &mut self,
         at_least: Index,
         read: ReadWaiter,
@@ -80,7 +80,7 @@ impl Replica {
             _ if self.pending.is_full_of_reads() => {
                 host.reply(requester.client, Response { id: requester.id, body: Err(Refusal::Busy) })
             }
-            _ => self.pending.queue_local_read(read),
+            _ => self.pending.queue_local_read_as_ready(read),
         }
     }
 
@@ -95,10 +95,10 @@ impl Replica {
         let is_current = self.soft_state.role == RoleKind::Leader
             && applied.term == self.soft_state.term
             && applied.index >= at_least;
-        let serves =
-            self.membership.not_serving_reason(&self.raft).is_none() && !self.awaits_startup_cleanup();
+        let serves = self.membership.leader_not_serving_yet_reason(&self.raft).is_none()
+            && !self.awaits_startup_session_and_key_cleanup();
         match is_current && serves && !self.pending.is_full_of_reads() {
-            true => self.pending.queue_local_read(read),
+            true => self.pending.queue_local_read_as_ready(read),
             false => self.queue_linearizable_read(read, host),
         }
     }
@@ -108,8 +108,8 @@ impl Replica {
     pub(super) fn is_in_serving_cluster(&self) -> bool {
         self.raft.is_bootstrapped()
             && !matches!(
-                self.membership.not_serving_reason(&self.raft),
-                Some(NotServingReason::Initializing | NotServingReason::Restored)
+                self.membership.leader_not_serving_yet_reason(&self.raft),
+                Some(LeaderNotServingYetReason::Initializing | LeaderNotServingYetReason::Restored)
             )
     }
 
@@ -118,9 +118,9 @@ impl Replica {
         // Reads wait for the cluster id as they do for the term's first entry.
         let awaits_id = || {
             self.soft_state.role == RoleKind::Leader
-                && self.membership.not_serving_reason(&self.raft).is_some()
+                && self.membership.leader_not_serving_yet_reason(&self.raft).is_some()
         };
-        if !self.pending.has_queued_reads() || awaits_id() || self.awaits_startup_cleanup() {
+        if !self.pending.has_queued_reads() || awaits_id() || self.awaits_startup_session_and_key_cleanup() {
             return;
         }
         match self.raft.read_index() {

@@ -68,7 +68,7 @@ impl Replica {
         }
         let has_applied = self.apply_backlog(now, host)?;
         let has_cleaned = self.advance_startup_cleanup(now, host);
-        self.discard_late_snapshots(host);
+        self.discard_late_received_snapshots(host);
         self.maybe_snapshot(host);
         self.start_table_maintenance(host);
         self.answer_reads(now, host);

@@ -79,7 +79,7 @@ impl Replica {
             }
             RequestBody::Read(query) => return self.handle_linearizable_read(read(query), host),
             RequestBody::ReadAt { at_least, query } => {
-                return self.handle_read_with_min_applied_index(at_least, read(query), host);
+                return self.read_locally_if_applied_else_linearizably(at_least, read(query), host);
             }
             RequestBody::ReadAtLeader { at_least, query } => {
                 return self.handle_leader_local_read(at_least, read(query), host);
@@ -105,7 +105,7 @@ impl Replica {
             RequestBody::Stale(query) if self.map.applied().index < self.recovered_last_index => {
                 return self.pending.queue_read_until_replayed(read(query));
             }
-            RequestBody::Stale(query) => return self.pending.queue_local_read(read(query)),
+            RequestBody::Stale(query) => return self.pending.queue_local_read_as_ready(read(query)),
             RequestBody::Status => {
                 let body = Ok(ResponseBody::Status(Box::new(self.status())));
                 return host.reply(client, Response { id, body });
@@ -171,7 +171,8 @@ impl Replica {
             }
         };
         let origin = WriteOrigin { requester: Requester { client, id }, arrived_at: now, is_batched };
-        let is_full = self.rounds.add(QueuedWriteRequest { origin, writes }, bytes);
+        let is_full =
+            self.rounds.add_and_check_if_round_is_full(QueuedWriteRequest { origin, writes }, bytes);
         if is_full || self.pending.write_count() + self.rounds.queued_writes() > self.config.pending_max {
             self.begin_write_round(now, host);
         }
@@ -196,7 +197,7 @@ impl Replica {
         host: &impl ReplicaHost,
     ) -> Result<ResponseBody, Refusal> {
         if let AdminRequest::Lead(Some(to)) = admin_request
-            && self.refuses_transfer_to(*to)
+            && self.is_transfer_target_set_not_to_lead(*to)
         {
             let why = format!(
                 "node {to} runs with `NodeOptions::no_lead`, and would transfer leadership again: name another node"

@@ -162,7 +162,7 @@ impl Replica {
     /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.
     pub(super) fn maybe_snapshot(&mut self, host: &mut impl ReplicaHost) {
         self.grow_log_bound_with_map();
-        self.advance_compaction(host);
+        self.advance_space_reclaiming_compaction(host);
         if self.snapshot.awaiting_durable_log.is_none()
             && (self.is_snapshot_due() || self.compaction_needs_snapshot())
         {
@@ -350,7 +350,7 @@ impl Replica {
 
     /// Drops the entries that the snapshot covers: followers that need them get the snapshot.
     pub(super) fn drop_trailing_log(&mut self) {
-        self.raft.release_entries_kept_for_followers();
+        self.raft.free_log_disk_space_kept_for_followers();
         self.evicted.drop_segments_through(self.raft.release_unneeded_evicted_entries());
     }
 

@@ -82,7 +82,7 @@ impl ReplicaCounters {
 
 impl Replica {
     /// Sets the size of the files that were recovered. From its first sync on, the log writer reports it.
-    pub fn set_disk_bytes(&mut self, bytes: u64) {
+    pub fn set_recovered_file_bytes(&mut self, bytes: u64) {
         self.disk.disk_bytes = bytes;
     }
 

@@ -115,7 +115,7 @@ impl TableState {
     }
 
     /// A leader's snapshot has arrived as `map`, which may have a table of its own. That is obsolete if it has come too late.
-    pub(super) fn on_snapshot_received(&mut self, map: &StateMachine) {
+    pub(super) fn on_snapshot_received_before_install(&mut self, map: &StateMachine) {
         self.has_files |= map.has_tables();
         self.wants_sweep |= map.has_tables();
     }
@@ -127,7 +127,7 @@ impl TableState {
     }
 
     /// `map` has arrived, and is not installed.
-    pub(super) fn on_snapshot_discarded(&mut self, map: &StateMachine) {
+    pub(super) fn on_received_snapshot_discarded(&mut self, map: &StateMachine) {
         self.late_tables.extend_from_slice(map.tables());
     }
 
@@ -215,7 +215,7 @@ impl Replica {
     }
 
     /// The size of the tree at which applying waits. On a full disk a restart must still be able to apply its log.
-    pub(super) fn memtable_bytes_max(&self) -> u64 {
+    pub(super) fn memtable_bytes_that_stall_apply(&self) -> u64 {
         let TableSizeLimits { map_bytes, tree_bytes, .. } = self.tables.sizes;
         let usual = if self.map.has_tables() {
             tree_bytes + tree_bytes / 2
@@ -227,9 +227,9 @@ impl Replica {
 
     /// Whether applying waits until the tree is frozen. One that a snapshot was loaded into cannot be before its next entry.
     #[inline]
-    pub(super) fn is_memtable_full(&self) -> bool {
+    pub(super) fn apply_waits_for_memtable_freeze(&self) -> bool {
         self.next_snapshot_writes_table()
-            && self.map.active_tree_memory_bytes() >= self.memtable_bytes_max()
+            && self.map.active_tree_memory_bytes() >= self.memtable_bytes_that_stall_apply()
             && self.map.applied_index() > self.tables.latest.index
     }
 
@@ -272,7 +272,7 @@ impl Replica {
             TableEvent::Scrubbed(result) => self.on_scrub_step_finished(result, host),
             TableEvent::Damaged(damage, result) => {
                 match damage.is_missing {
-                    true => _ = self.record_damage(damage, host),
+                    true => _ = self.record_damage_if_table_is_live(damage, host),
                     false => self.on_needed_block_damaged(damage, host),
                 }
                 result.into_iter().for_each(|result| self.on_table_event(now, *result, host));
@@ -284,7 +284,7 @@ impl Replica {
                 (self.tables.is_sweeping, self.tables.disk_space) = (false, (disk_space, now));
                 self.tables.merges.invalidate_plan();
                 self.update_quota();
-                self.send_table_report_if_changed(host);
+                self.broadcast_table_report_if_changed(host);
             }
         }
     }
@@ -314,13 +314,13 @@ impl Replica {
     pub(super) fn start_table_maintenance(&mut self, host: &mut impl ReplicaHost) {
         if self.tables.has_files || self.tables.wants_sweep {
             self.update_repair_state(host);
-            self.adopt_tables_of_late_snapshots(host);
+            self.adopt_tables_of_late_received_snapshots(host);
             self.maybe_sweep_unused_tables(host);
             self.start_merges(host);
         }
     }
 
-    fn adopt_tables_of_late_snapshots(&mut self, host: &mut impl ReplicaHost) {
+    fn adopt_tables_of_late_received_snapshots(&mut self, host: &mut impl ReplicaHost) {
         let recorded = self.tables.recorded.index.0;
         while let Some(at) = self.tables.late_tables.iter().position(|table| table.name().through <= recorded)
         {

@@ -17,7 +17,7 @@ use self::queue::{KeySet, WriteHeldByTransactionTurn};
 use super::pending::ReadWaiter;
 use super::{ClientId, Replica, ReplicaHost, Requester};
 use crate::kv::{
-    ConditionalSelect, RequestId, SelectTarget, SessionOwner, TransactionStep, pushed_keys_range,
+    ConditionalSelect, RequestId, SelectTarget, SessionOwner, TransactionWriteStep, pushed_keys_range,
 };
 use crate::raft::RoleKind;
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
@@ -196,14 +196,16 @@ fn keys_changed_by(request_body: &RequestBody) -> KeySet {
         RequestBody::Transact(transact) => {
             for step in transact.transaction.parts().1 {
                 match step {
-                    TransactionStep::Put { key, .. }
-                    | TransactionStep::Append { key, .. }
-                    | TransactionStep::Delete { key }
-                    | TransactionStep::Add { key, .. }
-                    | TransactionStep::Replace { key, .. } => changed.add_key(key.clone()),
-                    TransactionStep::Insert { prefix, .. } => changed.add_range(pushed_keys_range(prefix)),
-                    TransactionStep::Clear { keys } => changed.add_range(keys.clone()),
-                    TransactionStep::Touch { .. } => {}
+                    TransactionWriteStep::Put { key, .. }
+                    | TransactionWriteStep::Append { key, .. }
+                    | TransactionWriteStep::Delete { key }
+                    | TransactionWriteStep::Add { key, .. }
+                    | TransactionWriteStep::Replace { key, .. } => changed.add_key(key.clone()),
+                    TransactionWriteStep::Insert { prefix, .. } => {
+                        changed.add_range(pushed_keys_range(prefix))
+                    }
+                    TransactionWriteStep::Clear { keys } => changed.add_range(keys.clone()),
+                    TransactionWriteStep::Touch { .. } => {}
                 }
             }
         }

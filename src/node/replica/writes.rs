@@ -17,7 +17,7 @@ use self::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::pending::WriteOrigin;
 use super::{Replica, ReplicaHost};
 use crate::kv::{self, FootprintGrowth, LogTime, Proposal, WriteBatch, WriteRef};
-use crate::node::membership::{NotServingReason, id_entry};
+use crate::node::membership::{LeaderNotServingYetReason, id_entry};
 use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::raft::membership::request::AdminError;
 use crate::raft::{ProposeError, RoleKind};
@@ -29,7 +29,7 @@ impl Replica {
         if self.rounds.queued_writes() == 0 {
             return;
         }
-        self.update_private_log_time(now, host);
+        self.update_private_map_log_time(now, host);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
         let leads = self.check_leadership().map(|()| self.expiry.log_time_at(now));
         for queued in self.rounds.take_queued() {
@@ -65,7 +65,7 @@ impl Replica {
         growth: FootprintGrowth,
         host: &mut impl ReplicaHost,
     ) {
-        self.update_private_log_time(now, host);
+        self.update_private_map_log_time(now, host);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
         let writes = match request {
             kv::StateMachineRequest::Write { owner, write } => QueuedWrites::Command(owner, write),
@@ -94,9 +94,9 @@ impl Replica {
         if self.is_stopping_as_sole_member() {
             return Err(Refusal::Stopping);
         }
-        match self.membership.not_serving_reason(&self.raft) {
-            Some(NotServingReason::NoClusterId) => Err(Refusal::Busy),
-            Some(NotServingReason::Initializing | NotServingReason::Restored) => {
+        match self.membership.leader_not_serving_yet_reason(&self.raft) {
+            Some(LeaderNotServingYetReason::NoClusterId) => Err(Refusal::Busy),
+            Some(LeaderNotServingYetReason::Initializing | LeaderNotServingYetReason::Restored) => {
                 Err(self.not_leader_refusal())
             }
             None => self.check_startup_cleanup_finished(),
@@ -165,7 +165,7 @@ impl Replica {
         }
         self.check_disk_and_pending_write_limit()?;
         let ttl_growth = if self.map_exceeds_a_voters_memory() {
-            self.check_voters_have_table_space(now, operation)?
+            self.check_table_space_and_ttl_memory(now, operation)?
         } else {
             0
         };

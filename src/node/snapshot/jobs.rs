@@ -23,12 +23,12 @@ use crate::node::io::inbox::{Inbox, InboxLane};
 use crate::node::io::state_files::StateFiles;
 use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
 use crate::node::log::evicted::SegmentReadOrDropJob;
-use crate::node::membership::files::StateFileContent;
+use crate::node::membership::files::StateFileWrite;
 use crate::node::replica::{BackgroundJob, ReplicaInput};
 use crate::node::shared::{CloseNodeOnDrop, SharedNodeState, lock};
 use crate::node::tables::damage::TableDamage;
 use crate::node::tables::jobs::{TableEvent, TableJob, TableJobContext};
-use crate::node::tables::threads::TableThreads;
+use crate::node::tables::threads::TableApplyReadAndMergeThreads;
 use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::peer::SnapshotAnnouncement;
 
@@ -67,7 +67,7 @@ enum FileWorkerTask {
 }
 
 /// The latest unwritten content of each file, so that a slow disk builds no queue.
-type UnwrittenFiles = Arc<Mutex<Vec<StateFileContent>>>;
+type UnwrittenFiles = Arc<Mutex<Vec<StateFileWrite>>>;
 
 /// Hands each thread its jobs, and never waits. Threads that have ended take none; the node is stopping then.
 pub struct JobSender {
@@ -130,7 +130,7 @@ impl JobSender {
     }
 
     /// Writes a file in the background, replacing earlier content that is still queued.
-    pub fn store_state_file(&self, file: StateFileContent) {
+    pub fn store_state_file(&self, file: StateFileWrite) {
         let mut unwritten = lock(&self.unwritten);
         let is_first = unwritten.is_empty();
         unwritten.retain(|waiting| discriminant(waiting) != discriminant(&file));
@@ -153,7 +153,7 @@ impl<F: Fs> JobResources<F> {
             start_file_worker(&shared, self.files.clone(), unwritten.clone(), threading)?;
         let images = BackupImages::new(shared.clone(), self.cluster);
         let (queued_digests, pause) = (Arc::<AtomicUsize>::default(), SnapshotPauseRequest::default());
-        let threads = TableThreads::new(shared.clone(), self.readers, pause.clone());
+        let threads = TableApplyReadAndMergeThreads::new(shared.clone(), self.readers, pause.clone());
         let running = Arc::new(JobRunner {
             threads: threads.clone(),
             queued_digests: queued_digests.clone(),
@@ -167,7 +167,7 @@ impl<F: Fs> JobResources<F> {
             running.run(job);
         })?;
         let start_on_table_thread = Box::new(move |job| weak.upgrade()?.start_on_table_thread(job));
-        let ends = [WorkerJoinHandle::new(move || threads.join()), writer, reader];
+        let ends = [WorkerJoinHandle::new(move || threads.join_and_check_if_any_panicked()), writer, reader];
         Ok((
             JobSender {
                 jobs,
@@ -187,7 +187,7 @@ impl<F: Fs> JobResources<F> {
 /// What the threads of the jobs share.
 struct JobRunner<F: Fs> {
     resources: JobResources<F>,
-    threads: TableThreads,
+    threads: TableApplyReadAndMergeThreads,
     queued_digests: Arc<AtomicUsize>,
     pause: SnapshotPauseRequest,
 }
@@ -319,15 +319,15 @@ mod tests {
             pause,
             start_on_table_thread: Box::new(Some),
         };
-        let commit = |checksum| StateFileContent::Commit {
+        let commit = |checksum| StateFileWrite::Commit {
             mark: CommittedEntryFingerprint { position: Position::ZERO, checksum },
             sync: false,
         };
         for checksum in 0..100 {
-            sender.store_state_file(StateFileContent::Peers([].into()));
+            sender.store_state_file(StateFileWrite::Peers([].into()));
             sender.store_state_file(commit(checksum));
         }
-        assert_eq!(*lock(&sender.unwritten), [StateFileContent::Peers([].into()), commit(99)]);
+        assert_eq!(*lock(&sender.unwritten), [StateFileWrite::Peers([].into()), commit(99)]);
         drop(sender);
         assert_eq!(woken.iter().count(), 1);
     }

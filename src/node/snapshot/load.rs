@@ -15,7 +15,7 @@ use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 /// The snapshot size from which a thread is worthwhile.
 const THREADED_SNAPSHOT_LOAD_BYTES_MIN: u64 = 4 << 20;
 /// Maximum of chunks queued for the thread: 8 MiB.
-const QUEUED_SNAPSHOT_CHUNKS_MAX: usize = 128;
+const MAP_BUILDER_QUEUED_CHUNKS_MAX: usize = 128;
 
 /// A map under construction. Dropping it early leaves nothing behind.
 pub(in crate::node) enum SnapshotMapBuilder {
@@ -32,7 +32,7 @@ impl SnapshotMapBuilder {
     }
 
     fn spawn_thread() -> Option<Self> {
-        let (sender, chunks) = sync_channel::<Vec<u8>>(QUEUED_SNAPSHOT_CHUNKS_MAX);
+        let (sender, chunks) = sync_channel::<Vec<u8>>(MAP_BUILDER_QUEUED_CHUNKS_MAX);
         let thread = std::thread::Builder::new().name("raftmap-load".into()).spawn(move || {
             let mut restore = SnapshotDecoder::new();
             for chunk in chunks {
@@ -159,7 +159,7 @@ mod tests {
             building.finish().map(|map| map.digest().unwrap())
         };
         assert_eq!(build(THREADED_SNAPSHOT_LOAD_BYTES_MIN, &whole), Ok(map.digest().unwrap()));
-        for wrong in [&whole[..9], &[0xff; 2 * QUEUED_SNAPSHOT_CHUNKS_MAX]] {
+        for wrong in [&whole[..9], &[0xff; 2 * MAP_BUILDER_QUEUED_CHUNKS_MAX]] {
             assert_eq!(build(THREADED_SNAPSHOT_LOAD_BYTES_MIN, wrong), Err(build(0, wrong).unwrap_err()));
         }
     }

@@ -153,7 +153,7 @@ impl<F: Fs> SnapshotReceiver<F> {
 
     /// Builds a table instead of a map in memory from a snapshot of more than `bytes`, and from any once the directory has
     /// tables, if the snapshot's cluster version allows that.
-    pub fn with_tables(self, tables: Arc<TableDir<F>>, bytes: u64) -> Self {
+    pub fn with_tables_for_snapshots_above(self, tables: Arc<TableDir<F>>, bytes: u64) -> Self {
         Self { tables: Some((tables, bytes)), ..self }
     }
 
@@ -226,7 +226,7 @@ impl<F: Fs> SnapshotReceiver<F> {
                 (*receiver.id(), Configuration::decode(receiver.roster()));
             let is_allowed = configuration.is_ok_and(|it| it.cluster_version.has_tables());
             let is_for_tables = |(dir, bytes): &(Arc<TableDir<F>>, u64)| {
-                length > *bytes || dir.highest_covered_index().is_ok_and(|through| through > 0)
+                length > *bytes || dir.highest_index_covered_without_gap().is_ok_and(|through| through > 0)
             };
             *loading =
                 Some(match self.tables.as_ref().filter(|tables| is_allowed && is_for_tables(tables)) {

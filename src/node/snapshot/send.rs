@@ -17,7 +17,7 @@ use crate::node::replica::ReplicaInput;
 use crate::node::shared::SharedNodeState;
 use crate::node::stop::chain;
 use crate::node::tables::jobs::{TableJobContext, input_for_read_error};
-use crate::node::tables::threads::TableThreads;
+use crate::node::tables::threads::TableApplyReadAndMergeThreads;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::WILDCARD_DISK_ID;
 use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
@@ -27,19 +27,19 @@ pub(in crate::node) struct SnapshotSendAttempt<F: Fs> {
     pub(in crate::node) fs: F,
     pub(in crate::node) dir: PathBuf,
     pub(in crate::node) shared: Arc<SharedNodeState>,
-    pub(in crate::node) threads: TableThreads,
+    pub(in crate::node) threads: TableApplyReadAndMergeThreads,
     pub(in crate::node) peer: Incarnation,
     /// Of this node's own snapshot file.
     pub(in crate::node) announcement: SnapshotAnnouncement,
 }
 
 /// What is read as it is sent.
-enum SnapshotTransferBody<F: Fs> {
+enum OutgoingSnapshotBody<F: Fs> {
     File(Arc<SnapshotSendAttempt<F>>, SnapshotFileReader),
     Stream(Arc<SnapshotSendAttempt<F>>, Arc<OutgoingSnapshotStream>, u64),
 }
 
-impl<F: Fs> SnapshotBody for SnapshotTransferBody<F> {
+impl<F: Fs> SnapshotBody for OutgoingSnapshotBody<F> {
     fn length(&self) -> u64 {
         match self {
             Self::File(_, reader) => reader.id().length,
@@ -105,7 +105,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         self: &Arc<Self>,
         tables: Vec<Table>,
         stream: Option<Arc<OutgoingSnapshotStream>>,
-    ) -> Result<(SnapshotTransferOffer, SnapshotTransferBody<F>), String> {
+    ) -> Result<(SnapshotTransferOffer, OutgoingSnapshotBody<F>), String> {
         let Self { fs, dir, shared, threads, peer, announcement } = &**self;
         // Another incarnation of this node id is not a member yet. With a log it would be mistaken for a former member.
         if peer.disk != WILDCARD_DISK_ID
@@ -118,7 +118,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
                 announcement: announcement.clone(),
                 changes_after: Some(stream.base_index()),
             };
-            Ok((offer, SnapshotTransferBody::Stream(self.clone(), stream, length)))
+            Ok((offer, OutgoingSnapshotBody::Stream(self.clone(), stream, length)))
         };
         if let Some((stream, length)) = stream.clone().zip(stream.as_ref().and_then(|it| it.length())) {
             return streamed(stream, length);
@@ -135,7 +135,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
             let announcement = SnapshotAnnouncement { snapshot: *whole.id(), ..announcement.clone() };
             return Ok((
                 SnapshotTransferOffer { announcement, changes_after: None },
-                SnapshotTransferBody::File(self.clone(), whole),
+                OutgoingSnapshotBody::File(self.clone(), whole),
             ));
         };
         let length =

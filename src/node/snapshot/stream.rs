@@ -21,7 +21,7 @@ use bytes::{BufMut, Bytes};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, SnapshotFileReceiver};
 use raftmap_storage::table::{
-    MergedRecordCursor, MergedTableView, TableDir, TableName, TablePart, TableRecord, TableWriter,
+    MergedRecordCursor, MergedTableView, PairsOrTombstonesPart, TableDir, TableName, TableRecord, TableWriter,
 };
 
 use super::load::{SnapshotLoadError, check_snapshot_position};
@@ -34,7 +34,7 @@ const STREAM_RECORD_HEADER_BYTES: usize = 16;
 const STREAM_CRC_BYTES: u64 = 4;
 const TOMBSTONE_VALUE_LENGTH: u32 = u32::MAX;
 /// The longest key and the longest value that any limits allow.
-const KEY_BYTES_MAX: usize = 64 << 10;
+const STREAM_RECORD_KEY_BYTES_MAX: usize = 64 << 10;
 const VALUE_BYTES_MAX: usize = 1 << 20;
 /// The reads of a stream that can be repeated without beginning again. Fewer are ever on their way to the receiver's disk.
 const STREAM_CHECKPOINTS_MAX: usize = 32;
@@ -240,7 +240,7 @@ impl SnapshotStreamEncoder {
             let put = |TableRecord { part, key, value, version }: TableRecord<'_>| {
                 buffer.put_u64_le(version);
                 buffer.put_u32_le(key.len() as u32);
-                buffer.put_u32_le(if part == TablePart::Pairs {
+                buffer.put_u32_le(if part == PairsOrTombstonesPart::Pairs {
                     value.len() as u32
                 } else {
                     TOMBSTONE_VALUE_LENGTH
@@ -302,7 +302,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             after < name.through && length >= snapshot.id().length + STREAM_CRC_BYTES,
             "its announcement",
         )?;
-        let table = dir.create_writer_for_received_table(name, dir.highest_covered_index()?)?;
+        let table = dir.create_writer_for_received_table(name, dir.highest_index_covered_without_gap()?)?;
         let (pending, last_key, pairs, longest_key_and_value) = Default::default();
         Ok(Self {
             snapshot,
@@ -350,11 +350,11 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             "the version of a record",
         )?;
         ensure_stream_is_valid(
-            part == TablePart::Pairs || self.name.after > 0,
+            part == PairsOrTombstonesPart::Pairs || self.name.after > 0,
             "a tombstone in a whole map",
         )?;
         key.clone_into(&mut self.last_key);
-        if part == TablePart::Pairs {
+        if part == PairsOrTombstonesPart::Pairs {
             self.pairs = (self.pairs.0 + 1, self.pairs.1 + (key.len() + value.len()) as u64);
         }
         self.longest_key_and_value =
@@ -402,12 +402,12 @@ fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<TableRecord<'a>
     let header = u128::from_le_bytes(*header);
     let (version, key_length, value_length) = (header as u64, (header >> 64) as u32, (header >> 96) as u32);
     let (part, value_length) = if value_length == TOMBSTONE_VALUE_LENGTH {
-        (TablePart::Tombstones, 0)
+        (PairsOrTombstonesPart::Tombstones, 0)
     } else {
-        (TablePart::Pairs, value_length as usize)
+        (PairsOrTombstonesPart::Pairs, value_length as usize)
     };
     ensure_stream_is_valid(
-        key_length as usize <= KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,
+        key_length as usize <= STREAM_RECORD_KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,
         "the length of a record",
     )?;
     let Some((both, rest)) = rest.split_at_checked(key_length as usize + value_length) else {

@@ -109,5 +109,5 @@ pub fn snapshot_with_all_pairs<F: Fs>(
         }
         writer.write(&chunk.map_err(SnapshotError::from)?)?;
     }
-    Ok(Some(writer.into_reader()?))
+    Ok(Some(writer.into_unpublished_reader()?))
 }

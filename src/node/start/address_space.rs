@@ -13,20 +13,20 @@ use super::memory::read_proc_file;
 /// The stack of a thread.
 const THREAD_STACK_BYTES: u64 = 2 << 20;
 /// The buffers of the network and the log, which are mapped in full and seldom filled.
-const MAPPED_IO_BUFFER_BYTES: u64 = 16 << 20;
+const NETWORK_AND_LOG_BUFFERS_MAPPED_BYTES: u64 = 16 << 20;
 /// What glibc reserves for an arena. It gives each thread its own, up to a maximum number.
 const MALLOC_ARENA_BYTES: u64 = 64 << 20;
 
 /// What a process had mapped when its first node started, and the most arenas that it gets besides the main one.
 #[derive(Clone, Copy, Debug)]
-struct ProcessMemoryMappings {
+struct InitialAddressSpaceUsage {
     address_space: u64,
     data: u64,
     extra_arenas: u64,
 }
 
 /// Measured once: later figures include the map, and a quota must not move with them. Unset without a limit.
-static INITIAL_MAPPINGS: OnceLock<ProcessMemoryMappings> = OnceLock::new();
+static INITIAL_MAPPINGS: OnceLock<InitialAddressSpaceUsage> = OnceLock::new();
 
 /// Whether [`usable_address_space_bytes`] has found a limit.
 pub(super) fn is_address_space_limited() -> bool {
@@ -39,7 +39,7 @@ pub(super) fn usable_address_space_bytes(threads: impl FnOnce() -> u64) -> Optio
     address_space.or(data)?;
     let threads = threads();
     let process = INITIAL_MAPPINGS.get_or_init(|| {
-        let process = ProcessMemoryMappings::measure();
+        let process = InitialAddressSpaceUsage::measure();
         if address_space.is_some_and(|limit| process.malloc_arena_bytes_for_threads(threads) > limit / 4) {
             tracing::warn!(
                 "the allocator reserves much of this process's limit on address space, which lowers the quota: start the process \
@@ -51,7 +51,7 @@ pub(super) fn usable_address_space_bytes(threads: impl FnOnce() -> u64) -> Optio
     process.bytes_left_within_rlimits(address_space, data, threads)
 }
 
-impl ProcessMemoryMappings {
+impl InitialAddressSpaceUsage {
     fn measure() -> Self {
         let status = read_proc_file("/proc/self/status".as_ref()).unwrap_or_default();
         let bytes = |name| super::memory::parse_kb_field(&status, name).unwrap_or(0);
@@ -74,7 +74,7 @@ impl ProcessMemoryMappings {
         threads: u64,
     ) -> Option<u64> {
         let left = |limit: u64, mapped: u64| {
-            limit.saturating_sub(mapped + MAPPED_IO_BUFFER_BYTES + threads * THREAD_STACK_BYTES)
+            limit.saturating_sub(mapped + NETWORK_AND_LOG_BUFFERS_MAPPED_BYTES + threads * THREAD_STACK_BYTES)
         };
         let address_space = address_space.map(|limit| {
             let left = left(limit, self.address_space);
@@ -103,7 +103,7 @@ mod tests {
     #[test]
     fn usable_address_space_excludes_existing_mappings_stacks_and_arenas() {
         let left = |extra_arenas, address_space: Option<u64>, data: Option<u64>| {
-            let process = ProcessMemoryMappings { address_space: 50 << 20, data: 10 << 20, extra_arenas };
+            let process = InitialAddressSpaceUsage { address_space: 50 << 20, data: 10 << 20, extra_arenas };
             let [address_space, data] = [address_space, data].map(|limit| limit.map(|limit| limit << 20));
             process.bytes_left_within_rlimits(address_space, data, 10).map(|bytes| bytes >> 20)
         };

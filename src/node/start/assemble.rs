@@ -38,7 +38,7 @@ use crate::node::snapshot::jobs::JobResources;
 use crate::node::snapshot::receive::SnapshotReceiver;
 use crate::node::stop::StopReason;
 use crate::node::{Monitor, Node};
-use crate::wire::client::ServerTiming;
+use crate::wire::client::RaftTimingReportedToClient;
 
 /// The bound port and the identity of a node that does not accept connections yet.
 pub(in crate::node) struct BoundNetwork {
@@ -91,12 +91,13 @@ fn assemble_node<F: Fs>(
     let clients = InProcessClientGateway::new(shared.clone(), serve::session_owner_for_certificate(&name));
     let clerk = new_local_clerk(&options, endpoint.clone(), &clients);
     clerk.set_lent_map_cell(shared.shelf.clone());
-    let timing = ServerTiming::new(config.timing.heartbeat, config.timing.election_min);
+    let timing = RaftTimingReportedToClient::new(config.timing.heartbeat, config.timing.election_min);
     clerk.set_local_node_timing(NodeId(config.id), timing);
 
     let snapshot_receiver =
         SnapshotReceiver::new(fs.clone(), config.dir.clone(), cluster).with_guard(guard.clone());
-    let snapshot_receiver = snapshot_receiver.with_tables(tables.clone(), table_sizes.map_bytes);
+    let snapshot_receiver =
+        snapshot_receiver.with_tables_for_snapshots_above(tables.clone(), table_sizes.map_bytes);
     let receive_progress = snapshot_receiver.progress();
     let runtime = NodeRuntime::start(options.private.is_none()).map_err(no_thread)?;
     let (soft_sender, soft_state) = watch::channel(replica.soft_state());
@@ -125,7 +126,7 @@ fn assemble_node<F: Fs>(
         peers.revoke(&replica.raft().configuration().revoked);
         host::set_dial_addresses(peers, &admission);
         let sought = admission.seed_addresses().iter().map(|address| address.as_str().into()).collect();
-        if admission.restored_node_wait_reason() == RestoredNodeWaitReason::Answers {
+        if admission.restored_node_not_serving_reason() == RestoredNodeWaitReason::Answers {
             peers.seek_peers_without_delay(sought)
         } else {
             peers.seek(sought)

@@ -12,7 +12,7 @@ use raftmap_storage::types::{ClusterId, Index, NodeId, Position, StaticMembershi
 use raftmap_storage::{DataDirIdentity, OpenError, RecoveredLog, Wal, boots};
 
 use super::bootstrap::{
-    bootstrap_error, bootstrap_from_options, check_bootstrap_settings, read_bootstrap_entry,
+    bootstrap_error, bootstrap_from_options, check_options_match_bootstrap_entry, read_bootstrap_entry,
     write_bootstrap_entry,
 };
 use super::recovered::{decode_configurations, last_sealed_index, read_membership_files};
@@ -25,7 +25,7 @@ use super::{directory, memory, restored};
 use crate::config::duration_to_ticks;
 use crate::kv::{Limits, StateMachine};
 use crate::node::io::state_files::{self, StateFiles};
-use crate::node::membership::files::{StateFileContent, StateFileError};
+use crate::node::membership::files::{StateFileWrite, StateFileWriteError};
 use crate::node::membership::{LocalNodeHandshakeConstants, Membership, MembershipSettings};
 use crate::node::options::NodeOptions;
 use crate::node::replica::{LogGrowthPolicy, Replica};
@@ -224,7 +224,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
                 return Ok(None);
             }
             if stored != Some(*lineage)
-                && let Err(StateFileError::Failed(why)) = files.store(&StateFileContent::Lineage(*lineage))
+                && let Err(StateFileWriteError::Failed(why)) = files.store(&StateFileWrite::Lineage(*lineage))
             {
                 return Err(io(io::Error::other(why)));
             }
@@ -235,7 +235,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     if !waits {
         // Once configurations have disk ids, the log alone defines the membership.
         let initial_members = configurations.is_empty().then_some(&membership.voters);
-        check_bootstrap_settings(options, initial_members, map.limits())?;
+        check_options_match_bootstrap_entry(options, initial_members, map.limits())?;
         (begun.voters, begun.limits) =
             (membership.voters.clone(), map.limits().encode().map_err(bootstrap_error)?.into());
     }
@@ -275,7 +275,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     let mut raft = restore_raft(raft_config, recovered, membership, configurations)?;
     let membership = Membership::new(settings, found, &mut raft, &map);
     let mut replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
-    replica.set_disk_bytes(wal.disk_bytes());
+    replica.set_recovered_file_bytes(wal.disk_bytes());
     replica.set_initial_table_state(tables.capacity_bytes_for_tables(), has_built_table);
     if replica.map().has_tables() {
         replica.resume_scrub(files.read_scrub_mark());

@@ -4,11 +4,11 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raftmap_net::identity::{dev_cluster_id_at_port, record_dev_cluster_id_at_port};
+use raftmap_net::identity::{record_dev_cluster_id_at_port, recorded_dev_cluster_id_at_port};
 use raftmap_net::{BoundPort, CertificateRole, Identity, dev_identity_beside, is_loopback};
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::os::is_dir_held_by_running_node_here;
+use raftmap_storage::os::is_dir_held_by_running_node_in_process;
 use raftmap_storage::types::{ClusterId, NodeId};
 use tokio::sync::watch;
 
@@ -23,7 +23,7 @@ const PORT_RELEASE_TIMEOUT_IN_PROCESS: Duration = Duration::from_millis(250);
 /// How long a killed process may hold the address: it first frees its memory, which takes a second for 4 GiB.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The three seconds for which a single node listens before it bootstraps, plus an election.
-const SOLE_MEMBER_ELECTION_TIMEOUT: Duration = Duration::from_secs(5);
+const START_WAIT_FOR_SOLE_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A non-loopback address among those that the node listens on or dials, if any. One is enough to require a real identity.
 fn first_non_loopback_address(options: &NodeOptions) -> SocketAddr {
@@ -46,11 +46,15 @@ pub(in crate::node) fn load_identity(options: &NodeOptions) -> Result<Identity, 
 pub(in crate::node) fn cluster_name(options: &NodeOptions, identity: &Identity) -> ClusterId {
     let joined = options.join.iter().filter(|_| options.config.identity.is_none());
     let mut ports = joined.filter_map(|address| address.as_str().rsplit_once(':')?.1.parse().ok());
-    ClusterId(ports.find_map(dev_cluster_id_at_port).unwrap_or(identity.cluster()).0)
+    ClusterId(ports.find_map(recorded_dev_cluster_id_at_port).unwrap_or(identity.cluster()).0)
 }
 
 /// Lets other nodes of the development identity find the name of this node's log.
-pub(in crate::node) fn record_cluster_name(options: &NodeOptions, identity: &Identity, name: ClusterId) {
+pub(in crate::node) fn record_dev_cluster_name_for_joiners(
+    options: &NodeOptions,
+    identity: &Identity,
+    name: ClusterId,
+) {
     if options.config.identity.is_none() {
         let name = Some(raftmap_net::ClusterId(name.0)).filter(|name| *name != identity.cluster());
         record_dev_cluster_id_at_port(options.config.listen.port(), name);
@@ -58,7 +62,10 @@ pub(in crate::node) fn record_cluster_name(options: &NodeOptions, identity: &Ide
 }
 
 /// Binds the node's address before its directory is touched. A process that holds the address is this node, running or exiting.
-pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<BoundPort, StartError> {
+pub(in crate::node) async fn bind_port_waiting_for_release<F: Fs>(
+    fs: &F,
+    config: &NodeConfig,
+) -> Result<BoundPort, StartError> {
     let limits = raftmap_net::TransportLimits::default();
     let in_use = match BoundPort::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT_IN_PROCESS).await {
         Err(raftmap_net::TransportStartError::Bind { source, .. })
@@ -69,7 +76,7 @@ pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Re
         bound => return Ok(bound?),
     };
     let in_use = match in_use {
-        Some(in_use) if is_dir_held_by_running_node_here(&config.dir) => return Err(in_use.into()),
+        Some(in_use) if is_dir_held_by_running_node_in_process(&config.dir) => return Err(in_use.into()),
         in_use => in_use,
     };
     let by = in_use.map_or_else(|| "unknown".into(), |in_use| in_use.to_string());
@@ -83,7 +90,8 @@ pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Re
 /// Waits while the only initial member listens for peers: callers expect a single node to serve once it has started.
 pub(in crate::node) async fn wait_for_leader(mut soft: watch::Receiver<SoftState>) {
     let _is_filled_instead =
-        tokio::time::timeout(SOLE_MEMBER_ELECTION_TIMEOUT, soft.wait_for(|soft| soft.leader.is_some())).await;
+        tokio::time::timeout(START_WAIT_FOR_SOLE_LEADER_TIMEOUT, soft.wait_for(|soft| soft.leader.is_some()))
+            .await;
 }
 
 /// The error that names the process holding the node's directory, if there is one.

@@ -21,7 +21,9 @@ use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::StartError;
 use crate::node::io::state_files::{read_cluster_id, read_restore_lineage};
-use crate::node::membership::{MemberDiskAddressAndCluster, QuarantinedFiles, check_may_quarantine};
+use crate::node::membership::{
+    MemberDiskAddressAndCluster, QuarantinedFiles, check_may_quarantine_damaged_directory,
+};
 use crate::node::options::{NodeOptions, Repair};
 use crate::node::snapshot::load;
 use crate::raft::entry::CONFIGURATION;
@@ -29,7 +31,7 @@ use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration
 use crate::wire::members::Members;
 
 /// How long the other members have to respond. If they do not, the start fails, and the node's supervisor retries it.
-const MEMBER_LIST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const MEMBER_QUERY_BEFORE_REBUILD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The damage, if that is why the data directory does not open.
 pub(in crate::node) fn as_damage(error: &StartError) -> Option<&Damage> {
@@ -75,7 +77,7 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
         address: member.and_then(|member| member.address.as_ref()),
         cluster_id,
     };
-    if let Err(why) = check_may_quarantine(found, listed) {
+    if let Err(why) = check_may_quarantine_damaged_directory(found, listed) {
         tracing::warn!(node, %dir, %damage, "{why}");
         return None;
     }
@@ -118,8 +120,8 @@ async fn request_members(others: &[Address], identity: &Identity) -> Option<(Mem
     let endpoint =
         ClientEndpoint::new(identity.clone(), raftmap_net::TransportLimits::default(), &Handle::current());
     let servers = others.iter().cloned().map(ServerAddress::Remote).collect();
-    let clerk =
-        Clerk::new(servers, Connector::new(endpoint.ok()?)).with_deadline(MEMBER_LIST_REQUEST_TIMEOUT);
+    let clerk = Clerk::new(servers, Connector::new(endpoint.ok()?))
+        .with_deadline(MEMBER_QUERY_BEFORE_REBUILD_TIMEOUT);
     Some((clerk.members().await.ok()?, clerk.cluster_id()))
 }
 

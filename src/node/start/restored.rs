@@ -17,7 +17,7 @@ use crate::raft::membership::configuration::Configuration;
 /// How long a start waits for the first answers from the other addresses: two dials of each.
 const FIRST_PEER_RESPONSES_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it waits if a sibling has answered, which dials this node about once a second.
-const SIBLING_CLUSTER_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
+const START_WAIT_FOR_SIBLING_CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
 const SIBLING_CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The lineage of a directory, brought up to date with its log. `stored` is the content of `LINEAGE`.
@@ -52,12 +52,12 @@ pub(in crate::node) async fn yields_to_sibling_cluster(node: &Node) -> bool {
         let timeout = match node
             .shared
             .admission()
-            .map(|admission| admission.restored_node_wait_reason())
+            .map(|admission| admission.restored_node_not_serving_reason())
             .unwrap_or_default()
         {
             RestoredNodeWaitReason::Nothing => return false,
             RestoredNodeWaitReason::Answers => FIRST_PEER_RESPONSES_TIMEOUT,
-            RestoredNodeWaitReason::Sibling => SIBLING_CLUSTER_WAIT_TIMEOUT,
+            RestoredNodeWaitReason::Sibling => START_WAIT_FOR_SIBLING_CLUSTER_TIMEOUT,
         };
         if begun.elapsed() >= timeout {
             return false;

@@ -74,7 +74,11 @@ impl NodeSizeLimits {
     /// These sizes, with files that start small. A member's do not: they reserve disk space for its leader's entries.
     pub(super) fn with_growing_segments(self) -> Self {
         let shrink_threshold_bytes = self.log.segment_bytes / 4;
-        Self { first_segment_bytes: Some(FIRST_LOG_SEGMENT_BYTES), shrink_threshold_bytes, ..self }
+        Self {
+            first_segment_bytes: Some(PRIVATE_MAP_FIRST_LOG_SEGMENT_BYTES),
+            shrink_threshold_bytes,
+            ..self
+        }
     }
 
     /// These sizes, with shorter queues and smaller segments if memory is short: entries stay in memory until their segment is sealed.
@@ -107,7 +111,7 @@ impl NodeSizeLimits {
 }
 
 /// The first segment of a private map. Every open writes what is left of the active segment.
-const FIRST_LOG_SEGMENT_BYTES: u64 = 32 << 10;
+const PRIVATE_MAP_FIRST_LOG_SEGMENT_BYTES: u64 = 32 << 10;
 
 /// The upper limit of [`NodeSizeLimits::tail_bytes`].
 const LOG_TAIL_BYTES_MAX: usize = 8 << 20;

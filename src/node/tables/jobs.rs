@@ -7,10 +7,10 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{Table, TableDir, TombstonePolicy};
 
 use super::damage::TableDamage;
-use crate::clerk::machine::LentMap;
+use crate::clerk::machine::MapLentForInProcessReads;
 use crate::kv::{self, FootprintGrowth, FrozenTree, ReadResult, StateMachine};
 use crate::node::host::ReplicaInput;
-use crate::node::replica::{AppliedBatch, ApplyBatch, ApplyBatchError};
+use crate::node::replica::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
 use crate::node::stop::{StopReason, chain};
 use crate::wire::client::{Query, ResponseBody};
 
@@ -24,7 +24,7 @@ pub enum TableJob {
         /// Identifies the result.
         job_id: u64,
         /// The state to read, which blocks.
-        state: Box<LentMap>,
+        state: Box<MapLentForInProcessReads>,
         /// What to read.
         query: Query,
     },
@@ -74,7 +74,7 @@ pub enum TableEvent {
     /// A frozen tree is durable as this table. The result of its snapshot follows.
     Flushed(Table),
     /// See [`TableJob::Apply`].
-    Applied(Box<Result<AppliedBatch, ApplyBatchError>>),
+    Applied(Box<Result<AppliedEntryBatch, ApplyBatchError>>),
     /// See [`TableJob::Read`]. `None`: the read snapshot is not held.
     Read(u64, ReadResult<Option<ResponseBody>>),
     /// See [`TableJob::MeasureGrowth`].

@@ -9,7 +9,7 @@ use raftmap_storage::table::TABLE_BLOCK_BYTES;
 use crate::node::replica::automatic_quota;
 
 /// The share of a node that knows no limit on its memory, and finds tables in its directory.
-const DEFAULT_IN_MEMORY_MAP_BYTES: u64 = 256 << 20;
+const TABLE_MEMORY_SHARE_BYTES_IF_NO_LIMIT: u64 = 256 << 20;
 /// A larger tree makes a restart slow, and saves few merges.
 const MEMTABLE_BYTES_MAX: u64 = 128 << 20;
 const LOG_BYTES_WITH_TABLES_MIN: u64 = 1 << 20;
@@ -63,7 +63,7 @@ pub struct TableSizeLimits {
 impl TableSizeLimits {
     /// The sizes for a node with this much memory. Without a limit, a map never moves to tables.
     pub fn for_memory(memory: Option<u64>) -> Self {
-        let share = memory.map_or(DEFAULT_IN_MEMORY_MAP_BYTES, automatic_quota);
+        let share = memory.map_or(TABLE_MEMORY_SHARE_BYTES_IF_NO_LIMIT, automatic_quota);
         let tree_bytes = (share / 3).min(MEMTABLE_BYTES_MAX);
         Self {
             // The eighth is more than the headroom: a map within its automatic quota stays in memory.

@@ -27,7 +27,7 @@ type Task = Box<dyn FnOnce() -> Option<ReplicaInput> + Send>;
 
 /// Runs the jobs on one node's tables.
 #[derive(Clone)]
-pub(in crate::node) struct TableThreads(Arc<TableThreadPools>);
+pub(in crate::node) struct TableApplyReadAndMergeThreads(Arc<TableThreadPools>);
 
 /// A thread that waits for one task.
 pub(in crate::node) struct ReservedTableThread(Arc<WorkSender<Task>>);
@@ -62,7 +62,7 @@ struct TablePoolWorker {
     join_handle: WorkerJoinHandle,
 }
 
-impl TableThreads {
+impl TableApplyReadAndMergeThreads {
     /// Starts no thread. At most `readers` threads read ahead for a batch of entries, beside the one that applies it.
     pub(in crate::node) fn new(
         shared: Arc<SharedNodeState>,
@@ -105,12 +105,12 @@ impl TableThreads {
     }
 
     /// Cancels the long jobs, and waits for all. Returns whether one has panicked.
-    pub(in crate::node) fn join(&self) -> bool {
+    pub(in crate::node) fn join_and_check_if_any_panicked(&self) -> bool {
         self.0.is_stopping.store(true, Ordering::Relaxed);
         let workers = [&self.0.apply, &self.0.reads, &self.0.page_reads, &self.0.long_jobs]
             .map(|pool| lock(&pool.workers).take());
         let ends: Vec<_> = workers.into_iter().flatten().flatten().map(|worker| worker.join_handle).collect();
-        ends.into_iter().fold(false, |has_panicked, end| end.join() | has_panicked)
+        ends.into_iter().fold(false, |has_panicked, end| end.join_and_report_panic() | has_panicked)
     }
 }
 
@@ -122,7 +122,7 @@ fn is_scan_query(query: &Query) -> bool {
     }
 }
 
-impl TableJobContext for TableThreads {
+impl TableJobContext for TableApplyReadAndMergeThreads {
     fn is_cancelled(&self) -> bool {
         self.0.is_stopping.load(Ordering::Relaxed)
     }

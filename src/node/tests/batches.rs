@@ -11,7 +11,8 @@ fn append_batch(session: SessionId, values: &[&str]) -> RequestBody {
     let append = |value: &&str| Command::Append { key: "k".into(), value: value.to_string().into() };
     let first = RequestId { session, sequence: 1, acked_below: 1 };
     RequestBody::WriteBatch(
-        WriteBatch::from_commands(first, &values.iter().map(append).collect::<Vec<_>>()).expect("not empty"),
+        WriteBatch::from_commands_that_fit(first, &values.iter().map(append).collect::<Vec<_>>())
+            .expect("not empty"),
     )
 }
 
@@ -52,8 +53,9 @@ fn a_refused_write_does_not_stop_the_other_writes_of_its_batch() {
     let leader = cluster.leader();
     let session = cluster.open_session(leader);
     let commands = ["a", "", "c"].map(|key| Command::Delete { key: key.into() });
-    let batch = WriteBatch::from_commands(RequestId { session, sequence: 1, acked_below: 1 }, &commands)
-        .expect("three");
+    let batch =
+        WriteBatch::from_commands_that_fit(RequestId { session, sequence: 1, acked_below: 1 }, &commands)
+            .expect("three");
     let responses = call_batch(&mut cluster, leader, RequestBody::WriteBatch(batch));
     let done = |after| {
         Ok(ResponseBody::WrittenBatch(vec![(Index(session.0 + after), Reply::Delete { existed: false })]))
@@ -94,7 +96,7 @@ fn cluster_at_version(version: Version) -> (TestCluster, usize, RequestId) {
 }
 
 fn transaction_batch(first: RequestId, transactions: &[Transaction]) -> RequestBody {
-    RequestBody::WriteBatch(WriteBatch::from_transactions(first, transactions).expect("not empty"))
+    RequestBody::WriteBatch(WriteBatch::from_transactions_that_fit(first, transactions).expect("not empty"))
 }
 
 fn read_counter(cluster: &mut TestCluster, at: usize, name: &str) -> u64 {

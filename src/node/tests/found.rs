@@ -56,7 +56,7 @@ fn a_stale_read_after_a_restart_is_refused_if_no_leader_appears() {
     replica.step(now, stale_read_input(2), &mut host);
     let refused = |id| Response { id, body: Err(Refusal::NotLeader { leader: None }) };
     assert_eq!(host.replies, [refused(1), refused(2)]);
-    assert_eq!(replica.held_request_and_snapshot_counts().pending_requests, 0);
+    assert_eq!(replica.held_request_and_received_snapshot_counts().pending_requests, 0);
 }
 
 /// It cannot campaign, so its role never shows that there is no leader.

@@ -2,7 +2,7 @@
 
 use super::members::{bootstrapped_cluster, empty_node};
 use super::*;
-use crate::raft::membership::request::{AdminRequest, JoinRequest, WantedRole};
+use crate::raft::membership::request::{AdminRequest, JoinRequest, JoinerWantedRole};
 
 /// Two voters and a third member that is about to be promoted: the leader, its follower and the joiner.
 fn cluster_promoting_a_joiner() -> (TestCluster, [usize; 3]) {
@@ -16,7 +16,7 @@ fn cluster_promoting_a_joiner() -> (TestCluster, [usize; 3]) {
         incarnation: cluster.incarnation(joiner),
         max_protocol: Version::V2,
         address: address(member_at(joiner).id).into(),
-        wanted_role: WantedRole::Vote { replacing: None },
+        wanted_role: JoinerWantedRole::Vote { replacing: None },
         origin: None,
     }));
     for _ in 0..1_000 {

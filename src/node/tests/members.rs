@@ -8,7 +8,7 @@ use crate::kv::{
     Transacted, Transaction,
 };
 use crate::node::replica::ReceivedSnapshot;
-use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 
 /// A node whose log is empty, and which may begin a cluster of three.
 pub(super) fn empty_node(id: u64, disk: u8) -> (Replica, RecordingHost) {
@@ -200,7 +200,7 @@ fn a_member_with_a_new_disk_gets_a_snapshot_and_votes_again() {
         incarnation: cluster.incarnation(lost),
         max_protocol: Version::V2,
         address: address(member_at(lost).id).into(),
-        wanted_role: WantedRole::Vote { replacing: None },
+        wanted_role: JoinerWantedRole::Vote { replacing: None },
         origin: None,
     };
     let join = RequestBody::AdminRequest(AdminRequest::Join(joiner));

@@ -63,7 +63,7 @@ fn only_a_large_write_batch_is_proposed_without_waiting_for_the_running_round() 
     for (writes, proposed) in [(15, 0), (16, 16)] {
         let (mut cluster, leader, session, first) = cluster_with_round_in_progress();
         let commands = vec![Command::Delete { key: "k".into() }; writes];
-        let batch = crate::kv::WriteBatch::from_commands(
+        let batch = crate::kv::WriteBatch::from_commands_that_fit(
             RequestId { session, sequence: 2, acked_below: 1 },
             &commands,
         );

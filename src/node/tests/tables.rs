@@ -9,7 +9,7 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 use raftmap_storage::snapshot::SnapshotFileReader;
-use raftmap_storage::table::{BlockCache, TableDir, TableName, TablePart};
+use raftmap_storage::table::{BlockCache, PairsOrTombstonesPart, TableDir, TableName};
 
 use super::*;
 use crate::kv::{Transact, Transaction, WriteBatch};
@@ -247,7 +247,8 @@ impl TableCluster {
                     .encode()
                     .unwrap();
                 let (to, (fs, tables)) = (peer.id.0 as usize - 1, self.disks[peer.id.0 as usize - 1].clone());
-                let arrivals = SnapshotReceiver::new(fs, dir.into(), CLUSTER).with_tables(tables.into(), 0);
+                let arrivals = SnapshotReceiver::new(fs, dir.into(), CLUSTER)
+                    .with_tables_for_snapshots_above(tables.into(), 0);
                 let mut arriving = arrivals.accept(member_at(at).id, &offer, length).unwrap();
                 arriving.write_chunk(&stream.read(0, length as usize, || false).unwrap()).unwrap();
                 self.cluster.step(to, ReplicaInput::SnapshotArrived(arriving.finish().unwrap().into()));
@@ -480,7 +481,8 @@ fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
 #[test]
 fn an_idle_node_merges_once_its_disk_has_room_again() {
     let mut cluster = TableCluster::sole_node(TableSizeLimits { slack_bytes: 0, ..small_table_sizes() });
-    let filler = cluster.replica(0).map().tables()[0].key_range(TablePart::Pairs).unwrap().1.clone();
+    let filler =
+        cluster.replica(0).map().tables()[0].key_range(PairsOrTombstonesPart::Pairs).unwrap().1.clone();
     cluster.write(Command::Delete { key: filler });
     let snapshot = cluster.take_job(0, is_snapshot_job).expect("the map has shrunk");
     cluster.run_job(0, snapshot);
@@ -537,7 +539,7 @@ fn with_tables_a_log_entry_holds_at_most_16_appends() {
     let first = RequestId { session: cluster.session, sequence: cluster.sequence + 1, acked_below: 1 };
     cluster.cluster.send_request(
         cluster.leader,
-        RequestBody::WriteBatch(WriteBatch::from_commands(first, &appends).expect("not empty")),
+        RequestBody::WriteBatch(WriteBatch::from_commands_that_fit(first, &appends).expect("not empty")),
     );
     assert_eq!(sent_spans(&cluster), [16, 16, 8]);
 }
@@ -649,7 +651,7 @@ fn with_tables_a_log_entry_holds_at_most_16_range_deletes() {
     let first = RequestId { session: cluster.session, sequence: cluster.sequence + 1, acked_below: 1 };
     cluster.cluster.send_request(
         cluster.leader,
-        RequestBody::WriteBatch(WriteBatch::from_transactions(first, &clears).expect("not empty")),
+        RequestBody::WriteBatch(WriteBatch::from_transactions_that_fit(first, &clears).expect("not empty")),
     );
     assert_eq!(sent_spans(&cluster), [16, 4]);
 }

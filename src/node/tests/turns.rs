@@ -94,7 +94,10 @@ fn turns_on_one_key_are_granted_in_arrival_order_with_held_writes_between_them()
     assert!(leader.granted_version(third).is_none() && leader.commit(2, version));
     let version = leader.granted_version(third).expect("the last turn");
     assert!(leader.commit(3, version));
-    assert_eq!(leader.world.nodes[leader.leader_index].0.held_request_and_snapshot_counts().turns, 0);
+    assert_eq!(
+        leader.world.nodes[leader.leader_index].0.held_request_and_received_snapshot_counts().turns,
+        0
+    );
 }
 
 #[test]
@@ -122,7 +125,7 @@ fn writes_to_other_keys_and_ttl_renewals_do_not_wait_for_a_transactions_turn() {
         assert!(!leader.has_succeeded(id));
     }
     let puts = ["n", "o"].map(|key| Command::Put { key: key.into(), value: "".into() });
-    let batch = WriteBatch::from_commands(leader.next_request_id(), &puts).unwrap();
+    let batch = WriteBatch::from_commands_that_fit(leader.next_request_id(), &puts).unwrap();
     let id = leader.send_request(RequestBody::WriteBatch(batch));
     assert_eq!([id, id + 1].map(|id| leader.has_succeeded(id)), [false, true]);
 }
@@ -142,7 +145,10 @@ fn a_stalled_client_loses_its_turn_and_clients_that_stopped_polling_are_skipped(
     let version = leader.granted_version(alive).expect("0.3 s after the others' last request");
     assert!(leader.commit(100, version) && !leader.commit(1, 0));
     leader.world.run_ticks(100);
-    assert_eq!(leader.world.nodes[leader.leader_index].0.held_request_and_snapshot_counts().turns, 0);
+    assert_eq!(
+        leader.world.nodes[leader.leader_index].0.held_request_and_received_snapshot_counts().turns,
+        0
+    );
 }
 
 #[test]

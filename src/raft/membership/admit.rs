@@ -10,7 +10,8 @@ use super::configuration::{
     Member, Role, WILDCARD_DISK_ID,
 };
 use super::request::{
-    AdminError, AdminRequest, JoinRequest, WAITING_FOR_COMMIT_TEXT, WAITING_FOR_TRANSFER_TEXT, WantedRole,
+    AdminError, AdminRequest, JoinRequest, JoinerWantedRole, WAITING_FOR_COMMIT_TEXT,
+    WAITING_FOR_TRANSFER_TEXT,
 };
 use crate::raft::ChangeError;
 use crate::raft::Version;
@@ -195,8 +196,10 @@ impl Leader {
         }
         match configuration.disk_of(incarnation.id) {
             Some(disk) if disk == incarnation.disk => {
-                let joiner =
-                    JoinRequest { wanted_role: self.effective_wanted_role(core, joiner), ..joiner.clone() };
+                let joiner = JoinRequest {
+                    wanted_role: self.wanted_role_with_checked_replacement(core, joiner),
+                    ..joiner.clone()
+                };
                 Ok(changed_configuration(configuration, |next| next.update_from_join_request(&joiner)))
             }
             Some(_) if joiner.origin.is_none() => {
@@ -210,13 +213,17 @@ impl Leader {
 
     /// A joiner with no member to replace may name one only if that member is unreachable: a repeated request may carry an id
     /// that was reused after the replaced member left.
-    fn effective_wanted_role(&self, core: &RaftCore, joiner: &JoinRequest) -> WantedRole {
+    fn wanted_role_with_checked_replacement(
+        &self,
+        core: &RaftCore,
+        joiner: &JoinRequest,
+    ) -> JoinerWantedRole {
         let lives = |other| other == core.id() || !self.is_silent_long_enough_to_replace(core, other);
         match core.configuration().members.get(&joiner.incarnation.id).map(|member| member.role) {
             Some(Role::Joining { replacing: None })
                 if joiner.wanted_role.member_to_replace().is_some_and(lives) =>
             {
-                WantedRole::Vote { replacing: None }
+                JoinerWantedRole::Vote { replacing: None }
             }
             Some(_) | None => joiner.wanted_role,
         }
@@ -410,7 +417,7 @@ fn changed_configuration(
     (next != *configuration).then_some(next)
 }
 
-impl WantedRole {
+impl JoinerWantedRole {
     fn member_to_replace(self) -> Option<NodeId> {
         match self {
             Self::Vote { replacing } => replacing,
@@ -441,8 +448,8 @@ impl Configuration {
         member.address = Some(joiner.address.clone());
         member.role = match (member.role, joiner.wanted_role) {
             (Role::Voter, _) => Role::Voter,
-            (_, WantedRole::Vote { .. }) => Role::Joining { replacing: other },
-            (_, WantedRole::Copy) => Role::Learner,
+            (_, JoinerWantedRole::Vote { .. }) => Role::Joining { replacing: other },
+            (_, JoinerWantedRole::Copy) => Role::Learner,
         };
     }
 }

@@ -90,11 +90,11 @@ impl Leader {
             return;
         }
         let next = match core.configuration().cluster_version {
-            Version::V1 if !self.is_upgrade_final(core) => None,
+            Version::V1 if !self.are_all_members_ready_for_version_2(core) => None,
             Version::V1 => self
                 .first_configuration_with_disk_ids(core, &self.initial_members_no_longer_awaited(core))
                 .ok(),
-            _ => self.next_configuration(core).or_else(|| self.configuration_with_next_version(core)),
+            _ => self.next_configuration(core).or_else(|| self.configuration_at_highest_common_version(core)),
         };
         let Some(next) = next else { return };
         // Check even if this leader must transfer leadership first: the next leader would lack the quorum too.
@@ -120,7 +120,7 @@ impl Leader {
             return Ok(());
         }
         self.first_configuration_with_disk_ids(core, &[])?;
-        let waits_for = match self.is_upgrade_final(core) {
+        let waits_for = match self.are_all_members_ready_for_version_2(core) {
             true => "the next heartbeat",
             false => "the upgrade to become final, a minute after the last member was upgraded",
         };
@@ -129,7 +129,7 @@ impl Leader {
 
     /// Whether the upgrade is final: the cluster was bootstrapped with this version, or all voters have supported it for long
     /// enough. An unreachable voter may be in the middle of a rollback.
-    fn is_upgrade_final(&self, core: &RaftCore) -> bool {
+    fn are_all_members_ready_for_version_2(&self, core: &RaftCore) -> bool {
         let is_new = self.is_first_leader() || core.bootstrapped_with.has_dynamic_membership();
         let absent = self.initial_members_no_longer_awaited(core);
         let is_ready = |id| self.supports_version(core, id, Version::V2, is_new) || absent.contains(&id);
@@ -170,7 +170,7 @@ impl Leader {
     }
 
     /// The newest configuration at a later cluster version, once the upgrade to it is final.
-    fn configuration_with_next_version(&self, core: &RaftCore) -> Option<Configuration> {
+    fn configuration_at_highest_common_version(&self, core: &RaftCore) -> Option<Configuration> {
         let cluster_version = self.highest_common_version(core)?;
         Some(Configuration { cluster_version, ..Configuration::clone(core.configuration()) })
     }

@@ -41,14 +41,14 @@ pub struct JoinRequest {
     /// The address that it advertises.
     pub address: Address,
     /// The role that it requests.
-    pub wanted_role: WantedRole,
+    pub wanted_role: JoinerWantedRole,
     /// The origin in the newest configuration of its log. `None`: the log is empty.
     pub origin: Option<[u8; 32]>,
 }
 
 /// The role that a joiner requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum WantedRole {
+pub enum JoinerWantedRole {
     /// A voter, once it has caught up.
     Vote {
         /// The voter that is removed when the joiner is promoted.

@@ -101,7 +101,7 @@ impl Follower {
             // The batch that resets the log cannot carry entries after the snapshot. The leader will resend them.
             return;
         }
-        let outcome = match accept_append(core, append) {
+        let outcome = match append_unless_committed_entry_conflicts(core, append) {
             Ok(outcome) => outcome,
             Err(shown) => {
                 core.dropped += 1;
@@ -125,7 +125,7 @@ impl Follower {
     }
 
     /// After skipping entries, tells the leader that there is room again, without waiting for its next heartbeat.
-    pub(in crate::raft) fn report_room_to_leader(&mut self, core: &mut RaftCore) {
+    pub(in crate::raft) fn tell_leader_if_log_has_room_again(&mut self, core: &mut RaftCore) {
         let Some(leader) = self.leader.filter(|_| self.has_skipped_entries && core.has_room_for_entries())
         else {
             return;
@@ -175,7 +175,10 @@ impl Follower {
 ///
 /// # Errors
 /// The position at which the append contradicts a committed entry. No legitimate leader of this log sends such an append.
-fn accept_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, Position> {
+fn append_unless_committed_entry_conflicts(
+    core: &mut RaftCore,
+    append: Append,
+) -> Result<AppendOutcome, Position> {
     let Append { number, prev, commit, entries } = append;
     // Committed entries are in every leader's log (Leader Completeness), including those that we have compacted.
     check_no_conflict_with_committed(core, prev)?;
@@ -194,7 +197,7 @@ fn accept_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, P
                     core.log.position_at(matched).filter(|_| matched >= core.committed).ok_or(position)?;
                 core.truncate(last);
             }
-            if !core.accepts_entry(&entry, commit.min(matched)) {
+            if !core.try_reserve_room_for_received_entry(&entry, commit.min(matched)) {
                 sometimes!("a follower with a full log skipped entries");
                 return Ok(AppendOutcome::Accepted { matched, full: true });
             }

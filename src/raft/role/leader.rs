@@ -111,12 +111,12 @@ impl Leader {
         self.uncommitted_bytes.max(core.disk.in_flight_bytes())
     }
 
-    /// See [`Raft::room_for_multi_write_span`](crate::raft::Raft::room_for_multi_write_span).
-    pub(in crate::raft) fn room_for_multi_write_span(&self, core: &RaftCore) -> u64 {
+    /// See [`Raft::multi_write_span_bytes_available`](crate::raft::Raft::multi_write_span_bytes_available).
+    pub(in crate::raft) fn multi_write_span_bytes_available(&self, core: &RaftCore) -> u64 {
         if self.is_transferring_leadership() || !allows_multi_write_spans(core) {
             return 0;
         }
-        core.room_for_multi_write_span()
+        core.multi_write_span_bytes_available()
             .min(core.config.uncommitted_bytes_max.saturating_sub(self.uncommitted_or_unsynced_bytes(core)))
     }
 
@@ -136,7 +136,7 @@ impl Leader {
 
     pub(in crate::raft) fn tick(&mut self, core: &mut RaftCore) -> RoleTransition {
         // A leader whose disk hangs cannot count its own replica, or cannot apply entries, so it steps down.
-        if core.is_unfit_to_lead() {
+        if core.is_disk_too_stuck_to_lead() {
             sometimes!("a leader with a stuck disk stepped down");
             return RoleTransition::Follow { term: core.term(), leader: None };
         }
@@ -148,7 +148,7 @@ impl Leader {
                 return RoleTransition::Follow { term: core.term(), leader: None };
             }
             self.commit_at_quorum_check = core.committed;
-            self.retain_entries_for_followers(core);
+            self.retain_log_on_disk_for_followers(core);
             // A hung disk is detected by writing to it. Probe it if writes may have stopped: there is no room, too much is
             // waiting for followers, or the disk is only being read.
             if !core.has_room_for_entries()
@@ -216,7 +216,7 @@ impl Leader {
 
     /// Keeps the entries that followers will need after the snapshot that they are being sent. Otherwise, under enough write
     /// load, a follower would need one snapshot after another. On a full disk the entries are not kept.
-    fn retain_entries_for_followers(&self, core: &mut RaftCore) {
+    fn retain_log_on_disk_for_followers(&self, core: &mut RaftCore) {
         let awaited = self.peers.values().filter_map(FollowerProgress::first_needed_index).min();
         core.log.set_first_index_followers_need(awaited.filter(|_| !core.no_space));
     }
@@ -547,10 +547,10 @@ fn send_append(
         return Ok(false);
     };
     let last = last_sendable_index(core, peer);
-    if peer.must_send_empty_append() {
+    if peer.may_send_only_empty_append() {
         sometimes!("an empty append was sent because the window was full");
     }
-    let entries = if peer.must_send_empty_append() || peer.next() > last {
+    let entries = if peer.may_send_only_empty_append() || peer.next() > last {
         Vec::new()
     } else {
         let limits = EntryBatchLimits {

@@ -12,10 +12,10 @@ use crate::raft::config::RaftConfig;
 use crate::raft::log::EntryBatchLimits;
 
 /// The backoff after a failed snapshot transfer doubles at most this many times.
-const BACKOFF_DOUBLINGS_MAX: u32 = 3;
+const SNAPSHOT_RETRY_BACKOFF_DOUBLINGS_MAX: u32 = 3;
 
 /// Quorum checks, one per election timeout, after which entries are no longer kept for an unresponsive follower.
-const MISSED_QUORUM_CHECKS_MAX: u32 = 4;
+const SILENT_FOLLOWER_LOG_RETENTION_CHECKS_MAX: u32 = 4;
 
 /// The replication mode for a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -249,14 +249,14 @@ impl FollowerProgress {
         match self.sending {
             ReplicationMode::Probe { waiting } => !waiting && !self.awaits_evicted,
             ReplicationMode::Replicate => {
-                self.must_probe || (self.next <= last && !self.must_send_empty_append())
+                self.must_probe || (self.next <= last && !self.may_send_only_empty_append())
             }
             ReplicationMode::Snapshot(_) => false,
         }
     }
 
     /// Whether the next append must be empty: the window is full, or the entries for it are being read.
-    pub(in crate::raft) fn must_send_empty_append(&self) -> bool {
+    pub(in crate::raft) fn may_send_only_empty_append(&self) -> bool {
         self.sending == ReplicationMode::Replicate && (self.inflight.is_full() || self.awaits_evicted)
     }
 
@@ -416,7 +416,7 @@ impl FollowerProgress {
         let shown = conflict.map_or(last, |conflict| conflict.index.prev()).min(last);
         // The follower acknowledged `matched` and now shows less: data loss, unless this response is stale.
         if self.matched > Index(0) && (last < self.matched || prev == self.matched) {
-            return self.on_shorter_log(number, shown.min(self.matched.prev()));
+            return self.on_acknowledged_entries_missing(number, shown.min(self.matched.prev()));
         }
         // Each round goes back by one at least, so that no sequence of hints can loop.
         self.become_probe(hint.min(prev));
@@ -425,7 +425,7 @@ impl FollowerProgress {
 
     /// Data loss is confirmed when an append sent after its first sign is rejected too: the follower had acknowledged `matched`
     /// before that append was sent.
-    fn on_shorter_log(&mut self, number: u64, shown: Index) -> AppendRejectionEffect {
+    fn on_acknowledged_entries_missing(&mut self, number: u64, shown: Index) -> AppendRejectionEffect {
         let asked = self.appends;
         let acknowledged = match self.ack_trust {
             AckTrust::Trusted => return self.suspect_data_loss(AckTrust::Doubted { asked }),
@@ -474,7 +474,7 @@ impl FollowerProgress {
             ReplicationMode::Snapshot(_) => self.next,
             ReplicationMode::Probe { .. } | ReplicationMode::Replicate => self.matched.next(),
         };
-        (self.silent_checks < MISSED_QUORUM_CHECKS_MAX).then_some(first)
+        (self.silent_checks < SILENT_FOLLOWER_LOG_RETENTION_CHECKS_MAX).then_some(first)
     }
 
     /// Records that the host is being asked to send a snapshot, which covers at least the entries up to `snapshot`.
@@ -523,7 +523,7 @@ impl FollowerProgress {
     pub(in crate::raft) fn should_retry_snapshot(&self, now: u64, ticks: u32) -> bool {
         match self.sending {
             ReplicationMode::Snapshot(SnapshotTransferState::Failed { at }) => {
-                self.recent_active && self.has_backoff_passed(now.saturating_sub(at), ticks)
+                self.recent_active && self.has_snapshot_retry_backoff_passed(now.saturating_sub(at), ticks)
             }
             ReplicationMode::Snapshot(SnapshotTransferState::Asked | SnapshotTransferState::Sent { .. })
             | ReplicationMode::Probe { .. }
@@ -541,14 +541,16 @@ impl FollowerProgress {
                 now.saturating_sub(at) > u64::from(config.election_ticks.1)
             }
             ReplicationMode::Snapshot(SnapshotTransferState::Failed { at }) => {
-                self.has_backoff_passed(now.saturating_sub(at), config.election_timeout_min())
+                self.has_snapshot_retry_backoff_passed(now.saturating_sub(at), config.election_timeout_min())
             }
         }
     }
 
     /// Whether the backoff after a failed transfer has passed. It doubles with each further failure.
-    fn has_backoff_passed(&self, since: u64, ticks: u32) -> bool {
-        since >= u64::from(ticks) << self.failed_transfers.saturating_sub(1).min(BACKOFF_DOUBLINGS_MAX)
+    fn has_snapshot_retry_backoff_passed(&self, since: u64, ticks: u32) -> bool {
+        since
+            >= u64::from(ticks)
+                << self.failed_transfers.saturating_sub(1).min(SNAPSHOT_RETRY_BACKOFF_DOUBLINGS_MAX)
     }
 
     /// Panics when the fields contradict each other.

@@ -19,7 +19,7 @@ use crate::raft::{Raft, RaftRole, quorum};
 
 /// The longest wait for a voter. Released clients leave a server that has been silent for 300 ms, and would then
 /// never get the leader's answer; the difference is for their round trip.
-const VOTER_CHECK_TIMEOUT_MS: u64 = 200;
+const FAULT_TOLERANCE_REPORT_TIMEOUT_MS: u64 = 200;
 
 /// One count of the voters, begun by [`Raft::start_voter_liveness_check`]. The host keeps it; the leader stores nothing for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub struct VoterLivenessCheck {
 
 /// The state of a [`VoterLivenessCheck`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FaultToleranceCheckResult {
+pub enum ToleratedVoterFailures {
     /// A voter may still answer or catch up, and the timeout has not passed.
     Pending,
     /// The number of further voters that may fail while a quorum remains.
@@ -67,7 +67,7 @@ impl Raft {
     }
 
     /// The result of `check`. Ask again after further inputs while it is pending.
-    pub fn tolerance(&self, check: &VoterLivenessCheck) -> FaultToleranceCheckResult {
+    pub fn tolerance(&self, check: &VoterLivenessCheck) -> ToleratedVoterFailures {
         self.tolerance_without(check, &[])
     }
 
@@ -76,7 +76,7 @@ impl Raft {
         &self,
         check: &VoterLivenessCheck,
         damaged: &[NodeId],
-    ) -> FaultToleranceCheckResult {
+    ) -> ToleratedVoterFailures {
         match &self.role {
             RaftRole::Leader(leader) if check.term == self.core.term() => {
                 leader.tolerance(&self.core, check, damaged)
@@ -84,7 +84,7 @@ impl Raft {
             RaftRole::Leader(_)
             | RaftRole::Follower(_)
             | RaftRole::PreCandidate(_)
-            | RaftRole::Candidate(_) => FaultToleranceCheckResult::NotLeader,
+            | RaftRole::Candidate(_) => ToleratedVoterFailures::NotLeader,
         }
     }
 }
@@ -95,7 +95,7 @@ impl Leader {
         core: &RaftCore,
         check: &VoterLivenessCheck,
         damaged: &[NodeId],
-    ) -> FaultToleranceCheckResult {
+    ) -> ToleratedVoterFailures {
         let (configured_at, configuration) = core.configurations.newest();
         // A voter that lacks the newest configuration would need the quorum of an older one to elect a leader.
         let required = check.committed.max(configured_at);
@@ -117,14 +117,14 @@ impl Leader {
         let is_awaited =
             |voter: Incarnation| !counts(&voter) && self.peers.get(&voter.id).is_none_or(is_expected);
         let waited_ms = core.now.saturating_sub(check.began).saturating_mul(core.config.tick_ms);
-        if waited_ms < VOTER_CHECK_TIMEOUT_MS
+        if waited_ms < FAULT_TOLERANCE_REPORT_TIMEOUT_MS
             && configuration.voters().chain(configuration.outgoing()).any(is_awaited)
         {
-            return FaultToleranceCheckResult::Pending;
+            return ToleratedVoterFailures::Pending;
         }
         let counts = |voter: &Incarnation| counts(voter) && !damaged.contains(&voter.id);
         let incoming = spare_voters(configuration.voters(), counts);
-        FaultToleranceCheckResult::Voters(if configuration.is_joint() {
+        ToleratedVoterFailures::Voters(if configuration.is_joint() {
             incoming.min(spare_voters(configuration.outgoing(), counts))
         } else {
             incoming

@@ -86,7 +86,7 @@ impl RaftCore {
     }
 
     /// Remembers the commit index of a leader's heartbeat. Not at cluster version 1, where it may not be durable on the leader.
-    pub(in crate::raft) fn record_leader_commit_index(&mut self, leader: Incarnation, commit: Index) {
+    pub(in crate::raft) fn remember_leader_holds_log_through(&mut self, leader: Incarnation, commit: Index) {
         if self.configurations.newest_irrevocable(self.committed).cluster_version.has_dynamic_membership() {
             self.peer_states_after_ensuring_record(leader).record_peer_leader_commit(leader, commit);
         }
@@ -104,7 +104,7 @@ impl RaftCore {
     }
 
     /// Whether a peer's greeting is outstanding. Its other messages are ignored until the greeting arrives.
-    pub(in crate::raft) fn awaits_greeting(&self, from: NodeId) -> bool {
+    pub(in crate::raft) fn awaits_startup_check_reply(&self, from: NodeId) -> bool {
         self.greetings.called.contains(&from)
     }
 
@@ -186,7 +186,12 @@ impl Raft {
     }
 
     /// Handles the response to our `GreetingRequest`.
-    pub(in crate::raft) fn on_greeting(&mut self, by: Incarnation, term: Term, greeting: &Greeting) {
+    pub(in crate::raft) fn on_startup_check_reply(
+        &mut self,
+        by: Incarnation,
+        term: Term,
+        greeting: &Greeting,
+    ) {
         let core = &mut self.core;
         if greeting.to != core.config.start {
             return; // addressed to another run of this node
@@ -202,7 +207,7 @@ impl Raft {
         if let Some(call) = &mut core.greetings.startup_check {
             call.on_greeting(by, term, greeting.last, &greeting.voters);
         }
-        self.end_startup_check();
+        self.end_startup_check_wait_if_due();
     }
 
     /// Repeats unanswered calls and expires the startup check. Called once per tick.
@@ -215,7 +220,7 @@ impl Raft {
                 .into_iter()
                 .for_each(|other| core.send_startup_check_request(other));
         }
-        self.end_startup_check();
+        self.end_startup_check_wait_if_due();
         let (is_led, core) = (self.soft_state().leader.is_some(), &mut self.core);
         let (now, timeout) = (core.now, core.config.vote_restriction_timeout());
         if let Some(call) = core.greetings.startup_check.as_mut().filter(|call| !call.is_open) {
@@ -228,7 +233,7 @@ impl Raft {
     }
 
     /// Ends the wait if every voter has sent its greeting or the timeout has passed. The node then takes part in Raft.
-    fn end_startup_check(&mut self) {
+    fn end_startup_check_wait_if_due(&mut self) {
         let core = &mut self.core;
         let Some(call) = core.greetings.startup_check.as_ref().filter(|call| call.is_open) else { return };
         if core.now < call.until

@@ -8,7 +8,7 @@ use super::harness::steady::{
 };
 use super::members::request_change;
 use crate::raft::membership::configuration::BARRED_NODES_OR_REVOKED_KEYS_MAX;
-use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{ChangeError, Version, entry};
 
 fn under_way(waits_for: &str) -> Result<(), AdminError> {
@@ -195,7 +195,7 @@ fn no_leadership_transfer_begins_if_the_only_other_member_is_a_learner() {
         incarnation: incarnation(2),
         max_protocol: Version::V2,
         address: "a:2".parse().unwrap(),
-        wanted_role: WantedRole::Copy,
+        wanted_role: JoinerWantedRole::Copy,
         origin: None,
     }));
     assert_eq!(leader.configuration().members.len(), 2);

@@ -9,7 +9,7 @@ use super::harness::steady::{
 };
 use super::members::member;
 use crate::raft::membership::configuration::{LOST_MEMBER_PLACEHOLDER_DISK_ID, MEMBERS_MAX, Role};
-use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{Incarnation, Version};
 
 fn with_log(id: u64, origin: [u8; 32]) -> AdminRequest {
@@ -17,7 +17,7 @@ fn with_log(id: u64, origin: [u8; 32]) -> AdminRequest {
 }
 
 fn replacing(id: u64, other: u64) -> AdminRequest {
-    let wanted_role = WantedRole::Vote { replacing: Some(NodeId(other)) };
+    let wanted_role = JoinerWantedRole::Vote { replacing: Some(NodeId(other)) };
     AdminRequest::Join(JoinRequest { wanted_role, ..newcomer(id) })
 }
 

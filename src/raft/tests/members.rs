@@ -9,7 +9,7 @@ use super::harness::cluster::{Cluster, address};
 use super::harness::rng::TestRng;
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, Member, Role};
-use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{ChangeError, Incarnation};
 
 /// A member of a configuration.
@@ -18,7 +18,7 @@ pub(super) fn member(incarnation: Incarnation, role: Role) -> Member {
 }
 
 /// A node's join request.
-pub(super) fn joiner(cluster: &Cluster, id: NodeId, wanted_role: WantedRole) -> JoinRequest {
+pub(super) fn joiner(cluster: &Cluster, id: NodeId, wanted_role: JoinerWantedRole) -> JoinRequest {
     let configuration = cluster.members[&id].raft.as_ref().unwrap().configuration();
     let origin = (!configuration.members.is_empty()).then_some(configuration.origin);
     JoinRequest {
@@ -103,7 +103,7 @@ fn with_joiners_promoted(configuration: &Configuration) -> Configuration {
 
 /// Sends a node's join request, and acts on the response as an operator would.
 pub(super) fn request_join(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
-    let joiner = AdminRequest::Join(joiner(cluster, id, WantedRole::Vote { replacing: None }));
+    let joiner = AdminRequest::Join(joiner(cluster, id, JoinerWantedRole::Vote { replacing: None }));
     let incarnation = cluster.incarnation(id);
     let incarnations: Vec<Incarnation> =
         cluster.ids().into_iter().map(|id| cluster.incarnation(id)).collect();

@@ -5,7 +5,7 @@ use raftmap_storage::types::{Entry, Index, NodeId, Position};
 use super::harness::cluster::{Cluster, config};
 use super::members;
 use super::units::{NoStore, follower_of_two, from_leader};
-use crate::raft::membership::request::{AdminError, AdminRequest, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinerWantedRole};
 use crate::raft::{
     Append, AppendOutcome, Message, MessageBody, ProposeError, Raft, RaftConfig, Version, entry,
 };
@@ -51,7 +51,7 @@ fn spans_are_refused_until_every_member_has_supported_them_for_the_upgrade_wait(
         run(cluster, ticks);
         let raft = leader(cluster);
         let version = raft.configuration().cluster_version;
-        assert_eq!(raft.room_for_multi_write_span() > 0, version == Version::V3);
+        assert_eq!(raft.multi_write_span_bytes_available() > 0, version == Version::V3);
         let refusal = raft.propose(entry::multi_write_span_payload(2, b"")).err();
         assert_eq!(refusal, (version != Version::V3).then_some(ProposeError::OwnKind));
         version
@@ -74,7 +74,7 @@ fn a_new_cluster_begins_at_version_3_and_admits_no_older_node() {
     let mut cluster = three_members(Version::V3);
     cluster.join(NodeId(4), None);
     cluster.member(NodeId(4)).config.max_protocol = Version::V2;
-    let join = AdminRequest::Join(members::joiner(&cluster, NodeId(4), WantedRole::Copy));
+    let join = AdminRequest::Join(members::joiner(&cluster, NodeId(4), JoinerWantedRole::Copy));
     let raft = leader(&mut cluster);
     assert_eq!(raft.configuration().cluster_version, Version::V3);
     assert_eq!(raft.admin_request(&join), Err(AdminError::Older { ids: vec![NodeId(4)] }));
@@ -140,7 +140,7 @@ fn spans_of_the_largest_size_never_pass_the_limit_of_the_log() {
     let raft = leader(&mut cluster);
     raft.core.config.log_bytes_max = Some(4_000);
     while let Some(body_len) =
-        (raft.room_for_multi_write_span() as usize).checked_sub(entry::MULTI_WRITE_SPAN_HEADER_BYTES)
+        (raft.multi_write_span_bytes_available() as usize).checked_sub(entry::MULTI_WRITE_SPAN_HEADER_BYTES)
     {
         raft.propose(entry::multi_write_span_payload(2, &vec![1; body_len])).unwrap();
     }

@@ -9,7 +9,7 @@ use super::harness::steady::{
 use crate::raft::log::EntryBatchLimits;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::raft::role::progress::FollowerProgress;
-use crate::raft::{FaultToleranceCheckResult, MessageBody, Version};
+use crate::raft::{MessageBody, ToleratedVoterFailures, Version};
 
 #[test]
 fn a_fault_tolerance_check_is_valid_only_for_its_leader_and_term() {
@@ -17,13 +17,13 @@ fn a_fault_tolerance_check_is_valid_only_for_its_leader_and_term() {
     assert_eq!(node(&mut cluster, 2).start_voter_liveness_check(), None);
     let check = node(&mut cluster, 1).start_voter_liveness_check().unwrap();
     settle(&mut cluster);
-    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultToleranceCheckResult::Voters(1));
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), ToleratedVoterFailures::Voters(1));
     for (from, to) in [(1, NodeId(2)), (2, LEADER)] {
         let response = node(&mut cluster, from).admin_request(&AdminRequest::Lead(Some(to)));
         assert!(matches!(response, Err(AdminError::UnderWay { .. })));
         settle(&mut cluster);
         assert_eq!(cluster.leader(), Some(to));
-        assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultToleranceCheckResult::NotLeader);
+        assert_eq!(node(&mut cluster, 1).tolerance(&check), ToleratedVoterFailures::NotLeader);
     }
 }
 
@@ -35,7 +35,7 @@ fn a_voter_that_never_responded_adds_no_fault_tolerance() {
     run_ticks(&mut cluster, UNRESPONSIVE_TICKS);
     let check = node(&mut cluster, 1).start_voter_liveness_check().unwrap();
     settle(&mut cluster);
-    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultToleranceCheckResult::Voters(0));
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), ToleratedVoterFailures::Voters(0));
 }
 
 #[test]
@@ -48,10 +48,10 @@ fn a_reconnected_voter_adds_fault_tolerance_only_after_it_accepts_a_probe() {
     let probe = cluster.network.remove(at.unwrap()).unwrap();
     assert_eq!(probe.to, NodeId(3));
     settle(&mut cluster);
-    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultToleranceCheckResult::Pending);
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), ToleratedVoterFailures::Pending);
     cluster.deliver(probe);
     settle(&mut cluster);
-    assert_eq!(node(&mut cluster, 1).tolerance(&check), FaultToleranceCheckResult::Voters(1));
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), ToleratedVoterFailures::Voters(1));
 }
 
 #[test]

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::expiry::ExpiryUnit;
+use super::expiry::ExpiryUnitAndBase;
 use crate::redis::commands::RedisCommand;
 use crate::redis::draft::{NewTtl, TransactionDraft};
 use crate::redis::reply::{CommandResult, ErrorReply, OK_REPLY, RespReply, err_reply, syntax_error};
@@ -89,7 +89,7 @@ pub(in crate::redis) fn set(draft: &mut TransactionDraft, command: &RedisCommand
             name => {
                 set_exclusive_option(
                     &mut unit,
-                    Some(ExpiryUnit::from_option_name(name).ok_or_else(syntax_error)?),
+                    Some(ExpiryUnitAndBase::from_option_name(name).ok_or_else(syntax_error)?),
                 )?;
                 time = argument()?;
             }
@@ -111,7 +111,7 @@ pub(in crate::redis) fn set(draft: &mut TransactionDraft, command: &RedisCommand
 pub(in crate::redis) fn setex(
     draft: &mut TransactionDraft,
     command: &RedisCommand,
-    unit: ExpiryUnit,
+    unit: ExpiryUnitAndBase,
 ) -> CommandResult {
     let ([key, time, value], _) = command.split_args()?;
     draft.set(key, value.clone(), NewTtl::For(unit.parse_positive_ttl(time, command)?));
@@ -154,7 +154,7 @@ pub(in crate::redis) fn getex(draft: &mut TransactionDraft, command: &RedisComma
             name => {
                 set_exclusive_option(
                     &mut unit,
-                    Some(ExpiryUnit::from_option_name(name).ok_or_else(syntax_error)?),
+                    Some(ExpiryUnitAndBase::from_option_name(name).ok_or_else(syntax_error)?),
                 )?;
                 time = options.next().ok_or_else(syntax_error)?;
             }
@@ -296,7 +296,7 @@ pub(in crate::redis) fn copy(draft: &mut TransactionDraft, command: &RedisComman
 pub(in crate::redis) fn expire(
     draft: &mut TransactionDraft,
     command: &RedisCommand,
-    unit: ExpiryUnit,
+    unit: ExpiryUnitAndBase,
 ) -> CommandResult {
     const EXPIRE_OPTION_NAMES: [&str; 4] = ["NX", "XX", "GT", "LT"];
     let ([key, time], options) = command.split_args()?;
@@ -332,7 +332,7 @@ pub(in crate::redis) fn persist(draft: &mut TransactionDraft, command: &RedisCom
 pub(in crate::redis) fn ttl(
     draft: &mut TransactionDraft,
     command: &RedisCommand,
-    unit: ExpiryUnit,
+    unit: ExpiryUnitAndBase,
 ) -> CommandResult {
     let ([key], _) = command.split_args()?;
     Ok(match (draft.get(key), draft.remaining_ttl(key)) {

@@ -68,7 +68,9 @@ impl LuaScriptEngine {
             let permit = self.running.clone().acquire_owned().await;
             let thread = tokio::task::spawn_blocking(move || {
                 let (_permit, mut sandbox) = (permit, LuaSandbox::new(self.time_max));
-                Ok(work(&mut |draft, command| self.evaluate_command(draft, command, &mut sandbox)))
+                Ok(work(&mut |draft, command| {
+                    self.evaluate_script_or_plain_command(draft, command, &mut sandbox)
+                }))
             });
             thread.await.unwrap_or_else(|_| Err(Error::Protocol("the script's interpreter failed".into())))
         };
@@ -76,7 +78,7 @@ impl LuaScriptEngine {
     }
 
     /// A limit on time or size fails the whole transaction, because its commands share those limits.
-    fn evaluate_command(
+    fn evaluate_script_or_plain_command(
         &self,
         draft: &mut TransactionDraft,
         command: &RedisCommand,

@@ -161,19 +161,23 @@ impl RedisSession {
     async fn dispatch(&mut self, mut command: RedisCommand) -> Result<Option<RespReply>, ErrorReply> {
         let reply = match command.kind {
             RedisCommandKind::Read(_) | RedisCommandKind::Write(_) | RedisCommandKind::Eval => {
-                self.database_unless_timed_out()?.execute_one(&command, self.end).await?
+                self.database_unless_refusing_pipeline()?.execute_one(&command, self.end).await?
             }
             RedisCommandKind::Script => self.current_database().execute_one(&command, self.end).await?,
             RedisCommandKind::Local(run) => run(&command)?,
             RedisCommandKind::Dbsize => RespReply::saturating_integer(
-                keyspace::count_keys(&self.database_unless_timed_out()?.clerk).await?,
+                keyspace::count_keys(&self.database_unless_refusing_pipeline()?.clerk).await?,
             ),
             RedisCommandKind::Keys => {
-                keyspace::keys(&self.database_unless_timed_out()?.clerk, &command).await?
+                keyspace::keys(&self.database_unless_refusing_pipeline()?.clerk, &command).await?
             }
             RedisCommandKind::Scan => {
-                keyspace::scan(&self.database_unless_timed_out()?.clerk, &self.server.cursors, &command)
-                    .await?
+                keyspace::scan(
+                    &self.database_unless_refusing_pipeline()?.clerk,
+                    &self.server.cursors,
+                    &command,
+                )
+                .await?
             }
             RedisCommandKind::Flush => self.flushdb_or_flushall(&command).await?,
             RedisCommandKind::Watch => self.watch(command.args).await?,
@@ -237,7 +241,7 @@ impl RedisSession {
     }
 
     async fn flushdb_or_flushall(&mut self, command: &RedisCommand) -> CommandResult {
-        let own = std::slice::from_ref(self.database_unless_timed_out()?);
+        let own = std::slice::from_ref(self.database_unless_refusing_pipeline()?);
         for store in if command.name == "FLUSHALL" { &self.server.stores } else { own } {
             keyspace::flush_database(&store.clerk, command).await?;
         }
@@ -245,7 +249,7 @@ impl RedisSession {
     }
 
     async fn check_quorum(&mut self) -> Result<(), ErrorReply> {
-        self.database_unless_timed_out()?;
+        self.database_unless_refusing_pipeline()?;
         let confirmed = self.server.health.confirm_quorum(self.end).await;
         confirmed.map_err(ErrorReply::from).inspect_err(|refusal| self.refuse_pipeline_if_timeout(refusal))
     }

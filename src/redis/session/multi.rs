@@ -64,7 +64,7 @@ impl RedisSession {
         if self.watched.versions.len() + keys.len() > WATCHED_KEYS_MAX {
             return Err(err_reply(format!("a connection watches {WATCHED_KEYS_MAX} keys at most")));
         }
-        let store = self.database_unless_timed_out()?;
+        let store = self.database_unless_refusing_pipeline()?;
         let bound = self.watched.clerk.clone().unwrap_or_else(|| store.root.with_one_cluster());
         let clerk = bound.within(&store.database.prefix);
         self.watched.clerk = Some(bound);
@@ -106,7 +106,7 @@ impl RedisSession {
             return Err(ErrorReply("EXECABORT Transaction discarded because of previous errors.".into()));
         }
         let Some(mut replies) =
-            self.database_unless_timed_out()?.exec(&multi.commands, &watched, self.end).await?
+            self.database_unless_refusing_pipeline()?.exec(&multi.commands, &watched, self.end).await?
         else {
             return Ok(RespReply::NilArray);
         };

@@ -26,7 +26,7 @@ const PIPELINE_REFUSAL_TIME_MAX: Duration = DEFAULT_COMMAND_DEADLINE;
 
 impl RedisSession {
     /// Executes the complete commands in `input` for one [`REPLY_FLUSH_INTERVAL`]. Returns whether more may remain.
-    pub(in crate::redis) async fn execute_input(
+    pub(in crate::redis) async fn execute_input_and_check_for_more(
         &mut self,
         parser: &mut RespParser,
         input: &mut BytesMut,
@@ -134,7 +134,7 @@ impl RedisSession {
     }
 
     /// The selected database, for a command that needs the cluster.
-    pub(super) fn database_unless_timed_out(&self) -> Result<&RedisDatabaseStore, ErrorReply> {
+    pub(super) fn database_unless_refusing_pipeline(&self) -> Result<&RedisDatabaseStore, ErrorReply> {
         match self.is_refusing_pipeline() {
             true => {
                 Err(ErrorReply("TRYAGAIN not done: an earlier command of this pipeline timed out".into()))

@@ -20,7 +20,7 @@ impl RedisSession {
         topic: PubSubTopicKind,
         names: &[Bytes],
     ) -> Result<(), ErrorReply> {
-        let added = match self.database_unless_timed_out() {
+        let added = match self.database_unless_refusing_pipeline() {
             Ok(_) => self.subscriptions.subscribe(&self.server.stores[0].clerk, topic, names).await,
             Err(refusal) => Err(refusal),
         };

@@ -164,7 +164,7 @@ impl ModelInode {
     }
 
     /// What readers see and the disk does not hold, from the first such byte to the last.
-    pub(super) fn unsynced_bytes(&self) -> Vec<u8> {
+    pub(super) fn only_unsynced_bytes(&self) -> Vec<u8> {
         let sectors: BTreeSet<u64> = self.dirty.keys().chain(&self.lost).copied().collect();
         let (mut seen, mut held) = (Vec::new(), Vec::new());
         for sector in sectors {

@@ -9,12 +9,12 @@ const PAGE_BYTES: usize = 4_096;
 /// Bytes of the last page beyond `length` are 0.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ModelFileContent {
-    pages: Vec<Arc<ModelFilePage>>,
+    pages: Vec<Arc<ModelPageWithHash>>,
     length: usize,
 }
 
 #[derive(Clone, Debug)]
-struct ModelFilePage {
+struct ModelPageWithHash {
     bytes: [u8; PAGE_BYTES],
     /// The hash of `bytes`, computed lazily and shared by all copies of the page.
     hash: OnceLock<blake3::Hash>,
@@ -34,7 +34,7 @@ impl ModelFileContent {
         let pages = length.div_ceil(PAGE_BYTES);
         if pages > self.pages.len() {
             self.pages
-                .resize(pages, Arc::new(ModelFilePage { bytes: [0; PAGE_BYTES], hash: OnceLock::new() }));
+                .resize(pages, Arc::new(ModelPageWithHash { bytes: [0; PAGE_BYTES], hash: OnceLock::new() }));
         }
         self.length = self.length.max(length);
     }

@@ -151,7 +151,7 @@ impl ModelFs {
 
     /// As [`ModelFs::fork_after_process_kill`], and the clean pages of some files are evicted from the cache: where a failed sync dropped bytes,
     /// readers now see what the disk holds.
-    pub fn fork_after_kill_and_eviction(&self) -> Self {
+    pub fn fork_after_kill_evicting_clean_pages(&self) -> Self {
         self.fork(|disk, random| {
             let mut disk = disk.clone();
             disk.evict_some(random);
@@ -287,7 +287,7 @@ impl ModelFs {
             .iter()
             .filter_map(|(path, name)| Some((path, state.disk.inodes.get(&name.current?)?)));
         let dirty = files.filter(|(path, inode)| inode.has_unsynced() && which(path));
-        dirty.map(|(_, inode)| inode.unsynced_bytes()).filter(|bytes| !bytes.is_empty()).collect()
+        dirty.map(|(_, inode)| inode.only_unsynced_bytes()).filter(|bytes| !bytes.is_empty()).collect()
     }
 
     /// From now on, records calls for [`ModelFs::trace`].

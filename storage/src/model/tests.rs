@@ -160,7 +160,7 @@ fn a_failed_sync_can_leave_the_page_cache_newer_than_the_disk() {
     assert_eq!(first_bytes(&fs), [2]);
     assert_eq!(first_bytes(&fs.fork_after_process_kill()), [2]);
     assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::KeepAll)), [1]);
-    assert!((0..20).any(|_| first_bytes(&fs.fork_after_kill_and_eviction()) == [1]));
+    assert!((0..20).any(|_| first_bytes(&fs.fork_after_kill_evicting_clean_pages()) == [1]));
 }
 
 #[test]
@@ -391,7 +391,7 @@ fn bit_rot_is_visible_only_after_the_page_cache_is_dropped() {
     assert_eq!(first_bytes(&fs), [1, 1]);
     assert_eq!(first_bytes(&fs.fork_after_process_kill()), [1, 1]);
     assert_eq!(first_bytes(&fs.fork_after_power_cut(PowerCutEffect::KeepAll)), [1, 3]);
-    let evicted = (0..20).map(|_| first_bytes(&fs.fork_after_kill_and_eviction()));
+    let evicted = (0..20).map(|_| first_bytes(&fs.fork_after_kill_evicting_clean_pages()));
     assert!(evicted.into_iter().any(|bytes| bytes == [1, 3]));
     // Overwriting the sector repairs it.
     write(&fs, &[5; SECTOR_BYTES], SECTOR_BYTES as u64).sync_data().unwrap();

@@ -57,7 +57,7 @@ pub(super) enum LocalLockState {
     Stays,
 }
 
-pub(super) fn local_lock_state(file: &Metadata) -> LocalLockState {
+pub(super) fn lock_state_in_this_process(file: &Metadata) -> LocalLockState {
     let wanted = ((file.dev(), file.ino()), std::process::id());
     // Asked outside the list's mutex: an answer may drop a lock.
     let found: Vec<Option<Stays>> = local_lock_holders()

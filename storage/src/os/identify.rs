@@ -20,7 +20,7 @@ const INSPECTED_DIR_ENTRIES_MAX: usize = 4096;
 const REPORTED_DATA_DIRS_MAX: usize = 8;
 
 /// `None` if there is nothing at `path`.
-pub(super) fn identify_path(path: &Path) -> io::Result<Option<PathKind>> {
+pub(super) fn identify_path_by_content(path: &Path) -> io::Result<Option<PathKind>> {
     if path == Path::new(STDIN_PATH) {
         return Ok(Some(PathKind::Stream));
     }

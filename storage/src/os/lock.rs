@@ -25,7 +25,7 @@ const LOCK_TIMEOUT: Duration = if cfg!(test) { Duration::from_secs(2) } else { D
 /// How long a read-only command waits for the lock. It is short because the user can repeat the command.
 const INSPECTION_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a holder in this process has to begin its stop, which another thread or task may just have been told to do.
-const STOPPING_HOLDER_GRACE: Duration = Duration::from_millis(100);
+const IN_PROCESS_HOLDER_STOP_GRACE: Duration = Duration::from_millis(100);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The lock on a directory. The OS releases it when the process exits, however it exits.
@@ -187,9 +187,12 @@ impl DirectoryLockAcquirer<'_> {
             if error != Errno::WOULDBLOCK && error != Errno::INTR {
                 return Err(LockError::Io(error.into()));
             }
-            let hold = holders::local_lock_state(self.inode);
-            let timeout =
-                if hold == LocalLockState::Stays { timeout.min(STOPPING_HOLDER_GRACE) } else { timeout };
+            let hold = holders::lock_state_in_this_process(self.inode);
+            let timeout = if hold == LocalLockState::Stays {
+                timeout.min(IN_PROCESS_HOLDER_STOP_GRACE)
+            } else {
+                timeout
+            };
             let left = timeout.saturating_sub(began.elapsed());
             if left.is_zero() || self.request.stays.as_ref().is_some_and(|stays| !stays()) {
                 let pid = if hold == LocalLockState::No {
@@ -240,8 +243,8 @@ pub fn lock_holder(dir: &Path) -> Option<u32> {
 
 /// Whether a node of this process has `dir` open, and is not stopping.
 #[doc(hidden)]
-pub fn is_dir_held_by_running_node_here(dir: &Path) -> bool {
-    dir.metadata().is_ok_and(|inode| holders::local_lock_state(&inode) == LocalLockState::Stays)
+pub fn is_dir_held_by_running_node_in_process(dir: &Path) -> bool {
+    dir.metadata().is_ok_and(|inode| holders::lock_state_in_this_process(&inode) == LocalLockState::Stays)
 }
 
 fn read_holder_pid(base: &BaseDir, path: &Path) -> Option<u32> {
@@ -292,7 +295,7 @@ mod tests {
         assert!(matches!(lock_without_waiting(temp.path()), Err(LockError::Held { .. })));
         std::thread::scope(|scope| {
             scope.spawn(move || {
-                std::thread::sleep(STOPPING_HOLDER_GRACE + 10 * LOCK_POLL_INTERVAL);
+                std::thread::sleep(IN_PROCESS_HOLDER_STOP_GRACE + 10 * LOCK_POLL_INTERVAL);
                 drop(held);
             });
             PinnedDirFs::new(temp.path())

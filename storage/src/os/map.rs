@@ -20,11 +20,11 @@ use crate::fs::MappedFile;
 
 /// The pages of a map count as resident memory once they were read, so a longer file is not mapped.
 #[cfg(target_os = "linux")]
-const MAPPED_BYTES_MAX: u64 = 32 << 20;
+const MAPPED_FILE_LEN_MAX: u64 = 32 << 20;
 
 #[cfg(not(target_os = "linux"))]
 pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
-    Ok(Arc::new(PositionedReader::new(file)?))
+    Ok(Arc::new(PreadFallbackForMmap::new(file)?))
 }
 
 /// Maps the whole of `file`. The result keeps the file readable, even after it is unlinked.
@@ -32,8 +32,8 @@ pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
 pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
     // Under a limit on address space, a map would take what the quota has promised to keys.
     let is_limited = rustix::process::getrlimit(rustix::process::Resource::As).current.is_some();
-    if is_limited || file.metadata()?.len() > MAPPED_BYTES_MAX {
-        return Ok(Arc::new(PositionedReader::new(file)?));
+    if is_limited || file.metadata()?.len() > MAPPED_FILE_LEN_MAX {
+        return Ok(Arc::new(PreadFallbackForMmap::new(file)?));
     }
     // SAFETY: only sealed segments and published snapshots are mapped. The directory is locked, and no file in it is ever
     // truncated. A snapshot is never written again. A segment is written again only when it is recycled, which is done only by
@@ -42,19 +42,19 @@ pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
     match unsafe { Mmap::map(&file) } {
         // Populating an empty range probes for kernel support (Linux 5.14 and later).
         Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => {
-            Ok(Arc::new(PrefaultedMmap(map, MappedFileName::of(&file))))
+            Ok(Arc::new(PopulateOnReadMmap(map, MappedFileReopener::of(&file))))
         }
         // No kernel support, or no room for another map: fall back to positioned reads.
-        Ok(_) | Err(_) => Ok(Arc::new(PositionedReader::new(file)?)),
+        Ok(_) | Err(_) => Ok(Arc::new(PreadFallbackForMmap::new(file)?)),
     }
 }
 
 /// A map of which only a range that was just populated may be touched.
 #[cfg(target_os = "linux")]
-struct PrefaultedMmap(Mmap, Option<MappedFileName>);
+struct PopulateOnReadMmap(Mmap, Option<MappedFileReopener>);
 
 #[cfg(target_os = "linux")]
-impl MappedFile for PrefaultedMmap {
+impl MappedFile for PopulateOnReadMmap {
     fn len(&self) -> usize {
         self.0.len()
     }
@@ -65,9 +65,9 @@ impl MappedFile for PrefaultedMmap {
         let Err(error) = self.0.advise_range(Advice::PopulateRead, offset, end - offset) else {
             return Ok(Bytes::copy_from_slice(&self.0[offset..end]));
         };
-        match self.1.as_ref().and_then(MappedFileName::reopen) {
+        match self.1.as_ref().and_then(MappedFileReopener::reopen) {
             // The cause may be a lack of memory. Only a read tells whether the bytes are lost.
-            Some(file) => PositionedReader { file, length: self.len() }.read(offset, length),
+            Some(file) => PreadFallbackForMmap { file, length: self.len() }.read(offset, length),
             // EFAULT means that touching the range would have raised SIGBUS.
             None if error.raw_os_error() == Some(rustix::io::Errno::FAULT.raw_os_error()) => {
                 Err(io::Error::other("the disk cannot read it, or the file was cut short"))
@@ -79,10 +79,10 @@ impl MappedFile for PrefaultedMmap {
 
 /// The name and inode of a mapped file, which holds no descriptor.
 #[cfg(target_os = "linux")]
-struct MappedFileName(std::path::PathBuf, (u64, u64));
+struct MappedFileReopener(std::path::PathBuf, (u64, u64));
 
 #[cfg(target_os = "linux")]
-impl MappedFileName {
+impl MappedFileReopener {
     fn of(file: &File) -> Option<Self> {
         let path = std::fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file)));
         Some(Self(path.ok()?, Self::inode(file)?))
@@ -100,19 +100,19 @@ impl MappedFileName {
 }
 
 /// The fallback: positioned reads, at the cost of one open descriptor per file.
-struct PositionedReader {
+struct PreadFallbackForMmap {
     file: File,
     length: usize,
 }
 
-impl PositionedReader {
+impl PreadFallbackForMmap {
     fn new(file: File) -> io::Result<Self> {
         let length = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
         Ok(Self { file, length })
     }
 }
 
-impl MappedFile for PositionedReader {
+impl MappedFile for PreadFallbackForMmap {
     fn len(&self) -> usize {
         self.length
     }
@@ -136,7 +136,7 @@ mod tests {
         let bytes: Vec<u8> = (0..length).map(|at| at as u8).collect();
         file.write_all_at(&bytes, 0).unwrap();
         let again = || file.try_clone().unwrap();
-        let maps = vec![map_file(again()).unwrap(), Arc::new(PositionedReader::new(again()).unwrap())];
+        let maps = vec![map_file(again()).unwrap(), Arc::new(PreadFallbackForMmap::new(again()).unwrap())];
         (file, maps)
     }
 
@@ -155,7 +155,7 @@ mod tests {
     fn positioned_reads_reuse_the_open_file_descriptor() {
         let file = tempfile::tempfile().unwrap();
         let open = file.as_raw_fd();
-        assert_eq!(PositionedReader::new(file).unwrap().file.as_raw_fd(), open);
+        assert_eq!(PreadFallbackForMmap::new(file).unwrap().file.as_raw_fd(), open);
     }
 
     #[cfg(target_os = "linux")]
@@ -164,7 +164,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
         let file = File::create(&path).unwrap();
-        let named = MappedFileName::of(&file).unwrap();
+        let named = MappedFileReopener::of(&file).unwrap();
         assert!(named.reopen().is_some());
         std::fs::remove_file(&path).unwrap();
         File::create(&path).unwrap();

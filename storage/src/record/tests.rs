@@ -105,7 +105,7 @@ fn every_kind_of_log_frame_round_trips() {
 #[test]
 fn encoded_frame_lengths_match_their_constants() {
     let len = |at: usize| encoded(&records()[at], 4096).len() as u64;
-    assert_eq!([len(0), len(1), len(2)], [OPEN_FRAME_LEN, HARD_STATE_FRAME_LEN, TRUNCATE_FRAME_LEN]);
+    assert_eq!([len(0), len(1), len(2)], [SEGMENT_OPEN_FRAME_LEN, HARD_STATE_FRAME_LEN, TRUNCATE_FRAME_LEN]);
     assert_eq!([len(4), len(5), len(6)], [SNAPSHOT_MARK_FRAME_LEN, SYNCED_FRAME_LEN, SEAL_FRAME_LEN]);
 }
 

@@ -18,7 +18,7 @@ pub(super) enum FoundAtLogEnd {
 
 /// Where in its segment the log ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LogEndLocation {
+pub(super) enum LogEndPlaceInSegment {
     /// Where a segment's OPEN belongs.
     Start,
     /// After other frames of the same segment.
@@ -43,12 +43,12 @@ pub(super) enum RecoveryDecision {
     /// Synced bytes are damaged.
     Refuse,
     /// The log ends here.
-    End(TailRepair),
+    End(TailWitnessToWrite),
 }
 
 /// What repair writes at the log's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TailRepair {
+pub(super) enum TailWitnessToWrite {
     /// SYNCED: the last frames are intact but have no witness.
     Attest,
     /// OPEN: the segment has none yet.
@@ -59,57 +59,57 @@ pub(super) enum TailRepair {
 
 pub(super) fn decision_for(
     found: FoundAtLogEnd,
-    location: LogEndLocation,
+    location: LogEndPlaceInSegment,
     witness: DurabilityProof,
 ) -> RecoveryDecision {
     match (found, location, witness) {
         // Bit rot, a zeroed sector or a misdirected write: later frames were built after these bytes were synced.
         (
             FoundAtLogEnd::Zero | FoundAtLogEnd::Bad,
-            LogEndLocation::Start | LogEndLocation::Inside,
+            LogEndPlaceInSegment::Start | LogEndPlaceInSegment::Inside,
             DurabilityProof::ProvesSync,
         ) => RecoveryDecision::Refuse,
         // OPEN is written only after the previous segment's SEAL is durable, so this segment's SEAL was lost.
         (
             FoundAtLogEnd::Zero | FoundAtLogEnd::Bad,
-            LogEndLocation::Start | LogEndLocation::Inside,
+            LogEndPlaceInSegment::Start | LogEndPlaceInSegment::Inside,
             DurabilityProof::Begun,
         ) => RecoveryDecision::Refuse,
         // The crash came between the sync of the batch that ended with SEAL and the sync of the next one: OPEN was not
         // written yet, was lost in the cache, or is torn.
         (
             FoundAtLogEnd::Zero | FoundAtLogEnd::Bad,
-            LogEndLocation::Start,
+            LogEndPlaceInSegment::Start,
             DurabilityProof::Unattested | DurabilityProof::Attested,
-        ) => RecoveryDecision::End(TailRepair::Open),
+        ) => RecoveryDecision::End(TailWitnessToWrite::Open),
         // A clean end whose SYNCED was lost in a power cut: the batch is complete, synced or not.
-        (FoundAtLogEnd::Zero, LogEndLocation::Inside, DurabilityProof::Unattested) => {
-            RecoveryDecision::End(TailRepair::Attest)
+        (FoundAtLogEnd::Zero, LogEndPlaceInSegment::Inside, DurabilityProof::Unattested) => {
+            RecoveryDecision::End(TailWitnessToWrite::Attest)
         }
         // A crash in the middle of a batch. Its complete frames may stay: every prefix is a valid Raft state.
-        (FoundAtLogEnd::Bad, LogEndLocation::Inside, DurabilityProof::Unattested) => {
-            RecoveryDecision::End(TailRepair::Attest)
+        (FoundAtLogEnd::Bad, LogEndPlaceInSegment::Inside, DurabilityProof::Unattested) => {
+            RecoveryDecision::End(TailWitnessToWrite::Attest)
         }
         // A clean end. Another SYNCED would let a crash loop fill the disk.
-        (FoundAtLogEnd::Zero, LogEndLocation::Inside, DurabilityProof::Attested) => {
-            RecoveryDecision::End(TailRepair::Keep)
+        (FoundAtLogEnd::Zero, LogEndPlaceInSegment::Inside, DurabilityProof::Attested) => {
+            RecoveryDecision::End(TailWitnessToWrite::Keep)
         }
         // A crash in the middle of a batch, of which no frame is complete.
-        (FoundAtLogEnd::Bad, LogEndLocation::Inside, DurabilityProof::Attested) => {
-            RecoveryDecision::End(TailRepair::Keep)
+        (FoundAtLogEnd::Bad, LogEndPlaceInSegment::Inside, DurabilityProof::Attested) => {
+            RecoveryDecision::End(TailWitnessToWrite::Keep)
         }
     }
 }
 
 /// Applies the decision table to a walked log; `Refuse` becomes the error.
-pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailRepair, OpenError> {
+pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitnessToWrite, OpenError> {
     let found = match walked.at_end {
         LogEndContent::Zero => FoundAtLogEnd::Zero,
         LogEndContent::Bad { .. } => FoundAtLogEnd::Bad,
     };
     let location = match walked.end.offset() == SEGMENT_HEADER_LEN {
-        true => LogEndLocation::Start,
-        false => LogEndLocation::Inside,
+        true => LogEndPlaceInSegment::Start,
+        false => LogEndPlaceInSegment::Inside,
     };
     let witness = if walked.witnessed.is_some_and(|(durable, _)| durable > walked.end) {
         DurabilityProof::ProvesSync
@@ -124,11 +124,15 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailRepair, OpenE
         RecoveryDecision::Refuse => Err(OpenError::Damaged(damage_at_end(walked))),
         RecoveryDecision::End(ending) => {
             match (found, location, ending) {
-                (FoundAtLogEnd::Bad, LogEndLocation::Inside, _) => {
+                (FoundAtLogEnd::Bad, LogEndPlaceInSegment::Inside, _) => {
                     sometimes!("a log ended in the middle of a batch")
                 }
-                (_, LogEndLocation::Start, _) => sometimes!("a log ended before a segment's OPEN frame"),
-                (_, _, TailRepair::Keep) => sometimes!("a recovered log needed no repair of its tail"),
+                (_, LogEndPlaceInSegment::Start, _) => {
+                    sometimes!("a log ended before a segment's OPEN frame")
+                }
+                (_, _, TailWitnessToWrite::Keep) => {
+                    sometimes!("a recovered log needed no repair of its tail")
+                }
                 _ => {}
             }
             // Checked last: damage also causes missing entries, and should be reported as the cause.
@@ -168,7 +172,7 @@ mod tests {
     #[test]
     fn recovery_refuses_only_provably_synced_damage_and_appends_only_a_missing_witness() {
         for found in [FoundAtLogEnd::Zero, FoundAtLogEnd::Bad] {
-            for location in [LogEndLocation::Start, LogEndLocation::Inside] {
+            for location in [LogEndPlaceInSegment::Start, LogEndPlaceInSegment::Inside] {
                 assert_eq!(
                     decision_for(found, location, DurabilityProof::ProvesSync),
                     RecoveryDecision::Refuse
@@ -176,16 +180,16 @@ mod tests {
                 assert_eq!(decision_for(found, location, DurabilityProof::Begun), RecoveryDecision::Refuse);
             }
             assert_eq!(
-                decision_for(found, LogEndLocation::Start, DurabilityProof::Unattested),
-                RecoveryDecision::End(TailRepair::Open)
+                decision_for(found, LogEndPlaceInSegment::Start, DurabilityProof::Unattested),
+                RecoveryDecision::End(TailWitnessToWrite::Open)
             );
             assert_eq!(
-                decision_for(found, LogEndLocation::Inside, DurabilityProof::Unattested),
-                RecoveryDecision::End(TailRepair::Attest)
+                decision_for(found, LogEndPlaceInSegment::Inside, DurabilityProof::Unattested),
+                RecoveryDecision::End(TailWitnessToWrite::Attest)
             );
             assert_eq!(
-                decision_for(found, LogEndLocation::Inside, DurabilityProof::Attested),
-                RecoveryDecision::End(TailRepair::Keep)
+                decision_for(found, LogEndPlaceInSegment::Inside, DurabilityProof::Attested),
+                RecoveryDecision::End(TailWitnessToWrite::Keep)
             );
         }
     }

@@ -7,7 +7,9 @@ use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
 use crate::node_file::{self, DataDirIdentity, NodeFile};
 use crate::options::WalOptions;
-use crate::record::{self, ChecksumSeed, FrameReadResult, OPEN_FRAME_LEN, SegmentOpenRecord, WalRecord};
+use crate::record::{
+    self, ChecksumSeed, FrameReadResult, SEGMENT_OPEN_FRAME_LEN, SegmentOpenRecord, WalRecord,
+};
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot;
 use crate::types::{DiskId, HardState, Position, Term};
@@ -85,8 +87,11 @@ fn incomplete_directory_id<F: Fs>(
             FrameReadResult::Valid(_) => return Ok(None),
             FrameReadResult::Zero | FrameReadResult::Bad { .. } => false,
         };
-        let behind =
-            if id == SegmentId::FIRST { SEGMENT_HEADER_LEN + OPEN_FRAME_LEN } else { SEGMENT_HEADER_LEN };
+        let behind = if id == SegmentId::FIRST {
+            SEGMENT_HEADER_LEN + SEGMENT_OPEN_FRAME_LEN
+        } else {
+            SEGMENT_HEADER_LEN
+        };
         // The first test suffices for a directory in use; the second scans the whole file.
         let used = matches!(record::read_frame_at(&seed, &bytes, behind), FrameReadResult::Valid(_))
             || record::is_frame_of_later_format(&seed, &bytes, behind)
@@ -117,7 +122,7 @@ pub(super) fn refuse_if_directory_was_used<F: Fs>(
                 if record::highest_durable_lsn(
                     &ChecksumSeed::new(&header),
                     &bytes,
-                    SEGMENT_HEADER_LEN + OPEN_FRAME_LEN,
+                    SEGMENT_HEADER_LEN + SEGMENT_OPEN_FRAME_LEN,
                 )
                 .is_some()
                 {

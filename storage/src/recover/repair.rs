@@ -13,7 +13,7 @@ use crate::record::{self, SegmentOpenRecord, WalRecord};
 use crate::segment::{self, SEGMENT_HEADER_LEN};
 use crate::snapshot;
 
-use super::cases::TailRepair;
+use super::cases::TailWitnessToWrite;
 use super::replay::ReplayedSegment;
 use super::survey::DataDirSurvey;
 use super::walk::{LoadedSegment, WalkedLog};
@@ -22,7 +22,7 @@ use super::walk::{LoadedSegment, WalkedLog};
 pub(super) fn apply_tail_repair<F: Fs>(
     fs: &F,
     walked: &mut WalkedLog,
-    ending: TailRepair,
+    ending: TailWitnessToWrite,
 ) -> Result<(), OpenError> {
     if let Some(before) = &walked.before_tail {
         sometimes!("recovery rewrote the segment before the last");
@@ -41,10 +41,12 @@ pub(super) fn apply_tail_repair<F: Fs>(
 
     let end = walked.end;
     let (record, witnessed) = match ending {
-        TailRepair::Attest => (WalRecord::Synced, end),
+        TailWitnessToWrite::Attest => (WalRecord::Synced, end),
         // OPEN's durable_lsn is the end of the previous segment; this one holds nothing yet.
-        TailRepair::Open => (WalRecord::Open(next_open_record(walked)), walked.replay.last_content_end),
-        TailRepair::Keep => {
+        TailWitnessToWrite::Open => {
+            (WalRecord::Open(next_open_record(walked)), walked.replay.last_content_end)
+        }
+        TailWitnessToWrite::Keep => {
             walked.durable = end;
             return Ok(());
         }
@@ -92,22 +94,22 @@ fn rewrite_segment_range(
 
 /// Unlinks segments left over from a purge, oldest first, and snapshots that the log does not refer to. Call it only after the
 /// log's end has its witness: until then a crash could leave a shorter log that needs them. Some file systems need space even to
-/// unlink; the result is then `ObsoleteFileCleanup::Partial`.
+/// unlink; the result is then `ObsoleteFileCleanupOutcome::Partial`.
 pub(super) fn remove_obsolete_files<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
     walked: &WalkedLog,
-) -> Result<ObsoleteFileCleanup, OpenError> {
+) -> Result<ObsoleteFileCleanupOutcome, OpenError> {
     let segments = survey.segments.range(..walked.start).map(|(_, segment)| segment.path.clone());
     let in_force = walked.replay.state.snapshot.map(|snapshot| snapshot.position);
     let others = survey.snapshots.iter().filter(|&&position| Some(position) != in_force);
     let snapshots = others.map(|&position| survey.dir.join(snapshot::file_name(position)));
-    let (mut removed, mut cleared) = (false, ObsoleteFileCleanup::Complete);
+    let (mut removed, mut cleared) = (false, ObsoleteFileCleanupOutcome::Complete);
     for path in segments.chain(snapshots) {
         match fs.remove(&path) {
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(path = %path.display(), "no space to unlink obsolete files; trying again later");
-                cleared = ObsoleteFileCleanup::Partial;
+                cleared = ObsoleteFileCleanupOutcome::Partial;
                 break;
             }
             gone => gone.map_err(OpenError::io("unlink", &path))?,
@@ -123,7 +125,7 @@ pub(super) fn remove_obsolete_files<F: Fs>(
 
 /// Whether all obsolete files were deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ObsoleteFileCleanup {
+pub(super) enum ObsoleteFileCleanupOutcome {
     Complete,
     Partial,
 }

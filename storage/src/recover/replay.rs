@@ -178,7 +178,7 @@ impl WalReplay {
     }
 
     fn truncate(&mut self, to: Position) -> Result<(), String> {
-        self.check_replayed_entry_has_term(to)?;
+        self.check_position_matches_replayed_entry(to)?;
         self.state.truncate(to)?;
         self.metas.truncate(to.index.next().0.saturating_sub(self.first.0) as usize);
         self.ends.truncate(self.metas.len());
@@ -191,7 +191,7 @@ impl WalReplay {
 
     fn apply_snapshot_mark(&mut self, mark: &SnapshotMark) -> Result<(), String> {
         if !mark.reset {
-            self.check_replayed_entry_has_term(mark.snapshot.position)?;
+            self.check_position_matches_replayed_entry(mark.snapshot.position)?;
         }
         self.state.apply_snapshot_mark(mark)?;
         self.holds_snapshot = true;
@@ -213,7 +213,7 @@ impl WalReplay {
     }
 
     /// Checks that the entry at `position.index`, if it was replayed, has `position.term` and ends there.
-    fn check_replayed_entry_has_term(&self, position: Position) -> Result<(), String> {
+    fn check_position_matches_replayed_entry(&self, position: Position) -> Result<(), String> {
         let at = position.index.0.checked_sub(self.first.0).and_then(|at| usize::try_from(at).ok());
         match at.and_then(|at| self.metas.get(at).zip(self.ends.get(at))) {
             Some((meta, _)) if meta.term != position.term => {

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::error::{OpenError, is_no_space};
 use crate::fs::{File, Fs, LOCK, read_exact_at};
 use crate::lsn::SegmentId;
-use crate::media::{self, ReadFailure};
+use crate::media::{self, MediaOrOtherReadError};
 use crate::node_file::{self, DataDirIdentity, NodeFile};
 use crate::record::{self, ChecksumSeed, FrameReadResult, SegmentOpenRecord, WalRecord};
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
@@ -16,8 +16,13 @@ use crate::types::{Position, SnapshotId};
 use crate::{aside, forgot, temp_names};
 
 /// Known files that are neither segments nor snapshots.
-const NON_LOG_FILE_NAMES: [&str; 5] =
-    [node_file::NODE_FILE_NAME, LOCK, crate::boots::FILE_NAME, aside::QUARANTINE_MARKER_FILE, forgot::NAME];
+const NON_LOG_FILE_NAMES: [&str; 5] = [
+    node_file::NODE_FILE_NAME,
+    LOCK,
+    crate::boots::FILE_NAME,
+    aside::QUARANTINE_IN_PROGRESS_MARKER_FILE,
+    forgot::NAME,
+];
 
 #[derive(Debug)]
 pub(crate) struct DataDirSurvey {
@@ -148,7 +153,7 @@ fn survey_segment<F: Fs>(
         let what = format!("made for directory {}, this one is {}", header.disk, node.disk);
         return Err(OpenError::damaged(&path, 0, what));
     }
-    let mut head = vec![0; (SEGMENT_HEADER_LEN + record::OPEN_FRAME_LEN) as usize];
+    let mut head = vec![0; (SEGMENT_HEADER_LEN + record::SEGMENT_OPEN_FRAME_LEN) as usize];
     read_at(&file, &path, &mut head)?;
     if record::is_frame_of_later_format(&ChecksumSeed::new(&header), &head, SEGMENT_HEADER_LEN) {
         return Err(OpenError::newer_frame_format_error(&path));
@@ -214,11 +219,11 @@ fn read_at(file: &impl File, path: &Path, buf: &mut [u8]) -> Result<(), OpenErro
         let offset = (at * STEP) as u64;
         match media::read_detecting_media_errors(file, piece, offset) {
             Ok(()) => {}
-            Err(ReadFailure::Media(error)) => {
+            Err(MediaOrOtherReadError::Media(error)) => {
                 let offset = first_unreadable(file, piece, offset);
                 return Err(OpenError::damaged(path, offset, format!("cannot be read: {error}")));
             }
-            Err(ReadFailure::Other(error)) => return Err(OpenError::io("read", path)(error)),
+            Err(MediaOrOtherReadError::Other(error)) => return Err(OpenError::io("read", path)(error)),
         }
     }
     Ok(())
@@ -226,8 +231,9 @@ fn read_at(file: &impl File, path: &Path, buf: &mut [u8]) -> Result<(), OpenErro
 
 /// The offset of the sector that made a read fail.
 fn first_unreadable(file: &impl File, piece: &mut [u8], offset: u64) -> u64 {
-    const SECTOR: usize = 512;
-    let mut sectors = piece.chunks_mut(SECTOR).zip((offset..).step_by(SECTOR));
+    const BAD_SECTOR_PROBE_BYTES: usize = 512;
+    let mut sectors =
+        piece.chunks_mut(BAD_SECTOR_PROBE_BYTES).zip((offset..).step_by(BAD_SECTOR_PROBE_BYTES));
     let unreadable = sectors.find_map(|(sector, at)| read_exact_at(file, sector, at).is_err().then_some(at));
     unreadable.unwrap_or(offset)
 }

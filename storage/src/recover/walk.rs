@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::error::{Damage, OpenError};
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
-use crate::record::{self, ChecksumSeed, FrameReadResult, OPEN_FRAME_LEN, WalRecord, kind_name};
+use crate::record::{self, ChecksumSeed, FrameReadResult, SEGMENT_OPEN_FRAME_LEN, WalRecord, kind_name};
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::types::{Entry, Index, Position};
 
@@ -68,7 +68,7 @@ impl LoadedSegment {
         let mut end = self.bytes.len() as u64;
         // In a recycled file only two things are surely not of an earlier use: the sector in which the last valid frame ends,
         // which was written whole, and frames with an intact header.
-        if self.bytes.ends_with(&segment::RECYCLED_SEGMENT_MARK) {
+        if self.bytes.ends_with(&segment::REUSED_SEGMENT_STALE_TAIL_MARK) {
             let claimed =
                 record::end_of_last_frame_with_intact_header(&self.seed, &self.bytes, offset).unwrap_or(0);
             end = end.min(claimed.max(offset.next_multiple_of(SECTOR_BYTES)));
@@ -135,7 +135,7 @@ fn newest_opened_segment(survey: &DataDirSurvey) -> Result<SegmentId, OpenError>
 
 /// The index of the current snapshot at the end of the newest segment (from its OPEN or a later SNAPSHOT record), and the offset
 /// at which the segment's valid frames end.
-fn snapshot_index(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
+fn snapshot_index_and_frames_end(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
     let open = survey.segments.get(&newest.id).and_then(|segment| segment.open);
     let mut base = open.and_then(|open| open.snapshot).map_or(Index(0), |snapshot| snapshot.position.index);
     let mut offset = SEGMENT_HEADER_LEN;
@@ -154,7 +154,7 @@ fn first_segment_to_replay<F: Fs>(
     survey: &DataDirSurvey,
     newest: &LoadedSegment,
 ) -> Result<SegmentId, OpenError> {
-    let (base, end) = snapshot_index(survey, newest);
+    let (base, end) = snapshot_index_and_frames_end(survey, newest);
     let whole = |open: crate::record::SegmentOpenRecord| open.last.index <= base;
     let begins =
         survey.segments.range(..=newest.id).rev().find(|(_, segment)| segment.open.is_some_and(whole));
@@ -281,4 +281,4 @@ impl WalkedLog {
     }
 }
 
-const _: () = assert!(SEGMENT_HEADER_LEN + OPEN_FRAME_LEN < segment::SEGMENT_CAPACITY_MIN);
+const _: () = assert!(SEGMENT_HEADER_LEN + SEGMENT_OPEN_FRAME_LEN < segment::SEGMENT_CAPACITY_MIN);

@@ -24,7 +24,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::error::{advice_unless_explained, is_out_of_file_descriptors};
-use crate::media::ReadFailure;
+use crate::media::MediaOrOtherReadError;
 use crate::types::{ClusterId, Index, Position, StaticMembership, Term};
 
 pub use format::{CHUNK, MEMBERS_MAX, ROSTER_MAX};
@@ -32,7 +32,7 @@ pub(crate) use format::{
     SNAPSHOT_MAGIC, SNAPSHOT_TRAILER_BYTES, TRAILER_MAGIC, TrailerLocation, is_snapshot_of_later_format,
 };
 #[doc(hidden)]
-pub use read::IncrementalSnapshotVerifier;
+pub use read::ArrivingSnapshotVerifier;
 #[doc(hidden)]
 pub use read::SnapshotFileReader as Reader;
 pub(crate) use read::verify_snapshot_with_details;
@@ -187,10 +187,12 @@ impl SnapshotError {
         }
     }
 
-    pub(crate) fn read(path: &Path, offset: u64, failure: ReadFailure) -> Self {
+    pub(crate) fn read(path: &Path, offset: u64, failure: MediaOrOtherReadError) -> Self {
         match failure {
-            ReadFailure::Media(source) => Self::Unreadable { path: path.into(), offset, source },
-            ReadFailure::Other(source) => Self::Io { op: READ_OPERATION_TEXT, path: path.into(), source },
+            MediaOrOtherReadError::Media(source) => Self::Unreadable { path: path.into(), offset, source },
+            MediaOrOtherReadError::Other(source) => {
+                Self::Io { op: READ_OPERATION_TEXT, path: path.into(), source }
+            }
         }
     }
 

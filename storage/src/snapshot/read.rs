@@ -428,9 +428,9 @@ impl SnapshotVerifier {
 }
 
 /// Verifies the chunks of a snapshot file whose length is not known yet, so that a stream of other bytes is stopped early.
-pub struct IncrementalSnapshotVerifier(SnapshotVerifier);
+pub struct ArrivingSnapshotVerifier(SnapshotVerifier);
 
-impl IncrementalSnapshotVerifier {
+impl ArrivingSnapshotVerifier {
     /// Errors call the file `path`.
     pub fn new(path: &Path) -> Self {
         Self(SnapshotVerifier::new(path))

@@ -66,7 +66,7 @@ impl<F: Fs> SnapshotFileWriter<F> {
         output.has_roster = !roster.is_empty();
         let digest = Box::new(blake3::Hasher::new());
         let mut writer = Self { output, position: header.position, chunk, chunks: 0, content: 0, digest };
-        writer.append(&encode_header(&header, roster))?;
+        writer.append_raw_and_digest(&encode_header(&header, roster))?;
         Ok(writer)
     }
 
@@ -110,7 +110,7 @@ impl<F: Fs> SnapshotFileWriter<F> {
     /// # Errors
     /// As [`SnapshotFileWriter::write`], and [`Reader::of_file`](super::SnapshotFileReader::of_file).
     #[doc(hidden)]
-    pub fn into_reader(mut self) -> Result<super::SnapshotFileReader, SnapshotError> {
+    pub fn into_unpublished_reader(mut self) -> Result<super::SnapshotFileReader, SnapshotError> {
         self.write_trailer()?;
         super::SnapshotFileReader::of_file(self.output.temp, &self.output.path)
     }
@@ -136,13 +136,13 @@ impl<F: Fs> SnapshotFileWriter<F> {
         self.content += content.len() as u64;
         self.chunks += 1;
         let mut chunk = std::mem::take(&mut self.chunk);
-        let written = self.append(&chunk);
+        let written = self.append_raw_and_digest(&chunk);
         chunk.truncate(CHUNK_CRC_BYTES);
         self.chunk = chunk;
         written
     }
 
-    fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
+    fn append_raw_and_digest(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.digest.update(bytes);
         self.output.append(bytes)
     }

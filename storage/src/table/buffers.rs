@@ -12,7 +12,7 @@ const POOLED_BUFFERS_MAX: usize = 64;
 /// Buffers are a multiple of this long, so that similar blocks fit into each other's.
 const BUFFER_SIZE_STEP: usize = 256;
 /// The most bytes of all spares.
-const POOLED_BUFFER_BYTES_MAX: usize = 4 << 20;
+const BUFFER_POOL_TOTAL_BYTES_MAX: usize = 4 << 20;
 
 /// Spare buffers. Clones share them.
 #[derive(Clone, Default)]
@@ -66,7 +66,7 @@ impl Drop for PooledBuffer {
         let mut spares = self.spares.0.lock().unwrap_or_else(PoisonError::into_inner);
         spares.push(std::mem::take(&mut self.bytes));
         while spares.len() > POOLED_BUFFERS_MAX
-            || spares.iter().map(Vec::len).sum::<usize>() > POOLED_BUFFER_BYTES_MAX
+            || spares.iter().map(Vec::len).sum::<usize>() > BUFFER_POOL_TOTAL_BYTES_MAX
         {
             spares.remove(0);
         }

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::block::{BlockHandle, BlockValue, TableBlock};
 use super::cache::BlockKind;
 use super::read::Table;
-use super::{BlockAccess, TABLE_BLOCK_BYTES, TableError, TablePart, TableRecord};
+use super::{DiskWaitPolicy, PairsOrTombstonesPart, TABLE_BLOCK_BYTES, TableError, TableRecord};
 
 /// The reads after a seek that go through the cache.
 const CACHED_READS_AFTER_SEEK: u32 = 4;
@@ -39,9 +39,9 @@ impl Direction {
 #[derive(Debug)]
 pub struct TableCursor {
     table: Table,
-    part: TablePart,
+    part: PairsOrTombstonesPart,
     direction: Direction,
-    access: BlockAccess,
+    access: DiskWaitPolicy,
     state: TableCursorState,
     /// The index blocks from the root down, each with the entry that leads to `data`.
     path: Vec<(TableBlock, usize)>,
@@ -69,7 +69,12 @@ enum TableCursorState {
 
 impl TableCursor {
     /// A cursor at the first record in this direction.
-    pub fn new(table: Table, part: TablePart, direction: Direction, access: BlockAccess) -> Self {
+    pub fn new(
+        table: Table,
+        part: PairsOrTombstonesPart,
+        direction: Direction,
+        access: DiskWaitPolicy,
+    ) -> Self {
         let state = if table.part_footer(part).is_some() {
             TableCursorState::Unread
         } else {
@@ -103,13 +108,13 @@ impl TableCursor {
     pub fn key(&self) -> Option<&[u8]> {
         match self.state {
             TableCursorState::AtRecord => Some(&self.data.bytes[self.key.clone()]),
-            TableCursorState::Unread => self.first_and_last_key().map(|(first, _)| first),
+            TableCursorState::Unread => self.first_and_last_key_of_part().map(|(first, _)| first),
             TableCursorState::Ended => None,
         }
     }
 
     /// The first and the last key in this direction.
-    fn first_and_last_key(&self) -> Option<(&[u8], &[u8])> {
+    fn first_and_last_key_of_part(&self) -> Option<(&[u8], &[u8])> {
         let (lowest, highest) = self.table.key_range(self.part)?;
         Some(if self.direction == Direction::Ascending { (lowest, highest) } else { (highest, lowest) })
     }
@@ -178,26 +183,27 @@ impl TableCursor {
         if self.key().is_none_or(|current| self.direction.order(current, key).is_ge()) {
             return Ok(());
         }
-        if self.first_and_last_key().is_some_and(|(_, last)| self.direction.order(last, key).is_lt()) {
+        if self.first_and_last_key_of_part().is_some_and(|(_, last)| self.direction.order(last, key).is_lt())
+        {
             self.state = TableCursorState::Ended;
             return Ok(());
         }
         if self.state == TableCursorState::AtRecord
-            && let Some(at) = self.entry_for(key)?
+            && let Some(at) = self.data_block_entry_for(key)?
         {
             return self.move_to_entry(at);
         }
         self.reads = 0;
         self.path.clear();
         self.descend(self.table.root(self.part).clone(), Some(key))?;
-        match self.entry_for(key)? {
+        match self.data_block_entry_for(key)? {
             Some(at) => self.move_to_entry(at),
             None => self.next_block(),
         }
     }
 
     /// The first entry of the data block that does not come before `key`.
-    fn entry_for(&self, key: &[u8]) -> Result<Option<usize>, TableError> {
+    fn data_block_entry_for(&self, key: &[u8]) -> Result<Option<usize>, TableError> {
         let found = match self.direction {
             Direction::Ascending => {
                 self.data.partition_point(|other| other < key).map(|at| (at < self.data.count).then_some(at))
@@ -229,7 +235,7 @@ impl TableCursor {
         self.path.clear();
         self.descend(self.table.root(self.part).clone(), None)?;
         self.move_to_entry(self.first_entry_of(&self.data))?;
-        match self.key() == self.first_and_last_key().map(|(first, _)| first) {
+        match self.key() == self.first_and_last_key_of_part().map(|(first, _)| first) {
             true => Ok(()),
             false => Err(self.table.damaged(self.data.offset, "the footer names another key")),
         }
@@ -303,10 +309,10 @@ impl TableCursor {
             _ if self.reads <= CACHED_READS_AFTER_SEEK => {
                 self.table.read_through_cache(kind, handle, self.access)
             }
-            (BlockAccess::Cached, _) => Err(TableError::NotCached),
-            (BlockAccess::Blocking, BlockKind::Index) => self.table.read_bypassing_cache(handle),
+            (DiskWaitPolicy::Cached, _) => Err(TableError::NotCached),
+            (DiskWaitPolicy::Blocking, BlockKind::Index) => self.table.read_bypassing_cache(handle),
             // Only a read of the block alone tells whether it is the block that is damaged.
-            (BlockAccess::Blocking, BlockKind::Data) => {
+            (DiskWaitPolicy::Blocking, BlockKind::Data) => {
                 self.read_ahead(handle).map_or_else(|| self.table.read_bypassing_cache(handle), Ok)
             }
         }

@@ -95,7 +95,7 @@ impl<F: Fs> TableDir<F> {
     ///
     /// # Errors
     /// The directory cannot be listed.
-    pub fn highest_covered_index(&self) -> Result<u64, SnapshotError> {
+    pub fn highest_index_covered_without_gap(&self) -> Result<u64, SnapshotError> {
         Ok(tables_covering_index(&self.list()?, u64::MAX).map_or_else(|gap| gap.after, |_| u64::MAX))
     }
 
@@ -267,18 +267,18 @@ impl<F: Fs> TableDir<F> {
         self.path.join(name.to_string())
     }
 
-    pub(super) fn new_disk_usage_tracker(&self) -> TableDiskUsage {
-        TableDiskUsage { total: self.used.clone(), bytes: 0 }
+    pub(super) fn new_disk_usage_tracker(&self) -> TableFileDiskShare {
+        TableFileDiskShare { total: self.used.clone(), bytes: 0 }
     }
 }
 
 /// One file's share of the bytes that a directory's tables take, until it is dropped.
-pub(super) struct TableDiskUsage {
+pub(super) struct TableFileDiskShare {
     total: Arc<AtomicU64>,
     bytes: u64,
 }
 
-impl TableDiskUsage {
+impl TableFileDiskShare {
     pub(super) fn total(&self) -> u64 {
         self.total.load(Ordering::Relaxed)
     }
@@ -290,7 +290,7 @@ impl TableDiskUsage {
     }
 }
 
-impl Drop for TableDiskUsage {
+impl Drop for TableFileDiskShare {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }

@@ -14,7 +14,7 @@
 //! | `cache`     | [`BlockCache`]                                                     |
 //! | `lookups`   | [`CacheLookupCounts`]: its hits and misses                                   |
 //! | `buffers`   | the memory of its blocks                                           |
-//! | `removed`   | [`RemovedKeyRange`]: notes that let a scan jump over removed pairs    |
+//! | `removed`   | [`ScanSkipHint`]: notes that let a scan jump over removed pairs    |
 //! | `scrub`     | [`Table::scrub`]: checks a range of the file, past all caches      |
 //! | `salvage`   | [`TableSalvageCursor`]: what a damaged table still has                       |
 //! | `merge`     | the newest record of each key in several tables                    |
@@ -45,7 +45,7 @@ pub use self::lookups::CacheLookupCounts;
 pub use self::merge::{MergedRecordCursor, MergedTableView, TombstonePolicy};
 pub use self::name::{TableName, tables_covering_index};
 pub use self::read::{FoundRecord, Table};
-pub use self::removed::RemovedKeyRange;
+pub use self::removed::ScanSkipHint;
 pub use self::salvage::{SalvagedTableItem, TableSalvageCursor, next_possible_key};
 pub use self::write::TableWriter;
 use crate::snapshot::SnapshotError;
@@ -62,7 +62,7 @@ pub const fn snapshot_needs_tables(start: &[u8]) -> bool {
 
 /// The two sorted parts of a table. No key is in both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TablePart {
+pub enum PairsOrTombstonesPart {
     /// Keys with their values and versions.
     Pairs,
     /// Removed keys. The version of each is the log index of its removal.
@@ -73,7 +73,7 @@ pub enum TablePart {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableRecord<'a> {
     /// The part that holds it.
-    pub part: TablePart,
+    pub part: PairsOrTombstonesPart,
     /// At most 64 KiB.
     pub key: &'a [u8],
     /// At most 1 MiB; empty in a tombstone.
@@ -84,7 +84,7 @@ pub struct TableRecord<'a> {
 
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum BlockAccess {
+pub enum DiskWaitPolicy {
     /// It uses the block cache alone, and gives up early if it is long.
     #[default]
     Cached,
@@ -95,7 +95,7 @@ pub enum BlockAccess {
 /// Why a read has no result. Neither case says that a key is absent.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
-    /// Only with [`BlockAccess::Cached`]: repeat the read on a thread that may block.
+    /// Only with [`DiskWaitPolicy::Cached`]: repeat the read on a thread that may block.
     #[error("the read needs blocks that are not in the cache; repeat it on a thread that may block")]
     NotCached,
     /// The file is damaged, or a call on it has failed.

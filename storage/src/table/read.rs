@@ -9,11 +9,11 @@ use bytes::Bytes;
 use super::block::{self, BlockHandle, BlockValue, TableBlock};
 use super::cache::{BlockCache, BlockKind};
 use super::cursor::{Direction, TableCursor};
-use super::directory::TableDiskUsage;
+use super::directory::TableFileDiskShare;
 use super::footer::{PartFooter, TableFooter};
 use super::name::TableName;
-use super::removed::{RemovedKeyRange, RemovedKeyRanges};
-use super::{BlockAccess, RECORD_OVERHEAD_BYTES, TableError, TablePart};
+use super::removed::{ScanSkipHint, ScanSkipHints};
+use super::{DiskWaitPolicy, PairsOrTombstonesPart, RECORD_OVERHEAD_BYTES, TableError};
 use crate::fs::File;
 use crate::media;
 use crate::snapshot::{READ_OPERATION_TEXT, SnapshotError};
@@ -33,13 +33,13 @@ struct OpenTableFile {
     path: PathBuf,
     length: u64,
     footer: TableFooter,
-    /// Indexed by [`TablePart`]. That of a part without records is empty.
+    /// Indexed by [`PairsOrTombstonesPart`]. That of a part without records is empty.
     roots: [TableBlock; 2],
     cache: BlockCache,
     number: u64,
-    removed: Mutex<RemovedKeyRanges>,
+    removed: Mutex<ScanSkipHints>,
     /// Declared after the file, so that its bytes count until they are free.
-    disk_use: Option<TableDiskUsage>,
+    disk_use: Option<TableFileDiskShare>,
 }
 
 /// What a table has under a key.
@@ -74,7 +74,7 @@ impl Table {
         file: impl File,
         path: &Path,
         cache: &BlockCache,
-        mut disk_use: Option<TableDiskUsage>,
+        mut disk_use: Option<TableFileDiskShare>,
     ) -> Result<Self, SnapshotError> {
         let length = file.len().map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, path, error))?;
         disk_use.iter_mut().for_each(|disk_use| disk_use.grow_to(length));
@@ -89,7 +89,7 @@ impl Table {
             removed: Mutex::default(),
             disk_use,
         };
-        for part in [TablePart::Pairs, TablePart::Tombstones] {
+        for part in [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones] {
             if let Some(root) = shared.footer.parts[part as usize].as_ref().map(|part| part.root) {
                 shared.roots[part as usize] = shared.block_of(shared.read(root)?, root)?;
             }
@@ -118,8 +118,8 @@ impl Table {
     }
 
     /// The bytes of all tables that are open or being written in its [`TableDir`](super::TableDir); 0 without one.
-    pub fn directory_bytes(&self) -> u64 {
-        self.0.disk_use.as_ref().map_or(0, TableDiskUsage::total)
+    pub fn bytes_of_all_tables_in_dir(&self) -> u64 {
+        self.0.disk_use.as_ref().map_or(0, TableFileDiskShare::total)
     }
 
     /// The cache that it shares with those tables.
@@ -129,17 +129,18 @@ impl Table {
 
     /// The bytes of its keys and values, and [`RECORD_OVERHEAD_BYTES`] for each record.
     pub fn record_bytes(&self) -> u64 {
-        self.bytes_of(TablePart::Pairs) + self.bytes_of(TablePart::Tombstones)
+        self.record_bytes_of(PairsOrTombstonesPart::Pairs)
+            + self.record_bytes_of(PairsOrTombstonesPart::Tombstones)
     }
 
     /// One part's share of the [`record_bytes`](Self::record_bytes).
-    pub fn bytes_of(&self, part: TablePart) -> u64 {
+    pub fn record_bytes_of(&self, part: PairsOrTombstonesPart) -> u64 {
         self.part_footer(part).map_or(0, |part| part.bytes + part.records * RECORD_OVERHEAD_BYTES)
     }
 
     /// The first and the last key of a part; `None` if it has no records.
     #[inline]
-    pub fn key_range(&self, part: TablePart) -> Option<(&Bytes, &Bytes)> {
+    pub fn key_range(&self, part: PairsOrTombstonesPart) -> Option<(&Bytes, &Bytes)> {
         self.part_footer(part).map(|part| (&part.first_key, &part.last_key))
     }
 
@@ -159,9 +160,9 @@ impl Table {
     /// See [`TableError`].
     pub fn get(
         &self,
-        part: TablePart,
+        part: PairsOrTombstonesPart,
         key: &[u8],
-        access: BlockAccess,
+        access: DiskWaitPolicy,
     ) -> Result<Option<FoundRecord>, TableError> {
         let in_range = |part: &&PartFooter| *part.first_key <= *key && *key <= *part.last_key;
         let Some(footer) = self.part_footer(part).filter(in_range) else { return Ok(None) };
@@ -197,7 +198,7 @@ impl Table {
     ///
     /// # Errors
     /// See [`TableError`].
-    pub fn value(&self, found: &FoundRecord, access: BlockAccess) -> Result<Bytes, TableError> {
+    pub fn value(&self, found: &FoundRecord, access: DiskWaitPolicy) -> Result<Bytes, TableError> {
         match &found.value {
             BlockValue::Inline(range) => Ok(Bytes::copy_from_slice(&found.block[range.clone()])),
             BlockValue::OutOfLine(handle) => self.read_through_cache(BlockKind::Data, *handle, access),
@@ -205,12 +206,12 @@ impl Table {
     }
 
     /// Notes that newer tombstones hide all of this table's pairs in a range.
-    pub fn record_removed_range(&self, range: RemovedKeyRange) {
+    pub fn add_scan_skip_hint(&self, range: ScanSkipHint) {
         self.0.removed.lock().unwrap_or_else(PoisonError::into_inner).note(range);
     }
 
     /// A noted range that holds `key`, and whose removals were all before `index`.
-    pub fn removed_range_containing(&self, key: &[u8], index: u64) -> Option<RemovedKeyRange> {
+    pub fn scan_skip_hint_containing(&self, key: &[u8], index: u64) -> Option<ScanSkipHint> {
         self.0.removed.lock().unwrap_or_else(PoisonError::into_inner).newest_containing_key(key, index)
     }
 
@@ -228,10 +229,10 @@ impl Table {
     /// As [`verify`](Self::verify).
     pub fn verify_with_progress(&self, mut verified: impl FnMut(usize)) -> Result<(), SnapshotError> {
         let (TableName { after, through }, damaged) = (self.name(), |what| self.damaged(self.0.length, what));
-        for part in [TablePart::Pairs, TablePart::Tombstones] {
+        for part in [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones] {
             let (mut records, mut bytes, mut last) = (0, 0, Vec::new());
             let mut cursor =
-                TableCursor::new(self.clone(), part, Direction::Ascending, BlockAccess::Blocking);
+                TableCursor::new(self.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
             while cursor.key().is_some() {
                 let record = cursor.record()?;
                 if records > 0 && *record.key <= *last || record.version <= after || record.version > through
@@ -253,11 +254,11 @@ impl Table {
     }
 
     #[inline]
-    pub(super) fn part_footer(&self, part: TablePart) -> Option<&PartFooter> {
+    pub(super) fn part_footer(&self, part: PairsOrTombstonesPart) -> Option<&PartFooter> {
         self.0.footer.parts[part as usize].as_ref()
     }
 
-    pub(super) fn root(&self, part: TablePart) -> &TableBlock {
+    pub(super) fn root(&self, part: PairsOrTombstonesPart) -> &TableBlock {
         &self.0.roots[part as usize]
     }
 
@@ -265,7 +266,7 @@ impl Table {
         &self,
         kind: BlockKind,
         handle: BlockHandle,
-        access: BlockAccess,
+        access: DiskWaitPolicy,
     ) -> Result<TableBlock, TableError> {
         self.block_of(self.read_through_cache(kind, handle, access)?, handle)
     }
@@ -279,12 +280,12 @@ impl Table {
         &self,
         kind: BlockKind,
         handle: BlockHandle,
-        access: BlockAccess,
+        access: DiskWaitPolicy,
     ) -> Result<Bytes, TableError> {
         match (self.0.cache.get(kind, (self.0.number, handle.offset)), access) {
             (Some(bytes), _) => Ok(bytes),
-            (None, BlockAccess::Cached) => Err(TableError::NotCached),
-            (None, BlockAccess::Blocking) => {
+            (None, DiskWaitPolicy::Cached) => Err(TableError::NotCached),
+            (None, DiskWaitPolicy::Blocking) => {
                 let bytes = self.0.read(handle)?;
                 self.0.cache.insert(kind, (self.0.number, handle.offset), bytes.clone());
                 Ok(bytes)

@@ -9,13 +9,13 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 /// The most notes for one table.
-const REMOVED_RANGES_MAX: usize = 128;
+const SCAN_SKIP_HINTS_MAX: usize = 128;
 /// The most notes of one growing range. The shorter ones serve readers of a state that is a few entries old.
-const REMOVED_RANGE_VERSIONS_MAX: usize = 4;
+const NESTED_SCAN_SKIP_HINTS_MAX: usize = 4;
 
 /// All pairs of a table from `first` to `last`, both included, were removed by entries up to `index`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RemovedKeyRange {
+pub struct ScanSkipHint {
     /// The lowest key.
     pub first: Bytes,
     /// The highest key.
@@ -26,22 +26,22 @@ pub struct RemovedKeyRange {
 
 /// The notes of one table, newest first.
 #[derive(Debug, Default)]
-pub(super) struct RemovedKeyRanges(VecDeque<RemovedKeyRange>);
+pub(super) struct ScanSkipHints(VecDeque<ScanSkipHint>);
 
-impl RemovedKeyRanges {
-    pub(super) fn note(&mut self, range: RemovedKeyRange) {
+impl ScanSkipHints {
+    pub(super) fn note(&mut self, range: ScanSkipHint) {
         let mut stages = 0;
         self.0.retain(|other| {
             let is_stage = range.first <= other.first && other.last <= range.last;
             stages += usize::from(is_stage);
-            !is_stage || stages < REMOVED_RANGE_VERSIONS_MAX
+            !is_stage || stages < NESTED_SCAN_SKIP_HINTS_MAX
         });
-        self.0.truncate(REMOVED_RANGES_MAX - 1);
+        self.0.truncate(SCAN_SKIP_HINTS_MAX - 1);
         self.0.push_front(range);
     }
 
     /// The newest note that holds `key`, of removals before `index`.
-    pub(super) fn newest_containing_key(&self, key: &[u8], index: u64) -> Option<RemovedKeyRange> {
+    pub(super) fn newest_containing_key(&self, key: &[u8], index: u64) -> Option<ScanSkipHint> {
         self.0
             .iter()
             .find(|range| range.index < index && *range.first <= *key && *key <= *range.last)

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::block::{BlockValue, TableBlock};
 use super::read::Table;
-use super::{TableError, TablePart};
+use super::{PairsOrTombstonesPart, TableError};
 
 /// A piece of one part of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,11 +34,11 @@ pub struct TableSalvageCursor {
     /// The number of index levels.
     levels: usize,
     /// The blocks from the root down.
-    path: Vec<SalvageBlockPosition>,
+    path: Vec<SalvageCursorLevel>,
 }
 
 #[derive(Debug)]
-struct SalvageBlockPosition {
+struct SalvageCursorLevel {
     block: TableBlock,
     /// The entry that comes next.
     next: usize,
@@ -54,8 +54,8 @@ pub fn next_possible_key(key: &[u8]) -> Bytes {
 
 impl Table {
     /// See [`TableSalvageCursor`].
-    pub fn salvage_cursor(&self, part: TablePart) -> TableSalvageCursor {
-        let root = self.key_range(part).map(|(first, last)| SalvageBlockPosition {
+    pub fn salvage_cursor(&self, part: PairsOrTombstonesPart) -> TableSalvageCursor {
+        let root = self.key_range(part).map(|(first, last)| SalvageCursorLevel {
             block: self.root(part).clone(),
             next: 0,
             from: first.clone(),
@@ -97,7 +97,7 @@ impl TableSalvageCursor {
             match none_if_damaged(
                 table.read_bypassing_cache(child).and_then(|bytes| table.block_of(bytes, child)),
             )? {
-                Some(block) => self.path.push(SalvageBlockPosition { block, next: 0, from, below }),
+                Some(block) => self.path.push(SalvageCursorLevel { block, next: 0, from, below }),
                 None => return Ok(Some(SalvagedTableItem::Lost { from, below })),
             }
         }

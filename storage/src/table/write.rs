@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::block::{self, BlockBuilder, BlockHandle, put_varint};
-use super::directory::{TableDir, TableDiskUsage};
+use super::directory::{TableDir, TableFileDiskShare};
 use super::footer::{PartFooter, TABLE_MAGIC, TableFooter};
 use super::name::TableName;
 use super::read::Table;
-use super::{TablePart, TableRecord};
+use super::{PairsOrTombstonesPart, TableRecord};
 use crate::fs::{File, Fs, write_all_at};
 use crate::snapshot::{CREATE_TEMP_OPERATION_TEXT, SnapshotError};
 
@@ -30,7 +30,7 @@ pub struct TableWriter<F: Fs> {
     output: TableTempFile<F>,
     name: TableName,
     horizon: u64,
-    /// Indexed by [`TablePart`].
+    /// Indexed by [`PairsOrTombstonesPart`].
     parts: [TablePartBuilder; 2],
     has_failed: bool,
 }
@@ -44,7 +44,7 @@ struct TableTempFile<F: Fs> {
     buffer: Vec<u8>,
     written: u64,
     synced: u64,
-    disk_use: TableDiskUsage,
+    disk_use: TableFileDiskShare,
 }
 
 #[derive(Default)]
@@ -105,7 +105,7 @@ impl<F: Fs> TableWriter<F> {
     /// [`SnapshotError::NoSpace`] leaves nothing behind. After [`SnapshotError::Io`] the file may or may not exist.
     pub fn publish(mut self) -> Result<Table, SnapshotError> {
         self.check_usable()?;
-        let parts = [TablePart::Pairs, TablePart::Tombstones]
+        let parts = [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones]
             .map(|part| self.parts[part as usize].finish(&mut self.output));
         TableFooter { disk: self.dir.disk, name: self.name, horizon: self.horizon, parts }
             .put(&mut self.output.buffer);
@@ -133,7 +133,7 @@ impl TablePartBuilder {
         }
         let is_apart = value.len() > output.block_bytes / 2;
         let length = BlockBuilder::ENTRY_OVERHEAD + key.len() + if is_apart { 0 } else { value.len() };
-        let (data, room) = (&self.levels[0], output.aligned_block_length());
+        let (data, room) = (&self.levels[0], output.block_length_to_next_boundary());
         if data.count() > 0 && data.length() + length > room {
             let shared = key.iter().zip(&self.last_key).take_while(|(one, other)| one == other).count();
             if data.length() >= BLOCK_TO_KEY_SIZE_RATIO * shared {
@@ -209,7 +209,7 @@ impl<F: Fs> TableTempFile<F> {
     }
 
     /// The length at which a block that begins now ends at a multiple of the block size, without being very short.
-    fn aligned_block_length(&self) -> usize {
+    fn block_length_to_next_boundary(&self) -> usize {
         let room = self.block_bytes - (self.offset() % self.block_bytes as u64) as usize;
         if room < self.block_bytes / 4 { room + self.block_bytes } else { room }
     }

@@ -224,10 +224,10 @@ fn a_directory_with_a_spare_and_no_frame_is_created_again() {
     assert_ne!(salt(&fs), ForgedSegment::first().header.salt, "the segment is created again");
 
     // Any bytes in the second segment prove that the first was in use.
-    let promise = SegmentId(1).at(SEGMENT_HEADER_LEN + record::OPEN_FRAME_LEN);
+    let promise = SegmentId(1).at(SEGMENT_HEADER_LEN + record::SEGMENT_OPEN_FRAME_LEN);
     let mut torn =
         ForgedSegment::new(2).frame(&WalRecord::Open(open_record(promise, Position::ZERO)), promise);
-    torn.bytes[(SEGMENT_HEADER_LEN + record::OPEN_FRAME_LEN) as usize - 16] ^= 1;
+    torn.bytes[(SEGMENT_HEADER_LEN + record::SEGMENT_OPEN_FRAME_LEN) as usize - 16] ^= 1;
     for second in [torn, ForgedSegment::new(2).then(&WalRecord::Synced)] {
         let used = directory(&[ForgedSegment::first(), second]);
         let _ = open_model(&used);
@@ -401,7 +401,7 @@ fn a_frame_payload_with_missing_extra_or_reserved_bytes_is_refused() {
             .map_err(|error| error.contains("never written") || error.contains("unknown"))
     };
     let zeros = [0; 200];
-    let open = record::OPEN_FRAME_LEN as usize - crate::types::frame_len(0) as usize;
+    let open = record::SEGMENT_OPEN_FRAME_LEN as usize - crate::types::frame_len(0) as usize;
     for (kind, payload) in [(1, open), (2, 16), (5, 48), (7, 8)] {
         assert_eq!(frame(kind, Position::ZERO, &zeros[..payload]), Ok(()), "kind {kind}");
         assert_eq!(frame(kind, Position::ZERO, &zeros[..payload + 8]), Err(true), "kind {kind}, too long");
@@ -449,7 +449,8 @@ fn assert_later_format(fs: &ModelFs) {
 fn an_intact_frame_with_unknown_fields_is_reported_as_a_later_format() {
     // A new kind; indexes spanned by a frame that is no entry; a reserved byte.
     for (field, value) in [(0, 8), (1, 1), (2, 1)] {
-        for (at, has_witness) in [(0, true), (record::OPEN_FRAME_LEN, true), (record::OPEN_FRAME_LEN, false)]
+        for (at, has_witness) in
+            [(0, true), (record::SEGMENT_OPEN_FRAME_LEN, true), (record::SEGMENT_OPEN_FRAME_LEN, false)]
         {
             let (mut forged, at) =
                 (ForgedSegment::first().then(&state(1, None)), (SEGMENT_HEADER_LEN + at) as usize);

@@ -4,7 +4,7 @@ use super::*;
 use crate::model::{FsOperation, PowerCutEffect};
 use crate::os::OsFs;
 use crate::record::{self, ChecksumSeed};
-use crate::segment::{RECYCLED_SEGMENT_MARK, SegmentHeader};
+use crate::segment::{REUSED_SEGMENT_STALE_TAIL_MARK, SegmentHeader};
 use crate::{DumpLine, dump, salvage, verify};
 
 const SEGMENT: u64 = 16384;
@@ -170,7 +170,7 @@ fn a_recycled_segment_keeps_its_salt_and_its_old_frames_do_not_verify() {
     let new = SegmentHeader::decode(&bytes[..4096]).unwrap();
     assert_eq!(new, SegmentHeader { id: SegmentId(6), ..old });
     assert!(
-        bytes.ends_with(&RECYCLED_SEGMENT_MARK)
+        bytes.ends_with(&REUSED_SEGMENT_STALE_TAIL_MARK)
             && record::highest_durable_lsn(&ChecksumSeed::new(&old), &bytes, 4096).is_some()
     );
     assert_eq!(record::highest_durable_lsn(&ChecksumSeed::new(&new), &bytes, 4096), None);

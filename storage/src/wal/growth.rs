@@ -19,7 +19,7 @@ const SPARE_TRIGGER_ROOM_BYTES: u64 = 2 * VOTE_RESERVE_BYTES;
 const ELECTION_RESERVE_BYTES: u64 = 1_024;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) struct SegmentGrowth {
+pub(super) struct SegmentSizeDoubling {
     /// The size of the smallest segment.
     pub(super) least: u64,
     /// The bytes that the log had written when it last shrank. What it has written since predicts what it will write.
@@ -35,7 +35,7 @@ impl<F: Fs> Wal<F> {
     pub fn enable_segment_growth_up_to(&mut self, options: WalOptions) -> Result<(), OpenError> {
         options.validate()?;
         let least = self.options.segment_bytes.min(options.segment_bytes);
-        self.growth = Some(SegmentGrowth { least, since: self.counters.bytes });
+        self.growth = Some(SegmentSizeDoubling { least, since: self.counters.bytes });
         self.options = options;
         self.free =
             self.fs.available_space(&self.dir).map_err(OpenError::io("get the free space of", &self.dir))?;
@@ -49,21 +49,24 @@ impl<F: Fs> Wal<F> {
 
     /// Whether the log is to have its spares now.
     pub(super) fn wants_spare(&self) -> bool {
-        let Some(SegmentGrowth { since, .. }) = self.growth else { return true };
+        let Some(SegmentSizeDoubling { since, .. }) = self.growth else { return true };
         let expected = 2 * (self.counters.bytes - since) + self.queue.bytes() + SPARE_TRIGGER_ROOM_BYTES;
         // Only a new spare shows that a full disk has room again.
-        self.room() < expected || self.no_space != NoSpaceState::Fine || self.is_rotating()
+        self.room() < expected || self.no_space != NoSpaceState::Fine || self.is_reclaim_rotation_requested()
     }
 
     /// The sizes that the next spare may have: the end of the range, or less if the disk is short of space.
     pub(super) fn next_capacity(&self) -> RangeInclusive<u64> {
         let most = self.options.segment_bytes;
-        let Some(SegmentGrowth { least, .. }) = self.growth else { return most..=most };
+        let Some(SegmentSizeDoubling { least, .. }) = self.growth else { return most..=most };
         let waiting = if self.queue.bytes() > self.room() { self.queue.bytes() } else { 0 };
         let needed = (SEGMENT_CAPACITY_MIN + waiting).next_multiple_of(SEGMENT_HEADER_LEN).clamp(least, most);
         let last = self.spares.back().map_or(self.active.header.capacity, |spare| spare.header.capacity);
-        let doubled =
-            if self.is_rotating() { least } else { (2 * last).next_multiple_of(SEGMENT_HEADER_LEN) };
+        let doubled = if self.is_reclaim_rotation_requested() {
+            least
+        } else {
+            (2 * last).next_multiple_of(SEGMENT_HEADER_LEN)
+        };
         needed..=doubled.clamp(needed, most)
     }
 

@@ -107,7 +107,7 @@ impl WalWriteQueue {
         self.ops.front().map(|(op, _)| op)
     }
 
-    pub(super) fn pop(&mut self) -> Option<(QueuedWalOp, Option<u64>)> {
+    pub(super) fn pop_with_batch_number(&mut self) -> Option<(QueuedWalOp, Option<u64>)> {
         self.ops.pop_front().inspect(|(op, _)| self.bytes -= op.frame_len())
     }
 }

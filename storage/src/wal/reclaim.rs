@@ -81,13 +81,13 @@ impl<F: Fs> Wal<F> {
     }
 
     /// Whether the next spare is for a requested rotation.
-    pub(super) fn is_rotating(&self) -> bool {
+    pub(super) fn is_reclaim_rotation_requested(&self) -> bool {
         self.reclaiming == Some(SpaceReclaimState::Sealing)
     }
 
     /// Whether a requested rotation waits only for a write.
-    pub(super) fn must_seal(&self) -> bool {
-        self.is_rotating() && !self.spares.is_empty()
+    pub(super) fn is_reclaim_rotation_ready(&self) -> bool {
+        self.is_reclaim_rotation_requested() && !self.spares.is_empty()
     }
 
     /// Gives up the files that the step has no use for. Call it while no chore runs.

@@ -111,7 +111,9 @@ impl<F: Fs> Wal<F> {
             self.encode_next_queued_op(&mut filled.through);
         }
         // SEAL names the next segment, so sealing needs a spare. Until there is one, a blocked frame waits.
-        if (filled.blocked || self.wants_rotation() || self.must_seal() && self.queue.is_empty())
+        if (filled.blocked
+            || self.wants_rotation()
+            || self.is_reclaim_rotation_ready() && self.queue.is_empty())
             && let Some(spare) = self.spares.front()
         {
             let end = self.next_frame_offset();
@@ -129,7 +131,7 @@ impl<F: Fs> Wal<F> {
 
     /// Moves the queue's first operation into the buffer.
     fn encode_next_queued_op(&mut self, through: &mut Option<u64>) {
-        let Some((op, ends)) = self.queue.pop() else { return };
+        let Some((op, ends)) = self.queue.pop_with_batch_number() else { return };
         let offset = self.next_frame_offset();
         let active = &mut self.active;
         if let Some(record) = op.record() {
@@ -257,7 +259,7 @@ impl<F: Fs> Wal<F> {
         let Some(SpareSegment { header, file }) = self.spares.pop_front() else { return Ok(None) };
         self.counters.bytes += self.buffer.len() as u64;
         self.counters.rotations += 1;
-        if self.is_rotating() {
+        if self.is_reclaim_rotation_requested() {
             self.reclaiming = Some(SpaceReclaimState::Rotated);
         }
         self.live.push_back(LiveSegment {

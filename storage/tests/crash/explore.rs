@@ -21,7 +21,7 @@ pub(crate) fn outcomes(disk: &ModelFs, bound: u64, seed: u64) -> impl Iterator<I
     ];
     disk.power_cut_outcomes(bound, seed)
         .chain(torn)
-        .chain([disk.fork_after_process_kill(), disk.fork_after_kill_and_eviction()])
+        .chain([disk.fork_after_process_kill(), disk.fork_after_kill_evicting_clean_pages()])
 }
 
 /// Opens each distinct disk once. A failure prints the command that reproduces it.

@@ -97,7 +97,7 @@ fn check(nth: u64, effect: FaultEffect) -> bool {
         for again in [
             after.fork_after_power_cut(PowerCutEffect::LoseAll),
             after.fork_after_power_cut(PowerCutEffect::KeepAll),
-            after.fork_after_kill_and_eviction(),
+            after.fork_after_kill_evicting_clean_pages(),
         ] {
             let later = open_and_check_history(&again, &history, &when);
             assert_eq!(later, state, "{when}: the recovered state did not persist");
@@ -158,7 +158,7 @@ fn an_open_that_fails_at_any_call_can_be_repeated_without_loss() {
                 fs.heal();
                 for after in [
                     fs.fork_after_process_kill(),
-                    fs.fork_after_kill_and_eviction(),
+                    fs.fork_after_kill_evicting_clean_pages(),
                     fs.fork_after_power_cut(PowerCutEffect::LoseAll),
                     fs.fork_after_power_cut(PowerCutEffect::Some(nth)),
                 ] {

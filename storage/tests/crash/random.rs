@@ -59,7 +59,7 @@ fn pick_fault(random: &mut Random) -> ScheduledFsFault {
 fn pick_crash(random: &mut Random, fs: &ModelFs) -> ModelFs {
     match random.below(7) {
         0 => fs.fork_after_process_kill(),
-        1 => fs.fork_after_kill_and_eviction(),
+        1 => fs.fork_after_kill_evicting_clean_pages(),
         2 => fs.fork_after_power_cut(PowerCutEffect::LoseAll),
         3 => fs.fork_after_power_cut(PowerCutEffect::KeepAll),
         4 => fs.fork_after_power_cut(PowerCutEffect::Torn(random.next_u64())),

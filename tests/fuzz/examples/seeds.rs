@@ -7,8 +7,8 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Keys, Limits, LogTime, Page, Pair, Proposal, ReadSnapshotId, ReadSnapshotQuery,
-    ReadSnapshotRequest, ReadSnapshotResponse, Reply, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SelectedKey,
+    Command, Keys, Limits, LogTime, Page, Pair, Proposal, ReadSnapshotId, ReadSnapshotRequest,
+    ReadSnapshotResponse, ReadSnapshotSelection, Reply, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SelectedKey,
     SessionId, SessionOwner, StateMachineRequest, Versioned, Write,
 };
 use raftmap::raft::Version;
@@ -24,7 +24,7 @@ use raftmap_net::frame::header;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::snapshot::{SnapshotFileHeader, SnapshotFileWriter, file_name};
-use raftmap_storage::table::{BlockCache, TableDir, TableName, TablePart, TableRecord};
+use raftmap_storage::table::{BlockCache, PairsOrTombstonesPart, TableDir, TableName, TableRecord};
 use raftmap_storage::types::{
     ClusterId, DiskId, Entry, Index, NodeId, Position, SnapshotId, StaticMembership, Term,
 };
@@ -59,7 +59,11 @@ fn tables() {
         let tables = TableDir::new(fs.clone(), dir, DiskId([1; 16]), BlockCache::new(0));
         let mut writer = tables.with_block_bytes(block_bytes).create(name, 0).unwrap();
         for number in 1..=count {
-            let part = if number % 3 == 0 { TablePart::Tombstones } else { TablePart::Pairs };
+            let part = if number % 3 == 0 {
+                PairsOrTombstonesPart::Tombstones
+            } else {
+                PairsOrTombstonesPart::Pairs
+            };
             let value = vec![number; usize::from(number % 3) * 5];
             writer.add(TableRecord { part, key: &[number], value: &value, version: number.into() }).unwrap();
         }
@@ -265,7 +269,7 @@ fn answers() {
         (
             "batch",
             RequestBody::WriteBatch(
-                raftmap::kv::WriteBatch::from_commands(
+                raftmap::kv::WriteBatch::from_commands_that_fit(
                     RequestId { session, sequence, acked_below },
                     &[command.clone(), Command::Delete { key: key.clone() }],
                 )
@@ -315,8 +319,8 @@ fn read_snapshots() {
     let id = ReadSnapshotId { index, token: 7 };
     let scan = Scan { keys: Keys::prefix("c"), after: Some(key.clone()), limit: 9 };
     let requests = [
-        ("keys", ReadSnapshotQuery::Keys(vec![SelectedKey(key.clone()); 2])),
-        ("page_back", ReadSnapshotQuery::PageBack(scan)),
+        ("keys", ReadSnapshotSelection::Keys(vec![SelectedKey(key.clone()); 2])),
+        ("page_back", ReadSnapshotSelection::PageBack(scan)),
     ];
     for (name, read) in requests {
         let body = RequestBody::Read(Query::Snapshot(ReadSnapshotRequest::Read(id, read).into()));

@@ -13,7 +13,7 @@ use raftmap::node::membership::{
 use raftmap::raft::Version;
 use raftmap::raft::entry::BootstrapEntry;
 use raftmap::raft::membership::configuration::{ClusterUuid, Configuration};
-use raftmap::raft::membership::request::WantedRole;
+use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::raft::{PersistedRaftState, Raft};
 use raftmap::wire::handshake::{Handshake, NodeRunIdAndAddress};
 use raftmap::wire::hello::MemberHello;
@@ -212,7 +212,7 @@ fn hellos(mut input: Input<'_>) {
     let speak = theirs.protocol_min <= ours.protocol_max && ours.protocol_min <= theirs.protocol_max;
     // If both hellos carry the origin of their log, the origins must match. If neither does, the bootstrap entries must match,
     // unless one of the nodes can only join.
-    let same_log = match (ours.origin_bits(), theirs.origin_bits()) {
+    let same_log = match (ours.cluster_id_fingerprint(), theirs.cluster_id_fingerprint()) {
         (Some(ours), Some(theirs)) => ours == theirs,
         (None, None) => differs & 2 == 0 || only_joins(&ours) || only_joins(&theirs),
         _ => true,
@@ -230,7 +230,7 @@ fn hellos(mut input: Input<'_>) {
 
 /// The admission of a node with this hello. Its log is empty, or has the hello's origin and `peer` among its voters.
 fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
-    let configuration = hello.origin_bits().map(|mark| {
+    let configuration = hello.cluster_id_fingerprint().map(|mark| {
         let mut origin = [0; 32];
         origin[..4].copy_from_slice(&(mark as u32).to_be_bytes());
         (
@@ -257,7 +257,7 @@ fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
             join: Vec::new(),
         },
         dir: String::new(),
-        wanted_role: WantedRole::Copy,
+        wanted_role: JoinerWantedRole::Copy,
         bootstrap: BootstrapEntry {
             cluster: hello.cluster,
             voters: [hello.node].into(),

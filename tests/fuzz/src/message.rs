@@ -48,7 +48,8 @@ pub(crate) fn message(data: &[u8]) {
 /// Splits a packed frame with this `content`. The messages must cover all of the content, unless the last result is an error.
 fn packed(content: &[u8]) {
     let frame = [pack::PACKED_FRAME_PREFIX, content].concat();
-    let messages: Vec<_> = pack::split_packed_frame(&frame).expect("it has the prefix of a pack").collect();
+    let messages: Vec<_> =
+        pack::split_packed_client_frame(&frame).expect("it has the prefix of a pack").collect();
     let length: usize = messages.iter().flatten().map(|message| 2 + message.len()).sum();
     assert_eq!(length == content.len(), messages.last().is_none_or(Result::is_ok));
     for message in messages.into_iter().flatten() {

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use raftmap::kv::{
     AbortReason, Aborted, ApplyOutcome, Command, Condition, Keys, LimitError, Limits, LogTime, Proposal,
     Reply, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SessionError, SessionId, SessionOwner, SnapshotDecoder,
-    StateMachine, StateMachineRequest, Transact, Transacted, Transaction, TransactionStep, Write,
+    StateMachine, StateMachineRequest, Transact, Transacted, Transaction, TransactionWriteStep, Write,
 };
 use raftmap_storage::types::{Index, Position};
 

@@ -15,12 +15,12 @@ pub(crate) fn span(data: &[u8]) {
     let decoded =
         memory::within(8 * payload.len() + memory::SLACK, "a span", || MultiWriteSpan::decode(count, body));
     let Ok(span) = decoded else { return };
-    assert_eq!(span.proposals().count(), count);
+    assert_eq!(span.copy_writes_as_proposals().count(), count);
 
     // Session 1 belongs to the owner of the first write.
     let mut joined = StateMachine::new(Limits::default());
     let (owner, _) = span
-        .proposals()
+        .copy_writes_as_proposals()
         .next()
         .and_then(|first| first.request.owner_and_request_id())
         .expect("a span holds writes");
@@ -28,7 +28,7 @@ pub(crate) fn span(data: &[u8]) {
         .apply(Position::new(1, 1), Proposal { at: LogTime(0), request: StateMachineRequest::Open { owner } })
         .unwrap();
     let mut single = joined.clone();
-    for (place, proposal) in span.proposals().enumerate() {
+    for (place, proposal) in span.copy_writes_as_proposals().enumerate() {
         let position = Position::new(2 + place as u64, 1);
         assert_eq!(
             joined.apply_from_span(position, &span, place, |_, _| {}).unwrap(),

@@ -123,7 +123,7 @@ fn crash_and_recover(world: &mut World, input: &mut Input<'_>) -> Result<(), Str
 fn crashed_disk(fs: &ModelFs, input: &mut Input<'_>) -> ModelFs {
     match input.below(8) {
         0 => fs.fork_after_process_kill(),
-        1 => fs.fork_after_kill_and_eviction(),
+        1 => fs.fork_after_kill_evicting_clean_pages(),
         2 => fs.fork_after_power_cut(PowerCutEffect::LoseAll),
         3 => fs.fork_after_power_cut(PowerCutEffect::KeepAll),
         4 => fs.fork_after_power_cut(PowerCutEffect::Torn(u64::from(input.u16()))),

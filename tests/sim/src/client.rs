@@ -9,8 +9,8 @@ use raftmap::clerk::machine::{
 };
 use raftmap::kv::{Command, Reply, SessionOwner};
 use raftmap::wire::client::{
-    Query, ReportedClusterId, Request, RequestBody, Response, ResponseBody, ServerTiming, decode_request,
-    encode_request,
+    Query, RaftTimingReportedToClient, ReportedClusterId, Request, RequestBody, Response, ResponseBody,
+    decode_request, encode_request,
 };
 use raftmap::wire::pack;
 
@@ -59,7 +59,7 @@ fn new_client_machine(setup: &Setup, rng: &mut SimRng) -> ClientMachine {
         .collect();
     let mut machine = ClientMachine::new(servers, setup.load.window);
     if setup.load.refreshes_members {
-        machine.start_member_refresh();
+        machine.enable_periodic_member_refresh();
     }
     machine
 }
@@ -232,10 +232,11 @@ impl World {
         self.clients[client]
             .machine
             .set_batching(self.setup.pack_delay.is_some() && client.is_multiple_of(2));
-        let timing = ServerTiming::new(self.setup.timing.heartbeat, self.setup.timing.election_min);
+        let timing =
+            RaftTimingReportedToClient::new(self.setup.timing.heartbeat, self.setup.timing.election_min);
         let timing = Some(timing).filter(|_| self.setup.servers_announce_timing() && info.is_since_0_4);
         self.clients[client].machine.on_welcome(server, self.nodes[node].id(), timing);
-        self.clients[client].machine.on_server_info(self.now, server, info);
+        self.clients[client].machine.on_server_cluster_info(self.now, server, info);
         self.run_client_outputs(client);
     }
 
@@ -343,7 +344,7 @@ impl World {
         // A node that has learnt its cluster id since the welcome sends a notice before the response.
         let client = &mut self.clients[connection.client];
         if info.cluster.id().is_some() && client.server_infos.insert(connection.server, info) != Some(info) {
-            client.machine.on_server_info(self.now, connection.server, info);
+            client.machine.on_server_cluster_info(self.now, connection.server, info);
         }
         client.machine.on_response(self.now, connection.server, response);
         self.run_client_outputs(connection.client);

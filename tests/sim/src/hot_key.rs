@@ -91,7 +91,7 @@ impl World {
             }
             IncrementStep::Read => {
                 (task.conflicts, task.turn_length, task.started_at) = (0, Duration::ZERO, now);
-                machine.start_unconfirmed_read(
+                machine.start_unconfirmed_read_at_leader(
                     now,
                     deadline,
                     Query::Select(ConditionalSelect {

@@ -374,7 +374,7 @@ fn disk_fault_mark(op: FsOperation, effect: FaultEffect) -> Option<&'static str>
 fn disk_after_crash(disk: &ModelFs, crash: Crash) -> ModelFs {
     match crash {
         Crash::Kill => disk.fork_after_process_kill(),
-        Crash::Evict => disk.fork_after_kill_and_eviction(),
+        Crash::Evict => disk.fork_after_kill_evicting_clean_pages(),
         Crash::Power(cut) => disk.fork_after_power_cut(cut),
     }
 }

@@ -11,7 +11,7 @@ use raftmap::node::membership::RequestToLeader;
 use raftmap::node::replica::{ClientId, automatic_quota};
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::{Address, Configuration, Role};
-use raftmap::raft::membership::request::{AdminError, AdminRequest, WantedRole};
+use raftmap::raft::membership::request::{AdminError, AdminRequest, JoinerWantedRole};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Index, NodeId};
 use raftmap::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
@@ -114,7 +114,7 @@ impl World {
                 }
             }
             MembershipFault::ReplaceLiveMember if self.may_leave_its_address(at) => {
-                self.add_member(WantedRole::Vote { replacing: Some(self.nodes[at].id()) });
+                self.add_member(JoinerWantedRole::Vote { replacing: Some(self.nodes[at].id()) });
                 self.trace.sometimes("a machine was added in the place of another");
             }
             MembershipFault::ReplaceLostMachine
@@ -125,7 +125,7 @@ impl World {
                 self.create_and_start_machine(
                     id,
                     ModelFs::new(self.nodes.len() as u64),
-                    WantedRole::Vote { replacing: None },
+                    JoinerWantedRole::Vote { replacing: None },
                 );
                 self.trace.sometimes("a machine was lost and replaced");
             }
@@ -157,7 +157,7 @@ impl World {
             MembershipFault::DuplicateId
                 if self.may_leave_its_address(at) && self.existing_machines().count() < MACHINES_MAX =>
             {
-                let wanted_role = WantedRole::Vote { replacing: None };
+                let wanted_role = JoinerWantedRole::Vote { replacing: None };
                 let double = self.create_and_start_machine(
                     self.nodes[at].id(),
                     ModelFs::new(self.nodes.len() as u64),
@@ -264,17 +264,17 @@ impl World {
             .committed_configuration()
             .and_then(|configuration| configuration.closed.first().copied());
         if !self.setup.faults.learners_and_rejoins || self.fault_rng.below(2) == 0 {
-            self.add_member(WantedRole::Vote { replacing: None });
+            self.add_member(JoinerWantedRole::Vote { replacing: None });
             self.trace.sometimes("a machine was added");
         } else if let Some(id) = removed {
             self.queue_admin_request(AdminRequest::Allow(id));
         } else {
-            self.add_member(WantedRole::Copy);
+            self.add_member(JoinerWantedRole::Copy);
             self.trace.sometimes("a machine was added as a learner");
         }
     }
 
-    pub fn add_member(&mut self, wanted_role: WantedRole) {
+    pub fn add_member(&mut self, wanted_role: JoinerWantedRole) {
         let highest = self.nodes.iter().map(|node| node.config.id).max().unwrap_or(0);
         self.create_and_start_machine(
             NodeId(highest + 1),
@@ -291,21 +291,26 @@ impl World {
             self.create_and_start_machine(
                 id,
                 ModelFs::new(self.nodes.len() as u64),
-                WantedRole::Vote { replacing: None },
+                JoinerWantedRole::Vote { replacing: None },
             );
             self.trace.sometimes("a member removed by an administrator was allowed back");
         }
     }
 
     /// Starts a machine that knows the others' addresses, and returns its index.
-    pub fn create_and_start_machine(&mut self, id: NodeId, disk: ModelFs, wanted_role: WantedRole) -> usize {
+    pub fn create_and_start_machine(
+        &mut self,
+        id: NodeId,
+        disk: ModelFs,
+        wanted_role: JoinerWantedRole,
+    ) -> usize {
         let at = self.create_machine(id, disk, wanted_role);
         self.schedule_after(Duration::from_millis(10), Event::Start(at));
         at
     }
 
     /// Creates a machine that knows the others' addresses without starting it, and returns its index.
-    pub fn create_machine(&mut self, id: NodeId, disk: ModelFs, wanted_role: WantedRole) -> usize {
+    pub fn create_machine(&mut self, id: NodeId, disk: ModelFs, wanted_role: JoinerWantedRole) -> usize {
         let at = self.nodes.len();
         let mut config = self.setup.node_config(0);
         (config.id, config.listen) = (id.0, node_address(at));
@@ -539,7 +544,7 @@ impl World {
         let machines: Vec<&SimNode> = self.existing_machines().map(|at| &self.nodes[at]).collect();
         let voters: Vec<Incarnation> = configuration.voters().collect();
         let (learners, others): (Vec<&SimNode>, Vec<&SimNode>) =
-            machines.iter().partition(|node| node.wanted_role == WantedRole::Copy);
+            machines.iter().partition(|node| node.wanted_role == JoinerWantedRole::Copy);
         let all = voters.len() == others.len()
             && voters.iter().all(|incarnation| {
                 others.iter().any(|node| incarnations::matches_incarnation(*incarnation, node.incarnation()))

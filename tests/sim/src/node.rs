@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::clerk::machine::LentMap;
+use raftmap::clerk::machine::MapLentForInProcessReads;
 use raftmap::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
 use raftmap::node::io::inbox::{Inbox, InboxLimits};
 use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::io::ticker::Ticker;
 use raftmap::node::log::evicted::SegmentReadOrDropJob;
-use raftmap::node::membership::files::{StateFileContent, StateFileError};
+use raftmap::node::membership::files::{StateFileWrite, StateFileWriteError};
 use raftmap::node::membership::{PeerAdmission, RequestToLeader};
 use raftmap::node::monitor::ClusterView;
 use raftmap::node::replica::{BackgroundJob, ClientId, Replica, WallClockAnchor};
@@ -22,7 +22,7 @@ use raftmap::node::start::open::{self, OpenedNode};
 use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::node::stop::StopReason;
 use raftmap::raft::membership::configuration::{Address, Configuration, WILDCARD_DISK_ID};
-use raftmap::raft::membership::request::WantedRole;
+use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::raft::{BatchNumber, Incarnation, Outbound, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, ClusterId, DiskId, Index, NodeId, Term};
@@ -95,7 +95,7 @@ pub struct SimNode {
     /// Whether the node acts as release 0.3.0, which lacks protocol 4.
     pub is_release_0_3: bool,
     /// The role that the node requests when it joins.
-    pub wanted_role: WantedRole,
+    pub wanted_role: JoinerWantedRole,
     /// The addresses of `--join`.
     pub join: Vec<SocketAddr>,
     /// The value of `--advertise`.
@@ -196,7 +196,7 @@ pub struct SimProcess {
     /// In worlds with an operator: whether this process must or may be fenced.
     pub fencing: FencingState,
     /// The map that the replica lends to in-process readers.
-    pub lent: Option<LentMap>,
+    pub lent: Option<MapLentForInProcessReads>,
     /// The index at which in-process readers read linearizably. Unlike `lent`, this field changes in the order of the replica's
     /// other effects.
     pub lent_linearizable_index: Option<Index>,
@@ -259,7 +259,7 @@ pub struct EffectBuffer {
     /// The usable memory of the node whose replica is running.
     pub memory: Option<u64>,
     /// The lent map of the node whose replica is running.
-    pub lent: Option<LentMap>,
+    pub lent: Option<MapLentForInProcessReads>,
 }
 
 impl ReplicaEffects for EffectBuffer {
@@ -288,7 +288,7 @@ impl ReplicaEffects for EffectBuffer {
         responses.into_iter().for_each(|(client, response)| self.reply(client, response));
     }
 
-    fn lend_map(&mut self, lent: Option<LentMap>) {
+    fn lend_map(&mut self, lent: Option<MapLentForInProcessReads>) {
         self.others.push(Effect::LendLinearizable(
             lent.as_ref().and_then(crate::lent_maps::linearizable_read_index),
         ));
@@ -336,7 +336,7 @@ impl MembershipEffects for EffectBuffer {
         self.others.push(Effect::Probe(address));
     }
 
-    fn store_state_file(&mut self, file: StateFileContent) -> Result<(), StateFileError> {
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileWriteError> {
         self.files.as_ref().map_or(Ok(()), |files| files.store(&file))
     }
 
@@ -387,7 +387,7 @@ impl SimNode {
             protocol_3_from_start: u64::MAX,
             protocol_4_from_start: u64::MAX,
             is_release_0_3: false,
-            wanted_role: WantedRole::Vote { replacing: None },
+            wanted_role: JoinerWantedRole::Vote { replacing: None },
             join: Vec::new(),
             advertise: None,
             startup_wait: Duration::ZERO,
@@ -490,9 +490,9 @@ impl SimNode {
             .max_protocol(if is_third { 3 + u32::from(is_fourth) } else { self.max_protocol })
             .join(self.join.iter().chain(&self.repaired_by).map(|address| (*address).into()));
         let options = match self.wanted_role {
-            WantedRole::Copy => options.without_vote(),
-            WantedRole::Vote { replacing: Some(NodeId(id)) } => options.replacing(id),
-            WantedRole::Vote { replacing: None } => options,
+            JoinerWantedRole::Copy => options.without_vote(),
+            JoinerWantedRole::Vote { replacing: Some(NodeId(id)) } => options.replacing(id),
+            JoinerWantedRole::Vote { replacing: None } => options,
         };
         let options = self.scrub_period.into_iter().fold(options, NodeOptions::scrub_period);
         let options = if self.no_lead { options.no_lead() } else { options };
@@ -542,7 +542,7 @@ impl SimNode {
             jobs: VecDeque::new(),
             read_jobs: VecDeque::new(),
             arrivals: SnapshotReceiver::new(self.disk.clone(), self.config.dir.clone(), CLUSTER)
-                .with_tables(opened.tables.clone(), opened.table_sizes.map_bytes),
+                .with_tables_for_snapshots_above(opened.tables.clone(), opened.table_sizes.map_bytes),
             table_jobs: TableJobs::new(opened.tables),
             paused: None,
             confirmed: BTreeMap::new(),

@@ -158,10 +158,9 @@ impl World {
 
     /// Reports the address of `other` as answered to a restored node that waits for its addresses.
     fn report_address_answered(&mut self, node_index: usize, other: usize) {
-        if self
-            .admission(node_index)
-            .is_some_and(|admission| admission.restored_node_wait_reason() != RestoredNodeWaitReason::Nothing)
-        {
+        if self.admission(node_index).is_some_and(|admission| {
+            admission.restored_node_not_serving_reason() != RestoredNodeWaitReason::Nothing
+        }) {
             self.push_input(
                 node_index,
                 ReplicaInput::Connection(PeerEvent::SeedAnswered(node_address(other).into())),
@@ -205,7 +204,7 @@ impl World {
             admission.seed_addresses().iter().filter_map(|address| address.socket()).map(node_index_of);
         let sought = joined.filter(|to| wanted_role && links.values().all(|link| link.peer_index != *to));
         let sought = sought.map(|to| Dial { target: DialTarget::JoinAddress(to), remaining_nodes: vec![to] });
-        let is_patient = admission.restored_node_wait_reason() == RestoredNodeWaitReason::Nothing;
+        let is_patient = admission.restored_node_not_serving_reason() == RestoredNodeWaitReason::Nothing;
         let first = |target| {
             if matches!(target, DialTarget::JoinAddress(_)) && is_patient {
                 process.started_at + REDIAL_DELAY

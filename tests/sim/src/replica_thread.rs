@@ -485,7 +485,7 @@ impl World {
     }
 
     pub fn deliver_client_frame(&mut self, connection: u64, node_index: usize, frame: &Bytes) {
-        let Some(messages) = pack::split_packed_frame(frame) else {
+        let Some(messages) = pack::split_packed_client_frame(frame) else {
             return self.deliver_client_request(connection, node_index, frame);
         };
         for (place, message) in messages.enumerate() {

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use raftmap::node::snapshot::save;
-use raftmap::raft::membership::request::WantedRole;
+use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::restore::{AcceptLostWrites, read_restore_sources_with_fs};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
@@ -40,7 +40,7 @@ impl World {
         self.wipe_disk(0);
         (self.nodes[0].disk, self.nodes[0].is_retired) = (disk.fork_after_process_kill(), false);
         self.start_node(0);
-        (0..2).for_each(|_| self.add_member(WantedRole::Vote { replacing: None }));
+        (0..2).for_each(|_| self.add_member(JoinerWantedRole::Vote { replacing: None }));
         for client in 0..self.clients.len() {
             self.clients[client].stopped = false;
             self.schedule_at(self.now, Event::IssueCall(client));

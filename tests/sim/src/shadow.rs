@@ -30,7 +30,10 @@ pub fn is_span_with_transaction(entry: &Entry) -> bool {
 pub fn proposals(entry: &Entry, limits: &Limits) -> Vec<Proposal> {
     if entry_kind(&entry.payload) == Ok(EntryKind::Span) {
         let (count, body) = split_multi_write_span_payload(&entry.payload);
-        return MultiWriteSpan::decode(count, body).expect("a leader wrote it").proposals().collect();
+        return MultiWriteSpan::decode(count, body)
+            .expect("a leader wrote it")
+            .copy_writes_as_proposals()
+            .collect();
     }
     Vec::from_iter(
         command_body(&entry.payload).map(|body| Proposal::decode(&body, limits).expect("a leader wrote it")),

@@ -1,7 +1,7 @@
 //! A client's reads from read snapshots. Each response is checked against the model at the snapshot's index.
 
 use raftmap::kv::{
-    ReadSnapshotId, ReadSnapshotQuery, ReadSnapshotRequest, ReadSnapshotResponse, SelectedKey,
+    ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection, SelectedKey,
 };
 use raftmap::storage::types::Index;
 use raftmap::{Keys, Page, Pair, Scan};
@@ -27,10 +27,10 @@ impl SnapshotReader {
         let scan = Scan { keys, after, limit: rng.between(1, 6) as u32 };
         let read = match rng.below(9) {
             0 => return ReadSnapshotRequest::Close(id),
-            1 | 2 => ReadSnapshotQuery::Keys(KEYS.map(|key| SelectedKey(key.into())).into()),
-            3 | 4 => ReadSnapshotQuery::Page(scan),
-            5 | 6 => ReadSnapshotQuery::PageBack(scan),
-            _ => ReadSnapshotQuery::Count(scan),
+            1 | 2 => ReadSnapshotSelection::Keys(KEYS.map(|key| SelectedKey(key.into())).into()),
+            3 | 4 => ReadSnapshotSelection::Page(scan),
+            5 | 6 => ReadSnapshotSelection::PageBack(scan),
+            _ => ReadSnapshotSelection::Count(scan),
         };
         ReadSnapshotRequest::Read(id, read)
     }
@@ -63,7 +63,7 @@ impl SnapshotReader {
     }
 }
 
-fn expected_response(model: &Model, read: &ReadSnapshotQuery, index: u64) -> ReadSnapshotResponse {
+fn expected_response(model: &Model, read: &ReadSnapshotSelection, index: u64) -> ReadSnapshotResponse {
     let page = |scan: &Scan, is_back: bool| {
         let mut pairs = model.pairs_at(&scan.keys, index);
         pairs.retain(|(key, _)| {
@@ -83,12 +83,12 @@ fn expected_response(model: &Model, read: &ReadSnapshotQuery, index: u64) -> Rea
         }
     };
     match read {
-        ReadSnapshotQuery::Keys(keys) => ReadSnapshotResponse::Values(
+        ReadSnapshotSelection::Keys(keys) => ReadSnapshotResponse::Values(
             keys.iter().map(|key| model.value_at(&key.0, index).cloned()).collect(),
         ),
-        ReadSnapshotQuery::Page(scan) => ReadSnapshotResponse::Page(page(scan, false)),
-        ReadSnapshotQuery::PageBack(scan) => ReadSnapshotResponse::Page(page(scan, true)),
-        ReadSnapshotQuery::Count(scan) => {
+        ReadSnapshotSelection::Page(scan) => ReadSnapshotResponse::Page(page(scan, false)),
+        ReadSnapshotSelection::PageBack(scan) => ReadSnapshotResponse::Page(page(scan, true)),
+        ReadSnapshotSelection::Count(scan) => {
             let Page { pairs, more } = page(scan, false);
             ReadSnapshotResponse::Counted {
                 pairs: pairs.len() as u64,

@@ -22,7 +22,7 @@ impl ServerList {
     }
 
     /// Treats a server that is too old to report its cluster like one that has none.
-    pub fn treat_as_without_cluster_id(&mut self, server: ServerId) {
+    pub fn treat_old_server_as_reporting_no_id(&mut self, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0).filter(|found| !found.is_since_0_3) {
             found.cluster = ReportedClusterId::NoId;
         }

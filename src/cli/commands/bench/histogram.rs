@@ -34,7 +34,7 @@ impl LatencyHistogram {
         self.0.iter().map(line).collect()
     }
 
-    pub(super) fn json(&self) -> Value {
+    pub(super) fn buckets_json(&self) -> Value {
         self.0.iter().map(|(below, calls)| json!({ "below_us": below, "calls": calls })).collect()
     }
 }

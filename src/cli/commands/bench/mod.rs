@@ -29,14 +29,14 @@ use crate::cli::terminal::output::{self, OutputStyle};
 
 const BENCH_CLIENTS_PER_CLERK: u32 = 8;
 /// How long to wait for a leader before the load begins.
-const LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
+const BENCH_LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Unmeasured time at the start, in which connections and sessions are opened.
 const BENCH_WARM_UP_DEFAULT: Duration = Duration::from_secs(1);
 const BENCH_WARM_UP_MAX: Duration = Duration::from_secs(86_400);
 /// Backoff after an error, so that a tight retry loop does not inflate the error count.
 const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 /// The TTL of `put-for`: no key expires during a usual run.
-const BENCH_KEY_TTL: Duration = Duration::from_secs(3_600);
+const BENCH_PUT_FOR_OPERATION_TTL: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum BenchOperation {
@@ -193,7 +193,7 @@ fn connect(args: &BenchArgs, target: &BenchCluster) -> Result<Vec<Clerk>, CliFai
 /// A linearizable read succeeds only if there is a leader.
 async fn wait_for_leader(clerks: &[Clerk]) -> Result<(), CliFailure> {
     let Some(clerk) = clerks.first() else { return Ok(()) };
-    let end = Instant::now() + LEADER_WAIT_TIMEOUT;
+    let end = Instant::now() + BENCH_LEADER_WAIT_TIMEOUT;
     loop {
         let left = end.saturating_duration_since(Instant::now());
         match clerk.with_deadline(left).read_index().await {
@@ -270,7 +270,7 @@ impl BenchClient {
             _ if reads => self.clerk.get(key).await.map(drop),
             BenchClientWorkload::Put => self.clerk.put(key, &self.value).await.map(drop),
             BenchClientWorkload::PutFor => {
-                self.clerk.put_for(key, &self.value, BENCH_KEY_TTL).await.map(drop)
+                self.clerk.put_for(key, &self.value, BENCH_PUT_FOR_OPERATION_TTL).await.map(drop)
             }
             BenchClientWorkload::Append => self.clerk.append(key, &self.value).await.map(drop),
             BenchClientWorkload::Get => self.clerk.get(key).await.map(drop),
@@ -402,7 +402,7 @@ impl BenchSummary {
             "p99_us": self.p99,
             "max_us": self.max,
             "errors": self.errors,
-            "histogram": self.histogram.json(),
+            "histogram": self.histogram.buckets_json(),
             "stages_us": self.stages.as_ref().map(MeanWriteStageLatencies::json),
         })
     }

@@ -34,7 +34,7 @@ pub(super) fn looks_like_dotenv_assignment(line: &str) -> bool {
 }
 
 /// Whether all three readers take `line` for one assignment.
-pub(super) fn is_dotenv_assignment(line: &str) -> bool {
+pub(super) fn is_unambiguous_dotenv_assignment(line: &str) -> bool {
     split_assignment(line).is_ok_and(|parts| parts.is_some_and(|(_, rest)| parse_value(rest).is_ok()))
 }
 

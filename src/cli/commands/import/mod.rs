@@ -153,7 +153,7 @@ pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> CliCommandResul
         };
         output::print_note(&format!(
             "raftmap: this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: {}",
-            versions::advice_for_log_index_gap(entries)
+            versions::advice_for_log_behind_imported_versions(entries)
         ));
     }
     // If closing fails, the session expires.

@@ -51,7 +51,7 @@ pub(super) fn import_advice_by_content(head: &[u8]) -> Option<String> {
 }
 
 /// The same for a file whose name, in lower case, promises a format with another grammar.
-pub(super) fn import_advice_by_file_name(name: &str) -> Option<&'static str> {
+pub(super) fn unsupported_format_advice_by_extension(name: &str) -> Option<&'static str> {
     match name.rsplit_once('.')?.1 {
         "yaml" | "yml" => Some(YAML_IMPORT_ADVICE),
         "toml" | "ini" => Some(TOML_IMPORT_ADVICE),

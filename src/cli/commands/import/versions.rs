@@ -18,14 +18,15 @@ const NO_OP_ENTRIES_IN_FLIGHT_MAX: u64 = 256;
 const ADVISED_NO_OP_ENTRIES_MAX: u64 = 100_000_000;
 
 /// What to do about a log that is `entries` behind the versions of an import.
-pub(super) fn advice_for_log_index_gap(entries: u64) -> String {
-    const USE_RESTORE_ADVICE: &str = "use `raftmap backup` and `raftmap restore`, which keep versions";
+pub(super) fn advice_for_log_behind_imported_versions(entries: u64) -> String {
+    const RESTORE_TO_KEEP_VERSIONS_ADVICE: &str =
+        "use `raftmap backup` and `raftmap restore`, which keep versions";
     match entries {
         ..=ADVISED_NO_OP_ENTRIES_MAX => {
-            format!("import again with --max-advance {entries}, or {USE_RESTORE_ADVICE}")
+            format!("import again with --max-advance {entries}, or {RESTORE_TO_KEEP_VERSIONS_ADVICE}")
         }
         _ => format!(
-            "that is too many entries to write, as it is after every restore, so {USE_RESTORE_ADVICE}"
+            "that is too many entries to write, as it is after every restore, so {RESTORE_TO_KEEP_VERSIONS_ADVICE}"
         ),
     }
 }
@@ -64,7 +65,7 @@ impl<'a> LogIndexAdvancer<'a> {
             entries => Err(CliFailure::not_done(format!(
                 "keys were made by `insert` {entries} log entries ahead of this cluster, where `insert` would sort before them and \
                  could replace them: {}; --max-advance 0 takes them as they are",
-                advice_for_log_index_gap(entries)
+                advice_for_log_behind_imported_versions(entries)
             ))),
         }
     }
@@ -134,8 +135,8 @@ mod tests {
 
     #[test]
     fn max_advance_is_not_advised_for_an_index_gap_as_large_as_a_restore_leaves() {
-        assert!(advice_for_log_index_gap(2_000_000).contains("--max-advance 2000000"));
-        assert!(!advice_for_log_index_gap((1 << 32) + 415).contains("--max-advance"));
+        assert!(advice_for_log_behind_imported_versions(2_000_000).contains("--max-advance 2000000"));
+        assert!(!advice_for_log_behind_imported_versions((1 << 32) + 415).contains("--max-advance"));
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap::{Address, NodeConfig, NodeOptions, Repair, redis};
 
-use crate::cli::args::address::parse_address;
+use crate::cli::args::address::parse_listen_address;
 use crate::cli::args::commas::{CommaList, comma_list_parser};
 use crate::cli::args::members::parse_server_address;
 use crate::cli::args::size::{self, SizeLimit};
@@ -54,7 +54,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "RAFTMAP_DIR", value_name = "DIR")]
     dir: Option<PathBuf>,
     /// Listen address (UDP) for members and clients
-    #[arg(long, env = "RAFTMAP_LISTEN", value_name = "IP:PORT", value_parser = parse_address)]
+    #[arg(long, env = "RAFTMAP_LISTEN", value_name = "IP:PORT", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
     /// All initial members, including this one. Without --join, a quorum of them with empty data directories bootstraps a cluster
     #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = comma_list_parser(members::parse_member_id_and_address))]
@@ -124,11 +124,11 @@ pub(crate) struct ServeArgs {
     memory: Option<u64>,
     /// Serve /livez, /readyz, /metrics, /status and a status page on this TCP address: read only, no keys or values, and
     /// without authentication
-    #[arg(long, env = "RAFTMAP_HTTP", value_name = "IP:PORT", value_parser = parse_address)]
+    #[arg(long, env = "RAFTMAP_HTTP", value_name = "IP:PORT", value_parser = parse_listen_address)]
     pub(super) http: Option<SocketAddr>,
     /// Serve the Redis protocol (strings only) on this TCP address. Except on loopback, requires --redis-tls and either a
     /// password or client certificates
-    #[arg(long, env = "RAFTMAP_REDIS", value_name = "IP:PORT", value_parser = parse_address)]
+    #[arg(long, env = "RAFTMAP_REDIS", value_name = "IP:PORT", value_parser = parse_listen_address)]
     redis: Option<SocketAddr>,
     /// Directory with cert.pem and key.pem for the Redis listener; if it also has a ca.pem, clients need certificates
     #[arg(long, env = "RAFTMAP_REDIS_TLS", value_name = "DIR", requires = "redis")]
@@ -173,7 +173,7 @@ pub(in crate::cli) enum LogFormat {
 }
 
 /// The variables that configure `serve`. A command that starts nodes of its own must not pass them on.
-pub(in crate::cli) fn environment_variables() -> Vec<OsString> {
+pub(in crate::cli) fn serve_environment_variables() -> Vec<OsString> {
     let command = <ServeArgs as clap::Args>::augment_args(clap::Command::new("serve"));
     command
         .get_arguments()

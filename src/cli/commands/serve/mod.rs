@@ -18,7 +18,7 @@ use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::SERVE_LISTENING_MESSAGE;
 use crate::cli::terminal::{output, signals, stderr, systemd};
 
-pub(in crate::cli) use self::args::{LogFormat, ServeArgs, environment_variables};
+pub(in crate::cli) use self::args::{LogFormat, ServeArgs, serve_environment_variables};
 
 /// Timeout of a graceful shutdown. The help promises two seconds, which also cover stopping the runtime and flushing stderr.
 const NODE_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1_500);

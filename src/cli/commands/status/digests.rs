@@ -8,7 +8,7 @@ use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output;
 
 /// Prints one JSON object with each server's applied index and digest. Each server reads its whole map for that.
-pub(super) async fn compare_member_digests(cluster: &ClusterConnectionArgs) -> CliCommandResult {
+pub(super) async fn print_member_digests(cluster: &ClusterConnectionArgs) -> CliCommandResult {
     let mut queries = tokio::task::JoinSet::new();
     for address in cluster.addresses().await? {
         let (options, timeout) = (cluster.options(), cluster.timeout);

@@ -99,7 +99,7 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
     // Fail early on an unusable identity, instead of reporting every server as unreachable.
     args.cluster.connect()?;
     if args.digests {
-        return digests::compare_member_digests(&args.cluster).await;
+        return digests::print_member_digests(&args.cluster).await;
     }
     let mut rows = query_server_statuses(args.cluster.servers()?, &args.cluster).await?;
     let moved = moved_member_addresses(&rows);

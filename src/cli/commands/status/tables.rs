@@ -66,7 +66,7 @@ fn table_status_cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<S
         tables.count.to_string(),
         format_bytes(tables.bytes),
         format_bytes(tables.superseded_bytes),
-        known(metrics.disk_spare_bytes()),
+        known(metrics.disk_free_or_reclaimable_bytes()),
         tables.cache_hit_ratio().map_or("-".into(), |ratio| format!("{:.0} %", (ratio * 100.0).floor())),
         tables.cold_reads.to_string(),
         format!("{} ({}){running}", tables.merges, format_bytes(tables.merged_bytes)),

@@ -9,9 +9,9 @@ use tokio::time::{Instant, sleep};
 
 use super::AUDIT_POLL_INTERVAL;
 use crate::cli::torture::cluster::nodes::NodeProcesses;
-use crate::cli::torture::large::map_bytes_over_memory_limit;
+use crate::cli::torture::large::map_memory_use_if_over_bound;
 use crate::cli::torture::settings::{
-    BULK_DATA_EXTRA_DISK_BYTES_MAX, LOG_BYTES_MAX, NODE_PEAK_MEMORY_BYTES_MAX, disk_bytes_max,
+    BULK_DATA_EXTRA_DISK_BYTES_MAX, NODE_PEAK_MEMORY_BYTES_MAX, OBSERVED_LOG_BYTES_ALLOWED, disk_bytes_max,
 };
 use crate::cli::torture::stats::{Problem, TortureStats};
 
@@ -29,9 +29,9 @@ pub(crate) async fn check_resource_bounds(
         + if nodes.have_memory_limits() { BULK_DATA_EXTRA_DISK_BYTES_MAX } else { 0 };
     for (id, status) in wait_for_all_statuses(nodes, timeout).await? {
         let log = status.raft_state_bytes;
-        if !stats.log.record_and_is_within(log, LOG_BYTES_MAX) {
+        if !stats.log.record_and_is_within(log, OBSERVED_LOG_BYTES_ALLOWED) {
             stats.add_problem(format!(
-                "node {id} keeps {log} bytes of log, above the bound of {LOG_BYTES_MAX}"
+                "node {id} keeps {log} bytes of log, above the bound of {OBSERVED_LOG_BYTES_ALLOWED}"
             ));
         }
         let dir = nodes.directory(id);
@@ -51,7 +51,7 @@ pub(crate) async fn check_resource_bounds(
         }
     }
     for (id, counters) in nodes.counters().await {
-        if let Some((held, bound)) = map_bytes_over_memory_limit(&counters) {
+        if let Some((held, bound)) = map_memory_use_if_over_bound(&counters) {
             stats.add_problem(format!(
                 "node {id} has {held} bytes of its map in memory, above the bound of {bound}"
             ));

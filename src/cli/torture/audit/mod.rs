@@ -30,12 +30,12 @@ pub(crate) use self::settle::{check_one_cluster_id, wait_for_leader, wait_until_
 
 const AUDIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of past cycles whose keys are retained.
-const PAST_TORTURE_CYCLES_KEPT: usize = 2;
+const PAST_CYCLES_WHOSE_KEYS_ARE_RECHECKED: usize = 2;
 /// The number of cycles with live keys: the current one and the retained ones.
-pub(crate) const TORTURE_CYCLES_WHOSE_KEYS_ARE_KEPT: usize = PAST_TORTURE_CYCLES_KEPT + 1;
+pub(crate) const TORTURE_CYCLES_WHOSE_KEYS_ARE_KEPT: usize = PAST_CYCLES_WHOSE_KEYS_ARE_RECHECKED + 1;
 
 /// An ordinary client that reads all keys after each cycle, and remembers the results of earlier cycles.
-pub(crate) struct TortureAuditor {
+pub(crate) struct TortureReadBackClient {
     id: u32,
     number: u32,
     clerk: Clerk,
@@ -46,7 +46,7 @@ pub(crate) struct TortureAuditor {
     map_bytes: u64,
 }
 
-impl TortureAuditor {
+impl TortureReadBackClient {
     /// `id` is the next client id after the workload's clients.
     pub(crate) fn new(id: u32, clerk: Clerk, shared: Arc<TortureSharedState>, ledger: HistoryLedger) -> Self {
         let (clerk, older) = (clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT), VecDeque::new());
@@ -105,7 +105,7 @@ impl TortureAuditor {
     /// # Errors
     /// A key could not be deleted.
     pub(crate) async fn delete_old_cycles(&mut self) -> Result<(), Problem> {
-        while self.older.len() > PAST_TORTURE_CYCLES_KEPT {
+        while self.older.len() > PAST_CYCLES_WHOSE_KEYS_ARE_RECHECKED {
             for name in self.older.pop_front().unwrap_or_default().into_keys() {
                 self.remove(&name).await?;
             }

@@ -204,7 +204,7 @@ impl NodeProcesses {
         member.log_bytes_before = log.metadata()?.len();
         let mut command = Command::new(std::env::current_exe()?);
         // The caller's variables describe a real node, with its identity and its cluster.
-        for variable in crate::cli::commands::serve::environment_variables() {
+        for variable in crate::cli::commands::serve::serve_environment_variables() {
             command.env_remove(variable);
         }
         command

@@ -24,7 +24,7 @@ use crate::cli::terminal::signals;
 /// The hard limit on a run beyond `--seconds`. The help promises 3 minutes.
 const DEMO_OVERTIME_MAX: Duration = Duration::from_secs(175);
 
-const DEMO_HELP: &str = "\
+const DEMO_SUBCOMMAND_HELP: &str = "\
 Clients append unique tokens to shared keys, and put, compare, delete and get others. At each interval one node gets
 SIGKILL (the leader at least every other time) and is restarted; only one is down at a time. The checks: every
 acknowledged write took effect exactly once, in an order that respects real time; no value appears that was never sent;
@@ -39,7 +39,7 @@ Examples:
 
 /// Run three nodes, kill them under load, and check that no write is lost or applied twice.
 #[derive(Debug, clap::Args)]
-#[command(after_help = DEMO_HELP)]
+#[command(after_help = DEMO_SUBCOMMAND_HELP)]
 pub(crate) struct DemoArgs {
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]

@@ -22,13 +22,13 @@ use super::stats::{LeaderKill, Problem, TortureStats};
 use crate::cli::terminal::signals::Signal;
 
 /// The interval of checks for nodes that exited unexpectedly.
-const FAULT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The retry interval of a fault that waits for an earlier one to end.
 const FAULT_POSTPONE_DELAY: Duration = Duration::from_millis(100);
 
 /// The interval of checks whether a node to be killed during recovery has locked its data directory.
-const DIRECTORY_LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
+const DIRECTORY_LOCK_ACQUIRED_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Attempts to find the leader, as nodes may be busy, paused or down.
 const LEADER_LOOKUP_ATTEMPTS_MAX: usize = 3;
@@ -230,7 +230,7 @@ impl<'a> FaultInjector<'a> {
                 Ok(())
             }
             FaultStep::CheckExits => {
-                self.schedule(Instant::now() + FAULT_POLL_INTERVAL, FaultStep::CheckExits);
+                self.schedule(Instant::now() + NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL, FaultStep::CheckExits);
                 Ok(())
             }
         }
@@ -478,7 +478,8 @@ impl<'a> FaultInjector<'a> {
     fn schedule_kill_during_recovery(&mut self, mut recovering: KillsDuringRecovery) {
         let now = Instant::now();
         if !self.nodes.holds_directory_lock(recovering.node) && self.nodes.is_running(recovering.node) {
-            return self.schedule(now + DIRECTORY_LOCK_POLL_INTERVAL, FaultStep::AwaitRecovery(recovering));
+            return self
+                .schedule(now + DIRECTORY_LOCK_ACQUIRED_POLL_INTERVAL, FaultStep::AwaitRecovery(recovering));
         }
         let after = recovering.uptimes.pop().unwrap_or_default();
         self.schedule(now + after, FaultStep::EndRecovery(recovering));

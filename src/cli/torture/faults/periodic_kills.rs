@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{FAULT_POLL_INTERVAL, FaultInjector, FaultStep};
+use super::{FaultInjector, FaultStep, NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL};
 use crate::cli::torture::catalogue::TortureFaultKind;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
@@ -29,7 +29,7 @@ impl FaultInjector<'_> {
         self.shared.print_event(&format!("killed node {node}{}", if led { " (leader)" } else { "" }));
         let at = Instant::now();
         let killed = KilledNode { node, at, down, leaderless: led, started: None, wanted: None };
-        self.schedule(at + FAULT_POLL_INTERVAL, FaultStep::RestartKilled(killed));
+        self.schedule(at + NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL, FaultStep::RestartKilled(killed));
     }
 
     /// Restarts the node when due, and allows the next kill once the node has caught up.
@@ -69,7 +69,10 @@ impl FaultInjector<'_> {
                 ));
             }
         }
-        self.schedule(Instant::now() + FAULT_POLL_INTERVAL, FaultStep::RestartKilled(killed));
+        self.schedule(
+            Instant::now() + NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL,
+            FaultStep::RestartKilled(killed),
+        );
         Ok(())
     }
 }

@@ -58,7 +58,11 @@ async fn a_fault_on_several_nodes_counts_only_if_all_its_victims_were_running() 
                 TortureFaultKind::Stop => faults.begin_sigstop(&fault, Some(3), end).expect("signalled"),
                 _ => faults.begin_kill(fault, Some(3), false, end).await.expect("killed"),
             }
-            assert_eq!(faults.stats.count_of_variant(variant), counted, "{variant} of {running:?}");
+            assert_eq!(
+                faults.stats.effective_faults_of_variant(variant),
+                counted,
+                "{variant} of {running:?}"
+            );
             assert_eq!(faults.paused_since.is_some(), variant == FaultVariant::StopMajority && counted == 1);
             fixture.nodes.kill_all().await;
         }
@@ -72,7 +76,11 @@ async fn a_full_disk_fault_counts_once_all_its_victims_have_noticed() {
     faults.disk_fault = Some((FaultVariant::FullMajority, [1, 2].into()));
     for (node, counted) in [(1, 0), (3, 0), (1, 0), (2, 1), (2, 1)] {
         faults.record_full_disk_noticed(node);
-        assert_eq!(faults.stats.count_of_variant(FaultVariant::FullMajority), counted, "node {node}");
+        assert_eq!(
+            faults.stats.effective_faults_of_variant(FaultVariant::FullMajority),
+            counted,
+            "node {node}"
+        );
     }
     assert!(faults.have_all_noticed_full_disk(1).await);
 }
@@ -103,7 +111,11 @@ async fn a_kill_in_recovery_counts_only_between_locking_the_directory_and_listen
         };
         fs::write(dir.join("node-1.log"), logged).expect("written");
         faults.kill_recovering_node(recovering).await.expect("killed");
-        assert_eq!(faults.stats.count_of_variant(FaultVariant::KillInRecovery), counted, "{logged}");
+        assert_eq!(
+            faults.stats.effective_faults_of_variant(FaultVariant::KillInRecovery),
+            counted,
+            "{logged}"
+        );
         let Some((_, FaultStep::AwaitRecovery(recovering))) = faults.steps.pop_first() else {
             panic!("no wait")
         };
@@ -139,7 +151,7 @@ async fn a_node_that_exited_unexpectedly_is_not_restarted() {
     let mut faults = fixture.faults();
     faults.start(&[1]).expect("started");
     while faults.check_exits().is_ok() {
-        sleep(FAULT_POLL_INTERVAL).await;
+        sleep(NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL).await;
     }
     faults.start(&[1, 2]).expect("started");
     assert!(!faults.nodes.is_running(1) && faults.nodes.is_running(2));

@@ -25,7 +25,7 @@ const MISTAKE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The deadline of a `members` request.
 const MEMBER_LIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for SIGSTOP to reach all threads of a process.
-const SIGSTOP_DELAY: Duration = Duration::from_millis(50);
+const WAIT_AFTER_SIGSTOP: Duration = Duration::from_millis(50);
 
 /// The cluster during one mistake.
 pub(crate) struct OperatorMistakeRunner<'a> {
@@ -164,7 +164,7 @@ impl OperatorMistakeRunner<'_> {
         let (copies, nodes) = (self.extra_nodes_at_new_addresses()?, &*self.nodes);
         let signal = |signal| ids.iter().try_for_each(|id| nodes.signal(*id, signal).map(drop));
         let frozen = signal(Signal::STOP);
-        sleep(SIGSTOP_DELAY).await;
+        sleep(WAIT_AFTER_SIGSTOP).await;
         let copied = ids.iter().try_for_each(|id| copy_files(&nodes.directory(*id), &copies.directory(*id)));
         frozen.and(copied).and(signal(Signal::CONT)).map_err(error_context("copy a data directory"))?;
         // An original keeps its membership against a copy only while it is connected.
@@ -210,7 +210,7 @@ impl OperatorMistakeRunner<'_> {
 /// Checks and waits.
 impl OperatorMistakeRunner<'_> {
     /// Fails if a member has exited or belongs to another cluster.
-    async fn check_exits(&mut self) -> Result<(), Problem> {
+    async fn check_exits_and_cluster_id(&mut self) -> Result<(), Problem> {
         while let Some(ended) = self.nodes.take_unexpected_exit() {
             if !self.foreign_nodes.contains(&ended.node) {
                 return Err(ended.message);
@@ -227,7 +227,7 @@ impl OperatorMistakeRunner<'_> {
     ) -> Result<(), Problem> {
         let end = Instant::now() + self.timeout;
         while !holds(self).await {
-            self.check_exits().await?;
+            self.check_exits_and_cluster_id().await?;
             if Instant::now() >= end {
                 return Err(format!("timed out after {:?} waiting until {what}", self.timeout));
             }
@@ -244,7 +244,7 @@ impl OperatorMistakeRunner<'_> {
             return Err(format!("init has bootstrapped a second cluster, {}", second.cluster_id));
         }
         sleep_until(end).await;
-        self.check_exits().await
+        self.check_exits_and_cluster_id().await
     }
 
     /// Like `hold`, while copies run: the members must keep their addresses, votes, connections and clients.
@@ -278,7 +278,7 @@ impl OperatorMistakeRunner<'_> {
             })
         };
         self.wait_until("all members vote and answer at their addresses", is_whole).await?;
-        self.check_exits().await
+        self.check_exits_and_cluster_id().await
     }
 
     /// A node that is not listed at the address that it advertises.

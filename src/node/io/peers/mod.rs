@@ -60,21 +60,17 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     }
 
     fn on_discovery_address_answered(&self, address: &str) {
-        if let Some(address) = address
-            .parse()
-            .ok()
-            .filter(|_| self.admission().restored_node_wait_reason() != RestoredNodeWaitReason::Nothing)
-        {
+        if let Some(address) = address.parse().ok().filter(|_| {
+            self.admission().restored_node_not_serving_reason() != RestoredNodeWaitReason::Nothing
+        }) {
             self.report_event(PeerEvent::SeedAnswered(address));
         }
     }
 
     fn on_discovery_found_own_node_id(&self, address: &str) {
-        if let Some(address) = address
-            .parse()
-            .ok()
-            .filter(|_| self.admission().restored_node_wait_reason() != RestoredNodeWaitReason::Nothing)
-        {
+        if let Some(address) = address.parse().ok().filter(|_| {
+            self.admission().restored_node_not_serving_reason() != RestoredNodeWaitReason::Nothing
+        }) {
             self.report_event(PeerEvent::SeedAnsweredWithOwnId(address));
         }
     }

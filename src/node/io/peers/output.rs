@@ -19,7 +19,7 @@ pub struct PeerSender {
 impl PeerSender {
     /// Sends a message, or drops it: Raft retries what matters.
     pub fn send(&self, outbound: &Outbound) {
-        match peer::encode_parts(&outbound.message) {
+        match peer::encode_message_in_parts(&outbound.message) {
             Ok(Some(parts)) => {
                 self.peers.send(
                     outbound.to.0,

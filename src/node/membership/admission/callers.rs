@@ -20,12 +20,12 @@ pub(in crate::node::membership) type DialledClusters = BTreeMap<ClusterUuid, u64
 
 impl PeerAdmission {
     /// Refuses a call to this node, if that is empty, from a cluster that does not have it as a member.
-    pub(super) fn refuse_uninvited_caller_if_no_log(
+    pub(super) fn refuse_if_no_log_and_unlisted_by_caller(
         &self,
         contact: &PeerHandshake,
     ) -> Result<(), HandshakeRefusal> {
         let is_unlisted = contact.extension().is_some_and(|extension| extension.receiver.disk.is_none());
-        if self.log.has_log() || contact.hello().origin_bits().is_none() || !is_unlisted {
+        if self.log.has_log() || contact.hello().cluster_id_fingerprint().is_none() || !is_unlisted {
             return Ok(());
         }
         Err(HandshakeRefusalCause::Uninvited.with_message(format!(

@@ -68,7 +68,7 @@ impl PeerAdmission {
                 .flatten()
                 .any(|id| theirs.matches_cluster_id(id));
             self.log.has_log()
-                && theirs.origin_bits().is_some()
+                && theirs.cluster_id_fingerprint().is_some()
                 && !is_ours
                 && theirs.receiver_disk() != Some(own)
         };

@@ -24,7 +24,7 @@ pub(in crate::node::membership) fn check_same_cluster(
 ) -> Result<(), HandshakeRefusal> {
     let (peer, log) = (theirs.node, &admission.log);
     let only_joins = |hello: &MemberHello| !hello.has_log() && hello.protocol_min.has_dynamic_membership();
-    match (ours.origin_bits(), theirs.origin_bits()) {
+    match (ours.cluster_id_fingerprint(), theirs.cluster_id_fingerprint()) {
         (Some(one), Some(other)) if one == other => return Ok(()),
         (Some(_), Some(_)) => {
             return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
@@ -42,7 +42,7 @@ pub(in crate::node::membership) fn check_same_cluster(
         // A member that joins later may be started with other settings than the cluster was bootstrapped with.
         (None | Some(_), _) => {}
     }
-    if theirs.has_log() && theirs.origin_bits().is_none() && log.committed.era > 0 {
+    if theirs.has_log() && theirs.cluster_id_fingerprint().is_none() && log.committed.era > 0 {
         return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
             "this cluster was restored, and node {peer} has a log from before, or of another cluster; nothing of it was touched"
         )));
@@ -74,7 +74,9 @@ fn has_peer_bootstrapped_second_log(
     theirs: &MemberHello,
 ) -> bool {
     let is_level_1 = |hello: &MemberHello| {
-        hello.protocol_max.has_dynamic_membership() && hello.has_log() && hello.origin_bits().is_none()
+        hello.protocol_max.has_dynamic_membership()
+            && hello.has_log()
+            && hello.cluster_id_fingerprint().is_none()
     };
     let has_moved = before.is_some_and(|before| before.disk != theirs.disk);
     is_level_1(ours) && is_level_1(theirs) && theirs.receiver_disk().is_none() && has_moved
@@ -121,7 +123,7 @@ pub(in crate::node::membership) fn directory_change_warning(
     let known = DiskIdPrefix::of(before.disk);
     // The configuration tells each side which data directory of a member is valid.
     if before.disk == LOST_MEMBER_PLACEHOLDER_DISK_ID
-        || before.disk != theirs.disk && ours.origin_bits().is_some()
+        || before.disk != theirs.disk && ours.cluster_id_fingerprint().is_some()
     {
         return None;
     }

@@ -176,7 +176,7 @@ fn a_joiner_with_an_empty_log_is_refused_until_it_answers_at_its_advertised_addr
         incarnation: incarnation(4),
         max_protocol: Version::V2,
         address: at.clone(),
-        wanted_role: WantedRole::Copy,
+        wanted_role: JoinerWantedRole::Copy,
         origin: None,
     };
     assert!(matches!(

@@ -217,7 +217,7 @@ fn an_empty_node_that_meets_a_cluster_records_the_cluster_and_waits_for_a_leader
             true => assert_eq!(node.dial(&other), None),
             false => assert_eq!(node.accept(&other), Some(HandshakeRefusalCause::Uninvited)),
         }
-        assert!(node.host.files.contains(&StateFileContent::Cluster(ClusterRecord::default())));
+        assert!(node.host.files.contains(&StateFileWrite::Cluster(ClusterRecord::default())));
         assert_eq!(node.membership.bootstrap_state(&node.raft), BootstrapState::AwaitsLeader);
     }
 }
@@ -305,8 +305,8 @@ fn a_refused_init_request_changes_no_state_and_writes_no_file() {
 #[test]
 fn init_bootstraps_no_log_unless_its_member_list_is_durable() {
     for (fails, text, stops) in [
-        (StateFileError::NoSpace, "is full", false),
-        (StateFileError::Failed("bad disk".into()), "bad disk", true),
+        (StateFileWriteError::NoSpace, "is full", false),
+        (StateFileWriteError::Failed("bad disk".into()), "bad disk", true),
     ] {
         let mut node = NodeSetup::joiner(1).start();
         node.host.store_error = Some(fails);
@@ -321,7 +321,7 @@ fn init_bootstraps_a_sole_voter_that_serves_no_client_yet_even_after_a_crash() {
     let record = ClusterRecord { init: Some(init_request(THREE_VOTERS)), ..ClusterRecord::default() };
     let mut asked = NodeSetup::joiner(1).start();
     assert_eq!(asked.request_init(THREE_VOTERS), Ok(()));
-    assert_eq!(asked.host.files, [StateFileContent::Cluster(record.clone())]);
+    assert_eq!(asked.host.files, [StateFileWrite::Cluster(record.clone())]);
     let mut restarted = NodeSetup {
         recovered: RecoveredMembership { cluster_record: Some(record), ..RecoveredMembership::default() },
         ..NodeSetup::joiner(1)
@@ -330,7 +330,10 @@ fn init_bootstraps_a_sole_voter_that_serves_no_client_yet_even_after_a_crash() {
     restarted.tick(1);
     for mut node in [asked, restarted] {
         assert_eq!(node.raft.configuration().membership().voters, [NodeId(1)].into());
-        assert_eq!(node.membership.not_serving_reason(&node.raft), Some(NotServingReason::Initializing));
+        assert_eq!(
+            node.membership.leader_not_serving_yet_reason(&node.raft),
+            Some(LeaderNotServingYetReason::Initializing)
+        );
         assert!(node.request_init(&[(1, 1), (4, 4)]).is_err());
     }
 }

@@ -132,10 +132,10 @@ fn the_commit_mark_records_a_durable_entry_of_the_current_term_and_is_synced_at_
         let mut node = setup.start();
         node.membership.advance_commit_mark(&applied, Term(term));
         node.tick(30);
-        node.membership.sync_commit_mark(&node.raft, &mut node.host);
-        node.host.files.retain(|file| matches!(file, StateFileContent::Commit { .. }));
+        node.membership.fsync_commit_mark_at_shutdown(&node.raft, &mut node.host);
+        node.host.files.retain(|file| matches!(file, StateFileWrite::Commit { .. }));
         let both = [false, true]
-            .map(|sync| StateFileContent::Commit { mark: CommittedEntryFingerprint::of(&applied), sync });
+            .map(|sync| StateFileWrite::Commit { mark: CommittedEntryFingerprint::of(&applied), sync });
         assert_eq!(node.host.files, if is_written { &both[..] } else { &[] });
     };
     check(voter(1), entry(7, 2), 2, true);

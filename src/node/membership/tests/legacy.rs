@@ -15,8 +15,8 @@ impl TestNode {
 
     /// The latest content of `PEERS`.
     fn stored_peers(&self) -> PeerStartRecords {
-        let peers = |file: &StateFileContent| {
-            if let StateFileContent::Peers(peers) = file { Some(peers.clone()) } else { None }
+        let peers = |file: &StateFileWrite| {
+            if let StateFileWrite::Peers(peers) = file { Some(peers.clone()) } else { None }
         };
         self.host.files.iter().rev().find_map(peers).unwrap_or_default()
     }

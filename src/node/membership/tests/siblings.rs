@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::kv::{LogTime, Proposal, SessionId, SessionOwner, StateMachineRequest};
-use crate::node::membership::files::tests::{DISK, check_golden_file};
+use crate::node::membership::files::tests::{SAMPLE_DISK_ID, check_golden_file};
 use crate::raft::entry::{command_payload, multi_write_span_payload};
 use crate::wire::restored::{RestoredClusterInfo, RestoredClusterStage};
 
@@ -58,13 +58,13 @@ enum SiblingOutcome {
 use SiblingOutcome::{IsFenced, Serves, Waits, Yields};
 
 fn outcome(node: &TestNode) -> SiblingOutcome {
-    match (node.membership.stop_reason(), node.membership.not_serving_reason(&node.raft)) {
+    match (node.membership.stop_reason(), node.membership.leader_not_serving_yet_reason(&node.raft)) {
         (Some(StopReason::GaveWay(_)), _) => {
-            assert!(matches!(node.host.files.last(), Some(StateFileContent::Lineage(it)) if it.has_yielded));
+            assert!(matches!(node.host.files.last(), Some(StateFileWrite::Lineage(it)) if it.has_yielded));
             Yields
         }
         _ if node.is_fenced() => IsFenced,
-        (_, Some(NotServingReason::Restored)) => {
+        (_, Some(LeaderNotServingYetReason::Restored)) => {
             assert!(node.membership.reason_not_in_cluster(&node.raft).unwrap().contains("was restored"));
             Waits
         }
@@ -296,7 +296,12 @@ fn the_lineage_file_and_the_restore_info_in_a_hello_have_their_golden_bytes() {
     let lineage = restored_node(1, 5).recovered.lineage.unwrap();
     let golden =
         format!("524146544c494e4501000000{}01{}05010105fc12d941ff0000", "d1".repeat(16), "aa".repeat(16));
-    check_golden_file(&lineage.encode(DISK), &golden, RestoreLineage::decode, (DISK, lineage));
+    check_golden_file(
+        &lineage.encode(SAMPLE_DISK_ID),
+        &golden,
+        RestoreLineage::decode,
+        (SAMPLE_DISK_ID, lineage),
+    );
 
     let base = Some(Position::new(0x0605, 7));
     let account = RestoredClusterInfo {

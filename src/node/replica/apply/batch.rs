@@ -23,7 +23,7 @@ pub struct ApplyBatch {
 
 /// The first entries of a batch, at least one, applied.
 #[derive(Debug)]
-pub struct AppliedBatch {
+pub struct AppliedEntryBatch {
     /// The position of the map before them.
     pub(in crate::node::replica) base: Position,
     pub(in crate::node::replica) map: StateMachine,
@@ -95,7 +95,7 @@ impl ApplyBatch {
     pub fn run(
         mut self,
         read_ahead: impl FnOnce(&StateMachine, Vec<Vec<u8>>),
-    ) -> Result<AppliedBatch, ApplyBatchError> {
+    ) -> Result<AppliedEntryBatch, ApplyBatchError> {
         let (mut keys, mut entries) = (Vec::new(), 0);
         while let Some(entry) =
             self.entries.get(entries).filter(|_| entries == 0 || keys.len() < self.keys_max)
@@ -124,7 +124,7 @@ pub(super) fn apply_to_clone<'a>(
     mut map: StateMachine,
     entries: impl IntoIterator<Item = &'a Entry>,
     tree_bytes_max: u64,
-) -> Result<AppliedBatch, ApplyBatchError> {
+) -> Result<AppliedEntryBatch, ApplyBatchError> {
     let mut kept =
         BufferedApplyResults { outcomes: Vec::new(), changes: ChangeHistory::new(usize::MAX), bytes: 0 };
     let (base, mut applied, mut span_transactions) = (map.applied(), 0, 0);
@@ -136,7 +136,7 @@ pub(super) fn apply_to_clone<'a>(
         }
     }
     let BufferedApplyResults { outcomes, changes, .. } = kept;
-    Ok(AppliedBatch { base, map, entries: applied, outcomes, changes, span_transactions })
+    Ok(AppliedEntryBatch { base, map, entries: applied, outcomes, changes, span_transactions })
 }
 
 /// Results that nothing sees before the replica adopts their batch.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap_storage::table::TableError;
 
-use crate::clerk::machine::{LentMap, LentMapLogClock};
+use crate::clerk::machine::{LentMapLogClock, MapLentForInProcessReads};
 use crate::kv::{self, FootprintGrowth, ReadResult, WatchResponse};
 use crate::node::replica::pending::{ReadWaiter, WriteOrigin};
 use crate::node::replica::{BackgroundJob, LatencyKind, Replica, ReplicaHost, Requester};
@@ -78,7 +78,7 @@ impl Replica {
         let requester = Requester { client: read.client, id: read.id };
         let (pending, query) = match read.query {
             Query::WatchRequest(watch) => {
-                match self.map.watch_response_and_pending_scan(self.watches.history(), &watch) {
+                match self.map.watch_response_and_mirror_load_scan(self.watches.history(), &watch) {
                     (response, Some(scan)) => {
                         (PendingColdRequest::Mirror(requester, response.into()), Query::Scan(scan))
                     }
@@ -90,9 +90,9 @@ impl Replica {
             query => (PendingColdRequest::Query(requester, read.arrived_at), query),
         };
         let clock = Some(LentMapLogClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO });
-        let state = LentMap {
+        let state = MapLentForInProcessReads {
             map: self.map.without_sessions(),
-            snapshots: self.read_snapshots.states(),
+            snapshots: self.read_snapshots.clone_held_states(),
             is_linearizable: false,
             clock,
         };

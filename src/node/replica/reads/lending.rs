@@ -10,7 +10,7 @@
 
 use raftmap_storage::types::Index;
 
-use crate::clerk::machine::{LentMap, LentMapLogClock};
+use crate::clerk::machine::{LentMapLogClock, MapLentForInProcessReads};
 use crate::node::replica::expiry::LOG_CLOCK_STEP_MAX;
 use crate::node::replica::{Replica, ReplicaHost};
 use crate::raft::RoleKind;
@@ -37,7 +37,7 @@ impl Replica {
         if self.check_fault().is_err()
             || !self.is_in_serving_cluster()
             || applied.index < self.recovered_last_index
-            || self.awaits_startup_cleanup()
+            || self.awaits_startup_session_and_key_cleanup()
             || self.awaits_repair()
         {
             return None;
@@ -46,7 +46,7 @@ impl Replica {
             && self.raft.configuration().is_quorum(|voter| Some(voter.id) == state.leader)
             && applied.term == state.term
             && (applied.index == self.raft.commit_index() || self.is_sole_member_with_apply_backlog())
-            && self.membership.not_serving_reason(&self.raft).is_none();
+            && self.membership.leader_not_serving_yet_reason(&self.raft).is_none();
         Some(LentMapConditions { applied: applied.index, is_linearizable })
     }
 
@@ -77,9 +77,9 @@ impl Replica {
             clock,
         });
         if std::mem::replace(&mut self.map_loan, loan) != loan {
-            host.lend_map(loan.map(|loan| LentMap {
+            host.lend_map(loan.map(|loan| MapLentForInProcessReads {
                 map: self.map.without_sessions(),
-                snapshots: self.read_snapshots.states(),
+                snapshots: self.read_snapshots.clone_held_states(),
                 is_linearizable: loan.conditions.is_linearizable,
                 clock,
             }));

@@ -142,7 +142,7 @@ impl Watches {
         }
         let asked_after = std::mem::replace(&mut watch.after, unchanged_through);
         // A request that gets a page is never parked.
-        let (mut response, _) = source.map.watch_response_and_pending_scan(&self.history, &watch);
+        let (mut response, _) = source.map.watch_response_and_mirror_load_scan(&self.history, &watch);
         let cost = response_cost(&response);
         if response.after == unchanged_through {
             response.after = asked_after;

@@ -92,10 +92,10 @@ impl Replica {
     }
 
     /// Begins a compaction if one is due, or moves it on once its snapshot is recorded.
-    pub(super) fn advance_compaction(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn advance_space_reclaiming_compaction(&mut self, host: &mut impl ReplicaHost) {
         self.update_peak_map_size();
         match self.compaction.stage {
-            CompactionStage::Idle => self.maybe_compact(host),
+            CompactionStage::Idle => self.compact_if_requested_or_map_shrank(host),
             CompactionStage::Snapshotting(through) if self.raft.snapshot_index() >= through => {
                 // A deleted segment keeps its space for as long as it is mapped.
                 self.evicted
@@ -105,7 +105,7 @@ impl Replica {
                 if self.compaction.merges_all_tables && self.map.has_tables() {
                     self.tables.merges.request_full_merge(through);
                 }
-                self.advance_compaction(host);
+                self.advance_space_reclaiming_compaction(host);
             }
             CompactionStage::Merging if self.has_merged_for_compaction() => {
                 self.compaction.stage = CompactionStage::Purging;
@@ -124,7 +124,7 @@ impl Replica {
         self.compaction.stage == CompactionStage::Merging && !(self.compaction.merges_all_tables && is_busy())
     }
 
-    fn maybe_compact(&mut self, host: &mut impl ReplicaHost) {
+    fn compact_if_requested_or_map_shrank(&mut self, host: &mut impl ReplicaHost) {
         let is_wanted = |(_, condition): &(Requester, CompactCondition)| match condition {
             CompactCondition::Always => true,
             CompactCondition::IfWasteful => self.is_directory_wasteful(),

@@ -13,7 +13,7 @@ impl Replica {
         arrived: ReceivedSnapshot,
         host: &mut impl ReplicaHost,
     ) {
-        self.tables.on_snapshot_received(&arrived.map);
+        self.tables.on_snapshot_received_before_install(&arrived.map);
         if !self.membership.accepts_messages_from(arrived.from)
             || self.membership.request_commit_mark_confirmation(arrived.from, host)
         {
@@ -55,7 +55,7 @@ impl Replica {
 
     /// Discards snapshots that came too late to be installed. While there is no leader, the newest one is kept for the next
     /// leader.
-    pub(in crate::node::replica) fn discard_late_snapshots(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::replica) fn discard_late_received_snapshots(&mut self, host: &mut impl ReplicaHost) {
         self.received_snapshots.sort_by_key(|arrived| arrived.snapshot.position.index);
         let kept = if self.raft.soft_state().leader.is_none() { self.received_snapshots.pop() } else { None };
         for late in std::mem::take(&mut self.received_snapshots) {
@@ -65,7 +65,7 @@ impl Replica {
     }
 
     fn discard_received_snapshot(&mut self, arrived: ReceivedSnapshot, host: &mut impl ReplicaHost) {
-        self.tables.on_snapshot_discarded(&arrived.map);
+        self.tables.on_received_snapshot_discarded(&arrived.map);
         host.start_job(BackgroundJob::DropMap { map: arrived.map });
     }
 

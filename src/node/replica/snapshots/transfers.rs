@@ -56,7 +56,7 @@ impl SnapshotTransfers {
         self.reports.get(&peer).copied().unwrap_or_default()
     }
 
-    pub(in crate::node::replica) fn is_any_peer_low_on_space(&self) -> bool {
+    pub(in crate::node::replica) fn has_any_member_reported_low_disk_space(&self) -> bool {
         self.reports.values().any(|report| report.is_low_on_space)
     }
 
@@ -119,13 +119,16 @@ impl Replica {
                 .map_or(0, |index| index.0),
             map_bytes: if self.map.has_tables() { Some(0) } else { may_move.then_some(map_bytes) },
             disk_space: self.rounded_disk_bytes_for_tables().filter(|_| is_allowed && self.may_have_tables()),
-            is_low_on_space: self.map.has_tables() && self.is_low_on_space(),
+            is_low_on_space: self.map.has_tables() && self.lacks_space_for_full_merge(),
             damaged_at: self.awaits_repair().then(|| self.map.applied_index().0),
         }
     }
 
     /// Tells the connected members if this node's report has changed.
-    pub(in crate::node::replica) fn send_table_report_if_changed(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::replica) fn broadcast_table_report_if_changed(
+        &mut self,
+        host: &mut impl ReplicaHost,
+    ) {
         let report = self.table_report();
         if std::mem::replace(&mut self.transfers.last_sent_report, report) != report {
             self.membership
@@ -155,7 +158,7 @@ impl Replica {
         {
             host.send_peer_control_message(peer, PeerNote::Tables(report));
         }
-        self.send_table_report_if_changed(host);
+        self.broadcast_table_report_if_changed(host);
     }
 
     pub(in crate::node::replica) fn on_table_report(&mut self, peer: NodeId, report: MemberTableReport) {

@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use raftmap_storage::table::{Table, TableName, TablePart, TombstonePolicy};
+use raftmap_storage::table::{PairsOrTombstonesPart, Table, TableName, TombstonePolicy};
 use raftmap_storage::types::{Entry, Index};
 
 use crate::node::replica::{BackgroundJob, Replica, ReplicaHost};
@@ -126,7 +126,7 @@ impl Replica {
         let is_wanted = self.tables.merges.full_merge_through.is_some_and(|index| index <= recorded.index);
         let superseded = self.superseded_bytes();
         // A leader stops writes for that, but a follower must merge while it still can.
-        let is_pressed = self.soft_state.role != RoleKind::Leader && self.is_low_on_space();
+        let is_pressed = self.soft_state.role != RoleKind::Leader && self.lacks_space_for_full_merge();
         let kept = if self.transfers.has_streams() { self.tombstone_bytes_in_oldest_table() } else { 0 };
         if kept > 0 {
             self.tables.schedule_unused_table_sweep();
@@ -162,14 +162,17 @@ impl Replica {
     }
 
     fn tombstone_bytes_in_oldest_table(&self) -> u64 {
-        self.map.tables().first().map_or(0, |oldest| oldest.bytes_of(TablePart::Tombstones))
+        self.map
+            .tables()
+            .first()
+            .map_or(0, |oldest| oldest.record_bytes_of(PairsOrTombstonesPart::Tombstones))
     }
 
     /// A member that catches up needs the tombstones since it left, but less than this one needs its disk. One that is sent a
     /// stream needs those since its snapshot, or it would be sent the whole map again and again.
     fn tombstones_to_keep(&self) -> TombstonePolicy {
         let few = self.tables.recorded.live_bytes / 8 + self.tables.sizes.slack_bytes / 4;
-        if self.is_sole_member() || self.is_low_on_space() {
+        if self.is_sole_member() || self.lacks_space_for_full_merge() {
             TombstonePolicy::DropAll
         } else if self.tombstone_bytes_in_oldest_table() <= few || self.transfers.has_streams() {
             TombstonePolicy::KeepAll
@@ -282,7 +285,10 @@ fn total_record_bytes(tables: &[Table]) -> u64 {
 fn three_key_ranges_overlap(tables: &[Table]) -> bool {
     let ranges: Vec<_> = tables
         .iter()
-        .flat_map(|table| [TablePart::Pairs, TablePart::Tombstones].map(|part| table.key_range(part)))
+        .flat_map(|table| {
+            [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones]
+                .map(|part| table.key_range(part))
+        })
         .flatten()
         .collect();
     ranges

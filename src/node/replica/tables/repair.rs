@@ -113,13 +113,17 @@ impl Replica {
         damage: TableDamage,
         host: &mut impl ReplicaHost,
     ) {
-        if self.record_damage(damage, host) && !self.awaits_repair() {
+        if self.record_damage_if_table_is_live(damage, host) && !self.awaits_repair() {
             self.fault = self.damage_message().map(StopReason::Storage);
         }
     }
 
     /// Returns whether the map has the table.
-    pub(super) fn record_damage(&mut self, damage: TableDamage, host: &mut impl ReplicaHost) -> bool {
+    pub(super) fn record_damage_if_table_is_live(
+        &mut self,
+        damage: TableDamage,
+        host: &mut impl ReplicaHost,
+    ) -> bool {
         self.update_repair_state(host);
         if !damage.is_missing {
             self.transfers.drop_streams();
@@ -157,7 +161,7 @@ impl Replica {
     }
 
     /// The block was read again, and is intact.
-    pub(super) fn clear_damage(&mut self, host: &mut impl ReplicaHost) {
+    pub(super) fn clear_damage_after_intact_reread(&mut self, host: &mut impl ReplicaHost) {
         let Some((_, damage)) = self.repair.damage.take_if(|(_, damage)| !damage.is_missing) else { return };
         sometimes!("a damaged block could be read again");
         tracing::warn!(damage = damage.description, "the table can be read again; check the disk");
@@ -189,7 +193,7 @@ impl Replica {
             if is_awaited {
                 self.redirect_all_clients(host);
             }
-            self.send_table_report_if_changed(host);
+            self.broadcast_table_report_if_changed(host);
         }
     }
 

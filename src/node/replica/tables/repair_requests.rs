@@ -9,8 +9,8 @@ use crate::node::replica::{Replica, ReplicaHost};
 use crate::raft::{Incarnation, RoleKind};
 
 /// Ticks from the end of a transfer to the next for the same request, and how often they double.
-const REPAIR_BACKOFF_TICKS: u32 = 100;
-const REPAIR_BACKOFF_DOUBLINGS_MAX: u32 = 4;
+const REPAIR_SNAPSHOT_RESEND_BACKOFF_TICKS: u32 = 100;
+const REPAIR_SNAPSHOT_RESEND_DOUBLINGS_MAX: u32 = 4;
 
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct PeerRepairRequests {
@@ -52,8 +52,8 @@ impl Replica {
                     attempts.backoff_ticks = pause;
                     continue;
                 }
-                attempts.backoff_ticks =
-                    REPAIR_BACKOFF_TICKS << attempts.count.min(REPAIR_BACKOFF_DOUBLINGS_MAX);
+                attempts.backoff_ticks = REPAIR_SNAPSHOT_RESEND_BACKOFF_TICKS
+                    << attempts.count.min(REPAIR_SNAPSHOT_RESEND_DOUBLINGS_MAX);
                 attempts.count = attempts.count.saturating_add(1);
                 sometimes!("a snapshot was sent for a repair");
                 tracing::info!(node = %id, "a member has a damaged table, and is sent the whole map");

@@ -9,7 +9,7 @@ use std::time::Duration;
 use raftmap_storage::table::{Table, TableError};
 
 use crate::config::duration_to_ticks;
-use crate::node::membership::files::StateFileContent;
+use crate::node::membership::files::StateFileWrite;
 use crate::node::replica::{BackgroundJob, Replica, ReplicaHost};
 use crate::node::stop::chain;
 use crate::node::tables::damage::{ScrubResumeMark, TableDamage, TableFileOffset};
@@ -204,7 +204,7 @@ impl Replica {
         match result {
             Ok(()) if is_recheck => {
                 if self.scrub.mark.suspect.take_if(|suspect| *suspect == from).is_some() {
-                    self.clear_damage(host);
+                    self.clear_damage_after_intact_reread(host);
                 }
             }
             Ok(()) => {
@@ -217,7 +217,7 @@ impl Replica {
                 return match TableDamage::from_read_error(&error) {
                     Some(damage) => {
                         sometimes!("a scrub found damage");
-                        _ = self.record_damage(damage, host);
+                        _ = self.record_damage_if_table_is_live(damage, host);
                     }
                     None => {
                         tracing::warn!(error = chain(&error), "a table could not be scrubbed; trying again")
@@ -236,7 +236,7 @@ impl Replica {
     }
 
     fn store_scrub_mark(&self, host: &mut impl ReplicaHost) {
-        let _only_repeats_steps_if_lost = host.store_state_file(StateFileContent::Scrub(self.scrub.mark));
+        let _only_repeats_steps_if_lost = host.store_state_file(StateFileWrite::Scrub(self.scrub.mark));
     }
 }
 

@@ -98,7 +98,7 @@ impl Replica {
     }
 
     /// Whether the disk lacks room for the two trees, the log, and a merge of all tables.
-    pub(in crate::node::replica) fn is_low_on_space(&self) -> bool {
+    pub(in crate::node::replica) fn lacks_space_for_full_merge(&self) -> bool {
         let trees =
             self.map.active_tree_memory_bytes() + self.map.frozen().map_or(0, |frozen| frozen.memory_bytes());
         // The files that the log has are no part of the room.
@@ -124,13 +124,13 @@ impl Replica {
 
     /// Whether this leader may propose a write to a map that some voter has in tables. Returns the most memory that the write adds
     /// in TTLs.
-    pub(in crate::node::replica) fn check_voters_have_table_space(
+    pub(in crate::node::replica) fn check_table_space_and_ttl_memory(
         &mut self,
         now: Duration,
         operation: WriteOperation<'_>,
     ) -> Result<u64, Refusal> {
         if operation.stores_values() {
-            if self.map.has_tables() && self.is_low_on_space() {
+            if self.map.has_tables() && self.lacks_space_for_full_merge() {
                 self.check_disk_measurement_is_fresh(now)?;
                 return Err(self.refusal_for_low_space(now));
             }
@@ -144,7 +144,7 @@ impl Replica {
             self.ttl_memory_limit(half_share)
         };
         let used = self.map.ttl_bytes();
-        if growth == 0 || used + self.quota_accounting.reserved_for_ttls() + growth <= quota {
+        if growth == 0 || used + self.quota_accounting.ttl_memory_of_pending_writes() + growth <= quota {
             return Ok(growth);
         }
         sometimes!("a TTL was refused at the memory limit for TTLs");
@@ -157,7 +157,7 @@ impl Replica {
 
     /// Whether a quorum has room for its merges. Without one, not even deletes would be committed for long.
     fn check_quorum_has_space(&self) -> Result<(), Refusal> {
-        if !self.transfers.is_any_peer_low_on_space() {
+        if !self.transfers.has_any_member_reported_low_disk_space() {
             return Ok(());
         }
         let (configuration, report) =

@@ -16,7 +16,7 @@ pub(in crate::node::replica) struct MergeWriteStallTimer {
 
 impl Replica {
     fn writes_wait_for_merges(&self) -> bool {
-        self.map.has_tables() && self.is_memtable_full() && self.flush_waits_for_merges()
+        self.map.has_tables() && self.apply_waits_for_memtable_freeze() && self.flush_waits_for_merges()
     }
 
     /// Call it at each tick.
@@ -49,7 +49,7 @@ impl Replica {
             count: tables.len() as u64,
             bytes,
             superseded_bytes: self.superseded_bytes(),
-            transient_bytes: table.directory_bytes().saturating_sub(bytes),
+            transient_bytes: table.bytes_of_all_tables_in_dir().saturating_sub(bytes),
             full_merge_bytes: table_file_bytes_for(self.map.bytes_if_merged_into_one_table()),
             tree_bytes: self.map.active_tree_memory_bytes()
                 + self.map.frozen().map_or(0, |frozen| frozen.memory_bytes()),

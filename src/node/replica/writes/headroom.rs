@@ -3,29 +3,29 @@
 //! The leader knows such a write only by its shape, which other writes may have too. So the more common a shape is, the smaller its
 //! share of the headroom: a cache or a queue that has filled the map still leaves room for a lock.
 
-use crate::kv::{Condition, FootprintGrowth, StateMachineRequest, TransactionStep, WriteConditionState};
+use crate::kv::{Condition, FootprintGrowth, StateMachineRequest, TransactionWriteStep, WriteConditionState};
 
-/// The headroom is this fraction of the quota, within [`QUOTA_HEADROOM_BYTES_MIN`] and [`QUOTA_HEADROOM_BYTES_MAX`].
-const QUOTA_TO_HEADROOM_RATIO: u64 = 16;
+/// The headroom is this fraction of the quota, within [`HEADROOM_BEYOND_QUOTA_BYTES_MIN`] and [`HEADROOM_BEYOND_QUOTA_BYTES_MAX`].
+const HEADROOM_BEYOND_QUOTA_DIVISOR: u64 = 16;
 /// Room for some 200 locks.
-const QUOTA_HEADROOM_BYTES_MIN: u64 = 64 << 10;
-const QUOTA_HEADROOM_BYTES_MAX: u64 = 16 << 20;
+const HEADROOM_BEYOND_QUOTA_BYTES_MIN: u64 = 64 << 10;
+const HEADROOM_BEYOND_QUOTA_BYTES_MAX: u64 = 16 << 20;
 /// The longest value of a campaign or a claim that may use the headroom.
 const HEADROOM_LOCK_VALUE_BYTES_MAX: usize = 1_024;
 
 /// The size of the headroom, and the size of the map at which it begins.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct QuotaHeadroom {
+pub(super) struct HeadroomBeyondQuota {
     /// The quota; or the map's smallest size since it was found beyond the quota and its headroom.
     start: u64,
     bytes: u64,
 }
 
-impl QuotaHeadroom {
+impl HeadroomBeyondQuota {
     /// Follows the map, which has `used` bytes, and at most `expected` once the pending writes are applied.
     pub(super) fn update(&mut self, used: u64, expected: u64, quota: u64, automatic: Option<u64>) {
-        let usual =
-            (quota / QUOTA_TO_HEADROOM_RATIO).clamp(QUOTA_HEADROOM_BYTES_MIN, QUOTA_HEADROOM_BYTES_MAX);
+        let usual = (quota / HEADROOM_BEYOND_QUOTA_DIVISOR)
+            .clamp(HEADROOM_BEYOND_QUOTA_BYTES_MIN, HEADROOM_BEYOND_QUOTA_BYTES_MAX);
         // Another eighth would double the automatic quota.
         self.bytes = automatic.map_or(usual, |automatic| usual.min(automatic.max(quota) / 8));
         self.start = self.start.min(expected).max(quota);
@@ -44,7 +44,7 @@ impl QuotaHeadroom {
     }
 
     /// Whether `bytes` more fit into a write's share, in a map of `used` bytes.
-    pub(super) fn fits(&self, share: QuotaHeadroomShare, used: u64, bytes: u64) -> bool {
+    pub(super) fn fits(&self, share: ShareOfHeadroomBeyondQuota, used: u64, bytes: u64) -> bool {
         let room = self.bytes / 4 * share as u64;
         bytes <= room && used + bytes <= self.start.saturating_add(room)
     }
@@ -52,7 +52,7 @@ impl QuotaHeadroom {
 
 /// The quarters of the headroom that a write may fill.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum QuotaHeadroomShare {
+pub(super) enum ShareOfHeadroomBeyondQuota {
     /// A claim, which is also what Redis clients lock with; a TTL for an existing key; a write that will probably not happen.
     Half = 2,
     /// A campaign in an election, or an item with a TTL for a queue.
@@ -61,7 +61,7 @@ pub(super) enum QuotaHeadroomShare {
     All = 4,
 }
 
-impl QuotaHeadroomShare {
+impl ShareOfHeadroomBeyondQuota {
     /// The share of a write that grows the map. `None`: it stops at the quota.
     pub(in crate::node::replica) fn for_request(
         request: &StateMachineRequest,
@@ -75,12 +75,12 @@ impl QuotaHeadroomShare {
             | StateMachineRequest::Tick => (&[][..], &[][..]),
         };
         match steps {
-            [TransactionStep::Insert { prefix, value, ttl_ms: Some(_) }]
+            [TransactionWriteStep::Insert { prefix, value, ttl_ms: Some(_) }]
                 if prefix.ends_with(b"/") && value.len() <= HEADROOM_LOCK_VALUE_BYTES_MAX =>
             {
                 Some(if value.is_empty() { Self::All } else { Self::ThreeQuarters })
             }
-            [TransactionStep::Put { key, value, ttl_ms: Some(_) }]
+            [TransactionWriteStep::Put { key, value, ttl_ms: Some(_) }]
                 if value.len() <= HEADROOM_LOCK_VALUE_BYTES_MAX
                     && conditions.contains(&Condition::absent(key)) =>
             {

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::{Index, NodeId};
 
-use super::headroom::{QuotaHeadroom, QuotaHeadroomShare};
+use super::headroom::{HeadroomBeyondQuota, ShareOfHeadroomBeyondQuota};
 use crate::kv::{FootprintGrowth, StateMachineRequest, WriteConditionState};
 use crate::node::replica::Replica;
 use crate::node::tables::sizes::TableSizeLimits;
@@ -55,7 +55,7 @@ pub(in crate::node::replica) struct QuotaAccounting {
     freed_keys: BTreeSet<Vec<u8>>,
     /// The bytes of headroom that the entries of `exemptions` take.
     headroom_bytes: u64,
-    headroom: QuotaHeadroom,
+    headroom: HeadroomBeyondQuota,
     /// The quota at the latest tick.
     limit: Option<u64>,
     has_warned: bool,
@@ -71,7 +71,7 @@ pub(in crate::node::replica) struct StrictestVoterTableLimits {
 
 impl StrictestVoterTableLimits {
     /// `other` is the memory of another voter, if no voter has less.
-    fn of(own: TableSizeLimits, other: Option<u64>) -> Self {
+    fn from_own_and_least_voter_memory(own: TableSizeLimits, other: Option<u64>) -> Self {
         let other = other.map(|memory| TableSizeLimits::for_memory(Some(memory)));
         Self {
             map_bytes: other.map_or(u64::MAX, |other| other.map_bytes),
@@ -94,7 +94,10 @@ pub(super) struct QuotaExemption {
 
 impl QuotaAccounting {
     pub(in crate::node::replica) fn new(own: TableSizeLimits) -> Self {
-        Self { strictest_limits: StrictestVoterTableLimits::of(own, None), ..Self::default() }
+        Self {
+            strictest_limits: StrictestVoterTableLimits::from_own_and_least_voter_memory(own, None),
+            ..Self::default()
+        }
     }
 
     /// Counts `bytes`, the most that the proposed entry at `index` can add to the map, against the quota until `release`.
@@ -118,7 +121,7 @@ impl QuotaAccounting {
         }
     }
 
-    pub(in crate::node::replica) fn reserved_for_ttls(&self) -> u64 {
+    pub(in crate::node::replica) fn ttl_memory_of_pending_writes(&self) -> u64 {
         self.reserved_for_ttls
     }
 
@@ -179,8 +182,10 @@ impl Replica {
         let (used, smallest) = (self.map.footprint(), self.membership.smallest_voter_memory());
         let has_tables = self.raft.newest_irrevocable_configuration().cluster_version.has_tables();
         let other = smallest.filter(|(_, voter)| has_tables && *voter != self.membership.node_id());
-        self.quota_accounting.strictest_limits =
-            StrictestVoterTableLimits::of(self.tables.sizes, other.map(|(memory, _)| memory));
+        self.quota_accounting.strictest_limits = StrictestVoterTableLimits::from_own_and_least_voter_memory(
+            self.tables.sizes,
+            other.map(|(memory, _)| memory),
+        );
         let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
         let is_set = self.raft.configuration().quota.is_some();
         let capacity = self.smallest_voter_capacity(0).map(|(quota, _)| quota);
@@ -276,7 +281,7 @@ impl Replica {
             return Ok(Some(QuotaExemption { freed_keys: growth.freed, headroom_bytes: 0, cannot_succeed }));
         }
         accounting.headroom.update(used, expected, quota, accounting.automatic);
-        let share = QuotaHeadroomShare::for_request(request, &growth);
+        let share = ShareOfHeadroomBeyondQuota::for_request(request, &growth);
         let fits = |bytes| share.is_some_and(|share| accounting.headroom.fits(share, used, bytes));
         if fits(accounting.headroom_bytes + growth.net) {
             return Ok(Some(QuotaExemption {

@@ -82,7 +82,11 @@ pub(in crate::node::replica) struct WriteProposalRoundScheduler {
 
 impl WriteProposalRoundScheduler {
     /// Adds a request of this size to the next round. Returns whether that round is full.
-    pub(in crate::node::replica) fn add(&mut self, request: QueuedWriteRequest, bytes: usize) -> bool {
+    pub(in crate::node::replica) fn add_and_check_if_round_is_full(
+        &mut self,
+        request: QueuedWriteRequest,
+        bytes: usize,
+    ) -> bool {
         self.queued_write_count += request.write_count();
         self.has_large_batch |= request.write_count() >= BATCH_WRITES_TO_START_ROUND_AT_ONCE;
         self.queued_bytes += bytes;

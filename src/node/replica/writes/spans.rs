@@ -53,7 +53,8 @@ impl Replica {
         if self.open_span.writes.count() == 0 || !self.open_span.has_room(write.operation) {
             self.propose_open_multi_write_entry(host);
             // The Raft core of a node that began with an empty log allows any limits. That of a restarted follower does not.
-            let room = self.raft.room_for_multi_write_span().min(entry_payload_max(self.map.limits()) as u64);
+            let room =
+                self.raft.multi_write_span_bytes_available().min(entry_payload_max(self.map.limits()) as u64);
             (self.open_span.bytes_max, self.open_span.amplifying_writes_left) =
                 (room, self.quota_accounting.strictest_limits.amplifying_writes);
         }
@@ -78,7 +79,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) -> Result<Position, Refusal> {
         self.propose_open_multi_write_entry(host);
-        self.reserve_log_space(payload.len(), host)?;
+        self.reserve_disk_space_for_entry(payload.len(), host)?;
         self.append_payload(payload)
     }
 

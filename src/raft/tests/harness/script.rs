@@ -53,7 +53,7 @@ use super::trace::{describe, describe_configuration, role};
 use crate::raft::Version;
 use crate::raft::entry;
 use crate::raft::membership::configuration::{Configuration, Role};
-use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::message::AppendOutcome;
 use crate::raft::tests::members::{joiner, member, record_disk_ids, request_change};
 use crate::raft::{Append, Incarnation, Message, MessageBody, NodeRunId, PeerReplicationState, RoleKind};
@@ -372,10 +372,10 @@ fn admin_request(cluster: &mut Cluster, args: &CommandArgs<'_>) {
     let admin_request = match args.get(2) {
         "join" => {
             let wanted_role = match args.has("copy") {
-                true => WantedRole::Copy,
-                false => {
-                    WantedRole::Vote { replacing: args.named.get("instead_of").map(|other| node(other)) }
-                }
+                true => JoinerWantedRole::Copy,
+                false => JoinerWantedRole::Vote {
+                    replacing: args.named.get("instead_of").map(|other| node(other)),
+                },
             };
             let joiner = joiner(cluster, target.unwrap(), wanted_role);
             let origin = joiner.origin.filter(|_| !args.has("empty"));

@@ -4,7 +4,7 @@ use raftmap_storage::types::NodeId;
 
 use super::cluster::{Cluster, address, config, disk_id};
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, WantedRole};
+use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::tests::members::{record_disk_ids, request_change};
 use crate::raft::{Incarnation, Raft, RaftConfig, RoleKind, Version};
 
@@ -106,7 +106,7 @@ pub(in crate::raft::tests) fn newcomer(id: u64) -> JoinRequest {
         incarnation: incarnation(id),
         max_protocol: Version::V2,
         address: address(NodeId(id)),
-        wanted_role: WantedRole::Vote { replacing: None },
+        wanted_role: JoinerWantedRole::Vote { replacing: None },
         origin: None,
     }
 }

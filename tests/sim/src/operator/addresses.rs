@@ -145,10 +145,12 @@ impl World {
         let reported =
             |at: &usize| Some((self.nodes[*at].config.id, replica(*at)?.membership().address_report()));
         let reported = places.iter().filter_map(reported).collect();
-        let found = init_addresses::addresses_to_dial(request, &reported).into_iter().filter_map(|address| {
-            let there = replica(node_index_of(address.socket()?))?;
-            Some((address, there.membership().cluster_info(there.raft())))
-        });
+        let found = init_addresses::unlisted_addresses_to_dial(request, &reported).into_iter().filter_map(
+            |address| {
+                let there = replica(node_index_of(address.socket()?))?;
+                Some((address, there.membership().cluster_info(there.raft())))
+            },
+        );
         match init_addresses::check_reported_addresses(request, &reported, &found.collect()) {
             Ok(None) => {}
             Ok(Some(_)) => return false,

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap::node::replica::ReplicaInput;
-use raftmap::raft::membership::request::WantedRole;
+use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;
 
@@ -343,7 +343,7 @@ impl World {
             return None;
         }
         let disk = ModelFs::new(self.disk_rng.next_u64());
-        let at = self.create_machine(self.nodes[like].id(), disk, WantedRole::Vote { replacing: None });
+        let at = self.create_machine(self.nodes[like].id(), disk, JoinerWantedRole::Vote { replacing: None });
         (self.nodes[at].config.peers, self.nodes[at].join) =
             (self.nodes[like].config.peers.clone(), self.nodes[like].join.clone());
         self.rewrite_peer_addresses(at, &[(like, at)]);

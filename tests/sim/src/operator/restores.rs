@@ -289,7 +289,8 @@ impl World {
             let other = &self.nodes[other];
             let sibling = other.volume.cluster.filter(|other| self.are_siblings(id, *other));
             let Some((sibling, theirs)) = sibling.zip(other.process.as_ref()) else { continue };
-            let serves = theirs.replica.membership().not_serving_reason(theirs.replica.raft()).is_none();
+            let serves =
+                theirs.replica.membership().leader_not_serving_yet_reason(theirs.replica.raft()).is_none();
             assert!(
                 !(serves
                     && has_dialled(&process.fencing.handshakes, sibling)

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use raftmap::node::membership::{MemberDiskAddressAndCluster, PeerHandshake, check_may_quarantine};
+use raftmap::node::membership::{
+    MemberDiskAddressAndCluster, PeerHandshake, check_may_quarantine_damaged_directory,
+};
 use raftmap::raft::MessageBody;
 use raftmap::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use raftmap::storage::types::{Index, Term};
@@ -352,7 +354,7 @@ impl World {
             let listed =
                 MemberDiskAddressAndCluster { disk: configuration.disk_of(node.id()), address, cluster_id };
             let agrees = configuration.cluster_version.has_dynamic_membership()
-                && check_may_quarantine(found, listed).is_ok();
+                && check_may_quarantine_damaged_directory(found, listed).is_ok();
             self.is_leader(*leader)
                 && self.is_responsive(*leader)
                 && agrees

@@ -111,7 +111,7 @@ impl ImportFormat {
                 && text
                     .lines()
                     .next()
-                    .is_some_and(|line| env::is_dotenv_assignment(line) && !line.ends_with('='))
+                    .is_some_and(|line| env::is_unambiguous_dotenv_assignment(line) && !line.ends_with('='))
         });
         match (unsupported::import_advice_by_content(head).filter(|_| !is_env), given) {
             (Some(why), _) => Err(why),
@@ -139,13 +139,13 @@ impl ImportFormat {
         let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
         let first = first.unwrap_or_default();
         let other = unsupported::import_advice_by_first_line(first);
-        Ok(match (text.chars().next(), unsupported::import_advice_by_file_name(name)) {
+        Ok(match (text.chars().next(), unsupported::unsupported_format_advice_by_extension(name)) {
             _ if ends(&[".csv", ".tsv"]) => Self::Csv,
             _ if ends(&[".jsonl", ".ndjson"]) || pairs::starts_like_export(head) => Self::Jsonl,
             (Some('{'), _) if is_etcd => Self::Etcd,
             (Some('{'), _) => Self::Json,
             (Some('['), _) if other.is_none() => Self::Consul,
-            (_, Some(why)) if !env::is_dotenv_assignment(first) => return Err(why),
+            (_, Some(why)) if !env::is_unambiguous_dotenv_assignment(first) => return Err(why),
             _ if ends(&[".env"]) || name.starts_with(".env") => Self::Env,
             _ if ends(&[".properties"]) => Self::Properties,
             _ if env::looks_like_dotenv_assignment(first) && !csv::has_csv_sep_line_and_header(text) => {
