@@ -209,6 +209,19 @@ fn the_patch_of_reintroduced_bugs_applies_to_the_code() {
     assert!(output.status.success(), "{words}\n`cargo reintroduced --edit` helps to put that right");
 }
 
+/// `cargo reintroduced` notices a renamed test too, but only in `.ci/full`.
+#[test]
+fn the_table_of_reintroduced_bugs_names_only_existing_tests() {
+    let files = repository_files();
+    let exists = |name: &&str| {
+        files.iter().any(|(path, text)| path.ends_with(".rs") && (path.contains(name) || text.contains(name)))
+    };
+    let rows = include_str!("../reintroduced/bugs.tsv").lines();
+    let filters = rows.filter_map(|row| Some(row.split('\t').nth(1)?.split_once(':')?.1));
+    let unknown = filters.flat_map(|filter| filter.split("::")).filter(|name| !exists(name));
+    assert_no_violations(unknown.map(|name| format!("bugs.tsv: no test's name contains `{name}`")).collect());
+}
+
 #[test]
 fn the_fault_catalogue_names_only_existing_tests() {
     let files = repository_files();
