@@ -9,7 +9,7 @@ use crate::Error;
 use crate::admin::InitError;
 use crate::backup::BackupError;
 use crate::cluster::{Fault, StopReason};
-use crate::errors::{AddressError, ConfigError, LoadCause, LoadError, MemberError, StartError};
+use crate::errors::{AddressError, BulkLoadStopCause, ConfigError, LoadError, MemberError, StartError};
 use crate::restore::RestoreError;
 
 macro_rules! others {
@@ -56,9 +56,9 @@ impl From<InitError> for Error {
 impl<E: Into<Box<dyn std::error::Error + Send + Sync>>, P> From<LoadError<E, P>> for Error {
     fn from(error: LoadError<E, P>) -> Self {
         match error.cause {
-            LoadCause::Map(error) => error,
+            BulkLoadStopCause::Map(error) => error,
             // The rows may come from a map too.
-            LoadCause::Row(error) => error.into().downcast().map_or_else(Self::Other, |error| *error),
+            BulkLoadStopCause::Row(error) => error.into().downcast().map_or_else(Self::Other, |error| *error),
         }
     }
 }

@@ -225,7 +225,7 @@ pub mod cluster {
 /// The errors besides [`Error`], and the details within it.
 pub mod errors {
     pub use crate::clerk::error::Limit;
-    pub use crate::clerk::{ConnectError, LoadCause, LoadError, MemberError, Pending, PutManyError};
+    pub use crate::clerk::{BulkLoadStopCause, ConnectError, LoadError, MemberError, Pending, PutManyError};
     pub use crate::config::ConfigError;
     pub use crate::kv::{AbortReason, Aborted, LimitError};
     pub use crate::node::{OptionsError, StartError};

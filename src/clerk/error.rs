@@ -232,7 +232,7 @@ pub enum Limit {
 }
 
 /// The transient limits, with their messages in [`Error::Busy`].
-const BUSY_ERROR_MESSAGES: [(Limit, &str); 7] = [
+const CLIENT_AND_SERVER_BUSY_MESSAGES: [(Limit, &str); 7] = [
     (Limit::Calls, "this client has 65,536 calls in flight: start fewer at once"),
     (Limit::Writes, "this client has 1,024 writes without a response: start fewer at once"),
     (
@@ -250,9 +250,10 @@ impl Error {
     /// unrecognized message from a server of another version.
     pub fn limit(&self) -> Option<Limit> {
         match self {
-            Self::Busy(text) => {
-                BUSY_ERROR_MESSAGES.iter().find(|(_, message)| message == text).map(|(limit, _)| *limit)
-            }
+            Self::Busy(text) => CLIENT_AND_SERVER_BUSY_MESSAGES
+                .iter()
+                .find(|(_, message)| message == text)
+                .map(|(limit, _)| *limit),
             Self::TooLarge(message) => limit_from_message(message),
             _ => None,
         }
@@ -304,8 +305,10 @@ impl Error {
 
     /// The error for a transient limit.
     pub(crate) fn busy(limit: Limit) -> Self {
-        let message =
-            BUSY_ERROR_MESSAGES.iter().find(|(passing, _)| *passing == limit).map(|(_, message)| *message);
+        let message = CLIENT_AND_SERVER_BUSY_MESSAGES
+            .iter()
+            .find(|(passing, _)| *passing == limit)
+            .map(|(_, message)| *message);
         Self::Busy(message.unwrap_or("a limit is reached"))
     }
 }

@@ -38,7 +38,7 @@ use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-pub use self::bulk::load::{LoadCause, LoadError, Row};
+pub use self::bulk::load::{BulkLoadStopCause, LoadError, Row};
 pub use self::bulk::put_many::PutManyError;
 pub use self::connection::connect::{ConnectError, ConnectOptions};
 pub(crate) use self::connection::driver::ConnectionEventForwarder;

@@ -100,7 +100,7 @@ impl Raft {
 
     /// Whether waiting for more committed entries is futile: no leader was heard for an election timeout, or the disk hangs while
     /// reading them.
-    pub fn is_commit_wait_futile(&self) -> bool {
+    pub fn is_leaderless_or_stuck_reading_entries(&self) -> bool {
         let unled = match &self.role {
             RaftRole::Follower(follower) => follower.timed_out,
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => true,

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_bytes() {
+    fn typed_keys_match_their_golden_bytes() {
         assert_eq!(
             bytes(&("a\0".to_owned(), -2_i16, 258_u32, "z\0".to_owned())),
             b"a\0\xFF\0\0\x7F\xFE\0\0\x01\x02z\0"

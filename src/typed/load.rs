@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::{MapKey, Result, TypedError, TypedMap, encode_value};
-use crate::errors::{LoadCause, LoadError};
+use crate::errors::{BulkLoadStopCause, LoadError};
 use crate::results::Row;
 
 /// Why a row has no encoded pair.
@@ -48,19 +48,19 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         let mut unstored: Vec<_> =
             unstored.iter().flat_map(|(key, json)| self.decode_pair(key, json)).collect();
         let mut cause_of = |unencoded| match unencoded {
-            LoadRowFailure::Row(error) => LoadCause::Row(error),
+            LoadRowFailure::Row(error) => BulkLoadStopCause::Row(error),
             LoadRowFailure::Value(pair, error) => {
                 unstored.push(pair);
-                LoadCause::Map(error.into())
+                BulkLoadStopCause::Map(error.into())
             }
         };
         let cause = match cause {
-            LoadCause::Row(unencoded) => cause_of(unencoded),
-            LoadCause::Map(error) => LoadCause::Map(error),
+            BulkLoadStopCause::Row(unencoded) => cause_of(unencoded),
+            BulkLoadStopCause::Map(error) => BulkLoadStopCause::Map(error),
         };
         let later = match later.map(cause_of) {
-            Some(LoadCause::Row(error)) => Some(error),
-            Some(LoadCause::Map(_)) | None => None,
+            Some(BulkLoadStopCause::Row(error)) => Some(error),
+            Some(BulkLoadStopCause::Map(_)) | None => None,
         };
         LoadError { stored, unstored, in_doubt, cause, later }
     }

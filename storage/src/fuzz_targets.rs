@@ -318,7 +318,7 @@ fn fuzz_seed_wals() -> &'static [FuzzSeedWal] {
     TEMPLATES.get_or_init(|| {
         (0..4)
             .map(build_fuzz_seed_wal)
-            .chain([wal_with_recycled_segments(), wal_with_multi_write_spans()])
+            .chain([wal_with_recycled_segments(), wal_with_entries_spanning_several_indexes()])
             .map(made)
             .collect()
     })
@@ -420,7 +420,7 @@ fn wal_with_recycled_segments() -> Option<ModelFs> {
     Some(fs.fork_after_process_kill())
 }
 
-fn wal_with_multi_write_spans() -> Option<ModelFs> {
+fn wal_with_entries_spanning_several_indexes() -> Option<ModelFs> {
     let fs = ModelFs::new(5);
     let (mut wal, _) = open(fs.clone(), fuzz_directory(), fuzz_identity(), fuzz_wal_options()).ok()?;
     wal.allow_spans(|payload| if payload.first() > Some(&1) { 3 } else { 1 });

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftmap::blocking::Map;
-use raftmap::errors::{Limit, LoadCause};
+use raftmap::errors::{BulkLoadStopCause, Limit};
 use raftmap::results::Event;
 use raftmap::settings::Limits;
 use raftmap::{Clerk, ConnectOptions, Error, Keys, OpenOptions};
@@ -134,7 +134,7 @@ fn all_rows_before_an_error_of_the_iterator_are_stored() {
     let (map, _dir) = open_temporary_map();
     let mut fallible = rows(3_000).map(|row| if row.1 == "1500" { Err("bad row") } else { Ok(row) });
     let failed = map.load(&mut fallible).unwrap_err();
-    assert!(matches!(failed.cause, LoadCause::Row("bad row")), "{failed:?}");
+    assert!(matches!(failed.cause, BulkLoadStopCause::Row("bad row")), "{failed:?}");
     assert_eq!((failed.stored, failed.unstored.len(), failed.in_doubt), (1_500, 0, 0));
     assert_eq!(all_pairs(&map), Vec::from_iter(rows(1_500)));
     assert_eq!(map.load(fallible).unwrap(), 1_499);
@@ -146,7 +146,7 @@ fn a_bulk_load_stores_the_rows_that_fit_the_quota_and_can_be_resumed() {
     map.set_quota(Some(100_000)).unwrap();
     let mut rest = rows(3_000);
     let failed = map.load(&mut rest).unwrap_err();
-    assert!(matches!(failed.cause, LoadCause::Map(Error::QuotaExceeded { .. })), "{failed:?}");
+    assert!(matches!(failed.cause, BulkLoadStopCause::Map(Error::QuotaExceeded { .. })), "{failed:?}");
     let stored = failed.stored as usize;
     assert_eq!(all_pairs(&map), Vec::from_iter(rows(stored)));
     let (key, value) = &failed.unstored[0];
@@ -173,7 +173,10 @@ fn a_load_ends_at_a_row_outside_the_limits_and_swallows_no_later_error() {
         let map = map.within("prefix/");
         let mut rest = rows(100).chain([(key, value)]).map(Ok).chain([Err("later")]);
         let failed = map.load(&mut rest).unwrap_err();
-        assert!(matches!(&failed.cause, LoadCause::Map(error) if error.limit() == Some(limit)), "{failed:?}");
+        assert!(
+            matches!(&failed.cause, BulkLoadStopCause::Map(error) if error.limit() == Some(limit)),
+            "{failed:?}"
+        );
         assert_eq!((failed.stored, failed.unstored.len()), (100, 1));
         assert_eq!(failed.later.or_else(|| rest.next()?.err()), Some("later"));
         assert_eq!(all_pairs(&map), Vec::from_iter(rows(100)));
@@ -198,7 +201,7 @@ fn a_typed_load_returns_typed_rows() {
     let halves = map.typed::<u32, f64>("halves");
     let half = |number| (number, if number == 1_100 { f64::INFINITY } else { f64::from(number) / 2.0 });
     let failed = halves.load((0..2_000).map(half)).unwrap_err();
-    assert!(matches!(failed.cause, LoadCause::Map(Error::Other(_))), "{failed:?}");
+    assert!(matches!(failed.cause, BulkLoadStopCause::Map(Error::Other(_))), "{failed:?}");
     assert_eq!((failed.stored, failed.unstored), (1_100, vec![half(1_100)]));
     assert_eq!(halves.get(&1_099).unwrap(), Some(549.5));
 

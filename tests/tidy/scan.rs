@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn relative_paths_are_resolved() {
+    fn self_and_super_imports_expand_to_crate_paths() {
         assert_paths("use self::c::D;", &["crate::a::b::c::D"]);
         assert_paths("use super::c;", &["crate::a::c"]);
         assert_paths("use super::super::c::{self, D};", &["crate::c", "crate::c::D"]);

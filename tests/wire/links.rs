@@ -51,7 +51,7 @@ fn adding_and_removing_peer_links_leaves_other_links_connected() {
 }
 
 #[test]
-fn a_name_is_resolved_before_each_dial() {
+fn an_unresolvable_peer_name_is_retried_and_an_added_name_connects() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let one = TransportPlan::new(node_identity(&authority, 1), free_address(), &[]).start(&runtime);
     let two = TransportPlan::new(node_identity(&authority, 2), free_address(), &[]).start(&runtime);

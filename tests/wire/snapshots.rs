@@ -121,7 +121,7 @@ fn wait_for_transfer_result(
 }
 
 #[test]
-fn a_snapshot_arrives_whole() {
+fn a_snapshot_sent_between_peers_arrives_whole() {
     let runtime = runtime();
     for length in [0, 1, 64 * 1024, 5_000_001] {
         let (one, two, kept) = pair_with_receiver(&runtime, ReceiverState::default(), |_, _| {});

@@ -27,7 +27,7 @@ use crate::supervise::lock;
 
 const SNAPSHOT_STREAM_PRIORITY: i32 = -1;
 /// Bytes read of the body at a time.
-const SNAPSHOT_READ_CHUNK_BYTES: u64 = 1024 * 1024;
+const SNAPSHOT_SEND_READ_CHUNK_BYTES: u64 = 1024 * 1024;
 /// Bytes collected before the writer gets them.
 const SNAPSHOT_RECEIVE_CHUNK_BYTES: usize = 256 * 1024;
 /// Chunks that may wait for the writer.
@@ -255,7 +255,7 @@ async fn send_body(
 
 /// Reads the next piece of the body on a blocking thread, so that a slow disk does not stall the runtime.
 async fn read_snapshot_chunk(body: &Arc<dyn SnapshotBody>, offset: u64) -> Result<Bytes, SnapshotSendError> {
-    let (body, length) = (body.clone(), SNAPSHOT_READ_CHUNK_BYTES.min(body.length() - offset) as usize);
+    let (body, length) = (body.clone(), SNAPSHOT_SEND_READ_CHUNK_BYTES.min(body.length() - offset) as usize);
     let read = tokio::task::spawn_blocking(move || body.read(offset, length));
     match read.await.unwrap_or_else(|error| Err(error.to_string())) {
         Ok(piece) if piece.len() == length => Ok(piece),

@@ -66,7 +66,7 @@ pub struct LoadError<E = Infallible, P = (Bytes, Bytes)> {
     /// [`Pending`](crate::clerk::Pending) before loading them again.
     pub in_doubt: usize,
     /// Why the load ended.
-    pub cause: LoadCause<E>,
+    pub cause: BulkLoadStopCause<E>,
     /// The error of a row that was taken before the map failed. It comes after `unstored`.
     pub later: Option<E>,
 }
@@ -74,7 +74,7 @@ pub struct LoadError<E = Infallible, P = (Bytes, Bytes)> {
 /// Why a [bulk load](Clerk::load) ended early.
 #[derive(Debug)]
 #[non_exhaustive]
-pub enum LoadCause<E> {
+pub enum BulkLoadStopCause<E> {
     /// The iterator gave this error. All rows before it are stored.
     Row(E),
     /// The next row could not be stored.
@@ -98,8 +98,8 @@ impl<E: fmt::Display, P> fmt::Display for LoadError<E, P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "the load ended after {} rows were stored", self.stored)?;
         match &self.cause {
-            LoadCause::Row(error) => write!(f, ": {error}"),
-            LoadCause::Map(_) => Ok(()),
+            BulkLoadStopCause::Row(error) => write!(f, ": {error}"),
+            BulkLoadStopCause::Map(_) => Ok(()),
         }
     }
 }
@@ -108,8 +108,8 @@ impl<E: fmt::Display, P> fmt::Display for LoadError<E, P> {
 impl<E: fmt::Debug + fmt::Display, P> std::error::Error for LoadError<E, P> {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         match &self.cause {
-            LoadCause::Row(_) => None,
-            LoadCause::Map(error) => Some(error),
+            BulkLoadStopCause::Row(_) => None,
+            BulkLoadStopCause::Map(error) => Some(error),
         }
     }
 }
@@ -147,8 +147,10 @@ impl Clerk {
             let filled = load.fill_queue(&mut rows);
             let stored = load.store_queue(matches!(filled, Ok(LoadQueueFillOutcome::Full))).await;
             match (stored, filled) {
-                (Err(error), filled) => return Err(load.into_error(LoadCause::Map(error), filled.err())),
-                (Ok(()), Err(error)) => return Err(load.into_error(LoadCause::Row(error), None)),
+                (Err(error), filled) => {
+                    return Err(load.into_error(BulkLoadStopCause::Map(error), filled.err()));
+                }
+                (Ok(()), Err(error)) => return Err(load.into_error(BulkLoadStopCause::Row(error), None)),
                 (Ok(()), Ok(LoadQueueFillOutcome::Ended)) => return Ok(load.stored),
                 (Ok(()), Ok(LoadQueueFillOutcome::Full)) => {}
             }
@@ -285,7 +287,7 @@ impl BulkLoad {
         self.stored += count as u64;
     }
 
-    fn into_error<E>(self, cause: LoadCause<E>, later: Option<E>) -> LoadError<E> {
+    fn into_error<E>(self, cause: BulkLoadStopCause<E>, later: Option<E>) -> LoadError<E> {
         LoadError { stored: self.stored, unstored: self.queue.into(), in_doubt: self.in_doubt, cause, later }
     }
 }

@@ -22,9 +22,9 @@ use crate::wire::{WireError, pack};
 /// Clients per connection. With more, they would wait long for each other's large values.
 const CLIENTS_PER_CONNECTION_MAX: usize = 8;
 /// Slots that one connection ever assigns. No slot is reused, so a late response cannot reach another client.
-const SLOTS_EVER_ASSIGNED_PER_CONNECTION_MAX: u64 = 1 << 16;
+const CLIENTS_EVER_ATTACHED_PER_CONNECTION_MAX: u64 = 1 << 16;
 /// A request id holds the slot number in the bits above the client's own id.
-const REQUEST_ID_SLOT_SHIFT: u32 = 48;
+const REQUEST_ID_CLIENT_SLOT_SHIFT: u32 = 48;
 
 const _: () = assert!(raftmap_net::PACK_BYTES_MAX <= pack::PACKED_FRAME_BYTES_MAX);
 
@@ -164,11 +164,11 @@ impl PooledConnectionHandle {
 
     /// Stops the connection from assigning further slots.
     pub(in crate::clerk) fn prevent_reuse(&self) {
-        lock(&self.shared.slots).next = SLOTS_EVER_ASSIGNED_PER_CONNECTION_MAX;
+        lock(&self.shared.slots).next = CLIENTS_EVER_ATTACHED_PER_CONNECTION_MAX;
     }
 
     pub(in crate::clerk) fn send(&self, request: Request) -> SendOutcome {
-        let request = Request { id: request.id | self.number << REQUEST_ID_SLOT_SHIFT, ..request };
+        let request = Request { id: request.id | self.number << REQUEST_ID_CLIENT_SLOT_SHIFT, ..request };
         let SharedConnection { connection, welcome, .. } = &*self.shared;
         let length = request.approximate_len();
         let takes_packs = welcome.cluster != ReportedClusterId::NotReported
@@ -222,7 +222,7 @@ impl PooledConnectionSlotTable {
     fn assign_slot(&mut self, listener: &Arc<dyn ConnectionListener>) -> Option<u64> {
         if self.is_closed
             || self.listeners.len() >= CLIENTS_PER_CONNECTION_MAX
-            || self.next >= SLOTS_EVER_ASSIGNED_PER_CONNECTION_MAX
+            || self.next >= CLIENTS_EVER_ATTACHED_PER_CONNECTION_MAX
         {
             return None;
         }
@@ -242,10 +242,11 @@ impl ResponseRouter {
     /// Gives each client its responses in one call.
     fn route_responses(&self, mut responses: Vec<Response>) {
         while let Some(first) = responses.first() {
-            let slot = first.id >> REQUEST_ID_SLOT_SHIFT;
-            let mut own: Vec<_> =
-                responses.extract_if(.., |response| response.id >> REQUEST_ID_SLOT_SHIFT == slot).collect();
-            own.iter_mut().for_each(|response| response.id &= (1 << REQUEST_ID_SLOT_SHIFT) - 1);
+            let slot = first.id >> REQUEST_ID_CLIENT_SLOT_SHIFT;
+            let mut own: Vec<_> = responses
+                .extract_if(.., |response| response.id >> REQUEST_ID_CLIENT_SLOT_SHIFT == slot)
+                .collect();
+            own.iter_mut().for_each(|response| response.id &= (1 << REQUEST_ID_CLIENT_SLOT_SHIFT) - 1);
             let listener = lock(&self.0).listeners.get(&slot).cloned();
             if let Some(listener) = listener {
                 listener.on_responses(own);
@@ -315,7 +316,7 @@ mod tests {
     }
 
     fn encoded_response(slot: u64, id: u64) -> Bytes {
-        encode_response(&Response { id: slot << REQUEST_ID_SLOT_SHIFT | id, body: Err(Refusal::Busy) })
+        encode_response(&Response { id: slot << REQUEST_ID_CLIENT_SLOT_SHIFT | id, body: Err(Refusal::Busy) })
             .unwrap()
     }
 
@@ -350,7 +351,7 @@ mod tests {
             (0..=CLIENTS_PER_CONNECTION_MAX as u64).map(|_| slots.assign_slot(&listener)).collect::<Vec<_>>();
         assert_eq!(taken.iter().flatten().count(), CLIENTS_PER_CONNECTION_MAX);
         slots.listeners.clear();
-        slots.next = SLOTS_EVER_ASSIGNED_PER_CONNECTION_MAX;
+        slots.next = CLIENTS_EVER_ATTACHED_PER_CONNECTION_MAX;
         assert_eq!(slots.assign_slot(&listener), None);
     }
 }

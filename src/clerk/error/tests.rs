@@ -14,7 +14,7 @@ use crate::node::StartError;
 
 #[test]
 fn a_busy_error_reports_the_limit_that_caused_it() {
-    for (limit, _) in BUSY_ERROR_MESSAGES {
+    for (limit, _) in CLIENT_AND_SERVER_BUSY_MESSAGES {
         assert_eq!(Error::busy(limit).limit(), Some(limit));
     }
     assert_eq!(Error::NoLeader.limit(), None);
@@ -78,7 +78,7 @@ async fn error_messages_match_their_golden_file() {
         Error::Forked,
         Error::ClaimLost { current: 7 },
     ];
-    let calls = calls.into_iter().chain(BUSY_ERROR_MESSAGES.map(|(limit, _)| Error::busy(limit)));
+    let calls = calls.into_iter().chain(CLIENT_AND_SERVER_BUSY_MESSAGES.map(|(limit, _)| Error::busy(limit)));
     let messages = calls
         .map(|error| error.to_string())
         .chain(errors_with_a_source().await.into_iter().map(|error| error.to_string()));
@@ -162,7 +162,7 @@ fn error_messages_of_a_private_map_mention_no_cluster_and_no_cli_command() {
         Error::Forked,
         Error::ClaimLost { current: 7 },
     ];
-    let busy = BUSY_ERROR_MESSAGES
+    let busy = CLIENT_AND_SERVER_BUSY_MESSAGES
         .iter()
         .filter(|(limit, _)| *limit != Limit::Sending)
         .map(|(limit, _)| Error::busy(*limit));

@@ -21,7 +21,7 @@ use crate::kv::store::pairs::PairStore;
 use crate::kv::store::tree::{PairTree, PairTreeIntoPages};
 
 /// A chunk ends with the record that fills it to this many bytes.
-const SNAPSHOT_CHUNK_BYTES: usize = 64 * 1024;
+const SNAPSHOT_ENCODER_CHUNK_BYTES: usize = 64 * 1024;
 
 /// The state at one log position. Cheap to take and to clone, and readable from another thread; it shares memory with the map
 /// copy-on-write.
@@ -167,7 +167,7 @@ impl SnapshotChunks {
             (self.page, self.read) = (page, 0);
         }
         let unread = &self.page.records()[self.read..];
-        if !unread.is_empty() && chunk.len() + unread.len() <= SNAPSHOT_CHUNK_BYTES {
+        if !unread.is_empty() && chunk.len() + unread.len() <= SNAPSHOT_ENCODER_CHUNK_BYTES {
             chunk.extend_from_slice(unread);
             self.read += unread.len();
         } else if let Some(pair) = format::PairRecordIter(unread).next() {
@@ -189,7 +189,7 @@ impl SnapshotChunks {
     fn fill_chunk(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
         chunk.clear();
         chunk.append(&mut self.start);
-        while chunk.len() < SNAPSHOT_CHUNK_BYTES
+        while chunk.len() < SNAPSHOT_ENCODER_CHUNK_BYTES
             && self.append_next_record(chunk).inspect_err(|_| self.start = chunk.clone())?
         {}
         Ok(!chunk.is_empty())
@@ -200,7 +200,7 @@ impl Iterator for SnapshotChunks {
     type Item = ReadResult<Vec<u8>>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let mut chunk = Vec::with_capacity(SNAPSHOT_CHUNK_BYTES + LEAF_PAGE_BYTES_MAX);
+        let mut chunk = Vec::with_capacity(SNAPSHOT_ENCODER_CHUNK_BYTES + LEAF_PAGE_BYTES_MAX);
         self.fill_chunk(&mut chunk).map(|is_filled| is_filled.then_some(chunk)).transpose()
     }
 }

@@ -171,7 +171,7 @@ impl Replica {
         if !is_held {
             self.raft.tick();
         }
-        if is_held || self.raft.is_commit_wait_futile() {
+        if is_held || self.raft.is_leaderless_or_stuck_reading_entries() {
             self.pending.fail_reads_awaiting_replay(&self.not_leader_refusal(), host);
             self.watches.refuse_all(self.map.applied().index.0, &self.not_leader_refusal(), host);
         }

@@ -59,7 +59,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         let (applied, requester) = (self.map.applied().index, Requester { client: read.client, id: read.id });
-        let is_led = self.soft_state.leader.is_some() && !self.raft.is_commit_wait_futile();
+        let is_led = self.soft_state.leader.is_some() && !self.raft.is_leaderless_or_stuck_reading_entries();
         let is_follower = self.soft_state.role == RoleKind::Follower;
         match read.query {
             // Silence from a member that is partitioned, or accepts no entries, would look like "nothing has changed".

@@ -98,7 +98,7 @@ impl Replica {
             }
             RequestBody::Stale(_)
                 if self.map.applied().index < self.recovered_last_index
-                    && self.raft.is_commit_wait_futile() =>
+                    && self.raft.is_leaderless_or_stuck_reading_entries() =>
             {
                 return host.reply(client, Response { id, body: Err(self.not_leader_refusal()) });
             }

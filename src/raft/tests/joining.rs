@@ -67,7 +67,7 @@ fn a_new_disk_cannot_take_the_id_of_a_live_member() {
 }
 
 #[test]
-fn an_empty_initial_member_counts_as_lost_once_it_has_timed_out() {
+fn an_initial_member_that_asks_to_join_is_marked_lost_only_after_a_long_silence() {
     let (mut cluster, join) = (static_cluster(3, Version::V2), AdminRequest::Join(newcomer(3)));
     assert_eq!(request(&mut cluster, &join), Ok(()), "it has bootstrapped since it asked");
     cluster.crash(NodeId(3), 0);

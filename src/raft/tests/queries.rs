@@ -46,14 +46,14 @@ fn a_log_lookup_distinguishes_compacted_entries_from_absent_entries() {
 #[test]
 fn a_wait_for_commits_is_futile_only_without_a_leader() {
     let mut cluster = dynamic_cluster(3);
-    assert!(!node(&mut cluster, 1).is_commit_wait_futile());
-    assert!(!node(&mut cluster, 2).is_commit_wait_futile());
+    assert!(!node(&mut cluster, 1).is_leaderless_or_stuck_reading_entries());
+    assert!(!node(&mut cluster, 2).is_leaderless_or_stuck_reading_entries());
     cluster.cut.insert((LEADER, NodeId(2)));
     run_ticks(&mut cluster, config(LEADER).election_ticks.1.into());
-    assert!(node(&mut cluster, 2).is_commit_wait_futile());
+    assert!(node(&mut cluster, 2).is_leaderless_or_stuck_reading_entries());
     cluster.cut.clear();
     run_ticks(&mut cluster, 3);
-    assert!(!node(&mut cluster, 2).is_commit_wait_futile());
+    assert!(!node(&mut cluster, 2).is_leaderless_or_stuck_reading_entries());
 }
 
 #[test]

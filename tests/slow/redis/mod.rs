@@ -128,7 +128,7 @@ fn an_oversized_redis_command_gets_an_error_reply() {
 }
 
 #[test]
-fn redis_clients_need_a_password_and_beyond_loopback_tls() {
+fn a_configured_redis_password_is_enforced_and_non_loopback_needs_tls() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     std::fs::write(path("password"), "\u{feff}sesame\r\n").unwrap();

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_latency_is_counted_in_the_next_power_of_two_bucket() {
+    fn a_latency_is_counted_under_the_smallest_power_of_two_above_it() {
         assert_eq!(LatencyHistogram::of(&[]).0, []);
         assert_eq!(
             LatencyHistogram::of(&[0, 5, 7, 8, 33]).0,
