@@ -96,6 +96,13 @@ def bytes_on_the_link() -> int:
     return next(int(line.split(":")[1].split()[0]) for line in lines if line.strip().startswith("lo:"))
 
 
+def processor_ticks() -> tuple[int, int]:
+    """The busy ticks of all processors, and all their ticks."""
+    ticks = [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
+    idle, waiting_for_disk = ticks[3:5]
+    return sum(ticks) - idle - waiting_for_disk, sum(ticks)
+
+
 @contextmanager
 def shaped(link: str) -> Iterator[None]:
     if link != LOOPBACK:
@@ -276,9 +283,11 @@ class Run:
         }
         with shaped(link), raftmap.bench(self.pairs, FOR_EVER, clients=self.options.join_clients):
             for name, step in steps.items():
-                before, begun = written(), time.monotonic()
+                before, (busy_before, total_before), begun = written(), processor_ticks(), time.monotonic()
                 step()
                 figures[name] = time.monotonic() - begun
+                busy, total = processor_ticks()
+                figures[f"busy_beside_{name}"] = 100 * (busy - busy_before) / (total - total_before)
                 figures[f"writes_per_s_beside_{name}"] = round((written() - before) / figures[name])
         return figures | transfers(raftmap, NEW)
 
@@ -352,6 +361,8 @@ def table(results: list[Result]) -> Iterator[str]:
     for row in dict.fromkeys(it["row"] for it in results if it["row"].startswith("join ")):
         words = f"a new member, {row.removeprefix('join ')}, s"
         yield from line(words, of("raftmap", row, "join"), "a copy", of("raftmap", row, "copy"))
+        joining, copying = (of("raftmap", row, f"busy_beside_{step}") for step in ("join", "copy"))
+        yield from line("the same: processors busy, %", joining, "a copy", copying)
     sent, missed = (of("raftmap", "away", field, 1e6) for field in ("sent", "missed"))
     yield from line("sent to a member that was away, MB", sent, "what it missed", missed)
     for it in results:
