@@ -22,8 +22,8 @@ def run(ports: Sequence[int], seconds: float) -> dict[str, float]:
     """The clients are spread over the ports, and each has one call under way. A failure is an error reply."""
     for port in ports:
         Redis(port).ask([b"SCRIPT", b"LOAD", SCRIPT], [b"DEL", KEY])
-    words = [b"EVALSHA", hashlib.sha1(SCRIPT).hexdigest().encode(), b"1", KEY]
-    call = b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in words)
+    arguments = [b"EVALSHA", hashlib.sha1(SCRIPT).hexdigest().encode(), b"1", KEY]
+    call = b"*%d\r\n" % len(arguments) + b"".join(b"$%d\r\n%s\r\n" % (len(word), word) for word in arguments)
     counts, failures = [], 0
     with ExitStack() as stack:
         poll, clients = stack.enter_context(select.epoll()), {}

@@ -66,9 +66,9 @@ def some_of(names: tuple[str, ...]) -> Callable[[str], list[str]]:
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
 
-    def add(name: str, kind: Callable[[str], object], default: str | None, words: str) -> None:
+    def add(name: str, kind: Callable[[str], object], default: str | None, label: str) -> None:
         parser.add_argument(
-            name, type=kind, default=default, help=words + (f" [{default}]" if default else "")
+            name, type=kind, default=default, help=label + (f" [{default}]" if default else "")
         )
 
     add("--data", size, None, "the bytes of all values [2GiB, or 10GiB with --alone]")
@@ -89,7 +89,7 @@ def parse_options() -> argparse.Namespace:
     add("--small-memory", size, "96MiB", "the limit of that map")
     add("--dir", Path, ".", "where the work directory is made, and removed again")
     add("--cgroup", Path, None, "the directory of the cgroup below which the groups are made")
-    add("--patience", float, "900", "seconds after which a process counts as failed")
+    add("--step-timeout", float, "900", "seconds after which a process counts as failed")
     add("--save", Path, None, "also write the JSON to this file, after each phase")
     parser.add_argument("--json", action="store_true", help="print JSON in place of Markdown")
     options = parser.parse_args()
@@ -104,8 +104,8 @@ def parse_options() -> argparse.Namespace:
 def build(crate: Path, *examples: str) -> None:
     if not (crate / "Cargo.lock").exists():
         shutil.copy(REPOSITORY / "Cargo.lock", crate)
-    words = ["--quiet", "--release", f"--manifest-path={crate}/Cargo.toml", f"--target-dir={TARGET}"]
-    subprocess.run(["cargo", "build", *words, *(f"--example={name}" for name in examples)], check=True)
+    arguments = ["--quiet", "--release", f"--manifest-path={crate}/Cargo.toml", f"--target-dir={TARGET}"]
+    subprocess.run(["cargo", "build", *arguments, *(f"--example={name}" for name in examples)], check=True)
 
 
 def build_baseline() -> None:
@@ -156,10 +156,10 @@ class Run:
         numbers = {"pairs": options.data // VALUE_BYTES, "memory": options.memory, "count": 0}
         numbers |= {"cache": options.memory * share, "warm_up": options.warm_up, "seconds": options.seconds}
         numbers |= changes
-        words = [engine, directory, phase, *(f"{name}={number}" for name, number in numbers.items())]
+        arguments = [engine, directory, phase, *(f"{name}={number}" for name, number in numbers.items())]
         with (
             self.limited(engine, label or phase, turn, directory, numbers["memory"]) as path,
-            Process(path, options.patience, program("large-load"), *words) as process,
+            Process(path, options.step_timeout, program("large-load"), *arguments) as process,
         ):
             self.record(engine, label or phase, turn, process.line())
         return "failed" not in self.results[-1]
@@ -183,7 +183,7 @@ class Run:
         with self.limited(engine, "restart", turn, directory, memory) as path:
 
             def start(phase: str) -> Process:
-                return Process(path, options.patience, program(name), directory, pairs, phase)
+                return Process(path, options.step_timeout, program(name), directory, pairs, phase)
 
             if engine not in self.loaded:
                 with start("fill") as filler:
@@ -246,19 +246,19 @@ def summary(options: argparse.Namespace, results: list[Result]) -> Iterator[Resu
         ours = (it for it in results if (it["engine"], it["phase"]) == (engine, phase) and field in it)
         return {it["round"]: it[field] / unit for it in ours}
 
-    def row(words: str, ours: dict[int, float], against: str, theirs: dict[int, float]) -> Iterator[Result]:
+    def row(label: str, ours: dict[int, float], against: str, theirs: dict[int, float]) -> Iterator[Result]:
         if ours:
-            found: Result = {"row": words, "raftmap": statistics.median(ours.values())}
+            found: Result = {"row": label, "raftmap": statistics.median(ours.values())}
             if ratios := [ours[turn] / theirs[turn] for turn in ours if theirs.get(turn)]:
                 found |= {"against": against, "theirs": statistics.median(theirs.values())}
                 found |= {"ratio": statistics.median(ratios), "least": min(ratios), "greatest": max(ratios)}
             yield found
 
-    def beside(words: str, phase: str, *rivals: str) -> Iterator[Result]:
+    def beside(label: str, phase: str, *rivals: str) -> Iterator[Result]:
         """Against the faster of the rivals."""
         rates = {rival: of(rival, phase, "rate") for rival in rivals}
         best = max(rivals, key=lambda rival: statistics.median(rates[rival].values() or [0]))
-        return row(words, of("raftmap", phase, "rate"), best, rates[best])
+        return row(label, of("raftmap", phase, "rate"), best, rates[best])
 
     small = ("small load", "lock", "queue")
     ours = (it for it in results if it["engine"] == "raftmap" and it["phase"] not in small)
@@ -278,17 +278,17 @@ def summary(options: argparse.Namespace, results: list[Result]) -> Iterator[Resu
         yield from beside("uniform overwrites from 256 tasks, a second", "overwrite", rival)
     yield from beside("a whole scan, pairs/s", "scan", "fjall", "redb")
     data = {0: options.data // VALUE_BYTES * (KEY_BYTES + VALUE_BYTES) / 1e6}
-    for words, field in (("at rest", "disk"), ("peak", "disk_peak")):
+    for label, field in (("at rest", "disk"), ("peak", "disk_peak")):
         used = of("raftmap", "disk", field, 1e6)
-        yield from row(f"disk after two overwrites of each pair, {words}, MB", used, "keys and values", data)
-    for words, phase, field in (
+        yield from row(f"disk after two overwrites of each pair, {label}, MB", used, "keys and values", data)
+    for label, phase, field in (
         (f"a lock after {options.turns:,} turns, turns/s", "lock", "last"),
         ("the same once background work has ended", "lock", "at_rest"),
         (f"the last thousand of a queue of {options.items:,}, items/s", "queue", "last"),
         ("its slowest of nine thousands", "queue", "slowest"),
     ):
         first = of("raftmap", phase, "first")
-        yield from row(words, of("raftmap", phase, field), "the first thousand", first)
+        yield from row(label, of("raftmap", phase, field), "the first thousand", first)
 
 
 def as_json(options: argparse.Namespace, results: list[Result]) -> str:

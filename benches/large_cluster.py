@@ -17,7 +17,7 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 from large import KEY_BYTES, REPOSITORY, VALUE_BYTES, Result, build, program, shown, size, some_of
-from large_members import FOR_EVER, FOUNDERS, NEW, UNLIMITED, Etcd, Members, Raftmap
+from large_members import FOR_EVER, INITIAL_MEMBERS, NEW, UNLIMITED, Etcd, Members, Raftmap
 from limited import Failed, Process, drop_cached, group, parent_group
 
 SYSTEMS = ("raftmap", "etcd")
@@ -49,8 +49,8 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("binary", type=os.path.realpath, help="an optimised raftmap")
     parser.add_argument("dir", type=Path, help="where the directory `large-cluster` is made")
 
-    def add(name: str, kind: Callable[[str], object], default: str | None, words: str) -> None:
-        parser.add_argument(name, type=kind, default=default, help=words + f" [{default}]" * bool(default))
+    def add(name: str, kind: Callable[[str], object], default: str | None, label: str) -> None:
+        parser.add_argument(name, type=kind, default=default, help=label + f" [{default}]" * bool(default))
 
     add("--rows", some_of(ROWS), ",".join(ROWS), "what to measure")
     add("--systems", some_of(SYSTEMS), ",".join(SYSTEMS), "whom to measure")
@@ -80,7 +80,7 @@ def parse_options() -> argparse.Namespace:
     add("--timeout", str, "5s", "of each call of raftmap's clients")
     add("--etcd-client", Path, None, "the example `etcd-large` of benches/others/etcd-load [is built]")
     add("--cgroup", Path, None, "the directory of the cgroup below which the groups are made")
-    add("--patience", int, "900", "seconds after which a step counts as failed")
+    add("--step-timeout", int, "900", "seconds after which a step counts as failed")
     add("--save", Path, None, "write all results to this file as JSON, after each one")
     parser.add_argument("--apart", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -117,7 +117,7 @@ def shaped(link: str) -> Iterator[None]:
 
 
 def transfers(raftmap: Raftmap, id: int) -> Result:
-    counters = raftmap.nodes(f"{raftmap.options.patience}s")[id]["counters"]
+    counters = raftmap.nodes(f"{raftmap.options.step_timeout}s")[id]["counters"]
     changes = counters.get(CHANGES_RECEIVED, 0)
     return {"whole": counters[RECEIVED] - changes, "changes": changes}
 
@@ -165,7 +165,7 @@ class Run:
             members.check()
             members.kill_all()
         begun = time.monotonic()
-        members.start(*FOUNDERS)
+        members.start(*INITIAL_MEMBERS)
         members.wait_until("a read succeeds", members.can_read, 0.01)
         return {"first_read": time.monotonic() - begun}
 
@@ -189,7 +189,7 @@ class Run:
     def away(self, raftmap: Raftmap) -> Result:
         """The load has ended when the member returns, so what the link then carries is for that member."""
         leader = raftmap.leader()
-        id = next(id for id in FOUNDERS if id != leader)
+        id = next(id for id in INITIAL_MEMBERS if id != leader)
         raftmap.stop(id)
         load = raftmap.bench(self.pairs, self.options.away_seconds).result()
         before, begun = bytes_on_the_link(), time.monotonic()
@@ -223,7 +223,7 @@ class Run:
 
         found: Result = {"whole": 0, "changes": 0, "catching_up": []}
         try:
-            for id in FOUNDERS:
+            for id in INITIAL_MEMBERS:
                 # The member stops in the middle of a run.
                 runs.append(load.result())
                 load = raftmap.bench(self.pairs, ROLLING_RUN_SECONDS)
@@ -259,10 +259,10 @@ class Run:
         try:
             with (
                 group(options.cgroup, options.memory, "-sender") as sending,
-                Process(sending, options.patience, *python, SEND, source, length) as sender,
+                Process(sending, options.step_timeout, *python, SEND, source, length) as sender,
             ):
                 sender.line()
-                with Process(raftmap.groups[NEW], options.patience, *python, RECEIVE, copy) as receiver:
+                with Process(raftmap.groups[NEW], options.step_timeout, *python, RECEIVE, copy) as receiver:
                     if receiver.line()["bytes"] != length:
                         raise Failed("the copy is incomplete")
         finally:
@@ -342,25 +342,25 @@ def table(results: list[Result]) -> Iterator[str]:
         ours = (it for it in results if (it["system"], it["row"]) == (system, row) and field in it)
         return {it["round"]: it[field] / unit for it in ours}
 
-    def line(words: str, ours: dict[int, float], against: str, theirs: dict[int, float]) -> Iterator[str]:
+    def line(label: str, ours: dict[int, float], against: str, theirs: dict[int, float]) -> Iterator[str]:
         cells = [shown(statistics.median(it.values())) if it else "" for it in (ours, theirs)]
         ratios, ratio = sorted(ours[turn] / theirs[turn] for turn in ours if theirs.get(turn)), ""
         if ratios:
             ratio = f"{statistics.median(ratios):.2f}"
             ratio += f" ({ratios[0]:.2f} to {ratios[-1]:.2f})" * (len(ratios) > 1)
         if ours or theirs:
-            yield f"| {words} | {cells[0]} | {against} | {cells[1]} | {ratio} |"
+            yield f"| {label} | {cells[0]} | {against} | {cells[1]} | {ratio} |"
 
     yield "| | raftmap | against | | ratio |\n|---|---|---|---|---|"
-    for words, row, field in (
+    for label, row, field in (
         ("loading in key order, puts/s", "load", "ops_per_s"),
         *((f"zipfian, {reads} % reads, calls/s", f"zipfian {reads}", "ops_per_s") for reads in READS),
         ("from `kill -9` of all to the first read, s", "restart", "first_read"),
     ):
-        yield from line(words, of("raftmap", row, field), "etcd", of("etcd", row, field))
+        yield from line(label, of("raftmap", row, field), "etcd", of("etcd", row, field))
     for row in dict.fromkeys(it["row"] for it in results if it["row"].startswith("join ")):
-        words = f"a new member, {row.removeprefix('join ')}, s"
-        yield from line(words, of("raftmap", row, "join"), "a copy", of("raftmap", row, "copy"))
+        label = f"a new member, {row.removeprefix('join ')}, s"
+        yield from line(label, of("raftmap", row, "join"), "a copy", of("raftmap", row, "copy"))
         joining, copying = (of("raftmap", row, f"busy_beside_{step}") for step in ("join", "copy"))
         yield from line("the same: processors busy, %", joining, "a copy", copying)
     sent, missed = (of("raftmap", "away", field, 1e6) for field in ("sent", "missed"))
@@ -373,7 +373,7 @@ def table(results: list[Result]) -> Iterator[str]:
             counts = f"{it['errors']} errors, {it['whole']} whole transfers and {it['changes']} of changes"
             rate = f"{it['ops_per_s']:,.0f} puts/s, of which the slowest took {it['max_us'] / 1e6:.1f} s"
             yield f"\nRolling restart: {counts}; {rate}."
-            if it["whole"] + it["changes"] < len(FOUNDERS):
+            if it["whole"] + it["changes"] < len(INITIAL_MEMBERS):
                 yield "A member caught up from the log: raise --rolling-missed."
         elif it["row"] == "digests":
             yield f"\nThe digests of {it['equal']} members are equal."

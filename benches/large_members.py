@@ -19,7 +19,7 @@ from common import PORT, etcd_member
 from large import VALUE_BYTES, Result
 from limited import Failed, Process, drop_cached, group
 
-FOUNDERS, NEW = (1, 2, 3), 4
+INITIAL_MEMBERS, NEW = (1, 2, 3), 4
 UNLIMITED = 1 << 50
 FOR_EVER = 86_400
 SEEDS = itertools.count(int(time.time()))
@@ -28,8 +28,8 @@ SEEDS = itertools.count(int(time.time()))
 class Client:
     """A command whose last line is JSON. It is killed at the end of the block."""
 
-    def __init__(self, patience: float, *command: object) -> None:
-        self.patience = patience
+    def __init__(self, step_timeout: float, *command: object) -> None:
+        self.step_timeout = step_timeout
         pipe = subprocess.PIPE
         self.child = subprocess.Popen([str(word) for word in command], stdin=pipe, stdout=pipe, stderr=pipe)
 
@@ -43,9 +43,11 @@ class Client:
     def result(self) -> Result:
         with self:
             try:
-                told, complaints = (text.decode() for text in self.child.communicate(timeout=self.patience))
+                told, complaints = (
+                    text.decode() for text in self.child.communicate(timeout=self.step_timeout)
+                )
             except subprocess.TimeoutExpired:
-                raise Failed(f"no result within --patience: {self.child.args!r}") from None
+                raise Failed(f"no result within --step-timeout: {self.child.args!r}") from None
         if not told:
             raise Failed(f"{self.child.args!r} ended with {self.child.returncode}: {complaints[-500:]}")
         found: Result = json.loads(told.splitlines()[-1])
@@ -62,7 +64,7 @@ class Members:
         self.options, self.home = options, home
         home.mkdir(exist_ok=True)
         drop_cached(home)
-        groups = {id: group(options.cgroup, memory, f"-{self.name}-{id}") for id in (*FOUNDERS, NEW)}
+        groups = {id: group(options.cgroup, memory, f"-{self.name}-{id}") for id in (*INITIAL_MEMBERS, NEW)}
         self.groups = {id: stack.enter_context(made) for id, made in groups.items()}
         self.running: dict[int, Process] = {}
         self.peaks: dict[int, float] = {}
@@ -119,17 +121,17 @@ class Members:
             self.running.popitem()[1].child.communicate()
 
     def wait_until(self, what: str, condition: Callable[[], object], pause: float = 0.1) -> None:
-        end = time.monotonic() + self.options.patience
+        end = time.monotonic() + self.options.step_timeout
         while not condition():
             self.check()
             if time.monotonic() > end:
-                raise Failed(f"not within --patience: {what}")
+                raise Failed(f"not within --step-timeout: {what}")
             time.sleep(pause)
 
     @contextmanager
     def turn(self) -> Iterator[None]:
         self.signal_all(signal.SIGCONT)
-        self.start(*(id for id in FOUNDERS if id not in self.running))
+        self.start(*(id for id in INITIAL_MEMBERS if id not in self.running))
         try:
             self.wait_until("all members are ready", self.is_ready)
             yield
@@ -147,21 +149,21 @@ class Raftmap(Members):
         return ",".join(f"127.0.0.1:{PORT + id}" for id in ids)
 
     def serve(self, id: int) -> list[object]:
-        peers = ",".join(f"{id}={self.address(id)}" for id in FOUNDERS)
-        others = ("--peers", peers) if id in FOUNDERS else ("--join", self.address(*FOUNDERS))
+        peers = ",".join(f"{id}={self.address(id)}" for id in INITIAL_MEMBERS)
+        others = ("--peers", peers) if id in INITIAL_MEMBERS else ("--join", self.address(*INITIAL_MEMBERS))
         own = "--id", id, "--dir", self.home / str(id), "--listen", self.address(id)
         return [self.options.binary, "serve", *own, *others, *self.options.serve.split()]
 
-    def client(self, *words: object, timeout: str = "") -> Client:
+    def client(self, *arguments: object, timeout: str = "") -> Client:
         """Knows the members that run."""
         servers = "--servers", self.address(*self.running), "--timeout", timeout or self.options.timeout
-        return Client(self.options.patience, self.options.binary, *words, "--json", *servers)
+        return Client(self.options.step_timeout, self.options.binary, *arguments, "--json", *servers)
 
-    def ask(self, *words: object) -> Result:
-        return self.client(*words, timeout=f"{self.options.patience}s").result()
+    def ask(self, *arguments: object) -> Result:
+        return self.client(*arguments, timeout=f"{self.options.step_timeout}s").result()
 
-    def succeeds(self, *words: object, timeout: str) -> bool:
-        with self.client(*words, timeout=timeout) as client:
+    def succeeds(self, *arguments: object, timeout: str) -> bool:
+        with self.client(*arguments, timeout=timeout) as client:
             client.child.communicate()
             return client.child.returncode == 0
 
@@ -182,9 +184,11 @@ class Raftmap(Members):
     def pairs(self) -> int:
         return max(int(node["pairs"]) for node in self.nodes("60s").values())
 
-    def bench(self, pairs: int, seconds: int, *words: object, clients: int = 0, warm_up: int = 0) -> Client:
+    def bench(
+        self, pairs: int, seconds: int, *arguments: object, clients: int = 0, warm_up: int = 0
+    ) -> Client:
         shape = "--clients", clients or self.options.clients, "--keys", pairs, "--seed", next(SEEDS)
-        return self.client("bench", *shape, "--seconds", seconds, "--warm-up", f"{warm_up}s", *words)
+        return self.client("bench", *shape, "--seconds", seconds, "--warm-up", f"{warm_up}s", *arguments)
 
     def load(self, pairs: int) -> Result:
         return self.bench(pairs, self.options.load_seconds, "--order", "sequential").result()
@@ -228,7 +232,7 @@ class Etcd(Members):
 
     @staticmethod
     def urls(port: int) -> dict[int, str]:
-        return {id: f"http://127.0.0.1:{id}{port}" for id in FOUNDERS}
+        return {id: f"http://127.0.0.1:{id}{port}" for id in INITIAL_MEMBERS}
 
     def serve(self, id: int) -> list[object]:
         # The default of etcd 3.6. With that of 3.4, the log would hold a second copy of all data in memory.
@@ -243,16 +247,16 @@ class Etcd(Members):
         return None
 
     def can_read(self) -> bool:
-        return any(self.read(id) for id in FOUNDERS)
+        return any(self.read(id) for id in INITIAL_MEMBERS)
 
     def is_ready(self) -> bool:
-        return all(self.read(id) for id in FOUNDERS)
+        return all(self.read(id) for id in INITIAL_MEMBERS)
 
     def client(self, op: str, **numbers: int) -> Client:
         numbers = {"clients": self.options.clients, "seed": next(SEEDS)} | numbers
-        words = (f"{name}={number}" for name, number in numbers.items())
+        arguments = (f"{name}={number}" for name, number in numbers.items())
         ends = ",".join(self.urls(2379).values())
-        return Client(self.options.patience, self.options.etcd_client, ends, op, *words)
+        return Client(self.options.step_timeout, self.options.etcd_client, ends, op, *arguments)
 
     def stored(self) -> int:
         """Counting the keys would take long."""

@@ -67,8 +67,10 @@ def drop_cached(directory: Path) -> None:
 class Process:
     """A process in a group, which prints JSON lines. It is killed with SIGKILL at the end of the block."""
 
-    def __init__(self, group: Path, patience: float, *command: object, log: IO[bytes] | None = None) -> None:
-        self.group, self.deadline = group, time.monotonic() + patience
+    def __init__(
+        self, group: Path, step_timeout: float, *command: object, log: IO[bytes] | None = None
+    ) -> None:
+        self.group, self.deadline = group, time.monotonic() + step_timeout
         clock, told = os.pipe()
 
         # Joining a group takes milliseconds, which are no part of a start. The driver has no threads.
@@ -76,9 +78,16 @@ class Process:
             (group / "cgroup.procs").write_text("0")
             os.write(told, str(time.monotonic()).encode())
 
-        words = [str(word) for word in command]
+        arguments = [str(word) for word in command]
         pipe = subprocess.PIPE
-        self.child = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=log, bufsize=0, preexec_fn=join)  # noqa: PLW1509
+        self.child = subprocess.Popen(
+            arguments,
+            stdin=pipe,
+            stdout=pipe,
+            stderr=log,
+            bufsize=0,
+            preexec_fn=join,  # noqa: PLW1509
+        )
         self.started = float(os.read(clock, 64))
         os.close(clock)
         os.close(told)
@@ -93,7 +102,7 @@ class Process:
     def line(self) -> Figures:
         assert self.child.stdout
         if not select.select([self.child.stdout], [], [], max(0, self.deadline - time.monotonic()))[0]:
-            raise Failed("no result within --patience")
+            raise Failed("no result within --step-timeout")
         if not (line := self.child.stdout.readline()):
             self.child.wait()
             raise self.failure()

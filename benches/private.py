@@ -16,7 +16,7 @@ Result = dict[str, Any]
 MANIFEST = os.path.join(HERE, "others", "private-load", "Cargo.toml")
 ENGINES = {"raftmap": "raftmap", "lmdb": "LMDB", "fjall": "fjall", "redb": "redb"}
 LOADS = ("read", "write", "load", "open", "idle")
-# Each row's words, its load, its field, and the engine that its ratio is taken against.
+# Each row's label, its load, its field, and the engine that its ratio is taken against.
 ROWS = [
     ("`get`, ns", "read", "get_ns", "lmdb"),
     ("gets of two threads, times those of one", "read", "two_threads", None),
@@ -40,11 +40,11 @@ def build_seconds(engine: str, target: str) -> float:
         return used.ru_utime + used.ru_stime
 
     example = f"one-line-{engine}"
-    words = ["--quiet", "--release", "--manifest-path", MANIFEST, "--target-dir", target]
+    arguments = ["--quiet", "--release", "--manifest-path", MANIFEST, "--target-dir", target]
     # An argument that differs from the last one makes cargo compile this program, and nothing else.
     fresh = f"-Cmetadata={os.urandom(4).hex()}"
     before = cpu()
-    subprocess.run(["cargo", "rustc", *words, "--example", example, "--", fresh], check=True)
+    subprocess.run(["cargo", "rustc", *arguments, "--example", example, "--", fresh], check=True)
     return cpu() - before
 
 
@@ -72,7 +72,7 @@ def table(found: list[Result]) -> str:
         return {row["round"]: row[field] for row in ours}
 
     rows = []
-    for words, load, field, rival in ROWS:
+    for label, load, field, rival in ROWS:
         each = {engine: figures(engine, load, field) for engine in ENGINES}
         medians = {engine: statistics.median(side.values()) for engine, side in each.items() if side}
         cells = [shown(medians[engine]) if engine in medians else "" for engine in ENGINES]
@@ -82,6 +82,6 @@ def table(found: list[Result]) -> str:
             spread = f"{min(ratios):.2f} to {max(ratios):.2f}"
             ratio = f"{medians['raftmap'] / medians[rival]:.2f} of {ENGINES[rival]} ({spread})"
         if medians:
-            rows.append(f"| {' | '.join([words, *cells, ratio])} |\n")
+            rows.append(f"| {' | '.join([label, *cells, ratio])} |\n")
     head = f"| | {' | '.join(ENGINES.values())} | ratio |\n|---|---|---|---|---|---|\n"
     return head + "".join(rows) if rows else ""

@@ -75,9 +75,9 @@ def counted(data: str, command: list[object]) -> dict[str, Any]:
 
 
 @contextlib.contextmanager
-def under_load(cluster: Cluster, *words: object) -> Iterator[Iterator[None]]:
+def under_load(cluster: Cluster, *arguments: object) -> Iterator[Iterator[None]]:
     """Runs `bench` meanwhile. Gives ticks to poll by, which fail if the load ends."""
-    load = cluster.start(*cluster.command("bench", "--seconds", LOAD_SECONDS_MAX, *words))
+    load = cluster.start(*cluster.command("bench", "--seconds", LOAD_SECONDS_MAX, *arguments))
 
     def ticks() -> Iterator[None]:
         while load.poll() is None:
@@ -92,10 +92,10 @@ def under_load(cluster: Cluster, *words: object) -> Iterator[Iterator[None]]:
         load.wait()
 
 
-def seconds_for(snapshots: int, cluster: Cluster, *words: object) -> int:
+def seconds_for(snapshots: int, cluster: Cluster, *arguments: object) -> int:
     """How long this load must last for so many snapshots, by the time from one to the next."""
     finished, times = Finished(cluster.data), dict[int, float]()
-    with under_load(cluster, *words) as ticks:
+    with under_load(cluster, *arguments) as ticks:
         while 2 not in times:
             next(ticks)
             for count in range(max(finished.counts(), default=0) + 1):
