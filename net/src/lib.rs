@@ -68,24 +68,25 @@ pub use supervise::OnDead;
 pub use tls::AdmitError as Refusal;
 pub use tls::{AdmitError, TlsError};
 
-// The names of earlier releases.
+// The names of earlier releases. Three are visible: cargo-semver-checks takes a trait for sealed if a parameter's type has
+// any hidden name.
 #[doc(hidden)]
 pub use self::BoundPort as Port;
 #[doc(hidden)]
 pub use self::CertificateName as Name;
 #[doc(hidden)]
 pub use self::CertificateRole as Role;
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use self::CertifiedPeer as Certified;
 #[doc(hidden)]
 pub use self::NodeConnectError as ConnectError;
 #[doc(hidden)]
 pub use self::PeerTransport as Peers;
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use self::ReceiveCredit as Credit;
 #[doc(hidden)]
 pub use self::SnapshotSendError as SnapshotError;
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use self::TransportEvent as Event;
 #[doc(hidden)]
 pub use self::TransportLimits as Limits;

@@ -30,16 +30,16 @@ use crate::codec::CodecError;
 ///
 /// ```
 /// use bytes::Bytes;
-/// use raftmap::kv::{ApplyOutcome, Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write};
+/// use raftmap::kv::{ApplyOutcome, Command, Limits, LogTime, Proposal, StateMachineRequest, RequestId, SessionId, SessionOwner, StateMachine, Write};
 /// use raftmap_storage::types::Position;
 ///
 /// let mut map = StateMachine::new(Limits::default());
 /// let owner = SessionOwner([7; 16]);
 /// map.skip_entry(Position::new(1, 1)); // the bootstrap entry
-/// map.apply(Position::new(2, 1), Proposal { at: LogTime(0), request: Request::Open { owner } })?;
+/// map.apply(Position::new(2, 1), Proposal { at: LogTime(0), request: StateMachineRequest::Open { owner } })?;
 /// let command = Command::Put { key: Bytes::from("colour"), value: Bytes::from("green") };
 /// let write = Write { id: RequestId { session: SessionId(2), sequence: 1, acked_below: 1 }, command };
-/// let put = Request::Write { owner, write };
+/// let put = StateMachineRequest::Write { owner, write };
 /// map.apply(Position::new(3, 1), Proposal { at: LogTime(5), request: put.clone() })?;
 /// let again = map.apply(Position::new(4, 1), Proposal { at: LogTime(9), request: put })?;
 /// assert!(matches!(again, ApplyOutcome::Duplicate { .. }));

@@ -388,5 +388,5 @@ pub use self::LoopbackOnlyIdentityError as OutOfReach;
 pub use self::CertificateName as Name;
 #[doc(hidden)]
 pub use self::CertificateRole as Role;
-#[doc(hidden)]
+#[doc(no_inline)]
 pub use self::CertifiedPeer as Certified;

@@ -60,7 +60,7 @@ pub enum SnapshotDecodeError {
 ///
 /// let map = StateMachine::new(Limits::default());
 /// let mut restore = SnapshotDecoder::new();
-/// for chunk in map.image().chunks() {
+/// for chunk in map.snapshot_image().chunks() {
 ///     restore.feed(&chunk?)?;
 /// }
 /// assert_eq!(restore.finish()?.digest()?, map.digest()?);
