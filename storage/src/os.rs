@@ -208,4 +208,47 @@ mod tests {
         fs::remove_file(copy).unwrap();
         assert!(OsFs.retire(&segment).is_ok() && !segment.exists());
     }
+
+    /// Runs `check` under a limit. A limit holds for all threads, so the test of this name is run again in a process of its own.
+    pub(super) fn run_under_limit(test: &str, resource: Resource, limit: u64, check: impl FnOnce()) {
+        const INSIDE: &str = "RAFTMAP_TEST_HAS_ITS_OWN_PROCESS";
+        if std::env::var_os(INSIDE).is_none() {
+            let mut command = std::process::Command::new(std::env::current_exe().unwrap());
+            let output = command.args(["--exact", test]).env(INSIDE, "1").output().unwrap();
+            assert!(output.status.success(), "{output:?}");
+            assert!(String::from_utf8_lossy(&output.stdout).contains("1 passed"), "{output:?}");
+            return;
+        }
+        let before = getrlimit(resource);
+        let current = Some(before.maximum.map_or(limit, |maximum| maximum.min(limit)));
+        rustix::process::setrlimit(resource, rustix::process::Rlimit { current, ..before }).unwrap();
+        check();
+        // A coverage profile is written at exit.
+        rustix::process::setrlimit(resource, before).unwrap();
+    }
+
+    #[test]
+    fn a_write_is_refused_from_the_file_size_limit_on() {
+        let test = "os::tests::a_write_is_refused_from_the_file_size_limit_on";
+        run_under_limit(test, Resource::Fsize, 100, || {
+            let file = OsFile(tempfile::tempfile().unwrap());
+            assert_eq!(file.write_at(b"x", 99).unwrap(), 1);
+            for offset in [100, 101] {
+                let error = file.write_at(b"x", offset).unwrap_err();
+                assert_eq!(error.kind(), io::ErrorKind::FileTooLarge);
+                assert!(error.to_string().contains("more than 100 bytes"), "{error}");
+            }
+            assert_eq!(file.len().unwrap(), 100);
+        });
+    }
+
+    #[test]
+    fn an_eviction_of_any_range_from_the_page_cache_loses_no_bytes() {
+        let file = OsFile(tempfile::tempfile().unwrap());
+        crate::fs::write_all_at(&file, &[7; 8192], 0).unwrap();
+        for (start, end) in [(0, 8192), (4096, 4096), (4096, 0), (4096, 1 << 20)] {
+            file.evict_from_page_cache(start..end);
+            assert_eq!(file.map().unwrap(), [7; 8192].as_slice(), "{start}..{end}");
+        }
+    }
 }

@@ -187,3 +187,21 @@ fn unused_temp_path(dir: &Path) -> io::Result<PathBuf> {
     let [a, b, c, d, e, f, g, h, ..] = OsFs.entropy()?;
     Ok(dir.join(temp_names::temp_file_name(u64::from_le_bytes([a, b, c, d, e, f, g, h]))))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_creation_of_directories_fails_where_not_even_the_base_is_a_directory() {
+        let base = BaseDir::from(tempfile::tempfile().unwrap());
+        assert_eq!(base.create_dir_all(Path::new("a/b")).unwrap_err().kind(), io::ErrorKind::NotADirectory);
+    }
+
+    #[test]
+    fn the_sync_of_a_missing_parent_is_an_error() {
+        let temp = tempfile::tempdir().unwrap();
+        let synced = BaseDir::CURRENT.sync_parent(&temp.path().join("missing/log"));
+        assert_eq!(synced.unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+}

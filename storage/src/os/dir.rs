@@ -273,3 +273,64 @@ pub fn absolute_path_if_accessible(path: &Path) -> PathBuf {
     let absolute = (path.is_relative() && is_reachable()).then(|| std::path::absolute(path).ok());
     absolute.flatten().unwrap_or_else(|| path.into())
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn only_paths_in_the_pinned_directory_follow_its_rename() {
+        let temp = tempfile::tempdir().unwrap();
+        let [dir, moved, outside] = ["log", "moved", "outside"].map(|name| temp.path().join(name));
+        let pinned = PinnedDirFs::new(&dir);
+        pinned.create_dir_all(&dir).unwrap();
+        fs::rename(&dir, &moved).unwrap();
+        pinned.create_dir_all(&dir.join("below")).unwrap();
+        pinned.create_dir_all(&outside).unwrap();
+        assert!(moved.join("below").is_dir() && outside.is_dir() && !dir.exists());
+    }
+
+    #[test]
+    fn a_pinned_directory_is_not_created_again_after_its_parent_has_moved() {
+        let temp = tempfile::tempdir().unwrap();
+        let (parent, dir) = (temp.path().join("parent"), temp.path().join("parent/log"));
+        let pinned = PinnedDirFs::new(&dir);
+        pinned.create_dir_all(&dir).unwrap();
+        fs::rename(&parent, temp.path().join("moved")).unwrap();
+        pinned.create_dir_all(&dir).unwrap();
+        assert!(!parent.exists());
+        // Only a missing parent is excused.
+        fs::write(&parent, "").unwrap();
+        assert_eq!(pinned.create_dir_all(&dir).unwrap_err().kind(), io::ErrorKind::NotADirectory);
+    }
+
+    #[test]
+    fn readers_share_the_lock_without_a_lock_file_and_exclude_a_writer() {
+        let temp = tempfile::tempdir().unwrap();
+        let pinned = || PinnedDirFs::new(temp.path()).lock_timeout(Duration::ZERO);
+        let _readers = [DirectoryLockMode::Write, DirectoryLockMode::Look]
+            .map(|mode| pinned().read_only_with_memory_overlay().claim(temp.path(), mode).unwrap());
+        assert!(matches!(pinned().claim(temp.path(), DirectoryLockMode::Write), Err(LockError::Held { .. })));
+        assert!(OsFs.list(temp.path()).unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_claim_fails_despite_an_endless_timeout_if_a_holder_in_this_process_stays() {
+        let temp = tempfile::tempdir().unwrap();
+        let holder = PinnedDirFs::new(temp.path());
+        holder.refuse_local_lockers_while(|| true);
+        let _held = holder.claim(temp.path(), DirectoryLockMode::Write).unwrap();
+        let second = PinnedDirFs::new(temp.path()).lock_timeout(Duration::MAX);
+        let refused = second.claim(temp.path(), DirectoryLockMode::Write);
+        assert!(matches!(refused, Err(LockError::Held { pid }) if pid == Some(std::process::id())));
+    }
+
+    #[test]
+    fn a_relative_path_is_made_absolute_if_the_current_directory_is_reachable() {
+        let (path, current) = (Path::new("data/log"), std::env::current_dir().unwrap());
+        let expected = if current.exists() { current.join(path) } else { path.into() };
+        assert_eq!(absolute_path_if_accessible(path), expected);
+    }
+}

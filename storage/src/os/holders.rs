@@ -71,3 +71,19 @@ pub(super) fn lock_state_in_this_process(file: &Metadata) -> LocalLockState {
         false => LocalLockState::MayRelease,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_forked_child_leaves_the_list_of_holders_alone() {
+        let file = tempfile::tempfile().unwrap();
+        let inode = file.metadata().unwrap();
+        let parent = LockHolderRegistration::new(&inode, None);
+        drop(LockHolderRegistration { number: parent.number, pid: parent.pid + 1 });
+        assert_eq!(lock_state_in_this_process(&inode), LocalLockState::MayRelease);
+        drop(parent);
+        assert_eq!(lock_state_in_this_process(&inode), LocalLockState::No);
+    }
+}

@@ -114,3 +114,103 @@ pub fn unnamed_file(dir: &Path) -> io::Result<OsFile> {
     drop(name);
     Ok(file)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SEGMENT: &str = "seg-0000000000000001.wal";
+    const SNAPSHOT: &str = "snap-0000000000000001-0000000000000001.snap";
+    const TABLE: &str = "table-0000000000000000-0000000000000001";
+
+    fn directory_with(files: &[&str]) -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        for path in files.iter().map(|file| dir.path().join(file)) {
+            fs::create_dir_all(parent_directory(&path)).unwrap();
+            fs::write(path, "").unwrap();
+        }
+        dir
+    }
+
+    fn kind_of(path: &Path) -> Option<PathKind> {
+        identify_path_by_content(path).unwrap()
+    }
+
+    #[test]
+    fn standard_input_and_a_socket_are_streams() {
+        let dir = directory_with(&[]);
+        let socket = dir.path().join("socket");
+        let _listener = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+        assert_eq!(kind_of(&socket), Some(PathKind::Stream));
+        assert_eq!(kind_of(Path::new(STDIN_PATH)), Some(PathKind::Stream));
+    }
+
+    #[test]
+    fn a_missing_path_is_told_from_a_dangling_link_and_from_a_path_through_a_file() {
+        let dir = directory_with(&["file"]);
+        std::os::unix::fs::symlink("volume", dir.path().join("link")).unwrap();
+        assert_eq!(kind_of(&dir.path().join("missing")), None);
+        for path in ["link", "link/", "link/log"] {
+            assert_eq!(
+                kind_of(&dir.path().join(path)),
+                Some(PathKind::DanglingLink("volume".into())),
+                "{path}"
+            );
+        }
+        let error = identify_path_by_content(&dir.path().join("file/log")).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::NotADirectory);
+    }
+
+    #[test]
+    fn the_name_of_a_file_counts_only_beside_a_log() {
+        use PathKind::{Backup, PartOfDirectory, Snapshot, Table, Text};
+        let magic = snapshot::SNAPSHOT_MAGIC;
+        let (backup, text) = (magic.as_slice(), b"some words".as_slice());
+        for (name, content, beside_a_log, elsewhere) in [
+            (SNAPSHOT, backup, Snapshot, Backup),
+            ("nightly", backup, Backup, Backup),
+            (TABLE, text, Table, Text),
+            (LOCK, text, PartOfDirectory, Text),
+            (SNAPSHOT, text, PartOfDirectory, Text),
+            ("notes", text, Text, Text),
+        ] {
+            let kind_beside = |others: &[&str]| {
+                let dir = directory_with(others);
+                fs::write(dir.path().join(name), content).unwrap();
+                kind_of(&dir.path().join(name)).unwrap()
+            };
+            assert_eq!(kind_beside(&[node_file::NODE_FILE_NAME, SEGMENT]), beside_a_log, "{name}");
+            assert_eq!(kind_beside(&[node_file::NODE_FILE_NAME]), elsewhere, "{name}");
+            assert_eq!(kind_beside(&[SEGMENT]), elsewhere, "{name}");
+        }
+    }
+
+    #[test]
+    fn the_kind_of_a_directory_follows_from_the_names_in_it() {
+        use PathKind::{Certificates, DataDirectory, Directory, EtcdDirectory};
+        let check =
+            |files: &[&str], kind| assert_eq!(kind_of(directory_with(files).path()), Some(kind), "{files:?}");
+        check(&[node_file::NODE_FILE_NAME], DataDirectory);
+        check(&[LOCK], DataDirectory);
+        check(&[SEGMENT], DataDirectory);
+        check(&["ca.pem", "cert.pem"], Certificates);
+        check(&["ca.pem", "ca-key.pem"], Certificates);
+        check(&["ca.crt", "tls.crt"], Certificates);
+        check(&["ca.pem"], Directory);
+        check(&["ca.crt"], Directory);
+        check(&["member/snap/db"], EtcdDirectory);
+        check(&[], Directory);
+    }
+
+    #[test]
+    fn a_parent_of_data_directories_names_them_without_the_quarantines() {
+        let dir = directory_with(&["other/notes"]);
+        for name in ["b", "a", aside::DAMAGED, aside::QUARANTINE_STAGING_DIR] {
+            fs::create_dir(dir.path().join(name)).unwrap();
+            for file in [node_file::NODE_FILE_NAME, SEGMENT] {
+                fs::write(dir.path().join(name).join(file), "").unwrap();
+            }
+        }
+        assert_eq!(kind_of(dir.path()), Some(PathKind::DataDirectories(vec!["a".into(), "b".into()])));
+    }
+}

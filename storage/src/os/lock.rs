@@ -360,4 +360,53 @@ mod tests {
         assert!(is_written(&lock_file::encode_lock_holder(0), false) && is_written("17\n", true));
         assert!(!is_written("17\n", false) && !is_written("", true) && !is_written("held by cron\n", true));
     }
+
+    #[test]
+    fn a_lock_file_in_a_missing_directory_is_an_io_error() {
+        let temp = tempfile::tempdir().unwrap();
+        let refused = lock_file_at(&temp.path().join("missing").join(LOCK));
+        assert!(matches!(refused, Err(LockError::Io(error)) if error.kind() == io::ErrorKind::NotFound));
+    }
+
+    #[test]
+    fn the_process_id_in_the_lock_file_is_reported_for_a_writer_but_not_for_a_reader() {
+        let other = std::process::id() + 1;
+        for (operation, expected) in
+            [(FlockOperation::LockExclusive, Some(other)), (FlockOperation::LockShared, None)]
+        {
+            let temp = tempfile::tempdir().unwrap();
+            fs::write(temp.path().join(LOCK), lock_file::encode_lock_holder(other)).unwrap();
+            let theirs = fs::File::open(temp.path()).unwrap();
+            flock(&theirs, operation).unwrap();
+            let refused = lock_without_waiting(temp.path());
+            assert!(matches!(refused, Err(LockError::Held { pid }) if pid == expected), "{refused:?}");
+        }
+    }
+
+    /// Locks `path` through a descriptor with these flags, and tries to write the process id.
+    fn lock_file_opened_with(path: &Path, flags: OFlags) -> Result<FlockGuard, LockError> {
+        let (base, request) =
+            (&BaseDir::CURRENT, &LockRequest::new(DirectoryLockMode::Write, Some(Duration::ZERO)));
+        let (file, inode) = (base.open_with(path, flags, Mode::empty()).unwrap(), &path.metadata().unwrap());
+        DirectoryLockAcquirer { base, named: path, lock_file: path, inode, request }
+            .lock_and_write_pid(OpenedPidLockFile { file, takes_pid: true })
+    }
+
+    #[test]
+    fn a_lock_holds_although_the_process_id_cannot_be_written() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let _held = lock_file_opened_with(file.path(), OFlags::RDONLY).unwrap();
+        assert_eq!(flock(file.as_file(), FlockOperation::NonBlockingLockShared), Err(Errno::WOULDBLOCK));
+        assert!(fs::read(file.path()).unwrap().is_empty());
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_file_that_cannot_be_locked_is_an_io_error_instead_of_a_held_lock() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let refused = lock_file_opened_with(file.path(), OFlags::PATH);
+        assert!(
+            matches!(refused, Err(LockError::Io(error)) if Errno::from_io_error(&error) == Some(Errno::BADF))
+        );
+    }
 }

@@ -183,4 +183,30 @@ mod tests {
             assert!(map.read(10_000, 100).is_err());
         }
     }
+
+    /// Whether a file of `length` bytes is read through the address space, as the kernel lists it.
+    #[cfg(target_os = "linux")]
+    fn takes_address_space(length: u64) -> bool {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        file.as_file().write_all_at(b"end", length - 3).unwrap();
+        let map = map_file(file.reopen().unwrap()).unwrap();
+        assert_eq!(map.read(map.len() - 3, 10).unwrap(), b"end".as_slice());
+        let name = file.path().file_name().unwrap().to_str().unwrap();
+        std::fs::read_to_string("/proc/self/maps").unwrap().contains(name)
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_long_file_is_read_without_a_map() {
+        assert!(!takes_address_space(MAPPED_FILE_LEN_MAX + 1));
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_file_is_read_without_a_map_under_a_limit_on_address_space() {
+        let test = "os::map::tests::a_file_is_read_without_a_map_under_a_limit_on_address_space";
+        crate::os::tests::run_under_limit(test, rustix::process::Resource::As, 1 << 46, || {
+            assert!(!takes_address_space(100));
+        });
+    }
 }

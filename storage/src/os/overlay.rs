@@ -202,4 +202,49 @@ mod tests {
         assert_eq!(base.list(Path::new(".")).unwrap(), ["file"]);
         assert_eq!(std::fs::read(dir.path().join("file")).unwrap(), on_disk);
     }
+
+    #[test]
+    fn the_removal_of_a_file_that_is_only_in_memory_leaves_no_record() {
+        let dir = tempfile::tempdir().unwrap();
+        let (overlay, base) = (InMemoryWriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
+        let (path, file) = (Path::new("new"), OverlayFile::default());
+        write_all_at(&file, b"abc", 2).unwrap();
+        overlay.persist(&file, path);
+        assert_eq!(overlay.open(&base, path, false).unwrap().map().unwrap(), b"\0\0abc".as_slice());
+        overlay.remove(&base, path).unwrap();
+        assert!(lock(&overlay.0).is_empty());
+    }
+
+    #[test]
+    fn a_removed_file_stays_hidden_although_its_name_on_the_disk_cannot_be_opened() {
+        let dir = tempfile::tempdir().unwrap();
+        let (overlay, base) = (InMemoryWriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
+        let path = Path::new("loop");
+        std::os::unix::fs::symlink(path, dir.path().join(path)).unwrap();
+        overlay.persist(&OverlayFile::default(), path);
+        overlay.remove(&base, path).unwrap();
+        assert!(overlay.list(&base, Path::new(".")).unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_file_that_is_only_read_is_not_kept_in_the_overlay() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::write(dir.path().join("file"), "frames").unwrap();
+        let (overlay, base) = (InMemoryWriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
+        let file = overlay.open(&base, Path::new("file"), false).unwrap();
+        assert_eq!(file.map().unwrap(), b"frames".as_slice());
+        assert!(lock(&overlay.0).is_empty());
+    }
+
+    /// A pipe stands for a file whose sync fails.
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_sync_reaches_the_disk_only_while_the_file_is_unchanged() {
+        let pipe = OsFile(std::os::fd::OwnedFd::from(io::pipe().unwrap().0).into());
+        let content = OverlayFileContent { below: Some((pipe, 0)), ..OverlayFileContent::default() };
+        let file = OverlayFile(Arc::new(Mutex::new(content)));
+        assert_eq!(file.sync_data().unwrap_err().kind(), io::ErrorKind::InvalidInput);
+        write_all_at(&file, b"changed", 0).unwrap();
+        file.sync_data().unwrap();
+    }
 }

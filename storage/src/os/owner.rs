@@ -131,3 +131,97 @@ impl std::fmt::Display for ChownTargetUser {
         f.write_str(&user_name(self.uid))
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd;
+    use std::os::unix::fs::{PermissionsExt, chown, symlink};
+
+    use rustix::io::Errno;
+
+    use super::*;
+    use crate::node_file::NODE_FILE_NAME;
+
+    fn set_mode(path: &Path, mode: u32) {
+        fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
+    }
+
+    /// A directory of an ordinary user: of this process's user, unless that is root.
+    fn home_of_ordinary_user() -> tempfile::TempDir {
+        let home = tempfile::tempdir().unwrap();
+        chown(home.path(), geteuid().is_root().then_some(12_345), None).unwrap();
+        home
+    }
+
+    #[test]
+    fn a_refused_access_names_the_mode_of_the_last_thing_on_the_path_that_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("log")).unwrap();
+        set_mode(dir.path(), 0o700);
+        set_mode(&dir.path().join("log"), 0o750);
+        let (base, user) = (fs::File::open(dir.path()).unwrap(), user_name(geteuid().as_raw()));
+        for (path, name, mode) in
+            [("log", "log", "0750"), ("log/a/b", "log", "0750"), ("a", "the directory", "0700")]
+        {
+            let error = explain_permission_error(base.as_fd(), Path::new(path), Errno::ACCESS.into());
+            assert_eq!(error.kind(), io::ErrorKind::PermissionDenied);
+            let expected = format!(": {name} has the owner {user} and the mode {mode}, ");
+            assert!(error.to_string().contains(&expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_refused_access_is_unchanged_if_nothing_on_the_path_exists() {
+        let file = tempfile::tempfile().unwrap();
+        let error = explain_permission_error(file.as_fd(), Path::new("log"), Errno::ACCESS.into());
+        assert_eq!(Errno::from_io_error(&error), Some(Errno::ACCESS));
+    }
+
+    #[test]
+    fn a_missing_directory_is_writable_below_a_directory_but_not_below_a_file() {
+        let dir = tempfile::tempdir().unwrap();
+        check_writable(&dir.path().join("a/b")).unwrap();
+        assert!(!dir.path().join("a").exists());
+        fs::write(dir.path().join("a"), "").unwrap();
+        assert_eq!(check_writable(&dir.path().join("a/b")).unwrap_err().kind(), io::ErrorKind::NotADirectory);
+    }
+
+    #[test]
+    fn only_root_gives_a_directory_away_and_only_within_the_private_directory_of_another_user() {
+        let (home, own) = (home_of_ordinary_user(), tempfile::tempdir().unwrap());
+        let target = |dir: PathBuf| ChownTargetUser::of(&dir).map(|user| (user.uid, user.home, user.below));
+        let owner = (home.path().metadata().unwrap().uid(), home.path().into(), "a/log".into());
+        assert_eq!(target(home.path().join("a/log")), geteuid().is_root().then_some(owner));
+        assert_eq!(target(home.path().join("a/../../log")), None);
+        assert_eq!(target(own.path().join("log")), None);
+        set_mode(home.path(), STICKY_BIT | 0o700);
+        assert_eq!(target(home.path().join("a/log")), None);
+    }
+
+    #[test]
+    fn a_user_is_given_the_files_of_the_log_but_no_other_file_and_no_link() {
+        let home = home_of_ordinary_user();
+        let (found, dir) = (home.path().metadata().unwrap(), home.path().join("log"));
+        let user = ChownTargetUser {
+            uid: found.uid(),
+            gid: found.gid(),
+            home: home.path().into(),
+            below: "log".into(),
+        };
+        let linked = "seg-0000000000000001.wal";
+        fs::create_dir(&dir).unwrap();
+        for name in [LOCK, NODE_FILE_NAME, linked, "notes"] {
+            fs::write(dir.join(name), "").unwrap();
+        }
+        fs::hard_link(dir.join(linked), home.path().join("copy")).unwrap();
+        user.chown_created_files().unwrap();
+        let owner = |name: &str| dir.join(name).metadata().unwrap().uid();
+        assert_eq!([".", LOCK, NODE_FILE_NAME].map(owner), [user.uid; 3]);
+        assert_eq!([linked, "notes"].map(owner), [geteuid().as_raw(); 2]);
+
+        fs::remove_file(dir.join(LOCK)).unwrap();
+        symlink("notes", dir.join(LOCK)).unwrap();
+        assert_eq!(Errno::from_io_error(&user.chown_created_files().unwrap_err()), Some(Errno::LOOP));
+        assert_eq!(owner("notes"), geteuid().as_raw());
+    }
+}
