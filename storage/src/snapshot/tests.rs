@@ -651,3 +651,62 @@ fn no_byte_of_a_damaged_chunk_is_given_to_a_peer() {
     assert!(gives(0, second) && gives(second + CHUNK_WITH_CRC_BYTES, usize::MAX));
     assert!(!gives(0, second + 1) && !gives(second + CHUNK_WITH_CRC_BYTES - 1, 1));
 }
+
+#[test]
+fn an_intact_trailer_with_a_later_magic_or_a_reserved_field_is_unsupported() {
+    for at in [7, 56] {
+        let fs = disk();
+        let id = write(&fs, b"hello").unwrap();
+        let mut file = fs.peek(&path()).unwrap();
+        let trailer = file.last_chunk_mut::<SNAPSHOT_TRAILER_BYTES>().unwrap();
+        trailer[at] = 2;
+        let (fields, crc) = trailer.split_last_chunk_mut::<4>().unwrap();
+        *crc = crc32fast::hash(fields).to_le_bytes();
+        fs.put(&path(), file);
+        let error = verify(&fs, Path::new(DIR), &id).unwrap_err();
+        assert!(matches!(error, SnapshotError::Unsupported { what: "a trailer format", .. }), "{error}");
+    }
+}
+
+#[test]
+fn the_advice_for_a_shortage_is_a_retry_and_for_other_errors_a_check_of_the_disk() {
+    const EMFILE: i32 = 24;
+    for (source, advice) in [
+        (std::io::Error::from_raw_os_error(EMFILE), "fix the cause and try again"),
+        (std::io::ErrorKind::OutOfMemory.into(), "fix the cause and try again"),
+        (std::io::ErrorKind::Other.into(), "check the disk"),
+    ] {
+        let error = SnapshotError::io("open", Path::new("file"), source);
+        assert_eq!(error.to_string(), format!("cannot open file; {advice}"));
+    }
+}
+
+#[test]
+fn a_file_that_grows_during_its_verification_is_damaged() {
+    let fs = disk();
+    write(&fs, b"hello").unwrap();
+    let grow = |bytes: &mut Vec<u8>| {
+        bytes.push(0);
+        true
+    };
+    let error =
+        SnapshotFileReader::open_file_with_progress(&fs, &path(), |_, _| _ = fs.damage(&path(), grow))
+            .unwrap_err();
+    assert!(matches!(error, SnapshotError::Damaged { what: "the file changed its length", .. }), "{error}");
+}
+
+#[test]
+fn damage_in_an_arriving_file_is_reported_once_its_chunk_is_complete() {
+    let (first, second) = (header_len(), header_len() + CHUNK_WITH_CRC_BYTES);
+    for (damaged, complete) in
+        [(0, CHUNK_WITH_CRC_BYTES), (first, second), (second, second + CHUNK_WITH_CRC_BYTES)]
+    {
+        let fs = disk();
+        write(&fs, &pattern(2 * CHUNK + 1)).unwrap();
+        assert!(fs.flip(&path(), damaged + 20, 0));
+        let (file, mut verifier) = (fs.open(&path(), false).unwrap(), ArrivingSnapshotVerifier::new(&path()));
+        verifier.verify_up_to(&file, complete as u64 - 1).unwrap();
+        let error = verifier.verify_up_to(&file, complete as u64).unwrap_err();
+        assert!(error.to_string().contains(&format!("is damaged at byte {damaged}:")), "{error}");
+    }
+}

@@ -1,5 +1,9 @@
 //! Tables against a plain map. `tests/crash` has the cuts and the flipped bits.
 
+mod damage;
+mod files;
+mod reading;
+
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -28,6 +32,28 @@ fn write(dir: &TableDir<ModelFs>, name: TableName, records: &Records) -> Table {
             .unwrap();
     }
     writer.publish().unwrap()
+}
+
+/// Records with one-byte keys and the value `v`, or tombstones, each with its version.
+fn short_records(pairs: &[(u8, u64)], tombstones: &[(u8, u64)]) -> Records {
+    let pairs = pairs.iter().map(|&(key, version)| (vec![key], (Some(vec![b'v']), version)));
+    pairs.chain(tombstones.iter().map(|&(key, version)| (vec![key], (None, version)))).collect()
+}
+
+/// Pairs of version 1 with the even one-byte keys below 200.
+fn even_pairs() -> Records {
+    (0..200).step_by(2).map(|key| (vec![key], (Some(vec![key; 8]), 1))).collect()
+}
+
+const fn range(after: u64, through: u64) -> TableName {
+    TableName { after, through }
+}
+
+#[track_caller]
+fn assert_damaged<T: std::fmt::Debug>(result: Result<T, SnapshotError>, reason: &str) {
+    let error = result.unwrap_err();
+    assert!(error.to_string().contains(reason), "{error}");
+    assert!(TableError::from(error).is_damage());
 }
 
 fn random_key(random: &mut Random) -> Vec<u8> {

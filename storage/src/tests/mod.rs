@@ -12,6 +12,7 @@ mod shortages;
 mod spans;
 mod spares;
 mod threads;
+mod verifying;
 mod writing;
 
 use std::path::{Path, PathBuf};

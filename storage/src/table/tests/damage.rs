@@ -1,0 +1,188 @@
+//! Tables with valid checksums and impossible content, and the salvage of damaged ones.
+
+use bytes::Bytes;
+
+use super::*;
+use crate::model::{FaultEffect, FsOperation, ScheduledFsFault};
+use crate::table::PairsOrTombstonesPart::{Pairs, Tombstones};
+use crate::table::block::{BLOCK_LENGTH_MAX, BlockBuilder, BlockHandle, put_varint};
+use crate::table::footer::{PartFooter, TABLE_MAGIC, TableFooter};
+
+const FORGED: TableName = range(3, 9);
+
+/// The one-byte keys and the versions of a data block.
+type Block<'a> = &'a [(u8, u64)];
+
+fn append_block(builder: &mut BlockBuilder, file: &mut Vec<u8>) -> BlockHandle {
+    let start = file.len();
+    builder.finish(0, &[], file);
+    let bytes = &file[start..];
+    BlockHandle { offset: start as u64, length: bytes.len() as u32, crc: crc32fast::hash(bytes) }
+}
+
+/// A file with these data blocks, and a root that lists them in `order`.
+fn forge(blocks: &[Block<'_>], order: &[usize], change_footer: impl FnOnce(&mut TableFooter)) -> Vec<u8> {
+    let (mut file, mut builder, mut handles) = (TABLE_MAGIC.to_vec(), BlockBuilder::default(), Vec::new());
+    for block in blocks {
+        for &(key, version) in *block {
+            let payload = builder.begin_entry(&[key]);
+            put_varint(payload, version);
+            payload.push(0);
+        }
+        handles.push(append_block(&mut builder, &mut file));
+    }
+    order.iter().for_each(|&at| handles[at].put(builder.begin_entry(&[blocks[at][0].0])));
+    let keys: Vec<_> = order.iter().flat_map(|&at| blocks[at]).map(|(key, _)| *key).collect();
+    let pairs = PartFooter {
+        records: keys.len() as u64,
+        bytes: keys.len() as u64,
+        levels: 1,
+        root: append_block(&mut builder, &mut file),
+        first_key: Bytes::copy_from_slice(&keys[..1]),
+        last_key: Bytes::copy_from_slice(&keys[keys.len() - 1..]),
+    };
+    let mut footer =
+        TableFooter { disk: DiskId([7; 16]), name: FORGED, horizon: 0, parts: [Some(pairs), None] };
+    change_footer(&mut footer);
+    footer.put(&mut file);
+    file
+}
+
+fn pairs_of(footer: &mut TableFooter) -> &mut PartFooter {
+    footer.parts[0].as_mut().unwrap()
+}
+
+fn open_forged(file: Vec<u8>) -> Result<Table, SnapshotError> {
+    let dir = directory(64);
+    dir.fs.put(&dir.path_of(FORGED), file);
+    dir.open(FORGED)
+}
+
+#[test]
+fn a_handle_that_is_too_long_or_ends_past_the_last_offset_is_malformed() {
+    let longest = BLOCK_LENGTH_MAX as u32;
+    for (offset, length, is_possible) in [(8, longest, true), (8, longest + 1, false), (u64::MAX, 1, false)] {
+        let (handle, mut bytes) = (BlockHandle { offset, length, crc: 5 }, Vec::new());
+        handle.put(&mut bytes);
+        assert_eq!(BlockHandle::take(&mut &bytes[..]), is_possible.then_some(handle));
+    }
+}
+
+#[test]
+fn a_footer_with_impossible_numbers_is_damage() {
+    let changes: [fn(&mut TableFooter); 5] = [
+        |footer| footer.horizon = FORGED.through + 1,
+        |footer| pairs_of(footer).records = 1_000,
+        |footer| pairs_of(footer).bytes = 1_000,
+        |footer| pairs_of(footer).levels = 0,
+        |footer| pairs_of(footer).root.length -= 1,
+    ];
+    for change in changes {
+        assert_damaged(open_forged(forge(&[&[(1, 4)]], &[0], change)), "the footer is malformed");
+    }
+}
+
+#[test]
+fn a_footer_with_a_surplus_byte_is_damage() {
+    let mut file = forge(&[&[(1, 4)]], &[0], |_| {});
+    let trailer = file.split_off(file.len() - 12);
+    let length = u32::from_le_bytes(*trailer.first_chunk().unwrap()) + 1;
+    file.push(0);
+    let footer = file.len() - length as usize;
+    file.extend(length.to_le_bytes());
+    file.extend(&trailer[4..8]);
+    file.extend(crc32fast::hash(&file[footer..]).to_le_bytes());
+    assert_damaged(open_forged(file), "the footer is malformed");
+}
+
+#[test]
+fn a_record_out_of_order_or_outside_the_range_of_indexes_fails_verification() {
+    let verify = |block: Block<'_>| open_forged(forge(&[block], &[0], |_| {})).unwrap().verify();
+    verify(&[(1, 4), (2, 9)]).unwrap();
+    for block in [[(2, 4), (1, 4)], [(1, 4), (1, 4)], [(1, 4), (2, 3)], [(1, 4), (2, 10)]] {
+        assert_damaged(verify(&block), "a record is out of order, or of another range");
+    }
+}
+
+#[test]
+fn a_footer_that_describes_other_records_fails_verification() {
+    let changes: [fn(&mut TableFooter); 3] = [
+        |footer| pairs_of(footer).records += 1,
+        |footer| pairs_of(footer).bytes += 1,
+        |footer| pairs_of(footer).last_key = Bytes::from_static(&[3]),
+    ];
+    for change in changes {
+        let table = open_forged(forge(&[&[(1, 4), (2, 4)]], &[0], change)).unwrap();
+        assert_damaged(table.verify(), "the footer describes other records");
+    }
+}
+
+#[test]
+fn an_index_that_repeats_a_block_or_leads_backwards_stops_a_cursor() {
+    for order in [[0, 0], [1, 0]] {
+        let table = open_forged(forge(&[&[(1, 4)], &[(2, 4)]], &order, |_| {})).unwrap();
+        for direction in [Direction::Ascending, Direction::Descending] {
+            let mut cursor = TableCursor::new(table.clone(), Pairs, direction, DiskWaitPolicy::Blocking);
+            assert_damaged(cursor.step().map_err(Into::into), "the blocks are out of order");
+        }
+    }
+}
+
+fn salvage(table: &Table) -> Vec<SalvagedTableItem> {
+    table.salvage_cursor(Pairs).map(Result::unwrap).collect()
+}
+
+fn intact_items(records: &Records) -> Vec<SalvagedTableItem> {
+    let items = records.clone().into_iter().map(|(key, (value, version))| SalvagedTableItem::Record {
+        key: key.into(),
+        value: value.unwrap().into(),
+        version,
+    });
+    items.collect()
+}
+
+#[test]
+fn the_salvage_of_an_intact_table_has_every_record() {
+    let table = write(&directory(64), range(0, 1), &even_pairs());
+    assert_eq!(salvage(&table), intact_items(&even_pairs()));
+    assert_eq!(table.salvage_cursor(Tombstones).count(), 0);
+}
+
+#[test]
+fn the_salvage_of_a_damaged_block_names_its_keys_as_lost_and_keeps_the_other_blocks() {
+    let record = |key| SalvagedTableItem::Record { key: vec![key].into(), value: Bytes::new(), version: 4 };
+    let lost = |from: u8, below: &[u8]| SalvagedTableItem::Lost {
+        from: vec![from].into(),
+        below: below.to_vec().into(),
+    };
+    let blocks: [Block<'_>; 2] = [&[(1, 4), (2, 4)], &[(5, 4), (6, 4)]];
+    let block_bytes = 2 * 4 + 4 * 4;
+    for (block, expected) in
+        [(0, [lost(1, &[5]), record(5), record(6)]), (1, [record(1), record(2), lost(5, &[6, 0])])]
+    {
+        let mut file = forge(&blocks, &[0, 1], |_| {});
+        file[TABLE_MAGIC.len() + block * block_bytes] ^= 1;
+        assert_eq!(salvage(&open_forged(file).unwrap()), expected);
+    }
+}
+
+#[test]
+fn the_salvage_of_a_damaged_long_value_loses_only_its_key() {
+    let (dir, name) = (directory(64), range(0, 1));
+    let records = [b"a", b"b"].map(|key| (key.to_vec(), (Some(vec![7; 40]), 1))).into();
+    let table = write(&dir, name, &records);
+    assert!(dir.fs.flip(&dir.path_of(name), TABLE_MAGIC.len(), 0));
+    let mut expected = intact_items(&records);
+    expected[0] = SalvagedTableItem::Lost { from: "a".into(), below: "a\0".into() };
+    assert_eq!(salvage(&table), expected);
+}
+
+#[test]
+fn a_passing_read_error_ends_a_salvage_and_declares_no_key_lost() {
+    let dir = directory(64);
+    let mut cursor = write(&dir, range(0, 1), &even_pairs()).salvage_cursor(Pairs);
+    let on = Some(FsOperation::ReadAt);
+    dir.fs.schedule_fault(ScheduledFsFault { on, after: 0, effect: FaultEffect::Eio, lasting: false });
+    assert!(!cursor.next().unwrap().unwrap_err().is_damage());
+    assert!(cursor.next().is_none());
+}

@@ -1,0 +1,103 @@
+//! The names of tables, the limits of the writer, and the files of a directory.
+
+use super::*;
+use crate::model::FsOperation;
+
+fn pair<'a>(key: &'a [u8], value: &'a [u8]) -> TableRecord<'a> {
+    TableRecord { part: PairsOrTombstonesPart::Pairs, key, value, version: 1 }
+}
+
+fn sorted_names(dir: &TableDir<ModelFs>) -> Vec<TableName> {
+    let mut names = dir.list().unwrap();
+    names.sort();
+    names
+}
+
+#[test]
+fn only_the_canonical_name_of_a_range_with_indexes_parses() {
+    assert_eq!(TableName::parse(&range(3, 10).to_string()), Some(range(3, 10)));
+    for wrong in [range(3, 3).to_string(), range(4, 3).to_string(), "table-3-a".into()] {
+        assert_eq!(TableName::parse(&wrong), None, "{wrong}");
+    }
+}
+
+#[test]
+fn a_name_contains_only_the_ranges_within_both_of_its_ends() {
+    for (other, is_within) in
+        [(range(3, 9), true), (range(4, 8), true), (range(2, 9), false), (range(3, 10), false)]
+    {
+        assert_eq!(range(3, 9).contains(other), is_within, "{other}");
+    }
+}
+
+#[test]
+fn a_record_out_of_order_or_too_long_fails_the_writer_and_leaves_no_file() {
+    let (long_key, long_value) = (vec![b'z'; (64 << 10) + 1], vec![0; (1 << 20) + 1]);
+    for record in [pair(b"a", b""), pair(b"b", b""), pair(&long_key, b""), pair(b"c", &long_value)] {
+        let dir = directory(64);
+        let mut writer = dir.create(range(0, 1), 0).unwrap();
+        writer.add(pair(b"b", b"")).unwrap();
+        assert!(matches!(writer.add(record), Err(SnapshotError::Unsupported { .. })));
+        assert!(matches!(writer.add(pair(b"d", b"")), Err(SnapshotError::Failed { .. })));
+        assert!(matches!(writer.publish(), Err(SnapshotError::Failed { .. })));
+        assert!(dir.fs.files().is_empty());
+    }
+}
+
+#[test]
+fn a_table_whose_footer_triggers_the_periodic_sync_is_synced_once() {
+    let (dir, value) = (directory(TABLE_BLOCK_BYTES), vec![1; 1 << 20]);
+    let mut writer = dir.create(range(0, 1), 0).unwrap();
+    // With the magic, the values end one byte before 4 MiB.
+    for (key, shortfall) in [(b"a", 0), (b"b", 0), (b"c", 0), (b"d", 9)] {
+        writer.add(pair(key, &value[shortfall..])).unwrap();
+    }
+    assert_eq!(dir.fs.call_count_of(FsOperation::SyncData), 0);
+    writer.publish().unwrap();
+    assert_eq!(dir.fs.call_count_of(FsOperation::SyncData), 1);
+}
+
+#[test]
+fn a_received_table_that_would_leave_a_gap_is_refused() {
+    let dir = directory(64);
+    assert!(matches!(
+        dir.create_writer_for_received_table(range(6, 9), 5),
+        Err(SnapshotError::Mismatch { .. })
+    ));
+    for (name, horizon) in [(range(5, 9), 0), (range(0, 9), 9)] {
+        let table = dir.create_writer_for_received_table(name, 5).unwrap().publish().unwrap();
+        assert_eq!(table.tombstone_horizon(), horizon);
+    }
+}
+
+#[test]
+fn a_cancelled_merge_and_one_above_the_recorded_snapshot_write_no_table() {
+    let (dir, names) = (directory(64), [range(0, 4), range(4, 8)]);
+    let tables = names.map(|name| write(&dir, name, &short_records(&[(1, name.through)], &[])));
+    for (recorded, is_cancelled) in [(3, false), (8, true)] {
+        assert!(dir.merge(&tables, recorded, TombstonePolicy::KeepAll, || is_cancelled).unwrap().is_none());
+        assert_eq!(sorted_names(&dir), names);
+    }
+}
+
+#[test]
+fn a_snapshot_keeps_its_cover_only_if_it_needs_tables_and_always_the_later_tables() {
+    for (needs_tables, left) in [(true, &[range(0, 8), range(8, 9)][..]), (false, &[range(8, 9)])] {
+        let dir = directory(64);
+        for name in [range(0, 4), range(0, 8), range(8, 9)] {
+            write(&dir, name, &Records::new());
+        }
+        assert!(dir.unlink_obsolete(8, needs_tables).unwrap());
+        assert_eq!(sorted_names(&dir), left);
+    }
+}
+
+#[test]
+fn a_renamed_table_and_one_of_another_directory_are_damage() {
+    let (dir, name, other_name) = (directory(64), range(0, 4), range(0, 5));
+    write(&dir, name, &Records::new());
+    dir.fs.put(&dir.path_of(other_name), dir.fs.peek(&dir.path_of(name)).unwrap());
+    assert_damaged(dir.open(other_name), "it is another table, renamed");
+    let other_dir = TableDir::new(dir.fs.clone(), &dir.path, DiskId([8; 16]), BlockCache::new(0));
+    assert_damaged(other_dir.open(name), "it was written for another data directory");
+}
