@@ -237,3 +237,28 @@ pub(crate) fn is_out_of_file_descriptors(error: &io::Error) -> bool {
 pub(crate) fn is_no_space(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_io_error_gets_general_advice_only_if_it_has_none_of_its_own() {
+        let message = |source| OpenError::io("read", Path::new("/d"))(source).to_string();
+        assert_eq!(message(io::Error::other("why")), "cannot read /d; fix the cause and start again");
+        assert_eq!(message(io::Error::other(IoErrorTextWithAdvice("why; how".into()))), "cannot read /d");
+    }
+
+    #[test]
+    fn the_message_for_a_directory_in_use_tells_this_process_from_another() {
+        let own = std::process::id();
+        for (pid, holder) in [
+            (Some(own), format!("this process ({own})")),
+            (Some(own + 1), format!("process {},", own + 1)),
+            (None, "another process,".to_owned()),
+        ] {
+            let message = OpenError::InUse { path: "/d".into(), pid }.to_string();
+            assert!(message.starts_with(&format!("/d is in use by {holder}")), "{message}");
+        }
+    }
+}

@@ -321,4 +321,48 @@ mod tests {
             assert_eq!(kind(altered), PathKind::AlteredBackup);
         }
     }
+
+    #[test]
+    fn bytes_that_only_resemble_a_format_are_not_taken_for_it() {
+        let with_tar_magic = |start: &[u8]| [start, &vec![0; 257 - start.len()], b"ustar\0"].concat();
+        for (head, kind) in [
+            (with_tar_magic(b"RAFTSNP.txt"), PathKind::Archive("tar")),
+            (with_tar_magic(&snapshot::SNAPSHOT_MAGIC), PathKind::Backup),
+            (b"BZh is how bzip2 begins".to_vec(), PathKind::Text),
+            ([&[b'a'; BASE64_LINE_MIN][..], b"\r\nYQ==\r\n"].concat(), PathKind::Base64),
+            ([&[b'a'; BASE64_LINE_MIN][..], b" and more"].concat(), PathKind::Text),
+        ] {
+            assert_eq!(PathKind::detect_from_first_bytes(&head), kind);
+        }
+    }
+
+    fn kind_of_file_with(bytes: Vec<u8>) -> PathKind {
+        let (fs, path) = (ModelFs::new(1), Path::new("/d/file"));
+        fs.put(path, bytes);
+        PathKind::of_file(&fs.open(path, false).unwrap()).unwrap()
+    }
+
+    #[test]
+    fn a_file_without_a_trailer_has_the_kind_of_its_first_bytes() {
+        assert_eq!(kind_of_file_with(b"some text\n".to_vec()), PathKind::Text);
+        assert_eq!(kind_of_file_with(Vec::new()), PathKind::Empty);
+    }
+
+    #[test]
+    fn a_backup_of_a_later_format_may_have_bytes_after_its_trailer() {
+        let (fs, dir, position) = (ModelFs::new(1), Path::new("/d"), Position::new(1, 1));
+        fs.create_dir_all(dir).unwrap();
+        let membership = StaticMembership::default();
+        let header = snapshot::SnapshotFileHeader { position, cluster: ClusterId([1; 16]), membership };
+        snapshot::SnapshotFileWriter::create(fs.clone(), dir, header).unwrap().publish().unwrap();
+        let mut bytes = fs.peek(&dir.join(snapshot::file_name(position))).unwrap();
+        bytes.extend(b"more");
+        assert_eq!(kind_of_file_with(bytes.clone()), PathKind::AlteredBackup);
+        // The format version, and the header's checksum.
+        bytes[8] = 99;
+        let end = u32::from_le_bytes(bytes[12..16].try_into().unwrap()) as usize - 4;
+        let crc = crc32fast::hash(&bytes[..end]);
+        bytes[end..end + 4].copy_from_slice(&crc.to_le_bytes());
+        assert_eq!(kind_of_file_with(bytes), PathKind::Backup);
+    }
 }

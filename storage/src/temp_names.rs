@@ -102,4 +102,11 @@ mod tests {
         let whole = [&unfinished[..], &snapshot::TRAILER_MAGIC, &[7; 56]].concat();
         assert!(is_deleted("tmp-sdcLIO", &unfinished) && !is_deleted("tmp-backup", &whole));
     }
+
+    #[test]
+    fn an_unused_segment_under_a_name_that_no_release_gave_is_kept() {
+        for name in ["tmp-my.old", "tmp-sdcLIO.old"] {
+            assert!(!is_deleted(name, &segment(DISK, 0)), "{name}");
+        }
+    }
 }

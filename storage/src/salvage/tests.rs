@@ -1,7 +1,7 @@
 //! Salvage of damaged logs.
 
 use super::*;
-use crate::model::ModelFs;
+use crate::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 use crate::types::{Batch, ClusterId, HardState, NodeId, SnapshotMark};
 use crate::{Wal, WalOptions};
 
@@ -111,4 +111,24 @@ fn salvage_loses_only_the_entries_of_a_missing_segment() {
     let empty = ModelFs::new(2);
     empty.create_dir_all(Path::new(DIR)).unwrap();
     assert!(matches!(salvage(empty, Path::new(DIR), 0), Err(OpenError::Empty { .. })));
+}
+
+#[test]
+fn a_segment_that_is_lost_after_the_scan_yields_no_entry_and_no_error() {
+    let losses: [fn(&ModelFs, &Path); 3] = [
+        |fs, path| fs.delete(path),
+        |fs, path| fs.put(path, vec![0; 100]),
+        |fs, _| {
+            let (on, effect) = (Some(FsOperation::Open), FaultEffect::Eio);
+            fs.schedule_fault(ScheduledFsFault { on, after: 0, effect, lasting: true });
+        },
+    ];
+    let intact = log();
+    for (case, lose) in losses.into_iter().enumerate() {
+        let fs = intact.fork_after_process_kill();
+        let mut found = salvage(fs.clone(), Path::new(DIR), 0).unwrap();
+        segments(&fs).iter().for_each(|path| lose(&fs, path));
+        assert_eq!(found.entry(Index(100)), None, "case {case}");
+        assert!(found.take_non_corruption_error().is_none(), "case {case}");
+    }
 }

@@ -520,3 +520,71 @@ fn salvage_returns_no_other_entry_from_a_segment_that_changed_after_the_scan() {
     fs.put(&segment(1), with(5..=6).peek(&segment(1)).unwrap());
     assert_eq!((found.entry(Index(1)), found.entry(Index(2))), (None, None));
 }
+
+/// Appends an intact frame that uses a reserved byte of its header.
+fn with_unknown_frame(forged: ForgedSegment) -> ForgedSegment {
+    let at = forged.bytes.len();
+    let mut forged = forged.then(&state(1, None));
+    forged.bytes[at + 2] = 1;
+    let crc = ChecksumSeed::new(&forged.header).header_crc(at as u64, &forged.bytes[at..at + 36]);
+    forged.bytes[at + 36..at + 40].copy_from_slice(&crc.to_le_bytes());
+    forged
+}
+
+/// The unknown frame may be what has made the earlier segments obsolete.
+#[test]
+fn a_log_without_a_start_that_ends_in_an_unknown_frame_is_of_a_later_format() {
+    let open = open_record(SegmentId(1).at(5000), Position::new(5, 1));
+    let open = SegmentOpenRecord { hard_state: HardState { term: Term(1), vote: None }, ..open };
+    let second = ForgedSegment::new(2).frame(&WalRecord::Open(open), open.previous);
+    assert_later_format(&directory(&[with_unknown_frame(second)]));
+}
+
+#[test]
+fn salvage_refuses_a_damaged_log_with_a_frame_of_a_later_format() {
+    let fs = directory(&[with_unknown_frame(ForgedSegment::first())]);
+    assert!(fs.flip(&Path::new(DIR).join(crate::node_file::NODE_FILE_NAME), 20, 0));
+    assert!(matches!(crate::salvage(fs, Path::new(DIR), KEEP), Err(OpenError::Unsupported { .. })));
+}
+
+#[test]
+fn salvage_suspects_lost_entries_only_after_damage_at_the_end_of_the_log() {
+    let up_to = |last| ForgedSegment::first().then(&state(1, None)).entries(1..=last, 60);
+    let without_entry = |index: u64| {
+        let mut forged = up_to(3).synced();
+        forged.bytes[up_to(index - 1).bytes.len() + 8] ^= 1;
+        forged
+    };
+    for (case, forged, is_damaged, is_suspected) in [
+        ("intact", up_to(3).synced(), false, false),
+        ("middle entry", without_entry(2), true, false),
+        ("last entry", without_entry(3), true, true),
+        ("last segment", up_to(3).then(&WalRecord::Seal { next: SegmentId(2) }), true, true),
+    ] {
+        let found = crate::salvage(directory(&[forged]), Path::new(DIR), KEEP).unwrap();
+        assert_eq!(found.damage().is_some(), is_damaged, "{case}");
+        assert_eq!(found.may_have_lost_tail_entries(), is_suspected, "{case}");
+    }
+}
+
+#[test]
+fn a_node_file_with_bytes_after_its_end_is_damaged() {
+    let fs = directory(&[ForgedSegment::first()]);
+    let path = Path::new(DIR).join(crate::node_file::NODE_FILE_NAME);
+    fs.put(&path, [fs.peek(&path).unwrap(), vec![0]].concat());
+    let Err(OpenError::Damaged(damage)) = open_model(&fs) else { panic!("the file passes for intact") };
+    assert_eq!((damage.path, damage.what.as_str()), (path, "65 bytes instead of 64"));
+}
+
+#[test]
+fn a_missing_table_is_reported_differently_from_a_missing_snapshot_file() {
+    let (dir, position) = (Path::new(DIR), Position::new(5, 1));
+    for (name, text) in
+        [(snapshot::file_name(position), "the log refers to"), ("table".into(), "needs tables")]
+    {
+        let missing = snapshot::SnapshotError::Missing { path: dir.join(&name) };
+        let error = OpenError::from_snapshot_error(missing, dir, position);
+        let OpenError::Damaged(damage) = error else { panic!("{name}: {error}") };
+        assert!(damage.path == dir.join(name) && damage.what.contains(text), "{damage}");
+    }
+}

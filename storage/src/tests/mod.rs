@@ -3,8 +3,10 @@
 mod counting;
 mod damage;
 mod failed_reads;
+mod foreign;
 mod forged;
 mod os;
+mod reclaim;
 mod recovery;
 mod recycling;
 mod sealed;

@@ -14,9 +14,16 @@ use crate::model::{ModelFile, ModelLock, ModelTempFile};
 struct RefusingFs {
     inner: ModelFs,
     refusal: Arc<Mutex<Option<(&'static str, Errno)>>>,
+    /// The error of every `open`.
+    open_refusal: Option<Errno>,
+    is_volatile: bool,
 }
 
 impl RefusingFs {
+    fn new() -> Self {
+        Self { inner: ModelFs::new(1), refusal: Arc::default(), open_refusal: None, is_volatile: false }
+    }
+
     /// Schedules `errno` for the next call of `method`: `temp`, `retire` or `sync_dir`.
     fn refuse(&self, method: &'static str, errno: Errno) {
         *self.refusal.lock().unwrap() = Some((method, errno));
@@ -40,7 +47,7 @@ impl Fs for RefusingFs {
         self.inner.list(dir)
     }
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
-        self.inner.open(path, writable)
+        self.open_refusal.map_or_else(|| self.inner.open(path, writable), |errno| Err(errno.into()))
     }
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
         self.fail_if_due("temp")?;
@@ -63,6 +70,9 @@ impl Fs for RefusingFs {
     fn lock(&self, path: &Path) -> Result<Self::Lock, LockError> {
         self.inner.lock(path)
     }
+    fn fleeting(&self, _dir: &Path) -> Option<String> {
+        self.is_volatile.then(|| "it is in memory".to_owned())
+    }
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
         self.inner.available_space(dir)
     }
@@ -73,7 +83,7 @@ impl Fs for RefusingFs {
 
 /// A new log without a spare, with a hard state in its queue.
 fn new_log() -> (RefusingFs, Log<RefusingFs>) {
-    let fs = RefusingFs { inner: ModelFs::new(1), refusal: Arc::default() };
+    let fs = RefusingFs::new();
     let mut log = Log::open(&fs, Path::new(DIR), options()).unwrap();
     log.hard_state(1, None);
     (fs, log)
@@ -138,4 +148,38 @@ fn a_format_upgrade_that_finds_no_free_descriptor_is_done_at_the_next_open() {
     let after = fs.inner.fork_after_process_kill();
     assert_eq!(open_model(&after).unwrap().all(), entries(1..=7, 1, 20));
     assert_eq!(format_version(&after), 2);
+}
+
+#[test]
+fn a_requested_rotation_without_a_free_descriptor_is_put_off() {
+    let (fs, mut log) = new_log();
+    log.entries(3, 1, 60);
+    let _ = log.sync().unwrap();
+    log.wal.begin_space_reclaim(crate::SpaceReclaimStep::Rotate);
+    fs.refuse("temp", Errno::MFILE);
+    log.chores();
+    assert_eq!(log.wal.take_space_reclaim_outcome(), Some(crate::SpaceReclaimOutcome::PutOff));
+}
+
+#[test]
+fn a_file_that_lacks_permission_or_a_descriptor_is_not_called_foreign() {
+    let path = Path::new(DIR).join("NODE");
+    for (errno, is_foreign) in [(Errno::ACCESS, false), (Errno::MFILE, false), (Errno::LOOP, true)] {
+        let fs = RefusingFs { open_refusal: Some(errno), ..RefusingFs::new() };
+        fs.inner.put(&path, b"RAFTNODE".to_vec());
+        match crate::find_conflicting_foreign_file(&fs, Path::new(DIR)) {
+            Ok(found) => assert!(is_foreign && found.as_ref() == Some(&path), "{errno}"),
+            Err(error) => {
+                assert!(!is_foreign && matches!(error, OpenError::Io { op: "open", .. }), "{errno}")
+            }
+        }
+    }
+}
+
+#[test]
+fn a_log_on_volatile_storage_opens_and_accepts_writes() {
+    let fs = RefusingFs { is_volatile: true, ..RefusingFs::new() };
+    let mut log = Log::open(&fs, Path::new(DIR), options()).unwrap();
+    log.hard_state(1, None);
+    assert_eq!(log.sync().unwrap().through, Some(1));
 }
