@@ -176,4 +176,17 @@ mod tests {
         check(&[3], "node 3");
         check(&[2, 5], "nodes 2, 5");
     }
+
+    #[test]
+    fn only_a_request_that_waits_for_a_transfer_or_a_commit_may_have_taken_effect() {
+        let under_way = |text: &str| AdminError::UnderWay { waits_for: text.into() };
+        for (error, expected) in [
+            (under_way("the leadership transfer"), true),
+            (under_way("a quorum to commit entry 7"), true),
+            (under_way("node 3 to answer"), false),
+            (AdminError::Refused("the leadership transfer".into()), false),
+        ] {
+            assert_eq!(error.may_have_taken_effect(), expected, "{error}");
+        }
+    }
 }

@@ -201,3 +201,22 @@ fn no_leadership_transfer_begins_if_the_only_other_member_is_a_learner() {
     assert_eq!(leader.configuration().members.len(), 2);
     assert!(!leader.transfer_leadership());
 }
+
+#[test]
+fn only_a_sole_member_skips_the_wait_before_an_upgrade_is_final() {
+    for (size, skips, expected) in [(1, true, Version::V2), (1, false, Version::V1), (3, true, Version::V1)] {
+        let mut cluster = static_cluster(size, Version::V1);
+        for id in cluster.ids() {
+            cluster.crash(id, 0);
+            cluster.member(id).config.max_protocol = Version::V2;
+            cluster.start(id);
+        }
+        cluster.ids().into_iter().for_each(|id| cluster.connect(id));
+        if skips {
+            (1..=size).for_each(|id| node(&mut cluster, id).skip_upgrade_wait(Version::V2));
+        }
+        run_ticks(&mut cluster, 100);
+        assert!(cluster.leader().is_some());
+        assert_eq!(configuration(&mut cluster).cluster_version, expected, "{size} members");
+    }
+}

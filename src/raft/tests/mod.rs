@@ -10,6 +10,7 @@ mod members;
 mod noise;
 mod queries;
 mod random;
+mod repair;
 mod scripts;
 mod space;
 mod spans;

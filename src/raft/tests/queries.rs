@@ -130,3 +130,48 @@ fn a_ready_with_any_field_set_is_not_empty() {
         assert!(!ready.is_empty(), "{ready:?}");
     }
 }
+
+fn nodes_changing_members(cluster: &mut Cluster) -> Vec<u64> {
+    (1..=3).filter(|id| node(cluster, *id).is_changing_members()).collect()
+}
+
+#[test]
+fn an_uncommitted_configuration_is_a_membership_change_on_the_nodes_that_hold_it() {
+    let mut cluster = dynamic_cluster(3);
+    assert!(nodes_changing_members(&mut cluster).is_empty());
+    let next = Configuration { quota: Some(4096), ..configuration(&mut cluster) };
+    node(&mut cluster, 1).propose_configuration(&next).unwrap();
+    cluster.process_ready(LEADER);
+    assert_eq!(nodes_changing_members(&mut cluster), [1]);
+    for envelope in std::mem::take(&mut cluster.network) {
+        cluster.deliver(envelope);
+    }
+    assert_eq!(nodes_changing_members(&mut cluster), [1, 2, 3]);
+    run_ticks(&mut cluster, 6);
+    assert!(nodes_changing_members(&mut cluster).is_empty());
+}
+
+#[test]
+fn joint_consensus_is_a_membership_change_until_a_follower_times_out() {
+    let mut cluster = dynamic_cluster(3);
+    let mut next = configuration(&mut cluster);
+    next.members.remove(&NodeId(3));
+    commit(&mut cluster, next);
+    assert_eq!(nodes_changing_members(&mut cluster), [1, 2, 3]);
+    // Node 2 stays a follower at its first timeout.
+    node(&mut cluster, 2).set_needs_snapshot(true);
+    (0..node(&mut cluster, 2).ticks_until_due()).for_each(|_| cluster.tick(NodeId(2)));
+    assert_eq!(nodes_changing_members(&mut cluster), [1, 3]);
+}
+
+#[test]
+fn only_a_sole_leader_without_uncommitted_entries_is_idle() {
+    let mut cluster = dynamic_cluster(3);
+    assert!((1..=3).all(|id| !node(&mut cluster, id).is_idle_sole_leader()));
+    let mut cluster = dynamic_cluster(1);
+    assert!(node(&mut cluster, 1).is_idle_sole_leader());
+    node(&mut cluster, 1).propose(entry::command_payload(b"x")).unwrap();
+    assert!(!node(&mut cluster, 1).is_idle_sole_leader());
+    settle(&mut cluster);
+    assert!(node(&mut cluster, 1).is_idle_sole_leader());
+}

@@ -9,7 +9,7 @@ use super::harness::steady::{
 use crate::raft::log::EntryBatchLimits;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::raft::role::progress::FollowerProgress;
-use crate::raft::{MessageBody, ToleratedVoterFailures, Version};
+use crate::raft::{MessageBody, ToleratedVoterFailures, Version, entry};
 
 #[test]
 fn a_fault_tolerance_check_is_valid_only_for_its_leader_and_term() {
@@ -64,4 +64,17 @@ fn a_follower_confirms_a_voter_check_only_with_the_round_the_entries_and_a_worki
     assert!(!peer.has_confirmed_round_and_index(2, Index(10)));
     peer.stuck = true;
     assert!(!peer.has_confirmed_round_and_index(2, Index(9)));
+}
+
+#[test]
+fn a_leader_adds_fault_tolerance_only_after_its_sync_of_the_committed_entries() {
+    let mut cluster = dynamic_cluster(3);
+    cluster.member(LEADER).held = true;
+    node(&mut cluster, 1).propose(entry::command_payload(b"x")).unwrap();
+    settle(&mut cluster);
+    let check = node(&mut cluster, 1).start_voter_liveness_check().unwrap();
+    settle(&mut cluster);
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), ToleratedVoterFailures::Pending);
+    cluster.sync(LEADER);
+    assert_eq!(node(&mut cluster, 1).tolerance(&check), ToleratedVoterFailures::Voters(1));
 }

@@ -1,0 +1,88 @@
+//! The repair of a member whose state is damaged and whose log is intact.
+
+use std::sync::Arc;
+
+use raftmap_storage::types::{Index, NodeId, Position, SnapshotId};
+
+use super::harness::cluster::{Cluster, config};
+use super::harness::steady::{LEADER, dynamic_cluster, incarnation, node, settle};
+use super::units::{NoStore, drain_messages, follower_of_two, from_leader};
+use crate::raft::membership::configuration::Configuration;
+use crate::raft::{Append, AppendOutcome, Message, MessageBody, RoleKind, entry};
+
+#[test]
+fn only_a_leader_whose_log_ends_at_the_reported_index_appends_a_no_op() {
+    let mut cluster = dynamic_cluster(3);
+    let last = node(&mut cluster, 1).last_index();
+    for (id, reported, expected) in
+        [(2, last, last), (1, Index(1), last), (1, last.next(), last), (1, last, last.next())]
+    {
+        node(&mut cluster, id).extend_log_beyond(reported);
+        assert_eq!(node(&mut cluster, id).last_index(), expected, "n{id}, {reported}");
+    }
+    settle(&mut cluster);
+    let committed = cluster.committed_entries.last().unwrap();
+    assert_eq!((committed.position.index, &committed.payload), (last.next(), &entry::no_op_payload()));
+}
+
+#[test]
+fn a_leader_accepts_the_acknowledgement_of_an_unrequested_snapshot_only_after_its_report() {
+    let is_accepted = |sender, receiver, beyond_commit| {
+        let mut cluster = dynamic_cluster(3);
+        cluster.crash(NodeId(3), 0);
+        // The window of node 3 fills, so no append carries the last entries to it.
+        for _ in 0..config(LEADER).inflight_appends_max + 2 {
+            node(&mut cluster, 1).propose(entry::command_payload(b"x")).unwrap();
+            settle(&mut cluster);
+        }
+        let leader = node(&mut cluster, 1);
+        leader.propose(entry::command_payload(b"uncommitted")).unwrap();
+        let (term, matched) = (leader.status().term, Index(leader.commit_index().0 + beyond_commit));
+        node(&mut cluster, sender).on_unrequested_snapshot_sent(NodeId(receiver), matched);
+        let leader = node(&mut cluster, 1);
+        let body = MessageBody::AppendReply(AppendOutcome::Accepted { matched, full: false });
+        leader.step(incarnation(3), Message { term, body });
+        leader.status().peers[1].matched == matched
+    };
+    assert!(is_accepted(1, 3, 0));
+    assert!(!is_accepted(2, 3, 0), "the sender is a follower");
+    assert!(!is_accepted(1, 9, 0), "the receiver is no member");
+    assert!(!is_accepted(1, 3, 1), "no snapshot holds an uncommitted entry");
+}
+
+#[test]
+fn a_damaged_follower_installs_a_snapshot_above_its_applied_index_unless_its_log_contradicts_it() {
+    let installed_and_contradicted = |needs_snapshot, index, term| {
+        let mut raft = follower_of_two(&[1, 2, 2, 2, 2], 1000);
+        let append = Append { number: 1, prev: Position::new(5, 2), commit: Index(4), entries: Vec::new() };
+        from_leader(&mut raft, 2, MessageBody::Append(append));
+        drain_messages(&mut raft);
+        raft.on_applied(Index(2));
+        raft.set_needs_snapshot(needs_snapshot);
+        let snapshot = SnapshotId { position: Position::new(index, term), length: 1, digest: [0; 32] };
+        let configuration = Arc::new(Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into()));
+        from_leader(&mut raft, 2, MessageBody::InstallSnapshot { snapshot, configuration });
+        assert_eq!(raft.last_index(), Index(5), "the later entries stay");
+        let ready = raft.ready(&mut NoStore).unwrap();
+        (ready.restore == Some(snapshot), ready.contradiction.is_some())
+    };
+    assert_eq!(installed_and_contradicted(true, 3, 2), (true, false));
+    assert_eq!(installed_and_contradicted(true, 5, 2), (true, false));
+    assert_eq!(installed_and_contradicted(false, 3, 2), (false, false), "the state is intact");
+    assert_eq!(installed_and_contradicted(true, 2, 2), (false, false), "the entry is applied");
+    assert_eq!(installed_and_contradicted(true, 3, 1), (false, true), "another entry is committed");
+    assert_eq!(installed_and_contradicted(true, 5, 1), (false, true), "the term goes back");
+}
+
+#[test]
+fn a_damaged_follower_campaigns_only_at_its_second_election_timeout() {
+    for (needs_snapshot, after_first) in [(false, RoleKind::PreCandidate), (true, RoleKind::Follower)] {
+        let mut cluster = Cluster::new(3, config);
+        let raft = node(&mut cluster, 1);
+        raft.set_needs_snapshot(needs_snapshot);
+        for expected in [after_first, RoleKind::PreCandidate] {
+            (0..raft.ticks_until_due()).for_each(|_| raft.tick());
+            assert_eq!(raft.soft_state().role, expected);
+        }
+    }
+}
