@@ -111,6 +111,10 @@ pub struct Source {
 /// The state recovered from the sources. Their data directories stay locked until this value is dropped.
 pub struct Found<F: Fs = OsFs>(RecoveredState<F>, F);
 
+// As in 0.3.0. The files and caches inside are only read, so a panic leaves nothing half changed.
+impl<F: Fs> std::panic::UnwindSafe for Found<F> {}
+impl<F: Fs> std::panic::RefUnwindSafe for Found<F> {}
+
 impl<F: Fs> std::fmt::Debug for Found<F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Found").field("sources", &self.0.sources).finish_non_exhaustive()
