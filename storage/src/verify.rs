@@ -220,7 +220,7 @@ pub enum DumpLine {
 /// Calls `show` for every frame of every segment, in order, up to the first invalid frame of each. Changes nothing.
 ///
 /// # Errors
-/// As [`verify`], but only for NODE and segment headers: a damaged frame is shown, and is not an error.
+/// As [`verify`], but only for NODE, segment headers and later formats: a damaged frame is shown, and is not an error.
 pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<(), OpenError> {
     kind::reject_known_non_data_directory(&fs, dir)?;
     let _lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;

@@ -134,13 +134,14 @@ fn newest_opened_segment(survey: &DataDirSurvey) -> Result<SegmentId, OpenError>
 }
 
 /// The index of the current snapshot at the end of the newest segment (from its OPEN or a later SNAPSHOT record), and the offset
-/// at which the segment's valid frames end.
+/// at which the segment's valid frames of known kinds end.
 fn snapshot_index_and_frames_end(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
     let open = survey.segments.get(&newest.id).and_then(|segment| segment.open);
     let mut base = open.and_then(|open| open.snapshot).map_or(Index(0), |snapshot| snapshot.position.index);
     let mut offset = SEGMENT_HEADER_LEN;
     while let FrameReadResult::Valid(frame) = record::read_frame_at(&newest.seed, &newest.bytes, offset) {
-        if let Ok(WalRecord::Snapshot(mark)) = frame.record() {
+        let Ok(record) = frame.record() else { break };
+        if let WalRecord::Snapshot(mark) = record {
             base = base.max(mark.snapshot.position.index);
         }
         offset += frame.len();

@@ -521,11 +521,15 @@ fn salvage_returns_no_other_entry_from_a_segment_that_changed_after_the_scan() {
     assert_eq!((found.entry(Index(1)), found.entry(Index(2))), (None, None));
 }
 
-/// Appends an intact frame that uses a reserved byte of its header.
-fn with_unknown_frame(forged: ForgedSegment) -> ForgedSegment {
+/// The offset in a frame's header, and a value there that this release never writes.
+const RESERVED_BYTE: (usize, u8) = (2, 1);
+const UNKNOWN_KIND: (usize, u8) = (0, 8);
+
+/// Appends an intact frame with that byte in its header.
+fn with_unknown_frame(forged: ForgedSegment, (offset, value): (usize, u8)) -> ForgedSegment {
     let at = forged.bytes.len();
     let mut forged = forged.then(&state(1, None));
-    forged.bytes[at + 2] = 1;
+    forged.bytes[at + offset] = value;
     let crc = ChecksumSeed::new(&forged.header).header_crc(at as u64, &forged.bytes[at..at + 36]);
     forged.bytes[at + 36..at + 40].copy_from_slice(&crc.to_le_bytes());
     forged
@@ -536,13 +540,15 @@ fn with_unknown_frame(forged: ForgedSegment) -> ForgedSegment {
 fn a_log_without_a_start_that_ends_in_an_unknown_frame_is_of_a_later_format() {
     let open = open_record(SegmentId(1).at(5000), Position::new(5, 1));
     let open = SegmentOpenRecord { hard_state: HardState { term: Term(1), vote: None }, ..open };
-    let second = ForgedSegment::new(2).frame(&WalRecord::Open(open), open.previous);
-    assert_later_format(&directory(&[with_unknown_frame(second)]));
+    for unknown in [RESERVED_BYTE, UNKNOWN_KIND] {
+        let second = ForgedSegment::new(2).frame(&WalRecord::Open(open), open.previous);
+        assert_later_format(&directory(&[with_unknown_frame(second, unknown)]));
+    }
 }
 
 #[test]
 fn salvage_refuses_a_damaged_log_with_a_frame_of_a_later_format() {
-    let fs = directory(&[with_unknown_frame(ForgedSegment::first())]);
+    let fs = directory(&[with_unknown_frame(ForgedSegment::first(), RESERVED_BYTE)]);
     assert!(fs.flip(&Path::new(DIR).join(crate::node_file::NODE_FILE_NAME), 20, 0));
     assert!(matches!(crate::salvage(fs, Path::new(DIR), KEEP), Err(OpenError::Unsupported { .. })));
 }
