@@ -153,19 +153,30 @@ impl World {
             && is_quorum(committed)
             && newest.all(|configuration| configuration.is_some_and(is_quorum));
         must_serve.then(|| {
-            sound.iter().copied().filter(|at| committed.has_vote(self.nodes[*at].incarnation())).collect()
+            // Members that have a leader dial no `--join` address, so only these voters are sure to find that leader.
+            let is_reachable = |at: usize| {
+                let links =
+                    |other: usize| self.knows_address_of(at, other) || self.has_member_address(other, at);
+                sound.len() == 1 || sound.iter().any(|other| *other != at && links(*other))
+            };
+            let is_voter = |at: usize| committed.has_vote(self.nodes[at].incarnation());
+            sound.iter().copied().filter(|at| is_voter(*at) && is_reachable(*at)).collect()
         })
     }
 
     /// Whether the log or the flags of node `one` have the address of node `other`.
     fn knows_address_of(&self, one: usize, other: usize) -> bool {
+        let flags = self.nodes[one].process.as_ref().map(|process| &process.peers_and_join);
+        self.has_member_address(one, other)
+            || flags.is_some_and(|(_, join)| join.contains(&node_address(other)))
+    }
+
+    /// Whether the log or the `--peers` of node `one` have the address of node `other` under its id.
+    fn has_member_address(&self, one: usize, other: usize) -> bool {
         let (node, id, there) = (&self.nodes[one], self.nodes[other].id(), node_address(other));
         let member = node.configuration.as_ref().and_then(|configuration| configuration.member(id));
         let is_logged = member.and_then(|member| member.address.as_ref()?.socket()) == Some(there);
         let reported = node.process.as_ref().map(|process| &process.peers_and_join);
-        is_logged
-            || reported.is_some_and(|(peers, join)| {
-                member.is_some() && peers.get(&id.0) == Some(&there) || join.contains(&there)
-            })
+        is_logged || reported.is_some_and(|(peers, _)| member.is_some() && peers.get(&id.0) == Some(&there))
     }
 }
