@@ -62,6 +62,7 @@ impl World {
                     .copied()
                     .find(|at| self.nodes[*at].id() == request.members[0].incarnation.id);
                 first.into_iter().for_each(|at| {
+                    self.nodes[at].volume.was_asked_to_init = true;
                     self.submit_admin_request(
                         AdminRequester::Operator(OperatorCommand::Requested(at, init.clone())),
                         at,

@@ -56,6 +56,8 @@ pub struct Volume {
     pub is_trial: bool,
     /// Whether the node has stopped in order to quarantine this restored copy, for a sibling that lists it.
     pub has_yielded_to_sibling: bool,
+    /// `init` has sent its request to this volume's node. The node may have granted it although no response came.
+    pub was_asked_to_init: bool,
     /// The quarantined files are a restored copy without writes, with this parent.
     pub yielded_copy_parent: Option<Option<ClusterUuid>>,
     pub mounted_at: Duration,

@@ -139,7 +139,7 @@ impl World {
         };
         let mut newest = sound.iter().map(|at| self.nodes[*at].configuration.as_deref());
         let awaits_init = |at: &usize| {
-            self.nodes[*at].volume.init.is_some()
+            self.nodes[*at].volume.was_asked_to_init
                 && self.nodes[*at]
                     .configuration
                     .as_ref()

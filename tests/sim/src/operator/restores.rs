@@ -45,13 +45,15 @@ pub(super) struct HandshakeHistory {
     machines: BTreeSet<usize>,
     /// The other clusters that the process has dialled, with the first and last time of the current series of dials.
     dialled: BTreeMap<ClusterUuid, (Duration, Duration)>,
+    /// The process has dialled a node with a log of another origin, whose cluster id is not committed yet.
+    has_dialled_unnamed_cluster: bool,
     /// The other clusters that have dialled the process.
     callers: BTreeSet<ClusterUuid>,
 }
 
 impl HandshakeHistory {
     pub(super) fn has_dialled_another_cluster(&self) -> bool {
-        !self.dialled.is_empty()
+        !self.dialled.is_empty() || self.has_dialled_unnamed_cluster
     }
 }
 
@@ -199,12 +201,19 @@ impl World {
     pub(super) fn record_handshake(&mut self, node_index: usize, other: usize, has_dialled: bool) {
         let (ours, now) = (self.cluster_of(node_index), self.now);
         let theirs = self.cluster_of(other).filter(|theirs| Some(*theirs) != ours);
+        let origin_of = |at: usize| {
+            let raft = self.nodes[at].process.as_ref()?.replica.raft();
+            raft.is_bootstrapped().then(|| raft.configuration().origin)
+        };
+        let is_unnamed_cluster = self.cluster_of(other).is_none()
+            && origin_of(other).is_some_and(|origin| Some(origin) != origin_of(node_index));
         let Some(met) =
             self.nodes[node_index].process.as_mut().map(|process| &mut process.fencing.handshakes)
         else {
             return;
         };
         met.machines.insert(other);
+        met.has_dialled_unnamed_cluster |= has_dialled && is_unnamed_cluster;
         match theirs {
             Some(theirs) if has_dialled => {
                 let (since, last) = met.dialled.entry(theirs).or_insert((now, now));

@@ -286,7 +286,9 @@ impl World {
             node_address(node_index)
         ));
         let is_dismissed = process.is_dismissed;
-        self.nodes[node_index].volume.has_yielded_to_sibling |= gives_way;
+        // A write of the decision that fails after its rename stops the node too, and takes effect at the next start.
+        let may_have_yielded = why.contains("LINEAGE") && self.has_met_sibling(node_index);
+        self.nodes[node_index].volume.has_yielded_to_sibling |= gives_way || may_have_yielded;
         self.disconnect_all_peers(node_index);
         self.crash(node_index, Crash::Kill);
         match is_dismissed {
