@@ -85,6 +85,8 @@ async fn a_read_snapshot_that_retains_too_much_memory_expires() {
     write(0..3).await;
     assert_eq!(snapshot.count(Keys::all()).await.unwrap(), 6);
     write(3..6).await;
+    // The node releases the snapshot just after it has answered the write, and before it takes the next request.
+    map.put("next", "").await.unwrap();
     assert!(matches!(snapshot.count(Keys::all()).await, Err(Error::SnapshotExpired)));
 }
 
