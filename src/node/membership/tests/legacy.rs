@@ -176,14 +176,19 @@ fn a_member_whose_configuration_has_disk_ids_refuses_a_peer_that_bootstrapped_ag
 
 #[test]
 fn an_initial_member_that_returns_with_a_log_in_a_new_data_directory_is_refused() {
-    let (ours, anew) =
+    let (ours, rebootstrapped) =
         (NodeSetup::at_version_1(1).with_known_peer(3, 3), NodeSetup::at_version_1(3).on_disk(4));
-    check_admitted(&NodeSetup::at_version_1(1), &anew); // it comes late
+    check_admitted(&NodeSetup::at_version_1(1), &rebootstrapped); // it comes late
     check_admitted(&ours, &protocol_1_member(3).on_disk(4)); // version 0.1.0 begins without asking
-    check_refused(&ours, &anew, HandshakeRefusalCause::Indistinguishable, &["bootstrapped another"]);
+    check_refused(
+        &ours,
+        &rebootstrapped,
+        HandshakeRefusalCause::Indistinguishable,
+        &["bootstrapped another"],
+    );
     check_refused(
         &ours.with_cluster_id(CLUSTER_A),
-        &anew,
+        &rebootstrapped,
         HandshakeRefusalCause::OtherCluster,
         &["bootstrapped another"],
     );
