@@ -22,6 +22,8 @@ use crate::wire::table_report::MemberTableReport;
 
 /// Ticks for which an interrupted stream is kept without any progress. It holds the space of replaced tables.
 const SNAPSHOT_STREAM_RESUME_TIMEOUT_TICKS: u32 = 6_000;
+/// Ticks for which the next transfer waits until a member has reported the stream that it was sent.
+const DELIVERED_STREAM_REPORT_TIMEOUT_TICKS: u32 = 500;
 
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct SnapshotTransfers {
@@ -33,6 +35,9 @@ pub(in crate::node::replica) struct SnapshotTransfers {
     unreported: BTreeSet<NodeId>,
     /// The streams that are being sent, or were interrupted.
     streams: BTreeMap<NodeId, SnapshotStreamTransfer>,
+    /// The snapshot index of the stream that each member has just received, and the ticks since. Its report may come later than
+    /// the request for the next snapshot, which would then repeat the whole stream.
+    delivered: BTreeMap<NodeId, (Index, u32)>,
     /// The members to which a snapshot is on its way, and whether each awaited repair when that began.
     sending: BTreeMap<Incarnation, bool>,
 }
@@ -92,6 +97,15 @@ impl SnapshotTransfers {
             stream.progress.1 = stream.progress.1.saturating_add(1);
             stream.is_being_sent || stream.progress.1 < SNAPSHOT_STREAM_RESUME_TIMEOUT_TICKS
         });
+        self.delivered.retain(|_, (_, ticks)| {
+            *ticks += 1;
+            *ticks < DELIVERED_STREAM_REPORT_TIMEOUT_TICKS
+        });
+    }
+
+    fn awaits_report_of_delivered_stream(&self, peer: NodeId) -> bool {
+        let MemberTableReport { base, damaged_at, .. } = self.table_report_of_peer(peer);
+        self.delivered.get(&peer).is_some_and(|(index, _)| damaged_at.unwrap_or(base) < index.0)
     }
 
     /// The file of this snapshot cannot be read.
@@ -144,6 +158,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         self.transfers.reports.remove(&peer);
+        self.transfers.delivered.remove(&peer);
         self.transfers.unreported.remove(&peer);
         let (report, is_connected) = (
             self.table_report(),
@@ -208,7 +223,9 @@ impl Replica {
         configuration: Arc<Configuration>,
         host: &mut impl ReplicaHost,
     ) {
-        if self.map.has_tables() && self.transfers.unreported.remove(&peer.id) {
+        if self.map.has_tables() && self.transfers.unreported.remove(&peer.id)
+            || self.transfers.awaits_report_of_delivered_stream(peer.id)
+        {
             return self.raft.on_snapshot_transfer_result(peer, Err(()));
         }
         let is_needed = |table: &&Table| table.name().through <= snapshot.position.index.0;
@@ -254,6 +271,9 @@ impl Replica {
     ) {
         self.transfers.sending.remove(&peer);
         let stream = self.transfers.streams.remove(&peer.id);
+        if let (Ok(snapshot), Some(_)) = (result, &stream) {
+            self.transfers.delivered.insert(peer.id, (snapshot.position.index, 0));
+        }
         match (result, stream) {
             (Ok(_), Some(stream)) if stream.outgoing.base_index() > 0 => self.counters.changes_sent += 1,
             (Ok(_), _) => self.counters.whole_maps_sent += 1,

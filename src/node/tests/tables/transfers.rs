@@ -111,6 +111,45 @@ fn a_snapshot_transfer_waits_for_the_table_report_of_a_newly_connected_member() 
     );
 }
 
+impl TableCluster {
+    /// Delivers a stream to a lagging follower while the leader compacts its log past that snapshot. Returns the snapshot's index,
+    /// the follower, and its reports since, which the leader has not received.
+    fn deliver_outdated_stream_without_report(&mut self) -> (u64, usize, Vec<(NodeId, PeerNote)>) {
+        let follower = self.make_follower_lag();
+        self.cluster.partitioned.clear();
+        self.run_ticks_with_reports(200);
+        let transfer = self.take_transfer();
+        let BackgroundJob::SendSnapshot { snapshot, .. } = transfer else { panic!("{transfer:?}") };
+        for _ in 0..8 {
+            self.fill_tree();
+            self.run_ticks_with_reports(5);
+        }
+        self.run_job(self.leader, transfer);
+        (snapshot.position.index.0, follower, std::mem::take(&mut self.cluster.nodes[follower].1.notes))
+    }
+}
+
+#[test]
+fn the_transfer_after_a_delivered_stream_waits_for_the_report_and_holds_only_the_newer_changes() {
+    let mut cluster = TableCluster::of_three();
+    let (delivered, follower, delayed) = cluster.deliver_outdated_stream_without_report();
+    cluster.cluster.run_ticks(100);
+    cluster.cluster.nodes[follower].1.notes = delayed;
+    cluster.run_ticks_with_reports(300);
+    let BackgroundJob::SendSnapshot { stream: Some(stream), .. } = cluster.take_transfer() else {
+        panic!("the follower has tables")
+    };
+    assert_eq!(stream.base_index(), delivered);
+}
+
+#[test]
+fn a_member_that_never_reports_a_delivered_stream_is_sent_another() {
+    let mut cluster = TableCluster::of_three();
+    cluster.deliver_outdated_stream_without_report();
+    cluster.cluster.run_ticks(1_000);
+    cluster.take_transfer();
+}
+
 #[test]
 fn a_leader_keeps_all_tombstones_while_it_streams_a_snapshot() {
     let adjust = |config| ReplicaConfig {
