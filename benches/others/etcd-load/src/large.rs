@@ -94,7 +94,7 @@ async fn store(client: &mut KvClient, numbers: Range<u64>) -> Result<(), Error> 
 }
 
 async fn mixed(mut client: KvClient, keys: u64, reads: u64, mut random: StdRng, counted: Range<Instant>) -> Vec<u128> {
-    let (mut micros, number) = (vec![], zipfian::scrambled(keys));
+    let (mut micros, number) = (vec![], zipfian::scrambled_zipfian_sampler(keys));
     while Instant::now() < counted.end {
         let (key, begin) = (key(number(random.gen())), Instant::now());
         let done = match random.gen_range(0..100) < reads {

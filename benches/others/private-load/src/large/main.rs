@@ -76,7 +76,7 @@ fn run<E: Engine>(phase: &str, settings: &Settings) -> Result<Figures> {
         "load" => loads::load(&engine, settings),
         "scan" => loads::scan(&engine, settings),
         "uniform" => loads::gets(&engine, settings, |random| random % pairs),
-        "zipfian" => loads::gets(&engine, settings, zipfian::scrambled(pairs)),
+        "zipfian" => loads::gets(&engine, settings, zipfian::scrambled_zipfian_sampler(pairs)),
         other => Err(format!("unknown phase {other}").into()),
     }
 }
