@@ -198,6 +198,8 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
         (2_001_800, "a node was fenced because a leader lacked a committed entry"),
         (2_000_962, "a second machine was started under a member's id"),
         (1_000_447, "a node that had bootstrapped again was given a new directory"),
+        (100_205, "a node that had bootstrapped again was given a new directory"),
+        (100_022, "a damaged directory was quarantined for a rebuild"),
     ];
     for (seed, met) in found {
         let report = World::new(Setup::draw(seed)).run_to_end();

@@ -34,6 +34,9 @@ pub enum DirectorySwap {
 
 /// How often a swap that the fault atlas forbids is retried.
 const SWAP_RETRIES_MAX: u32 = 20;
+/// The same for a node that has bootstrapped a second log. It stops the members that it meets, which then need a restart, a startup
+/// check and an election.
+const SECOND_BOOTSTRAP_SWAP_RETRIES_MAX: u32 = 200;
 
 impl World {
     fn is_damage_allowed(&self, node_index: usize, found: &RecoveryOutcome) -> bool {
@@ -257,10 +260,11 @@ impl World {
             return;
         }
         let done = self.replace_directory(node_index, swap);
-        if !done
-            && tries < SWAP_RETRIES_MAX
-            && (self.faults_ended_at.is_none() || self.nodes[node_index].has_bootstrapped_again)
-        {
+        let may_retry = match self.nodes[node_index].has_bootstrapped_again {
+            true => tries < SECOND_BOOTSTRAP_SWAP_RETRIES_MAX,
+            false => tries < SWAP_RETRIES_MAX && self.faults_ended_at.is_none(),
+        };
+        if !done && may_retry {
             // The swap waits until the other nodes hold what would be lost.
             return self.schedule_after(
                 Duration::from_millis(100),

@@ -402,6 +402,7 @@ impl World {
         {
             self.queue_admin_request(AdminRequest::Quota(None));
         }
+        self.upgrade_joiners_that_are_too_old(&configuration);
         let seated = || {
             self.existing_machines()
                 .map(|at| self.nodes[at].incarnation())
@@ -415,6 +416,22 @@ impl World {
         let waits = |at: &usize| may_wait(&self.nodes[*at]) && is_taken(self.nodes[*at].incarnation());
         for at in self.existing_machines().filter(waits).collect::<Vec<_>>() {
             self.retire_node(at);
+        }
+    }
+
+    /// The last member of release 0.2.0 is no member while its wiped disk is replaced, so the cluster version may rise meanwhile. Its
+    /// refusal then tells the operator to upgrade it.
+    fn upgrade_joiners_that_are_too_old(&mut self, configuration: &Configuration) {
+        let is_too_old = |at: &usize| {
+            let node = &self.nodes[*at];
+            configuration.cluster_version.has_multi_write_spans()
+                && node.sends_0_2_hello
+                && node.shadow.durable.last() == Index(0)
+                && configuration.member(node.id()).is_none()
+        };
+        for at in self.existing_machines().filter(is_too_old).collect::<Vec<_>>() {
+            self.nodes[at].sends_0_2_hello = false;
+            self.crash_and_restart(at);
         }
     }
 
