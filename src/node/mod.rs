@@ -90,6 +90,7 @@ pub struct Node {
     /// The node is from [`open`](Self::open), and so the only server that its client will ever have.
     is_private: bool,
     options: Box<NodeOptions>,
+    _dev_cluster_name_lock: Option<std::fs::File>,
     /// Dropped after all fields above.
     _runtime: NodeRuntime,
 }
@@ -171,12 +172,14 @@ impl Node {
                 open_on_blocking_thread(&fs, &options, preflight::cluster_name(&options, &identity)).await?
             }
         };
-        preflight::record_dev_cluster_name_for_joiners(&options, &identity, opened.hello.cluster);
+        let dev_cluster_name_lock =
+            preflight::record_dev_cluster_name_for_joiners(&options, &identity, opened.hello.cluster);
         let network = BoundNetwork { port, identity };
         let awaits_peers = opened.replica.membership().cluster_info(opened.replica.raft()).state
             == BootstrapState::AwaitsPeers;
         let listens_alone = awaits_peers && options.members().len() == 1;
-        let node = assemble::start_node(fs, options, Some(network), opened)?;
+        let mut node = assemble::start_node(fs, options, Some(network), opened)?;
+        node._dev_cluster_name_lock = dev_cluster_name_lock;
         lock(&node.shared.node_info).forgot = forgot;
         if listens_alone {
             preflight::wait_for_leader(node.soft_state.clone()).await;

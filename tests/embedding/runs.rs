@@ -242,3 +242,19 @@ async fn two_of_three_voters_serve_when_the_first_stops_as_soon_as_it_reports_th
         assert!(nodes[2].get("key").await.unwrap().is_some());
     }
 }
+
+#[tokio::test]
+async fn a_joiner_ignores_the_cluster_name_that_a_stopped_node_has_left_at_one_of_its_addresses() {
+    let mut nodes = Nodes::prepare(2);
+    let unused = free_address();
+    let former = tempfile::tempdir().unwrap();
+    Member::open(former.path()).await.node.shutdown().await.unwrap();
+    Member::start(node_config(1, former.path(), unused)).await.node.shutdown().await.unwrap();
+
+    nodes.configs.values_mut().for_each(|config| config.peers.clear());
+    nodes.spawn(1).await;
+    nodes[1].put("key", "value").await.unwrap();
+    let join = [unused.into(), nodes.address(1).into()];
+    nodes.spawn_with(2, |options| options.join(join)).await;
+    nodes[2].wait_ready().await;
+}

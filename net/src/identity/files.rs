@@ -62,6 +62,11 @@ pub(super) fn lock_file(file: fs::File, path: &Path) -> Result<fs::File, Identit
     Ok(file)
 }
 
+/// Whether the lock of [`lock_file`] is held on this file.
+pub(super) fn is_locked(path: &Path) -> bool {
+    fs::File::open(path).is_ok_and(|file| fs2::FileExt::try_lock_shared(&file).is_err())
+}
+
 /// Fails if any of `files` exists. Called before the first write, so that no partial identity is left.
 pub(super) fn ensure_absent(dir: &Path, files: &[&str]) -> Result<(), IdentityError> {
     match files.iter().map(|file| dir.join(file)).find(|path| path.exists()) {

@@ -206,6 +206,7 @@ fn assemble_node<F: Fs>(
         soft_state,
         is_private: false,
         options,
+        _dev_cluster_name_lock: None,
         _runtime: runtime,
     })
 }

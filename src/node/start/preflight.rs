@@ -1,5 +1,6 @@
 //! What a node needs before its data directory is touched: reachable members, an identity, and its listen address.
 
+use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -49,16 +50,15 @@ pub(in crate::node) fn cluster_name(options: &NodeOptions, identity: &Identity) 
     ClusterId(ports.find_map(recorded_dev_cluster_id_at_port).unwrap_or(identity.cluster()).0)
 }
 
-/// Lets other nodes of the development identity find the name of this node's log.
+/// Lets other nodes of the development identity find the name of this node's log, until the returned file is closed.
 pub(in crate::node) fn record_dev_cluster_name_for_joiners(
     options: &NodeOptions,
     identity: &Identity,
     name: ClusterId,
-) {
-    if options.config.identity.is_none() {
-        let name = Some(raftmap_net::ClusterId(name.0)).filter(|name| *name != identity.cluster());
-        record_dev_cluster_id_at_port(options.config.listen.port(), name);
-    }
+) -> Option<File> {
+    let name = Some(raftmap_net::ClusterId(name.0)).filter(|name| *name != identity.cluster());
+    let port = options.config.identity.is_none().then(|| options.config.listen.port())?;
+    record_dev_cluster_id_at_port(port, name)
 }
 
 /// Binds the node's address before its directory is touched. A process that holds the address is this node, running or exiting.
