@@ -23,7 +23,7 @@ pub(super) struct InDoubtWriteCancellation {
     attempts: SmallVec<[u64; 2]>,
     /// The next attempt is a cancellation.
     pub(super) is_next: bool,
-    /// The latest cancellation found the number taken, or the session gone.
+    /// The latest cancellation found the number taken, the session gone, or a leader that is too old for it.
     was_rejected: bool,
 }
 
@@ -103,7 +103,10 @@ impl ClientMachine {
     ) {
         let Some(call) = self.calls.get_mut(id) else { return };
         match (&mut call.cancellation, &call.kind) {
-            (Some(cancellation), _) => cancellation.is_next = !was_cancellation,
+            (Some(cancellation), _) => {
+                cancellation.is_next = !was_cancellation;
+                cancellation.was_rejected |= was_cancellation && matches!(refusal, Refusal::AdminRequest(_));
+            }
             (None, CallKind::Write { change, .. }) if change.write_cancelling_transaction().is_none() => {
                 return self.finish_call(id, CallOutcome::NotDone(refusal));
             }

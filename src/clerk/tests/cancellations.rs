@@ -4,6 +4,7 @@ use super::*;
 use crate::clerk::machine::ServerClusterInfo;
 use crate::kv::Transacted;
 use crate::wire::client::ReportedClusterId;
+use crate::wire::members::AdminError;
 
 const QUOTA: Refusal = Refusal::QuotaExceeded { used: 2, quota: 1 };
 
@@ -82,8 +83,8 @@ fn a_write_stays_unknown_if_its_cancellation_is_refused_too() {
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unknown);
 }
 
-#[test]
-fn a_cancellation_whose_response_is_lost_is_resent_when_the_write_in_doubt_is_resumed() {
+/// Returns the write's next attempt.
+fn client_that_resumed_after_a_lost_cancellation() -> (ClientMachine, CallId, Request) {
     let (mut machine, call, _) = client_that_sent_a_cancellation(&QUOTA);
     machine.tick(ms(5_000));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unknown);
@@ -94,8 +95,27 @@ fn a_cancellation_whose_response_is_lost_is_resent_when_the_write_in_doubt_is_re
     );
     machine.resume_unknown_call(ms(5_002), call, ms(9_000));
     let again = take_only_request(&mut machine, B);
+    (machine, call, again)
+}
+
+#[test]
+fn a_cancellation_whose_response_is_lost_is_resent_when_the_write_in_doubt_is_resumed() {
+    let (mut machine, call, again) = client_that_resumed_after_a_lost_cancellation();
     respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));
     let cancellation = take_only_request(&mut machine, B);
     respond(&mut machine, 5_004, B, cancellation.id, Ok(unmet_response()));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(QUOTA));
+}
+
+#[test]
+fn a_write_in_doubt_fails_as_expired_if_its_session_is_gone_and_the_leader_is_too_old_for_a_cancellation() {
+    let (mut machine, call, again) = client_that_resumed_after_a_lost_cancellation();
+    respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));
+    let cancellation = take_only_request(&mut machine, B);
+    let older = Refusal::AdminRequest(AdminError::Older { ids: vec![NodeId(1)] });
+    respond(&mut machine, 5_004, B, cancellation.id, Err(older));
+    machine.tick(ms(5_200));
+    let last = take_only_request(&mut machine, B);
+    respond(&mut machine, 5_201, B, last.id, Err(Refusal::SessionExpired));
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);
 }
