@@ -83,6 +83,9 @@ impl AdminRequests {
 
 // ---- Membership faults ----
 
+/// The time after the last fault at which the operator reads the log of a machine that is no member.
+const REFUSED_NON_MEMBER_HELP_DELAY: Duration = Duration::from_secs(60);
+
 impl World {
     pub fn inject_membership_change(&mut self) {
         const ALL: [MembershipFault; 9] = [
@@ -402,7 +405,7 @@ impl World {
         {
             self.queue_admin_request(AdminRequest::Quota(None));
         }
-        self.upgrade_joiners_that_are_too_old(&configuration);
+        self.help_refused_non_members(&configuration);
         let seated = || {
             self.existing_machines()
                 .map(|at| self.nodes[at].incarnation())
@@ -419,19 +422,33 @@ impl World {
         }
     }
 
-    /// The last member of release 0.2.0 is no member while its wiped disk is replaced, so the cluster version may rise meanwhile. Its
-    /// refusal then tells the operator to upgrade it.
-    fn upgrade_joiners_that_are_too_old(&mut self, configuration: &Configuration) {
-        let is_too_old = |at: &usize| {
-            let node = &self.nodes[*at];
-            configuration.cluster_version.has_multi_write_spans()
-                && node.sends_0_2_hello
-                && node.shadow.durable.last() == Index(0)
-                && configuration.member(node.id()).is_none()
-        };
-        for at in self.existing_machines().filter(is_too_old).collect::<Vec<_>>() {
-            self.nodes[at].sends_0_2_hello = false;
-            self.crash_and_restart(at);
+    /// Does what their refusals say for the machines that are no members, and can reach none.
+    fn help_refused_non_members(&mut self, configuration: &Configuration) {
+        let (members, others): (Vec<_>, Vec<_>) = self
+            .existing_machines()
+            .partition(|at| configuration.contains_incarnation(self.nodes[*at].incarnation()));
+        let addresses: Vec<_> = members.into_iter().map(node_address).collect();
+        let is_overdue =
+            self.faults_ended_at.is_some_and(|calm| self.now > calm + REFUSED_NON_MEMBER_HELP_DELAY);
+        for at in others.into_iter().filter(|_| is_overdue) {
+            // The cluster version rises once the last member of an earlier release is replaced, also by its own new disk.
+            let is_too_old = self.admission(at).is_some_and(|admission| {
+                admission.hello_for(NodeId(0)).protocol_max < configuration.cluster_version
+            });
+            let node = &mut self.nodes[at];
+            // Every member that an empty node was given may have been replaced since.
+            let mut listed = node.join.iter().chain(node.config.peers.values());
+            let lists_no_member = node.shadow.durable.last() == Index(0)
+                && !addresses.is_empty()
+                && !listed.any(|address| addresses.contains(address));
+            if is_too_old {
+                (node.sends_0_2_hello, node.is_release_0_3) = (false, false);
+                (node.protocol_3_from_start, node.protocol_4_from_start) = (0, 0);
+            }
+            if is_too_old || lists_no_member {
+                node.join.extend(addresses.iter().filter(|_| lists_no_member));
+                self.crash_and_restart(at);
+            }
         }
     }
 

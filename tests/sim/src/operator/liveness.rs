@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use raftmap::ClusterUuid;
+use raftmap::node::membership::RestoredNodeWaitReason;
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::wire::client::RequestBody;
@@ -56,6 +57,7 @@ impl World {
     }
 
     pub(super) fn check_clusters_serve(&mut self) {
+        self.restart_nodes_that_wait_for_a_moved_sibling();
         let since = self.ledger.liveness.since;
         let serves = |id: &ClusterUuid| self.ledger.clusters[id].last_served_at.is_some_and(|at| at > since);
         let follows = |at: &usize| {
@@ -100,6 +102,19 @@ impl World {
             );
         }
         self.schedule_after(LIVENESS_CHECK_INTERVAL, Event::Operator(OperatorStep::CheckLiveness));
+    }
+
+    /// A restored node waits until its own restart for a sibling that has served. Its log tells the operator so.
+    fn restart_nodes_that_wait_for_a_moved_sibling(&mut self) {
+        let waits = |at: &usize| {
+            let reason = self.admission(*at).map(|admission| admission.restored_node_not_serving_reason());
+            reason == Some(RestoredNodeWaitReason::Sibling)
+                && !self.lists_restored_cluster(*at)
+                && self.machines_listed_by(*at).into_iter().any(|other| self.nodes[other].is_retired)
+        };
+        for at in (0..self.nodes.len()).filter(waits).collect::<Vec<_>>() {
+            self.crash_and_restart(at);
+        }
     }
 
     /// Wipes all machines, and deploys a new cluster at the addresses that the clients know.

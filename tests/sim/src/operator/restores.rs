@@ -224,7 +224,7 @@ impl World {
     }
 
     /// The other machines on the command line of a running node.
-    fn machines_listed_by(&self, node_index: usize) -> Vec<usize> {
+    pub(super) fn machines_listed_by(&self, node_index: usize) -> Vec<usize> {
         let lines = self.nodes[node_index].process.iter().map(|process| &process.peers_and_join);
         let listed = lines.flat_map(|(peers, join)| peers.values().chain(join)).copied().map(node_index_of);
         listed.filter(|other| self.nodes[*other].id() != self.nodes[node_index].id()).collect()
