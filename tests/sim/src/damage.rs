@@ -271,6 +271,15 @@ impl World {
                 Event::SwapDirectory(node_index, swap, tries + 1),
             );
         }
+        let emptied = self.nodes.iter().filter(|node| node.was_emptied).count();
+        if !done
+            && self.nodes[node_index].has_bootstrapped_again
+            && self.nodes.len() - emptied < majority_size(self.nodes.len())
+        {
+            // Only a restore helps: the directories that were never emptied are no quorum.
+            self.trace.sometimes("a second bootstrap left no quorum of the first directories");
+            return (self.halted, self.is_finished) = (true, true);
+        }
         (self.nodes[node_index].is_held_down, self.nodes[node_index].has_bootstrapped_again) = (false, false);
         self.schedule_after(Duration::from_millis(10), Event::Start(node_index));
     }

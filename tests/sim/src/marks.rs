@@ -199,6 +199,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a script replaced a disk once tolerates allowed it",
     "a scrub completed a pass",
     "a scrub found damage",
+    "a second bootstrap left no quorum of the first directories",
     "a second cluster acknowledged a write",
     "a second machine was started under a member's id",
     "a segment had no room for the next frame",

@@ -255,7 +255,7 @@ pub struct World {
     pub is_finished: bool,
     /// Whether all nodes were healed once, in preparation for total damage.
     pub has_healed_before_total_damage: bool,
-    /// Whether the world ended in total damage, which leaves no final state to check.
+    /// Whether the world ended in total damage or without a quorum of its disks, which leaves no final state to check.
     pub halted: bool,
 }
 

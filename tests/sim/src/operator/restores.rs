@@ -205,8 +205,12 @@ impl World {
             let raft = self.nodes[at].process.as_ref()?.replica.raft();
             raft.is_bootstrapped().then(|| raft.configuration().origin)
         };
+        // A second bootstrap with the same flags has the same origin, on other disks.
+        let (own_volume, volume) = (&self.nodes[node_index].volume, &self.nodes[other].volume);
+        let is_later_bootstrap = volume.has_bootstrapped_twice && volume.mounted_at > own_volume.mounted_at;
         let is_unnamed_cluster = self.cluster_of(other).is_none()
-            && origin_of(other).is_some_and(|origin| Some(origin) != origin_of(node_index));
+            && origin_of(other)
+                .is_some_and(|origin| is_later_bootstrap || Some(origin) != origin_of(node_index));
         let Some(met) =
             self.nodes[node_index].process.as_mut().map(|process| &mut process.fencing.handshakes)
         else {
