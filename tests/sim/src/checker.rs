@@ -336,7 +336,9 @@ impl InvariantChecker {
     pub fn check_snapshot_id(&mut self, id: NodeId, snapshot: SnapshotId, has_tables: bool) -> CheckResult {
         let index = snapshot.position.index;
         self.largest_snapshot_bytes = self.largest_snapshot_bytes.max(snapshot.length);
-        if *self.snapshots.entry((index, has_tables)).or_insert(snapshot) == snapshot {
+        // A node with tables keeps a received file with all pairs that has the position of its own snapshot.
+        let is_whole_file = self.snapshots.get(&(index, false)) == Some(&snapshot);
+        if is_whole_file || *self.snapshots.entry((index, has_tables)).or_insert(snapshot) == snapshot {
             return Ok(());
         }
         Err(format!("{id} wrote another snapshot of {index} than a node before it"))
