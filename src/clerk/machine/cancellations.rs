@@ -129,11 +129,17 @@ impl ClientMachine {
 
     /// A server reports that the session is gone, as it also does for a number that another request has taken. Returns whether
     /// that request may be this call's own write or cancellation, which is then sent again.
-    pub(super) fn alternate_write_and_cancellation(&mut self, id: CallId, was_cancellation: bool) -> bool {
+    pub(super) fn alternate_write_and_cancellation(
+        &mut self,
+        server: ServerId,
+        id: CallId,
+        was_cancellation: bool,
+    ) -> bool {
         let Some(cancellation) = self.calls.get_mut(id).and_then(|call| call.cancellation.as_mut()) else {
             return false;
         };
-        if !was_cancellation && (cancellation.was_rejected || cancellation.attempts.is_empty()) {
+        let can_ask = !cancellation.was_rejected && self.servers.supports_release_0_3_requests(server);
+        if !was_cancellation && (!can_ask || cancellation.attempts.is_empty()) {
             return false;
         }
         (cancellation.is_next, cancellation.was_rejected) = (!was_cancellation, was_cancellation);

@@ -157,7 +157,7 @@ impl ClientMachine {
         call.set_fallback(CallOutcome::NotDone(refusal.clone()));
         let is_doubtful_write = call.doubtful && call.is_numbered_write();
         if matches!(refusal, Refusal::SessionExpired | Refusal::BadRequest { .. })
-            && self.alternate_write_and_cancellation(id, was_cancellation)
+            && self.alternate_write_and_cancellation(server, id, was_cancellation)
         {
             return;
         }

@@ -119,3 +119,13 @@ fn a_write_in_doubt_fails_as_expired_if_its_session_is_gone_and_the_leader_is_to
     respond(&mut machine, 5_201, B, last.id, Err(Refusal::SessionExpired));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);
 }
+
+#[test]
+fn a_write_in_doubt_fails_as_expired_if_its_session_is_gone_and_the_server_cannot_read_a_cancellation() {
+    let (mut machine, call, again) = client_that_resumed_after_a_lost_cancellation();
+    let before_0_3 =
+        ServerClusterInfo { era: None, cluster: ReportedClusterId::NotReported, is_since_0_4: false };
+    machine.on_server_cluster_info(ms(5_003), B, before_0_3);
+    respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);
+}
