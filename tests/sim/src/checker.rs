@@ -312,7 +312,10 @@ impl InvariantChecker {
             self.configurations_written.range(snapshot_index_of(node).next()..).map(|(_, bytes)| bytes).sum();
         let log = &node.sizes.log;
         let places = if node.was_full { (1 + log.spares as u64) * log.segment_bytes } else { 0 };
+        // A node that awaits repair cannot compact, and must accept a new leader's uncommitted entries of earlier terms.
+        let uncommitted = if snapshot_index_of(node) < node.last_index_awaiting_repair { full } else { 0 };
         let most = full
+            + uncommitted
             + configurations
             + places
             + term_count_since_snapshot(node).max(NO_OPS_ALLOWED) * frame_len(8);

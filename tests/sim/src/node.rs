@@ -121,6 +121,8 @@ pub struct SimNode {
     /// Whether the disk has ever been full. A follower that cannot create files still accepts entries of earlier terms while its
     /// existing segments have room.
     pub was_full: bool,
+    /// The end of the log when the node last awaited repair.
+    pub last_index_awaiting_repair: Index,
     /// Whether the node was started with the id of a live member.
     pub has_duplicate_id: bool,
     /// Whether the directory was wiped at cluster version 1, where the node may then bootstrap again.
@@ -400,6 +402,7 @@ impl SimNode {
             last_asked_leader: None,
             is_retired: false,
             was_full: false,
+            last_index_awaiting_repair: Index(0),
             has_duplicate_id: false,
             was_emptied: false,
             has_bootstrapped_again: false,

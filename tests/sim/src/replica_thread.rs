@@ -138,6 +138,7 @@ impl World {
         (buffer.files, process.lent) = (None, buffer.lent.take());
         if process.replica.awaits_repair() {
             assert!(process.lent.is_none(), "a node that awaits repair lends its map");
+            node.last_index_awaiting_repair = process.replica.raft().last_index();
             // A node that awaits repair transfers leadership, now and whenever it is elected.
             let is_elected = buffer
                 .others
