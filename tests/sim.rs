@@ -31,6 +31,7 @@ use raftmap_sim::reduction::Reduction;
 use raftmap_sim::seeds::{random_setup, run_seeds};
 use raftmap_sim::setup::{EnabledFaults, NetworkConditions, PlantedBug, Setup};
 use raftmap_sim::shrink::Shrinker;
+use raftmap_sim::tables::LAST_SEED_WITH_PLAIN_TABLES;
 use raftmap_sim::world::{Event, World, WorldReport};
 
 #[path = "sim/restore_tests.rs"]
@@ -136,6 +137,25 @@ fn worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory() {
 fn operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes() {
     let setup = |nth: u64| Setup::draw(1_600 + 64 * (nth / 3) + [20, 60, 52][nth as usize % 3]);
     run_seeds("operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes", 3, setup).print();
+}
+
+#[test]
+fn worlds_with_tables_keep_all_invariants_beside_upgrades_no_lead_members_and_wrong_addresses() {
+    let kinds: [fn(&Setup) -> bool; 3] = [
+        |setup| setup.protocol_4_from_start > 0,
+        |setup| setup.no_lead_bits > 0 && setup.damages_tables(),
+        |setup| setup.seed % 128 == 30,
+    ];
+    let setup = |nth: u64| {
+        let seeds = LAST_SEED_WITH_PLAIN_TABLES + 1_000 * (nth + 1)..;
+        seeds.map(Setup::draw).find(|setup| setup.tables.is_some() && kinds[nth as usize % 3](setup)).unwrap()
+    };
+    run_seeds(
+        "worlds_with_tables_keep_all_invariants_beside_upgrades_no_lead_members_and_wrong_addresses",
+        3,
+        setup,
+    )
+    .print();
 }
 
 /// Volumes are lost, rolled back, cloned and mixed up, and `init` and `restore` are run at the wrong time.

@@ -15,7 +15,7 @@ use crate::faults::enabled_fault_names;
 use crate::operator::Operator;
 use crate::reduction::Reduction;
 use crate::rng::SimRng;
-use crate::tables::TableFaultRates;
+use crate::tables::{LAST_SEED_WITH_PLAIN_TABLES, TableFaultRates};
 
 const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -252,6 +252,9 @@ impl Setup {
         if seed.is_multiple_of(4) {
             return Self::with_operator(seed);
         }
+        if seed % 128 == 30 && seed > LAST_SEED_WITH_PLAIN_TABLES {
+            return Self::with_wrong_addresses(seed).with_tables_for_operator();
+        }
         if seed % 64 == 30 {
             return Self::with_wrong_addresses(seed);
         }
@@ -292,14 +295,22 @@ impl Setup {
         if quota.below(4) == 0 && !setup.runs_recipes {
             setup.memory = Some(6 * quota.pick(&[300, 1_000, 10_000]));
         }
-        if seed % 16 == 1 && setup.nodes > 1 && !setup.faults.clock_jump {
-            (setup.no_lead_bits, setup.faults.graceful_stop) =
-                (SimRng::new(seed, "no lead").next_u64() | 1, true);
+        if seed % 16 == 1 {
+            setup = setup.with_no_lead_members();
         }
         if Self::seed_has_tables(seed) {
             return setup.with_tables();
         }
         if seed % 8 == 1 { setup.with_packs() } else { setup }
+    }
+
+    /// Starts some members with `--no-lead`, unless the world has a single node or clocks that jump.
+    pub(crate) fn with_no_lead_members(mut self) -> Self {
+        if self.nodes > 1 && !self.faults.clock_jump {
+            (self.no_lead_bits, self.faults.graceful_stop) =
+                (SimRng::new(self.seed, "no lead").next_u64() | 1, true);
+        }
+        self
     }
 
     /// In two seeds of seven, lets segments grow as in a private map, or compacts the log as soon as the map has halved, or both.

@@ -28,6 +28,16 @@ pub struct TableFaultRates {
     pub damaged: u64,
 }
 
+/// Later seeds mix tables with more of the other faults. Earlier ones keep their worlds, because they are known to find earlier bugs.
+pub const LAST_SEED_WITH_PLAIN_TABLES: u64 = 200_000;
+
+impl TableFaultRates {
+    fn draw(rng: &mut SimRng, seed: u64) -> Self {
+        let (late, failing) = (rng.pick(&[0, 3, 20]), rng.pick(&[0, 10, 50]));
+        Self { late, failing, damaged: SimRng::new(seed, "rot").pick(&[0, 100, 400]) }
+    }
+}
+
 impl Setup {
     /// Whether this seed's maps outgrow memory. Seeds up to 1,600 keep their worlds, because they are known to find earlier bugs.
     pub fn seed_has_tables(seed: u64) -> bool {
@@ -47,8 +57,11 @@ impl Setup {
     #[must_use]
     pub fn with_tables_for_operator(self) -> Self {
         let max_raft_state = self.max_raft_state.or(Some(16_000));
+        let faults = (self.seed > LAST_SEED_WITH_PLAIN_TABLES)
+            .then(|| TableFaultRates::draw(&mut SimRng::new(self.seed, "tables"), self.seed));
         Self {
-            tables: Some(TableFaultRates::default()),
+            // A restored or bootstrapped node is alone, and no one could repair its tables.
+            tables: Some(TableFaultRates { damaged: 0, ..faults.unwrap_or_default() }),
             protocol_3_from_start: 0,
             protocol_4_from_start: 0,
             max_raft_state,
@@ -59,9 +72,7 @@ impl Setup {
     /// Moves the world to cluster version 4, with maps that outgrow memory. One such world in four begins with a single node.
     pub(crate) fn with_tables(mut self) -> Self {
         let mut rng = SimRng::new(self.seed, "tables");
-        let (late, failing) = (rng.pick(&[0, 3, 20]), rng.pick(&[0, 10, 50]));
-        let rotting = SimRng::new(self.seed, "rot").pick(&[0, 100, 400]);
-        self.tables = Some(TableFaultRates { late, failing, damaged: rotting });
+        self.tables = Some(TableFaultRates::draw(&mut rng, self.seed));
         (self.protocol_3_from_start, self.protocol_4_from_start, self.short_hello_bits) = (0, 0, 0);
         self.max_raft_state = self.max_raft_state.or(Some(16_000));
         self.faults.full_disk |= rng.below(3) == 0;
@@ -69,6 +80,14 @@ impl Setup {
         if rng.below(4) == 0 {
             (self.nodes, self.net.duplicated, self.faults.graceful_stop) = (1, 0, false);
             self.faults.membership_changes = rng.below(2) == 0;
+        }
+        let mut mix = SimRng::new(self.seed, "beside tables");
+        if self.seed > LAST_SEED_WITH_PLAIN_TABLES {
+            // Members are upgraded by their restarts, so the tables begin amid the faults.
+            self.protocol_4_from_start = mix.pick(&[0, 0, 0, 1]);
+            if mix.below(4) == 0 {
+                self = self.with_no_lead_members();
+            }
         }
         if rng.below(4) == 0 { self.with_packs() } else { self }
     }
