@@ -15,6 +15,7 @@ from harness import IDS, SMALL, Cluster, Sandbox, check, eventually, fetch, free
 from prometheus_checks import EXAMPLES, promtool
 
 RULES = EXAMPLES / "alerts.yml"
+INDEX_MISSES = 'cache_misses_total block="index"'
 NAMED = set(re.findall(r"\braftmap_(\w+)", RULES.read_text()))
 STEPS_A_MINUTE = 2
 # Each story is healthy until this minute.
@@ -54,7 +55,7 @@ def scrape(address: str, wanted: str) -> Scrape:
 
 def of_tables(node: Scrape) -> Scrape:
     """The samples that only a member with tables has."""
-    return {key: value for key, value in node.items() if key[0].startswith(("table", "merge", "scrub"))}
+    return {key: value for key, value in node.items() if key[0].startswith(("table", "merge", "scrub", "cache"))}
 
 
 def observe(binary: Path, box: Sandbox) -> Real:
@@ -314,6 +315,12 @@ def outages(real: Real) -> list[Case]:
             28,
             "MergesFallBehind",
         ),
+        (
+            "the indexes outgrow the block cache",
+            [large().set([2], INDEX_MISSES, lambda minute: 60_000 * minute)],
+            28,
+            "IndexesExceedCache",
+        ),
     ]
 
 
@@ -342,6 +349,10 @@ def operations(real: Real) -> list[Case]:
     full_cache = Story(real.large).set([2], "table_memory_limit_bytes", 100, 0)
     full_cache.set([2], "table_memory_bytes", 0, 0).set([2], 'table_memory_bytes part="cache"', 100)
     burst = Story(real.large).set([2], "merge_wait_seconds_total", lambda minute: 60 * min(minute, 10))
+    warming = Story(real.large).set([2], INDEX_MISSES, lambda minute: 60_000 * min(minute, 10))
+    cold = Story(real.large).set([2], 'cache_misses_total block="data"', lambda minute: 1e6 * minute)
+    cold.set([2], 'cache_hits_total block="index"', lambda minute: 1e6 * minute)
+    cold.set([2], INDEX_MISSES, lambda minute: 60_000 * minute)
     stories = {
         "two clusters are healthy": [three(), Story([real.single], cluster="other")],
         "a cluster is busy": [busy],
@@ -356,6 +367,8 @@ def operations(real: Real) -> list[Case]:
         "a large file is copied to a disk": [three().set([2], "disk_spare_bytes", 40 * GIB)],
         "a large snapshot is written": [snapshots],
         "the block cache is full": [full_cache],
+        "the block cache warms up": [warming],
+        "cold reads find most index blocks in the cache": [cold],
         "writes wait for one long merge": [burst],
         "a program embeds a member": [three().use_memory(3)],
         "a disk will be full in a month": [three().fill(30 * 24 * 60)],

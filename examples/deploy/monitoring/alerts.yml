@@ -231,6 +231,18 @@ groups:
           summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory"
           description: "It may be killed. Add memory, or look for many long values in flight and for read snapshots that stay open."
 
+      # Misses of pairs are usual in a map larger than memory, and so are those of indexes while the cache warms up.
+      - alert: RaftmapIndexesExceedCache
+        expr: >-
+          rate(raftmap_cache_misses_total{block="index"}[10m]) > 100
+          > rate(raftmap_cache_hits_total{block="index"}[10m]) / 10
+        for: 20m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} reads {{ $value | humanize }} index blocks a second that its cache lacks"
+          description: "Its cold reads cost two reads of the disk instead of one. Raise its limit on memory."
+
       # A bulk load may cause this too, and then only takes longer.
       - alert: RaftmapMergesFallBehind
         expr: rate(raftmap_merge_wait_seconds_total[10m]) > 0.5
