@@ -48,7 +48,7 @@ fn durable(bencher: Bencher<'_, '_>, (entries, bytes): (u64, usize)) {
 }
 
 fn make_spares(wal: &mut Wal<OsFs>) {
-    while let Some(chore) = wal.next_chore() {
-        wal.chore_done(chore.run().expect("the disk works")).expect("it was given out");
+    while let Some(job) = wal.next_maintenance_job() {
+        wal.finish_maintenance_job(job.run().expect("the disk works")).expect("it was given out");
     }
 }

@@ -33,14 +33,15 @@ pub(super) fn supervise_threads<F: Fs>(
         let _runtime = runtime;
         let thread = |name: &str| Some(StopReason::Thread(name.into()));
         let replica = replica.map_or_else(|_| thread("the replica"), Result::err);
-        let LogWriterThreads { writer, chores, stop } = writer;
+        let LogWriterThreads { writer, maintenance, stop } = writer;
         drop(stop);
         let writer = writer.join().unwrap_or_else(|_| thread("the log writer"));
-        let chores = thread("the segment maintenance thread").filter(|_| chores.join_and_report_panic());
+        let maintenance =
+            thread("the segment maintenance thread").filter(|_| maintenance.join_and_report_panic());
         let jobs = thread("the snapshot writer")
             .filter(|_| jobs.map(WorkerJoinHandle::join_and_report_panic).contains(&true));
         // The log writer's error takes precedence, because it says what to do.
-        if let Some(found) = writer.or(replica).or(chores).or(jobs) {
+        if let Some(found) = writer.or(replica).or(maintenance).or(jobs) {
             tracing::error!(fault = %found, "the node has stopped by itself");
             shared.set_fault(found);
         }

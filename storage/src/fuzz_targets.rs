@@ -444,8 +444,8 @@ fn append(wal: &mut Wal<ModelFs>, index: u64) -> Option<()> {
 fn sync(wal: &mut Wal<ModelFs>) -> Option<()> {
     while wal.queued() {
         let _ = wal.sync().ok()?;
-        while let Some(chore) = wal.next_chore() {
-            wal.chore_done(chore.run().ok()?).ok()?;
+        while let Some(job) = wal.next_maintenance_job() {
+            wal.finish_maintenance_job(job.run().ok()?).ok()?;
         }
     }
     Some(())

@@ -25,7 +25,7 @@ use crate::fs::{File, Fs, write_all_at};
 use crate::lsn::SegmentId;
 use crate::record;
 use crate::types::{DiskId, frame_len};
-use crate::wal::WalChoreProgress;
+use crate::wal::WalMaintenanceProgress;
 
 /// The format this code writes and reads.
 pub(crate) const SEGMENT_FORMAT_VERSION: u32 = 1;
@@ -198,7 +198,7 @@ pub(crate) fn create_segment<F: Fs>(
     dir: &Path,
     header: &SegmentHeader,
     frames: &[u8],
-    progress: &WalChoreProgress,
+    progress: &WalMaintenanceProgress,
 ) -> Result<F::File, IoFailure> {
     let path = dir.join(file_name(header.id));
     let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
@@ -252,7 +252,7 @@ pub(crate) fn random_checksum_salt<F: Fs>(fs: &F) -> io::Result<u64> {
 pub(crate) fn fill_zeros(
     file: &impl File,
     range: Range<u64>,
-    progress: Option<&WalChoreProgress>,
+    progress: Option<&WalMaintenanceProgress>,
 ) -> io::Result<()> {
     let Range { start: mut from, end: to } = range;
     let zeros = vec![0; ZERO_FILL_CHUNK_BYTES.min(to.saturating_sub(from) as usize)];
@@ -328,10 +328,10 @@ mod tests {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
         fs.create_dir_all(dir).unwrap();
         let header = SegmentHeader {
-            capacity: 3 * WalChoreProgress::default().sync_interval_bytes() as u64 + SEGMENT_HEADER_LEN,
+            capacity: 3 * WalMaintenanceProgress::default().sync_interval_bytes() as u64 + SEGMENT_HEADER_LEN,
             ..header()
         };
-        let file = create_segment(&fs, dir, &header, &[], &WalChoreProgress::default()).unwrap();
+        let file = create_segment(&fs, dir, &header, &[], &WalMaintenanceProgress::default()).unwrap();
         assert_eq!((file.len().unwrap(), fs.call_count_of(FsOperation::SyncData)), (header.capacity, 3));
     }
 

@@ -12,9 +12,9 @@
 //!    file system. Those bytes were neither synced nor acknowledged, and the retry writes the same bytes at the same offset. So
 //!    any part of them that a crash leaves is an ordinary torn tail.
 
-mod chore;
 mod growth;
 mod latch;
+mod maintenance;
 mod pace;
 mod queue;
 mod reclaim;
@@ -27,9 +27,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
-pub use chore::{WalMaintenanceJob, WalMaintenanceOutcome};
 pub(crate) use latch::FailureLatch;
-pub(crate) use pace::WalChoreProgress;
+pub use maintenance::{WalMaintenanceJob, WalMaintenanceOutcome};
+pub(crate) use pace::WalMaintenanceProgress;
 pub use reclaim::{SpaceReclaimOutcome, SpaceReclaimStep};
 pub use stats::{Stats, WalCounters};
 
@@ -94,21 +94,21 @@ pub struct Wal<F: Fs> {
     unsynced_witness: bool,
     /// Reused for every write. Belongs to the unfinished one, if there is one.
     buffer: Vec<u8>,
-    running_chore: Option<chore::WalChoreKind>,
-    progress: Arc<WalChoreProgress>,
-    /// The number of chore steps that [`Wal::has_chore_progressed`] has reported.
+    running_maintenance_job: Option<maintenance::WalMaintenanceKind>,
+    progress: Arc<WalMaintenanceProgress>,
+    /// The number of maintenance job steps that [`Wal::has_maintenance_progressed`] has reported.
     steps_reported: u64,
     no_space: NoSpaceState,
     /// Free bytes on the disk after the last spare was created, kept segments counted as free; 0 before the first.
     free: u64,
-    /// The last purge found no space to unlink; the next one waits for [`Wal::retry_chores`].
+    /// The last purge found no space to unlink; the next one waits for [`Wal::retry_maintenance`].
     purge_waits: bool,
-    /// A chore met a transient resource shortage; all chores wait for [`Wal::retry_chores`].
-    chores_wait: bool,
+    /// A maintenance job met a transient resource shortage; all maintenance jobs wait for [`Wal::retry_maintenance`].
+    is_maintenance_deferred: bool,
     /// Snapshot files below this position have been unlinked.
     swept: Position,
     counters: WalCounters,
-    /// Shared with chores, so that the directory stays locked until a running chore has finished.
+    /// Shared with maintenance jobs, so that the directory stays locked until a running maintenance job has finished.
     lock: Arc<Mutex<F::Lock>>,
 }
 
@@ -152,7 +152,7 @@ pub(crate) struct SpareSegment<F: Fs> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NoSpaceState {
     Fine,
-    /// No space; the next attempt waits for [`Wal::retry_chores`] or a purge.
+    /// No space; the next attempt waits for [`Wal::retry_maintenance`] or a purge.
     Wait,
     /// No space; a retry is allowed now.
     Retry,
@@ -211,7 +211,7 @@ pub struct WalSyncOutcome {
     pub sealed: Option<Arc<SealedSegment>>,
     /// The disk responded: it completed a write and a sync (possibly of part of a batch), or reported that it is full.
     pub answered: bool,
-    /// The next queued frame does not fit and no spare is ready: run the next chore, then call `sync` again. With
+    /// The next queued frame does not fit and no spare is ready: run the next maintenance job, then call `sync` again. With
     /// [`Wal::no_space`] this lasts until space is freed; call `sync` periodically to probe whether the disk still responds.
     pub waiting_for_spare: bool,
 }
@@ -257,13 +257,13 @@ impl<F: Fs> Wal<F> {
             durable: from.durable,
             unsynced_witness: false,
             buffer: Vec::new(),
-            running_chore: None,
+            running_maintenance_job: None,
             progress: Arc::default(),
             steps_reported: 0,
             no_space: NoSpaceState::Fine,
             free: 0,
             purge_waits: false,
-            chores_wait: false,
+            is_maintenance_deferred: false,
             swept: from.swept,
             counters: WalCounters::default(),
             lock: Arc::new(Mutex::new(from.lock)),
@@ -329,10 +329,10 @@ impl<F: Fs> Wal<F> {
         !self.queue.is_empty() || self.unfinished.is_some() || self.is_reclaim_rotation_ready()
     }
 
-    /// Allows a chore that found no space to be retried. Call it about twice a second after [`WalMaintenanceOutcome::no_space`]. A purge that
+    /// Allows a job that found no space to be retried. Call it about twice a second after [`WalMaintenanceOutcome::no_space`]. A purge that
     /// frees space triggers a retry at once.
-    pub fn retry_chores(&mut self) {
-        (self.purge_waits, self.chores_wait) = (false, false);
+    pub fn retry_maintenance(&mut self) {
+        (self.purge_waits, self.is_maintenance_deferred) = (false, false);
         if self.no_space == NoSpaceState::Wait {
             sometimes!("a spare segment was retried after a full disk");
             self.no_space = NoSpaceState::Retry;
@@ -374,17 +374,35 @@ impl<F: Fs> Wal<F> {
         self.free
     }
 
-    /// Whether the running chore has made progress since the last call. While the log waits for a spare to be created, this shows
+    /// Whether the running maintenance job has made progress since the last call. While the log waits for a spare to be created, this shows
     /// that the disk still works.
-    pub fn has_chore_progressed(&mut self) -> bool {
+    pub fn has_maintenance_progressed(&mut self) -> bool {
         let steps = self.progress.steps();
         std::mem::replace(&mut self.steps_reported, steps) != steps
     }
 
-    /// The released name of [`Self::has_chore_progressed`].
+    /// The released name of [`Self::next_maintenance_job`].
+    #[doc(hidden)]
+    pub fn next_chore(&mut self) -> Option<WalMaintenanceJob<F>> {
+        self.next_maintenance_job()
+    }
+
+    /// The released name of [`Self::finish_maintenance_job`].
+    #[doc(hidden)]
+    pub fn chore_done(&mut self, done: WalMaintenanceOutcome<F>) -> Result<(), StoreError> {
+        self.finish_maintenance_job(done)
+    }
+
+    /// The released name of [`Self::retry_maintenance`].
+    #[doc(hidden)]
+    pub fn retry_chores(&mut self) {
+        self.retry_maintenance();
+    }
+
+    /// The released name of [`Self::has_maintenance_progressed`].
     #[doc(hidden)]
     pub fn chore_got_on(&mut self) -> bool {
-        self.has_chore_progressed()
+        self.has_maintenance_progressed()
     }
 
     /// Bytes of frames that still fit into the active segment, the queue not subtracted.

@@ -35,8 +35,8 @@ fn write_until_killed(dir: &Path) {
         wal.push(number, Batch { hard_state, entries, ..Batch::default() }).unwrap();
         while wal.queued() {
             let _ = wal.sync().unwrap();
-            while let Some(chore) = wal.next_chore() {
-                wal.chore_done(chore.run().unwrap()).unwrap();
+            while let Some(job) = wal.next_maintenance_job() {
+                wal.finish_maintenance_job(job.run().unwrap()).unwrap();
             }
         }
         println!("durable {} {}", position.index, position.term);

@@ -323,6 +323,9 @@ mod tests {
     fn a_file_path_maps_to_its_module_path() {
         assert_eq!(module_path_of("src/lib.rs", "src"), "crate");
         assert_eq!(module_path_of("src/node/mod.rs", "src"), "crate::node");
-        assert_eq!(module_path_of("storage/src/wal/chore.rs", "storage/src"), "crate::wal::chore");
+        assert_eq!(
+            module_path_of("storage/src/wal/maintenance.rs", "storage/src"),
+            "crate::wal::maintenance"
+        );
     }
 }

@@ -250,8 +250,8 @@ mod tests {
         while wal.queued() {
             let synced = wal.sync().expect("synced");
             synced.sealed.into_iter().for_each(|segment| evicted.add_segment(segment));
-            while let Some(chore) = wal.next_chore() {
-                wal.chore_done(chore.run().expect("done")).expect("taken");
+            while let Some(job) = wal.next_maintenance_job() {
+                wal.finish_maintenance_job(job.run().expect("done")).expect("taken");
             }
         }
     }

@@ -1,5 +1,5 @@
-//! The log's two threads: one owns the log writer and waits for orders and for the disk, the other does segment maintenance
-//! (chores). While the first one sleeps, the replica may borrow the writer for a small batch.
+//! The log's two threads: one owns the log writer and waits for orders and for the disk, the other runs segment maintenance
+//! jobs. While the first one sleeps, the replica may borrow the writer for a small batch.
 
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
@@ -77,7 +77,7 @@ pub struct LogWriterThreads<F: Fs> {
     /// Ends with the fault that stopped the log, if one did.
     pub writer: JoinHandle<Option<StopReason>>,
     /// Ends after the writer.
-    pub chores: WorkerJoinHandle,
+    pub maintenance: WorkerJoinHandle,
     /// Drop it before waiting for them.
     pub stop: StopLogWriterOnDrop<F>,
 }
@@ -92,10 +92,11 @@ pub fn start_log_writer<F: Fs>(
     let done = messages.clone();
     // A panic of either thread stops the node: a leader without a disk must not stay leader.
     let close = CloseNodeOnDrop(shared.clone());
-    let (chores, chores_end) =
-        worker::start_worker("raftmap-segment", threading, move |chore: WalMaintenanceJob<F>| {
+    let (maintenance, maintenance_thread) =
+        worker::start_worker("raftmap-segment", threading, move |job: WalMaintenanceJob<F>| {
             let _owned = &close;
-            let _stopped = done.send(LogWriterMessage::Command(LogWriterCommand::ChoreDone(chore.run())));
+            let _stopped =
+                done.send(LogWriterMessage::Command(LogWriterCommand::MaintenanceJobDone(job.run())));
         })?;
     let log = LogWriter::new(wal);
     let close = CloseNodeOnDrop(shared.clone());
@@ -103,7 +104,7 @@ pub fn start_log_writer<F: Fs>(
         log,
         shared,
         last_taken: None,
-        chores,
+        maintenance,
         started: Instant::now(),
     }));
     let handle =
@@ -115,7 +116,7 @@ pub fn start_log_writer<F: Fs>(
             .map(|error| StopReason::Storage(crate::node::stop::chain(&error)))
     })?;
     let stop = StopLogWriterOnDrop(messages);
-    Ok((handle, LogWriterThreads { writer: writer_thread, chores: chores_end, stop }))
+    Ok((handle, LogWriterThreads { writer: writer_thread, maintenance: maintenance_thread, stop }))
 }
 
 /// The log's thread. It holds the writer's lock except while it sleeps.
@@ -154,7 +155,7 @@ struct LogWriterState<F: Fs> {
     shared: Arc<SharedNodeState>,
     /// The latest batch that the writer has taken.
     last_taken: Option<BatchNumber>,
-    chores: WorkSender<WalMaintenanceJob<F>>,
+    maintenance: WorkSender<WalMaintenanceJob<F>>,
     started: Instant,
 }
 
@@ -170,9 +171,9 @@ impl<F: Fs> LogWriterState<F> {
     }
 
     fn poll(&mut self) -> LogWriterAction {
-        let LogWriterOutput { report, chore, step } = self.log.poll(self.now());
+        let LogWriterOutput { report, job, step } = self.log.poll(self.now());
         report.into_iter().for_each(|input| self.report_to_replica(input));
-        chore.into_iter().for_each(|chore| self.chores.send(chore));
+        job.into_iter().for_each(|job| self.maintenance.send(job));
         step
     }
 

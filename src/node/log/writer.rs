@@ -1,5 +1,5 @@
 //! The write-ahead log's writer as a state machine without threads: it decides the next step from its orders and the host's
-//! clock. Batches submitted during a sync share the next one (group commit). Segment maintenance (chores: spare segments,
+//! clock. Batches submitted during a sync share the next one (group commit). Segment maintenance (spare segments,
 //! purging) is handed out, so that it never delays a batch.
 //!
 //! A host loops: it [takes](LogWriter::handle_command) every queued order, takes a [turn](LogWriter::poll), passes on the results and
@@ -18,7 +18,7 @@ use crate::raft::BatchNumber;
 
 /// Without a batch for this long, the witness of the last one is synced too.
 const IDLE_LOG_SYNC_DELAY: Duration = Duration::from_millis(50);
-/// The pause before a chore is retried on a full disk.
+/// The pause before a maintenance job is retried on a full disk.
 const NO_SPACE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The pause after a shortage of another resource.
 const RESOURCE_SHORTAGE_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -37,8 +37,8 @@ const FAST_SYNCS_BEFORE_INLINE_SYNC: u32 = 32;
 pub enum LogWriterCommand<F: Fs> {
     /// A batch to be made durable.
     Write(BatchNumber, Batch),
-    /// The result of the chore that was handed out.
-    ChoreDone(Result<WalMaintenanceOutcome<F>, StoreError>),
+    /// The result of the maintenance job that was handed out.
+    MaintenanceJobDone(Result<WalMaintenanceOutcome<F>, StoreError>),
     /// A step of giving disk space back, answered by [`ReplicaInput::Reclaimed`].
     Reclaim(SpaceReclaimStep),
     /// No more orders follow: finish what is queued.
@@ -49,8 +49,8 @@ pub enum LogWriterCommand<F: Fs> {
 pub struct LogWriterOutput<F: Fs> {
     /// An input for the replica.
     pub report: Option<ReplicaInput>,
-    /// A chore to run in the background. Its result comes back as an [`LogWriterCommand::ChoreDone`].
-    pub chore: Option<WalMaintenanceJob<F>>,
+    /// A maintenance job to run in the background. Its result comes back as an [`LogWriterCommand::MaintenanceJobDone`].
+    pub job: Option<WalMaintenanceJob<F>>,
     /// The writer's own next step.
     pub step: LogWriterAction,
 }
@@ -71,11 +71,11 @@ pub enum LogWriterAction {
 /// Decides when the log is written and synced. Times are those of the host's monotonic clock.
 pub struct LogWriter<F: Fs> {
     wal: Wal<F>,
-    /// When to poll again, while the first queued batch waits for a chore to make room.
+    /// When to poll again, while the first queued batch waits for a maintenance job to make room.
     poll_at: Option<Duration>,
     /// The state last reported to the replica.
     no_space: bool,
-    /// When to retry a chore that found no space, or was deferred.
+    /// When to retry a maintenance job that found no space, or was deferred.
     retry_at: Option<Duration>,
     /// When the last witness is synced; `None` once it is.
     idle_sync_at: Option<Duration>,
@@ -107,7 +107,7 @@ impl<F: Fs> LogWriter<F> {
     /// Takes an order. Must not be called while a sync runs.
     ///
     /// # Errors
-    /// A chore or the log itself has failed permanently.
+    /// A maintenance job or the log itself has failed permanently.
     pub fn handle_command(&mut self, command: LogWriterCommand<F>, now: Duration) -> Result<(), StoreError> {
         match command {
             LogWriterCommand::Write(number, batch) => {
@@ -116,7 +116,7 @@ impl<F: Fs> LogWriter<F> {
                 self.wal.raise_payload_limit(u32::try_from(largest).unwrap_or(u32::MAX));
                 self.wal.push(number.0, batch)
             }
-            LogWriterCommand::ChoreDone(done) => self.on_chore_done(done?, now),
+            LogWriterCommand::MaintenanceJobDone(done) => self.on_maintenance_job_done(done?, now),
             LogWriterCommand::Reclaim(step) => {
                 self.wal.begin_space_reclaim(step);
                 Ok(())
@@ -128,14 +128,18 @@ impl<F: Fs> LogWriter<F> {
         }
     }
 
-    fn on_chore_done(&mut self, done: WalMaintenanceOutcome<F>, now: Duration) -> Result<(), StoreError> {
+    fn on_maintenance_job_done(
+        &mut self,
+        done: WalMaintenanceOutcome<F>,
+        now: Duration,
+    ) -> Result<(), StoreError> {
         if done.no_space() {
             self.retry_at = Some(now + NO_SPACE_RETRY_DELAY);
         } else if done.is_put_off() {
             self.retry_at = Some(now + RESOURCE_SHORTAGE_RETRY_DELAY);
         }
         self.poll_at = None;
-        self.wal.chore_done(done)?;
+        self.wal.finish_maintenance_job(done)?;
         self.release_at = (self.wal.kept_bytes() > 0).then_some(now + RECYCLED_SEGMENT_TIMEOUT);
         Ok(())
     }
@@ -154,17 +158,17 @@ impl<F: Fs> LogWriter<F> {
     pub fn poll(&mut self, now: Duration) -> LogWriterOutput<F> {
         if self.retry_at.is_some_and(|at| at <= now) {
             self.retry_at = None;
-            self.wal.retry_chores();
+            self.wal.retry_maintenance();
         }
         if self.release_at.take_if(|at| *at <= now).is_some() {
             self.wal.release_kept_segments();
         }
-        let chore = if self.stopping { None } else { self.wal.next_chore() };
+        let job = if self.stopping { None } else { self.wal.next_maintenance_job() };
         let report = self
             .take_reclaim_outcome()
             .or_else(|| self.take_disk_full_change())
-            .or_else(|| self.report_chore_progress(now));
-        LogWriterOutput { report, chore, step: self.next_step(now) }
+            .or_else(|| self.report_maintenance_progress(now));
+        LogWriterOutput { report, job, step: self.next_step(now) }
     }
 
     /// Whether the requested step has ended. The report includes the state of the disk's space, since a poll has only one.
@@ -180,12 +184,12 @@ impl<F: Fs> LogWriter<F> {
         (before != self.no_space).then_some(ReplicaInput::NoSpace(self.no_space))
     }
 
-    /// Reports progress of the chore that the log waits for. A full disk makes none: there the next sync reports.
-    fn report_chore_progress(&mut self, now: Duration) -> Option<ReplicaInput> {
+    /// Reports progress of the maintenance job that the log waits for. A full disk makes none: there the next sync reports.
+    fn report_maintenance_progress(&mut self, now: Duration) -> Option<ReplicaInput> {
         self.poll_at.filter(|at| *at <= now && !self.wal.no_space())?;
         self.poll_at = Some(now + LOG_WRITER_POLL_INTERVAL);
         self.wal
-            .has_chore_progressed()
+            .has_maintenance_progressed()
             .then(|| self.sync_report(WalSyncOutcome::default(), LOG_WRITER_POLL_INTERVAL))
     }
 

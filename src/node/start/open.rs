@@ -332,9 +332,9 @@ fn log_new_directory(options: &NodeOptions) {
 /// The open of a private map waits for its election, and so must fail if that would wait for disk space.
 fn reserve_space_for_election<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
     while !wal.has_room_for_election()
-        && let Some(chore) = wal.next_chore()
+        && let Some(job) = wal.next_maintenance_job()
     {
-        wal.chore_done(chore.run()?)?;
+        wal.finish_maintenance_job(job.run()?)?;
     }
     match wal.no_space() && !wal.has_room_for_election() {
         true => Err(OpenError::NoSpace { path: wal.dir().to_owned() }.into()),
@@ -342,7 +342,7 @@ fn reserve_space_for_election<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError>
     }
 }
 
-/// Makes all queued batches durable, and runs the chores that make room for them.
+/// Makes all queued batches durable, and runs the maintenance jobs that make room for them.
 ///
 /// # Errors
 /// The disk is full or fails.
@@ -352,8 +352,8 @@ pub fn sync_all_queued<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
         if waits && wal.no_space() {
             return Err(OpenError::NoSpace { path: wal.dir().to_owned() }.into());
         }
-        if waits && let Some(chore) = wal.next_chore() {
-            wal.chore_done(chore.run()?)?;
+        if waits && let Some(job) = wal.next_maintenance_job() {
+            wal.finish_maintenance_job(job.run()?)?;
         }
     }
     Ok(())

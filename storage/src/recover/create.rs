@@ -13,7 +13,7 @@ use crate::record::{
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot;
 use crate::types::{DiskId, HardState, Position, Term};
-use crate::wal::WalChoreProgress;
+use crate::wal::WalMaintenanceProgress;
 
 use super::survey::read_segment;
 
@@ -52,7 +52,7 @@ pub(super) fn create_if_absent<F: Fs>(
         SEGMENT_HEADER_LEN,
         &mut frame,
     );
-    segment::create_segment(fs, dir, &header, &frame, &WalChoreProgress::default())?;
+    segment::create_segment(fs, dir, &header, &frame, &WalMaintenanceProgress::default())?;
     node_file::write_node_file(fs, dir, &NodeFile::new(disk, identity))?;
     Ok(true)
 }

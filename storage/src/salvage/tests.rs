@@ -14,8 +14,8 @@ fn entry_at(index: u64) -> Entry {
 fn settle(wal: &mut Wal<ModelFs>) {
     while wal.queued() {
         let _synced = wal.sync().unwrap();
-        while let Some(chore) = wal.next_chore() {
-            wal.chore_done(chore.run().unwrap()).unwrap();
+        while let Some(job) = wal.next_maintenance_job() {
+            wal.finish_maintenance_job(job.run().unwrap()).unwrap();
         }
     }
 }

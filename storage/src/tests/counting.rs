@@ -14,7 +14,7 @@ struct Counts {
     dir_syncs: AtomicU64,
 }
 
-/// Counts the calls on files under their final names. Temporary files belong to the chores.
+/// Counts the calls on files under their final names. Temporary files belong to the maintenance jobs.
 #[derive(Clone, Debug, Default)]
 struct CountingFs {
     inner: OsFs,
@@ -86,7 +86,7 @@ fn each_batch_costs_one_fdatasync_even_at_a_segment_rotation() {
     let temp = tempfile::tempdir().unwrap();
     let fs = CountingFs::default();
     let mut log = Log::open(&fs, temp.path(), options()).unwrap();
-    log.chores();
+    log.run_all_maintenance_jobs();
     let count = |counter: &AtomicU64| counter.swap(0, Ordering::Relaxed);
     let (_, _, _) = (count(&fs.counts.writes), count(&fs.counts.syncs), count(&fs.counts.dir_syncs));
     for batch in 1..=500_u64 {
@@ -101,8 +101,8 @@ fn each_batch_costs_one_fdatasync_even_at_a_segment_rotation() {
         assert_eq!(count(&fs.counts.writes), 2, "batch {batch}");
         // NODE is rewritten once, for the first kept entry.
         assert_eq!(count(&fs.counts.dir_syncs), u64::from(batch == 8), "batch {batch}");
-        log.chores();
-        // A named file is never written or synced by a chore; the directory is.
+        log.run_all_maintenance_jobs();
+        // A named file is never written or synced by a maintenance job; the directory is.
         assert_eq!((count(&fs.counts.writes), count(&fs.counts.syncs)), (0, 0));
         count(&fs.counts.dir_syncs);
     }

@@ -457,7 +457,7 @@ fn salvage_drops_the_entries_that_an_installed_snapshot_replaced() {
         [entry(7, 1, 60)]
     );
     log.snapshot(5, 3, true);
-    // No chore runs, so the old entries are still on the disk.
+    // No maintenance job runs, so the old entries are still on the disk.
     assert_eq!(log.sync().unwrap().through, Some(log.number));
     let mut found = crate::salvage(fs.fork_after_process_kill(), Path::new(DIR), KEEP).unwrap();
     assert!(found.damage().is_none() && found.kept().is_empty());

@@ -87,22 +87,22 @@ impl<F: Fs> Log<F> {
         Ok(synced)
     }
 
-    fn chores(&mut self) {
-        while let Some(chore) = self.wal.next_chore() {
-            let done = chore.run().unwrap();
+    fn run_all_maintenance_jobs(&mut self) {
+        while let Some(job) = self.wal.next_maintenance_job() {
+            let done = job.run().unwrap();
             let stop = done.no_space();
-            self.wal.chore_done(done).unwrap();
+            self.wal.finish_maintenance_job(done).unwrap();
             if stop {
                 break;
             }
         }
     }
 
-    /// Syncs, with chores as needed, until nothing is queued.
+    /// Syncs, with maintenance jobs as needed, until nothing is queued.
     fn sync_all(&mut self) {
         while self.wal.queued() {
             let _ = self.sync().unwrap();
-            self.chores();
+            self.run_all_maintenance_jobs();
         }
     }
 

@@ -23,7 +23,7 @@ fn a_thousand_restarts_do_not_grow_the_directory() {
             assert_eq!(log.all(), expected);
         }
         if restart % 3 == 0 {
-            log.chores();
+            log.run_all_maintenance_jobs();
         }
         drop(log);
         fs = match restart % 2 {
@@ -44,7 +44,7 @@ fn a_thousand_restarts_with_a_vote_each_stay_within_a_few_segments() {
         assert_eq!(log.recovered.hard_state.term, Term(term - 1));
         log.hard_state(term, Some(1));
         log.sync_all();
-        log.chores();
+        log.run_all_maintenance_jobs();
         drop(log);
         fs = fs.fork_after_power_cut(crate::model::PowerCutEffect::Some(term));
         assert!(fs.used() <= 5 * 8192, "{} bytes after {term} restarts", fs.used());
@@ -62,7 +62,7 @@ fn a_log_on_real_files_keeps_its_entries_across_restarts() {
     log.snapshot(60, 1, false);
     log.sync_all();
     log.wal.sync_last_witness().unwrap();
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert_eq!(log.sealed_entry(61), entry(61, 1, 60));
     drop(log);
     for _ in 0..20 {
@@ -146,7 +146,7 @@ fn a_running_log_does_not_change_another_directory_moved_to_its_path() {
     fs.files().iter().for_each(|path| fs.delete(path));
     theirs.files().iter().for_each(|path| fs.put(path, theirs.peek(path).unwrap()));
     let before = fs.fork_after_process_kill();
-    let error = log.wal.next_chore().unwrap().run().err().unwrap();
+    let error = log.wal.next_maintenance_job().unwrap().run().err().unwrap();
     assert!(error.source().unwrap().to_string().contains("put in its place"), "{error}");
     let membership = StaticMembership { voters: [IDENTITY.node].into() };
     let header = snapshot::SnapshotFileHeader {
@@ -162,13 +162,13 @@ fn a_running_log_does_not_change_another_directory_moved_to_its_path() {
 }
 
 #[test]
-fn an_outstanding_chore_keeps_the_directory_locked() {
+fn an_outstanding_maintenance_job_keeps_the_directory_locked() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
-    let chore = log.wal.next_chore().unwrap();
+    let job = log.wal.next_maintenance_job().unwrap();
     drop(log);
     assert!(matches!(open_model(&fs), Err(OpenError::InUse { .. })));
-    let _done = chore.run().unwrap();
+    let _done = job.run().unwrap();
     open_model(&fs).unwrap();
 }
 
@@ -327,7 +327,7 @@ fn segments_left_over_from_a_purge_are_not_taken_for_a_gap() {
         log.hard_state(1, None);
         log.sync_all();
         log.wal.sync_last_witness().unwrap();
-        log.chores();
+        log.run_all_maintenance_jobs();
     }
     drop(log);
     let orphan = publish(&fs, Path::new(DIR), 100, 1);
@@ -353,7 +353,7 @@ fn a_segment_that_recovery_cannot_unlink_is_deleted_by_the_first_purge() {
     log.snapshot(200, 1, false);
     log.sync_all();
     log.wal.sync_last_witness().unwrap();
-    log.chores();
+    log.run_all_maintenance_jobs();
     drop(log);
     fs.put(&segment(1), old);
     fs.schedule_fault(ScheduledFsFault {
@@ -364,7 +364,7 @@ fn a_segment_that_recovery_cannot_unlink_is_deleted_by_the_first_purge() {
     });
     let mut log = open_model(&fs).unwrap();
     assert!(segments(&fs).contains(&1));
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert!(!segments(&fs).contains(&1));
 }
 
@@ -393,7 +393,7 @@ fn new_size_options_apply_from_the_next_segment() {
     log.hard_state(1, None);
     log.entries(20, 1, 60);
     log.sync_all();
-    log.chores();
+    log.run_all_maintenance_jobs();
     drop(log);
     let larger = WalOptions { segment_bytes: 65536, payload_max: 50_000, ..options() };
     let mut log = Log::open(&fs, Path::new(DIR), larger).unwrap();
@@ -422,7 +422,7 @@ fn a_full_disk_does_not_keep_a_log_from_opening() {
     drop(log);
     fs.set_quota(Some(fs.used()));
     let mut log = open_model(&fs).unwrap();
-    log.chores();
+    log.run_all_maintenance_jobs();
     log.hard_state(2, None);
     assert!(log.sync().unwrap().through.is_some());
     assert!(!log.wal.no_space(), "the stale spare's space is used for a new spare");
@@ -435,13 +435,13 @@ fn a_stale_spare_unlinked_for_space_no_longer_counts_as_disk_usage() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.sync_all();
-    log.chores();
+    log.run_all_maintenance_jobs();
     drop(log);
     fs.set_quota(Some(fs.used()));
     let larger = WalOptions { segment_bytes: 1 << 20, ..options() };
     let mut log = Log::open(&fs, Path::new(DIR), larger).unwrap();
     let before = log.wal.disk_bytes();
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert!(log.wal.no_space());
     let gone = before - log.wal.disk_bytes();
     assert_eq!(gone, options().segment_bytes);
@@ -475,7 +475,7 @@ fn the_directory_format_is_upgraded_before_the_first_configuration_entry_is_writ
     let mut log = open_model(&full).unwrap();
     log.hard_state(1, None);
     log.sync_all();
-    log.chores();
+    log.run_all_maintenance_jobs();
     full.set_quota(Some(full.used()));
     log.entries(7, 1, 60);
     log.sync_all();

@@ -82,7 +82,7 @@ fn the_recycling_pool_respects_its_size_limit() {
         log.cycle();
         assert_eq!(log.files("tmp-") as u64, allowed);
         log.wal.recycle_segments(0);
-        log.chores();
+        log.run_all_maintenance_jobs();
         assert_eq!(log.files("tmp-"), 0);
     }
 }
@@ -131,7 +131,7 @@ fn segments_kept_for_recycling_are_deleted_when_space_is_short() {
     let mut log = recycling(&fs, Path::new(DIR), 3);
     log.cycle();
     log.wal.release_kept_segments();
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert_eq!(log.files("tmp-"), 0);
     log.cycle();
     assert_eq!(log.files("tmp-"), 3);

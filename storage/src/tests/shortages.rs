@@ -94,14 +94,14 @@ fn segment_maintenance_is_postponed_when_descriptors_or_memory_run_out() {
     for errno in [Errno::MFILE, Errno::NFILE, Errno::NOMEM] {
         let (fs, mut log) = new_log();
         fs.refuse("temp", errno);
-        let done = log.wal.next_chore().unwrap().run().unwrap();
+        let done = log.wal.next_maintenance_job().unwrap().run().unwrap();
         assert!(done.is_put_off() && !done.no_space(), "{errno}");
-        log.wal.chore_done(done).unwrap();
-        assert!(log.wal.next_chore().is_none() && !log.wal.no_space(), "{errno}");
+        log.wal.finish_maintenance_job(done).unwrap();
+        assert!(log.wal.next_maintenance_job().is_none() && !log.wal.no_space(), "{errno}");
         assert_eq!(log.sync().unwrap().through, Some(1), "the log still accepts writes");
         assert_eq!(segments(&fs.inner), [1]);
-        log.wal.retry_chores();
-        log.chores();
+        log.wal.retry_maintenance();
+        log.run_all_maintenance_jobs();
         assert_eq!(segments(&fs.inner), [1, 2], "{errno}");
     }
 }
@@ -111,7 +111,7 @@ fn segment_maintenance_is_postponed_when_descriptors_or_memory_run_out() {
 fn a_directory_sync_that_fails_with_enomem_fails_the_log() {
     let (fs, mut log) = new_log();
     fs.refuse("sync_dir", Errno::NOMEM);
-    assert!(matches!(log.wal.next_chore().unwrap().run(), Err(StoreError::Io { op: "sync", .. })));
+    assert!(matches!(log.wal.next_maintenance_job().unwrap().run(), Err(StoreError::Io { op: "sync", .. })));
     assert!(matches!(log.sync(), Err(StoreError::Failed { .. })));
 }
 
@@ -127,9 +127,9 @@ fn a_purged_segment_that_cannot_be_kept_is_unlinked() {
         if let Some(errno) = refusal {
             fs.refuse("retire", errno);
         }
-        let done = log.wal.next_chore().unwrap().run().unwrap();
+        let done = log.wal.next_maintenance_job().unwrap().run().unwrap();
         assert!(!done.is_put_off() && !done.no_space(), "{refusal:?}");
-        log.wal.chore_done(done).unwrap();
+        log.wal.finish_maintenance_job(done).unwrap();
         assert_eq!(segments(&fs.inner)[0], 3, "{refusal:?}");
         assert_eq!(log.wal.kept_bytes(), kept * options().segment_bytes, "{refusal:?}");
         assert_eq!(open_model(&fs.inner.fork_after_process_kill()).unwrap().all(), entries(101..=120, 1, 60));
@@ -157,7 +157,7 @@ fn a_requested_rotation_without_a_free_descriptor_is_put_off() {
     let _ = log.sync().unwrap();
     log.wal.begin_space_reclaim(crate::SpaceReclaimStep::Rotate);
     fs.refuse("temp", Errno::MFILE);
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert_eq!(log.wal.take_space_reclaim_outcome(), Some(crate::SpaceReclaimOutcome::PutOff));
 }
 

@@ -3,7 +3,7 @@
 use super::*;
 use crate::model::{FaultEffect, FsOperation, ScheduledFsFault};
 
-/// Writes entries, without chores, until the active segment is sealed.
+/// Writes entries, without maintenance jobs, until the active segment is sealed.
 fn seal(log: &mut Log<ModelFs>) {
     while log.sync().unwrap().sealed.is_none() {
         assert!(!log.wal.queued(), "a spare is ready");
@@ -18,16 +18,16 @@ fn a_spare_segment_is_expected_unless_the_disk_is_known_to_lack_the_space() {
     log.hard_state(1, None);
     assert!(log.wal.expects_spare(), "the free space is not known yet");
     fs.set_quota(Some(fs.used() + options().segment_bytes + 100));
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert_eq!(log.wal.free_bytes(), 100);
     assert!(log.wal.expects_spare(), "a spare is ready");
     seal(&mut log);
     assert!(!log.wal.no_space() && !log.wal.expects_spare(), "100 bytes hold no segment");
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert!(log.wal.no_space() && !log.wal.expects_spare(), "the attempt has failed");
     fs.set_quota(None);
-    log.wal.retry_chores();
-    log.chores();
+    log.wal.retry_maintenance();
+    log.run_all_maintenance_jobs();
     seal(&mut log);
     assert!(log.wal.expects_spare(), "the disk has room again");
 }
@@ -38,7 +38,7 @@ fn a_disk_is_not_full_while_one_of_two_spares_is_left() {
     let mut log = Log::open(&fs, Path::new(DIR), WalOptions { spares: 2, ..options() }).unwrap();
     log.hard_state(1, None);
     fs.set_quota(Some(fs.used() + options().segment_bytes + 100));
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert_eq!(segments(&fs), [1, 2], "the second spare found no space");
     assert!(!log.wal.no_space());
     seal(&mut log);
@@ -48,7 +48,7 @@ fn a_disk_is_not_full_while_one_of_two_spares_is_left() {
 /// A log on a full disk with the spare of an earlier run, whose first unlink fails with `effect`.
 fn with_a_stale_spare(effect: FaultEffect) -> Log<ModelFs> {
     let fs = ModelFs::new(1);
-    open_model(&fs).unwrap().chores();
+    open_model(&fs).unwrap().run_all_maintenance_jobs();
     let log = open_model(&fs).unwrap();
     fs.set_quota(Some(fs.used()));
     fs.schedule_fault(ScheduledFsFault { on: Some(FsOperation::Remove), after: 0, effect, lasting: false });
@@ -59,12 +59,12 @@ fn with_a_stale_spare(effect: FaultEffect) -> Log<ModelFs> {
 fn a_stale_spare_whose_unlink_finds_no_space_is_replaced_at_the_retry() {
     let mut log = with_a_stale_spare(FaultEffect::Enospc);
     let stale = log.fs.peek(&segment(2)).unwrap();
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert!(log.wal.no_space());
     assert!(log.fs.peek(&segment(2)).unwrap() == stale);
     assert_eq!(log.wal.disk_bytes(), 2 * options().segment_bytes, "the stale spare still counts");
-    log.wal.retry_chores();
-    log.chores();
+    log.wal.retry_maintenance();
+    log.run_all_maintenance_jobs();
     assert!(!log.wal.no_space());
     assert!(log.fs.peek(&segment(2)).unwrap() != stale, "a new spare has a new salt");
 }
@@ -72,7 +72,7 @@ fn a_stale_spare_whose_unlink_finds_no_space_is_replaced_at_the_retry() {
 #[test]
 fn an_io_error_at_the_unlink_of_a_stale_spare_fails_the_log() {
     let mut log = with_a_stale_spare(FaultEffect::Eio);
-    let error = log.wal.next_chore().unwrap().run().err().unwrap();
+    let error = log.wal.next_maintenance_job().unwrap().run().err().unwrap();
     assert!(matches!(&error, StoreError::Io { op: "unlink", path, .. } if *path == segment(2)), "{error}");
     assert!(matches!(log.sync(), Err(StoreError::Failed { .. })));
 }
@@ -88,7 +88,7 @@ fn a_spare_segment_that_blocks_the_writer_is_filled_with_fewer_syncs() {
         log.entries(count, 1, 60);
         assert_eq!(log.sync().unwrap().waiting_for_spare, waits);
         let before = fs.call_count_of(FsOperation::SyncData);
-        log.chores();
+        log.run_all_maintenance_jobs();
         assert_eq!((segments(&fs), fs.call_count_of(FsOperation::SyncData) - before), (vec![1, 2], syncs));
     }
 }

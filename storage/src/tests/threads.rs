@@ -1,4 +1,4 @@
-//! The log with its chores on a thread of their own, as a node runs it, on real files.
+//! The log with its maintenance jobs on a thread of their own, as a node runs it, on real files.
 
 use std::sync::mpsc;
 use std::thread;
@@ -22,10 +22,10 @@ fn the_log_and_its_maintenance_jobs_are_send() {
 fn writes_continue_while_another_thread_creates_and_unlinks_segments() {
     let temp = tempfile::tempdir().unwrap();
     let mut log = Log::open(&OsFs, temp.path(), options()).unwrap();
-    let (chores, inbox) = mpsc::channel::<WalMaintenanceJob<OsFs>>();
+    let (maintenance, inbox) = mpsc::channel::<WalMaintenanceJob<OsFs>>();
     let (outbox, done) = mpsc::channel();
     thread::scope(|scope| {
-        scope.spawn(move || inbox.iter().for_each(|chore| outbox.send(chore.run().unwrap()).unwrap()));
+        scope.spawn(move || inbox.iter().for_each(|job| outbox.send(job.run().unwrap()).unwrap()));
         log.hard_state(1, None);
         for round in 1..=60_u64 {
             log.entries(10, 1, 60);
@@ -34,17 +34,17 @@ fn writes_continue_while_another_thread_creates_and_unlinks_segments() {
             }
             while log.wal.queued() {
                 let waiting = log.sync().unwrap().waiting_for_spare;
-                if let Some(chore) = log.wal.next_chore() {
-                    chores.send(chore).unwrap();
+                if let Some(job) = log.wal.next_maintenance_job() {
+                    maintenance.send(job).unwrap();
                 }
                 let finished = if waiting { done.recv().ok() } else { done.try_recv().ok() };
-                finished.into_iter().for_each(|chore| log.wal.chore_done(chore).unwrap());
+                finished.into_iter().for_each(|job| log.wal.finish_maintenance_job(job).unwrap());
             }
         }
-        drop(chores);
+        drop(maintenance);
     });
-    done.try_iter().for_each(|chore| log.wal.chore_done(chore).unwrap());
-    log.chores();
+    done.try_iter().for_each(|job| log.wal.finish_maintenance_job(job).unwrap());
+    log.run_all_maintenance_jobs();
     let names = OsFs.list(temp.path()).unwrap();
     assert!(!names.contains(&crate::segment::file_name(SegmentId(1))), "{names:?}");
     // The maps outlive the files.

@@ -61,13 +61,13 @@ fn queued_batches_share_one_sync() {
 fn a_batch_split_across_segments_is_reported_durable_with_its_last_frame() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
-    log.chores();
+    log.run_all_maintenance_jobs();
     log.hard_state(1, None);
     log.entries(60, 1, 60);
     let first = log.sync().unwrap();
     assert_eq!(first.through, Some(1));
     assert_eq!(first.sealed.unwrap().id(), 1);
-    log.chores();
+    log.run_all_maintenance_jobs();
     let second = log.sync().unwrap();
     assert_eq!(second.through, Some(2));
     assert!(!log.wal.queued());
@@ -139,14 +139,14 @@ fn without_a_spare_the_log_fills_its_segment_and_then_waits() {
     assert!(log.sync().unwrap().waiting_for_spare);
     assert_eq!(log.wal.stats(), stats);
 
-    log.chores();
+    log.run_all_maintenance_jobs();
     log.sync_all();
     let count = log.last.index.0;
     drop(log);
     assert_eq!(open_model(&fs.fork_after_process_kill()).unwrap().all(), entries(1..=count, 1, 60));
 }
 
-/// The host would wait for a chore that never comes.
+/// The host would wait for a maintenance job that never comes.
 #[test]
 fn a_write_retried_after_enospc_uses_a_spare_created_meanwhile() {
     let fs = ModelFs::new(1);
@@ -160,7 +160,7 @@ fn a_write_retried_after_enospc_uses_a_spare_created_meanwhile() {
         lasting: false,
     });
     assert!(log.sync().unwrap().waiting_for_spare && log.wal.no_space());
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert!(!log.sync().unwrap().waiting_for_spare && log.wal.queued());
     log.sync_all();
     assert_eq!(open_model(&fs.fork_after_process_kill()).unwrap().all(), entries(1..=60, 1, 60));
@@ -178,7 +178,7 @@ fn segments_covered_by_a_snapshot_are_purged() {
         log.snapshot(round * 50 - 3, 1, false);
         log.sync_all();
         log.wal.sync_last_witness().unwrap();
-        log.chores();
+        log.run_all_maintenance_jobs();
         most = most.max(segments(&fs).len());
         assert_eq!(log.wal.disk_bytes(), {
             let snapshot =
@@ -215,20 +215,20 @@ fn hard_states_alone_do_not_grow_the_directory() {
 fn a_segment_is_purged_only_after_the_open_frame_of_the_next_is_durable() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
-    log.chores();
+    log.run_all_maintenance_jobs();
     log.hard_state(1, None);
     while log.sync().unwrap().sealed.is_none() {
         let term = log.number;
         log.hard_state(term, None);
     }
     // OPEN of segment 2 is written and not synced: a power cut now leaves segment 1 alone to begin the log.
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert_eq!(segments(&fs), [1, 2, 3]);
     for after in fs.power_cut_outcomes(64, 1) {
         open_model(&after).unwrap();
     }
     log.wal.sync_last_witness().unwrap();
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert_eq!(segments(&fs), [2, 3]);
 }
 
@@ -325,7 +325,7 @@ fn the_log_refuses_all_calls_after_a_failed_write_or_sync() {
         assert!(matches!(log.sync(), Err(StoreError::Failed { .. })));
         assert!(matches!(log.wal.sync_last_witness(), Err(StoreError::Failed { .. })));
         assert!(matches!(log.wal.push(9, Batch::default()), Err(StoreError::Failed { .. })));
-        assert!(log.wal.next_chore().is_none());
+        assert!(log.wal.next_maintenance_job().is_none());
     }
 }
 
@@ -339,10 +339,10 @@ fn an_io_error_in_segment_maintenance_fails_the_log() {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, None);
-        let chore = log.wal.next_chore().unwrap();
-        assert!(log.wal.next_chore().is_none(), "only one chore runs at a time");
+        let job = log.wal.next_maintenance_job().unwrap();
+        assert!(log.wal.next_maintenance_job().is_none(), "only one maintenance job runs at a time");
         fs.schedule_fault(ScheduledFsFault { on: Some(on), after: 0, effect, lasting: false });
-        assert!(matches!(chore.run(), Err(StoreError::Io { .. })), "{on:?}");
+        assert!(matches!(job.run(), Err(StoreError::Io { .. })), "{on:?}");
         assert!(matches!(log.sync(), Err(StoreError::Failed { .. })), "{on:?}");
     }
 }
@@ -351,7 +351,7 @@ fn an_io_error_in_segment_maintenance_fails_the_log() {
 fn a_full_disk_is_reported_and_the_log_resumes_when_space_is_freed() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
-    log.chores();
+    log.run_all_maintenance_jobs();
     fs.set_quota(Some(fs.used() + 100));
     log.hard_state(1, None);
     log.sync_all();
@@ -359,9 +359,9 @@ fn a_full_disk_is_reported_and_the_log_resumes_when_space_is_freed() {
     while log.sync().unwrap().sealed.is_none() {
         log.entries(1, 1, 60);
     }
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert!(log.wal.no_space(), "the last spare is in use");
-    assert!(log.wal.next_chore().is_none(), "not tried again at once");
+    assert!(log.wal.next_maintenance_job().is_none(), "not tried again at once");
     // The rest of the segment stays usable, above all for hard states.
     let room = log.wal.room();
     log.hard_state(2, Some(1));
@@ -370,13 +370,13 @@ fn a_full_disk_is_reported_and_the_log_resumes_when_space_is_freed() {
     while !log.sync().unwrap().waiting_for_spare {
         log.entries(1, 2, 60);
     }
-    log.wal.retry_chores();
-    log.chores();
+    log.wal.retry_maintenance();
+    log.run_all_maintenance_jobs();
     assert!(log.wal.no_space());
 
     fs.set_quota(None);
-    log.wal.retry_chores();
-    log.chores();
+    log.wal.retry_maintenance();
+    log.run_all_maintenance_jobs();
     assert!(!log.wal.no_space());
     log.sync_all();
     let last = log.last;
@@ -423,14 +423,14 @@ fn running_out_of_space_while_creating_a_spare_does_not_fail_the_log() {
             effect: FaultEffect::Enospc,
             lasting: false,
         });
-        log.chores();
+        log.run_all_maintenance_jobs();
         assert!(log.wal.no_space(), "{op:?}");
         let files = fs.list(Path::new(DIR)).unwrap();
         assert!(!files.iter().any(|name| name.starts_with("tmp-")), "{files:?}");
         log.hard_state(1, None);
         log.sync_all();
-        log.wal.retry_chores();
-        log.chores();
+        log.wal.retry_maintenance();
+        log.run_all_maintenance_jobs();
         assert!(!log.wal.no_space());
     }
 }
@@ -453,7 +453,7 @@ fn an_idle_log_syncs_its_last_synced_marker_once() {
 fn the_synced_marker_is_written_before_a_batch_is_reported_durable() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
-    log.chores();
+    log.run_all_maintenance_jobs();
     log.hard_state(1, None);
     for _ in 0..100 {
         log.entries(1, 1, 60);
@@ -463,7 +463,7 @@ fn the_synced_marker_is_written_before_a_batch_is_reported_durable() {
         if !sealed {
             assert_eq!(durable, SegmentId(segment).at(offset), "the witness covers all earlier frames");
         }
-        log.chores();
+        log.run_all_maintenance_jobs();
     }
 }
 
@@ -532,7 +532,7 @@ fn a_purge_on_a_full_disk_triggers_a_new_attempt_to_create_a_spare() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.sync_all();
-    log.chores();
+    log.run_all_maintenance_jobs();
     fs.set_quota(Some(fs.used() + 500));
     for _ in 0..200 {
         if log.sync().unwrap().sealed.is_some() {
@@ -540,18 +540,18 @@ fn a_purge_on_a_full_disk_triggers_a_new_attempt_to_create_a_spare() {
         }
         log.entries(1, 1, 60);
     }
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert!(log.wal.no_space(), "the last spare is in use");
     let before = segments(&fs).len();
     let last = log.last.index.0;
     fs.set_quota(Some(fs.used() + 1_000));
     log.snapshot(last, 1, false);
     let _ = log.sync().unwrap();
-    log.chores();
+    log.run_all_maintenance_jobs();
     assert!(!log.wal.no_space() && !segments(&fs).contains(&1), "{before}, now {:?}", segments(&fs));
 }
 
-/// A log of 120 entries whose next chore is a purge: deletions come before creations.
+/// A log of 120 entries whose next maintenance job is a purge: deletions come before creations.
 fn with_a_purge_due(fs: &ModelFs) -> Log<ModelFs> {
     let mut log = open_model(fs).unwrap();
     log.hard_state(1, None);
@@ -573,13 +573,13 @@ fn a_purge_whose_unlink_finds_no_space_is_retried_later() {
         effect: FaultEffect::Enospc,
         lasting: false,
     });
-    let done = log.wal.next_chore().unwrap().run().unwrap();
+    let done = log.wal.next_maintenance_job().unwrap().run().unwrap();
     assert!(done.no_space());
-    log.wal.chore_done(done).unwrap();
-    log.chores();
+    log.wal.finish_maintenance_job(done).unwrap();
+    log.run_all_maintenance_jobs();
     assert!(segments(&fs).contains(&2), "not tried again at once");
-    log.wal.retry_chores();
-    log.chores();
+    log.wal.retry_maintenance();
+    log.run_all_maintenance_jobs();
     assert!(!segments(&fs).contains(&2));
     assert_eq!(open_model(&fs.fork_after_process_kill()).unwrap().recovered.last, Position::new(120, 1));
 }
@@ -589,7 +589,7 @@ fn a_purge_tolerates_a_missing_segment_but_fails_on_an_io_error() {
     for (effect, fails) in [(None, false), (Some(FaultEffect::Eio), true)] {
         let fs = ModelFs::new(1);
         let mut log = with_a_purge_due(&fs);
-        let chore = log.wal.next_chore().unwrap();
+        let job = log.wal.next_maintenance_job().unwrap();
         match effect {
             // Another process has removed the file already.
             None => fs.delete(&segment(1)),
@@ -600,7 +600,7 @@ fn a_purge_tolerates_a_missing_segment_but_fails_on_an_io_error() {
                 lasting: false,
             }),
         }
-        assert_eq!(chore.run().is_err(), fails, "{effect:?}");
+        assert_eq!(job.run().is_err(), fails, "{effect:?}");
         assert_eq!(segments(&fs).contains(&2), fails, "{effect:?}");
     }
 }

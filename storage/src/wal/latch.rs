@@ -1,4 +1,4 @@
-//! Makes the first I/O failure permanent, for the writer and the chores alike: what a failed write or sync left on the disk is
+//! Makes the first I/O failure permanent, for the writer and the maintenance jobs alike: what a failed write or sync left on the disk is
 //! unknown, and a retry may falsely report success.
 
 use std::io;
@@ -7,7 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use crate::error::StoreError;
 
-/// Shared between a log and its chores.
+/// Shared between a log and its maintenance jobs.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct FailureLatch(Arc<OnceLock<String>>);
 

@@ -1,4 +1,4 @@
-//! State shared between the log's writer and a running chore: whether the writer is blocked on the chore, and its progress.
+//! State shared between the log's writer and a running maintenance job: whether the writer is blocked on the job, and its progress.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -9,13 +9,13 @@ const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 const SYNC_INTERVAL_BYTES_WHILE_WRITER_WAITS: usize = 4 << 20;
 
 #[derive(Debug, Default)]
-pub(crate) struct WalChoreProgress {
+pub(crate) struct WalMaintenanceProgress {
     awaited: AtomicBool,
     steps: AtomicU64,
 }
 
-impl WalChoreProgress {
-    /// Whether the writer is blocked until the chore finishes.
+impl WalMaintenanceProgress {
+    /// Whether the writer is blocked until the maintenance job finishes.
     pub(crate) fn is_awaited(&self) -> bool {
         self.awaited.load(Ordering::Relaxed)
     }

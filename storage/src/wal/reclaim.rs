@@ -30,7 +30,7 @@ pub enum SpaceReclaimOutcome {
 /// How far the requested step has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SpaceReclaimState {
-    /// Spares above the smallest size are to be given up, as soon as no chore or write uses them.
+    /// Spares above the smallest size are to be given up, as soon as no maintenance job or write uses them.
     Clearing,
     /// The next write seals the active segment, once there is a spare.
     Sealing,
@@ -39,9 +39,10 @@ pub(super) enum SpaceReclaimState {
 }
 
 impl<F: Fs> Wal<F> {
-    /// Begins a step, in place of any earlier one. Syncs and chores carry it out, and [`Wal::take_space_reclaim_outcome`] reports its end.
+    /// Begins a step, in place of any earlier one. Syncs and maintenance jobs carry it out, and
+    /// [`Wal::take_space_reclaim_outcome`] reports its end.
     pub fn begin_space_reclaim(&mut self, step: SpaceReclaimStep) {
-        self.retry_chores();
+        self.retry_maintenance();
         self.growth.iter_mut().for_each(|growth| growth.since = self.counters.bytes);
         let is_fresh = self.active.header.capacity <= self.capacity_min()
             && self.live.back().is_some_and(|active| active.before == self.written.last.index);
@@ -58,7 +59,7 @@ impl<F: Fs> Wal<F> {
             SpaceReclaimState::Rotated => SpaceReclaimOutcome::Done,
             SpaceReclaimState::Purging if !self.has_files_to_delete() => SpaceReclaimOutcome::Done,
             _ if self.unfinished.is_some() => SpaceReclaimOutcome::NoSpace,
-            _ if self.chores_wait => SpaceReclaimOutcome::PutOff,
+            _ if self.is_maintenance_deferred => SpaceReclaimOutcome::PutOff,
             SpaceReclaimState::Purging if self.purge_waits => SpaceReclaimOutcome::NoSpace,
             SpaceReclaimState::Sealing if self.spares.is_empty() && self.no_space == NoSpaceState::Wait => {
                 SpaceReclaimOutcome::NoSpace
@@ -73,8 +74,9 @@ impl<F: Fs> Wal<F> {
 
     /// Whether there are files to delete, now or once the active segment's OPEN is durable.
     fn has_files_to_delete(&self) -> bool {
-        let has_spares = self.running_chore.is_some() || !self.spares.is_empty() || !self.stale.is_empty();
-        self.running_chore == Some(super::chore::WalChoreKind::Deleting)
+        let has_spares =
+            self.running_maintenance_job.is_some() || !self.spares.is_empty() || !self.stale.is_empty();
+        self.running_maintenance_job == Some(super::maintenance::WalMaintenanceKind::Deleting)
             || self.oldest_segment_to_keep(self.active.header.id.at(self.active.offset)).is_some()
             || self.pool.bytes() > 0
             || has_spares && !self.wants_spare()
@@ -90,7 +92,7 @@ impl<F: Fs> Wal<F> {
         self.is_reclaim_rotation_requested() && !self.spares.is_empty()
     }
 
-    /// Gives up the files that the step has no use for. Call it while no chore runs.
+    /// Gives up the files that the step has no use for. Call it while no maintenance job runs.
     pub(super) fn release_unneeded_files(&mut self) {
         // An unfinished write may have sealed the active segment, and so named the next one.
         if self.unfinished.is_some() {

@@ -1,6 +1,6 @@
 //! The pool of purged segments that are kept for reuse, so that a log in steady state writes no zeros.
 //!
-//! A kept file is a temporary file: dropping it unlinks it, and so does the next open after a crash. Chores do all the I/O.
+//! A kept file is a temporary file: dropping it unlinks it, and so does the next open after a crash. Maintenance do all the I/O.
 //!
 //! Only segments that this writer sealed are kept. One that recovery found sealed may still be mapped by a [`SealedSegment`] of
 //! an earlier open, which nothing here can see.
@@ -115,7 +115,7 @@ impl<F: Fs> Wal<F> {
         self.pool.bytes_max = bytes_max;
     }
 
-    /// Has a chore unlink the segments that are kept for reuse. Call it when another file, such as a snapshot, finds no space.
+    /// Has a maintenance job unlink the segments that are kept for reuse. Call it when another file, such as a snapshot, finds no space.
     /// Later purges keep segments again if the disk has room.
     pub fn release_kept_segments(&mut self) {
         self.pool.releasing = true;

@@ -34,9 +34,9 @@ fn repeated_crashes_without_writes_leave_the_log_files_unchanged() {
 #[test]
 fn votes_alone_do_not_fill_the_disk() {
     let mut world = World::new(22, false);
-    world.run(&[Append(2, 100), Sync, Snapshot(0), Sync, Chores]).unwrap();
+    world.run(&[Append(2, 100), Sync, Snapshot(0), Sync, Maintenance]).unwrap();
     for _ in 0..500 {
-        world.run(&[Vote, Sync, Chores]).unwrap();
+        world.run(&[Vote, Sync, Maintenance]).unwrap();
         assert!(world.fs.used() < 6 * 8192, "{} bytes", world.fs.used());
     }
     assert!(world.wal().stats().rotations > 5);
@@ -50,7 +50,7 @@ fn truncations_alone_do_not_fill_the_disk() {
     world.run(&[Append(2, 100), Sync]).unwrap();
     for round in 0..300 {
         world
-            .run(&[Append(1, 8), Overwrite(1), Truncate(1), Overwrite(0), Snapshot(0), Sync, Chores])
+            .run(&[Append(1, 8), Overwrite(1), Truncate(1), Overwrite(0), Snapshot(0), Sync, Maintenance])
             .unwrap();
         assert!(world.fs.used() < 6 * 8192, "{} bytes in round {round}", world.fs.used());
     }

@@ -14,22 +14,22 @@ use LogStep::*;
 const SCRIPT: &[LogStep] = &[
     Append(3, 500),
     Sync,
-    Chores,
+    Maintenance,
     Overwrite(1),
     Append(6, 600),
     Sync,
     Snapshot(1),
     Sync,
-    Chores,
+    Maintenance,
     Append(5, 600),
     Sync,
-    Chores,
+    Maintenance,
     Idle,
     Reopen,
     Install(5),
     Append(2, 300),
     Sync,
-    Chores,
+    Maintenance,
 ];
 
 const EFFECTS: [FaultEffect; 6] = [
@@ -63,21 +63,21 @@ fn run(nth: u64, effect: FaultEffect) -> Option<(ModelFs, World)> {
     (calls.max(fs.total_call_count()) > nth).then_some((fs, world))
 }
 
-/// After a failed sync or chore, every call on the log must fail.
+/// After a failed sync or maintenance job, every call on the log must fail.
 fn check_failure_is_permanent(world: &mut World, act: LogStep, nth: u64, effect: FaultEffect) {
     world.fs.heal();
     match act {
-        Sync | SyncOnce | Chores | RunChore | Idle | GiveBack(_) => {
+        Sync | SyncOnce | Maintenance | RunMaintenanceJob | Idle | GiveBack(_) => {
             let wal = world.wal();
             let pushed = wal.push(u64::MAX, Batch::default());
             let all = pushed.is_err()
                 && wal.sync().is_err()
                 && wal.sync_last_witness().is_err()
-                && wal.next_chore().is_none();
+                && wal.next_maintenance_job().is_none();
             assert!(all, "{effect:?} at call {nth}: {act:?} failed, and the log goes on");
         }
         Append(..) | Span(..) | Vote | Overwrite(_) | Truncate(_) | Snapshot(_) | Install(_) => {}
-        TakeChore | Reopen | Kill | PowerCut(_) => {}
+        TakeMaintenanceJob | Reopen | Kill | PowerCut(_) => {}
     }
 }
 
@@ -138,7 +138,7 @@ fn any_failed_sync_loses_no_acknowledged_log_state() {
 fn an_open_that_fails_at_any_call_can_be_repeated_without_loss() {
     let mut world = World::new(3, false);
     world
-        .run(&[Append(6, 600), Sync, Snapshot(2), Sync, Chores, Append(5, 600), Sync, Append(1, 30)])
+        .run(&[Append(6, 600), Sync, Snapshot(2), Sync, Maintenance, Append(5, 600), Sync, Append(1, 30)])
         .unwrap();
     let (history, disk) = (world.history, world.fs);
     for start in [
@@ -193,7 +193,7 @@ fn the_log_resumes_after_the_disk_fills_up_at_any_size() {
         let (_, state) = open_and_read(&after).unwrap_or_else(|error| panic!("quota {quota}: {error}"));
         world.history.find_state(&state).unwrap_or_else(|error| panic!("quota {quota}: {error}"));
         fs.set_quota(None);
-        let went_on = world.run(&[Idle, Chores, Sync, Append(2, 600), Sync]);
+        let went_on = world.run(&[Idle, Maintenance, Sync, Append(2, 600), Sync]);
         went_on.unwrap_or_else(|error| panic!("quota {quota}, then none: {error}"));
     }
 }

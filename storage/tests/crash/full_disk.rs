@@ -16,12 +16,12 @@ const SCRIPT: &[LogStep] = &[
     Sync,
     Snapshot(1),
     Sync,
-    Chores,
+    Maintenance,
     Vote,
     Overwrite(2),
     Append(4, 600),
     Sync,
-    Chores,
+    Maintenance,
     Append(1, 300),
     Sync,
 ];
@@ -44,7 +44,7 @@ fn log_with_full_disk(nth: u64, lasting: bool) -> Option<World> {
 }
 
 fn continue_writing(world: &mut World, nth: u64) {
-    let went_on = world.run(&[Idle, Chores, Sync, Append(2, 600), Vote, Sync]);
+    let went_on = world.run(&[Idle, Maintenance, Sync, Append(2, 600), Vote, Sync]);
     went_on.unwrap_or_else(|error| panic!("no room at write {nth}, and now there is: {error}"));
 }
 

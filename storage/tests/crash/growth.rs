@@ -27,8 +27,8 @@ fn sizes(world: &World) -> Vec<usize> {
 
 /// Grows by a full segment, by an entry larger than the spare, and shrinks with a spare, then with a stale one.
 fn script() -> Vec<LogStep> {
-    let grow = [Append(3, 600), Sync, Chores, Append(1, 13_000), Sync, Chores];
-    let again = [Append(2, 2_500), Sync, Chores, Kill];
+    let grow = [Append(3, 600), Sync, Maintenance, Append(1, 13_000), Sync, Maintenance];
+    let again = [Append(2, 2_500), Sync, Maintenance, Kill];
     [&grow[..], COMPACT, &again, COMPACT, &[Append(1, 8), Sync]].concat()
 }
 
@@ -36,7 +36,7 @@ fn script() -> Vec<LogStep> {
 fn segments_double_up_to_their_size_and_start_over_after_a_compaction() {
     let mut world = world(1, false);
     assert_eq!(sizes(&world), [8]);
-    world.run(&[Append(1, 600), Sync, Chores].repeat(40)).unwrap();
+    world.run(&[Append(1, 600), Sync, Maintenance].repeat(40)).unwrap();
     assert_eq!(sizes(&world), [8, 16, 32, 32]);
     world.run(COMPACT).unwrap();
     assert_eq!(sizes(&world)[0], 8);
@@ -53,12 +53,12 @@ fn a_large_entry_gets_a_segment_that_holds_it() {
 #[test]
 fn a_log_with_few_writes_creates_no_spare_segment_and_deletes_a_stale_spare() {
     let mut world = World::with(ModelFs::new(3), OPTIONS, false).unwrap();
-    world.run(&[Chores]).unwrap();
+    world.run(&[Maintenance]).unwrap();
     assert_eq!(sizes(&world), [32, 32]);
     let mut world = World::growing(world.fs.fork_after_process_kill(), OPTIONS, false).unwrap();
-    world.run(&[Append(1, 100), Sync, Chores]).unwrap();
+    world.run(&[Append(1, 100), Sync, Maintenance]).unwrap();
     assert_eq!(sizes(&world), [32]);
-    world.run(&[Append(10, 1_000), Sync, Chores]).unwrap();
+    world.run(&[Append(10, 1_000), Sync, Maintenance]).unwrap();
     assert_eq!(sizes(&world), [32, 32], "a busy log has its spare in time");
 }
 
@@ -66,13 +66,13 @@ fn a_log_with_few_writes_creates_no_spare_segment_and_deletes_a_stale_spare() {
 fn a_spare_stays_small_on_a_nearly_full_disk_and_a_forced_rotation_reports_no_space() {
     let mut world = world(4, false);
     world.fs.set_quota(Some(world.fs.used() + (20 << 10)));
-    world.run(&[Append(1, 600), Sync, Chores]).unwrap();
+    world.run(&[Append(1, 600), Sync, Maintenance]).unwrap();
     assert_eq!(sizes(&world), [8, 8]);
     world.run(&[Append(6, 600), Sync]).unwrap();
     world.fs.set_quota(Some(world.fs.used()));
     world.wal().begin_space_reclaim(SpaceReclaimStep::Rotate);
-    let chore = world.wal().next_chore().unwrap();
-    world.wal().chore_done(chore.run().unwrap()).unwrap();
+    let job = world.wal().next_maintenance_job().unwrap();
+    world.wal().finish_maintenance_job(job.run().unwrap()).unwrap();
     assert_eq!(world.wal().take_space_reclaim_outcome(), Some(SpaceReclaimOutcome::NoSpace));
 }
 

@@ -30,11 +30,11 @@ fn pick_act(random: &mut Random, payload_max: u32) -> LogStep {
         11 => LogStep::Install(random.below(20)),
         12..=14 => LogStep::Sync,
         15 => LogStep::SyncOnce,
-        16 => LogStep::Chores,
+        16 => LogStep::Maintenance,
         17 => LogStep::Idle,
         18 => LogStep::Reopen,
-        19 | 20 => LogStep::TakeChore,
-        21 => LogStep::RunChore,
+        19 | 20 => LogStep::TakeMaintenanceJob,
+        21 => LogStep::RunMaintenanceJob,
         _ => LogStep::Kill,
     }
 }

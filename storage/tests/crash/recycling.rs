@@ -13,7 +13,7 @@ use LogStep::*;
 /// Fills a segment and purges the one before it. Every round has its frames at the same offsets, so new frames end where old ones
 /// begin.
 const ROUND: &[LogStep] =
-    &[TO_PAGE_END, Sync, Chores, Append(1, 600), Span(2, 600), Snapshot(0), Sync, Chores, Idle];
+    &[TO_PAGE_END, Sync, Maintenance, Append(1, 600), Span(2, 600), Snapshot(0), Sync, Maintenance, Idle];
 /// With OPEN before it and SYNCED after it, this fills a page: no zeros are written behind it.
 const TO_PAGE_END: LogStep = Append(1, 3880);
 /// More than one page of frames, since recycling clears the first.
@@ -27,7 +27,7 @@ fn world(seed: u64, records_states: bool) -> World {
 
 fn script() -> Vec<LogStep> {
     // No snapshot, and so no other directory sync, comes between this purge and the recycling of its file.
-    let without_snapshot = [TO_PAGE_END, Sync, Chores, Overwrite(1), Append(2, 3880), Sync, Chores];
+    let without_snapshot = [TO_PAGE_END, Sync, Maintenance, Overwrite(1), Append(2, 3880), Sync, Maintenance];
     [&ROUND.repeat(4)[..], &without_snapshot].concat()
 }
 
@@ -97,7 +97,7 @@ fn damage_in_a_recycled_segment_is_not_taken_for_the_end_of_the_log() {
     let mut world = world(33, false);
     world.run(&ROUND.repeat(4)).unwrap();
     let earlier = world.fs.fork_after_process_kill();
-    world.run(&[TO_PAGE_END, Sync, Chores, Append(2, 600), Sync, Idle]).unwrap();
+    world.run(&[TO_PAGE_END, Sync, Maintenance, Append(2, 600), Sync, Idle]).unwrap();
     let (disk, history, _) = world.finish();
     let small = SmallLog::new(&disk.fork_after_power_cut(PowerCutEffect::LoseAll), &history);
     let in_use = |(_, bytes): &(_, Vec<u8>)| bytes.ends_with(b"RECYCLED") && bytes[4096] != 0;

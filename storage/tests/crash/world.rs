@@ -51,17 +51,17 @@ pub(crate) enum LogStep {
     Snapshot(usize),
     /// Publishes a leader's snapshot so many entries beyond the last one, and queues its record with a reset.
     Install(u64),
-    /// Syncs until nothing is queued, chores in between.
+    /// Syncs until nothing is queued, maintenance jobs in between.
     Sync,
     /// One call of sync, whatever is queued.
     SyncOnce,
-    /// Does all chores.
-    Chores,
-    /// Takes the next chore for another thread, which has not started it yet.
-    TakeChore,
-    /// That thread runs the chore. The log does not get the result yet.
-    RunChore,
-    /// Begins a step of giving space back, and runs syncs and chores until it has ended.
+    /// Does all maintenance jobs.
+    Maintenance,
+    /// Takes the next maintenance job for another thread, which has not started it yet.
+    TakeMaintenanceJob,
+    /// That thread runs the maintenance job. The log does not get the result yet.
+    RunMaintenanceJob,
+    /// Begins a step of giving space back, and runs syncs and maintenance jobs until it has ended.
     GiveBack(SpaceReclaimStep),
     /// The last witness is made durable.
     Idle,
@@ -97,8 +97,8 @@ pub(crate) struct World {
     pub(crate) moments: Vec<Moment>,
     records_states: bool,
     acting: Option<LogStep>,
-    /// A chore that another thread has taken, and one that it has finished.
-    chore: Option<WalMaintenanceJob<ModelFs>>,
+    /// A maintenance job that another thread has taken, and one that it has finished.
+    job: Option<WalMaintenanceJob<ModelFs>>,
     done: Option<WalMaintenanceOutcome<ModelFs>>,
 }
 
@@ -234,7 +234,7 @@ impl World {
             moments: Vec::new(),
             records_states,
             acting: None,
-            chore: None,
+            job: None,
             done: None,
         }
     }
@@ -273,7 +273,7 @@ impl World {
 
     /// Drops the log, and pairs each recorded disk with the history of its moment.
     fn close(&mut self) {
-        (self.wal, self.chore, self.done) = (None, None, None);
+        (self.wal, self.job, self.done) = (None, None, None);
         let known = std::mem::take(&mut self.known);
         for (call, disk) in self.fs.take_recorded_states() {
             let last = known.iter().rev().find(|(at, ..)| *at <= call);
@@ -306,12 +306,12 @@ impl World {
             LogStep::Install(beyond) => self.install(beyond),
             LogStep::Sync => self.sync_all(),
             LogStep::SyncOnce => self.sync().map(|_| ()),
-            LogStep::Chores => self.chores(),
-            LogStep::TakeChore => {
-                self.chore = self.chore.take().or_else(|| self.wal.as_mut()?.next_chore());
+            LogStep::Maintenance => self.run_all_maintenance_jobs(),
+            LogStep::TakeMaintenanceJob => {
+                self.job = self.job.take().or_else(|| self.wal.as_mut()?.next_maintenance_job());
                 Ok(())
             }
-            LogStep::RunChore => self.run_chore(),
+            LogStep::RunMaintenanceJob => self.run_maintenance_job(),
             LogStep::GiveBack(step) => self.give_back(step),
             LogStep::Idle => self.go_idle(),
             LogStep::Reopen => {
@@ -423,8 +423,8 @@ impl World {
                 stuck = 0;
                 continue;
             }
-            self.wal().retry_chores();
-            self.chores()?;
+            self.wal().retry_maintenance();
+            self.run_all_maintenance_jobs()?;
             stuck += 1;
             if stuck > 3 {
                 return Err("no spare comes".to_owned());
@@ -436,7 +436,7 @@ impl World {
     fn give_back(&mut self, step: SpaceReclaimStep) -> Result<(), String> {
         self.wal().begin_space_reclaim(step);
         for _ in 0..4 {
-            self.chores()?;
+            self.run_all_maintenance_jobs()?;
             self.sync()?;
             if self.wal().take_space_reclaim_outcome().is_some() {
                 return Ok(());
@@ -448,24 +448,24 @@ impl World {
 
     /// The log has been idle for a while.
     fn go_idle(&mut self) -> Result<(), String> {
-        self.wal().retry_chores();
+        self.wal().retry_maintenance();
         self.wal().sync_last_witness().map_err(text)
     }
 
-    fn run_chore(&mut self) -> Result<(), String> {
-        let Some(chore) = self.chore.take() else { return Ok(()) };
-        self.done = Some(chore.run().map_err(text)?);
+    fn run_maintenance_job(&mut self) -> Result<(), String> {
+        let Some(job) = self.job.take() else { return Ok(()) };
+        self.done = Some(job.run().map_err(text)?);
         Ok(())
     }
 
-    fn chores(&mut self) -> Result<(), String> {
+    fn run_all_maintenance_jobs(&mut self) -> Result<(), String> {
         loop {
-            self.run_chore()?;
+            self.run_maintenance_job()?;
             if let Some(done) = self.done.take() {
-                self.wal().chore_done(done).map_err(text)?;
+                self.wal().finish_maintenance_job(done).map_err(text)?;
             }
-            self.chore = self.wal().next_chore();
-            if self.chore.is_none() || self.wal().no_space() {
+            self.job = self.wal().next_maintenance_job();
+            if self.job.is_none() || self.wal().no_space() {
                 return Ok(());
             }
         }

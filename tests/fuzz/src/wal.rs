@@ -70,11 +70,11 @@ fn draw_step(number: u8, input: &mut Input<'_>, payload_max: u32) -> LogStep {
         18 => LogStep::Install(input.below(20) as u64),
         19..=22 => LogStep::Sync,
         23 => LogStep::SyncOnce,
-        24 => LogStep::Chores,
+        24 => LogStep::Maintenance,
         25 => LogStep::Idle,
         26 => LogStep::Reopen,
-        27..=28 => LogStep::TakeChore,
-        29..=30 => LogStep::RunChore,
+        27..=28 => LogStep::TakeMaintenanceJob,
+        29..=30 => LogStep::RunMaintenanceJob,
         _ => LogStep::Kill,
     }
 }

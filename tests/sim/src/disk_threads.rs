@@ -30,7 +30,7 @@ const CHECKED_BYTES_PER_BATCH: u64 = 512;
 #[derive(Default)]
 pub struct DiskCallStarts {
     sync: Duration,
-    chore: Duration,
+    segment_maintenance: Duration,
     job: Duration,
     /// The start time of the latest sync that has completed.
     last_completed_sync: Duration,
@@ -48,7 +48,7 @@ impl World {
             Err(error) => return self.on_log_failure(node_index, &error),
         };
         if done.started_maintenance {
-            process.disk_call_starts.chore = self.now;
+            process.disk_call_starts.segment_maintenance = self.now;
         }
         if done.started_sync {
             process.disk_call_starts.sync = self.now;
@@ -56,7 +56,7 @@ impl World {
         self.report_writer_result(node_index, done.input);
         if done.started_maintenance {
             let time = self.draw_long_disk_duration(node_index, self.setup.maintenance_slowdown);
-            self.schedule_node_event(node_index, time, NodeEvent::Chore);
+            self.schedule_node_event(node_index, time, NodeEvent::SegmentMaintenance);
             if self.nodes[node_index].crashes_in_next_job {
                 return self.crash_and_restart(node_index);
             }
@@ -206,7 +206,7 @@ impl World {
     pub fn run_segment_maintenance(&mut self, node_index: usize) {
         let before = self.segment_count(node_index);
         if let Some(process) = &mut self.nodes[node_index].process {
-            if process.disk_call_starts.last_completed_sync > process.disk_call_starts.chore {
+            if process.disk_call_starts.last_completed_sync > process.disk_call_starts.segment_maintenance {
                 self.trace.sometimes("a later sync ended before segment maintenance");
             }
             process.writer.run_maintenance();

@@ -17,7 +17,7 @@ use crate::world::{Event, World};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum InterruptedWork {
     Sync,
-    Chore,
+    SegmentMaintenance,
     Snapshot,
     Tables,
 }
@@ -225,7 +225,7 @@ impl World {
         let disk = self.nodes[node_index].disk.clone();
         let mut midst: Vec<InterruptedWork> = Vec::new();
         midst.extend(process.writer.is_syncing().then_some(InterruptedWork::Sync));
-        midst.extend(process.writer.chore.is_some().then_some(InterruptedWork::Chore));
+        midst.extend(process.writer.maintenance_job.is_some().then_some(InterruptedWork::SegmentMaintenance));
         let job = process.jobs.pop_front();
         midst.extend(
             matches!(job, Some(BackgroundJob::WriteSnapshot { .. })).then_some(InterruptedWork::Snapshot),
@@ -257,7 +257,7 @@ impl World {
                     process.table_jobs.run_merges_and_sweeps();
                     self.trace.sometimes("a node died in a merge or a sweep");
                 }
-                (InterruptedWork::Chore | InterruptedWork::Snapshot, _) => {
+                (InterruptedWork::SegmentMaintenance | InterruptedWork::Snapshot, _) => {
                     process.writer.run_maintenance();
                     self.trace.sometimes("a node crashed during segment maintenance");
                 }

@@ -44,7 +44,7 @@ impl World {
             NodeEvent::Tick => self.tick_node(node_index),
             NodeEvent::Wake => self.run_replica(node_index),
             NodeEvent::Sync => self.on_sync_completed(node_index),
-            NodeEvent::Chore => self.run_segment_maintenance(node_index),
+            NodeEvent::SegmentMaintenance => self.run_segment_maintenance(node_index),
             NodeEvent::Alarm => self.on_writer_alarm(node_index),
             NodeEvent::Job => self.run_next_job(node_index),
             NodeEvent::ReadJob => self.run_evicted_read(node_index),

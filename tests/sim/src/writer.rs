@@ -18,7 +18,7 @@ pub struct SimLogWriter {
     /// The sync in progress, if any.
     syncing: Option<SyncKind>,
     /// The maintenance in progress, which a crash may leave half done.
-    pub chore: Option<WalMaintenanceJob<ModelFs>>,
+    pub maintenance_job: Option<WalMaintenanceJob<ModelFs>>,
     /// When the thread is to be woken, in the world's time.
     pub wake_at: Option<Duration>,
 }
@@ -42,7 +42,13 @@ pub struct WriterStep {
 
 impl SimLogWriter {
     pub fn new(wal: Wal<ModelFs>) -> Self {
-        Self { log: LogWriter::new(wal), orders: VecDeque::new(), syncing: None, chore: None, wake_at: None }
+        Self {
+            log: LogWriter::new(wal),
+            orders: VecDeque::new(),
+            syncing: None,
+            maintenance_job: None,
+            wake_at: None,
+        }
     }
 
     pub fn submit(&mut self, number: BatchNumber, batch: Batch) {
@@ -60,7 +66,7 @@ impl SimLogWriter {
 
     /// Whether segment maintenance has failed, and the log thread has not seen that yet because it waits for an earlier sync.
     pub fn has_unseen_failure(&self) -> bool {
-        self.orders.iter().any(|order| matches!(order, LogWriterCommand::ChoreDone(Err(_))))
+        self.orders.iter().any(|order| matches!(order, LogWriterCommand::MaintenanceJobDone(Err(_))))
     }
 
     pub fn can_sync_inline(&self) -> bool {
@@ -79,10 +85,10 @@ impl SimLogWriter {
         while let Some(order) = self.orders.pop_front() {
             self.log.handle_command(order, clock)?;
         }
-        let LogWriterOutput { report: tell, chore, step } = self.log.poll(clock);
+        let LogWriterOutput { report: tell, job, step } = self.log.poll(clock);
         let mut done =
-            WriterStep { input: tell, started_maintenance: chore.is_some(), ..WriterStep::default() };
-        self.chore = chore.or(self.chore.take());
+            WriterStep { input: tell, started_maintenance: job.is_some(), ..WriterStep::default() };
+        self.maintenance_job = job.or(self.maintenance_job.take());
         match step {
             LogWriterAction::Sync => self.syncing = Some(SyncKind::Batches),
             LogWriterAction::SyncWitness => self.syncing = Some(SyncKind::Witness),
@@ -104,8 +110,8 @@ impl SimLogWriter {
 
     /// Performs the pending segment maintenance, and queues its result for the log thread.
     pub fn run_maintenance(&mut self) {
-        if let Some(chore) = self.chore.take() {
-            self.orders.push_back(LogWriterCommand::ChoreDone(chore.run()));
+        if let Some(job) = self.maintenance_job.take() {
+            self.orders.push_back(LogWriterCommand::MaintenanceJobDone(job.run()));
         }
     }
 }

@@ -26,8 +26,8 @@ fn main() -> Result<(), Failed> {
     wal.recycle_segments(2 * LOG_BYTES_MAX);
     wal.push(0, Batch { hard_state: Some(HardState { term: Term(1), vote: None }), ..Batch::default() })?;
     // As in a node, another thread makes the next files.
-    let ((chores, to_do), (done, results)) = (channel::<WalMaintenanceJob<OsFs>>(), channel());
-    std::thread::spawn(move || to_do.iter().try_for_each(|chore| done.send(chore.run())));
+    let ((maintenance, to_do), (done, results)) = (channel::<WalMaintenanceJob<OsFs>>(), channel());
+    std::thread::spawn(move || to_do.iter().try_for_each(|job| done.send(job.run())));
     let (mut start, mut micros, mut last) = (Instant::now(), Vec::new(), 0);
     let mut compacted_at = 0;
     let warm_at = 2 * (LOG_BYTES_MAX / (batch * bytes as u64)).max(1) * batch;
@@ -46,10 +46,10 @@ fn main() -> Result<(), Failed> {
         let begun = Instant::now();
         wal.push(last, Batch { entries, snapshot, ..Batch::default() })?;
         while wal.queued() {
-            wal.next_chore().into_iter().try_for_each(|chore| chores.send(chore))?;
+            wal.next_maintenance_job().into_iter().try_for_each(|job| maintenance.send(job))?;
             let waits = wal.sync()?.waiting_for_spare;
             let result = if waits { results.recv().ok() } else { results.try_recv().ok() };
-            result.into_iter().try_for_each(|result| wal.chore_done(result?))?;
+            result.into_iter().try_for_each(|result| wal.finish_maintenance_job(result?))?;
         }
         micros.push(begun.elapsed().as_micros());
         if last == warm_at {

@@ -110,16 +110,16 @@ impl WriterFixture {
         }
     }
 
-    fn run_chore(&mut self, chore: WalMaintenanceJob<ModelFs>) {
-        self.send_command(LogWriterCommand::ChoreDone(chore.run()));
+    fn run_maintenance_job(&mut self, job: WalMaintenanceJob<ModelFs>) {
+        self.send_command(LogWriterCommand::MaintenanceJobDone(job.run()));
     }
 
     /// Polls until no work is due at the current time.
     fn run_until_idle(&mut self) {
         loop {
-            let LogWriterOutput { chore, step, .. } = self.poll();
-            let worked = chore.is_some();
-            chore.into_iter().for_each(|chore| self.run_chore(chore));
+            let LogWriterOutput { job, step, .. } = self.poll();
+            let worked = job.is_some();
+            job.into_iter().for_each(|job| self.run_maintenance_job(job));
             match step {
                 LogWriterAction::Sync => drop(self.sync()),
                 LogWriterAction::SyncWitness | LogWriterAction::Wait(_) | LogWriterAction::End if !worked => {
@@ -130,7 +130,7 @@ impl WriterFixture {
         }
     }
 
-    /// The spare segment is in use, and the chore that creates the next one has failed for lack of space.
+    /// The spare segment is in use, and the maintenance job that creates the next one has failed for lack of space.
     fn with_full_disk(mut self) -> Self {
         self.fs.set_quota(Some(self.fs.used() + 500));
         while self.writer.wal.stats().rotations == 0 {
@@ -138,8 +138,8 @@ impl WriterFixture {
             assert_eq!(self.poll().step, LogWriterAction::Sync);
             self.sync();
         }
-        let chore = self.poll().chore.expect("another spare is wanted");
-        self.run_chore(chore);
+        let job = self.poll().job.expect("another spare is wanted");
+        self.run_maintenance_job(job);
         self
     }
 
@@ -195,20 +195,20 @@ fn every_write_to_the_log_ends_at_a_page_boundary() {
 fn segment_maintenance_starts_before_a_sync_and_may_finish_during_the_sync() {
     let mut fixture = WriterFixture::new();
     fixture.submit_hard_state(1);
-    let LogWriterOutput { chore, step, .. } = fixture.poll();
+    let LogWriterOutput { job, step, .. } = fixture.poll();
     assert_eq!(step, LogWriterAction::Sync);
-    // The chore's result is an ordinary command, which the writer handles after the sync.
-    let done = chore.expect("a spare").run();
+    // The maintenance job's result is an ordinary command, which the writer handles after the sync.
+    let done = job.expect("a spare").run();
     assert_eq!(fixture.sync().unwrap().through, Some(BatchNumber(1)));
-    fixture.send_command(LogWriterCommand::ChoreDone(done));
-    assert!(fixture.poll().chore.is_none(), "one spare is enough");
+    fixture.send_command(LogWriterCommand::MaintenanceJobDone(done));
+    assert!(fixture.poll().job.is_none(), "one spare is enough");
 }
 
 #[test]
 fn a_batch_that_exceeds_the_segment_is_written_as_soon_as_a_spare_segment_exists() {
     let mut fixture = WriterFixture::new();
     fixture.submit_hard_state(1);
-    let spare = fixture.poll().chore.expect("a spare");
+    let spare = fixture.poll().job.expect("a spare");
     (0..9).for_each(|_| fixture.submit_entry(1_000));
     let waits = loop {
         match fixture.poll().step {
@@ -219,7 +219,7 @@ fn a_batch_that_exceeds_the_segment_is_written_as_soon_as_a_spare_segment_exists
     assert_eq!(waits, LogWriterAction::Wait(Some(IDLE_LOG_SYNC_DELAY)));
     fixture.submit_entry(1_000);
     assert_eq!(fixture.poll().step, waits, "another batch that does not fit");
-    fixture.run_chore(spare);
+    fixture.run_maintenance_job(spare);
     assert_eq!(fixture.poll().step, LogWriterAction::Sync);
     assert!(fixture.sync().unwrap().sealed.is_some());
     fixture.run_until_idle();
@@ -236,8 +236,8 @@ fn a_log_writer_that_waits_for_a_large_spare_segment_reports_progress() {
     let mut fixture =
         WriterFixture::with_options(WalOptions { segment_bytes: 3 << 20, payload_max: 1 << 20, ..OPTIONS });
     fixture.submit_hard_state(1);
-    // The writer does not get the chore's result yet.
-    let done = fixture.poll().chore.expect("a spare").run();
+    // The writer does not get the maintenance job's result yet.
+    let done = fixture.poll().job.expect("a spare").run();
     (0..3).for_each(|_| fixture.submit_entry(1 << 20));
     while fixture.poll().step == LogWriterAction::Sync {
         fixture.sync();
@@ -246,8 +246,8 @@ fn a_log_writer_that_waits_for_a_large_spare_segment_reports_progress() {
     fixture.now += LOG_WRITER_POLL_INTERVAL;
     assert!(is_progress_report(fixture.poll().report));
     fixture.now += LOG_WRITER_POLL_INTERVAL;
-    assert!(fixture.poll().report.is_none(), "a hanging chore reports no progress");
-    fixture.send_command(LogWriterCommand::ChoreDone(done));
+    assert!(fixture.poll().report.is_none(), "a hanging maintenance job reports no progress");
+    fixture.send_command(LogWriterCommand::MaintenanceJobDone(done));
     assert_eq!(fixture.poll().step, LogWriterAction::Sync);
 }
 
@@ -290,19 +290,19 @@ fn a_spare_segment_is_expected_unless_the_last_segment_left_too_little_space() {
 #[test]
 fn a_full_disk_is_reported_once_and_retried_after_a_delay_until_space_returns() {
     let mut fixture = WriterFixture::idle().with_full_disk();
-    let LogWriterOutput { report, chore, .. } = fixture.poll();
-    assert!(matches!(report, Some(ReplicaInput::NoSpace(true))) && chore.is_none(), "{report:?}");
+    let LogWriterOutput { report, job, .. } = fixture.poll();
+    assert!(matches!(report, Some(ReplicaInput::NoSpace(true))) && job.is_none(), "{report:?}");
     fixture.writer.sync_last_durability_witness().unwrap();
     let due = fixture.now + NO_SPACE_RETRY_DELAY;
     for free in [false, true] {
-        let LogWriterOutput { report, chore, step } = fixture.poll();
-        assert!(report.is_none() && chore.is_none(), "the state has not changed");
+        let LogWriterOutput { report, job, step } = fixture.poll();
+        assert!(report.is_none() && job.is_none(), "the state has not changed");
         let LogWriterAction::Wait(Some(until)) = step else { panic!("{step:?}") };
         assert_eq!(until, if free { due + NO_SPACE_RETRY_DELAY } else { due });
         fixture.now = until;
         fixture.fs.set_quota(if free { None } else { Some(fixture.fs.used()) });
-        let chore = fixture.poll().chore.expect("the chore is retried");
-        fixture.run_chore(chore);
+        let job = fixture.poll().job.expect("the maintenance job is retried");
+        fixture.run_maintenance_job(job);
     }
     let LogWriterOutput { report, step, .. } = fixture.poll();
     assert!(matches!(report, Some(ReplicaInput::NoSpace(false))), "{report:?}");
@@ -315,12 +315,12 @@ fn segment_creation_on_a_full_disk_is_retried_although_batches_keep_coming() {
     fixture.fs.set_quota(None);
     let end = fixture.now + NO_SPACE_RETRY_DELAY;
     while fixture.now < end {
-        assert!(fixture.poll().chore.is_none(), "the delay has not elapsed");
+        assert!(fixture.poll().job.is_none(), "the delay has not elapsed");
         fixture.now += IDLE_LOG_SYNC_DELAY / 5;
         fixture.submit_hard_state(fixture.batches);
         fixture.sync();
     }
-    assert!(fixture.poll().chore.is_some(), "the chore is retried although the writer is never idle");
+    assert!(fixture.poll().job.is_some(), "the maintenance job is retried although the writer is never idle");
 }
 
 #[test]
@@ -330,11 +330,11 @@ fn a_full_disk_does_not_delay_the_purge_of_old_segments() {
     fixture.submit_snapshot_record();
     assert_eq!(fixture.poll().step, LogWriterAction::Sync);
     fixture.sync();
-    let purge = fixture.poll().chore.expect("the segments below the snapshot are purged");
-    fixture.run_chore(purge);
+    let purge = fixture.poll().job.expect("the segments below the snapshot are purged");
+    fixture.run_maintenance_job(purge);
     assert_eq!(fixture.segment_count(), before - 1);
-    let spare = fixture.poll().chore.expect("there is room again");
-    fixture.run_chore(spare);
+    let spare = fixture.poll().job.expect("there is room again");
+    fixture.run_maintenance_job(spare);
     assert!(matches!(fixture.poll().report, None | Some(ReplicaInput::NoSpace(false))));
     assert!(!fixture.writer.wal.no_space());
 }
@@ -350,20 +350,20 @@ fn after_a_failed_sync_the_log_writer_refuses_all_work() {
     assert!(matches!(fixture.writer.sync_last_durability_witness(), Err(StoreError::Failed { .. })));
     let command = LogWriterCommand::Write(BatchNumber(9), Batch::default());
     assert!(matches!(fixture.writer.handle_command(command, fixture.now), Err(StoreError::Failed { .. })));
-    assert!(fixture.poll().chore.is_none());
+    assert!(fixture.poll().job.is_none());
 }
 
 #[test]
 fn after_failed_segment_maintenance_the_log_writer_refuses_all_work() {
     let mut fixture = WriterFixture::new();
     fixture.fail_next_sync(FsOperation::SyncDir);
-    let done = fixture.poll().chore.expect("a spare").run();
+    let done = fixture.poll().job.expect("a spare").run();
     assert!(matches!(
-        fixture.writer.handle_command(LogWriterCommand::ChoreDone(done), fixture.now),
+        fixture.writer.handle_command(LogWriterCommand::MaintenanceJobDone(done), fixture.now),
         Err(StoreError::Io { .. })
     ));
     assert!(matches!(fixture.writer.sync(), Err(StoreError::Failed { .. })));
-    assert!(fixture.poll().chore.is_none());
+    assert!(fixture.poll().job.is_none());
 }
 
 #[test]
@@ -402,8 +402,8 @@ fn an_idle_log_writer_purges_obsolete_segments_after_its_last_sync() {
     fixture.now += IDLE_LOG_SYNC_DELAY;
     assert_eq!(fixture.poll().step, LogWriterAction::SyncWitness);
     fixture.writer.sync_last_durability_witness().unwrap();
-    let purge = fixture.poll().chore.expect("the OPEN is durable now");
-    fixture.run_chore(purge);
+    let purge = fixture.poll().job.expect("the OPEN is durable now");
+    fixture.run_maintenance_job(purge);
     assert!(fixture.segment_count() < before);
 }
 
@@ -420,8 +420,8 @@ fn an_idle_log_writer_deletes_the_segments_kept_for_reuse() {
     fixture.run_until_idle();
     assert!(fixture.writer.wal.kept_bytes() > 0);
     fixture.now += RECYCLED_SEGMENT_TIMEOUT;
-    let release = fixture.poll().chore.expect("the time is over");
-    fixture.run_chore(release);
+    let release = fixture.poll().job.expect("the time is over");
+    fixture.run_maintenance_job(release);
     assert!(!fixture.fs.files().iter().any(|path| path.to_string_lossy().contains("tmp-")));
 }
 
@@ -435,8 +435,8 @@ fn a_graceful_stop_of_the_log_writer_syncs_all_queued_batches() {
     fixture.send_command(LogWriterCommand::Stop);
     let mut steps = Vec::new();
     while steps.last() != Some(&LogWriterAction::End) {
-        let LogWriterOutput { chore, step, .. } = fixture.poll();
-        assert!(chore.is_none(), "a stopping writer starts no chore");
+        let LogWriterOutput { job, step, .. } = fixture.poll();
+        assert!(job.is_none(), "a stopping writer starts no maintenance job");
         match step {
             LogWriterAction::Sync => drop(fixture.sync()),
             LogWriterAction::SyncWitness => fixture.writer.sync_last_durability_witness().unwrap(),

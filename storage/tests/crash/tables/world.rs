@@ -174,7 +174,7 @@ impl Node {
             Step::Record => {
                 self.log.act(LogStep::Sync)?;
                 self.recorded = self.latest();
-                self.log.act(LogStep::Chores)?;
+                self.log.act(LogStep::Maintenance)?;
             }
             Step::Merge(from, tombstones) => {
                 let tables = self.dir.open_snapshot_tables(self.latest())?;

@@ -1,6 +1,6 @@
 //! Segment maintenance, off the writer's thread: preallocating spare segments, and purging files that a snapshot made obsolete.
 //!
-//! At most one chore runs at a time, so spares appear in order and each directory sync completes before the next rename.
+//! At most one maintenance job runs at a time, so spares appear in order and each directory sync completes before the next rename.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex};
 
 use super::growth::capacity_within;
 use super::recycle::{RecyclableSegment, RecyclePlan, SealedRecycleCandidate, SpareSegmentSource};
-use super::{FailureLatch, NoSpaceState, SpareSegment, Wal, WalChoreProgress};
+use super::{FailureLatch, NoSpaceState, SpareSegment, Wal, WalMaintenanceProgress};
 use crate::error::{StoreError, is_no_space, is_out_of_file_descriptors};
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
@@ -20,26 +20,26 @@ use crate::snapshot;
 use crate::types::{DiskId, Position};
 
 /// One job of background segment maintenance: it preallocates a segment or deletes compacted files. Run it on any thread and pass
-/// the outcome to [`Wal::chore_done`].
+/// the outcome to [`Wal::finish_maintenance_job`].
 #[doc(alias("SegmentMaintenance"))]
 #[must_use]
 pub struct WalMaintenanceJob<F: Fs> {
-    work: WalChoreWork<F>,
-    context: WalChoreContext<F>,
+    work: WalMaintenanceWork<F>,
+    context: WalMaintenanceContext<F>,
 }
 
-/// The directory in which a chore works, and what the chore shares with the log.
-struct WalChoreContext<F: Fs> {
+/// The directory in which a maintenance job works, and what the maintenance job shares with the log.
+struct WalMaintenanceContext<F: Fs> {
     fs: F,
     dir: PathBuf,
     disk: DiskId,
     latch: FailureLatch,
-    progress: Arc<WalChoreProgress>,
-    /// Held while the chore runs, even when the log is dropped meanwhile.
+    progress: Arc<WalMaintenanceProgress>,
+    /// Held while the maintenance job runs, even when the log is dropped meanwhile.
     _lock: Arc<Mutex<F::Lock>>,
 }
 
-enum WalChoreWork<F: Fs> {
+enum WalMaintenanceWork<F: Fs> {
     /// Create the segment `id`, replacing any file that an earlier run left under its name.
     Spare { id: SegmentId, sizes: RangeInclusive<u64>, source: SpareSegmentSource<F> },
     /// Unlink or keep the segments before `start`, oldest first, and unlink the snapshot files below `base`.
@@ -50,18 +50,18 @@ enum WalChoreWork<F: Fs> {
     Discard(SegmentId),
 }
 
-/// What the outstanding chore does.
+/// What the outstanding maintenance job does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum WalChoreKind {
+pub(super) enum WalMaintenanceKind {
     Creating,
     Deleting,
 }
 
 /// The outcome of a [`WalMaintenanceJob`].
 #[must_use]
-pub struct WalMaintenanceOutcome<F: Fs>(WalChoreOutcome<F>);
+pub struct WalMaintenanceOutcome<F: Fs>(WalMaintenanceOutcomeKind<F>);
 
-enum WalChoreOutcome<F: Fs> {
+enum WalMaintenanceOutcomeKind<F: Fs> {
     Spare {
         spare: SpareSegment<F>,
         /// Free bytes on the disk afterwards.
@@ -88,21 +88,21 @@ enum WalChoreOutcome<F: Fs> {
 }
 
 impl<F: Fs> WalMaintenanceOutcome<F> {
-    /// Whether the chore failed for lack of disk space: call [`Wal::retry_chores`] after a while.
+    /// Whether the maintenance job failed for lack of disk space: call [`Wal::retry_maintenance`] after a while.
     pub fn no_space(&self) -> bool {
-        matches!(self.0, WalChoreOutcome::NoRoom { .. } | WalChoreOutcome::NotPurged)
+        matches!(self.0, WalMaintenanceOutcomeKind::NoRoom { .. } | WalMaintenanceOutcomeKind::NotPurged)
     }
 
-    /// Whether the chore was postponed by a transient shortage, such as of file descriptors: call [`Wal::retry_chores`] soon.
+    /// Whether the job was postponed by a transient shortage, such as of file descriptors: call [`Wal::retry_maintenance`] soon.
     pub fn is_put_off(&self) -> bool {
-        matches!(self.0, WalChoreOutcome::PutOff)
+        matches!(self.0, WalMaintenanceOutcomeKind::PutOff)
     }
 }
 
 impl<F: Fs> Wal<F> {
-    /// The next chore to run, if any; `None` while another chore is outstanding.
-    pub fn next_chore(&mut self) -> Option<WalMaintenanceJob<F>> {
-        if self.running_chore.is_some() || self.chores_wait || self.latch.is_set() {
+    /// The next maintenance job to run, if any; `None` while another maintenance job is outstanding.
+    pub fn next_maintenance_job(&mut self) -> Option<WalMaintenanceJob<F>> {
+        if self.running_maintenance_job.is_some() || self.is_maintenance_deferred || self.latch.is_set() {
             return None;
         }
         self.release_unneeded_files();
@@ -113,14 +113,14 @@ impl<F: Fs> Wal<F> {
         let work = work
             .or_else(|| self.plan_unlinking_surplus_segments())
             .or_else(|| self.plan_stale_spare_removal())?;
-        self.running_chore = Some(match work {
-            WalChoreWork::Spare { .. } => WalChoreKind::Creating,
-            WalChoreWork::Purge { .. } | WalChoreWork::Release(_) | WalChoreWork::Discard(_) => {
-                WalChoreKind::Deleting
-            }
+        self.running_maintenance_job = Some(match work {
+            WalMaintenanceWork::Spare { .. } => WalMaintenanceKind::Creating,
+            WalMaintenanceWork::Purge { .. }
+            | WalMaintenanceWork::Release(_)
+            | WalMaintenanceWork::Discard(_) => WalMaintenanceKind::Deleting,
         });
         let lock = Arc::clone(&self.lock);
-        let context = WalChoreContext {
+        let context = WalMaintenanceContext {
             fs: self.fs.clone(),
             dir: self.dir.clone(),
             disk: self.disk,
@@ -131,15 +131,15 @@ impl<F: Fs> Wal<F> {
         Some(WalMaintenanceJob { work, context })
     }
 
-    /// Records a chore's outcome.
+    /// Records a maintenance job's outcome.
     ///
     /// # Errors
     /// [`StoreError::Failed`] after a failure.
-    pub fn chore_done(&mut self, done: WalMaintenanceOutcome<F>) -> Result<(), StoreError> {
+    pub fn finish_maintenance_job(&mut self, done: WalMaintenanceOutcome<F>) -> Result<(), StoreError> {
         self.latch.check()?;
-        self.running_chore = None;
+        self.running_maintenance_job = None;
         match done.0 {
-            WalChoreOutcome::Spare { spare, free, recycled } => {
+            WalMaintenanceOutcomeKind::Spare { spare, free, recycled } => {
                 self.stale.retain(|&(id, _)| id != spare.header.id);
                 self.spares.push_back(spare);
                 (self.no_space, self.free) = (NoSpaceState::Fine, free.saturating_add(self.pool.bytes()));
@@ -148,16 +148,16 @@ impl<F: Fs> Wal<F> {
                     self.release_kept_segments();
                 }
             }
-            WalChoreOutcome::NoRoom { unlinked } => {
+            WalMaintenanceOutcomeKind::NoRoom { unlinked } => {
                 self.stale.retain(|&(id, _)| Some(id) != unlinked);
                 (self.no_space, self.free) = (NoSpaceState::Wait, 0);
                 self.release_kept_segments();
             }
-            WalChoreOutcome::NotPurged => self.purge_waits = true,
-            WalChoreOutcome::PutOff => self.chores_wait = true,
-            WalChoreOutcome::Released => self.on_space_freed(),
-            WalChoreOutcome::Discarded(gone) => self.stale.retain(|&(id, _)| id != gone),
-            WalChoreOutcome::Purged { start, base, kept } => {
+            WalMaintenanceOutcomeKind::NotPurged => self.purge_waits = true,
+            WalMaintenanceOutcomeKind::PutOff => self.is_maintenance_deferred = true,
+            WalMaintenanceOutcomeKind::Released => self.on_space_freed(),
+            WalMaintenanceOutcomeKind::Discarded(gone) => self.stale.retain(|&(id, _)| id != gone),
+            WalMaintenanceOutcomeKind::Purged { start, base, kept } => {
                 self.live.retain(|segment| segment.id >= start);
                 self.swept = base.unwrap_or(self.swept);
                 self.pool.on_purged(start, kept);
@@ -174,33 +174,33 @@ impl<F: Fs> Wal<F> {
         }
     }
 
-    fn plan_unlinking_surplus_segments(&mut self) -> Option<WalChoreWork<F>> {
-        self.pool.take_surplus().map(WalChoreWork::Release)
+    fn plan_unlinking_surplus_segments(&mut self) -> Option<WalMaintenanceWork<F>> {
+        self.pool.take_surplus().map(WalMaintenanceWork::Release)
     }
 
-    fn plan_spare_segment_creation(&mut self) -> Option<WalChoreWork<F>> {
+    fn plan_spare_segment_creation(&mut self) -> Option<WalMaintenanceWork<F>> {
         let id = self.active.header.id.plus(1 + self.spares.len() as u64);
         let wanted = self.spares.len() < self.options.spares
             && self.no_space != NoSpaceState::Wait
             && id < SEGMENT_ID_LIMIT;
         (wanted && self.wants_spare()).then(|| {
             let sizes = self.next_capacity();
-            WalChoreWork::Spare { id, source: self.pool.take_spare_source(*sizes.end()), sizes }
+            WalMaintenanceWork::Spare { id, source: self.pool.take_spare_source(*sizes.end()), sizes }
         })
     }
 
     /// Every open would read a stale spare that no new one replaces.
-    fn plan_stale_spare_removal(&self) -> Option<WalChoreWork<F>> {
+    fn plan_stale_spare_removal(&self) -> Option<WalMaintenanceWork<F>> {
         let &(id, _) = self.stale.iter().max().filter(|_| !self.wants_spare() && !self.purge_waits)?;
-        Some(WalChoreWork::Discard(id))
+        Some(WalMaintenanceWork::Discard(id))
     }
 
     /// A segment may be deleted once recovery would start after it: at the newest segment from which on the log has every entry
     /// above the snapshot, and whose OPEN is durable. Relying on an unsynced OPEN could leave a log without a start after a power
     /// cut.
-    fn plan_segment_purge(&self) -> Option<WalChoreWork<F>> {
+    fn plan_segment_purge(&self) -> Option<WalMaintenanceWork<F>> {
         let start = self.oldest_segment_to_keep(self.durable).filter(|_| !self.purge_waits)?;
-        Some(WalChoreWork::Purge {
+        Some(WalMaintenanceWork::Purge {
             start,
             base: self.settled.snapshot_position(),
             keep: self.plan_segment_recycling(start),
@@ -220,31 +220,33 @@ impl<F: Fs> Wal<F> {
 }
 
 impl<F: Fs> WalMaintenanceJob<F> {
-    /// Runs the chore. Lack of disk space is an outcome, not an error.
+    /// Runs the maintenance job. Lack of disk space is an outcome, not an error.
     ///
     /// # Errors
-    /// [`StoreError::Io`], which also fails the log that issued the chore.
+    /// [`StoreError::Io`], which also fails the log that issued the maintenance job.
     pub fn run(self) -> Result<WalMaintenanceOutcome<F>, StoreError> {
         self.context.run(self.work)
     }
 }
 
-impl<F: Fs> WalChoreContext<F> {
-    fn run(&self, work: WalChoreWork<F>) -> Result<WalMaintenanceOutcome<F>, StoreError> {
+impl<F: Fs> WalMaintenanceContext<F> {
+    fn run(&self, work: WalMaintenanceWork<F>) -> Result<WalMaintenanceOutcome<F>, StoreError> {
         self.latch.check()?;
         let done = node_file::read_node_file_checking_disk_id(&self.fs, &self.dir, self.disk).and_then(
             |_| match work {
-                WalChoreWork::Spare { id, sizes, source } => self.provide_spare_segment(id, &sizes, source),
-                WalChoreWork::Purge { start, base, keep } => self.purge(start, base, keep),
-                WalChoreWork::Release(kept) => self.unlink_recyclable_segments(kept),
-                WalChoreWork::Discard(id) => self.unlink_stale_spare(id),
+                WalMaintenanceWork::Spare { id, sizes, source } => {
+                    self.provide_spare_segment(id, &sizes, source)
+                }
+                WalMaintenanceWork::Purge { start, base, keep } => self.purge(start, base, keep),
+                WalMaintenanceWork::Release(kept) => self.unlink_recyclable_segments(kept),
+                WalMaintenanceWork::Discard(id) => self.unlink_stale_spare(id),
             },
         );
         match done {
             Err(failed) if is_transient_shortage(&failed) => {
                 let IoFailure { op, path, source, .. } = failed;
                 tracing::warn!(path = %path.display(), error = %source, "cannot {op} this path; retrying soon");
-                Ok(WalMaintenanceOutcome(WalChoreOutcome::PutOff))
+                Ok(WalMaintenanceOutcome(WalMaintenanceOutcomeKind::PutOff))
             }
             Err(failed) => Err(self.latch.fail(failed.op, &failed.path, 0, failed.source)),
             Ok(done) => Ok(WalMaintenanceOutcome(done)),
@@ -258,7 +260,7 @@ impl<F: Fs> WalChoreContext<F> {
         id: SegmentId,
         sizes: &RangeInclusive<u64>,
         source: SpareSegmentSource<F>,
-    ) -> Result<WalChoreOutcome<F>, IoFailure> {
+    ) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
         match source {
             SpareSegmentSource::New => {}
             SpareSegmentSource::Replacing(kept) => drop(kept),
@@ -276,7 +278,7 @@ impl<F: Fs> WalChoreContext<F> {
                 Ok(done) => return Ok(done),
                 Err(failed) if !failed.lacks_space() => return Err(failed),
                 Err(_) if unlinked.is_none() && self.unlink_leftover(id)? => unlinked = Some(id),
-                Err(_) => return Ok(WalChoreOutcome::NoRoom { unlinked }),
+                Err(_) => return Ok(WalMaintenanceOutcomeKind::NoRoom { unlinked }),
             }
         }
     }
@@ -293,20 +295,20 @@ impl<F: Fs> WalChoreContext<F> {
         Ok(true)
     }
 
-    fn unlink_stale_spare(&self, id: SegmentId) -> Result<WalChoreOutcome<F>, IoFailure> {
+    fn unlink_stale_spare(&self, id: SegmentId) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
-            Err(failed) if failed.lacks_space() => return Ok(WalChoreOutcome::NotPurged),
+            Err(failed) if failed.lacks_space() => return Ok(WalMaintenanceOutcomeKind::NotPurged),
             gone => gone?,
         };
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
-        Ok(WalChoreOutcome::Discarded(id))
+        Ok(WalMaintenanceOutcomeKind::Discarded(id))
     }
 
     fn make_spare(
         &self,
         id: SegmentId,
         sizes: &RangeInclusive<u64>,
-    ) -> Result<WalChoreOutcome<F>, IoFailure> {
+    ) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
         let failed = |op| IoFailure::without_effect(op, &self.dir);
         let free = self.free_bytes()?;
         let capacity = capacity_within(sizes, free);
@@ -316,19 +318,19 @@ impl<F: Fs> WalChoreContext<F> {
         let salt = segment::random_checksum_salt(&self.fs).map_err(failed("generate a salt for"))?;
         let header = SegmentHeader { disk: self.disk, id, salt, capacity };
         let file = segment::create_segment(&self.fs, &self.dir, &header, &[], &self.progress)?;
-        Ok(WalChoreOutcome::Spare { spare: SpareSegment { header, file }, free, recycled: false })
+        Ok(WalMaintenanceOutcomeKind::Spare { spare: SpareSegment { header, file }, free, recycled: false })
     }
 
     fn recycle(
         &self,
         id: SegmentId,
         RecyclableSegment { used, file }: RecyclableSegment<F>,
-    ) -> Result<WalChoreOutcome<F>, IoFailure> {
+    ) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
         let free = self.free_bytes()?;
         let header = SegmentHeader { id, ..used.header };
         let file = segment::recycle_segment(&self.fs, &self.dir, &header, file)?;
         sometimes!("a purged segment was recycled");
-        Ok(WalChoreOutcome::Spare { spare: SpareSegment { header, file }, free, recycled: true })
+        Ok(WalMaintenanceOutcomeKind::Spare { spare: SpareSegment { header, file }, free, recycled: true })
     }
 
     fn free_bytes(&self) -> Result<u64, IoFailure> {
@@ -340,13 +342,13 @@ impl<F: Fs> WalChoreContext<F> {
     fn unlink_recyclable_segments(
         &self,
         kept: VecDeque<RecyclableSegment<F>>,
-    ) -> Result<WalChoreOutcome<F>, IoFailure> {
+    ) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
         for file in kept {
             drop(file);
             self.progress.record_step();
         }
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
-        Ok(WalChoreOutcome::Released)
+        Ok(WalMaintenanceOutcomeKind::Released)
     }
 
     /// Unlinks or keeps the files one by one. Stops early, after at least one, if the writer is waiting for a spare. Kept files
@@ -356,7 +358,7 @@ impl<F: Fs> WalChoreContext<F> {
         start: SegmentId,
         base: Position,
         mut keep: RecyclePlan,
-    ) -> Result<WalChoreOutcome<F>, IoFailure> {
+    ) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
         if !keep.segments.is_empty() && self.free_bytes()? < keep.free_min {
             keep.segments.clear();
         }
@@ -373,13 +375,13 @@ impl<F: Fs> WalChoreContext<F> {
             }
             let used = keep.segments.iter().find(|used| Some(used.header.id) == id);
             match self.keep_or_unlink(&self.dir.join(name), used) {
-                Err(failed) if failed.lacks_space() => return Ok(WalChoreOutcome::NotPurged),
+                Err(failed) if failed.lacks_space() => return Ok(WalMaintenanceOutcomeKind::NotPurged),
                 file => kept.extend(file?),
             }
             self.progress.record_step();
         }
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
-        Ok(WalChoreOutcome::Purged { start: reached, base: swept, kept })
+        Ok(WalMaintenanceOutcomeKind::Purged { start: reached, base: swept, kept })
     }
 
     /// Keeps the file if it is `used` and can be renamed.
