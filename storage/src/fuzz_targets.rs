@@ -241,7 +241,7 @@ fn file_name_for(number: u8) -> PathBuf {
         1..=6 => segment::file_name(SegmentId(u64::from(number % 12))),
         7 => snapshot::file_name(Position::new(8, 1)),
         8 => snapshot::file_name(Position::new(3, 1)),
-        9 => crate::temp_names::temp_file_name(1),
+        9 => crate::names::temporary::temp_file_name(1),
         10 => "LOCK".to_owned(),
         _ => "seg-1.wal".to_owned(),
     })

@@ -57,13 +57,11 @@ pub mod random;
 mod record;
 mod recover;
 mod salvage;
-mod sealed;
 mod segment;
 pub mod snapshot;
 mod state;
 #[doc(hidden)]
 pub mod table;
-mod temp_names;
 #[cfg(test)]
 mod tests;
 pub mod types;
@@ -87,7 +85,7 @@ pub use salvage::ContiguousLogRun as Piece;
 #[doc(hidden)]
 pub use salvage::SalvagedLog as Salvaged;
 pub use salvage::{ContiguousLogRun, SalvagedLog, salvage};
-pub use sealed::{SealedSegment, find};
+pub use segment::sealed::{SealedSegment, find};
 #[doc(hidden)]
 pub use verify::SegmentRole as Part;
 #[doc(hidden)]

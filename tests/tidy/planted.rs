@@ -48,7 +48,7 @@ fn the_import_rule_detects_planted_forbidden_imports() {
     assert_flagged(find_forbidden_imports, "src/cli/commands/serve.rs", "use raftmap_storage::Wal;");
     assert_flagged(find_forbidden_imports, "src/cli/commands/serve.rs", "use raftmap::{Node, node::Host};");
     assert_flagged(find_forbidden_imports, "examples/embedded.rs", "fn f(x: raftmap::raft::Raft) {}");
-    assert_flagged(find_forbidden_imports, "storage/src/wal.rs", "use raftmap_net::Peers;");
+    assert_flagged(find_forbidden_imports, "storage/src/wal/mod.rs", "use raftmap_net::Peers;");
     assert_flagged(find_forbidden_imports, "net/src/lib.rs", "use raftmap_storage::types::Term;");
     assert_flagged(find_forbidden_imports, "src/kv/mod.rs", "use crate::mapreduce::Job;");
     assert_flagged(find_forbidden_imports, "src/newcomer.rs", "");
@@ -73,7 +73,7 @@ fn the_import_rule_detects_planted_forbidden_imports() {
         "src/cli/commands/serve.rs",
         "use raftmap::{Node, storage::os::OsFs}; use crate::cli::exit;",
     );
-    assert_not_flagged(find_forbidden_imports, "storage/src/wal.rs", "use crate::types::Term;");
+    assert_not_flagged(find_forbidden_imports, "storage/src/wal/mod.rs", "use crate::types::Term;");
 }
 
 #[test]
@@ -151,10 +151,10 @@ fn the_package_rule_detects_planted_uses_of_restricted_packages() {
     assert_flagged(find_restricted_package_uses, "src/wire/mod.rs", "fn f() { bincode::serde::encode(x) }");
     assert_flagged(find_restricted_package_uses, "src/node/io/peers/mod.rs", "use quinn::Connection;");
     assert_flagged(find_restricted_package_uses, "src/node/io/peers/mod.rs", "use {std::fmt, quinn as q};");
-    assert_flagged(find_restricted_package_uses, "storage/src/sealed.rs", "use memmap2::Mmap;");
-    assert_flagged(find_restricted_package_uses, "storage/src/os.rs", "use fs2::FileExt;");
+    assert_flagged(find_restricted_package_uses, "storage/src/segment/sealed.rs", "use memmap2::Mmap;");
+    assert_flagged(find_restricted_package_uses, "storage/src/os/mod.rs", "use fs2::FileExt;");
     assert_flagged(find_restricted_package_uses, "src/lib.rs", "clap::Command");
-    assert_not_flagged(find_restricted_package_uses, "storage/src/os.rs", "fs2::FileExt::lock(&file)");
+    assert_not_flagged(find_restricted_package_uses, "storage/src/os/mod.rs", "fs2::FileExt::lock(&file)");
     assert_not_flagged(find_restricted_package_uses, "net/src/tls.rs", "use quinn::Connection;");
     assert_flagged(find_temp_file_persists, "storage/src/boots.rs", "temp.persist(path)");
     assert_flagged(find_temp_file_persists, "storage/src/boots.rs", "temp.persist(&path.join(a, b),)");
@@ -185,7 +185,7 @@ fn the_keyword_rule_detects_planted_unsafe_todo_and_ignore() {
         "include!(\"other.rs\");",
         "#[path = \"other.rs\"] mod x;",
     ] {
-        assert_flagged(find_forbidden_keywords, "storage/src/wal.rs", code);
+        assert_flagged(find_forbidden_keywords, "storage/src/wal/mod.rs", code);
     }
     assert_not_flagged(find_forbidden_keywords, UNSAFE_FILE, "let map = unsafe { f() };");
     assert_not_flagged(
@@ -223,7 +223,7 @@ fn dependency_names_are_parsed_from_a_manifest() {
 fn a_planted_folder_with_twenty_one_files_is_found() {
     let files =
         |folder: &str, count| Vec::from_iter((0..count).map(|number| format!("{folder}/{number}.txt")));
-    for folder in ["src", "src/raft/testscripts/reads"] {
+    for folder in ["src", "src/raft/testscripts/reads", "storage/src", "net/src/identity"] {
         assert_eq!(crowded_folders(&files(folder, 21)), [format!("{folder}/: 21 files, 20 allowed")]);
     }
     let allowed = [files("src", 20), files("src/raft", 20), files("tests", 21)].concat();

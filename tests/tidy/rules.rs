@@ -367,13 +367,13 @@ const RESTRICTED_PACKAGES: &[(&[&str], &[&str])] = &[
         &["net", "tests/wire", "tests/hostile", "tests/timed", "tests/fuzz"],
     ),
     (&["memmap2"], &["storage/src/os/map.rs"]),
-    (&["getrandom"], &["storage/src/os.rs", "src/clerk/connection/driver.rs", "src/clerk/mod.rs"]),
-    (&["fs2"], &["storage/src/os.rs", "net/src/identity/files.rs"]),
+    (&["getrandom"], &["storage/src/os/mod.rs", "src/clerk/connection/driver.rs", "src/clerk/mod.rs"]),
+    (&["fs2"], &["storage/src/os/mod.rs", "net/src/identity/files.rs"]),
     (
         &["rustix"],
         &[
             "storage/src/media.rs",
-            "storage/src/os.rs",
+            "storage/src/os/mod.rs",
             "storage/src/os",
             "storage/src/tests",
             "net/src/identity",
@@ -433,7 +433,7 @@ pub(crate) fn find_restricted_package_uses(source: &Source) -> Vec<String> {
 }
 
 /// The only file that persists temporary files, because that needs a sync before and after.
-const TEMP_FILE_PERSIST_FILE: &str = "storage/src/os.rs";
+const TEMP_FILE_PERSIST_FILE: &str = "storage/src/os/mod.rs";
 
 pub(crate) fn find_temp_file_persists(source: &Source) -> Vec<String> {
     let names_tempfile = source.paths.iter().any(|path| path.first_segment() == "tempfile");
@@ -561,15 +561,16 @@ pub(crate) fn find_text_violations(path: &str, content: &str) -> Vec<String> {
 /// The most files directly in one folder of `src/`.
 const FOLDER_FILES_MAX: usize = 20;
 
-/// The folders of `src/` that have too many of these files, whatever their language. Subfolders count by themselves.
+/// The product's folders that have too many of these files, whatever their language. Subfolders count by themselves.
 pub(crate) fn crowded_folders(paths: &[String]) -> Vec<String> {
+    let is_product = |folder| ["src", "storage/src", "net/src"].iter().any(|root| is_within(folder, root));
     let mut counts = BTreeMap::<&str, usize>::new();
     for (folder, _) in paths.iter().filter_map(|path| path.rsplit_once('/')) {
         *counts.entry(folder).or_default() += 1;
     }
     counts
         .into_iter()
-        .filter(|(folder, count)| is_within(folder, "src") && *count > FOLDER_FILES_MAX)
+        .filter(|(folder, count)| is_product(folder) && *count > FOLDER_FILES_MAX)
         .map(|(folder, count)| format!("{folder}/: {count} files, {FOLDER_FILES_MAX} allowed"))
         .collect()
 }

@@ -165,7 +165,7 @@ impl Drop for ModelLock {
 fn temp_name(state: &mut ModelFsState, dir: &Path) -> PathBuf {
     loop {
         state.temps += 1;
-        let path = dir.join(crate::temp_names::temp_file_name(state.temps));
+        let path = dir.join(crate::names::temporary::temp_file_name(state.temps));
         if state.disk.find(&path).is_none() {
             return path;
         }

@@ -15,7 +15,7 @@ use rustix::io::{Errno, retry_on_intr};
 
 use super::{OsFile, OsFs, OsTemp, owner, sync};
 use crate::fs::Fs;
-use crate::temp_names;
+use crate::names::temporary;
 
 /// Where relative paths start: in an open directory, or in the current one.
 #[derive(Clone, Debug)]
@@ -185,7 +185,7 @@ pub(super) fn parent_directory(path: &Path) -> &Path {
 
 fn unused_temp_path(dir: &Path) -> io::Result<PathBuf> {
     let [a, b, c, d, e, f, g, h, ..] = OsFs.entropy()?;
-    Ok(dir.join(temp_names::temp_file_name(u64::from_le_bytes([a, b, c, d, e, f, g, h]))))
+    Ok(dir.join(temporary::temp_file_name(u64::from_le_bytes([a, b, c, d, e, f, g, h]))))
 }
 
 #[cfg(test)]

@@ -4,8 +4,8 @@ use bytes::Bytes;
 
 use crate::lsn::{Lsn, SegmentId};
 use crate::record::{self, SegmentOpenRecord, WalFrame, WalRecord};
-use crate::sealed::EntryOffsetTable;
 use crate::segment::SegmentHeader;
+use crate::segment::sealed::EntryOffsetTable;
 use crate::state::LogState;
 use crate::types::{Entry, EntryMeta, Index, Position, SnapshotMark};
 

@@ -7,13 +7,14 @@ use crate::error::{OpenError, is_no_space};
 use crate::fs::{File, Fs, LOCK, read_exact_at};
 use crate::lsn::SegmentId;
 use crate::media::{self, MediaOrOtherReadError};
+use crate::names::temporary;
 use crate::node_file::{self, DataDirIdentity, NodeFile};
 use crate::record::{self, ChecksumSeed, FrameReadResult, SegmentOpenRecord, WalRecord};
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
 use crate::snapshot;
 use crate::table::TableName;
 use crate::types::{Position, SnapshotId};
-use crate::{aside, forgot, temp_names};
+use crate::{aside, forgot};
 
 /// Known files that are neither segments nor snapshots.
 const NON_LOG_FILE_NAMES: [&str; 5] = [
@@ -62,7 +63,7 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
             segments.insert(id, survey_segment(fs, dir.join(name), id, &node)?);
         } else if let Some(position) = snapshot::parse_file_name(&name) {
             snapshots.push(position);
-        } else if temp_names::is_leftover_temp_file(fs, dir, &name, node.disk) {
+        } else if temporary::is_leftover_temp_file(fs, dir, &name, node.disk) {
             unfinished.push(name);
         } else if !NON_LOG_FILE_NAMES
             .iter()

@@ -317,7 +317,7 @@ fn a_wrong_offset_in_a_sealed_segment_is_an_error_and_not_another_entry() {
     let first = forged.end().offset();
     let ForgedSegment { header, bytes } = forged.entries(1..=2, 60);
     let sealed = |index: Index, offset| {
-        let mut table = crate::sealed::EntryOffsetTable::default();
+        let mut table = crate::segment::sealed::EntryOffsetTable::default();
         table.push(index.0..=index.0, offset);
         let file = Arc::new(Bytes::from(bytes.clone()));
         SealedSegment::new(segment(1), SegmentId(1), ChecksumSeed::new(&header), table, file).entry(index)

@@ -301,7 +301,7 @@ fn recovery_deletes_its_temporary_files_and_keeps_unknown_files() {
     log.sync_all();
     drop(log);
     let foreign = ["notes.txt", "seg-1.wal", "seg-0000000000000001.wal.bak", "snap-1.snap", "lost+found"];
-    for name in foreign.iter().chain(&[&*crate::temp_names::temp_file_name(99)]) {
+    for name in foreign.iter().chain(&[&*crate::names::temporary::temp_file_name(99)]) {
         fs.put(&Path::new(DIR).join(name), b"something".to_vec());
     }
     let log = open_model(&fs).unwrap();
@@ -372,7 +372,7 @@ fn a_segment_that_recovery_cannot_unlink_is_deleted_by_the_first_purge() {
 fn a_temporary_file_whose_unlink_finds_no_space_does_not_fail_the_open() {
     let fs = ModelFs::new(1);
     drop(open_model(&fs).unwrap());
-    let unfinished = Path::new(DIR).join(crate::temp_names::temp_file_name(99));
+    let unfinished = Path::new(DIR).join(crate::names::temporary::temp_file_name(99));
     fs.put(&unfinished, b"something".to_vec());
     fs.schedule_fault(ScheduledFsFault {
         on: Some(FsOperation::Remove),
@@ -513,7 +513,7 @@ fn the_directory_format_is_upgraded_before_a_snapshot_with_a_configuration_is_pu
 /// Only lack of space is a reason to leave such a file.
 #[test]
 fn an_io_error_at_the_unlink_of_a_leftover_fails_the_open_and_loses_nothing() {
-    for name in [crate::temp_names::temp_file_name(99), snapshot::file_name(Position::new(2, 1))] {
+    for name in [crate::names::temporary::temp_file_name(99), snapshot::file_name(Position::new(2, 1))] {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, None);

@@ -48,7 +48,7 @@ fn reading_an_absent_or_corrupted_entry_from_a_sealed_segment_is_an_error() {
     let mut damaged = file;
     damaged[at] ^= 1;
     let header = crate::segment::SegmentHeader::decode(&damaged[..4096]).unwrap();
-    let mut table = crate::sealed::EntryOffsetTable::default();
+    let mut table = crate::segment::sealed::EntryOffsetTable::default();
     table.push(7..=7, at as u64 - 40);
     let seed = crate::record::ChecksumSeed::new(&header);
     let segment = SealedSegment::new(segment(1), SegmentId(1), seed, table, Arc::new(Bytes::from(damaged)));
@@ -100,7 +100,7 @@ fn consecutive_entries_are_read_ahead_and_a_bad_sector_fails_only_its_entry() {
         let payload = format!("{index}@1 ");
         bytes.windows(payload.len()).position(|found| found == payload.as_bytes()).unwrap()
     };
-    let mut table = crate::sealed::EntryOffsetTable::default();
+    let mut table = crate::segment::sealed::EntryOffsetTable::default();
     let places = frames(&fs).into_iter().filter(|(segment, _, kind, _)| (*segment, *kind) == (1, "ENTRY"));
     places.zip(1..).for_each(|((_, offset, ..), index)| table.push(index..=index, offset));
     let read = |bad| {

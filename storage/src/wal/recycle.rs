@@ -12,8 +12,8 @@ use std::sync::atomic::{Ordering, fence};
 use super::{AMPLE_SPACE_SEGMENTS, Wal};
 use crate::fs::Fs;
 use crate::lsn::SegmentId;
-use crate::sealed::SealedSegment;
 use crate::segment::SegmentHeader;
+use crate::segment::sealed::SealedSegment;
 
 /// Each kept file holds a descriptor. Purged segments beyond this number are unlinked.
 const RECYCLABLE_SEGMENTS_MAX: u64 = 64;

@@ -9,7 +9,7 @@ use super::{ActiveSegment, FailureLatch, LiveSegment, SpareSegment, Wal, WalSync
 use crate::error::{StoreError, is_no_space};
 use crate::fs::{File, Fs, write_all_at};
 use crate::record::{self, ChecksumSeed, SegmentOpenRecord, WalRecord};
-use crate::sealed::{EntryOffsetTable, SealedSegment};
+use crate::segment::sealed::{EntryOffsetTable, SealedSegment};
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::types::FRAME_ALIGN;
 

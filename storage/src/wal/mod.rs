@@ -39,7 +39,7 @@ use crate::lsn::{Lsn, SegmentId};
 use crate::node_file::{self, DataDirFormat};
 use crate::options::{ENTRY_PAYLOAD_BYTES_MAX, WalOptions};
 use crate::record::ChecksumSeed;
-use crate::sealed::{EntryOffsetTable, SealedSegment};
+use crate::segment::sealed::{EntryOffsetTable, SealedSegment};
 use crate::segment::{self, IoFailure, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot::SnapshotError;
 use crate::state::LogState;

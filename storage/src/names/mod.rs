@@ -1,6 +1,8 @@
 //! The names of the files that a node keeps beside its log. This crate does not read them, but treats them as part of the data
 //! directory and quarantines them with the log.
 
+pub(crate) mod temporary;
+
 use crate::{boots, forgot, node_file, segment, snapshot, table};
 
 /// How the log time of a private map relates to the wall clock.

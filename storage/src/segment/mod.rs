@@ -16,6 +16,8 @@
 //! | 60     | 4     | crc            | CRC-32 of bytes 0..60                                      |
 //! | 64     | 4032  | zeros          | the block is written whole                                 |
 
+pub(crate) mod sealed;
+
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};

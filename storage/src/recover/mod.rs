@@ -31,7 +31,7 @@ use crate::fs::{DirectoryLockMode, File, Fs, LockError};
 use crate::lsn::Lsn;
 use crate::node_file::{self, DataDirFormat, DataDirIdentity};
 use crate::options::WalOptions;
-use crate::sealed::SealedSegment;
+use crate::segment::sealed::SealedSegment;
 use crate::snapshot::{self, SnapshotError};
 use crate::types::{DiskId, Entry, EntryMeta, HardState, Position, SnapshotId};
 use crate::wal::{ActiveSegment, LiveSegment, RecoveredWalState, Wal};
