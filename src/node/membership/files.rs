@@ -30,8 +30,9 @@ const PEERS_FILE_WITH_DISK_SPACE_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
 const FENCED_FILE_PREFIX: &str = "raftmap fenced 1, data directory ";
 /// Bytes of `COMMIT`: it is overwritten in place, within one sector.
 const COMMIT_FILE_BYTES: usize = 80;
-/// Bytes of one peer in `PEERS`, and in its second version.
-const PEER_RECORD_BYTES_BY_VERSION: [usize; 2] = [40, 48];
+/// The magic of `PEERS` and the bytes of one peer in it: of release 0.2.0, of 0.3.0, and of the second version.
+const PEERS_FILE_LAYOUTS: [(&[u8], usize); 3] =
+    [(PEERS_FILE_MAGIC, 32), (PEERS_FILE_MAGIC, 40), (PEERS_FILE_WITH_DISK_SPACE_MAGIC, 48)];
 
 /// New content for one of the files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -189,23 +190,22 @@ pub fn encode_peers_file(peers: &PeerStartRecords) -> Vec<u8> {
 
 /// The content of `PEERS`. `None`: the file is corrupt.
 pub fn decode_peers_file(bytes: &[u8]) -> Option<PeerStartRecords> {
-    let mut versions =
-        [PEERS_FILE_MAGIC, PEERS_FILE_WITH_DISK_SPACE_MAGIC].into_iter().zip(PEER_RECORD_BYTES_BY_VERSION);
-    let peers = versions
-        .find_map(|(magic, length)| Some(strip_magic_and_hash(bytes, magic)?.chunks_exact(length)))?;
-    let known = |number: &[u8; 8]| Some(u64::from_le_bytes(*number)).filter(|number| *number > 0);
-    let peer = |peer: &[u8]| {
-        let (node, rest) = peer.split_first_chunk()?;
-        let (disk, rest) = rest.split_first_chunk()?;
-        let [boot, memory, disk_space @ ..] = rest.as_chunks().0 else { return None };
-        let (boot, memory, disk_space) =
-            (u64::from_le_bytes(*boot), known(memory), disk_space.first().and_then(known));
-        Some((
-            NodeId(u64::from_le_bytes(*node)),
-            PeerStartRecord { disk: DiskId(*disk), boot, memory, disk_space },
-        ))
-    };
-    peers.remainder().is_empty().then(|| peers.map(peer).collect())?
+    PEERS_FILE_LAYOUTS.into_iter().find_map(|(magic, length)| {
+        let records = strip_magic_and_hash(bytes, magic).filter(|records| records.len() % length == 0)?;
+        let peers: Vec<_> = records.chunks(length).map(decode_peer_record).collect::<Option<_>>()?;
+        // Five records of 0.2.0 are as long as four of 0.3.0. Those four, misread, have a memory limit and then a boot count as ids.
+        peers.is_sorted_by(|(one, _), (next, _)| one < next).then(|| peers.into_iter().collect())
+    })
+}
+
+fn decode_peer_record(record: &[u8]) -> Option<(NodeId, PeerStartRecord)> {
+    let (node, rest) = record.split_first_chunk()?;
+    let (disk, rest) = rest.split_first_chunk()?;
+    let mut numbers = rest.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+    let boot = numbers.next()?;
+    let mut known = || numbers.next().filter(|number| *number > 0);
+    let start = PeerStartRecord { disk: DiskId(*disk), boot, memory: known(), disk_space: known() };
+    Some((NodeId(u64::from_le_bytes(*node)), start))
 }
 
 /// The bytes, followed by their BLAKE3.
@@ -301,6 +301,24 @@ pub(in crate::node) mod tests {
                 &format!("{head}{disk}{golden}"),
                 decode_scrub_file,
                 (SAMPLE_DISK_ID, mark),
+            );
+        }
+    }
+
+    #[test]
+    fn the_peers_files_of_0_2_and_0_3_are_told_apart_at_every_number_of_peers() {
+        for (count, memory) in (1..=10).flat_map(|count| [(count, None), (count, Some(64 << 20))]) {
+            let record =
+                |id: u8| PeerStartRecord { disk: DiskId([id; 16]), boot: 9, memory, disk_space: None };
+            let peers: PeerStartRecords = (1..=count).map(|id| (NodeId(id.into()), record(id))).collect();
+            assert_eq!(decode_peers_file(&encode_peers_file(&peers)).as_ref(), Some(&peers));
+
+            let of_0_2 =
+                |id: u8| [&u64::from(id).to_le_bytes()[..], &[id; 16], &9_u64.to_le_bytes()].concat();
+            let file = b"RAFTPEER\x01\0\0\0".iter().copied().chain((1..=count).flat_map(of_0_2)).collect();
+            assert!(
+                memory.is_some() || decode_peers_file(&append_hash(file)) == Some(peers),
+                "{count} peers"
             );
         }
     }

@@ -65,6 +65,7 @@ async fn upgrade_and_grow<F: Future<Output = Result<u64, Error>> + Send + 'stati
     bulk.check(&clerk).await;
     let last = call(&upgrade.cluster, &release.server(), &["scan", "bulk/01023"]);
     assert_eq!(String::from_utf8_lossy(&last.stdout).matches("bulk/01023").count(), 10);
+    assert!(!upgrade.cluster.logs().contains("cannot be read"), "a file of the release was not understood");
     upgrade.stop_and_check().await;
 }
 
