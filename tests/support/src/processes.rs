@@ -313,11 +313,14 @@ impl Cluster {
     /// Waits until all running nodes have the same applied index, and compares their digests.
     pub async fn wait_equal_digests(&self) {
         let digests = async || {
-            let mut digests = Vec::new();
+            // All at once: while one node hashes a large map, the leader may commit the expiry of a session.
+            let mut calls = tokio::task::JoinSet::new();
             for id in self.children.keys() {
-                let digest = raftmap::admin::digest(self.addresses[id], &self.options(), DEADLINE).await;
-                digests.push(digest.map_err(|error| error.to_string())?);
+                let (address, options) = (self.addresses[id], self.options());
+                calls.spawn(async move { raftmap::admin::digest(address, &options, DEADLINE).await });
             }
+            let digests = calls.join_all().await.into_iter().collect::<Result<_, _>>();
+            let digests = digests.map_err(|error| error.to_string())?;
             check_digests_at_same_index(digests).map_err(|digests| format!("{digests:?}"))
         };
         eventually("all nodes at one index", digests).await;
