@@ -188,7 +188,12 @@ pub(crate) fn main() -> ExitCode {
             | CliSubcommand::Restore(_)
             | CliSubcommand::Export(_)
     ) {
-        allocator::reexec_with_one_malloc_arena();
+        allocator::reexec_with_allocator_settings(match &cli.command {
+            CliSubcommand::Serve(args) => {
+                args.memory.into_iter().chain(raftmap::NodeOptions::system_memory()).min()
+            }
+            _ => None,
+        });
     }
     stderr::route_panic_messages_to_stderr_queue();
     logging::init_logging(&cli.command);

@@ -232,6 +232,11 @@ impl NodeOptions {
         Self { memory: Some(bytes), ..self }
     }
 
+    /// The bytes of the machine's memory, or the limit of this process's cgroups if that is less. `None`: neither is known.
+    pub fn system_memory() -> Option<u64> {
+        super::start::memory::resident_memory_limit(None)
+    }
+
     /// The newest protocol version that this node uses. While one member is limited to 1, 2 or 3, all can be downgraded to
     /// release 0.1.0, 0.2.0 or 0.3.0. Membership changes need 2 on every member. Concurrent writes share log entries with 3, and
     /// concurrent transactions with 4.

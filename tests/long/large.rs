@@ -45,7 +45,8 @@ async fn a_node_with_tables_stays_within_its_memory_under_every_load() {
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
         let peak = line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10;
         println!("after {load}: {} MiB", peak >> 20);
-        assert!(peak < MEMORY, "{load}: {peak} bytes");
+        // An allocator that keeps freed long values ends between 215 and 260 MiB.
+        assert!(peak < MEMORY / 6 * 5, "{load}: {peak} bytes");
     };
 
     map.load((0..SMALL_PAIRS).map(|number| (small_value_key(number), [7; 256]))).await.unwrap();

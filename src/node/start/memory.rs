@@ -32,9 +32,14 @@ pub(crate) fn usable_memory(given: Option<u64>) -> Option<u64> {
     let left =
         address_space::usable_address_space_bytes(|| worker_thread_count() as u64 + NON_RUNTIME_THREADS_MAX)
             .map(|left| left.max(MEMBER_MEMORY_MIN));
+    left.into_iter().chain(resident_memory_limit(given)).min()
+}
+
+/// The least of `given`, the machine's memory and the limits of its cgroups.
+pub(in crate::node) fn resident_memory_limit(given: Option<u64>) -> Option<u64> {
     #[cfg(target_os = "macos")]
     let given = given.into_iter().chain(ram_of_macos());
-    left.into_iter().chain(given).chain(system_memory_limit(read_proc_file)).min()
+    given.into_iter().chain(system_memory_limit(read_proc_file)).min()
 }
 
 /// The resident memory of this process without mapped files, where Linux tells it.

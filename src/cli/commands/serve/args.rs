@@ -121,7 +121,7 @@ pub(crate) struct ServeArgs {
     /// Memory that this node may use on a shared machine; a larger map goes on in tables on disk. At least 16MiB. Default: the
     /// smallest of RAM, the cgroup limit and ulimit
     #[arg(long, env = "RAFTMAP_MEMORY", value_name = "SIZE", value_parser = size::parse_byte_size_requiring_unit_below::<{ 16 << 20 }>)]
-    memory: Option<u64>,
+    pub(in crate::cli) memory: Option<u64>,
     /// Serve /livez, /readyz, /metrics, /status and a status page on this TCP address: read only, no keys or values, and
     /// without authentication
     #[arg(long, env = "RAFTMAP_HTTP", value_name = "IP:PORT", value_parser = parse_listen_address)]
