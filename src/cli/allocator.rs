@@ -15,6 +15,8 @@ const LONG_BUFFERS_ARE_UNMAPPED: [(&str, &str); 2] =
     [("MALLOC_MMAP_THRESHOLD_", "524288"), ("MALLOC_TRIM_THRESHOLD_", "4194304")];
 /// With more memory, what the heaps keep is a small part of the reserve, and saves page faults.
 const SMALL_MEMORY_MAX: u64 = 512 << 20;
+/// Marks the second start. The settings cannot: glibc may remove them from the environment of a program with file capabilities.
+const REEXEC_MARKER_VARIABLE: &str = "_RAFTMAP_REEXECUTED";
 
 /// Starts this command line again in the same process, with the settings that it needs and the user has not made. `memory` is a
 /// node's limit. Returns if that is not needed or not possible. Call it before the first thread starts.
@@ -25,9 +27,13 @@ pub(super) fn reexec_with_allocator_settings(memory: Option<u64>) {
     let mut settings = Vec::from_iter(ONE_ARENA.into_iter().filter(|_| is_limited));
     settings.extend(LONG_BUFFERS_ARE_UNMAPPED.into_iter().filter(|_| is_small));
     settings.retain(|(name, _)| std::env::var_os(name).is_none());
-    if !cfg!(all(target_os = "linux", target_env = "gnu")) || settings.is_empty() {
+    if !cfg!(all(target_os = "linux", target_env = "gnu"))
+        || settings.is_empty()
+        || std::env::var_os(REEXEC_MARKER_VARIABLE).is_some()
+    {
         return;
     }
+    settings.push((REEXEC_MARKER_VARIABLE, "1"));
     let mut arguments = std::env::args_os();
     let (Ok(program), Some(name)) = (std::env::current_exe(), arguments.next()) else { return };
     // The dynamic loader is the program if it was run by hand, and has taken its own arguments away.
