@@ -55,7 +55,9 @@ def scrape(address: str, wanted: str) -> Scrape:
 
 def of_tables(node: Scrape) -> Scrape:
     """The samples that only a member with tables has."""
-    return {key: value for key, value in node.items() if key[0].startswith(("table", "merge", "scrub", "cache"))}
+    return {
+        key: value for key, value in node.items() if key[0].startswith(("table", "merge", "scrub", "cache"))
+    }
 
 
 def observe(binary: Path, box: Sandbox) -> Real:
