@@ -16,11 +16,7 @@ use super::{ClusterId, files};
 #[doc(hidden)]
 #[must_use]
 pub fn record_dev_cluster_id_at_port(port: u16, name: Option<ClusterId>) -> Option<fs::File> {
-    let path = dev_cluster_id_file_path(port)?;
-    let Some(name) = name else {
-        let _usually_absent = fs::remove_file(path);
-        return None;
-    };
+    let (name, path) = (name?, dev_cluster_id_file_path(port)?);
     files::replace_file(&path, files::PRIVATE_FILE_MODE, &name.to_string()).ok()?;
     files::lock_file(fs::File::open(&path).ok()?, &path).ok()
 }
