@@ -158,6 +158,11 @@ class Run:
             with self.turn(members, "fill"):
                 members.fill(self.pairs)
 
+    def zipfian(self, members: Members, reads: int) -> Result:
+        options, before = self.options, members.bytes_read()
+        figures = members.zipfian(self.pairs, reads, options.seconds, options.warm_up).result()
+        return figures | {"read_per_s": (members.bytes_read() - before) / (options.warm_up + options.seconds)}
+
     def restart(self, members: Members, turn: int) -> Result:
         with members.zipfian(self.pairs, 50, FOR_EVER, 0):
             # Each round meets the log at another length.
@@ -178,9 +183,7 @@ class Run:
             for turn in range(options.rounds):
                 for members in systems[:: -1 if turn % 2 else 1]:
                     with self.turn(members, f"zipfian {reads}", turn) as figures:
-                        figures |= members.zipfian(
-                            self.pairs, reads, options.seconds, options.warm_up
-                        ).result()
+                        figures |= self.zipfian(members, reads)
         for turn in range(options.slow_rounds * ("restart" in options.rows)):
             for members in systems[:: -1 if turn % 2 else 1]:
                 with self.turn(members, "restart", turn) as figures:
@@ -342,22 +345,27 @@ def table(results: list[Result]) -> Iterator[str]:
         ours = (it for it in results if (it["system"], it["row"]) == (system, row) and field in it)
         return {it["round"]: it[field] / unit for it in ours}
 
-    def line(label: str, ours: dict[int, float], against: str, theirs: dict[int, float]) -> Iterator[str]:
+    def line(
+        label: str, ours: dict[int, float], against: str, theirs: dict[int, float], with_ratio: bool = True
+    ) -> Iterator[str]:
         cells = [shown(statistics.median(it.values())) if it else "" for it in (ours, theirs)]
         ratios, ratio = sorted(ours[turn] / theirs[turn] for turn in ours if theirs.get(turn)), ""
-        if ratios:
+        if ratios and with_ratio:
             ratio = f"{statistics.median(ratios):.2f}"
             ratio += f" ({ratios[0]:.2f} to {ratios[-1]:.2f})" * (len(ratios) > 1)
         if ours or theirs:
             yield f"| {label} | {cells[0]} | {against} | {cells[1]} | {ratio} |"
 
+    def beside_etcd(label: str, row: str, field: str) -> Iterator[str]:
+        return line(label, of("raftmap", row, field), "etcd", of("etcd", row, field))
+
     yield "| | raftmap | against | | ratio |\n|---|---|---|---|---|"
-    for label, row, field in (
-        ("loading in key order, puts/s", "load", "ops_per_s"),
-        *((f"zipfian, {reads} % reads, calls/s", f"zipfian {reads}", "ops_per_s") for reads in READS),
-        ("from `kill -9` of all to the first read, s", "restart", "first_read"),
-    ):
-        yield from line(label, of("raftmap", row, field), "etcd", of("etcd", row, field))
+    yield from beside_etcd("loading in key order, puts/s", "load", "ops_per_s")
+    for reads in READS:
+        yield from beside_etcd(f"zipfian, {reads} % reads, calls/s", f"zipfian {reads}", "ops_per_s")
+        ours, etcd = (of(system, f"zipfian {reads}", "read_per_s", 1e6) for system in SYSTEMS)
+        yield from line("the same: read from the disk, MB/s", ours, "etcd", etcd, with_ratio=False)
+    yield from beside_etcd("from `kill -9` of all to the first read, s", "restart", "first_read")
     for row in dict.fromkeys(it["row"] for it in results if it["row"].startswith("join ")):
         label = f"a new member, {row.removeprefix('join ')}, s"
         yield from line(label, of("raftmap", row, "join"), "a copy", of("raftmap", row, "copy"))

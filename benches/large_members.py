@@ -105,6 +105,10 @@ class Members:
                 last = (self.home / f"{id}.log").read_text(errors="replace")[-1000:]
                 raise Failed(f"member {id} {failure}: {last}") from None
 
+    def bytes_read(self) -> float:
+        """From the disk, by all members since their start."""
+        return sum(process.used()["read"] for process in self.running.values())
+
     def signal_all(self, number: signal.Signals) -> None:
         for process in self.running.values():
             process.child.send_signal(number)
@@ -273,4 +277,6 @@ class Etcd(Members):
             (self.home / "stored").write_text(str(pairs))
 
     def zipfian(self, pairs: int, reads: int, seconds: int, warm_up: int) -> Client:
+        # etcd relies on the page cache, which some virtual machines trim while a process is paused.
+        subprocess.run(["cat", *self.home.glob("*/member/snap/db")], stdout=subprocess.DEVNULL, check=True)
         return self.client("zipfian", keys=pairs, reads=reads, seconds=seconds, warm_up=warm_up)

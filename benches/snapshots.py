@@ -56,7 +56,7 @@ class Finished:
 
 def writing(data: str) -> bool:
     """Whether a member has a temporary snapshot file. Spare log segments have such names too."""
-    for path in glob.glob(f"{data}/*/tmp-??????"):
+    for path in glob.glob(f"{data}/*/tmp-*"):
         with contextlib.suppress(FileNotFoundError), open(path, "rb", 0) as file:
             if file.read(len(MAGIC)) == MAGIC:
                 return True
