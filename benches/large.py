@@ -1,7 +1,9 @@
 #!/usr/bin/env python3
 """A map larger than memory, beside fjall and redb. docs/benchmarks.md has the method.
 
-Prints Markdown, or JSON. Progress goes to stderr. The exit code is 1 if a phase failed."""
+Needs Linux, the right to make a memory cgroup, and 15 GB of disk; with --alone, up to three times its data.
+Prints Markdown, or JSON. Progress and a table of the phases go to stderr.
+The exit code is 1 if a phase failed."""
 
 import argparse
 import json
@@ -213,7 +215,7 @@ class Run:
         self.remove("fjall", "redb")
         if "restart" in options.rows and "raftmap" in self.loaded:
             for turn in turns:
-                for engine in in_turn(["raftmap", "baseline"], turn):
+                for engine in in_turn(["raftmap"] if options.alone else ["raftmap", "baseline"], turn):
                     self.restart(engine, turn)
 
     def everything(self) -> None:
@@ -301,30 +303,13 @@ def shown(figure: float) -> str:
 
 
 def as_markdown(options: argparse.Namespace, results: list[Result]) -> str:
-    sizes = f"{options.data >> 20:,} MiB of values under {options.memory >> 20:,} MiB"
-    small = f"{options.small_data >> 20:,} under {options.small_memory >> 20:,} for a lock or a queue"
-    lines = [f"{sizes}; {small}. The limits count the page cache.", ""]
-    lines += ["| | raftmap | against | | ratio |", "|---|---|---|---|---|"]
+    lines = ["| | raftmap | against | | ratio |", "|---|---|---|---|---|"]
     for row in summary(options, results):
         cells = [row["row"], shown(row["raftmap"]), "", "", ""]
         if "ratio" in row:
             spread = f" ({row['least']:.2f} to {row['greatest']:.2f})" * (row["least"] < row["greatest"])
             cells[2:] = row["against"], shown(row["theirs"]), f"{row['ratio']:.2f}{spread}"
         lines.append(f"| {' | '.join(cells)} |")
-    columns = {"rate": 1, "seconds": 1, "seconds_to_rest": 1, "cpu_seconds": 1, "read": 1e6, "written": 1e6}
-    head = "phase | engine | calls/s | s | then busy, s | CPU, s | read, MB | written, MB | peak resident, MB"
-    lines += ["", f"| {head} |", "|---" * 9 + "|"]
-    phases: dict[tuple[str, str], list[Figures]] = {}
-    for result in results:
-        if "failed" not in result:
-            phases.setdefault((result["phase"], result["engine"]), []).append(result)
-    for (phase, engine), found in phases.items():
-        cells = [
-            shown(statistics.median(it[field] for it in found) / unit) if field in found[0] else ""
-            for field, unit in columns.items()
-        ]
-        peak = shown(max(it["resident"] for it in found) / 1e6)
-        lines.append(f"| {' | '.join([phase, engine, *cells, peak])} |")
     for it in results:
         if it.get("shortcuts"):
             lines += [
@@ -339,16 +324,35 @@ def as_markdown(options: argparse.Namespace, results: list[Result]) -> str:
     return "\n".join(lines)
 
 
+def phase_table(results: list[Result]) -> str:
+    columns = {"rate": 1, "seconds": 1, "seconds_to_rest": 1, "cpu_seconds": 1, "read": 1e6, "written": 1e6}
+    head = "phase | engine | calls/s | s | then busy, s | CPU, s | read, MB | written, MB | peak resident, MB"
+    lines = [f"| {head} |", "|---" * 9 + "|"]
+    phases: dict[tuple[str, str], list[Figures]] = {}
+    for result in results:
+        if "failed" not in result:
+            phases.setdefault((result["phase"], result["engine"]), []).append(result)
+    for (phase, engine), found in phases.items():
+        cells = [
+            shown(statistics.median(it[field] for it in found) / unit) if field in found[0] else ""
+            for field, unit in columns.items()
+        ]
+        peak = shown(max(it["resident"] for it in found) / 1e6)
+        lines.append(f"| {' | '.join([phase, engine, *cells, peak])} |")
+    return "\n".join(lines)
+
+
 def main() -> int:
     options = parse_options()
     build(CRATE, "large-load", "large-restart")
-    if "restart" in options.rows and "raftmap" in options.engines:
+    if "restart" in options.rows and "raftmap" in options.engines and not options.alone:
         build_baseline()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     options.dir.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="large-", dir=options.dir) as work:
         run = Run(options, Path(work))
         run.everything()
+    print(phase_table(run.results), file=sys.stderr)
     print((as_json if options.json else as_markdown)(options, run.results))
     return any("failed" in result for result in run.results)
 

@@ -1,6 +1,7 @@
 #!/usr/bin/env python3
 """Three members with a map larger than their memory, beside etcd. docs/benchmarks.md has the method.
 
+Needs Linux, root, tc, etcd, protoc, 24 GB of memory for etcd, and 35 GB of disk.
 Prints Markdown. Each result goes to stderr as it comes. The exit code is 1 if a row failed."""
 
 import argparse
@@ -385,7 +386,7 @@ def table(results: list[Result]) -> Iterator[str]:
                 yield "A member caught up from the log: raise --rolling-missed."
         elif it["row"] == "digests":
             yield f"\nThe digests of {it['equal']} members are equal."
-        elif it["row"] == "memory":
+        elif it["row"] == "memory" and any(other["row"] == "load" for other in results):
             peaks = ", ".join(f"{peak / (1 << 20):,.0f}" for peak in it["peaks"].values())
             yield f"\nPeak resident memory of {it['system']}'s members: {peaks} MiB."
         elif it.get("errors"):

@@ -275,6 +275,9 @@ class Etcd(Members):
         if self.stored() < pairs:
             self.client("fill", first=self.stored(), keys=pairs, clients=32, seconds=FOR_EVER).result()
             (self.home / "stored").write_text(str(pairs))
+            # After these transactions the leader allocates hundreds of KB for each call, until it restarts.
+            if "zipfian" in self.options.rows:
+                self.kill_all()
 
     def zipfian(self, pairs: int, reads: int, seconds: int, warm_up: int) -> Client:
         # etcd relies on the page cache, which some virtual machines trim while a process is paused.

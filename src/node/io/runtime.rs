@@ -1,4 +1,4 @@
-//! The node's own runtime, for network and replica: blocking or ending the application's runtime does not delay heartbeats.
+//! The node's own runtime, for network and replica: blocking the application's runtime does not delay heartbeats.
 
 use std::io;
 use std::sync::Arc;
