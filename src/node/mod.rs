@@ -28,6 +28,7 @@ pub mod stop;
 pub mod tables;
 #[cfg(test)]
 mod tests;
+pub mod transfers;
 
 use std::ops::Deref;
 use std::pin::Pin;

@@ -47,13 +47,7 @@ pub use self::ready::ReplicaAdvanceOutcome;
 use self::snapshots::SnapshotState;
 use self::snapshots::compaction::CompactionState;
 pub use self::snapshots::log_growth::LogGrowthPolicy;
-use self::snapshots::transfers::SnapshotTransfers;
 use self::status::ReplicaCounters;
-use self::tables::TableState;
-use self::tables::repair::TableRepairState;
-use self::tables::repair_requests::PeerRepairRequests;
-pub use self::tables::scrub::ScrubProgress;
-use self::tables::scrub::TableScrubState;
 use self::turns::TransactionTurnQueue;
 use self::writes::quota::QuotaAccounting;
 pub use self::writes::quota::automatic_quota;
@@ -70,6 +64,8 @@ use crate::node::log::sync_times::LogSyncLatencies;
 use crate::node::membership::Membership;
 use crate::node::stop::StopReason;
 use crate::node::tables::sizes::TableSizeLimits;
+use crate::node::tables::{Tables, TablesConfig};
+use crate::node::transfers::Transfers;
 use crate::raft::{FollowerLogRegression, Raft, RoleKind, SoftState};
 use crate::wire::client::Refusal;
 
@@ -112,12 +108,9 @@ pub struct Replica {
     raft: Raft,
     map: StateMachine,
     backlog: ApplyBacklog,
-    tables: TableState,
-    transfers: SnapshotTransfers,
+    tables: Tables,
+    transfers: Transfers,
     cold_reads: ColdReads,
-    scrub: TableScrubState,
-    repair: TableRepairState,
-    repair_requests: PeerRepairRequests,
     membership: Membership,
     evicted: EvictedLogReader,
     config: ReplicaConfig,
@@ -195,15 +188,18 @@ impl Replica {
         let expiry = LogClock::new(map.log_time());
         let (soft_state, recovered_last_index) = (raft.soft_state(), raft.status().last.index);
         let watches = Watches::new(config.history_bytes, map.applied().index.0);
+        let tables = TablesConfig {
+            sizes: config.tables,
+            max_raft_state: config.max_raft_state,
+            scrub_period: config.scrub_period,
+            repair_enabled: config.repair_enabled,
+        };
         let mut replica = Self {
             raft,
             backlog: ApplyBacklog::default(),
-            tables: TableState::new(config.tables, &map),
-            transfers: SnapshotTransfers::default(),
+            tables: Tables::new(tables, &map),
+            transfers: Transfers::default(),
             cold_reads: ColdReads::default(),
-            scrub: TableScrubState::default(),
-            repair: TableRepairState::default(),
-            repair_requests: PeerRepairRequests::default(),
             map,
             membership,
             watches,
@@ -250,6 +246,10 @@ impl Replica {
         Refusal::NotLeader { leader: leader.and_then(|id| Some((id, self.leader_address?))) }
     }
 
+    fn is_sole_member(&self) -> bool {
+        self.raft.configuration().members_and_leaving_voters().count() == 1
+    }
+
     /// Whether the disk lacks room for more log, or for the snapshot that would allow compaction.
     fn is_disk_full(&self) -> bool {
         self.raft.is_disk_full() || self.snapshot.has_failed_for_lack_of_space()
@@ -282,6 +282,11 @@ impl Replica {
     /// Which cluster this node belongs to, and which peers it admits.
     pub fn membership(&self) -> &Membership {
         &self.membership
+    }
+
+    /// The state of the map's tables.
+    pub fn tables(&self) -> &Tables {
+        &self.tables
     }
 
     /// The Raft core, for external checks.

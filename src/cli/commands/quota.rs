@@ -70,8 +70,9 @@ pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyl
     }
     if let Some(automatic) = automatic.filter(|automatic| set > Some(*automatic)) {
         let fits = size::format_bytes(automatic);
-        let has_tables = read_gauge(&clerk, "raft_cluster_version").await.is_some_and(|version| version >= 4);
-        output::print_note(&match has_tables {
+        let allows_tables =
+            read_gauge(&clerk, "raft_cluster_version").await.is_some_and(|version| version >= 4);
+        output::print_note(&match allows_tables {
             true => format!(
                 "raftmap: the default quota is {fits}: a map that outgrows a member's memory goes on in tables, and needs three times \
                  its size on that member's disk"

@@ -220,6 +220,11 @@ impl StateMachine {
         self.missing_tables_through_index() <= older.tables().last().map_or(0, |newest| newest.name().through)
     }
 
+    /// Whether a map that has the tables which this one lacks still has them after `other` was installed in its place.
+    pub fn can_follow(&self, other: &Self) -> bool {
+        other.has_tables() || self.missing_tables_through_index() == 0
+    }
+
     /// Takes the tables that this map lacks from `older`, an earlier state of the same log that [has them](Self::can_stack_on_tables_of).
     pub fn stack_on_tables_of(&mut self, older: &Self) {
         let is_lacking = |table: &&Table| table.name().after < self.missing_tables_through_index();

@@ -45,6 +45,12 @@ impl SnapshotImage {
         self.machine.has_tables()
     }
 
+    /// How many such images a node may hold for one purpose, if it allows `in_memory` of a map in memory. One with tables keeps two
+    /// trees, and the tables that merges replace, for as long as it takes to read the whole map.
+    pub fn copies_max(&self, in_memory: usize) -> usize {
+        if self.has_tables() { 1 } else { in_memory }
+    }
+
     /// The frozen tree, if that was frozen at this very position: with the tables before it, it holds all pairs.
     pub fn tree_frozen_at_this_position(&self) -> Option<&FrozenTree> {
         self.machine.frozen().filter(|frozen| frozen.name().through == self.applied().index.0)

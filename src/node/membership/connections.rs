@@ -197,7 +197,7 @@ impl Membership {
         let peer = self.peer_mut(contact.id);
         // Until the peer reports it anew, or each of its restarts would lower the quota for a moment.
         let is_same =
-            |before: &PeerStartRecord| before.disk == theirs.disk && theirs.protocol_max.has_tables();
+            |before: &PeerStartRecord| before.disk == theirs.disk && theirs.protocol_max.allows_tables();
         let disk_space = peer.last_start.filter(is_same).and_then(|before| before.disk_space);
         let last_start = PeerStartRecord { disk: theirs.disk, boot: theirs.boot, memory, disk_space };
         let before = peer.last_start.replace(last_start);

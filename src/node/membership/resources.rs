@@ -12,14 +12,19 @@ impl Membership {
     /// The connected peers that take reports of tables.
     pub fn peers_accepting_table_reports(&self) -> impl Iterator<Item = NodeId> {
         let takes_them =
-            |peer: &&PeerHandshake| peer.extension().is_some() && peer.hello().protocol_max.has_tables();
+            |peer: &&PeerHandshake| peer.extension().is_some() && peer.hello().protocol_max.allows_tables();
         let own = self.admission.local.hello.protocol_max;
         self.admission
             .peers
             .connected()
             .filter(takes_them)
-            .filter(move |_| own.has_tables())
+            .filter(move |_| own.allows_tables())
             .map(|peer| peer.id)
+    }
+
+    /// Whether `peer` is one of those.
+    pub fn accepts_table_reports(&self, peer: NodeId) -> bool {
+        self.peers_accepting_table_reports().any(|connected| connected == peer)
     }
 
     /// The bytes that a peer's disk has for tables, as it has last reported them.

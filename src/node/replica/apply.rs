@@ -96,7 +96,7 @@ impl Replica {
     ) -> Result<(), StopReason> {
         let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
         self.write_latencies.on_committed(last, now);
-        if !self.map.has_tables() && self.backlog.is_empty() && !self.apply_waits_for_memtable_freeze() {
+        if self.backlog.is_empty() && self.tables.may_apply_in_place(&self.map, self.view()) {
             return self.apply_in_place(now, &committed, host);
         }
         self.backlog.entries.extend(committed);
@@ -110,7 +110,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) -> Result<bool, StopReason> {
         if self.backlog.is_empty() {
-            self.raft.pause_applying(self.awaits_repair(), false);
+            self.raft.pause_applying(self.tables.awaits_repair(), false);
             return Ok(false);
         }
         let before = self.map.applied();
@@ -118,7 +118,7 @@ impl Replica {
             self.backlog.has_running_job = false;
             self.handle_batch_result(now, *result, host)?;
         }
-        if self.awaits_repair() {
+        if self.tables.awaits_repair() {
             // Not as blocked: it may be the only node that can be elected.
             self.raft.pause_applying(true, false);
             return Ok(false);
@@ -129,7 +129,7 @@ impl Replica {
         {
             // Under load a batch is out at all other times.
             self.maybe_snapshot(host);
-            if self.apply_waits_for_memtable_freeze() {
+            if self.tables.apply_awaits_freeze(&self.map, self.view()) {
                 sometimes!("entries waited for a table to be written");
                 break;
             }
@@ -145,12 +145,15 @@ impl Replica {
     pub(super) fn is_apply_awaiting_io_retry(&self) -> bool {
         self.backlog.retry_ticks > 0
             || self.apply_waits_for_space()
-            || !self.snapshot.has_no_retry_pending() && self.apply_waits_for_memtable_freeze()
+            || !self.snapshot.has_no_retry_pending()
+                && self.tables.apply_awaits_freeze(&self.map, self.view())
     }
 
     /// Whether committed entries wait for disk space.
     pub(super) fn apply_waits_for_space(&self) -> bool {
-        !self.backlog.entries.is_empty() && self.is_disk_full() && self.apply_waits_for_memtable_freeze()
+        !self.backlog.entries.is_empty()
+            && self.is_disk_full()
+            && self.tables.apply_awaits_freeze(&self.map, self.view())
     }
 
     /// Applies the first entries of the backlog, or gives them to a job. Raft's own entries end a batch, and read no table.
@@ -159,11 +162,11 @@ impl Replica {
             matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Command | EntryKind::Span))
         };
         let commands = self.backlog.entries.iter().take_while(holds_commands);
-        if !self.map.has_tables() || commands.clone().next().is_none() {
+        if self.tables.may_apply_in_place(&self.map, self.view()) || commands.clone().next().is_none() {
             let next = self.backlog.entries.pop_front();
             return self.apply_in_place(now, next.as_slice(), host);
         }
-        let tree_bytes_max = self.memtable_bytes_that_stall_apply();
+        let tree_bytes_max = self.tables.tree_bytes_max(&self.map, self.view());
         match apply_to_clone(self.map.clone(), commands.clone(), tree_bytes_max) {
             Ok(applied) => self.adopt_applied_batch(now, applied, host),
             Err(ApplyBatchError::Entry(fault)) => return Err(fault),
@@ -172,7 +175,7 @@ impl Replica {
                 let (map, entries, keys_max) = (
                     self.map.clone_allowing_blocking_reads(),
                     commands.cloned().collect(),
-                    self.tables.sizes.batch_keys,
+                    self.tables.sizes().batch_keys,
                 );
                 host.start_job(BackgroundJob::Tables(TableJob::Apply(
                     ApplyBatch { map, entries, tree_bytes_max, keys_max }.into(),
@@ -190,7 +193,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
         match result {
-            Ok(applied) if applied.base == self.map.applied() && !self.awaits_repair() => {
+            Ok(applied) if applied.base == self.map.applied() && !self.tables.awaits_repair() => {
                 self.adopt_applied_batch(now, applied, host)
             }
             Ok(late) => {
@@ -263,7 +266,9 @@ impl Replica {
         self.raft.on_applied(last.position.index);
         self.quota_accounting.release_through(last.position.index);
         self.throttle_snapshot_writing(host);
-        self.throttle_merges(entries, host);
+        if self.tables.should_throttle_merges(entries) {
+            host.request_snapshot_or_merge_pause();
+        }
         self.membership.advance_commit_mark(last, self.soft_state.term);
     }
 

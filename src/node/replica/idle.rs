@@ -4,12 +4,14 @@ use std::time::Duration;
 
 use super::Replica;
 use crate::config::duration_to_ticks;
+use crate::node::tables::SWEEP_DELAY_TICKS;
 
 /// The most ticks that a replica with peers defers: waking up costs more than the work of an idle tick.
 const IDLE_DEFERRED_TICKS_MAX: u32 = 8;
 /// The longest sleep while a timer counts ticks. After a longer one the host delivers this many ticks, so that each periodic check,
 /// such as that of the memory limit, runs before the next request.
 pub const IDLE_SLEEP_TICKS_MAX: u32 = 300;
+const _: () = assert!(SWEEP_DELAY_TICKS <= IDLE_SLEEP_TICKS_MAX);
 
 impl Replica {
     /// The number of ticks until one does something, at least 1. `u32::MAX`: none will before the next input.
@@ -29,23 +31,16 @@ impl Replica {
         let is_at_rest = self.raft.is_idle_sole_leader()
             && self.membership.is_quiescent()
             && self.snapshot.has_no_retry_pending()
-            && self.tables.merges.has_no_retry_pending()
+            && !self.tables.has_retry_pending()
             && !self.is_disk_full();
         if !is_at_rest {
             return self.raft.ticks_until_due().min(IDLE_DEFERRED_TICKS_MAX);
         }
         let may_expire = self.config.read_snapshots.lifetime != Duration::MAX;
         let read_snapshots = (may_expire && self.read_snapshots.count() > 0).then_some(IDLE_SLEEP_TICKS_MAX);
-        // A reader on another thread does not say when it lets go of a replaced table.
-        let retired = (!self.tables.retired.is_empty()).then_some(IDLE_SLEEP_TICKS_MAX);
-        let counted =
-            [self.watches.ticks_until_timeout(), read_snapshots, retired, self.tables.ticks_until_sweep]
-                .map(|ticks| Some(ticks?.min(IDLE_SLEEP_TICKS_MAX)));
-        counted
-            .into_iter()
-            .chain([self.time_until_expiry_check().map(duration_to_ticks), self.ticks_until_scrub_step()])
-            .flatten()
-            .min()
-            .map_or(u32::MAX, |ticks| ticks.max(1))
+        let watches = self.watches.ticks_until_timeout().map(|ticks| ticks.min(IDLE_SLEEP_TICKS_MAX));
+        let expiry = self.time_until_expiry_check().map(duration_to_ticks);
+        let timers = [watches, read_snapshots, expiry, self.tables.ticks_until_due(&self.map)];
+        timers.into_iter().flatten().min().map_or(u32::MAX, |ticks| ticks.max(1))
     }
 }

@@ -42,11 +42,11 @@ impl Replica {
                 if durable.through.is_none() && self.raft.is_disk_full() {
                     self.abort_compaction(Refusal::NoSpace, host);
                 }
-                let base = self.tables.recorded_snapshot_index_if_in_tables();
+                let base = self.tables.base();
                 self.on_durable(now, durable);
                 // Before a received snapshot is acknowledged: the leader may send the next one at once.
-                if base != self.tables.recorded_snapshot_index_if_in_tables() {
-                    self.broadcast_table_report_if_changed(host);
+                if base != self.tables.base() {
+                    self.broadcast_table_report(host);
                 }
             }
             ReplicaInput::Compact { requester, condition } => {
@@ -66,7 +66,10 @@ impl Replica {
                 self.send_snapshot_to_waiting_peers(is_written, host);
             }
             ReplicaInput::SnapshotArrived(arrived) => self.on_snapshot_received(*arrived, host),
-            ReplicaInput::SnapshotSent { peer, result } => self.on_snapshot_sent(peer, result),
+            ReplicaInput::SnapshotSent { peer, result } => {
+                self.transfers.on_sent(peer, result);
+                self.raft.on_snapshot_transfer_result(peer, result);
+            }
             ReplicaInput::SnapshotDamaged(snapshot) => {
                 self.snapshot.mark_damaged(snapshot);
                 self.transfers.drop_streams_of(snapshot);
@@ -103,8 +106,10 @@ impl Replica {
     fn on_peer_event(&mut self, event: PeerEvent, host: &mut impl ReplicaHost) {
         let connected = if let PeerEvent::Connected(contact) = &event { Some(contact.id) } else { None };
         let disconnected = if let PeerEvent::Disconnected(peer) = event { Some(peer) } else { None };
-        if let PeerEvent::Note(peer, PeerNote::Tables(report)) = event {
-            self.on_table_report(peer, report);
+        if let PeerEvent::Note(peer, PeerNote::Tables(report)) = event
+            && self.membership.accepts_table_reports(peer)
+        {
+            self.transfers.on_report(peer, report);
         }
         self.membership.on_peer_event(event, &mut self.raft, &mut self.evicted, host);
         connected.or(disconnected).into_iter().for_each(|peer| self.reset_table_reports(peer, host));
@@ -120,7 +125,7 @@ impl Replica {
         self.disk.syncs.record(durable.sync_duration);
         durable.through.into_iter().for_each(|through| self.write_latencies.on_durable(through, now));
         self.record_disk_usage(&durable);
-        durable.through.into_iter().for_each(|through| self.tables.on_batch_durable(through));
+        durable.through.into_iter().for_each(|through| self.tables.on_durable(through));
         match durable.through {
             Some(through) => self.raft.on_durable(through),
             None => self.raft.on_sync_progress(),
@@ -138,7 +143,9 @@ impl Replica {
         self.disk.counters = durable.counters;
         self.disk.disk_bytes = durable.disk_bytes;
         self.disk.log_bytes = durable.log_bytes;
-        self.record_free_bytes(durable.free_bytes);
+        if durable.free_bytes != self.disk.free_bytes {
+            self.tables.on_free_bytes_changed(&self.map, durable.free_bytes);
+        }
         self.disk.free_bytes = durable.free_bytes;
     }
 
@@ -181,16 +188,9 @@ impl Replica {
         self.propose_cluster_id();
         self.update_quota();
         self.transfer_leadership_if_set_not_to_lead(now);
-        self.accumulate_merge_wait(now);
-        self.transfer_leadership_if_damaged();
-        self.serve_repair_requests(host);
         self.snapshot.tick();
         self.backlog.tick_read_retry_delay();
-        self.tables.tick();
-        self.maybe_start_scrub_step(now, host);
-        self.maybe_schedule_disk_measurement();
-        self.transfers.tick();
-        self.broadcast_table_report_if_changed(host);
+        self.tick_tables(now, host);
         if self.apply_waits_for_space() {
             self.pending.fail_unapplied_reads(&Refusal::NoSpace, host);
         }

@@ -81,6 +81,12 @@ impl Replica {
         }
     }
 
+    /// The members that await repair, this one included. Their logs fill up, and their maps are no copy to rely on.
+    fn damaged_members(&self) -> Vec<NodeId> {
+        let own = self.tables.awaits_repair().then(|| self.membership.node_id());
+        self.transfers.damaged_peers().map(|(id, _)| id).chain(own).collect()
+    }
+
     fn reply_members(&self, requesters: &[Requester], tolerates: Option<u32>, host: &mut impl ReplicaHost) {
         // Until the leader has committed the end of joint consensus, the next leader may still need the old voters.
         let knows_commit =

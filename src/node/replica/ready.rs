@@ -61,7 +61,7 @@ impl Replica {
             if self.raft.has_entries_to_apply() {
                 // Under load there may always be more to apply, so snapshots and reads cannot wait until that ends.
                 self.maybe_snapshot(host);
-                self.start_table_maintenance(host);
+                self.maintain_tables(host);
                 self.answer_reads(now, host);
                 return Ok(ReplicaAdvanceOutcome::MoreWork);
             }
@@ -70,7 +70,7 @@ impl Replica {
         let has_cleaned = self.advance_startup_cleanup(now, host);
         self.discard_late_received_snapshots(host);
         self.maybe_snapshot(host);
-        self.start_table_maintenance(host);
+        self.maintain_tables(host);
         self.answer_reads(now, host);
         let has_more = has_applied
             || self.raft.has_entries_to_apply()
@@ -136,10 +136,10 @@ impl Replica {
             // Or the end of the loan would drop the old map on this thread.
             self.withdraw_lent_map(host);
             self.install_snapshot(snapshot, host)?;
-            self.update_repair_state(host);
+            self.update_repair(host);
         }
         marked.into_iter().for_each(|(number, mark)| {
-            self.tables.on_snapshot_record_submitted(number, mark.snapshot.position.index)
+            self.tables.on_snapshot_submitted(number, mark.snapshot.position.index)
         });
         // Before anything is acknowledged: the cluster id is recorded first.
         self.membership.refresh_from_raft(&self.raft, host);

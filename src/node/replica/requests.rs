@@ -20,7 +20,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         self.counters.count_request(&request.body);
-        if self.awaits_repair()
+        if self.tables.awaits_repair()
             && let Some(refusal) = self.refusal_until_repaired(&request.body)
         {
             return request
@@ -28,6 +28,34 @@ impl Replica {
                 .for_each(|id| host.reply(client, Response { id, body: Err(refusal.clone()) }));
         }
         self.dispatch_unless_keys_are_locked(now, client, owner, request, host);
+    }
+
+    /// The refusal of a request that needs the map, by a node that awaits repair. Clients go to another member.
+    fn refusal_until_repaired(&self, body: &RequestBody) -> Option<Refusal> {
+        match body {
+            RequestBody::Open
+            | RequestBody::Close { .. }
+            | RequestBody::Write(_)
+            | RequestBody::WriteBatch(_)
+            | RequestBody::Transact(_)
+            | RequestBody::Turn(_)
+            | RequestBody::Read(_)
+            | RequestBody::ReadAt { .. }
+            | RequestBody::ReadAtLeader { .. }
+            | RequestBody::Stale(_)
+            | RequestBody::Image { .. } => Some(self.not_leader_refusal()),
+            RequestBody::Digest => Some(Refusal::Busy),
+            RequestBody::Part { .. }
+            | RequestBody::Status
+            | RequestBody::Metrics
+            | RequestBody::Members
+            | RequestBody::NodeInfo
+            | RequestBody::ClusterInfo
+            | RequestBody::Quota
+            | RequestBody::Addresses
+            | RequestBody::Init(_)
+            | RequestBody::AdminRequest(_) => None,
+        }
     }
 
     /// Handles a request that no turn holds back.
@@ -186,9 +214,9 @@ impl Replica {
             .leader
             .is_some_and(|leader| leader == self.raft.status().id && leader != joiner.incarnation.id)
             && self.is_sole_member()
-            && self.next_snapshot_writes_table()
-            && self.raft.max_protocol().min(joiner.max_protocol).has_tables()
-            && !self.raft.configuration().cluster_version.has_tables()
+            && self.tables.snapshot_flushes(&self.map, self.view())
+            && self.raft.max_protocol().min(joiner.max_protocol).allows_tables()
+            && !self.raft.configuration().cluster_version.allows_tables()
     }
 
     fn handle_admin_request(

@@ -3,7 +3,7 @@
 pub(super) mod compaction;
 mod install;
 pub(super) mod log_growth;
-pub(super) mod transfers;
+mod transfers;
 
 use std::sync::Arc;
 
@@ -13,7 +13,6 @@ use raftmap_storage::types::{Index, SnapshotId};
 use super::{BackgroundJob, LogGrowthPolicy, Replica, ReplicaHost};
 use crate::kv::SnapshotImage;
 use crate::node::stop::chain;
-use crate::raft::Incarnation;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::client::Refusal;
 
@@ -36,8 +35,6 @@ pub(super) struct SnapshotState {
     retry_ticks: u32,
     /// The last snapshot found no room on the disk, so the log cannot be compacted.
     no_space: bool,
-    /// Members that wait for a new snapshot, from which an empty log can start.
-    awaited_by: Vec<Incarnation>,
 }
 
 /// Bytes of log between two snapshots from which on members stagger them. Less log means small snapshots, which delay nothing.
@@ -83,10 +80,6 @@ impl SnapshotState {
         self.latest.map_or(Index(0), |latest| latest.position.index)
     }
 
-    pub(super) fn is_awaited_by(&self, peer: Incarnation) -> bool {
-        self.awaited_by.contains(&peer)
-    }
-
     /// Marks the latest snapshot as unsendable. A transfer of an earlier one may fail late, and says nothing about the latest.
     pub(super) fn mark_damaged(&mut self, snapshot: SnapshotId) {
         if self.latest == Some(snapshot) {
@@ -118,9 +111,8 @@ fn snapshot_threshold_bytes(bound: u64, sends_one: bool) -> u64 {
 impl Replica {
     /// The log's bound, which may have grown with the latest snapshot. With tables it follows the tree, and there always is one.
     pub(super) fn log_bound(&self) -> Option<u64> {
-        if self.map.has_tables() {
-            let most = self.tables.sizes.log_bytes;
-            return Some(self.config.max_raft_state.map_or(most, |configured| configured.min(most)));
+        if let Some(bound) = self.tables.log_bound(&self.map) {
+            return Some(bound);
         }
         let snapshot_bytes = self.snapshot.map_bytes_for_log_bound();
         self.config
@@ -131,19 +123,14 @@ impl Replica {
     /// Updates the log's bound after the latest snapshot has changed.
     pub(super) fn update_log_bound(&mut self) {
         self.snapshot.largest_map_bytes = 0;
-        // Such a snapshot's file is short, and says nothing about the cost of sending it.
-        self.raft.keep_compacted_bytes_for_followers(if self.map.has_tables() {
-            self.tables.sizes.trailing_bytes
-        } else {
-            0
-        });
+        self.raft.keep_compacted_bytes_for_followers(self.tables.trailing_log_bytes(&self.map));
         self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
     }
 
     /// Lets a long log grow with the map between two snapshots. A snapshot amid a load would only copy what the log holds.
     fn grow_log_bound_with_map(&mut self) {
         if self.config.log_growth == LogGrowthPolicy::Long
-            && !self.map.has_tables()
+            && self.tables.log_bound(&self.map).is_none()
             && self.map.pair_records_bytes() > self.snapshot.map_bytes_for_log_bound()
         {
             self.snapshot.largest_map_bytes = self.map.pair_records_bytes();
@@ -177,18 +164,20 @@ impl Replica {
     }
 
     fn take_snapshot(&mut self, host: &mut impl ReplicaHost) {
-        let may_freeze = !self.backlog.has_running_job() && !self.flush_waits_for_merges();
-        let must_freeze = self.map.frozen().is_none()
-            && self.map.active_tree_memory_bytes() >= self.tables.sizes.tree_bytes;
+        let may_freeze = !self.backlog.has_running_job() && !self.tables.flush_awaits_merges(&self.map);
+        let must_freeze = self.map.frozen().is_none() && self.tables.is_tree_full(&self.map);
         if self.snapshot.frozen_image.is_some() && !(may_freeze && must_freeze) {
             return self.snapshot.awaiting_durable_log.clone_from(&self.snapshot.frozen_image);
         }
         // A snapshot that is only written again keeps its form.
-        if self.next_snapshot_writes_table() && self.map.applied_index() > self.snapshot.latest_index() {
+        if self.tables.snapshot_flushes(&self.map, self.view())
+            && self.map.applied_index() > self.snapshot.latest_index()
+        {
             if !may_freeze {
                 return;
             }
-            self.freeze_memtable(host);
+            self.withdraw_lent_map(host);
+            self.tables.freeze(&mut self.map);
         }
         self.tables.on_snapshot_taken(&self.map);
         self.snapshot.awaiting_durable_log = Some(self.image_with_configuration());
@@ -202,14 +191,14 @@ impl Replica {
     /// Slows the snapshot that is being written, in favour of writes, while the log is below its bound and no member waits.
     pub(super) fn throttle_snapshot_writing(&self, host: &mut impl ReplicaHost) {
         let has_time = || {
-            let is_awaited = !self.snapshot.awaited_by.is_empty() || self.raft.sends_snapshot();
+            let is_awaited = self.transfers.has_waiting() || self.raft.sends_snapshot();
             let bound =
                 self.log_bound().filter(|_| self.has_space_to_grow_log()).or(self.config.max_raft_state);
             !is_awaited
                 && !self.is_disk_full()
                 && bound.is_some_and(|bound| self.raft.raft_state_bytes() < bound)
         };
-        if self.snapshot.is_writing_file && !self.map.has_tables() && has_time() {
+        if self.snapshot.is_writing_file && self.tables.may_throttle_snapshot(&self.map) && has_time() {
             host.request_snapshot_or_merge_pause();
         }
     }
@@ -234,20 +223,23 @@ impl Replica {
     }
 
     fn is_snapshot_due(&self) -> bool {
-        if !self.snapshot.awaited_by.is_empty()
+        if self.transfers.has_waiting()
             && self.snapshot.may_begin_snapshot()
             && self.can_snapshot_seed_empty_member(self.map.applied().index)
         {
             return true;
         }
         let is_missing = |beyond| self.snapshot.latest_index() <= beyond && beyond < self.map.applied_index();
-        if self.repair_requests.needs_snapshot_beyond.is_some_and(is_missing) {
+        if self.transfers.repair_index().is_some_and(is_missing) {
             return self.snapshot.may_begin_snapshot();
         }
-        if self.next_snapshot_writes_table() {
+        if self.tables.snapshot_flushes(&self.map, self.view()) {
             let near = self.log_bound().is_some_and(|bound| self.is_log_near_bound(bound, bound));
+            let outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.latest_bytes();
             return self.may_take_snapshot()
-                && (near || self.snapshot.frozen_image.is_some() || self.is_flush_due());
+                && (near
+                    || self.snapshot.frozen_image.is_some()
+                    || self.tables.is_flush_due(&self.map, outweighs_snapshot));
         }
         let Some(least) = self.config.max_raft_state else { return false };
         // The bound of a long log is known only once the log is replayed.
@@ -360,12 +352,12 @@ impl Replica {
     pub(super) fn can_snapshot_seed_empty_member(&self, index: Index) -> bool {
         let version = self.configuration_at(index).cluster_version;
         let is_too_large = || {
-            self.raft.newest_irrevocable_configuration().cluster_version.has_tables()
-                && self.transfers.any_peer_lacks_memory_for(self.map.footprint())
+            self.raft.newest_irrevocable_configuration().cluster_version.allows_tables()
+                && !self.transfers.fits_all_memories(self.map.footprint())
         };
         (version.has_dynamic_membership()
             || self.raft.configuration().cluster_version.has_static_membership())
-            && (version.has_tables() || !is_too_large())
+            && (version.allows_tables() || !is_too_large())
     }
 }
 

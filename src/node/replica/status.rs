@@ -1,11 +1,11 @@
 //! This node's status, node info and metrics.
 
-use super::tables::status::MergeWriteStallTimer;
 use super::{ReceivedSnapshot, Replica, ReplicaHost};
+use crate::node::tables;
 use crate::raft::RoleKind;
 use crate::wire::addresses::WRONG_ADDRESSES_GAUGE;
 use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody};
-use crate::wire::footprint::MEMORY_LIMIT_GAUGE;
+use crate::wire::footprint::{MEMORY_LIMIT_GAUGE, TableStatus};
 use crate::wire::members::NodeInfo;
 use crate::wire::quota::QuotaSource;
 use crate::wire::turn::TransactionTurnRequest;
@@ -19,20 +19,8 @@ pub(super) struct ReplicaCounters {
     pub(super) span_transactions: u64,
     /// Transactions that were proposed within their turn.
     pub(super) turn_commits: u64,
-    pub(super) tables_written: u64,
-    pub(super) merges: u64,
-    pub(super) merged_bytes: u64,
-    pub(super) merge_wait: MergeWriteStallTimer,
     /// Queries that a job has read from tables.
     pub(super) cold_reads: u64,
-    pub(super) scrubbed_bytes: u64,
-    pub(super) scrub_passes: u64,
-    /// How often an intact map was found to be damaged.
-    pub(super) damage_found: u64,
-    /// How often a damaged table was replaced.
-    pub(super) repairs: u64,
-    pub(super) whole_maps_sent: u64,
-    pub(super) changes_sent: u64,
     whole_maps_received: u64,
     changes_received: u64,
     snapshot_bytes_received: u64,
@@ -101,7 +89,7 @@ impl Replica {
             durable: raft.durable,
             raft_state_bytes: raft.raft_state_bytes,
             max_raft_state: self.log_bound(),
-            disk_bytes: self.disk.disk_bytes + self.table_bytes(),
+            disk_bytes: self.disk.disk_bytes + tables::file_bytes(self.map.tables()),
             snapshot: raft.snapshot,
             fsync_p50_us,
             fsync_p99_us,
@@ -120,12 +108,13 @@ impl Replica {
                 self.raft.status().id
             )
         };
+        let damage = || self.tables.damage_message(&self.map, self.view());
         NodeInfo {
             waits_for: self
                 .membership
                 .reason_not_in_cluster(&self.raft)
                 .or_else(|| self.raft.is_in_startup_check().then(startup_wait))
-                .or_else(|| self.damage_message().filter(|_| self.awaits_repair())),
+                .or_else(|| self.tables.awaits_repair().then(damage)?),
             removed: configuration.closed.iter().map(|id| id.0).collect(),
             revoked: configuration.revoked.iter().copied().collect(),
             limits: self.raft.is_bootstrapped().then(|| *self.map.limits()),
@@ -136,14 +125,18 @@ impl Replica {
     /// This node's metrics. Add a new counter of the replica here; other components have their own lists.
     pub(super) fn metrics(&self, host: &impl ReplicaHost) -> Metrics {
         let quota = self.quota();
+        let tables = TableStatus {
+            cold_reads: self.counters.cold_reads,
+            ..self.tables.status(&self.map, self.view())
+        };
         let own = [
             ("map_used_bytes_now", quota.used),
             ("raft_cluster_version", self.raft.configuration().cluster_version.0.into()),
             ("raft_leader_changes", self.counters.leader_changes),
             ("node_no_lead", self.config.no_lead.into()),
             ("node_snapshots_written", self.counters.snapshots_written),
-            ("node_snapshots_sent_whole", self.counters.whole_maps_sent),
-            ("node_snapshots_sent_changes", self.counters.changes_sent),
+            ("node_snapshots_sent_whole", self.transfers.whole_maps_sent()),
+            ("node_snapshots_sent_changes", self.transfers.changes_sent()),
             ("node_snapshots_received_whole", self.counters.whole_maps_received),
             ("node_snapshots_received_changes", self.counters.changes_received),
             ("node_snapshots_received_bytes", self.counters.snapshot_bytes_received),
@@ -173,7 +166,7 @@ impl Replica {
                     .map(|id| ("raft_version_held_by_now", id.0)),
             )
             .chain(self.membership.own_memory_limit().map(|memory| (MEMORY_LIMIT_GAUGE, memory)))
-            .chain(self.table_status().counters())
+            .chain(tables.counters())
             .chain(self.write_latencies.write_count_and_stage_micros());
         own.chain(self.disk.counters.named()).chain(host.counters()).collect()
     }

@@ -88,7 +88,7 @@ impl Replica {
     }
 
     fn check_leadership(&self) -> Result<(), Refusal> {
-        if self.soft_state.role != RoleKind::Leader || self.awaits_repair() {
+        if self.soft_state.role != RoleKind::Leader || self.tables.awaits_repair() {
             return Err(self.not_leader_refusal());
         }
         if self.is_stopping_as_sole_member() {
@@ -164,11 +164,8 @@ impl Replica {
             return Ok(());
         }
         self.check_disk_and_pending_write_limit()?;
-        let ttl_growth = if self.map_exceeds_a_voters_memory() {
-            self.check_table_space_and_ttl_memory(now, operation)?
-        } else {
-            0
-        };
+        let ttl_growth =
+            if self.map_exceeds_a_voters_memory() { self.check_table_bounds(now, operation)? } else { 0 };
         let growth = operation.footprint_growth_bound();
         let mut exemption = None;
         if let Some(quota) = self.quota_if_request_may_exceed(growth)? {
@@ -267,7 +264,7 @@ impl Replica {
         // On a full disk no client can use a session or renew a TTL, so none expires.
         if self.soft_state.role == RoleKind::Leader
             && !self.is_disk_full()
-            && !self.awaits_repair()
+            && !self.tables.awaits_repair()
             && self.expiry.poll_time_entry(now, &self.map)
         {
             sometimes!("a leader proposed an entry only to advance log time");

@@ -54,8 +54,7 @@ impl BackupImages {
     pub fn hold(&mut self, requester: Requester, image: SnapshotImage, configuration: &Configuration) {
         let clients = &self.shared.clients;
         self.held.retain(|_, held| !held.thread.is_finished() && clients.is_connected(held.client));
-        // An image with tables also keeps two trees, and the tables that merges replace meanwhile.
-        let body = match self.held.len() < if image.has_tables() { 1 } else { BACKUP_IMAGES_MAX } {
+        let body = match self.held.len() < image.copies_max(BACKUP_IMAGES_MAX) {
             true => self.spawn_image_thread(requester.client, image, configuration),
             false => Err(Refusal::Busy),
         };

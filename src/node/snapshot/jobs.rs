@@ -96,10 +96,9 @@ impl JobSender {
             BackgroundJob::ReadEvicted(read_job) => {
                 return self.file_tasks.send(FileWorkerTask::Segments(read_job));
             }
-            // One with tables keeps two trees for as long as it takes to read the whole map.
             BackgroundJob::Digest { client, id, ref image }
                 if self.queued_digests.load(Ordering::Relaxed)
-                    >= if image.has_tables() { 1 } else { QUEUED_DIGEST_JOBS_MAX } =>
+                    >= image.copies_max(QUEUED_DIGEST_JOBS_MAX) =>
             {
                 return self.shared.clients.reply(client, Response { id, body: Err(Refusal::Busy) });
             }

@@ -224,7 +224,7 @@ impl<F: Fs> SnapshotReceiver<F> {
         if loading.is_none() && receiver.read_back()?.is_some() {
             let (SnapshotId { position, length, .. }, configuration) =
                 (*receiver.id(), Configuration::decode(receiver.roster()));
-            let is_allowed = configuration.is_ok_and(|it| it.cluster_version.has_tables());
+            let is_allowed = configuration.is_ok_and(|it| it.cluster_version.allows_tables());
             let is_for_tables = |(dir, bytes): &(Arc<TableDir<F>>, u64)| {
                 length > *bytes || dir.highest_index_covered_without_gap().is_ok_and(|through| through > 0)
             };
@@ -362,7 +362,7 @@ impl<F: Fs> IncomingSnapshot<F> {
         if configuration.membership() != self.announcement.membership {
             return Err("the snapshot and its announcement list different members".to_owned().into());
         }
-        if self.is_stream() && !configuration.cluster_version.has_tables() {
+        if self.is_stream() && !configuration.cluster_version.allows_tables() {
             return Err("the snapshot's cluster version allows no tables".to_owned().into());
         }
         Ok(configuration)

@@ -277,9 +277,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     let mut replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
     replica.set_recovered_file_bytes(wal.disk_bytes());
     replica.set_initial_table_state(tables.capacity_bytes_for_tables(), has_built_table);
-    if replica.map().has_tables() {
-        replica.resume_scrub(files.read_scrub_mark());
-    }
+    replica.resume_scrub(|| files.read_scrub_mark());
     if let Some(private) = &options.private {
         let status = replica.raft().status();
         let wall_clock = private

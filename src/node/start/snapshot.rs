@@ -40,8 +40,9 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
         dir.recover(0)?;
-        let is_allowed = configuration.members_and_leaving_voters().count() == 1 && max_protocol.has_tables()
-            || configuration.cluster_version.has_tables();
+        let is_allowed = configuration.members_and_leaving_voters().count() == 1
+            && max_protocol.allows_tables()
+            || configuration.cluster_version.allows_tables();
         let has_room = || {
             dir.capacity_bytes_for_tables().is_none_or(|room| room > snapshot.length + snapshot.length / 8)
         };

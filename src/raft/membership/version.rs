@@ -49,7 +49,7 @@ impl Version {
     }
 
     /// Whether a member of a cluster may move its map to tables, which release 0.3.0 cannot open.
-    pub fn has_tables(self) -> bool {
+    pub fn allows_tables(self) -> bool {
         self >= Self::V4
     }
 

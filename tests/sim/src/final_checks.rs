@@ -251,7 +251,7 @@ impl World {
             eprintln!(
                 "{:?}, voters {voters:?}, outgoing {outgoing:?}, {:?}",
                 raft.status(),
-                replica.damage()
+                replica.tables().damage()
             );
         }
     }

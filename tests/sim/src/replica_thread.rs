@@ -117,7 +117,7 @@ impl World {
         if self.setup.tables.is_some() {
             node.disk.keep_trace();
         }
-        let awaited_repair = process.replica.awaits_repair();
+        let awaited_repair = process.replica.tables().awaits_repair();
         let ticks = process.ticker.deliver_inputs_and_ticks(
             clock,
             process.inbox.drain().unwrap_or_default(),
@@ -136,7 +136,7 @@ impl World {
             self.trace.sometimes("a follower synced a batch inline");
         }
         (buffer.files, process.lent) = (None, buffer.lent.take());
-        if process.replica.awaits_repair() {
+        if process.replica.tables().awaits_repair() {
             assert!(process.lent.is_none(), "a node that awaits repair lends its map");
             node.last_index_awaiting_repair = process.replica.raft().last_index();
             // A node that awaits repair transfers leadership, now and whenever it is elected.

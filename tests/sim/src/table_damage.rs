@@ -141,7 +141,7 @@ impl World {
 
     /// Checks that the scrub has found all damage on the node, and that the damage is repaired.
     pub fn check_tables_repaired(&self, node: &SimNode) -> Result<(), String> {
-        match node.process.as_ref().and_then(|process| process.replica.damage()) {
+        match node.process.as_ref().and_then(|process| process.replica.tables().damage()) {
             Some(damage) => Err(format!("node {} is not repaired: {}", node.id(), damage.description)),
             None if self.has_damaged_table(node) => {
                 Err(format!("node {} has not found its damage", node.id()))

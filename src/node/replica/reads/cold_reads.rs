@@ -61,7 +61,7 @@ impl PendingColdRequest {
 
 impl Replica {
     pub(in crate::node::replica) fn has_idle_disk_reader(&self) -> bool {
-        self.cold_reads.count() < self.tables.sizes.readers
+        self.cold_reads.count() < self.tables.sizes().readers
     }
 
     /// Starts a job for a read that the cache could not serve, or lets it wait for one.
@@ -168,7 +168,7 @@ impl Replica {
         if let Some(damage) = TableDamage::from_read_error(error) {
             self.on_needed_block_damaged(damage, host);
             sometimes!("a cold read hit a damaged table");
-            return match (self.awaits_repair(), &self.fault) {
+            return match (self.tables.awaits_repair(), &self.fault) {
                 (true, _) => self.not_leader_refusal(),
                 (false, Some(_)) => Refusal::Stopping,
                 (false, None) => Refusal::Busy,

@@ -38,7 +38,7 @@ impl Replica {
             || !self.is_in_serving_cluster()
             || applied.index < self.recovered_last_index
             || self.awaits_startup_session_and_key_cleanup()
-            || self.awaits_repair()
+            || self.tables.awaits_repair()
         {
             return None;
         }

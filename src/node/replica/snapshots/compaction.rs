@@ -102,8 +102,8 @@ impl Replica {
                     .take_jobs()
                     .for_each(|read_job| host.start_job(BackgroundJob::ReadEvicted(read_job)));
                 self.compaction.stage = CompactionStage::Merging;
-                if self.compaction.merges_all_tables && self.map.has_tables() {
-                    self.tables.merges.request_full_merge(through);
+                if self.compaction.merges_all_tables {
+                    self.tables.request_full_merge(&self.map, through);
                 }
                 self.advance_space_reclaiming_compaction(host);
             }
@@ -118,10 +118,8 @@ impl Replica {
 
     /// Whether the compaction has nothing more to wait for from the tables.
     pub(in crate::node::replica) fn has_merged_for_compaction(&self) -> bool {
-        let is_busy = || {
-            self.tables.merges.is_full_merge_requested() || self.tables.wants_sweep || self.tables.is_sweeping
-        };
-        self.compaction.stage == CompactionStage::Merging && !(self.compaction.merges_all_tables && is_busy())
+        self.compaction.stage == CompactionStage::Merging
+            && (!self.compaction.merges_all_tables || self.tables.is_full_merge_over())
     }
 
     fn compact_if_requested_or_map_shrank(&mut self, host: &mut impl ReplicaHost) {
@@ -145,7 +143,7 @@ impl Replica {
             .iter()
             .any(|(_, condition)| *condition == CompactCondition::Always);
         self.compaction.merges_all_tables =
-            is_asked && self.map.has_tables() || self.are_tables_much_larger_than_map();
+            self.tables.compaction_merges(&self.map, is_asked, self.estimated_snapshot_bytes());
         self.compaction.current_requesters =
             self.compaction.queued_requests.drain(..).map(|(requester, _)| requester).collect();
         self.compaction.stage = stage;
@@ -176,7 +174,7 @@ impl Replica {
             }
             CompactionStage::Purging => {
                 let response = match outcome {
-                    _ if self.compaction.merges_all_tables && self.tables.merges.full_merge_failed => {
+                    _ if self.compaction.merges_all_tables && self.tables.has_full_merge_failed() => {
                         Err(Refusal::NoSpace)
                     }
                     SpaceReclaimOutcome::Done => Ok(ResponseBody::Status(self.status().into())),
@@ -220,17 +218,12 @@ impl Replica {
             && !self.raft.sends_snapshot()
     }
 
-    /// Whether merges have been cut short, as a program with short runs does.
-    fn are_tables_much_larger_than_map(&self) -> bool {
-        self.table_bytes() > 3 * self.estimated_snapshot_bytes() + self.tables.sizes.slack_bytes
-    }
-
     /// Whether the deleted pairs, the log or the log's files are out of proportion to the map.
     fn is_directory_wasteful(&self) -> bool {
         let (fair, log) =
             (2 * self.estimated_snapshot_bytes() + WASTED_BYTES_TO_COMPACT_MIN, self.disk.log_bytes);
         let files = self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
-        self.are_tables_much_larger_than_map()
+        self.tables.are_bloated(&self.map, self.estimated_snapshot_bytes())
             || self.compaction.peak_map_bytes > fair
             || log > fair
             || files > LOG_FILES_TO_LOG_BYTES_RATIO_MAX * (log + WASTED_BYTES_TO_COMPACT_MIN) + fair

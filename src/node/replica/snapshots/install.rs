@@ -13,7 +13,7 @@ impl Replica {
         arrived: ReceivedSnapshot,
         host: &mut impl ReplicaHost,
     ) {
-        self.tables.on_snapshot_received_before_install(&arrived.map);
+        self.tables.on_snapshot_received(&arrived.map);
         if !self.membership.accepts_messages_from(arrived.from)
             || self.membership.request_commit_mark_confirmation(arrived.from, host)
         {
@@ -34,9 +34,8 @@ impl Replica {
     pub(in crate::node::replica) fn offer_received_snapshots_to_raft(&mut self) {
         for ReceivedSnapshot { from, term, snapshot, configuration, map, .. } in &self.received_snapshots {
             // Changes need the tables before them, also if another of these snapshots is installed first.
-            let can_stack_on =
-                |other: &ReceivedSnapshot| other.map.has_tables() || map.missing_tables_through_index() == 0;
-            if !map.can_stack_on_tables_of(&self.map) || !self.received_snapshots.iter().all(can_stack_on) {
+            let can_follow = |other: &ReceivedSnapshot| map.can_follow(&other.map);
+            if !map.can_stack_on_tables_of(&self.map) || !self.received_snapshots.iter().all(can_follow) {
                 continue;
             }
             let (mut from, mut term) = (*from, *term);
@@ -65,7 +64,7 @@ impl Replica {
     }
 
     fn discard_received_snapshot(&mut self, arrived: ReceivedSnapshot, host: &mut impl ReplicaHost) {
-        self.tables.on_received_snapshot_discarded(&arrived.map);
+        self.tables.on_snapshot_discarded(&arrived.map);
         host.start_job(BackgroundJob::DropMap { map: arrived.map });
     }
 

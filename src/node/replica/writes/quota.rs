@@ -12,9 +12,10 @@ use std::time::Duration;
 use raftmap_storage::types::{Index, NodeId};
 
 use super::headroom::{HeadroomBeyondQuota, ShareOfHeadroomBeyondQuota};
-use crate::kv::{FootprintGrowth, StateMachineRequest, WriteConditionState};
+use crate::kv::{FootprintGrowth, StateMachineRequest, WriteConditionState, WriteOperation};
 use crate::node::replica::Replica;
 use crate::node::tables::sizes::TableSizeLimits;
+use crate::node::tables::space;
 use crate::wire::client::Refusal;
 use crate::wire::quota::{Quota, QuotaSource};
 
@@ -38,7 +39,7 @@ pub(in crate::node::replica) struct QuotaAccounting {
     /// The memory or the disk from which `automatic` follows.
     automatic_source: Option<QuotaSource>,
     /// The bounds that the voter with the least memory needs the leader to keep.
-    pub(in crate::node::replica) strictest_limits: StrictestVoterTableLimits,
+    pub(super) strictest_limits: StrictestVoterTableLimits,
     /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so the quota is at least
     /// twice what fits in memory.
     is_quota_doubled: bool,
@@ -63,9 +64,9 @@ pub(in crate::node::replica) struct QuotaAccounting {
 
 /// The least of these [`TableSizeLimits`] among this node and the voters.
 #[derive(Clone, Copy, Debug, Default)]
-pub(in crate::node::replica) struct StrictestVoterTableLimits {
+pub(super) struct StrictestVoterTableLimits {
     map_bytes: u64,
-    pub(in crate::node::replica) ttl_bytes: u64,
+    ttl_bytes: u64,
     pub(super) amplifying_writes: usize,
 }
 
@@ -121,10 +122,6 @@ impl QuotaAccounting {
         }
     }
 
-    pub(in crate::node::replica) fn ttl_memory_of_pending_writes(&self) -> u64 {
-        self.reserved_for_ttls
-    }
-
     /// Frees the quota reserved for the entries up to `index`, which are applied or never will be.
     pub(in crate::node::replica) fn release_through(&mut self, index: Index) {
         while let Some((_, bytes)) = self.reservations.front().copied().filter(|(at, _)| *at <= index) {
@@ -154,13 +151,54 @@ impl Replica {
     /// Whether this node has tables, or another voter has too little memory for the map.
     #[inline]
     pub(super) fn map_exceeds_a_voters_memory(&self) -> bool {
-        self.map.has_tables() || self.map.footprint() > self.quota_accounting.strictest_limits.map_bytes
+        space::has_outgrown(&self.map, self.quota_accounting.strictest_limits.map_bytes)
+    }
+
+    /// Whether this leader may propose a write to such a map. Returns the most memory that the write adds in TTLs.
+    pub(super) fn check_table_bounds(
+        &mut self,
+        now: Duration,
+        operation: WriteOperation<'_>,
+    ) -> Result<u64, Refusal> {
+        if operation.stores_values() {
+            self.tables.check_room(now, &self.map, self.view())?;
+            self.tables.check_quorum_room(&self.map, self.raft.configuration(), self.transfers.reports())?;
+        }
+        let growth = self.map.ttl_bytes_growth_bound(operation);
+        let half_share = self.quota_accounting.strictest_limits.ttl_bytes;
+        let quota = if operation.looks_like_lock_queue_join() {
+            half_share * 2
+        } else {
+            space::ttl_memory_limit(&self.map, half_share)
+        };
+        let used = self.map.ttl_bytes();
+        if growth == 0 || used + self.quota_accounting.reserved_for_ttls + growth <= quota {
+            return Ok(growth);
+        }
+        sometimes!("a TTL was refused at the memory limit for TTLs");
+        Err(if used + growth <= quota {
+            Refusal::Busy
+        } else {
+            Refusal::AtQuota { used, quota, set_by: QuotaSource::Ttls }
+        })
+    }
+
+    /// The quota that a voter's disk allows, if its map may move to tables.
+    fn voter_disk_quota(&self, voter: NodeId) -> Option<(u64, QuotaSource)> {
+        let view = self.view();
+        let room = match voter == self.membership.node_id() {
+            true => self.tables.room_for_quota(&self.map, view),
+            false => self.membership.peer_disk_bytes_for_tables(voter),
+        }?;
+        let memories =
+            self.raft.configuration().voters().map(|voter| self.membership.memory_limit_of(voter.id));
+        let source = QuotaSource::Disk { id: (!view.is_sole_member).then_some(voter.0), space: room };
+        Some((space::disk_quota(room, view, memories), source))
     }
 
     /// What the voter with this memory can hold, but at least `least`, and why.
     fn voter_map_capacity_bytes(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
-        let (on_disk, in_memory) =
-            (self.quota_allowed_by_voter_disk(voter), automatic_quota(memory).max(least));
+        let (on_disk, in_memory) = (self.voter_disk_quota(voter), automatic_quota(memory).max(least));
         on_disk.filter(|(quota, _)| *quota > in_memory).unwrap_or(match self.private_time {
             Some(_) => (in_memory, QuotaSource::Process { memory }),
             None => (in_memory, QuotaSource::Member { id: voter.0, memory }),
@@ -180,10 +218,11 @@ impl Replica {
     pub(in crate::node::replica) fn update_quota(&mut self) {
         self.tables.set_memory_limit(self.membership.own_memory_limit());
         let (used, smallest) = (self.map.footprint(), self.membership.smallest_voter_memory());
-        let has_tables = self.raft.newest_irrevocable_configuration().cluster_version.has_tables();
-        let other = smallest.filter(|(_, voter)| has_tables && *voter != self.membership.node_id());
+        let view = self.view();
+        let other =
+            smallest.filter(|(_, voter)| view.cluster_allows_tables && *voter != self.membership.node_id());
         self.quota_accounting.strictest_limits = StrictestVoterTableLimits::from_own_and_least_voter_memory(
-            self.tables.sizes,
+            *self.tables.sizes(),
             other.map(|(memory, _)| memory),
         );
         let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
@@ -193,7 +232,8 @@ impl Replica {
             .filter(|quota| !is_set && !self.quota_accounting.is_quota_doubled && used > quota + quota / 8)
         {
             self.quota_accounting.is_quota_doubled = true;
-            if !has_tables && !self.may_have_tables() || self.config.max_raft_state.is_none() {
+            let may_move = view.cluster_allows_tables || self.tables.are_allowed(&self.map, view);
+            if !may_move || self.config.max_raft_state.is_none() {
                 tracing::warn!(
                     used,
                     quota,
@@ -205,7 +245,7 @@ impl Replica {
         self.quota_accounting.is_quota_doubled &= in_memory.is_some_and(|quota| used > quota / 5 * 4);
         // A leader can have its first table before it knows the other disks, and those may be small.
         let is_doubled =
-            self.quota_accounting.is_quota_doubled && !(self.map.has_tables() && self.is_sole_member());
+            self.quota_accounting.is_quota_doubled && !space::is_bounded_by_own_disk(&self.map, view);
         let least = in_memory.filter(|_| is_doubled).map_or(0, |quota| quota * 2);
         (self.quota_accounting.automatic, self.quota_accounting.automatic_source) =
             self.smallest_voter_capacity(least).unzip();
@@ -296,7 +336,7 @@ impl Replica {
         let set_by = self.quota().set_by.unwrap_or(QuotaSource::Setting);
         if matches!(set_by, QuotaSource::Disk { id, .. } if id.is_none_or(|id| id == self.membership.node_id().0))
         {
-            self.check_disk_measurement_is_fresh(now)?;
+            self.tables.check_measurement(now)?;
         }
         sometimes!("a write was refused for the quota");
         Err(Refusal::AtQuota { used, quota, set_by })

@@ -11,14 +11,14 @@ impl TableCluster {
         let job = self.take_job(at, is_read_job).expect("the value is not in the cache");
         self.run_job(at, job);
         assert!(matches!(self.cluster.take_response(at, read), Some(Err(Refusal::NotLeader { .. }))));
-        assert!(self.replica(at).awaits_repair());
+        assert!(self.replica(at).tables().awaits_repair());
     }
 
     #[track_caller]
     fn check_repaired(&mut self) {
         self.run_ticks_with_reports(20);
-        let digests =
-            [0, 1, 2].map(|at| (self.replica(at).damage(), self.replica(at).map().digest().unwrap()));
+        let digests = [0, 1, 2]
+            .map(|at| (self.replica(at).tables().damage(), self.replica(at).map().digest().unwrap()));
         assert_eq!(digests, [(None, digests[0].1); 3]);
         for at in 0..3 {
             let names: Vec<_> = self.replica(at).map().tables().iter().map(|table| table.name()).collect();
@@ -87,7 +87,7 @@ fn a_snapshot_below_the_applied_index_does_not_repair_a_damaged_member() {
     cluster.damage_table(follower);
     cluster.run_job(cluster.leader, transfer);
     assert_eq!(
-        (cluster.replica(follower).map().applied(), cluster.replica(follower).awaits_repair()),
+        (cluster.replica(follower).map().applied(), cluster.replica(follower).tables().awaits_repair()),
         (applied, true)
     );
     cluster.run_ticks_with_reports(20);
@@ -216,7 +216,7 @@ fn a_merge_that_finds_a_damaged_table_starts_a_repair() {
         cluster.write(put("zz", &"x".repeat(2 * TREE_BYTES)));
         cluster.run_ticks_with_reports(5);
     }
-    assert!(cluster.replica(follower).awaits_repair());
+    assert!(cluster.replica(follower).tables().awaits_repair());
     cluster.run_ticks_with_reports(20);
     let transfer = cluster.take_transfer();
     cluster.run_job(cluster.leader, transfer);

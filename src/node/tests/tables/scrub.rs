@@ -80,8 +80,9 @@ fn a_scrub_pass_reads_every_byte_once_per_period_and_the_node_sleeps_between_ste
     assert_eq!(cluster.disks[0].1.cache().bytes(), cached);
 
     cluster.next_scrub_step();
-    let (sleep, progress) =
-        (cluster.replica(0).ticks_until_scrub_step().unwrap(), cluster.replica(0).scrub_progress());
+    let replica = cluster.replica(0);
+    let sleep = replica.tables().ticks_until_scrub_step(replica.map()).unwrap();
+    let progress = replica.tables().scrub_progress(replica.map());
     assert_eq!(progress.done_bytes, STEP_BYTES);
     assert_eq!(u64::from(sleep), u64::from(PERIOD_TICKS) * STEP_BYTES / progress.total_bytes + 1);
     assert_eq!((0..sleep).position(|_| cluster.scrub_tick().is_some()), Some(sleep as usize - 1));
@@ -109,7 +110,7 @@ fn after_a_restart_the_scrub_resumes_promptly_at_its_stored_position() {
         scrub_period: Some(TICK * 1_000_000),
         ..config
     });
-    after.cluster.nodes[0].0.resume_scrub(before.cluster.nodes[0].1.scrub_mark);
+    after.cluster.nodes[0].0.resume_scrub(|| before.cluster.nodes[0].1.scrub_mark);
     let step = (0..=100).find_map(|_| after.scrub_tick());
     assert_eq!(step, Some((name, range.end..range.end + STEP_BYTES)));
 }
@@ -122,9 +123,12 @@ fn after_a_restart_the_scrub_rereads_a_damaged_block_first() {
     let mut after =
         TableCluster::sole_node_with(|config| ReplicaConfig { scrub_period: Some(Duration::MAX), ..config });
     after.flip_value_bit(0, UNCACHED_KEY);
-    after.cluster.nodes[0].0.resume_scrub(before.cluster.nodes[0].1.scrub_mark);
+    after.cluster.nodes[0].0.resume_scrub(|| before.cluster.nodes[0].1.scrub_mark);
     after.run_ticks_and_jobs(1);
-    assert_eq!(after.replica(0).damage(), Some(before.replica(0).damage().expect("a pass has ended")));
+    assert_eq!(
+        after.replica(0).tables().damage(),
+        Some(before.replica(0).tables().damage().expect("a pass has ended"))
+    );
 }
 
 #[test]
@@ -132,7 +136,13 @@ fn a_sole_node_reports_a_damaged_block_and_stops_only_when_a_read_needs_the_bloc
     let mut cluster = node_with_two_tables();
     cluster.flip_value_bit(0, UNCACHED_KEY);
     cluster.run_ticks_and_jobs(PERIOD_TICKS);
-    assert!(cluster.replica(0).damage().is_some_and(|damage| damage.description.starts_with("/d/table-")));
+    assert!(
+        cluster
+            .replica(0)
+            .tables()
+            .damage()
+            .is_some_and(|damage| damage.description.starts_with("/d/table-"))
+    );
     cluster.write(put("zz", "new"));
     assert_eq!([cluster.read(CACHED_KEY), cluster.read("zz")], [OLD_VALUE, "new"]);
 
@@ -152,10 +162,13 @@ fn a_block_that_can_be_read_again_is_no_longer_damaged() {
     let mut cluster = node_with_two_tables();
     cluster.flip_value_bit(0, UNCACHED_KEY);
     cluster.run_ticks_and_jobs(PERIOD_TICKS);
-    assert!(cluster.replica(0).damage().is_some());
+    assert!(cluster.replica(0).tables().damage().is_some());
     cluster.flip_value_bit(0, UNCACHED_KEY);
     cluster.run_ticks_and_jobs(PERIOD_TICKS + 101);
-    assert_eq!((cluster.replica(0).damage(), cluster.cluster.nodes[0].1.scrub_mark.suspect), (None, None));
+    assert_eq!(
+        (cluster.replica(0).tables().damage(), cluster.cluster.nodes[0].1.scrub_mark.suspect),
+        (None, None)
+    );
 }
 
 #[test]
@@ -165,9 +178,12 @@ fn a_table_whose_file_is_deleted_counts_as_damaged_after_a_scrub_pass() {
     cluster.disks[0].0.remove(&Path::new(DIR).join(name.to_string())).unwrap();
     cluster.run_scrub_passes(1);
     assert_eq!(
-        cluster.replica(0).damage().map(|it| it.description.clone()),
+        cluster.replica(0).tables().damage().map(|it| it.description.clone()),
         Some(format!("/d/{name} is missing"))
     );
     cluster.run_ticks_and_jobs(PERIOD_TICKS);
-    assert!(cluster.replica(0).damage().is_some(), "that the open file can be read does not bring it back");
+    assert!(
+        cluster.replica(0).tables().damage().is_some(),
+        "that the open file can be read does not bring it back"
+    );
 }

@@ -1,0 +1,307 @@
+//! Which tables are merged, and when (size-tiered compaction).
+//!
+//! - A table is merged with all newer ones when these are three times its size. Tables whose keys do not overlap, as a load in key
+//!   order leaves them, cost a read almost nothing, and wait until they are 24 times its size.
+//! - All tables are merged when their records have one and a half times the bytes of those that are live, also on an idle node.
+//!
+//! Only tables up to the recorded snapshot are merged. A second merge may run beside a long one, on newer tables.
+
+use raftmap_storage::table::{PairsOrTombstonesPart, Table, TableName, TombstonePolicy};
+use raftmap_storage::types::{Entry, Index};
+
+use super::flushes::tables_through;
+use super::jobs::TableJob;
+use super::space::table_bytes_for;
+use super::{ReplicaView, Tables, file_bytes};
+use crate::kv::StateMachine;
+
+const MERGE_TIER_SIZE_RATIO: u64 = 3;
+const DISJOINT_TABLES_MERGE_SIZE_RATIO: u64 = 24;
+const RUNNING_MERGES_MAX: usize = 2;
+/// The most bytes of the second merge, which keeps the tables few while the first runs.
+const SECOND_CONCURRENT_MERGE_BYTES_MAX: u64 = 1 << 30;
+/// Entries of this many bytes at once are a light load.
+const LIGHT_WRITE_LOAD_BYTES: usize = 4 << 10;
+/// Ticks between a failed merge and the next.
+pub(super) const MERGE_RETRY_TICKS: u32 = 100;
+
+#[derive(Debug, Default)]
+pub(super) struct Merges {
+    running: Vec<RunningMerge>,
+    /// Nothing has changed since the last look at the tables.
+    is_plan_current: bool,
+    retry_ticks: u32,
+    /// A merge of all tables is wanted, if it frees any bytes, once the snapshot at this index is recorded.
+    full_merge_through: Option<Index>,
+    /// The last wanted merge had no room, or has failed.
+    full_merge_failed: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RunningMerge {
+    name: TableName,
+    /// The most bytes of its result.
+    bytes: u64,
+    /// The live bytes when it began.
+    live_bytes: u64,
+}
+
+impl RunningMerge {
+    /// Whether it begins with the oldest table.
+    fn is_full(&self) -> bool {
+        self.name.after == 0
+    }
+}
+
+impl Merges {
+    pub(super) fn invalidate_plan(&mut self) {
+        self.is_plan_current = false;
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.retry_ticks = self.retry_ticks.saturating_sub(1);
+    }
+
+    pub(super) fn has_retry_pending(&self) -> bool {
+        self.retry_ticks > 0
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        !self.running.is_empty()
+    }
+
+    pub(super) fn running_count(&self) -> usize {
+        self.running.len()
+    }
+}
+
+impl Tables {
+    /// Whether a compaction also merges all tables: if an operator has asked for it, or they [are bloated](Self::are_bloated).
+    pub fn compaction_merges(&self, map: &StateMachine, is_asked: bool, map_bytes: u64) -> bool {
+        is_asked && map.has_tables() || self.are_bloated(map, map_bytes)
+    }
+
+    /// Whether the tables are far larger than a map of `map_bytes`: merges were cut short, as by a program with short runs.
+    pub fn are_bloated(&self, map: &StateMachine, map_bytes: u64) -> bool {
+        file_bytes(map.tables()) > 3 * map_bytes + self.sizes().slack_bytes
+    }
+
+    /// Asks for a merge of all tables up to `index`. Does nothing for a map in memory.
+    pub fn request_full_merge(&mut self, map: &StateMachine, index: Index) {
+        if map.has_tables() {
+            self.merges.full_merge_through = self.merges.full_merge_through.max(Some(index));
+            self.merges.full_merge_failed = false;
+            self.merges.invalidate_plan();
+        }
+    }
+
+    /// Whether that merge has ended or was given up, and the tables that it has replaced are swept.
+    pub fn is_full_merge_over(&self) -> bool {
+        self.merges.full_merge_through.is_none() && !self.sweeps.is_pending()
+    }
+
+    /// Whether the last such merge had no room, or has failed.
+    pub fn has_full_merge_failed(&self) -> bool {
+        self.merges.full_merge_failed
+    }
+
+    /// The tables that the recorded snapshot needs.
+    fn recorded_tables<'a>(&self, map: &'a StateMachine) -> &'a [Table] {
+        tables_through(map, self.snapshots.recorded().index)
+    }
+
+    /// The bytes of the records that a merge of all tables would drop.
+    pub(super) fn superseded_bytes(&self, map: &StateMachine) -> u64 {
+        record_bytes(self.recorded_tables(map)).saturating_sub(self.snapshots.recorded().live_bytes)
+    }
+
+    /// Whether the next table must wait, and so in the end the writers: merges have fallen behind.
+    pub fn flush_awaits_merges(&self, map: &StateMachine) -> bool {
+        let tables = map.tables();
+        let sizes = self.sizes();
+        let is_outrun = |merge: &RunningMerge| {
+            let live = merge.live_bytes.max(self.snapshots.recorded().live_bytes);
+            let newer = &tables[tables.partition_point(|table| table.name().through <= merge.name.through)..];
+            merge.is_full() && record_bytes(newer) > live / 2 + 4 * sizes.slack_bytes
+        };
+        // Without room for a merge, deletes must still reach their tables.
+        let most = if self.merges.is_running() { sizes.tables_max } else { 2 * sizes.tables_max };
+        // Until a repair nothing is merged, and one more table may be needed to make room in the log.
+        (tables.len() >= most || self.merges.running.iter().any(is_outrun)) && !self.awaits_repair()
+    }
+
+    /// Whether the running merges are slowed after these entries: they are few and small. Their writers wait for each sync of the
+    /// log, which would wait behind the merge's, and cannot outrun it.
+    pub fn should_throttle_merges(&self, applied: &[Entry]) -> bool {
+        self.merges.is_running()
+            && self.merges.full_merge_through.is_none()
+            && applied.iter().map(|entry| entry.payload.len()).sum::<usize>() <= LIGHT_WRITE_LOAD_BYTES
+    }
+
+    pub(super) fn next_merges(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
+        let may_merge = self.sizes().merges_enabled && !self.awaits_repair();
+        if !may_merge || self.merges.has_retry_pending() || self.merges.is_plan_current {
+            return Vec::new();
+        }
+        self.merges.is_plan_current = true;
+        let recorded = self.snapshots.recorded();
+        let is_wanted = self.merges.full_merge_through.is_some_and(|index| index <= recorded.index);
+        let superseded = self.superseded_bytes(map);
+        // A leader stops writes for that, but a follower must merge while it still can.
+        let is_pressed = !view.is_leader && self.is_low_on_space(map, view);
+        let kept = if view.is_streaming { oldest_tombstone_bytes(map) } else { 0 };
+        if kept > 0 {
+            self.sweeps.schedule();
+        }
+        let is_due = superseded.saturating_sub(kept) > recorded.live_bytes / 2 + self.sizes().slack_bytes
+            || is_pressed && superseded > recorded.live_bytes / 16
+            || is_wanted && superseded > 0;
+        let tombstones =
+            if is_wanted { TombstonePolicy::DropAll } else { self.tombstones_to_keep(map, view) };
+        let is_merging_all = self.merges.running.iter().any(RunningMerge::is_full);
+        if is_due && !is_merging_all {
+            // No other merge begins meanwhile, or there might always be one.
+            if self.merges.is_running() {
+                return Vec::new();
+            }
+            if let Some(job) = self.begin_merge(map, self.recorded_tables(map), tombstones) {
+                return vec![job];
+            }
+        }
+        if is_wanted && !is_merging_all {
+            self.merges.full_merge_through = None;
+            self.merges.full_merge_failed = superseded > 0;
+        }
+        let mut jobs = Vec::new();
+        while self.merges.running.len() < RUNNING_MERGES_MAX
+            && let Some(tier) = self.next_tier(map)
+            && let Some(job) = self.begin_merge(map, tier, tombstones)
+        {
+            jobs.push(job);
+        }
+        // Nothing tells an idle node that its disk has room again.
+        if !self.merges.is_running() && (is_due || self.recorded_tables(map).len() >= self.sizes().tables_max)
+        {
+            self.sweeps.schedule();
+        }
+        jobs
+    }
+
+    /// A member that catches up needs the tombstones since it left, but less than this one needs its disk. One that is sent a
+    /// stream needs those since its snapshot, or it would be sent the whole map again and again.
+    fn tombstones_to_keep(&self, map: &StateMachine, view: ReplicaView) -> TombstonePolicy {
+        let few = self.snapshots.recorded().live_bytes / 8 + self.sizes().slack_bytes / 4;
+        if view.is_sole_member || self.is_low_on_space(map, view) {
+            TombstonePolicy::DropAll
+        } else if oldest_tombstone_bytes(map) <= few || view.is_streaming {
+            TombstonePolicy::KeepAll
+        } else {
+            TombstonePolicy::KeepRecent
+        }
+    }
+
+    /// The tables of the next merge by size.
+    fn next_tier<'a>(&self, map: &'a StateMachine) -> Option<&'a [Table]> {
+        let tables = self.recorded_tables(map);
+        let busy_through = self.merges.running.iter().map(|merge| merge.name.through).max().unwrap_or(0);
+        let first = tables.partition_point(|table| table.name().through <= busy_through);
+        let bound = if self.merges.is_running() { SECOND_CONCURRENT_MERGE_BYTES_MAX } else { u64::MAX };
+        let bytes_max = bound.min(self.free_bytes_for_merges(map));
+        let count = map.tables().len();
+        let most = self.sizes().tables_max;
+        let tiers = (first..tables.len().saturating_sub(1)).map(|at| &tables[at..]);
+        let mut fitting = tiers.filter(|tier| file_bytes(tier) <= bytes_max);
+        let due = fitting.clone().find(|tier| is_tier_due(tier, count >= most / 4 * 3));
+        if due.is_none() && count >= most { fitting.next_back() } else { due }
+    }
+
+    /// `None`: the disk has no room for the result.
+    fn begin_merge(
+        &mut self,
+        map: &StateMachine,
+        inputs: &[Table],
+        tombstones: TombstonePolicy,
+    ) -> Option<TableJob> {
+        let recorded = self.snapshots.recorded();
+        let name = TableName { after: inputs.first()?.name().after, through: inputs.last()?.name().through };
+        let mut bytes = file_bytes(inputs);
+        if name.after == 0 && name.through == recorded.index.0 && tombstones == TombstonePolicy::DropAll {
+            bytes = bytes.min(table_bytes_for(recorded.live_bytes));
+        }
+        if bytes > self.free_bytes_for_merges(map) {
+            sometimes!("a merge found no room on the disk");
+            return None;
+        }
+        self.merges.running.push(RunningMerge { name, bytes, live_bytes: recorded.live_bytes });
+        Some(TableJob::Merge { inputs: inputs.to_vec(), recorded_index: recorded.index.0, tombstones })
+    }
+
+    /// The bytes that neither a table nor the result of a running merge takes.
+    fn free_bytes_for_merges(&self, map: &StateMachine) -> u64 {
+        let promised: u64 = self.merges.running.iter().map(|merge| merge.bytes).sum();
+        let taken = file_bytes(map.tables()) + file_bytes(self.sweeps.retired()) + promised;
+        self.space.room().map_or(u64::MAX, |room| room.saturating_sub(taken))
+    }
+
+    /// A merge of `inputs` has ended. `merged` takes their place in the map; `None`: it has failed.
+    pub fn on_merged(&mut self, map: &mut StateMachine, inputs: Vec<Table>, merged: Option<Table>) {
+        let through = inputs.last().map_or(0, |newest| newest.name().through);
+        let merges = &mut self.merges;
+        let ended: Vec<_> = merges.running.extract_if(.., |merge| merge.name.through == through).collect();
+        if ended.iter().any(RunningMerge::is_full) {
+            merges.full_merge_failed = merged.is_none();
+            merges.full_merge_through.take_if(|wanted| wanted.0 <= through || merged.is_none());
+        }
+        merges.invalidate_plan();
+        if let Some(merged) = merged {
+            let bytes = merged.file_bytes();
+            if self.adopt(map, merged) {
+                sometimes!("tables were merged");
+                self.counters.merges += 1;
+                self.counters.merged_bytes += bytes;
+            }
+        } else {
+            merges.retry_ticks = MERGE_RETRY_TICKS;
+            self.sweeps.request();
+        }
+        // After a snapshot has replaced the map, the inputs may have no other holder.
+        for input in inputs {
+            if !map.tables().iter().any(|table| table.is(&input)) {
+                self.sweeps.retire(input);
+            }
+        }
+    }
+}
+
+/// Whether the first of these tables is worth a merge with the others. `is_crowded`: the map nears its most tables.
+fn is_tier_due(tier: &[Table], is_crowded: bool) -> bool {
+    let Some((oldest, newer)) = tier.split_first() else { return false };
+    let own = oldest.file_bytes();
+    // A small table before much larger ones is not worth rewriting them.
+    let is_even = || newer.iter().all(|table| table.file_bytes() <= own * (MERGE_TIER_SIZE_RATIO + 1));
+    file_bytes(newer) >= own * DISJOINT_TABLES_MERGE_SIZE_RATIO && is_even()
+        || file_bytes(newer) >= own * MERGE_TIER_SIZE_RATIO && (is_crowded || three_key_ranges_overlap(tier))
+}
+
+fn oldest_tombstone_bytes(map: &StateMachine) -> u64 {
+    map.tables().first().map_or(0, |oldest| oldest.record_bytes_of(PairsOrTombstonesPart::Tombstones))
+}
+
+fn record_bytes(tables: &[Table]) -> u64 {
+    tables.iter().map(Table::record_bytes).sum()
+}
+
+/// Whether some key lies within the key ranges of three of these tables.
+fn three_key_ranges_overlap(tables: &[Table]) -> bool {
+    let ranges: Vec<_> = tables
+        .iter()
+        .flat_map(|table| {
+            [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones]
+                .map(|part| table.key_range(part))
+        })
+        .flatten()
+        .collect();
+    ranges
+        .iter()
+        .any(|(key, _)| ranges.iter().filter(|(first, last)| first <= key && key <= last).count() >= 3)
+}

@@ -1,0 +1,98 @@
+//! What operators and other members are told of the tables.
+
+use std::time::Duration;
+
+use super::space::{full_merge_bytes, ttl_memory_limit};
+use super::{ReplicaView, Tables, file_bytes, tree_bytes};
+use crate::kv::StateMachine;
+use crate::wire::footprint::TableStatus;
+use crate::wire::table_report::MemberTableReport;
+
+/// What has happened since the start, for metrics only.
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    pub(super) flushes: u64,
+    pub(super) merges: u64,
+    pub(super) merged_bytes: u64,
+    pub(super) scrubbed_bytes: u64,
+    pub(super) scrub_passes: u64,
+    /// How often an intact map was found to be damaged.
+    pub(super) damage_found: u64,
+    /// How often a damaged table was replaced.
+    pub(super) repairs: u64,
+    /// The time for which writes have waited for merges.
+    merge_wait: Duration,
+    /// The last tick, if they waited then.
+    waiting_since: Option<Duration>,
+}
+
+impl Tables {
+    fn writes_await_merges(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        map.has_tables() && self.apply_awaits_freeze(map, view) && self.flush_awaits_merges(map)
+    }
+
+    /// For each tick.
+    pub(super) fn count_merge_wait(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) {
+        if let Some(since) = self.counters.waiting_since {
+            self.counters.merge_wait += now.saturating_sub(since);
+        }
+        self.counters.waiting_since = self.writes_await_merges(map, view).then_some(now);
+    }
+
+    /// What the other members need to know.
+    pub fn report(&self, map: &StateMachine, view: ReplicaView) -> MemberTableReport {
+        let is_sound = map.has_tables() && self.damage().is_none();
+        MemberTableReport {
+            base: if is_sound { self.base().unwrap_or_default().0 } else { 0 },
+            map_bytes: if map.has_tables() { Some(0) } else { self.move_threshold() },
+            disk_space: if view.cluster_allows_tables { self.room_for_quota(map, view) } else { None },
+            is_low_on_space: self.is_low_on_space(map, view),
+            damaged_at: self.awaits_repair().then(|| map.applied_index().0),
+        }
+    }
+
+    /// All metrics but the count of cold reads. A map in memory has no sizes, but may have counts from before a snapshot replaced it.
+    pub fn status(&self, map: &StateMachine, view: ReplicaView) -> TableStatus {
+        let counters = &self.counters;
+        let counted = TableStatus {
+            flushes: counters.flushes,
+            merges: counters.merges,
+            merged_bytes: counters.merged_bytes,
+            writes_waited_ms: counters.merge_wait.as_millis() as u64,
+            scrub_passes: counters.scrub_passes,
+            scrubbed_bytes: counters.scrubbed_bytes,
+            damage_found: counters.damage_found,
+            repairs: counters.repairs,
+            ..TableStatus::default()
+        };
+        let Some(table) = map.tables().first() else { return counted };
+        let bytes = file_bytes(map.tables());
+        let lookups = table.cache().lookups();
+        let scrub = self.scrub_progress(map);
+        TableStatus {
+            count: map.tables().len() as u64,
+            bytes,
+            superseded_bytes: self.superseded_bytes(map),
+            transient_bytes: table.bytes_of_all_tables_in_dir().saturating_sub(bytes),
+            full_merge_bytes: full_merge_bytes(map),
+            tree_bytes: tree_bytes(map),
+            cache_bytes: table.cache().bytes(),
+            cache_limit_bytes: self.sizes().cache_bytes,
+            ttl_bytes: map.ttl_bytes(),
+            ttl_limit_bytes: ttl_memory_limit(map, self.sizes().ttl_bytes),
+            cache_hits: lookups.data_hits,
+            cache_misses: lookups.data_misses,
+            index_hits: lookups.index_hits,
+            index_misses: lookups.index_misses,
+            merges_running: self.merges.running_count() as u64,
+            writes_wait: self.writes_await_merges(map, view).into(),
+            scrub_done_bytes: scrub.done_bytes,
+            scrub_total_bytes: scrub.total_bytes,
+            scrub_period_s: scrub.period.as_secs(),
+            scrub_age_s: scrub.age.as_secs(),
+            damaged: self.damage().is_some().into(),
+            awaits_repair: self.awaits_repair().into(),
+            ..counted
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! When replaced tables are unlinked and closed. That is a *sweep*, which also measures the disk. One runs at a time.
+
+use std::time::Duration;
+
+use raftmap_storage::table::Table;
+
+use super::Tables;
+use super::jobs::TableJob;
+use crate::kv::StateMachine;
+
+/// Ticks until a sweep looks again for what no input reports: free space, or a reader that has let go of a table.
+pub const SWEEP_DELAY_TICKS: u32 = 300;
+
+#[derive(Debug, Default)]
+pub(super) struct Sweeps {
+    is_requested: bool,
+    is_running: bool,
+    /// Ticks until a scheduled sweep: the last one has left tables, or has found no room for a merge.
+    delay_ticks: Option<u32>,
+    /// Replaced tables, until no reader holds them. Closing one can take long, so a job does that.
+    retired: Vec<Table>,
+    /// Since when writes have waited for their space.
+    awaited_since: Option<Duration>,
+    /// The tables of snapshots that came too late to be installed. Once the recorded snapshot reaches one, a sweep takes it for
+    /// the replacement of the tables within its range, so the map must too.
+    late: Vec<Table>,
+}
+
+impl Sweeps {
+    /// Asks for a sweep at once, or after the running one.
+    pub(super) fn request(&mut self) {
+        self.is_requested = true;
+    }
+
+    /// Asks for a sweep within [`SWEEP_DELAY_TICKS`].
+    pub(super) fn schedule(&mut self) {
+        self.delay_ticks.get_or_insert(SWEEP_DELAY_TICKS);
+    }
+
+    pub(super) fn is_requested(&self) -> bool {
+        self.is_requested
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.is_running
+    }
+
+    /// Whether a sweep is requested or running.
+    pub(super) fn is_pending(&self) -> bool {
+        self.is_requested || self.is_running
+    }
+
+    pub(super) fn tick(&mut self) {
+        match self.delay_ticks {
+            Some(..=1) => {
+                self.delay_ticks = None;
+                self.request();
+            }
+            Some(ticks) => self.delay_ticks = Some(ticks - 1),
+            None => {}
+        }
+    }
+
+    pub(super) fn ticks_until_due(&self) -> Option<u32> {
+        // A reader on another thread does not say when it lets go of a replaced table.
+        self.delay_ticks.or((!self.retired.is_empty()).then_some(SWEEP_DELAY_TICKS))
+    }
+
+    pub(super) fn retired(&self) -> &[Table] {
+        &self.retired
+    }
+
+    /// Keeps a table that the map does not have, until a sweep can close it.
+    pub(super) fn retire(&mut self, table: Table) {
+        // Two clones in the list would each wait for the other.
+        if !self.retired.iter().any(|retired| retired.is(&table)) {
+            self.retired.push(table);
+            self.request();
+        }
+    }
+
+    /// A write waits for the space of the retired tables. Returns since when writes have.
+    pub(super) fn await_retired(&mut self, now: Duration) -> Duration {
+        *self.awaited_since.get_or_insert(now)
+    }
+
+    /// The retired tables that a reader still holds.
+    fn held_count(&self) -> usize {
+        self.retired.iter().filter(|table| table.is_shared()).count()
+    }
+}
+
+impl Tables {
+    /// `map` has arrived from a leader, and is not installed.
+    pub fn on_snapshot_discarded(&mut self, map: &StateMachine) {
+        self.sweeps.late.extend_from_slice(map.tables());
+    }
+
+    /// A table of such a snapshot that the recorded one has reached. The caller must [`adopt`](Self::adopt) it before the next sweep.
+    pub fn take_late_table(&mut self) -> Option<Table> {
+        let recorded = self.snapshots.recorded().index.0;
+        let at = self.sweeps.late.iter().position(|table| table.name().through <= recorded)?;
+        Some(self.sweeps.late.swap_remove(at))
+    }
+
+    /// Puts `table` in the place of the tables that it contains, and retires those. Returns `false`, and retires `table`, if the
+    /// map has no use for it.
+    pub fn adopt(&mut self, map: &mut StateMachine, table: Table) -> bool {
+        let Some(replaced) = map.replace_tables(&table) else {
+            self.sweeps.retire(table);
+            return false;
+        };
+        for table in replaced {
+            self.sweeps.retire(table);
+        }
+        true
+    }
+
+    /// Whether readers hold more replaced tables than the map may have tables.
+    pub fn are_too_many_held(&self) -> bool {
+        self.sweeps.held_count() > self.sizes().tables_max
+    }
+
+    pub(super) fn next_sweep(&mut self) -> Option<TableJob> {
+        let sweeps = &mut self.sweeps;
+        let can_close_any = || sweeps.held_count() < sweeps.retired.len();
+        if sweeps.is_running || !sweeps.is_requested && !can_close_any() {
+            return None;
+        }
+        sweeps.is_requested = false;
+        sweeps.is_running = true;
+        let retired = sweeps.retired.extract_if(.., |table| !table.is_shared()).collect();
+        if sweeps.retired.is_empty() {
+            sweeps.awaited_since = None;
+        }
+        let recorded = self.snapshots.recorded();
+        Some(TableJob::Sweep {
+            recorded_index: recorded.index.0,
+            needs_tables: recorded.has_tables,
+            retired,
+            cache_bytes: self.sizes().cache_bytes,
+        })
+    }
+
+    /// A sweep has ended, and has found `room` bytes for tables on the disk.
+    pub fn on_swept(&mut self, now: Duration, room: Option<u64>, is_complete: bool) {
+        self.sweeps.is_running = false;
+        if !is_complete {
+            self.sweeps.schedule();
+        }
+        self.space.on_measured(now, room);
+        self.merges.invalidate_plan();
+    }
+}
