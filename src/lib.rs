@@ -149,6 +149,14 @@
 #[macro_use(sometimes)]
 pub extern crate raftmap_storage as storage;
 
+/// The size of a costly unit test: `few`, or `all` if `RAFTMAP_EXHAUSTIVE` is set, as in `.ci/full slow`.
+#[cfg(test)]
+macro_rules! sample {
+    ($few:expr, $all:expr) => {
+        if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { $all } else { $few }
+    };
+}
+
 pub mod admin;
 pub mod backup;
 pub mod blocking;

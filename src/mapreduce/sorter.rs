@@ -309,7 +309,7 @@ mod tests {
         assert_sorts_like_model(&[], 1 << 20, false);
         assert_sorts_like_model(&sample_pairs(20_000, 50), 1 << 20, false);
         assert_sorts_like_model(&sample_pairs(20_000, 15_000), 1 << 16, true);
-        assert_sorts_like_model(&sample_pairs(200_000, 1 << 30), 1 << 23, true);
+        assert_sorts_like_model(&sample_pairs(sample!(50_000, 200_000), 1 << 30), 1 << sample!(21, 23), true);
     }
 
     /// A key sorts before every longer key that it prefixes, and a line without a tab before a line with an empty value.

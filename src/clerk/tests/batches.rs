@@ -211,13 +211,14 @@ impl ClientPair {
 
 #[test]
 fn a_client_that_batches_writes_has_the_same_requests_outcomes_and_timers_as_without_batching() {
-    let batched = (0..300).map(|seed| {
+    let seeds = sample!(40, 300);
+    let batched = (0..seeds).map(|seed| {
         let mut twins = ClientPair::new(seed);
         (0..150).for_each(|_| twins.random_step());
         (twins.batched, twins.transactions)
     });
     let (writes, transactions) = batched.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-    assert!(writes > 10_000 && transactions > 1_000, "{writes}, {transactions}");
+    assert!(writes as u64 > 34 * seeds && transactions as u64 > 3 * seeds + seeds / 3, "{writes}, {transactions}");
 }
 
 #[test]

@@ -125,7 +125,7 @@ pub(super) fn for_each_seed(test: &str, seeds: std::ops::Range<u64>, play: fn(u6
 
 #[test]
 fn a_map_with_lsm_layers_matches_the_reference_model_under_random_requests() {
-    for_each_seed("a_map_with_lsm_layers_matches", 0..12, |seed| {
+    for_each_seed("a_map_with_lsm_layers_matches", 0..sample!(2, 12), |seed| {
         let (mut rng, mut model) = (Rng(SplitMix64(seed)), Model::default());
         let (mut layered, mut plain) =
             (LayeredMap::new(SMALL_LIMITS, [0, 1 << 20][seed as usize % 2]), StateMachine::new(SMALL_LIMITS));
@@ -163,7 +163,7 @@ fn a_map_with_lsm_layers_matches_the_reference_model_under_random_requests() {
 /// Long runs of removed pairs are noted and jumped over, while old states are read beside the newest.
 #[test]
 fn scans_of_old_and_new_states_are_correct_around_long_runs_of_deleted_keys() {
-    for_each_seed("scans_of_old_and_new_states", 0..8, |seed| {
+    for_each_seed("scans_of_old_and_new_states", 0..sample!(2, 8), |seed| {
         let (mut rng, limits) = (Rng(SplitMix64(seed)), Limits::default());
         let (mut layered, mut plain, mut states) =
             (LayeredMap::new(limits, 1 << 20), StateMachine::new(limits), Vec::new());

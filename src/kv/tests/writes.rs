@@ -83,7 +83,10 @@ fn the_zero_copy_and_serde_decoders_reject_the_same_bytes() {
         assert_decoders_agree(&[&bytes[..], &[0]].concat());
         for at in 0..bytes.len() {
             let (before, after) = (&bytes[..at], &bytes[at + 1..]);
-            (0..=255).for_each(|byte| assert_decoders_agree(&[before, &[byte], after].concat()));
+            // Tags, short lengths and the marks of long numbers are at the two ends.
+            for byte in (0..sample!(16, 248)).chain(248..=255) {
+                assert_decoders_agree(&[before, &[byte], after].concat());
+            }
             // The same number in more bytes than it needs.
             for (mark, length) in [(251, 2), (252, 4), (253, 8), (254, 16)] {
                 let mut long = vec![0; length];

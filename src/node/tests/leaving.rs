@@ -61,11 +61,11 @@ fn the_cluster_stays_available_if_any_member_shuts_down_during_a_promotion() {
     for stops in 0..3 {
         for slow in 0..3 {
             for is_joint in [false, true] {
-                let (mut cluster, places) = cluster_promoting_a_joiner();
                 // Before joint consensus only the leader knows what is due.
                 if !is_joint && stops != 0 {
                     continue;
                 }
+                let (mut cluster, places) = cluster_promoting_a_joiner();
                 cluster.stalled_disks = vec![places[slow]];
                 if is_joint {
                     cluster.run_until_joint(places[stops]);

@@ -63,11 +63,12 @@ impl TestCluster {
 
 #[test]
 fn a_private_map_closes_all_sessions_and_deletes_leased_keys_at_its_next_open() {
-    let mut cluster = sole_voter(Limits::default());
+    let limits = Limits { sessions: sample!(20_000, Limits::default().sessions), ..Limits::default() };
+    let mut cluster = sole_voter(limits);
     let session = cluster.open_session(0);
     cluster.commit(session, Transaction::new().put_for("lock", "", HOUR).with_lease_mark());
     cluster.commit(session, Transaction::new().put_for("user", "", HOUR));
-    while cluster.map().sessions_len() < Limits::default().sessions as usize {
+    while cluster.map().sessions_len() < limits.sessions as usize {
         let (replica, host) = &mut cluster.nodes[0];
         for id in 0..8 {
             let request = Request { id, body: RequestBody::Open };

@@ -33,20 +33,20 @@ impl Drop for SeedOnPanic {
 
 #[test]
 fn random_faults_break_no_raft_invariant_and_the_cluster_converges() {
-    for_each_seed(|seed| drop(run_with_faults(seed, false, Version::V2)));
+    for_each_seed(sample!(20, WORLDS), |seed| drop(run_with_faults(seed, false, Version::V2)));
 }
 
-/// Disks are lost and replaced, nodes join, voters are removed, and leadership is transferred.
+/// Disks are lost and replaced, nodes join, voters are removed, and leadership is transferred. Known bugs need all worlds.
 #[test]
 fn membership_changes_under_random_faults_break_no_invariant() {
-    for_each_seed(|seed| drop(run_with_faults(seed, true, Version::V2)));
+    for_each_seed(WORLDS, |seed| drop(run_with_faults(seed, true, Version::V2)));
 }
 
 /// The cluster begins at version 3, and half of its proposals span several indexes.
 #[test]
 fn multi_index_entries_stay_atomic_under_random_faults() {
     let mut spans = 0;
-    for_each_seed(|seed| {
+    for_each_seed(sample!(16, WORLDS), |seed| {
         let committed_entries = run_with_faults(seed, seed % 2 == 1, Version::V3).committed_entries;
         spans +=
             committed_entries.iter().filter(|entry| entry::log_indexes_spanned(&entry.payload) > 1).count();
@@ -54,11 +54,11 @@ fn multi_index_entries_stay_atomic_under_random_faults() {
     assert!(spans > 0, "no span was committed");
 }
 
-fn for_each_seed(world: impl FnMut(u64)) {
+fn for_each_seed(worlds: u64, world: impl FnMut(u64)) {
     if let Ok(seed) = std::env::var("RAFTMAP_SEED") {
         return [seed.parse().unwrap()].into_iter().for_each(world);
     }
-    let worlds = std::env::var("RAFTMAP_SEEDS").map_or(WORLDS, |worlds| worlds.parse().unwrap());
+    let worlds = std::env::var("RAFTMAP_SEEDS").map_or(worlds, |worlds| worlds.parse().unwrap());
     assert!(worlds > 0, "at least one seed must run");
     (0..worlds).for_each(world);
 }
