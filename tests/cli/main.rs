@@ -20,3 +20,4 @@ mod large;
 mod mapreduce;
 mod single_node;
 mod sources;
+mod tutorial;

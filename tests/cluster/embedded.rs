@@ -130,34 +130,6 @@ async fn the_largest_value_goes_through_every_node_and_a_larger_one_is_refused_a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_concurrent_calls_than_a_connection_allows_all_complete() -> Result<(), Box<dyn Error>> {
-    let nodes = Nodes::start(3).await;
-    let follower = nodes.leader().await % 3 + 1;
-    // Three times what one connection queues, in each direction.
-    let clerk = Clerk::clone(&nodes[follower]);
-    let value = vec![7; 1 << 20];
-    let puts: Vec<_> = (0..24)
-        .map(|key| {
-            let (clerk, value) = (clerk.clone(), value.clone());
-            tokio::spawn(async move { clerk.put(format!("key-{key}"), value).await })
-        })
-        .collect();
-    for put in puts {
-        put.await??;
-    }
-    let gets: Vec<_> = (0..24)
-        .map(|key| {
-            let clerk = clerk.clone();
-            tokio::spawn(async move { clerk.get(format!("key-{key}")).await })
-        })
-        .collect();
-    for get in gets {
-        assert_eq!(get.await??.expect("it was acknowledged").value, value);
-    }
-    Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_of_a_stopped_node_reports_the_stop_and_no_unknown_outcome() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let node = Member::start(NodeConfig::new(1, dir.path(), free_address())).await;

@@ -5,6 +5,7 @@
 //! | `embedded`     | the calls, and how a node starts and stops                         |
 //! | `blocking`     | the map without async and without a network                        |
 //! | `recipes`      | what applications build with the map, by many clients at once      |
+//! | `addresses`    | members that restart at other addresses                            |
 //! | `cluster_id`   | clients whose servers turn into another cluster                    |
 //! | `init`         | nodes that only join, and the call that bootstraps them            |
 //! | `siblings`     | one backup that is restored on several nodes                       |
@@ -21,6 +22,7 @@
     reason = "a test that cannot go on has failed"
 )]
 
+mod addresses;
 mod blocking;
 mod cluster_id;
 mod contention;
@@ -28,7 +30,6 @@ mod damage;
 mod embedded;
 mod faults;
 mod init;
-mod large;
 mod no_lead;
 mod put_many;
 mod recipes;

@@ -4,7 +4,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use raftmap::{Error as CallError, Limits, Node};
+use raftmap::{Clerk, Error as CallError, Limits, Node};
 use support::{Nodes, free_addresses, node_config, pause, within_deadline};
 
 type TestResult = Result<(), Box<dyn Error>>;
@@ -152,5 +152,33 @@ async fn no_call_hangs_when_the_majority_is_gone_or_the_node_stops() -> TestResu
     };
     let (late, ()) = within_deadline(async { tokio::join!(clerk.put("k", "x"), stop) }).await;
     assert!(late.is_err(), "{late:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn more_concurrent_calls_than_a_connection_allows_all_complete() -> TestResult {
+    let nodes = Nodes::start(3).await;
+    let follower = nodes.leader().await % 3 + 1;
+    // Three times what one connection queues, in each direction.
+    let clerk = Clerk::clone(&nodes[follower]);
+    let value = vec![7; 1 << 20];
+    let puts: Vec<_> = (0..24)
+        .map(|key| {
+            let (clerk, value) = (clerk.clone(), value.clone());
+            tokio::spawn(async move { clerk.put(format!("key-{key}"), value).await })
+        })
+        .collect();
+    for put in puts {
+        put.await??;
+    }
+    let gets: Vec<_> = (0..24)
+        .map(|key| {
+            let clerk = clerk.clone();
+            tokio::spawn(async move { clerk.get(format!("key-{key}")).await })
+        })
+        .collect();
+    for get in gets {
+        assert_eq!(get.await??.expect("it was acknowledged").value, value);
+    }
     Ok(())
 }

@@ -1,5 +1,5 @@
 //! Tests on real clocks that take too long for `cargo test`, or need a tool that not every machine has.
-//! `.ci/run` runs them; by hand: `cargo slow --test slow`.
+//! `.ci/full slow` runs them; by hand: `cargo slow --test slow`.
 
 #![allow(
     clippy::unwrap_used,
@@ -28,6 +28,7 @@ mod failing;
 mod heap;
 mod init;
 mod inputs;
+mod large;
 mod locks;
 mod mapreduce;
 mod members;
@@ -55,4 +56,3 @@ mod torture;
 mod transactions;
 mod transfer;
 mod transport;
-mod tutorial;

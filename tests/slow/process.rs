@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use support::eventually_blocking;
+use support::{eventually_blocking, with_environment_of};
 
 /// `wrapper`, followed by the words of `command`, with the variables and the directory of `command`.
 pub(crate) fn wrapped(wrapper: &[&str], command: &Command) -> Command {
@@ -14,19 +14,6 @@ pub(crate) fn wrapped(wrapper: &[&str], command: &Command) -> Command {
 /// `command`, after a shell has run `first`.
 pub(crate) fn after_shell_command(first: &str, command: &Command) -> Command {
     wrapped(&["sh", "-c", &format!("{first}; exec \"$@\""), "sh"], command)
-}
-
-/// Another program with the variables and the directory of `command`.
-pub(crate) fn with_environment_of(program: &str, command: &Command) -> Command {
-    let mut other = Command::new(program);
-    for (name, value) in command.get_envs() {
-        match value {
-            Some(value) => other.env(name, value),
-            None => other.env_remove(name),
-        };
-    }
-    other.current_dir(command.get_current_dir().unwrap_or(".".as_ref())).stdin(std::process::Stdio::null());
-    other
 }
 
 pub(crate) fn signal(pid: u32, name: &str) {

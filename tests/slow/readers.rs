@@ -8,8 +8,11 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 
-use super::process::{after_shell_command, signal, with_environment_of};
-use support::{Cluster, CommandOutput, Program, TIMEOUT, eventually_blocking, pause, raftmap_command};
+use super::process::{after_shell_command, signal};
+use support::{
+    Cluster, CommandOutput, Program, TIMEOUT, eventually_blocking, pause, raftmap_command,
+    with_environment_of,
+};
 
 /// A full pipe: its write end, and its read end, which is not read yet.
 fn full_pipe() -> (OwnedFd, UnixStream) {

@@ -4,8 +4,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::Value;
 
-use super::process::with_environment_of;
-use support::{CommandOutput, RunningProcess, SingleNode, raftmap_command};
+use support::{CommandOutput, RunningProcess, SingleNode, raftmap_command, with_environment_of};
 
 /// A control sequence in its two forms, and an override of the direction.
 const ESCAPE_SEQUENCES: &str = "a\u{1b}[1m\u{9b}1m\u{202e}z";

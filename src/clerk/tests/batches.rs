@@ -218,7 +218,10 @@ fn a_client_that_batches_writes_has_the_same_requests_outcomes_and_timers_as_wit
         (twins.batched, twins.transactions)
     });
     let (writes, transactions) = batched.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
-    assert!(writes as u64 > 34 * seeds && transactions as u64 > 3 * seeds + seeds / 3, "{writes}, {transactions}");
+    assert!(
+        writes as u64 > 34 * seeds && transactions as u64 > 3 * seeds + seeds / 3,
+        "{writes}, {transactions}"
+    );
 }
 
 #[test]

@@ -165,7 +165,9 @@ fn run_seed(seed: u64, steps: u64) {
 /// `RAFTMAP_SEED=n` plays that seed alone.
 #[test]
 fn the_map_matches_the_reference_model_on_random_logs() {
-    for_each_seed("the_map_matches_the_reference_model_on_random_logs", 0..sample!(8, 25), |seed| run_seed(seed, 2_000));
+    for_each_seed("the_map_matches_the_reference_model_on_random_logs", 0..sample!(8, 25), |seed| {
+        run_seed(seed, 2_000)
+    });
 }
 
 /// Any outcome is acceptable, as long as there is no panic.

@@ -64,3 +64,16 @@ impl fmt::Debug for CommandOutput {
         write!(f, "code {:?}\nstdout: {stdout}\nstderr: {}", self.code, self.stderr)
     }
 }
+
+/// Another program with the variables and the directory of `command`.
+pub fn with_environment_of(program: &str, command: &Command) -> Command {
+    let mut other = Command::new(program);
+    for (name, value) in command.get_envs() {
+        match value {
+            Some(value) => other.env(name, value),
+            None => other.env_remove(name),
+        };
+    }
+    other.current_dir(command.get_current_dir().unwrap_or(".".as_ref())).stdin(std::process::Stdio::null());
+    other
+}

@@ -25,7 +25,7 @@ mod running;
 mod wait;
 
 pub use self::bulk::{BulkPairs, PAIRS_PER_MIB};
-pub use self::command::{CommandOutput, raftmap_command, run};
+pub use self::command::{CommandOutput, raftmap_command, run, with_environment_of};
 pub use self::load::AppendLoad;
 pub use self::nodes::{Member, Nodes, TIMING, WAIT_UNIT, node_config};
 pub use self::operator::{LONGER_THAN_BOOTSTRAP_WAIT, PeerGate, RunningInit, THREE_IDS, read_data_files};

@@ -1,7 +1,8 @@
 //! The commands of `docs/tutorial.md`, run as one script with loopback addresses in place of its machines.
 
-use super::process::with_environment_of;
-use support::{Program, RunningProcess, SHORT_WAITS, TIMEOUT, TIMING, free_address, raftmap_command};
+use support::{
+    Program, RunningProcess, SHORT_WAITS, TIMEOUT, TIMING, free_address, raftmap_command, with_environment_of,
+};
 
 const PAGE: &str = include_str!("../../docs/tutorial.md");
 
