@@ -4,28 +4,9 @@ use std::hash::{BuildHasher, Hasher, RandomState};
 
 use raftmap::storage::random::SplitMix64;
 
-#[derive(Clone, Debug)]
-pub(crate) struct SeededRandom(SplitMix64);
-
-impl SeededRandom {
-    pub(crate) fn new(seed: u64) -> Self {
-        Self(SplitMix64(seed))
-    }
-
-    /// An independent stream of the same seed, one for each `number`.
-    pub(crate) fn branch(seed: u64, number: u64) -> Self {
-        Self::new(Self::new(seed).next() ^ Self::new(!number).next())
-    }
-
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0.draw()
-    }
-
-    /// A number below `bound`; 0 where `bound` is 0. The bias is below `bound / 2^64`.
-    pub(crate) fn below(&mut self, bound: u64) -> u64 {
-        let wide = u128::from(self.next()) * u128::from(bound);
-        (wide >> 64) as u64
-    }
+/// An independent stream of the same seed, one for each `number`.
+pub(crate) fn random_stream(seed: u64, number: u64) -> SplitMix64 {
+    SplitMix64(SplitMix64(seed).draw() ^ SplitMix64(!number).draw())
 }
 
 /// A random seed that is short enough to retype.
@@ -39,18 +20,18 @@ mod tests {
 
     #[test]
     fn bounded_random_numbers_cover_their_range_and_stay_within() {
-        let mut random = SeededRandom::branch(7, 1);
+        let mut random = random_stream(7, 1);
         let mut seen = [false; 5];
         for _ in 0..200 {
-            seen[random.below(5) as usize] = true;
+            seen[random.scaled_below(5) as usize] = true;
         }
         assert_eq!(seen, [true; 5]);
-        assert_eq!(random.below(0), 0);
+        assert_eq!(random.scaled_below(0), 0);
     }
 
     #[test]
-    fn random_streams_differ_by_seed_and_by_branch_number() {
-        assert_ne!(SeededRandom::branch(1, 0).next(), SeededRandom::branch(1, 1).next());
-        assert_ne!(SeededRandom::branch(1, 0).next(), SeededRandom::branch(2, 0).next());
+    fn random_streams_differ_by_seed_and_by_number() {
+        assert_ne!(random_stream(1, 0).draw(), random_stream(1, 1).draw());
+        assert_ne!(random_stream(1, 0).draw(), random_stream(2, 0).draw());
     }
 }

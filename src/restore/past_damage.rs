@@ -210,8 +210,8 @@ mod tests {
     use std::collections::BTreeMap;
     use std::fs;
 
-    use raftmap_storage::model::Random;
     use raftmap_storage::os::OsFs;
+    use raftmap_storage::random::SplitMix64;
     use raftmap_storage::table::{BlockCache, TableDir};
     use raftmap_storage::types::{DiskId, Position};
 
@@ -224,7 +224,7 @@ mod tests {
     /// Where the tables end, and then the log.
     const ENDS: [u64; 4] = [40, 60, 75, 79];
 
-    fn entry(index: u64, random: &mut Random) -> Entry {
+    fn entry(index: u64, random: &mut SplitMix64) -> Entry {
         let mut key = || [b'k', random.below(30) as u8];
         let (one, other, value) = (key(), key(), vec![index as u8; [4, 40][index as usize % 2]]);
         let transaction = match index % 5 {
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn an_export_past_a_damaged_block_gives_each_pair_correctly_or_reports_it_lost() {
-        let (temp, mut random) = (tempfile::tempdir().unwrap(), Random::new(1));
+        let (temp, mut random) = (tempfile::tempdir().unwrap(), SplitMix64(1));
         let dir = TableDir::new(OsFs, temp.path(), DiskId([1; 16]), BlockCache::new(0)).with_block_bytes(64);
         let log = Vec::from_iter((1..=ENDS[3]).map(|index| entry(index, &mut random)));
         let (mut map, mut snapshot) = (StateMachine::new(Limits::default()), Vec::new());

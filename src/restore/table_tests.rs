@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use raftmap_storage::model::Random;
+use raftmap_storage::random::SplitMix64;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{BlockCache, TableDir, TableName};
 use raftmap_storage::types::{Batch, NodeId, SnapshotMark};
@@ -31,7 +31,7 @@ fn member(parent: &Path, id: u64) -> PathBuf {
         (parent.join(id.to_string()), DataDirIdentity { cluster: CLUSTER, node: NodeId(id) });
     let options = WalOptions { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
     let (mut wal, _) = raftmap_storage::open(OsFs, &dir, identity, options).unwrap();
-    write(&mut wal, &mut Random::new(id), LAST);
+    write(&mut wal, &mut SplitMix64(id), LAST);
     let tables = TableDir::new(OsFs, &dir, wal.disk_id(), BlockCache::new(1 << 20))
         .guarded(wal.guard())
         .with_block_bytes(64);

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
-use raftmap_storage::model::Random;
+use raftmap_storage::random::SplitMix64;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, NodeId, Position, SnapshotMark, Term};
 use raftmap_storage::{DataDirIdentity, DumpLine, Wal, WalOptions};
@@ -68,7 +68,7 @@ pub(super) fn maps() -> BTreeMap<u64, StateMachine> {
 }
 
 /// Writes a member's log up to `last`, with some entries that a later leader overwrites.
-pub(super) fn write(wal: &mut Wal<OsFs>, random: &mut Random, last: u64) {
+pub(super) fn write(wal: &mut Wal<OsFs>, random: &mut SplitMix64, last: u64) {
     let (mut at, mut number, mut term) = (0, 0, Term(0));
     let mut push = |wal: &mut Wal<OsFs>, truncate, entries: Vec<Entry>| {
         number += 1;
@@ -91,7 +91,7 @@ pub(super) fn write(wal: &mut Wal<OsFs>, random: &mut Random, last: u64) {
     }
 }
 
-fn member(dir: &Path, id: u64, random: &mut Random, last: u64, maps: &BTreeMap<u64, StateMachine>) {
+fn member(dir: &Path, id: u64, random: &mut SplitMix64, last: u64, maps: &BTreeMap<u64, StateMachine>) {
     let identity = DataDirIdentity { cluster: CLUSTER, node: NodeId(id) };
     let options = WalOptions { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
     let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).unwrap();
@@ -108,7 +108,7 @@ fn member(dir: &Path, id: u64, random: &mut Random, last: u64, maps: &BTreeMap<u
 }
 
 /// Corrupts some bytes of some files.
-fn damage(dir: &Path, random: &mut Random) {
+fn damage(dir: &Path, random: &mut SplitMix64) {
     let files: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     let files: Vec<&PathBuf> = files.iter().filter(|path| path.extension().is_some()).collect();
     for _ in 0..=random.below(3) {
@@ -128,7 +128,7 @@ fn a_restore_from_damaged_logs_yields_only_committed_state() {
     let maps = maps();
     let (mut short, mut healed) = (0, 0);
     for seed in 0..12 {
-        let random = &mut Random::new(seed);
+        let random = &mut SplitMix64(seed);
         let temp = tempfile::tempdir().unwrap();
         let dirs: Vec<PathBuf> = (1..=3).map(|id| temp.path().join(id.to_string())).collect();
         for (dir, id) in dirs.iter().zip(1..) {
@@ -271,7 +271,7 @@ fn a_restore_ends_before_the_first_index_of_a_span_whose_header_is_lost() {
 fn a_restore_refuses_a_backup_of_a_later_format_instead_of_skipping_it() {
     use raftmap_storage::snapshot::{SnapshotFileHeader, SnapshotFileWriter, file_name};
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
-    member(&temp.path().join("1"), 1, &mut Random::new(1), LAST, &maps);
+    member(&temp.path().join("1"), 1, &mut SplitMix64(1), LAST, &maps);
     let membership = Configuration::from_bootstrap_voters(&[NodeId(1)].into()).membership();
     let header =
         SnapshotFileHeader { position: committed_entry(LAST).position, cluster: CLUSTER, membership };
@@ -286,7 +286,7 @@ fn a_restore_refuses_a_backup_of_a_later_format_instead_of_skipping_it() {
 fn a_restore_creates_a_one_member_cluster_and_leaves_its_sources_unchanged() {
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     let (old, new) = (temp.path().join("old"), temp.path().join("new"));
-    member(&old, 1, &mut Random::new(1), LAST, &maps);
+    member(&old, 1, &mut SplitMix64(1), LAST, &maps);
     let files = || -> BTreeMap<PathBuf, Vec<u8>> {
         let paths = fs::read_dir(&old).unwrap().map(|entry| entry.unwrap().path());
         paths.map(|path| (path.clone(), fs::read(path).unwrap())).collect()

@@ -11,7 +11,8 @@ use std::error::Error;
 use std::time::Duration;
 
 use raftmap::{Clerk, Condition, Node, OpenOptions, Transacted, Transaction};
-use raftmap_storage::model::{ModelFs, PowerCutEffect, Random};
+use raftmap_storage::model::{ModelFs, PowerCutEffect};
+use raftmap_storage::random::SplitMix64;
 use support::{DEADLINE, within_deadline};
 
 const DAY: Duration = Duration::from_secs(86_400);
@@ -50,7 +51,7 @@ struct CrashExplorer {
     options: OpenOptions,
     seed: u64,
     is_exhaustive: bool,
-    random: Random,
+    random: SplitMix64,
     seen: HashSet<([u8; 32], usize)>,
 }
 
@@ -58,7 +59,7 @@ impl CrashExplorer {
     fn new(options: OpenOptions) -> Self {
         let seed = std::env::var("RAFTMAP_SEED").map_or(1, |seed| seed.parse().unwrap());
         let is_exhaustive = std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some();
-        Self { options, seed, is_exhaustive, random: Random::new(seed), seen: HashSet::new() }
+        Self { options, seed, is_exhaustive, random: SplitMix64(seed), seen: HashSet::new() }
     }
 
     async fn open(&self, disk: &ModelFs) -> CheckResult<Node> {
@@ -102,7 +103,7 @@ impl CrashExplorer {
         acked: usize,
         (kills, cuts): (u64, u64),
     ) -> Vec<(String, ModelFs)> {
-        let seed = self.random.next_u64();
+        let seed = self.random.draw();
         let mut crashes = Vec::new();
         for cut in [
             None,

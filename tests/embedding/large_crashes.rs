@@ -8,7 +8,8 @@
 use std::collections::{BTreeMap, HashSet};
 
 use raftmap::{Keys, Node, OpenOptions, Transacted, Transaction};
-use raftmap_storage::model::{FsOperation, ModelFs, PowerCutEffect, Random};
+use raftmap_storage::model::{FsOperation, ModelFs, PowerCutEffect};
+use raftmap_storage::random::SplitMix64;
 use support::{DEADLINE, eventually, within_deadline};
 
 /// A map moves to tables at 192 KiB under this limit.
@@ -29,7 +30,7 @@ fn calls_on_tables(disk: &ModelFs, op: FsOperation) -> usize {
 }
 
 /// Returns the map after each transaction, with the number of calls that the disk had seen when that was acknowledged.
-async fn run_transactions(disk: &ModelFs, random: &mut Random) -> Vec<(u64, Model)> {
+async fn run_transactions(disk: &ModelFs, random: &mut SplitMix64) -> Vec<(u64, Model)> {
     let (node, mut states) = (open(disk).await.unwrap(), vec![(0, Model::new())]);
     let map = node.with_deadline(DEADLINE);
     for number in 0..TRANSACTIONS {
@@ -70,7 +71,7 @@ async fn recover_pairs(disk: &ModelFs) -> Result<Model, Box<dyn std::error::Erro
 async fn a_map_that_writes_merges_and_unlinks_tables_survives_a_crash_at_any_call() {
     let seed = std::env::var("RAFTMAP_SEED").map_or(1, |seed| seed.parse().unwrap());
     let is_exhaustive = std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some();
-    let (disk, mut random, mut seen) = (ModelFs::new(seed), Random::new(seed), HashSet::new());
+    let (disk, mut random, mut seen) = (ModelFs::new(seed), SplitMix64(seed), HashSet::new());
     disk.record_states();
     disk.keep_trace();
     let states = run_transactions(&disk, &mut random).await;
@@ -81,7 +82,7 @@ async fn a_map_that_writes_merges_and_unlinks_tables_survives_a_crash_at_any_cal
     for (at, (call, photo)) in photos.iter().enumerate() {
         let until = photos.get(at + 1).map_or(u64::MAX, |(next, _)| *next);
         let acked = states.iter().rposition(|(calls, _)| *calls < until).unwrap();
-        let some = random.next_u64();
+        let some = random.draw();
         for cut in [
             None,
             Some(PowerCutEffect::LoseAll),

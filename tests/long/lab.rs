@@ -14,6 +14,7 @@ use raftmap::check::{
     OperationHistory, ValueFingerprint,
 };
 use raftmap::net::relay::{LinkFaults, Relay};
+use raftmap::storage::random::SplitMix64;
 use raftmap::{Clerk, Error};
 
 use support::{Cluster, DEADLINE, eventually, pause};
@@ -100,7 +101,7 @@ async fn snapshot_unreliable_recover_concurrent_partition_linearizable_3b_holds_
 
 impl Workload {
     async fn run(self, name: &str) {
-        let mut rng = Lcg::new();
+        let mut rng = new_rng();
         println!("RAFTMAP_SEED={} cargo slow --test long lab::{name}", rng.0);
         let bound = LOG_BOUND.to_string();
         let mut more = vec!["--heartbeat", "100ms"];
@@ -116,7 +117,7 @@ impl Workload {
                 RelayNetwork::client_addresses,
             );
             let clerk = Clerk::connect(&servers, &cluster.options()).unwrap().with_deadline(CALL_DEADLINE);
-            let rng = Lcg(rng.below(1 << 31));
+            let rng = SplitMix64(rng.below(1 << 31));
             Client {
                 id,
                 clerk,
@@ -168,7 +169,7 @@ impl Workload {
             clerk: cluster.clerk(),
             clock,
             keys: self.clients,
-            rng: Lcg(0),
+            rng: SplitMix64(0),
             history: OperationHistory::default(),
             number: 0,
         };
@@ -213,7 +214,7 @@ impl RelayNetwork {
     }
 
     /// One iteration: one partition after another, and at its end all hear each other again.
-    async fn run_partitions(&self, board: &SharedProgress, length: RunLength, rng: &mut Lcg) {
+    async fn run_partitions(&self, board: &SharedProgress, length: RunLength, rng: &mut SplitMix64) {
         let (before, mut partitions) = (board.done(), 0);
         while partitions < length.partitions || board.done() - before < length.operations {
             assert!(partitions < PARTITIONS_MAX, "only {} operations", board.done() - before);
@@ -226,7 +227,7 @@ impl RelayNetwork {
     }
 
     /// Two parts at random, none of them empty.
-    fn partition_randomly(&self, rng: &mut Lcg) {
+    fn partition_randomly(&self, rng: &mut SplitMix64) {
         let parts = rng.below((1 << self.0.len()) - 2) + 1;
         let part = |id: u64| parts >> (id - 1) & 1;
         self.set_conditions(UNRELIABLE_NETWORK, |a, b| {
@@ -281,22 +282,11 @@ impl SharedProgress {
 
 /// A generator with a new seed in each run, or `RAFTMAP_SEED`. The seed repeats the faults, but not the scheduling of the
 /// processes.
-struct Lcg(u64);
-
-impl Lcg {
-    fn new() -> Self {
-        let seed =
-            std::env::var("RAFTMAP_SEED").ok().map(|seed| seed.parse().expect("RAFTMAP_SEED is a number"));
-        let any =
-            || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| u64::from(time.subsec_nanos()));
-        Self(seed.unwrap_or_else(any))
-    }
-
-    fn below(&mut self, below: u64) -> u64 {
-        // Knuth's; the high bits are the random ones.
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) % below
-    }
+fn new_rng() -> SplitMix64 {
+    let seed = std::env::var("RAFTMAP_SEED").ok().map(|seed| seed.parse().expect("RAFTMAP_SEED is a number"));
+    let any =
+        || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |time| u64::from(time.subsec_nanos()));
+    SplitMix64(seed.unwrap_or_else(any))
 }
 
 /// One client with a session of its own.
@@ -306,7 +296,7 @@ struct Client {
     /// Orders the calls and returns of all clients.
     clock: Arc<AtomicU64>,
     keys: u32,
-    rng: Lcg,
+    rng: SplitMix64,
     history: OperationHistory,
     number: u32,
 }

@@ -53,6 +53,7 @@ const PUBLIC_API: &str = "the public API";
 /// `crate`.
 pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("src/codec.rs", &["crate::codec"]),
+    ("src/check/tests", &["crate::check", "raftmap_storage::random"]),
     ("src/check", &["crate::check"]),
     ("src/lines", &["crate::lines", "crate::check"]),
     // Its tests write tables to the model disk.

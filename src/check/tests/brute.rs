@@ -2,8 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use raftmap_storage::random::SplitMix64;
+
 use super::operations::{TextOperation, TextRequest, TextResponse, history};
-use super::world::{HistoryRng, HistoryShape, run};
+use super::world::{HistoryShape, pick, rng_for, run};
 use crate::check::{Violations, by_key, search, witness};
 
 const HISTORIES: u64 = 4_000;
@@ -109,16 +111,16 @@ fn is_linearizable_by_brute_force(ops: &[TextOperation]) -> bool {
 }
 
 /// Changes a random response or time.
-fn tamper(ops: &mut [TextOperation], rng: &mut HistoryRng) {
-    let at = rng.below(ops.len() as u64) as usize;
-    let other = ops[rng.below(ops.len() as u64) as usize].clone();
+fn tamper(ops: &mut [TextOperation], rng: &mut SplitMix64) {
+    let at = rng.scaled_below(ops.len() as u64) as usize;
+    let other = ops[rng.scaled_below(ops.len() as u64) as usize].clone();
     let op = &mut ops[at];
-    match (rng.below(5), &mut op.response) {
+    match (rng.scaled_below(5), &mut op.response) {
         (0, _) => {
-            let shift = rng.below(60);
+            let shift = rng.scaled_below(60);
             (op.invoked, op.returned) = (op.invoked + shift, op.returned + shift);
         }
-        (1, TextResponse::Found(version, _)) => *version = (rng.below(6) + 1) * 100,
+        (1, TextResponse::Found(version, _)) => *version = (rng.scaled_below(6) + 1) * 100,
         (2, TextResponse::Found(_, value)) => *value = other.token().unwrap_or("z;").to_string(),
         (3, TextResponse::Found(_, value)) => value.push_str(other.token().unwrap_or_default()),
         (_, TextResponse::Found(..)) => op.response = TextResponse::Absent,
@@ -126,12 +128,12 @@ fn tamper(ops: &mut [TextOperation], rng: &mut HistoryRng) {
             op.response = TextResponse::Found(other.index, other.token().unwrap_or("").to_string())
         }
         (_, TextResponse::Deleted(existed)) => *existed = !*existed,
-        (_, TextResponse::Mismatch(current)) => *current = rng.below(6) * 100,
+        (_, TextResponse::Mismatch(current)) => *current = rng.scaled_below(6) * 100,
         (1, TextResponse::Stored(_)) if matches!(op.request, TextRequest::Compare(..)) => {
             op.response = TextResponse::Mismatch(other.index)
         }
         (2, TextResponse::Stored(_)) => op.response = TextResponse::Unknown,
-        (_, TextResponse::Stored(version)) => *version = (rng.below(6) + 1) * 100,
+        (_, TextResponse::Stored(version)) => *version = (rng.scaled_below(6) + 1) * 100,
         (_, TextResponse::Unknown) if op.request == TextRequest::Put(String::new()) => {}
         (_, TextResponse::Unknown | TextResponse::Refused) => op.response = TextResponse::Refused,
     }
@@ -141,13 +143,15 @@ fn tamper(ops: &mut [TextOperation], rng: &mut HistoryRng) {
 fn the_search_checker_agrees_with_brute_force() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..HISTORIES {
-        let mut rng = HistoryRng::new(seed, 2);
-        let keys = rng.pick(&[&["log-0"], &["reg-0"], &["mix-0"]]).expect("three");
-        let (clients, operations) = rng.pick(&[(2, 2), (2, 3), (3, 2), (5, 1), (1, 5), (6, 1)]).expect("six");
+        let mut rng = rng_for(seed, 2);
+        let keys = pick(&mut rng, &[&["log-0"], &["reg-0"], &["mix-0"]]).expect("three");
+        let (clients, operations) =
+            pick(&mut rng, &[(2, 2), (2, 3), (3, 2), (5, 1), (1, 5), (6, 1)]).expect("six");
         let last = clients * operations < 6;
-        let shape = HistoryShape { clients, operations, keys, unknown: rng.below(7), stride: 100, last };
+        let shape =
+            HistoryShape { clients, operations, keys, unknown: rng.scaled_below(7), stride: 100, last };
         let mut ops = run(shape, seed);
-        for _ in 0..rng.below(3) {
+        for _ in 0..rng.scaled_below(3) {
             tamper(&mut ops, &mut rng);
         }
         let expected = is_linearizable_by_brute_force(&ops);
@@ -171,14 +175,14 @@ fn the_search_checker_agrees_with_brute_force() {
 fn the_witness_checker_agrees_with_brute_force_on_sequential_histories() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..HISTORIES / 2 {
-        let mut rng = HistoryRng::new(seed, 3);
-        let keys = rng.pick(&[&["log-0"], &["reg-0"], &["mix-0"]]).expect("three");
+        let mut rng = rng_for(seed, 3);
+        let keys = pick(&mut rng, &[&["log-0"], &["reg-0"], &["mix-0"]]).expect("three");
         let shape = HistoryShape { clients: 1, operations: 5, keys, unknown: 0, stride: 100, last: true };
         let mut ops = run(shape, seed);
         ops.retain(|op| op.response != TextResponse::Refused);
         ops.windows(2).for_each(|pair| assert!(pair[0].returned <= pair[1].invoked, "seed {seed}"));
         let changed = ops.len() - 1;
-        if rng.below(2) == 0 {
+        if rng.scaled_below(2) == 0 {
             falsify_response(&mut ops, changed);
         }
         // Concurrent operations could be swapped, so make them sequential.

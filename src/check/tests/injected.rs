@@ -1,8 +1,10 @@
 //! One violation injected into a correct history, and the checkers that must find it. Each is injected into dozens of histories;
 //! every message has the seed.
 
+use raftmap_storage::random::SplitMix64;
+
 use super::operations::{TextOperation, TextRequest, TextResponse, history};
-use super::world::{HistoryRng, HistoryShape, SHAPE, run};
+use super::world::{HistoryShape, SHAPE, pick, rng_for, run};
 use crate::check::{LinearizabilityCheckCounts, run_linearizability_checkers};
 
 const SEEDS: u64 = 40;
@@ -38,12 +40,12 @@ fn generated_linearizable_histories_are_never_flagged() {
 fn check_injection_is_found(
     shape: HistoryShape,
     [order, witness, search]: [bool; 3],
-    inject: impl Fn(&mut Vec<TextOperation>, &mut HistoryRng) -> bool,
+    inject: impl Fn(&mut Vec<TextOperation>, &mut SplitMix64) -> bool,
 ) {
     let mut count = 0;
     for seed in 0..SEEDS {
         let mut ops = run(shape, seed);
-        if !inject(&mut ops, &mut HistoryRng::new(seed, 1)) {
+        if !inject(&mut ops, &mut rng_for(seed, 1)) {
             continue;
         }
         count += 1;
@@ -110,7 +112,7 @@ fn an_injected_stale_read_is_found_by_all_checkers() {
         check_injection_is_found(SHAPE, ALL, |ops, rng| {
             let write = |op: &TextOperation| kind(op) && op.stored().is_some();
             let pairs = pairs(ops, write, |_, op| !op.is_last && op.found().is_some());
-            let Some((write, read)) = rng.pick(&pairs) else { return false };
+            let Some((write, read)) = pick(rng, &pairs) else { return false };
             ops[read].response = response_before(ops, write).expect("it was stored");
             true
         });
@@ -120,7 +122,7 @@ fn an_injected_stale_read_is_found_by_all_checkers() {
 #[test]
 fn an_injected_lost_append_is_found_by_all_checkers() {
     check_injection_is_found(SHAPE, ALL, |ops, rng| {
-        let Some(append) = rng.pick(&positions_where(ops, |op| is_append_only(op) && op.is_acked_write()))
+        let Some(append) = pick(rng, &positions_where(ops, |op| is_append_only(op) && op.is_acked_write()))
         else {
             return false;
         };
@@ -135,7 +137,7 @@ fn an_injected_lost_put_is_found_by_all_checkers() {
     check_injection_is_found(SHAPE, ALL, |ops, rng| {
         let is_put = |op: &TextOperation| is_register(op) && op.stored().is_some();
         let pairs = pairs(ops, is_put, |_, op| op.is_last);
-        let Some((write, last)) = rng.pick(&pairs) else { return false };
+        let Some((write, last)) = pick(rng, &pairs) else { return false };
         ops[last].response = response_before(ops, write).expect("it was stored");
         true
     });
@@ -145,7 +147,7 @@ fn an_injected_lost_put_is_found_by_all_checkers() {
 fn injected_swapped_appends_are_found_by_all_checkers() {
     check_injection_is_found(SHAPE, ALL, |ops, rng| {
         let acked = |op: &TextOperation| is_append_only(op) && op.is_acked_write();
-        let Some((one, other)) = rng.pick(&pairs(ops, acked, |_, op| acked(op))) else { return false };
+        let Some((one, other)) = pick(rng, &pairs(ops, acked, |_, op| acked(op))) else { return false };
         let token = |at: usize| ops[at].token().expect("an append").to_string();
         let (key, a, b) = (ops[one].key, token(one), token(other));
         change_read_values(ops, key, |value| value.replace(&a, "#").replace(&b, &a).replace('#', &b));
@@ -157,7 +159,7 @@ fn injected_swapped_appends_are_found_by_all_checkers() {
 fn an_injected_duplicate_append_is_found_whether_or_not_it_was_acknowledged() {
     for unknown in [false, true] {
         check_injection_is_found(SHAPE, ALL, |ops, rng| {
-            let Some(last) = rng.pick(&positions_where(ops, |op| op.is_last && is_append_only(op))) else {
+            let Some(last) = pick(rng, &positions_where(ops, |op| op.is_last && is_append_only(op))) else {
                 return false;
             };
             let Some((version, value)) = ops[last].found() else { return false };
@@ -167,7 +169,7 @@ fn an_injected_duplicate_append_is_found_whether_or_not_it_was_acknowledged() {
                     && (op.response == TextResponse::Unknown) == unknown
                     && op.token().is_some_and(|token| value.contains(token))
             };
-            let Some(append) = rng.pick(&positions_where(ops, there)) else { return false };
+            let Some(append) = pick(rng, &positions_where(ops, there)) else { return false };
             let token = ops[append].token().expect("an append");
             ops[last].response = TextResponse::Found(version, format!("{value}{token}"));
             true
@@ -186,7 +188,7 @@ fn an_unacknowledged_put_that_takes_effect_twice_is_found_by_all_checkers() {
             Some((token.to_string(), over.index))
         };
         let twice: Vec<_> = unknown.iter().filter_map(|at| seen(ops[*at].token()?)).collect();
-        let Some((token, _)) = rng.pick(&twice) else { return false };
+        let Some((token, _)) = pick(rng, &twice) else { return false };
         let Some(last) = ops.iter_mut().find(|op| op.is_last) else { return false };
         last.index += 1_000;
         last.response = TextResponse::Found(last.index, token);
@@ -200,7 +202,7 @@ fn an_injected_value_that_no_client_wrote_is_found_by_all_checkers() {
         let found = |op: &TextOperation| {
             op.found().is_some() && !op.key.starts_with("mix") && (op.is_last || is_register(op))
         };
-        let Some(read) = rng.pick(&positions_where(ops, found)) else { return false };
+        let Some(read) = pick(rng, &positions_where(ops, found)) else { return false };
         if let TextResponse::Found(_, value) = &mut ops[read].response {
             *value = if value.len() > 20 { format!("{value}zzz;") } else { "zzz;".into() };
         }
@@ -211,7 +213,7 @@ fn an_injected_value_that_no_client_wrote_is_found_by_all_checkers() {
 #[test]
 fn a_refused_write_that_is_visible_is_found_by_all_checkers() {
     check_injection_is_found(SHAPE, ALL, |ops, rng| {
-        let Some(write) = rng.pick(&visible_writes(ops)) else { return false };
+        let Some(write) = pick(rng, &visible_writes(ops)) else { return false };
         ops[write].response = TextResponse::Refused;
         true
     });
@@ -220,7 +222,7 @@ fn a_refused_write_that_is_visible_is_found_by_all_checkers() {
 #[test]
 fn a_visible_write_missing_from_the_history_is_found_by_all_checkers() {
     check_injection_is_found(SHAPE, ALL, |ops, rng| {
-        let Some(write) = rng.pick(&visible_writes(ops)) else { return false };
+        let Some(write) = pick(rng, &visible_writes(ops)) else { return false };
         ops.remove(write);
         true
     });
@@ -229,7 +231,7 @@ fn a_visible_write_missing_from_the_history_is_found_by_all_checkers() {
 #[test]
 fn a_write_that_was_read_before_it_was_sent_is_found_by_all_checkers() {
     check_injection_is_found(SHAPE, ALL, |ops, rng| {
-        let Some(write) = rng.pick(&visible_writes(ops)) else { return false };
+        let Some(write) = pick(rng, &visible_writes(ops)) else { return false };
         let token = ops[write].token().expect("a write");
         let sees = |op: &&TextOperation| {
             op.key == ops[write].key && op.found().is_some_and(|(_, value)| value.contains(token))
@@ -259,7 +261,7 @@ fn a_compare_that_succeeds_against_a_wrong_version_is_found() {
     check_injection_is_found(SHAPE, NOT_ORDER, |ops, rng| {
         let swapped =
             |op: &TextOperation| matches!(op.request, TextRequest::Compare(..)) && op.stored().is_some();
-        let Some(at) = rng.pick(&positions_where(ops, swapped)) else { return false };
+        let Some(at) = pick(rng, &positions_where(ops, swapped)) else { return false };
         if let TextRequest::Compare(version, _) = &mut ops[at].request {
             *version += 1_000;
         }
@@ -270,7 +272,8 @@ fn a_compare_that_succeeds_against_a_wrong_version_is_found() {
 #[test]
 fn a_compare_falsely_reported_as_matched_is_found() {
     check_injection_is_found(KNOWN, NOT_ORDER, |ops, rng| {
-        let Some(at) = rng.pick(&positions_where(ops, |op| matches!(op.response, TextResponse::Mismatch(_))))
+        let Some(at) =
+            pick(rng, &positions_where(ops, |op| matches!(op.response, TextResponse::Mismatch(_))))
         else {
             return false;
         };
@@ -284,7 +287,7 @@ fn a_compare_falsely_reported_as_mismatched_is_found() {
     check_injection_is_found(KNOWN, NOT_ORDER, |ops, rng| {
         let swapped =
             |op: &TextOperation| matches!(op.request, TextRequest::Compare(..)) && op.stored().is_some();
-        let Some(at) = rng.pick(&positions_where(ops, swapped)) else { return false };
+        let Some(at) = pick(rng, &positions_where(ops, swapped)) else { return false };
         let TextRequest::Compare(version, _) = ops[at].request else { return false };
         ops[at].response = TextResponse::Mismatch(version + 1);
         true
@@ -293,9 +296,9 @@ fn a_compare_falsely_reported_as_mismatched_is_found() {
 
 #[test]
 fn a_delete_with_a_wrong_existed_flag_is_found() {
-    let inject = |ops: &mut Vec<TextOperation>, rng: &mut HistoryRng| {
+    let inject = |ops: &mut Vec<TextOperation>, rng: &mut SplitMix64| {
         let removals = positions_where(ops, |op| matches!(op.response, TextResponse::Deleted(_)));
-        let Some(at) = rng.pick(&removals) else { return false };
+        let Some(at) = pick(rng, &removals) else { return false };
         if let TextResponse::Deleted(existed) = &mut ops[at].response {
             *existed = !*existed;
         }
@@ -316,7 +319,7 @@ fn a_delete_with_a_wrong_existed_flag_is_found() {
 fn write_versions_that_contradict_real_time_are_found_by_all_checkers() {
     check_injection_is_found(SHAPE, ALL, |ops, rng| {
         let stored = |op: &TextOperation| (is_append_only(op) || is_register(op)) && op.stored().is_some();
-        let Some((one, other)) = rng.pick(&pairs(ops, stored, |_, op| stored(op))) else {
+        let Some((one, other)) = pick(rng, &pairs(ops, stored, |_, op| stored(op))) else {
             return false;
         };
         let (low, high) = (ops[one].index, ops[other].index);
@@ -330,7 +333,7 @@ fn write_versions_that_contradict_real_time_are_found_by_all_checkers() {
 fn log_indexes_that_contradict_real_time_are_found_by_the_witness_checker() {
     check_injection_is_found(SHAPE, WITNESS, |ops, rng| {
         let acked = TextOperation::is_acked_write;
-        let Some((one, other)) = rng.pick(&pairs(ops, acked, |_, op| op.is_acked_write())) else {
+        let Some((one, other)) = pick(rng, &pairs(ops, acked, |_, op| op.is_acked_write())) else {
             return false;
         };
         let (low, high) = (ops[one].index, ops[other].index);
@@ -341,7 +344,7 @@ fn log_indexes_that_contradict_real_time_are_found_by_the_witness_checker() {
         let got = |write: &TextOperation, op: &TextOperation| {
             op.request == TextRequest::Get && op.index > 0 && write.index > 1 && is_read_response(op)
         };
-        let Some((write, read)) = rng.pick(&pairs(ops, TextOperation::is_acked_write, got)) else {
+        let Some((write, read)) = pick(rng, &pairs(ops, TextOperation::is_acked_write, got)) else {
             return false;
         };
         ops[read].index = ops[write].index - 1;
@@ -357,7 +360,7 @@ fn is_read_response(op: &TextOperation) -> bool {
 fn two_writes_with_one_log_index_are_found_by_the_witness_checker() {
     check_injection_is_found(SHAPE, WITNESS, |ops, rng| {
         let acked = positions_where(ops, TextOperation::is_acked_write);
-        let (Some(one), Some(other)) = (rng.pick(&acked), rng.pick(&acked)) else { return false };
+        let (Some(one), Some(other)) = (pick(rng, &acked), pick(rng, &acked)) else { return false };
         ops[one].index = ops[other].index;
         one != other
     });

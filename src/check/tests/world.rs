@@ -2,26 +2,17 @@
 
 use std::collections::BTreeMap;
 
+use raftmap_storage::random::SplitMix64;
+
 use super::operations::{TextOperation, TextRequest, TextResponse};
 
-/// SplitMix64.
-pub(super) struct HistoryRng(u64);
+/// The generator of `purpose` for the history of `seed`.
+pub(super) fn rng_for(seed: u64, purpose: u64) -> SplitMix64 {
+    SplitMix64(seed.wrapping_mul(0xD134_2543_DE82_EF95).wrapping_add(purpose << 32 | 1))
+}
 
-impl HistoryRng {
-    pub(super) fn new(seed: u64, purpose: u64) -> Self {
-        Self(seed.wrapping_mul(0xD134_2543_DE82_EF95).wrapping_add(purpose << 32 | 1))
-    }
-
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
-        let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-        let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
-        ((u128::from(mixed ^ (mixed >> 31)) * u128::from(bound)) >> 64) as u64
-    }
-
-    pub(super) fn pick<T: Clone>(&mut self, items: &[T]) -> Option<T> {
-        items.get(self.below(items.len() as u64) as usize).cloned()
-    }
+pub(super) fn pick<T: Clone>(rng: &mut SplitMix64, items: &[T]) -> Option<T> {
+    items.get(rng.scaled_below(items.len() as u64) as usize).cloned()
 }
 
 /// The parameters of a generated history.
@@ -67,24 +58,25 @@ enum PlannedOutcome {
     Refused,
 }
 
-fn plans(shape: HistoryShape, rng: &mut HistoryRng) -> Vec<PlannedOperation> {
+fn plans(shape: HistoryShape, rng: &mut SplitMix64) -> Vec<PlannedOperation> {
     let mut plans = Vec::new();
     for client in 0..shape.clients as u32 {
-        let mut now = rng.below(20);
+        let mut now = rng.scaled_below(20);
         for number in 1..=shape.operations as u32 {
-            let (mut point, key) = (now + rng.below(40), rng.pick(shape.keys).expect("there are keys"));
-            let returned = point + rng.below(40);
-            let outcome = match rng.below(20) {
+            let (mut point, key) =
+                (now + rng.scaled_below(40), pick(rng, shape.keys).expect("there are keys"));
+            let returned = point + rng.scaled_below(40);
+            let outcome = match rng.scaled_below(20) {
                 roll if roll < shape.unknown => PlannedOutcome::UnknownAndDone,
                 roll if roll < 2 * shape.unknown => PlannedOutcome::UnknownAndNever,
                 19 => PlannedOutcome::Refused,
                 _ => PlannedOutcome::Done,
             };
             if outcome == PlannedOutcome::UnknownAndDone {
-                point += rng.below(200);
+                point += rng.scaled_below(200);
             }
             plans.push(PlannedOperation { client, number, key, invoked: now, point, returned, outcome });
-            now = returned + rng.below(10);
+            now = returned + rng.scaled_below(10);
         }
     }
     plans.sort_by_key(|plan| plan.point);
@@ -126,14 +118,14 @@ impl Map {
         TextResponse::Stored(at)
     }
 
-    fn draw(&self, plan: &PlannedOperation, rng: &mut HistoryRng) -> TextRequest {
+    fn draw(&self, plan: &PlannedOperation, rng: &mut SplitMix64) -> TextRequest {
         let token = format!("c{}-{:06};", plan.client, plan.number);
-        if rng.below(5) < 2 {
+        if rng.scaled_below(5) < 2 {
             return TextRequest::Get;
         }
         let current = self.pairs.get(plan.key).map_or(0, |(version, _)| *version);
-        let guess = if rng.below(3) > 0 { current } else { rng.below(current + 1) };
-        match (plan.key.split_once('-').map_or("", |(kind, _)| kind), rng.below(6)) {
+        let guess = if rng.scaled_below(3) > 0 { current } else { rng.scaled_below(current + 1) };
+        match (plan.key.split_once('-').map_or("", |(kind, _)| kind), rng.scaled_below(6)) {
             ("log", _) => TextRequest::Append(token),
             ("mix", 0) => TextRequest::Append(token),
             ("mix", 1) => TextRequest::Delete,
@@ -145,14 +137,14 @@ impl Map {
 
 /// In the order in which they took effect.
 pub(super) fn run(shape: HistoryShape, seed: u64) -> Vec<TextOperation> {
-    let mut rng = HistoryRng::new(seed, 0);
+    let mut rng = rng_for(seed, 0);
     // The cluster's first entry is not a write.
     let mut map = Map { index: shape.stride, ..Map::default() };
     let mut ops = Vec::new();
     for plan in plans(shape, &mut rng) {
         let request = map.draw(&plan, &mut rng);
         // Other entries of the log.
-        map.index += rng.below(3) * shape.stride;
+        map.index += rng.scaled_below(3) * shape.stride;
         let response = match plan.outcome {
             PlannedOutcome::Done => map.execute(plan.key, &request, shape.stride),
             PlannedOutcome::UnknownAndDone => {

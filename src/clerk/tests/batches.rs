@@ -73,7 +73,7 @@ impl ClientPair {
     }
 
     fn random_below(&mut self, end: usize) -> usize {
-        self.random.draw() as usize % end.max(1)
+        self.random.below(end.max(1) as u64) as usize
     }
 
     /// Gives the input to both machines, and compares their outputs.

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raftmap::storage::random::SplitMix64;
 use raftmap::{Clerk, Command, Error, Keys, Reads, Written};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -16,7 +17,7 @@ use super::cluster::outcomes;
 use super::large::TortureTableActivity;
 use super::settings::{BULK_KEY_COUNT, BULK_VALUE_BYTES_MAX, CLUSTER_SETTLE_TIMEOUT};
 use super::stats::Problem;
-use crate::cli::random::SeededRandom;
+use crate::cli::random::random_stream;
 
 const TORTURE_BULK_WRITER_COUNT: u64 = 4;
 /// The most keys of a scan under load.
@@ -41,7 +42,7 @@ pub(super) struct RunningTortureBulkWriters(JoinSet<Result<TortureBulkWriter, Pr
 struct TortureBulkWriter {
     clerk: Clerk,
     shared: Arc<TortureSharedState>,
-    random: SeededRandom,
+    random: SplitMix64,
     model: BulkWriterExpectedValues,
     burst_at: Instant,
     reads: u64,
@@ -80,7 +81,7 @@ impl TortureBulkWriters {
         let writer = |number: u64| TortureBulkWriter {
             clerk: clerk.with_deadline(BULK_CALL_DEADLINE),
             shared: shared.clone(),
-            random: SeededRandom::branch(seed, u64::MAX - 4 - number),
+            random: random_stream(seed, u64::MAX - 4 - number),
             model: BulkWriterExpectedValues::new(
                 number * BULK_KEY_COUNT / TORTURE_BULK_WRITER_COUNT
                     ..(number + 1) * BULK_KEY_COUNT / TORTURE_BULK_WRITER_COUNT,
@@ -143,10 +144,10 @@ impl TortureBulkWriter {
     /// The outer error ends the run, and the inner one is the cluster's right under faults.
     async fn run_one_operation(&mut self) -> Result<raftmap::Result<()>, Problem> {
         let Range { start, end } = self.model.numbers;
-        let number = start + self.random.below(end - start);
+        let number = start + self.random.scaled_below(end - start);
         // Any member may answer the second kind, from its own tables.
-        let reader = self.clerk.with_reads([Reads::Newest, Reads::Own][self.random.below(2) as usize]);
-        match self.random.below(100) {
+        let reader = self.clerk.with_reads([Reads::Newest, Reads::Own][self.random.scaled_below(2) as usize]);
+        match self.random.scaled_below(100) {
             _ if self.burst_at.elapsed() > BULK_OVERWRITES_PER_BURST.1 && !self.shared.is_slow() => {
                 self.burst_at = Instant::now();
                 self.put_or_delete_keys(number..end.min(number + BULK_OVERWRITES_PER_BURST.0), true).await
@@ -167,7 +168,7 @@ impl TortureBulkWriter {
         numbers: Range<u64>,
         puts: bool,
     ) -> Result<raftmap::Result<()>, Problem> {
-        let stamp = puts.then(|| self.random.next());
+        let stamp = puts.then(|| self.random.draw());
         let send = |number| {
             let (clerk, shared) = (self.clerk.clone(), self.shared.clone());
             async move { (number, send_bulk_write(&clerk, &shared, number, stamp).await) }
@@ -267,9 +268,9 @@ fn bulk_key(number: u64) -> String {
 
 /// Half of the values lie in a table's blocks, and the others apart from them.
 fn bulk_value(number: u64, stamp: u64) -> Vec<u8> {
-    let mut random = SeededRandom::branch(stamp, number);
-    let word_count = 1 + random.below(BULK_VALUE_BYTES_MAX / 8);
-    (0..word_count).flat_map(|_| random.next().to_le_bytes()).collect()
+    let mut random = random_stream(stamp, number);
+    let word_count = 1 + random.scaled_below(BULK_VALUE_BYTES_MAX / 8);
+    (0..word_count).flat_map(|_| random.draw().to_le_bytes()).collect()
 }
 
 #[cfg(test)]

@@ -9,11 +9,12 @@ use raftmap::check::{
     HistoryOperationOutcome, HistoryOperationRequest, Operation, OperationHistory, ValueFingerprint,
 };
 use raftmap::lines;
+use raftmap::storage::random::SplitMix64;
 use raftmap::{Clerk, Command, Error, Written};
 
 use super::cluster::outcomes;
 use super::ledger::{HistoryLedger, HistoryLedgerWriteError};
-use crate::cli::random::SeededRandom;
+use crate::cli::random::random_stream;
 use crate::cli::terminal::output;
 use crate::cli::terminal::progress::StatusLine;
 
@@ -141,7 +142,7 @@ impl TortureSharedState {
 pub(crate) struct TortureClient {
     id: u32,
     clerk: Clerk,
-    random: SeededRandom,
+    random: SplitMix64,
     shared: Arc<TortureSharedState>,
     ledger: HistoryLedger,
     /// Operations so far, in all cycles.
@@ -166,7 +167,7 @@ impl TortureClient {
         ledger: HistoryLedger,
     ) -> Self {
         let clerk = clerk.with_deadline(CLIENT_CALL_DEADLINE);
-        Self { id, clerk, random: SeededRandom::branch(seed, id.into()), shared, ledger, number: 0 }
+        Self { id, clerk, random: random_stream(seed, id.into()), shared, ledger, number: 0 }
     }
 
     /// Works on the cycle's keys until told to stop. Unknown outcomes are resolved for up to `timeout` after that.
@@ -195,16 +196,16 @@ impl TortureClient {
     fn choose_operation(&mut self, cycle: u64) -> (String, Option<Command>, HistoryOperationRequest) {
         self.number += 1;
         let token = format!("c{}-{:06};", self.id, self.number);
-        match self.random.below(100) {
+        match self.random.scaled_below(100) {
             0..40 => {
-                let (log, bytes) = (self.random.below(APPEND_KEY_COUNT), token.len() as u64);
+                let (log, bytes) = (self.random.scaled_below(APPEND_KEY_COUNT), token.len() as u64);
                 let key =
                     append_key_for_bytes_appended(cycle, log, self.shared.add_appended_bytes(log, bytes));
                 let call = HistoryOperationRequest::Append(ValueFingerprint::of(token.as_bytes()));
                 (key.clone(), Some(Command::Append { key: key.into(), value: token.into() }), call)
             }
             40..55 => {
-                let log = self.random.below(APPEND_KEY_COUNT);
+                let log = self.random.scaled_below(APPEND_KEY_COUNT);
                 (
                     append_key_for_bytes_appended(cycle, log, self.shared.add_appended_bytes(log, 0)),
                     None,
@@ -212,11 +213,11 @@ impl TortureClient {
                 )
             }
             55..85 => {
-                let key = register_workload_key(cycle, self.random.below(REGISTER_KEY_COUNT));
+                let key = register_workload_key(cycle, self.random.scaled_below(REGISTER_KEY_COUNT));
                 self.choose_register_operation(key, token)
             }
             _ => {
-                let key = deletable_workload_key(cycle, self.random.below(DELETABLE_KEY_COUNT));
+                let key = deletable_workload_key(cycle, self.random.scaled_below(DELETABLE_KEY_COUNT));
                 self.choose_deletable_key_operation(key, token)
             }
         }
@@ -234,7 +235,7 @@ impl TortureClient {
             (PUT_VALUE_BYTES_USUAL_AND_LARGE.0, 5)
         };
         let value = format!("{token:.<bytes$}");
-        match self.random.below(10) {
+        match self.random.scaled_below(10) {
             chance if chance < puts => put_operation(key, value),
             _ => (key, None, HistoryOperationRequest::Get),
         }
@@ -245,7 +246,7 @@ impl TortureClient {
         key: String,
         token: String,
     ) -> (String, Option<Command>, HistoryOperationRequest) {
-        match self.random.below(10) {
+        match self.random.scaled_below(10) {
             0..3 => put_operation(key, token),
             3..5 => (key.clone(), Some(Command::Delete { key: key.into() }), HistoryOperationRequest::Delete),
             5..7 => {

@@ -3,22 +3,23 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use raftmap::storage::random::SplitMix64;
 use serde_json::{Value, json};
 
 use super::cluster::nodes::NodeProcesses;
 use super::settings::{NODE_MEMORY_THAT_FITS_WHOLE_MAP, SMALL_NODE_MEMORY_LIMITS};
-use crate::cli::random::SeededRandom;
+use crate::cli::random::random_stream;
 
 /// Draws the memory of each machine. The draws have a random stream of their own, so they change no fault.
 #[derive(Clone, Debug)]
 pub(crate) struct RandomNodeMemoryLimits {
-    random: SeededRandom,
+    random: SplitMix64,
     memories: BTreeMap<u64, u64>,
 }
 
 impl RandomNodeMemoryLimits {
     pub(crate) fn new(seed: u64, ids: &[u64]) -> Self {
-        let mut drawn = Self { random: SeededRandom::branch(seed, u64::MAX - 3), memories: BTreeMap::new() };
+        let mut drawn = Self { random: random_stream(seed, u64::MAX - 3), memories: BTreeMap::new() };
         ids.iter().for_each(|id| drawn.pick_new_limit(*id));
         drawn
     }
@@ -28,8 +29,8 @@ impl RandomNodeMemoryLimits {
         self.memories.remove(&id);
         let is_free = |memory: &u64| !self.memories.values().any(|other| other == memory);
         let small: Vec<u64> = SMALL_NODE_MEMORY_LIMITS.into_iter().filter(is_free).collect();
-        let is_roomy = self.random.below(6) == 0 && is_free(&NODE_MEMORY_THAT_FITS_WHOLE_MAP);
-        let small = small.get(self.random.below(small.len() as u64) as usize).copied();
+        let is_roomy = self.random.scaled_below(6) == 0 && is_free(&NODE_MEMORY_THAT_FITS_WHOLE_MAP);
+        let small = small.get(self.random.scaled_below(small.len() as u64) as usize).copied();
         self.memories.insert(
             id,
             if is_roomy {

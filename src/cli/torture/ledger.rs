@@ -131,7 +131,7 @@ mod tests {
     use raftmap::{Clerk, ConnectOptions};
 
     use super::*;
-    use crate::cli::random::SeededRandom;
+    use crate::cli::random::random_stream;
     use crate::cli::torture::clients::{TortureClient, TortureSharedState};
 
     #[tokio::test]
@@ -191,7 +191,7 @@ mod tests {
         let address = server.local_addr().expect("bound");
         let clerk = Clerk::connect(&[address], &ConnectOptions::default()).expect("a clerk");
         // A client of this seed begins with a write.
-        let seed = (0..).find(|seed| SeededRandom::branch(*seed, 1).below(100) == 0).expect("a seed");
+        let seed = (0..).find(|seed| random_stream(*seed, 1).scaled_below(100) == 0).expect("a seed");
         let shared = TortureSharedState::new();
         shared.begin_cycle();
         let client = TortureClient::new(1, seed, clerk, shared, HistoryLedger(Some(sender)));

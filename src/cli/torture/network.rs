@@ -8,11 +8,12 @@ use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use raftmap::net::relay::{DatagramCounts, LinkFaults, Relay};
+use raftmap::storage::random::SplitMix64;
 use tokio::runtime::{Builder, Runtime};
 
 use super::catalogue::FaultVariant;
 use super::cluster::nodes::NodeProcesses;
-use crate::cli::random::SeededRandom;
+use crate::cli::random::random_stream;
 
 const ANY_LOOPBACK_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
@@ -28,7 +29,7 @@ pub(crate) struct FaultyNetwork {
     conditions: LinkFaults,
     /// Runs the relays. Taken only on drop.
     runtime: Option<Runtime>,
-    random: SeededRandom,
+    random: SplitMix64,
 }
 
 impl FaultyNetwork {
@@ -40,13 +41,13 @@ impl FaultyNetwork {
             cuts: BTreeSet::new(),
             conditions: LinkFaults::default(),
             runtime: None,
-            random: SeededRandom::new(0),
+            random: SplitMix64(0),
         }
     }
 
     /// Puts a relay in front of each node, and configures the nodes to use the relays.
     pub(crate) async fn with_relays(nodes: &mut NodeProcesses, seed: u64) -> io::Result<Self> {
-        let random = SeededRandom::branch(seed, u64::MAX - 1);
+        let random = random_stream(seed, u64::MAX - 1);
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("raftmap-relays")
@@ -80,7 +81,7 @@ impl FaultyNetwork {
     /// Puts a relay in front of the node's current address.
     async fn add_relay(&mut self, nodes: &NodeProcesses, id: u64) -> io::Result<()> {
         let (Some(runtime), Some(target)) = (&self.runtime, nodes.address(id)) else { return Ok(()) };
-        let bound = runtime.handle().spawn(Relay::bind(ANY_LOOPBACK_PORT, target, self.random.next())).await;
+        let bound = runtime.handle().spawn(Relay::bind(ANY_LOOPBACK_PORT, target, self.random.draw())).await;
         let relay = bound.unwrap_or_else(|error| Err(io::Error::other(error)))?;
         if let Some(gone) = self.relays.insert(id, relay) {
             let (there, back) = gone.counts();

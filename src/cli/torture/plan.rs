@@ -6,9 +6,10 @@ use std::fmt;
 use std::time::Duration;
 
 use raftmap::net::relay::LinkFaults;
+use raftmap::storage::random::SplitMix64;
 
 use super::catalogue::{FaultVariant, OperatorMistake, TortureFaultKind};
-use crate::cli::random::SeededRandom;
+use crate::cli::random::random_stream;
 
 /// One fault.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,7 +76,7 @@ impl PlannedFault {
 
 #[derive(Clone, Debug)]
 pub(crate) struct FaultPlan {
-    random: SeededRandom,
+    random: SplitMix64,
     nodes: Vec<u64>,
     variants: Vec<FaultVariant>,
     /// The variants to draw, last first, before any variant repeats.
@@ -89,7 +90,7 @@ pub(crate) struct FaultPlan {
 /// Mistakes have their own random stream, so that a seed gives the same other faults with and without them.
 #[derive(Clone, Debug)]
 struct OperatorMistakePicker {
-    random: SeededRandom,
+    random: SplitMix64,
     /// The mistakes to draw, last first, before any mistake repeats.
     bag: Vec<OperatorMistake>,
 }
@@ -124,10 +125,9 @@ impl FaultPlan {
     pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<TortureFaultKind>) -> Self {
         let mut variants = FaultVariant::applicable_variants(kinds, nodes.len() as u64);
         variants.retain(|variant| variant.kind() != TortureFaultKind::Operator);
-        let mistakes =
-            OperatorMistakePicker { random: SeededRandom::branch(seed, u64::MAX - 2), bag: Vec::new() };
+        let mistakes = OperatorMistakePicker { random: random_stream(seed, u64::MAX - 2), bag: Vec::new() };
         let mistakes = kinds.contains(&TortureFaultKind::Operator).then_some(mistakes);
-        let random = SeededRandom::branch(seed, u64::MAX);
+        let random = random_stream(seed, u64::MAX);
         let mut plan = Self { random, nodes, variants, bag: Vec::new(), schedule: None, mistakes };
         plan.refill_variant_pool();
         // Start with one fault of each kind, so that even a short run covers all kinds.
@@ -213,7 +213,7 @@ impl FaultPlan {
             free.insert(variant.kind(), at + duration);
             planned_faults.push(self.draw_fault(variant, at, duration));
             // One fault in three overlaps the next.
-            clock = match self.random.below(3) {
+            clock = match self.random.scaled_below(3) {
                 0 => at + duration / 2,
                 _ => at + duration + self.draw_between(length / 100, length / 30),
             };
@@ -225,7 +225,7 @@ impl FaultPlan {
         let order = shuffled(&mut self.random, &self.nodes);
         let conditions = self.draw_link_conditions(variant);
         let uptimes = match variant {
-            FaultVariant::KillInRecovery => (0..3 + self.random.below(6))
+            FaultVariant::KillInRecovery => (0..3 + self.random.scaled_below(6))
                 .map(|_| self.draw_between(Duration::ZERO, UPTIME_BEFORE_RECOVERY_KILL_MAX))
                 .collect(),
             _ => Vec::new(),
@@ -237,7 +237,7 @@ impl FaultPlan {
     fn draw_duration(&mut self, variant: FaultVariant, length: Duration) -> Duration {
         let (least, most) = match variant.kind() {
             TortureFaultKind::Kill => (length / 200, length / 10),
-            TortureFaultKind::Stop if self.random.below(4) == 0 => (length / 5, length / 3),
+            TortureFaultKind::Stop if self.random.scaled_below(4) == 0 => (length / 5, length / 3),
             TortureFaultKind::Stop => (length / 100, length / 6),
             TortureFaultKind::Partition => (length / 20, length / 5),
             TortureFaultKind::Damage => (length / 10, length / 6),
@@ -250,12 +250,12 @@ impl FaultPlan {
     }
 
     fn draw_link_conditions(&mut self, variant: FaultVariant) -> LinkFaults {
-        let millis = |random: &mut SeededRandom, most| Duration::from_millis(1 + random.below(most));
-        let mut per_mille = |least: u64, most: u64| (least + self.random.below(most - least)) as u16;
+        let millis = |random: &mut SplitMix64, most| Duration::from_millis(1 + random.scaled_below(most));
+        let mut per_mille = |least: u64, most: u64| (least + self.random.scaled_below(most - least)) as u16;
         let (lost, doubled, held) = (per_mille(20, 300), per_mille(50, 500), per_mille(50, 500));
         let (delay, jitter) = (millis(&mut self.random, 60), millis(&mut self.random, 30));
         // From almost no delay to more than an election timeout, with each order of magnitude equally likely.
-        let most = [10, 100, 1_000][self.random.below(3) as usize];
+        let most = [10, 100, 1_000][self.random.scaled_below(3) as usize];
         let slow = millis(&mut self.random, most);
         let calm = LinkFaults::default();
         match variant {
@@ -288,14 +288,14 @@ impl FaultPlan {
 
     fn draw_between(&mut self, least: Duration, most: Duration) -> Duration {
         let range = most.saturating_sub(least).as_micros() as u64;
-        least + Duration::from_micros(self.random.below(range + 1))
+        least + Duration::from_micros(self.random.scaled_below(range + 1))
     }
 }
 
-fn shuffled<T: Clone>(random: &mut SeededRandom, items: &[T]) -> Vec<T> {
+fn shuffled<T: Clone>(random: &mut SplitMix64, items: &[T]) -> Vec<T> {
     let mut items = items.to_vec();
     for last in (1..items.len()).rev() {
-        items.swap(last, random.below(last as u64 + 1) as usize);
+        items.swap(last, random.scaled_below(last as u64 + 1) as usize);
     }
     items
 }

@@ -4,6 +4,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use raftmap::storage::random::SplitMix64;
 use raftmap::{Attempt, Clerk, Error, Event, Keys, Reads, Scan, Transacted, Transaction, Versioned};
 use tokio::time::{sleep, timeout};
 
@@ -12,7 +13,7 @@ use super::invariants::{
     BANK_ACCOUNT_COUNT, Balances, BankTransfer, IncrementUnderLock, ObservedBalances, WorkloadObservations,
 };
 use super::stats::Problem;
-use crate::cli::random::SeededRandom;
+use crate::cli::random::random_stream;
 
 const BANK_ACCOUNT_KEYS: [&str; BANK_ACCOUNT_COUNT] = ["account/0", "account/1", "account/2", "account/3"];
 const WORKLOAD_STEP_PAUSE: Duration = Duration::from_millis(25);
@@ -46,7 +47,7 @@ impl CoordinationWorkloads {
         let [one, other] = &self.clerks;
         let all = async {
             let [first, second] =
-                [0, 1].map(|at| self.run_transfers(&self.clerks[at], SeededRandom::branch(seed, at as u64)));
+                [0, 1].map(|at| self.run_transfers(&self.clerks[at], random_stream(seed, at as u64)));
             tokio::try_join!(
                 first,
                 second,
@@ -78,9 +79,9 @@ impl CoordinationWorkloads {
         Ok(std::mem::take(&mut *self.observations()))
     }
 
-    async fn run_transfers(&self, clerk: &Clerk, mut random: SeededRandom) -> Result<(), Problem> {
+    async fn run_transfers(&self, clerk: &Clerk, mut random: SplitMix64) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
-            let mut moved: Balances = std::array::from_fn(|_| random.below(1_000) as i64);
+            let mut moved: Balances = std::array::from_fn(|_| random.scaled_below(1_000) as i64);
             moved[0] -= moved.iter().sum::<i64>();
             let transfer = BANK_ACCOUNT_KEYS
                 .iter()
@@ -96,7 +97,8 @@ impl CoordinationWorkloads {
             }
             self.read_balances(
                 clerk,
-                [Reads::Newest, Reads::Own, Reads::Within(WORKLOAD_STEP_PAUSE * 4)][random.below(3) as usize],
+                [Reads::Newest, Reads::Own, Reads::Within(WORKLOAD_STEP_PAUSE * 4)]
+                    [random.scaled_below(3) as usize],
             )
             .await;
         }

@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::model::{ModelFs, PowerCutEffect, Random};
+use raftmap_storage::model::{ModelFs, PowerCutEffect};
+use raftmap_storage::random::SplitMix64;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{
     BlockCache, MergedTableView, PairsOrTombstonesPart, Table, TableDir, TableName, TableRecord,
@@ -84,7 +85,7 @@ impl CommittedLog {
     }
 
     /// The entry at `index`, which is committed now if it is the next.
-    fn request(&mut self, index: u64, random: &mut Random) -> StateMachineRequest {
+    fn request(&mut self, index: u64, random: &mut SplitMix64) -> StateMachineRequest {
         if index > self.requests.len() as u64 {
             let (key, value) = (key(random.below(KEYS)), index.to_string());
             let mut state = self.states.last().unwrap().clone();
@@ -140,7 +141,7 @@ impl Member {
         self.map.applied_index().0
     }
 
-    fn apply(&mut self, history: &mut CommittedLog, random: &mut Random) {
+    fn apply(&mut self, history: &mut CommittedLog, random: &mut SplitMix64) {
         let index = self.applied() + 1;
         let proposal = Proposal { at: LogTime(0), request: history.request(index, random) };
         self.map.apply(Position::new(index, 1), proposal).unwrap();
@@ -166,7 +167,7 @@ impl Member {
     }
 
     /// Begins one of two merges, writes its table, or adopts that.
-    fn advance_merge(&mut self, random: &mut Random, tally: &mut StepCounts) {
+    fn advance_merge(&mut self, random: &mut SplitMix64, tally: &mut StepCounts) {
         let (at, tables) = (random.below(2) as usize, self.map.tables());
         let next = match (at < self.merges.len()).then(|| self.merges.remove(at)) {
             None => {
@@ -221,18 +222,18 @@ impl Member {
     }
 
     /// Cuts the power after one of the calls of the last step. Another thread may have unlinked tables at that point.
-    fn cut_power(&mut self, mut photos: Vec<(u64, ModelFs)>, random: &mut Random) {
+    fn cut_power(&mut self, mut photos: Vec<(u64, ModelFs)>, random: &mut SplitMix64) {
         let (_, disk) = photos.swap_remove(random.below(photos.len() as u64) as usize);
         if random.one_in(2) {
             table_dir(&disk).unlink_obsolete(self.recorded.index, true).unwrap();
         }
         *self = Self::start(
-            disk.fork_after_power_cut(PowerCutEffect::Some(random.next_u64())),
+            disk.fork_after_power_cut(PowerCutEffect::Some(random.draw())),
             self.recorded.clone(),
         );
     }
 
-    fn assert_equals_plain_map(&self, history: &CommittedLog, random: &mut Random) {
+    fn assert_equals_plain_map(&self, history: &CommittedLog, random: &mut SplitMix64) {
         let (index, key) = (self.applied(), key(random.below(KEYS)));
         let plain = &history.states[index as usize];
         let pairs = self.map.scan(&Scan::prefix("")).unwrap().pairs.into_iter();
@@ -251,8 +252,7 @@ impl Member {
 }
 
 fn run_seed(seed: u64) {
-    let (mut random, mut history, mut tally) =
-        (Random::new(seed), CommittedLog::new(), StepCounts::default());
+    let (mut random, mut history, mut tally) = (SplitMix64(seed), CommittedLog::new(), StepCounts::default());
     let mut members = [(); 3].map(|()| Member::on_new_disk());
     let mut transfers = [None, None, None];
     for _ in 0..STEPS {

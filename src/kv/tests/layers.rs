@@ -8,7 +8,7 @@ use raftmap_storage::random::SplitMix64;
 use raftmap_storage::table::{BlockCache, TableDir, TableError, TombstonePolicy};
 use raftmap_storage::types::DiskId;
 
-use super::model::{Rng, random_request};
+use super::model::random_request;
 use super::naive::Model;
 use super::*;
 
@@ -62,7 +62,7 @@ impl LayeredMap {
     }
 
     /// Returns whether the map was restarted.
-    fn change_layers_at_random(&mut self, rng: &mut Rng) -> bool {
+    fn change_layers_at_random(&mut self, rng: &mut SplitMix64) -> bool {
         match rng.below(40) {
             0..4 => self.freeze(),
             4..8 => self.flush(),
@@ -101,7 +101,7 @@ fn commit(map: &mut StateMachine, transaction: Transaction) {
     *map = log.map;
 }
 
-fn random_read(rng: &mut Rng, key: impl Fn(&mut Rng) -> Bytes) -> ReadSnapshotSelection {
+fn random_read(rng: &mut SplitMix64, key: impl Fn(&mut SplitMix64) -> Bytes) -> ReadSnapshotSelection {
     let keys = match rng.below(3) {
         0 => Keys::Prefix(key(rng).slice(..rng.below(3) as usize)),
         _ => Keys::Range { start: key(rng), end: (rng.below(2) == 0).then(|| key(rng)) },
@@ -126,7 +126,7 @@ pub(super) fn for_each_seed(test: &str, seeds: std::ops::Range<u64>, play: fn(u6
 #[test]
 fn a_map_with_lsm_layers_matches_the_reference_model_under_random_requests() {
     for_each_seed("a_map_with_lsm_layers_matches", 0..sample!(2, 12), |seed| {
-        let (mut rng, mut model) = (Rng(SplitMix64(seed)), Model::default());
+        let (mut rng, mut model) = (SplitMix64(seed), Model::default());
         let (mut layered, mut plain) =
             (LayeredMap::new(SMALL_LIMITS, [0, 1 << 20][seed as usize % 2]), StateMachine::new(SMALL_LIMITS));
         for index in 1..1_200 {
@@ -164,7 +164,7 @@ fn a_map_with_lsm_layers_matches_the_reference_model_under_random_requests() {
 #[test]
 fn scans_of_old_and_new_states_are_correct_around_long_runs_of_deleted_keys() {
     for_each_seed("scans_of_old_and_new_states", 0..sample!(2, 8), |seed| {
-        let (mut rng, limits) = (Rng(SplitMix64(seed)), Limits::default());
+        let (mut rng, limits) = (SplitMix64(seed), Limits::default());
         let (mut layered, mut plain, mut states) =
             (LayeredMap::new(limits, 1 << 20), StateMachine::new(limits), Vec::new());
         let key = |number: u64| Bytes::from(format!("{number:03}"));

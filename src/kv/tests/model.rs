@@ -7,20 +7,8 @@ use super::layers::for_each_seed;
 use super::naive::Model;
 use super::*;
 
-pub(super) struct Rng(pub(super) SplitMix64);
-
-impl Rng {
-    fn next(&mut self) -> u64 {
-        self.0.draw()
-    }
-
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
-        self.next() % bound
-    }
-}
-
 /// A random request, valid most of the time.
-pub(super) fn random_request(rng: &mut Rng, model: &Model) -> StateMachineRequest {
+pub(super) fn random_request(rng: &mut SplitMix64, model: &Model) -> StateMachineRequest {
     let owner = if rng.below(8) == 0 { BOB } else { ALICE };
     let session = match rng.below(12) {
         0 => SessionId(rng.below(model.index + 2)),
@@ -60,7 +48,7 @@ pub(super) fn random_request(rng: &mut Rng, model: &Model) -> StateMachineReques
 }
 
 /// Uses few keys, so that steps meet each other and existing pairs.
-fn random_transaction(rng: &mut Rng, model: &Model) -> Transaction {
+fn random_transaction(rng: &mut SplitMix64, model: &Model) -> Transaction {
     let mut transaction = Transaction::new();
     for _ in 0..rng.below(3) {
         let key = format!("k{}", rng.below(12));
@@ -92,13 +80,13 @@ fn random_transaction(rng: &mut Rng, model: &Model) -> Transaction {
             4 => transaction.delete(key),
             5 if rng.below(4) == 0 => transaction.clear(random_key_range(rng)),
             6 if rng.below(4) == 0 => transaction.push("", value),
-            _ => transaction.add(format!("n{}", rng.below(3)), rng.next() as i64 >> rng.below(64)),
+            _ => transaction.add(format!("n{}", rng.below(3)), rng.draw() as i64 >> rng.below(64)),
         };
     }
     transaction
 }
 
-fn random_key_range(rng: &mut Rng) -> Keys {
+fn random_key_range(rng: &mut SplitMix64) -> Keys {
     match rng.below(3) {
         0 => Keys::prefix("k1"),
         1 => Keys::Range { start: bytes("k3"), end: Some(bytes("k5")) },
@@ -106,7 +94,7 @@ fn random_key_range(rng: &mut Rng) -> Keys {
     }
 }
 
-fn random_command(rng: &mut Rng, model: &Model) -> Command {
+fn random_command(rng: &mut SplitMix64, model: &Model) -> Command {
     let key = match rng.below(40) {
         0 => Bytes::new(),
         1 => bytes("ninebytes"),
@@ -128,7 +116,7 @@ fn random_command(rng: &mut Rng, model: &Model) -> Command {
 
 /// At most 64 sessions, so that one entry removes all expired ones and the model needs no expiry queue.
 fn run_seed(seed: u64, steps: u64) {
-    let mut rng = Rng(SplitMix64(seed));
+    let mut rng = SplitMix64(seed);
     let limits =
         Limits { sessions: 1 + rng.below(8) as u32, window: 1 + rng.below(6) as u32, ..SMALL_LIMITS };
     let mut model = Model::default();
@@ -175,7 +163,7 @@ fn the_map_matches_the_reference_model_on_random_logs() {
 fn requests_with_extreme_numbers_never_panic_the_state_machine() {
     let corners = [0, 1, 2, 3, 4, 5, 999, 1_000, 1_001, u64::MAX - 1_000, u64::MAX - 1, u64::MAX];
     for seed in 0..200 {
-        let mut rng = Rng(SplitMix64(seed));
+        let mut rng = SplitMix64(seed);
         let mut log = Log::new(Limits { session_ttl_ms: 1 + rng.below(2) * 999, ..SMALL_LIMITS });
         for _ in 0..200 {
             let mut corner = || corners[rng.below(corners.len() as u64) as usize];

@@ -59,7 +59,7 @@ fn rebuild_with_builder(pairs: &PairStore) -> PairStore {
 /// The map grows, shrinks and grows again. Values are empty, short, longer than a page, or at the limit.
 fn run_seed(seed: u64) {
     let mut random = SplitMix64(seed);
-    let mut below = move |bound: u64| random.draw() % bound;
+    let mut below = move |bound: u64| random.below(bound);
     // One seed in seven has a page for most pairs, and so three levels of branches.
     let deep = seed.is_multiple_of(7);
     let (keys, long) = if deep { (12_000, 0) } else { (10 + below(1_500), below(4) * 600) };

@@ -86,7 +86,7 @@ fn compare_in_place_with_overlay(
     transaction: fn(&mut dyn FnMut(u64) -> u64) -> Transaction,
 ) -> StateMachine {
     let mut random = SplitMix64(1);
-    let mut below = move |bound: u64| random.draw() % bound;
+    let mut below = move |bound: u64| random.below(bound);
     let (mut in_place, mut decoded) = (Log::new(limits), Log::new(limits));
     let (session, _) = (in_place.open_session(0, ALICE), decoded.open_session(0, ALICE));
     let (mut taken, mut images, mut last) = (0, Vec::new(), Transaction::new());

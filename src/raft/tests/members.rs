@@ -3,10 +3,10 @@
 
 use std::collections::BTreeSet;
 
+use raftmap_storage::random::Lcg;
 use raftmap_storage::types::{NodeId, Position};
 
 use super::harness::cluster::{Cluster, address};
-use super::harness::rng::TestRng;
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
@@ -53,7 +53,7 @@ pub(super) fn request_change(
 }
 
 /// One random membership event.
-pub(super) fn random_membership_event(cluster: &mut Cluster, rng: &mut TestRng) {
+pub(super) fn random_membership_event(cluster: &mut Cluster, rng: &mut Lcg) {
     let id = NodeId(rng.below(cluster.members.len()) as u64 + 1);
     if rng.per_mille(3) && cluster.members.len() < 7 {
         cluster.join(NodeId(cluster.members.len() as u64 + 1), None);

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
+use raftmap_storage::random::Lcg;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, StaticMembership, Term};
 
 use super::harness::cluster::config;
-use super::harness::rng::TestRng;
 use crate::raft::membership::configuration::{Configuration, WILDCARD_DISK_ID};
 use crate::raft::message::AppendOutcome;
 use crate::raft::{
@@ -15,78 +15,76 @@ use crate::raft::{
 
 const MESSAGES: usize = 30_000;
 
-impl TestRng {
-    /// Mostly small, sometimes at the edges of what a number can be.
-    fn number(&mut self) -> u64 {
-        match self.below(12) {
-            0 => u64::MAX - self.below(3) as u64,
-            1 => (1 << 62) - 1 + self.below(3) as u64,
-            2 => 0,
-            _ => self.below(12) as u64,
+/// Mostly small, sometimes at the edges of what a number can be.
+fn random_number(rng: &mut Lcg) -> u64 {
+    match rng.below(12) {
+        0 => u64::MAX - rng.below(3) as u64,
+        1 => (1 << 62) - 1 + rng.below(3) as u64,
+        2 => 0,
+        _ => rng.below(12) as u64,
+    }
+}
+
+fn flip_coin(rng: &mut Lcg) -> bool {
+    rng.below(2) == 0
+}
+
+fn random_position(rng: &mut Lcg) -> Position {
+    Position::new(random_number(rng), random_number(rng))
+}
+
+/// Contiguous more often than not.
+fn random_entries(rng: &mut Lcg, prev: Position) -> Vec<Entry> {
+    let mut position = prev;
+    let mut entries = Vec::new();
+    for _ in 0..rng.below(4) {
+        position.index = position.index.next();
+        position.term = Term(position.term.0.saturating_add(rng.below(2) as u64));
+        if rng.below(10) == 0 {
+            position = random_position(rng);
         }
+        entries.push(Entry::new(position, entry::command_payload(&[7; 9])));
     }
+    entries
+}
 
-    fn coin(&mut self) -> bool {
-        self.below(2) == 0
-    }
-
-    fn position(&mut self) -> Position {
-        Position::new(self.number(), self.number())
-    }
-
-    /// Contiguous more often than not.
-    fn entries(&mut self, prev: Position) -> Vec<Entry> {
-        let mut position = prev;
-        let mut entries = Vec::new();
-        for _ in 0..self.below(4) {
-            position.index = position.index.next();
-            position.term = Term(position.term.0.saturating_add(self.below(2) as u64));
-            if self.below(10) == 0 {
-                position = self.position();
-            }
-            entries.push(Entry::new(position, entry::command_payload(&[7; 9])));
+fn random_body(rng: &mut Lcg) -> MessageBody {
+    match rng.below(11) {
+        0 => MessageBody::PreVote { last: random_position(rng) },
+        1 => MessageBody::PreVoteReply { granted: flip_coin(rng) },
+        2 => MessageBody::Vote { last: random_position(rng), transfer: flip_coin(rng) },
+        3 => MessageBody::VoteReply { granted: flip_coin(rng) },
+        4 | 5 => {
+            let prev = random_position(rng);
+            MessageBody::Append(Append {
+                number: random_number(rng),
+                prev,
+                commit: Index(random_number(rng)),
+                entries: random_entries(rng, prev),
+            })
         }
-        entries
+        6 => MessageBody::AppendReply(AppendOutcome::Accepted {
+            matched: Index(random_number(rng)),
+            full: flip_coin(rng),
+        }),
+        7 => MessageBody::AppendReply(AppendOutcome::Rejected {
+            number: random_number(rng),
+            prev: Index(random_number(rng)),
+            last: Index(random_number(rng)),
+            conflict: flip_coin(rng).then(|| random_position(rng)),
+        }),
+        8 => MessageBody::Heartbeat { commit: Index(random_number(rng)), round: random_number(rng) },
+        9 => MessageBody::HeartbeatReply { round: random_number(rng), stuck: flip_coin(rng) },
+        _ => random_snapshot(rng),
     }
+}
 
-    fn body(&mut self) -> MessageBody {
-        match self.below(11) {
-            0 => MessageBody::PreVote { last: self.position() },
-            1 => MessageBody::PreVoteReply { granted: self.coin() },
-            2 => MessageBody::Vote { last: self.position(), transfer: self.coin() },
-            3 => MessageBody::VoteReply { granted: self.coin() },
-            4 | 5 => {
-                let prev = self.position();
-                MessageBody::Append(Append {
-                    number: self.number(),
-                    prev,
-                    commit: Index(self.number()),
-                    entries: self.entries(prev),
-                })
-            }
-            6 => MessageBody::AppendReply(AppendOutcome::Accepted {
-                matched: Index(self.number()),
-                full: self.coin(),
-            }),
-            7 => MessageBody::AppendReply(AppendOutcome::Rejected {
-                number: self.number(),
-                prev: Index(self.number()),
-                last: Index(self.number()),
-                conflict: self.coin().then(|| self.position()),
-            }),
-            8 => MessageBody::Heartbeat { commit: Index(self.number()), round: self.number() },
-            9 => MessageBody::HeartbeatReply { round: self.number(), stuck: self.coin() },
-            _ => self.snapshot(),
-        }
-    }
-
-    fn snapshot(&mut self) -> MessageBody {
-        let snapshot = SnapshotId { position: self.position(), length: self.number(), digest: [0; 32] };
-        let voters = (0..self.below(4)).map(|_| NodeId(self.number())).chain([NodeId(1)]).collect();
-        MessageBody::InstallSnapshot {
-            snapshot,
-            configuration: Arc::new(Configuration::from_bootstrap_voters(&voters)),
-        }
+fn random_snapshot(rng: &mut Lcg) -> MessageBody {
+    let snapshot = SnapshotId { position: random_position(rng), length: random_number(rng), digest: [0; 32] };
+    let voters = (0..rng.below(4)).map(|_| NodeId(random_number(rng))).chain([NodeId(1)]).collect();
+    MessageBody::InstallSnapshot {
+        snapshot,
+        configuration: Arc::new(Configuration::from_bootstrap_voters(&voters)),
     }
 }
 
@@ -109,15 +107,15 @@ fn core() -> Raft {
 }
 
 /// Makes one random call and carries out the resulting work. Most batches are synced at once.
-fn random_call(raft: &mut Raft, rng: &mut TestRng, term: u64) {
+fn random_call(raft: &mut Raft, rng: &mut Lcg, term: u64) {
     for _ in 0..rng.below(4) {
         raft.tick();
     }
     let from = NodeId(1 + rng.below(4) as u64);
-    let term = if rng.below(8) == 0 { rng.number() } else { term + rng.below(2) as u64 };
+    let term = if rng.below(8) == 0 { random_number(rng) } else { term + rng.below(2) as u64 };
     raft.step(
         Incarnation { id: from, disk: WILDCARD_DISK_ID },
-        Message { term: Term(term), body: rng.body() },
+        Message { term: Term(term), body: random_body(rng) },
     );
     raft.check_invariants();
     if rng.below(4) == 0 {
@@ -136,7 +134,7 @@ fn random_call(raft: &mut Raft, rng: &mut TestRng, term: u64) {
 
 #[test]
 fn random_messages_cause_no_panic_and_break_no_invariant() {
-    let mut rng = TestRng(1);
+    let mut rng = Lcg(1);
     let mut raft = core();
     let mut roles = std::collections::BTreeSet::new();
     for message in 0..MESSAGES {
@@ -148,7 +146,7 @@ fn random_messages_cause_no_panic_and_break_no_invariant() {
         let term = raft.status().term.0;
         random_call(&mut raft, &mut rng, term);
         roles.insert(format!("{:?}", raft.status().role));
-        raft.on_durable(BatchNumber(rng.number()));
+        raft.on_durable(BatchNumber(random_number(&mut rng)));
     }
     assert_eq!(roles.len(), 4, "only {roles:?} were reached");
 }

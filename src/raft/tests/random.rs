@@ -4,10 +4,10 @@
 //!
 //! `RAFTMAP_SEED=17 cargo test --lib raft::tests::random` runs one world again.
 
+use raftmap_storage::random::Lcg;
 use raftmap_storage::types::{Index, NodeId, frame_len};
 
 use super::harness::cluster::{Cluster, config};
-use super::harness::rng::TestRng;
 use super::members;
 use crate::raft::Version;
 use crate::raft::{RoleKind, entry};
@@ -65,7 +65,7 @@ fn for_each_seed(worlds: u64, world: impl FnMut(u64)) {
 
 fn run_with_faults(seed: u64, changes: bool, protocol: Version) -> Cluster {
     let _named = SeedOnPanic(seed);
-    let mut rng = TestRng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5DEE_CE66);
+    let mut rng = Lcg(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5DEE_CE66);
     let mut cluster = build(&mut rng, seed, protocol);
     cluster.quiet = true;
     let lost = rng.below(150);
@@ -86,7 +86,7 @@ fn run_with_faults(seed: u64, changes: bool, protocol: Version) -> Cluster {
     cluster
 }
 
-fn build(rng: &mut TestRng, seed: u64, protocol: Version) -> Cluster {
+fn build(rng: &mut Lcg, seed: u64, protocol: Version) -> Cluster {
     let size = [1, 2, 3, 3, 3, 3, 5, 5][rng.below(8)];
     let bounded = rng.per_mille(600);
     let lowest = [LOG_BYTES, 400][rng.below(2)];
@@ -110,12 +110,12 @@ fn build(rng: &mut TestRng, seed: u64, protocol: Version) -> Cluster {
     cluster
 }
 
-fn any_member(cluster: &Cluster, rng: &mut TestRng) -> NodeId {
+fn any_member(cluster: &Cluster, rng: &mut Lcg) -> NodeId {
     NodeId(rng.below(cluster.members.len()) as u64 + 1)
 }
 
 /// Injects random faults, at a rate that depends on the seed.
-fn inject_faults(cluster: &mut Cluster, rng: &mut TestRng, fault_rate: usize) {
+fn inject_faults(cluster: &mut Cluster, rng: &mut Lcg, fault_rate: usize) {
     let id = any_member(cluster, rng);
     if rng.per_mille(4 * fault_rate) {
         let frames_kept = rng.below(6);
@@ -164,7 +164,7 @@ fn check_bound(cluster: &Cluster) {
 }
 
 /// One random step of normal operation.
-fn random_step(cluster: &mut Cluster, rng: &mut TestRng, step: usize, lost: usize) {
+fn random_step(cluster: &mut Cluster, rng: &mut Lcg, step: usize, lost: usize) {
     let id = any_member(cluster, rng);
     if rng.per_mille(400) {
         cluster.tick(id);
@@ -218,7 +218,7 @@ fn seal(cluster: &mut Cluster, id: NodeId) {
 }
 
 /// Plays the hosts' part: sends the requested snapshots after a random delay.
-fn transfer_snapshots(cluster: &mut Cluster, rng: &mut TestRng) {
+fn transfer_snapshots(cluster: &mut Cluster, rng: &mut Lcg) {
     let Some(from) = cluster.leader() else { return };
     let Some(raft) = cluster.raft(from) else { return };
     let status = raft.status();
@@ -245,7 +245,7 @@ fn transfer_snapshots(cluster: &mut Cluster, rng: &mut TestRng) {
 }
 
 /// Any message may come next, twice, or never.
-fn deliver_one(cluster: &mut Cluster, rng: &mut TestRng, lost: usize) {
+fn deliver_one(cluster: &mut Cluster, rng: &mut Lcg, lost: usize) {
     if cluster.network.is_empty() {
         return;
     }
@@ -271,7 +271,7 @@ fn heal_and_converge(cluster: &mut Cluster, changes: bool) {
         }
         cluster.process_ready(id);
     }
-    let mut rng = TestRng(1);
+    let mut rng = Lcg(1);
     let mut proposed = false;
     for _ in 0..400 {
         for id in cluster.ids() {

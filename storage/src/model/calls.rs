@@ -6,29 +6,29 @@ use std::path::{Path, PathBuf};
 use bytes::Bytes;
 
 use super::fault::{FaultEffect, FsOperation};
-use super::random::Random;
 use super::{ModelFile, ModelFs, ModelFsState, ModelLock, ModelTempFile};
 use crate::fs::{DirectoryLockMode, File, Fs, LOCK, LockError};
+use crate::random::SplitMix64;
 
 /// What a sync does with the dirty data.
 enum SyncOutcome {
     Whole,
-    Dropped(Option<Random>),
-    Lied(Random),
-    Strayed(Random),
+    Dropped(Option<SplitMix64>),
+    Lied(SplitMix64),
+    Strayed(SplitMix64),
 }
 
 fn sync_outcome(effect: Option<FaultEffect>) -> (SyncOutcome, io::Result<()>) {
     match effect {
         None | Some(FaultEffect::Short | FaultEffect::Misread(_)) => (SyncOutcome::Whole, Ok(())),
-        Some(FaultEffect::SyncLied(seed)) => (SyncOutcome::Lied(Random::new(seed)), Ok(())),
-        Some(FaultEffect::SyncStrayed(seed)) => (SyncOutcome::Strayed(Random::new(seed)), Ok(())),
+        Some(FaultEffect::SyncLied(seed)) => (SyncOutcome::Lied(SplitMix64(seed)), Ok(())),
+        Some(FaultEffect::SyncStrayed(seed)) => (SyncOutcome::Strayed(SplitMix64(seed)), Ok(())),
         Some(effect @ FaultEffect::SyncKept) => (SyncOutcome::Whole, Err(effect.error())),
         Some(effect @ (FaultEffect::SyncDropped | FaultEffect::Eio | FaultEffect::Enospc)) => {
             (SyncOutcome::Dropped(None), Err(effect.error()))
         }
         Some(effect @ FaultEffect::SyncDroppedSome(seed)) => {
-            (SyncOutcome::Dropped(Some(Random::new(seed))), Err(effect.error()))
+            (SyncOutcome::Dropped(Some(SplitMix64(seed))), Err(effect.error()))
         }
     }
 }
@@ -110,7 +110,7 @@ impl File for ModelFile {
             injected_result(effect)?;
             let mut image = state.inode(self.inode)?.cached.to_vec();
             if let Some(FaultEffect::Misread(seed)) = effect {
-                flip_read_bit(&mut image, Random::new(seed));
+                flip_read_bit(&mut image, SplitMix64(seed));
             }
             Ok(image.into())
         })
@@ -118,7 +118,7 @@ impl File for ModelFile {
 }
 
 /// Flips one bit in the bytes before the trailing zeros.
-fn flip_read_bit(bytes: &mut [u8], mut random: Random) {
+fn flip_read_bit(bytes: &mut [u8], mut random: SplitMix64) {
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
     if let Some(byte) = bytes.get_mut(random.below(end) as usize) {
         *byte ^= 1 << random.below(8);
@@ -326,8 +326,8 @@ impl Fs for ModelFs {
         self.run_call_with_fault_injection(FsOperation::Entropy, Path::new(""), None, |state, effect| {
             injected_result(effect)?;
             let mut bytes = [0; 16];
-            bytes[..8].copy_from_slice(&state.random.next_u64().to_le_bytes());
-            bytes[8..].copy_from_slice(&state.random.next_u64().to_le_bytes());
+            bytes[..8].copy_from_slice(&state.random.draw().to_le_bytes());
+            bytes[8..].copy_from_slice(&state.random.draw().to_le_bytes());
             Ok(bytes)
         })
     }

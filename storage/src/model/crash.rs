@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use super::disk::{InodeId, ModelDisk, SECTOR_BYTES};
-use super::random::Random;
+use crate::random::SplitMix64;
 
 /// What a power cut does with what was not synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -73,11 +73,11 @@ impl UnsyncedItems {
             PowerCutEffect::LoseAll => self.apply_choices(disk, |_| (0, SECTOR_BYTES)),
             PowerCutEffect::KeepAll => self.apply_choices(disk, |choices| (choices - 1, SECTOR_BYTES)),
             PowerCutEffect::Some(seed) => {
-                let mut random = Random::new(seed);
+                let mut random = SplitMix64(seed);
                 self.apply_choices(disk, |choices| (random.below(choices), SECTOR_BYTES))
             }
             PowerCutEffect::Torn(seed) => {
-                let mut random = Random::new(seed);
+                let mut random = SplitMix64(seed);
                 self.apply_choices(disk, |choices| {
                     let whole = random.one_in(2);
                     let bytes = if whole { SECTOR_BYTES } else { random.below(SECTOR_BYTES as u64) as usize };

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use super::image::ModelFileContent;
-use super::random::Random;
+use crate::random::SplitMix64;
 
 /// Bytes that a disk writes whole or not at all.
 pub const SECTOR_BYTES: usize = 512;
@@ -274,7 +274,7 @@ impl ModelDisk {
     }
 
     /// A sync with one misdirected write: one sector lands at another offset or in another file.
-    pub(super) fn sync_misdirected(&mut self, id: InodeId, random: &mut Random) {
+    pub(super) fn sync_misdirected(&mut self, id: InodeId, random: &mut SplitMix64) {
         let whole: Vec<InodeId> = self.inodes.keys().copied().collect();
         let target = if random.one_in(2) { id } else { pick_at_random(&whole, random).unwrap_or(id) };
         let Some(inode) = self.inodes.get_mut(&id) else { return };
@@ -372,7 +372,7 @@ impl ModelDisk {
     }
 
     /// Evicts each file's clean pages with probability 1/2.
-    pub(super) fn evict_some(&mut self, random: &mut Random) {
+    pub(super) fn evict_some(&mut self, random: &mut SplitMix64) {
         self.inodes.values_mut().filter(|_| random.one_in(2)).for_each(ModelInode::evict);
     }
 }
@@ -396,6 +396,6 @@ fn differing_range(one: &[u8], other: &[u8]) -> Range<usize> {
     start..end
 }
 
-fn pick_at_random<T: Copy>(from: &[T], random: &mut Random) -> Option<T> {
+fn pick_at_random<T: Copy>(from: &[T], random: &mut SplitMix64) -> Option<T> {
     from.get(random.below(from.len() as u64) as usize).copied()
 }

@@ -13,7 +13,6 @@ mod crash;
 mod disk;
 mod fault;
 mod image;
-mod random;
 #[cfg(test)]
 mod tests;
 
@@ -28,7 +27,8 @@ pub use disk::SECTOR_BYTES;
 use disk::{InodeId, ModelDisk, ModelInode};
 use fault::ScheduledFsFaults;
 pub use fault::{FaultEffect, FsOperation, ScheduledFsFault};
-pub use random::Random;
+
+use crate::random::SplitMix64;
 
 /// Limit on the recorded faulted calls, since a lasting fault fires indefinitely.
 const RECORDED_FAULTS_MAX: usize = 64;
@@ -83,7 +83,7 @@ pub struct TracedFsCall {
 struct ModelFsState {
     disk: ModelDisk,
     plan: ScheduledFsFaults,
-    random: Random,
+    random: SplitMix64,
     quota: Option<u64>,
     /// A write hit the quota since the last `take_quota_hit`.
     quota_hit: bool,
@@ -109,10 +109,10 @@ impl std::fmt::Debug for AfterCallHook {
 impl ModelFs {
     /// An empty disk. The seed decides entropy, and how far failing writes get.
     pub fn new(seed: u64) -> Self {
-        Self::from_disk(ModelDisk::default(), Random::new(seed), None)
+        Self::from_disk(ModelDisk::default(), SplitMix64(seed), None)
     }
 
-    fn from_disk(disk: ModelDisk, random: Random, quota: Option<u64>) -> Self {
+    fn from_disk(disk: ModelDisk, random: SplitMix64, quota: Option<u64>) -> Self {
         let state = ModelFsState {
             disk,
             plan: ScheduledFsFaults::default(),
@@ -136,9 +136,9 @@ impl ModelFs {
     }
 
     /// A new disk whose content is `change` applied to this disk's.
-    fn fork(&self, change: impl FnOnce(&ModelDisk, &mut Random) -> ModelDisk) -> Self {
+    fn fork(&self, change: impl FnOnce(&ModelDisk, &mut SplitMix64) -> ModelDisk) -> Self {
         let mut state = self.state();
-        let mut random = Random::new(state.random.next_u64());
+        let mut random = SplitMix64(state.random.draw());
         let disk = change(&state.disk, &mut random);
         Self::from_disk(disk, random, state.quota)
     }
@@ -170,14 +170,14 @@ impl ModelFs {
         let disk = self.state().disk.clone();
         let items = UnsyncedItems::of(&disk);
         let outcomes = items.power_cut_outcome_count();
-        let mut random = Random::new(seed);
+        let mut random = SplitMix64(seed);
         let this = self.clone();
         (0..outcomes.min(bound)).map(move |number| {
             let after = match number {
                 number if outcomes <= bound => items.disk_for_power_cut_outcome(&disk, number),
                 0 => items.disk_after_power_cut(&disk, PowerCutEffect::LoseAll),
                 1 => items.disk_after_power_cut(&disk, PowerCutEffect::KeepAll),
-                _ => items.disk_after_power_cut(&disk, PowerCutEffect::Some(random.next_u64())),
+                _ => items.disk_after_power_cut(&disk, PowerCutEffect::Some(random.draw())),
             };
             this.fork(|_, _| after)
         })
@@ -203,7 +203,7 @@ impl ModelFs {
         let random = &mut state.random;
         states
             .into_iter()
-            .map(|(call, disk)| (call, Self::from_disk(disk, Random::new(random.next_u64()), quota)))
+            .map(|(call, disk)| (call, Self::from_disk(disk, SplitMix64(random.draw()), quota)))
             .collect()
     }
 
@@ -425,7 +425,7 @@ impl ModelFsState {
         offset: u64,
         effect: Option<FaultEffect>,
     ) -> io::Result<usize> {
-        let part = |length: usize, random: &mut Random| random.below(length as u64) as usize;
+        let part = |length: usize, random: &mut SplitMix64| random.below(length as u64) as usize;
         let room = self.room_under_quota(inode, offset).min(bytes.len() as u64) as usize;
         self.quota_hit |= room < bytes.len();
         let (length, error) = match effect {

@@ -9,7 +9,8 @@ use std::path::Path;
 
 use super::*;
 use crate::fs::Fs;
-use crate::model::{ModelFs, Random};
+use crate::model::ModelFs;
+use crate::random::SplitMix64;
 
 use crate::types::DiskId;
 
@@ -56,12 +57,12 @@ fn assert_damaged<T: std::fmt::Debug>(result: Result<T, SnapshotError>, reason: 
     assert!(TableError::from(error).is_damage());
 }
 
-fn random_key(random: &mut Random) -> Vec<u8> {
+fn random_key(random: &mut SplitMix64) -> Vec<u8> {
     let prefix = vec![b'k'; [0, 0, 3, 90][random.below(4) as usize]];
     [prefix, random.below(600).to_string().into_bytes()].concat()
 }
 
-fn random_records(random: &mut Random, name: TableName) -> Records {
+fn random_records(random: &mut SplitMix64, name: TableName) -> Records {
     let count = [0, 1, 30, 900][random.below(4) as usize];
     let record = |_| {
         let length = [0, 5, 40, 3_000][random.below(4) as usize];
@@ -94,7 +95,7 @@ fn read_all(table: &Table) -> Records {
 #[test]
 fn lookups_and_cursors_in_both_directions_agree_with_a_plain_map() {
     for seed in 0..40 {
-        let (mut random, name) = (Random::new(seed), TableName { after: 3, through: 900 });
+        let (mut random, name) = (SplitMix64(seed), TableName { after: 3, through: 900 });
         let (dir, records) =
             (directory([64, 300, TABLE_BLOCK_BYTES][seed as usize % 3]), random_records(&mut random, name));
         let table = write(&dir, name, &records);
@@ -131,7 +132,7 @@ fn lookups_and_cursors_in_both_directions_agree_with_a_plain_map() {
 #[test]
 fn a_merge_keeps_the_newest_record_and_drops_tombstones_only_up_to_the_horizon() {
     for seed in 0..30 {
-        let (mut random, dir) = (Random::new(seed), directory(200));
+        let (mut random, dir) = (SplitMix64(seed), directory(200));
         let names = [0, 100, 200].map(|after| TableName { after, through: after + 100 });
         let records = names.map(|name| random_records(&mut random, name));
         let tables: Vec<_> =

@@ -1,24 +1,25 @@
 //! Random steps, faults and crashes, checked against the history of the log's states. Every failure prints its seed.
 
-use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, PowerCutEffect, Random, ScheduledFsFault};
+use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, PowerCutEffect, ScheduledFsFault};
+use raftmap_storage::random::SplitMix64;
 use raftmap_storage::{WalOptions, marks};
 
 use crate::sample;
 use crate::world::{LogStep, World, attempt_open, open_and_read_with, options};
 
 /// Small segments that rotate all the time, or several pages with frames that end where pages do.
-fn pick_options(random: &mut Random) -> WalOptions {
+fn pick_options(random: &mut SplitMix64) -> WalOptions {
     let wide = WalOptions { segment_bytes: 16384, payload_max: 5000, spares: 2, batch_bytes: 8192 };
     if random.one_in(2) { wide } else { options() }
 }
 
 /// Few sizes, so that one frame often stands exactly where another one stood before.
-fn pick_size(random: &mut Random, payload_max: u32) -> usize {
+fn pick_size(random: &mut SplitMix64, payload_max: u32) -> usize {
     let sizes = [0, 40, 472, 600, 4056, payload_max as usize, random.below(601) as usize];
     sizes[random.below(sizes.len() as u64) as usize].min(payload_max as usize)
 }
 
-fn pick_act(random: &mut Random, payload_max: u32) -> LogStep {
+fn pick_act(random: &mut SplitMix64, payload_max: u32) -> LogStep {
     match random.below(23) {
         5 => LogStep::Span([1, 2, 255][random.below(3) as usize], pick_size(random, payload_max)),
         0..=4 => LogStep::Append(1 + random.below(4) as usize, pick_size(random, payload_max)),
@@ -39,13 +40,13 @@ fn pick_act(random: &mut Random, payload_max: u32) -> LogStep {
     }
 }
 
-fn pick_fault(random: &mut Random) -> ScheduledFsFault {
+fn pick_fault(random: &mut SplitMix64) -> ScheduledFsFault {
     let effect = match random.below(6) {
         0 => FaultEffect::Eio,
         1 => FaultEffect::Enospc,
         2 => FaultEffect::Short,
         3 => FaultEffect::SyncDropped,
-        4 => FaultEffect::SyncDroppedSome(random.next_u64()),
+        4 => FaultEffect::SyncDroppedSome(random.draw()),
         _ => FaultEffect::SyncKept,
     };
     let on = match random.below(4) {
@@ -56,19 +57,19 @@ fn pick_fault(random: &mut Random) -> ScheduledFsFault {
     ScheduledFsFault { on, after: random.below(12), effect, lasting: false }
 }
 
-fn pick_crash(random: &mut Random, fs: &ModelFs) -> ModelFs {
+fn pick_crash(random: &mut SplitMix64, fs: &ModelFs) -> ModelFs {
     match random.below(7) {
         0 => fs.fork_after_process_kill(),
         1 => fs.fork_after_kill_evicting_clean_pages(),
         2 => fs.fork_after_power_cut(PowerCutEffect::LoseAll),
         3 => fs.fork_after_power_cut(PowerCutEffect::KeepAll),
-        4 => fs.fork_after_power_cut(PowerCutEffect::Torn(random.next_u64())),
-        _ => fs.fork_after_power_cut(PowerCutEffect::Some(random.next_u64())),
+        4 => fs.fork_after_power_cut(PowerCutEffect::Torn(random.draw())),
+        _ => fs.fork_after_power_cut(PowerCutEffect::Some(random.draw())),
     }
 }
 
 /// The disk after a recovery that crashed or failed at one of its calls.
-fn half_recovered(fs: &ModelFs, options: WalOptions, random: &mut Random) -> Result<ModelFs, String> {
+fn half_recovered(fs: &ModelFs, options: WalOptions, random: &mut SplitMix64) -> Result<ModelFs, String> {
     if random.one_in(2) {
         fs.schedule_fault(pick_fault(random));
         let injected = !attempt_open(fs, options)?;
@@ -87,7 +88,7 @@ fn half_recovered(fs: &ModelFs, options: WalOptions, random: &mut Random) -> Res
 }
 
 /// Crashes the log, and some of its recoveries, until one recovery completes.
-fn crash_and_recover(world: &mut World, random: &mut Random) -> Result<(), String> {
+fn crash_and_recover(world: &mut World, random: &mut SplitMix64) -> Result<(), String> {
     let mut fs = pick_crash(random, &world.fs);
     for _ in 0..random.below(4) {
         fs = half_recovered(&fs, world.options, random)?;
@@ -105,7 +106,7 @@ fn crash_and_recover(world: &mut World, random: &mut Random) -> Result<(), Strin
 }
 
 fn run(seed: u64) -> Result<(), String> {
-    let mut random = Random::new(seed);
+    let mut random = SplitMix64(seed);
     let mut world = World::with(ModelFs::new(seed), pick_options(&mut random), false)?;
     for _ in 0..4 + random.below(6) {
         if random.one_in(3) {

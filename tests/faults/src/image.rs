@@ -6,11 +6,11 @@ use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use raftmap::storage::random::SplitMix64;
 use serde::{Deserialize, Serialize};
 
 use crate::block_log::{BlockLog, SECTOR_BYTES};
 use crate::error::{Result, SetupContext};
-use crate::random::Random;
 
 const CHUNK_BYTES: u64 = 64 * 1024;
 
@@ -96,7 +96,7 @@ impl DiskImage {
         for (at, bytes) in &self.chunks {
             file.write_all_at(bytes, at * CHUNK_BYTES).or_broken("writing an image")?;
         }
-        let mut random = Random::new(cut.seed);
+        let mut random = SplitMix64(cut.seed);
         match cut.tear {
             UnflushedWrites::Ordered => Ok(()),
             UnflushedWrites::Torn => match log.entries.get(cut.at) {
@@ -111,7 +111,7 @@ impl DiskImage {
 }
 
 /// Applies the writes after the last flush: a random share is lost, a few are torn, and the others survive.
-fn write_subset(file: &File, log: &BlockLog, cut: &PowerCut, random: &mut Random) -> Result<()> {
+fn write_subset(file: &File, log: &BlockLog, cut: &PowerCut, random: &mut SplitMix64) -> Result<()> {
     let lost = random.below(101);
     for entry in log.entries.iter().take(cut.at).skip(log.flushed_entry_count(cut.at)) {
         let bytes = log.written_bytes(entry)?;
@@ -129,7 +129,7 @@ fn write_subset(file: &File, log: &BlockLog, cut: &PowerCut, random: &mut Random
 const SUPERBLOCK_BYTES: u64 = 4096;
 
 /// Tears a write: writes a random subset of the sectors of `bytes` at offset `to`.
-fn write_random_sectors(file: &File, to: u64, bytes: &[u8], random: &mut Random) -> Result<()> {
+fn write_random_sectors(file: &File, to: u64, bytes: &[u8], random: &mut SplitMix64) -> Result<()> {
     let superblock = random.below(2) == 0;
     for (nth, sector) in (0..).zip(bytes.chunks(SECTOR_BYTES as usize)) {
         let at = to + nth * SECTOR_BYTES;

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raftmap::storage::random::SplitMix64;
 use raftmap::{Command, Error, Node};
 use tokio::sync::Mutex;
 
@@ -15,7 +16,6 @@ use crate::cluster::{InProcessCluster, NODES};
 use crate::elections;
 use crate::error::{Result, SetupContext};
 use crate::ledger::{AckedWrite, DurabilityReport, Ledger, SharedLedger};
-use crate::random::Random;
 use crate::skipped_syncs::SkippedSync;
 
 const CLIENTS: u64 = 5;
@@ -70,7 +70,7 @@ async fn run_clients_and_crashes(
     let mut tasks = Vec::new();
     for client in 0..CLIENTS {
         let (clerk, book, stop) = (plan.clerk(CALL_DEADLINE)?, book.clone(), stop.clone());
-        let random = Random::new(seed ^ (client + 1) << 32);
+        let random = SplitMix64(seed ^ (client + 1) << 32);
         tasks.push(tokio::spawn(
             async move { write_until_stopped(client, clerk, random, &book, &stop).await },
         ));
@@ -78,7 +78,7 @@ async fn run_clients_and_crashes(
     let (watched, log, end) = (nodes.clone(), book.clone(), stop.clone());
     tasks.push(tokio::spawn(async move { poll_durability_reports(&watched, &log, &end).await }));
 
-    let crashed = crash_and_restart(&plan, &nodes, Random::new(seed), time, book).await;
+    let crashed = crash_and_restart(&plan, &nodes, SplitMix64(seed), time, book).await;
     stop.store(true, Ordering::Relaxed);
     for task in tasks {
         task.await.or_broken("ending the load")?;
@@ -92,7 +92,7 @@ async fn run_clients_and_crashes(
 async fn write_until_stopped(
     client: u64,
     clerk: raftmap::Clerk,
-    mut random: Random,
+    mut random: SplitMix64,
     book: &SharedLedger,
     stop: &AtomicBool,
 ) {
@@ -150,7 +150,7 @@ async fn poll_durability_reports(nodes: &Nodes, book: &SharedLedger, stop: &Atom
 async fn crash_and_restart(
     plan: &InProcessCluster,
     nodes: &Nodes,
-    mut random: Random,
+    mut random: SplitMix64,
     time: Duration,
     book: &SharedLedger,
 ) -> Result<()> {

@@ -18,7 +18,6 @@ mod locations;
 mod net;
 mod power_cut;
 mod process;
-mod random;
 mod restart;
 mod skipped_syncs;
 mod strain;

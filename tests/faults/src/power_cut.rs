@@ -7,6 +7,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use raftmap::storage::random::SplitMix64;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
@@ -16,7 +17,6 @@ use crate::device::{self, FileSystemKind, LoggedDevice, Mounted};
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::image::{DiskImage, PowerCut, UnflushedWrites};
 use crate::ledger::{BlockLogPosition, Ledger, SharedLedger};
-use crate::random::Random;
 use crate::skipped_syncs::SkippedSync;
 use crate::{check, elections, evidence, load, restart};
 
@@ -350,7 +350,7 @@ fn draw_cuts(
     seed: u64,
     cuts: u64,
 ) -> Vec<PowerCut> {
-    let mut random = Random::new(seed ^ 0x0c07);
+    let mut random = SplitMix64(seed ^ 0x0c07);
     let end = ledger.end.min(log.entries.len() as u64);
     let mut drawn: Vec<PowerCut> = draw_cut_positions(ledger, end, cuts, &mut random)
         .into_iter()
@@ -361,7 +361,7 @@ fn draw_cuts(
                 _ if args.ordered || lie.is_some() => UnflushedWrites::Ordered,
                 _ => UnflushedWrites::Subset,
             };
-            PowerCut { at: usize::try_from(at.min(end)).unwrap_or(usize::MAX), tear, seed: random.next() }
+            PowerCut { at: usize::try_from(at.min(end)).unwrap_or(usize::MAX), tear, seed: random.draw() }
         })
         .collect();
     drawn.sort_by_key(|cut| DiskImage::entries_needed_for(log, cut));
@@ -374,7 +374,7 @@ fn draw_cut_positions(
     ledger: &Ledger,
     end: BlockLogPosition,
     cuts: u64,
-    random: &mut Random,
+    random: &mut SplitMix64,
 ) -> Vec<BlockLogPosition> {
     let (acked, elected) = (ledger.new_acknowledgement_positions(), ledger.new_election_positions());
     let moment = |nth| {
@@ -449,7 +449,7 @@ mod tests {
         let before = Ledger { elected: (1..100).map(elected).collect(), ..Ledger::default() };
         let mut ledger = before.after_power_cut(50);
         ledger.elected.push(elected(1_000));
-        let drawn = draw_cut_positions(&ledger, 2_000, 300, &mut Random::new(1));
+        let drawn = draw_cut_positions(&ledger, 2_000, 300, &mut SplitMix64(1));
         let at_elections: Vec<BlockLogPosition> = drawn.into_iter().skip(2).step_by(3).collect();
         assert!(at_elections.iter().all(|at| (1_000..1_006).contains(at)), "{at_elections:?}");
     }

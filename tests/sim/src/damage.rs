@@ -53,7 +53,7 @@ impl World {
             return;
         }
         let node = &mut self.nodes[at];
-        let seed = self.fault_rng.next_u64();
+        let seed = self.fault_rng.draw();
         let effect = match self.fault_rng.below(4) {
             0 => return self.inject_misread(at, seed),
             1 => FaultEffect::SyncLied(seed),
@@ -285,7 +285,7 @@ impl World {
     }
 
     fn replace_directory(&mut self, node_index: usize, swap: DirectorySwap) -> bool {
-        let seed = self.disk_rng.next_u64();
+        let seed = self.disk_rng.draw();
         let node = &mut self.nodes[node_index];
         let disk = match (swap, &node.damage) {
             (DirectorySwap::Restored, DiskDamage::Unopenable(sound)) => copy_disk(sound, seed),

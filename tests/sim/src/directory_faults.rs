@@ -101,7 +101,7 @@ impl World {
             .older_copy
             .take()
             .filter(|(_, of)| of.members == configuration.members);
-        let copy = copy.map(|(disk, _)| copy_disk(&disk, self.disk_rng.next_u64()));
+        let copy = copy.map(|(disk, _)| copy_disk(&disk, self.disk_rng.draw()));
         let struck = match (self.fault_rng.below(3), copy) {
             (0, Some(copy)) => self.start_clone(node_index, copy),
             (1, Some(copy)) => {

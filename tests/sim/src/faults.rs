@@ -335,7 +335,7 @@ impl World {
     fn fail_random_disk_call(&mut self) {
         let at = self.fault_rng.index_below(self.nodes.len());
         // Each effect is paired with an operation that it affects.
-        let seed = self.fault_rng.next_u64();
+        let seed = self.fault_rng.draw();
         let (on, effect) = match self.fault_rng.below(8) {
             0 => (None, FaultEffect::Eio),
             1 => (None, FaultEffect::Enospc),
@@ -399,7 +399,7 @@ fn draw_crash(faults: &EnabledFaults, rng: &mut SimRng) -> Crash {
         _ if !power => Crash::Evict,
         0 => Crash::Power(PowerCutEffect::LoseAll),
         1 => Crash::Power(PowerCutEffect::KeepAll),
-        2 | 3 if faults.torn_writes => Crash::Power(PowerCutEffect::Torn(rng.next_u64())),
-        _ => Crash::Power(PowerCutEffect::Some(rng.next_u64())),
+        2 | 3 if faults.torn_writes => Crash::Power(PowerCutEffect::Torn(rng.draw())),
+        _ => Crash::Power(PowerCutEffect::Some(rng.draw())),
     }
 }

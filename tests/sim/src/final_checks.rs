@@ -163,7 +163,7 @@ impl World {
 
     pub fn heal_and_restart_node(&mut self, node_index: usize) {
         self.heal_disk(node_index);
-        let seed = self.disk_rng.next_u64();
+        let seed = self.disk_rng.draw();
         let node = &mut self.nodes[node_index];
         (node.is_held_down, node.crash_loop_crashes_left) = (false, 0);
         if let DiskDamage::Unopenable(sound) = &node.damage {

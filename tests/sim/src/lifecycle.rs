@@ -78,7 +78,7 @@ impl World {
             return self.retry_start_later(node_index);
         }
         self.check_quarantined_restore(node_index);
-        let cut = PowerCutEffect::Some(self.disk_rng.next_u64());
+        let cut = PowerCutEffect::Some(self.disk_rng.draw());
         let node = &self.nodes[node_index];
         self.trace.record_event(self.now, node_index, "starts", node.process_number, 0);
         // The recovered state must survive another crash, even before anything else is written.

@@ -343,7 +343,7 @@ impl World {
 
     /// Gives the node an empty disk. The old disk's acknowledgements still count towards quorums.
     pub fn wipe_disk(&mut self, node_index: usize) {
-        let seed = self.disk_rng.next_u64();
+        let seed = self.disk_rng.draw();
         let node = &mut self.nodes[node_index];
         let shadow = std::mem::take(&mut node.shadow);
         self.checker.lost_disks.push((node.incarnation(), shadow.durable));

@@ -18,7 +18,7 @@ use crate::world::{Event, World};
 
 impl World {
     pub fn lose_all_machines_and_restore(&mut self) {
-        let disk = ModelFs::new(self.disk_rng.next_u64());
+        let disk = ModelFs::new(self.disk_rng.draw());
         let sources = self.prepare_restore_sources(&disk);
         let last = self.checker.committed().len() as u64;
         self.existing_machines().collect::<Vec<_>>().into_iter().for_each(|at| self.retire_node(at));

@@ -1,12 +1,27 @@
 //! Seeded random numbers. Each purpose has its own generator, so that disabling a fault does not change what the others draw.
 
+use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
-use raftmap_storage::model::Random;
+use raftmap_storage::random::SplitMix64;
 
 /// A generator for one purpose.
 #[derive(Debug)]
-pub struct SimRng(Random);
+pub struct SimRng(SplitMix64);
+
+impl Deref for SimRng {
+    type Target = SplitMix64;
+
+    fn deref(&self) -> &SplitMix64 {
+        &self.0
+    }
+}
+
+impl DerefMut for SimRng {
+    fn deref_mut(&mut self) -> &mut SplitMix64 {
+        &mut self.0
+    }
+}
 
 impl SimRng {
     /// The generator of `purpose` in the world of `seed`.
@@ -14,16 +29,7 @@ impl SimRng {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&seed.to_le_bytes()).update(purpose.as_bytes());
         let digest: [u8; 32] = *hasher.finalize().as_bytes();
-        Self(Random::new(digest.iter().take(8).fold(0, |seed, byte| seed << 8 | u64::from(*byte))))
-    }
-
-    pub fn next_u64(&mut self) -> u64 {
-        self.0.next_u64()
-    }
-
-    /// A number below `bound`; 0 for a bound of 0.
-    pub fn below(&mut self, bound: u64) -> u64 {
-        self.0.below(bound)
+        Self(SplitMix64(digest.iter().take(8).fold(0, |seed, byte| seed << 8 | u64::from(*byte))))
     }
 
     /// An index below `length`.

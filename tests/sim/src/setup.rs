@@ -269,7 +269,7 @@ impl Setup {
         (setup.log_follows_map, setup.coalesces_ticks) = (rng.below(3) == 0, rng.below(4) > 0);
         setup.load.refreshes_members = true;
         let mut hellos = SimRng::new(seed, "hellos");
-        setup.short_hello_bits = if hellos.below(4) == 0 { hellos.next_u64() } else { 0 };
+        setup.short_hello_bits = if hellos.below(4) == 0 { hellos.draw() } else { 0 };
         if setup.protocols.needs_handshake() {
             // At the end all nodes are upgraded, so none may stay broken.
             (setup.faults.broken_minority, setup.faults.total_damage) = (false, false);
@@ -308,7 +308,7 @@ impl Setup {
     pub(crate) fn with_no_lead_members(mut self) -> Self {
         if self.nodes > 1 && !self.faults.clock_jump {
             (self.no_lead_bits, self.faults.graceful_stop) =
-                (SimRng::new(self.seed, "no lead").next_u64() | 1, true);
+                (SimRng::new(self.seed, "no lead").draw() | 1, true);
         }
         self
     }

@@ -200,7 +200,7 @@ impl World {
         else {
             return;
         };
-        let disk = node.disk.fork_after_power_cut(PowerCutEffect::Some(self.table_rng.next_u64()));
+        let disk = node.disk.fork_after_power_cut(PowerCutEffect::Some(self.table_rng.draw()));
         let Some(snapshot) = self.expect_check(node.recover_copy(&disk)).snapshot else { return };
         let reader = SnapshotFileReader::open(&disk, node.dir(), &snapshot).expect("the log has opened");
         if !snapshot_needs_tables(&reader).expect("it was verified") {

@@ -433,7 +433,7 @@ impl World {
     pub fn new(setup: Setup) -> Self {
         let seed = setup.seed;
         let nodes = (0..setup.nodes).map(|at| {
-            let disk = ModelFs::new(SimRng::new(seed, &format!("disk {at}")).next_u64());
+            let disk = ModelFs::new(SimRng::new(seed, &format!("disk {at}")).draw());
             let mut node = SimNode::new(
                 setup.node_config(at),
                 setup.sizes,

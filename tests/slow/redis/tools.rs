@@ -5,7 +5,7 @@ use std::io::BufReader;
 use std::os::unix::net::UnixStream;
 use std::process::Command;
 
-use raftmap::storage::model::Random;
+use raftmap::storage::random::SplitMix64;
 
 use super::{RedisClient, connect, start};
 use support::{CommandOutput, RunningProcess, SingleNode, run};
@@ -31,7 +31,7 @@ const COMMAND_TEMPLATES: &str = "GET K;MGET K K;STRLEN K;GETRANGE K N N;EXISTS K
     INCRBYFLOAT f F;CLIENT GETNAME;EVAL 'return{redis.pcall(unpack(ARGV))}' 0 GETSET K V;\
     EVAL 'return{redis.call(ARGV[1],KEYS[1],ARGV[2])}' 1 K APPEND V";
 
-fn random_command(random: &mut Random) -> String {
+fn random_command(random: &mut SplitMix64) -> String {
     let mut pick = |from: &'static str| {
         from.split(';').nth(random.below(from.split(';').count() as u64) as usize).unwrap()
     };
@@ -63,7 +63,7 @@ fn start_node_and_real_redis() -> ((RunningProcess, SingleNode), RedisClient, Re
 fn replies_match_a_real_redis_server() {
     let (_servers, mut ours, mut theirs) = start_node_and_real_redis();
     let seed = std::env::var("RAFTMAP_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let mut random = Random::new(seed);
+    let mut random = SplitMix64(seed);
     for turn in 0..1_500 {
         if turn == 1_000 {
             assert_eq!(ours.pipeline("HELLO 3")[..2], theirs.pipeline("HELLO 3")[..2]);
@@ -136,7 +136,7 @@ const WITH_PATTERN: &str = "
 #[test]
 fn lua_patterns_match_like_on_a_real_redis_server() {
     let (_servers, mut ours, mut theirs) = start_node_and_real_redis();
-    let mut random = Random::new(1);
+    let mut random = SplitMix64(1);
     let mut some = |parts: &str, most: u64| -> String {
         let parts = Vec::from_iter(parts.split(';'));
         (0..=random.below(most)).map(|_| parts[random.below(parts.len() as u64) as usize]).collect()
@@ -161,7 +161,7 @@ const WITH_JSON: &str = "
 #[test]
 fn cjson_encodes_and_decodes_like_on_a_real_redis_server() {
     let (_servers, mut ours, mut theirs) = start_node_and_real_redis();
-    let mut random = Random::new(1);
+    let mut random = SplitMix64(1);
     let mut some = |parts: &str, most: u64| -> String {
         let parts = Vec::from_iter(parts.split(';'));
         (0..=random.below(most)).map(|_| parts[random.below(parts.len() as u64) as usize]).collect()

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use raftmap::storage::random::SplitMix64;
+
 use super::zipfian;
-use crate::cli::random::SeededRandom;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(super) enum BenchKeyOrder {
@@ -34,10 +35,10 @@ impl BenchKeyChooser {
     }
 
     /// `None` at the end of a sequence.
-    pub(super) fn next(&self, random: &mut SeededRandom) -> Option<u64> {
+    pub(super) fn next(&self, random: &mut SplitMix64) -> Option<u64> {
         match self {
-            Self::Uniform { count } => Some(random.below(*count)),
-            Self::Zipfian(number) => Some(number(random.next())),
+            Self::Uniform { count } => Some(random.scaled_below(*count)),
+            Self::Zipfian(number) => Some(number(random.draw())),
             Self::Sequential { count, next } => {
                 Some(next.fetch_add(1, Ordering::Relaxed)).filter(|number| number < count)
             }
@@ -56,7 +57,7 @@ mod tests {
 
     #[test]
     fn sequential_key_choosers_share_one_counter_and_stop_after_the_last_key() {
-        let (one, mut random) = (BenchKeyChooser::new(BenchKeyOrder::Sequential, 3), SeededRandom::new(1));
+        let (one, mut random) = (BenchKeyChooser::new(BenchKeyOrder::Sequential, 3), SplitMix64(1));
         let other = one.clone();
         let drawn = [&one, &other, &one, &other, &one].map(|numbers| numbers.next(&mut random));
         assert_eq!(drawn, [Some(0), Some(1), Some(2), None, None]);
@@ -64,8 +65,7 @@ mod tests {
 
     #[test]
     fn the_most_popular_zipfian_key_gets_its_theoretical_share_of_draws() {
-        let (numbers, mut random) =
-            (BenchKeyChooser::new(BenchKeyOrder::Zipfian, 1_000), SeededRandom::new(1));
+        let (numbers, mut random) = (BenchKeyChooser::new(BenchKeyOrder::Zipfian, 1_000), SplitMix64(1));
         let mut hits = [0; 1_000];
         (0..20_000).for_each(|_| hits[numbers.next(&mut random).unwrap() as usize] += 1);
         // One in zeta(1,000) = 7.7.

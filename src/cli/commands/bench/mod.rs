@@ -12,6 +12,7 @@ mod zipfian;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use raftmap::storage::random::SplitMix64;
 use raftmap::{Clerk, Error};
 use serde_json::{Value, json};
 
@@ -24,7 +25,7 @@ use self::target::BenchCluster;
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::duration;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
-use crate::cli::random::SeededRandom;
+use crate::cli::random::random_stream;
 use crate::cli::terminal::output::{self, OutputStyle};
 
 const BENCH_CLIENTS_PER_CLERK: u32 = 8;
@@ -163,7 +164,7 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
     let value = vec![b'x'; args.value_bytes as usize];
     let mut tasks = Vec::new();
     for ((number, clerk), work) in (0..).zip(clerks.iter().cycle()).zip(works) {
-        let (clerk, value, random) = (clerk.clone(), value.clone(), SeededRandom::branch(args.seed, number));
+        let (clerk, value, random) = (clerk.clone(), value.clone(), random_stream(args.seed, number));
         let (keys, numbers, read_ratio) = (args.keys, numbers.clone(), args.read_ratio);
         let client = BenchClient { clerk, work, keys, numbers, read_ratio, value, random };
         tasks.push(tokio::spawn(client.run(begin, end)));
@@ -224,7 +225,7 @@ struct BenchClient {
     numbers: BenchKeyChooser,
     read_ratio: u8,
     value: Vec<u8>,
-    random: SeededRandom,
+    random: SplitMix64,
 }
 
 /// The latencies and errors of one or more clients during the measurement.
@@ -265,7 +266,7 @@ impl BenchClient {
     }
 
     async fn perform_operation(&mut self, key: &[u8]) -> Result<(), Error> {
-        let reads = self.read_ratio > 0 && self.random.below(100) < u64::from(self.read_ratio);
+        let reads = self.read_ratio > 0 && self.random.scaled_below(100) < u64::from(self.read_ratio);
         match &mut self.work {
             _ if reads => self.clerk.get(key).await.map(drop),
             BenchClientWorkload::Put => self.clerk.put(key, &self.value).await.map(drop),
@@ -277,7 +278,7 @@ impl BenchClient {
             BenchClientWorkload::Add(numbers) => numbers.add(key, 1).await.map(drop),
             BenchClientWorkload::Transfer(numbers) => {
                 let mut other = Vec::new();
-                format_key(&mut other, self.random.below(self.keys));
+                format_key(&mut other, self.random.scaled_below(self.keys));
                 Box::pin(recipes::transfer_between_accounts(numbers, [key, &other])).await
             }
             BenchClientWorkload::Follow(own, watch) => {

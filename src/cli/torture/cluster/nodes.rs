@@ -13,10 +13,11 @@ use std::time::Duration;
 
 use raftmap::admin::{InitError, Initialized};
 use raftmap::storage::os::lock_holder;
+use raftmap::storage::random::SplitMix64;
 use raftmap::{Address, ClusterUuid, ConnectOptions, NodeStatus};
 use tokio::process::{Child, Command};
 
-use crate::cli::random::{SeededRandom, random_seed};
+use crate::cli::random::random_seed;
 use crate::cli::terminal::output::SERVE_LISTENING_MESSAGE;
 use crate::cli::terminal::signals::{self, Signal};
 use crate::cli::torture::large::RandomNodeMemoryLimits;
@@ -402,9 +403,9 @@ pub(crate) fn leader_of(statuses: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
 /// A free loopback address, and the TCP listener that reserves it against other runs.
 fn free_address() -> io::Result<(SocketAddr, TcpListener)> {
     // Not the run's seed: two runs with the same seed may run concurrently.
-    let mut random = SeededRandom::new(random_seed());
+    let mut random = SplitMix64(random_seed());
     for _ in 0..FREE_PORT_ATTEMPTS {
-        let port = NODE_PORT_RANGE.start + random.below(NODE_PORT_RANGE.len() as u64) as u16;
+        let port = NODE_PORT_RANGE.start + random.scaled_below(NODE_PORT_RANGE.len() as u64) as u16;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
         let Ok(held) = TcpListener::bind(address) else { continue };
         if UdpSocket::bind(address).is_ok() {

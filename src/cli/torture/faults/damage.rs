@@ -8,11 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::storage::os::OsFs;
+use raftmap::storage::random::SplitMix64;
 use raftmap::storage::table::{TableName, tables_covering_index};
 use tokio::time::{Instant, sleep};
 
 use super::{FaultInjector, FaultStep};
-use crate::cli::random::SeededRandom;
 use crate::cli::torture::catalogue::{FaultVariant, TortureFaultKind};
 use crate::cli::torture::plan::PlannedFault;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
@@ -53,11 +53,11 @@ impl DamagedTable {
     fn damage_random_table(
         dir: &Path,
         may_hit_footer: bool,
-        random: &mut SeededRandom,
+        random: &mut SplitMix64,
     ) -> io::Result<Option<Self>> {
         let tables = current_tables(dir);
         // The oldest table has most of the bytes, and the others do not last.
-        let chosen = random.below(2) * random.below(tables.len() as u64);
+        let chosen = random.scaled_below(2) * random.scaled_below(tables.len() as u64);
         let Some(name) = tables.get(chosen as usize).copied() else { return Ok(None) };
         let path = dir.join(name.to_string());
         let file = match File::options().read(true).write(true).open(&path) {
@@ -65,12 +65,15 @@ impl DamagedTable {
             opened => opened?,
         };
         let length = file.metadata()?.len();
-        let reach =
-            if may_hit_footer && random.below(3) == 0 { TABLE_FOOTER_BYTES.min(length) } else { length };
-        let offset = length - reach + random.below(reach);
-        let mut bytes = vec![0; (1 + random.below(FLIPPED_BYTES_MAX)).min(length - offset) as usize];
+        let reach = if may_hit_footer && random.scaled_below(3) == 0 {
+            TABLE_FOOTER_BYTES.min(length)
+        } else {
+            length
+        };
+        let offset = length - reach + random.scaled_below(reach);
+        let mut bytes = vec![0; (1 + random.scaled_below(FLIPPED_BYTES_MAX)).min(length - offset) as usize];
         file.read_exact_at(&mut bytes, offset)?;
-        bytes.iter_mut().for_each(|byte| *byte ^= 1 + random.below(255) as u8);
+        bytes.iter_mut().for_each(|byte| *byte ^= 1 + random.scaled_below(255) as u8);
         file.write_all_at(&bytes, offset)?;
         Ok(Some(Self { name, path, file, offset }))
     }
@@ -138,7 +141,7 @@ impl FaultInjector<'_> {
             self.kill(&[node]).await?;
         }
         // The seed has determined the fault's time.
-        let mut random = SeededRandom::new(fault.at.as_micros() as u64);
+        let mut random = SplitMix64(fault.at.as_micros() as u64);
         let log_bytes_before = self.nodes.stderr_log_bytes(node);
         let flipped = DamagedTable::damage_random_table(&self.nodes.directory(node), is_stopped, &mut random);
         self.start(&[node])?;
@@ -235,16 +238,13 @@ mod tests {
     #[test]
     fn damage_hits_only_current_tables_and_a_replaced_file_counts_as_gone() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(
-            DamagedTable::damage_random_table(dir.path(), true, &mut SeededRandom::new(0)).unwrap().is_none()
-        );
+        assert!(DamagedTable::damage_random_table(dir.path(), true, &mut SplitMix64(0)).unwrap().is_none());
         let names = [(0, 9), (9, 12), (0, 4), (4, 9)].map(|(after, through)| TableName { after, through });
         let write = |name: &TableName| fs::write(dir.path().join(name.to_string()), [0; 100]).unwrap();
         for seed in 0..50 {
             names.iter().for_each(write);
-            let flipped = DamagedTable::damage_random_table(dir.path(), true, &mut SeededRandom::new(seed))
-                .unwrap()
-                .unwrap();
+            let flipped =
+                DamagedTable::damage_random_table(dir.path(), true, &mut SplitMix64(seed)).unwrap().unwrap();
             assert!(names[..2].contains(&flipped.name) && !flipped.is_gone(), "{flipped:?}");
             let bytes = fs::read(&flipped.path).unwrap();
             assert!(bytes.len() == 100 && bytes[flipped.offset as usize] != 0, "{flipped:?}");

@@ -2,7 +2,6 @@
 
 pub(super) mod cluster;
 pub(super) mod disk;
-pub(super) mod rng;
 pub(super) mod script;
 pub(super) mod steady;
 pub(super) mod trace;

@@ -4,6 +4,7 @@ use std::fs::File;
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use raftmap::storage::random::SplitMix64;
 use raftmap::{Clerk, Node, OpenOptions, Transaction};
 
 use super::files::{self, TableChanges};
@@ -11,7 +12,6 @@ use super::history::{KEYS, RecordedWrite, WRITERS, WriteHistory, key_name, value
 use crate::block_log;
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::ledger::BlockLogPosition;
-use crate::random::Random;
 use crate::skipped_syncs::{SkippedSync, SyncSkippingFs};
 
 /// For each run of the map: the writes of each writer, and the percentage of their changes that are deletes.
@@ -70,13 +70,13 @@ pub(super) async fn run(
         close(open(dir, options, None).await?).await?;
         begin = recorder.now()?;
     }
-    let (mut history, mut random, mut opens) = (inherited.unwrap_or_default(), Random::new(seed), Vec::new());
+    let (mut history, mut random, mut opens) = (inherited.unwrap_or_default(), SplitMix64(seed), Vec::new());
     for (writes, deletes) in RUNS {
         opens.push(recorder.now()?);
         let node = open(dir, options, lie).await?;
         recorder.list_tables()?;
         let spawn = |(id, done): (usize, &mut Vec<RecordedWrite>)| {
-            let (done, random) = (std::mem::take(done), Random::new(random.next()));
+            let (done, random) = (std::mem::take(done), SplitMix64(random.draw()));
             let writer = Writer { id, done, random, deletes, map: node.clerk(), recorder: recorder.clone() };
             tokio::spawn(writer.run(writes))
         };
@@ -111,7 +111,7 @@ async fn close(node: Node) -> Result<()> {
 struct Writer {
     id: usize,
     done: Vec<RecordedWrite>,
-    random: Random,
+    random: SplitMix64,
     /// The percentage of changes that are deletes.
     deletes: u64,
     map: Clerk,

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use raftmap::OpenOptions;
+use raftmap::storage::random::SplitMix64;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
 
@@ -23,7 +24,6 @@ use crate::error::{Result, ScriptError, SetupContext};
 use crate::image::{DiskImage, PowerCut, UnflushedWrites};
 use crate::ledger::BlockLogPosition;
 use crate::power_cut::{create_scratch_dir, mount_cut};
-use crate::random::Random;
 use crate::skipped_syncs::SkippedSync;
 use crate::{evidence, process};
 
@@ -210,10 +210,10 @@ fn record_load(
 /// written table, a merge twice, and an unlink.
 fn draw_cuts(recording: &Recording, seed: u64, cuts: u64) -> Vec<PowerCut> {
     let Recording { history, changes, begin, opens, end } = recording;
-    let mut random = Random::new(seed ^ 0x0c07);
+    let mut random = SplitMix64(seed ^ 0x0c07);
     let acks: Vec<BlockLogPosition> =
         history.0.iter().flatten().map(|write| write.acked).filter(|at| *at > 0).collect();
-    let near = |wanted: TableChange, random: &mut Random| {
+    let near = |wanted: TableChange, random: &mut SplitMix64| {
         let seen: Vec<_> = changes.seen.iter().filter(|(_, change)| *change == wanted).collect();
         random
             .pick(&seen)
@@ -234,7 +234,7 @@ fn draw_cuts(recording: &Recording, seed: u64, cuts: u64) -> Vec<PowerCut> {
             3..5 => UnflushedWrites::Torn,
             _ => UnflushedWrites::Subset,
         };
-        PowerCut { at: usize::try_from(at).unwrap_or(usize::MAX), tear, seed: random.next() }
+        PowerCut { at: usize::try_from(at).unwrap_or(usize::MAX), tear, seed: random.draw() }
     };
     (0..cuts).map(cut).collect()
 }

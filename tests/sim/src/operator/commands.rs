@@ -182,7 +182,7 @@ impl World {
         let count = self.fault_rng.between(1, 3) as usize;
         let sources: Vec<_> =
             self.fault_rng.permutation(all.len()).into_iter().take(count).map(|at| &all[at]).collect();
-        let (disk, mut paths) = (ModelFs::new(self.disk_rng.next_u64()), Vec::new());
+        let (disk, mut paths) = (ModelFs::new(self.disk_rng.draw()), Vec::new());
         for (number, (source, _)) in sources.iter().enumerate() {
             let (source, dir) = (copy_disk(source, 0), PathBuf::from(format!("/left-{number}")));
             if self.fault_rng.below(4) == 0 {
@@ -214,7 +214,7 @@ impl World {
         };
         let parent = found.cluster_id();
         found.restore(&config.into(), AcceptLostWrites).expect("the disk is well");
-        let restored = ModelFs::new(self.disk_rng.next_u64());
+        let restored = ModelFs::new(self.disk_rng.draw());
         for path in disk.files().into_iter().filter(|path| path.starts_with("/disk")) {
             restored.put(&path, disk.peek(&path).unwrap_or_default());
         }

@@ -232,7 +232,7 @@ impl World {
     }
 
     pub(super) fn mount_empty(&mut self, node_index: usize) {
-        let disk = ModelFs::new(self.disk_rng.next_u64());
+        let disk = ModelFs::new(self.disk_rng.draw());
         self.mount_volume(node_index, disk, Volume::default());
     }
 
@@ -285,7 +285,7 @@ impl World {
         let node = &self.nodes[node_index];
         let now = || (node.disk.fork_after_process_kill(), node.volume.clone());
         let (disk, volume) = node.volume_snapshot.clone().filter(|_| older).unwrap_or_else(now);
-        (copy_disk(&disk, self.disk_rng.next_u64()), Volume { is_copy: true, ..volume })
+        (copy_disk(&disk, self.disk_rng.draw()), Volume { is_copy: true, ..volume })
     }
 
     fn roll_back_volume(&mut self, node_index: usize) {
@@ -342,7 +342,7 @@ impl World {
         if self.nodes.len() >= MACHINES_EVER_MAX {
             return None;
         }
-        let disk = ModelFs::new(self.disk_rng.next_u64());
+        let disk = ModelFs::new(self.disk_rng.draw());
         let at = self.create_machine(self.nodes[like].id(), disk, JoinerWantedRole::Vote { replacing: None });
         (self.nodes[at].config.peers, self.nodes[at].join) =
             (self.nodes[like].config.peers.clone(), self.nodes[like].join.clone());

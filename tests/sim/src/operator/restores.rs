@@ -73,7 +73,7 @@ impl Setup {
 impl World {
     /// A backup of the map of a running node.
     pub fn backup_of(&mut self, node_index: usize) -> Option<RestoreSource> {
-        let (disk, dir) = (ModelFs::new(self.disk_rng.next_u64()), Path::new(SOURCE_DIR));
+        let (disk, dir) = (ModelFs::new(self.disk_rng.draw()), Path::new(SOURCE_DIR));
         let replica = &self.nodes[node_index].process.as_ref()?.replica;
         let applied = replica.map().applied_index();
         let configuration = replica.raft().configuration_at(applied).filter(|_| applied.0 > 1)?;
@@ -87,7 +87,7 @@ impl World {
 
     /// A copy of a machine's data directory.
     pub fn copy_directory_of(&mut self, node_index: usize) -> RestoreSource {
-        let disk = ModelFs::new(self.disk_rng.next_u64());
+        let disk = ModelFs::new(self.disk_rng.draw());
         for (path, bytes) in files_and_tables(&self.nodes[node_index].disk.fork_after_process_kill()) {
             if path.parent() == Some(self.nodes[node_index].dir()) {
                 disk.put(&Path::new(SOURCE_DIR).join(path.file_name().expect("a file")), bytes);
@@ -101,7 +101,7 @@ impl World {
     pub fn restore_machine(&mut self, node_index: usize, RestoreSource(source, path): &RestoreSource) {
         self.stop_machine(node_index);
         self.unmount_and_keep_volume(node_index);
-        let disk = copy_disk(source, self.disk_rng.next_u64());
+        let disk = copy_disk(source, self.disk_rng.draw());
         let Ok(found) = read_restore_sources_with_fs(disk.clone(), std::slice::from_ref(path)) else {
             return;
         };
@@ -112,7 +112,7 @@ impl World {
         if !table_names(source).is_empty() {
             self.trace.sometimes("a directory with tables was restored");
         }
-        let restored = ModelFs::new(self.disk_rng.next_u64());
+        let restored = ModelFs::new(self.disk_rng.draw());
         for path in disk.files().into_iter().filter(|path| path.starts_with(node.dir())) {
             restored.put(&path, disk.peek(&path).unwrap_or_default());
         }

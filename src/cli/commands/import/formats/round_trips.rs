@@ -5,6 +5,7 @@ use std::io::Read;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use raftmap::storage::random::Lcg;
 use serde_json::{Value, json};
 
 use super::tests::read_pairs;
@@ -20,30 +21,17 @@ const RANDOM_TEXT_PIECES: &[&str] = &[
 
 type Map = BTreeMap<String, String>;
 
-/// A linear congruential generator; its low bits are poor and are not used.
-struct LcgRandom(u64);
+fn random_text(random: &mut Lcg) -> String {
+    (0..random.below(7)).map(|_| random.pick(RANDOM_TEXT_PIECES)).collect()
+}
 
-impl LcgRandom {
-    fn below(&mut self, bound: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.0 >> 33) as usize % bound
-    }
-
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
-        choices[self.below(choices.len())]
-    }
-
-    fn text(&mut self) -> String {
-        (0..self.below(7)).map(|_| self.pick(RANDOM_TEXT_PIECES)).collect()
-    }
-
-    /// Some value is not empty, as etcd's format needs.
-    fn map(&mut self) -> Map {
-        let mut map: Map =
-            (0..self.below(8)).map(|at| (format!("{}{at}", self.text()), self.text())).collect();
-        map.insert("z".into(), "last".into());
-        map
-    }
+/// Some value is not empty, as etcd's format needs.
+fn random_map(random: &mut Lcg) -> Map {
+    let mut map: Map = (0..random.below(8))
+        .map(|at| (format!("{}{at}", random_text(random)), random_text(random)))
+        .collect();
+    map.insert("z".into(), "last".into());
+    map
 }
 
 /// A file, and the map that it is meant to hold.
@@ -58,15 +46,15 @@ fn generated_file(name: &'static str, text: String, map: Map) -> GeneratedImport
     GeneratedImportFile { name, text, options: ImportOptions::default(), map }
 }
 
-fn random_json_lines_file(random: &mut LcgRandom) -> GeneratedImportFile {
-    let map = random.map();
+fn random_json_lines_file(random: &mut Lcg) -> GeneratedImportFile {
+    let map = random_map(random);
     let lines = map.iter().map(|(key, value)| pairs::pair_to_json(key.as_bytes(), value.as_bytes(), 7, None));
     let lines: Vec<String> =
         lines.chain([pairs::export_trailer_json(map.len() as u64, 9)]).map(|line| line.to_string()).collect();
     generated_file("-", lines.join(random.pick(&["\n", "\r\n", "\n\n"])), map)
 }
 
-fn json_document_file(random: &mut LcgRandom, document: Value, map: Map) -> GeneratedImportFile {
+fn json_document_file(random: &mut Lcg, document: Value, map: Map) -> GeneratedImportFile {
     generated_file(
         "-",
         if random.below(2) == 0 { format!("{document}") } else { format!("{document:#}\n") },
@@ -74,13 +62,13 @@ fn json_document_file(random: &mut LcgRandom, document: Value, map: Map) -> Gene
     )
 }
 
-fn random_json_object_file(random: &mut LcgRandom) -> GeneratedImportFile {
-    let map = random.map();
+fn random_json_object_file(random: &mut Lcg) -> GeneratedImportFile {
+    let map = random_map(random);
     json_document_file(random, json!(map), map)
 }
 
-fn random_etcd_file(random: &mut LcgRandom) -> GeneratedImportFile {
-    let map = random.map();
+fn random_etcd_file(random: &mut Lcg) -> GeneratedImportFile {
+    let map = random_map(random);
     let pair = |(key, value): (&String, &String)| match value.as_str() {
         "" => json!({ "key": STANDARD.encode(key), "mod_revision": 2 }),
         value => json!({ "key": STANDARD.encode(key), "mod_revision": 2, "value": STANDARD.encode(value) }),
@@ -89,14 +77,14 @@ fn random_etcd_file(random: &mut LcgRandom) -> GeneratedImportFile {
     json_document_file(random, json!({ "header": { "revision": 2 }, "kvs": pairs, "count": map.len() }), map)
 }
 
-fn random_consul_file(random: &mut LcgRandom) -> GeneratedImportFile {
-    let (map, namespace) = (random.map(), random.pick(&[None, Some("team")]));
+fn random_consul_file(random: &mut Lcg) -> GeneratedImportFile {
+    let (map, namespace) = (random_map(random), random.pick(&[None, Some("team")]));
     let pair = |(key, value)| json!({ "key": key, "flags": 0, "value": STANDARD.encode(value), "namespace": namespace });
     json_document_file(random, map.iter().map(pair).collect(), map)
 }
 
-fn random_csv_file(random: &mut LcgRandom) -> GeneratedImportFile {
-    let (map, delimiter) = (random.map(), random.pick(&[",", ";", "\t", "|"]));
+fn random_csv_file(random: &mut Lcg) -> GeneratedImportFile {
+    let (map, delimiter) = (random_map(random), random.pick(&[",", ";", "\t", "|"]));
     let (line_end, quotes_all) = (random.pick(&["\n", "\r\n", "\r"]), random.below(3) == 0);
     let cell = |text: &str| {
         let needs_quotes = text.contains(delimiter) || text.contains(['"', '\r', '\n']);
@@ -126,7 +114,7 @@ fn random_csv_file(random: &mut LcgRandom) -> GeneratedImportFile {
         }
     }
     for (at, (key, value)) in map.iter().enumerate() {
-        rows.push(row([key, value, &at.to_string(), &random.text()]));
+        rows.push(row([key, value, &at.to_string(), &random_text(random)]));
         rows.extend((random.below(8) == 0).then(String::new));
     }
     let text = rows.join(line_end) + random.pick(&["", line_end]);
@@ -139,10 +127,11 @@ fn random_csv_file(random: &mut LcgRandom) -> GeneratedImportFile {
 }
 
 /// Leaves out a value that has no spelling on which the three readers agree.
-fn random_dotenv_file(random: &mut LcgRandom) -> GeneratedImportFile {
+fn random_dotenv_file(random: &mut Lcg) -> GeneratedImportFile {
     let (mut map, mut text, line_end) = (Map::new(), String::new(), random.pick(&["\n", "\r\n"]));
     for at in 0..10 {
-        let (key, value) = (format!("{}{at}", random.pick(&["K", "log-", "a.b_", "export"])), random.text());
+        let (key, value) =
+            (format!("{}{at}", random.pick(&["K", "log-", "a.b_", "export"])), random_text(random));
         let has = |parts: &[&str]| parts.iter().any(|part| value.contains(part));
         let is_bare = !has(&["#", "$", "\n", "\r", "\u{2028}"]) && !value.starts_with(['"', '\'', '`']);
         let spellings = [
@@ -165,9 +154,9 @@ fn random_dotenv_file(random: &mut LcgRandom) -> GeneratedImportFile {
     generated_file(".env", text, map)
 }
 
-fn random_properties_file(random: &mut LcgRandom) -> GeneratedImportFile {
+fn random_properties_file(random: &mut Lcg) -> GeneratedImportFile {
     let value =
-        |random: &mut LcgRandom| random.text().replace(['\\', '\r', '\n'], "").trim_start().to_owned();
+        |random: &mut Lcg| random_text(random).replace(['\\', '\r', '\n'], "").trim_start().to_owned();
     let map: Map = (0..8).map(|at| (format!("db/url.{at}"), value(random))).collect();
     let line = |(key, value)| {
         format!("{key}{}{value}{}", random.pick(&["=", " = ", ": "]), random.pick(&["\n", "\r\n! c\n"]))
@@ -176,7 +165,7 @@ fn random_properties_file(random: &mut LcgRandom) -> GeneratedImportFile {
 }
 
 /// As an editor, PowerShell or `gzip` leaves it.
-fn apply_random_encoding_and_gzip(random: &mut LcgRandom, text: &str) -> Vec<u8> {
+fn apply_random_encoding_and_gzip(random: &mut Lcg, text: &str) -> Vec<u8> {
     let marked = format!("\u{feff}{text}");
     let bytes: Vec<u8> = match random.below(6) {
         0 => marked.into(),
@@ -199,7 +188,7 @@ fn random_maps_round_trip_through_each_import_format() {
         .map_or(0..number("RAFTMAP_SEEDS").unwrap_or(ROUND_TRIP_SEEDS), |seed| seed..seed + 1);
     assert!(!seeds.is_empty(), "no seed, no test");
     for seed in seeds {
-        let mut random = LcgRandom(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = Lcg(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         for write in [
             random_json_lines_file,
             random_json_object_file,
