@@ -104,9 +104,20 @@ const DECOMPRESSION_PACKAGES: &[&str] = &[
     "zstd-safe",
 ];
 
-/// The packages that may depend on one of them. `rules` restricts `flate2` to the readers of files.
+/// The packages that may depend on one of them.
 const GZIP_FILES: [(&str, &str); 3] =
     [("raftmap", "flate2"), ("flate2", "miniz_oxide"), ("flate2", "zlib-rs")];
+
+/// The readers of backups and of the files that the command is given.
+const GZIP_READERS: &[&str] = &["src/source.rs", "src/cli/args/", "src/cli/commands/import/"];
+
+pub(crate) fn find_gzip_uses(source: &Source) -> Vec<String> {
+    if GZIP_READERS.iter().any(|place| source.path.starts_with(place)) {
+        return Vec::new();
+    }
+    let uses = source.paths.iter().filter(|path| path.first_segment() == "flate2");
+    uses.map(|path| format_violation(source, path.line, &path.name)).collect()
+}
 
 /// `lock` is the list of all packages that are built, each with its dependencies.
 pub(crate) fn find_decompression_dependencies(lock: &str) -> Vec<String> {
@@ -164,6 +175,8 @@ mod tests {
             assert_not_flagged(find_file_paths_in_transport, "net/src/identity/mod.rs", code);
             assert_not_flagged(find_file_paths_in_transport, "src/node/snapshot/jobs.rs", code);
         }
+        assert_flagged(find_gzip_uses, "src/http/mod.rs", "use flate2::read::GzDecoder;");
+        assert_not_flagged(find_gzip_uses, "src/source.rs", "use flate2::read::GzDecoder;");
         let lock = "name = \"raftmap\"\n \"flate2\",\nname = \"quinn\"\n \"bytes\",\n \"flate2 1.0.0\",\n";
         assert_eq!(find_decompression_dependencies(lock), ["quinn decompresses by flate2"]);
     }

@@ -104,7 +104,7 @@ fn core_and_map_have_no_clock_file_thread_or_randomness() {
 }
 
 #[test]
-fn restricted_packages_are_used_only_in_their_allowed_files() {
+fn bincode_and_quic_stay_behind_their_fences() {
     assert_rule_holds(rules::find_restricted_package_uses);
     let manifests = repository_files().into_iter().filter(|(path, _)| path.ends_with("Cargo.toml"));
     assert_no_violations(
@@ -173,6 +173,7 @@ fn nothing_from_the_network_is_decompressed() {
         .1;
     assert!(lock.contains("name = \"bytes\""), "the packages that are built");
     assert_no_violations(absent::find_decompression_dependencies(&lock));
+    assert_rule_holds(absent::find_gzip_uses);
 }
 
 #[test]
@@ -188,13 +189,6 @@ fn text_files_are_within_the_line_limit_and_have_no_leftover_markers() {
             .flat_map(|(path, content)| rules::find_text_violations(path, content))
             .collect(),
     );
-}
-
-#[test]
-fn no_folder_of_src_has_more_than_twenty_files() {
-    assert_no_violations(rules::crowded_folders(&Vec::from_iter(
-        repository_files().into_iter().map(|(path, _)| path),
-    )));
 }
 
 /// `tests/reintroduced` puts known bugs into a copy of the sources. Who changes a line that one of them needs

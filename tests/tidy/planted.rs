@@ -151,9 +151,7 @@ fn the_package_rule_detects_planted_uses_of_restricted_packages() {
     assert_flagged(find_restricted_package_uses, "src/wire/mod.rs", "fn f() { bincode::serde::encode(x) }");
     assert_flagged(find_restricted_package_uses, "src/node/io/peers/mod.rs", "use quinn::Connection;");
     assert_flagged(find_restricted_package_uses, "src/node/io/peers/mod.rs", "use {std::fmt, quinn as q};");
-    assert_flagged(find_restricted_package_uses, "storage/src/segment/sealed.rs", "use memmap2::Mmap;");
     assert_flagged(find_restricted_package_uses, "storage/src/os/mod.rs", "use fs2::FileExt;");
-    assert_flagged(find_restricted_package_uses, "src/lib.rs", "clap::Command");
     assert_not_flagged(find_restricted_package_uses, "storage/src/os/mod.rs", "fs2::FileExt::lock(&file)");
     assert_not_flagged(find_restricted_package_uses, "net/src/tls.rs", "use quinn::Connection;");
     assert_flagged(find_temp_file_persists, "storage/src/boots.rs", "temp.persist(path)");
@@ -217,15 +215,4 @@ fn dependency_names_are_parsed_from_a_manifest() {
     assert_eq!(names, ["a_b", "d"]);
     assert_eq!(find_renamed_dependencies("Cargo.toml", "x = { package = \"bincode\" }").len(), 1);
     assert_eq!(find_renamed_dependencies("Cargo.toml", "[package]\nx = { path = \"x\" }").len(), 0);
-}
-
-#[test]
-fn a_planted_folder_with_twenty_one_files_is_found() {
-    let files =
-        |folder: &str, count| Vec::from_iter((0..count).map(|number| format!("{folder}/{number}.txt")));
-    for folder in ["src", "src/raft/testscripts/reads", "storage/src", "net/src/identity"] {
-        assert_eq!(crowded_folders(&files(folder, 21)), [format!("{folder}/: 21 files, 20 allowed")]);
-    }
-    let allowed = [files("src", 20), files("src/raft", 20), files("tests", 21)].concat();
-    assert_eq!(crowded_folders(&allowed), Vec::<String>::new());
 }

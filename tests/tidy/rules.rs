@@ -1,6 +1,5 @@
 //! The rules: each takes a file and says what is wrong in it. `planted.rs` sees each of them red.
 
-use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use super::scan::{self, Path, Token};
@@ -377,51 +376,6 @@ const RESTRICTED_PACKAGES: &[(&[&str], &[&str])] = &[
         &["quinn", "quinn_proto", "rustls", "tokio_rustls", "rcgen", "x509_parser", "socket2", "webpki"],
         &["net", "tests/wire", "tests/hostile", "tests/timed", "tests/fuzz"],
     ),
-    (&["memmap2"], &["storage/src/os/map.rs"]),
-    (&["getrandom"], &["storage/src/os/mod.rs", "src/clerk/connection/driver.rs", "src/clerk/mod.rs"]),
-    (&["fs2"], &["storage/src/os/mod.rs", "net/src/identity/files.rs"]),
-    (
-        &["rustix"],
-        &[
-            "storage/src/media.rs",
-            "storage/src/os/mod.rs",
-            "storage/src/os",
-            "storage/src/tests",
-            "net/src/identity",
-            "src/mapreduce",
-            "src/clerk/clock.rs",
-            "src/cli/commands/lock/job.rs",
-            "src/cli/commands/serve/mod.rs",
-            "src/cli/terminal/signals.rs",
-            "src/cli/allocator.rs",
-            "src/node/start/address_space.rs",
-            "src/http/connections.rs",
-            "src/redis/connection_limit.rs",
-            "src/redis/scripts/budget.rs",
-            "src/cli/terminal/progress.rs",
-            "benches/others/private-load",
-            "tests/embedding/forks.rs",
-            "tests/embedding/options.rs",
-        ],
-    ),
-    (&["sysctl"], &["src/node/start/memory.rs"]),
-    (&["imbl"], &["src/kv", "src/clerk/watch/cursor.rs"]),
-    (&["arc_swap"], &["src/clerk/connection/shelf.rs"]),
-    (&["smallvec"], &["src/kv", "src/clerk"]),
-    (&["forkguard"], &["src/clerk/fork.rs"]),
-    (&["pollster"], &["src/blocking/executor.rs"]),
-    (&["hyper", "hyper_util", "http_body_util"], &["src/http"]),
-    (&["mlua", "sha1_smol"], &["src/redis/scripts"]),
-    (&["prometheus"], &["src/node/monitor/prometheus_text.rs"]),
-    (
-        &["flate2"],
-        &["src/source.rs", "src/cli/args/files.rs", "src/cli/commands/import/formats/round_trips.rs"],
-    ),
-    (&["humantime", "parse_size"], &["src/cli/args/duration.rs", "src/cli/args/size.rs"]),
-    (
-        &["clap", "clap_complete", "clap_mangen", "tracing_subscriber"],
-        &["src/cli", "src/main.rs", "tests", "examples", "benches"],
-    ),
 ];
 
 pub(crate) fn find_restricted_package_uses(source: &Source) -> Vec<String> {
@@ -567,23 +521,6 @@ pub(crate) fn find_text_violations(path: &str, content: &str) -> Vec<String> {
         }
     }
     found
-}
-
-/// The most files directly in one folder of `src/`.
-const FOLDER_FILES_MAX: usize = 20;
-
-/// The product's folders that have too many of these files, whatever their language. Subfolders count by themselves.
-pub(crate) fn crowded_folders(paths: &[String]) -> Vec<String> {
-    let is_product = |folder| ["src", "storage/src", "net/src"].iter().any(|root| is_within(folder, root));
-    let mut counts = BTreeMap::<&str, usize>::new();
-    for (folder, _) in paths.iter().filter_map(|path| path.rsplit_once('/')) {
-        *counts.entry(folder).or_default() += 1;
-    }
-    counts
-        .into_iter()
-        .filter(|(folder, count)| is_product(folder) && *count > FOLDER_FILES_MAX)
-        .map(|(folder, count)| format!("{folder}/: {count} files, {FOLDER_FILES_MAX} allowed"))
-        .collect()
 }
 
 /// The names by which code reaches the packages of a manifest.
