@@ -1,14 +1,16 @@
 //! A single node as a process, and processes whose output a test waits for.
 
 use std::io::{BufRead, BufReader, Read};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::{CommandOutput, DEADLINE, TIMEOUT, eventually_blocking, free_address, raftmap_command, run};
+use crate::{
+    CommandOutput, DEADLINE, TIMEOUT, eventually_blocking, free_address, pause_blocking, raftmap_command, run,
+};
 
 /// The time limit for a whole process, which may make many calls.
 const RUN_DEADLINE: Duration = DEADLINE.saturating_mul(5);
@@ -60,6 +62,22 @@ impl RunningProcess {
 
     pub fn has_ended(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
+    }
+
+    /// How the process has ended, if it has. [`stderr`](Self::stderr) is then complete, and no line is left to wait for.
+    pub fn try_exit(&mut self) -> Option<ExitStatus> {
+        let status = self.child.try_wait().unwrap()?;
+        while self.lines.recv_timeout(DEADLINE).is_ok() {}
+        Some(status)
+    }
+
+    /// As [`try_exit`](Self::try_exit), but waits up to `timeout` for the exit.
+    pub fn wait_exit(&mut self, timeout: Duration) -> Option<ExitStatus> {
+        let end = Instant::now() + timeout;
+        while !self.has_ended() && Instant::now() < end {
+            pause_blocking(Duration::from_millis(5));
+        }
+        self.try_exit()
     }
 
     /// The process's standard error so far.
