@@ -13,7 +13,7 @@ use raftmap::storage::snapshot::SnapshotFileReader;
 use raftmap::storage::types::{ClusterId, HardState, Index, NodeId, Position};
 use raftmap::storage::{self, DataDirIdentity, OpenError, RecoveredLog, WalOptions};
 
-use crate::cluster::{LOG_BYTES, NODES, VALUE_BYTES};
+use crate::cluster::{NODES, POWER_CUT_LOG_BYTES, VALUE_BYTES};
 use crate::ledger::{AckedWrite, BlockLogPosition, Election, Ledger};
 
 /// The most lost writes that are reported for one power cut.
@@ -86,7 +86,7 @@ fn recover(dir: &Path, node: u64) -> Result<RecoveredNode, String> {
         Err(error) => return Err(describe(error)),
     };
     let identity = DataDirIdentity { cluster: development_cluster_id()?, node: NodeId(node) };
-    let options = WalOptions::new(Some(LOG_BYTES), 2 * VALUE_BYTES);
+    let options = WalOptions::new(Some(POWER_CUT_LOG_BYTES), 2 * VALUE_BYTES);
     let (wal, recovered) = storage::open(OsFs, &dir, identity, options).map_err(describe)?;
     drop(wal);
     let opened = (recovered.last, recovered.hard_state);

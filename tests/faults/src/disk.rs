@@ -9,10 +9,12 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use raftmap::Error;
+use support::RunningProcess;
 
+use crate::cluster::MemberLayout;
 use crate::device::{self, Mounted};
 use crate::error::{Result, ScriptError, SetupContext};
-use crate::process::{MemberLayout, MemberProcess, ProcessExit, STORAGE_EXIT_CODE};
+use crate::process::is_storage_exit;
 use crate::tools;
 use crate::work::CheckedWorkload;
 
@@ -101,7 +103,7 @@ async fn check_full_disk(scratch: &Path, count: u64, make: impl Fn(&Path) -> Res
     work.check_read_back(&clerk).await?;
     for process in others.values_mut().chain([&mut process]) {
         if let Some(ended) = process.try_exit() {
-            return Err(ScriptError::CheckFailed(format!("a member ended with {ended:?} on a full disk")));
+            return Err(ScriptError::CheckFailed(format!("a member ended with {ended} on a full disk")));
         }
     }
     println!("full: {} writes went before the refusal; reads went on", work.acked - before);
@@ -148,7 +150,7 @@ fn members_with_first_on_mount(mounted: &Path, count: u64, scratch: &Path) -> Re
 async fn start_and_write(
     members: &MemberLayout,
     work: &mut CheckedWorkload,
-) -> Result<(MemberProcess, std::collections::BTreeMap<u64, MemberProcess>)> {
+) -> Result<(RunningProcess, std::collections::BTreeMap<u64, RunningProcess>)> {
     let mut others = members.start_all()?;
     let mut first = others.remove(&1).ok_or(ScriptError::SetupFailed("no first member".into()))?;
     let clerk = members.clerk(CALL_TIMEOUT)?;
@@ -160,8 +162,8 @@ async fn start_and_write(
 async fn check_only_failing_member_stops(
     members: &MemberLayout,
     work: &mut CheckedWorkload,
-    hit: &mut MemberProcess,
-    others: &mut std::collections::BTreeMap<u64, MemberProcess>,
+    hit: &mut RunningProcess,
+    others: &mut std::collections::BTreeMap<u64, RunningProcess>,
 ) -> Result<()> {
     let clerk = members.clerk(CALL_TIMEOUT)?;
     let begin = Instant::now();
@@ -177,10 +179,8 @@ async fn check_only_failing_member_stops(
             None => {}
         }
     };
-    if ended != ProcessExit::Code(STORAGE_EXIT_CODE) {
-        return Err(ScriptError::CheckFailed(format!(
-            "the member with the failing disk ended with {ended:?}"
-        )));
+    if !is_storage_exit(ended) {
+        return Err(ScriptError::CheckFailed(format!("the member with the failing disk ended with {ended}")));
     }
     println!("the member stopped by itself after {:.1} s", begin.elapsed().as_secs_f64());
     let Some(second) = others.get_mut(&2) else { return Ok(()) };
@@ -202,7 +202,7 @@ async fn check_read_only_remount(scratch: &Path) -> Result<()> {
         return Err(ScriptError::SetupFailed("the file system is not read-only".into()));
     }
     check_only_failing_member_stops(&members, &mut work, &mut hit, &mut others).await?;
-    check_log_names_read_only(&hit.stderr()?)?;
+    check_log_names_read_only(&hit.stderr())?;
     others.clear();
     drop(mounted);
     tools::run(

@@ -8,10 +8,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use raftmap::Clerk;
+use support::RunningProcess;
 
+use crate::cluster::MemberLayout;
 use crate::device;
 use crate::error::{Result, ScriptError, SetupContext};
-use crate::process::{MemberLayout, MemberProcess, ProcessExit, STORAGE_EXIT_CODE};
+use crate::process::is_storage_exit;
 use crate::tools;
 use crate::work::CheckedWorkload;
 
@@ -88,13 +90,13 @@ async fn check_catch_up_from_faulty_disk(reading: ReadFault, scratch: &Path) -> 
     processes.insert(away, back);
     for (id, process) in &mut processes {
         let Some(ended) = process.try_exit() else { continue };
-        let output = process.stderr()?;
+        let output = process.stderr();
         let last = output.lines().next_back().unwrap_or("nothing");
         // The leader with the damaged disk may stop, if its last message gives the reason.
-        let in_words = ended == ProcessExit::Code(STORAGE_EXIT_CODE) && last.contains("cannot be read");
+        let in_words = is_storage_exit(ended) && last.contains("cannot be read");
         if reading == ReadFault::Slow || *id != leader || !in_words {
             return Err(ScriptError::CheckFailed(format!(
-                "member {id} ended with {ended:?}; last line: {last}"
+                "member {id} ended with {ended}; last line: {last}"
             )));
         }
         println!("the leader stopped with the message: {last}");
@@ -215,7 +217,7 @@ impl ReadThrottleCgroup {
             .map_err(|error| ScriptError::Skipped(format!("cgroups do not slow disks here: {error}")))
     }
 
-    fn add_process(&self, process: &MemberProcess) -> Result<()> {
+    fn add_process(&self, process: &RunningProcess) -> Result<()> {
         fs::write(self.0.join("cgroup.procs"), process.pid().to_string()).or_broken("slowing a member's disk")
     }
 }

@@ -6,8 +6,9 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use crate::cluster::MemberLayout;
 use crate::error::{Result, ScriptError, SetupContext};
-use crate::process::{MemberLayout, ProcessExit, STORAGE_EXIT_CODE};
+use crate::process::{describe_exit, is_killed, is_storage_exit};
 use crate::tools;
 use crate::work::CheckedWorkload;
 
@@ -106,8 +107,8 @@ async fn check_out_of_memory_kill(scratch: &Path) -> Result<()> {
             None => {}
         }
     };
-    if ended != ProcessExit::Killed {
-        return Err(ScriptError::CheckFailed(format!("out of memory, the member ended with {ended:?}")));
+    if !is_killed(ended) {
+        return Err(ScriptError::CheckFailed(format!("out of memory, the member ended with {ended}")));
     }
     println!("memory: killed by the kernel at {limit} bytes, after {grown} large values");
     let served = work.write_until_acked(&clerk, 20, &mut others[0], SCENARIO_TIMEOUT).await;
@@ -150,15 +151,16 @@ async fn check_unreadable_files(scratch: &Path) -> Result<()> {
         let paths: Vec<_> = if kind.is_empty() { vec![dir.clone()] } else { files.collect() };
         paths.iter().try_for_each(|path| mode(path, 0))?;
         let mut refused = members.start(1, &prefix)?;
-        let (ended, output) = (refused.wait(SCENARIO_TIMEOUT), refused.stderr()?);
+        let (ended, output) = (refused.wait_exit(SCENARIO_TIMEOUT), refused.stderr());
         let is_named = output.contains(&*dir.to_string_lossy()) && (kind == "LOCK" || output.contains(kind));
-        if ended != Some(ProcessExit::Code(STORAGE_EXIT_CODE))
+        if !ended.is_some_and(is_storage_exit)
             || !is_named
             || !output.contains("ermission denied")
             || output.contains("damaged")
         {
             return Err(ScriptError::CheckFailed(format!(
-                "without {paths:?} it ends with {ended:?}: {output}"
+                "without {paths:?} it ends with {}: {output}",
+                describe_exit(ended)
             )));
         }
         print!("{output}");

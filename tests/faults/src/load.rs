@@ -12,7 +12,7 @@ use raftmap::storage::random::SplitMix64;
 use raftmap::{Command, Error, Node};
 use tokio::sync::Mutex;
 
-use crate::cluster::{InProcessCluster, NODES};
+use crate::cluster::{MemberLayout, NODES};
 use crate::elections;
 use crate::error::{Result, SetupContext};
 use crate::ledger::{AckedWrite, DurabilityReport, Ledger, SharedLedger};
@@ -64,12 +64,12 @@ async fn run_clients_and_crashes(
     time: Duration,
     book: &SharedLedger,
 ) -> Result<()> {
-    let plan = InProcessCluster::new(dir, lie)?;
-    let nodes: Nodes = Arc::new(Mutex::new(plan.start_all().await?));
+    let members = MemberLayout::for_power_cuts(dir)?;
+    let nodes: Nodes = Arc::new(Mutex::new(members.start_nodes(lie).await?));
     let stop = Arc::new(AtomicBool::new(false));
     let mut tasks = Vec::new();
     for client in 0..CLIENTS {
-        let (clerk, book, stop) = (plan.clerk(CALL_DEADLINE)?, book.clone(), stop.clone());
+        let (clerk, book, stop) = (members.clerk(CALL_DEADLINE)?, book.clone(), stop.clone());
         let random = SplitMix64(seed ^ (client + 1) << 32);
         tasks.push(tokio::spawn(
             async move { write_until_stopped(client, clerk, random, &book, &stop).await },
@@ -78,7 +78,7 @@ async fn run_clients_and_crashes(
     let (watched, log, end) = (nodes.clone(), book.clone(), stop.clone());
     tasks.push(tokio::spawn(async move { poll_durability_reports(&watched, &log, &end).await }));
 
-    let crashed = crash_and_restart(&plan, &nodes, SplitMix64(seed), time, book).await;
+    let crashed = crash_and_restart(&members, lie, &nodes, SplitMix64(seed), time, book).await;
     stop.store(true, Ordering::Relaxed);
     for task in tasks {
         task.await.or_broken("ending the load")?;
@@ -148,7 +148,8 @@ async fn poll_durability_reports(nodes: &Nodes, book: &SharedLedger, stop: &Atom
 /// Crashes and restarts members: mostly the leader, sometimes a follower for so long that it needs a snapshot, and
 /// sometimes all members.
 async fn crash_and_restart(
-    plan: &InProcessCluster,
+    members: &MemberLayout,
+    lie: Option<SkippedSync>,
     nodes: &Nodes,
     mut random: SplitMix64,
     time: Duration,
@@ -174,7 +175,7 @@ async fn crash_and_restart(
         tokio::task::block_in_place(|| ended.into_iter().for_each(Node::crash));
         tokio::time::sleep(Duration::from_millis(down)).await;
         for id in victims {
-            let node = plan.start(id).await?;
+            let node = members.start_node(id, lie).await?;
             nodes.lock().await.insert(id, node);
         }
     }

@@ -5,9 +5,12 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::time::Duration;
 
+use support::RunningProcess;
+
+use crate::cluster::MemberLayout;
 use crate::device::{self, Mounted};
 use crate::error::{Result, ScriptError, SetupContext};
-use crate::process::{self, MemberLayout, MemberProcess, ProcessExit, STORAGE_EXIT_CODE};
+use crate::process::{self, describe_exit, is_storage_exit};
 use crate::tools;
 use crate::work::CheckedWorkload;
 
@@ -58,12 +61,12 @@ pub(crate) fn run(oddity: UnusualLocation) -> Result<()> {
 async fn start_serving_member(
     dir: &Path,
     prefix: &[&str],
-) -> Result<(MemberLayout, CheckedWorkload, MemberProcess)> {
+) -> Result<(MemberLayout, CheckedWorkload, RunningProcess)> {
     let members = MemberLayout::on_loopback(dir, 1)?;
     let prefix: Vec<String> = prefix.iter().map(ToString::to_string).collect();
     let (mut process, mut work) = (members.start(1, &prefix)?, CheckedWorkload::default());
     if !work.write_until_acked(&members.clerk(CALL_TIMEOUT)?, 40, &mut process, SCENARIO_TIMEOUT).await {
-        let output = process.stderr()?;
+        let output = process.stderr();
         let last = output.lines().next_back().unwrap_or("nothing");
         return Err(ScriptError::CheckFailed(format!(
             "the member in {} does not serve; last line: {last}",
@@ -120,7 +123,7 @@ async fn check_volatile_storage_warning(scratch: &Path) -> Result<()> {
         let dir = scratch.join(format!("scene-{nth}"));
         let _mounted = mount(kind, &options, &dir)?;
         let (_, _, process) = start_serving_member(&dir, &[]).await?;
-        let output = process.stderr()?;
+        let output = process.stderr();
         let reported = output.lines().find(|line| line.contains("ERROR"));
         match (reported, expected) {
             (Some(reported), Some(expected)) if reported.contains(expected) => println!("{kind}: {reported}"),
@@ -165,7 +168,7 @@ async fn check_read_only_root(scratch: &Path) -> Result<()> {
     };
     let (mut process, mut work) = (members.start(1, &[])?, CheckedWorkload::default());
     if !work.write_until_acked(&members.clerk(CALL_TIMEOUT)?, 20, &mut process, SCENARIO_TIMEOUT).await {
-        return Err(ScriptError::CheckFailed(format!("it does not serve: {}", process.stderr()?)));
+        return Err(ScriptError::CheckFailed(format!("it does not serve: {}", process.stderr())));
     }
     process.kill();
     work.check_after_restart(&members).await?;
@@ -178,10 +181,11 @@ async fn check_file_size_limit(scratch: &Path) -> Result<()> {
     let members = MemberLayout::on_loopback(&scratch.join("refused"), 1)?;
     let prefix = ["prlimit", "--fsize=40000"].map(String::from);
     let mut process = members.start(1, &prefix)?;
-    let (ended, output) = (process.wait(SCENARIO_TIMEOUT), process.stderr()?);
-    if ended != Some(ProcessExit::Code(STORAGE_EXIT_CODE)) || !output.contains("ulimit -f") {
+    let (ended, output) = (process.wait_exit(SCENARIO_TIMEOUT), process.stderr());
+    if !ended.is_some_and(is_storage_exit) || !output.contains("ulimit -f") {
         return Err(ScriptError::CheckFailed(format!(
-            "without room for a segment it ended with {ended:?}: {output}"
+            "without room for a segment it ended with {}: {output}",
+            describe_exit(ended)
         )));
     }
     // The limit leaves room for segments, but the snapshots soon outgrow it.
@@ -202,7 +206,7 @@ async fn check_file_size_limit(scratch: &Path) -> Result<()> {
     };
     work.check_read_back(&clerk).await?;
     if let Some(ended) = process.try_exit() {
-        return Err(ScriptError::CheckFailed(format!("it ended with {ended:?}")));
+        return Err(ScriptError::CheckFailed(format!("it ended with {ended}")));
     }
     println!("file size: refused with a message; with room only for segments it reports a full disk");
     Ok(())

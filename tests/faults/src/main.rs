@@ -87,6 +87,7 @@ enum Script {
 
 /// The environment variable that is set once the program runs in its private namespaces.
 const IN_NAMESPACE_VARIABLE: &str = "RAFTMAP_FAULTS_INSIDE";
+const PANIC_EXIT_CODE: i32 = 101;
 
 fn main() -> ExitCode {
     let script = Script::parse();
@@ -137,7 +138,9 @@ fn rerun_in_private_namespaces(script: &Script) -> ExitCode {
             .env(IN_NAMESPACE_VARIABLE, "1")
             .status()
             .or_broken("starting unshare")?;
-        Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(3))
+        // A panic gives no verdict. `support` panics if it cannot start or signal a process.
+        let code = status.code().filter(|code| *code != PANIC_EXIT_CODE);
+        Ok(code.and_then(|code| u8::try_from(code).ok()).unwrap_or(3))
     };
     again().map_or_else(
         |stop| {

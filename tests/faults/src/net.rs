@@ -7,8 +7,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use support::RunningProcess;
+
+use crate::cluster::{LOG_BYTES, MemberLayout};
 use crate::error::{Result, ScriptError, SetupContext};
-use crate::process::{self, MemberLayout, MemberProcess};
+use crate::process;
 use crate::tools;
 use crate::work::{self, CheckedWorkload};
 
@@ -137,7 +140,13 @@ fn create_network_and_identities(scratch: &Path) -> Result<MemberLayout> {
         addresses
             .insert(id, SocketAddr::from((Ipv4Addr::new(10, 77, 0, u8::try_from(id).unwrap_or(0)), PORT)));
     }
-    Ok(MemberLayout { dirs, addresses, identities: Some(scratch.into()), log_bytes: process::LOG_BYTES })
+    Ok(MemberLayout {
+        dirs,
+        addresses,
+        identities: Some(scratch.into()),
+        log_bytes: LOG_BYTES,
+        key_bytes: None,
+    })
 }
 
 /// Runs a shell command in the namespace of `id`, and returns its output.
@@ -225,7 +234,7 @@ async fn run_scenario(
     scenario: &Scenario,
     members: &MemberLayout,
     work: &mut CheckedWorkload,
-    processes: &mut BTreeMap<u64, MemberProcess>,
+    processes: &mut BTreeMap<u64, RunningProcess>,
     time: Duration,
 ) -> Result<()> {
     let clerk = members.clerk(CALL_TIMEOUT)?;
@@ -278,12 +287,12 @@ async fn write_until(
     work: &mut CheckedWorkload,
     clerk: &raftmap::Clerk,
     count: u64,
-    processes: &mut BTreeMap<u64, MemberProcess>,
+    processes: &mut BTreeMap<u64, RunningProcess>,
 ) -> Result<bool> {
     let first = processes.get_mut(&1).ok_or(ScriptError::SetupFailed("no first member".into()))?;
     let did = work.write_until_acked(clerk, count, first, SCENARIO_TIMEOUT).await;
     match processes.iter_mut().find_map(|(id, process)| Some((id, process.try_exit()?))) {
-        Some((id, ended)) => Err(ScriptError::CheckFailed(format!("member {id} ended with {ended:?}"))),
+        Some((id, ended)) => Err(ScriptError::CheckFailed(format!("member {id} ended with {ended}"))),
         None => Ok(did),
     }
 }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raftmap::{Clerk, Keys, Node, Pair, Scan};
 
 use crate::check::{Violation, contains};
-use crate::cluster::InProcessCluster;
+use crate::cluster::MemberLayout;
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::ledger::{BlockLogPosition, Ledger};
 
@@ -24,9 +24,9 @@ pub(crate) fn find_violations_after_restart(
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().or_broken("starting a runtime")?;
     let outcome = runtime.block_on(async {
-        let plan = InProcessCluster::new(dir, None)?;
-        let nodes = plan.start_all().await?;
-        let outcome = check_restarted_cluster(&plan, &nodes, ledger, at).await;
+        let members = MemberLayout::for_power_cuts(dir)?;
+        let nodes = members.start_nodes(None).await?;
+        let outcome = check_restarted_cluster(&members, &nodes, ledger, at).await;
         tokio::task::block_in_place(|| nodes.into_values().for_each(Node::crash));
         outcome
     });
@@ -39,12 +39,12 @@ pub(crate) fn find_violations_after_restart(
 }
 
 async fn check_restarted_cluster(
-    plan: &InProcessCluster,
+    members: &MemberLayout,
     nodes: &BTreeMap<u64, Node>,
     ledger: &Ledger,
     at: BlockLogPosition,
 ) -> Result<Vec<String>> {
-    let clerk = plan.clerk(READY_TIMEOUT)?;
+    let clerk = members.clerk(READY_TIMEOUT)?;
     let red = |message: &str, error: raftmap::Error| {
         ScriptError::CheckFailed(format!("after a restart {message}: {error}"))
     };

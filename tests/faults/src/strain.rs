@@ -5,11 +5,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use raftmap::{Clerk, Error, NodeStatus, admin};
+use support::RunningProcess;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
+use crate::cluster::MemberLayout;
 use crate::error::{Result, ScriptError, SetupContext};
-use crate::process::{MemberLayout, MemberProcess};
+use crate::process::anonymous_rss_mib;
 use crate::tools;
 use crate::work::CheckedWorkload;
 
@@ -34,7 +36,7 @@ pub(crate) enum Strain {
 
 struct StrainedCluster {
     members: MemberLayout,
-    processes: BTreeMap<u64, MemberProcess>,
+    processes: BTreeMap<u64, RunningProcess>,
     clerk: Clerk,
     work: CheckedWorkload,
 }
@@ -86,10 +88,10 @@ async fn check_thousand_restarts(cluster: &mut StrainedCluster) -> Result<()> {
     for id in (1..=3).cycle().take(1_000) {
         let mut process =
             cluster.processes.remove(&id).ok_or(ScriptError::SetupFailed("no such member".into()))?;
-        process.signal("TERM")?;
+        process.signal("TERM");
         cluster.write(3).await?;
         process
-            .wait(SCENARIO_TIMEOUT)
+            .wait_exit(SCENARIO_TIMEOUT)
             .ok_or(ScriptError::CheckFailed(format!("member {id} does not stop")))?;
         cluster.processes.insert(id, cluster.members.start(id, &[])?);
         cluster.write(3).await?;
@@ -158,9 +160,9 @@ async fn check_slow_follower(cluster: &StrainedCluster) -> Result<()> {
     let limp = async || -> Result<()> {
         loop {
             // The pause is too short for the follower's connection to time out, so the leader has to queue messages for it.
-            cluster.processes[&slow].signal("STOP")?;
+            cluster.processes[&slow].signal("STOP");
             sleep(SECOND).await;
-            cluster.processes[&slow].signal("CONT")?;
+            cluster.processes[&slow].signal("CONT");
             sleep(SECOND / 100).await;
         }
     };
@@ -171,13 +173,13 @@ async fn check_slow_follower(cluster: &StrainedCluster) -> Result<()> {
         format!("the leader took {memory} MiB while 488 MiB were written past a slow follower"),
     )?;
 
-    cluster.processes[&slow].signal("STOP")?;
+    cluster.processes[&slow].signal("STOP");
     put_large_values(&cluster.clerk, 48_000, 32_000).await?;
     // The stopped follower's connection times out, which also ends any snapshot transfer to it.
     sleep(3 * SECOND).await;
     let (before, latest) =
-        (cluster.processes[&leader].anonymous_rss_mib()?, cluster.status(leader).await?.snapshot);
-    cluster.processes[&slow].signal("CONT")?;
+        (anonymous_rss_mib(&cluster.processes[&leader])?, cluster.status(leader).await?.snapshot);
+    cluster.processes[&slow].signal("CONT");
     let (((), receiver), sender) = cluster
         .with_peak_memory(leader, cluster.with_peak_memory(slow, cluster.wait_caught_up(slow)))
         .await?;
@@ -270,7 +272,7 @@ impl StrainedCluster {
     async fn with_peak_memory<T>(&self, id: u64, work: impl Future<Output = Result<T>>) -> Result<(T, u64)> {
         let (mut work, mut most) = (std::pin::pin!(work), 0);
         loop {
-            most = most.max(self.processes[&id].anonymous_rss_mib()?);
+            most = most.max(anonymous_rss_mib(&self.processes[&id])?);
             if let Ok(done) = tokio::time::timeout(SECOND / 50, &mut work).await {
                 return Ok((done?, most));
             }

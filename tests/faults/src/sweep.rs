@@ -4,13 +4,15 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use raftmap::storage::{self, VerifiedLogFile};
+use support::RunningProcess;
 
+use crate::cluster::MemberLayout;
 use crate::error::{Result, ScriptError, SetupContext};
-use crate::process::{MemberLayout, MemberProcess, ProcessExit, STORAGE_EXIT_CODE};
+use crate::process::{describe_exit, is_killed, is_storage_exit, thread_id};
 use crate::tools;
 use crate::work::CheckedWorkload;
 
@@ -221,7 +223,7 @@ impl Injection<'_> {
     }
 
     /// An injected error shows in the trace. An injected kill shows as an exit that this script did not cause.
-    fn has_fired(&self, ended: Option<ProcessExit>) -> bool {
+    fn has_fired(&self, ended: Option<ExitStatus>) -> bool {
         match self.fault {
             KILL => ended.is_some(),
             _ => self.failed_call().is_some(),
@@ -272,19 +274,19 @@ async fn check_injection(
         return match ended {
             None if part.rotates => check_log_rotated(&members).map(|()| None),
             None => Ok(None),
-            Some(ended) => Err(ScriptError::CheckFailed(format!(
-                "it ended with {ended:?}, and nothing had been injected"
-            ))),
+            Some(ended) => {
+                Err(ScriptError::CheckFailed(format!("it ended with {ended}, and nothing had been injected")))
+            }
         };
     }
     work.check_after_restart(&members).await?;
     match ended {
-        Some(ProcessExit::Killed) if inject.fault == KILL => Ok(Some(InjectionOutcome::Killed)),
-        Some(ProcessExit::Code(STORAGE_EXIT_CODE)) if inject.fault != KILL => {
+        Some(status) if is_killed(status) && inject.fault == KILL => Ok(Some(InjectionOutcome::Killed)),
+        Some(status) if is_storage_exit(status) && inject.fault != KILL => {
             Ok(Some(InjectionOutcome::Stopped))
         }
         None if inject.is_harmless(part) => Ok(Some(InjectionOutcome::Continued)),
-        other => Err(ScriptError::CheckFailed(format!("it ended with {other:?} (`None`: it goes on)"))),
+        other => Err(ScriptError::CheckFailed(format!("the fault led to {}", describe_exit(other)))),
     }
 }
 
@@ -319,19 +321,19 @@ async fn use_and_kill(members: &MemberLayout, work: &mut CheckedWorkload) -> Res
 
 /// Runs the phase's writes, and returns the member's exit, or `None` if it still serves. A member that does neither is an error.
 async fn wait_exit_or_service(
-    process: &mut MemberProcess,
+    process: &mut RunningProcess,
     work: &mut CheckedWorkload,
     members: &MemberLayout,
     part: &Phase,
     inject: &Injection<'_>,
-) -> Result<Option<ProcessExit>> {
+) -> Result<Option<ExitStatus>> {
     let clerk = members.clerk(CALL_TIMEOUT)?;
     if work.write_until_acked(&clerk, part.writes, process, SCENARIO_TIMEOUT).await {
-        let ended = process.wait(STOP_WAIT);
+        let ended = process.wait_exit(STOP_WAIT);
         let must_stop = ended.is_none() && inject.failed_call().is_some() && !inject.is_harmless(part);
-        return Ok(if must_stop { process.wait(SCENARIO_TIMEOUT) } else { ended });
+        return Ok(if must_stop { process.wait_exit(SCENARIO_TIMEOUT) } else { ended });
     }
-    match process.wait(Duration::from_secs(5)) {
+    match process.wait_exit(Duration::from_secs(5)) {
         Some(ended) => Ok(Some(ended)),
         None => {
             Err(ScriptError::CheckFailed(format!("it neither ended nor served for {SCENARIO_TIMEOUT:?}")))
@@ -344,7 +346,7 @@ async fn inject_from_process_start(
     inject: &Injection<'_>,
     members: &MemberLayout,
     work: &mut CheckedWorkload,
-) -> Result<Option<ProcessExit>> {
+) -> Result<Option<ExitStatus>> {
     let mut prefix: Vec<String> = vec!["strace".into(), "-D".into(), "-f".into()];
     prefix.extend(inject.strace_args());
     let mut process = members.start(1, &prefix)?;
@@ -360,7 +362,7 @@ async fn inject_in_thread(
     inject: &Injection<'_>,
     members: &MemberLayout,
     work: &mut CheckedWorkload,
-) -> Result<Option<ProcessExit>> {
+) -> Result<Option<ExitStatus>> {
     let mut process = members.start(1, &[])?;
     let clerk = members.clerk(CALL_TIMEOUT)?;
     if !work.write_until_acked(&clerk, 1, &mut process, SCENARIO_TIMEOUT).await {
@@ -382,7 +384,7 @@ async fn inject_in_voter(
     inject: &Injection<'_>,
     members: &MemberLayout,
     work: &mut CheckedWorkload,
-) -> Result<Option<ProcessExit>> {
+) -> Result<Option<ExitStatus>> {
     let mut processes = members.start_all()?;
     let clerk = members.clerk(CALL_TIMEOUT)?;
     let first = processes.values_mut().next().ok_or(ScriptError::SetupFailed("no members".into()))?;
@@ -403,9 +405,9 @@ async fn inject_in_voter(
     ended
 }
 
-fn attach_strace(process: &MemberProcess, thread: &str, inject: &Injection<'_>) -> Result<Child> {
+fn attach_strace(process: &RunningProcess, thread: &str, inject: &Injection<'_>) -> Result<Child> {
     let id =
-        process.thread_id(thread).ok_or(ScriptError::SetupFailed(format!("there is no thread {thread}")))?;
+        thread_id(process, thread).ok_or(ScriptError::SetupFailed(format!("there is no thread {thread}")))?;
     let tracer = Command::new("strace")
         .args(inject.strace_args())
         .args(["-p", &id.to_string()])

@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use raftmap::{Clerk, Error, Node};
+use support::RunningProcess;
 
+use crate::cluster::MemberLayout;
 use crate::error::{Result, ScriptError};
-use crate::process::{MemberLayout, MemberProcess};
 
 /// The size of a put's value. A dozen such values fill a segment.
 const PUT_VALUE_BYTES: usize = 6_000;
@@ -59,7 +60,7 @@ impl CheckedWorkload {
         &mut self,
         clerk: &Clerk,
         count: u64,
-        process: &mut MemberProcess,
+        process: &mut RunningProcess,
         timeout: Duration,
     ) -> bool {
         let (begin, wanted) = (Instant::now(), self.acked + count);
@@ -104,34 +105,17 @@ impl CheckedWorkload {
     /// Restarts all members in this process from their directories. Then writes once more, reads all writes back,
     /// and verifies the directories.
     pub(crate) async fn check_after_restart(&mut self, members: &MemberLayout) -> Result<()> {
-        let mut nodes = Vec::new();
-        for &id in members.addresses.keys() {
-            nodes.push(start(members, id).await?);
-        }
+        let nodes = members.start_nodes(None).await;
+        let nodes =
+            nodes.map_err(|error| ScriptError::CheckFailed(format!("afterwards {}", error.message())))?;
         let clerk = members.clerk(READY_TIMEOUT)?;
         let outcome = match self.write(&clerk).await {
             Ok(()) => self.check_read_back(&clerk).await,
             Err(error) => Err(ScriptError::CheckFailed(format!("a write fails afterwards: {error}"))),
         };
-        tokio::task::block_in_place(|| nodes.into_iter().for_each(Node::crash));
+        tokio::task::block_in_place(|| nodes.into_values().for_each(Node::crash));
         outcome?;
         members.dirs.values().try_for_each(|dir| verify(dir))
-    }
-}
-
-async fn start(members: &MemberLayout, id: u64) -> Result<Node> {
-    let begin = Instant::now();
-    loop {
-        match Node::start(members.config(id)).await {
-            Ok(node) => return Ok(node),
-            // The previous process may still hold the lock.
-            Err(_) if begin.elapsed() < Duration::from_secs(3) => {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-            Err(error) => {
-                return Err(ScriptError::CheckFailed(format!("node {id} does not start again: {error}")));
-            }
-        }
     }
 }
 
@@ -165,7 +149,7 @@ mod tests {
     async fn a_forged_acknowledgement_fails_the_read_back_check() {
         let scratch = tempfile::tempdir().unwrap();
         let members = MemberLayout::on_loopback(scratch.path(), 1).unwrap();
-        let node = start(&members, 1).await.unwrap();
+        let node = members.start_node(1, None).await.unwrap();
         node.wait_ready(READY_TIMEOUT).await.unwrap();
         let clerk = members.clerk(READY_TIMEOUT).unwrap();
         let mut work = CheckedWorkload::default();
