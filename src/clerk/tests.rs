@@ -369,6 +369,19 @@ fn a_write_that_meets_a_full_send_queue_is_retried_and_is_not_in_doubt() {
 }
 
 #[test]
+fn a_write_stays_unknown_if_its_retry_meets_a_full_send_queue_while_an_earlier_attempt_is_in_doubt() {
+    let mut machine = client_with_session();
+    let call = machine.start_write(ms(10), ms(100), put_command("x"));
+    machine.on_link_down(ms(11), A);
+    machine.take_outputs();
+    machine.on_link_up(ms(12), B);
+    let second = take_only_request(&mut machine, B);
+    machine.on_request_unsent(ms(12), second.id, UnsentRequestReason::NoRoom);
+    machine.tick(ms(100));
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unknown);
+}
+
+#[test]
 fn a_send_failure_of_an_earlier_attempt_does_not_affect_the_attempt_in_flight() {
     let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
     machine.start_read(ms(0), ms(5_000), Query::Len, Reads::Newest);

@@ -224,6 +224,18 @@ fn a_client_that_batches_writes_has_the_same_requests_outcomes_and_timers_as_wit
     );
 }
 
+/// Its driver would never flush a batch.
+#[test]
+fn a_client_sends_concurrent_writes_singly_unless_batching_is_enabled() {
+    let mut machine = client_with_session();
+    let info = ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true };
+    machine.on_server_cluster_info(ms(5), A, info);
+    for sequence in 2..5 {
+        machine.start_write(ms(10), ms(5_000), put_command("x"));
+        assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, A)), (7, sequence, 2));
+    }
+}
+
 #[test]
 fn a_lone_write_is_sent_at_once_without_batching() {
     let mut machine = client_with_session();

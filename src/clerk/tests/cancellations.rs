@@ -50,6 +50,27 @@ fn an_executed_cancellation_makes_the_refusal_of_a_write_in_doubt_definite_and_f
 }
 
 #[test]
+fn a_refused_transaction_in_doubt_is_cancelled_unless_it_writes_nothing() {
+    let refused_in_doubt = |transaction| {
+        let mut machine = client_with_session();
+        let call = machine.start_transaction(ms(10), ms(5_000), transaction);
+        machine.on_link_down(ms(11), A);
+        machine.take_outputs();
+        let info = ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true };
+        machine.on_server_cluster_info(ms(12), B, info);
+        let second = take_only_request(&mut machine, B);
+        respond(&mut machine, 13, B, second.id, Err(QUOTA));
+        (machine, call)
+    };
+    let (mut machine, _) = refused_in_doubt(Transaction::new().add("k", 1));
+    let next = take_only_request(&mut machine, B).body;
+    assert!(matches!(next, RequestBody::Transact(next) if next.transaction.cancels_in_doubt_write()));
+
+    let (mut machine, call) = refused_in_doubt(Transaction::new());
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(QUOTA));
+}
+
+#[test]
 fn if_a_cancellation_finds_its_write_already_executed_the_client_fetches_the_reply_and_keeps_the_session() {
     let (mut machine, call, cancellation) = client_that_sent_a_cancellation(&QUOTA);
     respond(&mut machine, 14, B, cancellation.id, Err(Refusal::SessionExpired));
@@ -105,6 +126,13 @@ fn a_cancellation_whose_response_is_lost_is_resent_when_the_write_in_doubt_is_re
     let cancellation = take_only_request(&mut machine, B);
     respond(&mut machine, 5_004, B, cancellation.id, Ok(unmet_response()));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(QUOTA));
+}
+
+#[test]
+fn a_write_that_succeeds_while_its_cancellation_is_unanswered_is_done() {
+    let (mut machine, call, again) = client_that_resumed_after_a_lost_cancellation();
+    respond_written(&mut machine, 5_003, B, again.id);
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(put_response()));
 }
 
 #[test]

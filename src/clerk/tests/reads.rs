@@ -225,3 +225,29 @@ fn a_stale_read_sees_the_clients_own_writes_again_once_the_leader_is_reachable()
     respond(&mut machine, 305, B, second.id, Ok(len_response(9)));
     assert_eq!(take_outcome_of(&mut machine, read), CallOutcome::Done(len_response(9)));
 }
+
+#[test]
+fn after_a_new_write_a_stale_read_waits_for_a_fresh_server_again() {
+    let mut machine = client_that_wrote_at_remote_leader();
+    machine.on_link_down(ms(5), B);
+    let read = machine.start_read(ms(10), ms(200), Query::Len, Reads::Any);
+    let first = take_only_request(&mut machine, A);
+    respond(&mut machine, 11, A, first.id, Ok(len_response(8)));
+    machine.tick(ms(200));
+    assert_eq!(take_outcome_of(&mut machine, read), CallOutcome::Done(len_response(8)));
+
+    machine.on_link_up(ms(300), B);
+    let write = machine.start_write(ms(301), ms(2_000), put_command("y"));
+    let Some(ClientAction::Send(server, request)) = machine.take_outputs().pop() else {
+        panic!("the write is sent")
+    };
+    respond_written(&mut machine, 302, server, request.id);
+    assert_eq!(take_outcome_of(&mut machine, write), CallOutcome::Done(put_response()));
+
+    machine.on_link_down(ms(303), B);
+    machine.start_read(ms(310), ms(2_000), Query::Len, Reads::Any);
+    let first = take_only_request(&mut machine, A);
+    respond(&mut machine, 311, A, first.id, Ok(len_response(8)));
+    let outputs = machine.take_outputs();
+    assert!(!outputs.iter().any(|output| matches!(output, ClientAction::Finish(..))), "{outputs:?}");
+}
