@@ -12,7 +12,6 @@ mod reads;
 mod search;
 mod servers;
 mod sessions;
-mod world;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

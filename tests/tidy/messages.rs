@@ -8,14 +8,8 @@ pub(crate) const WORDING_FILE: &str = "src/cli/terminal/wording.rs";
 
 const LIBRARY_DIRS: &[&str] = &["src/", "storage/src/", "net/src/"];
 /// The command, and the modules that only it uses or sets up.
-const CLI_PATHS: &[&str] = &[
-    "src/cli/",
-    "src/lines/",
-    "src/mapreduce/job.rs",
-    "src/redis/session/mod.rs",
-    "src/status.rs",
-    "src/clerk/tests/world.rs",
-];
+const CLI_PATHS: &[&str] =
+    &["src/cli/", "src/lines/", "src/mapreduce/job.rs", "src/redis/session/mod.rs", "src/status.rs"];
 /// The released field `IdentityError::Needed::command`, which no message shows.
 const COMMAND_FIELD: &str = "`raftmap cert ";
 const SUBCOMMANDS: &[&str] =
