@@ -4,6 +4,7 @@
 mod signatures;
 
 mod commands;
+mod http;
 mod json;
 mod resp;
 mod v0_1;

@@ -5,16 +5,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use raftmap::wire::client::Answer;
-use raftmap::{Clerk, Compared, Reply};
+use raftmap::{Clerk, Compared, Event, Keys, Reply};
 use serde_json::{Map, Value as Json};
-use support::{Cluster, CommandOutput, Program, eventually, raftmap_command, run};
+use support::{Cluster, CommandOutput, Program, eventually, raftmap_command, run, within_deadline};
 
-use super::fixtures::contents::{Append, Contents, Value};
+use super::fixtures::contents::{Append, Contents, Value, escape_bytes};
+use super::fixtures::v0_2::EXPIRING_PREFIX;
 use super::operate::{call, read_all_pairs, read_ttls};
 use super::raw_client::RawClient;
 
 /// Log time that a test may use up, in milliseconds.
-const TTL_SLACK_MS: u64 = 600_000;
+pub(super) const TTL_SLACK_MS: u64 = 600_000;
 
 /// `log verify` and `log dump` are content with every directory.
 #[track_caller]
@@ -137,4 +138,20 @@ pub(super) async fn import_and_check(cluster: &Cluster, export: &Path, written: 
         Vec::from_iter(pairs.into_iter().map(|(key, value)| (key, value.zeros, value.text)))
     };
     assert_eq!(values(read_all_pairs(&cluster.clerk()).await), values(written.pairs.clone()));
+}
+
+/// Waits until the short TTLs have run out, and returns what is left. A watch from `index` shows that each such key was there
+/// until then, however slow the start was.
+pub(super) async fn wait_for_expiries(clerk: &Clerk, written: &Contents, index: u64) -> Contents {
+    let mut left = written.clone();
+    let mut watch = clerk.watch(Keys::prefix(EXPIRING_PREFIX), Some(index)).await.unwrap();
+    while left.pairs.keys().any(|key| key.starts_with(EXPIRING_PREFIX)) {
+        let event = within_deadline(watch.next()).await;
+        let Ok(Event::Changes { changes, .. }) = event else { panic!("{event:?}") };
+        for change in changes {
+            assert!(change.expired && left.pairs.remove(&escape_bytes(&change.key)).is_some(), "{change:?}");
+            left.ttls.remove(&escape_bytes(&change.key));
+        }
+    }
+    left
 }

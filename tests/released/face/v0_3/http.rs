@@ -1,10 +1,8 @@
 //! The paths of `serve --http`, its metrics, and the lines of `--log-format json`. The node is configured by variables.
 
-use std::io::{Read, Write};
-use std::net::TcpStream;
+use support::{eventually_blocking, raftmap_command};
 
-use support::{DEADLINE, eventually_blocking, raftmap_command};
-
+use super::super::http::request;
 use super::fixtures::v0_3::{self, LEARNER, MEMBERS};
 use super::json::assert_json_fields;
 use super::resp::logged_address;
@@ -76,15 +74,4 @@ async fn every_released_http_path_and_metric_is_served() {
         let start = format!("\nraftmap_{sample}{}", if sample.ends_with('=') { "" } else { " " });
         assert!(metrics.contains(&start), "{sample}:\n{metrics}");
     }
-}
-
-/// The status code and the body.
-fn request(address: &str, method: &str, path: &str) -> (u16, String) {
-    let (mut stream, mut response) = (TcpStream::connect(address).unwrap(), String::new());
-    stream.set_read_timeout(Some(DEADLINE)).unwrap();
-    stream
-        .write_all(format!("{method} {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n").as_bytes())
-        .unwrap();
-    stream.read_to_string(&mut response).unwrap();
-    (response[9..12].parse().unwrap(), response.split_once("\r\n\r\n").unwrap().1.into())
 }

@@ -5,14 +5,13 @@ mod shape;
 
 use std::path::{Path, PathBuf};
 
-use raftmap::{Event, Keys};
-use support::{Cluster, Program, within_deadline};
+use support::Program;
 
 use super::checks::{
-    assert_has_contents, assert_same_export, import_and_check, restore, verify_all_directories, write_more,
+    assert_has_contents, assert_same_export, import_and_check, restore, verify_all_directories,
+    wait_for_expiries, write_more,
 };
-use super::fixtures::contents::{Contents, escape_bytes};
-use super::fixtures::v0_2::{self, ALONE, BACKUP, EXPIRING_PREFIX, EXPORT, FILLER_BYTES, IDS, MEMBERS};
+use super::fixtures::v0_2::{self, ALONE, BACKUP, EXPORT, FILLER_BYTES, IDS, MEMBERS};
 use super::operate::{read_all_pairs, start_all, stop_all, with_membership};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -22,7 +21,7 @@ async fn the_released_directories_of_a_cluster_with_replaced_members_open_with_a
     verify_all_directories(&cluster);
 
     start_all(&mut cluster, &Program::current(), &[]).await;
-    let mut now = wait_for_expiries(&cluster, &written, written.index.unwrap()).await;
+    let mut now = wait_for_expiries(&cluster.clerk(), &written, written.index.unwrap()).await;
     assert_has_contents(&cluster, &now).await;
     assert_eq!(with_membership(&cluster, written.clone()).await, written);
     write_more(&cluster.clerk(), &mut now, FILLER_BYTES).await;
@@ -70,26 +69,11 @@ async fn check_restore(folder: &Path, sources: impl IntoIterator<Item = PathBuf>
     let mut cluster = ALONE.cluster(folder);
     let restored = restore(&cluster, sources);
     start_all(&mut cluster, &Program::current(), &[]).await;
-    let mut now = wait_for_expiries(&cluster, &v0_2::contents(), restored["index"].as_u64().unwrap()).await;
+    let mut now =
+        wait_for_expiries(&cluster.clerk(), &v0_2::contents(), restored["index"].as_u64().unwrap()).await;
     assert_has_contents(&cluster, &now).await;
     write_more(&cluster.clerk(), &mut now, FILLER_BYTES).await;
     cluster.kill(1);
     start_all(&mut cluster, &Program::current(), &[]).await;
     assert_has_contents(&cluster, &now).await;
-}
-
-/// Waits until the short TTLs have run out, and returns what is left. A watch from `index` shows that each such key was there
-/// until then, however slow the start was.
-async fn wait_for_expiries(cluster: &Cluster, written: &Contents, index: u64) -> Contents {
-    let mut left = written.clone();
-    let mut watch = cluster.clerk().watch(Keys::prefix(EXPIRING_PREFIX), Some(index)).await.unwrap();
-    while left.pairs.keys().any(|key| key.starts_with(EXPIRING_PREFIX)) {
-        let event = within_deadline(watch.next()).await;
-        let Ok(Event::Changes { changes, .. }) = event else { panic!("{event:?}") };
-        for change in changes {
-            assert!(change.expired && left.pairs.remove(&escape_bytes(&change.key)).is_some(), "{change:?}");
-            left.ttls.remove(&escape_bytes(&change.key));
-        }
-    }
-    left
 }

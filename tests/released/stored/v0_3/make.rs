@@ -9,10 +9,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{BufRead, BufReader};
-use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
-use std::process::Stdio;
 use std::time::Duration;
 
 use raftmap::Clerk;
@@ -47,7 +44,9 @@ async fn make_the_stored_fixtures_of_release_0_3() {
     let contents = back_up_export_and_kill(&mut cluster, &program, contents, folder.path()).await;
 
     let mut all = BTreeMap::from([(v0_3::MEMBERS.name.to_owned(), contents)]);
-    all.extend(kill_a_private_map(folder.path()));
+    let mut private_map = V0_3.program("private_map").command();
+    private_map.arg(folder.path().join(PRIVATE_MAP_DIR));
+    all.insert(PRIVATE_MAP_DIR.into(), steps::kill_private_map(private_map));
     assert_eq!(contents::parse_contents(&contents::format_contents(&all)), all);
     if saves {
         let identities =
@@ -145,16 +144,4 @@ async fn back_up_export_and_kill(
     };
     cluster.kill_all();
     contents
-}
-
-/// Runs `client/private_map.rs` until it has printed its map, and ends it with SIGKILL.
-fn kill_a_private_map(folder: &Path) -> BTreeMap<String, Contents> {
-    let mut command = V0_3.program("private_map").command();
-    command.arg(folder.join(PRIVATE_MAP_DIR)).stdin(Stdio::piped()).stdout(Stdio::piped());
-    let mut child = command.spawn().unwrap();
-    let lines = BufReader::new(child.stdout.take().unwrap()).lines().map(Result::unwrap);
-    let text = Vec::from_iter(lines.take_while(|line| line != "end")).join("\n");
-    child.kill().unwrap();
-    assert_eq!(child.wait().unwrap().signal(), Some(9));
-    contents::parse_contents(&format!("directory\t{PRIVATE_MAP_DIR}\n{text}"))
 }
