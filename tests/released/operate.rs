@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use raftmap::cluster::TableStatus;
 use raftmap::net::Fingerprint;
 use raftmap::storage::os::OsFs;
 use raftmap::{Clerk, Keys, MemberRole, Members, Scan};
@@ -106,9 +107,24 @@ pub(crate) async fn read_all_pairs(clerk: &Clerk) -> BTreeMap<String, Value> {
 
 /// The milliseconds that each key with a TTL has left.
 pub(crate) async fn read_ttls(clerk: &Clerk) -> BTreeMap<String, u64> {
-    let page = clerk.scan(Scan::prefix("")).await.unwrap();
-    assert!(!page.more);
-    let keys = page.pairs.iter().map(|pair| &pair.key);
-    let found = keys.clone().zip(clerk.get_with_ttl(keys).await.unwrap());
-    found.filter_map(|(key, found)| Some((escape_bytes(key), found?.left?.as_millis() as u64))).collect()
+    let mut ttls = BTreeMap::new();
+    let mut rest = Some(Scan::prefix(""));
+    while let Some(scan) = rest {
+        let page = clerk.scan(scan.clone()).await.unwrap();
+        let keys = page.pairs.iter().map(|pair| &pair.key);
+        let found = keys.clone().zip(clerk.get_with_ttl(keys).await.unwrap());
+        ttls.extend(
+            found.filter_map(|(key, found)| Some((escape_bytes(key), found?.left?.as_millis() as u64))),
+        );
+        rest = scan.next(&page);
+    }
+    ttls
+}
+
+/// The state of a node's tables. `None`: its map is in memory.
+pub(crate) async fn read_table_status(cluster: &Cluster, id: u64) -> Option<TableStatus> {
+    let address = cluster.addresses[&id];
+    let options = cluster.options();
+    let ask = async || raftmap::admin::metrics(address, &options, DEADLINE).await;
+    eventually(&format!("the metrics of node {id}"), ask).await.tables()
 }

@@ -40,6 +40,9 @@ mod stored {
     mod v0_3 {
         mod make;
     }
+    mod v0_4 {
+        mod make;
+    }
 
     use super::{fixtures, operate, release};
 }
@@ -48,6 +51,11 @@ mod stored {
 mod face {
     mod json;
     mod v0_2 {
+        mod torture;
+
+        use super::json;
+    }
+    mod v0_4 {
         mod torture;
 
         use super::json;

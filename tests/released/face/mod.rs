@@ -10,5 +10,6 @@ mod resp;
 mod v0_1;
 mod v0_2;
 mod v0_3;
+mod v0_4;
 
 use super::{fixtures, operate};

@@ -66,6 +66,13 @@ macro_rules! implements {
     )*};
 }
 
+/// Requires an old and a new name to be of one type, so that all uses of the old name hold for the new one.
+macro_rules! renamed {
+    ($($old:ty = $new:ty;)*) => {$(
+        const _: fn($old) -> $new = |same| same;
+    )*};
+}
+
 /// Implements each trait twice: with its required items alone, and with its provided methods as well.
 macro_rules! traits {
     ($($path:path { $($required:tt)* } provided { $($provided:tt)* })*) => {$(

@@ -5,5 +5,6 @@ mod upgrade;
 mod v0_1;
 mod v0_2;
 mod v0_3;
+mod v0_4;
 
 use super::{client, fixtures, operate, release};

@@ -82,6 +82,11 @@ impl Upgrade {
         for round in 0..30 {
             clerk.put(format!("large/{}", round % 5), vec![0; 3 << 10]).await.unwrap();
         }
+        self.bring_back(id, program).await;
+    }
+
+    /// Starts a stopped member with `program`, waits until it has caught up, and lets a voter lead.
+    pub(super) async fn bring_back(&mut self, id: u64, program: &Program) {
         self.start(id, program);
         wait_until_applied(&self.cluster).await;
         if !self.cluster.learners.contains(&id) {
@@ -191,7 +196,9 @@ impl Upgrade {
         // A member that is stopping or away is no reason; a message that is not understood is.
         let bad =
             |line: &&str| line.contains(" ERROR ") || line.contains("malformed") || line.contains("panicked");
-        assert_eq!(logs.lines().filter(bad).collect::<Vec<_>>(), Vec::<&str>::new());
+        // A defect of 0.4.0: a member that stops calls a sound note of a peer malformed.
+        let lines = logs.lines().filter(|line| !line.contains("the inbox is too full for a note"));
+        assert_eq!(lines.filter(bad).collect::<Vec<_>>(), Vec::<&str>::new());
     }
 }
 

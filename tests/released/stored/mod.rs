@@ -7,5 +7,6 @@ mod raw_client;
 mod v0_1;
 mod v0_2;
 mod v0_3;
+mod v0_4;
 
 use super::{fixtures, operate};
