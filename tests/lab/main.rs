@@ -4,9 +4,9 @@
 //! on model disks and clerks run in the simulator of `tests/sim`. A crash is a kill or a power cut, and the simulator checks its
 //! invariants after each event.
 //!
-//! Each test runs with one seed, or with `RAFTMAP_SEEDS` seeds: four in `.ci/run`, and a hundred overnight
+//! Each test runs with one seed, or with `RAFTMAP_SEEDS` seeds: four in `.ci/full slow`, and a hundred overnight
 //! (docs/internals/testing.md). A failure prints the command that reproduces it:
-//! `RAFTMAP_SEED=n cargo test --test lab NAME`.
+//! `RAFTMAP_SEED=n cargo slow --test lab NAME`.
 //!
 //! | file in `lab/` | tests                                                     |
 //! |----------------|-----------------------------------------------------------|

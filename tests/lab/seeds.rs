@@ -1,6 +1,6 @@
 //! Runs a test with one or more seeds.
 
-/// The number of seeds in a plain `cargo test`. `.ci/run` uses four.
+/// The number of seeds in `.ci/run`. `.ci/full slow` uses four.
 const DEFAULT_SEED_COUNT: u64 = 1;
 
 fn env_number(name: &str) -> Option<u64> {
@@ -30,7 +30,7 @@ struct PrintSeedOnPanic<'a> {
 impl Drop for PrintSeedOnPanic<'_> {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("RAFTMAP_SEED={} cargo test --test lab {}", self.seed, self.name);
+            eprintln!("RAFTMAP_SEED={} cargo slow --test lab {}", self.seed, self.name);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The simulator in seconds: a few random worlds, its parts (`parts`), each of its invariant checks (`checker`),
+//! The simulator in seconds: two random worlds, its parts (`parts`), each of its invariant checks (`checker`),
 //! and the time of a failover (`failover`). `tests/sim.rs` has the long runs.
 
 #![allow(
@@ -18,5 +18,5 @@ use raftmap_sim::seeds::{random_setup, run_seeds};
 /// The first worlds of `random_worlds` in `tests/sim.rs`, so a failure is replayed by that name.
 #[test]
 fn a_sample_of_random_simulations_keeps_all_invariants() {
-    run_seeds("random_worlds", 12, random_setup).print();
+    run_seeds("random_worlds", 2, random_setup).print();
 }
