@@ -196,7 +196,7 @@ impl Upgrade {
         // A member that is stopping or away is no reason; a message that is not understood is.
         let bad =
             |line: &&str| line.contains(" ERROR ") || line.contains("malformed") || line.contains("panicked");
-        // A defect of 0.4.0: a member that stops calls a sound note of a peer malformed.
+        // A released member that stops calls a sound note of a peer malformed. This build has other words for a full inbox.
         let lines = logs.lines().filter(|line| !line.contains("the inbox is too full for a note"));
         assert_eq!(lines.filter(bad).collect::<Vec<_>>(), Vec::<&str>::new());
     }

@@ -14,7 +14,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
 
 pub use self::output::PeerSender;
-use super::inbox::{Inbox, InboxLane};
+use super::inbox::{Inbox, InboxLane, InboxPushError};
 use crate::node::membership::{PeerAdmission, PeerEvent, PeerHandshake, RestoredNodeWaitReason};
 use crate::node::replica::ReplicaInput;
 use crate::node::shared::{ConnectedPeer, SharedNodeState, lock};
@@ -131,10 +131,10 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
                 let note = PeerNote::decode(&payload).map_err(|error| error.to_string())?;
                 let input = ReplicaInput::Connection(PeerEvent::Note(NodeId(peer), note));
                 // The error closes the connection. The next handshake repeats the content of all notes.
-                self.shared
-                    .inbox
-                    .push(InboxLane::Urgent(payload.len()), input)
-                    .map_err(|_| "the inbox is too full for a note")?;
+                match self.shared.inbox.push(InboxLane::Urgent(payload.len()), input) {
+                    Ok(()) | Err(InboxPushError::Closed) => {}
+                    Err(InboxPushError::Full) => return Err("the inbox has no room for a note".into()),
+                }
             }
             TransportEvent::Frame { peer, kind, .. } => {
                 tracing::warn!(peer, kind, "a message of an unknown kind was ignored: the sender is newer");

@@ -102,6 +102,20 @@ async fn a_peer_message_carries_the_disk_id_from_the_handshake_of_its_connection
     assert_eq!(inputs.iter().map(|input| format!("{input:?}")).collect::<Vec<_>>(), incarnations);
 }
 
+#[tokio::test]
+async fn a_stopping_node_does_not_call_a_note_malformed() {
+    let input = peer_input(&ModelFs::new(7));
+    input.shared.inbox.close();
+    let frame = TransportEvent::Frame {
+        peer: 2,
+        class: TrafficClass::Urgent,
+        kind: FRAME_KIND_PEER_NOTE,
+        payload: PeerNote::Tables(Default::default()).encode().unwrap(),
+        credit: raftmap_net::ReceiveCredit::default(),
+    };
+    assert_eq!(input.event(frame), Ok(()));
+}
+
 /// The node would be sent the same snapshot repeatedly until the upgrade is over.
 #[tokio::test]
 async fn an_empty_node_refuses_a_snapshot_from_a_member_of_protocol_1() {
