@@ -13,6 +13,7 @@ mod rules;
 mod scan;
 mod tiers;
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 use std::sync::OnceLock;
@@ -206,14 +207,15 @@ fn the_patch_of_reintroduced_bugs_applies_to_the_code() {
 /// `cargo reintroduced` notices a renamed test too, but only in `.ci/full`.
 #[test]
 fn the_table_of_reintroduced_bugs_names_only_existing_tests() {
-    let files = repository_files();
-    let exists = |name: &&str| {
-        files.iter().any(|(path, text)| path.ends_with(".rs") && (path.contains(name) || text.contains(name)))
-    };
+    let tokens = sources().iter().flat_map(|source| &source.tokens);
+    let names: BTreeSet<&str> = tokens.filter(|token| !token.literal).map(|token| &*token.text).collect();
+    let exists = |part: &&str| names.range(*part..).next().is_some_and(|name| name.starts_with(part));
     let rows = include_str!("../reintroduced/bugs.tsv").lines();
     let filters = rows.filter_map(|row| Some(row.split('\t').nth(1)?.split_once(':')?.1));
     let unknown = filters.flat_map(|filter| filter.split("::")).filter(|name| !exists(name));
-    assert_no_violations(unknown.map(|name| format!("bugs.tsv: no test's name contains `{name}`")).collect());
+    assert_no_violations(
+        unknown.map(|name| format!("bugs.tsv: no test's name begins with `{name}`")).collect(),
+    );
 }
 
 #[test]

@@ -266,22 +266,20 @@ const PURE_PATHS: &[&str] = &[
     "src/node/membership",
     "src/node/replica.rs",
     "src/node/replica",
-    "src/node/tables/flushes.rs",
-    "src/node/tables/merges.rs",
-    "src/node/tables/mod.rs",
-    "src/node/tables/repair.rs",
-    "src/node/tables/scrub.rs",
-    "src/node/tables/sizes.rs",
-    "src/node/tables/space.rs",
-    "src/node/tables/status.rs",
-    "src/node/tables/sweeps.rs",
-    "src/node/transfers/mod.rs",
-    "src/node/transfers/repairs.rs",
+    "src/node/tables",
+    "src/node/transfers",
     "storage/src/random.rs",
     "storage/src/types.rs",
 ];
-/// Their tests may read scripts and the environment.
-const PURE_TESTS: &[&str] = &["src/raft/tests", "src/kv/tests", "src/wire/golden.rs"];
+/// Within those: tests that read scripts, the environment or a model disk, the threads for tables, and the paths in their errors.
+const IMPURE_PATHS: &[&str] = &[
+    "src/raft/tests",
+    "src/kv/tests",
+    "src/wire/golden.rs",
+    "src/node/tables/tests.rs",
+    "src/node/tables/damage.rs",
+    "src/node/tables/threads.rs",
+];
 
 /// The external items that pure code may use.
 const PURE_ALLOWED: &[&str] = &[
@@ -337,7 +335,7 @@ const PURE_FORBIDDEN_WORDS: &[&str] = &[
 
 /// `packages` are the names by which code can reach another package.
 pub(crate) fn find_impurities(source: &Source, packages: &[String]) -> Vec<String> {
-    if !is_within_any(&source.path, PURE_PATHS) || is_within_any(&source.path, PURE_TESTS) {
+    if !is_within_any(&source.path, PURE_PATHS) || is_within_any(&source.path, IMPURE_PATHS) {
         return Vec::new();
     }
     let foreign = |path: &&Path| {
