@@ -7,8 +7,6 @@ use super::operations::{TextOperation, TextRequest, TextResponse, history};
 use super::world::{HistoryShape, SHAPE, pick, rng_for, run};
 use crate::check::{LinearizabilityCheckCounts, run_linearizability_checkers};
 
-const SEEDS: u64 = 40;
-
 /// The checkers that must find it: order, witness, search.
 const ALL: [bool; 3] = [true, true, true];
 const NOT_ORDER: [bool; 3] = [false, true, true];
@@ -25,7 +23,7 @@ fn generated_linearizable_histories_are_never_flagged() {
     ];
     for (number, shape) in shapes.into_iter().enumerate() {
         let mut checks = LinearizabilityCheckCounts::default();
-        for seed in 0..40 {
+        for seed in 0..sample!(16, 40) {
             let verdict = run_linearizability_checkers(&history(&run(shape, seed)));
             assert!(verdict.is_clean(), "shape {number}, seed {seed}:\n{verdict}");
             checks += verdict.checks;
@@ -42,8 +40,9 @@ fn check_injection_is_found(
     [order, witness, search]: [bool; 3],
     inject: impl Fn(&mut Vec<TextOperation>, &mut SplitMix64) -> bool,
 ) {
+    let seeds = sample!(16, 40);
     let mut count = 0;
-    for seed in 0..SEEDS {
+    for seed in 0..seeds {
         let mut ops = run(shape, seed);
         if !inject(&mut ops, &mut rng_for(seed, 1)) {
             continue;
@@ -55,7 +54,7 @@ fn check_injection_is_found(
         assert!(!search || !verdict.search.is_clean(), "seed {seed}: not seen by search\n{verdict}");
         assert!(!verdict.is_clean_and_conclusive(), "seed {seed}");
     }
-    assert!(count > SEEDS / 3, "only {count} histories allowed the injection");
+    assert!(count > seeds / 3, "only {count} histories allowed the injection");
 }
 
 fn positions_where(ops: &[TextOperation], wanted: impl Fn(&TextOperation) -> bool) -> Vec<usize> {
