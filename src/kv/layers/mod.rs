@@ -220,7 +220,7 @@ impl StateMachine {
         self.missing_tables_through_index() <= older.tables().last().map_or(0, |newest| newest.name().through)
     }
 
-    /// Whether a map that has the tables which this one lacks still has them after `other` was installed in its place.
+    /// Whether this received map can be installed after `other`. Changes need tables beneath them, which a map in memory lacks.
     pub fn can_follow(&self, other: &Self) -> bool {
         other.has_tables() || self.missing_tables_through_index() == 0
     }

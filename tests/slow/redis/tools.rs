@@ -1,5 +1,5 @@
 //! The listener against a real `redis-server`, and under real clients. A test fails where its tool is missing;
-//! `.ci/run` installs them all.
+//! `.ci/full slow` installs them all.
 
 use std::io::BufReader;
 use std::os::unix::net::UnixStream;
@@ -13,7 +13,7 @@ use support::{CommandOutput, RunningProcess, SingleNode, run};
 #[track_caller]
 fn require_program(program: &str, args: &[&str]) {
     let works = Command::new(program).args(args).output().is_ok_and(|output| output.status.success());
-    assert!(works, "{program} {args:?} fails: install it as .ci/run does, or pass --skip redis::tools");
+    assert!(works, "{program} {args:?} fails: install it as .ci/full does, or pass --skip redis::tools");
 }
 
 fn run_tool(program: &str, args: &[&str]) -> CommandOutput {
