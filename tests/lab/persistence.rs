@@ -8,7 +8,7 @@ use raftmap_sim::net::LinkEnd;
 
 use crate::cluster::{ELECTION_TIMEOUT, Lab, LabBuilder, millis};
 use crate::commands::SubmittedCommand;
-use crate::seeds::for_each_seed;
+use crate::seeds::{for_each_of_seeds, for_each_seed};
 
 /// The number of iterations in each Figure 8 test.
 const ITERATIONS: usize = 1_000;
@@ -250,30 +250,38 @@ fn unreliable_agree_2c_every_command_commits_despite_message_loss() {
 #[test]
 fn figure_8_unreliable_2c_logs_agree_despite_leader_changes_and_late_messages() {
     let all = ChurnAcrossSeeds::default();
-    for_each_seed("figure_8_unreliable_2c_logs_agree_despite_leader_changes_and_late_messages", |seed| {
-        let mut lab = LabBuilder::new(seed, 5).unreliable().start();
-        lab.commit_command_with_retries(1);
-        for iteration in 0..ITERATIONS {
-            if iteration == 200 {
-                lab.reorder_replies();
+    // A known bug needs the third seed.
+    for_each_of_seeds(
+        "figure_8_unreliable_2c_logs_agree_despite_leader_changes_and_late_messages",
+        4,
+        |seed| {
+            let mut lab = LabBuilder::new(seed, 5).unreliable().start();
+            lab.commit_command_with_retries(1);
+            for iteration in 0..ITERATIONS {
+                if iteration == 200 {
+                    lab.reorder_replies();
+                }
+                let leader = lab.propose_to_any_leader();
+                lab.run_for_random_time();
+                if let Some((leader, _)) = leader
+                    && lab.rng.below(2) == 0
+                {
+                    lab.disconnect(leader);
+                }
+                let at = lab.rng.index_below(5);
+                if lab.connected_count() < 3 && !lab.is_connected(at) {
+                    lab.connect(at);
+                }
             }
-            let leader = lab.propose_to_any_leader();
-            lab.run_for_random_time();
-            if let Some((leader, _)) = leader
-                && lab.rng.below(2) == 0
-            {
-                lab.disconnect(leader);
-            }
-            let at = lab.rng.index_below(5);
-            if lab.connected_count() < 3 && !lab.is_connected(at) {
-                lab.connect(at);
-            }
-        }
-        all.add(lab.churn_counts(), ChurnCounts { elections: 3, truncated: 0, committed: 1, overtaken: 10 });
-        lab.connect_all();
-        lab.commit_command_with_retries(5);
-        lab.converge_and_check();
-    });
+            all.add(
+                lab.churn_counts(),
+                ChurnCounts { elections: 3, truncated: 0, committed: 1, overtaken: 10 },
+            );
+            lab.connect_all();
+            lab.commit_command_with_retries(5);
+            lab.converge_and_check();
+        },
+    );
     all.assert_mean_at_least(ChurnCounts { elections: 6, truncated: 3, committed: 6, overtaken: 20 });
 }
 

@@ -9,9 +9,14 @@ fn env_number(name: &str) -> Option<u64> {
 
 /// Runs `test` with seed 0, or those that `RAFTMAP_SEED` or `RAFTMAP_SEEDS` ask for.
 pub(crate) fn for_each_seed(name: &str, test: impl Fn(u64)) {
+    for_each_of_seeds(name, DEFAULT_SEED_COUNT, test);
+}
+
+/// As [`for_each_seed`], with `count` seeds unless others are asked for.
+pub(crate) fn for_each_of_seeds(name: &str, count: u64, test: impl Fn(u64)) {
     let seeds = match env_number("RAFTMAP_SEED") {
         Some(seed) => seed..seed + 1,
-        None => 0..env_number("RAFTMAP_SEEDS").unwrap_or(DEFAULT_SEED_COUNT),
+        None => 0..env_number("RAFTMAP_SEEDS").unwrap_or(count),
     };
     assert!(!seeds.is_empty(), "no seed, no test");
     for seed in seeds {
