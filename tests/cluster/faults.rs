@@ -32,12 +32,36 @@ async fn put_until_accepted(clerk: &Clerk, value: &str) {
     eventually("a write to be accepted", put).await;
 }
 
-async fn check_failed_sync_stops_node(effect: FaultEffect) -> TestResult {
-    let fs = ModelFs::new(7);
-    let node = start_single_node(&fs).await?;
-    node.put("kept", "1").await?;
+/// Puts a key while the next sync fails. `None`: that was another sync than the put's, such as one of a state file.
+async fn put_with_failing_sync(
+    node: &Member,
+    fs: &ModelFs,
+    effect: FaultEffect,
+) -> Option<raftmap::Result<u64>> {
+    fs.keep_trace();
     fs.schedule_fault(ScheduledFsFault { on: Some(FsOperation::SyncData), after: 0, effect, lasting: false });
-    let error = node.put("doubtful", "2").await.expect_err("its sync failed");
+    let put = node.put("doubtful", "2").await;
+    let calls = fs.trace();
+    let at = calls.iter().position(|call| call.op == FsOperation::SyncData)?;
+    let is_segment = calls[at].path.to_string_lossy().contains("/seg-");
+    let is_written =
+        calls[..at].iter().any(|call| call.op == FsOperation::WriteAt && call.path == calls[at].path);
+    (is_segment && is_written).then_some(put)
+}
+
+async fn check_failed_sync_stops_node(effect: FaultEffect) -> TestResult {
+    let (fs, node, put) = within_deadline(async {
+        loop {
+            let fs = ModelFs::new(7);
+            let node = start_single_node(&fs).await?;
+            node.put("kept", "1").await?;
+            if let Some(put) = put_with_failing_sync(&node, &fs, effect).await {
+                return Ok::<_, Box<dyn Error>>((fs, node, put));
+            }
+        }
+    })
+    .await?;
+    let error = put.expect_err("its sync failed");
     assert!(matches!(error, CallError::Unknown(_)), "{error}");
     // The fault was a single one: later syncs would succeed, and are never tried.
     let fault = wait_for_fault(&node).await;
