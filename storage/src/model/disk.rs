@@ -327,10 +327,12 @@ impl ModelDisk {
         self.inodes.retain(|id, inode| named.contains(id) || Arc::strong_count(&inode.open) > 1);
     }
 
-    /// Bytes of all files that have a name.
+    /// Bytes of all files that have a name, or are still open.
     pub(super) fn used(&self) -> u64 {
         let named: BTreeSet<InodeId> = self.names.values().filter_map(|name| name.current).collect();
-        named.iter().filter_map(|id| self.inodes.get(id)).map(|inode| inode.cached.len() as u64).sum()
+        let inodes = self.inodes.iter();
+        let live = inodes.filter(|(id, inode)| named.contains(id) || Arc::strong_count(&inode.open) > 1);
+        live.map(|(_, inode)| inode.cached.len() as u64).sum()
     }
 
     /// Equal for disks that differ in nothing but inode numbers.

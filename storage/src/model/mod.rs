@@ -112,7 +112,11 @@ impl ModelFs {
         Self::from_disk(ModelDisk::default(), SplitMix64(seed), None)
     }
 
-    fn from_disk(disk: ModelDisk, random: SplitMix64, quota: Option<u64>) -> Self {
+    fn from_disk(mut disk: ModelDisk, random: SplitMix64, quota: Option<u64>) -> Self {
+        // The files that are open on the disk from which this one was copied are not open here.
+        for inode in disk.inodes.values_mut() {
+            inode.open = Arc::default();
+        }
         let state = ModelFsState {
             disk,
             plan: ScheduledFsFaults::default(),

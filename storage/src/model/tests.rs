@@ -420,7 +420,7 @@ fn an_unlinked_file_stays_readable_until_its_last_handle_is_closed() {
     let files = || fs.state().disk.inodes.len();
     let file = write(&fs, &[2; SECTOR_BYTES], 0);
     fs.remove(&path_of("a")).unwrap();
-    assert_eq!((fs.used(), files()), (0, 1), "a crash may still find it");
+    assert_eq!((fs.used(), files()), (SECTOR_BYTES as u64, 1), "it takes its space while it is open");
     fs.sync_dir(Path::new(DIR)).unwrap();
     assert_eq!(files(), 1);
     let mut found = [0; SECTOR_BYTES];

@@ -364,6 +364,8 @@ impl World {
                 }
                 ReplicaInput::SnapshotWritten(Err(SnapshotError::Exists { .. }))
                     if self.setup.tables.is_some() => {}
+                ReplicaInput::SnapshotWritten(Err(SnapshotError::NoSpace { .. }))
+                    if self.setup.tight_disks.is_some() => {}
                 ReplicaInput::SnapshotWritten(Err(_)) | ReplicaInput::Failed(_) => {
                     assert!(is_excused, "{id}: {input:?}");
                     self.trace.sometimes("a snapshot could not be written");

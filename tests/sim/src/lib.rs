@@ -45,6 +45,7 @@ pub mod reduction;
 pub mod replica_thread;
 pub mod restore;
 pub mod rng;
+pub mod room;
 pub mod script_observer;
 pub mod seeds;
 pub mod setup;

@@ -62,6 +62,10 @@ pub struct SimNode {
     pub log_bound_rng: Option<SimRng>,
     /// Draws the table size limits for the first start, and again for some later starts.
     pub table_rng: Option<SimRng>,
+    /// The node's memory, if it has another than the world's.
+    pub memory: Option<u64>,
+    /// The factor by which its jobs on tables take longer.
+    pub table_job_slowdown: u32,
     /// The value of `--scrub-period`.
     pub scrub_period: Option<Duration>,
     /// Whether this world injects bit flips into tables.
@@ -372,6 +376,8 @@ impl SimNode {
             inbox_bounds: InboxLimits::default(),
             log_bound_rng: None,
             table_rng: None,
+            memory: None,
+            table_job_slowdown: 1,
             scrub_period: None,
             may_have_damaged_tables: false,
             clock_rate_per_mille: clock,

@@ -113,7 +113,7 @@ impl World {
         let mut buffer = std::mem::take(&mut self.effect_buffer);
         (buffer.files, buffer.lent) = (Some(process.files.clone()), process.lent.take());
         // When the faults are over, the members get more memory.
-        buffer.memory = self.setup.memory.filter(|_| self.faults_ended_at.is_none());
+        buffer.memory = node.memory.or(self.setup.memory.filter(|_| self.faults_ended_at.is_none()));
         if self.setup.tables.is_some() {
             node.disk.keep_trace();
         }

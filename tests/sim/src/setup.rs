@@ -15,6 +15,7 @@ use crate::faults::enabled_fault_names;
 use crate::operator::Operator;
 use crate::reduction::Reduction;
 use crate::rng::SimRng;
+use crate::room::TightDisks;
 use crate::tables::{LAST_SEED_WITH_PLAIN_TABLES, TableFaultRates};
 
 const fn millis(millis: u64) -> Duration {
@@ -59,6 +60,8 @@ pub struct Setup {
     pub memory: Option<u64>,
     /// `Some` if maps outgrow memory. Each member then draws its own table size limits.
     pub tables: Option<TableFaultRates>,
+    /// `Some` if a script runs a map near its quota, and checks progress.
+    pub tight_disks: Option<TightDisks>,
     pub limits: Limits,
     pub sizes: NodeSizeLimits,
     /// The limits of a replica's inbox.
@@ -244,6 +247,7 @@ impl Setup {
         // Seeds up to 1,600 keep their worlds unchanged, because they are known to find earlier bugs.
         match seed % 64 {
             _ if seed <= 1_600 => {}
+            _ if Self::seed_has_tight_disks(seed) => return Self::with_tight_disks(seed),
             60 => return Self::with_restores(seed).with_tables_for_operator(),
             12 | 28 | 44 => return Self::with_restores(seed),
             20 | 52 => return Self::with_operator(seed).with_tables_for_operator(),
@@ -422,6 +426,7 @@ impl Setup {
             pack_delay: None,
             memory: None,
             tables: None,
+            tight_disks: None,
             timing,
             max_raft_state,
             varies_log_bound: SimRng::new(seed, "bounds").below(6) == 0,
@@ -638,6 +643,11 @@ impl EnabledFaults {
 }
 
 impl NetworkConditions {
+    /// Links that lose nothing.
+    pub fn reliable(delay: Duration) -> Self {
+        Self { delay, jitter: delay, loss: 0, duplicated: 0, late: 0, broken: 0, uneven: false }
+    }
+
     fn draw(rng: &mut SimRng) -> Self {
         Self {
             delay: rng.duration_between(millis(1) / 20, millis(5)),

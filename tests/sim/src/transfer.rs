@@ -74,6 +74,8 @@ impl World {
         // A transfer has at most 64 chunks, so that it ends even on a slow link.
         let piece = (self.scheduling_rng.between(50, 2_000) as usize).max(length / 64);
         let pause = Duration::from_millis(self.scheduling_rng.pick(&[0, 0, 5, 50]));
+        let link = self.setup.tight_disks.as_ref().map(|plan| plan.link_bytes_per_second);
+        let pause = link.map_or(pause, |rate| Duration::from_secs(piece as u64) / rate as u32);
         let from_life = node.process_number;
         let is_it = |to: &usize| peer.disk == WILDCARD_DISK_ID || self.nodes[*to].incarnation() == peer;
         let Some(to) = self.node_reached_as(from, peer.id).filter(is_it) else {

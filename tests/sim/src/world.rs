@@ -334,6 +334,9 @@ impl World {
     /// When a check fails.
     pub fn try_run_to_end(&mut self) -> Result<WorldReport, WorldFailure> {
         let lived = catch_unwind(AssertUnwindSafe(|| {
+            if let Some(plan) = self.setup.tight_disks.clone() {
+                self.run_on_tight_disks(plan);
+            }
             self.run_event_loop();
             match self.setup.checks_invariants {
                 true if self.halted => self.check_linearizability(),
@@ -452,6 +455,9 @@ impl World {
             node.sends_0_2_hello = setup.short_hello_bits >> at & 1 == 1;
             node.log_bound_rng = setup.varies_log_bound.then(|| SimRng::new(seed, &format!("bounds {at}")));
             (node.table_rng, node.may_have_damaged_tables) = (setup.table_rng(at), setup.damages_tables());
+            if let Some(plan) = &setup.tight_disks {
+                plan.equip(&mut node);
+            }
             node.clock_offset = setup.clock_offsets.get(at).copied().unwrap_or_default();
             if setup.planted_bug == Some(PlantedBug::LyingDisks) {
                 let effect = FaultEffect::SyncLied(seed);
