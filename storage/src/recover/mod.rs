@@ -123,7 +123,9 @@ fn open_wal_collecting_entries<F: Fs>(
     let roster = verify_snapshot(&fs, dir, walked.replay.state.snapshot.as_ref())?;
 
     let dropped_tail_bytes = walked.bytes_after_end();
-    repair::apply_tail_repair(&fs, &mut walked, ending)?;
+    let unrepaired_from =
+        repair::unrepaired_offset(&walked, options.segment_bytes).filter(|_| dropped_tail_bytes == 0);
+    repair::apply_tail_repair(&fs, &mut walked, ending, unrepaired_from)?;
     let cleared = repair::remove_obsolete_files(&fs, &survey, &walked)?;
     if dropped_tail_bytes > 0 {
         tracing::info!(dir = %dir.display(), "tail of {dropped_tail_bytes} unsynced bytes dropped");
@@ -135,7 +137,7 @@ fn open_wal_collecting_entries<F: Fs>(
     } else if !kept.is_empty() || !roster.is_empty() {
         node_file::raise_directory_format(&fs, dir, survey.node.disk, DataDirFormat::Configurations)?;
     }
-    Ok((resume_wal(fs, options, keep, &survey, walked, cleared, lock)?, recovered, kept))
+    Ok((resume_wal(fs, options, keep, &survey, (walked, unrepaired_from), cleared, lock)?, recovered, kept))
 }
 
 /// The end of the log in a directory that the caller has locked. Changes nothing.
@@ -237,7 +239,7 @@ fn resume_wal<F: Fs>(
     options: WalOptions,
     keep: Option<u8>,
     survey: &DataDirSurvey,
-    walked: WalkedLog,
+    (walked, unrepaired_from): (WalkedLog, Option<u64>),
     cleared: ObsoleteFileCleanupOutcome,
     lock: F::Lock,
 ) -> Result<Wal<F>, OpenError> {
@@ -258,6 +260,7 @@ fn resume_wal<F: Fs>(
         table,
         largest: 0,
         holds_snapshot: replay.holds_snapshot,
+        unrepaired_from,
     };
     let stale =
         survey.segments.range(tail.id.plus(1)..).map(|(&id, later)| (id, later.header.capacity)).collect();

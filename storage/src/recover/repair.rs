@@ -3,6 +3,9 @@
 //! After a failed sync the page cache may show bytes that the disk does not hold, or zeros where it holds data. So repair does
 //! not trust reads: it rewrites everything after the last proven sync from memory, and overwrites all the rest of the segment,
 //! whatever seems to be there. A dropped frame can then never reappear.
+//!
+//! A segment that is larger than the log's first ones, and seems clean, is zeroed only that far. The log zeroes the rest before
+//! it gets there, so that a short run writes little.
 
 use std::ops::Range;
 
@@ -18,11 +21,18 @@ use super::replay::ReplayedSegment;
 use super::survey::DataDirSurvey;
 use super::walk::{LoadedSegment, WalkedLog};
 
+/// The offset from which the last segment is left for the log to zero, if `bytes_max` do not reach its end.
+pub(super) fn unrepaired_offset(walked: &WalkedLog, bytes_max: u64) -> Option<u64> {
+    let offset = walked.end.offset().saturating_add(bytes_max).next_multiple_of(SEGMENT_HEADER_LEN);
+    (offset < walked.tail.header.capacity).then_some(offset)
+}
+
 /// Repairs the log's tail. Afterwards `walked.end` is the LSN of the next frame, and all before `walked.durable` is durable.
 pub(super) fn apply_tail_repair<F: Fs>(
     fs: &F,
     walked: &mut WalkedLog,
     ending: TailWitnessToWrite,
+    unrepaired_from: Option<u64>,
 ) -> Result<(), OpenError> {
     if let Some(before) = &walked.before_tail {
         sometimes!("recovery rewrote the segment before the last");
@@ -35,7 +45,7 @@ pub(super) fn apply_tail_repair<F: Fs>(
     let tail = &walked.tail;
     let file = fs.open(&tail.path, true).map_err(OpenError::io("open", &tail.path))?;
     rewrite_segment_range(&file, tail, first_offset_not_proven_durable(walked, tail)..walked.end.offset())?;
-    segment::fill_zeros(&file, walked.end.offset()..tail.header.capacity, None)
+    segment::fill_zeros(&file, walked.end.offset()..unrepaired_from.unwrap_or(tail.header.capacity), None)
         .map_err(OpenError::io("write", &tail.path))?;
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
 

@@ -125,6 +125,8 @@ pub(crate) struct ActiveSegment<F: Fs> {
     pub(crate) largest: u64,
     /// The segment has a SNAPSHOT record, so rotating early lets the segments before it be purged.
     pub(crate) holds_snapshot: bool,
+    /// The offset from which recovery has left the segment to be zeroed, before the log gets there.
+    pub(crate) unrepaired_from: Option<u64>,
 }
 
 /// What purging needs to know of a segment.

@@ -208,6 +208,9 @@ impl<F: Fs> Wal<F> {
 
     /// Appends the buffer to the active segment. Returns `false` if there is no space.
     fn write_active(&mut self) -> Result<bool, StoreError> {
+        if !self.finish_repair_before(self.next_frame_offset())? {
+            return Ok(false);
+        }
         let ActiveSegment { file, path, offset, .. } = &mut self.active;
         let placed = write_unless_full(file, path, &mut self.buffer, *offset, &self.latch)?;
         if placed {
@@ -215,6 +218,21 @@ impl<F: Fs> Wal<F> {
             self.counters.bytes += self.buffer.len() as u64;
         }
         Ok(placed)
+    }
+
+    /// Zeroes what recovery has left of the segment, if the log is about to end there: a frame that was dropped could follow the
+    /// new ones. Returns `false` if there is no space.
+    fn finish_repair_before(&mut self, end: u64) -> Result<bool, StoreError> {
+        let ActiveSegment { file, path, header, unrepaired_from, .. } = &mut self.active;
+        let Some(from) = unrepaired_from.filter(|from| end + PAGE_BYTES > *from) else { return Ok(true) };
+        sometimes!("a write finished the repair of its segment");
+        match segment::fill_zeros(file, from..header.capacity, None) {
+            Err(error) if is_no_space(&error) => return Ok(false),
+            filled => filled.map_err(|source| self.latch.fail("write", path, from, source))?,
+        }
+        file.sync_data().map_err(|source| self.latch.fail("sync", path, from, source))?;
+        *unrepaired_from = None;
+        Ok(true)
     }
 
     /// Syncs the active segment: the only place where `durable` moves.
@@ -276,6 +294,7 @@ impl<F: Fs> Wal<F> {
             table: EntryOffsetTable::default(),
             largest: 0,
             holds_snapshot: false,
+            unrepaired_from: None,
         };
         let full = std::mem::replace(&mut self.active, next);
         self.format = crate::node_file::DataDirFormat::First;
