@@ -101,6 +101,9 @@ pub(crate) struct TortureArgs {
     /// Make the map outgrow the nodes' memory
     #[arg(long)]
     large: bool,
+    /// With --large: the size of each node's disk, from 56MiB, where the map is near its quota, to 256MiB, the default
+    #[arg(long, value_name = "SIZE", requires = "large", value_parser = parse_disk_quota)]
+    disk_quota: Option<u64>,
     /// Write the ledger to this new file, outside the nodes' directories. Default: next to them, and kept only if they are
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
@@ -116,6 +119,15 @@ pub(crate) struct TortureArgs {
     /// Keep the data even if the run passes
     #[arg(long)]
     keep: bool,
+}
+
+fn parse_disk_quota(text: &str) -> Result<u64, String> {
+    let (least, most) = (settings::LARGE_MAP_DISK_QUOTA_MIN, settings::LARGE_MAP_DISK_QUOTA);
+    let bytes = crate::cli::args::size::parse_byte_size(text)?;
+    let is_in_range = (least..=most).contains(&bytes);
+    is_in_range
+        .then_some(bytes)
+        .ok_or_else(|| format!("`{text}` is not from {}MiB to {}MiB", least >> 20, most >> 20))
 }
 
 fn parse_node_count(text: &str) -> Result<u64, String> {
@@ -205,7 +217,8 @@ pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResu
         peer_flags,
         ..TortureReport::default()
     };
-    let mut report = run_torture_until_done(report, args.minutes, directory.path(), &history).await?;
+    let mut report =
+        run_torture_until_done(report, args.minutes, args.disk_quota, directory.path(), &history).await?;
     if let Some(path) = &args.tally {
         match TortureTotals::add_run_to_file(path, &report) {
             Ok(totals) => report.totals = Some(totals),
@@ -223,6 +236,7 @@ pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResu
 async fn run_torture_until_done(
     mut report: TortureReport,
     load: Duration,
+    disk_quota: Option<u64>,
     dir: &Path,
     history: &Path,
 ) -> Result<TortureReport, CliFailure> {
@@ -234,7 +248,7 @@ async fn run_torture_until_done(
         }
     };
     let (dir, history) = (dir.to_owned(), Some(history.to_owned()));
-    let parameters = TortureParameters { dir, load, kill_every: None, ledger: history };
+    let parameters = TortureParameters { dir, load, kill_every: None, ledger: history, disk_quota };
     let (stop, stopped) = watch::channel(None);
     let signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;
     let mut torture = TortureRun::new(report, parameters, ledger, stopped);

@@ -27,7 +27,9 @@ use super::network::FaultyNetwork;
 use super::operator::OperatorMistakeRunner;
 use super::plan::{FaultPlan, PlannedFault};
 use super::report::{ACKED_OPERATIONS_PER_CYCLE_MIN, TortureReport};
-use super::settings::{CLUSTER_SETTLE_TIMEOUT, LARGE_MAP_SERVE_ARGS, TORTURE_SERVE_ARGS};
+use super::settings::{
+    CLUSTER_SETTLE_TIMEOUT, LARGE_MAP_DISK_QUOTA, TORTURE_SERVE_ARGS, large_map_serve_args,
+};
 use super::stats::{Problem, TortureStats};
 use super::workloads::CoordinationWorkloads;
 use crate::cli::exit::chain;
@@ -49,6 +51,8 @@ pub(crate) struct TortureParameters {
     pub(crate) kill_every: Option<Duration>,
     /// The ledger's path, if the whole ledger is to be checked at the end.
     pub(crate) ledger: Option<PathBuf>,
+    /// With a large map: the size of each node's disk, unless it is the default.
+    pub(crate) disk_quota: Option<u64>,
 }
 
 /// A run in progress.
@@ -117,8 +121,9 @@ impl TortureRun {
         status_line.show(&format!("starting {} nodes", self.report.nodes));
         let nodes =
             NodeProcesses::new(&self.parameters.dir, self.report.nodes).map_err(|error| cannot(&error))?;
+        let disk_quota = self.parameters.disk_quota.unwrap_or(LARGE_MAP_DISK_QUOTA).to_string();
         let nodes = self.nodes.insert(match self.report.is_large {
-            true => nodes.with_extra_serve_args(&LARGE_MAP_SERVE_ARGS).with_memory_limits(seed),
+            true => nodes.with_extra_serve_args(&large_map_serve_args(&disk_quota)).with_memory_limits(seed),
             false => nodes.with_extra_serve_args(&TORTURE_SERVE_ARGS),
         });
         let network = match self.report.fault_kinds.contains(&TortureFaultKind::Partition) {

@@ -14,16 +14,10 @@ pub(crate) const TORTURE_SERVE_ARGS: [&str; 6] =
     ["--max-raft-state", "256KiB", "--limit-value", "16KiB", "--disk-quota", "64MiB"];
 
 /// The same with `--large`. The quota of the map follows the disk, and a scrub passes several times in a cycle.
-pub(crate) const LARGE_MAP_SERVE_ARGS: [&str; 8] = [
-    "--max-raft-state",
-    "256KiB",
-    "--limit-value",
-    "16KiB",
-    "--disk-quota",
-    "256MiB",
-    "--scrub-period",
-    "5s",
-];
+pub(crate) fn large_map_serve_args(disk_quota: &str) -> Vec<&str> {
+    [&TORTURE_SERVE_ARGS[..5], &[disk_quota, "--scrub-period", "5s"]].concat()
+}
+
 /// With `--large`: the memories of nodes whose map moves to tables at 3 to 6 MiB, and of one that keeps it in memory.
 pub(crate) const SMALL_NODE_MEMORY_LIMITS: [u64; 5] = [16 << 20, 20 << 20, 24 << 20, 28 << 20, 32 << 20];
 pub(crate) const NODE_MEMORY_THAT_FITS_WHOLE_MAP: u64 = 256 << 20;
@@ -35,7 +29,9 @@ pub(crate) const BULK_VALUE_BYTES_MAX: u64 = 4 << 10;
 const MAX_RAFT_STATE: u64 = 256 << 10;
 const TORTURE_NODE_VALUE_SIZE_LIMIT: u64 = 16 << 10;
 pub(crate) const DISK_QUOTA: u64 = 64 << 20;
+/// With `--large`: the default, which is also the most; and the least, with which the map is near its quota.
 pub(crate) const LARGE_MAP_DISK_QUOTA: u64 = 256 << 20;
+pub(crate) const LARGE_MAP_DISK_QUOTA_MIN: u64 = 56 << 20;
 
 /// The file that uses up the quota of a node's data directory.
 pub(crate) const DISK_FILLER_FILE_NAME: &str = "ballast";
@@ -87,10 +83,7 @@ mod tests {
             (argument_bytes("--limit-value"), argument_bytes("--disk-quota")),
             (TORTURE_NODE_VALUE_SIZE_LIMIT, DISK_QUOTA)
         );
-        assert_eq!(
-            (&LARGE_MAP_SERVE_ARGS[..5], size::parse_byte_size(LARGE_MAP_SERVE_ARGS[5])),
-            (&TORTURE_SERVE_ARGS[..5], Ok(LARGE_MAP_DISK_QUOTA))
-        );
+        assert_eq!(large_map_serve_args("1GiB")[4..6], ["--disk-quota", "1GiB"]);
     }
 
     #[test]

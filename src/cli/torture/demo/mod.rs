@@ -92,7 +92,7 @@ pub(crate) async fn run(args: DemoArgs, style: OutputStyle) -> CliCommandResult 
     };
     let load = Duration::from_secs(args.seconds);
     let (dir, kill_every) = (directory.path().to_owned(), Some(args.kill_every));
-    let parameters = TortureParameters { dir, load, kill_every, ledger: None };
+    let parameters = TortureParameters { dir, load, kill_every, ledger: None, disk_quota: None };
     // The demo has no graceful stop: a signal ends it at once, without checks.
     let (_never, stop) = watch::channel(None);
     let mut torture = TortureRun::new(report, parameters, ledger, stop);
