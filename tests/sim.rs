@@ -49,6 +49,8 @@ const OPERATOR_WORLDS: u64 = 80;
 const RESTORE_WORLDS: u64 = 16;
 /// The same for worlds with tables.
 const TABLE_WORLDS: u64 = 12;
+/// The same for worlds with tight disks.
+const TIGHT_DISK_WORLDS: u64 = 16;
 
 #[test]
 fn random_worlds_keep_all_invariants_under_random_faults() {
@@ -133,6 +135,24 @@ fn worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory() {
     ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
     assert!(tally.worlds < TABLE_WORLDS || missed.is_empty(), "never met: {missed:?}");
+}
+
+/// The map is near its quota, members stay away for many overwrites, and memories differ.
+#[test]
+fn on_tight_disks_every_member_catches_up_and_deletes_commit() {
+    let setup = |nth| Setup::draw(Setup::nth_seed_with_tight_disks(nth));
+    let tally =
+        run_seeds("on_tight_disks_every_member_catches_up_and_deletes_commit", TIGHT_DISK_WORLDS, setup);
+    tally.print();
+    let usual = [
+        "a full member dropped its tables for the whole map",
+        "a member asked for the whole map in place of changes",
+        "a member caught up beside writes",
+        "a write was refused to keep room for a merge",
+        "deletes committed beside a follower without room",
+    ];
+    let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
+    assert!(tally.worlds < TIGHT_DISK_WORLDS || missed.is_empty(), "never met: {missed:?}");
 }
 
 /// Operators' mistakes and restores, on directories with tables.

@@ -129,7 +129,8 @@ pub enum Error {
     )]
     ClusterChanged,
     /// The write would grow the map beyond its [quota](crate::Clerk::quota). Reads, locks, and writes that do not grow it still work.
-    #[error("the write would grow the map beyond its quota, {used} of {quota} bytes are used{}", quota_advice(*set_by))]
+    /// The source may also name another bound: the memory for TTLs, or the room for a merge, which refuses overwrites too.
+    #[error("{}", quota_message(*used, *quota, *set_by))]
     #[non_exhaustive]
     QuotaExceeded {
         /// The map's size in bytes.
@@ -229,10 +230,12 @@ pub enum Limit {
     ValueLength,
     /// The member holds 4,096 read snapshots. Drop those that are done, or wait until one expires.
     Snapshots,
+    /// The node's process has had no free file descriptor for ten seconds. Raise its limit, or close files.
+    Descriptors,
 }
 
 /// The transient limits, with their messages in [`Error::Busy`].
-const CLIENT_AND_SERVER_BUSY_MESSAGES: [(Limit, &str); 7] = [
+const CLIENT_AND_SERVER_BUSY_MESSAGES: [(Limit, &str); 8] = [
     (Limit::Calls, "this client has 65,536 calls in flight: start fewer at once"),
     (Limit::Writes, "this client has 1,024 writes without a response: start fewer at once"),
     (
@@ -243,6 +246,10 @@ const CLIENT_AND_SERVER_BUSY_MESSAGES: [(Limit, &str); 7] = [
     (Limit::Leader, "the log or the queue of requests is full: try again shortly"),
     (Limit::Sessions, "the session table is full: close sessions that are done, or wait until one expires"),
     (Limit::Snapshots, "4,096 read snapshots are open: drop those that are done"),
+    (
+        Limit::Descriptors,
+        "the node's process is at its limit of open files: raise `ulimit -n`, or close files",
+    ),
 ];
 
 impl Error {
@@ -271,6 +278,7 @@ impl Error {
             | Self::Unreachable { .. }
             | Self::Busy(_)
             | Self::NoSpace
+            | Self::QuotaExceeded { set_by: Some(QuotaSource::Merge { .. }), .. }
             | Self::Contended
             | Self::DeadlineExceeded { .. }
             | Self::Stopped => true,
@@ -313,11 +321,19 @@ impl Error {
     }
 }
 
-/// The end of the message of [`Error::QuotaExceeded`].
-fn quota_advice(set_by: Option<QuotaSource>) -> String {
+/// The message of [`Error::QuotaExceeded`].
+fn quota_message(used: u64, quota: u64, set_by: Option<QuotaSource>) -> String {
+    let usage = format!("the write would grow the map beyond its quota, {used} of {quota} bytes are used");
     let memory = match set_by {
         Some(QuotaSource::Ttls) => {
-            return " by TTLs, which stay in memory: delete keys that have one, wait until they expire, or add memory".into();
+            return format!(
+                "{usage} by TTLs, which stay in memory: delete keys that have one, wait until they expire, or add memory"
+            );
+        }
+        Some(source @ QuotaSource::Merge { .. }) => {
+            return format!(
+                "the write would take {source}, which has {quota} bytes for them and needs {used}: free disk space, or delete keys"
+            );
         }
         Some(QuotaSource::Setting) => "",
         Some(QuotaSource::Disk { .. }) => " free disk space,",
@@ -325,7 +341,7 @@ fn quota_advice(set_by: Option<QuotaSource>) -> String {
         Some(QuotaSource::Process { .. }) | None => " add memory,",
     };
     let source = set_by.map(|source| format!("; the quota is set by {source}")).unwrap_or_default();
-    format!("{source}: delete keys,{memory} or set a larger quota with `set_quota`")
+    format!("{usage}{source}: delete keys,{memory} or set a larger quota with `set_quota`")
 }
 
 fn limit_from_message(text: &str) -> Option<Limit> {
@@ -345,6 +361,7 @@ impl From<Refusal> for Error {
             Refusal::NotLeader { .. } | Refusal::Lost => Self::NoLeader,
             Refusal::Busy => Self::busy(Limit::Leader),
             Refusal::SessionTableFull => Self::busy(Limit::Sessions),
+            Refusal::NoDescriptors => Self::busy(Limit::Descriptors),
             Refusal::NoSpace => Self::NoSpace,
             Refusal::TooLarge { what } => Self::TooLarge(what),
             Refusal::SessionExpired => Self::SessionExpired,

@@ -52,6 +52,7 @@ pub use self::query::select::{
     ConditionalSelect, SELECT_RESPONSE_BYTES_MAX, SelectResult, SelectTarget, SelectedKey, WithTtl,
 };
 pub use self::query::watch::{KeyChange, MirrorLoadProgress, WatchRequest, WatchResponse};
+pub(crate) use self::snapshot::read::FootprintEstimate;
 pub(crate) use self::snapshot::read::SnapshotWithoutPairs;
 pub use self::snapshot::read::{SnapshotDecodeError, SnapshotDecoder};
 pub use self::snapshot::write::{SnapshotChunks, SnapshotImage};

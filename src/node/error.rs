@@ -147,6 +147,9 @@ pub enum StartError {
         /// The directory.
         dir: PathBuf,
     },
+    /// The map does not fit the node's memory, and tables cannot help. The text says why, and how much it needs. Nothing is lost.
+    #[error("{0}")]
+    Memory(String),
 }
 
 impl StartError {
@@ -172,6 +175,7 @@ impl StartError {
             | Self::OutOfReach { .. }
             | Self::NotAlone { .. }
             | Self::NoRuntime
+            | Self::Memory(_)
             | Self::Network(_)
             | Self::NotReady(_) => false,
         }

@@ -18,6 +18,7 @@ use super::replica::WallClockAnchor;
 use super::snapshot::stream::OutgoingSnapshotStream;
 use super::stop::StopReason;
 use super::tables::jobs::TableJob;
+use super::tables::memory::{MapUsage, ProcessShare};
 use crate::clerk::machine::MapLentForInProcessReads;
 use crate::kv::{SnapshotImage, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
@@ -99,6 +100,20 @@ pub enum LatencyKind {
     Read,
     /// A sync of the log.
     Sync,
+}
+
+/// The response to a map's report of its usage.
+#[derive(Clone, Copy, Debug)]
+pub struct UsageResponse {
+    /// What it is left of its process.
+    pub share: ProcessShare,
+    /// The bytes that other maps keep in the same memory.
+    pub others_bytes: u64,
+}
+
+impl UsageResponse {
+    /// For the only map of a process.
+    pub const ALONE: Self = Self { share: ProcessShare::WHOLE, others_bytes: 0 };
 }
 
 /// Everything that a replica needs from outside.
@@ -194,6 +209,14 @@ pub trait HostMeasurements {
     /// Bytes of memory that this node may use now, if there is a limit. Polled every few seconds.
     fn usable_memory(&self) -> Option<u64> {
         None
+    }
+    /// Tells the other maps of the process what this one takes. Theirs arrive as [`ReplicaInput::ProcessShareChanged`].
+    fn report_usage(&self, _usage: MapUsage) -> UsageResponse {
+        UsageResponse::ALONE
+    }
+    /// Whether the process is at its limit of open files.
+    fn lacks_descriptors(&self) -> bool {
+        false
     }
     /// The host's monotonic clock, for metrics only.
     fn monotonic_time(&self) -> Duration {

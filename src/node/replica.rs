@@ -3,6 +3,7 @@
 //! requires. The node's task drives it over real disks and networks, the simulator over simulated ones.
 
 mod apply;
+pub(super) mod descriptors;
 mod earlier_runs;
 mod expiry;
 mod idle;
@@ -12,6 +13,7 @@ mod members;
 mod no_lead;
 pub mod pending;
 mod private_time;
+mod process_share;
 mod reads;
 mod ready;
 mod requests;
@@ -31,6 +33,7 @@ use raftmap_storage::{SealedSegment, WalCounters};
 
 use self::apply::ApplyBacklog;
 pub use self::apply::batch::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
+use self::descriptors::DescriptorWatch;
 use self::earlier_runs::StartupCleanup;
 use self::expiry::LogClock;
 pub use self::idle::IDLE_SLEEP_TICKS_MAX;
@@ -40,6 +43,7 @@ use self::no_lead::LeaderTransferSchedule;
 use self::pending::PendingRequests;
 use self::private_time::PrivateMapClocks;
 pub use self::private_time::{WallClockAnchor, WallClockMapping};
+use self::process_share::ProcessShareState;
 use self::reads::cold_reads::ColdReads;
 use self::reads::lending::LentMapState;
 use self::reads::watches::Watches;
@@ -49,7 +53,8 @@ use self::snapshots::compaction::CompactionState;
 pub use self::snapshots::log_growth::LogGrowthPolicy;
 use self::status::ReplicaCounters;
 use self::turns::TransactionTurnQueue;
-use self::writes::quota::QuotaAccounting;
+use self::writes::admission::Admission;
+use self::writes::quota::VoterLimits;
 pub use self::writes::quota::automatic_quota;
 use self::writes::rounds::WriteProposalRoundScheduler;
 use self::writes::spans::OpenMultiWriteEntry;
@@ -91,6 +96,10 @@ pub struct ReplicaConfig {
     pub writes_before_batching: usize,
     /// Bytes of recent changes that are kept for watches. A quarter of that until the first watch request.
     pub history_bytes: usize,
+    /// The Raft core's bound of its tail in memory, while the map has its process to itself.
+    pub tail_bytes: usize,
+    /// The same for its uncommitted entries.
+    pub uncommitted_bytes: u64,
     /// The bounds of the read snapshots that are held for clients.
     pub read_snapshots: ReadSnapshotLimits,
     /// The bounds of a map that outgrows memory.
@@ -129,7 +138,10 @@ pub struct Replica {
     /// `Some` while the map is lent.
     map_loan: Option<LentMapState>,
     member_requests: MemberListRequests,
-    quota_accounting: QuotaAccounting,
+    voter_limits: VoterLimits,
+    admission: Admission,
+    process: ProcessShareState,
+    descriptors: DescriptorWatch,
     snapshot: SnapshotState,
     compaction: CompactionState,
     /// Snapshots that arrived since the last `advance`, or while there is no leader. The core installs at most one.
@@ -206,7 +218,10 @@ impl Replica {
             read_snapshots: ReadSnapshots::new(config.read_snapshots),
             map_loan: None,
             member_requests: MemberListRequests::default(),
-            quota_accounting: QuotaAccounting::new(config.tables),
+            voter_limits: VoterLimits::new(config.tables),
+            admission: Admission::default(),
+            process: ProcessShareState::new(),
+            descriptors: DescriptorWatch::default(),
             evicted: EvictedLogReader::new(sealed),
             no_lead: LeaderTransferSchedule::default(),
             rounds: WriteProposalRoundScheduler::default(),

@@ -53,6 +53,9 @@ pub enum StopReason {
     /// aside, and joins that one's cluster.
     #[error("{0}")]
     GaveWay(String),
+    /// The log that the node replayed at its start does not fit its memory. Start it with more.
+    #[error("{0}")]
+    Memory(String),
 }
 
 impl StopReason {
@@ -91,11 +94,12 @@ pub enum Fault {
 impl From<StopReason> for Fault {
     fn from(reason: StopReason) -> Self {
         use StopReason::{
-            Entry, Fenced, Forked, GaveWay, Network, Removed, StaleDirectory, Storage, Thread, WrongCluster,
+            Entry, Fenced, Forked, GaveWay, Memory, Network, Removed, StaleDirectory, Storage, Thread,
+            WrongCluster,
         };
         match reason {
             Storage(why) | StaleDirectory(why) | Removed(why) | Fenced(why) | WrongCluster(why)
-            | GaveWay(why) => Self::Log(why),
+            | GaveWay(why) | Memory(why) => Self::Log(why),
             Entry { index, term, what } => Self::Entry { index, term, what },
             Thread(name) => Self::Thread(name),
             Network(why) => Self::Network(why),

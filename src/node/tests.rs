@@ -393,6 +393,8 @@ fn replica_config(membership: &StaticMembership, max_raft_state: Option<u64>) ->
     ReplicaConfig {
         shrink_threshold_bytes: u64::MAX,
         first_segment_bytes: None,
+        tail_bytes: 1 << 20,
+        uncommitted_bytes: 1 << 20,
         history_bytes: 4_096,
         read_snapshots: crate::kv::ReadSnapshotLimits::default(),
         max_raft_state,

@@ -61,6 +61,8 @@ pub(super) struct RaftCore {
     pub(super) blocked_since: Option<u64>,
     /// The host's state is damaged, and it applies nothing until a snapshot replaces that.
     pub(super) needs_snapshot: bool,
+    /// The highest commit index in any append that has arrived.
+    pub(super) leader_commit: Index,
     /// The peers that have sent a hello since this process started; at most [`MEMBERS_MAX`].
     pub(super) hellos: BTreeMap<NodeId, PeerHandshakeInfo>,
     /// If the cluster is as new as this process: the highest version that it and all the members that it has ever met support. No
@@ -125,6 +127,7 @@ impl RaftCore {
             holds_committed: false,
             blocked_since: None,
             needs_snapshot: false,
+            leader_commit: Index(0),
             hellos: BTreeMap::new(),
             bootstrapped_with,
             greetings: StaleDirectoryCheckState::default(),

@@ -21,6 +21,15 @@ use raftmap_storage::types::{Entry, EntryMeta, Index, Position, Term, frame_len}
 use super::entry::{first_index, log_indexes_spanned};
 use super::{EvictedEntries, EvictedEntriesReadError};
 
+/// How much compacted log is kept for a lagging follower.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct TrailingLogLimits {
+    /// The bytes of its frames.
+    pub bytes: u64,
+    /// The indexes that it spans.
+    pub indexes: u64,
+}
+
 /// Limits on one batch of entries. The first limit reached applies, and one entry always fits.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EntryBatchLimits {
@@ -53,7 +62,7 @@ pub(super) struct RaftLog {
     /// Limit on the trailing bytes kept for a follower: sending more would take longer than another snapshot.
     trailing_max: u64,
     /// The least such limit, however short the snapshot's file is.
-    pub(super) trailing_max_floor: u64,
+    pub(super) trailing_max_floor: TrailingLogLimits,
     /// Entries up to this index can no longer be read from disk: the host may have deleted their segments.
     forgotten: Index,
 }
@@ -81,7 +90,7 @@ impl RaftLog {
             awaited: None,
             trailing: 0,
             trailing_max: 0,
-            trailing_max_floor: 0,
+            trailing_max_floor: TrailingLogLimits::default(),
             forgotten: base.index,
         };
         log.sealed = sealed.min(log.last().index);
@@ -241,9 +250,11 @@ impl RaftLog {
 
     /// Whether the trailing entry at `index` must stay readable after it is evicted from the heap.
     fn is_needed_by_lagging_follower(&self, index: Index) -> bool {
+        let TrailingLogLimits { bytes, indexes } = self.trailing_max_floor;
+        let is_within_floor = self.trailing <= bytes && self.snapshot.0 - self.base.index.0 <= indexes;
         self.awaited.is_some_and(|awaited| index >= awaited)
             && index > self.forgotten
-            && self.trailing <= self.trailing_max.max(self.trailing_max_floor)
+            && (self.trailing <= self.trailing_max || is_within_floor)
     }
 
     fn drop_and_evict_unneeded_entries(&mut self) {
@@ -273,6 +284,11 @@ impl RaftLog {
     /// Entries up to `through` can be read back from now on.
     pub(super) fn mark_evictable_through(&mut self, through: Index) {
         self.sealed = self.sealed.max(through.min(self.last().index));
+        self.evict_entries_over_memory_limit();
+    }
+
+    pub(super) fn set_tail_bytes_max(&mut self, bytes: usize) {
+        self.tail_bytes_max = bytes;
         self.evict_entries_over_memory_limit();
     }
 

@@ -54,6 +54,7 @@ use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
 pub use self::config::{PersistedRaftState, RaftConfig, RaftConfigError};
 pub use self::error::{ChangeError, EvictedEntriesReadError, ProposeError, ReadIndexError};
+pub use self::log::TrailingLogLimits;
 use self::membership::configuration;
 pub use self::membership::configuration::Incarnation;
 pub use self::membership::version::Version;
@@ -470,9 +471,25 @@ impl Raft {
         }
     }
 
-    /// Keeps up to this many bytes of compacted entries for a lagging follower, even if the snapshot's file is shorter.
-    pub fn keep_compacted_bytes_for_followers(&mut self, bytes: u64) {
-        self.core.log.trailing_max_floor = bytes;
+    /// Sets [`RaftConfig::tail_bytes`] and [`RaftConfig::uncommitted_bytes_max`].
+    pub fn set_memory_limits(&mut self, tail_bytes: usize, uncommitted_bytes_max: u64) {
+        self.core.config.uncommitted_bytes_max = uncommitted_bytes_max;
+        self.core.log.set_tail_bytes_max(tail_bytes);
+    }
+
+    /// Keeps this much of the compacted log for a lagging follower, even if the snapshot's file is shorter.
+    pub fn keep_trailing_log(&mut self, limits: TrailingLogLimits) {
+        self.core.log.trailing_max_floor = limits;
+    }
+
+    /// Whether this node leads, and does not know that `peer` has the log up to its snapshot.
+    pub fn is_behind_snapshot(&self, peer: NodeId) -> bool {
+        self.status().peers.iter().any(|it| it.id == peer && it.matched < self.snapshot_index())
+    }
+
+    /// Whether a leader has committed entries beyond this log. A quorum without this node then has all of it that is committed.
+    pub fn is_outrun(&self) -> bool {
+        self.core.leader_commit > self.core.log.last().index
     }
 
     /// Whether the host last reported the disk as full.

@@ -5,6 +5,7 @@
 //! therefore cannot starve the log or lock out a client that has the password.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -13,8 +14,9 @@ use tokio::sync::Notify;
 
 /// The most authenticated clients.
 const AUTHENTICATED_REDIS_CLIENTS_MAX: usize = 1_024;
-/// A quarter of the file descriptors, and at least this many, are reserved for the rest of the process.
-const RESERVED_FILE_DESCRIPTORS_MIN: u64 = 64;
+/// Half of the file descriptors, within this range, are reserved for the node: its log, its tables and their merges, and its HTTP
+/// listener. Of a high limit, a quarter is.
+const RESERVED_FILE_DESCRIPTORS: RangeInclusive<u64> = 64..=256;
 /// The minimum interval between warnings.
 const CONNECTION_LIMIT_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -48,7 +50,9 @@ impl ConnectionLimiter {
     /// Derives the limits from the process's limit on open files.
     pub(super) fn new() -> Self {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-        let room = files.saturating_sub(RESERVED_FILE_DESCRIPTORS_MIN.max(files / 4));
+        let reserved =
+            (files / 2).clamp(*RESERVED_FILE_DESCRIPTORS.start(), *RESERVED_FILE_DESCRIPTORS.end());
+        let room = files.saturating_sub(reserved.max(files / 4));
         let connections_max = room.clamp(2, 2 * AUTHENTICATED_REDIS_CLIENTS_MAX as u64) as usize;
         let clients_max = AUTHENTICATED_REDIS_CLIENTS_MAX.min(connections_max - connections_max.div_ceil(8));
         if clients_max < AUTHENTICATED_REDIS_CLIENTS_MAX {

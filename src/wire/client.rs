@@ -532,6 +532,8 @@ pub enum Refusal {
         /// What determines the quota.
         set_by: QuotaSource,
     },
+    /// The node has long had no file descriptor for its log or its tables. Clients of 0.4.0 and earlier are told `Busy`.
+    NoDescriptors,
 }
 
 /// Converts the state machine's outcome into the response for the client.

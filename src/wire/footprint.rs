@@ -54,6 +54,11 @@ table_status! {
     transient_bytes: "map_transient_table_bytes_now",
     /// The space that a merge of all tables needs for its result, at most.
     full_merge_bytes: "map_full_merge_bytes_now",
+    /// The space that the disk has for tables: what is free, and what they take. 0: it is not known.
+    room_bytes: "map_room_bytes_now",
+    /// The space that the tables, their merge and the log need of that, once the merges that can make room have done so. Without
+    /// it on the leader or on a quorum, writes that store a value are refused.
+    room_needed_bytes: "map_room_needed_bytes_now",
     /// The memory of the latest changes, which no table has yet.
     tree_bytes: "map_tree_bytes_now",
     /// The memory of the block cache.
@@ -62,7 +67,7 @@ table_status! {
     cache_limit_bytes: "map_cache_limit_bytes_now",
     /// The memory of the TTLs.
     ttl_bytes: "map_ttl_bytes_now",
-    /// The memory of the TTLs beyond which new ones are refused. Locks may have up to twice as much.
+    /// The memory of the TTLs beyond which new ones are refused. Locks have a headroom beyond that.
     ttl_limit_bytes: "map_ttl_limit_bytes_now",
     /// Blocks of pairs that reads and writes have found in the cache. Long scans and merges bypass it.
     cache_hits: "map_cache_hits",

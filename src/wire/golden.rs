@@ -355,6 +355,16 @@ fn quota_messages_have_their_golden_bytes_and_are_downgraded_for_older_clients()
         ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);
         assert_eq!(refusal, expected);
     }
+    let no_room = at_quota(super::quota::QuotaSource::Merge { id: Some(2), space: 8, needed: 7 });
+    check_response(Err(no_room.clone()), "05010d07080501020807");
+    check_response(Err(Refusal::NoDescriptors), "05010e");
+    for (named, earlier) in [(no_room, Refusal::NoSpace), (Refusal::NoDescriptors, Refusal::Busy)] {
+        for (protocol_max, expected) in [(4, earlier), (5, named.clone())] {
+            let mut refusal = named.clone();
+            ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);
+            assert_eq!(refusal, expected);
+        }
+    }
     let key = Bytes::from_static(b"k");
     check_response(Err(Refusal::PermissionDenied { key, is_range: false, is_write: true }), "05010c016b0001");
 }
@@ -443,12 +453,13 @@ fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
         (
             ClientHello::CURRENT,
             ReportedClusterId::NoId,
-            "0104",
+            "0105",
             "040703000a32",
             newest(ReportedClusterId::NoId),
         ),
         (up_to(3), id, "0103", &with_id, welcome(3, id)),
-        (ClientHello::CURRENT, id, "0104", &of_newest, newest(id)),
+        (up_to(4), id, "0104", &of_newest, newest(id)),
+        (ClientHello::CURRENT, id, "0105", &of_newest, newest(id)),
     ] {
         let bytes = newest(cluster).encode(&hello).expect("encodes");
         assert_eq!([hex(&hello.encode().expect("encodes")), hex(&bytes)], [client_hello, response]);

@@ -53,6 +53,16 @@ pub enum QuotaSource {
     },
     /// The memory for the TTLs of a map that is larger than memory. Only in an error, whose sizes are then those of the TTLs.
     Ttls,
+    /// The room that a member's disk must keep for a merge of all tables. Only in an error, whose sizes are then these two.
+    #[non_exhaustive]
+    Merge {
+        /// Its node id. `None`: the node is alone.
+        id: Option<u64>,
+        /// The bytes that are free there, and those that the map's tables take.
+        space: u64,
+        /// The bytes that the tables, their merge and the log need.
+        needed: u64,
+    },
 }
 
 /// The gauge with the id of the member that determines the quota; 0 if none does.
@@ -66,7 +76,7 @@ impl QuotaSource {
     /// The source as three gauges among a node's counters.
     pub(crate) fn counters(self) -> [(&'static str, u64); 3] {
         let (id, memory, space) = match self {
-            Self::Setting | Self::Ttls => (0, 0, 0),
+            Self::Setting | Self::Ttls | Self::Merge { .. } => (0, 0, 0),
             Self::Disk { id, space } => (id.unwrap_or(0), 0, space),
             Self::Member { id, memory } => (id, memory, 0),
             Self::Process { memory } => (0, memory, 0),
@@ -97,6 +107,10 @@ impl fmt::Display for QuotaSource {
                 write!(f, "the space on the disk of node {id} ({} MiB)", space >> 20)
             }
             Self::Disk { id: None, space } => write!(f, "the space on the disk ({} MiB)", space >> 20),
+            Self::Merge { id: Some(id), .. } => {
+                write!(f, "the room for a merge of the tables on the disk of node {id}")
+            }
+            Self::Merge { id: None, .. } => f.write_str("the room for a merge of the tables on the disk"),
             Self::Ttls => f.write_str("the memory for TTLs, which the sizes are of"),
             Self::Member { id, memory } => write!(f, "the memory of node {id} ({} MiB)", memory >> 20),
             Self::Process { memory } => write!(f, "the memory that the map may use ({} MiB)", memory >> 20),

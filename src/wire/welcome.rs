@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use super::WireError;
 use super::client::Refusal;
 use super::cluster::ClusterUuid;
+use super::quota::QuotaSource;
 use crate::codec;
 
 /// Maximum size of either hello in bytes.
@@ -23,6 +24,8 @@ const PROTOCOL_WITH_CLUSTER_ID: u32 = 3;
 /// The version of release 0.4.0, in which a write batch may hold transactions, and a refusal at the quota says what sets it. Its
 /// welcome also has the node's timing.
 const PROTOCOL_WITH_BATCHED_TRANSACTIONS: u32 = 4;
+/// The version in which a refusal may name the room for a merge, or the limit on open files. Its welcome is that of version 4.
+const PROTOCOL_WITH_NAMED_BOUNDS: u32 = 5;
 /// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
 const CLUSTER_ID_NOTICE_PREFIX: [u8; 2] = [0, 2];
 
@@ -107,7 +110,7 @@ impl From<Option<ClusterUuid>> for ReportedClusterId {
 impl ClientHello {
     /// The hello that this build sends.
     pub const CURRENT: Self =
-        Self { protocol_min: FIRST_CLIENT_PROTOCOL, protocol_max: PROTOCOL_WITH_BATCHED_TRANSACTIONS };
+        Self { protocol_min: FIRST_CLIENT_PROTOCOL, protocol_max: PROTOCOL_WITH_NAMED_BOUNDS };
 
     /// Whether the client understands cluster ids and notices.
     pub fn supports_cluster_id(&self) -> bool {
@@ -116,8 +119,12 @@ impl ClientHello {
 
     /// Replaces a refusal that the client cannot read by one that it can.
     pub fn downgrade_refusal(&self, refusal: &mut Refusal) {
-        let Refusal::AtQuota { used, quota, .. } = *refusal else { return };
-        if !self.supports_cluster_id() {
+        if *refusal == Refusal::NoDescriptors && self.protocol_max < PROTOCOL_WITH_NAMED_BOUNDS {
+            *refusal = Refusal::Busy;
+        }
+        let Refusal::AtQuota { used, quota, set_by } = *refusal else { return };
+        let is_for_room = matches!(set_by, QuotaSource::Merge { .. });
+        if !self.supports_cluster_id() || is_for_room && self.protocol_max < PROTOCOL_WITH_NAMED_BOUNDS {
             // Of the refusals that such a client knows, only this one is final and keeps a write in doubt if it was.
             *refusal = Refusal::NoSpace;
         } else if self.protocol_max < PROTOCOL_WITH_BATCHED_TRANSACTIONS {

@@ -159,6 +159,11 @@ pub trait Fs: Clone + Send + Sync + 'static {
         None
     }
 
+    /// A quota that may bound `dir`, and that [`available_space`](Self::available_space) does not show.
+    fn hidden_quota(&self, _dir: &Path) -> Option<String> {
+        None
+    }
+
     /// What `path` is. `None`: there is nothing, or this file system cannot tell. Changes nothing.
     fn path_kind(&self, _path: &Path) -> io::Result<Option<PathKind>> {
         Ok(None)

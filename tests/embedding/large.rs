@@ -153,7 +153,7 @@ fn tables_stay_in_proportion_to_the_live_pairs_and_shrink_after_deletes() {
 }
 
 #[test]
-fn ttls_are_refused_beyond_their_memory_limit_and_locks_still_work() {
+fn ttls_are_refused_beyond_their_memory_limit_and_locks_and_elections_still_work() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open_with(dir.path(), small_memory_options()).unwrap();
     fill(&map, 1);
@@ -168,8 +168,23 @@ fn ttls_are_refused_beyond_their_memory_limit_and_locks_still_work() {
     );
     map.put_for("t0", "renewed", hour).unwrap();
     map.put("plain", "value").unwrap();
+    let _full = (0..).find_map(|key| map.put_for(format!("u{key}"), "", hour).err());
+    assert!(
+        matches!(map.add("new counter", 1), Err(Error::QuotaExceeded { .. })),
+        "its TTL could not follow"
+    );
+    map.apply(Transaction::new().delete("t1").put_for("t-", "", hour)).unwrap();
+    assert_leases_work(&map);
+}
+
+/// A lock, an election, a claim and a registration.
+fn assert_leases_work(map: &Map) {
+    let hour = Duration::from_secs(3_600);
     let lease = map.lease(hour).unwrap();
     lease.lock("lock").unwrap().release().unwrap();
+    drop(lease.campaign("election", "me").unwrap());
+    drop(lease.claim("claim", "me").unwrap());
+    drop(map.register("registration", "me", hour).unwrap());
 }
 
 #[test]
@@ -245,7 +260,12 @@ async fn a_full_disk_refuses_puts_and_accepts_deletes_that_free_space() {
             break error;
         }
     };
-    assert!(matches!(refused, Error::NoSpace), "{refused:?}");
+    assert!(
+        matches!(refused, Error::QuotaExceeded { set_by: Some(QuotaSource::Merge { .. }), .. }),
+        "{refused:?}"
+    );
+    let lease = map.lease(Duration::from_secs(3_600)).await.unwrap();
+    within_deadline(lease.lock("clean-up")).await.unwrap().release().await.unwrap();
     assert!(matches!(within_deadline(map.compact()).await, Err(Error::NoSpace)));
     map.shutdown().await.unwrap();
 

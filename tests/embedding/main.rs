@@ -32,6 +32,8 @@ mod read_only;
 mod read_snapshots;
 mod reads;
 mod runs;
+mod sharing;
+mod short_runs;
 mod space;
 mod threads;
 mod unknown;

@@ -8,7 +8,7 @@ use tokio::task::JoinHandle;
 
 use super::keeper::check_lease_ttl;
 use super::queue::LeasedKey;
-use crate::clerk::error::Result;
+use crate::clerk::error::{Error, Result};
 use crate::clerk::fork::ForkGuarded;
 use crate::clerk::{Clerk, copy_to_bytes};
 use crate::kv::{Condition, Transacted, Transaction};
@@ -67,9 +67,8 @@ impl Clerk {
         let ((stored, storing), (kept, dropped)) = (oneshot::channel(), oneshot::channel());
         // The task also does the first put: otherwise the key of a cancelled caller would stay until it expires.
         let task = tokio::spawn(async move {
-            let put = clerk.add_lease_mark_if_private_map(Transaction::new().put_for(&key, &value, ttl));
-            let version = match clerk.commit_unconditional(put).await {
-                Ok((version, _)) => version,
+            let version = match clerk.store_registration(&key, &value, ttl).await {
+                Ok(version) => version,
                 Err(error) => return stored.send(Err(error)).or(Ok(())),
             };
             let _cancelled = stored.send(Ok(()));
@@ -79,6 +78,20 @@ impl Clerk {
         });
         storing.await.unwrap_or_else(|_| Err(self.shutdown_error()))?;
         Ok(Registration { clerk: self.clone(), keeper: ForkGuarded::new(Some((kept, task))) })
+    }
+
+    /// Returns the key's version. At a bound the put names the version that it replaces, and so may use the headroom of claims.
+    async fn store_registration(&self, key: &Bytes, value: &Bytes, ttl: Duration) -> Result<u64> {
+        let put = |guards: Transaction| self.add_lease_mark_if_private_map(guards.put_for(key, value, ttl));
+        let refusal = match self.commit_unconditional(put(Transaction::new())).await {
+            Err(refusal @ Error::QuotaExceeded { .. }) => refusal,
+            stored => return stored.map(|(version, _)| version),
+        };
+        let current = self.get(key).await?.map_or(0, |found| found.version);
+        match self.commit(put(Transaction::new().when(Condition::at(key, current)))).await? {
+            Transacted::Done { version, .. } => Ok(version),
+            Transacted::Unmet { .. } => Err(refusal),
+        }
     }
 }
 

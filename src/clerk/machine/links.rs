@@ -34,6 +34,7 @@ impl ClientMachine {
             Refusal::NotLeader { leader } => *leader,
             Refusal::Busy
             | Refusal::NoSpace
+            | Refusal::NoDescriptors
             | Refusal::QuotaExceeded { .. }
             | Refusal::AtQuota { .. }
             | Refusal::TooLarge { .. }

@@ -191,7 +191,10 @@ impl ClientMachine {
                 call.renumbered = true;
                 self.on_session_expired(id);
             }
+            // Not even a cancellation would be applied.
+            Refusal::NoDescriptors if is_doubtful_write => self.end_without_response(id),
             Refusal::NoSpace
+            | Refusal::NoDescriptors
             | Refusal::QuotaExceeded { .. }
             | Refusal::AtQuota { .. }
             | Refusal::TooLarge { .. }

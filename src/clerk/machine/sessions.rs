@@ -75,9 +75,9 @@ impl ClientMachine {
         match body {
             Ok(ResponseBody::Opened { session }) => self.begin_session(session),
             Ok(_) => self.servers.switch_away_from(self.now, server),
-            Err(Refusal::NoSpace) => {
+            Err(refusal @ (Refusal::NoSpace | Refusal::NoDescriptors)) => {
                 self.open_not_before = self.now + BUSY_BACKOFF_RANGE.1;
-                self.fail_blocked_writes(&Refusal::NoSpace);
+                self.fail_blocked_writes(&refusal);
             }
             Err(refusal @ (Refusal::SessionTableFull | Refusal::Stopping)) if self.is_private => {
                 self.fail_blocked_writes(&refusal);

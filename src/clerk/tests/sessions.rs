@@ -113,14 +113,16 @@ fn a_session_open_is_not_resent_while_the_leader_responds_to_other_requests() {
 }
 
 #[test]
-fn a_write_fails_at_once_if_the_session_open_is_refused_for_disk_space() {
-    let mut machine = ClientMachine::new(vec![remote_server(1)], 4);
-    let call = machine.start_write(ms(0), ms(20_000), put_command("first"));
-    machine.take_outputs();
-    machine.on_link_up(ms(1), A);
-    let open = take_only_request(&mut machine, A);
-    respond(&mut machine, 2, A, open.id, Err(Refusal::NoSpace));
-    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(Refusal::NoSpace));
+fn a_write_fails_at_once_if_the_session_open_is_refused_for_disk_space_or_descriptors() {
+    for refusal in [Refusal::NoSpace, Refusal::NoDescriptors] {
+        let mut machine = ClientMachine::new(vec![remote_server(1)], 4);
+        let call = machine.start_write(ms(0), ms(20_000), put_command("first"));
+        machine.take_outputs();
+        machine.on_link_up(ms(1), A);
+        let open = take_only_request(&mut machine, A);
+        respond(&mut machine, 2, A, open.id, Err(refusal.clone()));
+        assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(refusal));
+    }
 }
 
 #[test]

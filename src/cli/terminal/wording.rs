@@ -9,6 +9,7 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
         "keep the directory as it is and do not empty it: start this member while a quorum of the others is running, and it is \
          rebuilt from them; without a quorum, see raftmap restore --help",
     ),
+    ("give the map a third of it with `Clerk::set_quota`", "give its size as --disk-quota"),
     ("`NodeConfig::peers`", "--peers"),
     ("address with `NodeOptions::advertise`", "address with --advertise HOST:PORT"),
     ("`NodeOptions::advertise`", "--advertise"),

@@ -210,6 +210,17 @@ impl StateMachine {
         Some(replaced)
     }
 
+    /// Gives up the files of all tables, and returns the tables that have them. A read that needs one fails from then on.
+    pub fn take_table_files(&mut self) -> Vec<Table> {
+        let tables = self.tables().to_vec();
+        let older =
+            ImmutableLayers::new(self.frozen().cloned(), tables.iter().map(Table::without_file).collect());
+        if let Some(layers) = &mut self.pairs.layers {
+            layers.older = older;
+        }
+        tables
+    }
+
     /// The index up to which this map lacks tables, because it was built from another member's changes. Usually 0.
     pub fn missing_tables_through_index(&self) -> u64 {
         self.tables().first().map_or(0, |oldest| oldest.name().after)

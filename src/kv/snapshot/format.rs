@@ -49,7 +49,7 @@ pub(in crate::kv) const SNAPSHOT_RECORD_HEADER_BYTES: usize = 5;
 const SNAPSHOT_HEAD_RECORD_BYTES: usize = 64;
 const TTL_RECORD_FIXED_BYTES: usize = 8;
 const SNAPSHOT_TABLES_RECORD_BYTES: usize = 8;
-const PAIR_RECORD_FIXED_BYTES: usize = 12;
+pub(in crate::kv) const PAIR_RECORD_FIXED_BYTES: usize = 12;
 const SESSION_RECORD_FIXED_BYTES: usize = 48;
 const ENCODED_CACHED_REPLY_BYTES: usize = 33;
 

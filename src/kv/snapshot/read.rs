@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmap_storage::table::{PairsOrTombstonesPart, Table, TableRecord};
+use raftmap_storage::table::{PairsOrTombstonesPart, RECORD_OVERHEAD_BYTES, Table, TableRecord};
 use raftmap_storage::types::Position;
 use thiserror::Error;
 
@@ -17,6 +17,7 @@ use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
 use crate::kv::store::builder::PairStoreBuilder;
+use crate::kv::store::footprint::{PAIR_FOOTPRINT_BYTES, TTL_FOOTPRINT_BYTES};
 use crate::kv::store::pairs::PairStore;
 use crate::kv::store::ttl::KeyExpiryIndex;
 use crate::kv::transaction::CONDITIONS_AND_STEPS_MAX;
@@ -90,6 +91,15 @@ pub struct SnapshotDecoder {
     failed: Option<SnapshotDecodeError>,
 }
 
+/// About the memory that a snapshot's map takes.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FootprintEstimate {
+    /// With all pairs in memory.
+    pub(crate) bytes: u64,
+    /// With the pairs in tables.
+    pub(crate) ttl_bytes: u64,
+}
+
 /// A content that was validated, without its pairs.
 #[derive(Debug)]
 pub(crate) struct SnapshotWithoutPairs {
@@ -126,6 +136,8 @@ impl SnapshotWithoutPairs {
     }
 }
 
+/// The head record ends within this many bytes.
+const HEAD_SEARCH_BYTES: usize = 256;
 const TTL_OF_ABSENT_KEY_MESSAGE: &str = "TTL of an absent key";
 
 #[derive(Clone, Copy, Debug)]
@@ -234,6 +246,26 @@ impl SnapshotDecoder {
     ) -> Result<(Position, Limits, (u64, u64)), SnapshotDecodeError> {
         let SnapshotHeadRecord { applied, limits, pairs, .. } = self.head;
         self.check_complete().map(|()| (applied, limits, (pairs, self.data_bytes.unwrap_or(0))))
+    }
+
+    /// For a content of `length` bytes that begins with `start`.
+    pub(crate) fn estimate_footprint(start: &[u8], length: u64) -> FootprintEstimate {
+        let mut decoder = Self::without_keeping_pairs();
+        let _found_again_by_the_load = decoder.feed(&start[..start.len().min(HEAD_SEARCH_BYTES)]);
+        // No record is shorter than its header.
+        let [pairs, ttls] = [decoder.head.pairs, decoder.head.ttls]
+            .map(|count| count.min(length / SNAPSHOT_RECORD_HEADER_BYTES as u64));
+        let beyond_record = PAIR_FOOTPRINT_BYTES
+            - (SNAPSHOT_RECORD_HEADER_BYTES + super::format::PAIR_RECORD_FIXED_BYTES) as u64;
+        let ttl_bytes = ttls * TTL_FOOTPRINT_BYTES;
+        FootprintEstimate { bytes: length + pairs * beyond_record + ttl_bytes, ttl_bytes }
+    }
+
+    /// The [`StateMachine::bytes_if_merged_into_one_table`] of a content without pairs that begins with these bytes.
+    pub(crate) fn live_bytes_of(start: &[u8]) -> Option<u64> {
+        let mut decoder = Self::without_keeping_pairs();
+        decoder.feed(start).ok()?;
+        Some(decoder.data_bytes?.saturating_add(decoder.head.pairs.saturating_mul(RECORD_OVERHEAD_BYTES)))
     }
 
     /// As [`SnapshotDecoder::check_complete_with_pairs`], and returns what a decoder [`without_keeping_pairs`](Self::without_keeping_pairs) has kept.

@@ -62,6 +62,11 @@ impl SnapshotImage {
         self.machine.pairs.layers = Some(StorageLayers::above_tables(Vec::new(), self.applied().index.0));
     }
 
+    /// As [`StateMachine::take_table_files`]. Its frozen tree can still be written.
+    pub(crate) fn release_table_files(&mut self) {
+        self.machine.take_table_files();
+    }
+
     /// The leased keys, which the content of a snapshot does not tell from other keys with a TTL.
     pub(crate) fn keys_held_by_leases(&self) -> impl Iterator<Item = crate::kv::LeasedKeyExpiry> {
         self.machine.leased_keys()

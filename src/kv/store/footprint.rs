@@ -9,12 +9,12 @@ use crate::kv::machine::StateMachine;
 use crate::kv::operation::WriteOperation;
 use crate::kv::query::history::KeyEffect;
 use crate::kv::snapshot::format::StoredPair;
-use crate::kv::transaction::{Condition, PUSHED_KEY_SUFFIX_DIGITS};
+use crate::kv::transaction::{Condition, PUSHED_KEY_SUFFIX_DIGITS, TransactionWriteStep};
 
 /// The overhead of a pair: its header, and its share of a page and of the tree.
 pub(in crate::kv) const PAIR_FOOTPRINT_BYTES: u64 = 64;
 /// The overhead of a TTL, in addition to two more copies of its key.
-const TTL_FOOTPRINT_BYTES: u64 = 160;
+pub(in crate::kv) const TTL_FOOTPRINT_BYTES: u64 = 160;
 /// Digits of the longest number that an addition stores.
 const COUNTER_VALUE_DIGITS_MAX: u64 = 20;
 
@@ -25,6 +25,8 @@ pub struct FootprintGrowth {
     pub net: u64,
     /// What it adds, ignoring what it frees under other keys. At least `net`.
     pub gross: u64,
+    /// The part of `net` that is due to TTLs, even if the whole is 0. A new counter counts as if it had one.
+    pub ttl_net: u64,
     /// The keys that it stores or removes.
     pub changed: Vec<Vec<u8>>,
     /// Those of `changed` that it removes or makes smaller.
@@ -94,14 +96,6 @@ impl WriteOperation<'_> {
         }
     }
 
-    /// Whether it has the shape with which a lock joins its queue.
-    pub(crate) fn looks_like_lock_queue_join(&self) -> bool {
-        let joins = |step: TransactionStepRef<'_>| {
-            step.verb == TransactionWriteStepKind::Insert && step.value.is_empty()
-        };
-        matches!(self, Self::Transaction(it) if it.step_count == 1 && it.steps().all(joins))
-    }
-
     /// Whether it may put much more into the tree than its own bytes: a copy of a value that a table holds, or a
     /// thousand tombstones.
     pub(crate) fn may_amplify_writes(&self) -> bool {
@@ -114,6 +108,17 @@ impl WriteOperation<'_> {
     }
 }
 
+/// The most that a TTL adds for a key, or for one that is pushed under this prefix.
+fn ttl_bytes_of(key: &[u8]) -> u64 {
+    TTL_FOOTPRINT_BYTES + 2 * (key.len() + PUSHED_KEY_SUFFIX_DIGITS) as u64
+}
+
+/// Whether a step changes a value and leaves its TTL alone, as one of a counter does. The TTL of a new counter often comes with
+/// the next write, and one that never got it would block its client for ever. So it is not created without room for one.
+fn keeps_ttl(step: &TransactionStepRef<'_>) -> bool {
+    matches!(step.verb, TransactionWriteStepKind::Add { .. } | TransactionWriteStepKind::Replace)
+}
+
 impl StateMachine {
     /// The part of the [`footprint`](Self::footprint) that is due to TTLs. They stay in memory, also with tables.
     pub(crate) fn ttl_bytes(&self) -> u64 {
@@ -123,11 +128,11 @@ impl StateMachine {
     /// An upper bound of what a write adds to [`ttl_bytes`](Self::ttl_bytes) if it is applied next.
     pub(crate) fn ttl_bytes_growth_bound(&self, operation: WriteOperation<'_>) -> u64 {
         let WriteOperation::Transaction(transaction) = operation else { return 0 };
-        let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some());
+        let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some() || keeps_ttl(step));
         let new = with_ttl.filter(|step| {
             step.verb == TransactionWriteStepKind::Insert || !self.pairs.ttls.expiries.contains_key(step.key)
         });
-        new.map(|step| TTL_FOOTPRINT_BYTES + 2 * (step.key.len() + PUSHED_KEY_SUFFIX_DIGITS) as u64).sum()
+        new.map(|step| ttl_bytes_of(step.key)).sum()
     }
 
     /// Bytes of all keys and values, plus the overhead of each pair and each TTL.
@@ -187,8 +192,35 @@ impl StateMachine {
         }
         let net = trial.footprint().saturating_sub(self.footprint());
         let adds_only_ttls = trial.footprint_without_ttls() <= self.pairs.footprint_without_ttls();
+        let ttl_bytes =
+            trial.footprint() - trial.footprint_without_ttls() + self.ttl_bytes_of_new_counters(request)?;
+        let ttl_net = ttl_bytes.saturating_sub(self.ttl_bytes());
         let conditions = self.condition_state(&conditions)?;
-        Ok(FootprintGrowth { net, gross: added.max(net), changed, freed, adds_only_ttls, conditions })
+        Ok(FootprintGrowth {
+            net,
+            ttl_net,
+            gross: added.max(net),
+            changed,
+            freed,
+            adds_only_ttls,
+            conditions,
+        })
+    }
+
+    /// See [`keeps_ttl`].
+    fn ttl_bytes_of_new_counters(&self, request: &StateMachineRequest) -> ReadResult<u64> {
+        let StateMachineRequest::Transact { transact, .. } = request else { return Ok(0) };
+        let mut bytes = 0;
+        for step in transact.transaction.parts().1 {
+            if let TransactionWriteStep::Add { key, ttl_ms: None, .. }
+            | TransactionWriteStep::Replace { key, .. } = step
+                && !self.sessions.has_executed(transact.id)
+                && self.pairs.find(key)?.is_none()
+            {
+                bytes += ttl_bytes_of(key);
+            }
+        }
+        Ok(bytes)
     }
 
     fn condition_state(&self, conditions: &[Condition]) -> ReadResult<WriteConditionState> {

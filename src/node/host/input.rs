@@ -11,6 +11,7 @@ use crate::kv::{SessionOwner, StateMachine};
 use crate::node::host::ReplicaEffects;
 use crate::node::membership::{AddressProbeResult, LeaderResponse, PeerEvent};
 use crate::node::stop::StopReason;
+use crate::node::tables::intake::RefusedSnapshot;
 use crate::node::tables::jobs::TableEvent;
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, EvictedEntriesReadError, Incarnation, Message};
@@ -86,6 +87,10 @@ pub enum ReplicaInput {
     SnapshotWritten(Result<SnapshotId, SnapshotError>),
     /// A leader's snapshot has arrived, is published under its name and has been read into a map.
     SnapshotArrived(Box<ReceivedSnapshot>),
+    /// Another map has changed this one's share of the process.
+    ProcessShareChanged,
+    /// The disk had no room for a leader's snapshot.
+    SnapshotRefused(RefusedSnapshot),
     /// The transfer of a snapshot to a member ended.
     SnapshotSent {
         /// The member.

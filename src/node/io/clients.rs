@@ -35,7 +35,7 @@ pub struct ConnectedClients {
 fn refusal_counter_name(refusal: &Refusal) -> &'static str {
     match refusal {
         Refusal::NotLeader { .. } => "node_refused_not_leader",
-        Refusal::Busy => "node_refused_busy",
+        Refusal::Busy | Refusal::NoDescriptors => "node_refused_busy",
         Refusal::NoSpace => "node_refused_no_space",
         Refusal::QuotaExceeded { .. } | Refusal::AtQuota { .. } => "node_refused_quota",
         Refusal::NotAllowed | Refusal::PermissionDenied { .. } => "node_refused_not_allowed",

@@ -12,10 +12,11 @@ use tokio::sync::{mpsc, watch};
 
 use super::free_space::FreeDiskSpaceCache;
 use super::peers::PeerSender;
+use super::process::{self, ProcessRegistration};
 use super::reachability::AddressProber;
 use super::state_files::StateFiles;
 use crate::clerk::machine::MapLentForInProcessReads;
-use crate::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
+use crate::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects, UsageResponse};
 use crate::node::log::threads::LogWriterHandle;
 use crate::node::membership::files::{StateFileWrite, StateFileWriteError};
 use crate::node::membership::revocation;
@@ -25,7 +26,9 @@ use crate::node::replica::{BackgroundJob, ClientId, LatencyKind, WallClockAnchor
 use crate::node::shared::{SharedNodeState, lock};
 use crate::node::snapshot::jobs::JobSender;
 use crate::node::snapshot::receive::{SnapshotProgressGauge, SnapshotReceiveProgress};
+use crate::node::start::memory;
 use crate::node::stop::StopReason;
+use crate::node::tables::memory::MapUsage;
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Outbound, SoftState};
 use crate::wire::client::Response;
@@ -58,6 +61,8 @@ pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
     pub(in crate::node) memory: Option<u64>,
     /// The usable memory as the start has just found it, which answers the first poll.
     pub(in crate::node) memory_at_start: Cell<Option<u64>>,
+    /// `None`: the node was opened with sizes of its own.
+    pub(in crate::node) registration: Option<ProcessRegistration>,
 }
 
 impl<F: Fs> ProductionReplicaHost<F> {
@@ -203,7 +208,21 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
     }
 
     fn usable_memory(&self) -> Option<u64> {
-        self.memory_at_start.take().or_else(|| crate::node::start::memory::usable_memory(self.memory))
+        self.memory_at_start.take().or_else(|| {
+            let usable = memory::usable_memory(self.memory)?;
+            if self.memory.is_none() {
+                memory::warn_once_if_nearly_used_up(usable);
+            }
+            Some(usable)
+        })
+    }
+
+    fn report_usage(&self, usage: MapUsage) -> UsageResponse {
+        self.registration.as_ref().map_or(UsageResponse::ALONE, |registration| registration.report(usage))
+    }
+
+    fn lacks_descriptors(&self) -> bool {
+        process::lacks_descriptors()
     }
 
     fn monotonic_time(&self) -> Duration {
@@ -239,9 +258,7 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
         };
         // A file system without a limit reports the maximum.
         counters.extend(free.filter(|free| *free < u64::MAX).map(|free| (DISK_FREE_GAUGE, free)));
-        counters.extend(
-            crate::node::start::memory::resident_memory().map(|bytes| (RESIDENT_MEMORY_GAUGE, bytes)),
-        );
+        counters.extend(memory::resident_memory().map(|bytes| (RESIDENT_MEMORY_GAUGE, bytes)));
         counters
     }
 }

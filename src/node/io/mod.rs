@@ -10,6 +10,7 @@ pub(super) mod local;
 pub mod peers;
 mod permissions;
 mod private_files;
+pub mod process;
 pub(super) mod reachability;
 mod remote_client;
 pub(super) mod renewal;

@@ -27,6 +27,11 @@ impl Membership {
         self.peers_accepting_table_reports().any(|connected| connected == peer)
     }
 
+    /// Whether this node has a connection to `peer`.
+    pub fn is_connected_peer(&self, peer: NodeId) -> bool {
+        self.admission.peers.connected().any(|connected| connected.id == peer)
+    }
+
     /// The bytes that a peer's disk has for tables, as it has last reported them.
     pub fn peer_disk_bytes_for_tables(&self, peer: NodeId) -> Option<u64> {
         self.admission.peers.get(peer)?.last_start?.disk_space

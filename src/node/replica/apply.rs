@@ -264,7 +264,11 @@ impl Replica {
     fn after_apply(&mut self, entries: &[Entry], host: &mut impl ReplicaHost) {
         let Some(last) = entries.last() else { return };
         self.raft.on_applied(last.position.index);
-        self.quota_accounting.release_through(last.position.index);
+        if self.process.is_divided() {
+            // A private map has no follower that could ask for them before their segment is sealed.
+            self.raft.mark_evictable_through(last.position.index);
+        }
+        self.admission.release_through(last.position.index);
         self.throttle_snapshot_writing(host);
         if self.tables.should_throttle_merges(entries) {
             host.request_snapshot_or_merge_pause();

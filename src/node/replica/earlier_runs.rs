@@ -36,6 +36,7 @@ impl Replica {
         self.raft.skip_upgrade_wait(Version::V2);
         self.private_time = Some(PrivateMapClocks::new(wall_clock, &mut self.expiry));
         self.cleanup = Some(StartupCleanup::default());
+        self.tables.defer_work();
     }
 
     /// Whether the map may still hold what earlier runs have left, and reads wait for its removal. They do not on a full disk.

@@ -4,7 +4,9 @@
 
 use std::time::Duration;
 
-use crate::config::duration_to_ticks;
+use raftmap_storage::types::Index;
+
+use crate::config::{RAFT_TICK, duration_to_ticks};
 use crate::kv::{LogTime, StateMachine};
 
 /// Maximum time counted between two clock readings. A leader reads the clock at each tick, so a longer gap means that its process
@@ -21,6 +23,9 @@ const UNLOGGED_TIME_MS_MAX: u64 = 5_000;
 /// Log time that may pass without an entry at the start of a term, while there are keys with a TTL. The allowance doubles up to
 /// `UNLOGGED_TIME_MS_MAX`, so that at least half of a short term's time counts towards TTLs.
 const UNLOGGED_TIME_MS_MAX_AT_TERM_START: u64 = 250;
+
+/// The longest pause between two entries that remove expired keys.
+const REMOVAL_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// For what, besides expired keys, the leader proposes an entry that only advances log time.
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +47,16 @@ pub(super) struct LogClock {
     latest: LogTime,
     /// Ticks until the next entry that only advances log time may be proposed.
     ticks_until_entry: u32,
+    removal: RemovalPace,
     pub(super) policy: LogTimeEntryPolicy,
+}
+
+/// Many keys may expire at once, and writes wait behind the entries that remove them. So one such entry is in the log at a time,
+/// and the pause after it is as long as it has taken.
+#[derive(Clone, Copy, Debug)]
+enum RemovalPace {
+    Unapplied { index: Index, proposed_at: Duration },
+    PausedUntil(Duration),
 }
 
 impl LogClock {
@@ -54,6 +68,7 @@ impl LogClock {
             last_reading: Duration::ZERO,
             latest,
             ticks_until_entry: 0,
+            removal: RemovalPace::PausedUntil(Duration::ZERO),
             policy,
         }
     }
@@ -117,18 +132,43 @@ impl LogClock {
             .map(|due| Duration::from_millis(due.0.saturating_sub(self.latest.0)))
     }
 
-    pub(super) fn tick(&mut self) {
+    pub(super) fn tick(&mut self, now: Duration, applied: Index) {
         self.ticks_until_entry = self.ticks_until_entry.saturating_sub(1);
+        if let RemovalPace::Unapplied { index, proposed_at } = self.removal
+            && index <= applied
+        {
+            // Only an entry that has taken longer than a tick is measured. After the last one the node may have slept.
+            let took = now.saturating_sub(proposed_at).saturating_sub(RAFT_TICK);
+            self.removal = RemovalPace::PausedUntil(now + took.min(REMOVAL_PAUSE_MAX));
+        }
+    }
+
+    /// The entry at `index` removes expired keys.
+    pub(super) fn on_removal_proposed(&mut self, now: Duration, index: Index) {
+        self.removal = RemovalPace::Unapplied { index, proposed_at: now };
+    }
+
+    /// An entry of an earlier term may never be applied.
+    pub(super) fn forget_removal(&mut self) {
+        self.removal = RemovalPace::PausedUntil(Duration::ZERO);
+    }
+
+    fn is_removal_paced(&self, now: Duration, has_left_keys: bool) -> bool {
+        match self.removal {
+            RemovalPace::Unapplied { .. } => true,
+            RemovalPace::PausedUntil(end) => has_left_keys && now < end,
+        }
     }
 
     /// Whether the leader should propose an entry now, because log time stands still without writes. If so, a pause begins.
     pub(super) fn poll_time_entry(&mut self, now: Duration, map: &StateMachine) -> bool {
+        let is_paced = self.is_removal_paced(now, map.has_expired_keys());
         let (now, key_expiry, due) =
             (self.log_time_at(now), map.next_key_expiry(), self.next_time_entry_log_time(map));
         if key_expiry.is_some() {
             self.ticks_until_entry = self.ticks_until_entry.min(TTL_TIME_ENTRY_INTERVAL_TICKS);
         }
-        if self.ticks_until_entry > 0 || due.is_none_or(|due| due > now) {
+        if is_paced || self.ticks_until_entry > 0 || due.is_none_or(|due| due > now) {
             return false;
         }
         self.ticks_until_entry = match key_expiry {
@@ -177,6 +217,17 @@ mod tests {
         assert_eq!(clock.log_time_at(Duration::from_millis(10_500)), LogTime(500));
         assert_eq!(clock.log_time_at(Duration::from_secs(86_400)), LogTime(1_500));
         assert_eq!(clock.log_time_at(Duration::from_millis(86_400_010)), LogTime(1_510));
+    }
+
+    #[test]
+    fn the_next_removal_waits_until_the_last_is_applied_and_then_as_long_again() {
+        let (mut clock, millis) = (LogClock::new(LogTime(0)), Duration::from_millis);
+        clock.on_removal_proposed(millis(100), Index(7));
+        clock.tick(millis(150), Index(6));
+        assert!(clock.is_removal_paced(millis(9_000), true));
+        clock.tick(millis(160), Index(7));
+        assert!(clock.is_removal_paced(millis(200), true));
+        assert!(!clock.is_removal_paced(millis(210), true));
     }
 
     #[test]

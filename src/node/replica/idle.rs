@@ -24,7 +24,8 @@ impl Replica {
             && !self.membership.needs_next_tick()
             && self.member_requests.is_empty()
             && self.soft_state.leader.is_some()
-            && !self.map.has_expired_keys();
+            && !self.map.has_expired_keys()
+            && !self.move_to_tables_needs_entry();
         if !is_quiet {
             return 1;
         }
@@ -32,6 +33,7 @@ impl Replica {
             && self.membership.is_quiescent()
             && self.snapshot.has_no_retry_pending()
             && !self.tables.has_retry_pending()
+            && !self.descriptors.has_timed_out
             && !self.is_disk_full();
         if !is_at_rest {
             return self.raft.ticks_until_due().min(IDLE_DEFERRED_TICKS_MAX);

@@ -66,6 +66,8 @@ impl Replica {
                 self.send_snapshot_to_waiting_peers(is_written, host);
             }
             ReplicaInput::SnapshotArrived(arrived) => self.on_snapshot_received(*arrived, host),
+            ReplicaInput::ProcessShareChanged => self.process.invalidate(),
+            ReplicaInput::SnapshotRefused(refused) => self.on_snapshot_refused(refused, host),
             ReplicaInput::SnapshotSent { peer, result } => {
                 self.transfers.on_sent(peer, result);
                 self.raft.on_snapshot_transfer_result(peer, result);
@@ -194,10 +196,12 @@ impl Replica {
         if self.apply_waits_for_space() {
             self.pending.fail_unapplied_reads(&Refusal::NoSpace, host);
         }
-        self.expiry.tick();
+        self.watch_descriptors(now, host);
+        self.expiry.tick(now, self.map.applied_index());
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
         self.update_private_map_log_time(now, host);
         self.maybe_propose_time_entry(now);
+        self.propose_entry_for_move_to_tables(now);
         self.advance_transaction_turns(now, host);
     }
 }

@@ -60,5 +60,14 @@ impl Replica {
         (ticks == 0 || succeeded)
             && !self.awaits_membership_change(leaving)
             && !self.must_finish_writes_before_stop()
+            && !self.must_finish_work_before_stop()
+    }
+
+    /// Whether a private map has [work](crate::node::tables) that its next run would begin again, and that nothing holds up.
+    fn must_finish_work_before_stop(&self) -> bool {
+        self.private_time.is_some()
+            && (self.snapshot.is_writing() || self.tables.has_work_to_finish(&self.map))
+            && !self.is_disk_full()
+            && !self.descriptors.has_timed_out
     }
 }

@@ -43,6 +43,7 @@ impl Replica {
         now: Duration,
         host: &mut impl ReplicaHost,
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
+        self.report_usage(host);
         self.check_fault()?;
         self.transfer_leadership_if_stopping(now);
         self.answer_members_requests(host);
@@ -67,6 +68,8 @@ impl Replica {
             }
         }
         let has_applied = self.apply_backlog(now, host)?;
+        self.report_usage(host);
+        self.check_fault()?;
         let has_cleaned = self.advance_startup_cleanup(now, host);
         self.discard_late_received_snapshots(host);
         self.maybe_snapshot(host);
@@ -183,10 +186,11 @@ impl Replica {
         self.counters.leader_changes += u64::from(is_new && state.leader.is_some());
         self.soft_state = state;
         self.write_latencies.forget_in_flight();
-        self.quota_accounting.release_through(Index(u64::MAX));
+        self.admission.release_through(Index(u64::MAX));
         self.leader_address = state.leader.and_then(|id| self.redirect_socket_of(id));
         if state.role == RoleKind::Leader {
             self.expiry.restart_at(now, self.map.log_time());
+            self.expiry.forget_removal();
         } else if was_leader {
             // Our entries may still commit under the next leader, so their outcome is unknown.
             self.pending.fail_all(&Refusal::Lost, &self.not_leader_refusal(), host);

@@ -70,6 +70,13 @@ impl SnapshotState {
         self.frozen_image.iter_mut().for_each(|(image, _)| image.release_pairs());
     }
 
+    /// The map has given up the files of its tables.
+    pub(super) fn on_tables_dropped(&mut self) {
+        for (image, _) in self.frozen_image.iter_mut().chain(&mut self.awaiting_durable_log) {
+            image.release_table_files();
+        }
+    }
+
     /// The length of the latest snapshot.
     pub(super) fn latest_bytes(&self) -> u64 {
         self.latest.map_or(0, |latest| latest.length)
@@ -123,8 +130,12 @@ impl Replica {
     /// Updates the log's bound after the latest snapshot has changed.
     pub(super) fn update_log_bound(&mut self) {
         self.snapshot.largest_map_bytes = 0;
-        self.raft.keep_compacted_bytes_for_followers(self.tables.trailing_log_bytes(&self.map));
+        self.update_trailing_log();
         self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
+    }
+
+    pub(super) fn update_trailing_log(&mut self) {
+        self.raft.keep_trailing_log(self.tables.trailing_log(&self.map, self.view()));
     }
 
     /// Lets a long log grow with the map between two snapshots. A snapshot amid a load would only copy what the log holds.
@@ -150,6 +161,12 @@ impl Replica {
     pub(super) fn maybe_snapshot(&mut self, host: &mut impl ReplicaHost) {
         self.grow_log_bound_with_map();
         self.advance_space_reclaiming_compaction(host);
+        if self.tables.is_deferring_work() {
+            if !self.needs_snapshot_to_go_on() {
+                return;
+            }
+            self.tables.allow_work();
+        }
         if self.snapshot.awaiting_durable_log.is_none()
             && (self.is_snapshot_due() || self.compaction_needs_snapshot())
         {
@@ -163,6 +180,13 @@ impl Replica {
         }
     }
 
+    /// Whether the log, the memory or the disk is full.
+    fn needs_snapshot_to_go_on(&self) -> bool {
+        !self.raft.has_room_for_entries()
+            || self.tables.is_move_due(&self.map, self.view())
+            || self.tables.apply_awaits_freeze(&self.map, self.view())
+    }
+
     fn take_snapshot(&mut self, host: &mut impl ReplicaHost) {
         let may_freeze = !self.backlog.has_running_job() && !self.tables.flush_awaits_merges(&self.map);
         let must_freeze = self.map.frozen().is_none() && self.tables.is_tree_full(&self.map);
@@ -174,7 +198,7 @@ impl Replica {
             && self.map.applied_index() > self.snapshot.latest_index()
         {
             if !may_freeze {
-                return;
+                return self.tables.on_flush_delayed();
             }
             self.withdraw_lent_map(host);
             self.tables.freeze(&mut self.map);

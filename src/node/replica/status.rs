@@ -108,13 +108,15 @@ impl Replica {
                 self.raft.status().id
             )
         };
-        let damage = || self.tables.damage_message(&self.map, self.view());
+        let damage = self.tables.damage_message(self.view()).filter(|_| self.tables.awaits_repair());
+        let room = self.tables.room_message(&self.map, self.view());
+        let tables = damage.into_iter().chain(room).reduce(|damage, room| format!("{damage}; {room}"));
         NodeInfo {
             waits_for: self
                 .membership
                 .reason_not_in_cluster(&self.raft)
                 .or_else(|| self.raft.is_in_startup_check().then(startup_wait))
-                .or_else(|| self.tables.awaits_repair().then(damage)?),
+                .or(tables),
             removed: configuration.closed.iter().map(|id| id.0).collect(),
             revoked: configuration.revoked.iter().copied().collect(),
             limits: self.raft.is_bootstrapped().then(|| *self.map.limits()),

@@ -4,15 +4,44 @@
 use std::time::Duration;
 
 use raftmap_storage::table::{Table, TableError};
+use raftmap_storage::types::NodeId;
 
 use super::{BackgroundJob, Replica, ReplicaHost};
+use crate::node::membership::Membership;
 use crate::node::membership::files::StateFileWrite;
 use crate::node::stop::StopReason;
 use crate::node::tables::damage::{ScrubResumeMark, TableDamage};
+use crate::node::tables::intake::RefusedSnapshot;
 use crate::node::tables::jobs::{TableEvent, TableJob};
 use crate::node::tables::{ReplicaView, ScrubFinding};
-use crate::raft::RoleKind;
+use crate::node::transfers::Transfers;
+use crate::raft::{Raft, RoleKind};
 use crate::wire::client::Refusal;
+
+/// What a replica knows of the voters besides itself.
+struct OtherVoters<'a> {
+    raft: &'a Raft,
+    membership: &'a Membership,
+    transfers: &'a Transfers,
+}
+
+impl OtherVoters<'_> {
+    fn is_sound(&self, voter: NodeId) -> bool {
+        self.membership.is_connected_peer(voter) && !self.transfers.is_damaged(voter)
+    }
+
+    /// Whether they could rebuild this member, if it were restarted without its tables.
+    fn are_sound_quorum(&self) -> bool {
+        self.raft.configuration().is_quorum(|voter| self.is_sound(voter.id))
+    }
+
+    /// Whether they can also go on taking writes without it.
+    fn are_quorum_with_room(&self) -> bool {
+        let has_room =
+            |voter| self.transfers.reports().get(&voter).is_none_or(|report| !report.is_low_on_space);
+        self.raft.configuration().is_quorum(|voter| self.is_sound(voter.id) && has_room(voter.id))
+    }
+}
 
 impl Replica {
     /// Sets what the start has found: the bytes that the disk has for tables, and whether it has built a table from the snapshot.
@@ -27,7 +56,7 @@ impl Replica {
 
     /// What the rules for tables may know of this replica.
     #[inline]
-    pub(super) fn view(&self) -> ReplicaView {
+    pub fn view(&self) -> ReplicaView {
         let configuration = self.raft.configuration();
         let mut voters = configuration.voters().chain(configuration.outgoing());
         ReplicaView {
@@ -42,6 +71,8 @@ impl Replica {
                 .allows_tables(),
             is_writing_snapshot: self.snapshot.is_writing(),
             is_streaming: self.transfers.is_streaming(),
+            is_sending_file: self.transfers.is_sending_file(),
+            is_outrun: self.raft.is_outrun(),
             is_disk_full: self.is_disk_full(),
             log_file_bytes: self.disk.disk_bytes,
         }
@@ -57,7 +88,7 @@ impl Replica {
         if let Some(job) = self.tables.tick(now, &self.map, self.view()) {
             host.start_job(BackgroundJob::Tables(job));
         }
-        self.transfers.tick();
+        self.tick_transfers();
         self.broadcast_table_report(host);
     }
 
@@ -72,7 +103,7 @@ impl Replica {
             self.withdraw_lent_map(host);
             self.tables.adopt(&mut self.map, table);
         }
-        if self.tables.are_too_many_held() && self.read_snapshots.release_oldest() {
+        if self.tables.are_too_many_held(&self.map, self.view()) && self.read_snapshots.release_oldest() {
             sometimes!("a read snapshot held too many tables");
         }
         for job in self.tables.due_jobs(&self.map, self.view()) {
@@ -107,9 +138,31 @@ impl Replica {
             TableEvent::Swept { disk_space, is_complete } => {
                 self.tables.on_swept(now, disk_space, is_complete);
                 self.update_quota();
+                if self.tables.log_bound(&self.map).is_some() {
+                    self.update_log_bound();
+                }
                 self.broadcast_table_report(host);
             }
         }
+    }
+
+    /// The disk had no room for a leader's snapshot.
+    pub(super) fn on_snapshot_refused(&mut self, refused: RefusedSnapshot, host: &mut impl ReplicaHost) {
+        let is_outrun = self.raft.is_outrun() || refused.index > self.raft.last_index();
+        let is_dispensable = (is_outrun || self.tables.awaits_repair())
+            && self.tables.can_be_repaired(self.view())
+            && self.others().are_sound_quorum();
+        if self.tables.on_snapshot_refused(&self.map, refused) && is_dispensable {
+            self.withdraw_lent_map(host);
+            self.tables.drop_all(&mut self.map);
+            self.snapshot.on_tables_dropped();
+            self.update_repair(host);
+        }
+        self.broadcast_table_report(host);
+    }
+
+    fn others(&self) -> OtherVoters<'_> {
+        OtherVoters { raft: &self.raft, membership: &self.membership, transfers: &self.transfers }
     }
 
     fn on_flushed(&mut self, table: Table, host: &mut impl ReplicaHost) {
@@ -139,7 +192,7 @@ impl Replica {
     /// Work that needs the lost bytes has failed.
     pub(super) fn on_needed_block_damaged(&mut self, damage: TableDamage, host: &mut impl ReplicaHost) {
         if self.record_damage(damage, host) && !self.tables.awaits_repair() {
-            self.fault = self.tables.damage_message(&self.map, self.view()).map(StopReason::Storage);
+            self.fault = self.tables.damage_message(self.view()).map(StopReason::Storage);
         }
     }
 
@@ -162,7 +215,10 @@ impl Replica {
 
     /// Begins or ends the wait for a repair, if the damage, the map or the configuration calls for that.
     pub(super) fn update_repair(&mut self, host: &mut impl ReplicaHost) {
-        if !self.tables.update_repair(&self.map, self.view()) {
+        let view = self.view();
+        let others =
+            OtherVoters { raft: &self.raft, membership: &self.membership, transfers: &self.transfers };
+        if !self.tables.update_repair(&self.map, view, || others.are_quorum_with_room()) {
             return;
         }
         self.raft.set_needs_snapshot(self.tables.awaits_repair());

@@ -1,5 +1,6 @@
 //! Writes on the leader: from a request to its entry.
 
+pub(super) mod admission;
 mod full_disk;
 mod headroom;
 mod log_space;
@@ -119,6 +120,9 @@ impl Replica {
 
     /// Whether there is room for one more write, on the disk and among the pending ones.
     fn check_disk_and_pending_write_limit(&self) -> Result<(), Refusal> {
+        if self.descriptors.has_timed_out {
+            return Err(Refusal::NoDescriptors);
+        }
         if self.raft.is_disk_full() {
             sometimes!("a write was refused for a full disk");
             return Err(Refusal::NoSpace);
@@ -163,21 +167,13 @@ impl Replica {
             self.pending.add_write(position, retry_id, origin);
             return Ok(());
         }
+        self.tables.allow_work();
         self.check_disk_and_pending_write_limit()?;
-        let ttl_growth =
-            if self.map_exceeds_a_voters_memory() { self.check_table_bounds(now, operation)? } else { 0 };
-        let growth = operation.footprint_growth_bound();
-        let mut exemption = None;
-        if let Some(quota) = self.quota_if_request_may_exceed(growth)? {
-            let request = write.into();
-            let Ok(growth) = tried.map_or_else(|| self.map.growth_of(&request), Ok) else {
-                return self.start_cold_quota_check(origin, request, host);
-            };
-            exemption = self.check_growth_fits_quota(now, quota, &request, growth)?;
-        }
+        let Some(reservation) = self.admit(now, write, tried)? else {
+            return self.start_cold_quota_check(origin, write.into(), host);
+        };
         let position = self.append_write(at, write, host)?;
-        self.quota_accounting.reserve(position.index, growth, exemption);
-        self.quota_accounting.reserve_for_ttls(position.index, ttl_growth);
+        self.admission.reserve(position.index, reservation);
         self.pending.add_write(position, retry_id, origin);
         self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())
@@ -225,7 +221,7 @@ impl Replica {
     }
 
     /// Appends one entry, stamped with log time.
-    fn append_stamped_request(
+    pub(super) fn append_stamped_request(
         &mut self,
         now: Duration,
         request: kv::StateMachineRequest,
@@ -268,7 +264,13 @@ impl Replica {
             && self.expiry.poll_time_entry(now, &self.map)
         {
             sometimes!("a leader proposed an entry only to advance log time");
-            let _retried_after_the_pause = self.append_stamped_request(now, kv::StateMachineRequest::Tick);
+            let removes_keys = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
+            // A refused entry is proposed again after the pause.
+            if let Ok(position) = self.append_stamped_request(now, kv::StateMachineRequest::Tick)
+                && removes_keys
+            {
+                self.expiry.on_removal_proposed(now, position.index);
+            }
         }
     }
 

@@ -10,6 +10,7 @@ use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap_storage::types::{ClusterId, Position};
 
 use crate::kv::{SnapshotDecodeError, SnapshotDecoder, StateMachine};
+use crate::node::tables::memory::MemoryShortage;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 
 /// The snapshot size from which a thread is worthwhile.
@@ -77,6 +78,9 @@ pub enum SnapshotLoadError {
     /// The snapshot's cluster configuration cannot be read.
     #[error(transparent)]
     Configuration(#[from] ConfigurationError),
+    /// The map does not fit this node's memory.
+    #[error(transparent)]
+    Memory(#[from] MemoryShortage),
     /// The snapshot belongs to another cluster.
     #[error("the snapshot is of cluster {found}, this node is of {ours}")]
     OtherCluster {

@@ -15,9 +15,11 @@ use super::stream::IncomingSnapshotStream;
 use super::tables::SnapshotToTableConverter;
 use crate::kv::StateMachine;
 use crate::node::format;
-use crate::node::host::ReceivedSnapshot;
+use crate::node::host::{ReceivedSnapshot, ReplicaInput};
 use crate::node::shared::lock;
 use crate::node::stop::{StopReason, chain};
+use crate::node::tables::intake::RefusedSnapshot;
+use crate::node::tables::space::table_bytes_for;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
@@ -45,6 +47,18 @@ struct SnapshotTransferId {
     snapshot: SnapshotId,
     changes_after: Option<u64>,
     length: u64,
+}
+
+impl SnapshotTransferId {
+    fn is_whole(&self) -> bool {
+        self.changes_after.is_none_or(|after| after == 0)
+    }
+
+    /// The bytes that are yet to be written once `offset` have arrived.
+    fn bytes_left(&self, offset: u64) -> u64 {
+        let left = self.length.saturating_sub(offset);
+        if self.changes_after.is_some() { table_bytes_for(left) } else { left }
+    }
 }
 
 /// What has arrived of a transfer.
@@ -88,21 +102,22 @@ pub struct SnapshotReceiveProgress {
 pub struct SnapshotReceiveError {
     /// The message for the sender.
     pub message: String,
-    /// Set if the disk itself has failed: its content is unknown, and the node must stop.
-    pub fault: Option<StopReason>,
+    /// What the replica must learn: that the disk has failed, or has no room.
+    pub input: Option<Box<ReplicaInput>>,
 }
 
 impl From<String> for SnapshotReceiveError {
     fn from(message: String) -> Self {
-        Self { message, fault: None }
+        Self { message, input: None }
     }
 }
 
 impl From<SnapshotError> for SnapshotReceiveError {
     fn from(error: SnapshotError) -> Self {
         let message = chain(&error);
-        let fault = error.is_final().then(|| StopReason::Storage(message.clone()));
-        Self { message, fault }
+        let input =
+            error.is_final().then(|| ReplicaInput::Failed(StopReason::Storage(message.clone())).into());
+        Self { message, input }
     }
 }
 
@@ -112,6 +127,7 @@ impl From<SnapshotLoadError> for SnapshotReceiveError {
             SnapshotLoadError::File(error) => error.into(),
             error @ (SnapshotLoadError::Content(_)
             | SnapshotLoadError::Configuration(_)
+            | SnapshotLoadError::Memory(_)
             | SnapshotLoadError::OtherCluster { .. }
             | SnapshotLoadError::OtherPosition { .. }) => chain(&error).into(),
         }
@@ -189,12 +205,12 @@ impl<F: Fs> SnapshotReceiver<F> {
         }
         let transfer_id = SnapshotTransferId { snapshot, changes_after, length };
         let kept = lock(&self.interrupted).take().filter(|(kept, _)| *kept == transfer_id);
-        let partial =
-            Some(kept.map_or_else(|| self.begin_transfer(transfer_id), |(_, partial)| Ok(partial))?);
-        let arriving = IncomingSnapshot { receiver: self.clone(), from, announcement, transfer_id, partial };
+        let kept = kept.map(|(_, partial)| partial);
         // Check for space first: otherwise every retry would fill the disk for nothing.
-        self.check_free_space(length.saturating_sub(arriving.offset()))?;
-        Ok(arriving)
+        let offset = kept.as_ref().map_or(0, PartialSnapshotTransfer::offset);
+        self.check_free_space(transfer_id, transfer_id.bytes_left(offset))?;
+        let partial = Some(kept.map_or_else(|| self.begin_transfer(transfer_id), Ok)?);
+        Ok(IncomingSnapshot { receiver: self.clone(), from, announcement, transfer_id, partial })
     }
 
     fn begin_transfer(
@@ -231,7 +247,12 @@ impl<F: Fs> SnapshotReceiver<F> {
             *loading =
                 Some(match self.tables.as_ref().filter(|tables| is_allowed && is_for_tables(tables)) {
                     Some((tables, _)) => {
-                        self.check_free_space(length - receiver.offset() + length + length / 8)?;
+                        let transfer =
+                            SnapshotTransferId { snapshot: *receiver.id(), changes_after: None, length };
+                        self.check_free_space(
+                            transfer,
+                            length - receiver.offset() + table_bytes_for(length),
+                        )?;
                         IncomingMap::OnDisk(SnapshotToTableConverter::new(tables, position.index.0).into())
                     }
                     None => IncomingMap::InMemory(SnapshotMapBuilder::new(length)),
@@ -246,11 +267,37 @@ impl<F: Fs> SnapshotReceiver<F> {
         Ok(true)
     }
 
-    /// Whether the disk has room for the remaining `left` bytes.
-    fn check_free_space(&self, left: u64) -> Result<(), String> {
+    /// Whether the disk has room for changes, for the merge of a map of `live_bytes` after them, and for the log meanwhile.
+    fn check_room_for_merge(
+        &self,
+        transfer: SnapshotTransferId,
+        offset: u64,
+        live_bytes: u64,
+    ) -> Result<(), SnapshotReceiveError> {
+        let merged = table_bytes_for(live_bytes);
+        self.check_free_space(transfer, transfer.bytes_left(offset).saturating_add(table_bytes_for(merged)))
+    }
+
+    /// Whether the disk has `needed` free bytes for a transfer.
+    fn check_free_space(
+        &self,
+        transfer: SnapshotTransferId,
+        needed: u64,
+    ) -> Result<(), SnapshotReceiveError> {
         match self.fs.available_space(&self.dir) {
-            Ok(space) if space < left => {
-                Err(format!("the snapshot needs {left} more bytes, the disk has room for {space}"))
+            Ok(free) if free < needed => {
+                let SnapshotTransferId { snapshot, length, .. } = transfer;
+                let refused = RefusedSnapshot {
+                    index: snapshot.position.index,
+                    is_whole: transfer.is_whole(),
+                    length,
+                    needed,
+                    free,
+                };
+                Err(SnapshotReceiveError {
+                    message: format!("the snapshot needs {needed} more bytes, the disk has room for {free}"),
+                    input: Some(ReplicaInput::SnapshotRefused(refused).into()),
+                })
             }
             // If the free space is unknown, the writes will find out, and a failing disk stops the node there.
             Ok(_) | Err(_) => Ok(()),
@@ -293,7 +340,14 @@ impl<F: Fs> IncomingSnapshot<F> {
     pub fn write_chunk(&mut self, bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
         let mut work = self.take_partial()?;
         match &mut work {
-            PartialSnapshotTransfer::Stream(incoming) => incoming.feed(bytes)?,
+            PartialSnapshotTransfer::Stream(incoming) => {
+                incoming.feed(bytes)?;
+                if !self.transfer_id.is_whole()
+                    && let Some(live_bytes) = incoming.take_live_bytes()?
+                {
+                    self.receiver.check_room_for_merge(self.transfer_id, incoming.offset(), live_bytes)?;
+                }
+            }
             PartialSnapshotTransfer::File(receiver, loading) => {
                 receiver.write(bytes)?;
                 // After a resume the map catches up at twice the transfer's pace. Catching up at once would make the sender time
@@ -383,7 +437,11 @@ impl<F: Fs> Drop for IncomingSnapshot<F> {
             *loading = None;
         }
         // On a full disk the partial file would take space that the log needs.
-        if self.receiver.check_free_space(self.transfer_id.length.saturating_sub(work.offset())).is_ok() {
+        if self
+            .receiver
+            .check_free_space(self.transfer_id, self.transfer_id.bytes_left(work.offset()))
+            .is_ok()
+        {
             *lock(&self.receiver.interrupted) = Some((self.transfer_id, work));
         }
     }

@@ -287,6 +287,7 @@ pub(super) struct IncomingSnapshotStream<F: Fs> {
     pairs: (u64, u64),
     /// The longest key, and the longest value.
     longest_key_and_value: (usize, usize),
+    has_told_live_bytes: bool,
 }
 
 impl<F: Fs> IncomingSnapshotStream<F> {
@@ -315,11 +316,22 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             last_key,
             pairs,
             longest_key_and_value,
+            has_told_live_bytes: false,
         })
     }
 
     pub(super) fn offset(&self) -> u64 {
         self.offset
+    }
+
+    /// The live bytes of the sender's map, once: as soon as the start of its snapshot file has arrived.
+    pub(super) fn take_live_bytes(&mut self) -> Result<Option<u64>, SnapshotReceiveError> {
+        if self.has_told_live_bytes {
+            return Ok(None);
+        }
+        let Some(start) = self.snapshot.read_back()? else { return Ok(None) };
+        self.has_told_live_bytes = true;
+        Ok(SnapshotDecoder::live_bytes_of(start))
     }
 
     /// Takes the next bytes.

@@ -11,7 +11,7 @@ use rustix::process::{Resource, getrlimit};
 use super::memory::read_proc_file;
 
 /// The stack of a thread.
-const THREAD_STACK_BYTES: u64 = 2 << 20;
+pub(super) const THREAD_STACK_BYTES: u64 = 2 << 20;
 /// The buffers of the network and the log, which are mapped in full and seldom filled.
 const NETWORK_AND_LOG_BUFFERS_MAPPED_BYTES: u64 = 16 << 20;
 /// What glibc reserves for an arena. It gives each thread its own, up to a maximum number.

@@ -69,7 +69,10 @@ fn assemble_node<F: Fs>(
     opened: OpenedNode<F>,
     shared: &Arc<SharedNodeState>,
 ) -> Result<Node, StartError> {
-    let OpenedNode { wal, replica, hello, files, memory, tables, table_sizes } = opened;
+    let OpenedNode { wal, replica, hello, files, memory, tables, table_sizes, registration } = opened;
+    if let Some(registration) = &registration {
+        registration.attach(shared);
+    }
     let options = options.max_protocol(hello.protocol_max.0);
     let config = &options.config;
     let (cluster, guard) = (hello.cluster, wal.guard());
@@ -167,6 +170,7 @@ fn assemble_node<F: Fs>(
         receive_progress,
         memory: options.memory,
         memory_at_start: memory.into(),
+        registration,
     };
     let driver = Arc::new(ReplicaDriver::new(replica, host, shared.clone()));
     if options.private.is_some() {

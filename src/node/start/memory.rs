@@ -2,6 +2,7 @@
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::address_space;
 use crate::config::MEMBER_MEMORY_MIN;
@@ -12,6 +13,8 @@ use crate::wire::client::REQUEST_BYTES_MAX;
 const MEMORY_TO_QUEUE_RATIO: u64 = 32;
 /// The threads that a node may have at once besides those of its runtime: five permanent ones, and some for snapshots and backups.
 const NON_RUNTIME_THREADS_MAX: u64 = 10;
+/// The threads of a private map that is written to.
+const PRIVATE_MAP_THREADS: u64 = 7;
 /// With less memory, the part that the quota reserves does not hold a busy member's queues.
 const MEMBER_SAFE_MEMORY_BYTES_MIN: u64 = 96 << 20;
 
@@ -22,6 +25,22 @@ pub(super) fn warn_if_memory_is_low(memory: Option<u64>) {
             "this member can use only {} MiB of memory, and may run out of it under load whatever the quota: leave it at least {} MiB",
             memory >> 20,
             MEMBER_SAFE_MEMORY_BYTES_MIN >> 20
+        );
+    }
+}
+
+/// The maps do not guess at the program's own memory: it swings, and a move to tables is final.
+pub(in crate::node) fn warn_once_if_nearly_used_up(usable: u64) {
+    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+    if !HAS_WARNED.load(Ordering::Relaxed)
+        && let Some(resident) = resident_memory().filter(|resident| *resident > usable / 10 * 9)
+        && !HAS_WARNED.swap(true, Ordering::Relaxed)
+    {
+        tracing::warn!(
+            "this process uses {} of the {} MiB that it may, all of which its maps count on: leave the program its part with the \
+             option `memory`",
+            resident >> 20,
+            usable >> 20
         );
     }
 }
@@ -53,6 +72,15 @@ pub(super) fn memory_limit_counts_thread_stacks() -> bool {
     address_space::is_address_space_limited()
 }
 
+/// What the threads of one more private map count against such a limit.
+pub(in crate::node) fn stack_bytes_per_private_map() -> u64 {
+    if memory_limit_counts_thread_stacks() {
+        PRIVATE_MAP_THREADS * address_space::THREAD_STACK_BYTES
+    } else {
+        0
+    }
+}
+
 /// The bytes in a line such as `MemTotal: 8 kB`.
 pub(super) fn parse_kb_field(text: &str, name: &str) -> Option<u64> {
     let field = text.lines().find_map(|line| line.strip_prefix(name))?;
@@ -81,10 +109,15 @@ fn ram_of_macos() -> Option<u64> {
 fn system_memory_limit(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
     let ram = read("/proc/meminfo".as_ref()).and_then(|text| parse_kb_field(&text, "MemTotal:"));
     let groups = read("/proc/self/cgroup".as_ref()).unwrap_or_default();
-    // Version 2 writes `max` for no limit.
     let limits =
-        groups.lines().flat_map(cgroup_limit_files).filter_map(|file| read(&file)?.trim().parse().ok());
+        groups.lines().flat_map(cgroup_limit_files).filter_map(|file| parse_cgroup_limit(&read(&file)?));
     limits.chain(ram).min()
+}
+
+/// Version 2 writes `max` for no limit. Version 1 hides the ancestors from a container, and has their limit among its statistics.
+fn parse_cgroup_limit(text: &str) -> Option<u64> {
+    let inherited = text.lines().find_map(|line| line.strip_prefix("hierarchical_memory_limit "));
+    inherited.unwrap_or(text).trim().parse().ok()
 }
 
 /// The files that limit the cgroup in one line of `/proc/self/cgroup`. Its ancestors count too, and a container has its own
@@ -96,7 +129,7 @@ fn cgroup_limit_files(line: &str) -> Vec<PathBuf> {
     let (root, names): (_, &[&str]) = match controllers {
         "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
         _ if controllers.split(',').any(|name| name == "memory") => {
-            ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
+            ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes", "memory.stat"])
         }
         _ => return Vec::new(),
     };
@@ -135,6 +168,14 @@ mod tests {
             "5:cpu:/x\n4:blkio,memory:/a\n",
             &[("/sys/fs/cgroup/memory/a/memory.limit_in_bytes", "4000\n")],
             4_000,
+        );
+        check(
+            "4:memory:/ecs/task/container\n",
+            &[(
+                "/sys/fs/cgroup/memory/memory.stat",
+                "rss 0\nhierarchical_memory_limit 2000\nhierarchical_memsw_limit 1\n",
+            )],
+            2_000,
         );
         check("4:memory:/docker/1f\n", &[("/sys/fs/cgroup/memory/memory.limit_in_bytes", "3000\n")], 3_000);
         check(

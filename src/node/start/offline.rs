@@ -15,7 +15,7 @@ use super::open::OpenedNode;
 use crate::config::NodeConfig;
 use crate::node::io::inbox::InboxLane;
 use crate::node::replica::{LogGrowthPolicy, ReplicaInput};
-use crate::node::stop::chain;
+use crate::node::stop::{StopReason, chain};
 use crate::node::{Node, NodeOptions, OpenOptions, StartError, StartFuture, open_on_blocking_thread};
 
 const PRIVATE_NODE_ID: u64 = 1;
@@ -108,9 +108,15 @@ impl Node {
         // A read before the election would be refused, and its retry would wait.
         let _fails_below_if_stopped = node.soft_state.wait_for(|soft| soft.leader.is_some()).await.is_ok();
         let ready = node.wait_ready(Duration::MAX).await;
-        ready.map_err(|error| {
-            StartError::NotReady(node.shared.fault().map_or_else(|| chain(&error), |fault| chain(&fault)))
-        })?;
+        if let Err(error) = ready {
+            // The reason is known once the threads have ended.
+            let fault = if node.shared.inbox.is_closed() { node.stop_reason().await } else { None };
+            return Err(match fault {
+                Some(StopReason::Memory(shortage)) => StartError::Memory(shortage),
+                Some(fault) => StartError::NotReady(chain(&fault)),
+                None => StartError::NotReady(chain(&error)),
+            });
+        }
         node.compact_if_wasteful().await;
         Ok(node)
     }

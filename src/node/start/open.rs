@@ -24,12 +24,14 @@ use super::snapshot::{self, LoadedSnapshot};
 use super::{directory, memory, restored};
 use crate::config::duration_to_ticks;
 use crate::kv::{Limits, StateMachine};
+use crate::node::io::process::ProcessRegistration;
 use crate::node::io::state_files::{self, StateFiles};
 use crate::node::membership::files::{StateFileWrite, StateFileWriteError};
 use crate::node::membership::{LocalNodeHandshakeConstants, Membership, MembershipSettings};
 use crate::node::options::NodeOptions;
 use crate::node::replica::{LogGrowthPolicy, Replica};
 use crate::node::stop::chain;
+use crate::node::tables::memory::MemorySource;
 use crate::node::tables::sizes::TableSizeLimits;
 use crate::node::{StartError, format};
 use crate::raft::entry::{self, CONFIGURATION};
@@ -54,6 +56,8 @@ pub struct OpenedNode<F: Fs> {
     pub tables: Arc<TableDir<F>>,
     /// Their bounds at the start.
     pub table_sizes: TableSizeLimits,
+    /// Its entry among the maps of this process. `None`: it was opened with sizes of its own.
+    pub registration: Option<ProcessRegistration>,
 }
 
 /// Opens or creates the data directory of a node whose certificate is of `cluster`. Blocks on the disk.
@@ -86,20 +90,32 @@ pub fn open_node<F: Fs>(
     // Without the stored name, every reopening of a private map would take two attempts.
     let stored =
         options.private.as_ref().and_then(|_| raftmap_storage::read_data_dir_identity(fs, &config.dir).ok());
-    let opened =
-        open_node_with_size_limits(fs, options, stored.map_or(cluster, |stored| stored.cluster), &sizes);
+    let open = |cluster| {
+        let registration = ProcessRegistration::new(memory_source(options));
+        let opened = open_until_settled(fs, options, cluster, &sizes, Some(&registration))?;
+        Ok(OpenedNode { registration: Some(registration), ..opened })
+    };
+    let opened = open(stored.map_or(cluster, |stored| stored.cluster));
     let Err(StartError::Storage(OpenError::WrongIdentity { found_cluster, found_node, .. })) = &opened else {
         return opened;
     };
     match &config.identity {
         _ if found_node.0 != config.id => opened,
-        None => open_node_with_size_limits(fs, options, *found_cluster, &sizes),
+        None => open(*found_cluster),
         Some(identity) => Err(StartError::OtherCluster {
             identity: identity.clone(),
             certified: cluster,
             dir: config.dir.clone(),
             log: *found_cluster,
         }),
+    }
+}
+
+fn memory_source(options: &NodeOptions) -> MemorySource {
+    match (options.memory, &options.private) {
+        (Some(_), _) => MemorySource::Own,
+        (None, Some(_)) => MemorySource::Shared,
+        (None, None) => MemorySource::Promised,
     }
 }
 
@@ -113,8 +129,18 @@ pub fn open_node_with_size_limits<F: Fs>(
     cluster: ClusterId,
     sizes: &NodeSizeLimits,
 ) -> Result<OpenedNode<F>, StartError> {
+    open_until_settled(fs, options, cluster, sizes, None)
+}
+
+fn open_until_settled<F: Fs>(
+    fs: &F,
+    options: &NodeOptions,
+    cluster: ClusterId,
+    sizes: &NodeSizeLimits,
+    registration: Option<&ProcessRegistration>,
+) -> Result<OpenedNode<F>, StartError> {
     loop {
-        match open_unless_yielded_to_sibling(fs, options, cluster, sizes)? {
+        match open_unless_yielded_to_sibling(fs, options, cluster, sizes, registration)? {
             Some(opened) => return Ok(opened),
             None => raftmap_storage::quarantine_log(fs, &options.config.dir)?,
         }
@@ -127,6 +153,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     options: &NodeOptions,
     cluster: ClusterId,
     sizes: &NodeSizeLimits,
+    registration: Option<&ProcessRegistration>,
 ) -> Result<Option<OpenedNode<F>>, StartError> {
     let config = &options.config;
     let io = |source| StartError::Io { path: config.dir.clone(), source };
@@ -168,6 +195,12 @@ fn open_unless_yielded_to_sibling<F: Fs>(
         write_bootstrap_entry(&mut wal, &mut recovered, configured.entry().map_err(bootstrap_error)?)?;
         found.bootstrapped_alone = configured.voters.len() == 1;
     }
+    if let Some(quota) = fs.hidden_quota(&config.dir).filter(|_| !options.is_read_only()) {
+        tracing::warn!(
+            "{quota}, which the free space does not show: at that quota even deletes fail, so \
+             give the map a third of it with `Clerk::set_quota`"
+        );
+    }
     let tables =
         TableDir::new(fs.clone(), &config.dir, wal.disk_id(), BlockCache::new(sizes.tables.cache_bytes));
     let tables = Arc::new(tables.guarded(wal.guard()).with_block_bytes(sizes.tables.block_bytes));
@@ -177,7 +210,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
                 (fs, &tables),
                 options,
                 (recorded, cluster),
-                sizes.tables.map_bytes,
+                (sizes.tables, registration),
             )?,
             None => {
                 if !recovered.fresh {
@@ -293,6 +326,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
         memory: sizes.memory,
         tables,
         table_sizes: sizes.tables,
+        registration: None,
     }))
 }
 

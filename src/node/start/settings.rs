@@ -38,6 +38,8 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> R
         pending_max: sizes.pending_requests,
         writes_before_batching: sizes.writes_before_batching,
         history_bytes: sizes.history_bytes,
+        tail_bytes: sizes.tail_bytes,
+        uncommitted_bytes: sizes.uncommitted_bytes,
         read_snapshots: match options.private {
             Some(_) => sizes.read_snapshots.without_expiry(),
             None => sizes.read_snapshots,

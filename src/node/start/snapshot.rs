@@ -8,10 +8,16 @@ use raftmap_storage::snapshot::SnapshotFileReader;
 use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, SnapshotId};
 
-use crate::kv::StateMachine;
+use super::memory;
+use crate::kv::{FootprintEstimate, SnapshotDecoder, StateMachine};
+use crate::node::host::UsageResponse;
+use crate::node::io::process::ProcessRegistration;
 use crate::node::snapshot::load::{self, SnapshotLoadError};
 use crate::node::snapshot::tables::{self, SnapshotToTableConverter};
 use crate::node::stop::chain;
+use crate::node::tables::memory::{MapUsage, MemoryNeed};
+use crate::node::tables::sizes::TableSizeLimits;
+use crate::node::tables::space::table_bytes_for;
 use crate::node::{NodeOptions, StartError};
 use crate::raft::membership::configuration::Configuration;
 
@@ -24,18 +30,32 @@ pub(super) struct LoadedSnapshot {
 }
 
 /// Loads a snapshot that was verified when its directory was opened, and unlinks the tables that it does not need. One with more
-/// than `map_bytes` of pairs, as a node with more memory or an earlier release has left it, goes into a table.
+/// pairs than the map may keep in memory, as a node with more memory or an earlier release has left it, goes into a table.
 pub(super) fn load_recorded_snapshot<F: Fs>(
     (fs, dir): (&F, &TableDir<F>),
     NodeOptions { config, max_protocol, .. }: &NodeOptions,
     (snapshot, cluster): (&SnapshotId, ClusterId),
-    map_bytes: u64,
+    (sizes, registration): (TableSizeLimits, Option<&ProcessRegistration>),
 ) -> Result<LoadedSnapshot, StartError> {
     let load = || {
         let (reader, index) =
             (SnapshotFileReader::open_verified(fs, &config.dir, snapshot)?, snapshot.position.index.0);
         let configuration = load::read_configuration_of_cluster(&reader, cluster)?;
-        if tables::snapshot_needs_tables(&reader)? {
+        let start = reader.content().next().transpose()?.unwrap_or_default();
+        let has_tables = SnapshotDecoder::needs_tables(&start);
+        let FootprintEstimate { bytes, ttl_bytes } =
+            SnapshotDecoder::estimate_footprint(&start, snapshot.length);
+        // Before anything is loaded: other maps may be opened at the same time.
+        let held = if has_tables { ttl_bytes } else { bytes };
+        let peak_bytes = if has_tables { 0 } else { bytes };
+        let usage = MapUsage { bytes: held, has_tables, peak_bytes, memory_bytes: sizes.memory_bytes };
+        let UsageResponse { share, others_bytes } =
+            registration.map_or(UsageResponse::ALONE, |it| it.report(usage));
+        let memory = sizes.memory_bytes.saturating_sub(others_bytes);
+        // Other maps make room for TTLs, but for their own.
+        let memory_for_ttls = sizes.memory_bytes.saturating_sub(2 * share.others_ttl_bytes);
+        if has_tables {
+            MemoryNeed::Ttls.check(ttl_bytes, memory_for_ttls)?;
             let map = tables::load_table_backed_map_from_snapshot(&reader, dir.recover(index)?)?;
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
@@ -43,15 +63,37 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
         let is_allowed = configuration.members_and_leaving_voters().count() == 1
             && max_protocol.allows_tables()
             || configuration.cluster_version.allows_tables();
-        let has_room = || {
-            dir.capacity_bytes_for_tables().is_none_or(|room| room > snapshot.length + snapshot.length / 8)
+        let has_room =
+            || dir.capacity_bytes_for_tables().is_none_or(|room| room > table_bytes_for(snapshot.length));
+        let stays_in_memory = if !sizes.merges_enabled {
+            MemoryNeed::ReadOnly.check(bytes, memory)?;
+            true
+        } else if !is_allowed || sizes.map_bytes == u64::MAX {
+            // Such a node has always been let beyond the memory that it was given.
+            if bytes > sizes.memory_bytes / 2 {
+                MemoryNeed::TablesNotAllowed.check(bytes, memory::usable_memory(None).unwrap_or(u64::MAX))?;
+            }
+            true
+        } else if snapshot.length.max(bytes / 2) <= sizes.within_process(share).map_bytes {
+            true
+        } else if !has_room() {
+            MemoryNeed::NoRoomForTables.check(bytes, memory)?;
+            tracing::warn!(
+                bytes = snapshot.length,
+                "the map is larger than this node's memory allows with a margin, and the disk has no room to move it to a table: \
+                 free some space"
+            );
+            true
+        } else {
+            false
         };
-        if snapshot.length <= map_bytes || !is_allowed || !has_room() {
-            return Ok(LoadedSnapshot {
-                configuration,
-                map: load::read_map_from_snapshot(&reader)?,
-                has_built_table: false,
-            });
+        if stays_in_memory {
+            let map = load::read_map_from_snapshot(&reader)?;
+            return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
+        }
+        MemoryNeed::Ttls.check(ttl_bytes, memory_for_ttls)?;
+        if let Some(registration) = registration {
+            registration.report(MapUsage { bytes: ttl_bytes, has_tables: true, peak_bytes: 0, ..usage });
         }
         tracing::info!(
             bytes = snapshot.length,
@@ -65,6 +107,7 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
         SnapshotLoadError::File(error) => {
             OpenError::from_snapshot_error(error, &config.dir, snapshot.position).into()
         }
+        SnapshotLoadError::Memory(shortage) => StartError::Memory(shortage.to_string()),
         error => StartError::Snapshot(chain(&error)),
     })
 }

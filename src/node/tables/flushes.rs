@@ -8,10 +8,11 @@ use std::collections::VecDeque;
 use raftmap_storage::table::Table;
 use raftmap_storage::types::Index;
 
+use super::sizes::TableSizeLimits;
 use super::{ReplicaView, Tables};
 use crate::kv::{FrozenTree, StateMachine};
 use crate::node::transfers::TableSource;
-use crate::raft::BatchNumber;
+use crate::raft::{BatchNumber, TrailingLogLimits};
 
 /// The map at each snapshot that matters.
 #[derive(Debug)]
@@ -72,7 +73,7 @@ impl Snapshots {
 impl Tables {
     /// Sets what the start has found: the bytes that the disk has for tables, and whether it has built a table from the snapshot.
     pub fn on_started(&mut self, room: Option<u64>, has_built_table: bool) {
-        self.space.set_room(room);
+        self.set_room(room);
         self.snapshots.is_latest_whole = has_built_table;
     }
 
@@ -91,10 +92,21 @@ impl Tables {
     /// Whether the next snapshot writes a table.
     #[inline]
     pub fn snapshot_flushes(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        map.has_tables()
-            || map.footprint() > self.sizes().map_bytes
-                && self.are_allowed(map, view)
-                && self.has_room_for_first_table(map)
+        map.has_tables() || self.is_move_due(map, view)
+    }
+
+    /// Whether a map in memory has outgrown it, and can move to tables.
+    #[inline]
+    pub fn is_move_due(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        !map.has_tables()
+            && map.footprint() > self.sizes().map_bytes
+            && self.are_allowed(map, view)
+            && self.has_room_for_first_table(map)
+    }
+
+    /// Whether the disk has the pairs twice: in tables, and in the snapshot of a leader or of a map in memory.
+    pub fn has_pairs_twice(&self) -> bool {
+        self.snapshots.is_latest_whole && self.sizes().merges_enabled
     }
 
     /// Whether a snapshot may be slowed in favour of writes. A flush may not: applying would soon wait for it.
@@ -110,8 +122,19 @@ impl Tables {
     }
 
     /// The compacted log to keep for followers. A snapshot's file without pairs says nothing about the cost of sending it.
-    pub fn trailing_log_bytes(&self, map: &StateMachine) -> u64 {
-        if map.has_tables() { self.sizes().trailing_bytes } else { 0 }
+    ///
+    /// A member that keeps its map in memory takes no changes but the log. While its link outruns the writes, less than a map is
+    /// written during its transfer.
+    pub fn trailing_log(&self, map: &StateMachine, view: ReplicaView) -> TrailingLogLimits {
+        let TableSizeLimits { trailing_bytes, trailing_indexes: indexes, .. } = *self.sizes();
+        let bytes = if !map.has_tables() {
+            0
+        } else if view.is_sending_file {
+            map.bytes_if_merged_into_one_table().min(self.spare_bytes(map, view)).max(trailing_bytes)
+        } else {
+            trailing_bytes
+        };
+        TrailingLogLimits { bytes, indexes }
     }
 
     /// The size of the tree at which applying waits. On a full disk a restart must still be able to apply its log.
@@ -122,7 +145,11 @@ impl Tables {
         } else {
             sizes.map_bytes.saturating_add(sizes.map_bytes / 8)
         };
-        if view.is_disk_full { usual.saturating_add(sizes.tree_bytes.saturating_mul(3)) } else { usual }
+        if view.is_disk_full {
+            usual.saturating_add(self.config.sizes.tree_bytes.saturating_mul(3))
+        } else {
+            usual
+        }
     }
 
     /// Whether applying waits until the tree is frozen. One that a snapshot was loaded into cannot be before its next entry.
@@ -154,8 +181,7 @@ impl Tables {
             || self.is_tree_full(map)
             || map.table_lookups_since_freeze() >= sizes.lookups_max && log_outweighs_snapshot
             || shrunk > (live_bytes / 8).max(sizes.slack_bytes)
-            // The snapshot of a leader or of a map in memory takes the space of the pairs a second time.
-            || self.snapshots.is_latest_whole && sizes.merges_enabled
+            || self.has_pairs_twice()
     }
 
     /// Freezes the tree for the snapshot that is taken next.
@@ -204,6 +230,10 @@ impl Tables {
     pub fn on_snapshot_installed(&mut self, map: &StateMachine, is_streamed: bool) {
         self.snapshots.latest = MapSummary::of(map);
         self.snapshots.is_latest_whole = map.has_tables() && !is_streamed;
+        self.intake.on_installed();
+        if self.has_files {
+            self.sweeps.on_map_replaced();
+        }
     }
 
     /// This batch records the snapshot at `index`.

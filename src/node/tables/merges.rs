@@ -11,7 +11,7 @@ use raftmap_storage::types::{Entry, Index};
 
 use super::flushes::tables_through;
 use super::jobs::TableJob;
-use super::space::table_bytes_for;
+use super::space::merged_bytes;
 use super::{ReplicaView, Tables, file_bytes};
 use crate::kv::StateMachine;
 
@@ -35,6 +35,8 @@ pub(super) struct Merges {
     full_merge_through: Option<Index>,
     /// The last wanted merge had no room, or has failed.
     full_merge_failed: bool,
+    /// The last merge has failed.
+    has_failed: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -66,8 +68,17 @@ impl Merges {
         self.retry_ticks > 0
     }
 
+    pub(super) fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
     pub(super) fn is_running(&self) -> bool {
         !self.running.is_empty()
+    }
+
+    /// For each running merge, the last index of its tables and the most bytes of its result.
+    pub(super) fn running_ends_and_bytes(&self) -> impl Iterator<Item = (u64, u64)> {
+        self.running.iter().map(|merge| (merge.name.through, merge.bytes))
     }
 
     pub(super) fn running_count(&self) -> usize {
@@ -106,28 +117,48 @@ impl Tables {
     }
 
     /// The tables that the recorded snapshot needs.
-    fn recorded_tables<'a>(&self, map: &'a StateMachine) -> &'a [Table] {
+    pub(super) fn recorded_tables<'a>(&self, map: &'a StateMachine) -> &'a [Table] {
         tables_through(map, self.snapshots.recorded().index)
     }
 
     /// The bytes of the records that a merge of all tables would drop.
-    pub(super) fn superseded_bytes(&self, map: &StateMachine) -> u64 {
+    pub fn superseded_bytes(&self, map: &StateMachine) -> u64 {
         record_bytes(self.recorded_tables(map)).saturating_sub(self.snapshots.recorded().live_bytes)
     }
 
-    /// Whether the next table must wait, and so in the end the writers: merges have fallen behind.
+    /// Whether a disk that is short of space gains enough by a merge of all tables.
+    pub(super) fn is_merge_worthwhile(&self, map: &StateMachine) -> bool {
+        self.superseded_bytes(map) > self.worthwhile_bytes()
+    }
+
+    fn worthwhile_bytes(&self) -> u64 {
+        self.snapshots.recorded().live_bytes / 16
+    }
+
+    /// Whether the next table must wait, and so in the end the writers: merges have fallen behind, or one must make room first.
     pub fn flush_awaits_merges(&self, map: &StateMachine) -> bool {
         let tables = map.tables();
         let sizes = self.sizes();
         let is_outrun = |merge: &RunningMerge| {
             let live = merge.live_bytes.max(self.snapshots.recorded().live_bytes);
             let newer = &tables[tables.partition_point(|table| table.name().through <= merge.name.through)..];
-            merge.is_full() && record_bytes(newer) > live / 2 + 4 * sizes.slack_bytes
+            // Runs that are killed never finish a merge, but each adds less than half the map beside it.
+            let is_overdue = || {
+                self.run.has_inherited(merge.name.through)
+                    && self.superseded_bytes(map) > live + 4 * sizes.slack_bytes
+            };
+            merge.is_full() && (record_bytes(newer) > live / 2 + 4 * sizes.slack_bytes || is_overdue())
         };
         // Without room for a merge, deletes must still reach their tables.
         let most = if self.merges.is_running() { sizes.tables_max } else { 2 * sizes.tables_max };
         // Until a repair nothing is merged, and one more table may be needed to make room in the log.
-        (tables.len() >= most || self.merges.running.iter().any(is_outrun)) && !self.awaits_repair()
+        (tables.len() >= most || self.merges.running.iter().any(is_outrun) || self.flush_awaits_room(map))
+            && !self.awaits_repair()
+    }
+
+    /// A flush waits for merges. The tree's growth alone may have made one due.
+    pub fn on_flush_delayed(&mut self) {
+        self.merges.invalidate_plan();
     }
 
     /// Whether the running merges are slowed after these entries: they are few and small. Their writers wait for each sync of the
@@ -139,7 +170,7 @@ impl Tables {
     }
 
     pub(super) fn next_merges(&mut self, map: &StateMachine, view: ReplicaView) -> Vec<TableJob> {
-        let may_merge = self.sizes().merges_enabled && !self.awaits_repair();
+        let may_merge = self.sizes().merges_enabled && !self.awaits_repair() && !self.is_deferring_work();
         if !may_merge || self.merges.has_retry_pending() || self.merges.is_plan_current {
             return Vec::new();
         }
@@ -147,14 +178,13 @@ impl Tables {
         let recorded = self.snapshots.recorded();
         let is_wanted = self.merges.full_merge_through.is_some_and(|index| index <= recorded.index);
         let superseded = self.superseded_bytes(map);
-        // A leader stops writes for that, but a follower must merge while it still can.
-        let is_pressed = !view.is_leader && self.is_low_on_space(map, view);
         let kept = if view.is_streaming { oldest_tombstone_bytes(map) } else { 0 };
         if kept > 0 {
             self.sweeps.schedule();
         }
         let is_due = superseded.saturating_sub(kept) > recorded.live_bytes / 2 + self.sizes().slack_bytes
-            || is_pressed && superseded > recorded.live_bytes / 16
+            || self.is_low_on_space(map, view) && self.is_merge_worthwhile(map)
+            || self.needs_merge_for_room(map)
             || is_wanted && superseded > 0;
         let tombstones =
             if is_wanted { TombstonePolicy::DropAll } else { self.tombstones_to_keep(map, view) };
@@ -164,7 +194,13 @@ impl Tables {
             if self.merges.is_running() {
                 return Vec::new();
             }
-            if let Some(job) = self.begin_merge(map, self.recorded_tables(map), tombstones) {
+            let all = self.recorded_tables(map);
+            let job = self.begin_merge(map, all, tombstones);
+            // A sweep is about to make room, and then calls for the next plan.
+            if job.is_some() || self.sweeps.will_free_space() {
+                return Vec::from_iter(job);
+            }
+            if let Some(job) = self.begin_merge(map, all, TombstonePolicy::DropAll) {
                 return vec![job];
             }
         }
@@ -191,7 +227,11 @@ impl Tables {
     /// stream needs those since its snapshot, or it would be sent the whole map again and again.
     fn tombstones_to_keep(&self, map: &StateMachine, view: ReplicaView) -> TombstonePolicy {
         let few = self.snapshots.recorded().live_bytes / 8 + self.sizes().slack_bytes / 4;
-        if view.is_sole_member || self.is_low_on_space(map, view) {
+        let gains_enough = || {
+            let tombstones = tombstone_bytes(self.recorded_tables(map));
+            self.superseded_bytes(map).saturating_sub(tombstones) > self.worthwhile_bytes()
+        };
+        if view.is_sole_member || self.is_low_on_space(map, view) && !(view.is_streaming && gains_enough()) {
             TombstonePolicy::DropAll
         } else if oldest_tombstone_bytes(map) <= few || view.is_streaming {
             TombstonePolicy::KeepAll
@@ -206,7 +246,7 @@ impl Tables {
         let busy_through = self.merges.running.iter().map(|merge| merge.name.through).max().unwrap_or(0);
         let first = tables.partition_point(|table| table.name().through <= busy_through);
         let bound = if self.merges.is_running() { SECOND_CONCURRENT_MERGE_BYTES_MAX } else { u64::MAX };
-        let bytes_max = bound.min(self.free_bytes_for_merges(map));
+        let bytes_max = bound.min(self.spare_bytes_for_merges(map));
         let count = map.tables().len();
         let most = self.sizes().tables_max;
         let tiers = (first..tables.len().saturating_sub(1)).map(|at| &tables[at..]);
@@ -225,10 +265,12 @@ impl Tables {
         let recorded = self.snapshots.recorded();
         let name = TableName { after: inputs.first()?.name().after, through: inputs.last()?.name().through };
         let mut bytes = file_bytes(inputs);
-        if name.after == 0 && name.through == recorded.index.0 && tombstones == TombstonePolicy::DropAll {
-            bytes = bytes.min(table_bytes_for(recorded.live_bytes));
+        if name.after == 0 && name.through == recorded.index.0 {
+            let kept = if tombstones == TombstonePolicy::DropAll { 0 } else { tombstone_bytes(inputs) };
+            bytes = bytes.min(merged_bytes(inputs, recorded.live_bytes + kept));
         }
-        if bytes > self.free_bytes_for_merges(map) {
+        let can_wait = self.sweeps.will_free_space();
+        if bytes > if can_wait { self.spare_bytes_for_merges(map) } else { self.unpromised_bytes(map) } {
             sometimes!("a merge found no room on the disk");
             return None;
         }
@@ -236,11 +278,9 @@ impl Tables {
         Some(TableJob::Merge { inputs: inputs.to_vec(), recorded_index: recorded.index.0, tombstones })
     }
 
-    /// The bytes that neither a table nor the result of a running merge takes.
-    fn free_bytes_for_merges(&self, map: &StateMachine) -> u64 {
-        let promised: u64 = self.merges.running.iter().map(|merge| merge.bytes).sum();
-        let taken = file_bytes(map.tables()) + file_bytes(self.sweeps.retired()) + promised;
-        self.space.room().map_or(u64::MAX, |room| room.saturating_sub(taken))
+    /// The bytes that a merge may take if it can wait.
+    fn spare_bytes_for_merges(&self, map: &StateMachine) -> u64 {
+        self.unpromised_bytes(map).saturating_sub(self.reserve_bytes(map))
     }
 
     /// A merge of `inputs` has ended. `merged` takes their place in the map; `None`: it has failed.
@@ -252,6 +292,7 @@ impl Tables {
             merges.full_merge_failed = merged.is_none();
             merges.full_merge_through.take_if(|wanted| wanted.0 <= through || merged.is_none());
         }
+        merges.has_failed = merged.is_none();
         merges.invalidate_plan();
         if let Some(merged) = merged {
             let bytes = merged.file_bytes();
@@ -284,10 +325,14 @@ fn is_tier_due(tier: &[Table], is_crowded: bool) -> bool {
 }
 
 fn oldest_tombstone_bytes(map: &StateMachine) -> u64 {
-    map.tables().first().map_or(0, |oldest| oldest.record_bytes_of(PairsOrTombstonesPart::Tombstones))
+    tombstone_bytes(map.tables().get(..1).unwrap_or_default())
 }
 
-fn record_bytes(tables: &[Table]) -> u64 {
+fn tombstone_bytes(tables: &[Table]) -> u64 {
+    tables.iter().map(|table| table.record_bytes_of(PairsOrTombstonesPart::Tombstones)).sum()
+}
+
+pub(super) fn record_bytes(tables: &[Table]) -> u64 {
     tables.iter().map(Table::record_bytes).sum()
 }
 

@@ -7,7 +7,10 @@
 //! | `merges`  | which tables are merged, and when                                |
 //! | `sweeps`  | when replaced tables are unlinked and closed                     |
 //! | `space`   | what the disk has room for                                       |
+//! | `memory`  | what a map may take of its process                               |
+//! | `runs`    | what the run of a private map begins, and what it finishes       |
 //! | `scrub`   | which bytes are read next in search of damage                    |
+//! | `intake`  | how room is made for a leader's snapshot                         |
 //! | `repair`  | what follows from damage                                         |
 //! | `status`  | what operators and other members are told                        |
 //!
@@ -15,9 +18,12 @@
 
 pub mod damage;
 mod flushes;
+pub mod intake;
 pub mod jobs;
+pub mod memory;
 mod merges;
 mod repair;
+mod runs;
 mod scrub;
 pub mod sizes;
 pub mod space;
@@ -32,9 +38,12 @@ use std::time::Duration;
 use raftmap_storage::table::Table;
 
 use self::flushes::Snapshots;
+use self::intake::Intake;
 use self::jobs::TableJob;
+use self::memory::ProcessShare;
 use self::merges::Merges;
 use self::repair::Repair;
+use self::runs::Run;
 use self::scrub::Scrub;
 pub use self::scrub::{ScrubFinding, ScrubProgress};
 use self::sizes::TableSizeLimits;
@@ -72,8 +81,12 @@ pub struct ReplicaView {
     pub cluster_allows_tables: bool,
     /// A snapshot is being written, or waits for that.
     pub is_writing_snapshot: bool,
-    /// A member is being sent a stream from these tables.
+    /// A member is being sent a stream from these tables, or has received one and is still behind.
     pub is_streaming: bool,
+    /// The same for a file with all pairs, after which only the log can follow.
+    pub is_sending_file: bool,
+    /// A quorum without this node has committed entries beyond its log, and so has all that its tables hold.
+    pub is_outrun: bool,
     /// The disk lacks room for more log, or for a snapshot.
     pub is_disk_full: bool,
     /// The bytes of the log's and the snapshot's files.
@@ -84,6 +97,9 @@ pub struct ReplicaView {
 #[derive(Debug)]
 pub struct Tables {
     config: TablesConfig,
+    /// The configured sizes, within what the process and the disk allow.
+    sizes: TableSizeLimits,
+    process_share: ProcessShare,
     /// The memory that the sizes were last derived from.
     memory: Option<u64>,
     /// Whether the directory has had tables since the start.
@@ -92,6 +108,8 @@ pub struct Tables {
     merges: Merges,
     sweeps: Sweeps,
     space: Space,
+    intake: Intake,
+    run: Run,
     scrub: Scrub,
     repair: Repair,
     counters: Counters,
@@ -102,12 +120,16 @@ impl Tables {
     pub fn new(config: TablesConfig, map: &StateMachine) -> Self {
         Self {
             config,
+            sizes: config.sizes,
+            process_share: ProcessShare::WHOLE,
             memory: None,
             has_files: map.has_tables(),
             snapshots: Snapshots::new(map),
             merges: Merges::default(),
             sweeps: Sweeps::default(),
             space: Space::default(),
+            intake: Intake::default(),
+            run: Run::default(),
             scrub: Scrub::default(),
             repair: Repair::default(),
             counters: Counters::default(),
@@ -116,7 +138,16 @@ impl Tables {
 
     /// The current bounds.
     pub fn sizes(&self) -> &TableSizeLimits {
-        &self.config.sizes
+        &self.sizes
+    }
+
+    fn update_sizes(&mut self) {
+        let sizes = self.config.sizes.within_process(self.process_share);
+        // A read-only map writes nothing to its disk.
+        self.sizes = match self.space.room() {
+            Some(room) if sizes.merges_enabled => sizes.within_disk(room),
+            _ => sizes,
+        };
     }
 
     /// Follows the node's memory limit.
@@ -128,6 +159,7 @@ impl Tables {
         self.memory = memory;
         self.config.sizes =
             TableSizeLimits { readers: before.readers, ..TableSizeLimits::for_memory(memory) };
+        self.update_sizes();
         // A sweep resizes the block cache.
         if self.has_files && self.config.sizes != before {
             self.sweeps.request();
@@ -138,7 +170,7 @@ impl Tables {
     pub fn tick(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) -> Option<TableJob> {
         self.count_merge_wait(now, map, view);
         self.merges.tick();
-        self.sweeps.tick();
+        self.sweeps.tick(now);
         let step = self.next_scrub_job(now, map);
         self.watch_disk(map, view);
         step

@@ -8,6 +8,8 @@
 //! The applied index must stand still meanwhile: a snapshot below it would take back what readers have seen, and the log
 //! between the two may be gone.
 //!
+//! A member that is [too full to merge](super::intake) awaits the whole map in the same way.
+//!
 //! A node without another voter goes on until it needs the lost bytes, and then stops.
 
 use std::time::Duration;
@@ -35,6 +37,11 @@ pub(super) struct Repair {
 }
 
 impl Repair {
+    pub(super) fn set_damage(&mut self, damage: Option<(Table, TableDamage)>) {
+        self.damage = damage;
+        self.rechecks = 0;
+    }
+
     fn relapses_at(&self, block: TableFileOffset) -> u32 {
         match self.relapses {
             Some((location, count)) if location == block => count,
@@ -78,13 +85,15 @@ impl Tables {
         self.config.repair_enabled && view.cluster_allows_tables
     }
 
+    /// Whether a leader can replace this member's map.
+    pub fn can_be_repaired(&self, view: ReplicaView) -> bool {
+        self.can_report_damage(view) && view.has_other_voter
+    }
+
     /// The damage, and what follows from it.
-    pub fn damage_message(&self, map: &StateMachine, view: ReplicaView) -> Option<String> {
+    pub fn damage_message(&self, view: ReplicaView) -> Option<String> {
         let damage = self.damage()?;
         let remedy = match (view.has_other_voter, self.can_report_damage(view)) {
-            (true, true) if !self.has_room_for_copy(map) => {
-                "this node serves nothing, and its disk has no room for a second copy of the map: free some space, or replace this member"
-            }
             (true, true) => {
                 "this node serves nothing until a leader with intact tables has sent it the map; if no member has those, restore a backup"
             }
@@ -108,15 +117,19 @@ impl Tables {
         }
         self.counters.damage_found += 1;
         self.scrub.suspect(TableFileOffset { table: table.name(), ..damage.location });
-        self.repair.damage = Some((table.clone(), damage));
-        self.repair.rechecks = 0;
-        tracing::error!("{}", self.damage_message(map, view).unwrap_or_default());
+        self.repair.set_damage(Some((table.clone(), damage)));
+        tracing::error!("{}", self.damage_message(view).unwrap_or_default());
         true
     }
 
     /// Forgets the damage of a table that was replaced, and follows the configuration. Returns whether
     /// [`awaits_repair`](Self::awaits_repair) has changed, which it does only here.
-    pub fn update_repair(&mut self, map: &StateMachine, view: ReplicaView) -> bool {
+    pub fn update_repair(
+        &mut self,
+        map: &StateMachine,
+        view: ReplicaView,
+        others_have_room: impl FnOnce() -> bool,
+    ) -> bool {
         let is_replaced = |(damaged, _): &mut (Table, _)| !map.tables().iter().any(|table| table.is(damaged));
         if let Some((table, _)) = self.repair.damage.take_if(is_replaced) {
             sometimes!("a damaged table was replaced");
@@ -124,7 +137,8 @@ impl Tables {
             self.counters.repairs += 1;
             self.sweeps.retire(table);
         }
-        let is_awaited = self.repair.damage.is_some() && self.can_report_damage(view) && view.has_other_voter;
+        let is_awaited = (self.repair.damage.is_some() || self.is_stuck(map, view, others_have_room))
+            && self.can_be_repaired(view);
         if is_awaited == self.repair.is_awaited {
             return false;
         }

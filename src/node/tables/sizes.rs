@@ -6,6 +6,7 @@
 
 use raftmap_storage::table::TABLE_BLOCK_BYTES;
 
+use super::memory::ProcessShare;
 use crate::node::replica::automatic_quota;
 
 /// The share of a node that knows no limit on its memory, and finds tables in its directory.
@@ -20,10 +21,20 @@ const MEMORY_PER_READER_THREAD: u64 = 16 << 20;
 /// The blocks that are read ahead for a batch must still be in the cache when it is applied.
 const CACHE_BYTES_PER_READ_AHEAD_KEY: u64 = 64 << 10;
 const TABLE_READER_THREADS_MAX: usize = 16;
+/// Each table holds a descriptor.
+pub(super) const TABLES_MAX: usize = 96;
+/// However many maps share their process: smaller trees would be flushed after every few writes.
+const SHARE_BYTES_MIN: u64 = 768 << 10;
+const MEMORY_PER_LOG_INDEX: u64 = 16;
+/// The log's bound is at most this fraction of the disk, and the tree half of that. A map at its quota and the result of its merge
+/// take three quarters.
+const DISK_TO_LOG_RATIO: u64 = 24;
 
 /// The bounds of a node's tables. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableSizeLimits {
+    /// The whole memory. A start fails if what must stay in memory does not fit.
+    pub memory_bytes: u64,
     /// A map whose footprint exceeds this moves to tables.
     pub map_bytes: u64,
     /// The tree is frozen at this size. Applying waits at one and a half times as much.
@@ -34,9 +45,11 @@ pub struct TableSizeLimits {
     pub log_bytes: u64,
     /// The compacted log that a leader keeps on its disk for a member that lags, or is being sent a snapshot.
     pub trailing_bytes: u64,
+    /// The log indexes that this compacted log may span. Each takes memory.
+    pub trailing_indexes: u64,
     /// The size of the block cache.
     pub cache_bytes: u64,
-    /// The memory of all TTLs, beyond which new ones are refused. Locks may have twice as much.
+    /// The memory of all TTLs, beyond which new ones are refused.
     pub ttl_bytes: u64,
     /// The written trees that read snapshots may keep.
     pub held_tree_bytes: u64,
@@ -64,19 +77,25 @@ impl TableSizeLimits {
     /// The sizes for a node with this much memory. Without a limit, a map never moves to tables.
     pub fn for_memory(memory: Option<u64>) -> Self {
         let share = memory.map_or(TABLE_MEMORY_SHARE_BYTES_IF_NO_LIMIT, automatic_quota);
+        Self::for_share(memory, share)
+    }
+
+    fn for_share(memory: Option<u64>, share: u64) -> Self {
         let tree_bytes = (share / 3).min(MEMTABLE_BYTES_MAX);
         Self {
+            memory_bytes: memory.unwrap_or(u64::MAX),
             // The eighth is more than the headroom: a map within its automatic quota stays in memory.
             map_bytes: memory.map_or(u64::MAX, |_| share + share / 8),
             tree_bytes,
             lookups_max: 16_384,
             log_bytes: (2 * tree_bytes).max(LOG_BYTES_WITH_TABLES_MIN),
             trailing_bytes: (8 * tree_bytes).min(TRAILING_LOG_BYTES_MAX),
+            trailing_indexes: share / MEMORY_PER_LOG_INDEX,
             cache_bytes: share,
             ttl_bytes: share / 2,
             held_tree_bytes: share,
             block_bytes: TABLE_BLOCK_BYTES,
-            tables_max: 96,
+            tables_max: TABLES_MAX,
             slack_bytes: tree_bytes.min(TOLERATED_SUPERSEDED_TABLE_BYTES_MAX),
             readers: memory.map_or(TABLE_READER_THREADS_MAX, |it| {
                 (it / MEMORY_PER_READER_THREAD).clamp(2, TABLE_READER_THREADS_MAX as u64) as usize
@@ -86,6 +105,49 @@ impl TableSizeLimits {
             scrub_bytes: 1 << 20,
             follows_memory: memory.is_some(),
             merges_enabled: true,
+        }
+    }
+
+    /// These sizes for a map with this share of its process.
+    #[must_use]
+    pub fn within_process(self, share: ProcessShare) -> Self {
+        let whole = Self { tables_max: self.tables_max.min(share.tables_max), ..self };
+        if share.maps == 1 {
+            return whole;
+        }
+        let common = Self::for_memory(Some(share.memory_bytes.min(self.memory_bytes)));
+        let part = Self::for_share(None, (common.cache_bytes / share.maps).max(SHARE_BYTES_MIN));
+        let cache_bytes = self.cache_bytes.min(part.cache_bytes);
+        if !self.merges_enabled {
+            return Self { cache_bytes, ..whole };
+        }
+        let map_bytes = if share.is_crowded { common.map_bytes / share.maps } else { common.map_bytes };
+        let ttl_bytes =
+            common.ttl_bytes.saturating_sub(share.others_ttl_bytes).max(common.ttl_bytes / share.maps);
+        Self {
+            map_bytes: if self.map_bytes == u64::MAX { u64::MAX } else { map_bytes },
+            ttl_bytes: self.ttl_bytes.min(ttl_bytes),
+            cache_bytes,
+            tree_bytes: self.tree_bytes.min(part.tree_bytes),
+            log_bytes: self.log_bytes.min(part.log_bytes),
+            held_tree_bytes: self.held_tree_bytes.min(part.held_tree_bytes),
+            slack_bytes: self.slack_bytes.min(part.slack_bytes),
+            batch_keys: self.batch_keys.min(part.batch_keys),
+            amplifying_writes: self.amplifying_writes.min(part.amplifying_writes),
+            ..whole
+        }
+    }
+
+    /// These sizes on a disk with this `room` for tables.
+    #[must_use]
+    pub fn within_disk(self, room: u64) -> Self {
+        let log_bytes = (room / DISK_TO_LOG_RATIO).max(2);
+        Self {
+            tree_bytes: self.tree_bytes.min(log_bytes / 2),
+            log_bytes: self.log_bytes.min(log_bytes),
+            trailing_bytes: self.trailing_bytes.min(log_bytes),
+            slack_bytes: self.slack_bytes.min(log_bytes / 2),
+            ..self
         }
     }
 

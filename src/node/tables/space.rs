@@ -1,18 +1,21 @@
 //! What bounds a map with tables: its disk, and the memory for its TTLs.
 //!
-//! Deletes free space only through a merge, whose result needs room beside its inputs. So a leader keeps room for a merge of all
-//! tables, and without that refuses every write that stores a value, overwrites too. Deletes go on, and make that merge smaller.
+//! Deletes free space only through a merge, whose result needs room beside its inputs. So every member keeps room for a merge of
+//! all tables: it merges before it flushes a table that would take that room, and [receives](super::intake) none that does. If no
+//! merge can make room on the leader or on a quorum, writes that store a value are refused, overwrites too. Deletes go on, and
+//! make that merge smaller.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raftmap_storage::table::Table;
 use raftmap_storage::types::NodeId;
 
+use super::merges::record_bytes;
 use super::sizes::TableSizeLimits;
 use super::{ReplicaView, Tables, file_bytes, tree_bytes};
 use crate::kv::StateMachine;
 use crate::raft::membership::configuration::Configuration;
-use crate::wire::client::Refusal;
 use crate::wire::table_report::MemberTableReport;
 
 /// The automatic quota is this fraction of the disk: tables have up to one and a half times the map, and their merge needs it
@@ -20,8 +23,6 @@ use crate::wire::table_report::MemberTableReport;
 const DISK_TO_QUOTA_RATIO: u64 = 3;
 /// A write is refused for the disk only by a measurement that is at most this old. A client retries a `Busy` sooner.
 pub(super) const MEASUREMENT_AGE_MAX: Duration = Duration::from_millis(500);
-/// Writes wait this long for the space of replaced tables. A job lets go of them soon, a read snapshot perhaps never.
-pub(super) const RETIRED_SPACE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is known of the disk.
 #[derive(Debug, Default)]
@@ -37,13 +38,8 @@ impl Space {
         self.room
     }
 
-    /// Sets a figure on which no refusal may rest.
-    pub(super) fn set_room(&mut self, room: Option<u64>) {
-        self.room = room;
-    }
-
-    pub(super) fn on_measured(&mut self, now: Duration, room: Option<u64>) {
-        *self = Self { room, measured_at: now };
+    pub(super) fn on_measured(&mut self, now: Duration) {
+        self.measured_at = now;
     }
 
     /// The room, rounded down so that it does not follow every file of other programs.
@@ -54,13 +50,38 @@ impl Space {
 }
 
 /// The most bytes of a table with these bytes of records, unless its keys are long.
-pub(super) fn table_bytes_for(record_bytes: u64) -> u64 {
-    record_bytes + record_bytes / 8
+pub fn table_bytes_for(record_bytes: u64) -> u64 {
+    record_bytes.saturating_add(record_bytes / 8)
 }
 
-/// The most bytes of one table with the whole map.
+/// The bytes of one table with `kept` bytes of the records of `tables`, whose indexes are in proportion to theirs.
+pub(super) fn merged_bytes(tables: &[Table], kept: u64) -> u64 {
+    let records = record_bytes(tables);
+    let indexes = u128::from(file_bytes(tables).saturating_sub(records));
+    let share = indexes * u128::from(kept.min(records)) / u128::from(records.max(1));
+    kept.saturating_add(share as u64).saturating_add(kept / 64)
+}
+
+/// The room to keep for one table with the whole map. Its margin is for writes that are on their way.
 pub(super) fn full_merge_bytes(map: &StateMachine) -> u64 {
-    table_bytes_for(map.bytes_if_merged_into_one_table())
+    let live = map.bytes_if_merged_into_one_table();
+    table_bytes_for(live).max(merged_bytes(map.tables(), live))
+}
+
+/// What a member's disk has for tables, and what it needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Room {
+    /// The bytes that are free, and those that the tables take.
+    pub space: u64,
+    /// The bytes of the tables, of their merge, and of what is yet to be written.
+    pub needed: u64,
+}
+
+impl Room {
+    /// Whether it has none to spare.
+    pub fn is_low(self) -> bool {
+        self.needed >= self.space
+    }
 }
 
 /// The quota that a disk with this `room` allows, in a cluster whose voters have these limits on their memory.
@@ -70,11 +91,6 @@ pub fn disk_quota(room: u64, view: ReplicaView, mut memories: impl Iterator<Item
     let is_mixed =
         !view.is_sole_member && memories.any(|memory| TableSizeLimits::for_memory(memory).map_bytes > mixed);
     if is_mixed { mixed } else { room / DISK_TO_QUOTA_RATIO }
-}
-
-/// Whether nothing but this node's disk bounds the map.
-pub fn is_bounded_by_own_disk(map: &StateMachine, view: ReplicaView) -> bool {
-    map.has_tables() && view.is_sole_member
 }
 
 /// Whether the bounds of tables apply to writes: this node has tables, or the map exceeds `map_bytes`, which a voter keeps in memory.
@@ -93,8 +109,13 @@ impl Tables {
     /// The log has found another number of bytes free. With tables, the sweeps measure.
     pub fn on_free_bytes_changed(&mut self, map: &StateMachine, free: u64) {
         if !map.has_tables() && free > 0 {
-            self.space.set_room(Some(free));
+            self.set_room(Some(free));
         }
+    }
+
+    pub(super) fn set_room(&mut self, room: Option<u64>) {
+        self.space.room = room;
+        self.update_sizes();
     }
 
     /// The bytes of the disk from which the quota follows. `None`: they are not known, or the map may not move to tables.
@@ -115,95 +136,123 @@ impl Tables {
         self.space.room.is_none_or(|room| room / 2 > full_merge_bytes(map))
     }
 
-    /// Whether the disk has room for the whole map beside the tables.
-    pub(super) fn has_room_for_copy(&self, map: &StateMachine) -> bool {
-        let needed = file_bytes(map.tables()) + map.bytes_if_merged_into_one_table();
-        self.space.room.is_none_or(|room| room >= needed)
-    }
-
-    /// Whether the map has tables, and the disk lacks room for the two trees, the log, and a merge of all tables.
-    pub(super) fn is_low_on_space(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        let Some(log_bound) = self.log_bound(map) else { return false };
+    /// The bytes of the tables once the two trees are written, and of the log that may be written meanwhile.
+    fn committed_bytes(&self, map: &StateMachine, view: ReplicaView) -> u64 {
+        let log_bound = self.log_bound(map).unwrap_or(0);
         // The files that the log has are no part of the room.
         let log = log_bound.saturating_mul(2).saturating_sub(view.log_file_bytes).min(map.footprint());
-        let needed = file_bytes(map.tables()) + full_merge_bytes(map) + tree_bytes(map) + log;
-        self.space.room.is_some_and(|room| room < needed)
+        file_bytes(map.tables()) + tree_bytes(map) + log
     }
 
-    /// Whether a refusal may rest on what is known of the disk.
-    ///
-    /// # Errors
-    /// `Busy`: the disk is being measured, and the client tries again.
-    pub fn check_measurement(&mut self, now: Duration) -> Result<(), Refusal> {
+    /// `None`: the map is in memory, or the disk's size is not known.
+    pub fn room(&self, map: &StateMachine, view: ReplicaView) -> Option<Room> {
+        let space = self.space.room.filter(|_| map.has_tables())?;
+        // Replaced tables may take the merge's room for a while, but not that of the deletes.
+        let retired = self.sweeps.retired_bytes();
+        let beside = full_merge_bytes(map).max(retired + retired / 8);
+        Some(Room { space, needed: self.committed_bytes(map, view) + beside })
+    }
+
+    pub(super) fn is_low_on_space(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        self.room(map, view).is_some_and(Room::is_low)
+    }
+
+    /// Whether a merge of all tables fits, once the replaced ones are closed.
+    pub(super) fn has_room_for_merge(&self, map: &StateMachine) -> bool {
+        let result = merged_bytes(self.recorded_tables(map), self.snapshots.recorded().live_bytes);
+        self.space.room.is_none_or(|room| room >= file_bytes(map.tables()) + result)
+    }
+
+    /// The bytes that a merge of all tables is about to free on a disk that is short of space.
+    pub fn reclaimable_bytes(&self, map: &StateMachine) -> u64 {
+        let will_merge =
+            self.is_merge_worthwhile(map) && self.has_room_for_merge(map) && !self.merges.has_failed();
+        if will_merge { self.superseded_bytes(map) } else { 0 }
+    }
+
+    /// Whether the next table would take the room of a merge that can still make more, or room that a running merge or replaced
+    /// tables have for now. If neither will end, the table is written: it may hold the deletes that make the merge fit.
+    pub(super) fn flush_awaits_room(&self, map: &StateMachine) -> bool {
+        let is_passing = self.merges.is_running() || self.sweeps.will_free_space();
+        is_passing && self.unpromised_bytes(map) < self.reserve_bytes(map)
+            || !self.sweeps.is_pinned() && self.needs_merge_for_room(map)
+    }
+
+    /// Whether a merge of all tables can make room, and might not fit after the next table.
+    pub(super) fn needs_merge_for_room(&self, map: &StateMachine) -> bool {
+        let needed = || file_bytes(map.tables()) + self.reserve_bytes(map) + full_merge_bytes(map);
+        self.space.room.is_some_and(|room| needed() >= room) && self.reclaimable_bytes(map) > 0
+    }
+
+    /// The bytes that neither a table nor the result of a running merge takes.
+    pub(super) fn unpromised_bytes(&self, map: &StateMachine) -> u64 {
+        let promised: u64 = self.merges.running_ends_and_bytes().map(|(_, bytes)| bytes).sum();
+        let taken = file_bytes(map.tables()) + self.sweeps.retired_bytes() + promised;
+        self.space.room.map_or(u64::MAX, |room| room.saturating_sub(taken))
+    }
+
+    /// The bytes that the trees and the log may take before a flush next looks for room.
+    pub(super) fn reserve_bytes(&self, map: &StateMachine) -> u64 {
+        tree_bytes(map) + self.log_bound(map).unwrap_or(0).saturating_mul(2).min(map.footprint())
+    }
+
+    /// The bytes that the log could take besides its own bound, beside merged tables and their next merge.
+    pub(super) fn spare_bytes(&self, map: &StateMachine, view: ReplicaView) -> u64 {
+        let needed = 2 * full_merge_bytes(map) + self.sizes().log_bytes.saturating_mul(4);
+        self.space
+            .room
+            .map_or(u64::MAX, |room| room.saturating_add(view.log_file_bytes).saturating_sub(needed))
+    }
+
+    /// Whether a refusal may rest on what is known of the disk. If not, the disk is measured.
+    pub fn confirm_measurement(&mut self, now: Duration) -> bool {
         let measured_at = self.space.measured_at;
-        if measured_at > Duration::ZERO && now.saturating_sub(measured_at) < MEASUREMENT_AGE_MAX {
-            return Ok(());
-        }
-        if !self.sweeps.is_running() {
+        let is_fresh = measured_at > Duration::ZERO && now.saturating_sub(measured_at) < MEASUREMENT_AGE_MAX;
+        if !is_fresh && !self.sweeps.is_running() {
             self.sweeps.request();
         }
-        Err(Refusal::Busy)
+        is_fresh
     }
 
-    /// Whether this leader's disk has room for a write that stores a value.
-    ///
-    /// # Errors
-    /// `Busy` while a merge or a sweep may make room, and otherwise `NoSpace`.
-    pub fn check_room(
-        &mut self,
-        now: Duration,
-        map: &StateMachine,
-        view: ReplicaView,
-    ) -> Result<(), Refusal> {
-        if !self.is_low_on_space(map, view) {
-            return Ok(());
+    /// Whether a write that this disk has no room for is to wait: a merge or a sweep may make room.
+    pub fn expects_room(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) -> bool {
+        if !self.confirm_measurement(now) || self.merges.is_running() {
+            return true;
         }
-        self.check_measurement(now)?;
-        let recorded = self.snapshots.recorded();
-        let needed = file_bytes(map.tables()) + table_bytes_for(recorded.live_bytes);
-        let has_retired = !self.sweeps.retired().is_empty();
-        let is_pinned = has_retired && now > self.sweeps.await_retired(now) + RETIRED_SPACE_TIMEOUT;
-        let may_merge = self.space.room.is_some_and(|room| room >= needed)
-            && !is_pinned
-            && !self.merges.has_retry_pending()
-            && self.superseded_bytes(map) > recorded.live_bytes / 16;
-        if may_merge {
-            self.request_full_merge(map, recorded.index);
-            return Err(Refusal::Busy);
+        if self.sweeps.retired_bytes() > 0 {
+            return !self.sweeps.is_pinned() || view.is_streaming;
         }
         let is_flushing =
             view.is_writing_snapshot || self.snapshots.awaits_record() || self.sweeps.is_running();
-        if self.merges.is_running() || has_retired && !is_pinned || is_flushing && !view.is_disk_full {
-            return Err(Refusal::Busy);
-        }
-        sometimes!("a write was refused to keep room for a merge");
-        Err(Refusal::NoSpace)
+        self.reclaimable_bytes(map) > 0 || is_flushing && !view.is_disk_full
     }
 
-    /// Whether a quorum has room for its merges, by the `reports` of the connected members. Without one, not even deletes would
-    /// be committed for long.
-    ///
-    /// # Errors
-    /// `Busy` if merges will give a quorum room, and otherwise `NoSpace`.
-    pub fn check_quorum_room(
+    /// The follower for whose lack of room this leader has no quorum, and what it needs once it has merged. Without that quorum not
+    /// even deletes would be committed for long. A voter that is not connected counts as one without room.
+    /// While the quorum only waits for one that is behind, nothing is needed.
+    pub fn follower_without_room(
         &self,
         map: &StateMachine,
         configuration: &Configuration,
         reports: &BTreeMap<NodeId, MemberTableReport>,
-    ) -> Result<(), Refusal> {
-        if !reports.values().any(|report| report.is_low_on_space) {
-            return Ok(());
+        is_connected: impl Fn(NodeId) -> bool,
+        is_behind: impl Fn(NodeId) -> bool,
+    ) -> Option<(NodeId, Room)> {
+        let low_space = |voter: NodeId| {
+            let report = reports.get(&voter).filter(|report| report.is_low_on_space)?;
+            Some(report.disk_space.unwrap_or(0))
+        };
+        let voters = configuration.voters().chain(configuration.outgoing());
+        let (space, id) = voters.filter_map(|voter| Some((low_space(voter.id)?, voter.id))).max()?;
+        let has_room = |voter: NodeId| is_connected(voter) && low_space(voter).is_none();
+        // The end of a connection may be noticed seconds later.
+        if configuration.is_quorum(|voter| has_room(voter.id) && !is_behind(voter.id)) {
+            return None;
         }
-        let low_report = |voter: NodeId| reports.get(&voter).filter(|report| report.is_low_on_space);
-        if configuration.is_quorum(|voter| low_report(voter.id).is_none()) {
-            return Ok(());
+        if configuration.is_quorum(|voter| has_room(voter.id)) {
+            return Some((id, Room { space, needed: 0 }));
         }
-        sometimes!("a write was refused because followers lacked disk space");
-        let needed = full_merge_bytes(map) * 5 / 2 + self.sizes().log_bytes * 3;
-        let has_room_after_merge =
-            |report: &MemberTableReport| report.disk_space.is_some_and(|room| room > needed);
-        let is_passing =
-            configuration.is_quorum(|voter| low_report(voter.id).is_none_or(has_room_after_merge));
-        Err(if is_passing { Refusal::Busy } else { Refusal::NoSpace })
+        let needed = 2 * full_merge_bytes(map) + 3 * self.sizes().within_disk(space).log_bytes;
+        Some((id, Room { space, needed }))
     }
 }

@@ -41,7 +41,10 @@ impl Tables {
 
     /// What the other members need to know.
     pub fn report(&self, map: &StateMachine, view: ReplicaView) -> MemberTableReport {
-        let is_sound = map.has_tables() && self.damage().is_none();
+        let is_sound = map.has_tables()
+            && self.damage().is_none()
+            && !self.awaits_repair()
+            && !self.wants_whole_map(map);
         MemberTableReport {
             base: if is_sound { self.base().unwrap_or_default().0 } else { 0 },
             map_bytes: if map.has_tables() { Some(0) } else { self.move_threshold() },
@@ -69,12 +72,15 @@ impl Tables {
         let bytes = file_bytes(map.tables());
         let lookups = table.cache().lookups();
         let scrub = self.scrub_progress(map);
+        let room = self.room(map, view);
         TableStatus {
             count: map.tables().len() as u64,
             bytes,
             superseded_bytes: self.superseded_bytes(map),
             transient_bytes: table.bytes_of_all_tables_in_dir().saturating_sub(bytes),
             full_merge_bytes: full_merge_bytes(map),
+            room_bytes: room.map_or(0, |room| room.space),
+            room_needed_bytes: room.map_or(0, |room| room.needed.saturating_sub(self.reclaimable_bytes(map))),
             tree_bytes: tree_bytes(map),
             cache_bytes: table.cache().bytes(),
             cache_limit_bytes: self.sizes().cache_bytes,

@@ -4,12 +4,16 @@ use std::time::Duration;
 
 use raftmap_storage::table::Table;
 
-use super::Tables;
 use super::jobs::TableJob;
+use super::space::full_merge_bytes;
+use super::{ReplicaView, Tables, file_bytes};
 use crate::kv::StateMachine;
 
 /// Ticks until a sweep looks again for what no input reports: free space, or a reader that has let go of a table.
 pub const SWEEP_DELAY_TICKS: u32 = 300;
+
+/// Writes wait this long for the space of replaced tables. A job lets go of them soon, a read snapshot perhaps never.
+pub(super) const PINNED_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(super) struct Sweeps {
@@ -19,8 +23,14 @@ pub(super) struct Sweeps {
     delay_ticks: Option<u32>,
     /// Replaced tables, until no reader holds them. Closing one can take long, so a job does that.
     retired: Vec<Table>,
-    /// Since when writes have waited for their space.
-    awaited_since: Option<Duration>,
+    /// Since when readers have held some of them.
+    held_since: Option<Duration>,
+    /// That is too long ago to wait for their space.
+    is_pinned: bool,
+    /// The bytes of those that the running sweep closes.
+    closing_bytes: u64,
+    /// A snapshot has replaced the map, and no sweep has unlinked the old tables. Their space counts as another program's.
+    has_unlisted_tables: bool,
     /// The tables of snapshots that came too late to be installed. Once the recorded snapshot reaches one, a sweep takes it for
     /// the replacement of the tables within its range, so the map must too.
     late: Vec<Table>,
@@ -50,7 +60,12 @@ impl Sweeps {
         self.is_requested || self.is_running
     }
 
-    pub(super) fn tick(&mut self) {
+    pub(super) fn tick(&mut self, now: Duration) {
+        self.held_since = (self.held_count() > 0).then(|| self.held_since.unwrap_or(now));
+        let is_pinned = self.held_since.is_some_and(|since| now > since + PINNED_AFTER);
+        if std::mem::replace(&mut self.is_pinned, is_pinned) != is_pinned {
+            self.request();
+        }
         match self.delay_ticks {
             Some(..=1) => {
                 self.delay_ticks = None;
@@ -79,9 +94,23 @@ impl Sweeps {
         }
     }
 
-    /// A write waits for the space of the retired tables. Returns since when writes have.
-    pub(super) fn await_retired(&mut self, now: Duration) -> Duration {
-        *self.awaited_since.get_or_insert(now)
+    /// The bytes of the replaced tables that are still open.
+    pub(super) fn retired_bytes(&self) -> u64 {
+        file_bytes(&self.retired) + self.closing_bytes
+    }
+
+    /// Whether readers have held replaced tables for long.
+    pub(super) fn is_pinned(&self) -> bool {
+        self.is_pinned && !self.retired.is_empty()
+    }
+
+    /// Whether the space of replaced tables is about to be free.
+    pub(super) fn will_free_space(&self) -> bool {
+        self.retired_bytes() > 0 && !self.is_pinned() || self.has_unlisted_tables
+    }
+
+    pub(super) fn on_map_replaced(&mut self) {
+        self.has_unlisted_tables = true;
     }
 
     /// The retired tables that a reader still holds.
@@ -116,9 +145,16 @@ impl Tables {
         true
     }
 
-    /// Whether readers hold more replaced tables than the map may have tables.
-    pub fn are_too_many_held(&self) -> bool {
-        self.sweeps.held_count() > self.sizes().tables_max
+    /// Whether readers hold more replaced tables than the map may have tables, or have long held room that is short.
+    pub fn are_too_many_held(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        let held = self.sweeps.held_count();
+        held > self.sizes().tables_max || held > 0 && self.sweeps.is_pinned && self.is_low_on_space(map, view)
+    }
+
+    /// Whether replaced tables leave no room for a merge of all.
+    pub fn are_retired_tables_in_the_way(&self, map: &StateMachine) -> bool {
+        !self.sweeps.retired.is_empty()
+            && self.unpromised_bytes(map) < full_merge_bytes(map) + self.reserve_bytes(map)
     }
 
     pub(super) fn next_sweep(&mut self) -> Option<TableJob> {
@@ -129,14 +165,13 @@ impl Tables {
         }
         sweeps.is_requested = false;
         sweeps.is_running = true;
-        let retired = sweeps.retired.extract_if(.., |table| !table.is_shared()).collect();
-        if sweeps.retired.is_empty() {
-            sweeps.awaited_since = None;
-        }
+        let retired: Vec<Table> = sweeps.retired.extract_if(.., |table| !table.is_shared()).collect();
+        sweeps.closing_bytes = file_bytes(&retired);
+        sweeps.has_unlisted_tables &= self.snapshots.awaits_record();
         let recorded = self.snapshots.recorded();
         Some(TableJob::Sweep {
             recorded_index: recorded.index.0,
-            needs_tables: recorded.has_tables,
+            needs_tables: recorded.has_tables && !self.intake.has_dropped_tables_of(recorded.index),
             retired,
             cache_bytes: self.sizes().cache_bytes,
         })
@@ -145,10 +180,14 @@ impl Tables {
     /// A sweep has ended, and has found `room` bytes for tables on the disk.
     pub fn on_swept(&mut self, now: Duration, room: Option<u64>, is_complete: bool) {
         self.sweeps.is_running = false;
+        self.sweeps.closing_bytes = 0;
         if !is_complete {
             self.sweeps.schedule();
         }
-        self.space.on_measured(now, room);
+        self.space.on_measured(now);
+        if !self.sweeps.has_unlisted_tables {
+            self.set_room(room);
+        }
         self.merges.invalidate_plan();
     }
 }

@@ -9,15 +9,17 @@ use raftmap_storage::table::{BlockCache, TableDir, TombstonePolicy};
 use raftmap_storage::types::{DiskId, NodeId, Position};
 
 use super::damage::{TableDamage, TableFileOffset};
+use super::intake::RefusedSnapshot;
+use super::memory::{MapUsage, MemorySource, ProcessLimits, ProcessUsage};
 use super::merges::MERGE_RETRY_TICKS;
-use super::space::{MEASUREMENT_AGE_MAX, RETIRED_SPACE_TIMEOUT, full_merge_bytes};
+use super::space::{MEASUREMENT_AGE_MAX, full_merge_bytes};
+use super::sweeps::PINNED_AFTER;
 use super::*;
 use crate::kv::{
     Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner, StateMachineRequest, Write,
 };
 use crate::raft::BatchNumber;
 use crate::raft::membership::configuration::Configuration;
-use crate::wire::client::Refusal;
 use crate::wire::table_report::MemberTableReport;
 
 const OWNER: SessionOwner = SessionOwner([1; 16]);
@@ -137,8 +139,18 @@ impl Member {
         self.tables.on_swept(self.now, self.room, true);
     }
 
-    fn check_room(&mut self) -> Result<(), Refusal> {
-        self.tables.check_room(self.now, &self.map, self.view)
+    fn expects_room(&mut self) -> bool {
+        self.tables.expects_room(self.now, &self.map, self.view)
+    }
+
+    /// Refuses a leader's snapshot that is as large as the map. Returns whether only dropping the tables would help.
+    fn refuse_snapshot(&mut self, is_whole: bool) -> bool {
+        let index = self.map.applied_index().next();
+        let length = self.map.bytes_if_merged_into_one_table();
+        self.tables.on_snapshot_refused(
+            &self.map,
+            RefusedSnapshot { index, is_whole, length, needed: length, free: 0 },
+        )
     }
 
     fn tick(&mut self) -> Option<TableJob> {
@@ -150,7 +162,7 @@ impl Member {
         let location = TableFileOffset { table: self.map.tables()[0].name(), offset: 100 };
         let damage = TableDamage { location, is_missing: false, description: "bad".into() };
         assert!(self.tables.on_damage(&self.map, self.view, damage));
-        self.tables.update_repair(&self.map, self.view);
+        self.tables.update_repair(&self.map, self.view, || false);
     }
 }
 
@@ -229,14 +241,15 @@ fn a_merge_keeps_tombstones_only_for_other_members() {
 fn a_write_is_refused_for_room_only_by_a_fresh_measurement() {
     let mut member = Member::new();
     let needed = file_bytes(member.map.tables()) + full_merge_bytes(&member.map);
-    member.measure(needed);
-    assert_eq!(member.check_room(), Ok(()));
+    member.measure(needed + needed / 8);
+    assert!(!member.tables.is_low_on_space(&member.map, member.view));
     member.measure(needed - 1);
-    assert_eq!(member.check_room(), Err(Refusal::NoSpace));
+    assert!(member.tables.is_low_on_space(&member.map, member.view));
+    assert!(!member.expects_room());
     member.now += MEASUREMENT_AGE_MAX;
-    assert_eq!(member.check_room(), Err(Refusal::Busy));
+    assert!(member.expects_room());
     member.run_jobs();
-    assert_eq!(member.check_room(), Err(Refusal::NoSpace));
+    assert!(!member.expects_room());
 }
 
 #[test]
@@ -246,10 +259,12 @@ fn writes_wait_only_for_a_while_for_a_replaced_table_that_a_reader_holds() {
     member.put_table(0..40);
     assert_eq!(member.run_jobs(), [2]);
     member.measure(1);
-    assert_eq!(member.check_room(), Err(Refusal::Busy));
-    member.now += RETIRED_SPACE_TIMEOUT * 2;
+    assert!(member.expects_room());
+    member.tick();
+    member.now += PINNED_AFTER * 2;
+    member.tick();
     member.measure(1);
-    assert_eq!(member.check_room(), Err(Refusal::NoSpace));
+    assert!(!member.expects_room());
     assert_eq!(member.tables.sweeps.retired().len(), 1);
     drop(held);
     member.run_jobs();
@@ -257,21 +272,167 @@ fn writes_wait_only_for_a_while_for_a_replaced_table_that_a_reader_holds() {
 }
 
 #[test]
-fn a_write_needs_a_quorum_with_room() {
+fn a_write_needs_a_quorum_that_keeps_up_and_has_room() {
     let member = Member::new();
     let configuration = Configuration::from_bootstrap_voters(&[1, 2, 3].map(NodeId).into());
-    let check = |rooms: &[u64]| {
+    let without_room = |rooms: &[u64], absent: u64, behind: u64| {
         let low = |room: &u64| MemberTableReport {
             is_low_on_space: true,
             disk_space: Some(*room),
             ..MemberTableReport::default()
         };
         let reports: BTreeMap<_, _> = (2..).map(NodeId).zip(rooms.iter().map(low)).collect();
-        member.tables.check_quorum_room(&member.map, &configuration, &reports)
+        let found = member.tables.follower_without_room(
+            &member.map,
+            &configuration,
+            &reports,
+            |id| id.0 != absent,
+            |id| id.0 == behind,
+        );
+        found.map(|(id, room)| (id.0, room.is_low()))
     };
-    assert_eq!(check(&[1]), Ok(()));
-    assert_eq!(check(&[1, 1 << 30]), Err(Refusal::Busy));
-    assert_eq!(check(&[1, 1]), Err(Refusal::NoSpace));
+    assert_eq!(without_room(&[1], 0, 0), None);
+    assert_eq!(without_room(&[1], 3, 0), Some((2, true)));
+    assert_eq!(without_room(&[1], 0, 3), Some((2, false)));
+    assert_eq!(without_room(&[1, 1 << 30], 0, 0), Some((3, false)));
+}
+
+#[test]
+fn a_merge_that_keeps_tombstones_is_sized_by_the_live_bytes() {
+    let mut member = Member::new();
+    member.put_table(0..40);
+    member.put_table(0..40);
+    let tables = file_bytes(member.map.tables());
+    member.measure(tables + tables * 2 / 3);
+    assert_eq!(
+        member.due_merges().pop().map(|(inputs, kept)| (inputs.len(), kept)),
+        Some((3, TombstonePolicy::KeepAll))
+    );
+}
+
+#[test]
+fn a_flush_waits_for_the_merge_whose_room_it_would_take() {
+    let mut member = Member::new();
+    member.put_table(0..10);
+    member.put(10..20);
+    member.measure(file_bytes(member.map.tables()) + full_merge_bytes(&member.map));
+    assert!(member.tables.flush_awaits_merges(&member.map));
+    assert_eq!(member.run_jobs(), [2]);
+    assert!(!member.tables.flush_awaits_merges(&member.map));
+}
+
+#[test]
+fn a_merge_begins_at_every_size_of_the_disk_at_which_a_flush_waits_for_one() {
+    let mut waits = 0;
+    for room in (16_000..40_000).step_by(500) {
+        let mut member = Member::new();
+        member.tables.config.sizes.log_bytes = 1 << 20;
+        member.view.log_file_bytes = 1 << 20;
+        member.put_table(0..10);
+        member.measure(room);
+        if member.tables.flush_awaits_merges(&member.map) {
+            assert_eq!(member.run_jobs(), [2], "with {room} bytes");
+            waits += u32::from(room > 21_000);
+        }
+    }
+    assert!(waits > 0);
+}
+
+#[test]
+fn a_member_without_room_for_a_snapshot_merges_then_asks_for_the_whole_map_then_drops_its_tables() {
+    let mut member = Member::new();
+    member.put_table(0..10);
+    member.measure(4 * full_merge_bytes(&member.map));
+    assert!(!member.refuse_snapshot(false));
+    assert_eq!(member.run_jobs(), [2]);
+    assert_ne!(member.tables.report(&member.map, member.view).base, 0);
+
+    assert!(!member.refuse_snapshot(false));
+    assert_eq!(member.tables.report(&member.map, member.view).base, 0);
+    assert!(member.tables.room_message(&member.map, member.view).unwrap().contains("waits for room"));
+
+    assert!(member.refuse_snapshot(true));
+    member.tables.drop_all(&mut member.map);
+    member.tables.update_repair(&member.map, member.view, || false);
+    assert!(member.tables.awaits_repair());
+    assert_eq!(file_bytes(member.map.tables()), 0);
+}
+
+#[test]
+fn a_member_that_is_too_full_to_merge_awaits_the_whole_map_only_while_the_others_have_room() {
+    let mut member = Member::new();
+    member.put_table(0..40);
+    member.measure(file_bytes(member.map.tables()) * 5 / 4);
+    for others_have_room in [false, true, false] {
+        member.tables.update_repair(&member.map, member.view, || others_have_room);
+        assert_eq!(member.tables.awaits_repair(), others_have_room);
+    }
+}
+
+#[test]
+fn tables_are_not_dropped_for_a_map_that_could_never_be_merged_on_this_disk() {
+    let mut member = Member::new();
+    member.measure(full_merge_bytes(&member.map) * 3 / 2);
+    assert!(!member.refuse_snapshot(true));
+}
+
+#[test]
+fn a_run_begins_no_merge_before_it_writes_and_finishes_the_merge_that_it_has_begun() {
+    let mut member = Member::new();
+    member.put_table(0..40);
+    member.tables.defer_work();
+    assert_eq!(member.run_jobs(), [0; 0]);
+    assert!(!member.tables.has_work_to_finish(&member.map));
+    member.tables.allow_work();
+    assert_eq!(member.due_merges().len(), 1);
+    assert!(member.tables.has_work_to_finish(&member.map));
+}
+
+#[test]
+fn a_flush_waits_for_a_merge_that_earlier_runs_have_left_with_more_superseded_than_live_bytes() {
+    let mut member = Member::new();
+    member.put_table(0..40);
+    member.put_table(0..10);
+    member.tables.defer_work();
+    member.tables.allow_work();
+    assert_eq!(member.due_merges().len(), 1);
+    assert!(member.tables.flush_awaits_merges(&member.map));
+}
+
+/// The sizes of the first of these maps, in a process with 600 MiB and 256 descriptors. One map moves to tables at 112.5 MiB.
+fn sizes_among(maps: &[(MemorySource, u64, bool)]) -> TableSizeLimits {
+    let memory_bytes = 600 << 20;
+    let usage = |mebibytes: u64, has_tables: bool| {
+        let bytes = mebibytes << 20;
+        MapUsage { bytes, has_tables, peak_bytes: if has_tables { 0 } else { bytes }, memory_bytes }
+    };
+    let mut total = ProcessUsage::default();
+    for &(source, mebibytes, has_tables) in maps {
+        total.add(source, usage(mebibytes, has_tables));
+    }
+    let common =
+        total.common_share(memory_bytes, ProcessLimits { open_files: Some(256), stack_bytes_per_map: 0 });
+    let share = usage(maps[0].1, maps[0].2).share(maps[0].0, common);
+    TableSizeLimits::for_memory(Some(memory_bytes)).within_process(share)
+}
+
+#[test]
+fn a_private_map_moves_at_its_part_of_the_memory_only_if_the_sum_exceeds_the_whole() {
+    use MemorySource::{Own, Promised, Shared};
+    let moves_at = |maps: &[_]| sizes_among(maps).map_bytes >> 20;
+    assert_eq!(moves_at(&[(Shared, 100, false), (Shared, 10, false)]), 111);
+    assert_eq!(moves_at(&[(Shared, 100, false), (Shared, 20, false)]), 55);
+    assert_eq!(moves_at(&[(Shared, 100, false), (Shared, 0, true)]), 55);
+    assert_eq!(moves_at(&[(Shared, 100, false), (Promised, 20, false)]), 55);
+    assert_eq!(moves_at(&[(Shared, 100, false), (Own, 100, false)]), 112);
+    assert_eq!(moves_at(&[(Promised, 100, false), (Shared, 100, false)]), 112);
+}
+
+#[test]
+fn maps_divide_their_caches_and_descriptors_and_leave_each_other_their_ttls() {
+    use MemorySource::{Own, Shared};
+    let sizes = sizes_among(&[(Shared, 0, true), (Shared, 10, true), (Own, 10, true)]);
+    assert_eq!((sizes.cache_bytes >> 20, sizes.ttl_bytes >> 20, sizes.tables_max), (49, 39, 21));
 }
 
 #[test]
@@ -288,7 +449,7 @@ fn a_damaged_member_reports_that_and_merges_nothing_until_the_block_is_readable(
     member.now += Duration::from_secs(1);
     assert!(matches!(member.tick(), Some(TableJob::Scrub { range, .. }) if range == (100..101)));
     assert_eq!(member.tables.on_scrubbed(&member.map, Ok(())), Some(ScrubFinding::Healed));
-    assert!(member.tables.update_repair(&member.map, member.view));
+    assert!(member.tables.update_repair(&member.map, member.view, || false));
     assert_eq!(member.run_jobs(), [2]);
 }
 

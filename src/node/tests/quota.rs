@@ -387,6 +387,23 @@ fn the_disk_quota_is_not_doubled_when_the_map_outgrows_a_voters_memory() {
 }
 
 #[test]
+fn a_small_disk_and_not_the_memory_is_named_once_the_map_has_outgrown_that_memory() {
+    let mut writer = cluster_with_disks([Version::V4; 3], [768; 3]);
+    let follower = (writer.leader + 1) % 3;
+    let mut memory = [15 * MIB; 3];
+    memory[follower] = 6_000;
+    writer.world.set_memory_limits(memory);
+    writer.put("beyond the memory of that follower", 2_000).expect("its disk has room");
+    let report =
+        MemberTableReport { map_bytes: Some(0), disk_space: Some(2_400), ..MemberTableReport::default() };
+    let id = member_at(follower).id;
+    writer.world.step(writer.leader, ReplicaInput::Connection(PeerEvent::Note(id, PeerNote::Tables(report))));
+    writer.world.run_ticks(1);
+    let set_by = writer.world.nodes[writer.leader].0.quota().set_by;
+    assert_eq!(set_by, Some(QuotaSource::Disk { id: Some(id.0), space: 2_400 }));
+}
+
+#[test]
 fn the_quota_follows_memory_while_a_member_cannot_run_cluster_version_4() {
     let cluster = cluster_with_disks([Version::V4, Version::V3, Version::V4], [768; 3]).world;
     assert_eq!(
@@ -427,12 +444,17 @@ fn puts_are_refused_and_deletes_accepted_while_no_quorum_has_space_for_merges() 
         is_low_on_space: true,
         damaged_at: None,
     };
-    for (short, expected) in [(1, None), (2, Some(Refusal::NoSpace))] {
+    for short in [1, 2] {
         let from = member_at((writer.leader + short) % 3).id;
         writer
             .world
             .step(writer.leader, ReplicaInput::Connection(PeerEvent::Note(from, PeerNote::Tables(report))));
-        assert_eq!(writer.put("key", 2_000).err(), expected);
+        match writer.put("key", 2_000) {
+            Err(Refusal::AtQuota { set_by: QuotaSource::Merge { space: 4_000, .. }, .. }) => {
+                assert_eq!(short, 2)
+            }
+            other => assert!(other.is_ok() && short == 1, "{other:?}"),
+        }
     }
     let delete = writer.write_request(Command::Delete { key: "key".into() });
     writer.world.call(writer.leader, delete).expect("deletes go on");

@@ -7,6 +7,9 @@
 //! | with tables | with tables that reach the leader's horizon         | a [stream](OutgoingSnapshotStream) of the changes since then |
 //! | with tables | with older tables, or too little memory for the map | a stream of the whole map                                    |
 //! | with tables | with memory for the map, or of an earlier release   | a temporary snapshot file with all pairs                     |
+//!
+//! Until a member has caught up, the leader keeps what its next round needs: tombstones after a stream, and log after a file. If
+//! that log outgrows the leader's disk or memory all the same, the member is sent a stream, and moves to tables.
 
 mod repairs;
 #[cfg(test)]
@@ -29,6 +32,8 @@ use crate::wire::table_report::MemberTableReport;
 const RESUME_TIMEOUT_TICKS: u32 = 6_000;
 /// Ticks for which the next transfer waits until a member has reported the stream that it was sent.
 const REPORT_TIMEOUT_TICKS: u32 = 500;
+/// A leader keeps what a member's next round needs for this long after the last one. It may first have to merge its tables.
+const NEXT_ROUND_TIMEOUT_TICKS: u32 = 60_000;
 
 /// A leader's snapshot transfers, and the reports that members exchange for them.
 #[derive(Debug, Default)]
@@ -48,9 +53,18 @@ pub struct Transfers {
     /// The snapshot index of the stream that each member has just received, and the ticks since. Its report may come later than
     /// the request for the next snapshot, which would then repeat the whole stream.
     delivered: BTreeMap<NodeId, (Index, u32)>,
+    /// The members that were sent a snapshot, and are still behind the leader's latest one.
+    /// Each has the ticks since.
+    catching_up: BTreeMap<NodeId, (TransferForm, u32)>,
     repairs: Repairs,
     whole_maps_sent: u64,
     changes_sent: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TransferForm {
+    File,
+    Stream,
 }
 
 /// One run of a member. A restart loses what has arrived of a stream.
@@ -106,6 +120,10 @@ impl Transfers {
             stream.stalled_ticks = stream.stalled_ticks.saturating_add(1);
             stream.is_being_sent || stream.stalled_ticks < RESUME_TIMEOUT_TICKS
         });
+        self.catching_up.retain(|_, (_, ticks)| {
+            *ticks += 1;
+            *ticks < NEXT_ROUND_TIMEOUT_TICKS
+        });
         self.delivered.retain(|_, (_, ticks)| {
             *ticks += 1;
             *ticks < REPORT_TIMEOUT_TICKS
@@ -121,6 +139,7 @@ impl Transfers {
     pub fn on_connection_changed(&mut self, peer: NodeId, expects_report: bool) {
         self.reports.remove(&peer);
         self.delivered.remove(&peer);
+        self.catching_up.remove(&peer);
         if expects_report {
             self.unreported.insert(peer);
         } else {
@@ -130,6 +149,7 @@ impl Transfers {
 
     /// A connected member has sent its report.
     pub fn on_report(&mut self, peer: NodeId, report: MemberTableReport) {
+        self.delivered.retain(|id, (index, _)| *id != peer || report.base < index.0);
         self.reports.insert(peer, report);
         self.unreported.remove(&peer);
     }
@@ -163,9 +183,26 @@ impl Transfers {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Whether a stream is under way. One that its member refuses at once is not.
+    /// Whether a stream is under way, or another may have to follow one. One that its member refuses at once is not under way.
     pub fn is_streaming(&self) -> bool {
         self.streams.values().any(|stream| stream.is_being_sent || stream.furthest_offset > 0)
+            || self.catching_up.values().any(|(form, _)| *form == TransferForm::Stream)
+    }
+
+    /// Whether a file with all pairs is under way, or its member needs the log after it.
+    pub fn is_sending_file(&self) -> bool {
+        self.sending.keys().any(|peer| !self.streams.contains_key(&peer.id))
+            || self.catching_up.values().any(|(form, _)| *form == TransferForm::File)
+    }
+
+    /// Forgets the transfers of the members that have caught up.
+    pub fn retain_catching_up(&mut self, is_behind: impl Fn(NodeId) -> bool) {
+        self.catching_up.retain(|peer, _| is_behind(*peer));
+    }
+
+    /// Frees the tables of the streams that wait to be resumed.
+    pub fn drop_interrupted_streams(&mut self) {
+        self.streams.retain(|_, stream| stream.is_being_sent);
     }
 
     /// The file of this snapshot cannot be read.
@@ -201,8 +238,10 @@ impl Transfers {
         let TableSource { tables, live_bytes } =
             source.unwrap_or(TableSource { tables: Vec::new(), live_bytes: None });
         let MemberTableReport { base, map_bytes, .. } = self.report_of(id);
+        // The log has not lasted through a file, and would not through the next. Changes can follow only a stream.
+        let has_missed_log = matches!(self.catching_up.get(&id), Some((TransferForm::File, _)));
         let is_streamed = configuration.cluster_version.allows_tables()
-            && live_bytes.zip(map_bytes).is_some_and(|(live, most)| live >= most);
+            && live_bytes.zip(map_bytes).is_some_and(|(live, most)| live >= most || has_missed_log);
         // A member may have a later snapshot than the leader knows of. It then ignores this one, which must still be valid.
         let after = base.min(snapshot.position.index.0.saturating_sub(1));
         if is_streamed && let Some(changes) = MergedTableView::changes_since(&tables, after) {
@@ -249,12 +288,16 @@ impl Transfers {
         match (result, self.streams.remove(&peer.id)) {
             (Ok(snapshot), Some(stream)) => {
                 self.delivered.insert(peer.id, (snapshot.position.index, 0));
+                self.catching_up.insert(peer.id, (TransferForm::Stream, 0));
                 match stream.outgoing.base_index() {
                     0 => self.whole_maps_sent += 1,
                     _ => self.changes_sent += 1,
                 }
             }
-            (Ok(_), None) => self.whole_maps_sent += 1,
+            (Ok(_), None) => {
+                self.catching_up.insert(peer.id, (TransferForm::File, 0));
+                self.whole_maps_sent += 1;
+            }
             // One that was not even opened has nothing to resume.
             (Err(()), Some(mut stream)) if stream.outgoing.length().is_some() => {
                 stream.is_being_sent = false;

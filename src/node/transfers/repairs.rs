@@ -93,7 +93,7 @@ impl Transfers {
             let is_served = self.sending.contains_key(&peer) || self.waiting.contains(&peer);
             if !is_served && self.repairs.attempts.entry((id, applied)).or_default().tick() {
                 sometimes!("a snapshot was sent for a repair");
-                tracing::info!(node = %id, "a member has a damaged table, and is sent the whole map");
+                tracing::info!(node = %id, "a member cannot go on with its tables, and is sent the whole map");
                 steps.push(RepairStep::Send(peer));
             }
         }

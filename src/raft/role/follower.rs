@@ -96,6 +96,7 @@ impl Follower {
             return core.send(from, MessageBody::AppendReply(AppendOutcome::EMPTY_LOG_REJECTION));
         }
         let commit = append.commit;
+        core.leader_commit = core.leader_commit.max(commit);
         if core.disk.has_pending_log_reset() {
             sometimes!("an append arrived while a snapshot was resetting the log");
             // The batch that resets the log cannot carry entries after the snapshot. The leader will resend them.

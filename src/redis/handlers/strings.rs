@@ -125,8 +125,11 @@ pub(in crate::redis) fn mset(draft: &mut TransactionDraft, command: &RedisComman
 
 pub(in crate::redis) fn msetnx(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let are_absent = key_value_args(command)?.iter().all(|[key, _]| draft.get(key).is_none());
-    if are_absent {
-        mset(draft, command)?;
+    match key_value_args(command)? {
+        // A lock, whose `EXPIRE` follows. Like a new counter, it is not stored without room for its TTL.
+        [[key, value]] if are_absent => draft.set(key, value.clone(), NewTtl::Unchanged),
+        _ if are_absent => _ = mset(draft, command)?,
+        _ => {}
     }
     Ok(RespReply::saturating_integer(are_absent))
 }

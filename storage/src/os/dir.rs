@@ -199,6 +199,11 @@ impl Fs for PinnedDirFs {
         mounts::volatile_storage_reason(&base.open_dir(path).ok()?)
     }
 
+    fn hidden_quota(&self, dir: &Path) -> Option<String> {
+        let ResolvedPath { base, path, .. } = self.resolve(dir).ok()?;
+        mounts::hidden_quota(&base.open_dir(path).ok()?)
+    }
+
     fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {
         OsFs.path_kind(path)
     }

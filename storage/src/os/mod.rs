@@ -179,6 +179,10 @@ impl Fs for OsFs {
         mounts::volatile_storage_reason(&BaseDir::CURRENT.open_dir(dir).ok()?)
     }
 
+    fn hidden_quota(&self, dir: &Path) -> Option<String> {
+        mounts::hidden_quota(&BaseDir::CURRENT.open_dir(dir).ok()?)
+    }
+
     fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {
         identify::identify_path_by_content(path)
     }

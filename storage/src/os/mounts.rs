@@ -1,9 +1,9 @@
-//! Detects file systems on which fsync gives no durability, from the kernel's mount list (proc(5), `/proc/pid/mountinfo`).
+//! Detects file systems on which fsync gives no durability, and quotas that the free space does not show, from the kernel's mount list (proc(5), `/proc/pid/mountinfo`).
 
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Why synced files in `dir` may be gone after a power cut; `None` where no reason is known.
 pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
@@ -11,6 +11,22 @@ pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
     let mount = mount_id_of(dir).ok()?;
     let mounts: Vec<Mount<'_>> = mounts.lines().filter_map(Mount::parse).collect();
     non_durability_reason(&mounts, mount)
+}
+
+/// A quota that may bound `dir`, and that `statvfs` does not show. It does show those of projects.
+pub(super) fn hidden_quota(dir: &File) -> Option<String> {
+    let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
+    let id = mount_id_of(dir).ok()?;
+    mounts.lines().filter_map(Mount::parse).find(|mount| mount.id == id)?.hidden_quota(has_btrfs_limit)
+}
+
+/// Whether a quota group of any btrfs has a limit. A container may not see the device that would tell which btrfs is ours.
+fn has_btrfs_limit() -> bool {
+    let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let groups = entries("/sys/fs/btrfs".into()).flat_map(|btrfs| entries(btrfs.join("qgroups")));
+    let mut limits =
+        groups.flat_map(|group| ["max_referenced", "max_exclusive"].map(|name| group.join(name)));
+    limits.any(|file| fs::read_to_string(file).is_ok_and(|limit| limit.trim() != "0"))
 }
 
 /// The id of the mount that `dir` is on. The path alone is ambiguous when one mount covers another.
@@ -45,6 +61,16 @@ impl<'a> Mount<'a> {
 
     fn option(&self, wanted: impl Fn(&str) -> bool) -> Option<&'a str> {
         self.options.split(',').find(|option| wanted(option))
+    }
+
+    fn hidden_quota(&self, has_btrfs_limit: impl FnOnce() -> bool) -> Option<String> {
+        if self.kind == "btrfs" {
+            return has_btrfs_limit().then(|| format!("{} is a btrfs that may have a quota group", self.at));
+        }
+        let enforces = |option: &str| {
+            ["usrquota", "grpquota", "usrjquota=", "grpjquota="].iter().any(|it| option.starts_with(it))
+        };
+        Some(format!("{} has quotas for users or groups (`{}`)", self.at, self.option(enforces)?))
     }
 
     fn is_memory(&self) -> bool {
@@ -114,6 +140,19 @@ garbage
         check(36, Some("in memory"));
         check(37, Some("ramfs"));
         check(99, None);
+    }
+
+    #[test]
+    fn quotas_of_users_and_of_btrfs_are_hidden_and_those_of_projects_are_not() {
+        let is_hidden = |file_system: &str, has_btrfs_limit: bool| {
+            let line = format!("1 1 8:1 / /mnt rw - {file_system}");
+            Mount::parse(&line).unwrap().hidden_quota(|| has_btrfs_limit).is_some()
+        };
+        assert!(is_hidden("btrfs /dev/sda rw", true));
+        assert!(!is_hidden("btrfs /dev/sda rw", false));
+        assert!(is_hidden("ext4 /dev/sda rw,quota,usrquota", false));
+        assert!(!is_hidden("xfs /dev/sda rw,prjquota", true));
+        assert!(!is_hidden("xfs /dev/sda rw,noquota", true));
     }
 
     /// The kernel's own list, wherever the tests run.

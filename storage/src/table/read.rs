@@ -1,8 +1,8 @@
 //! An open table. Every byte that it returns has passed its checksum.
 
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::{fmt, io};
 
 use bytes::Bytes;
 
@@ -40,6 +40,31 @@ struct OpenTableFile {
     removed: Mutex<ScanSkipHints>,
     /// Declared after the file, so that its bytes count until they are free.
     disk_use: Option<TableFileDiskShare>,
+}
+
+/// Stands in for a file that was given up.
+struct EmptyFile;
+
+impl File for EmptyFile {
+    fn len(&self) -> io::Result<u64> {
+        Ok(0)
+    }
+
+    fn read_at(&self, _buffer: &mut [u8], _offset: u64) -> io::Result<usize> {
+        Ok(0)
+    }
+
+    fn write_at(&self, _buffer: &[u8], _offset: u64) -> io::Result<usize> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
+    fn sync_data(&self) -> io::Result<()> {
+        Ok(())
+    }
+
+    fn map(&self) -> io::Result<Bytes> {
+        Ok(Bytes::new())
+    }
 }
 
 /// What a table has under a key.
@@ -95,6 +120,24 @@ impl Table {
             }
         }
         Ok(Self(Arc::new(shared)))
+    }
+
+    /// This table without its file, which can then be freed. Every read of a block fails as one of a damaged table.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_file(&self) -> Self {
+        let OpenTableFile { path, footer, roots, cache, .. } = &*self.0;
+        Self(Arc::new(OpenTableFile {
+            file: Box::new(EmptyFile),
+            path: path.clone(),
+            length: 0,
+            footer: footer.clone(),
+            roots: roots.clone(),
+            cache: cache.clone(),
+            number: cache.next_table_number(),
+            removed: Mutex::default(),
+            disk_use: None,
+        }))
     }
 
     /// The range of log indexes whose changes it holds.

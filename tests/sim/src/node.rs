@@ -70,6 +70,8 @@ pub struct SimNode {
     pub scrub_period: Option<Duration>,
     /// Whether this world injects bit flips into tables.
     pub may_have_damaged_tables: bool,
+    /// Whether it has had no room for a leader's whole map.
+    pub may_have_dropped_tables: bool,
     /// The speed of the node's clock, in thousandths of true time.
     pub clock_rate_per_mille: u64,
     /// The typical duration of a disk sync.
@@ -380,6 +382,7 @@ impl SimNode {
             table_job_slowdown: 1,
             scrub_period: None,
             may_have_damaged_tables: false,
+            may_have_dropped_tables: false,
             clock_rate_per_mille: clock,
             sync_duration: sync,
             disk_slowdown: 1,

@@ -236,7 +236,8 @@ impl World {
     }
 
     fn overwrite(&mut self, script: &mut Script, count: usize) {
-        assert!(self.try_overwrite(script, count), "an overwrite was refused within the default quota");
+        let is_done = self.try_overwrite(script, count);
+        assert!(is_done, "an overwrite was refused within the default quota{}", self.describe_members());
     }
 
     /// Returns whether all of them succeeded.
@@ -303,7 +304,9 @@ impl World {
     fn catch_up_beside_writes(&mut self, script: &mut Script) {
         let member = self.stop_member_for_writes(script);
         self.start_node(member);
-        let bytes_per_second = script.plan.link_bytes_per_second / script.rng.pick(&[3, 6]);
+        // Its disk must outrun the writes too.
+        let slowdown = if script.plan.slow_member == Some(member) { 5 } else { 1 };
+        let bytes_per_second = script.plan.link_bytes_per_second / script.rng.pick(&[3, 6]) / slowdown;
         let interval = Duration::from_secs(script.plan.value_bytes + PAIR_BYTES) / bytes_per_second as u32;
         let mut commits = VecDeque::new();
         for _ in 0..script.key_count(100 * MAPS_WRITTEN_DURING_CATCH_UP_MAX) {
@@ -316,7 +319,11 @@ impl World {
                 return self.trace.sometimes("a member caught up beside writes");
             }
         }
-        panic!("node {} does not catch up, although its link outruns the writes", self.nodes[member].id());
+        let id = self.nodes[member].id();
+        panic!(
+            "node {id} does not catch up, although its link outruns the writes{}",
+            self.describe_members()
+        );
     }
 
     fn delete_beside_full_follower(&mut self, script: &mut Script) {
@@ -347,6 +354,11 @@ impl World {
         let count = script.key_count(150);
         self.overwrite(script, count);
         self.trace.sometimes("another program freed its space on a full follower");
+        // At first only so much that the map and its merge fit, and not beside the old tables.
+        let log_bytes = self.replica(full).map_or(0, |replica| replica.view().log_file_bytes);
+        let just_enough = script.map_bytes() * 5 / 2 + log_bytes;
+        self.nodes[full].disk.set_quota(Some(just_enough.min(script.plan.disk_bytes)));
+        self.await_members_at_rest();
         self.nodes[full].disk.set_quota(Some(script.plan.disk_bytes));
     }
 
@@ -388,7 +400,7 @@ impl World {
     fn await_state(&mut self, what: &str, check: impl Fn(&Self) -> Result<(), String>) {
         let timeout = self.now + PROGRESS_TIMEOUT;
         while let Err(why) = check(self) {
-            assert!(self.now < timeout, "no progress: {what}, but {why}");
+            assert!(self.now < timeout, "no progress: {what}, but {why}{}", self.describe_members());
             self.run_for(Duration::from_millis(100));
         }
     }
@@ -396,6 +408,37 @@ impl World {
     fn run_for(&mut self, time: Duration) {
         let end = self.now + time;
         while self.step_until(end) {}
+    }
+
+    /// A line for each member, for the message of a failure.
+    fn describe_members(&self) -> String {
+        let describe = |member: usize| {
+            let node = &self.nodes[member];
+            let Some(replica) = self.replica(member) else {
+                return format!("\n  node {} is down", node.id());
+            };
+            let (map, tables, view) = (replica.map(), replica.tables(), replica.view());
+            format!(
+                "\n  node {} {:?} at {} of {}: map {} of {:?}, {} tables of {} ({} to reclaim, {} merges), disk {}, log {}, {:?}, \
+                 {view:?}; repair {}, {:?}",
+                node.id(),
+                replica.soft_state().role,
+                map.applied_index(),
+                replica.raft().last_index(),
+                map.footprint(),
+                replica.quota().limit,
+                map.tables().len(),
+                node.table_bytes(),
+                tables.reclaimable_bytes(map),
+                tables.status(map, view).merges_running,
+                node.disk.used(),
+                view.log_file_bytes,
+                tables.room(map, view),
+                tables.awaits_repair(),
+                tables.refused_snapshot(map),
+            )
+        };
+        (0..self.nodes.len()).map(describe).collect()
     }
 
     fn replica(&self, member: usize) -> Option<&Replica> {

@@ -132,7 +132,9 @@ impl World {
         let is_long = changes_files(&job) || matches!(job, BackgroundJob::SendSnapshot { .. });
         let is_fatal = changes_files(&job) && self.nodes[node_index].crashes_in_next_job;
         let syncs = if is_long { self.table_rng.pick(&[1, 4, 20]) } else { 1 };
-        let syncs = syncs * self.nodes[node_index].table_job_slowdown;
+        // A transfer has its link's pace.
+        let is_transfer = matches!(job, BackgroundJob::SendSnapshot { .. });
+        let syncs = if is_transfer { syncs } else { syncs * self.nodes[node_index].table_job_slowdown };
         let time = self.draw_long_disk_duration(node_index, syncs) + self.draw_job_delay();
         let Some(jobs) = self.nodes[node_index].process.as_mut().map(|process| &mut process.table_jobs)
         else {

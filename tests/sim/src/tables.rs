@@ -9,7 +9,7 @@ use raftmap::kv::StateMachine;
 use raftmap::node::snapshot::tables::{load_table_backed_map_from_snapshot, snapshot_needs_tables};
 use raftmap::node::tables::sizes::TableSizeLimits;
 use raftmap::storage::model::{ModelFs, PowerCutEffect};
-use raftmap::storage::snapshot::SnapshotFileReader;
+use raftmap::storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap::storage::table::{BlockCache, Table, TableDir, TableError, TableName, tables_covering_index};
 
 use crate::node::SimNode;
@@ -110,6 +110,8 @@ pub fn draw_table_sizes(rng: &mut SimRng) -> TableSizeLimits {
         tables_max: rng.pick(&[2, 4, 8, 96]),
         slack_bytes: rng.pick(&[0, 200, 5_000]),
         trailing_bytes: rng.pick(&[0, 0, 4_000, 1 << 20]),
+        trailing_indexes: u64::MAX,
+        memory_bytes: u64::MAX,
         readers: rng.pick(&[1, 2, 4]),
         batch_keys: rng.pick(&[1, 4, 1_024]),
         amplifying_writes: 16,
@@ -145,10 +147,18 @@ impl SimNode {
         self.ok_unless_damaged(self.without_disk_faults(|| map.digest()))
     }
 
-    /// The result of a check's read of the node's tables. An error is allowed only if the world damages tables.
+    /// The result of a check's read of the node's tables. An error is allowed only if the world damages tables, or
+    /// the node has dropped them.
     pub fn ok_unless_damaged<T>(&self, read: Result<T, TableError>) -> Option<T> {
         read.inspect_err(|error| {
-            assert!(self.may_have_damaged_tables && error.is_damage(), "{}: {error:?}", self.id())
+            let is_missing =
+                matches!(error, TableError::File(cause) if matches!(**cause, SnapshotError::Missing { .. }));
+            let is_dropped = self.may_have_dropped_tables && (is_missing || error.is_damage());
+            assert!(
+                self.may_have_damaged_tables && error.is_damage() || is_dropped,
+                "{}: {error:?}",
+                self.id()
+            )
         })
         .ok()
     }

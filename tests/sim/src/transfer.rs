@@ -283,6 +283,10 @@ impl World {
 
     fn on_snapshot_refused(&mut self, node_index: usize, refused: SnapshotReceiveError) {
         self.trace.sometimes("a snapshot could not be received");
-        refused.fault.into_iter().for_each(|fault| self.push_input(node_index, ReplicaInput::Failed(fault)));
+        if let Some(input) = refused.input {
+            self.nodes[node_index].may_have_dropped_tables |=
+                matches!(*input, ReplicaInput::SnapshotRefused(it) if it.is_whole);
+            self.push_input(node_index, *input);
+        }
     }
 }

@@ -38,7 +38,7 @@ pub(super) fn table_status_lines(rows: &[NodeStatusRow]) -> Vec<String> {
 
 fn table_status_warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
     let damage = match tables {
-        TableStatus { awaits_repair: 1.., .. } => {
+        TableStatus { awaits_repair: 1.., damaged: 1.., .. } => {
             Some("a table is damaged, awaiting repair by another member".into())
         }
         TableStatus { damaged: 1.., .. } => Some("a table is damaged; its log names the file".into()),
@@ -48,7 +48,23 @@ fn table_status_warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
         _ => None,
     };
     let waits = (tables.writes_wait > 0).then(|| "writes wait until its merges have caught up".into());
-    damage.into_iter().chain(waits)
+    let TableStatus { room_bytes, room_needed_bytes, ttl_bytes, ttl_limit_bytes, .. } = *tables;
+    let room = (room_bytes > 0 && room_needed_bytes >= room_bytes).then(|| {
+        format!(
+            "its disk has {} for tables, and needs {} to merge them; without that room on the leader or on a quorum, writes that \
+             store a value are refused: free some space, or delete keys",
+            format_bytes(room_bytes),
+            format_bytes(room_needed_bytes)
+        )
+    });
+    let ttls = (ttl_bytes > ttl_limit_bytes / 5 * 4).then(|| {
+        format!(
+            "TTLs take {} of the {} that its memory has for them, beyond which new ones are refused",
+            format_bytes(ttl_bytes),
+            format_bytes(ttl_limit_bytes)
+        )
+    });
+    damage.into_iter().chain(waits).chain(room).chain(ttls)
 }
 
 fn table_status_cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<String> {

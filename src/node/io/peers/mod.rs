@@ -242,10 +242,10 @@ impl<F: Fs> SnapshotWriter for SnapshotSink<F> {
     }
 }
 
-/// Reports a disk failure to the replica. Returns the message for the sender.
+/// Reports a failed or full disk to the replica. Returns the message for the sender.
 fn report_snapshot_receive_error(inbox: &Inbox, refused: SnapshotReceiveError) -> String {
-    if let Some(fault) = refused.fault {
-        let _stopping = inbox.push(InboxLane::Internal, ReplicaInput::Failed(fault));
+    if let Some(input) = refused.input {
+        let _stopping = inbox.push(InboxLane::Internal, *input);
     }
     refused.message
 }

@@ -23,6 +23,7 @@ pub(in crate::node::replica) struct Watches {
     history: ChangeHistory,
     /// The bound of `history` from the first request on. Before that it has a quarter.
     history_bytes: usize,
+    was_requested: bool,
     parked: ParkedWatches,
 }
 
@@ -38,7 +39,13 @@ impl Watches {
     pub(in crate::node::replica) fn new(history_bytes: usize, applied: u64) -> Self {
         let mut history = ChangeHistory::new(history_bytes / 4);
         history.reset_at(applied);
-        Self { history, history_bytes, parked: ParkedWatches::default() }
+        Self { history, history_bytes, was_requested: false, parked: ParkedWatches::default() }
+    }
+
+    /// Sets the bound of which the history has a quarter before the first request, and its bound from then on.
+    pub(in crate::node::replica) fn set_history_bytes(&mut self, unwatched: usize, watched: usize) {
+        self.history_bytes = watched;
+        self.history.set_bytes_max(if self.was_requested { watched } else { unwatched / 4 });
     }
 
     pub(in crate::node::replica) fn history(&self) -> &ChangeHistory {
@@ -79,6 +86,7 @@ impl Watches {
         source: WatchContext<'_>,
         host: &mut impl ReplicaHost,
     ) -> Result<usize, Box<WatchRequest>> {
+        self.was_requested = true;
         self.history.set_bytes_max(self.history_bytes);
         if watch.through != MirrorLoadProgress::Nothing
             && self.leader_may_have_older_history(&source, watch.after)

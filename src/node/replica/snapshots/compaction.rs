@@ -131,6 +131,7 @@ impl Replica {
         {
             sometimes!("a compaction began before the log reached its bound");
             self.compaction.peak_map_bytes = self.estimated_snapshot_bytes();
+            self.tables.allow_work();
             (CompactionStage::Rotating, SpaceReclaimStep::Rotate)
         } else if !self.compaction.queued_requests.is_empty() {
             (CompactionStage::Purging, SpaceReclaimStep::Purge)
@@ -224,6 +225,7 @@ impl Replica {
             (2 * self.estimated_snapshot_bytes() + WASTED_BYTES_TO_COMPACT_MIN, self.disk.log_bytes);
         let files = self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
         self.tables.are_bloated(&self.map, self.estimated_snapshot_bytes())
+            || self.tables.has_pairs_twice()
             || self.compaction.peak_map_bytes > fair
             || log > fair
             || files > LOG_FILES_TO_LOG_BYTES_RATIO_MAX * (log + WASTED_BYTES_TO_COMPACT_MIN) + fair

@@ -75,8 +75,19 @@ impl Replica {
         if self.transfers.is_repairing(peer) {
             self.raft.on_unrequested_snapshot_sent(peer.id, snapshot.position.index);
         }
+        self.update_trailing_log();
         let term = self.soft_state.term;
         host.start_job(BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream, configuration });
+    }
+
+    /// Lets go of what was kept for members that have caught up, and of what the disk cannot spare.
+    pub(in crate::node::replica) fn tick_transfers(&mut self) {
+        self.transfers.tick();
+        self.transfers.retain_catching_up(|peer| self.raft.is_behind_snapshot(peer));
+        if self.tables.are_retired_tables_in_the_way(&self.map) {
+            self.transfers.drop_interrupted_streams();
+        }
+        self.update_trailing_log();
     }
 
     /// Sends the snapshot just written to the members that waited for it, or reports their transfers as failed.

@@ -56,7 +56,7 @@ impl Replica {
             let room =
                 self.raft.multi_write_span_bytes_available().min(entry_payload_max(self.map.limits()) as u64);
             (self.open_span.bytes_max, self.open_span.amplifying_writes_left) =
-                (room, self.quota_accounting.strictest_limits.amplifying_writes);
+                (room, self.voter_limits.amplifying_writes);
         }
         if !(may_join && self.open_span.has_room(write.operation)) {
             return self.append_after_open_multi_write_entry(

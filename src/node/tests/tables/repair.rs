@@ -1,6 +1,7 @@
 //! Members whose tables are damaged.
 
 use super::*;
+use crate::node::tables::intake::RefusedSnapshot;
 
 impl TableCluster {
     /// Damages a value, and has a stale read find that.
@@ -228,9 +229,16 @@ fn a_damaged_member_reports_that_its_disk_has_no_space_for_the_repair() {
     let mut cluster = TableCluster::of_three();
     let [follower, _] = cluster.followers();
     cluster.damage_table(follower);
-    cluster.cluster.nodes[follower].0.set_initial_table_state(Some(TREE_BYTES as u64), false);
+    let refused = RefusedSnapshot {
+        index: Index(1_000),
+        is_whole: true,
+        length: 3 << 20,
+        needed: 3 << 20,
+        free: 1 << 20,
+    };
+    cluster.cluster.step(follower, ReplicaInput::SnapshotRefused(refused));
     let Ok(ResponseBody::NodeInfo(info)) = cluster.cluster.call(follower, RequestBody::NodeInfo) else {
         panic!("it answers")
     };
-    assert!(info.waits_for.unwrap().ends_with("free some space, or replace this member"));
+    assert!(info.waits_for.unwrap().contains("has 1 MiB for the leader's snapshot, and needs 3 MiB"));
 }

@@ -1,0 +1,137 @@
+//! How a member makes room for a snapshot that it had to refuse. It takes the first of these steps that applies, and the leader
+//! offers the snapshot again.
+//!
+//! 1. It merges its tables.
+//! 2. It asks for the whole map in place of changes. That needs no merge afterwards, because it replaces all tables.
+//! 3. It drops its tables, and [awaits repair](super::repair). A quorum of the others must be sound, and a leader has a later map.
+//!
+//! A member whose own tables have outgrown the room for their merge asks for the whole map in the same way.
+
+use raftmap_storage::table::TableName;
+use raftmap_storage::types::Index;
+
+use super::damage::{TableDamage, TableFileOffset};
+use super::space::{full_merge_bytes, table_bytes_for};
+use super::{ReplicaView, Tables};
+use crate::kv::StateMachine;
+
+/// A snapshot for which the disk had no room.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RefusedSnapshot {
+    /// The last index that it covers.
+    pub index: Index,
+    /// Whether it has all pairs, and not only changes.
+    pub is_whole: bool,
+    /// The bytes of its transfer.
+    pub length: u64,
+    /// The free bytes that it needs.
+    pub needed: u64,
+    /// The bytes that were free.
+    pub free: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Intake {
+    /// The latest refusal since a snapshot was installed.
+    refused: Option<RefusedSnapshot>,
+    wants_whole_map: bool,
+    /// The tables up to this index were dropped.
+    dropped_through: Option<Index>,
+}
+
+impl Intake {
+    pub(super) fn on_installed(&mut self) {
+        self.refused = None;
+        self.wants_whole_map = false;
+    }
+
+    pub(super) fn has_dropped_tables_of(&self, snapshot: Index) -> bool {
+        self.dropped_through.is_some_and(|through| snapshot <= through)
+    }
+}
+
+impl Tables {
+    /// The snapshot for whose room this member waits.
+    pub fn refused_snapshot(&self, map: &StateMachine) -> Option<RefusedSnapshot> {
+        self.intake.refused.filter(|refused| refused.index > map.applied_index())
+    }
+
+    pub(super) fn wants_whole_map(&self, map: &StateMachine) -> bool {
+        self.intake.wants_whole_map && self.refused_snapshot(map).is_some()
+    }
+
+    /// Takes one of the first two steps. Returns whether only the third is left, and would help.
+    pub fn on_snapshot_refused(&mut self, map: &StateMachine, refused: RefusedSnapshot) -> bool {
+        sometimes!("a snapshot was refused for lack of room");
+        self.intake.refused = Some(refused);
+        self.sweeps.request();
+        let is_passing = self.merges.is_running() || self.sweeps.will_free_space();
+        if !map.has_tables() || is_passing || self.refused_snapshot(map).is_none() {
+            return false;
+        }
+        if self.reclaimable_bytes(map) > 0 && !self.awaits_repair() {
+            self.request_full_merge(map, self.snapshots.recorded().index);
+            return false;
+        }
+        if !refused.is_whole {
+            sometimes!("a member asked for the whole map in place of changes");
+            self.intake.wants_whole_map = true;
+            return false;
+        }
+        // On a smaller disk the new table could never be merged, and would be dropped in its turn.
+        let needed = table_bytes_for(refused.length).saturating_mul(2);
+        self.space.room().is_some_and(|room| room >= needed)
+            && self.sweeps.retired().is_empty()
+            && !self.intake.has_dropped_tables_of(map.applied_index())
+    }
+
+    /// Drops all tables. The caller has made sure that a quorum of the others can replace them.
+    pub fn drop_all(&mut self, map: &mut StateMachine) {
+        sometimes!("a full member dropped its tables for the whole map");
+        tracing::warn!(
+            "the disk has no room for the leader's map beside this member's outdated tables; the other members have all that \
+             these hold, so they are deleted"
+        );
+        for table in map.take_table_files() {
+            self.sweeps.retire(table);
+        }
+        self.intake.dropped_through = Some(map.applied_index());
+        let table = TableName { after: 0, through: map.applied_index().0 };
+        let description = "the tables were deleted to make room for the leader's map".into();
+        let damage =
+            TableDamage { location: TableFileOffset { table, offset: 0 }, is_missing: true, description };
+        self.repair.set_damage(map.tables().first().map(|oldest| (oldest.clone(), damage)));
+    }
+
+    /// Whether this member cannot merge its tables, and is better off with the whole map: the others have gone on without it, or
+    /// can, and its disk would hold that map and its merge.
+    pub(super) fn is_stuck(
+        &self,
+        map: &StateMachine,
+        view: ReplicaView,
+        others_have_room: impl FnOnce() -> bool,
+    ) -> bool {
+        let is_bloated = || self.space.room().is_some_and(|room| room >= 2 * full_merge_bytes(map));
+        map.has_tables()
+            && !self.has_room_for_merge(map)
+            && (view.is_disk_full && view.is_outrun || is_bloated() && others_have_room())
+    }
+
+    /// What this member waits for, if that is room on its disk.
+    pub fn room_message(&self, map: &StateMachine, view: ReplicaView) -> Option<String> {
+        let (what, has, needed) = match self.refused_snapshot(map) {
+            Some(refused) => ("the leader's snapshot", refused.free, refused.needed),
+            None if self.awaits_repair() && self.damage().is_none() => {
+                let room = self.room(map, view)?;
+                ("its tables and their merge", room.space, room.needed)
+            }
+            None => return None,
+        };
+        Some(format!(
+            "this node waits for room on its disk, which has {} MiB for {what}, and needs {} MiB; if that lasts, free some space, \
+             or replace this member",
+            has >> 20,
+            needed.div_ceil(1 << 20)
+        ))
+    }
+}

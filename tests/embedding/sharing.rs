@@ -1,0 +1,156 @@
+//! Maps share the memory and the descriptors of their process, and what cannot fit gets an error that names the limit.
+
+#![cfg(target_os = "linux")]
+
+use std::fs::File;
+use std::ops::Range;
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::blocking::Map;
+use raftmap::errors::StartError;
+use raftmap::{Error, Limit, Node, OpenOptions, Transaction};
+use raftmap_storage::model::ModelFs;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use support::eventually_blocking;
+
+use crate::child::run_in_own_process;
+
+fn set_limit(resource: Resource, limit: u64) {
+    setrlimit(resource, Rlimit { current: Some(limit), ..getrlimit(resource) }).unwrap();
+}
+
+/// Stores these kilobytes, in key order.
+fn load(map: &Map, rows: Range<u32>) -> raftmap::Result<()> {
+    map.load(rows.map(|row| (format!("key/{row:08}"), [7; 1_000]))).map(drop).map_err(Error::from)
+}
+
+fn table_count(dir: &Path) -> usize {
+    let names = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().file_name());
+    names.filter(|name| name.to_string_lossy().starts_with("table-")).count()
+}
+
+#[test]
+fn ten_maps_that_each_fit_in_memory_move_to_tables_when_together_they_do_not() {
+    run_in_own_process(|home| {
+        set_limit(Resource::Data, 320 << 20);
+        let maps: Vec<Map> = (0..10).map(|map| Map::open(home.join(map.to_string())).unwrap()).collect();
+        for map in &maps {
+            load(map, 0..25_000).unwrap();
+        }
+        assert!(maps.iter().all(|map| map.get("key/00000007").unwrap().is_some()));
+    });
+}
+
+#[test]
+fn an_idle_map_stays_in_memory_beside_a_tiny_one_and_moves_to_tables_beside_one_that_grows() {
+    run_in_own_process(|home| {
+        set_limit(Resource::Data, 160 << 20);
+        let idle = Map::open(home.join("idle")).unwrap();
+        // Three quarters of the size at which one map moves.
+        let kilobytes =
+            (idle.node().unwrap().metrics().unwrap().memory().limit_bytes.unwrap() / 8 / 1_100) as u32;
+        load(&idle, 0..kilobytes).unwrap();
+        let other = Map::open(home.join("other")).unwrap();
+        load(&other, 0..100).unwrap();
+        idle.compact().unwrap();
+        assert_eq!(table_count(&home.join("idle")), 0);
+
+        load(&other, 0..kilobytes * 2 / 3).unwrap();
+        eventually_blocking("the idle map has a table", || {
+            (table_count(&home.join("idle")) > 0).then_some(())
+        });
+    });
+}
+
+#[test]
+fn maps_divide_the_open_file_limit_among_their_tables() {
+    run_in_own_process(|home| {
+        set_limit(Resource::Nofile, 128);
+        let open = |map: u32| Map::open_with(home.join(map.to_string()), OpenOptions::new().memory(2 << 20));
+        let maps: Vec<Map> = (0..4).map(|map| open(map).unwrap()).collect();
+        for round in 0..40 {
+            for map in &maps {
+                load(map, round * 120..(round + 1) * 120).unwrap();
+            }
+        }
+    });
+}
+
+#[test]
+fn without_a_descriptor_writes_fail_with_the_limit_and_resume_by_themselves() {
+    run_in_own_process(|home| {
+        set_limit(Resource::Nofile, 128);
+        let map = Map::open_with(home, OpenOptions::new().memory(2 << 20)).unwrap();
+        let taken: Vec<File> = std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
+        let put = |row: u32| map.put(format!("key/{row}"), [7; 10_000]).map(drop);
+        let mut errors = (0..).filter_map(|row| put(row).err());
+        let refusal = errors.find(|error| !matches!(error, Error::Unknown(_))).unwrap();
+        assert_eq!(refusal.limit(), Some(Limit::Descriptors), "{refusal}");
+        drop(taken);
+        eventually_blocking("writes resume", || put(0).ok());
+    });
+}
+
+#[track_caller]
+fn assert_lacks_memory(dir: &Path, options: OpenOptions, cause: &str) {
+    match Map::open_with(dir, options.memory(2 << 20)) {
+        Err(StartError::Memory(why)) => {
+            assert!(why.contains(cause) && why.contains("may use 2 MiB"), "{why}")
+        }
+        other => panic!("{:?}", other.err()),
+    }
+}
+
+#[test]
+fn a_read_only_open_of_a_log_or_a_snapshot_beyond_its_memory_is_refused() {
+    for is_compacted in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let map = Map::open(dir.path()).unwrap();
+        load(&map, 0..3_000).unwrap();
+        if is_compacted {
+            map.compact().unwrap();
+        }
+        map.close().unwrap();
+        assert_lacks_memory(dir.path(), OpenOptions::new().read_only(), "read-only");
+
+        Map::open_with(dir.path(), OpenOptions::new().memory(2 << 20)).unwrap().close().unwrap();
+        let moved = Map::open_with(dir.path(), OpenOptions::new().read_only().memory(2 << 20)).unwrap();
+        assert_eq!(moved.len().unwrap(), 3_000);
+    }
+}
+
+#[tokio::test]
+async fn an_open_with_neither_the_memory_for_the_map_nor_the_room_for_a_table_names_the_disk() {
+    let disk = ModelFs::new(1);
+    let open = |options| Node::open_on(disk.clone(), "/map".into(), options);
+    let map = open(OpenOptions::new()).await.unwrap();
+    map.load((0..3_000).map(|row| (format!("key/{row:08}"), [7; 1_000]))).await.unwrap();
+    map.compact().await.unwrap();
+    map.shutdown().await.unwrap();
+    disk.set_quota(Some(disk.used() + (1 << 20)));
+    let refusal = open(OpenOptions::new().memory(2 << 20)).await.err();
+    assert!(
+        matches!(&refusal, Some(StartError::Memory(why)) if why.contains("disk has no room")),
+        "{refusal:?}"
+    );
+}
+
+#[test]
+fn an_open_whose_ttls_do_not_fit_is_refused_and_loses_nothing() {
+    for is_compacted in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let map = Map::open(dir.path()).unwrap();
+        for batch in 0..20 {
+            let put =
+                |all: Transaction, key| all.put_for(format!("{batch}/{key}"), "", Duration::from_secs(3_600));
+            map.apply((0..500).fold(Transaction::new(), put)).unwrap();
+        }
+        if is_compacted {
+            map.compact().unwrap();
+        }
+        map.close().unwrap();
+        assert_lacks_memory(dir.path(), OpenOptions::new(), "TTLs");
+        assert_eq!(Map::open(dir.path()).unwrap().len().unwrap(), 10_000);
+    }
+}
