@@ -50,7 +50,7 @@ const RESTORE_WORLDS: u64 = 16;
 /// The same for worlds with tables.
 const TABLE_WORLDS: u64 = 12;
 /// The same for worlds with tight disks.
-const TIGHT_DISK_WORLDS: u64 = 16;
+const TIGHT_DISK_WORLDS: u64 = 24;
 
 #[test]
 fn random_worlds_keep_all_invariants_under_random_faults() {

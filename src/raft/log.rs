@@ -62,7 +62,7 @@ pub(super) struct RaftLog {
     /// Limit on the trailing bytes kept for a follower: sending more would take longer than another snapshot.
     trailing_max: u64,
     /// The least such limit, however short the snapshot's file is.
-    pub(super) trailing_max_floor: TrailingLogLimits,
+    trailing_max_floor: TrailingLogLimits,
     /// Entries up to this index can no longer be read from disk: the host may have deleted their segments.
     forgotten: Index,
 }
@@ -285,6 +285,12 @@ impl RaftLog {
     pub(super) fn mark_evictable_through(&mut self, through: Index) {
         self.sealed = self.sealed.max(through.min(self.last().index));
         self.evict_entries_over_memory_limit();
+    }
+
+    pub(super) fn set_trailing_max_floor(&mut self, limits: TrailingLogLimits) {
+        if std::mem::replace(&mut self.trailing_max_floor, limits) != limits {
+            self.drop_and_evict_unneeded_entries();
+        }
     }
 
     pub(super) fn set_tail_bytes_max(&mut self, bytes: usize) {

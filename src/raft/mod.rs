@@ -479,7 +479,7 @@ impl Raft {
 
     /// Keeps this much of the compacted log for a lagging follower, even if the snapshot's file is shorter.
     pub fn keep_trailing_log(&mut self, limits: TrailingLogLimits) {
-        self.core.log.trailing_max_floor = limits;
+        self.core.log.set_trailing_max_floor(limits);
     }
 
     /// Whether this node leads, and does not know that `peer` has the log up to its snapshot.

@@ -26,7 +26,7 @@ pub(crate) const BULK_KEY_COUNT: u64 = 6_000;
 pub(crate) const BULK_VALUE_BYTES_MAX: u64 = 4 << 10;
 
 /// The values in [`TORTURE_SERVE_ARGS`], in bytes.
-const MAX_RAFT_STATE: u64 = 256 << 10;
+pub(crate) const MAX_RAFT_STATE: u64 = 256 << 10;
 const TORTURE_NODE_VALUE_SIZE_LIMIT: u64 = 16 << 10;
 pub(crate) const DISK_QUOTA: u64 = 64 << 20;
 /// With `--large`: the default, which is also the most; and the least, with which the map is near its quota.

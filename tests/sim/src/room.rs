@@ -356,7 +356,9 @@ impl World {
         self.trace.sometimes("another program freed its space on a full follower");
         // At first only so much that the map and its merge fit, and not beside the old tables.
         let log_bytes = self.replica(full).map_or(0, |replica| replica.view().log_file_bytes);
-        let just_enough = script.map_bytes() * 5 / 2 + log_bytes;
+        // A leader that has the map in memory sends a file, which takes its space once more.
+        let is_mixed = script.plan.memories.iter().any(|memory| *memory > script.plan.disk_bytes);
+        let just_enough = script.map_bytes() * if is_mixed { 7 } else { 5 } / 2 + log_bytes;
         self.nodes[full].disk.set_quota(Some(just_enough.min(script.plan.disk_bytes)));
         self.await_members_at_rest();
         self.nodes[full].disk.set_quota(Some(script.plan.disk_bytes));

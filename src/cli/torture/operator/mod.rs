@@ -197,7 +197,9 @@ impl OperatorMistakeRunner<'_> {
         let Some((id, address)) = all.first().and_then(|id| Some((*id, trial.address(*id)?))) else {
             return Ok(());
         };
-        let options = NodeOptions::of(NodeConfig::new(id, trial.directory(id), address));
+        let config = NodeConfig::new(id, trial.directory(id), address);
+        let options =
+            NodeOptions::of(NodeConfig { max_raft_state: Some(super::settings::MAX_RAFT_STATE), ..config });
         let restoring =
             tokio::task::spawn_blocking(move || restore::look(&sources)?.restore(&options, AcceptLostWrites));
         let restored =

@@ -281,7 +281,10 @@ impl Replica {
         let is_own = |id: Option<u64>| id.is_none_or(|id| id == own_id);
         let view = self.view();
         let is_passing = match set_by {
-            QuotaSource::Disk { id, .. } => is_own(id) && !self.tables.confirm_measurement(now),
+            QuotaSource::Disk { id, .. } => {
+                let expects_space = self.tables.has_pairs_twice() && !view.is_disk_full;
+                is_own(id) && (expects_space || !self.tables.confirm_measurement(now))
+            }
             QuotaSource::Merge { id, .. } if is_own(id) => self.tables.expects_room(now, &self.map, view),
             QuotaSource::Merge { space, needed, .. } => {
                 needed < space
