@@ -43,6 +43,24 @@ fn ten_maps_that_each_fit_in_memory_move_to_tables_when_together_they_do_not() {
 }
 
 #[test]
+fn an_open_is_refused_before_the_threads_of_many_maps_use_up_the_limit() {
+    run_in_own_process(|home| {
+        set_limit(Resource::Data, 200 << 20);
+        let mut maps = Vec::new();
+        let refusal = loop {
+            match Map::open(home.join(maps.len().to_string())) {
+                Ok(map) => maps.push(map),
+                Err(error) => break error,
+            }
+        };
+        assert!(matches!(&refusal, StartError::Memory(why) if why.contains("fewer maps")), "{refusal}");
+        for map in &maps {
+            load(map, 0..1_000).unwrap();
+        }
+    });
+}
+
+#[test]
 fn an_idle_map_stays_in_memory_beside_a_tiny_one_and_moves_to_tables_beside_one_that_grows() {
     run_in_own_process(|home| {
         set_limit(Resource::Data, 160 << 20);

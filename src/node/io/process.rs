@@ -10,7 +10,7 @@ use super::inbox::InboxLane;
 use crate::node::host::{ReplicaInput, UsageResponse};
 use crate::node::shared::{SharedNodeState, lock};
 use crate::node::start::memory;
-use crate::node::tables::memory::{MapUsage, MemorySource, ProcessLimits, ProcessShare, ProcessUsage};
+use crate::node::tables::memory::{MapUsage, MemoryShortage, MemorySource, ProcessLimits, ProcessShare, ProcessUsage};
 
 struct OpenMap {
     number: u64,
@@ -60,6 +60,11 @@ impl ProcessRegistration {
         Self { number, maps }
     }
 
+    /// See [`ProcessUsage::check_maps_fit`].
+    pub(in crate::node) fn check_maps_fit(&self, memory_bytes: u64) -> Result<(), MemoryShortage> {
+        total_usage(&lock(&self.maps.list)).check_maps_fit(memory_bytes, memory::stack_bytes_per_private_map())
+    }
+
     /// From now on `node` is woken up when its share changes.
     pub(in crate::node) fn attach(&self, node: &Arc<SharedNodeState>) {
         if let Some(own) = lock(&self.maps.list).iter_mut().find(|map| map.number == self.number) {
@@ -97,12 +102,17 @@ impl Drop for ProcessRegistration {
     }
 }
 
-/// Returns the sums, and the nodes besides `caller` whose shares have changed.
-fn update_shares(maps: &mut [OpenMap], caller: u64) -> (ProcessUsage, Vec<Weak<SharedNodeState>>) {
+fn total_usage(maps: &[OpenMap]) -> ProcessUsage {
     let mut total = ProcessUsage::default();
-    for map in maps.iter() {
+    for map in maps {
         total.add(map.source, map.usage);
     }
+    total
+}
+
+/// Returns the sums, and the nodes besides `caller` whose shares have changed.
+fn update_shares(maps: &mut [OpenMap], caller: u64) -> (ProcessUsage, Vec<Weak<SharedNodeState>>) {
+    let total = total_usage(maps);
     let limits = ProcessLimits {
         open_files: maps
             .iter()

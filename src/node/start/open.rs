@@ -91,7 +91,12 @@ pub fn open_node<F: Fs>(
     let stored =
         options.private.as_ref().and_then(|_| raftmap_storage::read_data_dir_identity(fs, &config.dir).ok());
     let open = |cluster| {
-        let registration = ProcessRegistration::new(memory_source(options));
+        let source = memory_source(options);
+        let registration = ProcessRegistration::new(source);
+        if source == MemorySource::Shared {
+            let fits = registration.check_maps_fit(sizes.tables.memory_bytes);
+            fits.map_err(|shortage| StartError::Memory(shortage.to_string()))?;
+        }
         let opened = open_until_settled(fs, options, cluster, &sizes, Some(&registration))?;
         Ok(OpenedNode { registration: Some(registration), ..opened })
     };

@@ -11,9 +11,11 @@ use raftmap_storage::table::TableName;
 use raftmap_storage::types::Index;
 
 use super::damage::{TableDamage, TableFileOffset};
-use super::space::{full_merge_bytes, table_bytes_for};
+use super::space::table_bytes_for;
 use super::{ReplicaView, Tables};
 use crate::kv::StateMachine;
+
+const DROPPED: &str = "the tables were deleted to make room for the leader's map";
 
 /// A snapshot for which the disk had no room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,6 +56,11 @@ impl Tables {
     /// The snapshot for whose room this member waits.
     pub fn refused_snapshot(&self, map: &StateMachine) -> Option<RefusedSnapshot> {
         self.intake.refused.filter(|refused| refused.index > map.applied_index())
+    }
+
+    /// Whether the map's tables were dropped, which is their only [damage](Self::damage).
+    pub(super) fn has_dropped_tables(&self) -> bool {
+        self.damage().is_some_and(|damage| damage.description == DROPPED)
     }
 
     pub(super) fn wants_whole_map(&self, map: &StateMachine) -> bool {
@@ -97,7 +104,7 @@ impl Tables {
         }
         self.intake.dropped_through = Some(map.applied_index());
         let table = TableName { after: 0, through: map.applied_index().0 };
-        let description = "the tables were deleted to make room for the leader's map".into();
+        let description = DROPPED.into();
         let damage =
             TableDamage { location: TableFileOffset { table, offset: 0 }, is_missing: true, description };
         self.repair.set_damage(map.tables().first().map(|oldest| (oldest.clone(), damage)));
@@ -111,7 +118,7 @@ impl Tables {
         view: ReplicaView,
         others_have_room: impl FnOnce() -> bool,
     ) -> bool {
-        let is_bloated = || self.space.room().is_some_and(|room| room >= 2 * full_merge_bytes(map));
+        let is_bloated = || self.space.room().is_some_and(|room| room >= 2 * table_bytes_for(self.snapshots.recorded().live_bytes));
         map.has_tables()
             && !self.has_room_for_merge(map)
             && (view.is_disk_full && view.is_outrun || is_bloated() && others_have_room())

@@ -102,6 +102,16 @@ impl ProcessUsage {
         self.sharing.iter().fold(0, |sum, (source, usage)| sum.saturating_add(bytes_of(*source, *usage)))
     }
 
+    /// Whether the limit on memory has room for the threads of all these maps, if it counts them. An allocation that fails aborts.
+    ///
+    /// # Errors
+    /// It has not.
+    pub fn check_maps_fit(&self, memory_bytes: u64, stack_bytes_per_map: u64) -> Result<(), MemoryShortage> {
+        let further = (self.sharing.len() as u64).saturating_sub(1);
+        let each = if stack_bytes_per_map > 0 { stack_bytes_per_map + BUFFER_BYTES_PER_MAP } else { 0 };
+        MemoryNeed::ManyMaps.check(further * each, memory_bytes)
+    }
+
     /// The bytes that the other maps keep in the memory of a counted one.
     pub fn others_bytes(&self, source: MemorySource, usage: MapUsage) -> u64 {
         if source == MemorySource::Shared { self.sum(|_, any| any.bytes) - usage.bytes } else { 0 }
@@ -158,6 +168,8 @@ pub enum MemoryNeed {
     TablesNotAllowed,
     /// TTLs stay in memory.
     Ttls,
+    /// Each map of the process has its threads and buffers.
+    ManyMaps,
 }
 
 /// A map does not fit its memory.
@@ -178,6 +190,7 @@ impl MemoryNeed {
             Self::ReadOnly | Self::NoRoomForTables | Self::TablesNotAllowed => {
                 bytes.saturating_add(bytes / 8)
             }
+            Self::ManyMaps => bytes,
             // The cache and the trees take up to as much again.
             Self::Ttls => bytes.saturating_mul(2),
         };
@@ -196,6 +209,10 @@ impl fmt::Display for MemoryShortage {
                 ("its disk has no room to move it to tables", ", or free disk space")
             }
             MemoryNeed::TablesNotAllowed => ("its settings or its cluster version allow no tables", ""),
+            MemoryNeed::ManyMaps => (
+                "the threads and buffers of the other maps in this process count against its `ulimit`",
+                ", or open fewer maps at once",
+            ),
             MemoryNeed::Ttls => ("its TTLs stay in memory", ", at least until some of them have expired"),
         };
         write!(

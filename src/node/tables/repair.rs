@@ -130,11 +130,14 @@ impl Tables {
         view: ReplicaView,
         others_have_room: impl FnOnce() -> bool,
     ) -> bool {
+        let was_damaged = !self.has_dropped_tables();
         let is_replaced = |(damaged, _): &mut (Table, _)| !map.tables().iter().any(|table| table.is(damaged));
         if let Some((table, _)) = self.repair.damage.take_if(is_replaced) {
             sometimes!("a damaged table was replaced");
-            tracing::info!(table = %table.name(), "the damaged table is replaced");
-            self.counters.repairs += 1;
+            if was_damaged {
+                tracing::info!(table = %table.name(), "the damaged table is replaced");
+                self.counters.repairs += 1;
+            }
             self.sweeps.retire(table);
         }
         let is_awaited = (self.repair.damage.is_some() || self.is_stuck(map, view, others_have_room))

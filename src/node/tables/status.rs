@@ -96,7 +96,7 @@ impl Tables {
             scrub_total_bytes: scrub.total_bytes,
             scrub_period_s: scrub.period.as_secs(),
             scrub_age_s: scrub.age.as_secs(),
-            damaged: self.damage().is_some().into(),
+            damaged: (self.damage().is_some() && !self.has_dropped_tables()).into(),
             awaits_repair: self.awaits_repair().into(),
             ..counted
         }

@@ -356,6 +356,10 @@ fn a_member_without_room_for_a_snapshot_merges_then_asks_for_the_whole_map_then_
     member.tables.update_repair(&member.map, member.view, || false);
     assert!(member.tables.awaits_repair());
     assert_eq!(file_bytes(member.map.tables()), 0);
+    assert_eq!(member.tables.status(&member.map, member.view).damaged, 0);
+    member.map = Member::new().map;
+    member.tables.update_repair(&member.map, member.view, || false);
+    assert_eq!(member.tables.status(&member.map, member.view).repairs, 0, "nothing speaks against its disk");
 }
 
 #[test]
@@ -367,6 +371,17 @@ fn a_member_that_is_too_full_to_merge_awaits_the_whole_map_only_while_the_others
         member.tables.update_repair(&member.map, member.view, || others_have_room);
         assert_eq!(member.tables.awaits_repair(), others_have_room);
     }
+}
+
+#[test]
+fn a_full_member_whose_deletes_will_make_room_does_not_await_the_whole_map() {
+    let mut member = Member::new();
+    member.measure(file_bytes(member.map.tables()) * 3 / 2);
+    for key in 0..30 {
+        member.write(Command::Delete { key: format!("{key:03}").into() });
+    }
+    member.tables.update_repair(&member.map, member.view, || true);
+    assert!(!member.tables.awaits_repair());
 }
 
 #[test]

@@ -171,13 +171,14 @@ impl Replica {
         if let Some(Bound { used, limit, set_by }) = fullest(8)
             && !std::mem::replace(&mut admission.has_warned, true)
         {
-            tracing::warn!(
-                used,
-                quota = limit,
-                %set_by,
-                "the map uses more than 80 % of its quota, at which writes that grow it are refused: delete keys, add to what sets it, or \
-                 see `Clerk::set_quota`"
-            );
+            let bound = match set_by {
+                QuotaSource::Merge { .. } => "the tables and their merge need more than 80 % of the disk, at which writes are refused",
+                QuotaSource::Ttls => "TTLs take more than 80 % of their memory, at which new ones are refused",
+                QuotaSource::Setting | QuotaSource::Member { .. } | QuotaSource::Process { .. } | QuotaSource::Disk { .. } => {
+                    "the map uses more than 80 % of its quota, at which writes that grow it are refused"
+                }
+            };
+            tracing::warn!(used, quota = limit, %set_by, "{bound}: delete keys, add to what sets it, or see `Clerk::set_quota`");
         }
         admission.has_warned &= fullest(7).is_some();
     }
