@@ -155,6 +155,14 @@ fn on_tight_disks_every_member_catches_up_and_deletes_commit() {
     assert!(tally.worlds < TIGHT_DISK_WORLDS || missed.is_empty(), "never met: {missed:?}");
 }
 
+/// In order: a leader's limit on its trailing log falls; a flush that waits for room keeps merged tables open.
+#[test]
+fn seeds_that_once_found_faults_of_tight_disks_still_pass() {
+    for seed in [3_000_067, 4_000_795] {
+        World::new(Setup::draw(seed)).run_to_end();
+    }
+}
+
 /// Operators' mistakes and restores, on directories with tables.
 #[test]
 fn operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes() {

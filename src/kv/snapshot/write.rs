@@ -67,6 +67,11 @@ impl SnapshotImage {
         self.machine.take_table_files();
     }
 
+    /// As [`StateMachine::replace_tables`].
+    pub(crate) fn replace_tables(&mut self, merged: &raftmap_storage::table::Table) {
+        self.machine.replace_tables(merged);
+    }
+
     /// The leased keys, which the content of a snapshot does not tell from other keys with a TTL.
     pub(crate) fn keys_held_by_leases(&self) -> impl Iterator<Item = crate::kv::LeasedKeyExpiry> {
         self.machine.leased_keys()

@@ -10,7 +10,9 @@ use super::inbox::InboxLane;
 use crate::node::host::{ReplicaInput, UsageResponse};
 use crate::node::shared::{SharedNodeState, lock};
 use crate::node::start::memory;
-use crate::node::tables::memory::{MapUsage, MemoryShortage, MemorySource, ProcessLimits, ProcessShare, ProcessUsage};
+use crate::node::tables::memory::{
+    MapUsage, MemoryShortage, MemorySource, ProcessLimits, ProcessShare, ProcessUsage,
+};
 
 struct OpenMap {
     number: u64,
@@ -62,7 +64,8 @@ impl ProcessRegistration {
 
     /// See [`ProcessUsage::check_maps_fit`].
     pub(in crate::node) fn check_maps_fit(&self, memory_bytes: u64) -> Result<(), MemoryShortage> {
-        total_usage(&lock(&self.maps.list)).check_maps_fit(memory_bytes, memory::stack_bytes_per_private_map())
+        total_usage(&lock(&self.maps.list))
+            .check_maps_fit(memory_bytes, memory::stack_bytes_per_private_map())
     }
 
     /// From now on `node` is woken up when its share changes.

@@ -8,6 +8,7 @@ mod transfers;
 use std::sync::Arc;
 
 use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::table::Table;
 use raftmap_storage::types::{Index, SnapshotId};
 
 use super::{BackgroundJob, LogGrowthPolicy, Replica, ReplicaHost};
@@ -68,6 +69,13 @@ impl SnapshotState {
     /// The frozen tree has its table.
     pub(super) fn on_memtable_flushed(&mut self) {
         self.frozen_image.iter_mut().for_each(|(image, _)| image.release_pairs());
+    }
+
+    /// `merged` has replaced tables of the map. An image that waits for room to be written must not keep those open.
+    pub(super) fn on_tables_merged(&mut self, merged: &Table) {
+        for (image, _) in self.frozen_image.iter_mut().chain(&mut self.awaiting_durable_log) {
+            image.replace_tables(merged);
+        }
     }
 
     /// The map has given up the files of its tables.

@@ -123,7 +123,11 @@ impl Replica {
                 if merged.is_some() {
                     self.withdraw_lent_map(host);
                 }
-                self.tables.on_merged(&mut self.map, inputs, merged);
+                self.tables.on_merged(&mut self.map, inputs, merged.clone());
+                if let Some(merged) = merged.filter(|merged| self.map.tables().iter().any(|it| it.is(merged)))
+                {
+                    self.snapshot.on_tables_merged(&merged);
+                }
             }
             TableEvent::Scrubbed(result) => self.on_scrubbed(result, host),
             TableEvent::Damaged(damage, result) => {

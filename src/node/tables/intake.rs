@@ -118,7 +118,11 @@ impl Tables {
         view: ReplicaView,
         others_have_room: impl FnOnce() -> bool,
     ) -> bool {
-        let is_bloated = || self.space.room().is_some_and(|room| room >= 2 * table_bytes_for(self.snapshots.recorded().live_bytes));
+        let is_bloated = || {
+            self.space
+                .room()
+                .is_some_and(|room| room >= 2 * table_bytes_for(self.snapshots.recorded().live_bytes))
+        };
         map.has_tables()
             && !self.has_room_for_merge(map)
             && (view.is_disk_full && view.is_outrun || is_bloated() && others_have_room())

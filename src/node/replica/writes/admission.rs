@@ -87,12 +87,12 @@ impl Admission {
 
     /// Frees what is reserved for the entries up to `index`, which are applied or never will be.
     pub(in crate::node::replica) fn release_through(&mut self, index: Index) {
-        while let Some((_, bytes)) = self.reservations.pop_front_if(|(at, _)| *at <= index) {
+        while let Some((_, bytes)) = pop_through(&mut self.reservations, index) {
             for (reserved, bytes) in self.reserved.iter_mut().zip(bytes) {
                 *reserved -= bytes;
             }
         }
-        while let Some((_, exemption)) = self.exemptions.pop_front_if(|(at, _)| *at <= index) {
+        while let Some((_, exemption)) = pop_through(&mut self.exemptions, index) {
             for key in &exemption.freed_keys {
                 self.freed_keys.remove(key);
             }
@@ -172,9 +172,16 @@ impl Replica {
             && !std::mem::replace(&mut admission.has_warned, true)
         {
             let bound = match set_by {
-                QuotaSource::Merge { .. } => "the tables and their merge need more than 80 % of the disk, at which writes are refused",
-                QuotaSource::Ttls => "TTLs take more than 80 % of their memory, at which new ones are refused",
-                QuotaSource::Setting | QuotaSource::Member { .. } | QuotaSource::Process { .. } | QuotaSource::Disk { .. } => {
+                QuotaSource::Merge { .. } => {
+                    "the tables and their merge need more than 80 % of the disk, at which writes are refused"
+                }
+                QuotaSource::Ttls => {
+                    "TTLs take more than 80 % of their memory, at which new ones are refused"
+                }
+                QuotaSource::Setting
+                | QuotaSource::Member { .. }
+                | QuotaSource::Process { .. }
+                | QuotaSource::Disk { .. } => {
                     "the map uses more than 80 % of its quota, at which writes that grow it are refused"
                 }
             };
@@ -318,6 +325,11 @@ impl Replica {
             }
         }
     }
+}
+
+fn pop_through<T>(queue: &mut VecDeque<(Index, T)>, index: Index) -> Option<(Index, T)> {
+    queue.front().filter(|(at, _)| *at <= index)?;
+    queue.pop_front()
 }
 
 fn wait_for_earlier_writes() -> Refusal {
