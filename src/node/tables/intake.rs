@@ -3,7 +3,7 @@
 //!
 //! 1. It merges its tables.
 //! 2. It asks for the whole map in place of changes. That needs no merge afterwards, because it replaces all tables.
-//! 3. It drops its tables, and [awaits repair](super::repair). A quorum of the others must be sound, and a leader has a later map.
+//! 3. It drops its tables, and [awaits repair](Tables::awaits_repair). A quorum of the others must be sound, and a leader has a later map.
 //!
 //! A member whose own tables have outgrown the room for their merge asks for the whole map in the same way.
 
