@@ -65,26 +65,40 @@ pub(super) fn stop_node_with_runtime(
     mut ended: watch::Receiver<bool>,
 ) -> impl Future<Output = ()> {
     // Created outside the future: a runtime may end before it first polls the task.
-    let stop = StopNodeOnRuntimeEnd(Some(shared));
+    let stop = StopNodeOnRuntimeEnd { shared, ended: ended.clone() };
     async move {
+        let _stop = stop;
         // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
         let _gone = ended.wait_for(|ended| *ended).await;
-        stop.disarm();
     }
 }
 
-struct StopNodeOnRuntimeEnd(Option<Arc<SharedNodeState>>);
-
-impl StopNodeOnRuntimeEnd {
-    fn disarm(mut self) {
-        self.0 = None;
-    }
+struct StopNodeOnRuntimeEnd {
+    shared: Arc<SharedNodeState>,
+    ended: watch::Receiver<bool>,
 }
 
 impl Drop for StopNodeOnRuntimeEnd {
     fn drop(&mut self) {
-        let runtime_ended =
-            || StopReason::Network("the tokio runtime on which the node was started has ended".into());
-        self.0.take().into_iter().for_each(|shared| shared.stop_with_fault(runtime_ended()));
+        // The runtime may end right after an orderly stop, before it has polled the task again.
+        if !*self.ended.borrow() && self.ended.has_changed().is_ok() {
+            let why = "the tokio runtime on which the node was started has ended";
+            self.shared.stop_with_fault(StopReason::Network(why.into()));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_end_of_the_runtime_is_a_fault_only_for_a_node_that_still_runs() {
+        for has_stopped in [false, true] {
+            let shared = Arc::<SharedNodeState>::default();
+            let (_sender, ended) = watch::channel(has_stopped);
+            drop(stop_node_with_runtime(shared.clone(), ended));
+            assert_eq!(shared.fault().is_none(), has_stopped);
+        }
     }
 }
