@@ -155,10 +155,11 @@ fn on_tight_disks_every_member_catches_up_and_deletes_commit() {
     assert!(tally.worlds < TIGHT_DISK_WORLDS || missed.is_empty(), "never met: {missed:?}");
 }
 
-/// In order: a leader's limit on its trailing log falls; a flush that waits for room keeps merged tables open.
+/// In order: a leader's limit on its trailing log falls; a flush that waits for room keeps merged tables open; a member
+/// crashes after it has dropped its tables; a slow leader's merge fills its disk for a moment.
 #[test]
 fn seeds_that_once_found_faults_of_tight_disks_still_pass() {
-    for seed in [3_000_067, 4_000_795] {
+    for seed in [3_000_067, 4_000_795, 4_001_003, 5_000_603] {
         World::new(Setup::draw(seed)).run_to_end();
     }
 }

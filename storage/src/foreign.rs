@@ -11,7 +11,7 @@ use crate::fs::{File, Fs, LOCK, read_exact_at};
 use crate::lock_file::{self, LockFileContent};
 use crate::{aside, boots, names, node_file, segment};
 
-/// How the files of a data directory begin, but for `BOOT`, `FORGOT` and `LOCK`.
+/// How the files of a data directory begin, but for `BOOT`, `DROPPED`, `FORGOT` and `LOCK`.
 const OWN_FILE_MAGICS: [&str; 10] = [
     "RAFTNODE",
     "RAFTMAP\x01",
@@ -40,7 +40,7 @@ pub fn find_conflicting_foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option
         return Ok(replaced.find(|path| read_first_bytes(fs, path).is_some_and(|head| is_text(&head))));
     }
     let mut taken: Vec<&str> =
-        listed.iter().map(String::as_str).filter(|name| is_reserved_name(name)).collect();
+        listed.iter().map(String::as_str).filter(|name| names::is_reserved_name(name)).collect();
     // The list has no directories, and on some file systems `node` is `NODE`.
     let fixed = names::LOG_METADATA_FILE_NAMES
         .into_iter()
@@ -92,12 +92,6 @@ fn has_node_file(names: &[String]) -> bool {
 
 fn has_segment(names: &[String]) -> bool {
     names.iter().any(|name| segment::parse_file_name(name).is_some())
-}
-
-fn is_reserved_name(name: &str) -> bool {
-    names::is_data_dir_file_name(name)
-        || [LOCK, aside::QUARANTINE_IN_PROGRESS_MARKER_FILE, aside::DAMAGED, aside::QUARANTINE_STAGING_DIR]
-            .contains(&name)
 }
 
 fn has_raftmap_file_content<F: Fs>(fs: &F, path: &Path) -> bool {

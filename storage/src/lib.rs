@@ -65,6 +65,7 @@ pub mod table;
 #[cfg(test)]
 mod tests;
 pub mod types;
+mod usage;
 mod verify;
 mod wal;
 
@@ -86,6 +87,8 @@ pub use salvage::ContiguousLogRun as Piece;
 pub use salvage::SalvagedLog as Salvaged;
 pub use salvage::{ContiguousLogRun, SalvagedLog, salvage};
 pub use segment::sealed::{SealedSegment, find};
+#[doc(hidden)]
+pub use usage::{disk_capacity, stored_bytes};
 #[doc(hidden)]
 pub use verify::SegmentRole as Part;
 #[doc(hidden)]

@@ -19,5 +19,6 @@ mod init;
 mod large;
 mod mapreduce;
 mod single_node;
+mod small_disk;
 mod sources;
 mod tutorial;

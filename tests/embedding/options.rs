@@ -6,9 +6,9 @@ use raftmap::{Error, OpenOptions};
 use support::DEADLINE;
 
 #[tokio::test]
-async fn the_quota_follows_the_memory_option_unless_the_disk_allows_more() {
+async fn the_quota_is_a_third_of_the_disk_also_for_a_map_that_fits_in_memory() {
     for (disk_bytes, quota, expected) in [
-        (24 << 20, (32 << 20) / 3, "the memory that the map may use (64 MiB)"),
+        (24 << 20, (23 << 20) / 3, "the space on the disk"),
         (600 << 20, (592 << 20) / 3, "the space on the disk"),
     ] {
         let disk = raftmap_storage::model::ModelFs::new(1);

@@ -303,6 +303,11 @@ impl SnapshotDecoder {
         Ok(map)
     }
 
+    /// The fewest bytes of records in tables that have this snapshot's pairs.
+    pub fn record_bytes_min(&self) -> u64 {
+        self.head.pairs.saturating_add(self.data_bytes.unwrap_or(0))
+    }
+
     fn into_state_machine(self) -> Result<StateMachine, SnapshotDecodeError> {
         self.check_complete()?;
         let pairs = self.pairs.finish();

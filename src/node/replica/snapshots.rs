@@ -124,21 +124,30 @@ fn snapshot_threshold_bytes(bound: u64, sends_one: bool) -> u64 {
 }
 
 impl Replica {
-    /// The log's bound, which may have grown with the latest snapshot. With tables it follows the tree, and there always is one.
+    /// The log's bound, which may have grown with the latest snapshot, and is lower on a small disk. With tables it follows the tree, and there always is one.
     pub(super) fn log_bound(&self) -> Option<u64> {
         if let Some(bound) = self.tables.log_bound(&self.map) {
             return Some(bound);
         }
         let snapshot_bytes = self.snapshot.map_bytes_for_log_bound();
-        self.config
-            .max_raft_state
-            .map(|configured| self.config.log_growth.log_bound(configured, snapshot_bytes))
+        let bound = self.config.log_growth.log_bound(self.config.max_raft_state?, snapshot_bytes);
+        // While no snapshot fits, only the log can take the deletes that make room.
+        let on_disk = self
+            .tables
+            .log_bound_beside_snapshots(&self.map, snapshot_bytes)
+            .filter(|_| !self.snapshot.no_space);
+        Some(on_disk.map_or(bound, |on_disk| on_disk.min(bound)))
     }
 
     /// Updates the log's bound after the latest snapshot has changed.
     pub(super) fn update_log_bound(&mut self) {
         self.snapshot.largest_map_bytes = 0;
         self.update_trailing_log();
+        self.apply_log_bound();
+    }
+
+    /// The core takes no entries beyond twice the bound.
+    fn apply_log_bound(&mut self) {
         self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
     }
 
@@ -153,7 +162,7 @@ impl Replica {
             && self.map.pair_records_bytes() > self.snapshot.map_bytes_for_log_bound()
         {
             self.snapshot.largest_map_bytes = self.map.pair_records_bytes();
-            self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
+            self.apply_log_bound();
         }
     }
 
@@ -163,6 +172,14 @@ impl Replica {
         let next = |latest: u64| latest.saturating_add(latest.max(self.log_bound().unwrap_or(0)));
         self.snapshot.map_bytes_for_log_bound() == 0
             || self.disk.free_bytes > next(self.snapshot.map_bytes_for_log_bound())
+    }
+
+    /// The log's bound, without its growth if the disk may lack room for that.
+    fn affordable_log_bound(&self) -> Option<u64> {
+        match self.has_space_to_grow_log() {
+            true => self.log_bound(),
+            false => self.log_bound().min(self.config.max_raft_state),
+        }
     }
 
     /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.
@@ -224,8 +241,7 @@ impl Replica {
     pub(super) fn throttle_snapshot_writing(&self, host: &mut impl ReplicaHost) {
         let has_time = || {
             let is_awaited = self.transfers.has_waiting() || self.raft.sends_snapshot();
-            let bound =
-                self.log_bound().filter(|_| self.has_space_to_grow_log()).or(self.config.max_raft_state);
+            let bound = self.affordable_log_bound().or(self.config.max_raft_state);
             !is_awaited
                 && !self.is_disk_full()
                 && bound.is_some_and(|bound| self.raft.raft_state_bytes() < bound)
@@ -281,8 +297,8 @@ impl Replica {
         {
             return false;
         }
-        let bound = self.log_bound().filter(|_| self.has_space_to_grow_log()).unwrap_or(least);
-        self.is_log_near_bound(bound, least) && self.may_take_snapshot()
+        let bound = self.affordable_log_bound().unwrap_or(least);
+        self.is_log_near_bound(bound, least.min(bound)) && self.may_take_snapshot()
     }
 
     /// Whether the log nears `bound`, which has grown from `least`.
@@ -332,6 +348,9 @@ impl Replica {
             || self.map.frozen().is_some()
             || self.compaction.awaited_snapshot_index().is_none();
         self.snapshot.no_space = no_space && is_needed;
+        if self.snapshot.no_space {
+            self.apply_log_bound();
+        }
         self.drop_trailing_log_if_disk_full();
         match result {
             Ok(snapshot) => {

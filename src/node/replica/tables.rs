@@ -46,7 +46,10 @@ impl OtherVoters<'_> {
 impl Replica {
     /// Sets what the start has found: the bytes that the disk has for tables, and whether it has built a table from the snapshot.
     pub fn set_initial_table_state(&mut self, room: Option<u64>, has_built_table: bool) {
-        self.tables.on_started(room, has_built_table);
+        self.tables.on_started(room, self.disk.disk_bytes, has_built_table);
+        if self.log_bound() < self.config.max_raft_state {
+            self.update_log_bound();
+        }
     }
 
     /// Goes on where the scrub of an earlier run has stopped. `read_mark` is called only if the map has tables.
@@ -139,8 +142,9 @@ impl Replica {
                     self.on_table_event(now, *result, host);
                 }
             }
-            TableEvent::Swept { disk_space, is_complete } => {
+            TableEvent::Swept { disk_space, capacity, is_complete } => {
                 self.tables.on_swept(now, disk_space, is_complete);
+                self.tables.raise_capacity(capacity);
                 self.update_quota();
                 if self.tables.log_bound(&self.map).is_some() {
                     self.update_log_bound();

@@ -125,7 +125,7 @@ impl Replica {
         }
         if self.raft.is_disk_full() {
             sometimes!("a write was refused for a full disk");
-            return Err(Refusal::NoSpace);
+            return Err(self.full_disk_refusal());
         }
         if self.pending.is_full_of_writes() {
             sometimes!("a write was refused at the limit of pending writes");
@@ -246,7 +246,7 @@ impl Replica {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),
             ProposeError::LogFull { .. } if self.snapshot.has_failed_for_lack_of_space() => {
                 sometimes!("a write was refused because a snapshot had no disk space");
-                Refusal::NoSpace
+                self.full_disk_refusal()
             }
             ProposeError::Busy { .. }
             | ProposeError::TransferringLeadership

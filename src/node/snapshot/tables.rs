@@ -37,9 +37,25 @@ pub fn load_table_backed_map_from_snapshot(
     reader: &SnapshotFileReader,
     tables: Vec<Table>,
 ) -> Result<StateMachine, SnapshotLoadError> {
-    let mut restore = SnapshotDecoder::without_keeping_pairs();
-    reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
-    check_snapshot_position(restore.finish_on_tables(tables)?, reader)
+    check_snapshot_position(decode_without_pairs(reader)?.finish_on_tables(tables)?, reader)
+}
+
+/// The map of a snapshot whose tables were dropped. None of its pairs can be read.
+pub(in crate::node) fn load_map_without_tables<F: Fs>(
+    reader: &SnapshotFileReader,
+    dir: &TableDir<F>,
+) -> Result<StateMachine, SnapshotLoadError> {
+    let decoder = decode_without_pairs(reader)?;
+    let placeholder = dir.placeholder(reader.id().position.index.0, decoder.record_bytes_min());
+    check_snapshot_position(decoder.finish_on_tables(vec![placeholder])?, reader)
+}
+
+fn decode_without_pairs(reader: &SnapshotFileReader) -> Result<SnapshotDecoder, SnapshotLoadError> {
+    let mut decoder = SnapshotDecoder::without_keeping_pairs();
+    for chunk in reader.content() {
+        decoder.feed(&chunk?)?;
+    }
+    Ok(decoder)
 }
 
 /// Builds one table from a snapshot that holds all pairs, as its content is read.

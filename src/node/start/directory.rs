@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use raftmap_storage::fs::{File, Fs};
+use raftmap_storage::fs::Fs;
 use raftmap_storage::os::{PinnedDirFs, absolute_path_if_accessible};
-use raftmap_storage::{PathKind, find_conflicting_foreign_file, has_log};
+use raftmap_storage::{PathKind, find_conflicting_foreign_file, has_log, stored_bytes};
 
 use crate::node::options::NodeOptions;
 use crate::node::{Node, StartError, StartFuture};
@@ -81,11 +81,8 @@ fn is_plausible_data_directory(kind: &PathKind, options: &NodeOptions) -> bool {
 /// The options for the log of a read-only map, whose new entries and snapshots stay in memory. Its bound counts only the new
 /// entries: a long log on the disk must not cause a snapshot.
 pub(super) fn read_only_options<F: Fs>(fs: &F, options: &NodeOptions) -> NodeOptions {
-    let (mut options, dir) = (options.clone(), &options.config.dir);
-    let length = |name: &String| fs.open(&dir.join(name), false).and_then(|file| file.len()).unwrap_or(0);
-    let names = fs.list(dir).unwrap_or_default();
-    let stored: u64 =
-        names.iter().filter(|name| raftmap_storage::names::is_data_dir_file_name(name)).map(length).sum();
+    let stored = stored_bytes(fs, &options.config.dir);
+    let mut options = options.clone();
     let bound = &mut options.config.max_raft_state;
     *bound = bound.map(|bound| bound.saturating_add(stored.saturating_mul(2)));
     options

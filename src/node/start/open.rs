@@ -78,6 +78,7 @@ pub fn open_node<F: Fs>(
     let config = &options.config;
     let payload_max = u32::try_from(entry_payload_max(&config.limits)).unwrap_or(u32::MAX);
     let sizes = NodeSizeLimits::new(config.max_raft_state, payload_max)
+        .limited_to_disk(raftmap_storage::disk_capacity(fs, &config.dir))
         .limited_to_memory(memory::usable_memory(options.memory));
     let sizes = if options.private.is_some() { sizes.with_growing_segments() } else { sizes };
     let tables = match options.is_read_only() {

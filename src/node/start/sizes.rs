@@ -81,6 +81,13 @@ impl NodeSizeLimits {
         }
     }
 
+    /// These sizes, with smaller segments if the disk has only `capacity` bytes for the directory.
+    pub(super) fn limited_to_disk(self, capacity: Option<u64>) -> Self {
+        let short = WalOptions::new(capacity.map(|capacity| capacity / 12), self.log.payload_max);
+        let segment_bytes = self.log.segment_bytes.min(short.segment_bytes);
+        Self { log: WalOptions { segment_bytes, ..self.log }, ..self }
+    }
+
     /// These sizes, with shorter queues and smaller segments if memory is short: entries stay in memory until their segment is sealed.
     pub(super) fn limited_to_memory(self, memory: Option<u64>) -> Self {
         // The segments of a log with this bound are a quarter of it.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::SnapshotFileReader;
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, SnapshotId};
 
@@ -12,6 +12,7 @@ use super::memory;
 use crate::kv::{FootprintEstimate, SnapshotDecoder, StateMachine};
 use crate::node::host::UsageResponse;
 use crate::node::io::process::ProcessRegistration;
+use crate::node::options::Repair;
 use crate::node::snapshot::load::{self, SnapshotLoadError};
 use crate::node::snapshot::tables::{self, SnapshotToTableConverter};
 use crate::node::stop::chain;
@@ -33,7 +34,7 @@ pub(super) struct LoadedSnapshot {
 /// pairs than the map may keep in memory, as a node with more memory or an earlier release has left it, goes into a table.
 pub(super) fn load_recorded_snapshot<F: Fs>(
     (fs, dir): (&F, &TableDir<F>),
-    NodeOptions { config, max_protocol, .. }: &NodeOptions,
+    NodeOptions { config, max_protocol, repair, .. }: &NodeOptions,
     (snapshot, cluster): (&SnapshotId, ClusterId),
     (sizes, registration): (TableSizeLimits, Option<&ProcessRegistration>),
 ) -> Result<LoadedSnapshot, StartError> {
@@ -56,7 +57,15 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
         let memory_for_ttls = sizes.memory_bytes.saturating_sub(2 * share.others_ttl_bytes);
         if has_tables {
             MemoryNeed::Ttls.check(ttl_bytes, memory_for_ttls)?;
-            let map = tables::load_table_backed_map_from_snapshot(&reader, dir.recover(index)?)?;
+            let map = match dir.recover(index) {
+                Err(SnapshotError::Missing { .. })
+                    if *repair != Repair::Never && dir.has_dropped_tables() =>
+                {
+                    dir.recover(0)?;
+                    tables::load_map_without_tables(&reader, dir)?
+                }
+                found => tables::load_table_backed_map_from_snapshot(&reader, found?)?,
+            };
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
         dir.recover(0)?;

@@ -72,8 +72,9 @@ impl Snapshots {
 
 impl Tables {
     /// Sets what the start has found: the bytes that the disk has for tables, and whether it has built a table from the snapshot.
-    pub fn on_started(&mut self, room: Option<u64>, has_built_table: bool) {
+    pub fn on_started(&mut self, room: Option<u64>, log_file_bytes: u64, has_built_table: bool) {
         self.set_room(room);
+        self.space.on_started(room.map(|room| room.saturating_add(log_file_bytes)));
         self.snapshots.is_latest_whole = has_built_table;
     }
 

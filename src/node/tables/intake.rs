@@ -102,6 +102,11 @@ impl Tables {
         for table in map.take_table_files() {
             self.sweeps.retire(table);
         }
+        self.on_tables_dropped(map);
+    }
+
+    /// The tables of `map` have no files, since this run or an earlier one has dropped them.
+    pub(super) fn on_tables_dropped(&mut self, map: &StateMachine) {
         self.intake.dropped_through = Some(map.applied_index());
         let table = TableName { after: 0, through: map.applied_index().0 };
         let description = DROPPED.into();

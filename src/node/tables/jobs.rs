@@ -52,6 +52,8 @@ pub enum TableJob {
         recorded_index: u64,
         /// Whether the map had tables at that index.
         needs_tables: bool,
+        /// Whether the member has dropped those.
+        are_dropped: bool,
         /// Replaced tables that no reader holds, to be closed.
         retired: Vec<Table>,
         /// The size that the block cache is to have.
@@ -85,6 +87,8 @@ pub enum TableEvent {
     Swept {
         /// See [`TableDir::capacity_bytes_for_tables`].
         disk_space: Option<u64>,
+        /// For a map in memory, see [`TableDir::capacity_bytes`].
+        capacity: Option<u64>,
         /// Whether all obsolete tables are unlinked.
         is_complete: bool,
     },
@@ -125,9 +129,13 @@ impl TableJob {
                     Err(error) => return Some(input_for_failed_merge(inputs, &error)),
                 }
             }
-            Self::Sweep { recorded_index, needs_tables, retired, cache_bytes } => {
+            Self::Sweep { recorded_index, needs_tables, are_dropped, retired, cache_bytes } => {
                 let mut damage = None;
-                let is_complete = match dir.unlink_obsolete(recorded_index, needs_tables) {
+                let unlinked = match are_dropped {
+                    true => dir.drop_tables(recorded_index),
+                    false => dir.unlink_obsolete(recorded_index, needs_tables),
+                };
+                let is_complete = match unlinked {
                     Ok(is_complete) => is_complete,
                     Err(error) if error.is_final() => {
                         return Some(ReplicaInput::Failed(storage_stop_reason(&error)));
@@ -146,7 +154,9 @@ impl TableJob {
                 };
                 drop(retired);
                 dir.cache().resize(cache_bytes);
-                let swept = TableEvent::Swept { disk_space: dir.capacity_bytes_for_tables(), is_complete };
+                let capacity = if needs_tables { None } else { dir.capacity_bytes() };
+                let swept =
+                    TableEvent::Swept { disk_space: dir.capacity_bytes_for_tables(), capacity, is_complete };
                 match damage {
                     Some(damage) => TableEvent::Damaged(damage, Some(swept.into())),
                     None => swept,

@@ -118,7 +118,7 @@ pub struct Tables {
 impl Tables {
     /// `map` is at the recorded snapshot.
     pub fn new(config: TablesConfig, map: &StateMachine) -> Self {
-        Self {
+        let mut tables = Self {
             config,
             sizes: config.sizes,
             process_share: ProcessShare::WHOLE,
@@ -133,7 +133,13 @@ impl Tables {
             scrub: Scrub::default(),
             repair: Repair::default(),
             counters: Counters::default(),
+        };
+        if map.tables().iter().any(Table::lacks_file) {
+            sometimes!("a member started without the tables that it had dropped");
+            tables.on_tables_dropped(map);
+            tables.sweeps.request();
         }
+        tables
     }
 
     /// The current bounds.

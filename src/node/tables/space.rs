@@ -29,11 +29,17 @@ pub(super) const MEASUREMENT_AGE_MAX: Duration = Duration::from_millis(500);
 pub(super) struct Space {
     /// The bytes that it has for tables, those that they take included.
     room: Option<u64>,
+    /// The most that it has had for a map in memory during this run, that map's files included. Other programs' files come and go.
+    capacity: Option<u64>,
     /// When a sweep has last measured that. Zero: none has.
     measured_at: Duration,
 }
 
 impl Space {
+    pub(super) fn on_started(&mut self, capacity: Option<u64>) {
+        self.capacity = capacity;
+    }
+
     pub(super) fn room(&self) -> Option<u64> {
         self.room
     }
@@ -41,12 +47,11 @@ impl Space {
     pub(super) fn on_measured(&mut self, now: Duration) {
         self.measured_at = now;
     }
+}
 
-    /// The room, rounded down so that it does not follow every file of other programs.
-    fn rounded(&self) -> Option<u64> {
-        let room = self.room.filter(|room| *room > 0)?;
-        Some(room & u64::MAX << room.ilog2().saturating_sub(6))
-    }
+/// Rounds a disk's bytes, so that they do not follow every file of other programs. `None` for 0.
+fn round_down(bytes: u64) -> Option<u64> {
+    Some(bytes & u64::MAX << bytes.checked_ilog2()?.saturating_sub(6))
 }
 
 /// The most bytes of a table with these bytes of records, unless its keys are long.
@@ -110,7 +115,32 @@ impl Tables {
     pub fn on_free_bytes_changed(&mut self, map: &StateMachine, free: u64) {
         if !map.has_tables() && free > 0 {
             self.set_room(Some(free));
+            self.raise_capacity(Some(free));
         }
+    }
+
+    /// The disk was found to have at least `capacity` bytes for the directory.
+    pub fn raise_capacity(&mut self, capacity: Option<u64>) {
+        self.space.capacity = self.space.capacity.max(capacity);
+    }
+
+    /// What the disk has for a map in memory. `None`: that is not known, or this map writes no snapshots with all pairs.
+    fn capacity_for_snapshots(&self, map: &StateMachine) -> Option<u64> {
+        let writes_snapshots = self.config.max_raft_state.is_some() && self.sizes().merges_enabled;
+        self.space.capacity.filter(|_| writes_snapshots && !map.has_tables())
+    }
+
+    /// The quota with which the disk holds two snapshots of a map in memory and its log, and the bytes that it follows from.
+    pub fn quota_for_snapshots(&self, map: &StateMachine) -> Option<(u64, u64)> {
+        let capacity = self.capacity_for_snapshots(map).and_then(round_down)?;
+        Some((capacity / DISK_TO_QUOTA_RATIO, capacity))
+    }
+
+    /// The highest bound for a log beside two such snapshots. It may reach twice its bound, and has spare segments.
+    pub fn log_bound_beside_snapshots(&self, map: &StateMachine, snapshot_bytes: u64) -> Option<u64> {
+        let capacity = self.capacity_for_snapshots(map)?;
+        let snapshot_bytes = snapshot_bytes.min(capacity / DISK_TO_QUOTA_RATIO);
+        Some((capacity - 2 * snapshot_bytes) / 4)
     }
 
     pub(super) fn set_room(&mut self, room: Option<u64>) {
@@ -120,7 +150,7 @@ impl Tables {
 
     /// The bytes of the disk from which the quota follows. `None`: they are not known, or the map may not move to tables.
     pub fn room_for_quota(&self, map: &StateMachine, view: ReplicaView) -> Option<u64> {
-        if self.are_allowed(map, view) { self.space.rounded() } else { None }
+        if self.are_allowed(map, view) { self.space.room.and_then(round_down) } else { None }
     }
 
     /// Measures the disk now and then while it may set the quota of a cluster: no write shows a follower that it has room again.

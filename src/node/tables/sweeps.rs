@@ -15,6 +15,9 @@ pub const SWEEP_DELAY_TICKS: u32 = 300;
 /// Writes wait this long for the space of replaced tables. A job lets go of them soon, a read snapshot perhaps never.
 pub(super) const PINNED_AFTER: Duration = Duration::from_secs(5);
 
+/// Within this many ticks the log and a snapshot have tried again after a lack of space.
+const NO_SPACE_RETRY_TICKS: u32 = 150;
+
 #[derive(Debug, Default)]
 pub(super) struct Sweeps {
     is_requested: bool,
@@ -29,6 +32,8 @@ pub(super) struct Sweeps {
     is_pinned: bool,
     /// The bytes of those that the running sweep closes.
     closing_bytes: u64,
+    /// Ticks until all that found the disk full have seen the space that the last sweep has freed.
+    freed_ticks: u32,
     /// A snapshot has replaced the map, and no sweep has unlinked the old tables. Their space counts as another program's.
     has_unlisted_tables: bool,
     /// The tables of snapshots that came too late to be installed. Once the recorded snapshot reaches one, a sweep takes it for
@@ -61,6 +66,7 @@ impl Sweeps {
     }
 
     pub(super) fn tick(&mut self, now: Duration) {
+        self.freed_ticks = self.freed_ticks.saturating_sub(1);
         self.held_since = (self.held_count() > 0).then(|| self.held_since.unwrap_or(now));
         let is_pinned = self.held_since.is_some_and(|since| now > since + PINNED_AFTER);
         if std::mem::replace(&mut self.is_pinned, is_pinned) != is_pinned {
@@ -157,6 +163,11 @@ impl Tables {
             && self.unpromised_bytes(map) < full_merge_bytes(map) + self.reserve_bytes(map)
     }
 
+    /// Whether a merge or a sweep is about to free space, or has done so a moment ago.
+    pub fn is_returning_space(&self) -> bool {
+        self.merges.is_running() || self.sweeps.will_free_space() || self.sweeps.freed_ticks > 0
+    }
+
     pub(super) fn next_sweep(&mut self) -> Option<TableJob> {
         let sweeps = &mut self.sweeps;
         let can_close_any = || sweeps.held_count() < sweeps.retired.len();
@@ -171,7 +182,8 @@ impl Tables {
         let recorded = self.snapshots.recorded();
         Some(TableJob::Sweep {
             recorded_index: recorded.index.0,
-            needs_tables: recorded.has_tables && !self.intake.has_dropped_tables_of(recorded.index),
+            needs_tables: recorded.has_tables,
+            are_dropped: recorded.has_tables && self.intake.has_dropped_tables_of(recorded.index),
             retired,
             cache_bytes: self.sizes().cache_bytes,
         })
@@ -180,7 +192,9 @@ impl Tables {
     /// A sweep has ended, and has found `room` bytes for tables on the disk.
     pub fn on_swept(&mut self, now: Duration, room: Option<u64>, is_complete: bool) {
         self.sweeps.is_running = false;
-        self.sweeps.closing_bytes = 0;
+        if std::mem::take(&mut self.sweeps.closing_bytes) > 0 {
+            self.sweeps.freed_ticks = NO_SPACE_RETRY_TICKS;
+        }
         if !is_complete {
             self.sweeps.schedule();
         }

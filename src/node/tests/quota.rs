@@ -340,7 +340,7 @@ fn distinct_quotas(cluster: &TestCluster) -> Vec<(Option<u64>, Option<QuotaSourc
 }
 
 #[test]
-fn the_quota_follows_the_smallest_disk_and_is_never_less_than_memory_allows() {
+fn the_quota_follows_the_smallest_disk() {
     let on_disk =
         |id, space| (Some(space * MIB / 3), Some(QuotaSource::Disk { id: Some(id), space: space * MIB }));
     let mut cluster = cluster_with_disks([Version::V4; 3], [768, 384, 1_536]).world;
@@ -352,10 +352,14 @@ fn the_quota_follows_the_smallest_disk_and_is_never_less_than_memory_allows() {
     assert_eq!(cluster.nodes[0].0.quota().limit, on_disk(2, 384).0);
     cluster.nodes[1].0.set_initial_table_state(Some(24 * MIB), false);
     cluster.set_memory_limits([96 * MIB; 3]);
+    let in_memory = (Some(16 * MIB), Some(QuotaSource::Member { id: 2, memory: 96 * MIB }));
+    let quota_of = |node: usize| cluster.nodes[node].0.quota();
     assert_eq!(
-        distinct_quotas(&cluster),
-        [(Some(16 * MIB), Some(QuotaSource::Member { id: 2, memory: 96 * MIB }))]
+        (quota_of(0).limit, quota_of(0).set_by),
+        in_memory,
+        "a follower's full disk does not stop growth"
     );
+    assert_eq!((quota_of(1).limit, quota_of(1).set_by), on_disk(2, 24));
 }
 
 #[test]

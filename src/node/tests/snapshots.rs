@@ -117,7 +117,9 @@ fn a_log_bound_that_grows_with_the_map_makes_snapshots_less_frequent() {
     assert_eq!(snapshots_in_ten_maps_of_log(LogGrowthPolicy::WithinMap, 2 * MAP), kept_to_the_letter);
     let long = snapshots_in_ten_maps_of_log(LogGrowthPolicy::Long, u64::MAX);
     assert_eq!(long, 2, "one at the bound, then one for six times a map as small as this");
-    assert_eq!(snapshots_in_ten_maps_of_log(LogGrowthPolicy::Long, 9 * MAP), kept_to_the_letter);
+    let on_small_disk = snapshots_in_ten_maps_of_log(LogGrowthPolicy::Long, 9 * MAP);
+    assert_eq!(on_small_disk, 8, "the bound is a quarter of what two snapshots leave");
+    assert_eq!(snapshots_in_ten_maps_of_log(LogGrowthPolicy::Long, 2 * MAP), kept_to_the_letter);
 }
 
 #[test]

@@ -3,7 +3,8 @@
 
 pub(crate) mod temporary;
 
-use crate::{boots, forgot, node_file, segment, snapshot, table};
+use crate::fs::LOCK;
+use crate::{aside, boots, forgot, node_file, segment, snapshot, table};
 
 /// How the log time of a private map relates to the wall clock.
 pub const LOG_CLOCK_FILE: &str = "CLOCK";
@@ -33,8 +34,8 @@ pub(crate) const NODE_STATE_FILE_NAMES: [&str; 8] = [
     SCRUB_PROGRESS_FILE,
 ];
 /// The fixed names of this crate's own files, but for the lock and the marker of a quarantine.
-pub(crate) const LOG_METADATA_FILE_NAMES: [&str; 3] =
-    [node_file::NODE_FILE_NAME, boots::FILE_NAME, forgot::NAME];
+pub(crate) const LOG_METADATA_FILE_NAMES: [&str; 4] =
+    [node_file::NODE_FILE_NAME, boots::FILE_NAME, forgot::NAME, table::dropped::NAME];
 
 /// Whether `name` is that of a file of the log, or of one that a node keeps beside it.
 pub fn is_data_dir_file_name(name: &str) -> bool {
@@ -43,4 +44,11 @@ pub fn is_data_dir_file_name(name: &str) -> bool {
         || segment::parse_file_name(name).is_some()
         || snapshot::parse_file_name(name).is_some()
         || table::TableName::parse(name).is_some()
+}
+
+/// Whether a data directory may need `name`, for such a file, its lock or a quarantine.
+pub(crate) fn is_reserved_name(name: &str) -> bool {
+    is_data_dir_file_name(name)
+        || [LOCK, aside::QUARANTINE_IN_PROGRESS_MARKER_FILE, aside::DAMAGED, aside::QUARANTINE_STAGING_DIR]
+            .contains(&name)
 }

@@ -4,26 +4,15 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use crate::error::{OpenError, is_no_space};
-use crate::fs::{File, Fs, LOCK, read_exact_at};
+use crate::fs::{File, Fs, read_exact_at};
 use crate::lsn::SegmentId;
 use crate::media::{self, MediaOrOtherReadError};
-use crate::names::temporary;
+use crate::names::{self, temporary};
 use crate::node_file::{self, DataDirIdentity, NodeFile};
 use crate::record::{self, ChecksumSeed, FrameReadResult, SegmentOpenRecord, WalRecord};
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
 use crate::snapshot;
-use crate::table::TableName;
 use crate::types::{Position, SnapshotId};
-use crate::{aside, forgot};
-
-/// Known files that are neither segments nor snapshots.
-const NON_LOG_FILE_NAMES: [&str; 5] = [
-    node_file::NODE_FILE_NAME,
-    LOCK,
-    crate::boots::FILE_NAME,
-    aside::QUARANTINE_IN_PROGRESS_MARKER_FILE,
-    forgot::NAME,
-];
 
 #[derive(Debug)]
 pub(crate) struct DataDirSurvey {
@@ -65,12 +54,7 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
             snapshots.push(position);
         } else if temporary::is_leftover_temp_file(fs, dir, &name, node.disk) {
             unfinished.push(name);
-        } else if !NON_LOG_FILE_NAMES
-            .iter()
-            .chain(&crate::names::NODE_STATE_FILE_NAMES)
-            .any(|known| *known == name)
-            && TableName::parse(&name).is_none()
-        {
+        } else if !names::is_reserved_name(&name) {
             tracing::warn!(dir = %dir.display(), name, "unknown file ignored");
         }
     }

@@ -79,6 +79,11 @@ impl<F: Fs> TableDir<F> {
         Some(free.saturating_add(before.max(self.used.load(Ordering::Relaxed))))
     }
 
+    /// See [`disk_capacity`](crate::disk_capacity).
+    pub fn capacity_bytes(&self) -> Option<u64> {
+        crate::disk_capacity(&self.fs, &self.path)
+    }
+
     /// The names of all tables.
     ///
     /// # Errors
@@ -186,6 +191,17 @@ impl<F: Fs> TableDir<F> {
     pub fn unlink_obsolete(&self, recorded: u64, needs_tables: bool) -> Result<bool, SnapshotError> {
         let names = self.list()?;
         let needed = if needs_tables { self.cover(&names, recorded)? } else { Vec::new() };
+        self.remove_dropped_marker();
+        self.unlink_all_but(&needed, names, recorded)
+    }
+
+    /// Unlinks those of `names` that end at or below `recorded`, and are not `needed`. Returns whether they are gone.
+    pub(super) fn unlink_all_but(
+        &self,
+        needed: &[TableName],
+        names: Vec<TableName>,
+        recorded: u64,
+    ) -> Result<bool, SnapshotError> {
         let obsolete: Vec<_> =
             names.into_iter().filter(|name| name.through <= recorded && !needed.contains(name)).collect();
         self.unlink(obsolete.clone())?;

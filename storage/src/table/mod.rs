@@ -26,6 +26,7 @@ mod buffers;
 mod cache;
 mod cursor;
 mod directory;
+pub(crate) mod dropped;
 mod footer;
 mod lookups;
 mod merge;

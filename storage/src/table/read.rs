@@ -6,7 +6,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 
-use super::block::{self, BlockHandle, BlockValue, TableBlock};
+use super::block::{self, BlockBuilder, BlockHandle, BlockValue, TableBlock};
 use super::cache::{BlockCache, BlockKind};
 use super::cursor::{Direction, TableCursor};
 use super::directory::TableFileDiskShare;
@@ -138,6 +138,44 @@ impl Table {
             removed: Mutex::default(),
             disk_use: None,
         }))
+    }
+
+    /// A table without a file that may have any key, so that every read of it fails.
+    pub(super) fn placeholder(
+        path: &Path,
+        name: TableName,
+        disk: DiskId,
+        record_bytes: u64,
+        cache: &BlockCache,
+    ) -> Self {
+        let mut builder = BlockBuilder::default();
+        BlockHandle { offset: 0, length: 1, crc: 0 }.put(builder.begin_entry(&[]));
+        let mut root = Vec::new();
+        builder.finish(0, &[], &mut root);
+        let above_all_keys = Bytes::from(vec![u8::MAX; usize::from(u16::MAX) + 2]);
+        let pairs = PartFooter {
+            records: 1,
+            bytes: record_bytes,
+            levels: 2,
+            last_key: above_all_keys,
+            ..PartFooter::default()
+        };
+        Self(Arc::new(OpenTableFile {
+            file: Box::new(EmptyFile),
+            path: path.into(),
+            length: 0,
+            footer: TableFooter { disk, name, horizon: name.through, parts: [Some(pairs), None] },
+            roots: [TableBlock::new(root.into(), 0).unwrap_or_default(), TableBlock::default()],
+            cache: cache.clone(),
+            number: cache.next_table_number(),
+            removed: Mutex::default(),
+            disk_use: None,
+        }))
+    }
+
+    /// Whether it stands in for a table whose file was given up.
+    pub fn lacks_file(&self) -> bool {
+        self.0.length == 0
     }
 
     /// The range of log indexes whose changes it holds.

@@ -140,7 +140,7 @@ async fn check_no_tables_while_downgradable(release: Release) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upgrade_on_a_small_disk_keeps_the_quota_of_0_3() {
+async fn an_upgrade_on_a_small_disk_lowers_the_quota_to_a_third_of_it() {
     let mut quotas = Vec::new();
     for program in [V0_3.server(), Program::current()] {
         let mut cluster = Cluster::prepare(3, &["--memory", "1GiB", "--disk-quota", "256MiB"]);
@@ -150,7 +150,8 @@ async fn an_upgrade_on_a_small_disk_keeps_the_quota_of_0_3() {
         quotas.push((quota(&clerk).await, cluster_version(&cluster)));
         stop_all(&mut cluster).await;
     }
-    assert_eq!(quotas, [(quotas[0].0, 3), (quotas[0].0, 4)]);
+    let mebibytes: Vec<_> = quotas.iter().map(|(quota, version)| (quota >> 20, *version)).collect();
+    assert!(matches!(mebibytes[..], [(170, 3), (80..=85, 4)]), "{mebibytes:?}");
 }
 
 async fn restart(cluster: &mut Cluster, id: u64, program: &Program, flags: &[&str]) {

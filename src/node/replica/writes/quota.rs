@@ -2,7 +2,7 @@
 //!
 //! A quota set by an operator is stored in the configuration. Otherwise it is the least that a voter can hold: what fits in its
 //! memory, or, from cluster version 4 on, on its disk if that is more. Each voter reports both, and `PEERS` keeps them across
-//! restarts.
+//! restarts. A map in memory must also fit this node's disk.
 
 use raftmap_storage::types::NodeId;
 
@@ -105,6 +105,15 @@ impl Replica {
         memories.map(|(memory, id)| self.voter_capacity(memory, id, least)).min_by_key(|(quota, _)| *quota)
     }
 
+    /// `quota`, or less if the snapshots of such a map would fill this node's disk.
+    fn within_own_disk(&self, quota: (u64, QuotaSource)) -> (u64, QuotaSource) {
+        let id = (!self.is_sole_member()).then_some(self.membership.node_id().0);
+        match self.tables.quota_for_snapshots(&self.map) {
+            Some((lower, space)) if lower < quota.0 => (lower, QuotaSource::Disk { id, space }),
+            _ => quota,
+        }
+    }
+
     /// Updates the limits from the voters' memory and disks.
     pub(in crate::node::replica) fn update_quota(&mut self) {
         self.tables.set_memory_limit(self.membership.own_memory_limit());
@@ -133,7 +142,8 @@ impl Replica {
         }
         self.voter_limits.is_quota_doubled &= in_memory.is_some_and(|quota| used > quota / 5 * 4);
         let least = in_memory.filter(|_| self.voter_limits.is_quota_doubled).map_or(0, |quota| quota * 2);
-        self.voter_limits.automatic = self.smallest_voter_capacity(least);
+        self.voter_limits.automatic =
+            self.smallest_voter_capacity(least).map(|quota| self.within_own_disk(quota));
         self.watch_bounds();
     }
 }

@@ -93,6 +93,32 @@ fn a_snapshot_keeps_its_cover_only_if_it_needs_tables_and_always_the_later_table
 }
 
 #[test]
+fn dropped_tables_are_marked_until_a_recorded_snapshot_has_its_cover() {
+    let dir = directory(64);
+    write(&dir, range(0, 8), &Records::new());
+    assert!(dir.drop_tables(8).unwrap());
+    assert_eq!(sorted_names(&dir), []);
+    assert!(dir.unlink_obsolete(8, true).is_err());
+    assert!(dir.has_dropped_tables());
+
+    write(&dir, range(0, 12), &Records::new());
+    assert!(dir.unlink_obsolete(12, true).unwrap());
+    assert!(!dir.has_dropped_tables());
+}
+
+#[test]
+fn every_read_of_a_placeholder_fails() {
+    let table = directory(64).placeholder(8, 100);
+    let (pairs, blocking) = (PairsOrTombstonesPart::Pairs, DiskWaitPolicy::Blocking);
+    for key in [&b""[..], b"key", &[u8::MAX; 1 << 16]] {
+        assert!(table.get(pairs, key, blocking).is_err());
+    }
+    for direction in [Direction::Ascending, Direction::Descending] {
+        assert!(TableCursor::new(table.clone(), pairs, direction, blocking).record().is_err());
+    }
+}
+
+#[test]
 fn a_renamed_table_and_one_of_another_directory_are_damage() {
     let (dir, name, other_name) = (directory(64), range(0, 4), range(0, 5));
     write(&dir, name, &Records::new());
