@@ -192,6 +192,8 @@ pub mod lines;
 pub mod node;
 #[cfg(feature = "json")]
 #[doc(hidden)]
+pub mod gzip;
+#[doc(hidden)]
 pub mod printable;
 #[doc(hidden)]
 pub mod raft;

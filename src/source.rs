@@ -6,12 +6,12 @@
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
-use flate2::read::MultiGzDecoder;
 use raftmap_storage::PathKind;
 use raftmap_storage::fs::{Fs, write_all_at};
 use raftmap_storage::os::{OsFile, OsFs, open_file_pipe_or_stdin, unnamed_file};
 use raftmap_storage::snapshot::{ArrivingSnapshotVerifier, SnapshotError, SnapshotFileReader};
 
+use crate::gzip::GzipReader;
 use crate::progress::{BackupOrRestoreProgressReporter, Step};
 
 /// Bytes at the end of a stream that are not verified yet. A short stream is so seen whole, which tells more of what it is.
@@ -154,7 +154,7 @@ impl<'a> BackupInputStream<'a> {
         let mut stream = Self { path, input: Box::new(input), gzipped: false, piece: Vec::new() };
         stream.read_piece()?;
         if PathKind::detect_from_first_bytes(&stream.piece) == PathKind::Gzip {
-            let input = Box::new(MultiGzDecoder::new(io::Cursor::new(stream.piece).chain(stream.input)));
+            let input = Box::new(GzipReader::new(io::Cursor::new(stream.piece).chain(stream.input)));
             stream = Self { path, input, gzipped: true, piece: Vec::new() };
             stream.read_piece()?;
         }

@@ -1,8 +1,9 @@
 //! The listener's options, and the TLS files and the password that they name.
 
-use std::io;
+use std::io::{self, BufRead, Read};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use raftmap_net::identity::tcp::{TcpTls, TcpTlsError};
@@ -20,8 +21,10 @@ pub struct Options {
     pub address: SocketAddr,
     /// A directory with `cert.pem` and `key.pem`. If it also has a `ca.pem`, clients need a certificate from that CA (mTLS).
     pub tls: Option<PathBuf>,
-    /// A file whose first line is the password of the user `default`.
+    /// A file whose first line is the password of the user `default`. It may be a pipe.
     pub password_file: Option<PathBuf>,
+    /// What a pipe at this path has given: it gives nothing a second time.
+    pub(super) piped_password: Arc<OnceLock<(PathBuf, PasswordHashes)>>,
     /// The key prefix of each database, from database 0: up to 16, none of which begins with another. Clients neither see nor
     /// flush other keys. Empty by default: database 0 is the only one, and has all keys.
     pub prefixes: Vec<String>,
@@ -88,6 +91,7 @@ impl Options {
             address,
             tls: None,
             password_file: None,
+            piped_password: Arc::default(),
             prefixes: Vec::new(),
             advertise: None,
             #[cfg(feature = "redis-scripts")]
@@ -107,7 +111,7 @@ impl Options {
     pub(super) fn load_access_control(&self) -> Result<RedisTlsAndPassword, ListenError> {
         let tls = self.tls.as_deref().map(TcpTls::load).transpose()?;
         let read = |path: &Path| {
-            read_password_hashes(path).map_err(|source| ListenError::Password { path: path.into(), source })
+            self.read_password(path).map_err(|source| ListenError::Password { path: path.into(), source })
         };
         let password = self.password_file.as_deref().map(read).transpose()?;
         let is_protected = tls.as_ref().is_some_and(|tls| tls.checks_clients() || password.is_some());
@@ -116,10 +120,31 @@ impl Options {
             false => Err(ListenError::Unprotected { address: self.address }),
         }
     }
+
+    fn read_password(&self, path: &Path) -> io::Result<[blake3::Hash; 2]> {
+        if let Some((_, hashes)) = self.piped_password.get().filter(|(pipe, _)| pipe == path) {
+            return Ok(hashes.0);
+        }
+        let hashes = read_password_hashes(path)?;
+        if !path.is_file() {
+            let _keeps_the_first = self.piped_password.set((path.into(), PasswordHashes(hashes)));
+        }
+        Ok(hashes)
+    }
+}
+
+/// Never printed: a hash lets a password be guessed.
+pub(super) struct PasswordHashes([blake3::Hash; 2]);
+
+impl std::fmt::Debug for PasswordHashes {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("..")
+    }
 }
 
 fn read_password_hashes(path: &Path) -> io::Result<[blake3::Hash; 2]> {
-    let text = io::read_to_string(io::Read::take(std::fs::File::open(path)?, 4_096))?;
+    let mut text = String::new();
+    io::BufReader::new(std::fs::File::open(path)?.take(4_096)).read_line(&mut text)?;
     match text.trim_start_matches('\u{feff}').lines().next() {
         Some(line) if line.len() <= 1_024 && !line.trim().is_empty() => {
             Ok([line, line.trim()].map(|arg| blake3::hash(arg.as_bytes())))

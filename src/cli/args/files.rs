@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
-use flate2::read::MultiGzDecoder;
+use raftmap::gzip::GzipReader;
 
 use super::utf16::Utf16Reader;
 
@@ -26,7 +26,7 @@ pub(crate) fn open_text_file(file: &Path) -> io::Result<TextReader> {
 pub(crate) fn decompress_and_decode(bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
     let (head, bytes) = read_first_two_bytes(bytes)?;
     let (is_packed, bytes) = (head == GZIP_MAGIC, io::Cursor::new(head).chain(bytes));
-    if is_packed { decode_utf16_if_marked(MultiGzDecoder::new(bytes)) } else { decode_utf16_if_marked(bytes) }
+    if is_packed { decode_utf16_if_marked(GzipReader::new(bytes)) } else { decode_utf16_if_marked(bytes) }
 }
 
 /// Input without a byte order mark of UTF-16 passes through unchanged.

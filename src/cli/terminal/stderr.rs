@@ -29,12 +29,12 @@ pub(crate) fn use_json_on_stderr() {
     IS_JSON.store(true, Ordering::Relaxed);
 }
 
-/// Queues a message of the command itself, as opposed to one of the library's log.
+/// Queues a message of the command itself, as opposed to one of the library's log. It is one line, whatever a key in it holds.
 pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
     let text = &*replace_option_names_with_flags(text);
     let bare = text.strip_prefix("raftmap: ").unwrap_or(text);
     match (IS_JSON.load(Ordering::Relaxed), is_error) {
-        (false, _) => queue_stderr_lines(format!("{}\n", printable::escape_controls(text)).as_bytes()),
+        (false, _) => queue_stderr_lines(format!("{}\n", printable::escape_to_one_line(text)).as_bytes()),
         (true, false) => tracing::info!(target: CLI_MESSAGE_LOG_TARGET, "{bare}"),
         (true, true) => tracing::error!(target: CLI_MESSAGE_LOG_TARGET, "{bare}"),
     }

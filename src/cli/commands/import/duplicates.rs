@@ -28,7 +28,7 @@ impl DuplicateKeyDetector {
         let last_wins = match format {
             // JSON lines are a sequence of puts: files of them may be joined.
             ImportFormat::Jsonl => return Ok(()),
-            ImportFormat::Env | ImportFormat::Properties => true,
+            ImportFormat::Env | ImportFormat::GuessedEnv | ImportFormat::Properties => true,
             ImportFormat::Csv | ImportFormat::Json | ImportFormat::Etcd | ImportFormat::Consul => false,
         };
         let ttl = pair.ttl.unwrap_or_default().as_millis().to_le_bytes();

@@ -17,7 +17,7 @@ use std::io::BufRead;
 
 use raftmap::lines::pairs::ImportedPair;
 
-use super::formats::PairSink;
+use super::formats::{ImportFileSummary, PairSink};
 use super::text::RecordLineReader;
 
 /// The white space that all three skip after `export` and around `=`.
@@ -38,8 +38,14 @@ pub(super) fn is_unambiguous_dotenv_assignment(line: &str) -> bool {
     split_assignment(line).is_ok_and(|parts| parts.is_some_and(|(_, rest)| parse_value(rest).is_ok()))
 }
 
-/// Returns the number of lines.
-pub(super) fn read_dotenv_pairs(input: impl BufRead, sink: PairSink<'_>) -> Result<usize, String> {
+/// `is_guessed`: the file may as well be Java properties, TOML or INI. A line with escapes that those read otherwise is then
+/// refused, and one with quotes or a comment gets a note.
+pub(super) fn read_dotenv_pairs(
+    input: impl BufRead,
+    is_guessed: bool,
+    sink: PairSink<'_>,
+) -> Result<ImportFileSummary, String> {
+    let mut first_unlike_properties = None;
     let (mut lines, mut text) = (RecordLineReader::new(input), String::new());
     while let Some(line) = lines.start_record(&mut text)? {
         let refused = |doubt: DotenvAmbiguity| format!("line {line}: {}", doubt.to_text());
@@ -54,10 +60,33 @@ pub(super) fn read_dotenv_pairs(input: impl BufRead, sink: PairSink<'_>) -> Resu
                 }
             }
         }
-        let value = parse_value(&text[start..]).map_err(refused)?.into();
-        sink(ImportedPair { line, key, value, ttl: None, version: 0 })?;
+        let written = &text[start..];
+        if is_guessed && has_escape_of_other_formats(written) {
+            return Err(format!(
+                "line {line}: has a backslash, which .env files, Java properties and TOML read differently: name the format with \
+                 --format env or --format properties, or convert TOML to a JSON object"
+            ));
+        }
+        let value = parse_value(written).map_err(refused)?;
+        if is_guessed && (value != written.trim_end_matches(['\r', '\n']) || value.contains(" ;")) {
+            first_unlike_properties.get_or_insert(line);
+        }
+        sink(ImportedPair { line, key, value: value.into(), ttl: None, version: 0 })?;
     }
-    Ok(lines.line_count())
+    let note = first_unlike_properties.map(|line| {
+        format!("is read as a .env file, and Java properties or INI would have another value in line {line}; --format says which is meant")
+    });
+    Ok(ImportFileSummary { lines: lines.line_count(), index: 0, notes: note.into_iter().collect() })
+}
+
+/// TOML agrees with a `.env` file on single quotes, and on `\n` and `\r` in double quotes.
+fn has_escape_of_other_formats(written: &str) -> bool {
+    let mut escaped = written.match_indices('\\').map(|(at, _)| &written[at + 1..]);
+    match written.chars().next() {
+        Some('\'') => false,
+        Some('"') => escaped.any(|rest| !rest.starts_with(['n', 'r'])),
+        _ => escaped.next().is_some(),
+    }
 }
 
 /// What the three readers disagree on. A `String` is the value that the author is likely to have meant.

@@ -57,6 +57,7 @@ pub(super) fn read_json_pairs(
         | ImportFormat::Jsonl
         | ImportFormat::Csv
         | ImportFormat::Env
+        | ImportFormat::GuessedEnv
         | ImportFormat::Properties => ("a JSON object", document.deserialize_map(&mut reader)),
     };
     match ended.and_then(|()| document.end()) {

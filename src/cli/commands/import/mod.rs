@@ -13,9 +13,11 @@ mod unsupported;
 mod validate;
 mod versions;
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use raftmap::Clerk;
 use raftmap::lines::pairs::ImportedPair;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
@@ -28,6 +30,7 @@ use crate::cli::args::files::TextReader;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
+use crate::cli::terminal::signals;
 
 /// Maximum pairs per batch.
 const IMPORT_BATCH_PAIRS_MAX: usize = 256;
@@ -37,14 +40,14 @@ const IMPORT_BATCH_BYTES: usize = 4 << 20;
 const IMPORT_HELP: &str = "\
 FILE is the output of `raftmap export` or `raftmap scan --json-lines`, or one of the other formats, optionally gzipped. Existing \
 keys are overwritten, and get new versions. The whole file is validated before the first put, so a file with an error, or with a \
-pair above the cluster's limits, changes nothing. Piped JSON lines are instead imported as they arrive; any other pipe \
+pair above the map's limits, changes nothing. A piped export, or piped JSON lines with --partial, are imported as they arrive; any other pipe \
 goes through a temporary file.
 
 Keys created by `insert`, and fencing tokens, contain log indexes. The import therefore advances this cluster's log past the \
 exporting cluster's, with no-op entries. If that would take more entries than --max-advance allows, it refuses keys created by \
 `insert`, and warns about tokens; --max-advance 0 accepts both.
 
-An import that fails part way prints the line to resume from with --from-line. Starting over is also safe.
+An import that fails or is interrupted part way prints the line to resume from with --from-line. Starting over is also safe.
 
 Exit codes: 0 all pairs were imported, 2 the file is invalid or lacks its last line, 3 some pairs were imported, 4 none were.
 
@@ -110,11 +113,30 @@ pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> CliCommandResul
     let mut versions =
         LogIndexAdvancer::new(&clerk, args.cluster.key_within_write_rights(), args.max_advance);
     let source = args.validate_and_reopen(&clerk, &mut versions).await?;
+    let stop_signal = signals::stop_signal_future().map_err(CliFailure::not_done)?;
+    let next_line = Cell::new(args.from_line);
+    tokio::select! {
+        ended = put_pairs(&args, &clerk, source, versions, &next_line, style) => ended,
+        signal = stop_signal => {
+            let message = format!("interrupted by {signal}; some pairs may be in, go on with --from-line {}", next_line.get());
+            Err(CliFailure::new(CliExitCode::Unknown, message))
+        }
+    }
+}
+
+/// `next_line` follows the first line whose pair may not be in yet.
+async fn put_pairs(
+    args: &ImportArgs,
+    clerk: &Clerk,
+    source: ImportInput,
+    mut versions: LogIndexAdvancer<'_>,
+    next_line: &Cell<usize>,
+    style: OutputStyle,
+) -> CliCommandResult {
     let format = source.format;
     let (mut batches, end) = args.read_in_batches(source);
     let mut done = ImportCounts::default();
     let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
-    let mut first = 1;
     while let Some(batch) = batches.recv().await {
         // Before the pairs are put, so that no concurrent `insert` can replace one of them.
         let inserted: Vec<u64> = batch.values().filter_map(version_of_auto_generated_key).collect();
@@ -122,10 +144,10 @@ pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> CliCommandResul
             versions.reject_unreachable_insert_version(inserted.iter().copied().max()).await?;
             versions.advance_past(inserted, &mut progress).await.map_err(log_advance_failure)
         };
-        passed.await.map_err(|failure| with_resume_hint(failure, &done, Some(first)))?;
+        passed.await.map_err(|failure| with_resume_hint(failure, &done, Some(next_line.get())))?;
         let last = batch.values().map(|pair| pair.line).max().unwrap_or(0);
-        if let Err((line, error)) = put_batch(&clerk, batch, args.if_absent, &mut done).await {
-            if is_caused_by_cluster_change(&clerk, &error).await {
+        if let Err((line, error)) = put_batch(clerk, batch, args.if_absent, &mut done).await {
+            if is_caused_by_cluster_change(clerk, &error).await {
                 // No `--from-line`: the earlier lines went into the old cluster.
                 let failure = CliFailure::from(raftmap::Error::ClusterChanged);
                 return Err(failure
@@ -136,11 +158,11 @@ pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> CliCommandResul
                 CliFailure::from(error).append_message(&format!("that is {} {line}", format.position_unit()));
             return Err(with_resume_hint(failure, &done, Some(line)));
         }
-        first = last + 1;
+        next_line.set(next_line.get().max(last + 1));
         progress.report_if_due(|| format!("{} pairs", done.put + done.kept));
     }
     let end = end.await.unwrap_or_else(|_| Err("cannot be read: its reader has ended".into()));
-    let end = end.map_err(|why| with_resume_hint(args.invalid_input(why), &done, Some(first)))?;
+    let end = end.map_err(|why| with_resume_hint(args.invalid_input(why), &done, Some(next_line.get())))?;
     let inserts_behind = versions.is_log_behind_imported_versions();
     let passed = versions.advance_past(vec![end.index], &mut progress).await;
     passed.map_err(|error| with_resume_hint(log_advance_failure(error), &done, None))?;

@@ -1,6 +1,10 @@
-//! Java's `.properties` files. They look like `.env` files, but quotes, `#` and `$` are part of a value.
+//! Java's `.properties` files, as `Properties.load` reads them. They look like `.env` files, but quotes, `#` and `$` are part of a
+//! value, and a backslash always escapes.
+//!
+//! Only what Java's own writer never writes, and Java would read against its author's intent, is refused: `C:\temp`, or `\d`.
 
 use std::io::BufRead;
+use std::str::Chars;
 
 use raftmap::lines::pairs::ImportedPair;
 
@@ -14,50 +18,125 @@ pub(super) fn read_java_properties(
     input: impl BufRead,
     sink: PairSink<'_>,
 ) -> Result<ImportFileSummary, String> {
-    let (mut lines, mut text, mut first_unlike_env) = (RecordLineReader::new(input), String::new(), None);
-    while let Some(line) = lines.start_record(&mut text)? {
-        let text = text.trim_start_matches(PROPERTIES_BLANKS).trim_end_matches(['\r', '\n']);
-        if text.contains(['\r', '\0', '\u{feff}']) {
-            return Err(format!(
-                "line {line}: has a carriage return, NUL or byte order mark inside: save the file as UTF-8 with LF or CRLF line ends"
-            ));
-        }
-        if text.is_empty() || text.starts_with(['#', '!']) {
-            continue;
-        }
-        let mut is_escaped = false;
-        let end = text.find(|char| {
-            let ends_key = !is_escaped
-                && (PROPERTIES_BLANKS.contains(&char) || PROPERTIES_KEY_SEPARATORS.contains(&char));
-            is_escaped = !is_escaped && char == '\\';
-            ends_key
+    let mut lines = RecordLineReader::new(input);
+    let mut first_unlike_env = None;
+    let mut first_without_separator = None;
+    while let Some((line, text)) = read_logical_line(&mut lines)? {
+        let (key, rest) = split_after_key(&text);
+        let rest = rest.trim_start_matches(PROPERTIES_BLANKS);
+        let value = rest.strip_prefix(PROPERTIES_KEY_SEPARATORS).unwrap_or_else(|| {
+            first_without_separator.get_or_insert(line);
+            rest
         });
-        let (key, rest) = text.split_at(end.unwrap_or(text.len()));
-        let value = rest.trim_start_matches(PROPERTIES_BLANKS).strip_prefix(PROPERTIES_KEY_SEPARATORS);
-        let value = value.ok_or_else(|| format!("line {line}: has no `=` or `:` after its first word"))?;
         let value = value.trim_start_matches(PROPERTIES_BLANKS);
         if value.starts_with(['"', '\'']) || value.contains(" #") || value.ends_with(PROPERTIES_BLANKS) {
             first_unlike_env.get_or_insert(line);
         }
-        let (key, value) = unescape_java_property(key).zip(unescape_java_property(value)).ok_or_else(|| {
-            format!(
-                "line {line}: has a backslash that escapes no backslash, space, `=`, `:`, `#` or `!`: double it, write what it stands \
-                 for, or import this pair from CSV or JSON"
-            )
+        let unescaped = |text| unescape(text).map_err(|why| format!("line {line}: {why}"));
+        sink(ImportedPair {
+            line,
+            key: unescaped(key)?.into(),
+            value: unescaped(value)?.into(),
+            ttl: None,
+            version: 0,
         })?;
-        sink(ImportedPair { line, key: key.into(), value: value.into(), ttl: None, version: 0 })?;
     }
-    let note = first_unlike_env.map(|line| {
-        format!("quotes, ` #` and blanks at the end stay in a value, as in Java, first in line {line}; --format env removes them")
-    });
-    Ok(ImportFileSummary { lines: lines.line_count(), index: 0, notes: note.into_iter().collect() })
+    let notes = [
+        first_unlike_env.map(|line| {
+            format!("quotes, ` #` and blanks at the end stay in a value, as in Java, first in line {line}; --format env removes them")
+        }),
+        first_without_separator
+            .map(|line| format!("without `=` or `:` the first word is the key, as in Java, first in line {line}")),
+    ];
+    Ok(ImportFileSummary {
+        lines: lines.line_count(),
+        index: 0,
+        notes: notes.into_iter().flatten().collect(),
+    })
 }
 
-/// `None` for any other escape: Java reads `C:\temp` with a tab, which its author hardly meant.
-fn unescape_java_property(text: &str) -> Option<String> {
-    let (mut chars, mut plain) = (text.chars(), String::new());
-    while let Some(char) = chars.next() {
-        plain.push(if char == '\\' { chars.next().filter(|next| "\\ =:#!".contains(*next))? } else { char });
+/// Whether `text` has the comment with the date that `Properties.store` writes before its pairs.
+pub(super) fn has_date_of_java_writer(text: &str) -> bool {
+    let is_date = |comment: &str| {
+        let lengths: Vec<usize> = comment.split(' ').map(str::len).collect();
+        matches!(lengths[..], [4, 3, 2, 8, _, 4]) && comment.matches(':').count() >= 2
+    };
+    text.lines().take_while(|line| line.starts_with('#')).any(is_date)
+}
+
+/// The next line that is neither empty nor a comment, joined with the lines that continue it, and its number.
+fn read_logical_line(lines: &mut RecordLineReader<impl BufRead>) -> Result<Option<(usize, String)>, String> {
+    let mut record = String::new();
+    while let Some(line) = lines.start_record(&mut record)? {
+        let mut text = trim_line(&record, line)?.to_owned();
+        if text.starts_with(['#', '!']) {
+            continue;
+        }
+        while (text.len() - text.trim_end_matches('\\').len()) % 2 == 1 {
+            text.pop();
+            let start = record.len();
+            lines.append_line(&mut record)?;
+            text.push_str(trim_line(&record[start..], lines.line_count())?);
+        }
+        if !text.is_empty() {
+            return Ok(Some((line, text)));
+        }
     }
-    Some(plain)
+    Ok(None)
+}
+
+fn trim_line(text: &str, line: usize) -> Result<&str, String> {
+    let text = text.trim_start_matches(PROPERTIES_BLANKS).trim_end_matches(['\r', '\n']);
+    match text.contains(['\r', '\0', '\u{feff}']) {
+        true => Err(format!(
+            "line {line}: has a carriage return, NUL or byte order mark inside: save the file as UTF-8 with LF or CRLF line ends"
+        )),
+        false => Ok(text),
+    }
+}
+
+fn split_after_key(text: &str) -> (&str, &str) {
+    let mut is_escaped = false;
+    let end = text.find(|char| {
+        let ends_key =
+            !is_escaped && (PROPERTIES_BLANKS.contains(&char) || PROPERTIES_KEY_SEPARATORS.contains(&char));
+        is_escaped = !is_escaped && char == '\\';
+        ends_key
+    });
+    text.split_at(end.unwrap_or(text.len()))
+}
+
+fn unescape(text: &str) -> Result<String, &'static str> {
+    if let [drive, b':', b'\\', next, ..] = text.as_bytes()
+        && drive.is_ascii_alphabetic()
+        && next.is_ascii_alphanumeric()
+    {
+        return Err(
+            "has a backslash after a drive letter, which Java takes for an escape: double each backslash of the path",
+        );
+    }
+    let mut chars = text.chars();
+    let mut units = Vec::new();
+    while let Some(char) = chars.next() {
+        let char = match (char, (char == '\\').then(|| chars.next()).flatten()) {
+            (_, Some('u')) => {
+                units.push(read_code_unit(&mut chars).ok_or("has a `\\u` without four hexadecimal digits")?);
+                continue;
+            }
+            (_, Some('t')) => '\t',
+            (_, Some('n')) => '\n',
+            (_, Some('r')) => '\r',
+            (_, Some('f')) => '\u{c}',
+            (_, Some(escaped)) if escaped.is_alphanumeric() => {
+                return Err("has a backslash that Java would drop: remove it, or double it to keep it");
+            }
+            (_, Some(plain)) | (plain, None) => plain,
+        };
+        units.extend_from_slice(char.encode_utf16(&mut [0; 2]));
+    }
+    String::from_utf16(&units).map_err(|_| "has half of a surrogate pair, which is no character")
+}
+
+fn read_code_unit(chars: &mut Chars<'_>) -> Option<u16> {
+    (0..4).try_fold(0, |unit, _| Some(unit << 4 | chars.next()?.to_digit(16)? as u16))
 }

@@ -24,7 +24,9 @@ impl ImportArgs {
         head: &[u8],
         rest: &mut TextReader,
     ) -> Result<Option<File>, CliFailure> {
+        // Only their end shows whether other JSON lines have the count that they need.
         if format == ImportFormat::Jsonl
+            && (self.partial || formats::is_own_export(head))
             && (self.empty_values || !formats::may_be_export_without_values(head))
         {
             return Ok(None);

@@ -21,6 +21,9 @@ pub(super) enum ImportFormat {
     Csv,
     /// KEY=VALUE lines, as Docker Compose, python-dotenv and Node's dotenv all read them
     Env,
+    /// The same, where nothing but the lines says so
+    #[value(skip)]
+    GuessedEnv,
     /// Java's .properties
     Properties,
     /// One JSON object, whose members are the pairs
@@ -73,7 +76,7 @@ impl ImportFormat {
     /// What [`ImportedPair::line`] counts.
     pub(super) fn position_unit(self) -> &'static str {
         match self {
-            Self::Jsonl | Self::Csv | Self::Env | Self::Properties => "line",
+            Self::Jsonl | Self::Csv | Self::Env | Self::GuessedEnv | Self::Properties => "line",
             Self::Json | Self::Etcd | Self::Consul => "pair",
         }
     }
@@ -95,8 +98,9 @@ impl ImportFormat {
                 return properties::read_java_properties(input, sink)
                     .map_err(|why| format!("as Java properties: {why}"));
             }
-            Self::Env => {
-                env::read_dotenv_pairs(input, sink).map_err(|why| format!("as KEY=VALUE lines: {why}"))?
+            Self::Env | Self::GuessedEnv => {
+                return env::read_dotenv_pairs(input, self == Self::GuessedEnv, sink)
+                    .map_err(|why| format!("as KEY=VALUE lines: {why}"));
             }
             Self::Json | Self::Etcd | Self::Consul => json::read_json_pairs(self, input, options, sink)?,
         };
@@ -147,9 +151,11 @@ impl ImportFormat {
             (Some('['), _) if other.is_none() => Self::Consul,
             (_, Some(why)) if !env::is_unambiguous_dotenv_assignment(first) => return Err(why),
             _ if ends(&[".env"]) || name.starts_with(".env") => Self::Env,
-            _ if ends(&[".properties"]) => Self::Properties,
+            _ if name.contains(".properties") || properties::has_date_of_java_writer(text) => {
+                Self::Properties
+            }
             _ if env::looks_like_dotenv_assignment(first) && !csv::has_csv_sep_line_and_header(text) => {
-                Self::Env
+                Self::GuessedEnv
             }
             _ if csv::has_csv_header(text) => Self::Csv,
             _ if other.is_none() && csv::may_be_csv_row(first) => Self::Csv,
@@ -168,6 +174,13 @@ pub(super) fn read_file_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
         }
     }
     Ok(head)
+}
+
+/// Whether JSON lines that start with `head` are raftmap's own, which have versions and end with their count.
+pub(super) fn is_own_export(head: &[u8]) -> bool {
+    let first = head.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    serde_json::from_slice::<serde_json::Value>(first)
+        .is_ok_and(|line| line.get("version").is_some() && line.get("mod_revision").is_none())
 }
 
 /// Whether JSON lines that start with `head` may be a list of etcd's keys. Only their end can tell.

@@ -35,8 +35,13 @@ fn notes(text: &str) -> String {
 
 #[track_caller]
 fn assert_pairs(text: &str, expected: &str) {
+    assert_pairs_of_file("-", text, expected);
+}
+
+#[track_caller]
+fn assert_pairs_of_file(name: &str, text: &str, expected: &str) {
     for text in [text.to_owned(), format!("\u{feff}{text}"), text.trim_end().to_owned()] {
-        assert_eq!(read("-", &text, &ImportOptions::default()).as_deref(), Ok(expected), "{text:?}");
+        assert_eq!(read(name, &text, &ImportOptions::default()).as_deref(), Ok(expected), "{text:?}");
     }
 }
 
@@ -135,6 +140,7 @@ fn an_ambiguous_csv_file_is_refused() {
 
 #[test]
 fn env_lines_are_read_as_compose_and_both_dotenv_libraries_read_them() {
+    let assert_pairs = |text: &str, expected: &str| assert_pairs_of_file(".env", text, expected);
     assert_pairs("# settings\r\n\r\nA=1\r\nexport B = two # why\r\nC=\r\n", "A=1|B=two|C=");
     assert_pairs(
         "HOST=db  # don't\nOWNER=O'Brien\nPORT=1\nDEPUTY=D'Arcy\n",
@@ -190,9 +196,9 @@ fn an_env_line_on_which_dotenv_parsers_disagree_is_refused_with_advice_that_work
         ("a/b=1", "only ASCII letters", "a.b=1"),
     ] {
         let file = |line| format!("FIRST=1\n{line}\n");
-        assert_refused("-", file(line), "line 2: ");
-        assert_refused("-", file(line), message);
-        read("-", file(corrected), &ImportOptions::default()).expect(corrected);
+        assert_refused(".env", file(line), "line 2: ");
+        assert_refused(".env", file(line), message);
+        read(".env", file(corrected), &ImportOptions::default()).expect(corrected);
     }
     assert_refused(".env", b"A=1\n# gr\xf6\xdfe\n", "line 2: is not UTF-8");
     assert_refused(".env", b"\xff\xfeA\0=\0x\0\n\0B\0=\0\x3d\xd8", "line 2: is not UTF-8");
@@ -208,7 +214,31 @@ fn a_properties_file_is_read_by_java_rules_and_not_by_dotenv_rules() {
     assert_eq!((&pairs[0].key[..], &pairs[0].value[..]), (&b"a=b"[..], &b"C:\\My App"[..]));
     assert!(notes[0].contains("first in line 2"), "{notes:?}");
     assert_refused("a.properties", "a=1\ndir=C:\\temp\n", "line 2: has a backslash");
-    assert_refused("a.properties", "just words\n", "line 1: has no `=`");
+    assert_refused("a.properties", "digits=\\d+\n", "line 1: has a backslash that Java would drop");
+    assert_refused("a.properties", "a=\\u00F\n", "without four hexadecimal digits");
+    assert_refused("a.properties", "a=\\uD83D\n", "half of a surrogate pair");
+}
+
+#[test]
+fn properties_are_read_as_java_writes_them_under_any_name() {
+    let stored = "#Tue Mar 05 10:00:00 UTC 2024\nurl=db\\://x\nhi=Gr\\u00FC\\u00DFe\\t\\uD83D\\uDE00\\n\n";
+    for name in ["-", "app.conf"] {
+        assert_eq!(read(name, stored, &ImportOptions::default()).as_deref(), Ok("url=db://x|hi=Grüße\t😀\n"));
+    }
+    let typed = "# no \\\nhosts=a,\\\r\n    # b\\\\\nbare\nkey value\nlast=\\";
+    let found = read("app.properties.bak", typed, &ImportOptions::default());
+    assert_eq!(found.as_deref(), Ok("hosts=a,# b\\|bare=|key=value|last="));
+}
+
+#[test]
+fn lines_of_a_guessed_format_that_its_neighbours_read_otherwise_are_refused_or_noted() {
+    assert_refused("-", "a=1\nurl=db\\://x\n", "line 2: has a backslash");
+    assert_refused("-", "a=1,\\\n  2\n", "line 1: has a backslash");
+    assert_refused("app.toml", "city = \"K\\u00f6ln\"\n", "--format env");
+    assert!(notes("a=1\nb=\"x\"\n").contains("another value in line 2"));
+    assert!(notes("a = 1 ; seconds\n").contains("another value in line 1"));
+    assert_eq!(notes("a=1\nb = two words\n"), "");
+    assert_eq!(read(".env", "a=db\\://x\n", &ImportOptions::default()).as_deref(), Ok("a=db\\://x"));
 }
 
 #[test]
