@@ -183,6 +183,9 @@ pub mod check;
 pub mod clerk;
 #[doc(hidden)]
 pub mod codec;
+#[cfg(feature = "json")]
+#[doc(hidden)]
+pub mod gzip;
 #[doc(hidden)]
 pub mod kv;
 #[cfg(feature = "json")]
@@ -190,9 +193,6 @@ pub mod kv;
 pub mod lines;
 #[doc(hidden)]
 pub mod node;
-#[cfg(feature = "json")]
-#[doc(hidden)]
-pub mod gzip;
 #[doc(hidden)]
 pub mod printable;
 #[doc(hidden)]
@@ -216,6 +216,8 @@ pub use crate::compat::*;
 pub use crate::config::NodeConfig;
 pub use crate::kv::{Condition, Keys, Pair, Transacted, Transaction, Versioned};
 pub use crate::local::{free_addresses, local_cluster};
+#[doc(hidden)]
+pub use crate::node::start::whole::verify_directory;
 pub use crate::node::{Node, NodeOptions, OpenOptions};
 pub use crate::raft::membership::configuration::Address;
 

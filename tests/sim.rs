@@ -156,19 +156,37 @@ fn on_tight_disks_every_member_catches_up_and_deletes_commit() {
 }
 
 /// In order: a leader's limit on its trailing log falls; a flush that waits for room keeps merged tables open; a member
-/// crashes after it has dropped its tables; a slow leader's merge fills its disk for a moment.
+/// crashes after it has dropped its tables; a slow leader's merge fills its disk for a moment; a log keeps the bound of a
+/// disk that was full at its start; each stream ends after the log that follows it is gone; a joiner
+/// moves to tables while its log shows another node alone.
 #[test]
 fn seeds_that_once_found_faults_of_tight_disks_still_pass() {
-    for seed in [3_000_067, 4_000_795, 4_001_003, 5_000_603] {
+    for seed in [3_000_067, 4_000_795, 4_001_003, 5_000_603, 6_005_827, 6_007_067, 6_005_163] {
         World::new(Setup::draw(seed)).run_to_end();
     }
 }
 
-/// Operators' mistakes and restores, on directories with tables.
+/// The worlds of the three tests of an operator's mistakes, each with tables and with damaged ones.
 #[test]
 fn operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes() {
-    let setup = |nth: u64| Setup::draw(1_600 + 64 * (nth / 3) + [20, 60, 52][nth as usize % 3]);
-    run_seeds("operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes", 3, setup).print();
+    let setup = |nth: u64| {
+        let world = nth / 2;
+        let setup = match world {
+            ..RESTORE_WORLDS => Setup::with_restores(world),
+            _ if world < RESTORE_WORLDS + OPERATOR_WORLDS => Setup::draw(4 * (world - RESTORE_WORLDS)),
+            _ => Setup::draw(64 * (world - RESTORE_WORLDS - OPERATOR_WORLDS) + 30),
+        };
+        setup.with_nth_storage(1 + nth % 2)
+    };
+    let all = 2 * (RESTORE_WORLDS + OPERATOR_WORLDS + OPERATOR_WORLDS / 2);
+    let count = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { all } else { 3 * RESTORE_WORLDS };
+    let tally =
+        run_seeds("operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes", count, setup);
+    tally.print();
+    let usual =
+        ["a directory with tables was restored", "bits rotted in a table", "a damaged table was replaced"];
+    let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
+    assert!(tally.worlds < count || missed.is_empty(), "never met: {missed:?}");
 }
 
 #[test]

@@ -17,7 +17,8 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use raftmap_storage::PathKind;
-use raftmap_storage::os::OsFs;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::os::{OsFs, UnnamedFileFs};
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileWriter, file_name};
 
 use self::image::{
@@ -179,10 +180,35 @@ async fn create_from_servers(
     progress: BackupOrRestoreProgressReporter,
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
     let output = PartialBackup::begin(file).await?;
-    let clerk = Clerk::connect(servers, options).map_err(Error::from)?.with_deadline(timeout);
+    let (held, cluster_id) = hold_image_on_servers(servers, options, timeout).await?;
+    Ok((download_to_file(held, output, timeout, received, progress).await?, cluster_id))
+}
+
+/// As [`create_with_id`], into a file without a name in `dir`. Not even a killed process leaves any of it behind.
+#[doc(hidden)]
+pub async fn create_unnamed(
+    servers: &[SocketAddr],
+    options: &ConnectOptions,
+    timeout: Duration,
+    dir: &Path,
+    progress: impl Fn(Progress) + Send + Sync + 'static,
+) -> Result<(VerifiedBackup, Option<ClusterUuid>), BackupError> {
+    let progress = BackupOrRestoreProgressReporter::from_callback(progress);
+    let (held, cluster_id) = hold_image_on_servers(servers, options, timeout).await?;
+    let writer = download_image(held, UnnamedFileFs, dir, timeout, drop, &progress).await?;
+    let dir = dir.to_owned();
+    let verify = move || VerifiedBackup::of_reader(writer.into_unpublished_reader()?, &dir, &progress);
+    Ok((run_blocking_io(verify).await??, cluster_id))
+}
+
+async fn hold_image_on_servers(
+    servers: &[SocketAddr],
+    options: &ConnectOptions,
+    timeout: Duration,
+) -> Result<(BackupImageHandle, Option<ClusterUuid>), Error> {
+    let clerk = Clerk::connect(servers, options)?.with_deadline(timeout);
     let endpoint = |server: SocketAddr| Ok(options.new_endpoint(&[server.into()])?);
-    let (held, cluster_id) = hold_backup_image_in_cluster(&clerk, servers, &endpoint, timeout).await?;
-    Ok((download_image(held, output, timeout, received, progress).await?, cluster_id))
+    hold_backup_image_in_cluster(&clerk, servers, &endpoint, timeout).await
 }
 
 impl Clerk {
@@ -243,20 +269,38 @@ impl Clerk {
                 Some(node) => hold_backup_image_in_process(self, node).await?,
                 None => hold_backup_image_remotely(self).await?,
             };
-            download_image(held, output, self.call_timeout(), drop, progress).await
+            download_to_file(held, output, self.call_timeout(), drop, progress).await
         })
     }
 }
 
-/// Writes the image to the file, part by part, and verifies it.
-async fn download_image(
-    BackupImageHandle { mut member, image, header, configuration }: BackupImageHandle,
+/// Writes the image to the file, and verifies it.
+async fn download_to_file(
+    held: BackupImageHandle,
     output: PartialBackup,
     timeout: Duration,
-    mut received: impl FnMut(u64),
+    received: impl FnMut(u64),
     progress: BackupOrRestoreProgressReporter,
 ) -> Result<Backup, BackupError> {
-    let mut writer = SnapshotFileWriter::with_roster(OsFs, &output.folder, header.clone(), &configuration)?;
+    let writer = download_image(held, OsFs, &output.folder, timeout, received, &progress).await?;
+    let id = run_blocking_io(move || writer.publish()).await??;
+    let published = output.folder.join(file_name(id.position));
+    let checked = published.clone();
+    let backup = run_blocking_io(move || VerifiedBackup::read(&checked, &progress)).await??.summary();
+    output.rename_to_target(&published)?;
+    Ok(backup)
+}
+
+/// Writes the image, part by part, to a temporary file in `dir`.
+async fn download_image<F: Fs>(
+    BackupImageHandle { mut member, image, header, configuration }: BackupImageHandle,
+    fs: F,
+    dir: &Path,
+    timeout: Duration,
+    mut received: impl FnMut(u64),
+    progress: &BackupOrRestoreProgressReporter,
+) -> Result<SnapshotFileWriter<F>, BackupError> {
+    let mut writer = SnapshotFileWriter::with_roster(fs, dir, header, &configuration)?;
     let (mut offset, mut last) = (0, false);
     while !last {
         let answer =
@@ -269,13 +313,7 @@ async fn download_image(
         received(offset);
         progress.report(Step::Receiving, offset, None);
     }
-    drop(member);
-    run_blocking_io(move || writer.publish()).await??;
-    let published = output.folder.join(file_name(header.position));
-    let checked = published.clone();
-    let backup = run_blocking_io(move || VerifiedBackup::read(&checked, &progress)).await??.summary();
-    output.rename_to_target(&published)?;
-    Ok(backup)
+    Ok(writer)
 }
 
 /// Runs blocking disk I/O off the runtime's worker threads.

@@ -54,8 +54,16 @@ impl VerifiedBackup {
     }
 
     pub(super) fn read(file: &Path, progress: &BackupOrRestoreProgressReporter) -> Result<Self, BackupError> {
-        let (reader, mut restore) =
-            (source::open_backup(file, progress)?, SnapshotDecoder::without_keeping_pairs());
+        Self::of_reader(source::open_backup(file, progress)?, file, progress)
+    }
+
+    /// `file` is for messages.
+    pub(super) fn of_reader(
+        reader: SnapshotFileReader,
+        file: &Path,
+        progress: &BackupOrRestoreProgressReporter,
+    ) -> Result<Self, BackupError> {
+        let mut restore = SnapshotDecoder::without_keeping_pairs();
         let mut has_read = progress.byte_counter(Step::Reading, reader.content_len());
         for chunk in reader.content() {
             restore
@@ -73,6 +81,11 @@ impl VerifiedBackup {
             checked.visit_pairs(progress, count)?.unwrap_or_else(|never| match never {});
         }
         checked.outline.check_ttls(with_ttl).map_err(backup_content_error(file)).map(|()| checked)
+    }
+
+    /// The backup's file.
+    pub fn file(&self) -> &SnapshotFileReader {
+        &self.reader
     }
 
     /// The backup's summary.

@@ -5,17 +5,60 @@
 //! | [`Clerk::close_gracefully`] | new calls, reads and unsent writes have failed; sent writes have had time to end; the session is closed |
 //! | [`Clerk::close`] | the remaining writes are unknown; nothing is sent any more, and the connections are dropped |
 
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
 
 use super::Clerk;
-use super::error::{Error, Result};
+use super::error::{Error, Result, chain};
 
 /// Between two looks at the writes that are still in flight.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// Why the in-process node has stopped by itself, once it has. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct NodeFailure(Arc<OnceLock<Arc<str>>>);
+
+impl NodeFailure {
+    /// The first reason counts.
+    pub(crate) fn set(&self, reason: &dyn std::error::Error) {
+        self.0.get_or_init(|| chain(reason).into());
+    }
+
+    pub(super) fn reason(&self) -> Option<Arc<str>> {
+        self.0.get().cloned()
+    }
+
+    /// Gives [`Error::Stopped`] its cause, if the node has failed.
+    pub(crate) fn explain(&self, error: Error) -> Error {
+        match (error, self.reason()) {
+            (Error::Stopped, Some(why)) => Error::NodeFailed { why },
+            (error, _) => error,
+        }
+    }
+}
+
 impl Clerk {
+    /// Lets errors say why the in-process node has stopped.
+    pub(crate) fn set_node_failure(&self, failure: NodeFailure) {
+        let _set_once = self.shared.node_failure.set(failure);
+    }
+
+    /// As [`NodeFailure::explain`], unless this client is closed, or the error may be about another server.
+    pub(super) fn explain_stop(&self, error: Error) -> Error {
+        match self.shared.node_failure.get() {
+            Some(failure)
+                if matches!(error, Error::Stopped)
+                    && !self.shared.is_closed()
+                    && (self.is_private || self.shared.has_no_server_left()) =>
+            {
+                failure.explain(error)
+            }
+            Some(_) | None => error,
+        }
+    }
+
     /// Fails if this client is closed, or was inherited through a fork. Takes no lock.
     #[inline]
     pub(crate) fn check_usable(&self) -> Result<()> {

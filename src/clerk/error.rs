@@ -1,6 +1,7 @@
 //! The errors of client calls.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -190,8 +191,8 @@ pub enum Error {
     /// A pair of [`Clerk::put_many`](crate::Clerk::put_many) waited for another put, which failed.
     #[error("not sent, because another put of the same call failed: put this pair again")]
     NotSent,
-    /// Only from [`Node::wait_ready`](crate::Node::wait_ready): the node does not take part in a cluster yet. Wait again, or do
-    /// what the message says.
+    /// No node served the call, and one has said why: it awaits a repair, or room on its disk. From
+    /// [`Node::wait_ready`](crate::Node::wait_ready) also: it does not take part in a cluster yet. Wait, or do what the message says.
     #[error("{why}")]
     #[non_exhaustive]
     NotReady {
@@ -204,6 +205,14 @@ pub enum Error {
     /// Only from `?`: an error of another type, such as a [`StartError`](crate::errors::StartError). `downcast` returns it.
     #[error(transparent)]
     Other(Box<dyn std::error::Error + Send + Sync>),
+    /// The in-process node has stopped by itself, as after damage or a failed sync. Do what the message says;
+    /// [`Node::stop_reason`](crate::Node::stop_reason) has the same as a value.
+    #[error("the map has stopped: {why}")]
+    #[non_exhaustive]
+    NodeFailed {
+        /// The reason, and its remedy.
+        why: Arc<str>,
+    },
 }
 
 /// Which limit a call reached, for callers that handle each limit differently.
@@ -302,13 +311,45 @@ impl Error {
             | Self::NotSent
             | Self::Unfinished(_)
             | Self::Other(_)
+            | Self::NodeFailed { .. }
             | Self::ClusterChanged => false,
         }
     }
 
-    /// Whether a write that ended with this error may have been applied.
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        matches!(self, Self::Unknown(_) | Self::SessionExpired)
+    /// Whether the write that ended with this error may have been applied, or may still be. Calling it again would be a second
+    /// write: [resolve](Pending::resolve) it, or read the data.
+    pub fn is_in_doubt(&self) -> bool {
+        match self.call_error_within() {
+            Some(inner) => inner.is_in_doubt(),
+            None => matches!(self, Self::Unknown(_) | Self::SessionExpired | Self::Unfinished(_)),
+        }
+    }
+
+    /// Whether the call had no effect, and the same call on the same handle may succeed after a pause, with nothing changed by
+    /// the program. Bound the retries: a full disk or a wrong address lasts until a person acts.
+    ///
+    /// ```
+    /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::blocking::Map::open(dir.path())?;
+    /// let refused = map.put("", "a key is never empty").unwrap_err();
+    /// assert!(!refused.is_retryable() && !refused.is_in_doubt());
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("transient"))]
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Other(_) => self.call_error_within().is_some_and(Self::is_retryable),
+            Self::Stopped => false,
+            Self::NotSent => true,
+            _ => self.is_transient(),
+        }
+    }
+
+    /// The error of a call that has caused an [`Other`](Self::Other) error, such as that of a backup.
+    fn call_error_within(&self) -> Option<&Self> {
+        let Self::Other(other) = self else { return None };
+        let first: &(dyn std::error::Error + 'static) = &**other;
+        std::iter::successors(Some(first), |error| error.source()).find_map(|error| error.downcast_ref())
     }
 
     /// The error for a transient limit.
@@ -359,6 +400,7 @@ impl From<Refusal> for Error {
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::NotLeader { .. } | Refusal::Lost => Self::NoLeader,
+            Refusal::NotServing { why, .. } => Self::NotReady { why },
             Refusal::Busy => Self::busy(Limit::Leader),
             Refusal::SessionTableFull => Self::busy(Limit::Sessions),
             Refusal::NoDescriptors => Self::busy(Limit::Descriptors),

@@ -151,6 +151,8 @@ pub struct ClientMachine {
     numbers: SequenceNumbers,
     /// Why the latest attempt to open a session was refused.
     open_refusal: Option<Refusal>,
+    /// When a node has last said why it serves nothing, and its words.
+    obstacle: Option<(Duration, String)>,
     /// The request to open a session, while one is in flight.
     opening: Option<OpenSessionRequestInFlight>,
     open_not_before: Duration,
@@ -200,6 +202,7 @@ impl ClientMachine {
             cluster: CurrentCluster::default(),
             numbers: SequenceNumbers::new(window, random),
             open_refusal: None,
+            obstacle: None,
             opening: None,
             open_not_before: Duration::ZERO,
             calls: CallTable::default(),

@@ -374,7 +374,10 @@ impl Clerk {
                 Ok(Some(AdminError::UnderWay { waits_for: "the disk".into() }))
             }
             CallOutcome::NotDone(Refusal::AdminRequest(error)) => Ok(Some(error)),
-            ending => ending.into_result(self.deadline).and_then(|answer| Err(unexpected_response(&answer))),
+            ending => ending
+                .into_result(self.deadline)
+                .map_err(|error| self.explain_stop(error))
+                .and_then(|answer| Err(unexpected_response(&answer))),
         }
     }
 }

@@ -40,6 +40,7 @@ use tokio::sync::oneshot;
 
 pub use self::bulk::load::{BulkLoadStopCause, LoadError, Row};
 pub use self::bulk::put_many::PutManyError;
+pub(crate) use self::close::NodeFailure;
 pub use self::connection::connect::{ConnectError, ConnectOptions};
 pub(crate) use self::connection::driver::ConnectionEventForwarder;
 use self::connection::driver::{ClientCore, ClientDriverState};
@@ -66,7 +67,7 @@ pub use self::watch::cursor::{Change, Event, Update, View};
 pub use self::watch::mirror::Mirror;
 pub use self::watch::stream::Watch;
 pub use self::writes::{Compared, Written};
-use crate::kv::{LimitError, SESSION_WINDOW_MIN};
+use crate::kv::{LimitError, Limits, SESSION_WINDOW_MIN};
 use crate::wire::client::{RaftTimingReportedToClient, Refusal, ResponseBody};
 
 /// How long a call may take, unless [`Clerk::with_deadline`] sets another deadline. The calls of a private map have none.
@@ -230,7 +231,7 @@ impl Clerk {
         let guard = ForgetCallOnDrop { shared: &self.shared, id: Some(id) };
         let ending = ending.await.map_err(|_| self.shutdown_error())?;
         guard.disarm();
-        ending.into_result(self.deadline)
+        ending.into_result(self.deadline).map_err(|error| self.explain_stop(error))
     }
 
     fn start_call(
@@ -295,8 +296,16 @@ impl std::fmt::Debug for Clerk {
     }
 }
 
+/// The refusal of what no map takes. This one's limit on keys is not known here, and is usually far lower.
 fn too_large_error(error: &LimitError) -> Error {
-    Error::TooLarge(error.to_string())
+    Error::TooLarge(match error {
+        LimitError::KeyTooLong { length, .. } => format!(
+            "{} {length} bytes is over the map's limit, which is {} by default",
+            LimitError::KEY_TOO_LONG_MESSAGE_PREFIX,
+            Limits::default().key_bytes
+        ),
+        _ => error.to_string(),
+    })
 }
 
 fn unexpected_response(response: &impl std::fmt::Debug) -> Error {

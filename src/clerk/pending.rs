@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use super::error::{Error, Result};
 use super::machine::{CallId, CallOutcome};
 use super::writes::{Written, into_written};
-use super::{Clerk, ForgetCallOnDrop};
+use super::{Clerk, ForgetCallOnDrop, NodeFailure};
 use crate::wire::client::ResponseBody;
 
 /// A write whose outcome is unknown. It keeps its sequence number, so resolving it can never execute it twice. Dropping it
@@ -51,8 +51,15 @@ impl UnknownOutcomeCause {
 }
 
 impl Pending {
-    pub(crate) fn cause_message(&self) -> &'static str {
-        self.doubt.message()
+    pub(crate) fn cause_message(&self) -> String {
+        match (self.doubt, self.clerk.shared.node_failure.get().and_then(NodeFailure::reason)) {
+            (UnknownOutcomeCause::Stopped, Some(why)) => {
+                format!(
+                    "the map has stopped before the answer came, so read the data once it is open again: {why}"
+                )
+            }
+            (doubt, _) => doubt.message().into(),
+        }
     }
 
     /// Retries the write with the same sequence number, for at most `deadline`. This executes the write only if it was not
@@ -147,7 +154,7 @@ impl Clerk {
         let doubt = match ending {
             Ok(CallOutcome::Unknown) if self.shared.has_no_server_left() => UnknownOutcomeCause::Stopped,
             Ok(CallOutcome::Unknown) => UnknownOutcomeCause::Deadline,
-            Ok(ending) => return ending.into_result(self.deadline),
+            Ok(ending) => return ending.into_result(self.deadline).map_err(|error| self.explain_stop(error)),
             Err(_) if self.is_forked() => return Err(Error::Forked),
             Err(_) if self.shared.is_closed() => UnknownOutcomeCause::Stopped,
             // Without its runtime the client has no connection on which a response could arrive.

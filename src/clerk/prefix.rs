@@ -3,8 +3,8 @@
 use bytes::{Buf, Bytes};
 
 use super::Clerk;
-use super::error::Result;
-use crate::kv::{Page, ReadSnapshotResponse, Scan, SelectResult};
+use super::error::{Error, Limit, Result};
+use crate::kv::{Keys, Page, ReadSnapshotResponse, Scan, SelectResult};
 use crate::wire::client::ResponseBody;
 
 impl Clerk {
@@ -45,8 +45,16 @@ impl Clerk {
         }
     }
 
-    /// Counts the pairs under the prefix by reading them, which servers of every version support.
-    pub(super) async fn count_by_scan(&self) -> Result<u64> {
+    /// The number of pairs under the prefix. A member counts them if it can hold a read snapshot.
+    pub(super) async fn count_within_prefix(&self) -> Result<u64> {
+        match self.count(Keys::prefix("")).await {
+            Err(Error::Unsupported(_) | Error::SnapshotExpired) => self.count_by_scan().await,
+            Err(error) if error.limit() == Some(Limit::Snapshots) => self.count_by_scan().await,
+            counted => counted,
+        }
+    }
+
+    async fn count_by_scan(&self) -> Result<u64> {
         let (clerk, mut next, mut pairs) = (self.with_one_cluster(), Some(Scan::prefix("")), 0);
         while let Some(scan) = next {
             let page = clerk.scan(scan.clone()).await?;

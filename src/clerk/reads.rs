@@ -155,7 +155,7 @@ impl Clerk {
     /// As [`get`](Self::get).
     pub async fn len(&self) -> Result<u64> {
         if !self.prefix.is_empty() {
-            return self.count_by_scan().await;
+            return self.count_within_prefix().await;
         }
         match self.run_query(Query::Len, self.reads).await? {
             ResponseBody::Len { pairs, .. } => Ok(pairs),

@@ -183,7 +183,7 @@ pub enum LimitError {
     #[error("{}, give it at least one byte", Self::KEY_EMPTY_MESSAGE)]
     KeyEmpty,
     /// The key is longer than [`Limits::key_bytes`].
-    #[error("{} {length} bytes is over the cluster's limit of {limit}", Self::KEY_TOO_LONG_MESSAGE_PREFIX)]
+    #[error("{} {length} bytes is over the map's limit of {limit}", Self::KEY_TOO_LONG_MESSAGE_PREFIX)]
     KeyTooLong {
         /// Bytes of the key.
         length: u64,
@@ -191,7 +191,7 @@ pub enum LimitError {
         limit: u32,
     },
     /// The value, or the result of an append, is longer than [`Limits::value_bytes`].
-    #[error("{} {length} bytes is over the cluster's limit of {limit}", Self::VALUE_TOO_LONG_MESSAGE_PREFIX)]
+    #[error("{} {length} bytes is over the map's limit of {limit}", Self::VALUE_TOO_LONG_MESSAGE_PREFIX)]
     ValueTooLong {
         /// Bytes of the value.
         length: u64,

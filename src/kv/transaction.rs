@@ -212,13 +212,13 @@ pub enum AbortReason {
     #[error("the sum would overflow a 64-bit integer")]
     Overflow,
     /// A value exceeds [`Limits::value_bytes`], or all values that the transaction stores exceed that limit plus 64 KiB.
-    #[error("a value, or all stored values together, would exceed the cluster's limit on value size")]
+    #[error("a value, or all stored values together, would exceed the map's limit on value size")]
     TooLong,
     /// The clear steps of one transaction may examine at most 1,024 pairs in total.
     #[error("the ranges to clear have more than 1,024 pairs in total, clear them in several transactions")]
     TooMany,
-    /// The transaction is outside the cluster's limits. Servers refuse such a transaction before it reaches the log.
-    #[error("a key or value is outside the cluster's limits on length")]
+    /// The transaction is outside the map's limits. Servers refuse such a transaction before it reaches the log.
+    #[error("a key or value is outside the map's limits on length")]
     Outside,
 }
 
@@ -239,7 +239,7 @@ pub enum TransactionLimitError {
     },
     /// The encoded transaction is too long.
     #[error(
-        "transaction of {length} bytes is over the cluster's limit of {limit}: split it, if its parts need not be atomic together"
+        "transaction of {length} bytes is over the map's limit of {limit}: split it, if its parts need not be atomic together"
     )]
     Length {
         /// Its length in bytes.

@@ -213,7 +213,9 @@ impl Node {
             Ok(())
         };
         match tokio::time::timeout(deadline, ready).await.unwrap_or(Err(Error::NoAnswer { deadline })) {
-            Err(late @ (Error::NoAnswer { .. } | Error::NoLeader)) if !self.clerk.is_private() => {
+            Err(late @ (Error::NoAnswer { .. } | Error::NoLeader | Error::NotReady { .. }))
+                if !self.clerk.is_private() =>
+            {
                 Err(self.monitor.not_ready_error().await.unwrap_or(late))
             }
             ended => ended,

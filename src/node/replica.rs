@@ -257,12 +257,28 @@ impl Replica {
     }
 
     fn not_leader_refusal(&self) -> Refusal {
-        let leader = self.soft_state.leader.filter(|_| self.soft_state.role != RoleKind::Leader);
-        Refusal::NotLeader { leader: leader.and_then(|id| Some((id, self.leader_address?))) }
+        Refusal::NotLeader { leader: self.other_leader() }
+    }
+
+    /// The same with the reason, while this node waits for a repair or for room.
+    fn not_serving_refusal(&self) -> Refusal {
+        match self.tables_wait_message() {
+            Some(why) => Refusal::NotServing {
+                leader: self.other_leader(),
+                why: format!("node {}: {why}", self.membership.node_id()),
+            },
+            None => self.not_leader_refusal(),
+        }
+    }
+
+    fn other_leader(&self) -> Option<(NodeId, SocketAddr)> {
+        self.soft_state.leader.filter(|_| self.soft_state.role != RoleKind::Leader).zip(self.leader_address)
     }
 
     fn is_sole_member(&self) -> bool {
-        self.raft.configuration().members_and_leaving_voters().count() == 1
+        // A joiner replays configurations in which another node was alone.
+        let members = self.raft.configuration().members_and_leaving_voters();
+        members.map(|(id, _)| *id).eq([self.membership.node_id()])
     }
 
     /// Whether the disk lacks room for more log, or for the snapshot that would allow compaction.

@@ -11,6 +11,7 @@ use super::io::inbox::{Inbox, InboxLimits};
 use super::membership::PeerAdmission;
 use super::monitor::timings::LatencyHistograms;
 use super::stop::StopReason;
+use crate::clerk::NodeFailure;
 use crate::clerk::connection::shelf::LentMapCell;
 use crate::raft::Version;
 use crate::raft::membership::configuration::ClusterUuid;
@@ -35,6 +36,8 @@ pub struct SharedNodeState {
     pub latency_histograms: LatencyHistograms,
     /// The map, while it is lent to the in-process client.
     pub(crate) shelf: Arc<LentMapCell>,
+    /// Why the node stops by itself, for the errors of the in-process client. Set before a call is refused for it.
+    pub(crate) failure: NodeFailure,
     fault: Mutex<Option<StopReason>>,
     admission: Mutex<Option<Arc<PeerAdmission>>>,
 }
@@ -72,6 +75,7 @@ impl SharedNodeState {
 
     /// Remembers why the node stops by itself. The first reason counts.
     pub fn set_fault(&self, fault: StopReason) {
+        self.failure.set(&fault);
         lock(&self.fault).get_or_insert(fault);
     }
 

@@ -82,7 +82,7 @@ impl<F: Fs> Found<F> {
         let hard_state = Some(HardState { term, vote: None });
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
         open::sync_all_queued(&mut wal)?;
-        wal.sync_last_witness()?;
+        wal.close()?;
         Ok(Restored {
             era: configuration.era,
             index: index.0,

@@ -39,7 +39,7 @@ pub enum RestoreError {
         /// The second source.
         other: PathBuf,
     },
-    /// Every snapshot or one of its tables is damaged, and no log goes back to its first entry.
+    /// No source has a snapshot, and no log goes back to its first entry.
     #[error(
         "no source has a whole snapshot, or the log from its first entry on: name a backup, or more members' directories"
     )]
@@ -105,6 +105,18 @@ pub enum RestoreError {
     NeedsTables {
         /// The file.
         path: PathBuf,
+    },
+    /// Damage has left no source a whole snapshot, or the log from its first entry on.
+    #[error(
+        "{what}; no source has a whole snapshot, or the log from its first entry on: name a backup, or more members' directories{}",
+        if *is_in_tables { "; `restore::look_past_damage` gives what the tables have left" } else { "" }
+    )]
+    #[non_exhaustive]
+    Damaged {
+        /// The damage of each source, with the name of the file.
+        what: String,
+        /// Whether a table is damaged or missing. [`look_past_damage`](super::look_past_damage) then reads its directory.
+        is_in_tables: bool,
     },
 }
 

@@ -200,7 +200,7 @@ impl Sources {
                 Err(RestoreError::OtherCluster { .. }) => OtherCluster,
                 Err(RestoreError::Diverged { index, .. }) => Diverged(index),
                 Err(RestoreError::Unidentified { .. }) => Unidentified,
-                Err(RestoreError::NoBeginning) => NoBeginning,
+                Err(RestoreError::NoBeginning | RestoreError::Damaged { .. }) => NoBeginning,
                 Err(error) => panic!("{names:?}: {error}"),
             };
             assert_eq!(verdict, expected, "{names:?}");

@@ -40,7 +40,6 @@
 // |-----------------|-------------------------------------------------------------|
 // | `source`        | one backup or data directory, opened for reading            |
 // | `snapshot`      | a source's snapshot and its map, in memory or in tables     |
-// | `unnamed`       | the temporary file for a map that does not fit in memory    |
 // | `in_file`       | a large snapshot that is restored as it is read             |
 // | `evidence`      | what one source shows of the cluster that it belongs to     |
 // | `lineage`       | whether the sources hold one history, and which may be used |
@@ -62,7 +61,6 @@ mod recovered;
 mod snapshot;
 mod source;
 mod target;
-mod unnamed;
 
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
@@ -74,8 +72,7 @@ use raftmap_storage::names::is_data_dir_file_name;
 use raftmap_storage::os::OsFs;
 
 pub use self::error::RestoreError;
-#[doc(hidden)]
-pub use self::export::{ExportedItem, read_damaged_directory_for_export};
+pub use self::export::{ExportedItem, Remains, look_past_damage, look_past_damage_with_progress};
 use self::recovered::RecoveredState;
 use self::snapshot::SourceReadOptions;
 use crate::config::NodeConfig;

@@ -80,7 +80,7 @@ impl DamageTolerantReplay {
                     let lost = if is_one {
                         ExportedItem::LostKey(&from)
                     } else {
-                        ExportedItem::LostKeys(&from, &below)
+                        ExportedItem::lost_keys(&from, &below)
                     };
                     let visited = visit(lost);
                     inputs[at].lost_below = below;
@@ -95,10 +95,7 @@ impl DamageTolerantReplay {
                     let has_expired =
                         self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
                     match is_newest && part == PairsOrTombstonesPart::Pairs && !is_in_doubt && !has_expired {
-                        true => visit(ExportedItem::Pair(
-                            TableRecord { part, key: &key, value: &value, version },
-                            ttl,
-                        )),
+                        true => visit(ExportedItem::Pair { key: &key, value: &value, version, ttl }),
                         false => Ok(()),
                     }
                 }
@@ -276,7 +273,7 @@ mod tests {
                 let mut bytes = sound.clone();
                 bytes[at] ^= 1;
                 fs::write(&path, bytes).unwrap();
-                let Ok(tables) = dir.open_snapshot_tables(ENDS[2]) else { continue };
+                let Ok(tables) = dir.open_tables_or_placeholders(ENDS[2]) else { continue };
                 let (mut restore, mut past) =
                     (SnapshotDecoder::without_keeping_pairs(), DamageTolerantReplay::default());
                 restore.feed(&snapshot).unwrap();
@@ -287,17 +284,15 @@ mod tests {
                 let (mut missing, mut lost) = (right.clone(), Vec::new());
                 let check = |item: ExportedItem<'_>| {
                     match item {
-                        ExportedItem::Pair(pair, _) => {
-                            assert_eq!(
-                                missing.remove(pair.key),
-                                Some((pair.value.to_vec(), pair.version)),
-                                "{at}"
-                            );
+                        ExportedItem::Pair { key, value, version, .. } => {
+                            assert_eq!(missing.remove(key), Some((value.to_vec(), version)), "{at}");
                         }
                         ExportedItem::LostKey(key) => {
                             lost.push(key.to_vec()..next_possible_key(key).to_vec())
                         }
-                        ExportedItem::LostKeys(from, below) => lost.push(from.to_vec()..below.to_vec()),
+                        ExportedItem::LostKeys { from, below } => {
+                            lost.push(from.to_vec()..below.unwrap_or(b"l").to_vec())
+                        }
                     }
                     Ok::<_, ()>(())
                 };

@@ -85,7 +85,12 @@ fn merge_restore_sources<F: Fs>(
     let mut used: Vec<&mut OpenedBackupOrDataDirectory<F>> = used.map(|(_, source)| source).collect();
     let Some((cluster, configuration, map, in_file)) = starting_state_for_replay(&mut used)? else {
         lineage.check_no_ignored_source_is_ahead(Position::ZERO)?;
-        return Err(RestoreError::NoBeginning);
+        let damage: Vec<&str> = used.iter().filter_map(|source| source.damage.as_deref()).collect();
+        let is_in_tables = used.iter().any(|source| source.has_damaged_table);
+        return Err(match damage.is_empty() {
+            true => RestoreError::NoBeginning,
+            false => RestoreError::Damaged { what: damage.join("; "), is_in_tables },
+        });
     };
     let mut left = RecoveredState {
         sources,

@@ -4,12 +4,12 @@
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::Fs;
+use raftmap_storage::os::UnnamedFileFs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap_storage::table::{BlockCache, Table, TableDir, TableError};
 use raftmap_storage::types::{DiskId, Position};
 
 use super::RestoreError;
-use super::unnamed::UnnamedFileFs;
 use crate::kv::{SnapshotDecoder, StateMachine};
 use crate::node::snapshot::load::{self, SnapshotLoadError};
 use crate::node::snapshot::tables::{self, SnapshotToTableConverter};
@@ -99,10 +99,14 @@ impl SourceSnapshot {
         if !tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Self::from_backup(reader, dir, reading);
         }
-        let tables = open_tables(fs, dir, disk, reader.id().position).map_err(RestoreError::Snapshot)?;
-        if !reading.passes_damage {
-            verify_source_tables(&tables, &reading.progress).map_err(RestoreError::Snapshot)?;
-        }
+        let (table_dir, index) = (table_dir(fs, dir, disk), reader.id().position.index.0);
+        let tables = match reading.passes_damage {
+            true => table_dir.open_tables_or_placeholders(index),
+            false => table_dir
+                .open_snapshot_tables(index)
+                .and_then(|tables| verify_source_tables(&tables, &reading.progress).map(|()| tables)),
+        };
+        let tables = tables.map_err(RestoreError::Snapshot)?;
         Ok(Self {
             reader,
             source: dir.into(),
@@ -181,12 +185,7 @@ impl SourceSnapshot {
     }
 }
 
-fn open_tables<F: Fs>(
-    fs: &F,
-    dir: &Path,
-    disk: Option<DiskId>,
-    snapshot: Position,
-) -> Result<Vec<Table>, SnapshotError> {
+fn table_dir<F: Fs>(fs: &F, dir: &Path, disk: Option<DiskId>) -> TableDir<F> {
     let cache = BlockCache::new(RESTORE_BLOCK_CACHE_BYTES);
     let of = |disk| TableDir::new(fs.clone(), dir, disk, cache.clone());
     // Without NODE and the segments, the tables can only agree with each other.
@@ -196,7 +195,7 @@ fn open_tables<F: Fs>(
             Some(Table::open(fs.open(&path, false).ok()?, &path, &cache).ok()?.disk())
         })
     };
-    of(disk.or_else(of_a_table).unwrap_or(DiskId([0; 16]))).open_snapshot_tables(snapshot.index.0)
+    of(disk.or_else(of_a_table).unwrap_or(DiskId([0; 16])))
 }
 
 fn verify_source_tables(

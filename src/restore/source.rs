@@ -13,6 +13,7 @@ use super::snapshot::{SourceReadOptions, SourceSnapshot, table_read_error};
 use crate::kv::{self, Limits, MultiWriteSpan, Proposal, StateMachine};
 use crate::node::snapshot::load;
 use crate::node::stop::chain;
+use crate::node::tables::damage::TableDamage;
 use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::source::{self, BackupOrDataDirectory};
@@ -25,6 +26,8 @@ pub(super) struct OpenedBackupOrDataDirectory<F: Fs> {
     pub(super) headers: Vec<SnapshotHeader>,
     pub(super) log: Option<SalvagedLog<F>>,
     pub(super) damage: Option<String>,
+    /// Whether a snapshot was passed over for one of its tables.
+    pub(super) has_damaged_table: bool,
     /// Why a node would refuse to start from this source as a stale copy. Its content is intact.
     pub(super) outdated: Option<String>,
 }
@@ -53,7 +56,15 @@ impl<F: Fs> OpenedBackupOrDataDirectory<F> {
             SnapshotHeader::new(path.into(), backup.header(), backup.roster()).into_iter().collect();
         reject_later_format(&backup, path)?;
         let snapshot = Some(SourceSnapshot::from_backup(backup, path, reading)?);
-        Ok(Self { path: path.into(), snapshot, headers, log: None, damage: None, outdated: None })
+        Ok(Self {
+            path: path.into(),
+            snapshot,
+            headers,
+            log: None,
+            damage: None,
+            has_damaged_table: false,
+            outdated: None,
+        })
     }
 
     fn open_in_place(fs: &F, path: &Path, reading: &SourceReadOptions) -> Result<Self, RestoreError> {
@@ -66,6 +77,7 @@ impl<F: Fs> OpenedBackupOrDataDirectory<F> {
             log.as_ref().map_or_else(|| Ok(vec![path.into()]), SalvagedLog::snapshots).map_err(unread)?;
         let mut damage = log.as_ref().and_then(SalvagedLog::damage).map(ToString::to_string);
         let mut snapshot = None;
+        let mut has_damaged_table = false;
         let open = |file| {
             let reader = SnapshotFileReader::open_file_with_progress(
                 fs,
@@ -88,9 +100,11 @@ impl<F: Fs> OpenedBackupOrDataDirectory<F> {
                 Err(RestoreError::Snapshot(
                     error @ (SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. }),
                 )) => {
+                    has_damaged_table |= TableDamage::from_error(&error).is_some();
                     damage.get_or_insert_with(|| chain(&error));
                 }
                 Err(RestoreError::Snapshot(SnapshotError::Missing { path: table })) if table != *file => {
+                    has_damaged_table = true;
                     damage.get_or_insert_with(|| {
                         format!("the tables for the log indexes of {} are missing", table.display())
                     });
@@ -100,7 +114,7 @@ impl<F: Fs> OpenedBackupOrDataDirectory<F> {
         }
         let headers = files.into_iter().filter_map(|file| SnapshotHeader::read(fs, file)).collect();
         let outdated = raftmap_storage::forgot::read_stale_marker_reason(fs, path).ok().flatten();
-        Ok(Self { path: path.into(), snapshot, headers, log, damage, outdated })
+        Ok(Self { path: path.into(), snapshot, headers, log, damage, has_damaged_table, outdated })
     }
 
     /// The last entry that the source has, or had before it was damaged.

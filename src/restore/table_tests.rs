@@ -108,7 +108,11 @@ fn a_damaged_missing_or_foreign_table_is_reported_and_another_source_gives_its_p
         };
         assert!(damage.path == middle_table(&harmed) && damage.what.contains(expected), "{damage}");
 
-        assert!(matches!(look(std::slice::from_ref(&harmed)), Err(RestoreError::NoBeginning)), "{expected}");
+        let refused = look(std::slice::from_ref(&harmed)).unwrap_err();
+        assert!(
+            matches!(&refused, RestoreError::Damaged { what, is_in_tables: true } if what.contains("table-")),
+            "{refused}"
+        );
         let found = look(&[harmed, sound.clone()]).unwrap();
         let damage = found.sources()[0].damage.as_ref().unwrap();
         assert!(damage.contains("table-") && damage.contains(expected), "{damage}");
@@ -174,8 +178,8 @@ fn a_large_backup_alone_is_restored_from_its_file_and_each_step_is_reported() {
     assert!(!found.0.map.has_tables() && found.pairs() == 40);
     let mut keys = Vec::new();
     let take = |item: ExportedItem<'_>| match item {
-        ExportedItem::Pair(pair, _) => {
-            keys.push(pair.key.to_vec());
+        ExportedItem::Pair { key, .. } => {
+            keys.push(key.to_vec());
             Ok(())
         }
         _ => Err(()),

@@ -139,7 +139,7 @@ fn a_restore_from_damaged_logs_yields_only_committed_state() {
         dirs.iter().skip(usize::from(!all_damaged)).for_each(|dir| damage(dir, random));
         let found = match look(&dirs) {
             Ok(found) => found,
-            Err(RestoreError::NoBeginning) if all_damaged => continue,
+            Err(RestoreError::Damaged { .. }) if all_damaged => continue,
             Err(error) => panic!("seed {seed}: {error}"),
         };
         let (index, applied) = (found.index(), found.0.map.applied());

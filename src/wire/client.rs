@@ -534,6 +534,14 @@ pub enum Refusal {
     },
     /// The node has long had no file descriptor for its log or its tables. Clients of 0.4.0 and earlier are told `Busy`.
     NoDescriptors,
+    /// [`NotLeader`](Self::NotLeader), from a node that serves nothing for now. Clients of 0.4.0 and earlier are told that.
+    NotServing {
+        /// The leader and its address, if known.
+        leader: Option<(NodeId, SocketAddr)>,
+        /// What the node waits for.
+        #[serde(with = "text")]
+        why: String,
+    },
 }
 
 /// Converts the state machine's outcome into the response for the client.

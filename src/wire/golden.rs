@@ -358,7 +358,13 @@ fn quota_messages_have_their_golden_bytes_and_are_downgraded_for_older_clients()
     let no_room = at_quota(super::quota::QuotaSource::Merge { id: Some(2), space: 8, needed: 7 });
     check_response(Err(no_room.clone()), "05010d07080501020807");
     check_response(Err(Refusal::NoDescriptors), "05010e");
-    for (named, earlier) in [(no_room, Refusal::NoSpace), (Refusal::NoDescriptors, Refusal::Busy)] {
+    let not_serving = Refusal::NotServing { leader: None, why: "w".into() };
+    check_response(Err(not_serving.clone()), "05010f000177");
+    for (named, earlier) in [
+        (no_room, Refusal::NoSpace),
+        (Refusal::NoDescriptors, Refusal::Busy),
+        (not_serving, Refusal::NotLeader { leader: None }),
+    ] {
         for (protocol_max, expected) in [(4, earlier), (5, named.clone())] {
             let mut refusal = named.clone();
             ClientHello { protocol_min: 1, protocol_max }.downgrade_refusal(&mut refusal);

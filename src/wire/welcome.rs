@@ -119,8 +119,11 @@ impl ClientHello {
 
     /// Replaces a refusal that the client cannot read by one that it can.
     pub fn downgrade_refusal(&self, refusal: &mut Refusal) {
-        if *refusal == Refusal::NoDescriptors && self.protocol_max < PROTOCOL_WITH_NAMED_BOUNDS {
-            *refusal = Refusal::Busy;
+        match *refusal {
+            _ if self.protocol_max >= PROTOCOL_WITH_NAMED_BOUNDS => {}
+            Refusal::NoDescriptors => *refusal = Refusal::Busy,
+            Refusal::NotServing { leader, .. } => *refusal = Refusal::NotLeader { leader },
+            _ => {}
         }
         let Refusal::AtQuota { used, quota, set_by } = *refusal else { return };
         let is_for_room = matches!(set_by, QuotaSource::Merge { .. });

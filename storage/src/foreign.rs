@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use crate::error::{OpenError, is_out_of_file_descriptors};
 use crate::fs::{File, Fs, LOCK, read_exact_at};
 use crate::lock_file::{self, LockFileContent};
-use crate::{aside, boots, names, node_file, segment};
+use crate::{aside, boots, names, node_file, segment, stop_mark};
 
-/// How the files of a data directory begin, but for `BOOT`, `DROPPED`, `FORGOT` and `LOCK`.
-const OWN_FILE_MAGICS: [&str; 10] = [
+/// How the files of a data directory begin, but for `BOOT`, `DROPPED`, `FORGOT`, `LOCK` and the stop mark.
+const OWN_FILE_MAGICS: [&str; 12] = [
     "RAFTNODE",
     "RAFTMAP\x01",
     "RAFTSNP\x01",
@@ -21,7 +21,9 @@ const OWN_FILE_MAGICS: [&str; 10] = [
     "RAFTCLUS",
     "RAFTCOMM",
     "RAFTLEAS",
+    "RAFTLINE",
     "RAFTPEER",
+    "RAFTSCRB",
     "raftmap fenced",
 ];
 
@@ -74,7 +76,7 @@ pub fn find_conflicting_foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option
 /// # Errors
 /// The directory exists, and cannot be listed.
 pub fn has_log<F: Fs>(fs: &F, dir: &Path) -> Result<bool, OpenError> {
-    list_directory(fs, dir).map(|names| has_node_file(&names) || has_segment(&names))
+    list_directory(fs, dir).map(|listed| listed.iter().any(|name| names::is_data_dir_file_name(name)))
 }
 
 fn list_directory<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
@@ -95,9 +97,10 @@ fn has_segment(names: &[String]) -> bool {
 }
 
 fn has_raftmap_file_content<F: Fs>(fs: &F, path: &Path) -> bool {
-    match path.ends_with(boots::FILE_NAME) {
-        true => boots::read_boot_count(fs, path).is_some(),
-        false => read_first_bytes(fs, path).is_some_and(|head| starts_with_own_file_magic(&head)),
+    match path.file_name().and_then(|name| name.to_str()).unwrap_or_default() {
+        boots::FILE_NAME => boots::read_boot_count(fs, path).is_some(),
+        name if stop_mark::parse_file_name(name).is_some() => true,
+        _ => read_first_bytes(fs, path).is_some_and(|head| starts_with_own_file_magic(&head)),
     }
 }
 

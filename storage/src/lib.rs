@@ -40,6 +40,7 @@ pub mod fs;
 #[cfg(any(test, feature = "model"))]
 #[doc(hidden)]
 pub mod fuzz_targets;
+mod held;
 mod kind;
 mod lock_file;
 mod lsn;
@@ -61,6 +62,7 @@ mod segment;
 pub mod snapshot;
 mod state;
 #[doc(hidden)]
+mod stop_mark;
 pub mod table;
 #[cfg(test)]
 mod tests;
@@ -80,6 +82,8 @@ pub use kind::PathKind as Kind;
 pub use lsn::Lsn;
 pub use node_file::{DataDirFormat, DataDirIdentity, disk_of, read_data_dir_identity};
 pub use options::{WalOptions, segment_bytes};
+#[doc(hidden)]
+pub use recover::{InspectedLog, LogCheck, open_checking};
 pub use recover::{RecoveredLog, open, open_keeping};
 #[doc(hidden)]
 pub use salvage::ContiguousLogRun as Piece;
@@ -93,6 +97,8 @@ pub use usage::{disk_capacity, stored_bytes};
 pub use verify::SegmentRole as Part;
 #[doc(hidden)]
 pub use verify::VerifiedLogFile as Finding;
+#[doc(hidden)]
+pub use verify::verify_checking;
 pub use verify::{
     DumpLine, SegmentRole, VerifiedDirectorySummary, VerifiedLogFile, VerifiedTableFile, dump, in_use,
     verify, verify_with_tables,

@@ -67,6 +67,10 @@ impl NodeFile {
         self.version >= format as u32
     }
 
+    pub(crate) fn with_format_at_least(self, format: DataDirFormat) -> Self {
+        Self { version: self.version.max(format as u32), ..self }
+    }
+
     fn encode(&self) -> [u8; NODE_FILE_LEN] {
         let mut bytes = [0; NODE_FILE_LEN];
         bytes[0..8].copy_from_slice(&NODE_FILE_MAGIC);

@@ -7,7 +7,7 @@ use crate::fs::{DirectoryLockMode, Fs};
 use crate::lsn::Lsn;
 use crate::node_file::{DataDirFormat, DataDirIdentity};
 use crate::record::{self, FrameReadResult, kind_name};
-use crate::recover::{self, DataDirSurvey};
+use crate::recover::{self, DataDirSurvey, LogCheck};
 use crate::segment::SEGMENT_HEADER_LEN;
 use crate::snapshot::{SnapshotError, SnapshotFileReader};
 use crate::table::{self, BlockCache, Table, TableDir};
@@ -101,6 +101,21 @@ pub fn verify<F: Fs>(
 pub fn verify_with_tables<F: Fs>(
     fs: F,
     dir: &Path,
+    report: impl FnMut(VerifiedLogFile),
+    report_table: impl FnMut(VerifiedTableFile),
+) -> Result<VerifiedDirectorySummary, OpenError> {
+    verify_checking(fs, dir, LogCheck::keeping(None), report, report_table)
+}
+
+/// As [`verify_with_tables`], with one more check.
+///
+/// # Errors
+/// As [`verify`], or that of the check.
+#[doc(hidden)]
+pub fn verify_checking<F: Fs>(
+    fs: F,
+    dir: &Path,
+    check: LogCheck<'_>,
     mut report: impl FnMut(VerifiedLogFile),
     report_table: impl FnMut(VerifiedTableFile),
 ) -> Result<VerifiedDirectorySummary, OpenError> {
@@ -108,7 +123,7 @@ pub fn verify_with_tables<F: Fs>(
     let _lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
     crate::forgot::refuse_if_marked_stale(&fs, dir)?;
     let survey = recover::survey_data_dir(&fs, dir)?;
-    let walked = recover::walk_log(&fs, &survey, None)?;
+    let walked = recover::walk_log(&fs, &survey, check.keep)?;
     recover::check_log_is_recoverable(&walked)?;
     let end = walked.end.segment_id();
     for (&id, segment) in &survey.segments {
@@ -121,7 +136,8 @@ pub fn verify_with_tables<F: Fs>(
         report(VerifiedLogFile::Segment { path: segment.path.clone(), part });
     }
     let state = walked.replay.state;
-    recover::verify_snapshot(&fs, dir, state.snapshot.as_ref())?;
+    let roster = recover::verify_snapshot(&fs, dir, state.snapshot.as_ref())?;
+    check.run(&survey, &walked, &roster)?;
     report_snapshots(&fs, &survey, state.snapshot.as_ref(), &mut report);
     let position = state.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
     verify_tables(&fs, &survey, state.snapshot.as_ref(), report_table)

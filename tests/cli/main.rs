@@ -16,6 +16,7 @@ mod cluster_id;
 mod crash;
 mod examples;
 mod init;
+mod interrupted;
 mod large;
 mod mapreduce;
 mod single_node;

@@ -31,6 +31,7 @@ mod embedded;
 mod faults;
 mod init;
 mod no_lead;
+mod parts;
 mod put_many;
 mod recipes;
 mod siblings;

@@ -10,6 +10,7 @@
 )]
 
 mod backups;
+mod causes;
 mod child;
 mod closing;
 mod crashes;

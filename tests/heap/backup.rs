@@ -58,7 +58,7 @@ fn exporting_a_directory_with_tables_keeps_no_pairs() {
     HEAP.reset_peak_usage();
     let (before, mut exported) = (HEAP.current_usage(), 0);
     let count = |item: ExportedItem<'_>| {
-        exported += u64::from(matches!(item, ExportedItem::Pair(..)));
+        exported += u64::from(matches!(item, ExportedItem::Pair { .. }));
         Ok::<_, ()>(())
     };
     let found = restore::look(&[path]).expect("an intact directory");

@@ -8,11 +8,11 @@ use tokio::sync::mpsc;
 
 use super::driver::Connection;
 use super::link::{LocalServer, SendOutcome, ServerLink};
-use crate::clerk::Clerk;
 use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::ServerId;
 use crate::clerk::machine::servers::KNOWN_SERVERS_MAX;
+use crate::clerk::{Clerk, NodeFailure};
 use crate::wire::client::{Request, RequestBody, Response, ResponseBody};
 use crate::wire::members::Address;
 
@@ -27,10 +27,15 @@ pub(crate) struct LocalNodeConnection {
     responses: mpsc::UnboundedReceiver<Response>,
     last_request_id: u64,
     deadline: Duration,
+    failure: NodeFailure,
 }
 
 impl LocalNodeConnection {
     pub(crate) async fn request(&mut self, body: RequestBody) -> Result<ResponseBody> {
+        self.send_and_wait(body).await.map_err(|error| self.failure.explain(error))
+    }
+
+    async fn send_and_wait(&mut self, body: RequestBody) -> Result<ResponseBody> {
         self.last_request_id += 1;
         let (end, mut request) =
             (DeadlineCountdown::start(self.deadline), Some(Request { id: self.last_request_id, body }));
@@ -65,6 +70,7 @@ impl Clerk {
             responses,
             last_request_id: 0,
             deadline: self.deadline,
+            failure: self.shared.node_failure.get().cloned().unwrap_or_default(),
         })
     }
 

@@ -13,6 +13,7 @@ use super::flush::BatchFlushTasks;
 use super::inline::{self, CallerThreadReplica};
 use super::link::{ConnectionListener, Connector, LocalServer, SendOutcome, ServerLink};
 use super::shelf::{LentMapReader, LentMapWithStartTime};
+use crate::clerk::NodeFailure;
 use crate::clerk::fork::ForkDetector;
 use crate::clerk::machine::id_map::IdMap;
 use crate::clerk::machine::{
@@ -47,6 +48,7 @@ pub(in crate::clerk) struct ClientCore {
     /// What a forked child has in place of `state`, whose lock it may never get: a client that has ended.
     stand_in: OnceLock<Box<Mutex<ClientDriverState>>>,
     pub(in crate::clerk) borrower: LentMapReader,
+    pub(in crate::clerk) node_failure: OnceLock<NodeFailure>,
     /// The replica of a private map.
     pub(in crate::clerk) replica: OnceLock<Weak<dyn CallerThreadReplica>>,
 }
@@ -98,6 +100,7 @@ impl ClientCore {
             origin: ForkDetector::current_process(),
             stand_in: OnceLock::new(),
             borrower: LentMapReader::default(),
+            node_failure: OnceLock::new(),
             replica: OnceLock::new(),
         });
         tokio::spawn(run_client_timer_task(TimerTaskGuard(Arc::downgrade(&shared)), timer));

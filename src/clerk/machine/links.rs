@@ -31,7 +31,7 @@ impl ClientMachine {
     /// Follows the redirect in a refusal. Returns the pause before the retry; `None`: retry at once.
     pub(super) fn follow_redirect(&mut self, server: ServerId, refusal: &Refusal) -> Option<Duration> {
         let leader = match refusal {
-            Refusal::NotLeader { leader } => *leader,
+            Refusal::NotLeader { leader } | Refusal::NotServing { leader, .. } => *leader,
             Refusal::Busy
             | Refusal::NoSpace
             | Refusal::NoDescriptors

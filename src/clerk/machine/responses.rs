@@ -3,6 +3,8 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raftmap_storage::types::NodeId;
+
 use super::calls::{CallKind, CallState, ClientCall};
 use super::{BUSY_BACKOFF_RANGE, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
@@ -10,6 +12,9 @@ use crate::wire::members::AdminError;
 
 /// The response id that servers use for a request that they cannot decode.
 const UNDECODABLE_REQUEST_ID: u64 = 0;
+
+/// A search for the leader asks every server again within this time.
+const OBSTACLE_LIFETIME: Duration = Duration::from_secs(3);
 
 impl ClientMachine {
     /// Handles a response from a server.
@@ -27,7 +32,7 @@ impl ClientMachine {
             Err(Refusal::Busy) => self.servers.record_busy_response(self.now, server),
             Ok(_) | Err(_) => self.servers.record_response(self.now, server),
         }
-        match response.body {
+        match response.body.map_err(|refusal| self.note_obstacle(refusal)) {
             body if self.probes.get(&server) == Some(&response.id) => self.on_probe_response(server, &body),
             Ok(ResponseBody::WrittenBatch(results)) => {
                 self.on_batch_response(server, response.id, results, |index, reply| ResponseBody::Written {
@@ -43,6 +48,13 @@ impl ClientMachine {
             body => self.on_single_response(server, response.id, body),
         }
         self.send_ready_calls();
+    }
+
+    /// Keeps a node's reason not to serve for the calls that find no other node, and returns its redirect.
+    fn note_obstacle(&mut self, refusal: Refusal) -> Refusal {
+        let Refusal::NotServing { leader, why } = refusal else { return refusal };
+        self.obstacle = Some((self.now, why));
+        Refusal::NotLeader { leader }
     }
 
     pub(super) fn on_single_response(
@@ -166,7 +178,7 @@ impl ClientMachine {
             Refusal::Stopping if self.is_private && !is_doubtful_write => {
                 self.finish_call(id, CallOutcome::NotDone(refusal));
             }
-            Refusal::NotLeader { .. } | Refusal::Lost | Refusal::Stopping => {
+            Refusal::NotLeader { .. } | Refusal::NotServing { .. } | Refusal::Lost | Refusal::Stopping => {
                 match self.follow_redirect(server, &refusal) {
                     Some(pause) => self.pause_call(id, pause),
                     None => self.calls.set_state(id, CallState::Ready),
@@ -234,6 +246,24 @@ impl ClientMachine {
         failure.or_else(|| is_circle.then(|| "the node that answers there does not lead".into()))
     }
 
+    /// The outcome of a call whose last response was a redirect to `leader`.
+    fn why_no_leader_served(&self, leader: Option<(NodeId, SocketAddr)>) -> CallOutcome {
+        let obstacle =
+            self.obstacle.as_ref().filter(|(heard_at, _)| self.now < *heard_at + OBSTACLE_LIFETIME);
+        let is_connect_failing =
+            leader.is_some_and(|(_, address)| self.servers.connect_failure_at(address).is_some());
+        if let Some((_, why)) = obstacle.filter(|_| !is_connect_failing) {
+            return CallOutcome::NotDone(Refusal::NotServing { leader, why: why.clone() });
+        }
+        let Some((leader, address)) = leader else {
+            return CallOutcome::NotDone(Refusal::NotLeader { leader });
+        };
+        match self.why_leader_unreachable(address) {
+            Some(why) => CallOutcome::LeaderUnreached { leader: leader.0, address, why },
+            None => CallOutcome::NoAnswer,
+        }
+    }
+
     fn why_call_was_not_executed(&self, id: CallId) -> CallOutcome {
         let call = self.calls.get(id);
         let blocked = call.is_some_and(ClientCall::awaits_sequence_number);
@@ -242,10 +272,8 @@ impl ClientMachine {
         }
         let open_refusal = self.open_refusal.clone().filter(|_| blocked).map(CallOutcome::NotDone);
         let fallback = open_refusal.or_else(|| call.and_then(|call| call.fallback.clone()));
-        if let Some(CallOutcome::NotDone(Refusal::NotLeader { leader: Some((leader, address)) })) = &fallback
-            && let Some(why) = self.why_leader_unreachable(*address)
-        {
-            return CallOutcome::LeaderUnreached { leader: leader.0, address: *address, why };
+        if let Some(CallOutcome::NotDone(Refusal::NotLeader { leader })) = fallback {
+            return self.why_no_leader_served(leader);
         }
         fallback.unwrap_or_else(|| match self.servers.worst_connect_failure() {
             Some(failure) => CallOutcome::Unreached(failure.why.clone()),

@@ -438,3 +438,37 @@ fn a_client_in_a_redirect_loop_without_other_servers_reports_the_leaders_wrong_a
     let ending = read_among_followers(2, |_| Some((NodeId(3), address)));
     assert_eq!(ending, Err(CallOutcome::LeaderUnreached { leader: 3, address, why }));
 }
+
+/// How a read ends whose first server always refuses with `refusal`, while any other is silent.
+fn outcome_of_read_refused_with(refusal: &Refusal) -> CallOutcome {
+    let mut machine = ClientMachine::new(vec![remote_server(1)], 4);
+    machine.start_read(ms(0), ms(300), Query::Len, Reads::Newest);
+    for now in 0..=300 {
+        machine.tick(ms(now));
+        for output in machine.take_outputs() {
+            match output {
+                ClientAction::Connect(server) => machine.on_link_up(ms(now), server),
+                ClientAction::Send(A, request) => {
+                    respond(&mut machine, now, A, request.id, Err(refusal.clone()))
+                }
+                ClientAction::Send(..) | ClientAction::Disconnect(_) => {}
+                ClientAction::Finish(_, ending) => return ending,
+            }
+        }
+    }
+    panic!("the call never ended");
+}
+
+#[test]
+fn a_leader_that_is_only_slow_is_not_reported_as_missing() {
+    let redirect = Refusal::NotLeader { leader: Some((NodeId(2), address(2))) };
+    assert_eq!(outcome_of_read_refused_with(&redirect), CallOutcome::NoAnswer);
+}
+
+#[test]
+fn a_call_that_no_node_serves_ends_with_the_reason_that_one_has_given() {
+    for leader in [None, Some((NodeId(2), address(1)))] {
+        let refusal = Refusal::NotServing { leader, why: "a table is damaged".into() };
+        assert_eq!(outcome_of_read_refused_with(&refusal), CallOutcome::NotDone(refusal));
+    }
+}

@@ -10,9 +10,13 @@ use crate::clerk::reads::check_key_length;
 use crate::clerk::{Clerk, Pending, Reads, unexpected_response};
 use crate::kv::{
     CONDITIONS_AND_STEPS_MAX, ConditionalSelect, Limits, PrefixableKeys, SELECT_RESPONSE_BYTES_MAX,
-    SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, Versioned, pushed_key,
+    SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, TransactionLimitError, Versioned,
+    pushed_key,
 };
 use crate::wire::client::{Query, REQUEST_BYTES_MAX, ResponseBody};
+
+/// How long a refusal waits to learn the map's limits.
+const LIMITS_QUERY_DEADLINE: Duration = Duration::from_secs(1);
 
 impl Clerk {
     /// Applies all steps of a transaction or none, in one log entry and exactly once. Returns once a quorum has it on disk.
@@ -96,9 +100,27 @@ impl Clerk {
             transaction.check_parts(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
             transaction.prepend_prefix(&self.prefix);
         }
-        transaction.check(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
+        if let Err(error) = transaction.check(&Limits::WIDEST) {
+            return Err(Box::pin(self.too_large_for_this_map(&transaction, error)).await);
+        }
         let begun = self.start_call(|machine, now, deadline| begin(machine, now, deadline, transaction));
         self.finish_write(begun).await.and_then(into_transacted)
+    }
+
+    /// The refusal of a transaction that no map takes. It names this map's limit, which a shorter one would meet next.
+    async fn too_large_for_this_map(
+        &self,
+        transaction: &Transaction,
+        for_any_map: TransactionLimitError,
+    ) -> Error {
+        let limits = match for_any_map {
+            TransactionLimitError::Length { .. } => {
+                self.with_deadline(LIMITS_QUERY_DEADLINE.min(self.deadline)).limits().await.ok()
+            }
+            _ => None,
+        };
+        let error = limits.and_then(|limits| transaction.check(&limits).err()).unwrap_or(for_any_map);
+        Error::TooLarge(error.to_string())
     }
 
     /// Adds `by` to the decimal number that `key` holds, and returns the sum. An absent key counts as 0. The addition is applied

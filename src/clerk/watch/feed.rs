@@ -57,6 +57,6 @@ impl<T> WatchTaskReceiver<T> {
 
     /// The error for a call after the end.
     pub(super) fn error_after_end(&self) -> Error {
-        self.clerk.check_usable().err().unwrap_or(Error::Stopped)
+        self.clerk.check_usable().err().unwrap_or_else(|| self.clerk.explain_stop(Error::Stopped))
     }
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::size;
-use crate::cli::args::spool::{StdoutBackupSpoolFile, backup_source_path, is_standard_stream};
+use crate::cli::args::spool::{self, backup_source_path, is_standard_stream};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress::{self, LatestBackupProgress};
@@ -18,7 +18,7 @@ The backup is a snapshot at one log index, and holds every write acknowledged be
 into place once it is complete and synced, replacing any existing file. The command prints the cluster id, and skips servers \
 that belong to a different cluster than the first one to respond.
 
-With `-` the backup goes to standard output, and the summary to standard error. It first passes through a private file in TMPDIR, \
+With `-` the backup goes to standard output, and the summary to standard error. It first passes through a nameless file in TMPDIR, \
 where it is verified.
 
 Requires a member's certificate, or a client certificate named `operator` or `operator-*`:
@@ -56,19 +56,28 @@ impl BackupArgs {
 }
 
 pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResult {
-    let spool = args
-        .out
-        .as_deref()
-        .filter(|out| is_standard_stream(out))
-        .map(|_| StdoutBackupSpoolFile::for_stdout())
-        .transpose()?;
     let steps = LatestBackupProgress::default();
     let reporter = steps.progress_callback();
-    let backup = match (spool.as_ref().map(|spool| spool.path.clone()).or(args.out), args.check) {
-        (Some(out), _) => {
-            let cluster = args.cluster;
+    let doing = async || steps.to_text("waiting for a member to send a snapshot");
+    let is_for_stdout = args.writes_backup_to_stdout();
+    let cluster = args.cluster;
+    let backup = match (args.out, args.check) {
+        (Some(_), _) if is_for_stdout => {
+            spool::check_stdout_takes_backup()?;
             let (servers, options) = (cluster.addresses().await?, cluster.options());
-            let doing = async || steps.to_text("waiting for a member to send a snapshot");
+            let dir = std::env::temp_dir();
+            let create = backup::create_unnamed(&servers, &options, cluster.timeout, &dir, reporter);
+            let (verified, id) =
+                progress::show_progress_during(create, doing).await.map_err(|error| match error {
+                    BackupError::Disk(_) => spool::temp_file_failure(&error),
+                    error => to_failure(error),
+                })?;
+            let summary = verified.summary();
+            spool::copy_to_stdout(verified).await?;
+            Ok((summary, id))
+        }
+        (Some(out), _) => {
+            let (servers, options) = (cluster.addresses().await?, cluster.options());
             progress::show_progress_during(
                 backup::create_with_id(&servers, &options, cluster.timeout, &out, reporter),
                 doing,
@@ -88,16 +97,10 @@ pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResul
     let message =
         || format!("everything up to entry {index}: {pairs} pairs, {}{of}", size::format_bytes(bytes));
     let object = || json!({ "index": index, "pairs": pairs, "bytes": bytes, "cluster_id": id });
-    match spool {
-        Some(spool) => {
-            spool.copy_to_stdout().await?;
-            output::print_note(&if style == OutputStyle::Json {
-                object().to_string()
-            } else {
-                format!("raftmap: {}", message())
-            });
-        }
-        None => style.print(message, object)?,
+    match (is_for_stdout, style) {
+        (true, OutputStyle::Json) => output::print_note(&object().to_string()),
+        (true, _) => output::print_note(&format!("raftmap: {}", message())),
+        (false, _) => style.print(message, object)?,
     }
     Ok(CliExitCode::Done)
 }

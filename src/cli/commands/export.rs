@@ -1,10 +1,11 @@
 //! `raftmap export`: every pair as a JSON line, of a running cluster, a backup or a stopped node.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use raftmap::backup::{self as library, VerifiedBackup};
 use raftmap::lines::pairs;
-use raftmap::restore::{self, ExportedItem, Found, RestoreError};
+use raftmap::restore::{self, ExportedItem, Found, Remains, RestoreError};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
 use raftmap::storage::snapshot::SnapshotError;
@@ -28,7 +29,7 @@ as complete: it holds everything written up to log index I, so before the comman
 A cluster is read page by page, so its export is not a point-in-time snapshot. The export of a backup is one. So is that of a \
 stopped node's data directory, up to its last entry, which may be behind the cluster's or not yet committed.
 
-With --skip-damaged, a directory whose tables have damaged blocks gives every pair that is still certain: never an older value, or a \
+With --skip-damaged, a directory whose tables are damaged or missing gives every pair that is still certain: never an older value, or a \
 deleted key. The keys that may be left out are named on standard error. The last line is then missing, and the exit code is 1.
 
 Exit codes: 0 all pairs were read, 1 the source is damaged or no backup, 4 the servers failed part way, and the last line is \
@@ -59,6 +60,7 @@ enum ExportSource {
     Cluster(Clerk),
     Backup(Box<VerifiedBackup>),
     Directory(Box<Found>),
+    DamagedDirectory(Box<Remains>),
 }
 
 /// What a source gives.
@@ -69,6 +71,36 @@ enum ExportLineOrOmission {
     Skipped,
     /// A description of keys that may be left out.
     Lost(String),
+}
+
+impl ExportLineOrOmission {
+    fn of_pair(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Self {
+        Self::Line(pairs::pair_to_json(key, value, version, ttl), key.len() + value.len())
+    }
+}
+
+impl From<ExportedItem<'_>> for ExportLineOrOmission {
+    fn from(item: ExportedItem<'_>) -> Self {
+        Self::Lost(match item {
+            ExportedItem::Pair { key, value, version, ttl, .. } => {
+                return Self::of_pair(key, value, version, ttl);
+            }
+            ExportedItem::LostKey(key) => format!("the key \"{}\"", key.escape_ascii()),
+            ExportedItem::LostKeys { from, below: Some(below), .. } => {
+                format!("the keys from \"{}\" to before \"{}\"", from.escape_ascii(), below.escape_ascii())
+            }
+            _ => "any key: a whole table is lost".into(),
+        })
+    }
+}
+
+/// Whether `--skip-damaged` would export anything from `dir`.
+fn has_certain_pair(dir: &Path) -> bool {
+    let stop_at_pair =
+        |item: ExportedItem<'_>| if matches!(item, ExportedItem::Pair { .. }) { Err(()) } else { Ok(()) };
+    restore::look_past_damage(dir).is_ok_and(|remains| {
+        remains.other_damage().is_none() && matches!(remains.for_each(b"", stop_at_pair), Ok(Err(())))
+    })
 }
 
 impl ExportSource {
@@ -83,13 +115,20 @@ impl ExportSource {
                 .map(|checked| Self::Backup(checked.into()))
                 .map_err(backup::to_failure);
         }
-        let found = match skip_damaged {
-            true => restore::read_damaged_directory_for_export(&path, progress),
-            false => restore::look_with_progress(std::slice::from_ref(&path), progress),
+        let source = match skip_damaged {
+            true => restore::look_past_damage_with_progress(&path, progress)
+                .map(|it| Self::DamagedDirectory(it.into())),
+            false => restore::look_with_progress(std::slice::from_ref(&path), progress)
+                .map(|it| Self::Directory(it.into())),
         };
-        let found = found.map_err(|error| match error {
-            RestoreError::NoBeginning if !skip_damaged => super::restore::to_failure(error)
-                .append_message("if a table has a damaged block, --skip-damaged exports the other keys"),
+        let source = source.map_err(|error| match error {
+            RestoreError::Damaged { what, is_in_tables, .. } => {
+                let advice = match is_in_tables && has_certain_pair(&path) {
+                    true => "--skip-damaged exports the pairs that are still certain",
+                    false => "no pair in it is certain: use a backup, or another member's directory",
+                };
+                CliFailure::new(CliExitCode::No, what).append_message(advice)
+            }
             RestoreError::Snapshot(SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
                 if skip_damaged =>
             {
@@ -99,11 +138,19 @@ impl ExportSource {
             }
             error => super::restore::to_failure(error),
         })?;
-        match found.sources().iter().find_map(|source| source.damage.as_ref()) {
+        match source.damage_outside_tables() {
             Some(damage) => Err(CliFailure::new(CliExitCode::No, damage).append_message(
                 "keep the directory; raftmap restore copies what is intact, and the copy can be exported",
             )),
-            None => Ok(Self::Directory(found.into())),
+            None => Ok(source),
+        }
+    }
+
+    fn damage_outside_tables(&self) -> Option<&str> {
+        match self {
+            Self::Cluster(_) | Self::Backup(_) => None,
+            Self::Directory(found) => found.sources().iter().find_map(|source| source.damage.as_deref()),
+            Self::DamagedDirectory(remains) => remains.other_damage(),
         }
     }
 
@@ -114,6 +161,7 @@ impl ExportSource {
             Self::Cluster(clerk) => Ok(clerk.read_index().await?),
             Self::Backup(checked) => Ok(checked.summary().index),
             Self::Directory(found) => Ok(found.index()),
+            Self::DamagedDirectory(remains) => Ok(remains.index()),
         }
     }
 
@@ -123,9 +171,6 @@ impl ExportSource {
         prefix: &[u8],
         mut take: impl FnMut(ExportLineOrOmission) -> Result<(), CliFailure>,
     ) -> Result<(), CliFailure> {
-        let line = |key: &[u8], value: &[u8], version, ttl| {
-            ExportLineOrOmission::Line(pairs::pair_to_json(key, value, version, ttl), key.len() + value.len())
-        };
         match self {
             Self::Cluster(clerk) => {
                 let mut rest = Some(Scan::prefix(prefix));
@@ -141,25 +186,16 @@ impl ExportSource {
             }
             Self::Backup(checked) => checked
                 .for_each(|pair, ttl| match pair.key.starts_with(prefix) {
-                    true => take(line(pair.key, pair.value, pair.version, ttl)),
+                    true => take(ExportLineOrOmission::of_pair(pair.key, pair.value, pair.version, ttl)),
                     false => take(ExportLineOrOmission::Skipped),
                 })
                 .map_err(backup::to_failure)??,
-            Self::Directory(found) => found
-                .for_each(prefix, |exported| {
-                    take(match exported {
-                        ExportedItem::Pair(pair, ttl) => line(pair.key, pair.value, pair.version, ttl),
-                        ExportedItem::LostKey(key) => {
-                            ExportLineOrOmission::Lost(format!("the key \"{}\"", key.escape_ascii()))
-                        }
-                        ExportedItem::LostKeys(from, below) => ExportLineOrOmission::Lost(format!(
-                            "the keys from \"{}\" to before \"{}\"",
-                            from.escape_ascii(),
-                            below.escape_ascii()
-                        )),
-                    })
-                })
-                .map_err(super::restore::to_failure)??,
+            Self::Directory(found) => {
+                found.for_each(prefix, |item| take(item.into())).map_err(super::restore::to_failure)??
+            }
+            Self::DamagedDirectory(remains) => {
+                remains.for_each(prefix, |item| take(item.into())).map_err(super::restore::to_failure)??
+            }
         }
         Ok(())
     }

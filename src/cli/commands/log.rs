@@ -44,7 +44,7 @@ pub(crate) fn run(command: LogSubcommand, style: OutputStyle) -> CliCommandResul
 
 fn verify_data_directory(dir: &Path, style: OutputStyle) -> CliCommandResult {
     let (mut findings, mut tables) = (Vec::new(), Vec::new());
-    let summary = storage::verify_with_tables(
+    let summary = raftmap::verify_directory(
         OsFs,
         dir,
         |finding| findings.push(describe_intact_file(finding)),

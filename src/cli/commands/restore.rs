@@ -210,6 +210,14 @@ pub(super) fn to_failure(error: RestoreError) -> CliFailure {
         RestoreError::NoBeginning => {
             failure.append_message("raftmap backup --check and raftmap log verify show what each lacks")
         }
+        RestoreError::Damaged { what, is_in_tables, .. } => {
+            let export = if is_in_tables {
+                "; raftmap export --skip-damaged gives what the tables have left"
+            } else {
+                ""
+            };
+            CliFailure::new(exit, format!("{what}; {}{export}", RestoreError::NoBeginning))
+        }
         _ => failure,
     }
 }

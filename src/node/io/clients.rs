@@ -34,7 +34,7 @@ pub struct ConnectedClients {
 /// The counter of a refusal.
 fn refusal_counter_name(refusal: &Refusal) -> &'static str {
     match refusal {
-        Refusal::NotLeader { .. } => "node_refused_not_leader",
+        Refusal::NotLeader { .. } | Refusal::NotServing { .. } => "node_refused_not_leader",
         Refusal::Busy | Refusal::NoDescriptors => "node_refused_busy",
         Refusal::NoSpace => "node_refused_no_space",
         Refusal::QuotaExceeded { .. } | Refusal::AtQuota { .. } => "node_refused_quota",

@@ -130,7 +130,8 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
             Ok(Ok(ReplicaAdvanceOutcome::Done)) => ReplicaDriverAction::Sleep,
             Ok(Ok(ReplicaAdvanceOutcome::MoreWork)) => ReplicaDriverAction::RunAgain,
         };
-        if matches!(self.next, ReplicaDriverAction::End(_)) {
+        if let ReplicaDriverAction::End(result) = &self.next {
+            result.as_ref().err().into_iter().for_each(|fault| shared.failure.set(fault));
             shared.close();
         }
     }

@@ -110,10 +110,11 @@ pub fn start_log_writer<F: Fs>(
     let handle =
         LogWriterHandle { messages: messages.clone(), writer: Arc::downgrade(&writer), last_submitted: None };
     let writer_thread = std::thread::Builder::new().name("raftmap-log".into()).spawn(move || {
-        let _close = close;
-        run_log_thread(&writer, &received)
-            .err()
-            .map(|error| StopReason::Storage(crate::node::stop::chain(&error)))
+        let close = close;
+        let error = run_log_thread(&writer, &received).err()?;
+        let fault = StopReason::Storage(crate::node::stop::chain(&error));
+        close.0.failure.set(&fault);
+        Some(fault)
     })?;
     let stop = StopLogWriterOnDrop(messages);
     Ok((handle, LogWriterThreads { writer: writer_thread, maintenance: maintenance_thread, stop }))
@@ -135,7 +136,7 @@ fn run_log_thread<F: Fs>(
         match writer.poll() {
             LogWriterAction::Sync => writer.sync()?,
             LogWriterAction::SyncWitness => writer.log.sync_last_durability_witness()?,
-            LogWriterAction::End => return Ok(()),
+            LogWriterAction::End => return writer.log.close(),
             LogWriterAction::Wait(until) => {
                 let time = until.map_or(Duration::MAX, |until| until.saturating_sub(writer.now()));
                 drop(writer);

@@ -29,6 +29,9 @@ const LOG_WRITER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Segments that are kept for reuse are deleted if the log needs none for this long. A snapshot may need their space.
 const RECYCLED_SEGMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// How often a log that is written looks for files that another program has deleted.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// A disk is quick while its latest [`FAST_SYNCS_BEFORE_INLINE_SYNC`] syncs took no longer than this.
 const FAST_SYNC_DURATION_MAX: Duration = Duration::from_millis(5);
 const FAST_SYNCS_BEFORE_INLINE_SYNC: u32 = 32;
@@ -81,6 +84,8 @@ pub struct LogWriter<F: Fs> {
     idle_sync_at: Option<Duration>,
     /// When the segments that are kept for reuse are deleted; `None` if there are none.
     release_at: Option<Duration>,
+    /// From when on the next sync also looks for deleted files.
+    file_check_at: Duration,
     /// When the latest sync began.
     sync_started_at: Duration,
     /// Quick syncs in a row.
@@ -98,6 +103,7 @@ impl<F: Fs> LogWriter<F> {
             retry_at: None,
             idle_sync_at: None,
             release_at: None,
+            file_check_at: FILE_CHECK_INTERVAL,
             sync_started_at: Duration::ZERO,
             fast_syncs: 0,
             stopping: false,
@@ -194,7 +200,10 @@ impl<F: Fs> LogWriter<F> {
     }
 
     fn next_step(&mut self, now: Duration) -> LogWriterAction {
-        if self.wal.queued() && self.poll_at.is_none_or(|at| at <= now) {
+        let rewrite_at = self.wal.lacks_file().then_some(self.file_check_at);
+        if self.wal.queued() && self.poll_at.is_none_or(|at| at <= now)
+            || rewrite_at.is_some_and(|at| at <= now)
+        {
             self.sync_started_at = now;
             return LogWriterAction::Sync;
         }
@@ -202,7 +211,10 @@ impl<F: Fs> LogWriter<F> {
             Some(at) if at <= now || self.stopping => LogWriterAction::SyncWitness,
             _ if self.stopping => LogWriterAction::End,
             quiet_at => LogWriterAction::Wait(
-                [quiet_at, self.retry_at, self.poll_at, self.release_at].into_iter().flatten().min(),
+                [quiet_at, self.retry_at, self.poll_at, self.release_at, rewrite_at]
+                    .into_iter()
+                    .flatten()
+                    .min(),
             ),
         }
     }
@@ -212,7 +224,19 @@ impl<F: Fs> LogWriter<F> {
     /// # Errors
     /// The first failure is final: what reached the disk is unknown.
     pub fn sync(&mut self) -> Result<WalSyncOutcome, StoreError> {
+        if self.sync_started_at >= self.file_check_at {
+            self.file_check_at = self.sync_started_at + FILE_CHECK_INTERVAL;
+            self.wal.rewrite_missing_files()?;
+        }
         self.wal.sync()
+    }
+
+    /// Marks the log's end, after [`LogWriterAction::End`].
+    ///
+    /// # Errors
+    /// As [`sync`](Self::sync).
+    pub fn close(&mut self) -> Result<(), StoreError> {
+        self.wal.close()
     }
 
     /// The sync has ended. Returns the report for the replica.

@@ -23,7 +23,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use raftmap_storage::types::{Entry, NodeId};
+use raftmap_storage::types::{Entry, Index, NodeId};
 
 use super::addresses::AddressProbeResult;
 use super::admission::PeerAdmission;
@@ -198,6 +198,11 @@ impl PeerAdmission {
         })
     }
 
+    /// What is known of the restore that this log began with.
+    pub fn restore_lineage(&self) -> Option<RestoreLineage> {
+        self.lineage
+    }
+
     /// Whether the log is known to hold no write since its restore.
     pub(super) fn has_no_writes_since_restore(&self) -> bool {
         self.lineage.is_some_and(|lineage| lineage.no_writes_through.is_some())
@@ -366,27 +371,33 @@ impl Membership {
                 | SiblingClusterVerdict::FenceWithWrites
                 | SiblingClusterVerdict::Yield),
                 sibling,
-            )) => self.stop_for_sibling(verdict, &sibling, host),
+            )) => self.stop_for_sibling(verdict, &sibling, raft.last_index(), host),
             Some((SiblingClusterVerdict::AwaitOtherYielding | SiblingClusterVerdict::AwaitOperator, _))
             | None => {}
         }
-        if let Some(before) = self
-            .admission
-            .lineage
-            .filter(|_| self.admission.has_no_writes_since_restore() && self.fault.is_none())
+        if let Some(mut lineage) = self.unwritten_lineage().filter(|lineage| !lineage.has_served)
+            && self.admission.restore_wait == RestoredNodeWaitReason::Nothing
+            && self.fault.is_none()
         {
-            // A snapshot may replace the entries that show that there is no write.
-            let through = applied
-                .filter(|_| now.is_multiple_of(CLUSTER_FILE_RETRY_TICKS))
-                .max(before.no_writes_through);
-            let mut lineage = before;
-            lineage.no_writes_through = through;
-            lineage.has_served |= self.admission.restore_wait == RestoredNodeWaitReason::Nothing;
-            if lineage != before {
-                self.store_lineage(lineage, host);
-            }
+            lineage.has_served = true;
+            self.store_lineage(lineage, host);
         }
         self.refresh_from_raft(raft, host);
+    }
+
+    fn unwritten_lineage(&self) -> Option<RestoreLineage> {
+        self.admission.lineage.filter(|lineage| lineage.no_writes_through.is_some())
+    }
+
+    /// A snapshot at `index`, which is applied, is about to replace the entries that show that a restored log has no write. Has
+    /// `LINEAGE` say so first. `false`: the disk has no room for that, and the snapshot must wait.
+    pub fn prepare_for_snapshot(&mut self, index: Index, host: &mut impl MembershipEffects) -> bool {
+        let Some(mut lineage) = self.unwritten_lineage().filter(|it| it.no_writes_through < Some(index))
+        else {
+            return true;
+        };
+        lineage.no_writes_through = Some(index);
+        self.store_lineage(lineage, host)
     }
 
     /// The gravest consequence of all sightings, and the node that causes it, in words.
@@ -481,12 +492,14 @@ impl Membership {
         &mut self,
         verdict: SiblingClusterVerdict,
         sibling: &str,
+        applied: Index,
         host: &mut impl MembershipEffects,
     ) {
         let own = self.admission.incarnation().id;
         let why = match (verdict, self.admission.lineage) {
             (SiblingClusterVerdict::Yield, Some(mut lineage)) if self.quarantine.is_none() => {
                 lineage.has_yielded = true;
+                lineage.no_writes_through = lineage.no_writes_through.and(Some(applied));
                 if self.store_lineage(lineage, host) {
                     self.fault = Some(StopReason::GaveWay(format!(
                         "{sibling}, and goes on: node {own} has no writes of its own, so at its next start it sets its copy aside and \

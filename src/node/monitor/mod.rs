@@ -149,11 +149,12 @@ impl Monitor {
         response: impl Future<Output = Result<ResponseBody>>,
     ) -> Result<ResponseBody> {
         let mut ended = self.stopped.clone();
-        tokio::select! {
+        let response = tokio::select! {
             response = response => response,
             // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
             _ = ended.wait_for(|ended| *ended) => Err(Error::Stopped),
-        }
+        };
+        response.map_err(|error| self.shared.failure.explain(error))
     }
 
     /// A private map waits for room in a full queue, as its calls do.

@@ -43,7 +43,7 @@ impl Replica {
             | RequestBody::ReadAt { .. }
             | RequestBody::ReadAtLeader { .. }
             | RequestBody::Stale(_)
-            | RequestBody::Image { .. } => Some(self.not_leader_refusal()),
+            | RequestBody::Image { .. } => Some(self.not_serving_refusal()),
             RequestBody::Digest => Some(Refusal::Busy),
             RequestBody::Part { .. }
             | RequestBody::Status

@@ -147,7 +147,7 @@ impl Replica {
     }
 
     /// The core takes no entries beyond twice the bound.
-    fn apply_log_bound(&mut self) {
+    pub(super) fn apply_log_bound(&mut self) {
         self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
     }
 
@@ -198,7 +198,10 @@ impl Replica {
             self.take_snapshot(host);
         }
         let durable = self.raft.durable_index();
-        let taken = self.snapshot.awaiting_durable_log.take_if(|(image, _)| image.applied().index <= durable);
+        let taken = self.snapshot.awaiting_durable_log.take_if(|(image, _)| {
+            let index = image.applied().index;
+            index <= durable && self.membership.prepare_for_snapshot(index, host)
+        });
         if let Some((image, configuration)) = taken {
             self.snapshot.is_writing_file = true;
             host.start_job(BackgroundJob::WriteSnapshot { image, configuration });

@@ -100,6 +100,13 @@ impl Replica {
         }
     }
 
+    /// What this node waits for, if that is a repair or room on its disk.
+    pub(super) fn tables_wait_message(&self) -> Option<String> {
+        let damage = self.tables.damage_message(self.view()).filter(|_| self.tables.awaits_repair());
+        let room = self.tables.room_message(&self.map, self.view());
+        damage.into_iter().chain(room).reduce(|damage, room| format!("{damage}; {room}"))
+    }
+
     pub(super) fn node_info(&self, host: &impl ReplicaHost) -> NodeInfo {
         let (configuration, host_info) = (self.raft.configuration(), host.node_info());
         let startup_wait = || {
@@ -108,15 +115,12 @@ impl Replica {
                 self.raft.status().id
             )
         };
-        let damage = self.tables.damage_message(self.view()).filter(|_| self.tables.awaits_repair());
-        let room = self.tables.room_message(&self.map, self.view());
-        let tables = damage.into_iter().chain(room).reduce(|damage, room| format!("{damage}; {room}"));
         NodeInfo {
             waits_for: self
                 .membership
                 .reason_not_in_cluster(&self.raft)
                 .or_else(|| self.raft.is_in_startup_check().then(startup_wait))
-                .or(tables),
+                .or_else(|| self.tables_wait_message()),
             removed: configuration.closed.iter().map(|id| id.0).collect(),
             revoked: configuration.revoked.iter().copied().collect(),
             limits: self.raft.is_bootstrapped().then(|| *self.map.limits()),

@@ -149,6 +149,7 @@ impl Replica {
                 if self.tables.log_bound(&self.map).is_some() {
                     self.update_log_bound();
                 }
+                self.apply_log_bound();
                 self.broadcast_table_report(host);
             }
         }

@@ -71,12 +71,8 @@ pub fn run_snapshot_job<F: Fs>(
         None => {}
     }
     let result = write_chunks(target, (position, configuration), chunks, wrote).and_then(|id| {
-        // A file at this position is kept. That of a stream that came too late has no pairs, and this map keeps no table for it.
-        let has_arrived =
-            || tables.list().is_ok_and(|all| all.iter().any(|it| it.through == position.index.0));
-        match !has_tables
-            && has_arrived()
-            && tables::snapshot_needs_tables(&SnapshotFileReader::open(fs, dir, &id)?)?
+        // A file at this position is kept. A leader's may have no pairs, and this map has no tables for it.
+        match !has_tables && tables::snapshot_needs_tables(&SnapshotFileReader::open_verified(fs, dir, &id)?)?
         {
             true => Err(SnapshotError::Exists { path: dir.join(file_name(position)) }),
             false => Ok(id),
@@ -133,12 +129,37 @@ pub fn snapshot_write_result_to_input(result: Result<SnapshotId, SnapshotError>)
 #[cfg(test)]
 mod tests {
     use raftmap_storage::model::ModelFs;
+    use raftmap_storage::table::BlockCache;
     use raftmap_storage::types::{DiskId, NodeId};
 
     use super::*;
     use crate::kv::{Limits, StateMachine};
     use crate::node::snapshot::load::{read_configuration_of_cluster, read_map_from_snapshot};
     use crate::raft::membership::configuration::{Member, Role};
+
+    /// The table may not be published yet, or a start with more memory may have unlinked it and failed to unlink the file.
+    #[test]
+    fn a_map_in_memory_does_not_take_a_leaders_file_without_pairs_for_its_own_snapshot() {
+        let (fs, dir, cluster) = (ModelFs::new(1), Path::new("/d"), ClusterId([1; 16]));
+        fs.create_dir_all(dir).unwrap();
+        let tables = TableDir::new(fs.clone(), dir, DiskId([1; 16]), BlockCache::new(0));
+        let configuration = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
+        let write = |map: &StateMachine| {
+            let mut inputs = Vec::new();
+            let target = SnapshotWriteDestination { fs: &fs, dir, cluster, guard: None };
+            run_snapshot_job(target, &tables, (map.snapshot_image(), &configuration), drop, |input| {
+                inputs.push(input)
+            });
+            inputs.pop().unwrap()
+        };
+        let mut own = StateMachine::new(Limits::default());
+        own.skip_entry(Position::new(1, 1));
+        let mut leaders = own.clone();
+        leaders.freeze();
+        assert!(matches!(write(&leaders), ReplicaInput::SnapshotWritten(Ok(_))));
+        tables.recover(0).unwrap();
+        assert!(matches!(write(&own), ReplicaInput::SnapshotWritten(Err(SnapshotError::Exists { .. }))));
+    }
 
     #[test]
     fn a_snapshot_file_preserves_the_cluster_configuration_and_the_map() {

@@ -46,7 +46,8 @@ pub(in crate::node) fn load_map_without_tables<F: Fs>(
     dir: &TableDir<F>,
 ) -> Result<StateMachine, SnapshotLoadError> {
     let decoder = decode_without_pairs(reader)?;
-    let placeholder = dir.placeholder(reader.id().position.index.0, decoder.record_bytes_min());
+    let name = TableName { after: 0, through: reader.id().position.index.0 };
+    let placeholder = dir.placeholder(name, decoder.record_bytes_min());
     check_snapshot_position(decoder.finish_on_tables(vec![placeholder])?, reader)
 }
 

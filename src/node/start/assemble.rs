@@ -94,6 +94,7 @@ fn assemble_node<F: Fs>(
     let clients = InProcessClientGateway::new(shared.clone(), serve::session_owner_for_certificate(&name));
     let clerk = new_local_clerk(&options, endpoint.clone(), &clients);
     clerk.set_lent_map_cell(shared.shelf.clone());
+    clerk.set_node_failure(shared.failure.clone());
     let timing = RaftTimingReportedToClient::new(config.timing.heartbeat, config.timing.election_min);
     clerk.set_local_node_timing(NodeId(config.id), timing);
 

@@ -14,3 +14,4 @@ pub(super) mod restored;
 mod settings;
 pub mod sizes;
 mod snapshot;
+pub mod whole;

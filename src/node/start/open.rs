@@ -9,7 +9,7 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::names::FENCED;
 use raftmap_storage::table::{BlockCache, TableDir};
 use raftmap_storage::types::{ClusterId, Index, NodeId, Position, StaticMembership as Voters};
-use raftmap_storage::{DataDirIdentity, OpenError, RecoveredLog, Wal, boots};
+use raftmap_storage::{DataDirIdentity, InspectedLog, LogCheck, OpenError, RecoveredLog, Wal, boots};
 
 use super::bootstrap::{
     bootstrap_error, bootstrap_from_options, check_options_match_bootstrap_entry, read_bootstrap_entry,
@@ -21,7 +21,7 @@ use super::settings::{
 };
 use super::sizes::{NodeSizeLimits, entry_payload_max};
 use super::snapshot::{self, LoadedSnapshot};
-use super::{directory, memory, restored};
+use super::{directory, memory, restored, whole};
 use crate::config::duration_to_ticks;
 use crate::kv::{Limits, StateMachine};
 use crate::node::io::process::ProcessRegistration;
@@ -170,8 +170,13 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     let identity = DataDirIdentity { cluster, node: NodeId(config.id) };
     let first =
         sizes.first_segment_bytes.map_or(sizes.log, |bytes| sizes.log.with_initial_segment_bytes(bytes));
+    let check = |log: &InspectedLog<'_>| whole::check_log_is_whole(fs, log, options.private.is_some());
+    let check = LogCheck { keep: Some(CONFIGURATION), check: &check };
     let (mut wal, mut recovered, kept) =
-        raftmap_storage::open_keeping(fs.clone(), &config.dir, identity, first, CONFIGURATION)?;
+        raftmap_storage::open_checking(fs.clone(), &config.dir, identity, first, check)?;
+    if !options.is_read_only() {
+        wal.hold_files(&recovered.sealed);
+    }
     if sizes.first_segment_bytes.is_some() {
         wal.enable_segment_growth_up_to(sizes.log)?;
     }

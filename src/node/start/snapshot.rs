@@ -69,7 +69,7 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
         dir.recover(0)?;
-        let is_allowed = configuration.members_and_leaving_voters().count() == 1
+        let is_allowed = configuration.members_and_leaving_voters().map(|(id, _)| id.0).eq([config.id])
             && max_protocol.allows_tables()
             || configuration.cluster_version.allows_tables();
         let has_room =

@@ -124,13 +124,13 @@ impl Tables {
 
     /// The compacted log to keep for followers. A snapshot's file without pairs says nothing about the cost of sending it.
     ///
-    /// A member that keeps its map in memory takes no changes but the log. While its link outruns the writes, less than a map is
-    /// written during its transfer.
+    /// A member catches up only by the log after its last transfer. While its link outruns the writes, less than a map is written
+    /// during that.
     pub fn trailing_log(&self, map: &StateMachine, view: ReplicaView) -> TrailingLogLimits {
         let TableSizeLimits { trailing_bytes, trailing_indexes: indexes, .. } = *self.sizes();
         let bytes = if !map.has_tables() {
             0
-        } else if view.is_sending_file {
+        } else if view.is_sending_file || view.is_streaming {
             map.bytes_if_merged_into_one_table().min(self.spare_bytes(map, view)).max(trailing_bytes)
         } else {
             trailing_bytes

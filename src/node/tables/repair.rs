@@ -95,7 +95,8 @@ impl Tables {
         let damage = self.damage()?;
         let remedy = match (view.has_other_voter, self.can_report_damage(view)) {
             (true, true) => {
-                "this node serves nothing until a leader with intact tables has sent it the map; if no member has those, restore a backup"
+                "this node serves nothing until a leader with intact tables has sent it the map: start any member that is \
+                 down; only if no member at all has intact tables, restore a backup"
             }
             (true, false) if self.config.repair_enabled => {
                 "a repair needs cluster version 4: keep the directory, and replace this member"

@@ -4,7 +4,7 @@
 pub(crate) mod temporary;
 
 use crate::fs::LOCK;
-use crate::{aside, boots, forgot, node_file, segment, snapshot, table};
+use crate::{aside, boots, forgot, node_file, segment, snapshot, stop_mark, table};
 
 /// How the log time of a private map relates to the wall clock.
 pub const LOG_CLOCK_FILE: &str = "CLOCK";
@@ -44,6 +44,7 @@ pub fn is_data_dir_file_name(name: &str) -> bool {
         || segment::parse_file_name(name).is_some()
         || snapshot::parse_file_name(name).is_some()
         || table::TableName::parse(name).is_some()
+        || stop_mark::parse_file_name(name).is_some()
 }
 
 /// Whether a data directory may need `name`, for such a file, its lock or a quarantine.

@@ -12,6 +12,7 @@ mod mounts;
 mod overlay;
 mod owner;
 mod sync;
+mod unnamed;
 
 use std::fs;
 use std::io;
@@ -28,6 +29,8 @@ pub use lock::{OsLock, is_dir_held_by_running_node_in_process, lock_holder};
 #[doc(hidden)]
 pub use owner::{ChownTargetUser, check_writable};
 use rustix::process::{Resource, getrlimit};
+#[doc(hidden)]
+pub use unnamed::UnnamedFileFs;
 
 use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
 use crate::kind::PathKind;
@@ -67,9 +70,14 @@ impl File for OsFile {
 
     #[cfg(target_os = "linux")]
     fn evict_from_page_cache(&self, range: std::ops::Range<u64>) {
-        if let Some(length) = std::num::NonZeroU64::new(range.end.saturating_sub(range.start)) {
-            let _a_hint =
-                rustix::fs::fadvise(&self.0, range.start, Some(length), rustix::fs::Advice::DontNeed);
+        // The kernel keeps every folio that reaches beyond the range. The largest have this size, and are aligned to it.
+        const FOLIO_BYTES_MAX: u64 = 2 << 20;
+        let start = range.start - range.start % FOLIO_BYTES_MAX;
+        let end = range.end.next_multiple_of(FOLIO_BYTES_MAX);
+        if let Some(length) =
+            std::num::NonZeroU64::new(end.saturating_sub(start)).filter(|_| !range.is_empty())
+        {
+            let _a_hint = rustix::fs::fadvise(&self.0, start, Some(length), rustix::fs::Advice::DontNeed);
         }
     }
 

@@ -123,6 +123,7 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitnessToWrit
     match decision_for(found, location, witness) {
         RecoveryDecision::Refuse => Err(OpenError::Damaged(damage_at_end(walked))),
         RecoveryDecision::End(ending) => {
+            check_marked_end_is_reached(walked)?;
             match (found, location, ending) {
                 (FoundAtLogEnd::Bad, LogEndPlaceInSegment::Inside, _) => {
                     sometimes!("a log ended in the middle of a batch")
@@ -143,6 +144,15 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitnessToWrit
             Ok(ending)
         }
     }
+}
+
+fn check_marked_end_is_reached(walked: &WalkedLog) -> Result<(), OpenError> {
+    let Some(marked) = walked.marked_end.filter(|marked| *marked > walked.end) else { return Ok(()) };
+    let what = format!(
+        "the log ends here, but went on to {marked} when it was last stopped; if this is a copy, copy every file again, whatever \
+         its size and time"
+    );
+    Err(OpenError::damaged(&walked.tail.path, walked.end.offset(), what))
 }
 
 fn damage_at_end(walked: &WalkedLog) -> Damage {

@@ -5,6 +5,7 @@ use std::path::Path;
 use crate::error::OpenError;
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
+use crate::names::is_data_dir_file_name;
 use crate::node_file::{self, DataDirIdentity, NodeFile};
 use crate::options::WalOptions;
 use crate::record::{
@@ -103,19 +104,18 @@ fn incomplete_directory_id<F: Fs>(
     Ok(Some(node.disk))
 }
 
-/// Without NODE, a first segment with only OPEN in it means that creation was interrupted. Anything more means a used directory
-/// that has lost its NODE.
+/// Without NODE, a first segment with only OPEN in it means that creation was interrupted. Any other file of ours means a
+/// used directory that has lost its NODE.
 pub(super) fn refuse_if_directory_was_used<F: Fs>(
     fs: &F,
     dir: &Path,
     names: &[String],
 ) -> Result<(), OpenError> {
-    let missing =
-        || OpenError::damaged(&dir.join(node_file::NODE_FILE_NAME), 0, "missing from a used directory");
-    for name in names {
-        if snapshot::parse_file_name(name).is_some() {
-            return Err(missing());
-        }
+    for name in names.iter().filter(|name| is_data_dir_file_name(name)) {
+        let missing = || {
+            let what = format!("missing from a used directory, which still has {name}");
+            OpenError::damaged(&dir.join(node_file::NODE_FILE_NAME), 0, what)
+        };
         match segment::parse_file_name(name) {
             Some(SegmentId::FIRST) => {
                 let (header, bytes) = read_segment(fs, &dir.join(name), SegmentId::FIRST)?;
@@ -129,8 +129,7 @@ pub(super) fn refuse_if_directory_was_used<F: Fs>(
                     return Err(missing());
                 }
             }
-            Some(_) => return Err(missing()),
-            None => {}
+            Some(_) | None => return Err(missing()),
         }
     }
     Ok(())

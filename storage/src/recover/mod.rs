@@ -15,6 +15,7 @@
 
 mod cases;
 mod create;
+mod inspect;
 mod repair;
 mod replay;
 mod survey;
@@ -36,6 +37,7 @@ use crate::snapshot::{self, SnapshotError};
 use crate::types::{DiskId, Entry, EntryMeta, HardState, Position, SnapshotId};
 use crate::wal::{ActiveSegment, LiveSegment, RecoveredWalState, Wal};
 use crate::{aside, forgot};
+pub use inspect::{InspectedLog, LogCheck};
 use repair::ObsoleteFileCleanupOutcome;
 pub(crate) use survey::{DataDirSurvey, survey_data_dir};
 pub(crate) use walk::{WalkedLog, load_segment, walk_log};
@@ -73,7 +75,8 @@ pub fn open<F: Fs>(
     identity: DataDirIdentity,
     options: WalOptions,
 ) -> Result<(Wal<F>, RecoveredLog), OpenError> {
-    open_wal_collecting_entries(fs, dir, identity, options, None).map(|(wal, recovered, _)| (wal, recovered))
+    open_checking(fs, dir, identity, options, LogCheck::keeping(None))
+        .map(|(wal, recovered, _)| (wal, recovered))
 }
 
 /// As [`open`], and also returns every entry above the snapshot whose payload begins with `keep`: with payloads, in order,
@@ -90,16 +93,22 @@ pub fn open_keeping<F: Fs>(
     options: WalOptions,
     keep: u8,
 ) -> Result<(Wal<F>, RecoveredLog, Vec<Entry>), OpenError> {
-    open_wal_collecting_entries(fs, dir, identity, options, Some(keep))
+    open_checking(fs, dir, identity, options, LogCheck::keeping(Some(keep)))
 }
 
-fn open_wal_collecting_entries<F: Fs>(
+/// As [`open_keeping`], with one more check.
+///
+/// # Errors
+/// As [`open`], or that of the check.
+#[doc(hidden)]
+pub fn open_checking<F: Fs>(
     fs: F,
     dir: &Path,
     identity: DataDirIdentity,
     options: WalOptions,
-    keep: Option<u8>,
+    check: LogCheck<'_>,
 ) -> Result<(Wal<F>, RecoveredLog, Vec<Entry>), OpenError> {
+    let keep = check.keep;
     options.validate()?;
     fs.create_dir_all(dir).map_err(OpenError::io("make", dir))?;
     let lock = take_lock(&fs, dir, DirectoryLockMode::Write)?;
@@ -121,6 +130,7 @@ fn open_wal_collecting_entries<F: Fs>(
     let ending = cases::decide_tail_repair(&walked)?;
     survey.sync_snapshot(&fs, walked.replay.state.snapshot.as_ref())?;
     let roster = verify_snapshot(&fs, dir, walked.replay.state.snapshot.as_ref())?;
+    check.run(&survey, &walked, &roster)?;
 
     let dropped_tail_bytes = walked.bytes_after_end();
     let unrepaired_from =
@@ -264,7 +274,6 @@ fn resume_wal<F: Fs>(
     };
     let stale =
         survey.segments.range(tail.id.plus(1)..).map(|(&id, later)| (id, later.header.capacity)).collect();
-    let (dir, disk) = (survey.dir.clone(), survey.node.disk);
     // The first purge deletes whatever recovery could not.
     let swept = if cleared == ObsoleteFileCleanupOutcome::Complete {
         replay.state.snapshot_position()
@@ -273,10 +282,10 @@ fn resume_wal<F: Fs>(
     };
     Ok(Wal::resume(RecoveredWalState {
         fs,
-        dir,
+        dir: survey.dir.clone(),
         options,
         keep,
-        disk,
+        node: survey.node,
         active,
         live,
         stale,

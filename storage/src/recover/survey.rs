@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 
 use crate::error::{OpenError, is_no_space};
 use crate::fs::{File, Fs, read_exact_at};
-use crate::lsn::SegmentId;
+use crate::lsn::{Lsn, SegmentId};
 use crate::media::{self, MediaOrOtherReadError};
 use crate::names::{self, temporary};
 use crate::node_file::{self, DataDirIdentity, NodeFile};
 use crate::record::{self, ChecksumSeed, FrameReadResult, SegmentOpenRecord, WalRecord};
 use crate::segment::{self, SEGMENT_HEADER_LEN, SegmentHeader, SegmentHeaderError};
-use crate::snapshot;
-use crate::types::{Position, SnapshotId};
+use crate::table::TableName;
+use crate::types::{Index, Position, SnapshotId};
+use crate::{snapshot, stop_mark};
 
 #[derive(Debug)]
 pub(crate) struct DataDirSurvey {
@@ -20,6 +21,10 @@ pub(crate) struct DataDirSurvey {
     pub(crate) node: NodeFile,
     pub(crate) segments: BTreeMap<SegmentId, SurveyedSegment>,
     pub(crate) snapshots: Vec<Position>,
+    /// The snapshot or the table that reaches furthest, and its last index.
+    pub(crate) furthest_file: Option<(Index, String)>,
+    /// Where the log ended at its last orderly stop.
+    pub(crate) marked_end: Option<Lsn>,
     unfinished: Vec<String>,
 }
 
@@ -47,6 +52,8 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
     }
     let node = node_file::read_node_file(fs, dir)?;
     let (mut segments, mut snapshots, mut unfinished) = (BTreeMap::new(), Vec::new(), Vec::new());
+    let furthest_file = names.iter().filter_map(|name| Some((last_index_of(name)?, name.clone()))).max();
+    let marked_end = stop_mark::furthest_end(&names, node.disk);
     for name in names {
         if let Some(id) = segment::parse_file_name(&name) {
             segments.insert(id, survey_segment(fs, dir.join(name), id, &node)?);
@@ -58,7 +65,21 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
             tracing::warn!(dir = %dir.display(), name, "unknown file ignored");
         }
     }
-    Ok(DataDirSurvey { dir: dir.to_owned(), node, segments, snapshots, unfinished })
+    Ok(DataDirSurvey {
+        dir: dir.to_owned(),
+        node,
+        segments,
+        snapshots,
+        furthest_file,
+        marked_end,
+        unfinished,
+    })
+}
+
+/// The last index in a snapshot or a table of this name.
+fn last_index_of(name: &str) -> Option<Index> {
+    let of_table = || TableName::parse(name).map(|table| Index(table.through));
+    snapshot::parse_file_name(name).map(|position| position.index).or_else(of_table)
 }
 
 impl DataDirSurvey {

@@ -28,6 +28,8 @@ pub(crate) struct WalkedLog {
     pub(crate) at_end: LogEndContent,
     /// The highest durable_lsn in any frame after `end`, and that frame's LSN.
     pub(crate) witnessed: Option<(Lsn, Lsn)>,
+    /// Where the log ended at its last orderly stop.
+    pub(crate) marked_end: Option<Lsn>,
     /// The highest segment that has a valid OPEN.
     pub(crate) newest: SegmentId,
     /// The segment that `end` is in.
@@ -113,7 +115,18 @@ pub(crate) fn walk_log<F: Fs>(
     // An OPEN proves that all of the previous segment is durable.
     before_tail = before_tail.filter(|_| offset == SEGMENT_HEADER_LEN);
     let witnessed = highest_durable_lsn(fs, survey, &tail, offset)?;
-    Ok(WalkedLog { replay, start, end, durable, at_end, witnessed, newest, tail, before_tail })
+    Ok(WalkedLog {
+        replay,
+        start,
+        end,
+        durable,
+        at_end,
+        witnessed,
+        marked_end: survey.marked_end,
+        newest,
+        tail,
+        before_tail,
+    })
 }
 
 /// The highest segment that has a valid OPEN, which is where the log ends if nothing is damaged.

@@ -109,6 +109,8 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
             log.scan(id, &ChecksumSeed::new(&header), &bytes, end, keep)?;
         }
     }
+    log.has_lost_end |=
+        log.disk.and_then(|disk| crate::stop_mark::furthest_end(&names, disk)) > Some(log.next);
     Ok(log)
 }
 

@@ -92,6 +92,10 @@ impl SealedSegment {
         Self { path, id, seed, table, file, mapping: Arc::new(()) }
     }
 
+    pub(crate) fn file(&self) -> &dyn MappedFile {
+        &*self.file
+    }
+
     /// A reference that is dead once the file is no longer mapped.
     pub(crate) fn weak_mapping_token(&self) -> Weak<()> {
         Arc::downgrade(&self.mapping)

@@ -319,6 +319,8 @@ impl<F: Fs> SnapshotTempFile<F> {
                 source,
             })?;
         }
+        // A leader's snapshot and this node's own may have the same position, and be published by two threads.
+        let _naming = self.guard.as_ref().map(|guard| guard.held.lock_naming());
         let existing = match self.existing_snapshot()? {
             Some(existing) => existing,
             None => {

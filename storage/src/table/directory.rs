@@ -8,6 +8,7 @@
 //! 5. After a failed directory sync a name may be visible and never reach the disk, whatever later syncs report. So nothing is
 //!    unlinked or published from then on, and a start prefers the inputs of a merge to its result while all of them are there.
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -89,11 +90,41 @@ impl<F: Fs> TableDir<F> {
     /// # Errors
     /// The directory cannot be listed.
     pub fn list(&self) -> Result<Vec<TableName>, SnapshotError> {
-        let names = self
-            .fs
-            .list(&self.path)
-            .map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, &self.path, error))?;
-        Ok(names.iter().filter_map(|name| TableName::parse(name)).collect())
+        Ok(self.with_held_tables(self.list_files()?))
+    }
+
+    fn list_files(&self) -> Result<Vec<String>, SnapshotError> {
+        self.fs.list(&self.path).map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, &self.path, error))
+    }
+
+    /// The tables among these files, and those that are held: a listing may skip a table while a merge replaces it.
+    pub(crate) fn with_held_tables(&self, listed: Vec<String>) -> Vec<TableName> {
+        let held = self.guard.iter().flat_map(|guard| guard.held.names());
+        let names: BTreeSet<_> =
+            listed.into_iter().chain(held).filter_map(|name| TableName::parse(&name)).collect();
+        names.into_iter().collect()
+    }
+
+    /// Keeps the table's file open until this directory unlinks it, so that it can be written again if another program does.
+    pub(super) fn hold(&self, table: &Table) {
+        if let Some(guard) = &self.guard {
+            guard.held.hold(table.name().to_string(), Arc::new(table.open_file()));
+        }
+    }
+
+    /// Writes the held files again that another program has deleted.
+    fn rewrite_missing_files(&self, listed: &[String]) -> Result<(), SnapshotError> {
+        let Some(guard) = &self.guard else { return Ok(()) };
+        if guard.held.names().iter().all(|name| listed.contains(name)) {
+            return Ok(());
+        }
+        let rewritten = guard
+            .check_same_directory()
+            .and_then(|()| guard.held.rewrite_missing(&self.fs, &self.path, listed));
+        rewritten.map_err(|failed| match failed.lacks_space() {
+            true => SnapshotError::NoSpace { path: failed.path, source: failed.source },
+            false => SnapshotError::Io { op: failed.op, path: failed.path, source: failed.source },
+        })
     }
 
     /// The index up to which the tables leave no gap.
@@ -120,6 +151,32 @@ impl<F: Fs> TableDir<F> {
         self.cover(&self.list()?, index)?.into_iter().map(|name| self.open(name)).collect()
     }
 
+    /// As [`open_snapshot_tables`](Self::open_snapshot_tables), with a [placeholder](Self::placeholder) for each gap, and for each
+    /// table that is too damaged to be opened.
+    ///
+    /// # Errors
+    /// A call has failed, or a table is of a later format.
+    pub fn open_tables_or_placeholders(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
+        /// More than any table has.
+        const RECORD_BYTES: u64 = 1 << 50;
+        let mut names = self.list()?;
+        let cover = loop {
+            match tables_covering_index(&names, index) {
+                Ok(cover) => break cover,
+                Err(gap) => names.push(gap),
+            }
+        };
+        let open = |name| match self.open(name) {
+            Err(
+                SnapshotError::Missing { .. }
+                | SnapshotError::Damaged { .. }
+                | SnapshotError::Unreadable { .. },
+            ) => Ok(self.placeholder(name, RECORD_BYTES)),
+            opened => opened,
+        };
+        cover.into_iter().map(open).collect()
+    }
+
     /// For a start: opens the tables of the recorded snapshot at `index`, and then unlinks all others. With `index` 0 the map has
     /// no tables.
     ///
@@ -134,7 +191,8 @@ impl<F: Fs> TableDir<F> {
             file.sync_data().map_err(|error| SnapshotError::io("sync", &self.path_of(*name), error))?;
             self.open_table_checking_identity(file, *name)
         };
-        let tables = needed.iter().map(open).collect::<Result<_, _>>()?;
+        let tables: Vec<Table> = needed.iter().map(open).collect::<Result<_, _>>()?;
+        tables.iter().for_each(|table| self.hold(table));
         self.unlink(names.into_iter().filter(|name| !needed.contains(name)).collect())?;
         Ok(tables)
     }
@@ -189,7 +247,9 @@ impl<F: Fs> TableDir<F> {
     /// # Errors
     /// [`SnapshotError::Missing`] if a needed table is gone, and then nothing was unlinked. Or a call has failed.
     pub fn unlink_obsolete(&self, recorded: u64, needs_tables: bool) -> Result<bool, SnapshotError> {
-        let names = self.list()?;
+        let listed = self.list_files()?;
+        self.rewrite_missing_files(&listed)?;
+        let names = self.with_held_tables(listed);
         let needed = if needs_tables { self.cover(&names, recorded)? } else { Vec::new() };
         self.remove_dropped_marker();
         self.unlink_all_but(&needed, names, recorded)
@@ -221,11 +281,15 @@ impl<F: Fs> TableDir<F> {
             })?;
         }
         self.sync()?;
+        if let Some(guard) = &self.guard {
+            guard.held.release(|held| TableName::parse(held).is_some_and(|held| names.contains(&held)));
+        }
         for path in names.into_iter().map(|name| self.path_of(name)) {
             sometimes!("a table was unlinked");
             match self.fs.remove(&path).map_err(|error| SnapshotError::io("unlink", &path, error)) {
                 // Some file systems need space to unlink. A later call tries again.
                 Ok(()) | Err(SnapshotError::NoSpace { .. }) => {}
+                Err(SnapshotError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
         }

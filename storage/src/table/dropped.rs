@@ -29,9 +29,8 @@ impl<F: Fs> TableDir<F> {
         self.fs.open(&self.path.join(NAME), false).is_ok()
     }
 
-    /// What stands in for the dropped tables of the snapshot at `index`, whose pairs have `record_bytes`.
-    pub fn placeholder(&self, index: u64, record_bytes: u64) -> Table {
-        let name = TableName { after: 0, through: index };
+    /// What stands in for tables that are gone, whose pairs have `record_bytes`.
+    pub fn placeholder(&self, name: TableName, record_bytes: u64) -> Table {
         Table::placeholder(&self.path_of(name), name, self.disk, record_bytes, &self.cache)
     }
 

@@ -15,6 +15,7 @@ use super::name::TableName;
 use super::removed::{ScanSkipHint, ScanSkipHints};
 use super::{DiskWaitPolicy, PairsOrTombstonesPart, RECORD_OVERHEAD_BYTES, TableError};
 use crate::fs::File;
+use crate::held::OpenFile;
 use crate::media;
 use crate::snapshot::{READ_OPERATION_TEXT, SnapshotError};
 use crate::types::DiskId;
@@ -29,7 +30,7 @@ impl std::panic::UnwindSafe for Table {}
 impl std::panic::RefUnwindSafe for Table {}
 
 struct OpenTableFile {
-    file: Box<dyn File>,
+    file: Arc<dyn File>,
     path: PathBuf,
     length: u64,
     footer: TableFooter,
@@ -105,7 +106,7 @@ impl Table {
         disk_use.iter_mut().for_each(|disk_use| disk_use.grow_to(length));
         let mut shared = OpenTableFile {
             footer: TableFooter::read(&file, path, length)?,
-            file: Box::new(file),
+            file: Arc::new(file),
             path: path.into(),
             length,
             roots: Default::default(),
@@ -128,7 +129,7 @@ impl Table {
     pub fn without_file(&self) -> Self {
         let OpenTableFile { path, footer, roots, cache, .. } = &*self.0;
         Self(Arc::new(OpenTableFile {
-            file: Box::new(EmptyFile),
+            file: Arc::new(EmptyFile),
             path: path.clone(),
             length: 0,
             footer: footer.clone(),
@@ -152,7 +153,7 @@ impl Table {
         BlockHandle { offset: 0, length: 1, crc: 0 }.put(builder.begin_entry(&[]));
         let mut root = Vec::new();
         builder.finish(0, &[], &mut root);
-        let above_all_keys = Bytes::from(vec![u8::MAX; usize::from(u16::MAX) + 2]);
+        let above_all_keys = Bytes::from(vec![u8::MAX; usize::from(u16::MAX) + 3]);
         let pairs = PartFooter {
             records: 1,
             bytes: record_bytes,
@@ -161,16 +162,20 @@ impl Table {
             ..PartFooter::default()
         };
         Self(Arc::new(OpenTableFile {
-            file: Box::new(EmptyFile),
+            file: Arc::new(EmptyFile),
             path: path.into(),
             length: 0,
             footer: TableFooter { disk, name, horizon: name.through, parts: [Some(pairs), None] },
-            roots: [TableBlock::new(root.into(), 0).unwrap_or_default(), TableBlock::default()],
+            roots: [TableBlock::new(root.into(), 1).unwrap_or_default(), TableBlock::default()],
             cache: cache.clone(),
             number: cache.next_table_number(),
             removed: Mutex::default(),
             disk_use: None,
         }))
+    }
+
+    pub(super) fn open_file(&self) -> OpenFile {
+        OpenFile { file: self.0.file.clone(), length: self.0.length }
     }
 
     /// Whether it stands in for a table whose file was given up.

@@ -113,7 +113,9 @@ impl<F: Fs> TableWriter<F> {
         self.output.sync()?;
         let TableTempFile { temp, path, disk_use, .. } = self.output;
         let file = self.dir.persist(temp, &path)?;
-        Table::open_tracking_disk_usage(file, &path, &self.dir.cache, Some(disk_use))
+        let table = Table::open_tracking_disk_usage(file, &path, &self.dir.cache, Some(disk_use))?;
+        self.dir.hold(&table);
+        Ok(table)
     }
 
     fn check_usable(&self) -> Result<(), SnapshotError> {

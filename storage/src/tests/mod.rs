@@ -14,6 +14,7 @@ mod shortages;
 mod spans;
 mod spares;
 mod threads;
+mod upkeep;
 mod verifying;
 mod writing;
 

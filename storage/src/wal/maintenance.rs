@@ -200,6 +200,7 @@ impl<F: Fs> Wal<F> {
     /// cut.
     fn plan_segment_purge(&self) -> Option<WalMaintenanceWork<F>> {
         let start = self.oldest_segment_to_keep(self.durable).filter(|_| !self.purge_waits)?;
+        self.release_segments_before(start);
         Some(WalMaintenanceWork::Purge {
             start,
             base: self.settled.snapshot_position(),
@@ -417,7 +418,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
 
 /// Whether the call failed on a transient shortage and had no effect. Descriptors run out only when a file or directory is
 /// opened, before anything is changed. The effect of a sync or rename that failed on any other shortage is unknown.
-fn is_transient_shortage(failed: &IoFailure) -> bool {
+pub(super) fn is_transient_shortage(failed: &IoFailure) -> bool {
     let passing = [io::ErrorKind::OutOfMemory, io::ErrorKind::Interrupted, io::ErrorKind::WouldBlock];
     is_out_of_file_descriptors(&failed.source)
         || !failed.directory_unknown && passing.contains(&failed.source.kind())

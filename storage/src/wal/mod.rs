@@ -20,6 +20,7 @@ mod queue;
 mod reclaim;
 mod recycle;
 mod stats;
+mod upkeep;
 mod write;
 
 use std::collections::VecDeque;
@@ -35,8 +36,9 @@ pub use stats::{Stats, WalCounters};
 
 use crate::error::StoreError;
 use crate::fs::Fs;
+use crate::held::HeldFiles;
 use crate::lsn::{Lsn, SegmentId};
-use crate::node_file::{self, DataDirFormat};
+use crate::node_file::{self, DataDirFormat, NodeFile};
 use crate::options::{ENTRY_PAYLOAD_BYTES_MAX, WalOptions};
 use crate::record::ChecksumSeed;
 use crate::segment::sealed::{EntryOffsetTable, SealedSegment};
@@ -48,6 +50,7 @@ use growth::SegmentSizeDoubling;
 use queue::WalWriteQueue;
 use reclaim::SpaceReclaimState;
 use recycle::SegmentRecyclePool;
+use upkeep::Upkeep;
 use write::PendingWalWrite;
 
 /// A disk with room for this many more segments is not nearly full: no node accepts more than that before it writes.
@@ -56,7 +59,7 @@ const AMPLE_SPACE_SEGMENTS: u64 = 8;
 const VOTE_RESERVE_BYTES: u64 = 4096;
 
 /// A write-ahead log, open for writing. Dropping it releases the directory at once and without flushing, as a kill would. For a
-/// clean shutdown, call [`Wal::sync_last_witness`] first.
+/// clean shutdown, call [`Wal::close`] first.
 pub struct Wal<F: Fs> {
     fs: F,
     dir: PathBuf,
@@ -71,6 +74,10 @@ pub struct Wal<F: Fs> {
     /// The newest format that an entry has required in this segment. Each segment checks NODE again, in case an upgrade failed.
     format: DataDirFormat,
     disk: DiskId,
+    node_at_open: NodeFile,
+    held: HeldFiles,
+    /// `None`: files that are deleted stay so.
+    upkeep: Option<Upkeep>,
     latch: FailureLatch,
     active: ActiveSegment<F>,
     /// The segments that recovery would replay, oldest first, the active one last.
@@ -165,6 +172,7 @@ pub struct DirGuard<F: Fs> {
     fs: F,
     dir: PathBuf,
     disk: DiskId,
+    pub(crate) held: HeldFiles,
     _lock: Arc<Mutex<F::Lock>>,
 }
 
@@ -186,20 +194,22 @@ impl<F: Fs> DirGuard<F> {
     /// # Errors
     /// The disk has failed, or the directory was replaced.
     pub fn upgrade_directory_format(&self, format: DataDirFormat) -> Result<(), SnapshotError> {
+        self.held.raise_format(format);
         node_file::raise_directory_format(&self.fs, &self.dir, self.disk, format)
             .map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io { op, path, source })
     }
 
     /// As `check_same_directory`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
     pub(crate) fn check_and_upgrade_to_format_2(&self) -> Result<(), IoFailure> {
+        self.held.raise_format(DataDirFormat::Configurations);
         node_file::raise_directory_format(&self.fs, &self.dir, self.disk, DataDirFormat::Configurations)
     }
 }
 
 impl<F: Fs> Clone for DirGuard<F> {
     fn clone(&self) -> Self {
-        let Self { fs, dir, disk, _lock } = self;
-        Self { fs: fs.clone(), dir: dir.clone(), disk: *disk, _lock: _lock.clone() }
+        let Self { fs, dir, disk, held, _lock } = self;
+        Self { fs: fs.clone(), dir: dir.clone(), disk: *disk, held: held.clone(), _lock: _lock.clone() }
     }
 }
 
@@ -224,7 +234,7 @@ pub(crate) struct RecoveredWalState<F: Fs> {
     pub(crate) dir: PathBuf,
     pub(crate) options: WalOptions,
     pub(crate) keep: Option<u8>,
-    pub(crate) disk: DiskId,
+    pub(crate) node: NodeFile,
     pub(crate) active: ActiveSegment<F>,
     pub(crate) live: VecDeque<LiveSegment>,
     pub(crate) stale: Vec<(SegmentId, u64)>,
@@ -245,7 +255,10 @@ impl<F: Fs> Wal<F> {
             keep: from.keep,
             announced_by: |_| DataDirFormat::First,
             format: DataDirFormat::First,
-            disk: from.disk,
+            disk: from.node.disk,
+            node_at_open: from.node,
+            held: HeldFiles::default(),
+            upkeep: None,
             latch: FailureLatch::default(),
             active: from.active,
             live: from.live,
@@ -284,6 +297,7 @@ impl<F: Fs> Wal<F> {
         self.queue.push(number, batch, self.options.payload_max)?;
         if format > self.format {
             self.format = format;
+            self.held.raise_format(format);
             node_file::raise_directory_format(&self.fs, &self.dir, self.disk, format)
                 .map_err(|IoFailure { op, path, source, .. }| self.latch.fail(op, &path, 0, source))?;
         }
@@ -344,7 +358,9 @@ impl<F: Fs> Wal<F> {
     /// Whether the disk is full: no spare is left and none could be created, or a write found no space. Reject proposals then;
     /// hard states still go into the rest of the active segment (see [`Wal::room`]).
     pub fn no_space(&self) -> bool {
-        self.no_space != NoSpaceState::Fine && self.spares.is_empty() || self.unfinished.is_some()
+        self.no_space != NoSpaceState::Fine && self.spares.is_empty()
+            || self.unfinished.is_some()
+            || self.lacks_file()
     }
 
     /// On a nearly full disk, the frame bytes that are sure to fit into the allocated segments, not counting the queue. `None` if
@@ -443,7 +459,7 @@ impl<F: Fs> Wal<F> {
     /// directory.
     pub fn guard(&self) -> DirGuard<F> {
         let (fs, dir) = (self.fs.clone(), self.dir.clone());
-        DirGuard { fs, dir, disk: self.disk, _lock: self.lock.clone() }
+        DirGuard { fs, dir, disk: self.disk, held: self.held.clone(), _lock: self.lock.clone() }
     }
 
     /// This directory's id.

@@ -189,6 +189,7 @@ impl<F: Fs> Wal<F> {
         if attested {
             self.unsynced_witness = true;
             self.settled = self.written;
+            self.hold_snapshot();
         }
         Ok(attested)
     }
@@ -301,7 +302,9 @@ impl<F: Fs> Wal<F> {
         let map = full.file.mapped().map_err(|source| self.latch.fail("map", &full.path, 0, source))?;
         let sealed = SealedSegment::new(full.path, full.header.id, full.seed, full.table, map);
         self.pool.on_sealed(full.header, &sealed);
-        Ok(Some(Arc::new(sealed)))
+        let sealed = Arc::new(sealed);
+        self.hold_segment(&sealed);
+        Ok(Some(sealed))
     }
 }
 

@@ -78,6 +78,7 @@ impl World {
             return self.retry_start_later(node_index);
         }
         self.check_quarantined_restore(node_index);
+        self.check_unwritten_log_is_known(node_index);
         let cut = PowerCutEffect::Some(self.disk_rng.draw());
         let node = &self.nodes[node_index];
         self.trace.record_event(self.now, node_index, "starts", node.process_number, 0);
@@ -315,6 +316,7 @@ impl World {
             || self.table_damage_explains_stop(node_index, why);
         assert!(is_in_doubt || is_excused, "node {} stops by itself: {why}", node_index + 1);
         self.trace.sometimes("a node stopped by itself");
+        self.admin_requests.log.push(format!("{:.2?} node {} stops: {why:.200}", self.now, node_index + 1));
         self.crash_and_restart(node_index);
     }
 

@@ -46,7 +46,7 @@ pub fn run_seeds(test: &str, count: u64, setup: impl Fn(u64) -> Setup + Sync) ->
             let ended = World::try_run(setup(seed));
             let ended = ended.map_err(|failure| {
                 failed.store(true, Ordering::Relaxed);
-                print_failure(test, setup(seed), &failure);
+                print_failure(test, seed, setup(seed), &failure);
                 failure.message
             });
             lock_ignoring_poison(&tally).record_result(seed, ended, thread_cpu_time() - before);
@@ -64,9 +64,9 @@ pub fn run_seeds(test: &str, count: u64, setup: impl Fn(u64) -> Setup + Sync) ->
 }
 
 /// Prints a failure's diagnostics and the command that replays it, and shrinks it if `RAFTMAP_SHRINK` is set.
-fn print_failure(test: &str, setup: Setup, failure: &WorldFailure) {
+fn print_failure(test: &str, seed: u64, setup: Setup, failure: &WorldFailure) {
     eprintln!("{}{}", failure.diagnostics, failure.message);
-    eprintln!("RAFTMAP_SEED={} cargo slow --test sim {test}", setup.seed);
+    eprintln!("RAFTMAP_SEED={seed} cargo slow --test sim {test}");
     if std::env::var_os("RAFTMAP_SHRINK").is_some()
         && let Some(shrunk) = Shrinker::run(setup)
     {

@@ -16,7 +16,7 @@ use crate::operator::Operator;
 use crate::reduction::Reduction;
 use crate::rng::SimRng;
 use crate::room::TightDisks;
-use crate::tables::{LAST_SEED_WITH_PLAIN_TABLES, TableFaultRates};
+use crate::tables::{LAST_SEED_WITH_INTACT_OPERATOR_TABLES, LAST_SEED_WITH_PLAIN_TABLES, TableFaultRates};
 
 const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -248,6 +248,14 @@ impl Setup {
         match seed % 64 {
             _ if seed <= 1_600 => {}
             _ if Self::seed_has_tight_disks(seed) => return Self::with_tight_disks(seed),
+            kind if seed > LAST_SEED_WITH_INTACT_OPERATOR_TABLES && (kind % 4 == 0 || kind == 30) => {
+                let setup = match kind {
+                    12 | 28 | 44 | 60 => Self::with_restores(seed),
+                    30 => Self::with_wrong_addresses(seed),
+                    _ => Self::with_operator(seed),
+                };
+                return setup.with_nth_storage(seed / 64);
+            }
             60 => return Self::with_restores(seed).with_tables_for_operator(),
             12 | 28 | 44 => return Self::with_restores(seed),
             20 | 52 => return Self::with_operator(seed).with_tables_for_operator(),

@@ -31,6 +31,9 @@ pub struct TableFaultRates {
 /// Later seeds mix tables with more of the other faults. Earlier ones keep their worlds, because they are known to find earlier bugs.
 pub const LAST_SEED_WITH_PLAIN_TABLES: u64 = 200_000;
 
+/// Later seeds give every kind of world with an operator every kind of storage.
+pub const LAST_SEED_WITH_INTACT_OPERATOR_TABLES: u64 = 7_000_000;
+
 impl TableFaultRates {
     fn draw(rng: &mut SimRng, seed: u64) -> Self {
         let (late, failing) = (rng.pick(&[0, 3, 20]), rng.pick(&[0, 10, 50]));
@@ -60,12 +63,28 @@ impl Setup {
         let faults = (self.seed > LAST_SEED_WITH_PLAIN_TABLES)
             .then(|| TableFaultRates::draw(&mut SimRng::new(self.seed, "tables"), self.seed));
         Self {
-            // A restored or bootstrapped node is alone, and no one could repair its tables.
             tables: Some(TableFaultRates { damaged: 0, ..faults.unwrap_or_default() }),
             protocol_3_from_start: 0,
             protocol_4_from_start: 0,
             max_raft_state,
             ..self
+        }
+    }
+
+    /// As [`with_tables_for_operator`](Self::with_tables_for_operator), and bits rot in the tables.
+    #[must_use]
+    pub fn with_damaged_tables_for_operator(self) -> Self {
+        let setup = self.with_tables_for_operator();
+        Self { tables: setup.tables.map(|faults| TableFaultRates { damaged: 400, ..faults }), ..setup }
+    }
+
+    /// One of the three kinds of storage for a world with an operator: in memory, in tables, or in damaged tables.
+    #[must_use]
+    pub fn with_nth_storage(self, nth: u64) -> Self {
+        match nth % 3 {
+            0 => self,
+            1 => self.with_tables_for_operator(),
+            _ => self.with_damaged_tables_for_operator(),
         }
     }
 

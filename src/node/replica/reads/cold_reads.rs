@@ -168,11 +168,8 @@ impl Replica {
         if let Some(damage) = TableDamage::from_read_error(error) {
             self.on_needed_block_damaged(damage, host);
             sometimes!("a cold read hit a damaged table");
-            return match (self.tables.awaits_repair(), &self.fault) {
-                (true, _) => self.not_leader_refusal(),
-                (false, Some(_)) => Refusal::Stopping,
-                (false, None) => Refusal::Busy,
-            };
+            // If the node stops for this, the next attempt learns why.
+            return if self.tables.awaits_repair() { self.not_serving_refusal() } else { Refusal::Busy };
         }
         sometimes!("a cold read failed");
         tracing::warn!(error = chain(error), "a table could not be read; the client tries again");

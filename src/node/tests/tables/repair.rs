@@ -11,7 +11,7 @@ impl TableCluster {
         let read = self.cluster.send_request(at, RequestBody::Stale(Query::Get { key: UNCACHED_KEY.into() }));
         let job = self.take_job(at, is_read_job).expect("the value is not in the cache");
         self.run_job(at, job);
-        assert!(matches!(self.cluster.take_response(at, read), Some(Err(Refusal::NotLeader { .. }))));
+        assert!(matches!(self.cluster.take_response(at, read), Some(Err(Refusal::NotServing { .. }))));
         assert!(self.replica(at).tables().awaits_repair());
     }
 
@@ -34,7 +34,10 @@ fn an_idle_follower_with_a_damaged_table_serves_no_read_until_it_is_repaired() {
     let [follower, _] = cluster.followers();
     cluster.damage_table(follower);
     let warm = || RequestBody::Stale(Query::Get { key: "z0017".into() });
-    assert!(matches!(cluster.cluster.call(follower, warm()), Err(Refusal::NotLeader { leader: Some(_) })));
+    assert!(matches!(
+        cluster.cluster.call(follower, warm()),
+        Err(Refusal::NotServing { leader: Some(_), .. })
+    ));
     cluster.run_ticks_with_reports(20);
     let transfer = cluster.take_transfer();
     cluster.run_ticks_with_reports(500);
@@ -172,7 +175,7 @@ fn if_all_members_have_damaged_tables_they_refuse_clients_and_report_the_cause()
     cluster.run_ticks_with_reports(300);
     for at in 0..3 {
         assert!(cluster.take_job(at, is_transfer_job).is_none());
-        assert!(matches!(cluster.cluster.call(at, RequestBody::Open), Err(Refusal::NotLeader { .. })));
+        assert!(matches!(cluster.cluster.call(at, RequestBody::Open), Err(Refusal::NotServing { .. })));
         let Ok(ResponseBody::NodeInfo(info)) = cluster.cluster.call(at, RequestBody::NodeInfo) else {
             panic!("it answers")
         };

@@ -108,7 +108,7 @@ fn dropped_tables_are_marked_until_a_recorded_snapshot_has_its_cover() {
 
 #[test]
 fn every_read_of_a_placeholder_fails() {
-    let table = directory(64).placeholder(8, 100);
+    let table = directory(64).placeholder(range(0, 8), 100);
     let (pairs, blocking) = (PairsOrTombstonesPart::Pairs, DiskWaitPolicy::Blocking);
     for key in [&b""[..], b"key", &[u8::MAX; 1 << 16]] {
         assert!(table.get(pairs, key, blocking).is_err());

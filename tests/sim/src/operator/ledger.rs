@@ -33,6 +33,8 @@ pub struct Volume {
     /// The first cluster id that the directory's node has had.
     pub cluster: Option<ClusterUuid>,
     pub disk: Option<DiskId>,
+    /// The restored node has applied its log up to this index, and has found no write in it.
+    pub unwritten_through: Option<Index>,
     /// Whether the node, with an empty log, was repaired or connected to a member whose configuration names disk ids.
     pub knows_of_existing_log: bool,
     /// The cluster of the files that a repair has quarantined.
@@ -166,6 +168,7 @@ impl World {
             self.record_participation(node_index);
         }
         self.check_fenced_in_time(node_index);
+        self.record_unwritten_log(node_index);
         let node = &mut self.nodes[node_index];
         node.configuration =
             node.process.as_ref().map(|process| process.replica.raft().configuration().clone());

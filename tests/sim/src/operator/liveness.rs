@@ -43,6 +43,8 @@ impl World {
     /// Heals and restarts all nodes, and schedules the liveness check.
     pub fn end_operator_mistakes(&mut self) {
         self.ledger.liveness.since = self.now;
+        // Which damage a cluster can repair is checked in worlds with one log.
+        (0..self.nodes.len()).for_each(|at| self.undo_table_damage(at));
         (0..self.nodes.len()).for_each(|at| self.heal_and_restart_node(at));
         self.schedule_after(SETTLE_DELAY, Event::Operator(OperatorStep::CheckLiveness));
     }

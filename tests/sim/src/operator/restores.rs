@@ -4,6 +4,7 @@
 //! - A restored sole voter acknowledges no write before its addresses have answered or its wait is over.
 //! - Two siblings that have dialled each other do not both keep serving, unless both have gained members.
 //! - A restored copy is quarantined only if it has acknowledged no write, and only for a sibling that lists it.
+//! - A restart does not make a restored copy without writes rank as one with writes.
 //! - No empty node joins a trial whose address it does not list.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -81,8 +82,10 @@ impl World {
         let write = || {
             save::write_snapshot(&disk, dir, CLUSTER, &replica.map().snapshot_image(), configuration, None)
         };
-        let backup = self.nodes[node_index].without_disk_faults(write);
-        Some(RestoreSource(disk, dir.join(file_name(backup.expect("the disk is well").position))))
+        let node = &self.nodes[node_index];
+        let backup = node.without_disk_faults(write);
+        assert!(backup.is_ok() || self.has_damaged_table(node), "{backup:?}");
+        Some(RestoreSource(disk, dir.join(file_name(backup.ok()?.position))))
     }
 
     /// A copy of a machine's data directory.
@@ -325,6 +328,29 @@ impl World {
             "node {} is empty, and takes a trial that it does not list for node {}",
             self.nodes[node_index].id(),
             self.nodes[other].id()
+        );
+    }
+
+    pub(super) fn record_unwritten_log(&mut self, node_index: usize) {
+        let node = &mut self.nodes[node_index];
+        let Some(replica) = node.process.as_ref().map(|process| &process.replica) else { return };
+        let lineage = replica.membership().admission().restore_lineage();
+        if lineage.is_some_and(|lineage| lineage.no_writes_through.is_some()) {
+            node.volume.unwritten_through = Some(replica.map().applied_index());
+        }
+    }
+
+    /// Checks that a node that starts with a log in which it had found no write still knows that.
+    pub fn check_unwritten_log_is_known(&self, node_index: usize) {
+        let node = &self.nodes[node_index];
+        let Some(replica) = node.process.as_ref().map(|process| &process.replica) else { return };
+        let Some(lineage) = replica.membership().admission().restore_lineage() else { return };
+        let is_unwritten = node.volume.unwritten_through >= Some(replica.raft().last_index())
+            && lineage.is_config_unchanged_since_restore(replica.raft().configuration());
+        assert!(
+            !is_unwritten || lineage.no_writes_through.is_some(),
+            "node {} was restored and has no write, but ranks as written after its restart",
+            node.id()
         );
     }
 

@@ -277,7 +277,9 @@ impl World {
         } else if why.contains("bootstrapped another cluster") {
             !has_leader || node.volume.cluster.is_none()
         } else {
-            process.is_dismissed || node.allowance.allows_stop_reason(why)
+            process.is_dismissed
+                || node.allowance.allows_stop_reason(why)
+                || self.table_damage_explains_stop(node_index, why)
         };
         assert!(is_justified, "a node stops without a reason: node {id}: {why}");
         self.admin_requests.log.push(format!(
@@ -291,6 +293,9 @@ impl World {
         self.nodes[node_index].volume.has_yielded_to_sibling |= gives_way || may_have_yielded;
         self.disconnect_all_peers(node_index);
         self.crash(node_index, Crash::Kill);
+        if self.table_damage_explains_stop(node_index, why) {
+            self.undo_table_damage(node_index);
+        }
         match is_dismissed {
             true => self.mark_unstartable(node_index),
             false => self.schedule_start_within(node_index, Duration::from_secs(1)),

@@ -1,13 +1,14 @@
-//! A file system that can only create files without a name, so that not even a killed restore leaves its temporary table behind.
+//! A file system that can only create files without a name, so that not even a killed process leaves a copy of the map behind.
 
 use std::io;
 use std::path::Path;
 
-use raftmap_storage::fs::{Fs, LockError};
-use raftmap_storage::os::{OsFile, OsFs, unnamed_file};
+use super::{OsFile, OsFs, unnamed_file};
+use crate::fs::{Fs, LockError};
 
-#[derive(Clone, Copy)]
-pub(super) struct UnnamedFileFs;
+/// Its files are gone once they are closed.
+#[derive(Clone, Copy, Debug)]
+pub struct UnnamedFileFs;
 
 fn unsupported<T>() -> io::Result<T> {
     Err(io::ErrorKind::Unsupported.into())

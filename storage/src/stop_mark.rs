@@ -1,0 +1,61 @@
+//! The stop mark: an empty file whose name says where the log ended at its last orderly stop.
+//!
+//! A segment is written in place, so a copy that compares sizes and times may skip it. It cannot skip a new name. A log never
+//! ends before its last durable byte again, so every mark stays true, and none must be removed before the log goes on.
+
+use std::path::Path;
+
+use crate::fs::{File, Fs};
+use crate::lsn::Lsn;
+use crate::segment::IoFailure;
+use crate::types::DiskId;
+
+const PREFIX: &str = "end-";
+
+/// `end-<disk id>-<LSN>`, in 32 and 16 hex digits.
+pub(crate) fn file_name(disk: DiskId, end: Lsn) -> String {
+    format!("{PREFIX}{:032x}-{:016x}", u128::from_be_bytes(disk.0), end.0)
+}
+
+/// The inverse of [`file_name`].
+pub(crate) fn parse_file_name(name: &str) -> Option<(DiskId, Lsn)> {
+    let (disk, end) = name.strip_prefix(PREFIX)?.split_once('-')?;
+    let disk = DiskId(u128::from_str_radix(disk, 16).ok()?.to_be_bytes());
+    let end = Lsn(u64::from_str_radix(end, 16).ok()?);
+    (file_name(disk, end) == name).then_some((disk, end))
+}
+
+/// The furthest end that these files mark. An earlier release leaves the marks of a log behind that it quarantines.
+pub(crate) fn furthest_end(names: &[String], disk: DiskId) -> Option<Lsn> {
+    let marks = names.iter().filter_map(|name| parse_file_name(name));
+    marks.filter(|(marked, _)| *marked == disk).map(|(_, end)| end).max()
+}
+
+/// Marks `end`, which is durable, and removes all other marks.
+pub(crate) fn write<F: Fs>(fs: &F, dir: &Path, disk: DiskId, end: Lsn) -> Result<(), IoFailure> {
+    let name = file_name(disk, end);
+    let path = dir.join(&name);
+    let names = fs.list(dir).map_err(IoFailure::without_effect("list", dir))?;
+    let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
+    temp.sync_data().map_err(IoFailure::without_effect("sync", &path))?;
+    fs.persist(temp, &path).map_err(IoFailure::on_single_dir_entry_change("name", &path))?;
+    for older in names.iter().filter(|other| **other != name && parse_file_name(other).is_some()) {
+        let _stays_true = fs.remove(&dir.join(older));
+    }
+    fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_name_matches_the_golden_one_and_counts_only_in_its_own_directory() {
+        let disk = DiskId(std::array::from_fn(|at| at as u8));
+        let name = file_name(disk, Lsn(3 << 32 | 0x1088));
+        assert_eq!(name, "end-000102030405060708090a0b0c0d0e0f-0000000300001088");
+        assert_eq!(parse_file_name(&name.to_uppercase().replace("END", "end")), None);
+        let names = [name, file_name(disk, Lsn(7)), file_name(DiskId([9; 16]), Lsn(u64::MAX))];
+        assert_eq!(furthest_end(&names, disk), Some(Lsn(3 << 32 | 0x1088)));
+    }
+}

@@ -1,0 +1,135 @@
+//! The stop mark, and files that another program deletes under an open log.
+
+use super::*;
+use crate::table::{BlockCache, TableDir, TableName};
+
+fn path_of(name: &str) -> PathBuf {
+    Path::new(DIR).join(name)
+}
+
+/// A log with a snapshot, a table, sealed segments and a spare, which holds its files.
+fn log_with_every_kind_of_file(fs: &ModelFs) -> (Log<ModelFs>, TableDir<ModelFs>) {
+    let mut log = open_model(fs).unwrap();
+    log.wal.hold_files(&[]);
+    log.hard_state(1, None);
+    log.entries(10, 1, 60);
+    log.sync_all();
+    let tables = TableDir::new(fs.clone(), Path::new(DIR), log.wal.disk_id(), BlockCache::new(0))
+        .guarded(log.wal.guard());
+    tables.create(TableName { after: 0, through: 5 }, 0).unwrap().publish().unwrap();
+    log.snapshot(5, 1, false);
+    log.entries(100, 1, 60);
+    log.sync_all();
+    assert!(segments(fs).len() > 3);
+    (log, tables)
+}
+
+#[test]
+fn a_log_that_ends_before_its_stop_mark_is_refused() {
+    let fs = ModelFs::new(1);
+    let mut log = open_model(&fs).unwrap();
+    log.hard_state(1, None);
+    log.sync_all();
+    let earlier = fs.peek(&segment(1)).unwrap();
+    log.entries(1, 1, 60);
+    log.sync_all();
+    log.wal.close().unwrap();
+    drop(log);
+    open_model(&fs).unwrap().wal.close().unwrap();
+    assert_eq!(fs.files().iter().filter(|path| path.to_string_lossy().contains("/end-")).count(), 1);
+
+    fs.put(&segment(1), earlier);
+    let refusal = open_model(&fs).map(drop).unwrap_err().to_string();
+    assert!(
+        refusal.contains("seg-0000000000000001.wal") && refusal.contains("when it was last stopped"),
+        "{refusal}"
+    );
+    assert_eq!(crate::verify(fs.clone(), Path::new(DIR), drop).unwrap_err().to_string(), refusal);
+    assert!(crate::salvage(fs.clone(), Path::new(DIR), KEEP).unwrap().may_have_lost_tail_entries());
+}
+
+#[test]
+fn any_one_file_marks_a_directory_as_used() {
+    let fs = ModelFs::new(1);
+    let (mut log, _) = log_with_every_kind_of_file(&fs);
+    log.wal.close().unwrap();
+    fs.put(&path_of("PEERS"), b"RAFTPEER".to_vec());
+    for path in fs.files().into_iter().filter(|path| !path.ends_with("LOCK")) {
+        let part = ModelFs::new(2);
+        part.put(&path, fs.peek(&path).unwrap());
+        assert!(matches!(open_model(&part), Err(OpenError::Damaged(_))), "{path:?}");
+        assert_eq!(part.peek(&path), fs.peek(&path));
+    }
+}
+
+#[test]
+fn each_deleted_file_is_written_again_and_the_log_goes_on_in_it() {
+    let names = {
+        let fs = ModelFs::new(1);
+        let _open = log_with_every_kind_of_file(&fs);
+        fs.files()
+    };
+    for path in names.iter().filter(|path| !path.ends_with("LOCK")) {
+        let fs = ModelFs::new(1);
+        let (mut log, _tables) = log_with_every_kind_of_file(&fs);
+        let before = fs.peek(path);
+        fs.remove(path).unwrap();
+        log.wal.rewrite_missing_files().unwrap();
+        assert_eq!(fs.peek(path), before, "{path:?}");
+        log.entries(100, 1, 60);
+        log.sync_all();
+        let after_crash = fs.fork_after_power_cut(crate::model::PowerCutEffect::Some(1));
+        assert_eq!(open_model(&after_crash).unwrap().recovered.last, log.last, "{path:?}");
+    }
+}
+
+#[test]
+fn files_that_were_unlinked_as_obsolete_stay_away() {
+    let fs = ModelFs::new(1);
+    let (mut log, tables) = log_with_every_kind_of_file(&fs);
+    log.snapshot(110, 1, false);
+    log.entries(100, 1, 60);
+    log.sync_all();
+    tables.unlink_obsolete(110, false).unwrap();
+    let files = fs.files();
+    assert!(!files.contains(&segment(1)) && tables.list().unwrap().is_empty());
+    log.wal.rewrite_missing_files().unwrap();
+    assert_eq!(fs.files(), files);
+}
+
+#[test]
+fn without_room_for_a_deleted_file_the_log_has_no_space_and_does_not_close_in_order() {
+    let fs = ModelFs::new(1);
+    let (mut log, _tables) = log_with_every_kind_of_file(&fs);
+    let delete_on_full_disk = || {
+        fs.remove(&segment(2)).unwrap();
+        fs.set_quota(Some(fs.used()));
+    };
+    delete_on_full_disk();
+    log.wal.rewrite_missing_files().unwrap();
+    assert!(log.wal.no_space());
+    fs.set_quota(None);
+    log.wal.rewrite_missing_files().unwrap();
+    assert!(!log.wal.no_space());
+    delete_on_full_disk();
+    assert!(log.wal.close().is_err());
+}
+
+#[test]
+fn a_directory_that_was_emptied_stays_empty_and_fails_the_log() {
+    let fs = ModelFs::new(1);
+    let (mut log, _tables) = log_with_every_kind_of_file(&fs);
+    fs.files().iter().for_each(|path| fs.remove(path).unwrap());
+    assert!(log.wal.rewrite_missing_files().is_err() && log.sync().is_err());
+    assert!(fs.files().is_empty());
+}
+
+#[test]
+fn a_table_that_a_listing_has_skipped_is_neither_missing_nor_written_again() {
+    let fs = ModelFs::new(1);
+    let (log, tables) = log_with_every_kind_of_file(&fs);
+    assert_eq!(tables.with_held_tables(Vec::new()), [TableName { after: 0, through: 5 }]);
+    let renames = fs.call_count_of(crate::model::FsOperation::Persist);
+    log.wal.guard().held.rewrite_missing(&fs, Path::new(DIR), &[]).unwrap();
+    assert_eq!(fs.call_count_of(crate::model::FsOperation::Persist), renames);
+}

@@ -1,0 +1,135 @@
+//! A private map whose files are damaged or deleted: what it saves, and what its errors say.
+
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+use raftmap::blocking::Map;
+use raftmap::restore::{self, AcceptLostWrites, ExportedItem, RestoreError};
+use raftmap::{Error, OpenOptions, Transaction};
+
+const PAIRS: u32 = 900;
+
+fn open(dir: &Path) -> Map {
+    Map::open_with(dir, OpenOptions::new().memory(2 << 20)).unwrap()
+}
+
+fn key(number: u32) -> String {
+    format!("key/{number:04}")
+}
+
+fn open_with_tables(dir: &Path) -> Map {
+    let map = open(dir);
+    for first in (0..PAIRS).step_by(30) {
+        map.load((first..first + 30).map(|number| (key(number), [7; 2_000]))).unwrap();
+    }
+    map
+}
+
+/// In the order of their names.
+fn files(dir: &Path, prefix: &str) -> Vec<PathBuf> {
+    let paths = std::fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
+    let mut paths =
+        Vec::from_iter(paths.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with(prefix)));
+    paths.sort();
+    paths
+}
+
+#[test]
+fn a_map_whose_files_are_deleted_under_it_opens_whole_after_its_close() {
+    let dir = tempfile::tempdir().unwrap();
+    open_with_tables(dir.path()).close().unwrap();
+    for prefix in ["table-", "snap-", "seg-", "NODE"] {
+        let map = open(dir.path());
+        std::fs::remove_file(&files(dir.path(), prefix)[0]).unwrap();
+        map.put(prefix, "acknowledged").unwrap();
+        map.close().unwrap();
+        let map = open(dir.path());
+        assert!(map.get(prefix).unwrap().is_some() && map.get(key(0)).unwrap().is_some(), "{prefix}");
+    }
+}
+
+#[test]
+fn every_call_names_the_damage_that_has_stopped_the_map() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = open_with_tables(dir.path());
+    map.compact().unwrap();
+    map.close().unwrap();
+    let table = files(dir.path(), "table-").remove(0);
+    let middle = table.metadata().unwrap().len() / 2;
+    std::fs::OpenOptions::new().write(true).open(&table).unwrap().write_all_at(b"rotten", middle).unwrap();
+    let name = table.file_name().unwrap().to_str().unwrap();
+
+    let map = open(dir.path());
+    let first = (0..PAIRS).find_map(|number| map.get(key(number)).err()).unwrap();
+    let later =
+        [map.put("a", "b").map(drop), map.len().map(drop), map.compact().map(drop)].map(Result::unwrap_err);
+    for error in later.into_iter().chain([first]) {
+        assert!(matches!(&error, Error::NodeFailed { why, .. } if why.contains(name)), "{error:?}");
+        assert!(!error.is_retryable() && !error.is_in_doubt());
+    }
+    let _failed = map.close();
+
+    let refused = restore::look(&[dir.path().into()]).unwrap_err().to_string();
+    assert!(refused.contains(name) && refused.contains("look_past_damage"), "{refused}");
+    let (pairs, losses) = count_remains(dir.path());
+    assert!((PAIRS - 10..PAIRS).contains(&pairs) && losses == 1, "{pairs} pairs, {losses} losses");
+}
+
+fn count_remains(dir: &Path) -> (u32, u32) {
+    let (mut pairs, mut losses) = (0, 0);
+    let count = |item: ExportedItem<'_>| {
+        *if matches!(item, ExportedItem::Pair { .. }) { &mut pairs } else { &mut losses } += 1;
+        Ok::<_, ()>(())
+    };
+    restore::look_past_damage(dir).unwrap().for_each(b"", count).unwrap().unwrap();
+    (pairs, losses)
+}
+
+#[test]
+fn the_pairs_of_the_tables_after_a_missing_one_are_exported() {
+    let dir = tempfile::tempdir().unwrap();
+    open_with_tables(dir.path()).close().unwrap();
+    std::fs::remove_file(&files(dir.path(), "table-")[0]).unwrap();
+    assert!(matches!(
+        restore::look(&[dir.path().into()]),
+        Err(RestoreError::Damaged { is_in_tables: true, .. })
+    ));
+    let (pairs, losses) = count_remains(dir.path());
+    assert!((1..PAIRS).contains(&pairs) && losses > 0, "{pairs} pairs, {losses} losses");
+}
+
+#[test]
+fn a_restore_that_has_not_finished_is_named_and_can_be_repeated() {
+    let disk = raftmap_storage::model::ModelFs::new(1);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let open =
+        |dir: &str| runtime.block_on(raftmap::Node::open_on(disk.clone(), dir.into(), OpenOptions::new()));
+    let source = open("/source").unwrap();
+    runtime.block_on(source.put("color", vec![7; 1 << 20])).unwrap();
+    runtime.block_on(source.shutdown()).unwrap();
+    let restore = || {
+        restore::read_restore_sources_with_fs(disk.clone(), &["/source".into()])
+            .unwrap()
+            .restore_alone("/new", AcceptLostWrites)
+    };
+    // Room for the empty log, and not for the snapshot.
+    disk.set_quota(Some(disk.used() + (16 << 20) + (500 << 10)));
+    restore().unwrap_err();
+    disk.set_quota(None);
+    let refused = raftmap::chain(&open("/new").unwrap_err());
+    assert!(refused.contains("a restore into it has not finished"), "{refused}");
+    restore().unwrap();
+    assert!(runtime.block_on(open("/new").unwrap().get("color")).unwrap().is_some());
+}
+
+#[test]
+fn a_transaction_of_any_length_is_refused_with_the_one_limit_of_its_map() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap();
+    let limit_for = |bytes: usize| {
+        let refused =
+            map.commit(Transaction::new().put("a", vec![0; bytes]).put("b", vec![0; bytes])).unwrap_err();
+        refused.to_string().split_once("the map's limit of ").unwrap().1.to_owned()
+    };
+    assert_eq!(limit_for(530_000), limit_for(900_000));
+}
