@@ -94,13 +94,14 @@ impl World {
                 LeaderResponse::Members(members.clone())
             }
             Err(Refusal::AdminRequest(error)) => LeaderResponse::Refused(error.clone()),
-            Err(Refusal::NotLeader { leader: Some((_, address)) })
-                if hops > 0 && self.can_send_request(node_index, node_index_of(*address)) =>
-            {
+            Err(
+                Refusal::NotLeader { leader: Some((_, address)) }
+                | Refusal::NotServing { leader: Some((_, address)), .. },
+            ) if hops > 0 && self.can_send_request(node_index, node_index_of(*address)) => {
                 return self.forward_leader_request(node_index, node_index_of(*address), question, hops - 1);
             }
             Ok(ResponseBody::Granted | ResponseBody::Members(_) | ResponseBody::Len { .. })
-            | Err(Refusal::NotLeader { .. } | Refusal::Busy) => return,
+            | Err(Refusal::NotLeader { .. } | Refusal::NotServing { .. } | Refusal::Busy) => return,
             other => panic!("an answer to another question: {other:?}"),
         };
         let incarnation = self.nodes[node_index].incarnation();

@@ -545,7 +545,7 @@ impl World {
                 }
                 self.trace.sometimes("an admin request was granted");
             }
-            Err(Refusal::NotLeader { leader }) => {
+            Err(Refusal::NotLeader { leader } | Refusal::NotServing { leader, .. }) => {
                 let leader = leader.map(|(_, address)| node_index_of(address));
                 self.admin_requests.pending.entry(number).and_modify(|(_, known)| *known = leader);
             }

@@ -198,7 +198,10 @@ impl World {
             return response;
         }
         match &mut response.body {
-            Err(Refusal::NotLeader { leader: Some((id, given)) }) => {
+            Err(
+                Refusal::NotLeader { leader: Some((id, given)) }
+                | Refusal::NotServing { leader: Some((id, given)), .. },
+            ) => {
                 self.check_response_address(node_index, *id, *given);
                 if self.ledger.addresses.unchecked_redirect_bits >> node_index & 1 == 1
                     && let Some(wrong) = self.wrong_advertise(*id)
