@@ -30,10 +30,10 @@ impl NodeFailure {
         self.0.get().cloned()
     }
 
-    /// Gives [`Error::Stopped`] its cause, if the node has failed.
+    /// Gives [`Error::Stopped`] and [`Error::NotReady`] their cause, if the node has failed.
     pub(crate) fn explain(&self, error: Error) -> Error {
         match (error, self.reason()) {
-            (Error::Stopped, Some(why)) => Error::NodeFailed { why },
+            (Error::Stopped | Error::NotReady { .. }, Some(why)) => Error::NodeFailed { why },
             (error, _) => error,
         }
     }

@@ -326,7 +326,8 @@ impl Error {
     }
 
     /// Whether the call had no effect, and the same call on the same handle may succeed after a pause, with nothing changed by
-    /// the program. Bound the retries: a full disk or a wrong address lasts until a person acts.
+    /// the program. Bound the retries: a full disk or a wrong address lasts until a person acts. A bulk call
+    /// keeps the rows that it has stored before the error.
     ///
     /// ```
     /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
+use raftmap_storage::names::{RESTORE_MARKER_FILE, is_data_dir_file_name};
 use raftmap_storage::os::absolute_path_if_accessible;
 use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
 use raftmap_storage::{DataDirIdentity, OpenError, WalOptions};
@@ -36,6 +37,8 @@ impl<F: Fs> Found<F> {
         let log = WalOptions::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
         target::check_target_directory(&fs, &left, dir)?;
+        let failed = |source| OpenError::Io { op: "begin the restore in", path: dir.clone(), source };
+        mark_unless_used(&fs, dir).map_err(failed)?;
         let (mut wal, recovered, _) =
             match raftmap_storage::open_keeping(fs.clone(), dir, identity, log, CONFIGURATION) {
                 Err(OpenError::WrongIdentity { .. } | OpenError::Damaged(_)) => return Err(not_empty()),
@@ -56,6 +59,7 @@ impl<F: Fs> Found<F> {
             Configuration { origin: cluster_id.concat_with_parent_id(source_cluster_id), ..configuration };
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         record_cluster_id(&files, cluster_id, RestoreLineage::for_restore(&configuration, base), dir)?;
+        remove_marker(&fs, dir).map_err(failed)?;
         let target = save::SnapshotWriteDestination {
             fs: &fs,
             dir,
@@ -90,6 +94,23 @@ impl<F: Fs> Found<F> {
             cluster_id,
             source_cluster_id,
         })
+    }
+}
+
+/// Keeps a node from taking `dir` for a new directory, if it has no file of a node yet.
+fn mark_unless_used(fs: &impl Fs, dir: &Path) -> io::Result<()> {
+    fs.create_dir_all(dir)?;
+    if fs.list(dir)?.iter().any(|name| is_data_dir_file_name(name)) {
+        return Ok(());
+    }
+    fs.persist(fs.temp(dir)?, &dir.join(RESTORE_MARKER_FILE))?;
+    fs.sync_dir(dir)
+}
+
+fn remove_marker(fs: &impl Fs, dir: &Path) -> io::Result<()> {
+    match fs.remove(&dir.join(RESTORE_MARKER_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        removed => removed.and_then(|()| fs.sync_dir(dir)),
     }
 }
 

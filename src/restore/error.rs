@@ -109,7 +109,7 @@ pub enum RestoreError {
     /// Damage has left no source a whole snapshot, or the log from its first entry on.
     #[error(
         "{what}; no source has a whole snapshot, or the log from its first entry on: name a backup, or more members' directories{}",
-        if *is_in_tables { "; `restore::look_past_damage` gives what the tables have left" } else { "" }
+        if *is_in_tables { "; `restore::look_past_damage` tells whether the tables have anything left" } else { "" }
     )]
     #[non_exhaustive]
     Damaged {

@@ -13,6 +13,10 @@ use bytes::Bytes;
 
 use crate::kind::PathKind;
 
+/// A file's device and inode. They tell it from another file that has taken its name.
+#[doc(hidden)]
+pub type Inode = (u64, u64);
+
 /// An open file with positioned reads and writes. Offsets are absolute; there is no cursor.
 #[expect(clippy::len_without_is_empty, reason = "a file's length is asked for, never whether it has one")]
 pub trait File: Send + Sync + 'static {
@@ -31,6 +35,12 @@ pub trait File: Send + Sync + 'static {
 
     /// Asks the operating system to forget its copy of these synced bytes, so that the next read goes to the disk. Only a hint.
     fn evict_from_page_cache(&self, _range: Range<u64>) {}
+
+    /// `None`: this file system does not tell.
+    #[doc(hidden)]
+    fn inode(&self) -> Option<Inode> {
+        None
+    }
 
     /// The whole file as one read-only slice, without copying. The file must not shrink or change while any part of the slice
     /// exists.
@@ -53,6 +63,12 @@ pub trait MappedFile: Send + Sync {
 
     /// Reads up to `length` bytes from `offset` on. An unreadable range is an error, never a signal.
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes>;
+
+    /// As [`File::inode`].
+    #[doc(hidden)]
+    fn inode(&self) -> Option<Inode> {
+        None
+    }
 }
 
 /// A file that is entirely in memory.

@@ -1,5 +1,5 @@
-//! The immutable files that an open directory needs: sealed segments, the snapshot and the tables. Each stays readable while it
-//! is held, so one that another program has unlinked can be written again.
+//! The files that an open directory needs: `NODE`, sealed segments, the snapshot, the tables and some state files. Each stays
+//! readable while it is held, so one that another program has unlinked or replaced can be written again.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use crate::fs::{File, Fs, MappedFile, read_exact_at, write_all_at};
-use crate::node_file::DataDirFormat;
-use crate::segment::IoFailure;
+use crate::fs::{File, Fs, Inode, MappedFile, read_exact_at, write_all_at};
+use crate::node_file::{self, DataDirFormat, NODE_FILE_NAME, NodeFile};
+use crate::segment::{self, IoFailure};
+use crate::types::DiskId;
 
 const COPY_STEP_BYTES: usize = 1 << 20;
 
@@ -20,8 +21,8 @@ pub(crate) struct HeldFiles {
     files: Arc<Mutex<BTreeMap<String, Arc<dyn MappedFile>>>>,
     /// Locked while a file is written again, or gets a name that another thread may want to give too.
     naming: Arc<Mutex<()>>,
-    /// The highest format that `NODE` was raised to since the open.
-    format: Arc<Mutex<Option<DataDirFormat>>>,
+    /// What `NODE` is to have. Locked while that file is written.
+    node: Arc<Mutex<Option<NodeFile>>>,
 }
 
 impl HeldFiles {
@@ -42,39 +43,90 @@ impl HeldFiles {
         self.files().keys().cloned().collect()
     }
 
-    /// Notes that `NODE` is to have at least `format`, and returns the highest so far.
-    pub(crate) fn raise_format(&self, format: DataDirFormat) -> DataDirFormat {
-        let mut highest = self.format.lock().unwrap_or_else(PoisonError::into_inner);
-        *highest = highest.max(Some(format));
-        highest.unwrap_or(format)
+    pub(crate) fn hold_node_file(&self, node: NodeFile) {
+        *self.node() = Some(node);
+    }
+
+    /// Checks that `dir` still has the id `disk`, after writing a deleted `NODE` again. A directory that has also lost all
+    /// segments was emptied on purpose, and stays empty.
+    pub(crate) fn check_same_directory(
+        &self,
+        fs: &impl Fs,
+        dir: &Path,
+        disk: DiskId,
+    ) -> Result<(), IoFailure> {
+        let Err(failed) = node_file::read_node_file_checking_disk_id(fs, dir, disk) else { return Ok(()) };
+        let held = self.node();
+        let Some(node) = held.filter(|_| failed.source.kind() == io::ErrorKind::NotFound) else {
+            return Err(failed);
+        };
+        let listed = fs.list(dir).map_err(IoFailure::without_effect("list", dir))?;
+        if !listed.iter().any(|name| segment::parse_file_name(name).is_some()) {
+            return Err(failed);
+        }
+        let path = dir.join(NODE_FILE_NAME);
+        if is_lost(fs, &path, None) {
+            tracing::warn!(path = %path.display(), "another program has deleted this file: it is written again");
+            node_file::write_node_file(fs, dir, &node)?;
+        }
+        node_file::read_node_file_checking_disk_id(fs, dir, disk).map(drop)
+    }
+
+    /// As [`node_file::raise_directory_format`], also for a `NODE` that is written again.
+    pub(crate) fn raise_format(
+        &self,
+        fs: &impl Fs,
+        dir: &Path,
+        disk: DiskId,
+        format: DataDirFormat,
+    ) -> Result<(), IoFailure> {
+        let raise = || {
+            let mut held = self.node();
+            *held = held.map(|node| node.with_format_at_least(format));
+            node_file::raise_directory_format(fs, dir, disk, format)
+        };
+        match raise() {
+            Err(failed) if failed.source.kind() == io::ErrorKind::NotFound => {
+                self.check_same_directory(fs, dir, disk).and_then(|()| raise())
+            }
+            raised => raised,
+        }
     }
 
     pub(crate) fn lock_naming(&self) -> MutexGuard<'_, ()> {
         self.naming.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes the files again that are gone from `dir`, which has just listed `listed`.
-    pub(crate) fn rewrite_missing<F: Fs>(
-        &self,
-        fs: &F,
-        dir: &Path,
-        listed: &[String],
-    ) -> Result<(), IoFailure> {
-        for name in self.names().iter().filter(|name| !listed.contains(name)) {
+    /// The names of the held files that `dir` has lost.
+    pub(crate) fn lost_names(&self, fs: &impl Fs, dir: &Path) -> Vec<String> {
+        let mut names = self.names();
+        names.retain(|name| self.lost_file(fs, dir, name).is_some());
+        names
+    }
+
+    /// Writes these files again, if they are still held and lost.
+    pub(crate) fn rewrite<F: Fs>(&self, fs: &F, dir: &Path, names: &[String]) -> Result<(), IoFailure> {
+        for name in names {
             let _naming = self.lock_naming();
-            let path = dir.join(name);
-            if !is_missing(fs, &path) {
-                continue;
-            }
-            // Looked up only now: its owner may have unlinked it meanwhile.
-            let held = self.files().get(name).cloned();
-            if let Some(held) = held {
-                rewrite(fs, dir, &path, held.len() as u64, |offset, length| {
-                    held.read(offset as usize, length)
-                })?;
+            let Some(held) = self.lost_file(fs, dir, name) else { continue };
+            let length = held.len() as u64;
+            let read = |offset, length| held.read(offset as usize, length);
+            let file = Arc::new(rewrite(fs, dir, &dir.join(name), length, read)?);
+            if let Some(held) = self.files().get_mut(name).filter(|held| held.inode().is_some()) {
+                *held = Arc::new(OpenFile { file, length });
             }
         }
         Ok(())
+    }
+
+    fn lost_file(&self, fs: &impl Fs, dir: &Path, name: &str) -> Option<Arc<dyn MappedFile>> {
+        let inode = self.files().get(name)?.inode();
+        // Looked up again: its owner may have unlinked it meanwhile.
+        is_lost(fs, &dir.join(name), inode).then(|| self.files().get(name).cloned())?
+    }
+
+    fn node(&self) -> MutexGuard<'_, Option<NodeFile>> {
+        self.node.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn files(&self) -> MutexGuard<'_, BTreeMap<String, Arc<dyn MappedFile>>> {
@@ -82,9 +134,12 @@ impl HeldFiles {
     }
 }
 
-/// A listing is no proof: it may skip a name that a rename replaces meanwhile.
-pub(crate) fn is_missing(fs: &impl Fs, path: &Path) -> bool {
-    fs.open(path, false).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+/// Whether `path` names no file, or another one than `inode`.
+pub(crate) fn is_lost(fs: &impl Fs, path: &Path, inode: Option<Inode>) -> bool {
+    match fs.open(path, false) {
+        Ok(file) => file.inode().zip(inode).is_some_and(|(found, held)| found != held),
+        Err(error) => error.kind() == io::ErrorKind::NotFound,
+    }
 }
 
 /// Writes a missing file of `length` bytes, durably. `read` gives those at an offset.
@@ -109,7 +164,7 @@ pub(crate) fn rewrite<F: Fs>(
     fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))?;
     tracing::warn!(
         path = %path.display(),
-        "another program has deleted this file, which the node needs: it was written again; keep cleaners out of this directory"
+        "another program has deleted or replaced this file, which the node needs: it was written again; keep cleaners and sync tools out of this directory"
     );
     Ok(file)
 }
@@ -133,5 +188,9 @@ impl MappedFile for OpenFile {
 
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
         read_bytes(&*self.file, offset as u64, length.min(self.len().saturating_sub(offset)))
+    }
+
+    fn inode(&self) -> Option<Inode> {
+        self.file.inode()
     }
 }

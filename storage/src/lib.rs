@@ -61,8 +61,8 @@ mod salvage;
 mod segment;
 pub mod snapshot;
 mod state;
-#[doc(hidden)]
 mod stop_mark;
+#[doc(hidden)]
 pub mod table;
 #[cfg(test)]
 mod tests;

@@ -94,6 +94,10 @@ impl<T: File, F: Fs> File for QuotaFile<T, F> {
         self.file.evict_from_page_cache(range);
     }
 
+    fn inode(&self) -> Option<crate::fs::Inode> {
+        self.file.inode()
+    }
+
     fn map(&self) -> io::Result<Bytes> {
         self.file.map()
     }

@@ -49,6 +49,39 @@ fn a_map_whose_files_are_deleted_under_it_opens_whole_after_its_close() {
 }
 
 #[test]
+fn a_map_whose_files_are_replaced_under_it_opens_whole_after_its_close() {
+    let dir = tempfile::tempdir().unwrap();
+    open_with_tables(dir.path()).close().unwrap();
+    for prefix in ["table-", "snap-", "seg-"] {
+        let map = open(dir.path());
+        for file in files(dir.path(), prefix) {
+            std::fs::remove_file(&file).unwrap();
+            std::fs::write(&file, "").unwrap();
+        }
+        map.put(prefix, "acknowledged").unwrap();
+        map.close().unwrap();
+        let map = open(dir.path());
+        assert!(map.get(prefix).unwrap().is_some() && map.get(key(0)).unwrap().is_some(), "{prefix}");
+    }
+}
+
+#[test]
+fn a_restored_map_keeps_its_state_files_when_they_are_deleted_under_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let source = dir.path().join("source");
+    let restored = dir.path().join("restored");
+    open(&source).close().unwrap();
+    restore::look(&[source]).unwrap().restore_alone(&restored, AcceptLostWrites).unwrap();
+    let map = open(&restored);
+    let names = ["BOOT", "CLUSTER", "LINEAGE"];
+    let content = || names.map(|name| std::fs::read(restored.join(name)).ok());
+    let before = content();
+    names.iter().for_each(|name| std::fs::remove_file(restored.join(name)).unwrap());
+    map.close().unwrap();
+    assert_eq!(content(), before);
+}
+
+#[test]
 fn every_call_names_the_damage_that_has_stopped_the_map() {
     let dir = tempfile::tempdir().unwrap();
     let map = open_with_tables(dir.path());
@@ -112,12 +145,14 @@ fn a_restore_that_has_not_finished_is_named_and_can_be_repeated() {
             .unwrap()
             .restore_alone("/new", AcceptLostWrites)
     };
-    // Room for the empty log, and not for the snapshot.
-    disk.set_quota(Some(disk.used() + (16 << 20) + (500 << 10)));
-    restore().unwrap_err();
-    disk.set_quota(None);
-    let refused = raftmap::chain(&open("/new").unwrap_err());
-    assert!(refused.contains("a restore into it has not finished"), "{refused}");
+    // First no room for the empty log, and then none for the snapshot.
+    for room in [1 << 10, (16 << 20) + (500 << 10)] {
+        disk.set_quota(Some(disk.used() + room));
+        restore().unwrap_err();
+        disk.set_quota(None);
+        let refused = raftmap::chain(&open("/new").unwrap_err());
+        assert!(refused.contains("a restore into it has not finished"), "{room}: {refused}");
+    }
     restore().unwrap();
     assert!(runtime.block_on(open("/new").unwrap().get("color")).unwrap().is_some());
 }

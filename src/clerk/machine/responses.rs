@@ -32,6 +32,7 @@ impl ClientMachine {
             Err(Refusal::Busy) => self.servers.record_busy_response(self.now, server),
             Ok(_) | Err(_) => self.servers.record_response(self.now, server),
         }
+        self.obstacle.take_if(|(heard_at, _)| self.now >= *heard_at + OBSTACLE_LIFETIME);
         match response.body.map_err(|refusal| self.note_obstacle(refusal)) {
             body if self.probes.get(&server) == Some(&response.id) => self.on_probe_response(server, &body),
             Ok(ResponseBody::WrittenBatch(results)) => {
@@ -248,11 +249,9 @@ impl ClientMachine {
 
     /// The outcome of a call whose last response was a redirect to `leader`.
     fn why_no_leader_served(&self, leader: Option<(NodeId, SocketAddr)>) -> CallOutcome {
-        let obstacle =
-            self.obstacle.as_ref().filter(|(heard_at, _)| self.now < *heard_at + OBSTACLE_LIFETIME);
         let is_connect_failing =
             leader.is_some_and(|(_, address)| self.servers.connect_failure_at(address).is_some());
-        if let Some((_, why)) = obstacle.filter(|_| !is_connect_failing) {
+        if let Some((_, why)) = self.obstacle.as_ref().filter(|_| !is_connect_failing) {
             return CallOutcome::NotDone(Refusal::NotServing { leader, why: why.clone() });
         }
         let Some((leader, address)) = leader else {
@@ -272,8 +271,14 @@ impl ClientMachine {
         }
         let open_refusal = self.open_refusal.clone().filter(|_| blocked).map(CallOutcome::NotDone);
         let fallback = open_refusal.or_else(|| call.and_then(|call| call.fallback.clone()));
-        if let Some(CallOutcome::NotDone(Refusal::NotLeader { leader })) = fallback {
-            return self.why_no_leader_served(leader);
+        match fallback {
+            Some(CallOutcome::NotDone(Refusal::NotLeader { leader })) => {
+                return self.why_no_leader_served(leader);
+            }
+            Some(CallOutcome::NotDone(Refusal::Stopping)) if self.obstacle.is_some() => {
+                return self.why_no_leader_served(None);
+            }
+            _ => {}
         }
         fallback.unwrap_or_else(|| match self.servers.worst_connect_failure() {
             Some(failure) => CallOutcome::Unreached(failure.why.clone()),

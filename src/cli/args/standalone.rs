@@ -101,16 +101,16 @@ pub(crate) async fn refuse_if_address_in_use(config: &NodeConfig) -> Result<(), 
     }
 }
 
-/// The startup hint: the data directory, and a command to try against this node.
-pub(crate) fn standalone_startup_hint(config: &NodeConfig) -> String {
+/// The lines of the startup hint: the data directory, and a command to try against this node.
+pub(crate) fn standalone_startup_hint(config: &NodeConfig) -> Vec<String> {
     let dir = std::path::absolute(&config.dir).unwrap_or_else(|_| config.dir.clone());
     let data = format!("raftmap: its data directory is {}", dir.display());
     if config.identity.is_some() {
         // A node with its own certificates needs `--identity` on commands, so the sample command would not work.
-        return data;
+        return vec![data];
     }
     let found = non_empty_env_variable("RAFTMAP_SERVERS").is_none()
         && standalone_address().is_ok_and(|address| address == config.listen);
     let servers = if found { String::new() } else { format!(" --servers {}", config.listen) };
-    format!("{data}\nraftmap: try it in another terminal: raftmap put color green{servers}")
+    vec![data, format!("raftmap: try it in another terminal: raftmap put color green{servers}")]
 }

@@ -95,7 +95,7 @@ impl From<ExportedItem<'_>> for ExportLineOrOmission {
 }
 
 /// Whether `--skip-damaged` would export anything from `dir`.
-fn has_certain_pair(dir: &Path) -> bool {
+pub(super) fn has_certain_pair(dir: &Path) -> bool {
     let stop_at_pair =
         |item: ExportedItem<'_>| if matches!(item, ExportedItem::Pair { .. }) { Err(()) } else { Ok(()) };
     restore::look_past_damage(dir).is_ok_and(|remains| {

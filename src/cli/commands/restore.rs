@@ -77,10 +77,11 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
     }
     let steps = LatestBackupProgress::default();
     let reporter = steps.progress_callback();
-    let found = steps
-        .run_blocking("reading the sources", move || restore::look_with_progress(&args.from, reporter))
-        .await
-        .map_err(to_failure)?;
+    let look = move || {
+        restore::look_with_progress(&args.from, reporter)
+            .map_err(|error| to_failure_of_sources(error, &args.from))
+    };
+    let found = steps.run_blocking("reading the sources", look).await?;
     let options = NodeOptions::of(NodeConfig::new(args.id, &args.dir, args.listen));
     let options = match args.advertise {
         Some(address) => options.advertise(address),
@@ -199,6 +200,16 @@ fn restore_json_fields(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<S
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
+/// As [`to_failure`], with the advice to export a damaged source if that would give anything.
+fn to_failure_of_sources(error: RestoreError, sources: &[PathBuf]) -> CliFailure {
+    let is_in_tables = matches!(error, RestoreError::Damaged { is_in_tables: true, .. });
+    let failure = to_failure(error);
+    match is_in_tables && sources.iter().any(|source| super::export::has_certain_pair(source)) {
+        true => failure.append_message("raftmap export --skip-damaged gives what the tables have left"),
+        false => failure,
+    }
+}
+
 pub(super) fn to_failure(error: RestoreError) -> CliFailure {
     let exit = match &error {
         RestoreError::Node(error) if !error.is_storage() => CliExitCode::Usage,
@@ -210,13 +221,8 @@ pub(super) fn to_failure(error: RestoreError) -> CliFailure {
         RestoreError::NoBeginning => {
             failure.append_message("raftmap backup --check and raftmap log verify show what each lacks")
         }
-        RestoreError::Damaged { what, is_in_tables, .. } => {
-            let export = if is_in_tables {
-                "; raftmap export --skip-damaged gives what the tables have left"
-            } else {
-                ""
-            };
-            CliFailure::new(exit, format!("{what}; {}{export}", RestoreError::NoBeginning))
+        RestoreError::Damaged { what, .. } => {
+            CliFailure::new(exit, format!("{what}; {}", RestoreError::NoBeginning))
         }
         _ => failure,
     }

@@ -17,6 +17,9 @@ use crate::node::tables::damage::ScrubResumeMark;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::CommittedEntryFingerprint;
 
+/// The files that are not rebuilt after their loss. None is overwritten in place.
+const HELD_FILES: [&str; 3] = [raftmap_storage::boots::FILE_NAME, CLUSTER, RESTORE_LINEAGE_FILE];
+
 /// The files of one open data directory. Every call blocks on the disk.
 #[derive(Clone)]
 pub struct StateFiles<F: Fs> {
@@ -31,6 +34,16 @@ impl<F: Fs> StateFiles<F> {
     /// The files in `dir`, whose id is `disk`.
     pub fn new(fs: F, dir: &Path, disk: DiskId, guard: DirGuard<F>) -> Self {
         Self { fs, dir: dir.into(), disk, guard }
+    }
+
+    /// Has the files that a later start decides by written again if another program deletes them.
+    pub(in crate::node) fn hold(&self) -> io::Result<()> {
+        for name in HELD_FILES {
+            if let Some(content) = read_state_file(&self.fs, &self.dir, name)? {
+                self.guard.hold_small_file(name, content);
+            }
+        }
+        Ok(())
     }
 
     /// The content of `CLUSTER`. A corrupt file still says that this node has heard of a cluster.
@@ -181,7 +194,8 @@ impl<F: Fs> StateFiles<F> {
         write_all_at(&temp, bytes, 0)?;
         temp.sync_data()?;
         self.guard.check()?;
-        self.fs.persist(temp, &self.dir.join(name)).map(drop)
+        let rename = || self.fs.persist(temp, &self.dir.join(name)).map(drop);
+        if HELD_FILES.contains(&name) { self.guard.replace_small_file(name, bytes, rename) } else { rename() }
     }
 
     /// Writes a file of a fixed length in place, once it exists.

@@ -170,7 +170,10 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     let identity = DataDirIdentity { cluster, node: NodeId(config.id) };
     let first =
         sizes.first_segment_bytes.map_or(sizes.log, |bytes| sizes.log.with_initial_segment_bytes(bytes));
-    let check = |log: &InspectedLog<'_>| whole::check_log_is_whole(fs, log, options.private.is_some());
+    let starts_alone =
+        options.private.is_some() || options.initial_members().is_some_and(|members| members.len() <= 1);
+    whole::check_no_restore_has_begun(fs, &config.dir)?;
+    let check = |log: &InspectedLog<'_>| whole::check_log_is_whole(fs, log, starts_alone);
     let check = LogCheck { keep: Some(CONFIGURATION), check: &check };
     let (mut wal, mut recovered, kept) =
         raftmap_storage::open_checking(fs.clone(), &config.dir, identity, first, check)?;
@@ -197,6 +200,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     let uncounted = options.private.as_ref().and_then(|_| boots::read_current_boot_count(fs, &config.dir));
     let boot = uncounted.map_or_else(|| boots::count_from(fs, &config.dir, unknown), Ok).map_err(io)?;
     let files = StateFiles::new(fs.clone(), &config.dir, wal.disk_id(), wal.guard());
+    files.hold().map_err(io)?;
     let mut found =
         read_membership_files(fs, &config.dir, &files, &recovered, configurations.len()).map_err(io)?;
     let is_empty = recovered.last == Position::ZERO && recovered.snapshot.is_none();

@@ -4,6 +4,7 @@ use std::io;
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
+use raftmap_storage::names::RESTORE_MARKER_FILE;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap_storage::table::{BlockCache, TableDir, tables_covering_index};
 use raftmap_storage::types::{Position, SnapshotId};
@@ -19,20 +20,28 @@ use crate::raft::membership::configuration::Configuration;
 
 const UNFINISHED_RESTORE: &str = "a restore into it has not finished, so it holds no map: run the same restore again, or empty the directory";
 
-/// `is_private`: the directory is opened as a private map.
+fn unfinished_restore(dir: &Path) -> OpenError {
+    OpenError::Io { op: "use", path: dir.into(), source: io::Error::other(UNFINISHED_RESTORE) }
+}
+
+/// Refuses a directory in which a restore was interrupted before it had a log.
+pub(super) fn check_no_restore_has_begun(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
+    match fs.open(&dir.join(RESTORE_MARKER_FILE), false) {
+        Ok(_) => Err(unfinished_restore(dir)),
+        Err(_) => Ok(()),
+    }
+}
+
+/// `starts_alone`: the options name no other member. That decides for a log without a configuration.
 pub(super) fn check_log_is_whole<F: Fs>(
     fs: &F,
     log: &InspectedLog<'_>,
-    is_private: bool,
+    starts_alone: bool,
 ) -> Result<(), OpenError> {
-    // A restore writes `LINEAGE` first, and the log last.
+    // A restore writes `LINEAGE` before it removes its marker, and the log last.
     let lineage = || read_restore_lineage(fs, log.dir, log.disk).ok().flatten();
     if log.last == Position::ZERO && lineage().is_some_and(|lineage| lineage.no_writes_through.is_some()) {
-        return Err(OpenError::Io {
-            op: "use",
-            path: log.dir.into(),
-            source: io::Error::other(UNFINISHED_RESTORE),
-        });
+        return Err(unfinished_restore(log.dir));
     }
     if let Some(snapshot) = &log.snapshot {
         check_tables_are_present(fs, log, snapshot)
@@ -40,7 +49,7 @@ pub(super) fn check_log_is_whole<F: Fs>(
     }
     // A node's own snapshots and tables wait for its log. Only a leader's can be ahead of it.
     match &log.file_beyond_end {
-        Some(path) if is_alone(log).unwrap_or(is_private) => Err(OpenError::Damaged(Damage {
+        Some(path) if is_alone(log).unwrap_or(starts_alone) => Err(OpenError::Damaged(Damage {
             path: path.clone(),
             offset: 0,
             entry: None,
@@ -87,6 +96,7 @@ pub fn verify_directory<F: Fs>(
     report: impl FnMut(VerifiedLogFile),
     report_table: impl FnMut(VerifiedTableFile),
 ) -> Result<VerifiedDirectorySummary, OpenError> {
+    check_no_restore_has_begun(&fs, dir)?;
     let check = |log: &InspectedLog<'_>| check_log_is_whole(&fs, log, false);
     let check = LogCheck { keep: Some(CONFIGURATION), check: &check };
     raftmap_storage::verify_checking(fs.clone(), dir, check, report, report_table)

@@ -18,6 +18,8 @@ pub const FENCED: &str = "FENCED";
 pub const LEASED_KEYS_FILE: &str = "LEASES";
 /// What a restored cluster was made from.
 pub const RESTORE_LINEAGE_FILE: &str = "LINEAGE";
+/// A restore has begun, and has not yet written [`RESTORE_LINEAGE_FILE`]. The file is empty, and does not make a directory used.
+pub const RESTORE_MARKER_FILE: &str = "RAFTMAP-RESTORING";
 /// The data directories of the node's peers.
 pub const PEERS: &str = "PEERS";
 /// How far the scrub of the tables has come.

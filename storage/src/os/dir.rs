@@ -258,6 +258,10 @@ impl<T: File> File for PinnedDirFile<T> {
         self.file().evict_from_page_cache(range);
     }
 
+    fn inode(&self) -> Option<crate::fs::Inode> {
+        self.file().inode()
+    }
+
     fn map(&self) -> io::Result<Bytes> {
         self.file().map()
     }

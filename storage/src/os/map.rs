@@ -16,7 +16,7 @@ use bytes::Bytes;
 #[cfg(target_os = "linux")]
 use memmap2::{Advice, Mmap};
 
-use crate::fs::MappedFile;
+use crate::fs::{Inode, MappedFile};
 
 /// The pages of a map count as resident memory once they were read, so a longer file is not mapped.
 #[cfg(target_os = "linux")]
@@ -75,28 +75,32 @@ impl MappedFile for PopulateOnReadMmap {
             None => Err(error),
         }
     }
+
+    fn inode(&self) -> Option<Inode> {
+        self.1.as_ref().map(|reopener| reopener.1)
+    }
 }
 
 /// The name and inode of a mapped file, which holds no descriptor.
 #[cfg(target_os = "linux")]
-struct MappedFileReopener(std::path::PathBuf, (u64, u64));
+struct MappedFileReopener(std::path::PathBuf, Inode);
 
 #[cfg(target_os = "linux")]
 impl MappedFileReopener {
     fn of(file: &File) -> Option<Self> {
         let path = std::fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file)));
-        Some(Self(path.ok()?, Self::inode(file)?))
-    }
-
-    fn inode(file: &File) -> Option<(u64, u64)> {
-        use std::os::unix::fs::MetadataExt;
-        file.metadata().ok().map(|found| (found.dev(), found.ino()))
+        Some(Self(path.ok()?, inode(file)?))
     }
 
     /// The same file, if it still has its name.
     fn reopen(&self) -> Option<File> {
-        File::open(&self.0).ok().filter(|file| Self::inode(file) == Some(self.1))
+        File::open(&self.0).ok().filter(|file| inode(file) == Some(self.1))
     }
+}
+
+pub(super) fn inode(file: &File) -> Option<Inode> {
+    use std::os::unix::fs::MetadataExt;
+    file.metadata().ok().map(|found| (found.dev(), found.ino()))
 }
 
 /// The fallback: positioned reads, at the cost of one open descriptor per file.
@@ -121,6 +125,10 @@ impl MappedFile for PreadFallbackForMmap {
         let mut bytes = vec![0; length.min(self.length.saturating_sub(offset))];
         self.file.read_exact_at(&mut bytes, offset as u64)?;
         Ok(bytes.into())
+    }
+
+    fn inode(&self) -> Option<Inode> {
+        inode(&self.file)
     }
 }
 

@@ -81,6 +81,10 @@ impl File for OsFile {
         }
     }
 
+    fn inode(&self) -> Option<crate::fs::Inode> {
+        map::inode(&self.0)
+    }
+
     fn map(&self) -> io::Result<Bytes> {
         let mapped = map::map_file(self.0.try_clone()?)?;
         mapped.read(0, mapped.len())

@@ -150,7 +150,7 @@ fn check_marked_end_is_reached(walked: &WalkedLog) -> Result<(), OpenError> {
     let Some(marked) = walked.marked_end.filter(|marked| *marked > walked.end) else { return Ok(()) };
     let what = format!(
         "the log ends here, but went on to {marked} when it was last stopped; if this is a copy, copy every file again, whatever \
-         its size and time"
+         its size and time, into an empty directory: a file `end-…` of a later moment must not stay"
     );
     Err(OpenError::damaged(&walked.tail.path, walked.end.offset(), what))
 }

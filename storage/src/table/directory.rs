@@ -113,14 +113,14 @@ impl<F: Fs> TableDir<F> {
     }
 
     /// Writes the held files again that another program has deleted.
-    fn rewrite_missing_files(&self, listed: &[String]) -> Result<(), SnapshotError> {
+    fn rewrite_missing_files(&self) -> Result<(), SnapshotError> {
         let Some(guard) = &self.guard else { return Ok(()) };
-        if guard.held.names().iter().all(|name| listed.contains(name)) {
+        let lost = guard.held.lost_names(&self.fs, &self.path);
+        if lost.is_empty() {
             return Ok(());
         }
-        let rewritten = guard
-            .check_same_directory()
-            .and_then(|()| guard.held.rewrite_missing(&self.fs, &self.path, listed));
+        let rewritten =
+            guard.check_same_directory().and_then(|()| guard.held.rewrite(&self.fs, &self.path, &lost));
         rewritten.map_err(|failed| match failed.lacks_space() {
             true => SnapshotError::NoSpace { path: failed.path, source: failed.source },
             false => SnapshotError::Io { op: failed.op, path: failed.path, source: failed.source },
@@ -248,7 +248,7 @@ impl<F: Fs> TableDir<F> {
     /// [`SnapshotError::Missing`] if a needed table is gone, and then nothing was unlinked. Or a call has failed.
     pub fn unlink_obsolete(&self, recorded: u64, needs_tables: bool) -> Result<bool, SnapshotError> {
         let listed = self.list_files()?;
-        self.rewrite_missing_files(&listed)?;
+        self.rewrite_missing_files()?;
         let names = self.with_held_tables(listed);
         let needed = if needs_tables { self.cover(&names, recorded)? } else { Vec::new() };
         self.remove_dropped_marker();

@@ -84,6 +84,27 @@ fn each_deleted_file_is_written_again_and_the_log_goes_on_in_it() {
 }
 
 #[test]
+fn maintenance_and_guards_write_a_deleted_node_file_again_before_the_next_check() {
+    let fs = ModelFs::new(1);
+    let mut log = open_model(&fs).unwrap();
+    log.wal.hold_files(&[]);
+    log.hard_state(1, None);
+    let node = path_of("NODE");
+    let before = fs.peek(&node);
+    fs.remove(&node).unwrap();
+    log.entries(100, 1, 60);
+    log.sync_all();
+    assert_eq!(fs.peek(&node), before);
+    fs.remove(&node).unwrap();
+    log.wal.guard().upgrade_directory_format(crate::DataDirFormat::Fourth).unwrap();
+    let raised = fs.peek(&node);
+    assert_ne!(raised, before);
+    fs.remove(&node).unwrap();
+    log.wal.guard().check().unwrap();
+    assert_eq!(fs.peek(&node), raised);
+}
+
+#[test]
 fn files_that_were_unlinked_as_obsolete_stay_away() {
     let fs = ModelFs::new(1);
     let (mut log, tables) = log_with_every_kind_of_file(&fs);
@@ -130,6 +151,7 @@ fn a_table_that_a_listing_has_skipped_is_neither_missing_nor_written_again() {
     let (log, tables) = log_with_every_kind_of_file(&fs);
     assert_eq!(tables.with_held_tables(Vec::new()), [TableName { after: 0, through: 5 }]);
     let renames = fs.call_count_of(crate::model::FsOperation::Persist);
-    log.wal.guard().held.rewrite_missing(&fs, Path::new(DIR), &[]).unwrap();
+    let held = log.wal.guard().held;
+    held.rewrite(&fs, Path::new(DIR), &held.names()).unwrap();
     assert_eq!(fs.call_count_of(crate::model::FsOperation::Persist), renames);
 }

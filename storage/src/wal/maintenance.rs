@@ -14,7 +14,6 @@ use super::{FailureLatch, NoSpaceState, SpareSegment, Wal, WalMaintenanceProgres
 use crate::error::{StoreError, is_no_space, is_out_of_file_descriptors};
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
-use crate::node_file;
 use crate::segment::{self, IoFailure, SEGMENT_ID_LIMIT, SegmentHeader};
 use crate::snapshot;
 use crate::types::{DiskId, Position};
@@ -33,6 +32,7 @@ struct WalMaintenanceContext<F: Fs> {
     fs: F,
     dir: PathBuf,
     disk: DiskId,
+    held: crate::held::HeldFiles,
     latch: FailureLatch,
     progress: Arc<WalMaintenanceProgress>,
     /// Held while the maintenance job runs, even when the log is dropped meanwhile.
@@ -124,6 +124,7 @@ impl<F: Fs> Wal<F> {
             fs: self.fs.clone(),
             dir: self.dir.clone(),
             disk: self.disk,
+            held: self.held.clone(),
             latch: self.latch.clone(),
             progress: self.progress.clone(),
             _lock: lock,
@@ -233,16 +234,12 @@ impl<F: Fs> WalMaintenanceJob<F> {
 impl<F: Fs> WalMaintenanceContext<F> {
     fn run(&self, work: WalMaintenanceWork<F>) -> Result<WalMaintenanceOutcome<F>, StoreError> {
         self.latch.check()?;
-        let done = node_file::read_node_file_checking_disk_id(&self.fs, &self.dir, self.disk).and_then(
-            |_| match work {
-                WalMaintenanceWork::Spare { id, sizes, source } => {
-                    self.provide_spare_segment(id, &sizes, source)
-                }
-                WalMaintenanceWork::Purge { start, base, keep } => self.purge(start, base, keep),
-                WalMaintenanceWork::Release(kept) => self.unlink_recyclable_segments(kept),
-                WalMaintenanceWork::Discard(id) => self.unlink_stale_spare(id),
-            },
-        );
+        let done = self.held.check_same_directory(&self.fs, &self.dir, self.disk).and_then(|()| match work {
+            WalMaintenanceWork::Spare { id, sizes, source } => self.provide_spare_segment(id, &sizes, source),
+            WalMaintenanceWork::Purge { start, base, keep } => self.purge(start, base, keep),
+            WalMaintenanceWork::Release(kept) => self.unlink_recyclable_segments(kept),
+            WalMaintenanceWork::Discard(id) => self.unlink_stale_spare(id),
+        });
         match done {
             Err(failed) if is_transient_shortage(&failed) => {
                 let IoFailure { op, path, source, .. } = failed;

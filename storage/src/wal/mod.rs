@@ -38,7 +38,7 @@ use crate::error::StoreError;
 use crate::fs::Fs;
 use crate::held::HeldFiles;
 use crate::lsn::{Lsn, SegmentId};
-use crate::node_file::{self, DataDirFormat, NodeFile};
+use crate::node_file::{DataDirFormat, NodeFile};
 use crate::options::{ENTRY_PAYLOAD_BYTES_MAX, WalOptions};
 use crate::record::ChecksumSeed;
 use crate::segment::sealed::{EntryOffsetTable, SealedSegment};
@@ -186,7 +186,28 @@ impl<F: Fs> DirGuard<F> {
     }
 
     pub(crate) fn check_same_directory(&self) -> Result<(), IoFailure> {
-        node_file::read_node_file_checking_disk_id(&self.fs, &self.dir, self.disk).map(|_| ())
+        self.held.check_same_directory(&self.fs, &self.dir, self.disk)
+    }
+
+    /// Has the small file `name` written again with `content` if another program deletes it.
+    #[doc(hidden)]
+    pub fn hold_small_file(&self, name: &str, content: Vec<u8>) {
+        self.held.hold(name.into(), Arc::new(bytes::Bytes::from(content)));
+    }
+
+    /// Runs `replace`, which gives the small file `name` this `content`, and then [holds](Self::hold_small_file) that.
+    ///
+    /// # Errors
+    /// Those of `replace`.
+    #[doc(hidden)]
+    pub fn replace_small_file(
+        &self,
+        name: &str,
+        content: &[u8],
+        replace: impl FnOnce() -> io::Result<()>,
+    ) -> io::Result<()> {
+        let _naming = self.held.lock_naming();
+        replace().inspect(|()| self.hold_small_file(name, content.into()))
     }
 
     /// Upgrades the directory to at least `format` now, as [`Wal::set_format_upgrade_callback`] does before an entry.
@@ -194,15 +215,14 @@ impl<F: Fs> DirGuard<F> {
     /// # Errors
     /// The disk has failed, or the directory was replaced.
     pub fn upgrade_directory_format(&self, format: DataDirFormat) -> Result<(), SnapshotError> {
-        self.held.raise_format(format);
-        node_file::raise_directory_format(&self.fs, &self.dir, self.disk, format)
+        self.held
+            .raise_format(&self.fs, &self.dir, self.disk, format)
             .map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io { op, path, source })
     }
 
     /// As `check_same_directory`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
     pub(crate) fn check_and_upgrade_to_format_2(&self) -> Result<(), IoFailure> {
-        self.held.raise_format(DataDirFormat::Configurations);
-        node_file::raise_directory_format(&self.fs, &self.dir, self.disk, DataDirFormat::Configurations)
+        self.held.raise_format(&self.fs, &self.dir, self.disk, DataDirFormat::Configurations)
     }
 }
 
@@ -297,8 +317,8 @@ impl<F: Fs> Wal<F> {
         self.queue.push(number, batch, self.options.payload_max)?;
         if format > self.format {
             self.format = format;
-            self.held.raise_format(format);
-            node_file::raise_directory_format(&self.fs, &self.dir, self.disk, format)
+            self.held
+                .raise_format(&self.fs, &self.dir, self.disk, format)
                 .map_err(|IoFailure { op, path, source, .. }| self.latch.fail(op, &path, 0, source))?;
         }
         Ok(())

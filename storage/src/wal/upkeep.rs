@@ -1,8 +1,7 @@
-//! Keeps the directory of an open log whole: files that another program has deleted are written again, and an orderly stop
+//! Keeps the directory of an open log whole: files that another program has deleted or replaced are written again, and an orderly stop
 //! leaves its [mark](crate::stop_mark).
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,10 +9,9 @@ use bytes::Bytes;
 use super::Wal;
 use super::maintenance::is_transient_shortage;
 use crate::error::StoreError;
-use crate::fs::{Fs, MappedFile};
+use crate::fs::{File, Fs, Inode, MappedFile};
 use crate::held::{self, OpenFile};
 use crate::lsn::SegmentId;
-use crate::node_file::{self, NODE_FILE_NAME, NodeFile};
 use crate::segment::sealed::SealedSegment;
 use crate::segment::{self, IoFailure};
 use crate::types::SnapshotId;
@@ -21,8 +19,6 @@ use crate::{snapshot, stop_mark};
 
 /// The state of a log that [holds its files](Wal::hold_files).
 pub(super) struct Upkeep {
-    /// `NODE`, as it was last read.
-    node: NodeFile,
     snapshot: Option<SnapshotId>,
     /// A file is missing, and could not be written again yet.
     lacks_file: bool,
@@ -38,6 +34,10 @@ impl MappedFile for HeldSegment {
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
         self.0.file().read(offset, length)
     }
+
+    fn inode(&self) -> Option<Inode> {
+        self.0.file().inode()
+    }
 }
 
 impl<F: Fs> Wal<F> {
@@ -45,7 +45,8 @@ impl<F: Fs> Wal<F> {
     /// more descriptor. `sealed` are the segments that the open has returned.
     #[doc(hidden)]
     pub fn hold_files(&mut self, sealed: &[Arc<SealedSegment>]) {
-        self.upkeep = Some(Upkeep { node: self.node_at_open, snapshot: None, lacks_file: false });
+        self.upkeep = Some(Upkeep { snapshot: None, lacks_file: false });
+        self.held.hold_node_file(self.node_at_open.with_format_at_least(self.format));
         sealed.iter().for_each(|segment| self.hold_segment(segment));
         self.hold_snapshot();
     }
@@ -81,18 +82,18 @@ impl<F: Fs> Wal<F> {
         self.upkeep.as_ref().is_some_and(|upkeep| upkeep.lacks_file)
     }
 
-    /// Writes the held files again that another program has deleted, the directory's tables included. Usually that costs one
-    /// listing of the directory.
+    /// Writes the held files again that another program has deleted or replaced, the directory's tables included. Usually
+    /// that only opens each of them.
     ///
     /// # Errors
     /// [`StoreError::Io`]: the directory was emptied or replaced, or the disk has failed. That is final.
     #[doc(hidden)]
     pub fn rewrite_missing_files(&mut self) -> Result<(), StoreError> {
         self.latch.check()?;
-        let Some(listed) = self.upkeep.as_ref().and_then(|_| self.fs.list(&self.dir).ok()) else {
+        if self.upkeep.is_none() {
             return Ok(());
-        };
-        let lacks_file = match self.rewrite_unlisted_files(&listed) {
+        }
+        let lacks_file = match self.rewrite_lost_files() {
             Ok(()) => false,
             Err(failed) if failed.lacks_space() || is_transient_shortage(&failed) => {
                 if !self.lacks_file() {
@@ -110,41 +111,21 @@ impl<F: Fs> Wal<F> {
         Ok(())
     }
 
-    fn rewrite_unlisted_files(&mut self, listed: &[String]) -> Result<(), IoFailure> {
-        self.rewrite_node_file(listed)?;
-        let is_gone =
-            |path: &Path| !listed.iter().any(|name| path.ends_with(name)) && held::is_missing(&self.fs, path);
+    fn rewrite_lost_files(&mut self) -> Result<(), IoFailure> {
+        match self.held.check_same_directory(&self.fs, &self.dir, self.disk) {
+            // Nothing is known to be lost, and the next check may have a descriptor.
+            Err(failed) if is_transient_shortage(&failed) && !self.lacks_file() => return Ok(()),
+            checked => checked?,
+        }
         let spares = self.spares.iter_mut().map(|spare| (spare.header, &mut spare.file));
         for (header, file) in spares.chain([(self.active.header, &mut self.active.file)]) {
             let path = self.dir.join(segment::file_name(header.id));
-            if is_gone(&path) {
+            if held::is_lost(&self.fs, &path, file.inode()) {
                 let read = |offset, length| held::read_bytes(file, offset, length);
                 *file = held::rewrite(&self.fs, &self.dir, &path, header.capacity, read)?;
             }
         }
-        self.held.rewrite_missing(&self.fs, &self.dir, listed)
-    }
-
-    /// A directory that has lost `NODE` and all segments was emptied on purpose, and stays empty.
-    fn rewrite_node_file(&mut self, listed: &[String]) -> Result<(), IoFailure> {
-        let Some(upkeep) = &mut self.upkeep else { return Ok(()) };
-        if let Ok(node) = node_file::read_node_file(&self.fs, &self.dir)
-            && node.disk == self.disk
-        {
-            upkeep.node = node;
-            return Ok(());
-        }
-        let path = self.dir.join(NODE_FILE_NAME);
-        let has_segment = listed.iter().any(|name| segment::parse_file_name(name).is_some());
-        if has_segment && held::is_missing(&self.fs, &path) {
-            tracing::warn!(path = %path.display(), "another program has deleted this file: it is written again");
-            return node_file::write_node_file(
-                &self.fs,
-                &self.dir,
-                &upkeep.node.with_format_at_least(self.held.raise_format(self.format)),
-            );
-        }
-        node_file::read_node_file_checking_disk_id(&self.fs, &self.dir, self.disk).map(drop)
+        self.held.rewrite(&self.fs, &self.dir, &self.held.lost_names(&self.fs, &self.dir))
     }
 
     /// Ends a run in order: syncs the last witness, and marks where the log ends, so that no later open takes a part of it
@@ -159,8 +140,10 @@ impl<F: Fs> Wal<F> {
             let source = io::ErrorKind::StorageFull.into();
             return Err(self.latch.fail("write again a deleted file in", &self.dir, 0, source));
         }
-        let marked = node_file::read_node_file_checking_disk_id(&self.fs, &self.dir, self.disk)
-            .and_then(|_| stop_mark::write(&self.fs, &self.dir, self.disk, self.durable));
+        let marked = self
+            .held
+            .check_same_directory(&self.fs, &self.dir, self.disk)
+            .and_then(|()| stop_mark::write(&self.fs, &self.dir, self.disk, self.durable));
         if let Err(IoFailure { path, source, .. }) = marked {
             tracing::warn!(path = %path.display(), error = %source, "the log is durable, but its end could not be marked");
         }

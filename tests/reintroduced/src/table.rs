@@ -48,7 +48,8 @@ mod tests {
     fn bug_numbers_are_consecutive() {
         let numbers: Vec<u32> =
             parse_bug_table().map(|bugs| bugs.iter().map(|bug| bug.number).collect()).unwrap_or_default();
-        assert_eq!(numbers, (1..=131).collect::<Vec<u32>>());
+        assert_eq!(numbers, (1..=numbers.len() as u32).collect::<Vec<u32>>());
+        assert!(numbers.len() >= 137);
     }
 
     #[test]

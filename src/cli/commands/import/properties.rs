@@ -18,7 +18,8 @@ pub(super) fn read_java_properties(
     input: impl BufRead,
     sink: PairSink<'_>,
 ) -> Result<ImportFileSummary, String> {
-    let mut lines = RecordLineReader::new(input);
+    // Java escapes all but ASCII in pairs, and writes comments in Latin-1.
+    let mut lines = RecordLineReader::new(input).with_comments_in_any_encoding(b"#!");
     let mut first_unlike_env = None;
     let mut first_without_separator = None;
     while let Some((line, text)) = read_logical_line(&mut lines)? {

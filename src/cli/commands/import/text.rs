@@ -10,11 +10,17 @@ pub(super) struct RecordLineReader<R> {
     count: usize,
     /// The first line of the current record.
     first: usize,
+    /// A record that begins with one of these is a comment, and may have any encoding.
+    comment_starts: &'static [u8],
 }
 
 impl<R: BufRead> RecordLineReader<R> {
     pub(super) fn new(input: R) -> Self {
-        Self { input, count: 0, first: 1 }
+        Self { input, count: 0, first: 1, comment_starts: b"" }
+    }
+
+    pub(super) fn with_comments_in_any_encoding(self, comment_starts: &'static [u8]) -> Self {
+        Self { comment_starts, ..self }
     }
 
     /// The number of lines read.
@@ -39,7 +45,11 @@ impl<R: BufRead> RecordLineReader<R> {
             0 => return Ok(false),
             _ => self.count = number,
         }
-        let line = String::from_utf8(line).map_err(|_| not_utf8_message(number))?;
+        let start = line.trim_ascii_start().first();
+        let line = match record.is_empty() && start.is_some_and(|start| self.comment_starts.contains(start)) {
+            true => String::from_utf8_lossy(&line).into_owned(),
+            false => String::from_utf8(line).map_err(|_| not_utf8_message(number))?,
+        };
         record.push_str(line.strip_prefix('\u{feff}').filter(|_| number == 1).unwrap_or(&line));
         Ok(true)
     }

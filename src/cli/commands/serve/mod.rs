@@ -73,7 +73,7 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
         http.iter().for_each(|http| http.show(Some(node.monitor())));
         let _redis = serve_redis(&node, redis.as_ref(), report).await?;
         report(&format!("{SERVE_LISTENING_MESSAGE} {listen}"));
-        startup_hint.iter().for_each(|message| output::print_note(message));
+        startup_hint.iter().flatten().for_each(|message| output::print_note(message));
 
         let ready = async || {
             retry_while_progressing(

@@ -168,8 +168,11 @@ impl Replica {
         if let Some(damage) = TableDamage::from_read_error(error) {
             self.on_needed_block_damaged(damage, host);
             sometimes!("a cold read hit a damaged table");
-            // If the node stops for this, the next attempt learns why.
-            return if self.tables.awaits_repair() { self.not_serving_refusal() } else { Refusal::Busy };
+            return match &self.fault {
+                Some(fault) => Refusal::NotServing { leader: None, why: format!("the node stops: {fault}") },
+                None if self.tables.awaits_repair() => self.not_serving_refusal(),
+                None => Refusal::Busy,
+            };
         }
         sometimes!("a cold read failed");
         tracing::warn!(error = chain(error), "a table could not be read; the client tries again");

@@ -120,8 +120,9 @@ impl TableCluster {
         self.run_ticks_with_reports(200);
         let transfer = self.take_transfer();
         let BackgroundJob::SendSnapshot { snapshot, .. } = transfer else { panic!("{transfer:?}") };
-        for _ in 0..8 {
-            self.fill_tree();
+        // The leader keeps as much log as the map has bytes, so the log must outgrow the map.
+        for _ in 0..32 {
+            self.write(put("z", &"x".repeat(TREE_BYTES)));
             self.run_ticks_with_reports(5);
         }
         self.run_job(self.leader, transfer);

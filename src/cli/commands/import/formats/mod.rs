@@ -146,6 +146,7 @@ impl ImportFormat {
         Ok(match (text.chars().next(), unsupported::unsupported_format_advice_by_extension(name)) {
             _ if ends(&[".csv", ".tsv"]) => Self::Csv,
             _ if ends(&[".jsonl", ".ndjson"]) || pairs::starts_like_export(head) => Self::Jsonl,
+            (Some('['), _) if ends(&[".properties"]) && other.is_none() => Self::Properties,
             (Some('{'), _) if is_etcd => Self::Etcd,
             (Some('{'), _) => Self::Json,
             (Some('['), _) if other.is_none() => Self::Consul,

@@ -225,6 +225,9 @@ fn properties_are_read_as_java_writes_them_under_any_name() {
     for name in ["-", "app.conf"] {
         assert_eq!(read(name, stored, &ImportOptions::default()).as_deref(), Ok("url=db://x|hi=Grüße\t😀\n"));
     }
+    let (pairs, _) = read_pairs("a.properties", b"#f\xfcr\n[x]=1\n", &ImportOptions::default()).unwrap();
+    assert_eq!(&pairs[0].key[..], b"[x]");
+    assert_eq!(read("a.properties", "[x]=1\n", &ImportOptions::default()).as_deref(), Ok("[x]=1"));
     let typed = "# no \\\nhosts=a,\\\r\n    # b\\\\\nbare\nkey value\nlast=\\";
     let found = read("app.properties.bak", typed, &ImportOptions::default());
     assert_eq!(found.as_deref(), Ok("hosts=a,# b\\|bare=|key=value|last="));
