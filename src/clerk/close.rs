@@ -49,7 +49,7 @@ impl Clerk {
     pub(super) fn explain_stop(&self, error: Error) -> Error {
         match self.shared.node_failure.get() {
             Some(failure)
-                if matches!(error, Error::Stopped)
+                if matches!(error, Error::Stopped | Error::NotReady { .. })
                     && !self.shared.is_closed()
                     && (self.is_private || self.shared.has_no_server_left()) =>
             {

@@ -109,7 +109,8 @@ const GZIP_FILES: [(&str, &str); 3] =
     [("raftmap", "flate2"), ("flate2", "miniz_oxide"), ("flate2", "zlib-rs")];
 
 /// The readers of backups and of the files that the command is given.
-const GZIP_READERS: &[&str] = &["tests/tidy/", "src/gzip.rs", "src/source.rs", "src/cli/args/", "src/cli/commands/import/"];
+const GZIP_READERS: &[&str] =
+    &["tests/tidy/", "src/gzip.rs", "src/source.rs", "src/cli/args/", "src/cli/commands/import/"];
 
 pub(crate) fn find_gzip_uses(source: &Source) -> Vec<String> {
     if GZIP_READERS.iter().any(|place| source.path.starts_with(place)) {

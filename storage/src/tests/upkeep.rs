@@ -89,6 +89,8 @@ fn maintenance_and_guards_write_a_deleted_node_file_again_before_the_next_check(
     let mut log = open_model(&fs).unwrap();
     log.wal.hold_files(&[]);
     log.hard_state(1, None);
+    log.entries(100, 1, 60);
+    log.sync_all();
     let node = path_of("NODE");
     let before = fs.peek(&node);
     fs.remove(&node).unwrap();

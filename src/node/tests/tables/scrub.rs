@@ -155,7 +155,10 @@ fn a_sole_node_reports_a_damaged_block_and_stops_only_when_a_read_needs_the_bloc
     let Err(StopReason::Storage(why)) = replica.advance(now, host) else { panic!("the node still serves") };
     assert!(why.starts_with("/d/table-") && why.ends_with("restore the map from a backup"), "{why}");
     let refusal = cluster.take_response(read);
-    assert!(matches!(&refusal, Some(Err(Refusal::NotServing { why: told, .. })) if told.ends_with(&why)), "{refusal:?}");
+    assert!(
+        matches!(&refusal, Some(Err(Refusal::NotServing { why: told, .. })) if told.ends_with(&why)),
+        "{refusal:?}"
+    );
 }
 
 #[test]
