@@ -5,9 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::table::{
-    PairsOrTombstonesPart, SalvagedTableItem, TableError, TableRecord, next_possible_key,
-};
+use raftmap_storage::table::{SalvagedTableItem, TableError, TablePart, TableRecord, next_possible_key};
 use raftmap_storage::types::Entry;
 
 use super::export::ExportedItem;
@@ -94,7 +92,7 @@ impl DamageTolerantReplay {
                     let time_passed = self.log_time.0.saturating_sub(map.log_time().0);
                     let has_expired =
                         self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
-                    match is_newest && part == PairsOrTombstonesPart::Pairs && !is_in_doubt && !has_expired {
+                    match is_newest && part == TablePart::Pairs && !is_in_doubt && !has_expired {
                         true => visit(ExportedItem::Pair { key: &key, value: &value, version, ttl }),
                         false => Ok(()),
                     }
@@ -145,7 +143,7 @@ type RemainingRemnants<'a> = Box<dyn Iterator<Item = Result<SalvagedTableItem, T
 
 /// One part of one layer.
 struct LayerSalvageCursor<'a> {
-    part: PairsOrTombstonesPart,
+    part: TablePart,
     /// 0 for the newest layer.
     age: usize,
     first: Option<SalvagedTableItem>,
@@ -171,7 +169,7 @@ impl LayerSalvageCursor<'_> {
 /// The inputs of a map whose tree is empty.
 fn layer_cursors(map: &StateMachine) -> Result<Vec<LayerSalvageCursor<'_>>, TableError> {
     let mut inputs = Vec::new();
-    for part in [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones] {
+    for part in [TablePart::Pairs, TablePart::Tombstones] {
         let frozen = map.frozen().into_iter().flat_map(|frozen| frozen.records());
         let frozen = frozen.filter(move |record| record.part == part).map(
             |TableRecord { key, value, version, .. }| {

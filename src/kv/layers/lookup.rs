@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use raftmap_storage::table::{self, DiskWaitPolicy, PairsOrTombstonesPart, Table};
+use raftmap_storage::table::{self, DiskWaitPolicy, Table, TablePart};
 
 use super::{ReadResult, StorageLayers};
 use crate::kv::snapshot::format::StoredPair;
@@ -63,9 +63,9 @@ impl StorageLayers {
         }
         // Tombstones matter only above a pair, so a new key costs one filter a table.
         for (at, table) in self.older.tables.iter().enumerate().rev() {
-            let Some(found) = table.get(PairsOrTombstonesPart::Pairs, key, self.access)? else { continue };
+            let Some(found) = table.get(TablePart::Pairs, key, self.access)? else { continue };
             for newer in &self.older.tables[at + 1..] {
-                if newer.get(PairsOrTombstonesPart::Tombstones, key, self.access)?.is_some() {
+                if newer.get(TablePart::Tombstones, key, self.access)?.is_some() {
                     return Ok(None);
                 }
             }

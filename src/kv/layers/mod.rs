@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_storage::table::{
-    DiskWaitPolicy, PairsOrTombstonesPart, RECORD_OVERHEAD_BYTES, Table, TableError, TableName, TableRecord,
+    DiskWaitPolicy, RECORD_OVERHEAD_BYTES, Table, TableError, TableName, TablePart, TableRecord,
 };
 
 pub(super) use self::lookup::FoundPair;
@@ -63,8 +63,7 @@ pub struct FrozenTree {
 
 impl ImmutableLayers {
     fn new(frozen: Option<FrozenTree>, tables: Vec<Table>) -> Arc<Self> {
-        let of_tables =
-            tables.iter().filter_map(|table| Some(&table.key_range(PairsOrTombstonesPart::Pairs)?.1[..]));
+        let of_tables = tables.iter().filter_map(|table| Some(&table.key_range(TablePart::Pairs)?.1[..]));
         let of_frozen = frozen.iter().filter_map(|frozen| Some(frozen.pairs.descending(None).next()?.1.key));
         let last_key = Bytes::copy_from_slice(of_tables.chain(of_frozen).max().unwrap_or_default());
         Arc::new(Self { frozen, tables, last_key })
@@ -107,16 +106,16 @@ impl FrozenTree {
 
     /// The records of its table, each part in key order.
     pub fn records(&self) -> impl Iterator<Item = TableRecord<'_>> {
-        [(PairsOrTombstonesPart::Pairs, &self.pairs), (PairsOrTombstonesPart::Tombstones, &self.tombstones)]
-            .into_iter()
-            .flat_map(|(part, tree)| {
+        [(TablePart::Pairs, &self.pairs), (TablePart::Tombstones, &self.tombstones)].into_iter().flat_map(
+            |(part, tree)| {
                 tree.ascending(&[]).map(move |(_, it)| TableRecord {
                     part,
                     key: it.key,
                     value: it.value,
                     version: it.version,
                 })
-            })
+            },
+        )
     }
 }
 

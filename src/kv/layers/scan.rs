@@ -6,8 +6,7 @@
 
 use bytes::Bytes;
 use raftmap_storage::table::{
-    Direction, DiskWaitPolicy, PairsOrTombstonesPart, ScanSkipHint, Table, TableCursor, TableError,
-    TableRecord,
+    Direction, DiskWaitPolicy, ScanSkipHint, Table, TableCursor, TableError, TablePart, TableRecord,
 };
 
 use super::{ReadResult, StorageLayers};
@@ -83,7 +82,7 @@ impl<'a> MergedScan<'a> {
                 .extend(tombstones.page_for(start).map(|_| (age, LayerTombstoneCursor::Tree(tombstones))));
         }
         for (age, table) in (2..).zip(layers.older.tables.iter().rev()) {
-            if let Some(mut cursor) = scan.cursor_if_overlapping(table, PairsOrTombstonesPart::Pairs) {
+            if let Some(mut cursor) = scan.cursor_if_overlapping(table, TablePart::Pairs) {
                 match (direction, end) {
                     (Direction::Ascending, _) => cursor.seek(start)?,
                     (Direction::Descending, Some(end)) => seek_past(&mut cursor, end)?,
@@ -91,7 +90,7 @@ impl<'a> MergedScan<'a> {
                 }
                 scan.sources.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Table(cursor, None) }));
             }
-            let tombstones = scan.cursor_if_overlapping(table, PairsOrTombstonesPart::Tombstones);
+            let tombstones = scan.cursor_if_overlapping(table, TablePart::Tombstones);
             scan.tombstones
                 .extend(tombstones.map(|cursor| (age, LayerTombstoneCursor::Table(cursor.into()))));
         }
@@ -101,7 +100,7 @@ impl<'a> MergedScan<'a> {
     }
 
     /// A cursor, if the part may have keys in the range.
-    fn cursor_if_overlapping(&self, table: &Table, part: PairsOrTombstonesPart) -> Option<TableCursor> {
+    fn cursor_if_overlapping(&self, table: &Table, part: TablePart) -> Option<TableCursor> {
         let (first, last) = table.key_range(part)?;
         let overlaps = **last >= *self.start && self.end.is_none_or(|end| **first < *end);
         overlaps.then(|| TableCursor::new(table.clone(), part, self.direction, self.layers.access))

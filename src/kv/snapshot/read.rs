@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmap_storage::table::{PairsOrTombstonesPart, RECORD_OVERHEAD_BYTES, Table, TableRecord};
+use raftmap_storage::table::{RECORD_OVERHEAD_BYTES, Table, TablePart, TableRecord};
 use raftmap_storage::types::Position;
 use thiserror::Error;
 
@@ -468,7 +468,7 @@ impl SnapshotDecoder {
         if self.is_for_tables {
             self.pairs.count_without_storing(pair);
             pass(TableRecord {
-                part: PairsOrTombstonesPart::Pairs,
+                part: TablePart::Pairs,
                 key: pair.key,
                 value: pair.value,
                 version: pair.version,

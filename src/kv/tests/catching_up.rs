@@ -11,8 +11,7 @@ use raftmap_storage::model::{ModelFs, PowerCutEffect};
 use raftmap_storage::random::SplitMix64;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{
-    BlockCache, MergedTableView, PairsOrTombstonesPart, Table, TableDir, TableName, TableRecord,
-    TombstonePolicy,
+    BlockCache, MergedTableView, Table, TableDir, TableName, TablePart, TableRecord, TombstonePolicy,
 };
 use raftmap_storage::types::DiskId;
 
@@ -40,7 +39,7 @@ struct Snapshot {
 /// Another member's changes, on their way.
 struct Transfer {
     name: TableName,
-    records: Vec<(PairsOrTombstonesPart, Vec<u8>, Vec<u8>, u64)>,
+    records: Vec<(TablePart, Vec<u8>, Vec<u8>, u64)>,
     snapshot: Snapshot,
 }
 

@@ -21,7 +21,7 @@ use bytes::{BufMut, Bytes};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, SnapshotFileReceiver};
 use raftmap_storage::table::{
-    MergedRecordCursor, MergedTableView, PairsOrTombstonesPart, TableDir, TableName, TableRecord, TableWriter,
+    MergedRecordCursor, MergedTableView, TableDir, TableName, TablePart, TableRecord, TableWriter,
 };
 
 use super::load::{SnapshotLoadError, check_snapshot_position};
@@ -240,7 +240,7 @@ impl SnapshotStreamEncoder {
             let put = |TableRecord { part, key, value, version }: TableRecord<'_>| {
                 buffer.put_u64_le(version);
                 buffer.put_u32_le(key.len() as u32);
-                buffer.put_u32_le(if part == PairsOrTombstonesPart::Pairs {
+                buffer.put_u32_le(if part == TablePart::Pairs {
                     value.len() as u32
                 } else {
                     TOMBSTONE_VALUE_LENGTH
@@ -362,11 +362,11 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             "the version of a record",
         )?;
         ensure_stream_is_valid(
-            part == PairsOrTombstonesPart::Pairs || self.name.after > 0,
+            part == TablePart::Pairs || self.name.after > 0,
             "a tombstone in a whole map",
         )?;
         key.clone_into(&mut self.last_key);
-        if part == PairsOrTombstonesPart::Pairs {
+        if part == TablePart::Pairs {
             self.pairs = (self.pairs.0 + 1, self.pairs.1 + (key.len() + value.len()) as u64);
         }
         self.longest_key_and_value =
@@ -414,9 +414,9 @@ fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<TableRecord<'a>
     let header = u128::from_le_bytes(*header);
     let (version, key_length, value_length) = (header as u64, (header >> 64) as u32, (header >> 96) as u32);
     let (part, value_length) = if value_length == TOMBSTONE_VALUE_LENGTH {
-        (PairsOrTombstonesPart::Tombstones, 0)
+        (TablePart::Tombstones, 0)
     } else {
-        (PairsOrTombstonesPart::Pairs, value_length as usize)
+        (TablePart::Pairs, value_length as usize)
     };
     ensure_stream_is_valid(
         key_length as usize <= STREAM_RECORD_KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,

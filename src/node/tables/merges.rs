@@ -6,7 +6,7 @@
 //!
 //! Only tables up to the recorded snapshot are merged. A second merge may run beside a long one, on newer tables.
 
-use raftmap_storage::table::{PairsOrTombstonesPart, Table, TableName, TombstonePolicy};
+use raftmap_storage::table::{Table, TableName, TablePart, TombstonePolicy};
 use raftmap_storage::types::{Entry, Index};
 
 use super::flushes::tables_through;
@@ -329,7 +329,7 @@ fn oldest_tombstone_bytes(map: &StateMachine) -> u64 {
 }
 
 fn tombstone_bytes(tables: &[Table]) -> u64 {
-    tables.iter().map(|table| table.record_bytes_of(PairsOrTombstonesPart::Tombstones)).sum()
+    tables.iter().map(|table| table.record_bytes_of(TablePart::Tombstones)).sum()
 }
 
 pub(super) fn record_bytes(tables: &[Table]) -> u64 {
@@ -340,10 +340,7 @@ pub(super) fn record_bytes(tables: &[Table]) -> u64 {
 fn three_key_ranges_overlap(tables: &[Table]) -> bool {
     let ranges: Vec<_> = tables
         .iter()
-        .flat_map(|table| {
-            [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones]
-                .map(|part| table.key_range(part))
-        })
+        .flat_map(|table| [TablePart::Pairs, TablePart::Tombstones].map(|part| table.key_range(part)))
         .flatten()
         .collect();
     ranges

@@ -9,7 +9,7 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 use raftmap_storage::snapshot::SnapshotFileReader;
-use raftmap_storage::table::{BlockCache, PairsOrTombstonesPart, TableDir, TableName};
+use raftmap_storage::table::{BlockCache, TableDir, TableName, TablePart};
 
 use super::*;
 use crate::kv::{Transact, Transaction, WriteBatch};
@@ -484,8 +484,7 @@ fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
 #[test]
 fn an_idle_node_merges_once_its_disk_has_room_again() {
     let mut cluster = TableCluster::sole_node(TableSizeLimits { slack_bytes: 0, ..small_table_sizes() });
-    let filler =
-        cluster.replica(0).map().tables()[0].key_range(PairsOrTombstonesPart::Pairs).unwrap().1.clone();
+    let filler = cluster.replica(0).map().tables()[0].key_range(TablePart::Pairs).unwrap().1.clone();
     cluster.write(Command::Delete { key: filler });
     let snapshot = cluster.take_job(0, is_snapshot_job).expect("the map has shrunk");
     cluster.run_job(0, snapshot);

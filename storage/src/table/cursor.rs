@@ -8,7 +8,7 @@ use bytes::Bytes;
 use super::block::{BlockHandle, BlockValue, TableBlock};
 use super::cache::BlockKind;
 use super::read::Table;
-use super::{DiskWaitPolicy, PairsOrTombstonesPart, TABLE_BLOCK_BYTES, TableError, TableRecord};
+use super::{DiskWaitPolicy, TABLE_BLOCK_BYTES, TableError, TablePart, TableRecord};
 
 /// The reads after a seek that go through the cache.
 const CACHED_READS_AFTER_SEEK: u32 = 4;
@@ -39,7 +39,7 @@ impl Direction {
 #[derive(Debug)]
 pub struct TableCursor {
     table: Table,
-    part: PairsOrTombstonesPart,
+    part: TablePart,
     direction: Direction,
     access: DiskWaitPolicy,
     state: TableCursorState,
@@ -69,12 +69,7 @@ enum TableCursorState {
 
 impl TableCursor {
     /// A cursor at the first record in this direction.
-    pub fn new(
-        table: Table,
-        part: PairsOrTombstonesPart,
-        direction: Direction,
-        access: DiskWaitPolicy,
-    ) -> Self {
+    pub fn new(table: Table, part: TablePart, direction: Direction, access: DiskWaitPolicy) -> Self {
         let state = if table.part_footer(part).is_some() {
             TableCursorState::Unread
         } else {

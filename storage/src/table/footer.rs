@@ -33,7 +33,7 @@ pub(super) struct TableFooter {
     pub(super) disk: DiskId,
     pub(super) name: TableName,
     pub(super) horizon: u64,
-    /// Indexed by [`Part`](super::PairsOrTombstonesPart).
+    /// Indexed by [`Part`](super::TablePart).
     pub(super) parts: [Option<PartFooter>; 2],
 }
 

@@ -3,7 +3,7 @@
 use super::cursor::{Direction, TableCursor};
 use super::name::TableName;
 use super::read::Table;
-use super::{DiskWaitPolicy, PairsOrTombstonesPart, TableError, TableRecord};
+use super::{DiskWaitPolicy, TableError, TablePart, TableRecord};
 
 /// Which tombstones a merge with the oldest table keeps. Any other merge keeps all: they hide pairs of older tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,15 +89,12 @@ impl MergedTableView {
     /// A table cannot be read.
     pub fn records_after(&self, key: &[u8]) -> Result<MergedRecordCursor, TableError> {
         let of_table = |(age, table): (usize, &Table)| {
-            [
-                (PairsOrTombstonesPart::Pairs, self.name.after),
-                (PairsOrTombstonesPart::Tombstones, self.name.after.max(self.horizon)),
-            ]
-            .map(|(part, after)| {
-                let cursor =
-                    TableCursor::new(table.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
-                Box::new(MergeInput { cursor, age, after })
-            })
+            [(TablePart::Pairs, self.name.after), (TablePart::Tombstones, self.name.after.max(self.horizon))]
+                .map(|(part, after)| {
+                    let cursor =
+                        TableCursor::new(table.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
+                    Box::new(MergeInput { cursor, age, after })
+                })
         };
         let mut inputs: Vec<_> = self.tables.iter().rev().enumerate().flat_map(of_table).collect();
         inputs.iter_mut().try_for_each(|input| input.cursor.seek(key))?;

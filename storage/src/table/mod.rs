@@ -63,7 +63,7 @@ pub const fn snapshot_needs_tables(start: &[u8]) -> bool {
 
 /// The two sorted parts of a table. No key is in both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PairsOrTombstonesPart {
+pub enum TablePart {
     /// Keys with their values and versions.
     Pairs,
     /// Removed keys. The version of each is the log index of its removal.
@@ -74,7 +74,7 @@ pub enum PairsOrTombstonesPart {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableRecord<'a> {
     /// The part that holds it.
-    pub part: PairsOrTombstonesPart,
+    pub part: TablePart,
     /// At most 64 KiB.
     pub key: &'a [u8],
     /// At most 1 MiB; empty in a tombstone.

@@ -13,7 +13,7 @@ use super::directory::TableFileDiskShare;
 use super::footer::{PartFooter, TableFooter};
 use super::name::TableName;
 use super::removed::{ScanSkipHint, ScanSkipHints};
-use super::{DiskWaitPolicy, PairsOrTombstonesPart, RECORD_OVERHEAD_BYTES, TableError};
+use super::{DiskWaitPolicy, RECORD_OVERHEAD_BYTES, TableError, TablePart};
 use crate::fs::File;
 use crate::held::OpenFile;
 use crate::media;
@@ -34,7 +34,7 @@ struct OpenTableFile {
     path: PathBuf,
     length: u64,
     footer: TableFooter,
-    /// Indexed by [`PairsOrTombstonesPart`]. That of a part without records is empty.
+    /// Indexed by [`TablePart`]. That of a part without records is empty.
     roots: [TableBlock; 2],
     cache: BlockCache,
     number: u64,
@@ -115,7 +115,7 @@ impl Table {
             removed: Mutex::default(),
             disk_use,
         };
-        for part in [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones] {
+        for part in [TablePart::Pairs, TablePart::Tombstones] {
             if let Some(root) = shared.footer.parts[part as usize].as_ref().map(|part| part.root) {
                 shared.roots[part as usize] = shared.block_of(shared.read(root)?, root)?;
             }
@@ -215,18 +215,17 @@ impl Table {
 
     /// The bytes of its keys and values, and [`RECORD_OVERHEAD_BYTES`] for each record.
     pub fn record_bytes(&self) -> u64 {
-        self.record_bytes_of(PairsOrTombstonesPart::Pairs)
-            + self.record_bytes_of(PairsOrTombstonesPart::Tombstones)
+        self.record_bytes_of(TablePart::Pairs) + self.record_bytes_of(TablePart::Tombstones)
     }
 
     /// One part's share of the [`record_bytes`](Self::record_bytes).
-    pub fn record_bytes_of(&self, part: PairsOrTombstonesPart) -> u64 {
+    pub fn record_bytes_of(&self, part: TablePart) -> u64 {
         self.part_footer(part).map_or(0, |part| part.bytes + part.records * RECORD_OVERHEAD_BYTES)
     }
 
     /// The first and the last key of a part; `None` if it has no records.
     #[inline]
-    pub fn key_range(&self, part: PairsOrTombstonesPart) -> Option<(&Bytes, &Bytes)> {
+    pub fn key_range(&self, part: TablePart) -> Option<(&Bytes, &Bytes)> {
         self.part_footer(part).map(|part| (&part.first_key, &part.last_key))
     }
 
@@ -246,7 +245,7 @@ impl Table {
     /// See [`TableError`].
     pub fn get(
         &self,
-        part: PairsOrTombstonesPart,
+        part: TablePart,
         key: &[u8],
         access: DiskWaitPolicy,
     ) -> Result<Option<FoundRecord>, TableError> {
@@ -315,7 +314,7 @@ impl Table {
     /// As [`verify`](Self::verify).
     pub fn verify_with_progress(&self, mut verified: impl FnMut(usize)) -> Result<(), SnapshotError> {
         let (TableName { after, through }, damaged) = (self.name(), |what| self.damaged(self.0.length, what));
-        for part in [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones] {
+        for part in [TablePart::Pairs, TablePart::Tombstones] {
             let (mut records, mut bytes, mut last) = (0, 0, Vec::new());
             let mut cursor =
                 TableCursor::new(self.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
@@ -340,11 +339,11 @@ impl Table {
     }
 
     #[inline]
-    pub(super) fn part_footer(&self, part: PairsOrTombstonesPart) -> Option<&PartFooter> {
+    pub(super) fn part_footer(&self, part: TablePart) -> Option<&PartFooter> {
         self.0.footer.parts[part as usize].as_ref()
     }
 
-    pub(super) fn root(&self, part: PairsOrTombstonesPart) -> &TableBlock {
+    pub(super) fn root(&self, part: TablePart) -> &TableBlock {
         &self.0.roots[part as usize]
     }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::block::{BlockValue, TableBlock};
 use super::read::Table;
-use super::{PairsOrTombstonesPart, TableError};
+use super::{TableError, TablePart};
 
 /// A piece of one part of a table.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub fn next_possible_key(key: &[u8]) -> Bytes {
 
 impl Table {
     /// See [`TableSalvageCursor`].
-    pub fn salvage_cursor(&self, part: PairsOrTombstonesPart) -> TableSalvageCursor {
+    pub fn salvage_cursor(&self, part: TablePart) -> TableSalvageCursor {
         let root = self.key_range(part).map(|(first, last)| SalvageCursorLevel {
             block: self.root(part).clone(),
             next: 0,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 
 use super::block::{BlockHandle, BlockValue};
 use super::read::Table;
-use super::{PairsOrTombstonesPart, TableError};
+use super::{TableError, TablePart};
 
 struct TableRangeScrubber<'a> {
     table: &'a Table,
@@ -33,9 +33,8 @@ impl Table {
         }
         self.check_header_and_footer()?;
         let step = TableRangeScrubber { table: self, range, window: window.into() };
-        let mut parts = [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones]
-            .into_iter()
-            .filter_map(|part| self.part_footer(part));
+        let mut parts =
+            [TablePart::Pairs, TablePart::Tombstones].into_iter().filter_map(|part| self.part_footer(part));
         parts.try_for_each(|part| step.descend(part.root, part.levels, 0))
     }
 }

@@ -26,8 +26,7 @@ fn directory(block_bytes: usize) -> TableDir<ModelFs> {
 fn write(dir: &TableDir<ModelFs>, name: TableName, records: &Records) -> Table {
     let mut writer = dir.create(name, 0).unwrap();
     for (key, (value, version)) in records {
-        let part =
-            if value.is_some() { PairsOrTombstonesPart::Pairs } else { PairsOrTombstonesPart::Tombstones };
+        let part = if value.is_some() { TablePart::Pairs } else { TablePart::Tombstones };
         writer
             .add(TableRecord { part, key, value: value.as_deref().unwrap_or_default(), version: *version })
             .unwrap();
@@ -74,17 +73,13 @@ fn random_records(random: &mut SplitMix64, name: TableName) -> Records {
 
 fn read_all(table: &Table) -> Records {
     let mut all = Records::new();
-    for part in [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones] {
+    for part in [TablePart::Pairs, TablePart::Tombstones] {
         let mut cursor =
             TableCursor::new(table.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
         while cursor.key().is_some() {
             let TableRecord { key, value, version, .. } = cursor.record().unwrap();
             assert!(
-                all.insert(
-                    key.into(),
-                    ((part == PairsOrTombstonesPart::Pairs).then(|| value.into()), version)
-                )
-                .is_none()
+                all.insert(key.into(), ((part == TablePart::Pairs).then(|| value.into()), version)).is_none()
             );
             cursor.step().unwrap();
         }
@@ -104,7 +99,7 @@ fn lookups_and_cursors_in_both_directions_agree_with_a_plain_map() {
         let pairs: Vec<_> =
             records.iter().filter(|(_, (value, _))| value.is_some()).map(|(key, _)| &key[..]).collect();
         for key in (0..100).map(|_| random_key(&mut random)) {
-            let found = table.get(PairsOrTombstonesPart::Pairs, &key, DiskWaitPolicy::Blocking).unwrap();
+            let found = table.get(TablePart::Pairs, &key, DiskWaitPolicy::Blocking).unwrap();
             let found = found.map(|found| {
                 (Some(table.value(&found, DiskWaitPolicy::Blocking).unwrap().into()), found.version)
             });
@@ -113,12 +108,8 @@ fn lookups_and_cursors_in_both_directions_agree_with_a_plain_map() {
                 let mut expected: Vec<_> =
                     pairs.iter().filter(|other| direction.order(other, &key).is_ge()).collect();
                 expected.sort_by(|one, other| direction.order(one, other));
-                let mut cursor = TableCursor::new(
-                    table.clone(),
-                    PairsOrTombstonesPart::Pairs,
-                    direction,
-                    DiskWaitPolicy::Blocking,
-                );
+                let mut cursor =
+                    TableCursor::new(table.clone(), TablePart::Pairs, direction, DiskWaitPolicy::Blocking);
                 cursor.seek(&key).unwrap();
                 for at in 0..=expected.len().min(40) {
                     assert_eq!(cursor.key(), expected.get(at).map(|key| **key), "seed {seed}");
@@ -155,9 +146,8 @@ fn a_merge_keeps_the_newest_record_and_drops_tombstones_only_up_to_the_horizon()
 fn a_cache_only_read_fails_until_a_blocking_read_has_filled_the_cache() {
     let records = (0..500_u32).map(|number| (number.to_be_bytes().into(), (Some(vec![1; 20]), 1))).collect();
     let table = write(&directory(64), TableName { after: 0, through: 1 }, &records);
-    let get = |access| {
-        table.get(PairsOrTombstonesPart::Pairs, &77_u32.to_be_bytes(), access).map(|found| found.is_some())
-    };
+    let get =
+        |access| table.get(TablePart::Pairs, &77_u32.to_be_bytes(), access).map(|found| found.is_some());
     assert!(matches!(get(DiskWaitPolicy::Cached), Err(TableError::NotCached)));
     assert!(get(DiskWaitPolicy::Blocking).unwrap() && get(DiskWaitPolicy::Cached).unwrap());
 }
@@ -214,9 +204,9 @@ fn a_table_matches_the_golden_bytes_and_a_later_format_is_unsupported() {
     let (dir, name) = (directory(64), TableName { after: 0, through: 300 });
     let mut writer = dir.create(name, 3).unwrap();
     for (part, key, value, version) in [
-        (PairsOrTombstonesPart::Pairs, b"a", &b"1"[..], 4),
-        (PairsOrTombstonesPart::Pairs, b"b", &[b'x'; 33], 300),
-        (PairsOrTombstonesPart::Tombstones, b"c", b"", 5),
+        (TablePart::Pairs, b"a", &b"1"[..], 4),
+        (TablePart::Pairs, b"b", &[b'x'; 33], 300),
+        (TablePart::Tombstones, b"c", b"", 5),
     ] {
         writer.add(TableRecord { part, key, value, version }).unwrap();
     }
@@ -237,7 +227,7 @@ fn a_table_matches_the_golden_bytes_and_a_later_format_is_unsupported() {
 fn block_cache_hits_and_misses_are_counted_across_threads() {
     let (dir, name) = (directory(TABLE_BLOCK_BYTES), TableName { after: 0, through: 1 });
     let table = write(&dir, name, &[(b"key".to_vec(), (Some(vec![1]), 1))].into());
-    let get = |access| table.get(PairsOrTombstonesPart::Pairs, b"key", access).is_ok();
+    let get = |access| table.get(TablePart::Pairs, b"key", access).is_ok();
     assert!(
         !get(DiskWaitPolicy::Cached) && dir.cache().lookups() == CacheLookupCounts::default(),
         "the read will be repeated"

@@ -9,7 +9,7 @@ use super::directory::{TableDir, TableFileDiskShare};
 use super::footer::{PartFooter, TABLE_MAGIC, TableFooter};
 use super::name::TableName;
 use super::read::Table;
-use super::{PairsOrTombstonesPart, TableRecord};
+use super::{TablePart, TableRecord};
 use crate::fs::{File, Fs, write_all_at};
 use crate::snapshot::{CREATE_TEMP_OPERATION_TEXT, SnapshotError};
 
@@ -30,7 +30,7 @@ pub struct TableWriter<F: Fs> {
     output: TableTempFile<F>,
     name: TableName,
     horizon: u64,
-    /// Indexed by [`PairsOrTombstonesPart`].
+    /// Indexed by [`TablePart`].
     parts: [TablePartBuilder; 2],
     has_failed: bool,
 }
@@ -105,7 +105,7 @@ impl<F: Fs> TableWriter<F> {
     /// [`SnapshotError::NoSpace`] leaves nothing behind. After [`SnapshotError::Io`] the file may or may not exist.
     pub fn publish(mut self) -> Result<Table, SnapshotError> {
         self.check_usable()?;
-        let parts = [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones]
+        let parts = [TablePart::Pairs, TablePart::Tombstones]
             .map(|part| self.parts[part as usize].finish(&mut self.output));
         TableFooter { disk: self.dir.disk, name: self.name, horizon: self.horizon, parts }
             .put(&mut self.output.buffer);

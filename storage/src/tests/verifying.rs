@@ -3,7 +3,7 @@
 use super::*;
 use crate::record::{ChecksumSeed, SEGMENT_OPEN_FRAME_LEN};
 use crate::segment::SEGMENT_HEADER_LEN;
-use crate::table::{BlockCache, PairsOrTombstonesPart, TableDir, TableName, TableRecord};
+use crate::table::{BlockCache, TableDir, TableName, TablePart, TableRecord};
 use crate::{DumpLine, recover};
 
 /// The first byte of a snapshot that leaves its pairs to tables.
@@ -22,7 +22,7 @@ fn directory(names: &[TableName], content: Option<&[u8]>) -> ModelFs {
     let disk = recover::survey_data_dir(&fs, dir).unwrap().node.disk;
     let tables = TableDir::new(fs.clone(), dir, disk, BlockCache::new(0)).guarded(log.wal.guard());
     for &name in names {
-        let (mut writer, part) = (tables.create(name, 0).unwrap(), PairsOrTombstonesPart::Pairs);
+        let (mut writer, part) = (tables.create(name, 0).unwrap(), TablePart::Pairs);
         writer.add(TableRecord { part, key: b"key", value: b"value", version: name.through }).unwrap();
         writer.publish().unwrap();
     }

@@ -24,7 +24,7 @@ use raftmap_net::frame::header;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::snapshot::{SnapshotFileHeader, SnapshotFileWriter, file_name};
-use raftmap_storage::table::{BlockCache, PairsOrTombstonesPart, TableDir, TableName, TableRecord};
+use raftmap_storage::table::{BlockCache, TableDir, TableName, TablePart, TableRecord};
 use raftmap_storage::types::{
     ClusterId, DiskId, Entry, Index, NodeId, Position, SnapshotId, StaticMembership, Term,
 };
@@ -59,11 +59,7 @@ fn tables() {
         let tables = TableDir::new(fs.clone(), dir, DiskId([1; 16]), BlockCache::new(0));
         let mut writer = tables.with_block_bytes(block_bytes).create(name, 0).unwrap();
         for number in 1..=count {
-            let part = if number % 3 == 0 {
-                PairsOrTombstonesPart::Tombstones
-            } else {
-                PairsOrTombstonesPart::Pairs
-            };
+            let part = if number % 3 == 0 { TablePart::Tombstones } else { TablePart::Pairs };
             let value = vec![number; usize::from(number % 3) * 5];
             writer.add(TableRecord { part, key: &[number], value: &value, version: number.into() }).unwrap();
         }

@@ -8,8 +8,8 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::table::{
-    BlockCache, Direction, DiskWaitPolicy, MergedTableView, PairsOrTombstonesPart, Table, TableCursor,
-    TableDir, TableError, TableName, TableRecord, TombstonePolicy,
+    BlockCache, Direction, DiskWaitPolicy, MergedTableView, Table, TableCursor, TableDir, TableError,
+    TableName, TablePart, TableRecord, TombstonePolicy,
 };
 use raftmap_storage::types::DiskId;
 
@@ -64,9 +64,7 @@ fn write(input: &mut Input<'_>) -> (Vec<u8>, [Records; 2]) {
         parts[usize::from(!is_tombstone)].remove(&key);
         parts[usize::from(is_tombstone)].insert(key, (input.number().max(1), value));
     }
-    for (part, records) in
-        [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones].into_iter().zip(&parts)
-    {
+    for (part, records) in [TablePart::Pairs, TablePart::Tombstones].into_iter().zip(&parts) {
         for (key, (version, value)) in records {
             writer.add(TableRecord { part, key, value, version: *version }).expect("a disk without faults");
         }
@@ -185,7 +183,7 @@ fn read(file: Vec<u8>, parts: Option<&[Records; 2]>) -> bool {
     memory::within(HEAP_PER_BYTE * length + CACHE_BYTES + memory::SLACK, "a table", || {
         let Ok(table) = Table::open(file, path, &BlockCache::new(CACHE_BYTES as u64)) else { return false };
         let is_sound = unless_damaged(table.verify().map_err(TableError::from)).is_some();
-        for part in [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones] {
+        for part in [TablePart::Pairs, TablePart::Tombstones] {
             let expected = parts.map(|parts| &parts[part as usize]);
             for direction in [Direction::Ascending, Direction::Descending] {
                 let is_whole = unless_damaged(scan(&table, part, direction, expected)).is_some();
@@ -206,7 +204,7 @@ fn read(file: Vec<u8>, parts: Option<&[Records; 2]>) -> bool {
     })
 }
 
-fn get(table: &Table, part: PairsOrTombstonesPart, key: &[u8]) -> Result<Option<(u64, Vec<u8>)>, TableError> {
+fn get(table: &Table, part: TablePart, key: &[u8]) -> Result<Option<(u64, Vec<u8>)>, TableError> {
     let Some(found) = table.get(part, key, DiskWaitPolicy::Blocking)? else { return Ok(None) };
     Ok(Some((found.version, table.value(&found, DiskWaitPolicy::Blocking)?.into())))
 }
@@ -214,7 +212,7 @@ fn get(table: &Table, part: PairsOrTombstonesPart, key: &[u8]) -> Result<Option<
 /// Scans one part of the table. Each of the first 40 keys is also looked up, and sought by a blocking and a cache-only cursor.
 fn scan(
     table: &Table,
-    part: PairsOrTombstonesPart,
+    part: TablePart,
     direction: Direction,
     expected: Option<&Records>,
 ) -> Result<(), TableError> {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use super::*;
 use crate::model::{FaultEffect, FsOperation, ScheduledFsFault};
-use crate::table::PairsOrTombstonesPart::{Pairs, Tombstones};
+use crate::table::TablePart::{Pairs, Tombstones};
 use crate::table::block::{BLOCK_LENGTH_MAX, BlockBuilder, BlockHandle, put_varint};
 use crate::table::footer::{PartFooter, TABLE_MAGIC, TableFooter};
 

@@ -4,7 +4,7 @@ use super::*;
 use crate::model::FsOperation;
 
 fn pair<'a>(key: &'a [u8], value: &'a [u8]) -> TableRecord<'a> {
-    TableRecord { part: PairsOrTombstonesPart::Pairs, key, value, version: 1 }
+    TableRecord { part: TablePart::Pairs, key, value, version: 1 }
 }
 
 fn sorted_names(dir: &TableDir<ModelFs>) -> Vec<TableName> {
@@ -109,7 +109,7 @@ fn dropped_tables_are_marked_until_a_recorded_snapshot_has_its_cover() {
 #[test]
 fn every_read_of_a_placeholder_fails() {
     let table = directory(64).placeholder(range(0, 8), 100);
-    let (pairs, blocking) = (PairsOrTombstonesPart::Pairs, DiskWaitPolicy::Blocking);
+    let (pairs, blocking) = (TablePart::Pairs, DiskWaitPolicy::Blocking);
     for key in [&b""[..], b"key", &[u8::MAX; 1 << 16]] {
         assert!(table.get(pairs, key, blocking).is_err());
     }

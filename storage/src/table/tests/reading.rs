@@ -1,7 +1,7 @@
 //! Seeks, the changes since an index, the size of the cache, and the hints for scans.
 
 use super::*;
-use crate::table::PairsOrTombstonesPart::Pairs;
+use crate::table::TablePart::Pairs;
 
 #[test]
 fn repeated_seeks_within_and_across_blocks_stop_at_the_next_key() {

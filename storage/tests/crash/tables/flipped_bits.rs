@@ -7,8 +7,8 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{
-    BlockCache, Direction, DiskWaitPolicy, MergedTableView, PairsOrTombstonesPart, Table, TableCursor,
-    TableDir, TableError, TableName, TableRecord, TombstonePolicy,
+    BlockCache, Direction, DiskWaitPolicy, MergedTableView, Table, TableCursor, TableDir, TableError,
+    TableName, TablePart, TableRecord, TombstonePolicy,
 };
 use raftmap_storage::types::DiskId;
 
@@ -67,17 +67,14 @@ impl SampleTable {
         self.fs.peek(&self.path).unwrap()
     }
 
-    fn part(&self, part: PairsOrTombstonesPart) -> Vec<OwnedRecord> {
-        let all = self
-            .records
-            .iter()
-            .filter(|(_, (_, value))| value.is_some() == (part == PairsOrTombstonesPart::Pairs));
+    fn part(&self, part: TablePart) -> Vec<OwnedRecord> {
+        let all = self.records.iter().filter(|(_, (_, value))| value.is_some() == (part == TablePart::Pairs));
         all.map(|(key, (version, value))| (key.clone(), *version, value.clone().unwrap_or_default()))
             .collect()
     }
 
     /// Looks up every key, present or not. Returns whether no damage was reported.
-    fn gets(&self, table: &Table, part: PairsOrTombstonesPart, when: &str) -> bool {
+    fn gets(&self, table: &Table, part: TablePart, when: &str) -> bool {
         let (records, mut is_sound) = (self.part(part), true);
         for key in (0..=2 * KEYS).map(|key| vec![key]) {
             let get = || {
@@ -93,13 +90,7 @@ impl SampleTable {
     }
 
     /// Scans from `start` to the end. Returns whether no damage was reported.
-    fn scan(
-        &self,
-        table: &Table,
-        (part, direction): (PairsOrTombstonesPart, Direction),
-        start: u8,
-        when: &str,
-    ) -> bool {
+    fn scan(&self, table: &Table, (part, direction): (TablePart, Direction), start: u8, when: &str) -> bool {
         let mut expected = self.part(part);
         expected.retain(|(key, ..)| direction.order(key, &[start]).is_ge());
         expected.sort_by(|one, other| direction.order(&one.0, &other.0));
@@ -120,7 +111,7 @@ impl SampleTable {
 
     /// Makes every kind of read. Returns for each whether it has reported no damage.
     fn read(&self, table: &Table, when: &str) -> [bool; 6] {
-        let parts = [PairsOrTombstonesPart::Pairs, PairsOrTombstonesPart::Tombstones];
+        let parts = [TablePart::Pairs, TablePart::Tombstones];
         let scans = |direction, start| parts.map(|part| self.scan(table, (part, direction), start, when));
         let _from_the_middle =
             [scans(Direction::Ascending, KEYS + 1), scans(Direction::Descending, KEYS + 1)];
@@ -165,7 +156,7 @@ impl SampleTable {
     /// The reads of one lookup: the index levels below the root, and a data block.
     fn reads_of_a_get(&self) -> u64 {
         let (table, before) = (self.dir.open(NAME).unwrap(), self.fs.total_call_count());
-        table.get(PairsOrTombstonesPart::Pairs, &[2], DiskWaitPolicy::Blocking).unwrap().unwrap();
+        table.get(TablePart::Pairs, &[2], DiskWaitPolicy::Blocking).unwrap().unwrap();
         self.fs.total_call_count() - before
     }
 }

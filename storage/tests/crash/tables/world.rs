@@ -7,8 +7,8 @@ use raftmap_storage::Wal;
 use raftmap_storage::model::{FsOperation, ModelFs, PowerCutEffect};
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{
-    BlockCache, Direction, DiskWaitPolicy, PairsOrTombstonesPart, Table, TableCursor, TableDir, TableName,
-    TableRecord, TableWriter, TombstonePolicy,
+    BlockCache, Direction, DiskWaitPolicy, Table, TableCursor, TableDir, TableName, TablePart, TableRecord,
+    TableWriter, TombstonePolicy,
 };
 
 use crate::history::StateHistory;
@@ -71,8 +71,7 @@ fn changes(name: TableName) -> Records {
 
 pub(super) fn write(mut writer: TableWriter<ModelFs>, records: &Records) -> Result<Table, SnapshotError> {
     for (key, (version, value)) in records {
-        let part =
-            if value.is_some() { PairsOrTombstonesPart::Pairs } else { PairsOrTombstonesPart::Tombstones };
+        let part = if value.is_some() { TablePart::Pairs } else { TablePart::Tombstones };
         writer.add(TableRecord {
             part,
             key,
@@ -91,16 +90,14 @@ fn pairs(mut records: Records) -> Records {
 /// The map of these tables, which are given oldest first.
 fn map_of(tables: &[Table]) -> Result<Records, SnapshotError> {
     let mut records = Records::new();
-    for (table, part) in tables
-        .iter()
-        .flat_map(|table| [(table, PairsOrTombstonesPart::Pairs), (table, PairsOrTombstonesPart::Tombstones)])
+    for (table, part) in
+        tables.iter().flat_map(|table| [(table, TablePart::Pairs), (table, TablePart::Tombstones)])
     {
         let mut cursor =
             TableCursor::new(table.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
         while cursor.key().is_some() {
             let TableRecord { key, value, version, .. } = cursor.record()?;
-            records
-                .insert(key.into(), (version, (part == PairsOrTombstonesPart::Pairs).then(|| value.into())));
+            records.insert(key.into(), (version, (part == TablePart::Pairs).then(|| value.into())));
             cursor.step()?;
         }
     }

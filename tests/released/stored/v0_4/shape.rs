@@ -6,7 +6,7 @@ use std::path::Path;
 use raftmap::node::membership::files::decode_scrub_file;
 use raftmap::raft::entry;
 use raftmap::storage::os::OsFs;
-use raftmap::storage::table::PairsOrTombstonesPart::{self, Pairs, Tombstones};
+use raftmap::storage::table::TablePart::{self, Pairs, Tombstones};
 use raftmap::storage::table::{BlockCache, DiskWaitPolicy, Table, TableDir};
 
 use super::super::fixtures::contents::Contents;
@@ -87,7 +87,7 @@ fn check_tables(dir: &Path, tables: &[Table]) {
     assert!(has_record(oldest, Pairs, "overwritten") && has_record(later, Pairs, "overwritten"), "{dir:?}");
 }
 
-fn has_record(tables: &[Table], part: PairsOrTombstonesPart, key: &str) -> bool {
+fn has_record(tables: &[Table], part: TablePart, key: &str) -> bool {
     tables.iter().any(|table| table.get(part, key.as_bytes(), DiskWaitPolicy::Blocking).unwrap().is_some())
 }
 
