@@ -29,7 +29,7 @@ use raftmap_sim::marks;
 use raftmap_sim::net;
 use raftmap_sim::reduction::Reduction;
 use raftmap_sim::seeds::{random_setup, run_seeds};
-use raftmap_sim::setup::{EnabledFaults, NetworkConditions, PlantedBug, Setup};
+use raftmap_sim::setup::{EnabledFaults, LAST_SEED_BEFORE_VERSION_5, NetworkConditions, PlantedBug, Setup};
 use raftmap_sim::shrink::Shrinker;
 use raftmap_sim::tables::LAST_SEED_WITH_PLAIN_TABLES;
 use raftmap_sim::world::{Event, World, WorldReport};
@@ -51,6 +51,8 @@ const RESTORE_WORLDS: u64 = 16;
 const TABLE_WORLDS: u64 = 12;
 /// The same for worlds with tight disks.
 const TIGHT_DISK_WORLDS: u64 = 24;
+/// The same for worlds with TTLs in tables.
+const VERSION_5_WORLDS: u64 = 16;
 
 #[test]
 fn random_worlds_keep_all_invariants_under_random_faults() {
@@ -153,6 +155,28 @@ fn on_tight_disks_every_member_catches_up_and_deletes_commit() {
     ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
     assert!(tally.worlds < TIGHT_DISK_WORLDS || missed.is_empty(), "never met: {missed:?}");
+}
+
+/// TTLs lie in the tables, blocks are packed, and the cluster version rises amid faults.
+#[test]
+fn worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disks() {
+    let setup = |nth: u64| {
+        Setup::draw(match nth % 2 {
+            0 => Setup::nth_seed_with_tables(1_000_000 + nth / 2),
+            _ => Setup::nth_seed_with_tight_disks(241_000 + nth / 2),
+        })
+    };
+    assert!(setup(0).seed.min(setup(1).seed) > LAST_SEED_BEFORE_VERSION_5);
+    let name = "worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disks";
+    let tally = run_seeds(name, VERSION_5_WORLDS, setup);
+    tally.print();
+    let usual = [
+        "a TTL of a snapshot was loaded into a table",
+        "a TTL was found below the newest layer",
+        "a packed block was read",
+    ];
+    let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
+    assert!(tally.worlds < VERSION_5_WORLDS || missed.is_empty(), "never met: {missed:?}");
 }
 
 /// In order: a leader's limit on its trailing log falls; a flush that waits for room keeps merged tables open; a member

@@ -63,7 +63,7 @@ impl VerifiedBackup {
         file: &Path,
         progress: &BackupOrRestoreProgressReporter,
     ) -> Result<Self, BackupError> {
-        let mut restore = SnapshotDecoder::without_keeping_pairs();
+        let mut restore = SnapshotDecoder::without_keeping_ttls();
         let mut has_read = progress.byte_counter(Step::Reading, reader.content_len());
         for chunk in reader.content() {
             restore
@@ -107,21 +107,11 @@ impl VerifiedBackup {
     fn visit_pairs<E>(
         &self,
         progress: &BackupOrRestoreProgressReporter,
-        mut visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
+        visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
-        let mut has_read = progress.byte_counter(Step::Reading, self.reader.content_len());
-        let (mut restore, mut visited) = (SnapshotDecoder::without_keeping_pairs(), Ok(()));
-        let mut chunks = self.reader.content();
-        while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
-            let pass = |pair: TableRecord<'_>| {
-                if visited.is_ok() {
-                    visited = visit(pair, self.outline.ttl(pair.key));
-                }
-            };
-            let chunk = chunk.inspect(|chunk| has_read(chunk.len()))?;
-            restore.feed_and_pass_pairs(&chunk, pass).map_err(backup_content_error(&self.path))?;
-        }
-        Ok(visited)
+        let has_read = progress.byte_counter(Step::Reading, self.reader.content_len());
+        let content_from = |offset| self.reader.content_from(offset).map(|chunk| Ok(chunk?));
+        self.outline.for_each_pair(content_from, backup_content_error(&self.path), has_read, visit)
     }
 }
 
@@ -169,7 +159,7 @@ impl Contents {
 
     /// The key's remaining TTL when the backup was taken. `None`: the key has no TTL, or is absent.
     pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
-        self.map.remaining_ttl(key)
+        self.map.remaining_ttl(key).unwrap_or_default()
     }
 }
 

@@ -35,6 +35,21 @@ impl Map {
         self.runtime.wait_without_timers(self.inner.load(rows))
     }
 
+    /// As [`load`](Self::load), and each key expires `ttl` after it is stored.
+    ///
+    /// # Errors
+    /// As [`load`](Self::load).
+    pub fn load_for<R>(
+        &self,
+        rows: impl IntoIterator<Item = R>,
+        ttl: std::time::Duration,
+    ) -> Result<u64, LoadError<R::Error>>
+    where
+        R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
+    {
+        self.runtime.wait_without_timers(self.inner.load_for(rows, ttl))
+    }
+
     /// Writes a backup of the whole map to `file`, while other threads go on reading and writing. It contains every write that was
     /// acknowledged before the call. An existing file is replaced only once the new one is complete and synced.
     ///

@@ -194,6 +194,8 @@ impl Map {
         /// # Ok(()) }
         /// ```
         wrap fn pairs(keys: Keys) -> Pairs;
+        /// The same as [`pairs`](Self::pairs), under the name that it has on a [`Snapshot`].
+        wrap fn range(keys: Keys) -> Pairs;
         /// Iterates over a range in descending key order. Each page shows the map at the time when it is read.
         #[doc(alias("rev", "reverse", "last", "pairs_back"))]
         wrap fn range_back(keys: Keys) -> Pairs;

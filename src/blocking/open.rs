@@ -40,6 +40,14 @@ impl Map {
         Self::open_private(dir.into(), options)
     }
 
+    /// A new private map for a test, whose files are removed with its last handle: see [`Node::temporary`].
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn temporary() -> Result<Self, StartError> {
+        Self::from_node_future(std::env::temp_dir(), pin!(Node::temporary()))
+    }
+
     fn open_private(dir: PathBuf, options: OpenOptions) -> Result<Self, StartError> {
         Self::from_node_future(dir.clone(), pin!(Node::open_with(dir, options)))
     }

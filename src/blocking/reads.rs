@@ -52,6 +52,13 @@ impl Snapshot {
     }
 }
 
+impl Pairs {
+    /// Leaves all values empty: see [`Pairs::keys_only`](crate::Pairs::keys_only).
+    pub fn keys_only(self) -> Self {
+        Self { inner: self.inner.keys_only(), ..self }
+    }
+}
+
 impl Iterator for Pairs {
     type Item = Result<Pair>;
 

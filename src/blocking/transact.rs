@@ -134,6 +134,11 @@ impl Attempt {
         wait fn get_many(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Result<Vec<Option<Versioned>>>;
         /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB. A change in the range is a conflict.
         wait fn range(keys: Keys) -> Result<Vec<Pair>>;
+        /// The first `count` pairs of a range of any length. A change beyond the last of them is no conflict, so consumers of a
+        /// queue do not meet its producers.
+        wait fn first(keys: Keys, count: usize) -> Result<Vec<Pair>>;
+        /// The last `count` pairs of a range of any length, the highest key first. A change below the lowest is no conflict.
+        wait fn last(keys: Keys, count: usize) -> Result<Vec<Pair>>;
         /// Commits only if `condition` is met, such as [`Lock::held`](super::Lock::held). Otherwise the transaction ends with
         /// [`Error::Unmet`], and is not retried.
         direct fn when(condition: Condition);

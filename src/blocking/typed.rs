@@ -60,6 +60,10 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         wait fn put(key: &K, value: &V) -> Result<u64>;
         /// Stores `value` under `key`, which expires after `ttl`. Returns its version once it is on disk.
         wait fn put_for(key: &K, value: &V, ttl: Duration) -> Result<u64>;
+        /// Sets `key` to expire `ttl` from now, and returns whether it exists. Its value and version are unchanged.
+        wait fn touch(key: &K, ttl: Duration) -> Result<bool>;
+        /// The number of pairs in a range, at one point in time. No pair is copied.
+        timed fn count(range: impl RangeBounds<K>) -> Result<u64>;
         /// Removes `key`, and returns whether it existed, once the removal is on disk.
         wait fn delete(key: &K) -> Result<bool>;
         /// The first `limit` pairs of a range, in ascending key order.
@@ -100,6 +104,21 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         self.runtime.wait_without_timers(self.inner.load(rows))
     }
 
+    /// As [`load`](Self::load), and each key expires `ttl` after it is stored.
+    ///
+    /// # Errors
+    /// As [`load`](Self::load).
+    pub fn load_for<R>(
+        &self,
+        rows: impl IntoIterator<Item = R>,
+        ttl: Duration,
+    ) -> Result<u64, LoadError<R::Error, (K, V)>>
+    where
+        R: Row<Key = K, Value = V>,
+    {
+        self.runtime.wait_without_timers(self.inner.load_for(rows, ttl))
+    }
+
     /// Runs `body` as an optimistic transaction on this map, and returns its result once its writes are on disk. After a conflict
     /// `body` runs again, as in [`Map::transact`](super::Map::transact).
     ///
@@ -131,6 +150,10 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
         wait fn get(key: &K) -> Result<Option<V>>;
         /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB.
         wait fn range(range: impl RangeBounds<K>) -> Result<Vec<(K, V)>>;
+        /// The first `count` pairs of a range of any length. A change beyond the last of them is no conflict.
+        wait fn first(range: impl RangeBounds<K>, count: usize) -> Result<Vec<(K, V)>>;
+        /// The last `count` pairs of a range of any length, the highest key first.
+        wait fn last(range: impl RangeBounds<K>, count: usize) -> Result<Vec<(K, V)>>;
         /// Commits only if `condition` is met. Otherwise the transaction ends with [`Error::Unmet`], and is not retried.
         direct fn when(condition: Condition);
         /// Stores `value` under `key` at the commit, and clears the key's TTL. Fails at once if the value does not fit into JSON.

@@ -517,6 +517,7 @@ impl ClientMachine {
         // An old server's refusal would not name the request that it means, and would put other calls in doubt.
         if body.needs_release_0_3() && !self.servers.supports_release_0_3_requests(server)
             || body.needs_release_0_4() && !is_since_0_4
+            || body.needs_release_0_5() && !self.servers.supports_release_0_5_requests(server)
         {
             return self.finish_call(
                 id,

@@ -6,9 +6,12 @@ use std::task::{Context, Poll, ready};
 
 use futures_core::Stream;
 
-use super::error::Result;
+use super::error::{Error, Result};
 use super::{Clerk, Snapshot, unexpected_response};
-use crate::kv::{Keys, Page, Pair, ReadSnapshotResponse, ReadSnapshotSelection, SCAN_PAGE_PAIRS_MAX, Scan};
+use crate::kv::{
+    ConditionalSelect, Keys, Page, Pair, ReadSnapshotResponse, ReadSnapshotSelection, SCAN_PAGE_PAIRS_MAX,
+    Scan, SelectResult, SelectTarget,
+};
 use crate::wire::client::ResponseBody;
 
 /// The size of the first page. Each later page may be four times as large, so a reader that stops early has fetched little.
@@ -24,6 +27,7 @@ pub struct Pairs {
     page: std::vec::IntoIter<Pair>,
     /// How many more pairs the caller wants.
     wanted: usize,
+    omits_values: bool,
 }
 
 #[derive(Clone)]
@@ -48,9 +52,14 @@ impl Clerk {
     /// }
     /// # Ok(()) }
     /// ```
-    #[doc(alias("iter", "range"))]
+    #[doc(alias("iter"))]
     pub fn pairs(&self, keys: Keys) -> Pairs {
         Pairs::new(ScanPageSource::Map(self.with_one_cluster()), keys)
+    }
+
+    /// The same as [`pairs`](Self::pairs), under the name that it has on a [`Snapshot`].
+    pub fn range(&self, keys: Keys) -> Pairs {
+        self.pairs(keys)
     }
 
     /// As [`pairs`](Self::pairs), in descending key order. A server must be of version 0.3.0 or later.
@@ -66,6 +75,18 @@ impl Clerk {
     #[doc(alias("rev", "reverse", "last", "pairs_back"))]
     pub fn range_back(&self, keys: Keys) -> Pairs {
         Pairs::new(ScanPageSource::MapBack(self.with_one_cluster()), keys)
+    }
+
+    /// A page for its keys. A server of version 0.4.0 or earlier also sends their values.
+    pub(in crate::clerk) async fn scan_keys(&self, scan: Scan) -> Result<Page> {
+        let select =
+            ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::KeyPage(scan.clone()) };
+        match self.conditional_read(select).await {
+            Ok((_, SelectResult::Page(page))) => Ok(page),
+            Ok((_, other)) => Err(unexpected_response(&other)),
+            Err(Error::Unsupported(_)) => self.scan(scan).await,
+            Err(error) => Err(error),
+        }
     }
 
     /// A page in descending key order. A server reads backwards only in a read snapshot.
@@ -85,12 +106,34 @@ impl Clerk {
 impl Pairs {
     pub(super) fn new(source: ScanPageSource, keys: Keys) -> Self {
         let scan = Some(Scan { keys, after: None, limit: FIRST_SCAN_PAGE_PAIRS });
-        Self { source, scan, fetching: None, page: Vec::new().into_iter(), wanted: usize::MAX }
+        Self {
+            source,
+            scan,
+            fetching: None,
+            page: Vec::new().into_iter(),
+            wanted: usize::MAX,
+            omits_values: false,
+        }
     }
 
     /// Ends the stream after this many more pairs, and fetches no more than those.
     pub fn limit(self, pairs: usize) -> Self {
         Self { wanted: pairs, ..self }
+    }
+
+    /// Leaves all values empty. A stream from [`Clerk::range`] then neither reads nor transfers them.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// map.put("photo/1", vec![7; 100_000]).await?;
+    /// let names = map.range(raftmap::Keys::prefix("photo/")).keys_only().into_vec().await?;
+    /// assert!(names[0].key == "photo/1" && names[0].value.is_empty());
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("keys"))]
+    pub fn keys_only(self) -> Self {
+        Self { omits_values: true, ..self }
     }
 
     /// The next pair, or `None` at the end. Cancel-safe: dropping the future loses nothing.
@@ -122,8 +165,9 @@ impl ScanPageSource {
         }
     }
 
-    async fn fetch_page(self, scan: Scan) -> Result<Page> {
+    async fn fetch_page(self, scan: Scan, omits_values: bool) -> Result<Page> {
         match self {
+            Self::Map(clerk) if omits_values => clerk.scan_keys(scan).await,
             Self::Map(clerk) => clerk.scan(scan).await,
             Self::MapBack(clerk) => clerk.scan_back(scan).await,
             Self::Snapshot(snapshot, read) => snapshot.read_page(read(scan)).await,
@@ -135,7 +179,7 @@ impl Stream for Pairs {
     type Item = Result<Pair>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { source, scan, fetching, page, wanted } = self.get_mut();
+        let Self { source, scan, fetching, page, wanted, omits_values } = self.get_mut();
         while *wanted > 0 {
             if let Err(error) = source.clerk().check_usable()
                 && (page.len() > 0 || scan.is_some())
@@ -143,13 +187,17 @@ impl Stream for Pairs {
                 (*scan, *page) = (None, Vec::new().into_iter());
                 return Poll::Ready(Some(Err(error)));
             }
-            if let Some(pair) = page.next() {
+            if let Some(mut pair) = page.next() {
+                if *omits_values {
+                    pair.value = bytes::Bytes::new();
+                }
                 *wanted -= 1;
                 return Poll::Ready(Some(Ok(pair)));
             }
             let Some(next) = scan.as_mut() else { break };
             next.limit = next.limit.min(u32::try_from(*wanted).unwrap_or(u32::MAX));
-            let fetch = fetching.get_or_insert_with(|| Box::pin(source.clone().fetch_page(next.clone())));
+            let fetch = fetching
+                .get_or_insert_with(|| Box::pin(source.clone().fetch_page(next.clone(), *omits_values)));
             let fetched = ready!(fetch.as_mut().poll(context));
             *fetching = None;
             let (asked, fetched) = (scan.take(), fetched?);

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::error::{Error, Result};
 use super::{Clerk, copy_to_bytes, unexpected_response};
 use crate::kv::{
-    CONDITIONS_AND_STEPS_MAX, ConditionalSelect, Pair, SelectResult, SelectTarget, SelectedKey, Transacted,
+    ConditionalSelect, KEYS_PER_READ_MAX, Pair, SelectResult, SelectTarget, SelectedKey, Transacted,
     Transaction, WithTtl,
 };
 
@@ -13,7 +13,7 @@ impl Clerk {
     /// As [`get_with_ttl`](Self::get_with_ttl) for the keys of a whole page, in as many reads as that takes.
     #[doc(hidden)]
     pub async fn ttls_of(&self, pairs: &[Pair]) -> Result<Vec<Option<WithTtl>>> {
-        let (mut found, mut at_once) = (Vec::with_capacity(pairs.len()), CONDITIONS_AND_STEPS_MAX);
+        let (mut found, mut at_once) = (Vec::with_capacity(pairs.len()), KEYS_PER_READ_MAX);
         while let Some(part) = pairs.get(found.len()..).and_then(|left| left.chunks(at_once).next()) {
             match self.get_with_ttl(part.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>()).await {
                 Ok(ttls) if ttls.len() == part.len() => found.extend(ttls),

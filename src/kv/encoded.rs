@@ -9,8 +9,8 @@ use super::command::WriteFingerprint;
 use super::limits::Limits;
 use super::query::scan::Keys;
 use super::transaction::{
-    CONDITIONS_AND_STEPS_MAX, Condition, PAIRS_COUNTED_OR_CLEARED_MAX, PUSHED_KEY_SUFFIX_DIGITS, Transaction,
-    TransactionLimitError, TransactionWriteStep,
+    CONDITIONS_MAX, Condition, NARROW_TRANSACTION_PARTS_MAX, PAIRS_COUNTED_OR_CLEARED_MAX,
+    PUSHED_KEY_SUFFIX_DIGITS, STEPS_MAX, Transaction, TransactionLimitError, TransactionWriteStep,
 };
 use crate::codec::ZeroCopyDecoder;
 
@@ -83,17 +83,21 @@ impl<'a> TransactionRef<'a> {
         WriteFingerprint(crc32fast::hash(self.bytes))
     }
 
+    /// See [`Transaction::is_wide`].
+    pub(crate) fn is_wide(&self) -> bool {
+        let conditions = decode_condition_or_step_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0);
+        conditions + self.step_count > NARROW_TRANSACTION_PARTS_MAX
+    }
+
     /// Whether [`Transaction::check`] is sure to pass.
     pub(super) fn is_surely_within_limits(&self, limits: &Limits) -> bool {
-        let parts =
-            decode_condition_or_step_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0) + self.step_count;
         let (key_bytes, value_bytes) = (limits.key_bytes as usize, limits.value_bytes as usize);
         let fits = |TransactionStepRef { verb, key, value, .. }| {
             let added = if verb == TransactionWriteStepKind::Insert { PUSHED_KEY_SUFFIX_DIGITS } else { 0 };
-            (1..=key_bytes).contains(&(key.len() + added)) && value.len() <= value_bytes
+            matches!(verb, TransactionWriteStepKind::Clear(_))
+                || (1..=key_bytes).contains(&(key.len() + added)) && value.len() <= value_bytes
         };
-        parts <= CONDITIONS_AND_STEPS_MAX
-            && self.counted <= PAIRS_COUNTED_OR_CLEARED_MAX
+        self.counted <= PAIRS_COUNTED_OR_CLEARED_MAX
             && self.bytes.len() <= limits.transaction_bytes_max()
             && self.steps().all(fits)
     }
@@ -167,7 +171,7 @@ impl From<TransactionStepRef<'_>> for TransactionWriteStep {
 }
 
 impl KeyRangeEnd<'_> {
-    fn into_keys(self, start: Bytes, copy: impl Fn(&[u8]) -> Bytes) -> Keys {
+    pub(super) fn into_keys(self, start: Bytes, copy: impl Fn(&[u8]) -> Bytes) -> Keys {
         match self {
             Self::WithPrefix => Keys::Prefix(start),
             Self::Before(end) => Keys::Range { start, end: end.map(copy) },
@@ -176,7 +180,8 @@ impl KeyRangeEnd<'_> {
 }
 
 fn decode_condition_or_step_count(rest: &mut ZeroCopyDecoder<'_>) -> Option<usize> {
-    usize::try_from(rest.read_varint()?).ok().filter(|count| *count <= CONDITIONS_AND_STEPS_MAX)
+    const { assert!(CONDITIONS_MAX == STEPS_MAX) };
+    usize::try_from(rest.read_varint()?).ok().filter(|count| *count <= STEPS_MAX)
 }
 
 fn decode_key_range<'a>(rest: &mut ZeroCopyDecoder<'a>) -> Option<(&'a [u8], KeyRangeEnd<'a>)> {

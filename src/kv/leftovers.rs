@@ -45,25 +45,22 @@ impl StateMachine {
 
     /// The leased keys, in order.
     pub(crate) fn leased_keys(&self) -> impl Iterator<Item = LeasedKeyExpiry> {
-        let ttls = &self.pairs.ttls;
-        ttls.leased.iter().filter_map(|key| Some((Bytes::copy_from_slice(key), *ttls.expiries.get(key)?)))
+        self.pairs.ttls.leased.iter().map(|(key, end)| (Bytes::copy_from_slice(key), *end))
     }
 
-    /// Tells a map that was loaded from a snapshot of a leased key. Ignored if the key has another expiry time.
+    /// Tells a map that was loaded from a snapshot of a leased key. Ignored if the key has another expiry time, or that
+    /// cannot be read. May wait for the disk.
     pub(crate) fn restore_leased_key(&mut self, (key, end): &LeasedKeyExpiry) {
-        if self.pairs.ttls.expiries.get(&key[..]) == Some(end) {
-            self.pairs.ttls.mark_leased(key);
+        if self.pairs.clone_allowing_blocking_reads().expiry(key).is_ok_and(|found| found == Some(*end)) {
+            self.pairs.mark_leased(key, *end);
         }
     }
 
-    /// How many ticks, up to `most`, remove all keys that have expired by `now`.
+    /// How many ticks, up to `most`, remove all keys that have expired by `now`. Too many, if the count needs the disk.
     pub(crate) fn ticks_needed_to_expire_keys(&self, now: LogTime, most: usize) -> usize {
-        self.pairs
-            .ttls
-            .expired_keys(now)
-            .take(most * KEYS_EXPIRED_PER_TICK_MAX)
-            .count()
-            .div_ceil(KEYS_EXPIRED_PER_TICK_MAX)
+        let keys_max = self.keys_with_ttl_count().min(most * KEYS_EXPIRED_PER_TICK_MAX);
+        let keys = self.pairs.expired_keys(now, keys_max).map_or(keys_max, |keys| keys.len());
+        keys.div_ceil(KEYS_EXPIRED_PER_TICK_MAX)
     }
 }
 

@@ -22,7 +22,7 @@ use super::snapshot::write::SnapshotImage;
 use super::span::MultiWriteSpan;
 use super::store::pairs::{PairStore, Versioned};
 use super::store::tree::KEYS_PER_PREFETCH_MAX;
-use super::store::ttl::{KEYS_EXPIRED_PER_WRITE_MAX, max_keys_expired_by};
+use super::store::ttl::max_keys_expired_by;
 use super::transaction::{Aborted, Transact, Transacted};
 use crate::codec::CodecError;
 
@@ -166,36 +166,24 @@ impl StateMachine {
         WriteRef { owner, id, operation }: WriteRef<'_>,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<ApplyOutcome> {
+        self.advance_log_time_and_expire(position, at, operation.keys_expired_max(), observer)?;
         match operation {
-            WriteOperation::Command(change) => {
-                self.advance_log_time_and_expire(position, at, KEYS_EXPIRED_PER_WRITE_MAX, observer)?;
-                self.execute_command(owner, id, change, observer)
-            }
-            WriteOperation::Transaction(transaction) => {
-                self.advance_log_time_and_expire(
-                    position,
-                    at,
-                    KEYS_EXPIRED_PER_WRITE_MAX + transaction.step_count,
+            WriteOperation::Command(change) => self.execute_command(owner, id, change, observer),
+            WriteOperation::Transaction(transaction) => self.execute_transaction(
+                owner,
+                id,
+                transaction.fingerprint(),
+                |pairs, version, now, limits| match pairs.transact_in_place(
+                    transaction,
+                    version,
+                    now,
+                    limits,
                     observer,
-                )?;
-                self.execute_transaction(
-                    owner,
-                    id,
-                    transaction.fingerprint(),
-                    |pairs, version, now, limits| match pairs.transact_in_place(
-                        transaction,
-                        version,
-                        now,
-                        limits,
-                        observer,
-                    )? {
-                        Some(transacted) => Ok(Ok(transacted)),
-                        None => {
-                            pairs.transact_on_overlay(&transaction.into(), version, now, limits, observer)
-                        }
-                    },
-                )
-            }
+                )? {
+                    Some(transacted) => Ok(Ok(transacted)),
+                    None => pairs.transact_on_overlay(&transaction.into(), version, now, limits, observer),
+                },
+            ),
         }
     }
 
@@ -203,15 +191,6 @@ impl StateMachine {
     /// their cache misses overlap. Changes nothing.
     pub fn prefetch_keys<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         self.pairs.tree.prefetch(keys);
-    }
-
-    /// The keys that an encoded proposal may change: those of a write, or those that expire by its log time.
-    pub(crate) fn keys_changed_by(&self, bytes: &[u8]) -> Vec<Vec<u8>> {
-        if let Some((_, write)) = WriteRef::read_proposal(bytes, &self.limits) {
-            return write.operation.keys().map(<[u8]>::to_vec).collect();
-        }
-        let Ok(Proposal { at, request }) = Proposal::decode(bytes, &self.limits) else { return Vec::new() };
-        self.pairs.ttls.expired_keys(at).take(max_keys_expired_by(&request)).map(|key| key.to_vec()).collect()
     }
 
     fn advance_log_time_and_expire(
@@ -374,9 +353,10 @@ impl StateMachine {
         self.pairs.scan(scan)
     }
 
-    /// The earliest log time at which a [`StateMachineRequest::Tick`] may remove a key; `None` if no key has a TTL.
+    /// The earliest log time at which a [`StateMachineRequest::Tick`] may remove a key; `None` if no key has a TTL. With TTLs in
+    /// tables it may be too early, until such an entry.
     pub fn next_key_expiry(&self) -> Option<LogTime> {
-        self.pairs.ttls.earliest_expiry().map(|(end, _)| *end)
+        self.pairs.earliest_expiry()
     }
 
     /// Whether more keys have expired than the entries so far could remove.
@@ -385,14 +365,25 @@ impl StateMachine {
     }
 
     /// What is left of this key's TTL at the last entry's log time.
-    pub(crate) fn remaining_ttl(&self, key: &[u8]) -> Option<std::time::Duration> {
-        let end = self.pairs.ttls.expiries.get(key)?;
-        Some(std::time::Duration::from_millis(end.0.saturating_sub(self.log_time.0)))
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn remaining_ttl(&self, key: &[u8]) -> ReadResult<Option<std::time::Duration>> {
+        Ok(self.pairs.expiry(key)?.map(|end| self.time_until(end)))
+    }
+
+    pub(super) fn time_until(&self, end: LogTime) -> std::time::Duration {
+        std::time::Duration::from_millis(end.0.saturating_sub(self.log_time.0))
     }
 
     /// Number of keys with a TTL.
     pub fn keys_with_ttl_count(&self) -> usize {
-        self.pairs.ttls.expiries.len()
+        self.pairs.ttls.count
+    }
+
+    /// Bytes of those keys.
+    pub fn keys_with_ttl_bytes(&self) -> u64 {
+        self.pairs.ttls.key_bytes
     }
 
     /// Number of keys.

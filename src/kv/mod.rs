@@ -21,6 +21,7 @@ mod overlay;
 mod plain;
 mod prefix;
 mod query;
+mod read_ahead;
 mod session;
 mod snapshot;
 mod span;
@@ -49,11 +50,13 @@ pub use self::query::read_snapshot::{
 };
 pub use self::query::scan::{Keys, Page, Pair, SCAN_PAGE_BYTES_MAX, SCAN_PAGE_PAIRS_MAX, Scan};
 pub use self::query::select::{
-    ConditionalSelect, SELECT_RESPONSE_BYTES_MAX, SelectResult, SelectTarget, SelectedKey, WithTtl,
+    ConditionalSelect, KEYS_PER_READ_MAX, SELECT_RESPONSE_BYTES_MAX, SelectResult, SelectTarget, SelectedKey,
+    WithTtl,
 };
 pub use self::query::watch::{KeyChange, MirrorLoadProgress, WatchRequest, WatchResponse};
+pub(crate) use self::read_ahead::ReadAheadKeys;
+pub(crate) use self::snapshot::outline::SnapshotWithoutPairs;
 pub(crate) use self::snapshot::read::FootprintEstimate;
-pub(crate) use self::snapshot::read::SnapshotWithoutPairs;
 pub use self::snapshot::read::{SnapshotDecodeError, SnapshotDecoder};
 pub use self::snapshot::write::{SnapshotChunks, SnapshotImage};
 pub(crate) use self::span::MultiWriteSpanBuilder;
@@ -61,9 +64,11 @@ pub use self::span::{MalformedMultiWriteSpan, MultiWriteSpan};
 pub use self::store::footprint::{FootprintGrowth, WriteConditionState};
 pub use self::store::pairs::Versioned;
 pub use self::store::tree::KEYS_PER_PREFETCH_MAX;
+pub(crate) use self::store::ttl::{EXPIRY_TIME_BYTES, map_key_length, queue_key_of};
 pub use self::transaction::{
-    AbortReason, Aborted, CONDITIONS_AND_STEPS_MAX, Condition, PAIRS_COUNTED_OR_CLEARED_MAX, Transact,
-    Transacted, Transaction, TransactionLimitError, TransactionWriteStep,
+    AbortReason, Aborted, CONDITIONS_MAX, Condition, NARROW_TRANSACTION_PARTS_MAX,
+    PAIRS_COUNTED_OR_CLEARED_MAX, STEPS_MAX, Transact, Transacted, Transaction, TransactionLimitError,
+    TransactionWriteStep,
 };
-pub(crate) use self::transaction::{add_to_decimal, pushed_key, pushed_keys_range};
+pub(crate) use self::transaction::{add_to_decimal, pushed_key, pushed_keys_range, ttl_as_millis};
 pub use crate::codec::CodecError;

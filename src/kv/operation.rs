@@ -1,13 +1,16 @@
 //! A write of either kind, a command or a transaction, borrowed from the request or the entry that holds it. Batches, spans, the
 //! leader and the map all handle writes in this form.
 
+use bytes::Bytes;
+
 use super::command::{
     LogTime, RequestId, SessionId, SessionOwner, StateMachineRequest, Write, WriteFingerprint,
 };
 use super::command_ref::CommandRef;
 use super::encoded::TransactionRef;
 use super::limits::Limits;
-use super::transaction::{Transact, TransactionLimitError};
+use super::store::ttl::KEYS_EXPIRED_PER_WRITE_MAX;
+use super::transaction::{Condition, Transact, TransactionLimitError};
 use crate::codec::{ZeroCopyDecoder, put_varint};
 
 /// The bincode tags of [`StateMachineRequest::Write`] and [`StateMachineRequest::Transact`].
@@ -76,6 +79,29 @@ impl<'a> WriteOperation<'a> {
             Self::Transaction(transaction) => (None, Some(transaction.steps())),
         };
         key.into_iter().chain(steps.into_iter().flatten().map(|step| step.key))
+    }
+
+    /// The keys that it looks up: those, and the keys of its conditions.
+    pub(crate) fn keys_read(&self) -> impl Iterator<Item = Bytes> + use<'a> {
+        let conditions = match self {
+            Self::Command(_) => None,
+            Self::Transaction(transaction) => Some(transaction.conditions()),
+        };
+        let tested = conditions.into_iter().flatten().filter_map(|condition| match condition {
+            Condition::At { key, .. } | Condition::Present { key } | Condition::Holds { key, .. } => {
+                Some(key)
+            }
+            Condition::Count { .. } => None,
+        });
+        self.keys().map(Bytes::copy_from_slice).chain(tested)
+    }
+
+    /// The most expired keys that its entry removes.
+    pub(super) fn keys_expired_max(&self) -> usize {
+        match self {
+            Self::Command(_) => KEYS_EXPIRED_PER_WRITE_MAX,
+            Self::Transaction(transaction) => KEYS_EXPIRED_PER_WRITE_MAX + transaction.step_count,
+        }
     }
 
     /// See [`StateMachineRequest::fingerprint`].

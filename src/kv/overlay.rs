@@ -110,14 +110,14 @@ impl PairStore {
         let TransactionOverlay { changed, expiries, number, .. } = overlay;
         for (key, value) in changed {
             match value {
-                Some(value) => self.put_and_notify(&key, &value, version, observer)?,
+                Some(value) => _ = self.put_and_notify(&key, &value, version, observer)?,
                 None => _ = self.delete_and_notify(&key, observer)?,
             }
         }
         for (key, end) in expiries {
-            self.set_expiry(&key, end);
-            if end.is_some() && transaction.has_lease_mark() {
-                self.ttls.mark_leased(&key);
+            self.set_expiry(&key, true, end)?;
+            if let Some(end) = end.filter(|_| transaction.has_lease_mark()) {
+                self.mark_leased(&key, end);
             }
         }
         Ok(Ok(Transacted::Done { version, number }))

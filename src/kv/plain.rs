@@ -5,6 +5,7 @@
 
 use std::borrow::Cow;
 
+use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::command::LogTime;
@@ -54,6 +55,14 @@ impl PairStore {
             }
             is_of_lease = condition.is_lease_mark();
         }
+        if transaction.step_count == 1
+            && let Some(TransactionStepRef { verb: TransactionWriteStepKind::Clear(end), key, .. }) =
+                transaction.steps().next()
+        {
+            let keys = end.into_keys(Bytes::copy_from_slice(key), Bytes::copy_from_slice);
+            let cleared = self.clear_through_layers(&keys, observer)?;
+            return Ok(cleared.map(|count| Transacted::Done { version, number: count as i64 }));
+        }
         let is_put = |step: TransactionStepRef<'_>| {
             step.verb == TransactionWriteStepKind::Put && step.ttl_ms.is_none()
         };
@@ -62,15 +71,16 @@ impl PairStore {
         }
         let Some((plan, number)) = self.plan_steps(transaction, version, limits)? else { return Ok(None) };
         for PlannedTransactionStep { key, value, ttl_ms } in &plan {
-            match value {
-                PlannedStepValue::Kept => {}
+            let has_existed = match value {
+                PlannedStepValue::Kept => true,
                 PlannedStepValue::Stored(value) => self.put_and_notify(key, value, version, observer)?,
-                PlannedStepValue::Removed => _ = self.delete_and_notify(key, observer)?,
-            }
+                PlannedStepValue::Removed => self.delete_and_notify(key, observer)?,
+            };
             let Some(ttl_ms) = ttl_ms else { continue };
-            self.set_expiry(key, ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl))));
-            if ttl_ms.is_some() && is_of_lease {
-                self.ttls.mark_leased(key);
+            let end = ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl)));
+            self.set_expiry(key, has_existed, end)?;
+            if let Some(end) = end.filter(|_| is_of_lease) {
+                self.mark_leased(key, end);
             }
         }
         Ok(Some(Transacted::Done { version, number }))

@@ -109,7 +109,9 @@ impl PrefixableKeys for ConditionalSelect {
             SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
                 keys.iter_mut().for_each(|key| key.0.prepend_prefix(prefix))
             }
-            SelectTarget::Page(scan) => scan.prepend_prefix(prefix),
+            SelectTarget::Page(scan) | SelectTarget::PageBack(scan) | SelectTarget::KeyPage(scan) => {
+                scan.prepend_prefix(prefix)
+            }
         }
     }
 }

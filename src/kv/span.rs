@@ -58,11 +58,6 @@ impl<'a> MultiWriteSpan<'a> {
         self.writes.iter().map(|write| Proposal { at: self.at, request: (*write).into() })
     }
 
-    /// The keys that its writes may change.
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &'a [u8]> {
-        self.writes.iter().flat_map(|write| write.operation.keys())
-    }
-
     /// How many of its writes are transactions.
     pub fn transaction_count(&self) -> usize {
         self.writes.iter().filter(|write| write.operation.is_transaction()).count()

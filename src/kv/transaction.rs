@@ -12,8 +12,12 @@ use super::limits::{LimitError, Limits};
 use super::query::scan::Keys;
 use crate::codec::{self, octets};
 
-/// The maximum number of conditions and steps in one transaction.
-pub const CONDITIONS_AND_STEPS_MAX: usize = 1_024;
+/// The maximum number of conditions in one transaction.
+pub const CONDITIONS_MAX: usize = 4_096;
+/// The maximum number of steps in one transaction. A pushed key has three hexadecimal digits for its step.
+pub const STEPS_MAX: usize = 4_096;
+/// The maximum number of both together before cluster version 5. A transaction with more is *wide*.
+pub const NARROW_TRANSACTION_PARTS_MAX: usize = 1_024;
 /// The maximum number of pairs that one condition counts, and that all steps of a transaction clear in total.
 pub const PAIRS_COUNTED_OR_CLEARED_MAX: u32 = 1_024;
 /// The maximum number of pairs that all conditions of a transaction count in total.
@@ -39,12 +43,12 @@ pub(super) const PUSHED_KEY_SUFFIX_DIGITS: usize = 19;
 /// ```
 ///
 /// All conditions are tested first. Steps run in the order in which they were added, and each sees the effects of earlier ones. A
-/// transaction holds up to 1,024 conditions and steps, and as many bytes as the longest key plus the longest value.
+/// transaction holds up to 4,096 conditions and 4,096 steps (1,024 together while a member runs 0.4.0), and as many bytes as the longest key plus the longest value.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
-    #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+    #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_MAX, _, _>")]
     pub(super) conditions: Vec<Condition>,
-    #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+    #[serde(deserialize_with = "codec::deserialize_at_most::<STEPS_MAX, _, _>")]
     pub(super) steps: Vec<TransactionWriteStep>,
 }
 
@@ -230,8 +234,8 @@ pub enum TransactionLimitError {
     Outside(#[from] LimitError),
     /// The transaction has too many conditions and steps.
     #[error(
-        "transaction of {found} conditions and steps is over the limit of {CONDITIONS_AND_STEPS_MAX}: split it, if its parts need not be \
-         atomic together"
+        "transaction of {found} conditions and steps is over the limit of {CONDITIONS_MAX} conditions and {STEPS_MAX} steps: split it, \
+         if its parts need not be atomic together"
     )]
     Parts {
         /// The number of conditions and steps.
@@ -472,6 +476,11 @@ impl Transaction {
         (&self.conditions, &self.steps)
     }
 
+    /// See [`NARROW_TRANSACTION_PARTS_MAX`].
+    pub(crate) fn is_wide(&self) -> bool {
+        self.conditions.len() + self.steps.len() > NARROW_TRANSACTION_PARTS_MAX
+    }
+
     pub(crate) fn has_conditions(&self) -> bool {
         !self.conditions.is_empty()
     }
@@ -525,7 +534,7 @@ impl Transaction {
     /// As [`check`](Self::check).
     pub fn check_parts(&self, limits: &Limits) -> Result<(), TransactionLimitError> {
         let found = self.conditions.len() + self.steps.len();
-        if found > CONDITIONS_AND_STEPS_MAX {
+        if self.conditions.len() > CONDITIONS_MAX || self.steps.len() > STEPS_MAX {
             return Err(TransactionLimitError::Parts { found });
         }
         self.steps.iter().try_for_each(|step| step.check(limits))?;
@@ -556,7 +565,7 @@ pub(crate) fn add_to_decimal(value: Option<&[u8]>, by: i64) -> Result<i64, Abort
 }
 
 /// Rounds up, so that a TTL is never shorter than requested.
-fn ttl_as_millis(ttl: Duration) -> u64 {
+pub(crate) fn ttl_as_millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

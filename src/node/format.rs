@@ -13,7 +13,9 @@ use crate::raft::membership::configuration::Configuration;
 
 /// The format that a cluster version needs, if it is later than what storage sees to.
 fn directory_format_for_version(version: Version) -> Option<DataDirFormat> {
-    if version >= Version::V4 {
+    if version >= Version::V5 {
+        Some(DataDirFormat::Fifth)
+    } else if version >= Version::V4 {
         Some(DataDirFormat::Fourth)
     } else {
         version.has_multi_write_spans().then_some(DataDirFormat::Spans)
@@ -79,7 +81,7 @@ mod tests {
     fn the_directory_format_is_raised_before_a_new_cluster_version_is_logged_and_at_the_next_open() {
         let fs = ModelFs::new(1);
         let (mut wal, mut before) = (open(&fs).wal, Vec::new());
-        for version in [Version::V2, Version::V3, Version::V4] {
+        for version in [Version::V2, Version::V3, Version::V4, Version::V5] {
             before = fs.peek(Path::new(NODE)).unwrap();
             let payload = configuration_at_version(version, wal.disk_id()).encode().unwrap();
             let entries = vec![Entry::new(Position::new(version.0.into(), 1), payload)];
@@ -91,13 +93,13 @@ mod tests {
         // As a full disk leaves it, and release 0.3.0 at version 3.
         fs.put(Path::new(NODE), before);
         drop(open(&fs));
-        assert_eq!(stored_format(&fs), 4);
+        assert_eq!(stored_format(&fs), 5);
     }
 
     /// A restore writes its snapshot in the same way.
     #[test]
     fn a_snapshot_raises_the_directory_format_of_its_writer_and_its_receiver() {
-        for version in [Version::V2, Version::V3, Version::V4] {
+        for version in [Version::V2, Version::V3, Version::V4, Version::V5] {
             let (writer, receiver, dir) = (ModelFs::new(1), ModelFs::new(2), Path::new(DIR));
             let (theirs, ours) = (open(&writer).wal, open(&receiver).wal);
             let (mut map, configuration) =

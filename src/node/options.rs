@@ -345,8 +345,8 @@ mod tests {
     #[test]
     fn invalid_or_conflicting_node_options_are_refused() {
         assert!(options().validate().is_ok());
-        check_invalid(options().max_protocol(0), "protocol 0 is not supported: use 1 to 4");
-        check_invalid(options().max_protocol(5), "protocol 5");
+        check_invalid(options().max_protocol(0), "protocol 0 is not supported: use 1 to 5");
+        check_invalid(options().max_protocol(6), "protocol 6");
         check_invalid(options().memory(0), "0 bytes is below the minimum of 16 MiB");
         check_invalid(options().memory(4_096), "4096 bytes");
         assert!(options().memory(16 << 20).validate().is_ok());

@@ -22,6 +22,8 @@ use crate::wire::members::NodeInfo;
 pub struct SharedNodeState {
     /// The replica's inputs.
     pub inbox: Inbox,
+    /// The directory of a temporary map, which goes with the last thread and handle.
+    pub temporary_dir: std::sync::OnceLock<tempfile::TempDir>,
     /// The connected clients.
     pub clients: ConnectedClients,
     /// The connected peers. The network's threads need them before the replica has processed the handshake.

@@ -4,8 +4,9 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap_storage::os::OsFs;
+use raftmap_storage::table::TableRecord;
 
-use super::snapshot::SourceReadOptions;
+use super::snapshot::{SourceReadOptions, table_read_error};
 use super::{Found, RestoreError, recovered};
 use crate::kv::{Limits, Pair, Scan};
 use crate::progress::{BackupOrRestoreProgressReporter, Progress};
@@ -138,7 +139,9 @@ impl Found {
         let mut visit =
             |item: ExportedItem<'_>| if item.may_have_prefix(prefix) { visit(item) } else { Ok(()) };
         if let Some(file) = &left.in_file {
-            return file.for_each(|pair| visit(self.exported_pair(pair.key, pair.value, pair.version)));
+            return file.for_each(|TableRecord { key, value, version, .. }, ttl| {
+                visit(ExportedItem::Pair { key, value, version, ttl })
+            });
         }
         if let Some(past_damage) = left.past_damage.as_ref().filter(|_| left.map.has_tables()) {
             return past_damage.for_each(&left.map, visit);
@@ -147,16 +150,13 @@ impl Found {
         while let Some(scan) = rest {
             let page = self.scan(&scan)?;
             for Pair { key, value, version } in &page.pairs {
-                if let Err(error) = visit(self.exported_pair(key, value, *version)) {
+                let ttl = left.map.remaining_ttl(key).map_err(table_read_error)?;
+                if let Err(error) = visit(ExportedItem::Pair { key, value, version: *version, ttl }) {
                     return Ok(Err(error));
                 }
             }
             rest = scan.next(&page);
         }
         Ok(Ok(()))
-    }
-
-    fn exported_pair<'a>(&self, key: &'a [u8], value: &'a [u8], version: u64) -> ExportedItem<'a> {
-        ExportedItem::Pair { key, value, version, ttl: self.ttl(key) }
     }
 }

@@ -2,6 +2,7 @@
 //! memory nor a temporary table.
 
 use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
@@ -9,16 +10,17 @@ use raftmap_storage::table::TableRecord;
 
 use super::RestoreError;
 use super::snapshot::SourceSnapshot;
-use crate::kv::{SnapshotDecoder, StateMachine};
+use crate::kv::{SnapshotWithoutPairs, StateMachine};
 
 pub(super) struct FileBackedSnapshot {
     reader: SnapshotFileReader,
+    outline: SnapshotWithoutPairs,
     snapshot: Mutex<SourceSnapshot>,
 }
 
 impl FileBackedSnapshot {
-    pub(super) fn new(snapshot: SourceSnapshot) -> Self {
-        Self { reader: snapshot.reader.clone(), snapshot: snapshot.into() }
+    pub(super) fn new(snapshot: SourceSnapshot, outline: SnapshotWithoutPairs) -> Self {
+        Self { reader: snapshot.reader.clone(), outline, snapshot: snapshot.into() }
     }
 
     /// A map that can be scanned. The first call copies the pairs to a table.
@@ -46,22 +48,13 @@ impl FileBackedSnapshot {
         self.reader.content_len()
     }
 
-    /// Passes each pair to `visit`, until that fails with the inner error.
+    /// Passes each pair and its remaining TTL to `visit`, until that fails with the inner error.
     pub(super) fn for_each<E>(
         &self,
-        mut visit: impl FnMut(TableRecord<'_>) -> Result<(), E>,
+        visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, RestoreError> {
-        let (mut restore, mut visited, mut chunks) =
-            (SnapshotDecoder::without_keeping_pairs(), Ok(()), self.reader.content());
-        while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
-            let pass = |pair: TableRecord<'_>| {
-                if visited.is_ok() {
-                    visited = visit(pair);
-                }
-            };
-            let fed = restore.feed_and_pass_pairs(&chunk.map_err(RestoreError::Snapshot)?, pass);
-            fed.map_err(|_| RestoreError::NoBeginning)?;
-        }
-        Ok(visited)
+        let content_from =
+            |offset| self.reader.content_from(offset).map(|chunk| chunk.map_err(RestoreError::Snapshot));
+        self.outline.for_each_pair(content_from, |_| RestoreError::NoBeginning, drop, visit)
     }
 }

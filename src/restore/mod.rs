@@ -221,9 +221,15 @@ impl<F: Fs> Found<F> {
         copied.as_ref().unwrap_or(&self.0.map).scan(scan).map_err(snapshot::table_read_error)
     }
 
-    /// The remaining TTL with which the key would be restored. `None`: the key has no TTL, or is absent.
+    /// The remaining TTL with which the key would be restored. `None`: the key has no TTL or is absent, or the source can no
+    /// longer be read, which is logged. A large snapshot is copied as for a [`scan`](Self::scan).
     pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
-        self.0.map.remaining_ttl(key)
+        let read = || {
+            let in_file = self.0.in_file.as_ref().filter(|_| self.0.map.keys_with_ttl_count() > 0);
+            let copied = in_file.map(in_file::FileBackedSnapshot::to_state_machine).transpose()?;
+            copied.as_ref().unwrap_or(&self.0.map).remaining_ttl(key).map_err(snapshot::table_read_error)
+        };
+        read().inspect_err(|error| tracing::error!(%error, "cannot read a TTL from the source")).ok()?
     }
 
     /// The entry after [`index`](Self::index), if damage is why the result ends there. That entry and all later ones are lost.

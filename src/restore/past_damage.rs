@@ -64,6 +64,7 @@ impl DamageTolerantReplay {
         }
         let mut map = map.clone();
         map.freeze();
+        let map = map.clone_allowing_blocking_reads();
         let mut inputs = layer_cursors(&map).map_err(table_read_error)?;
         let mut last: Option<Bytes> = None;
         while let Some(at) = (0..inputs.len())
@@ -88,12 +89,8 @@ impl DamageTolerantReplay {
                     let is_newest = last.replace(key.clone()).is_none_or(|last| last != key);
                     let is_in_doubt = self.uncertain.contains(&key)
                         || inputs.iter().any(|newer| newer.age < age && key < newer.lost_below);
-                    let ttl = map.remaining_ttl(&key);
-                    let time_passed = self.log_time.0.saturating_sub(map.log_time().0);
-                    let has_expired =
-                        self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
-                    match is_newest && part == TablePart::Pairs && !is_in_doubt && !has_expired {
-                        true => visit(ExportedItem::Pair { key: &key, value: &value, version, ttl }),
+                    match is_newest && part == TablePart::Pairs && !is_in_doubt {
+                        true => self.with_ttl(&map, &key, &value, version)?.map_or(Ok(()), &mut visit),
                         false => Ok(()),
                     }
                 }
@@ -104,6 +101,24 @@ impl DamageTolerantReplay {
             }
         }
         Ok(Ok(()))
+    }
+
+    /// A pair whose TTL is lost is left out: it would never expire. `None`: it has expired.
+    fn with_ttl<'a>(
+        &self,
+        map: &StateMachine,
+        key: &'a [u8],
+        value: &'a [u8],
+        version: u64,
+    ) -> Result<Option<ExportedItem<'a>>, RestoreError> {
+        let ttl = match map.remaining_ttl(key) {
+            Err(error) if error.is_damage() => return Ok(Some(ExportedItem::LostKey(key))),
+            ttl => ttl.map_err(table_read_error)?,
+        };
+        let time_passed = self.log_time.0.saturating_sub(map.log_time().0);
+        let has_expired =
+            self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
+        Ok((!has_expired).then_some(ExportedItem::Pair { key, value, version, ttl }))
     }
 }
 

@@ -124,10 +124,14 @@ fn starting_state_for_replay<F: Fs>(
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(up_to_date_rank(snapshot.position())));
     for snapshot in snapshots {
         let stays_in_file = snapshot.needs_copy_to_table() && log_end <= snapshot.position().index;
-        let map =
-            if stays_in_file { snapshot.map_without_pairs()? } else { snapshot.load_state_machine()? };
+        let outline = if stays_in_file { snapshot.outline()? } else { None };
+        let map = if stays_in_file {
+            outline.as_ref().map(|it| it.to_map())
+        } else {
+            snapshot.load_state_machine()?
+        };
         if let (Some(map), Ok(configuration)) = (map, load::read_snapshot_configuration(&snapshot.reader)) {
-            let in_file = stays_in_file.then(|| FileBackedSnapshot::new(snapshot.clone()));
+            let in_file = outline.map(|outline| FileBackedSnapshot::new(snapshot.clone(), outline));
             return Ok(Some((snapshot.reader.header().cluster, configuration, map, in_file)));
         }
     }

@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::UnnamedFileFs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
-use raftmap_storage::table::{BlockCache, Table, TableDir, TableError};
+use raftmap_storage::table::{BlockCache, Table, TableDir, TableError, TableFormat};
 use raftmap_storage::types::{DiskId, Position};
 
 use super::RestoreError;
-use crate::kv::{SnapshotDecoder, StateMachine};
+use crate::kv::{SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
 use crate::node::snapshot::load::{self, SnapshotLoadError};
 use crate::node::snapshot::tables::{self, SnapshotToTableConverter};
 use crate::node::start::memory;
@@ -121,15 +121,17 @@ impl SourceSnapshot {
     }
 
     /// The map without its pairs. `None`: the content is no valid map.
-    pub(super) fn map_without_pairs(&self) -> Result<Option<StateMachine>, RestoreError> {
-        let mut restore = SnapshotDecoder::without_keeping_pairs();
+    pub(super) fn outline(&self) -> Result<Option<SnapshotWithoutPairs>, RestoreError> {
+        let mut restore = SnapshotDecoder::without_keeping_ttls();
         match self.read(|chunk| _ = restore.feed(chunk)) {
             Err(error @ SnapshotError::Io { .. }) => return Err(RestoreError::Snapshot(error)),
             Err(_) => return Ok(None),
             Ok(()) => {}
         }
-        let map = restore.finish_without_pairs().ok().map(|outline| outline.into_map());
-        Ok(map.filter(|map| map.applied() == self.position()))
+        Ok(restore
+            .finish_without_pairs()
+            .ok()
+            .filter(|outline| outline.to_map().applied() == self.position()))
     }
 
     fn read(&self, mut feed: impl FnMut(&[u8])) -> Result<(), SnapshotError> {
@@ -171,7 +173,8 @@ impl SourceSnapshot {
         let dir = std::env::temp_dir();
         let tables =
             TableDir::new(UnnamedFileFs, &dir, DiskId([0; 16]), BlockCache::new(RESTORE_BLOCK_CACHE_BYTES));
-        let mut spilling = SnapshotToTableConverter::new(&tables, self.position().index.0);
+        let mut spilling =
+            SnapshotToTableConverter::new(&tables, self.position().index.0, TableFormat::Second);
         if let Err(error) = self.read(|chunk| spilling.feed(chunk)) {
             return Ok(Err(error.into()));
         }

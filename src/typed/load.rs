@@ -1,5 +1,7 @@
 //! Bulk loads of typed maps.
 
+use std::time::Duration;
+
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -32,6 +34,32 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     where
         R: Row<Key = K, Value = V>,
     {
+        self.load_with_ttl(rows, None).await
+    }
+
+    /// As [`load`](Self::load), and each key expires `ttl` after it is stored.
+    ///
+    /// # Errors
+    /// As [`load`](Self::load).
+    pub async fn load_for<R>(
+        &self,
+        rows: impl IntoIterator<Item = R>,
+        ttl: Duration,
+    ) -> Result<u64, LoadError<R::Error, (K, V)>>
+    where
+        R: Row<Key = K, Value = V>,
+    {
+        self.load_with_ttl(rows, Some(ttl)).await
+    }
+
+    async fn load_with_ttl<R>(
+        &self,
+        rows: impl IntoIterator<Item = R>,
+        ttl: Option<Duration>,
+    ) -> Result<u64, LoadError<R::Error, (K, V)>>
+    where
+        R: Row<Key = K, Value = V>,
+    {
         let encoded = rows.into_iter().map(|row| {
             let pair = row.into_pair().map_err(LoadRowFailure::Row)?;
             let key = self.key(&pair.0);
@@ -39,7 +67,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
                 .map(|json| (key, json))
                 .map_err(|error| LoadRowFailure::Value(pair, error))
         });
-        self.clerk.load(encoded).await.map_err(|failure| self.decode_load_error(failure))
+        self.clerk.load_with_ttl(encoded, ttl).await.map_err(|failure| self.decode_load_error(failure))
     }
 
     fn decode_load_error<E>(&self, failure: LoadError<LoadRowFailure<E, (K, V)>>) -> LoadError<E, (K, V)> {

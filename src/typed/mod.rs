@@ -107,6 +107,20 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         Ok(self.clerk.put_for(&key, encode_value(&key, value)?, ttl).await?)
     }
 
+    /// Sets `key` to expire `ttl` from now, and returns whether it exists. Its value and version are unchanged.
+    pub async fn touch(&self, key: &K, ttl: Duration) -> Result<bool> {
+        Ok(self.clerk.touch(self.key(key), ttl).await?)
+    }
+
+    /// The number of pairs in a range, as [`Clerk::count`].
+    pub fn count<R: RangeBounds<K>>(
+        &self,
+        range: R,
+    ) -> impl Future<Output = Result<u64>> + Send + use<K, V, R> {
+        let (clerk, keys) = (self.clerk.clone(), self.keys(range));
+        async move { Ok(clerk.count(keys).await?) }
+    }
+
     /// Removes `key`, and returns whether it existed.
     pub async fn delete(&self, key: &K) -> Result<bool> {
         Ok(self.clerk.delete(self.key(key)).await?)

@@ -75,7 +75,20 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
 
     /// As [`Attempt::range`].
     pub async fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
-        let pairs = self.attempt.range(self.map.keys(range)).await?;
+        self.decode(self.attempt.range(self.map.keys(range)).await?)
+    }
+
+    /// As [`Attempt::first`].
+    pub async fn first(&self, range: impl RangeBounds<K>, count: usize) -> Result<Vec<(K, V)>> {
+        self.decode(self.attempt.first(self.map.keys(range), count).await?)
+    }
+
+    /// As [`Attempt::last`].
+    pub async fn last(&self, range: impl RangeBounds<K>, count: usize) -> Result<Vec<(K, V)>> {
+        self.decode(self.attempt.last(self.map.keys(range), count).await?)
+    }
+
+    fn decode(&self, pairs: Vec<crate::Pair>) -> Result<Vec<(K, V)>> {
         pairs.iter().map(|pair| self.map.decode_pair(&pair.key, &pair.value)).collect()
     }
 

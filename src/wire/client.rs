@@ -175,6 +175,20 @@ pub enum RequestBody {
 }
 
 impl RequestBody {
+    /// Whether servers of version 0.4.0 and earlier cannot read it.
+    pub fn needs_release_0_5(&self) -> bool {
+        match self {
+            Self::Transact(transact) => transact.transaction.is_wide(),
+            Self::Read(query)
+            | Self::Stale(query)
+            | Self::ReadAt { query, .. }
+            | Self::ReadAtLeader { query, .. } => {
+                matches!(query, Query::Select(select) if select.needs_client_protocol_5())
+            }
+            _ => false,
+        }
+    }
+
     /// Whether servers of version 0.3.0 and earlier cannot read it.
     pub fn needs_release_0_4(&self) -> bool {
         matches!(self, Self::ReadAtLeader { .. } | Self::Turn(_))

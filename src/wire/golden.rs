@@ -447,12 +447,14 @@ fn cluster_info_and_init_messages_have_their_golden_bytes() {
 #[test]
 fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
     let id = ReportedClusterId::Id(ClusterUuid::from_bytes([0xab; 16]));
-    let welcome = |era, cluster| ServerWelcome { node: NodeId(7), era, cluster, timing: None };
+    let welcome =
+        |era, cluster| ServerWelcome { node: NodeId(7), era, cluster, timing: None, is_since_0_5: false };
     let timing = Some(super::client::RaftTimingReportedToClient { heartbeat_ms: 10, election_min_ms: 50 });
-    let newest = |cluster| ServerWelcome { timing, ..welcome(3, cluster) };
+    let newest = |cluster| ServerWelcome { timing, is_since_0_5: true, ..welcome(3, cluster) };
     let up_to = |protocol_max| ClientHello { protocol_min: 1, protocol_max };
     let with_id = format!("03070301{}", "ab".repeat(16));
-    let of_newest = format!("04{}0a32", &with_id[2..]);
+    let of_fourth = format!("04{}0a32", &with_id[2..]);
+    let of_newest = format!("05{}", &of_fourth[2..]);
     for (hello, cluster, client_hello, response, read) in [
         (up_to(1), id, "0101", "0107", welcome(0, ReportedClusterId::NotReported)),
         (up_to(2), id, "0102", "020703", welcome(3, ReportedClusterId::NotReported)),
@@ -460,11 +462,11 @@ fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
             ClientHello::CURRENT,
             ReportedClusterId::NoId,
             "0105",
-            "040703000a32",
+            "050703000a32",
             newest(ReportedClusterId::NoId),
         ),
         (up_to(3), id, "0103", &with_id, welcome(3, id)),
-        (up_to(4), id, "0104", &of_newest, newest(id)),
+        (up_to(4), id, "0104", &of_fourth, ServerWelcome { is_since_0_5: false, ..newest(id) }),
         (ClientHello::CURRENT, id, "0105", &of_newest, newest(id)),
     ] {
         let bytes = newest(cluster).encode(&hello).expect("encodes");
@@ -594,6 +596,14 @@ fn transactions_and_atomic_reads_have_their_golden_bytes() {
         RequestBody::Read(Query::Select(ConditionalSelect { conditions, wanted: page })),
         "0503030101016b0100016b0009",
     );
+    let scan = || Scan { limit: 9, ..Scan::prefix("k") };
+    for (wanted, bytes) in [
+        (SelectTarget::PageBack(scan()), "050303000300016b0009"),
+        (SelectTarget::KeyPage(scan()), "050303000400016b0009"),
+    ] {
+        let select = ConditionalSelect { conditions: Vec::new(), wanted };
+        check_request(RequestBody::Read(Query::Select(select)), bytes);
+    }
     let index = Index(9);
     let done = Ok(Transacted::Done { version: 9, number: 1 });
     check_response(Ok(ResponseBody::Transacted { index, result: done }), "05000d0900000902");

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
-use crate::kv::{CONDITIONS_AND_STEPS_MAX, Keys, SESSION_WINDOW_MIN, SelectedKey, Transact};
+use crate::kv::{KEYS_PER_READ_MAX, Keys, SESSION_WINDOW_MIN, SelectedKey, Transact};
 
 /// The shortest and the longest turn.
 pub const TRANSACTION_TURN_DURATION_RANGE: (Duration, Duration) =
@@ -27,7 +27,7 @@ pub struct TransactionTurnId(pub u64);
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionTurnKeys {
     /// Single keys. Their values come with the turn.
-    #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+    #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")]
     pub keys: Vec<SelectedKey>,
     /// Ranges of keys.
     #[serde(deserialize_with = "codec::deserialize_at_most::<KEY_RANGES_PER_TURN_MAX, _, _>")]

@@ -24,7 +24,8 @@ const PROTOCOL_WITH_CLUSTER_ID: u32 = 3;
 /// The version of release 0.4.0, in which a write batch may hold transactions, and a refusal at the quota says what sets it. Its
 /// welcome also has the node's timing.
 const PROTOCOL_WITH_BATCHED_TRANSACTIONS: u32 = 4;
-/// The version in which a refusal may name the room for a merge, or the limit on open files. Its welcome is that of version 4.
+/// The version of release 0.5.0: transactions may be wide, a conditional read may ask for a page backwards or of keys, and a refusal
+/// may name the room for a merge, or the limit on open files. Its welcome has the fields of version 4.
 const PROTOCOL_WITH_NAMED_BOUNDS: u32 = 5;
 /// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
 const CLUSTER_ID_NOTICE_PREFIX: [u8; 2] = [0, 2];
@@ -60,6 +61,8 @@ pub struct ServerWelcome {
     pub cluster: ReportedClusterId,
     /// Its timing. `None` if the node or the client is of version 0.3.0 or earlier.
     pub timing: Option<RaftTimingReportedToClient>,
+    /// Both sides speak client protocol 5.
+    pub is_since_0_5: bool,
 }
 
 /// What a node tells a client of its Raft timing, so that the client knows how soon a dead leader can have a successor.
@@ -187,8 +190,12 @@ impl ServerWelcome {
         }
         if let Some(timing) = self.timing.filter(|_| hello.protocol_max >= PROTOCOL_WITH_BATCHED_TRANSACTIONS)
         {
-            let welcome =
-                (server_hello(PROTOCOL_WITH_BATCHED_TRANSACTIONS), self.era, self.cluster.id(), timing);
+            let newest = if self.is_since_0_5 {
+                PROTOCOL_WITH_NAMED_BOUNDS
+            } else {
+                PROTOCOL_WITH_BATCHED_TRANSACTIONS
+            };
+            let welcome = (server_hello(newest.min(hello.protocol_max)), self.era, self.cluster.id(), timing);
             return super::encode("server hello", &welcome, CLIENT_HELLO_BYTES_MAX);
         }
         super::encode(
@@ -200,22 +207,41 @@ impl ServerWelcome {
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        if let Ok((ServerHello { protocol: PROTOCOL_WITH_BATCHED_TRANSACTIONS, node }, era, id, timing)) =
-            codec::decode::<(_, _, Option<ClusterUuid>, _)>(bytes, CLIENT_HELLO_BYTES_MAX)
+        if let Ok((
+            ServerHello {
+                protocol: protocol @ PROTOCOL_WITH_BATCHED_TRANSACTIONS..=PROTOCOL_WITH_NAMED_BOUNDS,
+                node,
+            },
+            era,
+            id,
+            timing,
+        )) = codec::decode::<(_, _, Option<ClusterUuid>, _)>(bytes, CLIENT_HELLO_BYTES_MAX)
         {
-            return Ok(Self { node, era, cluster: id.into(), timing: Some(timing) });
+            return Ok(Self {
+                node,
+                era,
+                cluster: id.into(),
+                timing: Some(timing),
+                is_since_0_5: protocol == PROTOCOL_WITH_NAMED_BOUNDS,
+            });
         }
         if let Ok((ServerHello { protocol: PROTOCOL_WITH_CLUSTER_ID, node }, era, id)) =
             codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, CLIENT_HELLO_BYTES_MAX)
         {
-            return Ok(Self { node, era, cluster: id.into(), timing: None });
+            return Ok(Self { node, era, cluster: id.into(), timing: None, is_since_0_5: false });
         }
         let (cluster, timing) = (ReportedClusterId::NotReported, None);
         match codec::decode(bytes, CLIENT_HELLO_BYTES_MAX) {
             Ok((ServerHello { protocol: PROTOCOL_WITH_RESTORE_EPOCH, node }, era)) => {
-                Ok(Self { node, era, cluster, timing })
+                Ok(Self { node, era, cluster, timing, is_since_0_5: false })
             }
-            _ => ServerHello::decode(bytes).map(|hello| Self { node: hello.node, era: 0, cluster, timing }),
+            _ => ServerHello::decode(bytes).map(|hello| Self {
+                node: hello.node,
+                era: 0,
+                cluster,
+                timing,
+                is_since_0_5: false,
+            }),
         }
     }
 

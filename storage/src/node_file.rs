@@ -4,7 +4,7 @@
 //! | offset | bytes | field          | note                        |
 //! |--------|-------|----------------|-----------------------------|
 //! | 0      | 8     | magic          | `RAFTNODE`                  |
-//! | 8      | 4     | format version | 1 to 4                      |
+//! | 8      | 4     | format version | 1 to 5                      |
 //! | 12     | 4     | reserved       | 0                           |
 //! | 16     | 16    | disk id        | random, drawn with the file |
 //! | 32     | 16    | cluster id     |                             |
@@ -24,7 +24,7 @@ pub(crate) const NODE_FILE_NAME: &str = "NODE";
 const NODE_FILE_LEN: usize = 64;
 const NODE_FILE_MAGIC: [u8; 8] = *b"RAFTNODE";
 const FIRST_FORMAT_VERSION: u32 = DataDirFormat::First as u32;
-const LATEST_FORMAT_VERSION: u32 = DataDirFormat::Fourth as u32;
+const LATEST_FORMAT_VERSION: u32 = DataDirFormat::Fifth as u32;
 
 /// The format versions of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +38,8 @@ pub enum DataDirFormat {
     Spans = 3,
     /// The log or a snapshot may hold contents that release 0.3.0 of raftmap cannot apply.
     Fourth = 4,
+    /// The log may hold wide transactions, and tables may be compressed and hold TTLs.
+    Fifth = 5,
 }
 
 /// The cluster and node that a data directory belongs to.
@@ -221,17 +223,20 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(NodeFile::decode(&bad, Path::new("NODE")).is_err(), "bit {bit}");
         }
-        for (format, byte) in
-            [(DataDirFormat::Configurations, 2), (DataDirFormat::Spans, 3), (DataDirFormat::Fourth, 4)]
-        {
+        for (format, byte) in [
+            (DataDirFormat::Configurations, 2),
+            (DataDirFormat::Spans, 3),
+            (DataDirFormat::Fourth, 4),
+            (DataDirFormat::Fifth, 5),
+        ] {
             let later = NodeFile { version: format as u32, ..node };
             assert_eq!(later.encode()[8..12], [byte, 0, 0, 0]);
             assert_eq!(NodeFile::decode(&later.encode(), Path::new("NODE")).unwrap(), later);
         }
-        let unknown = NodeFile { version: 5, ..node }.encode();
+        let unknown = NodeFile { version: 6, ..node }.encode();
         let refused = NodeFile::decode(&unknown, Path::new("NODE")).unwrap_err().to_string();
         assert!(
-            refused.contains("version 5, this program reads 4; use the program that wrote it"),
+            refused.contains("version 6, this program reads 5; use the program that wrote it"),
             "{refused}"
         );
     }

@@ -29,7 +29,8 @@ fn a_directory_with_tables_is_verified_exported_restored_and_quarantined() {
     let dir = folder.path().join("map");
     let map = Map::open_with(&dir, OpenOptions::new().memory(2 << 20)).unwrap();
     map.put_for("brief", "x", Duration::from_secs(3_600)).unwrap();
-    map.put_many((0..500).map(|number| (format!("key/{number:03}"), "v".repeat(1_500)))).unwrap();
+    map.put_many((0..500_u32).map(|number| (format!("key/{number:03}"), support::noise(number, 1_500))))
+        .unwrap();
     map.compact().unwrap();
     map.delete("key/007").unwrap();
     let (sender, reports) = std::sync::mpsc::channel();
@@ -94,8 +95,8 @@ fn a_directory_with_tables_is_verified_exported_restored_and_quarantined() {
 #[test]
 fn a_single_server_imports_more_than_its_memory_allows_and_its_quota_follows_the_disk() {
     let alone = SingleNode::start(&["--memory", "16MiB"]);
-    let pairs: Vec<_> = (0..100)
-        .map(|number| json!({ "key": format!("{number:03}"), "value": "v".repeat(40_000) }))
+    let pairs: Vec<_> = (0..100_u32)
+        .map(|number| json!({ "key": format!("{number:03}"), "value": support::noise(number, 40_000) }))
         .collect();
     let file = alone.dir.path().join("pairs");
     fs::write(&file, pairs.iter().map(|pair| format!("{pair}\n")).collect::<String>()).unwrap();

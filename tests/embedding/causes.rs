@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use raftmap::blocking::Map;
 use raftmap::restore::{self, AcceptLostWrites, ExportedItem, RestoreError};
 use raftmap::{Error, OpenOptions, Transaction};
+use support::noise;
 
 const PAIRS: u32 = 900;
 
@@ -20,7 +21,7 @@ fn key(number: u32) -> String {
 fn open_with_tables(dir: &Path) -> Map {
     let map = open(dir);
     for first in (0..PAIRS).step_by(30) {
-        map.load((first..first + 30).map(|number| (key(number), [7; 2_000]))).unwrap();
+        map.load((first..first + 30).map(|number| (key(number), noise(number, 2_000)))).unwrap();
     }
     map
 }

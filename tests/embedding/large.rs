@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use raftmap::blocking::Map;
 use raftmap::cluster::QuotaSource;
-use raftmap::{Condition, Error, Keys, Node, OpenOptions, Transaction, restore};
+use raftmap::{Condition, Error, Keys, Node, NodeOptions, OpenOptions, Transaction, restore};
 use raftmap_storage::model::ModelFs;
-use support::{eventually, eventually_blocking, within_deadline};
+use support::{eventually, eventually_blocking, free_address, node_config, noise, within_deadline};
 
 /// A map moves to tables at 384 KiB under this limit.
 const MEMORY: u64 = 2 << 20;
@@ -22,7 +22,7 @@ fn small_memory_options() -> OpenOptions {
 
 fn pair(number: u32, round: u8) -> (Vec<u8>, Vec<u8>) {
     let length = if number.is_multiple_of(500) { 5_000 } else { 300 };
-    (format!("key/{number:05}").into(), [&number.to_le_bytes()[..], &vec![round; length]].concat())
+    (format!("key/{number:05}").into(), noise(number << 8 | u32::from(round), length + 4).into())
 }
 
 /// Writes all pairs, in an order that makes their tables overlap.
@@ -153,15 +153,17 @@ fn tables_stay_in_proportion_to_the_live_pairs_and_shrink_after_deletes() {
 }
 
 #[test]
-fn ttls_are_refused_beyond_their_memory_limit_and_locks_and_elections_still_work() {
+fn at_cluster_version_4_ttls_are_refused_beyond_their_memory_limit_and_locks_and_elections_still_work() {
     let dir = tempfile::tempdir().unwrap();
-    let map = Map::open_with(dir.path(), small_memory_options()).unwrap();
+    let options = NodeOptions::of(node_config(1, dir.path(), free_address()));
+    let map = Map::start(options.memory(16 << 20).max_protocol(4)).unwrap();
+    fill(&map, 0);
     fill(&map, 1);
     let hour = Duration::from_secs(3_600);
     let hundred = |from: u32| {
         (from..from + 100).fold(Transaction::new(), |all, it| all.put_for(format!("t{it}"), "", hour))
     };
-    let refused = (0..50).find_map(|batch| map.commit(hundred(batch * 100)).err());
+    let refused = (0..500).find_map(|batch| map.commit(hundred(batch * 100)).err());
     assert!(
         matches!(refused, Some(Error::QuotaExceeded { set_by: Some(QuotaSource::Ttls), .. })),
         "{refused:?}"

@@ -41,8 +41,8 @@ async fn run_transactions(disk: &ModelFs, random: &mut SplitMix64) -> Vec<(u64, 
                 transaction = transaction.delete(&key);
                 model.remove(&key);
             } else {
-                transaction = transaction.put(&key, [number; 4_000]);
-                model.insert(key, vec![number; 4_000]);
+                transaction = transaction.put(&key, support::noise(number, 4_000));
+                model.insert(key, support::noise(number, 4_000).into_bytes());
             }
         }
         assert!(matches!(map.commit(transaction).await.unwrap(), Transacted::Done { .. }));

@@ -27,6 +27,7 @@ mod large_crashes;
 mod leases;
 mod loading;
 mod lock;
+mod many_ttls;
 mod messages;
 mod options;
 mod read_only;

@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use raftmap::blocking::Map;
 use raftmap::errors::StartError;
-use raftmap::{Error, Limit, Node, OpenOptions, Transaction};
+use raftmap::{Error, Limit, Node, NodeOptions, OpenOptions, Transaction};
 use raftmap_storage::model::ModelFs;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-use support::eventually_blocking;
+use support::{eventually_blocking, free_address, node_config, noise};
 
 use crate::child::run_in_own_process;
 
@@ -22,7 +22,7 @@ fn set_limit(resource: Resource, limit: u64) {
 
 /// Stores these kilobytes, in key order.
 fn load(map: &Map, rows: Range<u32>) -> raftmap::Result<()> {
-    map.load(rows.map(|row| (format!("key/{row:08}"), [7; 1_000]))).map(drop).map_err(Error::from)
+    map.load(rows.map(|row| (format!("key/{row:08}"), noise(row, 1_000)))).map(drop).map_err(Error::from)
 }
 
 fn table_count(dir: &Path) -> usize {
@@ -101,7 +101,7 @@ fn without_a_descriptor_writes_fail_with_the_limit_and_resume_by_themselves() {
         set_limit(Resource::Nofile, 128);
         let map = Map::open_with(home, OpenOptions::new().memory(2 << 20)).unwrap();
         let taken: Vec<File> = std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
-        let put = |row: u32| map.put(format!("key/{row}"), [7; 10_000]).map(drop);
+        let put = |row: u32| map.put(format!("key/{row}"), noise(row, 10_000)).map(drop);
         let mut errors = (0..).filter_map(|row| put(row).err());
         let refusal = errors.find(|error| !matches!(error, Error::Unknown(_))).unwrap();
         assert_eq!(refusal.limit(), Some(Limit::Descriptors), "{refusal}");
@@ -143,7 +143,7 @@ async fn an_open_with_neither_the_memory_for_the_map_nor_the_room_for_a_table_na
     let disk = ModelFs::new(1);
     let open = |options| Node::open_on(disk.clone(), "/map".into(), options);
     let map = open(OpenOptions::new()).await.unwrap();
-    map.load((0..3_000).map(|row| (format!("key/{row:08}"), [7; 1_000]))).await.unwrap();
+    map.load((0..3_000_u32).map(|row| (format!("key/{row:08}"), noise(row, 1_000)))).await.unwrap();
     map.compact().await.unwrap();
     map.shutdown().await.unwrap();
     disk.set_quota(Some(disk.used() + (1 << 20)));
@@ -154,21 +154,32 @@ async fn an_open_with_neither_the_memory_for_the_map_nor_the_room_for_a_table_na
     );
 }
 
+/// Version 4 has all TTLs in memory, and they must fit once more for the version to rise.
 #[test]
-fn an_open_whose_ttls_do_not_fit_is_refused_and_loses_nothing() {
-    for is_compacted in [false, true] {
+fn an_open_whose_ttls_do_not_fit_is_refused_at_cluster_version_4_only_and_loses_nothing() {
+    for (version, is_compacted) in [(4, false), (4, true), (5, false), (5, true)] {
         let dir = tempfile::tempdir().unwrap();
-        let map = Map::open(dir.path()).unwrap();
-        for batch in 0..20 {
-            let put =
-                |all: Transaction, key| all.put_for(format!("{batch}/{key}"), "", Duration::from_secs(3_600));
+        let options = NodeOptions::of(node_config(1, dir.path(), free_address()));
+        let map = match version {
+            4 => Map::start(options.max_protocol(4)).unwrap(),
+            _ => Map::open(dir.path()).unwrap(),
+        };
+        for batch in 0..80 {
+            let put = |all: Transaction, key| {
+                all.put_for(format!("{batch}/{key}"), [7; 100], Duration::from_secs(3_600))
+            };
             map.apply((0..500).fold(Transaction::new(), put)).unwrap();
         }
         if is_compacted {
             map.compact().unwrap();
         }
         map.close().unwrap();
-        assert_lacks_memory(dir.path(), OpenOptions::new(), "TTLs");
-        assert_eq!(Map::open(dir.path()).unwrap().len().unwrap(), 10_000);
+        if version == 4 {
+            assert_lacks_memory(dir.path(), OpenOptions::new(), "TTLs");
+        }
+        let options = if version == 4 { OpenOptions::new() } else { OpenOptions::new().memory(2 << 20) };
+        let map = Map::open_with(dir.path(), options).unwrap();
+        assert_eq!(map.len().unwrap(), 40_000);
+        assert!(map.get_with_ttl(["7/7"]).unwrap().remove(0).unwrap().left.is_some());
     }
 }

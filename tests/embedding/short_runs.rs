@@ -20,7 +20,7 @@ fn with_tables() -> OpenOptions {
 }
 
 fn load(map: &Map, rows: Range<u32>) {
-    map.load(rows.map(|row| (format!("key/{:04}", row % PAIRS), [7; 1_000]))).unwrap();
+    map.load(rows.map(|row| (format!("key/{:04}", row % PAIRS), support::noise(row, 1_000)))).unwrap();
 }
 
 fn file_bytes(dir: &Path, prefix: &str) -> u64 {

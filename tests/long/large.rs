@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftmap::{Clerk, Keys};
-use support::{Cluster, CommandOutput, Program};
+use support::{Cluster, CommandOutput, Program, noise};
 use tokio::task::JoinSet;
 
 const MEMORY: u64 = 256 << 20;
@@ -49,16 +49,18 @@ async fn a_node_with_tables_stays_within_its_memory_under_every_load() {
         assert!(peak < MEMORY / 6 * 5, "{load}: {peak} bytes");
     };
 
-    map.load((0..SMALL_PAIRS).map(|number| (small_value_key(number), [7; 256]))).await.unwrap();
-    map.load((0..LARGE_PAIRS).map(|number| (large_value_key(number), vec![7; 1_000_000]))).await.unwrap();
+    map.load((0..SMALL_PAIRS).map(|number| (small_value_key(number), noise(number, 256)))).await.unwrap();
+    map.load((0..LARGE_PAIRS).map(|number| (large_value_key(number), noise(number, 1_000_000))))
+        .await
+        .unwrap();
     check("a load");
     run_on_tasks(&map, 256, 100_000, |map, it| async move {
-        _ = map.put(small_value_key(it), [8; 256]).await.unwrap()
+        _ = map.put(small_value_key(it), noise(!it, 256)).await.unwrap()
     })
     .await;
     check("overwrites");
     run_on_tasks(&map, 64, 300, |map, it| async move {
-        _ = map.put(large_value_key(it), vec![8; 1_000_000]).await.unwrap()
+        _ = map.put(large_value_key(it), noise(!it, 1_000_000)).await.unwrap()
     })
     .await;
     check("long values");
@@ -88,7 +90,7 @@ async fn a_node_with_tables_stays_within_its_memory_under_every_load() {
         _ = map.get(small_value_key(it)).await.unwrap().unwrap()
     });
     let puts = run_on_tasks(&map, 64, 50_000, |map, it| async move {
-        _ = map.put(small_value_key(it), [9; 256]).await.unwrap()
+        _ = map.put(small_value_key(it), noise(it + 1, 256)).await.unwrap()
     });
     let file = tempfile::tempdir().unwrap();
     let mut backup = cluster.operator_command(&Program::current());

@@ -1,7 +1,7 @@
 //! Clusters whose map is larger than their members' memory, with default settings otherwise.
 
 use raftmap::QuotaSource;
-use support::{Nodes, eventually};
+use support::{Nodes, eventually, noise};
 
 /// A map of more than 3 MiB moves to tables.
 const SMALL_MEMORY: u64 = 16 << 20;
@@ -28,7 +28,10 @@ async fn start(memory: [u64; 3]) -> Nodes {
 async fn put_keys(nodes: &Nodes, keys: impl Iterator<Item = usize>, byte: u8) {
     let leader = &nodes[nodes.leader().await];
     for key in keys {
-        leader.put(format!("key {key:04}"), vec![byte; VALUE_BYTES]).await.unwrap();
+        leader
+            .put(format!("key {key:04}"), noise(key as u64 * 256 + u64::from(byte), VALUE_BYTES))
+            .await
+            .unwrap();
     }
 }
 

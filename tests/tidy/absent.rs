@@ -104,9 +104,13 @@ const DECOMPRESSION_PACKAGES: &[&str] = &[
     "zstd-safe",
 ];
 
-/// The packages that may depend on one of them.
-const GZIP_FILES: [(&str, &str); 3] =
-    [("raftmap", "flate2"), ("flate2", "miniz_oxide"), ("flate2", "zlib-rs")];
+/// The packages that may depend on one of them. Tables are compressed by the node that writes them, and never sent as they are.
+const DECOMPRESSING_PACKAGES: [(&str, &str); 4] = [
+    ("raftmap-storage", "lz4_flex"),
+    ("raftmap", "flate2"),
+    ("flate2", "miniz_oxide"),
+    ("flate2", "zlib-rs"),
+];
 
 /// The readers of backups and of the files that the command is given.
 const GZIP_READERS: &[&str] =
@@ -131,7 +135,7 @@ pub(crate) fn find_decompression_dependencies(lock: &str) -> Vec<String> {
         let Some(used) = line.strip_prefix(" \"").and_then(|used| used.split([' ', '"']).next()) else {
             continue;
         };
-        if DECOMPRESSION_PACKAGES.contains(&used) && !GZIP_FILES.contains(&(package, used)) {
+        if DECOMPRESSION_PACKAGES.contains(&used) && !DECOMPRESSING_PACKAGES.contains(&(package, used)) {
             found.push(format!("{package} decompresses by {used}"));
         }
     }

@@ -44,14 +44,12 @@ impl Clerk {
         let clerk = Self { prefix: Bytes::new(), ..self.with_one_cluster().with_reads(Reads::Newest) };
         let mut scan = Scan { keys, after: None, limit: PAIRS_COUNTED_OR_CLEARED_MAX };
         loop {
-            let page = clerk.scan(scan.clone()).await?;
-            let Some((first, last)) = page.pairs.first().zip(page.pairs.last()) else { return Ok(()) };
-            match clerk
-                .commit_unconditional(
-                    Transaction::new().clear(Keys::range(first.key.clone()..=last.key.clone())),
-                )
-                .await
-            {
+            let page = clerk.scan_keys(scan.clone()).await?;
+            let Some(last) = page.pairs.last() else { return Ok(()) };
+            // Ranges that overlap leave one hint for later scans.
+            let first = scan.after.clone().unwrap_or_else(|| Bytes::copy_from_slice(scan.keys.start_key()));
+            let clear = Transaction::new().clear(Keys::range(first..=last.key.clone()));
+            match clerk.commit_unconditional(clear).await {
                 Ok((_, count)) => *removed += count.unsigned_abs(),
                 // Keys were inserted into the page's range since the scan.
                 Err(Error::Undone(Aborted { why: AbortReason::TooMany, .. })) if scan.limit > 1 => {

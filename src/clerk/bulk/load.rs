@@ -4,17 +4,20 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::fmt;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
-use crate::kv::{CONDITIONS_AND_STEPS_MAX, Transaction, TransactionWriteStep, VALUE_BYTES_MAX};
+use crate::kv::{
+    NARROW_TRANSACTION_PARTS_MAX, Transaction, TransactionWriteStep, VALUE_BYTES_MAX, ttl_as_millis,
+};
 
 /// The most bytes in one transaction, unless it has only one pair. This much is within the default limits.
 const BULK_LOAD_TRANSACTION_BYTES_MAX: usize = VALUE_BYTES_MAX as usize;
 /// Bytes that a put takes in a transaction beyond its key and its value, at most.
-const PUT_OVERHEAD_BYTES: usize = 12;
+const PUT_OVERHEAD_BYTES: usize = 21;
 /// Short pairs are copied into blocks of this size.
 const BULK_LOAD_COPY_BUFFER_BYTES: usize = 64 << 10;
 
@@ -142,7 +145,34 @@ impl Clerk {
     where
         R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
     {
-        let (mut rows, mut load) = (rows.into_iter(), BulkLoad::new(self));
+        self.load_with_ttl(rows, None).await
+    }
+
+    /// As [`load`](Self::load), and each key expires `ttl` after it is stored.
+    ///
+    /// # Errors
+    /// As [`load`](Self::load) and [`put_for`](Self::put_for).
+    pub async fn load_for<R>(
+        &self,
+        rows: impl IntoIterator<Item = R>,
+        ttl: Duration,
+    ) -> Result<u64, LoadError<R::Error>>
+    where
+        R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
+    {
+        self.load_with_ttl(rows, Some(ttl)).await
+    }
+
+    pub(crate) async fn load_with_ttl<R>(
+        &self,
+        rows: impl IntoIterator<Item = R>,
+        ttl: Option<Duration>,
+    ) -> Result<u64, LoadError<R::Error>>
+    where
+        R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
+    {
+        let mut rows = rows.into_iter();
+        let mut load = BulkLoad::new(self, ttl);
         loop {
             let filled = load.fill_queue(&mut rows);
             let stored = load.store_queue(matches!(filled, Ok(LoadQueueFillOutcome::Full))).await;
@@ -177,12 +207,13 @@ struct BulkLoad {
     budget: usize,
     /// `false` once a cluster has turned out to be at cluster version 1.
     has_transactions: bool,
+    ttl_ms: Option<u64>,
     stored: u64,
     in_doubt: usize,
 }
 
 impl BulkLoad {
-    fn new(clerk: &Clerk) -> Self {
+    fn new(clerk: &Clerk, ttl: Option<Duration>) -> Self {
         Self {
             // The rows that are stored would be missing from another cluster.
             clerk: clerk.with_one_cluster(),
@@ -191,13 +222,14 @@ impl BulkLoad {
             block: BytesMut::new(),
             budget: BULK_LOAD_TRANSACTION_BYTES_MAX,
             has_transactions: true,
+            ttl_ms: ttl.map(ttl_as_millis),
             stored: 0,
             in_doubt: 0,
         }
     }
 
     fn is_full(&self) -> bool {
-        self.queue.len() >= CONDITIONS_AND_STEPS_MAX || self.queued_bytes >= self.budget
+        self.queue.len() >= NARROW_TRANSACTION_PARTS_MAX || self.queued_bytes >= self.budget
     }
 
     fn fill_queue<R>(&mut self, rows: &mut impl Iterator<Item = R>) -> Result<LoadQueueFillOutcome, R::Error>
@@ -247,13 +279,13 @@ impl BulkLoad {
             (count, bytes) = (count + 1, bytes + encoded_put_bytes(pair));
         }
         let puts = self.queue.iter().take(count).cloned();
-        let puts = puts.map(|(key, value)| TransactionWriteStep::Put { key, value, ttl_ms: None });
+        let puts = puts.map(|(key, value)| TransactionWriteStep::Put { key, value, ttl_ms: self.ttl_ms });
         match self.clerk.apply(Transaction::from_steps(puts.collect())).await {
             Ok(_) => {
                 self.mark_stored(count);
                 self.budget = BULK_LOAD_TRANSACTION_BYTES_MAX.min(self.budget + self.budget.div_ceil(8));
             }
-            Err(Error::Unsupported(_)) => self.has_transactions = false,
+            Err(Error::Unsupported(_)) if self.ttl_ms.is_none() => self.has_transactions = false,
             Err(
                 Error::TooLarge(_)
                 | Error::Undone(_)

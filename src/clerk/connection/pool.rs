@@ -152,9 +152,9 @@ pub(crate) struct PooledConnectionHandle {
 impl PooledConnectionHandle {
     /// What the server last reported about its cluster.
     pub(in crate::clerk) fn cluster_info(&self) -> ServerClusterInfo {
-        let ServerWelcome { era, cluster, timing, .. } =
+        let ServerWelcome { era, cluster, timing, is_since_0_5, .. } =
             lock(&self.shared.slots).notice.unwrap_or(self.shared.welcome);
-        ServerClusterInfo { era: Some(era), cluster, is_since_0_4: timing.is_some() }
+        ServerClusterInfo { era: Some(era), cluster, is_since_0_4: timing.is_some(), is_since_0_5 }
     }
 
     /// What the server said when the connection began.

@@ -35,6 +35,8 @@ pub struct ServerClusterInfo {
     pub cluster: ReportedClusterId,
     /// The server supports client protocol 4.
     pub is_since_0_4: bool,
+    /// The server supports client protocol 5.
+    pub is_since_0_5: bool,
 }
 
 /// The client's current cluster.
@@ -165,7 +167,7 @@ impl ClientMachine {
         self.cluster.id = info.cluster.id().or(self.cluster.id);
         self.cluster.era = self.cluster.era.max(info.era.unwrap_or(0));
         self.servers.set_reported_cluster_id(server, info.cluster);
-        self.servers.set_supports_release_0_4_requests(server, info.is_since_0_4);
+        self.servers.set_supported_requests(server, info.is_since_0_4, info.is_since_0_5);
         self.on_link_up(self.now, server);
     }
 

@@ -144,6 +144,8 @@ struct KnownServer {
     is_since_0_3: bool,
     /// Or of client protocol 4 or later.
     is_since_0_4: bool,
+    /// Or of client protocol 5 or later.
+    is_since_0_5: bool,
     /// The latest connection was closed because of the server's cluster: late responses are ignored.
     is_refused: bool,
     /// The node that the latest connection led to. One node may be in the list under several addresses.
@@ -173,6 +175,7 @@ impl KnownServer {
             cluster: ReportedClusterId::NotReported,
             is_since_0_3: false,
             is_since_0_4: false,
+            is_since_0_5: false,
             is_refused: false,
             node: None,
             timing: None,

@@ -164,7 +164,12 @@ impl ClientPair {
         } else {
             ReportedClusterId::Id(id)
         };
-        let info = ServerClusterInfo { era: Some(self.era.into()), cluster, is_since_0_4: server == A };
+        let info = ServerClusterInfo {
+            era: Some(self.era.into()),
+            cluster,
+            is_since_0_4: server == A,
+            is_since_0_5: false,
+        };
         self.apply_to_both(|machine, now| machine.on_server_cluster_info(now, server, info));
     }
 
@@ -228,7 +233,12 @@ fn a_client_that_batches_writes_has_the_same_requests_outcomes_and_timers_as_wit
 #[test]
 fn a_client_sends_concurrent_writes_singly_unless_batching_is_enabled() {
     let mut machine = client_with_session();
-    let info = ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true };
+    let info = ServerClusterInfo {
+        era: None,
+        cluster: ReportedClusterId::NoId,
+        is_since_0_4: true,
+        is_since_0_5: false,
+    };
     machine.on_server_cluster_info(ms(5), A, info);
     for sequence in 2..5 {
         machine.start_write(ms(10), ms(5_000), put_command("x"));
@@ -242,7 +252,12 @@ fn a_lone_write_is_sent_at_once_without_batching() {
     machine.on_server_cluster_info(
         ms(5),
         A,
-        ServerClusterInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: true },
+        ServerClusterInfo {
+            era: Some(0),
+            cluster: ReportedClusterId::NoId,
+            is_since_0_4: true,
+            is_since_0_5: false,
+        },
     );
     machine.set_batching(true);
     machine.start_write(ms(10), ms(1_000), put_command("alone"));
@@ -275,6 +290,7 @@ impl LocalServer for BatchSizeRecorder {
             era: Some(0),
             cluster: ReportedClusterId::Id(ClusterUuid::from_bytes([1; 16])),
             is_since_0_4: true,
+            is_since_0_5: false,
         }
     }
 

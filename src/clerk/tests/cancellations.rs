@@ -22,7 +22,12 @@ fn client_that_sent_a_cancellation(refusal: &Refusal) -> (ClientMachine, CallId,
     machine.on_server_cluster_info(
         ms(12),
         B,
-        ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
+        ServerClusterInfo {
+            era: None,
+            cluster: ReportedClusterId::NoId,
+            is_since_0_4: true,
+            is_since_0_5: false,
+        },
     );
     let second = take_only_request(&mut machine, B);
     respond(&mut machine, 13, B, second.id, Err(refusal.clone()));
@@ -56,7 +61,12 @@ fn a_refused_transaction_in_doubt_is_cancelled_unless_it_writes_nothing() {
         let call = machine.start_transaction(ms(10), ms(5_000), transaction);
         machine.on_link_down(ms(11), A);
         machine.take_outputs();
-        let info = ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true };
+        let info = ServerClusterInfo {
+            era: None,
+            cluster: ReportedClusterId::NoId,
+            is_since_0_4: true,
+            is_since_0_5: false,
+        };
         machine.on_server_cluster_info(ms(12), B, info);
         let second = take_only_request(&mut machine, B);
         respond(&mut machine, 13, B, second.id, Err(QUOTA));
@@ -112,7 +122,12 @@ fn client_that_resumed_after_a_lost_cancellation() -> (ClientMachine, CallId, Re
     machine.on_server_cluster_info(
         ms(5_001),
         B,
-        ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
+        ServerClusterInfo {
+            era: None,
+            cluster: ReportedClusterId::NoId,
+            is_since_0_4: true,
+            is_since_0_5: false,
+        },
     );
     machine.resume_unknown_call(ms(5_002), call, ms(9_000));
     let again = take_only_request(&mut machine, B);
@@ -151,8 +166,12 @@ fn a_write_in_doubt_fails_as_expired_if_its_session_is_gone_and_the_leader_is_to
 #[test]
 fn a_write_in_doubt_fails_as_expired_if_its_session_is_gone_and_the_server_cannot_read_a_cancellation() {
     let (mut machine, call, again) = client_that_resumed_after_a_lost_cancellation();
-    let before_0_3 =
-        ServerClusterInfo { era: None, cluster: ReportedClusterId::NotReported, is_since_0_4: false };
+    let before_0_3 = ServerClusterInfo {
+        era: None,
+        cluster: ReportedClusterId::NotReported,
+        is_since_0_4: false,
+        is_since_0_5: false,
+    };
     machine.on_server_cluster_info(ms(5_003), B, before_0_3);
     respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));
     assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);

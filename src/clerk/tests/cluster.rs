@@ -8,10 +8,18 @@ use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::{MemberStatus, Members};
 
 const C: ServerId = ServerId(2);
-const EMPTY_SERVER: ServerClusterInfo =
-    ServerClusterInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: false };
-const SERVER_OF_0_2: ServerClusterInfo =
-    ServerClusterInfo { era: Some(0), cluster: ReportedClusterId::NotReported, is_since_0_4: false };
+const EMPTY_SERVER: ServerClusterInfo = ServerClusterInfo {
+    era: Some(0),
+    cluster: ReportedClusterId::NoId,
+    is_since_0_4: false,
+    is_since_0_5: false,
+};
+const SERVER_OF_0_2: ServerClusterInfo = ServerClusterInfo {
+    era: Some(0),
+    cluster: ReportedClusterId::NotReported,
+    is_since_0_4: false,
+    is_since_0_5: false,
+};
 
 fn cluster_id(byte: u8) -> ClusterUuid {
     ClusterUuid::from_bytes([byte; 16])
@@ -22,6 +30,7 @@ fn server_of_cluster(byte: u8, era: u32) -> ServerClusterInfo {
         era: Some(era),
         cluster: ReportedClusterId::Id(cluster_id(byte)),
         is_since_0_4: false,
+        is_since_0_5: false,
     }
 }
 

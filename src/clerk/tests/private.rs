@@ -13,7 +13,12 @@ fn private_client_without_session() -> ClientMachine {
     machine.on_server_cluster_info(
         ms(0),
         A,
-        ServerClusterInfo { era: Some(0), cluster: ReportedClusterId::NoId, is_since_0_4: true },
+        ServerClusterInfo {
+            era: Some(0),
+            cluster: ReportedClusterId::NoId,
+            is_since_0_4: true,
+            is_since_0_5: false,
+        },
     );
     machine
 }

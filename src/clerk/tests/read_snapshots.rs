@@ -9,7 +9,12 @@ fn connect_server(machine: &mut ClientMachine, at: u64, server: ServerId) {
     machine.on_server_cluster_info(
         ms(at),
         server,
-        ServerClusterInfo { era: None, cluster: ReportedClusterId::NoId, is_since_0_4: true },
+        ServerClusterInfo {
+            era: None,
+            cluster: ReportedClusterId::NoId,
+            is_since_0_4: true,
+            is_since_0_5: false,
+        },
     );
 }
 

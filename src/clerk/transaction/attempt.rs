@@ -3,6 +3,8 @@
 //!
 //! The commit checks the reads, so they ask no quorum. An attempt that commits nothing has them confirmed at its end.
 
+mod ranges;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -15,8 +17,8 @@ use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads, Turn, copy_to_bytes, random_u64, unexpected_response};
 use crate::kv::{
-    CONDITIONS_AND_STEPS_MAX, Condition, ConditionalSelect, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Pair,
-    PrefixableKeys, Scan, SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, Versioned,
+    Condition, ConditionalSelect, KEYS_PER_READ_MAX, Keys, PrefixableKeys, SelectResult, SelectTarget,
+    SelectedKey, Transacted, Transaction, Versioned,
 };
 use crate::wire::turn::KEY_RANGES_PER_TURN_MAX;
 
@@ -112,7 +114,7 @@ impl TransactionAttemptState {
         *keys = own
             .chain(std::mem::take(keys))
             .filter(|key| known.insert(key.clone()))
-            .take(CONDITIONS_AND_STEPS_MAX)
+            .take(KEYS_PER_READ_MAX)
             .collect();
         let scanned = self.range_conditions.iter().filter_map(|condition| match condition {
             Condition::Count { keys, .. } => Some(keys.clone()),
@@ -184,45 +186,6 @@ impl Attempt {
         keys.iter()
             .map(|key| notes.written.value_after_writes(key, notes.read.get(key).cloned().flatten()))
             .collect()
-    }
-
-    /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB.
-    ///
-    /// # Errors
-    /// As [`get`](Self::get). [`Error::TooLarge`]: the range holds more than that.
-    pub async fn range(&self, mut keys: Keys) -> Result<Vec<Pair>> {
-        keys.prepend_prefix(&self.prefix);
-        let _in_turn = self.reads.lock().await;
-        let scan = Scan { keys: keys.clone(), after: None, limit: PAIRS_COUNTED_OR_CLEARED_MAX };
-        let (index, page) = match self.select_if_reads_current(SelectTarget::Page(scan)).await? {
-            (index, SelectResult::Page(page)) => (index, page),
-            (_, other) => return Err(unexpected_response(&other)),
-        };
-        if page.more {
-            let message = format!(
-                "more than {PAIRS_COUNTED_OR_CLEARED_MAX} pairs, or 1 MiB of them, cannot be read in a transaction at once"
-            );
-            return Err(Error::TooLarge(message));
-        }
-        let count = u32::try_from(page.pairs.len()).unwrap_or(u32::MAX);
-        let mut notes = self.lock_state();
-        notes.range_conditions.push(Condition::Count {
-            keys: keys.clone(),
-            pairs: count..=count,
-            since: index,
-        });
-        let own = notes.written.keys().filter(|key| keys.contains(key)).map(|key| (key.clone(), None));
-        let stored = page
-            .pairs
-            .into_iter()
-            .map(|Pair { key, value, version }| (key, Some(Versioned { value, version })));
-        let mut pairs = Vec::new();
-        for (key, stored) in own.chain(stored).collect::<BTreeMap<_, _>>() {
-            if let Some(Versioned { value, version }) = notes.written.value_after_writes(&key, stored)? {
-                pairs.push(Pair { key: key.slice(self.prefix.len().min(key.len())..), value, version });
-            }
-        }
-        Ok(pairs)
     }
 
     /// Commits the attempt only if `condition` is met, such as [`Lock::held`](crate::Lock::held). Otherwise the call ends with
@@ -333,12 +296,8 @@ impl Attempt {
         (notes.is_unconfirmed, notes.granted) = (!is_confirmed, BTreeMap::new());
         if selected == SelectResult::Unmet {
             notes.is_stale = true;
-            match wanted {
-                SelectTarget::Page(scan) => notes.missed.1.push(scan.keys),
-                SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
-                    notes.missed.0.extend(keys.into_iter().map(|key| key.0))
-                }
-            }
+            notes.missed.0.extend(wanted.keys().iter().map(|key| key.0.clone()));
+            notes.missed.1.extend(wanted.scan().map(|scan| scan.keys.clone()));
             return Err(Error::Contended);
         }
         Ok((index, selected))

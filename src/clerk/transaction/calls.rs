@@ -9,7 +9,7 @@ use crate::clerk::machine::{CallId, ClientMachine};
 use crate::clerk::reads::check_key_length;
 use crate::clerk::{Clerk, Pending, Reads, unexpected_response};
 use crate::kv::{
-    CONDITIONS_AND_STEPS_MAX, ConditionalSelect, Limits, PrefixableKeys, SELECT_RESPONSE_BYTES_MAX,
+    CONDITIONS_MAX, ConditionalSelect, KEYS_PER_READ_MAX, Limits, PrefixableKeys, SELECT_RESPONSE_BYTES_MAX,
     SelectResult, SelectTarget, SelectedKey, Transacted, Transaction, TransactionLimitError, Versioned,
     pushed_key,
 };
@@ -208,7 +208,12 @@ impl Clerk {
     fn check_select_size(&self, select: &ConditionalSelect) -> Result<()> {
         let keys = select.wanted.keys().len();
         let bytes = select.memory_bytes() + (keys + 2 * select.conditions.len()) * self.prefix.len();
-        check_read_size(keys.max(select.conditions.len()), bytes)
+        if select.conditions.len() > CONDITIONS_MAX {
+            return Err(Error::TooLarge(format!(
+                "a transaction cannot read more than {CONDITIONS_MAX} keys and ranges"
+            )));
+        }
+        check_read_size(keys, bytes)
     }
 }
 
@@ -246,9 +251,9 @@ impl Pending {
 
 /// Refuses a read that would not fit into a request.
 pub(in crate::clerk) fn check_read_size(keys: usize, bytes: usize) -> Result<()> {
-    if keys > CONDITIONS_AND_STEPS_MAX || bytes > REQUEST_BYTES_MAX {
+    if keys > KEYS_PER_READ_MAX || bytes > REQUEST_BYTES_MAX {
         let message = format!(
-            "more than {CONDITIONS_AND_STEPS_MAX} keys, or {REQUEST_BYTES_MAX} bytes of them, cannot be read at once"
+            "more than {KEYS_PER_READ_MAX} keys, or {REQUEST_BYTES_MAX} bytes of them, cannot be read at once"
         );
         return Err(Error::TooLarge(message));
     }

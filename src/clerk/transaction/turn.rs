@@ -8,8 +8,7 @@ use crate::clerk::deadline::DeadlineCountdown;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, random_u64, unexpected_response};
 use crate::kv::{
-    CONDITIONS_AND_STEPS_MAX, Keys, PrefixableKeys, SelectResult, SelectedKey, Transacted, Transaction,
-    WithTtl,
+    KEYS_PER_READ_MAX, Keys, PrefixableKeys, SelectResult, SelectedKey, Transacted, Transaction, WithTtl,
 };
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::turn::{
@@ -115,7 +114,7 @@ impl Clerk {
 
     fn keys_for_transaction_turn(&self, keys: &[Bytes], ranges: &[Keys]) -> TransactionTurnKeys {
         let mut cover = TransactionTurnKeys {
-            keys: keys.iter().take(CONDITIONS_AND_STEPS_MAX).cloned().map(SelectedKey).collect(),
+            keys: keys.iter().take(KEYS_PER_READ_MAX).cloned().map(SelectedKey).collect(),
             ranges: ranges.iter().take(KEY_RANGES_PER_TURN_MAX).cloned().collect(),
         };
         cover.keys.iter_mut().for_each(|key| key.0.prepend_prefix(&self.prefix));

@@ -13,7 +13,7 @@ use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::OutputStyle;
 
 /// Maximum number of conditions and steps together.
-const CONDITIONS_AND_STEPS_MAX: usize = 1_024;
+const CONDITIONS_AND_STEPS_MAX: usize = 2 * 4_096;
 
 const TRANSACT_HELP: &str = "\
 FILE has one condition or step per line. The steps are applied atomically, and only if all conditions are met:

@@ -2,13 +2,17 @@
 
 use std::borrow::Cow;
 
-use raftmap_storage::table::{self, DiskWaitPolicy, Table, TablePart};
+use raftmap_storage::table::{self, DiskWaitPolicy, KeySpace, Table};
 
 use super::{ReadResult, StorageLayers};
 use crate::kv::snapshot::format::StoredPair;
 use crate::kv::store::footprint::PAIR_FOOTPRINT_BYTES;
 use crate::kv::store::page::LeafPage;
 use crate::kv::store::pairs::Versioned;
+use crate::kv::store::tree::PairTree;
+
+/// So many keys that a clear has passed cost a restart as much as one lookup.
+pub(super) const CLEARED_KEYS_PER_LOOKUP: u64 = 16;
 
 /// A pair in some layer. Its value is read only when it is needed.
 pub(in crate::kv) enum FoundPair<'a> {
@@ -22,6 +26,10 @@ impl<'a> FoundPair<'a> {
             Self::InTree(_, pair) => pair.version,
             Self::InTable(_, found, _) => found.version,
         }
+    }
+
+    pub(in crate::kv) fn is_in_table(&self) -> bool {
+        matches!(self, Self::InTable(..))
     }
 
     pub(in crate::kv) fn value_length(&self) -> usize {
@@ -50,22 +58,32 @@ impl<'a> FoundPair<'a> {
 impl StorageLayers {
     /// The pair of a key that has none in the newest layer.
     pub(in crate::kv) fn find_below_newest_layer(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
-        if *key > *self.older.last_key || self.tombstones.get(key).is_some() {
+        self.find_below(KeySpace::Pairs, &self.tombstones, key)
+    }
+
+    /// The same in any key space, whose newest layer has these `tombstones`.
+    pub(in crate::kv) fn find_below(
+        &self,
+        space: KeySpace,
+        tombstones: &PairTree,
+        key: &[u8],
+    ) -> ReadResult<Option<FoundPair<'_>>> {
+        if *key > *self.older.last_key || tombstones.get(key).is_some() {
             return Ok(None);
         }
         if let Some(frozen) = &self.older.frozen {
-            if let Some((page, pair)) = frozen.pairs.get(key) {
+            if let Some((page, pair)) = frozen.tree(space.records()).get(key) {
                 return Ok(Some(FoundPair::InTree(page, pair)));
             }
-            if frozen.tombstones.get(key).is_some() {
+            if frozen.tree(space.tombstones()).get(key).is_some() {
                 return Ok(None);
             }
         }
         // Tombstones matter only above a pair, so a new key costs one filter a table.
         for (at, table) in self.older.tables.iter().enumerate().rev() {
-            let Some(found) = table.get(TablePart::Pairs, key, self.access)? else { continue };
+            let Some(found) = table.get(space.records(), key, self.access)? else { continue };
             for newer in &self.older.tables[at + 1..] {
-                if newer.get(TablePart::Tombstones, key, self.access)?.is_some() {
+                if newer.get(space.tombstones(), key, self.access)?.is_some() {
                     return Ok(None);
                 }
             }
@@ -91,11 +109,17 @@ impl StorageLayers {
             self.tree_bytes -= table_record_bytes(pair.key, 0);
             return Ok(None);
         }
-        let found = self
-            .find_below_newest_layer(pair.key)?
-            .map(|found| (found.value_length(), matches!(found, FoundPair::InTable(..))));
-        self.lookups += u64::from(found.is_some_and(|(_, is_in_table)| is_in_table));
+        let found =
+            self.find_below_newest_layer(pair.key)?.map(|found| (found.value_length(), found.is_in_table()));
+        if found.is_some_and(|(_, is_in_table)| is_in_table) {
+            self.count_lookup();
+        }
         Ok(found.map(|(length, _)| length))
+    }
+
+    /// A write has found a key in a table.
+    pub(in crate::kv) fn count_lookup(&mut self) {
+        self.replay_cost += CLEARED_KEYS_PER_LOOKUP;
     }
 
     /// The pair of `key` is removed. `in_tree` is the length of its value, if the tree had it.
@@ -105,7 +129,7 @@ impl StorageLayers {
     pub(in crate::kv) fn on_pair_removed(&mut self, key: &[u8], in_tree: Option<usize>) {
         match in_tree {
             Some(length) => self.tree_bytes -= table_record_bytes(key, length),
-            None => self.lookups += 1,
+            None => self.replay_cost += 1,
         }
         self.tombstones.put(StoredPair { key, value: &[], version: self.index });
         self.tree_bytes += table_record_bytes(key, 0);

@@ -1,13 +1,15 @@
 //! The layers of a map that is larger than memory: a log-structured merge tree (LSM).
 //!
 //! From newest to oldest, they are the tree, the frozen tree while a snapshot writes it to a table, and the tables. Each layer has
-//! pairs and tombstones, and the newest layer that has a key decides. A map that fits in memory is its tree alone, and has no
+//! pairs and tombstones, and the newest layer that has a key decides. [TTLs](super::store::ttl) have key spaces of their own in
+//! each layer. A map that fits in memory is its tree alone, and has no
 //! [`StorageLayers`].
 //!
 //! The layers are no replicated state: members with different layers have the same pairs, outcomes and digest. A read of a table
 //! may fail, and **an error is never an absence**. With [`DiskWaitPolicy::Cached`], which a map has unless it was made
 //! [`clone_allowing_blocking_reads`](StateMachine::clone_allowing_blocking_reads), no read touches a file.
 
+mod clear;
 mod lookup;
 mod scan;
 
@@ -15,14 +17,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_storage::table::{
-    DiskWaitPolicy, RECORD_OVERHEAD_BYTES, Table, TableError, TableName, TablePart, TableRecord,
+    DiskWaitPolicy, KeySpace, RECORD_OVERHEAD_BYTES, Table, TableError, TableFormat, TableName, TablePart,
+    TableRecord,
 };
 
 pub(super) use self::lookup::FoundPair;
-pub(super) use self::scan::MergedScan;
+pub(super) use self::scan::{LayeredSpace, MergedScan};
 use super::machine::StateMachine;
 use super::store::pairs::PairStore;
 use super::store::tree::PairTree;
+use super::store::ttl::{FLOOR_OF_EMPTY_QUEUE, TtlLayer};
 
 /// The result of anything that may read a table.
 pub type ReadResult<T> = Result<T, TableError>;
@@ -34,12 +38,14 @@ pub(super) struct StorageLayers {
     tombstones: PairTree,
     /// The memory of the newest layer, counted as the quota counts pairs.
     tree_bytes: u64,
-    /// How many of its keys were found in a table. A restart repeats those lookups.
-    lookups: u64,
+    /// What a restart would read from tables again for that layer, counted in keys of a clear.
+    replay_cost: u64,
     older: Arc<ImmutableLayers>,
     access: DiskWaitPolicy,
     /// The entry that is being applied, or was applied last.
     pub(super) index: u64,
+    /// That entry is only tried, and may never be in the log.
+    pub(super) is_trial: bool,
 }
 
 /// The layers that no entry changes.
@@ -48,7 +54,7 @@ struct ImmutableLayers {
     frozen: Option<FrozenTree>,
     /// Oldest first. Each begins where the one before it ends, or earlier.
     tables: Vec<Table>,
-    /// No pair of these layers has a higher key, so a load in key order looks nothing up.
+    /// No pair of these layers has a higher key, and so no key with a TTL has. A load in key order looks nothing up.
     last_key: Bytes,
 }
 
@@ -56,15 +62,19 @@ struct ImmutableLayers {
 #[derive(Clone, Debug)]
 pub struct FrozenTree {
     name: TableName,
-    pairs: PairTree,
-    tombstones: PairTree,
+    /// Indexed by [`TablePart`].
+    trees: [PairTree; TablePart::ALL.len()],
     bytes: u64,
+    /// If it has the TTLs: the entry that counts as setting all, and the floor of their queue.
+    ttls: Option<(u64, Bytes)>,
 }
 
 impl ImmutableLayers {
     fn new(frozen: Option<FrozenTree>, tables: Vec<Table>) -> Arc<Self> {
         let of_tables = tables.iter().filter_map(|table| Some(&table.key_range(TablePart::Pairs)?.1[..]));
-        let of_frozen = frozen.iter().filter_map(|frozen| Some(frozen.pairs.descending(None).next()?.1.key));
+        let of_frozen = frozen
+            .iter()
+            .filter_map(|frozen| Some(frozen.tree(TablePart::Pairs).descending(None).next()?.1.key));
         let last_key = Bytes::copy_from_slice(of_tables.chain(of_frozen).max().unwrap_or_default());
         Arc::new(Self { frozen, tables, last_key })
     }
@@ -80,15 +90,30 @@ impl StorageLayers {
         Self {
             tombstones: PairTree::default(),
             tree_bytes: 0,
-            lookups: 0,
+            replay_cost: 0,
             older,
             access: DiskWaitPolicy::Cached,
             index,
+            is_trial: false,
         }
     }
 }
 
 impl FrozenTree {
+    fn tree(&self, part: TablePart) -> &PairTree {
+        &self.trees[part as usize]
+    }
+
+    /// The format of its table.
+    pub fn table_format(&self) -> TableFormat {
+        if self.ttls.is_some() { TableFormat::Second } else { TableFormat::First }
+    }
+
+    /// See [`Table::expiry_floor`].
+    pub fn expiry_floor(&self) -> Option<Bytes> {
+        self.ttls.as_ref().map(|(_, floor)| floor.clone())
+    }
+
     /// The name of its table.
     pub fn name(&self) -> TableName {
         self.name
@@ -106,20 +131,53 @@ impl FrozenTree {
 
     /// The records of its table, each part in key order.
     pub fn records(&self) -> impl Iterator<Item = TableRecord<'_>> {
-        [(TablePart::Pairs, &self.pairs), (TablePart::Tombstones, &self.tombstones)].into_iter().flat_map(
-            |(part, tree)| {
-                tree.ascending(&[]).map(move |(_, it)| TableRecord {
-                    part,
-                    key: it.key,
-                    value: it.value,
-                    version: it.version,
-                })
-            },
-        )
+        let TableName { after, through } = self.name;
+        let ttls_set_at = self.ttls.as_ref().map_or(0, |(since, _)| through.min(*since).max(after + 1));
+        TablePart::ALL.into_iter().flat_map(move |part| {
+            let least = if part.space() == KeySpace::Pairs { 0 } else { ttls_set_at };
+            let records = self.tree(part).ascending(&[]);
+            records.map(move |(_, it)| TableRecord {
+                part,
+                key: it.key,
+                value: it.value,
+                version: it.version.max(least),
+            })
+        })
     }
 }
 
 impl PairStore {
+    /// Puts `tables` below an empty tree. They end at `index`.
+    pub(super) fn set_tables(&mut self, tables: Vec<Table>, index: u64) {
+        self.layers = Some(StorageLayers::above_tables(tables, index));
+        self.take_expiry_floor_from_tables();
+    }
+
+    /// A table that has no floor of its own has only changes, or all of the queue.
+    fn take_expiry_floor_from_tables(&mut self) {
+        let Some(layers) = self.ttl_layers() else { return };
+        let floor = layers.older.tables.iter().fold(FLOOR_OF_EMPTY_QUEUE, |floor, table| {
+            match (table.expiry_floor(), table.key_range(TablePart::ExpiryQueue)) {
+                (Some(own), _) => own.clone(),
+                (None, Some((first, _))) => floor.min(first.clone()),
+                (None, None) => floor,
+            }
+        });
+        Arc::make_mut(&mut self.ttls).floor = floor;
+    }
+
+    /// The pairs in all layers. `None`: the tree is the only one.
+    #[inline]
+    pub(super) fn layered_pairs(&self) -> Option<LayeredSpace<'_>> {
+        let layers = self.layers.as_ref()?;
+        Some(LayeredSpace {
+            space: KeySpace::Pairs,
+            records: &self.tree,
+            tombstones: &layers.tombstones,
+            layers,
+        })
+    }
+
     /// These pairs, for a thread that may wait for the disk.
     pub(super) fn clone_allowing_blocking_reads(&self) -> Self {
         let layers =
@@ -135,6 +193,19 @@ impl StateMachine {
         self.pairs.layers.is_some()
     }
 
+    /// From the last applied entry on, TTLs go into tables with the pairs, and tables have the second format.
+    pub fn allow_ttls_in_tables(&mut self) {
+        if !self.allows_ttls_in_tables() {
+            Arc::make_mut(&mut self.pairs.ttls).in_tables_since = Some(self.applied.index.0);
+        }
+    }
+
+    /// Whether [`allow_ttls_in_tables`](Self::allow_ttls_in_tables) holds.
+    #[inline]
+    pub fn allows_ttls_in_tables(&self) -> bool {
+        self.pairs.ttls.in_tables_since.is_some()
+    }
+
     /// The tables, oldest first.
     pub fn tables(&self) -> &[Table] {
         self.pairs.layers.as_ref().map_or(&[], |layers| &layers.older.tables)
@@ -147,17 +218,20 @@ impl StateMachine {
 
     /// The memory of what has changed since the last freeze, in bytes. Before the first, that is the whole map.
     pub fn active_tree_memory_bytes(&self) -> u64 {
-        self.pairs.layers.as_ref().map_or_else(|| self.footprint(), |layers| layers.tree_bytes)
+        self.pairs
+            .layers
+            .as_ref()
+            .map_or_else(|| self.footprint(), |layers| layers.tree_bytes + self.pairs.ttls.unflushed_bytes())
     }
 
     /// How many keys that have changed since the last freeze were looked up in a table.
     pub fn table_lookups_since_freeze(&self) -> u64 {
-        self.pairs.layers.as_ref().map_or(0, |layers| layers.lookups)
+        self.pairs.layers.as_ref().map_or(0, |layers| layers.replay_cost / lookup::CLEARED_KEYS_PER_LOOKUP)
     }
 
     /// The [`Table::record_bytes`] of one table that holds the whole map.
     pub fn bytes_if_merged_into_one_table(&self) -> u64 {
-        self.pairs.bytes + self.pairs.length as u64 * RECORD_OVERHEAD_BYTES
+        self.pairs.bytes + self.pairs.length as u64 * RECORD_OVERHEAD_BYTES + self.pairs.ttls.table_bytes()
     }
 
     /// A clone whose reads wait for the disk, where others end with [`TableError::NotCached`].
@@ -168,7 +242,9 @@ impl StateMachine {
 
     /// Brings into the block cache what a write of `key` will read. Only a hint: the write finds any error again.
     pub fn warm_block_cache(&self, key: &[u8]) {
-        let _found_again = self.pairs.find(key);
+        if self.pairs.find(key).is_ok_and(|found| found.is_some()) {
+            let _found_again = self.pairs.expiry(key);
+        }
     }
 
     /// Freezes the tree, and begins an empty one. Does nothing while there is a frozen tree, or if no entry was applied since the
@@ -183,7 +259,17 @@ impl StateMachine {
         let (tables, pairs) = (self.tables().to_vec(), std::mem::take(&mut self.pairs.tree));
         self.pairs.tree.retained = pairs.retained.clone();
         let tombstones = self.pairs.layers.take().map(|layers| layers.tombstones).unwrap_or_default();
-        let older = ImmutableLayers::new(Some(FrozenTree { name, pairs, tombstones, bytes }), tables);
+        let ttls = self.pairs.ttls.in_tables_since.map(|since| (since, self.pairs.ttls.floor.clone()));
+        let [expiries, queue] = match ttls {
+            Some(_) => {
+                let ttls = Arc::make_mut(&mut self.pairs.ttls);
+                [&mut ttls.expiries, &mut ttls.queue].map(std::mem::take)
+            }
+            None => [TtlLayer::default(), TtlLayer::default()],
+        };
+        let trees =
+            [pairs, tombstones, expiries.records, expiries.tombstones, queue.records, queue.tombstones];
+        let older = ImmutableLayers::new(Some(FrozenTree { name, trees, bytes, ttls }), tables);
         self.pairs.layers = Some(StorageLayers::new(older, name.through));
     }
 
@@ -241,6 +327,7 @@ impl StateMachine {
         let tables = older.tables().iter().filter(is_lacking).chain(self.tables()).cloned().collect();
         let layers = ImmutableLayers::new(None, tables);
         self.pairs.layers.iter_mut().for_each(|own| own.older = layers.clone());
+        self.pairs.take_expiry_floor_from_tables();
     }
 
     /// Continues as `later`: a clone of this map that has applied more entries. This map's tables may have been replaced meanwhile,

@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use raftmap_storage::table::{
-    Direction, DiskWaitPolicy, ScanSkipHint, Table, TableCursor, TableError, TablePart, TableRecord,
+    Direction, DiskWaitPolicy, KeySpace, ScanSkipHint, Table, TableCursor, TableError, TablePart, TableRecord,
 };
 
 use super::{ReadResult, StorageLayers};
@@ -17,6 +17,17 @@ use crate::kv::store::tree::{Located, PairTree};
 const REMOVED_RUN_RECORDING_INTERVAL_PAIRS: u32 = 16;
 /// A scan that may not block gives up after this many removed pairs: it must not take long either.
 const NONBLOCKING_SCAN_REMOVED_PAIRS_MAX: u32 = 2_048;
+/// An impatient scan passes this many removed pairs.
+const IMPATIENT_SCAN_REMOVED_PAIRS_MAX: u32 = 1_024;
+
+/// One key space: its newest layer, and those below.
+#[derive(Clone, Copy)]
+pub(in crate::kv) struct LayeredSpace<'a> {
+    pub(in crate::kv) space: KeySpace,
+    pub(in crate::kv) records: &'a PairTree,
+    pub(in crate::kv) tombstones: &'a PairTree,
+    pub(in crate::kv) layers: &'a StorageLayers,
+}
 
 /// The pairs of a range, in order. It is at a pair that exists, or at its end.
 pub(in crate::kv) struct MergedScan<'a> {
@@ -28,7 +39,12 @@ pub(in crate::kv) struct MergedScan<'a> {
     start: &'a [u8],
     end: Option<&'a [u8]>,
     direction: Direction,
+    space: KeySpace,
     layers: &'a StorageLayers,
+    /// The entries below this index are applied in full. Only they make hints.
+    settled_below: u64,
+    /// From this key on, the scan may stop at a removed pair.
+    impatient_from: Option<&'a [u8]>,
     /// How many keys were passed as removed.
     removed: u32,
     /// How many more records were skipped than returned.
@@ -42,6 +58,7 @@ struct LayerCursor<'a> {
     pairs: LayerPairSource<'a>,
 }
 
+#[expect(clippy::large_enum_variant, reason = "it is boxed as a whole")]
 enum LayerPairSource<'a> {
     Tree(Option<Located<'a>>, Box<dyn Iterator<Item = Located<'a>> + 'a>),
     Table(TableCursor, Option<RunOfRemovedPairs>),
@@ -51,6 +68,7 @@ enum LayerPairSource<'a> {
 struct RunOfRemovedPairs {
     /// The first key, in the scan's direction.
     from: Bytes,
+    /// Pairs since the last jump.
     passed: u32,
     /// The latest of the removals.
     index: u64,
@@ -62,41 +80,87 @@ enum LayerTombstoneCursor<'a> {
 }
 
 impl<'a> MergedScan<'a> {
-    /// The keys from `start` up to but excluding `end`, in `tree` and the layers below it.
+    /// The keys from `start` up to but excluding `end`. The current entry may be a trial, or applied in part.
     pub(in crate::kv) fn new(
-        (tree, layers): (&'a PairTree, &'a StorageLayers),
-        (start, end): (&'a [u8], Option<&'a [u8]>),
+        space: LayeredSpace<'a>,
+        range: (&'a [u8], Option<&'a [u8]>),
         direction: Direction,
     ) -> ReadResult<Self> {
-        let (sources, tombstones) = (Vec::new(), Vec::new());
-        let mut scan = Self { sources, tombstones, start, end, direction, layers, removed: 0, skipped: 0 };
-        let frozen = layers.older.frozen.as_ref().map(|frozen| (&frozen.pairs, &frozen.tombstones));
-        for (age, (pairs, tombstones)) in [(tree, &layers.tombstones)].into_iter().chain(frozen).enumerate() {
+        Self::without_sources(space, range, direction).begin(space)
+    }
+
+    /// As [`new`](Self::new), for a read between two entries.
+    pub(in crate::kv) fn of_applied_state(
+        space: LayeredSpace<'a>,
+        range: (&'a [u8], Option<&'a [u8]>),
+        direction: Direction,
+    ) -> ReadResult<Self> {
+        let settled_below = space.layers.index.saturating_add(1);
+        Self { settled_below, ..Self::without_sources(space, range, direction) }.begin(space)
+    }
+
+    /// The keys from `start` on. Beyond `impatient_from` it passes few removed pairs, and may then be at one.
+    pub(in crate::kv) fn impatient_from(
+        space: LayeredSpace<'a>,
+        start: &'a [u8],
+        impatient_from: Option<&'a [u8]>,
+    ) -> ReadResult<Self> {
+        Self { impatient_from, ..Self::without_sources(space, (start, None), Direction::Ascending) }
+            .begin(space)
+    }
+
+    fn without_sources(
+        LayeredSpace { space, layers, .. }: LayeredSpace<'a>,
+        (start, end): (&'a [u8], Option<&'a [u8]>),
+        direction: Direction,
+    ) -> Self {
+        Self {
+            sources: Vec::new(),
+            tombstones: Vec::new(),
+            start,
+            end,
+            direction,
+            space,
+            layers,
+            settled_below: layers.index,
+            impatient_from: None,
+            removed: 0,
+            skipped: 0,
+        }
+    }
+
+    fn begin(mut self, newest: LayeredSpace<'a>) -> ReadResult<Self> {
+        let Self { start, end, direction, space, layers, .. } = self;
+        let frozen =
+            layers.older.frozen.as_ref().map(|it| (it.tree(space.records()), it.tree(space.tombstones())));
+        for (age, (pairs, tombstones)) in
+            [(newest.records, newest.tombstones)].into_iter().chain(frozen).enumerate()
+        {
             let mut pairs: Box<dyn Iterator<Item = Located<'a>>> = match direction {
                 Direction::Ascending => Box::new(pairs.ascending(start)),
                 Direction::Descending => Box::new(pairs.descending(end)),
             };
-            scan.sources
+            self.sources
                 .push(Box::new(LayerCursor { age, pairs: LayerPairSource::Tree(pairs.next(), pairs) }));
-            scan.tombstones
+            self.tombstones
                 .extend(tombstones.page_for(start).map(|_| (age, LayerTombstoneCursor::Tree(tombstones))));
         }
         for (age, table) in (2..).zip(layers.older.tables.iter().rev()) {
-            if let Some(mut cursor) = scan.cursor_if_overlapping(table, TablePart::Pairs) {
+            if let Some(mut cursor) = self.cursor_if_overlapping(table, space.records()) {
                 match (direction, end) {
                     (Direction::Ascending, _) => cursor.seek(start)?,
                     (Direction::Descending, Some(end)) => seek_past(&mut cursor, end)?,
                     (Direction::Descending, None) => {}
                 }
-                scan.sources.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Table(cursor, None) }));
+                self.sources.push(Box::new(LayerCursor { age, pairs: LayerPairSource::Table(cursor, None) }));
             }
-            let tombstones = scan.cursor_if_overlapping(table, TablePart::Tombstones);
-            scan.tombstones
+            let tombstones = self.cursor_if_overlapping(table, space.tombstones());
+            self.tombstones
                 .extend(tombstones.map(|cursor| (age, LayerTombstoneCursor::Table(cursor.into()))));
         }
-        scan.sources.retain(|source| source.key().is_some());
-        scan.sources.sort_by(|one, other| one.merge_order(other, direction));
-        scan.skip_removed().map(|()| scan)
+        self.sources.retain(|source| source.key().is_some());
+        self.sources.sort_by(|one, other| one.merge_order(other, direction));
+        self.skip_removed().map(|()| self)
     }
 
     /// A cursor, if the part may have keys in the range.
@@ -115,6 +179,15 @@ impl<'a> MergedScan<'a> {
                 let version = cursor.version()?;
                 cursor.key().map(|key| (key, version))
             }
+        })
+    }
+
+    /// The length of the current value, and whether a table has it.
+    pub(in crate::kv) fn current_value_length_and_place(&mut self) -> ReadResult<(usize, bool)> {
+        Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
+            None => (0, false),
+            Some(LayerPairSource::Tree(next, _)) => (next.map_or(0, |(_, pair)| pair.value.len()), false),
+            Some(LayerPairSource::Table(cursor, _)) => (cursor.value_length()?, true),
         })
     }
 
@@ -160,6 +233,11 @@ impl<'a> MergedScan<'a> {
                 self.sources.clear();
                 break;
             }
+            if self.removed >= IMPATIENT_SCAN_REMOVED_PAIRS_MAX
+                && self.impatient_from.is_some_and(|from| key >= from)
+            {
+                break;
+            }
             let mut newer = self.tombstones.iter_mut().take_while(|(age, _)| *age < first.age);
             let Some(index) = newer.find_map(|(_, it)| it.tombstone_index_of(key).transpose()).transpose()?
             else {
@@ -171,8 +249,7 @@ impl<'a> MergedScan<'a> {
             {
                 return Err(TableError::NotCached);
             }
-            // The entry at the current index may be a trial, or applied in part.
-            self.skip_current_key(Some(index).filter(|index| *index < self.layers.index))?;
+            self.skip_current_key(Some(index).filter(|index| *index < self.settled_below))?;
         }
         Ok(())
     }
@@ -200,7 +277,7 @@ impl<'a> MergedScan<'a> {
                 let from = || Bytes::copy_from_slice(cursor.key().unwrap_or_default());
                 let run = run.get_or_insert_with(|| RunOfRemovedPairs { from: from(), passed: 0, index });
                 run.index = run.index.max(index);
-                run.skip_removed_pair(cursor, self.direction, self.layers.index)?;
+                run.skip_removed_pair(cursor, (self.space, self.direction), self.settled_below)?;
             }
         }
         if source.key().is_none() {
@@ -215,35 +292,43 @@ impl<'a> MergedScan<'a> {
 }
 
 impl RunOfRemovedPairs {
-    /// Moves `cursor` beyond its removed pair, or beyond a noted range around it. `now` is the index of the state that is read.
+    /// Moves `cursor` beyond its removed pair, or beyond a hint around it.
     fn skip_removed_pair(
         &mut self,
         cursor: &mut TableCursor,
-        direction: Direction,
-        now: u64,
+        (space, direction): (KeySpace, Direction),
+        settled_below: u64,
     ) -> ReadResult<()> {
         let (table, key) = (cursor.table(), cursor.key().unwrap_or_default());
-        let noted = self
+        let hint = self
             .passed
             .is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS / 2)
-            .then(|| table.scan_skip_hint_containing(key, now))
+            .then(|| table.scan_skip_hint_containing(space, key, settled_below))
             .flatten();
-        self.passed = self.passed.wrapping_add(1);
-        if let Some(ScanSkipHint { first, last, index }) = noted {
-            sometimes!("a scan jumped over removed pairs");
-            let (near, far) = if direction == Direction::Ascending { (first, last) } else { (last, first) };
-            if direction.order(&near, &self.from).is_lt() {
-                self.from = near;
+        let Some(ScanSkipHint { first, last, index }) = hint else {
+            self.passed = self.passed.wrapping_add(1);
+            if self.passed.is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS) {
+                table.add_scan_skip_hint(space, self.hint_through(Bytes::copy_from_slice(key), direction));
             }
-            self.index = self.index.max(index);
-            return seek_past(cursor, &far);
+            return cursor.step();
+        };
+        sometimes!("a scan jumped over removed pairs");
+        let (near, far) = if direction == Direction::Ascending { (first, last) } else { (last, first) };
+        self.index = self.index.max(index);
+        if direction.order(&near, &self.from).is_le() {
+            self.from = near;
+        } else {
+            // The next scan needs one jump for both.
+            table.add_scan_skip_hint(space, self.hint_through(far.clone(), direction));
         }
-        if self.passed.is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS) {
-            let (from, to) = (self.from.clone(), Bytes::copy_from_slice(key));
-            let (first, last) = if direction == Direction::Ascending { (from, to) } else { (to, from) };
-            table.add_scan_skip_hint(ScanSkipHint { first, last, index: self.index });
-        }
-        cursor.step()
+        self.passed = 0;
+        seek_past(cursor, &far)
+    }
+
+    fn hint_through(&self, key: Bytes, direction: Direction) -> ScanSkipHint {
+        let from = self.from.clone();
+        let (first, last) = if direction == Direction::Ascending { (from, key) } else { (key, from) };
+        ScanSkipHint { first, last, index: self.index }
     }
 }
 

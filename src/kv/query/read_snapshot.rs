@@ -17,8 +17,8 @@ use super::select::SelectedKey;
 use crate::codec::{self, optional_octets};
 use crate::kv::layers::{FrozenTree, ReadResult};
 use crate::kv::machine::StateMachine;
+use crate::kv::query::select::KEYS_PER_READ_MAX;
 use crate::kv::store::pairs::{PairStore, Versioned};
-use crate::kv::transaction::CONDITIONS_AND_STEPS_MAX;
 
 /// The most pairs that one request counts.
 const PAIRS_COUNTED_PER_REQUEST_MAX: u32 = 5 * SCAN_PAGE_PAIRS_MAX;
@@ -51,8 +51,7 @@ pub enum ReadSnapshotRequest {
 pub enum ReadSnapshotSelection {
     /// The values of some keys.
     Keys(
-        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
-        Vec<SelectedKey>,
+        #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")] Vec<SelectedKey>,
     ),
     /// A page in ascending key order.
     Page(Scan),
@@ -73,7 +72,7 @@ pub enum ReadSnapshotResponse {
     Gone,
     /// The values of the keys, in request order.
     Values(
-        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")]
         Vec<Option<Versioned>>,
     ),
     /// The values have more bytes than one response holds.
@@ -344,7 +343,7 @@ impl PairStore {
     fn serve_read_snapshot_query(&self, read: &ReadSnapshotSelection) -> ReadResult<ReadSnapshotResponse> {
         Ok(match read {
             ReadSnapshotSelection::Keys(keys) => self
-                .get_each(keys, |_, found| found)?
+                .get_each(keys, |_, found| Ok(found))?
                 .map_or(ReadSnapshotResponse::TooLong, ReadSnapshotResponse::Values),
             ReadSnapshotSelection::Page(scan) => ReadSnapshotResponse::Page(self.scan(scan)?),
             ReadSnapshotSelection::PageBack(scan) => ReadSnapshotResponse::Page(self.scan_back(scan)?),

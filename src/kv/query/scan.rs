@@ -1,5 +1,6 @@
 //! Paginated scans in key order. Each page comes from one state of the map; the next page may see a later state.
 
+use std::borrow::Cow;
 use std::ops::{Bound, RangeBounds};
 
 use bytes::Bytes;
@@ -159,11 +160,17 @@ impl Keys {
     }
 
     /// The first key after the range; `None` if there is none.
-    fn end_key(&self) -> Option<Bytes> {
+    pub(crate) fn end_key(&self) -> Option<Bytes> {
         match self {
             Self::Prefix(prefix) => first_key_after_prefix(prefix),
             Self::Range { end, .. } => end.clone(),
         }
+    }
+
+    /// The first key that is in the range and above `after`, and the first key after the range.
+    fn bounds_after(&self, after: Option<&[u8]>) -> (Cow<'_, [u8]>, Option<Bytes>) {
+        let next = after.filter(|after| *after >= self.start_key()).map(|after| [after, &[0]].concat());
+        (next.map_or(self.start_key().into(), Cow::Owned), self.end_key())
     }
 
     /// Whether `key`, which must not be before [`Keys::start_key`], is in the range.
@@ -184,20 +191,6 @@ impl PairStore {
             .take_while(|(_, pair)| keys.is_before_end(pair.key))
     }
 
-    /// Passes to `read` the pairs of all layers that are in the range and above `after`. `None`: the tree is the only layer.
-    #[inline]
-    fn scan_layers<T>(
-        &self,
-        keys: &Keys,
-        after: Option<&[u8]>,
-        read: impl FnOnce(MergedScan<'_>) -> ReadResult<T>,
-    ) -> Option<ReadResult<T>> {
-        let layers = self.layers.as_ref()?;
-        let (next, end) = (after.map(|after| [after, &[0]].concat()).unwrap_or_default(), keys.end_key());
-        let range = (keys.start_key().max(&next), end.as_deref());
-        Some(MergedScan::new((&self.tree, layers), range, Direction::Ascending).and_then(read))
-    }
-
     /// Passes to `visit` each key in the range and above `after`, in ascending order and with its version, until it returns `false`.
     pub(in crate::kv) fn for_each_key(
         &self,
@@ -205,36 +198,67 @@ impl PairStore {
         after: Option<&[u8]>,
         mut visit: impl FnMut(&[u8], u64) -> bool,
     ) -> ReadResult<()> {
-        let merged = self.scan_layers(keys, after, |mut pairs| {
-            while pairs.current_key()?.is_some_and(|(key, version)| visit(key, version)) {
-                pairs.advance()?;
-            }
-            Ok(())
-        });
-        if merged.is_none() {
+        let Some(pairs) = self.layered_pairs() else {
             self.ascending(keys, after).all(|(_, pair)| visit(pair.key, pair.version));
+            return Ok(());
+        };
+        let (start, end) = keys.bounds_after(after);
+        let mut pairs = MergedScan::new(pairs, (&start, end.as_deref()), Direction::Ascending)?;
+        while pairs.current_key()?.is_some_and(|(key, version)| visit(key, version)) {
+            pairs.advance()?;
         }
-        merged.unwrap_or(Ok(()))
+        Ok(())
     }
 
     pub(in crate::kv) fn scan(&self, scan: &Scan) -> ReadResult<Page> {
         let after = scan.after.as_deref();
-        self.scan_layers(&scan.keys, after, |pairs| fill_page_from_layers(pairs, scan.limit))
-            .unwrap_or_else(|| Ok(fill_page(self.ascending(&scan.keys, after), scan.limit)))
+        let Some(pairs) = self.layered_pairs() else {
+            return Ok(fill_page(self.ascending(&scan.keys, after), scan.limit));
+        };
+        let (start, end) = scan.keys.bounds_after(after);
+        fill_page_from_layers(
+            MergedScan::of_applied_state(pairs, (&start, end.as_deref()), Direction::Ascending)?,
+            scan.limit,
+        )
+    }
+
+    /// A page whose values are left empty.
+    pub(in crate::kv) fn scan_keys(&self, scan: &Scan) -> ReadResult<Page> {
+        let limit = scan.limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize;
+        let mut key_bytes = Vec::new();
+        let mut ends_and_versions = Vec::new();
+        let mut more = false;
+        self.for_each_key(&scan.keys, scan.after.as_deref(), |key, version| {
+            let is_too_long = (key_bytes.len() + key.len()) as u64 > SCAN_PAGE_BYTES_MAX;
+            more = ends_and_versions.len() == limit || is_too_long;
+            if !more {
+                key_bytes.extend_from_slice(key);
+                ends_and_versions.push((key_bytes.len(), version));
+            }
+            !more
+        })?;
+        let key_bytes = Bytes::from(key_bytes);
+        let mut start = 0;
+        let pair = |(end, version)| Pair {
+            key: key_bytes.slice(std::mem::replace(&mut start, end)..end),
+            value: Bytes::new(),
+            version,
+        };
+        Ok(Page { pairs: ends_and_versions.into_iter().map(pair).collect(), more })
     }
 
     /// A page in descending key order, of the keys below `scan.after`.
     pub(in crate::kv) fn scan_back(&self, scan: &Scan) -> ReadResult<Page> {
         let (start, end) = (scan.keys.start_key(), scan.keys.end_key());
         let end = end.iter().chain(&scan.after).min().map(|end| &end[..]);
-        let Some(layers) = &self.layers else {
+        let Some(pairs) = self.layered_pairs() else {
             return Ok(fill_page(
                 self.tree.descending(end).take_while(|(_, pair)| pair.key >= start),
                 scan.limit,
             ));
         };
         fill_page_from_layers(
-            MergedScan::new((&self.tree, layers), (start, end), Direction::Descending)?,
+            MergedScan::of_applied_state(pairs, (start, end), Direction::Descending)?,
             scan.limit,
         )
     }

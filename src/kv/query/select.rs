@@ -11,8 +11,10 @@ use crate::kv::command::LogTime;
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 use crate::kv::store::pairs::{PairStore, Versioned};
-use crate::kv::transaction::{CONDITIONS_AND_STEPS_MAX, Condition};
+use crate::kv::transaction::{CONDITIONS_MAX, Condition, NARROW_TRANSACTION_PARTS_MAX};
 
+/// The maximum number of keys that one request lists.
+pub const KEYS_PER_READ_MAX: usize = 1_024;
 /// The maximum total size of the values in one response: 2 MiB.
 pub const SELECT_RESPONSE_BYTES_MAX: usize = 2 << 20;
 
@@ -20,7 +22,7 @@ pub const SELECT_RESPONSE_BYTES_MAX: usize = 2 << 20;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConditionalSelect {
     /// The conditions that must hold.
-    #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+    #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_MAX, _, _>")]
     pub conditions: Vec<Condition>,
     /// The data to read.
     pub wanted: SelectTarget,
@@ -31,16 +33,18 @@ pub struct ConditionalSelect {
 pub enum SelectTarget {
     /// The values of some keys.
     Keys(
-        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
-        Vec<SelectedKey>,
+        #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")] Vec<SelectedKey>,
     ),
     /// A page of pairs.
     Page(Scan),
     /// The values of some keys, with their remaining TTLs.
     Ttls(
-        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
-        Vec<SelectedKey>,
+        #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")] Vec<SelectedKey>,
     ),
+    /// A page in descending key order, of the keys below the scan's `after`. From client protocol 5 on.
+    PageBack(Scan),
+    /// A page of pairs whose values are left empty. From client protocol 5 on.
+    KeyPage(Scan),
 }
 
 impl SelectTarget {
@@ -48,7 +52,15 @@ impl SelectTarget {
     pub fn keys(&self) -> &[SelectedKey] {
         match self {
             Self::Keys(keys) | Self::Ttls(keys) => keys,
-            Self::Page(_) => &[],
+            Self::Page(_) | Self::PageBack(_) | Self::KeyPage(_) => &[],
+        }
+    }
+
+    /// The scan of a page.
+    pub fn scan(&self) -> Option<&Scan> {
+        match self {
+            Self::Keys(_) | Self::Ttls(_) => None,
+            Self::Page(scan) | Self::PageBack(scan) | Self::KeyPage(scan) => Some(scan),
         }
     }
 }
@@ -72,7 +84,7 @@ pub struct SelectedKey(#[serde(with = "octets")] pub Bytes);
 pub enum SelectResult {
     /// The values of the keys, in request order.
     Values(
-        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")]
         Vec<Option<Versioned>>,
     ),
     /// The pairs.
@@ -83,7 +95,7 @@ pub enum SelectResult {
     TooLong,
     /// As `Values`, with their remaining TTLs.
     Ttls(
-        #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_AND_STEPS_MAX, _, _>")]
+        #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")]
         Vec<Option<WithTtl>>,
     ),
 }
@@ -111,8 +123,16 @@ impl ConditionalSelect {
             SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
                 keys.iter().map(|key| key.0.len()).max().unwrap_or_default()
             }
-            SelectTarget::Page(scan) => scan.longest_key(),
+            SelectTarget::Page(scan) | SelectTarget::PageBack(scan) | SelectTarget::KeyPage(scan) => {
+                scan.longest_key()
+            }
         })
+    }
+
+    /// Whether a server before client protocol 5 cannot decode it.
+    pub fn needs_client_protocol_5(&self) -> bool {
+        self.conditions.len() > NARROW_TRANSACTION_PARTS_MAX
+            || matches!(self.wanted, SelectTarget::PageBack(_) | SelectTarget::KeyPage(_))
     }
 
     /// The approximate number of pairs that the read examines.
@@ -144,14 +164,16 @@ impl StateMachine {
             return Ok(SelectResult::Unmet);
         }
         let with_ttl = |key: &[u8], found| {
-            let left = |end: &LogTime| Duration::from_millis(end.0.saturating_sub(now.max(self.log_time).0));
-            WithTtl { found, left: self.pairs.ttls.expiries.get(key).map(left) }
+            let left = |end: LogTime| Duration::from_millis(end.0.saturating_sub(now.max(self.log_time).0));
+            Ok(WithTtl { found, left: self.pairs.expiry(key)?.map(left) })
         };
         Ok(match &select.wanted {
             SelectTarget::Page(scan) => SelectResult::Page(self.scan(scan)?),
+            SelectTarget::PageBack(scan) => SelectResult::Page(self.pairs.scan_back(scan)?),
+            SelectTarget::KeyPage(scan) => SelectResult::Page(self.pairs.scan_keys(scan)?),
             SelectTarget::Keys(keys) => self
                 .pairs
-                .get_each(keys, |_, found| found)?
+                .get_each(keys, |_, found| Ok(found))?
                 .map_or(SelectResult::TooLong, SelectResult::Values),
             SelectTarget::Ttls(keys) => {
                 self.pairs.get_each(keys, with_ttl)?.map_or(SelectResult::TooLong, SelectResult::Ttls)
@@ -165,7 +187,7 @@ impl PairStore {
     pub(super) fn get_each<T>(
         &self,
         keys: &[SelectedKey],
-        convert: impl Fn(&[u8], Versioned) -> T,
+        convert: impl Fn(&[u8], Versioned) -> ReadResult<T>,
     ) -> ReadResult<Option<Vec<Option<T>>>> {
         let (mut all, mut bytes) = (Vec::with_capacity(keys.len()), 0);
         for SelectedKey(key) in keys {
@@ -174,7 +196,7 @@ impl PairStore {
             if bytes > SELECT_RESPONSE_BYTES_MAX {
                 return Ok(None);
             }
-            all.push(found.map(|found| convert(key, found)));
+            all.push(found.map(|found| convert(key, found)).transpose()?);
         }
         Ok(Some(all))
     }

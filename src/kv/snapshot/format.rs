@@ -3,6 +3,7 @@
 //! ```text
 //! content := version (1) head pair* session* ttl*
 //!          | 128 + version (1) head tables session* ttl*       the pairs are in the data directory's tables
+//!          | 192 + version (1) head tables session*            so are the TTLs
 //! record  := kind (1) body length (4) body            head is kind 1, pair 2, session 3, ttl 4, tables 5
 //! ```
 //!
@@ -15,7 +16,7 @@
 //! | session | id 8, owner 16, last used 8, queued 8, acknowledged below 8, replies                     |
 //! | reply   | sequence 8, index of the entry that executed it 8, kind 1, two numbers of 8 each: `CachedReply` |
 //! | ttl     | expiry time 8, key; one record for each pair with a TTL                                  |
-//! | tables  | bytes of all keys and values 8                                                           |
+//! | tables  | bytes of all keys and values 8; with the TTLs in tables: bytes of their keys 8           |
 //!
 //! Pairs and TTLs are sorted by key, sessions by id, replies by sequence. Checksums are left to the enclosing file.
 //!
@@ -39,8 +40,13 @@ pub(in crate::kv) const FIRST_SNAPSHOT_FORMAT_VERSION: u8 = 1;
 pub(in crate::kv) const NEWEST_SNAPSHOT_FORMAT_VERSION: u8 = 2;
 /// Added to the version of a content without pairs, which no earlier release can then take for an empty map.
 pub(in crate::kv) const SNAPSHOT_HAS_TABLES_FLAG: u8 = 128;
+/// Added besides, if the content has no TTLs either.
+pub(in crate::kv) const SNAPSHOT_TTLS_IN_TABLES_FLAG: u8 = 64;
 const _: () = assert!(
-    snapshot_needs_tables(&[SNAPSHOT_HAS_TABLES_FLAG + FIRST_SNAPSHOT_FORMAT_VERSION])
+    snapshot_needs_tables(&[SNAPSHOT_HAS_TABLES_FLAG
+        + SNAPSHOT_TTLS_IN_TABLES_FLAG
+        + NEWEST_SNAPSHOT_FORMAT_VERSION])
+        && snapshot_needs_tables(&[SNAPSHOT_HAS_TABLES_FLAG + FIRST_SNAPSHOT_FORMAT_VERSION])
         && snapshot_needs_tables(&[SNAPSHOT_HAS_TABLES_FLAG + NEWEST_SNAPSHOT_FORMAT_VERSION]),
     "storage verifies the tables of these versions"
 );
@@ -48,7 +54,7 @@ const _: () = assert!(
 pub(in crate::kv) const SNAPSHOT_RECORD_HEADER_BYTES: usize = 5;
 const SNAPSHOT_HEAD_RECORD_BYTES: usize = 64;
 const TTL_RECORD_FIXED_BYTES: usize = 8;
-const SNAPSHOT_TABLES_RECORD_BYTES: usize = 8;
+const SNAPSHOT_TABLES_RECORD_BYTES_MAX: usize = 16;
 pub(in crate::kv) const PAIR_RECORD_FIXED_BYTES: usize = 12;
 const SESSION_RECORD_FIXED_BYTES: usize = 48;
 const ENCODED_CACHED_REPLY_BYTES: usize = 33;
@@ -89,7 +95,7 @@ impl SnapshotRecordKind {
             Self::Pair => PAIR_RECORD_FIXED_BYTES + limits.key_bytes as usize + limits.value_bytes as usize,
             Self::Session => SESSION_RECORD_FIXED_BYTES + limits.window as usize * ENCODED_CACHED_REPLY_BYTES,
             Self::Ttl => TTL_RECORD_FIXED_BYTES + limits.key_bytes as usize,
-            Self::Tables => SNAPSHOT_TABLES_RECORD_BYTES,
+            Self::Tables => SNAPSHOT_TABLES_RECORD_BYTES_MAX,
         }
     }
 }
@@ -217,9 +223,14 @@ pub(in crate::kv) fn encode_ttl_record(out: &mut Vec<u8>, key: &[u8], end: LogTi
     out.put_slice(key);
 }
 
-pub(in crate::kv) fn encode_snapshot_tables_record(out: &mut Vec<u8>, data_bytes: u64) {
-    encode_record_header(out, SnapshotRecordKind::Tables, SNAPSHOT_TABLES_RECORD_BYTES);
-    out.put_u64_le(data_bytes);
+pub(in crate::kv) fn encode_snapshot_tables_record(
+    out: &mut Vec<u8>,
+    data_bytes: u64,
+    ttl_key_bytes: Option<u64>,
+) {
+    let numbers = [data_bytes].into_iter().chain(ttl_key_bytes);
+    encode_record_header(out, SnapshotRecordKind::Tables, size_of::<u64>() * numbers.clone().count());
+    numbers.for_each(|number| out.put_u64_le(number));
 }
 
 pub(in crate::kv) fn decode_ttl_record(mut body: SnapshotRecordReader<'_>) -> Option<(LogTime, &[u8])> {

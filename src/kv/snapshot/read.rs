@@ -1,6 +1,6 @@
 //! Rebuilds a state machine from a snapshot's content, fed in chunks of any size. Every record is validated as untrusted input.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use raftmap_storage::table::{RECORD_OVERHEAD_BYTES, Table, TablePart, TableRecord};
 use raftmap_storage::types::Position;
@@ -8,19 +8,19 @@ use thiserror::Error;
 
 use super::format::{
     FIRST_SNAPSHOT_FORMAT_VERSION, NEWEST_SNAPSHOT_FORMAT_VERSION, SNAPSHOT_HAS_TABLES_FLAG,
-    SNAPSHOT_RECORD_HEADER_BYTES, SnapshotHeadRecord, SnapshotRecordKind, SnapshotRecordReader, decode_pair,
-    decode_session, decode_ttl_record,
+    SNAPSHOT_RECORD_HEADER_BYTES, SNAPSHOT_TTLS_IN_TABLES_FLAG, SnapshotHeadRecord, SnapshotRecordKind,
+    SnapshotRecordReader, decode_pair, decode_session, decode_ttl_record,
 };
+use super::outline::SnapshotWithoutPairs;
 use crate::kv::command::SessionId;
-use crate::kv::layers::StorageLayers;
 use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
 use crate::kv::store::builder::PairStoreBuilder;
 use crate::kv::store::footprint::{PAIR_FOOTPRINT_BYTES, TTL_FOOTPRINT_BYTES};
 use crate::kv::store::pairs::PairStore;
-use crate::kv::store::ttl::KeyExpiryIndex;
-use crate::kv::transaction::CONDITIONS_AND_STEPS_MAX;
+use crate::kv::store::ttl::{EXPIRY_TIME_BYTES, Ttls, ttl_table_bytes};
+use crate::kv::transaction::STEPS_MAX;
 
 /// Why a snapshot's content was rejected. No part of it is used then.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -71,13 +71,20 @@ pub enum SnapshotDecodeError {
 pub struct SnapshotDecoder {
     machine: StateMachine,
     pairs: PairStoreBuilder,
-    ttls: KeyExpiryIndex,
+    ttls: Ttls,
+    last_ttl_key: Vec<u8>,
+    /// The offset of the first TTL record.
+    ttls_at: u64,
     version: u8,
     head: SnapshotHeadRecord,
     /// Whether the map will have its pairs in tables.
     is_for_tables: bool,
     /// Whether the content leaves them out.
     omits_pairs: bool,
+    /// Whether the map will have its TTLs in tables too.
+    is_for_ttls_in_tables: bool,
+    /// Whether the content leaves those out too.
+    omits_ttls: bool,
     /// What such a content says of the bytes of all keys and values.
     data_bytes: Option<u64>,
     next: ExpectedSnapshotItem,
@@ -100,45 +107,12 @@ pub(crate) struct FootprintEstimate {
     pub(crate) ttl_bytes: u64,
 }
 
-/// A content that was validated, without its pairs.
-#[derive(Debug)]
-pub(crate) struct SnapshotWithoutPairs {
-    map: StateMachine,
-    /// The content's length.
-    end: u64,
-}
-
-impl SnapshotWithoutPairs {
-    /// A map with the content's counts, sessions and TTLs, in which no lookup finds a pair.
-    pub(crate) fn into_map(self) -> StateMachine {
-        self.map
-    }
-
-    pub(crate) fn pair_count(&self) -> u64 {
-        self.map.len() as u64
-    }
-
-    pub(crate) fn ttl_count(&self) -> u64 {
-        self.map.keys_with_ttl_count() as u64
-    }
-
-    pub(crate) fn ttl(&self, key: &[u8]) -> Option<Duration> {
-        self.map.remaining_ttl(key)
-    }
-
-    /// The check of [`SnapshotDecoder::finish`] that needs the pairs, of which `found` have a TTL.
-    pub(crate) fn check_ttls(&self, found: u64) -> Result<(), SnapshotDecodeError> {
-        if found == self.ttl_count() {
-            Ok(())
-        } else {
-            Err(SnapshotDecodeError::Damaged { at: self.end, what: TTL_OF_ABSENT_KEY_MESSAGE })
-        }
-    }
-}
+/// For each key space, the number of records, and the bytes of their keys and values.
+type RecordTotals = [(u64, u64); 3];
 
 /// The head record ends within this many bytes.
 const HEAD_SEARCH_BYTES: usize = 256;
-const TTL_OF_ABSENT_KEY_MESSAGE: &str = "TTL of an absent key";
+pub(super) const TTL_OF_ABSENT_KEY_MESSAGE: &str = "TTL of an absent key";
 
 #[derive(Clone, Copy, Debug)]
 enum ExpectedSnapshotItem {
@@ -172,11 +146,15 @@ impl SnapshotDecoder {
         Self {
             machine: StateMachine::new(head.limits),
             pairs: PairStoreBuilder::default(),
-            ttls: KeyExpiryIndex::default(),
+            ttls: Ttls::default(),
+            last_ttl_key: Vec::new(),
+            ttls_at: 0,
             version: FIRST_SNAPSHOT_FORMAT_VERSION,
             head,
             is_for_tables: false,
             omits_pairs: false,
+            is_for_ttls_in_tables: false,
+            omits_ttls: false,
             data_bytes: None,
             next: ExpectedSnapshotItem::Version,
             pending: Vec::new(),
@@ -189,6 +167,18 @@ impl SnapshotDecoder {
     /// A decoder that keeps no pairs, for a map that will have them in tables. It also accepts a content without pairs.
     pub fn without_keeping_pairs() -> Self {
         Self { is_for_tables: true, ..Self::new() }
+    }
+
+    /// As [`without_keeping_pairs`](Self::without_keeping_pairs), and it keeps no TTLs either. It passes them on after the pairs, as
+    /// records of [`TablePart::Expiries`].
+    pub fn without_keeping_ttls() -> Self {
+        Self { is_for_ttls_in_tables: true, ..Self::without_keeping_pairs() }
+    }
+
+    /// Whether a content that begins with these bytes leaves its TTLs to tables.
+    pub fn has_ttls_in_tables(start: &[u8]) -> bool {
+        Self::needs_tables(start)
+            && start.first().is_some_and(|version| version & SNAPSHOT_TTLS_IN_TABLES_FLAG != 0)
     }
 
     /// Whether a content that begins with these bytes leaves its pairs to tables.
@@ -225,7 +215,14 @@ impl SnapshotDecoder {
     /// [`SnapshotDecodeError::Incomplete`] if the content is truncated, or the error that [`SnapshotDecoder::feed`] returned.
     pub fn finish(self) -> Result<StateMachine, SnapshotDecodeError> {
         let (at, map) = (self.record, self.into_state_machine()?);
-        match map.pairs.ttls.expiries.keys().all(|key| map.pairs.tree.get(key).is_some()) {
+        let has_pairs = map
+            .pairs
+            .ttls
+            .expiries
+            .records
+            .ascending(&[])
+            .all(|(_, ttl)| map.pairs.tree.get(ttl.key).is_some());
+        match has_pairs {
             true => Ok(map),
             false => Err(SnapshotDecodeError::Damaged { at, what: TTL_OF_ABSENT_KEY_MESSAGE }),
         }
@@ -240,12 +237,15 @@ impl SnapshotDecoder {
         if self.omits_pairs { Err(SnapshotDecodeError::NeedsTables) } else { Ok(self.head.applied) }
     }
 
-    /// The position, the limits, and the number and the bytes of the pairs, once a content without pairs has been fed.
-    pub(crate) fn position_limits_and_pair_totals(
+    /// The position, the limits, and what the tables must have, once a content without pairs has been fed.
+    pub(crate) fn position_limits_and_totals(
         &self,
-    ) -> Result<(Position, Limits, (u64, u64)), SnapshotDecodeError> {
-        let SnapshotHeadRecord { applied, limits, pairs, .. } = self.head;
-        self.check_complete().map(|()| (applied, limits, (pairs, self.data_bytes.unwrap_or(0))))
+    ) -> Result<(Position, Limits, RecordTotals), SnapshotDecodeError> {
+        let SnapshotHeadRecord { applied, limits, pairs, ttls, .. } = self.head;
+        let time_bytes = ttls.saturating_mul(EXPIRY_TIME_BYTES as u64);
+        let ttls =
+            if self.omits_ttls { (ttls, self.ttls.key_bytes.saturating_add(time_bytes)) } else { (0, 0) };
+        self.check_complete().map(|()| (applied, limits, [(pairs, self.data_bytes.unwrap_or(0)), ttls, ttls]))
     }
 
     /// For a content of `length` bytes that begins with `start`.
@@ -257,7 +257,7 @@ impl SnapshotDecoder {
             .map(|count| count.min(length / SNAPSHOT_RECORD_HEADER_BYTES as u64));
         let beyond_record = PAIR_FOOTPRINT_BYTES
             - (SNAPSHOT_RECORD_HEADER_BYTES + super::format::PAIR_RECORD_FIXED_BYTES) as u64;
-        let ttl_bytes = ttls * TTL_FOOTPRINT_BYTES;
+        let ttl_bytes = if decoder.omits_ttls { 0 } else { ttls * TTL_FOOTPRINT_BYTES };
         FootprintEstimate { bytes: length + pairs * beyond_record + ttl_bytes, ttl_bytes }
     }
 
@@ -265,13 +265,20 @@ impl SnapshotDecoder {
     pub(crate) fn live_bytes_of(start: &[u8]) -> Option<u64> {
         let mut decoder = Self::without_keeping_pairs();
         decoder.feed(start).ok()?;
-        Some(decoder.data_bytes?.saturating_add(decoder.head.pairs.saturating_mul(RECORD_OVERHEAD_BYTES)))
+        let pair_bytes =
+            decoder.data_bytes?.saturating_add(decoder.head.pairs.saturating_mul(RECORD_OVERHEAD_BYTES));
+        Some(pair_bytes.saturating_add(decoder.ttl_record_bytes()))
     }
 
-    /// As [`SnapshotDecoder::check_complete_with_pairs`], and returns what a decoder [`without_keeping_pairs`](Self::without_keeping_pairs) has kept.
+    /// The record bytes of the TTLs that the content leaves to tables.
+    fn ttl_record_bytes(&self) -> u64 {
+        if self.omits_ttls { ttl_table_bytes(self.head.ttls, self.ttls.key_bytes) } else { 0 }
+    }
+
+    /// As [`SnapshotDecoder::check_complete_with_pairs`], and returns what a decoder [`without_keeping_ttls`](Self::without_keeping_ttls) has kept.
     pub(crate) fn finish_without_pairs(self) -> Result<SnapshotWithoutPairs, SnapshotDecodeError> {
         self.check_complete_with_pairs()?;
-        Ok(SnapshotWithoutPairs { end: self.record, map: self.into_state_machine()? })
+        Ok(SnapshotWithoutPairs { ttls_at: self.ttls_at, end: self.record, map: self.into_state_machine()? })
     }
 
     fn check_complete(&self) -> Result<(), SnapshotDecodeError> {
@@ -293,26 +300,31 @@ impl SnapshotDecoder {
     /// # Errors
     /// As [`SnapshotDecoder::finish`].
     pub fn finish_on_tables(self, tables: Vec<Table>) -> Result<StateMachine, SnapshotDecodeError> {
+        let least = self.ttl_record_bytes();
         let mut map = self.into_state_machine()?;
-        let (pairs, bytes) = (map.pairs.length as u64, map.pairs.bytes);
+        let least = least.saturating_add(map.pairs.length as u64).saturating_add(map.pairs.bytes);
         let has_all = tables.first().is_none_or(|oldest| oldest.name().after == 0);
-        if has_all && pairs.saturating_add(bytes) > tables.iter().map(Table::record_bytes).sum() {
+        if has_all && least > tables.iter().map(Table::record_bytes).sum() {
             return Err(SnapshotDecodeError::Damaged { at: 1, what: "more pairs than its tables have" });
         }
-        map.pairs.layers = Some(StorageLayers::above_tables(tables, map.applied.index.0));
+        map.pairs.set_tables(tables, map.applied.index.0);
         Ok(map)
     }
 
     /// The fewest bytes of records in tables that have this snapshot's pairs.
     pub fn record_bytes_min(&self) -> u64 {
-        self.head.pairs.saturating_add(self.data_bytes.unwrap_or(0))
+        self.head.pairs.saturating_add(self.data_bytes.unwrap_or(0)).saturating_add(self.ttl_record_bytes())
     }
 
     fn into_state_machine(self) -> Result<StateMachine, SnapshotDecodeError> {
         self.check_complete()?;
         let pairs = self.pairs.finish();
         let (length, bytes) = (self.head.pairs as usize, self.data_bytes.unwrap_or(pairs.bytes));
-        Ok(StateMachine { pairs: PairStore { ttls: self.ttls, length, bytes, ..pairs }, ..self.machine })
+        let ttls = Arc::new(Ttls {
+            in_tables_since: self.is_for_ttls_in_tables.then_some(self.head.applied.index.0),
+            ..self.ttls
+        });
+        Ok(StateMachine { pairs: PairStore { ttls, length, bytes, ..pairs }, ..self.machine })
     }
 
     fn consume(
@@ -357,14 +369,8 @@ impl SnapshotDecoder {
                     SnapshotRecordKind::Head => self.read_head_record(bytes)?,
                     SnapshotRecordKind::Pair => self.read_pair(bytes, pass)?,
                     SnapshotRecordKind::Session => self.read_session(bytes)?,
-                    SnapshotRecordKind::Ttl => self.read_ttl(bytes)?,
-                    SnapshotRecordKind::Tables => {
-                        self.data_bytes = Some(
-                            SnapshotRecordReader(bytes)
-                                .u64()
-                                .ok_or_else(|| self.damage_error("no size of the pairs"))?,
-                        );
-                    }
+                    SnapshotRecordKind::Ttl => self.read_ttl(bytes, pass)?,
+                    SnapshotRecordKind::Tables => self.read_tables_record(bytes)?,
                 }
                 self.next = self.next_expected_record();
                 self.record = self.fed;
@@ -382,7 +388,7 @@ impl SnapshotDecoder {
             ExpectedSnapshotItem::Header(SnapshotRecordKind::Pair)
         } else if (self.machine.sessions.len() as u64) < self.head.sessions {
             ExpectedSnapshotItem::Header(SnapshotRecordKind::Session)
-        } else if (self.ttls.expiries.len() as u64) < self.head.ttls {
+        } else if (self.ttls.count as u64) < self.head.ttls {
             ExpectedSnapshotItem::Header(SnapshotRecordKind::Ttl)
         } else {
             ExpectedSnapshotItem::End
@@ -394,7 +400,9 @@ impl SnapshotDecoder {
             [_] if Self::needs_tables(bytes) && !self.is_for_tables => Err(SnapshotDecodeError::NeedsTables),
             [version] if Self::needs_tables(bytes) => {
                 self.omits_pairs = true;
-                self.read_version(&[version - SNAPSHOT_HAS_TABLES_FLAG])
+                self.omits_ttls = Self::has_ttls_in_tables(bytes);
+                self.is_for_ttls_in_tables = self.omits_ttls;
+                self.read_version(&[version & !(SNAPSHOT_HAS_TABLES_FLAG | SNAPSHOT_TTLS_IN_TABLES_FLAG)])
             }
             [version @ FIRST_SNAPSHOT_FORMAT_VERSION..=NEWEST_SNAPSHOT_FORMAT_VERSION] => {
                 self.version = *version;
@@ -434,8 +442,7 @@ impl SnapshotDecoder {
             "more sessions than the limits allow",
         )?;
         // Each pair and session was created by an entry of its own, except that one transaction can store several pairs.
-        let together =
-            if self.version == FIRST_SNAPSHOT_FORMAT_VERSION { 1 } else { CONDITIONS_AND_STEPS_MAX as u64 };
+        let together = if self.version == FIRST_SNAPSHOT_FORMAT_VERSION { 1 } else { STEPS_MAX as u64 };
         let made = head.pairs.div_ceil(together).saturating_add(head.sessions);
         self.require_or_report_damage(made <= head.applied.index.0, "more records than entries")?;
         self.require_or_report_damage(head.ttls <= head.pairs, "more TTLs than pairs")?;
@@ -498,12 +505,43 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    fn read_ttl(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
+    fn read_tables_record(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
+        let mut body = SnapshotRecordReader(bytes);
+        self.data_bytes = Some(body.u64().ok_or_else(|| self.damage_error("no size of the pairs"))?);
+        if self.omits_ttls {
+            self.ttls.key_bytes = body.u64().ok_or_else(|| self.damage_error("no size of the TTLs"))?;
+            self.ttls.count = self.head.ttls as usize;
+        }
+        self.require_or_report_damage(
+            body.is_empty() && self.data_bytes >= Some(self.ttls.key_bytes),
+            "wrong sizes",
+        )
+    }
+
+    fn read_ttl(
+        &mut self,
+        bytes: &[u8],
+        pass: &mut impl FnMut(TableRecord<'_>),
+    ) -> Result<(), SnapshotDecodeError> {
         let (end, key) = decode_ttl_record(SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("TTL without an expiry time"))?;
-        let rises = self.ttls.expiries.get_max().is_none_or(|(last, _)| last[..] < *key);
-        self.require_or_report_damage(rises, "TTLs out of order")?;
-        self.ttls.set(key, Some(end));
+        self.require_or_report_damage(*self.last_ttl_key < *key, "TTLs out of order")?;
+        key.clone_into(&mut self.last_ttl_key);
+        if self.ttls.count == 0 {
+            self.ttls_at = self.record;
+        }
+        if self.is_for_ttls_in_tables {
+            self.ttls.count += 1;
+            self.ttls.key_bytes += key.len() as u64;
+            pass(TableRecord {
+                part: TablePart::Expiries,
+                key,
+                value: &end.0.to_le_bytes(),
+                version: self.head.applied.index.0,
+            });
+        } else {
+            self.ttls.replace(key, None, Some(end), None);
+        }
         Ok(())
     }
 

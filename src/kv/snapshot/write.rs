@@ -2,26 +2,28 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use imbl::ordmap;
 use imbl::shared_ptr::DefaultSharedPtr;
 use raftmap_storage::types::Position;
 
 use super::format::{
-    self, SNAPSHOT_HAS_TABLES_FLAG, SnapshotHeadRecord, StoredPair, encode_session,
-    encode_snapshot_tables_record, encode_ttl_record,
+    self, SNAPSHOT_HAS_TABLES_FLAG, SNAPSHOT_TTLS_IN_TABLES_FLAG, SnapshotHeadRecord, StoredPair,
+    encode_session, encode_snapshot_tables_record, encode_ttl_record,
 };
 use crate::kv::command::{LogTime, SessionId};
 use crate::kv::layers::{FrozenTree, ReadResult, StorageLayers};
 use crate::kv::machine::StateMachine;
 use crate::kv::query::scan::{Pair, Scan};
 use crate::kv::session::Session;
-use crate::kv::store::key::CompactKey;
 use crate::kv::store::page::{LEAF_PAGE_BYTES_MAX, LeafPage};
 use crate::kv::store::pairs::PairStore;
 use crate::kv::store::tree::{PairTree, PairTreeIntoPages};
 
 /// A chunk ends with the record that fills it to this many bytes.
 const SNAPSHOT_ENCODER_CHUNK_BYTES: usize = 64 * 1024;
+/// TTLs are read this many at a time.
+const TTLS_PER_READ: usize = 256;
 
 /// The state at one log position. Cheap to take and to clone, and readable from another thread; it shares memory with the map
 /// copy-on-write.
@@ -89,7 +91,15 @@ impl SnapshotImage {
         let scan = self
             .has_tables()
             .then(|| (Box::new(self.machine.pairs.clone_allowing_blocking_reads()), Scan::prefix("")));
-        SnapshotChunks { scan, ..SnapshotChunks::new(start, self.machine) }
+        let ttls = Some(self.ttls_alone());
+        SnapshotChunks { scan, ttls, ..SnapshotChunks::new(start, self.machine) }
+    }
+
+    /// The TTLs, and no pair that need not stay with them. Their reads wait for the disk.
+    fn ttls_alone(&self) -> (Box<PairStore>, Bytes) {
+        let pairs = self.machine.pairs.clone_allowing_blocking_reads();
+        let layers = pairs.ttl_layers().cloned();
+        (Box::new(PairStore { layers, ttls: pairs.ttls, ..PairStore::default() }), Bytes::new())
     }
 
     /// The start of that content: its version and its head, whose length depends on the version alone.
@@ -101,11 +111,17 @@ impl SnapshotImage {
 
     /// The content of a snapshot whose pairs are in tables.
     pub fn into_chunks_without_pairs(mut self) -> SnapshotChunks {
-        let mut start = vec![SNAPSHOT_HAS_TABLES_FLAG + self.machine.version];
+        let has_ttls = !self.machine.allows_ttls_in_tables();
+        let flags = SNAPSHOT_HAS_TABLES_FLAG + if has_ttls { 0 } else { SNAPSHOT_TTLS_IN_TABLES_FLAG };
+        let mut start = vec![flags + self.machine.version];
         SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
-        encode_snapshot_tables_record(&mut start, self.machine.data_bytes());
+        let ttl_key_bytes = (!has_ttls).then(|| self.machine.keys_with_ttl_bytes());
+        encode_snapshot_tables_record(&mut start, self.machine.data_bytes(), ttl_key_bytes);
         self.machine.pairs.tree = PairTree::default();
-        SnapshotChunks::new(start, self.machine)
+        SnapshotChunks {
+            ttls: has_ttls.then(|| self.ttls_alone()),
+            ..SnapshotChunks::new(start, self.machine)
+        }
     }
 
     /// BLAKE3 of the content.
@@ -145,12 +161,14 @@ pub struct SnapshotChunks {
     scan: Option<(Box<PairStore>, Scan)>,
     scanned: std::vec::IntoIter<Pair>,
     sessions: ordmap::ConsumingIter<SessionId, Arc<Session>, DefaultSharedPtr>,
-    ttls: ordmap::ConsumingIter<CompactKey, LogTime, DefaultSharedPtr>,
+    /// The TTLs from this key on are not read yet.
+    ttls: Option<(Box<PairStore>, Bytes)>,
+    read_ttls: std::vec::IntoIter<(Bytes, LogTime)>,
 }
 
 impl SnapshotChunks {
     fn new(start: Vec<u8>, machine: StateMachine) -> Self {
-        let PairStore { tree, layers, ttls, .. } = machine.pairs;
+        let PairStore { tree, layers, .. } = machine.pairs;
         Self {
             start,
             pages: if layers.is_some() { PairTree::default() } else { tree }.into_pages(),
@@ -159,7 +177,8 @@ impl SnapshotChunks {
             scan: None,
             scanned: Vec::new().into_iter(),
             sessions: machine.sessions.table.into_iter(),
-            ttls: ttls.expiries.into_iter(),
+            ttls: None,
+            read_ttls: Vec::new().into_iter(),
         }
     }
 
@@ -173,6 +192,20 @@ impl SnapshotChunks {
             self.scanned = page.pairs.into_iter();
         }
         Ok(self.scanned.next())
+    }
+
+    fn next_ttl(&mut self) -> ReadResult<Option<(Bytes, LogTime)>> {
+        if self.read_ttls.len() == 0
+            && let Some((pairs, start)) = &mut self.ttls
+        {
+            let read = pairs.expiries_from(start, TTLS_PER_READ)?;
+            match read.last() {
+                Some((last, _)) => *start = raftmap_storage::table::next_possible_key(last),
+                None => self.ttls = None,
+            }
+            self.read_ttls = read.into_iter();
+        }
+        Ok(self.read_ttls.next())
     }
 
     /// Appends the next record, or all that are left of a page if they fit; `false` where there is none.
@@ -193,7 +226,7 @@ impl SnapshotChunks {
             StoredPair { key: &key, value: &value, version }.encode(chunk);
         } else if let Some((id, session)) = self.sessions.next() {
             encode_session(chunk, id, &session);
-        } else if let Some((key, end)) = self.ttls.next() {
+        } else if let Some((key, end)) = self.next_ttl()? {
             encode_ttl_record(chunk, &key, end);
         } else {
             return Ok(false);

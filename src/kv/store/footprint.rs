@@ -51,9 +51,11 @@ pub enum WriteConditionState {
 
 impl PairStore {
     fn footprint(&self) -> u64 {
-        self.footprint_without_ttls()
-            + self.ttls.expiries.len() as u64 * TTL_FOOTPRINT_BYTES
-            + 2 * self.ttls.key_bytes
+        self.footprint_without_ttls() + self.ttl_footprint()
+    }
+
+    fn ttl_footprint(&self) -> u64 {
+        self.ttls.count as u64 * TTL_FOOTPRINT_BYTES + 2 * self.ttls.key_bytes
     }
 
     fn footprint_without_ttls(&self) -> u64 {
@@ -96,6 +98,12 @@ impl WriteOperation<'_> {
         }
     }
 
+    /// Whether it sets the TTL of a key without writing its value.
+    pub(crate) fn has_touch(&self) -> bool {
+        let Self::Transaction(transaction) = self else { return false };
+        transaction.steps().any(|step| step.verb == TransactionWriteStepKind::Touch)
+    }
+
     /// Whether it may put much more into the tree than its own bytes: a copy of a value that a table holds, or a
     /// thousand tombstones.
     pub(crate) fn may_amplify_writes(&self) -> bool {
@@ -120,9 +128,9 @@ fn keeps_ttl(step: &TransactionStepRef<'_>) -> bool {
 }
 
 impl StateMachine {
-    /// The part of the [`footprint`](Self::footprint) that is due to TTLs. They stay in memory, also with tables.
+    /// The part of the [`footprint`](Self::footprint) that is due to TTLs, if they must stay in memory: before cluster version 5.
     pub(crate) fn ttl_bytes(&self) -> u64 {
-        self.pairs.footprint() - self.pairs.footprint_without_ttls()
+        if self.allows_ttls_in_tables() { 0 } else { self.pairs.ttl_footprint() }
     }
 
     /// An upper bound of what a write adds to [`ttl_bytes`](Self::ttl_bytes) if it is applied next.
@@ -130,7 +138,8 @@ impl StateMachine {
         let WriteOperation::Transaction(transaction) = operation else { return 0 };
         let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some() || keeps_ttl(step));
         let new = with_ttl.filter(|step| {
-            step.verb == TransactionWriteStepKind::Insert || !self.pairs.ttls.expiries.contains_key(step.key)
+            step.verb == TransactionWriteStepKind::Insert
+                || self.pairs.ttls.expiries.records.get(step.key).is_none()
         });
         new.map(|step| ttl_bytes_of(step.key)).sum()
     }
@@ -146,6 +155,11 @@ impl StateMachine {
         self.pairs.bytes + (self.pairs.length * header) as u64
     }
 
+    /// The same, with the TTLs that are in tables.
+    pub(crate) fn pair_and_ttl_records_bytes(&self) -> u64 {
+        self.pair_records_bytes() + self.pairs.ttls.table_bytes() / 2
+    }
+
     /// What this request would add if it were applied next.
     ///
     /// # Errors
@@ -154,7 +168,7 @@ impl StateMachine {
         let (mut trial, version, mut changed) = (self.pairs.clone(), self.applied.index.next().0, Vec::new());
         let mut observer = |key: &[u8], _: KeyEffect<'_>| changed.push(key.to_vec());
         let mut conditions = Vec::new();
-        trial.layers.iter_mut().for_each(|layers| layers.index = version);
+        trial.layers.iter_mut().for_each(|layers| (layers.index, layers.is_trial) = (version, true));
         match request {
             StateMachineRequest::Write { write, .. } if !self.sessions.has_executed(write.id) => {
                 let mut change = CommandRef::from(&write.command);
@@ -192,9 +206,8 @@ impl StateMachine {
         }
         let net = trial.footprint().saturating_sub(self.footprint());
         let adds_only_ttls = trial.footprint_without_ttls() <= self.pairs.footprint_without_ttls();
-        let ttl_bytes =
-            trial.footprint() - trial.footprint_without_ttls() + self.ttl_bytes_of_new_counters(request)?;
-        let ttl_net = ttl_bytes.saturating_sub(self.ttl_bytes());
+        let ttl_bytes = trial.ttl_footprint() + self.ttl_bytes_of_new_counters(request)?;
+        let ttl_net = ttl_bytes.saturating_sub(self.pairs.ttl_footprint());
         let conditions = self.condition_state(&conditions)?;
         Ok(FootprintGrowth {
             net,

@@ -1,15 +1,16 @@
 //! The key-value pairs, and the effect of each command on them.
 
 use std::borrow::Cow;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::page::LEAF_PAGE_BYTES_MAX;
 use super::tree::PairTree;
-use super::ttl::KeyExpiryIndex;
+use super::ttl::Ttls;
 use crate::codec::octets;
-use crate::kv::command::{LogTime, Reply};
+use crate::kv::command::Reply;
 use crate::kv::command_ref::{CommandRef, MapCommandKind};
 use crate::kv::layers::{FoundPair, ReadResult, StorageLayers};
 use crate::kv::limits::Limits;
@@ -37,7 +38,7 @@ pub(in crate::kv) struct PairStore {
     /// Bytes of all keys and values.
     pub(in crate::kv) bytes: u64,
     /// Holds existing keys only.
-    pub(in crate::kv) ttls: KeyExpiryIndex,
+    pub(in crate::kv) ttls: Arc<Ttls>,
 }
 
 impl PairStore {
@@ -85,8 +86,8 @@ impl PairStore {
         let CommandRef { verb, key, value } = change;
         Ok(match verb {
             MapCommandKind::Put => {
-                self.put_and_notify(key, value, version, observer)?;
-                self.set_expiry(key, None);
+                let has_existed = self.put_and_notify(key, value, version, observer)?;
+                self.set_expiry(key, has_existed, None)?;
                 Reply::Put { version }
             }
             MapCommandKind::Append => self.append(key, value, version, limits, observer)?,
@@ -96,23 +97,24 @@ impl PairStore {
                 if current != expected {
                     return Ok(Reply::Mismatch { current });
                 }
-                self.put_and_notify(key, value, version, observer)?;
-                self.set_expiry(key, None);
+                let has_existed = self.put_and_notify(key, value, version, observer)?;
+                self.set_expiry(key, has_existed, None)?;
                 Reply::Swapped { version }
             }
         })
     }
 
+    /// Returns whether the key existed.
     pub(in crate::kv) fn put_and_notify(
         &mut self,
         key: &[u8],
         value: &[u8],
         version: u64,
         observer: &mut impl KeyChangeObserver,
-    ) -> ReadResult<()> {
-        self.put(key, value, version)?;
+    ) -> ReadResult<bool> {
+        let has_existed = self.put(key, value, version)?;
         observer(key, KeyEffect::Stored(value));
-        Ok(())
+        Ok(has_existed)
     }
 
     /// Returns whether the key existed.
@@ -128,10 +130,10 @@ impl PairStore {
         Ok(existed)
     }
 
-    pub(in crate::kv) fn put(&mut self, key: &[u8], value: &[u8], version: u64) -> ReadResult<()> {
+    pub(in crate::kv) fn put(&mut self, key: &[u8], value: &[u8], version: u64) -> ReadResult<bool> {
         let pair = StoredPair { key, value, version };
         let replaced = self.tree.put(pair);
-        self.count_stored_pair(pair, replaced).map(drop)
+        self.count_stored_pair(pair, replaced)
     }
 
     /// Counts a pair that the tree has stored, in place of a value of its own with the length `replaced`. Returns whether the map
@@ -167,14 +169,13 @@ impl PairStore {
             let page = &pairs[next..end];
             if self.tree.try_insert_as_new_page(page) {
                 for pair in page {
-                    if self.count_stored_pair(*pair, None)? {
-                        self.set_expiry(pair.key, None);
-                    }
+                    let has_existed = self.count_stored_pair(*pair, None)?;
+                    self.set_expiry(pair.key, has_existed, None)?;
                 }
                 (next, bytes) = (end, 0);
             } else {
-                self.put(first.key, first.value, version)?;
-                self.set_expiry(first.key, None);
+                let has_existed = self.put(first.key, first.value, version)?;
+                self.set_expiry(first.key, has_existed, None)?;
                 (next, bytes) = (next + 1, bytes - first.record_bytes());
             }
         }
@@ -200,43 +201,29 @@ impl PairStore {
     }
 
     pub(in crate::kv) fn delete(&mut self, key: &[u8]) -> ReadResult<bool> {
-        let Some(length) = self.find(key)?.map(|found| found.value_length()) else { return Ok(false) };
+        let has_existed = self.remove_pair(key)?;
+        self.set_expiry(key, has_existed, None).map(|()| has_existed)
+    }
+
+    /// As [`delete`](Self::delete), and leaves the key's TTL to the caller.
+    pub(super) fn remove_pair(&mut self, key: &[u8]) -> ReadResult<bool> {
+        let Some(found) = self.find(key)? else { return Ok(false) };
+        let (length, is_in_table) = (found.value_length(), found.is_in_table());
+        if let Some(layers) = self.layers.as_mut().filter(|_| is_in_table) {
+            layers.count_lookup();
+        }
+        self.remove_existing_pair(key, length, !is_in_table);
+        Ok(true)
+    }
+
+    /// Removes a pair whose value has `length`, without a lookup in a table.
+    pub(in crate::kv) fn remove_existing_pair(&mut self, key: &[u8], length: usize, may_be_in_tree: bool) {
         self.bytes -= (key.len() + length) as u64;
         self.length -= 1;
-        let is_in_tree = self.layers.is_none() || self.tree.get(key).is_some();
+        let is_in_tree = may_be_in_tree && (self.layers.is_none() || self.tree.get(key).is_some());
         if is_in_tree {
             self.tree.remove(key);
         }
         self.layers.iter_mut().for_each(|layers| layers.on_pair_removed(key, is_in_tree.then_some(length)));
-        self.set_expiry(key, None);
-        Ok(true)
-    }
-
-    /// Sets the expiry time of an existing key; `None`, the common case, removes its TTL.
-    pub(in crate::kv) fn set_expiry(&mut self, key: &[u8], end: Option<LogTime>) {
-        if end.is_some() || !self.ttls.is_empty() {
-            self.ttls.set(key, end);
-        }
-    }
-
-    /// Removes up to `most` expired pairs.
-    pub(in crate::kv) fn remove_expired(
-        &mut self,
-        now: LogTime,
-        most: usize,
-        observer: &mut impl KeyChangeObserver,
-    ) -> ReadResult<()> {
-        for _ in 0..most {
-            let Some((_, key)) = self.ttls.earliest_expiry().filter(|(end, _)| *end <= now).cloned() else {
-                break;
-            };
-            sometimes!("a key expired");
-            // The keys of a snapshot's TTLs are not looked up in its tables.
-            if !self.delete(&key)? {
-                self.set_expiry(&key, None);
-            }
-            observer(&key, KeyEffect::Expired);
-        }
-        Ok(())
     }
 }

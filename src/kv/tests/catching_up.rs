@@ -3,30 +3,31 @@
 //!
 //! A snapshot's file and its record are values here: `storage/tests/crash/tables` has them on the disk.
 
-use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::{ModelFs, PowerCutEffect};
 use raftmap_storage::random::SplitMix64;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{
-    BlockCache, MergedTableView, Table, TableDir, TableName, TablePart, TableRecord, TombstonePolicy,
+    BlockCache, MergedTableView, Table, TableDir, TableFormat, TableName, TablePart, TableRecord,
+    TombstonePolicy,
 };
 use raftmap_storage::types::DiskId;
 
-use super::layers::for_each_seed;
+use super::layers::{for_each_seed, write_table};
 use super::*;
 
 const KEYS: u64 = 10;
 const STEPS: u32 = 1_000;
 
-type PlainMap = BTreeMap<Bytes, Versioned>;
-
-/// The committed entries, and the plain map after each. The first opens the session of the others.
+/// The committed entries, and the map in memory after each. The first opens the session of the others.
 struct CommittedLog {
     requests: Vec<StateMachineRequest>,
-    states: Vec<PlainMap>,
+    states: Vec<StateMachine>,
+    /// The entry from which on TTLs go into tables.
+    upgrade_index: u64,
 }
 
 /// A snapshot's content without pairs. Index 0 stands for none.
@@ -79,28 +80,40 @@ fn table_dir(fs: &ModelFs) -> TableDir<ModelFs> {
 }
 
 impl CommittedLog {
-    fn new() -> Self {
-        Self { requests: vec![StateMachineRequest::Open { owner: ALICE }], states: vec![PlainMap::new(); 2] }
+    fn new(upgrade_index: u64) -> Self {
+        Self { requests: Vec::new(), states: vec![StateMachine::new(SMALL_LIMITS)], upgrade_index }
     }
 
-    /// The entry at `index`, which is committed now if it is the next.
-    fn request(&mut self, index: u64, random: &mut SplitMix64) -> StateMachineRequest {
-        if index > self.requests.len() as u64 {
-            let (key, value) = (key(random.below(KEYS)), index.to_string());
+    /// The entry at `index`, which is committed now if it is the next. Log time is the index.
+    fn proposal(&mut self, index: u64, random: &mut SplitMix64) -> Proposal {
+        let is_new = index > self.requests.len() as u64;
+        if is_new {
+            self.requests.push(random_request(index, random));
+        }
+        let proposal = Proposal { at: LogTime(index), request: self.requests[index as usize - 1].clone() };
+        if is_new {
             let mut state = self.states.last().unwrap().clone();
-            let command = if random.one_in(2) {
-                state.insert(bytes(&key), Versioned { value: bytes(&value), version: index });
-                put(&key, &value)
-            } else {
-                state.remove(key.as_bytes());
-                delete(&key)
-            };
-            let id = RequestId { session: SessionId(1), sequence: index - 1, acked_below: index - 1 };
-            self.requests.push(StateMachineRequest::Write { owner: ALICE, write: Write { id, command } });
+            state.apply(Position::new(index, 1), proposal.clone()).unwrap();
             self.states.push(state);
         }
-        self.requests[index as usize - 1].clone()
+        proposal
     }
+}
+
+fn random_request(index: u64, random: &mut SplitMix64) -> StateMachineRequest {
+    if index == 1 {
+        return StateMachineRequest::Open { owner: ALICE };
+    }
+    let (key, value) = (key(random.below(KEYS)), index.to_string());
+    let ttl = Duration::from_millis(1 + random.below(80));
+    let transaction = match random.below(8) {
+        0 => Transaction::new().put(key, value),
+        1..4 => Transaction::new().put_for(key, value, ttl),
+        4 => Transaction::new().touch(key, ttl),
+        5 => Transaction::new().replace(key, value),
+        _ => Transaction::new().delete(key),
+    };
+    transact(SessionId(1), (index - 1, index - 1), transaction)
 }
 
 impl Snapshot {
@@ -142,8 +155,10 @@ impl Member {
 
     fn apply(&mut self, history: &mut CommittedLog, random: &mut SplitMix64) {
         let index = self.applied() + 1;
-        let proposal = Proposal { at: LogTime(0), request: history.request(index, random) };
-        self.map.apply(Position::new(index, 1), proposal).unwrap();
+        self.map.apply(Position::new(index, 1), history.proposal(index, random)).unwrap();
+        if index == history.upgrade_index {
+            self.map.allow_ttls_in_tables();
+        }
     }
 
     /// Freezes the tree, or writes the frozen one. An install may have come in between.
@@ -156,9 +171,7 @@ impl Member {
             return;
         };
         let frozen = image.tree_frozen_at_this_position().unwrap();
-        let mut writer = self.dir.create(frozen.name(), frozen.tombstone_horizon_index()).unwrap();
-        frozen.records().for_each(|record| writer.add(record).unwrap());
-        if self.map.replace_frozen(&writer.publish().unwrap()).is_some() {
+        if self.map.replace_frozen(&write_table(&self.dir, frozen)).is_some() {
             let index = image.applied().index.0;
             let content = image.into_chunks_without_pairs().flat_map(Result::unwrap).collect();
             self.latest = Snapshot { index, content };
@@ -206,6 +219,9 @@ impl Member {
             Err(SnapshotError::Mismatch { .. }) => return,
             writer => writer.unwrap(),
         };
+        if SnapshotDecoder::has_ttls_in_tables(&snapshot.content) {
+            writer.set_format(TableFormat::Second);
+        }
         for (part, key, value, version) in records {
             writer.add(TableRecord { part, key: &key, value: &value, version }).unwrap();
         }
@@ -235,23 +251,25 @@ impl Member {
     fn assert_equals_plain_map(&self, history: &CommittedLog, random: &mut SplitMix64) {
         let (index, key) = (self.applied(), key(random.below(KEYS)));
         let plain = &history.states[index as usize];
-        let pairs = self.map.scan(&Scan::prefix("")).unwrap().pairs.into_iter();
-        let found: PlainMap =
-            pairs.map(|it| (it.key, Versioned { value: it.value, version: it.version })).collect();
+        let content = |map: &StateMachine| snapshot_bytes(&map.snapshot_image());
+        assert!(content(&self.map) == content(plain), "the map at index {index} is wrong");
+        let read = |map: &StateMachine| {
+            (map.get(key.as_bytes()).unwrap(), map.remaining_ttl(key.as_bytes()).unwrap())
+        };
+        assert_eq!(read(&self.map), read(plain), "index {index}");
         assert!(
-            found == *plain && self.map.len() == plain.len(),
-            "the map at index {index} is wrong: {found:?}"
-        );
-        assert_eq!(
-            self.map.get(key.as_bytes()).unwrap().as_ref(),
-            plain.get(key.as_bytes()),
-            "index {index}"
+            self.map.next_key_expiry() <= plain.next_key_expiry(),
+            "the floor at index {index} is too high"
         );
     }
 }
 
 fn run_seed(seed: u64) {
-    let (mut random, mut history, mut tally) = (SplitMix64(seed), CommittedLog::new(), StepCounts::default());
+    let (mut random, mut history, mut tally) = (
+        SplitMix64(seed),
+        CommittedLog::new([1, 30, 90, u64::MAX][seed as usize % 4]),
+        StepCounts::default(),
+    );
     let mut members = [(); 3].map(|()| Member::on_new_disk());
     let mut transfers = [None, None, None];
     for _ in 0..STEPS {

@@ -1,11 +1,12 @@
 //! A map with layers against the naive model, and against a map in memory. Freezes, flushes, merges and restarts come at random.
 
 use std::path::Path;
+use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::random::SplitMix64;
-use raftmap_storage::table::{BlockCache, TableDir, TableError, TombstonePolicy};
+use raftmap_storage::table::{BlockCache, Table, TableDir, TableError, TombstonePolicy};
 use raftmap_storage::types::DiskId;
 
 use super::model::random_request;
@@ -35,9 +36,7 @@ impl LayeredMap {
 
     fn flush(&mut self) {
         let Some(frozen) = self.map.frozen() else { return };
-        let mut writer = self.dir.create(frozen.name(), frozen.tombstone_horizon_index()).unwrap();
-        frozen.records().for_each(|record| writer.add(record).unwrap());
-        assert!(self.map.replace_frozen(&writer.publish().unwrap()).is_some());
+        assert!(self.map.replace_frozen(&write_table(&self.dir, frozen)).is_some());
     }
 
     fn merge(&mut self, from: usize, tombstones: TombstonePolicy) {
@@ -86,6 +85,16 @@ impl LayeredMap {
     }
 }
 
+pub(super) fn write_table(dir: &TableDir<ModelFs>, frozen: &FrozenTree) -> Table {
+    let mut writer = dir.create(frozen.name(), frozen.tombstone_horizon_index()).unwrap();
+    writer.set_format(frozen.table_format());
+    writer.set_expiry_floor(frozen.expiry_floor());
+    frozen.records().for_each(|record| writer.add(record).unwrap());
+    let table = writer.publish().unwrap();
+    table.verify().unwrap();
+    table
+}
+
 fn commit(map: &mut StateMachine, transaction: Transaction) {
     let mut log = Log { map: std::mem::replace(map, StateMachine::new(SMALL_LIMITS)) };
     let session = log.open_session(0, ALICE);
@@ -125,10 +134,11 @@ pub(super) fn for_each_seed(test: &str, seeds: std::ops::Range<u64>, play: fn(u6
 
 #[test]
 fn a_map_with_lsm_layers_matches_the_reference_model_under_random_requests() {
-    for_each_seed("a_map_with_lsm_layers_matches", 0..sample!(2, 12), |seed| {
+    for_each_seed("a_map_with_lsm_layers_matches", 0..sample!(4, 24), |seed| {
         let (mut rng, mut model) = (SplitMix64(seed), Model::default());
         let (mut layered, mut plain) =
             (LayeredMap::new(SMALL_LIMITS, [0, 1 << 20][seed as usize % 2]), StateMachine::new(SMALL_LIMITS));
+        let upgrade_index = [1, 300, 300, u64::MAX][seed as usize % 4];
         for index in 1..1_200 {
             let proposal = Proposal { at: LogTime(index * 9), request: random_request(&mut rng, &model) };
             let (position, mut encoded) = (Position::new(index, 1), Vec::new());
@@ -137,12 +147,25 @@ fn a_map_with_lsm_layers_matches_the_reference_model_under_random_requests() {
                 layered.map.growth_of(&proposal.request).unwrap(),
                 plain.growth_of(&proposal.request).unwrap()
             );
-            let outcome = match rng.below(2) {
-                0 => layered.map.apply_bytes(position, &encoded, |_, _| {}).unwrap(),
+            let (mut changes, mut plain_changes) = (Vec::new(), Vec::new());
+            let change = |key: &[u8], effect: KeyEffect<'_>| format!("{key:?} {effect:?}");
+            let is_observed = rng.below(4) > 0;
+            let outcome = match is_observed {
+                true => layered
+                    .map
+                    .apply_bytes(position, &encoded, |key, it| changes.push(change(key, it)))
+                    .unwrap(),
                 _ => layered.map.apply(position, proposal.clone()).unwrap(),
             };
             assert_eq!(outcome, model.apply(&SMALL_LIMITS, &proposal), "entry {index}: {proposal:?}");
-            plain.apply(position, proposal).unwrap();
+            plain.apply_bytes(position, &encoded, |key, it| plain_changes.push(change(key, it))).unwrap();
+            assert!(
+                !is_observed || changes == plain_changes,
+                "entry {index}: {changes:?}, {plain_changes:?}"
+            );
+            if index == upgrade_index {
+                layered.map.allow_ttls_in_tables();
+            }
             if layered.change_layers_at_random(&mut rng) {
                 plain = restore_in_chunks(&snapshot_bytes(&plain.snapshot_image()), 100).unwrap();
                 model.forget_fingerprints();
@@ -244,4 +267,89 @@ fn a_snapshot_with_its_pairs_in_tables_matches_its_golden_bytes_and_never_loads_
     let head = &with_pairs[1..78];
     assert_eq!(content, [&[130], head, &[5, 8, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0]].concat());
     assert_eq!(restore_in_chunks(&content, 7).unwrap_err(), SnapshotDecodeError::NeedsTables);
+}
+
+#[test]
+fn a_snapshot_with_its_ttls_in_tables_has_only_their_count_and_their_key_bytes() {
+    let mut layered = LayeredMap::new(SMALL_LIMITS, 0);
+    layered.commit(Transaction::new().put_for("key", "value", Duration::from_millis(7)));
+    let with_pairs = snapshot_bytes(&layered.map.snapshot_image());
+    layered.map.allow_ttls_in_tables();
+    layered.restart();
+    let content: Vec<u8> =
+        layered.map.snapshot_image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
+    let sizes = [8_u64, 3].map(u64::to_le_bytes).concat();
+    assert_eq!(content, [&[194], &with_pairs[1..78], &[5, 16, 0, 0, 0], &sizes].concat());
+    assert_eq!(layered.map.active_tree_memory_bytes(), 0);
+    assert_eq!(layered.map.bytes_if_merged_into_one_table(), layered.map.tables()[0].record_bytes());
+    assert_eq!(layered.map.remaining_ttl(b"key").unwrap(), Some(Duration::from_millis(7)));
+    assert!(snapshot_bytes(&layered.map.snapshot_image()) == with_pairs);
+}
+
+/// Keys that are in a table, each with this TTL.
+fn map_with_keys_in_a_table(count: u32, ttl: Duration) -> LayeredMap {
+    let mut layered = LayeredMap::new(Limits::default(), 0);
+    layered.map.allow_ttls_in_tables();
+    layered.commit((0..count).fold(Transaction::new(), |all, it| all.put_for(format!("{it:04}"), "", ttl)));
+    layered.restart();
+    layered
+}
+
+impl LayeredMap {
+    /// Returns the number of calls on the disk.
+    fn tick(&mut self, at: u64) -> u64 {
+        let before = self.fs.total_call_count();
+        let position = Position::new(self.map.applied_index().0 + 1, 1);
+        self.map.apply(position, Proposal { at: LogTime(at), request: StateMachineRequest::Tick }).unwrap();
+        self.fs.total_call_count() - before
+    }
+
+    fn reads_for_first_key(&self) -> u64 {
+        let before = self.fs.total_call_count();
+        self.map.scan(&Scan { limit: 1, ..Scan::prefix("") }).unwrap();
+        self.fs.total_call_count() - before
+    }
+}
+
+#[test]
+fn expiry_goes_on_after_a_restart_without_passing_the_keys_that_it_has_removed() {
+    let mut layered = map_with_keys_in_a_table(2_049, Duration::from_millis(5));
+    assert_eq!((layered.tick(4), layered.map.next_key_expiry()), (0, Some(LogTime(5))));
+    layered.tick(5);
+    layered.tick(5);
+    layered.restart();
+    assert_eq!(layered.map.len(), 1);
+    assert!(layered.tick(5) < 100);
+    assert_eq!((layered.map.len(), layered.map.next_key_expiry()), (0, None));
+}
+
+#[test]
+fn one_entry_passes_few_of_the_ttls_that_were_renewed_and_are_not_due_yet() {
+    let mut layered = map_with_keys_in_a_table(3_000, Duration::from_millis(500));
+    layered.commit(
+        (0..3_000).fold(Transaction::new(), |all, it| all.touch(format!("{it:04}"), Duration::from_secs(1))),
+    );
+    layered.commit(Transaction::new().put_for("soon", "", Duration::from_millis(1)));
+    layered.tick(1);
+    assert_eq!((layered.map.len(), layered.map.next_key_expiry()), (3_000, Some(LogTime(500))));
+    layered.tick(500);
+    assert_eq!((layered.map.len(), layered.map.next_key_expiry()), (3_000, Some(LogTime(1_000))));
+}
+
+#[test]
+fn a_clear_leaves_a_hint_that_outlives_a_restart_and_its_trial_leaves_none() {
+    let mut layered = map_with_keys_in_a_table(1_001, Duration::from_secs(1));
+    let clear = Transaction::new().clear(Keys::range(.."1000"));
+    layered.map.growth_of(&transact(SessionId(1), (9, 9), clear.clone())).unwrap();
+    layered.commit(Transaction::new().delete("0000"));
+    assert_eq!(layered.map.scan(&Scan { limit: 1, ..Scan::prefix("") }).unwrap().pairs[0].key, "0001");
+    layered.commit(clear);
+    layered.flush();
+    layered.freeze();
+    layered.flush();
+    layered.dir = TableDir::new(layered.fs.clone(), Path::new("/data"), DiskId([1; 16]), BlockCache::new(0));
+    layered.restart();
+    let reads = layered.reads_for_first_key();
+    assert!(reads < 80, "{reads}");
+    assert_eq!((layered.map.len(), layered.map.keys_with_ttl_count()), (1, 1));
 }

@@ -208,7 +208,17 @@ impl Model {
         let found = page.pairs.iter().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)));
         assert!(found.eq(self.pairs.clone()), "pairs differ");
         assert_eq!(map.keys_with_ttl_count(), self.expiries.len());
-        assert_eq!(map.next_key_expiry(), self.expiries.values().min().copied().map(LogTime));
+        for (key, end) in &self.expiries {
+            let left = map.remaining_ttl(key).unwrap().map(|left| left.as_millis() as u64);
+            assert_eq!(left, Some(end.saturating_sub(self.time)));
+        }
+        let earliest = self.expiries.values().min().copied().map(LogTime);
+        match map.has_tables() && map.allows_ttls_in_tables() {
+            true => assert!(
+                map.next_key_expiry() <= earliest && map.next_key_expiry().is_some() == earliest.is_some()
+            ),
+            false => assert_eq!(map.next_key_expiry(), earliest),
+        }
         assert_eq!(map.sessions_len(), self.sessions.len());
         let replies: usize = self.sessions.values().map(|session| session.replies.len()).sum();
         assert_eq!(map.cached_reply_count(), replies);

@@ -129,7 +129,7 @@ fn a_map_that_shrinks_merges_its_pages_and_branches() {
     let size =
         |pairs: &PairStore| (pairs.tree.pages_from(&[]).count(), pairs.tree.check_and_count_branches());
     let mut full = PairStore::default();
-    (0..5_000_u32).for_each(|number| full.put(&number.to_be_bytes(), &[7; 600], 1).unwrap());
+    (0..5_000_u32).for_each(|number| _ = full.put(&number.to_be_bytes(), &[7; 600], 1).unwrap());
     let (mut emptied, mut thinned) = (full.clone(), full.clone());
     for number in 0..5_000_u32 {
         emptied.put(&number.to_be_bytes(), &[], 2).unwrap();
@@ -157,7 +157,7 @@ fn a_long_value_is_shared_with_its_readers() {
 fn an_emptied_page_tree_accepts_new_pairs() {
     let mut pairs = PairStore::default();
     for round in 0..3 {
-        (0..2_000_u32).for_each(|number| pairs.put(&number.to_be_bytes(), &[7; 50], 1 + round).unwrap());
+        (0..2_000_u32).for_each(|number| _ = pairs.put(&number.to_be_bytes(), &[7; 50], 1 + round).unwrap());
         assert_eq!(pairs.length, 2_000);
         for number in 0..2_000_u32 {
             assert!(pairs.delete(&number.to_be_bytes()).unwrap());
@@ -169,7 +169,7 @@ fn an_emptied_page_tree_accepts_new_pairs() {
 #[test]
 fn inserts_in_ascending_key_order_leave_full_pages() {
     let mut pairs = PairStore::default();
-    (0..10_000_u32).for_each(|number| pairs.put(&number.to_be_bytes(), &[7; 50], 1).unwrap());
+    (0..10_000_u32).for_each(|number| _ = pairs.put(&number.to_be_bytes(), &[7; 50], 1).unwrap());
     let (pages, bytes) = (pairs.tree.pages_from(&[]).count(), 10_000 * (17 + 4 + 50));
     assert!(pages * LEAF_PAGE_BYTES_MAX * 9 / 10 < bytes, "{pages} pages for {bytes} bytes");
 }
@@ -177,9 +177,9 @@ fn inserts_in_ascending_key_order_leave_full_pages() {
 #[test]
 fn consuming_a_tree_yields_all_pages_and_releases_each_yielded_page() {
     let mut pairs = PairStore::default();
-    (0..10_000_u32).for_each(|key| pairs.put(&key.to_be_bytes(), &[1; 200], 1).unwrap());
+    (0..10_000_u32).for_each(|key| _ = pairs.put(&key.to_be_bytes(), &[1; 200], 1).unwrap());
     let frozen = pairs.tree.clone();
-    (0..10_000_u32).step_by(100).for_each(|key| pairs.put(&key.to_be_bytes(), &[1; 200], 1).unwrap());
+    (0..10_000_u32).step_by(100).for_each(|key| _ = pairs.put(&key.to_be_bytes(), &[1; 200], 1).unwrap());
     let mut consumed = frozen.into_pages();
     for page in pairs.tree.pages_from(&[]) {
         assert_eq!(consumed.next().unwrap().records(), page.records());

@@ -16,7 +16,7 @@ const LIMITS: ReadSnapshotLimits =
 
 fn map_with_pairs(pairs: u64) -> StateMachine {
     let mut map = StateMachine::new(Limits::default());
-    (0..pairs).for_each(|key| map.pairs.put(&key.to_be_bytes(), &[0; 100], 0).unwrap());
+    (0..pairs).for_each(|key| _ = map.pairs.put(&key.to_be_bytes(), &[0; 100], 0).unwrap());
     map
 }
 
@@ -49,7 +49,7 @@ fn a_read_snapshot_survives_rewrites_of_few_keys_and_expires_once_too_many_pages
     let (mut map, held) = (map_with_pairs(10_000), &mut ReadSnapshots::new(LIMITS));
     let mut write = |held: &mut ReadSnapshots, keys: &mut dyn Iterator<Item = u64>, token| {
         open_read_snapshot(held, &mut map, token);
-        keys.for_each(|key| map.pairs.put(&key.to_be_bytes(), &[1; 100], 2).unwrap());
+        keys.for_each(|key| _ = map.pairs.put(&key.to_be_bytes(), &[1; 100], 2).unwrap());
         held.enforce_memory_limit(&mut map);
         [1, 2].map(|token| is_held(held, &mut map, token))
     };
@@ -73,7 +73,7 @@ fn the_memory_counted_for_read_snapshots_covers_every_page_they_keep_alive() {
         for key in (0..3_000).filter(|key| is_touched(key) && key % width > 0) {
             match random.draw() % 64 {
                 0 => {
-                    map.pairs.put(&key.to_be_bytes(), &vec![2; (random.draw() % 1_500) as usize], 2).unwrap()
+                    map.pairs.put(&key.to_be_bytes(), &vec![2; (random.draw() % 1_500) as usize], 2).unwrap();
                 }
                 _ => _ = map.pairs.delete(&key.to_be_bytes()).unwrap(),
             }

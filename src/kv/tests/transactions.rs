@@ -172,11 +172,11 @@ fn every_transaction_result_round_trips_through_the_session_cache() {
 #[test]
 fn transactions_over_the_limits_on_parts_bytes_or_counted_pairs_are_refused() {
     let many = |parts: usize| (0..parts).fold(Transaction::new(), |transaction, _| transaction.add("n", 1));
-    assert_eq!(many(1_024).check(&Limits::default()), Ok(()));
-    assert_eq!(many(1_025).check(&Limits::default()), Err(TransactionLimitError::Parts { found: 1_025 }));
+    assert_eq!(many(4_096).check(&Limits::default()), Ok(()));
+    assert_eq!(many(4_097).check(&Limits::default()), Err(TransactionLimitError::Parts { found: 4_097 }));
     let mut log = Log::new(Limits::default());
-    assert_eq!(log.transact(many(1_024)), done(2, 1_024));
-    assert_eq!(log.transact(many(1_025)), aborted(0, AbortReason::Outside));
+    assert_eq!(log.transact(many(4_096)), done(2, 4_096));
+    assert_eq!(log.transact(many(4_097)), aborted(0, AbortReason::Outside));
 
     let count = |pairs| Condition::Count { keys: Keys::prefix(""), pairs: 0..=pairs, since: 0 };
     let counts = |number, pairs| (0..number).fold(Transaction::new(), |all, _| all.when(count(pairs)));

@@ -113,7 +113,7 @@ fn an_oversized_write_is_rejected_by_the_zero_copy_and_serde_decoders() {
 
 #[test]
 fn a_transaction_with_too_many_steps_is_rejected_by_the_zero_copy_and_serde_decoders() {
-    for steps in [CONDITIONS_AND_STEPS_MAX, CONDITIONS_AND_STEPS_MAX + 1] {
+    for steps in [STEPS_MAX, STEPS_MAX + 1] {
         let transaction = (0..steps).fold(Transaction::new(), |all, _| all.delete("k"));
         let (mut out, limits) = (Vec::new(), Limits::default());
         Proposal { at: LogTime(1), request: transact(SessionId(1), (1, 1), transaction) }
@@ -121,7 +121,7 @@ fn a_transaction_with_too_many_steps_is_rejected_by_the_zero_copy_and_serde_deco
             .unwrap();
         let are_read =
             [WriteRef::read_proposal(&out, &limits).is_some(), Proposal::decode(&out, &limits).is_ok()];
-        assert_eq!(are_read, [steps == CONDITIONS_AND_STEPS_MAX; 2]);
+        assert_eq!(are_read, [steps == STEPS_MAX; 2]);
     }
 }
 

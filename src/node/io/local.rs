@@ -137,6 +137,7 @@ impl LocalServer for InProcessClientConnection {
             cluster: self.shared.cluster_id().into(),
             era: self.shared.restore_epoch(),
             is_since_0_4: true,
+            is_since_0_5: true,
         }
     }
 

@@ -125,7 +125,9 @@ impl KeyPermissionChecker<'_> {
                     SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
                         keys.iter().try_for_each(|key| self.check_key(&key.0, KeyAccess::Read))
                     }
-                    SelectTarget::Page(scan) => self.check_range(&scan.keys, KeyAccess::Read),
+                    SelectTarget::Page(scan) | SelectTarget::PageBack(scan) | SelectTarget::KeyPage(scan) => {
+                        self.check_range(&scan.keys, KeyAccess::Read)
+                    }
                 })
             }
             Query::WatchRequest(watch) | Query::Entry { watch, .. } => {

@@ -49,6 +49,7 @@ impl ClusterIdNotifier {
             era: self.shared.restore_epoch().unwrap_or(0),
             cluster,
             timing: Some(self.timing),
+            is_since_0_5: true,
         };
         if let Ok(notice) = welcome.encode_notice(hello) {
             replies.send(&[notice]);

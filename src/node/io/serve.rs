@@ -56,6 +56,7 @@ impl ClientService for ClientAcceptor {
             era: self.shared.restore_epoch().unwrap_or(0),
             cluster,
             timing: Some(self.timing),
+            is_since_0_5: true,
         };
         let response = welcome.encode(&hello).map_err(|error| error.to_string())?;
         let notifier = hello.supports_cluster_id().then(|| ClusterIdNotifier {

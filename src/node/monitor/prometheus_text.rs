@@ -175,7 +175,8 @@ fn add_table_metrics(all: &mut MetricFamilies, tables: &TableStatus) {
     };
     let used = parts(Some(tables.tree_bytes), tables.cache_bytes, tables.ttl_bytes);
     all.add_labelled("table_memory_bytes", "The memory of a map with tables.", "part", used);
-    let limits = parts(None, tables.cache_limit_bytes, tables.ttl_limit_bytes);
+    let limits =
+        parts(None, tables.cache_limit_bytes, tables.ttl_limit_bytes).filter(|(_, bytes)| *bytes > 0);
     all.add_labelled("table_memory_limit_bytes", "The most memory that the part may have.", "part", limits);
     let hits = [("data", tables.cache_hits), ("index", tables.index_hits)];
     all.add_labelled("cache_hits_total", "Blocks that were found in the block cache.", "block", hits);

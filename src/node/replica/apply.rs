@@ -27,6 +27,7 @@ use crate::node::tables::damage::TableDamage;
 use crate::node::tables::jobs::{TableJob, storage_stop_reason};
 use crate::raft::RoleKind;
 use crate::raft::entry::{self, EntryKind};
+use crate::raft::membership::configuration::Configuration;
 use crate::wire::client::response_for_outcome;
 
 /// Responses leave after this many indexes, so that in-process callers run while the next ones are applied.
@@ -292,7 +293,15 @@ impl Replica {
                     self.expiry.restart_at(now, self.map.log_time());
                 }
             }
-            EntryKind::Bootstrap | EntryKind::Configuration => self.map.skip_entry(position),
+            EntryKind::Bootstrap => self.map.skip_entry(position),
+            EntryKind::Configuration => {
+                self.map.skip_entry(position);
+                if Configuration::decode(&entry.payload)
+                    .is_ok_and(|it| it.cluster_version.allows_ttls_in_tables())
+                {
+                    self.map.allow_ttls_in_tables();
+                }
+            }
             EntryKind::Command | EntryKind::Span => {
                 self.membership.learn_cluster_id_from_command(entry, &self.map, &mut self.raft, host);
                 let Self { map, watches, pending, write_latencies, .. } = self;

@@ -229,6 +229,10 @@ impl Replica {
                 return self.tables.on_flush_delayed();
             }
             self.withdraw_lent_map(host);
+            if self.map.tables().is_empty() {
+                // Its first table ends a sole member's way back, so the next ones may as well have the newest format.
+                self.raft.skip_upgrade_wait(crate::raft::Version::V5);
+            }
             self.tables.freeze(&mut self.map);
         }
         self.tables.on_snapshot_taken(&self.map);

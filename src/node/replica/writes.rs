@@ -17,11 +17,11 @@ use raftmap_storage::types::Position;
 use self::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::pending::WriteOrigin;
 use super::{Replica, ReplicaHost};
-use crate::kv::{self, FootprintGrowth, LogTime, Proposal, WriteBatch, WriteRef};
+use crate::kv::{self, FootprintGrowth, LogTime, Proposal, WriteBatch, WriteOperation, WriteRef};
 use crate::node::membership::{LeaderNotServingYetReason, id_entry};
 use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::raft::membership::request::AdminError;
-use crate::raft::{ProposeError, RoleKind};
+use crate::raft::{ProposeError, RoleKind, Version};
 use crate::wire::client::Refusal;
 
 impl Replica {
@@ -145,8 +145,11 @@ impl Replica {
     ) -> Result<(), Refusal> {
         let WriteRef { owner, id, operation } = write;
         operation.check(self.map.limits()).map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
-        if operation.is_transaction() {
+        if let WriteOperation::Transaction(transaction) = operation {
             self.check_transactions_supported()?;
+            if transaction.is_wide() {
+                self.check_wide_transactions_supported()?;
+            }
         }
         // Retries come singly. The first one of a batched write gets an entry of its own, which the session answers from its
         // cache, and later ones wait for that entry.
@@ -191,6 +194,27 @@ impl Replica {
         self.pending.add_write(position, None, origin);
         self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())
+    }
+
+    fn check_wide_transactions_supported(&mut self) -> Result<(), Refusal> {
+        if self.raft.configuration().cluster_version.has_wide_transactions() {
+            return Ok(());
+        }
+        if self.rises_to_version_5() {
+            return Err(Refusal::Busy);
+        }
+        let what = format!(
+            "transaction of more than {} conditions and steps needs cluster version 5: upgrade all members, or split it",
+            kv::NARROW_TRANSACTION_PARTS_MAX
+        );
+        Err(Refusal::TooLarge { what })
+    }
+
+    /// Whether the limits of earlier cluster versions are about to end. A sole member gives up its way back for that.
+    pub(super) fn rises_to_version_5(&mut self) -> bool {
+        self.raft.skip_upgrade_wait(Version::V5);
+        self.raft.configuration().cluster_version >= Version::V5
+            || self.is_sole_member() && self.raft.max_protocol() >= Version::V5
     }
 
     /// Checks that the cluster version allows transactions: members of version 0.1.0 stop at an entry that holds one.

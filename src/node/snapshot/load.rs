@@ -108,14 +108,17 @@ pub fn read_map_from_snapshot(reader: &SnapshotFileReader) -> Result<StateMachin
     for slice in reader.content() {
         building.feed(&slice?);
     }
-    check_snapshot_position(building.finish()?, reader)
+    complete_loaded_map(building.finish()?, reader)
 }
 
-/// The map, if it ends where its snapshot's name says.
-pub(in crate::node) fn check_snapshot_position(
-    map: StateMachine,
+/// The map at its snapshot's cluster version, if it ends where the snapshot's name says.
+pub(in crate::node) fn complete_loaded_map(
+    mut map: StateMachine,
     reader: &SnapshotFileReader,
 ) -> Result<StateMachine, SnapshotLoadError> {
+    if read_snapshot_configuration(reader).is_ok_and(|it| it.cluster_version.allows_ttls_in_tables()) {
+        map.allow_ttls_in_tables();
+    }
     let name = reader.id().position;
     match map.applied() {
         found if found != name => Err(SnapshotLoadError::OtherPosition { name, found }),

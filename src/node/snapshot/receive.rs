@@ -12,7 +12,7 @@ use raftmap_storage::types::{ClusterId, Index, NodeId, SnapshotId};
 use super::load::SnapshotMapBuilder;
 use super::load::{self, SnapshotLoadError};
 use super::stream::IncomingSnapshotStream;
-use super::tables::SnapshotToTableConverter;
+use super::tables::{SnapshotToTableConverter, room_to_convert_snapshot, table_format_at};
 use crate::kv::StateMachine;
 use crate::node::format;
 use crate::node::host::{ReceivedSnapshot, ReplicaInput};
@@ -20,6 +20,7 @@ use crate::node::shared::lock;
 use crate::node::stop::{StopReason, chain};
 use crate::node::tables::intake::RefusedSnapshot;
 use crate::node::tables::space::table_bytes_for;
+use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
 
@@ -237,26 +238,33 @@ impl<F: Fs> SnapshotReceiver<F> {
         receiver: &mut SnapshotFileReceiver<F>,
         loading: &mut Option<IncomingMap<F>>,
     ) -> Result<bool, SnapshotReceiveError> {
-        if loading.is_none() && receiver.read_back()?.is_some() {
+        if loading.is_none()
+            && let Some(start) = receiver.read_back()?.map(|content| content.to_vec())
+        {
             let (SnapshotId { position, length, .. }, configuration) =
                 (*receiver.id(), Configuration::decode(receiver.roster()));
-            let is_allowed = configuration.is_ok_and(|it| it.cluster_version.allows_tables());
+            let version = configuration.map_or(Version::V1, |it| it.cluster_version);
             let is_for_tables = |(dir, bytes): &(Arc<TableDir<F>>, u64)| {
                 length > *bytes || dir.highest_index_covered_without_gap().is_ok_and(|through| through > 0)
             };
-            *loading =
-                Some(match self.tables.as_ref().filter(|tables| is_allowed && is_for_tables(tables)) {
+            *loading = Some(
+                match self.tables.as_ref().filter(|tables| version.allows_tables() && is_for_tables(tables)) {
                     Some((tables, _)) => {
                         let transfer =
                             SnapshotTransferId { snapshot: *receiver.id(), changes_after: None, length };
                         self.check_free_space(
                             transfer,
-                            length - receiver.offset() + table_bytes_for(length),
+                            length - receiver.offset()
+                                + room_to_convert_snapshot(&start, length, table_format_at(version)),
                         )?;
-                        IncomingMap::OnDisk(SnapshotToTableConverter::new(tables, position.index.0).into())
+                        IncomingMap::OnDisk(
+                            SnapshotToTableConverter::new(tables, position.index.0, table_format_at(version))
+                                .into(),
+                        )
                     }
                     None => IncomingMap::InMemory(SnapshotMapBuilder::new(length)),
-                });
+                },
+            );
             receiver.rewind();
         }
         match (loading, receiver.read_back()?) {
@@ -343,7 +351,7 @@ impl<F: Fs> IncomingSnapshot<F> {
             PartialSnapshotTransfer::Stream(incoming) => {
                 incoming.feed(bytes)?;
                 if !self.transfer_id.is_whole()
-                    && let Some(live_bytes) = incoming.take_live_bytes()?
+                    && let Some(live_bytes) = incoming.take_live_bytes()
                 {
                     self.receiver.check_room_for_merge(self.transfer_id, incoming.offset(), live_bytes)?;
                 }
@@ -400,7 +408,7 @@ impl<F: Fs> IncomingSnapshot<F> {
         let configuration = self.checked_configuration(&reader)?;
         let map = match loading.unwrap_or_else(|| IncomingMap::InMemory(SnapshotMapBuilder::new(0))) {
             IncomingMap::InMemory(building) => {
-                load::check_snapshot_position(building.finish().map_err(SnapshotLoadError::from)?, &reader)?
+                load::complete_loaded_map(building.finish().map_err(SnapshotLoadError::from)?, &reader)?
             }
             IncomingMap::OnDisk(spilling) => spilling.finish(&reader)?,
         };

@@ -2,10 +2,11 @@
 //!
 //! ```text
 //! stream := snapshot file, record*, CRC-32 of the records (4)
-//! record := version (8), key length (4), value length (4), key, value        a value length of 2^32 - 1 marks a tombstone
+//! record := version (8), key length (3), key space (1), value length (4), key, value
 //! ```
 //!
-//! Integers are little-endian, and keys rise. The snapshot file is the sender's own, with the sessions and the TTLs. The records
+//! Integers are little-endian. The key spaces follow each other, and in each the keys rise. A value length of 2^32 - 1 marks a
+//! tombstone. The snapshot file is the sender's own, and tells whether there are TTLs among the records. The records
 //! are the [`MergedTableView`] since the index that the [announcement](crate::wire::peer::SnapshotTransferOffer) names: all pairs
 //! if that is 0.
 
@@ -21,20 +22,21 @@ use bytes::{BufMut, Bytes};
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, SnapshotFileReceiver};
 use raftmap_storage::table::{
-    MergedRecordCursor, MergedTableView, TableDir, TableName, TablePart, TableRecord, TableWriter,
+    KeySpace, MergedRecordCursor, MergedTableView, TABLE_KEY_BYTES_MAX, TableDir, TableFormat, TableName,
+    TableRecord, TableWriter,
 };
 
-use super::load::{SnapshotLoadError, check_snapshot_position};
+use super::load::{SnapshotLoadError, complete_loaded_map};
 use super::receive::SnapshotReceiveError;
 use super::tables::{load_table_backed_map_from_snapshot, snapshot_needs_tables};
-use crate::kv::{Limits, SnapshotDecoder, StateMachine};
+use crate::kv::{EXPIRY_TIME_BYTES, Limits, SnapshotDecoder, StateMachine, map_key_length};
 use crate::node::shared::lock;
 
 const STREAM_RECORD_HEADER_BYTES: usize = 16;
 const STREAM_CRC_BYTES: u64 = 4;
 const TOMBSTONE_VALUE_LENGTH: u32 = u32::MAX;
-/// The longest key and the longest value that any limits allow.
-const STREAM_RECORD_KEY_BYTES_MAX: usize = 64 << 10;
+const KEY_LENGTH_BITS: u32 = 24;
+/// The longest value that any limits allow.
 const VALUE_BYTES_MAX: usize = 1 << 20;
 /// The reads of a stream that can be repeated without beginning again. Fewer are ever on their way to the receiver's disk.
 const STREAM_CHECKPOINTS_MAX: usize = 32;
@@ -66,7 +68,8 @@ struct SnapshotStreamEncoder {
 struct SnapshotStreamCheckpoint {
     /// Counted from the first record.
     offset: u64,
-    /// The key before it; empty at the start.
+    /// The key before it, and its space; empty at the start.
+    space: KeySpace,
     key: Vec<u8>,
     /// Of the bytes before it.
     crc: u32,
@@ -131,6 +134,10 @@ impl OutgoingSnapshotStream {
         if self.base_index() == 0 {
             let map = load_table_backed_map_from_snapshot(&snapshot, self.changes.tables().to_vec())?;
             bytes = map.data_bytes() + map.len() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
+            if map.allows_ttls_in_tables() {
+                let record_bytes = (STREAM_RECORD_HEADER_BYTES + EXPIRY_TIME_BYTES) as u64;
+                bytes += 2 * (map.keys_with_ttl_bytes() + map.keys_with_ttl_count() as u64 * record_bytes);
+            }
         } else {
             let count = |record: TableRecord<'_>| {
                 bytes += (STREAM_RECORD_HEADER_BYTES + record.key.len() + record.value.len()) as u64;
@@ -190,7 +197,7 @@ impl SnapshotStreamEncoder {
         };
         checkpoints.retain(|checkpoint| checkpoint.offset <= offset);
         let end = checkpoints.back().cloned().unwrap_or_default();
-        let records = changes.records_after(&end.key).map_err(to_stream_send_error)?;
+        let records = changes.records_after(end.space, &end.key).map_err(to_stream_send_error)?;
         Ok(Self { records, end, buffer: Vec::new(), checkpoints })
     }
 
@@ -239,14 +246,15 @@ impl SnapshotStreamEncoder {
         while end.offset + ((buffer.len() - before) as u64) < offset {
             let put = |TableRecord { part, key, value, version }: TableRecord<'_>| {
                 buffer.put_u64_le(version);
-                buffer.put_u32_le(key.len() as u32);
-                buffer.put_u32_le(if part == TablePart::Pairs {
-                    value.len() as u32
-                } else {
+                buffer.put_u32_le(key.len() as u32 | (part.space() as u32) << KEY_LENGTH_BITS);
+                buffer.put_u32_le(if part.is_tombstones() {
                     TOMBSTONE_VALUE_LENGTH
+                } else {
+                    value.len() as u32
                 });
                 buffer.put_slice(key);
                 buffer.put_slice(value);
+                end.space = part.space();
                 key.clone_into(&mut end.key);
                 Ok(())
             };
@@ -282,12 +290,14 @@ pub(super) struct IncomingSnapshotStream<F: Fs> {
     /// The start of a record that is incomplete; in the end, the CRC.
     pending: Vec<u8>,
     crc: u32,
-    last_key: Vec<u8>,
-    /// The number of pairs, and the bytes of their keys and values.
-    pairs: (u64, u64),
+    last_key: (KeySpace, Vec<u8>),
+    /// For each key space, the number of records and the bytes of their keys and values, without tombstones.
+    totals: [(u64, u64); KeySpace::ALL.len()],
     /// The longest key, and the longest value.
     longest_key_and_value: (usize, usize),
-    has_told_live_bytes: bool,
+    /// The start of the snapshot file has arrived.
+    has_read_start: bool,
+    live_bytes: Option<u64>,
 }
 
 impl<F: Fs> IncomingSnapshotStream<F> {
@@ -304,7 +314,7 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             "its announcement",
         )?;
         let table = dir.create_writer_for_received_table(name, dir.highest_index_covered_without_gap()?)?;
-        let (pending, last_key, pairs, longest_key_and_value) = Default::default();
+        let (pending, last_key, totals, longest_key_and_value) = Default::default();
         Ok(Self {
             snapshot,
             table,
@@ -314,9 +324,10 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             pending,
             crc: 0,
             last_key,
-            pairs,
+            totals,
             longest_key_and_value,
-            has_told_live_bytes: false,
+            has_read_start: false,
+            live_bytes: None,
         })
     }
 
@@ -325,13 +336,18 @@ impl<F: Fs> IncomingSnapshotStream<F> {
     }
 
     /// The live bytes of the sender's map, once: as soon as the start of its snapshot file has arrived.
-    pub(super) fn take_live_bytes(&mut self) -> Result<Option<u64>, SnapshotReceiveError> {
-        if self.has_told_live_bytes {
-            return Ok(None);
+    pub(super) fn take_live_bytes(&mut self) -> Option<u64> {
+        self.live_bytes.take()
+    }
+
+    fn read_start_of_snapshot(&mut self) -> Result<(), SnapshotReceiveError> {
+        let Some(start) = self.snapshot.read_back()? else { return Ok(()) };
+        self.has_read_start = true;
+        self.live_bytes = SnapshotDecoder::live_bytes_of(start);
+        if SnapshotDecoder::has_ttls_in_tables(start) {
+            self.table.set_format(TableFormat::Second);
         }
-        let Some(start) = self.snapshot.read_back()? else { return Ok(None) };
-        self.has_told_live_bytes = true;
-        Ok(SnapshotDecoder::live_bytes_of(start))
+        Ok(())
     }
 
     /// Takes the next bytes.
@@ -342,6 +358,9 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             (up_to(self.snapshot.id().length), up_to(self.length - STREAM_CRC_BYTES));
         self.offset += bytes.len() as u64;
         self.snapshot.write(&bytes[..file_end])?;
+        if !self.has_read_start {
+            self.read_start_of_snapshot()?;
+        }
         self.crc = extend_crc(self.crc, &bytes[file_end..records_end]);
         let mut pending = std::mem::take(&mut self.pending);
         pending.extend_from_slice(&bytes[file_end..]);
@@ -356,21 +375,27 @@ impl<F: Fs> IncomingSnapshotStream<F> {
 
     fn add_record(&mut self, record: TableRecord<'_>) -> Result<(), SnapshotReceiveError> {
         let TableRecord { part, key, value, version } = record;
-        ensure_stream_is_valid(*key > *self.last_key, "the order of its keys")?;
+        let space = part.space();
+        ensure_stream_is_valid((space, key) > (self.last_key.0, &self.last_key.1), "the order of its keys")?;
+        let key_length = map_key_length(record);
+        ensure_stream_is_valid(key_length.is_some(), "the form of a record")?;
         ensure_stream_is_valid(
             self.name.after < version && version <= self.name.through,
             "the version of a record",
         )?;
-        ensure_stream_is_valid(
-            part == TablePart::Pairs || self.name.after > 0,
-            "a tombstone in a whole map",
-        )?;
-        key.clone_into(&mut self.last_key);
-        if part == TablePart::Pairs {
-            self.pairs = (self.pairs.0 + 1, self.pairs.1 + (key.len() + value.len()) as u64);
+        ensure_stream_is_valid(!part.is_tombstones() || self.name.after > 0, "a tombstone in a whole map")?;
+        self.last_key.0 = space;
+        key.clone_into(&mut self.last_key.1);
+        if !part.is_tombstones() {
+            let (records, bytes) = &mut self.totals[space as usize];
+            *records += 1;
+            *bytes += (key.len() + value.len()) as u64;
         }
-        self.longest_key_and_value =
-            (self.longest_key_and_value.0.max(key.len()), self.longest_key_and_value.1.max(value.len()));
+        let (longest_key, longest_value) = &mut self.longest_key_and_value;
+        *longest_key = key_length.unwrap_or(0).max(*longest_key);
+        if space == KeySpace::Pairs {
+            *longest_value = value.len().max(*longest_value);
+        }
         Ok(self.table.add(record)?)
     }
 
@@ -392,17 +417,17 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         ensure_stream_is_valid(snapshot_needs_tables(&reader)?, "its snapshot file")?;
         let mut restore = SnapshotDecoder::without_keeping_pairs();
         reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
-        let (position, Limits { key_bytes, value_bytes, .. }, pairs) =
-            restore.position_limits_and_pair_totals().map_err(SnapshotLoadError::from)?;
+        let (position, Limits { key_bytes, value_bytes, .. }, totals) =
+            restore.position_limits_and_totals().map_err(SnapshotLoadError::from)?;
         ensure_stream_is_valid(position == id.position, "its position")?;
         ensure_stream_is_valid(
             self.longest_key_and_value.0 <= key_bytes as usize
                 && self.longest_key_and_value.1 <= value_bytes as usize,
             "its limits",
         )?;
-        ensure_stream_is_valid(self.name.after > 0 || self.pairs == pairs, "the count of its pairs")?;
+        ensure_stream_is_valid(self.name.after > 0 || self.totals == totals, "the count of its pairs")?;
         let map = restore.finish_on_tables(vec![self.table.publish()?]).map_err(SnapshotLoadError::from)?;
-        Ok((admitted, check_snapshot_position(map, &reader)?))
+        Ok((admitted, complete_loaded_map(map, &reader)?))
     }
 }
 
@@ -413,13 +438,15 @@ fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<TableRecord<'a>
     };
     let header = u128::from_le_bytes(*header);
     let (version, key_length, value_length) = (header as u64, (header >> 64) as u32, (header >> 96) as u32);
-    let (part, value_length) = if value_length == TOMBSTONE_VALUE_LENGTH {
-        (TablePart::Tombstones, 0)
-    } else {
-        (TablePart::Pairs, value_length as usize)
+    let space = KeySpace::from_number((key_length >> KEY_LENGTH_BITS).into());
+    ensure_stream_is_valid(space.is_some(), "the length of a record")?;
+    let key_length = key_length % (1 << KEY_LENGTH_BITS);
+    let (part, value_length) = match value_length {
+        TOMBSTONE_VALUE_LENGTH => (space.unwrap_or_default().tombstones(), 0),
+        length => (space.unwrap_or_default().records(), length as usize),
     };
     ensure_stream_is_valid(
-        key_length as usize <= STREAM_RECORD_KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,
+        key_length as usize <= TABLE_KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,
         "the length of a record",
     )?;
     let Some((both, rest)) = rest.split_at_checked(key_length as usize + value_length) else {

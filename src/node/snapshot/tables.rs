@@ -1,15 +1,19 @@
-//! The snapshots of a map with tables. Such a snapshot is a table of the frozen tree, and a small file with the sessions and the
-//! TTLs. A member without tables is sent the whole map in the form that every release reads, and others a
+//! The snapshots of a map with tables. Such a snapshot is a table of the frozen tree, and a small file with the sessions, and
+//! before cluster version 5 the TTLs. A member without tables is sent the whole map in the form that every release reads, and others a
 //! [stream](super::stream).
 
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, SnapshotFileWriter as SnapshotWriter};
-use raftmap_storage::table::{Table, TableDir, TableName, TableWriter};
+use raftmap_storage::table::{
+    KeySorter, Table, TableDir, TableFormat, TableName, TablePart, TableRecord, TableWriter,
+};
 
-use super::load::{SnapshotLoadError, check_snapshot_position};
-use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine};
+use super::load::{SnapshotLoadError, complete_loaded_map};
+use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine, queue_key_of};
+use crate::node::tables::space::table_bytes_for;
+use crate::raft::Version;
 
 /// Writes a frozen tree, even an empty one: the tables must cover every index.
 pub(super) fn flush_frozen_memtable<F: Fs>(
@@ -17,8 +21,25 @@ pub(super) fn flush_frozen_memtable<F: Fs>(
     frozen: &FrozenTree,
 ) -> Result<Table, SnapshotError> {
     let mut writer = dir.create(frozen.name(), frozen.tombstone_horizon_index())?;
+    writer.set_format(frozen.table_format());
+    writer.set_expiry_floor(frozen.expiry_floor());
     frozen.records().try_for_each(|record| writer.add(record))?;
     writer.publish()
+}
+
+/// The disk space that it takes to copy a snapshot of `length` bytes, whose content begins with `start`, to a table. A TTL has one
+/// record in the file, two in the table and one in the sort, for which its overhead in the quota stands.
+pub(in crate::node) fn room_to_convert_snapshot(start: &[u8], length: u64, format: TableFormat) -> u64 {
+    let ttl_bytes = match format {
+        TableFormat::First => 0,
+        TableFormat::Second => SnapshotDecoder::estimate_footprint(start, length).ttl_bytes,
+    };
+    table_bytes_for(length.saturating_add(ttl_bytes))
+}
+
+/// The format of a table that is built from a snapshot of this cluster version.
+pub(in crate::node) fn table_format_at(version: Version) -> TableFormat {
+    if version.allows_ttls_in_tables() { TableFormat::Second } else { TableFormat::First }
 }
 
 /// Whether a snapshot leaves its pairs to tables.
@@ -37,7 +58,7 @@ pub fn load_table_backed_map_from_snapshot(
     reader: &SnapshotFileReader,
     tables: Vec<Table>,
 ) -> Result<StateMachine, SnapshotLoadError> {
-    check_snapshot_position(decode_without_pairs(reader)?.finish_on_tables(tables)?, reader)
+    complete_loaded_map(decode_without_pairs(reader)?.finish_on_tables(tables)?, reader)
 }
 
 /// The map of a snapshot whose tables were dropped. None of its pairs can be read.
@@ -48,7 +69,7 @@ pub(in crate::node) fn load_map_without_tables<F: Fs>(
     let decoder = decode_without_pairs(reader)?;
     let name = TableName { after: 0, through: reader.id().position.index.0 };
     let placeholder = dir.placeholder(name, decoder.record_bytes_min());
-    check_snapshot_position(decoder.finish_on_tables(vec![placeholder])?, reader)
+    complete_loaded_map(decoder.finish_on_tables(vec![placeholder])?, reader)
 }
 
 fn decode_without_pairs(reader: &SnapshotFileReader) -> Result<SnapshotDecoder, SnapshotLoadError> {
@@ -64,22 +85,35 @@ pub(crate) struct SnapshotToTableConverter<F: Fs> {
     restore: SnapshotDecoder,
     /// The first error, once there is one.
     writer: Result<TableWriter<F>, SnapshotError>,
+    /// A snapshot has its TTLs by key alone.
+    expiry_queue: KeySorter<F>,
 }
 
 impl<F: Fs> SnapshotToTableConverter<F> {
-    pub(crate) fn new(dir: &TableDir<F>, index: u64) -> Self {
+    /// A table of the second format also takes the TTLs.
+    pub(crate) fn new(dir: &TableDir<F>, index: u64, format: TableFormat) -> Self {
         sometimes!("a snapshot was loaded into a table");
-        Self {
-            restore: SnapshotDecoder::without_keeping_pairs(),
-            writer: dir.create_writer_for_received_table(TableName { after: 0, through: index }, 0),
-        }
+        let mut writer = dir.create_writer_for_received_table(TableName { after: 0, through: index }, 0);
+        writer.iter_mut().for_each(|writer| writer.set_format(format));
+        let restore = match format {
+            TableFormat::First => SnapshotDecoder::without_keeping_pairs(),
+            TableFormat::Second => SnapshotDecoder::without_keeping_ttls(),
+        };
+        Self { restore, writer, expiry_queue: KeySorter::new(dir, index, TablePart::ExpiryQueue) }
     }
 
     /// Takes the next chunk. [`SnapshotToTableConverter::finish`] reports any error.
     pub(crate) fn feed(&mut self, content: &[u8]) {
-        let writer = &mut self.writer;
-        let _reported_at_the_end = self.restore.feed_and_pass_pairs(content, |record| {
-            if let Ok(Err(error)) = writer.as_mut().map(|writer| writer.add(record)) {
+        let Self { restore, writer, expiry_queue } = self;
+        let mut add = |writer: &mut TableWriter<F>, record: TableRecord<'_>| {
+            if record.part == TablePart::Expiries {
+                sometimes!("a TTL of a snapshot was loaded into a table");
+                expiry_queue.add(queue_key_of(record))?;
+            }
+            writer.add(record)
+        };
+        let _reported_at_the_end = restore.feed_and_pass_pairs(content, |record| {
+            if let Ok(Err(error)) = writer.as_mut().map(|writer| add(writer, record)) {
                 *writer = Err(error);
             }
         });
@@ -87,10 +121,11 @@ impl<F: Fs> SnapshotToTableConverter<F> {
 
     /// Publishes the table, if the content is that of the whole map at `index`.
     pub(crate) fn finish(self, reader: &SnapshotFileReader) -> Result<StateMachine, SnapshotLoadError> {
-        let (writer, position) = (self.writer?, self.restore.check_complete_with_pairs()?);
+        let (mut writer, position) = (self.writer?, self.restore.check_complete_with_pairs()?);
         if position != reader.id().position {
             return Err(SnapshotLoadError::OtherPosition { name: reader.id().position, found: position });
         }
+        self.expiry_queue.finish(&mut writer)?;
         Ok(self.restore.finish_on_tables(vec![writer.publish()?])?)
     }
 }
@@ -111,7 +146,8 @@ pub fn snapshot_with_all_pairs<F: Fs>(
     sometimes!("a snapshot for a member was written from tables");
     let map = load_table_backed_map_from_snapshot(&reader, tables)?;
     // A file that cannot fit would fill the disk for the log.
-    if fs.available_space(dir).is_ok_and(|free| free < map.pair_records_bytes() + reader.id().length) {
+    if fs.available_space(dir).is_ok_and(|free| free < map.pair_and_ttl_records_bytes() + reader.id().length)
+    {
         return Err(SnapshotError::NoSpace {
             path: dir.into(),
             source: std::io::ErrorKind::StorageFull.into(),

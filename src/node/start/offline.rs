@@ -64,6 +64,26 @@ impl Node {
         Self::open_boxed(dir.into(), options)
     }
 
+    /// A new private map for a test, in the directory for temporary files. Its files are removed once it is closed and all its
+    /// handles are dropped.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> raftmap::Result<()> {
+    /// let map = raftmap::Node::temporary().await?;
+    /// assert_eq!(map.len().await?, 0);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub async fn temporary() -> Result<Self, StartError> {
+        let failed = |source| StartError::Io { path: std::env::temp_dir(), source };
+        let dir = tempfile::Builder::new().prefix("raftmap-").tempdir().map_err(failed)?;
+        let node = Self::open(dir.path()).await?;
+        node.shared.temporary_dir.get_or_init(|| dir);
+        Ok(node)
+    }
+
     #[inline(never)]
     fn open_boxed(dir: PathBuf, private: OpenOptions) -> StartFuture {
         directory::start_in_directory(private_map_node_options(dir, private), Self::open_private)

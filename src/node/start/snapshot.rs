@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
-use raftmap_storage::table::TableDir;
+use raftmap_storage::table::{TableDir, TableFormat};
 use raftmap_storage::types::{ClusterId, SnapshotId};
 
 use super::memory;
@@ -18,7 +18,6 @@ use crate::node::snapshot::tables::{self, SnapshotToTableConverter};
 use crate::node::stop::chain;
 use crate::node::tables::memory::{MapUsage, MemoryNeed};
 use crate::node::tables::sizes::TableSizeLimits;
-use crate::node::tables::space::table_bytes_for;
 use crate::node::{NodeOptions, StartError};
 use crate::raft::membership::configuration::Configuration;
 
@@ -72,8 +71,9 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
         let is_allowed = configuration.members_and_leaving_voters().map(|(id, _)| id.0).eq([config.id])
             && max_protocol.allows_tables()
             || configuration.cluster_version.allows_tables();
-        let has_room =
-            || dir.capacity_bytes_for_tables().is_none_or(|room| room > table_bytes_for(snapshot.length));
+        let format = tables::table_format_at(configuration.cluster_version);
+        let needed = tables::room_to_convert_snapshot(&start, snapshot.length, format);
+        let has_room = || dir.capacity_bytes_for_tables().is_none_or(|room| room > needed);
         let stays_in_memory = if !sizes.merges_enabled {
             MemoryNeed::ReadOnly.check(bytes, memory)?;
             true
@@ -100,6 +100,7 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
             let map = load::read_map_from_snapshot(&reader)?;
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
+        let ttl_bytes = if format == TableFormat::First { ttl_bytes } else { 0 };
         MemoryNeed::Ttls.check(ttl_bytes, memory_for_ttls)?;
         if let Some(registration) = registration {
             registration.report(MapUsage { bytes: ttl_bytes, has_tables: true, peak_bytes: 0, ..usage });
@@ -108,7 +109,7 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
             bytes = snapshot.length,
             "the map is larger than this node's memory allows, and moves to a table on disk"
         );
-        let mut spilling = SnapshotToTableConverter::new(dir, index);
+        let mut spilling = SnapshotToTableConverter::new(dir, index, format);
         reader.content().try_for_each(|chunk| chunk.map(|chunk| spilling.feed(&chunk)))?;
         Ok(LoadedSnapshot { configuration, map: spilling.finish(&reader)?, has_built_table: true })
     };

@@ -107,7 +107,7 @@ pub trait TableJobContext {
         || self.is_cancelled()
     }
     /// May bring into the cache what writes of these keys will read, several at once.
-    fn read_ahead(&self, map: &StateMachine, keys: Vec<Vec<u8>>);
+    fn read_ahead(&self, map: &StateMachine, keys: Vec<bytes::Bytes>);
 }
 
 impl TableJob {

@@ -6,13 +6,13 @@
 //!
 //! Only tables up to the recorded snapshot are merged. A second merge may run beside a long one, on newer tables.
 
-use raftmap_storage::table::{Table, TableName, TablePart, TombstonePolicy};
+use raftmap_storage::table::{KeySpace, Table, TableName, TombstonePolicy};
 use raftmap_storage::types::{Entry, Index};
 
 use super::flushes::tables_through;
 use super::jobs::TableJob;
 use super::space::merged_bytes;
-use super::{ReplicaView, Tables, file_bytes};
+use super::{ReplicaView, Tables, unpacked_bytes};
 use crate::kv::StateMachine;
 
 const MERGE_TIER_SIZE_RATIO: u64 = 3;
@@ -94,7 +94,7 @@ impl Tables {
 
     /// Whether the tables are far larger than a map of `map_bytes`: merges were cut short, as by a program with short runs.
     pub fn are_bloated(&self, map: &StateMachine, map_bytes: u64) -> bool {
-        file_bytes(map.tables()) > 3 * map_bytes + self.sizes().slack_bytes
+        unpacked_bytes(map.tables()) > 3 * map_bytes + self.sizes().slack_bytes
     }
 
     /// Asks for a merge of all tables up to `index`. Does nothing for a map in memory.
@@ -250,7 +250,7 @@ impl Tables {
         let count = map.tables().len();
         let most = self.sizes().tables_max;
         let tiers = (first..tables.len().saturating_sub(1)).map(|at| &tables[at..]);
-        let mut fitting = tiers.filter(|tier| file_bytes(tier) <= bytes_max);
+        let mut fitting = tiers.filter(|tier| unpacked_bytes(tier) <= bytes_max);
         let due = fitting.clone().find(|tier| is_tier_due(tier, count >= most / 4 * 3));
         if due.is_none() && count >= most { fitting.next_back() } else { due }
     }
@@ -264,7 +264,7 @@ impl Tables {
     ) -> Option<TableJob> {
         let recorded = self.snapshots.recorded();
         let name = TableName { after: inputs.first()?.name().after, through: inputs.last()?.name().through };
-        let mut bytes = file_bytes(inputs);
+        let mut bytes = unpacked_bytes(inputs);
         if name.after == 0 && name.through == recorded.index.0 {
             let kept = if tombstones == TombstonePolicy::DropAll { 0 } else { tombstone_bytes(inputs) };
             bytes = bytes.min(merged_bytes(inputs, recorded.live_bytes + kept));
@@ -317,11 +317,12 @@ impl Tables {
 /// Whether the first of these tables is worth a merge with the others. `is_crowded`: the map nears its most tables.
 fn is_tier_due(tier: &[Table], is_crowded: bool) -> bool {
     let Some((oldest, newer)) = tier.split_first() else { return false };
-    let own = oldest.file_bytes();
+    let own = oldest.unpacked_bytes();
     // A small table before much larger ones is not worth rewriting them.
-    let is_even = || newer.iter().all(|table| table.file_bytes() <= own * (MERGE_TIER_SIZE_RATIO + 1));
-    file_bytes(newer) >= own * DISJOINT_TABLES_MERGE_SIZE_RATIO && is_even()
-        || file_bytes(newer) >= own * MERGE_TIER_SIZE_RATIO && (is_crowded || three_key_ranges_overlap(tier))
+    let is_even = || newer.iter().all(|table| table.unpacked_bytes() <= own * (MERGE_TIER_SIZE_RATIO + 1));
+    unpacked_bytes(newer) >= own * DISJOINT_TABLES_MERGE_SIZE_RATIO && is_even()
+        || unpacked_bytes(newer) >= own * MERGE_TIER_SIZE_RATIO
+            && (is_crowded || three_key_ranges_overlap(tier))
 }
 
 fn oldest_tombstone_bytes(map: &StateMachine) -> u64 {
@@ -329,18 +330,23 @@ fn oldest_tombstone_bytes(map: &StateMachine) -> u64 {
 }
 
 fn tombstone_bytes(tables: &[Table]) -> u64 {
-    tables.iter().map(|table| table.record_bytes_of(TablePart::Tombstones)).sum()
+    let of_table = |table: &Table| KeySpace::ALL.map(|space| table.record_bytes_of(space.tombstones()));
+    tables.iter().flat_map(of_table).sum()
 }
 
 pub(super) fn record_bytes(tables: &[Table]) -> u64 {
     tables.iter().map(Table::record_bytes).sum()
 }
 
-/// Whether some key lies within the key ranges of three of these tables.
+/// Whether some key lies within the key ranges of three of these tables. A touch changes only the expiries.
 fn three_key_ranges_overlap(tables: &[Table]) -> bool {
+    [KeySpace::Pairs, KeySpace::Expiries].into_iter().any(|space| three_key_ranges_overlap_in(space, tables))
+}
+
+fn three_key_ranges_overlap_in(space: KeySpace, tables: &[Table]) -> bool {
     let ranges: Vec<_> = tables
         .iter()
-        .flat_map(|table| [TablePart::Pairs, TablePart::Tombstones].map(|part| table.key_range(part)))
+        .flat_map(|table| [space.records(), space.tombstones()].map(|part| table.key_range(part)))
         .flatten()
         .collect();
     ranges

@@ -211,6 +211,11 @@ pub fn file_bytes(tables: &[Table]) -> u64 {
     tables.iter().map(Table::file_bytes).sum()
 }
 
+/// The same without compression. A merge may pack worse than its inputs, so its room is reckoned by this.
+fn unpacked_bytes(tables: &[Table]) -> u64 {
+    tables.iter().map(Table::unpacked_bytes).sum()
+}
+
 /// The memory of the tree and the frozen tree.
 fn tree_bytes(map: &StateMachine) -> u64 {
     map.active_tree_memory_bytes() + map.frozen().map_or(0, |frozen| frozen.memory_bytes())

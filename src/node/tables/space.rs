@@ -1,4 +1,4 @@
-//! What bounds a map with tables: its disk, and the memory for its TTLs.
+//! What bounds a map with tables: its disk, and before cluster version 5 the memory for its TTLs.
 //!
 //! Deletes free space only through a merge, whose result needs room beside its inputs. So every member keeps room for a merge of
 //! all tables: it merges before it flushes a table that would take that room, and [receives](super::intake) none that does. If no
@@ -13,7 +13,7 @@ use raftmap_storage::types::NodeId;
 
 use super::merges::record_bytes;
 use super::sizes::TableSizeLimits;
-use super::{ReplicaView, Tables, file_bytes, tree_bytes};
+use super::{ReplicaView, Tables, file_bytes, tree_bytes, unpacked_bytes};
 use crate::kv::StateMachine;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::table_report::MemberTableReport;
@@ -62,7 +62,7 @@ pub fn table_bytes_for(record_bytes: u64) -> u64 {
 /// The bytes of one table with `kept` bytes of the records of `tables`, whose indexes are in proportion to theirs.
 pub(super) fn merged_bytes(tables: &[Table], kept: u64) -> u64 {
     let records = record_bytes(tables);
-    let indexes = u128::from(file_bytes(tables).saturating_sub(records));
+    let indexes = u128::from(unpacked_bytes(tables).saturating_sub(records));
     let share = indexes * u128::from(kept.min(records)) / u128::from(records.max(1));
     kept.saturating_add(share as u64).saturating_add(kept / 64)
 }
@@ -105,9 +105,10 @@ pub fn has_outgrown(map: &StateMachine, map_bytes: u64) -> bool {
 }
 
 /// The memory that TTLs may have, given half a share. A map that would fit in memory may have as many as it could have there.
-pub fn ttl_memory_limit(map: &StateMachine, half_share: u64) -> u64 {
+/// `None`: they go into tables.
+pub fn ttl_memory_limit(map: &StateMachine, half_share: u64) -> Option<u64> {
     let pairs = map.footprint().saturating_sub(map.ttl_bytes());
-    half_share.max(half_share.saturating_mul(2).saturating_sub(pairs))
+    (!map.allows_ttls_in_tables()).then(|| half_share.max(half_share.saturating_mul(2).saturating_sub(pairs)))
 }
 
 impl Tables {

@@ -85,7 +85,7 @@ impl Tables {
             cache_bytes: table.cache().bytes(),
             cache_limit_bytes: self.sizes().cache_bytes,
             ttl_bytes: map.ttl_bytes(),
-            ttl_limit_bytes: ttl_memory_limit(map, self.sizes().ttl_bytes),
+            ttl_limit_bytes: ttl_memory_limit(map, self.sizes().ttl_bytes).unwrap_or(0),
             cache_hits: lookups.data_hits,
             cache_misses: lookups.data_misses,
             index_hits: lookups.index_hits,

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use super::jobs::{TableJob, TableJobContext};
-use crate::kv::{SelectTarget, StateMachine};
+use crate::kv::StateMachine;
 use crate::node::host::ReplicaInput;
 use crate::node::io::inbox::InboxLane;
 use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
@@ -117,7 +117,7 @@ impl TableApplyReadAndMergeThreads {
 fn is_scan_query(query: &Query) -> bool {
     match query {
         Query::Snapshot(request) => request.keys_and_scan().1.is_some(),
-        Query::Select(select) => matches!(select.wanted, SelectTarget::Page(_)),
+        Query::Select(select) => select.wanted.scan().is_some(),
         query => matches!(query, Query::Scan(_)),
     }
 }
@@ -144,13 +144,13 @@ impl TableJobContext for TableApplyReadAndMergeThreads {
     }
 
     /// This thread reads too, and waits for no other: the reads that are left over are at worst repeated.
-    fn read_ahead(&self, map: &StateMachine, keys: Vec<Vec<u8>>) {
+    fn read_ahead(&self, map: &StateMachine, keys: Vec<bytes::Bytes>) {
         let helpers = keys.len().div_ceil(READ_AHEAD_CHUNK_KEYS).saturating_sub(1);
         if helpers == 0 {
             return;
         }
         let work = Arc::new((map.without_sessions(), keys, AtomicUsize::new(0)));
-        let read = |(map, keys, next): &(StateMachine, Vec<Vec<u8>>, AtomicUsize)| {
+        let read = |(map, keys, next): &(StateMachine, Vec<bytes::Bytes>, AtomicUsize)| {
             while let Some(some) =
                 keys.chunks(READ_AHEAD_CHUNK_KEYS).nth(next.fetch_add(1, Ordering::Relaxed))
             {

@@ -53,7 +53,7 @@ impl TableJobContext for NoReadAhead {
         false
     }
 
-    fn read_ahead(&self, _map: &StateMachine, _keys: Vec<Vec<u8>>) {}
+    fn read_ahead(&self, _map: &StateMachine, _keys: Vec<bytes::Bytes>) {}
 }
 
 /// A cluster whose maps have 16 keys in one table, and empty trees.

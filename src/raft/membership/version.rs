@@ -18,10 +18,12 @@ impl Version {
     pub const V2: Self = Self(2);
     /// Release 0.3.0.
     pub const V3: Self = Self(3);
-    /// Releases 0.4.0 and later.
+    /// Release 0.4.0.
     pub const V4: Self = Self(4);
+    /// Releases 0.5.0 and later.
+    pub const V5: Self = Self(5);
     /// The newest version that this build supports.
-    pub const NEWEST: Self = Self::V4;
+    pub const NEWEST: Self = Self::V5;
 
     /// Whether the bootstrap entry is the only configuration: it names node ids, and no data directories.
     pub fn has_static_membership(self) -> bool {
@@ -51,6 +53,16 @@ impl Version {
     /// Whether a member of a cluster may move its map to tables, which release 0.3.0 cannot open.
     pub fn allows_tables(self) -> bool {
         self >= Self::V4
+    }
+
+    /// Whether tables hold TTLs, and are compressed.
+    pub fn allows_ttls_in_tables(self) -> bool {
+        self >= Self::V5
+    }
+
+    /// Whether a transaction may be [wide](crate::kv::NARROW_TRANSACTION_PARTS_MAX).
+    pub fn has_wide_transactions(self) -> bool {
+        self >= Self::V5
     }
 
     /// [`Members::client_visible_version`](crate::Members::client_visible_version). Released programs wait for it to equal 2, and later versions add nothing for them.

@@ -187,6 +187,18 @@ impl Iterator for SnapshotContentReader<'_> {
     }
 }
 
+impl SnapshotFileReader {
+    /// As [`content`](Self::content), from this offset of the content on.
+    #[doc(hidden)]
+    pub fn content_from(&self, offset: u64) -> impl Iterator<Item = Result<Bytes, SnapshotError>> {
+        let chunk_bytes = super::CHUNK as u64;
+        let mut skipped = (offset % chunk_bytes) as usize;
+        let chunks = SnapshotContentReader { reader: self, next: offset / chunk_bytes };
+        chunks
+            .map(move |chunk| chunk.map(|chunk| chunk.slice(std::mem::take(&mut skipped).min(chunk.len())..)))
+    }
+}
+
 /// Verifies that the file of snapshot `id` is in `dir` and intact: length, every checksum, digest, position.
 ///
 /// # Errors

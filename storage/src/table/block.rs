@@ -6,7 +6,8 @@
 //! payload := version (varint), 0, value            in a data block
 //!          | version (varint), 1, handle           in a data block, for a value that lies apart
 //!          | handle                                in an index block
-//! handle  := offset (varint), length (varint), CRC-32 (4) of the bytes that it points to
+//! handle  := offset (varint), length (varint), CRC-32 (4) of the bytes that it points to,
+//!            and their unpacked length (varint) if they are packed
 //! ```
 //!
 //! `extra` is padding in a data block, and the Bloom filter of all keys below it in an index block of the lowest level. The key of
@@ -29,6 +30,8 @@ pub(super) struct BlockHandle {
     pub(super) offset: u64,
     pub(super) length: u32,
     pub(super) crc: u32,
+    /// 0: the bytes are plain.
+    pub(super) unpacked_length: u32,
 }
 
 impl BlockHandle {
@@ -36,14 +39,44 @@ impl BlockHandle {
         put_varint(out, self.offset);
         put_varint(out, self.length.into());
         out.extend_from_slice(&self.crc.to_le_bytes());
+        if self.is_packed() {
+            put_varint(out, self.unpacked_length.into());
+        }
     }
 
+    /// The handle of plain bytes.
     pub(super) fn take(bytes: &mut &[u8]) -> Option<Self> {
         let (offset, length) = (take_varint(bytes)?, take_varint(bytes)?);
         let (crc, rest) = bytes.split_first_chunk()?;
         *bytes = rest;
         let is_possible = length <= BLOCK_LENGTH_MAX as u64 && offset.checked_add(length).is_some();
-        is_possible.then(|| Self { offset, length: length as u32, crc: u32::from_le_bytes(*crc) })
+        is_possible.then(|| Self {
+            offset,
+            length: length as u32,
+            crc: u32::from_le_bytes(*crc),
+            unpacked_length: 0,
+        })
+    }
+
+    /// The handle at the end of a payload.
+    fn decode(mut bytes: &[u8]) -> Option<Self> {
+        let handle = Self::take(&mut bytes)?;
+        if bytes.is_empty() {
+            return Some(handle);
+        }
+        let longest =
+            (u64::from(handle.length) * super::packing::PACKING_RATIO_MAX).min(BLOCK_LENGTH_MAX as u64);
+        let unpacked = take_varint(&mut bytes).filter(|length| *length <= longest)?;
+        Some(Self { unpacked_length: unpacked as u32, ..handle })
+    }
+
+    pub(super) fn is_packed(&self) -> bool {
+        self.unpacked_length > 0
+    }
+
+    /// The length of the block or the value itself.
+    pub(super) fn content_length(&self) -> usize {
+        (if self.is_packed() { self.unpacked_length } else { self.length }) as usize
     }
 
     pub(super) fn end(&self) -> u64 {
@@ -57,6 +90,16 @@ pub(super) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
         number >>= 7;
     }
     out.push(number as u8);
+}
+
+pub(super) fn put_key(out: &mut Vec<u8>, key: &[u8]) {
+    put_varint(out, key.len() as u64);
+    out.extend_from_slice(key);
+}
+
+pub(super) fn take_key(bytes: &mut &[u8]) -> Option<Bytes> {
+    let length = usize::try_from(take_varint(bytes)?).ok()?;
+    bytes.split_off(..length).map(Bytes::copy_from_slice)
 }
 
 #[inline]
@@ -78,6 +121,15 @@ pub(super) enum BlockValue {
     /// These bytes of the block.
     Inline(Range<usize>),
     OutOfLine(BlockHandle),
+}
+
+impl BlockValue {
+    pub(super) fn length(&self) -> usize {
+        match self {
+            Self::Inline(range) => range.len(),
+            Self::OutOfLine(handle) => handle.content_length(),
+        }
+    }
 }
 
 /// A block whose checksum was verified. Its methods return `None` if the bytes are malformed all the same.
@@ -136,7 +188,7 @@ impl TableBlock {
 
     /// The handle in an entry of an index block. A child lies before its parent.
     pub(super) fn child(&self, entry: usize) -> Option<BlockHandle> {
-        BlockHandle::take(&mut &self.bytes[self.entry(entry)?.1]).filter(|child| child.end() <= self.offset)
+        BlockHandle::decode(&self.bytes[self.entry(entry)?.1]).filter(|child| child.end() <= self.offset)
     }
 
     /// Decodes a payload of a data block: the version and the value.
@@ -146,9 +198,7 @@ impl TableBlock {
         let version = take_varint(&mut rest)?;
         let value = match rest.split_off_first()? {
             0 => BlockValue::Inline(payload.end - rest.len()..payload.end),
-            1 => BlockValue::OutOfLine(
-                BlockHandle::take(&mut rest).filter(|value| value.end() <= self.offset)?,
-            ),
+            1 => BlockValue::OutOfLine(BlockHandle::decode(rest).filter(|value| value.end() <= self.offset)?),
             _ => return None,
         };
         Some((version, value))

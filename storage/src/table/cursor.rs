@@ -123,6 +123,15 @@ impl TableCursor {
         self.load_first_record_if_unread().map(|()| self.version)
     }
 
+    /// The length of the current value, which is known without reading it.
+    ///
+    /// # Errors
+    /// See [`TableError`].
+    #[inline]
+    pub fn value_length(&mut self) -> Result<usize, TableError> {
+        self.load_first_record_if_unread().map(|()| self.value.length())
+    }
+
     /// The current record.
     ///
     /// # Errors
@@ -332,6 +341,6 @@ impl TableCursor {
             }
         }
         let bytes = window.get((handle.offset - *start) as usize..)?.get(..handle.length as usize)?;
-        (crc32fast::hash(bytes) == handle.crc).then(|| Bytes::copy_from_slice(bytes))
+        self.table.checked_content(bytes, handle)
     }
 }

@@ -17,7 +17,9 @@ use super::TABLE_BLOCK_BYTES;
 use super::cache::BlockCache;
 use super::merge::{MergedTableView, TombstonePolicy};
 use super::name::{TableName, tables_covering_index, without_merge_results};
+use super::parts::TableFormat;
 use super::read::Table;
+use super::removed::ScanSkipHints;
 use super::write::TableWriter;
 use crate::fs::{File, Fs};
 use crate::node_file::DataDirFormat;
@@ -33,6 +35,7 @@ pub struct TableDir<F: Fs> {
     pub(super) path: PathBuf,
     pub(super) disk: DiskId,
     pub(super) cache: BlockCache,
+    pub(super) hints: ScanSkipHints,
     pub(super) block_bytes: usize,
     guard: Option<DirGuard<F>>,
     /// The bytes of all tables that are open or being written.
@@ -49,6 +52,7 @@ impl<F: Fs> TableDir<F> {
             path: path.into(),
             disk,
             cache,
+            hints: ScanSkipHints::default(),
             block_bytes: TABLE_BLOCK_BYTES,
             guard: None,
             used: Arc::default(),
@@ -193,6 +197,7 @@ impl<F: Fs> TableDir<F> {
         };
         let tables: Vec<Table> = needed.iter().map(open).collect::<Result<_, _>>()?;
         tables.iter().for_each(|table| self.hold(table));
+        self.hints.retain_tables(|name| needed.contains(&name));
         self.unlink(names.into_iter().filter(|name| !needed.contains(name)).collect())?;
         Ok(tables)
     }
@@ -237,6 +242,8 @@ impl<F: Fs> TableDir<F> {
         let inputs = &tables[..tables.partition_point(|table| table.name().through <= recorded)];
         let Some(changes) = MergedTableView::merged(inputs, tombstones) else { return Ok(None) };
         let mut writer = self.create(changes.name(), changes.tombstone_horizon())?;
+        writer.set_format(inputs.iter().map(Table::format).max().unwrap_or_default());
+        writer.set_expiry_floor(inputs.last().and_then(Table::expiry_floor).cloned());
         let is_complete = changes.for_each(is_cancelled, |record| Ok(writer.add(record)?))?;
         is_complete.then(|| writer.publish()).transpose()
     }
@@ -284,6 +291,7 @@ impl<F: Fs> TableDir<F> {
         if let Some(guard) = &self.guard {
             guard.held.release(|held| TableName::parse(held).is_some_and(|held| names.contains(&held)));
         }
+        self.hints.retain_tables(|name| !names.contains(&name));
         for path in names.into_iter().map(|name| self.path_of(name)) {
             sometimes!("a table was unlinked");
             match self.fs.remove(&path).map_err(|error| SnapshotError::io("unlink", &path, error)) {
@@ -297,8 +305,17 @@ impl<F: Fs> TableDir<F> {
     }
 
     /// Gives a synced file its name, durably.
-    pub(super) fn persist(&self, temp: F::Temp, path: &Path) -> Result<F::File, SnapshotError> {
-        self.guard.as_ref().map_or(Ok(()), |guard| guard.upgrade_directory_format(DataDirFormat::Fourth))?;
+    pub(super) fn persist(
+        &self,
+        temp: F::Temp,
+        path: &Path,
+        format: TableFormat,
+    ) -> Result<F::File, SnapshotError> {
+        let format = match format {
+            TableFormat::First => DataDirFormat::Fourth,
+            TableFormat::Second => DataDirFormat::Fifth,
+        };
+        self.guard.as_ref().map_or(Ok(()), |guard| guard.upgrade_directory_format(format))?;
         let renamed = self.fs.persist(temp, path);
         let file = renamed.map_err(|error| SnapshotError::io("rename a temporary file to", path, error))?;
         self.sync().map(|()| file)
@@ -331,7 +348,7 @@ impl<F: Fs> TableDir<F> {
 
     fn open_table_checking_identity(&self, file: F::File, name: TableName) -> Result<Table, SnapshotError> {
         let path = self.path_of(name);
-        match Table::open_tracking_disk_usage(file, &path, &self.cache, Some(self.new_disk_usage_tracker()))?
+        match Table::open_in_dir(file, &path, &self.cache, &self.hints, Some(self.new_disk_usage_tracker()))?
         {
             table if table.name() != name => {
                 Err(SnapshotError::damaged(&path, 0, "it is another table, renamed"))

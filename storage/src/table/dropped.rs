@@ -42,7 +42,7 @@ impl<F: Fs> TableDir<F> {
         let failed = |error| SnapshotError::io("create", &path, error);
         let temp = self.fs.temp(&self.path).map_err(failed)?;
         temp.sync_data().map_err(failed)?;
-        self.persist(temp, &path).map(drop)
+        self.persist(temp, &path, super::TableFormat::First).map(drop)
     }
 
     /// The recorded snapshot has all that it needs. If this fails, a later call tries again.

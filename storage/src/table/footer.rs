@@ -2,7 +2,10 @@
 //!
 //! ```text
 //! table  := "RAFTTBL\x01" (block | value)* footer length(4) version(4) crc(4)      the CRC-32 covers footer, length and version
-//! footer := disk id (16), after, through, horizon (varints), part, part            pairs, then tombstones
+//! footer := disk id (16), after, through, horizon (varints), part, part            version 1: pairs, then tombstones
+//!         | the same with six parts, saved bytes (varint), floor, hint*            version 2
+//! floor  := 0 | 1, key                                                             of the expiry queue
+//! hint   := after, through, key space, log index (varints), first key, last key    of an older table
 //! part   := 0                                                                      without records
 //!         | records, bytes of keys and values, index levels (varints), handle of the root, first key, last key
 //! ```
@@ -13,28 +16,37 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::block::{BlockHandle, put_varint, take_varint};
+use super::block::{BlockHandle, put_key, put_varint, take_key, take_varint};
 use super::name::TableName;
+use super::packing::PACKING_RATIO_MAX;
+use super::parts::{TableFormat, TablePart};
+use super::removed::StoredHint;
 use crate::fs::File;
 use crate::media;
 use crate::snapshot::SnapshotError;
 use crate::types::DiskId;
 
 pub(super) const TABLE_MAGIC: [u8; 8] = *b"RAFTTBL\x01";
-const TABLE_FORMAT_VERSION: u32 = 1;
 const TABLE_TRAILER_BYTES: usize = 12;
-/// Room for four keys of the greatest length, and for what later versions may add.
-const FOOTER_BYTES_MAX: usize = 1 << 20;
+/// Room for thirteen keys of the greatest length, the hints, and what later versions may add.
+const FOOTER_BYTES_MAX: usize = 2 << 20;
 /// Each index block but the last of its level has two children or more.
 const INDEX_LEVELS_MAX: u64 = 64;
 
 #[derive(Clone, Debug)]
 pub(super) struct TableFooter {
+    pub(super) format: TableFormat,
     pub(super) disk: DiskId,
     pub(super) name: TableName,
     pub(super) horizon: u64,
-    /// Indexed by [`Part`](super::TablePart).
-    pub(super) parts: [Option<PartFooter>; 2],
+    /// Indexed by [`TablePart`].
+    pub(super) parts: [Option<PartFooter>; TablePart::ALL.len()],
+    /// By how much packing has made the file shorter.
+    pub(super) saved_bytes: u64,
+    /// See [`Table::expiry_floor`](super::Table::expiry_floor).
+    pub(super) expiry_floor: Option<Bytes>,
+    /// An open table has passed them on, and has none here.
+    pub(super) hints: Vec<StoredHint>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -51,23 +63,37 @@ pub(super) struct PartFooter {
 }
 
 impl TableFooter {
+    /// That of a table without records.
+    pub(super) fn new(format: TableFormat, disk: DiskId, name: TableName, horizon: u64) -> Self {
+        let parts = Default::default();
+        Self { format, disk, name, horizon, parts, saved_bytes: 0, expiry_floor: None, hints: Vec::new() }
+    }
+
+    fn part_count(&self) -> usize {
+        if self.format == TableFormat::First { 2 } else { self.parts.len() }
+    }
+
     /// Appends the footer and the numbers after it.
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&self.disk.0);
         [self.name.after, self.name.through, self.horizon].into_iter().for_each(|it| put_varint(out, it));
-        for part in &self.parts {
+        for part in &self.parts[..self.part_count()] {
             put_varint(out, part.as_ref().map_or(0, |part| part.records));
             let Some(part) = part else { continue };
             [part.bytes, part.levels as u64].into_iter().for_each(|number| put_varint(out, number));
             part.root.put(out);
-            for key in [&part.first_key, &part.last_key] {
-                put_varint(out, key.len() as u64);
-                out.extend_from_slice(key);
-            }
+            put_key(out, &part.first_key);
+            put_key(out, &part.last_key);
+        }
+        if self.format == TableFormat::Second {
+            put_varint(out, self.saved_bytes);
+            out.push(self.expiry_floor.is_some().into());
+            self.expiry_floor.iter().for_each(|floor| put_key(out, floor));
+            self.hints.iter().for_each(|hint| hint.put(out));
         }
         out.extend_from_slice(&((out.len() - start) as u32).to_le_bytes());
-        out.extend_from_slice(&TABLE_FORMAT_VERSION.to_le_bytes());
+        out.extend_from_slice(&(self.format as u32).to_le_bytes());
         out.extend_from_slice(&crc32fast::hash(&out[start..]).to_le_bytes());
     }
 
@@ -98,44 +124,61 @@ impl TableFooter {
         if crc32fast::hash(&[&footer, &trailer[..8]].concat()) != crc {
             return damaged(footer_at, "the footer's checksum does not match");
         }
-        if version != TABLE_FORMAT_VERSION {
-            return Err(SnapshotError::Unsupported { path: path.into(), what: "a table format" });
-        }
-        Self::take(&footer, footer_at).map_or_else(|| damaged(footer_at, "the footer is malformed"), Ok)
+        let format = match version {
+            1 => TableFormat::First,
+            2 => TableFormat::Second,
+            _ => return Err(SnapshotError::Unsupported { path: path.into(), what: "a table format" }),
+        };
+        Self::take(format, &footer, footer_at)
+            .map_or_else(|| damaged(footer_at, "the footer is malformed"), Ok)
     }
 
-    fn take(bytes: &[u8], offset: u64) -> Option<Self> {
+    fn take(format: TableFormat, bytes: &[u8], offset: u64) -> Option<Self> {
         let (disk, mut rest) = bytes.split_first_chunk()?;
         let name = TableName { after: take_varint(&mut rest)?, through: take_varint(&mut rest)? };
-        let horizon = take_varint(&mut rest)?;
-        let mut part = || match take_varint(&mut rest)? {
-            0 => Some(None),
-            records => PartFooter::take(records, &mut rest, offset).map(Some),
+        let mut footer = Self::new(format, DiskId(*disk), name, take_varint(&mut rest)?);
+        for at in 0..footer.part_count() {
+            footer.parts[at] = match take_varint(&mut rest)? {
+                0 => None,
+                records => Some(PartFooter::take(records, &mut rest)?),
+            };
+        }
+        if format == TableFormat::Second {
+            footer.take_fields_of_second_format(&mut rest)?;
+        }
+        (rest.is_empty() && footer.is_possible(offset)).then_some(footer)
+    }
+
+    fn take_fields_of_second_format(&mut self, rest: &mut &[u8]) -> Option<()> {
+        self.saved_bytes = take_varint(rest)?;
+        self.expiry_floor = match rest.split_off_first()? {
+            0 => None,
+            1 => Some(take_key(rest)?),
+            _ => return None,
         };
-        let parts = [part()?, part()?];
+        while !rest.is_empty() {
+            self.hints.push(StoredHint::take(rest).filter(|hint| hint.may_be_stored_in(self.name))?);
+        }
+        Some(())
+    }
+
+    /// `offset` is where the blocks end.
+    fn is_possible(&self, offset: u64) -> bool {
+        let parts = || self.parts.iter().flatten();
         // No checksum would cover bytes between the last root and the footer.
-        let end =
-            parts.iter().flatten().map(|part| part.root.end()).max().unwrap_or(TABLE_MAGIC.len() as u64);
-        (rest.is_empty() && horizon <= name.through && end == offset).then_some(Self {
-            disk: DiskId(*disk),
-            name,
-            horizon,
-            parts,
-        })
+        let end = parts().map(|part| part.root.end()).max().unwrap_or(TABLE_MAGIC.len() as u64);
+        end == offset
+            && self.horizon <= self.name.through
+            && self.saved_bytes / PACKING_RATIO_MAX <= offset
+            && parts().all(|part| part.records.max(part.bytes) <= offset.saturating_add(self.saved_bytes))
     }
 }
 
 impl PartFooter {
-    /// `end` is where the blocks end.
-    fn take(records: u64, rest: &mut &[u8], end: u64) -> Option<Self> {
-        let (bytes, levels, root) = (take_varint(rest)?, take_varint(rest)?, BlockHandle::take(rest)?);
-        let mut key = || {
-            let length = usize::try_from(take_varint(rest)?).ok()?;
-            rest.split_off(..length).map(Bytes::copy_from_slice)
-        };
-        let (first_key, last_key) = (key()?, key()?);
-        let is_possible =
-            records.max(bytes).max(root.end()) <= end && (1..=INDEX_LEVELS_MAX).contains(&levels);
-        is_possible.then_some(Self { records, bytes, levels: levels as usize, root, first_key, last_key })
+    fn take(records: u64, rest: &mut &[u8]) -> Option<Self> {
+        let bytes = take_varint(rest)?;
+        let levels = take_varint(rest).filter(|levels| (1..=INDEX_LEVELS_MAX).contains(levels))? as usize;
+        let root = BlockHandle::take(rest)?;
+        Some(Self { records, bytes, levels, root, first_key: take_key(rest)?, last_key: take_key(rest)? })
     }
 }

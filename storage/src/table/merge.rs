@@ -3,7 +3,7 @@
 use super::cursor::{Direction, TableCursor};
 use super::name::TableName;
 use super::read::Table;
-use super::{DiskWaitPolicy, TableError, TablePart, TableRecord};
+use super::{DiskWaitPolicy, KeySpace, TableError, TableRecord};
 
 /// Which tombstones a merge with the oldest table keeps. Any other merge keeps all: they hide pairs of older tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub enum TombstonePolicy {
 }
 
 /// What has changed within a range of log indexes, as a table of that name holds it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct MergedTableView {
     tables: Vec<Table>,
     name: TableName,
@@ -65,7 +65,7 @@ impl MergedTableView {
         &self.tables
     }
 
-    /// Passes the records to `take` in key order, until `is_cancelled`. Returns whether it has passed all. Blocks on the disk.
+    /// Passes the records to `take` by key space and key, until `is_cancelled`. Returns whether it has passed all. Blocks on the disk.
     ///
     /// # Errors
     /// A table cannot be read, or `take` has failed.
@@ -74,7 +74,7 @@ impl MergedTableView {
         is_cancelled: impl Fn() -> bool,
         mut take: impl FnMut(TableRecord<'_>) -> Result<(), TableError>,
     ) -> Result<bool, TableError> {
-        let mut records = self.records_after(&[])?;
+        let mut records = self.records_after(KeySpace::Pairs, &[])?;
         while !is_cancelled() {
             if !records.step(&mut take)? {
                 return Ok(true);
@@ -83,30 +83,39 @@ impl MergedTableView {
         Ok(false)
     }
 
-    /// The records whose keys are above `key`; all of them if that is empty. Blocks on the disk.
+    /// The records of `space` whose keys are above `key`, all of them if that is empty, and those of the later spaces. Blocks on the
+    /// disk.
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn records_after(&self, key: &[u8]) -> Result<MergedRecordCursor, TableError> {
+    pub fn records_after(&self, space: KeySpace, key: &[u8]) -> Result<MergedRecordCursor, TableError> {
         let of_table = |(age, table): (usize, &Table)| {
-            [(TablePart::Pairs, self.name.after), (TablePart::Tombstones, self.name.after.max(self.horizon))]
-                .map(|(part, after)| {
-                    let cursor =
-                        TableCursor::new(table.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
-                    Box::new(MergeInput { cursor, age, after })
-                })
+            let parts =
+                [(space.records(), self.name.after), (space.tombstones(), self.name.after.max(self.horizon))];
+            parts.map(|(part, after)| {
+                let cursor =
+                    TableCursor::new(table.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
+                Box::new(MergeInput { cursor, age, after })
+            })
         };
         let mut inputs: Vec<_> = self.tables.iter().rev().enumerate().flat_map(of_table).collect();
         inputs.iter_mut().try_for_each(|input| input.cursor.seek(key))?;
         inputs.retain(|input| input.cursor.key().is_some());
         inputs.sort_by(|one, other| one.rank().cmp(&other.rank()));
-        Ok(MergedRecordCursor { inputs, last: (!key.is_empty()).then(|| key.into()) })
+        Ok(MergedRecordCursor {
+            view: self.clone(),
+            space,
+            inputs,
+            last: (!key.is_empty()).then(|| key.into()),
+        })
     }
 }
 
 /// A position in the records of [`MergedTableView`].
 #[derive(Debug)]
 pub struct MergedRecordCursor {
+    view: MergedTableView,
+    space: KeySpace,
     /// In the order of their ranks.
     #[allow(clippy::vec_box, reason = "they are rotated at each step")]
     inputs: Vec<Box<MergeInput>>,
@@ -123,7 +132,12 @@ impl MergedRecordCursor {
         &mut self,
         take: impl FnOnce(TableRecord<'_>) -> Result<(), TableError>,
     ) -> Result<bool, TableError> {
-        let Self { inputs, last } = self;
+        while self.inputs.is_empty()
+            && let Some(next) = KeySpace::from_number(self.space as u64 + 1)
+        {
+            *self = self.view.records_after(next, &[])?;
+        }
+        let Self { inputs, last, .. } = self;
         let Some(first) = inputs.first_mut() else { return Ok(false) };
         if first.cursor.key() != last.as_deref() {
             first.cursor.key().unwrap_or_default().clone_into(last.get_or_insert_default());

@@ -7,6 +7,8 @@
 //! | file        | job                                                                |
 //! |-------------|--------------------------------------------------------------------|
 //! | `block`     | the bytes of a block and of its Bloom filter                       |
+//! | `parts`     | [`KeySpace`], [`TablePart`] and [`TableFormat`]                    |
+//! | `packing`   | the compression of data blocks and values                          |
 //! | `footer`    | the bytes at the end of a table                                    |
 //! | `write`     | [`TableWriter`]: sorted records in, a durable file out                  |
 //! | `read`      | [`Table`]: checked reads of blocks, and lookups                    |
@@ -18,6 +20,7 @@
 //! | `scrub`     | [`Table::scrub`]: checks a range of the file, past all caches      |
 //! | `salvage`   | [`TableSalvageCursor`]: what a damaged table still has                       |
 //! | `merge`     | the newest record of each key in several tables                    |
+//! | `sort`      | [`KeySorter`]: sorts more keys than memory holds                   |
 //! | `name`      | [`TableName`], and which tables make up a snapshot                 |
 //! | `directory` | [`TableDir`]: opens, creates, merges and unlinks in the safe order |
 
@@ -31,10 +34,13 @@ mod footer;
 mod lookups;
 mod merge;
 mod name;
+mod packing;
+mod parts;
 mod read;
 mod removed;
 mod salvage;
 mod scrub;
+mod sort;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -45,29 +51,24 @@ pub use self::directory::TableDir;
 pub use self::lookups::CacheLookupCounts;
 pub use self::merge::{MergedRecordCursor, MergedTableView, TombstonePolicy};
 pub use self::name::{TableName, tables_covering_index};
+pub use self::parts::{KeySpace, TableFormat, TablePart};
 pub use self::read::{FoundRecord, Table};
 pub use self::removed::ScanSkipHint;
 pub use self::salvage::{SalvagedTableItem, TableSalvageCursor, next_possible_key};
+pub use self::sort::KeySorter;
 pub use self::write::TableWriter;
 use crate::snapshot::SnapshotError;
 
 /// The usual size of a block in bytes.
 pub const TABLE_BLOCK_BYTES: usize = 4_096;
+/// The longest key of a map, after an expiry time.
+pub const TABLE_KEY_BYTES_MAX: usize = (64 << 10) + 8;
 /// What [`Table::record_bytes`] counts for a record besides its key and its value.
 pub const RECORD_OVERHEAD_BYTES: u64 = 12;
 
 /// Whether a snapshot whose content begins with `start` leaves its pairs to tables. Only the map knows the rest of the content.
 pub const fn snapshot_needs_tables(start: &[u8]) -> bool {
-    matches!(start, [129..=130, ..])
-}
-
-/// The two sorted parts of a table. No key is in both.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TablePart {
-    /// Keys with their values and versions.
-    Pairs,
-    /// Removed keys. The version of each is the log index of its removal.
-    Tombstones,
+    matches!(start, [129..=130 | 193..=194, ..])
 }
 
 /// One record of a table.
@@ -75,7 +76,7 @@ pub enum TablePart {
 pub struct TableRecord<'a> {
     /// The part that holds it.
     pub part: TablePart,
-    /// At most 64 KiB.
+    /// At most [`TABLE_KEY_BYTES_MAX`].
     pub key: &'a [u8],
     /// At most 1 MiB; empty in a tombstone.
     pub value: &'a [u8],

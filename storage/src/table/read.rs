@@ -1,7 +1,7 @@
 //! An open table. Every byte that it returns has passed its checksum.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -12,8 +12,9 @@ use super::cursor::{Direction, TableCursor};
 use super::directory::TableFileDiskShare;
 use super::footer::{PartFooter, TableFooter};
 use super::name::TableName;
+use super::packing;
 use super::removed::{ScanSkipHint, ScanSkipHints};
-use super::{DiskWaitPolicy, RECORD_OVERHEAD_BYTES, TableError, TablePart};
+use super::{DiskWaitPolicy, KeySpace, RECORD_OVERHEAD_BYTES, TableError, TableFormat, TablePart};
 use crate::fs::File;
 use crate::held::OpenFile;
 use crate::media;
@@ -35,10 +36,10 @@ struct OpenTableFile {
     length: u64,
     footer: TableFooter,
     /// Indexed by [`TablePart`]. That of a part without records is empty.
-    roots: [TableBlock; 2],
+    roots: [TableBlock; TablePart::ALL.len()],
     cache: BlockCache,
     number: u64,
-    removed: Mutex<ScanSkipHints>,
+    hints: ScanSkipHints,
     /// Declared after the file, so that its bytes count until they are free.
     disk_use: Option<TableFileDiskShare>,
 }
@@ -80,10 +81,7 @@ pub struct FoundRecord {
 impl FoundRecord {
     /// The length of the value, which is known without reading it.
     pub fn value_length(&self) -> usize {
-        match &self.value {
-            BlockValue::Inline(range) => range.len(),
-            BlockValue::OutOfLine(handle) => handle.length as usize,
-        }
+        self.value.length()
     }
 }
 
@@ -93,13 +91,14 @@ impl Table {
     /// # Errors
     /// Those bytes are damaged, of a later format, or cannot be read.
     pub fn open(file: impl File, path: &Path, cache: &BlockCache) -> Result<Self, SnapshotError> {
-        Self::open_tracking_disk_usage(file, path, cache, None)
+        Self::open_in_dir(file, path, cache, &ScanSkipHints::default(), None)
     }
 
-    pub(super) fn open_tracking_disk_usage(
+    pub(super) fn open_in_dir(
         file: impl File,
         path: &Path,
         cache: &BlockCache,
+        hints: &ScanSkipHints,
         mut disk_use: Option<TableFileDiskShare>,
     ) -> Result<Self, SnapshotError> {
         let length = file.len().map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, path, error))?;
@@ -112,14 +111,15 @@ impl Table {
             roots: Default::default(),
             cache: cache.clone(),
             number: cache.next_table_number(),
-            removed: Mutex::default(),
+            hints: hints.clone(),
             disk_use,
         };
-        for part in [TablePart::Pairs, TablePart::Tombstones] {
+        for part in TablePart::ALL {
             if let Some(root) = shared.footer.parts[part as usize].as_ref().map(|part| part.root) {
                 shared.roots[part as usize] = shared.block_of(shared.read(root)?, root)?;
             }
         }
+        hints.load(std::mem::take(&mut shared.footer.hints));
         Ok(Self(Arc::new(shared)))
     }
 
@@ -136,7 +136,7 @@ impl Table {
             roots: roots.clone(),
             cache: cache.clone(),
             number: cache.next_table_number(),
-            removed: Mutex::default(),
+            hints: ScanSkipHints::default(),
             disk_use: None,
         }))
     }
@@ -150,26 +150,26 @@ impl Table {
         cache: &BlockCache,
     ) -> Self {
         let mut builder = BlockBuilder::default();
-        BlockHandle { offset: 0, length: 1, crc: 0 }.put(builder.begin_entry(&[]));
+        BlockHandle { length: 1, ..BlockHandle::default() }.put(builder.begin_entry(&[]));
         let mut root = Vec::new();
         builder.finish(0, &[], &mut root);
-        let above_all_keys = Bytes::from(vec![u8::MAX; usize::from(u16::MAX) + 3]);
-        let pairs = PartFooter {
-            records: 1,
-            bytes: record_bytes,
-            levels: 2,
-            last_key: above_all_keys,
-            ..PartFooter::default()
-        };
+        let above_all_keys = Bytes::from(vec![u8::MAX; super::TABLE_KEY_BYTES_MAX + 2]);
+        let any_key = PartFooter { records: 1, levels: 2, last_key: above_all_keys, ..PartFooter::default() };
+        let root = TableBlock::new(root.into(), 1).unwrap_or_default();
+        let mut footer = TableFooter::new(TableFormat::First, disk, name, name.through);
+        for space in KeySpace::ALL {
+            let bytes = if space == KeySpace::Pairs { record_bytes } else { 0 };
+            footer.parts[space.records() as usize] = Some(PartFooter { bytes, ..any_key.clone() });
+        }
         Self(Arc::new(OpenTableFile {
             file: Arc::new(EmptyFile),
             path: path.into(),
             length: 0,
-            footer: TableFooter { disk, name, horizon: name.through, parts: [Some(pairs), None] },
-            roots: [TableBlock::new(root.into(), 1).unwrap_or_default(), TableBlock::default()],
+            footer,
+            roots: TablePart::ALL.map(|_| root.clone()),
             cache: cache.clone(),
             number: cache.next_table_number(),
-            removed: Mutex::default(),
+            hints: ScanSkipHints::default(),
             disk_use: None,
         }))
     }
@@ -203,6 +203,21 @@ impl Table {
         self.0.length
     }
 
+    /// The length that its file would have without compression. A merge may need that much for its records.
+    pub fn unpacked_bytes(&self) -> u64 {
+        self.0.length.saturating_add(self.0.footer.saved_bytes)
+    }
+
+    /// The format of its file.
+    pub fn format(&self) -> TableFormat {
+        self.0.footer.format
+    }
+
+    /// At its last index, no key of the [expiry queue](KeySpace::ExpiryQueue) was below this, in any table. `None`: not known.
+    pub fn expiry_floor(&self) -> Option<&Bytes> {
+        self.0.footer.expiry_floor.as_ref()
+    }
+
     /// The bytes of all tables that are open or being written in its [`TableDir`](super::TableDir); 0 without one.
     pub fn bytes_of_all_tables_in_dir(&self) -> u64 {
         self.0.disk_use.as_ref().map_or(0, TableFileDiskShare::total)
@@ -215,7 +230,7 @@ impl Table {
 
     /// The bytes of its keys and values, and [`RECORD_OVERHEAD_BYTES`] for each record.
     pub fn record_bytes(&self) -> u64 {
-        self.record_bytes_of(TablePart::Pairs) + self.record_bytes_of(TablePart::Tombstones)
+        TablePart::ALL.into_iter().map(|part| self.record_bytes_of(part)).sum()
     }
 
     /// One part's share of the [`record_bytes`](Self::record_bytes).
@@ -290,14 +305,14 @@ impl Table {
         }
     }
 
-    /// Notes that newer tombstones hide all of this table's pairs in a range.
-    pub fn add_scan_skip_hint(&self, range: ScanSkipHint) {
-        self.0.removed.lock().unwrap_or_else(PoisonError::into_inner).note(range);
+    /// Notes that newer tombstones hide all of this table's records in a range.
+    pub fn add_scan_skip_hint(&self, space: KeySpace, range: ScanSkipHint) {
+        self.0.hints.add((self.name(), space), range);
     }
 
     /// A noted range that holds `key`, and whose removals were all before `index`.
-    pub fn scan_skip_hint_containing(&self, key: &[u8], index: u64) -> Option<ScanSkipHint> {
-        self.0.removed.lock().unwrap_or_else(PoisonError::into_inner).newest_containing_key(key, index)
+    pub fn scan_skip_hint_containing(&self, space: KeySpace, key: &[u8], index: u64) -> Option<ScanSkipHint> {
+        self.0.hints.containing((self.name(), space), key, index)
     }
 
     /// Reads every byte that is not in the cache, and checks the order, the versions and the number of the records.
@@ -314,7 +329,7 @@ impl Table {
     /// As [`verify`](Self::verify).
     pub fn verify_with_progress(&self, mut verified: impl FnMut(usize)) -> Result<(), SnapshotError> {
         let (TableName { after, through }, damaged) = (self.name(), |what| self.damaged(self.0.length, what));
-        for part in [TablePart::Pairs, TablePart::Tombstones] {
+        for part in TablePart::ALL {
             let (mut records, mut bytes, mut last) = (0, 0, Vec::new());
             let mut cursor =
                 TableCursor::new(self.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
@@ -383,6 +398,14 @@ impl Table {
         self.0.read(handle)
     }
 
+    /// The block or the value of a handle, from the bytes that it points to. `None`: they are damaged.
+    pub(super) fn checked_content(&self, stored: &[u8], handle: BlockHandle) -> Option<Bytes> {
+        self.0
+            .check(stored, handle)
+            .ok()
+            .map(|unpacked| unpacked.unwrap_or_else(|| Bytes::copy_from_slice(stored)))
+    }
+
     /// Fills `buffer` from `offset` on. `false`: the read has failed. The caller checks the bytes.
     pub(super) fn read_unchecked(&self, buffer: &mut [u8], offset: u64) -> bool {
         crate::fs::read_exact_at(&*self.0.file, buffer, offset).is_ok()
@@ -424,11 +447,25 @@ impl OpenTableFile {
         let mut bytes = self.cache.buffer(handle.length as usize);
         media::read_detecting_media_errors(&*self.file, bytes.as_mut(), handle.offset)
             .map_err(|failure| SnapshotError::read(&self.path, handle.offset, failure))?;
-        if crc32fast::hash(bytes.as_ref()) != handle.crc {
-            let what = "a block's checksum does not match";
-            return Err(SnapshotError::damaged(&self.path, handle.offset, what).into());
+        let damaged = |what| SnapshotError::damaged(&self.path, handle.offset, what);
+        Ok(self.check(bytes.as_ref(), handle).map_err(damaged)?.unwrap_or_else(|| bytes.into()))
+    }
+
+    /// Checks the bytes that a handle points to. Returns their unpacked form, if they are packed.
+    fn check(&self, stored: &[u8], handle: BlockHandle) -> Result<Option<Bytes>, &'static str> {
+        if crc32fast::hash(stored) != handle.crc {
+            return Err("a block's checksum does not match");
         }
-        Ok(bytes.into())
+        if !handle.is_packed() {
+            return Ok(None);
+        }
+        sometimes!("a packed block was read");
+        let mut plain = self.cache.buffer(handle.content_length());
+        if packing::unpack(stored, plain.as_mut()) {
+            Ok(Some(plain.into()))
+        } else {
+            Err(MALFORMED_BLOCK_TEXT)
+        }
     }
 
     fn block_of(&self, bytes: Bytes, handle: BlockHandle) -> Result<TableBlock, TableError> {

@@ -15,7 +15,7 @@ struct TableRangeScrubber<'a> {
     table: &'a Table,
     range: Range<u64>,
     /// The bytes of the range, not checked yet. Empty if they could not be read at once.
-    window: Bytes,
+    window: Vec<u8>,
 }
 
 impl Table {
@@ -32,9 +32,8 @@ impl Table {
             window.clear();
         }
         self.check_header_and_footer()?;
-        let step = TableRangeScrubber { table: self, range, window: window.into() };
-        let mut parts =
-            [TablePart::Pairs, TablePart::Tombstones].into_iter().filter_map(|part| self.part_footer(part));
+        let step = TableRangeScrubber { table: self, range, window };
+        let mut parts = TablePart::ALL.into_iter().filter_map(|part| self.part_footer(part));
         parts.try_for_each(|part| step.descend(part.root, part.levels, 0))
     }
 }
@@ -69,7 +68,7 @@ impl TableRangeScrubber<'_> {
         let in_window = || {
             let start = usize::try_from(handle.offset.checked_sub(self.range.start)?).ok()?;
             let bytes = self.window.get(start..)?.get(..handle.length as usize)?;
-            (crc32fast::hash(bytes) == handle.crc).then(|| self.window.slice_ref(bytes))
+            self.table.checked_content(bytes, handle)
         };
         in_window().map_or_else(|| self.table.read_bypassing_cache(handle), Ok)
     }

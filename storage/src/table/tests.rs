@@ -3,6 +3,7 @@
 mod damage;
 mod files;
 mod reading;
+mod second_format;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -24,7 +25,17 @@ fn directory(block_bytes: usize) -> TableDir<ModelFs> {
 }
 
 fn write(dir: &TableDir<ModelFs>, name: TableName, records: &Records) -> Table {
+    write_in_format(dir, name, records, TableFormat::First)
+}
+
+fn write_in_format(
+    dir: &TableDir<ModelFs>,
+    name: TableName,
+    records: &Records,
+    format: TableFormat,
+) -> Table {
     let mut writer = dir.create(name, 0).unwrap();
+    writer.set_format(format);
     for (key, (value, version)) in records {
         let part = if value.is_some() { TablePart::Pairs } else { TablePart::Tombstones };
         writer
@@ -93,7 +104,12 @@ fn lookups_and_cursors_in_both_directions_agree_with_a_plain_map() {
         let (mut random, name) = (SplitMix64(seed), TableName { after: 3, through: 900 });
         let (dir, records) =
             (directory([64, 300, TABLE_BLOCK_BYTES][seed as usize % 3]), random_records(&mut random, name));
-        let table = write(&dir, name, &records);
+        let table = write_in_format(
+            &dir,
+            name,
+            &records,
+            [TableFormat::First, TableFormat::Second][seed as usize % 2],
+        );
         table.verify().unwrap();
         assert_eq!(read_all(&table), records, "seed {seed}");
         let pairs: Vec<_> =
@@ -216,7 +232,7 @@ fn a_table_matches_the_golden_bytes_and_a_later_format_is_unsupported() {
     assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden.concat());
 
     let (footer, crc) = (bytes.len() - golden[6..].concat().len() / 2, bytes.len() - 4);
-    bytes[crc - 4] = 2;
+    bytes[crc - 4] = 3;
     let checksum = crc32fast::hash(&bytes[footer..crc]);
     bytes[crc..].copy_from_slice(&checksum.to_le_bytes());
     dir.fs.put(path, bytes);

@@ -8,12 +8,12 @@ use super::block::{self, BlockBuilder, BlockHandle, put_varint};
 use super::directory::{TableDir, TableFileDiskShare};
 use super::footer::{PartFooter, TABLE_MAGIC, TableFooter};
 use super::name::TableName;
+use super::packing::Packer;
 use super::read::Table;
-use super::{TablePart, TableRecord};
+use super::{KeySpace, TABLE_KEY_BYTES_MAX, TableFormat, TablePart, TableRecord};
 use crate::fs::{File, Fs, write_all_at};
 use crate::snapshot::{CREATE_TEMP_OPERATION_TEXT, SnapshotError};
 
-const KEY_BYTES_MAX: usize = 64 << 10;
 const VALUE_BYTES_MAX: usize = 1 << 20;
 /// A block is at least this many times as long as its key in the index, so that long keys do not make the index large.
 const BLOCK_TO_KEY_SIZE_RATIO: usize = 8;
@@ -23,6 +23,8 @@ const UPPER_INDEX_BLOCK_FACTOR: usize = 4;
 const WRITE_BUFFER_BYTES: usize = 256 << 10;
 /// Bytes between two syncs, so that the log's next sync does not wait for a whole table.
 const BYTES_BETWEEN_SYNCS: u64 = 4 << 20;
+/// The hints of older tables take at most this many bytes, and a sixteenth of the table that stores them.
+const STORED_HINT_BYTES_MAX: u64 = 256 << 10;
 
 /// Writes one table. Dropped unpublished, it leaves nothing behind.
 pub struct TableWriter<F: Fs> {
@@ -31,7 +33,8 @@ pub struct TableWriter<F: Fs> {
     name: TableName,
     horizon: u64,
     /// Indexed by [`TablePart`].
-    parts: [TablePartBuilder; 2],
+    parts: [TablePartBuilder; TablePart::ALL.len()],
+    expiry_floor: Option<Bytes>,
     has_failed: bool,
 }
 
@@ -39,7 +42,11 @@ struct TableTempFile<F: Fs> {
     temp: F::Temp,
     /// The final path.
     path: PathBuf,
+    format: TableFormat,
     block_bytes: usize,
+    /// A data block before it is packed.
+    plain: Vec<u8>,
+    saved_bytes: u64,
     /// The bytes after `written`.
     buffer: Vec<u8>,
     written: u64,
@@ -53,6 +60,8 @@ struct TablePartBuilder {
     levels: Vec<BlockBuilder>,
     /// Of the keys below the lowest index block, and of those in the data block.
     hashes: Vec<u32>,
+    block_packer: Packer,
+    value_packer: Packer,
     footer: PartFooter,
     last_key: Vec<u8>,
 }
@@ -68,13 +77,34 @@ impl<F: Fs> TableWriter<F> {
         let output = TableTempFile {
             temp,
             path,
+            format: TableFormat::First,
             block_bytes,
+            plain: Vec::new(),
+            saved_bytes: 0,
             buffer: TABLE_MAGIC.into(),
             written: 0,
             synced: 0,
             disk_use,
         };
-        Ok(Self { dir, output, name, horizon, parts: Default::default(), has_failed: false })
+        Ok(Self {
+            dir,
+            output,
+            name,
+            horizon,
+            parts: Default::default(),
+            expiry_floor: None,
+            has_failed: false,
+        })
+    }
+
+    /// Chooses the format, before the first record. Otherwise it is the first.
+    pub fn set_format(&mut self, format: TableFormat) {
+        self.output.format = format;
+    }
+
+    /// See [`Table::expiry_floor`]. The first format has none.
+    pub fn set_expiry_floor(&mut self, floor: Option<Bytes>) {
+        self.expiry_floor = floor;
     }
 
     /// Adds a record whose key is above all others of its part.
@@ -87,8 +117,10 @@ impl<F: Fs> TableWriter<F> {
         self.has_failed = true;
         let part = &mut self.parts[record.part as usize];
         let is_in_order = part.footer.records == 0 || *record.key > *part.last_key;
-        if !is_in_order || record.key.len() > KEY_BYTES_MAX || record.value.len() > VALUE_BYTES_MAX {
-            let what = "a record that is out of order or too long";
+        let has_part = self.output.format > TableFormat::First || record.part.space() == KeySpace::Pairs;
+        let fits = record.key.len() <= TABLE_KEY_BYTES_MAX && record.value.len() <= VALUE_BYTES_MAX;
+        if !(is_in_order && has_part && fits) {
+            let what = "a record that is out of order, too long or of a later format";
             return Err(SnapshotError::Unsupported { path: self.output.path.clone(), what });
         }
         part.add(record, &mut self.output)?;
@@ -104,18 +136,32 @@ impl<F: Fs> TableWriter<F> {
     /// # Errors
     /// [`SnapshotError::NoSpace`] leaves nothing behind. After [`SnapshotError::Io`] the file may or may not exist.
     pub fn publish(mut self) -> Result<Table, SnapshotError> {
-        self.check_usable()?;
-        let parts = [TablePart::Pairs, TablePart::Tombstones]
-            .map(|part| self.parts[part as usize].finish(&mut self.output));
-        TableFooter { disk: self.dir.disk, name: self.name, horizon: self.horizon, parts }
-            .put(&mut self.output.buffer);
-        self.output.write(&[])?;
+        self.write_footer()?;
         self.output.sync()?;
-        let TableTempFile { temp, path, disk_use, .. } = self.output;
-        let file = self.dir.persist(temp, &path)?;
-        let table = Table::open_tracking_disk_usage(file, &path, &self.dir.cache, Some(disk_use))?;
+        let TableTempFile { temp, path, disk_use, format, .. } = self.output;
+        let file = self.dir.persist(temp, &path, format)?;
+        let table = Table::open_in_dir(file, &path, &self.dir.cache, &self.dir.hints, Some(disk_use))?;
         self.dir.hold(&table);
         Ok(table)
+    }
+
+    /// A table that is gone once it is dropped.
+    pub(super) fn finish_unnamed(mut self) -> Result<Table, SnapshotError> {
+        self.write_footer()?;
+        let TableTempFile { temp, path, disk_use, .. } = self.output;
+        Table::open_in_dir(temp, &path, &self.dir.cache, &Default::default(), Some(disk_use))
+    }
+
+    fn write_footer(&mut self) -> Result<(), SnapshotError> {
+        self.check_usable()?;
+        let mut footer = TableFooter::new(self.output.format, self.dir.disk, self.name, self.horizon);
+        footer.parts = self.parts.each_mut().map(|part| part.finish(&mut self.output));
+        footer.saved_bytes = self.output.saved_bytes;
+        footer.expiry_floor = self.expiry_floor.take();
+        let hint_bytes = STORED_HINT_BYTES_MAX.min((self.output.offset() + footer.saved_bytes) / 16);
+        footer.hints = self.dir.hints.to_store_in(self.name, hint_bytes as usize);
+        footer.put(&mut self.output.buffer);
+        self.output.write(&[])
     }
 
     fn check_usable(&self) -> Result<(), SnapshotError> {
@@ -135,17 +181,19 @@ impl TablePartBuilder {
         }
         let is_apart = value.len() > output.block_bytes / 2;
         let length = BlockBuilder::ENTRY_OVERHEAD + key.len() + if is_apart { 0 } else { value.len() };
-        let (data, room) = (&self.levels[0], output.block_length_to_next_boundary());
+        let data = &self.levels[0];
+        let is_packing = self.block_packer.has_packed_last();
+        let room = if is_packing { output.block_bytes } else { output.block_length_to_next_boundary() };
         if data.count() > 0 && data.length() + length > room {
             let shared = key.iter().zip(&self.last_key).take_while(|(one, other)| one == other).count();
             if data.length() >= BLOCK_TO_KEY_SIZE_RATIO * shared {
                 // A block that ends at a boundary of the disk's pages costs one page to read, and lets the next begin at one.
                 let gap = room.saturating_sub(data.length());
-                self.end_block(0, if gap <= output.block_bytes / 8 { gap } else { 0 }, output);
+                self.end_block(0, if gap <= output.block_bytes / 8 && !is_packing { gap } else { 0 }, output);
                 key[..=shared].clone_into(&mut self.levels[0].separator);
             }
         }
-        let apart = is_apart.then(|| output.append_value(value)).transpose()?;
+        let apart = is_apart.then(|| output.append_value(value, &mut self.value_packer)).transpose()?;
         let payload = self.levels[0].begin_entry(key);
         put_varint(payload, version);
         payload.push(is_apart.into());
@@ -188,7 +236,16 @@ impl TablePartBuilder {
     ) -> BlockHandle {
         let hashes = if level == 1 { std::mem::take(&mut self.hashes) } else { Vec::new() };
         let extra = padding + block::bloom_filter_bytes(hashes.len());
-        output.append(|out| self.levels[level].finish(extra, &hashes, out))
+        if level > 0 || output.format == TableFormat::First {
+            return output.append(|out| self.levels[level].finish(extra, &hashes, out));
+        }
+        let mut plain = std::mem::take(&mut output.plain);
+        plain.clear();
+        self.levels[0].finish(extra, &hashes, &mut plain);
+        let packed = output.append_packed(&plain, &mut self.block_packer);
+        let handle = packed.unwrap_or_else(|| output.append(|out| out.extend_from_slice(&plain)));
+        output.plain = plain;
+        handle
     }
 
     /// Writes the blocks that are left. `None`: the part has no records.
@@ -220,16 +277,34 @@ impl<F: Fs> TableTempFile<F> {
         let (offset, start) = (self.offset(), self.buffer.len());
         put(&mut self.buffer);
         let bytes = &self.buffer[start..];
-        BlockHandle { offset, length: bytes.len() as u32, crc: crc32fast::hash(bytes) }
+        BlockHandle { offset, length: bytes.len() as u32, crc: crc32fast::hash(bytes), unpacked_length: 0 }
     }
 
-    /// A long value goes past the buffer, which would otherwise stay as long.
-    fn append_value(&mut self, value: &[u8]) -> Result<BlockHandle, SnapshotError> {
+    /// `None`: `plain` is to be stored as it is, and nothing was appended.
+    fn append_packed(&mut self, plain: &[u8], packer: &mut Packer) -> Option<BlockHandle> {
+        let mut is_packed = false;
+        let may_pack = self.format > TableFormat::First;
+        let handle = self.append(|out| is_packed = may_pack && packer.pack(plain, out));
+        is_packed.then(|| {
+            self.saved_bytes += plain.len() as u64 - u64::from(handle.length);
+            BlockHandle { unpacked_length: plain.len() as u32, ..handle }
+        })
+    }
+
+    /// A long plain value goes past the buffer.
+    fn append_value(&mut self, value: &[u8], packer: &mut Packer) -> Result<BlockHandle, SnapshotError> {
+        if let Some(handle) = self.append_packed(value, packer) {
+            return Ok(handle);
+        }
         if value.len() < WRITE_BUFFER_BYTES / 4 {
             return Ok(self.append(|out| out.extend_from_slice(value)));
         }
-        let handle =
-            BlockHandle { offset: self.offset(), length: value.len() as u32, crc: crc32fast::hash(value) };
+        let handle = BlockHandle {
+            offset: self.offset(),
+            length: value.len() as u32,
+            crc: crc32fast::hash(value),
+            unpacked_length: 0,
+        };
         self.write(value).map(|()| handle)
     }
 
@@ -240,6 +315,7 @@ impl<F: Fs> TableTempFile<F> {
             .map_err(|error| SnapshotError::io("write", &self.path, error))?;
         self.written = self.offset() + more.len() as u64;
         self.buffer.clear();
+        self.buffer.shrink_to(2 * WRITE_BUFFER_BYTES);
         self.disk_use.grow_to(self.written);
         if self.written - self.synced >= BYTES_BETWEEN_SYNCS { self.sync() } else { Ok(()) }
     }

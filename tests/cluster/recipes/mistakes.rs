@@ -99,14 +99,14 @@ async fn a_deleted_registration_is_restored_while_its_process_lives_and_expires_
 
 /// etcd#7826, pachyderm#2237: 128 steps are too few.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_of_1024_steps_commits_and_a_longer_transaction_changes_nothing() {
+async fn a_transaction_of_4096_steps_commits_and_a_longer_transaction_changes_nothing() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let steps = |count| (0..count).fold(Transaction::new(), |all, key: u16| all.put(key.to_be_bytes(), ""));
-    assert!(matches!(map.commit(steps(1_025)).await, Err(Error::TooLarge(_))));
+    assert!(matches!(map.commit(steps(4_097)).await, Err(Error::TooLarge(_))));
     assert_eq!(map.len().await.unwrap(), 0);
-    let _done = map.commit(steps(1_024)).await.unwrap();
-    assert_eq!(map.len().await.unwrap(), 1_024);
+    let _done = map.commit(steps(4_096)).await.unwrap();
+    assert_eq!(map.len().await.unwrap(), 4_096);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,6 +2,7 @@
 
 mod attempts;
 mod edges;
+mod ends;
 mod following;
 mod leases;
 mod mistakes;

@@ -8,8 +8,8 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::table::{
-    BlockCache, Direction, DiskWaitPolicy, MergedTableView, Table, TableCursor, TableDir, TableError,
-    TableName, TablePart, TableRecord, TombstonePolicy,
+    BlockCache, Direction, DiskWaitPolicy, KeySpace, MergedTableView, Table, TableCursor, TableDir,
+    TableError, TableFormat, TableName, TablePart, TableRecord, TombstonePolicy,
 };
 use raftmap_storage::types::DiskId;
 
@@ -19,8 +19,8 @@ use crate::memory;
 const NAME: TableName = TableName { after: 0, through: u64::MAX };
 const CACHE_BYTES: usize = 16 << 10;
 /// The heap bytes allowed for each byte of the file. A cursor holds one block for each of at most 64 levels, and a
-/// merge has four cursors.
-const HEAP_PER_BYTE: usize = 4 * 70;
+/// merge has four cursors. Each may also hold a block and a value that unpack to 256 times their length.
+const HEAP_PER_BYTE: usize = 4 * (70 + 2 * 256);
 /// The most block handles that [`repaired`] follows. Handles may share a block, so it could otherwise take exponential time.
 const REPAIRS_MAX: usize = 400;
 const TRAILER: usize = 12;
@@ -52,8 +52,10 @@ fn write(input: &mut Input<'_>) -> (Vec<u8>, [Records; 2]) {
     let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
     fs.create_dir_all(dir).expect("a disk without faults");
     let tables = TableDir::new(fs.clone(), dir, DiskId([1; 16]), BlockCache::new(0));
+    let layout = input.below(8);
     let mut writer =
-        tables.with_block_bytes(16 << input.below(4)).create(NAME, 0).expect("a disk without faults");
+        tables.with_block_bytes(16 << (layout % 4)).create(NAME, 0).expect("a disk without faults");
+    writer.set_format(if layout < 4 { TableFormat::First } else { TableFormat::Second });
     let mut parts = [Records::new(), Records::new()];
     for _ in 0..input.below(40) {
         let shape = input.byte();
@@ -67,6 +69,12 @@ fn write(input: &mut Input<'_>) -> (Vec<u8>, [Records; 2]) {
     for (part, records) in [TablePart::Pairs, TablePart::Tombstones].into_iter().zip(&parts) {
         for (key, (version, value)) in records {
             writer.add(TableRecord { part, key, value, version: *version }).expect("a disk without faults");
+        }
+    }
+    for space in KeySpace::ALL.into_iter().skip(1).filter(|_| layout >= 4) {
+        for (key, (version, _)) in parts[0].iter().take(3) {
+            let record = TableRecord { part: space.records(), key, value: &[], version: *version };
+            writer.add(record).expect("a disk without faults");
         }
     }
     writer.publish().expect("a disk without faults");
@@ -125,16 +133,16 @@ impl Repair {
     fn footer(&mut self) -> Option<()> {
         let trailer = self.file.len().checked_sub(TRAILER)?;
         let start = trailer.checked_sub(self.word(trailer)?)?;
-        self.parts(start + 16);
+        self.parts(start + 16, if self.word(trailer + 4)? == 2 { 6 } else { 2 });
         self.put_crc(trailer + 8, start..trailer + 8)
     }
 
-    fn parts(&mut self, mut at: usize) -> Option<()> {
+    fn parts(&mut self, mut at: usize, count: usize) -> Option<()> {
         (0..3).try_for_each(|_| self.varint(&mut at).map(drop))?;
-        for _ in 0..2 {
+        for _ in 0..count {
             if self.varint(&mut at)? > 0 {
                 let (_bytes, levels) = (self.varint(&mut at)?, self.varint(&mut at)?);
-                self.handle(&mut at, Some(levels.min(64)))?;
+                self.handle(&mut at, Some(levels.min(64)), 0)?;
                 (0..2).try_for_each(|_| self.skip_key(&mut at))?;
             }
         }
@@ -142,12 +150,12 @@ impl Repair {
     }
 
     /// Fixes the checksums of the block handle at `at` and of everything below it. The handle points to a block of `level`, where
-    /// 0 is a data block, or with `None` to a value.
-    fn handle(&mut self, at: &mut usize, level: Option<usize>) -> Option<()> {
+    /// 0 is a data block, or with `None` to a value. That is packed if the handle's entry has more bytes before `end`.
+    fn handle(&mut self, at: &mut usize, level: Option<usize>, end: usize) -> Option<()> {
         self.left = self.left.checked_sub(1)?;
         let (offset, length) = (self.varint(at)?, self.varint(at)?);
         let bytes = offset..offset.checked_add(length).filter(|end| *end <= self.file.len())?;
-        level.and_then(|level| self.block(bytes.clone(), level));
+        level.filter(|_| *at + 4 >= end).and_then(|level| self.block(bytes.clone(), level));
         *at += 4;
         self.put_crc(*at - 4, bytes)
     }
@@ -156,17 +164,18 @@ impl Repair {
         let count = self.word(bytes.end.checked_sub(4)?)?;
         let offsets = bytes.end.checked_sub(4 * (count + 2))?;
         for entry in 0..count {
-            self.entry(bytes.start + self.word(offsets + 4 * entry)?, level);
+            let end = bytes.start + self.word(offsets + 4 * entry + 4)?;
+            self.entry(bytes.start + self.word(offsets + 4 * entry)?, level, end);
         }
         Some(())
     }
 
-    fn entry(&mut self, mut at: usize, level: usize) -> Option<()> {
+    fn entry(&mut self, mut at: usize, level: usize, end: usize) -> Option<()> {
         self.skip_key(&mut at)?;
         if level == 0 {
             let (_version, _is_apart) = (self.varint(&mut at)?, self.varint(&mut at).filter(|it| *it == 1)?);
         }
-        self.handle(&mut at, level.checked_sub(1))
+        self.handle(&mut at, level.checked_sub(1), end)
     }
 }
 
@@ -234,7 +243,7 @@ fn scan(
                 cached.seek(&[key, b"\0"].concat()).and_then(|()| cached.key_and_value_zero_copy());
         }
         count += 1;
-        assert!(count <= table.file_bytes().pow(2), "a scan does not end");
+        assert!(count <= 256 * table.file_bytes().pow(2), "a scan does not end");
         walking.step()?;
     }
     assert!(expected.is_none_or(|all| all.len() as u64 == count), "a scan has ended after {count} records");

@@ -56,7 +56,7 @@ async fn upgrade_and_grow<F: Future<Output = Result<u64, Error>> + Send + 'stati
         quota > QUOTA_OF_0_3
     };
     eventually("the quota to follow the disks", has_risen).await;
-    assert_eq!(cluster_version(&upgrade.cluster), 4);
+    assert_eq!(cluster_version(&upgrade.cluster), 5);
     eventually("the quota of all disks", async || quota(&clerk).await > 64 << 20).await;
     bulk.put(&clerk, PAIRS_PER_MIB..40 * PAIRS_PER_MIB).await;
     bulk.delete(&clerk, 100..200).await;
@@ -130,7 +130,7 @@ async fn check_no_tables_while_downgradable(release: Release) {
     }
     let all_have_tables = async || {
         let with_tables = count_nodes_with_tables(&cluster);
-        assert!(with_tables == 0 || cluster_version(&cluster) == 4);
+        assert!(with_tables == 0 || cluster_version(&cluster) >= 4);
         assert!(quota(&clerk).await >= found[0].0, "the quota has fallen");
         with_tables == 3
     };
@@ -151,7 +151,7 @@ async fn an_upgrade_on_a_small_disk_lowers_the_quota_to_a_third_of_it() {
         stop_all(&mut cluster).await;
     }
     let mebibytes: Vec<_> = quotas.iter().map(|(quota, version)| (quota >> 20, *version)).collect();
-    assert!(matches!(mebibytes[..], [(170, 3), (80..=85, 4)]), "{mebibytes:?}");
+    assert!(matches!(mebibytes[..], [(170, 3), (80..=85, 5)]), "{mebibytes:?}");
 }
 
 async fn restart(cluster: &mut Cluster, id: u64, program: &Program, flags: &[&str]) {

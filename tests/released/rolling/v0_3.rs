@@ -49,7 +49,7 @@ async fn members_are_replaced_in_a_mixed_cluster_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_upgrade_to_version_4_becomes_final_under_load_and_released_clients_go_on() {
+async fn an_upgrade_to_the_newest_version_becomes_final_under_load_and_released_clients_go_on() {
     let (old, new) = (V0_3.server(), Program::current());
     let folder = unpack();
     let mut upgrade = Upgrade::begin(cluster(folder.path(), MEMBERS), V0_3, client::v0_3::run).await;
@@ -59,7 +59,7 @@ async fn an_upgrade_to_version_4_becomes_final_under_load_and_released_clients_g
     // The cluster version rises once all members have supported it for a minute.
     pause(Duration::from_secs(60)).await;
     let status = |upgrade: &Upgrade| call(&upgrade.cluster, &new, &["status", "--json"]).json();
-    eventually("cluster version 4", async || status(&upgrade)["cluster_version"] == 4).await;
+    eventually("cluster version 5", async || status(&upgrade)["cluster_version"] == 5).await;
     eventually("a transaction in a span", async || {
         upgrade.wait_for_all_clients_to_progress().await;
         status(&upgrade)["nodes"][0]["counters"]["node_span_transactions"].as_u64() > Some(0)
@@ -70,7 +70,7 @@ async fn an_upgrade_to_version_4_becomes_final_under_load_and_released_clients_g
     let upgraded = upgrade.cluster.node_dir(1).display().to_string();
     upgrade.stop_and_check().await;
     let refused = old.run(&["log", "verify", "--dir", &upgraded]);
-    assert!(refused.stderr.contains("version 4") && !refused.stderr.contains("damaged"), "{refused:?}");
+    assert!(refused.stderr.contains("version 5") && !refused.stderr.contains("damaged"), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

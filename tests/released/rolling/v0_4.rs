@@ -1,10 +1,11 @@
-//! Rolling upgrades from 0.4.0 and back, with tables on the members. Both builds have cluster version 4, so the way back stays
-//! open.
+//! Rolling upgrades from 0.4.0 and back, with tables on the members. The way back stays open while one member runs 0.4.0.
 //!
 //! A test knows which build sends a snapshot because both other voters run that build.
 
-use raftmap::{Clerk, Keys};
-use support::{BulkPairs, Cluster, PAIRS_PER_MIB, Program, eventually};
+use std::time::Duration;
+
+use raftmap::{Clerk, Keys, Transaction};
+use support::{BulkPairs, Cluster, PAIRS_PER_MIB, Program, eventually, pause};
 use tempfile::TempDir;
 
 use super::client;
@@ -15,6 +16,7 @@ use super::operate::{call, read_table_status, stop};
 use super::release::V0_4;
 use super::upgrade::Upgrade;
 
+const HOUR: Duration = Duration::from_secs(3_600);
 /// Three times what a member keeps in memory.
 const PAIRS: u64 = 10 * PAIRS_PER_MIB;
 /// More than a leader keeps of its log for a member that lags.
@@ -34,7 +36,7 @@ async fn members_with_tables_are_upgraded_and_downgraded_under_load_and_sent_the
 
     // The first switch to each build is beside two members of the other. The last one leaves both builds running, for the
     // comparison of the replicas.
-    let switches = [(1, &new), (2, &new), (3, &new), (1, &old), (2, &old), (3, &old), (2, &new)];
+    let switches = [(1, &new), (2, &new), (3, &old), (1, &old), (2, &old), (2, &new)];
     let mut removed_from = MISSED_PAIRS;
     for (id, program) in switches {
         stop(&mut upgrade.cluster, id).await;
@@ -96,6 +98,46 @@ async fn a_mixed_cluster_outgrows_its_memory_under_load_and_the_release_opens_th
     assert_all_have_tables(&upgrade.cluster).await;
     bulk.check(&upgrade.cluster.clerk()).await;
     upgrade.stop_and_check().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_to_version_5_moves_the_ttls_to_the_tables_under_load_and_released_clients_go_on() {
+    let (old, new) = (V0_4.server(), Program::current());
+    let folder = v0_4::unpack();
+    let mut upgrade = begin(&folder, IN_TABLES).await;
+    let (mut bulk, clerk) = (BulkPairs::default(), upgrade.cluster.clerk());
+    let wide = || (0..2_000).fold(Transaction::new(), |all, it| all.put_for(format!("wide/{it}"), "", HOUR));
+    let refused = clerk.apply(wide()).await.unwrap_err();
+    assert!(matches!(refused, raftmap::Error::Unsupported(_)), "{refused}");
+    let ttl_count = count_ttls(&clerk).await;
+    assert!(ttl_count > 0);
+    for id in IN_TABLES.ids {
+        upgrade.switch_program(*id, &new).await;
+    }
+    // The cluster version rises once all members have supported it for a minute.
+    pause(Duration::from_secs(60)).await;
+    let version = || call(&upgrade.cluster, &old, &["status", "--json"]).json()["cluster_version"].clone();
+    eventually("cluster version 5", async || version() == 5).await;
+
+    stop(&mut upgrade.cluster, 2).await;
+    clerk.apply(wide()).await.unwrap();
+    bulk.put(&clerk, 0..PAIRS).await;
+    upgrade.bring_back(2, &new).await;
+    upgrade.replace(3, &new).await;
+    upgrade.switch_program(1, &new).await;
+    bulk.check(&clerk).await;
+    assert_has_pairs_of_fixture(&clerk).await;
+    assert_eq!(count_ttls(&clerk).await, ttl_count);
+    let upgraded = upgrade.cluster.node_dir(1).display().to_string();
+    upgrade.stop_and_check().await;
+    let refused = old.run(&["log", "verify", "--dir", &upgraded]);
+    assert!(refused.stderr.contains("version 5") && !refused.stderr.contains("damaged"), "{refused:?}");
+}
+
+/// The pairs of the fixture that have a TTL.
+async fn count_ttls(clerk: &Clerk) -> usize {
+    let pairs = clerk.pairs(Keys::prefix("ttl/")).into_vec().await.unwrap();
+    clerk.ttls_of(&pairs).await.unwrap().into_iter().filter_map(|found| found?.left).count()
 }
 
 async fn begin(folder: &TempDir, kind: FixtureCluster) -> Upgrade {

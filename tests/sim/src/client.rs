@@ -246,7 +246,12 @@ impl World {
         let era = admission.and_then(|admission| admission.restore_epoch());
         let cluster = admission.and_then(|admission| admission.cluster_id()).into();
         let cluster = if self.is_server_before_0_3(node) { ReportedClusterId::NotReported } else { cluster };
-        ServerClusterInfo { era, cluster, is_since_0_4: self.is_since_0_4(node) }
+        ServerClusterInfo {
+            era,
+            cluster,
+            is_since_0_4: self.is_since_0_4(node),
+            is_since_0_5: self.is_since_0_4(node),
+        }
     }
 
     /// Closes the connection to a server that the client refuses because it belongs to another cluster.

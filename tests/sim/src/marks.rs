@@ -91,6 +91,8 @@ pub const COMMON_MARKS: &[&str] = &[
 
 /// The marks that only a soak run must reach. Sorted.
 pub const RARE_MARKS: &[&str] = &[
+    "a TTL of a snapshot was loaded into a table",
+    "a TTL was found below the newest layer",
     "a batch of entries failed to read a table",
     "a batch of entries was applied by a background job",
     "a batching client called a server older than 0.3.0",
@@ -99,6 +101,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a cancellation was sent for a write in doubt",
     "a candidate found that another leads",
     "a change of the quota was requested",
+    "a clear left a hint",
     "a clerk detected a redirect loop",
     "a clerk found the successor of a silent leader",
     "a clerk left a server that stayed busy",
@@ -179,6 +182,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a node was fenced by a handshake",
     "a node was told that its data directory is stale",
     "a node's failure allowance ended on a healthy disk",
+    "a packed block was read",
     "a packed frame held several requests",
     "a pending acknowledgement was withdrawn",
     "a pre-vote was refused due to a live leader or a stuck disk",
@@ -288,6 +292,7 @@ pub const RARE_MARKS: &[&str] = &[
     "recovery rewrote the segment before the last",
     "restore refused its sources",
     "several writes shared an entry",
+    "sorted runs were merged",
     "tables were damaged on a majority, and one voter could repair them",
     "tables were merged",
     "tables were read as a power cut would leave them",

@@ -98,6 +98,8 @@ pub struct SimNode {
     pub protocol_3_from_start: u64,
     /// See [`Setup::protocol_4_from_start`](crate::setup::Setup::protocol_4_from_start).
     pub protocol_4_from_start: u64,
+    /// See [`Setup::protocol_5_from_start`](crate::setup::Setup::protocol_5_from_start).
+    pub protocol_5_from_start: u64,
     /// Whether the node acts as release 0.3.0, which lacks protocol 4.
     pub is_release_0_3: bool,
     /// The role that the node requests when it joins.
@@ -397,6 +399,7 @@ impl SimNode {
             max_protocol: 1,
             protocol_3_from_start: u64::MAX,
             protocol_4_from_start: u64::MAX,
+            protocol_5_from_start: u64::MAX,
             is_release_0_3: false,
             wanted_role: JoinerWantedRole::Vote { replacing: None },
             join: Vec::new(),
@@ -496,10 +499,15 @@ impl SimNode {
             && self.process_number >= self.protocol_3_from_start
             && !self.sends_0_2_hello;
         let is_fourth = self.process_number >= self.protocol_4_from_start && !self.is_release_0_3;
+        let is_fifth = is_fourth && self.process_number >= self.protocol_5_from_start;
         let options = self
             .with_advertise_flag(NodeOptions::of(config))
             .startup_wait(self.startup_wait)
-            .max_protocol(if is_third { 3 + u32::from(is_fourth) } else { self.max_protocol })
+            .max_protocol(if is_third {
+                3 + u32::from(is_fourth) + u32::from(is_fifth)
+            } else {
+                self.max_protocol
+            })
             .join(self.join.iter().chain(&self.repaired_by).map(|address| (*address).into()));
         let options = match self.wanted_role {
             JoinerWantedRole::Copy => options.without_vote(),

@@ -215,9 +215,14 @@ fn add_random_cache_step(transaction: Transaction, rng: &mut SimRng) -> Transact
     }
 }
 
-/// Writes enough adjacent keys that scans skip them as a range in a table, once the cache keys are cleared.
-fn fill_cache_transaction() -> Transaction {
-    (0..20).fold(Transaction::new(), |all, number| all.put(format!("r/cache/many/{number}"), "0"))
+/// Writes enough adjacent keys that scans skip them as a range in a table, once the cache keys are cleared. With
+/// `expires` they live long enough to reach a table, and then expire in a burst.
+fn fill_cache_transaction(expires: bool) -> Transaction {
+    let keys = (0..20).map(|number| format!("r/cache/many/{number}"));
+    keys.fold(
+        Transaction::new(),
+        |all, key| if expires { all.put_for(key, "0", 3 * TTL) } else { all.put(key, "0") },
+    )
 }
 
 /// Checks that the events equal the log's changes between two indexes, except for a reported gap.
@@ -287,7 +292,9 @@ impl World {
         let deadline = sent + self.setup.load.deadline + Duration::from_millis(WATCH_WAIT_MS.into());
         let fills = recipe == Recipe::Cache && self.setup.tables.is_some() && client.rng.below(8) == 0;
         let asked = if fills {
-            RecipeRequest::Commit(fill_cache_transaction())
+            RecipeRequest::Commit(fill_cache_transaction(
+                self.setup.protocol_5_from_start < u64::MAX && client.rng.below(2) == 0,
+            ))
         } else {
             client.recipes.draw_next_request(recipe, permits, &mut client.rng)
         };

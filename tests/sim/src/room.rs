@@ -20,7 +20,7 @@ use raftmap::node::tables::sizes::TableSizeLimits;
 use crate::history::{RecordedCallKind, RecordedOutcome};
 use crate::node::SimNode;
 use crate::rng::SimRng;
-use crate::setup::{EnabledFaults, NetworkConditions, Protocols, Setup};
+use crate::setup::{EnabledFaults, LAST_SEED_BEFORE_VERSION_5, NetworkConditions, Protocols, Setup};
 use crate::tables::TableFaultRates;
 use crate::world::World;
 
@@ -35,6 +35,8 @@ const MAPS_WRITTEN_DURING_CATCH_UP_MAX: u64 = 4;
 const CALLS_IN_FLIGHT: usize = 8;
 /// The bytes that the quota counts for a pair besides its value.
 const PAIR_BYTES: u64 = 64 + 8;
+/// And for its TTL.
+const TTL_BYTES: u64 = 160 + 2 * 8;
 
 /// The parameters of such a world.
 #[derive(Clone, Debug)]
@@ -48,9 +50,21 @@ pub struct TightDisks {
     /// The size of the map, in hundredths of the quota.
     pub fill_percent: u64,
     pub value_bytes: u64,
+    pub packing: Packing,
+    /// Whether each key gets a TTL after each put.
+    pub has_ttls: bool,
     /// The bytes of a snapshot that a link carries in a second.
     pub link_bytes_per_second: u64,
     pub episodes: Vec<Episode>,
+}
+
+/// How well the values compress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Packing {
+    Well,
+    Badly,
+    /// It changes every few hundred writes, so an overwrite may take many times the room of what it replaces.
+    Unevenly,
 }
 
 /// One part of the script. All members are up before it, and have caught up after it.
@@ -87,6 +101,7 @@ impl Setup {
         setup.protocols = Protocols::AllV2;
         setup.protocol_3_from_start = 0;
         setup.protocol_4_from_start = 0;
+        setup.protocol_5_from_start = if seed > LAST_SEED_BEFORE_VERSION_5 { 0 } else { u64::MAX };
         setup.coalesces_ticks = true;
         setup.varies_log_bound = false;
         setup.checks_disks_often = false;
@@ -113,7 +128,13 @@ impl Setup {
         setup.sizes.shrink_threshold_bytes = 2 * setup.sizes.log.segment_bytes;
         setup.sizes.tail_bytes = 4_000;
         setup.tables = Some(TableFaultRates::default());
-        setup.tight_disks = Some(TightDisks::draw(&mut rng, setup.nodes));
+        let mut plan = TightDisks::draw(&mut rng, setup.nodes);
+        if seed > LAST_SEED_BEFORE_VERSION_5 {
+            plan.packing = rng.pick(&[Packing::Well, Packing::Badly, Packing::Unevenly, Packing::Unevenly]);
+            plan.has_ttls = rng.below(2) == 0;
+            plan.value_bytes /= if plan.has_ttls { rng.pick(&[1, 4]) } else { 1 };
+        }
+        setup.tight_disks = Some(plan);
         setup
     }
 }
@@ -141,6 +162,8 @@ impl TightDisks {
             slow_member: (rng.below(2) == 0).then(|| rng.index_below(nodes)),
             fill_percent: rng.pick(&[70, 90, 100, 100]),
             value_bytes: rng.pick(&[600, 1_000, 2_000]),
+            packing: Packing::Well,
+            has_ttls: false,
             link_bytes_per_second: rng.pick(&[100_000, 400_000]),
             episodes: (0..3).map(|_| rng.pick(&kinds)).collect(),
         }
@@ -174,7 +197,28 @@ struct Script {
 
 impl Script {
     fn map_bytes(&self) -> u64 {
-        self.keys.len() as u64 * (self.plan.value_bytes + PAIR_BYTES)
+        self.keys.len() as u64 * self.bytes_per_key()
+    }
+
+    fn bytes_per_key(&self) -> u64 {
+        self.plan.value_bytes + PAIR_BYTES + if self.plan.has_ttls { TTL_BYTES } else { 0 }
+    }
+
+    /// The value of the call with this number.
+    fn value(&self, call: usize) -> String {
+        let length = self.plan.value_bytes as usize - 1;
+        let packs = match self.plan.packing {
+            Packing::Well => true,
+            Packing::Badly => false,
+            Packing::Unevenly => (call / 300).is_multiple_of(2),
+        };
+        if packs {
+            return format!("{call:x>length$};");
+        }
+        let mut noise = SimRng::new(call as u64, "value");
+        let mut value: String = (8..length).map(|_| char::from(b'@' + noise.below(63) as u8)).collect();
+        value.push_str(&format!("{call:8};"));
+        value
     }
 
     /// The keys for this many hundredths of the map.
@@ -253,10 +297,23 @@ impl World {
     fn put_keys(&mut self, script: &Script, keys: &[u64]) -> bool {
         let mut calls = Vec::new();
         for key in keys {
-            let value = format!("{:x>1$};", self.history.len(), script.plan.value_bytes as usize - 1);
+            let value = script.value(self.history.len());
             calls.push(self.issue_scripted_call(0, &format!("k{key:07}"), RecordedCallKind::Put { value }));
         }
-        self.await_calls(&calls)
+        let are_stored = self.await_calls(&calls);
+        if script.plan.has_ttls {
+            self.touch_keys(keys);
+        }
+        are_stored
+    }
+
+    /// Gives the keys a TTL that outlasts the world. Nothing waits for the outcome, which may be a refusal at the quota.
+    fn touch_keys(&mut self, keys: &[u64]) {
+        let ttl = Duration::from_secs(1_000_000);
+        let touches =
+            keys.iter().fold(raftmap::Transaction::new(), |all, key| all.touch(format!("k{key:07}"), ttl));
+        self.clients[0].machine.start_transaction(self.now, self.now + PROGRESS_TIMEOUT, touches);
+        self.run_client_outputs(0);
     }
 
     fn delete_keys(&mut self, script: &mut Script, count: usize) {
@@ -307,7 +364,7 @@ impl World {
         // Its disk must outrun the writes too.
         let slowdown = if script.plan.slow_member == Some(member) { 5 } else { 1 };
         let bytes_per_second = script.plan.link_bytes_per_second / script.rng.pick(&[3, 6]) / slowdown;
-        let interval = Duration::from_secs(script.plan.value_bytes + PAIR_BYTES) / bytes_per_second as u32;
+        let interval = Duration::from_secs(script.bytes_per_key()) / bytes_per_second as u32;
         let mut commits = VecDeque::new();
         for _ in 0..script.key_count(100 * MAPS_WRITTEN_DURING_CATCH_UP_MAX) {
             let next = self.now + interval;

@@ -33,6 +33,8 @@ pub struct Setup {
     /// The number of restarts after which a node of protocol 3 speaks protocol 4. With `u64::MAX`, only the first node stays at
     /// release 0.3.0, which keeps the cluster version from rising.
     pub protocol_4_from_start: u64,
+    /// The same for protocol 5, which a node supports only with protocol 4.
+    pub protocol_5_from_start: u64,
     pub timing: Timing,
     pub max_raft_state: Option<u64>,
     /// Whether each member draws its own log bound at each start, at most `max_raft_state`.
@@ -133,6 +135,9 @@ impl Protocols {
         self != Self::AllV1
     }
 }
+
+/// Earlier seeds keep their worlds, because they are known to find earlier bugs.
+pub const LAST_SEED_BEFORE_VERSION_5: u64 = 8_000_000;
 
 /// The default of [`Setup::wake_delay_max`].
 pub const WAKE_DELAY_MAX: Duration = Duration::from_micros(200);
@@ -291,6 +296,7 @@ impl Setup {
             // The fault atlas assumes a fixed number of nodes, so here `directory_faults` damages disks instead.
             (faults.disk_damage, faults.directory_swap, faults.membership_changes) = (false, false, true);
             (setup.runs_recipes, setup.ends_with_restore) = (rng.below(2) == 0, rng.below(4) == 0);
+            setup.runs_recipes |= Self::seed_has_tables(seed) && seed > LAST_SEED_BEFORE_VERSION_5;
             setup.sizes.history_bytes = rng.pick(&[1_000, 20_000, 1 << 20]);
             let (limits, mut limits_dice) =
                 (&mut setup.sizes.read_snapshots, SimRng::new(seed, "read snapshots"));
@@ -424,6 +430,7 @@ impl Setup {
             protocols: Protocols::AllV1,
             protocol_3_from_start: u64::MAX,
             protocol_4_from_start: u64::MAX,
+            protocol_5_from_start: Self::draw_protocol_5_start(seed),
             log_follows_map: false,
             coalesces_ticks: false,
             runs_recipes: false,
@@ -479,6 +486,12 @@ impl Setup {
     /// Draws [`Setup::protocol_4_from_start`], which matters only in clusters that reach version 3.
     pub fn draw_protocol_4_start(seed: u64) -> u64 {
         SimRng::new(seed, "fourth protocol").pick(&[0, 0, 0, 0, 1, 2, u64::MAX, u64::MAX])
+    }
+
+    /// Draws [`Setup::protocol_5_from_start`].
+    fn draw_protocol_5_start(seed: u64) -> u64 {
+        let drawn = SimRng::new(seed, "fifth protocol").pick(&[0, 0, 0, 0, 1, 1, 2, u64::MAX]);
+        if seed > LAST_SEED_BEFORE_VERSION_5 { drawn } else { u64::MAX }
     }
 
     /// Adds clients that have many calls in flight and pack them, beside members and clients of earlier releases.

@@ -452,6 +452,7 @@ impl World {
             node.is_release_0_3 = setup.protocol_4_from_start == u64::MAX && at == 0;
             node.protocol_4_from_start =
                 if setup.protocol_4_from_start == u64::MAX { 0 } else { setup.protocol_4_from_start };
+            node.protocol_5_from_start = setup.protocol_5_from_start;
             node.sends_0_2_hello = setup.short_hello_bits >> at & 1 == 1;
             node.log_bound_rng = setup.varies_log_bound.then(|| SimRng::new(seed, &format!("bounds {at}")));
             (node.table_rng, node.may_have_damaged_tables) = (setup.table_rng(at), setup.damages_tables());

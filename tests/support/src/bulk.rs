@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use raftmap::{Clerk, Keys};
 
-use crate::{Cluster, DEADLINE, eventually};
+use crate::{Cluster, DEADLINE, eventually, noise};
 
 /// The number of pairs that take about one MiB.
 pub const PAIRS_PER_MIB: u64 = 256;
@@ -47,8 +47,10 @@ fn key(number: u64) -> String {
     format!("bulk/{number:06}")
 }
 
+/// Every eighth value compresses.
 fn value(number: u64, round: u64) -> Vec<u8> {
-    [number.to_le_bytes(), round.to_le_bytes()].concat().repeat(VALUE_BYTES / 16)
+    let repeats = if number.is_multiple_of(8) { 10 } else { 1 };
+    noise(round << 32 | number, VALUE_BYTES / repeats).repeat(repeats).into_bytes()
 }
 
 impl Cluster {

@@ -34,8 +34,16 @@ impl ServerList {
     }
 
     /// Records whether the server supports client protocol 4.
-    pub fn set_supports_release_0_4_requests(&mut self, server: ServerId, is_since_0_4: bool) {
-        self.list.get_mut(server.0).into_iter().for_each(|found| found.is_since_0_4 = is_since_0_4);
+    pub fn set_supported_requests(&mut self, server: ServerId, is_since_0_4: bool, is_since_0_5: bool) {
+        if let Some(found) = self.list.get_mut(server.0) {
+            found.is_since_0_4 = is_since_0_4;
+            found.is_since_0_5 = is_since_0_5;
+        }
+    }
+
+    /// Whether the server reads wide transactions, and the pages of client protocol 5.
+    pub fn supports_release_0_5_requests(&self, server: ServerId) -> bool {
+        self.list.get(server.0).is_some_and(|server| server.is_since_0_5)
     }
 
     /// Whether the server can decode the requests that version 0.4.0 added.

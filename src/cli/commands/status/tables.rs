@@ -59,7 +59,7 @@ fn table_status_warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
     });
     let ttls = (ttl_bytes > ttl_limit_bytes / 5 * 4).then(|| {
         format!(
-            "TTLs take {} of the {} that its memory has for them, beyond which new ones are refused",
+            "TTLs take {} of the {} that its memory has for them, beyond which new ones are refused until all members are upgraded",
             format_bytes(ttl_bytes),
             format_bytes(ttl_limit_bytes)
         )

@@ -3,7 +3,9 @@
 use raftmap_storage::table::TableError;
 use raftmap_storage::types::{Entry, Position};
 
-use crate::kv::{ApplyError, ApplyOutcome, ChangeHistory, KeyEffect, MultiWriteSpan, StateMachine};
+use crate::kv::{
+    ApplyError, ApplyOutcome, ChangeHistory, KeyEffect, MultiWriteSpan, ReadAheadKeys, StateMachine,
+};
 use crate::node::stop::StopReason;
 use crate::raft::entry::{self, EntryKind};
 
@@ -88,33 +90,29 @@ pub(super) fn undecodable_entry_error(entry: &Entry, what: &dyn std::fmt::Displa
 }
 
 impl ApplyBatch {
-    /// Applies the batch to a map that blocks. `read_ahead` first gets the keys that the entries change.
+    /// Applies the batch to a map that blocks. `read_ahead` first gets the keys that the entries look up.
     ///
     /// # Errors
     /// See [`ApplyBatchError`].
     pub fn run(
         mut self,
-        read_ahead: impl FnOnce(&StateMachine, Vec<Vec<u8>>),
+        read_ahead: impl FnOnce(&StateMachine, Vec<bytes::Bytes>),
     ) -> Result<AppliedEntryBatch, ApplyBatchError> {
-        let (mut keys, mut entries) = (Vec::new(), 0);
+        let mut keys = ReadAheadKeys::new(&self.map);
+        let mut entries = 0;
         while let Some(entry) =
-            self.entries.get(entries).filter(|_| entries == 0 || keys.len() < self.keys_max)
+            self.entries.get(entries).filter(|_| entries == 0 || keys.count() < self.keys_max)
         {
             if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Span)) {
                 let (count, body) = entry::split_multi_write_span_payload(&entry.payload);
-                keys.extend(
-                    MultiWriteSpan::decode(count, body)
-                        .iter()
-                        .flat_map(MultiWriteSpan::keys)
-                        .map(<[u8]>::to_vec),
-                );
+                MultiWriteSpan::decode(count, body).iter().for_each(|span| keys.add_span(span));
             } else {
-                keys.extend(self.map.keys_changed_by(entry.payload.get(1..).unwrap_or_default()));
+                keys.add_proposal(entry.payload.get(1..).unwrap_or_default());
             }
             entries += 1;
         }
         self.entries.truncate(entries);
-        read_ahead(&self.map, keys);
+        read_ahead(&self.map, keys.finish());
         apply_to_clone(self.map, &self.entries, self.tree_bytes_max)
     }
 }

@@ -116,7 +116,7 @@ impl Replica {
         let limit = space::ttl_memory_limit(&self.map, self.voter_limits.ttl_bytes);
         [
             quota,
-            Some(Bound { used: self.map.ttl_bytes(), limit, set_by: QuotaSource::Ttls }),
+            limit.map(|limit| Bound { used: self.map.ttl_bytes(), limit, set_by: QuotaSource::Ttls }),
             self.room_bound(),
         ]
     }
@@ -203,7 +203,12 @@ impl Replica {
         let mut bytes = [write.operation.footprint_growth_bound(), 0, 0];
         if bounds[TTLS].is_some() {
             bytes[TTLS] = self.map.ttl_bytes_growth_bound(write.operation);
-            bytes[ROOM] = if write.operation.stores_values() { bytes[QUOTA] } else { 0 };
+        }
+        let stores_values = write.operation.stores_values();
+        if self.map_exceeds_a_voters_memory()
+            && (stores_values || self.map.allows_ttls_in_tables() && write.operation.has_touch())
+        {
+            bytes[ROOM] = bytes[QUOTA];
         }
         let mut pending = self.admission.reserved;
         // Of an earlier leader's entries only the size is known, until they are applied.
@@ -217,7 +222,7 @@ impl Replica {
         match bounds {
             [None, None, None] => Ok(Some(Reservation::Growth { bytes, exemption: None })),
             _ if !has_caught_up => Err(Refusal::Busy),
-            _ => self.admit_near_bounds(now, &write.into(), bounds, bytes, tried),
+            _ => self.admit_near_bounds(now, &write.into(), stores_values, bounds, bytes, tried),
         }
     }
 
@@ -226,12 +231,15 @@ impl Replica {
         &mut self,
         now: Duration,
         request: &StateMachineRequest,
+        stores_values: bool,
         bounds: PerBound<Option<Bound>>,
         bytes: PerBound<u64>,
         tried: Option<FootprintGrowth>,
     ) -> Result<Option<Reservation>, Refusal> {
         // An overwrite takes room too, so no trial could help.
-        if let Some(room) = bounds[ROOM].filter(|_| HeadroomShare::of_shape(request).is_none()) {
+        if let Some(room) =
+            bounds[ROOM].filter(|_| stores_values && HeadroomShare::of_shape(request).is_none())
+        {
             return Err(self.refusal_at(now, room, bytes[ROOM]));
         }
         let Ok(growth) = tried.map_or_else(|| self.map.growth_of(request), Ok) else { return Ok(None) };
@@ -245,8 +253,9 @@ impl Replica {
             return Ok(Some(Reservation::None));
         }
         let share = HeadroomShare::of(request, &growth);
-        let gross = [growth.gross, bytes[TTLS], bytes[ROOM]];
-        let net = [growth.net, growth.ttl_net, bytes[ROOM]];
+        // A renewal takes no room, and a key's first TTL does.
+        let gross = [growth.gross, bytes[TTLS], if stores_values { bytes[ROOM] } else { growth.gross }];
+        let net = [growth.net, growth.ttl_net, if stores_values { bytes[ROOM] } else { growth.net }];
         let mut exemption: Option<Exemption> = None;
         for (at, bound) in bounds.into_iter().enumerate() {
             let Some(bound @ Bound { used, limit, .. }) = bound else { continue };
@@ -298,10 +307,8 @@ impl Replica {
                 needed < space
                     && now < *self.admission.follower_awaited_since.get_or_insert(now) + FOLLOWER_ROOM_TIMEOUT
             }
-            QuotaSource::Setting
-            | QuotaSource::Member { .. }
-            | QuotaSource::Process { .. }
-            | QuotaSource::Ttls => false,
+            QuotaSource::Ttls => self.rises_to_version_5(),
+            QuotaSource::Setting | QuotaSource::Member { .. } | QuotaSource::Process { .. } => false,
         };
         match set_by {
             _ if is_passing => Refusal::Busy,

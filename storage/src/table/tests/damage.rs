@@ -17,7 +17,12 @@ fn append_block(builder: &mut BlockBuilder, file: &mut Vec<u8>) -> BlockHandle {
     let start = file.len();
     builder.finish(0, &[], file);
     let bytes = &file[start..];
-    BlockHandle { offset: start as u64, length: bytes.len() as u32, crc: crc32fast::hash(bytes) }
+    BlockHandle {
+        offset: start as u64,
+        length: bytes.len() as u32,
+        crc: crc32fast::hash(bytes),
+        unpacked_length: 0,
+    }
 }
 
 /// A file with these data blocks, and a root that lists them in `order`.
@@ -41,8 +46,8 @@ fn forge(blocks: &[Block<'_>], order: &[usize], change_footer: impl FnOnce(&mut 
         first_key: Bytes::copy_from_slice(&keys[..1]),
         last_key: Bytes::copy_from_slice(&keys[keys.len() - 1..]),
     };
-    let mut footer =
-        TableFooter { disk: DiskId([7; 16]), name: FORGED, horizon: 0, parts: [Some(pairs), None] };
+    let mut footer = TableFooter::new(TableFormat::First, DiskId([7; 16]), FORGED, 0);
+    footer.parts[0] = Some(pairs);
     change_footer(&mut footer);
     footer.put(&mut file);
     file
@@ -62,7 +67,7 @@ fn open_forged(file: Vec<u8>) -> Result<Table, SnapshotError> {
 fn a_handle_that_is_too_long_or_ends_past_the_last_offset_is_malformed() {
     let longest = BLOCK_LENGTH_MAX as u32;
     for (offset, length, is_possible) in [(8, longest, true), (8, longest + 1, false), (u64::MAX, 1, false)] {
-        let (handle, mut bytes) = (BlockHandle { offset, length, crc: 5 }, Vec::new());
+        let (handle, mut bytes) = (BlockHandle { offset, length, crc: 5, unpacked_length: 0 }, Vec::new());
         handle.put(&mut bytes);
         assert_eq!(BlockHandle::take(&mut &bytes[..]), is_possible.then_some(handle));
     }

@@ -32,7 +32,7 @@ fn a_name_contains_only_the_ranges_within_both_of_its_ends() {
 
 #[test]
 fn a_record_out_of_order_or_too_long_fails_the_writer_and_leaves_no_file() {
-    let (long_key, long_value) = (vec![b'z'; (64 << 10) + 1], vec![0; (1 << 20) + 1]);
+    let (long_key, long_value) = (vec![b'z'; TABLE_KEY_BYTES_MAX + 1], vec![0; (1 << 20) + 1]);
     for record in [pair(b"a", b""), pair(b"b", b""), pair(&long_key, b""), pair(b"c", &long_value)] {
         let dir = directory(64);
         let mut writer = dir.create(range(0, 1), 0).unwrap();

@@ -56,12 +56,12 @@ fn hint(first: u8, last: u8, index: u64) -> ScanSkipHint {
 #[test]
 fn a_hint_serves_only_the_keys_in_its_range_and_the_readers_after_its_removals() {
     let table = write(&directory(64), range(0, 1), &even_pairs());
-    table.add_scan_skip_hint(hint(10, 20, 5));
+    table.add_scan_skip_hint(KeySpace::Pairs, hint(10, 20, 5));
     for (key, index, is_served) in
         [(10, 6, true), (20, 6, true), (9, 6, false), (21, 6, false), (15, 5, false)]
     {
         assert_eq!(
-            table.scan_skip_hint_containing(&[key], index),
+            table.scan_skip_hint_containing(KeySpace::Pairs, &[key], index),
             is_served.then(|| hint(10, 20, 5)),
             "{key}"
         );
@@ -72,9 +72,13 @@ fn a_hint_serves_only_the_keys_in_its_range_and_the_readers_after_its_removals()
 fn a_growing_range_keeps_its_four_newest_hints_and_those_of_other_ranges() {
     let table = write(&directory(64), range(0, 1), &even_pairs());
     let others = [hint(0, 5, 2), hint(90, 95, 2)];
-    others.iter().for_each(|other| table.add_scan_skip_hint(other.clone()));
-    (11..=16).for_each(|last| table.add_scan_skip_hint(hint(10, last, last.into())));
-    let newest_before = |index| table.scan_skip_hint_containing(&[10], index).map(|hint| hint.index);
+    others.iter().for_each(|other| table.add_scan_skip_hint(KeySpace::Pairs, other.clone()));
+    (11..=16).for_each(|last| table.add_scan_skip_hint(KeySpace::Pairs, hint(10, last, last.into())));
+    let newest_before =
+        |index| table.scan_skip_hint_containing(KeySpace::Pairs, &[10], index).map(|hint| hint.index);
     assert_eq!([13, 14, 15, 16, 17].map(newest_before), [None, Some(13), Some(14), Some(15), Some(16)]);
-    assert_eq!([0, 90].map(|key| table.scan_skip_hint_containing(&[key], 17)), others.map(Some));
+    assert_eq!(
+        [0, 90].map(|key| table.scan_skip_hint_containing(KeySpace::Pairs, &[key], 17)),
+        others.map(Some)
+    );
 }

@@ -7,12 +7,12 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{
-    BlockCache, Direction, DiskWaitPolicy, MergedTableView, Table, TableCursor, TableDir, TableError,
-    TableName, TablePart, TableRecord, TombstonePolicy,
+    BlockCache, Direction, DiskWaitPolicy, KeySpace, MergedTableView, Table, TableCursor, TableDir,
+    TableError, TableFormat, TableName, TablePart, TableRecord, TombstonePolicy,
 };
 use raftmap_storage::types::DiskId;
 
-use super::world::{Records, write};
+use super::world::{Records, add_all};
 use crate::exhaustive;
 use crate::world::dir;
 
@@ -47,19 +47,28 @@ impl SampleTable {
     /// Has both parts, values in blocks and apart, and the keys with an even number. The empty cache makes each read one of the
     /// file.
     fn new(block_bytes: usize) -> Self {
+        Self::in_format(block_bytes, TableFormat::First)
+    }
+
+    /// In the second format the values are longer, so that blocks are packed.
+    fn in_format(block_bytes: usize, format: TableFormat) -> Self {
+        let repeats = if format == TableFormat::First { 1 } else { 30 };
         let fs = ModelFs::new(1);
         fs.create_dir_all(dir()).unwrap();
         let tables = TableDir::new(fs.clone(), dir(), DiskId([3; 16]), BlockCache::new(0))
             .with_block_bytes(block_bytes);
         let record = |number: u8| {
-            let length = if number == 7 { block_bytes / 2 + 1 } else { usize::from(number % 3) };
+            let length = if number == 7 { block_bytes / 2 + 1 } else { usize::from(number % 3) * repeats };
             (
                 vec![2 * number],
                 (101 + u64::from(number), (!number.is_multiple_of(4)).then(|| vec![number; length])),
             )
         };
         let records = (0..KEYS).map(record).collect();
-        write(tables.create(NAME, 0).unwrap(), &records).unwrap();
+        let mut writer = tables.create(NAME, 0).unwrap();
+        writer.set_format(format);
+        add_all(&mut writer, KeySpace::Pairs, &records).unwrap();
+        writer.publish().unwrap();
         Self { fs, dir: tables, path: dir().join(NAME.to_string()), records }
     }
 
@@ -173,6 +182,14 @@ fn every_flipped_bit_in_a_table_with_padding_is_detected() {
     let sample = SampleTable::new(192);
     // The first offset of a block is 0, and other zeros come in threes at most.
     assert!(sample.bytes().windows(12).any(|bytes| bytes == [0; 12]), "no block is padded");
+    sample.flip_all();
+}
+
+#[test]
+fn every_flipped_bit_in_a_packed_table_is_detected() {
+    let sample = SampleTable::in_format(192, TableFormat::Second);
+    let table = sample.dir.open(NAME).unwrap();
+    assert!(table.unpacked_bytes() > table.file_bytes() * 3 / 2, "little is packed");
     sample.flip_all();
 }
 

@@ -7,8 +7,8 @@ use raftmap_storage::Wal;
 use raftmap_storage::model::{FsOperation, ModelFs, PowerCutEffect};
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{
-    BlockCache, Direction, DiskWaitPolicy, Table, TableCursor, TableDir, TableName, TablePart, TableRecord,
-    TableWriter, TombstonePolicy,
+    BlockCache, Direction, DiskWaitPolicy, KeySorter, KeySpace, Table, TableCursor, TableDir, TableFormat,
+    TableName, TablePart, TableRecord, TableWriter, TombstonePolicy,
 };
 
 use crate::history::StateHistory;
@@ -16,6 +16,9 @@ use crate::world::{LogStep, World, dir, open_and_read};
 
 /// Each key's version, and its value unless it was removed.
 pub(super) type Records = BTreeMap<Vec<u8>, (u64, Option<Vec<u8>>)>;
+
+/// Tables that end after this index have the second format, and the changes since then also as expiries.
+const UPGRADE_INDEX: u64 = 5;
 
 /// One step of a script.
 #[derive(Clone, Copy, Debug)]
@@ -69,9 +72,17 @@ fn changes(name: TableName) -> Records {
     (name.after + 1..=name.through).map(change).collect()
 }
 
-pub(super) fn write(mut writer: TableWriter<ModelFs>, records: &Records) -> Result<Table, SnapshotError> {
+fn expiry_changes(name: TableName) -> Records {
+    changes(TableName { after: name.after.max(UPGRADE_INDEX), ..name })
+}
+
+pub(super) fn add_all(
+    writer: &mut TableWriter<ModelFs>,
+    space: KeySpace,
+    records: &Records,
+) -> Result<(), SnapshotError> {
     for (key, (version, value)) in records {
-        let part = if value.is_some() { TablePart::Pairs } else { TablePart::Tombstones };
+        let part = if value.is_some() { space.records() } else { space.tombstones() };
         writer.add(TableRecord {
             part,
             key,
@@ -79,7 +90,20 @@ pub(super) fn write(mut writer: TableWriter<ModelFs>, records: &Records) -> Resu
             version: *version,
         })?;
     }
-    writer.publish()
+    Ok(())
+}
+
+/// Adds the changes of `name` in the format of its time. `kept` chooses among them.
+fn add_changes(
+    writer: &mut TableWriter<ModelFs>,
+    name: TableName,
+    kept: fn(Records) -> Records,
+) -> Result<(), SnapshotError> {
+    if name.through > UPGRADE_INDEX {
+        writer.set_format(TableFormat::Second);
+    }
+    add_all(writer, KeySpace::Pairs, &kept(changes(name)))?;
+    add_all(writer, KeySpace::Expiries, &kept(expiry_changes(name)))
 }
 
 fn pairs(mut records: Records) -> Records {
@@ -88,16 +112,16 @@ fn pairs(mut records: Records) -> Records {
 }
 
 /// The map of these tables, which are given oldest first.
-fn map_of(tables: &[Table]) -> Result<Records, SnapshotError> {
+fn map_of(tables: &[Table], space: KeySpace) -> Result<Records, SnapshotError> {
     let mut records = Records::new();
     for (table, part) in
-        tables.iter().flat_map(|table| [(table, TablePart::Pairs), (table, TablePart::Tombstones)])
+        tables.iter().flat_map(|table| [(table, space.records()), (table, space.tombstones())])
     {
         let mut cursor =
             TableCursor::new(table.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
         while cursor.key().is_some() {
             let TableRecord { key, value, version, .. } = cursor.record()?;
-            records.insert(key.into(), (version, (part == TablePart::Pairs).then(|| value.into())));
+            records.insert(key.into(), (version, (!part.is_tombstones()).then(|| value.into())));
             cursor.step()?;
         }
     }
@@ -117,9 +141,12 @@ pub(super) fn start(disk: &ModelFs, history: &StateHistory) -> Result<(u64, u64)
     history.find_state(&state)?;
     let (dir, index, calls) = (tables_of(disk, &wal), state.base().index.0, disk.total_call_count());
     let tables = dir.recover(index).map_err(|error| error.to_string())?;
-    let found = map_of(&tables).map_err(|error| error.to_string())?;
-    if found != pairs(changes(TableName { after: 0, through: index })) {
-        return Err(format!("{tables:?} are not the map at index {index}"));
+    let whole = TableName { after: 0, through: index };
+    for (space, expected) in [(KeySpace::Pairs, changes(whole)), (KeySpace::Expiries, expiry_changes(whole))]
+    {
+        if map_of(&tables, space).map_err(|error| error.to_string())? != pairs(expected) {
+            return Err(format!("{tables:?} are not the map at index {index}"));
+        }
     }
     let left = dir.list().map_err(|error| error.to_string())?;
     let has_temporary = disk.files().iter().any(|path| path.to_string_lossy().contains("tmp-"));
@@ -159,13 +186,26 @@ impl Node {
                     self.log.run(&[LogStep::Append(entries, 8), LogStep::Sync])?;
                     self.recorded = name.after;
                 }
-                write(self.dir.create(name, 0)?, &changes(name))?;
+                let mut writer = self.dir.create(name, 0)?;
+                add_changes(&mut writer, name, |all| all)?;
+                writer.publish()?;
                 self.log.act(LogStep::Snapshot(0))?;
             }
             Step::Install(after, through) => {
                 let name = TableName { after, through };
-                let records = if after == 0 { pairs(changes(name)) } else { changes(name) };
-                write(self.dir.create_writer_for_received_table(name, self.recorded)?, &records)?;
+                let mut writer = self.dir.create_writer_for_received_table(name, self.recorded)?;
+                add_changes(&mut writer, name, if after == 0 { pairs } else { |all| all })?;
+                if after == 0 && through > UPGRADE_INDEX {
+                    // Blocks this small make runs of two keys.
+                    let mut sorter = KeySorter::new(
+                        &self.dir.clone().with_block_bytes(16),
+                        through,
+                        TablePart::ExpiryQueue,
+                    );
+                    (0..5).rev().try_for_each(|key| sorter.add([key].into()))?;
+                    sorter.finish(&mut writer)?;
+                }
+                writer.publish()?;
                 self.log.act(LogStep::Install(through - self.last()))?;
             }
             Step::Record => {

@@ -1,0 +1,146 @@
+//! An attempt's reads of ranges. Each page becomes a condition on the keys that it covers, and on no others.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use super::Attempt;
+use crate::clerk::error::{Error, Result};
+use crate::clerk::unexpected_response;
+use crate::kv::{
+    Condition, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Page, Pair, PrefixableKeys, Scan, SelectResult,
+    SelectTarget, Versioned,
+};
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Direction {
+    Ascending,
+    Descending,
+}
+
+impl Attempt {
+    /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB.
+    ///
+    /// # Errors
+    /// As [`get`](Self::get). [`Error::TooLarge`]: the range holds more than that.
+    pub async fn range(&self, mut keys: Keys) -> Result<Vec<Pair>> {
+        keys.prepend_prefix(&self.prefix);
+        let _in_turn = self.reads.lock().await;
+        let scan = Scan { keys: keys.clone(), after: None, limit: PAIRS_COUNTED_OR_CLEARED_MAX };
+        let (index, page) = self.read_page(SelectTarget::Page(scan)).await?;
+        if page.more {
+            return Err(Error::TooLarge(format!(
+                "more than {PAIRS_COUNTED_OR_CLEARED_MAX} pairs, or 1 MiB of them, cannot be read in a transaction at once: read the \
+                 ends of a long range with `first` or `last`"
+            )));
+        }
+        self.add_to_read_set(keys, index, page.pairs)
+    }
+
+    /// The first `count` pairs of a range of any length, in ascending key order. A change beyond the last of them is no conflict,
+    /// so consumers of a queue do not meet its producers. All ranges of an attempt may read 4,096 pairs together.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// map.load((0..5_000).map(|number| (format!("jobs/{number:04}"), "new"))).await?;
+    /// let taken = map.transact(|t| async move {
+    ///     let head = t.first(raftmap::Keys::prefix("jobs/"), 1).await?.pop();
+    ///     head.iter().for_each(|job| t.delete(&job.key));
+    ///     raftmap::Result::Ok(head)
+    /// });
+    /// assert!(taken.await?.is_some_and(|job| job.key == "jobs/0000"));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`get`](Self::get). [`Error::TooLarge`]: the attempt has read too many pairs.
+    #[doc(alias("head", "peek", "pop"))]
+    pub async fn first(&self, keys: Keys, count: usize) -> Result<Vec<Pair>> {
+        self.read_from_end(keys, count, Direction::Ascending).await
+    }
+
+    /// As [`first`](Self::first), from the other end: the highest key comes first.
+    ///
+    /// # Errors
+    /// As [`first`](Self::first). [`Error::Unsupported`]: the server is of version 0.4.0 or earlier.
+    #[doc(alias("tail", "newest"))]
+    pub async fn last(&self, keys: Keys, count: usize) -> Result<Vec<Pair>> {
+        self.read_from_end(keys, count, Direction::Descending).await
+    }
+
+    async fn read_from_end(&self, mut keys: Keys, count: usize, direction: Direction) -> Result<Vec<Pair>> {
+        keys.prepend_prefix(&self.prefix);
+        let _in_turn = self.reads.lock().await;
+        let mut pairs = Vec::new();
+        let mut unread = Some(keys);
+        // The attempt's own deletes shorten a page, and the next one is then longer.
+        let mut passed = 0;
+        while let Some(keys) = unread.filter(|_| pairs.len() < count) {
+            let limit =
+                (count - pairs.len()).saturating_add(passed).min(PAIRS_COUNTED_OR_CLEARED_MAX as usize);
+            let scan = Scan { keys: keys.clone(), after: None, limit: limit as u32 };
+            let wanted = if direction == Direction::Ascending {
+                SelectTarget::Page(scan)
+            } else {
+                SelectTarget::PageBack(scan)
+            };
+            let (index, page) = self.read_page(wanted).await?;
+            let covered;
+            (covered, unread) = match page.pairs.last().filter(|_| page.more || page.pairs.len() == limit) {
+                Some(last) => split_behind(&keys, &last.key, direction),
+                None => (keys, None),
+            };
+            let stored = page.pairs.len();
+            let mut seen = self.add_to_read_set(covered, index, page.pairs)?;
+            passed += stored.saturating_sub(seen.len());
+            if direction == Direction::Descending {
+                seen.reverse();
+            }
+            pairs.append(&mut seen);
+        }
+        pairs.truncate(count);
+        Ok(pairs)
+    }
+
+    async fn read_page(&self, wanted: SelectTarget) -> Result<(u64, Page)> {
+        match self.select_if_reads_current(wanted).await? {
+            (index, SelectResult::Page(page)) => Ok((index, page)),
+            (_, other) => Err(unexpected_response(&other)),
+        }
+    }
+
+    /// `stored` were all pairs of `keys` at `index`. Returns them after the attempt's own writes, in ascending order.
+    fn add_to_read_set(&self, keys: Keys, index: u64, stored: Vec<Pair>) -> Result<Vec<Pair>> {
+        let count = u32::try_from(stored.len()).unwrap_or(u32::MAX);
+        let mut notes = self.lock_state();
+        // This read has checked an earlier one of the same page, as a loop that takes one head at a time makes them.
+        notes
+            .range_conditions
+            .retain(|it| !matches!(it, Condition::Count { keys: read, .. } if *read == keys));
+        notes.range_conditions.push(Condition::Count {
+            keys: keys.clone(),
+            pairs: count..=count,
+            since: index,
+        });
+        let own = notes.written.keys().filter(|key| keys.contains(key)).map(|key| (key.clone(), None));
+        let stored =
+            stored.into_iter().map(|Pair { key, value, version }| (key, Some(Versioned { value, version })));
+        let mut pairs = Vec::new();
+        for (key, stored) in own.chain(stored).collect::<BTreeMap<_, _>>() {
+            if let Some(Versioned { value, version }) = notes.written.value_after_writes(&key, stored)? {
+                pairs.push(Pair { key: key.slice(self.prefix.len().min(key.len())..), value, version });
+            }
+        }
+        Ok(pairs)
+    }
+}
+
+/// The keys up to and including `last` in this direction, and the others.
+fn split_behind(keys: &Keys, last: &Bytes, direction: Direction) -> (Keys, Option<Keys>) {
+    let cut =
+        if direction == Direction::Ascending { [&last[..], &[0]].concat().into() } else { last.clone() };
+    let lower = Keys::Range { start: Bytes::copy_from_slice(keys.start_key()), end: Some(cut.clone()) };
+    let upper = Keys::Range { start: cut, end: keys.end_key() };
+    if direction == Direction::Ascending { (lower, Some(upper)) } else { (upper, Some(lower)) }
+}
