@@ -136,7 +136,7 @@
 //! # Limits
 //!
 //! Keys have 1 byte to 4 KiB, values up to 1 MiB (see [`Limits`]). A [`Transaction`] has
-//! up to 1,024 parts. Members keep only a short history of changes: a watch that falls further behind gets [a gap](results::Event::Gap).
+//! up to 4,096 conditions and as many steps. Members keep only a short history of changes: a watch that falls further behind gets [a gap](results::Event::Gap).
 //!
 //! [`backup`] copies the map of a running cluster into one file, and reads such files. [`admin`] bootstraps a cluster, and
 //! queries a single server for its status. [`restore`] creates a new cluster from backups, or from the members' data directories.
@@ -183,7 +183,6 @@ pub mod check;
 pub mod clerk;
 #[doc(hidden)]
 pub mod codec;
-#[cfg(feature = "json")]
 #[doc(hidden)]
 pub mod gzip;
 #[doc(hidden)]
