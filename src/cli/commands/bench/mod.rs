@@ -7,6 +7,7 @@ mod keys;
 mod recipes;
 mod stages;
 mod target;
+mod values;
 mod zipfian;
 
 use std::path::PathBuf;
@@ -21,6 +22,7 @@ use self::keys::{BenchKeyChooser, BenchKeyOrder};
 use self::recipes::BenchClientWorkload;
 use self::stages::MeanWriteStageLatencies;
 use self::target::BenchCluster;
+use self::values::BenchValues;
 
 use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::duration;
@@ -105,7 +107,7 @@ pub(crate) struct BenchArgs {
     /// How long to measure
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
-    /// Bytes of each value that is put or appended
+    /// Bytes of each value that is put or appended; values are text like JSON
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u32).range(0..=1_048_576))]
     value_bytes: u32,
     /// Number of distinct keys
@@ -161,12 +163,12 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
     let usual = if args.order == BenchKeyOrder::Sequential { Duration::ZERO } else { BENCH_WARM_UP_DEFAULT };
     let begin = Instant::now() + args.warm_up.unwrap_or(usual);
     let end = begin + Duration::from_secs(args.seconds);
-    let value = vec![b'x'; args.value_bytes as usize];
+    let values = BenchValues::new(args.value_bytes as usize, random_stream(args.seed, u64::MAX));
     let mut tasks = Vec::new();
     for ((number, clerk), work) in (0..).zip(clerks.iter().cycle()).zip(works) {
-        let (clerk, value, random) = (clerk.clone(), value.clone(), random_stream(args.seed, number));
+        let (clerk, values, random) = (clerk.clone(), values.clone(), random_stream(args.seed, number));
         let (keys, numbers, read_ratio) = (args.keys, numbers.clone(), args.read_ratio);
-        let client = BenchClient { clerk, work, keys, numbers, read_ratio, value, random };
+        let client = BenchClient { clerk, work, keys, numbers, read_ratio, values, random };
         tasks.push(tokio::spawn(client.run(begin, end)));
     }
     let mut measurements = BenchMeasurements::default();
@@ -224,7 +226,7 @@ struct BenchClient {
     keys: u64,
     numbers: BenchKeyChooser,
     read_ratio: u8,
-    value: Vec<u8>,
+    values: BenchValues,
     random: SplitMix64,
 }
 
@@ -267,13 +269,14 @@ impl BenchClient {
 
     async fn perform_operation(&mut self, key: &[u8]) -> Result<(), Error> {
         let reads = self.read_ratio > 0 && self.random.scaled_below(100) < u64::from(self.read_ratio);
+        let value = self.values.draw(&mut self.random);
         match &mut self.work {
             _ if reads => self.clerk.get(key).await.map(drop),
-            BenchClientWorkload::Put => self.clerk.put(key, &self.value).await.map(drop),
+            BenchClientWorkload::Put => self.clerk.put(key, value).await.map(drop),
             BenchClientWorkload::PutFor => {
-                self.clerk.put_for(key, &self.value, BENCH_PUT_FOR_OPERATION_TTL).await.map(drop)
+                self.clerk.put_for(key, value, BENCH_PUT_FOR_OPERATION_TTL).await.map(drop)
             }
-            BenchClientWorkload::Append => self.clerk.append(key, &self.value).await.map(drop),
+            BenchClientWorkload::Append => self.clerk.append(key, value).await.map(drop),
             BenchClientWorkload::Get => self.clerk.get(key).await.map(drop),
             BenchClientWorkload::Add(numbers) => numbers.add(key, 1).await.map(drop),
             BenchClientWorkload::Transfer(numbers) => {
@@ -282,7 +285,7 @@ impl BenchClient {
                 Box::pin(recipes::transfer_between_accounts(numbers, [key, &other])).await
             }
             BenchClientWorkload::Follow(own, watch) => {
-                Box::pin(recipes::put_and_await_event(own, watch, key, &self.value)).await
+                Box::pin(recipes::put_and_await_event(own, watch, key, value)).await
             }
             BenchClientWorkload::Lock(lease) => {
                 Box::pin(async { lease.lock(key).await?.release().await }).await
