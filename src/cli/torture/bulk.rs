@@ -15,8 +15,9 @@ use tokio::time::sleep;
 use super::clients::TortureSharedState;
 use super::cluster::outcomes;
 use super::large::TortureTableActivity;
-use super::settings::{BULK_KEY_COUNT, BULK_VALUE_BYTES_MAX, CLUSTER_SETTLE_TIMEOUT};
+use super::settings::{BULK_KEY_COUNT, BULK_VALUE_BYTES_MAX, CLUSTER_SETTLE_TIMEOUT, ttl_key_count};
 use super::stats::Problem;
+use super::ttls::TortureTtlWriter;
 use crate::cli::random::random_stream;
 
 const TORTURE_BULK_WRITER_COUNT: u64 = 4;
@@ -34,10 +35,18 @@ const BULK_WRITER_USUAL_PAUSE_AND_BACKOFF: (Duration, Duration) =
 type ValueSeed = Option<u64>;
 
 /// All writers, between two cycles.
-pub(super) struct TortureBulkWriters(Vec<TortureBulkWriter>);
+pub(super) struct TortureBulkWriters {
+    writers: Vec<TortureBulkWriter>,
+    ttl_writer: TortureTtlWriter,
+    shared: Arc<TortureSharedState>,
+}
 
 /// The writers during a cycle.
-pub(super) struct RunningTortureBulkWriters(JoinSet<Result<TortureBulkWriter, Problem>>);
+pub(super) struct RunningTortureBulkWriters {
+    writers: JoinSet<Result<TortureBulkWriter, Problem>>,
+    ttl_writer: JoinSet<TortureTtlWriter>,
+    shared: Arc<TortureSharedState>,
+}
 
 struct TortureBulkWriter {
     clerk: Clerk,
@@ -66,6 +75,7 @@ impl TortureBulkWriters {
     pub(super) async fn load(
         clerk: &Clerk,
         seed: u64,
+        disk_quota: u64,
         shared: &Arc<TortureSharedState>,
     ) -> Result<Self, Problem> {
         let (slow_clerk, begun) = (clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT), Instant::now());
@@ -90,12 +100,18 @@ impl TortureBulkWriters {
             reads: 0,
             writes: 0,
         };
-        Ok(Self((0..TORTURE_BULK_WRITER_COUNT).map(writer).collect()))
+        let writers = (0..TORTURE_BULK_WRITER_COUNT).map(writer).collect();
+        let ttl_writer = TortureTtlWriter::load(clerk, seed, ttl_key_count(disk_quota)).await?;
+        Ok(Self { writers, ttl_writer, shared: shared.clone() })
     }
 
     /// Overwrites, deletes and reads until the clients are told to stop.
     pub(super) fn spawn_all(self) -> RunningTortureBulkWriters {
-        RunningTortureBulkWriters(self.0.into_iter().map(TortureBulkWriter::work).collect())
+        RunningTortureBulkWriters {
+            writers: self.writers.into_iter().map(TortureBulkWriter::work).collect(),
+            ttl_writer: JoinSet::from_iter([self.ttl_writer.work(self.shared.clone())]),
+            shared: self.shared,
+        }
     }
 
     /// Reads all keys of a healed cluster, and counts the cycle's operations.
@@ -103,7 +119,7 @@ impl TortureBulkWriters {
     /// # Errors
     /// A key is wrong, or cannot be read.
     pub(super) async fn audit(&mut self, usage: &mut TortureTableActivity) -> Result<(), Problem> {
-        for writer in &mut self.0 {
+        for writer in &mut self.writers {
             let (clerk, all) =
                 (writer.clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT), writer.model.numbers.clone());
             let read = writer.scan(&clerk, all).await?;
@@ -111,6 +127,7 @@ impl TortureBulkWriters {
             usage.bulk_reads += std::mem::take(&mut writer.reads);
             usage.bulk_writes += std::mem::take(&mut writer.writes);
         }
+        usage.ttl_reads += self.ttl_writer.audit().await?;
         Ok(())
     }
 }
@@ -120,10 +137,12 @@ impl RunningTortureBulkWriters {
     /// A read was wrong, or a write's outcome stayed unknown.
     pub(super) async fn join_all(mut self) -> Result<TortureBulkWriters, Problem> {
         let mut writers = Vec::new();
-        while let Some(ended) = self.0.join_next().await {
+        while let Some(ended) = self.writers.join_next().await {
             writers.push(ended.map_err(|error| format!("a client ended early: {error}"))??);
         }
-        Ok(TortureBulkWriters(writers))
+        let ttl_writer = self.ttl_writer.join_next().await.and_then(Result::ok);
+        let ttl_writer = ttl_writer.ok_or("the writer of TTLs ended early")?;
+        Ok(TortureBulkWriters { writers, ttl_writer, shared: self.shared })
     }
 }
 
@@ -266,11 +285,13 @@ fn bulk_key(number: u64) -> String {
     format!("bulk/{number:06}")
 }
 
-/// Half of the values lie in a table's blocks, and the others apart from them.
+/// Half of the values lie in a table's blocks, and the others apart from them. Some ranges of keys compress, to a half, a third or
+/// a quarter.
 fn bulk_value(number: u64, stamp: u64) -> Vec<u8> {
     let mut random = random_stream(stamp, number);
     let word_count = 1 + random.scaled_below(BULK_VALUE_BYTES_MAX / 8);
-    (0..word_count).flat_map(|_| random.draw().to_le_bytes()).collect()
+    let words = Vec::from_iter((0..word_count.div_ceil(1 + number / 500 % 4)).map(|_| random.draw()));
+    words.iter().cycle().take(word_count as usize).flat_map(|word| word.to_le_bytes()).collect()
 }
 
 #[cfg(test)]

@@ -79,6 +79,8 @@ pub(crate) struct TortureTableActivity {
     /// The reads of bulk keys that were checked, and the acknowledged writes.
     pub(crate) bulk_reads: u64,
     pub(crate) bulk_writes: u64,
+    /// The reads of keys with a TTL that were checked.
+    pub(crate) ttl_reads: u64,
     /// The tables that were damaged. Those that a node has reported; and those of them that it has replaced.
     pub(crate) damaged: u64,
     pub(crate) damage_found: u64,
@@ -121,6 +123,7 @@ impl TortureTableActivity {
             "mixed_cycles": self.mixed_cycles,
             "bulk_reads": self.bulk_reads,
             "bulk_writes": self.bulk_writes,
+            "ttl_reads": self.ttl_reads,
             "damaged": self.damaged,
             "damage_found": self.damage_found,
             "damage_repaired": self.damage_repaired,
@@ -142,6 +145,7 @@ impl fmt::Display for TortureTableActivity {
         writeln!(f, "tables      at least {}", counts.collect::<Vec<_>>().join(", "))?;
         let Self { mixed_cycles, bulk_reads, bulk_writes, damaged, damage_found, damage_repaired, .. } = self;
         writeln!(f, "            {damaged} damaged, {damage_found} found, {damage_repaired} repaired")?;
+        writeln!(f, "            {} checked reads of keys with a TTL", self.ttl_reads)?;
         writeln!(
             f,
             "            {bulk_writes} writes and {bulk_reads} checked reads of bulk keys; {mixed_cycles} cycles with a \

@@ -20,6 +20,7 @@ pub(crate) mod run;
 mod settings;
 pub(crate) mod stats;
 mod totals;
+mod ttls;
 mod workloads;
 
 use std::collections::BTreeSet;

@@ -146,7 +146,8 @@ impl TortureRun {
             status_line.show("making the map outgrow the nodes' memory");
             let clerk =
                 Clerk::connect(&addresses, &ConnectOptions::default()).map_err(|error| cannot(&error))?;
-            workload.bulk = Some(TortureBulkWriters::load(&clerk, seed, &self.shared).await?);
+            let disk_quota = self.parameters.disk_quota.unwrap_or(LARGE_MAP_DISK_QUOTA);
+            workload.bulk = Some(TortureBulkWriters::load(&clerk, seed, disk_quota, &self.shared).await?);
             self.report.stats.tables.sample_counters(nodes).await;
         }
         let ended = self.run_cycles(workload).await;

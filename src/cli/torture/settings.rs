@@ -33,6 +33,11 @@ pub(crate) const DISK_QUOTA: u64 = 64 << 20;
 pub(crate) const LARGE_MAP_DISK_QUOTA: u64 = 256 << 20;
 pub(crate) const LARGE_MAP_DISK_QUOTA_MIN: u64 = 56 << 20;
 
+/// With `--large`: the [keys with a TTL](super::ttls), from 1,000 on the smallest disk to 61,000 on the largest.
+pub(crate) const fn ttl_key_count(disk_quota: u64) -> u64 {
+    1_000 + 300 * (disk_quota.saturating_sub(LARGE_MAP_DISK_QUOTA_MIN) >> 20)
+}
+
 /// The file that uses up the quota of a node's data directory.
 pub(crate) const DISK_FILLER_FILE_NAME: &str = "ballast";
 /// The exit code of a node that starts on a full disk.
@@ -61,8 +66,9 @@ pub(crate) fn disk_bytes_max(map_bytes: u64) -> u64 {
 }
 
 /// What the bulk adds to that bound: tables of up to twice its size, their merge, and a transfer or quarantined tables.
-pub(crate) const BULK_DATA_EXTRA_DISK_BYTES_MAX: u64 =
-    5 * BULK_KEY_COUNT * (BULK_VALUE_BYTES_MAX / 2 + SNAPSHOT_OVERHEAD_PER_PAIR);
+pub(crate) const BULK_DATA_EXTRA_DISK_BYTES_MAX: u64 = 5
+    * (BULK_KEY_COUNT * (BULK_VALUE_BYTES_MAX / 2 + SNAPSHOT_OVERHEAD_PER_PAIR)
+        + ttl_key_count(LARGE_MAP_DISK_QUOTA) * SNAPSHOT_OVERHEAD_PER_PAIR);
 
 /// The bound on a node's peak memory: several times the usual 40 MB.
 pub(crate) const NODE_PEAK_MEMORY_BYTES_MAX: u64 = 128 << 20;
