@@ -6,7 +6,7 @@ use std::path::Path;
 use raftmap::blocking::Map;
 use raftmap::{Keys, OpenOptions};
 
-use super::history::{KEYS, Pairs, WriteHistory, key_name};
+use super::history::{KEYS, Pairs, TTL_UNIT, WriteHistory, key_name, ttl_of};
 use crate::ledger::BlockLogPosition;
 use crate::tools;
 
@@ -48,6 +48,11 @@ fn read_all_pairs(map: &Map) -> Result<Pairs, Box<dyn Error>> {
                 got.version
             )
             .into());
+        }
+        let left = map.get_with_ttl([&name])?.pop().flatten().and_then(|found| found.left);
+        let units = |ttl: std::time::Duration| ttl.as_secs().div_ceil(TTL_UNIT.as_secs());
+        if left.map(units) != ttl_of(&got.value).map(units) {
+            return Err(format!("{name} has the TTL {left:?}, which its write did not set").into());
         }
         found.insert(key, (got.version, got.value));
     }

@@ -4,12 +4,15 @@
 //! left them: one with every write that was acknowledged, and none that was not sent yet.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap::storage::random::SplitMix64;
 use serde::{Deserialize, Serialize};
 
 use crate::ledger::BlockLogPosition;
 
+pub(super) const TTL_UNIT: Duration = Duration::from_secs(365 * 86_400);
 pub(super) const WRITERS: usize = 4;
 /// Keys of all writers. Key `n` belongs to writer `n % WRITERS`, so each table has keys of all.
 pub(super) const KEYS: usize = 1024;
@@ -39,7 +42,16 @@ pub(super) fn key_name(key: usize) -> String {
 /// The value that the `nth` write of a writer gives to `key`. No other write has the same value.
 pub(super) fn value(key: usize, nth: usize, length: usize) -> Bytes {
     let stamp = format!("{key}@{nth} ");
-    stamp.repeat(1 + length / stamp.len()).into()
+    let mut random = SplitMix64((nth * KEYS + key) as u64);
+    // Three quarters of the keys have values that do not compress.
+    let mut byte = || if key < KEYS / 4 { b'.' } else { random.draw() as u8 };
+    stamp.bytes().chain((0..length).map(|_| byte())).collect()
+}
+
+/// The TTL that a value is stored with. None ends during a run.
+pub(super) fn ttl_of(value: &[u8]) -> Option<Duration> {
+    let years = value.len() as u32 % 3;
+    (years > 0).then(|| years * TTL_UNIT)
 }
 
 impl WriteHistory {

@@ -8,7 +8,7 @@ use raftmap::storage::random::SplitMix64;
 use raftmap::{Clerk, Node, OpenOptions, Transaction};
 
 use super::files::{self, TableChanges};
-use super::history::{KEYS, RecordedWrite, WRITERS, WriteHistory, key_name, value};
+use super::history::{KEYS, RecordedWrite, WRITERS, WriteHistory, key_name, ttl_of, value};
 use crate::block_log;
 use crate::error::{Result, ScriptError, SetupContext};
 use crate::ledger::BlockLogPosition;
@@ -152,13 +152,17 @@ impl Writer {
             .map(|(key, length)| (key_name(*key), length.map(|length| value(*key, nth, length))))
             .collect();
         match steps.as_slice() {
-            [(key, Some(value))] => self.map.put(key, value).await,
+            [(key, Some(value))] if ttl_of(value).is_none() => self.map.put(key, value).await,
             [(key, None)] => self.map.delete(key).await.map(|_| 0),
             _ => {
-                let add = |transaction: Transaction, (key, value): &(String, Option<_>)| match value {
-                    Some(value) => transaction.put(key, value),
-                    None => transaction.delete(key),
-                };
+                let add =
+                    |transaction: Transaction, (key, value): &(String, Option<bytes::Bytes>)| match value {
+                        Some(value) => match ttl_of(value) {
+                            Some(ttl) => transaction.put_for(key, value, ttl),
+                            None => transaction.put(key, value),
+                        },
+                        None => transaction.delete(key),
+                    };
                 self.map.apply(steps.iter().fold(Transaction::new(), add)).await
             }
         }
