@@ -106,6 +106,11 @@ class Redis:
         return line
 
 
+def noise(length: int) -> bytes:
+    """A value that does not compress, and needs no escape in JSON."""
+    return os.urandom(length // 2 + 1).hex().encode()[:length]
+
+
 def spread(values, digits=2):
     """The median, with the least and the greatest."""
     return "{1:,.{0}f} ({2:,.{0}f} to {3:,.{0}f})".format(digits, statistics.median(values), min(values), max(values))

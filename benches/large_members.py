@@ -15,7 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any, Self
 
-from common import PORT, etcd_member
+from common import PORT, etcd_member, noise
 from large import VALUE_BYTES, Result
 from limited import Failed, Process, drop_cached, group
 
@@ -203,11 +203,11 @@ class Raftmap(Members):
             self.put_all(b"key", range(max(0, stored - 2 * self.options.clients), pairs), VALUE_BYTES)
 
     def put_all(self, prefix: bytes, numbers: range, value_bytes: int) -> None:
-        line = b'{"key":"%s-%%012d","value":"%s"}\n' % (prefix, b"x" * value_bytes)
+        line = b'{"key":"%s-%%012d","value":"%%s"}\n' % prefix
         with self.client("import", "-", "--partial", timeout="60s") as client:
             assert client.child.stdin
             with suppress(BrokenPipeError):
-                client.child.stdin.writelines(line % number for number in numbers)
+                client.child.stdin.writelines(line % (number, noise(value_bytes)) for number in numbers)
             if told := client.child.communicate()[1] * bool(client.child.returncode):
                 raise Failed(f"the import failed: {told.decode()[-500:]}")
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from common import Cluster, lines
+from common import Cluster, lines, noise
 
 MAGIC = b"RAFTSNP"
 POLL_SECONDS = 0.05
@@ -23,8 +23,8 @@ START_WAIT_SECONDS = 60
 def fill(cluster: Cluster, pairs: int, prefix: bytes = b"key-") -> None:
     """Imports numbered keys, by default those of `bench`, in no order."""
     command = cluster.command("import", "-", "--partial", "--timeout", "60s")
-    line = b'{"key":"' + prefix + b'%012d","value":"' + b"x" * 256 + b'"}\n'
-    text = b"".join(line % (number * 2_654_435_761 % pairs) for number in range(pairs))
+    line = b'{"key":"' + prefix + b'%012d","value":"%s"}\n'
+    text = b"".join(line % (number * 2_654_435_761 % pairs, noise(256)) for number in range(pairs))
     subprocess.run(command, input=text, stdout=subprocess.DEVNULL, check=True)
 
 

@@ -63,7 +63,8 @@ impl Lmdb {
 
 impl Engine for Lmdb {
     fn open(dir: &Path) -> Result<Self> {
-        let (path, mut lmdb, mut dbi) = (CString::new(dir.as_os_str().as_bytes())?, Self { env: null_mut(), dbi: 0 }, 0);
+        let (path, mut lmdb, mut dbi) =
+            (CString::new(dir.as_os_str().as_bytes())?, Self { env: null_mut(), dbi: 0 }, 0);
         check(unsafe { mdb_env_create(&mut lmdb.env) })?;
         check(unsafe { mdb_env_set_mapsize(lmdb.env, 4 << 30) })?;
         check(unsafe { mdb_env_open(lmdb.env, path.as_ptr(), 0, 0o600) })?;
@@ -78,19 +79,24 @@ impl Engine for Lmdb {
 
     fn load(&self, mut keys: impl Iterator<Item = Key>, value: &[u8]) -> Result<()> {
         self.transaction(0, |txn| {
-            keys.try_for_each(|key| check(unsafe { mdb_put(txn, self.dbi, &mut key[..].into(), &mut value.into(), 0) }))
+            keys.try_for_each(|key| {
+                check(unsafe { mdb_put(txn, self.dbi, &mut key[..].into(), &mut value.into(), 0) })
+            })
         })
     }
 
     fn get(&self, key: &Key) -> Result<usize> {
         let mut value = Val::from(&[][..]);
-        self.transaction(MDB_RDONLY, |txn| check(unsafe { mdb_get(txn, self.dbi, &mut key[..].into(), &mut value) }))?;
+        self.transaction(MDB_RDONLY, |txn| {
+            check(unsafe { mdb_get(txn, self.dbi, &mut key[..].into(), &mut value) })
+        })?;
         Ok(value.size)
     }
 
     fn scan(&self, from: &Key, limit: usize) -> Result<usize> {
         self.transaction(MDB_RDONLY, |txn| {
-            let (mut cursor, mut key, mut value, mut bytes) = (null_mut(), from[..].into(), Val::from(&[][..]), 0);
+            let (mut cursor, mut key, mut value, mut bytes) =
+                (null_mut(), from[..].into(), Val::from(&[][..]), 0);
             check(unsafe { mdb_cursor_open(txn, self.dbi, &mut cursor) })?;
             for op in std::iter::once(MDB_SET_RANGE).chain(std::iter::repeat(MDB_NEXT)).take(limit) {
                 match unsafe { mdb_cursor_get(cursor, &mut key, &mut value, op) } {

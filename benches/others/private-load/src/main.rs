@@ -16,7 +16,15 @@ type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>
 type Key = [u8; 16];
 type Figures = Vec<(&'static str, f64)>;
 
-const VALUE: [u8; 256] = [b'x'; 256];
+/// It does not compress by itself.
+const VALUE: [u8; 256] = {
+    let (mut value, mut at) = ([0; 256], 0);
+    while at < value.len() {
+        value[at] = (at * 167) as u8;
+        at += 1;
+    }
+    value
+};
 const PAIRS: u64 = 100_000;
 
 /// A durable ordered map. Dropping it closes it.
@@ -44,7 +52,8 @@ fn main() -> Result<()> {
         "lmdb" => run::<lmdb::Lmdb>(dir.as_ref(), load)?,
         other => return Err(format!("unknown engine {other}").into()),
     };
-    let fields: Vec<String> = figures.iter().map(|(name, figure)| format!("\"{name}\":{figure:.2}")).collect();
+    let fields: Vec<String> =
+        figures.iter().map(|(name, figure)| format!("\"{name}\":{figure:.2}")).collect();
     println!("{{{}}}", fields.join(","));
     Ok(())
 }
@@ -74,7 +83,10 @@ fn read(engine: &impl Engine) -> Result<Figures> {
     let one = mean_ns(2, get)?;
     let two = std::thread::scope(|scope| {
         let other = scope.spawn(|| mean_ns(3, get));
-        Ok::<_, Box<dyn std::error::Error + Send + Sync>>([mean_ns(4, get)?, other.join().map_err(|_| "panic")??])
+        Ok::<_, Box<dyn std::error::Error + Send + Sync>>([
+            mean_ns(4, get)?,
+            other.join().map_err(|_| "panic")??,
+        ])
     })?;
     let whole = mean_ns(5, |_| expect(engine.scan(&key(0), usize::MAX)?, PAIRS as usize))?;
     let ten = mean_ns(6, |from| expect(engine.scan(from, 10)?, 10))?;
@@ -154,7 +166,11 @@ fn mean_ns(seed: u64, call: impl Fn(&Key) -> Result<()>) -> Result<f64> {
 }
 
 fn expect(bytes: usize, values: usize) -> Result<()> {
-    if bytes == values * VALUE.len() { Ok(()) } else { Err(format!("{bytes} bytes for {values} values").into()) }
+    if bytes == values * VALUE.len() {
+        Ok(())
+    } else {
+        Err(format!("{bytes} bytes for {values} values").into())
+    }
 }
 
 fn key(mut number: u64) -> Key {

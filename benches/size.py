@@ -1,0 +1,135 @@
+#!/usr/bin/env python3
+"""TTLs on disk, compression and deletes, beside redb, fjall and release 0.4.0. docs/benchmarks.md has the method.
+
+Needs Linux, the right to make a memory cgroup, 12 GB of disk, and `apt-cache` for the documents.
+Prints each figure's median, least and greatest value. Progress goes to stderr."""
+
+import argparse
+import json
+import shutil
+import statistics
+import subprocess
+import sys
+import tempfile
+from collections import defaultdict
+from email.parser import HeaderParser
+from pathlib import Path
+
+from large import CRATE, REPOSITORY, TARGET, build, program, some_of
+from limited import Process, drop_cached, group, parent_group
+
+ROWS = ("sessions", "documents", "delete_all", "heads", "cost")
+RELEASE_COMMIT = "aaeb39ba"
+RELEASE_MANIFEST = """[package]
+name = "size-release"
+edition = "2024"
+
+[[example]]
+name = "size-release"
+path = {source}
+
+[dependencies]
+raftmap = {{ path = "raftmap", default-features = false }}
+fjall = "3"
+redb = "5"
+rustix = {{ version = "1.1", features = ["time"] }}
+tokio = {{ version = "1", features = ["rt", "sync", "time"] }}
+
+[workspace]
+exclude = ["raftmap"]
+"""
+
+
+def build_release() -> None:
+    """Builds the source of `size-load` against the library of release 0.4.0."""
+    crate = TARGET / f"size-release-{RELEASE_COMMIT}"
+    if not (crate / "Cargo.toml").exists():
+        (crate / "raftmap").mkdir(parents=True, exist_ok=True)
+        archive = subprocess.check_output(["git", "-C", REPOSITORY, "archive", RELEASE_COMMIT])
+        subprocess.run(["tar", "-x", "-C", crate / "raftmap"], input=archive, check=True)
+    source = json.dumps(str(CRATE / "src/large/size.rs"))
+    (crate / "Cargo.toml").write_text(RELEASE_MANIFEST.format(source=source))
+    build(crate, "size-release")
+
+
+def write_documents(path: Path) -> None:
+    """The system's package descriptions as JSON, to be indexed by section and by maintainer."""
+    with path.open("w") as file:
+        for text in subprocess.check_output(["apt-cache", "dumpavail"], text=True).strip().split("\n\n"):
+            fields = dict(HeaderParser().parsestr(text))
+            indexed = [" ".join(fields.get(name, "").split()) for name in ("Package", "Section", "Maintainer")]
+            print(*indexed, json.dumps(fields, separators=(",", ":")), sep="\t", file=file)
+
+
+class Run:
+    """The directories, and what was measured on them."""
+
+    def __init__(self, options: argparse.Namespace, work: Path) -> None:
+        self.options, self.work = options, work
+        self.figures: dict[tuple[str, str, str], list[float]] = defaultdict(list)
+
+    def phase(self, label: str, phase: str, *arguments: object, memory: int = 512 << 20) -> None:
+        """`label` is an engine, `plain` for raftmap without TTLs, or `0.4.0`."""
+        engine = label if label in ("redb", "fjall") else "raftmap"
+        command = program("size-release" if label == "0.4.0" else "size-load")
+        with (
+            group(self.options.cgroup, memory) as path,
+            Process(path, 3_600, command, engine, self.work / label, phase, *arguments) as process,
+        ):
+            figures = process.line()
+            if phase.startswith("load"):
+                used = process.used()
+                figures |= {"seconds": used["seconds"], "resident_mib": used["resident"] / (1 << 20)}
+        drop_cached(self.work / label)
+        print(label, phase, json.dumps(figures), file=sys.stderr)
+        for name, figure in figures.items():
+            self.figures[phase, name, label].append(figure)
+
+    def sessions(self) -> None:
+        keys = self.options.keys
+        for label, phase in (("raftmap", "load-ttl"), ("plain", "load-plain"), ("redb", "load-ttl")):
+            self.phase(label, phase, keys)
+        for phase, other in (("first-read", "plain"), ("put_for", "redb"), ("touch", "redb")):
+            for label in ("raftmap", other) * self.options.rounds:
+                self.phase(label, phase, keys)
+        for label in ("raftmap", "plain", "redb"):
+            shutil.rmtree(self.work / label)
+
+    def on_new_directories(self, labels: tuple[str, ...], phase: str, *arguments: object) -> None:
+        for label in labels:
+            self.phase(label, phase, *arguments, memory=4 << 30)
+            shutil.rmtree(self.work / label)
+
+    def measure(self, row: str) -> None:
+        if row == "sessions":
+            self.sessions()
+        elif row == "documents":
+            write_documents(self.work / "documents")
+            self.on_new_directories(("raftmap", "0.4.0", "fjall"), row, 0, self.work / "documents")
+        else:
+            count = {"delete_all": 1_000_000, "heads": 4_000, "cost": 300_000}[row]
+            self.on_new_directories(("raftmap", "0.4.0") * self.options.rounds, row, count)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rows", type=some_of(ROWS), default=ROWS, help=f"what to measure [{','.join(ROWS)}]")
+    parser.add_argument("--keys", type=int, default=20_000_000, help="of the sessions [20000000]")
+    parser.add_argument("--rounds", type=int, default=3, help="of each timed row [3]")
+    parser.add_argument("--dir", type=Path, default=".", help="where the work directory is made [.]")
+    parser.add_argument("--cgroup", type=Path, help="the cgroup below which the groups are made")
+    options = parser.parse_args()
+    options.cgroup = options.cgroup or parent_group()
+    build(CRATE, "size-load")
+    build_release()
+    with tempfile.TemporaryDirectory(dir=options.dir) as work:
+        run = Run(options, Path(work))
+        for row in options.rows:
+            run.measure(row)
+    for (phase, name, label), values in sorted(run.figures.items()):
+        spread = f"{min(values):.2f} to {max(values):.2f}"
+        print(f"{phase:11} {name:19} {label:8} {statistics.median(values):12.2f}  ({spread})")
+
+
+if __name__ == "__main__":
+    main()
