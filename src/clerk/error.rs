@@ -369,7 +369,8 @@ fn quota_message(used: u64, quota: u64, set_by: Option<QuotaSource>) -> String {
     let memory = match set_by {
         Some(QuotaSource::Ttls) => {
             return format!(
-                "{usage} by TTLs, which stay in memory: delete keys that have one, wait until they expire, or add memory"
+                "{usage} by TTLs, which stay in memory below cluster version 5: run all members with release 0.5.0 or later and \
+                 without `max_protocol`, delete keys that have one, or add memory"
             );
         }
         Some(source @ QuotaSource::Merge { .. }) => {

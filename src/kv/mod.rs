@@ -67,8 +67,8 @@ pub use self::store::tree::KEYS_PER_PREFETCH_MAX;
 pub(crate) use self::store::ttl::{EXPIRY_TIME_BYTES, map_key_length, queue_key_of};
 pub use self::transaction::{
     AbortReason, Aborted, CONDITIONS_MAX, Condition, NARROW_TRANSACTION_PARTS_MAX,
-    PAIRS_COUNTED_OR_CLEARED_MAX, STEPS_MAX, Transact, Transacted, Transaction, TransactionLimitError,
-    TransactionWriteStep,
+    PAIRS_COUNTED_OR_CLEARED_MAX, PAIRS_COUNTED_PER_TRANSACTION_MAX, STEPS_MAX, Transact, Transacted,
+    Transaction, TransactionLimitError, TransactionWriteStep,
 };
 pub(crate) use self::transaction::{add_to_decimal, pushed_key, pushed_keys_range, ttl_as_millis};
 pub use crate::codec::CodecError;

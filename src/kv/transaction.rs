@@ -21,7 +21,7 @@ pub const NARROW_TRANSACTION_PARTS_MAX: usize = 1_024;
 /// The maximum number of pairs that one condition counts, and that all steps of a transaction clear in total.
 pub const PAIRS_COUNTED_OR_CLEARED_MAX: u32 = 1_024;
 /// The maximum number of pairs that all conditions of a transaction count in total.
-const PAIRS_COUNTED_PER_TRANSACTION_MAX: u64 = 4_096;
+pub const PAIRS_COUNTED_PER_TRANSACTION_MAX: u64 = 4_096;
 /// The most bytes that the encoding adds to the keys and the value of a part. A count has two tags, a byte, two lengths, two
 /// bounds and a version.
 const CONDITION_OR_STEP_OVERHEAD_BYTES: usize = 3 + 2 * 9 + 2 * 5 + 9;

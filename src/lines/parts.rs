@@ -61,6 +61,14 @@ pub struct ConditionOrStepInputLine {
     pub ttl: Option<Duration>,
 }
 
+impl ConditionOrStepInputLine {
+    /// Whether it is a condition, and no step.
+    pub fn is_condition(&self) -> bool {
+        use TransactionConditionOrStep::{At, Holds, Present};
+        matches!(self.part, At(_) | Present | Holds(_))
+    }
+}
+
 /// A line's JSON fields, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -149,13 +157,14 @@ impl UnvalidatedTransactionLine {
 /// Reads a transaction, one condition or step per line. Empty lines are skipped.
 ///
 /// # Errors
-/// [`LineError`] names the first invalid line. There may be at most `parts_max` parts, with [`TRANSACTION_INPUT_BYTES_MAX`] bytes
-/// in total.
+/// [`LineError`] names the first invalid line. There may be at most `each_max` conditions and as many steps, with
+/// [`TRANSACTION_INPUT_BYTES_MAX`] bytes in total.
 pub fn read_transaction_lines(
     mut input: impl BufRead,
-    parts_max: usize,
+    each_max: usize,
 ) -> Result<Vec<ConditionOrStepInputLine>, LineError> {
     let (mut lines, mut bytes, mut number, mut length) = (Vec::new(), Vec::new(), 0, 0);
+    let (mut conditions, mut steps) = (0, 0);
     loop {
         number += 1;
         let wrong = |reason| LineError { line: number, reason };
@@ -166,12 +175,14 @@ pub fn read_transaction_lines(
         if text.trim_ascii().is_empty() {
             continue;
         }
-        if lines.len() == parts_max {
+        let line = parse_transaction_line(number, text).map_err(wrong)?;
+        let count = if line.is_condition() { &mut conditions } else { &mut steps };
+        *count += 1;
+        if *count > each_max {
             return Err(wrong(format!(
-                "is one too many: a transaction has {parts_max} conditions and steps at most"
+                "is one too many: a transaction has {each_max} conditions and {each_max} steps at most"
             )));
         }
-        let line = parse_transaction_line(number, text).map_err(wrong)?;
         length += line.key.len() + line.part.value().len();
         if length > TRANSACTION_INPUT_BYTES_MAX {
             return Err(wrong(format!(

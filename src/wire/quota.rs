@@ -111,7 +111,7 @@ impl fmt::Display for QuotaSource {
                 write!(f, "the room for a merge of the tables on the disk of node {id}")
             }
             Self::Merge { id: None, .. } => f.write_str("the room for a merge of the tables on the disk"),
-            Self::Ttls => f.write_str("the memory for TTLs, which the sizes are of"),
+            Self::Ttls => f.write_str("the memory for TTLs below cluster version 5"),
             Self::Member { id, memory } => write!(f, "the memory of node {id} ({} MiB)", memory >> 20),
             Self::Process { memory } => write!(f, "the memory that the map may use ({} MiB)", memory >> 20),
         }

@@ -12,11 +12,11 @@ use crate::cli::args::files;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::OutputStyle;
 
-/// Maximum number of conditions and steps together.
-const CONDITIONS_AND_STEPS_MAX: usize = 2 * 4_096;
+/// Maximum number of conditions, and of steps.
+const CONDITIONS_OR_STEPS_MAX: usize = 4_096;
 
 const TRANSACT_HELP: &str = "\
-FILE has one condition or step per line. The steps are applied atomically, and only if all conditions are met:
+FILE has one condition or step per line: up to 4,096 of each, within about 1 MiB. The steps are applied atomically, and only if all conditions are met:
   {\"when\":\"at\",\"key\":\"stock\",\"version\":7}      the key has this version
   {\"when\":\"absent\",\"key\":\"order/1\"}            also `present`
   {\"when\":\"holds\",\"key\":\"state\",\"value\":\"open\"}
@@ -50,13 +50,13 @@ impl TransactArgs {
         let refused = |what: String| CliFailure::usage(format!("{}: {what}", self.file.display()));
         let input = files::open_text_file(&self.file)
             .map_err(|error| refused(format!("cannot be opened: {error}")))?;
-        let lines = parts::read_transaction_lines(input, CONDITIONS_AND_STEPS_MAX)
+        let lines = parts::read_transaction_lines(input, CONDITIONS_OR_STEPS_MAX)
             .map_err(|error| refused(error.to_string()))?;
         if lines.is_empty() {
             return Err(refused("has no condition and no step".into()));
         }
         let (conditions, steps): (Vec<ConditionOrStepInputLine>, Vec<ConditionOrStepInputLine>) =
-            lines.into_iter().partition(is_transaction_condition);
+            lines.into_iter().partition(ConditionOrStepInputLine::is_condition);
         let condition_lines: Vec<usize> = conditions.iter().map(|line| line.line).collect();
         let returns_number = steps.iter().any(|line| {
             matches!(line.part, TransactionConditionOrStep::Add(_) | TransactionConditionOrStep::Clear)
@@ -104,15 +104,6 @@ impl TransactArgs {
             }
         }
     }
-}
-
-fn is_transaction_condition(line: &ConditionOrStepInputLine) -> bool {
-    matches!(
-        line.part,
-        TransactionConditionOrStep::At(_)
-            | TransactionConditionOrStep::Present
-            | TransactionConditionOrStep::Holds(_)
-    )
 }
 
 fn add_line_to_transaction(

@@ -61,7 +61,7 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
             snapshots.push(position);
         } else if temporary::is_leftover_temp_file(fs, dir, &name, node.disk) {
             unfinished.push(name);
-        } else if !names::is_reserved_name(&name) {
+        } else if !names::is_reserved_name(&name) && name != names::RESTORE_MARKER_FILE {
             tracing::warn!(dir = %dir.display(), name, "unknown file ignored");
         }
     }

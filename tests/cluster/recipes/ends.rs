@@ -68,6 +68,8 @@ async fn an_attempt_takes_hundreds_of_heads_one_at_a_time() {
     });
     taken.await.unwrap();
     assert_eq!(map.len().await.unwrap(), 4_800);
+    let all = map.transact(|t| async move { t.last(Keys::prefix("q/"), usize::MAX).await }).await;
+    assert!(matches!(&all, Err(Error::TooLarge(why)) if why.contains("`last`")), "{all:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

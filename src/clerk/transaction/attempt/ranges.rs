@@ -8,8 +8,8 @@ use super::Attempt;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::unexpected_response;
 use crate::kv::{
-    Condition, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Page, Pair, PrefixableKeys, Scan, SelectResult,
-    SelectTarget, Versioned,
+    Condition, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, PAIRS_COUNTED_PER_TRANSACTION_MAX, Page, Pair,
+    PrefixableKeys, Scan, SelectResult, SelectTarget, Versioned,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -77,6 +77,12 @@ impl Attempt {
         // The attempt's own deletes shorten a page, and the next one is then longer.
         let mut passed = 0;
         while let Some(keys) = unread.filter(|_| pairs.len() < count) {
+            if pairs.len() + passed >= PAIRS_COUNTED_PER_TRANSACTION_MAX as usize {
+                return Err(Error::TooLarge(format!(
+                    "an attempt cannot read more than {PAIRS_COUNTED_PER_TRANSACTION_MAX} pairs of ranges: ask `first` or `last` for \
+                     fewer"
+                )));
+            }
             let limit =
                 (count - pairs.len()).saturating_add(passed).min(PAIRS_COUNTED_OR_CLEARED_MAX as usize);
             let scan = Scan { keys: keys.clone(), after: None, limit: limit as u32 };

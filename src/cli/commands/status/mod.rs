@@ -24,7 +24,7 @@ in the leader's log that are not yet on this node's disk, and `free` is the spac
 stopping writes, and what a membership change is waiting for; `raftmap member list` has details.
 
 Members whose map is larger than their memory get a second table. `memory` is resident, and holds the latest `changes`, the block \
-`cache` and the `TTLs`. Merges give `superseded` bytes back, so `spare` counts them with the free space. Hits, cold reads and merges \
+`cache` and, below cluster version 5, the `TTLs`. Merges give `superseded` bytes back, so `spare` counts them with the free space. Hits, cold reads and merges \
 are counted since the member's start. `scrub` is how much of the tables the current search for damage has read.
 
 Exit codes: 0 at least one server responded, 1 the servers have different cluster ids, 2 no usable identity, 4 no server \

@@ -59,7 +59,7 @@ fn table_status_warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
     });
     let ttls = (ttl_bytes > ttl_limit_bytes / 5 * 4).then(|| {
         format!(
-            "TTLs take {} of the {} that its memory has for them, beyond which new ones are refused until all members are upgraded",
+            "TTLs take {} of the {} that its memory has for them, beyond which new ones are refused below cluster version 5",
             format_bytes(ttl_bytes),
             format_bytes(ttl_limit_bytes)
         )
@@ -78,7 +78,7 @@ fn table_status_cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<S
         format!("{} of {}", known(memory.resident_bytes), known(memory.limit_bytes)),
         format_bytes(tables.tree_bytes),
         format_bytes(tables.cache_bytes),
-        format_bytes(tables.ttl_bytes),
+        if tables.ttl_bytes == 0 { "-".into() } else { format_bytes(tables.ttl_bytes) },
         tables.count.to_string(),
         format_bytes(tables.bytes),
         format_bytes(tables.superseded_bytes),

@@ -9,7 +9,7 @@ use raftmap::errors::StartError;
 use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::results::Event;
 use raftmap::{Error, Keys, Node, NodeOptions, OpenOptions};
-use support::{DEADLINE, free_address, node_config, within_deadline};
+use support::{DEADLINE, free_address, node_config, noise, within_deadline};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -24,7 +24,10 @@ fn a_private_map_is_loaded_past_its_memory_backed_up_and_restored() {
     let map = open(&path("map"), OpenOptions::new().memory(1 << 20).max_raft_state(8 << 20)).unwrap();
     let node = map.node().unwrap();
     assert_eq!(node.metrics().unwrap().tables(), None);
-    assert_eq!(map.load((0..8).map(|number| (format!("row/{number}"), vec![number; 32 << 10]))).unwrap(), 8);
+    assert_eq!(
+        map.load((0..8_u8).map(|number| (format!("row/{number}"), noise(number, 32 << 10)))).unwrap(),
+        8
+    );
     map.compact().unwrap();
     let metrics = node.metrics().unwrap();
     assert!(metrics.tables().unwrap().bytes > 8 * (32 << 10));
@@ -35,7 +38,7 @@ fn a_private_map_is_loaded_past_its_memory_backed_up_and_restored() {
     assert_eq!(map.backup(path("backup")).unwrap().pairs, 8);
     restore::look(&[path("backup")]).unwrap().restore_alone(path("copy"), AcceptLostWrites).unwrap();
     let copy = open(&path("copy"), OpenOptions::new()).unwrap();
-    assert_eq!(copy.get("row/7").unwrap().unwrap().value, vec![7; 32 << 10]);
+    assert_eq!(copy.get("row/7").unwrap().unwrap().value, noise(7_u8, 32 << 10));
 }
 
 #[test]
