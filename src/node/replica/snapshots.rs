@@ -36,6 +36,9 @@ pub(super) struct SnapshotState {
     retry_ticks: u32,
     /// The last snapshot found no room on the disk, so the log cannot be compacted.
     no_space: bool,
+    /// Ticks until all that found the disk full have seen the space of the files that the latest snapshot has replaced. They
+    /// stand still while the next one is written.
+    freed_ticks: u32,
 }
 
 /// Bytes of log between two snapshots from which on members stagger them. Less log means small snapshots, which delay nothing.
@@ -43,6 +46,8 @@ const SNAPSHOT_STAGGER_LOG_BYTES_MIN: u64 = 1 << 20;
 
 /// Ticks between a failed snapshot and the next try.
 const SNAPSHOT_RETRY_TICKS: u32 = 100;
+/// Within this many ticks the replaced files are unlinked, and the log and a snapshot have tried again after a lack of space.
+const FREED_TICKS: u32 = 2 * SNAPSHOT_RETRY_TICKS;
 
 impl SnapshotState {
     pub(super) fn new(latest: Option<SnapshotId>) -> Self {
@@ -51,6 +56,14 @@ impl SnapshotState {
 
     pub(super) fn tick(&mut self) {
         self.retry_ticks = self.retry_ticks.saturating_sub(1);
+        if !self.is_writing() {
+            self.freed_ticks = self.freed_ticks.saturating_sub(1);
+        }
+    }
+
+    /// Whether a snapshot is about to replace the previous one and its log, or has done so a moment ago.
+    pub(super) fn is_returning_space(&self) -> bool {
+        self.is_writing() && !self.no_space || self.freed_ticks > 0
     }
 
     /// Whether no retry waits for ticks.
@@ -376,6 +389,7 @@ impl Replica {
                     return;
                 }
                 self.snapshot.latest = Some(snapshot);
+                self.snapshot.freed_ticks = FREED_TICKS;
                 self.tables.on_snapshot_written();
                 self.update_log_bound();
                 // Without a bound the log is never compacted: the snapshot is only for other members to catch up.

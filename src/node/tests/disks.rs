@@ -1,6 +1,7 @@
 //! Disks that are full, and disks that hang.
 
 use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::types::SnapshotId;
 
 use super::members::{bootstrapped_cluster, cluster_with_log_bound};
 use super::*;
@@ -146,6 +147,28 @@ fn a_full_disk_triggers_an_early_snapshot_to_free_a_segment() {
     assert!(cluster.nodes[0].1.jobs.is_empty());
     cluster.step(0, ReplicaInput::NoSpace(true));
     assert!(matches!(cluster.nodes[0].1.jobs.as_slice(), [BackgroundJob::WriteSnapshot { .. }]));
+}
+
+/// Two snapshots and the log between them may fill a small disk for a moment.
+#[test]
+fn a_write_waits_for_the_space_that_a_snapshot_returns() {
+    let mut cluster = TestCluster::new(1, Limits::default(), Some(4_000));
+    let session = cluster.open_session(0);
+    for sequence in 1..=10 {
+        cluster.call(0, append_request(session, sequence, "0123456789")).expect("there is room");
+    }
+    cluster.step(0, ReplicaInput::NoSpace(true));
+    cluster.run_ticks(500);
+    let write = append_request(session, 11, "0123456789");
+    assert_eq!(cluster.call(0, write.clone()), Err(Refusal::Busy), "the snapshot is being written");
+
+    let Some(BackgroundJob::WriteSnapshot { image, .. }) = cluster.nodes[0].1.jobs.pop() else { panic!() };
+    let snapshot = SnapshotId { position: image.applied(), length: 200, digest: [0; 32] };
+    cluster.step(0, ReplicaInput::SnapshotWritten(Ok(snapshot)));
+    assert_eq!(cluster.call(0, write.clone()), Err(Refusal::Busy), "the old files are being unlinked");
+
+    cluster.run_ticks(200);
+    assert_eq!(cluster.call(0, write), Err(Refusal::NoSpace), "the disk has stayed full");
 }
 
 fn no_space_error() -> SnapshotError {

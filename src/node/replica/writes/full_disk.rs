@@ -12,9 +12,10 @@ use crate::wire::client::{Refusal, Response, response_for_outcome};
 const WRITE_CANCELLATIONS_ON_FULL_DISK_MAX: u32 = 4_096;
 
 impl Replica {
-    /// A write waits for the space that a merge has only borrowed.
+    /// A write waits for the space that a merge or a snapshot has only borrowed.
     pub(super) fn full_disk_refusal(&self) -> Refusal {
-        if self.tables.is_returning_space() { Refusal::Busy } else { Refusal::NoSpace }
+        let is_passing = self.tables.is_returning_space() || self.snapshot.is_returning_space();
+        if is_passing { Refusal::Busy } else { Refusal::NoSpace }
     }
 
     /// Answers a retry from its session's cached reply, if there is one. Returns whether there was.

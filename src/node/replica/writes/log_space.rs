@@ -20,7 +20,7 @@ impl Replica {
         let capacity_bytes = free.saturating_sub(least) / 2;
         if capacity_bytes < raftmap_storage::types::frame_len(payload_len as u64) {
             sometimes!("a write was refused because no segment would fit");
-            return Err(Refusal::NoSpace);
+            return Err(self.full_disk_refusal());
         }
         self.raft.set_preallocated_bytes(Some(capacity_bytes), false);
         Ok(())
