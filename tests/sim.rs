@@ -179,6 +179,18 @@ fn worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disk
     assert!(tally.worlds < VERSION_5_WORLDS || missed.is_empty(), "never met: {missed:?}");
 }
 
+/// Worlds of every kind, in which most clients run in the process of a node.
+#[test]
+fn worlds_with_stamped_reads_keep_all_invariants() {
+    const WORLDS: u64 = 24;
+    let setup = |nth: u64| Setup::draw(raftmap_sim::stamps::LAST_SEED_BEFORE_STAMPS + 1 + nth);
+    let tally = run_seeds("worlds_with_stamped_reads_keep_all_invariants", WORLDS, setup);
+    tally.print();
+    let usual = ["a stamp confirmed a read", "a stamped read took a round"];
+    let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
+    assert!(tally.worlds < WORLDS || missed.is_empty(), "never met: {missed:?}");
+}
+
 /// In order: a leader's limit on its trailing log falls; a flush that waits for room keeps merged tables open; a member
 /// crashes after it has dropped its tables; a slow leader's merge fills its disk for a moment; a log keeps the bound of a
 /// disk that was full at its start; each stream ends after the log that follows it is gone; a joiner

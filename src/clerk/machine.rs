@@ -545,6 +545,9 @@ impl ClientMachine {
     fn request_body_for(&mut self, id: CallId) -> Option<RequestBody> {
         match &self.calls.get(id)?.kind {
             CallKind::Write { .. } => self.write_request_body(id),
+            CallKind::Read { query, stamp: Some(stamp), .. } => {
+                Some(RequestBody::StampedRead { stamp: *stamp, query: query.clone() })
+            }
             CallKind::Read { query, .. } => Some(RequestBody::Read(query.clone())),
             CallKind::ReadAt { query, at_least, .. } => {
                 Some(RequestBody::ReadAt { at_least: *at_least, query: query.clone() })

@@ -169,10 +169,7 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn read_index(&self) -> Result<u64> {
-        match self
-            .run_call(|machine, now, deadline| machine.start_read(now, deadline, Query::Len, Reads::Newest))
-            .await?
-        {
+        match self.ask_server(Query::Len, Reads::Newest).await? {
             ResponseBody::Len { index, .. } => Ok(index.0),
             other => Err(unexpected_response(&other)),
         }
@@ -232,13 +229,16 @@ impl Clerk {
         });
         let mut answer = match lent {
             Some(answer) => answer,
-            None => {
-                self.run_call(|machine, now, deadline| machine.start_read(now, deadline, query, reads))
-                    .await?
-            }
+            None => self.ask_server(query, reads).await?,
         };
         self.strip_prefix(&mut answer);
         Ok(answer)
+    }
+
+    async fn ask_server(&self, query: Query, reads: Reads) -> Result<ResponseBody> {
+        let stamp = self.shared.borrower.read_stamp();
+        self.run_call(|machine, now, deadline| machine.start_stamped_read(now, deadline, query, reads, stamp))
+            .await
     }
 
     /// The lent map, to be read in place of a read snapshot within the range of `scan`.

@@ -22,7 +22,7 @@ use super::tables::memory::{MapUsage, ProcessShare};
 use crate::clerk::machine::MapLentForInProcessReads;
 use crate::kv::{SnapshotImage, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
-use crate::raft::{BatchNumber, Incarnation, Outbound, SoftState};
+use crate::raft::{BatchNumber, Incarnation, Outbound, ReadStamp, SoftState};
 use crate::wire::client::Response;
 use crate::wire::handshake::PeerNote;
 use crate::wire::members::NodeInfo;
@@ -141,6 +141,8 @@ pub trait ReplicaEffects {
     /// Lends the map to the in-process client, in place of any earlier loan. `None` withdraws it: no read that begins afterwards
     /// may see it.
     fn lend_map(&mut self, lent: Option<MapLentForInProcessReads>);
+    /// Gives the in-process client the stamp for its reads. `None` withdraws it: no read that begins afterwards may carry it.
+    fn publish_read_stamp(&mut self, stamp: Option<ReadStamp>);
     /// Starts a background job.
     fn start_job(&mut self, job: BackgroundJob);
     /// Lets the snapshot or the merge that is being written pause once, in favour of the log.

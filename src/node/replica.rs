@@ -71,7 +71,7 @@ use crate::node::stop::StopReason;
 use crate::node::tables::sizes::TableSizeLimits;
 use crate::node::tables::{Tables, TablesConfig};
 use crate::node::transfers::Transfers;
-use crate::raft::{FollowerLogRegression, Raft, RoleKind, SoftState};
+use crate::raft::{FollowerLogRegression, Raft, ReadStamp, RoleKind, SoftState};
 use crate::wire::client::Refusal;
 
 /// A replica's own settings.
@@ -137,6 +137,8 @@ pub struct Replica {
     read_snapshots: ReadSnapshots,
     /// `Some` while the map is lent.
     map_loan: Option<LentMapState>,
+    /// The stamp that the in-process client has.
+    read_stamp: Option<ReadStamp>,
     member_requests: MemberListRequests,
     voter_limits: VoterLimits,
     admission: Admission,
@@ -217,6 +219,7 @@ impl Replica {
             watches,
             read_snapshots: ReadSnapshots::new(config.read_snapshots),
             map_loan: None,
+            read_stamp: None,
             member_requests: MemberListRequests::default(),
             voter_limits: VoterLimits::new(config.tables),
             admission: Admission::default(),

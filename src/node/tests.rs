@@ -29,7 +29,7 @@ use crate::raft::entry::{BootstrapEntry, no_op_payload};
 use crate::raft::membership::configuration::{Address, Configuration, WILDCARD_DISK_ID};
 use crate::raft::{
     BatchNumber, Incarnation, Message, MessageBody, NodeRunId, Outbound, PersistedRaftState, Raft,
-    RaftConfig, RoleKind, SoftState,
+    RaftConfig, ReadStamp, RoleKind, SoftState,
 };
 use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
 use crate::wire::handshake::PeerNote;
@@ -46,6 +46,7 @@ mod private;
 mod quota;
 mod rounds;
 mod snapshots;
+mod stamps;
 mod tables;
 mod tolerance;
 mod turns;
@@ -71,6 +72,7 @@ pub(super) struct RecordingHost {
     /// How often it has let a snapshot pause.
     pauses: u32,
     memory: Option<u64>,
+    stamp: Option<ReadStamp>,
     /// Notes that have not arrived yet.
     notes: Vec<(NodeId, PeerNote)>,
     wall_ms: Option<u64>,
@@ -103,6 +105,10 @@ impl ReplicaEffects for RecordingHost {
 
     fn start_job(&mut self, job: BackgroundJob) {
         self.jobs.push(job);
+    }
+
+    fn publish_read_stamp(&mut self, stamp: Option<ReadStamp>) {
+        self.stamp = stamp;
     }
 
     fn request_snapshot_or_merge_pause(&mut self) {

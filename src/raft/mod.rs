@@ -39,6 +39,7 @@ mod quorum;
 pub mod ready;
 mod repair;
 mod role;
+mod stamp;
 mod startup_check;
 mod status;
 #[cfg(test)]
@@ -65,6 +66,7 @@ pub use self::ready::{
     StaleDirectoryReport,
 };
 pub use self::role::tolerance::{ToleratedVoterFailures, VoterLivenessCheck};
+pub use self::stamp::ReadStamp;
 pub use self::startup_check::greeting::Greeting;
 pub use self::startup_check::remembered::{DetectedDataLoss, NodeRunId, RememberedPeerProgress};
 pub use self::status::{PeerReplicationState, PeerStatus, RaftStatus};

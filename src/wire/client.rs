@@ -25,6 +25,7 @@ use crate::kv::{
     Reply, Scan, SelectResult, SessionId, Transact, Transacted, Versioned, WRITES_PER_BATCH_MAX,
     WatchRequest, WatchResponse, Write, WriteBatch, WriteOperation,
 };
+pub use crate::raft::ReadStamp;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 
 /// Maximum size of a request in bytes: the largest key and value that any limits allow, plus overhead.
@@ -82,7 +83,8 @@ impl Request {
             RequestBody::Read(query)
             | RequestBody::Stale(query)
             | RequestBody::ReadAt { query, .. }
-            | RequestBody::ReadAtLeader { query, .. } => query.memory_bytes(),
+            | RequestBody::ReadAtLeader { query, .. }
+            | RequestBody::StampedRead { query, .. } => query.memory_bytes(),
             RequestBody::Turn(request) => request.memory_bytes(),
             RequestBody::Transact(Transact { transaction, .. }) => transaction.memory_bytes(),
             RequestBody::Open
@@ -172,6 +174,13 @@ pub enum RequestBody {
     },
     /// Takes or ends a turn on some keys.
     Turn(Box<TransactionTurnRequest>),
+    /// A [`RequestBody::Read`] from a follower's own client. Only a server of client protocol 5 reads it.
+    StampedRead {
+        /// The follower's stamp at a moment after the call began.
+        stamp: ReadStamp,
+        /// The query.
+        query: Query,
+    },
 }
 
 impl RequestBody {
@@ -179,6 +188,7 @@ impl RequestBody {
     pub fn needs_release_0_5(&self) -> bool {
         match self {
             Self::Transact(transact) => transact.transaction.is_wide(),
+            Self::StampedRead { .. } => true,
             Self::Read(query)
             | Self::Stale(query)
             | Self::ReadAt { query, .. }

@@ -286,6 +286,18 @@ fn write_batches_and_their_responses_have_their_golden_bytes() {
 }
 
 #[test]
+fn a_stamped_read_has_its_golden_bytes() {
+    use raftmap_storage::types::{DiskId, NodeId, Term};
+
+    let voter = crate::raft::Incarnation { id: NodeId(2), disk: DiskId([0xd1; 16]) };
+    let stamp = crate::raft::ReadStamp { voter, term: Term(7) };
+    check_request(
+        RequestBody::StampedRead { stamp, query: Query::Len },
+        "051602d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d10702",
+    );
+}
+
+#[test]
 fn turn_requests_and_responses_have_their_golden_bytes() {
     use super::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
     use crate::kv::{Keys, SelectedKey, Transact, Transaction};

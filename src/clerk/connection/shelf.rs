@@ -1,4 +1,4 @@
-//! Where the in-process node puts its lent map, and how its client reads there. A read takes no lock, and writes to no cache line
+//! Where the in-process node puts its lent map and its read stamp, and how its client reads there. A read takes no lock, and writes to no cache line
 //! that another reader uses.
 
 use std::panic::RefUnwindSafe;
@@ -10,6 +10,7 @@ use arc_swap::ArcSwapOption;
 use raftmap_storage::types::Index;
 
 use crate::clerk::machine::{ClientMachine, MapLentForInProcessReads, ReadFreshnessFloor, Reads};
+use crate::wire::client::ReadStamp;
 
 /// The counters of reads. Threads take them in turn, and share one only beyond this many.
 const READ_COUNTER_STRIPES: usize = 16;
@@ -18,6 +19,7 @@ const READ_COUNTER_STRIPES: usize = 16;
 #[derive(Debug, Default)]
 pub(crate) struct LentMapCell {
     loan: ArcSwapOption<LentMapWithStartTime>,
+    stamp: ArcSwapOption<ReadStamp>,
     is_closed: AtomicBool,
     reads: [ReadCounterStripe; READ_COUNTER_STRIPES],
 }
@@ -41,7 +43,12 @@ impl LentMapCell {
         self.loan.store(lent.map(|lent| Arc::new(LentMapWithStartTime { lent, since: Instant::now() })));
     }
 
-    /// Ends all loans, also one that the replica is about to make. Call it before the data directory is unlocked: another node
+    /// Replaces the read stamp. `None` withdraws it.
+    pub(crate) fn set_read_stamp(&self, stamp: Option<ReadStamp>) {
+        self.stamp.store(stamp.map(Arc::new));
+    }
+
+    /// Ends all loans and stamps, also one that the replica is about to make. Call it before the data directory is unlocked: another node
     /// may then acknowledge newer writes.
     pub(crate) fn end_all_loans(&self) {
         self.is_closed.store(true, Ordering::SeqCst);
@@ -108,6 +115,13 @@ impl LentMapReader {
                 copy.store(value, Ordering::Release);
             }
         }
+    }
+
+    /// The stamp for a read that has begun.
+    pub(in crate::clerk) fn read_stamp(&self) -> Option<ReadStamp> {
+        let shelf = self.shelf.get()?;
+        let stamp = *shelf.stamp.load().as_deref()?;
+        (!shelf.is_closed.load(Ordering::SeqCst)).then_some(stamp)
     }
 
     /// The client's count of cluster changes, if it is final.

@@ -12,7 +12,7 @@ use super::id_map::IdMap;
 use super::{CallId, CallOutcome, NO_DEADLINE, ServerId};
 use crate::kv::RequestId;
 use crate::kv::{Command, SessionId, Transaction};
-use crate::wire::client::{Query, RequestBody, ResponseBody};
+use crate::wire::client::{Query, ReadStamp, RequestBody, ResponseBody};
 use crate::wire::members::AdminRequest;
 use crate::wire::turn::{self, TransactionTurnId, TransactionTurnRequest};
 
@@ -25,6 +25,7 @@ pub(super) enum CallKind {
     Read {
         query: Query,
         begun: Duration,
+        stamp: Option<ReadStamp>,
     },
     /// A read from any member that has applied the log up to `at_least`.
     ReadAt {

@@ -262,7 +262,8 @@ impl ClientMachine {
 pub(super) fn as_linearizable_read(ask: RequestBody) -> RequestBody {
     if let RequestBody::Stale(query)
     | RequestBody::ReadAt { query, .. }
-    | RequestBody::ReadAtLeader { query, .. } = ask
+    | RequestBody::ReadAtLeader { query, .. }
+    | RequestBody::StampedRead { query, .. } = ask
     {
         RequestBody::Read(query)
     } else {

@@ -9,7 +9,7 @@ use raftmap_storage::types::Index;
 use super::calls::{CallKind, CallState, ClientCall, FirstServerChoice};
 use super::{CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::kv::MirrorLoadProgress;
-use crate::wire::client::{Query, ResponseBody};
+use crate::wire::client::{Query, ReadStamp, ResponseBody};
 
 /// The longest that a stale read searches for such a server (an election takes less), and at most half the call's remaining time.
 const FRESH_SERVER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -18,8 +18,8 @@ const FRESH_SERVER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reads {
-    /// Linearizable: sees every write that was acknowledged before the read began. Served by the leader, after a round of
-    /// heartbeats that confirms its leadership.
+    /// Linearizable: sees every write that was acknowledged before the read began. Served by the leader, once a quorum
+    /// has confirmed its leadership.
     #[default]
     Newest,
     /// Read-your-writes: sees nothing older than this client has written or read. The nearest up-to-date member serves it.
@@ -34,6 +34,18 @@ pub enum Reads {
 impl ClientMachine {
     /// Starts a read.
     pub fn start_read(&mut self, now: Duration, deadline: Duration, query: Query, reads: Reads) -> CallId {
+        self.start_stamped_read(now, deadline, query, reads, None)
+    }
+
+    /// Starts a read with the stamp that the in-process node has had at a moment since the call began. Retries keep it.
+    pub fn start_stamped_read(
+        &mut self,
+        now: Duration,
+        deadline: Duration,
+        query: Query,
+        reads: Reads,
+        stamp: Option<ReadStamp>,
+    ) -> CallId {
         let is_within = |age| self.read_floor().is_fresher_than(age, now);
         let kind = match (&query, reads) {
             // A watch or mirror continues from its own index. The leader is the first to know of a change.
@@ -49,8 +61,8 @@ impl ClientMachine {
             (Query::Snapshot(request), _) if request.id().is_some() => {
                 CallKind::ReadAt { at_least: Index(0), query, first: FirstServerChoice::Leader }
             }
-            (_, Reads::Newest) => CallKind::Read { query, begun: now },
-            (_, Reads::Within(age)) if !is_within(age) => CallKind::Read { query, begun: now },
+            (_, Reads::Newest) => CallKind::Read { query, begun: now, stamp },
+            (_, Reads::Within(age)) if !is_within(age) => CallKind::Read { query, begun: now, stamp },
             (_, Reads::Own | Reads::Within(_)) | (Query::WatchRequest(_), Reads::Any) => {
                 CallKind::ReadAt { query, at_least: self.seen, first: FirstServerChoice::Nearest }
             }

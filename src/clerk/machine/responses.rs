@@ -114,7 +114,7 @@ impl ClientMachine {
                     self.back_off(id);
                 }
                 CallKind::ReadAt { query, .. } => {
-                    call.kind = CallKind::Read { query: query.clone(), begun: self.now };
+                    call.kind = CallKind::Read { query: query.clone(), begun: self.now, stamp: None };
                     self.calls.set_state(id, CallState::Ready);
                 }
                 CallKind::Write { .. }

@@ -65,6 +65,11 @@ impl ClientMachine {
     ) -> (RequestBody, bool) {
         match (ask, self.servers.supports_release_0_4_requests(server)) {
             (RequestBody::ReadAtLeader { query, .. }, false) => (RequestBody::Read(query), false),
+            (RequestBody::StampedRead { query, .. }, has_turns)
+                if !self.servers.supports_release_0_5_requests(server) =>
+            {
+                (RequestBody::Read(query), has_turns)
+            }
             other => other,
         }
     }

@@ -30,7 +30,7 @@ use crate::node::start::memory;
 use crate::node::stop::StopReason;
 use crate::node::tables::memory::MapUsage;
 use crate::raft::membership::configuration::{Address, Configuration};
-use crate::raft::{BatchNumber, Outbound, SoftState};
+use crate::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
 use crate::wire::client::Response;
 use crate::wire::footprint::{DISK_FREE_GAUGE, RESIDENT_MEMORY_GAUGE};
 use crate::wire::handshake::PeerNote;
@@ -98,6 +98,10 @@ impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
 
     fn lend_map(&mut self, lent: Option<MapLentForInProcessReads>) {
         self.shared.shelf.set_lent_map(lent);
+    }
+
+    fn publish_read_stamp(&mut self, stamp: Option<ReadStamp>) {
+        self.shared.shelf.set_read_stamp(stamp);
     }
 
     fn start_job(&mut self, job: BackgroundJob) {

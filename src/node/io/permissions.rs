@@ -74,7 +74,8 @@ impl ClientPermissions {
             RequestBody::Read(query)
             | RequestBody::Stale(query)
             | RequestBody::ReadAt { query, .. }
-            | RequestBody::ReadAtLeader { query, .. } => {
+            | RequestBody::ReadAtLeader { query, .. }
+            | RequestBody::StampedRead { query, .. } => {
                 limited.map_or(Ok(()), |limited| limited.check_query(query))
             }
             // A digest would confirm a guess of the other keys.

@@ -89,6 +89,7 @@ impl Replica {
             }
             ReplicaInput::Stop => {
                 self.withdraw_lent_map(host);
+                self.withdraw_read_stamp(host);
                 self.membership.fsync_commit_mark_at_shutdown(&self.raft, host);
                 self.compaction.refuse_all(host);
                 for Requester { client, id } in

@@ -219,6 +219,12 @@ impl PendingRequests {
         }
     }
 
+    /// A read that needs no round waits for `index` to be applied.
+    pub fn queue_confirmed_read(&mut self, index: Index, read: ReadWaiter) {
+        self.count_read(&read);
+        self.confirmed_reads.entry(index).or_default().push(read);
+    }
+
     /// Queues a read that is served from whatever this node has applied.
     pub fn queue_local_read_as_ready(&mut self, read: ReadWaiter) {
         self.count_read(&read);

@@ -3,6 +3,7 @@
 pub(super) mod cold_reads;
 pub(super) mod lending;
 mod parked;
+mod stamps;
 pub(super) mod watches;
 
 use std::time::Duration;
@@ -95,12 +96,16 @@ impl Replica {
         let is_current = self.soft_state.role == RoleKind::Leader
             && applied.term == self.soft_state.term
             && applied.index >= at_least;
-        let serves = self.membership.leader_not_serving_yet_reason(&self.raft).is_none()
-            && !self.awaits_startup_session_and_key_cleanup();
-        match is_current && serves && !self.pending.is_full_of_reads() {
+        match is_current && self.serves_as_leader() && !self.pending.is_full_of_reads() {
             true => self.pending.queue_local_read_as_ready(read),
             false => self.queue_linearizable_read(read, host),
         }
+    }
+
+    /// Whether nothing but the Raft core could keep this node from serving reads as a leader.
+    fn serves_as_leader(&self) -> bool {
+        self.membership.leader_not_serving_yet_reason(&self.raft).is_none()
+            && !self.awaits_startup_session_and_key_cleanup()
     }
 
     /// Whether this node's map belongs to a cluster: its log is not empty, `init` is not still in progress, and it is

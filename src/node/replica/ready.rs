@@ -35,7 +35,14 @@ impl Replica {
         now: Duration,
         host: &mut impl ReplicaHost,
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
-        self.process_ready_work(now, host).inspect_err(|_| self.withdraw_lent_map(host))
+        let outcome = self.process_ready_work(now, host);
+        if outcome.is_ok() {
+            self.update_read_stamp(host);
+        } else {
+            self.withdraw_lent_map(host);
+            self.withdraw_read_stamp(host);
+        }
+        outcome
     }
 
     fn process_ready_work(
@@ -94,6 +101,7 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
         self.withdraw_lent_map_if_outdated(host);
+        self.update_read_stamp(host);
         if let Some(LeaderLacksCommittedEntries { leader, committed, shown }) = ready.contradiction {
             let why = format!(
                 "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: some \

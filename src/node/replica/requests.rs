@@ -42,6 +42,7 @@ impl Replica {
             | RequestBody::Read(_)
             | RequestBody::ReadAt { .. }
             | RequestBody::ReadAtLeader { .. }
+            | RequestBody::StampedRead { .. }
             | RequestBody::Stale(_)
             | RequestBody::Image { .. } => Some(self.not_serving_refusal()),
             RequestBody::Digest => Some(Refusal::Busy),
@@ -97,6 +98,7 @@ impl Replica {
             | RequestBody::Stale(query)
             | RequestBody::ReadAt { query, .. }
             | RequestBody::ReadAtLeader { query, .. }
+            | RequestBody::StampedRead { query, .. }
                 if query.longest_key_len() > KEY_BYTES_MAX as usize =>
             {
                 let what = format!(
@@ -106,6 +108,9 @@ impl Replica {
                 return host.reply(client, Response { id, body: Err(Refusal::TooLarge { what }) });
             }
             RequestBody::Read(query) => return self.handle_linearizable_read(read(query), host),
+            RequestBody::StampedRead { stamp, query } => {
+                return self.handle_stamped_read(stamp, read(query), host);
+            }
             RequestBody::ReadAt { at_least, query } => {
                 return self.read_locally_if_applied_else_linearizably(at_least, read(query), host);
             }

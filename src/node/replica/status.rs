@@ -21,6 +21,8 @@ pub(super) struct ReplicaCounters {
     pub(super) turn_commits: u64,
     /// Queries that a job has read from tables.
     pub(super) cold_reads: u64,
+    /// Reads that their stamp has confirmed.
+    pub(super) stamped_reads: u64,
     whole_maps_received: u64,
     changes_received: u64,
     snapshot_bytes_received: u64,
@@ -57,7 +59,8 @@ impl ReplicaCounters {
             RequestBody::Read(query)
             | RequestBody::Stale(query)
             | RequestBody::ReadAt { query, .. }
-            | RequestBody::ReadAtLeader { query, .. } => match query {
+            | RequestBody::ReadAtLeader { query, .. }
+            | RequestBody::StampedRead { query, .. } => match query {
                 Query::WatchRequest(_) | Query::Entry { .. } => &mut self.watches,
                 Query::Get { .. } | Query::Scan(_) | Query::Len | Query::Select(_) | Query::Snapshot(_) => {
                     &mut self.reads
@@ -149,6 +152,7 @@ impl Replica {
             ("node_write_batches", self.counters.write_batches),
             ("node_span_transactions", self.counters.span_transactions),
             ("node_turn_commits", self.counters.turn_commits),
+            ("node_stamped_reads", self.counters.stamped_reads),
             ("node_asked_write", self.counters.writes),
             ("node_asked_transaction", self.counters.transactions),
             ("node_asked_read", self.counters.reads + host.lent_map_read_count()),

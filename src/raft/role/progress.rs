@@ -234,6 +234,11 @@ impl FollowerProgress {
         }
     }
 
+    /// Whether the follower has responded from this disk, and its answer to a read round would count.
+    pub(in crate::raft) fn counts_for_reads(&self, disk: DiskId) -> bool {
+        self.ack_trust == AckTrust::Trusted && self.responding_disk_id() == Some(disk)
+    }
+
     /// Whether the follower has answered `round` with a working disk, and holds the log up to `index`.
     pub(in crate::raft) fn has_confirmed_round_and_index(&self, round: u64, index: Index) -> bool {
         self.round >= round && !self.stuck && !self.reconnected && self.index_counted_for_commit() >= index

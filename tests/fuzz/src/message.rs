@@ -98,6 +98,7 @@ fn read(kind: u8, bytes: &[u8]) {
                     | RequestBody::Read(_)
                     | RequestBody::Stale(_)
                     | RequestBody::ReadAt { .. }
+                    | RequestBody::StampedRead { .. }
             ) {
                 50
             } else {

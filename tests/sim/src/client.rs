@@ -103,6 +103,7 @@ impl World {
         }
         let (now, load) = (self.now, self.setup.load.clone());
         let round = self.history.len() as u64 / APPENDS_PER_KEY;
+        let stamp = self.read_stamp_for(client_index);
         let client = &mut self.clients[client_index];
         client.tokens_issued += 1;
         let token = format!("{client_index}.{};", client.tokens_issued);
@@ -114,7 +115,13 @@ impl World {
         let (what, call) = if client.rng.chance_per_mille(load.reads_per_mille) {
             (
                 RecordedCallKind::Read,
-                client.machine.start_read(now, deadline, Query::Get { key: name }, Reads::Newest),
+                client.machine.start_stamped_read(
+                    now,
+                    deadline,
+                    Query::Get { key: name },
+                    Reads::Newest,
+                    stamp,
+                ),
             )
         } else {
             let version = self.versions.get(&key).copied().unwrap_or(0);
@@ -285,6 +292,9 @@ impl World {
         if matches!(&request.body, RequestBody::WriteBatch(batch) if batch.transaction_count() > 0) {
             assert!(self.is_since_0_4(connection.node), "a server of 0.3.0 cannot read {request:?}");
             self.trace.sometimes("a write batch held a transaction");
+        }
+        if matches!(request.body, RequestBody::StampedRead { .. }) {
+            assert!(self.is_since_0_4(connection.node), "a released server cannot read {request:?}");
         }
         if !takes_packs && client.is_multiple_of(2) {
             self.trace.sometimes("a batching client called a server older than 0.3.0");

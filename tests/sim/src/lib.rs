@@ -54,6 +54,7 @@ pub mod shrink;
 mod snapshot_reader;
 pub mod soak;
 pub mod speed;
+pub mod stamps;
 pub mod table_damage;
 pub mod table_jobs;
 pub mod tables;

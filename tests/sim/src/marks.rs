@@ -234,6 +234,8 @@ pub const RARE_MARKS: &[&str] = &[
     "a spare segment of an earlier run was unlinked",
     "a spare segment was retried after a full disk",
     "a stale directory caught up",
+    "a stamp confirmed a read",
+    "a stamped read took a round",
     "a start found a damaged table",
     "a stream from tables was resumed",
     "a table was unlinked",

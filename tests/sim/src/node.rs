@@ -23,7 +23,7 @@ use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::node::stop::StopReason;
 use raftmap::raft::membership::configuration::{Address, Configuration, WILDCARD_DISK_ID};
 use raftmap::raft::membership::request::JoinerWantedRole;
-use raftmap::raft::{BatchNumber, Incarnation, Outbound, SoftState};
+use raftmap::raft::{BatchNumber, Incarnation, Outbound, ReadStamp, SoftState};
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Batch, ClusterId, DiskId, Index, NodeId, Term};
 use raftmap::storage::{DataDirIdentity, RecoveredLog};
@@ -210,6 +210,8 @@ pub struct SimProcess {
     /// The index at which in-process readers read linearizably. Unlike `lent`, this field changes in the order of the replica's
     /// other effects.
     pub lent_linearizable_index: Option<Index>,
+    /// The stamp that an in-process client would copy into a read.
+    pub read_stamp: Option<ReadStamp>,
     /// The commit index up to which the invariants were checked.
     pub committed: Index,
     pub applied: Index,
@@ -255,6 +257,7 @@ pub enum Effect {
     Reclaim(raftmap::storage::SpaceReclaimStep),
     StaleDirectory(String),
     LendLinearizable(Option<Index>),
+    Stamp(Option<ReadStamp>),
 }
 
 /// Collects the replica's effects, each kind in order.
@@ -303,6 +306,10 @@ impl ReplicaEffects for EffectBuffer {
             lent.as_ref().and_then(crate::lent_maps::linearizable_read_index),
         ));
         self.lent = lent;
+    }
+
+    fn publish_read_stamp(&mut self, stamp: Option<ReadStamp>) {
+        self.others.push(Effect::Stamp(stamp));
     }
 
     fn start_job(&mut self, job: BackgroundJob) {
@@ -551,6 +558,7 @@ impl SimNode {
             last_checked_batch: 0,
             lent: None,
             lent_linearizable_index: None,
+            read_stamp: None,
             applied: opened.replica.map().applied_index(),
             replica: opened.replica,
             writer: SimLogWriter::new(opened.wal),

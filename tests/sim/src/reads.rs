@@ -60,6 +60,16 @@ impl ReadChecker {
         }
     }
 
+    /// The newest term that has had a leader.
+    pub fn newest_led_term(&self) -> Term {
+        self.newest_leader.0
+    }
+
+    /// The index of the last write that was acknowledged.
+    pub fn acknowledged(&self) -> Index {
+        self.acknowledged
+    }
+
     pub fn record_read_request(&mut self, now: Duration, connection: u64, id: u64) {
         let asked = PendingRead { received_at: now, acknowledged: self.acknowledged };
         self.pending.insert((connection, id), asked);

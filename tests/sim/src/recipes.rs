@@ -288,6 +288,7 @@ impl World {
         }
         self.check_lock_holders();
         let permits = self.lock_permits();
+        let stamp = self.read_stamp_for(client_index);
         let (client, sent) = (&mut self.clients[client_index], self.now);
         let deadline = sent + self.setup.load.deadline + Duration::from_millis(WATCH_WAIT_MS.into());
         let fills = recipe == Recipe::Cache && self.setup.tables.is_some() && client.rng.below(8) == 0;
@@ -299,7 +300,9 @@ impl World {
             client.recipes.draw_next_request(recipe, permits, &mut client.rng)
         };
         let call = match asked.clone() {
-            RecipeRequest::Read(query, reads) => client.machine.start_read(sent, deadline, query, reads),
+            RecipeRequest::Read(query, reads) => {
+                client.machine.start_stamped_read(sent, deadline, query, reads, stamp)
+            }
             RecipeRequest::Commit(transaction) => {
                 client.machine.start_transaction(sent, deadline, transaction)
             }

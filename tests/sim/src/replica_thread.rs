@@ -282,7 +282,11 @@ impl World {
         self.report_finished_probes(node_index);
         for effect in buffer.others.drain(..) {
             match effect {
-                Effect::Send(outbound) => self.send_peer_message(node_index, &outbound),
+                Effect::Send(outbound) => {
+                    self.check_stamp_is_withdrawn(node_index, &outbound);
+                    self.send_peer_message(node_index, &outbound);
+                }
+                Effect::Stamp(stamp) => self.set_read_stamp(node_index, stamp),
                 Effect::Reply(client, response) => self.send_client_response(node_index, client, response),
                 Effect::Start(job) => self.start_job(node_index, job),
                 Effect::SoftStateChanged(state) => self.on_soft_state_changed(node_index, state),
@@ -308,6 +312,7 @@ impl World {
                 }
             }
             self.check_lent_maps();
+            self.check_stamps();
         }
     }
 
