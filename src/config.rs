@@ -34,9 +34,10 @@ pub struct NodeConfig {
     /// The size limit of the Raft log in bytes, at least 1,000. Default 64 MiB; `None` disables compaction, and keeps the map in
     /// memory. The map is snapshotted by three quarters of the limit, and the log stays below twice the limit plus one entry of
     /// the largest size.
-    /// Members may have different limits: after an election a member may have to hold as much as another's limit allowed. If the
-    /// map is larger than the limit, [`NodeOptions::let_log_follow_map`](crate::NodeOptions::let_log_follow_map) makes writes
-    /// faster.
+    /// Members may have different limits: after an election a member may have to hold as much as another's limit allowed.
+    ///
+    /// The default limit [grows with the map](crate::NodeOptions::let_log_follow_map), which makes writes to a large one faster.
+    /// Any other is kept, and so is 64 MiB after [`NodeOptions::keep_log_bound`](crate::NodeOptions::keep_log_bound).
     pub max_raft_state: Option<u64>,
     /// Directory with `ca.pem`, `cert.pem`, `key.pem`. `None` uses the development identity, which works on loopback addresses
     /// only and can open any cluster's log.

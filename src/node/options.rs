@@ -9,7 +9,9 @@ use raftmap_storage::types::NodeId;
 use super::OpenOptions;
 use super::io::worker::ThreadStartPolicy;
 use super::replica::LogGrowthPolicy;
-use crate::config::{MEMBER_MEMORY_MIN, NodeConfig, PRIVATE_MAP_MEMORY_MIN, duration_to_ticks};
+use crate::config::{
+    MAX_RAFT_STATE_DEFAULT, MEMBER_MEMORY_MIN, NodeConfig, PRIVATE_MAP_MEMORY_MIN, duration_to_ticks,
+};
 use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::JoinerWantedRole;
@@ -121,6 +123,7 @@ impl NodeOptions {
 
     /// A node with these settings, and everything else at its default.
     pub fn of(config: NodeConfig) -> Self {
+        let has_default_bound = config.max_raft_state == Some(MAX_RAFT_STATE_DEFAULT);
         Self {
             config,
             named_peers: BTreeMap::new(),
@@ -131,7 +134,7 @@ impl NodeOptions {
             startup_wait: Duration::ZERO,
             wait_unit: None,
             max_protocol: Version::NEWEST,
-            log_growth: LogGrowthPolicy::Fixed,
+            log_growth: if has_default_bound { LogGrowthPolicy::WithinMap } else { LogGrowthPolicy::Fixed },
             memory: None,
             no_lead: false,
             scrub_period: DEFAULT_SCRUB_PERIOD,
@@ -185,9 +188,18 @@ impl NodeOptions {
 
     /// If the map is larger than twice [`NodeConfig::max_raft_state`], lets the log grow as large as the map, on a disk with room
     /// for both. Each snapshot writes all of a map in memory, so a large one is then written less often. A restart has more log to read.
+    ///
+    /// This is the default while that bound is at its default.
     #[must_use]
     pub fn let_log_follow_map(self) -> Self {
         Self { log_growth: LogGrowthPolicy::WithinMap, ..self }
+    }
+
+    /// Keeps the log within [`NodeConfig::max_raft_state`] however large the map is. Only a bound of 64 MiB needs this call: that
+    /// is the default, under which the log [follows the map](Self::let_log_follow_map).
+    #[must_use]
+    pub fn keep_log_bound(self) -> Self {
+        Self { log_growth: LogGrowthPolicy::Fixed, ..self }
     }
 
     /// What to do if the directory is damaged.
@@ -373,6 +385,16 @@ mod tests {
         let listed = options().peers([(3, address("a:1")), (4, address("b:1"))]);
         assert_eq!(advertised(listed.clone()), "b:1");
         assert_eq!(advertised(listed.advertise(address("c:1"))), "c:1");
+    }
+
+    #[test]
+    fn the_log_follows_the_map_unless_its_bound_was_set() {
+        let with_bound = |max_raft_state| NodeOptions::of(NodeConfig { max_raft_state, ..options().config });
+        assert_eq!(options().log_growth, LogGrowthPolicy::WithinMap);
+        assert_eq!(options().keep_log_bound().log_growth, LogGrowthPolicy::Fixed);
+        assert_eq!(with_bound(Some(32 << 20)).log_growth, LogGrowthPolicy::Fixed);
+        assert_eq!(with_bound(None).log_growth, LogGrowthPolicy::Fixed);
+        assert_eq!(with_bound(Some(32 << 20)).let_log_follow_map().log_growth, LogGrowthPolicy::WithinMap);
     }
 
     #[test]

@@ -280,8 +280,8 @@ impl ServeArgs {
             options = options
                 .peers(members::collect_addresses_by_id(self.peers.concat()).map_err(CliFailure::usage)?);
         }
-        if self.max_raft_state.is_none() {
-            options = options.let_log_follow_map();
+        if self.max_raft_state.is_some() {
+            options = options.keep_log_bound();
         }
         if let Some(address) = self.advertise {
             options = options.advertise(address);
