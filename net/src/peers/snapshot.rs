@@ -30,8 +30,8 @@ const SNAPSHOT_STREAM_PRIORITY: i32 = -1;
 const SNAPSHOT_SEND_READ_CHUNK_BYTES: u64 = 1024 * 1024;
 /// Bytes collected before the writer gets them.
 const SNAPSHOT_RECEIVE_CHUNK_BYTES: usize = 256 * 1024;
-/// Chunks that may wait for the writer.
-const QUEUED_CHUNKS_MAX: usize = 4;
+/// Chunks that may wait for the writer, which pauses for each sync.
+const QUEUED_CHUNKS_MAX: usize = 16;
 /// Largest announcement or reason, in bytes.
 const SNAPSHOT_CONTROL_FRAME_BYTES_MAX: usize = 64 * 1024;
 /// A snapshot this soon after another on the same connection is not rate limited: the log has outrun the first snapshot.
@@ -224,10 +224,13 @@ async fn send_body(
     mut throttle: Option<&mut SnapshotThrottle>,
     report: &mut Report,
 ) -> Result<(), SnapshotSendError> {
-    let (mut sent, mut piece) = (offset, Bytes::new());
+    let mut sent = offset;
+    let mut piece = Bytes::new();
+    let mut next_read = PieceRead::start(&body, offset);
     while sent < body.length() {
-        if piece.is_empty() {
-            piece = read_snapshot_chunk(&body, sent).await?;
+        if let Some(read) = next_read.take_if(|_| piece.is_empty()) {
+            piece = read.finish().await?;
+            next_read = PieceRead::start(&body, sent + piece.len() as u64);
         }
         let chunk = piece.split_to(piece.len().min(BYTES_BETWEEN_PAUSES));
         let length = chunk.len() as u64;
@@ -253,16 +256,32 @@ async fn send_body(
     send.finish().map_err(|error| SnapshotSendError::Lost(error.to_string()))
 }
 
-/// Reads the next piece of the body on a blocking thread, so that a slow disk does not stall the runtime.
-async fn read_snapshot_chunk(body: &Arc<dyn SnapshotBody>, offset: u64) -> Result<Bytes, SnapshotSendError> {
-    let (body, length) = (body.clone(), SNAPSHOT_SEND_READ_CHUNK_BYTES.min(body.length() - offset) as usize);
-    let read = tokio::task::spawn_blocking(move || body.read(offset, length));
-    match read.await.unwrap_or_else(|error| Err(error.to_string())) {
-        Ok(piece) if piece.len() == length => Ok(piece),
-        Ok(piece) => {
-            Err(SnapshotSendError::Lost(format!("{} bytes were read at {offset}, not {length}", piece.len())))
+/// The read of one piece of the body. It runs on a blocking thread while the piece before it is sent.
+struct PieceRead {
+    offset: u64,
+    length: usize,
+    thread: tokio::task::JoinHandle<Result<Bytes, String>>,
+}
+
+impl PieceRead {
+    /// `None` at the end of the body.
+    fn start(body: &Arc<dyn SnapshotBody>, offset: u64) -> Option<Self> {
+        let length = SNAPSHOT_SEND_READ_CHUNK_BYTES.min(body.length().saturating_sub(offset)) as usize;
+        let body = body.clone();
+        let read = move || body.read(offset, length);
+        (length > 0).then(|| Self { offset, length, thread: tokio::task::spawn_blocking(read) })
+    }
+
+    async fn finish(self) -> Result<Bytes, SnapshotSendError> {
+        let Self { offset, length, thread } = self;
+        match thread.await.unwrap_or_else(|error| Err(error.to_string())) {
+            Ok(piece) if piece.len() == length => Ok(piece),
+            Ok(piece) => Err(SnapshotSendError::Lost(format!(
+                "{} bytes were read at {offset}, not {length}",
+                piece.len()
+            ))),
+            Err(text) => Err(SnapshotSendError::Lost(text)),
         }
-        Err(text) => Err(SnapshotSendError::Lost(text)),
     }
 }
 
