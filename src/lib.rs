@@ -254,7 +254,7 @@ pub mod results {
     };
     #[doc(hidden)]
     pub use crate::compat::in_results::*;
-    pub use crate::kv::{Command, Page, Reply, Scan, WithTtl};
+    pub use crate::kv::{Command, Page, PairRef, Reply, Scan, WithTtl};
 }
 
 /// The finer settings of nodes and clients, and their defaults.

@@ -191,6 +191,18 @@ fn worlds_with_stamped_reads_keep_all_invariants() {
     assert!(tally.worlds < WORLDS || missed.is_empty(), "never met: {missed:?}");
 }
 
+#[test]
+fn worlds_with_a_page_cache_keep_all_invariants() {
+    const WORLDS: u64 = 12;
+    let setup = |nth: u64| Setup::draw(Setup::nth_seed_with_tables(1_200_000 + nth));
+    let tally = run_seeds("worlds_with_a_page_cache_keep_all_invariants", WORLDS, setup);
+    tally.print();
+    let usual =
+        ["a block was announced", "a block was read from the page cache in place", "cold reads shared a job"];
+    let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
+    assert!(tally.worlds < WORLDS || missed.is_empty(), "never met: {missed:?}");
+}
+
 /// In order: a leader's limit on its trailing log falls; a flush that waits for room keeps merged tables open; a member
 /// crashes after it has dropped its tables; a slow leader's merge fills its disk for a moment; a log keeps the bound of a
 /// disk that was full at its start; each stream ends after the log that follows it is gone; a joiner

@@ -1,8 +1,10 @@
 //! Read snapshots, and iterators over pairs and changes.
 
+use std::ops::ControlFlow;
 use std::time::Duration;
 
-use crate::results::{self, Event, Update, View};
+use crate::clerk::pairs::visit::{VisitStep, without_break};
+use crate::results::{self, Event, PairRef, Update, View};
 use crate::{Keys, Pair, Result, Versioned};
 
 wrapper! {
@@ -56,6 +58,44 @@ impl Pairs {
     /// Leaves all values empty: see [`Pairs::keys_only`](crate::Pairs::keys_only).
     pub fn keys_only(self) -> Self {
         Self { inner: self.inner.keys_only(), ..self }
+    }
+
+    /// Lends each remaining pair to `visit`, which is the fastest scan: see [`Pairs::visit`](results::Pairs::visit).
+    ///
+    /// ```
+    /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
+    /// let map = raftmap::blocking::Map::open(dir.path())?;
+    /// map.put_many([("file/a", "12345"), ("file/b", "678")])?;
+    /// let mut bytes = 0;
+    /// map.range(raftmap::Keys::prefix("file/")).visit(|pair| bytes += pair.value.len())?;
+    /// assert_eq!(bytes, 8);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As the iterator. The pairs before the error were visited.
+    pub fn visit(self, visit: impl FnMut(PairRef<'_>)) -> Result<()> {
+        self.try_visit(without_break(visit)).map(drop)
+    }
+
+    /// As [`visit`](Self::visit), until the closure breaks off. Returns the value with which it did.
+    ///
+    /// # Errors
+    /// As [`visit`](Self::visit).
+    pub fn try_visit<B>(mut self, mut visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>) -> Result<Option<B>> {
+        // The closure runs outside the runtime, so that it may make blocking calls itself.
+        loop {
+            match self.inner.visit_part(true, &mut visit) {
+                VisitStep::Continue => {}
+                VisitStep::End(result) => return Ok(result),
+                VisitStep::Fetch => {
+                    let Some(pair) = self.next().transpose()? else { return Ok(None) };
+                    if let ControlFlow::Break(result) = visit((&pair).into()) {
+                        return Ok(Some(result));
+                    }
+                }
+            }
+        }
     }
 }
 

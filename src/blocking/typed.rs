@@ -188,6 +188,17 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedSnapshot<K, V> {
     }
 }
 
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
+    /// Passes each remaining pair to `visit`: see [`TypedPairs::visit`](typed::TypedPairs::visit).
+    ///
+    /// # Errors
+    /// As the iterator. A pair that does not match the types ends the visit.
+    pub fn visit(self, visit: impl FnMut(K, V)) -> Result<()> {
+        let (inner, decode) = self.inner.into_untyped_visit(visit);
+        super::Pairs { inner, runtime: self.runtime }.try_visit(decode)?.map_or(Ok(()), Err)
+    }
+}
+
 impl<K: MapKey, V: Serialize + DeserializeOwned> Iterator for TypedPairs<K, V> {
     type Item = Result<(K, V)>;
 

@@ -14,7 +14,7 @@ pub(crate) mod fork;
 pub mod lease;
 pub mod machine;
 mod members;
-mod pairs;
+pub(crate) mod pairs;
 mod pending;
 mod prefix;
 mod quota;

@@ -1,5 +1,7 @@
 //! A stream of pairs that fetches its pages as they are needed.
 
+pub(crate) mod visit;
+
 use std::fmt;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -9,8 +11,8 @@ use futures_core::Stream;
 use super::error::{Error, Result};
 use super::{Clerk, Snapshot, unexpected_response};
 use crate::kv::{
-    ConditionalSelect, Keys, Page, Pair, ReadSnapshotResponse, ReadSnapshotSelection, SCAN_PAGE_PAIRS_MAX,
-    Scan, SelectResult, SelectTarget,
+    ConditionalSelect, Direction, Keys, Page, Pair, ReadSnapshotResponse, ReadSnapshotSelection,
+    SCAN_PAGE_PAIRS_MAX, Scan, SelectResult, SelectTarget,
 };
 use crate::wire::client::ResponseBody;
 
@@ -32,9 +34,8 @@ pub struct Pairs {
 
 #[derive(Clone)]
 pub(super) enum ScanPageSource {
-    Map(Clerk),
-    MapBack(Clerk),
-    Snapshot(Snapshot, fn(Scan) -> ReadSnapshotSelection),
+    Map(Clerk, Direction),
+    Snapshot(Snapshot, Direction),
 }
 
 impl Clerk {
@@ -54,7 +55,7 @@ impl Clerk {
     /// ```
     #[doc(alias("iter"))]
     pub fn pairs(&self, keys: Keys) -> Pairs {
-        Pairs::new(ScanPageSource::Map(self.with_one_cluster()), keys)
+        Pairs::new(ScanPageSource::Map(self.with_one_cluster(), Direction::Ascending), keys)
     }
 
     /// The same as [`pairs`](Self::pairs), under the name that it has on a [`Snapshot`].
@@ -74,7 +75,7 @@ impl Clerk {
     /// ```
     #[doc(alias("rev", "reverse", "last", "pairs_back"))]
     pub fn range_back(&self, keys: Keys) -> Pairs {
-        Pairs::new(ScanPageSource::MapBack(self.with_one_cluster()), keys)
+        Pairs::new(ScanPageSource::Map(self.with_one_cluster(), Direction::Descending), keys)
     }
 
     /// A page for its keys. A server of version 0.4.0 or earlier also sends their values.
@@ -160,17 +161,22 @@ impl Pairs {
 impl ScanPageSource {
     fn clerk(&self) -> &Clerk {
         match self {
-            Self::Map(clerk) | Self::MapBack(clerk) => clerk,
+            Self::Map(clerk, _) => clerk,
             Self::Snapshot(snapshot, _) => snapshot.clerk(),
         }
     }
 
     async fn fetch_page(self, scan: Scan, omits_values: bool) -> Result<Page> {
         match self {
-            Self::Map(clerk) if omits_values => clerk.scan_keys(scan).await,
-            Self::Map(clerk) => clerk.scan(scan).await,
-            Self::MapBack(clerk) => clerk.scan_back(scan).await,
-            Self::Snapshot(snapshot, read) => snapshot.read_page(read(scan)).await,
+            Self::Map(clerk, Direction::Ascending) if omits_values => clerk.scan_keys(scan).await,
+            Self::Map(clerk, Direction::Ascending) => clerk.scan(scan).await,
+            Self::Map(clerk, Direction::Descending) => clerk.scan_back(scan).await,
+            Self::Snapshot(snapshot, Direction::Ascending) => {
+                snapshot.read_page(ReadSnapshotSelection::Page(scan)).await
+            }
+            Self::Snapshot(snapshot, Direction::Descending) => {
+                snapshot.read_page(ReadSnapshotSelection::PageBack(scan)).await
+            }
         }
     }
 }

@@ -10,8 +10,8 @@ use super::pairs::{Pairs, ScanPageSource};
 use super::transaction::calls::{check_read_size, values_too_long_error};
 use super::{Clerk, Reads, copy_to_bytes, random_u64, unexpected_response};
 use crate::kv::{
-    Keys, Page, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection, Scan,
-    SelectedKey, Versioned,
+    Direction, Keys, Page, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection,
+    Scan, SelectedKey, Versioned,
 };
 use crate::wire::client::{Query, ResponseBody};
 
@@ -133,13 +133,13 @@ impl Snapshot {
 
     /// The pairs of a range in ascending key order, read page by page.
     pub fn range(&self, keys: Keys) -> Pairs {
-        Pairs::new(ScanPageSource::Snapshot(self.clone(), ReadSnapshotSelection::Page), keys)
+        Pairs::new(ScanPageSource::Snapshot(self.clone(), Direction::Ascending), keys)
     }
 
     /// The pairs of a range in descending key order, read page by page.
     #[doc(alias("rev", "reverse", "last"))]
     pub fn range_back(&self, keys: Keys) -> Pairs {
-        Pairs::new(ScanPageSource::Snapshot(self.clone(), ReadSnapshotSelection::PageBack), keys)
+        Pairs::new(ScanPageSource::Snapshot(self.clone(), Direction::Descending), keys)
     }
 
     /// The number of pairs in a range. The member counts them, 50,000 per request, and sends none.
@@ -158,6 +158,14 @@ impl Snapshot {
 
     pub(super) fn clerk(&self) -> &Clerk {
         &self.open.clerk
+    }
+
+    pub(super) fn id(&self) -> ReadSnapshotId {
+        self.open.id
+    }
+
+    pub(super) fn prefix(&self) -> &[u8] {
+        &self.prefix
     }
 
     pub(super) async fn read_page(&self, read: ReadSnapshotSelection) -> Result<Page> {

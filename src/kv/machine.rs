@@ -16,6 +16,7 @@ use super::limits::Limits;
 use super::operation::{WriteOperation, WriteRef};
 use super::query::history::{KeyChangeObserver, KeyEffect};
 use super::query::scan::{Page, Scan};
+use super::query::visit::VisitedState;
 use super::session::{ExecutedRequest, Sessions};
 use super::snapshot::format::{FIRST_SNAPSHOT_FORMAT_VERSION, NEWEST_SNAPSHOT_FORMAT_VERSION};
 use super::snapshot::write::SnapshotImage;
@@ -343,6 +344,10 @@ impl StateMachine {
     #[must_use]
     pub fn without_sessions(&self) -> Self {
         Self { pairs: self.pairs.clone(), sessions: Sessions::default(), ..*self }
+    }
+
+    pub(crate) fn state_to_visit(&self) -> VisitedState<'_> {
+        VisitedState(&self.pairs)
     }
 
     /// The next page of `scan`.

@@ -53,6 +53,8 @@ pub use self::query::select::{
     ConditionalSelect, KEYS_PER_READ_MAX, SELECT_RESPONSE_BYTES_MAX, SelectResult, SelectTarget, SelectedKey,
     WithTtl,
 };
+pub use self::query::visit::PairRef;
+pub(crate) use self::query::visit::{Visit, VisitEnd};
 pub use self::query::watch::{KeyChange, MirrorLoadProgress, WatchRequest, WatchResponse};
 pub(crate) use self::read_ahead::ReadAheadKeys;
 pub(crate) use self::snapshot::outline::SnapshotWithoutPairs;
@@ -72,3 +74,4 @@ pub use self::transaction::{
 };
 pub(crate) use self::transaction::{add_to_decimal, pushed_key, pushed_keys_range, ttl_as_millis};
 pub use crate::codec::CodecError;
+pub(crate) use raftmap_storage::table::Direction;

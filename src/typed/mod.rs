@@ -158,13 +158,13 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         &self.clerk
     }
 
-    fn decode_key(&self, key: &Bytes) -> Result<K> {
+    fn decode_key(&self, key: &[u8]) -> Result<K> {
         key.strip_prefix(&self.prefix[..])
             .and_then(K::read_last)
-            .ok_or_else(|| TypedError::Key { key: key.clone() })
+            .ok_or_else(|| TypedError::Key { key: Bytes::copy_from_slice(key) })
     }
 
-    fn decode_pair(&self, key: &Bytes, value: &[u8]) -> Result<(K, V)> {
+    fn decode_pair(&self, key: &[u8], value: &[u8]) -> Result<(K, V)> {
         Ok((self.decode_key(key)?, decode_value(key, value)?))
     }
 }
@@ -176,8 +176,9 @@ fn encode_value<V: Serialize + DeserializeOwned>(key: &Bytes, value: &V) -> Resu
     decode_value::<V>(key, &json).map(|_| json)
 }
 
-fn decode_value<V: DeserializeOwned>(key: &Bytes, json: &[u8]) -> Result<V> {
-    serde_json::from_slice(json).map_err(|source| TypedError::Value { key: key.clone(), source })
+fn decode_value<V: DeserializeOwned>(key: &[u8], json: &[u8]) -> Result<V> {
+    serde_json::from_slice(json)
+        .map_err(|source| TypedError::Value { key: Bytes::copy_from_slice(key), source })
 }
 
 fn decode_if_found<V: DeserializeOwned>(key: &Bytes, found: Option<&Versioned>) -> Result<Option<V>> {

@@ -1,6 +1,6 @@
 //! Typed maps in read snapshots, and streams of their pairs.
 
-use std::ops::RangeBounds;
+use std::ops::{ControlFlow, RangeBounds};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -8,8 +8,9 @@ use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{MapKey, Result, TypedMap, decode_if_found};
+use super::{MapKey, Result, TypedError, TypedMap, decode_if_found};
 use crate::Snapshot;
+use crate::results::PairRef;
 use crate::results::Pairs;
 
 /// A [`TypedMap`] at one point in time. Each call works and fails like the same call of [`Snapshot`].
@@ -99,6 +100,28 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedPairs<K, V> {
     /// As [`Pairs::next`].
     pub async fn next(&mut self) -> Option<Result<(K, V)>> {
         std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
+    }
+
+    /// As [`Pairs::visit`]. Each pair is decoded in place.
+    ///
+    /// # Errors
+    /// As [`next`](Self::next). A pair that does not match the types ends the visit.
+    pub async fn visit(self, visit: impl FnMut(K, V)) -> Result<()> {
+        let (pairs, decode) = self.into_untyped_visit(visit);
+        pairs.try_visit(decode).await?.map_or(Ok(()), Err)
+    }
+
+    /// The untyped pairs, and a closure that decodes them for `visit`. It breaks off at a pair that does not match the types.
+    pub(crate) fn into_untyped_visit(
+        self,
+        mut visit: impl FnMut(K, V),
+    ) -> (Pairs, impl FnMut(PairRef<'_>) -> ControlFlow<TypedError>) {
+        let Self { map, pairs } = self;
+        let decode = move |pair: PairRef<'_>| {
+            let visited = map.decode_pair(pair.key, pair.value).map(|(key, value)| visit(key, value));
+            visited.map_or_else(ControlFlow::Break, ControlFlow::Continue)
+        };
+        (pairs, decode)
     }
 
     /// As [`Pairs::into_vec`].

@@ -36,6 +36,19 @@ pub trait File: Send + Sync + 'static {
     /// Asks the operating system to forget its copy of these synced bytes, so that the next read goes to the disk. Only a hint.
     fn evict_from_page_cache(&self, _range: Range<u64>) {}
 
+    /// Fills `buf` from the page cache, if all of it is there. It does not wait for these bytes, but may ask the disk for them.
+    /// **That can block**, on a device whose queue is full or for the file system's own blocks.
+    #[doc(hidden)]
+    fn read_if_cached(&self, _buf: &mut [u8], _offset: u64) -> bool {
+        false
+    }
+
+    /// Asks the operating system to begin reading these bytes. `false`: it cannot.
+    #[doc(hidden)]
+    fn announce_read(&self, _range: Range<u64>) -> bool {
+        false
+    }
+
     /// `None`: this file system does not tell.
     #[doc(hidden)]
     fn inode(&self) -> Option<Inode> {

@@ -90,6 +90,14 @@ impl<T: File, F: Fs> File for QuotaFile<T, F> {
         self.file.sync_data()
     }
 
+    fn read_if_cached(&self, buf: &mut [u8], offset: u64) -> bool {
+        self.file.read_if_cached(buf, offset)
+    }
+
+    fn announce_read(&self, range: std::ops::Range<u64>) -> bool {
+        self.file.announce_read(range)
+    }
+
     fn evict_from_page_cache(&self, range: std::ops::Range<u64>) {
         self.file.evict_from_page_cache(range);
     }

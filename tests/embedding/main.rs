@@ -39,3 +39,4 @@ mod short_runs;
 mod space;
 mod threads;
 mod unknown;
+mod visits;

@@ -8,7 +8,9 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::{ClientMachine, Reads};
-use crate::kv::{LogTime, ReadResult, ReadSnapshotRequest, ReadSnapshotStates, SelectTarget, StateMachine};
+use crate::kv::{
+    LogTime, ReadResult, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotStates, SelectTarget, StateMachine,
+};
 use crate::wire::client::{Query, ResponseBody};
 
 /// A node's applied state. It shares its memory with the node's map, and never changes.
@@ -100,7 +102,11 @@ impl MapLentForInProcessReads {
     /// What `query` needs of this state, for a thread that may wait for the disk.
     #[must_use]
     pub fn blocking_clone_for(&self, query: &Query) -> Self {
-        let snapshot = if let Query::Snapshot(request) = query { request.id() } else { None };
+        self.blocking_clone(if let Query::Snapshot(request) = query { request.id() } else { None })
+    }
+
+    /// The map and one of the read snapshots, for a thread that may wait for the disk.
+    pub(in crate::clerk) fn blocking_clone(&self, snapshot: Option<ReadSnapshotId>) -> Self {
         Self {
             map: self.map.clone_allowing_blocking_reads(),
             snapshots: self.snapshots.clone_one_for_blocking_reads(snapshot),

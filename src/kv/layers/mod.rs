@@ -240,6 +240,28 @@ impl StateMachine {
         Self { pairs: self.pairs.clone_allowing_blocking_reads(), sessions: self.sessions.clone(), ..*self }
     }
 
+    /// Sets what this map's reads do if the block cache lacks a block.
+    pub fn set_disk_wait_policy(&mut self, access: DiskWaitPolicy) {
+        if let Some(layers) = &mut self.pairs.layers {
+            layers.access = access;
+        }
+    }
+
+    /// As [`warm_block_cache`](Self::warm_block_cache), for a map with [`DiskWaitPolicy::Announcing`].
+    ///
+    /// # Errors
+    /// A block is neither in a cache nor on its way.
+    pub fn announce_lookup(&self, key: &[u8]) -> ReadResult<()> {
+        let unless_announced =
+            |error| if matches!(error, TableError::Announced) { Ok(()) } else { Err(error) };
+        match self.pairs.find(key) {
+            Ok(None) => return Ok(()),
+            Ok(Some(_)) => {}
+            Err(error) => unless_announced(error)?,
+        }
+        self.pairs.expiry(key).map(drop).or_else(unless_announced)
+    }
+
     /// Brings into the block cache what a write of `key` will read. Only a hint: the write finds any error again.
     pub fn warm_block_cache(&self, key: &[u8]) {
         if self.pairs.find(key).is_ok_and(|found| found.is_some()) {

@@ -11,6 +11,7 @@ use raftmap_storage::table::{
 
 use super::{ReadResult, StorageLayers};
 use crate::kv::query::scan::Pair;
+use crate::kv::query::visit::PairRef;
 use crate::kv::store::tree::{Located, PairTree};
 
 /// A run of removed pairs is noted whenever it has grown by this many.
@@ -191,6 +192,21 @@ impl<'a> MergedScan<'a> {
         })
     }
 
+    /// The current pair, in place; `None` at the end.
+    #[inline]
+    pub(in crate::kv) fn current_pair_ref(&mut self) -> ReadResult<Option<PairRef<'_>>> {
+        Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
+            None => None,
+            Some(LayerPairSource::Tree(next, _)) => {
+                next.map(|(_, pair)| PairRef { key: pair.key, value: pair.value, version: pair.version })
+            }
+            Some(LayerPairSource::Table(cursor, _)) => {
+                let TableRecord { key, value, version, .. } = cursor.record()?;
+                Some(PairRef { key, value, version })
+            }
+        })
+    }
+
     /// The current pair; `None` at the end.
     pub(in crate::kv) fn current_pair(&mut self) -> ReadResult<Option<Pair>> {
         self.skipped -= 2;
@@ -244,7 +260,7 @@ impl<'a> MergedScan<'a> {
                 break;
             };
             self.removed = self.removed.saturating_add(1);
-            if self.layers.access == DiskWaitPolicy::Cached
+            if self.layers.access != DiskWaitPolicy::Blocking
                 && self.removed > NONBLOCKING_SCAN_REMOVED_PAIRS_MAX
             {
                 return Err(TableError::NotCached);

@@ -4,4 +4,5 @@ pub(super) mod history;
 pub(super) mod read_snapshot;
 pub(super) mod scan;
 pub(super) mod select;
+pub(super) mod visit;
 pub(super) mod watch;

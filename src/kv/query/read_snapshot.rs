@@ -143,6 +143,11 @@ impl ReadSnapshotStates {
         self.0.get(&id).map(|(pairs, _)| pairs.serve_read_snapshot_query(read)).transpose()
     }
 
+    /// The state of `id`, if it is held.
+    pub(crate) fn state_to_visit(&self, id: ReadSnapshotId) -> Option<super::visit::VisitedState<'_>> {
+        self.0.get(&id).map(|(pairs, _)| super::visit::VisitedState(pairs))
+    }
+
     /// Only the state of `id`, for a thread that may wait for the disk.
     #[must_use]
     pub fn clone_one_for_blocking_reads(&self, id: Option<ReadSnapshotId>) -> Self {

@@ -45,6 +45,17 @@ impl Scan {
         self.keys.longest_bound_length().max(self.after.as_ref().map_or(0, Bytes::len))
     }
 
+    /// The first key of what is left of the range, and the first key after that.
+    pub(super) fn remaining_bounds(&self, direction: Direction) -> (Cow<'_, [u8]>, Option<Bytes>) {
+        match direction {
+            Direction::Ascending => self.keys.bounds_after(self.after.as_deref()),
+            Direction::Descending => (
+                self.keys.start_key().into(),
+                self.keys.end_key().into_iter().chain(self.after.clone()).min(),
+            ),
+        }
+    }
+
     /// The scan for the page after `page`, which this scan returned; `None` if that was the last page.
     #[must_use]
     pub fn next(self, page: &Page) -> Option<Self> {
@@ -249,8 +260,8 @@ impl PairStore {
 
     /// A page in descending key order, of the keys below `scan.after`.
     pub(in crate::kv) fn scan_back(&self, scan: &Scan) -> ReadResult<Page> {
-        let (start, end) = (scan.keys.start_key(), scan.keys.end_key());
-        let end = end.iter().chain(&scan.after).min().map(|end| &end[..]);
+        let (start, end) = scan.remaining_bounds(Direction::Descending);
+        let (start, end) = (&*start, end.as_deref());
         let Some(pairs) = self.layered_pairs() else {
             return Ok(fill_page(
                 self.tree.descending(end).take_while(|(_, pair)| pair.key >= start),

@@ -282,9 +282,9 @@ impl PendingRequests {
         self.cold_reads.push_back(read);
     }
 
-    /// Whether a read waits for an idle reader.
-    pub fn has_cold_reads(&self) -> bool {
-        !self.cold_reads.is_empty()
+    /// The query that has waited longest for an idle reader.
+    pub fn first_cold_query(&self) -> Option<&Query> {
+        self.cold_reads.front().map(|read| &read.query)
     }
 
     /// Refuses the reads that wait for entries to be applied.

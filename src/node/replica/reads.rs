@@ -150,14 +150,15 @@ impl Replica {
             if answered % KEYS_PER_PREFETCH_MAX == 0 && self.pending.ready_read_keys().nth(1).is_some() {
                 self.map.prefetch_keys(self.pending.ready_read_keys());
             }
-            let has_idle_reader = self.has_idle_disk_reader();
+            let has_reader = self.pending.first_cold_query().is_some_and(|query| self.has_reader_for(query));
             let Some(read) =
-                (cost < READ_BATCH_COST_MAX).then(|| self.pending.next_ready_read(has_idle_reader)).flatten()
+                (cost < READ_BATCH_COST_MAX).then(|| self.pending.next_ready_read(has_reader)).flatten()
             else {
                 break;
             };
             cost += self.answer_read(now, read, host, &mut responses);
         }
+        self.start_gathered_cold_reads(host);
         // Every `advance` ends here. Before the responses, so that a new read snapshot is lent when its client learns of it.
         self.lend_map(host);
         host.reply_all(responses);

@@ -52,6 +52,7 @@ impl Replica {
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
         self.report_usage(host);
         self.check_fault()?;
+        self.choose_page_cache_reads();
         self.transfer_leadership_if_stopping(now);
         self.answer_members_requests(host);
         self.start_read_round(host);
@@ -87,7 +88,7 @@ impl Replica {
             || has_cleaned
             || self.has_merged_for_compaction()
             || self.pending.has_ready_reads()
-            || self.pending.has_cold_reads() && self.has_idle_disk_reader()
+            || self.pending.first_cold_query().is_some() && self.has_idle_disk_reader()
             || self.watches.has_woken()
             || self.is_compaction_snapshot_unrecorded();
         Ok(if has_more { ReplicaAdvanceOutcome::MoreWork } else { ReplicaAdvanceOutcome::Done })

@@ -118,7 +118,7 @@ impl Replica {
         match event {
             TableEvent::Flushed(table) => self.on_flushed(table, host),
             TableEvent::Applied(result) => self.backlog.on_job_finished(result),
-            TableEvent::Read(ticket, result) => self.on_cold_read_finished(now, ticket, result, host),
+            TableEvent::Read(job_id, outcomes) => self.on_cold_reads_finished(now, job_id, outcomes, host),
             TableEvent::GrowthMeasured(ticket, result) => {
                 self.on_cold_quota_check_finished(now, ticket, result, host)
             }

@@ -70,7 +70,7 @@ impl TableDamage {
     pub fn from_read_error(error: &TableError) -> Option<Self> {
         match error {
             TableError::File(error) => Self::from_error(error),
-            TableError::NotCached => None,
+            TableError::NotCached | TableError::Announced => None,
         }
     }
 

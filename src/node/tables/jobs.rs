@@ -7,26 +7,23 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{Table, TableDir, TombstonePolicy};
 
 use super::damage::TableDamage;
-use crate::clerk::machine::MapLentForInProcessReads;
+use super::reads::{ReadBatch, ReadOutcome, announce_lookups};
 use crate::kv::{self, FootprintGrowth, FrozenTree, ReadResult, StateMachine};
 use crate::node::host::ReplicaInput;
 use crate::node::replica::{AppliedEntryBatch, ApplyBatch, ApplyBatchError};
 use crate::node::stop::{StopReason, chain};
-use crate::wire::client::{Query, ResponseBody};
 
 /// Work that may wait for the disk. None may wait for a job of another kind.
 #[derive(Debug)]
 pub enum TableJob {
     /// Apply entries to a clone of the map, and report [`TableEvent::Applied`]. One runs at a time.
     Apply(Box<ApplyBatch>),
-    /// Answer a query that the cache could not, and report [`TableEvent::Read`].
+    /// Answer queries that the cache could not, and report [`TableEvent::Read`].
     Read {
         /// Identifies the result.
         job_id: u64,
-        /// The state to read, which blocks.
-        state: Box<MapLentForInProcessReads>,
         /// What to read.
-        query: Query,
+        batch: Box<ReadBatch>,
     },
     /// Find out what a write near the quota would add, and report [`TableEvent::GrowthMeasured`].
     MeasureGrowth {
@@ -77,8 +74,8 @@ pub enum TableEvent {
     Flushed(Table),
     /// See [`TableJob::Apply`].
     Applied(Box<Result<AppliedEntryBatch, ApplyBatchError>>),
-    /// See [`TableJob::Read`]. `None`: the read snapshot is not held.
-    Read(u64, ReadResult<Option<ResponseBody>>),
+    /// See [`TableJob::Read`].
+    Read(u64, Vec<ReadOutcome>),
     /// See [`TableJob::MeasureGrowth`].
     GrowthMeasured(u64, ReadResult<FootprintGrowth>),
     /// See [`TableJob::Merge`]: the inputs, and what replaces them. `None`: nothing does, as after a lack of space.
@@ -106,7 +103,7 @@ pub trait TableJobContext {
     fn throttling_merge_cancel_check(&self) -> impl Fn() -> bool {
         || self.is_cancelled()
     }
-    /// May bring into the cache what writes of these keys will read, several at once.
+    /// May bring into the cache what lookups of these keys will read, several at once.
     fn read_ahead(&self, map: &StateMachine, keys: Vec<bytes::Bytes>);
 }
 
@@ -115,10 +112,11 @@ impl TableJob {
     pub fn run<F: Fs>(self, dir: &TableDir<F>, runner: &impl TableJobContext) -> Option<ReplicaInput> {
         let event = match self {
             Self::Apply(batch) => {
-                TableEvent::Applied(batch.run(|map, keys| runner.read_ahead(map, keys)).into())
+                let read_ahead = |map: &_, keys| runner.read_ahead(map, announce_lookups(map, keys));
+                TableEvent::Applied(batch.run(read_ahead).into())
             }
-            Self::Read { job_id, state, query } => {
-                TableEvent::Read(job_id, state.serve_query(&query, Default::default))
+            Self::Read { job_id, batch } => {
+                TableEvent::Read(job_id, batch.run(|map, keys| runner.read_ahead(map, keys)))
             }
             Self::MeasureGrowth { job_id, map, request } => {
                 TableEvent::GrowthMeasured(job_id, map.growth_of(&request))

@@ -22,6 +22,7 @@ pub mod intake;
 pub mod jobs;
 pub mod memory;
 mod merges;
+pub mod reads;
 mod repair;
 mod runs;
 mod scrub;

@@ -21,6 +21,8 @@ const MEMORY_PER_READER_THREAD: u64 = 16 << 20;
 /// The blocks that are read ahead for a batch must still be in the cache when it is applied.
 const CACHE_BYTES_PER_READ_AHEAD_KEY: u64 = 64 << 10;
 const TABLE_READER_THREADS_MAX: usize = 16;
+/// Only Linux is told of blocks in advance. Elsewhere the reads of a job would wait for the disk in turn.
+const READS_PER_JOB_MAX: usize = if cfg!(target_os = "linux") { 64 } else { 1 };
 /// Each table holds a descriptor.
 pub(super) const TABLES_MAX: usize = 96;
 /// However many maps share their process: smaller trees would be flushed after every few writes.
@@ -59,8 +61,10 @@ pub struct TableSizeLimits {
     pub tables_max: usize,
     /// Superseded records of this size are not worth a merge.
     pub slack_bytes: u64,
-    /// The cold reads that run at once. As many threads read ahead for a batch of entries.
+    /// The jobs for cold reads that run at once. As many threads read ahead.
     pub readers: usize,
+    /// The short reads that share a job.
+    pub reads_per_job: usize,
     /// A batch of entries ends once it has this many keys.
     pub batch_keys: usize,
     /// The most appends and clears in a span. A span is applied as a whole, and each of them may put a mebibyte into the tree.
@@ -100,6 +104,7 @@ impl TableSizeLimits {
             readers: memory.map_or(TABLE_READER_THREADS_MAX, |it| {
                 (it / MEMORY_PER_READER_THREAD).clamp(2, TABLE_READER_THREADS_MAX as u64) as usize
             }),
+            reads_per_job: READS_PER_JOB_MAX,
             batch_keys: (share / CACHE_BYTES_PER_READ_AHEAD_KEY).clamp(64, 1_024) as usize,
             amplifying_writes: (tree_bytes >> 22).clamp(2, 16) as usize,
             scrub_bytes: 1 << 20,

@@ -15,7 +15,6 @@ use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHan
 use crate::node::shared::{SharedNodeState, lock};
 use crate::node::snapshot::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
 use crate::node::stop::StopReason;
-use crate::wire::client::Query;
 
 /// The keys that a thread takes at once when it reads ahead. Neighbours often share a block.
 const READ_AHEAD_CHUNK_KEYS: usize = 4;
@@ -63,7 +62,8 @@ struct TablePoolWorker {
 }
 
 impl TableApplyReadAndMergeThreads {
-    /// Starts no thread. At most `readers` threads read ahead for a batch of entries, beside the one that applies it.
+    /// Starts no thread. At most `readers` threads read ahead for the keys that could not be announced, beside
+    /// the jobs that need them.
     pub(in crate::node) fn new(
         shared: Arc<SharedNodeState>,
         readers: usize,
@@ -91,7 +91,7 @@ impl TableApplyReadAndMergeThreads {
     pub(in crate::node) fn reserve(&self, job: Option<&TableJob>) -> Option<ReservedTableThread> {
         let pool = match job {
             Some(TableJob::Apply(_)) => &self.0.apply,
-            Some(TableJob::Read { query, .. }) if is_scan_query(query) => &self.0.page_reads,
+            Some(TableJob::Read { batch, .. }) if batch.is_scan() => &self.0.page_reads,
             Some(TableJob::Read { .. } | TableJob::MeasureGrowth { .. }) => &self.0.reads,
             Some(
                 TableJob::Merge { .. }
@@ -111,14 +111,6 @@ impl TableApplyReadAndMergeThreads {
             .map(|pool| lock(&pool.workers).take());
         let ends: Vec<_> = workers.into_iter().flatten().flatten().map(|worker| worker.join_handle).collect();
         ends.into_iter().fold(false, |has_panicked, end| end.join_and_report_panic() | has_panicked)
-    }
-}
-
-fn is_scan_query(query: &Query) -> bool {
-    match query {
-        Query::Snapshot(request) => request.keys_and_scan().1.is_some(),
-        Query::Select(select) => select.wanted.scan().is_some(),
-        query => matches!(query, Query::Scan(_)),
     }
 }
 

@@ -49,6 +49,17 @@ fn injected_result(effect: Option<FaultEffect>) -> io::Result<()> {
 }
 
 impl File for ModelFile {
+    fn read_if_cached(&self, buf: &mut [u8], offset: u64) -> bool {
+        let has_page_cache = self.fs.state().has_page_cache;
+        has_page_cache
+            && self.read_at(buf, offset).is_ok_and(|read| read == buf.len())
+            && !offset.is_multiple_of(3)
+    }
+
+    fn announce_read(&self, _range: std::ops::Range<u64>) -> bool {
+        self.fs.state().has_page_cache
+    }
+
     fn len(&self) -> io::Result<u64> {
         self.fs.run_call_with_fault_injection(FsOperation::Len, &self.path, None, |state, effect| {
             injected_result(effect)?;

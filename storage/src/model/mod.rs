@@ -95,6 +95,7 @@ struct ModelFsState {
     trace: Option<Vec<TracedFsCall>>,
     states: Option<Vec<(u64, ModelDisk)>>,
     hook: Option<AfterCallHook>,
+    has_page_cache: bool,
 }
 
 /// See [`ModelFs::after_each_call`].
@@ -131,8 +132,15 @@ impl ModelFs {
             trace: None,
             states: None,
             hook: None,
+            has_page_cache: false,
         };
         Self { state: Arc::new(Mutex::new(state)) }
+    }
+
+    /// Lets reads that must not wait find the bytes at two offsets in three, and lets reads be announced.
+    #[doc(hidden)]
+    pub fn enable_page_cache(&self) {
+        self.state().has_page_cache = true;
     }
 
     fn state(&self) -> MutexGuard<'_, ModelFsState> {

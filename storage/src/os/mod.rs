@@ -69,6 +69,22 @@ impl File for OsFile {
     }
 
     #[cfg(target_os = "linux")]
+    fn read_if_cached(&self, buf: &mut [u8], offset: u64) -> bool {
+        let length = buf.len();
+        let flags = rustix::io::ReadWriteFlags::NOWAIT;
+        rustix::io::preadv2(&self.0, &mut [io::IoSliceMut::new(buf)], offset, flags) == Ok(length)
+    }
+
+    #[cfg(target_os = "linux")]
+    fn announce_read(&self, range: std::ops::Range<u64>) -> bool {
+        // Without a length the advice would be for the rest of the file.
+        let Some(length) = std::num::NonZeroU64::new(range.end.saturating_sub(range.start)) else {
+            return true;
+        };
+        rustix::fs::fadvise(&self.0, range.start, Some(length), rustix::fs::Advice::WillNeed).is_ok()
+    }
+
+    #[cfg(target_os = "linux")]
     fn evict_from_page_cache(&self, range: std::ops::Range<u64>) {
         // The kernel keeps every folio that reaches beyond the range. The largest have this size, and are aligned to it.
         const FOLIO_BYTES_MAX: u64 = 2 << 20;

@@ -12,6 +12,7 @@ use quick_cache::{OptionsBuilder, Weighter};
 use super::TABLE_BLOCK_BYTES;
 use super::buffers::{BufferPool, PooledBuffer, allocated_bytes_for};
 use super::lookups::{CacheLookupCounters, CacheLookupCounts};
+use super::page_cache::PageCacheTries;
 
 /// The memory of an entry besides its bytes: its slot, its reference count, and its share of the evicted keys.
 const CACHE_ENTRY_OVERHEAD_BYTES: u64 = 128;
@@ -42,6 +43,7 @@ struct BlockCacheState {
     capacity: AtomicU64,
     tables: AtomicU64,
     buffers: BufferPool,
+    page_cache: PageCacheTries,
     /// Indexed by [`BlockKind`].
     blocks: OnceLock<Option<[Blocks; 2]>>,
     lookups: OnceLock<Box<CacheLookupCounters>>,
@@ -54,6 +56,7 @@ impl BlockCache {
             capacity: capacity.into(),
             tables: 0.into(),
             buffers: BufferPool::default(),
+            page_cache: PageCacheTries::default(),
             blocks: OnceLock::new(),
             lookups: OnceLock::new(),
         }))
@@ -67,6 +70,19 @@ impl BlockCache {
                 .zip(cache_capacity_per_block_kind(capacity))
                 .for_each(|(blocks, share)| blocks.set_capacity(share));
         }
+    }
+
+    /// Makes [`DiskWaitPolicy::Cached`](super::DiskWaitPolicy::Cached) try the page cache too, or ends that.
+    pub fn try_page_cache_by_default(&self, is_allowed: bool) {
+        let is_default = &self.0.page_cache.is_default;
+        // Readers on other threads share the cache line.
+        if is_default.load(Ordering::Relaxed) != is_allowed {
+            is_default.store(is_allowed, Ordering::Relaxed);
+        }
+    }
+
+    pub(super) fn page_cache(&self) -> &PageCacheTries {
+        &self.0.page_cache
     }
 
     /// The bytes that it holds.

@@ -313,7 +313,9 @@ impl TableCursor {
             _ if self.reads <= CACHED_READS_AFTER_SEEK => {
                 self.table.read_through_cache(kind, handle, self.access)
             }
-            (DiskWaitPolicy::Cached, _) => Err(TableError::NotCached),
+            (DiskWaitPolicy::Cached | DiskWaitPolicy::PageCached | DiskWaitPolicy::Announcing, _) => {
+                Err(TableError::NotCached)
+            }
             (DiskWaitPolicy::Blocking, BlockKind::Index) => self.table.read_bypassing_cache(handle),
             // Only a read of the block alone tells whether it is the block that is damaged.
             (DiskWaitPolicy::Blocking, BlockKind::Data) => {

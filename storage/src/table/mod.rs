@@ -14,6 +14,7 @@
 //! | `read`      | [`Table`]: checked reads of blocks, and lookups                    |
 //! | `cursor`    | [`TableCursor`]: the records in order, in either direction              |
 //! | `cache`     | [`BlockCache`]                                                     |
+//! | `page_cache`| when a read that must not wait tries the page cache                |
 //! | `lookups`   | [`CacheLookupCounts`]: its hits and misses                                   |
 //! | `buffers`   | the memory of its blocks                                           |
 //! | `removed`   | [`ScanSkipHint`]: notes that let a scan jump over removed pairs    |
@@ -35,6 +36,7 @@ mod lookups;
 mod merge;
 mod name;
 mod packing;
+mod page_cache;
 mod parts;
 mod read;
 mod removed;
@@ -87,19 +89,27 @@ pub struct TableRecord<'a> {
 /// Whether a read may wait for the disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskWaitPolicy {
-    /// It uses the block cache alone, and gives up early if it is long.
+    /// It uses the block cache alone, unless that [allows](BlockCache::try_page_cache_by_default) more, and gives up early if it
+    /// is long.
     #[default]
     Cached,
+    /// It also tries the page cache. A hung disk may block that: see [`File::read_if_cached`](crate::fs::File::read_if_cached).
+    PageCached,
+    /// As `PageCached`, and it has the disk begin to read a data block that is in neither cache.
+    Announcing,
     /// It reads the file.
     Blocking,
 }
 
-/// Why a read has no result. Neither case says that a key is absent.
+/// Why a read has no result. No case says that a key is absent.
 #[derive(Debug, thiserror::Error)]
 pub enum TableError {
-    /// Only with [`DiskWaitPolicy::Cached`]: repeat the read on a thread that may block.
+    /// Not with [`DiskWaitPolicy::Blocking`]: repeat the read on a thread that may block.
     #[error("the read needs blocks that are not in the cache; repeat it on a thread that may block")]
     NotCached,
+    /// Only with [`DiskWaitPolicy::Announcing`]: the block is on its way, so repeat the read later, and block.
+    #[error("the read needs a block that the disk is still reading; repeat it on a thread that may block")]
+    Announced,
     /// The file is damaged, or a call on it has failed.
     #[error(transparent)]
     File(Box<SnapshotError>),
@@ -124,7 +134,7 @@ impl From<TableError> for SnapshotError {
     fn from(error: TableError) -> Self {
         match error {
             TableError::File(error) => *error,
-            TableError::NotCached => Self::Io {
+            TableError::NotCached | TableError::Announced => Self::Io {
                 op: crate::snapshot::READ_OPERATION_TEXT,
                 path: "a table".into(),
                 source: std::io::ErrorKind::WouldBlock.into(),

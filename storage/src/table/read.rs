@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::{fmt, io};
 
 use bytes::Bytes;
@@ -382,15 +383,13 @@ impl Table {
         handle: BlockHandle,
         access: DiskWaitPolicy,
     ) -> Result<Bytes, TableError> {
-        match (self.0.cache.get(kind, (self.0.number, handle.offset)), access) {
-            (Some(bytes), _) => Ok(bytes),
-            (None, DiskWaitPolicy::Cached) => Err(TableError::NotCached),
-            (None, DiskWaitPolicy::Blocking) => {
-                let bytes = self.0.read(handle)?;
-                self.0.cache.insert(kind, (self.0.number, handle.offset), bytes.clone());
-                Ok(bytes)
-            }
+        let key = (self.0.number, handle.offset);
+        if let Some(bytes) = self.0.cache.get(kind, key) {
+            return Ok(bytes);
         }
+        let bytes = self.0.read_missed(kind, handle, access)?;
+        self.0.cache.insert(kind, key, bytes.clone());
+        Ok(bytes)
     }
 
     /// The bytes of a handle, from the file.
@@ -442,7 +441,52 @@ impl Table {
 
 const MALFORMED_BLOCK_TEXT: &str = "a block is malformed";
 
+/// A longer value is not announced: the reads of one job would fetch far more than that job takes.
+const ANNOUNCED_BYTES_MAX: u32 = 64 << 10;
+
 impl OpenTableFile {
+    /// The bytes of a handle that the block cache lacks.
+    fn read_missed(
+        &self,
+        kind: BlockKind,
+        handle: BlockHandle,
+        access: DiskWaitPolicy,
+    ) -> Result<Bytes, TableError> {
+        match access {
+            DiskWaitPolicy::Blocking => self.read(handle),
+            DiskWaitPolicy::Cached if !self.cache.page_cache().is_default.load(Ordering::Relaxed) => {
+                Err(TableError::NotCached)
+            }
+            DiskWaitPolicy::Cached | DiskWaitPolicy::PageCached => {
+                self.read_from_page_cache(handle).ok_or(TableError::NotCached)
+            }
+            DiskWaitPolicy::Announcing => {
+                self.read_from_page_cache(handle).ok_or_else(|| self.announce(kind, handle))
+            }
+        }
+    }
+
+    /// Damage is a miss here. The read that blocks reports it.
+    fn read_from_page_cache(&self, handle: BlockHandle) -> Option<Bytes> {
+        let bytes = self.cache.page_cache().attempt(handle.length, || {
+            let mut bytes = self.cache.buffer(handle.length as usize);
+            self.file.read_if_cached(bytes.as_mut(), handle.offset).then_some(bytes)
+        })?;
+        sometimes!("a block was read from the page cache in place");
+        Some(self.check(bytes.as_ref(), handle).ok()?.unwrap_or_else(|| bytes.into()))
+    }
+
+    /// An index block is not announced: the data block behind it would be read without notice.
+    fn announce(&self, kind: BlockKind, handle: BlockHandle) -> TableError {
+        let may_announce = kind == BlockKind::Data && handle.length <= ANNOUNCED_BYTES_MAX;
+        if may_announce && self.file.announce_read(handle.offset..handle.end()) {
+            sometimes!("a block was announced");
+            TableError::Announced
+        } else {
+            TableError::NotCached
+        }
+    }
+
     fn read(&self, handle: BlockHandle) -> Result<Bytes, TableError> {
         let mut bytes = self.cache.buffer(handle.length as usize);
         media::read_detecting_media_errors(&*self.file, bytes.as_mut(), handle.offset)

@@ -39,6 +39,8 @@ pub(crate) struct MemberLayout {
     pub(crate) log_bytes: u64,
     /// The limit on a key's size for members in this process. `None`: the default.
     pub(crate) key_bytes: Option<u32>,
+    /// More flags for members that are processes.
+    pub(crate) serve_flags: &'static [&'static str],
 }
 
 impl MemberLayout {
@@ -46,7 +48,14 @@ impl MemberLayout {
     pub(crate) fn on_loopback(dir: &Path, count: u64) -> Result<Self> {
         let addresses = raftmap::free_addresses(count).or_broken("finding free ports")?;
         let dirs = addresses.keys().map(|id| (*id, dir.join(id.to_string()))).collect();
-        Ok(Self { dirs, addresses, identities: None, log_bytes: LOG_BYTES, key_bytes: None })
+        Ok(Self {
+            dirs,
+            addresses,
+            identities: None,
+            log_bytes: LOG_BYTES,
+            key_bytes: None,
+            serve_flags: &[],
+        })
     }
 
     /// The members whose power is cut, in the subdirectories `1`, `2` and `3` of `dir`.
@@ -122,6 +131,7 @@ impl MemberLayout {
         args.extend(["--listen".into(), self.addresses[&id].to_string(), "--peers".into(), peers.join(",")]);
         args.extend(["--max-raft-state".into(), self.log_bytes.to_string()]);
         args.extend(["--limit-value".into(), VALUE_BYTES.to_string()]);
+        args.extend(self.serve_flags.iter().map(ToString::to_string));
         if let Some(dir) = &self.identities {
             args.extend(["--identity".into(), dir.join(format!("node-{id}")).display().to_string()]);
         }

@@ -149,6 +149,12 @@ impl LoggedDevice {
         self.work_dir.join("live")
     }
 
+    /// Stops the daemon, so that no request to the device ends until the result is dropped.
+    pub(crate) fn hang(&self) -> Result<Hang> {
+        let daemon = self.daemon.id().to_string();
+        tools::run("kill", &["-STOP", &daemon]).map(|()| Hang { daemon })
+    }
+
     /// The block log, for [`block_log::read_entry_count`].
     pub(crate) fn open_block_log(&self) -> Result<File> {
         let file = File::open(self.work_dir.join("log.raw")).or_broken("opening the block log")?;
@@ -164,6 +170,17 @@ impl Drop for LoggedDevice {
         // A killed daemon leaves its export mounted.
         let _unmounted =
             tools::run("umount", &["-l", &self.work_dir.join("export.img").display().to_string()]);
+    }
+}
+
+/// See [`LoggedDevice::hang`].
+pub(crate) struct Hang {
+    daemon: String,
+}
+
+impl Drop for Hang {
+    fn drop(&mut self) {
+        let _ended = tools::run("kill", &["-CONT", &self.daemon]);
     }
 }
 

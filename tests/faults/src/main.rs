@@ -11,6 +11,7 @@ mod error;
 mod evicted_reads;
 mod evidence;
 mod host;
+mod hung_reads;
 mod image;
 mod ledger;
 mod load;
@@ -73,6 +74,8 @@ enum Script {
         #[arg(value_enum)]
         reading: evicted_reads::ReadFault,
     },
+    /// The device under all members' tables hangs, while clients read
+    Hung,
     /// One member's machine is unkind
     Host {
         #[arg(value_enum)]
@@ -117,6 +120,7 @@ fn run(script: &Script) -> Result<()> {
         Script::Net { only, seconds } => net::run(only.as_deref(), *seconds),
         Script::Place { oddity } => locations::run(*oddity),
         Script::Older { reading } => evicted_reads::run(*reading),
+        Script::Hung => hung_reads::run(),
         Script::Host { fault } => host::run(*fault),
         Script::Strain { strain } => strain::run(*strain),
     }

@@ -394,8 +394,12 @@ fn term_count_since_snapshot(node: &SimNode) -> u64 {
 fn check_waiting_requests_bound(node: &SimNode) -> CheckResult {
     let Some(process) = &node.process else { return Ok(()) };
     let held = process.replica.held_request_and_received_snapshot_counts();
-    // The limit applies to writes and to reads separately. With tables, each reader thread holds one more.
-    let readers = if node.table_rng.is_some() { node.sizes.tables.readers } else { 0 };
+    // The limit applies to writes and to reads separately. With tables, each reader thread holds some more.
+    let readers = if node.table_rng.is_some() {
+        node.sizes.tables.readers * node.sizes.tables.reads_per_job
+    } else {
+        0
+    };
     let most = 2 * node.sizes.pending_requests + readers;
     if held.pending_requests <= most {
         return Ok(());

@@ -62,6 +62,8 @@ pub struct SimNode {
     pub log_bound_rng: Option<SimRng>,
     /// Draws the table size limits for the first start, and again for some later starts.
     pub table_rng: Option<SimRng>,
+    /// Whether its disk has a page cache, and its cold reads share jobs.
+    pub has_page_cache: bool,
     /// The node's memory, if it has another than the world's.
     pub memory: Option<u64>,
     /// The factor by which its jobs on tables take longer.
@@ -387,6 +389,7 @@ impl SimNode {
             inbox_bounds: InboxLimits::default(),
             log_bound_rng: None,
             table_rng: None,
+            has_page_cache: false,
             memory: None,
             table_job_slowdown: 1,
             scrub_period: None,
@@ -543,6 +546,10 @@ impl SimNode {
         {
             self.sizes.tables = crate::tables::draw_table_sizes(rng);
             self.scrub_period = Some(Duration::from_millis(rng.pick(&[500, 2_000, 8_000])));
+        }
+        self.sizes.tables.reads_per_job = if self.has_page_cache { 4 } else { 1 };
+        if self.has_page_cache {
+            self.disk.enable_page_cache();
         }
         let opened =
             open::open_node_with_size_limits(&self.disk, &self.options(config), CLUSTER, &self.sizes);

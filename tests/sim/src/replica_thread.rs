@@ -118,6 +118,10 @@ impl World {
             node.disk.keep_trace();
         }
         let awaited_repair = process.replica.tables().awaits_repair();
+        let is_alone = |process: &SimProcess| {
+            process.replica.raft().configuration().members_and_leaving_voters().count() == 1
+        };
+        let was_alone = is_alone(process);
         let ticks = process.ticker.deliver_inputs_and_ticks(
             clock,
             process.inbox.drain().unwrap_or_default(),
@@ -150,7 +154,8 @@ impl World {
             self.has_quota_by_disk |=
                 process.replica.raft().configuration().members_and_leaving_voters().count() == 1
                     || matches!(process.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
-            node.check_replica_left_tables_alone();
+            let has_been_alone = was_alone || is_alone(process);
+            node.check_replica_left_tables_alone(has_been_alone);
         }
         let number = self.nodes[node_index].process_number;
         self.apply_effects(node_index, &mut buffer);

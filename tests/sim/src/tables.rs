@@ -47,6 +47,11 @@ impl Setup {
         seed % 8 == 3 && seed > 1_600
     }
 
+    /// Whether reads find blocks in a page cache, announce others, and share jobs. So it is on Linux.
+    pub fn has_page_cache(&self) -> bool {
+        self.seed > crate::stamps::LAST_SEED_BEFORE_STAMPS && !self.seed.is_multiple_of(5)
+    }
+
     pub fn damages_tables(&self) -> bool {
         self.tables.is_some_and(|faults| faults.damaged > 0)
     }
@@ -132,6 +137,7 @@ pub fn draw_table_sizes(rng: &mut SimRng) -> TableSizeLimits {
         trailing_indexes: u64::MAX,
         memory_bytes: u64::MAX,
         readers: rng.pick(&[1, 2, 4]),
+        reads_per_job: 1,
         batch_keys: rng.pick(&[1, 4, 1_024]),
         amplifying_writes: 16,
         scrub_bytes: rng.pick(&[700, 1 << 20]),
@@ -182,8 +188,11 @@ impl SimNode {
         .ok()
     }
 
-    /// Checks that the replica's task made no call on a table file. Only the replica has run since the disk's trace began.
-    pub fn check_replica_left_tables_alone(&self) {
+    /// Checks that the replica's task made no call on a table file, unless it has tried the page cache without peers. Only the replica has run since the disk's trace began.
+    pub fn check_replica_left_tables_alone(&self, was_alone: bool) {
+        if was_alone && self.has_page_cache {
+            return;
+        }
         let call = self.disk.trace().into_iter().find(|step| table_name_of(&step.path).is_some());
         assert!(call.is_none(), "{}: the replica's task has made a call on a table: {call:?}", self.id());
     }

@@ -455,6 +455,7 @@ impl World {
             node.protocol_5_from_start = setup.protocol_5_from_start;
             node.sends_0_2_hello = setup.short_hello_bits >> at & 1 == 1;
             node.log_bound_rng = setup.varies_log_bound.then(|| SimRng::new(seed, &format!("bounds {at}")));
+            node.has_page_cache = setup.has_page_cache();
             (node.table_rng, node.may_have_damaged_tables) = (setup.table_rng(at), setup.damages_tables());
             if let Some(plan) = &setup.tight_disks {
                 plan.equip(&mut node);

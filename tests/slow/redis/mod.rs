@@ -3,6 +3,7 @@
 mod channels;
 mod client;
 mod databases;
+mod followers;
 mod pipelines;
 mod scripts;
 mod tools;

@@ -1,5 +1,6 @@
-//! Reads that need blocks which are not in the cache. A job repeats each on a clone of the map, so the replica and the other
-//! readers never wait for the disk. While all jobs are out, further reads wait without a clone, and then read a later state.
+//! Reads that need blocks which are not in the cache. A job repeats them on a clone of the map, so the replica and the other
+//! readers never wait for the disk. The short reads of one round share a job. While all jobs are out, further reads wait without a
+//! clone, and then read a later state.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,13 +14,16 @@ use crate::node::replica::{BackgroundJob, LatencyKind, Replica, ReplicaHost, Req
 use crate::node::stop::chain;
 use crate::node::tables::damage::TableDamage;
 use crate::node::tables::jobs::TableJob;
-use crate::wire::client::{Query, Refusal, ResponseBody};
+use crate::node::tables::reads::{ReadBatch, ReadOutcome, may_share_job};
+use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 
-/// The requests whose reads are out, by ticket.
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct ColdReads {
-    running: BTreeMap<u64, PendingColdRequest>,
+    /// The requests whose reads are out, by job.
+    running: BTreeMap<u64, Vec<PendingColdRequest>>,
     last_job_id: u64,
+    /// The short reads for the next job, which has its reader already. Empty between two rounds.
+    gathered: Vec<(PendingColdRequest, Query)>,
 }
 
 #[derive(Debug)]
@@ -34,17 +38,21 @@ enum PendingColdRequest {
 
 impl ColdReads {
     pub(in crate::node::replica) fn count(&self) -> usize {
-        self.running.len()
+        self.running.values().map(Vec::len).sum()
     }
 
-    fn add(&mut self, pending: PendingColdRequest) -> u64 {
+    fn job_count(&self) -> usize {
+        self.running.len() + usize::from(!self.gathered.is_empty())
+    }
+
+    fn add(&mut self, pending: Vec<PendingColdRequest>) -> u64 {
         self.last_job_id += 1;
         self.running.insert(self.last_job_id, pending);
         self.last_job_id
     }
 
     pub(in crate::node::replica) fn refuse_all(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
-        for pending in std::mem::take(&mut self.running).into_values() {
+        for pending in std::mem::take(&mut self.running).into_values().flatten() {
             pending.requester().reply(Err(refusal.clone()), host);
         }
     }
@@ -61,16 +69,30 @@ impl PendingColdRequest {
 
 impl Replica {
     pub(in crate::node::replica) fn has_idle_disk_reader(&self) -> bool {
-        self.cold_reads.count() < self.tables.sizes().readers
+        self.cold_reads.job_count() < self.tables.sizes().readers
     }
 
-    /// Starts a job for a read that the cache could not serve, or lets it wait for one.
+    /// Whether a read that has waited for a reader may get one now.
+    pub(in crate::node::replica) fn has_reader_for(&self, query: &Query) -> bool {
+        self.has_idle_disk_reader() || !self.cold_reads.gathered.is_empty() && may_share_job(query)
+    }
+
+    /// A node without peers tries the page cache in place. With peers it must not: on a hung disk that call may block, and the
+    /// heartbeats with it.
+    pub(in crate::node::replica) fn choose_page_cache_reads(&self) {
+        if let Some(table) = self.map.tables().first() {
+            table.cache().try_page_cache_by_default(self.is_sole_member());
+        }
+    }
+
+    /// Gives a read that the cache could not serve to a job, or lets it wait for one. End the round with
+    /// [`start_gathered_cold_reads`](Self::start_gathered_cold_reads).
     pub(in crate::node::replica) fn start_cold_read(
         &mut self,
         read: ReadWaiter,
         host: &mut impl ReplicaHost,
     ) {
-        if !self.has_idle_disk_reader() {
+        if !self.has_reader_for(&read.query) {
             sometimes!("a cold read waited for a reader thread");
             return self.pending.queue_read_for_idle_disk_reader(read);
         }
@@ -89,6 +111,26 @@ impl Replica {
             }
             query => (PendingColdRequest::Query(requester, read.arrived_at), query),
         };
+        if !may_share_job(&query) {
+            return self.start_read_job(vec![(pending, query)], host);
+        }
+        self.cold_reads.gathered.push((pending, query));
+        if self.cold_reads.gathered.len() >= self.tables.sizes().reads_per_job {
+            self.start_gathered_cold_reads(host);
+        }
+    }
+
+    pub(in crate::node::replica) fn start_gathered_cold_reads(&mut self, host: &mut impl ReplicaHost) {
+        let reads = std::mem::take(&mut self.cold_reads.gathered);
+        self.start_read_job(reads, host);
+    }
+
+    fn start_read_job(&mut self, reads: Vec<(PendingColdRequest, Query)>, host: &mut impl ReplicaHost) {
+        let (pending, queries): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
+        let Some(first) = queries.first() else { return };
+        if queries.len() > 1 {
+            sometimes!("cold reads shared a job");
+        }
         let clock = Some(LentMapLogClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO });
         let state = MapLentForInProcessReads {
             map: self.map.without_sessions(),
@@ -96,32 +138,50 @@ impl Replica {
             is_linearizable: false,
             clock,
         };
-        let (ticket, state) = (self.cold_reads.add(pending), state.blocking_clone_for(&query).into());
-        self.counters.cold_reads += 1;
-        host.start_job(BackgroundJob::Tables(TableJob::Read { job_id: ticket, state, query }));
+        let state = state.blocking_clone_for(first);
+        let job_id = self.cold_reads.add(pending);
+        let batch = Box::new(ReadBatch { state, queries });
+        host.start_job(BackgroundJob::Tables(TableJob::Read { job_id, batch }));
     }
 
-    pub(in crate::node::replica) fn on_cold_read_finished(
+    pub(in crate::node::replica) fn on_cold_reads_finished(
         &mut self,
         now: Duration,
-        ticket: u64,
-        result: ReadResult<Option<ResponseBody>>,
+        job_id: u64,
+        outcomes: Vec<ReadOutcome>,
         host: &mut impl ReplicaHost,
     ) {
-        let Some(pending) = self.cold_reads.running.remove(&ticket) else { return };
-        let requester = pending.requester();
-        let body = match (pending, result) {
-            (_, Err(error)) => Err(self.refusal_for_table_error(&error, host)),
-            (PendingColdRequest::Mirror(_, changes), Ok(Some(ResponseBody::Page { page, .. }))) => {
-                Ok(ResponseBody::WatchResponse(Box::new(WatchResponse { page: Some(page), ..*changes })))
-            }
-            (PendingColdRequest::Query(_, arrived), Ok(Some(response))) => {
-                host.record_latency(LatencyKind::Read, now.saturating_sub(arrived));
-                Ok(response)
-            }
-            (_, Ok(_)) => Err(Refusal::Busy),
-        };
-        requester.reply(body, host);
+        let Some(requests) = self.cold_reads.running.remove(&job_id) else { return };
+        let mut responses = Vec::with_capacity(outcomes.len());
+        for (pending, outcome) in requests.into_iter().zip(outcomes) {
+            let Requester { client, id } = pending.requester();
+            let body = match (pending, outcome) {
+                (PendingColdRequest::Query(_, arrived_at), ReadOutcome::Skipped(query)) => {
+                    self.pending.queue_read_for_idle_disk_reader(ReadWaiter {
+                        client,
+                        id,
+                        query,
+                        arrived_at,
+                    });
+                    continue;
+                }
+                (_, ReadOutcome::Served(Err(error))) => Err(self.refusal_for_table_error(&error, host)),
+                (
+                    PendingColdRequest::Mirror(_, changes),
+                    ReadOutcome::Served(Ok(Some(ResponseBody::Page { page, .. }))),
+                ) => {
+                    Ok(ResponseBody::WatchResponse(Box::new(WatchResponse { page: Some(page), ..*changes })))
+                }
+                (PendingColdRequest::Query(_, arrived), ReadOutcome::Served(Ok(Some(response)))) => {
+                    host.record_latency(LatencyKind::Read, now.saturating_sub(arrived));
+                    Ok(response)
+                }
+                (_, ReadOutcome::Served(Ok(_)) | ReadOutcome::Skipped(_)) => Err(Refusal::Busy),
+            };
+            responses.push((client, Response { id, body }));
+        }
+        self.counters.cold_reads += responses.len() as u64;
+        host.reply_all(responses);
     }
 
     /// Starts a job for the trial of a write near the quota. The write is proposed when that ends.
@@ -136,7 +196,7 @@ impl Replica {
         }
         sometimes!("a write near the quota waited for a cold read");
         let (ticket, map) = (
-            self.cold_reads.add(PendingColdRequest::Write(origin, request.clone().into())),
+            self.cold_reads.add(vec![PendingColdRequest::Write(origin, request.clone().into())]),
             self.map.clone_allowing_blocking_reads(),
         );
         host.start_job(BackgroundJob::Tables(TableJob::MeasureGrowth {
@@ -154,9 +214,8 @@ impl Replica {
         result: ReadResult<FootprintGrowth>,
         host: &mut impl ReplicaHost,
     ) {
-        let Some(PendingColdRequest::Write(origin, request)) = self.cold_reads.running.remove(&ticket) else {
-            return;
-        };
+        let pending = self.cold_reads.running.remove(&ticket).and_then(|mut requests| requests.pop());
+        let Some(PendingColdRequest::Write(origin, request)) = pending else { return };
         match result {
             Ok(growth) => self.propose_after_quota_check(now, origin, *request, growth, host),
             Err(error) => origin.requester.reply(Err(self.refusal_for_table_error(&error, host)), host),

@@ -8,9 +8,11 @@
 //! The map is also withdrawn while entries are applied: a write to a shared map copies a page and the branches above it, which
 //! halves the write rate. The replica never waits for a reader. One that still holds the map only causes such copies.
 
+use raftmap_storage::table::DiskWaitPolicy;
 use raftmap_storage::types::Index;
 
 use crate::clerk::machine::{LentMapLogClock, MapLentForInProcessReads};
+use crate::kv::StateMachine;
 use crate::node::replica::expiry::LOG_CLOCK_STEP_MAX;
 use crate::node::replica::{Replica, ReplicaHost};
 use crate::raft::RoleKind;
@@ -78,12 +80,19 @@ impl Replica {
         });
         if std::mem::replace(&mut self.map_loan, loan) != loan {
             host.lend_map(loan.map(|loan| MapLentForInProcessReads {
-                map: self.map.without_sessions(),
+                map: self.map_for_callers(),
                 snapshots: self.read_snapshots.clone_held_states(),
                 is_linearizable: loan.conditions.is_linearizable,
                 clock,
             }));
         }
+    }
+
+    /// No heartbeat waits for a caller's thread, so its reads try the page cache.
+    fn map_for_callers(&self) -> StateMachine {
+        let mut map = self.map.without_sessions();
+        map.set_disk_wait_policy(DiskWaitPolicy::PageCached);
+        map
     }
 
     pub(in crate::node::replica) fn withdraw_lent_map(&mut self, host: &mut impl ReplicaHost) {

@@ -1,0 +1,176 @@
+//! Lends the pairs of a stream to a closure: straight from the lent map where that serves the read, and otherwise from pages.
+
+use std::convert::Infallible;
+use std::ops::ControlFlow;
+
+use tokio::task::coop::consume_budget;
+
+use super::{Pairs, ScanPageSource};
+use crate::clerk::error::Result;
+use crate::clerk::{Clerk, Reads};
+use crate::kv::{
+    Direction, PairRef, PrefixableKeys, ReadSnapshotId, SCAN_PAGE_PAIRS_MAX, Scan, Visit, VisitEnd,
+};
+
+/// What follows a part of a visit.
+pub(crate) enum VisitStep<B> {
+    /// The next part.
+    Continue,
+    /// [`Pairs::next`], which fetches a page.
+    Fetch,
+    /// Nothing. It has the value with which the closure broke off, if it did.
+    End(Option<B>),
+}
+
+impl Pairs {
+    /// Calls `visit` with each remaining pair. If the map is [in this process](crate::Clerk::with_reads) and serves the read, the
+    /// pairs are neither copied nor shared, which makes this the fastest scan. Otherwise they come in pages, as for
+    /// [`next`](Self::next).
+    ///
+    /// The scan is as consistent as the stream. `visit` may take long and may use the map: it delays no write, and keeps at most one
+    /// older state in memory, for up to a mebibyte of pairs.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// map.put_many([("file/a", "12345"), ("file/b", "678")]).await?;
+    /// let mut bytes = 0;
+    /// map.range(raftmap::Keys::prefix("file/")).visit(|pair| bytes += pair.value.len()).await?;
+    /// assert_eq!(bytes, 8);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`next`](Self::next). The pairs before the error were visited.
+    #[doc(alias("for_each"))]
+    pub async fn visit(self, visit: impl FnMut(PairRef<'_>)) -> Result<()> {
+        self.try_visit(without_break(visit)).await.map(drop)
+    }
+
+    /// As [`visit`](Self::visit), until the closure breaks off. Returns the value with which it did.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// use std::ops::ControlFlow::{Break, Continue};
+    ///
+    /// map.put_many([("job/1", "done"), ("job/2", "open")]).await?;
+    /// let jobs = map.range(raftmap::Keys::prefix("job/"));
+    /// let open = jobs.try_visit(|job| if job.value == b"open" { Break(job.key.to_vec()) } else { Continue(()) });
+    /// assert_eq!(open.await?, Some(b"job/2".to_vec()));
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`visit`](Self::visit).
+    #[doc(alias("try_for_each", "find"))]
+    pub async fn try_visit<B>(
+        mut self,
+        mut visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>,
+    ) -> Result<Option<B>> {
+        loop {
+            consume_budget().await;
+            match self.visit_part(false, &mut visit) {
+                VisitStep::Continue => {}
+                VisitStep::End(result) => return Ok(result),
+                VisitStep::Fetch => {
+                    let Some(pair) = self.next().await.transpose()? else { return Ok(None) };
+                    if let ControlFlow::Break(result) = visit((&pair).into()) {
+                        return Ok(Some(result));
+                    }
+                }
+            }
+        }
+    }
+
+    /// Visits what needs no request: the rest of the page, or a page's worth of the lent map. `is_blocking`: the caller is.
+    pub(crate) fn visit_part<B>(
+        &mut self,
+        is_blocking: bool,
+        visit: &mut impl FnMut(PairRef<'_>) -> ControlFlow<B>,
+    ) -> VisitStep<B> {
+        if self.wanted == 0 || self.fetching.is_some() || self.source.clerk().check_usable().is_err() {
+            return VisitStep::Fetch;
+        }
+        if self.page.len() == 0 {
+            return self.visit_lent_map(is_blocking, visit).unwrap_or(VisitStep::Fetch);
+        }
+        for pair in std::mem::take(&mut self.page).take(self.wanted) {
+            self.wanted -= 1;
+            let value = if self.omits_values { &[] } else { &pair.value[..] };
+            if let ControlFlow::Break(result) = visit(PairRef { value, ..(&pair).into() }) {
+                return VisitStep::End(Some(result));
+            }
+        }
+        VisitStep::Continue
+    }
+
+    /// `None`: the node must serve the next page. It also deals with any error of a table or of the request.
+    fn visit_lent_map<B>(
+        &mut self,
+        is_blocking: bool,
+        visit: &mut impl FnMut(PairRef<'_>) -> ControlFlow<B>,
+    ) -> Option<VisitStep<B>> {
+        let VisitSource { clerk, prefix, snapshot, direction } = self.source.for_visit();
+        let next = self.scan.as_mut()?;
+        crate::clerk::reads::check_key_length(prefix.len() + next.longest_key()).ok()?;
+        // The state of a read snapshot is fixed, so it needs no quorum.
+        let reads = if snapshot.is_some() { Reads::Any } else { clerk.reads };
+        let loan = clerk.read_from_lent_map(reads, |loan| Some(loan.clone()))?;
+        let blocking = (is_blocking && !clerk.has_deadline()).then(|| loan.lent.blocking_clone(snapshot));
+        let lent = blocking.as_ref().unwrap_or(&loan.lent);
+        let state = match snapshot {
+            Some(id) => lent.snapshots.state_to_visit(id)?,
+            None => lent.map.state_to_visit(),
+        };
+        let limit = SCAN_PAGE_PAIRS_MAX.min(u32::try_from(self.wanted).unwrap_or(u32::MAX));
+        let mut scan = Scan { limit, ..next.clone() };
+        scan.prepend_prefix(prefix);
+        let mut part = Visit { scan, direction, omits_values: self.omits_values };
+        let wanted = &mut self.wanted;
+        let ended = part.run(state, |pair| {
+            *wanted -= 1;
+            visit(PairRef { key: &pair.key[prefix.len()..], ..pair })
+        });
+        next.after = part.scan.after.map(|key| key.slice(prefix.len()..));
+        Some(match ended.ok()? {
+            VisitEnd::Broken(result) => VisitStep::End(Some(result)),
+            VisitEnd::Exhausted => VisitStep::End(None),
+            VisitEnd::PageFull => VisitStep::Continue,
+        })
+    }
+}
+
+/// Which state a stream reads, and how.
+struct VisitSource<'a> {
+    clerk: &'a Clerk,
+    prefix: &'a [u8],
+    snapshot: Option<ReadSnapshotId>,
+    direction: Direction,
+}
+
+impl ScanPageSource {
+    fn for_visit(&self) -> VisitSource<'_> {
+        match self {
+            Self::Map(clerk, direction) => {
+                VisitSource { clerk, prefix: &clerk.prefix, snapshot: None, direction: *direction }
+            }
+            Self::Snapshot(snapshot, direction) => VisitSource {
+                clerk: snapshot.clerk(),
+                prefix: snapshot.prefix(),
+                snapshot: Some(snapshot.id()),
+                direction: *direction,
+            },
+        }
+    }
+}
+
+/// `visit`, as a closure that never breaks off.
+pub(crate) fn without_break(
+    mut visit: impl FnMut(PairRef<'_>),
+) -> impl FnMut(PairRef<'_>) -> ControlFlow<Infallible> {
+    move |pair| {
+        visit(pair);
+        ControlFlow::Continue(())
+    }
+}

@@ -1,0 +1,149 @@
+//! A scan that lends each pair to a closure, and so copies and shares nothing.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use raftmap_storage::table::Direction;
+
+use super::scan::{Pair, SCAN_PAGE_BYTES_MAX, Scan};
+use crate::kv::layers::{MergedScan, ReadResult};
+use crate::kv::store::pairs::PairStore;
+use crate::kv::store::tree::Located;
+
+/// A pair that is lent to a closure: see [`Pairs::visit`](crate::results::Pairs::visit).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PairRef<'a> {
+    /// The key.
+    pub key: &'a [u8],
+    /// Its value.
+    pub value: &'a [u8],
+    /// Log index of its last change.
+    pub version: u64,
+}
+
+impl<'a> From<&'a Pair> for PairRef<'a> {
+    fn from(pair: &'a Pair) -> Self {
+        Self { key: &pair.key, value: &pair.value, version: pair.version }
+    }
+}
+
+/// One state of the pairs, to be visited.
+#[derive(Clone, Copy)]
+pub(crate) struct VisitedState<'a>(pub(in crate::kv) &'a PairStore);
+
+/// As many pairs as a page of `scan` would have.
+pub(crate) struct Visit {
+    /// Its `after` follows the visit.
+    pub(crate) scan: Scan,
+    pub(crate) direction: Direction,
+    pub(crate) omits_values: bool,
+}
+
+/// Why a visit has ended.
+pub(crate) enum VisitEnd<B> {
+    /// The closure has ended it.
+    Broken(B),
+    /// The range has no more pairs.
+    Exhausted,
+    /// It has had a page's pairs or bytes.
+    PageFull,
+}
+
+/// What is left of a page.
+struct PageBudget {
+    pairs: u32,
+    bytes: u64,
+}
+
+impl PageBudget {
+    /// Passes one pair to `visit`. Returns the end of the visit, if this is it.
+    #[inline]
+    fn spend<B>(
+        &mut self,
+        pair: PairRef<'_>,
+        visit: &mut impl FnMut(PairRef<'_>) -> ControlFlow<B>,
+    ) -> Option<VisitEnd<B>> {
+        if let ControlFlow::Break(result) = visit(pair) {
+            return Some(VisitEnd::Broken(result));
+        }
+        self.pairs = self.pairs.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub((pair.key.len() + pair.value.len()) as u64);
+        (self.pairs == 0 || self.bytes == 0).then_some(VisitEnd::PageFull)
+    }
+}
+
+impl Visit {
+    /// Passes the next pairs of the range to `visit`.
+    ///
+    /// # Errors
+    /// A table cannot be read. The scan is then after the last pair that was visited.
+    pub(crate) fn run<B>(
+        &mut self,
+        VisitedState(store): VisitedState<'_>,
+        visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>,
+    ) -> ReadResult<VisitEnd<B>> {
+        let scan = self.scan.clone();
+        let budget = PageBudget { pairs: scan.limit, bytes: SCAN_PAGE_BYTES_MAX };
+        let (start, end) = scan.remaining_bounds(self.direction);
+        let Some(layers) = store.layered_pairs() else {
+            return Ok(match self.direction {
+                Direction::Ascending => {
+                    let is_before_end =
+                        |(_, pair): &Located<'_>| end.as_deref().is_none_or(|end| pair.key < end);
+                    self.visit_tree(store.tree.ascending(&start).take_while(is_before_end), budget, visit)
+                }
+                Direction::Descending => {
+                    let is_in_range = |(_, pair): &Located<'_>| *pair.key >= *start;
+                    self.visit_tree(
+                        store.tree.descending(end.as_deref()).take_while(is_in_range),
+                        budget,
+                        visit,
+                    )
+                }
+            });
+        };
+        let pairs = MergedScan::of_applied_state(layers, (&start, end.as_deref()), self.direction)?;
+        let mut last_key = None;
+        let ended = self.visit_layers(pairs, budget, &mut last_key, visit);
+        self.scan.after = last_key.map(Bytes::from).or(scan.after.clone());
+        ended
+    }
+
+    fn visit_tree<'a, B>(
+        &mut self,
+        mut pairs: impl Iterator<Item = Located<'a>>,
+        mut budget: PageBudget,
+        mut visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>,
+    ) -> VisitEnd<B> {
+        let ended = pairs.find_map(|(_, pair)| {
+            let value = if self.omits_values { &[] } else { pair.value };
+            let end = budget.spend(PairRef { key: pair.key, value, version: pair.version }, &mut visit)?;
+            Some((end, pair.key))
+        });
+        let Some((end, last_key)) = ended else { return VisitEnd::Exhausted };
+        self.scan.after = Some(Bytes::copy_from_slice(last_key));
+        end
+    }
+
+    fn visit_layers<B>(
+        &self,
+        mut pairs: MergedScan<'_>,
+        mut budget: PageBudget,
+        last_key: &mut Option<Vec<u8>>,
+        mut visit: impl FnMut(PairRef<'_>) -> ControlFlow<B>,
+    ) -> ReadResult<VisitEnd<B>> {
+        loop {
+            let pair = match self.omits_values {
+                true => pairs.current_key()?.map(|(key, version)| PairRef { key, value: &[], version }),
+                false => pairs.current_pair_ref()?,
+            };
+            let Some(pair) = pair else { return Ok(VisitEnd::Exhausted) };
+            pair.key.clone_into(last_key.get_or_insert_default());
+            if let Some(end) = budget.spend(pair, &mut visit) {
+                return Ok(end);
+            }
+            pairs.advance()?;
+        }
+    }
+}
