@@ -20,7 +20,7 @@ LOADS = ("read", "write", "load", "open", "idle")
 ROWS = [
     ("`get`, ns", "read", "get_ns", "lmdb"),
     ("gets of two threads, times those of one", "read", "two_threads", None),
-    ("a pair of a whole scan, ns", "read", "scan_ns", "fjall"),
+    ("a pair of a whole scan, ns", "read", "scan_ns", "lmdb"),
     ("ten pairs from a key, ns", "read", "ten_ns", "fjall"),
     ("one writer's median put, µs", "write", "p50_us", "fjall"),
     ("loading 1M sorted pairs from one thread, ms of CPU", "load", "cpu_ms", "fjall"),

@@ -25,7 +25,7 @@ name = "size-release"
 edition = "2024"
 
 [[example]]
-name = "size-release"
+name = "{load}-release"
 path = {source}
 
 [dependencies]
@@ -40,16 +40,16 @@ exclude = ["raftmap"]
 """
 
 
-def build_release() -> None:
-    """Builds the source of `size-load` against the library of release 0.4.0."""
+def build_release(load: str) -> None:
+    """Builds the source of `size-load` or `reads-load` against the library of release 0.4.0."""
     crate = TARGET / f"size-release-{RELEASE_COMMIT}"
     if not (crate / "Cargo.toml").exists():
         (crate / "raftmap").mkdir(parents=True, exist_ok=True)
         archive = subprocess.check_output(["git", "-C", REPOSITORY, "archive", RELEASE_COMMIT])
         subprocess.run(["tar", "-x", "-C", crate / "raftmap"], input=archive, check=True)
-    source = json.dumps(str(CRATE / "src/large/size.rs"))
-    (crate / "Cargo.toml").write_text(RELEASE_MANIFEST.format(source=source))
-    build(crate, "size-release")
+    source = json.dumps(str(CRATE / f"src/large/{load}.rs"))
+    (crate / "Cargo.toml").write_text(RELEASE_MANIFEST.format(load=load, source=source))
+    build(crate, f"{load}-release")
 
 
 def write_documents(path: Path) -> None:
@@ -121,7 +121,7 @@ def main() -> None:
     options = parser.parse_args()
     options.cgroup = options.cgroup or parent_group()
     build(CRATE, "size-load")
-    build_release()
+    build_release("size")
     with tempfile.TemporaryDirectory(dir=options.dir) as work:
         run = Run(options, Path(work))
         for row in options.rows:

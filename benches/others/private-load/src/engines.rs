@@ -1,5 +1,6 @@
 //! raftmap, fjall and redb, each by its fastest calls.
 
+use std::ops::ControlFlow;
 use std::path::Path;
 
 use raftmap::Keys;
@@ -26,7 +27,14 @@ impl Engine for Map {
     }
 
     fn scan(&self, from: &Key, limit: usize) -> Result<usize> {
-        self.pairs(Keys::range(&from[..]..)).take(limit).map(|pair| Ok(pair?.value.len())).sum()
+        let mut bytes = 0;
+        let mut left = limit;
+        self.pairs(Keys::range(&from[..]..)).try_visit(|pair| {
+            bytes += pair.value.len();
+            left -= 1;
+            if left == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        })?;
+        Ok(bytes)
     }
 }
 
