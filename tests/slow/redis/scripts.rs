@@ -36,7 +36,7 @@ fn a_script_that_fails_or_reaches_a_limit_changes_nothing() {
     check("local t = {} t[1] = t return t", "nests 32 tables");
     check("local t = {('x'):rep(999)} for n = 1, 30 do t = {t, t} end return t", "16 MiB");
     check("local s = ('x'):rep(1e6) for n = 1, 99 do redis.call('set', s, '') end", "16 MiB");
-    check("for n = 1, 2000 do redis.call('set', n, '') end", "over the limit of 1024");
+    check("for n = 1, 5000 do redis.call('set', n, '') end", "over the limit of 4096");
     check(
         "local s, t = ('x'):rep(1e6), {} for n = 1, 40 do t[n] = s end cjson.encode(t)",
         "32 MiB of memory",
