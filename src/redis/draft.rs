@@ -46,9 +46,11 @@ pub(super) struct TransactionDraft {
 }
 
 /// A draft's pending writes at one moment.
+#[derive(Clone)]
 pub(super) struct Savepoint {
     written: BTreeMap<Bytes, Option<(Bytes, NewTtl)>>,
     published: usize,
+    handled: usize,
 }
 
 impl TransactionDraft {
@@ -150,12 +152,18 @@ impl TransactionDraft {
     }
 
     pub(super) fn savepoint(&self) -> Savepoint {
-        Savepoint { written: self.written.clone(), published: self.published.len() }
+        Savepoint { written: self.written.clone(), published: self.published.len(), handled: self.handled }
     }
 
     pub(super) fn roll_back(&mut self, to: Savepoint) {
         self.written = to.written;
         self.published.truncate(to.published);
+    }
+
+    /// Rolls back work that will be repeated, and so must not count against the limit twice.
+    pub(super) fn rewind(&mut self, to: &Savepoint) {
+        self.roll_back(to.clone());
+        self.handled = to.handled;
     }
 
     pub(super) fn has_written(&self, key: &Bytes) -> bool {

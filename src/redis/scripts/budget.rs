@@ -25,29 +25,33 @@ pub(super) enum ScriptBudgetExceeded {
     Time,
     #[error("the script read, wrote or returned too much")]
     Size,
+    /// No client sees this: the script starts again.
+    #[error("the script needs a Lua state of its own")]
+    Outgrown,
 }
 
 /// Belongs to the thread that made it. It is `Sync` because `mlua` requires that if any crate turns on its feature `send`.
+#[derive(Default)]
 pub(super) struct ScriptBudget {
     /// Above `SCRIPT_STEPS_MAX` once the run is stopped, for whatever reason.
     used: AtomicU64,
     stopped: Mutex<Option<ScriptBudgetExceeded>>,
+    /// `None` until time is granted.
+    deadline: Mutex<Option<Deadline>>,
+}
+
+struct Deadline {
     /// The thread's processor time at which all scripts end.
     end: Duration,
     /// `end` cannot be reached sooner. Until then the processor time is not read, which takes a system call.
-    earliest_end: Mutex<Instant>,
+    earliest: Instant,
 }
 
 impl ScriptBudget {
-    /// `time` is for all runs together.
-    pub(super) fn new(time: Duration) -> Self {
-        let earliest_end = Mutex::new(Instant::now() + time);
-        Self {
-            used: AtomicU64::new(0),
-            stopped: Mutex::default(),
-            end: thread_cpu_time() + time,
-            earliest_end,
-        }
+    /// `time` is for all runs together, until the next grant.
+    pub(super) fn grant_time(&self, time: Duration) {
+        let earliest = Instant::now() + time;
+        *lock(&self.deadline) = Some(Deadline { end: thread_cpu_time() + time, earliest });
     }
 
     /// Begins the steps of another run.
@@ -69,12 +73,14 @@ impl ScriptBudget {
     }
 
     pub(super) fn is_out_of_time(&self) -> bool {
-        let (now, mut earliest_end) = (Instant::now(), lock(&self.earliest_end));
-        if now < *earliest_end {
+        let now = Instant::now();
+        let mut deadline = lock(&self.deadline);
+        let Some(deadline) = &mut *deadline else { return true };
+        if now < deadline.earliest {
             return false;
         }
-        let left = self.end.saturating_sub(thread_cpu_time());
-        *earliest_end = now + left;
+        let left = deadline.end.saturating_sub(thread_cpu_time());
+        deadline.earliest = now + left;
         left.is_zero()
     }
 
@@ -107,7 +113,8 @@ mod tests {
     #[test]
     fn a_sleeping_thread_spends_none_of_a_scripts_cpu_time_budget() {
         let time = Duration::from_millis(200);
-        let budget = ScriptBudget::new(time);
+        let budget = ScriptBudget::default();
+        budget.grant_time(time);
         std::thread::sleep(2 * time);
         assert!(budget.spend_steps(SCRIPT_STEPS_PER_CLOCK_CHECK.into()).is_ok());
         while !budget.is_out_of_time() {}

@@ -4,29 +4,35 @@
 //! | file          | purpose                                                       |
 //! |---------------|---------------------------------------------------------------|
 //! | `cache`       | the scripts that `EVALSHA` finds                              |
-//! | `sandbox`     | runs scripts in a Lua state that none of them has changed     |
+//! | `threads`     | where scripts run                                             |
+//! | `sandbox`     | keeps a Lua state, in which no script sees another's traces   |
 //! | `prelude.lua` | the globals that a script sees                                |
 //! | `budget`      | the limits on their work                                      |
 //! | `json`        | the library `cjson`                                           |
 //! | `pattern`     | Lua's string patterns, within that budget                     |
+//! | `random`      | the generator behind `math.random`                            |
 //! | `values`      | conversions between Lua values and commands or replies        |
 
 mod budget;
 mod cache;
 mod json;
 mod pattern;
+mod random;
 mod sandbox;
+#[cfg(test)]
+mod tests;
+mod threads;
 mod values;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use self::cache::{ScriptCache, sha1};
 use self::sandbox::{LuaSandbox, ScriptCall};
+use self::threads::ScriptThreads;
 use super::Options;
 use super::commands::{RedisCommand, RedisCommandKind};
 use super::draft::{EvaluateFn, TransactionDraft};
@@ -34,15 +40,18 @@ use super::reply::{CommandResult, ErrorReply, OK_REPLY, RespReply, err_reply};
 use super::resp::upper_case_arg;
 use crate::Error;
 
-/// The most scripts that run at once, each on a thread of Tokio's blocking pool. Others wait until their deadline.
-const RUNNING_SCRIPTS_MAX: usize = 4;
 /// The longest script. Compilation cannot be interrupted, and its time can grow with the square of the length.
 const SCRIPT_SOURCE_BYTES_MAX: usize = 64 << 10;
 
 /// The scripts of one listener.
 pub(super) struct LuaScriptEngine {
+    threads: ScriptThreads,
+    evaluator: Arc<Evaluator>,
+}
+
+/// What a job needs. A job that held the engine would keep its own queue alive.
+struct Evaluator {
     cache: ScriptCache,
-    running: Arc<Semaphore>,
     /// The processor time for one evaluation of all scripts of a transaction: 500 ms, a third of a command's. A test with a
     /// longer deadline gets up to 2 s.
     time_max: Duration,
@@ -51,10 +60,10 @@ pub(super) struct LuaScriptEngine {
 impl LuaScriptEngine {
     /// `None` if scripts are turned off.
     pub(super) fn new(options: &Options) -> Option<Self> {
+        let time_max = (options.deadline / 3).min(Duration::from_secs(2));
         options.scripts.then(|| Self {
-            cache: ScriptCache::default(),
-            running: Semaphore::new(RUNNING_SCRIPTS_MAX).into(),
-            time_max: (options.deadline / 3).min(Duration::from_secs(2)),
+            threads: ScriptThreads::default(),
+            evaluator: Arc::new(Evaluator { cache: ScriptCache::default(), time_max }),
         })
     }
 
@@ -64,19 +73,20 @@ impl LuaScriptEngine {
         end: Instant,
         work: impl FnOnce(&mut EvaluateFn<'_>) -> T + Send + 'static,
     ) -> crate::Result<T> {
-        let evaluated = async {
-            let permit = self.running.clone().acquire_owned().await;
-            let thread = tokio::task::spawn_blocking(move || {
-                let (_permit, mut sandbox) = (permit, LuaSandbox::new(self.time_max));
-                Ok(work(&mut |draft, command| {
-                    self.evaluate_script_or_plain_command(draft, command, &mut sandbox)
-                }))
-            });
-            thread.await.unwrap_or_else(|_| Err(Error::Protocol("the script's interpreter failed".into())))
-        };
-        timeout_at(end, evaluated).await.unwrap_or(Err(Error::Busy("no time was left for the script")))
+        let evaluator = self.evaluator.clone();
+        let evaluated = self.threads.run(move |sandbox| {
+            sandbox.grant_time(evaluator.time_max);
+            work(&mut |draft, command| evaluator.evaluate_script_or_plain_command(draft, command, sandbox))
+        });
+        match timeout_at(end, evaluated).await {
+            Ok(Some(result)) => Ok(result),
+            Ok(None) => Err(Error::Protocol("the script's interpreter failed".into())),
+            Err(_) => Err(Error::Busy("no time was left for the script")),
+        }
     }
+}
 
+impl Evaluator {
     /// A limit on time or size fails the whole transaction, because its commands share those limits.
     fn evaluate_script_or_plain_command(
         &self,
@@ -120,12 +130,8 @@ impl LuaScriptEngine {
         let (flags, body) = split_shebang(&source)?;
         let is_read_only =
             command.name.ends_with("_RO") || flags.split([' ', '=', ',']).any(|flag| flag == "no-writes");
-        let call = ScriptCall { sha: &sha, body, keys: &keys, args: &rest[keys.len()..], is_read_only };
-        let before = draft.savepoint();
-        sandbox.run(&call, draft).map_err(|ErrorReply(why)| {
-            draft.roll_back(before);
-            ErrorReply(format!("{why} script: {sha}"))
-        })
+        let call = ScriptCall { body, keys: &keys, args: &rest[keys.len()..], is_read_only };
+        sandbox.run(&call, draft).map_err(|ErrorReply(why)| ErrorReply(format!("{why} script: {sha}")))
     }
 
     fn script_subcommand(&self, command: &RedisCommand) -> CommandResult {

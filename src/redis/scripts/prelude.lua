@@ -1,15 +1,16 @@
--- Sets up the globals that a script sees. Returns two functions: `run`, and `is_unchanged`.
+-- Sets up the globals, of which each run of a script gets a copy. Returns two functions: `prepare` and `run`.
 --
 -- The budget's hook counts only Lua instructions. So a C function whose time grows with its arguments is charged for them, or
 -- replaced.
 
-local search, spend, sha1hex, load_json, STEP_BYTES = ...
+local search, spend, sha1hex, new_cjson, seeded_state, draw, STEP_BYTES = ...
 
--- These belong to one run.
-local execute, cjson
+-- These belong to one run. No other variable of this file changes once a script has run.
+local execute, cjson, random_state
 
 local error, rawget, select, tonumber, tostring, type = error, rawget, select, tonumber, tostring, type
-local next, rawset, setmetatable = next, rawset, setmetatable
+local loadstring, next, setfenv, setmetatable = loadstring, next, setfenv, setmetatable
+local floor, modf = math.floor, math.modf
 local c_pcall, c_unpack = pcall, unpack
 local byte, c_find, format, c_rep, sub = string.byte, string.find, string.format, string.rep, string.sub
 local concat, c_insert, c_remove, c_sort = table.concat, table.insert, table.remove, table.sort
@@ -208,6 +209,28 @@ function string.gsub(subject, pattern, with, most)
   return charged(concat(parts) .. sub(subject, copied + 1)), count
 end
 
+-- Random numbers
+
+local function truncated(name, position, value)
+  local number = type(value) == "string" and tonumber(charged(value)) or value
+  if type(number) == "number" then return (modf(number)) end
+  error("bad argument #" .. position .. " to '" .. name .. "' (number expected, got " .. type(value) .. ")", 3)
+end
+
+function math.randomseed(seed) random_state = seeded_state(truncated("randomseed", 1, seed)) end
+
+function math.random(...)
+  local count, first, second = select("#", ...), ...
+  local fraction
+  random_state, fraction = draw(random_state)
+  if count == 0 then return fraction end
+  if count > 2 then error("wrong number of arguments", 2) end
+  local least, most = 1, truncated("random", 1, first)
+  if count == 2 then least, most = most, truncated("random", 2, second) end
+  if not (least <= most) then error("bad argument #" .. count .. " to 'random' (interval is empty)", 2) end
+  return floor(fraction * (most - least + 1)) + least
+end
+
 -- The library `redis`
 
 local function try(...)
@@ -248,48 +271,50 @@ redis = {
 
 -- Runs
 
-local globals = {
-  __index = function(_, name)
-    if name ~= "cjson" then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
-    cjson = cjson or load_json(error, next, select, tonumber, type)
-    return cjson
-  end,
-  __newindex = function() error("Attempt to modify a readonly table", 2) end,
-}
-setmetatable(_G, globals)
-
--- Every table that outlives a run and that a script can reach, with a copy of its fields and their number.
-local G, copies, sizes = _G, {}, {}
-for _, shared in ipairs({ G, globals, getmetatable(""), math, redis, string, table }) do
-  local copy, size = {}, 0
-  for name, value in next, shared do copy[name], size = value, size + 1 end
-  copies[shared], sizes[shared] = copy, size
-end
-
--- Whether the next script would see just what the first one did. Resets the metatables, and fails if a script has protected one.
-local function is_unchanged()
-  rawset(G, "KEYS", nil)
-  rawset(G, "ARGV", nil)
-  for shared, copy in next, copies do
-    setmetatable(shared, shared == G and globals or nil)
-    local size = 0
-    for name, value in next, shared do
-      if copy[name] ~= value then return false end
-      size = size + 1
-    end
-    if size ~= sizes[shared] then return false end
+-- Returns a function that makes deep copies. It is compiled from a constructor, which sizes its table once and calls no `next`.
+local function copier(original)
+  local names, values, fields = {}, {}, {}
+  for name, value in next, original do
+    local at, is_table = #names + 1, type(value) == "table"
+    names[at] = name
+    values[at] = is_table and copier(value) or value
+    fields[at] = name .. " = " .. name .. (is_table and "()" or "")
   end
-  return true
+  local source = "local " .. concat(names, ", ") .. " = ... return function() return {" .. concat(fields, ", ") .. "} end"
+  return loadstring(source, "=copier")(c_unpack(values))
 end
+
+local originals = _G
+originals._G = nil
+local copy_globals = copier(originals)
+
+local function read_absent(_, name)
+  if name ~= "cjson" then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
+  cjson = cjson or new_cjson()
+  return cjson
+end
+
+local function write_absent() error("Attempt to modify a readonly table", 2) end
+
+-- Gives the script new globals. Returns the metatable that strings must have in its run.
+local function prepare(script, keys, args)
+  cjson, random_state = nil, nil
+  local globals = copy_globals()
+  globals._G, globals.KEYS, globals.ARGV = globals, keys, args
+  setfenv(script, setmetatable(globals, { __index = read_absent, __newindex = write_absent }))
+  return { __index = globals.string }
+end
+
+-- The globals of a compiled script between its runs, so that it keeps no garbage alive.
+local NO_GLOBALS = {}
 
 -- Returns true and the script's result, or false and an error reply.
-local function run(script, execute_command, keys, args)
-  execute, cjson = execute_command, nil
-  rawset(G, "KEYS", keys)
-  rawset(G, "ARGV", args)
+local function run(script, execute_command)
+  execute = execute_command
   local ok, result = c_pcall(script)
+  setfenv(script, NO_GLOBALS)
   if ok then return true, result end
   return false, type(result) == "table" and rawget(result, "err") or "ERR " .. tostring(result)
 end
 
-return run, is_unchanged
+return prepare, run

@@ -1,6 +1,7 @@
--- Makes the table `cjson`: checks arguments, keeps the settings, and raises errors at the script's line.
+-- Returns the function that makes a table `cjson`, which checks arguments, keeps the settings, and raises errors at the script's line.
 
-local encode, decode, null, error, next, select, tonumber, type = ...
+local encode, decode, null = ...
+local error, next, select, tonumber, type = error, next, select, tonumber, type
 
 local INTEGER_MAX = 2 ^ 31 - 1
 
@@ -87,4 +88,4 @@ local function new()
   return cjson
 end
 
-return new()
+return new

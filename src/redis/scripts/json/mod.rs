@@ -38,11 +38,8 @@ impl From<ScriptBudgetExceeded> for LuaCjsonError {
     }
 }
 
-/// Lua's `error`, `next`, `select`, `tonumber` and `type`, as they were before the script could replace them.
-type LuaBuiltins = (LuaFunction, LuaFunction, LuaFunction, LuaFunction, LuaFunction);
-
-/// A new table `cjson`, with the default settings.
-pub(super) fn load_cjson(lua: &Lua, budget: &Arc<ScriptBudget>, basics: LuaBuiltins) -> LuaResult<LuaTable> {
+/// A function that returns a new table `cjson`, with the default settings.
+pub(super) fn load_cjson(lua: &Lua, budget: &Arc<ScriptBudget>) -> LuaResult<LuaFunction> {
     let encode = metered_function(
         lua,
         budget,
@@ -53,8 +50,7 @@ pub(super) fn load_cjson(lua: &Lua, budget: &Arc<ScriptBudget>, basics: LuaBuilt
     let decode = metered_function(lua, budget, |lua, budget, (text, settings): (mlua::String, LuaTable)| {
         to_pcall_results(lua, decode::decode_json_to_lua(lua, budget, &text.as_bytes(), &settings))
     })?;
-    let (error, next, select, tonumber, kind) = basics;
-    LIBRARY.load(lua)?.call((encode, decode, LuaValue::NULL, error, next, select, tonumber, kind))
+    LIBRARY.load(lua)?.call((encode, decode, LuaValue::NULL))
 }
 
 /// As those of `pcall`.
