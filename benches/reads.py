@@ -49,7 +49,9 @@ class Program:
         return figures
 
     def written_bytes(self) -> int:
-        fields = dict(line.split(": ") for line in Path(f"/proc/{self.child.pid}/io").read_text().splitlines())
+        fields = dict(
+            line.split(": ") for line in Path(f"/proc/{self.child.pid}/io").read_text().splitlines()
+        )
         return int(fields["write_bytes"])
 
 
@@ -73,18 +75,24 @@ class Run:
         with tempfile.TemporaryDirectory(dir=self.work) as data, ExitStack() as stack:
             yield Path(data), stack
 
-    def start_members(self, system: str, data: Path, stack: ExitStack, machines: Machines | None) -> list[Program]:
+    def start_members(
+        self, system: str, data: Path, stack: ExitStack, machines: Machines | None
+    ) -> list[Program]:
         """The followers come first."""
         addresses = ",".join(f"{HOSTS[id] if machines else '127.0.0.1'}:700{id}" for id in HOSTS)
         members = []
         for id in HOSTS:
             command = [program(PROGRAMS[system]), "member", data / str(id), id, addresses]
-            members.append(Program(stack, *machines[id] if machines else [], *command, self.work / f"identity-{id}"))
+            members.append(
+                Program(stack, *machines[id] if machines else [], *command, self.work / f"identity-{id}")
+            )
         return sorted(members, key=lambda member: member.ask("role")["leads"])
 
     def etcd_at_follower(self, data: Path, machines: Machines | None) -> float:
         hosts = {id: HOSTS[id] if machines else "127.0.0.1" for id in HOSTS}
-        urls, peers = ({id: f"http://{host}:{port + id}" for id, host in hosts.items()} for port in (2370, 2380))
+        urls, peers = (
+            {id: f"http://{host}:{port + id}" for id, host in hosts.items()} for port in (2370, 2380)
+        )
         with Processes() as processes:
             for id in HOSTS:
                 processes.start(*machines[id] if machines else [], *etcd_member(id, data, urls, peers))
@@ -109,7 +117,11 @@ class Run:
             private.ask("fill", PAIRS)
             private.ask("compact")
             private.ask("get", PAIRS, TASKS, 200_000)
-            loads = [("a warm get", "get", None), ("a cold get", "get", data), ("a cold overwrite", "put", data)]
+            loads = [
+                ("a warm get", "get", None),
+                ("a cold get", "get", data),
+                ("a cold overwrite", "put", data),
+            ]
             for name, call, cold in loads:
                 figures = private.ask(call, PAIRS, TASKS, 200_000, cold=cold)
                 self.record(f"{name} in tables, µs of CPU", system, figures["cpu_us"])
@@ -157,7 +169,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("binary", type=os.path.realpath, help="a raftmap, which issues the certificates")
     parser.add_argument("dir", type=Path, help="where the work directory is made")
-    parser.add_argument("--rows", type=some_of(ROWS), default=ROWS, help=f"what to measure [{','.join(ROWS)}]")
+    parser.add_argument(
+        "--rows", type=some_of(ROWS), default=ROWS, help=f"what to measure [{','.join(ROWS)}]"
+    )
     parser.add_argument("--rounds", type=int, default=3, help="of each row [3]")
     parser.add_argument("--apart", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()

@@ -57,7 +57,9 @@ def write_documents(path: Path) -> None:
     with path.open("w") as file:
         for text in subprocess.check_output(["apt-cache", "dumpavail"], text=True).strip().split("\n\n"):
             fields = dict(HeaderParser().parsestr(text))
-            indexed = [" ".join(fields.get(name, "").split()) for name in ("Package", "Section", "Maintainer")]
+            indexed = [
+                " ".join(fields.get(name, "").split()) for name in ("Package", "Section", "Maintainer")
+            ]
             print(*indexed, json.dumps(fields, separators=(",", ":")), sep="\t", file=file)
 
 
@@ -113,7 +115,9 @@ class Run:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--rows", type=some_of(ROWS), default=ROWS, help=f"what to measure [{','.join(ROWS)}]")
+    parser.add_argument(
+        "--rows", type=some_of(ROWS), default=ROWS, help=f"what to measure [{','.join(ROWS)}]"
+    )
     parser.add_argument("--keys", type=int, default=20_000_000, help="of the sessions [20000000]")
     parser.add_argument("--rounds", type=int, default=3, help="of each timed row [3]")
     parser.add_argument("--dir", type=Path, default=".", help="where the work directory is made [.]")

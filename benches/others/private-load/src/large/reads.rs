@@ -28,12 +28,16 @@ fn main() -> Result<()> {
             Result::Ok(match (command, &numbers[..]) {
                 ("role", []) => {
                     map.read_index().await?;
-                    format!("\"leads\":{}", u8::from(node.status().await?.role == "leader"))
+                    format!("\"leads\":{}", u8::from(node.node_status().await?.role == "leader"))
                 }
-                ("fill", [pairs]) => format!("\"pairs\":{}", map.load((0..*pairs).map(|at| pair(at, 0))).await?),
+                ("fill", [pairs]) => {
+                    format!("\"pairs\":{}", map.load((0..*pairs).map(|at| pair(at, 0))).await?)
+                }
                 ("compact", []) => node.compact().await.map(|_| String::new())?,
                 ("get" | "put", [pairs, tasks, calls]) => {
-                    Load { is_write: command == "put", pairs: *pairs, round }.run(&map, *tasks, *calls).await?
+                    Load { is_write: command == "put", pairs: *pairs, round }
+                        .run(&map, *tasks, *calls)
+                        .await?
                 }
                 _ => return Err(format!("unknown command: {line}").into()),
             })
@@ -45,9 +49,12 @@ fn main() -> Result<()> {
 
 async fn open(arguments: &[String]) -> Result<Node> {
     match arguments {
-        [kind, dir] if kind == "private" => Ok(Node::open_with(dir, OpenOptions::new().memory(PRIVATE_MEMORY)).await?),
+        [kind, dir] if kind == "private" => {
+            Ok(Node::open_with(dir, OpenOptions::new().memory(PRIVATE_MEMORY)).await?)
+        }
         [kind, dir, id, addresses, identity @ ..] if kind == "member" => {
-            let addresses = addresses.split(',').map(str::parse).collect::<std::result::Result<Vec<_>, _>>()?;
+            let addresses =
+                addresses.split(',').map(str::parse).collect::<std::result::Result<Vec<_>, _>>()?;
             let id: u64 = id.parse()?;
             let mut config = NodeConfig::new(id, dir, addresses[id as usize - 1]);
             config.peers = (1..).zip(addresses).collect();
@@ -69,7 +76,9 @@ struct Load {
 impl Load {
     async fn run(self, map: &Clerk, tasks: u64, calls: u64) -> Result<String> {
         let before = cpu_micros();
-        let running = Vec::from_iter((0..tasks).map(|task| tokio::spawn(self.run_task(map.clone(), task, calls / tasks))));
+        let running = Vec::from_iter(
+            (0..tasks).map(|task| tokio::spawn(self.run_task(map.clone(), task, calls / tasks))),
+        );
         let mut times = Vec::new();
         for task in running {
             times.extend(task.await??);
