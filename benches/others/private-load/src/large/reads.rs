@@ -3,7 +3,6 @@
 //! `reads-load private DIR`, or `reads-load member DIR ID ADDRESSES [IDENTITY]`, opens a map and then takes commands, one a line:
 //! `role`, `fill PAIRS`, `compact`, and `get` or `put` with `PAIRS TASKS CALLS`. Each prints one JSON line.
 
-#[expect(dead_code)]
 mod pairs;
 
 use std::time::{Duration, Instant};
