@@ -74,7 +74,7 @@ pub struct Remains(Found);
 ///         ExportedItem::Pair { key, value, ttl: Some(ttl), .. } => _ = salvaged.put_for(key, value, ttl)?,
 ///         lost => eprintln!("take from a backup: {lost:?}"),
 ///     }
-///     raftmap::Result::Ok(())
+///     Ok::<_, raftmap::Error>(())
 /// })??;
 /// # assert_eq!(salvaged.len()?, 1);
 /// # Ok(()) }

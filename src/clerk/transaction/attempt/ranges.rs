@@ -47,7 +47,7 @@ impl Attempt {
     /// let taken = map.transact(|t| async move {
     ///     let head = t.first(raftmap::Keys::prefix("jobs/"), 1).await?.pop();
     ///     head.iter().for_each(|job| t.delete(&job.key));
-    ///     raftmap::Result::Ok(head)
+    ///     Ok::<_, raftmap::Error>(head)
     /// });
     /// assert!(taken.await?.is_some_and(|job| job.key == "jobs/0000"));
     /// # Ok(()) }
