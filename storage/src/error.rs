@@ -216,7 +216,8 @@ pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) 
 }
 
 fn describe_lock_holder(pid: Option<u32>) -> String {
-    const STOP_LOCK_HOLDER_ADVICE: &str = "which may run in another container; stop that process first";
+    const STOP_LOCK_HOLDER_ADVICE: &str = "which may run in another container; stop that process first, or let all processes of a private map open it with \
+         `OpenOptions::shared`";
     match pid {
         Some(pid) if pid == std::process::id() => {
             format!("this process ({pid}): share the handle that is open, or close it first")

@@ -267,6 +267,8 @@ const PURE_PATHS: &[&str] = &[
     "src/node/membership",
     "src/node/replica.rs",
     "src/node/replica",
+    "src/node/sharing/holdings.rs",
+    "src/node/sharing/succession.rs",
     "src/node/tables",
     "src/node/transfers",
     "storage/src/random.rs",
@@ -448,8 +450,9 @@ fn argument_count(source: &Source, open: usize) -> usize {
 /// A benchmark calls the C API of this rival.
 const LMDB_BENCH_FILE: &str = "benches/others/private-load/src/lmdb.rs";
 
-/// The one file of the product with unsafe code.
+/// The two files of the product with unsafe code.
 const UNSAFE_FILE: &str = "storage/src/os/map.rs";
+const FORK_HANDLER_FILE: &str = "storage/src/os/fork.rs";
 
 /// Keywords that mark unfinished, unsafe or disabled code.
 pub(crate) fn find_forbidden_keywords(source: &Source) -> Vec<String> {
@@ -458,7 +461,8 @@ pub(crate) fn find_forbidden_keywords(source: &Source) -> Vec<String> {
         let unfinished =
             ["todo", "unimplemented"].contains(&token.text.as_str()) && source.has_tokens_at(at + 1, &["!"]);
         let ignored = token.text == "ignore" && in_attribute(source, at);
-        let unsafe_code = token.text == "unsafe" && ![UNSAFE_FILE, LMDB_BENCH_FILE].contains(&&*source.path);
+        let unsafe_code = token.text == "unsafe"
+            && ![UNSAFE_FILE, FORK_HANDLER_FILE, LMDB_BENCH_FILE].contains(&&*source.path);
         // They would bring code in past the module that these rules take a file for.
         let smuggled = token.text == "include" && source.has_tokens_at(at + 1, &["!"])
             || source.has_tokens_at(at, &["path", "="])

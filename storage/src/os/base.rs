@@ -50,7 +50,7 @@ impl BaseDir {
         Self::CURRENT.open_dir(dir).map(Self::from)
     }
 
-    fn fd(&self) -> BorrowedFd<'_> {
+    pub(super) fn fd(&self) -> BorrowedFd<'_> {
         self.0.as_ref().map_or(CWD, |dir| dir.as_fd())
     }
 
@@ -183,7 +183,7 @@ pub(super) fn parent_directory(path: &Path) -> &Path {
     path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-fn unused_temp_path(dir: &Path) -> io::Result<PathBuf> {
+pub(super) fn unused_temp_path(dir: &Path) -> io::Result<PathBuf> {
     let [a, b, c, d, e, f, g, h, ..] = OsFs.entropy()?;
     Ok(dir.join(temporary::temp_file_name(u64::from_le_bytes([a, b, c, d, e, f, g, h]))))
 }

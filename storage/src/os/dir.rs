@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -11,6 +11,7 @@ use super::base::BaseDir;
 use super::holders::Stays;
 use super::lock::{self, LockRequest};
 use super::overlay::{InMemoryWriteOverlay, OverlayFile};
+use super::shared::HostLock;
 use super::{OsFile, OsFs, OsLock, OsTemp, mounts};
 use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
 use crate::kind::PathKind;
@@ -25,6 +26,8 @@ pub struct PinnedDirFs {
     /// Only for a read-only directory.
     overlay: Option<Arc<InMemoryWriteOverlay>>,
     stays: Arc<Mutex<Option<Stays>>>,
+    /// For the host of a shared map, which has locked the directory already.
+    host_lock: Option<Weak<HostLock>>,
 }
 
 /// Where a path leads.
@@ -38,7 +41,14 @@ impl PinnedDirFs {
     /// Holds the directory at `path`, which need not exist yet.
     pub fn new(path: impl Into<PathBuf>) -> Self {
         let path = path.into().into();
-        Self { path, opened: Arc::default(), lock_timeout: None, overlay: None, stays: Arc::default() }
+        Self {
+            path,
+            opened: Arc::default(),
+            lock_timeout: None,
+            overlay: None,
+            stays: Arc::default(),
+            host_lock: None,
+        }
     }
 
     /// How long [`DirectoryLockMode::Write`] waits for another holder, instead of ten seconds.
@@ -60,7 +70,15 @@ impl PinnedDirFs {
         *self.stays.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(stays));
     }
 
-    fn base(&self) -> io::Result<&BaseDir> {
+    pub(super) fn under_host_lock(self, lock: Weak<HostLock>) -> Self {
+        Self { host_lock: Some(lock), ..self }
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(super) fn base(&self) -> io::Result<&BaseDir> {
         match self.opened.get() {
             Some(base) => Ok(base),
             None => BaseDir::of(&self.path).map(|base| self.opened.get_or_init(|| base)),
@@ -184,6 +202,9 @@ impl Fs for PinnedDirFs {
     }
 
     fn claim(&self, dir: &Path, claim: DirectoryLockMode) -> Result<OsLock, LockError> {
+        if let Some(lock) = &self.host_lock {
+            return lock.upgrade().map(OsLock::of_host).ok_or(LockError::Held { pid: None });
+        }
         let ResolvedPath { base, path, overlay } = self.resolve(dir).map_err(LockError::Io)?;
         let (mut request, stays) = (LockRequest::new(claim, self.lock_timeout), self.stays.clone());
         let current = move || stays.lock().unwrap_or_else(PoisonError::into_inner).clone();

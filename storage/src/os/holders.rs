@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// Answers whether a holder means to keep its lock. If not, the lock is worth waiting for.
 pub(super) type Stays = Arc<dyn Fn() -> bool + Send + Sync>;
 
-struct LocalLockHolder {
+pub(super) struct LocalLockHolder {
     number: u64,
     /// Device and inode of what is locked.
     file: (u64, u64),
@@ -18,7 +18,9 @@ struct LocalLockHolder {
     stays: Option<Stays>,
 }
 
-fn local_lock_holders() -> MutexGuard<'static, Vec<LocalLockHolder>> {
+pub(super) type HoldersGuard = MutexGuard<'static, Vec<LocalLockHolder>>;
+
+pub(super) fn local_lock_holders() -> HoldersGuard {
     static HOLDERS: Mutex<Vec<LocalLockHolder>> = Mutex::new(Vec::new());
     HOLDERS.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -7,15 +7,16 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 
-use super::OsFile;
 use super::base::{self, BaseDir};
 use super::holders::{self, LocalLockState, LockHolderRegistration, Stays};
-use crate::fs::{DirectoryLockMode, LOCK, LockError, write_all_at};
+use super::shared::HostLock;
+use crate::fs::{DirectoryLockMode, LOCK, LockError};
 use crate::lock_file::{self, LockFileContent};
 use crate::node_file;
 
@@ -34,7 +35,15 @@ pub struct OsLock {
     /// Released before the directory, so that the next holder of that finds this one free.
     _file: Option<FlockGuard>,
     _directory: Option<FlockGuard>,
-    _listed: LockHolderRegistration,
+    _listed: Option<LockHolderRegistration>,
+    _host: Option<Arc<HostLock>>,
+}
+
+impl OsLock {
+    /// Keeps the locks of a shared map's host.
+    pub(super) fn of_host(lock: Arc<HostLock>) -> Self {
+        Self { _file: None, _directory: None, _listed: None, _host: Some(lock) }
+    }
 }
 
 #[derive(Debug)]
@@ -94,7 +103,7 @@ pub(super) fn lock_directory(
     let inode = directory.metadata().map_err(LockError::Io)?;
     let wait =
         DirectoryLockAcquirer { base, named, lock_file: &dir.join(LOCK), inode: &inode, request: &request };
-    let directory = match wait.lock(directory) {
+    let directory = match wait.lock(directory, None) {
         Err(LockError::Io(error)) => {
             tracing::warn!(dir = %named.display(), %error, "this file system does not lock directories: LOCK alone guards it");
             None
@@ -102,11 +111,12 @@ pub(super) fn lock_directory(
         locked => Some(locked?),
     };
     let opened = OpenedPidLockFile::open(base, wait.lock_file, request.writes).map_err(LockError::Io)?;
-    let file = opened.map(|opened| wait.lock_and_write_pid(opened)).transpose()?;
+    let file = opened.map(|opened| wait.lock_and_write_pid(opened, directory.as_ref())).transpose()?;
     Ok(OsLock {
         _file: file,
         _directory: directory,
-        _listed: LockHolderRegistration::new(&inode, request.stays),
+        _listed: Some(LockHolderRegistration::new(&inode, request.stays)),
+        _host: None,
     })
 }
 
@@ -123,14 +133,19 @@ pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
         inode: &inode,
         request,
     }
-    .lock_and_write_pid(opened)?;
-    Ok(OsLock { _file: Some(file), _directory: None, _listed: LockHolderRegistration::new(&inode, None) })
+    .lock_and_write_pid(opened, None)?;
+    Ok(OsLock {
+        _file: Some(file),
+        _directory: None,
+        _listed: Some(LockHolderRegistration::new(&inode, None)),
+        _host: None,
+    })
 }
 
-struct OpenedPidLockFile {
-    file: fs::File,
+pub(super) struct OpenedPidLockFile {
+    pub(super) file: fs::File,
     /// The file is certainly raftmap's, and open for writing. Any other is locked, and not written.
-    takes_pid: bool,
+    pub(super) takes_pid: bool,
 }
 
 impl OpenedPidLockFile {
@@ -146,7 +161,7 @@ impl OpenedPidLockFile {
         Ok(Self { file: base.open(path, false)?.0, takes_pid: false })
     }
 
-    fn open_or_create(base: &BaseDir, path: &Path) -> io::Result<Self> {
+    pub(super) fn open_or_create(base: &BaseDir, path: &Path) -> io::Result<Self> {
         let create = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
         match base.open_with(path, create, Mode::from_raw_mode(0o666)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -180,10 +195,15 @@ struct DirectoryLockAcquirer<'a> {
 
 impl DirectoryLockAcquirer<'_> {
     /// flock belongs to the open file, not to the process, so a second open in this process is refused like any other.
-    fn lock(&self, file: fs::File) -> Result<FlockGuard, LockError> {
+    ///
+    /// `directory` is released during each pause: the guests of a shared map hold `LOCK`, and one of them needs it to take over.
+    fn lock(&self, file: fs::File, directory: Option<&FlockGuard>) -> Result<FlockGuard, LockError> {
         let LockRequest { operation, began, timeout, .. } = *self.request;
+        let lock_directory =
+            |operation| directory.map_or(Ok(()), |directory| flock(&directory.file, operation));
         let mut has_logged = false;
-        while let Err(error) = flock(&file, operation) {
+        while let Err(error) = lock_directory(operation).and_then(|()| flock(&file, operation)) {
+            let _ends_with_the_close = lock_directory(FlockOperation::Unlock);
             if error != Errno::WOULDBLOCK && error != Errno::INTR {
                 return Err(LockError::Io(error.into()));
             }
@@ -222,17 +242,23 @@ impl DirectoryLockAcquirer<'_> {
     }
 
     /// Also writes the process id, for information only: on a full disk the lock holds without it.
-    fn lock_and_write_pid(&self, opened: OpenedPidLockFile) -> Result<FlockGuard, LockError> {
-        let locked = self.lock(opened.file)?;
-        let name =
-            |file| write_all_at(&OsFile(file), lock_file::encode_lock_holder(locked.pid).as_bytes(), 0);
+    fn lock_and_write_pid(
+        &self,
+        opened: OpenedPidLockFile,
+        directory: Option<&FlockGuard>,
+    ) -> Result<FlockGuard, LockError> {
+        let locked = self.lock(opened.file, directory)?;
         if opened.takes_pid
-            && let Err(error) = locked.file.try_clone().and_then(name)
+            && let Err(error) = write_pid(&locked.file)
         {
             tracing::warn!(dir = %self.named.display(), %error, "cannot write the process id into the lock file");
         }
         Ok(locked)
     }
+}
+
+pub(super) fn write_pid(lock_file: &fs::File) -> io::Result<()> {
+    lock_file.write_all_at(lock_file::encode_lock_holder(std::process::id()).as_bytes(), 0)
 }
 
 /// The process that last locked `dir` for writing, according to the lock file. It may have exited, or have another id in this PID
@@ -389,7 +415,7 @@ mod tests {
             (&BaseDir::CURRENT, &LockRequest::new(DirectoryLockMode::Write, Some(Duration::ZERO)));
         let (file, inode) = (base.open_with(path, flags, Mode::empty()).unwrap(), &path.metadata().unwrap());
         DirectoryLockAcquirer { base, named: path, lock_file: path, inode, request }
-            .lock_and_write_pid(OpenedPidLockFile { file, takes_pid: true })
+            .lock_and_write_pid(OpenedPidLockFile { file, takes_pid: true }, None)
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! The only `unsafe` code: a read-only memory map of a file that is not written while the map exists.
+//! A read-only memory map of a file that is not written while the map exists.
 //!
 //! Touching a mapped page that is unreadable, or beyond the end of a truncated file, raises SIGBUS and kills the application. So
 //! each range is first populated, which returns an error instead, and then copied at once. No slice of the map is returned,

@@ -4,6 +4,7 @@
 
 mod base;
 mod dir;
+mod fork;
 mod holders;
 mod identify;
 mod lock;
@@ -11,6 +12,9 @@ mod map;
 mod mounts;
 mod overlay;
 mod owner;
+mod shared;
+#[doc(hidden)]
+pub mod socket;
 mod sync;
 mod unnamed;
 
@@ -24,11 +28,15 @@ use base::{BaseDir, TempName};
 use bytes::Bytes;
 pub use dir::{PinnedDirFile, PinnedDirFs, absolute_path_if_accessible};
 #[doc(hidden)]
+pub use fork::ParentOnly;
+#[doc(hidden)]
 pub use identify::{STDIN_PATH, open_file_pipe_or_stdin, unnamed_file};
 pub use lock::{OsLock, is_dir_held_by_running_node_in_process, lock_holder};
 #[doc(hidden)]
 pub use owner::{ChownTargetUser, check_writable};
 use rustix::process::{Resource, getrlimit};
+#[doc(hidden)]
+pub use shared::{Access, AccessProof, HostLock, SharedDir, SharedDirLock};
 #[doc(hidden)]
 pub use unnamed::UnnamedFileFs;
 
