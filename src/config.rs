@@ -39,7 +39,8 @@ pub struct NodeConfig {
     /// The default limit [grows with the map](crate::NodeOptions::let_log_follow_map), which makes writes to a large one faster.
     /// Any other is kept, and so is 64 MiB after [`NodeOptions::keep_log_bound`](crate::NodeOptions::keep_log_bound).
     pub max_raft_state: Option<u64>,
-    /// Directory with `ca.pem`, `cert.pem`, `key.pem`. `None` uses the development identity, which works on loopback addresses
+    /// The cluster's secret, which [`new_cluster`](crate::net::identity::new_cluster) makes and from which the node issues its own
+    /// certificate, or a directory with `ca.pem`, `cert.pem` and `key.pem`. `None` uses the development identity, which works on loopback addresses
     /// only and can open any cluster's log.
     pub identity: Option<PathBuf>,
     /// The replicated limits of keys, values and sessions.

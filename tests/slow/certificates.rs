@@ -399,3 +399,59 @@ fn certificate_rotation_steps_in_the_wrong_order_are_refused_with_advice() -> Te
     }
     Ok(())
 }
+
+/// Gives a member the secret alone, or a certificate alone.
+fn change_over(cluster: &CertifiedCluster, id: u64, to_secret: bool) -> TestResult {
+    let name = format!("node-{id}");
+    let unwanted: &[&str] = if to_secret {
+        cluster.copy_secrets(&["ca.pem", "ca-key.pem"], "cluster", &name)?;
+        &["cert.pem", "key.pem"]
+    } else {
+        cluster.renew_certificate(id)?;
+        &["ca-key.pem"]
+    };
+    for file in unwanted {
+        fs::remove_file(cluster.secret_path(&name).join(file))?;
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn members_change_to_the_secret_rotate_it_and_change_back_during_writes() -> TestResult {
+    let cluster = CertifiedCluster::new(3)?;
+    let members = [cluster.start_follower(1).await, cluster.start(2).await, cluster.start(3).await];
+    members[0].wait_ready().await;
+    let stop = Arc::new(AtomicBool::new(false));
+    let writes = spawn_writer(members[0].clone(), stop.clone());
+    let update_each = async |update: &dyn Fn(u64) -> TestResult| -> TestResult {
+        for (id, member) in (1..).zip(&members) {
+            update(id)?;
+            assert!(member.node.reload_identity().await?);
+            assert!(!member.node.reload_identity().await?, "it is in use already");
+            member.put("probe", "").await?;
+        }
+        Ok(())
+    };
+    let copy_secret = |id| cluster.copy_secrets(&["ca.pem", "ca-key.pem"], "cluster", &format!("node-{id}"));
+
+    update_each(&|id| change_over(&cluster, id, true)).await?;
+    let before = cluster.secret_path("before");
+    fs::create_dir(&before)?;
+    cluster.copy_secrets(&["ca.pem", "ca-key.pem"], "cluster", "before")?;
+    for step in ["new-authority", "drop-authority"] {
+        cluster.run_expecting(&format!("cert {step} --cluster secrets/cluster"), 0)?;
+        update_each(&copy_secret).await?;
+    }
+    let servers = Vec::from_iter(cluster.addresses.values().copied());
+    let connect = |identity| Clerk::connect(&servers, &ConnectOptions { identity: Some(identity) });
+    connect(cluster.secret_path("cluster"))?.with_deadline(DEADLINE).put("probe", "").await?;
+    assert!(connect(before)?.with_deadline(Duration::from_secs(2)).put("probe", "").await.is_err());
+    assert!(cluster.run_expecting("cert show secrets/cluster", 0)?.contains("the secret of cluster"));
+    assert!(cluster.run_expecting("cert revoke secrets/cluster", 1)?.contains("new-authority"));
+    update_each(&|id| change_over(&cluster, id, false)).await?;
+
+    stop.store(true, Ordering::Relaxed);
+    let written = writes.await??;
+    assert_eq!(members[2].get("written").await?.ok_or("lost")?.value.len(), written);
+    Ok(())
+}

@@ -16,7 +16,8 @@ use super::{
     unusable_file_error,
 };
 
-/// Creates the CA of a new cluster in `dir`: `ca.pem`, which every member gets, and `ca-key.pem`, which stays in `dir`.
+/// Creates the CA of a new cluster in `dir`: `ca.pem` and `ca-key.pem`. Either each member gets that directory as its identity,
+/// or it stays with the operator, who issues the identities.
 ///
 /// # Errors
 /// [`IdentityError::Exists`] if `dir` already holds a CA, [`IdentityError::Io`] if it cannot be written.

@@ -8,7 +8,8 @@
 //! An identity is a directory with `ca.pem` (up to four trusted CAs, oldest first, because version 0.1.0 reads only the first),
 //! `cert.pem` and `key.pem` (readable by its owner only). A running node reloads these files when they are replaced. `cert.pem`
 //! may also hold intermediate CAs, in any order. If there is no `cert.pem`, the names of a Kubernetes TLS secret are used:
-//! `ca.crt`, `tls.crt`, `tls.key`. The CA's own directory holds `ca.pem` and `ca-key.pem`.
+//! `ca.crt`, `tls.crt`, `tls.key`. The CA's own directory holds `ca.pem` and `ca-key.pem`. That is the cluster's *secret*, and
+//! is an identity as well: a process issues its own certificate from it, a node for its id and a client as `operator`.
 //!
 //! Certificates effectively never expire: a cluster does not depend on wall clocks, and must not stop because a date has passed.
 
@@ -21,6 +22,7 @@ mod fingerprint;
 mod name;
 mod renewal;
 pub(crate) mod rights;
+mod secret;
 mod shown;
 #[cfg(feature = "tcp")]
 pub mod tcp;
@@ -166,6 +168,22 @@ struct IdentityMaterial {
     key: PrivateKeyDer<'static>,
     /// Set for the development identity: any process of this user can sign with its CA, so it proves nothing to other machines.
     loopback_only: bool,
+    /// Set if the process has issued this itself from the secret. It follows from the CA's key and the name, so unlike the
+    /// private key it is the same at each start.
+    seed: Option<[u8; 32]>,
+}
+
+impl IdentityMaterial {
+    fn duplicate(&self) -> Self {
+        Self {
+            name: self.name.clone(),
+            authorities: self.authorities.clone(),
+            certificate: self.certificate.clone(),
+            intermediates: self.intermediates.clone(),
+            key: self.key.clone_key(),
+            ..*self
+        }
+    }
 }
 
 /// The key stays out of logs.
@@ -179,11 +197,14 @@ impl fmt::Debug for Identity {
 }
 
 impl Identity {
-    /// Reads `ca.pem`, `cert.pem` and `key.pem` from `dir`.
+    /// Reads `ca.pem`, `cert.pem` and `key.pem` from `dir`. If `dir` is the cluster's secret, issues an operator's identity.
     ///
     /// # Errors
     /// [`IdentityError`] when a file is missing, is malformed, or is a key that others may read.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
+        if secret::is_secret(dir) {
+            return Self::issue_from_secret(dir, &secret::operator_role());
+        }
         let [ca_path, cert_path, key_path] = files::identity_file_paths(dir);
         let key = files::read_private_key_file(&key_path)?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
@@ -223,6 +244,9 @@ impl Identity {
 
     /// As [`load`](Self::load), but the identity must have this role.
     fn load_as(dir: &Path, role: &CertificateRole) -> Result<Self, IdentityError> {
+        if secret::is_secret(dir) {
+            return Self::issue_from_secret(dir, role);
+        }
         let identity = Self::load(dir)?;
         if identity.role() != role {
             let (found, wanted) = (identity.role().clone(), role.clone());
@@ -273,29 +297,13 @@ impl Identity {
             intermediates,
             key,
             loopback_only: false,
+            seed: None,
         })))
     }
 
     /// A copy that is restricted to loopback addresses.
     fn restricted_to_loopback(self) -> Self {
-        let IdentityMaterial {
-            name,
-            fingerprint,
-            authorities,
-            certificate,
-            intermediates,
-            key,
-            loopback_only: _,
-        } = &*self.0;
-        Identity(Arc::new(IdentityMaterial {
-            name: name.clone(),
-            fingerprint: *fingerprint,
-            authorities: authorities.clone(),
-            certificate: certificate.clone(),
-            intermediates: intermediates.clone(),
-            key: key.clone_key(),
-            loopback_only: true,
-        }))
+        Identity(Arc::new(IdentityMaterial { loopback_only: true, ..self.0.duplicate() }))
     }
 
     /// Checks that the identity may be used for a connection with `addr`.
@@ -321,9 +329,9 @@ impl Identity {
         self.0.key.clone_key()
     }
 
-    /// Derives a separate secret for each purpose from the private key. Stable across restarts.
+    /// Derives a separate secret for each purpose from the private key, or from the seed. Stable across restarts.
     pub(crate) fn derived_secret(&self, purpose: &str) -> [u8; 32] {
-        blake3::derive_key(purpose, self.0.key.secret_der())
+        blake3::derive_key(purpose, self.0.seed.as_ref().map_or(self.0.key.secret_der(), |seed| seed))
     }
 }
 

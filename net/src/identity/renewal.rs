@@ -17,7 +17,8 @@ impl Identity {
         }
         let (theirs, ours) = (found.cluster(), self.cluster());
         if theirs != ours {
-            let [_, path, _] = files::identity_file_paths(dir);
+            let [ca_path, cert_path, _] = files::identity_file_paths(dir);
+            let path = if found.0.seed.is_some() { ca_path } else { cert_path };
             return Err(malformed_file_error(
                 &path,
                 "certificate",
@@ -39,6 +40,10 @@ impl Identity {
     }
 
     fn is_same(&self, other: &Self) -> bool {
+        // Two certificates from one secret always differ.
+        if self.0.seed.is_some() {
+            return self.0.seed == other.0.seed && self.0.authorities == other.0.authorities;
+        }
         self.0.authorities == other.0.authorities
             && self.0.certificate == other.0.certificate
             && self.0.intermediates == other.0.intermediates

@@ -1,9 +1,11 @@
-//! Inspects an identity's files for display. The private key is not read.
+//! Inspects an identity's files for display. A certificate's private key is not read.
 
 use std::path::Path;
 
+use rustls::pki_types::CertificateDer;
+
 use super::name::{self, CaCertificateInfo};
-use super::{CertificateName, Fingerprint, IdentityError, files, malformed_file_error};
+use super::{CertificateName, Fingerprint, IdentityError, files, malformed_file_error, secret};
 
 /// A summary of a certificate and of the CAs that its identity trusts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,6 +19,8 @@ pub struct CertificateSummary {
     pub authorities: usize,
     /// The position of the CA that signed the certificate, the oldest being 1; `None` if no trusted CA did.
     pub signed_by: Option<usize>,
+    /// The directory is the cluster's secret. The name is then the one that a client gets, and the fingerprint that of the CA's key.
+    pub is_secret: bool,
 }
 
 /// Reads the identity in a directory, or a certificate in a file.
@@ -24,6 +28,9 @@ pub struct CertificateSummary {
 /// # Errors
 /// [`IdentityError`] when a file is missing or malformed.
 pub fn show(path: &Path) -> Result<CertificateSummary, IdentityError> {
+    if secret::is_secret(path) {
+        return secret::summarize(path);
+    }
     let is_dir = path.is_dir();
     let [ca_path, cert_path, _] = files::identity_file_paths(path);
     let cert_path = if is_dir { cert_path } else { path.into() };
@@ -31,16 +38,21 @@ pub fn show(path: &Path) -> Result<CertificateSummary, IdentityError> {
     let (name, fingerprint) = name::read_name_and_fingerprint(&certificate)
         .map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
     let trusted = if is_dir { files::read_trusted_cas(&ca_path)? } else { Vec::new() };
-    let chain = || std::iter::once(&certificate).chain(&intermediates);
-    let has_signed = |authority| {
-        CaCertificateInfo::read(authority)
-            .is_ok_and(|signer| chain().any(|link| signer.is_named_as_issuer_of(link)))
-    };
-    let signed_by = trusted.iter().position(has_signed).map(|place| place + 1);
+    let signed_by = signer_position(&trusted, &[vec![certificate], intermediates].concat());
     Ok(CertificateSummary {
         name,
         fingerprint: Fingerprint(fingerprint),
         authorities: trusted.len(),
         signed_by,
+        is_secret: false,
     })
+}
+
+/// The first of the `trusted` CAs that has signed a link of `chain`, counted from 1.
+pub(super) fn signer_position(trusted: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Option<usize> {
+    let has_signed = |authority| {
+        CaCertificateInfo::read(authority)
+            .is_ok_and(|signer| chain.iter().any(|link| signer.is_named_as_issuer_of(link)))
+    };
+    trusted.iter().position(has_signed).map(|place| place + 1)
 }

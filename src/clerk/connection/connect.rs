@@ -15,7 +15,8 @@ use crate::wire::members::Address;
 /// How a client authenticates itself.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectOptions {
-    /// Directory with `ca.pem`, `cert.pem`, `key.pem`; `None` uses the development identity, on loopback addresses only.
+    /// A directory with `ca.pem`, `cert.pem` and `key.pem`, or the cluster's secret, which makes this client an operator.
+    /// `None` uses the development identity, on loopback addresses only.
     pub identity: Option<PathBuf>,
 }
 

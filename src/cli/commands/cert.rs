@@ -17,7 +17,7 @@ use crate::cli::terminal::output::{self, OutputStyle};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum CertSubcommand {
-    /// Create a cluster's CA: ca.pem, for every member and client, and ca-key.pem, to be kept secret
+    /// Create a cluster's secret, which is its CA: give it to each member as --identity, or issue certificates from it
     #[command(after_help = "Example: raftmap cert new-cluster --out secrets/cluster")]
     NewCluster {
         /// The cluster name of a data directory that was created without a certificate, as `serve --identity` reports it
@@ -141,7 +141,7 @@ pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> CliComma
         CertSubcommand::NewAuthority { cluster: dir } => {
             let cluster = identity::new_authority(&dir).map_err(ca_rotation_failure)?;
             let next = format!(
-                "give every member and client a new identity, then run: raftmap cert drop-authority --cluster {}",
+                "give every member and client a new identity, or this directory if that is theirs, then run: raftmap cert drop-authority --cluster {}",
                 dir.display()
             );
             print_ca_rotation_step(style, &format!("another authority of cluster {cluster}"), &dir, &next)
@@ -192,6 +192,15 @@ fn client_rights(
 fn fingerprint_from_path_or_text(key: &str, own: Option<&Path>) -> Result<Fingerprint, CliFailure> {
     if Path::new(key).exists() {
         let shown = identity::show(Path::new(key)).map_err(to_failure)?;
+        if shown.is_secret {
+            return Err(CliFailure::new(
+                CliExitCode::No,
+                format!(
+                    "nothing was changed: {key} is the cluster's secret, whose holders issue their own keys; replace it with \
+                     raftmap cert new-authority"
+                ),
+            ));
+        }
         // A certificate of another cluster is a mix-up: revoking it would leave the intended key valid.
         if own
             .and_then(|own| identity::show(own).ok())
@@ -214,7 +223,8 @@ fn identity_text(shown: &CertificateSummary) -> String {
         (_, None) => "\nsigned by    none of the authorities in ca.pem".into(),
         (_, Some(place)) => format!("\nsigned by    authority {place} of {authorities} in ca.pem"),
     };
-    format!("{} of cluster {}\nfingerprint  {fingerprint}{signed_by}", name.role, name.cluster)
+    let owner = if shown.is_secret { "the secret".into() } else { name.role.to_string() };
+    format!("{owner} of cluster {}\nfingerprint  {fingerprint}{signed_by}", name.cluster)
 }
 
 fn identity_json(shown: &CertificateSummary) -> serde_json::Value {
@@ -224,6 +234,7 @@ fn identity_json(shown: &CertificateSummary) -> serde_json::Value {
         "fingerprint": shown.fingerprint.to_string(),
         "authorities": shown.authorities,
         "signed_by": shown.signed_by,
+        "is_secret": shown.is_secret,
     })
 }
 
