@@ -192,6 +192,21 @@ fn worlds_with_stamped_reads_keep_all_invariants() {
 }
 
 #[test]
+fn processes_that_share_a_map_keep_its_promises_through_takeovers() {
+    let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
+    let seeds =
+        number("RAFTMAP_SEED").map_or(0..number("RAFTMAP_SEEDS").unwrap_or(40), |seed| seed..seed + 1);
+    let mut met = BTreeSet::new();
+    for seed in seeds.clone() {
+        let Ok(counts) = catch_unwind(|| raftmap_sim::sharing::run_sharing_world(seed)) else {
+            panic!("replay: RAFTMAP_SEED={seed} cargo slow --test sim processes_that_share_a_map");
+        };
+        met.extend(counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, _)| what));
+    }
+    assert!(seeds.count() < 40 || met.len() == 8, "only these were met: {met:?}");
+}
+
+#[test]
 fn worlds_with_a_page_cache_keep_all_invariants() {
     const WORLDS: u64 = 12;
     let setup = |nth: u64| Setup::draw(Setup::nth_seed_with_tables(1_200_000 + nth));

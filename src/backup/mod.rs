@@ -38,6 +38,9 @@ use crate::raft::membership::configuration::ClusterUuid;
 use crate::source::{OpenSourceError, SourceError};
 use crate::wire::client::{RequestBody, ResponseBody};
 
+/// How often a backup of a shared map begins, if host after host ends during it.
+const SHARED_MAP_ATTEMPTS_MAX: u32 = 16;
+
 /// A summary of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -195,10 +198,7 @@ pub async fn create_unnamed(
 ) -> Result<(VerifiedBackup, Option<ClusterUuid>), BackupError> {
     let progress = BackupOrRestoreProgressReporter::from_callback(progress);
     let (held, cluster_id) = hold_image_on_servers(servers, options, timeout).await?;
-    let writer = download_image(held, UnnamedFileFs, dir, timeout, drop, &progress).await?;
-    let dir = dir.to_owned();
-    let verify = move || VerifiedBackup::of_reader(writer.into_unpublished_reader()?, &dir, &progress);
-    Ok((run_blocking_io(verify).await??, cluster_id))
+    Ok((download_unnamed(held, dir, timeout, progress).await?, cluster_id))
 }
 
 async fn hold_image_on_servers(
@@ -264,14 +264,55 @@ impl Clerk {
     ) -> Pin<Box<dyn Future<Output = Result<Backup, BackupError>> + Send + '_>> {
         Box::pin(async move {
             self.check_usable()?;
-            let output = PartialBackup::begin(&file).await?;
-            let held = match self.connect_to_local_node() {
-                Some(node) => hold_backup_image_in_process(self, node).await?,
-                None => hold_backup_image_remotely(self).await?,
-            };
-            download_to_file(held, output, self.call_timeout(), drop, progress).await
+            let mut attempts_left = if self.is_shared() { SHARED_MAP_ATTEMPTS_MAX } else { 1 };
+            loop {
+                let output = PartialBackup::begin(&file).await?;
+                let attempt = async {
+                    let held = self.hold_backup_image().await?;
+                    download_to_file(held, output, self.call_timeout(), drop, progress.clone()).await
+                };
+                attempts_left -= 1;
+                match attempt.await {
+                    Err(BackupError::Cluster(Error::Stopped)) if attempts_left > 0 => {}
+                    ended => return ended,
+                }
+            }
         })
     }
+
+    async fn hold_backup_image(&self) -> Result<BackupImageHandle, Error> {
+        if self.is_shared() {
+            // Waits for a host.
+            self.read_index().await?;
+        }
+        match self.connect_to_local_node() {
+            Some(node) => hold_backup_image_in_process(self, node).await,
+            None => hold_backup_image_remotely(self).await,
+        }
+    }
+
+    /// As [`create_unnamed`], from this client's map.
+    #[doc(hidden)]
+    pub async fn backup_unnamed(
+        &self,
+        dir: &Path,
+        progress: impl Fn(Progress) + Send + Sync + 'static,
+    ) -> Result<VerifiedBackup, BackupError> {
+        let progress = BackupOrRestoreProgressReporter::from_callback(progress);
+        download_unnamed(self.hold_backup_image().await?, dir, self.call_timeout(), progress).await
+    }
+}
+
+async fn download_unnamed(
+    held: BackupImageHandle,
+    dir: &Path,
+    timeout: Duration,
+    progress: BackupOrRestoreProgressReporter,
+) -> Result<VerifiedBackup, BackupError> {
+    let writer = download_image(held, UnnamedFileFs, dir, timeout, drop, &progress).await?;
+    let dir = dir.to_owned();
+    let verify = move || VerifiedBackup::of_reader(writer.into_unpublished_reader()?, &dir, &progress);
+    run_blocking_io(verify).await?
 }
 
 /// Writes the image to the file, and verifies it.

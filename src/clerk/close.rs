@@ -101,7 +101,7 @@ impl Clerk {
             }
             let (sender, closed) = oneshot::channel();
             self.shared.apply_input(|state, now| {
-                if state.machine.session().is_some() {
+                if state.machine.session().is_some() && !state.machine.awaits_host() {
                     let id = state.machine.close_session(now, now.saturating_add(timeout));
                     state.callers.insert(id, sender);
                 }

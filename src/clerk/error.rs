@@ -186,7 +186,9 @@ pub enum Error {
         current: u64,
     },
     /// The map was opened [read-only](crate::OpenOptions::read_only). Nothing has changed.
-    #[error("the map is read-only: open it without `OpenOptions::read_only` to change it")]
+    #[error(
+        "the map is read-only: open it without `OpenOptions::read_only` to change it, in a process that may write its files"
+    )]
     ReadOnly,
     /// A pair of [`Clerk::put_many`](crate::Clerk::put_many) waited for another put, which failed.
     #[error("not sent, because another put of the same call failed: put this pair again")]

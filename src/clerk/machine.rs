@@ -21,6 +21,7 @@
 //! | `turns`          | a transaction's unconfirmed reads, and its commit in a turn          |
 //! | `cancellations`  | settles a doubtful write that the leader refuses                     |
 //! | `private`        | what differs for a private map                                       |
+//! | `guest`          | what differs for a guest of a shared map                             |
 //! | `cluster`        | the client's current cluster, and which calls a cluster change ends  |
 //! | `close`          | which calls end when the client is closed                            |
 //! | `members`        | keeps the list of servers up to date                                 |
@@ -30,6 +31,7 @@ mod calls;
 mod cancellations;
 mod close;
 mod cluster;
+mod guest;
 pub mod id_map;
 mod lent;
 mod links;
@@ -57,6 +59,7 @@ use self::batches::WriteBatcher;
 use self::calls::{CallKind, CallState, CallTable, ClientCall, WritePayload};
 use self::cluster::CurrentCluster;
 pub use self::cluster::ServerClusterInfo;
+use self::guest::GuestState;
 use self::id_map::IdMap;
 pub use self::lent::{LentMapLogClock, MapLentForInProcessReads, ReadFreshnessFloor};
 use self::members::MemberListRefresh;
@@ -177,6 +180,7 @@ pub struct ClientMachine {
     is_refused_by_all: bool,
     is_read_only: bool,
     is_private: bool,
+    guest: GuestState,
     next_call: u64,
     next_request: u64,
     outputs: Vec<ClientAction>,
@@ -219,6 +223,7 @@ impl ClientMachine {
             is_refused_by_all: false,
             is_read_only: false,
             is_private: false,
+            guest: GuestState::default(),
             next_call: 1,
             next_request: 1,
             outputs: Vec::new(),
@@ -272,7 +277,7 @@ impl ClientMachine {
 
     /// Whether all servers are permanently gone.
     pub fn has_no_server_left(&self) -> bool {
-        self.servers.are_all_gone()
+        self.servers.are_all_gone() && !self.is_guest()
     }
 
     /// Whether every server is ruled out by this client's identity or by its pinned cluster id.
@@ -498,7 +503,7 @@ impl ClientMachine {
             self.outputs.extend(self.servers.next_to_connect(self.now).map(ClientAction::Connect));
         }
         if self.servers.are_all_gone() {
-            return self.fail_calls_as_stopped();
+            return self.fail_calls_without_server();
         }
         if !self.servers.current_is_up() {
             return;

@@ -21,6 +21,7 @@ mod quota;
 mod read_snapshot;
 mod readiness;
 mod reads;
+mod sharing;
 mod transaction;
 mod ttl;
 pub mod watch;
@@ -106,6 +107,7 @@ pub struct Clerk {
     /// If set, calls fail unless the client's count of cluster changes equals this.
     bound: Option<u64>,
     is_private: bool,
+    is_shared: bool,
 }
 
 impl Clerk {
@@ -139,10 +141,11 @@ impl Clerk {
             prefix: Bytes::new(),
             bound: None,
             is_private: false,
+            is_shared: false,
         }
     }
 
-    /// Whether this is the client of a private map: its only server is in this process, and has no network.
+    /// Whether this is the client of a private map: its only server is in this process, or in the host of a shared map.
     pub(crate) fn is_private(&self) -> bool {
         self.is_private
     }

@@ -20,7 +20,9 @@ pub type LeasedKeyExpiry = (Bytes, LogTime);
 
 impl Transaction {
     /// Marks the TTLs that this transaction sets as those of a lease.
-    pub(crate) fn with_lease_mark(self) -> Self {
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_lease_mark(self) -> Self {
         let keys = Keys::Range { start: Bytes::new(), end: Some(Bytes::new()) };
         self.when(Condition::Count { keys, pairs: 0..=0, since: LEASE_MARK_SENTINEL_KEY_VERSION })
     }

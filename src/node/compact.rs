@@ -3,6 +3,7 @@
 use super::Node;
 use super::replica::{CompactCondition, ReplicaInput};
 use crate::clerk::error::{Error, Result};
+use crate::wire::client::RequestBody;
 
 impl Node {
     /// Gives disk space back now: writes a snapshot of the map, and returns once the older log and snapshot files are deleted.
@@ -48,11 +49,9 @@ impl Node {
 
 impl super::Monitor {
     async fn request_compaction(&self, condition: CompactCondition) -> Result<()> {
-        self.await_unless_stopped(
-            self.clients
-                .send_replica_input_and_wait(|requester| ReplicaInput::Compact { requester, condition }),
-        )
-        .await
-        .map(drop)
+        let Some(clients) = &self.clients else { return self.request(RequestBody::Compact).await.map(drop) };
+        let compacted =
+            clients.send_replica_input_and_wait(|requester| ReplicaInput::Compact { requester, condition });
+        self.await_unless_stopped(compacted).await.map(drop)
     }
 }

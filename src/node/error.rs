@@ -140,8 +140,8 @@ pub enum StartError {
         /// The file.
         path: PathBuf,
     },
-    /// A [read-only](crate::OpenOptions::read_only) open found no map. Nothing was created.
-    #[error("there is no map in {}, and a read-only open creates none: check the path", dir.display())]
+    /// A [read-only](crate::OpenOptions::read_only) open or a [guest](crate::OpenOptions::guest) found no map. Nothing was created.
+    #[error("there is no map in {}, and this kind of open creates none: check the path", dir.display())]
     #[non_exhaustive]
     NoMap {
         /// The directory.
@@ -150,6 +150,25 @@ pub enum StartError {
     /// The map does not fit the node's memory, and tables cannot help. The text says why, and how much it needs. Nothing is lost.
     #[error("{0}")]
     Memory(String),
+    /// This process may only be a guest of the [shared](crate::OpenOptions::shared) map, and found no host within `lock_timeout`.
+    #[error(
+        "no process hosts the map in {}, and this one may only be a guest: first open it with `OpenOptions::shared` as the owner \
+         of its files", dir.display()
+    )]
+    #[non_exhaustive]
+    NoHost {
+        /// The directory.
+        dir: PathBuf,
+    },
+    /// The [shared](crate::OpenOptions::shared) map has a host, which this process cannot join.
+    #[error("cannot share the map in {}: {why}", dir.display())]
+    #[non_exhaustive]
+    NotShared {
+        /// The directory.
+        dir: PathBuf,
+        /// The cause, and what to do.
+        why: String,
+    },
 }
 
 impl StartError {
@@ -167,6 +186,8 @@ impl StartError {
             | Self::Core(_)
             | Self::ForeignFile { .. }
             | Self::NoMap { .. }
+            | Self::NoHost { .. }
+            | Self::NotShared { .. }
             | Self::Panicked(_) => true,
             Self::Config(_)
             | Self::Options(_)

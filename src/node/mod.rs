@@ -21,6 +21,7 @@ mod open_options;
 mod options;
 pub mod replica;
 pub mod shared;
+pub mod sharing;
 mod shutdown;
 pub mod snapshot;
 pub mod start;
@@ -53,6 +54,7 @@ pub use self::open_options::OpenOptions;
 pub use self::options::{NodeOptions, OptionsError, Repair};
 use self::replica::ReplicaInput;
 use self::shared::{SharedNodeState, lock};
+use self::sharing::SharingHandle;
 use self::start::assemble;
 use self::start::assemble::BoundNetwork;
 use self::start::directory;
@@ -90,6 +92,8 @@ pub struct Node {
     soft_state: watch::Receiver<SoftState>,
     /// The node is from [`open`](Self::open), and so the only server that its client will ever have.
     is_private: bool,
+    /// `Some` for a shared map, whose node is another one: in this process while it hosts, and otherwise in the host.
+    sharing: Option<SharingHandle>,
     options: Box<NodeOptions>,
     _dev_cluster_name_lock: Option<std::fs::File>,
     /// Dropped after all fields above.
@@ -404,6 +408,10 @@ impl Node {
         if self.is_forked() {
             return Err(StopReason::Forked.into());
         }
+        if let Some(sharing) = &self.sharing {
+            sharing.close();
+            return self.stopped().await.map_or(Ok(()), Err);
+        }
         self.let_reopens_wait_for_directory();
         if self.is_private {
             // Sessions do not age while the map is closed, so those of a short-lived program would fill the table.
@@ -453,6 +461,9 @@ impl Node {
         if self.is_forked() || *self.has_stopped.borrow() {
             return;
         }
+        if let Some(sharing) = &self.sharing {
+            return sharing.crash();
+        }
         self.shared.crashed.store(true, Ordering::Release);
         drop(lock(&self.peers).take());
         self.shared.close();
@@ -474,10 +485,14 @@ impl Drop for Node {
             let peers = self.peers.get_mut().map(Option::take).ok();
             return std::mem::forget((
                 peers,
+                self.sharing.take(),
                 self.monitor.clone(),
                 self.soft_state.clone(),
                 self._runtime.clone(),
             ));
+        }
+        if let Some(sharing) = &self.sharing {
+            return sharing.close();
         }
         if !self.is_private {
             return self.stop_abruptly();

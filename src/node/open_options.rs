@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
+use raftmap_storage::os::Access;
+
 use super::NodeOptions;
+
+const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The options of [`Node::open_with`](crate::Node::open_with) and [`Map::open_with`](crate::blocking::Map::open_with). None is
 /// stored in the data directory, so each open may have other ones.
@@ -21,7 +25,13 @@ pub struct OpenOptions {
     pub(super) memory: Option<u64>,
     pub(super) max_raft_state: Option<u64>,
     pub(super) lock_timeout: Option<Duration>,
-    is_read_only: bool,
+    pub(super) is_read_only: bool,
+    pub(super) is_shared: bool,
+    pub(super) never_hosts: bool,
+    /// For the host of a shared map: other processes may have sessions and leases in it.
+    pub(super) keeps_clients: bool,
+    /// TTLs run by the wall clock if they did in the last run.
+    pub(super) keeps_clock: bool,
 }
 
 impl OpenOptions {
@@ -74,6 +84,9 @@ impl OpenOptions {
     /// first frees its memory. Zero does not wait, and [`Duration::MAX`] waits without a limit. A map that is open in this
     /// process is waited for only while it closes.
     ///
+    /// For a [shared](Self::shared) map it is the longest time without a host: first for the open, and later, with at least a
+    /// second, for calls.
+    ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # use raftmap::{OpenOptions, blocking::Map};
@@ -93,6 +106,7 @@ impl OpenOptions {
     /// [`StartError::NoMap`](crate::errors::StartError::NoMap).
     ///
     /// Read-only opens share the directory with each other, and exclude a writer. Keys expire as usual, but only for this open.
+    /// With [`shared`](Self::shared), the process is instead a guest that reads beside the writers.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -107,6 +121,68 @@ impl OpenOptions {
     #[must_use]
     pub fn read_only(self) -> Self {
         Self { is_read_only: true, ..self }
+    }
+
+    /// Lets any number of processes on this machine open the directory at once, each with this option and with every call. One of
+    /// them, the *host*, runs the map, and the others reach it through a Unix socket in the directory. When the host closes or is
+    /// killed, another process of the files' owner takes over. Calls wait meanwhile, and each write is applied exactly once.
+    ///
+    /// A process that may only read the files gets [`Error::ReadOnly`](crate::Error::ReadOnly) for its writes. Locks and
+    /// registrations outlast their process by up to their TTL, unless it was the last. Read snapshots expire as in a cluster, and
+    /// with their host. [`memory`](Self::memory) and [`max_raft_state`](Self::max_raft_state) count while this process hosts.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # use raftmap::{OpenOptions, blocking::Map};
+    /// let open = || Map::open_with(dir.path(), OpenOptions::new().shared());
+    /// let first = open()?;
+    /// let second = open()?; // usually in another process
+    /// first.add("visits", 1)?;
+    /// first.close()?;
+    /// assert_eq!(second.add("visits", 1)?, 2);
+    /// # Ok(()) }
+    /// ```
+    #[doc(alias("multiprocess", "multi_process"))]
+    #[must_use]
+    pub fn shared(self) -> Self {
+        Self { is_shared: true, ..self }
+    }
+
+    /// As [`shared`](Self::shared), for a process that never hosts, such as one with little memory or a short life. Without a
+    /// host, the open fails with [`StartError::NoHost`](crate::errors::StartError::NoHost) after
+    /// [`lock_timeout`](Self::lock_timeout). After as long a time without one, calls fail with
+    /// [`Error::NotReady`](crate::Error::NotReady) until there is a host again.
+    ///
+    /// ```
+    /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
+    /// # use raftmap::{OpenOptions, blocking::Map};
+    /// let host = Map::open_with(dir.path(), OpenOptions::new().shared())?;
+    /// Map::open_with(dir.path(), OpenOptions::new().guest())?.put("color", "green")?;
+    /// assert!(host.get("color")?.is_some());
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn guest(self) -> Self {
+        Self { is_shared: true, never_hosts: true, ..self }
+    }
+
+    /// For the command, which does not know its program's options: TTLs run by the wall clock if they did in the last run.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn keep_clock(self) -> Self {
+        Self { keeps_clock: true, ..self }
+    }
+
+    pub(super) fn may_host(&self) -> bool {
+        !self.never_hosts && !self.is_read_only
+    }
+
+    pub(super) fn access(&self) -> Access {
+        if self.is_read_only { Access::Read } else { Access::Write }
+    }
+
+    pub(super) fn lock_timeout_or_default(&self) -> Duration {
+        self.lock_timeout.unwrap_or(DEFAULT_LOCK_TIMEOUT)
     }
 }
 

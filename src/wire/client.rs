@@ -100,6 +100,7 @@ impl Request {
             | RequestBody::Image { .. }
             | RequestBody::Part { .. }
             | RequestBody::Members
+            | RequestBody::Compact
             | RequestBody::AdminRequest(_) => 0,
         }
     }
@@ -181,9 +182,23 @@ pub enum RequestBody {
         /// The query.
         query: Query,
     },
+    /// Compacts the directory. Only from a guest of a shared map that may write.
+    Compact,
 }
 
 impl RequestBody {
+    /// What it reads, if it is a read of the map.
+    pub fn query(&self) -> Option<&Query> {
+        match self {
+            Self::Read(query)
+            | Self::Stale(query)
+            | Self::ReadAt { query, .. }
+            | Self::ReadAtLeader { query, .. }
+            | Self::StampedRead { query, .. } => Some(query),
+            _ => None,
+        }
+    }
+
     /// Whether servers of version 0.4.0 and earlier cannot read it.
     pub fn needs_release_0_5(&self) -> bool {
         match self {

@@ -15,6 +15,7 @@ pub mod peer;
 pub mod quota;
 pub mod report;
 pub mod restored;
+pub mod sharing;
 mod status;
 pub mod table_report;
 pub mod turn;

@@ -34,6 +34,8 @@ mod read_only;
 mod read_snapshots;
 mod reads;
 mod runs;
+mod shared_guests;
+mod shared_maps;
 mod sharing;
 mod short_runs;
 mod space;

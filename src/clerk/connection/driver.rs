@@ -107,14 +107,28 @@ impl ClientCore {
         shared
     }
 
-    /// Attaches the in-process node as the client's first server.
+    /// Attaches the in-process node as the client's first server, or the next host of a shared map.
     pub(in crate::clerk) fn attach_local_node(
         self: &Arc<Self>,
         local: impl FnOnce(ConnectionEventForwarder) -> Arc<dyn LocalServer>,
-    ) {
-        let (shared, server, generation) = (Arc::downgrade(self), ServerId(0), 0);
-        let link = ServerLink::Local(local(ConnectionEventForwarder { shared, server, generation }));
+    ) -> ConnectionEventForwarder {
+        let server = ServerId(0);
+        let generation = self.lock().next_connection_generation();
+        let events = ConnectionEventForwarder { shared: Arc::downgrade(self), server, generation };
+        let link = ServerLink::Local(local(events.clone()));
         self.apply_input(|state, now| state.on_connected(now, server, Connection { link, generation }));
+        events
+    }
+
+    /// Gives this client the lent map, the replica and the failure of another client's node.
+    pub(in crate::clerk) fn use_node_of(&self, other: &Self) {
+        self.borrower.attach_shelf_of(&other.borrower);
+        if let Some(replica) = other.replica.get() {
+            let _set_once = self.replica.set(replica.clone());
+        }
+        if let Some(failure) = other.node_failure.get() {
+            let _set_once = self.node_failure.set(failure.clone());
+        }
     }
 
     /// Applies one input to the state machine, and carries out its outputs.

@@ -10,7 +10,8 @@ use arc_swap::ArcSwapOption;
 use raftmap_storage::types::Index;
 
 use crate::clerk::machine::{ClientMachine, MapLentForInProcessReads, ReadFreshnessFloor, Reads};
-use crate::wire::client::ReadStamp;
+use crate::kv::KEY_BYTES_MAX;
+use crate::wire::client::{ReadStamp, RequestBody, ResponseBody};
 
 /// The counters of reads. Threads take them in turn, and share one only beyond this many.
 const READ_COUNTER_STRIPES: usize = 16;
@@ -54,6 +55,19 @@ impl LentMapCell {
         self.is_closed.store(true, Ordering::SeqCst);
     }
 
+    /// The answer to a guest's request, if that is a read which a linearizable loan serves without waiting.
+    pub(crate) fn serve(&self, request: &RequestBody) -> Option<ResponseBody> {
+        let query = request.query()?;
+        let guard = self.loan.load();
+        let loan = guard.as_ref().filter(|loan| loan.lent.is_linearizable)?;
+        if self.is_closed.load(Ordering::SeqCst) || query.longest_key_len() > KEY_BYTES_MAX as usize {
+            return None;
+        }
+        let answer = loan.lent.serve_query(query, || loan.since.elapsed()).ok()??;
+        self.count_read();
+        Some(answer)
+    }
+
     /// The number of reads that were served here.
     pub(crate) fn reads_served(&self) -> u64 {
         self.reads.iter().map(|stripe| stripe.0.load(Ordering::Relaxed)).sum()
@@ -85,6 +99,12 @@ pub(in crate::clerk) struct LentMapReader {
 impl LentMapReader {
     pub(in crate::clerk) fn attach(&self, shelf: Arc<LentMapCell>) {
         let _attached_once = self.shelf.set(shelf);
+    }
+
+    pub(super) fn attach_shelf_of(&self, other: &Self) {
+        if let Some(shelf) = other.shelf.get() {
+            self.attach(shelf.clone());
+        }
     }
 
     /// Tells the state machine what callers have read. Call it under the client's lock, before each input.

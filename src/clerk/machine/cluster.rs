@@ -91,7 +91,9 @@ impl ClientMachine {
     /// Handles what a connected server reports, in its welcome or later. A refused server gets [`ClientAction::Disconnect`].
     pub fn on_server_cluster_info(&mut self, now: Duration, server: ServerId, info: ServerClusterInfo) {
         self.flush_batch_and_set_clock(now);
-        if self.servers.address(server).is_none() && self.cluster.own_node.replace(info) == Some(info) {
+        let is_known =
+            self.servers.address(server).is_none() && self.cluster.own_node.replace(info) == Some(info);
+        if is_known && !self.awaits_host() {
             return;
         }
         match self.judge_server_cluster(server, info) {

@@ -60,6 +60,7 @@ impl ClientMachine {
     pub fn on_link_up(&mut self, now: Duration, server: ServerId) {
         self.flush_batch_and_set_clock(now);
         self.servers.mark_connected(server);
+        self.on_host_found();
         self.refresh_members_soon();
         self.send_ready_calls();
     }
@@ -137,11 +138,12 @@ impl ClientMachine {
         }
     }
 
-    /// The last server, the in-process node, has stopped permanently: every call ends.
-    pub(super) fn fail_calls_as_stopped(&mut self) {
+    /// No server is left: every call ends, unless a guest waits for the next host.
+    pub(super) fn fail_calls_without_server(&mut self) {
+        let Some(refusal) = self.refusal_without_server() else { return };
         for id in self.calls.unsent_ids() {
             if let Some(call) = self.calls.get_mut(id) {
-                call.set_fallback(CallOutcome::NotDone(Refusal::Stopping));
+                call.set_fallback(CallOutcome::NotDone(refusal.clone()));
             }
             self.end_without_response(id);
         }

@@ -73,6 +73,7 @@ impl ClientMachine {
             {
                 CallOutcome::NoAnswer
             }
+            CallOutcome::NotDone(Refusal::Stopping) if self.is_guest() => CallOutcome::NoAnswer,
             ending => ending,
         }
     }

@@ -20,7 +20,9 @@ impl CallKind {
             Self::Write { change: WritePayload::Transaction(transaction), .. } => {
                 !transaction.changes_nothing()
             }
-            Self::NodeInfo(ask) => matches!(ask, RequestBody::AdminRequest(_) | RequestBody::Init(_)),
+            Self::NodeInfo(ask) => {
+                matches!(ask, RequestBody::AdminRequest(_) | RequestBody::Init(_) | RequestBody::Compact)
+            }
             Self::Read { .. } | Self::ReadAt { .. } | Self::Stale { .. } | Self::Close(_) => false,
         }
     }

@@ -174,9 +174,10 @@ impl ClientMachine {
         {
             return;
         }
+        let is_last_server = self.ends_with_its_server();
         let Some(call) = self.calls.get_mut(id) else { return };
         match refusal {
-            Refusal::Stopping if self.is_private && !is_doubtful_write => {
+            Refusal::Stopping if is_last_server && !is_doubtful_write => {
                 self.finish_call(id, CallOutcome::NotDone(refusal));
             }
             Refusal::NotLeader { .. } | Refusal::NotServing { .. } | Refusal::Lost | Refusal::Stopping => {
@@ -268,6 +269,9 @@ impl ClientMachine {
         let blocked = call.is_some_and(ClientCall::awaits_sequence_number);
         if let Some(limit) = self.limit_to_report_for_full_window().filter(|_| blocked) {
             return CallOutcome::Full(limit);
+        }
+        if let Some(hostless @ Refusal::NotServing { .. }) = self.refusal_without_server() {
+            return CallOutcome::NotDone(hostless);
         }
         let open_refusal = self.open_refusal.clone().filter(|_| blocked).map(CallOutcome::NotDone);
         let fallback = open_refusal.or_else(|| call.and_then(|call| call.fallback.clone()));

@@ -79,8 +79,9 @@ impl ClientMachine {
                 self.open_not_before = self.now + BUSY_BACKOFF_RANGE.1;
                 self.fail_blocked_writes(&refusal);
             }
-            Err(refusal @ (Refusal::SessionTableFull | Refusal::Stopping)) if self.is_private => {
-                self.fail_blocked_writes(&refusal);
+            Err(refusal @ Refusal::SessionTableFull) if self.is_private => self.fail_blocked_writes(&refusal),
+            Err(refusal @ Refusal::Stopping) if self.ends_with_its_server() => {
+                self.fail_blocked_writes(&refusal)
             }
             Err(refusal) => {
                 let pause = self.follow_redirect(server, &refusal).unwrap_or(Duration::ZERO);

@@ -14,7 +14,7 @@ use crate::wire::turn::TransactionTurnRequest;
 
 /// What one certificate allows.
 #[derive(Debug)]
-pub(super) struct ClientPermissions {
+pub(in crate::node) struct ClientPermissions {
     role: CertificateRole,
     /// `None`: the whole map.
     rights: Option<Rights>,
@@ -23,6 +23,21 @@ pub(super) struct ClientPermissions {
 impl ClientPermissions {
     pub(super) fn for_role(role: CertificateRole) -> Self {
         Self { rights: role.rights(), role }
+    }
+
+    /// A guest of a shared map has the rights that its files give it.
+    pub(in crate::node) fn for_guest(may_write: bool) -> Self {
+        let rights = (!may_write).then(|| Rights::new(vec![Vec::new()], Vec::new()).unwrap_or_default());
+        Self { role: CertificateRole::Client("operator".into()), rights }
+    }
+
+    /// As [`check`](Self::check). A guest that may read the files may also back them up.
+    pub(in crate::node) fn check_guest(&self, request_body: &RequestBody) -> Result<(), Refusal> {
+        match request_body {
+            RequestBody::Image { .. } | RequestBody::Part { .. } => Ok(()),
+            RequestBody::Compact if self.rights.is_none() => Ok(()),
+            _ => self.check(request_body, |_| false),
+        }
     }
 
     /// Backups expose data that no other request does, such as session owners, and admin requests affect every client, so both
@@ -78,6 +93,7 @@ impl ClientPermissions {
             | RequestBody::StampedRead { query, .. } => {
                 limited.map_or(Ok(()), |limited| limited.check_query(query))
             }
+            RequestBody::Compact => Err(Refusal::NotAllowed),
             // A digest would confirm a guess of the other keys.
             RequestBody::Digest => {
                 limited.map_or(Ok(()), |limited| limited.check_range(&Keys::prefix(""), KeyAccess::Read))

@@ -46,6 +46,12 @@ impl<F: Fs> StateFiles<F> {
         Ok(WallClockMapping::new(Some(if self.store_clock_anchor(extended)? { extended } else { anchor })))
     }
 
+    /// Whether the run that wrote the log's last entry, of term `logged`, followed the wall clock.
+    pub(in crate::node) fn has_clock_anchor_for_term(&self, logged: Term) -> bool {
+        self.read_optional(LOG_CLOCK_FILE, CLOCK_FILE_BYTES, decode_clock_file)
+            .is_some_and(|anchor| anchor.term >= logged)
+    }
+
     /// Makes `CLOCK` durable. `false`: the disk is full.
     pub(super) fn store_clock_anchor(&self, anchor: WallClockAnchor) -> Result<bool, String> {
         match self.overwrite_durably(LOG_CLOCK_FILE, &encode_clock_file(self.disk_id(), anchor)) {

@@ -103,7 +103,7 @@ impl RemoteClientResponseSink {
 }
 
 /// Whether this responds to a read. Only those responses are large, and safe to request again.
-fn is_response_to_read(response: &Response) -> bool {
+pub(in crate::node) fn is_response_to_read(response: &Response) -> bool {
     match &response.body {
         // A repeated request would open a second one.
         Ok(ResponseBody::Snapshot { response, .. }) => *response != ReadSnapshotResponse::Opened,

@@ -41,7 +41,8 @@ const MONITOR_BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 #[derive(Clone, Debug)]
 pub struct Monitor {
     pub(super) clerk: Clerk,
-    pub(super) clients: InProcessClientGateway,
+    /// `None` for a shared map, whose client asks the host.
+    pub(super) clients: Option<InProcessClientGateway>,
     pub(crate) shared: Arc<SharedNodeState>,
     pub(super) stopped: watch::Receiver<bool>,
     pub(super) views: watch::Receiver<ClusterView>,
@@ -56,6 +57,16 @@ pub struct Monitor {
 }
 
 impl Monitor {
+    pub(super) fn of_shared_map(
+        clerk: Clerk,
+        shared: Arc<SharedNodeState>,
+        stopped: watch::Receiver<bool>,
+        views: watch::Receiver<ClusterView>,
+        listen: Address,
+    ) -> Self {
+        Self { clerk, clients: None, shared, stopped, views, endpoint: None, listen, expects_peers: false }
+    }
+
     /// All that this node reports about itself.
     ///
     /// # Errors
@@ -159,8 +170,9 @@ impl Monitor {
 
     /// A private map waits for room in a full queue, as its calls do.
     async fn request_retrying_busy(&self, body: RequestBody) -> Result<ResponseBody> {
+        let Some(clients) = &self.clients else { return self.clerk.ask_host(body).await };
         loop {
-            match self.clients.request(body.clone()).await {
+            match clients.request(body.clone()).await {
                 Err(Error::Busy(_)) if self.clerk.is_private() => {
                     tokio::time::sleep(MONITOR_BUSY_RETRY_DELAY).await
                 }

@@ -1,6 +1,8 @@
 //! The start of a private map's run. No client outlives a private map, so before it serves, it closes all sessions and deletes
 //! the [leased](crate::kv::LeasedKeyExpiry) keys. It also removes the keys that have expired.
 //!
+//! A [shared](crate::node::sharing) map whose guests have outlived their host keeps its sessions and leased keys.
+//!
 //! Each round proposes ordinary entries for what the applied map still holds. So a crash at any point leaves the rest to the next
 //! run, and a map without leftovers writes nothing. None of these entries counts against the quota.
 
@@ -27,6 +29,8 @@ pub(super) struct StartupCleanup {
     started_at: Option<(Duration, LogTime)>,
     /// The log takes no entry, and reads do not wait for that to change.
     is_stalled: bool,
+    /// Only the expired keys are removed.
+    keeps_clients: bool,
 }
 
 impl Replica {
@@ -37,6 +41,13 @@ impl Replica {
         self.private_time = Some(PrivateMapClocks::new(wall_clock, &mut self.expiry));
         self.cleanup = Some(StartupCleanup::default());
         self.tables.defer_work();
+    }
+
+    /// Makes this private map a shared one, whose sessions expire: a process may die without its host. With `keeps_clients`,
+    /// the sessions and leases in the map may be those of running processes.
+    pub fn share_private_map(&mut self, keeps_clients: bool) {
+        self.expiry.policy.expires_sessions = true;
+        self.cleanup = Some(StartupCleanup { keeps_clients, ..StartupCleanup::default() });
     }
 
     /// Whether the map may still hold what earlier runs have left, and reads wait for its removal. They do not on a full disk.
@@ -55,7 +66,9 @@ impl Replica {
 
     /// Proposes the next round once the previous one is applied. Returns whether that has made more work ready.
     pub(super) fn advance_startup_cleanup(&mut self, now: Duration, host: &mut impl ReplicaHost) -> bool {
-        let Some(StartupCleanup { started_at, is_stalled: was_stalled }) = self.cleanup else { return false };
+        let Some(StartupCleanup { started_at, is_stalled: was_stalled, keeps_clients }) = self.cleanup else {
+            return false;
+        };
         let last = self.raft.last_index();
         if self.soft_state.role != RoleKind::Leader
             || self.map.applied_index() < last
@@ -65,7 +78,7 @@ impl Replica {
         }
         self.update_private_map_log_time(now, host);
         let (since, at) = started_at.unwrap_or_else(|| (now, self.expiry.log_time_at(now)));
-        let proposed = self.propose_startup_removals(at);
+        let proposed = self.propose_startup_removals(at, keeps_clients);
         let has_proposed = self.raft.last_index() > last;
         if proposed.is_ok() && !has_proposed {
             self.cleanup = None;
@@ -73,21 +86,25 @@ impl Replica {
         }
         let is_stalled = !has_proposed
             && (self.raft.has_room_for_entries() || now >= since + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
-        self.cleanup = Some(StartupCleanup { started_at: Some((since, at)), is_stalled });
+        self.cleanup = Some(StartupCleanup { started_at: Some((since, at)), is_stalled, keeps_clients });
         has_proposed || is_stalled && !was_stalled
     }
 
-    fn propose_startup_removals(&mut self, at: LogTime) -> Result<(), Refusal> {
+    fn propose_startup_removals(&mut self, at: LogTime, keeps_clients: bool) -> Result<(), Refusal> {
         let map = self.map.clone();
         let mut propose = |request| match self.raft.is_disk_full() {
             true => Err(Refusal::NoSpace),
             false => self.append_proposal(Proposal { at, request }),
         };
-        for (session, owner) in map.session_owners().take(STARTUP_REMOVALS_PER_ROUND_MAX) {
+        let closed_sessions = if keeps_clients { 0 } else { STARTUP_REMOVALS_PER_ROUND_MAX };
+        for (session, owner) in map.session_owners().take(closed_sessions) {
             propose(StateMachineRequest::Close { owner, session })?;
         }
         // Deletes need a session, for which the table must have room.
-        if map.sessions_len() <= STARTUP_REMOVALS_PER_ROUND_MAX && map.leased_keys().next().is_some() {
+        if !keeps_clients
+            && map.sessions_len() <= STARTUP_REMOVALS_PER_ROUND_MAX
+            && map.leased_keys().next().is_some()
+        {
             let owner = SessionOwner::default();
             let session = SessionId(propose(StateMachineRequest::Open { owner })?.index.0);
             for (sequence, (key, _)) in (1..).zip(map.leased_keys().take(STARTUP_REMOVALS_PER_ROUND_MAX)) {

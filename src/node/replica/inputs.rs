@@ -82,11 +82,8 @@ impl Replica {
                 self.drop_trailing_log_if_disk_full();
             }
             ReplicaInput::Failed(fault) => self.fault = Some(fault),
-            ReplicaInput::BeginShutdown => {
-                self.begin_write_round(now, host);
-                self.shutdown = Some(ShutdownTimers::INITIAL);
-                self.transfer_leadership_if_stopping(now);
-            }
+            ReplicaInput::BeginShutdown => self.begin_shutdown(now, ShutdownTimers::INITIAL, host),
+            ReplicaInput::HandOver => self.begin_shutdown(now, ShutdownTimers::HANDOVER, host),
             ReplicaInput::Stop => {
                 self.withdraw_lent_map(host);
                 self.withdraw_read_stamp(host);

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::Replica;
+use super::{Replica, ReplicaHost};
 use crate::raft::RoleKind;
 
 /// Maximum ticks that a stopping node waits for a membership change, which takes three round trips and two syncs.
@@ -18,19 +18,40 @@ pub(super) struct ShutdownTimers {
     membership_change_ticks: u32,
     /// For another leader; `None` until the transfer is due.
     transfer_ticks: Option<u32>,
+    /// Whether a private map waits for the work on its tables.
+    finishes_work: bool,
 }
 
 impl ShutdownTimers {
-    pub(super) const INITIAL: Self =
-        Self { membership_change_ticks: SHUTDOWN_MEMBERSHIP_WAIT_TICKS, transfer_ticks: None };
+    pub(super) const INITIAL: Self = Self {
+        membership_change_ticks: SHUTDOWN_MEMBERSHIP_WAIT_TICKS,
+        transfer_ticks: None,
+        finishes_work: true,
+    };
+    pub(super) const HANDOVER: Self = Self { finishes_work: false, ..Self::INITIAL };
 
     pub(super) fn tick(self) -> Self {
         let transfer_ticks = self.transfer_ticks.map(|ticks| ticks.saturating_sub(1));
-        Self { membership_change_ticks: self.membership_change_ticks.saturating_sub(1), transfer_ticks }
+        Self {
+            membership_change_ticks: self.membership_change_ticks.saturating_sub(1),
+            transfer_ticks,
+            ..self
+        }
     }
 }
 
 impl Replica {
+    pub(super) fn begin_shutdown(
+        &mut self,
+        now: Duration,
+        timers: ShutdownTimers,
+        host: &mut impl ReplicaHost,
+    ) {
+        self.begin_write_round(now, host);
+        self.shutdown = Some(timers);
+        self.transfer_leadership_if_stopping(now);
+    }
+
     /// Begins the leadership transfer of a stopping node, as soon as no membership change is left to finish.
     pub(super) fn transfer_leadership_if_stopping(&mut self, now: Duration) {
         let Some(leaving @ ShutdownTimers { transfer_ticks: None, .. }) = self.shutdown else { return };
@@ -60,7 +81,7 @@ impl Replica {
         (ticks == 0 || succeeded)
             && !self.awaits_membership_change(leaving)
             && !self.must_finish_writes_before_stop()
-            && !self.must_finish_work_before_stop()
+            && !(leaving.finishes_work && self.must_finish_work_before_stop())
     }
 
     /// Whether a private map has [work](crate::node::tables) that its next run would begin again, and that nothing holds up.

@@ -124,6 +124,9 @@ impl Replica {
 
     /// Keeps the sessions of a private map from expiring by an entry that is stamped `now`, in steps of half their TTL.
     pub(super) fn renew_private_map_sessions(&mut self, now: Duration) -> Result<(), Refusal> {
+        if self.expiry.policy.expires_sessions {
+            return Ok(());
+        }
         let step = self.map.limits().session_ttl_ms.div_ceil(2);
         while let Some(time) = self.private_time.as_mut().filter(|_| self.cleanup.is_none()) {
             let latest = self.expiry.log_time_at(now);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::pending::{ReadWaiter, WriteOrigin};
 use super::writes::rounds::{QueuedWriteRequest, QueuedWrites};
-use super::{BackgroundJob, ClientId, Replica, ReplicaHost, Requester};
+use super::{BackgroundJob, ClientId, CompactCondition, Replica, ReplicaHost, Requester};
 use crate::kv::{self, KEY_BYTES_MAX, SessionOwner, WriteBatch};
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest};
 use crate::raft::{RoleKind, Version};
@@ -45,7 +45,7 @@ impl Replica {
             | RequestBody::StampedRead { .. }
             | RequestBody::Stale(_)
             | RequestBody::Image { .. } => Some(self.not_serving_refusal()),
-            RequestBody::Digest => Some(Refusal::Busy),
+            RequestBody::Digest | RequestBody::Compact => Some(Refusal::Busy),
             RequestBody::Part { .. }
             | RequestBody::Status
             | RequestBody::Metrics
@@ -171,6 +171,13 @@ impl Replica {
                     id,
                     image: self.map.snapshot_image(),
                 });
+            }
+            RequestBody::Compact => {
+                return self.queue_compaction_request(
+                    Requester { client, id },
+                    CompactCondition::Always,
+                    host,
+                );
             }
             RequestBody::Members => return self.handle_members_request(Requester { client, id }, host),
             RequestBody::NodeInfo => {

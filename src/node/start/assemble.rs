@@ -191,7 +191,7 @@ fn assemble_node<F: Fs>(
     let listen = config.listen.into();
     let monitor = Monitor {
         clerk: clerk.clone(),
-        clients,
+        clients: Some(clients),
         shared: shared.clone(),
         stopped: has_stopped.clone(),
         views,
@@ -210,6 +210,7 @@ fn assemble_node<F: Fs>(
         has_stopped,
         soft_state,
         is_private: false,
+        sharing: None,
         options,
         _dev_cluster_name_lock: None,
         _runtime: runtime,

@@ -49,7 +49,7 @@ where
 }
 
 /// Refuses a directory that the node must not open, before anything in it is touched.
-pub(super) fn check_directory<F: Fs>(fs: &F, options: &NodeOptions) -> Result<(), StartError> {
+pub(in crate::node) fn check_directory<F: Fs>(fs: &F, options: &NodeOptions) -> Result<(), StartError> {
     let dir = &options.config.dir;
     // A path that cannot be looked at fails below.
     if let Some(kind) =

@@ -5,7 +5,7 @@ pub(super) mod assemble;
 mod bootstrap;
 pub(super) mod directory;
 pub(crate) mod memory;
-mod offline;
+pub(super) mod offline;
 pub mod open;
 pub(super) mod preflight;
 mod recovered;

@@ -16,12 +16,15 @@ use crate::config::NodeConfig;
 use crate::node::io::inbox::InboxLane;
 use crate::node::replica::{LogGrowthPolicy, ReplicaInput};
 use crate::node::stop::{StopReason, chain};
-use crate::node::{Node, NodeOptions, OpenOptions, StartError, StartFuture, open_on_blocking_thread};
+use crate::node::{
+    Node, NodeOptions, OpenOptions, StartError, StartFuture, open_on_blocking_thread, sharing,
+};
 
-const PRIVATE_NODE_ID: u64 = 1;
+pub(in crate::node) const PRIVATE_NODE_ID: u64 = 1;
 
 impl Node {
-    /// Opens or creates a map that only this process can use, and returns once it serves. The node has no socket. Its data
+    /// Opens or creates a map that only this process can use, and returns once it serves. The node has no socket, unless it is
+    /// [shared](OpenOptions::shared) with other processes. Its data
     /// directory is that of node 1, so it can later be [started](Self::start) as the first member of a cluster.
     ///
     /// Its calls have no deadline unless one is set. The sessions, locks, claims and registrations of earlier private runs are gone
@@ -86,6 +89,9 @@ impl Node {
 
     #[inline(never)]
     fn open_boxed(dir: PathBuf, private: OpenOptions) -> StartFuture {
+        if private.is_shared {
+            return sharing::open(dir, private);
+        }
         directory::start_in_directory(private_map_node_options(dir, private), Self::open_private)
     }
 
@@ -95,7 +101,10 @@ impl Node {
         Self::open_private(fs, private_map_node_options(dir, options)).await
     }
 
-    async fn open_private<F: Fs>(fs: F, options: NodeOptions) -> Result<Self, StartError> {
+    pub(in crate::node) async fn open_private<F: Fs>(
+        fs: F,
+        options: NodeOptions,
+    ) -> Result<Self, StartError> {
         let (dir, is_read_only) = (options.config.dir.clone(), options.is_read_only());
         options.validate()?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
@@ -137,12 +146,15 @@ impl Node {
                 None => StartError::NotReady(chain(&error)),
             });
         }
-        node.compact_if_wasteful().await;
+        // Guests wait for a takeover.
+        if !node.options.private.as_ref().is_some_and(|private| private.keeps_clients) {
+            node.compact_if_wasteful().await;
+        }
         Ok(node)
     }
 }
 
-fn private_map_node_options(dir: PathBuf, private: OpenOptions) -> NodeOptions {
+pub(in crate::node) fn private_map_node_options(dir: PathBuf, private: OpenOptions) -> NodeOptions {
     let mut config = NodeConfig::new(PRIVATE_NODE_ID, dir, (Ipv4Addr::LOCALHOST, 0).into());
     config.max_raft_state = private.max_raft_state.or(config.max_raft_state);
     let mut options = NodeOptions::of(config);

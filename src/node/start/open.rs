@@ -328,10 +328,14 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     replica.resume_scrub(|| files.read_scrub_mark());
     if let Some(private) = &options.private {
         let status = replica.raft().status();
-        let wall_clock = private
-            .wall_clock_ttls
+        let follows_wall_clock = private.wall_clock_ttls
+            || private.keeps_clock && files.has_clock_anchor_for_term(status.last.term);
+        let wall_clock = follows_wall_clock
             .then(|| files.load_wall_clock_mapping_for_term(status.last.term, status.term.next()));
         replica.start_as_private_map(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
+        if private.is_shared {
+            replica.share_private_map(private.keeps_clients);
+        }
     }
     Ok(Some(OpenedNode {
         wal,

@@ -40,9 +40,9 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> R
         history_bytes: sizes.history_bytes,
         tail_bytes: sizes.tail_bytes,
         uncommitted_bytes: sizes.uncommitted_bytes,
-        read_snapshots: match options.private {
-            Some(_) => sizes.read_snapshots.without_expiry(),
-            None => sizes.read_snapshots,
+        read_snapshots: match &options.private {
+            Some(private) if !private.is_shared => sizes.read_snapshots.without_expiry(),
+            Some(_) | None => sizes.read_snapshots,
         },
         tables: sizes.tables,
         no_lead: options.no_lead,

@@ -50,6 +50,7 @@ pub mod script_observer;
 pub mod seeds;
 pub mod setup;
 pub mod shadow;
+pub mod sharing;
 pub mod shrink;
 mod snapshot_reader;
 pub mod soak;

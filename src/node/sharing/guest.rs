@@ -1,0 +1,187 @@
+//! A guest's side of the socket.
+
+use std::io;
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use raftmap_storage::os::{Access, AccessProof, ParentOnly, SharedDir, socket};
+use tokio::net::UnixStream;
+use tokio::runtime::Handle;
+use tokio::sync::mpsc;
+
+use super::stream::{FrameReader, FrameStream};
+use crate::clerk::connection::link::{LocalServer, SendOutcome};
+use crate::clerk::machine::ServerClusterInfo;
+use crate::wire::client::{RESPONSE_BYTES_MAX, Request, Response, decode_response};
+use crate::wire::sharing::{GuestHello, HostWelcome, append_frame, decode_answer};
+
+/// The bytes of requests that the host has not read, from which on further ones are retried later.
+const UNSENT_BYTES_MAX: usize = 8 << 20;
+
+/// Why a process has not become a guest.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum JoinError {
+    /// There is no map or no socket, nobody listens there, or the host has ended before its answer.
+    #[error("no process hosts it")]
+    NoHost,
+    #[error("its host refuses this process: {0}")]
+    Refused(String),
+    #[error("cannot connect to its host: {0}")]
+    Io(io::Error),
+}
+
+impl From<io::Error> for JoinError {
+    fn from(error: io::Error) -> Self {
+        use io::ErrorKind::{
+            BrokenPipe, ConnectionRefused, ConnectionReset, NotConnected, NotFound, UnexpectedEof,
+        };
+        match error.kind() {
+            NotFound | ConnectionRefused | ConnectionReset | BrokenPipe | NotConnected | UnexpectedEof => {
+                Self::NoHost
+            }
+            _ => Self::Io(error),
+        }
+    }
+}
+
+/// A connection that the host has welcomed.
+pub(super) struct HostConnection {
+    link: Arc<HostLink>,
+    reader: FrameReader,
+}
+
+impl HostConnection {
+    /// Connects, and waits without a limit for the answer of a host that listens.
+    pub(super) async fn open(dir: &SharedDir, proof: AccessProof, may_host: bool) -> Result<Self, JoinError> {
+        let stream = FrameStream::new(ParentOnly::open(|| UnixStream::from_std(dir.connect()?))?);
+        // The proof is an open file, which must not go to a user who could not open it.
+        if stream.socket.peer_cred()?.uid() != proof.owner {
+            return Err(JoinError::Io(io::Error::other(
+                "the process that listens is not of the files' owner",
+            )));
+        }
+        socket::send_with_file(stream.socket.as_fd(), &GuestHello::new(may_host).encode(), proof.as_fd())?;
+        let mut reader = FrameReader::new(RESPONSE_BYTES_MAX);
+        reader.wait_for_frame(&stream).await?;
+        let unknown = || Err("it speaks another protocol: run the same release in both".into());
+        let answer = reader.next_frame()?.and_then(decode_answer).unwrap_or_else(unknown);
+        let welcome = answer.map_err(JoinError::Refused)?;
+        let link = HostLink { stream, welcome, dir: dir.clone(), runtime: Handle::current() };
+        Ok(Self { link: Arc::new(link), reader })
+    }
+
+    pub(super) fn welcome(&self) -> HostWelcome {
+        self.link.welcome
+    }
+
+    /// The sending half.
+    pub(super) fn link(&self) -> Arc<dyn LocalServer> {
+        self.link.clone()
+    }
+
+    /// Delivers responses until the connection ends.
+    pub(super) async fn run(mut self, mut deliver: impl FnMut(Vec<Response>)) {
+        let stream = &self.link.stream;
+        let reader = &mut self.reader;
+        let receive = async {
+            loop {
+                reader.wait_for_frame(stream).await?;
+                let mut responses = Vec::new();
+                while let Some(frame) = reader.next_frame()? {
+                    responses.push(decode_response(frame).map_err(io::Error::other)?);
+                }
+                deliver(responses);
+            }
+        };
+        // A host that has closed takes no requests, but its last responses are still to be read.
+        let send = async {
+            stream.send_backlog().await;
+            stream.shut_down();
+            std::future::pending().await
+        };
+        let ended: io::Result<()> = tokio::select! {
+            ended = receive => ended,
+            ended = send => ended,
+        };
+        tracing::debug!(?ended, "the connection to the host has ended");
+    }
+}
+
+impl Drop for HostConnection {
+    fn drop(&mut self) {
+        self.link.stream.shut_down();
+    }
+}
+
+struct HostLink {
+    stream: FrameStream,
+    welcome: HostWelcome,
+    dir: SharedDir,
+    runtime: Handle,
+}
+
+impl LocalServer for HostLink {
+    /// Never `Gone`: the end of the connection is reported after its last response.
+    fn send(&self, request: Request) -> SendOutcome {
+        let mut frame = Vec::with_capacity(request.approximate_len());
+        if self.stream.unsent_bytes() >= UNSENT_BYTES_MAX || append_frame(&mut frame, &request).is_err() {
+            return SendOutcome::Busy;
+        }
+        self.stream.send(&frame);
+        SendOutcome::Sent
+    }
+
+    fn cluster_info(&self) -> ServerClusterInfo {
+        let HostWelcome { era, cluster_id, .. } = self.welcome;
+        ServerClusterInfo {
+            era: Some(era),
+            cluster: cluster_id.into(),
+            is_since_0_4: true,
+            is_since_0_5: true,
+        }
+    }
+
+    fn connect(&self, responses: mpsc::UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {
+        let (requests, queued) = mpsc::unbounded_channel();
+        self.runtime.spawn(relay(self.dir.clone(), queued, responses));
+        Some(Arc::new(BackupLink(requests)))
+    }
+}
+
+/// A connection of its own, for the sequential requests of one backup.
+struct BackupLink(mpsc::UnboundedSender<Request>);
+
+impl LocalServer for BackupLink {
+    fn send(&self, request: Request) -> SendOutcome {
+        if self.0.send(request).is_ok() { SendOutcome::Sent } else { SendOutcome::Gone }
+    }
+}
+
+/// Passes requests and responses over a new connection, until that or the [`BackupLink`] ends.
+async fn relay(
+    dir: SharedDir,
+    mut requests: mpsc::UnboundedReceiver<Request>,
+    responses: mpsc::UnboundedSender<Response>,
+) {
+    let Ok(proof) = dir.prove_access(Access::Read) else { return };
+    let opened = tokio::select! {
+        opened = HostConnection::open(&dir, proof, false) => opened,
+        () = responses.closed() => return,
+    };
+    let Ok(connection) = opened else { return };
+    let link = connection.link();
+    let send = async {
+        while let Some(request) = requests.recv().await {
+            link.send(request);
+        }
+    };
+    let deliver = |received: Vec<Response>| {
+        for response in received {
+            let _gone = responses.send(response);
+        }
+    };
+    tokio::select! {
+        () = send => {}
+        () = connection.run(deliver) => {}
+    }
+}

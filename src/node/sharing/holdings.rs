@@ -1,0 +1,245 @@
+//! What one guest holds at the host: requests without a response, sessions, read snapshots and turns. Each has a bound far below
+//! the node's, so that no guest takes all of it, and each is released when the connection ends.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, SessionId};
+use crate::wire::client::{Query, Refusal, Request, RequestBody, Response, ResponseBody};
+use crate::wire::turn::{TransactionTurnId, TransactionTurnRequest};
+
+/// The bytes of requests without a response, from which on the host reads no further ones.
+const REQUEST_BYTES_MAX: usize = 4 << 20;
+/// What a short request counts as.
+const REQUEST_BYTES_MIN: usize = 1 << 10;
+/// Further watches are refused as busy. They wait for long, so they must not stop the guest's other requests.
+const WATCHES_MAX: usize = 4_096;
+/// A further one closes the oldest. A client uses one at a time, but may not have noticed that earlier ones expired.
+const SESSIONS_MAX: usize = 16;
+/// Further ones are refused.
+const READ_SNAPSHOTS_MAX: usize = 1_024;
+/// Beyond it the oldest is forgotten, and ends by its own time limit.
+const TURNS_MAX: usize = 1_024;
+
+/// A request without a response.
+#[derive(Clone, Copy, Debug)]
+enum Awaited {
+    Watch,
+    Session,
+    ReadSnapshot { token: u64 },
+    Other { bytes: usize },
+}
+
+impl Awaited {
+    fn bytes(self) -> usize {
+        match self {
+            Self::Watch => 0,
+            Self::Session | Self::ReadSnapshot { .. } => REQUEST_BYTES_MIN,
+            Self::Other { bytes } => bytes,
+        }
+    }
+}
+
+/// Whether a request goes to the replica.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Admission {
+    Admitted,
+    /// It gets this response instead.
+    Answered(Result<ResponseBody, Refusal>),
+    /// An earlier request with that id still waits, which no client of ours does.
+    RepeatedId,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Holdings {
+    awaited: BTreeMap<u64, Awaited>,
+    request_bytes: usize,
+    watches: usize,
+    opening_snapshots: usize,
+    sessions: VecDeque<SessionId>,
+    read_snapshots: BTreeSet<ReadSnapshotId>,
+    turns: VecDeque<TransactionTurnId>,
+    /// The guest has left, and its holdings are released once nothing [is opening](Self::is_opening).
+    pub(super) has_left: bool,
+}
+
+impl Holdings {
+    /// Whether the host reads the guest's next request.
+    pub(super) fn has_room(&self) -> bool {
+        self.request_bytes < REQUEST_BYTES_MAX
+    }
+
+    /// Records a request of `bytes`, unless it is over a bound.
+    pub(super) fn admit(&mut self, request: &Request, bytes: usize) -> Admission {
+        if request.response_ids().any(|id| self.awaited.contains_key(&id)) {
+            return Admission::RepeatedId;
+        }
+        let bytes_each = bytes / request.single_request_count().max(1);
+        let awaited =
+            self.note(&request.body).unwrap_or(Awaited::Other { bytes: bytes_each.max(REQUEST_BYTES_MIN) });
+        match awaited {
+            Awaited::Watch if self.watches >= WATCHES_MAX => return Admission::Answered(Err(Refusal::Busy)),
+            Awaited::ReadSnapshot { .. }
+                if self.read_snapshots.len() + self.opening_snapshots >= READ_SNAPSHOTS_MAX =>
+            {
+                let response = ReadSnapshotResponse::TooMany;
+                return Admission::Answered(Ok(ResponseBody::Snapshot {
+                    index: Default::default(),
+                    response,
+                }));
+            }
+            Awaited::Watch => self.watches += 1,
+            Awaited::ReadSnapshot { .. } => self.opening_snapshots += 1,
+            Awaited::Session | Awaited::Other { .. } => {}
+        }
+        for id in request.response_ids() {
+            self.awaited.insert(id, awaited);
+            self.request_bytes += awaited.bytes();
+        }
+        Admission::Admitted
+    }
+
+    /// Notes what a request takes or gives back. `None`: its response needs no attention.
+    fn note(&mut self, body: &RequestBody) -> Option<Awaited> {
+        match body {
+            RequestBody::Open => return Some(Awaited::Session),
+            RequestBody::Close { session } => self.sessions.retain(|held| held != session),
+            RequestBody::Turn(request) => self.note_turn(request),
+            _ => match body.query()? {
+                Query::WatchRequest(_) => return Some(Awaited::Watch),
+                Query::Snapshot(request) => match **request {
+                    ReadSnapshotRequest::Open { token } => return Some(Awaited::ReadSnapshot { token }),
+                    ReadSnapshotRequest::Close(id) => _ = self.read_snapshots.remove(&id),
+                    ReadSnapshotRequest::Read(..) => {}
+                },
+                Query::Get { .. } | Query::Scan(_) | Query::Len | Query::Select(_) | Query::Entry { .. } => {}
+            },
+        }
+        None
+    }
+
+    fn note_turn(&mut self, request: &TransactionTurnRequest) {
+        match request {
+            TransactionTurnRequest::Take { turn_id, .. } if self.turns.contains(turn_id) => {}
+            TransactionTurnRequest::Take { turn_id, .. } => {
+                self.turns.push_back(*turn_id);
+                if self.turns.len() > TURNS_MAX {
+                    self.turns.pop_front();
+                }
+            }
+            TransactionTurnRequest::Commit { turn_id, .. } | TransactionTurnRequest::End(turn_id) => {
+                self.turns.retain(|held| held != turn_id);
+            }
+        }
+    }
+
+    /// Records the response to an admitted request. Returns the request that closes a session over the bound.
+    pub(super) fn on_response(&mut self, response: &Response) -> Option<RequestBody> {
+        let count = match &response.body {
+            Ok(ResponseBody::WrittenBatch(results)) => results.len(),
+            Ok(ResponseBody::TransactedBatch(results)) => results.len(),
+            _ => 1,
+        };
+        for id in (response.id..=u64::MAX).take(count) {
+            let Some(awaited) = self.awaited.remove(&id) else { continue };
+            self.request_bytes -= awaited.bytes();
+            match (awaited, &response.body) {
+                (Awaited::Watch, _) => self.watches -= 1,
+                (Awaited::Session, Ok(ResponseBody::Opened { session })) => self.sessions.push_back(*session),
+                (Awaited::ReadSnapshot { token }, body) => {
+                    self.opening_snapshots -= 1;
+                    if let Ok(ResponseBody::Snapshot { index, response: ReadSnapshotResponse::Opened }) =
+                        *body
+                    {
+                        self.read_snapshots.insert(ReadSnapshotId { index, token });
+                    }
+                }
+                (Awaited::Session | Awaited::Other { .. }, _) => {}
+            }
+        }
+        if self.sessions.len() <= SESSIONS_MAX {
+            return None;
+        }
+        self.sessions.pop_front().map(|session| RequestBody::Close { session })
+    }
+
+    /// Whether a response may still add a session or a read snapshot.
+    pub(super) fn is_opening(&self) -> bool {
+        self.awaited
+            .values()
+            .any(|awaited| matches!(awaited, Awaited::Session | Awaited::ReadSnapshot { .. }))
+    }
+
+    /// The requests that give back all that is held.
+    pub(super) fn releases(&self) -> impl Iterator<Item = RequestBody> {
+        let turns =
+            self.turns.iter().map(|turn| RequestBody::Turn(TransactionTurnRequest::End(*turn).into()));
+        let close =
+            |id: &ReadSnapshotId| RequestBody::Stale(Query::Snapshot(ReadSnapshotRequest::Close(*id).into()));
+        let sessions = self.sessions.iter().map(|&session| RequestBody::Close { session });
+        turns.chain(self.read_snapshots.iter().map(close)).chain(sessions)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::Index;
+
+    use super::*;
+
+    fn admit(holdings: &mut Holdings, id: u64, body: RequestBody) -> Admission {
+        holdings.admit(&Request { id, body }, 10)
+    }
+
+    fn open_snapshot(token: u64) -> RequestBody {
+        RequestBody::Read(Query::Snapshot(ReadSnapshotRequest::Open { token }.into()))
+    }
+
+    #[test]
+    fn requests_without_a_response_use_up_the_room_until_one_is_answered() {
+        let mut holdings = Holdings::default();
+        for id in 0..4_096 {
+            assert!(holdings.has_room());
+            assert_eq!(admit(&mut holdings, id, RequestBody::Status), Admission::Admitted);
+        }
+        assert!(!holdings.has_room());
+        assert_eq!(admit(&mut holdings, 7, RequestBody::Status), Admission::RepeatedId);
+        holdings.on_response(&Response { id: 7, body: Err(Refusal::Busy) });
+        assert!(holdings.has_room());
+    }
+
+    #[test]
+    fn a_session_over_the_bound_closes_the_oldest() {
+        let mut holdings = Holdings::default();
+        let mut closed = Vec::new();
+        for id in 1..=18 {
+            admit(&mut holdings, id, RequestBody::Open);
+            assert!(holdings.is_opening());
+            let body = Ok(ResponseBody::Opened { session: SessionId(id) });
+            closed.extend(holdings.on_response(&Response { id, body }));
+        }
+        assert_eq!(closed, [1, 2].map(|id| RequestBody::Close { session: SessionId(id) }));
+        assert_eq!(holdings.releases().count(), SESSIONS_MAX);
+    }
+
+    #[test]
+    fn read_snapshots_are_bounded_and_released_with_the_turns() {
+        let mut holdings = Holdings::default();
+        for id in 0..1_024 {
+            assert_eq!(admit(&mut holdings, id, open_snapshot(id)), Admission::Admitted);
+        }
+        assert!(matches!(admit(&mut holdings, 1_024, open_snapshot(0)), Admission::Answered(_)));
+        let opened = ResponseBody::Snapshot { index: Index(3), response: ReadSnapshotResponse::Opened };
+        holdings.on_response(&Response { id: 5, body: Ok(opened) });
+        let turn_id = TransactionTurnId(9);
+        let take = TransactionTurnRequest::Take { turn_id, keys: Default::default(), length_ms: 100 };
+        admit(&mut holdings, 2_000, RequestBody::Turn(take.into()));
+        let close = ReadSnapshotRequest::Close(ReadSnapshotId { index: Index(3), token: 5 });
+        assert_eq!(
+            Vec::from_iter(holdings.releases()),
+            [
+                RequestBody::Turn(TransactionTurnRequest::End(turn_id).into()),
+                RequestBody::Stale(Query::Snapshot(close.into()))
+            ]
+        );
+    }
+}

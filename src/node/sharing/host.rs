@@ -1,0 +1,282 @@
+//! The host's side of the socket: it checks each guest's rights, answers reads from the lent map, and queues all else for the replica.
+
+use std::future::poll_fn;
+use std::io;
+use std::os::fd::{AsFd, OwnedFd};
+use std::sync::{Arc, Mutex};
+use std::task::Poll;
+use std::time::Duration;
+
+use raftmap_storage::os::{Access, ParentOnly, SharedDir, socket};
+use tokio::io::Interest;
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::task::JoinSet;
+
+use super::SESSION_OWNER;
+use super::holdings::{Admission, Holdings};
+use super::stream::{FrameReader, FrameStream};
+use crate::kv::SessionOwner;
+use crate::node::io::clients::ResponseSink;
+use crate::node::io::inbox::InboxLane;
+use crate::node::io::permissions::ClientPermissions;
+use crate::node::io::remote_client::is_response_to_read;
+use crate::node::io::serve::submit_request;
+use crate::node::replica::{ClientId, ReplicaInput};
+use crate::node::shared::{SharedNodeState, lock};
+use crate::raft::Version;
+use crate::wire::client::{REQUEST_BYTES_MAX, Refusal, Request, RequestBody, Response, decode_request};
+use crate::wire::sharing::{GuestHello, HELLO_BYTES_MAX, HostWelcome, append_frame, encode_answer};
+
+/// The most connections of guests that may write, and as many of those that may only read. Further ones are refused.
+const GUESTS_MAX: usize = 4_096;
+/// A connection without a hello is closed after this time. A guest that was only paused connects again.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// The pause after a failed `accept`, which usually lacks a descriptor.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The bytes of responses that a guest has not read, from which on the host reads none of its requests, and refuses the reads that
+/// are under way as busy.
+const UNREAD_BYTES_MAX: usize = 4 << 20;
+/// Answers from the lent map are sent once they have this many bytes, or no further request has arrived.
+const ANSWER_BYTES_PER_SEND: usize = 64 << 10;
+/// A guest that only reads cannot use or close the sessions of the others.
+const READER_SESSION_OWNER: SessionOwner = SessionOwner(*b"shared: a reader");
+/// No connection has this id, so the responses to it are dropped.
+const NOBODY: ClientId = ClientId(u64::MAX);
+
+/// What all connections of a host need.
+pub(super) struct Host {
+    dir: SharedDir,
+    node: Arc<SharedNodeState>,
+    wall_clock_ttls: bool,
+    writer_places: Semaphore,
+    reader_places: Semaphore,
+}
+
+impl Host {
+    pub(super) fn new(dir: SharedDir, node: Arc<SharedNodeState>, wall_clock_ttls: bool) -> Arc<Self> {
+        let places = || Semaphore::new(GUESTS_MAX);
+        Arc::new(Self { dir, node, wall_clock_ttls, writer_places: places(), reader_places: places() })
+    }
+
+    /// Gives each new connection a task in `guests`, for ever.
+    pub(super) async fn accept_guests(self: &Arc<Self>, listener: &UnixListener, guests: &mut JoinSet<()>) {
+        loop {
+            tokio::select! {
+                accepted = accept(listener) => match accepted {
+                    Ok(socket) => _ = guests.spawn(self.clone().serve(FrameStream::new(socket))),
+                    Err(error) => {
+                        tracing::debug!(%error, "cannot accept a guest");
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                    }
+                },
+                Some(_ended) = guests.join_next() => {}
+            }
+        }
+    }
+
+    async fn serve(self: Arc<Self>, stream: FrameStream) {
+        let Ok(Ok((hello, proof))) = tokio::time::timeout(HELLO_TIMEOUT, receive_hello(&stream)).await else {
+            return;
+        };
+        let (access, _place) = match self.admit(hello, proof) {
+            Ok(admitted) => admitted,
+            Err(why) => return stream.send(&encode_answer(&Err(why))),
+        };
+        stream.send(&encode_answer(&Ok(HostWelcome {
+            wall_clock_ttls: self.wall_clock_ttls,
+            era: self.node.restore_epoch().unwrap_or(0),
+            cluster_id: self.node.cluster_id(),
+        })));
+        let connection = GuestConnection::new(self.node.clone(), stream, access);
+        let error = tokio::select! {
+            Err(error) = connection.receive_requests() => error,
+            error = connection.guest.stream.send_backlog() => error,
+        };
+        tracing::debug!(%error, "a guest has left");
+        connection.release_holdings().await;
+    }
+
+    fn admit(
+        &self,
+        hello: GuestHello,
+        proof: Option<OwnedFd>,
+    ) -> Result<(Access, SemaphorePermit<'_>), String> {
+        let proof = proof.ok_or("it has received no descriptor, and may be at its limit of open files")?;
+        let access =
+            self.dir.check_proof(proof.as_fd()).ok_or("the two processes see different files `NODE`")?;
+        if hello.may_host && hello.max_version < Version::NEWEST {
+            return Err(
+                "this process is too old to take over: upgrade it, or use `OpenOptions::guest`".into()
+            );
+        }
+        let places = if access == Access::Write { &self.writer_places } else { &self.reader_places };
+        let place = places.try_acquire().map_err(|_| format!("it has {GUESTS_MAX} guests: close some"))?;
+        Ok((access, place))
+    }
+}
+
+async fn accept(listener: &UnixListener) -> io::Result<ParentOnly<UnixStream>> {
+    poll_fn(|context| {
+        let accepted = ParentOnly::open(|| match listener.poll_accept(context) {
+            Poll::Ready(accepted) => accepted.map(|(socket, _)| socket),
+            Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
+        });
+        match accepted {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
+            accepted => Poll::Ready(accepted),
+        }
+    })
+    .await
+}
+
+async fn receive_hello(stream: &FrameStream) -> io::Result<(GuestHello, Option<OwnedFd>)> {
+    let mut bytes = [0; HELLO_BYTES_MAX];
+    let receive = || socket::receive_with_file(stream.socket.as_fd(), &mut bytes);
+    let (length, proof) = stream.socket.async_io(Interest::READABLE, receive).await?;
+    let hello = bytes.get(..length).and_then(GuestHello::decode).ok_or(io::ErrorKind::InvalidData)?;
+    Ok((hello, proof))
+}
+
+/// A guest, as the destination of the replica's responses.
+struct Guest {
+    node: Arc<SharedNodeState>,
+    stream: FrameStream,
+    owner: SessionOwner,
+    holdings: Mutex<Holdings>,
+}
+
+impl Guest {
+    /// Queues a request in the guest's name, past the bounds of the inbox: the holdings bound these.
+    fn release(&self, body: RequestBody) {
+        let input =
+            ReplicaInput::Client { client: NOBODY, owner: self.owner, request: Request { id: 0, body } };
+        let _stopped_already = self.node.inbox.push(InboxLane::Internal, input);
+    }
+
+    fn has_room(&self) -> bool {
+        lock(&self.holdings).has_room() && self.stream.unsent_bytes() < UNREAD_BYTES_MAX
+    }
+}
+
+impl ResponseSink for Guest {
+    fn reply(&self, response: Response) {
+        self.reply_all(&mut std::iter::once(response));
+    }
+
+    fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
+        let unread = self.stream.unsent_bytes();
+        let mut frames = Vec::with_capacity(256);
+        let mut holdings = lock(&self.holdings);
+        let is_awaited = !holdings.has_room() || holdings.has_left;
+        for mut response in responses {
+            if let Some(surplus) = holdings.on_response(&response) {
+                self.release(surplus);
+            }
+            if unread + frames.len() >= UNREAD_BYTES_MAX && is_response_to_read(&response) {
+                response.body = Err(Refusal::Busy);
+            }
+            append_response(&mut frames, &response);
+        }
+        drop(holdings);
+        self.stream.send(&frames);
+        if is_awaited {
+            self.stream.progress.notify_one();
+        }
+    }
+}
+
+fn append_response(frames: &mut Vec<u8>, response: &Response) {
+    if let Err(error) = append_frame(frames, response) {
+        let body = Err(Refusal::TooLarge { what: error.to_string() });
+        let _always_fits = append_frame(frames, &Response { id: response.id, body });
+    }
+}
+
+/// A guest among the node's clients, until this is dropped.
+struct GuestConnection {
+    guest: Arc<Guest>,
+    client: ClientId,
+    permissions: ClientPermissions,
+}
+
+impl GuestConnection {
+    fn new(node: Arc<SharedNodeState>, stream: FrameStream, access: Access) -> Self {
+        let owner = if access == Access::Write { SESSION_OWNER } else { READER_SESSION_OWNER };
+        let guest = Arc::new(Guest { node, stream, owner, holdings: Mutex::default() });
+        let client = guest.node.clients.add(guest.clone());
+        Self { guest, client, permissions: ClientPermissions::for_guest(access == Access::Write) }
+    }
+
+    /// Serves requests until the guest leaves, or sends something else.
+    async fn receive_requests(&self) -> io::Result<()> {
+        let stream = &self.guest.stream;
+        let mut reader = FrameReader::new(REQUEST_BYTES_MAX);
+        loop {
+            reader.wait_for_frame(stream).await?;
+            while !self.guest.has_room() {
+                stream.progress.notified().await;
+            }
+            let mut answers = Vec::new();
+            while answers.len() < ANSWER_BYTES_PER_SEND
+                && lock(&self.guest.holdings).has_room()
+                && let Some(frame) = reader.next_frame()?
+            {
+                let request = decode_request(frame).map_err(io::Error::other)?;
+                self.serve(request, frame.len(), &mut answers)?;
+                tokio::task::coop::consume_budget().await;
+            }
+            if !answers.is_empty() {
+                stream.send(&answers);
+            }
+        }
+    }
+
+    /// Queues a request that was `length` bytes long, or adds its response to `answers`.
+    fn serve(&self, request: Request, length: usize, answers: &mut Vec<u8>) -> io::Result<()> {
+        let Guest { node, owner, holdings, .. } = &*self.guest;
+        let ids = request.response_ids();
+        let answer = match self.permissions.check_guest(&request.body) {
+            Ok(()) => node.shelf.serve(&request.body).map(Ok),
+            Err(refusal) => Some(Err(refusal)),
+        };
+        // A transaction of many short parts takes more memory than its encoding.
+        let length = length.max(request.approximate_len());
+        let admission = answer.map_or_else(|| lock(holdings).admit(&request, length), Admission::Answered);
+        match admission {
+            Admission::Admitted => {
+                if let Err(refusal) = submit_request(&node.inbox, self.client, *owner, request, length) {
+                    node.clients.refuse(self.client, ids, &refusal);
+                }
+            }
+            Admission::Answered(body @ Ok(_)) => append_response(answers, &Response { id: request.id, body }),
+            Admission::Answered(refusal) => {
+                for id in ids {
+                    append_response(answers, &Response { id, body: refusal.clone() });
+                }
+            }
+            Admission::RepeatedId => return Err(io::Error::other("two requests have one id")),
+        }
+        Ok(())
+    }
+
+    /// Only for a guest that has left. One whose host closes goes on with its session at the next host.
+    async fn release_holdings(&self) {
+        let guest = &self.guest;
+        guest.stream.shut_down();
+        lock(&guest.holdings).has_left = true;
+        while lock(&guest.holdings).is_opening() {
+            guest.stream.progress.notified().await;
+        }
+        for body in lock(&guest.holdings).releases() {
+            guest.release(body);
+        }
+    }
+}
+
+impl Drop for GuestConnection {
+    fn drop(&mut self) {
+        self.guest.node.clients.remove(self.client);
+        self.guest.stream.shut_down();
+    }
+}

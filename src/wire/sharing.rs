@@ -1,0 +1,178 @@
+//! The protocol between the processes that share a map, on the Unix socket in its directory. Numbers are little-endian.
+//!
+//! ```text
+//! guest  the hello, in one message with a descriptor of NODE:
+//!        "RAFTGUES", protocol (u32), client protocol (u32), newest cluster version (u32), may host (u8)
+//! host   a frame: "RAFTHOST", protocol (u32), and then
+//!        0, wall-clock TTLs (u8), restore epoch (u32), has a cluster id (u8), that id (16)     a welcome
+//!        1, the reason as text                                                                 or a refusal
+//! both   frames with the requests and responses of the client protocol
+//! ```
+//! A frame is its length (u32) and that many bytes. A later release may append to the hello and the welcome.
+
+use serde::Serialize;
+
+use super::WireError;
+use super::client::RESPONSE_BYTES_MAX;
+use super::cluster::ClusterUuid;
+use crate::codec;
+use crate::raft::Version;
+
+const HELLO_MAGIC: &[u8] = b"RAFTGUES";
+const ANSWER_MAGIC: &[u8] = b"RAFTHOST";
+/// The version of the hello, the answer and the frames.
+const SHARING_PROTOCOL: u32 = 1;
+/// The client protocol of the first release that shared a map. Every host supports it.
+const CLIENT_PROTOCOL: u32 = 5;
+/// The most bytes of a hello that a host reads.
+pub const HELLO_BYTES_MAX: usize = 256;
+/// The bytes of a frame's length.
+pub const FRAME_HEADER_BYTES: usize = 4;
+
+/// A guest's first message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct GuestHello {
+    /// The newest cluster version whose files the guest can open. The host stays within it if the guest may host.
+    pub max_version: Version,
+    /// Whether the guest would take over.
+    pub may_host: bool,
+}
+
+impl GuestHello {
+    /// The hello of this release.
+    pub fn new(may_host: bool) -> Self {
+        Self { max_version: Version::NEWEST, may_host }
+    }
+
+    /// Its bytes.
+    pub fn encode(self) -> Vec<u8> {
+        let versions = [SHARING_PROTOCOL, CLIENT_PROTOCOL, self.max_version.0].map(u32::to_le_bytes);
+        [HELLO_MAGIC, versions.as_flattened(), &[self.may_host.into()]].concat()
+    }
+
+    /// A later release's hello is read as well: the answer tells that guest which protocol to speak.
+    pub fn decode(bytes: &[u8]) -> Option<Self> {
+        let (_protocols, rest) = bytes.strip_prefix(HELLO_MAGIC)?.split_first_chunk::<8>()?;
+        let (max_version, rest) = rest.split_first_chunk()?;
+        Some(Self { max_version: Version(u32::from_le_bytes(*max_version)), may_host: *rest.first()? != 0 })
+    }
+}
+
+/// What a host tells a guest that it serves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HostWelcome {
+    /// Whether the host's TTLs run by the wall clock.
+    pub wall_clock_ttls: bool,
+    /// The restore epoch of the log.
+    pub era: u32,
+    /// The cluster id.
+    pub cluster_id: Option<ClusterUuid>,
+}
+
+/// The host's answer to a hello. The error is why it refuses the guest.
+pub type HostAnswer = Result<HostWelcome, String>;
+
+/// The frame of an answer.
+pub fn encode_answer(answer: &HostAnswer) -> Vec<u8> {
+    let mut body = [ANSWER_MAGIC, &SHARING_PROTOCOL.to_le_bytes()].concat();
+    match answer {
+        Ok(HostWelcome { wall_clock_ttls, era, cluster_id }) => {
+            body.extend([0, u8::from(*wall_clock_ttls)]);
+            body.extend(era.to_le_bytes());
+            body.push(cluster_id.is_some().into());
+            body.extend(cluster_id.map_or([0; 16], ClusterUuid::to_bytes));
+        }
+        Err(why) => {
+            body.push(1);
+            body.extend(why.as_bytes());
+        }
+    }
+    [&(body.len() as u32).to_le_bytes()[..], &body].concat()
+}
+
+/// The answer in a frame's body. `None`: it is of another protocol.
+pub fn decode_answer(body: &[u8]) -> Option<HostAnswer> {
+    let rest = body.strip_prefix(ANSWER_MAGIC)?.strip_prefix(&SHARING_PROTOCOL.to_le_bytes())?;
+    match rest {
+        [0, wall_clock_ttls, rest @ ..] => {
+            let (era, rest) = rest.split_first_chunk()?;
+            let (has_id, rest) = rest.split_first()?;
+            let id = ClusterUuid::from_bytes(*rest.first_chunk()?);
+            Some(Ok(HostWelcome {
+                wall_clock_ttls: *wall_clock_ttls != 0,
+                era: u32::from_le_bytes(*era),
+                cluster_id: (*has_id != 0).then_some(id),
+            }))
+        }
+        [1, why @ ..] => Some(Err(String::from_utf8_lossy(why).into())),
+        _ => None,
+    }
+}
+
+/// Appends the frame of a request or a response to `frames`.
+///
+/// # Errors
+/// The message is longer than any frame. `frames` is unchanged.
+pub fn append_frame(frames: &mut Vec<u8>, message: &impl Serialize) -> Result<(), WireError> {
+    let start = frames.len();
+    frames.extend([0; FRAME_HEADER_BYTES]);
+    if let Err(error) = codec::encode_into(message, frames, RESPONSE_BYTES_MAX) {
+        frames.truncate(start);
+        return Err(WireError::Unencodable { what: "frame", error });
+    }
+    let length = (frames.len() - start - FRAME_HEADER_BYTES) as u32;
+    frames[start..start + FRAME_HEADER_BYTES].copy_from_slice(&length.to_le_bytes());
+    Ok(())
+}
+
+/// The length of the first frame in `bytes`, with its header. `None`: the header is incomplete.
+///
+/// # Errors
+/// The frame's body would be longer than `limit`.
+pub fn frame_length(bytes: &[u8], limit: usize) -> Result<Option<usize>, WireError> {
+    let Some(header) = bytes.first_chunk() else { return Ok(None) };
+    match u32::from_le_bytes(*header) as usize {
+        length if length > limit => Err(WireError::Malformed { what: "frame", length }),
+        length => Ok(Some(FRAME_HEADER_BYTES + length)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::wire::client::{Request, RequestBody};
+
+    #[test]
+    fn the_hello_has_its_golden_bytes_and_may_grow() {
+        let golden = b"RAFTGUES\x01\0\0\0\x05\0\0\0\x05\0\0\0\x01";
+        let hello = GuestHello { max_version: Version::V5, may_host: true };
+        assert_eq!(hello.encode(), golden);
+        assert_eq!(GuestHello::decode(&[golden, &b"later"[..]].concat()), Some(hello));
+        assert!((0..golden.len()).all(|length| GuestHello::decode(&golden[..length]).is_none()));
+    }
+
+    #[test]
+    fn the_answers_have_their_golden_bytes() {
+        let cluster_id = Some(ClusterUuid::from_bytes(*b"0123456789abcdef"));
+        let welcome = HostWelcome { wall_clock_ttls: true, era: 2, cluster_id };
+        let cases: [(HostAnswer, &[u8]); 2] = [
+            (Ok(welcome), b"\x23\0\0\0RAFTHOST\x01\0\0\0\0\x01\x02\0\0\0\x010123456789abcdef"),
+            (Err("no".into()), b"\x0f\0\0\0RAFTHOST\x01\0\0\0\x01no"),
+        ];
+        for (answer, golden) in cases {
+            assert_eq!(encode_answer(&answer), golden);
+            assert_eq!(decode_answer(&golden[FRAME_HEADER_BYTES..]), Some(answer));
+        }
+        assert_eq!(decode_answer(b"RAFTHOST\x02\0\0\0\x01no"), None);
+    }
+
+    #[test]
+    fn a_frame_has_its_golden_bytes_and_a_bounded_length() {
+        let mut frames = Vec::new();
+        append_frame(&mut frames, &Request { id: 7, body: RequestBody::Compact }).unwrap();
+        assert_eq!(frames, [2, 0, 0, 0, 7, 23]);
+        assert_eq!(frame_length(&frames[..3], 2), Ok(None));
+        assert_eq!(frame_length(&frames, 2), Ok(Some(6)));
+        assert!(frame_length(&frames, 1).is_err());
+    }
+}

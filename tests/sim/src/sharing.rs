@@ -1,0 +1,483 @@
+//! Worlds of processes that share one private map. The clients, the decisions of a takeover, the replica and the log are the real
+//! ones, on a model disk. The two locks and the socket are modelled.
+//!
+//! Processes are killed and close, and opens fail or take long. No write may be lost or applied twice, a lock never has two
+//! holders, no call fails, and once the faults stop every process gets on.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use raftmap::clerk::machine::{
+    CallOutcome, ClientAction, ClientMachine, MapLentForInProcessReads, ServerAddress, ServerClusterInfo,
+    ServerId,
+};
+use raftmap::cluster::ClusterView;
+use raftmap::kv::Transacted;
+use raftmap::node::host::{BackgroundJob, HostMeasurements, MembershipEffects, ReplicaEffects};
+use raftmap::node::io::ticker::Ticker;
+use raftmap::node::membership::files::{StateFileWrite, StateFileWriteError};
+use raftmap::node::membership::{PeerAdmission, RequestToLeader};
+use raftmap::node::replica::{ClientId, Replica, ReplicaAdvanceOutcome, ReplicaInput, WallClockAnchor};
+use raftmap::node::sharing::succession::{Opening, Succession, Vacancy};
+use raftmap::node::sharing::{SESSION_OWNER, host_options};
+use raftmap::node::start::open::open_node;
+use raftmap::node::stop::StopReason;
+use raftmap::raft::membership::configuration::{Address, Configuration};
+use raftmap::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
+use raftmap::storage::SpaceReclaimStep;
+use raftmap::storage::model::ModelFs;
+use raftmap::storage::types::{Batch, NodeId};
+use raftmap::wire::client::{Request, Response, ResponseBody};
+use raftmap::wire::handshake::PeerNote;
+use raftmap::{Condition, OpenOptions, Transaction};
+
+use crate::node::CLUSTER;
+use crate::rng::SimRng;
+use crate::writer::SimLogWriter;
+
+const STEP: Duration = Duration::from_millis(1);
+const FAULTS_LAST: Duration = Duration::from_secs(4);
+/// After the faults, every process must complete a write within this time.
+const RECOVERY_TIME_MAX: Duration = Duration::from_secs(3);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
+const LEASE_TTL: Duration = Duration::from_millis(400);
+const HOST: ServerId = ServerId(0);
+
+/// How often each thing has happened.
+pub type SharingCounts = BTreeMap<&'static str, u64>;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Phase {
+    Searching {
+        at: Duration,
+    },
+    /// It has the directory's lock, and listens.
+    Recovering {
+        until: Duration,
+        opening: Opening,
+    },
+    InBacklog,
+    /// The host's own client, or a guest.
+    Attached,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Call {
+    /// Writes the process's own key if that has the version of its last write, which fails after a lost or a repeated one.
+    Write,
+    Lock {
+        sent_at: Duration,
+    },
+}
+
+struct Process {
+    machine: ClientMachine,
+    succession: Succession,
+    phase: Phase,
+    holds_lock_file: bool,
+    is_closing: bool,
+    call: Option<Call>,
+    version: u64,
+    last_write_at: Duration,
+    lease_until: Duration,
+    requests: VecDeque<Request>,
+    responses: VecDeque<Response>,
+}
+
+struct HostNode {
+    replica: Replica,
+    ticker: Ticker,
+    effects: Effects,
+    started_at: Duration,
+    inputs: Vec<ReplicaInput>,
+    is_serving: bool,
+}
+
+struct SharingWorld {
+    rng: SimRng,
+    now: Duration,
+    disk: ModelFs,
+    /// By process id.
+    processes: BTreeMap<u64, Process>,
+    next_pid: u64,
+    /// Who has the directory's lock.
+    seat: Option<u64>,
+    node: Option<HostNode>,
+    counts: SharingCounts,
+}
+
+/// Runs the world of `seed`, and panics if a promise is broken.
+pub fn run_sharing_world(seed: u64) -> SharingCounts {
+    let mut world = SharingWorld {
+        rng: SimRng::new(seed, "sharing"),
+        now: Duration::ZERO,
+        disk: ModelFs::new(seed),
+        processes: BTreeMap::new(),
+        next_pid: 1,
+        seat: None,
+        node: None,
+        counts: SharingCounts::new(),
+    };
+    let population = world.rng.between(2, 6) as usize;
+    while world.now < FAULTS_LAST {
+        if world.processes.len() < population && world.rng.chance_per_mille(30) {
+            world.start_process();
+        }
+        world.inject_fault();
+        world.step();
+    }
+    world.start_process();
+    while world.processes.values().any(|process| process.last_write_at <= FAULTS_LAST) {
+        assert!(world.now < FAULTS_LAST + RECOVERY_TIME_MAX, "a process of a shared map does not get on");
+        world.step();
+    }
+    world.counts
+}
+
+impl SharingWorld {
+    fn count(&mut self, what: &'static str) {
+        *self.counts.entry(what).or_default() += 1;
+    }
+
+    fn process(&mut self, pid: u64) -> &mut Process {
+        self.processes.get_mut(&pid).unwrap()
+    }
+
+    fn start_process(&mut self) {
+        let may_host = self.now >= FAULTS_LAST || self.rng.chance_per_mille(800);
+        let mut machine = ClientMachine::new(vec![ServerAddress::Local { alias: None }], 16);
+        machine.make_guest();
+        machine.set_batching(self.rng.chance_per_mille(500));
+        let process = Process {
+            machine,
+            succession: Succession::new(may_host, LOCK_TIMEOUT),
+            phase: Phase::Searching { at: self.now },
+            holds_lock_file: false,
+            is_closing: false,
+            call: None,
+            version: 0,
+            last_write_at: Duration::ZERO,
+            lease_until: Duration::ZERO,
+            requests: VecDeque::new(),
+            responses: VecDeque::new(),
+        };
+        self.processes.insert(self.next_pid, process);
+        self.next_pid += 1;
+    }
+
+    fn inject_fault(&mut self) {
+        let pids = Vec::from_iter(self.processes.keys().copied());
+        match (self.rng.below(1_000), self.seat) {
+            (0..5, Some(host)) => {
+                self.count("a host was killed");
+                self.end_process(host);
+            }
+            (5..8, Some(host)) if self.processes[&host].phase == Phase::Attached => {
+                self.count("a host closed");
+                let process = self.process(host);
+                process.is_closing = true;
+                process.lease_until = Duration::ZERO;
+                self.node.as_mut().unwrap().inputs.push(ReplicaInput::HandOver);
+            }
+            (8..12, _) if !pids.is_empty() => {
+                let pid = self.rng.pick(&pids);
+                self.end_process(pid);
+            }
+            _ => {}
+        }
+    }
+
+    fn end_process(&mut self, pid: u64) {
+        self.processes.remove(&pid);
+        if self.seat == Some(pid) {
+            self.vacate();
+        }
+    }
+
+    /// The directory is released, and the connections end. What the host has sent before is still read.
+    fn vacate(&mut self) {
+        self.seat = None;
+        self.disk = self.disk.fork_after_process_kill();
+        self.node = None;
+        let now = self.now;
+        let mut in_doubt = 0;
+        for process in self.processes.values_mut() {
+            if process.phase == Phase::Attached {
+                for response in std::mem::take(&mut process.responses) {
+                    process.machine.on_response(now, HOST, response);
+                }
+                process.machine.flush_batch();
+                in_doubt += u64::from(process.machine.has_writes_in_flight());
+                process.machine.on_link_down(now, HOST);
+            }
+            if matches!(process.phase, Phase::Attached | Phase::InBacklog) {
+                process.phase = Phase::Searching { at: now + STEP * self.rng.below(8) as u32 };
+            }
+            process.requests.clear();
+        }
+        *self.counts.entry("a write was in doubt at a takeover").or_default() += in_doubt;
+    }
+
+    fn step(&mut self) {
+        self.now += STEP;
+        let pids = Vec::from_iter(self.processes.keys().copied());
+        for at in self.rng.permutation(pids.len()) {
+            self.find_host(pids[at]);
+            if self.processes.contains_key(&pids[at]) {
+                self.run_client(pids[at]);
+            }
+        }
+        self.run_node();
+        let holders = self.processes.values().filter(|process| process.lease_until > self.now).count();
+        assert!(holders <= 1, "a lock of a shared map has two holders");
+    }
+
+    fn find_host(&mut self, pid: u64) {
+        let is_serving = self.node.as_ref().is_some_and(|node| node.is_serving);
+        match self.processes[&pid].phase {
+            Phase::Searching { at } if at <= self.now => self.search(pid),
+            Phase::Recovering { until, opening } if until <= self.now && self.node.is_none() => {
+                self.open(pid, opening)
+            }
+            Phase::Recovering { .. } | Phase::InBacklog if is_serving => self.attach(pid),
+            Phase::Searching { .. } | Phase::Recovering { .. } | Phase::InBacklog | Phase::Attached => {}
+        }
+    }
+
+    fn search(&mut self, pid: u64) {
+        let now = self.now;
+        let is_alone = !self.processes.values().any(|process| process.holds_lock_file);
+        let recovery = self.rng.duration_between(STEP, 200 * STEP);
+        let process = self.processes.get_mut(&pid).unwrap();
+        process.phase = match self.seat {
+            Some(_) => Phase::InBacklog,
+            None if process.succession.tries_lock() => {
+                self.seat = Some(pid);
+                process.holds_lock_file = true;
+                Phase::Recovering { until: now + recovery, opening: process.succession.opening(is_alone) }
+            }
+            None => match process.succession.on_no_host() {
+                Vacancy::Pause(pause) => Phase::Searching { at: now + pause },
+                overdue => panic!("{overdue:?} long before the timeout"),
+            },
+        };
+    }
+
+    fn open(&mut self, pid: u64, opening: Opening) {
+        let now = self.now;
+        let has_joined = self.processes[&pid].succession.has_joined();
+        if now < FAULTS_LAST && self.rng.chance_per_mille(100) {
+            self.count("an open failed");
+            let process = self.process(pid);
+            process.succession.on_takeover_failed();
+            process.phase = Phase::Searching { at: now };
+            return if has_joined { self.vacate() } else { self.end_process(pid) };
+        }
+        self.count(match opening {
+            Opening { cleans_up: true, .. } => "an open cleaned up",
+            Opening { .. } if has_joined => "a guest took over",
+            Opening { .. } => "a new process came between two hosts",
+        });
+        let options = host_options(Path::new("/map"), OpenOptions::new().shared().memory(1 << 30), opening);
+        let opened = open_node(&self.disk, &options, CLUSTER).unwrap();
+        self.node = Some(HostNode {
+            replica: opened.replica,
+            ticker: Ticker::new(Duration::ZERO),
+            effects: Effects {
+                writer: SimLogWriter::new(opened.wal),
+                replies: Vec::new(),
+                finished_reads: Vec::new(),
+            },
+            started_at: now,
+            inputs: vec![ReplicaInput::Tick],
+            is_serving: false,
+        });
+    }
+
+    fn attach(&mut self, pid: u64) {
+        let now = self.now;
+        let is_host = self.seat == Some(pid);
+        let cluster = self.node.as_ref().unwrap().replica.membership().admission().cluster_id().into();
+        let process = self.process(pid);
+        process.phase = Phase::Attached;
+        process.holds_lock_file = true;
+        process.succession.on_welcome();
+        let info = ServerClusterInfo { era: Some(0), cluster, is_since_0_4: true, is_since_0_5: true };
+        process.machine.on_server_cluster_info(now, HOST, info);
+        if is_host {
+            process.machine.make_host(now);
+        }
+    }
+
+    fn run_client(&mut self, pid: u64) {
+        let now = self.now;
+        let [reads, starts, locks] = [700, 300, 200].map(|chance| self.rng.chance_per_mille(chance));
+        let process = self.process(pid);
+        if process.is_closing {
+            return;
+        }
+        if reads && let Some(response) = process.responses.pop_front() {
+            process.machine.on_response(now, HOST, response);
+        }
+        if starts && process.call.is_none() && process.succession.has_joined() {
+            let key = format!("process/{pid}");
+            let (call, transaction) = match locks {
+                true => {
+                    let take =
+                        Transaction::new().when(Condition::absent("lock")).put_for("lock", key, LEASE_TTL);
+                    (Call::Lock { sent_at: now }, take.with_lease_mark())
+                }
+                false => {
+                    (Call::Write, Transaction::new().when(Condition::at(&key, process.version)).put(&key, ""))
+                }
+            };
+            process.call = Some(call);
+            process.machine.start_transaction(now, Duration::MAX, transaction);
+        }
+        process.machine.tick(now);
+        for output in process.machine.take_outputs() {
+            match output {
+                ClientAction::Send(_, request) if process.phase == Phase::Attached => {
+                    process.requests.push_back(request)
+                }
+                // Sent just before the connection ended.
+                ClientAction::Send(..) => {}
+                ClientAction::Finish(_, outcome) => process.finish_call(now, outcome),
+                other => panic!("{other:?} of a shared map's client"),
+            }
+        }
+    }
+
+    fn run_node(&mut self) {
+        let Some(node) = &mut self.node else { return };
+        let clock = self.now - node.started_at;
+        for (&pid, process) in &mut self.processes {
+            if self.rng.chance_per_mille(700)
+                && let Some(request) = process.requests.pop_front()
+            {
+                node.inputs.push(ReplicaInput::Client {
+                    client: ClientId(pid),
+                    owner: SESSION_OWNER,
+                    request,
+                });
+            }
+        }
+        if self.rng.chance_per_mille(500) {
+            node.inputs.extend(node.effects.writer.complete_sync(clock).unwrap());
+            node.effects.writer.run_maintenance();
+        }
+        node.inputs.append(&mut node.effects.finished_reads);
+        node.inputs.extend(node.effects.writer.step(clock).unwrap().input);
+        node.ticker.deliver_inputs_and_ticks(
+            clock,
+            node.inputs.drain(..),
+            &mut node.replica,
+            &mut node.effects,
+        );
+        while node.replica.advance(clock, &mut node.effects).unwrap() == ReplicaAdvanceOutcome::MoreWork {}
+        node.is_serving |= !node.replica.awaits_startup_session_and_key_cleanup();
+        let has_stopped = node.replica.is_ready_to_stop();
+        if has_stopped {
+            node.replica.step(clock, ReplicaInput::Stop, &mut node.effects);
+        }
+        for (ClientId(pid), response) in node.effects.replies.drain(..) {
+            if let Some(process) = self.processes.get_mut(&pid) {
+                process.responses.push_back(response);
+            }
+        }
+        if has_stopped {
+            self.end_process(self.seat.unwrap());
+        } else if self.now < FAULTS_LAST && self.rng.chance_per_mille(3) {
+            self.count("a host was killed before its responses left");
+            for process in self.processes.values_mut() {
+                process.responses.clear();
+            }
+            self.end_process(self.seat.unwrap());
+        }
+    }
+}
+
+impl Process {
+    fn finish_call(&mut self, now: Duration, outcome: CallOutcome) {
+        let CallOutcome::Done(ResponseBody::Transacted { result: Ok(result), .. }) = outcome else {
+            panic!("a call of a shared map has ended as {outcome:?}");
+        };
+        match (self.call.take().unwrap(), result) {
+            (Call::Write, Transacted::Done { version, .. }) => {
+                self.version = version;
+                self.last_write_at = now;
+            }
+            (Call::Write, unmet) => panic!("a write to a shared map was lost or applied twice: {unmet:?}"),
+            // Log time counts whole milliseconds.
+            (Call::Lock { sent_at }, Transacted::Done { .. }) => {
+                self.lease_until = sent_at + LEASE_TTL - 2 * STEP
+            }
+            (Call::Lock { .. }, _) => {}
+        }
+    }
+}
+
+/// A sole voter with a short log has no other effects.
+struct Effects {
+    writer: SimLogWriter,
+    replies: Vec<(ClientId, Response)>,
+    finished_reads: Vec<ReplicaInput>,
+}
+
+impl ReplicaEffects for Effects {
+    fn submit_batch(&mut self, number: BatchNumber, batch: Batch) {
+        self.writer.submit(number, batch);
+    }
+
+    fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch) {
+        self.writer.submit(number, batch);
+    }
+
+    fn reclaim_log_space(&mut self, step: SpaceReclaimStep) {
+        self.writer.reclaim(step);
+    }
+
+    fn reply(&mut self, client: ClientId, response: Response) {
+        self.replies.push((client, response));
+    }
+
+    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
+        self.replies.extend(responses);
+    }
+
+    fn start_job(&mut self, job: BackgroundJob) {
+        let BackgroundJob::ReadEvicted(read) = job else { panic!("{job:?} in a world of sharing processes") };
+        self.finished_reads.extend(read.run());
+    }
+
+    fn store_clock_anchor(&mut self, _anchor: WallClockAnchor) -> Result<bool, StopReason> {
+        Ok(true)
+    }
+
+    fn send(&mut self, _outbound: Outbound) {}
+    fn lend_map(&mut self, _lent: Option<MapLentForInProcessReads>) {}
+    fn publish_read_stamp(&mut self, _stamp: Option<ReadStamp>) {}
+    fn request_snapshot_or_merge_pause(&mut self) {}
+    fn publish_soft_state(&mut self, _state: SoftState) {}
+    fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
+    fn publish_cluster_view(&mut self, _view: ClusterView) {}
+    fn record_stale_directory(&mut self, _why: &str) {}
+}
+
+impl MembershipEffects for Effects {
+    fn store_state_file(&mut self, _file: StateFileWrite) -> Result<(), StateFileWriteError> {
+        Ok(())
+    }
+
+    fn publish_handshake_admission_state(&mut self, _admission: &Arc<PeerAdmission>) {}
+    fn send_peer_control_message(&mut self, _to: NodeId, _note: PeerNote) {}
+    fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
+    fn reconnect_peers(&mut self) {}
+    fn send_to_leader(&mut self, _question: RequestToLeader) {}
+    fn probe_address(&mut self, _address: Address) {}
+    fn delete_quarantine(&mut self) {}
+}
+
+impl HostMeasurements for Effects {}
