@@ -41,6 +41,9 @@ Examples:
   raftmap get color
   raftmap status
 
+A program's private map, also while it runs if it shares the map:
+  raftmap get color --dir data/map
+
 A cluster of three (one serve for each id), and how to point commands at it:
   raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 \\
       --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
@@ -203,6 +206,7 @@ pub(crate) fn main() -> ExitCode {
     let outcome = match build_runtime() {
         Ok(runtime) => {
             let outcome = runtime.block_on(dispatch(cli.command, style));
+            runtime.block_on(args::map::close_opened_map());
             runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
             outcome
         }

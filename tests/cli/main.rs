@@ -14,6 +14,7 @@
 mod check;
 mod cluster_id;
 mod crash;
+mod dir;
 mod examples;
 mod init;
 mod interrupted;

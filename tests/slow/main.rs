@@ -48,6 +48,7 @@ mod rights;
 mod runs;
 mod service;
 mod session_heap;
+mod shared_maps;
 mod slow_disks;
 mod slow_fs;
 #[cfg(target_os = "linux")]

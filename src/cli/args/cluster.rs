@@ -19,7 +19,7 @@ pub(crate) struct ClusterConnectionArgs {
     /// Node addresses, separated by commas; a subset is enough. Default: the standalone node of `raftmap serve`
     #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_list_parser(parse_server_address))]
     servers: Vec<CommaList<Address>>,
-    /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
+    /// The directory of `cert new-cluster`, or one with ca.pem, cert.pem and key.pem; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
     /// Refuse servers that do not have this cluster id, which `raftmap status` shows
@@ -33,6 +33,12 @@ pub(crate) struct ClusterConnectionArgs {
 impl ClusterConnectionArgs {
     pub(crate) fn options(&self) -> ConnectOptions {
         ConnectOptions { identity: self.identity.clone() }
+    }
+
+    /// Whether `--servers` is on the command line. The environment's servers are only a default.
+    pub(super) fn has_servers_flag(&self) -> bool {
+        let mut flags = std::env::args_os().take_while(|word| word != "--");
+        !self.servers.is_empty() && flags.any(|word| word.as_encoded_bytes().starts_with(b"--servers"))
     }
 
     /// The rights in this identity's certificate, if it is restricted.

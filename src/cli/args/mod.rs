@@ -5,6 +5,7 @@ pub(super) mod cluster;
 pub(super) mod commas;
 pub(super) mod duration;
 pub(super) mod files;
+pub(super) mod map;
 pub(super) mod members;
 pub(super) mod size;
 pub(super) mod spool;

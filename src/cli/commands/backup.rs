@@ -1,12 +1,14 @@
 //! `raftmap backup`: copies a running cluster's map into one file, or verifies such a file.
 
-use std::path::PathBuf;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 
-use raftmap::backup::{self, Backup, BackupError};
+use raftmap::backup::{self, Backup, BackupError, Progress, VerifiedBackup};
 use raftmap::errors::SourceError;
+use raftmap::{Clerk, ClusterUuid};
 use serde_json::json;
 
-use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::args::size;
 use crate::cli::args::spool::{self, backup_source_path, is_standard_stream};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
@@ -21,7 +23,7 @@ that belong to a different cluster than the first one to respond.
 With `-` the backup goes to standard output, and the summary to standard error. It first passes through a nameless file in TMPDIR, \
 where it is verified.
 
-Requires a member's certificate, or a client certificate named `operator` or `operator-*`:
+For a cluster it requires a member's certificate, or a client certificate named `operator` or `operator-*`:
   raftmap cert client --cluster authority --name operator --out operator
 
 Exit codes: 0 done, or the backup is intact, 1 --check found corruption or no backup, 4 the cluster sent no backup, 5 the file \
@@ -29,6 +31,7 @@ cannot be written or read, or is of another format, such as an encrypted one.
 
 Examples:
   raftmap backup --out map.backup
+  raftmap backup --out map.backup --dir data/map
   raftmap backup --check map.backup
   raftmap backup --out - | gzip > map.backup.gz
   raftmap backup --check map.backup.gz
@@ -45,13 +48,57 @@ pub(crate) struct BackupArgs {
     #[arg(long, value_name = "FILE", group = "what")]
     check: Option<PathBuf>,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 impl BackupArgs {
     /// Whether standard output carries the backup, and so must carry nothing else.
     pub(in crate::cli) fn writes_backup_to_stdout(&self) -> bool {
         self.out.as_deref().is_some_and(is_standard_stream)
+    }
+}
+
+enum BackupSource {
+    Servers(Vec<SocketAddr>),
+    PrivateMap(Clerk),
+}
+
+impl BackupSource {
+    async fn of(args: &MapArgs) -> Result<Self, CliFailure> {
+        Ok(match args.dir {
+            Some(_) => Self::PrivateMap(args.open(MapUse::Read).await?),
+            None => Self::Servers(args.addresses().await?),
+        })
+    }
+
+    async fn create(
+        &self,
+        args: &MapArgs,
+        file: &Path,
+        reporter: impl Fn(Progress) + Send + Sync + 'static,
+    ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
+        match self {
+            Self::Servers(servers) => {
+                backup::create_with_id(servers, &args.options(), args.timeout, file, reporter).await
+            }
+            Self::PrivateMap(clerk) => {
+                Ok((clerk.backup_with_progress(file, reporter).await?, clerk.cluster_id()))
+            }
+        }
+    }
+
+    async fn create_unnamed(
+        &self,
+        args: &MapArgs,
+        dir: &Path,
+        reporter: impl Fn(Progress) + Send + Sync + 'static,
+    ) -> Result<(VerifiedBackup, Option<ClusterUuid>), BackupError> {
+        match self {
+            Self::Servers(servers) => {
+                backup::create_unnamed(servers, &args.options(), args.timeout, dir, reporter).await
+            }
+            Self::PrivateMap(clerk) => Ok((clerk.backup_unnamed(dir, reporter).await?, clerk.cluster_id())),
+        }
     }
 }
 
@@ -64,9 +111,9 @@ pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResul
     let backup = match (args.out, args.check) {
         (Some(_), _) if is_for_stdout => {
             spool::check_stdout_takes_backup()?;
-            let (servers, options) = (cluster.addresses().await?, cluster.options());
             let dir = std::env::temp_dir();
-            let create = backup::create_unnamed(&servers, &options, cluster.timeout, &dir, reporter);
+            let source = BackupSource::of(&cluster).await?;
+            let create = source.create_unnamed(&cluster, &dir, reporter);
             let (verified, id) =
                 progress::show_progress_during(create, doing).await.map_err(|error| match error {
                     BackupError::Disk(_) => spool::temp_file_failure(&error),
@@ -77,12 +124,8 @@ pub(crate) async fn run(args: BackupArgs, style: OutputStyle) -> CliCommandResul
             Ok((summary, id))
         }
         (Some(out), _) => {
-            let (servers, options) = (cluster.addresses().await?, cluster.options());
-            progress::show_progress_during(
-                backup::create_with_id(&servers, &options, cluster.timeout, &out, reporter),
-                doing,
-            )
-            .await
+            let source = BackupSource::of(&cluster).await?;
+            progress::show_progress_during(source.create(&cluster, &out, reporter), doing).await
         }
         (None, Some(file)) => {
             let file = backup_source_path(file);

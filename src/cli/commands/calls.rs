@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 use raftmap::{Clerk, Compared, Keys, Reads};
 use serde_json::json;
 
-use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::duration;
+use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, OutputStyle};
 
@@ -25,9 +25,9 @@ struct OneShotClient {
 }
 
 impl OneShotClient {
-    fn open(cluster: &ClusterConnectionArgs) -> Result<Self, CliFailure> {
+    async fn open(cluster: &MapArgs, map_use: MapUse) -> Result<Self, CliFailure> {
         let end = Instant::now() + cluster.timeout;
-        Ok(Self { clerk: cluster.connect()?, end })
+        Ok(Self { clerk: cluster.open(map_use).await?, end })
     }
 
     fn time_left(&self) -> Duration {
@@ -46,13 +46,14 @@ impl OneShotClient {
 
 /// Connects, makes one call, and closes the session. Only the call's result decides the exit code.
 pub(in crate::cli) async fn call_once<T, F>(
-    cluster: &ClusterConnectionArgs,
+    cluster: &MapArgs,
+    map_use: MapUse,
     make: impl FnOnce(Clerk) -> F,
 ) -> Result<T, CliFailure>
 where
     F: Future<Output = raftmap::Result<T>>,
 {
-    let session = OneShotClient::open(cluster)?;
+    let session = OneShotClient::open(cluster, map_use).await?;
     let result = make(session.clerk.clone()).await;
     session.close().await;
     Ok(result?)
@@ -129,13 +130,13 @@ pub(crate) struct PutArgs {
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     ttl: Option<Duration>,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 impl PutArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, value, ttl) = (key_bytes(self.key), self.value.bytes()?, self.ttl);
-        let version = call_once(&self.cluster, |clerk| async move {
+        let version = call_once(&self.cluster, MapUse::Write, |clerk| async move {
             match ttl {
                 Some(ttl) => clerk.put_for(&key, &value, ttl).await,
                 None => clerk.put(&key, &value).await,
@@ -161,14 +162,15 @@ pub(crate) struct AppendArgs {
     #[command(flatten)]
     value: InlineOrStdinValueArgs,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 impl AppendArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, value) = (key_bytes(self.key), self.value.bytes()?);
         let version =
-            call_once(&self.cluster, |clerk| async move { clerk.append(&key, &value).await }).await?;
+            call_once(&self.cluster, MapUse::Write, |clerk| async move { clerk.append(&key, &value).await })
+                .await?;
         exit_code_ignoring_print_error(print_key_version(style, version), CliExitCode::Done)
     }
 }
@@ -188,13 +190,13 @@ pub(crate) struct AddToCounterArgs {
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     by: i64,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 impl AddToCounterArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, by) = (key_bytes(self.key), self.by);
-        let sum = call_once(&self.cluster, |clerk| async move {
+        let sum = call_once(&self.cluster, MapUse::Write, |clerk| async move {
             match clerk.add(&key, by).await {
                 Err(raftmap::Error::Undone(undone)) => Ok(Err(undone.why)),
                 other => other.map(Ok),
@@ -218,13 +220,15 @@ pub(crate) struct TouchTtlArgs {
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     ttl: Duration,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 impl TouchTtlArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, ttl) = (key_bytes(self.key), self.ttl);
-        let existed = call_once(&self.cluster, |clerk| async move { clerk.touch(&key, ttl).await }).await?;
+        let existed =
+            call_once(&self.cluster, MapUse::Write, |clerk| async move { clerk.touch(&key, ttl).await })
+                .await?;
         let message = || if existed { "touched" } else { "was absent" }.to_owned();
         let printed = style.print(message, || json!({ "existed": existed }));
         exit_code_ignoring_print_error(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
@@ -254,7 +258,7 @@ pub(crate) struct GetArgs {
     #[arg(long, value_name = "VERSION", default_value_t = 0, hide_default_value = true)]
     seen: u64,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 fn parse_read_consistency(text: &str) -> Result<Reads, String> {
@@ -271,7 +275,7 @@ impl GetArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, reads) = (key_bytes(self.key), if self.stale { Reads::Any } else { self.reads });
         let wanted = key.clone();
-        let found = call_once(&self.cluster, |clerk| async move {
+        let found = call_once(&self.cluster, MapUse::Read, |clerk| async move {
             clerk.saw(self.seen);
             clerk.with_reads(reads).get(&wanted).await
         });
@@ -310,7 +314,7 @@ pub(crate) struct DeleteArgs {
     #[arg(long, group = "what")]
     all: bool,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 impl DeleteArgs {
@@ -324,19 +328,16 @@ impl DeleteArgs {
             }
             return delete_keys_with_prefix(&self.cluster, &prefix, style).await;
         };
-        let existed = call_once(&self.cluster, |clerk| async move { clerk.delete(&key).await }).await?;
+        let existed =
+            call_once(&self.cluster, MapUse::Write, |clerk| async move { clerk.delete(&key).await }).await?;
         let message = || if existed { "deleted" } else { "was absent" }.to_owned();
         let printed = style.print(message, || json!({ "existed": existed }));
         exit_code_ignoring_print_error(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
     }
 }
 
-async fn delete_keys_with_prefix(
-    cluster: &ClusterConnectionArgs,
-    prefix: &[u8],
-    style: OutputStyle,
-) -> CliCommandResult {
-    let (clerk, mut deleted) = (cluster.connect()?, 0);
+async fn delete_keys_with_prefix(cluster: &MapArgs, prefix: &[u8], style: OutputStyle) -> CliCommandResult {
+    let (clerk, mut deleted) = (cluster.open(MapUse::Write).await?, 0);
     let result = clerk.delete_all_counting(Keys::prefix(prefix), &mut deleted).await;
     let _expires = clerk.with_deadline(SESSION_CLOSE_TIMEOUT).close_session().await;
     result.map_err(|error| match error {
@@ -370,17 +371,15 @@ pub(crate) struct CompareVersionAndPutArgs {
     #[command(flatten)]
     value: InlineOrStdinValueArgs,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 impl CompareVersionAndPutArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, version, value) = (key_bytes(self.key), self.version, self.value.bytes()?);
-        let compared =
-            call_once(
-                &self.cluster,
-                |clerk| async move { clerk.compare_and_put(&key, version, &value).await },
-            );
+        let compared = call_once(&self.cluster, MapUse::Write, |clerk| async move {
+            clerk.compare_and_put(&key, version, &value).await
+        });
         match compared.await? {
             Compared::Swapped { version } => {
                 let json = || json!({ "swapped": true, "version": version });

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::backup;
 use super::scan::scan_failure;
-use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::args::size;
 use crate::cli::args::spool;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
@@ -53,7 +53,7 @@ pub(crate) struct ExportArgs {
     #[arg(long)]
     prefix: Option<std::ffi::OsString>,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 enum ExportSource {
@@ -229,7 +229,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
                 move || ExportSource::read(spool::backup_source_path(from), args.skip_damaged, reporter);
             steps.run_blocking("reading the source", read).await?
         }
-        None => ExportSource::Cluster(args.cluster.connect()?),
+        None => ExportSource::Cluster(args.cluster.open(MapUse::Read).await?),
     };
     let mut list = ListPrinter::new(ListOutputStyle::JsonLines, "pairs");
     let index = source.read_log_index().await?;

@@ -35,7 +35,7 @@ pub(crate) struct InitArgs {
     /// All initial members
     #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = comma_list_parser(members::parse_member_id_and_address), required = true)]
     peers: Vec<CommaList<(u64, Address)>>,
-    /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
+    /// The directory of `cert new-cluster`, or one with ca.pem, cert.pem and key.pem; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
     /// How long to wait for the nodes to answer, and for the cluster to serve

@@ -4,7 +4,7 @@ use raftmap::cluster::{Quota, QuotaSource};
 use serde_json::json;
 
 use super::member::{read_gauge, to_failure};
-use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::args::size::{self, SizeLimit};
 use crate::cli::exit::{CliCommandResult, CliExitCode};
 use crate::cli::terminal::output::{self, OutputStyle};
@@ -29,7 +29,7 @@ pub(crate) struct QuotaArgs {
     #[arg(value_name = "SIZE", value_parser = parse_quota)]
     set: Option<SizeLimit>,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 fn parse_quota(text: &str) -> Result<SizeLimit, String> {
@@ -43,7 +43,7 @@ fn parse_quota(text: &str) -> Result<SizeLimit, String> {
 
 /// Sets the quota if one is given, and prints it.
 pub(crate) async fn run(QuotaArgs { set, cluster }: QuotaArgs, style: OutputStyle) -> CliCommandResult {
-    let clerk = cluster.connect()?;
+    let clerk = cluster.open(if set.is_some() { MapUse::Write } else { MapUse::Read }).await?;
     if let Some(SizeLimit(bytes)) = set {
         clerk.set_quota(bytes).await.map_err(to_failure)?;
     }

@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 use raftmap::Keys;
 
 use super::export;
-use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter, OutputStyle};
 
@@ -44,12 +44,12 @@ pub(crate) struct ScanArgs {
     #[arg(long, conflicts_with = "json")]
     json_lines: bool,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 impl ScanArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
-        let clerk = self.cluster.connect()?;
+        let clerk = self.cluster.open(MapUse::Read).await?;
         let style = if self.json_lines { ListOutputStyle::JsonLines } else { style.into() };
         let mut list = ListPrinter::new(style, "pairs");
         let mut scan = raftmap::Scan {

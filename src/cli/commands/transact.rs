@@ -7,8 +7,8 @@ use raftmap::{AbortReason, Condition, Error, Keys, Transacted, Transaction};
 use serde_json::json;
 
 use super::calls::{call_once, exit_code_ignoring_print_error};
-use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::files;
+use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::OutputStyle;
 
@@ -42,7 +42,7 @@ pub(crate) struct TransactArgs {
     /// The file; `-` is standard input
     file: PathBuf,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 impl TransactArgs {
@@ -64,7 +64,7 @@ impl TransactArgs {
         let step_lines: Vec<usize> = steps.iter().map(|line| line.line).collect();
         let transaction =
             conditions.into_iter().chain(steps).fold(Transaction::new(), add_line_to_transaction);
-        let outcome = call_once(&self.cluster, |clerk| async move {
+        let outcome = call_once(&self.cluster, MapUse::Write, |clerk| async move {
             match clerk.commit(transaction).await {
                 Err(Error::Undone(aborted)) => Ok(Err(aborted)),
                 other => other.map(Ok),

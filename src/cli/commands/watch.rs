@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 use raftmap::{Change, Event, Keys};
 use serde_json::{Value, json};
 
-use crate::cli::args::cluster::ClusterConnectionArgs;
+use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode};
 use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter, OutputStyle};
 
@@ -33,13 +33,13 @@ pub(crate) struct WatchArgs {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 impl WatchArgs {
     /// Prints changes until `--limit` is reached, the process is stopped, or stdout is closed.
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
-        let clerk = self.cluster.connect_allowing_cluster_change()?;
+        let clerk = self.cluster.open(MapUse::Watch).await?;
         let mut watch = clerk.watch(Keys::prefix(self.prefix.into_vec()), self.after).await?;
         let style =
             if style == OutputStyle::Json { ListOutputStyle::JsonLines } else { ListOutputStyle::Human };

@@ -18,6 +18,7 @@ mod plan;
 pub(crate) mod report;
 pub(crate) mod run;
 mod settings;
+mod sharing;
 pub(crate) mod stats;
 mod totals;
 mod ttls;
@@ -65,7 +66,10 @@ An even seed bootstraps the cluster with --join and `init`, an odd one with --pe
 With --large, the nodes get little and unequal memory, and the map outgrows it: most nodes keep it in tables on disk.
 `damage` then flips bytes in a table of one member at a time, which must find and repair that by itself.
 
-Every operation is recorded in the ledger (--history); a write is synced there before it is sent. `raftmap check FILE`
+With --shared, processes on one private map add to counters and take a lock. Their host is killed or closes several times a
+second, and others are killed or paused. No write may be lost or applied twice, the lock never has two holders, and no call fails.
+
+Every operation of a cluster is recorded in the ledger (--history); a write is synced there before it is sent. `raftmap check FILE`
 rechecks a ledger. By default it is next to the nodes' directories, and deleted with them if a run without --dir passes.
 
 --tally sums up several runs: each updates the file when it ends, also after an interrupt, and uses the seed after the
@@ -81,6 +85,7 @@ Examples:
   raftmap torture --faults kill,wipe,replace --minutes 10
   raftmap torture --large --faults kill,stop,partition,disk,wipe,replace,operator,damage
   raftmap torture --faults operator --minutes 1
+  raftmap torture --shared --minutes 10
   for run in 1 2 3; do raftmap torture --minutes 30 --tally tally.json; done";
 
 /// Run a cluster under every fault that needs no privileges, and check for lost or duplicated writes and stale reads.
@@ -102,6 +107,12 @@ pub(crate) struct TortureArgs {
     /// Make the map outgrow the nodes' memory
     #[arg(long)]
     large: bool,
+    /// Test processes that share one private map instead of a cluster; --clients is their number
+    #[arg(long, conflicts_with_all = ["nodes", "faults", "large", "history", "tally"])]
+    shared: bool,
+    /// Run as this process of --shared, on the map in --dir
+    #[arg(long, hide = true, requires_all = ["shared", "dir"])]
+    worker: Option<u64>,
     /// With --large: the size of each node's disk, from 56MiB, where the map is near its quota, to 256MiB, the default
     #[arg(long, value_name = "SIZE", requires = "large", value_parser = parse_disk_quota)]
     disk_quota: Option<u64>,
@@ -203,6 +214,9 @@ impl TortureArgs {
 
 /// Runs the test, prints the report, and keeps the data on failure.
 pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResult {
+    if args.shared {
+        return run_shared(args, style).await;
+    }
     let fault_kinds = args.fault_kinds()?;
     let directory = TortureRunDirectory::new(args.dir.as_deref(), "raftmap-torture-")?;
     let (history, seed) = (args.history_path(&directory)?, args.seed()?);
@@ -231,6 +245,23 @@ pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResu
     signals::exit_on_stop_signal();
     style.print(|| report.to_string(), || report.json())?;
     Ok(if report.passed() { CliExitCode::Done } else { CliExitCode::No })
+}
+
+async fn run_shared(args: TortureArgs, style: OutputStyle) -> CliCommandResult {
+    if let Some((worker, dir)) = args.worker.zip(args.dir.as_deref()) {
+        return sharing::worker::run(dir, worker).await;
+    }
+    if args.clients < 2 {
+        return Err(CliFailure::usage("--shared needs at least 2 --clients"));
+    }
+    let directory = TortureRunDirectory::new(args.dir.as_deref(), "raftmap-torture-")?;
+    let parameters = sharing::SharingParameters {
+        processes: args.clients as usize,
+        length: args.minutes,
+        seed: args.seed()?,
+        keep: args.keep,
+    };
+    sharing::run(parameters, directory, style).await
 }
 
 /// Runs until the test is finished, healed and checked, or until a second stop signal arrives.

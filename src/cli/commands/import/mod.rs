@@ -25,8 +25,8 @@ use tokio::sync::{mpsc, oneshot};
 use self::batches::{is_caused_by_cluster_change, put_batch};
 use self::formats::{ImportFileSummary, ImportFormat, ImportOptions};
 use self::versions::{LogIndexAdvancer, version_of_auto_generated_key};
-use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::files::TextReader;
+use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::progress::{StatusLine, ThrottledProgressPrinter};
@@ -87,7 +87,7 @@ pub(crate) struct ImportArgs {
     #[arg(long, value_name = "ENTRIES", default_value_t = 1_000_000)]
     max_advance: u64,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 type ImportBatch = BTreeMap<Vec<u8>, ImportedPair>;
@@ -109,7 +109,7 @@ struct ImportCounts {
 
 /// Checks the file, then puts it batch by batch.
 pub(crate) async fn run(args: ImportArgs, style: OutputStyle) -> CliCommandResult {
-    let clerk = args.cluster.connect()?;
+    let clerk = args.cluster.open(MapUse::Write).await?;
     let mut versions =
         LogIndexAdvancer::new(&clerk, args.cluster.key_within_write_rights(), args.max_advance);
     let source = args.validate_and_reopen(&clerk, &mut versions).await?;

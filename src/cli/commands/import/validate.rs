@@ -93,7 +93,8 @@ impl ImportArgs {
     ) -> Result<(ImportFileSummary, Option<u64>), CliFailure> {
         let (unit, mut progress, mut inserted) =
             (format.position_unit(), ThrottledProgressPrinter::new(StatusLine::new()), None);
-        let (rights, mut exit) = (self.cluster.certificate_rights(), CliExitCode::Usage);
+        let (rights, mut exit) =
+            (self.cluster.certificate_rights().filter(|_| self.cluster.dir.is_none()), CliExitCode::Usage);
         let end = format.read(input, &self.options(), &mut |pair| {
             let ImportedPair { line, ref key, ref value, .. } = pair;
             progress.report_if_due(|| format!("checking {unit} {line}"));

@@ -12,8 +12,8 @@ use std::time::Duration;
 use raftmap::{Lease, Lock};
 
 use self::job::ChildProcessTree;
-use crate::cli::args::cluster::ClusterConnectionArgs;
 use crate::cli::args::duration;
+use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliExitCode, CliFailure, ProcessExitCode};
 use crate::cli::terminal::output;
 use crate::cli::terminal::signals::{self, ForwardedSignalListener, Signal};
@@ -60,7 +60,7 @@ pub(crate) struct LockArgs {
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
@@ -110,7 +110,7 @@ impl LockArgs {
                 signals::signal_name(signal)
             ))
         };
-        let clerk = self.cluster.connect()?;
+        let clerk = self.cluster.open(MapUse::Lock).await?;
         let lease = tokio::select! {
             lease = clerk.lease(self.ttl) => lease?,
             signal = relay.next_stop_while_no_child_runs() => return Err(stopped(signal)),

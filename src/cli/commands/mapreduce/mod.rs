@@ -60,7 +60,7 @@ struct MapReduceClusterArgs {
     /// Node addresses, separated by commas; a subset is enough
     #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_list_parser(parse_server_address))]
     servers: Vec<CommaList<Address>>,
-    /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
+    /// The directory of `cert new-cluster`, or one with ca.pem, cert.pem and key.pem; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
     /// Refuse servers that do not have this cluster id, which `raftmap status` shows

@@ -94,7 +94,7 @@ pub(crate) struct ServeArgs {
     /// Default: 64MiB, or half the map's size (up to 2GiB) if that is larger and the disk has room
     #[arg(long, env = "RAFTMAP_MAX_RAFT_STATE", value_name = "SIZE", value_parser = size::parse_byte_size_or_never)]
     max_raft_state: Option<SizeLimit>,
-    /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
+    /// The directory of `cert new-cluster`, or one with ca.pem, cert.pem and key.pem; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
     /// The leader's heartbeat interval [default: 50ms]

@@ -1,6 +1,7 @@
 //! `raftmap status`: a table of the status that each node reports.
 
 mod digests;
+mod dir;
 mod tables;
 mod text;
 
@@ -14,6 +15,7 @@ use serde_json::Value;
 
 use self::text::format_status_table;
 use crate::cli::args::cluster::{ClusterConnectionArgs, cluster_id_mismatch_message, resolve_server_address};
+use crate::cli::args::map::MapArgs;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
 use crate::cli::terminal::wording::replace_option_names_with_flags;
@@ -34,6 +36,8 @@ With --ready, 1 also means that a server is not ready. A ready server is a voter
 confirmed, and has applied every acknowledged write. Wait for that after each step of a rolling restart. The command must be able to \
 reach the leader too.
 
+With --dir it prints which process hosts that private map, and what the map holds. --ready then exits with 1 if none does.
+
 Example: raftmap status --servers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
 #[derive(Debug, clap::Args)]
@@ -43,10 +47,10 @@ pub(crate) struct StatusArgs {
     #[arg(long)]
     ready: bool,
     /// Print each server's applied index and the digest of its map instead, as JSON
-    #[arg(long, hide = true, conflicts_with = "ready")]
+    #[arg(long, hide = true, conflicts_with_all = ["ready", "dir"])]
     digests: bool,
     #[command(flatten)]
-    cluster: ClusterConnectionArgs,
+    cluster: MapArgs,
 }
 
 /// One row for each address of the name.
@@ -96,6 +100,9 @@ async fn query_status_at_address(
 
 /// Queries all servers concurrently and prints their status.
 pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResult {
+    if let Some(dir) = &args.cluster.dir {
+        return dir::run(&args, dir, style).await;
+    }
     // Fail early on an unusable identity, instead of reporting every server as unreachable.
     args.cluster.connect()?;
     if args.digests {

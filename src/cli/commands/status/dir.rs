@@ -1,0 +1,54 @@
+//! `raftmap status --dir`: who hosts a private map, and what it holds.
+
+use std::path::Path;
+
+use raftmap::Address;
+use raftmap::status::{NodeStatusRow, status_json};
+use raftmap::storage::os::lock_holder;
+use serde_json::json;
+
+use super::StatusArgs;
+use crate::cli::args::map::MapUse;
+use crate::cli::args::size::format_bytes;
+use crate::cli::commands::quota::quota_usage_text;
+use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
+use crate::cli::terminal::output::{self, OutputStyle};
+
+/// A private map has no address.
+const NO_ADDRESS: ([u8; 4], u16) = ([127, 0, 0, 1], 0);
+
+pub(super) async fn run(args: &StatusArgs, dir: &Path, style: OutputStyle) -> CliCommandResult {
+    let map = args.cluster.open_dir(dir, MapUse::Read).await?;
+    let deadline = args.cluster.timeout;
+    let report = tokio::time::timeout(deadline, map.monitor.report()).await;
+    let report = report.map_err(|_| CliFailure::from(raftmap::Error::NoAnswer { deadline }))??;
+    let quota = map.clerk.quota().await?;
+    let status = report.status.clone();
+    let pid = if map.is_hosted { lock_holder(dir) } else { None };
+    let host = match pid {
+        Some(pid) => format!("process {pid} hosts it"),
+        None if map.is_hosted => "another process hosts it".into(),
+        None => "no process hosts it".into(),
+    };
+    let text = || {
+        let full = if status.no_space { "\nthe disk is full: writes are refused" } else { "" };
+        format!(
+            "{}: {host}\n{} pairs, {} sessions, log index {}, {} on disk\n{}{full}",
+            output::escape_for_terminal(dir.as_os_str().as_encoded_bytes()),
+            status.pairs,
+            status.sessions,
+            status.applied,
+            format_bytes(status.disk_bytes),
+            quota_usage_text(quota.used, quota.limit, quota.set_by),
+        )
+    };
+    let object = || {
+        let address = Address::from(std::net::SocketAddr::from(NO_ADDRESS));
+        let mut object = status_json(&[NodeStatusRow::from_report(address.clone(), address, report)]);
+        object["hosted"] = map.is_hosted.into();
+        object["host_pid"] = json!(pid);
+        object
+    };
+    style.print(text, object)?;
+    Ok(if args.ready && !map.is_hosted { CliExitCode::No } else { CliExitCode::Done })
+}

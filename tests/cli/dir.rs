@@ -1,0 +1,144 @@
+//! The calls of the command on the directory of a private map: beside the program that shares it, and without one.
+
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::OpenOptions;
+use raftmap::blocking::Map;
+use support::{CommandOutput, Program, RunningProcess, TIMEOUT, raftmap_command};
+
+fn command(dir: &Path, timeout: &str, args: &[&str]) -> std::process::Command {
+    let mut command = raftmap_command(&args[..1]);
+    command.arg("--dir").arg(dir).args(["--timeout", timeout]).args(&args[1..]);
+    command
+}
+
+fn call(dir: &Path, args: &[&str]) -> CommandOutput {
+    CommandOutput::run(&mut command(dir, TIMEOUT, args))
+}
+
+/// A call that waits in vain.
+fn refusal(dir: &Path, args: &[&str], code: i32) -> String {
+    CommandOutput::run(&mut command(dir, "2s", args)).expect_code(code).stderr
+}
+
+fn share(dir: &Path) -> Map {
+    Map::open_with(dir, OpenOptions::new().shared()).unwrap()
+}
+
+#[test]
+fn short_calls_work_beside_the_program_and_without_it() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("map");
+    let [backup, export] = ["backup", "export"].map(|name| home.path().join(name).display().to_string());
+    let mut program = Some(share(&dir));
+    for (round, host) in
+        [("1", format!("process {} hosts it", std::process::id())), ("2", "no process hosts it".into())]
+    {
+        call(&dir, &["put", "color", round]).expect_code(0);
+        assert_eq!(call(&dir, &["get", "color"]).stdout_text(), round);
+        assert_eq!(call(&dir, &["add", "runs", "1"]).stdout_text().trim(), round);
+        assert_eq!(call(&dir, &["scan", ""]).stdout_text().lines().count(), 2);
+        std::fs::write(&export, call(&dir, &["export"]).expect_code(0).stdout).unwrap();
+        call(&dir, &["delete", "color"]).expect_code(0);
+        call(&dir, &["get", "color"]).expect_code(1);
+        call(&dir, &["import", &export]).expect_code(0);
+        assert_eq!(call(&dir, &["backup", "--out", &backup, "--json"]).expect_code(0).json()["pairs"], 2);
+        std::fs::write(&backup, call(&dir, &["backup", "--out", "-"]).expect_code(0).stdout).unwrap();
+        support::run(&["backup", "--check", &backup]).expect_code(0);
+        call(&dir, &["quota"]).expect_code(0);
+        let status = call(&dir, &["status"]).expect_code(0);
+        assert!(
+            status.stdout_text().contains(&host) && status.stdout_text().contains("2 pairs"),
+            "{status:?}"
+        );
+        call(&dir, &["status", "--ready", "--json"]).expect_code(if program.is_some() { 0 } else { 1 });
+        drop(program.take());
+    }
+}
+
+#[test]
+fn watch_and_lock_need_a_host_and_follow_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = share(dir.path());
+    let watch = RunningProcess::start(&mut command(dir.path(), TIMEOUT, &["watch", "", "--after", "0"]));
+    first.put("before", "").unwrap();
+    watch.wait_for_line("put\tbefore");
+    first.crash();
+    let second = share(dir.path());
+    second.put("after", "").unwrap();
+    watch.wait_for_line("put\tafter");
+    assert_eq!(call(dir.path(), &["lock", "job", "--", "echo", "ran"]).expect_code(0).stdout_text(), "ran\n");
+    drop(watch);
+    second.close().unwrap();
+    for args in [&["watch", ""][..], &["lock", "job", "--", "true"]] {
+        assert!(refusal(dir.path(), args, 4).contains("no process shares the map"));
+    }
+}
+
+#[test]
+fn a_wrong_path_and_an_unshared_program_are_named_and_nothing_is_created() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(refusal(&dir.path().join("typo"), &["put", "a", "b"], 2).contains("there is no map"));
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
+    let _alone = Map::open(dir.path()).unwrap();
+    assert!(refusal(dir.path(), &["get", "a"], 5).contains("OpenOptions::shared"));
+    assert!(refusal(dir.path(), &["get", "a", "--servers", "127.0.0.1:1"], 2).contains("give one of them"));
+}
+
+#[test]
+fn a_call_without_the_program_keeps_its_ttls_on_the_wall_clock() {
+    let dir = tempfile::tempdir().unwrap();
+    let open = || Map::open_with(dir.path(), OpenOptions::new().wall_clock_ttls()).unwrap();
+    open().put_for("token", "", Duration::from_secs(2)).unwrap();
+    call(dir.path(), &["put", "other", ""]).expect_code(0);
+    support::pause_blocking(Duration::from_secs(2));
+    call(dir.path(), &["get", "token"]).expect_code(1);
+    assert!(open().get("token").unwrap().is_none());
+}
+
+/// Only root can give files away. For any other user, the write is refused because the files are read-only.
+#[test]
+fn a_call_by_another_user_than_the_owner_leaves_the_files_as_they_are() {
+    use std::os::unix::fs::{MetadataExt, PermissionsExt};
+    let dir = tempfile::tempdir().unwrap();
+    Map::open(dir.path()).unwrap().put("key", "value").unwrap();
+    let paths = || Vec::from_iter(dir.path().read_dir().unwrap().map(|file| file.unwrap().path()));
+    for path in paths() {
+        match rustix::process::geteuid().is_root() {
+            true => std::os::unix::fs::chown(path, Some(65_534), None).unwrap(),
+            false => std::fs::set_permissions(path, PermissionsExt::from_mode(0o400)).unwrap(),
+        }
+    }
+    let files = || {
+        let state =
+            |path: std::path::PathBuf| (path.metadata().unwrap().uid(), std::fs::read(&path).unwrap(), path);
+        std::collections::BTreeSet::from_iter(paths().into_iter().map(state))
+    };
+    let before = files();
+    assert_eq!(call(dir.path(), &["get", "key"]).stdout_text(), "value");
+    assert!(refusal(dir.path(), &["put", "key", "other"], 4).contains("only the owner"));
+    let opened = Map::open_with(dir.path(), OpenOptions::new().shared().lock_timeout(Duration::ZERO));
+    assert!(matches!(opened, Err(raftmap::errors::StartError::NoHost { .. })), "{opened:?}");
+    assert!(files() == before);
+}
+
+#[test]
+fn the_workers_of_the_example_share_a_counter_and_elect_a_successor() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = || RunningProcess::start(Program::example("workers").command().arg(dir.path()));
+    let first = start();
+    first.wait_for_line("ran the job: run 1");
+    let second = start();
+    second.wait_for_line("served request");
+    drop(first);
+    second.wait_for_line("is elected");
+}
+
+#[test]
+fn a_short_torture_of_two_sharing_processes_passes() {
+    let report = support::run(&["torture", "--shared", "--clients", "2", "--minutes", "0.2", "--json"])
+        .expect_code(0)
+        .json();
+    assert!(report["counts"]["hosts_killed"].as_u64() >= Some(1), "{report}");
+}
