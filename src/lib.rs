@@ -268,6 +268,7 @@ pub mod settings {
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 #[doc = include_str!("../docs/private-maps.md")]
+#[doc = include_str!("../docs/sharing.md")]
 #[doc = include_str!("../docs/embedding.md")]
 #[doc = include_str!("../docs/calls.md")]
 #[doc = include_str!("../docs/watches.md")]
