@@ -3,6 +3,7 @@
 use std::pin::Pin;
 use std::sync::Arc;
 
+use raftmap_storage::table::PageCacheBan;
 use raftmap_storage::types::Index;
 use tokio::task::coop::consume_budget;
 
@@ -256,6 +257,7 @@ impl Clerk {
         mut scan: Scan,
     ) -> Option<ResponseBody> {
         scan.prepend_prefix(&self.prefix);
+        let _ban = self.ban_page_cache_for_deadline();
         let (map, read) = (&loan.lent.map, read(scan));
         let response = map.serve_read_snapshot_query(&read).ok().or_else(|| {
             self.may_block_on_table_reads()
@@ -289,7 +291,13 @@ impl Clerk {
         read: impl FnOnce(&Arc<LentMapWithStartTime>) -> Option<T>,
     ) -> Option<T> {
         self.check_usable().ok()?;
+        let _ban = self.ban_page_cache_for_deadline();
         self.shared.read_from_lent_map(reads, self.bound, read)
+    }
+
+    /// A hung disk must not hold a call beyond its deadline.
+    pub(super) fn ban_page_cache_for_deadline(&self) -> Option<PageCacheBan> {
+        self.has_deadline().then(PageCacheBan::begin)
     }
 }
 

@@ -83,6 +83,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             "crate::wire",
             "raftmap_net",
             "raftmap_storage::random",
+            "raftmap_storage::table::PageCacheBan",
             "raftmap_storage::types",
         ],
     ),

@@ -13,7 +13,7 @@ use crate::endpoints::*;
 /// A timeout that is to fire.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 /// More than a receiver buffers while its writer is blocked.
-const LARGE_SNAPSHOT_BYTES: usize = 4 << 20;
+const LARGE_SNAPSHOT_BYTES: usize = 8 << 20;
 
 /// The bytes that a receiver kept, and how often a transfer was finished.
 #[derive(Default)]

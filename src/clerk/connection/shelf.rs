@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
+use raftmap_storage::table::PageCacheBan;
 use raftmap_storage::types::Index;
 
 use crate::clerk::machine::{ClientMachine, MapLentForInProcessReads, ReadFreshnessFloor, Reads};
@@ -63,6 +64,8 @@ impl LentMapCell {
         if self.is_closed.load(Ordering::SeqCst) || query.longest_key_len() > KEY_BYTES_MAX as usize {
             return None;
         }
+        // This thread has the timers of the host's own calls.
+        let _ban = PageCacheBan::begin();
         let answer = loan.lent.serve_query(query, || loan.since.elapsed()).ok()??;
         self.count_read();
         Some(answer)

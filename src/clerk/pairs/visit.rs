@@ -27,8 +27,8 @@ impl Pairs {
     /// pairs are neither copied nor shared, which makes this the fastest scan. Otherwise they come in pages, as for
     /// [`next`](Self::next).
     ///
-    /// The scan is as consistent as the stream. `visit` may take long and may use the map: it delays no write, and keeps at most one
-    /// older state in memory, for up to a mebibyte of pairs.
+    /// The scan is as consistent as the stream. `visit` may take long and may use the map: it delays no write, and keeps an older
+    /// state in memory only for a mebibyte of pairs at a time.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -127,6 +127,7 @@ impl Pairs {
         let mut scan = Scan { limit, ..next.clone() };
         scan.prepend_prefix(prefix);
         let mut part = Visit { scan, direction, omits_values: self.omits_values };
+        let _ban = clerk.ban_page_cache_for_deadline();
         let wanted = &mut self.wanted;
         let ended = part.run(state, |pair| {
             *wanted -= 1;

@@ -167,6 +167,7 @@ impl Replica {
                 Err(_) => {
                     let (Requester { client, id }, query) = (requester, Query::Select(select));
                     self.start_cold_read(ReadWaiter { client, id, query, arrived_at: now }, host);
+                    self.start_gathered_cold_reads(host);
                 }
             }
         }

@@ -52,7 +52,7 @@ impl ReadBatch {
         })
     }
 
-    /// The outcome of each query, in order. At least one is served. `read_ahead` gets the keys that could not be announced.
+    /// The outcome of each query, in order. The first that needs the disk is always served. `read_ahead` gets the keys that could not be announced.
     pub fn run(mut self, read_ahead: impl FnOnce(&StateMachine, Vec<Bytes>)) -> Vec<ReadOutcome> {
         let mut room = ANSWER_BYTES_PER_JOB_MAX;
         let mut answers = vec![None; self.queries.len()];
@@ -61,6 +61,8 @@ impl ReadBatch {
             read_ahead(&self.state.map, unannounced);
         }
         let mut outcomes = Vec::with_capacity(answers.len());
+        // The announcing pass leaves out long values, which must not be skipped for ever.
+        room = room.max(1);
         for (query, answer) in self.queries.into_iter().zip(answers) {
             outcomes.push(match answer {
                 Some(answer) => ReadOutcome::Served(Ok(Some(answer))),

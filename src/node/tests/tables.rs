@@ -353,6 +353,20 @@ fn a_shared_job_leaves_reads_to_the_next_once_its_answers_are_long() {
 }
 
 #[test]
+fn a_turn_on_a_cold_key_starts_its_read_at_once() {
+    use crate::wire::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
+    let mut cluster = TableCluster::sole_node(TableSizeLimits { reads_per_job: 64, ..small_table_sizes() });
+    let keys =
+        TransactionTurnKeys { keys: vec![crate::kv::SelectedKey(UNCACHED_KEY.into())], ranges: Vec::new() };
+    let take = TransactionTurnRequest::Take { turn_id: TransactionTurnId(1), keys, length_ms: 100 };
+    let write = cluster.send_write(put(CACHED_KEY, "new"));
+    cluster.cluster.send_request(0, RequestBody::Turn(take.into()));
+    cluster.cluster.run_until_idle();
+    assert!(cluster.take_response(write).is_some());
+    assert!(cluster.take_job(0, is_read_job).is_some());
+}
+
+#[test]
 fn only_a_node_without_peers_reads_the_page_cache_in_place() {
     for (mut cluster, is_alone) in
         [(TableCluster::sole_node(small_table_sizes()), true), (TableCluster::of_three(), false)]

@@ -53,6 +53,8 @@ pub use self::directory::TableDir;
 pub use self::lookups::CacheLookupCounts;
 pub use self::merge::{MergedRecordCursor, MergedTableView, TombstonePolicy};
 pub use self::name::{TableName, tables_covering_index};
+#[doc(hidden)]
+pub use self::page_cache::PageCacheBan;
 pub use self::parts::{KeySpace, TableFormat, TablePart};
 pub use self::read::{FoundRecord, Table};
 pub use self::removed::ScanSkipHint;

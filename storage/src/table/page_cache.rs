@@ -1,6 +1,7 @@
 //! When a read that must not wait tries the operating system's page cache. A try that misses only costs time, so a map that is
 //! mostly cold makes few of them.
 
+use std::cell::Cell;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 /// Longer values are left to a thread that may block: copying them would delay the reader's other work.
@@ -8,6 +9,30 @@ const TRIED_BYTES_MAX: u32 = 64 << 10;
 /// After this many misses in a row, one read in [`READS_PER_TRY_WHILE_COLD`] tries, until one hits.
 const MISSES_UNTIL_COLD: u32 = 8;
 const READS_PER_TRY_WHILE_COLD: u32 = 16;
+
+thread_local! {
+    static IS_FORBIDDEN: Cell<bool> = const { Cell::new(false) };
+}
+
+/// While this exists, no read of this thread tries the page cache. A hung disk may block a try, and with it the thread's timers.
+#[derive(Debug)]
+#[must_use]
+pub struct PageCacheBan {
+    was_forbidden: bool,
+}
+
+impl PageCacheBan {
+    /// Begins the ban.
+    pub fn begin() -> Self {
+        Self { was_forbidden: IS_FORBIDDEN.replace(true) }
+    }
+}
+
+impl Drop for PageCacheBan {
+    fn drop(&mut self) {
+        IS_FORBIDDEN.set(self.was_forbidden);
+    }
+}
 
 /// The tries of all tables of a directory.
 #[derive(Debug, Default)]
@@ -21,7 +46,7 @@ pub(super) struct PageCacheTries {
 impl PageCacheTries {
     /// Calls `read`, unless a miss is likely. Returns what it has found.
     pub(super) fn attempt<T>(&self, length: u32, read: impl FnOnce() -> Option<T>) -> Option<T> {
-        if length > TRIED_BYTES_MAX {
+        if length > TRIED_BYTES_MAX || IS_FORBIDDEN.get() {
             return None;
         }
         let misses = self.misses.load(Ordering::Relaxed);
@@ -57,5 +82,15 @@ mod tests {
         assert_eq!(count_tries(&tries, 1_601, 4_096, false), 8 + 100);
         assert_eq!(count_tries(&tries, 100, 4_096, true), 100 - 15);
         assert_eq!(count_tries(&tries, 100, 1 << 20, true), 0);
+    }
+
+    #[test]
+    fn no_read_tries_the_page_cache_during_a_ban() {
+        let tries = PageCacheTries::default();
+        let ban = PageCacheBan::begin();
+        drop(PageCacheBan::begin());
+        assert_eq!(count_tries(&tries, 10, 4_096, true), 0);
+        drop(ban);
+        assert_eq!(count_tries(&tries, 10, 4_096, true), 10);
     }
 }

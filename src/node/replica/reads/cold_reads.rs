@@ -1,5 +1,5 @@
-//! Reads that need blocks which are not in the cache. A job repeats them on a clone of the map, so the replica and the other
-//! readers never wait for the disk. The short reads of one round share a job. While all jobs are out, further reads wait without a
+//! Reads that need blocks which are not in the cache. A job repeats them on a clone of the map, so neither a replica with
+//! peers nor the other jobs wait for the disk. The short reads of one round share a job. While all jobs are out, further reads wait without a
 //! clone, and then read a later state.
 
 use std::collections::BTreeMap;
