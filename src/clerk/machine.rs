@@ -183,6 +183,8 @@ pub struct ClientMachine {
     guest: GuestState,
     next_call: u64,
     next_request: u64,
+    /// For a shared map: earlier requests went to hosts that have ended.
+    first_request_to_server: u64,
     outputs: Vec<ClientAction>,
     /// The time of the latest input.
     now: Duration,
@@ -226,6 +228,7 @@ impl ClientMachine {
             guest: GuestState::default(),
             next_call: 1,
             next_request: 1,
+            first_request_to_server: 1,
             outputs: Vec::new(),
             now: Duration::ZERO,
         }
@@ -386,7 +389,7 @@ impl ClientMachine {
         self.flush_batch_and_set_clock(now);
         let id = CallId(self.next_call);
         self.next_call += 1;
-        if self.is_read_only && call.kind.changes_map() {
+        if self.is_read_only && self.needs_write_access(&call.kind) {
             self.outputs.push(ClientAction::Finish(id, CallOutcome::ReadOnly));
             return id;
         }
@@ -508,6 +511,7 @@ impl ClientMachine {
         if !self.servers.current_is_up() {
             return;
         }
+        self.abandon_stranded_writes();
         self.unblock_writes();
         while let Some(id) = self.calls.first_ready() {
             self.send_call(id);

@@ -13,7 +13,7 @@
 use serde::Serialize;
 
 use super::WireError;
-use super::client::RESPONSE_BYTES_MAX;
+use super::client::{RESPONSE_BYTES_MAX, Request};
 use super::cluster::ClusterUuid;
 use crate::codec;
 use crate::raft::Version;
@@ -26,13 +26,15 @@ const SHARING_PROTOCOL: u32 = 1;
 const CLIENT_PROTOCOL: u32 = 5;
 /// The most bytes of a hello that a host reads.
 pub const HELLO_BYTES_MAX: usize = 256;
+/// In both directions. A client refuses a request of half that size.
+const FRAME_BODY_BYTES_MAX: usize = RESPONSE_BYTES_MAX;
 /// The bytes of a frame's length.
 pub const FRAME_HEADER_BYTES: usize = 4;
 
 /// A guest's first message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GuestHello {
-    /// The newest cluster version whose files the guest can open. The host stays within it if the guest may host.
+    /// The newest cluster version whose files the guest can open. A host refuses a guest that may host and has an older one.
     pub max_version: Version,
     /// Whether the guest would take over.
     pub may_host: bool,
@@ -116,7 +118,7 @@ pub fn decode_answer(body: &[u8]) -> Option<HostAnswer> {
 pub fn append_frame(frames: &mut Vec<u8>, message: &impl Serialize) -> Result<(), WireError> {
     let start = frames.len();
     frames.extend([0; FRAME_HEADER_BYTES]);
-    if let Err(error) = codec::encode_into(message, frames, RESPONSE_BYTES_MAX) {
+    if let Err(error) = codec::encode_into(message, frames, FRAME_BODY_BYTES_MAX) {
         frames.truncate(start);
         return Err(WireError::Unencodable { what: "frame", error });
     }
@@ -125,14 +127,23 @@ pub fn append_frame(frames: &mut Vec<u8>, message: &impl Serialize) -> Result<()
     Ok(())
 }
 
+/// The request in a frame's body.
+///
+/// # Errors
+/// It is none.
+pub fn decode_request(body: &[u8]) -> Result<Request, WireError> {
+    codec::decode_without_canonical_check(body, FRAME_BODY_BYTES_MAX)
+        .map_err(|_| WireError::Malformed { what: "request", length: body.len() })
+}
+
 /// The length of the first frame in `bytes`, with its header. `None`: the header is incomplete.
 ///
 /// # Errors
-/// The frame's body would be longer than `limit`.
-pub fn frame_length(bytes: &[u8], limit: usize) -> Result<Option<usize>, WireError> {
+/// The frame's body would be too long.
+pub fn frame_length(bytes: &[u8]) -> Result<Option<usize>, WireError> {
     let Some(header) = bytes.first_chunk() else { return Ok(None) };
     match u32::from_le_bytes(*header) as usize {
-        length if length > limit => Err(WireError::Malformed { what: "frame", length }),
+        length if length > FRAME_BODY_BYTES_MAX => Err(WireError::Malformed { what: "frame", length }),
         length => Ok(Some(FRAME_HEADER_BYTES + length)),
     }
 }
@@ -140,7 +151,7 @@ pub fn frame_length(bytes: &[u8], limit: usize) -> Result<Option<usize>, WireErr
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wire::client::{Request, RequestBody};
+    use crate::wire::client::RequestBody;
 
     #[test]
     fn the_hello_has_its_golden_bytes_and_may_grow() {
@@ -171,8 +182,8 @@ mod tests {
         let mut frames = Vec::new();
         append_frame(&mut frames, &Request { id: 7, body: RequestBody::Compact }).unwrap();
         assert_eq!(frames, [2, 0, 0, 0, 7, 23]);
-        assert_eq!(frame_length(&frames[..3], 2), Ok(None));
-        assert_eq!(frame_length(&frames, 2), Ok(Some(6)));
-        assert!(frame_length(&frames, 1).is_err());
+        assert_eq!(frame_length(&frames[..3]), Ok(None));
+        assert_eq!(frame_length(&frames), Ok(Some(6)));
+        assert!(frame_length(&[1, 0, 64, 0]).is_err());
     }
 }

@@ -82,10 +82,11 @@ fn the_host_enforces_the_rights_that_a_descriptor_proves() {
     let theirs = writer.open_session();
 
     let mut reader = BareGuest::join(dir.path(), false);
-    let own = reader.open_session();
-    assert!(matches!(reader.call(delete(own)), Err(Refusal::PermissionDenied { .. })));
-    assert_eq!(reader.call(RequestBody::Compact), Err(Refusal::NotAllowed));
-    let _has_no_effect = reader.call(RequestBody::Close { session: theirs });
+    for write in
+        [RequestBody::Open, delete(theirs), RequestBody::Close { session: theirs }, RequestBody::Compact]
+    {
+        assert_eq!(reader.call(write), Err(Refusal::NotAllowed));
+    }
     assert!(host.get("key").unwrap().is_some());
     assert!(matches!(writer.call(delete(theirs)), Ok(ResponseBody::Written { .. })));
 
@@ -139,4 +140,28 @@ fn a_guest_that_floods_and_never_reads_is_held_back_and_leaves_nothing() {
     connection.shutdown(std::net::Shutdown::Both).unwrap();
     flooding.join().unwrap().unwrap_err();
     eventually_blocking("the release", || ([sessions(&host), read_snapshots(&host)] == [2, 0]).then_some(()));
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn connections_that_pile_up_leave_the_host_its_descriptors() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    crate::child::run_in_own_process(|dir| {
+        let limits = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: Some(128), ..limits }).unwrap();
+        let [_host, guest] = [(); 2].map(|()| open(dir));
+        setrlimit(Resource::Nofile, limits).unwrap();
+        let _readers = [(); 8].map(|()| BareGuest::join(dir, false));
+        let proof = File::open(dir.join("NODE")).unwrap();
+        assert!(
+            BareGuest::connect(dir).greet(GuestHello::new(false), &proof).unwrap_err().contains("ulimit -n")
+        );
+        let descriptors = || std::fs::read_dir("/proc/self/fd").unwrap().count();
+        let before = descriptors();
+        let _silent = [(); 200].map(|()| BareGuest::connect(dir));
+        for _ in 0..20 {
+            guest.put("key", "value").unwrap();
+        }
+        assert!(descriptors() <= before + 200 + 64);
+    });
 }

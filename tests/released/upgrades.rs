@@ -7,6 +7,7 @@
 //! | file       | its job                                          |
 //! |------------|--------------------------------------------------|
 //! | `rolling`  | members and clients of two builds in one cluster |
+//! | `sharing`  | a release beside the guests of a shared map      |
 //! | `client`   | the workloads of those clients                   |
 //! | `fixtures` | the data directories that the clusters start on  |
 //! | `operate`  | steps on a cluster of any build                  |
@@ -26,6 +27,7 @@ mod fixtures;
 mod operate;
 mod release;
 mod rolling;
+mod sharing;
 
 /// The making of the fixtures, which is too slow for the suite `released`.
 mod stored {

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use super::{ClientMachine, ServerId};
+use super::calls::CallKind;
+use super::{CallOutcome, ClientMachine, ServerId};
 use crate::wire::client::Refusal;
 
 /// Whether a client's server is another process.
@@ -58,6 +59,22 @@ impl ClientMachine {
     /// Whether no server will follow one that is stopping.
     pub(super) fn ends_with_its_server(&self) -> bool {
         self.is_private && !self.is_guest()
+    }
+
+    /// Gives up on writes that have ended as unknown under an earlier host, once they block the window. No response will free their
+    /// numbers, and calls without a deadline would wait for as long as the caller keeps the error.
+    pub(super) fn abandon_stranded_writes(&mut self) {
+        while self.is_private
+            && self.numbers.free_sequence_number_count() == 0
+            && let Some(call) = self.numbers.lowest_unresolved_call().and_then(|id| self.calls.get_mut(id))
+            && call.is_parked_with_unknown_outcome()
+            && call.attempts.iter().all(|attempt| *attempt < self.first_request_to_server)
+            && let CallKind::Write { number, .. } = &mut call.kind
+            && let Some(number) = number.take()
+        {
+            call.outcome = Some(Box::new(CallOutcome::Expired));
+            self.numbers.mark_resolved(number);
+        }
     }
 
     /// What ends a call when no server is left. `None`: the call waits.

@@ -121,6 +121,7 @@ impl ClientMachine {
     pub(super) fn mark_link_lost(&mut self, server: ServerId) {
         self.requeue_calls_in_doubt(server);
         self.probes.remove(&server);
+        self.first_request_to_server = self.next_request;
         self.servers.mark_disconnected(self.now, server);
     }
 

@@ -11,6 +11,11 @@ impl ClientMachine {
         // A batch takes its writes past the check.
         self.set_batching(false);
     }
+
+    /// A guest that may only read gets no session, since that would be written to the log.
+    pub(super) fn needs_write_access(&self, call: &CallKind) -> bool {
+        call.changes_map() || self.is_guest() && matches!(call, CallKind::Write { .. })
+    }
 }
 
 impl CallKind {

@@ -117,3 +117,29 @@ fn a_private_map_write_is_unknown_after_a_node_crash_and_definite_after_a_clean_
     assert_eq!(stop(ClientMachine::on_link_closed_cleanly), CallOutcome::NotDone(Refusal::Stopping));
     assert_eq!(stop(ClientMachine::on_link_down), CallOutcome::Unknown);
 }
+
+#[test]
+fn a_write_that_ended_as_unknown_under_an_earlier_host_does_not_block_the_window() {
+    let info = ServerClusterInfo { era: Some(0), is_since_0_4: true, ..ServerClusterInfo::default() };
+    let mut machine = ClientMachine::new(vec![local_server()], 4);
+    machine.make_guest();
+    machine.on_server_cluster_info(ms(0), A, info);
+    let stranded = machine.start_write(ms(0), NO_DEADLINE, put_command("x"));
+    let open = take_only_request(&mut machine, A);
+    respond(&mut machine, 1, A, open.id, Ok(ResponseBody::Opened { session: SessionId(7) }));
+    take_only_request(&mut machine, A);
+    machine.on_link_down(ms(2), A);
+    assert_eq!(machine.take_outputs(), []);
+    machine.on_host_overdue(ms(3), "no host".into());
+    assert_eq!(take_outcome_of(&mut machine, stranded), CallOutcome::Unknown);
+
+    machine.on_server_cluster_info(ms(4), A, info);
+    for _ in 0..10 {
+        machine.start_write(ms(5), NO_DEADLINE, put_command("y"));
+        let request = take_only_request(&mut machine, A);
+        respond_written(&mut machine, 5, A, request.id);
+        machine.take_outputs();
+    }
+    machine.resume_unknown_call(ms(6), stranded, NO_DEADLINE);
+    assert_eq!(take_outcome_of(&mut machine, stranded), CallOutcome::Expired);
+}

@@ -19,6 +19,9 @@ use crate::cli::exit::{CliExitCode, CliFailure, chain};
 /// The pause between two attempts while another process has the directory.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
+/// How long guests without a host get to take over.
+const TAKEOVER_WAIT: Duration = Duration::from_secs(1);
+
 /// The map that the command has opened, until [`close_opened_map`].
 static OPENED: Mutex<Option<Node>> = Mutex::new(None);
 
@@ -114,6 +117,12 @@ async fn open_beside_program(
         })?;
         let obstacle = match joined {
             Ok(node) => return Ok((node, true)),
+            // The command must not take the directory from the guest that is about to take over.
+            Err(error @ StartError::NoHost { .. })
+                if began.elapsed() < TAKEOVER_WAIT && SharedDir::new(dir).has_guests() =>
+            {
+                CliFailure::not_done(chain(&error))
+            }
             Err(StartError::NoHost { .. }) => match open_alone(dir, map_use).await? {
                 Ok(node) => return Ok((node, false)),
                 Err(obstacle) => obstacle,

@@ -36,6 +36,19 @@ impl ClientPermissions {
         match request_body {
             RequestBody::Image { .. } | RequestBody::Part { .. } => Ok(()),
             RequestBody::Compact if self.rights.is_none() => Ok(()),
+            // Each of these appends to the log.
+            RequestBody::Open
+            | RequestBody::Close { .. }
+            | RequestBody::Write(_)
+            | RequestBody::WriteBatch(_)
+            | RequestBody::Transact(_)
+                if self.rights.is_some() =>
+            {
+                Err(Refusal::NotAllowed)
+            }
+            RequestBody::Turn(_) if self.rights.is_some() => {
+                Err(permission_denied(&[], true, KeyAccess::Write))
+            }
             _ => self.check(request_body, |_| false),
         }
     }

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use super::stream::{FrameReader, FrameStream};
 use crate::clerk::connection::link::{LocalServer, SendOutcome};
 use crate::clerk::machine::ServerClusterInfo;
-use crate::wire::client::{RESPONSE_BYTES_MAX, Request, Response, decode_response};
+use crate::wire::client::{Request, Response, decode_response};
 use crate::wire::sharing::{GuestHello, HostWelcome, append_frame, decode_answer};
 
 /// The bytes of requests that the host has not read, from which on further ones are retried later.
@@ -61,7 +61,7 @@ impl HostConnection {
             )));
         }
         socket::send_with_file(stream.socket.as_fd(), &GuestHello::new(may_host).encode(), proof.as_fd())?;
-        let mut reader = FrameReader::new(RESPONSE_BYTES_MAX);
+        let mut reader = FrameReader::default();
         reader.wait_for_frame(&stream).await?;
         let unknown = || Err("it speaks another protocol: run the same release in both".into());
         let answer = reader.next_frame()?.and_then(decode_answer).unwrap_or_else(unknown);

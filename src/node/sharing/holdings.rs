@@ -11,19 +11,19 @@ use crate::wire::turn::{TransactionTurnId, TransactionTurnRequest};
 const REQUEST_BYTES_MAX: usize = 4 << 20;
 /// What a short request counts as.
 const REQUEST_BYTES_MIN: usize = 1 << 10;
-/// Further watches are refused as busy. They wait for long, so they must not stop the guest's other requests.
-const WATCHES_MAX: usize = 4_096;
+/// The same for watches, of which further ones are refused as busy. They wait for long, so they must not stop other requests.
+const WATCH_BYTES_MAX: usize = 4 << 20;
 /// A further one closes the oldest. A client uses one at a time, but may not have noticed that earlier ones expired.
 const SESSIONS_MAX: usize = 16;
 /// Further ones are refused.
 const READ_SNAPSHOTS_MAX: usize = 1_024;
-/// Beyond it the oldest is forgotten, and ends by its own time limit.
-const TURNS_MAX: usize = 1_024;
+/// Further ones are refused as busy.
+const TURNS_MAX: usize = 256;
 
 /// A request without a response.
 #[derive(Clone, Copy, Debug)]
 enum Awaited {
-    Watch,
+    Watch { bytes: usize },
     Session,
     ReadSnapshot { token: u64 },
     Other { bytes: usize },
@@ -32,7 +32,7 @@ enum Awaited {
 impl Awaited {
     fn bytes(self) -> usize {
         match self {
-            Self::Watch => 0,
+            Self::Watch { .. } => 0,
             Self::Session | Self::ReadSnapshot { .. } => REQUEST_BYTES_MIN,
             Self::Other { bytes } => bytes,
         }
@@ -53,11 +53,11 @@ pub(super) enum Admission {
 pub(super) struct Holdings {
     awaited: BTreeMap<u64, Awaited>,
     request_bytes: usize,
-    watches: usize,
+    watch_bytes: usize,
     opening_snapshots: usize,
     sessions: VecDeque<SessionId>,
     read_snapshots: BTreeSet<ReadSnapshotId>,
-    turns: VecDeque<TransactionTurnId>,
+    turns: Vec<TransactionTurnId>,
     /// The guest has left, and its holdings are released once nothing [is opening](Self::is_opening).
     pub(super) has_left: bool,
 }
@@ -73,11 +73,17 @@ impl Holdings {
         if request.response_ids().any(|id| self.awaited.contains_key(&id)) {
             return Admission::RepeatedId;
         }
-        let bytes_each = bytes / request.single_request_count().max(1);
-        let awaited =
-            self.note(&request.body).unwrap_or(Awaited::Other { bytes: bytes_each.max(REQUEST_BYTES_MIN) });
+        if let RequestBody::Turn(turn) = &request.body
+            && !self.try_note_turn(turn)
+        {
+            return Admission::Answered(Err(Refusal::Busy));
+        }
+        let bytes = (bytes / request.single_request_count().max(1)).max(REQUEST_BYTES_MIN);
+        let awaited = self.note(&request.body, bytes).unwrap_or(Awaited::Other { bytes });
         match awaited {
-            Awaited::Watch if self.watches >= WATCHES_MAX => return Admission::Answered(Err(Refusal::Busy)),
+            Awaited::Watch { .. } if self.watch_bytes >= WATCH_BYTES_MAX => {
+                return Admission::Answered(Err(Refusal::Busy));
+            }
             Awaited::ReadSnapshot { .. }
                 if self.read_snapshots.len() + self.opening_snapshots >= READ_SNAPSHOTS_MAX =>
             {
@@ -87,7 +93,7 @@ impl Holdings {
                     response,
                 }));
             }
-            Awaited::Watch => self.watches += 1,
+            Awaited::Watch { bytes } => self.watch_bytes += bytes,
             Awaited::ReadSnapshot { .. } => self.opening_snapshots += 1,
             Awaited::Session | Awaited::Other { .. } => {}
         }
@@ -99,13 +105,12 @@ impl Holdings {
     }
 
     /// Notes what a request takes or gives back. `None`: its response needs no attention.
-    fn note(&mut self, body: &RequestBody) -> Option<Awaited> {
+    fn note(&mut self, body: &RequestBody, bytes: usize) -> Option<Awaited> {
         match body {
             RequestBody::Open => return Some(Awaited::Session),
             RequestBody::Close { session } => self.sessions.retain(|held| held != session),
-            RequestBody::Turn(request) => self.note_turn(request),
             _ => match body.query()? {
-                Query::WatchRequest(_) => return Some(Awaited::Watch),
+                Query::WatchRequest(_) => return Some(Awaited::Watch { bytes }),
                 Query::Snapshot(request) => match **request {
                     ReadSnapshotRequest::Open { token } => return Some(Awaited::ReadSnapshot { token }),
                     ReadSnapshotRequest::Close(id) => _ = self.read_snapshots.remove(&id),
@@ -117,19 +122,17 @@ impl Holdings {
         None
     }
 
-    fn note_turn(&mut self, request: &TransactionTurnRequest) {
+    /// `false`: the guest has too many turns.
+    fn try_note_turn(&mut self, request: &TransactionTurnRequest) -> bool {
         match request {
             TransactionTurnRequest::Take { turn_id, .. } if self.turns.contains(turn_id) => {}
-            TransactionTurnRequest::Take { turn_id, .. } => {
-                self.turns.push_back(*turn_id);
-                if self.turns.len() > TURNS_MAX {
-                    self.turns.pop_front();
-                }
-            }
+            TransactionTurnRequest::Take { .. } if self.turns.len() >= TURNS_MAX => return false,
+            TransactionTurnRequest::Take { turn_id, .. } => self.turns.push(*turn_id),
             TransactionTurnRequest::Commit { turn_id, .. } | TransactionTurnRequest::End(turn_id) => {
                 self.turns.retain(|held| held != turn_id);
             }
         }
+        true
     }
 
     /// Records the response to an admitted request. Returns the request that closes a session over the bound.
@@ -143,7 +146,7 @@ impl Holdings {
             let Some(awaited) = self.awaited.remove(&id) else { continue };
             self.request_bytes -= awaited.bytes();
             match (awaited, &response.body) {
-                (Awaited::Watch, _) => self.watches -= 1,
+                (Awaited::Watch { bytes }, _) => self.watch_bytes -= bytes,
                 (Awaited::Session, Ok(ResponseBody::Opened { session })) => self.sessions.push_back(*session),
                 (Awaited::ReadSnapshot { token }, body) => {
                     self.opening_snapshots -= 1;
@@ -205,6 +208,27 @@ mod tests {
         assert_eq!(admit(&mut holdings, 7, RequestBody::Status), Admission::RepeatedId);
         holdings.on_response(&Response { id: 7, body: Err(Refusal::Busy) });
         assert!(holdings.has_room());
+    }
+
+    #[test]
+    fn a_turn_over_the_bound_is_refused_until_another_ends() {
+        let mut holdings = Holdings::default();
+        let take = |id| {
+            let turn_id = TransactionTurnId(id);
+            RequestBody::Turn(
+                TransactionTurnRequest::Take { turn_id, keys: Default::default(), length_ms: 100 }.into(),
+            )
+        };
+        for id in 0..256 {
+            assert_eq!(admit(&mut holdings, id, take(id)), Admission::Admitted);
+        }
+        assert_eq!(admit(&mut holdings, 300, take(300)), Admission::Answered(Err(Refusal::Busy)));
+        admit(
+            &mut holdings,
+            301,
+            RequestBody::Turn(TransactionTurnRequest::End(TransactionTurnId(0)).into()),
+        );
+        assert_eq!(admit(&mut holdings, 302, take(300)), Admission::Admitted);
     }
 
     #[test]

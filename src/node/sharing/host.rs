@@ -8,6 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use raftmap_storage::os::{Access, ParentOnly, SharedDir, socket};
+use rustix::process::{Resource, getrlimit};
 use tokio::io::Interest;
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -16,7 +17,6 @@ use tokio::task::JoinSet;
 use super::SESSION_OWNER;
 use super::holdings::{Admission, Holdings};
 use super::stream::{FrameReader, FrameStream};
-use crate::kv::SessionOwner;
 use crate::node::io::clients::ResponseSink;
 use crate::node::io::inbox::InboxLane;
 use crate::node::io::permissions::ClientPermissions;
@@ -25,11 +25,13 @@ use crate::node::io::serve::submit_request;
 use crate::node::replica::{ClientId, ReplicaInput};
 use crate::node::shared::{SharedNodeState, lock};
 use crate::raft::Version;
-use crate::wire::client::{REQUEST_BYTES_MAX, Refusal, Request, RequestBody, Response, decode_request};
-use crate::wire::sharing::{GuestHello, HELLO_BYTES_MAX, HostWelcome, append_frame, encode_answer};
+use crate::wire::client::{Refusal, Request, RequestBody, Response};
+use crate::wire::sharing::{
+    GuestHello, HELLO_BYTES_MAX, HostWelcome, append_frame, decode_request, encode_answer,
+};
 
-/// The most connections of guests that may write, and as many of those that may only read. Further ones are refused.
-const GUESTS_MAX: usize = 4_096;
+/// The most guests that may write, however many files the process may open.
+const GUESTS_MAX: u64 = 4_096;
 /// A connection without a hello is closed after this time. A guest that was only paused connects again.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause after a failed `accept`, which usually lacks a descriptor.
@@ -39,8 +41,6 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const UNREAD_BYTES_MAX: usize = 4 << 20;
 /// Answers from the lent map are sent once they have this many bytes, or no further request has arrived.
 const ANSWER_BYTES_PER_SEND: usize = 64 << 10;
-/// A guest that only reads cannot use or close the sessions of the others.
-const READER_SESSION_OWNER: SessionOwner = SessionOwner(*b"shared: a reader");
 /// No connection has this id, so the responses to it are dropped.
 const NOBODY: ClientId = ClientId(u64::MAX);
 
@@ -51,19 +51,31 @@ pub(super) struct Host {
     wall_clock_ttls: bool,
     writer_places: Semaphore,
     reader_places: Semaphore,
+    /// With those that have not sent a hello. Further ones wait in the backlog.
+    connections_max: usize,
 }
 
 impl Host {
     pub(super) fn new(dir: SharedDir, node: Arc<SharedNodeState>, wall_clock_ttls: bool) -> Arc<Self> {
-        let places = || Semaphore::new(GUESTS_MAX);
-        Arc::new(Self { dir, node, wall_clock_ttls, writer_places: places(), reader_places: places() })
+        // Half of the descriptors stay with the log and the application.
+        let open_files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
+        let writers = (open_files_max / 8 * 3).min(GUESTS_MAX) as usize;
+        let readers = writers / 6;
+        Arc::new(Self {
+            dir,
+            node,
+            wall_clock_ttls,
+            writer_places: Semaphore::new(writers),
+            reader_places: Semaphore::new(readers),
+            connections_max: writers + 2 * readers,
+        })
     }
 
     /// Gives each new connection a task in `guests`, for ever.
     pub(super) async fn accept_guests(self: &Arc<Self>, listener: &UnixListener, guests: &mut JoinSet<()>) {
         loop {
             tokio::select! {
-                accepted = accept(listener) => match accepted {
+                accepted = accept(listener), if guests.is_empty() || guests.len() < self.connections_max => match accepted {
                     Ok(socket) => _ = guests.spawn(self.clone().serve(FrameStream::new(socket))),
                     Err(error) => {
                         tracing::debug!(%error, "cannot accept a guest");
@@ -111,7 +123,9 @@ impl Host {
             );
         }
         let places = if access == Access::Write { &self.writer_places } else { &self.reader_places };
-        let place = places.try_acquire().map_err(|_| format!("it has {GUESTS_MAX} guests: close some"))?;
+        let place = places
+            .try_acquire()
+            .map_err(|_| "it has as many guests as it may: close some, or raise its `ulimit -n`")?;
         Ok((access, place))
     }
 }
@@ -142,7 +156,6 @@ async fn receive_hello(stream: &FrameStream) -> io::Result<(GuestHello, Option<O
 struct Guest {
     node: Arc<SharedNodeState>,
     stream: FrameStream,
-    owner: SessionOwner,
     holdings: Mutex<Holdings>,
 }
 
@@ -150,7 +163,7 @@ impl Guest {
     /// Queues a request in the guest's name, past the bounds of the inbox: the holdings bound these.
     fn release(&self, body: RequestBody) {
         let input =
-            ReplicaInput::Client { client: NOBODY, owner: self.owner, request: Request { id: 0, body } };
+            ReplicaInput::Client { client: NOBODY, owner: SESSION_OWNER, request: Request { id: 0, body } };
         let _stopped_already = self.node.inbox.push(InboxLane::Internal, input);
     }
 
@@ -202,8 +215,7 @@ struct GuestConnection {
 
 impl GuestConnection {
     fn new(node: Arc<SharedNodeState>, stream: FrameStream, access: Access) -> Self {
-        let owner = if access == Access::Write { SESSION_OWNER } else { READER_SESSION_OWNER };
-        let guest = Arc::new(Guest { node, stream, owner, holdings: Mutex::default() });
+        let guest = Arc::new(Guest { node, stream, holdings: Mutex::default() });
         let client = guest.node.clients.add(guest.clone());
         Self { guest, client, permissions: ClientPermissions::for_guest(access == Access::Write) }
     }
@@ -211,7 +223,7 @@ impl GuestConnection {
     /// Serves requests until the guest leaves, or sends something else.
     async fn receive_requests(&self) -> io::Result<()> {
         let stream = &self.guest.stream;
-        let mut reader = FrameReader::new(REQUEST_BYTES_MAX);
+        let mut reader = FrameReader::default();
         loop {
             reader.wait_for_frame(stream).await?;
             while !self.guest.has_room() {
@@ -234,7 +246,7 @@ impl GuestConnection {
 
     /// Queues a request that was `length` bytes long, or adds its response to `answers`.
     fn serve(&self, request: Request, length: usize, answers: &mut Vec<u8>) -> io::Result<()> {
-        let Guest { node, owner, holdings, .. } = &*self.guest;
+        let Guest { node, holdings, .. } = &*self.guest;
         let ids = request.response_ids();
         let answer = match self.permissions.check_guest(&request.body) {
             Ok(()) => node.shelf.serve(&request.body).map(Ok),
@@ -245,7 +257,8 @@ impl GuestConnection {
         let admission = answer.map_or_else(|| lock(holdings).admit(&request, length), Admission::Answered);
         match admission {
             Admission::Admitted => {
-                if let Err(refusal) = submit_request(&node.inbox, self.client, *owner, request, length) {
+                if let Err(refusal) = submit_request(&node.inbox, self.client, SESSION_OWNER, request, length)
+                {
                     node.clients.refuse(self.client, ids, &refusal);
                 }
             }

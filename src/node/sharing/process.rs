@@ -264,7 +264,7 @@ impl SharingProcess {
     /// After a takeover, a process with another kind of clock would let other keys expire.
     fn check_options(&self, connection: &HostConnection) -> Result<(), StartError> {
         let theirs = connection.welcome().wall_clock_ttls;
-        if !self.options.may_host() || self.options.wall_clock_ttls == theirs {
+        if self.options.wall_clock_ttls == theirs || !self.options.may_host() || !self.files_allow_hosting() {
             return Ok(());
         }
         let with = if theirs { "with" } else { "without" };

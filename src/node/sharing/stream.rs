@@ -76,19 +76,15 @@ impl FrameStream {
 }
 
 /// The received bytes of a connection. The buffer grows with the bytes that arrive, not with the length that a frame claims.
+#[derive(Default)]
 pub(super) struct FrameReader {
     buffer: Vec<u8>,
     /// `start <= end <= buffer.len()`: between them lie the bytes that no frame has taken.
     start: usize,
     end: usize,
-    body_bytes_max: usize,
 }
 
 impl FrameReader {
-    pub(super) fn new(body_bytes_max: usize) -> Self {
-        Self { buffer: Vec::new(), start: 0, end: 0, body_bytes_max }
-    }
-
     /// The body of the next frame, if all of it has arrived.
     pub(super) fn next_frame(&mut self) -> io::Result<Option<&[u8]>> {
         let Some(length) = self.whole_frame_length()? else { return Ok(None) };
@@ -99,7 +95,7 @@ impl FrameReader {
 
     fn whole_frame_length(&self) -> io::Result<Option<usize>> {
         let received = &self.buffer[self.start..self.end];
-        let length = frame_length(received, self.body_bytes_max).map_err(io::Error::other)?;
+        let length = frame_length(received).map_err(io::Error::other)?;
         Ok(length.filter(|length| *length <= received.len()))
     }
 

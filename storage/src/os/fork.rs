@@ -13,7 +13,8 @@ use std::mem::ManuallyDrop;
 use std::ops::Deref;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::net::UnixDatagram;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::holders::{self, HoldersGuard};
 
@@ -38,7 +39,8 @@ fn registry() -> MutexGuard<'static, Registry> {
 }
 
 extern "C" fn before_fork() {
-    HELD.set(Some(ManuallyDrop::new((registry(), holders::local_lock_holders()))));
+    let lock = || ManuallyDrop::new((registry(), holders::local_lock_holders()));
+    HELD.set(Some(HELD.take().unwrap_or_else(lock)));
 }
 
 extern "C" fn after_fork_in_parent() {
@@ -59,16 +61,21 @@ extern "C" fn after_fork_in_child() {
     }
 }
 
+/// Two threads may both install them. A lock here could be inherited by a child, which would wait for it for ever.
 fn install_handlers() -> io::Result<()> {
-    static RESULT: OnceLock<i32> = OnceLock::new();
+    static ARE_INSTALLED: AtomicBool = AtomicBool::new(false);
+    if ARE_INSTALLED.load(Ordering::Acquire) {
+        return Ok(());
+    }
     // SAFETY: the handlers take no arguments, do not unwind, and live as long as the code of this crate.
-    let install = || unsafe {
+    let code = unsafe {
         libc::pthread_atfork(Some(before_fork), Some(after_fork_in_parent), Some(after_fork_in_child))
     };
-    match *RESULT.get_or_init(install) {
-        0 => Ok(()),
-        code => Err(io::Error::from_raw_os_error(code)),
+    if code != 0 {
+        return Err(io::Error::from_raw_os_error(code));
     }
+    ARE_INSTALLED.store(true, Ordering::Release);
+    Ok(())
 }
 
 /// A file or socket that no forked child inherits.

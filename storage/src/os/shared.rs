@@ -165,6 +165,22 @@ impl SharedDir {
         SharedDirLock::try_new(file, FlockOperation::NonBlockingLockShared)
     }
 
+    /// Whether processes that may write have outlived their host, so that one of them may be about to take over. Changes nothing.
+    pub fn has_guests(&self) -> bool {
+        let is_free = |name: &str, operation| {
+            let file = ParentOnly::open(|| {
+                self.0.base()?.open_with(Path::new(name), OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())
+            });
+            !matches!(file.and_then(|file| SharedDirLock::try_new(file, operation)), Ok(None))
+        };
+        // Read-only opens hold both locks shared.
+        let has_readers = || {
+            !is_free(".", FlockOperation::NonBlockingLockExclusive)
+                && is_free(".", FlockOperation::NonBlockingLockShared)
+        };
+        !is_free(LOCK, FlockOperation::NonBlockingLockExclusive) && !has_readers()
+    }
+
     /// Opens `NODE` for `wanted`, or for reading if this process may not write it.
     ///
     /// # Errors
@@ -226,8 +242,13 @@ mod tests {
         let guest = dir.try_join().unwrap().unwrap();
         drop(first);
         assert!(unshared().is_err());
+        assert!(dir.has_guests());
         assert!(!host(&dir).unwrap().is_alone);
         drop(guest);
+        let reader = PinnedDirFs::new(temp.path()).read_only_with_memory_overlay();
+        let reading = reader.claim(temp.path(), DirectoryLockMode::Write).unwrap();
+        assert!(!dir.has_guests());
+        drop(reading);
         assert!(host(&dir).unwrap().is_alone);
         let _writer = unshared().unwrap();
         assert!(dir.try_join().unwrap().is_none());
