@@ -139,7 +139,7 @@ pub async fn readiness(server: SocketAddr, options: &ConnectOptions, timeout: Du
             (_, asked) => Err(asked.err().unwrap_or(Error::NoAnswer { deadline: timeout })),
         }
     };
-    Clerk::connect(&[server], options)?.check_node_catches_up_to_commit(whole_report, timeout).await
+    Clerk::connect(&[server], options)?.check_readiness(whole_report, timeout).await
 }
 
 /// The applied index of the node at `server`, and the BLAKE3 digest of its map and sessions at that index. The digest is equal on

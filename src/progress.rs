@@ -43,13 +43,13 @@ impl fmt::Display for Step {
 
 /// Passes progress to a caller's function, if there is one.
 #[derive(Clone, Default)]
-pub(crate) struct BackupOrRestoreProgressReporter(Option<Arc<dyn Fn(Progress) + Send + Sync>>);
+pub(crate) struct ProgressReporter(Option<Arc<dyn Fn(Progress) + Send + Sync>>);
 
 // It has no state of its own.
-impl UnwindSafe for BackupOrRestoreProgressReporter {}
-impl RefUnwindSafe for BackupOrRestoreProgressReporter {}
+impl UnwindSafe for ProgressReporter {}
+impl RefUnwindSafe for ProgressReporter {}
 
-impl BackupOrRestoreProgressReporter {
+impl ProgressReporter {
     pub(crate) fn from_callback(report: impl Fn(Progress) + Send + Sync + 'static) -> Self {
         Self(Some(Arc::new(report)))
     }
@@ -79,7 +79,7 @@ impl BackupOrRestoreProgressReporter {
     }
 }
 
-impl fmt::Debug for BackupOrRestoreProgressReporter {
+impl fmt::Debug for ProgressReporter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Reporter")
     }

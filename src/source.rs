@@ -12,7 +12,7 @@ use raftmap_storage::os::{OsFile, OsFs, open_file_pipe_or_stdin, unnamed_file};
 use raftmap_storage::snapshot::{ArrivingSnapshotVerifier, SnapshotError, SnapshotFileReader};
 
 use crate::gzip::GzipReader;
-use crate::progress::{BackupOrRestoreProgressReporter, Step};
+use crate::progress::{ProgressReporter, Step};
 
 /// Bytes at the end of a stream that are not verified yet. A short stream is so seen whole, which tells more of what it is.
 const BACKUP_STREAM_UNVERIFIED_TAIL_BYTES: u64 = 16 << 20;
@@ -84,7 +84,7 @@ pub(crate) enum OpenSourceError {
 }
 
 /// What a source turned out to be.
-pub(crate) enum BackupOrDataDirectory {
+pub(crate) enum SourceKind {
     /// A backup file, a directory that may hold a log, or nothing: the caller opens it by its path.
     InPlace(Option<PathKind>),
     /// The backup in a stream, complete and verified.
@@ -95,15 +95,15 @@ pub(crate) enum BackupOrDataDirectory {
 pub(crate) fn identify_restore_source(
     fs: &impl Fs,
     path: &Path,
-    progress: &BackupOrRestoreProgressReporter,
-) -> Result<BackupOrDataDirectory, OpenSourceError> {
+    progress: &ProgressReporter,
+) -> Result<SourceKind, OpenSourceError> {
     match fs.path_kind(path).map_err(|source| read_error(path, source))? {
         kind @ (None
         | Some(
             PathKind::Backup | PathKind::Snapshot | PathKind::DataDirectory | PathKind::Directory,
-        )) => Ok(BackupOrDataDirectory::InPlace(kind)),
+        )) => Ok(SourceKind::InPlace(kind)),
         Some(PathKind::Stream | PathKind::Gzip) => {
-            Ok(BackupOrDataDirectory::Received(spool_and_verify_backup_stream(path, progress)?.into()))
+            Ok(SourceKind::Received(spool_backup(path, progress)?.into()))
         }
         Some(kind) => Err(wrong_file_kind_error(path, kind, false)),
     }
@@ -112,23 +112,20 @@ pub(crate) fn identify_restore_source(
 /// Opens and verifies a backup.
 pub(crate) fn open_backup(
     path: &Path,
-    progress: &BackupOrRestoreProgressReporter,
+    progress: &ProgressReporter,
 ) -> Result<SnapshotFileReader, OpenSourceError> {
     match identify_restore_source(&OsFs, path, progress)? {
-        BackupOrDataDirectory::InPlace(Some(kind)) if kind.is_directory() => {
+        SourceKind::InPlace(Some(kind)) if kind.is_directory() => {
             Err(wrong_file_kind_error(path, kind, false))
         }
-        BackupOrDataDirectory::InPlace(_) => {
+        SourceKind::InPlace(_) => {
             Ok(SnapshotFileReader::open_file_with_progress(&OsFs, path, progress.verification_callback())?)
         }
-        BackupOrDataDirectory::Received(reader) => Ok(*reader),
+        SourceKind::Received(reader) => Ok(*reader),
     }
 }
 
-fn spool_and_verify_backup_stream(
-    path: &Path,
-    progress: &BackupOrRestoreProgressReporter,
-) -> Result<SnapshotFileReader, OpenSourceError> {
+fn spool_backup(path: &Path, progress: &ProgressReporter) -> Result<SnapshotFileReader, OpenSourceError> {
     let input = open_file_pipe_or_stdin(path).map_err(|source| read_error(path, source))?;
     if input.is_terminal() {
         return Err(SourceError::Terminal { path: path.into() }.into());
@@ -177,7 +174,7 @@ impl<'a> BackupInputStream<'a> {
         mut self,
         dir: &Path,
         room: u64,
-        progress: &BackupOrRestoreProgressReporter,
+        progress: &ProgressReporter,
     ) -> Result<SnapshotFileReader, OpenSourceError> {
         let (path, gzipped) = (self.path, self.gzipped);
         let no_room = |source| SourceError::Spool { path: path.into(), dir: dir.into(), source };
@@ -249,7 +246,7 @@ mod tests {
             BackupInputStream::new(path, input).unwrap().spool_to_temp_file(
                 dir,
                 room,
-                &BackupOrRestoreProgressReporter::default(),
+                &ProgressReporter::default(),
             )
         };
         let long = backup(dir, BACKUP_STREAM_UNVERIFIED_TAIL_BYTES + 500_000);

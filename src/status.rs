@@ -101,7 +101,7 @@ impl NodeStatusRow {
 
     /// Seconds since the leader heard the member that is expected here, if it has in its term and that is a second or more.
     pub fn seconds_since_heard(&self, members: &Members) -> Option<u64> {
-        Some(members.get(self.member_id_configured_at_address(members)?)?.heard_ms? / 1_000)
+        Some(members.get(self.configured_member_id(members)?)?.heard_ms? / 1_000)
             .filter(|seconds| *seconds > 0)
     }
 
@@ -110,7 +110,7 @@ impl NodeStatusRow {
     }
 
     /// The id of the member that the configuration lists at this address.
-    pub fn member_id_configured_at_address(&self, members: &Members) -> Option<u64> {
+    pub fn configured_member_id(&self, members: &Members) -> Option<u64> {
         if let (Err(_), [wrong]) = (&self.answer, &self.wrong_addresses[..]) {
             return Some(wrong.node);
         }
@@ -243,7 +243,7 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
         .iter()
         .map(|row| match &row.answer {
             Ok(node) => node_json(row, node, leader, members),
-            Err(error) => json!({ "id": row.member_id_configured_at_address(members), "address": row.address, "reachable": row.is_refused, "error": error, "silent_s": row.seconds_since_heard(members), "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
+            Err(error) => json!({ "id": row.configured_member_id(members), "address": row.address, "reachable": row.is_refused, "error": error, "silent_s": row.seconds_since_heard(members), "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
         })
         .collect();
     let ids: Vec<String> = servers_by_cluster_id(rows).keys().map(ToString::to_string).collect();
@@ -261,7 +261,7 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
         "waits_for": members.waits_for,
         "change": membership_change_json(members),
         "usage_from": most_up_to_date(rows).map(|node| node.id.0),
-        "revoked": keys_revoked_on_any_node(rows),
+        "revoked": revoked_keys(rows),
         "used_bytes": map_bytes_and_quota(rows).map(|(used, _)| used),
         "quota_bytes": map_bytes_and_quota(rows).and_then(|(_, quota)| quota),
         "quota_set_by": quota_source(rows).map(|source| source.to_string()),
@@ -269,7 +269,7 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
 }
 
 /// The keys that any of the nodes refuses. `None`: no node has told.
-fn keys_revoked_on_any_node(rows: &[NodeStatusRow]) -> Option<BTreeSet<String>> {
+fn revoked_keys(rows: &[NodeStatusRow]) -> Option<BTreeSet<String>> {
     let mut reported = rows.iter().filter_map(|row| row.about.as_ref()).peekable();
     reported.peek()?;
     Some(reported.flat_map(|about| &about.revoked).map(|key| Fingerprint(*key).to_string()).collect())

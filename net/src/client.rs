@@ -259,8 +259,8 @@ impl ClientEndpoint {
                 None => refused(stream::describe_connection_error(&error)),
             })?;
         // Closes the connection on every early return, and when the hello exchange is cancelled.
-        let guard = CloseConnectionOnDrop(Some(connection.clone()));
-        let node = tls::check_peer_alpn_and_certificate(&connection, &self.0.identity)
+        let guard = CloseGuard(Some(connection.clone()));
+        let node = tls::check_peer_handshake(&connection, &self.0.identity)
             .and_then(|(_, certified)| tls::require_node(&certified, None))
             .map_err(|refusal| NodeConnectError::Stranger { addr, refusal })?;
         let lost = |error: StreamError| match connection.close_reason() {
@@ -286,15 +286,15 @@ struct GreetedNodeConnection {
     hello_response: Bytes,
 }
 
-struct CloseConnectionOnDrop(Option<quinn::Connection>);
+struct CloseGuard(Option<quinn::Connection>);
 
-impl CloseConnectionOnDrop {
+impl CloseGuard {
     fn disarm(mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for CloseConnectionOnDrop {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         if let Some(connection) = &self.0 {
             stream::close(connection, CloseCode::Done, "given up");
@@ -339,12 +339,11 @@ impl ClientEndpointState {
             let queue = queue.clone();
             async move {
                 // The reader task reports the closed connection; here an error only stops the writer.
-                while send.write_all_chunks(&mut queue.take_after_yielding_for_more().await).await.is_ok() {}
+                while send.write_all_chunks(&mut queue.take_batch().await).await.is_ok() {}
             }
         };
         let writer = self.tasks.handle().spawn(self.tasks.with_panic_reporting("request writer", writer));
-        let mut handler =
-            ReplyHandlerCloseGuard { handler, connection: connection.clone(), queue: queue.clone() };
+        let mut handler = ReplyGuard { handler, connection: connection.clone(), queue: queue.clone() };
         self.tasks.spawn("reply reader", async move {
             let closed = handler.connection.clone();
             tokio::select! {
@@ -368,13 +367,13 @@ async fn read_replies(frames: &mut FrameReader, handler: &mut dyn ReplyHandler) 
 }
 
 /// Calls [`ReplyHandler::closed`] on drop, however the reader task ends.
-struct ReplyHandlerCloseGuard {
+struct ReplyGuard {
     handler: Box<dyn ReplyHandler>,
     connection: quinn::Connection,
     queue: Arc<SendQueue>,
 }
 
-impl ReplyHandlerCloseGuard {
+impl ReplyGuard {
     fn close_after_error(&self, error: &StreamError) {
         let code = match error {
             StreamError::Frame(_) | StreamError::Content(_) => CloseCode::Malformed,
@@ -388,7 +387,7 @@ impl ReplyHandlerCloseGuard {
     }
 }
 
-impl Drop for ReplyHandlerCloseGuard {
+impl Drop for ReplyGuard {
     fn drop(&mut self) {
         self.queue.close();
         stream::close(&self.connection, CloseCode::Done, "done");

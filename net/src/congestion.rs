@@ -20,11 +20,11 @@ const RANDOM_LOSS_PERCENT_MAX: u64 = 3;
 const LOSS_SAMPLE_BYTES: u64 = 1 << 20;
 
 #[derive(Debug)]
-pub(crate) struct LossTolerantCubicFactory;
+pub(crate) struct TolerantCubicFactory;
 
-impl ControllerFactory for LossTolerantCubicFactory {
+impl ControllerFactory for TolerantCubicFactory {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(LossTolerantCubicController {
+        Box::new(TolerantCubic {
             cubic: Arc::new(CubicConfig::default()).build(now, mtu),
             path: CongestionLossClassifier::default(),
         })
@@ -61,12 +61,12 @@ impl CongestionLossClassifier {
     }
 }
 
-struct LossTolerantCubicController {
+struct TolerantCubic {
     cubic: Box<dyn Controller>,
     path: CongestionLossClassifier,
 }
 
-impl Controller for LossTolerantCubicController {
+impl Controller for TolerantCubic {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.path.on_ack(now, bytes, now.saturating_duration_since(sent), rtt.min());
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);

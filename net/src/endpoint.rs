@@ -63,7 +63,7 @@ impl BoundSocket {
     }
 
     /// Checks that the current runtime has a timer and can register the socket.
-    pub(crate) fn check_runtime_has_timer_and_io(self) -> io::Result<Self> {
+    pub(crate) fn check_runtime_drivers(self) -> io::Result<Self> {
         drop(tokio::time::sleep(Duration::ZERO));
         self.socket.set_nonblocking(true)?;
         let socket = tokio::net::UdpSocket::from_std(self.socket)?.into_std()?;

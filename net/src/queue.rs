@@ -57,7 +57,7 @@ struct SendQueueState {
     tail: BytesMut,
     /// The kind and the payload so far of a last frame that takes more messages; empty if there is none.
     pack: (u8, BytesMut),
-    /// How many calls of [`SendQueue::take_after_yielding_for_more`] in a row have found no further message.
+    /// How many calls of [`SendQueue::take_batch`] in a row have found no further message.
     empty_gathers: u32,
 }
 
@@ -168,7 +168,7 @@ impl SendQueue {
 
     /// As `take`, but first lets the runtime's other tasks run, so that their messages leave in the same packets. That
     /// costs a turn of the runtime and a system call, so it is only tried now and then while it adds nothing.
-    pub(crate) async fn take_after_yielding_for_more(&self) -> Vec<Bytes> {
+    pub(crate) async fn take_batch(&self) -> Vec<Bytes> {
         let (queued, in_vain) = loop {
             {
                 let mut state = lock(&self.state);
@@ -291,7 +291,7 @@ mod tests {
         let yields = |count, has_company: bool| {
             let yields_once = |_: &u32| {
                 queue.push(16, &[]).unwrap();
-                let mut gather = std::pin::pin!(queue.take_after_yielding_for_more());
+                let mut gather = std::pin::pin!(queue.take_batch());
                 let mut context = std::task::Context::from_waker(std::task::Waker::noop());
                 let has_yielded = gather.as_mut().poll(&mut context).is_pending();
                 if has_yielded && has_company {
@@ -318,10 +318,7 @@ mod tests {
         queue.push_into_shared_frame(0, 16, b">", b"d").unwrap();
         queue.push_into_shared_frame(0, 16, b">", &[0; PACK_BYTES_MAX - 1]).unwrap();
         assert_eq!(queue.push_into_shared_frame(0, 16, b">", &[0; PACK_BYTES_MAX]), Err(EnqueueError::Full));
-        let seen: Vec<_> = frames(&queue.take_after_yielding_for_more().await)
-            .into_iter()
-            .map(|frame| frame.payload)
-            .collect();
+        let seen: Vec<_> = frames(&queue.take_batch().await).into_iter().map(|frame| frame.payload).collect();
         assert_eq!(seen[..3], [&b">ab"[..], b"c", b">d"]);
         assert_eq!((seen.len(), seen[3].len()), (4, PACK_BYTES_MAX));
     }

@@ -8,7 +8,7 @@ use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{AckFrequencyConfig, EndpointConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
 use socket2::{Domain, Protocol, Socket, Type};
 
-use crate::congestion::LossTolerantCubicFactory;
+use crate::congestion::TolerantCubicFactory;
 use crate::identity::Identity;
 use crate::limits::TransportLimits;
 
@@ -63,7 +63,7 @@ pub(crate) fn transport_config(
         .max_idle_timeout(limits.idle.try_into().ok())
         .keep_alive_interval(keep_alive)
         .initial_rtt(Duration::from_millis(20))
-        .congestion_controller_factory(Arc::new(LossTolerantCubicFactory))
+        .congestion_controller_factory(Arc::new(TolerantCubicFactory))
         .datagram_receive_buffer_size(None)
         .enable_segmentation_offload(limits.segmentation_offload)
         .allow_spin(false)

@@ -15,8 +15,7 @@ use crate::queue::{EnqueueError, SendQueue, SendQueueLimits};
 use crate::quic;
 use crate::stats::Counters;
 use crate::stream::{
-    self, CloseCode, FrameReader, PartialFrameMinimumRate, ReceiveCredit, StreamError, write_frame,
-    write_queue,
+    self, CloseCode, FrameReader, MinimumRate, ReceiveCredit, StreamError, write_frame, write_queue,
 };
 use crate::window::ReceiveWindow;
 
@@ -208,7 +207,7 @@ async fn read_client_requests(
 ) -> StreamError {
     let room = Arc::new(Semaphore::new(shared.limits.request_credit));
     let limits = &shared.limits;
-    let min_rate = PartialFrameMinimumRate {
+    let min_rate = MinimumRate {
         timeout: limits.request_patience,
         bytes_per_second: limits.request_pace,
         small: SMALL_REQUEST_BYTES,

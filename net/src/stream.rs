@@ -94,7 +94,7 @@ pub(crate) enum StreamError {
 
 /// The timeout and minimum rate for a partly received frame.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PartialFrameMinimumRate {
+pub(crate) struct MinimumRate {
     /// The longest gap within a frame, and the minimum time allowed for a frame.
     pub(crate) timeout: Duration,
     /// A frame is allowed one more second for each this many bytes.
@@ -133,7 +133,7 @@ impl FrameReader {
     /// credit from `large` while it arrives, and `widen` enlarges the connection's receive window for it.
     pub(crate) async fn next_with_min_rate(
         &mut self,
-        min_rate: PartialFrameMinimumRate,
+        min_rate: MinimumRate,
         large: &Arc<Semaphore>,
         widen: impl Fn(usize),
     ) -> Result<Frame, StreamError> {
@@ -163,7 +163,7 @@ impl FrameReader {
     async fn read_rest_of_frame(
         &mut self,
         length: usize,
-        min_rate: PartialFrameMinimumRate,
+        min_rate: MinimumRate,
     ) -> Result<Frame, StreamError> {
         let seconds = length.div_ceil(min_rate.bytes_per_second) as u64;
         let until = Instant::now() + min_rate.timeout + Duration::from_secs(seconds);

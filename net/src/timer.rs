@@ -31,7 +31,7 @@ struct BusyConnectionDetector {
 
 impl BusyConnectionDetector {
     /// Counts a reset. Returns whether the connection is busy.
-    fn record_reset_and_check_busy(&mut self, now: impl FnOnce() -> Instant) -> bool {
+    fn record_reset(&mut self, now: impl FnOnce() -> Instant) -> bool {
         self.resets += 1;
         if self.resets == BUSY_CONNECTION_TIMER_RESET_RATE.0 {
             let now = now();
@@ -54,7 +54,7 @@ impl QuicTimer {
 
 impl AsyncTimer for QuicTimer {
     fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
-        match self.reset_rate.record_reset_and_check_busy(Instant::now) {
+        match self.reset_rate.record_reset(Instant::now) {
             true => self.sleep.as_mut().reset(deadline.into()),
             false => self.sleep.set(sleep_until(deadline.into())),
         }
@@ -80,7 +80,7 @@ mod tests {
         let mut busy_after = |gap_us| {
             let reset = |_| {
                 now += Duration::from_micros(gap_us);
-                reset_rate.record_reset_and_check_busy(|| now)
+                reset_rate.record_reset(|| now)
             };
             (0..BUSY_CONNECTION_TIMER_RESET_RATE.0).map(reset).fold(false, |_, is_busy| is_busy)
         };

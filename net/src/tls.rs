@@ -1,6 +1,6 @@
 //! The mTLS (TLS 1.3) configuration of servers and clients.
 //!
-//! The handshake proves that both certificates come from the cluster's CA and that the server is a node. [`check_peer_alpn_and_certificate`]
+//! The handshake proves that both certificates come from the cluster's CA and that the server is a node. [`check_peer_handshake`]
 //! checks the rest of the certificate right after the handshake, before any stream data is read.
 
 use std::sync::Arc;
@@ -102,7 +102,7 @@ pub enum AdmitError {
 }
 
 /// The protocol and the name of the other side of an established connection.
-pub(crate) fn check_peer_alpn_and_certificate(
+pub(crate) fn check_peer_handshake(
     connection: &quinn::Connection,
     ours: &Identity,
 ) -> Result<(Alpn, CertifiedPeer), AdmitError> {
@@ -177,7 +177,7 @@ pub(crate) fn check_identity_for_tls(identity: &Identity) -> Result<(), TlsError
 }
 
 /// Checks that peers trusting the same CAs will accept this node certificate, both as a server and as a client.
-pub(crate) fn check_peers_will_accept_certificate(identity: &Identity) -> Result<(), String> {
+pub(crate) fn check_acceptable_to_peers(identity: &Identity) -> Result<(), String> {
     let verifiers = || {
         let (roots, provider) = (root_store(identity)?, crypto_provider());
         let dialling =
@@ -186,11 +186,8 @@ pub(crate) fn check_peers_will_accept_certificate(identity: &Identity) -> Result
     };
     let (dialling, dialled) = verifiers().map_err(|why| why.to_string())?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|why| why.to_string())?;
-    let (certificate, moment, chain) = (
-        identity.certificate(),
-        later_of_fixed_time_and_not_before(identity.certificate()),
-        identity.chain(),
-    );
+    let (certificate, moment, chain) =
+        (identity.certificate(), verification_time(identity.certificate()), identity.chain());
     let intermediates = chain.get(1..).unwrap_or_default();
     dialling
         .verify_server_cert(certificate, intermediates, &name, &[], moment)
@@ -210,14 +207,14 @@ pub(crate) fn check_peers_will_accept_certificate(identity: &Identity) -> Result
 /// Whether `identity` trusts a CA of `chain`, which was already verified in its handshake.
 pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> bool {
     let Some((certificate, vouching)) = chain.split_first() else { return false };
-    FixedTimeClientCertVerifier::of(identity).is_ok_and(|verifier| {
+    FixedTimeVerifier::of(identity).is_ok_and(|verifier| {
         verifier.verify_client_cert(certificate, vouching, FIXED_VALIDATION_TIME).is_ok()
     })
 }
 
 fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> {
     let provider = crypto_provider();
-    let verifier = Arc::new(FixedTimeClientCertVerifier::of(identity)?);
+    let verifier = Arc::new(FixedTimeVerifier::of(identity)?);
     let mut config = rustls::ServerConfig::builder_with_details(provider, Arc::new(FixedClock))
         .with_protocol_versions(&[&version::TLS13])?
         .with_client_cert_verifier(verifier)
@@ -237,7 +234,7 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
     let mut config = rustls::ClientConfig::builder_with_details(provider, Arc::new(FixedClock))
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(ForeignClusterReportingVerifier(verifier)))
+        .with_custom_certificate_verifier(Arc::new(ClusterVerifier(verifier)))
         .with_client_auth_cert(identity.chain(), identity.key())?;
     config.alpn_protocols = alpn.offered();
     config.resumption = Resumption::disabled();
@@ -248,9 +245,9 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
 /// The standard server verifier, except that an unknown-issuer error includes the node's name. Such a node belongs to another
 /// cluster, most often another user's.
 #[derive(Debug)]
-struct ForeignClusterReportingVerifier(Arc<WebPkiServerVerifier>);
+struct ClusterVerifier(Arc<WebPkiServerVerifier>);
 
-impl ServerCertVerifier for ForeignClusterReportingVerifier {
+impl ServerCertVerifier for ClusterVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -259,7 +256,7 @@ impl ServerCertVerifier for ForeignClusterReportingVerifier {
         ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let now = later_of_fixed_time_and_not_before(end_entity);
+        let now = verification_time(end_entity);
         let verified = self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         let Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) = verified else {
             return verified;
@@ -292,12 +289,12 @@ impl ServerCertVerifier for ForeignClusterReportingVerifier {
     }
 }
 
-/// The standard client verifier, which checks validity at [`later_of_fixed_time_and_not_before`] the certificate instead of the current time. It also
+/// The standard client verifier, which checks validity at [`verification_time`] the certificate instead of the current time. It also
 /// accepts a restricted client's key usage.
 #[derive(Debug)]
-struct FixedTimeClientCertVerifier(Arc<dyn ClientCertVerifier>, Arc<RootCertStore>);
+struct FixedTimeVerifier(Arc<dyn ClientCertVerifier>, Arc<RootCertStore>);
 
-impl FixedTimeClientCertVerifier {
+impl FixedTimeVerifier {
     fn of(identity: &Identity) -> Result<Self, TlsError> {
         let roots = root_store(identity)?;
         Ok(Self(
@@ -307,11 +304,7 @@ impl FixedTimeClientCertVerifier {
     }
 
     /// Whether this is a restricted client's certificate, with that key usage and a valid chain to a trusted CA.
-    fn is_valid_restricted_client_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        intermediates: &[CertificateDer<'_>],
-    ) -> bool {
+    fn is_restricted_client(&self, leaf: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -> bool {
         let (algorithms, usage) = (
             crypto_provider().signature_verification_algorithms.all,
             KeyUsage::required_if_present(RESTRICTED_KEY_USAGE_DER),
@@ -322,7 +315,7 @@ impl FixedTimeClientCertVerifier {
                     algorithms,
                     &self.1.roots,
                     intermediates,
-                    later_of_fixed_time_and_not_before(leaf),
+                    verification_time(leaf),
                     usage,
                     None,
                     None,
@@ -333,7 +326,7 @@ impl FixedTimeClientCertVerifier {
     }
 }
 
-impl ClientCertVerifier for FixedTimeClientCertVerifier {
+impl ClientCertVerifier for FixedTimeVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.0.root_hint_subjects()
     }
@@ -344,10 +337,10 @@ impl ClientCertVerifier for FixedTimeClientCertVerifier {
         intermediates: &[CertificateDer<'_>],
         _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        if self.is_valid_restricted_client_cert(end_entity, intermediates) {
+        if self.is_restricted_client(end_entity, intermediates) {
             return Ok(ClientCertVerified::assertion());
         }
-        self.0.verify_client_cert(end_entity, intermediates, later_of_fixed_time_and_not_before(end_entity))
+        self.0.verify_client_cert(end_entity, intermediates, verification_time(end_entity))
     }
 
     fn verify_tls12_signature(
@@ -373,7 +366,7 @@ impl ClientCertVerifier for FixedTimeClientCertVerifier {
     }
 }
 
-/// Precedes the node's name in the unknown-issuer error of [`ForeignClusterReportingVerifier`].
+/// Precedes the node's name in the unknown-issuer error of [`ClusterVerifier`].
 pub(crate) const FOREIGN_CLUSTER_ERROR_PREFIX: &str = "not signed by this side's CA: ";
 
 /// Detects a handshake that this side failed because of another cluster's certificate. QUIC carries the reason only as text.
@@ -399,7 +392,7 @@ pub(crate) fn is_tls_alert(error: &quinn::ConnectionError) -> bool {
 const FIXED_VALIDATION_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
 
 /// The time at which a certificate must be valid: [`FIXED_VALIDATION_TIME`], or its `notBefore` if that is later.
-fn later_of_fixed_time_and_not_before(certificate: &CertificateDer<'_>) -> UnixTime {
+fn verification_time(certificate: &CertificateDer<'_>) -> UnixTime {
     FIXED_VALIDATION_TIME
         .max(UnixTime::since_unix_epoch(Duration::from_secs(CertifiedPeer::not_before(certificate))))
 }
@@ -435,8 +428,7 @@ mod tests {
     #[test]
     fn a_restricted_client_passes_only_the_raftmap_verifier_and_only_with_a_trusted_ca() {
         let (ours, theirs) = (crate::Authority::new().unwrap(), crate::Authority::new().unwrap());
-        let verifier =
-            FixedTimeClientCertVerifier::of(&ours.issue(&CertificateRole::Node(1)).unwrap()).unwrap();
+        let verifier = FixedTimeVerifier::of(&ours.issue(&CertificateRole::Node(1)).unwrap()).unwrap();
         let verdicts = |authority: &crate::Authority, name: &str| {
             let client = authority
                 .issue_with_cluster_id_override(ours.cluster(), &CertificateRole::Client(name.into()))

@@ -22,7 +22,7 @@ const WINDOW_WIDENING_RTT_MIN: Duration = Duration::from_millis(1);
 const WINDOW_NARROWING_DELAY: Duration = Duration::from_secs(1);
 
 /// The part of the requests' credit that windows may hold. It leaves enough for any one connection's requests.
-pub(crate) fn credit_budget_for_receive_windows(limits: &TransportLimits) -> usize {
+pub(crate) fn window_budget(limits: &TransportLimits) -> usize {
     (limits.all_requests_credit / 2).min(limits.all_requests_credit.saturating_sub(limits.request_credit))
 }
 
@@ -195,12 +195,9 @@ mod tests {
 
     #[test]
     fn the_budget_for_receive_windows_leaves_credit_for_requests() {
-        assert_eq!(credit_budget_for_receive_windows(&TransportLimits::default()), 32 << 20);
+        assert_eq!(window_budget(&TransportLimits::default()), 32 << 20);
         assert_eq!(
-            credit_budget_for_receive_windows(&TransportLimits {
-                all_requests_credit: 5 << 20,
-                ..TransportLimits::default()
-            }),
+            window_budget(&TransportLimits { all_requests_credit: 5 << 20, ..TransportLimits::default() }),
             1 << 20
         );
     }

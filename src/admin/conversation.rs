@@ -51,7 +51,7 @@ impl AdminConnection {
     }
 
     /// Whether the server can decode the requests that version 0.3.0 added.
-    pub(crate) fn server_supports_0_3_requests(&self) -> bool {
+    pub(crate) fn server_supports_0_3(&self) -> bool {
         self.link.cluster_info().cluster != ReportedClusterId::NotReported
     }
 

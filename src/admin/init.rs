@@ -166,8 +166,8 @@ impl ClusterInitRun<'_> {
         &mut self,
         members: &[(u64, Address)],
     ) -> Result<Option<ClusterUuid>, InitError> {
-        match init_plan::next_init_step(&request_cluster_info_from_all(members, self.options).await?)? {
-            InitStep::Bootstrap(init) => match check_node_addresses_for_init(&init, self.options).await? {
+        match init_plan::next_init_step(&request_cluster_infos(members, self.options).await?)? {
+            InitStep::Bootstrap(init) => match check_node_addresses(&init, self.options).await? {
                 Some(why) => self.waits_for = why,
                 None => self.bootstrap(init).await?,
             },
@@ -209,7 +209,7 @@ impl ClusterInitRun<'_> {
 }
 
 /// Asks all nodes at once which cluster they belong to.
-async fn request_cluster_info_from_all(
+async fn request_cluster_infos(
     members: &[(u64, Address)],
     options: &ConnectOptions,
 ) -> Result<BTreeMap<u64, InspectedNode>, InitError> {
@@ -238,7 +238,7 @@ async fn request_cluster_info_from_all(
 }
 
 /// Dials the addresses on the nodes' command lines. Returns what to wait for, if anything.
-async fn check_node_addresses_for_init(
+async fn check_node_addresses(
     init: &ClusterInitRequest,
     options: &ConnectOptions,
 ) -> Result<Option<String>, InitError> {

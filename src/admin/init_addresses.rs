@@ -37,7 +37,7 @@ pub fn check_reported_addresses(
         let Some(addresses) = reported.get(&member.incarnation.id.0) else { continue };
         waits_for = waits_for.or(check_advertised_address(init, member, addresses, found)?);
         for (address, other) in addresses.join.iter().filter_map(|at| Some((at, found.get(at)?))) {
-            waits_for = waits_for.or(check_unlisted_node_allows_init(init, address, other)?);
+            waits_for = waits_for.or(check_unlisted_node(init, address, other)?);
         }
     }
     Ok(waits_for)
@@ -69,7 +69,7 @@ fn check_advertised_address(
     Err(InitError::Refused(format!("{} with `NodeOptions::advertise`", wrong(fault))))
 }
 
-fn check_unlisted_node_allows_init(
+fn check_unlisted_node(
     init: &ClusterInitRequest,
     address: &Address,
     other: &ClusterInfo,

@@ -26,7 +26,7 @@ const BACKUP_MEMBER_STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// The cluster that a client talks to, as its leader describes it.
 #[derive(Default)]
-struct ClusterToBackUp {
+struct SourceCluster {
     /// `None`: the cluster version is 1, and the leader runs version 0.2.0 or earlier or knows no id.
     id: Option<ClusterUuid>,
     /// The index of its newest configuration.
@@ -36,7 +36,7 @@ struct ClusterToBackUp {
     leader: Option<SocketAddr>,
 }
 
-impl ClusterToBackUp {
+impl SourceCluster {
     async fn discover(clerk: &Clerk) -> Result<Self, Error> {
         let members = match clerk.members().await {
             // Version 0.1.0 cannot list the members.
@@ -44,7 +44,7 @@ impl ClusterToBackUp {
             members => members?,
         };
         let id = match members.cluster_version().has_dynamic_membership() {
-            true => Some(ClusterUuid::from_first_half_of_origin(&members.origin)),
+            true => Some(ClusterUuid::from_origin(&members.origin)),
             false => clerk.reported_cluster_id().await?,
         };
         let address = |id| members.get(id)?.address.as_ref()?.socket();
@@ -53,7 +53,7 @@ impl ClusterToBackUp {
     }
 
     /// The servers to ask, in order.
-    fn servers_in_order_to_ask(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    fn order_servers(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
         if self.id.is_some() {
             // At cluster version 1 a follower on 0.2.0 or earlier cannot report the id, and it may be the only listed server.
             let leader = self.leader.filter(|leader| !servers.contains(leader));
@@ -120,7 +120,7 @@ impl BackupMemberConnection {
 type EndpointFactory<'a> = &'a (dyn Fn(SocketAddr) -> Result<ClientEndpoint, Error> + Sync);
 
 /// Gets an image from the node of `clerk`, once that has applied all acknowledged writes.
-pub(super) async fn hold_backup_image_in_process(
+pub(super) async fn hold_local_image(
     clerk: &Clerk,
     node: LocalNodeConnection,
 ) -> Result<BackupImageHandle, Error> {
@@ -141,27 +141,25 @@ pub(super) async fn hold_backup_image_remotely(clerk: &Clerk) -> Result<BackupIm
     for name in names {
         servers.extend(tokio::net::lookup_host(name.as_str()).await.into_iter().flatten());
     }
-    Ok(hold_backup_image_in_cluster(clerk, &servers, &|_| Ok(endpoint.clone()), clerk.call_timeout())
-        .await?
-        .0)
+    Ok(hold_cluster_image(clerk, &servers, &|_| Ok(endpoint.clone()), clerk.call_timeout()).await?.0)
 }
 
 /// Gets an image with all acknowledged writes of the cluster that `clerk` talks to, and that cluster's id.
-pub(super) async fn hold_backup_image_in_cluster(
+pub(super) async fn hold_cluster_image(
     clerk: &Clerk,
     servers: &[SocketAddr],
     endpoints: EndpointFactory<'_>,
     timeout: Duration,
 ) -> Result<(BackupImageHandle, Option<ClusterUuid>), Error> {
     for _ in 0..BACKUP_MEMBER_SEARCH_ATTEMPTS_MAX {
-        let target = ClusterToBackUp::discover(clerk).await?;
+        let target = SourceCluster::discover(clerk).await?;
         let at_least = Index(clerk.read_index().await?.max(target.configured_at));
         // A read index is valid only in the cluster that returned it.
-        if ClusterToBackUp::discover(clerk).await?.id != target.id {
+        if SourceCluster::discover(clerk).await?.id != target.id {
             continue;
         }
-        match hold_backup_image_on_first_member(&target, servers, endpoints, timeout, at_least).await {
-            Err(_) if ClusterToBackUp::discover(clerk).await.is_ok_and(|now| now.id != target.id) => {}
+        match hold_member_image(&target, servers, endpoints, timeout, at_least).await {
+            Err(_) if SourceCluster::discover(clerk).await.is_ok_and(|now| now.id != target.id) => {}
             held => return Ok((held?, target.id)),
         }
     }
@@ -202,17 +200,15 @@ async fn rank_servers_followers_first(
 }
 
 /// Gets an image from the first member of `target` that provides one.
-async fn hold_backup_image_on_first_member(
-    target: &ClusterToBackUp,
+async fn hold_member_image(
+    target: &SourceCluster,
     servers: &[SocketAddr],
     endpoints: EndpointFactory<'_>,
     timeout: Duration,
     at_least: Index,
 ) -> Result<BackupImageHandle, Error> {
     let mut failed = Error::NoAnswer { deadline: timeout };
-    for server in
-        target.servers_in_order_to_ask(rank_servers_followers_first(servers, endpoints, timeout).await?)
-    {
+    for server in target.order_servers(rank_servers_followers_first(servers, endpoints, timeout).await?) {
         let begin = || async move { AdminConnection::connect(server, endpoints(server)?, timeout).await };
         let foreign = || Error::Protocol(format!("{server} does not report the id of this cluster"));
         let held = async {
@@ -294,7 +290,7 @@ mod tests {
         let options = ConnectOptions::default();
         let clerk = Clerk::connect(&servers[..1], &options).unwrap().with_deadline(timeout);
         let endpoint = |server: SocketAddr| Ok(options.new_endpoint(&[server.into()])?);
-        let (held, id) = hold_backup_image_in_cluster(&clerk, &servers, &endpoint, timeout).await.unwrap();
+        let (held, id) = hold_cluster_image(&clerk, &servers, &endpoint, timeout).await.unwrap();
         let expected = crate::admin::cluster_info(servers[0], &options, timeout).await.unwrap().cluster_id;
         assert!(expected.is_some());
         assert_eq!((id, cluster_id_in(&held.configuration)), (expected, expected));
@@ -320,7 +316,7 @@ mod tests {
             .unwrap()
         };
         let (known, unknown) =
-            (ClusterToBackUp { id: Some(ours), ..ClusterToBackUp::default() }, ClusterToBackUp::default());
+            (SourceCluster { id: Some(ours), ..SourceCluster::default() }, SourceCluster::default());
         assert!(
             known.is_origin_of_snapshot(&configuration(ours), None)
                 && !known.is_origin_of_snapshot(&configuration(theirs), None)
@@ -339,14 +335,14 @@ mod tests {
     #[test]
     fn without_a_cluster_id_a_backup_asks_only_servers_listed_as_members() {
         let [leader, follower, stranger] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let target = ClusterToBackUp {
+        let target = SourceCluster {
             members: vec![leader, follower],
             leader: Some(leader),
-            ..ClusterToBackUp::default()
+            ..SourceCluster::default()
         };
-        assert_eq!(target.servers_in_order_to_ask(vec![stranger, follower]), [follower]);
-        assert_eq!(target.servers_in_order_to_ask(vec![stranger]), [stranger], "a forwarded port");
-        let target = ClusterToBackUp { id: Some(ClusterUuid::from_bytes([1; 16])), ..target };
-        assert_eq!(target.servers_in_order_to_ask(vec![stranger, follower]), [stranger, follower, leader]);
+        assert_eq!(target.order_servers(vec![stranger, follower]), [follower]);
+        assert_eq!(target.order_servers(vec![stranger]), [stranger], "a forwarded port");
+        let target = SourceCluster { id: Some(ClusterUuid::from_bytes([1; 16])), ..target };
+        assert_eq!(target.order_servers(vec![stranger, follower]), [stranger, follower, leader]);
     }
 }

@@ -22,8 +22,8 @@ use raftmap_storage::os::{OsFs, UnnamedFileFs};
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileWriter, file_name};
 
 use self::image::{
-    BackupImageHandle, hold_backup_image_in_cluster, hold_backup_image_in_process,
-    hold_backup_image_remotely, request_retrying_while_busy, unexpected_response,
+    BackupImageHandle, hold_backup_image_remotely, hold_cluster_image, hold_local_image,
+    request_retrying_while_busy, unexpected_response,
 };
 use self::partial::PartialBackup;
 #[doc(hidden)]
@@ -32,7 +32,7 @@ pub use self::read::{Contents, check, check_with_progress};
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectOptions};
 use crate::kv::SnapshotDecodeError;
-use crate::progress::BackupOrRestoreProgressReporter;
+use crate::progress::ProgressReporter;
 pub use crate::progress::{Progress, Step};
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::source::{OpenSourceError, SourceError};
@@ -149,7 +149,7 @@ pub async fn create(
     file: &Path,
     progress: impl FnMut(u64),
 ) -> Result<Backup, BackupError> {
-    create_from_servers(servers, options, timeout, file, progress, BackupOrRestoreProgressReporter::default())
+    create_from_servers(servers, options, timeout, file, progress, ProgressReporter::default())
         .await
         .map(|(backup, _)| backup)
 }
@@ -163,15 +163,8 @@ pub async fn create_with_id(
     file: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
-    create_from_servers(
-        servers,
-        options,
-        timeout,
-        file,
-        drop,
-        BackupOrRestoreProgressReporter::from_callback(progress),
-    )
-    .await
+    create_from_servers(servers, options, timeout, file, drop, ProgressReporter::from_callback(progress))
+        .await
 }
 
 async fn create_from_servers(
@@ -180,7 +173,7 @@ async fn create_from_servers(
     timeout: Duration,
     file: &Path,
     received: impl FnMut(u64),
-    progress: BackupOrRestoreProgressReporter,
+    progress: ProgressReporter,
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
     let output = PartialBackup::begin(file).await?;
     let (held, cluster_id) = hold_image_on_servers(servers, options, timeout).await?;
@@ -196,7 +189,7 @@ pub async fn create_unnamed(
     dir: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<(VerifiedBackup, Option<ClusterUuid>), BackupError> {
-    let progress = BackupOrRestoreProgressReporter::from_callback(progress);
+    let progress = ProgressReporter::from_callback(progress);
     let (held, cluster_id) = hold_image_on_servers(servers, options, timeout).await?;
     Ok((download_unnamed(held, dir, timeout, progress).await?, cluster_id))
 }
@@ -208,7 +201,7 @@ async fn hold_image_on_servers(
 ) -> Result<(BackupImageHandle, Option<ClusterUuid>), Error> {
     let clerk = Clerk::connect(servers, options)?.with_deadline(timeout);
     let endpoint = |server: SocketAddr| Ok(options.new_endpoint(&[server.into()])?);
-    hold_backup_image_in_cluster(&clerk, servers, &endpoint, timeout).await
+    hold_cluster_image(&clerk, servers, &endpoint, timeout).await
 }
 
 impl Clerk {
@@ -236,7 +229,7 @@ impl Clerk {
     /// # Errors
     /// See [`BackupError`].
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Backup, BackupError> {
-        self.create_backup_boxed(file.as_ref().into(), BackupOrRestoreProgressReporter::default()).await
+        self.create_backup_boxed(file.as_ref().into(), ProgressReporter::default()).await
     }
 
     /// As [`backup`](Self::backup), and calls `progress` often, from any thread.
@@ -248,11 +241,7 @@ impl Clerk {
         file: impl AsRef<Path>,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Backup, BackupError> {
-        self.create_backup_boxed(
-            file.as_ref().into(),
-            BackupOrRestoreProgressReporter::from_callback(progress),
-        )
-        .await
+        self.create_backup_boxed(file.as_ref().into(), ProgressReporter::from_callback(progress)).await
     }
 
     /// Boxed, so that it is compiled in this crate.
@@ -260,7 +249,7 @@ impl Clerk {
     fn create_backup_boxed(
         &self,
         file: PathBuf,
-        progress: BackupOrRestoreProgressReporter,
+        progress: ProgressReporter,
     ) -> Pin<Box<dyn Future<Output = Result<Backup, BackupError>> + Send + '_>> {
         Box::pin(async move {
             self.check_usable()?;
@@ -286,7 +275,7 @@ impl Clerk {
             self.read_index().await?;
         }
         match self.connect_to_local_node() {
-            Some(node) => hold_backup_image_in_process(self, node).await,
+            Some(node) => hold_local_image(self, node).await,
             None => hold_backup_image_remotely(self).await,
         }
     }
@@ -298,7 +287,7 @@ impl Clerk {
         dir: &Path,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<VerifiedBackup, BackupError> {
-        let progress = BackupOrRestoreProgressReporter::from_callback(progress);
+        let progress = ProgressReporter::from_callback(progress);
         download_unnamed(self.hold_backup_image().await?, dir, self.call_timeout(), progress).await
     }
 }
@@ -307,7 +296,7 @@ async fn download_unnamed(
     held: BackupImageHandle,
     dir: &Path,
     timeout: Duration,
-    progress: BackupOrRestoreProgressReporter,
+    progress: ProgressReporter,
 ) -> Result<VerifiedBackup, BackupError> {
     let writer = download_image(held, UnnamedFileFs, dir, timeout, drop, &progress).await?;
     let dir = dir.to_owned();
@@ -321,7 +310,7 @@ async fn download_to_file(
     output: PartialBackup,
     timeout: Duration,
     received: impl FnMut(u64),
-    progress: BackupOrRestoreProgressReporter,
+    progress: ProgressReporter,
 ) -> Result<Backup, BackupError> {
     let writer = download_image(held, OsFs, &output.folder, timeout, received, &progress).await?;
     let id = run_blocking_io(move || writer.publish()).await??;
@@ -339,7 +328,7 @@ async fn download_image<F: Fs>(
     dir: &Path,
     timeout: Duration,
     mut received: impl FnMut(u64),
-    progress: &BackupOrRestoreProgressReporter,
+    progress: &ProgressReporter,
 ) -> Result<SnapshotFileWriter<F>, BackupError> {
     let mut writer = SnapshotFileWriter::with_roster(fs, dir, header, &configuration)?;
     let (mut offset, mut last) = (0, false);

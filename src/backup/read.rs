@@ -9,7 +9,7 @@ use raftmap_storage::table::TableRecord;
 use super::image::cluster_id_in;
 use super::{Backup, BackupError};
 use crate::kv::{Page, Scan, SnapshotDecodeError, SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
-use crate::progress::{BackupOrRestoreProgressReporter, Progress, Step};
+use crate::progress::{Progress, ProgressReporter, Step};
 use crate::source;
 
 /// Verifies a whole backup, and returns its summary. It may be gzipped or a pipe, and then passes through an unnamed file in the
@@ -18,7 +18,7 @@ use crate::source;
 /// # Errors
 /// See [`BackupError`].
 pub fn check(file: &Path) -> Result<Backup, BackupError> {
-    VerifiedBackup::read(file, &BackupOrRestoreProgressReporter::default()).map(|checked| checked.summary())
+    VerifiedBackup::read(file, &ProgressReporter::default()).map(|checked| checked.summary())
 }
 
 /// As [`check`], and calls `progress` often.
@@ -50,10 +50,10 @@ impl VerifiedBackup {
         file: &Path,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Self, BackupError> {
-        Self::read(file, &BackupOrRestoreProgressReporter::from_callback(progress))
+        Self::read(file, &ProgressReporter::from_callback(progress))
     }
 
-    pub(super) fn read(file: &Path, progress: &BackupOrRestoreProgressReporter) -> Result<Self, BackupError> {
+    pub(super) fn read(file: &Path, progress: &ProgressReporter) -> Result<Self, BackupError> {
         Self::of_reader(source::open_backup(file, progress)?, file, progress)
     }
 
@@ -61,7 +61,7 @@ impl VerifiedBackup {
     pub(super) fn of_reader(
         reader: SnapshotFileReader,
         file: &Path,
-        progress: &BackupOrRestoreProgressReporter,
+        progress: &ProgressReporter,
     ) -> Result<Self, BackupError> {
         let mut restore = SnapshotDecoder::without_keeping_ttls();
         let mut has_read = progress.byte_counter(Step::Reading, reader.content_len());
@@ -101,12 +101,12 @@ impl VerifiedBackup {
         &self,
         visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
-        self.visit_pairs(&BackupOrRestoreProgressReporter::default(), visit)
+        self.visit_pairs(&ProgressReporter::default(), visit)
     }
 
     fn visit_pairs<E>(
         &self,
-        progress: &BackupOrRestoreProgressReporter,
+        progress: &ProgressReporter,
         visit: impl FnMut(TableRecord<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
         let has_read = progress.byte_counter(Step::Reading, self.reader.content_len());
@@ -137,7 +137,7 @@ impl Contents {
     /// # Errors
     /// See [`BackupError`].
     pub fn open(file: &Path) -> Result<Self, BackupError> {
-        let reader = source::open_backup(file, &BackupOrRestoreProgressReporter::default())?;
+        let reader = source::open_backup(file, &ProgressReporter::default())?;
         let mut restore = SnapshotDecoder::new();
         for chunk in reader.content() {
             restore.feed(&chunk?).map_err(backup_content_error(file))?;

@@ -17,7 +17,7 @@ thread_local! {
 pub(super) struct TokioExecutor(Option<tokio::runtime::Runtime>);
 
 impl TokioExecutor {
-    /// Starts the thread. Needs tokio's context: see [`with_live_tokio_thread_local`].
+    /// Starts the thread. Needs tokio's context: see [`with_tokio_context`].
     pub(super) fn start() -> io::Result<Self> {
         let mut builder = Builder::new_multi_thread();
         builder
@@ -38,7 +38,7 @@ impl TokioExecutor {
     /// refilled while it blocks, so it must not apply.
     pub(super) fn block_on_reentrant<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
         let wait = || pollster::block_on(tokio::task::unconstrained(future));
-        let Some(runtime) = self.0.as_ref().filter(|_| is_tokio_thread_local_alive()) else { return wait() };
+        let Some(runtime) = self.0.as_ref().filter(|_| has_tokio_context()) else { return wait() };
         let _context = runtime.enter();
         // The client's only thread must first hand its tasks and timers to another.
         if IS_CLIENT_THREAD.get() { tokio::task::block_in_place(wait) } else { wait() }
@@ -53,19 +53,19 @@ impl Drop for TokioExecutor {
 }
 
 /// False at the end of a thread, once tokio's thread-local context is destroyed. Its timers and `spawn` then panic.
-fn is_tokio_thread_local_alive() -> bool {
+fn has_tokio_context() -> bool {
     !Handle::try_current().is_err_and(|error| error.is_thread_local_destroyed())
 }
 
 /// Runs `work` where tokio has its context: on this thread, or on a new one if this one is ending.
-pub(super) fn with_live_tokio_thread_local<T: Send>(work: impl FnOnce() -> T + Send) -> T {
+pub(super) fn with_tokio_context<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     let (mut work, mut result) = (Some(work), None);
-    run_on_new_thread_if_this_one_is_exiting(&mut || result = work.take().map(|work| work()));
+    run_on_live_thread(&mut || result = work.take().map(|work| work()));
     result.unwrap_or_else(|| unreachable!("the work has run"))
 }
 
-fn run_on_new_thread_if_this_one_is_exiting(work: &mut (dyn FnMut() + Send)) {
-    let has_run_elsewhere = !is_tokio_thread_local_alive()
+fn run_on_live_thread(work: &mut (dyn FnMut() + Send)) {
+    let has_run_elsewhere = !has_tokio_context()
         && std::thread::scope(|scope| {
             std::thread::Builder::new().name("raftmap-exit".into()).spawn_scoped(scope, &mut *work).is_ok()
         });

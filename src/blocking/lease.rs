@@ -148,7 +148,7 @@ impl Lock {
 impl Drop for Lock {
     fn drop(&mut self) {
         let _expires_otherwise =
-            self.runtime.wait_with_timeout(DEFAULT_DEADLINE, self.inner.release_unless_released_or_gone());
+            self.runtime.wait_with_timeout(DEFAULT_DEADLINE, self.inner.release_if_held());
     }
 }
 

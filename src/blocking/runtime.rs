@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_core::Stream;
 use tokio::sync::OnceCell;
 
-use super::executor::{TokioExecutor, with_live_tokio_thread_local};
+use super::executor::{TokioExecutor, with_tokio_context};
 use crate::clerk::connection::inline;
 use crate::clerk::fork::ForkGuarded;
 use crate::cluster::{Fault, Monitor, StopReason};
@@ -18,14 +18,14 @@ use crate::settings::DEFAULT_DEADLINE;
 use crate::{Clerk, Error, Node, Result};
 
 /// How long a close waits for a cluster to answer the last writes and to close the session.
-const WRITE_DRAIN_AND_SESSION_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+const CLUSTER_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Shared by all handles of one map.
 #[derive(Clone, Debug)]
 pub(super) struct BlockingRuntime {
     inner: ForkGuarded<Arc<BlockingRuntimeInner>>,
     /// `None` in a handle that does not keep the map open.
-    _open: Option<Arc<CloseMapOnDrop>>,
+    _open: Option<Arc<OpenGuard>>,
 }
 
 #[derive(Debug)]
@@ -52,7 +52,7 @@ impl UnwindSafe for BlockingRuntimeInner {}
 impl RefUnwindSafe for BlockingRuntimeInner {}
 
 #[derive(Debug)]
-struct CloseMapOnDrop(BlockingRuntime);
+struct OpenGuard(BlockingRuntime);
 
 /// The blocking form of the async type `T`.
 pub(super) trait BlockingWrapper<T> {
@@ -71,7 +71,7 @@ impl BlockingRuntime {
     pub(super) fn start<E: Send>(
         open: Pin<&mut (dyn Future<Output = Result<OpenedMap, E>> + Send)>,
     ) -> io::Result<Result<Self, E>> {
-        with_live_tokio_thread_local(|| {
+        with_tokio_context(|| {
             let executor = Arc::new(TokioExecutor::start()?);
             Ok(executor
                 .block_on_reentrant(open)
@@ -89,7 +89,7 @@ impl BlockingRuntime {
             spare: OnceLock::new(),
         }));
         let observer = Self { inner: inner.clone(), _open: None };
-        Self { inner, _open: Some(Arc::new(CloseMapOnDrop(observer))) }
+        Self { inner, _open: Some(Arc::new(OpenGuard(observer))) }
     }
 
     /// The client as it was made, without a prefix.
@@ -131,7 +131,7 @@ impl BlockingRuntime {
     #[inline]
     pub(super) fn wait_may_run_replica<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(tokio::task::unconstrained(future));
-        inline::run_marked_as_blocking_caller(|| {
+        inline::run_as_blocking_caller(|| {
             match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
                 Poll::Ready(result) => result,
                 Poll::Pending => self.inner.wait(future),
@@ -140,11 +140,8 @@ impl BlockingRuntime {
     }
 
     /// As [`wait_with_timers`](Self::wait_with_timers), for a call of the map: this thread may run the replica.
-    pub(super) fn wait_with_timers_may_run_replica<T: Send>(
-        &self,
-        future: impl Future<Output = T> + Send,
-    ) -> T {
-        inline::run_marked_as_blocking_caller(|| self.wait_with_timers(future))
+    pub(super) fn call_with_timers<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
+        inline::run_as_blocking_caller(|| self.wait_with_timers(future))
     }
 
     /// Waits for a future that uses no timer and spawns no task.
@@ -154,7 +151,7 @@ impl BlockingRuntime {
 
     /// Waits for any future of this crate, also in the destructor of a thread-local.
     pub(super) fn wait_with_timers<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
-        with_live_tokio_thread_local(|| self.wait_without_timers(future))
+        with_tokio_context(|| self.wait_without_timers(future))
     }
 
     /// As [`wait_with_timers`](Self::wait_with_timers). `None`: the timeout passed first.
@@ -169,7 +166,7 @@ impl BlockingRuntime {
     /// Waits for a future of the application, which needs a running thread even if the map is closed.
     pub(super) fn block_on_application_future<T>(&self, future: impl Future<Output = T>) -> T {
         let start = || {
-            with_live_tokio_thread_local(TokioExecutor::start)
+            with_tokio_context(TokioExecutor::start)
                 .unwrap_or_else(|_| TokioExecutor::threadless_for_failing_calls())
         };
         match self.inner.executor() {
@@ -212,12 +209,12 @@ impl BlockingRuntimeInner {
         let Some((node, _executor)) = running else { return Ok(()) };
         let stopped = match (stop, node) {
             (NodeStopMode::Gracefully, node) => {
-                node.iter().for_each(|node| node.let_reopens_wait_for_directory());
+                node.iter().for_each(|node| node.mark_stopping());
                 self.clerk
                     .close_gracefully(if self.clerk.is_private() {
                         DEFAULT_DEADLINE
                     } else {
-                        WRITE_DRAIN_AND_SESSION_CLOSE_TIMEOUT
+                        CLUSTER_CLOSE_TIMEOUT
                     })
                     .await;
                 if let Some(node) = node { node.stop().await } else { Ok(()) }
@@ -234,7 +231,7 @@ impl BlockingRuntimeInner {
     }
 }
 
-impl Drop for CloseMapOnDrop {
+impl Drop for OpenGuard {
     fn drop(&mut self) {
         let _logged_already = self.0.close(NodeStopMode::Gracefully);
     }

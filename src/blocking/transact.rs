@@ -74,10 +74,7 @@ impl BlockingRuntime {
         mut body: impl FnMut(crate::Attempt) -> Result<T, E>,
     ) -> Result<T, E> {
         let mut last = None;
-        match (
-            self.run_transact_body_on_this_thread(clerk, &mut |attempt| last.insert(body(attempt)).is_ok()),
-            last,
-        ) {
+        match (self.run_body_here(clerk, &mut |attempt| last.insert(body(attempt)).is_ok()), last) {
             (Err(TransactFailure::Call(error)), _) => Err(error.into()),
             (Ok(()) | Err(TransactFailure::Body), last) => {
                 last.unwrap_or_else(|| unreachable!("the body has run"))
@@ -86,7 +83,7 @@ impl BlockingRuntime {
     }
 
     /// Polls the async call until it wants `body` to run, runs that, and polls on.
-    fn run_transact_body_on_this_thread(
+    fn run_body_here(
         &self,
         clerk: &Clerk,
         body: &mut dyn FnMut(crate::Attempt) -> bool,
@@ -114,7 +111,7 @@ impl BlockingRuntime {
                         Poll::Pending
                     }
                 });
-            let Some(attempt) = self.wait_with_timers_may_run_replica(step)? else { return Ok(()) };
+            let Some(attempt) = self.call_with_timers(step)? else { return Ok(()) };
             swap(TransactThreadMessage::Ran { is_ok: body(attempt) });
         }
     }

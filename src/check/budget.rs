@@ -8,21 +8,21 @@ const CHECKS_PER_UNDECIDED_CHECK_MIN: u64 = 1_000;
 
 /// Checks of one kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TotalAndUndecidedChecks {
+pub struct CheckTally {
     /// The total number of checks.
     pub checks: u64,
     /// Checks that ran out of budget, so that their result is unknown.
     pub unknown: u64,
 }
 
-impl TotalAndUndecidedChecks {
+impl CheckTally {
     /// Whether more than one in a thousand is unknown.
     pub fn has_too_many_undecided(&self) -> bool {
         self.unknown.saturating_mul(CHECKS_PER_UNDECIDED_CHECK_MIN) > self.checks
     }
 }
 
-impl AddAssign for TotalAndUndecidedChecks {
+impl AddAssign for CheckTally {
     fn add_assign(&mut self, more: Self) {
         self.checks += more.checks;
         self.unknown += more.unknown;
@@ -35,9 +35,9 @@ pub struct LinearizabilityCheckCounts {
     /// Keys checked by the order that their values show; this check always finishes.
     pub ordered: u64,
     /// Responses with a log index, checked by witness.
-    pub answers: TotalAndUndecidedChecks,
+    pub answers: CheckTally,
     /// Windows of time, by search.
-    pub windows: TotalAndUndecidedChecks,
+    pub windows: CheckTally,
 }
 
 impl LinearizabilityCheckCounts {

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::content::{PrefixFingerprints, ValueFingerprint};
 use super::history::{
-    FinalReadOfKey, HistoryOperationReply, HistoryOperationRequest, Operation, OperationHistory,
+    FinalRead, HistoryOperationReply, HistoryOperationRequest, Operation, OperationHistory,
 };
 
 /// The operations of one key.
@@ -14,7 +14,7 @@ pub(super) struct KeyHistory<'a> {
     /// In the order of the history.
     pub(super) operations: Vec<&'a Operation>,
     /// Its last get.
-    pub(super) last: Option<(&'a Operation, &'a FinalReadOfKey)>,
+    pub(super) last: Option<(&'a Operation, &'a FinalRead)>,
 }
 
 /// All keys with their operations.
@@ -50,7 +50,7 @@ impl KeyHistory<'_> {
     }
 
     /// The values that the key can have had, if it is a log.
-    pub(super) fn possible_values_if_append_only(&self) -> Option<PossibleAppendOnlyValues> {
+    pub(super) fn appended_values(&self) -> Option<AppendedValues> {
         if !self.is_append_only() {
             return None;
         }
@@ -65,17 +65,17 @@ impl KeyHistory<'_> {
             | None => None,
         });
         let prefixes = self.last.map(|(_, last)| PrefixFingerprints::of(&last.value));
-        Some(PossibleAppendOnlyValues { seen: seen.collect(), prefixes })
+        Some(AppendedValues { seen: seen.collect(), prefixes })
     }
 }
 
 /// The values that a log can have had. A log only grows, so it has at most one value of each length; reads reveal some of them.
-pub(super) struct PossibleAppendOnlyValues {
+pub(super) struct AppendedValues {
     seen: BTreeMap<u32, ValueFingerprint>,
     prefixes: Option<PrefixFingerprints>,
 }
 
-impl PossibleAppendOnlyValues {
+impl AppendedValues {
     /// Whether the log can have had this value.
     pub(super) fn is_possible(&self, value: ValueFingerprint) -> bool {
         let beginning = self.prefixes.as_ref().and_then(|prefixes| prefixes.prefix(value.length()));

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::by_key::PossibleAppendOnlyValues;
+use super::by_key::AppendedValues;
 use super::history::{HistoryOperationReply, HistoryOperationRequest, Operation};
 use super::model::{ModelKeyState, ModelKeyVersion};
 
@@ -41,13 +41,13 @@ type ReachableStates = BTreeMap<(u64, ModelKeyState), Vec<u64>>;
 pub(super) struct LinearizationFrontier<'a> {
     configurations: ReachableStates,
     /// For an append-only key: the values that it can have had.
-    possible_values: Option<&'a PossibleAppendOnlyValues>,
+    possible_values: Option<&'a AppendedValues>,
     steps_left: u64,
 }
 
 impl<'a> LinearizationFrontier<'a> {
     /// A frontier with `state` as its only state.
-    pub(super) fn new(state: ModelKeyState, possible_values: Option<&'a PossibleAppendOnlyValues>) -> Self {
+    pub(super) fn new(state: ModelKeyState, possible_values: Option<&'a AppendedValues>) -> Self {
         Self { configurations: Self::single_state(state), possible_values, steps_left: SEARCH_STEPS_MAX }
     }
 
@@ -67,7 +67,7 @@ impl<'a> LinearizationFrontier<'a> {
     }
 
     /// Returns the indeterminate operations among `bits` that are applied in every state, and stops tracking them.
-    pub(super) fn retire_applied_in_all_states(&mut self, bits: u64) -> u64 {
+    pub(super) fn retire_applied(&mut self, bits: u64) -> u64 {
         let done = self.configurations.values().flatten().fold(bits, |done, unknown| done & unknown);
         for unknown in self.configurations.values_mut().flatten() {
             *unknown &= !done;
@@ -86,7 +86,7 @@ impl<'a> LinearizationFrontier<'a> {
             others,
             alone: others.iter().all(|other| other.operation.reply().is_none()),
             possible_values: self.possible_values,
-            longest: value_length_bound_at_response(&target.operation),
+            longest: value_length_bound(&target.operation),
             seen: BTreeMap::new(),
             queue: VecDeque::new(),
             result: BTreeMap::new(),
@@ -100,7 +100,7 @@ impl<'a> LinearizationFrontier<'a> {
                 }
             }
         }
-        if !search.run_to_end_within_budget(&mut self.steps_left) {
+        if !search.run_within_budget(&mut self.steps_left) {
             return ResponseCheck::OutOfBudget;
         }
         if search.result.is_empty() {
@@ -121,7 +121,7 @@ struct LinearizationSearch<'a> {
     others: &'a [PendingOperation],
     /// All other pending operations are indeterminate.
     alone: bool,
-    possible_values: Option<&'a PossibleAppendOnlyValues>,
+    possible_values: Option<&'a AppendedValues>,
     /// A longer append-only value cannot lead to the value that the target read.
     longest: u32,
     seen: ReachableStates,
@@ -131,7 +131,7 @@ struct LinearizationSearch<'a> {
 
 impl LinearizationSearch<'_> {
     /// `false`: out of budget.
-    fn run_to_end_within_budget(&mut self, steps_left: &mut u64) -> bool {
+    fn run_within_budget(&mut self, steps_left: &mut u64) -> bool {
         while let Some(((known, state), unknown)) = self.queue.pop_front() {
             let Some(left) = steps_left.checked_sub(1 + self.others.len() as u64) else { return false };
             *steps_left = left;
@@ -191,7 +191,7 @@ impl LinearizationSearch<'_> {
 }
 
 /// The maximum length of an append-only value at the time of this response.
-fn value_length_bound_at_response(target: &Operation) -> u32 {
+fn value_length_bound(target: &Operation) -> u32 {
     match target.reply() {
         Some(HistoryOperationReply::Found { value, .. }) => value.length(),
         Some(HistoryOperationReply::Absent) => 0,

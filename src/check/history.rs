@@ -159,7 +159,7 @@ impl fmt::Display for Operation {
 
 /// The last get of a key with the full value, which shows the order of all appends in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FinalReadOfKey {
+pub struct FinalRead {
     /// The position of that get in the history.
     pub position: usize,
     /// Empty where the key is absent.
@@ -172,7 +172,7 @@ pub struct OperationHistory {
     names: Vec<Arc<[u8]>>,
     ids: BTreeMap<Arc<[u8]>, KeyId>,
     operations: Vec<Operation>,
-    last: BTreeMap<KeyId, FinalReadOfKey>,
+    last: BTreeMap<KeyId, FinalRead>,
 }
 
 impl OperationHistory {
@@ -228,12 +228,12 @@ impl OperationHistory {
     /// Marks the get at `position` as the last of its key. `value` is what it read, empty if the key was absent.
     pub fn set_final_read(&mut self, position: usize, value: Vec<u8>) {
         if let Some(operation) = self.operations.get(position) {
-            self.last.insert(operation.key, FinalReadOfKey { position, value });
+            self.last.insert(operation.key, FinalRead { position, value });
         }
     }
 
     /// The last get of a key, where there was one.
-    pub fn final_read(&self, key: KeyId) -> Option<&FinalReadOfKey> {
+    pub fn final_read(&self, key: KeyId) -> Option<&FinalRead> {
         self.last.get(&key)
     }
 
@@ -245,7 +245,7 @@ impl OperationHistory {
         self.operations.extend(
             other.operations.into_iter().map(|operation| Operation { key: here(operation.key), ..operation }),
         );
-        let shifted = |last: FinalReadOfKey| FinalReadOfKey { position: last.position + behind, ..last };
+        let shifted = |last: FinalRead| FinalRead { position: last.position + behind, ..last };
         self.last.extend(other.last.into_iter().map(|(key, last)| (here(key), shifted(last))));
     }
 }
@@ -277,7 +277,7 @@ mod tests {
         other.set_final_read(position, b"x".to_vec());
         one.extend(other);
         assert_eq!(one.operations().iter().map(|found| found.key).collect::<Vec<_>>(), [a, b]);
-        assert_eq!(one.final_read(b), Some(&FinalReadOfKey { position: 1, value: b"x".to_vec() }));
+        assert_eq!(one.final_read(b), Some(&FinalRead { position: 1, value: b"x".to_vec() }));
         assert_eq!(one.final_read(a), None);
         assert_eq!((one.key_name(b), one.len(), one.keys().count()), (&b"b"[..], 2, 2));
         assert_eq!(one.key_name(KeyId(9)), b"");

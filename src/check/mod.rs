@@ -21,11 +21,11 @@ mod tests;
 mod verdict;
 mod witness;
 
-pub use self::budget::{LinearizabilityCheckCounts, TotalAndUndecidedChecks};
+pub use self::budget::{CheckTally, LinearizabilityCheckCounts};
 pub use self::content::ValueFingerprint;
 pub use self::findings::{ViolationKind, Violations};
 pub use self::history::{
-    FinalReadOfKey, HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, KeyId,
-    Operation, OperationHistory,
+    FinalRead, HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, KeyId, Operation,
+    OperationHistory,
 };
 pub use self::verdict::{LinearizabilityVerdict, run_linearizability_checkers};

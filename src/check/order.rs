@@ -6,7 +6,7 @@
 //! | a register: never appended to | the versions                                       |
 //!
 //! Either order gives an operation a *place*. An operation invoked after another had returned must not have an earlier place: see
-//! [`RealTimeOrderLowerBound`]. A key with both appends and puts, or with one token in two writes, shows no order and is left to the
+//! [`RealTimeFloor`]. A key with both appends and puts, or with one token in two writes, shows no order and is left to the
 //! other checkers.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,13 +15,10 @@ use super::by_key::KeyHistory;
 use super::content::{PrefixFingerprints, ValueFingerprint};
 use super::findings::{ViolationKind, Violations};
 use super::history::{HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, Operation};
-use super::real_time::RealTimeOrderLowerBound;
+use super::real_time::RealTimeFloor;
 
 /// Checks one key; `false` where it shows no order.
-pub(super) fn check_key_order_by_unique_values(
-    key_history: &KeyHistory<'_>,
-    findings: &mut Violations,
-) -> bool {
+pub(super) fn check_key_order(key_history: &KeyHistory<'_>, findings: &mut Violations) -> bool {
     let writes = || key_history.operations.iter().filter(|operation| operation.is_write());
     let tokens: BTreeMap<ValueFingerprint, &Operation> =
         writes().filter_map(|write| Some((write.value_to_write()?, *write))).collect();
@@ -32,7 +29,7 @@ pub(super) fn check_key_order_by_unique_values(
         return false;
     }
     match has_append {
-        true => AppendOnlyKeyChecker::check(key_history, &tokens, findings),
+        true => AppendChecker::check(key_history, &tokens, findings),
         false => {
             check_register_key(key_history, &tokens, findings);
             true
@@ -41,7 +38,7 @@ pub(super) fn check_key_order_by_unique_values(
 }
 
 /// A log's last value, split into tokens.
-struct AppendOnlyKeyChecker<'a> {
+struct AppendChecker<'a> {
     key_history: &'a KeyHistory<'a>,
     last: &'a Operation,
     /// The first place of each token, counted from 1.
@@ -54,7 +51,7 @@ struct AppendOnlyKeyChecker<'a> {
     sent: Vec<u64>,
 }
 
-impl<'a> AppendOnlyKeyChecker<'a> {
+impl<'a> AppendChecker<'a> {
     fn check(
         key_history: &'a KeyHistory<'a>,
         tokens: &BTreeMap<ValueFingerprint, &'a Operation>,
@@ -72,8 +69,8 @@ impl<'a> AppendOnlyKeyChecker<'a> {
         if !log.split_into_tokens(&last.value, tokens, findings) {
             return false;
         }
-        log.check_appends_in_final_value(tokens, findings);
-        log.check_real_time_append_order(findings);
+        log.check_final_value(tokens, findings);
+        log.check_append_order(findings);
         log.check_reads(tokens, findings);
         true
     }
@@ -134,7 +131,7 @@ impl<'a> AppendOnlyKeyChecker<'a> {
     }
 
     /// Every acknowledged token is in the last value, and no refused one.
-    fn check_appends_in_final_value(
+    fn check_final_value(
         &self,
         tokens: &BTreeMap<ValueFingerprint, &'a Operation>,
         findings: &mut Violations,
@@ -161,7 +158,7 @@ impl<'a> AppendOnlyKeyChecker<'a> {
     }
 
     /// A token that was acknowledged before another one was sent has the earlier place, and versions rise with places.
-    fn check_real_time_append_order(&self, findings: &mut Violations) {
+    fn check_append_order(&self, findings: &mut Violations) {
         let (mut latest_invoked, mut highest_version) = (0, 0);
         for (position, (append, _)) in (1..).zip(&self.order) {
             if self.position_of(append) != Some(position) {
@@ -208,7 +205,7 @@ impl<'a> AppendOnlyKeyChecker<'a> {
             }
         }
         steps.extend(placed.iter().map(|(_, returned_ns, _, position)| (*returned_ns, *position)));
-        let floor = RealTimeOrderLowerBound::new(steps);
+        let floor = RealTimeFloor::new(steps);
         for (read, returned_ns, version, position) in placed {
             self.check_read(
                 read,
@@ -229,7 +226,7 @@ impl<'a> AppendOnlyKeyChecker<'a> {
         findings: &mut Violations,
     ) {
         let name = &self.key_history.name;
-        // `check_appends_in_final_value` has counted what the last get lacks.
+        // `check_final_value` has counted what the last get lacks.
         let is_last = *read == *self.last;
         if position < least && !is_last {
             findings.note(ViolationKind::StaleRead, || {
@@ -284,7 +281,7 @@ fn check_register_key(
     findings: &mut Violations,
 ) {
     let name = &key_history.name;
-    let mut versions = VersionsOfWrittenValues::default();
+    let mut versions = WrittenVersions::default();
     let mut steps = Vec::new();
     for operation in &key_history.operations {
         let HistoryOperationOutcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
@@ -294,7 +291,7 @@ fn check_register_key(
             versions.record_version(name, token, operation, version, findings);
         }
     }
-    let floor = RealTimeOrderLowerBound::new(steps);
+    let floor = RealTimeFloor::new(steps);
     let removed =
         key_history.operations.iter().any(|operation| operation.call == HistoryOperationRequest::Delete);
     for operation in &key_history.operations {
@@ -342,7 +339,7 @@ fn check_read_value(
     name: &str,
     tokens: &BTreeMap<ValueFingerprint, &Operation>,
     read: &ObservedRead,
-    versions: &mut VersionsOfWrittenValues,
+    versions: &mut WrittenVersions,
     findings: &mut Violations,
 ) {
     match tokens.get(&read.value) {
@@ -361,13 +358,13 @@ fn check_read_value(
 
 /// A token is put once, so it has one version, and a version has one token.
 #[derive(Default)]
-struct VersionsOfWrittenValues {
+struct WrittenVersions {
     of: BTreeMap<ValueFingerprint, u64>,
     owner: BTreeMap<u64, ValueFingerprint>,
     reported: BTreeSet<ValueFingerprint>,
 }
 
-impl VersionsOfWrittenValues {
+impl WrittenVersions {
     fn record_version(
         &mut self,
         name: &str,

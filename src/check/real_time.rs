@@ -1,12 +1,12 @@
 //! The real-time constraint on the order of operations.
 
 /// The lowest place in the order that an operation may have: the highest among operations that returned before its invocation.
-pub(super) struct RealTimeOrderLowerBound {
+pub(super) struct RealTimeFloor {
     /// (return time, highest place so far), sorted by time.
     steps: Vec<(u64, u64)>,
 }
 
-impl RealTimeOrderLowerBound {
+impl RealTimeFloor {
     /// From (returned, place) of operations, in any order.
     pub(super) fn new(mut steps: Vec<(u64, u64)>) -> Self {
         steps.sort_unstable();
@@ -31,7 +31,7 @@ mod tests {
 
     #[test]
     fn the_real_time_floor_is_the_highest_position_that_had_returned() {
-        let floor = RealTimeOrderLowerBound::new(vec![(20, 3), (10, 5), (30, 7)]);
+        let floor = RealTimeFloor::new(vec![(20, 3), (10, 5), (30, 7)]);
         let at: Vec<u64> =
             [0, 10, 11, 20, 21, 30, 31].into_iter().map(|invoked| floor.for_invocation_at(invoked)).collect();
         assert_eq!(

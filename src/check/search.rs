@@ -5,8 +5,8 @@
 //! This checker does not trust log indexes, and assumes only that versions increase. It is meant for few concurrent clients per
 //! key: eight clients with occasional indeterminate writes stay within the budget.
 
-use super::budget::TotalAndUndecidedChecks;
-use super::by_key::{KeyHistory, PossibleAppendOnlyValues};
+use super::budget::CheckTally;
+use super::by_key::{AppendedValues, KeyHistory};
 use super::findings::{ViolationKind, Violations};
 use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
 use super::history::{HistoryOperationOutcome, HistoryOperationRequest, Operation};
@@ -22,9 +22,9 @@ const DESCRIBED_OPERATIONS_MAX: usize = 10;
 /// Checks one key, up to the first response that no order explains.
 pub(super) fn search_for_linearization(
     key_history: &KeyHistory<'_>,
-    possible_values: Option<&PossibleAppendOnlyValues>,
+    possible_values: Option<&AppendedValues>,
     findings: &mut Violations,
-) -> TotalAndUndecidedChecks {
+) -> CheckTally {
     let mut search = KeyLinearizabilityChecker {
         key_history,
         frontier: LinearizationFrontier::new(ModelKeyState::INITIAL, possible_values),
@@ -33,7 +33,7 @@ pub(super) fn search_for_linearization(
         is_out_of_budget: false,
         has_too_many_pending: false,
         responses: 0,
-        windows: TotalAndUndecidedChecks::default(),
+        windows: CheckTally::default(),
     };
     for (_, is_end, operation) in invocations_and_returns(key_history) {
         match is_end {
@@ -76,7 +76,7 @@ struct KeyLinearizabilityChecker<'a> {
     has_too_many_pending: bool,
     /// Responses so far in this window.
     responses: u64,
-    windows: TotalAndUndecidedChecks,
+    windows: CheckTally,
 }
 
 impl KeyLinearizabilityChecker<'_> {
@@ -117,8 +117,7 @@ impl KeyLinearizabilityChecker<'_> {
 
     fn retire_applied_unknown_writes(&mut self) {
         let unknown = self.pending.iter().filter(|pending| pending.operation.reply().is_none());
-        let done =
-            self.frontier.retire_applied_in_all_states(unknown.fold(0, |bits, pending| bits | pending.bit));
+        let done = self.frontier.retire_applied(unknown.fold(0, |bits, pending| bits | pending.bit));
         if done != 0 {
             self.pending.retain(|pending| pending.bit & done == 0);
             self.free |= done;

@@ -29,12 +29,11 @@ pub struct LinearizabilityVerdict {
 pub fn run_linearizability_checkers(history: &OperationHistory) -> LinearizabilityVerdict {
     let mut verdict =
         LinearizabilityVerdict { operations: history.len() as u64, ..LinearizabilityVerdict::default() };
-    witness::check_log_indexes_follow_real_time(history, &mut verdict.witness);
+    witness::check_index_order(history, &mut verdict.witness);
     for key_history in by_key::split_by_key(history) {
         verdict.keys += 1;
-        verdict.checks.ordered +=
-            u64::from(order::check_key_order_by_unique_values(&key_history, &mut verdict.order));
-        let possible_values = key_history.possible_values_if_append_only();
+        verdict.checks.ordered += u64::from(order::check_key_order(&key_history, &mut verdict.order));
+        let possible_values = key_history.appended_values();
         verdict.checks.answers +=
             witness::check_in_log_order(&key_history, possible_values.as_ref(), &mut verdict.witness);
         verdict.checks.windows +=

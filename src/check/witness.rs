@@ -1,15 +1,15 @@
 //! The witness checker uses the log index in each response. The indexes must agree with real time, and replaying a key's writes
 //! in index order must reproduce the responses. The other checkers do not trust the indexes.
 
-use super::budget::TotalAndUndecidedChecks;
-use super::by_key::{KeyHistory, PossibleAppendOnlyValues};
+use super::budget::CheckTally;
+use super::by_key::{AppendedValues, KeyHistory};
 use super::findings::{ViolationKind, Violations};
 use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
 use super::history::{
     HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, Operation, OperationHistory,
 };
 use super::model::{ModelKeyState, ModelKeyVersion};
-use super::real_time::RealTimeOrderLowerBound;
+use super::real_time::RealTimeFloor;
 
 /// The maximum number of indeterminate writes (those without a response) tracked per key. Each takes one bit of a mask, as does
 /// the operation being checked.
@@ -17,10 +17,10 @@ const UNKNOWN_OUTCOMES_MAX: u32 = 63;
 
 /// An operation invoked after another had returned must have a higher index; a read may have the same. No two writes share an
 /// index, and a key's version is the index of its last change.
-pub(super) fn check_log_indexes_follow_real_time(history: &OperationHistory, findings: &mut Violations) {
+pub(super) fn check_index_order(history: &OperationHistory, findings: &mut Violations) {
     let operations = history.operations();
     let steps = operations.iter().filter_map(|done| Some((done.returned_ns()?, done.log_index()?))).collect();
-    let floor = RealTimeOrderLowerBound::new(steps);
+    let floor = RealTimeFloor::new(steps);
     let mut writes = Vec::new();
     for operation in operations {
         let Some(index) = operation.log_index() else { continue };
@@ -32,7 +32,7 @@ pub(super) fn check_log_indexes_follow_real_time(history: &OperationHistory, fin
         if operation.is_write() {
             writes.push((index, operation));
         }
-        check_version_against_log_index(operation, index, findings);
+        check_version_at_index(operation, index, findings);
     }
     writes.sort_by_key(|(index, _)| *index);
     for pair in writes.windows(2) {
@@ -44,7 +44,7 @@ pub(super) fn check_log_indexes_follow_real_time(history: &OperationHistory, fin
     }
 }
 
-fn check_version_against_log_index(operation: &Operation, index: u64, findings: &mut Violations) {
+fn check_version_at_index(operation: &Operation, index: u64, findings: &mut Violations) {
     match operation.reply() {
         Some(HistoryOperationReply::Stored { version }) if version != 0 && version != index => {
             findings.note(ViolationKind::Reordered, || {
@@ -70,9 +70,9 @@ fn check_version_against_log_index(operation: &Operation, index: u64, findings: 
 /// Replays one key in log order. Counts the responses that have an index.
 pub(super) fn check_in_log_order(
     key_history: &KeyHistory<'_>,
-    possible_values: Option<&PossibleAppendOnlyValues>,
+    possible_values: Option<&AppendedValues>,
     findings: &mut Violations,
-) -> TotalAndUndecidedChecks {
+) -> CheckTally {
     let mut placed: Vec<(u64, &Operation)> =
         key_history.operations.iter().filter_map(|done| Some((done.log_index()?, *done))).collect();
     // A read at index n sees the write at n.
@@ -85,7 +85,7 @@ pub(super) fn check_in_log_order(
             break;
         }
     }
-    TotalAndUndecidedChecks { checks, unknown: replay.unchecked_responses }
+    CheckTally { checks, unknown: replay.unchecked_responses }
 }
 
 struct LogOrderReplay<'a> {
@@ -100,7 +100,7 @@ struct LogOrderReplay<'a> {
 }
 
 impl<'a> LogOrderReplay<'a> {
-    fn new(key_history: &'a KeyHistory<'a>, possible_values: Option<&'a PossibleAppendOnlyValues>) -> Self {
+    fn new(key_history: &'a KeyHistory<'a>, possible_values: Option<&'a AppendedValues>) -> Self {
         // A write whose response has no index counts as indeterminate.
         let unplaced = |operation: &Operation| {
             let may_be = !matches!(operation.outcome, HistoryOperationOutcome::Refused { .. });
@@ -115,9 +115,9 @@ impl<'a> LogOrderReplay<'a> {
         Self { key_history, frontier, not_yet_invoked, unknown: Vec::new(), free, unchecked_responses: 0 }
     }
 
-    /// `false`: the rest of the key cannot be checked, see [`track_unknown_writes_invoked_by`](Self::track_unknown_writes_invoked_by).
+    /// `false`: the rest of the key cannot be checked, see [`track_unknown_writes`](Self::track_unknown_writes).
     fn check_response(&mut self, operation: &Operation, index: u64, findings: &mut Violations) -> bool {
-        if !self.track_unknown_writes_invoked_by(operation.returned_ns().unwrap_or(u64::MAX)) {
+        if !self.track_unknown_writes(operation.returned_ns().unwrap_or(u64::MAX)) {
             return false;
         }
         self.frontier.reset_budget();
@@ -125,7 +125,7 @@ impl<'a> LogOrderReplay<'a> {
         match self.frontier.check_response(target, &self.unknown) {
             ResponseCheck::Explained => {
                 let bits = self.unknown.iter().fold(0, |bits, pending| bits | pending.bit);
-                let done = self.frontier.retire_applied_in_all_states(bits);
+                let done = self.frontier.retire_applied(bits);
                 self.unknown.retain(|pending| pending.bit & done == 0);
                 self.free |= done;
             }
@@ -144,7 +144,7 @@ impl<'a> LogOrderReplay<'a> {
     }
 
     /// Adds the indeterminate writes invoked by `returned_ns`, which may have taken effect. `false`: too many to track.
-    fn track_unknown_writes_invoked_by(&mut self, returned_ns: u64) -> bool {
+    fn track_unknown_writes(&mut self, returned_ns: u64) -> bool {
         while let Some(next) = self.not_yet_invoked.pop_if(|next| next.invoked_ns <= returned_ns) {
             let bit = self.free & self.free.wrapping_neg();
             if bit == 0 {

@@ -25,7 +25,7 @@ impl Clerk {
     /// ```
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
         self.shared.apply_input(|state, now| {
-            state.poll_local_node_cluster_id(now);
+            state.poll_local_cluster_id(now);
             state.machine.cluster_id()
         })
     }

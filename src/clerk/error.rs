@@ -34,7 +34,7 @@ pub enum Error {
     SessionExpired,
     /// No server responded in time. Retry later, or check that a majority of the nodes is up and reachable. For a private map,
     /// the disk is slow or the process was paused.
-    #[error("no answer within {:?}: try again, or allow more time", round_up_deadline_for_error_message(*deadline))]
+    #[error("no answer within {:?}: try again, or allow more time", rounded_deadline(*deadline))]
     NoAnswer {
         /// The call's deadline.
         deadline: Duration,
@@ -97,7 +97,7 @@ pub enum Error {
     Contended,
     /// The body of [`Clerk::transact`](crate::Clerk::transact) took so long that no time was left for its commit. Give the call a
     /// longer deadline.
-    #[error("the transaction took too long to be committed within {:?}: give the call a longer deadline", round_up_deadline_for_error_message(*deadline))]
+    #[error("the transaction took too long to be committed within {:?}: give the call a longer deadline", rounded_deadline(*deadline))]
     #[non_exhaustive]
     DeadlineExceeded {
         /// The call's deadline.
@@ -445,7 +445,7 @@ pub fn chain(error: &dyn std::error::Error) -> String {
 }
 
 /// Rounds up to a whole millisecond, because a later step of a call gets only the remainder of the deadline.
-fn round_up_deadline_for_error_message(time: Duration) -> Duration {
+fn rounded_deadline(time: Duration) -> Duration {
     Duration::from_millis(u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
 }
 

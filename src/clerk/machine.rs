@@ -61,7 +61,7 @@ use self::cluster::CurrentCluster;
 pub use self::cluster::ServerClusterInfo;
 use self::guest::GuestState;
 use self::id_map::IdMap;
-pub use self::lent::{LentMapLogClock, MapLentForInProcessReads, ReadFreshnessFloor};
+pub use self::lent::{LentClock, LentMap, ReadFreshnessFloor};
 use self::members::MemberListRefresh;
 pub(super) use self::read_snapshots::READ_SNAPSHOT_CLOSE_TIMEOUT;
 use self::read_snapshots::ReadSnapshotLocations;
@@ -69,7 +69,7 @@ pub use self::reads::Reads;
 use self::sequences::SequenceNumbers;
 use self::servers::ServerList;
 pub use self::servers::{ConnectFailure, ConnectFailureKind, ServerAddress, ServerId};
-use self::sessions::OpenSessionRequestInFlight;
+use self::sessions::SessionOpening;
 use super::error::Limit;
 use crate::kv::{Command, SessionId, Transaction, UnencodedWrite};
 use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
@@ -157,7 +157,7 @@ pub struct ClientMachine {
     /// When a node has last said why it serves nothing, and its words.
     obstacle: Option<(Duration, String)>,
     /// The request to open a session, while one is in flight.
-    opening: Option<OpenSessionRequestInFlight>,
+    opening: Option<SessionOpening>,
     open_not_before: Duration,
     calls: CallTable,
     batches: WriteBatcher,
@@ -193,12 +193,12 @@ pub struct ClientMachine {
 impl ClientMachine {
     /// Needs at least one server. At most `window` writes may have a sequence number and no response. Numbers start at 1.
     pub fn new(servers: Vec<ServerAddress>, window: u64) -> Self {
-        Self::with_random_first_sequence_numbers(servers, window, || 0)
+        Self::with_random_sequences(servers, window, || 0)
     }
 
     /// As [`new`](Self::new), but each session's sequence numbers start at a value drawn from `random`. A client needs that if
     /// its cluster may be bootstrapped again, or its process may be cloned.
-    pub fn with_random_first_sequence_numbers(
+    pub fn with_random_sequences(
         servers: Vec<ServerAddress>,
         window: u64,
         random: impl FnMut() -> u64 + Send + 'static,
@@ -295,8 +295,7 @@ impl ClientMachine {
 
     /// The number of calls that have not ended.
     pub fn calls_in_flight(&self) -> usize {
-        self.calls.iter().filter(|(_, call)| !call.is_parked_with_unknown_outcome()).count()
-            + self.batches.writes_in_flight()
+        self.calls.iter().filter(|(_, call)| !call.is_parked()).count() + self.batches.writes_in_flight()
     }
 
     // ---- Calls ----
@@ -336,12 +335,7 @@ impl ClientMachine {
     }
 
     /// Starts a query about the cluster, or an admin request.
-    pub fn start_cluster_info_or_admin_call(
-        &mut self,
-        now: Duration,
-        deadline: Duration,
-        ask: RequestBody,
-    ) -> CallId {
+    pub fn start_node_call(&mut self, now: Duration, deadline: Duration, ask: RequestBody) -> CallId {
         self.start_call(now, deadline, CallKind::NodeInfo(ask))
     }
 
@@ -353,12 +347,11 @@ impl ClientMachine {
 
     /// Retries a call that ended as `Unknown`, with the same sequence number.
     pub fn resume_unknown_call(&mut self, now: Duration, call: CallId, deadline: Duration) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         if let Some(outcome) = self.take_parked_outcome(call) {
             return self.finish_call(call, outcome);
         }
-        let Some(parked) = self.calls.get_mut(call).filter(|call| call.is_parked_with_unknown_outcome())
-        else {
+        let Some(parked) = self.calls.get_mut(call).filter(|call| call.is_parked()) else {
             return;
         };
         // A cluster change has removed its sequence number.
@@ -374,7 +367,7 @@ impl ClientMachine {
 
     /// The caller has dropped the call. A write's sequence number is abandoned: the write is executed at most once.
     pub fn forget_call(&mut self, now: Duration, call: CallId) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         self.split_batch_of_call(call);
         self.note_abandoned_request(call);
         self.remove_call(call);
@@ -386,7 +379,7 @@ impl ClientMachine {
     }
 
     fn insert_call(&mut self, now: Duration, call: ClientCall) -> CallId {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         let id = CallId(self.next_call);
         self.next_call += 1;
         if self.is_read_only && self.needs_write_access(&call.kind) {
@@ -394,7 +387,7 @@ impl ClientMachine {
             return id;
         }
         // A slow disk must not fail the calls of a private map. Each has a caller that waits, which bounds them.
-        let is_exempt = call.is_urgent() || self.is_private_map_call_without_deadline(call.deadline());
+        let is_exempt = call.is_urgent() || self.needs_no_timer(call.deadline());
         if self.calls.len() + self.batches.writes_in_flight() >= CALLS_IN_FLIGHT_MAX && !is_exempt {
             self.outputs.push(ClientAction::Finish(id, CallOutcome::Full(Limit::Calls)));
             return id;
@@ -423,20 +416,20 @@ impl ClientMachine {
     // ---- Time ----
 
     /// Sends the open batch, and advances the time. Every input but a batched write calls this first.
-    fn flush_batch_and_set_clock(&mut self, now: Duration) {
+    fn begin_input(&mut self, now: Duration) {
         self.flush_batch();
         self.now = self.now.max(now);
     }
 
     /// Fires the timers that are due.
     pub fn tick(&mut self, now: Duration) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         self.split_timed_out_batches();
         while let Some(id) = self.calls.take_due_timer(self.now) {
             self.on_call_timer(id);
         }
         self.check_session_open_timeout();
-        self.search_for_leader_if_due();
+        self.maybe_search_for_leader();
         self.refresh_members_if_due();
         self.send_ready_calls();
     }
@@ -522,11 +515,11 @@ impl ClientMachine {
     fn send_call(&mut self, id: CallId) {
         let Some(body) = self.request_body_for(id) else { return };
         let (server, request) = (self.choose_server(id), self.next_request_id());
-        let (body, is_since_0_4) = self.compatible_read_and_turn_support(server, body);
+        let (body, is_since_0_4) = self.downgrade_request(server, body);
         // An old server's refusal would not name the request that it means, and would put other calls in doubt.
-        if body.needs_release_0_3() && !self.servers.supports_release_0_3_requests(server)
+        if body.needs_release_0_3() && !self.servers.supports_0_3(server)
             || body.needs_release_0_4() && !is_since_0_4
-            || body.needs_release_0_5() && !self.servers.supports_release_0_5_requests(server)
+            || body.needs_release_0_5() && !self.servers.supports_0_5(server)
         {
             return self.finish_call(
                 id,
@@ -538,7 +531,7 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
         call.is_bound |= !is_unidentified;
         call.record_attempt(request, &body);
-        let body = turns::attach_turn_id_to_transaction(body, call.turn.filter(|_| is_since_0_4));
+        let body = turns::attach_turn(body, call.turn.filter(|_| is_since_0_4));
         self.holders.record_request(&call.kind, request);
         self.requests.insert(request, id);
         // A long poll's response is not due before its wait is over.
@@ -578,7 +571,7 @@ impl ClientMachine {
 
     /// Reports that a request was not sent: once for each of its [`ids`](Request::response_ids). It cannot have had an effect, so it does not make its call doubtful.
     pub fn on_request_unsent(&mut self, now: Duration, request: u64, why: UnsentRequestReason) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         self.split_batch_of_request(request);
         self.on_session_open_unsent(request);
         let Some(id) = self.requests.remove(&request) else { return };

@@ -11,7 +11,7 @@ use raftmap_storage::types::NodeId;
 use super::deadline::DeadlineCountdown;
 use super::error::{Error, Result};
 use super::machine::CallOutcome;
-use super::{Clerk, ForgetCallOnDrop, unexpected_response};
+use super::{CallGuard, Clerk, unexpected_response};
 use crate::kv::Limits;
 use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 use crate::wire::cluster::ClusterUuid;
@@ -21,7 +21,7 @@ use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, Member
 const MEMBER_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A voter counts as down if the leader has heard another one this many milliseconds more recently.
-const TRANSFER_CANDIDATE_EXTRA_SILENCE_MS_MAX: u64 = 1_000;
+const CANDIDATE_EXTRA_SILENCE_MS_MAX: u64 = 1_000;
 
 /// Why a membership change or another admin request failed.
 #[derive(Debug, thiserror::Error)]
@@ -122,7 +122,7 @@ impl Clerk {
             left.read_index().await?;
             match left
                 .run_call(|machine, now, deadline| {
-                    machine.start_cluster_info_or_admin_call(now, deadline, RequestBody::Members)
+                    machine.start_node_call(now, deadline, RequestBody::Members)
                 })
                 .await?
             {
@@ -199,7 +199,7 @@ impl Clerk {
             left().read_index().await?;
             match left()
                 .run_call(|machine, now, deadline| {
-                    machine.start_cluster_info_or_admin_call(now, deadline, RequestBody::NodeInfo)
+                    machine.start_node_call(now, deadline, RequestBody::NodeInfo)
                 })
                 .await?
             {
@@ -346,7 +346,7 @@ impl Clerk {
     pub(crate) async fn reported_cluster_id(&self) -> Result<Option<ClusterUuid>> {
         match self
             .run_call(|machine, now, deadline| {
-                machine.start_cluster_info_or_admin_call(now, deadline, RequestBody::ClusterInfo)
+                machine.start_node_call(now, deadline, RequestBody::ClusterInfo)
             })
             .await
         {
@@ -365,9 +365,9 @@ impl Clerk {
     /// Sends an admin request to the leader once. Returns why it is not fulfilled yet; `None`: it is.
     pub(crate) async fn admin_request_once(&self, admin_request: AdminRequest) -> Result<Option<AdminError>> {
         let (id, ending) = self.start_call(|machine, now, deadline| {
-            machine.start_cluster_info_or_admin_call(now, deadline, RequestBody::AdminRequest(admin_request))
+            machine.start_node_call(now, deadline, RequestBody::AdminRequest(admin_request))
         });
-        let _guard = ForgetCallOnDrop { shared: &self.shared, id: Some(id) };
+        let _guard = CallGuard { shared: &self.shared, id: Some(id) };
         match ending.await.map_err(|_| self.shutdown_error())? {
             CallOutcome::Done(ResponseBody::Granted) => Ok(None),
             CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. })) if self.is_private() => {
@@ -392,7 +392,7 @@ fn leadership_transfer_candidates(members: &Members) -> Vec<u64> {
     heard.sort_unstable();
     heard
         .into_iter()
-        .filter(|(_, heard_ms, _)| heard_ms - latest < TRANSFER_CANDIDATE_EXTRA_SILENCE_MS_MAX)
+        .filter(|(_, heard_ms, _)| heard_ms - latest < CANDIDATE_EXTRA_SILENCE_MS_MAX)
         .map(|(.., id)| id)
         .collect()
 }

@@ -69,7 +69,7 @@ pub use self::watch::mirror::Mirror;
 pub use self::watch::stream::Watch;
 pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, Limits, SESSION_WINDOW_MIN};
-use crate::wire::client::{RaftTimingReportedToClient, Refusal, ResponseBody};
+use crate::wire::client::{Refusal, ResponseBody, ServerTiming};
 
 /// How long a call may take, unless [`Clerk::with_deadline`] sets another deadline. The calls of a private map have none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
@@ -113,15 +113,14 @@ pub struct Clerk {
 impl Clerk {
     /// A client of these servers. The first call connects, with the certificate of `connector`.
     pub(crate) fn new(servers: Vec<ServerAddress>, connector: Connector) -> Self {
-        let mut machine =
-            ClientMachine::with_random_first_sequence_numbers(servers, UNRESOLVED_WRITES_MAX, random_u64);
+        let mut machine = ClientMachine::with_random_sequences(servers, UNRESOLVED_WRITES_MAX, random_u64);
         machine.enable_periodic_member_refresh();
         Self::from_machine(machine, connector)
     }
 
     /// The client of a private map, whose calls have no deadline unless one is set.
     pub(crate) fn for_private_map(connector: Connector) -> Self {
-        let mut machine = ClientMachine::with_random_first_sequence_numbers(
+        let mut machine = ClientMachine::with_random_sequences(
             vec![ServerAddress::Local { alias: None }],
             UNRESOLVED_WRITES_MAX,
             random_u64,
@@ -161,12 +160,12 @@ impl Clerk {
     }
 
     /// A handle for the client's own requests, which try another server after `deadline`. A private map has no other.
-    pub(super) fn with_deadline_unless_private_map(&self, deadline: Duration) -> Self {
+    pub(super) fn with_retry_deadline(&self, deadline: Duration) -> Self {
         self.with_deadline(if self.is_private { NO_DEADLINE } else { deadline })
     }
 
     /// Has the node's own runtime flush the write batches that go to the in-process node.
-    pub(crate) fn flush_local_node_batches_on(&self, runtime: &Handle) {
+    pub(crate) fn flush_local_batches_on(&self, runtime: &Handle) {
         flush::start_flush_task(&self.shared, BatchDestination::InProcess, runtime);
     }
 
@@ -189,7 +188,7 @@ impl Clerk {
     }
 
     /// Tells the client which node the in-process one is, and its timing: that node sends no welcome.
-    pub(crate) fn set_local_node_timing(&self, node: NodeId, timing: RaftTimingReportedToClient) {
+    pub(crate) fn set_local_node_timing(&self, node: NodeId, timing: ServerTiming) {
         self.shared.apply_input(|state, _| state.machine.on_welcome(ServerId(0), node, Some(timing)));
     }
 
@@ -231,7 +230,7 @@ impl Clerk {
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
     ) -> Result<ResponseBody> {
         let (id, ending) = self.start_call(begin);
-        let guard = ForgetCallOnDrop { shared: &self.shared, id: Some(id) };
+        let guard = CallGuard { shared: &self.shared, id: Some(id) };
         let ending = ending.await.map_err(|_| self.shutdown_error())?;
         guard.disarm();
         ending.into_result(self.deadline).map_err(|error| self.explain_stop(error))
@@ -251,8 +250,8 @@ impl Clerk {
                 let _received_below = sender.send(CallOutcome::NotDone(Refusal::Stopping));
                 return;
             }
-            if !state.machine.local_node_has_cluster_id() {
-                state.poll_local_node_cluster_id(now);
+            if !state.machine.has_local_cluster_id() {
+                state.poll_local_cluster_id(now);
             }
             if self.bound.is_some_and(|changes| changes != state.machine.cluster_changes()) {
                 let _received_below = sender.send(CallOutcome::ClusterChanged);
@@ -266,7 +265,7 @@ impl Clerk {
         };
         match self.has_deadline() || self.is_forked() {
             true => self.shared.apply_input(input),
-            false => self.shared.apply_input_and_run_replica(input),
+            false => self.shared.apply_input_inline(input),
         }
         (id, receiver)
     }
@@ -325,18 +324,18 @@ fn copy_to_bytes(bytes: impl AsRef<[u8]>) -> Bytes {
 }
 
 /// Forgets a call whose future is dropped before its end.
-struct ForgetCallOnDrop<'a> {
+struct CallGuard<'a> {
     shared: &'a Arc<ClientCore>,
     id: Option<CallId>,
 }
 
-impl ForgetCallOnDrop<'_> {
+impl CallGuard<'_> {
     fn disarm(mut self) {
         self.id = None;
     }
 }
 
-impl Drop for ForgetCallOnDrop<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
             self.shared.forget_call(id);

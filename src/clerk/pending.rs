@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use super::error::{Error, Result};
 use super::machine::{CallId, CallOutcome};
 use super::writes::{Written, into_written};
-use super::{Clerk, ForgetCallOnDrop, NodeFailure};
+use super::{CallGuard, Clerk, NodeFailure};
 use crate::wire::client::ResponseBody;
 
 /// A write whose outcome is unknown. It keeps its sequence number, so resolving it can never execute it twice. Dropping it
@@ -145,7 +145,7 @@ impl Clerk {
         &self,
         (id, ending): (CallId, oneshot::Receiver<CallOutcome>),
     ) -> Result<ResponseBody> {
-        let guard = ForgetCallOnDrop { shared: &self.shared, id: Some(id) };
+        let guard = CallGuard { shared: &self.shared, id: Some(id) };
         let mut ending = ending.await;
         if matches!(ending, Ok(CallOutcome::Unknown)) && !self.resolves_for.is_zero() {
             ending = self.resume_call(id, self.resolves_for).await;

@@ -24,9 +24,7 @@ impl Clerk {
         self.read_index().await?;
         let left = self.with_deadline(end.remaining());
         let mut quota = match left
-            .run_call(|machine, now, deadline| {
-                machine.start_cluster_info_or_admin_call(now, deadline, RequestBody::Quota)
-            })
+            .run_call(|machine, now, deadline| machine.start_node_call(now, deadline, RequestBody::Quota))
             .await?
         {
             ResponseBody::Quota(quota) => quota,
@@ -45,9 +43,7 @@ impl Clerk {
     #[doc(hidden)]
     pub async fn server_metrics(&self) -> Result<Metrics> {
         match self
-            .run_call(|machine, now, deadline| {
-                machine.start_cluster_info_or_admin_call(now, deadline, RequestBody::Metrics)
-            })
+            .run_call(|machine, now, deadline| machine.start_node_call(now, deadline, RequestBody::Metrics))
             .await?
         {
             ResponseBody::Metrics(metrics) => Ok(metrics),

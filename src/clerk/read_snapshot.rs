@@ -57,7 +57,7 @@ impl Clerk {
     /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots. [`Error::Unsupported`]: it is too old.
     pub async fn snapshot(&self) -> Result<Snapshot> {
         let (clerk, token) = (self.with_one_cluster(), random_u64());
-        let mut opening = ReadSnapshotOpenGuard { clerk: self, token, taken: None };
+        let mut opening = OpeningGuard { clerk: self, token, taken: None };
         match clerk.run_query(Query::Snapshot(ReadSnapshotRequest::Open { token }.into()), self.reads).await?
         {
             ResponseBody::Snapshot { index, response: ReadSnapshotResponse::Opened } => {
@@ -209,14 +209,14 @@ async fn count_keys_in_parts<F: Future<Output = Result<ResponseBody>>>(
 }
 
 /// Closes what an open has left on a member if its future is dropped between the response and the next poll.
-struct ReadSnapshotOpenGuard<'a> {
+struct OpeningGuard<'a> {
     clerk: &'a Clerk,
     token: u64,
     /// The snapshot that the caller gets.
     taken: Option<ReadSnapshotId>,
 }
 
-impl Drop for ReadSnapshotOpenGuard<'_> {
+impl Drop for OpeningGuard<'_> {
     fn drop(&mut self) {
         // A stale read may also have opened snapshots on members that turned out to lag.
         if self.taken.is_none() || self.clerk.reads == Reads::Any {
@@ -231,7 +231,7 @@ impl Drop for OpenReadSnapshot {
     /// Sends the request without waiting. If it is lost, the snapshot expires.
     fn drop(&mut self) {
         let (close, reads) = (Query::Snapshot(ReadSnapshotRequest::Close(self.id).into()), self.clerk.reads);
-        let clerk = self.clerk.with_deadline_unless_private_map(READ_SNAPSHOT_CLOSE_TIMEOUT);
+        let clerk = self.clerk.with_retry_deadline(READ_SNAPSHOT_CLOSE_TIMEOUT);
         let _unawaited =
             clerk.start_call(|machine, now, deadline| machine.start_read(now, deadline, close, reads));
     }

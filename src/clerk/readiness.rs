@@ -13,7 +13,7 @@ const NODE_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 impl Clerk {
     /// Has a quorum confirm the commit index, then gives the node that `report` asks the rest of `timeout` to apply it.
-    pub(crate) async fn check_node_catches_up_to_commit<F>(
+    pub(crate) async fn check_readiness<F>(
         &self,
         report: impl Fn() -> F,
         timeout: Duration,

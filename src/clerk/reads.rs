@@ -7,7 +7,7 @@ use raftmap_storage::table::PageCacheBan;
 use raftmap_storage::types::Index;
 use tokio::task::coop::consume_budget;
 
-use super::connection::shelf::LentMapWithStartTime;
+use super::connection::shelf::Loan;
 use super::error::Result;
 use super::{Clerk, Reads, copy_to_bytes, too_large_error, unexpected_response};
 use crate::kv::{KEY_BYTES_MAX, LimitError, Page, PrefixableKeys, ReadSnapshotSelection, Scan, Versioned};
@@ -200,7 +200,7 @@ impl Clerk {
         self.read_from_lent_map(reads, |loan| {
             let map = &loan.lent.map;
             let found = map.get(key).ok().or_else(|| {
-                self.may_block_on_table_reads().then(|| map.clone_allowing_blocking_reads().get(key).ok())?
+                self.may_block_on_tables().then(|| map.clone_allowing_blocking_reads().get(key).ok())?
             })?;
             Some((map.applied_index().0, found))
         })
@@ -243,7 +243,7 @@ impl Clerk {
     }
 
     /// The lent map, to be read in place of a read snapshot within the range of `scan`.
-    pub(super) async fn lent_map_for_scan(&self, scan: &Scan) -> Result<Option<Arc<LentMapWithStartTime>>> {
+    pub(super) async fn lent_map_for_scan(&self, scan: &Scan) -> Result<Option<Arc<Loan>>> {
         check_key_length(self.prefix.len() + scan.longest_key())?;
         consume_budget().await;
         Ok(self.read_from_lent_map(self.reads, |loan| Some(loan.clone())))
@@ -252,15 +252,15 @@ impl Clerk {
     /// Reads from a [`lent_map_for_scan`](Self::lent_map_for_scan), as a server would from a read snapshot. `None`: the node must.
     pub(super) fn read_page_from_loan(
         &self,
-        loan: &LentMapWithStartTime,
+        loan: &Loan,
         read: fn(Scan) -> ReadSnapshotSelection,
         mut scan: Scan,
     ) -> Option<ResponseBody> {
         scan.prepend_prefix(&self.prefix);
-        let _ban = self.ban_page_cache_for_deadline();
+        let _ban = self.page_cache_ban();
         let (map, read) = (&loan.lent.map, read(scan));
         let response = map.serve_read_snapshot_query(&read).ok().or_else(|| {
-            self.may_block_on_table_reads()
+            self.may_block_on_tables()
                 .then(|| map.clone_allowing_blocking_reads().serve_read_snapshot_query(&read).ok())?
         })?;
         let mut answer = ResponseBody::Snapshot { index: map.applied_index(), response };
@@ -269,10 +269,10 @@ impl Clerk {
     }
 
     /// The answer of a lent map. `None`: the node must give it, which also deals with any error of a table.
-    pub(super) fn query_lent_map(&self, loan: &LentMapWithStartTime, query: &Query) -> Option<ResponseBody> {
+    pub(super) fn query_lent_map(&self, loan: &Loan, query: &Query) -> Option<ResponseBody> {
         let age = || loan.since.elapsed();
         match loan.lent.serve_query(query, age) {
-            Err(_) if self.may_block_on_table_reads() => {
+            Err(_) if self.may_block_on_tables() => {
                 loan.lent.blocking_clone_for(query).serve_query(query, age).ok()?
             }
             answer => answer.ok()?,
@@ -280,7 +280,7 @@ impl Clerk {
     }
 
     /// Whether this thread may wait for the disk: in a blocking call without a deadline. Any other call uses the cache alone.
-    fn may_block_on_table_reads(&self) -> bool {
+    fn may_block_on_tables(&self) -> bool {
         !self.has_deadline() && super::connection::inline::may_block()
     }
 
@@ -288,15 +288,15 @@ impl Clerk {
     pub(super) fn read_from_lent_map<T>(
         &self,
         reads: Reads,
-        read: impl FnOnce(&Arc<LentMapWithStartTime>) -> Option<T>,
+        read: impl FnOnce(&Arc<Loan>) -> Option<T>,
     ) -> Option<T> {
         self.check_usable().ok()?;
-        let _ban = self.ban_page_cache_for_deadline();
+        let _ban = self.page_cache_ban();
         self.shared.read_from_lent_map(reads, self.bound, read)
     }
 
     /// A hung disk must not hold a call beyond its deadline.
-    pub(super) fn ban_page_cache_for_deadline(&self) -> Option<PageCacheBan> {
+    pub(super) fn page_cache_ban(&self) -> Option<PageCacheBan> {
         self.has_deadline().then(PageCacheBan::begin)
     }
 }

@@ -14,7 +14,7 @@ impl Clerk {
     pub(crate) fn for_shared_map() -> Self {
         let clerk = Self::for_private_map(Connector::offline());
         clerk.shared.apply_input(|state, _| state.machine.make_guest());
-        clerk.flush_local_node_batches_on(&Handle::current());
+        clerk.flush_local_batches_on(&Handle::current());
         Self { is_shared: true, ..clerk }
     }
 
@@ -31,7 +31,7 @@ impl Clerk {
         connect: impl FnOnce(ConnectionEventForwarder) -> Arc<dyn LocalServer>,
     ) {
         self.shared.use_node_of(&own_client.shared);
-        self.flush_local_node_batches_on(runtime);
+        self.flush_local_batches_on(runtime);
         self.shared.attach_local_node(connect);
         self.shared.apply_input(|state, now| state.machine.make_host(now));
     }
@@ -43,8 +43,7 @@ impl Clerk {
 
     /// Sends a request about the node to the current host.
     pub(crate) async fn ask_host(&self, body: RequestBody) -> Result<ResponseBody> {
-        self.run_call(|machine, now, deadline| machine.start_cluster_info_or_admin_call(now, deadline, body))
-            .await
+        self.run_call(|machine, now, deadline| machine.start_node_call(now, deadline, body)).await
     }
 
     /// Whether this is the client of a shared map.

@@ -8,7 +8,7 @@ pub(crate) use raftmap::chain;
 use serde_json::{Map, Value};
 
 use super::terminal::output::{self, OutputStyle};
-use super::terminal::wording::replace_option_names_with_flags;
+use super::terminal::wording::with_flag_names;
 
 /// The documented exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,11 +80,7 @@ fn with_error_hint(message: String) -> String {
 
 impl CliFailure {
     pub(crate) fn new(exit: CliExitCode, message: impl ToString) -> Self {
-        Self {
-            exit,
-            message: replace_option_names_with_flags(&message.to_string()).into_owned(),
-            details: Map::new(),
-        }
+        Self { exit, message: with_flag_names(&message.to_string()).into_owned(), details: Map::new() }
     }
 
     pub(crate) fn with_details(self, details: Map<String, Value>) -> Self {

@@ -84,13 +84,13 @@ enum CliSubcommand {
     /// Append to a key's value, creating the key if it is absent
     Append(calls::AppendArgs),
     /// Add to the integer stored under a key
-    Add(calls::AddToCounterArgs),
+    Add(calls::AddArgs),
     /// Print the value of a key, byte for byte
     Get(calls::GetArgs),
     /// Delete a key, or all keys with a prefix
     Delete(calls::DeleteArgs),
     /// Compare and swap: store a value if the key has the given version
-    Cas(calls::CompareVersionAndPutArgs),
+    Cas(calls::CasArgs),
     /// Change several keys atomically, if conditions are met
     Transact(transact::TransactArgs),
     /// Set or renew a key's TTL
@@ -198,7 +198,7 @@ pub(crate) fn main() -> ExitCode {
             _ => None,
         });
     }
-    stderr::route_panic_messages_to_stderr_queue();
+    stderr::route_panics();
     logging::init_logging(&cli.command);
     let style = if cli.json { OutputStyle::Json } else { OutputStyle::Human };
     let writes_backup_to_stdout =

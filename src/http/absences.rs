@@ -15,9 +15,9 @@ struct MemberLastSeen {
 
 /// When each member of the current configuration was last seen.
 #[derive(Debug, Default)]
-pub(super) struct LastSeenByMember(BTreeMap<u64, MemberLastSeen>);
+pub(super) struct Absences(BTreeMap<u64, MemberLastSeen>);
 
-impl LastSeenByMember {
+impl Absences {
     /// Takes every member's id, and whether it is connected now.
     pub(super) fn record_connections(&mut self, members: impl IntoIterator<Item = (u64, bool)>) {
         let seen = |(id, is_connected): (u64, bool)| {
@@ -28,7 +28,7 @@ impl LastSeenByMember {
     }
 
     /// Fills in `silent_s` of an unreachable node, unless the leader knows it. `silent_longer`: it is only a lower bound.
-    pub(super) fn add_unreachable_seconds_to_json(&self, node: &mut Value) {
+    pub(super) fn add_to_json(&self, node: &mut Value) {
         let seen = node["id"].as_u64().and_then(|id| self.0.get(&id));
         if let Some(seen) = seen.filter(|_| node["reachable"] == false && node["silent_s"].is_null()) {
             node["silent_s"] = seen.at.elapsed().as_secs().into();
@@ -47,14 +47,14 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_status_page_counts_a_members_silence_from_its_last_connection() {
-        let mut absences = LastSeenByMember::default();
+        let mut absences = Absences::default();
         for is_second_connected in [false, true, false, false] {
             absences.record_connections([(2, is_second_connected), (3, false)]);
             tokio::time::advance(Duration::from_secs(10)).await;
         }
         let silence = |id: u64, from_leader: Option<u64>| {
             let mut node = json!({ "id": id, "reachable": false, "silent_s": from_leader });
-            absences.add_unreachable_seconds_to_json(&mut node);
+            absences.add_to_json(&mut node);
             (node["silent_s"].as_u64(), node["silent_longer"] == true)
         };
         assert_eq!([silence(2, None), silence(3, None)], [(Some(30), false), (Some(40), true)]);

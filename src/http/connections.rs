@@ -20,11 +20,11 @@ use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::sleep;
 
-use super::routes::MonitoringHttpServerState;
+use super::routes::HttpState;
 
 const HTTP_CONNECTIONS_MAX: u64 = 128;
 /// Connections get at most this share of the file descriptors. The write-ahead log must never lack one.
-const OPEN_FILE_LIMIT_DIVISOR_FOR_HTTP: u64 = 16;
+const OPEN_FILES_DIVISOR: u64 = 16;
 /// The listener pauses this long after every [`HTTP_ACCEPTS_BETWEEN_PAUSES`] connections.
 const PAUSE_BETWEEN_ACCEPT_BATCHES: Duration = Duration::from_millis(4);
 const HTTP_ACCEPTS_BETWEEN_PAUSES: usize = 8;
@@ -38,16 +38,16 @@ const HTTP_HEADER_FIELDS_MAX: usize = 100;
 
 /// What a connection is doing.
 #[derive(Default)]
-struct HttpConnectionRequestFlags {
+struct ConnectionActivity {
     has_asked: AtomicBool,
     awaits_response: AtomicBool,
 }
 
-pub(super) async fn accept_connections(socket: TcpListener, site: Arc<MonitoringHttpServerState>) {
+pub(super) async fn accept_connections(socket: TcpListener, site: Arc<HttpState>) {
     let (mut tasks, queue) = (JoinSet::new(), Arc::new(Mutex::new(())));
-    let mut open = VecDeque::<(AbortHandle, Arc<HttpConnectionRequestFlags>)>::new();
+    let mut open = VecDeque::<(AbortHandle, Arc<ConnectionActivity>)>::new();
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let most = (files / OPEN_FILE_LIMIT_DIVISOR_FOR_HTTP).clamp(2, HTTP_CONNECTIONS_MAX) as usize;
+    let most = (files / OPEN_FILES_DIVISOR).clamp(2, HTTP_CONNECTIONS_MAX) as usize;
     loop {
         // The latest connections have had no turn to read their request yet.
         let young = HTTP_ACCEPTS_BETWEEN_PAUSES.min(most / 2);
@@ -60,13 +60,12 @@ pub(super) async fn accept_connections(socket: TcpListener, site: Arc<Monitoring
             };
             open.retain(|(task, _)| !task.is_finished());
             if open.len() >= most {
-                let is_idle = |(_, activity): &(_, Arc<HttpConnectionRequestFlags>)| {
-                    !activity.awaits_response.load(Relaxed)
-                };
+                let is_idle =
+                    |(_, activity): &(_, Arc<ConnectionActivity>)| !activity.awaits_response.load(Relaxed);
                 let evicted = open.iter().take(most - young).position(is_idle).unwrap_or(0);
                 open.remove(evicted).into_iter().for_each(|(task, _)| task.abort());
             }
-            let activity = Arc::new(HttpConnectionRequestFlags::default());
+            let activity = Arc::new(ConnectionActivity::default());
             open.push_back((
                 tasks.spawn(serve_connection(stream, site.clone(), queue.clone(), activity.clone())),
                 activity,
@@ -79,9 +78,9 @@ pub(super) async fn accept_connections(socket: TcpListener, site: Arc<Monitoring
 
 async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
-    site: Arc<MonitoringHttpServerState>,
+    site: Arc<HttpState>,
     queue: Arc<Mutex<()>>,
-    activity: Arc<HttpConnectionRequestFlags>,
+    activity: Arc<ConnectionActivity>,
 ) {
     let (site, queue, activity) = (&site, &queue, &activity);
     let service = service_fn(|request: hyper::Request<_>| async move {

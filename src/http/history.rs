@@ -15,7 +15,7 @@ const COUNTER_SAMPLES_MAX: usize = 151;
 
 /// A node's counters at one time.
 #[derive(Debug)]
-pub(super) struct NodeCountersAtInstant {
+pub(super) struct CounterSample {
     at: Instant,
     applied: u64,
     leader: Option<u64>,
@@ -24,7 +24,7 @@ pub(super) struct NodeCountersAtInstant {
     timed: [(u64, f64); 3],
 }
 
-impl NodeCountersAtInstant {
+impl CounterSample {
     pub(super) async fn take(monitor: &Monitor) -> Option<Self> {
         let status = monitor.status().await.ok()?;
         let (applied, leader, term) = (status.applied.0, status.leader.map(|leader| leader.0), status.term.0);
@@ -57,10 +57,10 @@ impl NodeCountersAtInstant {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct CounterSampleHistory(VecDeque<NodeCountersAtInstant>);
+pub(super) struct CounterSampleHistory(VecDeque<CounterSample>);
 
 impl CounterSampleHistory {
-    pub(super) fn add(&mut self, sample: NodeCountersAtInstant) {
+    pub(super) fn add(&mut self, sample: CounterSample) {
         self.0.push_back(sample);
         self.0.drain(..self.0.len().saturating_sub(COUNTER_SAMPLES_MAX));
     }

@@ -20,7 +20,7 @@ pub(super) async fn own_status_row(monitor: &Monitor) -> Result<NodeStatusRow> {
 }
 
 /// This node's id, and a row for it and for each other member that it knows, ordered by id.
-pub(super) async fn status_rows_of_all_members(monitor: &Monitor) -> Result<(u64, Vec<NodeStatusRow>)> {
+pub(super) async fn member_rows(monitor: &Monitor) -> Result<(u64, Vec<NodeStatusRow>)> {
     let (own, mut others) = (own_status_row(monitor).await?, JoinSet::new());
     let (node, mut rows) = (own.members.node, Vec::new());
     for member in own.members.members.iter().filter(|member| member.id != node) {

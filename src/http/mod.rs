@@ -31,14 +31,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use self::routes::MonitoringHttpServerState;
+use self::routes::HttpState;
 use crate::Monitor;
 
 /// A running listener. Dropping it closes its port and its connections.
 #[derive(Debug)]
 pub struct Listener {
     address: SocketAddr,
-    site: Arc<MonitoringHttpServerState>,
+    site: Arc<HttpState>,
     _tasks: JoinSet<()>,
 }
 
@@ -48,8 +48,7 @@ pub struct Listener {
 /// The address cannot be bound.
 pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
     let socket = TcpListener::bind(address).await?;
-    let (address, site, mut tasks) =
-        (socket.local_addr()?, Arc::new(MonitoringHttpServerState::default()), JoinSet::new());
+    let (address, site, mut tasks) = (socket.local_addr()?, Arc::new(HttpState::default()), JoinSet::new());
     tasks.spawn(connections::accept_connections(socket, site.clone()));
     tasks.spawn(site.clone().sample_periodically());
     Ok(Listener { address, site, _tasks: tasks })

@@ -10,10 +10,10 @@ use hyper::header::{self, HeaderValue};
 use hyper::{Method, Response, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::absences::LastSeenByMember;
-use super::history::{self, CounterSampleHistory, NodeCountersAtInstant};
+use super::absences::Absences;
+use super::history::{self, CounterSample, CounterSampleHistory};
 use super::lock;
-use super::members::{own_status_row, status_rows_of_all_members};
+use super::members::{member_rows, own_status_row};
 use crate::status;
 use crate::{Error, Monitor, Result, chain, printable};
 
@@ -50,7 +50,7 @@ impl HttpReply {
 
 /// The paths whose responses come from the node.
 #[derive(Clone, Copy)]
-enum NodeBackedHttpRoute {
+enum NodeRoute {
     Readiness,
     Metrics,
     Status,
@@ -61,17 +61,17 @@ type CachedResponse = tokio::sync::Mutex<Option<(Instant, HttpReply)>>;
 type MoreMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 
 #[derive(Default)]
-pub(super) struct MonitoringHttpServerState {
+pub(super) struct HttpState {
     /// `None` while the node loads.
     pub(super) monitor: Mutex<Option<Monitor>>,
     pub(super) more_metrics: Mutex<Option<MoreMetrics>>,
     history: Mutex<CounterSampleHistory>,
-    absences: Mutex<LastSeenByMember>,
-    /// The latest response to each [`NodeBackedHttpRoute`]. Requests wait here while one of them asks the node.
+    absences: Mutex<Absences>,
+    /// The latest response to each [`NodeRoute`]. Requests wait here while one of them asks the node.
     latest: [Arc<CachedResponse>; 4],
 }
 
-impl MonitoringHttpServerState {
+impl HttpState {
     pub(super) async fn respond(self: &Arc<Self>, method: &Method, path: &str) -> Response<Full<Bytes>> {
         let HttpReply(code, kind, body) = match path {
             _ if method != Method::GET && method != Method::HEAD => {
@@ -84,10 +84,10 @@ impl MonitoringHttpServerState {
                 HttpReply::unavailable(Error::Stopped)
             }
             "/livez" => HttpReply::text_line(StatusCode::OK, "live"),
-            "/readyz" => self.cached_reply(NodeBackedHttpRoute::Readiness).await,
-            "/metrics" => self.cached_reply(NodeBackedHttpRoute::Metrics).await,
-            "/status" => self.cached_reply(NodeBackedHttpRoute::Status).await,
-            "/status/cluster" => self.cached_reply(NodeBackedHttpRoute::Cluster).await,
+            "/readyz" => self.cached_reply(NodeRoute::Readiness).await,
+            "/metrics" => self.cached_reply(NodeRoute::Metrics).await,
+            "/status" => self.cached_reply(NodeRoute::Status).await,
+            "/status/cluster" => self.cached_reply(NodeRoute::Cluster).await,
             _ => HttpReply::text_line(
                 StatusCode::NOT_FOUND,
                 "no such path: try /, /livez, /readyz, /metrics or /status",
@@ -110,7 +110,7 @@ impl MonitoringHttpServerState {
         lock(&self.monitor).clone()
     }
 
-    async fn cached_reply(self: &Arc<Self>, query: NodeBackedHttpRoute) -> HttpReply {
+    async fn cached_reply(self: &Arc<Self>, query: NodeRoute) -> HttpReply {
         let Some(monitor) = self.monitor() else {
             return HttpReply::unavailable("the node is loading its data directory");
         };
@@ -131,14 +131,14 @@ impl MonitoringHttpServerState {
         refreshed.await.unwrap_or_else(HttpReply::unavailable)
     }
 
-    async fn query_node(&self, query: NodeBackedHttpRoute, monitor: &Monitor) -> Result<HttpReply> {
+    async fn query_node(&self, query: NodeRoute, monitor: &Monitor) -> Result<HttpReply> {
         let (mut object, verdict) = match query {
-            NodeBackedHttpRoute::Readiness => {
+            NodeRoute::Readiness => {
                 let verdict = monitor.readiness().await?;
                 let code = if verdict.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
                 return Ok(HttpReply::text_line(code, verdict));
             }
-            NodeBackedHttpRoute::Metrics => {
+            NodeRoute::Metrics => {
                 let is_ready = monitor.readiness().await.is_ok_and(|verdict| verdict.is_ready());
                 let own = format!(
                     "{}{READINESS_METRIC_TEXT_PREFIX} {}\n",
@@ -151,17 +151,16 @@ impl MonitoringHttpServerState {
                     own + &more.map(|more| more()).unwrap_or_default(),
                 ));
             }
-            NodeBackedHttpRoute::Status => {
+            NodeRoute::Status => {
                 let verdict = monitor.readiness().await?;
                 (status::status_json(&[own_status_row(monitor).await?])["nodes"][0].take(), verdict)
             }
-            NodeBackedHttpRoute::Cluster => {
-                let (rows, verdict) =
-                    tokio::try_join!(status_rows_of_all_members(monitor), monitor.readiness())?;
+            NodeRoute::Cluster => {
+                let (rows, verdict) = tokio::try_join!(member_rows(monitor), monitor.readiness())?;
                 let mut object = status::status_json(&rows.1);
                 (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).to_json());
                 let nodes = object["nodes"].as_array_mut().into_iter().flatten();
-                nodes.for_each(|node| lock(&self.absences).add_unreachable_seconds_to_json(node));
+                nodes.for_each(|node| lock(&self.absences).add_to_json(node));
                 (object, verdict)
             }
         };
@@ -173,7 +172,7 @@ impl MonitoringHttpServerState {
         loop {
             sleep(history::COUNTER_SAMPLE_INTERVAL).await;
             if let Some(monitor) = self.monitor()
-                && let Some(sample) = NodeCountersAtInstant::take(&monitor).await
+                && let Some(sample) = CounterSample::take(&monitor).await
             {
                 lock(&self.history).add(sample);
                 lock(&self.absences).record_connections(monitor.connections());
@@ -182,7 +181,7 @@ impl MonitoringHttpServerState {
     }
 }
 
-impl fmt::Debug for MonitoringHttpServerState {
+impl fmt::Debug for HttpState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Site")
     }

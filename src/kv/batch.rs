@@ -84,8 +84,7 @@ impl WriteBatch {
     /// A batch of one transaction that has passed its [check](Transaction::check). It may be too long to be sent.
     pub(crate) fn from_one_transaction(Transact { id, transaction }: &Transact) -> Self {
         let write = UnencodedWrite::Transaction(transaction);
-        let mut commands =
-            Vec::with_capacity(write.key_and_value_bytes_bound() + WRITE_OPERATION_OVERHEAD_BYTES);
+        let mut commands = Vec::with_capacity(write.pair_bytes_bound() + WRITE_OPERATION_OVERHEAD_BYTES);
         write.encode(&mut commands);
         Self { first: *id, commands: commands.into(), count: 1, transactions: 1 }
     }
@@ -132,7 +131,7 @@ pub(crate) enum UnencodedWrite<'a> {
 
 impl UnencodedWrite<'_> {
     /// At least [`WriteOperation::payload_bytes`].
-    pub(crate) fn key_and_value_bytes_bound(&self) -> usize {
+    pub(crate) fn pair_bytes_bound(&self) -> usize {
         match self {
             Self::Command(change) => WriteOperation::Command(*change).payload_bytes(),
             Self::Transaction(transaction) => transaction.encoded_length_bound(),
@@ -164,7 +163,7 @@ pub(crate) struct WriteBatchBuilder {
 impl WriteBatchBuilder {
     /// Adds a write, if there is room for it.
     pub(crate) fn try_push(&mut self, write: UnencodedWrite<'_>) -> bool {
-        let bytes = self.commands.len() + write.key_and_value_bytes_bound() + WRITE_OPERATION_OVERHEAD_BYTES;
+        let bytes = self.commands.len() + write.pair_bytes_bound() + WRITE_OPERATION_OVERHEAD_BYTES;
         let has_room = self.count < WRITES_PER_BATCH_MAX && bytes <= BATCH_BYTES_MAX;
         if has_room {
             write.encode(&mut self.commands);

@@ -20,7 +20,7 @@ const WRITE_CANCELLATION_KEY_BYTES_MAX: usize = 256;
 
 impl Transaction {
     /// The cancellation for a write of `key`. A client that may write the key may send it.
-    pub(crate) fn cancelling_in_doubt_write_of(key: &[u8]) -> Self {
+    pub(crate) fn cancellation_of(key: &[u8]) -> Self {
         Self::new().when(Condition::at(
             key.get(..WRITE_CANCELLATION_KEY_BYTES_MAX).unwrap_or(key),
             IMPOSSIBLE_KEY_VERSION,

@@ -28,7 +28,7 @@ pub(crate) struct TransactionRef<'a> {
 /// A [`TransactionWriteStep`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TransactionStepRef<'a> {
-    pub(crate) verb: TransactionWriteStepKind<'a>,
+    pub(crate) verb: StepKind<'a>,
     /// Of an insert: the prefix. Of a clear: where the range starts.
     pub(crate) key: &'a [u8],
     /// Empty if the step has none.
@@ -37,7 +37,7 @@ pub(crate) struct TransactionStepRef<'a> {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TransactionWriteStepKind<'a> {
+pub(crate) enum StepKind<'a> {
     Put,
     Append,
     Delete,
@@ -58,10 +58,10 @@ pub(crate) enum KeyRangeEnd<'a> {
 impl<'a> TransactionRef<'a> {
     pub(super) fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
         let (start, mut counted) = (rest.0, 0_u32);
-        for _ in 0..decode_condition_or_step_count(rest)? {
+        for _ in 0..decode_clause_count(rest)? {
             counted = counted.saturating_add(decode_condition(rest, |_| Bytes::new())?.counted_pairs_max());
         }
-        let (step_count, steps_at) = (decode_condition_or_step_count(rest)?, start.len() - rest.0.len());
+        let (step_count, steps_at) = (decode_clause_count(rest)?, start.len() - rest.0.len());
         (0..step_count).try_for_each(|_| TransactionStepRef::read(rest).map(drop))?;
         Some(Self { bytes: start.get(..start.len() - rest.0.len())?, steps_at, step_count, counted })
     }
@@ -69,7 +69,7 @@ impl<'a> TransactionRef<'a> {
     /// Copies of its conditions.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = Condition> + use<'a> {
         let mut rest = ZeroCopyDecoder(self.bytes);
-        (0..decode_condition_or_step_count(&mut rest).unwrap_or(0))
+        (0..decode_clause_count(&mut rest).unwrap_or(0))
             .map_while(move |_| decode_condition(&mut rest, Bytes::copy_from_slice))
     }
 
@@ -85,7 +85,7 @@ impl<'a> TransactionRef<'a> {
 
     /// See [`Transaction::is_wide`].
     pub(crate) fn is_wide(&self) -> bool {
-        let conditions = decode_condition_or_step_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0);
+        let conditions = decode_clause_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0);
         conditions + self.step_count > NARROW_TRANSACTION_PARTS_MAX
     }
 
@@ -93,8 +93,8 @@ impl<'a> TransactionRef<'a> {
     pub(super) fn is_surely_within_limits(&self, limits: &Limits) -> bool {
         let (key_bytes, value_bytes) = (limits.key_bytes as usize, limits.value_bytes as usize);
         let fits = |TransactionStepRef { verb, key, value, .. }| {
-            let added = if verb == TransactionWriteStepKind::Insert { PUSHED_KEY_SUFFIX_DIGITS } else { 0 };
-            matches!(verb, TransactionWriteStepKind::Clear(_))
+            let added = if verb == StepKind::Insert { PUSHED_KEY_SUFFIX_DIGITS } else { 0 };
+            matches!(verb, StepKind::Clear(_))
                 || (1..=key_bytes).contains(&(key.len() + added)) && value.len() <= value_bytes
         };
         self.counted <= PAIRS_COUNTED_OR_CLEARED_MAX
@@ -124,17 +124,17 @@ impl<'a> TransactionStepRef<'a> {
         let tag = rest.read_varint()?;
         if tag == 5 {
             let (key, end) = decode_key_range(rest)?;
-            return Some(Self { verb: TransactionWriteStepKind::Clear(end), key, value: &[], ttl_ms: None });
+            return Some(Self { verb: StepKind::Clear(end), key, value: &[], ttl_ms: None });
         }
         let key = rest.read_length_prefixed()?;
         let (verb, value, has_ttl) = match tag {
-            0 => (TransactionWriteStepKind::Put, rest.read_length_prefixed()?, true),
-            1 => (TransactionWriteStepKind::Append, rest.read_length_prefixed()?, false),
-            2 => (TransactionWriteStepKind::Delete, &[][..], false),
-            3 => (TransactionWriteStepKind::Add { by: rest.read_zigzag_varint()? }, &[][..], true),
-            4 => (TransactionWriteStepKind::Insert, rest.read_length_prefixed()?, true),
-            6 => (TransactionWriteStepKind::Touch, &[][..], true),
-            7 => (TransactionWriteStepKind::Replace, rest.read_length_prefixed()?, false),
+            0 => (StepKind::Put, rest.read_length_prefixed()?, true),
+            1 => (StepKind::Append, rest.read_length_prefixed()?, false),
+            2 => (StepKind::Delete, &[][..], false),
+            3 => (StepKind::Add { by: rest.read_zigzag_varint()? }, &[][..], true),
+            4 => (StepKind::Insert, rest.read_length_prefixed()?, true),
+            6 => (StepKind::Touch, &[][..], true),
+            7 => (StepKind::Replace, rest.read_length_prefixed()?, false),
             _ => return None,
         };
         let ttl_ms = if has_ttl { rest.read_option(ZeroCopyDecoder::read_varint)? } else { None };
@@ -143,11 +143,7 @@ impl<'a> TransactionStepRef<'a> {
 
     /// See [`TransactionWriteStep::keys_and_value_bytes`].
     pub(super) fn keys_and_value_bytes(&self) -> usize {
-        let end = if let TransactionWriteStepKind::Clear(KeyRangeEnd::Before(Some(end))) = self.verb {
-            end.len()
-        } else {
-            0
-        };
+        let end = if let StepKind::Clear(KeyRangeEnd::Before(Some(end))) = self.verb { end.len() } else { 0 };
         self.key.len() + self.value.len() + end
     }
 }
@@ -156,16 +152,14 @@ impl From<TransactionStepRef<'_>> for TransactionWriteStep {
     fn from(TransactionStepRef { verb, key, value, ttl_ms }: TransactionStepRef<'_>) -> Self {
         let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
         match verb {
-            TransactionWriteStepKind::Put => Self::Put { key, value, ttl_ms },
-            TransactionWriteStepKind::Append => Self::Append { key, value },
-            TransactionWriteStepKind::Delete => Self::Delete { key },
-            TransactionWriteStepKind::Add { by } => Self::Add { key, by, ttl_ms },
-            TransactionWriteStepKind::Insert => Self::Insert { prefix: key, value, ttl_ms },
-            TransactionWriteStepKind::Clear(end) => {
-                Self::Clear { keys: end.into_keys(key, Bytes::copy_from_slice) }
-            }
-            TransactionWriteStepKind::Touch => Self::Touch { key, ttl_ms },
-            TransactionWriteStepKind::Replace => Self::Replace { key, value },
+            StepKind::Put => Self::Put { key, value, ttl_ms },
+            StepKind::Append => Self::Append { key, value },
+            StepKind::Delete => Self::Delete { key },
+            StepKind::Add { by } => Self::Add { key, by, ttl_ms },
+            StepKind::Insert => Self::Insert { prefix: key, value, ttl_ms },
+            StepKind::Clear(end) => Self::Clear { keys: end.into_keys(key, Bytes::copy_from_slice) },
+            StepKind::Touch => Self::Touch { key, ttl_ms },
+            StepKind::Replace => Self::Replace { key, value },
         }
     }
 }
@@ -179,7 +173,7 @@ impl KeyRangeEnd<'_> {
     }
 }
 
-fn decode_condition_or_step_count(rest: &mut ZeroCopyDecoder<'_>) -> Option<usize> {
+fn decode_clause_count(rest: &mut ZeroCopyDecoder<'_>) -> Option<usize> {
     const { assert!(CONDITIONS_MAX == STEPS_MAX) };
     usize::try_from(rest.read_varint()?).ok().filter(|count| *count <= STEPS_MAX)
 }

@@ -13,7 +13,7 @@ use super::store::ttl::KEYS_EXPIRED_PER_TICK_MAX;
 use super::transaction::{Condition, Transaction};
 
 /// The version bound of the mark's condition. No log reaches this index.
-const LEASE_MARK_SENTINEL_KEY_VERSION: u64 = u64::from_be_bytes(*b"\xffleased!");
+const LEASE_MARK: u64 = u64::from_be_bytes(*b"\xffleased!");
 
 /// A leased key, with the expiry time that its lease has set.
 pub type LeasedKeyExpiry = (Bytes, LogTime);
@@ -24,7 +24,7 @@ impl Transaction {
     #[must_use]
     pub fn with_lease_mark(self) -> Self {
         let keys = Keys::Range { start: Bytes::new(), end: Some(Bytes::new()) };
-        self.when(Condition::Count { keys, pairs: 0..=0, since: LEASE_MARK_SENTINEL_KEY_VERSION })
+        self.when(Condition::Count { keys, pairs: 0..=0, since: LEASE_MARK })
     }
 
     pub(super) fn has_lease_mark(&self) -> bool {
@@ -35,7 +35,7 @@ impl Transaction {
 impl Condition {
     /// Whether this is the mark, which counts as a transaction's last condition.
     pub(super) fn is_lease_mark(&self) -> bool {
-        matches!(self, Self::Count { since: LEASE_MARK_SENTINEL_KEY_VERSION, .. })
+        matches!(self, Self::Count { since: LEASE_MARK, .. })
     }
 }
 
@@ -59,7 +59,7 @@ impl StateMachine {
     }
 
     /// How many ticks, up to `most`, remove all keys that have expired by `now`. Too many, if the count needs the disk.
-    pub(crate) fn ticks_needed_to_expire_keys(&self, now: LogTime, most: usize) -> usize {
+    pub(crate) fn expiry_ticks_needed(&self, now: LogTime, most: usize) -> usize {
         let keys_max = self.keys_with_ttl_count().min(most * KEYS_EXPIRED_PER_TICK_MAX);
         let keys = self.pairs.expired_keys(now, keys_max).map_or(keys_max, |keys| keys.len());
         keys.div_ceil(KEYS_EXPIRED_PER_TICK_MAX)

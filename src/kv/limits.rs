@@ -73,7 +73,7 @@ impl Limits {
     ///
     /// # Errors
     /// [`LimitsError`] names the first one that is not in its range.
-    pub(super) fn check_ranges_with_any_window(&self) -> Result<(), LimitsError> {
+    pub(super) fn check_stored_ranges(&self) -> Result<(), LimitsError> {
         self.check_ranges(1)
     }
 

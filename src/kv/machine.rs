@@ -100,12 +100,7 @@ impl StateMachine {
         proposal: Proposal,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<ApplyOutcome> {
-        self.advance_log_time_and_expire(
-            position,
-            proposal.at,
-            max_keys_expired_by(&proposal.request),
-            observer,
-        )?;
+        self.advance_time(position, proposal.at, max_keys_expired_by(&proposal.request), observer)?;
         match proposal.request {
             StateMachineRequest::Open { owner } => Ok(self.open_session(owner)),
             StateMachineRequest::Close { owner, session } => Ok(self.close_session(owner, session)),
@@ -167,7 +162,7 @@ impl StateMachine {
         WriteRef { owner, id, operation }: WriteRef<'_>,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<ApplyOutcome> {
-        self.advance_log_time_and_expire(position, at, operation.keys_expired_max(), observer)?;
+        self.advance_time(position, at, operation.keys_expired_max(), observer)?;
         match operation {
             WriteOperation::Command(change) => self.execute_command(owner, id, change, observer),
             WriteOperation::Transaction(transaction) => self.execute_transaction(
@@ -194,7 +189,7 @@ impl StateMachine {
         self.pairs.tree.prefetch(keys);
     }
 
-    fn advance_log_time_and_expire(
+    fn advance_time(
         &mut self,
         position: Position,
         at: LogTime,

@@ -57,14 +57,14 @@ impl PairStore {
     /// The first condition that is not met, and what was found instead.
     pub(super) fn first_unmet_condition(&self, conditions: &[Condition]) -> ReadResult<Option<(usize, u64)>> {
         for (position, condition) in conditions.iter().enumerate() {
-            if let Some(current) = self.found_version_or_count_if_unmet(condition)? {
+            if let Some(current) = self.check_condition(condition)? {
                 return Ok(Some((position, current)));
             }
         }
         Ok(None)
     }
 
-    pub(super) fn found_version_or_count_if_unmet(&self, condition: &Condition) -> ReadResult<Option<u64>> {
+    pub(super) fn check_condition(&self, condition: &Condition) -> ReadResult<Option<u64>> {
         Ok(match condition {
             Condition::At { key, version } => Some(self.version(key)?).filter(|current| current != version),
             Condition::Present { key } => Some(self.version(key)?).filter(|current| *current == 0),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use smallvec::SmallVec;
 
 use super::command::LogTime;
-use super::encoded::{TransactionRef, TransactionStepRef, TransactionWriteStepKind};
+use super::encoded::{StepKind, TransactionRef, TransactionStepRef};
 use super::layers::ReadResult;
 use super::limits::Limits;
 use super::query::history::{KeyChangeObserver, KeyEffect};
@@ -50,22 +50,20 @@ impl PairStore {
         }
         let mut is_of_lease = false;
         for (position, condition) in transaction.conditions().enumerate() {
-            if let Some(current) = self.found_version_or_count_if_unmet(&condition)? {
+            if let Some(current) = self.check_condition(&condition)? {
                 return Ok(Some(Transacted::Unmet { condition: position, current }));
             }
             is_of_lease = condition.is_lease_mark();
         }
         if transaction.step_count == 1
-            && let Some(TransactionStepRef { verb: TransactionWriteStepKind::Clear(end), key, .. }) =
+            && let Some(TransactionStepRef { verb: StepKind::Clear(end), key, .. }) =
                 transaction.steps().next()
         {
             let keys = end.into_keys(Bytes::copy_from_slice(key), Bytes::copy_from_slice);
             let cleared = self.clear_through_layers(&keys, observer)?;
             return Ok(cleared.map(|count| Transacted::Done { version, number: count as i64 }));
         }
-        let is_put = |step: TransactionStepRef<'_>| {
-            step.verb == TransactionWriteStepKind::Put && step.ttl_ms.is_none()
-        };
+        let is_put = |step: TransactionStepRef<'_>| step.verb == StepKind::Put && step.ttl_ms.is_none();
         if transaction.step_count >= PUTS_FOR_BULK_INSERT_MIN && transaction.steps().all(is_put) {
             return self.apply_bulk_puts(transaction, version, limits, observer);
         }
@@ -96,12 +94,10 @@ impl PairStore {
         let (mut plan, mut number, mut stored) = (StepPlan::new(), 0, 0);
         for (position, TransactionStepRef { verb, key, value, ttl_ms }) in transaction.steps().enumerate() {
             let (value, ttl_ms) = match verb {
-                TransactionWriteStepKind::Put | TransactionWriteStepKind::Insert => {
-                    (PlannedStepValue::Stored(value.into()), Some(ttl_ms))
-                }
-                TransactionWriteStepKind::Replace => (PlannedStepValue::Stored(value.into()), None),
-                TransactionWriteStepKind::Delete => (PlannedStepValue::Removed, None),
-                TransactionWriteStepKind::Add { by } => {
+                StepKind::Put | StepKind::Insert => (PlannedStepValue::Stored(value.into()), Some(ttl_ms)),
+                StepKind::Replace => (PlannedStepValue::Stored(value.into()), None),
+                StepKind::Delete => (PlannedStepValue::Removed, None),
+                StepKind::Add { by } => {
                     let found = self.value(key)?;
                     let Ok(sum) = add_to_decimal(found.as_deref(), by) else { return Ok(None) };
                     number = sum;
@@ -110,11 +106,11 @@ impl PairStore {
                         found.is_none().then_some(ttl_ms),
                     )
                 }
-                TransactionWriteStepKind::Touch => {
+                StepKind::Touch => {
                     number = self.find(key)?.is_some().into();
                     (PlannedStepValue::Kept, (number == 1).then_some(ttl_ms))
                 }
-                TransactionWriteStepKind::Append | TransactionWriteStepKind::Clear(_) => return Ok(None),
+                StepKind::Append | StepKind::Clear(_) => return Ok(None),
             };
             if let PlannedStepValue::Stored(value) = &value {
                 if limits.check_value(value.len() as u64).is_err() {
@@ -122,7 +118,7 @@ impl PairStore {
                 }
                 stored += value.len() as u64;
             }
-            let key = match verb == TransactionWriteStepKind::Insert {
+            let key = match verb == StepKind::Insert {
                 true => Vec::from(pushed_key(key, version, position)).into(),
                 false => key.into(),
             };

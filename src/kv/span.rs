@@ -26,15 +26,15 @@ pub struct MultiWriteSpan<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the writes of a span entry are malformed")]
 #[non_exhaustive]
-pub struct MalformedMultiWriteSpan;
+pub struct MalformedSpan;
 
 impl<'a> MultiWriteSpan<'a> {
     /// Decodes a body of `count` writes.
     ///
     /// # Errors
     /// The bytes are anything but that many writes, and zeros.
-    pub fn decode(count: usize, body: &'a [u8]) -> Result<Self, MalformedMultiWriteSpan> {
-        Self::read(count, ZeroCopyDecoder(body)).ok_or(MalformedMultiWriteSpan)
+    pub fn decode(count: usize, body: &'a [u8]) -> Result<Self, MalformedSpan> {
+        Self::read(count, ZeroCopyDecoder(body)).ok_or(MalformedSpan)
     }
 
     fn read(count: usize, mut rest: ZeroCopyDecoder<'a>) -> Option<Self> {
@@ -66,7 +66,7 @@ impl<'a> MultiWriteSpan<'a> {
 
 /// The body of a span entry that is being filled.
 #[derive(Debug, Default)]
-pub(crate) struct MultiWriteSpanBuilder {
+pub(crate) struct SpanBuilder {
     /// Kept from span to span.
     bytes: Vec<u8>,
     count: usize,
@@ -74,7 +74,7 @@ pub(crate) struct MultiWriteSpanBuilder {
     run: Option<(usize, (SessionOwner, RequestId))>,
 }
 
-impl MultiWriteSpanBuilder {
+impl SpanBuilder {
     pub(crate) fn count(&self) -> usize {
         self.count
     }
@@ -84,7 +84,7 @@ impl MultiWriteSpanBuilder {
     }
 
     /// An upper bound of its bytes with one more write.
-    pub(crate) fn bytes_bound_with_added_write(&self, operation: WriteOperation<'_>) -> usize {
+    pub(crate) fn bytes_bound_with(&self, operation: WriteOperation<'_>) -> usize {
         self.bytes.len() + operation.payload_bytes() + ENCODED_WRITE_OVERHEAD_BYTES
     }
 
@@ -141,10 +141,10 @@ mod tests {
         }
     }
 
-    fn build_span(writes: &[WriteRef<'_>]) -> MultiWriteSpanBuilder {
-        let mut builder = MultiWriteSpanBuilder::default();
+    fn build_span(writes: &[WriteRef<'_>]) -> SpanBuilder {
+        let mut builder = SpanBuilder::default();
         for write in writes {
-            let bound = builder.bytes_bound_with_added_write(write.operation);
+            let bound = builder.bytes_bound_with(write.operation);
             builder.push(LogTime(9), *write);
             assert!(builder.bytes().len() <= bound);
         }

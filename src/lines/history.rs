@@ -10,9 +10,7 @@ use std::io::BufRead;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{
-    LineError, decode_text_or_base64_field, insert_as_text_or_base64, next_line, strip_byte_order_mark,
-};
+use super::{LineError, decode_bytes_field, insert_bytes_field, next_line, strip_byte_order_mark};
 use crate::check::{
     HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, KeyId, Operation,
     OperationHistory, ValueFingerprint,
@@ -26,10 +24,10 @@ pub fn operation_to_json_line(operation: &Operation, key: &[u8], value: Option<&
     let mut object = Map::new();
     object.insert("client".into(), operation.client.into());
     object.insert("operation".into(), call_name(operation.call).into());
-    insert_as_text_or_base64(&mut object, "key", key);
+    insert_bytes_field(&mut object, "key", key);
     match operation.call {
         HistoryOperationRequest::Put(_) | HistoryOperationRequest::Append(_) => {
-            insert_as_text_or_base64(&mut object, "value", value.unwrap_or_default())
+            insert_bytes_field(&mut object, "value", value.unwrap_or_default())
         }
         HistoryOperationRequest::Compare { version, .. } => {
             drop(object.insert("value".into(), versioned_json(version, value.unwrap_or_default())));
@@ -58,7 +56,7 @@ fn call_name(call: HistoryOperationRequest) -> &'static str {
 fn versioned_json(version: u64, value: &[u8]) -> Value {
     let mut object = Map::new();
     object.insert("version".into(), version.into());
-    insert_as_text_or_base64(&mut object, "value", value);
+    insert_bytes_field(&mut object, "value", value);
     object.into()
 }
 
@@ -82,7 +80,7 @@ fn outcome_json(outcome: HistoryOperationOutcome, value: &[u8]) -> Value {
 /// The first invalid line, and what is wrong with it.
 pub fn read_history(input: impl BufRead) -> Result<OperationHistory, LineError> {
     let mut whole = OperationHistory::default();
-    read_history_partitioned_by_key(input, |_| 0, 1, |history| whole = history)?;
+    read_partitioned_history(input, |_| 0, 1, |history| whole = history)?;
     Ok(whole)
 }
 
@@ -91,7 +89,7 @@ pub fn read_history(input: impl BufRead) -> Result<OperationHistory, LineError> 
 ///
 /// # Errors
 /// As [`read_history`], and for an operation in a part that is already closed.
-pub fn read_history_partitioned_by_key(
+pub fn read_partitioned_history(
     mut input: impl BufRead,
     part: impl Fn(&[u8]) -> u64,
     open: usize,
@@ -109,8 +107,7 @@ pub fn read_history_partitioned_by_key(
         }
         let raw: UnvalidatedHistoryLine = serde_json::from_slice(strip_byte_order_mark(line, &bytes))
             .map_err(|cause| error(describe_json_error(&cause, &bytes)))?;
-        let key = decode_text_or_base64_field("key", raw.key.as_deref(), raw.key_base64.as_deref())
-            .map_err(error)?;
+        let key = decode_bytes_field("key", raw.key.as_deref(), raw.key_base64.as_deref()).map_err(error)?;
         let part = part(&key);
         if part < over {
             return Err(error(format!("belongs to part {part}, which is already closed")));
@@ -182,7 +179,7 @@ impl HistoryParser {
         check_result_matches_operation(&operation)?;
         let position = self.record_operation(operation);
         if operation.call == HistoryOperationRequest::Get && operation.reply().is_some() {
-            self.track_newest_get_of_key(position, operation, seen);
+            self.track_newest_get(position, operation, seen);
         }
         Ok(())
     }
@@ -208,7 +205,7 @@ impl HistoryParser {
         begun
     }
 
-    fn track_newest_get_of_key(&mut self, position: usize, operation: Operation, seen: Vec<u8>) {
+    fn track_newest_get(&mut self, position: usize, operation: Operation, seen: Vec<u8>) {
         let version = if let Some(HistoryOperationReply::Found { version, .. }) = operation.reply() {
             version
         } else {
@@ -231,7 +228,7 @@ impl HistoryParser {
 fn parse_call(raw: &UnvalidatedHistoryLine) -> Result<HistoryOperationRequest, String> {
     let value = || {
         let text = raw.value.as_ref().and_then(Value::as_str);
-        decode_text_or_base64_field("value", text, raw.value_base64.as_deref())
+        decode_bytes_field("value", text, raw.value_base64.as_deref())
             .map(|bytes| ValueFingerprint::of(&bytes))
     };
     match raw.operation.as_str() {
@@ -264,7 +261,7 @@ fn parse_version_field(object: &Map<String, Value>) -> Result<u64, String> {
 
 fn parse_history_value_field(object: &Map<String, Value>) -> Result<Vec<u8>, String> {
     let text = |name| object.get(name).and_then(Value::as_str);
-    decode_text_or_base64_field("value", text("value"), text("value_base64"))
+    decode_bytes_field("value", text("value"), text("value_base64"))
 }
 
 /// The outcome, and the bytes that a get read.

@@ -13,13 +13,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Map, Value};
 
-pub use self::history::{operation_to_json_line, read_history, read_history_partitioned_by_key};
+pub use self::history::{operation_to_json_line, read_history, read_partitioned_history};
 
 /// The maximum line length: the largest value with every byte escaped as six, plus a margin.
 const LINE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Inserts `bytes` into a JSON object, under `name` or `name_base64`.
-pub fn insert_as_text_or_base64(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+pub fn insert_bytes_field(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
     match std::str::from_utf8(bytes) {
         Ok(text) => object.insert(name.to_owned(), Value::from(text)),
         Err(_) => object.insert(format!("{name}_base64"), Value::from(STANDARD.encode(bytes))),
@@ -56,11 +56,7 @@ fn strip_byte_order_mark(line: usize, bytes: &[u8]) -> &[u8] {
     marked.unwrap_or(bytes)
 }
 
-fn decode_text_or_base64_field(
-    name: &str,
-    text: Option<&str>,
-    base64: Option<&str>,
-) -> Result<Vec<u8>, String> {
+fn decode_bytes_field(name: &str, text: Option<&str>, base64: Option<&str>) -> Result<Vec<u8>, String> {
     match (text, base64) {
         (Some(text), None) => Ok(text.into()),
         (None, Some(base64)) => {

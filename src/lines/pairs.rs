@@ -11,9 +11,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use super::{
-    LineError, decode_text_or_base64_field, insert_as_text_or_base64, next_line, strip_byte_order_mark,
-};
+use super::{LineError, decode_bytes_field, insert_bytes_field, next_line, strip_byte_order_mark};
 
 /// The hint shown after a malformed line.
 const EXAMPLE_PAIR_LINE: &str = r#"a line has one pair: {"key":"color","value":"green"}; for other files see --format, as in --format json"#;
@@ -24,8 +22,8 @@ const EXPORT_LINE_FIELDS: [&str; 8] =
 /// A pair as an object.
 pub fn pair_to_json(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Value {
     let mut object = Map::new();
-    insert_as_text_or_base64(&mut object, "key", key);
-    insert_as_text_or_base64(&mut object, "value", value);
+    insert_bytes_field(&mut object, "key", key);
+    insert_bytes_field(&mut object, "value", value);
     object.insert("version".into(), version.into());
     if let Some(ttl) = ttl {
         object.insert("for_ms".into(), u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1).into());
@@ -82,7 +80,7 @@ pub fn starts_like_export(head: &[u8]) -> bool {
 /// A pair as etcd or Consul export it. Their values are base64, and so are etcd's keys.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct EtcdOrConsulPair {
+pub struct ForeignPair {
     key: String,
     value: Option<String>,
     flags: Option<u64>,
@@ -96,7 +94,7 @@ pub struct EtcdOrConsulPair {
     _version: Option<IgnoredAny>,
 }
 
-impl EtcdOrConsulPair {
+impl ForeignPair {
     /// The key and value. A lease or flags are dropped if `lossy` is set, and refused otherwise.
     ///
     /// # Errors
@@ -131,23 +129,19 @@ impl EtcdOrConsulPair {
 /// Decodes the pairs of one export of etcd or Consul, and checks what no single pair shows.
 #[derive(Debug, Default)]
 #[non_exhaustive]
-pub struct EtcdOrConsulExportDecoder {
+pub struct ForeignExportDecoder {
     /// Consul's partition and namespace of the first pair.
     scope: Option<String>,
     /// `None` before the first pair.
     has_only_keys: Option<bool>,
 }
 
-impl EtcdOrConsulExportDecoder {
-    /// The next key and value, as [`EtcdOrConsulPair::decode_key_and_value`] gives them.
+impl ForeignExportDecoder {
+    /// The next key and value, as [`ForeignPair::decode_key_and_value`] gives them.
     ///
     /// # Errors
-    /// Those of [`EtcdOrConsulPair::decode_key_and_value`]. Unless `lossy` is set, also a pair from another Consul namespace than the first.
-    pub fn decode_next_pair(
-        &mut self,
-        pair: EtcdOrConsulPair,
-        lossy: bool,
-    ) -> Result<(Vec<u8>, Vec<u8>), String> {
+    /// Those of [`ForeignPair::decode_key_and_value`]. Unless `lossy` is set, also a pair from another Consul namespace than the first.
+    pub fn decode_next_pair(&mut self, pair: ForeignPair, lossy: bool) -> Result<(Vec<u8>, Vec<u8>), String> {
         let [partition, namespace] = [&pair.partition, &pair.namespace]
             .map(|name| name.as_deref().filter(|name| !name.is_empty()).unwrap_or("default"));
         let scope = format!("{partition}/{namespace}");
@@ -164,7 +158,7 @@ impl EtcdOrConsulExportDecoder {
 
     /// Whether there were pairs, all of etcd and without a value. That is what `etcdctl get --keys-only` prints, and also how
     /// etcd exports values that are all empty.
-    pub fn is_keys_only_etcd_export(&self) -> bool {
+    pub fn is_keys_only_export(&self) -> bool {
         self.has_only_keys == Some(true)
     }
 }
@@ -179,9 +173,9 @@ pub struct ExportReader<R> {
     whole: bool,
     /// Lines may have been removed, so the trailer's count is not checked.
     partial: bool,
-    /// See [`EtcdOrConsulPair::decode_key_and_value`].
+    /// See [`ForeignPair::decode_key_and_value`].
     lossy: bool,
-    foreign: EtcdOrConsulExportDecoder,
+    foreign: ForeignExportDecoder,
     /// The highest `index` of any trailer.
     index: u64,
 }
@@ -211,7 +205,7 @@ impl<R: BufRead> ExportReader<R> {
             whole: false,
             partial: false,
             lossy: false,
-            foreign: EtcdOrConsulExportDecoder::default(),
+            foreign: ForeignExportDecoder::default(),
             index: 0,
         }
     }
@@ -224,7 +218,7 @@ impl<R: BufRead> ExportReader<R> {
 
     /// Accepts etcd and Consul lines, dropping their leases and flags.
     #[must_use]
-    pub fn allow_dropping_leases_and_flags(self, lossy: bool) -> Self {
+    pub fn allow_dropping_metadata(self, lossy: bool) -> Self {
         Self { lossy, ..self }
     }
 
@@ -234,7 +228,7 @@ impl<R: BufRead> ExportReader<R> {
     }
 
     /// Whether the last line read was a trailer, which marks the file as complete.
-    pub fn is_last_line_a_trailer(&self) -> bool {
+    pub fn has_read_trailer(&self) -> bool {
         self.whole
     }
 
@@ -243,9 +237,9 @@ impl<R: BufRead> ExportReader<R> {
         self.index
     }
 
-    /// See [`EtcdOrConsulExportDecoder::is_keys_only_etcd_export`]; lines in raftmap's own format do not count.
-    pub fn is_keys_only_etcd_export(&self) -> bool {
-        self.foreign.is_keys_only_etcd_export()
+    /// See [`ForeignExportDecoder::is_keys_only_export`]; lines in raftmap's own format do not count.
+    pub fn is_keys_only_export(&self) -> bool {
+        self.foreign.is_keys_only_export()
     }
 
     fn read(&mut self) -> Result<Option<ImportedPair>, String> {
@@ -262,7 +256,7 @@ impl<R: BufRead> ExportReader<R> {
             let raw: UnvalidatedExportLine = match serde_json::from_slice(text) {
                 Ok(raw) => raw,
                 Err(error) => {
-                    let foreign = serde_json::from_slice::<EtcdOrConsulPair>(text).ok();
+                    let foreign = serde_json::from_slice::<ForeignPair>(text).ok();
                     let foreign =
                         foreign.filter(|foreign| foreign.flags.is_some() || foreign.mod_revision.is_some());
                     let (key, value) = self
@@ -279,9 +273,8 @@ impl<R: BufRead> ExportReader<R> {
                 self.index = self.index.max(raw.index.and_then(|index| index.as_u64()).unwrap_or(0));
                 continue;
             }
-            let key = decode_text_or_base64_field("key", raw.key.as_deref(), raw.key_base64.as_deref())?;
-            let value =
-                decode_text_or_base64_field("value", raw.value.as_deref(), raw.value_base64.as_deref())?;
+            let key = decode_bytes_field("key", raw.key.as_deref(), raw.key_base64.as_deref())?;
+            let value = decode_bytes_field("value", raw.value.as_deref(), raw.value_base64.as_deref())?;
             let version = raw.version.and_then(|version| version.as_u64()).unwrap_or(0);
             return Ok(Some(ImportedPair { version, ..self.count_and_build_pair(key, value, raw.for_ms) }));
         }
@@ -344,7 +337,7 @@ mod tests {
     fn read(text: &[u8]) -> (KeysAndValues, bool) {
         let mut pairs = ExportReader::new(text);
         let found = pairs.by_ref().map(|pair| pair.map(|pair| (pair.key, pair.value)));
-        (found.collect::<Result<_, _>>().expect("a file of pairs"), pairs.is_last_line_a_trailer())
+        (found.collect::<Result<_, _>>().expect("a file of pairs"), pairs.has_read_trailer())
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{LineError, decode_text_or_base64_field, next_line, strip_byte_order_mark};
+use super::{LineError, decode_bytes_field, next_line, strip_byte_order_mark};
 
 /// The hint shown after a malformed line.
 const EXAMPLE_TRANSACTION_LINE: &str = r#"a line has one part: {"do":"put","key":"color","value":"green"} or {"when":"at","key":"color","version":7}"#;
@@ -16,7 +16,7 @@ pub const TRANSACTION_INPUT_BYTES_MAX: usize = (1 << 20) + (64 << 10);
 
 /// A condition or a step, with its argument.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum TransactionConditionOrStep {
+pub enum Clause {
     /// The key has this version.
     At(u64),
     /// The key exists.
@@ -39,7 +39,7 @@ pub enum TransactionConditionOrStep {
     Touch,
 }
 
-impl TransactionConditionOrStep {
+impl Clause {
     fn value(&self) -> &[u8] {
         match self {
             Self::Holds(value) | Self::Put(value) | Self::Append(value) | Self::Insert(value) => value,
@@ -50,21 +50,21 @@ impl TransactionConditionOrStep {
 
 /// A line of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConditionOrStepInputLine {
+pub struct ClauseLine {
     /// The line number, from 1.
     pub line: usize,
     /// Its key.
     pub key: Vec<u8>,
     /// The condition or step for the key.
-    pub part: TransactionConditionOrStep,
+    pub part: Clause,
     /// The key's TTL.
     pub ttl: Option<Duration>,
 }
 
-impl ConditionOrStepInputLine {
+impl ClauseLine {
     /// Whether it is a condition, and no step.
     pub fn is_condition(&self) -> bool {
-        use TransactionConditionOrStep::{At, Holds, Present};
+        use Clause::{At, Holds, Present};
         matches!(self.part, At(_) | Present | Holds(_))
     }
 }
@@ -89,26 +89,23 @@ struct UnvalidatedTransactionLine {
 }
 
 impl UnvalidatedTransactionLine {
-    fn parse_condition_or_step(&self) -> Result<TransactionConditionOrStep, String> {
-        let value =
-            || decode_text_or_base64_field("value", self.value.as_deref(), self.value_base64.as_deref());
+    fn parse_condition_or_step(&self) -> Result<Clause, String> {
+        let value = || decode_bytes_field("value", self.value.as_deref(), self.value_base64.as_deref());
         let part = match (self.when.as_deref(), self.step.as_deref()) {
-            (Some("at"), None) => TransactionConditionOrStep::At(self.version.ok_or("has no `version`")?),
-            (Some("absent"), None) => TransactionConditionOrStep::At(0),
-            (Some("present"), None) => TransactionConditionOrStep::Present,
-            (Some("holds"), None) => TransactionConditionOrStep::Holds(value()?),
+            (Some("at"), None) => Clause::At(self.version.ok_or("has no `version`")?),
+            (Some("absent"), None) => Clause::At(0),
+            (Some("present"), None) => Clause::Present,
+            (Some("holds"), None) => Clause::Holds(value()?),
             (Some(other), None) => {
                 return Err(format!("`when` is `{other}`, it can be at, absent, present or holds"));
             }
-            (None, Some("put")) => TransactionConditionOrStep::Put(value()?),
-            (None, Some("append")) => TransactionConditionOrStep::Append(value()?),
-            (None, Some("delete")) => TransactionConditionOrStep::Delete,
-            (None, Some("add")) => TransactionConditionOrStep::Add(self.by.ok_or("has no `by`")?),
-            (None, Some("insert")) => TransactionConditionOrStep::Insert(value()?),
-            (None, Some("clear")) => TransactionConditionOrStep::Clear,
-            (None, Some("touch")) => {
-                self.for_ms.map(|_| TransactionConditionOrStep::Touch).ok_or("has no `for_ms`")?
-            }
+            (None, Some("put")) => Clause::Put(value()?),
+            (None, Some("append")) => Clause::Append(value()?),
+            (None, Some("delete")) => Clause::Delete,
+            (None, Some("add")) => Clause::Add(self.by.ok_or("has no `by`")?),
+            (None, Some("insert")) => Clause::Insert(value()?),
+            (None, Some("clear")) => Clause::Clear,
+            (None, Some("touch")) => self.for_ms.map(|_| Clause::Touch).ok_or("has no `for_ms`")?,
             (None, Some(other)) => {
                 return Err(format!(
                     "`do` is `{other}`, it can be put, append, delete, add, insert, clear or touch"
@@ -119,32 +116,17 @@ impl UnvalidatedTransactionLine {
             }
         };
         // Refuse fields that do not apply, which would otherwise be silently ignored.
-        let takes_value = matches!(
-            part,
-            TransactionConditionOrStep::Holds(_)
-                | TransactionConditionOrStep::Put(_)
-                | TransactionConditionOrStep::Append(_)
-                | TransactionConditionOrStep::Insert(_)
-        );
+        let takes_value =
+            matches!(part, Clause::Holds(_) | Clause::Put(_) | Clause::Append(_) | Clause::Insert(_));
         let has_value = self.value.is_some() || self.value_base64.is_some();
-        let takes_ttl = matches!(
-            part,
-            TransactionConditionOrStep::Put(_)
-                | TransactionConditionOrStep::Add(_)
-                | TransactionConditionOrStep::Insert(_)
-                | TransactionConditionOrStep::Touch
-        );
+        let takes_ttl = matches!(part, Clause::Put(_) | Clause::Add(_) | Clause::Insert(_) | Clause::Touch);
         let takes_version = self.when.as_deref() == Some("at");
         for (name, has, takes) in [
             ("value", has_value, takes_value),
             ("version", self.version.is_some(), takes_version),
-            ("by", self.by.is_some(), matches!(part, TransactionConditionOrStep::Add(_))),
+            ("by", self.by.is_some(), matches!(part, Clause::Add(_))),
             ("for_ms", self.for_ms.is_some(), takes_ttl),
-            (
-                "all",
-                self.all,
-                part == TransactionConditionOrStep::Clear && self.key.is_none() && self.key_base64.is_none(),
-            ),
+            ("all", self.all, part == Clause::Clear && self.key.is_none() && self.key_base64.is_none()),
         ] {
             if has && !takes {
                 return Err(format!("has a `{name}`, which does not apply here"));
@@ -162,7 +144,7 @@ impl UnvalidatedTransactionLine {
 pub fn read_transaction_lines(
     mut input: impl BufRead,
     each_max: usize,
-) -> Result<Vec<ConditionOrStepInputLine>, LineError> {
+) -> Result<Vec<ClauseLine>, LineError> {
     let (mut lines, mut bytes, mut number, mut length) = (Vec::new(), Vec::new(), 0, 0);
     let (mut conditions, mut steps) = (0, 0);
     loop {
@@ -193,7 +175,7 @@ pub fn read_transaction_lines(
     }
 }
 
-fn parse_transaction_line(line: usize, text: &[u8]) -> Result<ConditionOrStepInputLine, String> {
+fn parse_transaction_line(line: usize, text: &[u8]) -> Result<ClauseLine, String> {
     let malformed = |error: serde_json::Error| {
         let message = error.to_string();
         format!("{}; {EXAMPLE_TRANSACTION_LINE}", message.split(" at line ").next().unwrap_or_default())
@@ -202,23 +184,16 @@ fn parse_transaction_line(line: usize, text: &[u8]) -> Result<ConditionOrStepInp
     let key = if raw.all {
         Vec::new()
     } else {
-        decode_text_or_base64_field("key", raw.key.as_deref(), raw.key_base64.as_deref())?
+        decode_bytes_field("key", raw.key.as_deref(), raw.key_base64.as_deref())?
     };
     let part = raw.parse_condition_or_step()?;
-    if key.is_empty() && part == TransactionConditionOrStep::Clear && !raw.all {
+    if key.is_empty() && part == Clause::Clear && !raw.all {
         return Err(r#"has an empty key, which would clear the whole map: if that is meant, write {"do":"clear","all":true}"#.into());
     }
-    if key.is_empty()
-        && !matches!(part, TransactionConditionOrStep::Insert(_) | TransactionConditionOrStep::Clear)
-    {
+    if key.is_empty() && !matches!(part, Clause::Insert(_) | Clause::Clear) {
         return Err("has an empty key".into());
     }
-    Ok(ConditionOrStepInputLine {
-        line,
-        key,
-        part,
-        ttl: raw.for_ms.map(|ms| Duration::from_millis(ms.get())),
-    })
+    Ok(ClauseLine { line, key, part, ttl: raw.for_ms.map(|ms| Duration::from_millis(ms.get())) })
 }
 
 #[cfg(test)]
@@ -227,27 +202,20 @@ mod tests {
 
     #[test]
     fn each_transaction_condition_and_step_parses_from_its_json_line() {
-        let check = |text: &str, part: TransactionConditionOrStep| {
+        let check = |text: &str, part: Clause| {
             let lines = read_transaction_lines(text.as_bytes(), 9).unwrap();
-            assert_eq!(
-                lines,
-                [ConditionOrStepInputLine { line: 1, key: b"k".to_vec(), part, ttl: None }],
-                "{text}"
-            );
+            assert_eq!(lines, [ClauseLine { line: 1, key: b"k".to_vec(), part, ttl: None }], "{text}");
         };
-        check(r#"{"when":"at","key":"k","version":7}"#, TransactionConditionOrStep::At(7));
-        check(r#"{"when":"absent","key":"k"}"#, TransactionConditionOrStep::At(0));
-        check(r#"{"when":"present","key":"k"}"#, TransactionConditionOrStep::Present);
-        check(r#"{"when":"holds","key":"k","value":"v"}"#, TransactionConditionOrStep::Holds(b"v".to_vec()));
-        check(
-            r#"{"do":"put","key_base64":"aw==","value_base64":"/w=="}"#,
-            TransactionConditionOrStep::Put(vec![0xff]),
-        );
-        check(r#"{"do":"append","key":"k","value":""}"#, TransactionConditionOrStep::Append(vec![]));
-        check(r#"{"do":"delete","key":"k"}"#, TransactionConditionOrStep::Delete);
-        check(r#"{"do":"add","key":"k","by":-3}"#, TransactionConditionOrStep::Add(-3));
-        check(r#"{"do":"insert","key":"k","value":"v"}"#, TransactionConditionOrStep::Insert(b"v".to_vec()));
-        check(r#"{"do":"clear","key":"k"}"#, TransactionConditionOrStep::Clear);
+        check(r#"{"when":"at","key":"k","version":7}"#, Clause::At(7));
+        check(r#"{"when":"absent","key":"k"}"#, Clause::At(0));
+        check(r#"{"when":"present","key":"k"}"#, Clause::Present);
+        check(r#"{"when":"holds","key":"k","value":"v"}"#, Clause::Holds(b"v".to_vec()));
+        check(r#"{"do":"put","key_base64":"aw==","value_base64":"/w=="}"#, Clause::Put(vec![0xff]));
+        check(r#"{"do":"append","key":"k","value":""}"#, Clause::Append(vec![]));
+        check(r#"{"do":"delete","key":"k"}"#, Clause::Delete);
+        check(r#"{"do":"add","key":"k","by":-3}"#, Clause::Add(-3));
+        check(r#"{"do":"insert","key":"k","value":"v"}"#, Clause::Insert(b"v".to_vec()));
+        check(r#"{"do":"clear","key":"k"}"#, Clause::Clear);
     }
 
     #[test]

@@ -142,7 +142,7 @@ impl TaskAttempt {
     fn is_map_output_intact(&self, map: u32) -> bool {
         let read = || -> Result<(), Error> {
             let mut part = self.merge_map_outputs(map..map + 1)?;
-            while part.next_pair_and_repeat_count()?.is_some() {}
+            while part.next_counted_pair()?.is_some() {}
             Ok(())
         };
         read().is_ok()

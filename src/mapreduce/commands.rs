@@ -78,7 +78,7 @@ pub(super) fn run_reduce_command(
             BufWriter::with_capacity(COMMAND_IO_BUFFER_BYTES, ProgressCountingWriter(stdin, control)),
             Vec::new(),
         );
-        while let Some((pair, times)) = merge.next_pair_and_repeat_count()? {
+        while let Some((pair, times)) = merge.next_counted_pair()? {
             lines.clear();
             for bytes in [pair.key, pair.rest, b"\n"] {
                 lines.extend_from_slice(bytes);
@@ -187,7 +187,7 @@ fn run_with_pipes(
         let stderr_output = scope.spawn(|| stderr_tail(stderr, &ended));
         let read = read(stdout);
         if read.is_err() {
-            control.kill_process_group_if_any();
+            control.kill_group();
         }
         let status =
             control.wait_for_child(&mut child).map_err(Error::io_error_mapper("wait for", Path::new("sh")));

@@ -20,7 +20,7 @@ impl TaskAttemptControl {
     /// Stops the attempt: a command immediately, a Rust program when it returns.
     pub(super) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
-        self.kill_process_group_if_any();
+        self.kill_group();
     }
 
     pub(super) fn is_stopped(&self) -> bool {
@@ -42,12 +42,12 @@ impl TaskAttemptControl {
         drop(group);
         // `stop` may have been called just before the group was registered.
         if self.is_stopped() {
-            self.kill_process_group_if_any();
+            self.kill_group();
         }
     }
 
     /// Kills the command and its children.
-    pub(super) fn kill_process_group_if_any(&self) {
+    pub(super) fn kill_group(&self) {
         let group = self.group.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(group) = *group {
             let _ended = kill_process_group(group, Signal::KILL);

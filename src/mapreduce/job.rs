@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::error::Error;
 use super::input::inspect_input_files;
-use super::layout::unrelated_file_in_output_folder;
+use super::layout::foreign_output_file;
 use super::program::Program;
 use super::record::{JobParameters, JobRecord};
 use super::sorter::REDUCERS_MAX;
@@ -64,7 +64,7 @@ impl Job {
     }
 
     pub(super) fn check_output_folder(&self, out: &Path) -> Result<(), Error> {
-        let Some(other) = unrelated_file_in_output_folder(out, &self.name)? else { return Ok(()) };
+        let Some(other) = foreign_output_file(out, &self.name)? else { return Ok(()) };
         Err(Error::Refused(format!(
             "{} exists and has `{other}` in it: name a new folder, or empty this one",
             self.out.display()

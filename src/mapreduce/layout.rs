@@ -51,7 +51,7 @@ impl JobPaths {
     }
 
     /// Checks that this machine sees the job's files.
-    pub(super) fn check_job_folders_exist_here(&self) -> Result<(), Error> {
+    pub(super) fn check_job_folders(&self) -> Result<(), Error> {
         if self.work.is_dir() && self.dir.is_dir() {
             return Ok(());
         }
@@ -168,11 +168,11 @@ pub(super) fn sync_folder(folder: &Path) -> Result<(), Error> {
 }
 
 /// An entry of `out` that prevents the job `name` from using that folder: anything except the job's own leftovers.
-pub(super) fn unrelated_file_in_output_folder(out: &Path, name: &str) -> Result<Option<String>, Error> {
+pub(super) fn foreign_output_file(out: &Path, name: &str) -> Result<Option<String>, Error> {
     if let Some(entry) = directory_entry_names(out)?.into_iter().find(|entry| entry != FOLDER) {
         return Ok(Some(entry));
     }
-    let others = |entry: &String| entry != NODE && job_name_in_folder_name(entry) != Some(name);
+    let others = |entry: &String| entry != NODE && job_name_of(entry) != Some(name);
     Ok(directory_entry_names(&out.join(FOLDER))?.into_iter().find(others))
 }
 
@@ -181,14 +181,14 @@ pub(super) fn remove_stale_work_folders(name: &str, paths: &JobPaths) {
     let folder = paths.out.join(FOLDER);
     for entry in directory_entry_names(&folder).unwrap_or_default() {
         let path = folder.join(&entry);
-        if job_name_in_folder_name(&entry) == Some(name) && path != paths.work {
+        if job_name_of(&entry) == Some(name) && path != paths.work {
             let _left = fs::remove_dir_all(path);
         }
     }
 }
 
 /// The job name in the name of a work folder.
-fn job_name_in_folder_name(folder: &str) -> Option<&str> {
+fn job_name_of(folder: &str) -> Option<&str> {
     folder.split_once('-').map(|(_, name)| name)
 }
 
@@ -243,16 +243,12 @@ mod tests {
     #[test]
     fn an_output_folder_is_usable_only_if_empty_apart_from_the_jobs_own_leftovers() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(unrelated_file_in_output_folder(&dir.path().join("new"), "job").unwrap(), None);
+        assert_eq!(foreign_output_file(&dir.path().join("new"), "job").unwrap(), None);
         let paths = create_test_paths(dir.path());
-        assert_eq!(
-            unrelated_file_in_output_folder(&paths.out, "job").unwrap(),
-            None,
-            "the job's own leftovers"
-        );
-        assert_eq!(unrelated_file_in_output_folder(&paths.out, "other").unwrap().as_deref(), Some("ab-job"));
+        assert_eq!(foreign_output_file(&paths.out, "job").unwrap(), None, "the job's own leftovers");
+        assert_eq!(foreign_output_file(&paths.out, "other").unwrap().as_deref(), Some("ab-job"));
         fs::write(paths.result_file(0), "").unwrap();
-        assert_eq!(unrelated_file_in_output_folder(&paths.out, "job").unwrap().as_deref(), Some("mr-out-0"));
-        assert!(unrelated_file_in_output_folder(&paths.result_file(0), "job").is_err(), "it is a file");
+        assert_eq!(foreign_output_file(&paths.out, "job").unwrap().as_deref(), Some("mr-out-0"));
+        assert!(foreign_output_file(&paths.result_file(0), "job").is_err(), "it is a file");
     }
 }

@@ -43,7 +43,7 @@ pub(super) fn run_reduce_function(
     path: &Path,
 ) -> Result<(), TaskAttemptFailure> {
     let mut file = BufWriter::new(File::create(path).map_err(Error::io_error_mapper("write", path))?);
-    let mut pairs = PairsGroupedByKey { merge, next: None, left: 0, error: None };
+    let mut pairs = GroupedPairs { merge, next: None, left: 0, error: None };
     pairs.advance();
     while let Some((key, _)) = pairs.next.clone() {
         if pairs.merge.control.is_stopped() {
@@ -66,7 +66,7 @@ pub(super) fn run_reduce_function(
     Ok(file.sync_all().map_err(Error::io_error_mapper("write", path))?)
 }
 
-struct PairsGroupedByKey<'w> {
+struct GroupedPairs<'w> {
     merge: SortedListMerge<'w>,
     /// The next key and value. `left` is the number of its remaining repetitions.
     next: Option<(Bytes, Bytes)>,
@@ -75,9 +75,9 @@ struct PairsGroupedByKey<'w> {
     error: Option<Error>,
 }
 
-impl PairsGroupedByKey<'_> {
+impl GroupedPairs<'_> {
     fn advance(&mut self) {
-        self.next = match self.merge.next_pair_and_repeat_count() {
+        self.next = match self.merge.next_counted_pair() {
             Ok(Some((pair, times))) => {
                 self.left = times;
                 Some((Bytes::copy_from_slice(pair.key), Bytes::copy_from_slice(pair.rest)))

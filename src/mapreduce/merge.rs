@@ -61,7 +61,7 @@ impl<'w> SortedListMerge<'w> {
     }
 
     /// The next pair and its count in its list. Equal pairs are consecutive. Fails once the attempt is told to stop.
-    pub(super) fn next_pair_and_repeat_count(&mut self) -> Result<Option<(MapOutputPair<'_>, u64)>, Error> {
+    pub(super) fn next_counted_pair(&mut self) -> Result<Option<(MapOutputPair<'_>, u64)>, Error> {
         self.control.add_progress(1);
         if self.control.is_stopped() {
             return Err(Error::Stopped);
@@ -78,7 +78,7 @@ impl<'w> SortedListMerge<'w> {
 
     /// Writes everything as one more list.
     pub(super) fn append_to(mut self, writer: &mut SortedListWriter) -> Result<(), Error> {
-        while let Some((pair, times)) = self.next_pair_and_repeat_count()? {
+        while let Some((pair, times)) = self.next_counted_pair()? {
             writer.add(pair, times)?;
         }
         writer.end_list()?;
@@ -149,7 +149,7 @@ mod tests {
             let scratch = |number: usize| dir.path().join(format!("scratch-{number}"));
             let mut merge = SortedListMerge::new(&control, (0..20).map(source), open_max, scratch).unwrap();
             let mut found = Vec::new();
-            while let Some((pair, times)) = merge.next_pair_and_repeat_count().unwrap() {
+            while let Some((pair, times)) = merge.next_counted_pair().unwrap() {
                 found.extend((0..times).map(|_| ([pair.key[0]], [pair.rest[0]])));
             }
             assert_eq!(found, expected, "{open_max}");

@@ -76,7 +76,7 @@ pub use self::tasks::Tally;
 use self::attempt::TaskAttemptLimits;
 use self::layout::JobPaths;
 use self::record::JobRecord;
-use self::store::RetryingJobStoreClient;
+use self::store::RetryingClient;
 use self::worker::MapReduceWorker;
 use crate::Clerk;
 
@@ -148,7 +148,7 @@ pub async fn run(
     program: impl Into<Program>,
     workers: &Workers,
 ) -> Result<Progress, Error> {
-    let (store, program) = (RetryingJobStoreClient::new(clerk), program.into());
+    let (store, program) = (RetryingClient::new(clerk), program.into());
     let record = submit::create_or_resume_job(&store, job, &program).await?;
     let (before, paths) = (record.is_done(), JobPaths::for_job(&job.name, &record));
     if before {
@@ -168,7 +168,7 @@ pub async fn join(
     program: impl Into<Program>,
     workers: &Workers,
 ) -> Result<Progress, Error> {
-    let store = RetryingJobStoreClient::new(clerk);
+    let store = RetryingClient::new(clerk);
     let record = submit::find_job(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
     let (before, program) = (record.is_done(), program.into());
     if program.shell_commands() != (record.parameters.map.clone(), record.parameters.reduce.clone()) {
@@ -179,7 +179,7 @@ pub async fn join(
 
 /// Works on a job until it is done, if it is not yet.
 async fn work_until_done(
-    store: RetryingJobStoreClient,
+    store: RetryingClient,
     name: &str,
     record: JobRecord,
     program: Program,
@@ -212,7 +212,7 @@ async fn work_until_done(
 /// # Errors
 /// [`Error::NoJob`]; [`Error::Refused`] if the job runs a Rust program.
 pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
-    let parameters = submit::find_job(&RetryingJobStoreClient::new(clerk), name)
+    let parameters = submit::find_job(&RetryingClient::new(clerk), name)
         .await?
         .ok_or_else(|| Error::NoJob(name.into()))?
         .value
@@ -253,12 +253,10 @@ mod tests {
         std::fs::write(dir.path().join("text"), "a\n").unwrap();
         let job = Job::new([dir.path().join("text")], dir.path().join("late"));
         let (program, workers) = (Program::commands("cat", "uniq -c"), Workers::default());
-        let seen =
-            submit::create_or_resume_job(&RetryingJobStoreClient::new(&node), &job, &program).await.unwrap();
+        let seen = submit::create_or_resume_job(&RetryingClient::new(&node), &job, &program).await.unwrap();
         run(&node, &job, program.clone(), &workers).await.unwrap();
-        let late = work_until_done(RetryingJobStoreClient::new(&node), "late", seen, program, &workers)
-            .await
-            .unwrap();
+        let late =
+            work_until_done(RetryingClient::new(&node), "late", seen, program, &workers).await.unwrap();
         assert_eq!((late.stage, late.reduces.done, late.reduces.under_way), (Stage::Done, 10, 0));
     }
 }

@@ -288,7 +288,7 @@ mod tests {
             let source = [Box::new(source) as ListOpener<'_>];
             let mut merge = SortedListMerge::new(&control, source, 2, |_| unreachable!()).unwrap();
             let mut found = Vec::new();
-            while let Some((pair, times)) = merge.next_pair_and_repeat_count().unwrap() {
+            while let Some((pair, times)) = merge.next_counted_pair().unwrap() {
                 found.extend((0..times).map(|_| (pair.key.to_vec(), pair.rest.to_vec())));
             }
             assert_eq!(found, expected);

@@ -6,7 +6,7 @@ use super::record::{
     JOB_KEY_PREFIX, JobRecord, JobState, TaskId, TaskKind, TaskRecord, TaskState, job_name_in_key,
     task_number_in_key, tasks_key_prefix,
 };
-use super::store::{RetryingJobStoreClient, parse_json};
+use super::store::{RetryingClient, parse_json};
 use super::submit::{check_job_record_format, find_job};
 use super::tasks::{PhaseTaskTable, Tally};
 use crate::{Clerk, Scan};
@@ -92,7 +92,7 @@ impl Progress {
 /// # Errors
 /// [`Error::NoJob`] if there is no job of this name, or an error of the replicated map.
 pub async fn status(clerk: &Clerk, name: Option<&str>) -> Result<Vec<Progress>, Error> {
-    let store = RetryingJobStoreClient::new(clerk);
+    let store = RetryingClient::new(clerk);
     let Some(name) = name else {
         let mut all = Vec::new();
         for pair in store.scan_all(Scan::prefix(JOB_KEY_PREFIX)).await? {
@@ -109,11 +109,7 @@ pub async fn status(clerk: &Clerk, name: Option<&str>) -> Result<Vec<Progress>, 
     Ok(vec![read_progress(&store, name, &record).await?])
 }
 
-async fn read_progress(
-    store: &RetryingJobStoreClient,
-    name: &str,
-    record: &JobRecord,
-) -> Result<Progress, Error> {
+async fn read_progress(store: &RetryingClient, name: &str, record: &JobRecord) -> Result<Progress, Error> {
     if record.is_done() {
         return Ok(Progress::for_done_job(name, record));
     }

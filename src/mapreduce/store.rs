@@ -20,7 +20,7 @@ const STORE_CALL_GIVE_UP_TIMEOUT: Duration = Duration::from_secs(60);
 const DELETES_IN_FLIGHT_MAX: usize = 64;
 
 #[derive(Clone, Debug)]
-pub(super) struct RetryingJobStoreClient {
+pub(super) struct RetryingClient {
     clerk: Clerk,
 }
 
@@ -30,7 +30,7 @@ pub(super) struct VersionedValue<T> {
     pub(super) value: T,
 }
 
-impl RetryingJobStoreClient {
+impl RetryingClient {
     pub(super) fn new(clerk: &Clerk) -> Self {
         Self { clerk: clerk.with_deadline(STORE_CALL_ATTEMPT_DEADLINE) }
     }

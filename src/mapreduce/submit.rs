@@ -12,7 +12,7 @@ use super::record::{
     JOB_RECORD_FORMAT_VERSION, JobParameters, JobRecord, JobState, TaskKind, TaskRecord, input_list_page_key,
     job_key, job_run_key_prefix, job_runs_key_prefix, split_into_pages, tasks_key_prefix,
 };
-use super::store::{RetryingJobStoreClient, VersionedValue, parse_json};
+use super::store::{RetryingClient, VersionedValue, parse_json};
 use crate::Scan;
 
 /// Limit on the map tasks of one job.
@@ -20,7 +20,7 @@ const MAP_TASKS_MAX: u64 = 1_000_000;
 
 /// Finds or creates the job. A failed job is resumed.
 pub(super) async fn create_or_resume_job(
-    store: &RetryingJobStoreClient,
+    store: &RetryingClient,
     job: &Job,
     program: &Program,
 ) -> Result<JobRecord, Error> {
@@ -39,7 +39,7 @@ pub(super) async fn create_or_resume_job(
 }
 
 pub(super) async fn find_job(
-    store: &RetryingJobStoreClient,
+    store: &RetryingClient,
     name: &str,
 ) -> Result<Option<VersionedValue<JobRecord>>, Error> {
     let found: Option<VersionedValue<serde_json::Value>> = store.get(&job_key(name)).await?;
@@ -63,7 +63,7 @@ pub(super) fn check_job_record_format(name: &str, record: &serde_json::Value) ->
 }
 
 async fn resume_job(
-    store: &RetryingJobStoreClient,
+    store: &RetryingClient,
     job: &Job,
     key: &str,
     parameters: &JobParameters,
@@ -82,7 +82,7 @@ async fn resume_job(
         return refuse(difference);
     }
     if !record.is_done() {
-        paths.check_job_folders_exist_here()?;
+        paths.check_job_folders()?;
     }
     if let Some((kind, difference)) = first_command_difference(&record.parameters, parameters) {
         if record.is_done() || !reset_tasks(store, &job.name, &record, kind).await? {
@@ -116,7 +116,7 @@ async fn resume_job(
 /// Resets every task of `kind` to waiting, so that a worker still running one notices before it can commit. Returns `false` if
 /// one of them is already done.
 async fn reset_tasks(
-    store: &RetryingJobStoreClient,
+    store: &RetryingClient,
     name: &str,
     record: &JobRecord,
     kind: TaskKind,
@@ -172,7 +172,7 @@ fn describe_difference<T: PartialEq + std::fmt::Debug>(what: &str, there: &T, as
 }
 
 async fn create_job(
-    store: &RetryingJobStoreClient,
+    store: &RetryingClient,
     job: &Job,
     key: &str,
     parameters: &JobParameters,

@@ -9,7 +9,7 @@ use super::record::{TaskRecord, TaskState};
 
 /// One poll adds at most the task timeout divided by this to the observed time. A worker that has not polled for long has no
 /// evidence that others were silent; yet if every poll is slow, this many polls still suffice.
-const POLLS_BEFORE_TASK_TIMES_OUT_MIN: u32 = 4;
+const POLLS_PER_TIMEOUT_MIN: u32 = 4;
 
 /// The tasks of one kind, by number.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl PhaseTaskTable {
 
     /// Advances the observed time. Call it before each poll of the map.
     pub(super) fn advance_observed_time(&mut self, now: Duration, timeout: Duration) {
-        self.observed += now.saturating_sub(self.last_poll).min(timeout / POLLS_BEFORE_TASK_TIMES_OUT_MIN);
+        self.observed += now.saturating_sub(self.last_poll).min(timeout / POLLS_PER_TIMEOUT_MIN);
         self.last_poll = now;
     }
 

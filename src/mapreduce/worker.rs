@@ -18,7 +18,7 @@ use super::record::{
     InputPage, JobRecord, JobState, TaskId, TaskKind, TaskRecord, TaskState, input_list_page_key,
     job_run_key_prefix, task_key, task_number_in_key, tasks_key_prefix,
 };
-use super::store::{RetryingJobStoreClient, parse_json};
+use super::store::{RetryingClient, parse_json};
 use super::tasks::PhaseTaskTable;
 use super::{Progress, TRIES, Workers, job, submit};
 use crate::Scan;
@@ -26,14 +26,14 @@ use crate::Scan;
 /// The interval at which a worker polls the map.
 const TASK_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a task that failed here is left to other workers, which may be idle.
-const FAILED_TASK_SAME_WORKER_RETRY_DELAY: Duration = TASK_POLL_INTERVAL.saturating_mul(5);
+const OWN_FAILURE_RETRY_DELAY: Duration = TASK_POLL_INTERVAL.saturating_mul(5);
 /// A worker keeps sending heartbeats for a program that makes no progress for this many task timeouts.
 const STALLED_TASK_KEEPALIVE_TIMEOUTS_MAX: u32 = 6;
 /// The grace period for stopped attempts. A Rust program may not notice the stop.
 const TASK_STOP_GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 pub(super) struct MapReduceWorker {
-    store: RetryingJobStoreClient,
+    store: RetryingClient,
     name: String,
     record: JobRecord,
     paths: JobPaths,
@@ -80,14 +80,14 @@ impl Drop for LocalTaskAttempt {
 
 impl MapReduceWorker {
     pub(super) async fn new(
-        store: RetryingJobStoreClient,
+        store: RetryingClient,
         name: &str,
         record: JobRecord,
         program: Program,
         workers: Workers,
     ) -> Result<Self, Error> {
         let paths = JobPaths::for_job(name, &record);
-        paths.check_job_folders_exist_here()?;
+        paths.check_job_folders()?;
         let mut files = InputPage::new();
         for page in 0..record.pages {
             let key = input_list_page_key(name, &record.run, page);
@@ -135,7 +135,7 @@ impl MapReduceWorker {
     async fn claim_and_run_tasks(&mut self) -> Result<(), Error> {
         self.poll_job_and_tasks().await?;
         if self.workers.alone {
-            self.free_tasks_of_all_earlier_workers();
+            self.free_orphaned_tasks();
         }
         loop {
             match &self.record.state {
@@ -193,7 +193,7 @@ impl MapReduceWorker {
             let (now, timeout) = (self.time_since_start(), self.record.worker_heartbeat_timeout());
             self.tasks_of_kind(kind).advance_observed_time(now, timeout);
             for number in self.tasks_of_kind(kind).running_tasks() {
-                self.refresh_task_record_if_exists(TaskId { kind, number }).await?;
+                self.refresh_task_record(TaskId { kind, number }).await?;
             }
             let end = self.tasks_of_kind(kind).first_unseen_number();
             let after =
@@ -226,7 +226,7 @@ impl MapReduceWorker {
     }
 
     /// Returns whether the task has a key.
-    async fn refresh_task_record_if_exists(&mut self, task: TaskId) -> Result<bool, Error> {
+    async fn refresh_task_record(&mut self, task: TaskId) -> Result<bool, Error> {
         let read = self.store.get(&self.key_of_task(task)).await?;
         Ok(read.map(|read| self.record_task_state(task, read.version, read.value)).is_some())
     }
@@ -246,7 +246,7 @@ impl MapReduceWorker {
     }
 
     /// Takes over from earlier workers, all dead: frees their tasks and deletes their uncommitted files.
-    fn free_tasks_of_all_earlier_workers(&mut self) {
+    fn free_orphaned_tasks(&mut self) {
         self.maps.mark_running_as_waiting();
         self.reduces.mark_running_as_waiting();
         let counts = [self.maps.committed_attempts(), self.reduces.committed_attempts()].concat();
@@ -284,7 +284,7 @@ impl MapReduceWorker {
             else {
                 // Another worker claimed the task first, or the job is done and the key is deleted.
                 self.refresh_job_record().await?;
-                self.refresh_task_record_if_exists(id).await?;
+                self.refresh_task_record(id).await?;
                 continue;
             };
             self.record_task_state(id, version, taken);
@@ -306,7 +306,7 @@ impl MapReduceWorker {
             Some(seen) if self.time_since_start() < seen + self.record.worker_heartbeat_timeout() => {
                 Duration::MAX
             }
-            Some(_) | None => FAILED_TASK_SAME_WORKER_RETRY_DELAY,
+            Some(_) | None => OWN_FAILURE_RETRY_DELAY,
         }
     }
 
@@ -385,7 +385,7 @@ impl MapReduceWorker {
                 self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await?
             {
                 self.record_task_state(id, version, task);
-            } else if !self.refresh_task_record_if_exists(id).await? {
+            } else if !self.refresh_task_record(id).await? {
                 // The job is done, and its keys are gone.
                 return Ok(());
             }
@@ -415,7 +415,7 @@ impl MapReduceWorker {
                 // Another worker has taken over or finished the task, or the job is done and the key is deleted.
                 None => {
                     self.refresh_job_record().await?;
-                    if !self.refresh_task_record_if_exists(id).await? {
+                    if !self.refresh_task_record(id).await? {
                         return Ok(false);
                     }
                 }
@@ -450,7 +450,7 @@ impl MapReduceWorker {
             match self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await? {
                 Some(version) => self.record_task_state(id, version, task),
                 None => {
-                    self.refresh_task_record_if_exists(id).await?;
+                    self.refresh_task_record(id).await?;
                 }
             }
         }
@@ -521,7 +521,7 @@ impl MapReduceWorker {
 
 /// Deletes a finished job's intermediate files and task keys. The worker that finished the job may have been killed before it did
 /// so, so every worker that sees the job done does it too.
-pub(super) async fn clean_up_done_job(store: &RetryingJobStoreClient, name: &str, record: &JobRecord) {
+pub(super) async fn clean_up_done_job(store: &RetryingClient, name: &str, record: &JobRecord) {
     let paths = JobPaths::for_job(name, record);
     let clean = move || {
         paths.remove_work_folder();

@@ -50,8 +50,7 @@ impl Node {
 impl super::Monitor {
     async fn request_compaction(&self, condition: CompactCondition) -> Result<()> {
         let Some(clients) = &self.clients else { return self.request(RequestBody::Compact).await.map(drop) };
-        let compacted =
-            clients.send_replica_input_and_wait(|requester| ReplicaInput::Compact { requester, condition });
+        let compacted = clients.request_by_input(|requester| ReplicaInput::Compact { requester, condition });
         self.await_unless_stopped(compacted).await.map(drop)
     }
 }

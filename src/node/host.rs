@@ -10,8 +10,8 @@ use raftmap_storage::table::Table;
 use raftmap_storage::types::{Batch, NodeId, SnapshotId, Term};
 
 pub use self::input::{ClientId, CompactCondition, LogSyncReport, ReceivedSnapshot, ReplicaInput, Requester};
-use super::log::evicted::SegmentReadOrDropJob;
-use super::membership::files::{StateFileWrite, StateFileWriteError};
+use super::log::evicted::SegmentJob;
+use super::membership::files::{StateFileError, StateFileWrite};
 use super::membership::{PeerAdmission, RequestToLeader};
 use super::monitor::ClusterView;
 use super::replica::WallClockAnchor;
@@ -19,7 +19,7 @@ use super::snapshot::stream::OutgoingSnapshotStream;
 use super::stop::StopReason;
 use super::tables::jobs::TableJob;
 use super::tables::memory::{MapUsage, ProcessShare};
-use crate::clerk::machine::MapLentForInProcessReads;
+use crate::clerk::machine::LentMap;
 use crate::kv::{SnapshotImage, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Incarnation, Outbound, ReadStamp, SoftState};
@@ -61,7 +61,7 @@ pub enum BackgroundJob {
     },
     /// Any access to sealed segments. Never queued after other jobs: a snapshot may take minutes, and followers wait for the
     /// entries.
-    ReadEvicted(SegmentReadOrDropJob),
+    ReadEvicted(SegmentJob),
     /// Hold an image for a client's backup.
     HoldImage {
         /// The request.
@@ -140,13 +140,13 @@ pub trait ReplicaEffects {
     fn reply_all(&mut self, responses: Vec<(ClientId, Response)>);
     /// Lends the map to the in-process client, in place of any earlier loan. `None` withdraws it: no read that begins afterwards
     /// may see it.
-    fn lend_map(&mut self, lent: Option<MapLentForInProcessReads>);
+    fn lend_map(&mut self, lent: Option<LentMap>);
     /// Gives the in-process client the stamp for its reads. `None` withdraws it: no read that begins afterwards may carry it.
     fn publish_read_stamp(&mut self, stamp: Option<ReadStamp>);
     /// Starts a background job.
     fn start_job(&mut self, job: BackgroundJob);
     /// Lets the snapshot or the merge that is being written pause once, in favour of the log.
-    fn request_snapshot_or_merge_pause(&mut self);
+    fn request_background_pause(&mut self);
     /// Role, term or leader changed.
     fn publish_soft_state(&mut self, state: SoftState);
     /// A new configuration is in effect, committed or not: its revoked keys are refused from now on.
@@ -181,7 +181,7 @@ pub trait MembershipEffects {
     ///
     /// # Errors
     /// A file that must be durable on return was not written.
-    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileWriteError>;
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError>;
     /// Deletes the files that a repair has quarantined.
     fn delete_quarantine(&mut self);
 }
@@ -201,7 +201,7 @@ pub trait HostMeasurements {
         None
     }
     /// The bytes received so far of an incoming snapshot, and its length.
-    fn snapshot_bytes_received_and_total(&self) -> Option<(u64, u64)> {
+    fn snapshot_receive_progress(&self) -> Option<(u64, u64)> {
         None
     }
     /// Whether this configuration keeps working once the key is revoked. The error says why not.

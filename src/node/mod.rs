@@ -152,7 +152,7 @@ impl Node {
         preflight::check_peers_reachable(&options)?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         let identity = preflight::load_identity(&options)?;
-        let port = preflight::bind_port_waiting_for_release(&fs, &options.config).await?;
+        let port = preflight::bind_port(&fs, &options.config).await?;
         if let Ok(listen) = port.local_addr() {
             // With port 0, advertise the port that was actually bound.
             options.config.listen.set_port(listen.port());
@@ -178,7 +178,7 @@ impl Node {
             }
         };
         let dev_cluster_name_lock =
-            preflight::record_dev_cluster_name_for_joiners(&options, &identity, opened.hello.cluster);
+            preflight::publish_dev_cluster_name(&options, &identity, opened.hello.cluster);
         let network = BoundNetwork { port, identity };
         let awaits_peers = opened.replica.membership().cluster_info(opened.replica.raft()).state
             == BootstrapState::AwaitsPeers;
@@ -412,7 +412,7 @@ impl Node {
             sharing.close();
             return self.stopped().await.map_or(Ok(()), Err);
         }
-        self.let_reopens_wait_for_directory();
+        self.mark_stopping();
         if self.is_private {
             // Sessions do not age while the map is closed, so those of a short-lived program would fill the table.
             let _expires_otherwise = self.clerk.close_session().await;
@@ -452,7 +452,7 @@ impl Node {
     }
 
     /// From now on another open in this process waits for the directory.
-    pub(crate) fn let_reopens_wait_for_directory(&self) {
+    pub(crate) fn mark_stopping(&self) {
         self.shared.is_stopping.store(true, Ordering::Release);
     }
 

@@ -56,8 +56,8 @@ use self::turns::TransactionTurnQueue;
 use self::writes::admission::Admission;
 use self::writes::quota::VoterLimits;
 pub use self::writes::quota::automatic_quota;
-use self::writes::rounds::WriteProposalRoundScheduler;
-use self::writes::spans::OpenMultiWriteEntry;
+use self::writes::rounds::Rounds;
+use self::writes::spans::OpenSpan;
 use self::writes::stages::WriteLatencies;
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
 pub use crate::node::host::{
@@ -129,8 +129,8 @@ pub struct Replica {
     /// `Some` while a private map removes what earlier runs have left.
     cleanup: Option<StartupCleanup>,
     no_lead: LeaderTransferSchedule,
-    rounds: WriteProposalRoundScheduler,
-    open_span: OpenMultiWriteEntry,
+    rounds: Rounds,
+    open_span: OpenSpan,
     pending: PendingRequests,
     turns: TransactionTurnQueue,
     watches: Watches,
@@ -180,7 +180,7 @@ struct LogDiskStats {
 
 /// How many requests and snapshots a replica currently holds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct HeldRequestAndSnapshotCounts {
+pub struct HeldCounts {
     /// Requests of clients that wait for the log.
     pub pending_requests: usize,
     /// Turns, and the writes that they hold back.
@@ -227,8 +227,8 @@ impl Replica {
             descriptors: DescriptorWatch::default(),
             evicted: EvictedLogReader::new(sealed),
             no_lead: LeaderTransferSchedule::default(),
-            rounds: WriteProposalRoundScheduler::default(),
-            open_span: OpenMultiWriteEntry::default(),
+            rounds: Rounds::default(),
+            open_span: OpenSpan::default(),
             pending: PendingRequests::new(config.pending_max),
             turns: TransactionTurnQueue::default(),
             config,
@@ -286,20 +286,20 @@ impl Replica {
 
     /// Whether the disk lacks room for more log, or for the snapshot that would allow compaction.
     fn is_disk_full(&self) -> bool {
-        self.raft.is_disk_full() || self.snapshot.has_failed_for_lack_of_space()
+        self.raft.is_disk_full() || self.snapshot.lacked_space()
     }
 
     /// How many requests and snapshots this replica holds. None is held forever.
-    pub fn held_request_and_received_snapshot_counts(&self) -> HeldRequestAndSnapshotCounts {
-        HeldRequestAndSnapshotCounts {
+    pub fn held_counts(&self) -> HeldCounts {
+        HeldCounts {
             pending_requests: self.pending.count() + self.rounds.queued_writes() + self.cold_reads.count(),
-            turns: self.turns.turn_and_held_write_count(),
+            turns: self.turns.entry_count(),
             received_snapshots: self.received_snapshots.len(),
         }
     }
 
     /// How often a member reported less than it had acknowledged to this leader, and the latest case.
-    pub fn follower_regression_count_and_latest(&self) -> (u64, Option<FollowerLogRegression>) {
+    pub fn follower_regressions(&self) -> (u64, Option<FollowerLogRegression>) {
         self.regressions
     }
 

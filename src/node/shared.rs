@@ -120,9 +120,9 @@ impl SharedNodeState {
 }
 
 /// Stops the node when the owning thread ends, for any reason: a panic must not leave a leader that receives nothing.
-pub struct CloseNodeOnDrop(pub Arc<SharedNodeState>);
+pub struct NodeGuard(pub Arc<SharedNodeState>);
 
-impl Drop for CloseNodeOnDrop {
+impl Drop for NodeGuard {
     fn drop(&mut self) {
         self.0.close();
     }

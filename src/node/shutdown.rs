@@ -65,7 +65,7 @@ pub(super) fn stop_node_with_runtime(
     mut ended: watch::Receiver<bool>,
 ) -> impl Future<Output = ()> {
     // Created outside the future: a runtime may end before it first polls the task.
-    let stop = StopNodeOnRuntimeEnd { shared, ended: ended.clone() };
+    let stop = RuntimeGuard { shared, ended: ended.clone() };
     async move {
         let _stop = stop;
         // The thread that sets the flag owns the sender, so a closed channel also means that the node has stopped.
@@ -73,12 +73,12 @@ pub(super) fn stop_node_with_runtime(
     }
 }
 
-struct StopNodeOnRuntimeEnd {
+struct RuntimeGuard {
     shared: Arc<SharedNodeState>,
     ended: watch::Receiver<bool>,
 }
 
-impl Drop for StopNodeOnRuntimeEnd {
+impl Drop for RuntimeGuard {
     fn drop(&mut self) {
         // The runtime may end right after an orderly stop, before it has polled the task again.
         if !*self.ended.borrow() && self.ended.has_changed().is_ok() {

@@ -13,7 +13,7 @@ use raftmap_storage::types::{
 };
 
 use super::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
-use super::membership::files::{StateFileWrite, StateFileWriteError};
+use super::membership::files::{StateFileError, StateFileWrite};
 use super::membership::tests::NodeSetup;
 use super::membership::{PeerAdmission, PeerEvent, RequestToLeader};
 use super::monitor::ClusterView;
@@ -22,7 +22,7 @@ use super::replica::{
     ReplicaInput, WallClockAnchor,
 };
 use super::stop::StopReason;
-use crate::clerk::machine::MapLentForInProcessReads;
+use crate::clerk::machine::LentMap;
 use crate::kv::{Command, Limits, RequestId, SessionId, SessionOwner, SnapshotImage, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{BootstrapEntry, no_op_payload};
@@ -111,7 +111,7 @@ impl ReplicaEffects for RecordingHost {
         self.stamp = stamp;
     }
 
-    fn request_snapshot_or_merge_pause(&mut self) {
+    fn request_background_pause(&mut self) {
         self.pauses += 1;
     }
 
@@ -123,7 +123,7 @@ impl ReplicaEffects for RecordingHost {
     }
 
     fn reclaim_log_space(&mut self, _step: SpaceReclaimStep) {}
-    fn lend_map(&mut self, _lent: Option<MapLentForInProcessReads>) {}
+    fn lend_map(&mut self, _lent: Option<LentMap>) {}
     fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
     fn publish_cluster_view(&mut self, _view: ClusterView) {}
     fn record_stale_directory(&mut self, _why: &str) {}
@@ -142,7 +142,7 @@ impl MembershipEffects for RecordingHost {
     fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
     fn send_to_leader(&mut self, _question: RequestToLeader) {}
     fn probe_address(&mut self, _address: Address) {}
-    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileWriteError> {
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError> {
         if let StateFileWrite::Scrub(mark) = file {
             self.scrub_mark = mark;
         }

@@ -148,7 +148,7 @@ impl RaftConfig {
 
     /// Ticks for which all voters must have supported a version before the leader raises the cluster version automatically: a
     /// minute by default. Until then an upgrade can be rolled back.
-    pub(super) fn cluster_version_upgrade_wait_ticks(&self) -> u64 {
+    pub(super) fn upgrade_wait_ticks(&self) -> u64 {
         6 * self.member_replacement_wait_ticks()
     }
 

@@ -17,9 +17,9 @@ use super::membership::configuration::{ClusterUuid, Configuration, Incarnation, 
 use super::membership::history::ConfigurationHistory;
 use super::message::{Message, MessageBody, Outbound, TERM_MAX};
 use super::ready::{BatchNumber, ReadId, Ready};
-use super::startup_check::greeting::StaleDirectoryCheckState;
+use super::startup_check::greeting::StartupCheckState;
 use super::timer::{ElectionTimer, RaftRng};
-use super::{EvictedEntries, EvictedEntriesReadError};
+use super::{EvictedEntries, EvictedReadError};
 
 /// Payload bytes that one `Ready` hands out to be applied; one entry always fits.
 const APPLY_BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -34,7 +34,7 @@ const SYNC_TIMEOUT_FACTOR_MAX: u64 = 8;
 /// Bytes per tick (6 MiB/s) that a disk must write to be fast enough for a leader.
 const LEADER_DISK_BYTES_PER_TICK_MIN: u64 = 64 * 1024;
 /// The largest single write of the write-ahead log.
-const STUCK_SYNC_CHECK_WRITE_BYTES_MAX: u64 = 4 * 1024 * 1024;
+const STUCK_CHECK_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// A hard state's frame: a term and a vote.
 const HARD_STATE_FRAME_BYTES: u64 = frame_len(16);
 
@@ -68,7 +68,7 @@ pub(super) struct RaftCore {
     /// If the cluster is as new as this process: the highest version that it and all the members that it has ever met support. No
     /// member was upgraded to that version, so none needs time to roll back. Otherwise version 1.
     pub(super) bootstrapped_with: Version,
-    pub(super) greetings: StaleDirectoryCheckState,
+    pub(super) greetings: StartupCheckState,
     /// The cluster id that this node, as leader, writes into the first version 2 configuration. `None`: use a random origin.
     pub(super) cluster_id: Option<ClusterUuid>,
     /// The initial members of a cluster that `init` bootstrapped here: the only voter promotes all of them in one change.
@@ -130,7 +130,7 @@ impl RaftCore {
             leader_commit: Index(0),
             hellos: BTreeMap::new(),
             bootstrapped_with,
-            greetings: StaleDirectoryCheckState::default(),
+            greetings: StartupCheckState::default(),
             cluster_id: None,
             initial_voters: Vec::new(),
             now: 0,
@@ -205,7 +205,7 @@ impl RaftCore {
     /// slow. The speed of the other disks is unknown, so each failed election doubles the timeout until a leader is heard.
     pub(super) fn new_timer(&mut self, leader: Option<NodeId>) -> ElectionTimer {
         let (min, max) = self.config.election_ticks;
-        let failed_elections = if leader.is_some() { 0 } else { self.leaderless_terms_since_last_entry() };
+        let failed_elections = if leader.is_some() { 0 } else { self.leaderless_terms() };
         let doublings = failed_elections.min(SYNC_TIMEOUT_FACTOR_MAX.ilog2());
         let timeout = (self.sync_timeout() << doublings).min(self.sync_timeout_max());
         let more = u32::try_from(timeout).unwrap_or(u32::MAX).saturating_sub(min);
@@ -214,7 +214,7 @@ impl RaftCore {
 
     /// The number of terms between the last entry's term and ours. Their elections failed: a leader starts its term with an
     /// entry.
-    fn leaderless_terms_since_last_entry(&self) -> u32 {
+    fn leaderless_terms(&self) -> u32 {
         let terms = self.term().0.saturating_sub(self.log.last().term.0);
         u32::try_from(terms).unwrap_or(u32::MAX).saturating_sub(1)
     }
@@ -240,14 +240,13 @@ impl RaftCore {
 
     /// Whether a sync has been pending for so long that another member should lead. Never true if this node alone is a quorum.
     pub(super) fn is_disk_sync_stuck(&self) -> bool {
-        let writing = self.disk.in_flight_bytes().min(STUCK_SYNC_CHECK_WRITE_BYTES_MAX)
-            / LEADER_DISK_BYTES_PER_TICK_MIN;
+        let writing = self.disk.in_flight_bytes().min(STUCK_CHECK_BYTES_MAX) / LEADER_DISK_BYTES_PER_TICK_MIN;
         !self.is_quorum_alone() && self.disk.is_stuck(self.now, self.sync_timeout() + writing)
     }
 
     /// Whether reading committed entries has taken so long that another member should lead. Never true if this node alone is a
     /// quorum.
-    pub(super) fn is_stuck_reading_committed_entries(&self) -> bool {
+    pub(super) fn is_stuck_reading(&self) -> bool {
         let hangs = self
             .awaits_evicted
             .iter()
@@ -257,8 +256,8 @@ impl RaftCore {
     }
 
     /// Whether another member should lead, because this node's disk hangs on writes or on reads of committed entries.
-    pub(super) fn is_disk_too_stuck_to_lead(&self) -> bool {
-        self.is_disk_sync_stuck() || self.is_stuck_reading_committed_entries()
+    pub(super) fn is_disk_stuck(&self) -> bool {
+        self.is_disk_sync_stuck() || self.is_stuck_reading()
     }
 
     /// Whether the startup check is over, and this log is as up to date as any log seen in it.
@@ -269,7 +268,7 @@ impl RaftCore {
     /// A candidate must be able to make its vote durable, and a leader its log.
     pub(super) fn may_campaign(&self) -> bool {
         self.has_passed_startup_check()
-            && !self.is_disk_too_stuck_to_lead()
+            && !self.is_disk_stuck()
             && self.is_self_voter()
             && self.term() < TERM_MAX
     }
@@ -284,9 +283,9 @@ impl RaftCore {
     }
 
     /// The log's size limit, if it has been reached. A follower cannot take half a span, so space for one is held in reserve.
-    pub(super) fn log_size_limit_if_reached(&self) -> Option<u64> {
+    pub(super) fn reached_log_limit(&self) -> Option<u64> {
         let reserve = if self.configuration().cluster_version.has_multi_write_spans() {
-            self.multi_write_span_frame_max()
+            self.span_frame_max()
         } else {
             0
         };
@@ -294,13 +293,13 @@ impl RaftCore {
     }
 
     /// The size of the largest span in the log.
-    fn multi_write_span_frame_max(&self) -> u64 {
-        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(entry::MULTI_WRITE_SPAN_FRAME_BYTES_MAX)
+    fn span_frame_max(&self) -> u64 {
+        self.config.log_bytes_max.map_or(u64::MAX, |max| max / 8).min(entry::SPAN_FRAME_BYTES_MAX)
     }
 
     /// Whether both the log's size limit and the disk leave room for more entries.
     pub(super) fn has_room_for_entries(&self) -> bool {
-        !self.no_space && self.log_size_limit_if_reached().is_none()
+        !self.no_space && self.reached_log_limit().is_none()
     }
 
     /// `preallocated_bytes`: frame bytes for which the log has files ready, including the frames that are not durable yet.
@@ -336,9 +335,8 @@ impl RaftCore {
     }
 
     /// The payload bytes of a span that fits within the log's size limit and on the disk, and that every member accepts.
-    pub(super) fn multi_write_span_bytes_available(&self) -> u64 {
-        let in_log =
-            if self.log_size_limit_if_reached().is_some() { 0 } else { self.multi_write_span_frame_max() };
+    pub(super) fn span_room(&self) -> u64 {
+        let in_log = if self.reached_log_limit().is_some() { 0 } else { self.span_frame_max() };
         let frame = in_log.min(self.preallocated_bytes.unwrap_or(u64::MAX));
         frame.saturating_sub(frame_len(FRAME_ALIGN)).min(self.config.payload_max as u64)
     }
@@ -347,7 +345,7 @@ impl RaftCore {
     /// earlier terms below it that cannot be compacted yet: nothing commits until the no-op does (thesis 3.6.2). A leader with a
     /// higher limit may have more such entries than fit here. `commit`: the leader's commit index, capped at what this log
     /// matches.
-    pub(super) fn try_reserve_room_for_received_entry(&mut self, entry: &Entry, commit: Index) -> bool {
+    pub(super) fn try_reserve_entry(&mut self, entry: &Entry, commit: Index) -> bool {
         // Configurations are always accepted: otherwise a member that the log is waiting for could never be replaced.
         if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::NoOp | EntryKind::Configuration)) {
             return true;
@@ -396,7 +394,7 @@ impl RaftCore {
 
     /// Sends a message once the current term is durable; immediately if it already is.
     pub(super) fn send(&mut self, to: NodeId, body: MessageBody) {
-        if self.disk.is_durable_in_exactly_term(self.term()) {
+        if self.disk.is_durable_in_term(self.term()) {
             self.send_now(to, self.term(), body);
         } else {
             self.send_after_sync(to, body);
@@ -496,8 +494,7 @@ impl RaftCore {
 
     /// Raises the commit index to `index`, capped at the end of this log. An entry is committed as a whole.
     pub(super) fn commit(&mut self, index: Index) {
-        self.committed =
-            self.committed.max(self.log.round_down_to_entry_end(index.min(self.log.last().index)));
+        self.committed = self.committed.max(self.log.floor_entry_end(index.min(self.log.last().index)));
     }
 
     /// Installs a snapshot from the leader. It replaces the log up to its position, which is above our applied index.
@@ -562,7 +559,7 @@ impl RaftCore {
     pub(super) fn next_entries_to_apply(
         &mut self,
         evicted: &mut dyn EvictedEntries,
-    ) -> Result<Vec<Entry>, EvictedEntriesReadError> {
+    ) -> Result<Vec<Entry>, EvictedReadError> {
         if !self.has_entries_to_apply() {
             return Ok(Vec::new());
         }
@@ -583,7 +580,7 @@ impl RaftCore {
 
     /// Panics if an invariant on term, log or commit index is broken (numbered as in the `raft` module's documentation). Checks
     /// only the ends of the log.
-    pub(super) fn check_invariants_at_log_ends(&self) {
+    pub(super) fn check_log_ends(&self) {
         let last = self.log.last();
         assert!(last.term <= self.term(), "1: last entry {last} above term {}", self.term());
         assert!(self.committed <= last.index, "2: committed {} > last {last}", self.committed);
@@ -608,9 +605,9 @@ impl RaftCore {
         }
     }
 
-    /// As [`Self::check_invariants_at_log_ends`], for the whole log.
+    /// As [`Self::check_log_ends`], for the whole log.
     pub(super) fn check_invariants(&self) {
-        self.check_invariants_at_log_ends();
+        self.check_log_ends();
         self.log.check_invariants();
         self.configurations.check_invariants(self.log.last().index);
     }

@@ -85,7 +85,7 @@ impl DurabilityTracker {
     }
 
     /// Whether a crash now would still leave this node in `term`.
-    pub(super) fn is_durable_in_exactly_term(&self, term: Term) -> bool {
+    pub(super) fn is_durable_in_term(&self, term: Term) -> bool {
         self.durable_term == term
     }
 
@@ -154,11 +154,11 @@ impl DurabilityTracker {
             self.truncate = Some(last);
             self.submitted = last.index;
         }
-        self.cap_in_flight_batches_at_index(last.index);
+        self.cap_in_flight_batches(last.index);
     }
 
     /// Keeps in-flight batches from counting as durable above `last`: other entries may replace those indexes.
-    fn cap_in_flight_batches_at_index(&mut self, last: Index) {
+    fn cap_in_flight_batches(&mut self, last: Index) {
         self.durable = self.durable.min(last);
         for batch in &mut self.in_flight {
             batch.through = batch.through.min(last);
@@ -173,7 +173,7 @@ impl DurabilityTracker {
         }
         self.marked = index;
         if mark.reset {
-            self.cap_in_flight_batches_at_index(Index(0));
+            self.cap_in_flight_batches(Index(0));
             self.truncate = None;
             self.submitted = index;
         }

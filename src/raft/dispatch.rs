@@ -96,7 +96,7 @@ impl Raft {
             }
             MessageBody::Heartbeat { commit, round } => {
                 if let Some((follower, core)) = self.follow_leader(from) {
-                    core.remember_leader_holds_log_through(incarnation, commit);
+                    core.remember_leader_log(incarnation, commit);
                     follower.on_heartbeat(core, from, commit, round);
                 }
                 RoleTransition::Stay
@@ -186,7 +186,7 @@ impl Raft {
             Some(_) => self.core.has_voted_for(from),
             None => self.leader().is_none(),
         };
-        let granted = free && self.core.is_own_vote_in_term_certain() && self.is_up_to_date(last);
+        let granted = free && self.core.is_vote_certain() && self.is_up_to_date(last);
         if free && !granted {
             sometimes!("a vote was refused for an older log");
         }

@@ -113,17 +113,17 @@ pub fn spanned_positions(entry: &Entry) -> impl Iterator<Item = Position> + use<
 }
 
 /// The payload bytes of a span of `count` commands that take `body_len` bytes.
-pub fn multi_write_span_payload_len(count: usize, body_len: usize) -> usize {
+pub fn span_payload_len(count: usize, body_len: usize) -> usize {
     (MULTI_WRITE_SPAN_HEADER_BYTES + body_len).max(count * BYTES_PER_LOG_INDEX_MIN)
 }
 
 /// The most bytes of a span's frame. Beyond that, sharing a frame saves nothing.
-pub(super) const MULTI_WRITE_SPAN_FRAME_BYTES_MAX: u64 = 64 << 10;
+pub(super) const SPAN_FRAME_BYTES_MAX: u64 = 64 << 10;
 
 /// The payload of a span of `count` commands, from 2 to [`SPAN_MAX`](raftmap_storage::types::SPAN_MAX). [`entry_kind`] refuses the
 /// result of another count.
 pub fn multi_write_span_payload(count: usize, body: &[u8]) -> Bytes {
-    let length = multi_write_span_payload_len(count, body.len());
+    let length = span_payload_len(count, body.len());
     let mut payload = Vec::with_capacity(length);
     payload.extend_from_slice(&[MULTI_WRITE_SPAN_TAG, u8::try_from(count.wrapping_sub(1)).unwrap_or(0)]);
     payload.extend_from_slice(body);
@@ -132,7 +132,7 @@ pub fn multi_write_span_payload(count: usize, body: &[u8]) -> Bytes {
 }
 
 /// The number of commands in a span, and their bytes with the padding.
-pub fn split_multi_write_span_payload(payload: &[u8]) -> (usize, &[u8]) {
+pub fn split_span_payload(payload: &[u8]) -> (usize, &[u8]) {
     (log_indexes_spanned(payload) as usize, payload.get(MULTI_WRITE_SPAN_HEADER_BYTES..).unwrap_or_default())
 }
 

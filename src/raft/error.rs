@@ -97,7 +97,7 @@ fn describe_leader(leader: Option<NodeId>) -> String {
 
 /// Evicted entries could not be read back. Nothing was sent or applied in their place.
 #[derive(Debug, thiserror::Error)]
-pub enum EvictedEntriesReadError {
+pub enum EvictedReadError {
     /// The store returned an error.
     #[error("cannot read evicted log entries from disk")]
     Store(#[source] Box<dyn Error + Send + Sync>),
@@ -119,7 +119,7 @@ pub enum EvictedEntriesReadError {
     },
 }
 
-impl EvictedEntriesReadError {
+impl EvictedReadError {
     /// Wraps an error of the store.
     pub fn from_store_error(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self::Store(source.into())

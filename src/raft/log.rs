@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use raftmap_storage::types::{Entry, EntryMeta, Index, Position, Term, frame_len};
 
 use super::entry::{first_index, log_indexes_spanned};
-use super::{EvictedEntries, EvictedEntriesReadError};
+use super::{EvictedEntries, EvictedReadError};
 
 /// How much compacted log is kept for a lagging follower.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl RaftLog {
             forgotten: base.index,
         };
         log.sealed = sealed.min(log.last().index);
-        log.evict_entries_over_memory_limit();
+        log.evict_excess();
         log
     }
 
@@ -148,7 +148,7 @@ impl RaftLog {
     }
 
     /// The highest index up to `index` at which an entry ends.
-    pub(super) fn round_down_to_entry_end(&self, mut index: Index) -> Index {
+    pub(super) fn floor_entry_end(&self, mut index: Index) -> Index {
         while self.entry_continues_after_index(index) {
             index = index.prev();
         }
@@ -156,7 +156,7 @@ impl RaftLog {
     }
 
     /// The last index of the entry that spans `index`.
-    fn round_up_to_entry_end(&self, mut index: Index) -> Index {
+    fn ceil_entry_end(&self, mut index: Index) -> Index {
         while self.entry_continues_after_index(index) {
             index = index.next();
         }
@@ -200,7 +200,7 @@ impl RaftLog {
         self.metas.extend(std::iter::repeat_n(EntryMeta { payload_len: 0, ..meta }, earlier));
         self.metas.push_back(meta);
         self.tail.push_back(entry);
-        self.evict_entries_over_memory_limit();
+        self.evict_excess();
     }
 
     /// Makes `last` the last index.
@@ -227,17 +227,17 @@ impl RaftLog {
         }
         self.snapshot = self.snapshot.max(snapshot);
         self.trailing_max = length;
-        self.drop_and_evict_unneeded_entries();
+        self.trim_memory();
     }
 
     /// Sets the first index that some follower still needs; `None` if no follower lags.
-    pub(super) fn set_first_index_followers_need(&mut self, awaited: Option<Index>) {
+    pub(super) fn set_retained_from(&mut self, awaited: Option<Index>) {
         self.awaited = awaited;
-        self.drop_and_evict_unneeded_entries();
+        self.trim_memory();
     }
 
     /// Records that one more follower needs the entries from `from` on.
-    pub(super) fn lower_first_index_followers_need(&mut self, from: Index) {
+    pub(super) fn lower_retained_from(&mut self, from: Index) {
         self.awaited = Some(self.awaited.map_or(from, |awaited| awaited.min(from)));
     }
 
@@ -249,7 +249,7 @@ impl RaftLog {
     }
 
     /// Whether the trailing entry at `index` must stay readable after it is evicted from the heap.
-    fn is_needed_by_lagging_follower(&self, index: Index) -> bool {
+    fn is_retained(&self, index: Index) -> bool {
         let TrailingLogLimits { bytes, indexes } = self.trailing_max_floor;
         let is_within_floor = self.trailing <= bytes && self.snapshot.0 - self.base.index.0 <= indexes;
         self.awaited.is_some_and(|awaited| index >= awaited)
@@ -257,16 +257,16 @@ impl RaftLog {
             && (self.trailing <= self.trailing_max || is_within_floor)
     }
 
-    fn drop_and_evict_unneeded_entries(&mut self) {
+    fn trim_memory(&mut self) {
         self.drop_unneeded_trailing_entries();
-        self.evict_entries_over_memory_limit();
+        self.evict_excess();
     }
 
     /// Drops the trailing entries that are neither on the heap nor awaited.
     fn drop_unneeded_trailing_entries(&mut self) {
         while self.base.index < self.snapshot
             && self.first_in_memory_index() > self.base.index.next()
-            && !self.is_needed_by_lagging_follower(self.round_up_to_entry_end(self.base.index.next()))
+            && !self.is_retained(self.ceil_entry_end(self.base.index.next()))
         {
             self.drop_first_entry();
         }
@@ -284,18 +284,18 @@ impl RaftLog {
     /// Entries up to `through` can be read back from now on.
     pub(super) fn mark_evictable_through(&mut self, through: Index) {
         self.sealed = self.sealed.max(through.min(self.last().index));
-        self.evict_entries_over_memory_limit();
+        self.evict_excess();
     }
 
     pub(super) fn set_trailing_max_floor(&mut self, limits: TrailingLogLimits) {
         if std::mem::replace(&mut self.trailing_max_floor, limits) != limits {
-            self.drop_and_evict_unneeded_entries();
+            self.trim_memory();
         }
     }
 
     pub(super) fn set_tail_bytes_max(&mut self, bytes: usize) {
         self.tail_bytes_max = bytes;
-        self.evict_entries_over_memory_limit();
+        self.evict_excess();
     }
 
     /// The first index of the tail, or the next index if the tail is empty.
@@ -318,7 +318,7 @@ impl RaftLog {
         }
     }
 
-    fn evict_entries_over_memory_limit(&mut self) {
+    fn evict_excess(&mut self) {
         while self.tail_bytes > self.tail_bytes_max {
             let Some(first) = self.tail.front() else { return };
             if !self.may_evict(first.position.index) {
@@ -331,7 +331,7 @@ impl RaftLog {
     }
 
     fn may_evict(&self, index: Index) -> bool {
-        index <= self.sealed || (index <= self.snapshot && !self.is_needed_by_lagging_follower(index))
+        index <= self.sealed || (index <= self.snapshot && !self.is_retained(index))
     }
 
     /// The entries on the heap from `from` to the end. Entries not yet submitted to the disk are always on the heap.
@@ -347,10 +347,10 @@ impl RaftLog {
         through: Index,
         EntryBatchLimits { count_max, bytes_max }: EntryBatchLimits,
         evicted: &mut dyn EvictedEntries,
-    ) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
+    ) -> Result<Option<Vec<Entry>>, EvictedReadError> {
         let heap = self.first_in_memory_index();
         let through = through.min(Index(from.0.saturating_add(count_max as u64).saturating_sub(1)));
-        let through = through.max(self.round_up_to_entry_end(from));
+        let through = through.max(self.ceil_entry_end(from));
         if from < heap {
             let through = through.min(heap.prev());
             let Some(mut entries) = evicted.read(from, through, bytes_max)? else { return Ok(None) };
@@ -359,7 +359,7 @@ impl RaftLog {
             entries.truncate(wanted.max(1));
             self.check_read(from, &entries)?;
             return if entries.is_empty() {
-                Err(EvictedEntriesReadError::Missing { from })
+                Err(EvictedReadError::Missing { from })
             } else {
                 Ok(Some(entries))
             };
@@ -378,13 +378,13 @@ impl RaftLog {
         &self,
         from: Index,
         entries: impl IntoIterator<Item = &'a Entry>,
-    ) -> Result<(), EvictedEntriesReadError> {
-        let mut index = self.round_down_to_entry_end(from.prev()).next();
+    ) -> Result<(), EvictedReadError> {
+        let mut index = self.floor_entry_end(from.prev()).next();
         for entry in entries {
             if first_index(entry) != index
-                || self.position_at(self.round_up_to_entry_end(index)) != Some(entry.position)
+                || self.position_at(self.ceil_entry_end(index)) != Some(entry.position)
             {
-                return Err(EvictedEntriesReadError::Mismatch { wanted: index, found: entry.position });
+                return Err(EvictedReadError::Mismatch { wanted: index, found: entry.position });
             }
             index = entry.position.index.next();
         }

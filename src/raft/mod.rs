@@ -54,7 +54,7 @@ use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
 pub use self::config::{PersistedRaftState, RaftConfig, RaftConfigError};
-pub use self::error::{ChangeError, EvictedEntriesReadError, ProposeError, ReadIndexError};
+pub use self::error::{ChangeError, EvictedReadError, ProposeError, ReadIndexError};
 pub use self::log::TrailingLogLimits;
 use self::membership::configuration;
 pub use self::membership::configuration::Incarnation;
@@ -62,7 +62,7 @@ pub use self::membership::version::Version;
 pub use self::message::{Append, AppendOutcome, Message, MessageBody, Outbound};
 pub use self::queries::EntryLookup;
 pub use self::ready::{
-    BatchNumber, FollowerLogRegression, LeaderLacksCommittedEntries, ReadId, Ready, RoleKind, SoftState,
+    BatchNumber, FollowerLogRegression, LeaderLacksEntries, ReadId, Ready, RoleKind, SoftState,
     StaleDirectoryReport,
 };
 pub use self::role::tolerance::{ToleratedVoterFailures, VoterLivenessCheck};
@@ -86,13 +86,13 @@ pub trait EvictedEntries {
     /// Their checksums are verified. `None` while they are being read: retry after [`Raft::on_evicted_read`].
     ///
     /// # Errors
-    /// [`EvictedEntriesReadError`] if the entry at `from` cannot be read. An empty result must never be returned instead.
+    /// [`EvictedReadError`] if the entry at `from` cannot be read. An empty result must never be returned instead.
     fn read(
         &mut self,
         from: Index,
         through: Index,
         bytes_max: usize,
-    ) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError>;
+    ) -> Result<Option<Vec<Entry>>, EvictedReadError>;
 }
 
 /// One member's protocol state.
@@ -180,7 +180,7 @@ impl Raft {
     }
 
     /// Defers all promotions until these members can be promoted together, in one change. An empty list lifts the restriction.
-    pub fn defer_promotions_until_all_ready(&mut self, voters: Vec<Incarnation>) {
+    pub fn defer_promotions(&mut self, voters: Vec<Incarnation>) {
         self.core.initial_voters = voters;
     }
 
@@ -252,7 +252,7 @@ impl Raft {
     /// # Errors
     /// [`ProposeError`]: nothing was done.
     pub fn propose(&mut self, payload: Bytes) -> Result<Position, ProposeError> {
-        self.propose_unless_log_bound_reached(self.core.log_size_limit_if_reached(), payload)
+        self.try_propose(self.core.reached_log_limit(), payload)
     }
 
     /// As [`Raft::propose`], but exempt from the log's size limit. The caller bounds such entries.
@@ -260,14 +260,10 @@ impl Raft {
     /// # Errors
     /// As [`Raft::propose`].
     pub fn propose_ignoring_log_bound(&mut self, payload: Bytes) -> Result<Position, ProposeError> {
-        self.propose_unless_log_bound_reached(None, payload)
+        self.try_propose(None, payload)
     }
 
-    fn propose_unless_log_bound_reached(
-        &mut self,
-        bound_reached: Option<u64>,
-        payload: Bytes,
-    ) -> Result<Position, ProposeError> {
+    fn try_propose(&mut self, bound_reached: Option<u64>, payload: Bytes) -> Result<Position, ProposeError> {
         let leader = self.leader();
         match &mut self.role {
             RaftRole::Leader(leader) => leader.propose(&mut self.core, bound_reached, payload),
@@ -279,9 +275,9 @@ impl Raft {
 
     /// The payload bytes of the largest [span](entry) that [`Raft::propose`] accepts now, without passing any limit. 0 on a node
     /// that does not lead, and below cluster version 3.
-    pub fn multi_write_span_bytes_available(&self) -> u64 {
+    pub fn span_room(&self) -> u64 {
         match &self.role {
-            RaftRole::Leader(leader) => leader.multi_write_span_bytes_available(&self.core),
+            RaftRole::Leader(leader) => leader.span_room(&self.core),
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => 0,
         }
     }
@@ -344,9 +340,9 @@ impl Raft {
     ///
     /// # Errors
     /// [`AdminError`]: the members that support only version 1, or what else the cluster is waiting for.
-    pub fn check_cluster_version_at_least_2(&self) -> Result<(), AdminError> {
+    pub fn check_dynamic_membership(&self) -> Result<(), AdminError> {
         match &self.role {
-            RaftRole::Leader(leader) => leader.check_cluster_version_at_least_2(&self.core),
+            RaftRole::Leader(leader) => leader.check_dynamic_membership(&self.core),
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {
                 Err(AdminError::NotLeader { leader: self.leader() })
             }
@@ -407,7 +403,7 @@ impl Raft {
                 leader.advance_commit(&mut self.core);
                 leader.maybe_send_timeout_now(&mut self.core);
             }
-            RaftRole::Follower(follower) => follower.tell_leader_if_log_has_room_again(&mut self.core),
+            RaftRole::Follower(follower) => follower.report_new_room(&mut self.core),
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {}
         }
     }
@@ -461,7 +457,7 @@ impl Raft {
     pub fn set_disk_full(&mut self, no_space: bool) {
         self.core.no_space = no_space;
         if let RaftRole::Follower(follower) = &mut self.role {
-            follower.tell_leader_if_log_has_room_again(&mut self.core);
+            follower.report_new_room(&mut self.core);
         }
     }
 
@@ -469,7 +465,7 @@ impl Raft {
     pub fn set_log_bound(&mut self, bytes_max: Option<u64>) {
         self.core.config.log_bytes_max = bytes_max;
         if let RaftRole::Follower(follower) = &mut self.role {
-            follower.tell_leader_if_log_has_room_again(&mut self.core);
+            follower.report_new_room(&mut self.core);
         }
     }
 
@@ -546,7 +542,7 @@ impl Raft {
     ///
     /// # Errors
     /// If an evicted entry cannot be read back. Nothing is lost and the next call retries, but the host should stop the node.
-    pub fn ready(&mut self, evicted: &mut dyn EvictedEntries) -> Result<Ready, EvictedEntriesReadError> {
+    pub fn ready(&mut self, evicted: &mut dyn EvictedEntries) -> Result<Ready, EvictedReadError> {
         if let RaftRole::Leader(leader) = &mut self.role {
             leader.prepare_messages(&mut self.core, evicted)?;
         }
@@ -582,8 +578,8 @@ impl Raft {
     }
 
     /// Frees disk space by releasing the entries below the snapshot that were kept for followers.
-    pub fn free_log_disk_space_kept_for_followers(&mut self) {
-        self.core.log.set_first_index_followers_need(None);
+    pub fn release_trailing_log(&mut self) {
+        self.core.log.set_retained_from(None);
     }
 
     /// Checks the invariants of this module's documentation.
@@ -591,7 +587,7 @@ impl Raft {
     /// # Panics
     /// If an invariant is broken. The message starts with its number.
     pub fn check_invariants(&self) {
-        self.check_invariants_at_log_ends();
+        self.check_log_ends();
         self.core.check_invariants();
     }
 
@@ -599,8 +595,8 @@ impl Raft {
     ///
     /// # Panics
     /// If an invariant is broken. The message starts with its number.
-    pub fn check_invariants_at_log_ends(&self) {
-        self.core.check_invariants_at_log_ends();
+    pub fn check_log_ends(&self) {
+        self.core.check_log_ends();
         let own_vote = self.core.hard_state.vote == Some(self.core.id());
         match &self.role {
             RaftRole::Follower(_) | RaftRole::PreCandidate(_) => {}

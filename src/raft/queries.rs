@@ -3,9 +3,7 @@
 use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::log::EntryBatchLimits;
-use super::{
-    EvictedEntries, EvictedEntriesReadError, PeerStatus, Raft, RaftRole, RaftStatus, RoleKind, SoftState,
-};
+use super::{EvictedEntries, EvictedReadError, PeerStatus, Raft, RaftRole, RaftStatus, RoleKind, SoftState};
 
 /// What a log has at a position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +54,7 @@ impl Raft {
         &self,
         position: Position,
         evicted: &mut dyn EvictedEntries,
-    ) -> Result<EntryLookup, EvictedEntriesReadError> {
+    ) -> Result<EntryLookup, EvictedReadError> {
         let (log, index) = (&self.core.log, position.index);
         let base = log.base();
         if index <= base.index {
@@ -100,13 +98,13 @@ impl Raft {
 
     /// Whether waiting for more committed entries is futile: no leader was heard for an election timeout, or the disk hangs while
     /// reading them.
-    pub fn is_leaderless_or_stuck_reading_entries(&self) -> bool {
+    pub fn cannot_catch_up(&self) -> bool {
         let unled = match &self.role {
             RaftRole::Follower(follower) => follower.timed_out,
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => true,
             RaftRole::Leader(_) => false,
         };
-        unled || self.core.is_stuck_reading_committed_entries()
+        unled || self.core.is_stuck_reading()
     }
 
     /// Whether a membership change is in progress, as far as this node knows, and may still need it.
@@ -115,7 +113,7 @@ impl Raft {
         let is_uncommitted =
             index > self.core.committed && configuration.members_and_leaving_voters().count() > 1;
         match &self.role {
-            RaftRole::Leader(leader) => is_uncommitted || leader.is_automatic_config_change_due(&self.core),
+            RaftRole::Leader(leader) => is_uncommitted || leader.is_automatic_change_due(&self.core),
             // A restarted node does not know what is committed until it has a leader.
             RaftRole::Follower(follower) => {
                 !follower.timed_out
@@ -128,7 +126,7 @@ impl Raft {
     }
 
     /// Whether this node is one of the followers that the quorum can spare. Those are the voters with the lowest ids.
-    pub fn is_follower_spare_for_quorum(&self) -> bool {
+    pub fn is_spare_follower(&self) -> bool {
         let (Some(leader), configuration) = (self.leader(), self.core.configuration()) else { return false };
         let spare = configuration.voters().count().saturating_sub(1) / 2;
         let mut first = configuration.voters().filter(|voter| voter.id != leader).take(spare);
@@ -146,7 +144,7 @@ impl Raft {
     }
 
     /// The number of members with a lower id than this node's.
-    pub fn count_members_with_lower_id(&self) -> usize {
+    pub fn rank_by_id(&self) -> usize {
         self.core.configuration().members.range(..self.core.id()).count()
     }
 

@@ -45,7 +45,7 @@ pub struct Ready {
     ///     They do not count towards a quorum until they have caught up.
     pub regressions: Vec<FollowerLogRegression>,
     /// 12. The leader's log contradicts our committed entries: stop, before doing anything else.
-    pub contradiction: Option<LeaderLacksCommittedEntries>,
+    pub contradiction: Option<LeaderLacksEntries>,
     /// 13. This node's data directory is stale or has lost data: stop, before doing anything else.
     pub forgot: Option<StaleDirectoryReport>,
 }
@@ -86,7 +86,7 @@ impl Ready {
 
 /// A leader lacks entries that are committed here. No election can cause this: a log was emptied or swapped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LeaderLacksCommittedEntries {
+pub struct LeaderLacksEntries {
     /// The leader.
     pub leader: NodeId,
     /// The last entry that is committed here.

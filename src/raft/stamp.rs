@@ -30,7 +30,7 @@ impl Raft {
         let voter = Incarnation { id: core.id(), disk: core.config.disk };
         let is_led = matches!(&self.role, RaftRole::Follower(follower) if follower.leader.is_some());
         // A heartbeat is answered only in a durable term, too.
-        let is_durable = core.disk.is_durable_in_exactly_term(core.term());
+        let is_durable = core.disk.is_durable_in_term(core.term());
         let may_stamp =
             is_led && is_durable && core.is_bootstrapped() && core.configuration().has_vote(voter);
         may_stamp.then_some(ReadStamp { voter, term: core.term() })

@@ -38,7 +38,7 @@ impl Raft {
     }
 
     fn become_follower(&mut self, term: Term, leader: Option<NodeId>) -> RoleTransition {
-        self.save_progress_to_last_known_states();
+        self.remember_progress();
         if term > self.core.term() {
             self.core.set_hard_state(term, None);
         }
@@ -52,7 +52,7 @@ impl Raft {
             }
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => {}
             RaftRole::Leader(leader) => {
-                self.core.log.set_first_index_followers_need(None);
+                self.core.log.set_retained_from(None);
                 self.core.ready.reads_failed.extend(leader.abandon_reads());
             }
         }

@@ -158,6 +158,6 @@ fn is_valid_entry(entry: &Entry) -> bool {
 /// A leader of release 0.3.0 that began with an empty log fills spans whatever the cluster's limits are.
 fn entry_fits_limits(core: &RaftCore, Entry { payload, .. }: &Entry) -> bool {
     payload.len() <= core.config.payload_max
-        || payload.len() as u64 <= entry::MULTI_WRITE_SPAN_FRAME_BYTES_MAX
+        || payload.len() as u64 <= entry::SPAN_FRAME_BYTES_MAX
             && entry::entry_kind(payload) == Ok(EntryKind::Span)
 }

@@ -24,21 +24,21 @@ const CHANNEL_NAME_BYTES_MAX: usize = 1_024;
 
 /// Whether a subscription names a channel or a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum PubSubTopicKind {
+pub(super) enum TopicKind {
     Channel,
     Pattern,
 }
 
 /// The number of one listener's subscribers to each channel and pattern.
 #[derive(Debug, Default)]
-pub(super) struct SubscriberCounts(Mutex<BTreeMap<(PubSubTopicKind, Bytes), usize>>);
+pub(super) struct SubscriberCounts(Mutex<BTreeMap<(TopicKind, Bytes), usize>>);
 
 impl SubscriberCounts {
-    pub(super) fn add_subscriber(&self, topic: (PubSubTopicKind, Bytes)) {
+    pub(super) fn add_subscriber(&self, topic: (TopicKind, Bytes)) {
         *self.lock_counts().entry(topic).or_default() += 1;
     }
 
-    pub(super) fn remove_subscriber(&self, topic: (PubSubTopicKind, Bytes)) {
+    pub(super) fn remove_subscriber(&self, topic: (TopicKind, Bytes)) {
         let mut counts = self.lock_counts();
         if let Some(count @ 2..) = counts.remove(&topic) {
             counts.insert(topic, count - 1);
@@ -56,8 +56,8 @@ impl SubscriberCounts {
         draft: &mut TransactionDraft,
     ) -> crate::Result<usize> {
         let counts = self.lock_counts();
-        let mut sum = counts.get(&(PubSubTopicKind::Channel, channel.clone())).copied().unwrap_or(0);
-        for ((_, name), count) in counts.range((PubSubTopicKind::Pattern, Bytes::new())..) {
+        let mut sum = counts.get(&(TopicKind::Channel, channel.clone())).copied().unwrap_or(0);
+        for ((_, name), count) in counts.range((TopicKind::Pattern, Bytes::new())..) {
             let Ok(glob) = Glob::new(name) else { continue };
             let rest = channel.strip_prefix(glob.literal_prefix()).unwrap_or_default();
             draft.charge_bytes(1 + rest.len() * (name.len() - glob.literal_prefix().len()))?;
@@ -66,7 +66,7 @@ impl SubscriberCounts {
         Ok(sum)
     }
 
-    fn lock_counts(&self) -> MutexGuard<'_, BTreeMap<(PubSubTopicKind, Bytes), usize>> {
+    fn lock_counts(&self) -> MutexGuard<'_, BTreeMap<(TopicKind, Bytes), usize>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

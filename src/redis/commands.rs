@@ -7,9 +7,9 @@ use std::sync::LazyLock;
 use bytes::Bytes;
 
 use self::RedisCommandKind::{Local, Read, Write};
-use super::channels::{self, PubSubTopicKind};
+use super::channels::{self, TopicKind};
 use super::draft::TransactionDraft;
-use super::handlers::expiry::{self, ExpiryUnitAndBase};
+use super::handlers::expiry::{self, ExpiryForm};
 use super::handlers::{command_info, float, server_info, strings};
 use super::reply::{CommandResult, ErrorReply, err_reply};
 use super::resp::{ARG_OVERHEAD_BYTES, parse_integer_arg, upper_case_arg};
@@ -38,8 +38,8 @@ pub(super) enum RedisCommandKind {
     Multi,
     Exec,
     Discard,
-    Subscribe(PubSubTopicKind),
-    Unsubscribe(PubSubTopicKind),
+    Subscribe(TopicKind),
+    Unsubscribe(TopicKind),
     Ping,
     Info,
     Role,
@@ -94,13 +94,13 @@ pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
         "SETEX",
         3..=3,
         KeyArgPositions::First,
-        Write(|draft, command| strings::setex(draft, command, ExpiryUnitAndBase::Ex)),
+        Write(|draft, command| strings::setex(draft, command, ExpiryForm::Ex)),
     ),
     (
         "PSETEX",
         3..=3,
         KeyArgPositions::First,
-        Write(|draft, command| strings::setex(draft, command, ExpiryUnitAndBase::Px)),
+        Write(|draft, command| strings::setex(draft, command, ExpiryForm::Px)),
     ),
     ("MSET", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Pairs, Write(strings::mset)),
     ("MSETNX", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Pairs, Write(strings::msetnx)),
@@ -125,50 +125,50 @@ pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
         "EXPIRE",
         2..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::First,
-        Write(|draft, command| strings::expire(draft, command, ExpiryUnitAndBase::Ex)),
+        Write(|draft, command| strings::expire(draft, command, ExpiryForm::Ex)),
     ),
     (
         "PEXPIRE",
         2..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::First,
-        Write(|draft, command| strings::expire(draft, command, ExpiryUnitAndBase::Px)),
+        Write(|draft, command| strings::expire(draft, command, ExpiryForm::Px)),
     ),
     (
         "EXPIREAT",
         2..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::First,
-        Write(|draft, command| strings::expire(draft, command, ExpiryUnitAndBase::ExAt)),
+        Write(|draft, command| strings::expire(draft, command, ExpiryForm::ExAt)),
     ),
     (
         "PEXPIREAT",
         2..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::First,
-        Write(|draft, command| strings::expire(draft, command, ExpiryUnitAndBase::PxAt)),
+        Write(|draft, command| strings::expire(draft, command, ExpiryForm::PxAt)),
     ),
     ("PERSIST", 1..=1, KeyArgPositions::First, Write(strings::persist)),
     (
         "TTL",
         1..=1,
         KeyArgPositions::First,
-        Read(|draft, command| strings::ttl(draft, command, ExpiryUnitAndBase::Ex)),
+        Read(|draft, command| strings::ttl(draft, command, ExpiryForm::Ex)),
     ),
     (
         "PTTL",
         1..=1,
         KeyArgPositions::First,
-        Read(|draft, command| strings::ttl(draft, command, ExpiryUnitAndBase::Px)),
+        Read(|draft, command| strings::ttl(draft, command, ExpiryForm::Px)),
     ),
     (
         "EXPIRETIME",
         1..=1,
         KeyArgPositions::First,
-        Read(|draft, command| strings::ttl(draft, command, ExpiryUnitAndBase::ExAt)),
+        Read(|draft, command| strings::ttl(draft, command, ExpiryForm::ExAt)),
     ),
     (
         "PEXPIRETIME",
         1..=1,
         KeyArgPositions::First,
-        Read(|draft, command| strings::ttl(draft, command, ExpiryUnitAndBase::PxAt)),
+        Read(|draft, command| strings::ttl(draft, command, ExpiryForm::PxAt)),
     ),
     ("PUBLISH", 2..=2, KeyArgPositions::None, Write(channels::publish)),
     ("EVAL", 2..=UNLIMITED_ARG_COUNT, KeyArgPositions::Counted, RedisCommandKind::Eval),
@@ -200,25 +200,25 @@ pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
         "SUBSCRIBE",
         1..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::None,
-        RedisCommandKind::Subscribe(PubSubTopicKind::Channel),
+        RedisCommandKind::Subscribe(TopicKind::Channel),
     ),
     (
         "PSUBSCRIBE",
         1..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::None,
-        RedisCommandKind::Subscribe(PubSubTopicKind::Pattern),
+        RedisCommandKind::Subscribe(TopicKind::Pattern),
     ),
     (
         "UNSUBSCRIBE",
         0..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::None,
-        RedisCommandKind::Unsubscribe(PubSubTopicKind::Channel),
+        RedisCommandKind::Unsubscribe(TopicKind::Channel),
     ),
     (
         "PUNSUBSCRIBE",
         0..=UNLIMITED_ARG_COUNT,
         KeyArgPositions::None,
-        RedisCommandKind::Unsubscribe(PubSubTopicKind::Pattern),
+        RedisCommandKind::Unsubscribe(TopicKind::Pattern),
     ),
     ("AUTH", 1..=2, KeyArgPositions::None, RedisCommandKind::Auth),
     ("HELLO", 0..=UNLIMITED_ARG_COUNT, KeyArgPositions::None, RedisCommandKind::Hello),

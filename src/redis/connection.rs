@@ -20,7 +20,7 @@ const SOCKET_READ_BYTES: usize = 16 << 10;
 /// An output buffer of up to this size is used again.
 const OUTPUT_BUFFER_CAPACITY_KEPT: usize = 1 << 10;
 /// How long a client has to read one batch of replies before the next batch is produced.
-const NEXT_BATCH_DELAY_IF_REPLIES_UNSENT: Duration = Duration::from_millis(50);
+const UNSENT_REPLIES_DELAY: Duration = Duration::from_millis(50);
 /// How long replies are held back while the rest of a pipeline is refused.
 const REFUSED_PIPELINE_REPLY_DELAY_MAX: Duration = Duration::from_millis(100);
 /// How long a closing connection waits for the client to read its last replies.
@@ -54,7 +54,7 @@ pub(super) async fn serve_redis_session(
         }
 
         // A timer is made only where its branch is enabled.
-        let pause = if unsent { NEXT_BATCH_DELAY_IF_REPLIES_UNSENT } else { Duration::ZERO };
+        let pause = if unsent { UNSENT_REPLIES_DELAY } else { Duration::ZERO };
         tokio::select! {
             biased;
             () = async move { sleep_until(login_ends).await }, if !is_authenticated => break,
@@ -64,11 +64,11 @@ pub(super) async fn serve_redis_session(
             }
             () = &mut cut_off => break,
             () = async move { sleep(pause).await }, if has_more => {
-                has_more = execute_input_and_check_for_more(&mut session, &mut parser, &mut input, &mut reader).await?;
+                has_more = execute_input(&mut session, &mut parser, &mut input, &mut reader).await?;
             }
             read = reader.read_buf(&mut input), if !has_more => match read? {
                 0 => break,
-                _ => has_more = execute_input_and_check_for_more(&mut session, &mut parser, &mut input, &mut reader).await?,
+                _ => has_more = execute_input(&mut session, &mut parser, &mut input, &mut reader).await?,
             },
             event = session.subscriptions.next_published(), if is_subscribed => session.push_published(event),
         }
@@ -91,13 +91,13 @@ pub(super) async fn serve_redis_session(
 
 /// Executes the commands in `input`, and returns whether more may remain. After a timeout it goes on with the input that has
 /// already arrived, which belongs to the same pipeline.
-async fn execute_input_and_check_for_more(
+async fn execute_input(
     session: &mut RedisSession,
     parser: &mut RespParser,
     input: &mut BytesMut,
     reader: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<bool> {
-    let mut has_more = session.execute_input_and_check_for_more(parser, input).await;
+    let mut has_more = session.execute_input(parser, input).await;
     if !session.is_refusing_pipeline() {
         return Ok(has_more);
     }
@@ -112,7 +112,7 @@ async fn execute_input_and_check_for_more(
             session.stop_refusing_pipeline();
             break;
         }
-        has_more = session.execute_input_and_check_for_more(parser, input).await;
+        has_more = session.execute_input(parser, input).await;
     }
     Ok(has_more)
 }

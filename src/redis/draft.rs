@@ -17,7 +17,7 @@ use super::reply::{OK_REPLY, RespReply};
 use crate::{Condition, Error, Transaction, WithTtl};
 
 /// The most bytes that the commands of one draft may read and write in total.
-const TRANSACTION_READ_AND_WRITE_BYTES_MAX: usize = 16 << 20;
+const DRAFT_BYTES_MAX: usize = 16 << 20;
 
 /// [`TransactionDraft::evaluate`], or a function that also runs scripts.
 pub(super) type EvaluateFn<'a> =
@@ -88,14 +88,14 @@ impl TransactionDraft {
     pub(super) fn charge_bytes(&mut self, bytes: usize) -> crate::Result<()> {
         self.handled += bytes;
         match self.handled {
-            ..=TRANSACTION_READ_AND_WRITE_BYTES_MAX => Ok(()),
+            ..=DRAFT_BYTES_MAX => Ok(()),
             _ => Err(Error::TooLarge(
                 "these commands read, write or match patterns on more than 16 MiB".into(),
             )),
         }
     }
 
-    fn fetched_value_or_note_missing(&mut self, key: &Bytes) -> Option<&WithTtl> {
+    fn look_up(&mut self, key: &Bytes) -> Option<&WithTtl> {
         let found = self.read.get(key);
         if found.is_none() {
             self.missing_keys.insert(key.clone());
@@ -105,13 +105,13 @@ impl TransactionDraft {
 
     /// The version that was read; 0: absent.
     pub(super) fn version(&mut self, key: &Bytes) -> u64 {
-        self.fetched_value_or_note_missing(key).map_or(0, |stored| stored.found.version)
+        self.look_up(key).map_or(0, |stored| stored.found.version)
     }
 
     pub(super) fn get(&mut self, key: &Bytes) -> Option<Bytes> {
         let value = match self.written.get(key) {
             Some(written) => written.as_ref()?.0.clone(),
-            None => self.fetched_value_or_note_missing(key)?.found.value.clone(),
+            None => self.look_up(key)?.found.value.clone(),
         };
         self.handled += value.len();
         Some(value)
@@ -124,7 +124,7 @@ impl TransactionDraft {
             Some(Some((_, NewTtl::For(left)))) => Some(*left),
             // An expired key exists until a log entry removes it, so report at least 1 ms.
             Some(Some((_, NewTtl::Unchanged))) | None => {
-                Some(self.fetched_value_or_note_missing(key)?.left?.max(Duration::from_millis(1)))
+                Some(self.look_up(key)?.left?.max(Duration::from_millis(1)))
             }
         }
     }
@@ -171,7 +171,7 @@ impl TransactionDraft {
     }
 
     /// Whether this removes a key that `earlier` stores, or stores one that it removes. One commit would hide that from watches.
-    pub(super) fn undoes_creation_or_deletion_in(&self, earlier: &Self) -> bool {
+    pub(super) fn reverts_existence_in(&self, earlier: &Self) -> bool {
         let mut written = earlier.written.iter();
         written
             .any(|(key, before)| self.written.get(key).is_some_and(|now| now.is_some() != before.is_some()))

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::channels::{self, PubSubTopicKind, SubscriberCounts};
+use super::channels::{self, SubscriberCounts, TopicKind};
 use super::glob::Glob;
 use super::reply::{ErrorReply, RespReply, err_reply};
 use crate::{Change, Clerk, Event, Keys, Watch};
@@ -20,7 +20,7 @@ const SUBSCRIBED_TOPICS_MAX: usize = 1_024;
 
 /// The subscriptions of one connection.
 pub(super) struct PubSubSubscriptions {
-    topics: BTreeMap<(PubSubTopicKind, Bytes), PubSubSubscription>,
+    topics: BTreeMap<(TopicKind, Bytes), PubSubSubscription>,
     subscriber_counts: Arc<SubscriberCounts>,
     /// Pinned to the cluster whose log the indexes belong to, while there are subscriptions.
     clerk: Option<Clerk>,
@@ -43,7 +43,7 @@ pub(super) struct PublishedMessages {
 }
 
 /// A watch has a gap, or has ended.
-pub(super) struct MissedPubSubMessages;
+pub(super) struct MissedMessages;
 
 impl PubSubSubscriptions {
     pub(super) fn new(subscriber_counts: Arc<SubscriberCounts>) -> Self {
@@ -58,7 +58,7 @@ impl PubSubSubscriptions {
     pub(super) async fn subscribe(
         &mut self,
         clerk: &Clerk,
-        topic: PubSubTopicKind,
+        topic: TopicKind,
         names: &[Bytes],
     ) -> Result<Vec<RespReply>, ErrorReply> {
         if self.topics.len() + names.len() > SUBSCRIBED_TOPICS_MAX {
@@ -92,13 +92,13 @@ impl PubSubSubscriptions {
     }
 
     /// A log index that covers all that was published so far. `None` without subscriptions.
-    pub(super) async fn log_index_covering_all_published(&self) -> crate::Result<Option<u64>> {
+    pub(super) async fn last_published_index(&self) -> crate::Result<Option<u64>> {
         let Some(clerk) = &self.clerk else { return Ok(None) };
         clerk.read_index().await.map(Some)
     }
 
     /// With no names, removes all subscriptions of this kind. What they have not been given yet is lost.
-    pub(super) fn unsubscribe(&mut self, topic: PubSubTopicKind, mut names: Vec<Bytes>) -> Vec<RespReply> {
+    pub(super) fn unsubscribe(&mut self, topic: TopicKind, mut names: Vec<Bytes>) -> Vec<RespReply> {
         if names.is_empty() {
             names.extend(self.topics.keys().filter(|(kind, _)| *kind == topic).map(|(_, name)| name.clone()));
         }
@@ -117,13 +117,8 @@ impl PubSubSubscriptions {
         names.into_iter().map(remove).collect()
     }
 
-    fn subscription_change_reply(
-        &self,
-        topic: PubSubTopicKind,
-        verb: &str,
-        name: Option<Bytes>,
-    ) -> RespReply {
-        let verb = if topic == PubSubTopicKind::Pattern { format!("p{verb}") } else { verb.into() };
+    fn subscription_change_reply(&self, topic: TopicKind, verb: &str, name: Option<Bytes>) -> RespReply {
+        let verb = if topic == TopicKind::Pattern { format!("p{verb}") } else { verb.into() };
         RespReply::Push(vec![
             RespReply::bulk_string(verb),
             RespReply::bulk_or_nil(name),
@@ -132,10 +127,10 @@ impl PubSubSubscriptions {
     }
 
     /// The next log entry that has published anything. Never returns without subscriptions.
-    pub(super) async fn next_published(&mut self) -> Result<PublishedMessages, MissedPubSubMessages> {
+    pub(super) async fn next_published(&mut self) -> Result<PublishedMessages, MissedMessages> {
         tokio::select! {
-            event = next_event_if_watching(&mut self.events) => watch_event_to_pubsub_messages(event, keyspace_events),
-            event = next_event_if_watching(&mut self.messages) => watch_event_to_pubsub_messages(event, published_messages),
+            event = next_event_if_watching(&mut self.events) => messages_of_event(event, keyspace_events),
+            event = next_event_if_watching(&mut self.messages) => messages_of_event(event, published_messages),
         }
     }
 
@@ -143,14 +138,14 @@ impl PubSubSubscriptions {
     pub(super) async fn next_published_until(
         &mut self,
         index: u64,
-    ) -> Result<Option<PublishedMessages>, MissedPubSubMessages> {
+    ) -> Result<Option<PublishedMessages>, MissedMessages> {
         for (watch, decode) in
             [(&mut self.events, keyspace_events as DecodeFn), (&mut self.messages, published_messages)]
         {
             if let Some(watch) = watch
                 && let Some(event) = watch.next_until(index).await.transpose()
             {
-                return watch_event_to_pubsub_messages(event, decode).map(Some);
+                return messages_of_event(event, decode).map(Some);
             }
         }
         Ok(None)
@@ -159,13 +154,13 @@ impl PubSubSubscriptions {
     /// One push for each subscription that matches the channel, and that began before the entry at `index`.
     pub(super) fn pushes_for(&self, index: u64, [channel, payload]: &[Bytes; 2]) -> Vec<RespReply> {
         let push = |((topic, own), PubSubSubscription { pattern, .. }): (
-            &(PubSubTopicKind, Bytes),
+            &(TopicKind, Bytes),
             &PubSubSubscription,
         )| {
             let head = match topic {
-                PubSubTopicKind::Channel if own == channel => vec!["message".into()],
-                PubSubTopicKind::Pattern if pattern.matches(channel) => vec!["pmessage".into(), own.clone()],
-                PubSubTopicKind::Channel | PubSubTopicKind::Pattern => return None,
+                TopicKind::Channel if own == channel => vec!["message".into()],
+                TopicKind::Pattern if pattern.matches(channel) => vec!["pmessage".into(), own.clone()],
+                TopicKind::Channel | TopicKind::Pattern => return None,
             };
             let args = head.into_iter().chain([channel.clone(), payload.clone()]);
             Some(RespReply::Push(args.map(RespReply::Bulk).collect()))
@@ -190,15 +185,15 @@ async fn next_event_if_watching(watch: &mut Option<Watch>) -> crate::Result<Even
 /// The channels and payloads that one watch finds in a change.
 type DecodeFn = fn(&Change) -> Vec<[Bytes; 2]>;
 
-fn watch_event_to_pubsub_messages(
+fn messages_of_event(
     event: crate::Result<Event>,
     decode: DecodeFn,
-) -> Result<PublishedMessages, MissedPubSubMessages> {
+) -> Result<PublishedMessages, MissedMessages> {
     match event {
         Ok(Event::Changes { index, changes }) => {
             Ok(PublishedMessages { index, messages: changes.iter().flat_map(decode).collect() })
         }
-        Ok(Event::Gap { .. }) | Err(_) => Err(MissedPubSubMessages),
+        Ok(Event::Gap { .. }) | Err(_) => Err(MissedMessages),
     }
 }
 
@@ -222,16 +217,16 @@ fn keyspace_events(change: &Change) -> Vec<[Bytes; 2]> {
         .into()
 }
 
-fn may_match_keyspace_events(topic: PubSubTopicKind, name: &[u8], pattern: &Glob) -> bool {
+fn may_match_keyspace_events(topic: TopicKind, name: &[u8], pattern: &Glob) -> bool {
     let fits = |family: &[u8]| {
         name.starts_with(family)
-            || topic == PubSubTopicKind::Pattern && family.starts_with(pattern.literal_prefix())
+            || topic == TopicKind::Pattern && family.starts_with(pattern.literal_prefix())
     };
     fits(KEYSPACE_CHANNEL_PREFIX) || fits(KEYEVENT_CHANNEL_PREFIX)
 }
 
 /// Rejects a channel or pattern that can never receive a message.
-fn validate_subscription_pattern(topic: PubSubTopicKind, name: &Bytes) -> Result<Glob, ErrorReply> {
+fn validate_subscription_pattern(topic: TopicKind, name: &Bytes) -> Result<Glob, ErrorReply> {
     let pattern = Glob::new(name)?;
     match !channels::is_keyspace_channel(name) || may_match_keyspace_events(topic, name, &pattern) {
         true => Ok(pattern),

@@ -78,7 +78,7 @@ use self::handlers::sentinel::HostAndPort;
 use self::health::QuorumHealth;
 #[cfg(not(feature = "redis-scripts"))]
 use self::no_scripts::LuaScriptEngine;
-use self::options::RedisTlsAndPassword;
+use self::options::Credentials;
 pub use self::options::{ListenError, Options};
 #[cfg(feature = "redis-scripts")]
 use self::scripts::LuaScriptEngine;
@@ -104,7 +104,7 @@ pub struct Listener {
 
 /// What all connections share.
 struct RedisServerState {
-    access: RedisTlsAndPassword,
+    access: Credentials,
     /// One for each database; never empty.
     stores: Vec<RedisDatabaseStore>,
     cursors: ScanCursors,

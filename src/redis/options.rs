@@ -78,7 +78,7 @@ pub enum ListenError {
     },
 }
 
-pub(super) struct RedisTlsAndPassword {
+pub(super) struct Credentials {
     pub(super) tls: Option<TcpTls>,
     /// Hashes of the password as written in its file, and with whitespace trimmed. Hashes are compared in constant time.
     pub(super) password: Option<[blake3::Hash; 2]>,
@@ -108,7 +108,7 @@ impl Options {
         RedisDatabase::from_prefixes(&self.prefixes).and(self.load_access_control()).map(drop)
     }
 
-    pub(super) fn load_access_control(&self) -> Result<RedisTlsAndPassword, ListenError> {
+    pub(super) fn load_access_control(&self) -> Result<Credentials, ListenError> {
         let tls = self.tls.as_deref().map(TcpTls::load).transpose()?;
         let read = |path: &Path| {
             self.read_password(path).map_err(|source| ListenError::Password { path: path.into(), source })
@@ -116,7 +116,7 @@ impl Options {
         let password = self.password_file.as_deref().map(read).transpose()?;
         let is_protected = tls.as_ref().is_some_and(|tls| tls.checks_clients() || password.is_some());
         match is_protected || is_loopback(self.address) {
-            true => Ok(RedisTlsAndPassword { tls, password }),
+            true => Ok(Credentials { tls, password }),
             false => Err(ListenError::Unprotected { address: self.address }),
         }
     }

@@ -62,7 +62,7 @@ impl<T> KeyQueues<T> {
     }
 
     /// The waiting items, now that those taken before are finished. `None`: the queue has ended.
-    pub(super) fn take_next_batch_or_end_queue(&mut self, id: KeyQueueId) -> Option<Vec<T>> {
+    pub(super) fn take_next_batch(&mut self, id: KeyQueueId) -> Option<Vec<T>> {
         let queue = self.queues.get_mut(&id)?;
         let finished = if queue.waiting.is_empty() { queue.claimed.len() } else { queue.taken };
         for key in queue.claimed.drain(..finished) {
@@ -88,20 +88,16 @@ mod tests {
     fn items_with_a_common_key_share_a_queue_and_finished_items_release_their_keys() {
         let mut queues = KeyQueues::default();
         let id = queues.push(1, vec!["a".into(), "total".into()]).unwrap();
-        assert_eq!(queues.take_next_batch_or_end_queue(id), Some(vec![1]));
+        assert_eq!(queues.take_next_batch(id), Some(vec![1]));
         assert_eq!(queues.push(2, vec!["b".into(), "total".into()]), None);
-        assert_eq!(queues.take_next_batch_or_end_queue(id), Some(vec![2]));
+        assert_eq!(queues.take_next_batch(id), Some(vec![2]));
         assert_eq!(
             (queues.push(4, vec!["total".into()]), queues.take_waiting_items_matching(id, |_| true)),
             (None, vec![4])
         );
         let other = queues.push(3, vec!["a".into()]).expect("the first item is finished");
         assert_eq!(
-            (
-                queues.take_next_batch_or_end_queue(id),
-                queues.take_next_batch_or_end_queue(other),
-                queues.take_next_batch_or_end_queue(other)
-            ),
+            (queues.take_next_batch(id), queues.take_next_batch(other), queues.take_next_batch(other)),
             (None, Some(vec![3]), None)
         );
         assert!(queues.queues.is_empty() && queues.by_key.is_empty());

@@ -26,7 +26,7 @@ const HOT_KEY_DURATION: Duration = Duration::from_secs(1);
 /// The most keys that are remembered as hot.
 const HOT_KEYS_MAX: usize = 1_024;
 /// The most reads of one round. A script may find out from one value which key it needs next.
-const READ_PASSES_PER_REDIS_BATCH_MAX: usize = 3;
+const READ_PASSES_MAX: usize = 3;
 
 /// The replies of commands that were executed atomically. `None`: a watched key has changed, and nothing was applied.
 pub(super) type Replies = Option<Vec<RespReply>>;
@@ -50,7 +50,7 @@ struct QueuedCommands {
 }
 
 /// How a round has ended.
-enum RedisBatchAttemptOutcome {
+enum AttemptOutcome {
     /// For each of its first jobs the result, or `None` if the job is left for the next round.
     Done(Vec<Option<Result<Replies>>>),
     /// Nothing was applied: this key has changed, this long after the read began.
@@ -109,8 +109,7 @@ impl CommandBatcher {
         );
         // Only scripts declare keys. A round that reads none finds out which ones are needed, or needs none.
         if jobs.iter().all(|job| job.keys.is_empty()) {
-            let RedisBatchAttemptOutcome::Done(mut results) =
-                self.read_evaluate_and_commit_batch(&clerk, &mut jobs, None, None).await?
+            let AttemptOutcome::Done(mut results) = self.attempt_batch(&clerk, &mut jobs, None, None).await?
             else {
                 return Err(too_late_error());
             };
@@ -131,7 +130,7 @@ impl CommandBatcher {
         let Some(queue) = lock(&self.waiting).push(job, keys) else { return };
         let rounds = self.clone();
         tokio::spawn(async move {
-            let next = || lock(&rounds.waiting).take_next_batch_or_end_queue(queue);
+            let next = || lock(&rounds.waiting).take_next_batch(queue);
             while let Some(jobs) = next() {
                 rounds
                     .attempt_batches_until_done(&rounds.root.with_one_cluster(), jobs.into(), Some(queue))
@@ -170,22 +169,22 @@ impl CommandBatcher {
         let (mut turn, mut most) =
             (self.hot_key_reservation_time(&jobs), REDIS_BATCH_COMMANDS_AND_TIME_MAX.0);
         while !jobs.is_empty() {
-            let count = count_jobs_fitting_one_batch(&jobs).min(most);
+            let count = fitting_job_count(&jobs).min(most);
             let mut taken: Vec<QueuedCommands> = jobs.drain(..count).collect();
             // Jobs that are left over go before new ones.
             let open_to = queue.filter(|_| jobs.is_empty() && most >= REDIS_BATCH_COMMANDS_AND_TIME_MAX.0);
-            let results = match self.read_evaluate_and_commit_batch(clerk, &mut taken, turn, open_to).await {
-                Ok(RedisBatchAttemptOutcome::Done(results)) => {
+            let results = match self.attempt_batch(clerk, &mut taken, turn, open_to).await {
+                Ok(AttemptOutcome::Done(results)) => {
                     most += 1;
                     results
                 }
-                Ok(RedisBatchAttemptOutcome::Conflict(key, took)) => {
+                Ok(AttemptOutcome::Conflict(key, took)) => {
                     let length = Turn::length_after_conflict(turn.unwrap_or_default(), took);
                     key.into_iter().for_each(|key| self.mark_key_hot(key, length));
                     turn = Some(length);
                     Vec::new()
                 }
-                Ok(RedisBatchAttemptOutcome::Late) => taken
+                Ok(AttemptOutcome::Late) => taken
                     .iter()
                     .map(|job| is_too_late_to_commit(job).then(|| Err(too_late_error())))
                     .collect(),
@@ -217,21 +216,21 @@ impl CommandBatcher {
 
     /// Reads the jobs' keys, within a turn of this length if one is given, evaluates the jobs in order, and commits.
     /// The jobs that reach the queue `open_to` before the turn begins are added, if they need no other keys.
-    async fn read_evaluate_and_commit_batch(
+    async fn attempt_batch(
         &self,
         clerk: &Clerk,
         jobs: &mut Vec<QueuedCommands>,
         turn: Option<Duration>,
         open_to: Option<KeyQueueId>,
-    ) -> Result<RedisBatchAttemptOutcome> {
+    ) -> Result<AttemptOutcome> {
         let Some(end) = jobs.iter().map(|job| job.end).min() else {
-            return Ok(RedisBatchAttemptOutcome::Done(Vec::new()));
+            return Ok(AttemptOutcome::Done(Vec::new()));
         };
         let in_time = || clerk.with_deadline(end - Instant::now());
         let in_database = || in_time().within(&self.database.prefix);
         let mut keys = sorted_keys_of(jobs);
         if !keys.is_empty() && end <= Instant::now() {
-            return Ok(RedisBatchAttemptOutcome::Late);
+            return Ok(AttemptOutcome::Late);
         }
         // A change of a watched key ends its job, so a turn would only delay that.
         let reads_more =
@@ -253,7 +252,7 @@ impl CommandBatcher {
         let (begun, mut granted) = (Instant::now(), turn.as_mut().and_then(|turn| turn.found.take()));
         let needs_lua =
             jobs.iter().flat_map(|job| &job.work.commands).any(|command| command.kind.needs_lua());
-        let mut reads_left = if keys.is_empty() { 1 } else { READ_PASSES_PER_REDIS_BATCH_MAX };
+        let mut reads_left = if keys.is_empty() { 1 } else { READ_PASSES_MAX };
         let (draft, results, is_confirmed) = loop {
             let is_confirmed = granted.is_none();
             let found = match granted.take() {
@@ -288,23 +287,23 @@ impl CommandBatcher {
         let is_idle = results.iter().all(Option::is_none);
         // The key from which a script derives others has changed between all reads.
         if is_idle && needs_lua && !keys.is_empty() {
-            return Ok(RedisBatchAttemptOutcome::Conflict(None, begun.elapsed()));
+            return Ok(AttemptOutcome::Conflict(None, begun.elapsed()));
         }
         // A commit without writes confirms what was read.
         if !draft.has_writes() && (is_confirmed || is_idle) {
-            return Ok(RedisBatchAttemptOutcome::Done(results));
+            return Ok(AttemptOutcome::Done(results));
         }
         if jobs.iter().any(is_too_late_to_commit) {
-            return Ok(RedisBatchAttemptOutcome::Late);
+            return Ok(AttemptOutcome::Late);
         }
         let transacted = match turn {
             Some(turn) => turn.commit(&in_time(), draft.into_transaction()?).await?,
             None => in_time().commit(draft.into_transaction()?).await?,
         };
         Ok(match transacted {
-            Transacted::Done { .. } => RedisBatchAttemptOutcome::Done(results),
+            Transacted::Done { .. } => AttemptOutcome::Done(results),
             Transacted::Unmet { condition, .. } => {
-                RedisBatchAttemptOutcome::Conflict(keys.get(condition).cloned(), begun.elapsed())
+                AttemptOutcome::Conflict(keys.get(condition).cloned(), begun.elapsed())
             }
         })
     }
@@ -342,7 +341,7 @@ fn evaluate_in_order(
                 Err(missing_keys)
             }
             Ok(_) if changed > 0 => Ok(Ok(None)),
-            Ok(_) if own.undoes_creation_or_deletion_in(&draft) => Err(BTreeSet::new()),
+            Ok(_) if own.reverts_existence_in(&draft) => Err(BTreeSet::new()),
             Ok(replies) => {
                 draft = own;
                 Ok(Ok(Some(replies)))
@@ -361,7 +360,7 @@ fn sorted_keys_of(jobs: &[QueuedCommands]) -> Vec<Bytes> {
 }
 
 /// How many of the first jobs share a round: at least one.
-fn count_jobs_fitting_one_batch(jobs: &VecDeque<QueuedCommands>) -> usize {
+fn fitting_job_count(jobs: &VecDeque<QueuedCommands>) -> usize {
     let mut keys = BTreeSet::new();
     let fits = |job: &&QueuedCommands| {
         keys.extend(job.keys.iter().cloned());

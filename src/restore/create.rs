@@ -14,7 +14,7 @@ use super::recovered::RecoveredState;
 use super::{Found, RestoreError, Restored, target};
 use crate::config::NodeConfig;
 use crate::node::io::state_files::StateFiles;
-use crate::node::membership::files::{ClusterRecord, StateFileWrite, StateFileWriteError};
+use crate::node::membership::files::{ClusterRecord, StateFileError, StateFileWrite};
 use crate::node::membership::lineage::RestoreLineage;
 use crate::node::snapshot::save;
 use crate::node::start::{open, sizes};
@@ -54,7 +54,7 @@ impl<F: Fs> Found<F> {
         let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
         let configuration = restored_cluster_configuration(&fs, configuration, node, incarnation, dir)?;
         let (cluster_id, source_cluster_id) =
-            (ClusterUuid::from_first_half_of_origin(&configuration.origin), left.cluster_id);
+            (ClusterUuid::from_origin(&configuration.origin), left.cluster_id);
         let configuration =
             Configuration { origin: cluster_id.concat_with_parent_id(source_cluster_id), ..configuration };
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
@@ -127,8 +127,8 @@ fn record_cluster_id<F: Fs>(
         .try_for_each(|file| files.store(file))
         .map_err(|error| {
             let source = match error {
-                StateFileWriteError::NoSpace => io::ErrorKind::StorageFull.into(),
-                StateFileWriteError::Failed(why) => io::Error::other(why),
+                StateFileError::NoSpace => io::ErrorKind::StorageFull.into(),
+                StateFileError::Failed(why) => io::Error::other(why),
             };
             OpenError::Io { op: "record the cluster id in", path: dir.into(), source }
         })

@@ -18,7 +18,7 @@ use raftmap_storage::names::COMMIT;
 use raftmap_storage::types::{ClusterId, DiskId, Entry, Index, Position, Term};
 
 use super::RestoreError;
-use super::source::OpenedBackupOrDataDirectory;
+use super::source::OpenedSource;
 use crate::kv::{Limits, Proposal, StateMachine, StateMachineRequest};
 use crate::node::io::state_files::read_cluster_id;
 use crate::node::membership::files::{STATE_FILE_BYTES_MAX, decode_commit_file};
@@ -35,7 +35,7 @@ pub(super) struct RestoreSourceFacts {
     pub(super) last: Position,
     /// The certificate authority.
     pub(super) authority: Option<ClusterId>,
-    pub(super) claim: Option<ClusterIdOfRestoreSource>,
+    pub(super) claim: Option<SourceClusterId>,
     /// The id that the cluster had at cluster version 1, if it differs from that of `claim`.
     pub(super) earlier_id: Option<ClusterUuid>,
     /// Whether any configuration can be read, of any cluster version.
@@ -52,13 +52,13 @@ pub(super) struct RestoreSourceFacts {
 
 /// The cluster id of a source.
 #[derive(Clone, Copy)]
-pub(super) struct ClusterIdOfRestoreSource {
+pub(super) struct SourceClusterId {
     pub(super) id: ClusterUuid,
     /// The term of the entry that carries the id, unless that entry is known to be committed.
     pub(super) pending: Option<Term>,
     /// The id is in a configuration.
     pub(super) configured: bool,
-    /// The configuration's leader did not know the id used at cluster version 1: [`Configuration::origin_ignores_version_1_cluster_id`].
+    /// The configuration's leader did not know the id used at cluster version 1: [`Configuration::origin_ignores_v1_id`].
     pub(super) replaces: bool,
 }
 
@@ -75,11 +75,8 @@ pub(super) struct EntryFingerprint {
 impl RestoreSourceFacts {
     /// # Errors
     /// [`RestoreError::OtherCluster`]: a snapshot file of another cluster was put into the data directory.
-    pub(super) fn of<F: Fs>(
-        fs: &F,
-        source: &mut OpenedBackupOrDataDirectory<F>,
-    ) -> Result<Self, RestoreError> {
-        let bootstrap = source.bootstrap_entry_and_empty_map().map(|(bootstrap, _)| bootstrap.cluster);
+    pub(super) fn of<F: Fs>(fs: &F, source: &mut OpenedSource<F>) -> Result<Self, RestoreError> {
+        let bootstrap = source.initial_state().map(|(bootstrap, _)| bootstrap.cluster);
         let named = source.log.as_ref().and_then(SalvagedLog::identity).map(|identity| identity.cluster);
         let kept = source.log.iter().flat_map(SalvagedLog::kept);
         let logged: Vec<(Position, Configuration)> = kept
@@ -147,18 +144,16 @@ impl RestoreSourceFacts {
 
     fn find_cluster_id_claim<F: Fs>(
         &mut self,
-        source: &OpenedBackupOrDataDirectory<F>,
+        source: &OpenedSource<F>,
         logged: &[(Position, Configuration)],
         recorded: Option<ClusterUuid>,
         in_entry: Option<(Position, ClusterUuid)>,
     ) {
         let configured = |configuration: &Configuration, pending| {
-            let (id, replaces) =
-                (configuration.cluster_id()?, configuration.origin_ignores_version_1_cluster_id());
-            Some(ClusterIdOfRestoreSource { id, pending, configured: true, replaces })
+            let (id, replaces) = (configuration.cluster_id()?, configuration.origin_ignores_v1_id());
+            Some(SourceClusterId { id, pending, configured: true, replaces })
         };
-        let plain =
-            |id, pending| ClusterIdOfRestoreSource { id, pending, configured: false, replaces: false };
+        let plain = |id, pending| SourceClusterId { id, pending, configured: false, replaces: false };
         let in_header = source.headers.iter().find_map(|header| configured(&header.configuration, None));
         let in_log = logged.split_last().and_then(|((position, newest), before)| {
             // A leader appends a configuration only after the one before it is committed.
@@ -178,14 +173,14 @@ impl RestoreSourceFacts {
     }
 
     /// Every id that the source's cluster has or had.
-    pub(super) fn current_and_earlier_cluster_ids(&self) -> impl Iterator<Item = ClusterUuid> {
+    pub(super) fn known_cluster_ids(&self) -> impl Iterator<Item = ClusterUuid> {
         self.claim.map(|claim| claim.id).into_iter().chain(self.earlier_id)
     }
 }
 
 /// A snapshot's cluster id is committed, so everything later in the same data directory must have it too.
 fn check_snapshot_cluster_ids<F: Fs>(
-    source: &OpenedBackupOrDataDirectory<F>,
+    source: &OpenedSource<F>,
     logged: &[(Position, Configuration)],
     recorded: Option<ClusterUuid>,
 ) -> Result<(), RestoreError> {
@@ -193,7 +188,7 @@ fn check_snapshot_cluster_ids<F: Fs>(
         let Some(id) = header.configuration.cluster_id() else { continue };
         let newest = logged.last().filter(|(position, _)| position.index > header.position.index);
         let others = source.headers.iter().map(|it| &it.configuration).chain(newest.map(|(_, it)| it));
-        let recorded = recorded.filter(|_| !header.configuration.origin_ignores_version_1_cluster_id());
+        let recorded = recorded.filter(|_| !header.configuration.origin_ignores_v1_id());
         if others.filter_map(Configuration::cluster_id).chain(recorded).any(|other| other != id) {
             return Err(RestoreError::OtherCluster { one: source.path.clone(), other: header.path.clone() });
         }

@@ -9,7 +9,7 @@ use raftmap_storage::table::TableRecord;
 use super::snapshot::{SourceReadOptions, table_read_error};
 use super::{Found, RestoreError, recovered};
 use crate::kv::{Limits, Pair, Scan};
-use crate::progress::{BackupOrRestoreProgressReporter, Progress};
+use crate::progress::{Progress, ProgressReporter};
 
 /// A pair, or keys that damage has made uncertain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -97,7 +97,7 @@ pub fn look_past_damage_with_progress(
 ) -> Result<Remains, RestoreError> {
     let reading = SourceReadOptions {
         passes_damage: true,
-        ..SourceReadOptions::new(BackupOrRestoreProgressReporter::from_callback(progress))
+        ..SourceReadOptions::new(ProgressReporter::from_callback(progress))
     };
     Ok(Remains(Found(recovered::recover_from_sources(&OsFs, &[dir.into()], &reading)?, OsFs)))
 }

@@ -37,7 +37,7 @@ impl FileBackedSnapshot {
         &self,
         outline: &StateMachine,
     ) -> impl Iterator<Item = Result<Bytes, SnapshotError>> {
-        let head = Bytes::from(outline.snapshot_image().encoded_version_and_head_record());
+        let head = Bytes::from(outline.snapshot_image().encoded_head());
         // The first chunk holds the whole head.
         let mut replaced = head.len();
         let rest = self.reader.content().map(move |chunk| Ok(chunk?.slice(std::mem::take(&mut replaced)..)));

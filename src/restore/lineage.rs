@@ -18,9 +18,9 @@
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Index, Position};
 
-use super::evidence::{ClusterIdOfRestoreSource, RestoreSourceFacts};
+use super::evidence::{RestoreSourceFacts, SourceClusterId};
 use super::snapshot::{SourceSnapshot, table_read_error};
-use super::source::{OpenedBackupOrDataDirectory, up_to_date_rank};
+use super::source::{OpenedSource, up_to_date_rank};
 use super::{RestoreError, Source};
 use crate::kv::StateMachine;
 use crate::node::membership::id_entry::has_applied_client_command;
@@ -32,7 +32,7 @@ pub(super) struct RestoreSourceComparison<'a> {
     /// Equal for linked sources.
     groups: Vec<usize>,
     /// The cluster ids, without those that a later leader has replaced before their commit.
-    claims: Vec<Option<ClusterIdOfRestoreSource>>,
+    claims: Vec<Option<SourceClusterId>>,
     /// The newest source with an id, or else with a configuration: its group is restored.
     anchor: usize,
 }
@@ -41,7 +41,7 @@ impl<'a> RestoreSourceComparison<'a> {
     /// Compares the sources, of which there is at least one.
     pub(super) fn of<F: Fs>(
         sources: &'a [RestoreSourceFacts],
-        opened: &mut [OpenedBackupOrDataDirectory<F>],
+        opened: &mut [OpenedSource<F>],
     ) -> Result<Self, RestoreError> {
         let claims = sources.iter().map(|source| source.claim).collect();
         let mut lineage = Self { sources, groups: (0..sources.len()).collect(), claims, anchor: 0 };
@@ -54,9 +54,9 @@ impl<'a> RestoreSourceComparison<'a> {
         lineage.drop_superseded_cluster_ids();
         lineage.check_cluster_ids_match()?;
         lineage.check_log_matching()?;
-        lineage.check_states_match_at_snapshots(opened)?;
+        lineage.check_snapshot_states(opened)?;
         lineage.choose_reference_source(opened);
-        lineage.check_newest_log_has_all_committed(opened)?;
+        lineage.check_newest_log(opened)?;
         Ok(lineage)
     }
 
@@ -70,11 +70,7 @@ impl<'a> RestoreSourceComparison<'a> {
         self.claims[self.anchor].map(|claim| claim.id)
     }
 
-    pub(super) fn summarize_source<F: Fs>(
-        &self,
-        at: usize,
-        source: &OpenedBackupOrDataDirectory<F>,
-    ) -> Source {
+    pub(super) fn summarize_source<F: Fs>(&self, at: usize, source: &OpenedSource<F>) -> Source {
         let RestoreSourceFacts { path, last, claim, .. } = &self.sources[at];
         Source {
             path: path.clone(),
@@ -87,7 +83,7 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     /// Refuses a result that ends at `end` if an ignored source goes further: that source may be from the intended cluster.
-    pub(super) fn check_no_ignored_source_is_ahead(&self, end: Position) -> Result<(), RestoreError> {
+    pub(super) fn check_ignored_sources(&self, end: Position) -> Result<(), RestoreError> {
         for source in self
             .source_indexes()
             .filter(|source| !self.is_source_used(*source))
@@ -121,8 +117,7 @@ impl<'a> RestoreSourceComparison<'a> {
     /// the first holds only an id entry: at cluster version 1, logs have no link before their first write.
     fn drop_superseded_cluster_ids(&mut self) {
         for (at, source) in self.sources.iter().enumerate() {
-            let Some(ClusterIdOfRestoreSource { id, pending: Some(term), configured, .. }) = source.claim
-            else {
+            let Some(SourceClusterId { id, pending: Some(term), configured, .. }) = source.claim else {
                 continue;
             };
             let is_blank = !configured && !source.has_data;
@@ -130,9 +125,8 @@ impl<'a> RestoreSourceComparison<'a> {
                 let is_later =
                     other.last.term > term && up_to_date_rank(other.last) >= up_to_date_rank(source.last);
                 // A log without an id may have lost this very one to damage or compaction.
-                let lacks_id = other
-                    .claim
-                    .map_or(is_blank, |_| other.current_and_earlier_cluster_ids().all(|other| other != id));
+                let lacks_id =
+                    other.claim.map_or(is_blank, |_| other.known_cluster_ids().all(|other| other != id));
                 is_later && lacks_id && (is_blank || self.groups[at] == self.groups[other_at])
             };
             if self.sources.iter().enumerate().any(replaces) {
@@ -174,10 +168,7 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     /// A snapshot has no entries to compare. Another source that reaches its position must compute the same map there.
-    fn check_states_match_at_snapshots<F: Fs>(
-        &mut self,
-        opened: &mut [OpenedBackupOrDataDirectory<F>],
-    ) -> Result<(), RestoreError> {
+    fn check_snapshot_states<F: Fs>(&mut self, opened: &mut [OpenedSource<F>]) -> Result<(), RestoreError> {
         for one in self.source_indexes() {
             let Some(position) = opened[one].snapshot.as_ref().map(SourceSnapshot::position) else {
                 continue;
@@ -211,7 +202,7 @@ impl<'a> RestoreSourceComparison<'a> {
         Ok(())
     }
 
-    fn choose_reference_source<F: Fs>(&mut self, opened: &[OpenedBackupOrDataDirectory<F>]) {
+    fn choose_reference_source<F: Fs>(&mut self, opened: &[OpenedSource<F>]) {
         let standing = |at: usize| {
             (self.claims[at].is_some(), self.claims[at].is_some() || self.sources[at].has_configuration)
         };
@@ -230,10 +221,7 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     /// The newest log decides the result, so it must have all that is committed (Leader Completeness, Raft paper 5.4).
-    fn check_newest_log_has_all_committed<F: Fs>(
-        &self,
-        opened: &[OpenedBackupOrDataDirectory<F>],
-    ) -> Result<(), RestoreError> {
+    fn check_newest_log<F: Fs>(&self, opened: &[OpenedSource<F>]) -> Result<(), RestoreError> {
         let used = || self.source_indexes().filter(|source| self.is_source_used(*source));
         let newest =
             used().max_by_key(|source| up_to_date_rank(self.sources[*source].last)).unwrap_or(self.anchor);
@@ -254,14 +242,13 @@ impl<'a> RestoreSourceComparison<'a> {
 }
 
 fn share_history(one: &RestoreSourceFacts, other: &RestoreSourceFacts) -> bool {
-    one.current_and_earlier_cluster_ids()
-        .any(|id| other.current_and_earlier_cluster_ids().any(|other| other == id))
+    one.known_cluster_ids().any(|id| other.known_cluster_ids().any(|other| other == id))
         || !one.disks.is_disjoint(&other.disks)
         || common_entries(one, other).any(|entry| entry.is_unique && entry.is_equal)
 }
 
 /// An index at which two sources have entries of one term.
-struct EntryInBothSources {
+struct CommonEntry {
     index: Index,
     is_equal: bool,
     is_unique: bool,
@@ -270,10 +257,10 @@ struct EntryInBothSources {
 fn common_entries<'a>(
     one: &'a RestoreSourceFacts,
     other: &'a RestoreSourceFacts,
-) -> impl Iterator<Item = EntryInBothSources> + use<'a> {
+) -> impl Iterator<Item = CommonEntry> + use<'a> {
     one.entries.iter().filter_map(|(index, ours)| {
         let theirs = other.entries.get(index).filter(|theirs| theirs.term == ours.term)?;
-        Some(EntryInBothSources {
+        Some(CommonEntry {
             index: *index,
             is_equal: ours.checksum == theirs.checksum,
             is_unique: ours.is_unique,

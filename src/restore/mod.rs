@@ -78,7 +78,7 @@ use self::snapshot::SourceReadOptions;
 use crate::config::NodeConfig;
 use crate::kv::{Page, Scan};
 use crate::node::NodeOptions;
-use crate::progress::{BackupOrRestoreProgressReporter, Progress};
+use crate::progress::{Progress, ProgressReporter};
 use crate::raft::membership::configuration::ClusterUuid;
 
 /// Explicit consent to data loss, required before anything is written: writes acknowledged after the end of the sources, or by
@@ -145,7 +145,7 @@ pub struct Restored {
 /// # Errors
 /// See [`RestoreError`]. Damage is not an error as long as a consistent state can be recovered.
 pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
-    read_restore_sources_with_fs(OsFs, sources)
+    read_sources_on(OsFs, sources)
 }
 
 /// As [`look`], and calls `progress` often: now, and while the result is restored.
@@ -160,7 +160,7 @@ pub fn look_with_progress(
         recovered::recover_from_sources(
             &OsFs,
             sources,
-            &SourceReadOptions::new(BackupOrRestoreProgressReporter::from_callback(progress)),
+            &SourceReadOptions::new(ProgressReporter::from_callback(progress)),
         )?,
         OsFs,
     ))
@@ -168,13 +168,9 @@ pub fn look_with_progress(
 
 /// As [`look`], on the given file system.
 #[doc(hidden)]
-pub fn read_restore_sources_with_fs<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
+pub fn read_sources_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
     Ok(Found(
-        recovered::recover_from_sources(
-            &fs,
-            sources,
-            &SourceReadOptions::new(BackupOrRestoreProgressReporter::default()),
-        )?,
+        recovered::recover_from_sources(&fs, sources, &SourceReadOptions::new(ProgressReporter::default()))?,
         fs,
     ))
 }

@@ -16,11 +16,11 @@ use super::in_file::FileBackedSnapshot;
 use super::lineage::RestoreSourceComparison;
 use super::past_damage::DamageTolerantReplay;
 use super::snapshot::{SourceReadOptions, SourceSnapshot};
-use super::source::{self, OpenedBackupOrDataDirectory, more_up_to_date, up_to_date_rank};
+use super::source::{self, OpenedSource, more_up_to_date, up_to_date_rank};
 use super::{RestoreError, Source, canonical_path};
 use crate::kv::StateMachine;
 use crate::node::snapshot::load;
-use crate::progress::BackupOrRestoreProgressReporter;
+use crate::progress::ProgressReporter;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// The recovered state.
@@ -34,7 +34,7 @@ pub(super) struct RecoveredState<F: Fs> {
     pub(super) in_file: Option<FileBackedSnapshot>,
     /// Only for an export of tables that may be damaged.
     pub(super) past_damage: Option<DamageTolerantReplay>,
-    pub(super) progress: BackupOrRestoreProgressReporter,
+    pub(super) progress: ProgressReporter,
     /// The newest configuration among the applied entries.
     pub(super) configuration: Configuration,
     /// The highest term in any source.
@@ -42,7 +42,7 @@ pub(super) struct RecoveredState<F: Fs> {
     /// The index after the map's, if damage is why the replay ended.
     pub(super) missing: Option<Index>,
     /// Keeps the sources locked, so that no node starts from one while it is read or restored.
-    _held: Vec<OpenedBackupOrDataDirectory<F>>,
+    _held: Vec<OpenedSource<F>>,
 }
 
 /// Reads the sources and merges their content.
@@ -53,9 +53,7 @@ pub(super) fn recover_from_sources<F: Fs>(
 ) -> Result<RecoveredState<F>, RestoreError> {
     let mut named = BTreeSet::new();
     let paths = paths.iter().filter(|path| named.insert(canonical_path(path)));
-    let mut opened = paths
-        .map(|path| OpenedBackupOrDataDirectory::new(fs, path, reading))
-        .collect::<Result<Vec<_>, _>>()?;
+    let mut opened = paths.map(|path| OpenedSource::new(fs, path, reading)).collect::<Result<Vec<_>, _>>()?;
     if opened.is_empty() {
         return Err(RestoreError::NoSource);
     }
@@ -71,7 +69,7 @@ pub(super) fn recover_from_sources<F: Fs>(
 
 fn merge_restore_sources<F: Fs>(
     fs: &F,
-    opened: &mut [OpenedBackupOrDataDirectory<F>],
+    opened: &mut [OpenedSource<F>],
     reading: &SourceReadOptions,
 ) -> Result<RecoveredState<F>, RestoreError> {
     let evidence =
@@ -79,12 +77,12 @@ fn merge_restore_sources<F: Fs>(
     let lineage = RestoreSourceComparison::of(&evidence, opened)?;
     let sources =
         opened.iter().enumerate().map(|(at, source)| lineage.summarize_source(at, source)).collect();
-    let term = opened.iter().map(OpenedBackupOrDataDirectory::highest_term_seen).max().unwrap_or_default();
+    let term = opened.iter().map(OpenedSource::highest_term_seen).max().unwrap_or_default();
 
     let used = opened.iter_mut().enumerate().filter(|(at, _)| lineage.is_source_used(*at));
-    let mut used: Vec<&mut OpenedBackupOrDataDirectory<F>> = used.map(|(_, source)| source).collect();
+    let mut used: Vec<&mut OpenedSource<F>> = used.map(|(_, source)| source).collect();
     let Some((cluster, configuration, map, in_file)) = starting_state_for_replay(&mut used)? else {
-        lineage.check_no_ignored_source_is_ahead(Position::ZERO)?;
+        lineage.check_ignored_sources(Position::ZERO)?;
         let damage: Vec<&str> = used.iter().filter_map(|source| source.damage.as_deref()).collect();
         let is_in_tables = used.iter().any(|source| source.has_damaged_table);
         return Err(match damage.is_empty() {
@@ -106,7 +104,7 @@ fn merge_restore_sources<F: Fs>(
         _held: Vec::new(),
     };
     left.replay(&mut used)?;
-    lineage.check_no_ignored_source_is_ahead(left.map.applied())?;
+    lineage.check_ignored_sources(left.map.applied())?;
     left.cluster_id = left.configuration.cluster_id().or(lineage.cluster_id());
     Ok(left)
 }
@@ -115,7 +113,7 @@ type StartingState = (ClusterId, Configuration, StateMachine, Option<FileBackedS
 
 /// The starting state: the newest intact snapshot, or else an empty map if a log has its first entry.
 fn starting_state_for_replay<F: Fs>(
-    opened: &mut [&mut OpenedBackupOrDataDirectory<F>],
+    opened: &mut [&mut OpenedSource<F>],
 ) -> Result<Option<StartingState>, RestoreError> {
     let logs = opened.iter().filter_map(|source| source.log.as_ref());
     let log_end = logs.map(|log| log.last(Index(u64::MAX)).index).max().unwrap_or_default();
@@ -135,7 +133,7 @@ fn starting_state_for_replay<F: Fs>(
             return Ok(Some((snapshot.reader.header().cluster, configuration, map, in_file)));
         }
     }
-    let bootstrap = opened.iter_mut().find_map(|source| source.bootstrap_entry_and_empty_map());
+    let bootstrap = opened.iter_mut().find_map(|source| source.initial_state());
     Ok(bootstrap.map(|(bootstrap, map)| {
         (bootstrap.cluster, Configuration::from_bootstrap_voters(&bootstrap.voters), map, None)
     }))
@@ -146,13 +144,13 @@ type PieceLimits = BTreeMap<(usize, ContiguousLogRun), Index>;
 
 impl<F: Fs> RecoveredState<F> {
     /// Applies the entries after the map's position, stopping at the first that no source has intact.
-    fn replay(&mut self, opened: &mut [&mut OpenedBackupOrDataDirectory<F>]) -> Result<(), RestoreError> {
+    fn replay(&mut self, opened: &mut [&mut OpenedSource<F>]) -> Result<(), RestoreError> {
         let mut logs: Vec<&mut SalvagedLog<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
         let base = self.map.applied();
         let (mut limit, mut is_cut_short) = (Index(u64::MAX), false);
         let (last, belongs) = loop {
-            match select_log_pieces_to_replay(&logs, base, limit) {
+            match select_log_pieces(&logs, base, limit) {
                 Ok(found) => break found,
                 Err(unknown) => (is_cut_short, limit) = (true, unknown.prev()),
             }
@@ -196,7 +194,7 @@ impl<F: Fs> RecoveredState<F> {
 ///
 /// # Errors
 /// The highest index at which the sources do not determine the right entry.
-fn select_log_pieces_to_replay<F: Fs>(
+fn select_log_pieces<F: Fs>(
     logs: &[&mut SalvagedLog<F>],
     base: Position,
     limit: Index,

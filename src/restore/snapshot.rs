@@ -12,10 +12,10 @@ use raftmap_storage::types::{DiskId, Position};
 use super::RestoreError;
 use crate::kv::{SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
 use crate::node::snapshot::load::{self, SnapshotLoadError};
-use crate::node::snapshot::tables::{self, SnapshotToTableConverter};
+use crate::node::snapshot::tables::{self, TableConverter};
 use crate::node::start::memory;
 use crate::node::tables::sizes::TableSizeLimits;
-use crate::progress::{BackupOrRestoreProgressReporter, Step};
+use crate::progress::{ProgressReporter, Step};
 use crate::source::SourceError;
 
 /// The block cache of each source, for the lookups of a replay.
@@ -34,11 +34,11 @@ pub(super) struct SourceReadOptions {
     pub(super) is_loaded: fn(u64) -> bool,
     /// Whether tables are used without being verified: see [`past_damage`](super::past_damage).
     pub(super) passes_damage: bool,
-    pub(super) progress: BackupOrRestoreProgressReporter,
+    pub(super) progress: ProgressReporter,
 }
 
 impl SourceReadOptions {
-    pub(super) fn new(progress: BackupOrRestoreProgressReporter) -> Self {
+    pub(super) fn new(progress: ProgressReporter) -> Self {
         let is_loaded = |bytes| bytes <= IN_MEMORY_SNAPSHOT_BYTES_MAX && fits_in_memory(bytes);
         Self { is_loaded, passes_damage: false, progress }
     }
@@ -57,7 +57,7 @@ pub(super) struct SourceSnapshot {
     /// The source that it belongs to.
     source: PathBuf,
     pairs: SnapshotPairStorage,
-    progress: BackupOrRestoreProgressReporter,
+    progress: ProgressReporter,
 }
 
 #[derive(Clone)]
@@ -155,7 +155,7 @@ impl SourceSnapshot {
                 copied => copied?.inspect(|map| self.pairs = SnapshotPairStorage::Copied(map.clone().into())),
             },
             SnapshotPairStorage::InTables(tables) => {
-                tables::load_table_backed_map_from_snapshot(&self.reader, tables.clone())
+                tables::load_map_with_tables(&self.reader, tables.clone())
             }
             SnapshotPairStorage::Copied(map) => Ok((**map).clone()),
         };
@@ -173,8 +173,7 @@ impl SourceSnapshot {
         let dir = std::env::temp_dir();
         let tables =
             TableDir::new(UnnamedFileFs, &dir, DiskId([0; 16]), BlockCache::new(RESTORE_BLOCK_CACHE_BYTES));
-        let mut spilling =
-            SnapshotToTableConverter::new(&tables, self.position().index.0, TableFormat::Second);
+        let mut spilling = TableConverter::new(&tables, self.position().index.0, TableFormat::Second);
         if let Err(error) = self.read(|chunk| spilling.feed(chunk)) {
             return Ok(Err(error.into()));
         }
@@ -201,10 +200,7 @@ fn table_dir<F: Fs>(fs: &F, dir: &Path, disk: Option<DiskId>) -> TableDir<F> {
     of(disk.or_else(of_a_table).unwrap_or(DiskId([0; 16])))
 }
 
-fn verify_source_tables(
-    tables: &[Table],
-    progress: &BackupOrRestoreProgressReporter,
-) -> Result<(), SnapshotError> {
+fn verify_source_tables(tables: &[Table], progress: &ProgressReporter) -> Result<(), SnapshotError> {
     let mut report = progress.byte_counter(Step::Verifying, tables.iter().map(Table::record_bytes).sum());
     let mut unreported = 0;
     for table in tables {

@@ -16,9 +16,9 @@ use crate::node::stop::chain;
 use crate::node::tables::damage::TableDamage;
 use crate::raft::entry::{self, BootstrapEntry, CONFIGURATION, EntryKind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
-use crate::source::{self, BackupOrDataDirectory};
+use crate::source::{self, SourceKind};
 
-pub(super) struct OpenedBackupOrDataDirectory<F: Fs> {
+pub(super) struct OpenedSource<F: Fs> {
     pub(super) path: PathBuf,
     /// The backup itself, or the newest intact snapshot in a data directory.
     pub(super) snapshot: Option<SourceSnapshot>,
@@ -39,11 +39,11 @@ pub(super) struct SnapshotHeader {
     pub(super) configuration: Configuration,
 }
 
-impl<F: Fs> OpenedBackupOrDataDirectory<F> {
+impl<F: Fs> OpenedSource<F> {
     pub(super) fn new(fs: &F, path: &Path, reading: &SourceReadOptions) -> Result<Self, RestoreError> {
         match source::identify_restore_source(fs, path, &reading.progress)? {
-            BackupOrDataDirectory::InPlace(_) => Self::open_in_place(fs, path, reading),
-            BackupOrDataDirectory::Received(backup) => Self::from_received_backup(path, *backup, reading),
+            SourceKind::InPlace(_) => Self::open_in_place(fs, path, reading),
+            SourceKind::Received(backup) => Self::from_received_backup(path, *backup, reading),
         }
     }
 
@@ -129,7 +129,7 @@ impl<F: Fs> OpenedBackupOrDataDirectory<F> {
     }
 
     /// The log's first entry, and the empty map that it describes.
-    pub(super) fn bootstrap_entry_and_empty_map(&mut self) -> Option<(BootstrapEntry, StateMachine)> {
+    pub(super) fn initial_state(&mut self) -> Option<(BootstrapEntry, StateMachine)> {
         let bootstrap = BootstrapEntry::decode(&self.log.as_mut()?.entry(Index(1))?.payload).ok()?;
         let limits = Limits::decode(&bootstrap.limits).ok()?;
         Some((bootstrap, StateMachine::new(limits)))
@@ -158,7 +158,7 @@ impl<F: Fs> OpenedBackupOrDataDirectory<F> {
             Some(snapshot) if snapshot.position() == position => return snapshot.load_state_machine(),
             _ if piece.is_none() => None,
             Some(snapshot) => snapshot.load_state_machine()?,
-            None => self.bootstrap_entry_and_empty_map().map(|(_, map)| map),
+            None => self.initial_state().map(|(_, map)| map),
         };
         let Some((mut map, log)) = map.zip(self.log.as_mut()) else { return Ok(None) };
         while map.applied().index < position.index {
@@ -235,7 +235,7 @@ pub(super) fn decode_proposals(
             vec![(entry.position, proposal.map_err(|error| unsupported_entry(entry, error))?)]
         }
         EntryKind::Span => {
-            let (count, body) = entry::split_multi_write_span_payload(&entry.payload);
+            let (count, body) = entry::split_span_payload(&entry.payload);
             let span =
                 MultiWriteSpan::decode(count, body).map_err(|error| unsupported_entry(entry, error))?;
             entry::spanned_positions(entry).zip(span.copy_writes_as_proposals()).collect()

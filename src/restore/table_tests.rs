@@ -145,7 +145,7 @@ fn a_restore_reads_tables_without_their_log_but_refuses_their_snapshot_file_alon
     assert_eq!(look(&[dir]).unwrap().0.map.digest().unwrap(), maps()[&ENDS[2]].digest().unwrap());
 }
 
-fn look_as_large(sources: &[PathBuf], progress: BackupOrRestoreProgressReporter) -> Found {
+fn look_as_large(sources: &[PathBuf], progress: ProgressReporter) -> Found {
     Found(
         recovered::recover_from_sources(
             &OsFs,
@@ -161,7 +161,7 @@ fn look_as_large(sources: &[PathBuf], progress: BackupOrRestoreProgressReporter)
 fn a_large_backup_is_copied_to_a_table_if_a_log_continues_it() {
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     let sources = [backup(temp.path(), &maps[&140]), member(temp.path(), 1)];
-    let map = look_as_large(&sources, BackupOrRestoreProgressReporter::default()).0.map;
+    let map = look_as_large(&sources, ProgressReporter::default()).0.map;
     assert_eq!(map.tables().iter().map(|table| table.name().through).collect::<Vec<_>>(), [140]);
     assert_eq!(map.digest().unwrap(), maps[&LAST].digest().unwrap());
 }
@@ -173,7 +173,7 @@ fn a_large_backup_alone_is_restored_from_its_file_and_each_step_is_reported() {
     let (sender, reports) = std::sync::mpsc::channel();
     let found = look_as_large(
         &sources,
-        BackupOrRestoreProgressReporter::from_callback(move |progress| sender.send(progress).unwrap()),
+        ProgressReporter::from_callback(move |progress| sender.send(progress).unwrap()),
     );
     assert!(!found.0.map.has_tables() && found.pairs() == 40);
     let mut keys = Vec::new();
@@ -193,7 +193,7 @@ fn a_large_backup_alone_is_restored_from_its_file_and_each_step_is_reported() {
     let complete = reports.try_iter().filter(|it| Some(it.done_bytes) == it.total_bytes).map(|it| it.step);
     assert_eq!(Vec::from_iter(complete), [Step::Verifying, Step::Reading, Step::Writing]);
     assert_eq!(
-        look_as_large(&sources, BackupOrRestoreProgressReporter::default()).scan(&all()).unwrap(),
+        look_as_large(&sources, ProgressReporter::default()).scan(&all()).unwrap(),
         map.scan(&all()).unwrap()
     );
 }

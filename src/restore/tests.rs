@@ -197,7 +197,7 @@ fn a_restore_ignores_overwritten_entries_whose_truncation_record_is_lost() {
 
 /// The writes from `first` to `last`, which are of one term, as one entry.
 fn committed_span(first: u64, last: u64) -> Entry {
-    let mut span = crate::kv::MultiWriteSpanBuilder::default();
+    let mut span = crate::kv::SpanBuilder::default();
     for entry in (first..=last).map(committed_entry) {
         let proposal = Proposal::decode(&entry.payload[1..], &Limits::default()).unwrap();
         let StateMachineRequest::Write { owner, write } = proposal.request else { panic!("{proposal:?}") };

@@ -15,9 +15,7 @@ use super::members::{Members, NodeInfo};
 use super::quota::{Quota, QuotaSource};
 pub use super::status::{Metrics, NodeStatus};
 use super::turn::TransactionTurnRequest;
-pub use super::welcome::{
-    ClientHello, RaftTimingReportedToClient, ReportedClusterId, ServerHello, ServerWelcome,
-};
+pub use super::welcome::{ClientHello, ReportedClusterId, ServerHello, ServerTiming, ServerWelcome};
 use crate::codec::{self, octets, text};
 pub use crate::kv::Aborted;
 use crate::kv::{
@@ -332,19 +330,19 @@ impl Response {
     pub fn fits_in_packed_frame(&self) -> bool {
         match &self.body {
             Ok(ResponseBody::Got { found: Some(found), .. }) => {
-                found.value.len() < super::pack::PACKED_REQUEST_OR_RESPONSE_BYTES_MAX
+                found.value.len() < super::pack::PACKED_MESSAGE_BYTES_MAX
             }
             Ok(ResponseBody::Got { found: None, .. }) => true,
             Ok(ResponseBody::Selected { selected, .. }) => {
-                selected.approximate_bytes_read() < super::pack::PACKED_REQUEST_OR_RESPONSE_BYTES_MAX
+                selected.approximate_bytes_read() < super::pack::PACKED_MESSAGE_BYTES_MAX
             }
-            _ => self.is_response_to_session_write(),
+            _ => self.answers_write(),
         }
     }
 
     /// Whether this responds to a write in the client's session. Only the cluster that opened the session can do so, so the
     /// client need not check the cluster id again.
-    pub fn is_response_to_session_write(&self) -> bool {
+    pub fn answers_write(&self) -> bool {
         matches!(
             self.body,
             Ok(ResponseBody::Written { .. }

@@ -18,8 +18,7 @@ use super::cluster::{
     BootstrapState, ClusterInfo, ClusterInitRequest, ClusterUuid, CommittedEntryFingerprint, InitialMember,
 };
 use super::handshake::{
-    ClusterIdLocationInLog, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeRunIdAndAddress,
-    PeerNote,
+    ClusterIdLocation, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeProcess, PeerNote,
 };
 use super::hello::MemberHello;
 use super::members::{MemberRole, MemberStatus, Members, NodeInfo};
@@ -227,11 +226,11 @@ fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
     check(Some(sample_extension()), "0703613a3100000001000000000000");
     let (id, parent, disk) = ("ab".repeat(16), "cd".repeat(16), "d3".repeat(16));
     for (source, code) in [
-        (ClusterIdLocationInLog::Entry, 0),
-        (ClusterIdLocationInLog::Configuration, 1),
-        (ClusterIdLocationInLog::Replacement, 2),
+        (ClusterIdLocation::Entry, 0),
+        (ClusterIdLocation::Configuration, 1),
+        (ClusterIdLocation::Replacement, 2),
     ] {
-        let connected = NodeRunIdAndAddress { id: 8, address: "c:3".parse().expect("an address") };
+        let connected = NodeProcess { id: 8, address: "c:3".parse().expect("an address") };
         let full = HandshakeExtension {
             cluster_id: Some((ClusterUuid::from_bytes([0xab; 16]), source)),
             parent_id: Some(ClusterUuid::from_bytes([0xcd; 16])),
@@ -255,7 +254,7 @@ fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
 /// The handshake extension of an empty node that has heard of a cluster.
 fn sample_extension() -> HandshakeExtension {
     HandshakeExtension {
-        process: NodeRunIdAndAddress { id: 7, address: "a:1".parse().expect("an address") },
+        process: NodeProcess { id: 7, address: "a:1".parse().expect("an address") },
         cluster_id: None,
         parent_id: None,
         has_writes: false,
@@ -461,7 +460,7 @@ fn client_hellos_and_welcomes_have_their_golden_bytes_in_every_protocol() {
     let id = ReportedClusterId::Id(ClusterUuid::from_bytes([0xab; 16]));
     let welcome =
         |era, cluster| ServerWelcome { node: NodeId(7), era, cluster, timing: None, is_since_0_5: false };
-    let timing = Some(super::client::RaftTimingReportedToClient { heartbeat_ms: 10, election_min_ms: 50 });
+    let timing = Some(super::client::ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
     let newest = |cluster| ServerWelcome { timing, is_since_0_5: true, ..welcome(3, cluster) };
     let up_to = |protocol_max| ClientHello { protocol_min: 1, protocol_max };
     let with_id = format!("03070301{}", "ab".repeat(16));

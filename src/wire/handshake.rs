@@ -25,9 +25,9 @@ pub struct Handshake {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HandshakeExtension {
     /// The sender's process.
-    pub process: NodeRunIdAndAddress,
+    pub process: NodeProcess,
     /// The cluster id, once the sender knows that it is committed.
-    pub cluster_id: Option<(ClusterUuid, ClusterIdLocationInLog)>,
+    pub cluster_id: Option<(ClusterUuid, ClusterIdLocation)>,
     /// The id of the cluster from which the sender's was restored.
     pub parent_id: Option<ClusterUuid>,
     /// The sender's log holds a client's command.
@@ -44,7 +44,7 @@ pub struct HandshakeExtension {
 
 /// One run of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeRunIdAndAddress {
+pub struct NodeProcess {
     /// Drawn at random at each start: a copy of a data directory has the same id and boot counter as its original.
     pub id: u64,
     /// The address that it advertises.
@@ -53,7 +53,7 @@ pub struct NodeRunIdAndAddress {
 
 /// Where a log stores the cluster id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ClusterIdLocationInLog {
+pub enum ClusterIdLocation {
     /// In an entry, at cluster version 1.
     Entry,
     /// In the configuration.
@@ -72,7 +72,7 @@ pub struct HandshakeReceiverInfo {
     /// The receiver's address in the sender's newest configuration.
     pub address: Option<Address>,
     /// The process that is connected to the sender under this node id from another socket address, and its data directory.
-    pub connected: Option<(NodeRunIdAndAddress, DiskId)>,
+    pub connected: Option<(NodeProcess, DiskId)>,
 }
 
 /// What members tell each other outside of Raft, once they are connected.

@@ -132,7 +132,7 @@ impl MemberHello {
     }
 
     /// Whether the sender can read a log of cluster version 4, whatever its `protocol_max` claims.
-    pub fn can_read_cluster_version_4(&self) -> bool {
+    pub fn supports_version_4(&self) -> bool {
         self.settings_text.ends_with(READS_VERSION_4_SUFFIX)
     }
 
@@ -244,8 +244,8 @@ mod tests {
             MemberHello { protocol_max, ..hello().with_no_lead(true) }.with_log_state(&log, &log)
         };
         assert_eq!(of(Version::V4).settings_text, "nodes 1 2; keeps no leadership; reads version 4");
-        assert!(of(Version::V4).declines_leadership() && of(Version::V4).can_read_cluster_version_4());
-        assert!(!of(Version::V3).can_read_cluster_version_4());
+        assert!(of(Version::V4).declines_leadership() && of(Version::V4).supports_version_4());
+        assert!(!of(Version::V3).supports_version_4());
     }
 
     #[test]

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::deserialize_at_most;
 use crate::kv::Limits;
-use crate::raft::membership::configuration::BARRED_NODES_OR_REVOKED_KEYS_MAX;
+use crate::raft::membership::configuration::BAN_LIST_MAX;
 
 pub use crate::raft::membership::configuration::{Address, Incarnation, MEMBERS_MAX};
 pub use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
@@ -55,10 +55,10 @@ pub struct NodeInfo {
     #[serde(deserialize_with = "deserialize_optional_text")]
     pub forgot: Option<String>,
     /// Nodes that an operator removed. They cannot rejoin until an operator allows it.
-    #[serde(deserialize_with = "deserialize_at_most::<BARRED_NODES_OR_REVOKED_KEYS_MAX, _, _>")]
+    #[serde(deserialize_with = "deserialize_at_most::<BAN_LIST_MAX, _, _>")]
     pub removed: Vec<u64>,
     /// Fingerprints of the revoked keys.
-    #[serde(deserialize_with = "deserialize_at_most::<BARRED_NODES_OR_REVOKED_KEYS_MAX, _, _>")]
+    #[serde(deserialize_with = "deserialize_at_most::<BAN_LIST_MAX, _, _>")]
     pub revoked: Vec<[u8; 32]>,
     /// The cluster's limits, once it has a log.
     pub limits: Option<Limits>,

@@ -16,13 +16,13 @@ pub const PACKED_FRAME_PREFIX: &[u8] = &[0, 250, 1];
 /// A longer pack is refused, so that one frame cannot hold a great many messages.
 pub const PACKED_FRAME_BYTES_MAX: usize = 64 << 10;
 /// A longer message gets a frame of its own, which saves copying it.
-pub const PACKED_REQUEST_OR_RESPONSE_BYTES_MAX: usize = 4_096;
+pub const PACKED_MESSAGE_BYTES_MAX: usize = 4_096;
 
 /// Replaces the content of `out` with `message` as a pack holds it. Returns `false` if it is too long for a pack.
-pub fn try_encode_for_packed_frame(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
+pub fn try_encode_packed(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
     out.clear();
     out.extend_from_slice(&[0, 0]);
-    let fits = codec::encode_into(message, out, PACKED_REQUEST_OR_RESPONSE_BYTES_MAX).is_ok();
+    let fits = codec::encode_into(message, out, PACKED_MESSAGE_BYTES_MAX).is_ok();
     let length = (out.len() - 2) as u16;
     out[..2].copy_from_slice(&length.to_le_bytes());
     fits
@@ -55,7 +55,7 @@ mod tests {
             [(7, RequestBody::Open), (300, RequestBody::Status)].map(|(id, body)| Request { id, body });
         let (mut frame, mut one) = (PACKED_FRAME_PREFIX.to_vec(), Vec::new());
         for request in &requests {
-            assert!(try_encode_for_packed_frame(request, &mut one));
+            assert!(try_encode_packed(request, &mut one));
             frame.extend(&one);
         }
         assert_eq!(frame, [0, 250, 1, 2, 0, 7, 0, 4, 0, 251, 44, 1, 5]);
@@ -74,9 +74,6 @@ mod tests {
         assert_eq!(sound(&[0, 250, 1, 1, 0, 9, 2, 0, 9]), [true, false]);
         assert_eq!(sound(&[0, 250, 1, 1]), [false]);
         assert_eq!(sound(&[PACKED_FRAME_PREFIX, &[0; PACKED_FRAME_BYTES_MAX]].concat()), [false]);
-        assert!(!try_encode_for_packed_frame(
-            &vec![0_u8; PACKED_REQUEST_OR_RESPONSE_BYTES_MAX],
-            &mut Vec::new()
-        ));
+        assert!(!try_encode_packed(&vec![0_u8; PACKED_MESSAGE_BYTES_MAX], &mut Vec::new()));
     }
 }

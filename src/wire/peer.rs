@@ -38,12 +38,12 @@ const SNAPSHOT_ANNOUNCEMENT_BYTES_MAX: usize = 8 * 1024;
 #[derive(Serialize, Deserialize)]
 struct RaftMessageHead {
     term: Term,
-    body: RaftMessageWireBody,
+    body: WireBody,
 }
 
 /// The wire form of a [`MessageBody`] in every version: a flat list of variants, with only the head of each entry.
 #[derive(Serialize, Deserialize)]
-enum RaftMessageWireBody {
+enum WireBody {
     PreVote {
         last: Position,
     },
@@ -195,36 +195,31 @@ pub fn encode_message_in_parts(message: &Message) -> Result<Option<Vec<Bytes>>, 
 }
 
 /// Splits a body into its head and the entries whose payloads follow. `None` for messages that are never sent.
-fn to_wire_body(body: &MessageBody) -> Option<(RaftMessageWireBody, &[Entry])> {
+fn to_wire_body(body: &MessageBody) -> Option<(WireBody, &[Entry])> {
     let mut following = &[][..];
     let body = match *body {
-        MessageBody::PreVote { last } => RaftMessageWireBody::PreVote { last },
-        MessageBody::PreVoteReply { granted } => RaftMessageWireBody::PreVoteReply { granted },
-        MessageBody::Vote { last, transfer } => RaftMessageWireBody::Vote { last, transfer },
-        MessageBody::VoteReply { granted } => RaftMessageWireBody::VoteReply { granted },
+        MessageBody::PreVote { last } => WireBody::PreVote { last },
+        MessageBody::PreVoteReply { granted } => WireBody::PreVoteReply { granted },
+        MessageBody::Vote { last, transfer } => WireBody::Vote { last, transfer },
+        MessageBody::VoteReply { granted } => WireBody::VoteReply { granted },
         MessageBody::Append(Append { number, prev, commit, ref entries }) => {
             following = entries;
-            RaftMessageWireBody::Append {
-                number,
-                prev,
-                commit,
-                entries: entries.iter().map(entry_head).collect(),
-            }
+            WireBody::Append { number, prev, commit, entries: entries.iter().map(entry_head).collect() }
         }
         MessageBody::AppendReply(AppendOutcome::Accepted { matched, full }) => {
-            RaftMessageWireBody::Accepted { matched, full }
+            WireBody::Accepted { matched, full }
         }
         MessageBody::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict }) => {
-            RaftMessageWireBody::Rejected { number, prev, last, conflict }
+            WireBody::Rejected { number, prev, last, conflict }
         }
-        MessageBody::Heartbeat { commit, round } => RaftMessageWireBody::Heartbeat { commit, round },
-        MessageBody::HeartbeatReply { round, stuck } => RaftMessageWireBody::HeartbeatReply { round, stuck },
+        MessageBody::Heartbeat { commit, round } => WireBody::Heartbeat { commit, round },
+        MessageBody::HeartbeatReply { round, stuck } => WireBody::HeartbeatReply { round, stuck },
         MessageBody::InstallSnapshot { .. } => return None,
-        MessageBody::TimeoutNow => RaftMessageWireBody::TimeoutNow,
-        MessageBody::GreetingRequest { start } => RaftMessageWireBody::GreetingRequest { start },
+        MessageBody::TimeoutNow => WireBody::TimeoutNow,
+        MessageBody::GreetingRequest { start } => WireBody::GreetingRequest { start },
         MessageBody::Greeting(ref greeting) => {
             let Greeting { to, last, voters, known } = Greeting::clone(greeting);
-            RaftMessageWireBody::Greeting { to, last, voters, known }
+            WireBody::Greeting { to, last, voters, known }
         }
     };
     Some((body, following))
@@ -245,27 +240,27 @@ pub fn decode(bytes: &Bytes) -> Result<Message, WireError> {
     let head: RaftMessageHead = codec::decode(head, MESSAGE_HEAD_BYTES_MAX).map_err(|_| malformed())?;
     let mut payloads = bytes.slice(4 + head_len..);
     let body = match head.body {
-        RaftMessageWireBody::PreVote { last } => MessageBody::PreVote { last },
-        RaftMessageWireBody::PreVoteReply { granted } => MessageBody::PreVoteReply { granted },
-        RaftMessageWireBody::Vote { last, transfer } => MessageBody::Vote { last, transfer },
-        RaftMessageWireBody::VoteReply { granted } => MessageBody::VoteReply { granted },
-        RaftMessageWireBody::Append { number, prev, commit, entries } => MessageBody::Append(Append {
+        WireBody::PreVote { last } => MessageBody::PreVote { last },
+        WireBody::PreVoteReply { granted } => MessageBody::PreVoteReply { granted },
+        WireBody::Vote { last, transfer } => MessageBody::Vote { last, transfer },
+        WireBody::VoteReply { granted } => MessageBody::VoteReply { granted },
+        WireBody::Append { number, prev, commit, entries } => MessageBody::Append(Append {
             number,
             prev,
             commit,
             entries: decode_entries(prev.index, entries, &mut payloads, bytes.len())?,
         }),
-        RaftMessageWireBody::Accepted { matched, full } => {
+        WireBody::Accepted { matched, full } => {
             MessageBody::AppendReply(AppendOutcome::Accepted { matched, full })
         }
-        RaftMessageWireBody::Rejected { number, prev, last, conflict } => {
+        WireBody::Rejected { number, prev, last, conflict } => {
             MessageBody::AppendReply(AppendOutcome::Rejected { number, prev, last, conflict })
         }
-        RaftMessageWireBody::Heartbeat { commit, round } => MessageBody::Heartbeat { commit, round },
-        RaftMessageWireBody::HeartbeatReply { round, stuck } => MessageBody::HeartbeatReply { round, stuck },
-        RaftMessageWireBody::TimeoutNow => MessageBody::TimeoutNow,
-        RaftMessageWireBody::GreetingRequest { start } => MessageBody::GreetingRequest { start },
-        RaftMessageWireBody::Greeting { to, last, voters, known } => {
+        WireBody::Heartbeat { commit, round } => MessageBody::Heartbeat { commit, round },
+        WireBody::HeartbeatReply { round, stuck } => MessageBody::HeartbeatReply { round, stuck },
+        WireBody::TimeoutNow => MessageBody::TimeoutNow,
+        WireBody::GreetingRequest { start } => MessageBody::GreetingRequest { start },
+        WireBody::Greeting { to, last, voters, known } => {
             MessageBody::Greeting(Box::new(Greeting { to, last, voters, known }))
         }
     };

@@ -60,21 +60,21 @@ pub struct ServerWelcome {
     /// Its cluster id.
     pub cluster: ReportedClusterId,
     /// Its timing. `None` if the node or the client is of version 0.3.0 or earlier.
-    pub timing: Option<RaftTimingReportedToClient>,
+    pub timing: Option<ServerTiming>,
     /// Both sides speak client protocol 5.
     pub is_since_0_5: bool,
 }
 
 /// What a node tells a client of its Raft timing, so that the client knows how soon a dead leader can have a successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RaftTimingReportedToClient {
+pub struct ServerTiming {
     /// The heartbeat interval.
     pub heartbeat_ms: u32,
     /// The shortest election timeout.
     pub election_min_ms: u32,
 }
 
-impl RaftTimingReportedToClient {
+impl ServerTiming {
     /// Rounds both down to milliseconds.
     pub fn new(heartbeat: Duration, election_min: Duration) -> Self {
         let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);

@@ -208,11 +208,11 @@ fn describe_read_failure(damage: &Damage) -> String {
 /// The text of an I/O error that has its own advice.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct IoErrorTextWithAdvice(pub(crate) String);
+pub(crate) struct AdvisedIoError(pub(crate) String);
 
 /// `advice`, unless `source` has its own.
 pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) -> &'static str {
-    if source.get_ref().is_some_and(|inner| inner.is::<IoErrorTextWithAdvice>()) { "" } else { advice }
+    if source.get_ref().is_some_and(|inner| inner.is::<AdvisedIoError>()) { "" } else { advice }
 }
 
 fn describe_lock_holder(pid: Option<u32>) -> String {
@@ -247,7 +247,7 @@ mod tests {
     fn an_io_error_gets_general_advice_only_if_it_has_none_of_its_own() {
         let message = |source| OpenError::io("read", Path::new("/d"))(source).to_string();
         assert_eq!(message(io::Error::other("why")), "cannot read /d; fix the cause and start again");
-        assert_eq!(message(io::Error::other(IoErrorTextWithAdvice("why; how".into()))), "cannot read /d");
+        assert_eq!(message(io::Error::other(AdvisedIoError("why; how".into()))), "cannot read /d");
     }
 
     #[test]

@@ -100,12 +100,12 @@ fn has_raftmap_file_content<F: Fs>(fs: &F, path: &Path) -> bool {
     match path.file_name().and_then(|name| name.to_str()).unwrap_or_default() {
         boots::FILE_NAME => boots::read_boot_count(fs, path).is_some(),
         name if stop_mark::parse_file_name(name).is_some() => true,
-        _ => read_first_bytes(fs, path).is_some_and(|head| starts_with_own_file_magic(&head)),
+        _ => read_first_bytes(fs, path).is_some_and(|head| has_own_magic(&head)),
     }
 }
 
 /// Whether `head` is how a file of a data directory begins.
-pub(crate) fn starts_with_own_file_magic(head: &[u8]) -> bool {
+pub(crate) fn has_own_magic(head: &[u8]) -> bool {
     OWN_FILE_MAGICS.iter().any(|magic| head.starts_with(magic.as_bytes()))
 }
 

@@ -55,7 +55,7 @@ impl HeldFiles {
         dir: &Path,
         disk: DiskId,
     ) -> Result<(), IoFailure> {
-        let Err(failed) = node_file::read_node_file_checking_disk_id(fs, dir, disk) else { return Ok(()) };
+        let Err(failed) = node_file::read_own_node_file(fs, dir, disk) else { return Ok(()) };
         let held = self.node();
         let Some(node) = held.filter(|_| failed.source.kind() == io::ErrorKind::NotFound) else {
             return Err(failed);
@@ -69,7 +69,7 @@ impl HeldFiles {
             tracing::warn!(path = %path.display(), "another program has deleted this file: it is written again");
             node_file::write_node_file(fs, dir, &node)?;
         }
-        node_file::read_node_file_checking_disk_id(fs, dir, disk).map(drop)
+        node_file::read_own_node_file(fs, dir, disk).map(drop)
     }
 
     /// As [`node_file::raise_directory_format`], also for a `NODE` that is written again.
@@ -160,7 +160,7 @@ pub(crate) fn rewrite<F: Fs>(
         write_all_at(&temp, &bytes, offset).map_err(failed())?;
     }
     temp.sync_data().map_err(failed())?;
-    let file = fs.persist(temp, path).map_err(IoFailure::on_single_dir_entry_change("name", path))?;
+    let file = fs.persist(temp, path).map_err(IoFailure::on_entry_change("name", path))?;
     fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))?;
     tracing::warn!(
         path = %path.display(),

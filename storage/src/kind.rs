@@ -5,7 +5,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::error::{IoErrorTextWithAdvice, OpenError};
+use crate::error::{AdvisedIoError, OpenError};
 use crate::fs::{File, Fs, read_exact_at};
 use crate::snapshot::{self, TrailerLocation};
 
@@ -62,7 +62,7 @@ pub enum PathKind {
 }
 
 /// Bytes of a file's end in which a backup's trailer is looked for, and of its start in which its magic is.
-const BACKUP_MAGIC_AND_TRAILER_SEARCH_BYTES: usize = 4096;
+const BACKUP_SEARCH_BYTES: usize = 4096;
 /// Bytes of a file's end in which an intact trailer is looked for: a tape or `dd conv=sync` pads a backup to a whole block.
 const TRAILING_PADDING_BYTES_MAX: usize = 4 << 20;
 /// The shortest first line that is taken for base64, and not for a word.
@@ -124,13 +124,9 @@ impl PathKind {
             | [0x85, _, _, 3, ..]
             | [0xc1, 192..=223, _, 3 | 6, ..] => Self::Encrypted("gpg"),
             _ if has_at(16, b"\xed\xda\x0c\xed") => Self::EtcdSnapshot,
-            _ if crate::foreign::starts_with_own_file_magic(head) && !is_text(head) => Self::PartOfDirectory,
+            _ if crate::foreign::has_own_magic(head) && !is_text(head) => Self::PartOfDirectory,
             // A login banner or a warning went into the same pipe.
-            _ if head
-                .windows(8)
-                .take(BACKUP_MAGIC_AND_TRAILER_SEARCH_BYTES)
-                .any(|bytes| bytes == snapshot::SNAPSHOT_MAGIC) =>
-            {
+            _ if head.windows(8).take(BACKUP_SEARCH_BYTES).any(|bytes| bytes == snapshot::SNAPSHOT_MAGIC) => {
                 Self::AlteredBackup
             }
             _ if is_base64(head) => Self::Base64,
@@ -152,14 +148,14 @@ impl PathKind {
             let at = length - tail.len() as u64;
             read_exact_at(file, &mut tail, at).map(|()| tail).unwrap_or_default()
         };
-        let ending = match TrailerLocation::of(&tail(BACKUP_MAGIC_AND_TRAILER_SEARCH_BYTES), length) {
+        let ending = match TrailerLocation::of(&tail(BACKUP_SEARCH_BYTES), length) {
             TrailerLocation::Absent if head.starts_with(&snapshot::SNAPSHOT_MAGIC) => {
                 TrailerLocation::find_before_padding(&tail(TRAILING_PADDING_BYTES_MAX), length)
             }
             ending => ending,
         };
         Ok(match (Self::detect_from_first_bytes(&head), ending) {
-            (Self::Backup, _) if snapshot::is_snapshot_of_later_format(&head) => Self::Backup,
+            (Self::Backup, _) if snapshot::is_later_snapshot(&head) => Self::Backup,
             (Self::Backup | Self::Text | Self::Unknown, TrailerLocation::Moved) => Self::AlteredBackup,
             (_, TrailerLocation::InPlace) => Self::Backup,
             (kind, TrailerLocation::Moved | TrailerLocation::Absent) => kind,
@@ -200,7 +196,7 @@ impl PathKind {
     /// The error for `dir`, which is of this kind and so cannot be used for `op`.
     #[doc(hidden)]
     pub fn wrong_kind_error(&self, op: &'static str, dir: &Path) -> OpenError {
-        let why = IoErrorTextWithAdvice(format!("it is {self}; {}", self.advice()));
+        let why = AdvisedIoError(format!("it is {self}; {}", self.advice()));
         OpenError::Io { op, path: dir.into(), source: io::Error::new(io::ErrorKind::InvalidInput, why) }
     }
 }
@@ -240,7 +236,7 @@ impl fmt::Display for PathKind {
 }
 
 /// Names what `dir` is, if it is known to be something else than a data directory.
-pub(crate) fn reject_known_non_data_directory(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
+pub(crate) fn check_directory_kind(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
     match fs.path_kind(dir) {
         // The calls that follow report an error more precisely.
         Ok(Some(PathKind::DataDirectory | PathKind::Directory) | None) | Err(_) => Ok(()),

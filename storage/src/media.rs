@@ -15,14 +15,14 @@ const MEDIA_ERRNOS: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
 
 /// Why a read failed.
 #[derive(Debug)]
-pub(crate) enum MediaOrOtherReadError {
+pub(crate) enum ReadFailure {
     /// The bytes are lost.
     Media(io::Error),
     /// The bytes may be intact.
     Other(io::Error),
 }
 
-impl From<io::Error> for MediaOrOtherReadError {
+impl From<io::Error> for ReadFailure {
     fn from(error: io::Error) -> Self {
         let is_lost = match Errno::from_io_error(&error) {
             Some(errno) => MEDIA_ERRNOS.contains(&errno),
@@ -38,10 +38,12 @@ pub(crate) fn read_detecting_media_errors(
     file: &(impl File + ?Sized),
     buf: &mut [u8],
     offset: u64,
-) -> Result<(), MediaOrOtherReadError> {
-    match read_exact_at(file, buf, offset).map_err(MediaOrOtherReadError::from) {
-        Err(MediaOrOtherReadError::Media(first)) => Err(read_exact_at(file, buf, offset)
-            .map_or_else(MediaOrOtherReadError::from, |()| MediaOrOtherReadError::Other(first))),
+) -> Result<(), ReadFailure> {
+    match read_exact_at(file, buf, offset).map_err(ReadFailure::from) {
+        Err(ReadFailure::Media(first)) => {
+            Err(read_exact_at(file, buf, offset)
+                .map_or_else(ReadFailure::from, |()| ReadFailure::Other(first)))
+        }
         other => other,
     }
 }

@@ -122,7 +122,7 @@ pub(crate) fn write_node_file<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Res
     let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
     write_all_at(&temp, &node.encode(), 0).map_err(IoFailure::without_effect("write", &path))?;
     temp.sync_data().map_err(IoFailure::without_effect("sync", &path))?;
-    fs.persist(temp, &path).map_err(IoFailure::on_single_dir_entry_change("name", &path))?;
+    fs.persist(temp, &path).map_err(IoFailure::on_entry_change("name", &path))?;
     fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))
 }
 
@@ -135,11 +135,10 @@ pub(crate) fn raise_directory_format<F: Fs>(
     format: DataDirFormat,
 ) -> Result<(), IoFailure> {
     let version = format as u32;
-    let raised =
-        read_node_file_checking_disk_id(fs, dir, disk).and_then(|node| match node.version < version {
-            true => write_node_file(fs, dir, &NodeFile { version, ..node }),
-            false => Ok(()),
-        });
+    let raised = read_own_node_file(fs, dir, disk).and_then(|node| match node.version < version {
+        true => write_node_file(fs, dir, &NodeFile { version, ..node }),
+        false => Ok(()),
+    });
     match raised {
         Err(failed) if failed.lacks_space() || is_out_of_file_descriptors(&failed.source) => {
             tracing::warn!(dir = %dir.display(), error = %failed.source, "cannot upgrade NODE to format version {version} yet, so older releases are not kept out");
@@ -188,11 +187,7 @@ pub(crate) fn read_node_file<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, Open
 
 /// Reads NODE and checks that `dir` still has the id `disk`. An operator may have moved the directory from under a running node
 /// and created another at its path, whose files must not be replaced or unlinked.
-pub(crate) fn read_node_file_checking_disk_id<F: Fs>(
-    fs: &F,
-    dir: &Path,
-    disk: DiskId,
-) -> Result<NodeFile, IoFailure> {
+pub(crate) fn read_own_node_file<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Result<NodeFile, IoFailure> {
     let failed = IoFailure::without_effect("verify the identity of", dir);
     match read_node_file(fs, dir) {
         Ok(node) if node.disk == disk => Ok(node),

@@ -38,7 +38,7 @@ pub(crate) fn write<F: Fs>(fs: &F, dir: &Path, disk: DiskId, end: Lsn) -> Result
     let names = fs.list(dir).map_err(IoFailure::without_effect("list", dir))?;
     let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
     temp.sync_data().map_err(IoFailure::without_effect("sync", &path))?;
-    fs.persist(temp, &path).map_err(IoFailure::on_single_dir_entry_change("name", &path))?;
+    fs.persist(temp, &path).map_err(IoFailure::on_entry_change("name", &path))?;
     for older in names.iter().filter(|other| **other != name && parse_file_name(other).is_some()) {
         let _stays_true = fs.remove(&dir.join(older));
     }

@@ -119,7 +119,7 @@ pub fn verify_checking<F: Fs>(
     mut report: impl FnMut(VerifiedLogFile),
     report_table: impl FnMut(VerifiedTableFile),
 ) -> Result<VerifiedDirectorySummary, OpenError> {
-    kind::reject_known_non_data_directory(&fs, dir)?;
+    kind::check_directory_kind(&fs, dir)?;
     let _lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
     crate::forgot::refuse_if_marked_stale(&fs, dir)?;
     let survey = recover::survey_data_dir(&fs, dir)?;
@@ -238,7 +238,7 @@ pub enum DumpLine {
 /// # Errors
 /// As [`verify`], but only for NODE, segment headers and later formats: a damaged frame is shown, and is not an error.
 pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<(), OpenError> {
-    kind::reject_known_non_data_directory(&fs, dir)?;
+    kind::check_directory_kind(&fs, dir)?;
     let _lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
     let survey = recover::survey_data_dir(&fs, dir)?;
     for &id in survey.segments.keys() {
@@ -259,7 +259,7 @@ pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<
                 }
                 FrameReadResult::Zero => break None,
                 FrameReadResult::Bad { .. }
-                    if record::is_frame_of_later_format(&segment.seed, &segment.bytes, offset) =>
+                    if record::is_later_frame(&segment.seed, &segment.bytes, offset) =>
                 {
                     break Some("a record of a later format");
                 }

@@ -142,7 +142,7 @@ fn a_restore_that_has_not_finished_is_named_and_can_be_repeated() {
     runtime.block_on(source.put("color", vec![7; 1 << 20])).unwrap();
     runtime.block_on(source.shutdown()).unwrap();
     let restore = || {
-        restore::read_restore_sources_with_fs(disk.clone(), &["/source".into()])
+        restore::read_sources_on(disk.clone(), &["/source".into()])
             .unwrap()
             .restore_alone("/new", AcceptLostWrites)
     };

@@ -112,9 +112,7 @@ impl Authority {
     }
 
     /// Generates the next CA's certificate and key. This CA signs it, so trusting this CA implies trusting the next.
-    pub(super) fn generate_cross_signed_next_ca(
-        &self,
-    ) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
+    pub(super) fn generate_next_ca(&self) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
         let key = KeyPair::generate()?;
         let mut name = common_name(&format!("{}{}", name::CA_NAME_PREFIX, self.cluster));
         // A separate id distinguishes the new CA from the previous one.
@@ -239,7 +237,7 @@ impl Authority {
                 params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
             }
             CertificateRole::Client(name) if name::is_client_name(name) => {}
-            CertificateRole::Client(name) if name::is_client_name_with_optional_rights(name) => {
+            CertificateRole::Client(name) if name::is_client_role(name) => {
                 params.extended_key_usages =
                     vec![ExtendedKeyUsagePurpose::Other(rights::RESTRICTED_KEY_USAGE_OID.into())];
             }

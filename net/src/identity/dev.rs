@@ -54,9 +54,8 @@ pub fn dev_identity_beside(data: &Path, role: &CertificateRole) -> Result<Identi
         return Err(homeless);
     }
     let data = std::path::absolute(data).map_err(|source| identity_io_error("find", data, source))?;
-    let ours = |dir: &PathBuf| {
-        files::make_dir(dir).and_then(|()| check_dev_dir_is_private(dir, current_uid())).is_ok()
-    };
+    let ours =
+        |dir: &PathBuf| files::make_dir(dir).and_then(|()| check_private_dir(dir, current_uid())).is_ok();
     let beside = data.parent().map(|parent| parent.join(DEV_DIR_NAME_BESIDE_DATA)).filter(ours);
     let dir = beside.unwrap_or_else(|| data.join(DEV_DIR_NAME_BESIDE_DATA));
     files::make_dir(&dir)?;
@@ -68,8 +67,8 @@ pub fn dev_identity_beside(data: &Path, role: &CertificateRole) -> Result<Identi
 }
 
 pub(super) fn dev_identity_in(dir: &Path, role: &CertificateRole) -> Result<Identity, IdentityError> {
-    check_dev_dir_is_private(dir, current_uid())?;
-    load_or_create_dev_identity(dir, role).map_err(|error| match error {
+    check_private_dir(dir, current_uid())?;
+    open_dev_identity(dir, role).map_err(|error| match error {
         IdentityError::Malformed { path, what, why } => {
             let why = format!("{why}; a development identity is recreated when {} is removed", dir.display());
             IdentityError::Malformed { path, what, why }
@@ -78,9 +77,9 @@ pub(super) fn dev_identity_in(dir: &Path, role: &CertificateRole) -> Result<Iden
     })
 }
 
-fn load_or_create_dev_identity(dir: &Path, role: &CertificateRole) -> Result<Identity, IdentityError> {
+fn open_dev_identity(dir: &Path, role: &CertificateRole) -> Result<Identity, IdentityError> {
     let authority_dir = dir.join(DEV_AUTHORITY_DIR_NAME);
-    populate_dir_atomically_if_absent(dir, &authority_dir, |new| match legacy_temp_authority() {
+    populate_once(dir, &authority_dir, |new| match legacy_temp_authority() {
         Some(authority) => authority.save(new),
         None => Authority::new()?.save(new),
     })?;
@@ -89,7 +88,7 @@ fn load_or_create_dev_identity(dir: &Path, role: &CertificateRole) -> Result<Ide
         CertificateRole::Client(_) => authority.issue(role)?,
         CertificateRole::Node(id) => {
             let node_dir = dir.join(format!("node-{id}"));
-            populate_dir_atomically_if_absent(dir, &node_dir, |new| authority.issue_to(role, new))?;
+            populate_once(dir, &node_dir, |new| authority.issue_to(role, new))?;
             Identity::load_as(&node_dir, role)?
         }
     };
@@ -100,12 +99,12 @@ fn load_or_create_dev_identity(dir: &Path, role: &CertificateRole) -> Result<Ide
 /// versions trust each other.
 fn legacy_temp_authority() -> Option<Authority> {
     let dir = env::temp_dir().join(format!("raftmap-dev-{}", current_uid()));
-    check_dev_dir_is_private(&dir, current_uid()).ok()?;
+    check_private_dir(&dir, current_uid()).ok()?;
     Authority::load(&dir.join(DEV_AUTHORITY_DIR_NAME)).ok()
 }
 
 /// Unless `place` exists, populates a staging directory and renames it to `place`. Only one of several racing processes does so.
-fn populate_dir_atomically_if_absent(
+fn populate_once(
     dir: &Path,
     place: &Path,
     fill: impl FnOnce(&Path) -> Result<(), IdentityError>,
@@ -139,7 +138,7 @@ fn lock_dev_dir(dir: &Path) -> Result<File, IdentityError> {
 }
 
 /// Another user who owned the directory could swap the CA, and one who could read it could impersonate any node.
-fn check_dev_dir_is_private(dir: &Path, user: u32) -> Result<(), IdentityError> {
+fn check_private_dir(dir: &Path, user: u32) -> Result<(), IdentityError> {
     let owner = fs::metadata(dir).map_err(|source| identity_io_error("read", dir, source))?.uid();
     if owner != user {
         return Err(IdentityError::Owner { path: dir.into(), owner, user });
@@ -286,7 +285,7 @@ mod tests {
         );
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
         let user = current_uid();
-        let refusal = check_dev_dir_is_private(dir.path(), user + 1).unwrap_err();
+        let refusal = check_private_dir(dir.path(), user + 1).unwrap_err();
         assert!(matches!(refusal, IdentityError::Owner { owner, .. } if owner == user), "{refusal}");
     }
 

@@ -16,7 +16,7 @@ use super::{ClusterId, files};
 #[doc(hidden)]
 #[must_use]
 pub fn record_dev_cluster_id_at_port(port: u16, name: Option<ClusterId>) -> Option<fs::File> {
-    let (name, path) = (name?, dev_cluster_id_file_path(port)?);
+    let (name, path) = (name?, name_file_path(port)?);
     files::replace_file(&path, files::PRIVATE_FILE_MODE, &name.to_string()).ok()?;
     files::lock_file(fs::File::open(&path).ok()?, &path).ok()
 }
@@ -24,10 +24,10 @@ pub fn record_dev_cluster_id_at_port(port: u16, name: Option<ClusterId>) -> Opti
 /// The name that the running node at this loopback port has recorded.
 #[doc(hidden)]
 pub fn recorded_dev_cluster_id_at_port(port: u16) -> Option<ClusterId> {
-    let path = dev_cluster_id_file_path(port).filter(|path| files::is_locked(path))?;
+    let path = name_file_path(port).filter(|path| files::is_locked(path))?;
     files::read_pem_text(&path).ok()?.parse().ok()
 }
 
-fn dev_cluster_id_file_path(port: u16) -> Option<PathBuf> {
+fn name_file_path(port: u16) -> Option<PathBuf> {
     Some(dev_certificates_dir().ok()?.join(format!("cluster-at-port-{port}")))
 }

@@ -66,7 +66,7 @@ pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     if authority.trusted.len() - stillborn.len() >= TRUSTED_CAS_MAX {
         return Err(ExchangeError::Full { path });
     }
-    let (certificate, key) = authority.generate_cross_signed_next_ca()?;
+    let (certificate, key) = authority.generate_next_ca()?;
     files::replace_file(&path, PUBLIC_FILE_MODE, &format!("{}\n{}", kept.trim_end(), certificate.pem()))?;
     files::replace_file(&dir.join(CA_KEY_FILE), PRIVATE_FILE_MODE, &key.serialize_pem())?;
     Ok(authority.cluster())
@@ -121,9 +121,8 @@ impl Identity {
     /// only the previous CA.
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
         let has_signed = |authority: &&CertificateDer<'_>| {
-            CaCertificateInfo::read(authority).is_ok_and(|signer| {
-                signer.is_cross_signed() && signer.is_named_as_issuer_of(self.certificate())
-            })
+            CaCertificateInfo::read(authority)
+                .is_ok_and(|signer| signer.is_cross_signed() && signer.is_issuer_of(self.certificate()))
         };
         let signer = self.authorities().iter().find(has_signed).cloned();
         std::iter::once(self.certificate().clone())

@@ -233,8 +233,9 @@ impl Identity {
     ) -> Result<Self, IdentityError> {
         match dir {
             Some(dir) => match role {
-                CertificateRole::Node(_) => Self::load_as(dir, role)
-                    .and_then(|node| node.check_node_certificate_is_valid(dir).map(|()| node)),
+                CertificateRole::Node(_) => {
+                    Self::load_as(dir, role).and_then(|node| node.check_node_certificate(dir).map(|()| node))
+                }
                 CertificateRole::Client(_) => Self::load(dir),
             },
             None if is_loopback(addr) => dev_identity(role),
@@ -256,9 +257,9 @@ impl Identity {
     }
 
     /// Rejects a node certificate that members or clients trusting the same CAs would reject.
-    fn check_node_certificate_is_valid(&self, dir: &Path) -> Result<(), IdentityError> {
+    fn check_node_certificate(&self, dir: &Path) -> Result<(), IdentityError> {
         let [_, path, _] = files::identity_file_paths(dir);
-        crate::tls::check_peers_will_accept_certificate(self)
+        crate::tls::check_acceptable_to_peers(self)
             .map_err(|why| unusable_file_error(&path, "certificate", why))
     }
 

@@ -70,9 +70,7 @@ impl FromStr for CertificateRole {
     fn from_str(text: &str) -> Result<Self, String> {
         let role = match text.split_once('/') {
             Some(("node", id)) => id.parse().ok().filter(|id| *id > 0).map(CertificateRole::Node),
-            Some(("client", name)) if is_client_name_with_optional_rights(name) => {
-                Some(CertificateRole::Client(name.into()))
-            }
+            Some(("client", name)) if is_client_role(name) => Some(CertificateRole::Client(name.into())),
             _ => None,
         };
         // Only the canonical form is accepted: "007" and "+7" are not node 7.
@@ -109,7 +107,7 @@ impl FromStr for CertificateName {
 }
 
 /// A client's name, with or without rights.
-pub(super) fn is_client_name_with_optional_rights(text: &str) -> bool {
+pub(super) fn is_client_role(text: &str) -> bool {
     let is_restricted = |(name, rights): (_, &str)| is_client_name(name) && rights.parse::<Rights>().is_ok();
     is_client_name(text) || text.split_once('?').is_some_and(is_restricted)
 }
@@ -127,7 +125,7 @@ pub(super) fn read_name_and_fingerprint(
     if !rest.is_empty() {
         return Err("bytes after the certificate".into());
     }
-    let name = single_uri_subject_alt_name(&parsed)?.parse()?;
+    let name = sole_uri(&parsed)?.parse()?;
     Ok((name, *blake3::hash(parsed.public_key().raw).as_bytes()))
 }
 
@@ -182,7 +180,7 @@ impl CaCertificateInfo {
     }
 
     /// Whether this CA issued `certificate`. Compares names only; the signature is not verified.
-    pub(super) fn is_named_as_issuer_of(&self, certificate: &CertificateDer<'_>) -> bool {
+    pub(super) fn is_issuer_of(&self, certificate: &CertificateDer<'_>) -> bool {
         X509Certificate::from_der(certificate).is_ok_and(|(_, parsed)| parsed.issuer().as_raw() == self.name)
     }
 }
@@ -195,7 +193,7 @@ pub(super) fn cluster_id_of_ca_key(public_key_info: &[u8]) -> ClusterId {
 }
 
 /// Requires exactly one URI name: with two, the holder could choose its identity.
-fn single_uri_subject_alt_name<'a>(certificate: &'a X509Certificate<'_>) -> Result<&'a str, String> {
+fn sole_uri<'a>(certificate: &'a X509Certificate<'_>) -> Result<&'a str, String> {
     let names = certificate
         .subject_alternative_name()
         .map_err(|why| why.to_string())?

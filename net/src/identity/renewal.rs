@@ -25,7 +25,7 @@ impl Identity {
                 format!("it belongs to cluster {theirs}, this node to {ours}"),
             ));
         }
-        found.check_node_certificate_is_valid(dir)?;
+        found.check_node_certificate(dir)?;
         Ok(Some(found))
     }
 

@@ -52,7 +52,7 @@ pub fn show(path: &Path) -> Result<CertificateSummary, IdentityError> {
 pub(super) fn signer_position(trusted: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Option<usize> {
     let has_signed = |authority| {
         CaCertificateInfo::read(authority)
-            .is_ok_and(|signer| chain.iter().any(|link| signer.is_named_as_issuer_of(link)))
+            .is_ok_and(|signer| chain.iter().any(|link| signer.is_issuer_of(link)))
     };
     trusted.iter().position(has_signed).map(|place| place + 1)
 }

@@ -91,8 +91,8 @@ async fn accept_handshake_and_admit(
             return tracing::debug!(%addr, "handshake took too long");
         }
     };
-    let admitted = tls::check_peer_alpn_and_certificate(&connection, &shared.identity)
-        .map_err(|refusal| refusal.to_string());
+    let admitted =
+        tls::check_peer_handshake(&connection, &shared.identity).map_err(|refusal| refusal.to_string());
     let check_trust = || shared.trust.check(&connection).map_err(|distrust| distrust.to_string());
     match admitted.and_then(|admitted| check_trust().map(|()| admitted)) {
         Ok((alpn @ (Alpn::Peer | Alpn::LegacyPeer), certified)) => {
@@ -150,7 +150,7 @@ async fn admit_peer(
     }
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_acceptor(shared, RemotePeer { node, alpn }, connection.clone(), presented);
-    match greet::run_hello_exchange_or_close(shared.limits.handshake, connection.clone(), greeting).await {
+    match greet::greet_peer(shared.limits.handshake, connection.clone(), greeting).await {
         Ok(established) => {
             if let Err(full) = shared.hand_to_link(node, established) {
                 stream::close(&connection, CloseCode::Refused, &full);

@@ -78,7 +78,7 @@ pub(super) async fn discover_peer_at(
         if is_connected() && !shared.handler.seeks_peers() {
             continue;
         }
-        let mut heard = DialRoundAnswerFlags::default();
+        let mut heard = RoundAnswers::default();
         if let Ok((node, established)) = dial_any(&shared, None, &addresses, &mut heard).await {
             let connection = established.connection.clone();
             if let Err(full) = shared.hand_to_link(node, established) {
@@ -95,7 +95,7 @@ pub(super) async fn discover_peer_at(
 
 /// What came back from the socket addresses of one round of dials.
 #[derive(Default)]
-struct DialRoundAnswerFlags {
+struct RoundAnswers {
     /// A node has answered at one.
     answer: bool,
     /// A node with this node's id has.
@@ -104,7 +104,7 @@ struct DialRoundAnswerFlags {
     silence: bool,
 }
 
-impl DialRoundAnswerFlags {
+impl RoundAnswers {
     fn record_error(&mut self, error: &DialError) {
         match error {
             DialError::Itself => self.own_id = true,
@@ -140,7 +140,7 @@ pub(super) async fn dial_until_connected(
             (true, true) => shared.limits.backoff_max,
         };
         tokio::time::sleep(pauses.next(shared.handler.seeks_peers()).min(longest)).await;
-        match dial_any(shared, Some(link.peer), addresses, &mut DialRoundAnswerFlags::default()).await {
+        match dial_any(shared, Some(link.peer), addresses, &mut RoundAnswers::default()).await {
             Ok((_, established)) => return established,
             // The caller also waits for the shutdown, and drops this future.
             Err(_) if shared.tasks.is_stopping() => std::future::pending().await,
@@ -158,7 +158,7 @@ async fn dial_any(
     shared: &PeerTransportState,
     peer: Option<u64>,
     addresses: &[Arc<str>],
-    heard: &mut DialRoundAnswerFlags,
+    heard: &mut RoundAnswers,
 ) -> Result<(u64, EstablishedPeerConnection), String> {
     let (mut tried, mut failures) = (Vec::new(), Vec::new());
     for address in addresses {
@@ -222,8 +222,7 @@ async fn dial(
         stream::close(&connection, CloseCode::Refused, &refusal.to_string());
         DialError::Refused(refusal)
     };
-    let (alpn, certified) =
-        tls::check_peer_alpn_and_certificate(&connection, &shared.identity).map_err(refuse)?;
+    let (alpn, certified) = tls::check_peer_handshake(&connection, &shared.identity).map_err(refuse)?;
     let node = tls::require_node(&certified, None).map_err(refuse)?;
     let remote = RemotePeer { node, alpn };
     if let Err(refusal) = tls::require_node(&certified, peer) {
@@ -246,7 +245,7 @@ async fn dial(
     }
     if peer.is_none() && shared.links.get(node).is_some_and(|link| link.connected_process().is_some()) {
         if remote.supports_extended_hello() && shared.handler.checks_all_discovery_addresses() {
-            greet::run_hello_exchange_or_close(
+            greet::greet_peer(
                 limit,
                 connection.clone(),
                 greet::exchange_hellos(shared, remote, address, &connection),
@@ -258,7 +257,7 @@ async fn dial(
     }
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_dialler(shared, remote, address, connection.clone(), presented);
-    Ok((node, greet::run_hello_exchange_or_close(limit, connection, greeting).await?))
+    Ok((node, greet::greet_peer(limit, connection, greeting).await?))
 }
 
 /// The backoff before each dial of a link.

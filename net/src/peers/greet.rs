@@ -190,7 +190,7 @@ fn refuse_greeting(connection: &Connection, why: String) -> PeerHelloError {
 }
 
 /// Runs a hello exchange with a timeout, and closes the connection if it fails.
-pub(super) async fn run_hello_exchange_or_close<T>(
+pub(super) async fn greet_peer<T>(
     limit: Duration,
     connection: Connection,
     greeting: impl Future<Output = Result<T, PeerHelloError>>,

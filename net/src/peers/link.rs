@@ -143,7 +143,7 @@ impl LinkToPeer {
     }
 
     /// Whether to log a connect or disconnect. Of consecutive short-lived connections, only the 1st, 2nd, 4th, 8th ...
-    fn should_log_connect_or_disconnect(&self) -> bool {
+    fn should_log_change(&self) -> bool {
         let brief = self.brief.load(Ordering::Relaxed);
         brief == 0 || brief.is_power_of_two()
     }
@@ -247,7 +247,7 @@ fn log_unlisted_address(link: &LinkToPeer, from: SocketAddr, elsewhere: &mut Opt
     // A host name may resolve to any address, so only IP addresses are compared.
     let listed: Option<Vec<SocketAddr>> = addresses.iter().map(|address| address.parse().ok()).collect();
     if listed.is_some_and(|listed| has_peer_address_changed(&listed, from, elsewhere))
-        && link.should_log_connect_or_disconnect()
+        && link.should_log_change()
     {
         let listed = addresses.join(", ");
         tracing::info!(peer = link.peer, %from, listed, "a member connects from an address other than its configured one");
@@ -272,7 +272,7 @@ async fn serve_connection(
     let EstablishedPeerConnection { connection, send, frames, hello, dialled_by_smaller_id, presented } =
         established;
     shared.counters.peer_connections.increment();
-    if link.should_log_connect_or_disconnect() {
+    if link.should_log_change() {
         tracing::info!(peer, addr = %process.addr, "peer connected");
     }
     link.attach_connection(&connection, process.clone());
@@ -315,7 +315,7 @@ async fn serve_connection(
     streams.shutdown().await;
     let reason =
         connection.close_reason().map(|error| stream::describe_connection_error(&error)).unwrap_or_default();
-    if link.should_log_connect_or_disconnect() {
+    if link.should_log_change() {
         tracing::info!(peer, reason, "peer disconnected");
     }
     link.track_short_lived_connections(began.elapsed());

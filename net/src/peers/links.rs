@@ -13,9 +13,9 @@ const PEER_LINKS_MAX: usize = 64;
 
 /// The links by node id. A link stays in the map while its task runs, so a peer has at most one.
 #[derive(Debug, Default)]
-pub(super) struct PeerLinksByNodeId(RwLock<BTreeMap<u64, Arc<LinkToPeer>>>);
+pub(super) struct PeerLinks(RwLock<BTreeMap<u64, Arc<LinkToPeer>>>);
 
-impl PeerLinksByNodeId {
+impl PeerLinks {
     pub(super) fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<LinkToPeer>>> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }

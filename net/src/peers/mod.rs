@@ -46,7 +46,7 @@ use crate::tls::{self, TlsError};
 use crate::trust::{self, CertificateTrust};
 use crate::{frame, is_loopback};
 use link::LinkToPeer;
-use links::PeerLinksByNodeId;
+use links::PeerLinks;
 
 pub use handler::{PeerHandler, PeerProcess, TrafficClass, TransportEvent};
 pub use snapshot::{
@@ -142,7 +142,7 @@ impl BoundPort {
     ) -> Result<Self, TransportStartError> {
         let bound = BoundSocket::bind_with_retries(listen, limits.socket_buffer, timeout)
             .await
-            .and_then(BoundSocket::check_runtime_has_timer_and_io);
+            .and_then(BoundSocket::check_runtime_drivers);
         bound
             .map(|bound| Self { bound: Some(bound) })
             .map_err(|source| TransportStartError::Bind { addr: listen, source })
@@ -181,7 +181,7 @@ pub(crate) struct PeerTransportState {
     local: bool,
     dial_config: Mutex<quinn::ClientConfig>,
     pub(crate) trust: CertificateTrust,
-    links: PeerLinksByNodeId,
+    links: PeerLinks,
     handler: Arc<dyn PeerHandler>,
     pub(crate) clients: Arc<dyn ClientService>,
     pub(crate) client_slots: Arc<Semaphore>,
@@ -262,15 +262,13 @@ impl PeerTransport {
             endpoint,
             local,
             dial_config: Mutex::new(dial_config),
-            links: PeerLinksByNodeId::default(),
+            links: PeerLinks::default(),
             handler,
             clients,
             client_slots: Arc::new(Semaphore::new(limits.clients)),
             requests_credit: Arc::new(Semaphore::new(limits.all_requests_credit)),
             large_requests: Arc::new(Semaphore::new(limits.large_requests)),
-            windows_share: Arc::new(Semaphore::new(crate::window::credit_budget_for_receive_windows(
-                &limits,
-            ))),
+            windows_share: Arc::new(Semaphore::new(crate::window::window_budget(&limits))),
             counters: Counters::default(),
             tasks,
             limits,

@@ -164,8 +164,7 @@ pub(super) fn start_sending_snapshot(
         if sent.is_ok() {
             let now = Instant::now();
             *lock(&link.delivered) = Some((connection.stable_id(), now));
-            *lock(&link.log_pace) =
-                throttle.and_then(|throttle| throttle.replication_rate_limit_after_snapshot(now));
+            *lock(&link.log_pace) = throttle.and_then(|throttle| throttle.rate_after_snapshot(now));
             shared.counters.snapshots_sent.increment();
         }
         // Clear the flag first, so that the `report` callback can start the next transfer.
@@ -380,8 +379,7 @@ async fn receive_snapshot(
     let length = offer.length;
     let mut writing = SnapshotWriterHandle::start(shared, offer);
     let (offset, expects_pauses) =
-        with_stall_timeout(shared.limits.snapshot_verdict, writing.wait_for_local_writer_to_accept())
-            .await??;
+        with_stall_timeout(shared.limits.snapshot_verdict, writing.wait_for_writer()).await??;
     let stall = if expects_pauses { shared.limits.snapshot_verdict } else { shared.limits.snapshot_stall };
     if offset > length {
         return Err(SnapshotSendError::Refused(format!("offset {offset} of {length} bytes")));
@@ -451,7 +449,7 @@ impl SnapshotWriterHandle {
     }
 
     /// The resume offset, and [`SnapshotWriter::expects_pauses`].
-    async fn wait_for_local_writer_to_accept(&mut self) -> Result<(u64, bool), SnapshotSendError> {
+    async fn wait_for_writer(&mut self) -> Result<(u64, bool), SnapshotSendError> {
         match self.accepted.take() {
             Some(accepted) => match accepted.await {
                 Ok(accepted) => Ok(accepted),

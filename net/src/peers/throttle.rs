@@ -97,7 +97,7 @@ impl SnapshotThrottle {
     }
 
     /// The rate limit for the log after a delivered snapshot. `None` after a short snapshot, which had too few probes.
-    pub(super) fn replication_rate_limit_after_snapshot(&self, now: Instant) -> Option<RateLimit> {
+    pub(super) fn rate_after_snapshot(&self, now: Instant) -> Option<RateLimit> {
         self.probes
             .iter()
             .all(Option::is_some)
@@ -172,12 +172,12 @@ mod tests {
     fn log_traffic_keeps_the_rate_limit_of_a_long_snapshot_for_a_limited_time() {
         let (mut now, mut throttle) = (Instant::now(), SnapshotThrottle::new());
         let begun = now;
-        while throttle.replication_rate_limit_after_snapshot(now).is_none() {
+        while throttle.rate_after_snapshot(now).is_none() {
             // 64 MiB a second, of which a probe measures at least 48.
             now += throttle.pause_after_sending(now, CHUNK).max(Duration::from_secs(1) / 1024);
         }
         assert!(now - begun > 2 * BANDWIDTH_PROBE_INTERVAL);
-        let mut pace = throttle.replication_rate_limit_after_snapshot(now).unwrap();
+        let mut pace = throttle.rate_after_snapshot(now).unwrap();
         let pause = pace.pause_after_sending(now, 40 << 20).as_secs_f64();
         assert!((0.95..1.05).contains(&pause), "{pause}");
         let seconds_with = |bytes| {

@@ -80,7 +80,7 @@ pub(super) struct DatagramSendDelays {
 }
 
 #[derive(Debug)]
-pub(super) struct OneWayFaultInjector {
+pub(super) struct FaultyLink {
     state: Mutex<(LinkFaults, FaultRng)>,
     counters: DatagramCounters,
 }
@@ -101,7 +101,7 @@ fn increment_relay_counter(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-impl OneWayFaultInjector {
+impl FaultyLink {
     /// A direction without faults, whose generator is seeded with `seed`.
     pub(super) fn new(seed: u64) -> Self {
         Self {
@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     fn deliveries(faults: LinkFaults, seed: u64) -> (Vec<DatagramSendDelays>, DatagramCounts) {
-        let link = OneWayFaultInjector::new(seed);
+        let link = FaultyLink::new(seed);
         link.set_faults(faults);
         ((0..10_000).map(|_| link.draw_delivery()).collect(), link.counts())
     }

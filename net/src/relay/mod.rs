@@ -25,9 +25,9 @@ use std::time::Instant;
 use tokio::net::UdpSocket;
 use tokio::task::{JoinHandle, JoinSet};
 
-use link::OneWayFaultInjector;
+use link::FaultyLink;
 use queue::DelayQueue;
-use route::RelayFaultInjectorsBySource;
+use route::FaultyRoutes;
 
 #[doc(hidden)]
 pub use link::DatagramCounts as Counts;
@@ -47,7 +47,7 @@ const SOCKET_BUFFER_BYTES: usize = 1 << 20;
 pub struct Relay {
     address: SocketAddr,
     target: SocketAddr,
-    routes: Arc<RelayFaultInjectorsBySource>,
+    routes: Arc<FaultyRoutes>,
     task: JoinHandle<()>,
 }
 
@@ -59,7 +59,7 @@ impl Relay {
     pub async fn bind(listen: SocketAddr, target: SocketAddr, seed: u64) -> io::Result<Self> {
         let front = Arc::new(bind_relay_socket(listen).await?);
         let address = front.local_addr()?;
-        let routes = Arc::new(RelayFaultInjectorsBySource::new(seed));
+        let routes = Arc::new(FaultyRoutes::new(seed));
         let relay_task = RelayTask {
             front,
             target,
@@ -106,7 +106,7 @@ impl Relay {
 
     /// Sets the faults of one source, towards the target and back. The default settings no longer apply to that source.
     pub fn set_faults_for_source(&self, source: SocketAddr, there: LinkFaults, back: LinkFaults) {
-        let route = self.routes.get_or_create_source_route(source);
+        let route = self.routes.route_from(source);
         route.there.set_faults(there);
         route.back.set_faults(back);
     }
@@ -168,7 +168,7 @@ async fn bind_relay_socket(address: SocketAddr) -> io::Result<UdpSocket> {
 struct RelayTask {
     front: Arc<UdpSocket>,
     target: SocketAddr,
-    routes: Arc<RelayFaultInjectorsBySource>,
+    routes: Arc<FaultyRoutes>,
     queue: DelayQueue,
     sources: BTreeMap<SocketAddr, RelaySourceState>,
     /// The return-path tasks and the delay queue's task, aborted on drop.
@@ -246,7 +246,7 @@ struct RelayReturnPath {
     front: Arc<UdpSocket>,
     target: SocketAddr,
     source: SocketAddr,
-    routes: Arc<RelayFaultInjectorsBySource>,
+    routes: Arc<FaultyRoutes>,
     queue: DelayQueue,
 }
 
@@ -272,7 +272,7 @@ impl RelayReturnPath {
 
 /// Forwards, delays, duplicates or drops a datagram, as drawn by `link`.
 fn forward_datagram(
-    link: &Arc<OneWayFaultInjector>,
+    link: &Arc<FaultyLink>,
     queue: &DelayQueue,
     through: &Arc<UdpSocket>,
     to: SocketAddr,

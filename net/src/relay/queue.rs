@@ -10,7 +10,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::link::OneWayFaultInjector;
+use super::link::FaultyLink;
 
 /// Limit on the delayed bytes in one relay; a datagram that does not fit is dropped.
 const DELAYED_BYTES_MAX: usize = 16 << 20;
@@ -34,7 +34,7 @@ struct DelayedDatagram {
     due: Instant,
     /// Arrival order, which breaks ties between equal due times.
     number: u64,
-    link: Arc<OneWayFaultInjector>,
+    link: Arc<FaultyLink>,
     through: Arc<UdpSocket>,
     to: SocketAddr,
     datagram: Vec<u8>,
@@ -54,7 +54,7 @@ impl DelayQueue {
     pub(super) fn push(
         &self,
         after: Duration,
-        link: &Arc<OneWayFaultInjector>,
+        link: &Arc<FaultyLink>,
         through: &Arc<UdpSocket>,
         to: SocketAddr,
         datagram: &[u8],

@@ -157,7 +157,7 @@ fn the_search_checker_agrees_with_brute_force() {
         let expected = is_linearizable_by_brute_force(&ops);
         let history = history(&ops);
         for key_history in by_key::split_by_key(&history) {
-            let possible_values = key_history.possible_values_if_append_only();
+            let possible_values = key_history.appended_values();
             for possible_values in [None, possible_values.as_ref()] {
                 let mut findings = Violations::default();
                 let windows = search::search_for_linearization(&key_history, possible_values, &mut findings);
@@ -193,11 +193,7 @@ fn the_witness_checker_agrees_with_brute_force_on_sequential_histories() {
         let history = history(&ops);
         for key_history in by_key::split_by_key(&history) {
             let mut findings = Violations::default();
-            witness::check_in_log_order(
-                &key_history,
-                key_history.possible_values_if_append_only().as_ref(),
-                &mut findings,
-            );
+            witness::check_in_log_order(&key_history, key_history.appended_values().as_ref(), &mut findings);
             assert_eq!(findings.is_clean(), expected, "seed {seed}: {ops:#?}\n{findings:?}");
         }
         (good, bad) = (good + u64::from(expected), bad + u64::from(!expected));

@@ -5,9 +5,7 @@ use super::operations::{TextOperation, TextRequest, TextResponse, history};
 use crate::check::ViolationKind::{
     self, Doubled, Lost, Miscompared, NeverSent, NoOrder, Reordered, StaleRead, TornRead,
 };
-use crate::check::{
-    LinearizabilityCheckCounts, TotalAndUndecidedChecks, Violations, run_linearizability_checkers,
-};
+use crate::check::{CheckTally, LinearizabilityCheckCounts, Violations, run_linearizability_checkers};
 
 const LOG: &str = "log";
 const REGISTER: &str = "register";
@@ -312,7 +310,7 @@ fn a_search_that_exceeds_its_budget_is_unknown_and_fails_the_verdict() {
         text_operation(LOG, 99, TextRequest::Get, (10, 11), 0, TextResponse::Found(0, "z".repeat(4_000)));
     ops.push(strange);
     let verdict = run_linearizability_checkers(&history(&ops));
-    assert_eq!(verdict.checks.windows, TotalAndUndecidedChecks { checks: 1, unknown: 1 }, "{verdict}");
+    assert_eq!(verdict.checks.windows, CheckTally { checks: 1, unknown: 1 }, "{verdict}");
     assert!(
         verdict.is_clean()
             && !verdict.is_clean_and_conclusive()
@@ -334,12 +332,12 @@ fn each_response_that_the_witness_cannot_check_counts_as_unknown() {
         append(number, (20 * u64::from(number), 20 * u64::from(number) + 10), 100 + u64::from(number))
     }));
     let verdict = run_linearizability_checkers(&history(&ops));
-    assert_eq!(verdict.checks.answers, TotalAndUndecidedChecks { checks: 4, unknown: 3 }, "{verdict}");
+    assert_eq!(verdict.checks.answers, CheckTally { checks: 4, unknown: 3 }, "{verdict}");
 }
 
 #[test]
 fn many_passed_checks_of_one_checker_do_not_hide_unknown_results_of_another() {
-    let budget = |checks, unknown| TotalAndUndecidedChecks { checks, unknown };
+    let budget = |checks, unknown| CheckTally { checks, unknown };
     for (answers, windows, too_many) in [
         (budget(1_000, 1), budget(1_000, 1), false),
         (budget(999, 1), budget(1_000_000, 0), true),

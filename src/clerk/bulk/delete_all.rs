@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::clerk::error::{Error, Result};
 use crate::clerk::writes::into_written;
-use crate::clerk::{Clerk, ForgetCallOnDrop, Reads};
+use crate::clerk::{CallGuard, Clerk, Reads};
 use crate::kv::{
     AbortReason, Aborted, Command, Keys, PAIRS_COUNTED_OR_CLEARED_MAX, Pair, PrefixableKeys, Scan,
     Transaction,
@@ -72,7 +72,7 @@ impl Clerk {
     async fn delete_concurrently(&self, pairs: &[Pair], removed: &mut u64) -> Result<()> {
         let begin = |pair: &Pair| {
             let call = self.begin_write(Command::Delete { key: pair.key.clone() })?;
-            Ok((ForgetCallOnDrop { shared: &self.shared, id: Some(call.0) }, call))
+            Ok((CallGuard { shared: &self.shared, id: Some(call.0) }, call))
         };
         let (without_retry, mut failed) = (self.resolving(Duration::ZERO), None);
         for (guard, call) in pairs.iter().map(begin).collect::<Result<Vec<_>>>()? {

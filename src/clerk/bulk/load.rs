@@ -175,20 +175,20 @@ impl Clerk {
         let mut load = BulkLoad::new(self, ttl);
         loop {
             let filled = load.fill_queue(&mut rows);
-            let stored = load.store_queue(matches!(filled, Ok(LoadQueueFillOutcome::Full))).await;
+            let stored = load.store_queue(matches!(filled, Ok(FillOutcome::Full))).await;
             match (stored, filled) {
                 (Err(error), filled) => {
                     return Err(load.into_error(BulkLoadStopCause::Map(error), filled.err()));
                 }
                 (Ok(()), Err(error)) => return Err(load.into_error(BulkLoadStopCause::Row(error), None)),
-                (Ok(()), Ok(LoadQueueFillOutcome::Ended)) => return Ok(load.stored),
-                (Ok(()), Ok(LoadQueueFillOutcome::Full)) => {}
+                (Ok(()), Ok(FillOutcome::Ended)) => return Ok(load.stored),
+                (Ok(()), Ok(FillOutcome::Full)) => {}
             }
         }
     }
 }
 
-enum LoadQueueFillOutcome {
+enum FillOutcome {
     /// The queue holds a whole transaction.
     Full,
     Ended,
@@ -232,16 +232,16 @@ impl BulkLoad {
         self.queue.len() >= NARROW_TRANSACTION_PARTS_MAX || self.queued_bytes >= self.budget
     }
 
-    fn fill_queue<R>(&mut self, rows: &mut impl Iterator<Item = R>) -> Result<LoadQueueFillOutcome, R::Error>
+    fn fill_queue<R>(&mut self, rows: &mut impl Iterator<Item = R>) -> Result<FillOutcome, R::Error>
     where
         R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
     {
         while !self.is_full() {
-            let Some(row) = rows.next() else { return Ok(LoadQueueFillOutcome::Ended) };
+            let Some(row) = rows.next() else { return Ok(FillOutcome::Ended) };
             let (key, value) = row.into_pair()?;
             self.queue_pair(key.as_ref(), value.as_ref());
         }
-        Ok(LoadQueueFillOutcome::Full)
+        Ok(FillOutcome::Full)
     }
 
     fn queue_pair(&mut self, key: &[u8], value: &[u8]) {
@@ -260,11 +260,7 @@ impl BulkLoad {
     /// Stores all pairs of the queue. If more follow, those that do not fill a transaction wait for them.
     async fn store_queue(&mut self, more_follow: bool) -> Result<()> {
         while if more_follow { self.is_full() } else { !self.queue.is_empty() } {
-            if self.has_transactions {
-                self.commit_next().await?
-            } else {
-                self.store_queue_by_independent_puts().await?
-            }
+            if self.has_transactions { self.commit_next().await? } else { self.store_by_puts().await? }
         }
         Ok(())
     }
@@ -301,7 +297,7 @@ impl BulkLoad {
     }
 
     /// Stores the queue by independent puts, of which later ones may succeed after one has failed.
-    async fn store_queue_by_independent_puts(&mut self) -> Result<()> {
+    async fn store_by_puts(&mut self) -> Result<()> {
         let Err(failure) = self.clerk.put_many(self.queue.clone()).await else {
             self.mark_stored(self.queue.len());
             return Ok(());

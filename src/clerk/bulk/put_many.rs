@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::{CallId, CallOutcome};
 use crate::clerk::writes::into_written;
-use crate::clerk::{Clerk, ForgetCallOnDrop, copy_to_bytes};
+use crate::clerk::{CallGuard, Clerk, copy_to_bytes};
 
 /// Limits on the puts of one call that are in flight: their number, and their bytes. Half of the window is left to other callers.
 const PUTS_AND_BYTES_IN_FLIGHT_MAX: (usize, usize) =
@@ -58,7 +58,7 @@ impl From<PutManyError> for Error {
 struct PutInFlight<'a> {
     key: Bytes,
     bytes: usize,
-    call: Result<(ForgetCallOnDrop<'a>, (CallId, oneshot::Receiver<CallOutcome>))>,
+    call: Result<(CallGuard<'a>, (CallId, oneshot::Receiver<CallOutcome>))>,
 }
 
 impl Clerk {
@@ -93,8 +93,7 @@ impl Clerk {
             if let Some((key, value)) = next.take_if(|(key, _)| has_room && keys.insert(key.clone())) {
                 let length = key.len() + value.len();
                 let call = self.begin_put(&key, &value);
-                let call =
-                    call.map(|call| (ForgetCallOnDrop { shared: &self.shared, id: Some(call.0) }, call));
+                let call = call.map(|call| (CallGuard { shared: &self.shared, id: Some(call.0) }, call));
                 // A pair that is refused at once ends the input.
                 next = call.is_ok().then(|| pairs.next()).flatten();
                 bytes += length;

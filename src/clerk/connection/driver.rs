@@ -12,7 +12,7 @@ use tokio::sync::{Notify, oneshot};
 use super::flush::BatchFlushTasks;
 use super::inline::{self, CallerThreadReplica};
 use super::link::{ConnectionListener, Connector, LocalServer, SendOutcome, ServerLink};
-use super::shelf::{LentMapReader, LentMapWithStartTime};
+use super::shelf::{LentMapReader, Loan};
 use crate::clerk::NodeFailure;
 use crate::clerk::fork::ForkDetector;
 use crate::clerk::machine::id_map::IdMap;
@@ -147,7 +147,7 @@ impl ClientCore {
     }
 
     /// As [`apply_input`](Self::apply_input), for the start of a call without a deadline: a blocking caller may also run the replica.
-    pub(in crate::clerk) fn apply_input_and_run_replica(
+    pub(in crate::clerk) fn apply_input_inline(
         self: &Arc<Self>,
         input: impl FnOnce(&mut ClientDriverState, Duration),
     ) {
@@ -165,7 +165,7 @@ impl ClientCore {
         &self,
         reads: Reads,
         bound: Option<u64>,
-        read: impl FnOnce(&Arc<LentMapWithStartTime>) -> Option<T>,
+        read: impl FnOnce(&Arc<Loan>) -> Option<T>,
     ) -> Option<T> {
         self.borrower.read_if_fresh(reads, bound, || self.now(), read)
     }
@@ -181,7 +181,7 @@ impl ClientCore {
             // A caller that was dropped removes its call itself.
             let _gone = caller.send(ending);
         }
-        for ConnectionAttemptToStart { server, address, timeout, generation } in work.connects {
+        for PendingConnect { server, address, timeout, generation } in work.connects {
             self.connect(server, address, timeout, generation);
         }
         let mut sends = work.sends;
@@ -266,7 +266,7 @@ impl ClientCore {
     }
 
     /// Returns once new calls are refused.
-    pub(in crate::clerk) async fn wait_until_new_calls_are_refused(&self) {
+    pub(in crate::clerk) async fn wait_until_closing(&self) {
         let closing = self.closing.notified();
         if !self.is_closed() {
             closing.await;
@@ -293,13 +293,12 @@ impl ClientCore {
 
     /// Ignores poisoning: the state machine changes in whole steps, so a panic elsewhere leaves it consistent.
     fn lock(&self) -> MutexGuard<'_, ClientDriverState> {
-        let state =
-            if self.origin.is_forked() { self.shut_down_state_for_forked_child() } else { &self.state };
+        let state = if self.origin.is_forked() { self.forked_state() } else { &self.state };
         state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[cold]
-    fn shut_down_state_for_forked_child(&self) -> &Mutex<ClientDriverState> {
+    fn forked_state(&self) -> &Mutex<ClientDriverState> {
         self.stand_in.get_or_init(|| {
             let machine =
                 ClientMachine::new(vec![ServerAddress::Local { alias: None }], UNRESOLVED_WRITES_MAX);
@@ -310,14 +309,14 @@ impl ClientCore {
 
 /// The I/O that results from an input, to be done outside the lock.
 struct PendingIo {
-    connects: Vec<ConnectionAttemptToStart>,
+    connects: Vec<PendingConnect>,
     sends: SmallVec<[PendingSend; 1]>,
     endings: Vec<(oneshot::Sender<CallOutcome>, CallOutcome)>,
     rearm: bool,
     flusher: Option<Arc<Notify>>,
 }
 
-struct ConnectionAttemptToStart {
+struct PendingConnect {
     server: ServerId,
     address: Address,
     timeout: Duration,
@@ -369,8 +368,7 @@ impl ClientDriverState {
                     let generation = self.next_connection_generation();
                     let address = self.machine.address(server).cloned();
                     let timeout = self.machine.handshake_timeout(server);
-                    let connecting =
-                        |address| ConnectionAttemptToStart { server, address, timeout, generation };
+                    let connecting = |address| PendingConnect { server, address, timeout, generation };
                     work.connects.extend(address.map(connecting));
                 }
                 ClientAction::Disconnect(server) => {
@@ -427,7 +425,7 @@ impl ClientDriverState {
 
     /// A server has sent its welcome.
     pub(in crate::clerk) fn on_connected(&mut self, now: Duration, server: ServerId, connection: Connection) {
-        self.poll_local_node_cluster_id(now);
+        self.poll_local_cluster_id(now);
         if self.links.len() <= server.0 {
             self.links.resize_with(server.0 + 1, || None);
         }
@@ -442,7 +440,7 @@ impl ClientDriverState {
     }
 
     /// The in-process node sends no notices, so the client polls its cluster id.
-    pub(in crate::clerk) fn poll_local_node_cluster_id(&mut self, now: Duration) {
+    pub(in crate::clerk) fn poll_local_cluster_id(&mut self, now: Duration) {
         if let Some(Connection { link: ServerLink::Local(node), .. }) = self.connection(ServerId(0)) {
             let info = node.cluster_info();
             self.machine.on_server_cluster_info(now, ServerId(0), info);
@@ -454,8 +452,8 @@ impl ClientDriverState {
         if self.connection(server).is_some_and(|known| known.generation != generation) {
             return;
         }
-        if !response.is_response_to_session_write() || !self.machine.local_node_has_cluster_id() {
-            self.poll_local_node_cluster_id(now);
+        if !response.answers_write() || !self.machine.has_local_cluster_id() {
+            self.poll_local_cluster_id(now);
         }
         self.machine.on_response(now, server, response);
     }

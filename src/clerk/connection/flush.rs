@@ -20,15 +20,15 @@ pub(in crate::clerk) enum BatchDestination {
 
 /// The running tasks, by [`BatchDestination`].
 #[derive(Default)]
-pub(super) struct BatchFlushTasks([Option<BatchFlushTaskHandle>; 2]);
+pub(super) struct BatchFlushTasks([Option<Flusher>; 2]);
 
-struct BatchFlushTaskHandle {
+struct Flusher {
     wake: Arc<Notify>,
     /// The task has been woken, and has not flushed yet.
     is_woken: bool,
 }
 
-impl Drop for BatchFlushTaskHandle {
+impl Drop for Flusher {
     /// Lets the task see that its client is gone.
     fn drop(&mut self) {
         self.wake.notify_one();
@@ -53,7 +53,7 @@ pub(in crate::clerk) fn start_flush_task(
 ) {
     let wake = Arc::new(Notify::new());
     shared.apply_input(|state, _| {
-        state.flushers.0[route as usize] = Some(BatchFlushTaskHandle { wake: wake.clone(), is_woken: false });
+        state.flushers.0[route as usize] = Some(Flusher { wake: wake.clone(), is_woken: false });
         state.machine.set_batching(true);
     });
     runtime.spawn(BatchFlushTask { shared: Arc::downgrade(shared), route }.run(wake));

@@ -18,14 +18,14 @@ thread_local! {
 
 /// Runs a blocking call. Only its first request may block the thread: a call with more of them sends them side by side.
 #[inline]
-pub(crate) fn run_marked_as_blocking_caller<T>(call: impl FnOnce() -> T) -> T {
-    struct RestoreBlockingFlagOnDrop(bool);
-    impl Drop for RestoreBlockingFlagOnDrop {
+pub(crate) fn run_as_blocking_caller<T>(call: impl FnOnce() -> T) -> T {
+    struct BlockingScope(bool);
+    impl Drop for BlockingScope {
         fn drop(&mut self) {
             MAY_BLOCK.set(self.0);
         }
     }
-    let _outer_call = RestoreBlockingFlagOnDrop(MAY_BLOCK.replace(true));
+    let _outer_call = BlockingScope(MAY_BLOCK.replace(true));
     call()
 }
 

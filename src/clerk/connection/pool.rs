@@ -22,7 +22,7 @@ use crate::wire::{WireError, pack};
 /// Clients per connection. With more, they would wait long for each other's large values.
 const CLIENTS_PER_CONNECTION_MAX: usize = 8;
 /// Slots that one connection ever assigns. No slot is reused, so a late response cannot reach another client.
-const CLIENTS_EVER_ATTACHED_PER_CONNECTION_MAX: u64 = 1 << 16;
+const ATTACHMENTS_MAX: u64 = 1 << 16;
 /// A request id holds the slot number in the bits above the client's own id.
 const REQUEST_ID_CLIENT_SLOT_SHIFT: u32 = 48;
 
@@ -115,7 +115,7 @@ fn join_first_with_room(
 #[derive(Debug)]
 struct SharedConnection {
     connection: ClientConnection,
-    slots: Arc<Mutex<PooledConnectionSlotTable>>,
+    slots: Arc<Mutex<SlotTable>>,
     welcome: ServerWelcome,
 }
 
@@ -128,7 +128,7 @@ impl SharedConnection {
         let malformed =
             |error: WireError| ConnectFailure { why: error.to_string(), cause: ConnectFailureKind::Refusal };
         let hello = ClientHello::CURRENT.encode().map_err(malformed)?;
-        let slots = Arc::new(Mutex::new(PooledConnectionSlotTable::default()));
+        let slots = Arc::new(Mutex::new(SlotTable::default()));
         let replies = ResponseRouter(slots.clone());
         let connection = endpoint.connect(address, hello, replies, timeout).await?;
         let welcome = ServerWelcome::decode(connection.hello()).map_err(malformed)?;
@@ -164,17 +164,17 @@ impl PooledConnectionHandle {
 
     /// Stops the connection from assigning further slots.
     pub(in crate::clerk) fn prevent_reuse(&self) {
-        lock(&self.shared.slots).next = CLIENTS_EVER_ATTACHED_PER_CONNECTION_MAX;
+        lock(&self.shared.slots).next = ATTACHMENTS_MAX;
     }
 
     pub(in crate::clerk) fn send(&self, request: Request) -> SendOutcome {
         let request = Request { id: request.id | self.number << REQUEST_ID_CLIENT_SLOT_SHIFT, ..request };
         let SharedConnection { connection, welcome, .. } = &*self.shared;
         let length = request.approximate_len();
-        let takes_packs = welcome.cluster != ReportedClusterId::NotReported
-            && length <= pack::PACKED_REQUEST_OR_RESPONSE_BYTES_MAX;
+        let takes_packs =
+            welcome.cluster != ReportedClusterId::NotReported && length <= pack::PACKED_MESSAGE_BYTES_MAX;
         let mut packed = Vec::with_capacity(if takes_packs { length } else { 0 });
-        let sent = if takes_packs && pack::try_encode_for_packed_frame(&request, &mut packed) {
+        let sent = if takes_packs && pack::try_encode_packed(&request, &mut packed) {
             connection.send_packed(pack::PACKED_FRAME_PREFIX, &packed)
         } else {
             match encode_request(&request) {
@@ -204,7 +204,7 @@ impl Drop for PooledConnectionHandle {
 
 /// The listeners of one connection, by slot.
 #[derive(Default)]
-struct PooledConnectionSlotTable {
+struct SlotTable {
     listeners: BTreeMap<u64, Arc<dyn ConnectionListener>>,
     next: u64,
     is_closed: bool,
@@ -212,17 +212,17 @@ struct PooledConnectionSlotTable {
     notice: Option<ServerWelcome>,
 }
 
-impl std::fmt::Debug for PooledConnectionSlotTable {
+impl std::fmt::Debug for SlotTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Clerks").field("here", &self.listeners.len()).finish_non_exhaustive()
     }
 }
 
-impl PooledConnectionSlotTable {
+impl SlotTable {
     fn assign_slot(&mut self, listener: &Arc<dyn ConnectionListener>) -> Option<u64> {
         if self.is_closed
             || self.listeners.len() >= CLIENTS_PER_CONNECTION_MAX
-            || self.next >= CLIENTS_EVER_ATTACHED_PER_CONNECTION_MAX
+            || self.next >= ATTACHMENTS_MAX
         {
             return None;
         }
@@ -236,7 +236,7 @@ impl PooledConnectionSlotTable {
 /// The response id that nodes of 0.1.0 use for a request that they cannot decode.
 const UNDECODABLE_REQUEST_ID: u64 = 0;
 
-struct ResponseRouter(Arc<Mutex<PooledConnectionSlotTable>>);
+struct ResponseRouter(Arc<Mutex<SlotTable>>);
 
 impl ResponseRouter {
     /// Gives each client its responses in one call.
@@ -322,7 +322,7 @@ mod tests {
 
     #[test]
     fn a_shared_connection_routes_responses_by_slot_and_reports_its_close_to_all_clients() {
-        let slots = Arc::new(Mutex::new(PooledConnectionSlotTable::default()));
+        let slots = Arc::new(Mutex::new(SlotTable::default()));
         let heard = [(); 3].map(|()| Arc::new(RecordingListener::default()));
         let join = |one: &Arc<RecordingListener>| {
             let listener: Arc<dyn ConnectionListener> = one.clone();
@@ -345,13 +345,13 @@ mod tests {
 
     #[test]
     fn a_shared_connection_assigns_no_slot_when_full_or_out_of_slot_numbers() {
-        let mut slots = PooledConnectionSlotTable::default();
+        let mut slots = SlotTable::default();
         let listener: Arc<dyn ConnectionListener> = Arc::new(RecordingListener::default());
         let taken =
             (0..=CLIENTS_PER_CONNECTION_MAX as u64).map(|_| slots.assign_slot(&listener)).collect::<Vec<_>>();
         assert_eq!(taken.iter().flatten().count(), CLIENTS_PER_CONNECTION_MAX);
         slots.listeners.clear();
-        slots.next = CLIENTS_EVER_ATTACHED_PER_CONNECTION_MAX;
+        slots.next = ATTACHMENTS_MAX;
         assert_eq!(slots.assign_slot(&listener), None);
     }
 }

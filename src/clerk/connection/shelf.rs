@@ -10,7 +10,7 @@ use arc_swap::ArcSwapOption;
 use raftmap_storage::table::PageCacheBan;
 use raftmap_storage::types::Index;
 
-use crate::clerk::machine::{ClientMachine, MapLentForInProcessReads, ReadFreshnessFloor, Reads};
+use crate::clerk::machine::{ClientMachine, LentMap, ReadFreshnessFloor, Reads};
 use crate::kv::KEY_BYTES_MAX;
 use crate::wire::client::{ReadStamp, RequestBody, ResponseBody};
 
@@ -20,7 +20,7 @@ const READ_COUNTER_STRIPES: usize = 16;
 /// Holds a node's lent map.
 #[derive(Debug, Default)]
 pub(crate) struct LentMapCell {
-    loan: ArcSwapOption<LentMapWithStartTime>,
+    loan: ArcSwapOption<Loan>,
     stamp: ArcSwapOption<ReadStamp>,
     is_closed: AtomicBool,
     reads: [ReadCounterStripe; READ_COUNTER_STRIPES],
@@ -30,8 +30,8 @@ pub(crate) struct LentMapCell {
 impl RefUnwindSafe for LentMapCell {}
 
 #[derive(Debug)]
-pub(in crate::clerk) struct LentMapWithStartTime {
-    pub(in crate::clerk) lent: MapLentForInProcessReads,
+pub(in crate::clerk) struct Loan {
+    pub(in crate::clerk) lent: LentMap,
     pub(in crate::clerk) since: Instant,
 }
 
@@ -41,8 +41,8 @@ struct ReadCounterStripe(AtomicU64);
 
 impl LentMapCell {
     /// Replaces the lent map. `None` withdraws it.
-    pub(crate) fn set_lent_map(&self, lent: Option<MapLentForInProcessReads>) {
-        self.loan.store(lent.map(|lent| Arc::new(LentMapWithStartTime { lent, since: Instant::now() })));
+    pub(crate) fn set_lent_map(&self, lent: Option<LentMap>) {
+        self.loan.store(lent.map(|lent| Arc::new(Loan { lent, since: Instant::now() })));
     }
 
     /// Replaces the read stamp. `None` withdraws it.
@@ -122,7 +122,7 @@ impl LentMapReader {
 
     /// Copies what the state machine knows. Call it under the client's lock, after each input and before any call ends.
     pub(super) fn copy_read_floor_from(&self, machine: &ClientMachine) {
-        if !machine.local_node_has_cluster_id() {
+        if !machine.has_local_cluster_id() {
             return;
         }
         let ReadFreshnessFloor { seen, confirmed } = machine.read_floor();
@@ -159,7 +159,7 @@ impl LentMapReader {
         reads: Reads,
         bound: Option<u64>,
         now: impl FnOnce() -> Duration,
-        read: impl FnOnce(&Arc<LentMapWithStartTime>) -> Option<T>,
+        read: impl FnOnce(&Arc<Loan>) -> Option<T>,
     ) -> Option<T> {
         let (shelf, changes) = (self.shelf.get()?, self.cluster_changes()?);
         let confirmed = self.confirmed.load(Ordering::Acquire).checked_sub(1).map(Duration::from_nanos);

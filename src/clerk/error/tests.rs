@@ -111,7 +111,7 @@ async fn errors_with_a_source() -> Vec<Box<dyn AnyError>> {
             addr: address,
             source: io::ErrorKind::AddrInUse.into(),
         }),
-        Box::new(crate::raft::EvictedEntriesReadError::from_store_error(refused())),
+        Box::new(crate::raft::EvictedReadError::from_store_error(refused())),
         Box::new(Error::Connect(ConnectError::Identity(identity()))),
         Box::new(StartError::Identity(identity())),
         Box::new(StartError::Storage(open())),

@@ -161,7 +161,7 @@ impl LeasedKeyGuard {
             }
             tokio::select! {
                 _ended = shared_validity.changed() => {}
-                () = self.clerk.shared.wait_until_new_calls_are_refused() => {}
+                () = self.clerk.shared.wait_until_closing() => {}
                 () = tokio::time::sleep(left.min(self.keeper.ttl / 20).min(LEASE_CLOCK_CHECK_INTERVAL)) => {}
             }
         }
@@ -212,7 +212,7 @@ impl Drop for LeasedKeyGuard {
     fn drop(&mut self) {
         if self.stop_renewing() {
             // No caller waits, so the removal may take as long as it is of any use.
-            self.clerk = self.clerk.with_deadline_unless_private_map(self.keeper.ttl);
+            self.clerk = self.clerk.with_retry_deadline(self.keeper.ttl);
             drop(self.spawn_removal(&self.keeper.runtime));
         }
     }

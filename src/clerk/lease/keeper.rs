@@ -103,13 +103,8 @@ impl Clerk {
     }
 
     /// Refuses a key that could be stored, but neither renewed nor released: those transactions name it twice.
-    pub(super) fn check_leased_key_fits_renewal(
-        &self,
-        entry: &LeasedKey,
-        ttl: Duration,
-        limits: &Limits,
-    ) -> Result<()> {
-        let mut renewal = self.add_lease_mark_if_private_map(entry.add_renewal(Transaction::new(), ttl));
+    pub(super) fn check_renewal_fits(&self, entry: &LeasedKey, ttl: Duration, limits: &Limits) -> Result<()> {
+        let mut renewal = self.mark_as_lease(entry.add_renewal(Transaction::new(), ttl));
         renewal.prepend_prefix(&self.prefix);
         let Err(TransactionLimitError::Length { length, limit }) = renewal.check(limits) else {
             return Ok(());
@@ -197,7 +192,7 @@ impl Lease {
 }
 
 impl LeaseKeeper {
-    pub(in crate::clerk) fn number_of_release_all_calls(&self) -> u64 {
+    pub(in crate::clerk) fn release_all_count(&self) -> u64 {
         self.releases.load(Ordering::Relaxed)
     }
 
@@ -223,7 +218,7 @@ impl LeaseKeeper {
         entry: impl Fn(u64) -> LeasedKey + Send + 'static,
     ) -> Result<Option<LeasedKeyGuard>> {
         self.clerk.check_usable()?;
-        self.clerk.check_leased_key_fits_renewal(&entry(u64::MAX), self.ttl, &self.limits)?;
+        self.clerk.check_renewal_fits(&entry(u64::MAX), self.ttl, &self.limits)?;
         if self.lock_renewed_keys().len() >= KEYS_PER_LEASE_MAX {
             return Err(Error::TooLarge(format!(
                 "a lease keeps {KEYS_PER_LEASE_MAX} locks at most, make another one"
@@ -249,7 +244,7 @@ impl LeaseKeeper {
         let sent = clock::time_since_boot();
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
-            match clerk.commit(clerk.add_lease_mark_if_private_map(insert.clone())).await {
+            match clerk.commit(clerk.mark_as_lease(insert.clone())).await {
                 // If no server responds at all, the key expires.
                 Err(Error::Unknown(pending)) => break (clerk, pending.transacted(self.ttl).await?),
                 Err(error) if self.clerk.survives_cluster_change(&error) => {}
@@ -284,7 +279,7 @@ impl LeaseKeeper {
                 .iter()
                 .fold(Transaction::new(), |all, (entry, _)| entry.add_renewal(all, self.ttl));
             let sent = clock::time_since_boot();
-            match clerk.with_deadline_unless_private_map(self.ttl / 4).commit_renewal(touch).await {
+            match clerk.with_retry_deadline(self.ttl / 4).commit_renewal(touch).await {
                 Ok(Transacted::Done { .. }) => {
                     left.drain(..at_once).for_each(|(_, shared_validity)| {
                         shared_validity.extend_after_renewal(sent, self.ttl)

@@ -159,19 +159,19 @@ impl Lease {
         permits: u32,
         must_wait: &Notify,
     ) -> Result<Lock> {
-        let (queue, releases) = (LockWaitQueue::for_lock(name), self.keeper.number_of_release_all_calls());
+        let (queue, releases) = (LockWaitQueue::for_lock(name), self.keeper.release_all_count());
         // A free lock takes one round trip: the condition shows what otherwise a read of the queue must.
         match self.keeper.join_queue(&queue, value, Some(queue.free_permit_condition(permits))).await {
-            Ok(Some(held)) if held.is_valid() && self.keeper.number_of_release_all_calls() == releases => {
+            Ok(Some(held)) if held.is_valid() && self.keeper.release_all_count() == releases => {
                 return Ok(Lock { held, is_claim: false });
             }
             // Without the condition, a long value may still fit into a transaction.
             Ok(_) | Err(Error::TooLarge(_)) => {}
             Err(error) => return Err(error),
         }
-        while self.keeper.number_of_release_all_calls() == releases {
+        while self.keeper.release_all_count() == releases {
             let Some(held) = self.keeper.join_queue(&queue, value, None).await? else { continue };
-            if self.keeper.number_of_release_all_calls() == releases
+            if self.keeper.release_all_count() == releases
                 && held.wait_until_holder(&queue, permits, must_wait).await?
             {
                 return Ok(Lock { held, is_claim: false });
@@ -314,7 +314,7 @@ impl Lock {
     }
 
     /// As [`release`](Self::release), unless the lock is released already, or its key is known to be gone.
-    pub(crate) async fn release_unless_released_or_gone(&self) -> Result<()> {
+    pub(crate) async fn release_if_held(&self) -> Result<()> {
         if self.held.stop_renewing() { self.held.release().await } else { Ok(()) }
     }
 }

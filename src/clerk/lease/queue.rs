@@ -88,7 +88,7 @@ impl LockWaitQueue {
     /// The scan of the queue up to and including `entry`.
     pub fn scan_up_to(&self, entry: &LeasedKey) -> Scan {
         Scan {
-            keys: entry.range_from_start_through_key(self.key_with_suffix("0000")),
+            keys: entry.range_through(self.key_with_suffix("0000")),
             after: None,
             limit: SCAN_PAGE_PAIRS_MAX,
         }
@@ -118,7 +118,7 @@ impl LeasedKey {
         match found.pairs.get(ahead.saturating_sub(permits as usize)) {
             _ if is_there && ahead < permits as usize => LockContenderState::Holds,
             Some(first) if is_there || found.more => {
-                LockContenderState::Waits(self.range_from_start_through_key(first.key.clone()))
+                LockContenderState::Waits(self.range_through(first.key.clone()))
             }
             Some(_) | None => LockContenderState::Gone,
         }
@@ -126,10 +126,10 @@ impl LeasedKey {
 
     /// The range that contains only this key.
     pub fn single_key_range(&self) -> Keys {
-        self.range_from_start_through_key(self.key.clone())
+        self.range_through(self.key.clone())
     }
 
-    fn range_from_start_through_key(&self, start: Bytes) -> Keys {
+    fn range_through(&self, start: Bytes) -> Keys {
         Keys::Range { start, end: Some([&self.key[..], &[0]].concat().into()) }
     }
 }

@@ -59,7 +59,7 @@ impl Clerk {
         check_lease_ttl(ttl)?;
         self.check_usable()?;
         let (clerk, key, value) = (self.clone(), copy_to_bytes(key), copy_to_bytes(value));
-        self.check_leased_key_fits_renewal(
+        self.check_renewal_fits(
             &LeasedKey { key: key.clone(), version: u64::MAX },
             ttl,
             &self.cached_limits().await?,
@@ -82,7 +82,7 @@ impl Clerk {
 
     /// Returns the key's version. At a bound the put names the version that it replaces, and so may use the headroom of claims.
     async fn store_registration(&self, key: &Bytes, value: &Bytes, ttl: Duration) -> Result<u64> {
-        let put = |guards: Transaction| self.add_lease_mark_if_private_map(guards.put_for(key, value, ttl));
+        let put = |guards: Transaction| self.mark_as_lease(guards.put_for(key, value, ttl));
         let refusal = match self.commit_unconditional(put(Transaction::new())).await {
             Err(refusal @ Error::QuotaExceeded { .. }) => refusal,
             stored => return stored.map(|(version, _)| version),

@@ -116,13 +116,12 @@ impl ClientMachine {
         write: UnencodedWrite<'_>,
     ) -> Option<CallId> {
         let (now, server) = (self.now.max(now), self.servers.current());
-        let is_in_flight = |id| !self.calls.get(id).is_some_and(ClientCall::is_parked_with_unknown_outcome);
+        let is_in_flight = |id| !self.calls.get(id).is_some_and(ClientCall::is_parked);
         let is_concurrent = now < self.batches.expects_several_until
             || self.numbers.highest_unresolved_call().is_some_and(is_in_flight);
-        let is_known =
-            matches!(write, UnencodedWrite::Command(_)) || self.servers.supports_release_0_4_requests(server);
+        let is_known = matches!(write, UnencodedWrite::Command(_)) || self.servers.supports_0_4(server);
         let suits = is_known
-            && write.key_and_value_bytes_bound() <= BATCHABLE_WRITE_BYTES_MAX
+            && write.pair_bytes_bound() <= BATCHABLE_WRITE_BYTES_MAX
             && deadline > now + SERVER_SILENCE_TIMEOUT;
         if !(self.batches.is_enabled && is_concurrent && suits && self.can_batch_writes_to(server)) {
             return None;
@@ -138,8 +137,8 @@ impl ClientMachine {
             || WriteBatchHeader { first_call: id.0, server, at: now, deadlines: Vec::with_capacity(16) };
         let (head, _) = self.batches.open.get_or_insert_with(|| (head(), number));
         head.deadlines.push(deadline);
-        self.batches.is_timed = self.batches.is_timed && self.batches.writes > 0
-            || !self.is_private_map_call_without_deadline(deadline);
+        self.batches.is_timed =
+            self.batches.is_timed && self.batches.writes > 0 || !self.needs_no_timer(deadline);
         self.batches.writes += 1;
         if self.open_batch_write_count() == WRITES_PER_BATCH_MAX {
             self.flush_batch();
@@ -152,7 +151,7 @@ impl ClientMachine {
         self.calls.are_all_sent()
             && self.calls.len() + self.batches.writes < CALLS_IN_FLIGHT_MAX
             && self.servers.current_is_up()
-            && self.servers.supports_release_0_3_requests(server)
+            && self.servers.supports_0_3(server)
             && !self.has_unknown_cluster_id(server)
     }
 
@@ -199,7 +198,7 @@ impl ClientMachine {
         self.batches
             .find_sent_batch(request, |sent| sent.first_request)
             .into_iter()
-            .for_each(|at| self.split_sent_batch_into_calls(at));
+            .for_each(|at| self.split_sent_batch(at));
     }
 
     /// Splits the batch of this call, if it is part of one.
@@ -207,25 +206,25 @@ impl ClientMachine {
         self.batches
             .find_sent_batch(call.0, |sent| sent.head.first_call)
             .into_iter()
-            .for_each(|at| self.split_sent_batch_into_calls(at));
+            .for_each(|at| self.split_sent_batch(at));
     }
 
     /// Splits the batches whose timers are due.
     pub(super) fn split_timed_out_batches(&mut self) {
         while self.batches.sent.front().is_some_and(|sent| sent.head.at + SERVER_SILENCE_TIMEOUT <= self.now)
         {
-            self.split_sent_batch_into_calls(0);
+            self.split_sent_batch(0);
         }
     }
 
     pub(super) fn split_all_batches(&mut self) {
         while !self.batches.sent.is_empty() {
-            self.split_sent_batch_into_calls(0);
+            self.split_sent_batch(0);
         }
     }
 
     /// Replaces a sent batch by the calls that its writes would be if each had been sent alone.
-    fn split_sent_batch_into_calls(&mut self, at: usize) {
+    fn split_sent_batch(&mut self, at: usize) {
         let Some(SentWriteBatch { head, first_request, batch, ended }) = self.batches.sent.remove(at) else {
             return;
         };

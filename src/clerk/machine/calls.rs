@@ -7,7 +7,7 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 use smallvec::SmallVec;
 
-use super::cancellations::InDoubtWriteCancellation;
+use super::cancellations::Cancellation;
 use super::id_map::IdMap;
 use super::{CallId, CallOutcome, NO_DEADLINE, ServerId};
 use crate::kv::RequestId;
@@ -104,7 +104,7 @@ pub(super) struct ClientCall {
     /// How the call ends if its deadline passes before another attempt gets a response.
     pub(super) fallback: Option<CallOutcome>,
     /// Set once a cancellation is sent for the write.
-    pub(super) cancellation: Option<Box<InDoubtWriteCancellation>>,
+    pub(super) cancellation: Option<Box<Cancellation>>,
     /// The outcome of a parked write, if it has become known.
     pub(super) outcome: Option<Box<CallOutcome>>,
     /// The sequence number was already refused once as another client's. A second such refusal has a different cause.
@@ -152,7 +152,7 @@ impl ClientCall {
         self.deadline
     }
 
-    pub(super) fn is_parked_with_unknown_outcome(&self) -> bool {
+    pub(super) fn is_parked(&self) -> bool {
         matches!(self.state, CallState::Parked)
     }
 
@@ -183,7 +183,7 @@ impl ClientCall {
     }
 
     /// Whether servers of 0.1.0 cannot decode the request.
-    pub(super) fn is_unknown_to_release_0_1(&self) -> bool {
+    pub(super) fn needs_release_0_2(&self) -> bool {
         match &self.kind {
             CallKind::Write { change: WritePayload::Transaction(_), .. } | CallKind::ReadAt { .. } => true,
             CallKind::Read { query, .. } | CallKind::Stale { query, .. } => {

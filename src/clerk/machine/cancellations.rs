@@ -16,7 +16,7 @@ use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 
 /// The state of a write for which a cancellation is sent.
 #[derive(Debug)]
-pub(super) struct InDoubtWriteCancellation {
+pub(super) struct Cancellation {
     /// Why the write was refused.
     refusal: Refusal,
     /// Those of the call's attempts that are cancellations.
@@ -31,9 +31,9 @@ impl WritePayload {
     /// `None`: the write has no effect even if it is executed.
     pub(super) fn write_cancelling_transaction(&self) -> Option<Transaction> {
         match self {
-            Self::Command(command) => Some(Transaction::cancelling_in_doubt_write_of(command.key())),
+            Self::Command(command) => Some(Transaction::cancellation_of(command.key())),
             Self::Transaction(transaction) => {
-                transaction.first_written_key().map(Transaction::cancelling_in_doubt_write_of)
+                transaction.first_written_key().map(Transaction::cancellation_of)
             }
         }
     }
@@ -94,7 +94,7 @@ impl ClientCall {
 
 impl ClientMachine {
     /// An attempt of a doubtful write, or its cancellation, has met a refusal that waiting does not lift.
-    pub(super) fn on_refusal_of_write_in_doubt(
+    pub(super) fn on_refusal_in_doubt(
         &mut self,
         server: ServerId,
         id: CallId,
@@ -111,16 +111,12 @@ impl ClientMachine {
                 return self.finish_call(id, CallOutcome::NotDone(refusal));
             }
             // Earlier releases have no quota, and accept nothing on a full disk.
-            (None, _) if !self.servers.supports_release_0_3_requests(server) => {}
+            (None, _) if !self.servers.supports_0_3(server) => {}
             (None, _) => {
                 sometimes!("a cancellation was sent for a write in doubt");
                 let attempts = SmallVec::new();
-                call.cancellation = Some(Box::new(InDoubtWriteCancellation {
-                    refusal,
-                    attempts,
-                    is_next: true,
-                    was_rejected: false,
-                }));
+                call.cancellation =
+                    Some(Box::new(Cancellation { refusal, attempts, is_next: true, was_rejected: false }));
                 return self.calls.set_state(id, CallState::Ready);
             }
         }
@@ -138,7 +134,7 @@ impl ClientMachine {
         let Some(cancellation) = self.calls.get_mut(id).and_then(|call| call.cancellation.as_mut()) else {
             return false;
         };
-        let can_ask = !cancellation.was_rejected && self.servers.supports_release_0_3_requests(server);
+        let can_ask = !cancellation.was_rejected && self.servers.supports_0_3(server);
         if !was_cancellation && (!can_ask || cancellation.attempts.is_empty()) {
             return false;
         }

@@ -9,7 +9,7 @@ use crate::wire::client::Refusal;
 impl ClientMachine {
     /// Ends every call that has certainly had no effect. The writes that may have been executed go on.
     pub fn end_calls_without_effect(&mut self, now: Duration) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         let harmless = self.calls.iter().filter(|(_, call)| !may_have_been_executed(call));
         for id in harmless.map(|(id, _)| id).collect::<Vec<CallId>>() {
             self.finish_call(id, CallOutcome::NotDone(Refusal::Stopping));
@@ -19,13 +19,10 @@ impl ClientMachine {
     /// Whether a caller waits for a write that may have been executed.
     pub fn has_writes_in_flight(&self) -> bool {
         self.batches.writes_in_flight() > 0
-            || self
-                .calls
-                .iter()
-                .any(|(_, call)| may_have_been_executed(call) && !call.is_parked_with_unknown_outcome())
+            || self.calls.iter().any(|(_, call)| may_have_been_executed(call) && !call.is_parked())
     }
 }
 
 fn may_have_been_executed(call: &ClientCall) -> bool {
-    call.is_parked_with_unknown_outcome() || call.is_write_in_doubt()
+    call.is_parked() || call.is_write_in_doubt()
 }

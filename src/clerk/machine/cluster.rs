@@ -77,7 +77,7 @@ impl ClientMachine {
     }
 
     /// Whether the in-process node has reported a cluster id.
-    pub fn local_node_has_cluster_id(&self) -> bool {
+    pub fn has_local_cluster_id(&self) -> bool {
         self.cluster.own_node.is_some_and(|own| own.cluster.id().is_some())
     }
 
@@ -90,7 +90,7 @@ impl ClientMachine {
 
     /// Handles what a connected server reports, in its welcome or later. A refused server gets [`ClientAction::Disconnect`].
     pub fn on_server_cluster_info(&mut self, now: Duration, server: ServerId, info: ServerClusterInfo) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         let is_known =
             self.servers.address(server).is_none() && self.cluster.own_node.replace(info) == Some(info);
         if is_known && !self.awaits_host() {
@@ -175,7 +175,7 @@ impl ClientMachine {
 
     fn disconnect_for_wrong_cluster(&mut self, server: ServerId) {
         self.outputs.push(ClientAction::Disconnect(server));
-        self.servers.mark_rejected_for_wrong_cluster(server);
+        self.servers.mark_foreign(server);
         self.mark_link_lost(server);
     }
 
@@ -186,7 +186,7 @@ impl ClientMachine {
             self.disconnect_for_wrong_cluster(other);
         }
         self.servers.forget_failures();
-        self.forget_old_cluster_member_list_index();
+        self.reset_member_list_index();
         let from = std::mem::replace(&mut self.cluster.id, info.cluster.id());
         self.cluster.era = info.era.unwrap_or(self.cluster.era);
         if !std::mem::take(&mut self.cluster.is_used) {
@@ -201,7 +201,7 @@ impl ClientMachine {
         );
         self.cluster.changes += 1;
         for id in self.calls.iter().map(|(id, _)| id).collect::<Vec<_>>() {
-            self.end_or_reset_for_new_cluster(id);
+            self.detach_from_old_cluster(id);
         }
         if let Some(session) = self.numbers.session_id() {
             self.numbers.end_session(session);
@@ -212,7 +212,7 @@ impl ClientMachine {
     }
 
     /// Ends a call that belongs to the old cluster, and clears that cluster's sequence numbers and indexes from any other call.
-    fn end_or_reset_for_new_cluster(&mut self, id: CallId) {
+    fn detach_from_old_cluster(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let in_doubt = call.is_write_in_doubt();
         match &mut call.kind {
@@ -224,7 +224,7 @@ impl ClientMachine {
             CallKind::Close(session) => *session = None,
             CallKind::Read { .. } | CallKind::NodeInfo(_) => {}
         }
-        if call.is_parked_with_unknown_outcome() {
+        if call.is_parked() {
             // `resume_unknown_call` ends it: a parked write without a sequence number counts as expired.
         } else if in_doubt {
             self.finish_call(id, CallOutcome::Expired);
@@ -248,7 +248,7 @@ impl ClientMachine {
     }
 
     /// Records that the cluster has returned data.
-    pub(super) fn mark_cluster_has_returned_data(&mut self) {
+    pub(super) fn mark_cluster_used(&mut self) {
         self.cluster.is_used = true;
     }
 

@@ -29,14 +29,14 @@ impl ClientMachine {
 
     /// The server that was just reported is this process's own node, so none will follow it.
     pub fn make_host(&mut self, now: Duration) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         self.guest = GuestState::NoGuest;
         self.send_ready_calls();
     }
 
     /// Fails all calls until a host is found. Writes in doubt end as unknown.
     pub fn on_host_overdue(&mut self, now: Duration, why: String) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         self.guest = GuestState::Hostless(why);
         self.send_ready_calls();
     }
@@ -67,7 +67,7 @@ impl ClientMachine {
         while self.is_private
             && self.numbers.free_sequence_number_count() == 0
             && let Some(call) = self.numbers.lowest_unresolved_call().and_then(|id| self.calls.get_mut(id))
-            && call.is_parked_with_unknown_outcome()
+            && call.is_parked()
             && call.attempts.iter().all(|attempt| *attempt < self.first_request_to_server)
             && let CallKind::Write { number, .. } = &mut call.kind
             && let Some(number) = number.take()

@@ -15,7 +15,7 @@ use crate::wire::client::{Query, ResponseBody};
 
 /// A node's applied state. It shares its memory with the node's map, and never changes.
 #[derive(Clone, Debug)]
-pub struct MapLentForInProcessReads {
+pub struct LentMap {
     /// The map, without its sessions.
     pub map: StateMachine,
     /// The node's read snapshots.
@@ -23,12 +23,12 @@ pub struct MapLentForInProcessReads {
     /// The node alone is a quorum, and has applied all that is committed. The loan ends before either changes.
     pub is_linearizable: bool,
     /// A leader's clock. On any other node TTLs are measured from the last entry.
-    pub clock: Option<LentMapLogClock>,
+    pub clock: Option<LentClock>,
 }
 
 /// Log time during a loan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LentMapLogClock {
+pub struct LentClock {
     /// At the start of the loan.
     pub log_time: LogTime,
     /// The leader renews the loan within this time, unless its process is paused, and then log time stands still too.
@@ -51,7 +51,7 @@ impl ReadFreshnessFloor {
     }
 }
 
-impl MapLentForInProcessReads {
+impl LentMap {
     /// Whether this state is as fresh as `reads` requires, for a client with this floor.
     pub fn is_fresh_enough(
         &self,
@@ -70,7 +70,7 @@ impl MapLentForInProcessReads {
     /// The answer to `query`, when the loan has lasted for `age`. `None`: the query changes what the replica holds, or waits.
     ///
     /// # Errors
-    /// A table cannot be read, or not without waiting: see [`MapLentForInProcessReads::blocking_clone_for`].
+    /// A table cannot be read, or not without waiting: see [`LentMap::blocking_clone_for`].
     pub fn serve_query(
         &self,
         query: &Query,
@@ -83,7 +83,7 @@ impl MapLentForInProcessReads {
             Query::Len => Some(ResponseBody::Len { index, pairs: map.len() as u64 }),
             Query::Select(select) => {
                 let clock = self.clock.filter(|_| matches!(select.wanted, SelectTarget::Ttls(_)));
-                let now = clock.map_or(map.log_time(), |LentMapLogClock { log_time, runs_for }| {
+                let now = clock.map_or(map.log_time(), |LentClock { log_time, runs_for }| {
                     LogTime(log_time.0.saturating_add(age().min(runs_for).as_millis() as u64))
                 });
                 Some(ResponseBody::Selected { index, selected: map.select(select, now)? })
@@ -109,7 +109,7 @@ impl MapLentForInProcessReads {
     pub(in crate::clerk) fn blocking_clone(&self, snapshot: Option<ReadSnapshotId>) -> Self {
         Self {
             map: self.map.clone_allowing_blocking_reads(),
-            snapshots: self.snapshots.clone_one_for_blocking_reads(snapshot),
+            snapshots: self.snapshots.blocking_clone_of(snapshot),
             ..*self
         }
     }
@@ -123,7 +123,7 @@ impl ClientMachine {
 
     /// Records that a caller has read a lent map at `index`, so that no later read sees less.
     pub fn record_lent_read(&mut self, index: Index) {
-        self.mark_cluster_has_returned_data();
+        self.mark_cluster_used();
         self.record_response_index(index);
     }
 }

@@ -16,9 +16,7 @@ impl ClientMachine {
         let first = self.calls.get(id).filter(|call| call.attempts.is_empty() && call.fallback.is_none());
         let near = first.and_then(|call| match call.kind {
             CallKind::Stale { .. } => self.servers.usable_local_node(self.now),
-            CallKind::ReadAt { first: FirstServerChoice::Nearest, .. } => {
-                self.servers.first_usable_in_list_order(self.now)
-            }
+            CallKind::ReadAt { first: FirstServerChoice::Nearest, .. } => self.servers.first_usable(self.now),
             CallKind::ReadAt { .. }
             | CallKind::Read { .. }
             | CallKind::Write { .. }
@@ -50,7 +48,7 @@ impl ClientMachine {
         // A server of 0.2.0 that follows another cluster's leader no longer keeps this client from changing cluster.
         let failure = leader.and_then(|(_, address)| self.servers.connect_failure_at(address));
         if failure.is_some_and(|failure| failure.cause == ConnectFailureKind::OtherCluster) {
-            self.servers.treat_old_server_as_reporting_no_id(server);
+            self.servers.assume_no_cluster_id(server);
         }
         self.refresh_members_soon();
         self.servers.follow_redirect(self.now, server, leader)
@@ -58,7 +56,7 @@ impl ClientMachine {
 
     /// A connection is up, and [`on_server_cluster_info`](Self::on_server_cluster_info) has accepted its server.
     pub fn on_link_up(&mut self, now: Duration, server: ServerId) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         self.servers.mark_connected(server);
         self.on_host_found();
         self.refresh_members_soon();
@@ -67,7 +65,7 @@ impl ClientMachine {
 
     /// A connection could not be made.
     pub fn on_connect_failed(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         self.servers.record_connect_failure(self.now, server, why);
         if self.servers.have_all_failed_permanently() {
             self.fail_unsent_calls();
@@ -92,14 +90,14 @@ impl ClientMachine {
 
     /// A connection ended.
     pub fn on_link_down(&mut self, now: Duration, server: ServerId) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         self.mark_link_lost(server);
         self.send_ready_calls();
     }
 
     /// A connection ended after its server had answered every request that reached it, so the others are not in doubt.
     pub fn on_link_closed_cleanly(&mut self, now: Duration, server: ServerId) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         self.split_all_batches();
         for id in self.calls_sent_to(server) {
             if let Some(call) = self.calls.get_mut(id)

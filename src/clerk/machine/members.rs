@@ -54,11 +54,8 @@ impl ClientMachine {
         if !self.servers.any_is_up() {
             return;
         }
-        self.member_refresh.in_flight = Some(self.start_cluster_info_or_admin_call(
-            self.now,
-            self.now + MEMBER_REFRESH_TIMEOUT,
-            RequestBody::Members,
-        ));
+        self.member_refresh.in_flight =
+            Some(self.start_node_call(self.now, self.now + MEMBER_REFRESH_TIMEOUT, RequestBody::Members));
     }
 
     /// Cancels the refresh in flight, for which no caller waits.
@@ -74,7 +71,7 @@ impl ClientMachine {
     }
 
     /// The next list of members comes from another cluster, so its index is not comparable with the latest one.
-    pub(super) fn forget_old_cluster_member_list_index(&mut self) {
+    pub(super) fn reset_member_list_index(&mut self) {
         self.cancel_member_refresh();
         self.member_refresh.latest = (0, 0);
     }

@@ -20,13 +20,13 @@ impl ClientMachine {
     }
 
     /// Whether a call with this deadline needs no timer at all.
-    pub(super) fn is_private_map_call_without_deadline(&self, deadline: Duration) -> bool {
+    pub(super) fn needs_no_timer(&self, deadline: Duration) -> bool {
         self.is_private && deadline == NO_DEADLINE
     }
 
     /// Takes the response to a write that has ended as unknown, and frees its sequence number. Otherwise a `Pending` that is held
     /// would block the window, and with it the writes that have no deadline, for ever.
-    pub(super) fn on_response_to_parked_write(
+    pub(super) fn on_parked_response(
         &mut self,
         id: CallId,
         request: u64,

@@ -80,14 +80,14 @@ impl ClientMachine {
         token: u64,
         except: Option<ReadSnapshotId>,
     ) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         let is_surplus = |id: &ReadSnapshotId| id.token == token && Some(*id) != except;
         let surplus: Vec<_> = self.holders.held.keys().copied().filter(is_surplus).collect();
         surplus.into_iter().for_each(|id| self.close_read_snapshot(id));
     }
 
     /// Closes a snapshot that `server` has just opened, unless a call has taken it.
-    pub(super) fn close_new_read_snapshot_if_unclaimed(&mut self, server: ServerId, id: ReadSnapshotId) {
+    pub(super) fn close_unclaimed_snapshot(&mut self, server: ServerId, id: ReadSnapshotId) {
         match self.holders.held.get(&id) {
             Some(holder) if *holder == server => {}
             // Two servers hold the same state, and a call would go to the other one.

@@ -19,13 +19,13 @@ const OBSTACLE_LIFETIME: Duration = Duration::from_secs(3);
 impl ClientMachine {
     /// Handles a response from a server.
     pub fn on_response(&mut self, now: Duration, server: ServerId, response: Response) {
-        self.flush_batch_and_set_clock(now);
+        self.begin_input(now);
         if let Ok(answer) = &response.body
-            && !self.servers.is_rejected_for_wrong_cluster(server)
+            && !self.servers.is_foreign(server)
         {
             self.note_cluster_from_response(server, answer);
         }
-        if self.servers.is_rejected_for_wrong_cluster(server) {
+        if self.servers.is_foreign(server) {
             return;
         }
         match response.body {
@@ -74,14 +74,14 @@ impl ClientMachine {
             self.opening = None;
             self.on_session_open_response(server, body);
         } else if let Ok(ResponseBody::Opened { session }) = body {
-            self.on_late_session_open_response(server, session);
+            self.on_late_session(server, session);
         } else if let Some(id) = self.requests.remove(&request)
             // A parked call can ignore the response. Resuming it resends its sequence number, for which the reply is still cached.
-            && let Some(is_parked) = self.calls.get(id).map(ClientCall::is_parked_with_unknown_outcome)
+            && let Some(is_parked) = self.calls.get(id).map(ClientCall::is_parked)
             && (!is_parked || self.is_private)
         {
             match body {
-                body if is_parked => self.on_response_to_parked_write(id, request, body),
+                body if is_parked => self.on_parked_response(id, request, body),
                 Ok(answer) => self.on_success(server, id, answer),
                 Err(refusal) => self.on_refusal(server, id, request, refusal),
             }
@@ -91,16 +91,13 @@ impl ClientMachine {
             // Too late for its call, but follow the redirect: later calls with such short deadlines would all fail here.
             self.follow_redirect(server, &refusal);
         }
-        opened_snapshot
-            .into_iter()
-            .for_each(|snapshot| self.close_new_read_snapshot_if_unclaimed(server, snapshot));
+        opened_snapshot.into_iter().for_each(|snapshot| self.close_unclaimed_snapshot(server, snapshot));
     }
 
     /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.
     fn on_undecodable_request(&mut self, server: ServerId) {
-        let is_new = |call: &ClientCall| {
-            call.is_unknown_to_release_0_1() || matches!(call.kind, CallKind::NodeInfo(_))
-        };
+        let is_new =
+            |call: &ClientCall| call.needs_release_0_2() || matches!(call.kind, CallKind::NodeInfo(_));
         let new = self.calls.iter().filter(|(_, call)| is_new(call) && call.is_sent_to(server));
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
             let (Some(call), older) = (self.calls.get_mut(id), AdminError::Older { ids: Vec::new() }) else {
@@ -191,12 +188,12 @@ impl ClientMachine {
                 self.back_off(id);
             }
             Refusal::AdminRequest(_) if was_cancellation => {
-                self.on_refusal_of_write_in_doubt(server, id, was_cancellation, refusal)
+                self.on_refusal_in_doubt(server, id, was_cancellation, refusal)
             }
-            Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.is_unknown_to_release_0_1() => {
+            Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.needs_release_0_2() => {
                 self.back_off(id)
             }
-            Refusal::AdminRequest(error) if call.is_unknown_to_release_0_1() => {
+            Refusal::AdminRequest(error) if call.needs_release_0_2() => {
                 self.on_unsupported_request(id, error)
             }
             Refusal::SessionExpired => self.on_session_expired(id),
@@ -216,7 +213,7 @@ impl ClientMachine {
             | Refusal::AdminRequest(_)
             | Refusal::PermissionDenied { .. }
             | Refusal::NotAllowed => match is_doubtful_write {
-                true => self.on_refusal_of_write_in_doubt(server, id, was_cancellation, refusal),
+                true => self.on_refusal_in_doubt(server, id, was_cancellation, refusal),
                 false => self.finish_call(id, CallOutcome::NotDone(refusal)),
             },
         }
@@ -237,7 +234,7 @@ impl ClientMachine {
                 CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { waits_for })),
             );
         }
-        let ending = self.outcome_for_private_map(self.why_call_was_not_executed(id));
+        let ending = self.outcome_for_private_map(self.why_not_executed(id));
         self.note_if_all_servers_lag(id, &ending);
         self.finish_call(id, ending);
     }
@@ -264,10 +261,10 @@ impl ClientMachine {
         }
     }
 
-    fn why_call_was_not_executed(&self, id: CallId) -> CallOutcome {
+    fn why_not_executed(&self, id: CallId) -> CallOutcome {
         let call = self.calls.get(id);
         let blocked = call.is_some_and(ClientCall::awaits_sequence_number);
-        if let Some(limit) = self.limit_to_report_for_full_window().filter(|_| blocked) {
+        if let Some(limit) = self.full_window_limit().filter(|_| blocked) {
             return CallOutcome::Full(limit);
         }
         if let Some(hostless @ Refusal::NotServing { .. }) = self.refusal_without_server() {

@@ -12,17 +12,17 @@ use raftmap_storage::types::NodeId;
 use super::calls::CallState;
 use super::servers::SERVER_SILENCE_TIMEOUT;
 use super::{ClientAction, ClientMachine, ServerId};
-use crate::wire::client::{Query, RaftTimingReportedToClient, Refusal, Request, RequestBody, ResponseBody};
+use crate::wire::client::{Query, Refusal, Request, RequestBody, ResponseBody, ServerTiming};
 
 impl ClientMachine {
     /// Records which node a server is, and its timing if it reports one. Call it for each new connection.
-    pub fn on_welcome(&mut self, server: ServerId, node: NodeId, timing: Option<RaftTimingReportedToClient>) {
+    pub fn on_welcome(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
         self.servers.record_welcome(server, node, timing);
     }
 
     /// Probes the other servers, if the current one has been silent for long enough.
-    pub(super) fn search_for_leader_if_due(&mut self) {
-        let Some(after) = self.servers.take_due_search_silence_threshold(self.now) else { return };
+    pub(super) fn maybe_search_for_leader(&mut self) {
+        let Some(after) = self.servers.take_due_search(self.now) else { return };
         // A server that answers is looked at again later, without a walk over the calls.
         let heard = Some(self.servers.current_last_response_at()).filter(|heard| self.now < *heard + after);
         match heard.or_else(|| self.silent_since()) {

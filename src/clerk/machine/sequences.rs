@@ -19,16 +19,16 @@ pub struct SequenceNumbers {
     /// By sequence number.
     unresolved: IdMap<u64, CallId>,
     window: u64,
-    random: FirstSequenceNumberRng,
+    random: SequenceRng,
 }
 
 /// Draws random numbers only when they are needed, so that two clones of a process draw different ones.
-struct FirstSequenceNumberRng(Box<dyn FnMut() -> u64 + Send>);
+struct SequenceRng(Box<dyn FnMut() -> u64 + Send>);
 
 impl SequenceNumbers {
     /// Starts without a session. At most `window` numbers may be unresolved at once. `random` picks each session's first number.
     pub fn new(window: u64, random: impl FnMut() -> u64 + Send + 'static) -> Self {
-        let random = FirstSequenceNumberRng(Box::new(random));
+        let random = SequenceRng(Box::new(random));
         Self { id: None, next: 1, unresolved: IdMap::default(), window, random }
     }
 
@@ -108,7 +108,7 @@ impl SequenceNumbers {
     }
 }
 
-impl fmt::Debug for FirstSequenceNumberRng {
+impl fmt::Debug for SequenceRng {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Random")
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use self::pace::RetryTiming;
-use crate::wire::client::{RaftTimingReportedToClient, ReportedClusterId};
+use crate::wire::client::{ReportedClusterId, ServerTiming};
 use crate::wire::members::Address;
 
 /// How long a server with an outstanding request may send nothing before another server is tried.
@@ -150,7 +150,7 @@ struct KnownServer {
     is_refused: bool,
     /// The node that the latest connection led to. One node may be in the list under several addresses.
     node: Option<NodeId>,
-    timing: Option<RaftTimingReportedToClient>,
+    timing: Option<ServerTiming>,
 }
 
 impl KnownServer {
@@ -276,7 +276,7 @@ impl ServerList {
     }
 
     /// The first server in the list that is up and not suspect. The in-process node comes first, then the servers as listed.
-    pub fn first_usable_in_list_order(&self, now: Duration) -> Option<ServerId> {
+    pub fn first_usable(&self, now: Duration) -> Option<ServerId> {
         self.list
             .iter()
             .position(|server| server.link == LinkState::Up && !server.is_suspect(now))

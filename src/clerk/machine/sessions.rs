@@ -9,7 +9,7 @@ use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 
 /// A request to open a session, in flight.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OpenSessionRequestInFlight {
+pub(super) struct SessionOpening {
     pub(super) request: u64,
     pub(super) server: ServerId,
     pub(super) at: Duration,
@@ -24,7 +24,7 @@ impl ClientMachine {
             return;
         }
         let (request, server) = (self.next_request_id(), self.servers.current());
-        self.opening = Some(OpenSessionRequestInFlight {
+        self.opening = Some(SessionOpening {
             request,
             server,
             at: self.now,
@@ -98,7 +98,7 @@ impl ClientMachine {
     }
 
     /// The first session to arrive is used. A surplus one is closed on a best-effort basis, as it would expire anyway.
-    pub(super) fn on_late_session_open_response(&mut self, server: ServerId, session: SessionId) {
+    pub(super) fn on_late_session(&mut self, server: ServerId, session: SessionId) {
         if self.numbers.has_session() {
             let id = self.next_request_id();
             self.outputs

@@ -11,17 +11,8 @@ use crate::wire::turn::{TransactionTurnId, TransactionTurnRequest};
 
 impl ClientMachine {
     /// Starts a read of the leader's state that asks no quorum. A commit or a confirmed read must check its result.
-    pub fn start_unconfirmed_read_at_leader(
-        &mut self,
-        now: Duration,
-        deadline: Duration,
-        query: Query,
-    ) -> CallId {
-        self.start_cluster_info_or_admin_call(
-            now,
-            deadline,
-            RequestBody::ReadAtLeader { at_least: self.seen, query },
-        )
+    pub fn start_unconfirmed_read(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
+        self.start_node_call(now, deadline, RequestBody::ReadAtLeader { at_least: self.seen, query })
     }
 
     /// Starts a transaction that ends this turn. Others wait for it, so it gets the next free sequence number.
@@ -58,16 +49,10 @@ impl ClientMachine {
     }
 
     /// The form of a read that `server` can answer, and whether that server has turns.
-    pub(super) fn compatible_read_and_turn_support(
-        &self,
-        server: ServerId,
-        ask: RequestBody,
-    ) -> (RequestBody, bool) {
-        match (ask, self.servers.supports_release_0_4_requests(server)) {
+    pub(super) fn downgrade_request(&self, server: ServerId, ask: RequestBody) -> (RequestBody, bool) {
+        match (ask, self.servers.supports_0_4(server)) {
             (RequestBody::ReadAtLeader { query, .. }, false) => (RequestBody::Read(query), false),
-            (RequestBody::StampedRead { query, .. }, has_turns)
-                if !self.servers.supports_release_0_5_requests(server) =>
-            {
+            (RequestBody::StampedRead { query, .. }, has_turns) if !self.servers.supports_0_5(server) => {
                 (RequestBody::Read(query), has_turns)
             }
             other => other,
@@ -75,10 +60,7 @@ impl ClientMachine {
     }
 }
 
-pub(super) fn attach_turn_id_to_transaction(
-    ask: RequestBody,
-    turn: Option<TransactionTurnId>,
-) -> RequestBody {
+pub(super) fn attach_turn(ask: RequestBody, turn: Option<TransactionTurnId>) -> RequestBody {
     match (ask, turn) {
         (RequestBody::Transact(transact), Some(ticket)) => {
             RequestBody::Turn(TransactionTurnRequest::Commit { turn_id: ticket, transact }.into())

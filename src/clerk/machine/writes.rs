@@ -11,7 +11,7 @@ impl ClientMachine {
     pub(super) fn write_request_body(&mut self, id: CallId) -> Option<RequestBody> {
         let call = self.calls.get_mut(id)?;
         let sends_cancellation = call.cancellation.as_ref().is_some_and(|cancellation| cancellation.is_next)
-            && self.servers.supports_release_0_3_requests(self.servers.current());
+            && self.servers.supports_0_3(self.servers.current());
         let CallKind::Write { number, change } = &mut call.kind else { return None };
         let Some(drawn) = number.or_else(|| self.numbers.assign_next(id)) else {
             self.calls.set_state(id, CallState::Blocked);
@@ -35,12 +35,12 @@ impl ClientMachine {
     }
 
     /// The limit that a full window is reported as. `None` if the window has room, or is full because the servers are silent.
-    pub(super) fn limit_to_report_for_full_window(&self) -> Option<Limit> {
+    pub(super) fn full_window_limit(&self) -> Option<Limit> {
         if !self.numbers.has_session() || self.numbers.free_sequence_number_count() > 0 {
             return None;
         }
         let lowest = self.numbers.lowest_unresolved_call().and_then(|call| self.calls.get(call));
-        if lowest.is_some_and(ClientCall::is_parked_with_unknown_outcome) {
+        if lowest.is_some_and(ClientCall::is_parked) {
             return Some(Limit::Unresolved);
         }
         Some(Limit::Writes).filter(|_| self.servers.current_responded_recently(self.now))

@@ -127,7 +127,7 @@ impl Pairs {
         let mut scan = Scan { limit, ..next.clone() };
         scan.prepend_prefix(prefix);
         let mut part = Visit { scan, direction, omits_values: self.omits_values };
-        let _ban = clerk.ban_page_cache_for_deadline();
+        let _ban = clerk.page_cache_ban();
         let wanted = &mut self.wanted;
         let ended = part.run(state, |pair| {
             *wanted -= 1;

@@ -328,7 +328,7 @@ fn no_request_overtakes_a_batch_that_another_thread_is_sending() {
     // The client's own runtime is never driven, so no timer resends a request.
     let idle = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (clerk, mut sizes) = idle.block_on(async { client_of_recorder(&gate) });
-    clerk.flush_local_node_batches_on(runtime.handle());
+    clerk.flush_local_batches_on(runtime.handle());
     let closed = gate.lock();
     drop(clerk.begin_put(b"k", b"short"));
     assert_eq!(sizes.blocking_recv(), Some(0));
@@ -344,7 +344,7 @@ fn a_batch_for_the_local_node_is_flushed_if_either_the_client_or_the_node_runtim
     let idle = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (node, gate) = (tokio::runtime::Runtime::new().unwrap(), Arc::default());
     let (clerk, mut sizes) = idle.block_on(async { client_of_recorder(&gate) });
-    clerk.flush_local_node_batches_on(node.handle());
+    clerk.flush_local_batches_on(node.handle());
     drop(clerk.begin_put(b"k", b"second"));
     let flushed = node.block_on(async { tokio::time::timeout(ms(60_000), sizes.recv()).await });
     assert_eq!((flushed, sizes.blocking_recv()), (Ok(Some(0)), Some(1)));

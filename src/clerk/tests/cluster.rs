@@ -112,7 +112,7 @@ fn a_client_switches_to_a_later_restore_epoch_at_once_and_never_to_an_earlier_ep
 fn a_restore_epoch_from_a_member_list_makes_the_client_refuse_earlier_epochs() {
     let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
     machine.on_server_cluster_info(ms(0), A, SERVER_OF_0_2);
-    let call = machine.start_cluster_info_or_admin_call(ms(0), ms(1_000), RequestBody::Members);
+    let call = machine.start_node_call(ms(0), ms(1_000), RequestBody::Members);
     let (asked, members) = (take_only_request(&mut machine, A), vec![MemberStatus::default()]);
     let restored = ResponseBody::Members(Box::new(Members { era: 1, members, ..Members::default() }));
     respond(&mut machine, 1, A, asked.id, Ok(restored.clone()));

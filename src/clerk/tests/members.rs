@@ -100,7 +100,7 @@ fn a_leaving_member_is_not_added_to_the_server_list() {
 #[test]
 fn a_member_list_request_to_an_old_server_fails_at_once_as_unsupported() {
     let mut machine = client_with_member_refresh(vec![remote_server(1)]);
-    machine.start_cluster_info_or_admin_call(ms(1), ms(900), RequestBody::Members);
+    machine.start_node_call(ms(1), ms(900), RequestBody::Members);
     take_only_request(&mut machine, A);
     respond(&mut machine, 2, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
     assert!(matches!(

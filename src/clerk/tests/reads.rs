@@ -80,7 +80,7 @@ fn a_mirror_reports_an_update_when_a_key_in_a_taken_view_is_removed_again() {
         );
     };
     change(&mut mirror, 2, Some(Bytes::new()));
-    assert_eq!(mirror.take_view_as_update_baseline().len(), 1);
+    assert_eq!(mirror.take_baseline().len(), 1);
     change(&mut mirror, 3, None);
     assert_eq!(mirror.take_update().map(|update| update.index), Some(3));
     assert_eq!(mirror.take_update(), None);

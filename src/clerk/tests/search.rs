@@ -1,11 +1,10 @@
 //! The search for a silent leader's successor, with elections of 50 ms and more.
 
 use super::*;
-use crate::wire::client::RaftTimingReportedToClient;
+use crate::wire::client::ServerTiming;
 
 const C: ServerId = ServerId(2);
-const FAST_TIMING: Option<RaftTimingReportedToClient> =
-    Some(RaftTimingReportedToClient { heartbeat_ms: 10, election_min_ms: 50 });
+const FAST_TIMING: Option<ServerTiming> = Some(ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
 const CONFIRMED_READ: Result<ResponseBody, Refusal> = Ok(ResponseBody::Len { index: Index(20), pairs: 1 });
 
 fn redirect_to_node(node: u16) -> Result<ResponseBody, Refusal> {
@@ -13,9 +12,7 @@ fn redirect_to_node(node: u16) -> Result<ResponseBody, Refusal> {
 }
 
 /// A client of three members that has sent a write to the leader `A` at 100 ms.
-fn client_with_write_in_flight(
-    timing: Option<RaftTimingReportedToClient>,
-) -> (ClientMachine, CallId, Request) {
+fn client_with_write_in_flight(timing: Option<ServerTiming>) -> (ClientMachine, CallId, Request) {
     let mut machine = client_with_session();
     machine.on_welcome(A, NodeId(1), timing);
     let call = machine.start_write(ms(100), ms(5_000), put_command("x"));
@@ -156,7 +153,7 @@ fn a_session_open_request_to_a_silent_leader_is_resent_to_the_new_leader() {
 
 #[test]
 fn a_client_sends_no_leader_probes_if_the_election_timeout_is_long_or_unreported() {
-    for timing in [None, Some(RaftTimingReportedToClient { heartbeat_ms: 100, election_min_ms: 1_000 })] {
+    for timing in [None, Some(ServerTiming { heartbeat_ms: 100, election_min_ms: 1_000 })] {
         let (resent, probes) = run_leader_search(
             &mut client_with_write_in_flight(timing).0,
             401,
@@ -170,10 +167,8 @@ fn a_client_sends_no_leader_probes_if_the_election_timeout_is_long_or_unreported
 #[test]
 fn the_retry_pause_without_a_leader_is_the_heartbeat_interval_within_bounds() {
     for (heartbeat_ms, pause) in [(0, 10), (15, 15), (u32::MAX, 25)] {
-        let (mut machine, _, first) = client_with_write_in_flight(Some(RaftTimingReportedToClient {
-            heartbeat_ms,
-            election_min_ms: u32::MAX,
-        }));
+        let (mut machine, _, first) =
+            client_with_write_in_flight(Some(ServerTiming { heartbeat_ms, election_min_ms: u32::MAX }));
         machine.on_link_up(ms(100), B);
         respond(&mut machine, 100, A, first.id, Err(Refusal::NotLeader { leader: None }));
         assert_eq!(machine.next_tick_at(), Some(ms(100 + pause)));

@@ -294,7 +294,7 @@ fn a_revoked_client_key_fails_a_read_in_flight_although_a_server_is_down() {
 fn an_admin_request_that_times_out_is_reported_as_possibly_in_progress() {
     let mut machine = client_with_session();
     let remove = RequestBody::AdminRequest(crate::wire::members::AdminRequest::Remove(NodeId(3)));
-    let call = machine.start_cluster_info_or_admin_call(ms(10), ms(100), remove);
+    let call = machine.start_node_call(ms(10), ms(100), remove);
     take_only_request(&mut machine, A);
     machine.tick(ms(100));
     let ending = take_outcome_of(&mut machine, call);

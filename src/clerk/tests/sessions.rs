@@ -176,7 +176,7 @@ fn a_session_that_belongs_to_another_client_is_replaced_transparently_only_once(
 #[test]
 fn each_session_starts_at_a_random_sequence_number() {
     let mut random = [u64::MAX, 400].into_iter();
-    let mut machine = ClientMachine::with_random_first_sequence_numbers(vec![local_server()], 4, move || {
+    let mut machine = ClientMachine::with_random_sequences(vec![local_server()], 4, move || {
         random.next().expect("two sessions")
     });
     let call = machine.start_write(ms(0), ms(1_000), put_command("x"));

@@ -108,7 +108,7 @@ impl TransactionAttemptState {
     }
 
     /// Adds what this attempt has read and written to the keys and ranges of the next turn, ahead of those of earlier attempts.
-    fn add_accessed_keys_to_next_turn(&self, (keys, ranges): &mut (Vec<Bytes>, Vec<Keys>)) {
+    fn extend_next_turn(&self, (keys, ranges): &mut (Vec<Bytes>, Vec<Keys>)) {
         let own = self.read.keys().chain(&self.missed.0).chain(self.written.keys()).cloned();
         let mut known = BTreeSet::new();
         *keys = own
@@ -131,7 +131,7 @@ impl TransactionAttemptState {
     }
 
     /// Reads the keys from the values that came with the turn, if all are there.
-    fn read_from_values_sent_with_turn(&mut self, keys: &[Bytes]) -> bool {
+    fn read_turn_values(&mut self, keys: &[Bytes]) -> bool {
         let has_all = keys.iter().all(|key| self.granted.contains_key(key));
         if has_all {
             self.read.extend(keys.iter().filter_map(|key| self.granted.remove_entry(key)));
@@ -175,7 +175,7 @@ impl Attempt {
         let _in_turn = self.reads.lock().await;
         let new: Vec<Bytes> =
             keys.iter().filter(|key| !self.lock_state().knows_value_of(key)).cloned().collect();
-        if !self.lock_state().read_from_values_sent_with_turn(&new) {
+        if !self.lock_state().read_turn_values(&new) {
             let wanted = SelectTarget::Keys(new.iter().cloned().map(SelectedKey).collect());
             match self.select_if_reads_current(wanted).await?.1 {
                 SelectResult::Values(values) => self.lock_state().read.extend(new.into_iter().zip(values)),
@@ -431,7 +431,7 @@ impl Clerk {
             }
             drop(turn);
             (budget.was_contended, length) = (true, Turn::length_after_conflict(length, begun.elapsed()));
-            attempt.lock_state().add_accessed_keys_to_next_turn(&mut cover);
+            attempt.lock_state().extend_next_turn(&mut cover);
             bound = clerk.with_one_cluster();
             turn = match bound
                 .with_deadline(budget.next_request_deadline()?)

@@ -81,12 +81,12 @@ impl Clerk {
     /// replaces it.
     pub(in crate::clerk) async fn commit_renewal(&self, transaction: Transaction) -> Result<Transacted> {
         self.resolving(Duration::ZERO)
-            .commit_with(ClientMachine::start_renewal, self.add_lease_mark_if_private_map(transaction))
+            .commit_with(ClientMachine::start_renewal, self.mark_as_lease(transaction))
             .await
     }
 
     /// Marks a transaction that sets the TTLs of a lease or a registration: the next run of a private map removes those keys.
-    pub(in crate::clerk) fn add_lease_mark_if_private_map(&self, transaction: Transaction) -> Transaction {
+    pub(in crate::clerk) fn mark_as_lease(&self, transaction: Transaction) -> Transaction {
         if self.is_private() { transaction.with_lease_mark() } else { transaction }
     }
 
@@ -101,18 +101,14 @@ impl Clerk {
             transaction.prepend_prefix(&self.prefix);
         }
         if let Err(error) = transaction.check(&Limits::WIDEST) {
-            return Err(Box::pin(self.too_large_for_this_map(&transaction, error)).await);
+            return Err(Box::pin(self.over_limit_error(&transaction, error)).await);
         }
         let begun = self.start_call(|machine, now, deadline| begin(machine, now, deadline, transaction));
         self.finish_write(begun).await.and_then(into_transacted)
     }
 
     /// The refusal of a transaction that no map takes. It names this map's limit, which a shorter one would meet next.
-    async fn too_large_for_this_map(
-        &self,
-        transaction: &Transaction,
-        for_any_map: TransactionLimitError,
-    ) -> Error {
+    async fn over_limit_error(&self, transaction: &Transaction, for_any_map: TransactionLimitError) -> Error {
         let limits = match for_any_map {
             TransactionLimitError::Length { .. } => {
                 self.with_deadline(LIMITS_QUERY_DEADLINE.min(self.deadline)).limits().await.ok()
@@ -196,9 +192,7 @@ impl Clerk {
             }
             None => {
                 let answer = self
-                    .run_call(|machine, now, deadline| {
-                        machine.start_unconfirmed_read_at_leader(now, deadline, query)
-                    })
+                    .run_call(|machine, now, deadline| machine.start_unconfirmed_read(now, deadline, query))
                     .await?;
                 Ok((into_select_result(answer)?, false))
             }

@@ -56,10 +56,9 @@ impl Drop for Turn {
         if let Some(end) =
             self.ticket.map(|ticket| RequestBody::Turn(TransactionTurnRequest::End(ticket).into()))
         {
-            let clerk = self.clerk.with_deadline_unless_private_map(TRANSACTION_TURN_DURATION_RANGE.1);
-            let _unawaited = clerk.start_call(|machine, now, deadline| {
-                machine.start_cluster_info_or_admin_call(now, deadline, end)
-            });
+            let clerk = self.clerk.with_retry_deadline(TRANSACTION_TURN_DURATION_RANGE.1);
+            let _unawaited =
+                clerk.start_call(|machine, now, deadline| machine.start_node_call(now, deadline, end));
         }
     }
 }
@@ -90,9 +89,7 @@ impl Clerk {
         loop {
             let clerk = self.with_deadline(end.remaining());
             match clerk
-                .run_call(|machine, now, deadline| {
-                    machine.start_cluster_info_or_admin_call(now, deadline, take.clone())
-                })
+                .run_call(|machine, now, deadline| machine.start_node_call(now, deadline, take.clone()))
                 .await
             {
                 Ok(ResponseBody::Queued) => {}

@@ -191,7 +191,7 @@ impl MirrorState {
     }
 
     /// As `view`, for a reader that relies on the copy until the next update.
-    pub fn take_view_as_update_baseline(&mut self) -> View {
+    pub fn take_baseline(&mut self) -> View {
         self.has_viewed_undelivered |= !self.undelivered.is_empty();
         self.shown.clone()
     }
@@ -259,12 +259,12 @@ impl MirrorState {
             }
         }
         match through {
-            MirrorLoadProgress::All => self.replace_view_and_record_changes(view),
+            MirrorLoadProgress::All => self.replace_view(view),
             MirrorLoadProgress::Nothing | MirrorLoadProgress::Key(_) => self.loading = Some((view, through)),
         }
     }
 
-    fn replace_view_and_record_changes(&mut self, new: View) {
+    fn replace_view(&mut self, new: View) {
         let old = std::mem::replace(&mut self.shown, new.clone());
         self.load_restarts = 0;
         // The initial load is not reported as an update.

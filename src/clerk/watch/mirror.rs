@@ -31,10 +31,10 @@ pub struct Mirror {
 }
 
 #[derive(Debug)]
-struct SharedMirror(Mutex<MirrorStateWithFreshness>);
+struct SharedMirror(Mutex<MirrorCopy>);
 
 #[derive(Debug)]
-struct MirrorStateWithFreshness {
+struct MirrorCopy {
     replica: MirrorState,
     /// When a member last confirmed that the copy is current.
     confirmed: Duration,
@@ -45,7 +45,7 @@ struct MirrorStateWithFreshness {
 }
 
 impl SharedMirror {
-    fn lock(&self) -> MutexGuard<'_, MirrorStateWithFreshness> {
+    fn lock(&self) -> MutexGuard<'_, MirrorCopy> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -117,7 +117,7 @@ impl Clerk {
     /// As [`watch`](Self::watch); the deadline applies to each page. [`Error::Busy`]: the map changes faster than it loads.
     pub async fn mirror(&self, keys: Keys) -> Result<Mirror> {
         let (replica, changes) = (MirrorState::new(keys), self.cluster_changes());
-        let copy = MirrorStateWithFreshness {
+        let copy = MirrorCopy {
             replica,
             confirmed: clock::time_since_boot(),
             request_cluster: changes,
@@ -147,7 +147,7 @@ impl Mirror {
         if self.clerk.is_forked() {
             return View::default();
         }
-        self.state.with_state(MirrorState::take_view_as_update_baseline)
+        self.state.with_state(MirrorState::take_baseline)
     }
 
     /// Waits for changes since the previous call, or since the initial copy. Cancel-safe: dropping the future loses nothing.

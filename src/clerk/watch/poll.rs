@@ -29,7 +29,7 @@ impl Clerk {
         if !may_be_long {
             return Ok(response);
         }
-        match self.fetch_entry_changes_in_parts(&watch).await {
+        match self.fetch_entry_parts(&watch).await {
             Ok(entry) => Ok(entry.unwrap_or(response)),
             Err(Error::Unsupported(_)) => Ok(response),
             Err(error) => Err(error),
@@ -37,7 +37,7 @@ impl Clerk {
     }
 
     /// Fetches, in parts, the changes of the next entry that has any. `None`: the member no longer has them.
-    async fn fetch_entry_changes_in_parts(&self, watch: &WatchRequest) -> Result<Option<WatchResponse>> {
+    async fn fetch_entry_parts(&self, watch: &WatchRequest) -> Result<Option<WatchResponse>> {
         let mut whole = WatchResponse::without_changes(watch.after..watch.after);
         loop {
             let skip = u32::try_from(whole.changes.len()).unwrap_or(u32::MAX);
@@ -67,9 +67,8 @@ impl Clerk {
         &self,
         watch: &WatchRequest,
     ) -> Result<WatchResponse> {
-        let long_polling = self.with_deadline_unless_private_map(
-            Duration::from_millis(watch.wait_ms.into()) + LONG_POLL_GRACE_PERIOD,
-        );
+        let long_polling =
+            self.with_retry_deadline(Duration::from_millis(watch.wait_ms.into()) + LONG_POLL_GRACE_PERIOD);
         let mut warn_at = Some(clock::time_since_boot() + LONG_POLL_GRACE_PERIOD);
         loop {
             match long_polling.request_changes(watch.clone()).await {

@@ -34,7 +34,7 @@ pub(crate) fn parse_positive_duration(text: &str) -> Result<Duration, String> {
 }
 
 /// As [`parse_positive_duration`], for a setting that is usually in milliseconds: `500m` is probably a typo there.
-pub(crate) fn parse_duration_catching_m_for_ms_typo(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_short_duration(text: &str) -> Result<Duration, String> {
     let duration = parse_positive_duration(text)?;
     match text.trim().strip_suffix('m').and_then(|number| number.trim().parse::<u64>().ok()) {
         Some(minutes @ 10..) => {

@@ -11,7 +11,7 @@ pub(crate) fn parse_server_address(text: &str) -> Result<Address, String> {
 }
 
 /// Parses one `ID=HOST:PORT`.
-pub(crate) fn parse_member_id_and_address(text: &str) -> Result<(u64, Address), String> {
+pub(crate) fn parse_member(text: &str) -> Result<(u64, Address), String> {
     let refuse =
         || format!("`{text}` is not a valid member: write ID=HOST:PORT, for example 1=127.0.0.1:7001");
     let (id, address) = text.trim().split_once('=').ok_or_else(refuse)?;

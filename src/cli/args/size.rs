@@ -16,7 +16,7 @@ pub(crate) fn parse_byte_size(text: &str) -> Result<u64, String> {
 }
 
 /// As [`parse_byte_size`], for a setting in which fewer than `BYTES` bytes are seldom meant: such a size needs a unit, if only `B`.
-pub(crate) fn parse_byte_size_requiring_unit_below<const BYTES: u64>(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_size_with_unit<const BYTES: u64>(text: &str) -> Result<u64, String> {
     let (bytes, number) = (parse_byte_size(text)?, text.trim());
     if bytes == 0 {
         return Err(format!(
@@ -33,7 +33,7 @@ pub(crate) fn parse_byte_size_requiring_unit_below<const BYTES: u64>(text: &str)
 }
 
 /// As [`parse_byte_size`], with `never` for no bound.
-pub(crate) fn parse_byte_size_or_never(text: &str) -> Result<SizeLimit, String> {
+pub(crate) fn parse_size_limit(text: &str) -> Result<SizeLimit, String> {
     if text == "never" {
         Ok(SizeLimit(None))
     } else {
@@ -111,18 +111,18 @@ mod tests {
     #[test]
     fn a_size_below_the_threshold_is_refused_without_a_unit() {
         for text in ["2", "4096", " 4096 ", "1.5", "0", "0GiB", "0.1B"] {
-            assert!(parse_byte_size_requiring_unit_below::<65_536>(text).is_err(), "{text}");
+            assert!(parse_size_with_unit::<65_536>(text).is_err(), "{text}");
         }
         for (text, bytes) in [("65536", 65_536), ("4096B", 4_096), ("4kib", 4_096), ("2 kb", 2_000)] {
-            assert_eq!(parse_byte_size_requiring_unit_below::<65_536>(text), Ok(bytes));
+            assert_eq!(parse_size_with_unit::<65_536>(text), Ok(bytes));
         }
     }
 
     #[test]
     fn the_word_never_parses_as_no_size_limit() {
-        assert_eq!(parse_byte_size_or_never("never"), Ok(SizeLimit(None)));
-        assert_eq!(parse_byte_size_or_never("1KiB"), Ok(SizeLimit(Some(1_024))));
-        assert!(parse_byte_size_or_never("Never").is_err());
+        assert_eq!(parse_size_limit("never"), Ok(SizeLimit(None)));
+        assert_eq!(parse_size_limit("1KiB"), Ok(SizeLimit(Some(1_024))));
+        assert!(parse_size_limit("Never").is_err());
     }
 
     #[test]

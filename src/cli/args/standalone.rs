@@ -77,7 +77,7 @@ fn is_address_in_use(address: SocketAddr) -> bool {
 
 /// Fails at once, naming the cause, if the node's address is in use. The exception is a previous process of this node that is
 /// still exiting: startup waits for that process.
-pub(crate) async fn refuse_if_address_in_use(config: &NodeConfig) -> Result<(), CliFailure> {
+pub(crate) async fn check_address_is_free(config: &NodeConfig) -> Result<(), CliFailure> {
     let listen = config.listen;
     if !is_address_in_use(listen) {
         return Ok(());

@@ -60,10 +60,7 @@ where
 }
 
 /// Returns `exit` even if the result could not be printed, because the operation has already taken effect.
-pub(in crate::cli) fn exit_code_ignoring_print_error(
-    printed: std::io::Result<()>,
-    exit: CliExitCode,
-) -> CliCommandResult {
+pub(in crate::cli) fn exit_after_effect(printed: std::io::Result<()>, exit: CliExitCode) -> CliCommandResult {
     if let Err(error) = printed {
         output::print_note(&format!("raftmap: done, but the result cannot be printed: {error}"));
     }
@@ -77,7 +74,7 @@ fn key_bytes(key: OsString) -> Vec<u8> {
 /// The value of a write, in one of its forms.
 #[derive(Debug, clap::Args)]
 #[group(required = true, multiple = false)]
-struct InlineOrStdinValueArgs {
+struct ValueArgs {
     /// The value: any bytes; `-` reads it from standard input
     #[arg(value_name = "VALUE")]
     typed: Option<OsString>,
@@ -86,7 +83,7 @@ struct InlineOrStdinValueArgs {
     exact: Option<OsString>,
 }
 
-impl InlineOrStdinValueArgs {
+impl ValueArgs {
     fn bytes(self) -> Result<Vec<u8>, CliFailure> {
         match (self.exact, self.typed) {
             (Some(exact), _) => Ok(exact.into_vec()),
@@ -125,7 +122,7 @@ pub(crate) struct PutArgs {
     /// The key: any bytes, not empty
     key: OsString,
     #[command(flatten)]
-    value: InlineOrStdinValueArgs,
+    value: ValueArgs,
     /// TTL: the key expires after this long. Default: never
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     ttl: Option<Duration>,
@@ -143,7 +140,7 @@ impl PutArgs {
             }
         });
         let version = version.await?;
-        exit_code_ignoring_print_error(print_key_version(style, version), CliExitCode::Done)
+        exit_after_effect(print_key_version(style, version), CliExitCode::Done)
     }
 }
 
@@ -160,7 +157,7 @@ pub(crate) struct AppendArgs {
     /// The key: any bytes, not empty; created if it is absent
     key: OsString,
     #[command(flatten)]
-    value: InlineOrStdinValueArgs,
+    value: ValueArgs,
     #[command(flatten)]
     cluster: MapArgs,
 }
@@ -171,7 +168,7 @@ impl AppendArgs {
         let version =
             call_once(&self.cluster, MapUse::Write, |clerk| async move { clerk.append(&key, &value).await })
                 .await?;
-        exit_code_ignoring_print_error(print_key_version(style, version), CliExitCode::Done)
+        exit_after_effect(print_key_version(style, version), CliExitCode::Done)
     }
 }
 
@@ -183,7 +180,7 @@ The addition is applied exactly once, even if the request has to be retried.
 Examples:
   raftmap add visits
   raftmap add stock -3")]
-pub(crate) struct AddToCounterArgs {
+pub(crate) struct AddArgs {
     /// The key: any bytes, not empty
     key: OsString,
     /// The integer to add; may be negative
@@ -193,7 +190,7 @@ pub(crate) struct AddToCounterArgs {
     cluster: MapArgs,
 }
 
-impl AddToCounterArgs {
+impl AddArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, by) = (key_bytes(self.key), self.by);
         let sum = call_once(&self.cluster, MapUse::Write, |clerk| async move {
@@ -203,10 +200,7 @@ impl AddToCounterArgs {
             }
         });
         let sum = sum.await?.map_err(|why| CliFailure::not_done(format!("nothing was added: {why}")))?;
-        exit_code_ignoring_print_error(
-            style.print(|| sum.to_string(), || json!({ "sum": sum })),
-            CliExitCode::Done,
-        )
+        exit_after_effect(style.print(|| sum.to_string(), || json!({ "sum": sum })), CliExitCode::Done)
     }
 }
 
@@ -231,7 +225,7 @@ impl TouchTtlArgs {
                 .await?;
         let message = || if existed { "touched" } else { "was absent" }.to_owned();
         let printed = style.print(message, || json!({ "existed": existed }));
-        exit_code_ignoring_print_error(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
+        exit_after_effect(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
     }
 }
 
@@ -290,7 +284,7 @@ impl GetArgs {
                 object.insert("found".into(), found.is_some().into());
                 object.insert("version".into(), found.as_ref().map_or(0, |found| found.version).into());
                 if let Some(found) = found {
-                    output::insert_as_text_or_base64(&mut object, "value", &found.value);
+                    output::insert_bytes_field(&mut object, "value", &found.value);
                 }
                 output::print_line(&serde_json::Value::from(object).to_string())?;
             }
@@ -332,7 +326,7 @@ impl DeleteArgs {
             call_once(&self.cluster, MapUse::Write, |clerk| async move { clerk.delete(&key).await }).await?;
         let message = || if existed { "deleted" } else { "was absent" }.to_owned();
         let printed = style.print(message, || json!({ "existed": existed }));
-        exit_code_ignoring_print_error(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
+        exit_after_effect(printed, if existed { CliExitCode::Done } else { CliExitCode::No })
     }
 }
 
@@ -351,7 +345,7 @@ async fn delete_keys_with_prefix(cluster: &MapArgs, prefix: &[u8], style: Output
         error => error.into(),
     })?;
     let printed = style.print(|| format!("{deleted} keys deleted"), || json!({ "deleted": deleted }));
-    exit_code_ignoring_print_error(printed, if deleted > 0 { CliExitCode::Done } else { CliExitCode::No })
+    exit_after_effect(printed, if deleted > 0 { CliExitCode::Done } else { CliExitCode::No })
 }
 
 /// Store a value if the key still has this version; exit code 1 if it has another one.
@@ -363,18 +357,18 @@ raftmap cas [OPTIONS] <KEY> <VERSION> <VALUE>
 Examples:
   raftmap cas lock 0 mine      only if `lock` is absent
   raftmap cas --value \"$value\" -- \"$key\" \"$version\"      in scripts: safe for any value, even `-`")]
-pub(crate) struct CompareVersionAndPutArgs {
+pub(crate) struct CasArgs {
     /// The key
     key: OsString,
     /// The version to replace, as `put`, `append` or `get --json` printed it; 0: only if the key is absent
     version: u64,
     #[command(flatten)]
-    value: InlineOrStdinValueArgs,
+    value: ValueArgs,
     #[command(flatten)]
     cluster: MapArgs,
 }
 
-impl CompareVersionAndPutArgs {
+impl CasArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
         let (key, version, value) = (key_bytes(self.key), self.version, self.value.bytes()?);
         let compared = call_once(&self.cluster, MapUse::Write, |clerk| async move {
@@ -383,14 +377,11 @@ impl CompareVersionAndPutArgs {
         match compared.await? {
             Compared::Swapped { version } => {
                 let json = || json!({ "swapped": true, "version": version });
-                exit_code_ignoring_print_error(
-                    style.print(|| format!("version {version}"), json),
-                    CliExitCode::Done,
-                )
+                exit_after_effect(style.print(|| format!("version {version}"), json), CliExitCode::Done)
             }
             Compared::Mismatch { current } => {
                 let message = || format!("not stored: the version is {current}, not {version}");
-                exit_code_ignoring_print_error(
+                exit_after_effect(
                     style.print(message, || json!({ "swapped": false, "current": current })),
                     CliExitCode::No,
                 )

@@ -155,7 +155,7 @@ pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> CliComma
             print_ca_rotation_step(style, &format!("the only authority of cluster {cluster}"), &dir, &next)
         }
         CertSubcommand::Revoke { key, cluster } => {
-            let key = fingerprint_from_path_or_text(&key, cluster.options().identity.as_deref())?;
+            let key = resolve_fingerprint(&key, cluster.options().identity.as_deref())?;
             cluster.connect()?.revoke_key(key.0).await.map_err(member::to_failure)?;
             print_text_or_json(
                 style,
@@ -189,7 +189,7 @@ fn client_rights(
 }
 
 /// The fingerprint of the certificate or identity at the path `key`, or else `key` parsed as a fingerprint.
-fn fingerprint_from_path_or_text(key: &str, own: Option<&Path>) -> Result<Fingerprint, CliFailure> {
+fn resolve_fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, CliFailure> {
     if Path::new(key).exists() {
         let shown = identity::show(Path::new(key)).map_err(to_failure)?;
         if shown.is_secret {

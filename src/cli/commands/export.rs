@@ -64,7 +64,7 @@ enum ExportSource {
 }
 
 /// What a source gives.
-enum ExportLineOrOmission {
+enum ExportItem {
     /// The line of a pair, and the bytes of its key and its value.
     Line(Value, usize),
     /// A pair without the prefix.
@@ -73,13 +73,13 @@ enum ExportLineOrOmission {
     Lost(String),
 }
 
-impl ExportLineOrOmission {
+impl ExportItem {
     fn of_pair(key: &[u8], value: &[u8], version: u64, ttl: Option<Duration>) -> Self {
         Self::Line(pairs::pair_to_json(key, value, version, ttl), key.len() + value.len())
     }
 }
 
-impl From<ExportedItem<'_>> for ExportLineOrOmission {
+impl From<ExportedItem<'_>> for ExportItem {
     fn from(item: ExportedItem<'_>) -> Self {
         Self::Lost(match item {
             ExportedItem::Pair { key, value, version, ttl, .. } => {
@@ -169,7 +169,7 @@ impl ExportSource {
     async fn export(
         &self,
         prefix: &[u8],
-        mut take: impl FnMut(ExportLineOrOmission) -> Result<(), CliFailure>,
+        mut take: impl FnMut(ExportItem) -> Result<(), CliFailure>,
     ) -> Result<(), CliFailure> {
         match self {
             Self::Cluster(clerk) => {
@@ -179,15 +179,15 @@ impl ExportSource {
                     let page = clerk.scan(scan.clone()).await.map_err(failed)?;
                     let mut bytes = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
                     for line in page_as_json_lines(clerk, &page).await.map_err(failed)? {
-                        take(ExportLineOrOmission::Line(line, std::mem::take(&mut bytes)))?;
+                        take(ExportItem::Line(line, std::mem::take(&mut bytes)))?;
                     }
                     rest = scan.next(&page);
                 }
             }
             Self::Backup(checked) => checked
                 .for_each(|pair, ttl| match pair.key.starts_with(prefix) {
-                    true => take(ExportLineOrOmission::of_pair(pair.key, pair.value, pair.version, ttl)),
-                    false => take(ExportLineOrOmission::Skipped),
+                    true => take(ExportItem::of_pair(pair.key, pair.value, pair.version, ttl)),
+                    false => take(ExportItem::Skipped),
                 })
                 .map_err(backup::to_failure)??,
             Self::Directory(found) => {
@@ -237,12 +237,12 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
     let (mut count, mut bytes, mut losses) = (0, 0, 0);
     let take = |item| {
         match item {
-            ExportLineOrOmission::Line(line, length) => {
+            ExportItem::Line(line, length) => {
                 (count, bytes) = (count + 1, bytes + length as u64);
                 list.push(String::new, || line)?;
             }
-            ExportLineOrOmission::Skipped => {}
-            ExportLineOrOmission::Lost(keys) => {
+            ExportItem::Skipped => {}
+            ExportItem::Lost(keys) => {
                 losses += 1;
                 output::print_note(&format!("raftmap: damage may have left out {keys}"));
             }

@@ -33,7 +33,7 @@ Example:
 #[command(after_help = INIT_HELP)]
 pub(crate) struct InitArgs {
     /// All initial members
-    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = comma_list_parser(members::parse_member_id_and_address), required = true)]
+    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = comma_list_parser(members::parse_member), required = true)]
     peers: Vec<CommaList<(u64, Address)>>,
     /// The directory of `cert new-cluster`, or one with ca.pem, cert.pem and key.pem; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]

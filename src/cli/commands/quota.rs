@@ -36,8 +36,7 @@ fn parse_quota(text: &str) -> Result<SizeLimit, String> {
     match text {
         "auto" => Ok(SizeLimit(None)),
         "1" => Ok(SizeLimit(Some(1))),
-        _ => size::parse_byte_size_requiring_unit_below::<{ 64 << 10 }>(text)
-            .map(|bytes| SizeLimit(Some(bytes))),
+        _ => size::parse_size_with_unit::<{ 64 << 10 }>(text).map(|bytes| SizeLimit(Some(bytes))),
     }
 }
 

@@ -120,7 +120,7 @@ fn pair_text(pair: &raftmap::Pair) -> String {
 
 fn pair_json(pair: &raftmap::Pair) -> serde_json::Value {
     let mut object = output::json_object_with_key(&pair.key);
-    output::insert_as_text_or_base64(&mut object, "value", &pair.value);
+    output::insert_bytes_field(&mut object, "value", &pair.value);
     object.insert("version".into(), pair.version.into());
     object.into()
 }

@@ -2,11 +2,11 @@
 
 use std::path::PathBuf;
 
-use raftmap::lines::parts::{self, ConditionOrStepInputLine, TransactionConditionOrStep};
+use raftmap::lines::parts::{self, Clause, ClauseLine};
 use raftmap::{AbortReason, Condition, Error, Keys, Transacted, Transaction};
 use serde_json::json;
 
-use super::calls::{call_once, exit_code_ignoring_print_error};
+use super::calls::{call_once, exit_after_effect};
 use crate::cli::args::files;
 use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
@@ -55,12 +55,10 @@ impl TransactArgs {
         if lines.is_empty() {
             return Err(refused("has no condition and no step".into()));
         }
-        let (conditions, steps): (Vec<ConditionOrStepInputLine>, Vec<ConditionOrStepInputLine>) =
-            lines.into_iter().partition(ConditionOrStepInputLine::is_condition);
+        let (conditions, steps): (Vec<ClauseLine>, Vec<ClauseLine>) =
+            lines.into_iter().partition(ClauseLine::is_condition);
         let condition_lines: Vec<usize> = conditions.iter().map(|line| line.line).collect();
-        let returns_number = steps.iter().any(|line| {
-            matches!(line.part, TransactionConditionOrStep::Add(_) | TransactionConditionOrStep::Clear)
-        });
+        let returns_number = steps.iter().any(|line| matches!(line.part, Clause::Add(_) | Clause::Clear));
         let step_lines: Vec<usize> = steps.iter().map(|line| line.line).collect();
         let transaction =
             conditions.into_iter().chain(steps).fold(Transaction::new(), add_line_to_transaction);
@@ -80,12 +78,12 @@ impl TransactArgs {
                     }
                 };
                 let json = || json!({ "done": true, "version": version, "number": number });
-                exit_code_ignoring_print_error(style.print(message, json), CliExitCode::Done)
+                exit_after_effect(style.print(message, json), CliExitCode::Done)
             }
             Ok(Transacted::Unmet { condition, current }) => {
                 let line = condition_lines.get(condition).copied().unwrap_or_default();
                 let message = || format!("not done: line {line} is not met, the version is {current}");
-                exit_code_ignoring_print_error(
+                exit_after_effect(
                     style.print(message, || json!({ "done": false, "line": line, "current": current })),
                     CliExitCode::No,
                 )
@@ -108,22 +106,22 @@ impl TransactArgs {
 
 fn add_line_to_transaction(
     transaction: Transaction,
-    ConditionOrStepInputLine { key, part, ttl, .. }: ConditionOrStepInputLine,
+    ClauseLine { key, part, ttl, .. }: ClauseLine,
 ) -> Transaction {
     match (part, ttl) {
-        (TransactionConditionOrStep::At(version), _) => transaction.when(Condition::at(key, version)),
-        (TransactionConditionOrStep::Present, _) => transaction.when(Condition::present(key)),
-        (TransactionConditionOrStep::Holds(value), _) => transaction.when(Condition::holds(key, value)),
-        (TransactionConditionOrStep::Put(value), Some(ttl)) => transaction.put_for(key, value, ttl),
-        (TransactionConditionOrStep::Put(value), None) => transaction.put(key, value),
-        (TransactionConditionOrStep::Append(value), _) => transaction.append(key, value),
-        (TransactionConditionOrStep::Delete, _) => transaction.delete(key),
-        (TransactionConditionOrStep::Add(by), Some(ttl)) => transaction.add_for(key, by, ttl),
-        (TransactionConditionOrStep::Add(by), None) => transaction.add(key, by),
-        (TransactionConditionOrStep::Insert(value), Some(ttl)) => transaction.push_for(key, value, ttl),
-        (TransactionConditionOrStep::Insert(value), None) => transaction.push(key, value),
-        (TransactionConditionOrStep::Touch, Some(ttl)) => transaction.touch(key, ttl),
-        (TransactionConditionOrStep::Touch, None) => transaction.keep(key),
-        (TransactionConditionOrStep::Clear, _) => transaction.clear(Keys::prefix(key)),
+        (Clause::At(version), _) => transaction.when(Condition::at(key, version)),
+        (Clause::Present, _) => transaction.when(Condition::present(key)),
+        (Clause::Holds(value), _) => transaction.when(Condition::holds(key, value)),
+        (Clause::Put(value), Some(ttl)) => transaction.put_for(key, value, ttl),
+        (Clause::Put(value), None) => transaction.put(key, value),
+        (Clause::Append(value), _) => transaction.append(key, value),
+        (Clause::Delete, _) => transaction.delete(key),
+        (Clause::Add(by), Some(ttl)) => transaction.add_for(key, by, ttl),
+        (Clause::Add(by), None) => transaction.add(key, by),
+        (Clause::Insert(value), Some(ttl)) => transaction.push_for(key, value, ttl),
+        (Clause::Insert(value), None) => transaction.push(key, value),
+        (Clause::Touch, Some(ttl)) => transaction.touch(key, ttl),
+        (Clause::Touch, None) => transaction.keep(key),
+        (Clause::Clear, _) => transaction.clear(Keys::prefix(key)),
     }
 }

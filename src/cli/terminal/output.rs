@@ -10,7 +10,7 @@
 use std::io::{self, BufWriter, ErrorKind, IsTerminal, Write};
 use std::time::Duration;
 
-pub(crate) use raftmap::lines::insert_as_text_or_base64;
+pub(crate) use raftmap::lines::insert_bytes_field;
 use raftmap::printable;
 use serde_json::{Map, Value};
 
@@ -68,12 +68,12 @@ fn write_to_stdout(parts: &[&[u8]]) -> io::Result<()> {
 pub(crate) fn stdout() -> TerminalEscapingStdout {
     stderr::flush_stderr();
     let out = io::stdout().lock();
-    TerminalEscapingStdout { is_terminal: out.is_terminal(), out: WouldBlockRetryingWriter(out) }
+    TerminalEscapingStdout { is_terminal: out.is_terminal(), out: RetryingWriter(out) }
 }
 
 /// The only way to stdout. Each write holds whole characters.
 pub(crate) struct TerminalEscapingStdout {
-    out: WouldBlockRetryingWriter<io::StdoutLock<'static>>,
+    out: RetryingWriter<io::StdoutLock<'static>>,
     is_terminal: bool,
 }
 
@@ -170,9 +170,9 @@ pub(crate) fn print_note(text: &str) {
 }
 
 /// A writer that retries on `WouldBlock`: another process may have made a shared pipe or terminal non-blocking.
-pub(crate) struct WouldBlockRetryingWriter<W>(pub(crate) W);
+pub(crate) struct RetryingWriter<W>(pub(crate) W);
 
-impl<W> WouldBlockRetryingWriter<W> {
+impl<W> RetryingWriter<W> {
     fn retry<T>(&mut self, mut act: impl FnMut(&mut W) -> io::Result<T>) -> io::Result<T> {
         loop {
             match act(&mut self.0) {
@@ -183,7 +183,7 @@ impl<W> WouldBlockRetryingWriter<W> {
     }
 }
 
-impl<W: Write> Write for WouldBlockRetryingWriter<W> {
+impl<W: Write> Write for RetryingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.retry(|out| out.write(bytes))
     }
@@ -196,7 +196,7 @@ impl<W: Write> Write for WouldBlockRetryingWriter<W> {
 /// A JSON object with a `key` field.
 pub(crate) fn json_object_with_key(key: &[u8]) -> Map<String, Value> {
     let mut object = Map::new();
-    insert_as_text_or_base64(&mut object, "key", key);
+    insert_bytes_field(&mut object, "key", key);
     object
 }
 
@@ -258,7 +258,7 @@ mod tests {
     #[test]
     fn a_value_that_is_not_utf_8_is_printed_as_base64_in_json() {
         let mut object = json_object_with_key(b"color");
-        insert_as_text_or_base64(&mut object, "value", &[0xff, 0x00, b'a']);
+        insert_bytes_field(&mut object, "value", &[0xff, 0x00, b'a']);
         assert_eq!(Value::from(object).to_string(), r#"{"key":"color","value_base64":"/wBh"}"#);
     }
 

@@ -93,7 +93,7 @@ impl ForwardedSignalListener {
     }
 
     /// Waits for a signal that should stop the wrapper while it has no child command.
-    pub(crate) async fn next_stop_while_no_child_runs(&mut self) -> Signal {
+    pub(crate) async fn next_stop(&mut self) -> Signal {
         loop {
             let one = self.next().await;
             if STOP_SIGNALS.contains(&one) || one == Signal::HUP {

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use raftmap::printable;
 
-use super::output::WouldBlockRetryingWriter;
-use super::wording::replace_option_names_with_flags;
+use super::output::RetryingWriter;
+use super::wording::with_flag_names;
 
 /// Capacity of the queue in bytes.
 const STDERR_QUEUE_BYTES_MAX: usize = 1 << 20;
@@ -31,7 +31,7 @@ pub(crate) fn use_json_on_stderr() {
 
 /// Queues a message of the command itself, as opposed to one of the library's log. It is one line, whatever a key in it holds.
 pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
-    let text = &*replace_option_names_with_flags(text);
+    let text = &*with_flag_names(text);
     let bare = text.strip_prefix("raftmap: ").unwrap_or(text);
     match (IS_JSON.load(Ordering::Relaxed), is_error) {
         (false, _) => queue_stderr_lines(format!("{}\n", printable::escape_to_one_line(text)).as_bytes()),
@@ -43,7 +43,7 @@ pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
 /// Prints a refusal of the command line, before anything is queued.
 pub(crate) fn print_usage_error(text: &str) {
     // A failure cannot be reported anywhere.
-    let _gone = WouldBlockRetryingWriter(io::stderr()).write_all(printable::escape_controls(text).as_bytes());
+    let _gone = RetryingWriter(io::stderr()).write_all(printable::escape_controls(text).as_bytes());
 }
 
 /// Queues whole lines, each with its newline, as they are: never a user's text.
@@ -69,7 +69,7 @@ pub(crate) fn dropped_stderr_lines() -> usize {
 }
 
 /// Sends panic messages through the queue too: other threads may be waiting for the panicking thread, so it must not block.
-pub(crate) fn route_panic_messages_to_stderr_queue() {
+pub(crate) fn route_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let thread = std::thread::current();
         let trace = std::backtrace::Backtrace::capture();
@@ -91,7 +91,7 @@ pub(crate) struct StderrLogWriter;
 
 impl Write for StderrLogWriter {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
-        queue_stderr_lines(escape_log_event_to_one_line(&String::from_utf8_lossy(lines)).as_bytes());
+        queue_stderr_lines(escape_log_event(&String::from_utf8_lossy(lines)).as_bytes());
         Ok(lines.len())
     }
 
@@ -101,12 +101,10 @@ impl Write for StderrLogWriter {
 }
 
 /// A line feed within an event is escaped: what follows it would pass for another event.
-fn escape_log_event_to_one_line(event: &str) -> String {
+fn escape_log_event(event: &str) -> String {
     format!(
         "{}\n",
-        printable::escape_to_one_line(&replace_option_names_with_flags(
-            event.strip_suffix('\n').unwrap_or(event)
-        ))
+        printable::escape_to_one_line(&with_flag_names(event.strip_suffix('\n').unwrap_or(event)))
     )
 }
 
@@ -153,7 +151,7 @@ impl StderrQueue {
 
     /// The writer thread's loop. Never returns.
     fn write_forever(&self, out: impl Write) {
-        let mut out = WouldBlockRetryingWriter(out);
+        let mut out = RetryingWriter(out);
         loop {
             let (lines, lost) = self.take_lines();
             let mut failed = 0;
@@ -220,10 +218,7 @@ mod tests {
 
     #[test]
     fn a_log_event_is_one_printable_line() {
-        assert_eq!(
-            escape_log_event_to_one_line("WARN dir=a\nERROR \u{202e}\n"),
-            "WARN dir=a\\u000aERROR \\u202e\n"
-        );
+        assert_eq!(escape_log_event("WARN dir=a\nERROR \u{202e}\n"), "WARN dir=a\\u000aERROR \\u202e\n");
     }
 
     #[test]

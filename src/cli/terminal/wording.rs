@@ -38,7 +38,7 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
 ];
 
 /// A message in the command's words. JSON stays valid. Never for keys or values.
-pub(crate) fn replace_option_names_with_flags(message: &str) -> Cow<'_, str> {
+pub(crate) fn with_flag_names(message: &str) -> Cow<'_, str> {
     if !message.contains('`') {
         return message.into();
     }
@@ -56,12 +56,9 @@ mod tests {
 
     #[test]
     fn option_names_in_library_messages_are_translated_to_flags() {
-        assert!(
-            replace_option_names_with_flags(&OptionsError::JoinsByTwo.to_string())
-                .ends_with("use --max-protocol 2")
-        );
+        assert!(with_flag_names(&OptionsError::JoinsByTwo.to_string()).ends_with("use --max-protocol 2"));
         for (library, command) in OPTION_NAMES_AS_FLAGS {
-            assert_eq!(replace_option_names_with_flags(library), *command);
+            assert_eq!(with_flag_names(library), *command);
             assert!(!command.contains(['"', '\\']), "{command}");
         }
     }

@@ -42,7 +42,7 @@ pub(super) struct TortureBulkWriters {
 }
 
 /// The writers during a cycle.
-pub(super) struct RunningTortureBulkWriters {
+pub(super) struct BulkWriters {
     writers: JoinSet<Result<TortureBulkWriter, Problem>>,
     ttl_writer: JoinSet<TortureTtlWriter>,
     shared: Arc<TortureSharedState>,
@@ -52,14 +52,14 @@ struct TortureBulkWriter {
     clerk: Clerk,
     shared: Arc<TortureSharedState>,
     random: SplitMix64,
-    model: BulkWriterExpectedValues,
+    model: ExpectedValues,
     burst_at: Instant,
     reads: u64,
     writes: u64,
 }
 
 /// What one writer's keys may hold.
-struct BulkWriterExpectedValues {
+struct ExpectedValues {
     numbers: Range<u64>,
     /// Each key's latest acknowledged write.
     stamps: Vec<ValueSeed>,
@@ -92,7 +92,7 @@ impl TortureBulkWriters {
             clerk: clerk.with_deadline(BULK_CALL_DEADLINE),
             shared: shared.clone(),
             random: random_stream(seed, u64::MAX - 4 - number),
-            model: BulkWriterExpectedValues::new(
+            model: ExpectedValues::new(
                 number * BULK_KEY_COUNT / TORTURE_BULK_WRITER_COUNT
                     ..(number + 1) * BULK_KEY_COUNT / TORTURE_BULK_WRITER_COUNT,
             ),
@@ -106,8 +106,8 @@ impl TortureBulkWriters {
     }
 
     /// Overwrites, deletes and reads until the clients are told to stop.
-    pub(super) fn spawn_all(self) -> RunningTortureBulkWriters {
-        RunningTortureBulkWriters {
+    pub(super) fn spawn_all(self) -> BulkWriters {
+        BulkWriters {
             writers: self.writers.into_iter().map(TortureBulkWriter::work).collect(),
             ttl_writer: JoinSet::from_iter([self.ttl_writer.work(self.shared.clone())]),
             shared: self.shared,
@@ -132,7 +132,7 @@ impl TortureBulkWriters {
     }
 }
 
-impl RunningTortureBulkWriters {
+impl BulkWriters {
     /// # Errors
     /// A read was wrong, or a write's outcome stayed unknown.
     pub(super) async fn join_all(mut self) -> Result<TortureBulkWriters, Problem> {
@@ -232,7 +232,7 @@ impl TortureBulkWriter {
     }
 }
 
-impl BulkWriterExpectedValues {
+impl ExpectedValues {
     fn new(numbers: Range<u64>) -> Self {
         Self { stamps: numbers.clone().map(|_| Some(0)).collect(), numbers, unknown_writes: Vec::new() }
     }
@@ -300,7 +300,7 @@ mod tests {
 
     #[test]
     fn a_bulk_read_must_return_the_last_write_or_a_write_with_unknown_outcome() {
-        let mut model = BulkWriterExpectedValues::new(10..13);
+        let mut model = ExpectedValues::new(10..13);
         model.record_write(10, Some(5));
         model.record_write(11, None);
         model.unknown_writes.push((12, None));

@@ -5,7 +5,7 @@ use std::fmt;
 
 /// A value of `--faults`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub(crate) enum TortureFaultKind {
+pub(crate) enum FaultKind {
     /// SIGKILL and restart
     Kill,
     /// SIGSTOP and SIGCONT
@@ -25,7 +25,7 @@ pub(crate) enum TortureFaultKind {
     Damage,
 }
 
-impl TortureFaultKind {
+impl FaultKind {
     /// In the order of the table in docs/torture.md.
     pub(crate) const ALL: [Self; 8] = [
         Self::Kill,
@@ -57,7 +57,7 @@ impl TortureFaultKind {
 }
 
 /// As on the command line.
-impl fmt::Display for TortureFaultKind {
+impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Kill => "kill",
@@ -189,39 +189,39 @@ impl FaultVariant {
     ];
 
     /// The variant's kind, and its name within that kind.
-    pub(crate) fn name(self) -> (TortureFaultKind, &'static str) {
+    pub(crate) fn name(self) -> (FaultKind, &'static str) {
         match self {
-            Self::KillOne => (TortureFaultKind::Kill, "one"),
-            Self::KillLeader => (TortureFaultKind::Kill, "leader"),
-            Self::KillMajority => (TortureFaultKind::Kill, "majority"),
-            Self::KillAll => (TortureFaultKind::Kill, "all"),
-            Self::KillInRecovery => (TortureFaultKind::Kill, "in_recovery"),
-            Self::StopOne => (TortureFaultKind::Stop, "one"),
-            Self::StopLeader => (TortureFaultKind::Stop, "leader"),
-            Self::StopMajority => (TortureFaultKind::Stop, "majority"),
-            Self::Isolate => (TortureFaultKind::Partition, "isolate"),
-            Self::IsolateLeader => (TortureFaultKind::Partition, "isolate_leader"),
-            Self::Halves => (TortureFaultKind::Partition, "halves"),
-            Self::Bridge => (TortureFaultKind::Partition, "bridge"),
-            Self::Ring => (TortureFaultKind::Partition, "ring"),
-            Self::MuteLeader => (TortureFaultKind::Partition, "mute_leader"),
-            Self::DeafLeader => (TortureFaultKind::Partition, "deaf_leader"),
-            Self::Slow => (TortureFaultKind::Partition, "slow"),
-            Self::Lossy => (TortureFaultKind::Partition, "lossy"),
-            Self::Duplicating => (TortureFaultKind::Partition, "doubling"),
-            Self::Reordering => (TortureFaultKind::Partition, "reordering"),
-            Self::Storm => (TortureFaultKind::Partition, "storm"),
-            Self::FullOne => (TortureFaultKind::Disk, "one"),
-            Self::FullLeader => (TortureFaultKind::Disk, "leader"),
-            Self::FullMajority => (TortureFaultKind::Disk, "majority"),
-            Self::WipeOne => (TortureFaultKind::Wipe, "one"),
-            Self::WipeLeader => (TortureFaultKind::Wipe, "leader"),
-            Self::ReplaceOne => (TortureFaultKind::Replace, "one"),
-            Self::ReplaceLeader => (TortureFaultKind::Replace, "leader"),
-            Self::DamageRunning => (TortureFaultKind::Damage, "running"),
-            Self::DamageLeader => (TortureFaultKind::Damage, "leader"),
-            Self::DamageStopped => (TortureFaultKind::Damage, "stopped"),
-            Self::Operator(mistake) => (TortureFaultKind::Operator, mistake.name()),
+            Self::KillOne => (FaultKind::Kill, "one"),
+            Self::KillLeader => (FaultKind::Kill, "leader"),
+            Self::KillMajority => (FaultKind::Kill, "majority"),
+            Self::KillAll => (FaultKind::Kill, "all"),
+            Self::KillInRecovery => (FaultKind::Kill, "in_recovery"),
+            Self::StopOne => (FaultKind::Stop, "one"),
+            Self::StopLeader => (FaultKind::Stop, "leader"),
+            Self::StopMajority => (FaultKind::Stop, "majority"),
+            Self::Isolate => (FaultKind::Partition, "isolate"),
+            Self::IsolateLeader => (FaultKind::Partition, "isolate_leader"),
+            Self::Halves => (FaultKind::Partition, "halves"),
+            Self::Bridge => (FaultKind::Partition, "bridge"),
+            Self::Ring => (FaultKind::Partition, "ring"),
+            Self::MuteLeader => (FaultKind::Partition, "mute_leader"),
+            Self::DeafLeader => (FaultKind::Partition, "deaf_leader"),
+            Self::Slow => (FaultKind::Partition, "slow"),
+            Self::Lossy => (FaultKind::Partition, "lossy"),
+            Self::Duplicating => (FaultKind::Partition, "doubling"),
+            Self::Reordering => (FaultKind::Partition, "reordering"),
+            Self::Storm => (FaultKind::Partition, "storm"),
+            Self::FullOne => (FaultKind::Disk, "one"),
+            Self::FullLeader => (FaultKind::Disk, "leader"),
+            Self::FullMajority => (FaultKind::Disk, "majority"),
+            Self::WipeOne => (FaultKind::Wipe, "one"),
+            Self::WipeLeader => (FaultKind::Wipe, "leader"),
+            Self::ReplaceOne => (FaultKind::Replace, "one"),
+            Self::ReplaceLeader => (FaultKind::Replace, "leader"),
+            Self::DamageRunning => (FaultKind::Damage, "running"),
+            Self::DamageLeader => (FaultKind::Damage, "leader"),
+            Self::DamageStopped => (FaultKind::Damage, "stopped"),
+            Self::Operator(mistake) => (FaultKind::Operator, mistake.name()),
         }
     }
 
@@ -231,12 +231,12 @@ impl FaultVariant {
         format!("{} {}", kind.json_name(), name.replace('_', " "))
     }
 
-    pub(crate) fn kind(self) -> TortureFaultKind {
+    pub(crate) fn kind(self) -> FaultKind {
         self.name().0
     }
 
     /// All variants of `kinds` that apply to this many nodes. A ring of three is fully connected, so it is left out.
-    pub(crate) fn applicable_variants(kinds: &BTreeSet<TortureFaultKind>, nodes: u64) -> Vec<Self> {
+    pub(crate) fn applicable_variants(kinds: &BTreeSet<FaultKind>, nodes: u64) -> Vec<Self> {
         let can_be =
             |variant: &Self| kinds.contains(&variant.kind()) && (*variant != Self::Ring || nodes > 3);
         Self::ALL_EXCEPT_OPERATOR_MISTAKES

@@ -13,7 +13,7 @@ use raftmap::storage::random::SplitMix64;
 use raftmap::{Clerk, Command, Error, Written};
 
 use super::cluster::outcomes;
-use super::ledger::{HistoryLedger, HistoryLedgerWriteError};
+use super::ledger::{HistoryLedger, LedgerError};
 use crate::cli::random::random_stream;
 use crate::cli::terminal::output;
 use crate::cli::terminal::progress::StatusLine;
@@ -155,7 +155,7 @@ pub(crate) struct ClientCycleResult {
     pub(crate) client: TortureClient,
     pub(crate) history: OperationHistory,
     /// Whether every operation reached the ledger.
-    pub(crate) written: Result<(), HistoryLedgerWriteError>,
+    pub(crate) written: Result<(), LedgerError>,
 }
 
 impl TortureClient {
@@ -199,15 +199,14 @@ impl TortureClient {
         match self.random.scaled_below(100) {
             0..40 => {
                 let (log, bytes) = (self.random.scaled_below(APPEND_KEY_COUNT), token.len() as u64);
-                let key =
-                    append_key_for_bytes_appended(cycle, log, self.shared.add_appended_bytes(log, bytes));
+                let key = append_key_at(cycle, log, self.shared.add_appended_bytes(log, bytes));
                 let call = HistoryOperationRequest::Append(ValueFingerprint::of(token.as_bytes()));
                 (key.clone(), Some(Command::Append { key: key.into(), value: token.into() }), call)
             }
             40..55 => {
                 let log = self.random.scaled_below(APPEND_KEY_COUNT);
                 (
-                    append_key_for_bytes_appended(cycle, log, self.shared.add_appended_bytes(log, 0)),
+                    append_key_at(cycle, log, self.shared.add_appended_bytes(log, 0)),
                     None,
                     HistoryOperationRequest::Get,
                 )
@@ -270,7 +269,7 @@ impl TortureClient {
         command: Command,
         call: HistoryOperationRequest,
         timeout: Duration,
-    ) -> Result<(), HistoryLedgerWriteError> {
+    ) -> Result<(), LedgerError> {
         let mut operation = self.new_history_operation(history, &key, call);
         let value = outcomes::written_value(&command);
         self.ledger
@@ -289,11 +288,7 @@ impl TortureClient {
         Ok(())
     }
 
-    async fn read(
-        &mut self,
-        history: &mut OperationHistory,
-        key: String,
-    ) -> Result<(), HistoryLedgerWriteError> {
+    async fn read(&mut self, history: &mut OperationHistory, key: String) -> Result<(), LedgerError> {
         let mut operation = self.new_history_operation(history, &key, HistoryOperationRequest::Get);
         let Ok((index, found)) = self.clerk.get_with_index(&key).await else {
             history.push(operation);
@@ -378,7 +373,7 @@ pub(crate) fn torture_cycle_of_key(key: &[u8]) -> u64 {
     key.and_then(|key| key.split_once('/')?.0.parse().ok()).unwrap_or(0)
 }
 
-fn append_key_for_bytes_appended(cycle: u64, log: u64, bytes: u64) -> String {
+fn append_key_at(cycle: u64, log: u64, bytes: u64) -> String {
     format!("{}log-{log}/{:05}", cycle_key_prefix(cycle), bytes / APPEND_KEY_ROLLOVER_BYTES)
 }
 

@@ -7,17 +7,17 @@ use raftmap::storage::random::SplitMix64;
 use serde_json::{Value, json};
 
 use super::cluster::nodes::NodeProcesses;
-use super::settings::{NODE_MEMORY_THAT_FITS_WHOLE_MAP, SMALL_NODE_MEMORY_LIMITS};
+use super::settings::{AMPLE_NODE_MEMORY, SMALL_NODE_MEMORY_LIMITS};
 use crate::cli::random::random_stream;
 
 /// Draws the memory of each machine. The draws have a random stream of their own, so they change no fault.
 #[derive(Clone, Debug)]
-pub(crate) struct RandomNodeMemoryLimits {
+pub(crate) struct MemoryLimits {
     random: SplitMix64,
     memories: BTreeMap<u64, u64>,
 }
 
-impl RandomNodeMemoryLimits {
+impl MemoryLimits {
     pub(crate) fn new(seed: u64, ids: &[u64]) -> Self {
         let mut drawn = Self { random: random_stream(seed, u64::MAX - 3), memories: BTreeMap::new() };
         ids.iter().for_each(|id| drawn.pick_new_limit(*id));
@@ -29,15 +29,11 @@ impl RandomNodeMemoryLimits {
         self.memories.remove(&id);
         let is_free = |memory: &u64| !self.memories.values().any(|other| other == memory);
         let small: Vec<u64> = SMALL_NODE_MEMORY_LIMITS.into_iter().filter(is_free).collect();
-        let is_roomy = self.random.scaled_below(6) == 0 && is_free(&NODE_MEMORY_THAT_FITS_WHOLE_MAP);
+        let is_roomy = self.random.scaled_below(6) == 0 && is_free(&AMPLE_NODE_MEMORY);
         let small = small.get(self.random.scaled_below(small.len() as u64) as usize).copied();
         self.memories.insert(
             id,
-            if is_roomy {
-                NODE_MEMORY_THAT_FITS_WHOLE_MAP
-            } else {
-                small.unwrap_or(SMALL_NODE_MEMORY_LIMITS[0])
-            },
+            if is_roomy { AMPLE_NODE_MEMORY } else { small.unwrap_or(SMALL_NODE_MEMORY_LIMITS[0]) },
         );
     }
 
@@ -48,7 +44,7 @@ impl RandomNodeMemoryLimits {
 
 /// What a node with these counters holds of its map in memory, and the bound on that, if it exceeds the bound: half of the node's
 /// memory. The bulk alone is larger than that on the smallest nodes.
-pub(crate) fn map_memory_use_if_over_bound(counters: &BTreeMap<String, u64>) -> Option<(u64, u64)> {
+pub(crate) fn excess_memory_use(counters: &BTreeMap<String, u64>) -> Option<(u64, u64)> {
     let of = |name: &str| counters.get(name).copied().unwrap_or(0);
     let held = match of("map_tables_now") {
         0 => of("map_used_bytes_now"),
@@ -59,7 +55,7 @@ pub(crate) fn map_memory_use_if_over_bound(counters: &BTreeMap<String, u64>) -> 
 }
 
 /// The counters of the nodes that the report has: each with its name in JSON, and its label in the text.
-const NODE_TABLE_COUNTERS_IN_TORTURE_REPORT: [(&str, &str, &str); 5] = [
+const REPORTED_TABLE_COUNTERS: [(&str, &str, &str); 5] = [
     ("map_tables_written", "written_min", "written"),
     ("map_table_merges", "merges_min", "merges"),
     ("map_cold_reads", "cold_reads_min", "cold reads"),
@@ -70,10 +66,10 @@ const NODE_TABLE_COUNTERS_IN_TORTURE_REPORT: [(&str, &str, &str); 5] = [
 /// What the nodes have done with tables. The counts are lower bounds: a killed node takes its latest ones along.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TortureTableActivity {
-    /// The sums of [`NODE_TABLE_COUNTERS_IN_TORTURE_REPORT`].
-    counts: [u64; NODE_TABLE_COUNTERS_IN_TORTURE_REPORT.len()],
+    /// The sums of [`REPORTED_TABLE_COUNTERS`].
+    counts: [u64; REPORTED_TABLE_COUNTERS.len()],
     /// Each node's process, and its counts at the latest look.
-    latest: BTreeMap<u64, (Option<u32>, [u64; NODE_TABLE_COUNTERS_IN_TORTURE_REPORT.len()])>,
+    latest: BTreeMap<u64, (Option<u32>, [u64; REPORTED_TABLE_COUNTERS.len()])>,
     /// The cycles at whose end members with tables were compared with one without.
     pub(crate) mixed_cycles: u64,
     /// The reads of bulk keys that were checked, and the acknowledged writes.
@@ -92,8 +88,7 @@ impl TortureTableActivity {
     pub(crate) async fn sample_counters(&mut self, nodes: &NodeProcesses) -> usize {
         let all = nodes.counters().await;
         for (id, counters) in &all {
-            let counts = NODE_TABLE_COUNTERS_IN_TORTURE_REPORT
-                .map(|(name, ..)| counters.get(name).copied().unwrap_or(0));
+            let counts = REPORTED_TABLE_COUNTERS.map(|(name, ..)| counters.get(name).copied().unwrap_or(0));
             self.add_counter_increases(*id, nodes.pid(*id), counts);
         }
         all.values()
@@ -105,7 +100,7 @@ impl TortureTableActivity {
         &mut self,
         id: u64,
         process: Option<u32>,
-        counts: [u64; NODE_TABLE_COUNTERS_IN_TORTURE_REPORT.len()],
+        counts: [u64; REPORTED_TABLE_COUNTERS.len()],
     ) {
         let latest = self.latest.insert(id, (process, counts)).filter(|(earlier, _)| *earlier == process);
         let before = latest.map(|(_, counts)| counts).unwrap_or_default();
@@ -128,7 +123,7 @@ impl TortureTableActivity {
             "damage_found": self.damage_found,
             "damage_repaired": self.damage_repaired,
         });
-        NODE_TABLE_COUNTERS_IN_TORTURE_REPORT
+        REPORTED_TABLE_COUNTERS
             .iter()
             .zip(self.counts)
             .for_each(|((_, name, _), count)| all[name] = count.into());
@@ -138,7 +133,7 @@ impl TortureTableActivity {
 
 impl fmt::Display for TortureTableActivity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts = NODE_TABLE_COUNTERS_IN_TORTURE_REPORT
+        let counts = REPORTED_TABLE_COUNTERS
             .iter()
             .zip(self.counts)
             .map(|((.., label), count)| format!("{count} {label}"));
@@ -164,10 +159,8 @@ mod tests {
     fn drawn_node_memories_differ_and_at_most_one_holds_the_whole_map() {
         let mut with_roomy = 0;
         for seed in 0..100 {
-            let mut memories = RandomNodeMemoryLimits::new(seed, &[1, 2, 3]);
-            with_roomy += u64::from(
-                memories.memories.values().any(|memory| *memory == NODE_MEMORY_THAT_FITS_WHOLE_MAP),
-            );
+            let mut memories = MemoryLimits::new(seed, &[1, 2, 3]);
+            with_roomy += u64::from(memories.memories.values().any(|memory| *memory == AMPLE_NODE_MEMORY));
             for id in [2, 1, 3, 3, 1] {
                 assert_eq!(memories.memories.values().collect::<BTreeSet<_>>().len(), 3, "{memories:?}");
                 memories.pick_new_limit(id);
@@ -180,7 +173,7 @@ mod tests {
     fn a_map_above_half_of_a_nodes_memory_is_reported_as_excess() {
         let excess = |counters: &[(&str, u64)]| {
             let all = counters.iter().chain(&[("node_memory_bytes_now", 16), ("map_used_bytes_now", 12)]);
-            map_memory_use_if_over_bound(&all.map(|(name, count)| (name.to_string(), *count)).collect())
+            excess_memory_use(&all.map(|(name, count)| (name.to_string(), *count)).collect())
         };
         assert_eq!(excess(&[]), Some((12, 8)));
         let with_tables =

@@ -20,7 +20,7 @@ const LEDGER_QUEUED_LINES_MAX: usize = 4_096;
 
 /// The ledger file cannot be written. [`HistoryLedgerThread::finish`] returns the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct HistoryLedgerWriteError;
+pub(crate) struct LedgerError;
 
 /// A handle for appending lines. The default discards them. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -57,26 +57,20 @@ impl HistoryLedger {
     }
 
     /// Appends a line and waits until it is synced.
-    pub(crate) async fn append_and_sync(
-        &self,
-        line: impl FnOnce() -> String,
-    ) -> Result<(), HistoryLedgerWriteError> {
+    pub(crate) async fn append_and_sync(&self, line: impl FnOnce() -> String) -> Result<(), LedgerError> {
         let Some(thread) = &self.0 else { return Ok(()) };
         let (sender, done) = oneshot::channel();
         thread
             .send(QueuedLedgerLine { line: line(), synced: Some(sender) })
             .await
-            .map_err(|_| HistoryLedgerWriteError)?;
-        done.await.map_err(|_| HistoryLedgerWriteError)
+            .map_err(|_| LedgerError)?;
+        done.await.map_err(|_| LedgerError)
     }
 
     /// Queues a line without waiting for its write and sync.
-    pub(crate) async fn append(&self, line: impl FnOnce() -> String) -> Result<(), HistoryLedgerWriteError> {
+    pub(crate) async fn append(&self, line: impl FnOnce() -> String) -> Result<(), LedgerError> {
         let Some(thread) = &self.0 else { return Ok(()) };
-        thread
-            .send(QueuedLedgerLine { line: line(), synced: None })
-            .await
-            .map_err(|_| HistoryLedgerWriteError)
+        thread.send(QueuedLedgerLine { line: line(), synced: None }).await.map_err(|_| LedgerError)
     }
 }
 
@@ -156,8 +150,8 @@ mod tests {
             HistoryLedger(Some(sender)),
             HistoryLedgerThread(Some(std::thread::spawn(move || run_ledger_writer(file, true, receiver)))),
         );
-        assert_eq!(ledger.append_and_sync(|| "one".into()).await, Err(HistoryLedgerWriteError), "{device}");
-        assert_eq!(ledger.append(|| "two".into()).await, Err(HistoryLedgerWriteError), "{device}");
+        assert_eq!(ledger.append_and_sync(|| "one".into()).await, Err(LedgerError), "{device}");
+        assert_eq!(ledger.append(|| "two".into()).await, Err(LedgerError), "{device}");
         assert!(thread.finish().is_err(), "{device}");
     }
 

@@ -30,9 +30,9 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use self::catalogue::TortureFaultKind;
+use self::catalogue::FaultKind;
 use self::cluster::directory::TortureRunDirectory;
-use self::cluster::nodes::PeerCommandLineStyle;
+use self::cluster::nodes::PeerFlags;
 use self::ledger::HistoryLedger;
 use self::report::TortureReport;
 use self::run::{TortureParameters, TortureRun};
@@ -45,8 +45,8 @@ use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
 /// The fault kinds used without `--faults`.
-const DEFAULT_FAULT_KINDS: [TortureFaultKind; 4] =
-    [TortureFaultKind::Kill, TortureFaultKind::Stop, TortureFaultKind::Partition, TortureFaultKind::Disk];
+const DEFAULT_FAULT_KINDS: [FaultKind; 4] =
+    [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk];
 /// Without `--faults`, runs of at least this length also include operator mistakes. One mistake may take longer than a shorter run.
 const RUN_LENGTH_FOR_OPERATOR_FAULTS: Duration = Duration::from_secs(60);
 /// The ledger's default file name in the run's directory.
@@ -103,7 +103,7 @@ pub(crate) struct TortureArgs {
     clients: u64,
     /// Faults to inject. Default: kill, stop, partition and disk, plus operator in a run of a minute or more, and damage with --large
     #[arg(long, value_parser = fault_kind_parser(), value_delimiter = ',')]
-    faults: Vec<Option<TortureFaultKind>>,
+    faults: Vec<Option<FaultKind>>,
     /// Make the map outgrow the nodes' memory
     #[arg(long)]
     large: bool,
@@ -162,20 +162,20 @@ fn parse_minutes(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a fault kind, or the empty item after a comma.
-fn fault_kind_parser() -> impl TypedValueParser<Value = Option<TortureFaultKind>> {
-    let values = TortureFaultKind::ALL
+fn fault_kind_parser() -> impl TypedValueParser<Value = Option<FaultKind>> {
+    let values = FaultKind::ALL
         .iter()
         .filter_map(ValueEnum::to_possible_value)
         .chain([PossibleValue::new("").hide(true)]);
-    PossibleValuesParser::new(values).map(|name| TortureFaultKind::from_str(&name, false).ok())
+    PossibleValuesParser::new(values).map(|name| FaultKind::from_str(&name, false).ok())
 }
 
 impl TortureArgs {
-    fn fault_kinds(&self) -> Result<BTreeSet<TortureFaultKind>, CliFailure> {
+    fn fault_kinds(&self) -> Result<BTreeSet<FaultKind>, CliFailure> {
         if self.faults.is_empty() {
             let (mistake, damage) = (
-                (self.minutes >= RUN_LENGTH_FOR_OPERATOR_FAULTS).then_some(TortureFaultKind::Operator),
-                self.large.then_some(TortureFaultKind::Damage),
+                (self.minutes >= RUN_LENGTH_FOR_OPERATOR_FAULTS).then_some(FaultKind::Operator),
+                self.large.then_some(FaultKind::Damage),
             );
             return Ok(DEFAULT_FAULT_KINDS.into_iter().chain(mistake).chain(damage).collect());
         }
@@ -183,7 +183,7 @@ impl TortureArgs {
         if named.is_empty() || named.contains(&None) {
             return Err(CliFailure::usage("--faults has an empty item"));
         }
-        let fault_kinds: BTreeSet<TortureFaultKind> = named.iter().flatten().copied().collect();
+        let fault_kinds: BTreeSet<FaultKind> = named.iter().flatten().copied().collect();
         if fault_kinds.len() != named.len() {
             return Err(CliFailure::usage("--faults names a kind twice: name each once"));
         }
@@ -220,9 +220,8 @@ pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResu
     let fault_kinds = args.fault_kinds()?;
     let directory = TortureRunDirectory::new(args.dir.as_deref(), "raftmap-torture-")?;
     let (history, seed) = (args.history_path(&directory)?, args.seed()?);
-    let peer_flags =
-        if seed.is_multiple_of(2) { PeerCommandLineStyle::Join } else { PeerCommandLineStyle::Peers };
-    let is_large = args.large || fault_kinds.contains(&TortureFaultKind::Damage);
+    let peer_flags = if seed.is_multiple_of(2) { PeerFlags::Join } else { PeerFlags::Peers };
+    let is_large = args.large || fault_kinds.contains(&FaultKind::Damage);
     let report = TortureReport {
         seed,
         nodes: args.nodes,
@@ -317,7 +316,7 @@ mod tests {
         for name in ["slip", "operator"] {
             assert_eq!(
                 fault_kind_parser().parse_ref(&command, None, name.as_ref()).ok(),
-                Some(Some(TortureFaultKind::Operator))
+                Some(Some(FaultKind::Operator))
             );
         }
     }

@@ -66,7 +66,7 @@ impl FaultyNetwork {
     ///
     /// # Errors
     /// No port is free for another relay.
-    pub(crate) async fn update_addresses_for_wiped_node(
+    pub(crate) async fn readdress_wiped_node(
         &mut self,
         nodes: &mut NodeProcesses,
         id: u64,
@@ -243,7 +243,7 @@ mod tests {
         let before = network.addresses(&nodes);
         network.cut_links([(1, 2)].into());
         nodes.move_to_new_address(1).expect("a port");
-        network.update_addresses_for_wiped_node(&mut nodes, 1).await.expect("a relay");
+        network.readdress_wiped_node(&mut nodes, 1).await.expect("a relay");
         let home = nodes.address(1).expect("it is there");
         assert_eq!(network.relays[&2].faults_for_source(home), (LinkFaults::CUT, LinkFaults::default()));
         let after = network.addresses(&nodes);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap::net::relay::LinkFaults;
 use raftmap::storage::random::SplitMix64;
 
-use super::catalogue::{FaultVariant, OperatorMistake, TortureFaultKind};
+use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
 use crate::cli::random::random_stream;
 
 /// One fault.
@@ -122,11 +122,11 @@ const KILL_INTERVAL_MIN: Duration = Duration::from_millis(50);
 const TORTURE_CYCLE_LENGTHS: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(40));
 
 impl FaultPlan {
-    pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<TortureFaultKind>) -> Self {
+    pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<FaultKind>) -> Self {
         let mut variants = FaultVariant::applicable_variants(kinds, nodes.len() as u64);
-        variants.retain(|variant| variant.kind() != TortureFaultKind::Operator);
+        variants.retain(|variant| variant.kind() != FaultKind::Operator);
         let mistakes = OperatorMistakePicker { random: random_stream(seed, u64::MAX - 2), bag: Vec::new() };
-        let mistakes = kinds.contains(&TortureFaultKind::Operator).then_some(mistakes);
+        let mistakes = kinds.contains(&FaultKind::Operator).then_some(mistakes);
         let random = random_stream(seed, u64::MAX);
         let mut plan = Self { random, nodes, variants, bag: Vec::new(), schedule: None, mistakes };
         plan.refill_variant_pool();
@@ -236,15 +236,13 @@ impl FaultPlan {
     /// Draws a fault's duration: between 1/200 and 1/3 of the cycle, depending on its kind.
     fn draw_duration(&mut self, variant: FaultVariant, length: Duration) -> Duration {
         let (least, most) = match variant.kind() {
-            TortureFaultKind::Kill => (length / 200, length / 10),
-            TortureFaultKind::Stop if self.random.scaled_below(4) == 0 => (length / 5, length / 3),
-            TortureFaultKind::Stop => (length / 100, length / 6),
-            TortureFaultKind::Partition => (length / 20, length / 5),
-            TortureFaultKind::Damage => (length / 10, length / 6),
-            TortureFaultKind::Disk => (length / 6, length / 4),
-            TortureFaultKind::Wipe | TortureFaultKind::Replace | TortureFaultKind::Operator => {
-                (length / 4, length / 3)
-            }
+            FaultKind::Kill => (length / 200, length / 10),
+            FaultKind::Stop if self.random.scaled_below(4) == 0 => (length / 5, length / 3),
+            FaultKind::Stop => (length / 100, length / 6),
+            FaultKind::Partition => (length / 20, length / 5),
+            FaultKind::Damage => (length / 10, length / 6),
+            FaultKind::Disk => (length / 6, length / 4),
+            FaultKind::Wipe | FaultKind::Replace | FaultKind::Operator => (length / 4, length / 3),
         };
         self.draw_between(least.min(FAULT_DURATION_MAX), most.min(FAULT_DURATION_MAX))
     }
@@ -306,13 +304,12 @@ const UPTIME_BEFORE_RECOVERY_KILL_MAX: Duration = Duration::from_millis(25);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::torture::report::FAULTS_PER_VARIANT_TO_EXPECT_EFFECT;
+    use crate::cli::torture::report::FAULTS_PER_VARIANT_MIN;
 
     const LONG: Duration = Duration::from_secs(1_800);
 
-    fn kinds() -> BTreeSet<TortureFaultKind> {
-        [TortureFaultKind::Kill, TortureFaultKind::Stop, TortureFaultKind::Partition, TortureFaultKind::Disk]
-            .into()
+    fn kinds() -> BTreeSet<FaultKind> {
+        [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk].into()
     }
 
     fn plan(seed: u64, nodes: u64) -> FaultPlan {
@@ -347,11 +344,8 @@ mod tests {
     fn operator_mistakes_each_occur_once_per_round_and_change_no_other_fault() {
         let all = BTreeSet::from(OperatorMistake::ALL);
         let (mut without, mut seen) = (plan(5, 3), BTreeSet::new());
-        let mut with = FaultPlan::new(
-            5,
-            vec![1, 2, 3],
-            &kinds().into_iter().chain([TortureFaultKind::Operator]).collect(),
-        );
+        let mut with =
+            FaultPlan::new(5, vec![1, 2, 3], &kinds().into_iter().chain([FaultKind::Operator]).collect());
         for _ in &all {
             seen.extend(with.next_mistakes().into_iter().map(|(mistake, _)| mistake));
             assert_eq!(
@@ -360,7 +354,7 @@ mod tests {
             );
         }
         assert_eq!(seen, all);
-        let mut alone = FaultPlan::new(5, vec![1, 2, 3], &[TortureFaultKind::Operator].into());
+        let mut alone = FaultPlan::new(5, vec![1, 2, 3], &[FaultKind::Operator].into());
         assert_eq!(
             alone.next_mistakes().into_iter().map(|(mistake, _)| mistake).collect::<BTreeSet<_>>(),
             all
@@ -374,8 +368,7 @@ mod tests {
             let short = Duration::from_secs(12);
             let (planned_faults, length) = plan(seed, 3).draw_next_cycle(short);
             assert_eq!(length, short);
-            let seen: BTreeSet<TortureFaultKind> =
-                planned_faults.iter().map(|fault| fault.variant.kind()).collect();
+            let seen: BTreeSet<FaultKind> = planned_faults.iter().map(|fault| fault.variant.kind()).collect();
             assert_eq!(seen, kinds(), "seed {seed}: {planned_faults:?}");
         }
     }
@@ -383,7 +376,7 @@ mod tests {
     /// An end-to-end test deletes all data directories while the nodes are down, and relies on this seed.
     #[test]
     fn the_seed_of_the_data_loss_test_kills_all_nodes_early_and_for_over_a_second() {
-        let mut plan = FaultPlan::new(923, vec![1, 2, 3], &[TortureFaultKind::Kill].into());
+        let mut plan = FaultPlan::new(923, vec![1, 2, 3], &[FaultKind::Kill].into());
         let (planned_faults, _) = plan.draw_next_cycle(Duration::from_secs(15));
         assert_eq!(planned_faults[1].variant, FaultVariant::KillAll, "{planned_faults:?}");
         assert!(
@@ -415,7 +408,7 @@ mod tests {
             "{planned_faults:?}"
         );
 
-        let kinds = [TortureFaultKind::Kill, TortureFaultKind::Partition].into();
+        let kinds = [FaultKind::Kill, FaultKind::Partition].into();
         let (planned_faults, _) = FaultPlan::new(66_522, (1..=5).collect(), &kinds).draw_next_cycle(short);
         let first: Vec<FaultVariant> = planned_faults.iter().take(4).map(|fault| fault.variant).collect();
         assert_eq!(
@@ -431,10 +424,8 @@ mod tests {
         let seen: BTreeSet<FaultVariant> =
             (0..8).flat_map(|_| plan.draw_next_cycle(LONG).0).map(|fault| fault.variant).collect();
         assert_eq!(seen.len(), FaultVariant::applicable_variants(&kinds(), 5).len(), "{seen:?}");
-        let mut stops = FaultPlan::new(1, vec![1, 2, 3], &[TortureFaultKind::Stop].into());
-        assert!(
-            stops.draw_next_cycle(LONG).0.iter().all(|fault| fault.variant.kind() == TortureFaultKind::Stop)
-        );
+        let mut stops = FaultPlan::new(1, vec![1, 2, 3], &[FaultKind::Stop].into());
+        assert!(stops.draw_next_cycle(LONG).0.iter().all(|fault| fault.variant.kind() == FaultKind::Stop));
         let mut three = self::plan(1, 3);
         assert!(
             (0..20)
@@ -443,7 +434,7 @@ mod tests {
         );
     }
 
-    /// The report fails a run for a missing variant only after [`FAULTS_PER_VARIANT_TO_EXPECT_EFFECT`] faults per variant.
+    /// The report fails a run for a missing variant only after [`FAULTS_PER_VARIANT_MIN`] faults per variant.
     #[test]
     fn a_half_hour_plan_has_every_fault_variant_as_often_as_the_report_requires() {
         for (seed, nodes) in (0..20).flat_map(|seed| [(seed, 3), (seed, 5)]) {
@@ -457,11 +448,11 @@ mod tests {
             }
             let variants = FaultVariant::applicable_variants(&kinds(), nodes);
             assert!(
-                planned_faults >= FAULTS_PER_VARIANT_TO_EXPECT_EFFECT * variants.len() as u64 * 3 / 2,
+                planned_faults >= FAULTS_PER_VARIANT_MIN * variants.len() as u64 * 3 / 2,
                 "seed {seed}: {planned_faults} acts"
             );
             assert!(
-                variants.iter().all(|variant| seen[variant] >= FAULTS_PER_VARIANT_TO_EXPECT_EFFECT),
+                variants.iter().all(|variant| seen[variant] >= FAULTS_PER_VARIANT_MIN),
                 "seed {seed}: {seen:?}"
             );
         }

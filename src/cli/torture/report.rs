@@ -8,26 +8,26 @@ use std::time::Duration;
 use raftmap::net::relay::DatagramCounts;
 use serde_json::{Map, Value, json};
 
-use super::catalogue::{FaultVariant, OperatorMistake, TortureFaultKind};
-use super::cluster::nodes::PeerCommandLineStyle;
+use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
+use super::cluster::nodes::PeerFlags;
 use super::stats::{PeakUsage, TortureStats};
 use super::totals::TortureTotals;
 
 /// A cycle with fewer acknowledged operations is idle. A run fails if more than one in ten of its cycles are idle.
 pub(crate) const ACKED_OPERATIONS_PER_CYCLE_MIN: u64 = 50;
 /// Once this many faults per variant have been started, a variant that never took effect fails the run.
-pub(crate) const FAULTS_PER_VARIANT_TO_EXPECT_EFFECT: u64 = 6;
+pub(crate) const FAULTS_PER_VARIANT_MIN: u64 = 6;
 /// A run's parameters and results.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TortureReport {
     pub(crate) seed: u64,
     pub(crate) nodes: u64,
     pub(crate) clients: u64,
-    pub(crate) fault_kinds: BTreeSet<TortureFaultKind>,
+    pub(crate) fault_kinds: BTreeSet<FaultKind>,
     /// Whether the map outgrows the nodes' memory.
     pub(crate) is_large: bool,
     /// The members' command line, and so how the cluster was bootstrapped.
-    pub(crate) peer_flags: PeerCommandLineStyle,
+    pub(crate) peer_flags: PeerFlags,
     pub(crate) ran: Duration,
     pub(crate) stats: TortureStats,
     pub(crate) datagrams: DatagramCounts,
@@ -74,8 +74,8 @@ impl TortureReport {
         if self.is_large && (stats.tables.bulk_writes == 0 || stats.tables.bulk_reads == 0) {
             return Some("the bulk keys were not both written and read".into());
         }
-        if self.fault_kinds.contains(&TortureFaultKind::Damage)
-            && stats.effective_faults_of_kind(TortureFaultKind::Damage) == 0
+        if self.fault_kinds.contains(&FaultKind::Damage)
+            && stats.effective_faults_of_kind(FaultKind::Damage) == 0
         {
             let damaged = stats.tables.damaged;
             return Some(format!("none of {damaged} damaged tables was found and repaired"));
@@ -86,7 +86,7 @@ impl TortureReport {
         if let Some(variant) = self
             .variants_without_effect()
             .into_iter()
-            .find(|variant| self.ran_enough_to_expect_every_variant(variant.kind()))
+            .find(|variant| self.expects_every_variant(variant.kind()))
         {
             return Some(format!("`{variant}` never took effect in {} faults", stats.begun));
         }
@@ -119,19 +119,19 @@ impl TortureReport {
     }
 
     /// Whether enough faults ran to expect every variant of this kind. Mistakes cannot miss, so one round is enough for them.
-    fn ran_enough_to_expect_every_variant(&self, kind: TortureFaultKind) -> bool {
-        let mistakes = self.stats.effective_faults_of_kind(TortureFaultKind::Operator);
-        if kind == TortureFaultKind::Operator {
+    fn expects_every_variant(&self, kind: FaultKind) -> bool {
+        let mistakes = self.stats.effective_faults_of_kind(FaultKind::Operator);
+        if kind == FaultKind::Operator {
             return mistakes >= OperatorMistake::ALL.len() as u64;
         }
         let variants = FaultVariant::applicable_variants(&self.fault_kinds, self.nodes)
             .into_iter()
-            .filter(|variant| variant.kind() != TortureFaultKind::Operator);
-        self.stats.begun >= mistakes + FAULTS_PER_VARIANT_TO_EXPECT_EFFECT * variants.count() as u64
+            .filter(|variant| variant.kind() != FaultKind::Operator);
+        self.stats.begun >= mistakes + FAULTS_PER_VARIANT_MIN * variants.count() as u64
     }
 
     /// Each applicable variant of a kind, and how often it took effect.
-    fn effective_faults(&self, kind: TortureFaultKind) -> Vec<(&'static str, u64)> {
+    fn effective_faults(&self, kind: FaultKind) -> Vec<(&'static str, u64)> {
         let variants = FaultVariant::applicable_variants(&[kind].into(), self.nodes).into_iter();
         let variants = variants.filter(|_| self.fault_kinds.contains(&kind));
         variants.map(|variant| (variant.name().1, self.stats.effective_faults_of_variant(variant))).collect()
@@ -166,7 +166,7 @@ impl TortureReport {
             "clients": self.clients,
             "faults": self.fault_kinds.iter().map(|kind| kind.json_name()).collect::<Vec<_>>(),
             "tables": self.is_large.then(|| stats.tables.json()),
-            "bootstrap": if self.peer_flags == PeerCommandLineStyle::Join { "init" } else { "peers" },
+            "bootstrap": if self.peer_flags == PeerFlags::Join { "init" } else { "peers" },
             "cluster_id": stats.cluster_id.map(|id| id.to_string()),
             "seconds": self.ran.as_secs(),
             "cycles": stats.cycles,
@@ -187,17 +187,17 @@ impl TortureReport {
         json!({
             "faults_begun": stats.begun,
             "never_fired": self.variants_without_effect().into_iter().map(FaultVariant::json_name).collect::<Vec<_>>(),
-            "kills": by_variant(TortureFaultKind::Kill),
+            "kills": by_variant(FaultKind::Kill),
             "processes_killed": stats.processes_killed,
             "restarts": stats.restarts,
-            "pauses": by_variant(TortureFaultKind::Stop),
+            "pauses": by_variant(FaultKind::Stop),
             "pause_max_ms": longest_ms(&stats.pauses),
-            "partitions": by_variant(TortureFaultKind::Partition),
-            "disk_full": by_variant(TortureFaultKind::Disk),
-            "wiped": by_variant(TortureFaultKind::Wipe),
-            "replaced": by_variant(TortureFaultKind::Replace),
-            "slips": by_variant(TortureFaultKind::Operator),
-            "damage": by_variant(TortureFaultKind::Damage),
+            "partitions": by_variant(FaultKind::Partition),
+            "disk_full": by_variant(FaultKind::Disk),
+            "wiped": by_variant(FaultKind::Wipe),
+            "replaced": by_variant(FaultKind::Replace),
+            "slips": by_variant(FaultKind::Operator),
+            "damage": by_variant(FaultKind::Damage),
             "refused_starts": stats.refused_starts,
             "datagrams": {
                 "sent": datagrams.came,
@@ -279,7 +279,7 @@ impl TortureReport {
             writeln!(text, "recipes     {}", judged.join(", "))?;
         }
         let DatagramCounts { came, cut, lost, doubled, held, .. } = self.datagrams;
-        if self.fault_kinds.contains(&TortureFaultKind::Partition) {
+        if self.fault_kinds.contains(&FaultKind::Partition) {
             writeln!(
                 text,
                 "datagrams   {came}: {cut} cut off, {lost} lost, {doubled} doubled, {held} held back"
@@ -371,7 +371,7 @@ fn longest_ms(times: &[Duration]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use raftmap::check::{
-        LinearizabilityCheckCounts, LinearizabilityVerdict, TotalAndUndecidedChecks, ViolationKind as Found,
+        CheckTally, LinearizabilityCheckCounts, LinearizabilityVerdict, ViolationKind as Found,
     };
 
     use super::*;
@@ -388,18 +388,12 @@ mod tests {
             acknowledged_writes: 1_000,
             audited: 10,
             checks: LinearizabilityCheckCounts {
-                answers: TotalAndUndecidedChecks { checks: 5_000, unknown: 0 },
+                answers: CheckTally { checks: 5_000, unknown: 0 },
                 ..LinearizabilityCheckCounts::default()
             },
             ..TortureStats::default()
         };
-        let fault_kinds = [
-            TortureFaultKind::Kill,
-            TortureFaultKind::Stop,
-            TortureFaultKind::Partition,
-            TortureFaultKind::Disk,
-        ]
-        .into();
+        let fault_kinds = [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk].into();
         TortureReport { seed: 7, nodes: 3, fault_kinds, stats, complete: true, ..TortureReport::default() }
     }
 
@@ -458,7 +452,7 @@ mod tests {
         assert_fails(|report| *report = large.clone(), "the bulk keys were not both written and read");
         (large.stats.tables.bulk_writes, large.stats.tables.bulk_reads) = (1, 1);
         assert!(large.passed() && large.json()["tables"]["written_min"] == 1, "{large}");
-        large.fault_kinds.insert(TortureFaultKind::Damage);
+        large.fault_kinds.insert(FaultKind::Damage);
         (large.stats.tables.damaged, large.stats.tables.damage_found) = (2, 1);
         assert_fails(|report| *report = large.clone(), "none of 2 damaged tables was found and repaired");
         large.stats.fired.insert(FaultVariant::DamageStopped, 1);
@@ -471,7 +465,7 @@ mod tests {
         for missing in &all {
             let fired =
                 all.iter().filter(|variant| *variant != missing).map(|variant| (*variant, 1)).collect();
-            let enough = FAULTS_PER_VARIANT_TO_EXPECT_EFFECT * all.len() as u64;
+            let enough = FAULTS_PER_VARIANT_MIN * all.len() as u64;
             let stats = TortureStats { begun: enough, fired, ..passing_report().stats };
             let message = format!("`{missing}` never took effect in {enough} faults");
             assert_fails(|report| report.stats = stats.clone(), &message);
@@ -491,7 +485,7 @@ mod tests {
     #[test]
     fn a_run_fails_if_a_due_operator_mistake_never_took_effect() {
         let with = |report: &mut TortureReport, count| {
-            report.fault_kinds.insert(TortureFaultKind::Operator);
+            report.fault_kinds.insert(FaultKind::Operator);
             report.stats.fired.insert(FaultVariant::Operator(OperatorMistake::Unmounted), count);
         };
         assert_fails(|report| with(report, 0), "no fault of the kind `operator` took effect");
@@ -519,7 +513,7 @@ mod tests {
             "holds 1009 operations, 1010 were done",
         );
         let mut unknown = verdict.clone();
-        unknown.checks.windows = TotalAndUndecidedChecks { checks: 9, unknown: 1 };
+        unknown.checks.windows = CheckTally { checks: 9, unknown: 1 };
         assert_fails(|report| report.stats.record_ledger_verdict(&unknown), "1 of 9 checks");
         let mut stale = verdict;
         stale.search.note(Found::StaleRead, || "at 7".into());

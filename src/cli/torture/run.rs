@@ -15,11 +15,11 @@ use raftmap::{Clerk, ConnectOptions};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::audit::{self, TORTURE_CYCLES_WHOSE_KEYS_ARE_KEPT, TortureReadBackClient};
-use super::bulk::{RunningTortureBulkWriters, TortureBulkWriters};
-use super::catalogue::{FaultVariant, OperatorMistake, TortureFaultKind};
+use super::audit::{self, AuditClient, KEPT_CYCLES};
+use super::bulk::{BulkWriters, TortureBulkWriters};
+use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
 use super::clients::{ClientCycleResult, TortureClient, TortureSharedState, torture_cycle_of_key};
-use super::cluster::nodes::{NodeProcesses, PeerCommandLineStyle};
+use super::cluster::nodes::{NodeProcesses, PeerFlags};
 use super::faults::FaultInjector;
 use super::invariants::WorkloadObservations;
 use super::ledger::{HistoryLedger, HistoryLedgerThread};
@@ -75,7 +75,7 @@ struct TortureWorkload {
     clients: Vec<TortureClient>,
     /// The clients for transactions, mirrors and locks.
     recipe_clerks: [Clerk; 2],
-    auditor: TortureReadBackClient,
+    auditor: AuditClient,
     /// With `--large`, between cycles.
     bulk: Option<TortureBulkWriters>,
     plan: FaultPlan,
@@ -126,7 +126,7 @@ impl TortureRun {
             true => nodes.with_extra_serve_args(&large_map_serve_args(&disk_quota)).with_memory_limits(seed),
             false => nodes.with_extra_serve_args(&TORTURE_SERVE_ARGS),
         });
-        let network = match self.report.fault_kinds.contains(&TortureFaultKind::Partition) {
+        let network = match self.report.fault_kinds.contains(&FaultKind::Partition) {
             true => FaultyNetwork::with_relays(nodes, seed).await.map_err(|error| cannot(&error))?,
             false => FaultyNetwork::direct(),
         };
@@ -155,7 +155,7 @@ impl TortureRun {
         let written = join_ledger_writer_thread(ledger_thread).await;
         self.report.stats.audited = self.shared.audited.load(Ordering::Relaxed);
         self.verify_directories().await;
-        self.recheck_whole_run_from_ledger().await;
+        self.recheck_ledger().await;
         ended.and(written)
     }
 
@@ -225,12 +225,12 @@ impl TortureRun {
         status_line.show("healed; resolving unknown outcomes and checking");
         let stats = &mut self.report.stats;
         stats.load += begun.elapsed().min(length);
-        let healed = stats.record_problem_and_is_ok(healed);
+        let healed = stats.record_result(healed);
         let history = workload.join_clients(working).await?;
         let observations = self.check_observations(recipes).await;
-        let built = self.report.stats.record_problem_and_is_ok(observations);
+        let built = self.report.stats.record_result(observations);
         let bulk = self.check_bulk_writers(bulk).await.map(|bulk| workload.bulk = bulk);
-        let built = self.report.stats.record_problem_and_is_ok(bulk) && built;
+        let built = self.report.stats.record_result(bulk) && built;
         let acknowledged = self.count_cycle_operations(&history);
         let (settled, verdict) = self.audit_cycle(&mut workload.auditor, history, since).await?;
         self.shared
@@ -278,7 +278,7 @@ impl TortureRun {
 
     async fn check_bulk_writers(
         &mut self,
-        working: Option<RunningTortureBulkWriters>,
+        working: Option<BulkWriters>,
     ) -> Result<Option<TortureBulkWriters>, Problem> {
         let Some(working) = working else { return Ok(None) };
         let mut bulk = working.join_all().await?;
@@ -300,13 +300,13 @@ impl TortureRun {
     /// Checks the healed cluster and its resource bounds. Returns whether it settled, and the verdict on the clients' history.
     async fn audit_cycle(
         &mut self,
-        auditor: &mut TortureReadBackClient,
+        auditor: &mut AuditClient,
         history: OperationHistory,
         since: Instant,
     ) -> Result<(bool, LinearizabilityVerdict), Problem> {
         let (nodes, _, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
         let settled = audit::wait_until_cluster_converges(nodes, CLUSTER_SETTLE_TIMEOUT, stats).await;
-        let settled = stats.record_problem_and_is_ok(settled);
+        let settled = stats.record_result(settled);
         if settled {
             stats.converged.push(since.elapsed());
         }
@@ -328,7 +328,7 @@ impl TortureRun {
     }
 
     /// Rechecks the whole run from its ledger: consistency across cycles, and that no operation is missing.
-    async fn recheck_whole_run_from_ledger(&mut self) {
+    async fn recheck_ledger(&mut self) {
         let Some(path) = self.parameters.ledger.clone() else { return };
         let stats = &mut self.report.stats;
         let at_once = stats.operations() <= WHOLE_HISTORY_CHECK_OPERATIONS_MAX;
@@ -365,7 +365,7 @@ async fn bootstrap_cluster(
     for id in nodes.ids() {
         nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
     }
-    if report.peer_flags == PeerCommandLineStyle::Join
+    if report.peer_flags == PeerFlags::Join
         && let Err(error) = nodes.init(limit).await
     {
         return Err(nodes
@@ -384,7 +384,7 @@ fn check_ledger_file(ledger: &Path, at_once: bool) -> Result<LinearizabilityVerd
     // Each key belongs to one cycle, so checking cycle by cycle omits only the comparison of log indexes across cycles.
     let part = |key: &[u8]| if at_once { 0 } else { torture_cycle_of_key(key) };
     let mut verdict = LinearizabilityVerdict::default();
-    lines::read_history_partitioned_by_key(file, part, TORTURE_CYCLES_WHOSE_KEYS_ARE_KEPT, |history| {
+    lines::read_partitioned_history(file, part, KEPT_CYCLES, |history| {
         verdict += raftmap::check::run_linearizability_checkers(&history)
     })
     .map_err(|error| cannot(&error))?;
@@ -448,7 +448,7 @@ fn build_workload(
         Ok(TortureClient::new(id, seed, clerk, shared.clone(), ledger.clone()))
     };
     let clients = (1..=count).map(client).collect::<Result<_, raftmap::ConnectError>>()?;
-    let auditor = TortureReadBackClient::new(count + 1, clerk()?, shared.clone(), ledger.clone());
+    let auditor = AuditClient::new(count + 1, clerk()?, shared.clone(), ledger.clone());
     Ok(TortureWorkload { shared, clients, recipe_clerks: [clerk()?, clerk()?], auditor, bulk: None, plan })
 }
 

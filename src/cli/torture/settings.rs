@@ -20,7 +20,7 @@ pub(crate) fn large_map_serve_args(disk_quota: &str) -> Vec<&str> {
 
 /// With `--large`: the memories of nodes whose map moves to tables at 3 to 6 MiB, and of one that keeps it in memory.
 pub(crate) const SMALL_NODE_MEMORY_LIMITS: [u64; 5] = [16 << 20, 20 << 20, 24 << 20, 28 << 20, 32 << 20];
-pub(crate) const NODE_MEMORY_THAT_FITS_WHOLE_MAP: u64 = 256 << 20;
+pub(crate) const AMPLE_NODE_MEMORY: u64 = 256 << 20;
 /// The [bulk](super::bulk) has 12 MiB at first, and up to a quarter less once its deletes and puts balance.
 pub(crate) const BULK_KEY_COUNT: u64 = 6_000;
 pub(crate) const BULK_VALUE_BYTES_MAX: u64 = 4 << 10;

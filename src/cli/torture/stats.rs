@@ -8,7 +8,7 @@ use raftmap::check::{
     HistoryOperationOutcome, LinearizabilityCheckCounts, LinearizabilityVerdict, Operation, OperationHistory,
 };
 
-use super::catalogue::{FaultVariant, TortureFaultKind};
+use super::catalogue::{FaultKind, FaultVariant};
 use super::large::TortureTableActivity;
 
 /// The most problem messages that are kept, and the most finding messages.
@@ -120,7 +120,7 @@ impl TortureStats {
     }
 
     /// Records the problem, if any. Returns whether `ended` is `Ok`.
-    pub(crate) fn record_problem_and_is_ok(&mut self, ended: Result<(), Problem>) -> bool {
+    pub(crate) fn record_result(&mut self, ended: Result<(), Problem>) -> bool {
         ended.map_err(|problem| self.add_problem(problem)).is_ok()
     }
 
@@ -200,7 +200,7 @@ impl TortureStats {
     }
 
     /// How often any variant of a kind took effect.
-    pub(crate) fn effective_faults_of_kind(&self, kind: TortureFaultKind) -> u64 {
+    pub(crate) fn effective_faults_of_kind(&self, kind: FaultKind) -> u64 {
         self.fired.iter().filter(|(variant, _)| variant.kind() == kind).map(|(_, count)| count).sum()
     }
 

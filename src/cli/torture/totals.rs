@@ -9,7 +9,7 @@ use raftmap::storage::fs::{File, Fs, write_all_at};
 use raftmap::storage::os::OsFs;
 use serde::{Deserialize, Serialize};
 
-use super::catalogue::TortureFaultKind;
+use super::catalogue::FaultKind;
 use super::report::TortureReport;
 use super::stats::Problem;
 
@@ -123,7 +123,7 @@ impl TortureTotals {
         }
     }
 
-    fn effective_faults_in_all_runs(&self, kind: TortureFaultKind) -> u64 {
+    fn total_effective_faults(&self, kind: FaultKind) -> u64 {
         self.faults.get(&kind.json_name()).map_or(0, |variants| variants.values().sum())
     }
 }
@@ -133,7 +133,7 @@ impl fmt::Display for TortureTotals {
         let Self { runs, passed, acknowledged, lost, doubled, stale, problems, .. } = self;
         let minutes = self.seconds as f64 / 60.0;
         let [kills, pauses, partitions, full, wiped, replaced, mistakes, damaged] =
-            TortureFaultKind::ALL.map(|kind| self.effective_faults_in_all_runs(kind));
+            FaultKind::ALL.map(|kind| self.total_effective_faults(kind));
         let gone = match wiped + replaced {
             0 => String::new(),
             _ => format!(", {wiped} emptied directories, {replaced} replaced machines"),
@@ -182,7 +182,7 @@ mod tests {
             answered_reads: 100,
             ..TortureStats::default()
         };
-        let fault_kinds = [TortureFaultKind::Kill].into();
+        let fault_kinds = [FaultKind::Kill].into();
         TortureReport {
             seed,
             nodes: 3,

@@ -36,7 +36,7 @@ impl PairStore {
                 return Ok(None);
             }
             key_bytes.extend_from_slice(key);
-            let (value_length, is_in_table) = scan.current_value_length_and_place()?;
+            let (value_length, is_in_table) = scan.locate_current_value()?;
             cleared.push(ClearedPair { key_end: key_bytes.len(), value_length, is_in_table });
             scan.advance()?;
         }

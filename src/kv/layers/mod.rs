@@ -150,11 +150,11 @@ impl PairStore {
     /// Puts `tables` below an empty tree. They end at `index`.
     pub(super) fn set_tables(&mut self, tables: Vec<Table>, index: u64) {
         self.layers = Some(StorageLayers::above_tables(tables, index));
-        self.take_expiry_floor_from_tables();
+        self.adopt_expiry_floor();
     }
 
     /// A table that has no floor of its own has only changes, or all of the queue.
-    fn take_expiry_floor_from_tables(&mut self) {
+    fn adopt_expiry_floor(&mut self) {
         let Some(layers) = self.ttl_layers() else { return };
         let floor = layers.older.tables.iter().fold(FLOOR_OF_EMPTY_QUEUE, |floor, table| {
             match (table.expiry_floor(), table.key_range(TablePart::ExpiryQueue)) {
@@ -230,7 +230,7 @@ impl StateMachine {
     }
 
     /// The [`Table::record_bytes`] of one table that holds the whole map.
-    pub fn bytes_if_merged_into_one_table(&self) -> u64 {
+    pub fn bytes_after_full_merge(&self) -> u64 {
         self.pairs.bytes + self.pairs.length as u64 * RECORD_OVERHEAD_BYTES + self.pairs.ttls.table_bytes()
     }
 
@@ -349,7 +349,7 @@ impl StateMachine {
         let tables = older.tables().iter().filter(is_lacking).chain(self.tables()).cloned().collect();
         let layers = ImmutableLayers::new(None, tables);
         self.pairs.layers.iter_mut().for_each(|own| own.older = layers.clone());
-        self.pairs.take_expiry_floor_from_tables();
+        self.pairs.adopt_expiry_floor();
     }
 
     /// Continues as `later`: a clone of this map that has applied more entries. This map's tables may have been replaced meanwhile,

@@ -62,11 +62,11 @@ struct LayerCursor<'a> {
 #[expect(clippy::large_enum_variant, reason = "it is boxed as a whole")]
 enum LayerPairSource<'a> {
     Tree(Option<Located<'a>>, Box<dyn Iterator<Item = Located<'a>> + 'a>),
-    Table(TableCursor, Option<RunOfRemovedPairs>),
+    Table(TableCursor, Option<RemovedRun>),
 }
 
 /// Consecutive pairs of a table that are all removed.
-struct RunOfRemovedPairs {
+struct RemovedRun {
     /// The first key, in the scan's direction.
     from: Bytes,
     /// Pairs since the last jump.
@@ -184,7 +184,7 @@ impl<'a> MergedScan<'a> {
     }
 
     /// The length of the current value, and whether a table has it.
-    pub(in crate::kv) fn current_value_length_and_place(&mut self) -> ReadResult<(usize, bool)> {
+    pub(in crate::kv) fn locate_current_value(&mut self) -> ReadResult<(usize, bool)> {
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => (0, false),
             Some(LayerPairSource::Tree(next, _)) => (next.map_or(0, |(_, pair)| pair.value.len()), false),
@@ -291,7 +291,7 @@ impl<'a> MergedScan<'a> {
             }
             (LayerPairSource::Table(cursor, run), Some(index)) => {
                 let from = || Bytes::copy_from_slice(cursor.key().unwrap_or_default());
-                let run = run.get_or_insert_with(|| RunOfRemovedPairs { from: from(), passed: 0, index });
+                let run = run.get_or_insert_with(|| RemovedRun { from: from(), passed: 0, index });
                 run.index = run.index.max(index);
                 run.skip_removed_pair(cursor, (self.space, self.direction), self.settled_below)?;
             }
@@ -307,7 +307,7 @@ impl<'a> MergedScan<'a> {
     }
 }
 
-impl RunOfRemovedPairs {
+impl RemovedRun {
     /// Moves `cursor` beyond its removed pair, or beyond a hint around it.
     fn skip_removed_pair(
         &mut self,

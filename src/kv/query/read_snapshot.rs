@@ -150,7 +150,7 @@ impl ReadSnapshotStates {
 
     /// Only the state of `id`, for a thread that may wait for the disk.
     #[must_use]
-    pub fn clone_one_for_blocking_reads(&self, id: Option<ReadSnapshotId>) -> Self {
+    pub fn blocking_clone_of(&self, id: Option<ReadSnapshotId>) -> Self {
         let held = id.and_then(|id| self.0.get_key_value(&id));
         Self(
             held.map(|(id, (pairs, until))| (*id, (Arc::new(pairs.clone_allowing_blocking_reads()), *until)))

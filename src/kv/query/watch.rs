@@ -119,12 +119,12 @@ impl StateMachine {
     /// # Errors
     /// A table cannot be read.
     pub fn serve_watch(&self, history: &ChangeHistory, watch: &WatchRequest) -> ReadResult<WatchResponse> {
-        let (response, scan) = self.watch_response_and_mirror_load_scan(history, watch);
+        let (response, scan) = self.plan_watch_response(history, watch);
         Ok(WatchResponse { page: scan.map(|scan| self.scan(&scan)).transpose()?, ..response })
     }
 
     /// The response to a watch request without its page, and the scan of this very state that gives the page, if it has one.
-    pub(crate) fn watch_response_and_mirror_load_scan(
+    pub(crate) fn plan_watch_response(
         &self,
         history: &ChangeHistory,
         watch: &WatchRequest,
@@ -133,7 +133,7 @@ impl StateMachine {
         let response = match watch.through {
             MirrorLoadProgress::Nothing => WatchResponse::without_changes(applied..applied),
             MirrorLoadProgress::Key(_) | MirrorLoadProgress::All => {
-                watch_response_of_entries_that_fit(history, watch, applied)
+                whole_entries_response(history, watch, applied)
             }
         };
         let after = match &watch.through {
@@ -148,7 +148,7 @@ impl StateMachine {
 
     /// The changes of the first entry that has any, omitting the first `skip`. Until the last of them is included, the response's
     /// index is the one before that entry.
-    pub(crate) fn watch_response_for_partial_entry(
+    pub(crate) fn partial_entry_response(
         &self,
         history: &ChangeHistory,
         watch: &WatchRequest,
@@ -176,11 +176,7 @@ impl StateMachine {
 }
 
 /// As many whole entries as fit into one response.
-fn watch_response_of_entries_that_fit(
-    history: &ChangeHistory,
-    watch: &WatchRequest,
-    applied: u64,
-) -> WatchResponse {
+fn whole_entries_response(history: &ChangeHistory, watch: &WatchRequest, applied: u64) -> WatchResponse {
     let after = watch.after.max(history.complete_after()).min(applied);
     let (mut response, mut bytes) = (WatchResponse::without_changes(after..applied), 0);
     for changed in history

@@ -261,7 +261,7 @@ impl SnapshotDecoder {
         FootprintEstimate { bytes: length + pairs * beyond_record + ttl_bytes, ttl_bytes }
     }
 
-    /// The [`StateMachine::bytes_if_merged_into_one_table`] of a content without pairs that begins with these bytes.
+    /// The [`StateMachine::bytes_after_full_merge`] of a content without pairs that begins with these bytes.
     pub(crate) fn live_bytes_of(start: &[u8]) -> Option<u64> {
         let mut decoder = Self::without_keeping_pairs();
         decoder.feed(start).ok()?;
@@ -433,10 +433,7 @@ impl SnapshotDecoder {
     fn read_head_record(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         let head = SnapshotHeadRecord::decode(self.version, SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("wrong head length"))?;
-        self.require_or_report_damage(
-            head.limits.check_ranges_with_any_window().is_ok(),
-            "limits out of range",
-        )?;
+        self.require_or_report_damage(head.limits.check_stored_ranges().is_ok(), "limits out of range")?;
         self.require_or_report_damage(
             head.sessions <= u64::from(head.limits.sessions),
             "more sessions than the limits allow",

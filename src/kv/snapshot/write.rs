@@ -18,7 +18,7 @@ use crate::kv::query::scan::{Pair, Scan};
 use crate::kv::session::Session;
 use crate::kv::store::page::{LEAF_PAGE_BYTES_MAX, LeafPage};
 use crate::kv::store::pairs::PairStore;
-use crate::kv::store::tree::{PairTree, PairTreeIntoPages};
+use crate::kv::store::tree::{IntoPages, PairTree};
 
 /// A chunk ends with the record that fills it to this many bytes.
 const SNAPSHOT_ENCODER_CHUNK_BYTES: usize = 64 * 1024;
@@ -54,7 +54,7 @@ impl SnapshotImage {
     }
 
     /// The frozen tree, if that was frozen at this very position: with the tables before it, it holds all pairs.
-    pub fn tree_frozen_at_this_position(&self) -> Option<&FrozenTree> {
+    pub fn own_frozen_tree(&self) -> Option<&FrozenTree> {
         self.machine.frozen().filter(|frozen| frozen.name().through == self.applied().index.0)
     }
 
@@ -87,7 +87,7 @@ impl SnapshotImage {
 
     /// As [`chunks`](Self::chunks), and releases each page once it is read: the map need not copy that page for a later write.
     pub fn into_chunks(self) -> SnapshotChunks {
-        let start = self.encoded_version_and_head_record();
+        let start = self.encoded_head();
         let scan = self
             .has_tables()
             .then(|| (Box::new(self.machine.pairs.clone_allowing_blocking_reads()), Scan::prefix("")));
@@ -103,7 +103,7 @@ impl SnapshotImage {
     }
 
     /// The start of that content: its version and its head, whose length depends on the version alone.
-    pub(crate) fn encoded_version_and_head_record(&self) -> Vec<u8> {
+    pub(crate) fn encoded_head(&self) -> Vec<u8> {
         let mut start = vec![self.machine.version];
         SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
         start
@@ -153,7 +153,7 @@ impl SnapshotImage {
 pub struct SnapshotChunks {
     /// The version and the head, or a chunk that has failed halfway: the start of the next chunk.
     start: Vec<u8>,
-    pages: PairTreeIntoPages,
+    pages: IntoPages,
     page: LeafPage,
     /// The bytes of `page` that are in chunks already.
     read: usize,

@@ -3,7 +3,7 @@
 use super::pairs::PairStore;
 use crate::kv::command::StateMachineRequest;
 use crate::kv::command_ref::{CommandRef, MapCommandKind};
-use crate::kv::encoded::{TransactionStepRef, TransactionWriteStepKind};
+use crate::kv::encoded::{StepKind, TransactionStepRef};
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 use crate::kv::operation::WriteOperation;
@@ -87,21 +87,16 @@ impl WriteOperation<'_> {
     pub(crate) fn stores_values(&self) -> bool {
         match self {
             Self::Command(change) => change.verb != MapCommandKind::Delete,
-            Self::Transaction(transaction) => transaction.steps().any(|step| {
-                !matches!(
-                    step.verb,
-                    TransactionWriteStepKind::Delete
-                        | TransactionWriteStepKind::Clear(_)
-                        | TransactionWriteStepKind::Touch
-                )
-            }),
+            Self::Transaction(transaction) => transaction
+                .steps()
+                .any(|step| !matches!(step.verb, StepKind::Delete | StepKind::Clear(_) | StepKind::Touch)),
         }
     }
 
     /// Whether it sets the TTL of a key without writing its value.
     pub(crate) fn has_touch(&self) -> bool {
         let Self::Transaction(transaction) = self else { return false };
-        transaction.steps().any(|step| step.verb == TransactionWriteStepKind::Touch)
+        transaction.steps().any(|step| step.verb == StepKind::Touch)
     }
 
     /// Whether it may put much more into the tree than its own bytes: a copy of a value that a table holds, or a
@@ -109,9 +104,9 @@ impl WriteOperation<'_> {
     pub(crate) fn may_amplify_writes(&self) -> bool {
         match self {
             Self::Command(change) => change.verb == MapCommandKind::Append,
-            Self::Transaction(transaction) => transaction.steps().any(|step| {
-                matches!(step.verb, TransactionWriteStepKind::Append | TransactionWriteStepKind::Clear(_))
-            }),
+            Self::Transaction(transaction) => {
+                transaction.steps().any(|step| matches!(step.verb, StepKind::Append | StepKind::Clear(_)))
+            }
         }
     }
 }
@@ -124,7 +119,7 @@ fn ttl_bytes_of(key: &[u8]) -> u64 {
 /// Whether a step changes a value and leaves its TTL alone, as one of a counter does. The TTL of a new counter often comes with
 /// the next write, and one that never got it would block its client for ever. So it is not created without room for one.
 fn keeps_ttl(step: &TransactionStepRef<'_>) -> bool {
-    matches!(step.verb, TransactionWriteStepKind::Add { .. } | TransactionWriteStepKind::Replace)
+    matches!(step.verb, StepKind::Add { .. } | StepKind::Replace)
 }
 
 impl StateMachine {
@@ -138,8 +133,7 @@ impl StateMachine {
         let WriteOperation::Transaction(transaction) = operation else { return 0 };
         let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some() || keeps_ttl(step));
         let new = with_ttl.filter(|step| {
-            step.verb == TransactionWriteStepKind::Insert
-                || self.pairs.ttls.expiries.records.get(step.key).is_none()
+            step.verb == StepKind::Insert || self.pairs.ttls.expiries.records.get(step.key).is_none()
         });
         new.map(|step| ttl_bytes_of(step.key)).sum()
     }
@@ -156,7 +150,7 @@ impl StateMachine {
     }
 
     /// The same, with the TTLs that are in tables.
-    pub(crate) fn pair_and_ttl_records_bytes(&self) -> u64 {
+    pub(crate) fn table_record_bytes(&self) -> u64 {
         self.pair_records_bytes() + self.pairs.ttls.table_bytes() / 2
     }
 
@@ -206,7 +200,7 @@ impl StateMachine {
         }
         let net = trial.footprint().saturating_sub(self.footprint());
         let adds_only_ttls = trial.footprint_without_ttls() <= self.pairs.footprint_without_ttls();
-        let ttl_bytes = trial.ttl_footprint() + self.ttl_bytes_of_new_counters(request)?;
+        let ttl_bytes = trial.ttl_footprint() + self.new_counter_ttl_bytes(request)?;
         let ttl_net = ttl_bytes.saturating_sub(self.pairs.ttl_footprint());
         let conditions = self.condition_state(&conditions)?;
         Ok(FootprintGrowth {
@@ -221,7 +215,7 @@ impl StateMachine {
     }
 
     /// See [`keeps_ttl`].
-    fn ttl_bytes_of_new_counters(&self, request: &StateMachineRequest) -> ReadResult<u64> {
+    fn new_counter_ttl_bytes(&self, request: &StateMachineRequest) -> ReadResult<u64> {
         let StateMachineRequest::Transact { transact, .. } = request else { return Ok(0) };
         let mut bytes = 0;
         for step in transact.transaction.parts().1 {

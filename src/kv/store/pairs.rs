@@ -167,7 +167,7 @@ impl PairStore {
                 (end, bytes) = (end + 1, bytes + pair.record_bytes());
             }
             let page = &pairs[next..end];
-            if self.tree.try_insert_as_new_page(page) {
+            if self.tree.try_insert_page(page) {
                 for pair in page {
                     let has_existed = self.count_stored_pair(*pair, None)?;
                     self.set_expiry(pair.key, has_existed, None)?;

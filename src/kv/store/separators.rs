@@ -26,7 +26,7 @@ pub(super) struct SeparatorKeys {
 
 /// The head and the tail of what follows the prefix. These pairs compare as their keys do.
 #[inline]
-fn split_key_into_head_and_tail(rest: &[u8]) -> (u64, &[u8]) {
+fn split_key(rest: &[u8]) -> (u64, &[u8]) {
     match rest.first_chunk() {
         Some(bytes) => (
             u64::from_be_bytes(*bytes) & !0xFF | KEY_BYTES_PER_SEPARATOR_HEAD as u64,
@@ -79,7 +79,7 @@ impl SeparatorKeys {
         let Some(rest) = key.strip_prefix(&self.prefix[..]) else {
             return if *key < self.prefix[..] { 0 } else { self.length };
         };
-        let (head, tail) = split_key_into_head_and_tail(rest);
+        let (head, tail) = split_key(rest);
         // One head of each cache line, then one line. A binary search would wait for each line in turn.
         let line = SEPARATOR_HEADS_PER_CACHE_LINE
             * (1..BRANCH_CHILDREN_MAX / SEPARATOR_HEADS_PER_CACHE_LINE)
@@ -110,7 +110,7 @@ impl SeparatorKeys {
             *self = Self::from_keys(&keys);
             return;
         };
-        let (head, tail) = split_key_into_head_and_tail(rest);
+        let (head, tail) = split_key(rest);
         self.heads.copy_within(at..self.length, at + 1);
         self.heads[at] = head;
         if !tail.is_empty() || !self.tails.is_empty() {

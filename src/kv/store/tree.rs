@@ -28,12 +28,12 @@ pub(in crate::kv) type Located<'a> = (&'a LeafPage, StoredPair<'a>);
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct PairTree {
     root: Arc<TreeBranch>,
-    pub(in crate::kv) retained: ReadSnapshotMemoryCounter,
+    pub(in crate::kv) retained: RetainedMemory,
 }
 
 /// Counts the memory that writes leave to read snapshots.
 #[derive(Clone, Debug, Default)]
-pub(in crate::kv) struct ReadSnapshotMemoryCounter {
+pub(in crate::kv) struct RetainedMemory {
     /// The root of the newest read snapshot. What an older one still shares with the map, this one holds too.
     newest: Weak<TreeBranch>,
     /// Bytes of the pages and branches that were replaced while a read snapshot held them. No snapshot keeps more alive than this
@@ -41,7 +41,7 @@ pub(in crate::kv) struct ReadSnapshotMemoryCounter {
     pub(in crate::kv) bytes: u64,
 }
 
-impl ReadSnapshotMemoryCounter {
+impl RetainedMemory {
     /// Sets the newest read snapshot's clone of the tree.
     pub(in crate::kv) fn set_newest_snapshot_tree(&mut self, newest: Option<&PairTree>) {
         self.newest = newest.map_or_else(Weak::new, |tree| Arc::downgrade(&tree.root));
@@ -49,15 +49,15 @@ impl ReadSnapshotMemoryCounter {
 
     /// The bytes that a read snapshot keeps alive if `child` is replaced. Other clones of the tree do not count.
     #[inline]
-    fn bytes_retained_if_child_replaced(&self, child: &TreeChild) -> u64 {
+    fn child_cost(&self, child: &TreeChild) -> u64 {
         match child {
-            TreeChild::Branch(branch) => self.bytes_retained_if_branch_replaced(branch),
-            TreeChild::Page(page) => self.bytes_retained_if_page_replaced(page),
+            TreeChild::Branch(branch) => self.branch_cost(branch),
+            TreeChild::Page(page) => self.page_cost(page),
         }
     }
 
     #[inline]
-    fn bytes_retained_if_page_replaced(&self, page: &LeafPage) -> u64 {
+    fn page_cost(&self, page: &LeafPage) -> u64 {
         let is_held = |root: Arc<TreeBranch>| {
             root.page_for(page.first_key()).is_some_and(|held| held.is_same_allocation(page))
         };
@@ -69,7 +69,7 @@ impl ReadSnapshotMemoryCounter {
     }
 
     #[inline]
-    fn bytes_retained_if_branch_replaced(&self, branch: &Arc<TreeBranch>) -> u64 {
+    fn branch_cost(&self, branch: &Arc<TreeBranch>) -> u64 {
         // If the snapshot has the branch, any key below it leads there.
         let is_held = |root: Arc<TreeBranch>| {
             let key = branch.page_for(&[]).map_or(&[][..], LeafPage::first_key);
@@ -103,7 +103,7 @@ enum TreeChild {
 
 impl Default for PairTree {
     fn default() -> Self {
-        Self { root: TreeBranch::new(&[], Vec::new()), retained: ReadSnapshotMemoryCounter::default() }
+        Self { root: TreeBranch::new(&[], Vec::new()), retained: RetainedMemory::default() }
     }
 }
 
@@ -117,10 +117,7 @@ impl PairTree {
                 level.into_iter().map(|(from, branch)| (from, TreeChild::Branch(branch))),
             );
         }
-        level
-            .pop()
-            .map(|(_, root)| Self { root, retained: ReadSnapshotMemoryCounter::default() })
-            .unwrap_or_default()
+        level.pop().map(|(_, root)| Self { root, retained: RetainedMemory::default() }).unwrap_or_default()
     }
 
     /// The page that would hold `key`.
@@ -243,8 +240,8 @@ impl PairTree {
     }
 
     /// All pages in order. The iterator keeps none that it has passed.
-    pub(in crate::kv) fn into_pages(self) -> PairTreeIntoPages {
-        PairTreeIntoPages { path: vec![vec![TreeChild::Branch(self.root)].into_iter()] }
+    pub(in crate::kv) fn into_pages(self) -> IntoPages {
+        IntoPages { path: vec![vec![TreeChild::Branch(self.root)].into_iter()] }
     }
 
     /// The number of branches, each checked against the rules of the tree.
@@ -274,9 +271,9 @@ impl PairTree {
 /// The branch, copied first if a clone of the tree holds it too.
 fn make_branch_writable<'a>(
     branch: &'a mut Arc<TreeBranch>,
-    retained: &mut ReadSnapshotMemoryCounter,
+    retained: &mut RetainedMemory,
 ) -> &'a mut TreeBranch {
-    retained.bytes += retained.bytes_retained_if_branch_replaced(branch);
+    retained.bytes += retained.branch_cost(branch);
     Arc::make_mut(branch)
 }
 
@@ -325,7 +322,7 @@ impl TreeBranch {
     }
 
     /// Returns the old value's length. The caller splits a branch that has become too wide.
-    fn put(&mut self, pair: StoredPair<'_>, retained: &mut ReadSnapshotMemoryCounter) -> Option<usize> {
+    fn put(&mut self, pair: StoredPair<'_>, retained: &mut RetainedMemory) -> Option<usize> {
         let at = self.separators.child_index(pair.key);
         let replaced = match self.children.get_mut(at) {
             Some(TreeChild::Branch(below)) => {
@@ -338,7 +335,7 @@ impl TreeBranch {
                 replaced
             }
             Some(TreeChild::Page(page)) => {
-                let (held, old) = (retained.bytes_retained_if_page_replaced(page), page.records().as_ptr());
+                let (held, old) = (retained.page_cost(page), page.records().as_ptr());
                 let (replaced, more) = page.put(pair);
                 // A pair that goes before or after a full page leaves that page as it is.
                 if held > 0
@@ -368,12 +365,12 @@ impl TreeBranch {
         replaced
     }
 
-    fn remove(&mut self, key: &[u8], retained: &mut ReadSnapshotMemoryCounter) {
+    fn remove(&mut self, key: &[u8], retained: &mut RetainedMemory) {
         let at = self.separators.child_index(key);
         match self.children.get_mut(at) {
             Some(TreeChild::Branch(below)) => make_branch_writable(below, retained).remove(key, retained),
             Some(TreeChild::Page(page)) => {
-                retained.bytes += retained.bytes_retained_if_page_replaced(page);
+                retained.bytes += retained.page_cost(page);
                 page.remove(key);
             }
             None => return,
@@ -391,7 +388,7 @@ impl TreeBranch {
     }
 
     /// Removes the child at `at` if it has become empty, and merges it with a neighbour if it has become small.
-    fn merge_or_remove_child(&mut self, at: usize, retained: &mut ReadSnapshotMemoryCounter) {
+    fn merge_or_remove_child(&mut self, at: usize, retained: &mut RetainedMemory) {
         let (fill, limit) = self.children[at].size_and_limit();
         if fill == 0 {
             return self.remove_child(at);
@@ -406,10 +403,8 @@ impl TreeBranch {
             _ => return,
         };
         // The neighbour may be held, whatever the page of this write is.
-        retained.bytes += self.children[left..=left + 1]
-            .iter()
-            .map(|child| retained.bytes_retained_if_child_replaced(child))
-            .sum::<u64>();
+        retained.bytes +=
+            self.children[left..=left + 1].iter().map(|child| retained.child_cost(child)).sum::<u64>();
         self.children[left] = match (&self.children[left], &self.children[left + 1]) {
             (TreeChild::Page(one), TreeChild::Page(next)) => TreeChild::Page(one.concat(next)),
             (TreeChild::Branch(one), TreeChild::Branch(next)) => {
@@ -503,12 +498,12 @@ impl<'a> Iterator for LeafPageIter<'a> {
 }
 
 /// The pages of a [`PairTree`] that is consumed.
-pub(in crate::kv) struct PairTreeIntoPages {
+pub(in crate::kv) struct IntoPages {
     /// The remaining children of each branch on the path from the root.
     path: Vec<vec::IntoIter<TreeChild>>,
 }
 
-impl Iterator for PairTreeIntoPages {
+impl Iterator for IntoPages {
     type Item = LeafPage;
 
     fn next(&mut self) -> Option<LeafPage> {

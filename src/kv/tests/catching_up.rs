@@ -166,11 +166,10 @@ impl Member {
         let Some(image) = self.flush.take() else {
             self.map.freeze();
             self.map = self.map.clone_allowing_blocking_reads();
-            self.flush = Some(self.map.snapshot_image())
-                .filter(|image| image.tree_frozen_at_this_position().is_some());
+            self.flush = Some(self.map.snapshot_image()).filter(|image| image.own_frozen_tree().is_some());
             return;
         };
-        let frozen = image.tree_frozen_at_this_position().unwrap();
+        let frozen = image.own_frozen_tree().unwrap();
         if self.map.replace_frozen(&write_table(&self.dir, frozen)).is_some() {
             let index = image.applied().index.0;
             let content = image.into_chunks_without_pairs().flat_map(Result::unwrap).collect();

@@ -281,7 +281,7 @@ fn a_snapshot_with_its_ttls_in_tables_has_only_their_count_and_their_key_bytes()
     let sizes = [8_u64, 3].map(u64::to_le_bytes).concat();
     assert_eq!(content, [&[194], &with_pairs[1..78], &[5, 16, 0, 0, 0], &sizes].concat());
     assert_eq!(layered.map.active_tree_memory_bytes(), 0);
-    assert_eq!(layered.map.bytes_if_merged_into_one_table(), layered.map.tables()[0].record_bytes());
+    assert_eq!(layered.map.bytes_after_full_merge(), layered.map.tables()[0].record_bytes());
     assert_eq!(layered.map.remaining_ttl(b"key").unwrap(), Some(Duration::from_millis(7)));
     assert!(snapshot_bytes(&layered.map.snapshot_image()) == with_pairs);
 }

@@ -14,7 +14,7 @@ use crate::node::stop::StopReason;
 use crate::node::tables::intake::RefusedSnapshot;
 use crate::node::tables::jobs::TableEvent;
 use crate::raft::membership::configuration::{Address, Configuration};
-use crate::raft::{BatchNumber, EvictedEntriesReadError, Incarnation, Message};
+use crate::raft::{BatchNumber, EvictedReadError, Incarnation, Message};
 use crate::wire::client::{Refusal, Request, Response, ResponseBody};
 
 /// A client's connection, numbered by the host.
@@ -82,7 +82,7 @@ pub enum ReplicaInput {
         disk: Box<LogSyncReport>,
     },
     /// Evicted log entries were read back from disk.
-    EvictedRead(Result<Vec<Entry>, EvictedEntriesReadError>),
+    EvictedRead(Result<Vec<Entry>, EvictedReadError>),
     /// Our own snapshot is published, or could not be written.
     SnapshotWritten(Result<SnapshotId, SnapshotError>),
     /// A leader's snapshot has arrived, is published under its name and has been read into a map.

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use super::local::CloseLocalLinksOnDrop;
+use super::local::LocalLinksGuard;
 use super::ticker::Ticker;
 use crate::clerk::connection::inline::CallerThreadReplica;
 use crate::node::replica::{Replica, ReplicaAdvanceOutcome, ReplicaHost, ReplicaInput};
@@ -64,14 +64,13 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
     /// The replica's task. Runs until the inbox is closed, the replica may leave, a crash is requested, or the replica fails. On
     /// return every pending request has had a response, except after a crash or a panic. Also returns the host.
     pub async fn run(&self) -> (Result<(), StopReason>, Option<H>) {
-        let _links = CloseLocalLinksOnDrop(&self.shared);
-        let mut wait =
-            lock(&self.state).as_mut().and_then(ReplicaDriverState::time_until_wakeup_unless_ending);
+        let _links = LocalLinksGuard(&self.shared);
+        let mut wait = lock(&self.state).as_mut().and_then(ReplicaDriverState::next_wait);
         while let Some(time) = wait {
             self.shared.inbox.wait(time).await;
             wait = lock(&self.state).as_mut().and_then(|engine| {
                 engine.run_iteration(&self.shared);
-                engine.time_until_wakeup_unless_ending()
+                engine.next_wait()
             });
         }
         let engine = lock(&self.state).take();
@@ -79,7 +78,7 @@ impl<H: ReplicaHost> ReplicaDriver<H> {
     }
 
     /// Takes a caller's turns. Returns whether the task may sleep on.
-    fn run_iterations_on_caller_thread(&self) -> bool {
+    fn run_inline(&self) -> bool {
         let Ok(mut engine) = self.state.try_lock() else { return false };
         let Some(engine) = engine.as_mut() else { return false };
         for _ in 0..INLINE_REPLICA_ITERATIONS_MAX {
@@ -97,11 +96,11 @@ impl<H> RefUnwindSafe for ReplicaDriver<H> {}
 
 impl<H: ReplicaHost + Send> CallerThreadReplica for ReplicaDriver<H> {
     fn submit_and_serve(&self, submit: &mut dyn FnMut()) {
-        let Some(mut stand_in) = self.shared.inbox.try_claim_replica_for_inline_run() else {
+        let Some(mut stand_in) = self.shared.inbox.try_claim_replica() else {
             return submit();
         };
         submit();
-        stand_in.is_done = self.run_iterations_on_caller_thread();
+        stand_in.is_done = self.run_inline();
     }
 }
 
@@ -137,7 +136,7 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
     }
 
     /// How long the task waits for an input. `None`: it ends.
-    fn time_until_wakeup_unless_ending(&mut self) -> Option<Duration> {
+    fn next_wait(&mut self) -> Option<Duration> {
         self.wake_at = match self.next {
             ReplicaDriverAction::Sleep => self.ticker.defer_idle_ticks(&self.replica),
             ReplicaDriverAction::RunAgain => Duration::ZERO,

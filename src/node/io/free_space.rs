@@ -25,12 +25,12 @@ impl FreeSpaceMeasurement {
 }
 
 /// The latest measurement, and at most one that is under way.
-pub(in crate::node) struct FreeDiskSpaceCache {
+pub(in crate::node) struct FreeSpaceCache {
     latest: Cell<FreeSpaceMeasurement>,
     in_progress: Cell<Option<Receiver<FreeSpaceMeasurement>>>,
 }
 
-impl FreeDiskSpaceCache {
+impl FreeSpaceCache {
     pub(in crate::node) fn new(bytes: Option<u64>) -> Self {
         Self { latest: FreeSpaceMeasurement::now(bytes).into(), in_progress: None.into() }
     }
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn a_hanging_free_space_measurement_is_started_once_and_blocks_no_caller() {
-        let (free, (response, disk)) = (FreeDiskSpaceCache::new(None), sync_channel(0));
+        let (free, (response, disk)) = (FreeSpaceCache::new(None), sync_channel(0));
         free.latest.set(FreeSpaceMeasurement {
             at: Instant::now() - FREE_SPACE_MEASUREMENT_INTERVAL,
             bytes: Some(7),

@@ -10,15 +10,15 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Batch, NodeId};
 use tokio::sync::{mpsc, watch};
 
-use super::free_space::FreeDiskSpaceCache;
+use super::free_space::FreeSpaceCache;
 use super::peers::PeerSender;
 use super::process::{self, ProcessRegistration};
 use super::reachability::AddressProber;
 use super::state_files::StateFiles;
-use crate::clerk::machine::MapLentForInProcessReads;
+use crate::clerk::machine::LentMap;
 use crate::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects, UsageResponse};
 use crate::node::log::threads::LogWriterHandle;
-use crate::node::membership::files::{StateFileWrite, StateFileWriteError};
+use crate::node::membership::files::{StateFileError, StateFileWrite};
 use crate::node::membership::revocation;
 use crate::node::membership::{PeerAdmission, RequestToLeader};
 use crate::node::monitor::ClusterView;
@@ -47,7 +47,7 @@ pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
     pub(in crate::node) views: watch::Sender<ClusterView>,
     pub(in crate::node) files: StateFiles<F>,
     /// `None` for a private map, which sends no heartbeats and so asks its disk directly.
-    pub(in crate::node) free_space: Option<FreeDiskSpaceCache>,
+    pub(in crate::node) free_space: Option<FreeSpaceCache>,
     /// Requests to the leader: see [`leader_client`](super::leader_client).
     pub(in crate::node) leader_requests: mpsc::Sender<RequestToLeader>,
     /// `None` for a private map.
@@ -96,7 +96,7 @@ impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
         self.shared.clients.reply_all(responses);
     }
 
-    fn lend_map(&mut self, lent: Option<MapLentForInProcessReads>) {
+    fn lend_map(&mut self, lent: Option<LentMap>) {
         self.shared.shelf.set_lent_map(lent);
     }
 
@@ -108,7 +108,7 @@ impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
         self.jobs.start(job);
     }
 
-    fn request_snapshot_or_merge_pause(&mut self) {
+    fn request_background_pause(&mut self) {
         self.jobs.pause_snapshot();
     }
 
@@ -162,7 +162,7 @@ impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
         self.reachability.as_ref().inspect(|reachability| reachability.probe(address, || {}));
     }
 
-    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileWriteError> {
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError> {
         match file {
             StateFileWrite::Cluster(_) | StateFileWrite::Fenced(_) | StateFileWrite::Lineage(_) => {
                 return self.files.store(&file);
@@ -200,7 +200,7 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
         Some(super::private_files::wall_clock_ms())
     }
 
-    fn snapshot_bytes_received_and_total(&self) -> Option<(u64, u64)> {
+    fn snapshot_receive_progress(&self) -> Option<(u64, u64)> {
         self.receive_progress
             .read()
             .map(|SnapshotReceiveProgress { received_bytes, total_bytes }| (received_bytes, total_bytes))
@@ -215,7 +215,7 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
         self.memory_at_start.take().or_else(|| {
             let usable = memory::usable_memory(self.memory)?;
             if self.memory.is_none() {
-                memory::warn_once_if_nearly_used_up(usable);
+                memory::warn_if_nearly_full(usable);
             }
             Some(usable)
         })
@@ -244,7 +244,7 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
     fn counters(&self) -> Vec<(&'static str, u64)> {
         let mut counters =
             self.network().map_or_else(PeerTransport::zeroed_counters, PeerTransport::counters);
-        counters.extend(self.shared.inbox.request_count_and_queue_time());
+        counters.extend(self.shared.inbox.queue_counters());
         counters.extend(self.shared.clients.refusal_counts_by_kind());
         let SnapshotReceiveProgress { received_bytes, total_bytes } =
             self.receive_progress.read().unwrap_or_default();

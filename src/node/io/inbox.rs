@@ -163,7 +163,7 @@ impl Inbox {
     }
 
     /// Lets this thread stand in for the replica's task, if that sleeps: no input wakes the task until the result is dropped.
-    pub fn try_claim_replica_for_inline_run(&self) -> Option<InlineReplicaGuard<'_>> {
+    pub fn try_claim_replica(&self) -> Option<InlineReplicaGuard<'_>> {
         std::mem::take(&mut self.lock().sleeping).then(|| InlineReplicaGuard { inbox: self, is_done: false })
     }
 
@@ -194,7 +194,7 @@ impl Inbox {
     }
 
     /// The number of client requests drained so far, and their total time in the queue in microseconds.
-    pub fn request_count_and_queue_time(&self) -> [(&'static str, u64); 2] {
+    pub fn queue_counters(&self) -> [(&'static str, u64); 2] {
         let (requests, waited) = self.lock().drained_totals;
         let micros = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
         [("node_requests", requests), ("node_requests_us_queue", micros)]

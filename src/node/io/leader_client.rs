@@ -23,8 +23,7 @@ pub(in crate::node) fn spawn_leader_request_task(
     let (sender, mut leader_requests) = mpsc::channel(1);
     tokio::spawn(async move {
         while let Some(request) = leader_requests.recv().await {
-            let response =
-                send_join_or_member_list_request(&clerk.with_deadline(LEADER_REQUEST_TIMEOUT), request).await;
+            let response = send_leader_request(&clerk.with_deadline(LEADER_REQUEST_TIMEOUT), request).await;
             // A request that was queued meanwhile is out of date.
             while leader_requests.try_recv().is_ok() {}
             if let Some(response) = response {
@@ -36,7 +35,7 @@ pub(in crate::node) fn spawn_leader_request_task(
     sender
 }
 
-async fn send_join_or_member_list_request(
+async fn send_leader_request(
     clerk: &Clerk,
     RequestToLeader { joiner, peer_sockets }: RequestToLeader,
 ) -> Option<LeaderResponse> {

@@ -19,21 +19,21 @@ use crate::node::shared::{SharedNodeState, lock};
 use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
 #[derive(Clone, Debug)]
-pub(in crate::node) struct InProcessClientGateway {
+pub(in crate::node) struct LocalGateway {
     shared: Arc<SharedNodeState>,
     owner: SessionOwner,
-    pending_calls: Arc<PendingNodeHandleRequests>,
+    pending_calls: Arc<HandleRequests>,
     handle_client_id: ClientId,
 }
 
 /// Pending requests of the `Node` handle itself.
 #[derive(Debug, Default)]
-struct PendingNodeHandleRequests {
+struct HandleRequests {
     next_id: AtomicU64,
     waiting: Mutex<HashMap<u64, oneshot::Sender<Response>>>,
 }
 
-impl ResponseSink for PendingNodeHandleRequests {
+impl ResponseSink for HandleRequests {
     fn reply(&self, response: Response) {
         let waiting = lock(&self.waiting).remove(&response.id);
         if let Some(waiting) = waiting {
@@ -42,9 +42,9 @@ impl ResponseSink for PendingNodeHandleRequests {
     }
 }
 
-impl InProcessClientGateway {
+impl LocalGateway {
     pub(in crate::node) fn new(shared: Arc<SharedNodeState>, owner: SessionOwner) -> Self {
-        let pending_calls = Arc::new(PendingNodeHandleRequests::default());
+        let pending_calls = Arc::new(HandleRequests::default());
         let handle_client_id = shared.clients.add(pending_calls.clone());
         Self { shared, owner, pending_calls, handle_client_id }
     }
@@ -58,7 +58,7 @@ impl InProcessClientGateway {
     }
 
     /// Gives the replica an input that no client can send, and waits for its response.
-    pub(in crate::node) async fn send_replica_input_and_wait(
+    pub(in crate::node) async fn request_by_input(
         &self,
         input: impl FnOnce(Requester) -> ReplicaInput,
     ) -> Result<ResponseBody> {
@@ -87,16 +87,16 @@ impl InProcessClientGateway {
         &self,
         events: ConnectionEventForwarder,
     ) -> Arc<dyn LocalServer> {
-        let client = self.shared.clients.add(Arc::new(InProcessClientResponseSink { events }));
-        Arc::new(InProcessClientConnection { shared: self.shared.clone(), owner: self.owner, client })
+        let client = self.shared.clients.add(Arc::new(LocalSink { events }));
+        Arc::new(LocalConnection { shared: self.shared.clone(), owner: self.owner, client })
     }
 }
 
-struct InProcessClientResponseSink {
+struct LocalSink {
     events: ConnectionEventForwarder,
 }
 
-impl ResponseSink for InProcessClientResponseSink {
+impl ResponseSink for LocalSink {
     fn reply(&self, response: Response) {
         self.events.deliver_responses([response]);
     }
@@ -111,9 +111,9 @@ impl ResponseSink for InProcessClientResponseSink {
 }
 
 /// Ends the in-process links that are left when the replica's task ends, however that happens. Their requests are then in doubt.
-pub(super) struct CloseLocalLinksOnDrop<'a>(pub(super) &'a SharedNodeState);
+pub(super) struct LocalLinksGuard<'a>(pub(super) &'a SharedNodeState);
 
-impl Drop for CloseLocalLinksOnDrop<'_> {
+impl Drop for LocalLinksGuard<'_> {
     fn drop(&mut self) {
         self.0.clients.notify_node_stopped(false);
     }
@@ -125,13 +125,13 @@ impl ResponseSink for mpsc::UnboundedSender<Response> {
     }
 }
 
-struct InProcessClientConnection {
+struct LocalConnection {
     shared: Arc<SharedNodeState>,
     owner: SessionOwner,
     client: ClientId,
 }
 
-impl LocalServer for InProcessClientConnection {
+impl LocalServer for LocalConnection {
     fn cluster_info(&self) -> ServerClusterInfo {
         ServerClusterInfo {
             cluster: self.shared.cluster_id().into(),
@@ -158,7 +158,7 @@ impl LocalServer for InProcessClientConnection {
     }
 }
 
-impl Drop for InProcessClientConnection {
+impl Drop for LocalConnection {
     fn drop(&mut self) {
         self.shared.clients.remove(self.client);
     }

@@ -10,7 +10,7 @@ use raftmap_storage::types::{DiskId, Index, Term};
 
 use super::state_files::StateFiles;
 use crate::kv::{LeasedKeyExpiry, LogTime, SnapshotImage, StateMachine};
-use crate::node::membership::files::{StateFileWriteError, append_hash, strip_magic_and_hash};
+use crate::node::membership::files::{StateFileError, append_hash, strip_magic_and_hash};
 use crate::node::replica::{WallClockAnchor, WallClockMapping};
 
 /// Magic and format version.
@@ -33,7 +33,7 @@ impl<F: Fs> StateFiles<F> {
     ///
     /// # Errors
     /// The disk has failed.
-    pub(in crate::node) fn load_wall_clock_mapping_for_term(
+    pub(in crate::node) fn load_wall_clock(
         &self,
         logged: Term,
         term: Term,
@@ -47,7 +47,7 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// Whether the run that wrote the log's last entry, of term `logged`, followed the wall clock.
-    pub(in crate::node) fn has_clock_anchor_for_term(&self, logged: Term) -> bool {
+    pub(in crate::node) fn has_clock_anchor(&self, logged: Term) -> bool {
         self.read_optional(LOG_CLOCK_FILE, CLOCK_FILE_BYTES, decode_clock_file)
             .is_some_and(|anchor| anchor.term >= logged)
     }
@@ -56,8 +56,8 @@ impl<F: Fs> StateFiles<F> {
     pub(super) fn store_clock_anchor(&self, anchor: WallClockAnchor) -> Result<bool, String> {
         match self.overwrite_durably(LOG_CLOCK_FILE, &encode_clock_file(self.disk_id(), anchor)) {
             Ok(()) => Ok(true),
-            Err(StateFileWriteError::NoSpace) => Ok(false),
-            Err(StateFileWriteError::Failed(why)) => Err(why),
+            Err(StateFileError::NoSpace) => Ok(false),
+            Err(StateFileError::Failed(why)) => Err(why),
         }
     }
 

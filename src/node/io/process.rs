@@ -64,8 +64,7 @@ impl ProcessRegistration {
 
     /// See [`ProcessUsage::check_maps_fit`].
     pub(in crate::node) fn check_maps_fit(&self, memory_bytes: u64) -> Result<(), MemoryShortage> {
-        total_usage(&lock(&self.maps.list))
-            .check_maps_fit(memory_bytes, memory::stack_bytes_per_private_map())
+        total_usage(&lock(&self.maps.list)).check_maps_fit(memory_bytes, memory::private_map_stack_bytes())
     }
 
     /// From now on `node` is woken up when its share changes.
@@ -122,7 +121,7 @@ fn update_shares(maps: &mut [OpenMap], caller: u64) -> (ProcessUsage, Vec<Weak<S
             .any(|map| map.usage.has_tables)
             .then(|| getrlimit(Resource::Nofile).current)
             .flatten(),
-        stack_bytes_per_map: memory::stack_bytes_per_private_map(),
+        stack_bytes_per_map: memory::private_map_stack_bytes(),
     };
     // They all have found the same limit, but for those that have not reported yet.
     let shared = maps.iter().filter(|map| map.source == MemorySource::Shared);

@@ -94,7 +94,7 @@ async fn probe_socket(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<Ad
     let ResponseBody::Status(status) = conversation.request(RequestBody::Status).await? else {
         return Err(unexpected());
     };
-    let (incarnation, cluster_id) = match conversation.server_supports_0_3_requests() {
+    let (incarnation, cluster_id) = match conversation.server_supports_0_3() {
         false => (Incarnation { id: status.id, disk: WILDCARD_DISK_ID }, None),
         true => match conversation.request(RequestBody::ClusterInfo).await? {
             ResponseBody::ClusterInfo(info) => {

@@ -10,12 +10,12 @@ use super::clients::ResponseSink;
 use crate::kv::ReadSnapshotResponse;
 use crate::node::shared::{SharedNodeState, lock};
 use crate::wire::client::{
-    ClientHello, RaftTimingReportedToClient, Refusal, ReportedClusterId, Response, ResponseBody,
-    ServerWelcome, encode_response,
+    ClientHello, Refusal, ReportedClusterId, Response, ResponseBody, ServerTiming, ServerWelcome,
+    encode_response,
 };
 use crate::wire::pack;
 
-pub(super) struct RemoteClientResponseSink {
+pub(super) struct RemoteSink {
     pub(super) replies: ReplySender,
     pub(super) hello: ClientHello,
     /// `None` for a client of version 0.2.0 or earlier.
@@ -28,7 +28,7 @@ pub(super) struct RemoteClientResponseSink {
 pub(super) struct ClusterIdNotifier {
     pub(super) shared: Arc<SharedNodeState>,
     pub(super) node: NodeId,
-    pub(super) timing: RaftTimingReportedToClient,
+    pub(super) timing: ServerTiming,
     /// Locked until a notice is queued, so that no response of another thread overtakes it.
     pub(super) last_sent: Mutex<ReportedClusterId>,
     pub(super) has_sent_id: AtomicBool,
@@ -36,7 +36,7 @@ pub(super) struct ClusterIdNotifier {
 
 impl ClusterIdNotifier {
     fn send_notice_if_changed(&self, response: &Response, hello: &ClientHello, replies: &ReplySender) {
-        if response.is_response_to_session_write() && self.has_sent_id.load(Ordering::Acquire) {
+        if response.answers_write() && self.has_sent_id.load(Ordering::Acquire) {
             return;
         }
         let mut last_sent = lock(&self.last_sent);
@@ -59,7 +59,7 @@ impl ClusterIdNotifier {
     }
 }
 
-impl ResponseSink for RemoteClientResponseSink {
+impl ResponseSink for RemoteSink {
     fn reply(&self, response: Response) {
         self.reply_all(&mut std::iter::once(response));
     }
@@ -75,7 +75,7 @@ impl ResponseSink for RemoteClientResponseSink {
             }
             let is_packed = takes_packs
                 && response.fits_in_packed_frame()
-                && pack::try_encode_for_packed_frame(&response, &mut packed);
+                && pack::try_encode_packed(&response, &mut packed);
             if !is_packed || self.replies.try_send_packed(pack::PACKED_FRAME_PREFIX, &packed).is_err() {
                 self.send_single_response(response);
             }
@@ -83,7 +83,7 @@ impl ResponseSink for RemoteClientResponseSink {
     }
 }
 
-impl RemoteClientResponseSink {
+impl RemoteSink {
     fn send_single_response(&self, response: Response) {
         let id = response.id;
         let bytes = encode_response(&response).or_else(|error| {

@@ -12,15 +12,14 @@ use super::clients::ResponseSink;
 use super::inbox::{Inbox, InboxLane, InboxPushError};
 use super::permissions::ClientPermissions;
 use super::reachability::AddressProber;
-use super::remote_client::{ClusterIdNotifier, RemoteClientResponseSink};
+use super::remote_client::{ClusterIdNotifier, RemoteSink};
 use crate::kv::SessionOwner;
 use crate::node::replica::{ClientId, ReplicaInput};
 use crate::node::shared::SharedNodeState;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest};
 use crate::raft::{RoleKind, SoftState};
 use crate::wire::client::{
-    ClientHello, RaftTimingReportedToClient, Refusal, Request, RequestBody, Response, ServerWelcome,
-    decode_request,
+    ClientHello, Refusal, Request, RequestBody, Response, ServerTiming, ServerWelcome, decode_request,
 };
 use crate::wire::{WireError, pack};
 
@@ -36,7 +35,7 @@ pub fn session_owner_for_certificate(name: &CertificateName) -> SessionOwner {
 pub(in crate::node) struct ClientAcceptor {
     pub(in crate::node) shared: Arc<SharedNodeState>,
     pub(in crate::node) node: NodeId,
-    pub(in crate::node) timing: RaftTimingReportedToClient,
+    pub(in crate::node) timing: ServerTiming,
     pub(in crate::node) soft_state: watch::Receiver<SoftState>,
     pub(in crate::node) prober: Arc<AddressProber>,
 }
@@ -66,13 +65,9 @@ impl ClientService for ClientAcceptor {
             last_sent: Mutex::new(cluster),
             has_sent_id: AtomicBool::new(cluster.id().is_some()),
         });
-        let replies = Arc::new(RemoteClientResponseSink {
-            replies,
-            hello,
-            notifier,
-            accepts_packs: AtomicBool::new(false),
-        });
-        let connection = ClientConnectionRequestHandler {
+        let replies =
+            Arc::new(RemoteSink { replies, hello, notifier, accepts_packs: AtomicBool::new(false) });
+        let connection = RequestHandler {
             client: self.shared.clients.add(replies.clone()),
             owner: session_owner_for_certificate(&client.name),
             permissions: ClientPermissions::for_role(client.name.role),
@@ -86,19 +81,19 @@ impl ClientService for ClientAcceptor {
     }
 }
 
-struct ClientConnectionRequestHandler {
+struct RequestHandler {
     client: ClientId,
     owner: SessionOwner,
     permissions: ClientPermissions,
     /// The fingerprint of the certificate's key.
     key_fingerprint: [u8; 32],
-    replies: Arc<RemoteClientResponseSink>,
+    replies: Arc<RemoteSink>,
     shared: Arc<SharedNodeState>,
     soft_state: watch::Receiver<SoftState>,
     prober: Arc<AddressProber>,
 }
 
-impl ClientConnectionRequestHandler {
+impl RequestHandler {
     /// Submits a join request after a probe of its address, by which the replica judges it.
     fn probe_and_submit_join(&self, id: u64, joiner: JoinRequest, length: usize) {
         let (shared, replies, client, owner) =
@@ -112,7 +107,7 @@ impl ClientConnectionRequestHandler {
     }
 }
 
-impl ClientSession for ClientConnectionRequestHandler {
+impl ClientSession for RequestHandler {
     /// The inbox has its own bounds, so the flow-control credit is returned at once.
     fn request(&mut self, payload: Bytes, _credit: ReceiveCredit) {
         let Some(messages) = pack::split_packed_client_frame(&payload) else {
@@ -123,7 +118,7 @@ impl ClientSession for ClientConnectionRequestHandler {
     }
 }
 
-impl ClientConnectionRequestHandler {
+impl RequestHandler {
     /// Decodes one request, and queues or refuses it.
     fn decode_and_serve(&self, message: Result<&[u8], WireError>) {
         let length = message.as_ref().map_or(0, |message| message.len());
@@ -173,7 +168,7 @@ impl ClientConnectionRequestHandler {
     }
 }
 
-impl Drop for ClientConnectionRequestHandler {
+impl Drop for RequestHandler {
     fn drop(&mut self) {
         self.shared.clients.remove(self.client);
     }

@@ -9,7 +9,7 @@ use raftmap_storage::types::DiskId;
 use raftmap_storage::{DirGuard, disk_of};
 
 use crate::node::membership::files::{
-    self, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFileWrite, StateFileWriteError,
+    self, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFileError, StateFileWrite,
 };
 use crate::node::membership::lineage::RestoreLineage;
 use crate::node::stop::chain;
@@ -86,8 +86,8 @@ impl<F: Fs> StateFiles<F> {
     /// Writes one file.
     ///
     /// # Errors
-    /// See [`StateFileWriteError`]. Nothing depends on `COMMIT`, `PEERS` and `SCRUB`: a failure there is only logged.
-    pub fn store(&self, file: &StateFileWrite) -> Result<(), StateFileWriteError> {
+    /// See [`StateFileError`]. Nothing depends on `COMMIT`, `PEERS` and `SCRUB`: a failure there is only logged.
+    pub fn store(&self, file: &StateFileWrite) -> Result<(), StateFileError> {
         let (name, written) = match file {
             StateFileWrite::Cluster(record) => {
                 return self.replace_durably(CLUSTER, &record.encode(self.disk));
@@ -147,19 +147,19 @@ impl<F: Fs> StateFiles<F> {
     }
 
     /// Writes a file of a fixed length. If it exists, that takes one sync and no space.
-    pub(super) fn overwrite_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileWriteError> {
+    pub(super) fn overwrite_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
         let Ok(file) = self.fs.open(&self.dir.join(name), true) else {
             return self.replace_durably(name, bytes);
         };
         match self.guard.check().and_then(|()| write_all_at(&file, bytes, 0)).and_then(|()| file.sync_data())
         {
-            Err(error) if is_no_space(&error) => Err(StateFileWriteError::NoSpace),
+            Err(error) if is_no_space(&error) => Err(StateFileError::NoSpace),
             written => written.map_err(|error| self.write_error(name, &error)),
         }
     }
 
-    fn write_error(&self, name: &str, error: &io::Error) -> StateFileWriteError {
-        StateFileWriteError::Failed(format!("cannot write {}: {error}", self.dir.join(name).display()))
+    fn write_error(&self, name: &str, error: &io::Error) -> StateFileError {
+        StateFileError::Failed(format!("cannot write {}: {error}", self.dir.join(name).display()))
     }
 
     /// Records why this data directory has lost state, so that the next start treats it as damaged.
@@ -181,10 +181,10 @@ impl<F: Fs> StateFiles<F> {
         }
     }
 
-    fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileWriteError> {
+    fn replace_durably(&self, name: &str, bytes: &[u8]) -> Result<(), StateFileError> {
         let failed = |error| self.write_error(name, &error);
         match self.replace(name, bytes) {
-            Err(error) if is_no_space(&error) => Err(StateFileWriteError::NoSpace),
+            Err(error) if is_no_space(&error) => Err(StateFileError::NoSpace),
             replaced => replaced.and_then(|()| self.fs.sync_dir(&self.dir)).map_err(failed),
         }
     }

@@ -1,6 +1,6 @@
 //! Log entries that were evicted from memory, and the queue of reads that fetch them from sealed segments.
 //!
-//! Reading a segment may block on the disk, and so may dropping one whose file is unlinked. Both are [`SegmentReadOrDropJob`]s for a
+//! Reading a segment may block on the disk, and so may dropping one whose file is unlinked. Both are [`SegmentJob`]s for a
 //! background thread, one read at a time: a slow disk delays only the work that needs these entries.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,7 +10,7 @@ use raftmap_storage::SealedSegment;
 use raftmap_storage::types::{Entry, Index};
 
 use crate::node::host::ReplicaInput;
-use crate::raft::{EvictedEntries, EvictedEntriesReadError};
+use crate::raft::{EvictedEntries, EvictedReadError};
 
 /// Maximum of queued reads, enough for one per member and one for the map. A read that does not fit is retried after the next
 /// one.
@@ -24,21 +24,21 @@ pub struct EvictedLogReader {
     /// Pending reads, in request order.
     queued_reads: VecDeque<QueuedLogRead>,
     /// The latest result. It is dropped unless the next `Ready` takes it.
-    last_result: Option<(EvictedLogReadRequest, Vec<Entry>)>,
+    last_result: Option<(EvictedRange, Vec<Entry>)>,
     /// Obsolete segments, to be dropped in the background.
     obsolete_segments: Vec<Arc<SealedSegment>>,
 }
 
 /// Where a read begins, and how many payload bytes it may bring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct EvictedLogReadRequest {
+struct EvictedRange {
     from: Index,
     bytes_max: usize,
 }
 
 #[derive(Debug)]
 struct QueuedLogRead {
-    request: EvictedLogReadRequest,
+    request: EvictedRange,
     /// `None` while it is being read.
     unstarted: Option<SegmentRead>,
     /// The log was truncated since the request, so the result may hold removed entries.
@@ -51,12 +51,12 @@ pub struct UnreadableEntry {
     /// Its index.
     pub from: Index,
     /// The cause.
-    pub error: EvictedEntriesReadError,
+    pub error: EvictedReadError,
 }
 
 /// Work that may block on the disk.
 #[derive(Debug)]
-pub enum SegmentReadOrDropJob {
+pub enum SegmentJob {
     /// Read entries and report [`ReplicaInput::EvictedRead`].
     Read(SegmentRead),
     /// Drop the segments: the file system frees an unlinked file when its last handle closes.
@@ -67,11 +67,11 @@ pub enum SegmentReadOrDropJob {
 #[derive(Debug)]
 pub struct SegmentRead {
     segments: BTreeMap<Index, Arc<SealedSegment>>,
-    request: EvictedLogReadRequest,
+    request: EvictedRange,
     through: Index,
 }
 
-impl SegmentReadOrDropJob {
+impl SegmentJob {
     /// Runs the job, blocking on the disk. Returns the input for the replica, if any.
     pub fn run(self) -> Option<ReplicaInput> {
         match self {
@@ -85,18 +85,18 @@ impl SegmentReadOrDropJob {
 }
 
 impl SegmentRead {
-    fn run(self) -> Result<Vec<Entry>, EvictedEntriesReadError> {
-        let Self { segments, request: EvictedLogReadRequest { from, bytes_max }, through } = self;
+    fn run(self) -> Result<Vec<Entry>, EvictedReadError> {
+        let Self { segments, request: EvictedRange { from, bytes_max }, through } = self;
         let (mut entries, mut bytes, mut index) = (Vec::new(), 0, from);
         while index <= through {
             let (last, segment) = segments.range(index..).next().ok_or_else(|| {
-                EvictedEntriesReadError::from_store_error(format!("no sealed segment holds entry {index}"))
+                EvictedReadError::from_store_error(format!("no sealed segment holds entry {index}"))
             })?;
             for entry in segment.entries(index..=through.min(*last)) {
                 let entry = match entry {
                     Ok(entry) => entry,
                     Err(error) if entries.is_empty() => {
-                        return Err(EvictedEntriesReadError::from_store_error(error));
+                        return Err(EvictedReadError::from_store_error(error));
                     }
                     Err(_) => return Ok(entries), // the next read reports this error
                 };
@@ -163,7 +163,7 @@ impl EvictedLogReader {
     /// The read failed, and the entries are still part of the log.
     pub fn on_read_finished(
         &mut self,
-        entries: Result<Vec<Entry>, EvictedEntriesReadError>,
+        entries: Result<Vec<Entry>, EvictedReadError>,
     ) -> Result<(), UnreadableEntry> {
         self.last_result = None;
         if let Some(QueuedLogRead { request, .. }) =
@@ -176,22 +176,19 @@ impl EvictedLogReader {
     }
 
     /// The background jobs to start now. Call after each `Ready`.
-    pub fn take_jobs(&mut self) -> impl Iterator<Item = SegmentReadOrDropJob> + use<> {
+    pub fn take_jobs(&mut self) -> impl Iterator<Item = SegmentJob> + use<> {
         self.last_result = None;
         let gone = std::mem::take(&mut self.obsolete_segments);
-        let let_go = (!gone.is_empty()).then_some(SegmentReadOrDropJob::DropSegments(gone));
+        let let_go = (!gone.is_empty()).then_some(SegmentJob::DropSegments(gone));
         self.take_next_read().into_iter().chain(let_go)
     }
 
     /// The read at the front of the queue, if it has not been started.
-    pub fn take_next_read(&mut self) -> Option<SegmentReadOrDropJob> {
-        self.queued_reads
-            .front_mut()
-            .and_then(|wanted| wanted.unstarted.take())
-            .map(SegmentReadOrDropJob::Read)
+    pub fn take_next_read(&mut self) -> Option<SegmentJob> {
+        self.queued_reads.front_mut().and_then(|wanted| wanted.unstarted.take()).map(SegmentJob::Read)
     }
 
-    fn prepare_read(&self, request: EvictedLogReadRequest, through: Index) -> SegmentRead {
+    fn prepare_read(&self, request: EvictedRange, through: Index) -> SegmentRead {
         let last = self.segments.range(through..).next().map_or(through, |(last, _)| *last);
         let segments =
             self.segments.range(request.from..=last).map(|(last, segment)| (*last, segment.clone()));
@@ -205,8 +202,8 @@ impl EvictedEntries for EvictedLogReader {
         from: Index,
         through: Index,
         bytes_max: usize,
-    ) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
-        let request = EvictedLogReadRequest { from, bytes_max };
+    ) -> Result<Option<Vec<Entry>>, EvictedReadError> {
+        let request = EvictedRange { from, bytes_max };
         if let Some((_, entries)) = self.last_result.as_ref().filter(|(here, _)| *here == request) {
             return Ok(Some(entries.clone()));
         }
@@ -262,7 +259,7 @@ mod tests {
         from: u64,
         through: u64,
         bytes_max: usize,
-    ) -> Result<Vec<Entry>, EvictedEntriesReadError> {
+    ) -> Result<Vec<Entry>, EvictedReadError> {
         let request = |evicted: &mut EvictedLogReader| evicted.read(Index(from), Index(through), bytes_max);
         assert!(request(evicted)?.is_none(), "the read has not run yet");
         for read_job in evicted.take_jobs() {
@@ -326,7 +323,7 @@ mod tests {
             assert_eq!(request(&mut evicted, from), None);
         }
         for turn in [7, 9] {
-            let Some(SegmentReadOrDropJob::Read(reading)) = evicted.take_jobs().next() else {
+            let Some(SegmentJob::Read(reading)) = evicted.take_jobs().next() else {
                 panic!("nothing to read")
             };
             assert_eq!(evicted.take_jobs().count(), 0, "one read at a time");
@@ -337,9 +334,7 @@ mod tests {
         assert_eq!(evicted.take_jobs().count(), 0, "each is read once");
         // A read that ends after a truncation may hold truncated entries.
         assert_eq!(request(&mut evicted, 301), None);
-        let Some(SegmentReadOrDropJob::Read(reading)) = evicted.take_jobs().next() else {
-            panic!("nothing to read")
-        };
+        let Some(SegmentJob::Read(reading)) = evicted.take_jobs().next() else { panic!("nothing to read") };
         evicted.on_log_truncated();
         evicted.on_read_finished(reading.run()).expect("can be read");
         assert_eq!(request(&mut evicted, 301), None);
@@ -347,7 +342,7 @@ mod tests {
         assert_eq!(evicted.take_jobs().count(), 1);
         evicted.on_log_truncated();
         evicted
-            .on_read_finished(Err(EvictedEntriesReadError::from_store_error("damaged")))
+            .on_read_finished(Err(EvictedReadError::from_store_error("damaged")))
             .expect("the entries were truncated");
     }
 }

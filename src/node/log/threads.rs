@@ -15,7 +15,7 @@ use super::writer::{LogWriter, LogWriterAction, LogWriterCommand, LogWriterOutpu
 use crate::node::io::inbox::InboxLane;
 use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
 use crate::node::replica::ReplicaInput;
-use crate::node::shared::{CloseNodeOnDrop, SharedNodeState, lock};
+use crate::node::shared::{NodeGuard, SharedNodeState, lock};
 use crate::node::stop::StopReason;
 use crate::raft::BatchNumber;
 
@@ -64,9 +64,9 @@ impl<F: Fs> LogWriterHandle<F> {
 
 /// Stops the writer on drop, so that a node that fails to start releases its data directory. The writer first finishes the queued
 /// batches and syncs the last witness.
-pub struct StopLogWriterOnDrop<F: Fs>(Sender<LogWriterMessage<F>>);
+pub struct LogWriterGuard<F: Fs>(Sender<LogWriterMessage<F>>);
 
-impl<F: Fs> Drop for StopLogWriterOnDrop<F> {
+impl<F: Fs> Drop for LogWriterGuard<F> {
     fn drop(&mut self) {
         let _stopped = self.0.send(LogWriterMessage::Command(LogWriterCommand::Stop));
     }
@@ -79,7 +79,7 @@ pub struct LogWriterThreads<F: Fs> {
     /// Ends after the writer.
     pub maintenance: WorkerJoinHandle,
     /// Drop it before waiting for them.
-    pub stop: StopLogWriterOnDrop<F>,
+    pub stop: LogWriterGuard<F>,
 }
 
 /// Starts both threads. If the node crashes, they end at once, without a last sync.
@@ -91,7 +91,7 @@ pub fn start_log_writer<F: Fs>(
     let (messages, received) = channel();
     let done = messages.clone();
     // A panic of either thread stops the node: a leader without a disk must not stay leader.
-    let close = CloseNodeOnDrop(shared.clone());
+    let close = NodeGuard(shared.clone());
     let (maintenance, maintenance_thread) =
         worker::start_worker("raftmap-segment", threading, move |job: WalMaintenanceJob<F>| {
             let _owned = &close;
@@ -99,7 +99,7 @@ pub fn start_log_writer<F: Fs>(
                 done.send(LogWriterMessage::Command(LogWriterCommand::MaintenanceJobDone(job.run())));
         })?;
     let log = LogWriter::new(wal);
-    let close = CloseNodeOnDrop(shared.clone());
+    let close = NodeGuard(shared.clone());
     let writer = Arc::new(Mutex::new(LogWriterState {
         log,
         shared,
@@ -116,7 +116,7 @@ pub fn start_log_writer<F: Fs>(
         close.0.failure.set(&fault);
         Some(fault)
     })?;
-    let stop = StopLogWriterOnDrop(messages);
+    let stop = LogWriterGuard(messages);
     Ok((handle, LogWriterThreads { writer: writer_thread, maintenance: maintenance_thread, stop }))
 }
 

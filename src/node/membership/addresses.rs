@@ -71,7 +71,7 @@ struct AddressProbeState {
 
 /// The claim that a node is at an address.
 #[derive(Clone, Copy, Debug)]
-struct ExpectedNodeAtAddress<'a> {
+struct ExpectedNode<'a> {
     id: NodeId,
     address: &'a Address,
     liveness: MemberLivenessEvidence<'a>,
@@ -101,7 +101,7 @@ impl AddressProbeTracker {
         Self { listen, probes: BTreeMap::new(), next_check_tick: 0, wrong: Vec::new() }
     }
 
-    fn get_or_insert_probe_state(&mut self, address: Address) -> &mut AddressProbeState {
+    fn probe_state_mut(&mut self, address: Address) -> &mut AddressProbeState {
         if self.probes.len() >= REMEMBERED_ADDRESS_PROBES_MAX && !self.probes.contains_key(&address) {
             let first = self.probes.iter().min_by_key(|(_, probe)| probe.due_tick).map(|(at, _)| at.clone());
             first.into_iter().for_each(|first| _ = self.probes.remove(&first));
@@ -119,7 +119,7 @@ impl Membership {
         }
         let (now, claims) = (self.now_tick, self.addresses_to_verify());
         let mut wrong: Vec<WrongAddress> =
-            claims.iter().filter_map(|claim| self.wrong_address_by_who_answers(*claim)).collect();
+            claims.iter().filter_map(|claim| self.wrong_probed_address(*claim)).collect();
         wrong.dedup_by_key(|wrong| wrong.node);
         wrong.truncate(MEMBERS_MAX);
         let due = claims.iter().filter(|claim| self.needs_probe(**claim)).map(|claim| claim.address.clone());
@@ -131,7 +131,7 @@ impl Membership {
         (book.wrong, book.next_check_tick) = (wrong, now + ADDRESS_CHECK_INTERVAL_TICKS);
         book.probes.retain(|address, probe| now < probe.due_tick || claimed.contains(address));
         for address in due {
-            let probe = book.get_or_insert_probe_state(address.clone());
+            let probe = book.probe_state_mut(address.clone());
             if probe.due_tick <= now {
                 probe.due_tick = now + ADDRESS_PROBE_INTERVAL_TICKS;
                 host.probe_address(address);
@@ -146,8 +146,8 @@ impl Membership {
         responder: AddressProbeResult,
         host: &mut impl MembershipEffects,
     ) {
-        self.on_same_id_probe_finished(&address, &responder);
-        let probe = self.addresses.get_or_insert_probe_state(address);
+        self.on_same_id_probe(&address, &responder);
+        let probe = self.addresses.probe_state_mut(address);
         probe.failures = if matches!(responder, AddressProbeResult::Unreachable(_)) {
             probe.failures.saturating_add(1)
         } else {
@@ -173,23 +173,23 @@ impl Membership {
         self.check_addresses(host);
     }
 
-    fn needs_probe(&self, claim: ExpectedNodeAtAddress<'_>) -> bool {
+    fn needs_probe(&self, claim: ExpectedNode<'_>) -> bool {
         let is_absent = matches!(claim.liveness, MemberLivenessEvidence::Unknown);
         let is_open = if is_absent {
             self.now_tick >= ADDRESS_PROBE_INTERVAL_TICKS
         } else {
-            self.judge_address_by_who_answers(claim) != AddressVerdict::Confirmed
+            self.judge_probed_address(claim) != AddressVerdict::Confirmed
         };
         is_open && self.admission.uses_handshake_extension() && self.node_connected_at(claim).is_none()
     }
 
     /// The addresses that clients or the configuration may get, in order of node id.
-    fn addresses_to_verify(&self) -> Vec<ExpectedNodeAtAddress<'_>> {
+    fn addresses_to_verify(&self) -> Vec<ExpectedNode<'_>> {
         let (admission, configuration) = (&self.admission, &self.admission.log.newest);
         let own = self.own_address_claim();
         let advertised = admission.peers.connected().filter_map(|contact| {
             let address = &contact.extension()?.process.address;
-            Some(ExpectedNodeAtAddress {
+            Some(ExpectedNode {
                 id: contact.id,
                 address,
                 liveness: MemberLivenessEvidence::Connected(contact),
@@ -198,12 +198,12 @@ impl Membership {
         let listed = configuration.members_and_leaving_voters().filter_map(|(id, member)| {
             let incarnation = Incarnation { id: *id, disk: member.disk };
             let address = member.address.as_ref().or(admission.local.peers.get(id))?;
-            let claim = ExpectedNodeAtAddress { id: *id, address, liveness: self.liveness_of(incarnation) };
+            let claim = ExpectedNode { id: *id, address, liveness: self.liveness_of(incarnation) };
             // A member that has moved replaces its entry by itself.
             let is_replaced = match claim.liveness {
                 MemberLivenessEvidence::ThisNode => {
                     matches!(
-                        self.judge_address_by_who_answers(own),
+                        self.judge_probed_address(own),
                         AddressVerdict::Confirmed | AddressVerdict::Pending
                     )
                 }
@@ -217,9 +217,9 @@ impl Membership {
         claims
     }
 
-    fn own_address_claim(&self) -> ExpectedNodeAtAddress<'_> {
+    fn own_address_claim(&self) -> ExpectedNode<'_> {
         let own = &self.admission.local;
-        ExpectedNodeAtAddress {
+        ExpectedNode {
             id: own.hello.node,
             address: &own.process.address,
             liveness: MemberLivenessEvidence::ThisNode,
@@ -242,7 +242,7 @@ impl Membership {
 
 /// Judging an address.
 impl Membership {
-    fn judge_address_by_who_answers(&self, claim: ExpectedNodeAtAddress<'_>) -> AddressVerdict {
+    fn judge_probed_address(&self, claim: ExpectedNode<'_>) -> AddressVerdict {
         if !can_be_dialled(claim.address) {
             return AddressVerdict::Inconclusive;
         }
@@ -289,7 +289,7 @@ impl Membership {
     }
 
     /// The node whose socket has this address: this one, or a connected peer.
-    fn node_connected_at(&self, claim: ExpectedNodeAtAddress<'_>) -> Option<Incarnation> {
+    fn node_connected_at(&self, claim: ExpectedNode<'_>) -> Option<Incarnation> {
         let plain = |socket: SocketAddr| (socket.ip().to_canonical(), socket.port());
         let address = plain(claim.address.socket()?);
         let own = self.addresses.listen.map(|listen| (listen, self.admission.incarnation()));
@@ -300,7 +300,7 @@ impl Membership {
     }
 
     /// Whether the node of this claim and another member are connected by other addresses than loopback.
-    fn is_on_another_machine(&self, claim: ExpectedNodeAtAddress<'_>) -> bool {
+    fn is_on_another_machine(&self, claim: ExpectedNode<'_>) -> bool {
         let is_remote = |contact: &PeerHandshake| !contact.socket.ip().to_canonical().is_loopback();
         match claim.liveness {
             MemberLivenessEvidence::ThisNode => {
@@ -314,8 +314,8 @@ impl Membership {
         }
     }
 
-    fn wrong_address_by_who_answers(&self, claim: ExpectedNodeAtAddress<'_>) -> Option<WrongAddress> {
-        let AddressVerdict::Wrong(fault) = self.judge_address_by_who_answers(claim) else { return None };
+    fn wrong_probed_address(&self, claim: ExpectedNode<'_>) -> Option<WrongAddress> {
+        let AddressVerdict::Wrong(fault) = self.judge_probed_address(claim) else { return None };
         let is_advertised = match claim.liveness {
             MemberLivenessEvidence::ThisNode => *claim.address == self.admission.local.process.address,
             MemberLivenessEvidence::Connected(contact) => {
@@ -330,8 +330,8 @@ impl Membership {
     /// The address that a connected member advertises, if it was found there.
     fn confirmed_address(&self, member: Incarnation) -> Option<&Address> {
         let address = self.admission.advertised_address_of(member)?;
-        let claim = ExpectedNodeAtAddress { id: member.id, address, liveness: self.liveness_of(member) };
-        (self.judge_address_by_who_answers(claim) == AddressVerdict::Confirmed).then_some(address)
+        let claim = ExpectedNode { id: member.id, address, liveness: self.liveness_of(member) };
+        (self.judge_probed_address(claim) == AddressVerdict::Confirmed).then_some(address)
     }
 }
 
@@ -345,17 +345,15 @@ impl Membership {
         configured: Option<&Address>,
     ) -> Option<Address> {
         let (admission, liveness) = (&self.admission, self.liveness_of(member));
-        let verdict = |address| {
-            self.judge_address_by_who_answers(ExpectedNodeAtAddress { id: member.id, address, liveness })
-        };
+        let verdict = |address| self.judge_probed_address(ExpectedNode { id: member.id, address, liveness });
         let is_usable = |address: &_| !matches!(verdict(*address), AddressVerdict::Wrong(_));
         let listen = || self.addresses.listen.map(Address::from).filter(can_be_dialled);
         let is_found_here = || {
             self.addresses.listen.is_none()
-                || self.judge_address_by_who_answers(self.own_address_claim()) == AddressVerdict::Confirmed
+                || self.judge_probed_address(self.own_address_claim()) == AddressVerdict::Confirmed
         };
         // A node that has moved may be a copy, whose clients must not find the originals.
-        let has_moved = admission.advertises_other_address_than_config();
+        let has_moved = admission.advertises_new_address();
         match liveness {
             MemberLivenessEvidence::ThisNode if has_moved && is_found_here() => {
                 Some(admission.local.process.address.clone())
@@ -387,19 +385,19 @@ impl Membership {
     }
 
     /// Whether this node, as the leader, may write the address that it advertises into the configuration.
-    pub(super) fn check_leader_may_record_own_address(&self) -> Result<(), AdminError> {
+    pub(super) fn check_own_address(&self) -> Result<(), AdminError> {
         let (own, configuration) = (self.own_address_claim(), &self.admission.log.newest);
         let listed = configuration.member(own.id).and_then(|member| member.address.as_ref());
         let listed = listed.filter(|_| configuration.members.len() > 1);
-        let fault = match self.judge_address_by_who_answers(own) {
+        let fault = match self.judge_probed_address(own) {
             _ if self.addresses.listen.is_none() => return Ok(()),
             AddressVerdict::Confirmed => return Ok(()),
             AddressVerdict::Pending => return Err(probe_pending_error(own.address)),
             AddressVerdict::Wrong(fault) => fault,
             AddressVerdict::Inconclusive => {
-                match listed.map(|address| {
-                    (address, self.judge_address_by_who_answers(ExpectedNodeAtAddress { address, ..own }))
-                }) {
+                match listed
+                    .map(|address| (address, self.judge_probed_address(ExpectedNode { address, ..own })))
+                {
                     Some((_, AddressVerdict::Confirmed)) => AddressFault::NoAnswer,
                     Some((listed, AddressVerdict::Pending)) => return Err(probe_pending_error(listed)),
                     Some((_, AddressVerdict::Inconclusive | AddressVerdict::Wrong(_))) | None => {
@@ -413,7 +411,7 @@ impl Membership {
     }
 
     /// Whether the leader may write a joiner's address into the configuration. The network probes it before it passes a request on.
-    pub(super) fn check_may_record_joiner_address(&self, joiner: &JoinRequest) -> Result<(), AdminError> {
+    pub(super) fn check_joiner_address(&self, joiner: &JoinRequest) -> Result<(), AdminError> {
         let JoinRequest { incarnation, address, .. } = joiner;
         let configuration = &self.admission.log.newest;
         // A joiner with a log that is not a member is told that, wherever it is.
@@ -428,15 +426,15 @@ impl Membership {
             return Ok(());
         }
         if *incarnation == self.admission.incarnation() {
-            return self.check_leader_may_record_own_address();
+            return self.check_own_address();
         }
         let probed = self.addresses.probes.get(address).and_then(|probe| probe.result.as_ref());
-        let claim = ExpectedNodeAtAddress {
+        let claim = ExpectedNode {
             id: incarnation.id,
             address,
             liveness: MemberLivenessEvidence::Joining(*incarnation),
         };
-        let why = match (self.judge_address_by_who_answers(claim), probed) {
+        let why = match (self.judge_probed_address(claim), probed) {
             (AddressVerdict::Confirmed, _) => return Ok(()),
             (AddressVerdict::Pending, _) => return Err(probe_pending_error(address)),
             (AddressVerdict::Wrong(AddressFault::NoAnswer), Some(AddressProbeResult::Unreachable(why))) => {
@@ -455,9 +453,9 @@ impl Membership {
     /// Whether it is of any use to ask the leader to record the address that this node advertises.
     pub(super) fn may_record_own_address(&self, leads: bool) -> bool {
         if leads {
-            self.check_leader_may_record_own_address().is_ok()
+            self.check_own_address().is_ok()
         } else {
-            self.wrong_address_by_who_answers(self.own_address_claim()).is_none()
+            self.wrong_probed_address(self.own_address_claim()).is_none()
         }
     }
 
@@ -467,7 +465,7 @@ impl Membership {
         let listed = self.admission.log.newest.member(own.id).and_then(|member| member.address.as_ref());
         listed.is_some_and(|address| {
             can_be_dialled(address)
-                && self.node_connected_at(ExpectedNodeAtAddress { address, ..own })
+                && self.node_connected_at(ExpectedNode { address, ..own })
                     == Some(self.admission.incarnation())
         })
     }
@@ -482,8 +480,7 @@ impl Membership {
         let own = &self.admission.local;
         NodeAddresses {
             advertised: own.process.address.clone(),
-            is_confirmed: self.judge_address_by_who_answers(self.own_address_claim())
-                == AddressVerdict::Confirmed,
+            is_confirmed: self.judge_probed_address(self.own_address_claim()) == AddressVerdict::Confirmed,
             join: own.join.iter().take(MEMBERS_MAX).cloned().collect(),
             wrong: self.addresses.wrong.clone(),
         }

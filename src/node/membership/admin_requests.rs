@@ -18,10 +18,10 @@ impl Membership {
         if raft.soft_state().role != RoleKind::Leader {
             return raft.admin_request(admin_request);
         }
-        if self.awaits_promotion_of_initial_members(raft) {
+        if self.awaits_initial_promotions(raft) {
             return Err(AdminError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
-        if self.must_delay_member_change_for_siblings() {
+        if self.siblings_delay_change() {
             let waits_for = "the other restored nodes to answer or to give way".into();
             return Err(AdminError::UnderWay { waits_for });
         }
@@ -40,23 +40,23 @@ impl Membership {
                     waits_for: format!("its other process, at {first}, to stop"),
                 });
             }
-            self.check_may_record_joiner_address(joiner)?;
-            self.add_own_address_to_configuration(raft)?;
+            self.check_joiner_address(joiner)?;
+            self.record_own_address(raft)?;
         }
         raft.admin_request(admin_request)
     }
 
     /// Writes this leader's address into the configuration before it adds a member. Otherwise the new members of a copied cluster
     /// would dial the original node, and fence it.
-    pub(super) fn add_own_address_to_configuration(&self, raft: &mut Raft) -> Result<(), AdminError> {
+    pub(super) fn record_own_address(&self, raft: &mut Raft) -> Result<(), AdminError> {
         let own = raft.configuration().members.get(&self.admission.incarnation().id);
-        let is_recorded = !self.admission.advertises_other_address_than_config()
-            || own.is_none_or(|own| own.role != Role::Voter);
+        let is_recorded =
+            !self.admission.advertises_new_address() || own.is_none_or(|own| own.role != Role::Voter);
         if is_recorded {
             return Ok(());
         }
         let listed_by_init = self.pending_init().and_then(|init| init.members.first());
-        let address = match (self.check_leader_may_record_own_address(), listed_by_init) {
+        let address = match (self.check_own_address(), listed_by_init) {
             (Ok(()), _) => self.admission.local.process.address.clone(),
             (Err(AdminError::Refused(_)), Some(own)) => own.address.clone(),
             (Err(AdminError::Refused(_)), None) if self.is_listed_at_own_socket() => return Ok(()),

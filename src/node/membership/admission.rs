@@ -17,21 +17,21 @@ use raftmap_storage::types::{NodeId, Position};
 use self::callers::DialledClusters;
 use super::lineage::RestoreLineage;
 use super::peers::{Peer, PeerHandshake, PeerTable};
-use super::siblings::RestoredNodeWaitReason;
+use super::siblings::SiblingWait;
 use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, WILDCARD_DISK_ID};
 use crate::raft::{Incarnation, Version};
 use crate::wire::handshake::{
-    ClusterIdLocationInLog, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeRunIdAndAddress,
+    ClusterIdLocation, Handshake, HandshakeExtension, HandshakeReceiverInfo, NodeProcess,
 };
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
 /// The facts that are constant for one run of a node.
 #[derive(Clone, Debug)]
-pub struct LocalNodeHandshakeConstants {
+pub struct LocalHandshake {
     /// Its hello, without what depends on its log or on the receiver.
     pub hello: MemberHello,
     /// The id and address of this process.
-    pub process: NodeRunIdAndAddress,
+    pub process: NodeProcess,
     /// The members on its command line, including itself.
     pub peers: BTreeMap<NodeId, Address>,
     /// The addresses after `--join`.
@@ -84,11 +84,11 @@ impl AdmissionLogSummary {
         self.cluster_id.or(self.newest.cluster_id())
     }
 
-    fn cluster_id_with_source(&self) -> Option<(ClusterUuid, ClusterIdLocationInLog)> {
+    fn cluster_id_with_source(&self) -> Option<(ClusterUuid, ClusterIdLocation)> {
         let source = match self.newest.cluster_id() == self.cluster_id {
-            false => ClusterIdLocationInLog::Entry,
-            true if self.newest.origin_ignores_version_1_cluster_id() => ClusterIdLocationInLog::Replacement,
-            true => ClusterIdLocationInLog::Configuration,
+            false => ClusterIdLocation::Entry,
+            true if self.newest.origin_ignores_v1_id() => ClusterIdLocation::Replacement,
+            true => ClusterIdLocation::Configuration,
         };
         Some((self.cluster_id?, source))
     }
@@ -133,7 +133,7 @@ impl HandshakeRefusalCause {
 /// The state from which handshakes are built and checked.
 #[derive(Clone, Debug)]
 pub struct PeerAdmission {
-    pub(super) local: Arc<LocalNodeHandshakeConstants>,
+    pub(super) local: Arc<LocalHandshake>,
     pub(super) log: AdmissionLogSummary,
     pub(super) peers: PeerTable,
     /// Bytes of memory that this node may use, if it knows of a limit.
@@ -143,14 +143,14 @@ pub struct PeerAdmission {
     pub(super) dialled_clusters: DialledClusters,
     /// The content of `LINEAGE`, brought up to date with the applied entries.
     pub(super) lineage: Option<RestoreLineage>,
-    pub(super) restore_wait: RestoredNodeWaitReason,
+    pub(super) restore_wait: SiblingWait,
     /// This cluster was restored, and another restored one has dialled this node lately.
     pub(super) has_restored_caller: bool,
 }
 
 impl PeerAdmission {
     pub(super) fn new(
-        local: LocalNodeHandshakeConstants,
+        local: LocalHandshake,
         log: AdmissionLogSummary,
         peers: PeerTable,
         lineage: Option<RestoreLineage>,
@@ -161,7 +161,7 @@ impl PeerAdmission {
         let others = local.peers.iter().filter(is_sought).map(|(_, address)| address);
         let seed_addresses = local.join.iter().chain(others).cloned().collect();
         let (local, dialled_clusters, restore_wait) =
-            (Arc::new(local), DialledClusters::new(), RestoredNodeWaitReason::Nothing);
+            (Arc::new(local), DialledClusters::new(), SiblingWait::Nothing);
         Self {
             local,
             log,
@@ -262,22 +262,15 @@ impl PeerAdmission {
     /// # Errors
     /// The reason for the refusal, and its consequence.
     pub fn check_new_connection(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
-        self.check_peer_may_stay_connected(contact)?;
-        if contact.dialled_address.is_some() {
-            Ok(())
-        } else {
-            self.refuse_if_no_log_and_unlisted_by_caller(contact)
-        }
+        self.recheck_peer(contact)?;
+        if contact.dialled_address.is_some() { Ok(()) } else { self.check_listed_by_caller(contact) }
     }
 
     /// Whether a peer may stay connected, whichever side has dialled.
-    pub(super) fn check_peer_may_stay_connected(
-        &self,
-        contact: &PeerHandshake,
-    ) -> Result<(), HandshakeRefusal> {
+    pub(super) fn recheck_peer(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let (ours, theirs) = (self.hello_for(contact.id), contact.hello());
         if theirs.node == contact.id && theirs.cluster == ours.cluster {
-            self.refuse_if_handshake_fences_self(contact)?;
+            self.check_not_fenced_by(contact)?;
         }
         ours.check_compatible(theirs, contact.id)
             .map_err(|message| HandshakeRefusalCause::Incompatible.with_message(message))?;
@@ -290,7 +283,7 @@ impl PeerAdmission {
         // Releases 0.2.0 and 0.3.0 claim any cluster version that they find in their logs.
         let version = self.log.committed.cluster_version;
         if version.has_multi_write_spans() && contact.extension().is_none()
-            || version.has_transactions_in_multi_write_spans() && !theirs.can_read_cluster_version_4()
+            || version.has_transaction_spans() && !theirs.supports_version_4()
         {
             return Err(HandshakeRefusalCause::Incompatible.with_message(format!(
                 "this cluster has cluster version {version}, for which node {} is too old: upgrade it",
@@ -298,7 +291,7 @@ impl PeerAdmission {
             )));
         }
         match (self.is_same_cluster(contact), self.log.cluster_id.zip(contact.handshake.cluster_id())) {
-            (Some(false), Some((our_id, their_id))) if self.is_restored_from_same_parent_cluster(contact) => {
+            (Some(false), Some((our_id, their_id))) if self.has_same_parent(contact) => {
                 return Err(HandshakeRefusalCause::OtherCluster.with_message(format!(
                     "node {} (cluster {their_id}) and node {} (cluster {our_id}) were restored separately, and have different logs: \
                      unless one is a trial, only one of the two clusters may go on",
@@ -315,7 +308,7 @@ impl PeerAdmission {
             (Some(_), _) => {}
             (None, _) => legacy::check_same_cluster(self, &ours, theirs)?,
         }
-        self.refuse_undialled_cluster_if_no_log(contact)?;
+        self.check_cluster_was_dialled(contact)?;
         self.check_not_duplicate_process(contact)
     }
 
@@ -327,16 +320,14 @@ impl PeerAdmission {
         Some(match (our_source, their_source) {
             _ if ours == theirs => true,
             // The new id holds for every data directory that its configuration names.
-            (ClusterIdLocationInLog::Entry, ClusterIdLocationInLog::Replacement) => {
+            (ClusterIdLocation::Entry, ClusterIdLocation::Replacement) => {
                 extension.receiver.disk == Some(self.local.hello.disk)
             }
-            (ClusterIdLocationInLog::Replacement, ClusterIdLocationInLog::Entry) => {
+            (ClusterIdLocation::Replacement, ClusterIdLocation::Entry) => {
                 self.log.newest.contains_incarnation(contact.incarnation())
             }
             (
-                ClusterIdLocationInLog::Entry
-                | ClusterIdLocationInLog::Configuration
-                | ClusterIdLocationInLog::Replacement,
+                ClusterIdLocation::Entry | ClusterIdLocation::Configuration | ClusterIdLocation::Replacement,
                 _,
             ) => false,
         })
@@ -346,7 +337,7 @@ impl PeerAdmission {
     /// process may be cut off from that voter for a moment, and then both would have a quorum.
     fn check_not_duplicate_process(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let (id, log) = (self.local.hello.node, &self.log);
-        if let Some(first) = self.address_of_process_to_yield_to(contact) {
+        if let Some(first) = self.prevailing_rival(contact) {
             return Err(HandshakeRefusalCause::SecondProcess.with_message(format!(
                 "node {id} runs twice, from one data directory and its copy: node {} is connected to the process at {first}, which \
                  keeps its place; stop one of the two",
@@ -370,7 +361,7 @@ impl PeerAdmission {
 
     /// The address of another process of this data directory that is connected to this voter, if this process must stand back: it
     /// has only just started, or its address is not the one in the voter's configuration.
-    fn address_of_process_to_yield_to<'a>(&self, contact: &'a PeerHandshake) -> Option<&'a Address> {
+    fn prevailing_rival<'a>(&self, contact: &'a PeerHandshake) -> Option<&'a Address> {
         let (own, receiver) = (&self.local.process, &contact.extension()?.receiver);
         let (first, disk) = receiver.connected.as_ref()?;
         let is_other = *disk == self.local.hello.disk && first.id != own.id;
@@ -422,7 +413,7 @@ impl PeerAdmission {
     }
 
     /// The connected peers that have a log, in another data directory than the one that the configuration names for their id.
-    pub(super) fn peers_with_unlisted_data_directory(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn peers_on_unlisted_disks(&self) -> impl Iterator<Item = NodeId> {
         let newest = &self.log.newest;
         let is_replaced = |peer: &&PeerHandshake| {
             peer.hello().has_log()
@@ -433,7 +424,7 @@ impl PeerAdmission {
     }
 
     /// Whether a voter refuses this node as the second process of its data directory.
-    pub fn is_refused_as_duplicate_process(&self) -> bool {
+    pub fn is_refused_duplicate(&self) -> bool {
         self.peers.iter().any(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess))
     }
 }

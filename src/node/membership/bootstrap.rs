@@ -9,7 +9,7 @@
 //! | one knows it by another directory, or has a configuration that names some   | joins, and records that |
 //! | one is empty, and has heard of a cluster                                    | waits                  |
 //! | all have said hello                                                         | bootstraps             |
-//! | a majority with this node has, for [`MISSING_INITIAL_MEMBER_WAIT_ELECTION_TIMEOUTS`]                     | bootstraps             |
+//! | a majority with this node has, for [`MISSING_MEMBER_WAIT_TIMEOUTS`]                     | bootstraps             |
 //! | either, but only with those of 0.1.0, which remembers no directories        | joins                  |
 //! | none is listed, and none has called within [`SOLE_MEMBER_BOOTSTRAP_WAIT`]                | bootstraps             |
 
@@ -31,7 +31,7 @@ use crate::wire::hello::DiskIdPrefix;
 
 /// How long the initial members wait for a missing one, in longest election timeouts: 5 s by default. Programs that start a
 /// majority wait 10 s for a leader.
-const MISSING_INITIAL_MEMBER_WAIT_ELECTION_TIMEOUTS: u32 = 10;
+const MISSING_MEMBER_WAIT_TIMEOUTS: u32 = 10;
 /// How long a node without peers listens for members that joined an earlier data directory of its id. Two of them dial every
 /// second; a client's first call times out after 5 s by default.
 const SOLE_MEMBER_BOOTSTRAP_WAIT: Duration = Duration::from_secs(3);
@@ -50,10 +50,10 @@ pub(super) enum BootstrapDecision {
 }
 
 /// The tick from which a majority of the initial members is enough.
-pub(super) fn tick_when_majority_may_bootstrap(bootstrap: &BootstrapEntry, wait_unit_ticks: u32) -> u64 {
+pub(super) fn majority_bootstrap_tick(bootstrap: &BootstrapEntry, wait_unit_ticks: u32) -> u64 {
     match bootstrap.voters.len() {
         1 => duration_to_ticks(SOLE_MEMBER_BOOTSTRAP_WAIT).into(),
-        _ => u64::from(wait_unit_ticks) * u64::from(MISSING_INITIAL_MEMBER_WAIT_ELECTION_TIMEOUTS),
+        _ => u64::from(wait_unit_ticks) * u64::from(MISSING_MEMBER_WAIT_TIMEOUTS),
     }
 }
 
@@ -112,11 +112,7 @@ fn protocol_1_peers(admission: &PeerAdmission) -> Vec<NodeId> {
 
 impl Membership {
     /// Bootstraps an empty log, or records that this node never will, once that is decided.
-    pub(super) fn bootstrap_or_record_join_decision(
-        &mut self,
-        raft: &mut Raft,
-        host: &mut impl MembershipEffects,
-    ) {
+    pub(super) fn apply_bootstrap_decision(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
         if raft.is_bootstrapped() {
             self.bootstrap_deadline_tick = None;
             return;

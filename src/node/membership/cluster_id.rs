@@ -2,7 +2,7 @@
 
 use raftmap_storage::types::{Entry, NodeId};
 
-use super::files::{ClusterRecord, StateFileWrite, StateFileWriteError};
+use super::files::{ClusterRecord, StateFileError, StateFileWrite};
 use super::{Membership, id_entry};
 use crate::kv::StateMachine;
 use crate::node::host::MembershipEffects;
@@ -23,7 +23,7 @@ impl Membership {
     }
 
     /// This command is applied to `map` next: it may be the one that gives the cluster its id.
-    pub fn learn_cluster_id_from_command(
+    pub fn learn_cluster_id(
         &mut self,
         entry: &Entry,
         map: &StateMachine,
@@ -31,12 +31,9 @@ impl Membership {
         host: &mut impl MembershipEffects,
     ) {
         if self.admission.has_no_writes_since_restore() {
-            self.record_if_first_client_write(entry, map);
+            self.note_client_write(entry, map);
         }
-        if self.has_writes
-            && self.proposed_cluster_id.is_none()
-            && !id_entry::has_applied_no_command_or_cluster_id(map)
-        {
+        if self.has_writes && self.proposed_cluster_id.is_none() && !id_entry::has_applied_nothing(map) {
             return;
         }
         match crate::raft::entry::command_body(&entry.payload)
@@ -56,7 +53,7 @@ impl Membership {
     }
 
     /// A snapshot from this leader has replaced the map. At cluster version 1 it has no cluster id, so the leader's is adopted.
-    pub fn adopt_cluster_id_after_snapshot(
+    pub fn adopt_snapshot_cluster_id(
         &mut self,
         leader: NodeId,
         map: &StateMachine,
@@ -65,7 +62,7 @@ impl Membership {
     ) {
         self.has_writes |= id_entry::has_applied_client_command(map);
         let theirs = self.admission.connected_peer(leader).and_then(|contact| contact.handshake.cluster_id());
-        if !id_entry::has_applied_no_command_or_cluster_id(map) {
+        if !id_entry::has_applied_nothing(map) {
             self.proposed_cluster_id = None;
             if self.cluster_id().is_none() && raft.configuration().cluster_id().is_none() && theirs.is_some()
             {
@@ -99,8 +96,8 @@ impl Membership {
         match host.store_state_file(StateFileWrite::Cluster(record)) {
             Ok(()) => self.record_needs_storing = false,
             // A full disk is no reason to stop: the log has the same id.
-            Err(StateFileWriteError::NoSpace) => {}
-            Err(StateFileWriteError::Failed(why)) => self.fault = Some(StopReason::Storage(why)),
+            Err(StateFileError::NoSpace) => {}
+            Err(StateFileError::Failed(why)) => self.fault = Some(StopReason::Storage(why)),
         }
     }
 }

@@ -45,7 +45,7 @@ impl CommitMarkTracker {
     }
 
     /// The latest entry that was applied in its own term.
-    pub(super) fn last_index_applied_in_own_term(&self) -> Option<Index> {
+    pub(super) fn own_term_applied_index(&self) -> Option<Index> {
         self.applied.map(|mark| mark.position.index)
     }
 }
@@ -68,7 +68,7 @@ impl Membership {
     }
 
     /// Syncs the mark at a graceful shutdown.
-    pub fn fsync_commit_mark_at_shutdown(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
+    pub fn sync_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
         self.store_commit_mark(true, raft, host);
     }
 
@@ -105,7 +105,7 @@ impl Membership {
     }
 
     /// The message, unless it is from a leader that has yet to confirm the mark.
-    pub(super) fn hold_until_commit_mark_confirmed(
+    pub(super) fn hold_until_confirmed(
         &mut self,
         from: Incarnation,
         message: Message,
@@ -124,7 +124,7 @@ impl Membership {
     }
 
     /// Responds to peers that asked to confirm a mark, unless the entry is still being read from disk.
-    pub fn answer_commit_mark_confirm_requests(
+    pub fn confirm_commit_marks(
         &mut self,
         raft: &Raft,
         evicted: &mut dyn EvictedEntries,

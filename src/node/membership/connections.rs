@@ -56,9 +56,7 @@ impl Membership {
         match event {
             PeerEvent::Dialled(contact) => self.record_dialled_cluster(&contact, host),
             PeerEvent::SeedAnswered(address) => self.on_seed_answered(&address),
-            PeerEvent::SeedAnsweredWithOwnId(address) => {
-                self.probe_seed_that_answered_with_own_id(address, host)
-            }
+            PeerEvent::SeedAnsweredWithOwnId(address) => self.probe_same_id_seed(address, host),
             PeerEvent::Connected(contact) => self.on_connected(contact, raft, host),
             PeerEvent::Refused(contact, refusal) => self.on_handshake_refused(&contact, refusal, host),
             PeerEvent::Disconnected(id) if self.admission.connected_peer(id).is_some() => {
@@ -67,7 +65,7 @@ impl Membership {
             PeerEvent::Disconnected(_) => {}
             PeerEvent::Note(id, note) => self.on_peer_control_message(id, note, raft, evicted, host),
         }
-        self.bootstrap_or_record_join_decision(raft, host);
+        self.apply_bootstrap_decision(raft, host);
         self.resolve_restored_sibling_conflicts(raft, host);
         self.refresh_from_raft(raft, host);
     }
@@ -80,7 +78,7 @@ impl Membership {
         host: &mut impl MembershipEffects,
     ) -> Option<Message> {
         if self.accepts_messages_from(from.id) {
-            self.hold_until_commit_mark_confirmed(from, message, host)
+            self.hold_until_confirmed(from, message, host)
         } else {
             None
         }
@@ -149,7 +147,7 @@ impl Membership {
             PeerNote::Handshake(_) => {}
             PeerNote::CompareMark(mark) => {
                 self.peer_mut(id).mark_to_compare = Some(mark);
-                self.answer_commit_mark_confirm_requests(raft, evicted, host);
+                self.confirm_commit_marks(raft, evicted, host);
             }
             PeerNote::MarkCompared { mark, is_absent: false, .. } => {
                 self.on_commit_mark_confirmed(id, mark, raft)
@@ -164,13 +162,13 @@ impl Membership {
 
     /// Checks the handshake of an established connection, and records it or closes the connection.
     fn admit_connection(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) -> bool {
-        if let Err(refusal) = self.admission.check_peer_may_stay_connected(contact) {
+        if let Err(refusal) = self.admission.recheck_peer(contact) {
             self.peer_mut(contact.id).connection = ConnectionState::ClosedByUs;
             host.disconnect(contact.id, &refusal.message);
             self.on_handshake_refused(contact, refusal, host);
             return false;
         }
-        self.record_peer_disk_id_and_boot(contact, host);
+        self.record_peer_start(contact, host);
         self.learn_restore_base(contact, host);
         let peer = self.peer_mut(contact.id);
         (peer.contact, peer.connection, peer.last_refusal) =
@@ -187,7 +185,7 @@ impl Membership {
 
     /// Records the peer's data directory. An empty one is not recorded: the peer must learn, also after a restart, that it had
     /// another one before.
-    fn record_peer_disk_id_and_boot(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) {
+    fn record_peer_start(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) {
         let theirs = contact.hello();
         if !theirs.has_log() {
             return;

@@ -27,7 +27,7 @@ impl Membership {
     }
 
     /// Warns when the member that held the cluster version down has been removed or replaced.
-    pub(super) fn warn_if_upgrade_blocker_left(&mut self, raft: &Raft) {
+    pub(super) fn warn_of_unblocked_upgrade(&mut self, raft: &Raft) {
         let holder = self.sole_member_blocking_upgrade(raft);
         let is_gone = |id: &NodeId| raft.configuration().member(*id).is_none();
         if let Some(id) = std::mem::replace(&mut self.version_holder, holder).filter(is_gone) {

@@ -25,14 +25,14 @@ const COMMIT_FILE_MAGIC: &[u8] = b"RAFTCOMM\x01\0\0\0";
 const PEERS_FILE_MAGIC: &[u8] = b"RAFTPEER\x01\0\0\0";
 const SCRUB_FILE_MAGIC: &[u8] = b"RAFTSCRB\x01\0\0\0";
 /// Only once a peer has reported its disk, at a cluster version that no earlier release runs.
-const PEERS_FILE_WITH_DISK_SPACE_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
+const PEERS_WITH_DISK_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
 /// `FENCED` is text, for the operator who decides whether to delete it.
 const FENCED_FILE_PREFIX: &str = "raftmap fenced 1, data directory ";
 /// Bytes of `COMMIT`: it is overwritten in place, within one sector.
 const COMMIT_FILE_BYTES: usize = 80;
 /// The magic of `PEERS` and the bytes of one peer in it: of release 0.2.0, of 0.3.0, and of the second version.
 const PEERS_FILE_LAYOUTS: [(&[u8], usize); 3] =
-    [(PEERS_FILE_MAGIC, 32), (PEERS_FILE_MAGIC, 40), (PEERS_FILE_WITH_DISK_SPACE_MAGIC, 48)];
+    [(PEERS_FILE_MAGIC, 32), (PEERS_FILE_MAGIC, 40), (PEERS_WITH_DISK_MAGIC, 48)];
 
 /// New content for one of the files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub enum StateFileWrite {
 
 /// Why a file was not written.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StateFileWriteError {
+pub enum StateFileError {
     /// The disk is full. The old content stays, and a later try may succeed.
     NoSpace,
     /// The disk has failed, for this reason: the node must stop.
@@ -179,7 +179,7 @@ pub fn decode_fenced_file(bytes: &[u8], disk: DiskId) -> Option<String> {
 /// The bytes of `PEERS`.
 pub fn encode_peers_file(peers: &PeerStartRecords) -> Vec<u8> {
     let has_disks = peers.values().any(|peer| peer.disk_space.is_some());
-    let mut bytes = if has_disks { PEERS_FILE_WITH_DISK_SPACE_MAGIC } else { PEERS_FILE_MAGIC }.to_vec();
+    let mut bytes = if has_disks { PEERS_WITH_DISK_MAGIC } else { PEERS_FILE_MAGIC }.to_vec();
     for (node, PeerStartRecord { disk, boot, memory, disk_space }) in peers {
         bytes.extend(node.0.to_le_bytes().into_iter().chain(disk.0).chain(boot.to_le_bytes()));
         bytes.extend(memory.unwrap_or(0).to_le_bytes());

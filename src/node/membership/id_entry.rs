@@ -19,7 +19,7 @@ pub fn cluster_id_proposal(id: ClusterUuid) -> Proposal {
 
 /// The id that the command with this `body` gives its cluster, if it is applied to `map` next.
 pub fn cluster_id_in_command(map: &StateMachine, body: &[u8]) -> Option<ClusterUuid> {
-    if !has_applied_no_command_or_cluster_id(map) {
+    if !has_applied_nothing(map) {
         return None;
     }
     let Ok(Proposal {
@@ -33,7 +33,7 @@ pub fn cluster_id_in_command(map: &StateMachine, body: &[u8]) -> Option<ClusterU
 }
 
 /// Whether no command was applied to the map, not even this entry.
-pub fn has_applied_no_command_or_cluster_id(map: &StateMachine) -> bool {
+pub fn has_applied_nothing(map: &StateMachine) -> bool {
     map.log_time() < CLUSTER_ID_ENTRY_LOG_TIME && !has_applied_client_command(map)
 }
 

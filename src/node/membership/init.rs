@@ -2,7 +2,7 @@
 //! at first, adds the other initial members as learners, and serves once they all vote.
 
 use super::Membership;
-use super::files::{ClusterRecord, StateFileWrite, StateFileWriteError};
+use super::files::{ClusterRecord, StateFileError, StateFileWrite};
 use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
 use crate::raft::membership::request::{AdminRequest, JoinRequest, JoinerWantedRole};
@@ -36,14 +36,14 @@ impl Membership {
         let record = ClusterRecord { init: Some(init), ..ClusterRecord::default() };
         match host.store_state_file(StateFileWrite::Cluster(record.clone())) {
             Ok(()) => self.cluster_record = Some(record),
-            Err(StateFileWriteError::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
-            Err(StateFileWriteError::Failed(why)) => {
+            Err(StateFileError::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
+            Err(StateFileError::Failed(why)) => {
                 self.fault = Some(StopReason::Storage(why.clone()));
                 return Err(why);
             }
         }
         tracing::info!("bootstrapping a new cluster for `admin::init`");
-        self.bootstrap_or_record_join_decision(raft, host);
+        self.apply_bootstrap_decision(raft, host);
         // The core must know of the other members before it chooses a cluster version.
         self.add_initial_members(raft, host);
         Ok(())
@@ -55,7 +55,7 @@ impl Membership {
     }
 
     /// Whether this node has bootstrapped a cluster for `init`, and is still its only voter.
-    pub(super) fn awaits_promotion_of_initial_members(&self, raft: &Raft) -> bool {
+    pub(super) fn awaits_initial_promotions(&self, raft: &Raft) -> bool {
         self.pending_init().is_some_and(|init| {
             !init.members.iter().all(|member| raft.configuration().has_vote(member.incarnation))
         })
@@ -67,19 +67,19 @@ impl Membership {
         let (own, settled) = (self.admission.incarnation(), raft.newest_irrevocable_configuration());
         let has_others = settled.voters().any(|voter| voter.id != own.id);
         if self.cluster_id().is_some() && !settled.is_joint() && (has_others || init.members.len() == 1) {
-            raft.defer_promotions_until_all_ready(Vec::new());
+            raft.defer_promotions(Vec::new());
             return self.update_cluster_record(host, |record| record.init = None);
         }
         if raft.configuration().voters().count() > 1 {
-            return raft.defer_promotions_until_all_ready(Vec::new());
+            return raft.defer_promotions(Vec::new());
         }
-        raft.defer_promotions_until_all_ready(init.members.iter().map(|member| member.incarnation).collect());
+        raft.defer_promotions(init.members.iter().map(|member| member.incarnation).collect());
         let missing = init
             .members
             .iter()
             .find(|member| !raft.configuration().contains_incarnation(member.incarnation))
             .cloned();
-        if let Some(member) = missing.filter(|_| self.add_own_address_to_configuration(raft).is_ok()) {
+        if let Some(member) = missing.filter(|_| self.record_own_address(raft).is_ok()) {
             let wanted_role = JoinerWantedRole::Vote { replacing: None };
             let joiner = JoinRequest {
                 incarnation: member.incarnation,

@@ -26,7 +26,7 @@ const FIRST_MEMBERSHIP_CHECK_TICKS: u64 = 10;
 const LEADERLESS_MEMBERSHIP_CHECKS_MAX: u32 = 5;
 /// Checks between two requests of a node that has no other reason to ask: at cluster version 1 others may know a configuration
 /// with disk ids, and a learner may have been restarted with other flags.
-const JOIN_CHECKS_PER_MEMBER_LIST_REQUEST: u32 = 10;
+const CHECKS_PER_LIST_REQUEST: u32 = 10;
 /// Ticks for which a refusal counts as evidence of which node is at a peer's address.
 const RECENT_HANDSHAKE_REFUSAL_TICKS: u64 = 300;
 /// Ticks between two log lines on the same topic.
@@ -153,37 +153,37 @@ impl Membership {
         if own_role != OwnMemberRole::NonMember {
             join.waits_for = None;
         }
-        if self.admission.is_refused_as_duplicate_process() {
+        if self.admission.is_refused_duplicate() {
             return;
         }
         let is_leaderless = self.join.leaderless_checks >= LEADERLESS_MEMBERSHIP_CHECKS_MAX;
-        if is_leaderless && self.do_foreign_peers_prevent_quorum(raft) {
+        if is_leaderless && self.foreign_peers_prevent_quorum(raft) {
             return self.stop_for_wrong_cluster();
         }
         if own_role == OwnMemberRole::NonMember && !self.join.is_joining {
-            if self.join.leaderless_checks >= JOIN_CHECKS_PER_MEMBER_LIST_REQUEST {
+            if self.join.leaderless_checks >= CHECKS_PER_LIST_REQUEST {
                 let message = format!(
                     "node {id} has no vote, and finds no leader to add it: start the other members, or bootstrap a new cluster \
                      with `admin::init`; if a majority of the data directories is permanently lost, see `raftmap::restore`"
                 );
                 self.join.log_progress(self.now_tick, JoinLogTopic::Failure, message);
             }
-            return self.ask_leader_to_join_or_list_members(None, host);
+            return self.poll_leader(None, host);
         }
         let is_due = (raft.configuration().cluster_version.has_static_membership()
             || own_role == OwnMemberRole::Learner)
-            && self.join.checks.is_multiple_of(JOIN_CHECKS_PER_MEMBER_LIST_REQUEST);
+            && self.join.checks.is_multiple_of(CHECKS_PER_LIST_REQUEST);
         // A node in its startup check may yet turn out to be a copy.
-        let has_moved = self.admission.advertises_other_address_than_config()
+        let has_moved = self.admission.advertises_new_address()
             && !raft.is_in_startup_check()
             && self.may_record_own_address(raft.soft_state().role == RoleKind::Leader);
         if own_role == OwnMemberRole::NonMember || is_leaderless || has_moved || is_due {
-            self.ask_leader_to_join_or_list_members(Some(self.own_join_request(raft)), host);
+            self.poll_leader(Some(self.own_join_request(raft)), host);
         } else if own_role == OwnMemberRole::Voter && self.join.is_joining {
-            self.ask_leader_to_join_or_list_members(None, host);
+            self.poll_leader(None, host);
         }
         if let Some((here, of)) =
-            host.snapshot_bytes_received_and_total().filter(|_| own_role != OwnMemberRole::Voter)
+            host.snapshot_receive_progress().filter(|_| own_role != OwnMemberRole::Voter)
         {
             let message =
                 format!("node {id} is receiving a snapshot: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
@@ -220,11 +220,7 @@ impl Membership {
         }
     }
 
-    fn ask_leader_to_join_or_list_members(
-        &self,
-        joiner: Option<JoinRequest>,
-        host: &mut impl MembershipEffects,
-    ) {
+    fn poll_leader(&self, joiner: Option<JoinRequest>, host: &mut impl MembershipEffects) {
         let connected = self.admission.peers.connected().map(|contact| contact.socket);
         let is_outside = !self.admission.log.newest.contains_incarnation(self.admission.incarnation());
         host.send_to_leader(RequestToLeader {
@@ -259,7 +255,7 @@ impl Membership {
                 JoinLogTopic::Started,
                 format!("node {id} {}", describe_incarnation_replacement(members, id)),
             );
-            self.ask_leader_to_join_or_list_members(Some(self.own_join_request(raft)), host);
+            self.poll_leader(Some(self.own_join_request(raft)), host);
         } else if own_role == OwnMemberRole::Voter && std::mem::take(&mut join.is_joining) {
             let tolerates =
                 members.tolerates.map(|count| format!("; of {} voters {count} may fail", members.voters()));
@@ -339,7 +335,7 @@ impl Membership {
     }
 
     /// Whether nodes of another cluster respond in place of so many voters that the rest are not a quorum.
-    fn do_foreign_peers_prevent_quorum(&self, raft: &Raft) -> bool {
+    fn foreign_peers_prevent_quorum(&self, raft: &Raft) -> bool {
         let is_stranger = |id| match self.admission.peers.get(id).and_then(|peer| peer.last_refusal) {
             Some((HandshakeRefusalCause::OtherCluster, at)) => {
                 self.now_tick < at + RECENT_HANDSHAKE_REFUSAL_TICKS
@@ -361,7 +357,7 @@ impl Membership {
     fn maybe_delete_quarantine(&self, host: &mut impl MembershipEffects) {
         match self.quarantine {
             Some(quarantine) if quarantine.cluster_id == self.cluster_id() => host.delete_quarantine(),
-            Some(_) if self.cluster_has_all_quarantined_entries() => host.delete_quarantine(),
+            Some(_) if self.cluster_covers_quarantine() => host.delete_quarantine(),
             Some(_) => {
                 tracing::warn!(dir = %self.dir, "the files in `damaged` stay: they are not known to be of this cluster")
             }

@@ -51,7 +51,7 @@ impl RestoreLineage {
     }
 
     /// Whether the newest configuration has one voter, and the removed nodes, the revoked keys and the quota of the restore.
-    pub fn is_config_unchanged_since_restore(&self, newest: &Configuration) -> bool {
+    pub fn has_restored_configuration(&self, newest: &Configuration) -> bool {
         newest.voters().count() == 1
             && !newest.is_joint()
             && removals_revocations_quota_checksum(newest) == self.settings_checksum

@@ -35,9 +35,7 @@ use raftmap_storage::types::NodeId;
 pub use self::addresses::AddressProbeResult;
 use self::addresses::AddressProbeTracker;
 use self::admission::{AdmissionLogSummary, legacy};
-pub use self::admission::{
-    HandshakeRefusal, HandshakeRefusalCause, LocalNodeHandshakeConstants, PeerAdmission,
-};
+pub use self::admission::{HandshakeRefusal, HandshakeRefusalCause, LocalHandshake, PeerAdmission};
 use self::commit_mark::CommitMarkTracker;
 pub use self::connections::PeerEvent;
 use self::files::{ClusterRecord, PeerStartRecords, StateFileWrite};
@@ -46,9 +44,9 @@ pub use self::join::{LeaderResponse, RequestToLeader};
 use self::lineage::RestoreLineage;
 pub use self::peers::PeerHandshake;
 use self::peers::{Peer, PeerTable};
-pub use self::repair::{MemberDiskAddressAndCluster, check_may_quarantine_damaged_directory};
-pub use self::siblings::RestoredNodeWaitReason;
-use self::siblings::RestoredSiblingClusterTracker;
+pub use self::repair::{MemberRecord, check_may_quarantine};
+pub use self::siblings::SiblingWait;
+use self::siblings::Siblings;
 use crate::kv::StateMachine;
 use crate::node::host::{HostMeasurements, MembershipEffects};
 use crate::node::stop::StopReason;
@@ -68,7 +66,7 @@ const MEMORY_CHECK_INTERVAL_TICKS: u64 = 300;
 #[derive(Clone, Debug)]
 pub struct MembershipSettings {
     /// The node's own hello, process and addresses.
-    pub local: LocalNodeHandshakeConstants,
+    pub local: LocalHandshake,
     /// The address of its socket. `None`: it has no network.
     pub listen: Option<SocketAddr>,
     /// The data directory's path, for messages.
@@ -115,7 +113,7 @@ pub struct QuarantinedFiles {
 
 /// Why a leader serves no client yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaderNotServingYetReason {
+pub enum NotServing {
     /// The cluster id is about to be committed.
     NoClusterId,
     /// `init` has bootstrapped the cluster, and this node is its only voter so far.
@@ -130,9 +128,9 @@ pub struct Membership {
     admission: Arc<PeerAdmission>,
     /// The host's copy of the admission is out of date.
     admission_needs_publishing: bool,
-    /// [`PeerAdmission::is_refused_as_duplicate_process`], cached because every message needs it.
+    /// [`PeerAdmission::is_refused_duplicate`], cached because every message needs it.
     is_suspended_as_duplicate: bool,
-    /// [`PeerAdmission::peers_with_unlisted_data_directory`], cached because every message of a leader needs it.
+    /// [`PeerAdmission::peers_on_unlisted_disks`], cached because every message of a leader needs it.
     replaced_peers: Vec<NodeId>,
     dir: String,
     /// Ticks since the start.
@@ -155,7 +153,7 @@ pub struct Membership {
     join: JoinState,
     addresses: AddressProbeTracker,
     commit_marks: CommitMarkTracker,
-    siblings: RestoredSiblingClusterTracker,
+    siblings: Siblings,
     fault: Option<StopReason>,
 }
 
@@ -189,7 +187,7 @@ impl Membership {
         let (is_empty, joins) = (!raft.is_bootstrapped(), !local.join.is_empty());
         let may_bootstrap = is_empty && !joins && cluster_record.is_none() && quarantine.is_none();
         let has_id = cluster_record.as_ref().is_some_and(|cluster_record| cluster_record.id.is_some());
-        let peers = PeerTable::new(legacy::peer_start_records_at_startup(last_starts, has_id, raft));
+        let peers = PeerTable::new(legacy::initial_start_records(last_starts, has_id, raft));
         let log = AdmissionLogSummary {
             newest: raft.configuration().clone(),
             committed: raft.newest_irrevocable_configuration().clone(),
@@ -212,19 +210,18 @@ impl Membership {
             record_needs_storing: false,
             quarantine,
             bootstrap_deadline_tick: may_bootstrap
-                .then(|| bootstrap::tick_when_majority_may_bootstrap(&bootstrap, wait_unit_ticks)),
+                .then(|| bootstrap::majority_bootstrap_tick(&bootstrap, wait_unit_ticks)),
             bootstrap,
             bootstrapped_alone,
-            proposed_cluster_id: (admission.uses_handshake_extension()
-                && id_entry::has_applied_no_command_or_cluster_id(map))
-            .then_some(random_cluster_id),
+            proposed_cluster_id: (admission.uses_handshake_extension() && id_entry::has_applied_nothing(map))
+                .then_some(random_cluster_id),
             has_writes: has_writes || id_entry::has_applied_client_command(map),
             has_advised_join: false,
             version_holder: None,
             join: JoinState::new(wanted_role, is_empty && joins),
             addresses: AddressProbeTracker::new(listen),
             commit_marks: CommitMarkTracker::new(commit_mark),
-            siblings: RestoredSiblingClusterTracker::new(&admission, startup_wait_ticks.into()),
+            siblings: Siblings::new(&admission, startup_wait_ticks.into()),
             fault: None,
             admission: Arc::new(admission),
         };
@@ -251,7 +248,7 @@ impl Membership {
     }
 
     /// Whether this node stays in its startup check, regardless of timeouts.
-    pub fn is_held_in_startup_check(&self, raft: &Raft) -> bool {
+    pub fn is_held_at_startup(&self, raft: &Raft) -> bool {
         self.is_suspended_as_duplicate && raft.is_in_startup_check()
     }
 
@@ -268,7 +265,7 @@ impl Membership {
         (self.commit_marks.is_latest_mark_stored() || !self.admission.uses_handshake_extension())
             && self.admission.peers.iter().next().is_none()
             && self.admission.seed_addresses.is_empty()
-            && !self.admission.advertises_other_address_than_config()
+            && !self.admission.advertises_new_address()
             && self.quarantine.is_none()
             && self.cluster_id_to_propose().is_none()
             && !self.record_needs_storing
@@ -284,7 +281,7 @@ impl Membership {
         let second = refusing.and_then(|(_, peer)| Some(peer.last_error.as_ref()?.0.clone()));
         let init = || {
             self.pending_init()
-                .filter(|_| self.awaits_promotion_of_initial_members(raft))
+                .filter(|_| self.awaits_initial_promotions(raft))
                 .and(raft.describe_membership_change_wait())
         };
         let second = second.or_else(|| self.siblings.waits_for.clone());
@@ -292,14 +289,14 @@ impl Membership {
     }
 
     /// Why this node, if it leads, answers no write and no confirmed read yet.
-    pub fn leader_not_serving_yet_reason(&self, raft: &Raft) -> Option<LeaderNotServingYetReason> {
-        if self.awaits_promotion_of_initial_members(raft) {
-            return Some(LeaderNotServingYetReason::Initializing);
+    pub fn why_not_serving(&self, raft: &Raft) -> Option<NotServing> {
+        if self.awaits_initial_promotions(raft) {
+            return Some(NotServing::Initializing);
         }
         if self.siblings.waits_for.is_some() {
-            return Some(LeaderNotServingYetReason::Restored);
+            return Some(NotServing::Restored);
         }
-        self.cluster_id_to_propose().map(|_| LeaderNotServingYetReason::NoClusterId)
+        self.cluster_id_to_propose().map(|_| NotServing::NoClusterId)
     }
 
     /// This node's id.
@@ -347,8 +344,8 @@ impl Membership {
                 );
             }
         }
-        self.warn_if_upgrade_blocker_left(raft);
-        self.bootstrap_or_record_join_decision(raft, host);
+        self.warn_of_unblocked_upgrade(raft);
+        self.apply_bootstrap_decision(raft, host);
         self.refresh_from_raft(raft, host);
         self.check_addresses(host);
         self.add_initial_members(raft, host);
@@ -374,7 +371,7 @@ impl Membership {
         }
         let stood_back = self.is_suspended_as_duplicate;
         if self.admission_needs_publishing {
-            self.is_suspended_as_duplicate = self.admission.is_refused_as_duplicate_process();
+            self.is_suspended_as_duplicate = self.admission.is_refused_duplicate();
         }
         if has_other_log || is_raised || self.is_suspended_as_duplicate && !stood_back {
             self.recheck_connections(host);
@@ -383,7 +380,7 @@ impl Membership {
             self.admission.peers.connected().for_each(|peer| self.resend_handshake(peer, host));
         }
         if std::mem::take(&mut self.admission_needs_publishing) {
-            self.replaced_peers = self.admission.peers_with_unlisted_data_directory().collect();
+            self.replaced_peers = self.admission.peers_on_unlisted_disks().collect();
             host.publish_handshake_admission_state(&self.admission);
         }
     }

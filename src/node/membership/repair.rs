@@ -7,7 +7,7 @@ use crate::raft::membership::configuration::{Address, ClusterUuid};
 
 /// A member's data directory, address and cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct MemberDiskAddressAndCluster<'a> {
+pub struct MemberRecord<'a> {
     /// The id of the data directory, if it is known.
     pub disk: Option<DiskId>,
     /// The member's address, if it is known.
@@ -20,10 +20,7 @@ pub struct MemberDiskAddressAndCluster<'a> {
 ///
 /// # Errors
 /// Why the files must stay as they are.
-pub fn check_may_quarantine_damaged_directory(
-    found: MemberDiskAddressAndCluster<'_>,
-    listed: MemberDiskAddressAndCluster<'_>,
-) -> Result<(), String> {
+pub fn check_may_quarantine(found: MemberRecord<'_>, listed: MemberRecord<'_>) -> Result<(), String> {
     if found.disk.is_some() && found.disk != listed.disk {
         return Err(
             "this directory is another cluster's, or was replaced; nothing was touched: keep it, and start this node with its own, \

@@ -33,7 +33,7 @@ impl Membership {
     }
 
     /// The bytes that a peer's disk has for tables, as it has last reported them.
-    pub fn peer_disk_bytes_for_tables(&self, peer: NodeId) -> Option<u64> {
+    pub fn peer_table_capacity(&self, peer: NodeId) -> Option<u64> {
         self.admission.peers.get(peer)?.last_start?.disk_space
     }
 

@@ -27,7 +27,7 @@ use raftmap_storage::types::{Entry, Index, NodeId};
 
 use super::addresses::AddressProbeResult;
 use super::admission::PeerAdmission;
-use super::files::{StateFileWrite, StateFileWriteError};
+use super::files::{StateFileError, StateFileWrite};
 use super::lineage::{self, RestoreLineage, log_recency_key};
 use super::peers::PeerHandshake;
 use super::{CLUSTER_FILE_RETRY_TICKS, Membership};
@@ -47,7 +47,7 @@ const TRACKED_SIBLING_CLUSTERS_MAX: usize = 4 * MEMBERS_MAX;
 
 /// What a restored node waits for before it serves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum RestoredNodeWaitReason {
+pub enum SiblingWait {
     /// Nothing: it serves.
     #[default]
     Nothing,
@@ -59,7 +59,7 @@ pub enum RestoredNodeWaitReason {
 
 /// What this node knows of other restored clusters.
 #[derive(Debug)]
-pub(super) struct RestoredSiblingClusterTracker {
+pub(super) struct Siblings {
     /// The startup wait, in ticks.
     startup_wait_ticks: u64,
     /// The addresses that have not answered in this run.
@@ -112,7 +112,7 @@ enum SiblingClusterVerdict {
     Yield,
 }
 
-impl RestoredSiblingClusterTracker {
+impl Siblings {
     pub(super) fn new(admission: &PeerAdmission, startup_wait_ticks: u64) -> Self {
         let unanswered =
             admission.seed_addresses.iter().filter(|_| admission.is_restored_sole_voter()).cloned().collect();
@@ -173,7 +173,7 @@ impl PeerAdmission {
     }
 
     /// What this node waits for before it serves, if it was restored.
-    pub fn restored_node_not_serving_reason(&self) -> RestoredNodeWaitReason {
+    pub fn sibling_wait(&self) -> SiblingWait {
         self.restore_wait
     }
 
@@ -209,7 +209,7 @@ impl PeerAdmission {
     }
 
     /// The peer's cluster, if both it and this node's were restored, and neither from the other.
-    fn peer_cluster_id_if_restored_separately(&self, contact: &PeerHandshake) -> Option<ClusterUuid> {
+    fn sibling_cluster_id(&self, contact: &PeerHandshake) -> Option<ClusterUuid> {
         let (ours, extension, theirs) =
             (&self.log.newest, contact.extension()?, contact.handshake.cluster_id()?);
         let is_restored = extension.parent_id.is_some() || contact.hello().restored_info().is_some();
@@ -220,10 +220,10 @@ impl PeerAdmission {
     }
 
     /// Whether the peer's cluster is a sibling of this node's. A sole voter tells its parent only when it is dialled.
-    pub(super) fn is_restored_from_same_parent_cluster(&self, contact: &PeerHandshake) -> bool {
+    pub(super) fn has_same_parent(&self, contact: &PeerHandshake) -> bool {
         let (ours, era) = (&self.log.newest, contact.hello().restored_info().map(|account| account.era));
         let parent = contact.extension().and_then(|extension| extension.parent_id);
-        self.peer_cluster_id_if_restored_separately(contact).is_some()
+        self.sibling_cluster_id(contact).is_some()
             && (parent == ours.restored_from_cluster_id()
                 || parent.is_none() && contact.dialled_address.is_none())
             && era.is_none_or(|era| era == ours.era)
@@ -240,13 +240,11 @@ impl Membership {
                 contact.dialled_address.is_none() && contact.handshake.cluster_id() == Some(sighting.cluster)
             }
         });
-        let Some(cluster) = self.admission.peer_cluster_id_if_restored_separately(contact) else { return };
+        let Some(cluster) = self.admission.sibling_cluster_id(contact) else { return };
         match contact.dialled_address.clone() {
             Some(address) if siblings.dialled.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
-                let (is_sibling, restored_info) = (
-                    self.admission.is_restored_from_same_parent_cluster(contact),
-                    contact.hello().restored_info(),
-                );
+                let (is_sibling, restored_info) =
+                    (self.admission.has_same_parent(contact), contact.hello().restored_info());
                 let has_dialled_us = siblings.callers.contains_key(&cluster);
                 let sighting = SiblingClusterSighting {
                     cluster,
@@ -276,11 +274,7 @@ impl Membership {
     }
 
     /// This node's id has answered at this address: the node itself, or another with the same command line.
-    pub(super) fn probe_seed_that_answered_with_own_id(
-        &mut self,
-        address: Address,
-        host: &mut impl MembershipEffects,
-    ) {
+    pub(super) fn probe_same_id_seed(&mut self, address: Address, host: &mut impl MembershipEffects) {
         let siblings = &mut self.siblings;
         if (siblings.unanswered.contains(&address) || siblings.same_id_addresses.contains(&address))
             && siblings.probing.insert(address.clone())
@@ -290,7 +284,7 @@ impl Membership {
     }
 
     /// A probe has ended.
-    pub(super) fn on_same_id_probe_finished(&mut self, address: &Address, responder: &AddressProbeResult) {
+    pub(super) fn on_same_id_probe(&mut self, address: &Address, responder: &AddressProbeResult) {
         let was_asked = self.siblings.probing.remove(address);
         let (AddressProbeResult::Node { cluster_id, .. }, true) = (responder, was_asked) else { return };
         // A trial finds the cluster that it was restored from.
@@ -298,7 +292,7 @@ impl Membership {
         let is_twin = cluster_id.is_some()
             && ![ours.cluster_id(), ours.restored_from_cluster_id()].contains(cluster_id);
         self.on_seed_answered(address);
-        if is_twin && self.admission.restore_wait != RestoredNodeWaitReason::Nothing {
+        if is_twin && self.admission.restore_wait != SiblingWait::Nothing {
             self.siblings.same_id_addresses.insert(address.clone());
         }
     }
@@ -317,13 +311,13 @@ impl Membership {
     }
 
     /// This command is applied next, to a log that has no write so far.
-    pub(super) fn record_if_first_client_write(&mut self, entry: &Entry, map: &StateMachine) {
+    pub(super) fn note_client_write(&mut self, entry: &Entry, map: &StateMachine) {
         if lineage::is_client_write(entry, map.limits()) {
-            self.mark_log_written_since_restore();
+            self.mark_written();
         }
     }
 
-    fn mark_log_written_since_restore(&mut self) {
+    fn mark_written(&mut self) {
         self.admission_mut().lineage.iter_mut().for_each(|lineage| lineage.no_writes_through = None);
     }
 
@@ -337,13 +331,12 @@ impl Membership {
             return;
         }
         self.refresh_from_raft(raft, host);
-        let is_changed =
-            |lineage: RestoreLineage| !lineage.is_config_unchanged_since_restore(raft.configuration());
+        let is_changed = |lineage: RestoreLineage| !lineage.has_restored_configuration(raft.configuration());
         if self.admission.has_no_writes_since_restore() && self.admission.lineage.is_some_and(is_changed) {
-            self.mark_log_written_since_restore();
+            self.mark_written();
         }
         let own = self.admission.restored_info().map(|account| (account, self.admission.incarnation().id));
-        let (now, RestoredSiblingClusterTracker { startup_wait_ticks, dialled, callers, .. }) =
+        let (now, Siblings { startup_wait_ticks, dialled, callers, .. }) =
             (self.now_tick, &mut self.siblings);
         dialled.retain(|(_, id), sighting| {
             let defers = |own| {
@@ -361,10 +354,8 @@ impl Membership {
         }
         self.update_restore_wait();
         // An entry that is not applied yet may be a write.
-        let applied = self
-            .commit_marks
-            .last_index_applied_in_own_term()
-            .filter(|applied| *applied == raft.last_index());
+        let applied =
+            self.commit_marks.own_term_applied_index().filter(|applied| *applied == raft.last_index());
         match self.most_severe_sibling_verdict().filter(|_| applied.is_some()) {
             Some((
                 verdict @ (SiblingClusterVerdict::FenceWithNewerSource
@@ -376,7 +367,7 @@ impl Membership {
             | None => {}
         }
         if let Some(mut lineage) = self.unwritten_lineage().filter(|lineage| !lineage.has_served)
-            && self.admission.restore_wait == RestoredNodeWaitReason::Nothing
+            && self.admission.restore_wait == SiblingWait::Nothing
             && self.fault.is_none()
         {
             lineage.has_served = true;
@@ -418,8 +409,8 @@ impl Membership {
     }
 
     /// Whether a restored node has begun to call, and may be a sibling with a newer source that this node is about to dial.
-    fn has_new_inbound_restored_peer(&self) -> bool {
-        let RestoredSiblingClusterTracker { callers, dialled, .. } = &self.siblings;
+    fn has_new_restored_caller(&self) -> bool {
+        let Siblings { callers, dialled, .. } = &self.siblings;
         let is_new = |(cluster, (first, _)): (&ClusterUuid, &(u64, u64))| {
             self.now_tick < first + SIBLING_CALLER_DIAL_BACK_TICKS
                 && dialled.values().all(|sighting| sighting.cluster != *cluster)
@@ -428,28 +419,28 @@ impl Membership {
     }
 
     /// Whether a change of members must wait: it would make this node outrank a sibling that should go on.
-    pub(super) fn must_delay_member_change_for_siblings(&self) -> bool {
-        self.siblings.waits_for.is_some() || self.has_new_inbound_restored_peer()
+    pub(super) fn siblings_delay_change(&self) -> bool {
+        self.siblings.waits_for.is_some() || self.has_new_restored_caller()
     }
 
     /// Decides whether this node serves, and logs each new reason why not.
     pub(super) fn update_restore_wait(&mut self) {
         let wait = self.siblings.startup_wait_ticks
-            + if self.has_new_inbound_restored_peer() { SIBLING_CALLER_DIAL_BACK_TICKS } else { 0 };
+            + if self.has_new_restored_caller() { SIBLING_CALLER_DIAL_BACK_TICKS } else { 0 };
         if self.now_tick >= wait || !self.admission.is_restored_sole_voter() {
             self.siblings.unanswered.clear();
         }
         let own = self.admission.incarnation().id;
         let (awaits, waits_for) = match self.most_severe_sibling_verdict() {
             Some((SiblingClusterVerdict::AwaitOperator, sibling)) => (
-                RestoredNodeWaitReason::Sibling,
+                SiblingWait::Sibling,
                 Some(format!(
                     "node {own} was restored, and does not serve: {sibling}; if this lasts, stop the one that is not wanted, restart \
                      the other, and start the first with a new data directory and `NodeOptions::join`; start a trial without the members' addresses"
                 )),
             ),
             Some((_, sibling)) => (
-                RestoredNodeWaitReason::Sibling,
+                SiblingWait::Sibling,
                 Some(format!(
                     "node {own} was restored, and does not serve yet: {sibling}; one of the two joins the other, if each has the \
                      other's address in `NodeOptions::join`"
@@ -462,9 +453,9 @@ impl Membership {
                      and start the others with their own ids, new data directories and `NodeOptions::join`",
                     twins.join(", ")
                 );
-                (RestoredNodeWaitReason::Sibling, Some(message))
+                (SiblingWait::Sibling, Some(message))
             }
-            None if self.siblings.unanswered.is_empty() => (RestoredNodeWaitReason::Nothing, None),
+            None if self.siblings.unanswered.is_empty() => (SiblingWait::Nothing, None),
             None => {
                 let silent: Vec<&str> = self.siblings.unanswered.iter().map(Address::as_str).collect();
                 let message = format!(
@@ -472,12 +463,12 @@ impl Membership {
                      its startup wait is over",
                     silent.join(", ")
                 );
-                (RestoredNodeWaitReason::Answers, Some(message))
+                (SiblingWait::Answers, Some(message))
             }
         };
         let (before, is_new) = (self.admission.restore_wait, waits_for != self.siblings.waits_for);
         match (&waits_for, awaits) {
-            (Some(message), RestoredNodeWaitReason::Sibling) if is_new => tracing::warn!("{message}"),
+            (Some(message), SiblingWait::Sibling) if is_new => tracing::warn!("{message}"),
             (Some(message), _) if awaits != before => tracing::info!("{message}"),
             (None, _) if awaits != before => tracing::info!("node {own} was restored, and serves now"),
             _ => {}
@@ -542,16 +533,16 @@ impl Membership {
         let stored = host.store_state_file(StateFileWrite::Lineage(lineage));
         match &stored {
             Ok(()) => self.admission_mut().lineage = Some(lineage),
-            Err(StateFileWriteError::NoSpace) => {
+            Err(StateFileError::NoSpace) => {
                 self.siblings.next_store_tick = self.now_tick + CLUSTER_FILE_RETRY_TICKS
             }
-            Err(StateFileWriteError::Failed(why)) => self.fault = Some(StopReason::Storage(why.clone())),
+            Err(StateFileError::Failed(why)) => self.fault = Some(StopReason::Storage(why.clone())),
         }
         stored.is_ok()
     }
 
     /// Whether the quarantined files are a restored copy that has given way, and this node's cluster has all that it had.
-    pub(super) fn cluster_has_all_quarantined_entries(&self) -> bool {
+    pub(super) fn cluster_covers_quarantine(&self) -> bool {
         let copy = self.quarantine.and_then(|quarantine| quarantine.lineage).filter(|copy| copy.has_yielded);
         self.admission.lineage.zip(copy).is_some_and(|(ours, copy)| ours.includes_entries_of(&copy))
     }

@@ -9,7 +9,7 @@ use raftmap_storage::types::{
 };
 
 use super::files::PeerStartRecord;
-use super::files::StateFileWriteError;
+use super::files::StateFileError;
 use super::*;
 use crate::kv::Limits;
 use crate::node::log::evicted::EvictedLogReader;
@@ -17,7 +17,7 @@ use crate::raft::Version;
 use crate::raft::entry::no_op_payload;
 use crate::raft::membership::configuration::{Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, Member, Role};
 use crate::raft::{Greeting, Incarnation, Message, MessageBody, NodeRunId, PersistedRaftState, RaftConfig};
-use crate::wire::handshake::{Handshake, NodeRunIdAndAddress, PeerNote};
+use crate::wire::handshake::{Handshake, NodeProcess, PeerNote};
 use crate::wire::hello::{DiskIdPrefix, MemberHello};
 
 mod addresses;
@@ -191,10 +191,10 @@ impl NodeSetup {
             bootstrap: [self.bootstrap_hash_byte; 32],
             settings_text: format!("terms {}", self.bootstrap_hash_byte),
         };
-        let process = NodeRunIdAndAddress { id: self.process, address: self.address.clone() };
+        let process = NodeProcess { id: self.process, address: self.address.clone() };
         let join = (1..=3).filter(|_| self.joins).map(address).collect();
         let settings = MembershipSettings {
-            local: LocalNodeHandshakeConstants { hello, process, peers: self.peers.clone(), join },
+            local: LocalHandshake { hello, process, peers: self.peers.clone(), join },
             listen: self.listen,
             dir: "/data".into(),
             wanted_role: JoinerWantedRole::Vote { replacing: None },
@@ -271,7 +271,7 @@ impl NodeSetup {
 struct RecordingHost {
     files: Vec<StateFileWrite>,
     /// Why no file is written.
-    store_error: Option<StateFileWriteError>,
+    store_error: Option<StateFileError>,
     notes: Vec<(NodeId, PeerNote)>,
     disconnected: Vec<NodeId>,
     has_deleted_quarantine: bool,
@@ -291,7 +291,7 @@ impl MembershipEffects for RecordingHost {
         self.probes.push(address);
     }
 
-    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileWriteError> {
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError> {
         self.store_error.clone().map_or(Ok(()), Err)?;
         self.files.push(file);
         Ok(())

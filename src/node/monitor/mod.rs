@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 pub use self::changes::{ClusterChanges, ClusterView};
-use super::io::local::InProcessClientGateway;
+use super::io::local::LocalGateway;
 use super::shared::SharedNodeState;
 use super::stop::StopReason;
 use crate::clerk::Clerk;
@@ -42,7 +42,7 @@ const MONITOR_BUSY_RETRY_DELAY: Duration = Duration::from_millis(20);
 pub struct Monitor {
     pub(super) clerk: Clerk,
     /// `None` for a shared map, whose client asks the host.
-    pub(super) clients: Option<InProcessClientGateway>,
+    pub(super) clients: Option<LocalGateway>,
     pub(crate) shared: Arc<SharedNodeState>,
     pub(super) stopped: watch::Receiver<bool>,
     pub(super) views: watch::Receiver<ClusterView>,
@@ -87,7 +87,7 @@ impl Monitor {
     /// # Errors
     /// As [`report`](Self::report).
     pub async fn readiness(&self) -> Result<Readiness> {
-        self.clerk.check_node_catches_up_to_commit(|| self.report(), READINESS_TIMEOUT).await
+        self.clerk.check_readiness(|| self.report(), READINESS_TIMEOUT).await
     }
 
     /// This node's metrics in the Prometheus text format 0.0.4, which can be appended to an application's own. Needs the feature

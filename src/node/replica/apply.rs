@@ -143,7 +143,7 @@ impl Replica {
     }
 
     /// Whether committed entries wait for another try of a read, or of writing a table.
-    pub(super) fn is_apply_awaiting_io_retry(&self) -> bool {
+    pub(super) fn apply_awaits_retry(&self) -> bool {
         self.backlog.retry_ticks > 0
             || self.apply_waits_for_space()
             || !self.snapshot.has_no_retry_pending()
@@ -224,16 +224,16 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         let entries: Vec<Entry> = self.backlog.entries.drain(..applied.entries).collect();
-        entries.iter().for_each(|entry| {
-            self.membership.learn_cluster_id_from_command(entry, &self.map, &mut self.raft, host)
-        });
+        entries
+            .iter()
+            .for_each(|entry| self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host));
         self.withdraw_lent_map(host);
         let before = self.map.replace_with_later_clone(applied.map);
         applied
             .changes
             .changes_after(0)
             .for_each(|(index, key, effect)| self.watches.on_key_changed(index, key, effect));
-        self.count_multi_write_entry_transactions(applied.span_transactions);
+        self.count_span_transactions(applied.span_transactions);
         self.lend_map(host);
         let (mut unsent, Self { watches, pending, write_latencies, .. }) =
             (UnsentResponses::new(host), self as &mut Self);
@@ -272,7 +272,7 @@ impl Replica {
         self.admission.release_through(last.position.index);
         self.throttle_snapshot_writing(host);
         if self.tables.should_throttle_merges(entries) {
-            host.request_snapshot_or_merge_pause();
+            host.request_background_pause();
         }
         self.membership.advance_commit_mark(last, self.soft_state.term);
     }
@@ -303,14 +303,14 @@ impl Replica {
                 }
             }
             EntryKind::Command | EntryKind::Span => {
-                self.membership.learn_cluster_id_from_command(entry, &self.map, &mut self.raft, host);
+                self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host);
                 let Self { map, watches, pending, write_latencies, .. } = self;
                 match apply_commands(
                     map,
                     entry,
                     &mut WriteResultDispatcher { now, watches, pending, write_latencies, unsent, host },
                 ) {
-                    Ok(transactions) => self.count_multi_write_entry_transactions(transactions),
+                    Ok(transactions) => self.count_span_transactions(transactions),
                     Err(ApplyBatchError::Entry(fault)) => return Err(fault),
                     Err(ApplyBatchError::Table(error)) => return Err(storage_stop_reason(&error)),
                 }
@@ -319,7 +319,7 @@ impl Replica {
         Ok(())
     }
 
-    fn count_multi_write_entry_transactions(&mut self, transactions: usize) {
+    fn count_span_transactions(&mut self, transactions: usize) {
         if transactions > 0 {
             sometimes!("a transaction was applied from a span");
             self.counters.span_transactions += transactions as u64;

@@ -17,7 +17,7 @@ use crate::wire::client::Refusal;
 /// The most sessions, and the most leased keys, that one round removes.
 const STARTUP_REMOVALS_PER_ROUND_MAX: usize = 16_384;
 /// The most ticks of one round. Each removes a thousand expired keys.
-const STARTUP_EXPIRY_ENTRIES_PER_ROUND_MAX: usize = 64;
+const EXPIRY_ENTRIES_PER_ROUND_MAX: usize = 64;
 /// How long reads wait for a snapshot that makes room in a full log.
 const STARTUP_CLEANUP_FULL_LOG_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -51,7 +51,7 @@ impl Replica {
     }
 
     /// Whether the map may still hold what earlier runs have left, and reads wait for its removal. They do not on a full disk.
-    pub fn awaits_startup_session_and_key_cleanup(&self) -> bool {
+    pub fn awaits_cleanup(&self) -> bool {
         self.cleanup.as_ref().is_some_and(|cleanup| !cleanup.is_stalled) && !self.is_disk_full()
     }
 
@@ -76,7 +76,7 @@ impl Replica {
         {
             return false;
         }
-        self.update_private_map_log_time(now, host);
+        self.update_private_time(now, host);
         let (since, at) = started_at.unwrap_or_else(|| (now, self.expiry.log_time_at(now)));
         let proposed = self.propose_startup_removals(at, keeps_clients);
         let has_proposed = self.raft.last_index() > last;
@@ -116,7 +116,7 @@ impl Replica {
             }
             propose(StateMachineRequest::Close { owner, session })?;
         }
-        (0..map.ticks_needed_to_expire_keys(at, STARTUP_EXPIRY_ENTRIES_PER_ROUND_MAX))
+        (0..map.expiry_ticks_needed(at, EXPIRY_ENTRIES_PER_ROUND_MAX))
             .try_for_each(|_| propose(StateMachineRequest::Tick).map(drop))
     }
 }

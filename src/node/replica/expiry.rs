@@ -22,14 +22,14 @@ const TTL_TIME_ENTRY_INTERVAL_TICKS: u32 = 10;
 const UNLOGGED_TIME_MS_MAX: u64 = 5_000;
 /// Log time that may pass without an entry at the start of a term, while there are keys with a TTL. The allowance doubles up to
 /// `UNLOGGED_TIME_MS_MAX`, so that at least half of a short term's time counts towards TTLs.
-const UNLOGGED_TIME_MS_MAX_AT_TERM_START: u64 = 250;
+const FIRST_UNLOGGED_TIME_MS: u64 = 250;
 
 /// The longest pause between two entries that remove expired keys.
 const REMOVAL_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// For what, besides expired keys, the leader proposes an entry that only advances log time.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LogTimeEntryPolicy {
+pub(super) struct TimeEntryPolicy {
     pub(super) expires_sessions: bool,
     /// So that the next leader can continue from there, while there are keys with a TTL.
     pub(super) writes_log_time: bool,
@@ -48,7 +48,7 @@ pub(super) struct LogClock {
     /// Ticks until the next entry that only advances log time may be proposed.
     ticks_until_entry: u32,
     removal: RemovalPace,
-    pub(super) policy: LogTimeEntryPolicy,
+    pub(super) policy: TimeEntryPolicy,
 }
 
 /// Many keys may expire at once, and writes wait behind the entries that remove them. So one such entry is in the log at a time,
@@ -61,7 +61,7 @@ enum RemovalPace {
 
 impl LogClock {
     pub(super) fn new(latest: LogTime) -> Self {
-        let policy = LogTimeEntryPolicy { expires_sessions: true, writes_log_time: true };
+        let policy = TimeEntryPolicy { expires_sessions: true, writes_log_time: true };
         Self {
             base: latest,
             elapsed: Duration::ZERO,
@@ -94,19 +94,17 @@ impl LogClock {
     }
 
     /// Shortens the pause by the ticks that the host has slept through.
-    pub(super) fn deduct_slept_ticks_from_entry_timer(&mut self, now: Duration) {
+    pub(super) fn deduct_slept_ticks(&mut self, now: Duration) {
         self.ticks_until_entry = self
             .ticks_until_entry
             .saturating_sub(duration_to_ticks(now.saturating_sub(self.last_reading)).saturating_sub(1));
     }
 
     /// Counts the whole time since the latest reading, if the host may have slept through it. It was paused if it woke up late.
-    pub(super) fn count_idle_sleep_as_log_time(&mut self, now: Duration, map: &StateMachine) {
+    pub(super) fn count_idle_sleep(&mut self, now: Duration, map: &StateMachine) {
         let slept = now.saturating_sub(self.last_reading);
         if slept > LOG_CLOCK_STEP_MAX
-            && self
-                .time_until_next_time_entry(map)
-                .is_some_and(|due| slept <= due.saturating_add(LOG_CLOCK_STEP_MAX))
+            && self.time_until_entry(map).is_some_and(|due| slept <= due.saturating_add(LOG_CLOCK_STEP_MAX))
         {
             (self.elapsed, self.last_reading) = (self.elapsed + slept, now);
         }
@@ -114,11 +112,10 @@ impl LogClock {
     }
 
     /// The log time at which an entry is due that only advances it.
-    fn next_time_entry_log_time(&self, map: &StateMachine) -> Option<LogTime> {
+    fn time_entry_due_at(&self, map: &StateMachine) -> Option<LogTime> {
         let (key_expiry, logged) = (map.next_key_expiry(), map.log_time().0);
-        let unwritten = logged
-            .saturating_sub(self.base.0)
-            .clamp(UNLOGGED_TIME_MS_MAX_AT_TERM_START, UNLOGGED_TIME_MS_MAX);
+        let unwritten =
+            logged.saturating_sub(self.base.0).clamp(FIRST_UNLOGGED_TIME_MS, UNLOGGED_TIME_MS_MAX);
         let checkpoint = key_expiry
             .filter(|_| self.policy.writes_log_time)
             .map(|_| LogTime(logged.saturating_add(unwritten)));
@@ -127,9 +124,8 @@ impl LogClock {
     }
 
     /// The time from the latest reading until such an entry is due.
-    pub(super) fn time_until_next_time_entry(&self, map: &StateMachine) -> Option<Duration> {
-        self.next_time_entry_log_time(map)
-            .map(|due| Duration::from_millis(due.0.saturating_sub(self.latest.0)))
+    pub(super) fn time_until_entry(&self, map: &StateMachine) -> Option<Duration> {
+        self.time_entry_due_at(map).map(|due| Duration::from_millis(due.0.saturating_sub(self.latest.0)))
     }
 
     pub(super) fn tick(&mut self, now: Duration, applied: Index) {
@@ -164,7 +160,7 @@ impl LogClock {
     pub(super) fn poll_time_entry(&mut self, now: Duration, map: &StateMachine) -> bool {
         let is_paced = self.is_removal_paced(now, map.has_expired_keys());
         let (now, key_expiry, due) =
-            (self.log_time_at(now), map.next_key_expiry(), self.next_time_entry_log_time(map));
+            (self.log_time_at(now), map.next_key_expiry(), self.time_entry_due_at(map));
         if key_expiry.is_some() {
             self.ticks_until_entry = self.ticks_until_entry.min(TTL_TIME_ENTRY_INTERVAL_TICKS);
         }

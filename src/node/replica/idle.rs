@@ -16,8 +16,8 @@ const _: () = assert!(SWEEP_DELAY_TICKS <= IDLE_SLEEP_TICKS_MAX);
 impl Replica {
     /// The number of ticks until one does something, at least 1. `u32::MAX`: none will before the next input.
     pub fn ticks_until_next_action(&self) -> u32 {
-        let is_quiet = self.held_request_and_received_snapshot_counts().pending_requests == 0
-            && self.turns.turn_and_held_write_count() == 0
+        let is_quiet = self.held_counts().pending_requests == 0
+            && self.turns.entry_count() == 0
             && self.backlog.is_empty()
             && self.shutdown.is_none()
             && self.cleanup.is_none()
@@ -25,7 +25,7 @@ impl Replica {
             && self.member_requests.is_empty()
             && self.soft_state.leader.is_some()
             && !self.map.has_expired_keys()
-            && !self.move_to_tables_needs_entry();
+            && !self.table_move_needs_entry();
         if !is_quiet {
             return 1;
         }

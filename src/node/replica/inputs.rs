@@ -11,7 +11,7 @@ use crate::node::host::{BackgroundJob, LatencyKind, LogSyncReport, ReplicaHost, 
 use crate::node::log::evicted::UnreadableEntry;
 use crate::node::membership::PeerEvent;
 use crate::node::stop::{StopReason, chain};
-use crate::raft::EvictedEntriesReadError;
+use crate::raft::EvictedReadError;
 use crate::wire::client::{Refusal, Response};
 use crate::wire::handshake::PeerNote;
 
@@ -63,7 +63,7 @@ impl Replica {
                 let is_written = result.is_ok();
                 self.counters.snapshots_written += u64::from(is_written);
                 self.on_snapshot_written(result, host);
-                self.send_snapshot_to_waiting_peers(is_written, host);
+                self.resume_waiting_transfers(is_written, host);
             }
             ReplicaInput::SnapshotArrived(arrived) => self.on_snapshot_received(*arrived, host),
             ReplicaInput::ProcessShareChanged => self.process.invalidate(),
@@ -79,7 +79,7 @@ impl Replica {
             ReplicaInput::Tables(event) => self.on_table_event(now, event, host),
             ReplicaInput::NoSpace(no_space) => {
                 self.raft.set_disk_full(no_space);
-                self.drop_trailing_log_if_disk_full();
+                self.maybe_drop_trailing_log();
             }
             ReplicaInput::Failed(fault) => self.fault = Some(fault),
             ReplicaInput::BeginShutdown => self.begin_shutdown(now, ShutdownTimers::INITIAL, host),
@@ -87,7 +87,7 @@ impl Replica {
             ReplicaInput::Stop => {
                 self.withdraw_lent_map(host);
                 self.withdraw_read_stamp(host);
-                self.membership.fsync_commit_mark_at_shutdown(&self.raft, host);
+                self.membership.sync_commit_mark(&self.raft, host);
                 self.compaction.refuse_all(host);
                 for Requester { client, id } in
                     self.rounds.take_queued().iter().flat_map(QueuedWriteRequest::requesters)
@@ -152,7 +152,7 @@ impl Replica {
 
     fn on_evicted_read(
         &mut self,
-        entries: Result<Vec<Entry>, EvictedEntriesReadError>,
+        entries: Result<Vec<Entry>, EvictedReadError>,
         host: &mut impl ReplicaHost,
     ) {
         match self.evicted.on_read_finished(entries) {
@@ -167,7 +167,7 @@ impl Replica {
             }
         }
         self.raft.on_evicted_read();
-        self.membership.answer_commit_mark_confirm_requests(&self.raft, &mut self.evicted, host);
+        self.membership.confirm_commit_marks(&self.raft, &mut self.evicted, host);
         self.evicted
             .take_next_read()
             .into_iter()
@@ -175,11 +175,11 @@ impl Replica {
     }
 
     pub(super) fn tick(&mut self, now: Duration, host: &mut impl ReplicaHost) {
-        let is_held = self.membership.is_held_in_startup_check(&self.raft);
+        let is_held = self.membership.is_held_at_startup(&self.raft);
         if !is_held {
             self.raft.tick();
         }
-        if is_held || self.raft.is_leaderless_or_stuck_reading_entries() {
+        if is_held || self.raft.cannot_catch_up() {
             self.pending.fail_reads_awaiting_replay(&self.not_leader_refusal(), host);
             self.watches.refuse_all(self.map.applied().index.0, &self.not_leader_refusal(), host);
         }
@@ -188,7 +188,7 @@ impl Replica {
         self.membership.tick(&mut self.raft, host);
         self.propose_cluster_id();
         self.update_quota();
-        self.transfer_leadership_if_set_not_to_lead(now);
+        self.maybe_decline_leadership(now);
         self.snapshot.tick();
         self.backlog.tick_read_retry_delay();
         self.tick_tables(now, host);
@@ -198,9 +198,9 @@ impl Replica {
         self.watch_descriptors(now, host);
         self.expiry.tick(now, self.map.applied_index());
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
-        self.update_private_map_log_time(now, host);
+        self.update_private_time(now, host);
         self.maybe_propose_time_entry(now);
-        self.propose_entry_for_move_to_tables(now);
+        self.propose_table_move_entry(now);
         self.advance_transaction_turns(now, host);
     }
 }

@@ -56,7 +56,7 @@ impl Replica {
     pub(super) fn transfer_leadership_if_stopping(&mut self, now: Duration) {
         let Some(leaving @ ShutdownTimers { transfer_ticks: None, .. }) = self.shutdown else { return };
         if !self.awaits_membership_change(leaving) {
-            self.propose_log_time_before_stepping_down(now);
+            self.propose_final_log_time(now);
             let ticks = if self.raft.transfer_leadership() { SHUTDOWN_LEADER_TRANSFER_TICKS } else { 0 };
             self.shutdown = Some(ShutdownTimers { transfer_ticks: Some(ticks), ..leaving });
         }
@@ -80,12 +80,12 @@ impl Replica {
         };
         (ticks == 0 || succeeded)
             && !self.awaits_membership_change(leaving)
-            && !self.must_finish_writes_before_stop()
-            && !(leaving.finishes_work && self.must_finish_work_before_stop())
+            && !self.must_finish_writes()
+            && !(leaving.finishes_work && self.must_finish_work())
     }
 
     /// Whether a private map has [work](crate::node::tables) that its next run would begin again, and that nothing holds up.
-    fn must_finish_work_before_stop(&self) -> bool {
+    fn must_finish_work(&self) -> bool {
         self.private_time.is_some()
             && (self.snapshot.is_writing() || self.tables.has_work_to_finish(&self.map))
             && !self.is_disk_full()

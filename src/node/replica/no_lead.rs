@@ -10,7 +10,7 @@ use crate::raft::membership::request::AdminRequest;
 use crate::raft::{PeerStatus, RoleKind};
 
 /// A successor was heard at most this long ago. Writes are refused during a transfer, so none is tried towards a silent member.
-const NO_LEAD_SUCCESSOR_SILENCE_MS_MAX: u64 = 100;
+const SUCCESSOR_SILENCE_MS_MAX: u64 = 100;
 /// A new leader waits this long, so that a client that asked for it hears why it will not stay.
 const FIRST_LEADER_TRANSFER_DELAY: Duration = Duration::from_millis(250);
 /// The shortest and the longest pause between two transfers.
@@ -49,14 +49,14 @@ impl LeaderTransferSchedule {
 
 impl Replica {
     /// Whether this node refuses a request to make `to` the leader. A leader knows that of its peers, before anything has changed.
-    pub(super) fn is_transfer_target_set_not_to_lead(&self, to: NodeId) -> bool {
+    pub(super) fn target_declines_leadership(&self, to: NodeId) -> bool {
         match to == self.raft.status().id {
             true => self.config.no_lead,
             false => self.soft_state.role == RoleKind::Leader && self.raft.declines_leadership(to),
         }
     }
 
-    pub(super) fn transfer_leadership_if_set_not_to_lead(&mut self, now: Duration) {
+    pub(super) fn maybe_decline_leadership(&mut self, now: Duration) {
         if self.soft_state.role != RoleKind::Leader {
             self.no_lead.followed_at = now;
         }
@@ -73,14 +73,14 @@ impl Replica {
         let (status, configuration) = (self.raft.status(), self.raft.configuration());
         let is_able = |peer: &&PeerStatus| {
             let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
-            let is_heard = peer.heard_ms.is_some_and(|ms| ms <= NO_LEAD_SUCCESSOR_SILENCE_MS_MAX);
+            let is_heard = peer.heard_ms.is_some_and(|ms| ms <= SUCCESSOR_SILENCE_MS_MAX);
             let would_stay = !self.raft.declines_leadership(peer.id) && !self.transfers.is_damaged(peer.id);
             is_voter && is_heard && peer.matched >= status.committed && would_stay
         };
         let able: Vec<NodeId> = status.peers.iter().filter(is_able).map(|peer| peer.id).collect();
         if let Some(to) = self.no_lead.choose_successor(now, &able) {
             sometimes!("a no-lead voter began a leadership transfer");
-            self.propose_log_time_before_stepping_down(now);
+            self.propose_final_log_time(now);
             let _under_way =
                 self.membership.handle_admin_request(&AdminRequest::Lead(Some(to)), &mut self.raft);
         }

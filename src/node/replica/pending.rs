@@ -226,7 +226,7 @@ impl PendingRequests {
     }
 
     /// Queues a read that is served from whatever this node has applied.
-    pub fn queue_local_read_as_ready(&mut self, read: ReadWaiter) {
+    pub fn queue_ready_read(&mut self, read: ReadWaiter) {
         self.count_read(&read);
         self.ready_reads.push_back(read);
     }
@@ -277,7 +277,7 @@ impl PendingRequests {
     }
 
     /// Holds a read that the block cache could not serve, until there is an idle reader.
-    pub fn queue_read_for_idle_disk_reader(&mut self, read: ReadWaiter) {
+    pub fn queue_cold_read(&mut self, read: ReadWaiter) {
         self.count_read(&read);
         self.cold_reads.push_back(read);
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::types::Term;
 
-use super::expiry::{LOG_CLOCK_STEP_MAX, LogClock, LogTimeEntryPolicy};
+use super::expiry::{LOG_CLOCK_STEP_MAX, LogClock, TimeEntryPolicy};
 use super::{Replica, ReplicaHost};
 use crate::kv::{Command, LogTime, Proposal, RequestId, StateMachineRequest, Write};
 use crate::raft::RoleKind;
@@ -23,7 +23,7 @@ const CLOCK_ANCHOR_STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The most renewals in a row: nearly two years with the default session TTL. After a longer sleep or leap of the wall clock the
 /// sessions expire, and their client opens a new one.
-const SESSION_RENEWALS_AFTER_TIME_JUMP_MAX: u64 = 32_768;
+const RENEWALS_IN_A_ROW_MAX: u64 = 32_768;
 
 /// A log time and a wall-clock time that were the same moment. It stays as long as the wall clock is not set back, so rounding
 /// errors do not add up over many runs.
@@ -83,7 +83,7 @@ pub(super) struct PrivateMapClocks {
 
 impl PrivateMapClocks {
     pub(super) fn new(wall_clock: Option<WallClockMapping>, expiry: &mut LogClock) -> Self {
-        expiry.policy = LogTimeEntryPolicy { expires_sessions: false, writes_log_time: wall_clock.is_none() };
+        expiry.policy = TimeEntryPolicy { expires_sessions: false, writes_log_time: wall_clock.is_none() };
         Self { wall_clock, sessions_renewed_at: None }
     }
 }
@@ -91,7 +91,7 @@ impl PrivateMapClocks {
 impl Replica {
     /// How long this node may sleep before a TTL or a session needs a tick. `None`: neither ever does.
     pub(in crate::node) fn time_until_expiry_check(&self) -> Option<Duration> {
-        let sleep = self.expiry.time_until_next_time_entry(&self.map)?;
+        let sleep = self.expiry.time_until_entry(&self.map)?;
         Some(match &self.private_time {
             Some(PrivateMapClocks { wall_clock: None, .. }) => sleep,
             Some(PrivateMapClocks { wall_clock: Some(_), .. }) => sleep.min(WALL_CLOCK_TTL_SLEEP_MAX),
@@ -101,16 +101,16 @@ impl Replica {
     }
 
     /// Brings the log time of a private map up to date, before it is read.
-    pub(super) fn update_private_map_log_time(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+    pub(super) fn update_private_time(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         let Some(time) = &mut self.private_time else { return };
         // Log time is known once the earlier terms are applied.
         if self.soft_state.role != RoleKind::Leader || self.map.applied().term != self.soft_state.term {
             return;
         }
-        self.expiry.deduct_slept_ticks_from_entry_timer(now);
+        self.expiry.deduct_slept_ticks(now);
         let wall = time.wall_clock.as_mut().and_then(|clock| Some((clock, host.wall_clock_ms()?)));
         let Some((clock, wall_ms)) = wall else {
-            return self.expiry.count_idle_sleep_as_log_time(now, &self.map);
+            return self.expiry.count_idle_sleep(now, &self.map);
         };
         self.expiry.restart_at(now, clock.read_log_time(wall_ms, self.expiry.latest(), self.soft_state.term));
         let Some(anchor) = clock.anchor.filter(|_| clock.store_at.is_some_and(|at| at <= now)) else {
@@ -130,9 +130,8 @@ impl Replica {
         let step = self.map.limits().session_ttl_ms.div_ceil(2);
         while let Some(time) = self.private_time.as_mut().filter(|_| self.cleanup.is_none()) {
             let latest = self.expiry.log_time_at(now);
-            let is_near = |renewed: &LogTime| {
-                latest.0.saturating_sub(renewed.0) / step.max(1) <= SESSION_RENEWALS_AFTER_TIME_JUMP_MAX
-            };
+            let is_near =
+                |renewed: &LogTime| latest.0.saturating_sub(renewed.0) / step.max(1) <= RENEWALS_IN_A_ROW_MAX;
             let Some(renewed) =
                 time.sessions_renewed_at.filter(|renewed| self.map.sessions_len() > 0 && is_near(renewed))
             else {

@@ -81,7 +81,7 @@ impl Replica {
     }
 
     /// Whether an idle map must move to tables, and lacks the entry after its snapshot that a table needs.
-    pub(super) fn move_to_tables_needs_entry(&self) -> bool {
+    pub(super) fn table_move_needs_entry(&self) -> bool {
         self.process.is_divided()
             && self.soft_state.role == RoleKind::Leader
             && self.raft.last_index() == self.snapshot.latest_index()
@@ -90,8 +90,8 @@ impl Replica {
     }
 
     /// Proposes that entry.
-    pub(super) fn propose_entry_for_move_to_tables(&mut self, now: Duration) {
-        if self.move_to_tables_needs_entry() {
+    pub(super) fn propose_table_move_entry(&mut self, now: Duration) {
+        if self.table_move_needs_entry() {
             let _retried_at_the_next_tick = self.append_stamped_request(now, StateMachineRequest::Tick);
         }
     }

@@ -16,7 +16,7 @@ use super::{ClientId, LatencyKind, Replica, ReplicaHost, Requester};
 use crate::kv::{
     KEYS_PER_PREFETCH_MAX, LogTime, MirrorLoadProgress, ReadResult, ReadSnapshotRequest, SCAN_PAGE_BYTES_MAX,
 };
-use crate::node::membership::LeaderNotServingYetReason;
+use crate::node::membership::NotServing;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 
@@ -46,21 +46,16 @@ impl Replica {
             && self.applied_state_is_linearizable()
             && !self.pending.is_full_of_reads()
         {
-            true => self.pending.queue_local_read_as_ready(read),
+            true => self.pending.queue_ready_read(read),
             false => self.queue_linearizable_read(read, host),
         }
     }
 
     /// Any member that has applied `at_least` serves the read. Otherwise it redirects to the leader, which is faster than waiting
     /// for replication. The leader confirms the read, so a response below `at_least` means a different log.
-    pub(super) fn read_locally_if_applied_else_linearizably(
-        &mut self,
-        at_least: Index,
-        read: ReadWaiter,
-        host: &mut impl ReplicaHost,
-    ) {
+    pub(super) fn handle_read_at(&mut self, at_least: Index, read: ReadWaiter, host: &mut impl ReplicaHost) {
         let (applied, requester) = (self.map.applied().index, Requester { client: read.client, id: read.id });
-        let is_led = self.soft_state.leader.is_some() && !self.raft.is_leaderless_or_stuck_reading_entries();
+        let is_led = self.soft_state.leader.is_some() && !self.raft.cannot_catch_up();
         let is_follower = self.soft_state.role == RoleKind::Follower;
         match read.query {
             // Silence from a member that is partitioned, or accepts no entries, would look like "nothing has changed".
@@ -81,7 +76,7 @@ impl Replica {
             _ if self.pending.is_full_of_reads() => {
                 host.reply(requester.client, Response { id: requester.id, body: Err(Refusal::Busy) })
             }
-            _ => self.pending.queue_local_read_as_ready(read),
+            _ => self.pending.queue_ready_read(read),
         }
     }
 
@@ -97,15 +92,14 @@ impl Replica {
             && applied.term == self.soft_state.term
             && applied.index >= at_least;
         match is_current && self.serves_as_leader() && !self.pending.is_full_of_reads() {
-            true => self.pending.queue_local_read_as_ready(read),
+            true => self.pending.queue_ready_read(read),
             false => self.queue_linearizable_read(read, host),
         }
     }
 
     /// Whether nothing but the Raft core could keep this node from serving reads as a leader.
     fn serves_as_leader(&self) -> bool {
-        self.membership.leader_not_serving_yet_reason(&self.raft).is_none()
-            && !self.awaits_startup_session_and_key_cleanup()
+        self.membership.why_not_serving(&self.raft).is_none() && !self.awaits_cleanup()
     }
 
     /// Whether this node's map belongs to a cluster: its log is not empty, `init` is not still in progress, and it is
@@ -113,8 +107,8 @@ impl Replica {
     pub(super) fn is_in_serving_cluster(&self) -> bool {
         self.raft.is_bootstrapped()
             && !matches!(
-                self.membership.leader_not_serving_yet_reason(&self.raft),
-                Some(LeaderNotServingYetReason::Initializing | LeaderNotServingYetReason::Restored)
+                self.membership.why_not_serving(&self.raft),
+                Some(NotServing::Initializing | NotServing::Restored)
             )
     }
 
@@ -122,10 +116,9 @@ impl Replica {
     pub(super) fn start_read_round(&mut self, host: &mut impl ReplicaHost) {
         // Reads wait for the cluster id as they do for the term's first entry.
         let awaits_id = || {
-            self.soft_state.role == RoleKind::Leader
-                && self.membership.leader_not_serving_yet_reason(&self.raft).is_some()
+            self.soft_state.role == RoleKind::Leader && self.membership.why_not_serving(&self.raft).is_some()
         };
-        if !self.pending.has_queued_reads() || awaits_id() || self.awaits_startup_session_and_key_cleanup() {
+        if !self.pending.has_queued_reads() || awaits_id() || self.awaits_cleanup() {
             return;
         }
         match self.raft.read_index() {
@@ -234,7 +227,7 @@ impl Replica {
             ),
             Query::Entry { watch, skip } => (
                 2 * SCAN_PAGE_READ_COST,
-                ResponseBody::WatchResponse(Box::new(self.map.watch_response_for_partial_entry(
+                ResponseBody::WatchResponse(Box::new(self.map.partial_entry_response(
                     self.watches.history(),
                     watch,
                     *skip,

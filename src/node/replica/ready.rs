@@ -7,7 +7,7 @@ use raftmap_storage::types::{Batch, Index};
 use super::Replica;
 use crate::node::host::{BackgroundJob, ReplicaHost};
 use crate::node::stop::{StopReason, chain};
-use crate::raft::{LeaderLacksCommittedEntries, Ready, RoleKind, SoftState, StaleDirectoryReport, entry};
+use crate::raft::{LeaderLacksEntries, Ready, RoleKind, SoftState, StaleDirectoryReport, entry};
 use crate::wire::client::Refusal;
 
 /// Whether everything that was ready is done.
@@ -101,9 +101,9 @@ impl Replica {
         ready: Ready,
         host: &mut impl ReplicaHost,
     ) -> Result<(), StopReason> {
-        self.withdraw_lent_map_if_outdated(host);
+        self.withdraw_outdated_loan(host);
         self.update_read_stamp(host);
-        if let Some(LeaderLacksCommittedEntries { leader, committed, shown }) = ready.contradiction {
+        if let Some(LeaderLacksEntries { leader, committed, shown }) = ready.contradiction {
             let why = format!(
                 "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: some \
                  member was started on the wrong data directory; stop all members, give each the directory that it last used, \
@@ -186,7 +186,7 @@ impl Replica {
         let indexes = entries.iter().map(|entry| entry::log_indexes_spanned(&entry.payload) as usize).sum();
         let is_small = (1..=INLINE_SYNC_ENTRIES_MAX).contains(&indexes)
             && entries.iter().all(|entry| entry.payload.len() <= INLINE_SYNC_ENTRY_BYTES_MAX);
-        is_small && (self.raft.is_follower_spare_for_quorum() || self.is_sole_member())
+        is_small && (self.raft.is_spare_follower() || self.is_sole_member())
     }
 
     fn on_role_changed(&mut self, now: Duration, state: SoftState, host: &mut impl ReplicaHost) {
@@ -207,7 +207,7 @@ impl Replica {
             self.transfers.drop_streams();
         }
         if state.leader.is_some() {
-            self.offer_received_snapshots_to_raft();
+            self.offer_received_snapshots();
         }
         host.publish_soft_state(state);
         host.publish_cluster_view(self.cluster_view());

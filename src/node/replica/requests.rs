@@ -27,7 +27,7 @@ impl Replica {
                 .response_ids()
                 .for_each(|id| host.reply(client, Response { id, body: Err(refusal.clone()) }));
         }
-        self.dispatch_unless_keys_are_locked(now, client, owner, request, host);
+        self.admit_request(now, client, owner, request, host);
     }
 
     /// The refusal of a request that needs the map, by a node that awaits repair. Clients go to another member.
@@ -112,7 +112,7 @@ impl Replica {
                 return self.handle_stamped_read(stamp, read(query), host);
             }
             RequestBody::ReadAt { at_least, query } => {
-                return self.read_locally_if_applied_else_linearizably(at_least, read(query), host);
+                return self.handle_read_at(at_least, read(query), host);
             }
             RequestBody::ReadAtLeader { at_least, query } => {
                 return self.handle_leader_local_read(at_least, read(query), host);
@@ -130,15 +130,14 @@ impl Replica {
                 return host.reply(client, Response { id, body: Err(Refusal::Busy) });
             }
             RequestBody::Stale(_)
-                if self.map.applied().index < self.recovered_last_index
-                    && self.raft.is_leaderless_or_stuck_reading_entries() =>
+                if self.map.applied().index < self.recovered_last_index && self.raft.cannot_catch_up() =>
             {
                 return host.reply(client, Response { id, body: Err(self.not_leader_refusal()) });
             }
             RequestBody::Stale(query) if self.map.applied().index < self.recovered_last_index => {
                 return self.pending.queue_read_until_replayed(read(query));
             }
-            RequestBody::Stale(query) => return self.pending.queue_local_read_as_ready(read(query)),
+            RequestBody::Stale(query) => return self.pending.queue_ready_read(read(query)),
             RequestBody::Status => {
                 let body = Ok(ResponseBody::Status(Box::new(self.status())));
                 return host.reply(client, Response { id, body });
@@ -204,7 +203,7 @@ impl Replica {
             }
             RequestBody::AdminRequest(admin_request) => {
                 if matches!(admin_request, AdminRequest::Lead(to) if to != self.soft_state.leader) {
-                    self.propose_log_time_before_stepping_down(now);
+                    self.propose_final_log_time(now);
                 }
                 let body = self.handle_admin_request(&admin_request, host);
                 return host.reply(client, Response { id, body });
@@ -220,7 +219,7 @@ impl Replica {
 
     /// Whether this leader is alone with tables, and has yet to raise the cluster version, as after a restore of an earlier
     /// release's backup. Until then a joiner may have no tables, and would load the whole map whatever its memory.
-    fn joiner_would_load_tables_into_memory(&self, joiner: &JoinRequest) -> bool {
+    fn joiner_lacks_tables(&self, joiner: &JoinRequest) -> bool {
         self.raft
             .soft_state()
             .leader
@@ -237,7 +236,7 @@ impl Replica {
         host: &impl ReplicaHost,
     ) -> Result<ResponseBody, Refusal> {
         if let AdminRequest::Lead(Some(to)) = admin_request
-            && self.is_transfer_target_set_not_to_lead(*to)
+            && self.target_declines_leadership(*to)
         {
             let why = format!(
                 "node {to} runs with `NodeOptions::no_lead`, and would transfer leadership again: name another node"
@@ -252,7 +251,7 @@ impl Replica {
             return Err(Refusal::AdminRequest(AdminError::Refused(why)));
         }
         if let AdminRequest::Join(joiner) = admin_request
-            && self.joiner_would_load_tables_into_memory(joiner)
+            && self.joiner_lacks_tables(joiner)
         {
             // Its tables have ended the way back already.
             self.raft.skip_upgrade_wait(Version::V4);

@@ -71,7 +71,7 @@ impl SnapshotState {
         self.retry_ticks == 0
     }
 
-    pub(super) fn has_failed_for_lack_of_space(&self) -> bool {
+    pub(super) fn lacked_space(&self) -> bool {
         self.no_space
     }
 
@@ -169,7 +169,7 @@ impl Replica {
     }
 
     /// Lets a long log grow with the map between two snapshots. A snapshot amid a load would only copy what the log holds.
-    fn grow_log_bound_with_map(&mut self) {
+    fn grow_log_bound(&mut self) {
         if self.config.log_growth == LogGrowthPolicy::Long
             && self.tables.log_bound(&self.map).is_none()
             && self.map.pair_records_bytes() > self.snapshot.map_bytes_for_log_bound()
@@ -181,7 +181,7 @@ impl Replica {
 
     /// Whether the log may grow beyond its configured bound: the disk has room for the next snapshot. That may be twice as large
     /// as the latest, or larger by a whole log of new keys.
-    fn has_space_to_grow_log(&self) -> bool {
+    fn may_grow_log(&self) -> bool {
         let next = |latest: u64| latest.saturating_add(latest.max(self.log_bound().unwrap_or(0)));
         self.snapshot.map_bytes_for_log_bound() == 0
             || self.disk.free_bytes > next(self.snapshot.map_bytes_for_log_bound())
@@ -189,7 +189,7 @@ impl Replica {
 
     /// The log's bound, without its growth if the disk may lack room for that.
     fn affordable_log_bound(&self) -> Option<u64> {
-        match self.has_space_to_grow_log() {
+        match self.may_grow_log() {
             true => self.log_bound(),
             false => self.log_bound().min(self.config.max_raft_state),
         }
@@ -197,10 +197,10 @@ impl Replica {
 
     /// Takes a snapshot when the log nears its bound, and has it written once all in it is durable here.
     pub(super) fn maybe_snapshot(&mut self, host: &mut impl ReplicaHost) {
-        self.grow_log_bound_with_map();
+        self.grow_log_bound();
         self.advance_space_reclaiming_compaction(host);
         if self.tables.is_deferring_work() {
-            if !self.needs_snapshot_to_go_on() {
+            if !self.is_blocked_on_snapshot() {
                 return;
             }
             self.tables.allow_work();
@@ -222,7 +222,7 @@ impl Replica {
     }
 
     /// Whether the log, the memory or the disk is full.
-    fn needs_snapshot_to_go_on(&self) -> bool {
+    fn is_blocked_on_snapshot(&self) -> bool {
         !self.raft.has_room_for_entries()
             || self.tables.is_move_due(&self.map, self.view())
             || self.tables.apply_awaits_freeze(&self.map, self.view())
@@ -250,11 +250,8 @@ impl Replica {
         }
         self.tables.on_snapshot_taken(&self.map);
         self.snapshot.awaiting_durable_log = Some(self.image_with_configuration());
-        self.snapshot.frozen_image = self
-            .snapshot
-            .awaiting_durable_log
-            .clone()
-            .filter(|(image, _)| image.tree_frozen_at_this_position().is_some());
+        self.snapshot.frozen_image =
+            self.snapshot.awaiting_durable_log.clone().filter(|(image, _)| image.own_frozen_tree().is_some());
     }
 
     /// Slows the snapshot that is being written, in favour of writes, while the log is below its bound and no member waits.
@@ -267,7 +264,7 @@ impl Replica {
                 && bound.is_some_and(|bound| self.raft.raft_state_bytes() < bound)
         };
         if self.snapshot.is_writing_file && self.tables.may_throttle_snapshot(&self.map) && has_time() {
-            host.request_snapshot_or_merge_pause();
+            host.request_background_pause();
         }
     }
 
@@ -277,7 +274,7 @@ impl Replica {
         if self.snapshot.latest.is_some() || due < SNAPSHOT_STAGGER_LOG_BYTES_MIN {
             return due;
         }
-        due - due / 3 * (self.raft.count_members_with_lower_id() as u64 % 3)
+        due - due / 3 * (self.raft.rank_by_id() as u64 % 3)
     }
 
     /// The current map, and the configuration at its applied index: a later configuration may still be truncated.
@@ -293,7 +290,7 @@ impl Replica {
     fn is_snapshot_due(&self) -> bool {
         if self.transfers.has_waiting()
             && self.snapshot.may_begin_snapshot()
-            && self.can_snapshot_seed_empty_member(self.map.applied().index)
+            && self.snapshot_can_seed(self.map.applied().index)
         {
             return true;
         }
@@ -348,7 +345,7 @@ impl Replica {
     }
 
     /// Compacts a log without a bound, which ignores snapshots otherwise, if the latest one covers `through`.
-    pub(super) fn compact_unbounded_log_to_snapshot(&mut self, through: Index) {
+    pub(super) fn compact_unbounded_log(&mut self, through: Index) {
         let covers =
             |latest: &SnapshotId| (through..=self.raft.durable_index()).contains(&latest.position.index);
         if let (None, Some(latest)) = (self.log_bound(), self.snapshot.latest.filter(covers)) {
@@ -371,7 +368,7 @@ impl Replica {
         if self.snapshot.no_space {
             self.apply_log_bound();
         }
-        self.drop_trailing_log_if_disk_full();
+        self.maybe_drop_trailing_log();
         match result {
             Ok(snapshot) => {
                 self.snapshot.frozen_image = None;
@@ -406,7 +403,7 @@ impl Replica {
     }
 
     /// On a full disk, drops the entries that are kept for followers, which can be sent a snapshot instead.
-    pub(super) fn drop_trailing_log_if_disk_full(&mut self) {
+    pub(super) fn maybe_drop_trailing_log(&mut self) {
         if self.is_disk_full() {
             self.drop_trailing_log();
         }
@@ -414,14 +411,14 @@ impl Replica {
 
     /// Drops the entries that the snapshot covers: followers that need them get the snapshot.
     pub(super) fn drop_trailing_log(&mut self) {
-        self.raft.free_log_disk_space_kept_for_followers();
+        self.raft.release_trailing_log();
         self.evicted.drop_segments_through(self.raft.release_unneeded_evicted_entries());
     }
 
     /// Whether an empty log could start from a snapshot at `index`. Once configurations have disk ids, the snapshot's must have
     /// them too, or the receiver could mistake an earlier incarnation of its node id for itself.
     /// And once the cluster version allows tables, the snapshot's must too if a member needs them to load it.
-    pub(super) fn can_snapshot_seed_empty_member(&self, index: Index) -> bool {
+    pub(super) fn snapshot_can_seed(&self, index: Index) -> bool {
         let version = self.configuration_at(index).cluster_version;
         let is_too_large = || {
             self.raft.newest_irrevocable_configuration().cluster_version.allows_tables()

@@ -177,7 +177,7 @@ impl Replica {
             )
             .chain(self.membership.own_memory_limit().map(|memory| (MEMORY_LIMIT_GAUGE, memory)))
             .chain(tables.counters())
-            .chain(self.write_latencies.write_count_and_stage_micros());
+            .chain(self.write_latencies.stage_counters());
         own.chain(self.disk.counters.named()).chain(host.counters()).collect()
     }
 }

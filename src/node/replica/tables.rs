@@ -119,9 +119,7 @@ impl Replica {
             TableEvent::Flushed(table) => self.on_flushed(table, host),
             TableEvent::Applied(result) => self.backlog.on_job_finished(result),
             TableEvent::Read(job_id, outcomes) => self.on_cold_reads_finished(now, job_id, outcomes, host),
-            TableEvent::GrowthMeasured(ticket, result) => {
-                self.on_cold_quota_check_finished(now, ticket, result, host)
-            }
+            TableEvent::GrowthMeasured(ticket, result) => self.on_cold_quota_check(now, ticket, result, host),
             TableEvent::Merged(inputs, merged) => {
                 if merged.is_some() {
                     self.withdraw_lent_map(host);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 pub(super) use self::queue::TransactionTurnQueue;
-use self::queue::{KeySet, WriteHeldByTransactionTurn};
+use self::queue::{HeldWrite, KeySet};
 use super::pending::ReadWaiter;
 use super::{ClientId, Replica, ReplicaHost, Requester};
 use crate::kv::{
@@ -55,7 +55,7 @@ impl Replica {
                     self.dispatch_request(now, client, owner, request, host);
                 } else {
                     sometimes!("a transaction arrived after its turn had ended");
-                    self.dispatch_unless_keys_are_locked(now, client, owner, request, host);
+                    self.admit_request(now, client, owner, request, host);
                 }
             }
             TransactionTurnRequest::End(turn_id) => {
@@ -80,7 +80,7 @@ impl Replica {
 
     /// Passes a request on, unless it is a write to a key of a turn.
     #[inline]
-    pub(super) fn dispatch_unless_keys_are_locked(
+    pub(super) fn admit_request(
         &mut self,
         now: Duration,
         client: ClientId,
@@ -90,12 +90,12 @@ impl Replica {
     ) {
         match self.turns.has_no_locked_keys() {
             true => self.dispatch_request(now, client, owner, request, host),
-            false => self.dispatch_or_hold_for_transaction_turn(now, client, owner, request, host),
+            false => self.admit_during_turns(now, client, owner, request, host),
         }
     }
 
     #[cold]
-    fn dispatch_or_hold_for_transaction_turn(
+    fn admit_during_turns(
         &mut self,
         now: Duration,
         client: ClientId,
@@ -103,7 +103,7 @@ impl Replica {
         request: Request,
         host: &mut impl ReplicaHost,
     ) {
-        if let Some(number) = request_id_of_first_write(&request.body)
+        if let Some(number) = first_write_id(&request.body)
             .filter(|it| it.sequence.saturating_sub(it.acked_below) >= HELD_WRITE_SEQUENCE_LAG_MAX)
         {
             let is_outrun = |held: RequestId| {
@@ -111,7 +111,7 @@ impl Replica {
                     && number.sequence.saturating_sub(held.sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX
             };
             for held in self.turns.take_writes(|held| {
-                held.owner == owner && request_id_of_first_write(&held.request.body).is_some_and(is_outrun)
+                held.owner == owner && first_write_id(&held.request.body).is_some_and(is_outrun)
             }) {
                 Requester { client: held.client, id: held.request.id }.reply(Err(Refusal::Busy), host);
             }
@@ -120,9 +120,9 @@ impl Replica {
             let singles = request.clone().into_singles();
             // The batch's other writes do not wait.
             if singles.iter().any(|single| self.turns.locks_any_of(&keys_changed_by(&single.body))) {
-                return singles.into_iter().for_each(|single| {
-                    self.dispatch_or_hold_for_transaction_turn(now, client, owner, single, host)
-                });
+                return singles
+                    .into_iter()
+                    .for_each(|single| self.admit_during_turns(now, client, owner, single, host));
             }
         }
         let (keys, id) = (keys_changed_by(&request.body), request.id);
@@ -130,27 +130,24 @@ impl Replica {
             return self.dispatch_request(now, client, owner, request, host);
         }
         sometimes!("a write was held back for a turn");
-        if let Err(refusal) =
-            self.turns.hold_write(WriteHeldByTransactionTurn { client, owner, request, keys })
-        {
+        if let Err(refusal) = self.turns.hold_write(HeldWrite { client, owner, request, keys }) {
             Requester { client, id }.reply(Err(refusal), host);
         }
     }
 
     /// Ends the turns that are over, proposes the writes that waited for them, and begins the next ones.
     pub(super) fn advance_transaction_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
-        if self.turns.turn_and_held_write_count() == 0 {
+        if self.turns.entry_count() == 0 {
             return;
         }
         self.turns
             .expire(now)
             .into_iter()
             .for_each(|requester| requester.reply(Ok(ResponseBody::Queued), host));
-        for WriteHeldByTransactionTurn { client, owner, request, .. } in self.turns.release_unblocked_writes()
-        {
+        for HeldWrite { client, owner, request, .. } in self.turns.release_unblocked_writes() {
             self.dispatch_request(now, client, owner, request, host);
         }
-        if self.turns.lock_keys_of_next_turns(now) {
+        if self.turns.lock_next_keys(now) {
             self.begin_write_round(now, host);
             self.turns.set_drain_index(self.raft.last_index());
         }
@@ -180,7 +177,7 @@ impl Replica {
 }
 
 /// The sequence number of a request's first write.
-fn request_id_of_first_write(request_body: &RequestBody) -> Option<RequestId> {
+fn first_write_id(request_body: &RequestBody) -> Option<RequestId> {
     match request_body {
         RequestBody::Write(write) => Some(write.id),
         RequestBody::Transact(transact) => Some(transact.id),

@@ -18,7 +18,7 @@ use self::rounds::{QueuedWriteRequest, QueuedWrites};
 use super::pending::WriteOrigin;
 use super::{Replica, ReplicaHost};
 use crate::kv::{self, FootprintGrowth, LogTime, Proposal, WriteBatch, WriteOperation, WriteRef};
-use crate::node::membership::{LeaderNotServingYetReason, id_entry};
+use crate::node::membership::{NotServing, id_entry};
 use crate::raft::entry::COMMAND_ENTRY_TAG;
 use crate::raft::membership::request::AdminError;
 use crate::raft::{ProposeError, RoleKind, Version};
@@ -30,7 +30,7 @@ impl Replica {
         if self.rounds.queued_writes() == 0 {
             return;
         }
-        self.update_private_map_log_time(now, host);
+        self.update_private_time(now, host);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
         let leads = self.check_leadership().map(|()| self.expiry.log_time_at(now));
         for queued in self.rounds.take_queued() {
@@ -39,7 +39,7 @@ impl Replica {
                     queued.requesters().for_each(|requester| requester.reply(Err(refusal.clone()), host))
                 }
                 (Ok(at), QueuedWrites::Session(request)) => self
-                    .propose_session_open_or_close(
+                    .propose_session_change(
                         Proposal { at: *at, request: request.clone() },
                         queued.origin,
                         host,
@@ -53,7 +53,7 @@ impl Replica {
                 }
             }
         }
-        self.propose_open_multi_write_entry(host);
+        self.propose_open_span(host);
         self.rounds.on_round_started(now, self.raft.last_index());
     }
 
@@ -66,7 +66,7 @@ impl Replica {
         growth: FootprintGrowth,
         host: &mut impl ReplicaHost,
     ) {
-        self.update_private_map_log_time(now, host);
+        self.update_private_time(now, host);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
         let writes = match request {
             kv::StateMachineRequest::Write { owner, write } => QueuedWrites::Command(owner, write),
@@ -85,41 +85,39 @@ impl Replica {
             at.and_then(|at| self.propose_write((now, at), write, origin, Some(growth), host))
                 .unwrap_or_else(|refusal| origin.requester.reply(Err(refusal), host));
         }
-        self.propose_open_multi_write_entry(host);
+        self.propose_open_span(host);
     }
 
     fn check_leadership(&self) -> Result<(), Refusal> {
         if self.soft_state.role != RoleKind::Leader || self.tables.awaits_repair() {
             return Err(self.not_leader_refusal());
         }
-        if self.is_stopping_as_sole_member() {
+        if self.is_stopping_alone() {
             return Err(Refusal::Stopping);
         }
-        match self.membership.leader_not_serving_yet_reason(&self.raft) {
-            Some(LeaderNotServingYetReason::NoClusterId) => Err(Refusal::Busy),
-            Some(LeaderNotServingYetReason::Initializing | LeaderNotServingYetReason::Restored) => {
-                Err(self.not_leader_refusal())
-            }
+        match self.membership.why_not_serving(&self.raft) {
+            Some(NotServing::NoClusterId) => Err(Refusal::Busy),
+            Some(NotServing::Initializing | NotServing::Restored) => Err(self.not_leader_refusal()),
             None => self.check_startup_cleanup_finished(),
         }
     }
 
     /// Whether this node is asked to stop, and no other could tell the outcome of its writes.
-    fn is_stopping_as_sole_member(&self) -> bool {
+    fn is_stopping_alone(&self) -> bool {
         self.shutdown.is_some() && self.is_sole_member()
     }
 
     /// Whether a node that stops must first answer writes that are in its log. On a full or failing disk they might wait
     /// for ever.
-    pub(super) fn must_finish_writes_before_stop(&self) -> bool {
-        self.is_stopping_as_sole_member()
+    pub(super) fn must_finish_writes(&self) -> bool {
+        self.is_stopping_alone()
             && self.pending.write_count() > 0
             && !self.raft.is_disk_full()
-            && !self.is_apply_awaiting_io_retry()
+            && !self.apply_awaits_retry()
     }
 
     /// Whether there is room for one more write, on the disk and among the pending ones.
-    fn check_disk_and_pending_write_limit(&self) -> Result<(), Refusal> {
+    fn check_room_for_write(&self) -> Result<(), Refusal> {
         if self.descriptors.has_timed_out {
             return Err(Refusal::NoDescriptors);
         }
@@ -171,7 +169,7 @@ impl Replica {
             return Ok(());
         }
         self.tables.allow_work();
-        self.check_disk_and_pending_write_limit()?;
+        self.check_room_for_write()?;
         let Some(reservation) = self.admit(now, write, tried)? else {
             return self.start_cold_quota_check(origin, write.into(), host);
         };
@@ -183,14 +181,14 @@ impl Replica {
     }
 
     /// Proposes to open or close a session.
-    fn propose_session_open_or_close(
+    fn propose_session_change(
         &mut self,
         proposal: Proposal,
         origin: WriteOrigin,
         host: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
-        self.check_disk_and_pending_write_limit()?;
-        let position = self.append_after_open_multi_write_entry(self.encode_proposal(&proposal)?, host)?;
+        self.check_room_for_write()?;
+        let position = self.append_entry(self.encode_proposal(&proposal)?, host)?;
         self.pending.add_write(position, None, origin);
         self.write_latencies.on_proposed(origin.arrived_at);
         Ok(())
@@ -219,7 +217,7 @@ impl Replica {
 
     /// Checks that the cluster version allows transactions: members of version 0.1.0 stop at an entry that holds one.
     fn check_transactions_supported(&self) -> Result<(), Refusal> {
-        self.raft.check_cluster_version_at_least_2().map_err(|error| match error {
+        self.raft.check_dynamic_membership().map_err(|error| match error {
             AdminError::NotLeader { .. } => self.not_leader_refusal(),
             error => Refusal::AdminRequest(error),
         })
@@ -268,7 +266,7 @@ impl Replica {
     pub(super) fn append_payload(&mut self, payload: Bytes) -> Result<Position, Refusal> {
         self.raft.propose(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),
-            ProposeError::LogFull { .. } if self.snapshot.has_failed_for_lack_of_space() => {
+            ProposeError::LogFull { .. } if self.snapshot.lacked_space() => {
                 sometimes!("a write was refused because a snapshot had no disk space");
                 self.full_disk_refusal()
             }
@@ -299,7 +297,7 @@ impl Replica {
     }
 
     /// A leader that is about to stop or transfer leadership writes its log time, from which the next leader continues.
-    pub(super) fn propose_log_time_before_stepping_down(&mut self, now: Duration) {
+    pub(super) fn propose_final_log_time(&mut self, now: Duration) {
         if self.soft_state.role == RoleKind::Leader
             && self.map.next_key_expiry().is_some()
             && !self.is_disk_full()

@@ -19,7 +19,7 @@ use super::{Ending, SESSION_OWNER, host_options};
 use crate::clerk::Clerk;
 use crate::clerk::connection::link::ConnectionListener;
 use crate::node::io::inbox::InboxLane;
-use crate::node::io::local::InProcessClientGateway;
+use crate::node::io::local::LocalGateway;
 use crate::node::replica::ReplicaInput;
 use crate::node::start::directory;
 use crate::node::stop::chain;
@@ -278,7 +278,7 @@ impl SharingProcess {
 
     /// Serves this process and the guests until the map is to be closed, or the node stops by itself.
     async fn host(&mut self, Hosting { node, seat }: Hosting) -> Option<StopReason> {
-        let gateway = InProcessClientGateway::new(node.shared.clone(), SESSION_OWNER);
+        let gateway = LocalGateway::new(node.shared.clone(), SESSION_OWNER);
         self.clerk.become_host(&node.clerk, node._runtime.handle(), |events| {
             gateway.open_in_process_connection(events)
         });

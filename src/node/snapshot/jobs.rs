@@ -22,13 +22,13 @@ use super::send::SnapshotSendAttempt;
 use crate::node::io::inbox::{Inbox, InboxLane};
 use crate::node::io::state_files::StateFiles;
 use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
-use crate::node::log::evicted::SegmentReadOrDropJob;
+use crate::node::log::evicted::SegmentJob;
 use crate::node::membership::files::StateFileWrite;
 use crate::node::replica::{BackgroundJob, ReplicaInput};
-use crate::node::shared::{CloseNodeOnDrop, SharedNodeState, lock};
+use crate::node::shared::{NodeGuard, SharedNodeState, lock};
 use crate::node::tables::damage::TableDamage;
 use crate::node::tables::jobs::{TableEvent, TableJob, TableJobContext};
-use crate::node::tables::threads::TableApplyReadAndMergeThreads;
+use crate::node::tables::threads::TableThreads;
 use crate::wire::client::{Refusal, Response, ResponseBody};
 use crate::wire::peer::SnapshotAnnouncement;
 
@@ -61,7 +61,7 @@ pub struct JobResources<F: Fs> {
 
 /// A job for the second thread.
 enum FileWorkerTask {
-    Segments(SegmentReadOrDropJob),
+    Segments(SegmentJob),
     /// [`UnwrittenFiles`] has a file.
     StoreStateFiles,
 }
@@ -152,7 +152,7 @@ impl<F: Fs> JobResources<F> {
             start_file_worker(&shared, self.files.clone(), unwritten.clone(), threading)?;
         let images = BackupImages::new(shared.clone(), self.cluster);
         let (queued_digests, pause) = (Arc::<AtomicUsize>::default(), SnapshotPauseRequest::default());
-        let threads = TableApplyReadAndMergeThreads::new(shared.clone(), self.readers, pause.clone());
+        let threads = TableThreads::new(shared.clone(), self.readers, pause.clone());
         let running = Arc::new(JobRunner {
             threads: threads.clone(),
             queued_digests: queued_digests.clone(),
@@ -160,13 +160,13 @@ impl<F: Fs> JobResources<F> {
             resources: self,
         });
         // The sender may outlive the node, and must not keep its directory locked.
-        let (close, weak) = (CloseNodeOnDrop(shared.clone()), Arc::downgrade(&running));
+        let (close, weak) = (NodeGuard(shared.clone()), Arc::downgrade(&running));
         let (jobs, writer) = worker::start_worker("raftmap-snap", threading, move |job| {
             let _owned = &close;
             running.run(job);
         })?;
         let start_on_table_thread = Box::new(move |job| weak.upgrade()?.start_on_table_thread(job));
-        let ends = [WorkerJoinHandle::new(move || threads.join_and_check_if_any_panicked()), writer, reader];
+        let ends = [WorkerJoinHandle::new(move || threads.join_all()), writer, reader];
         Ok((
             JobSender {
                 jobs,
@@ -186,7 +186,7 @@ impl<F: Fs> JobResources<F> {
 /// What the threads of the jobs share.
 struct JobRunner<F: Fs> {
     resources: JobResources<F>,
-    threads: TableApplyReadAndMergeThreads,
+    threads: TableThreads,
     queued_digests: Arc<AtomicUsize>,
     pause: SnapshotPauseRequest,
 }
@@ -273,7 +273,7 @@ fn start_file_worker<F: Fs>(
     unwritten: UnwrittenFiles,
     threading: ThreadStartPolicy,
 ) -> std::io::Result<(WorkSender<FileWorkerTask>, WorkerJoinHandle)> {
-    let (close, shared) = (CloseNodeOnDrop(shared.clone()), shared.clone());
+    let (close, shared) = (NodeGuard(shared.clone()), shared.clone());
     worker::start_worker("raftmap-files", threading, move |task| {
         let _owned = &close;
         match task {
@@ -286,7 +286,7 @@ fn start_file_worker<F: Fs>(
     })
 }
 
-fn run_segment_job(read_job: SegmentReadOrDropJob, inbox: &Inbox) {
+fn run_segment_job(read_job: SegmentJob, inbox: &Inbox) {
     if let Some(input) = read_job.run() {
         let _stopping = inbox.push(InboxLane::Internal, input);
     }

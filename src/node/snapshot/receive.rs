@@ -12,7 +12,7 @@ use raftmap_storage::types::{ClusterId, Index, NodeId, SnapshotId};
 use super::load::SnapshotMapBuilder;
 use super::load::{self, SnapshotLoadError};
 use super::stream::IncomingSnapshotStream;
-use super::tables::{SnapshotToTableConverter, room_to_convert_snapshot, table_format_at};
+use super::tables::{TableConverter, room_to_convert_snapshot, table_format_at};
 use crate::kv::StateMachine;
 use crate::node::format;
 use crate::node::host::{ReceivedSnapshot, ReplicaInput};
@@ -170,7 +170,7 @@ impl<F: Fs> SnapshotReceiver<F> {
 
     /// Builds a table instead of a map in memory from a snapshot of more than `bytes`, and from any once the directory has
     /// tables, if the snapshot's cluster version allows that.
-    pub fn with_tables_for_snapshots_above(self, tables: Arc<TableDir<F>>, bytes: u64) -> Self {
+    pub fn with_tables_above(self, tables: Arc<TableDir<F>>, bytes: u64) -> Self {
         Self { tables: Some((tables, bytes)), ..self }
     }
 
@@ -258,8 +258,7 @@ impl<F: Fs> SnapshotReceiver<F> {
                                 + room_to_convert_snapshot(&start, length, table_format_at(version)),
                         )?;
                         IncomingMap::OnDisk(
-                            SnapshotToTableConverter::new(tables, position.index.0, table_format_at(version))
-                                .into(),
+                            TableConverter::new(tables, position.index.0, table_format_at(version)).into(),
                         )
                     }
                     None => IncomingMap::InMemory(SnapshotMapBuilder::new(length)),
@@ -316,7 +315,7 @@ impl<F: Fs> SnapshotReceiver<F> {
 /// The map of an incoming snapshot.
 enum IncomingMap<F: Fs> {
     InMemory(SnapshotMapBuilder),
-    OnDisk(Box<SnapshotToTableConverter<F>>),
+    OnDisk(Box<TableConverter<F>>),
 }
 
 /// An incoming snapshot. Dropping it early interrupts the transfer: the received bytes are kept for the next transfer if the disk

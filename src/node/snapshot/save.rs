@@ -61,12 +61,12 @@ pub fn run_snapshot_job<F: Fs>(
 ) {
     let (position, flushed) = (
         image.applied(),
-        image.tree_frozen_at_this_position().map(|frozen| tables::flush_frozen_memtable(tables, frozen)),
+        image.own_frozen_tree().map(|frozen| tables::flush_frozen_memtable(tables, frozen)),
     );
     let (fs, dir, has_tables) = (target.fs, target.dir, image.has_tables());
     let chunks = if has_tables { image.into_chunks_without_pairs() } else { image.into_chunks() };
     match flushed {
-        Some(Err(error)) => return report(snapshot_write_result_to_input(Err(error))),
+        Some(Err(error)) => return report(written_input(Err(error))),
         Some(Ok(table)) => report(ReplicaInput::Tables(TableEvent::Flushed(table))),
         None => {}
     }
@@ -78,7 +78,7 @@ pub fn run_snapshot_job<F: Fs>(
             false => Ok(id),
         }
     });
-    report(snapshot_write_result_to_input(result));
+    report(written_input(result));
 }
 
 /// As [`write_snapshot`], for any content at this position. Calls `wrote` with the length of each chunk.
@@ -119,7 +119,7 @@ pub fn encode_configuration(configuration: &Configuration) -> Result<Bytes, Conf
 }
 
 /// The replica's input for the result of writing a snapshot. After a disk failure its content is unknown, and the node must stop.
-pub fn snapshot_write_result_to_input(result: Result<SnapshotId, SnapshotError>) -> ReplicaInput {
+pub fn written_input(result: Result<SnapshotId, SnapshotError>) -> ReplicaInput {
     match result {
         Err(error) if error.is_final() => ReplicaInput::Failed(StopReason::Storage(chain(&error))),
         result => ReplicaInput::SnapshotWritten(result),

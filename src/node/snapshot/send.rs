@@ -10,14 +10,14 @@ use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, verify};
 use raftmap_storage::table::Table;
 
 use super::load::SnapshotLoadError;
-use super::stream::{OutgoingSnapshotStream, SnapshotStreamSendError};
+use super::stream::{OutgoingSnapshotStream, StreamSendError};
 use super::tables::snapshot_with_all_pairs;
 use crate::node::io::inbox::InboxLane;
 use crate::node::replica::ReplicaInput;
 use crate::node::shared::SharedNodeState;
 use crate::node::stop::chain;
 use crate::node::tables::jobs::{TableJobContext, input_for_read_error};
-use crate::node::tables::threads::TableApplyReadAndMergeThreads;
+use crate::node::tables::threads::TableThreads;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::WILDCARD_DISK_ID;
 use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
@@ -27,7 +27,7 @@ pub(in crate::node) struct SnapshotSendAttempt<F: Fs> {
     pub(in crate::node) fs: F,
     pub(in crate::node) dir: PathBuf,
     pub(in crate::node) shared: Arc<SharedNodeState>,
-    pub(in crate::node) threads: TableApplyReadAndMergeThreads,
+    pub(in crate::node) threads: TableThreads,
     pub(in crate::node) peer: Incarnation,
     /// Of this node's own snapshot file.
     pub(in crate::node) announcement: SnapshotAnnouncement,
@@ -125,12 +125,11 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         }
         let own = SnapshotFileReader::open_verified(fs, dir, &announcement.snapshot)
             .map_err(|error| self.report_if_snapshot_damaged(&error))?;
-        let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::is_snapshot_file_without_pairs(&own))
-        else {
+        let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::lacks_pairs(&own)) else {
             let whole = snapshot_with_all_pairs((fs, dir), own, tables, || threads.is_cancelled());
             let whole = whole
-                .map_err(SnapshotStreamSendError::from)
-                .and_then(|whole| whole.ok_or(SnapshotStreamSendError::Cancelled));
+                .map_err(StreamSendError::from)
+                .and_then(|whole| whole.ok_or(StreamSendError::Cancelled));
             let whole = whole.map_err(|error| self.report_read_failure(&error))?;
             let announcement = SnapshotAnnouncement { snapshot: *whole.id(), ..announcement.clone() };
             return Ok((
@@ -155,20 +154,16 @@ impl<F: Fs> SnapshotSendAttempt<F> {
     }
 
     /// The tables or the snapshot file beside them could not be read. Returns the error's text.
-    fn report_read_failure(&self, error: &SnapshotStreamSendError) -> String {
+    fn report_read_failure(&self, error: &StreamSendError) -> String {
         match error {
-            SnapshotStreamSendError::Load(SnapshotLoadError::File(error))
-                if is_snapshot_file_damage(error) =>
-            {
+            StreamSendError::Load(SnapshotLoadError::File(error)) if is_snapshot_file_damage(error) => {
                 return self.report_if_snapshot_damaged(error);
             }
-            SnapshotStreamSendError::Load(SnapshotLoadError::File(error)) => {
+            StreamSendError::Load(SnapshotLoadError::File(error)) => {
                 let _stopping = input_for_read_error(error)
                     .map(|input| self.shared.inbox.push(InboxLane::Internal, input));
             }
-            SnapshotStreamSendError::Load(_)
-            | SnapshotStreamSendError::Cancelled
-            | SnapshotStreamSendError::Miscounted => {}
+            StreamSendError::Load(_) | StreamSendError::Cancelled | StreamSendError::Miscounted => {}
         }
         chain(error)
     }

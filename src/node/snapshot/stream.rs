@@ -28,7 +28,7 @@ use raftmap_storage::table::{
 
 use super::load::{SnapshotLoadError, complete_loaded_map};
 use super::receive::SnapshotReceiveError;
-use super::tables::{load_table_backed_map_from_snapshot, snapshot_needs_tables};
+use super::tables::{load_map_with_tables, snapshot_needs_tables};
 use crate::kv::{EXPIRY_TIME_BYTES, Limits, SnapshotDecoder, StateMachine, map_key_length};
 use crate::node::shared::lock;
 
@@ -77,7 +77,7 @@ struct SnapshotStreamCheckpoint {
 
 /// Why a stream cannot be sent.
 #[derive(Debug, thiserror::Error)]
-pub enum SnapshotStreamSendError {
+pub enum StreamSendError {
     /// The snapshot file or a table cannot be read.
     #[error(transparent)]
     Load(#[from] SnapshotLoadError),
@@ -117,22 +117,22 @@ impl OutgoingSnapshotStream {
 
     /// Whether a stream can begin with this file. One with all pairs is kept if it stands where its node writes one without, and
     /// is sent as it is.
-    pub fn is_snapshot_file_without_pairs(snapshot: &SnapshotFileReader) -> bool {
+    pub fn lacks_pairs(snapshot: &SnapshotFileReader) -> bool {
         snapshot_needs_tables(snapshot).unwrap_or(true)
     }
 
     /// Takes the snapshot file, which has no pairs, and returns the length of the stream. Changes are read once to count them.
     ///
     /// # Errors
-    /// See [`SnapshotStreamSendError`].
+    /// See [`StreamSendError`].
     pub fn open(
         &self,
         snapshot: SnapshotFileReader,
         is_cancelled: impl Fn() -> bool,
-    ) -> Result<u64, SnapshotStreamSendError> {
+    ) -> Result<u64, StreamSendError> {
         let mut bytes = 0;
         if self.base_index() == 0 {
-            let map = load_table_backed_map_from_snapshot(&snapshot, self.changes.tables().to_vec())?;
+            let map = load_map_with_tables(&snapshot, self.changes.tables().to_vec())?;
             bytes = map.data_bytes() + map.len() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
             if map.allows_ttls_in_tables() {
                 let record_bytes = (STREAM_RECORD_HEADER_BYTES + EXPIRY_TIME_BYTES) as u64;
@@ -144,7 +144,7 @@ impl OutgoingSnapshotStream {
                 Ok(())
             };
             if !self.changes.for_each(is_cancelled, count).map_err(to_stream_send_error)? {
-                return Err(SnapshotStreamSendError::Cancelled);
+                return Err(StreamSendError::Cancelled);
             }
         }
         let length = snapshot.id().length + bytes + STREAM_CRC_BYTES;
@@ -154,14 +154,14 @@ impl OutgoingSnapshotStream {
     /// Reads a range of the open stream. Blocks on the disk, for long where few records have changed.
     ///
     /// # Errors
-    /// See [`SnapshotStreamSendError`].
+    /// See [`StreamSendError`].
     pub fn read(
         &self,
         offset: u64,
         length: usize,
         is_cancelled: impl Fn() -> bool,
-    ) -> Result<Bytes, SnapshotStreamSendError> {
-        let (snapshot, total) = self.opened.get().ok_or(SnapshotStreamSendError::Cancelled)?;
+    ) -> Result<Bytes, StreamSendError> {
+        let (snapshot, total) = self.opened.get().ok_or(StreamSendError::Cancelled)?;
         let (file_end, end) = (snapshot.id().length, offset + length as u64);
         let mut out = Vec::with_capacity(length);
         if offset < file_end {
@@ -180,7 +180,7 @@ impl OutgoingSnapshotStream {
     }
 }
 
-fn to_stream_send_error(error: impl Into<SnapshotError>) -> SnapshotStreamSendError {
+fn to_stream_send_error(error: impl Into<SnapshotError>) -> StreamSendError {
     SnapshotLoadError::File(error.into()).into()
 }
 
@@ -190,7 +190,7 @@ impl SnapshotStreamEncoder {
         kept: Option<Self>,
         changes: &MergedTableView,
         offset: u64,
-    ) -> Result<Self, SnapshotStreamSendError> {
+    ) -> Result<Self, StreamSendError> {
         let mut checkpoints = match kept {
             Some(kept) if kept.buffer_offset() <= offset => return Ok(kept),
             kept => kept.map(|kept| kept.checkpoints).unwrap_or_default(),
@@ -213,7 +213,7 @@ impl SnapshotStreamEncoder {
         total: u64,
         out: &mut Vec<u8>,
         is_cancelled: impl Fn() -> bool,
-    ) -> Result<(), SnapshotStreamSendError> {
+    ) -> Result<(), StreamSendError> {
         while self.end.offset < wanted.end.min(total) {
             if self.end.offset <= wanted.start {
                 self.buffer.clear();
@@ -224,7 +224,7 @@ impl SnapshotStreamEncoder {
             )?;
         }
         if self.end.offset > total {
-            return Err(SnapshotStreamSendError::Miscounted);
+            return Err(StreamSendError::Miscounted);
         }
         let [from, to] = [wanted.start, wanted.end].map(|at| (at.min(total) - self.buffer_offset()) as usize);
         out.extend_from_slice(&self.buffer[from..to]);
@@ -236,11 +236,7 @@ impl SnapshotStreamEncoder {
     }
 
     /// Encodes records until they reach `offset`, and notes a checkpoint there.
-    fn encode_until(
-        &mut self,
-        offset: u64,
-        is_cancelled: impl Fn() -> bool,
-    ) -> Result<(), SnapshotStreamSendError> {
+    fn encode_until(&mut self, offset: u64, is_cancelled: impl Fn() -> bool) -> Result<(), StreamSendError> {
         let Self { records, end, buffer, checkpoints } = self;
         let before = buffer.len();
         while end.offset + ((buffer.len() - before) as u64) < offset {
@@ -259,10 +255,10 @@ impl SnapshotStreamEncoder {
                 Ok(())
             };
             if is_cancelled() {
-                return Err(SnapshotStreamSendError::Cancelled);
+                return Err(StreamSendError::Cancelled);
             }
             if !records.step(put).map_err(to_stream_send_error)? {
-                return Err(SnapshotStreamSendError::Miscounted);
+                return Err(StreamSendError::Miscounted);
             }
         }
         end.crc = extend_crc(end.crc, &buffer[before..]);

@@ -54,7 +54,7 @@ pub fn snapshot_needs_tables(reader: &SnapshotFileReader) -> Result<bool, Snapsh
 ///
 /// # Errors
 /// See [`SnapshotLoadError`].
-pub fn load_table_backed_map_from_snapshot(
+pub fn load_map_with_tables(
     reader: &SnapshotFileReader,
     tables: Vec<Table>,
 ) -> Result<StateMachine, SnapshotLoadError> {
@@ -81,7 +81,7 @@ fn decode_without_pairs(reader: &SnapshotFileReader) -> Result<SnapshotDecoder, 
 }
 
 /// Builds one table from a snapshot that holds all pairs, as its content is read.
-pub(crate) struct SnapshotToTableConverter<F: Fs> {
+pub(crate) struct TableConverter<F: Fs> {
     restore: SnapshotDecoder,
     /// The first error, once there is one.
     writer: Result<TableWriter<F>, SnapshotError>,
@@ -89,7 +89,7 @@ pub(crate) struct SnapshotToTableConverter<F: Fs> {
     expiry_queue: KeySorter<F>,
 }
 
-impl<F: Fs> SnapshotToTableConverter<F> {
+impl<F: Fs> TableConverter<F> {
     /// A table of the second format also takes the TTLs.
     pub(crate) fn new(dir: &TableDir<F>, index: u64, format: TableFormat) -> Self {
         sometimes!("a snapshot was loaded into a table");
@@ -102,7 +102,7 @@ impl<F: Fs> SnapshotToTableConverter<F> {
         Self { restore, writer, expiry_queue: KeySorter::new(dir, index, TablePart::ExpiryQueue) }
     }
 
-    /// Takes the next chunk. [`SnapshotToTableConverter::finish`] reports any error.
+    /// Takes the next chunk. [`TableConverter::finish`] reports any error.
     pub(crate) fn feed(&mut self, content: &[u8]) {
         let Self { restore, writer, expiry_queue } = self;
         let mut add = |writer: &mut TableWriter<F>, record: TableRecord<'_>| {
@@ -144,10 +144,9 @@ pub fn snapshot_with_all_pairs<F: Fs>(
         return Ok(Some(reader));
     }
     sometimes!("a snapshot for a member was written from tables");
-    let map = load_table_backed_map_from_snapshot(&reader, tables)?;
+    let map = load_map_with_tables(&reader, tables)?;
     // A file that cannot fit would fill the disk for the log.
-    if fs.available_space(dir).is_ok_and(|free| free < map.pair_and_ttl_records_bytes() + reader.id().length)
-    {
+    if fs.available_space(dir).is_ok_and(|free| free < map.table_record_bytes() + reader.id().length) {
         return Err(SnapshotError::NoSpace {
             path: dir.into(),
             source: std::io::ErrorKind::StorageFull.into(),

@@ -13,20 +13,20 @@ use super::memory::read_proc_file;
 /// The stack of a thread.
 pub(super) const THREAD_STACK_BYTES: u64 = 2 << 20;
 /// The buffers of the network and the log, which are mapped in full and seldom filled.
-const NETWORK_AND_LOG_BUFFERS_MAPPED_BYTES: u64 = 16 << 20;
+const MAPPED_BUFFER_BYTES: u64 = 16 << 20;
 /// What glibc reserves for an arena. It gives each thread its own, up to a maximum number.
 const MALLOC_ARENA_BYTES: u64 = 64 << 20;
 
 /// What a process had mapped when its first node started, and the most arenas that it gets besides the main one.
 #[derive(Clone, Copy, Debug)]
-struct InitialAddressSpaceUsage {
+struct InitialUsage {
     address_space: u64,
     data: u64,
     extra_arenas: u64,
 }
 
 /// Measured once: later figures include the map, and a quota must not move with them. Unset without a limit.
-static INITIAL_MAPPINGS: OnceLock<InitialAddressSpaceUsage> = OnceLock::new();
+static INITIAL_MAPPINGS: OnceLock<InitialUsage> = OnceLock::new();
 
 /// Whether [`usable_address_space_bytes`] has found a limit.
 pub(super) fn is_address_space_limited() -> bool {
@@ -39,8 +39,8 @@ pub(super) fn usable_address_space_bytes(threads: impl FnOnce() -> u64) -> Optio
     address_space.or(data)?;
     let threads = threads();
     let process = INITIAL_MAPPINGS.get_or_init(|| {
-        let process = InitialAddressSpaceUsage::measure();
-        if address_space.is_some_and(|limit| process.malloc_arena_bytes_for_threads(threads) > limit / 4) {
+        let process = InitialUsage::measure();
+        if address_space.is_some_and(|limit| process.arena_bytes(threads) > limit / 4) {
             tracing::warn!(
                 "the allocator reserves much of this process's limit on address space, which lowers the quota: start the process \
                  with MALLOC_ARENA_MAX=1"
@@ -51,7 +51,7 @@ pub(super) fn usable_address_space_bytes(threads: impl FnOnce() -> u64) -> Optio
     process.bytes_left_within_rlimits(address_space, data, threads)
 }
 
-impl InitialAddressSpaceUsage {
+impl InitialUsage {
     fn measure() -> Self {
         let status = read_proc_file("/proc/self/status".as_ref()).unwrap_or_default();
         let bytes = |name| super::memory::parse_kb_field(&status, name).unwrap_or(0);
@@ -63,7 +63,7 @@ impl InitialAddressSpaceUsage {
         Self { address_space: bytes("VmSize:"), data: bytes("VmData:"), extra_arenas }
     }
 
-    fn malloc_arena_bytes_for_threads(&self, threads: u64) -> u64 {
+    fn arena_bytes(&self, threads: u64) -> u64 {
         self.extra_arenas.min(threads) * MALLOC_ARENA_BYTES
     }
 
@@ -74,13 +74,12 @@ impl InitialAddressSpaceUsage {
         threads: u64,
     ) -> Option<u64> {
         let left = |limit: u64, mapped: u64| {
-            limit.saturating_sub(mapped + NETWORK_AND_LOG_BUFFERS_MAPPED_BYTES + threads * THREAD_STACK_BYTES)
+            limit.saturating_sub(mapped + MAPPED_BUFFER_BYTES + threads * THREAD_STACK_BYTES)
         };
         let address_space = address_space.map(|limit| {
             let left = left(limit, self.address_space);
             // Where arenas take everything, the map still has the room within one of them.
-            left.saturating_sub(self.malloc_arena_bytes_for_threads(threads))
-                .max(left.min(MALLOC_ARENA_BYTES / 2))
+            left.saturating_sub(self.arena_bytes(threads)).max(left.min(MALLOC_ARENA_BYTES / 2))
         });
         address_space.into_iter().chain(data.map(|limit| left(limit, self.data))).min()
     }
@@ -103,7 +102,7 @@ mod tests {
     #[test]
     fn usable_address_space_excludes_existing_mappings_stacks_and_arenas() {
         let left = |extra_arenas, address_space: Option<u64>, data: Option<u64>| {
-            let process = InitialAddressSpaceUsage { address_space: 50 << 20, data: 10 << 20, extra_arenas };
+            let process = InitialUsage { address_space: 50 << 20, data: 10 << 20, extra_arenas };
             let [address_space, data] = [address_space, data].map(|limit| limit.map(|limit| limit << 20));
             process.bytes_left_within_rlimits(address_space, data, 10).map(|bytes| bytes >> 20)
         };

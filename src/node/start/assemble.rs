@@ -19,10 +19,10 @@ use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::error::StartError;
 use crate::node::io::driver::ReplicaDriver;
-use crate::node::io::free_space::FreeDiskSpaceCache;
+use crate::node::io::free_space::FreeSpaceCache;
 use crate::node::io::host::{self, ProductionReplicaHost};
 use crate::node::io::inbox::InboxLimits;
-use crate::node::io::local::InProcessClientGateway;
+use crate::node::io::local::LocalGateway;
 use crate::node::io::peers::{InboundPeerHandler, PeerSender};
 use crate::node::io::reachability::AddressProber;
 use crate::node::io::renewal::IdentityReloader;
@@ -30,15 +30,15 @@ use crate::node::io::runtime::NodeRuntime;
 use crate::node::io::serve::ClientAcceptor;
 use crate::node::io::{leader_client, serve};
 use crate::node::log::threads;
-use crate::node::membership::RestoredNodeWaitReason;
+use crate::node::membership::SiblingWait;
 use crate::node::options::NodeOptions;
-use crate::node::shared::{CloseNodeOnDrop, SharedNodeState};
+use crate::node::shared::{NodeGuard, SharedNodeState};
 use crate::node::shutdown::{NodeThreads, stop_node_with_runtime, supervise_threads};
 use crate::node::snapshot::jobs::JobResources;
 use crate::node::snapshot::receive::SnapshotReceiver;
 use crate::node::stop::StopReason;
 use crate::node::{Monitor, Node};
-use crate::wire::client::RaftTimingReportedToClient;
+use crate::wire::client::ServerTiming;
 
 /// The bound port and the identity of a node that does not accept connections yet.
 pub(in crate::node) struct BoundNetwork {
@@ -54,7 +54,7 @@ pub(in crate::node) fn start_node<F: Fs>(
     opened: OpenedNode<F>,
 ) -> Result<Node, StartError> {
     let (usual, usable) = (InboxLimits::default(), opened.memory);
-    memory::warn_if_memory_is_low(usable.filter(|_| options.private.is_none()));
+    memory::warn_if_low(usable.filter(|_| options.private.is_none()));
     let [peer_bytes, client_bytes] =
         [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes_max(usual, usable));
     let shared = Arc::new(SharedNodeState::new(InboxLimits { peer_bytes, client_bytes, ..usual }));
@@ -91,17 +91,16 @@ fn assemble_node<F: Fs>(
         ClientEndpoint::new(identity.clone(), raftmap_net::TransportLimits::default(), &Handle::current())
     });
     let endpoint = endpoint.transpose().map_err(raftmap_net::TransportStartError::Identity)?;
-    let clients = InProcessClientGateway::new(shared.clone(), serve::session_owner_for_certificate(&name));
+    let clients = LocalGateway::new(shared.clone(), serve::session_owner_for_certificate(&name));
     let clerk = new_local_clerk(&options, endpoint.clone(), &clients);
     clerk.set_lent_map_cell(shared.shelf.clone());
     clerk.set_node_failure(shared.failure.clone());
-    let timing = RaftTimingReportedToClient::new(config.timing.heartbeat, config.timing.election_min);
+    let timing = ServerTiming::new(config.timing.heartbeat, config.timing.election_min);
     clerk.set_local_node_timing(NodeId(config.id), timing);
 
     let snapshot_receiver =
         SnapshotReceiver::new(fs.clone(), config.dir.clone(), cluster).with_guard(guard.clone());
-    let snapshot_receiver =
-        snapshot_receiver.with_tables_for_snapshots_above(tables.clone(), table_sizes.map_bytes);
+    let snapshot_receiver = snapshot_receiver.with_tables_above(tables.clone(), table_sizes.map_bytes);
     let receive_progress = snapshot_receiver.progress();
     let runtime = NodeRuntime::start(options.private.is_none()).map_err(no_thread)?;
     let (soft_sender, soft_state) = watch::channel(replica.soft_state());
@@ -130,7 +129,7 @@ fn assemble_node<F: Fs>(
         peers.revoke(&replica.raft().configuration().revoked);
         host::set_dial_addresses(peers, &admission);
         let sought = admission.seed_addresses().iter().map(|address| address.as_str().into()).collect();
-        if admission.restored_node_not_serving_reason() == RestoredNodeWaitReason::Answers {
+        if admission.sibling_wait() == SiblingWait::Answers {
             peers.seek_peers_without_delay(sought)
         } else {
             peers.seek(sought)
@@ -162,7 +161,7 @@ fn assemble_node<F: Fs>(
         jobs,
         soft_state: soft_sender,
         views: view_sender,
-        free_space: options.private.is_none().then(|| FreeDiskSpaceCache::new(files.free_bytes())),
+        free_space: options.private.is_none().then(|| FreeSpaceCache::new(files.free_bytes())),
         files,
         leader_requests,
         reachability: prober,
@@ -177,7 +176,7 @@ fn assemble_node<F: Fs>(
     if options.private.is_some() {
         clerk.set_inline_replica(Arc::downgrade(&driver) as _);
     }
-    let close = CloseNodeOnDrop(shared.clone());
+    let close = NodeGuard(shared.clone());
     let replica = runtime.handle().spawn(async move {
         let _close = close;
         driver.run().await.0
@@ -199,7 +198,7 @@ fn assemble_node<F: Fs>(
         listen,
         expects_peers: options.lists_other_nodes(),
     };
-    clerk.flush_local_node_batches_on(runtime.handle());
+    clerk.flush_local_batches_on(runtime.handle());
     let options = Box::new(options);
     Ok(Node {
         clerk,
@@ -218,11 +217,7 @@ fn assemble_node<F: Fs>(
 }
 
 /// The node's own client, which tries this node first.
-fn new_local_clerk(
-    options: &NodeOptions,
-    endpoint: Option<ClientEndpoint>,
-    clients: &InProcessClientGateway,
-) -> Clerk {
+fn new_local_clerk(options: &NodeOptions, endpoint: Option<ClientEndpoint>, clients: &LocalGateway) -> Clerk {
     let mut members = options.members();
     let own = ServerAddress::Local { alias: members.remove(&NodeId(options.config.id)) };
     let others = members.into_values().chain(options.join.iter().cloned()).map(ServerAddress::Remote);

@@ -63,7 +63,7 @@ pub(super) fn bootstrap_error(error: impl std::error::Error) -> StartError {
 
 /// Checks the node's initial members and limits against those in its log. A joining node specifies neither, and with dynamic
 /// membership the limits need not be repeated.
-pub(super) fn check_options_match_bootstrap_entry(
+pub(super) fn check_against_bootstrap(
     options: &NodeOptions,
     initial_members: Option<&BTreeSet<NodeId>>,
     limits: &Limits,

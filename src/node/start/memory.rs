@@ -19,7 +19,7 @@ const PRIVATE_MAP_THREADS: u64 = 7;
 const MEMBER_SAFE_MEMORY_BYTES_MIN: u64 = 96 << 20;
 
 /// Warns if the quota cannot keep a member within its memory.
-pub(super) fn warn_if_memory_is_low(memory: Option<u64>) {
+pub(super) fn warn_if_low(memory: Option<u64>) {
     if let Some(memory) = memory.filter(|memory| *memory < MEMBER_SAFE_MEMORY_BYTES_MIN) {
         tracing::warn!(
             "this member can use only {} MiB of memory, and may run out of it under load whatever the quota: leave it at least {} MiB",
@@ -30,7 +30,7 @@ pub(super) fn warn_if_memory_is_low(memory: Option<u64>) {
 }
 
 /// The maps do not guess at the program's own memory: it swings, and a move to tables is final.
-pub(in crate::node) fn warn_once_if_nearly_used_up(usable: u64) {
+pub(in crate::node) fn warn_if_nearly_full(usable: u64) {
     static HAS_WARNED: AtomicBool = AtomicBool::new(false);
     if !HAS_WARNED.load(Ordering::Relaxed)
         && let Some(resident) = resident_memory().filter(|resident| *resident > usable / 10 * 9)
@@ -68,17 +68,13 @@ pub(in crate::node) fn resident_memory() -> Option<u64> {
 }
 
 /// Whether the process has a limit that counts the stacks and heaps of its threads.
-pub(super) fn memory_limit_counts_thread_stacks() -> bool {
+pub(super) fn limit_counts_stacks() -> bool {
     address_space::is_address_space_limited()
 }
 
 /// What the threads of one more private map count against such a limit.
-pub(in crate::node) fn stack_bytes_per_private_map() -> u64 {
-    if memory_limit_counts_thread_stacks() {
-        PRIVATE_MAP_THREADS * address_space::THREAD_STACK_BYTES
-    } else {
-        0
-    }
+pub(in crate::node) fn private_map_stack_bytes() -> u64 {
+    if limit_counts_stacks() { PRIVATE_MAP_THREADS * address_space::THREAD_STACK_BYTES } else { 0 }
 }
 
 /// The bytes in a line such as `MemTotal: 8 kB`.

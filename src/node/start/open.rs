@@ -12,13 +12,11 @@ use raftmap_storage::types::{ClusterId, Index, NodeId, Position, StaticMembershi
 use raftmap_storage::{DataDirIdentity, InspectedLog, LogCheck, OpenError, RecoveredLog, Wal, boots};
 
 use super::bootstrap::{
-    bootstrap_error, bootstrap_from_options, check_options_match_bootstrap_entry, read_bootstrap_entry,
+    bootstrap_error, bootstrap_from_options, check_against_bootstrap, read_bootstrap_entry,
     write_bootstrap_entry,
 };
 use super::recovered::{decode_configurations, last_sealed_index, read_membership_files};
-use super::settings::{
-    RandomSeedAndIdsOfRun, initial_hello, raft_config, replica_config, with_required_protocol,
-};
+use super::settings::{RunEntropy, initial_hello, raft_config, replica_config, with_required_protocol};
 use super::sizes::{NodeSizeLimits, entry_payload_max};
 use super::snapshot::{self, LoadedSnapshot};
 use super::{directory, memory, restored, whole};
@@ -26,8 +24,8 @@ use crate::config::duration_to_ticks;
 use crate::kv::{Limits, StateMachine};
 use crate::node::io::process::ProcessRegistration;
 use crate::node::io::state_files::{self, StateFiles};
-use crate::node::membership::files::{StateFileWrite, StateFileWriteError};
-use crate::node::membership::{LocalNodeHandshakeConstants, Membership, MembershipSettings};
+use crate::node::membership::files::{StateFileError, StateFileWrite};
+use crate::node::membership::{LocalHandshake, Membership, MembershipSettings};
 use crate::node::options::NodeOptions;
 use crate::node::replica::{LogGrowthPolicy, Replica};
 use crate::node::stop::chain;
@@ -37,7 +35,7 @@ use crate::node::{StartError, format};
 use crate::raft::entry::{self, CONFIGURATION};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{NodeRunId, PersistedRaftState, Raft, RaftConfig, Version};
-use crate::wire::handshake::NodeRunIdAndAddress;
+use crate::wire::handshake::NodeProcess;
 use crate::wire::hello::MemberHello;
 
 /// A node's parts, ready to run.
@@ -129,7 +127,7 @@ fn memory_source(options: &NodeOptions) -> MemorySource {
 ///
 /// # Errors
 /// As [`open_node`].
-pub fn open_node_with_size_limits<F: Fs>(
+pub fn open_node_with_sizes<F: Fs>(
     fs: &F,
     options: &NodeOptions,
     cluster: ClusterId,
@@ -146,7 +144,7 @@ fn open_until_settled<F: Fs>(
     registration: Option<&ProcessRegistration>,
 ) -> Result<OpenedNode<F>, StartError> {
     loop {
-        match open_unless_yielded_to_sibling(fs, options, cluster, sizes, registration)? {
+        match try_open(fs, options, cluster, sizes, registration)? {
             Some(opened) => return Ok(opened),
             None => raftmap_storage::quarantine_log(fs, &options.config.dir)?,
         }
@@ -154,7 +152,7 @@ fn open_until_settled<F: Fs>(
 }
 
 /// `None`: the directory holds a restored copy that has given way to a sibling, and still has no writes.
-fn open_unless_yielded_to_sibling<F: Fs>(
+fn try_open<F: Fs>(
     fs: &F,
     options: &NodeOptions,
     cluster: ClusterId,
@@ -172,7 +170,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
         sizes.first_segment_bytes.map_or(sizes.log, |bytes| sizes.log.with_initial_segment_bytes(bytes));
     let starts_alone =
         options.private.is_some() || options.initial_members().is_some_and(|members| members.len() <= 1);
-    whole::check_no_restore_has_begun(fs, &config.dir)?;
+    whole::check_not_restoring(fs, &config.dir)?;
     let check = |log: &InspectedLog<'_>| whole::check_log_is_whole(fs, log, starts_alone);
     let check = LogCheck { keep: Some(CONFIGURATION), check: &check };
     let (mut wal, mut recovered, kept) =
@@ -272,7 +270,7 @@ fn open_unless_yielded_to_sibling<F: Fs>(
                 return Ok(None);
             }
             if stored != Some(*lineage)
-                && let Err(StateFileWriteError::Failed(why)) = files.store(&StateFileWrite::Lineage(*lineage))
+                && let Err(StateFileError::Failed(why)) = files.store(&StateFileWrite::Lineage(*lineage))
             {
                 return Err(io(io::Error::other(why)));
             }
@@ -283,13 +281,13 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     if !waits {
         // Once configurations have disk ids, the log alone defines the membership.
         let initial_members = configurations.is_empty().then_some(&membership.voters);
-        check_options_match_bootstrap_entry(options, initial_members, map.limits())?;
+        check_against_bootstrap(options, initial_members, map.limits())?;
         (begun.voters, begun.limits) =
             (membership.voters.clone(), map.limits().encode().map_err(bootstrap_error)?.into());
     }
     let options = &with_required_protocol(options, &configurations, awaits_leader);
-    let RandomSeedAndIdsOfRun { seed, process_id: process, cluster_id } =
-        RandomSeedAndIdsOfRun::new(fs.entropy().map_err(io)?, config.id);
+    let RunEntropy { seed, process_id: process, cluster_id } =
+        RunEntropy::new(fs.entropy().map_err(io)?, config.id);
     let start = NodeRunId { count: boot, mark: seed as u16 }; // any part of it will do
     let mut hello = initial_hello(options, &wal, boot, &begun, map.limits())?
         .with_run_nonce(start.mark)
@@ -298,9 +296,9 @@ fn open_unless_yielded_to_sibling<F: Fs>(
         // Protocol 1 cannot add this node, and no initial member may count it as one of them.
         hello.protocol_min = Version::V2;
     }
-    let process = NodeRunIdAndAddress { id: process, address: options.advertised_address() };
+    let process = NodeProcess { id: process, address: options.advertised_address() };
     let settings = MembershipSettings {
-        local: LocalNodeHandshakeConstants {
+        local: LocalHandshake {
             hello: hello.clone(),
             process,
             peers: options.members(),
@@ -328,10 +326,10 @@ fn open_unless_yielded_to_sibling<F: Fs>(
     replica.resume_scrub(|| files.read_scrub_mark());
     if let Some(private) = &options.private {
         let status = replica.raft().status();
-        let follows_wall_clock = private.wall_clock_ttls
-            || private.keeps_clock && files.has_clock_anchor_for_term(status.last.term);
-        let wall_clock = follows_wall_clock
-            .then(|| files.load_wall_clock_mapping_for_term(status.last.term, status.term.next()));
+        let follows_wall_clock =
+            private.wall_clock_ttls || private.keeps_clock && files.has_clock_anchor(status.last.term);
+        let wall_clock =
+            follows_wall_clock.then(|| files.load_wall_clock(status.last.term, status.term.next()));
         replica.start_as_private_map(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
         if private.is_shared {
             replica.share_private_map(private.keeps_clients);

@@ -24,7 +24,7 @@ const PORT_RELEASE_TIMEOUT_IN_PROCESS: Duration = Duration::from_millis(250);
 /// How long a killed process may hold the address: it first frees its memory, which takes a second for 4 GiB.
 const PORT_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The three seconds for which a single node listens before it bootstraps, plus an election.
-const START_WAIT_FOR_SOLE_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+const SOLE_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A non-loopback address among those that the node listens on or dials, if any. One is enough to require a real identity.
 fn first_non_loopback_address(options: &NodeOptions) -> SocketAddr {
@@ -51,7 +51,7 @@ pub(in crate::node) fn cluster_name(options: &NodeOptions, identity: &Identity) 
 }
 
 /// Lets other nodes of the development identity find the name of this node's log, until the returned file is closed.
-pub(in crate::node) fn record_dev_cluster_name_for_joiners(
+pub(in crate::node) fn publish_dev_cluster_name(
     options: &NodeOptions,
     identity: &Identity,
     name: ClusterId,
@@ -62,10 +62,7 @@ pub(in crate::node) fn record_dev_cluster_name_for_joiners(
 }
 
 /// Binds the node's address before its directory is touched. A process that holds the address is this node, running or exiting.
-pub(in crate::node) async fn bind_port_waiting_for_release<F: Fs>(
-    fs: &F,
-    config: &NodeConfig,
-) -> Result<BoundPort, StartError> {
+pub(in crate::node) async fn bind_port<F: Fs>(fs: &F, config: &NodeConfig) -> Result<BoundPort, StartError> {
     let limits = raftmap_net::TransportLimits::default();
     let in_use = match BoundPort::bind(config.listen, &limits, PORT_RELEASE_TIMEOUT_IN_PROCESS).await {
         Err(raftmap_net::TransportStartError::Bind { source, .. })
@@ -90,8 +87,7 @@ pub(in crate::node) async fn bind_port_waiting_for_release<F: Fs>(
 /// Waits while the only initial member listens for peers: callers expect a single node to serve once it has started.
 pub(in crate::node) async fn wait_for_leader(mut soft: watch::Receiver<SoftState>) {
     let _is_filled_instead =
-        tokio::time::timeout(START_WAIT_FOR_SOLE_LEADER_TIMEOUT, soft.wait_for(|soft| soft.leader.is_some()))
-            .await;
+        tokio::time::timeout(SOLE_LEADER_TIMEOUT, soft.wait_for(|soft| soft.leader.is_some())).await;
 }
 
 /// The error that names the process holding the node's directory, if there is one.

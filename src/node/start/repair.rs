@@ -21,9 +21,7 @@ use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::StartError;
 use crate::node::io::state_files::{read_cluster_id, read_restore_lineage};
-use crate::node::membership::{
-    MemberDiskAddressAndCluster, QuarantinedFiles, check_may_quarantine_damaged_directory,
-};
+use crate::node::membership::{MemberRecord, QuarantinedFiles, check_may_quarantine};
 use crate::node::options::{NodeOptions, Repair};
 use crate::node::snapshot::load;
 use crate::raft::entry::CONFIGURATION;
@@ -64,7 +62,7 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
         return None;
     };
     let (member, address) = (members.get(node), options.advertised_address());
-    let found = MemberDiskAddressAndCluster {
+    let found = MemberRecord {
         disk: disk_of(fs, &options.config.dir),
         address: Some(&address),
         cluster_id: read_quarantine(fs, &options.config.dir)
@@ -72,12 +70,12 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
             .flatten()
             .and_then(|files| files.cluster_id),
     };
-    let listed = MemberDiskAddressAndCluster {
+    let listed = MemberRecord {
         disk: member.and_then(|member| member.disk),
         address: member.and_then(|member| member.address.as_ref()),
         cluster_id,
     };
-    if let Err(why) = check_may_quarantine_damaged_directory(found, listed) {
+    if let Err(why) = check_may_quarantine(found, listed) {
         tracing::warn!(node, %dir, %damage, "{why}");
         return None;
     }

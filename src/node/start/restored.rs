@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep};
 
 use super::recovered::read_entry;
 use crate::kv::Limits;
-use crate::node::membership::RestoredNodeWaitReason;
+use crate::node::membership::SiblingWait;
 use crate::node::membership::lineage::{RestoreLineage, is_client_write};
 use crate::node::{Node, StopReason};
 use crate::raft::Incarnation;
@@ -17,7 +17,7 @@ use crate::raft::membership::configuration::Configuration;
 /// How long a start waits for the first answers from the other addresses: two dials of each.
 const FIRST_PEER_RESPONSES_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it waits if a sibling has answered, which dials this node about once a second.
-const START_WAIT_FOR_SIBLING_CLUSTER_TIMEOUT: Duration = Duration::from_secs(5);
+const SIBLING_TIMEOUT: Duration = Duration::from_secs(5);
 const SIBLING_CLUSTER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The lineage of a directory, brought up to date with its log. `stored` is the content of `LINEAGE`.
@@ -37,7 +37,7 @@ pub(super) fn current_lineage(
     let mut lineage = stored.or_else(|| is_new.then(|| RestoreLineage::for_restore(newest, base)))?;
     let may_be_write =
         |index| read_entry(log, Index(index)).map_or(true, |entry| is_client_write(&entry, limits));
-    let is_unchanged = lineage.is_config_unchanged_since_restore(newest);
+    let is_unchanged = lineage.has_restored_configuration(newest);
     lineage.no_writes_through = lineage.no_writes_through.filter(|through| {
         is_unchanged && snapshot.index <= *through && !(through.next().0..=log.last.index.0).any(may_be_write)
     });
@@ -49,16 +49,12 @@ pub(super) fn current_lineage(
 pub(in crate::node) async fn yields_to_sibling_cluster(node: &Node) -> bool {
     let begun = Instant::now();
     while !node.monitor.has_stopped() {
-        let timeout = match node
-            .shared
-            .admission()
-            .map(|admission| admission.restored_node_not_serving_reason())
-            .unwrap_or_default()
-        {
-            RestoredNodeWaitReason::Nothing => return false,
-            RestoredNodeWaitReason::Answers => FIRST_PEER_RESPONSES_TIMEOUT,
-            RestoredNodeWaitReason::Sibling => START_WAIT_FOR_SIBLING_CLUSTER_TIMEOUT,
-        };
+        let timeout =
+            match node.shared.admission().map(|admission| admission.sibling_wait()).unwrap_or_default() {
+                SiblingWait::Nothing => return false,
+                SiblingWait::Answers => FIRST_PEER_RESPONSES_TIMEOUT,
+                SiblingWait::Sibling => SIBLING_TIMEOUT,
+            };
         if begun.elapsed() >= timeout {
             return false;
         }

@@ -130,14 +130,14 @@ pub(super) fn initial_hello<F: Fs>(
 }
 
 /// The random numbers of one run.
-pub(super) struct RandomSeedAndIdsOfRun {
+pub(super) struct RunEntropy {
     /// For election timeouts.
     pub(super) seed: u64,
     pub(super) process_id: u64,
     pub(super) cluster_id: ClusterUuid,
 }
 
-impl RandomSeedAndIdsOfRun {
+impl RunEntropy {
     pub(super) fn new(entropy: [u8; 16], id: u64) -> Self {
         let digest = *blake3::Hasher::new().update(&entropy).update(&id.to_le_bytes()).finalize().as_bytes();
         let number =

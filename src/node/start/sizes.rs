@@ -74,11 +74,7 @@ impl NodeSizeLimits {
     /// These sizes, with files that start small. A member's do not: they reserve disk space for its leader's entries.
     pub(super) fn with_growing_segments(self) -> Self {
         let shrink_threshold_bytes = self.log.segment_bytes / 4;
-        Self {
-            first_segment_bytes: Some(PRIVATE_MAP_FIRST_LOG_SEGMENT_BYTES),
-            shrink_threshold_bytes,
-            ..self
-        }
+        Self { first_segment_bytes: Some(FIRST_SEGMENT_BYTES), shrink_threshold_bytes, ..self }
     }
 
     /// These sizes, with smaller segments if the disk has only `capacity` bytes for the directory.
@@ -108,7 +104,7 @@ impl NodeSizeLimits {
             },
             // Each thread would take address space that the quota has promised to keys.
             tables: TableSizeLimits {
-                readers: if memory::memory_limit_counts_thread_stacks() { 2 } else { tables.readers },
+                readers: if memory::limit_counts_stacks() { 2 } else { tables.readers },
                 ..tables
             },
             memory,
@@ -118,7 +114,7 @@ impl NodeSizeLimits {
 }
 
 /// The first segment of a private map. Every open writes what is left of the active segment.
-const PRIVATE_MAP_FIRST_LOG_SEGMENT_BYTES: u64 = 32 << 10;
+const FIRST_SEGMENT_BYTES: u64 = 32 << 10;
 
 /// The upper limit of [`NodeSizeLimits::tail_bytes`].
 const LOG_TAIL_BYTES_MAX: usize = 8 << 20;

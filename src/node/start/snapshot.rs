@@ -14,7 +14,7 @@ use crate::node::host::UsageResponse;
 use crate::node::io::process::ProcessRegistration;
 use crate::node::options::Repair;
 use crate::node::snapshot::load::{self, SnapshotLoadError};
-use crate::node::snapshot::tables::{self, SnapshotToTableConverter};
+use crate::node::snapshot::tables::{self, TableConverter};
 use crate::node::stop::chain;
 use crate::node::tables::memory::{MapUsage, MemoryNeed};
 use crate::node::tables::sizes::TableSizeLimits;
@@ -63,7 +63,7 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
                     dir.recover(0)?;
                     tables::load_map_without_tables(&reader, dir)?
                 }
-                found => tables::load_table_backed_map_from_snapshot(&reader, found?)?,
+                found => tables::load_map_with_tables(&reader, found?)?,
             };
             return Ok(LoadedSnapshot { configuration, map, has_built_table: false });
         }
@@ -109,7 +109,7 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
             bytes = snapshot.length,
             "the map is larger than this node's memory allows, and moves to a table on disk"
         );
-        let mut spilling = SnapshotToTableConverter::new(dir, index, format);
+        let mut spilling = TableConverter::new(dir, index, format);
         reader.content().try_for_each(|chunk| chunk.map(|chunk| spilling.feed(&chunk)))?;
         Ok(LoadedSnapshot { configuration, map: spilling.finish(&reader)?, has_built_table: true })
     };

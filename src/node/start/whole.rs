@@ -25,7 +25,7 @@ fn unfinished_restore(dir: &Path) -> OpenError {
 }
 
 /// Refuses a directory in which a restore was interrupted before it had a log.
-pub(super) fn check_no_restore_has_begun(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
+pub(super) fn check_not_restoring(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
     match fs.open(&dir.join(RESTORE_MARKER_FILE), false) {
         Ok(_) => Err(unfinished_restore(dir)),
         Err(_) => Ok(()),
@@ -96,7 +96,7 @@ pub fn verify_directory<F: Fs>(
     report: impl FnMut(VerifiedLogFile),
     report_table: impl FnMut(VerifiedTableFile),
 ) -> Result<VerifiedDirectorySummary, OpenError> {
-    check_no_restore_has_begun(&fs, dir)?;
+    check_not_restoring(&fs, dir)?;
     let check = |log: &InspectedLog<'_>| check_log_is_whole(&fs, log, false);
     let check = LogCheck { keep: Some(CONFIGURATION), check: &check };
     raftmap_storage::verify_checking(fs.clone(), dir, check, report, report_table)

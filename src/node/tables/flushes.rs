@@ -34,7 +34,7 @@ pub(super) struct Snapshots {
 pub(super) struct MapSummary {
     pub(super) index: Index,
     pub(super) has_tables: bool,
-    /// See [`StateMachine::bytes_if_merged_into_one_table`].
+    /// See [`StateMachine::bytes_after_full_merge`].
     pub(super) live_bytes: u64,
 }
 
@@ -43,7 +43,7 @@ impl MapSummary {
         Self {
             index: map.applied_index(),
             has_tables: map.has_tables(),
-            live_bytes: map.bytes_if_merged_into_one_table(),
+            live_bytes: map.bytes_after_full_merge(),
         }
     }
 }
@@ -131,7 +131,7 @@ impl Tables {
         let bytes = if !map.has_tables() {
             0
         } else if view.is_sending_file || view.is_streaming {
-            map.bytes_if_merged_into_one_table().min(self.spare_bytes(map, view)).max(trailing_bytes)
+            map.bytes_after_full_merge().min(self.spare_bytes(map, view)).max(trailing_bytes)
         } else {
             trailing_bytes
         };
@@ -177,7 +177,7 @@ impl Tables {
     pub fn is_flush_due(&self, map: &StateMachine, log_outweighs_snapshot: bool) -> bool {
         let sizes = self.sizes();
         let live_bytes = self.snapshots.latest.live_bytes;
-        let shrunk = live_bytes.saturating_sub(map.bytes_if_merged_into_one_table());
+        let shrunk = live_bytes.saturating_sub(map.bytes_after_full_merge());
         !map.has_tables()
             || self.is_tree_full(map)
             || map.table_lookups_since_freeze() >= sizes.lookups_max && log_outweighs_snapshot

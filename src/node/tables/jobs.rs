@@ -100,7 +100,7 @@ pub trait TableJobContext {
     /// Whether the node is stopping.
     fn is_cancelled(&self) -> bool;
     /// As [`is_cancelled`](Self::is_cancelled), for a merge to call before each record. It may pause in favour of the log.
-    fn throttling_merge_cancel_check(&self) -> impl Fn() -> bool {
+    fn merge_pacer(&self) -> impl Fn() -> bool {
         || self.is_cancelled()
     }
     /// May bring into the cache what lookups of these keys will read, several at once.
@@ -122,7 +122,7 @@ impl TableJob {
                 TableEvent::GrowthMeasured(job_id, map.growth_of(&request))
             }
             Self::Merge { inputs, recorded_index, tombstones } => {
-                match dir.merge(&inputs, recorded_index, tombstones, runner.throttling_merge_cancel_check()) {
+                match dir.merge(&inputs, recorded_index, tombstones, runner.merge_pacer()) {
                     Ok(merged) => TableEvent::Merged(inputs, merged),
                     Err(error) => return Some(input_for_failed_merge(inputs, &error)),
                 }

@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use raftmap_storage::table::{DiskWaitPolicy, TableError};
 
-use crate::clerk::machine::MapLentForInProcessReads;
+use crate::clerk::machine::LentMap;
 use crate::kv::{ReadResult, StateMachine};
 use crate::wire::client::{Query, ResponseBody};
 
@@ -16,7 +16,7 @@ const PAIRS_PER_SHARED_READ_MAX: usize = 8;
 /// Queries that the block cache could not serve, and the state to read.
 #[derive(Debug)]
 pub struct ReadBatch {
-    pub(in crate::node) state: MapLentForInProcessReads,
+    pub(in crate::node) state: LentMap,
     pub(in crate::node) queries: Vec<Query>,
 }
 
@@ -94,11 +94,7 @@ impl ReadBatch {
 }
 
 /// Takes the answer's bytes from `room`.
-fn serve(
-    state: &MapLentForInProcessReads,
-    query: &Query,
-    room: &mut usize,
-) -> ReadResult<Option<ResponseBody>> {
+fn serve(state: &LentMap, query: &Query, room: &mut usize) -> ReadResult<Option<ResponseBody>> {
     let answer = state.serve_query(query, Default::default)?;
     *room = room.saturating_sub(match &answer {
         Some(ResponseBody::Got { found: Some(found), .. }) => found.value.len(),

@@ -10,7 +10,7 @@ use super::memory::ProcessShare;
 use crate::node::replica::automatic_quota;
 
 /// The share of a node that knows no limit on its memory, and finds tables in its directory.
-const TABLE_MEMORY_SHARE_BYTES_IF_NO_LIMIT: u64 = 256 << 20;
+const UNLIMITED_SHARE_BYTES: u64 = 256 << 20;
 /// A larger tree makes a restart slow, and saves few merges.
 const MEMTABLE_BYTES_MAX: u64 = 128 << 20;
 const LOG_BYTES_WITH_TABLES_MIN: u64 = 1 << 20;
@@ -80,7 +80,7 @@ pub struct TableSizeLimits {
 impl TableSizeLimits {
     /// The sizes for a node with this much memory. Without a limit, a map never moves to tables.
     pub fn for_memory(memory: Option<u64>) -> Self {
-        let share = memory.map_or(TABLE_MEMORY_SHARE_BYTES_IF_NO_LIMIT, automatic_quota);
+        let share = memory.map_or(UNLIMITED_SHARE_BYTES, automatic_quota);
         Self::for_share(memory, share)
     }
 

@@ -69,7 +69,7 @@ pub(super) fn merged_bytes(tables: &[Table], kept: u64) -> u64 {
 
 /// The room to keep for one table with the whole map. Its margin is for writes that are on their way.
 pub(super) fn full_merge_bytes(map: &StateMachine) -> u64 {
-    let live = map.bytes_if_merged_into_one_table();
+    let live = map.bytes_after_full_merge();
     table_bytes_for(live).max(merged_bytes(map.tables(), live))
 }
 

@@ -158,7 +158,7 @@ impl Tables {
     }
 
     /// Whether replaced tables leave no room for a merge of all.
-    pub fn are_retired_tables_in_the_way(&self, map: &StateMachine) -> bool {
+    pub fn retired_tables_block(&self, map: &StateMachine) -> bool {
         !self.sweeps.retired.is_empty()
             && self.unpromised_bytes(map) < full_merge_bytes(map) + self.reserve_bytes(map)
     }

@@ -146,7 +146,7 @@ impl Member {
     /// Refuses a leader's snapshot that is as large as the map. Returns whether only dropping the tables would help.
     fn refuse_snapshot(&mut self, is_whole: bool) -> bool {
         let index = self.map.applied_index().next();
-        let length = self.map.bytes_if_merged_into_one_table();
+        let length = self.map.bytes_after_full_merge();
         self.tables.on_snapshot_refused(
             &self.map,
             RefusedSnapshot { index, is_whole, length, needed: length, free: 0 },

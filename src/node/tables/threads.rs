@@ -26,7 +26,7 @@ type Task = Box<dyn FnOnce() -> Option<ReplicaInput> + Send>;
 
 /// Runs the jobs on one node's tables.
 #[derive(Clone)]
-pub(in crate::node) struct TableApplyReadAndMergeThreads(Arc<TableThreadPools>);
+pub(in crate::node) struct TableThreads(Arc<TableThreadPools>);
 
 /// A thread that waits for one task.
 pub(in crate::node) struct ReservedTableThread(Arc<WorkSender<Task>>);
@@ -61,7 +61,7 @@ struct TablePoolWorker {
     join_handle: WorkerJoinHandle,
 }
 
-impl TableApplyReadAndMergeThreads {
+impl TableThreads {
     /// Starts no thread. At most `readers` threads read ahead for the keys that could not be announced, beside
     /// the jobs that need them.
     pub(in crate::node) fn new(
@@ -105,7 +105,7 @@ impl TableApplyReadAndMergeThreads {
     }
 
     /// Cancels the long jobs, and waits for all. Returns whether one has panicked.
-    pub(in crate::node) fn join_and_check_if_any_panicked(&self) -> bool {
+    pub(in crate::node) fn join_all(&self) -> bool {
         self.0.is_stopping.store(true, Ordering::Relaxed);
         let workers = [&self.0.apply, &self.0.reads, &self.0.page_reads, &self.0.long_jobs]
             .map(|pool| lock(&pool.workers).take());
@@ -114,12 +114,12 @@ impl TableApplyReadAndMergeThreads {
     }
 }
 
-impl TableJobContext for TableApplyReadAndMergeThreads {
+impl TableJobContext for TableThreads {
     fn is_cancelled(&self) -> bool {
         self.0.is_stopping.load(Ordering::Relaxed)
     }
 
-    fn throttling_merge_cancel_check(&self) -> impl Fn() -> bool {
+    fn merge_pacer(&self) -> impl Fn() -> bool {
         let (pace, records) =
             (RefCell::new(SnapshotWriteThrottle::new(&self.0.pause, Instant::now())), Cell::new(0_usize));
         move || {

@@ -24,7 +24,7 @@ fn cancellation_request(session: SessionId, sequence: u64) -> RequestBody {
     let id = RequestId { session, sequence, acked_below: 1 };
     RequestBody::Transact(crate::kv::Transact {
         id,
-        transaction: crate::kv::Transaction::cancelling_in_doubt_write_of(b"k"),
+        transaction: crate::kv::Transaction::cancellation_of(b"k"),
     })
 }
 

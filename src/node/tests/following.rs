@@ -107,7 +107,7 @@ fn a_follower_behind_the_clients_minimum_index_redirects_the_read_to_the_leader(
 fn only_a_minority_of_followers_may_block_on_an_inline_sync() {
     for (voters, silent) in [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)] {
         let cluster = TestCluster::new(voters, Limits::default(), None);
-        let may = |at: &usize| cluster.nodes[*at].0.raft().is_follower_spare_for_quorum();
+        let may = |at: &usize| cluster.nodes[*at].0.raft().is_spare_follower();
         assert_eq!(((0..cluster.nodes.len()).filter(may).count(), may(&cluster.leader())), (silent, false));
     }
 }

@@ -3,8 +3,8 @@
 use raftmap_storage::types::SnapshotId;
 
 use super::*;
-use crate::node::log::evicted::SegmentReadOrDropJob;
-use crate::raft::{Append, EvictedEntriesReadError};
+use crate::node::log::evicted::SegmentJob;
+use crate::raft::{Append, EvictedReadError};
 
 fn stale_read_input(id: u64) -> ReplicaInput {
     let request = Request { id, body: RequestBody::Stale(Query::Len) };
@@ -56,7 +56,7 @@ fn a_stale_read_after_a_restart_is_refused_if_no_leader_appears() {
     replica.step(now, stale_read_input(2), &mut host);
     let refused = |id| Response { id, body: Err(Refusal::NotLeader { leader: None }) };
     assert_eq!(host.replies, [refused(1), refused(2)]);
-    assert_eq!(replica.held_request_and_received_snapshot_counts().pending_requests, 0);
+    assert_eq!(replica.held_counts().pending_requests, 0);
 }
 
 /// It cannot campaign, so its role never shows that there is no leader.
@@ -100,13 +100,10 @@ fn leader_of_a_sealed_log() -> TestCluster {
 #[track_caller]
 fn finish_evicted_read(
     cluster: &mut TestCluster,
-    entries: Result<std::ops::RangeInclusive<u64>, EvictedEntriesReadError>,
+    entries: Result<std::ops::RangeInclusive<u64>, EvictedReadError>,
 ) {
     let jobs = std::mem::take(&mut cluster.nodes[0].1.jobs);
-    assert!(
-        matches!(jobs.as_slice(), [BackgroundJob::ReadEvicted(SegmentReadOrDropJob::Read(_))]),
-        "{jobs:?}"
-    );
+    assert!(matches!(jobs.as_slice(), [BackgroundJob::ReadEvicted(SegmentJob::Read(_))]), "{jobs:?}");
     let entry = |index| Entry::new(Position::new(index, 1), no_op_payload());
     cluster.step(0, ReplicaInput::EvictedRead(entries.map(|indexes| indexes.map(entry).collect())));
     cluster.run_until_idle();
@@ -124,7 +121,7 @@ fn a_follower_that_needs_an_unreadable_old_entry_is_sent_the_snapshot() {
     cluster.run_until_idle();
     cluster.partitioned.clear();
     cluster.run_ticks(10);
-    finish_evicted_read(&mut cluster, Err(EvictedEntriesReadError::from_store_error("a bad sector")));
+    finish_evicted_read(&mut cluster, Err(EvictedReadError::from_store_error("a bad sector")));
     let jobs = cluster.nodes[0].1.jobs.as_slice();
     assert!(
         matches!(jobs, [BackgroundJob::SendSnapshot { peer: Incarnation { id: NodeId(3), .. }, .. }]),
@@ -138,7 +135,7 @@ fn an_unreadable_entry_that_no_snapshot_covers_stops_the_node() {
     let (replica, host) = &mut cluster.nodes[0];
     replica.step(
         cluster.now,
-        ReplicaInput::EvictedRead(Err(EvictedEntriesReadError::from_store_error("a bad sector"))),
+        ReplicaInput::EvictedRead(Err(EvictedReadError::from_store_error("a bad sector"))),
         host,
     );
     let fault = replica.advance(cluster.now, host).expect_err("it has no other copy");

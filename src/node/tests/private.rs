@@ -96,7 +96,7 @@ fn a_private_map_without_old_sessions_or_leases_writes_no_entry_at_its_open() {
     let before = cluster.map().applied();
     cluster.begin_next_run(None);
     assert_eq!(cluster.map().applied(), before);
-    assert!(!cluster.nodes[0].0.awaits_startup_session_and_key_cleanup());
+    assert!(!cluster.nodes[0].0.awaits_cleanup());
 }
 
 #[test]

@@ -323,10 +323,7 @@ fn a_snapshot_received_without_a_leader_is_installed_under_the_next_leader() {
     let mut hear = |input| {
         replica.step(Duration::ZERO, input, &mut host);
         let _wholly = replica.advance(Duration::ZERO, &mut host).expect("no disk");
-        (
-            replica.map().applied().index,
-            replica.held_request_and_received_snapshot_counts().received_snapshots,
-        )
+        (replica.map().applied().index, replica.held_counts().received_snapshots)
     };
     hear(from_leader(MessageBody::Vote { last: Position::new(200, 1), transfer: false }));
     assert_eq!(hear(received_snapshot_input(2, Term(1), 120, Limits::default())), (Index(0), 1));

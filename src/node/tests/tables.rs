@@ -247,8 +247,8 @@ impl TableCluster {
                     .encode()
                     .unwrap();
                 let (to, (fs, tables)) = (peer.id.0 as usize - 1, self.disks[peer.id.0 as usize - 1].clone());
-                let arrivals = SnapshotReceiver::new(fs, dir.into(), CLUSTER)
-                    .with_tables_for_snapshots_above(tables.into(), 0);
+                let arrivals =
+                    SnapshotReceiver::new(fs, dir.into(), CLUSTER).with_tables_above(tables.into(), 0);
                 let mut arriving = arrivals.accept(member_at(at).id, &offer, length).unwrap();
                 arriving.write_chunk(&stream.read(0, length as usize, || false).unwrap()).unwrap();
                 self.cluster.step(to, ReplicaInput::SnapshotArrived(arriving.finish().unwrap().into()));

@@ -94,10 +94,7 @@ fn turns_on_one_key_are_granted_in_arrival_order_with_held_writes_between_them()
     assert!(leader.granted_version(third).is_none() && leader.commit(2, version));
     let version = leader.granted_version(third).expect("the last turn");
     assert!(leader.commit(3, version));
-    assert_eq!(
-        leader.world.nodes[leader.leader_index].0.held_request_and_received_snapshot_counts().turns,
-        0
-    );
+    assert_eq!(leader.world.nodes[leader.leader_index].0.held_counts().turns, 0);
 }
 
 #[test]
@@ -145,10 +142,7 @@ fn a_stalled_client_loses_its_turn_and_clients_that_stopped_polling_are_skipped(
     let version = leader.granted_version(alive).expect("0.3 s after the others' last request");
     assert!(leader.commit(100, version) && !leader.commit(1, 0));
     leader.world.run_ticks(100);
-    assert_eq!(
-        leader.world.nodes[leader.leader_index].0.held_request_and_received_snapshot_counts().turns,
-        0
-    );
+    assert_eq!(leader.world.nodes[leader.leader_index].0.held_counts().turns, 0);
 }
 
 #[test]

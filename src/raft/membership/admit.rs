@@ -6,8 +6,8 @@
 use raftmap_storage::types::{DiskId, NodeId};
 
 use super::configuration::{
-    Address, BARRED_NODES_OR_REVOKED_KEYS_MAX, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, MEMBERS_MAX,
-    Member, Role, WILDCARD_DISK_ID,
+    Address, BAN_LIST_MAX, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, MEMBERS_MAX, Member, Role,
+    WILDCARD_DISK_ID,
 };
 use super::request::{
     AdminError, AdminRequest, JoinRequest, JoinerWantedRole, WAITING_FOR_COMMIT_TEXT,
@@ -32,7 +32,7 @@ impl Leader {
         let wanted = match admin_request {
             AdminRequest::Join(joiner) => match self.with_joiner(core, joiner) {
                 Err(error) if error.is_final() => {
-                    return Err(self.defer_error_until_quorum_confirms(core, error));
+                    return Err(self.confirmed_error(core, error));
                 }
                 wanted => wanted?,
             },
@@ -47,7 +47,7 @@ impl Leader {
             AdminRequest::Lead(to) => return self.transfer_on_request(core, *to),
             AdminRequest::Revoke(key) => self.configuration_with_revoked_key(core, *key)?,
             AdminRequest::Quota(Some(_)) if core.configuration().cluster_version.has_static_membership() => {
-                Some(self.first_configuration_with_disk_ids(core, &[])?)
+                Some(self.first_dynamic_configuration(core, &[])?)
             }
             AdminRequest::Quota(bytes) => {
                 changed_configuration(core.configuration(), |next| next.quota = *bytes)
@@ -62,7 +62,7 @@ impl Leader {
 
     /// A final error stops the joiner for good, so return it only if the configuration is committed and a quorum confirms this
     /// leader.
-    fn defer_error_until_quorum_confirms(&mut self, core: &mut RaftCore, error: AdminError) -> AdminError {
+    fn confirmed_error(&mut self, core: &mut RaftCore, error: AdminError) -> AdminError {
         if !self.may_append_configuration(core) {
             return self.change_in_progress_error(core);
         }
@@ -122,13 +122,11 @@ impl Leader {
     ) -> Result<Option<Configuration>, AdminError> {
         let configuration = core.configuration();
         if configuration.cluster_version.has_static_membership() {
-            return self.first_configuration_with_disk_ids(core, &[]).map(Some);
+            return self.first_dynamic_configuration(core, &[]).map(Some);
         }
-        if configuration.revoked.len() == BARRED_NODES_OR_REVOKED_KEYS_MAX
-            && !configuration.revoked.contains(&key)
-        {
+        if configuration.revoked.len() == BAN_LIST_MAX && !configuration.revoked.contains(&key) {
             return Err(AdminError::Refused(format!(
-                "{BARRED_NODES_OR_REVOKED_KEYS_MAX} keys are already revoked, which is the limit: rotate the CA"
+                "{BAN_LIST_MAX} keys are already revoked, which is the limit: rotate the CA"
             )));
         }
         Ok(changed_configuration(configuration, |next| _ = next.revoked.insert(key)))
@@ -148,14 +146,12 @@ impl Leader {
             return configuration
                 .members
                 .contains_key(&id)
-                .then(|| self.first_configuration_with_disk_ids(core, &[id]))
+                .then(|| self.first_dynamic_configuration(core, &[id]))
                 .transpose();
         }
-        if configuration.closed.len() == BARRED_NODES_OR_REVOKED_KEYS_MAX
-            && !configuration.closed.contains(&id)
-        {
+        if configuration.closed.len() == BAN_LIST_MAX && !configuration.closed.contains(&id) {
             return Err(AdminError::Refused(format!(
-                "{BARRED_NODES_OR_REVOKED_KEYS_MAX} removed nodes are recorded, which is the limit: allow some that will not return"
+                "{BAN_LIST_MAX} removed nodes are recorded, which is the limit: allow some that will not return"
             )));
         }
         Ok(changed_configuration(configuration, |next| {
@@ -186,20 +182,18 @@ impl Leader {
             // that stays empty sends no response that counts, and eventually times out.
             let answered = self.peers.get(&incarnation.id).and_then(FollowerProgress::last_heard_disk_id)
                 == Some(incarnation.disk);
-            if answered && !self.is_silent_long_enough_to_replace(core, incarnation.id) {
+            if answered && !self.is_replaceable(core, incarnation.id) {
                 return Ok(None);
             }
             self.check_id_is_free(core, incarnation.id)?;
             let replacing = joiner.wanted_role.member_to_replace();
             let lost: Vec<NodeId> = replacing.into_iter().chain([incarnation.id]).collect();
-            return self.first_configuration_with_disk_ids(core, &lost).map(Some);
+            return self.first_dynamic_configuration(core, &lost).map(Some);
         }
         match configuration.disk_of(incarnation.id) {
             Some(disk) if disk == incarnation.disk => {
-                let joiner = JoinRequest {
-                    wanted_role: self.wanted_role_with_checked_replacement(core, joiner),
-                    ..joiner.clone()
-                };
+                let joiner =
+                    JoinRequest { wanted_role: self.checked_wanted_role(core, joiner), ..joiner.clone() };
                 Ok(changed_configuration(configuration, |next| next.update_from_join_request(&joiner)))
             }
             Some(_) if joiner.origin.is_none() => {
@@ -213,12 +207,8 @@ impl Leader {
 
     /// A joiner with no member to replace may name one only if that member is unreachable: a repeated request may carry an id
     /// that was reused after the replaced member left.
-    fn wanted_role_with_checked_replacement(
-        &self,
-        core: &RaftCore,
-        joiner: &JoinRequest,
-    ) -> JoinerWantedRole {
-        let lives = |other| other == core.id() || !self.is_silent_long_enough_to_replace(core, other);
+    fn checked_wanted_role(&self, core: &RaftCore, joiner: &JoinRequest) -> JoinerWantedRole {
+        let lives = |other| other == core.id() || !self.is_replaceable(core, other);
         match core.configuration().members.get(&joiner.incarnation.id).map(|member| member.role) {
             Some(Role::Joining { replacing: None })
                 if joiner.wanted_role.member_to_replace().is_some_and(lives) =>
@@ -234,7 +224,7 @@ impl Leader {
         let heard = match self.peers.get(&id) {
             _ if id == core.id() => Some(core.now),
             None => return Ok(()),
-            Some(_) if self.is_silent_long_enough_to_replace(core, id) => return Ok(()),
+            Some(_) if self.is_replaceable(core, id) => return Ok(()),
             Some(peer) => peer.heard_at(),
         };
         let Some(heard) = heard else {
@@ -249,7 +239,7 @@ impl Leader {
 
     /// The first configuration with disk ids (cluster version 2 or later). Unreachable members in `lost` do not block it: if their disk id
     /// is unknown they get [`LOST_MEMBER_PLACEHOLDER_DISK_ID`], which no data directory has.
-    pub(in crate::raft) fn first_configuration_with_disk_ids(
+    pub(in crate::raft) fn first_dynamic_configuration(
         &self,
         core: &RaftCore,
         lost: &[NodeId],
@@ -259,7 +249,7 @@ impl Leader {
             _ if *id == core.id() => core.config.max_protocol.has_static_membership(),
             known => known.is_some_and(|known| known.max_protocol.has_static_membership()),
         };
-        let is_lost = |id: &NodeId| lost.contains(id) && self.is_silent_long_enough_to_replace(core, *id);
+        let is_lost = |id: &NodeId| lost.contains(id) && self.is_replaceable(core, *id);
         let older: Vec<NodeId> = voters.filter(|id| is_older(id) && !is_lost(id)).collect();
         if !older.is_empty() {
             return Err(AdminError::Older { ids: older });
@@ -287,14 +277,14 @@ impl Leader {
         let answers = self
             .peers
             .get(&id)
-            .filter(|_| !self.is_silent_long_enough_to_replace(core, id))
+            .filter(|_| !self.is_replaceable(core, id))
             .and_then(FollowerProgress::last_heard_disk_id);
         let disk = answers.or_else(|| core.hellos.get(&id).map(|known| known.disk));
         disk.filter(|disk| *disk != WILDCARD_DISK_ID)
     }
 
     /// Whether a member has been unreachable for so long that a new incarnation may replace it.
-    fn is_silent_long_enough_to_replace(&self, core: &RaftCore, id: NodeId) -> bool {
+    fn is_replaceable(&self, core: &RaftCore, id: NodeId) -> bool {
         let since = self.peers.get(&id).map_or(self.began, FollowerProgress::silent_since);
         core.now.saturating_sub(since) >= core.config.member_replacement_wait_ticks()
     }

@@ -90,11 +90,9 @@ impl Leader {
             return;
         }
         let next = match core.configuration().cluster_version {
-            Version::V1 if !self.are_all_members_ready_for_version_2(core) => None,
-            Version::V1 => self
-                .first_configuration_with_disk_ids(core, &self.initial_members_no_longer_awaited(core))
-                .ok(),
-            _ => self.next_configuration(core).or_else(|| self.configuration_at_highest_common_version(core)),
+            Version::V1 if !self.all_ready_for_v2(core) => None,
+            Version::V1 => self.first_dynamic_configuration(core, &self.overdue_initial_members(core)).ok(),
+            _ => self.next_configuration(core).or_else(|| self.upgraded_configuration(core)),
         };
         let Some(next) = next else { return };
         // Check even if this leader must transfer leadership first: the next leader would lack the quorum too.
@@ -107,20 +105,17 @@ impl Leader {
     }
 
     /// Whether joint consensus is to be ended, or a joiner to be promoted.
-    pub(in crate::raft) fn is_automatic_config_change_due(&self, core: &RaftCore) -> bool {
+    pub(in crate::raft) fn is_automatic_change_due(&self, core: &RaftCore) -> bool {
         self.next_configuration(core).is_some()
     }
 
     /// `Ok` if the newest configuration has cluster version 2 or later; otherwise the reason why not.
-    pub(in crate::raft) fn check_cluster_version_at_least_2(
-        &self,
-        core: &RaftCore,
-    ) -> Result<(), AdminError> {
+    pub(in crate::raft) fn check_dynamic_membership(&self, core: &RaftCore) -> Result<(), AdminError> {
         if core.configuration().cluster_version.has_transactions() {
             return Ok(());
         }
-        self.first_configuration_with_disk_ids(core, &[])?;
-        let waits_for = match self.are_all_members_ready_for_version_2(core) {
+        self.first_dynamic_configuration(core, &[])?;
+        let waits_for = match self.all_ready_for_v2(core) {
             true => "the next heartbeat",
             false => "the upgrade to become final, a minute after the last member was upgraded",
         };
@@ -129,18 +124,17 @@ impl Leader {
 
     /// Whether the upgrade is final: the cluster was bootstrapped with this version, or all voters have supported it for long
     /// enough. An unreachable voter may be in the middle of a rollback.
-    fn are_all_members_ready_for_version_2(&self, core: &RaftCore) -> bool {
+    fn all_ready_for_v2(&self, core: &RaftCore) -> bool {
         let is_new = self.is_first_leader() || core.bootstrapped_with.has_dynamic_membership();
-        let absent = self.initial_members_no_longer_awaited(core);
+        let absent = self.overdue_initial_members(core);
         let is_ready = |id| self.supports_version(core, id, Version::V2, is_new) || absent.contains(&id);
         core.configuration().members.keys().copied().all(is_ready)
     }
 
     /// Whether a member is reachable and supports `version`: for long enough to call its upgrade final, unless `at_once`.
     fn supports_version(&self, core: &RaftCore, id: NodeId, version: Version, at_once: bool) -> bool {
-        let is_final = |since: u64| {
-            at_once || core.now.saturating_sub(since) >= core.config.cluster_version_upgrade_wait_ticks()
-        };
+        let is_final =
+            |since: u64| at_once || core.now.saturating_sub(since) >= core.config.upgrade_wait_ticks();
         if id == core.id() {
             return core.config.max_protocol >= version && is_final(0);
         }
@@ -170,16 +164,16 @@ impl Leader {
     }
 
     /// The newest configuration at a later cluster version, once the upgrade to it is final.
-    fn configuration_at_highest_common_version(&self, core: &RaftCore) -> Option<Configuration> {
+    fn upgraded_configuration(&self, core: &RaftCore) -> Option<Configuration> {
         let cluster_version = self.highest_common_version(core)?;
         Some(Configuration { cluster_version, ..Configuration::clone(core.configuration()) })
     }
 
     /// The initial members that a new cluster no longer waits for. One that arrives in time votes at once, even if it runs 0.1.0;
     /// one that arrives later must install a snapshot first.
-    fn initial_members_no_longer_awaited(&self, core: &RaftCore) -> Vec<NodeId> {
-        let is_over = self.is_first_leader()
-            && core.now.saturating_sub(self.began) >= core.config.cluster_version_upgrade_wait_ticks();
+    fn overdue_initial_members(&self, core: &RaftCore) -> Vec<NodeId> {
+        let is_over =
+            self.is_first_leader() && core.now.saturating_sub(self.began) >= core.config.upgrade_wait_ticks();
         core.other_voters().into_iter().filter(|id| is_over && !core.hellos.contains_key(id)).collect()
     }
 

@@ -46,7 +46,7 @@ impl Version {
     }
 
     /// Whether a span may hold transactions.
-    pub fn has_transactions_in_multi_write_spans(self) -> bool {
+    pub fn has_transaction_spans(self) -> bool {
         self >= Self::V4
     }
 

@@ -51,7 +51,7 @@ impl ElectionCampaign {
         if !self.timer.tick() {
             return RoleTransition::Stay;
         }
-        if core.is_disk_too_stuck_to_lead() || core.term() >= TERM_MAX {
+        if core.is_disk_stuck() || core.term() >= TERM_MAX {
             return RoleTransition::Follow { term: core.term(), leader: None };
         }
         RoleTransition::PreCampaign

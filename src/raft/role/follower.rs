@@ -8,7 +8,7 @@ use crate::raft::RoleTransition;
 use crate::raft::core::RaftCore;
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::message::{Append, AppendOutcome, MessageBody};
-use crate::raft::ready::LeaderLacksCommittedEntries;
+use crate::raft::ready::LeaderLacksEntries;
 use crate::raft::timer::ElectionTimer;
 
 #[derive(Debug)]
@@ -102,13 +102,12 @@ impl Follower {
             // The batch that resets the log cannot carry entries after the snapshot. The leader will resend them.
             return;
         }
-        let outcome = match append_unless_committed_entry_conflicts(core, append) {
+        let outcome = match try_append(core, append) {
             Ok(outcome) => outcome,
             Err(shown) => {
                 core.dropped += 1;
                 let committed = core.committed_position();
-                core.ready.contradiction =
-                    Some(LeaderLacksCommittedEntries { leader: from, committed, shown });
+                core.ready.contradiction = Some(LeaderLacksEntries { leader: from, committed, shown });
                 return;
             }
         };
@@ -118,7 +117,7 @@ impl Follower {
                 // A faulty leader may have truncated its own entries.
                 self.verified = self.verified.max(matched).min(core.log.last().index);
                 core.commit(commit.min(matched)); // Raft paper, Figure 2: the last *new* entry
-                core.lift_vote_restriction_if_caught_up(matched, commit);
+                core.maybe_lift_vote_restriction(matched, commit);
             }
             AppendOutcome::Rejected { .. } => {}
         }
@@ -126,7 +125,7 @@ impl Follower {
     }
 
     /// After skipping entries, tells the leader that there is room again, without waiting for its next heartbeat.
-    pub(in crate::raft) fn tell_leader_if_log_has_room_again(&mut self, core: &mut RaftCore) {
+    pub(in crate::raft) fn report_new_room(&mut self, core: &mut RaftCore) {
         let Some(leader) = self.leader.filter(|_| self.has_skipped_entries && core.has_room_for_entries())
         else {
             return;
@@ -153,7 +152,7 @@ impl Follower {
         let repairs = core.needs_snapshot && core.applied < shown.index && shown.index <= committed.index;
         if shown.index > committed.index && shown.term < committed.term || repairs && !core.log.holds(shown) {
             core.dropped += 1;
-            core.ready.contradiction = Some(LeaderLacksCommittedEntries { leader: from, committed, shown });
+            core.ready.contradiction = Some(LeaderLacksEntries { leader: from, committed, shown });
             return;
         }
         if repairs {
@@ -176,20 +175,17 @@ impl Follower {
 ///
 /// # Errors
 /// The position at which the append contradicts a committed entry. No legitimate leader of this log sends such an append.
-fn append_unless_committed_entry_conflicts(
-    core: &mut RaftCore,
-    append: Append,
-) -> Result<AppendOutcome, Position> {
+fn try_append(core: &mut RaftCore, append: Append) -> Result<AppendOutcome, Position> {
     let Append { number, prev, commit, entries } = append;
     // Committed entries are in every leader's log (Leader Completeness), including those that we have compacted.
-    check_no_conflict_with_committed(core, prev)?;
+    check_committed_match(core, prev)?;
     if prev.index > core.committed && !core.log.holds(prev) {
         return Ok(reject_append(core, number, prev.index));
     }
     let mut matched = prev.index;
     for entry in entries {
         let position = entry.position;
-        check_no_conflict_with_committed(core, position)?;
+        check_committed_match(core, position)?;
         let known = position.index <= core.committed || core.log.holds(position);
         if !known {
             if core.log.last().index > matched {
@@ -198,7 +194,7 @@ fn append_unless_committed_entry_conflicts(
                     core.log.position_at(matched).filter(|_| matched >= core.committed).ok_or(position)?;
                 core.truncate(last);
             }
-            if !core.try_reserve_room_for_received_entry(&entry, commit.min(matched)) {
+            if !core.try_reserve_entry(&entry, commit.min(matched)) {
                 sometimes!("a follower with a full log skipped entries");
                 return Ok(AppendOutcome::Accepted { matched, full: true });
             }
@@ -212,7 +208,7 @@ fn append_unless_committed_entry_conflicts(
 
 /// Fails if a different entry is committed at this index. Below the start of the log only the term can show that: terms never
 /// decrease, so no term there is above the term at the commit index.
-fn check_no_conflict_with_committed(core: &RaftCore, position: Position) -> Result<(), Position> {
+fn check_committed_match(core: &RaftCore, position: Position) -> Result<(), Position> {
     let committed = core.committed_position();
     let agrees = match core.log.term_at(position.index) {
         _ if position.index > committed.index => true,

@@ -15,7 +15,7 @@ use crate::raft::membership::change;
 use crate::raft::membership::configuration::{Incarnation, WILDCARD_DISK_ID};
 use crate::raft::message::{Append, AppendOutcome, MessageBody};
 use crate::raft::ready::{FollowerLogRegression, ReadId};
-use crate::raft::{EvictedEntries, EvictedEntriesReadError, ProposeError, ReadIndexError, RoleTransition};
+use crate::raft::{EvictedEntries, EvictedReadError, ProposeError, ReadIndexError, RoleTransition};
 
 #[derive(Debug)]
 pub(in crate::raft) struct Leader {
@@ -59,7 +59,7 @@ impl Leader {
         };
         leader.sync_peers_with_configuration(core);
         // Keep all entries until the followers' first responses show what they need.
-        core.log.set_first_index_followers_need(Some(Index(0)));
+        core.log.set_retained_from(Some(Index(0)));
         leader.append(core, entry::no_op_payload());
         leader
     }
@@ -111,12 +111,12 @@ impl Leader {
         self.uncommitted_bytes.max(core.disk.in_flight_bytes())
     }
 
-    /// See [`Raft::multi_write_span_bytes_available`](crate::raft::Raft::multi_write_span_bytes_available).
-    pub(in crate::raft) fn multi_write_span_bytes_available(&self, core: &RaftCore) -> u64 {
+    /// See [`Raft::span_room`](crate::raft::Raft::span_room).
+    pub(in crate::raft) fn span_room(&self, core: &RaftCore) -> u64 {
         if self.is_transferring_leadership() || !allows_multi_write_spans(core) {
             return 0;
         }
-        core.multi_write_span_bytes_available()
+        core.span_room()
             .min(core.config.uncommitted_bytes_max.saturating_sub(self.uncommitted_or_unsynced_bytes(core)))
     }
 
@@ -136,7 +136,7 @@ impl Leader {
 
     pub(in crate::raft) fn tick(&mut self, core: &mut RaftCore) -> RoleTransition {
         // A leader whose disk hangs cannot count its own replica, or cannot apply entries, so it steps down.
-        if core.is_disk_too_stuck_to_lead() {
+        if core.is_disk_stuck() {
             sometimes!("a leader with a stuck disk stepped down");
             return RoleTransition::Follow { term: core.term(), leader: None };
         }
@@ -148,7 +148,7 @@ impl Leader {
                 return RoleTransition::Follow { term: core.term(), leader: None };
             }
             self.commit_at_quorum_check = core.committed;
-            self.retain_log_on_disk_for_followers(core);
+            self.retain_trailing_log(core);
             // A hung disk is detected by writing to it. Probe it if writes may have stopped: there is no room, too much is
             // waiting for followers, or the disk is only being read.
             if !core.has_room_for_entries()
@@ -216,9 +216,9 @@ impl Leader {
 
     /// Keeps the entries that followers will need after the snapshot that they are being sent. Otherwise, under enough write
     /// load, a follower would need one snapshot after another. On a full disk the entries are not kept.
-    fn retain_log_on_disk_for_followers(&self, core: &mut RaftCore) {
+    fn retain_trailing_log(&self, core: &mut RaftCore) {
         let awaited = self.peers.values().filter_map(FollowerProgress::first_needed_index).min();
-        core.log.set_first_index_followers_need(awaited.filter(|_| !core.no_space));
+        core.log.set_retained_from(awaited.filter(|_| !core.no_space));
     }
 
     fn retry_snapshots(&mut self, core: &mut RaftCore) {
@@ -334,7 +334,7 @@ impl Leader {
         outcome: AppendOutcome,
     ) {
         if outcome == AppendOutcome::EMPTY_LOG_REJECTION {
-            return self.send_snapshot_to_empty_member(core, incarnation);
+            return self.seed_empty_member(core, incarnation);
         }
         let from = incarnation.id;
         let Some(peer) = self.peers.get_mut(&from) else {
@@ -388,7 +388,7 @@ impl Leader {
 
     /// Sends a snapshot to a member with an empty log. Not while the newest configuration is uncommitted, or the node could end
     /// up with a log but no membership; and not at cluster version 1, where the log's node id could refer to another incarnation.
-    fn send_snapshot_to_empty_member(&mut self, core: &mut RaftCore, incarnation: Incarnation) {
+    fn seed_empty_member(&mut self, core: &mut RaftCore, incarnation: Incarnation) {
         let (index, configuration) = core.configurations.newest();
         if configuration.cluster_version.has_static_membership() || core.committed < index {
             return;
@@ -454,7 +454,7 @@ impl Leader {
         &mut self,
         core: &mut RaftCore,
         evicted: &mut dyn EvictedEntries,
-    ) -> Result<(), EvictedEntriesReadError> {
+    ) -> Result<(), EvictedReadError> {
         if self.reads.try_begin_round(core.committed) {
             self.send_heartbeats(core, |_| true);
             self.confirm_reads(core); // in case this node alone is a quorum
@@ -527,7 +527,7 @@ fn last_sendable_index(core: &RaftCore, peer: &FollowerProgress) -> Index {
 
 fn request_snapshot(core: &mut RaftCore, to: NodeId, peer: &mut FollowerProgress) {
     peer.on_snapshot_requested(core.log.snapshot_index());
-    core.log.lower_first_index_followers_need(peer.next());
+    core.log.lower_retained_from(peer.next());
     let disk = core.configuration().disk_of(to).unwrap_or(WILDCARD_DISK_ID);
     core.ready.snapshots_wanted.push(Incarnation { id: to, disk });
 }
@@ -538,19 +538,19 @@ fn send_append(
     to: NodeId,
     peer: &mut FollowerProgress,
     evicted: &mut dyn EvictedEntries,
-) -> Result<bool, EvictedEntriesReadError> {
+) -> Result<bool, EvictedReadError> {
     // The end of a log that differs from ours, or a step back by one, may lie inside one of our entries.
-    peer.rewind_next_to(core.log.round_down_to_entry_end(peer.next().prev()).next());
+    peer.rewind_next_to(core.log.floor_entry_end(peer.next().prev()).next());
     let Some(prev) = core.log.position_at(peer.next().prev()) else {
         sometimes!("a follower's next entry was compacted");
         request_snapshot(core, to, peer);
         return Ok(false);
     };
     let last = last_sendable_index(core, peer);
-    if peer.may_send_only_empty_append() {
+    if peer.is_window_closed() {
         sometimes!("an empty append was sent because the window was full");
     }
-    let entries = if peer.may_send_only_empty_append() || peer.next() > last {
+    let entries = if peer.is_window_closed() || peer.next() > last {
         Vec::new()
     } else {
         let limits = EntryBatchLimits {

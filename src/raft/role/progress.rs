@@ -15,7 +15,7 @@ use crate::raft::log::EntryBatchLimits;
 const SNAPSHOT_RETRY_BACKOFF_DOUBLINGS_MAX: u32 = 3;
 
 /// Quorum checks, one per election timeout, after which entries are no longer kept for an unresponsive follower.
-const SILENT_FOLLOWER_LOG_RETENTION_CHECKS_MAX: u32 = 4;
+const SILENT_RETENTION_CHECKS_MAX: u32 = 4;
 
 /// The replication mode for a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -240,7 +240,7 @@ impl FollowerProgress {
     }
 
     /// Whether the follower has answered `round` with a working disk, and holds the log up to `index`.
-    pub(in crate::raft) fn has_confirmed_round_and_index(&self, round: u64, index: Index) -> bool {
+    pub(in crate::raft) fn has_confirmed(&self, round: u64, index: Index) -> bool {
         self.round >= round && !self.stuck && !self.reconnected && self.index_counted_for_commit() >= index
     }
 
@@ -253,15 +253,13 @@ impl FollowerProgress {
     pub(in crate::raft) fn may_send(&self, last: Index) -> bool {
         match self.sending {
             ReplicationMode::Probe { waiting } => !waiting && !self.awaits_evicted,
-            ReplicationMode::Replicate => {
-                self.must_probe || (self.next <= last && !self.may_send_only_empty_append())
-            }
+            ReplicationMode::Replicate => self.must_probe || (self.next <= last && !self.is_window_closed()),
             ReplicationMode::Snapshot(_) => false,
         }
     }
 
     /// Whether the next append must be empty: the window is full, or the entries for it are being read.
-    pub(in crate::raft) fn may_send_only_empty_append(&self) -> bool {
+    pub(in crate::raft) fn is_window_closed(&self) -> bool {
         self.sending == ReplicationMode::Replicate && (self.inflight.is_full() || self.awaits_evicted)
     }
 
@@ -479,7 +477,7 @@ impl FollowerProgress {
             ReplicationMode::Snapshot(_) => self.next,
             ReplicationMode::Probe { .. } | ReplicationMode::Replicate => self.matched.next(),
         };
-        (self.silent_checks < SILENT_FOLLOWER_LOG_RETENTION_CHECKS_MAX).then_some(first)
+        (self.silent_checks < SILENT_RETENTION_CHECKS_MAX).then_some(first)
     }
 
     /// Records that the host is being asked to send a snapshot, which covers at least the entries up to `snapshot`.
@@ -528,7 +526,7 @@ impl FollowerProgress {
     pub(in crate::raft) fn should_retry_snapshot(&self, now: u64, ticks: u32) -> bool {
         match self.sending {
             ReplicationMode::Snapshot(SnapshotTransferState::Failed { at }) => {
-                self.recent_active && self.has_snapshot_retry_backoff_passed(now.saturating_sub(at), ticks)
+                self.recent_active && self.is_snapshot_retry_due(now.saturating_sub(at), ticks)
             }
             ReplicationMode::Snapshot(SnapshotTransferState::Asked | SnapshotTransferState::Sent { .. })
             | ReplicationMode::Probe { .. }
@@ -546,13 +544,13 @@ impl FollowerProgress {
                 now.saturating_sub(at) > u64::from(config.election_ticks.1)
             }
             ReplicationMode::Snapshot(SnapshotTransferState::Failed { at }) => {
-                self.has_snapshot_retry_backoff_passed(now.saturating_sub(at), config.election_timeout_min())
+                self.is_snapshot_retry_due(now.saturating_sub(at), config.election_timeout_min())
             }
         }
     }
 
     /// Whether the backoff after a failed transfer has passed. It doubles with each further failure.
-    fn has_snapshot_retry_backoff_passed(&self, since: u64, ticks: u32) -> bool {
+    fn is_snapshot_retry_due(&self, since: u64, ticks: u32) -> bool {
         since
             >= u64::from(ticks)
                 << self.failed_transfers.saturating_sub(1).min(SNAPSHOT_RETRY_BACKOFF_DOUBLINGS_MAX)

@@ -104,7 +104,7 @@ impl Leader {
                 let is_configured =
                     |disk| configuration.contains_incarnation(Incarnation { id: voter.id, disk });
                 peer.responding_disk_id().is_some_and(is_configured)
-                    && peer.has_confirmed_round_and_index(check.round, required)
+                    && peer.has_confirmed(check.round, required)
             }
             None => {
                 voter.id == core.id() && !core.is_disk_sync_stuck() && core.disk.durable_index() >= required

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::{Index, NodeId, Position, Term};
 
-use super::remembered::{LastKnownPeerStates, NodeRunId, RememberedPeerProgress, ReportedDirectoryState};
+use super::remembered::{NodeRunId, RememberedPeerProgress, RememberedPeers, ReportedDirectoryState};
 use super::wait::StartupCheck;
 use crate::raft::Version;
 use crate::raft::core::RaftCore;
@@ -31,7 +31,7 @@ pub struct Greeting {
 
 /// A core's state for receiving and sending greetings.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct StaleDirectoryCheckState {
+pub(in crate::raft) struct StartupCheckState {
     /// This run's startup check, for as long as it restricts the node.
     startup_check: Option<StartupCheck>,
     /// In terms up to this one, the node may have cast a vote that its data directory has lost.
@@ -39,7 +39,7 @@ pub(in crate::raft) struct StaleDirectoryCheckState {
     /// Peers that were sent a `GreetingRequest` and have not responded yet; a subset of the peers met.
     called: BTreeSet<NodeId>,
     /// What this node remembers of its peers' data directories.
-    pub(in crate::raft) others: LastKnownPeerStates,
+    pub(in crate::raft) others: RememberedPeers,
 }
 
 impl RaftCore {
@@ -62,12 +62,12 @@ impl RaftCore {
     }
 
     /// Whether this node can be sure of how it voted in its current term.
-    pub(in crate::raft) fn is_own_vote_in_term_certain(&self) -> bool {
+    pub(in crate::raft) fn is_vote_certain(&self) -> bool {
         self.term() > self.greetings.lost_votes_through
     }
 
     /// Lifts the startup check's restriction once this log matches the leader's up to `commit`, an entry of the current term.
-    pub(in crate::raft) fn lift_vote_restriction_if_caught_up(&mut self, matched: Index, commit: Index) {
+    pub(in crate::raft) fn maybe_lift_vote_restriction(&mut self, matched: Index, commit: Index) {
         if self.greetings.startup_check.is_some()
             && commit <= matched
             && self.log.term_at(commit) == Some(self.term())
@@ -86,14 +86,14 @@ impl RaftCore {
     }
 
     /// Remembers the commit index of a leader's heartbeat. Not at cluster version 1, where it may not be durable on the leader.
-    pub(in crate::raft) fn remember_leader_holds_log_through(&mut self, leader: Incarnation, commit: Index) {
+    pub(in crate::raft) fn remember_leader_log(&mut self, leader: Incarnation, commit: Index) {
         if self.configurations.newest_irrevocable(self.committed).cluster_version.has_dynamic_membership() {
-            self.peer_states_after_ensuring_record(leader).record_peer_leader_commit(leader, commit);
+            self.states_with_record(leader).record_peer_leader_commit(leader, commit);
         }
     }
 
     /// Adds a record for `incarnation` if there is none: a node whose log was empty when it connected never sent a `GreetingRequest`.
-    fn peer_states_after_ensuring_record(&mut self, incarnation: Incarnation) -> &mut LastKnownPeerStates {
+    fn states_with_record(&mut self, incarnation: Incarnation) -> &mut RememberedPeers {
         let (others, configuration) = (&mut self.greetings.others, self.configurations.newest().1);
         if !others.has_record_of(incarnation) {
             others.on_startup_check_request(incarnation, NodeRunId::default(), |id| {
@@ -131,7 +131,7 @@ impl Raft {
         max_protocol: Version,
         address: SocketAddr,
     ) {
-        self.save_progress_to_last_known_states();
+        self.remember_progress();
         if let RaftRole::Leader(leader) = &mut self.role
             && let Some(peer) = leader.peers.get_mut(&incarnation.id)
         {
@@ -156,7 +156,7 @@ impl Raft {
 
     /// Responds to a `GreetingRequest` from the run `start` of `from`.
     pub(in crate::raft) fn send_greeting(&mut self, from: Incarnation, start: NodeRunId) {
-        self.save_progress_to_last_known_states();
+        self.remember_progress();
         let core = &mut self.core;
         let can_be_filled =
             core.configurations.newest_irrevocable(core.committed).cluster_version.has_dynamic_membership();
@@ -173,15 +173,11 @@ impl Raft {
     }
 
     /// Copies the followers' progress into the memories, which outlast this leader's term.
-    pub(in crate::raft) fn save_progress_to_last_known_states(&mut self) {
+    pub(in crate::raft) fn remember_progress(&mut self) {
         let RaftRole::Leader(leader) = &self.role else { return };
         let (term, committed) = (self.core.term(), self.core.committed);
         for (incarnation, held) in leader.acknowledged_indexes() {
-            self.core.peer_states_after_ensuring_record(incarnation).on_response(
-                incarnation,
-                term,
-                held.min(committed),
-            );
+            self.core.states_with_record(incarnation).on_response(incarnation, term, held.min(committed));
         }
     }
 
@@ -207,7 +203,7 @@ impl Raft {
         if let Some(call) = &mut core.greetings.startup_check {
             call.on_greeting(by, term, greeting.last, &greeting.voters);
         }
-        self.end_startup_check_wait_if_due();
+        self.maybe_end_startup_wait();
     }
 
     /// Repeats unanswered calls and expires the startup check. Called once per tick.
@@ -220,7 +216,7 @@ impl Raft {
                 .into_iter()
                 .for_each(|other| core.send_startup_check_request(other));
         }
-        self.end_startup_check_wait_if_due();
+        self.maybe_end_startup_wait();
         let (is_led, core) = (self.soft_state().leader.is_some(), &mut self.core);
         let (now, timeout) = (core.now, core.config.vote_restriction_timeout());
         if let Some(call) = core.greetings.startup_check.as_mut().filter(|call| !call.is_open) {
@@ -233,7 +229,7 @@ impl Raft {
     }
 
     /// Ends the wait if every voter has sent its greeting or the timeout has passed. The node then takes part in Raft.
-    fn end_startup_check_wait_if_due(&mut self) {
+    fn maybe_end_startup_wait(&mut self) {
         let core = &mut self.core;
         let Some(call) = core.greetings.startup_check.as_ref().filter(|call| call.is_open) else { return };
         if core.now < call.until

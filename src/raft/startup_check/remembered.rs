@@ -94,10 +94,10 @@ impl RememberedPeerProgress {
 
 /// What this node remembers of each peer's data directory.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct LastKnownPeerStates(BTreeMap<NodeId, LastKnownPeerState>);
+pub(in crate::raft) struct RememberedPeers(BTreeMap<NodeId, RememberedPeer>);
 
 #[derive(Debug)]
-struct LastKnownPeerState {
+struct RememberedPeer {
     disk: DiskId,
     /// The run that sent a `GreetingRequest` on the newest connection.
     calls: Option<NodeRunId>,
@@ -108,7 +108,7 @@ struct LastKnownPeerState {
     known: RememberedPeerProgress,
 }
 
-impl LastKnownPeerStates {
+impl RememberedPeers {
     /// Records a `GreetingRequest`. When the table is full, only the nodes for which `is_member` is true are kept.
     pub(in crate::raft) fn on_startup_check_request(
         &mut self,
@@ -119,7 +119,7 @@ impl LastKnownPeerStates {
         if self.0.len() >= MEMBERS_MAX && !self.0.contains_key(&from.id) {
             self.0.retain(|id, _| is_member(*id));
         }
-        let new = || LastKnownPeerState {
+        let new = || RememberedPeer {
             disk: from.disk,
             calls: None,
             took_part: None,
@@ -227,7 +227,7 @@ mod tests {
     fn a_response_that_arrives_before_its_call_is_not_credited_to_a_cloned_directory() {
         let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
         let (original, copy) = (NodeRunId { count: 1, mark: 7 }, NodeRunId { count: 2, mark: 8 });
-        let mut others = LastKnownPeerStates::default();
+        let mut others = RememberedPeers::default();
         others.on_startup_check_request(incarnation, copy, |_| true);
         others.on_connected(incarnation);
         others.on_response(incarnation, Term(3), Index(9));
@@ -286,7 +286,7 @@ mod tests {
 
     #[test]
     fn remembered_peer_state_is_tied_to_the_disk_id() {
-        let (mut others, first) = (LastKnownPeerStates::default(), start(7, 0));
+        let (mut others, first) = (RememberedPeers::default(), start(7, 0));
         others.on_response(THIRD, Term(5), Index(9));
         assert_eq!(others.remembered_progress_for_run(THIRD, first), None, "the peer sent no call");
         others.on_startup_check_request(THIRD, first, |_| true);
@@ -317,7 +317,7 @@ mod tests {
     /// Replays calls from these runs, each of which takes part or not. Checks which runs then count as superseded.
     #[track_caller]
     fn check_superseded(starts: &[(NodeRunId, bool)], superseded: &[NodeRunId], current: &[NodeRunId]) {
-        let mut others = LastKnownPeerStates::default();
+        let mut others = RememberedPeers::default();
         for (start, takes_part) in starts {
             others.on_startup_check_request(THIRD, *start, |_| true);
             if *takes_part {
@@ -345,7 +345,7 @@ mod tests {
 
     #[test]
     fn a_full_table_of_peers_evicts_non_members() {
-        let (mut others, first) = (LastKnownPeerStates::default(), start(1, 0));
+        let (mut others, first) = (RememberedPeers::default(), start(1, 0));
         for id in 1..=MEMBERS_MAX as u64 + 1 {
             others.on_startup_check_request(Incarnation { id: NodeId(id), ..THIRD }, first, |id| {
                 id > NodeId(2)

@@ -54,7 +54,7 @@ impl StartupCheck {
         self.greeted.insert(by);
         self.voters.extend(voters);
         self.term = self.term.max(term);
-        if log_up_to_dateness_key(last) > log_up_to_dateness_key(self.longest) {
+        if log_rank(last) > log_rank(self.longest) {
             self.longest = last;
         }
     }
@@ -79,12 +79,12 @@ impl StartupCheck {
 
     /// Whether a log that ends in `last` is at least as up to date as the longest one.
     pub(in crate::raft) fn covers_longest_log(&self, last: Position) -> bool {
-        log_up_to_dateness_key(last) >= log_up_to_dateness_key(self.longest)
+        log_rank(last) >= log_rank(self.longest)
     }
 }
 
 /// The key by which elections compare logs (Raft paper 5.4.1).
-fn log_up_to_dateness_key(last: Position) -> (Term, Index) {
+fn log_rank(last: Position) -> (Term, Index) {
     (last.term, last.index)
 }
 

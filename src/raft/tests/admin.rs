@@ -7,7 +7,7 @@ use super::harness::steady::{
     request_twice, run_ticks, settle, static_cluster,
 };
 use super::members::request_change;
-use crate::raft::membership::configuration::BARRED_NODES_OR_REVOKED_KEYS_MAX;
+use crate::raft::membership::configuration::BAN_LIST_MAX;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 use crate::raft::{ChangeError, Version, entry};
 
@@ -23,14 +23,11 @@ fn assert_refused(response: Result<(), AdminError>, reason: &str) {
 #[test]
 fn setting_a_quota_raises_the_cluster_version_first() {
     let (mut cluster, quota) = (static_cluster(3, Version::V2), AdminRequest::Quota(Some(4096)));
-    assert!(matches!(
-        node(&mut cluster, 1).check_cluster_version_at_least_2(),
-        Err(AdminError::UnderWay { .. })
-    ));
+    assert!(matches!(node(&mut cluster, 1).check_dynamic_membership(), Err(AdminError::UnderWay { .. })));
     assert_eq!(request(&mut cluster, &quota), under_way("a quorum to commit entry 3"));
     let raised = configuration(&mut cluster);
     assert_eq!((raised.cluster_version, raised.quota), (Version::V2, None));
-    assert_eq!(node(&mut cluster, 1).check_cluster_version_at_least_2(), Ok(()));
+    assert_eq!(node(&mut cluster, 1).check_dynamic_membership(), Ok(()));
     assert_eq!(request_twice(&mut cluster, &quota), Ok(()));
     assert_eq!(node(&mut cluster, 2).configuration().quota, Some(4096));
 }
@@ -40,7 +37,7 @@ fn setting_a_quota_is_refused_while_a_member_supports_only_protocol_1() {
     let mut cluster = static_cluster(3, Version::V1);
     let older = Err(AdminError::Older { ids: vec![LEADER] });
     assert_eq!(request(&mut cluster, &AdminRequest::Quota(Some(4096))), older);
-    assert_eq!(node(&mut cluster, 1).check_cluster_version_at_least_2(), older);
+    assert_eq!(node(&mut cluster, 1).check_dynamic_membership(), older);
     assert_eq!(request(&mut cluster, &AdminRequest::Quota(None)), Ok(()), "it is the default");
 }
 
@@ -79,12 +76,11 @@ fn a_sole_member_refuses_a_leadership_transfer() {
 fn the_limit_on_revoked_keys_refuses_only_new_keys() {
     let mut cluster = dynamic_cluster(3);
     let mut next = configuration(&mut cluster);
-    next.revoked =
-        (1..BARRED_NODES_OR_REVOKED_KEYS_MAX).map(|byte| [u8::try_from(byte).unwrap(); 32]).collect();
+    next.revoked = (1..BAN_LIST_MAX).map(|byte| [u8::try_from(byte).unwrap(); 32]).collect();
     commit(&mut cluster, next);
     assert_eq!(request_twice(&mut cluster, &AdminRequest::Revoke([0; 32])), Ok(()));
     let full = configuration(&mut cluster);
-    assert_eq!(full.revoked.len(), BARRED_NODES_OR_REVOKED_KEYS_MAX);
+    assert_eq!(full.revoked.len(), BAN_LIST_MAX);
     let mut new_key = [0; 32];
     new_key[0] = 1;
     assert_refused(request(&mut cluster, &AdminRequest::Revoke(new_key)), "rotate the CA");
@@ -96,7 +92,7 @@ fn the_limit_on_revoked_keys_refuses_only_new_keys() {
 fn the_limit_on_removed_nodes_refuses_only_new_removals() {
     let (mut cluster, remove) = (dynamic_cluster(3), |id| AdminRequest::Remove(NodeId(id)));
     let mut full = configuration(&mut cluster);
-    full.closed = (100..).take(BARRED_NODES_OR_REVOKED_KEYS_MAX).map(NodeId).collect();
+    full.closed = (100..).take(BAN_LIST_MAX).map(NodeId).collect();
     commit(&mut cluster, full.clone());
     assert_refused(request(&mut cluster, &remove(9)), "removed nodes are recorded");
     assert_eq!(request(&mut cluster, &remove(100)), Ok(()));

@@ -140,7 +140,7 @@ fn a_joiner_that_has_caught_up_waits_only_for_a_quorum() {
 #[test]
 fn the_initial_voters_are_promoted_together() {
     let mut cluster = dynamic_cluster(1);
-    node(&mut cluster, 1).defer_promotions_until_all_ready(vec![incarnation(2), incarnation(3)]);
+    node(&mut cluster, 1).defer_promotions(vec![incarnation(2), incarnation(3)]);
     for (id, voters) in [(2, 1), (3, 3)] {
         cluster.join(NodeId(id), Some(LEADER));
         assert!(request(&mut cluster, &AdminRequest::Join(newcomer(id))).is_err());

@@ -11,8 +11,8 @@ use crate::raft::membership::configuration::{Configuration, WILDCARD_DISK_ID};
 use crate::raft::message::TERM_MAX;
 use crate::raft::role::read_index::PENDING_READS_MAX;
 use crate::raft::{
-    Append, AppendOutcome, EvictedEntries, EvictedEntriesReadError, Incarnation, MessageBody,
-    PersistedRaftState, Raft, ReadIndexError, RoleKind,
+    Append, AppendOutcome, EvictedEntries, EvictedReadError, Incarnation, MessageBody, PersistedRaftState,
+    Raft, ReadIndexError, RoleKind,
 };
 
 /// No term follows the maximum, so no election can start in it.
@@ -48,7 +48,7 @@ fn a_candidate_that_loses_in_the_maximum_term_stops_campaigning() {
 struct HungStore;
 
 impl EvictedEntries for HungStore {
-    fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
+    fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, EvictedReadError> {
         Ok(None)
     }
 }

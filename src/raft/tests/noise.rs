@@ -9,7 +9,7 @@ use super::harness::cluster::config;
 use crate::raft::membership::configuration::{Configuration, WILDCARD_DISK_ID};
 use crate::raft::message::AppendOutcome;
 use crate::raft::{
-    Append, BatchNumber, EvictedEntries, EvictedEntriesReadError, Incarnation, Message, MessageBody,
+    Append, BatchNumber, EvictedEntries, EvictedReadError, Incarnation, Message, MessageBody,
     PersistedRaftState, Raft, entry,
 };
 
@@ -91,13 +91,8 @@ fn random_snapshot(rng: &mut Lcg) -> MessageBody {
 struct NoStore;
 
 impl EvictedEntries for NoStore {
-    fn read(
-        &mut self,
-        from: Index,
-        _: Index,
-        _: usize,
-    ) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
-        Err(EvictedEntriesReadError::Missing { from })
+    fn read(&mut self, from: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, EvictedReadError> {
+        Err(EvictedReadError::Missing { from })
     }
 }
 

@@ -46,20 +46,20 @@ fn a_log_lookup_distinguishes_compacted_entries_from_absent_entries() {
 #[test]
 fn a_wait_for_commits_is_futile_only_without_a_leader() {
     let mut cluster = dynamic_cluster(3);
-    assert!(!node(&mut cluster, 1).is_leaderless_or_stuck_reading_entries());
-    assert!(!node(&mut cluster, 2).is_leaderless_or_stuck_reading_entries());
+    assert!(!node(&mut cluster, 1).cannot_catch_up());
+    assert!(!node(&mut cluster, 2).cannot_catch_up());
     cluster.cut.insert((LEADER, NodeId(2)));
     run_ticks(&mut cluster, config(LEADER).election_ticks.1.into());
-    assert!(node(&mut cluster, 2).is_leaderless_or_stuck_reading_entries());
+    assert!(node(&mut cluster, 2).cannot_catch_up());
     cluster.cut.clear();
     run_ticks(&mut cluster, 3);
-    assert!(!node(&mut cluster, 2).is_leaderless_or_stuck_reading_entries());
+    assert!(!node(&mut cluster, 2).cannot_catch_up());
 }
 
 #[test]
 fn the_followers_with_the_lowest_ids_count_as_spare_to_the_quorum() {
     let spared = |cluster: &mut Cluster| -> Vec<u64> {
-        (1..=5).filter(|id| node(cluster, *id).is_follower_spare_for_quorum()).collect()
+        (1..=5).filter(|id| node(cluster, *id).is_spare_follower()).collect()
     };
     assert!(spared(&mut Cluster::new(5, config)).is_empty(), "there is no leader");
     let mut cluster = dynamic_cluster(5);

@@ -45,13 +45,12 @@ fn restart(cluster: &mut Cluster, id: NodeId, max_protocol: Version) {
 
 #[test]
 fn spans_are_refused_until_every_member_has_supported_them_for_the_upgrade_wait() {
-    let (mut cluster, upgrade_wait) =
-        (three_members(Version::V2), config(NodeId(1)).cluster_version_upgrade_wait_ticks());
+    let (mut cluster, upgrade_wait) = (three_members(Version::V2), config(NodeId(1)).upgrade_wait_ticks());
     let version_after = |cluster: &mut Cluster, ticks| {
         run(cluster, ticks);
         let raft = leader(cluster);
         let version = raft.configuration().cluster_version;
-        assert_eq!(raft.multi_write_span_bytes_available() > 0, version == Version::V3);
+        assert_eq!(raft.span_room() > 0, version == Version::V3);
         let refusal = raft.propose(entry::multi_write_span_payload(2, b"")).err();
         assert_eq!(refusal, (version != Version::V3).then_some(ProposeError::OwnKind));
         version
@@ -82,7 +81,7 @@ fn a_new_cluster_begins_at_version_3_and_admits_no_older_node() {
 
 #[test]
 fn version_4_waits_for_every_member_and_may_follow_version_2_directly() {
-    let upgrade_wait = config(NodeId(1)).cluster_version_upgrade_wait_ticks();
+    let upgrade_wait = config(NodeId(1)).upgrade_wait_ticks();
     let version_after = |cluster: &mut Cluster, ticks| {
         run(cluster, ticks);
         leader(cluster).configuration().cluster_version
@@ -139,9 +138,7 @@ fn spans_of_the_largest_size_never_pass_the_limit_of_the_log() {
     let mut cluster = three_members(Version::V3);
     let raft = leader(&mut cluster);
     raft.core.config.log_bytes_max = Some(4_000);
-    while let Some(body_len) =
-        (raft.multi_write_span_bytes_available() as usize).checked_sub(entry::MULTI_WRITE_SPAN_HEADER_BYTES)
-    {
+    while let Some(body_len) = (raft.span_room() as usize).checked_sub(entry::MULTI_WRITE_SPAN_HEADER_BYTES) {
         raft.propose(entry::multi_write_span_payload(2, &vec![1; body_len])).unwrap();
     }
     assert!((3_500..=4_000).contains(&raft.raft_state_bytes()), "{}", raft.raft_state_bytes());

@@ -59,11 +59,11 @@ fn a_follower_confirms_a_voter_check_only_with_the_round_the_entries_and_a_worki
     let mut peer = FollowerProgress::new(Index(9), EntryBatchLimits { count_max: 8, bytes_max: 1000 }, 0);
     assert!(peer.on_accepted(Index(9), false, Index(0), Index(9)));
     peer.round = 2;
-    assert!(peer.has_confirmed_round_and_index(2, Index(9)));
-    assert!(!peer.has_confirmed_round_and_index(3, Index(9)));
-    assert!(!peer.has_confirmed_round_and_index(2, Index(10)));
+    assert!(peer.has_confirmed(2, Index(9)));
+    assert!(!peer.has_confirmed(3, Index(9)));
+    assert!(!peer.has_confirmed(2, Index(10)));
     peer.stuck = true;
-    assert!(!peer.has_confirmed_round_and_index(2, Index(9)));
+    assert!(!peer.has_confirmed(2, Index(9)));
 }
 
 #[test]

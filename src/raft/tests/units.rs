@@ -21,8 +21,8 @@ use crate::raft::membership::configuration::Configuration;
 use crate::raft::role::progress::{AppendRejectionEffect, FollowerProgress, ReplicationMode};
 use crate::raft::role::read_index::UnconfirmedReads;
 use crate::raft::{
-    Append, AppendOutcome, BatchNumber, EvictedEntries, EvictedEntriesReadError, Incarnation, Message,
-    MessageBody, Outbound, Raft, RaftConfig, ReadId, entry,
+    Append, AppendOutcome, BatchNumber, EvictedEntries, EvictedReadError, Incarnation, Message, MessageBody,
+    Outbound, Raft, RaftConfig, ReadId, entry,
 };
 
 const IN_TERM_1: HardState = HardState { term: Term(1), vote: None };
@@ -46,12 +46,7 @@ fn log(terms: &[u64], tail: usize) -> RaftLog {
 struct Store(Vec<Entry>);
 
 impl EvictedEntries for Store {
-    fn read(
-        &mut self,
-        from: Index,
-        _: Index,
-        _: usize,
-    ) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
+    fn read(&mut self, from: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, EvictedReadError> {
         Ok(Some(self.0.iter().filter(|entry| entry.position.index >= from).cloned().collect()))
     }
 }
@@ -59,8 +54,8 @@ impl EvictedEntries for Store {
 pub(super) struct NoStore;
 
 impl EvictedEntries for NoStore {
-    fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
-        Err(EvictedEntriesReadError::from_store_error("no such segment"))
+    fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, EvictedReadError> {
+        Err(EvictedReadError::from_store_error("no such segment"))
     }
 }
 

@@ -9,14 +9,14 @@ use crate::redis::resp::parse_integer_arg;
 
 /// Named after the options of `SET`: seconds or milliseconds, relative to now or to the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::redis) enum ExpiryUnitAndBase {
+pub(in crate::redis) enum ExpiryForm {
     Ex,
     Px,
     ExAt,
     PxAt,
 }
 
-impl ExpiryUnitAndBase {
+impl ExpiryForm {
     pub(in crate::redis) fn from_option_name(option: &str) -> Option<Self> {
         let all = [("EX", Self::Ex), ("PX", Self::Px), ("EXAT", Self::ExAt), ("PXAT", Self::PxAt)];
         all.into_iter().find(|(name, _)| *name == option).map(|(_, unit)| unit)

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-use super::expiry::ExpiryUnitAndBase;
+use super::expiry::ExpiryForm;
 use crate::redis::commands::RedisCommand;
 use crate::redis::draft::{NewTtl, TransactionDraft};
 use crate::redis::reply::{CommandResult, ErrorReply, OK_REPLY, RespReply, err_reply, syntax_error};
@@ -89,7 +89,7 @@ pub(in crate::redis) fn set(draft: &mut TransactionDraft, command: &RedisCommand
             name => {
                 set_exclusive_option(
                     &mut unit,
-                    Some(ExpiryUnitAndBase::from_option_name(name).ok_or_else(syntax_error)?),
+                    Some(ExpiryForm::from_option_name(name).ok_or_else(syntax_error)?),
                 )?;
                 time = argument()?;
             }
@@ -111,7 +111,7 @@ pub(in crate::redis) fn set(draft: &mut TransactionDraft, command: &RedisCommand
 pub(in crate::redis) fn setex(
     draft: &mut TransactionDraft,
     command: &RedisCommand,
-    unit: ExpiryUnitAndBase,
+    unit: ExpiryForm,
 ) -> CommandResult {
     let ([key, time, value], _) = command.split_args()?;
     draft.set(key, value.clone(), NewTtl::For(unit.parse_positive_ttl(time, command)?));
@@ -157,7 +157,7 @@ pub(in crate::redis) fn getex(draft: &mut TransactionDraft, command: &RedisComma
             name => {
                 set_exclusive_option(
                     &mut unit,
-                    Some(ExpiryUnitAndBase::from_option_name(name).ok_or_else(syntax_error)?),
+                    Some(ExpiryForm::from_option_name(name).ok_or_else(syntax_error)?),
                 )?;
                 time = options.next().ok_or_else(syntax_error)?;
             }
@@ -299,7 +299,7 @@ pub(in crate::redis) fn copy(draft: &mut TransactionDraft, command: &RedisComman
 pub(in crate::redis) fn expire(
     draft: &mut TransactionDraft,
     command: &RedisCommand,
-    unit: ExpiryUnitAndBase,
+    unit: ExpiryForm,
 ) -> CommandResult {
     const EXPIRE_OPTION_NAMES: [&str; 4] = ["NX", "XX", "GT", "LT"];
     let ([key, time], options) = command.split_args()?;
@@ -335,7 +335,7 @@ pub(in crate::redis) fn persist(draft: &mut TransactionDraft, command: &RedisCom
 pub(in crate::redis) fn ttl(
     draft: &mut TransactionDraft,
     command: &RedisCommand,
-    unit: ExpiryUnitAndBase,
+    unit: ExpiryForm,
 ) -> CommandResult {
     let ([key], _) = command.split_args()?;
     Ok(match (draft.get(key), draft.remaining_ttl(key)) {

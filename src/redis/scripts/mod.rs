@@ -76,7 +76,7 @@ impl LuaScriptEngine {
         let evaluator = self.evaluator.clone();
         let evaluated = self.threads.run(move |sandbox| {
             sandbox.grant_time(evaluator.time_max);
-            work(&mut |draft, command| evaluator.evaluate_script_or_plain_command(draft, command, sandbox))
+            work(&mut |draft, command| evaluator.evaluate_command(draft, command, sandbox))
         });
         match timeout_at(end, evaluated).await {
             Ok(Some(result)) => Ok(result),
@@ -88,7 +88,7 @@ impl LuaScriptEngine {
 
 impl Evaluator {
     /// A limit on time or size fails the whole transaction, because its commands share those limits.
-    fn evaluate_script_or_plain_command(
+    fn evaluate_command(
         &self,
         draft: &mut TransactionDraft,
         command: &RedisCommand,

@@ -83,7 +83,7 @@ impl Fixture {
         let words = words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes()));
         let command = RedisCommand::parse(words.collect()).unwrap();
         self.sandbox.grant_time(self.evaluator.time_max);
-        match self.evaluator.evaluate_script_or_plain_command(&mut draft, &command, &mut self.sandbox) {
+        match self.evaluator.evaluate_command(&mut draft, &command, &mut self.sandbox) {
             Ok(reply) => format!("{reply:?}"),
             Err(error) => error.to_string(),
         }

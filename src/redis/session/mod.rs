@@ -94,7 +94,7 @@ impl RedisSession {
     }
 
     async fn run_and_reply(&mut self, command: Result<RedisCommand, ErrorReply>) {
-        match command.and_then(|command| self.admit_or_queue_in_multi(command)) {
+        match command.and_then(|command| self.admit_command(command)) {
             Ok(Some(command)) => match self.dispatch(command).await {
                 Ok(Some(reply)) => self.reply(reply),
                 Ok(None) => {}
@@ -113,9 +113,9 @@ impl RedisSession {
     }
 
     /// Returns the command if it is to run now, or `None` if `MULTI` queued it.
-    fn admit_or_queue_in_multi(&mut self, command: RedisCommand) -> Result<Option<RedisCommand>, ErrorReply> {
+    fn admit_command(&mut self, command: RedisCommand) -> Result<Option<RedisCommand>, ErrorReply> {
         let (name, is_authenticated, is_subscriber_only) =
-            (command.name, self.is_authenticated(), self.is_in_resp2_subscriber_mode());
+            (command.name, self.is_authenticated(), self.is_resp2_subscriber());
         let lacks_lua = command.kind.needs_lua() && !self.current_database().runs_scripts();
         let leaves_database = matches!(command.kind, RedisCommandKind::Select)
             && self.parse_database_number(&command).is_ok_and(|database| database != self.database);
@@ -153,7 +153,7 @@ impl RedisSession {
     }
 
     /// RESP2 cannot distinguish a reply from a pushed message, so a subscribed client is restricted.
-    fn is_in_resp2_subscriber_mode(&self) -> bool {
+    fn is_resp2_subscriber(&self) -> bool {
         self.version == RespVersion::Two && !self.subscriptions.is_empty()
     }
 
@@ -192,7 +192,7 @@ impl RedisSession {
                 self.unsubscribe(topic, command.args).await;
                 return Ok(None);
             }
-            RedisCommandKind::Ping if self.is_in_resp2_subscriber_mode() => {
+            RedisCommandKind::Ping if self.is_resp2_subscriber() => {
                 self.check_quorum().await?;
                 RespReply::Array(vec![
                     RespReply::bulk_string("pong"),

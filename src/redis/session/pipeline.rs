@@ -26,7 +26,7 @@ const PIPELINE_REFUSAL_TIME_MAX: Duration = DEFAULT_COMMAND_DEADLINE;
 
 impl RedisSession {
     /// Executes the complete commands in `input` for one [`REPLY_FLUSH_INTERVAL`]. Returns whether more may remain.
-    pub(in crate::redis) async fn execute_input_and_check_for_more(
+    pub(in crate::redis) async fn execute_input(
         &mut self,
         parser: &mut RespParser,
         input: &mut BytesMut,

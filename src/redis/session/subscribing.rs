@@ -7,19 +7,15 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
 use super::RedisSession;
-use crate::redis::channels::PubSubTopicKind;
-use crate::redis::events::{MissedPubSubMessages, PublishedMessages};
+use crate::redis::channels::TopicKind;
+use crate::redis::events::{MissedMessages, PublishedMessages};
 use crate::redis::reply::{ErrorReply, err_reply};
 
 /// What a subscriber's watches get beyond a command's time. Beside many writes, they may have to sit out a long poll of 5 s.
 const SUBSCRIBER_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl RedisSession {
-    pub(super) async fn subscribe(
-        &mut self,
-        topic: PubSubTopicKind,
-        names: &[Bytes],
-    ) -> Result<(), ErrorReply> {
+    pub(super) async fn subscribe(&mut self, topic: TopicKind, names: &[Bytes]) -> Result<(), ErrorReply> {
         let added = match self.database_unless_refusing_pipeline() {
             Ok(_) => self.subscriptions.subscribe(&self.server.stores[0].clerk, topic, names).await,
             Err(refusal) => Err(refusal),
@@ -35,7 +31,7 @@ impl RedisSession {
         Ok(())
     }
 
-    pub(super) async fn unsubscribe(&mut self, topic: PubSubTopicKind, names: Vec<Bytes>) {
+    pub(super) async fn unsubscribe(&mut self, topic: TopicKind, names: Vec<Bytes>) {
         self.push_pending_messages().await;
         let confirmations = self.subscriptions.unsubscribe(topic, names);
         self.reply_all(confirmations);
@@ -43,31 +39,28 @@ impl RedisSession {
 
     /// Pushes all that was published so far, or closes the connection.
     pub(super) async fn push_pending_messages(&mut self) {
-        let index = match self.subscriptions.log_index_covering_all_published().await {
+        let index = match self.subscriptions.last_published_index().await {
             Ok(Some(index)) => index,
             Ok(None) => return,
-            Err(_) => return self.push_published(Err(MissedPubSubMessages)),
+            Err(_) => return self.push_published(Err(MissedMessages)),
         };
         let end = Instant::now() + self.current_database().deadline + SUBSCRIBER_CATCH_UP_TIMEOUT;
         while self.is_open()
             && let Some(published) = timeout_at(end, self.subscriptions.next_published_until(index))
                 .await
-                .unwrap_or(Err(MissedPubSubMessages))
+                .unwrap_or(Err(MissedMessages))
                 .transpose()
         {
             self.push_published(published);
         }
     }
 
-    pub(in crate::redis) fn push_published(
-        &mut self,
-        published: Result<PublishedMessages, MissedPubSubMessages>,
-    ) {
+    pub(in crate::redis) fn push_published(&mut self, published: Result<PublishedMessages, MissedMessages>) {
         match published {
             Ok(PublishedMessages { index, messages }) => messages
                 .iter()
                 .for_each(|message| self.reply_all(self.subscriptions.pushes_for(index, message))),
-            Err(MissedPubSubMessages) => self
+            Err(MissedMessages) => self
                 .close_with_error(err_reply("messages or keyspace events were missed: read the keys again")),
         }
     }

@@ -49,7 +49,7 @@ pub fn quarantine_log<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
 /// # Errors
 /// A file system call failed. The call may be retried.
 pub fn clear_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    remove_node_data_files_and_dir(fs, &dir.join(DAMAGED))
+    remove_node_dir(fs, &dir.join(DAMAGED))
 }
 
 /// Completes an interrupted quarantine, or cleans up after it. The caller holds the directory's lock.
@@ -60,12 +60,12 @@ pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenErr
         && !list_node_data_files(fs, &part)?.is_empty()
     {
         remove_files(fs, dir, &list_node_data_files(fs, dir)?)?;
-        remove_node_data_files_and_dir(fs, &damaged)?;
+        remove_node_dir(fs, &damaged)?;
         hard_link_files(fs, &part, &damaged, &list_node_data_files(fs, &part)?)?;
         remove_files(fs, dir, &[QUARANTINE_IN_PROGRESS_MARKER_FILE.to_owned()])?;
         tracing::warn!(to = %damaged.display(), "quarantined the files of the log");
     }
-    remove_node_data_files_and_dir(fs, &part)
+    remove_node_dir(fs, &part)
 }
 
 /// Hard-links the files into `to`, durably.
@@ -87,7 +87,7 @@ fn remove_files<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Result<(), OpenE
 }
 
 /// Removes a log's files from a directory, and then the directory if it had no others.
-fn remove_node_data_files_and_dir<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
+fn remove_node_dir<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let names = list_node_data_files(fs, dir)?;
     if names.is_empty() {
         return Ok(());

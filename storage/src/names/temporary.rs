@@ -28,12 +28,12 @@ fn is_temporary(found: &str) -> bool {
 
 /// Whether the file is certainly a temporary file that was left in the data directory `dir`, whose id is `disk`.
 pub(crate) fn is_leftover_temp_file(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> bool {
-    is_temporary(name) || is_temp_file_of_earlier_release(fs, dir, name, disk) == Some(true)
+    is_temporary(name) || is_legacy_temp_file(fs, dir, name, disk) == Some(true)
 }
 
 /// Only large files are recognized: a purged segment, an unused one, and a snapshot without its end. A whole snapshot or a used
 /// segment may be an operator's copy.
-fn is_temp_file_of_earlier_release(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> Option<bool> {
+fn is_legacy_temp_file(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> Option<bool> {
     let (random, purged) = name.strip_prefix(TEMP_FILE_PREFIX)?.split_at_checked(6)?;
     let is_purged = segment::parse_file_name(purged).is_some();
     if !random.bytes().all(|byte| byte.is_ascii_alphanumeric()) || !is_purged && !purged.is_empty() {

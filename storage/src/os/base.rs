@@ -95,7 +95,7 @@ impl BaseDir {
         };
         match sync::sync_data_and_metadata(&parent) {
             // Nor was a read-only one.
-            Err(error) if sync::is_read_only_mount_sync_error(&parent, &error) => Ok(()),
+            Err(error) if sync::is_read_only_mount(&parent, &error) => Ok(()),
             synced => synced,
         }
     }

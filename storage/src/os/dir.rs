@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::base::BaseDir;
 use super::holders::Stays;
 use super::lock::{self, LockRequest};
-use super::overlay::{InMemoryWriteOverlay, OverlayFile};
+use super::overlay::{OverlayFile, WriteOverlay};
 use super::shared::HostLock;
 use super::{OsFile, OsFs, OsLock, OsTemp, mounts};
 use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
@@ -24,7 +24,7 @@ pub struct PinnedDirFs {
     opened: Arc<OnceLock<BaseDir>>,
     lock_timeout: Option<Duration>,
     /// Only for a read-only directory.
-    overlay: Option<Arc<InMemoryWriteOverlay>>,
+    overlay: Option<Arc<WriteOverlay>>,
     stays: Arc<Mutex<Option<Stays>>>,
     /// For the host of a shared map, which has locked the directory already.
     host_lock: Option<Weak<HostLock>>,
@@ -34,7 +34,7 @@ pub struct PinnedDirFs {
 struct ResolvedPath<'a> {
     base: &'a BaseDir,
     path: &'a Path,
-    overlay: Option<&'a InMemoryWriteOverlay>,
+    overlay: Option<&'a WriteOverlay>,
 }
 
 impl PinnedDirFs {
@@ -135,28 +135,28 @@ impl Fs for PinnedDirFs {
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
         let ResolvedPath { base, path, overlay } = self.resolve(path)?;
         Ok(PinnedDirFile(match overlay {
-            Some(overlay) => DiskOrOverlayFile::InMemory(overlay.open(base, path, writable)?),
-            None => DiskOrOverlayFile::OnDisk(base.open(path, writable)?),
+            Some(overlay) => Backing::InMemory(overlay.open(base, path, writable)?),
+            None => Backing::OnDisk(base.open(path, writable)?),
         }))
     }
 
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
         Ok(PinnedDirFile(match overlay {
-            Some(_) => DiskOrOverlayFile::InMemory(OverlayFile::default()),
-            None => DiskOrOverlayFile::OnDisk(base.temp(path)?),
+            Some(_) => Backing::InMemory(OverlayFile::default()),
+            None => Backing::OnDisk(base.temp(path)?),
         }))
     }
 
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
         let ResolvedPath { base, path, overlay } = self.resolve(to)?;
         Ok(PinnedDirFile(match (temp.0, overlay) {
-            (DiskOrOverlayFile::OnDisk(temp), None) => DiskOrOverlayFile::OnDisk(base.persist(temp, path)?),
-            (DiskOrOverlayFile::InMemory(temp), Some(overlay)) => {
+            (Backing::OnDisk(temp), None) => Backing::OnDisk(base.persist(temp, path)?),
+            (Backing::InMemory(temp), Some(overlay)) => {
                 overlay.persist(&temp, path);
-                DiskOrOverlayFile::InMemory(temp)
+                Backing::InMemory(temp)
             }
-            (DiskOrOverlayFile::OnDisk(_), Some(_)) | (DiskOrOverlayFile::InMemory(_), None) => {
+            (Backing::OnDisk(_), Some(_)) | (Backing::InMemory(_), None) => {
                 return Err(io::ErrorKind::CrossesDevices.into());
             }
         }))
@@ -165,7 +165,7 @@ impl Fs for PinnedDirFs {
     fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
         match self.resolve(path)? {
             ResolvedPath { base, path, overlay: None } => {
-                Ok(PinnedDirFile(DiskOrOverlayFile::OnDisk(base.rename_to_temp_file(path)?)))
+                Ok(PinnedDirFile(Backing::OnDisk(base.rename_to_temp_file(path)?)))
             }
             ResolvedPath { overlay: Some(_), .. } => Err(io::ErrorKind::Unsupported.into()),
         }
@@ -241,10 +241,10 @@ impl Fs for PinnedDirFs {
 
 /// An open file of an [`PinnedDirFs`].
 #[derive(Debug)]
-pub struct PinnedDirFile<T>(DiskOrOverlayFile<T>);
+pub struct PinnedDirFile<T>(Backing<T>);
 
 #[derive(Debug)]
-enum DiskOrOverlayFile<T> {
+enum Backing<T> {
     OnDisk(T),
     InMemory(OverlayFile),
 }
@@ -252,8 +252,8 @@ enum DiskOrOverlayFile<T> {
 impl<T: File> PinnedDirFile<T> {
     fn file(&self) -> &dyn File {
         match &self.0 {
-            DiskOrOverlayFile::OnDisk(file) => file,
-            DiskOrOverlayFile::InMemory(file) => file,
+            Backing::OnDisk(file) => file,
+            Backing::InMemory(file) => file,
         }
     }
 }
@@ -297,8 +297,8 @@ impl<T: File> File for PinnedDirFile<T> {
 
     fn mapped(self) -> io::Result<Arc<dyn MappedFile>> {
         match self.0 {
-            DiskOrOverlayFile::OnDisk(file) => file.mapped(),
-            DiskOrOverlayFile::InMemory(file) => file.mapped(),
+            Backing::OnDisk(file) => file.mapped(),
+            Backing::InMemory(file) => file.mapped(),
         }
     }
 }

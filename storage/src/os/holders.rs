@@ -59,7 +59,7 @@ pub(super) enum LocalLockState {
     Stays,
 }
 
-pub(super) fn lock_state_in_this_process(file: &Metadata) -> LocalLockState {
+pub(super) fn local_lock_state(file: &Metadata) -> LocalLockState {
     let wanted = ((file.dev(), file.ino()), std::process::id());
     // Asked outside the list's mutex: an answer may drop a lock.
     let found: Vec<Option<Stays>> = local_lock_holders()
@@ -84,8 +84,8 @@ mod tests {
         let inode = file.metadata().unwrap();
         let parent = LockHolderRegistration::new(&inode, None);
         drop(LockHolderRegistration { number: parent.number, pid: parent.pid + 1 });
-        assert_eq!(lock_state_in_this_process(&inode), LocalLockState::MayRelease);
+        assert_eq!(local_lock_state(&inode), LocalLockState::MayRelease);
         drop(parent);
-        assert_eq!(lock_state_in_this_process(&inode), LocalLockState::No);
+        assert_eq!(local_lock_state(&inode), LocalLockState::No);
     }
 }

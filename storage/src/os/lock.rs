@@ -110,7 +110,7 @@ pub(super) fn lock_directory(
         }
         locked => Some(locked?),
     };
-    let opened = OpenedPidLockFile::open(base, wait.lock_file, request.writes).map_err(LockError::Io)?;
+    let opened = PidFile::open(base, wait.lock_file, request.writes).map_err(LockError::Io)?;
     let file = opened.map(|opened| wait.lock_and_write_pid(opened, directory.as_ref())).transpose()?;
     Ok(OsLock {
         _file: file,
@@ -124,7 +124,7 @@ pub(super) fn lock_directory(
 pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
     let (base, request) =
         (&BaseDir::CURRENT, &LockRequest::new(DirectoryLockMode::Write, Some(INSPECTION_LOCK_TIMEOUT)));
-    let opened = OpenedPidLockFile::open_or_create(base, path).map_err(LockError::Io)?;
+    let opened = PidFile::open_or_create(base, path).map_err(LockError::Io)?;
     let inode = opened.file.metadata().map_err(LockError::Io)?;
     let file = DirectoryLockAcquirer {
         base,
@@ -142,13 +142,13 @@ pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
     })
 }
 
-pub(super) struct OpenedPidLockFile {
+pub(super) struct PidFile {
     pub(super) file: fs::File,
     /// The file is certainly raftmap's, and open for writing. Any other is locked, and not written.
     pub(super) takes_pid: bool,
 }
 
-impl OpenedPidLockFile {
+impl PidFile {
     /// `None` if a reader finds no file.
     fn open(base: &BaseDir, path: &Path, writes: bool) -> io::Result<Option<Self>> {
         match if writes { Self::open_or_create(base, path) } else { Self::read_only(base, path) } {
@@ -207,7 +207,7 @@ impl DirectoryLockAcquirer<'_> {
             if error != Errno::WOULDBLOCK && error != Errno::INTR {
                 return Err(LockError::Io(error.into()));
             }
-            let hold = holders::lock_state_in_this_process(self.inode);
+            let hold = holders::local_lock_state(self.inode);
             let timeout = if hold == LocalLockState::Stays {
                 timeout.min(IN_PROCESS_HOLDER_STOP_GRACE)
             } else {
@@ -244,7 +244,7 @@ impl DirectoryLockAcquirer<'_> {
     /// Also writes the process id, for information only: on a full disk the lock holds without it.
     fn lock_and_write_pid(
         &self,
-        opened: OpenedPidLockFile,
+        opened: PidFile,
         directory: Option<&FlockGuard>,
     ) -> Result<FlockGuard, LockError> {
         let locked = self.lock(opened.file, directory)?;
@@ -270,7 +270,7 @@ pub fn lock_holder(dir: &Path) -> Option<u32> {
 /// Whether a node of this process has `dir` open, and is not stopping.
 #[doc(hidden)]
 pub fn is_dir_held_by_running_node_in_process(dir: &Path) -> bool {
-    dir.metadata().is_ok_and(|inode| holders::lock_state_in_this_process(&inode) == LocalLockState::Stays)
+    dir.metadata().is_ok_and(|inode| holders::local_lock_state(&inode) == LocalLockState::Stays)
 }
 
 fn read_holder_pid(base: &BaseDir, path: &Path) -> Option<u32> {
@@ -415,7 +415,7 @@ mod tests {
             (&BaseDir::CURRENT, &LockRequest::new(DirectoryLockMode::Write, Some(Duration::ZERO)));
         let (file, inode) = (base.open_with(path, flags, Mode::empty()).unwrap(), &path.metadata().unwrap());
         DirectoryLockAcquirer { base, named: path, lock_file: path, inode, request }
-            .lock_and_write_pid(OpenedPidLockFile { file, takes_pid: true }, None)
+            .lock_and_write_pid(PidFile { file, takes_pid: true }, None)
     }
 
     #[test]

@@ -24,7 +24,7 @@ const MAPPED_FILE_LEN_MAX: u64 = 32 << 20;
 
 #[cfg(not(target_os = "linux"))]
 pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
-    Ok(Arc::new(PreadFallbackForMmap::new(file)?))
+    Ok(Arc::new(PreadFallback::new(file)?))
 }
 
 /// Maps the whole of `file`. The result keeps the file readable, even after it is unlinked.
@@ -33,7 +33,7 @@ pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
     // Under a limit on address space, a map would take what the quota has promised to keys.
     let is_limited = rustix::process::getrlimit(rustix::process::Resource::As).current.is_some();
     if is_limited || file.metadata()?.len() > MAPPED_FILE_LEN_MAX {
-        return Ok(Arc::new(PreadFallbackForMmap::new(file)?));
+        return Ok(Arc::new(PreadFallback::new(file)?));
     }
     // SAFETY: only sealed segments and published snapshots are mapped. The directory is locked, and no file in it is ever
     // truncated. A snapshot is never written again. A segment is written again only when it is recycled, which is done only by
@@ -42,19 +42,19 @@ pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
     match unsafe { Mmap::map(&file) } {
         // Populating an empty range probes for kernel support (Linux 5.14 and later).
         Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => {
-            Ok(Arc::new(PopulateOnReadMmap(map, MappedFileReopener::of(&file))))
+            Ok(Arc::new(PopulatingMmap(map, MappedFileReopener::of(&file))))
         }
         // No kernel support, or no room for another map: fall back to positioned reads.
-        Ok(_) | Err(_) => Ok(Arc::new(PreadFallbackForMmap::new(file)?)),
+        Ok(_) | Err(_) => Ok(Arc::new(PreadFallback::new(file)?)),
     }
 }
 
 /// A map of which only a range that was just populated may be touched.
 #[cfg(target_os = "linux")]
-struct PopulateOnReadMmap(Mmap, Option<MappedFileReopener>);
+struct PopulatingMmap(Mmap, Option<MappedFileReopener>);
 
 #[cfg(target_os = "linux")]
-impl MappedFile for PopulateOnReadMmap {
+impl MappedFile for PopulatingMmap {
     fn len(&self) -> usize {
         self.0.len()
     }
@@ -67,7 +67,7 @@ impl MappedFile for PopulateOnReadMmap {
         };
         match self.1.as_ref().and_then(MappedFileReopener::reopen) {
             // The cause may be a lack of memory. Only a read tells whether the bytes are lost.
-            Some(file) => PreadFallbackForMmap { file, length: self.len() }.read(offset, length),
+            Some(file) => PreadFallback { file, length: self.len() }.read(offset, length),
             // EFAULT means that touching the range would have raised SIGBUS.
             None if error.raw_os_error() == Some(rustix::io::Errno::FAULT.raw_os_error()) => {
                 Err(io::Error::other("the disk cannot read it, or the file was cut short"))
@@ -104,19 +104,19 @@ pub(super) fn inode(file: &File) -> Option<Inode> {
 }
 
 /// The fallback: positioned reads, at the cost of one open descriptor per file.
-struct PreadFallbackForMmap {
+struct PreadFallback {
     file: File,
     length: usize,
 }
 
-impl PreadFallbackForMmap {
+impl PreadFallback {
     fn new(file: File) -> io::Result<Self> {
         let length = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
         Ok(Self { file, length })
     }
 }
 
-impl MappedFile for PreadFallbackForMmap {
+impl MappedFile for PreadFallback {
     fn len(&self) -> usize {
         self.length
     }
@@ -144,7 +144,7 @@ mod tests {
         let bytes: Vec<u8> = (0..length).map(|at| at as u8).collect();
         file.write_all_at(&bytes, 0).unwrap();
         let again = || file.try_clone().unwrap();
-        let maps = vec![map_file(again()).unwrap(), Arc::new(PreadFallbackForMmap::new(again()).unwrap())];
+        let maps = vec![map_file(again()).unwrap(), Arc::new(PreadFallback::new(again()).unwrap())];
         (file, maps)
     }
 
@@ -163,7 +163,7 @@ mod tests {
     fn positioned_reads_reuse_the_open_file_descriptor() {
         let file = tempfile::tempfile().unwrap();
         let open = file.as_raw_fd();
-        assert_eq!(PreadFallbackForMmap::new(file).unwrap().file.as_raw_fd(), open);
+        assert_eq!(PreadFallback::new(file).unwrap().file.as_raw_fd(), open);
     }
 
     #[cfg(target_os = "linux")]

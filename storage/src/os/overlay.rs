@@ -20,9 +20,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The files that differ from the disk's, by their paths below the directory. `None`: removed.
 #[derive(Debug, Default)]
-pub(super) struct InMemoryWriteOverlay(Mutex<BTreeMap<PathBuf, Option<OverlayFile>>>);
+pub(super) struct WriteOverlay(Mutex<BTreeMap<PathBuf, Option<OverlayFile>>>);
 
-impl InMemoryWriteOverlay {
+impl WriteOverlay {
     pub(super) fn list(&self, base: &BaseDir, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = base.list(dir)?;
         for (path, file) in lock(&self.0).iter().filter(|(path, _)| parent_directory(path) == dir) {
@@ -143,9 +143,8 @@ impl File for OverlayFile {
     fn sync_data(&self) -> io::Result<()> {
         let content = lock(&self.0);
         let Some(OsFile(file)) = content.file_if_unchanged() else { return Ok(()) };
-        sync::sync_file_data(file).or_else(|error| {
-            if sync::is_read_only_mount_sync_error(file, &error) { Ok(()) } else { Err(error) }
-        })
+        sync::sync_file_data(file)
+            .or_else(|error| if sync::is_read_only_mount(file, &error) { Ok(()) } else { Err(error) })
     }
 
     fn map(&self) -> io::Result<Bytes> {
@@ -183,7 +182,7 @@ mod tests {
         let on_disk: Vec<u8> = (0..10_000_u32).map(|at| (at % 251 + 1) as u8).collect();
         std::fs::write(dir.path().join("file"), &on_disk).unwrap();
         let (overlay, base, path) =
-            (InMemoryWriteOverlay::default(), BaseDir::of(dir.path()).unwrap(), Path::new("file"));
+            (WriteOverlay::default(), BaseDir::of(dir.path()).unwrap(), Path::new("file"));
         let (file, mut expected) = (overlay.open(&base, path, true).unwrap(), on_disk.clone());
         for (offset, length, byte) in
             [(5, 1, 9), (4_000, 5_000, 0), (4_095, 2, 7), (9_990, 20, 8), (20_000, 3, 6)]
@@ -206,7 +205,7 @@ mod tests {
     #[test]
     fn the_removal_of_a_file_that_is_only_in_memory_leaves_no_record() {
         let dir = tempfile::tempdir().unwrap();
-        let (overlay, base) = (InMemoryWriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
+        let (overlay, base) = (WriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
         let (path, file) = (Path::new("new"), OverlayFile::default());
         write_all_at(&file, b"abc", 2).unwrap();
         overlay.persist(&file, path);
@@ -218,7 +217,7 @@ mod tests {
     #[test]
     fn a_removed_file_stays_hidden_although_its_name_on_the_disk_cannot_be_opened() {
         let dir = tempfile::tempdir().unwrap();
-        let (overlay, base) = (InMemoryWriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
+        let (overlay, base) = (WriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
         let path = Path::new("loop");
         std::os::unix::fs::symlink(path, dir.path().join(path)).unwrap();
         overlay.persist(&OverlayFile::default(), path);
@@ -230,7 +229,7 @@ mod tests {
     fn a_file_that_is_only_read_is_not_kept_in_the_overlay() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("file"), "frames").unwrap();
-        let (overlay, base) = (InMemoryWriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
+        let (overlay, base) = (WriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
         let file = overlay.open(&base, Path::new("file"), false).unwrap();
         assert_eq!(file.map().unwrap(), b"frames".as_slice());
         assert!(lock(&overlay.0).is_empty());

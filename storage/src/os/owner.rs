@@ -10,7 +10,7 @@ use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat, statat};
 use rustix::process::geteuid;
 
 use super::base::BaseDir;
-use crate::error::IoErrorTextWithAdvice;
+use crate::error::AdvisedIoError;
 use crate::fs::LOCK;
 
 const ROOT_UID: u32 = 0;
@@ -34,7 +34,7 @@ pub(super) fn explain_permission_error(base: BorrowedFd<'_>, path: &Path, error:
     let why = format!(
         "{error}: {name} has the owner {owner} and the mode {mode:04o}, and this process runs as {own}; {advice}"
     );
-    io::Error::new(error.kind(), IoErrorTextWithAdvice(why))
+    io::Error::new(error.kind(), AdvisedIoError(why))
 }
 
 /// `path`, and each directory on the way to it, from the last to the first.

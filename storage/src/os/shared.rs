@@ -22,7 +22,7 @@ use rustix::process::geteuid;
 use super::PinnedDirFs;
 use super::fork::ParentOnly;
 use super::holders::LockHolderRegistration;
-use super::lock::{self, OpenedPidLockFile};
+use super::lock::{self, PidFile};
 use crate::fs::LOCK;
 use crate::node_file::NODE_FILE_NAME;
 
@@ -138,7 +138,7 @@ impl SharedDir {
         let base = self.0.base()?;
         let mut takes_pid = false;
         let file = ParentOnly::open(|| {
-            let opened = OpenedPidLockFile::open_or_create(base, Path::new(LOCK))?;
+            let opened = PidFile::open_or_create(base, Path::new(LOCK))?;
             takes_pid = opened.takes_pid;
             Ok(opened.file)
         })?;

@@ -35,7 +35,7 @@ pub(super) fn sync_data_and_metadata(file: &File) -> io::Result<()> {
 }
 
 /// Whether a sync failed only because the mount is read-only: squashfs and erofs have nothing to sync, and reject the call.
-pub(super) fn is_read_only_mount_sync_error(file: &File, error: &io::Error) -> bool {
+pub(super) fn is_read_only_mount(file: &File, error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported | ErrorKind::ReadOnlyFilesystem)
         && fstatvfs(file).is_ok_and(|reported| reported.f_flag.contains(StatVfsMountFlags::RDONLY))
 }

@@ -270,7 +270,7 @@ pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -
 
 /// Whether the frame at `offset` has an intact header, and a kind or fields that this release never writes. It is neither torn nor
 /// damaged then. Only for the offset at which a frame must begin: other bytes may pass for a header by chance.
-pub(crate) fn is_frame_of_later_format(seed: &ChecksumSeed, file: &[u8], offset: u64) -> bool {
+pub(crate) fn is_later_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) -> bool {
     let rest = usize::try_from(offset).ok().and_then(|at| file.get(at..)).unwrap_or_default();
     let Some(header) = rest.first_chunk::<FRAME_HEADER_BYTES>() else { return false };
     seed.header_crc(offset, &header[..36]) == le32(header, 36)
@@ -353,11 +353,7 @@ pub(crate) fn highest_durable_lsn(seed: &ChecksumSeed, file: &[u8], offset: u64)
 }
 
 /// The end of the last frame from `offset` on whose header is intact, as that header claims it.
-pub(crate) fn end_of_last_frame_with_intact_header(
-    seed: &ChecksumSeed,
-    file: &[u8],
-    offset: u64,
-) -> Option<u64> {
+pub(crate) fn last_intact_header_end(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<u64> {
     intact_headers(seed, file, offset).map(|(at, fields)| at + frame_len(fields.payload_len as u64)).max()
 }
 
@@ -440,7 +436,7 @@ impl FieldReader<'_> {
     }
 
     /// The vote, and whether the snapshot flag is set.
-    fn take_vote_and_snapshot_flag(&mut self) -> Option<(Option<NodeId>, bool)> {
+    fn take_vote_field(&mut self) -> Option<(Option<NodeId>, bool)> {
         let (vote, flags) = (self.number()?, self.number()?);
         let known =
             flags & !(HAS_VOTE_FLAG | HAS_SNAPSHOT_FLAG) == 0 && (flags & HAS_VOTE_FLAG != 0 || vote == 0);
@@ -452,7 +448,7 @@ impl FieldReader<'_> {
 fn decode_open(last: Position, payload: &[u8]) -> Option<SegmentOpenRecord> {
     let mut take = FieldReader(payload);
     let previous = Lsn(take.number()?);
-    let (vote, has_snapshot) = take.take_vote_and_snapshot_flag()?;
+    let (vote, has_snapshot) = take.take_vote_field()?;
     let hard_state = HardState { term: Term(take.number()?), vote };
     let position = Position { index: Index(take.number()?), term: Term(take.number()?) };
     let snapshot = SnapshotId { position, length: take.number()?, digest: take.bytes()? };
@@ -468,7 +464,7 @@ fn decode_open(last: Position, payload: &[u8]) -> Option<SegmentOpenRecord> {
 
 fn decode_hard_state(term: Term, payload: &[u8]) -> Option<HardState> {
     let mut take = FieldReader(payload);
-    let (vote, has_snapshot) = take.take_vote_and_snapshot_flag()?;
+    let (vote, has_snapshot) = take.take_vote_field()?;
     (take.0.is_empty() && !has_snapshot).then_some(HardState { term, vote })
 }
 

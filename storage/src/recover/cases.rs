@@ -9,7 +9,7 @@ use super::walk::{LogEndContent, WalkedLog};
 
 /// What was found after the last valid frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum FoundAtLogEnd {
+pub(super) enum LogEndFinding {
     /// Never written.
     Zero,
     /// Written, but not a valid frame. In a recycled file it may be of an earlier use, and the end a clean one.
@@ -18,7 +18,7 @@ pub(super) enum FoundAtLogEnd {
 
 /// Where in its segment the log ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LogEndPlaceInSegment {
+pub(super) enum LogEndPlace {
     /// Where a segment's OPEN belongs.
     Start,
     /// After other frames of the same segment.
@@ -43,12 +43,12 @@ pub(super) enum RecoveryDecision {
     /// Synced bytes are damaged.
     Refuse,
     /// The log ends here.
-    End(TailWitnessToWrite),
+    End(TailWitness),
 }
 
 /// What repair writes at the log's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TailWitnessToWrite {
+pub(super) enum TailWitness {
     /// SYNCED: the last frames are intact but have no witness.
     Attest,
     /// OPEN: the segment has none yet.
@@ -58,64 +58,64 @@ pub(super) enum TailWitnessToWrite {
 }
 
 pub(super) fn decision_for(
-    found: FoundAtLogEnd,
-    location: LogEndPlaceInSegment,
+    found: LogEndFinding,
+    location: LogEndPlace,
     witness: DurabilityProof,
 ) -> RecoveryDecision {
     match (found, location, witness) {
         // Bit rot, a zeroed sector or a misdirected write: later frames were built after these bytes were synced.
         (
-            FoundAtLogEnd::Zero | FoundAtLogEnd::Bad,
-            LogEndPlaceInSegment::Start | LogEndPlaceInSegment::Inside,
+            LogEndFinding::Zero | LogEndFinding::Bad,
+            LogEndPlace::Start | LogEndPlace::Inside,
             DurabilityProof::ProvesSync,
         ) => RecoveryDecision::Refuse,
         // OPEN is written only after the previous segment's SEAL is durable, so this segment's SEAL was lost.
         (
-            FoundAtLogEnd::Zero | FoundAtLogEnd::Bad,
-            LogEndPlaceInSegment::Start | LogEndPlaceInSegment::Inside,
+            LogEndFinding::Zero | LogEndFinding::Bad,
+            LogEndPlace::Start | LogEndPlace::Inside,
             DurabilityProof::Begun,
         ) => RecoveryDecision::Refuse,
         // The crash came between the sync of the batch that ended with SEAL and the sync of the next one: OPEN was not
         // written yet, was lost in the cache, or is torn.
         (
-            FoundAtLogEnd::Zero | FoundAtLogEnd::Bad,
-            LogEndPlaceInSegment::Start,
+            LogEndFinding::Zero | LogEndFinding::Bad,
+            LogEndPlace::Start,
             DurabilityProof::Unattested | DurabilityProof::Attested,
-        ) => RecoveryDecision::End(TailWitnessToWrite::Open),
+        ) => RecoveryDecision::End(TailWitness::Open),
         // A clean end whose SYNCED was lost in a power cut: the batch is complete, synced or not.
-        (FoundAtLogEnd::Zero, LogEndPlaceInSegment::Inside, DurabilityProof::Unattested) => {
-            RecoveryDecision::End(TailWitnessToWrite::Attest)
+        (LogEndFinding::Zero, LogEndPlace::Inside, DurabilityProof::Unattested) => {
+            RecoveryDecision::End(TailWitness::Attest)
         }
         // A crash in the middle of a batch. Its complete frames may stay: every prefix is a valid Raft state.
-        (FoundAtLogEnd::Bad, LogEndPlaceInSegment::Inside, DurabilityProof::Unattested) => {
-            RecoveryDecision::End(TailWitnessToWrite::Attest)
+        (LogEndFinding::Bad, LogEndPlace::Inside, DurabilityProof::Unattested) => {
+            RecoveryDecision::End(TailWitness::Attest)
         }
         // A clean end. Another SYNCED would let a crash loop fill the disk.
-        (FoundAtLogEnd::Zero, LogEndPlaceInSegment::Inside, DurabilityProof::Attested) => {
-            RecoveryDecision::End(TailWitnessToWrite::Keep)
+        (LogEndFinding::Zero, LogEndPlace::Inside, DurabilityProof::Attested) => {
+            RecoveryDecision::End(TailWitness::Keep)
         }
         // A crash in the middle of a batch, of which no frame is complete.
-        (FoundAtLogEnd::Bad, LogEndPlaceInSegment::Inside, DurabilityProof::Attested) => {
-            RecoveryDecision::End(TailWitnessToWrite::Keep)
+        (LogEndFinding::Bad, LogEndPlace::Inside, DurabilityProof::Attested) => {
+            RecoveryDecision::End(TailWitness::Keep)
         }
     }
 }
 
 /// Applies the decision table to a walked log; `Refuse` becomes the error.
-pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitnessToWrite, OpenError> {
+pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitness, OpenError> {
     let found = match walked.at_end {
-        LogEndContent::Zero => FoundAtLogEnd::Zero,
-        LogEndContent::Bad { .. } => FoundAtLogEnd::Bad,
+        LogEndContent::Zero => LogEndFinding::Zero,
+        LogEndContent::Bad { .. } => LogEndFinding::Bad,
     };
     let location = match walked.end.offset() == SEGMENT_HEADER_LEN {
-        true => LogEndPlaceInSegment::Start,
-        false => LogEndPlaceInSegment::Inside,
+        true => LogEndPlace::Start,
+        false => LogEndPlace::Inside,
     };
     let witness = if walked.witnessed.is_some_and(|(durable, _)| durable > walked.end) {
         DurabilityProof::ProvesSync
     } else if walked.end.segment_id() < walked.newest {
         DurabilityProof::Begun
-    } else if walked.is_proven_durable_to_end() {
+    } else if walked.is_wholly_proven() {
         DurabilityProof::Attested
     } else {
         DurabilityProof::Unattested
@@ -123,15 +123,15 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitnessToWrit
     match decision_for(found, location, witness) {
         RecoveryDecision::Refuse => Err(OpenError::Damaged(damage_at_end(walked))),
         RecoveryDecision::End(ending) => {
-            check_marked_end_is_reached(walked)?;
+            check_stop_mark(walked)?;
             match (found, location, ending) {
-                (FoundAtLogEnd::Bad, LogEndPlaceInSegment::Inside, _) => {
+                (LogEndFinding::Bad, LogEndPlace::Inside, _) => {
                     sometimes!("a log ended in the middle of a batch")
                 }
-                (_, LogEndPlaceInSegment::Start, _) => {
+                (_, LogEndPlace::Start, _) => {
                     sometimes!("a log ended before a segment's OPEN frame")
                 }
-                (_, _, TailWitnessToWrite::Keep) => {
+                (_, _, TailWitness::Keep) => {
                     sometimes!("a recovered log needed no repair of its tail")
                 }
                 _ => {}
@@ -146,7 +146,7 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailWitnessToWrit
     }
 }
 
-fn check_marked_end_is_reached(walked: &WalkedLog) -> Result<(), OpenError> {
+fn check_stop_mark(walked: &WalkedLog) -> Result<(), OpenError> {
     let Some(marked) = walked.marked_end.filter(|marked| *marked > walked.end) else { return Ok(()) };
     let what = format!(
         "the log ends here, but went on to {marked} when it was last stopped; if this is a copy, copy every file again, whatever \
@@ -181,8 +181,8 @@ mod tests {
 
     #[test]
     fn recovery_refuses_only_provably_synced_damage_and_appends_only_a_missing_witness() {
-        for found in [FoundAtLogEnd::Zero, FoundAtLogEnd::Bad] {
-            for location in [LogEndPlaceInSegment::Start, LogEndPlaceInSegment::Inside] {
+        for found in [LogEndFinding::Zero, LogEndFinding::Bad] {
+            for location in [LogEndPlace::Start, LogEndPlace::Inside] {
                 assert_eq!(
                     decision_for(found, location, DurabilityProof::ProvesSync),
                     RecoveryDecision::Refuse
@@ -190,16 +190,16 @@ mod tests {
                 assert_eq!(decision_for(found, location, DurabilityProof::Begun), RecoveryDecision::Refuse);
             }
             assert_eq!(
-                decision_for(found, LogEndPlaceInSegment::Start, DurabilityProof::Unattested),
-                RecoveryDecision::End(TailWitnessToWrite::Open)
+                decision_for(found, LogEndPlace::Start, DurabilityProof::Unattested),
+                RecoveryDecision::End(TailWitness::Open)
             );
             assert_eq!(
-                decision_for(found, LogEndPlaceInSegment::Inside, DurabilityProof::Unattested),
-                RecoveryDecision::End(TailWitnessToWrite::Attest)
+                decision_for(found, LogEndPlace::Inside, DurabilityProof::Unattested),
+                RecoveryDecision::End(TailWitness::Attest)
             );
             assert_eq!(
-                decision_for(found, LogEndPlaceInSegment::Inside, DurabilityProof::Attested),
-                RecoveryDecision::End(TailWitnessToWrite::Keep)
+                decision_for(found, LogEndPlace::Inside, DurabilityProof::Attested),
+                RecoveryDecision::End(TailWitness::Keep)
             );
         }
     }

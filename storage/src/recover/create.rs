@@ -40,7 +40,7 @@ pub(super) fn create_if_absent<F: Fs>(
             None => return Ok(false),
         }
     } else {
-        refuse_if_directory_was_used(fs, dir, &names)?;
+        check_directory_is_unused(fs, dir, &names)?;
         DiskId(fs.entropy().map_err(OpenError::io("generate an id for", dir))?)
     };
     let salt = segment::random_checksum_salt(fs).map_err(OpenError::io("generate a salt for", dir))?;
@@ -95,7 +95,7 @@ fn incomplete_directory_id<F: Fs>(
         };
         // The first test suffices for a directory in use; the second scans the whole file.
         let used = matches!(record::read_frame_at(&seed, &bytes, behind), FrameReadResult::Valid(_))
-            || record::is_frame_of_later_format(&seed, &bytes, behind)
+            || record::is_later_frame(&seed, &bytes, behind)
             || record::highest_durable_lsn(&seed, &bytes, behind).is_some();
         if header.disk != node.disk || begins != (id == SegmentId::FIRST) || used {
             return Ok(None);
@@ -106,7 +106,7 @@ fn incomplete_directory_id<F: Fs>(
 
 /// Without NODE, a first segment with only OPEN in it means that creation was interrupted. Any other file of ours means a
 /// used directory that has lost its NODE.
-pub(super) fn refuse_if_directory_was_used<F: Fs>(
+pub(super) fn check_directory_is_unused<F: Fs>(
     fs: &F,
     dir: &Path,
     names: &[String],

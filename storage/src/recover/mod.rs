@@ -38,7 +38,7 @@ use crate::types::{DiskId, Entry, EntryMeta, HardState, Position, SnapshotId};
 use crate::wal::{ActiveSegment, LiveSegment, RecoveredWalState, Wal};
 use crate::{aside, forgot};
 pub use inspect::{InspectedLog, LogCheck};
-use repair::ObsoleteFileCleanupOutcome;
+use repair::CleanupOutcome;
 pub(crate) use survey::{DataDirSurvey, survey_data_dir};
 pub(crate) use walk::{WalkedLog, load_segment, walk_log};
 
@@ -250,7 +250,7 @@ fn resume_wal<F: Fs>(
     keep: Option<u8>,
     survey: &DataDirSurvey,
     (walked, unrepaired_from): (WalkedLog, Option<u64>),
-    cleared: ObsoleteFileCleanupOutcome,
+    cleared: CleanupOutcome,
     lock: F::Lock,
 ) -> Result<Wal<F>, OpenError> {
     let mut live = VecDeque::new();
@@ -275,11 +275,8 @@ fn resume_wal<F: Fs>(
     let stale =
         survey.segments.range(tail.id.plus(1)..).map(|(&id, later)| (id, later.header.capacity)).collect();
     // The first purge deletes whatever recovery could not.
-    let swept = if cleared == ObsoleteFileCleanupOutcome::Complete {
-        replay.state.snapshot_position()
-    } else {
-        Position::ZERO
-    };
+    let swept =
+        if cleared == CleanupOutcome::Complete { replay.state.snapshot_position() } else { Position::ZERO };
     Ok(Wal::resume(RecoveredWalState {
         fs,
         dir: survey.dir.clone(),

@@ -16,7 +16,7 @@ use crate::record::{self, SegmentOpenRecord, WalRecord};
 use crate::segment::{self, SEGMENT_HEADER_LEN};
 use crate::snapshot;
 
-use super::cases::TailWitnessToWrite;
+use super::cases::TailWitness;
 use super::replay::ReplayedSegment;
 use super::survey::DataDirSurvey;
 use super::walk::{LoadedSegment, WalkedLog};
@@ -31,32 +31,30 @@ pub(super) fn unrepaired_offset(walked: &WalkedLog, bytes_max: u64) -> Option<u6
 pub(super) fn apply_tail_repair<F: Fs>(
     fs: &F,
     walked: &mut WalkedLog,
-    ending: TailWitnessToWrite,
+    ending: TailWitness,
     unrepaired_from: Option<u64>,
 ) -> Result<(), OpenError> {
     if let Some(before) = &walked.before_tail {
         sometimes!("recovery rewrote the segment before the last");
         // That segment is complete: it ends with SEAL.
-        let from = first_offset_not_proven_durable(walked, before);
+        let from = first_unproven_offset(walked, before);
         let file = fs.open(&before.path, true).map_err(OpenError::io("open", &before.path))?;
         rewrite_segment_range(&file, before, from..walked.replay.last_content_end.offset())?;
         file.sync_data().map_err(OpenError::io("sync", &before.path))?;
     }
     let tail = &walked.tail;
     let file = fs.open(&tail.path, true).map_err(OpenError::io("open", &tail.path))?;
-    rewrite_segment_range(&file, tail, first_offset_not_proven_durable(walked, tail)..walked.end.offset())?;
+    rewrite_segment_range(&file, tail, first_unproven_offset(walked, tail)..walked.end.offset())?;
     segment::fill_zeros(&file, walked.end.offset()..unrepaired_from.unwrap_or(tail.header.capacity), None)
         .map_err(OpenError::io("write", &tail.path))?;
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
 
     let end = walked.end;
     let (record, witnessed) = match ending {
-        TailWitnessToWrite::Attest => (WalRecord::Synced, end),
+        TailWitness::Attest => (WalRecord::Synced, end),
         // OPEN's durable_lsn is the end of the previous segment; this one holds nothing yet.
-        TailWitnessToWrite::Open => {
-            (WalRecord::Open(next_open_record(walked)), walked.replay.last_content_end)
-        }
-        TailWitnessToWrite::Keep => {
+        TailWitness::Open => (WalRecord::Open(next_open_record(walked)), walked.replay.last_content_end),
+        TailWitness::Keep => {
             walked.durable = end;
             return Ok(());
         }
@@ -76,7 +74,7 @@ pub(super) fn apply_tail_repair<F: Fs>(
 }
 
 /// The offset in `segment` from which on no witness proves the bytes durable.
-fn first_offset_not_proven_durable(walked: &WalkedLog, segment: &LoadedSegment) -> u64 {
+fn first_unproven_offset(walked: &WalkedLog, segment: &LoadedSegment) -> u64 {
     match walked.durable.segment_id() == segment.id {
         true => walked.durable.offset(),
         false => SEGMENT_HEADER_LEN,
@@ -104,22 +102,22 @@ fn rewrite_segment_range(
 
 /// Unlinks segments left over from a purge, oldest first, and snapshots that the log does not refer to. Call it only after the
 /// log's end has its witness: until then a crash could leave a shorter log that needs them. Some file systems need space even to
-/// unlink; the result is then `ObsoleteFileCleanupOutcome::Partial`.
+/// unlink; the result is then `CleanupOutcome::Partial`.
 pub(super) fn remove_obsolete_files<F: Fs>(
     fs: &F,
     survey: &DataDirSurvey,
     walked: &WalkedLog,
-) -> Result<ObsoleteFileCleanupOutcome, OpenError> {
+) -> Result<CleanupOutcome, OpenError> {
     let segments = survey.segments.range(..walked.start).map(|(_, segment)| segment.path.clone());
     let in_force = walked.replay.state.snapshot.map(|snapshot| snapshot.position);
     let others = survey.snapshots.iter().filter(|&&position| Some(position) != in_force);
     let snapshots = others.map(|&position| survey.dir.join(snapshot::file_name(position)));
-    let (mut removed, mut cleared) = (false, ObsoleteFileCleanupOutcome::Complete);
+    let (mut removed, mut cleared) = (false, CleanupOutcome::Complete);
     for path in segments.chain(snapshots) {
         match fs.remove(&path) {
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(path = %path.display(), "no space to unlink obsolete files; trying again later");
-                cleared = ObsoleteFileCleanupOutcome::Partial;
+                cleared = CleanupOutcome::Partial;
                 break;
             }
             gone => gone.map_err(OpenError::io("unlink", &path))?,
@@ -135,7 +133,7 @@ pub(super) fn remove_obsolete_files<F: Fs>(
 
 /// Whether all obsolete files were deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ObsoleteFileCleanupOutcome {
+pub(super) enum CleanupOutcome {
     Complete,
     Partial,
 }

@@ -67,7 +67,7 @@ impl WalReplay {
     ) -> Result<NextReplayPosition, String> {
         let at = header.id.at(offset);
         let record = frame.record()?;
-        self.check_frame_order_and_durable_lsn(header, at, frame, &record)?;
+        self.check_frame_sequence(header, at, frame, &record)?;
         let mut next = NextReplayPosition::Frame;
         match record {
             WalRecord::Open(open) => self.apply_segment_open(at, &open, frame.durable)?,
@@ -105,7 +105,7 @@ impl WalReplay {
 
     /// Checks the rules for every frame: OPEN comes first and only first, durable_lsn never decreases or exceeds the frame's own
     /// LSN, and the space reserved for SYNCED and SEAL is free.
-    fn check_frame_order_and_durable_lsn(
+    fn check_frame_sequence(
         &self,
         header: &SegmentHeader,
         at: Lsn,
@@ -178,7 +178,7 @@ impl WalReplay {
     }
 
     fn truncate(&mut self, to: Position) -> Result<(), String> {
-        self.check_position_matches_replayed_entry(to)?;
+        self.check_replayed_position(to)?;
         self.state.truncate(to)?;
         self.metas.truncate(to.index.next().0.saturating_sub(self.first.0) as usize);
         self.ends.truncate(self.metas.len());
@@ -191,7 +191,7 @@ impl WalReplay {
 
     fn apply_snapshot_mark(&mut self, mark: &SnapshotMark) -> Result<(), String> {
         if !mark.reset {
-            self.check_position_matches_replayed_entry(mark.snapshot.position)?;
+            self.check_replayed_position(mark.snapshot.position)?;
         }
         self.state.apply_snapshot_mark(mark)?;
         self.holds_snapshot = true;
@@ -206,14 +206,14 @@ impl WalReplay {
         Ok(())
     }
 
-    /// The offset table of the current segment. Its OPEN came first, see [`WalReplay::check_frame_order_and_durable_lsn`].
+    /// The offset table of the current segment. Its OPEN came first, see [`WalReplay::check_frame_sequence`].
     fn current_offset_table(&mut self) -> Result<&mut EntryOffsetTable, String> {
         let segment = self.segments.last_mut().ok_or("no OPEN before it")?;
         Ok(&mut segment.table)
     }
 
     /// Checks that the entry at `position.index`, if it was replayed, has `position.term` and ends there.
-    fn check_position_matches_replayed_entry(&self, position: Position) -> Result<(), String> {
+    fn check_replayed_position(&self, position: Position) -> Result<(), String> {
         let at = position.index.0.checked_sub(self.first.0).and_then(|at| usize::try_from(at).ok());
         match at.and_then(|at| self.metas.get(at).zip(self.ends.get(at))) {
             Some((meta, _)) if meta.term != position.term => {

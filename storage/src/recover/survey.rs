@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use crate::error::{OpenError, is_no_space};
 use crate::fs::{File, Fs, read_exact_at};
 use crate::lsn::{Lsn, SegmentId};
-use crate::media::{self, MediaOrOtherReadError};
+use crate::media::{self, ReadFailure};
 use crate::names::{self, temporary};
 use crate::node_file::{self, DataDirIdentity, NodeFile};
 use crate::record::{self, ChecksumSeed, FrameReadResult, SegmentOpenRecord, WalRecord};
@@ -47,7 +47,7 @@ impl SurveyedSegment {
 pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey, OpenError> {
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
     if !names.iter().any(|name| name == node_file::NODE_FILE_NAME) {
-        super::create::refuse_if_directory_was_used(fs, dir, &names)?;
+        super::create::check_directory_is_unused(fs, dir, &names)?;
         return Err(OpenError::Empty { path: dir.to_owned() });
     }
     let node = node_file::read_node_file(fs, dir)?;
@@ -161,7 +161,7 @@ fn survey_segment<F: Fs>(
     }
     let mut head = vec![0; (SEGMENT_HEADER_LEN + record::SEGMENT_OPEN_FRAME_LEN) as usize];
     read_at(&file, &path, &mut head)?;
-    if record::is_frame_of_later_format(&ChecksumSeed::new(&header), &head, SEGMENT_HEADER_LEN) {
+    if record::is_later_frame(&ChecksumSeed::new(&header), &head, SEGMENT_HEADER_LEN) {
         return Err(OpenError::newer_frame_format_error(&path));
     }
     // The walk diagnoses a first frame that is not a valid OPEN. Here it only means that the log cannot start in this segment.
@@ -225,11 +225,11 @@ fn read_at(file: &impl File, path: &Path, buf: &mut [u8]) -> Result<(), OpenErro
         let offset = (at * STEP) as u64;
         match media::read_detecting_media_errors(file, piece, offset) {
             Ok(()) => {}
-            Err(MediaOrOtherReadError::Media(error)) => {
+            Err(ReadFailure::Media(error)) => {
                 let offset = first_unreadable(file, piece, offset);
                 return Err(OpenError::damaged(path, offset, format!("cannot be read: {error}")));
             }
-            Err(MediaOrOtherReadError::Other(error)) => return Err(OpenError::io("read", path)(error)),
+            Err(ReadFailure::Other(error)) => return Err(OpenError::io("read", path)(error)),
         }
     }
     Ok(())

@@ -71,8 +71,7 @@ impl LoadedSegment {
         // In a recycled file only two things are surely not of an earlier use: the sector in which the last valid frame ends,
         // which was written whole, and frames with an intact header.
         if self.bytes.ends_with(&segment::REUSED_SEGMENT_STALE_TAIL_MARK) {
-            let claimed =
-                record::end_of_last_frame_with_intact_header(&self.seed, &self.bytes, offset).unwrap_or(0);
+            let claimed = record::last_intact_header_end(&self.seed, &self.bytes, offset).unwrap_or(0);
             end = end.min(claimed.max(offset.next_multiple_of(SECTOR_BYTES)));
         }
         let mut behind = self.bytes.get(offset as usize..end as usize).unwrap_or_default();
@@ -148,7 +147,7 @@ fn newest_opened_segment(survey: &DataDirSurvey) -> Result<SegmentId, OpenError>
 
 /// The index of the current snapshot at the end of the newest segment (from its OPEN or a later SNAPSHOT record), and the offset
 /// at which the segment's valid frames of known kinds end.
-fn snapshot_index_and_frames_end(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
+fn log_extent(survey: &DataDirSurvey, newest: &LoadedSegment) -> (Index, u64) {
     let open = survey.segments.get(&newest.id).and_then(|segment| segment.open);
     let mut base = open.and_then(|open| open.snapshot).map_or(Index(0), |snapshot| snapshot.position.index);
     let mut offset = SEGMENT_HEADER_LEN;
@@ -168,14 +167,14 @@ fn first_segment_to_replay<F: Fs>(
     survey: &DataDirSurvey,
     newest: &LoadedSegment,
 ) -> Result<SegmentId, OpenError> {
-    let (base, end) = snapshot_index_and_frames_end(survey, newest);
+    let (base, end) = log_extent(survey, newest);
     let whole = |open: crate::record::SegmentOpenRecord| open.last.index <= base;
     let begins =
         survey.segments.range(..=newest.id).rev().find(|(_, segment)| segment.open.is_some_and(whole));
     if let Some((&id, _)) = begins {
         return Ok(id);
     }
-    if record::is_frame_of_later_format(&newest.seed, &newest.bytes, end) {
+    if record::is_later_frame(&newest.seed, &newest.bytes, end) {
         return Err(OpenError::newer_frame_format_error(&newest.path));
     }
     // If the valid frames end before the synced bytes do, the SNAPSHOT record may be after the damage, which the walk will
@@ -217,7 +216,7 @@ enum SegmentEnd {
 }
 
 fn walk_segment(replay: &mut WalReplay, segment: &LoadedSegment) -> Result<SegmentEnd, OpenError> {
-    let is_later = |offset| record::is_frame_of_later_format(&segment.seed, &segment.bytes, offset);
+    let is_later = |offset| record::is_later_frame(&segment.seed, &segment.bytes, offset);
     let mut offset = SEGMENT_HEADER_LEN;
     loop {
         let frame = match record::read_frame_at(&segment.seed, &segment.bytes, offset) {
@@ -265,7 +264,7 @@ fn highest_durable_lsn<F: Fs>(
 
 impl WalkedLog {
     /// Whether there are only SYNCED frames between the last proven sync and the end.
-    pub(crate) fn is_proven_durable_to_end(&self) -> bool {
+    pub(crate) fn is_wholly_proven(&self) -> bool {
         self.replay.last_content_end <= self.durable
     }
 

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use crate::error::{Damage, OpenError};
 use crate::fs::{DirectoryLockMode, File, Fs};
 use crate::lsn::{Lsn, SegmentId};
-use crate::media::{self, MediaOrOtherReadError};
+use crate::media::{self, ReadFailure};
 use crate::node_file::{self, DataDirIdentity};
 use crate::record::{self, ChecksumSeed, FrameReadResult, WalFrame, WalRecord};
 use crate::recover;
@@ -31,7 +31,7 @@ pub struct SalvagedLog<F: Fs> {
     disk: Option<DiskId>,
     damage: Option<Damage>,
     term: Term,
-    entries: BTreeMap<Index, EntryKnownToBeWritten>,
+    entries: BTreeMap<Index, WrittenEntry>,
     /// The piece that is being read.
     piece: ContiguousLogRun,
     pieces: u64,
@@ -54,7 +54,7 @@ pub struct ContiguousLogRun(u64);
 
 /// A log entry that is known to have been written, even if its frame is now lost or unreadable.
 #[derive(Clone, Copy, Debug)]
-struct EntryKnownToBeWritten {
+struct WrittenEntry {
     term: Term,
     piece: ContiguousLogRun,
     /// The frame's LSN; `None` if the entry cannot be read.
@@ -67,7 +67,7 @@ struct EntryKnownToBeWritten {
 /// [`OpenError::InUse`], [`OpenError::Empty`], [`OpenError::Version`], [`OpenError::Unsupported`] and [`OpenError::Io`], never
 /// [`OpenError::Damaged`].
 pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, OpenError> {
-    crate::kind::reject_known_non_data_directory(&fs, dir)?;
+    crate::kind::check_directory_kind(&fs, dir)?;
     let lock = recover::take_lock(&fs, dir, DirectoryLockMode::Look)?;
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
     let ids: Vec<SegmentId> = names.iter().filter_map(|name| segment::parse_file_name(name)).collect();
@@ -205,21 +205,21 @@ impl<F: Fs> SalvagedLog<F> {
         while id.at(offset) < end && offset < bytes.len() as u64 {
             if id.at(offset) == self.next
                 && self.damage.is_some()
-                && record::is_frame_of_later_format(seed, bytes, offset)
+                && record::is_later_frame(seed, bytes, offset)
             {
                 return Err(OpenError::newer_frame_format_error(&self.dir.join(segment::file_name(id))));
             }
             let rest = bytes.get(offset as usize..).unwrap_or_default();
             offset += match record::read_frame_at(seed, bytes, offset) {
                 FrameReadResult::Valid(frame) => {
-                    self.start_new_run_after_gap(id.at(offset), frame.len(), frame.record().ok());
+                    self.start_new_run(id.at(offset), frame.len(), frame.record().ok());
                     self.record_frame(id.at(offset), &frame, keep);
                     frame.len()
                 }
                 // The header is intact, so the entry's position and length are reliable.
                 FrameReadResult::Bad { kind: Some(4), position: Some(position), .. } => {
                     let len = record::frame_len_in_header(rest) as u64;
-                    self.start_new_run_after_gap(id.at(offset), len, None);
+                    self.start_new_run(id.at(offset), len, None);
                     self.record_entry_replacing_suffix(position, record::extra_indexes_in_header(rest), None);
                     len
                 }
@@ -232,7 +232,7 @@ impl<F: Fs> SalvagedLog<F> {
     }
 
     /// Starts a new piece if there is a gap before the frame at `at`.
-    fn start_new_run_after_gap(&mut self, at: Lsn, len: u64, record: Option<WalRecord<'_>>) {
+    fn start_new_run(&mut self, at: Lsn, len: u64, record: Option<WalRecord<'_>>) {
         let follows = match record {
             Some(WalRecord::Open(open)) => open.previous == self.next,
             _ => at == self.next,
@@ -284,7 +284,7 @@ impl<F: Fs> SalvagedLog<F> {
         let indexes = record::indexes_of_entry(position, extra_indexes);
         self.truncate(Index(*indexes.start()).prev());
         self.term = self.term.max(position.term);
-        let place = EntryKnownToBeWritten { term: position.term, piece: self.piece, at };
+        let place = WrittenEntry { term: position.term, piece: self.piece, at };
         self.entries.extend(indexes.map(|index| (Index(index), place)));
         (self.has_lost_end, self.sealed_to) = (false, None);
     }
@@ -292,7 +292,7 @@ impl<F: Fs> SalvagedLog<F> {
     /// Records that an entry existed at `position`, even if its frame was not found.
     fn note_position(&mut self, position: Position) {
         if position != Position::ZERO {
-            let place = EntryKnownToBeWritten { term: position.term, piece: self.piece, at: None };
+            let place = WrittenEntry { term: position.term, piece: self.piece, at: None };
             let there = self.entries.entry(position.index).or_insert(place);
             if there.term != position.term {
                 *there = place;
@@ -323,13 +323,13 @@ fn load_segment<F: Fs>(
     id: SegmentId,
 ) -> Result<Option<(SegmentHeader, Vec<u8>)>, OpenError> {
     let path = dir.join(segment::file_name(id));
-    let mut bytes = match fs.open(&path, false).and_then(|file| read_with_lost_sectors_zeroed(&file)) {
+    let mut bytes = match fs.open(&path, false).and_then(|file| read_lossy(&file)) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-        Err(error) => match MediaOrOtherReadError::from(error) {
+        Err(error) => match ReadFailure::from(error) {
             // The file system has lost the inode.
-            MediaOrOtherReadError::Media(_) if fs.open(&path, false).is_err() => return Ok(None),
-            MediaOrOtherReadError::Media(error) | MediaOrOtherReadError::Other(error) => {
+            ReadFailure::Media(_) if fs.open(&path, false).is_err() => return Ok(None),
+            ReadFailure::Media(error) | ReadFailure::Other(error) => {
                 return Err(OpenError::io("read", &path)(error));
             }
         },
@@ -341,11 +341,11 @@ fn load_segment<F: Fs>(
 }
 
 /// The whole file, with zeros for lost sectors; nothing if it is too long for a segment.
-fn read_with_lost_sectors_zeroed(file: &impl File) -> io::Result<Vec<u8>> {
+fn read_lossy(file: &impl File) -> io::Result<Vec<u8>> {
     let is_lost = |buf: &mut [u8], at| match media::read_detecting_media_errors(file, buf, at) {
         Ok(()) => Ok(false),
-        Err(MediaOrOtherReadError::Media(_)) => Ok(true),
-        Err(MediaOrOtherReadError::Other(error)) => Err(error),
+        Err(ReadFailure::Media(_)) => Ok(true),
+        Err(ReadFailure::Other(error)) => Err(error),
     };
     let length = Some(file.len()?).filter(|length| *length <= segment::SEGMENT_CAPACITY_MAX);
     let mut bytes = vec![0; length.unwrap_or(0) as usize];

@@ -175,10 +175,7 @@ impl IoFailure {
     }
 
     /// A failed change of a single name. If the cause is lack of space, nothing has changed.
-    pub(crate) fn on_single_dir_entry_change(
-        op: &'static str,
-        path: &Path,
-    ) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn on_entry_change(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { op, path: path.to_owned(), directory_unknown: !is_no_space(&source), source }
     }
 
@@ -238,7 +235,7 @@ pub(crate) fn recycle_segment<F: Fs>(
 /// Gives a segment its name once its content is durable.
 fn rename_into_place<F: Fs>(fs: &F, dir: &Path, temp: F::Temp, path: &Path) -> Result<F::File, IoFailure> {
     temp.sync_data().map_err(IoFailure::without_effect("sync", path))?;
-    let file = fs.persist(temp, path).map_err(IoFailure::on_single_dir_entry_change("name", path))?;
+    let file = fs.persist(temp, path).map_err(IoFailure::on_entry_change("name", path))?;
     fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))?;
     Ok(file)
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::error::{Damage, ReadError, UNREADABLE_TEXT};
 use crate::fs::MappedFile;
 use crate::lsn::SegmentId;
-use crate::media::MediaOrOtherReadError;
+use crate::media::ReadFailure;
 use crate::record::{self, ChecksumSeed, FrameReadResult, WalRecord, read_frame};
 use crate::types::{Entry, Index};
 
@@ -159,13 +159,11 @@ impl SealedSegment {
             self.verified_entry(Index(index), |offset| {
                 // If read-ahead fails, read frame by frame: a bad sector must not fail earlier entries, or be retried for each.
                 let Ok(bytes) = &ahead else { return self.frame(offset) };
-                if let Some(frame) =
-                    offset.checked_sub(start).and_then(|at| whole_frame_in_read_ahead(bytes, at))
-                {
+                if let Some(frame) = offset.checked_sub(start).and_then(|at| buffered_frame(bytes, at)) {
                     return Ok(frame);
                 }
                 (start, ahead) = (offset, self.file.read(offset, READ_AHEAD_BYTES));
-                let frame = ahead.as_ref().ok().and_then(|bytes| whole_frame_in_read_ahead(bytes, 0));
+                let frame = ahead.as_ref().ok().and_then(|bytes| buffered_frame(bytes, 0));
                 frame.map_or_else(|| self.frame(offset), Ok)
             })
         })
@@ -182,12 +180,12 @@ impl SealedSegment {
         let damaged = |entry, what: String| {
             Err(ReadError::Damaged(Damage { path: self.path.clone(), offset, entry, what }))
         };
-        let bytes = match frame_at(offset as usize).map_err(MediaOrOtherReadError::from) {
+        let bytes = match frame_at(offset as usize).map_err(ReadFailure::from) {
             Ok(bytes) => bytes,
-            Err(MediaOrOtherReadError::Media(error)) => {
+            Err(ReadFailure::Media(error)) => {
                 return damaged(None, format!("entry {index} cannot be read: {error}"));
             }
-            Err(MediaOrOtherReadError::Other(error)) => {
+            Err(ReadFailure::Other(error)) => {
                 return damaged(None, format!("{UNREADABLE_TEXT} of entry {index}: {error}"));
             }
         };
@@ -210,7 +208,7 @@ impl SealedSegment {
 }
 
 /// The frame at `at`, if `bytes` contains all of its claimed length.
-fn whole_frame_in_read_ahead(bytes: &Bytes, at: usize) -> Option<Bytes> {
+fn buffered_frame(bytes: &Bytes, at: usize) -> Option<Bytes> {
     let rest = bytes.get(at..)?;
     let length = record::frame_len_in_header(rest.get(..record::FRAME_HEADER_BYTES)?);
     (length <= rest.len()).then(|| bytes.slice(at..at + length))

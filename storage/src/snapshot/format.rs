@@ -249,7 +249,7 @@ pub(super) fn decode_trailer(bytes: &[u8]) -> Result<SnapshotTrailer, SnapshotFo
 }
 
 /// Whether `head` begins with an intact header of a later format, whose file may have any layout.
-pub(crate) fn is_snapshot_of_later_format(head: &[u8]) -> bool {
+pub(crate) fn is_later_snapshot(head: &[u8]) -> bool {
     let header = header_len(head).ok().and_then(|length| head.get(..length));
     header.is_some_and(|header| matches!(decode_header(header), Err(SnapshotFormatError::Unsupported(_))))
 }
@@ -384,8 +384,8 @@ mod tests {
         damaged(56, &0u32.to_le_bytes(), "does not fit its configuration");
         damaged(12, &(LATER_FORMAT_HEADER_BYTES_MAX as u32 + 1).to_le_bytes(), "out of bounds");
         assert!(
-            is_snapshot_of_later_format(&resealed(sound.clone(), sound.len() - HEADER_TAIL_BYTES, &[1]))
-                && !is_snapshot_of_later_format(&sound)
+            is_later_snapshot(&resealed(sound.clone(), sound.len() - HEADER_TAIL_BYTES, &[1]))
+                && !is_later_snapshot(&sound)
         );
         let empty = resealed(with_roster(b""), 8, &2u32.to_le_bytes());
         assert!(decode_header(&empty).is_err(), "three voters are no roster of three bytes");

@@ -24,12 +24,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use crate::error::{advice_unless_explained, is_out_of_file_descriptors};
-use crate::media::MediaOrOtherReadError;
+use crate::media::ReadFailure;
 use crate::types::{ClusterId, Index, Position, StaticMembership, Term};
 
 pub use format::{CHUNK, MEMBERS_MAX, ROSTER_MAX};
 pub(crate) use format::{
-    SNAPSHOT_MAGIC, SNAPSHOT_TRAILER_BYTES, TRAILER_MAGIC, TrailerLocation, is_snapshot_of_later_format,
+    SNAPSHOT_MAGIC, SNAPSHOT_TRAILER_BYTES, TRAILER_MAGIC, TrailerLocation, is_later_snapshot,
 };
 #[doc(hidden)]
 pub use read::ArrivingSnapshotVerifier;
@@ -187,12 +187,10 @@ impl SnapshotError {
         }
     }
 
-    pub(crate) fn read(path: &Path, offset: u64, failure: MediaOrOtherReadError) -> Self {
+    pub(crate) fn read(path: &Path, offset: u64, failure: ReadFailure) -> Self {
         match failure {
-            MediaOrOtherReadError::Media(source) => Self::Unreadable { path: path.into(), offset, source },
-            MediaOrOtherReadError::Other(source) => {
-                Self::Io { op: READ_OPERATION_TEXT, path: path.into(), source }
-            }
+            ReadFailure::Media(source) => Self::Unreadable { path: path.into(), offset, source },
+            ReadFailure::Other(source) => Self::Io { op: READ_OPERATION_TEXT, path: path.into(), source },
         }
     }
 

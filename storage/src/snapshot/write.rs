@@ -308,11 +308,8 @@ impl<F: Fs> SnapshotTempFile<F> {
         self.sync()?;
         // If the directory was replaced, its files must be neither overwritten nor adopted.
         if let Some(guard) = &self.guard {
-            let recognized = if self.has_roster {
-                guard.check_and_upgrade_to_format_2()
-            } else {
-                guard.check_same_directory()
-            };
+            let recognized =
+                if self.has_roster { guard.require_format_2() } else { guard.check_same_directory() };
             recognized.map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io {
                 op,
                 path,

@@ -66,9 +66,7 @@ impl BlockCache {
     pub fn resize(&self, capacity: u64) {
         if self.0.capacity.swap(capacity, Ordering::Relaxed) != capacity {
             let blocks = self.0.blocks.get().into_iter().flatten().flatten();
-            blocks
-                .zip(cache_capacity_per_block_kind(capacity))
-                .for_each(|(blocks, share)| blocks.set_capacity(share));
+            blocks.zip(capacity_by_kind(capacity)).for_each(|(blocks, share)| blocks.set_capacity(share));
         }
     }
 
@@ -120,7 +118,7 @@ impl BlockCache {
         }
         let create = || {
             let [index, data] =
-                cache_capacity_per_block_kind(self.0.capacity.load(Ordering::Relaxed)).map(new_block_cache);
+                capacity_by_kind(self.0.capacity.load(Ordering::Relaxed)).map(new_block_cache);
             Some([index?, data?])
         };
         if let Some(blocks) = self.0.blocks.get_or_init(create) {
@@ -136,7 +134,7 @@ impl std::fmt::Debug for BlockCache {
 }
 
 /// The bytes for each [`BlockKind`].
-fn cache_capacity_per_block_kind(capacity: u64) -> [u64; 2] {
+fn capacity_by_kind(capacity: u64) -> [u64; 2] {
     [capacity / 4 * 3, capacity / 4]
 }
 

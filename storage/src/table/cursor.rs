@@ -103,13 +103,13 @@ impl TableCursor {
     pub fn key(&self) -> Option<&[u8]> {
         match self.state {
             TableCursorState::AtRecord => Some(&self.data.bytes[self.key.clone()]),
-            TableCursorState::Unread => self.first_and_last_key_of_part().map(|(first, _)| first),
+            TableCursorState::Unread => self.key_range_of().map(|(first, _)| first),
             TableCursorState::Ended => None,
         }
     }
 
     /// The first and the last key in this direction.
-    fn first_and_last_key_of_part(&self) -> Option<(&[u8], &[u8])> {
+    fn key_range_of(&self) -> Option<(&[u8], &[u8])> {
         let (lowest, highest) = self.table.key_range(self.part)?;
         Some(if self.direction == Direction::Ascending { (lowest, highest) } else { (highest, lowest) })
     }
@@ -120,7 +120,7 @@ impl TableCursor {
     /// See [`TableError`].
     #[inline]
     pub fn version(&mut self) -> Result<u64, TableError> {
-        self.load_first_record_if_unread().map(|()| self.version)
+        self.load_first_record().map(|()| self.version)
     }
 
     /// The length of the current value, which is known without reading it.
@@ -129,7 +129,7 @@ impl TableCursor {
     /// See [`TableError`].
     #[inline]
     pub fn value_length(&mut self) -> Result<usize, TableError> {
-        self.load_first_record_if_unread().map(|()| self.value.length())
+        self.load_first_record().map(|()| self.value.length())
     }
 
     /// The current record.
@@ -171,7 +171,7 @@ impl TableCursor {
     /// See [`TableError`].
     #[inline]
     pub fn step(&mut self) -> Result<(), TableError> {
-        self.load_first_record_if_unread()?;
+        self.load_first_record()?;
         match self.next_entry(&self.data, self.at) {
             _ if self.state == TableCursorState::Ended => Ok(()),
             Some(at) => self.move_to_entry(at),
@@ -187,8 +187,7 @@ impl TableCursor {
         if self.key().is_none_or(|current| self.direction.order(current, key).is_ge()) {
             return Ok(());
         }
-        if self.first_and_last_key_of_part().is_some_and(|(_, last)| self.direction.order(last, key).is_lt())
-        {
+        if self.key_range_of().is_some_and(|(_, last)| self.direction.order(last, key).is_lt()) {
             self.state = TableCursorState::Ended;
             return Ok(());
         }
@@ -232,14 +231,14 @@ impl TableCursor {
     }
 
     #[inline]
-    fn load_first_record_if_unread(&mut self) -> Result<(), TableError> {
+    fn load_first_record(&mut self) -> Result<(), TableError> {
         if self.state != TableCursorState::Unread {
             return Ok(());
         }
         self.path.clear();
         self.descend(self.table.root(self.part).clone(), None)?;
         self.move_to_entry(self.first_entry_of(&self.data))?;
-        match self.key() == self.first_and_last_key_of_part().map(|(first, _)| first) {
+        match self.key() == self.key_range_of().map(|(first, _)| first) {
             true => Ok(()),
             false => Err(self.table.damaged(self.data.offset, "the footer names another key")),
         }
@@ -247,7 +246,7 @@ impl TableCursor {
 
     #[inline]
     fn read_value(&mut self) -> Result<(), TableError> {
-        self.load_first_record_if_unread()?;
+        self.load_first_record()?;
         if let (BlockValue::OutOfLine(handle), None) = (&self.value, &self.apart) {
             self.apart = Some(self.fetch(BlockKind::Data, *handle)?);
         }

@@ -364,18 +364,18 @@ impl<F: Fs> TableDir<F> {
         self.path.join(name.to_string())
     }
 
-    pub(super) fn new_disk_usage_tracker(&self) -> TableFileDiskShare {
-        TableFileDiskShare { total: self.used.clone(), bytes: 0 }
+    pub(super) fn new_disk_usage_tracker(&self) -> DiskShare {
+        DiskShare { total: self.used.clone(), bytes: 0 }
     }
 }
 
 /// One file's share of the bytes that a directory's tables take, until it is dropped.
-pub(super) struct TableFileDiskShare {
+pub(super) struct DiskShare {
     total: Arc<AtomicU64>,
     bytes: u64,
 }
 
-impl TableFileDiskShare {
+impl DiskShare {
     pub(super) fn total(&self) -> u64 {
         self.total.load(Ordering::Relaxed)
     }
@@ -387,7 +387,7 @@ impl TableFileDiskShare {
     }
 }
 
-impl Drop for TableFileDiskShare {
+impl Drop for DiskShare {
     fn drop(&mut self) {
         self.total.fetch_sub(self.bytes, Ordering::Relaxed);
     }

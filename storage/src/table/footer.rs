@@ -144,12 +144,12 @@ impl TableFooter {
             };
         }
         if format == TableFormat::Second {
-            footer.take_fields_of_second_format(&mut rest)?;
+            footer.take_v2_fields(&mut rest)?;
         }
         (rest.is_empty() && footer.is_possible(offset)).then_some(footer)
     }
 
-    fn take_fields_of_second_format(&mut self, rest: &mut &[u8]) -> Option<()> {
+    fn take_v2_fields(&mut self, rest: &mut &[u8]) -> Option<()> {
         self.saved_bytes = take_varint(rest)?;
         self.expiry_floor = match rest.split_off_first()? {
             0 => None,

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::block::{self, BlockBuilder, BlockHandle, BlockValue, TableBlock};
 use super::cache::{BlockCache, BlockKind};
 use super::cursor::{Direction, TableCursor};
-use super::directory::TableFileDiskShare;
+use super::directory::DiskShare;
 use super::footer::{PartFooter, TableFooter};
 use super::name::TableName;
 use super::packing;
@@ -42,7 +42,7 @@ struct OpenTableFile {
     number: u64,
     hints: ScanSkipHints,
     /// Declared after the file, so that its bytes count until they are free.
-    disk_use: Option<TableFileDiskShare>,
+    disk_use: Option<DiskShare>,
 }
 
 /// Stands in for a file that was given up.
@@ -100,7 +100,7 @@ impl Table {
         path: &Path,
         cache: &BlockCache,
         hints: &ScanSkipHints,
-        mut disk_use: Option<TableFileDiskShare>,
+        mut disk_use: Option<DiskShare>,
     ) -> Result<Self, SnapshotError> {
         let length = file.len().map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, path, error))?;
         disk_use.iter_mut().for_each(|disk_use| disk_use.grow_to(length));
@@ -221,7 +221,7 @@ impl Table {
 
     /// The bytes of all tables that are open or being written in its [`TableDir`](super::TableDir); 0 without one.
     pub fn bytes_of_all_tables_in_dir(&self) -> u64 {
-        self.0.disk_use.as_ref().map_or(0, TableFileDiskShare::total)
+        self.0.disk_use.as_ref().map_or(0, DiskShare::total)
     }
 
     /// The cache that it shares with those tables.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 
 use super::block::{self, BlockBuilder, BlockHandle, put_varint};
-use super::directory::{TableDir, TableFileDiskShare};
+use super::directory::{DiskShare, TableDir};
 use super::footer::{PartFooter, TABLE_MAGIC, TableFooter};
 use super::name::TableName;
 use super::packing::Packer;
@@ -51,7 +51,7 @@ struct TableTempFile<F: Fs> {
     buffer: Vec<u8>,
     written: u64,
     synced: u64,
-    disk_use: TableFileDiskShare,
+    disk_use: DiskShare,
 }
 
 #[derive(Default)]
@@ -183,7 +183,7 @@ impl TablePartBuilder {
         let length = BlockBuilder::ENTRY_OVERHEAD + key.len() + if is_apart { 0 } else { value.len() };
         let data = &self.levels[0];
         let is_packing = self.block_packer.has_packed_last();
-        let room = if is_packing { output.block_bytes } else { output.block_length_to_next_boundary() };
+        let room = if is_packing { output.block_bytes } else { output.length_to_boundary() };
         if data.count() > 0 && data.length() + length > room {
             let shared = key.iter().zip(&self.last_key).take_while(|(one, other)| one == other).count();
             if data.length() >= BLOCK_TO_KEY_SIZE_RATIO * shared {
@@ -268,7 +268,7 @@ impl<F: Fs> TableTempFile<F> {
     }
 
     /// The length at which a block that begins now ends at a multiple of the block size, without being very short.
-    fn block_length_to_next_boundary(&self) -> usize {
+    fn length_to_boundary(&self) -> usize {
         let room = self.block_bytes - (self.offset() % self.block_bytes as u64) as usize;
         if room < self.block_bytes / 4 { room + self.block_bytes } else { room }
     }

@@ -59,9 +59,9 @@ pub(super) enum WalMaintenanceKind {
 
 /// The outcome of a [`WalMaintenanceJob`].
 #[must_use]
-pub struct WalMaintenanceOutcome<F: Fs>(WalMaintenanceOutcomeKind<F>);
+pub struct WalMaintenanceOutcome<F: Fs>(OutcomeKind<F>);
 
-enum WalMaintenanceOutcomeKind<F: Fs> {
+enum OutcomeKind<F: Fs> {
     Spare {
         spare: SpareSegment<F>,
         /// Free bytes on the disk afterwards.
@@ -90,12 +90,12 @@ enum WalMaintenanceOutcomeKind<F: Fs> {
 impl<F: Fs> WalMaintenanceOutcome<F> {
     /// Whether the maintenance job failed for lack of disk space: call [`Wal::retry_maintenance`] after a while.
     pub fn no_space(&self) -> bool {
-        matches!(self.0, WalMaintenanceOutcomeKind::NoRoom { .. } | WalMaintenanceOutcomeKind::NotPurged)
+        matches!(self.0, OutcomeKind::NoRoom { .. } | OutcomeKind::NotPurged)
     }
 
     /// Whether the job was postponed by a transient shortage, such as of file descriptors: call [`Wal::retry_maintenance`] soon.
     pub fn is_put_off(&self) -> bool {
-        matches!(self.0, WalMaintenanceOutcomeKind::PutOff)
+        matches!(self.0, OutcomeKind::PutOff)
     }
 }
 
@@ -140,25 +140,25 @@ impl<F: Fs> Wal<F> {
         self.latch.check()?;
         self.running_maintenance_job = None;
         match done.0 {
-            WalMaintenanceOutcomeKind::Spare { spare, free, recycled } => {
+            OutcomeKind::Spare { spare, free, recycled } => {
                 self.stale.retain(|&(id, _)| id != spare.header.id);
                 self.spares.push_back(spare);
                 (self.no_space, self.free) = (NoSpaceState::Fine, free.saturating_add(self.pool.bytes()));
                 self.counters.segments_recycled += u64::from(recycled);
-                if free < self.free_bytes_needed_to_recycle() {
+                if free < self.recycle_reserve() {
                     self.release_kept_segments();
                 }
             }
-            WalMaintenanceOutcomeKind::NoRoom { unlinked } => {
+            OutcomeKind::NoRoom { unlinked } => {
                 self.stale.retain(|&(id, _)| Some(id) != unlinked);
                 (self.no_space, self.free) = (NoSpaceState::Wait, 0);
                 self.release_kept_segments();
             }
-            WalMaintenanceOutcomeKind::NotPurged => self.purge_waits = true,
-            WalMaintenanceOutcomeKind::PutOff => self.is_maintenance_deferred = true,
-            WalMaintenanceOutcomeKind::Released => self.on_space_freed(),
-            WalMaintenanceOutcomeKind::Discarded(gone) => self.stale.retain(|&(id, _)| id != gone),
-            WalMaintenanceOutcomeKind::Purged { start, base, kept } => {
+            OutcomeKind::NotPurged => self.purge_waits = true,
+            OutcomeKind::PutOff => self.is_maintenance_deferred = true,
+            OutcomeKind::Released => self.on_space_freed(),
+            OutcomeKind::Discarded(gone) => self.stale.retain(|&(id, _)| id != gone),
+            OutcomeKind::Purged { start, base, kept } => {
                 self.live.retain(|segment| segment.id >= start);
                 self.swept = base.unwrap_or(self.swept);
                 self.pool.on_purged(start, kept);
@@ -244,7 +244,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
             Err(failed) if is_transient_shortage(&failed) => {
                 let IoFailure { op, path, source, .. } = failed;
                 tracing::warn!(path = %path.display(), error = %source, "cannot {op} this path; retrying soon");
-                Ok(WalMaintenanceOutcome(WalMaintenanceOutcomeKind::PutOff))
+                Ok(WalMaintenanceOutcome(OutcomeKind::PutOff))
             }
             Err(failed) => Err(self.latch.fail(failed.op, &failed.path, 0, failed.source)),
             Ok(done) => Ok(WalMaintenanceOutcome(done)),
@@ -258,7 +258,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
         id: SegmentId,
         sizes: &RangeInclusive<u64>,
         source: SpareSegmentSource<F>,
-    ) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
+    ) -> Result<OutcomeKind<F>, IoFailure> {
         match source {
             SpareSegmentSource::New => {}
             SpareSegmentSource::Replacing(kept) => drop(kept),
@@ -276,7 +276,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
                 Ok(done) => return Ok(done),
                 Err(failed) if !failed.lacks_space() => return Err(failed),
                 Err(_) if unlinked.is_none() && self.unlink_leftover(id)? => unlinked = Some(id),
-                Err(_) => return Ok(WalMaintenanceOutcomeKind::NoRoom { unlinked }),
+                Err(_) => return Ok(OutcomeKind::NoRoom { unlinked }),
             }
         }
     }
@@ -293,20 +293,16 @@ impl<F: Fs> WalMaintenanceContext<F> {
         Ok(true)
     }
 
-    fn unlink_stale_spare(&self, id: SegmentId) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
+    fn unlink_stale_spare(&self, id: SegmentId) -> Result<OutcomeKind<F>, IoFailure> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
-            Err(failed) if failed.lacks_space() => return Ok(WalMaintenanceOutcomeKind::NotPurged),
+            Err(failed) if failed.lacks_space() => return Ok(OutcomeKind::NotPurged),
             gone => gone?,
         };
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
-        Ok(WalMaintenanceOutcomeKind::Discarded(id))
+        Ok(OutcomeKind::Discarded(id))
     }
 
-    fn make_spare(
-        &self,
-        id: SegmentId,
-        sizes: &RangeInclusive<u64>,
-    ) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
+    fn make_spare(&self, id: SegmentId, sizes: &RangeInclusive<u64>) -> Result<OutcomeKind<F>, IoFailure> {
         let failed = |op| IoFailure::without_effect(op, &self.dir);
         let free = self.free_bytes()?;
         let capacity = capacity_within(sizes, free);
@@ -316,19 +312,19 @@ impl<F: Fs> WalMaintenanceContext<F> {
         let salt = segment::random_checksum_salt(&self.fs).map_err(failed("generate a salt for"))?;
         let header = SegmentHeader { disk: self.disk, id, salt, capacity };
         let file = segment::create_segment(&self.fs, &self.dir, &header, &[], &self.progress)?;
-        Ok(WalMaintenanceOutcomeKind::Spare { spare: SpareSegment { header, file }, free, recycled: false })
+        Ok(OutcomeKind::Spare { spare: SpareSegment { header, file }, free, recycled: false })
     }
 
     fn recycle(
         &self,
         id: SegmentId,
         RecyclableSegment { used, file }: RecyclableSegment<F>,
-    ) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
+    ) -> Result<OutcomeKind<F>, IoFailure> {
         let free = self.free_bytes()?;
         let header = SegmentHeader { id, ..used.header };
         let file = segment::recycle_segment(&self.fs, &self.dir, &header, file)?;
         sometimes!("a purged segment was recycled");
-        Ok(WalMaintenanceOutcomeKind::Spare { spare: SpareSegment { header, file }, free, recycled: true })
+        Ok(OutcomeKind::Spare { spare: SpareSegment { header, file }, free, recycled: true })
     }
 
     fn free_bytes(&self) -> Result<u64, IoFailure> {
@@ -340,13 +336,13 @@ impl<F: Fs> WalMaintenanceContext<F> {
     fn unlink_recyclable_segments(
         &self,
         kept: VecDeque<RecyclableSegment<F>>,
-    ) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
+    ) -> Result<OutcomeKind<F>, IoFailure> {
         for file in kept {
             drop(file);
             self.progress.record_step();
         }
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
-        Ok(WalMaintenanceOutcomeKind::Released)
+        Ok(OutcomeKind::Released)
     }
 
     /// Unlinks or keeps the files one by one. Stops early, after at least one, if the writer is waiting for a spare. Kept files
@@ -356,7 +352,7 @@ impl<F: Fs> WalMaintenanceContext<F> {
         start: SegmentId,
         base: Position,
         mut keep: RecyclePlan,
-    ) -> Result<WalMaintenanceOutcomeKind<F>, IoFailure> {
+    ) -> Result<OutcomeKind<F>, IoFailure> {
         if !keep.segments.is_empty() && self.free_bytes()? < keep.free_min {
             keep.segments.clear();
         }
@@ -373,13 +369,13 @@ impl<F: Fs> WalMaintenanceContext<F> {
             }
             let used = keep.segments.iter().find(|used| Some(used.header.id) == id);
             match self.keep_or_unlink(&self.dir.join(name), used) {
-                Err(failed) if failed.lacks_space() => return Ok(WalMaintenanceOutcomeKind::NotPurged),
+                Err(failed) if failed.lacks_space() => return Ok(OutcomeKind::NotPurged),
                 file => kept.extend(file?),
             }
             self.progress.record_step();
         }
         self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
-        Ok(WalMaintenanceOutcomeKind::Purged { start: reached, base: swept, kept })
+        Ok(OutcomeKind::Purged { start: reached, base: swept, kept })
     }
 
     /// Keeps the file if it is `used` and can be renamed.

@@ -221,7 +221,7 @@ impl<F: Fs> DirGuard<F> {
     }
 
     /// As `check_same_directory`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
-    pub(crate) fn check_and_upgrade_to_format_2(&self) -> Result<(), IoFailure> {
+    pub(crate) fn require_format_2(&self) -> Result<(), IoFailure> {
         self.held.raise_format(&self.fs, &self.dir, self.disk, DataDirFormat::Configurations)
     }
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 /// Bytes between two syncs while the writer waits for the spare: the size of one log write, so that a file is created as fast as
 /// the log fills it.
-const SYNC_INTERVAL_BYTES_WHILE_WRITER_WAITS: usize = 4 << 20;
+const URGENT_SYNC_INTERVAL_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct WalMaintenanceProgress {
@@ -26,7 +26,7 @@ impl WalMaintenanceProgress {
 
     /// Bytes that may be written before the next sync.
     pub(crate) fn sync_interval_bytes(&self) -> usize {
-        if self.is_awaited() { SYNC_INTERVAL_BYTES_WHILE_WRITER_WAITS } else { SYNC_INTERVAL_BYTES }
+        if self.is_awaited() { URGENT_SYNC_INTERVAL_BYTES } else { SYNC_INTERVAL_BYTES }
     }
 
     /// Records one step of progress.

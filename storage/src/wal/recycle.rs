@@ -122,7 +122,7 @@ impl<F: Fs> Wal<F> {
     }
 
     /// Free bytes below which no segment is kept: plenty for the log, and room for a snapshot of twice the current size.
-    pub(super) fn free_bytes_needed_to_recycle(&self) -> u64 {
+    pub(super) fn recycle_reserve(&self) -> u64 {
         let snapshot = self.written.snapshot.map_or(0, |snapshot| snapshot.length);
         (AMPLE_SPACE_SEGMENTS * self.options.segment_bytes).saturating_add(snapshot.saturating_mul(2))
     }
@@ -133,9 +133,6 @@ impl<F: Fs> Wal<F> {
         let capacity = self.options.segment_bytes;
         let room = (bytes_max / capacity).min(RECYCLABLE_SEGMENTS_MAX).saturating_sub(kept.len() as u64);
         let fit = sealed.iter().filter(|used| used.header.id < start && used.header.capacity == capacity);
-        RecyclePlan {
-            segments: fit.take(room as usize).cloned().collect(),
-            free_min: self.free_bytes_needed_to_recycle(),
-        }
+        RecyclePlan { segments: fit.take(room as usize).cloned().collect(), free_min: self.recycle_reserve() }
     }
 }

@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use raftmap::kv::StateMachine;
 use raftmap::node::membership::{
-    LocalNodeHandshakeConstants, Membership, MembershipSettings, PeerAdmission, RecoveredMembership,
+    LocalHandshake, Membership, MembershipSettings, PeerAdmission, RecoveredMembership,
 };
 use raftmap::raft::Version;
 use raftmap::raft::entry::BootstrapEntry;
 use raftmap::raft::membership::configuration::{ClusterUuid, Configuration};
 use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::raft::{PersistedRaftState, Raft};
-use raftmap::wire::handshake::{Handshake, NodeRunIdAndAddress};
+use raftmap::wire::handshake::{Handshake, NodeProcess};
 use raftmap::wire::hello::MemberHello;
 use raftmap::{Limits, NodeConfig, NodeOptions, Timing};
 use raftmap_net::identity::read_certificate;
@@ -57,8 +57,8 @@ fn check_size(text: &str) {
     if !shown.contains('.') {
         assert_eq!(size::parse_byte_size(&shown), Ok(bytes), "{text} is shown as {shown}");
     }
-    assert_eq!(size::parse_byte_size_or_never(text), Ok(size::SizeLimit(Some(bytes))));
-    match size::parse_byte_size_requiring_unit_below::<1_024>(text) {
+    assert_eq!(size::parse_size_limit(text), Ok(size::SizeLimit(Some(bytes))));
+    match size::parse_size_with_unit::<1_024>(text) {
         Ok(same) => assert_eq!(same, bytes, "{text}"),
         Err(_) => assert!(bytes < 1_024, "{text}"),
     }
@@ -69,20 +69,16 @@ fn check_duration(text: &str) {
     assert!(time <= Duration::from_secs(365 * 24 * 3600), "{text} is {time:?}");
     assert_eq!(duration::parse_duration(&format!("{}ms", time.as_millis())), Ok(time), "{text}");
     assert_eq!(duration::parse_positive_duration(text).is_ok(), !time.is_zero(), "{text}");
-    assert!(
-        duration::parse_duration_catching_m_for_ms_typo(text).ok().is_none_or(|same| same == time),
-        "{text}"
-    );
+    assert!(duration::parse_short_duration(text).ok().is_none_or(|same| same == time), "{text}");
 }
 
 fn check_member_list(text: &str) {
-    let listed: Result<Vec<_>, _> = text.split(',').map(members::parse_member_id_and_address).collect();
+    let listed: Result<Vec<_>, _> = text.split(',').map(members::parse_member).collect();
     let Ok(listed) = listed else { return };
     let Ok(members) = members::collect_addresses_by_id(listed.clone()) else { return };
     assert_eq!(members.len(), listed.len(), "{text}: a member is missing");
     let shown: Vec<_> = members.iter().map(|(id, address)| format!("{id}={address}")).collect();
-    let again: Result<Vec<_>, _> =
-        shown.iter().map(|member| members::parse_member_id_and_address(member)).collect();
+    let again: Result<Vec<_>, _> = shown.iter().map(|member| members::parse_member(member)).collect();
     assert!(again.unwrap().into_iter().eq(members.clone()), "{text} is shown as {shown:?}");
     for id in members.keys().chain([&0, &1]) {
         let config = NodeConfig::new(*id, "d", SocketAddr::from(([127, 0, 0, 1], 1)));
@@ -247,15 +243,10 @@ fn admission(hello: &MemberHello, peer: NodeId) -> Arc<PeerAdmission> {
         ..PersistedRaftState::default()
     };
     let mut raft = Raft::new(raft_step::config(&mut Input::new(&[])), restored).unwrap();
-    let process = NodeRunIdAndAddress { id: 1, address: "a:1".parse().unwrap() };
+    let process = NodeProcess { id: 1, address: "a:1".parse().unwrap() };
     let settings = MembershipSettings {
         listen: None,
-        local: LocalNodeHandshakeConstants {
-            hello: hello.clone(),
-            process,
-            peers: [].into(),
-            join: Vec::new(),
-        },
+        local: LocalHandshake { hello: hello.clone(), process, peers: [].into(), join: Vec::new() },
         dir: String::new(),
         wanted_role: JoinerWantedRole::Copy,
         bootstrap: BootstrapEntry {

@@ -11,7 +11,7 @@ pub(crate) fn span(data: &[u8]) {
     let Some((&earlier, body)) = data.split_first() else { return };
     let payload = entry::multi_write_span_payload(usize::from(earlier) + 1, body);
     assert_eq!(entry::entry_kind(&payload) == Ok(EntryKind::Span), earlier > 0);
-    let (count, body) = entry::split_multi_write_span_payload(&payload);
+    let (count, body) = entry::split_span_payload(&payload);
     let decoded =
         memory::within(8 * payload.len() + memory::SLACK, "a span", || MultiWriteSpan::decode(count, body));
     let Ok(span) = decoded else { return };

@@ -196,7 +196,7 @@ impl InvariantChecker {
         let Some(process) = &node.process else { return Ok(Index(0)) };
         let (id, raft) = (node.id(), process.replica.raft());
         let status = raft.status();
-        raft.check_invariants_at_log_ends();
+        raft.check_log_ends();
         if self.is_full_log_check_due(node_index, raft.log_length()) {
             raft.check_invariants();
         }
@@ -393,7 +393,7 @@ fn term_count_since_snapshot(node: &SimNode) -> u64 {
 /// Checks that the number of pending requests at a node is within its limit.
 fn check_waiting_requests_bound(node: &SimNode) -> CheckResult {
     let Some(process) = &node.process else { return Ok(()) };
-    let held = process.replica.held_request_and_received_snapshot_counts();
+    let held = process.replica.held_counts();
     // The limit applies to writes and to reads separately. With tables, each reader thread holds some more.
     let readers = if node.table_rng.is_some() {
         node.sizes.tables.readers * node.sizes.tables.reads_per_job

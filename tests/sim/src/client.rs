@@ -9,8 +9,8 @@ use raftmap::clerk::machine::{
 };
 use raftmap::kv::{Command, Reply, SessionOwner};
 use raftmap::wire::client::{
-    Query, RaftTimingReportedToClient, ReportedClusterId, Request, RequestBody, Response, ResponseBody,
-    decode_request, encode_request,
+    Query, ReportedClusterId, Request, RequestBody, Response, ResponseBody, ServerTiming, decode_request,
+    encode_request,
 };
 use raftmap::wire::pack;
 
@@ -239,8 +239,7 @@ impl World {
         self.clients[client]
             .machine
             .set_batching(self.setup.pack_delay.is_some() && client.is_multiple_of(2));
-        let timing =
-            RaftTimingReportedToClient::new(self.setup.timing.heartbeat, self.setup.timing.election_min);
+        let timing = ServerTiming::new(self.setup.timing.heartbeat, self.setup.timing.election_min);
         let timing = Some(timing).filter(|_| self.setup.servers_announce_timing() && info.is_since_0_4);
         self.clients[client].machine.on_welcome(server, self.nodes[node].id(), timing);
         self.clients[client].machine.on_server_cluster_info(self.now, server, info);
@@ -301,7 +300,7 @@ impl World {
         }
         let (wait, mut message) =
             (self.setup.pack_delay.filter(|_| takes_packs && client.is_multiple_of(2)), Vec::new());
-        let Some(wait) = wait.filter(|_| pack::try_encode_for_packed_frame(request, &mut message)) else {
+        let Some(wait) = wait.filter(|_| pack::try_encode_packed(request, &mut message)) else {
             self.send_pack(client, number);
             return self.send_frame(client, number, encode_request(request).expect("within its limit"));
         };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap::node::replica::ReplicaInput;
 use raftmap::node::start::open;
-use raftmap::raft::EvictedEntriesReadError;
+use raftmap::raft::EvictedReadError;
 use raftmap::storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};
 
 use crate::atlas::{
@@ -103,9 +103,9 @@ impl World {
         let snapshot = process.replica.raft().snapshot_index();
         let trails = entries.first().is_some_and(|entry| entry.position.index <= snapshot);
         match trails && node.allowance.is_disk_damaged && self.faults_ended_at.is_none() {
-            true => ReplicaInput::EvictedRead(Err(EvictedEntriesReadError::from_store_error(
-                "a sector cannot be read",
-            ))),
+            true => {
+                ReplicaInput::EvictedRead(Err(EvictedReadError::from_store_error("a sector cannot be read")))
+            }
             false => input,
         }
     }
@@ -338,8 +338,7 @@ impl World {
             let copy = node.disk.fork_after_process_kill();
             let config = &self.nodes[other].config;
             let opened =
-                open::open_node_with_size_limits(&copy, &config.clone().into(), CLUSTER, &node.sizes)
-                    .map(|_| ());
+                open::open_node_with_sizes(&copy, &config.clone().into(), CLUSTER, &node.sizes).map(|_| ());
             let message = opened.map_err(|error| error.to_string());
             assert!(refuses(&message, "belongs to node"), "a foreign copy: {message:?}");
             self.trace.sometimes("a copied directory was opened under another node id");

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raftmap::kv::SnapshotImage;
-use raftmap::node::log::evicted::SegmentReadOrDropJob;
+use raftmap::node::log::evicted::SegmentJob;
 use raftmap::node::replica::{BackgroundJob, LogSyncReport, ReplicaInput};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::RecoveredLog;
@@ -269,7 +269,7 @@ impl World {
 
     pub fn run_evicted_read(&mut self, node_index: usize) {
         let Some(process) = &mut self.nodes[node_index].process else { return };
-        let input = process.read_jobs.pop_front().and_then(SegmentReadOrDropJob::run);
+        let input = process.read_jobs.pop_front().and_then(SegmentJob::run);
         if !process.read_jobs.is_empty() {
             self.schedule_evicted_read(node_index);
         }
@@ -342,7 +342,7 @@ impl World {
         let (index, has_tables) = (image.applied().index, image.has_tables());
         process.arrivals.drop_obsolete_transfer(index);
         // An image whose table was written by an earlier attempt has dropped its pairs.
-        let has_pairs = !has_tables || image.tree_frozen_at_this_position().is_some();
+        let has_pairs = !has_tables || image.own_frozen_tree().is_some();
         let digest =
             (self.setup.checks_invariants && has_pairs).then(|| node.without_disk_faults(|| image.digest()));
         let digest = digest.and_then(|digest| node.ok_unless_damaged(digest));

@@ -277,7 +277,7 @@ impl World {
         for node in self.healthy_nodes() {
             let process = node.process.as_ref().ok_or_else(|| format!("node {} does not run", node.id()))?;
             self.unanswered.check_all_answered(&self.connections, node)?;
-            let held = process.replica.held_request_and_received_snapshot_counts();
+            let held = process.replica.held_counts();
             let busy = process.writer.has_orders() || process.writer.is_syncing() || !process.jobs.is_empty();
             if held != Default::default() || busy {
                 return Err(format!("node {} still holds {held:?}, or has work: {busy}", node.id()));

@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftmap::check::{
-    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest as Ask, KeyId,
-    LinearizabilityCheckCounts, LinearizabilityVerdict, Operation, OperationHistory, TotalAndUndecidedChecks,
-    ValueFingerprint, run_linearizability_checkers,
+    CheckTally, HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest as Ask, KeyId,
+    LinearizabilityCheckCounts, LinearizabilityVerdict, Operation, OperationHistory, ValueFingerprint,
+    run_linearizability_checkers,
 };
 use raftmap::lines;
 
@@ -21,7 +21,7 @@ pub const INCONCLUSIVE_SEARCH_CHECKS_LABEL: &str = "windows without an end";
 
 /// Builds the linearizability checker's counts from `count`, which looks up a label for one world or for a tally.
 pub fn checks_from_counts(count: impl Fn(&str) -> u64) -> LinearizabilityCheckCounts {
-    let budget = |checks, unknown| TotalAndUndecidedChecks { checks: count(checks), unknown: count(unknown) };
+    let budget = |checks, unknown| CheckTally { checks: count(checks), unknown: count(unknown) };
     let (answers, windows) = (
         budget(WITNESS_CHECKS_LABEL, INCONCLUSIVE_WITNESS_CHECKS_LABEL),
         budget(SEARCH_CHECKS_LABEL, INCONCLUSIVE_SEARCH_CHECKS_LABEL),

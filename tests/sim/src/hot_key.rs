@@ -91,7 +91,7 @@ impl World {
             }
             IncrementStep::Read => {
                 (task.conflicts, task.turn_length, task.started_at) = (0, Duration::ZERO, now);
-                machine.start_unconfirmed_read_at_leader(
+                machine.start_unconfirmed_read(
                     now,
                     deadline,
                     Query::Select(ConditionalSelect {
@@ -103,7 +103,7 @@ impl World {
             IncrementStep::TakeTurn(ticket) => {
                 let (cover, length_ms) =
                     (TransactionTurnKeys { keys, ranges: Vec::new() }, task.turn_length.as_millis() as u32);
-                machine.start_cluster_info_or_admin_call(
+                machine.start_node_call(
                     now,
                     deadline,
                     RequestBody::Turn(

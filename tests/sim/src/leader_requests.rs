@@ -56,9 +56,8 @@ impl World {
         let serves = |to: usize| {
             let replica = self.nodes[to].process.as_ref().map(|process| &process.replica);
             self.is_leader(to)
-                && replica.is_some_and(|replica| {
-                    replica.membership().leader_not_serving_yet_reason(replica.raft()).is_none()
-                })
+                && replica
+                    .is_some_and(|replica| replica.membership().why_not_serving(replica.raft()).is_none())
         };
         let body = match &question.joiner {
             Some(joiner) => RequestBody::AdminRequest(AdminRequest::Join(joiner.clone())),

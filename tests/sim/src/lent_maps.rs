@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::clerk::machine::{MapLentForInProcessReads, ReadFreshnessFloor, Reads};
+use raftmap::clerk::machine::{LentMap, ReadFreshnessFloor, Reads};
 use raftmap::raft::{Append, MessageBody, Outbound};
 use raftmap::storage::types::Index;
 
@@ -14,7 +14,7 @@ use crate::world::World;
 const STALENESS_BOUNDS: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(500)];
 
 /// The applied index of a lent map, if the map serves linearizable reads.
-pub fn linearizable_read_index(lent: &MapLentForInProcessReads) -> Option<Index> {
+pub fn linearizable_read_index(lent: &LentMap) -> Option<Index> {
     lent.is_fresh_enough(Reads::Newest, ReadFreshnessFloor::default(), Duration::default)
         .then(|| lent.map.applied_index())
 }

@@ -248,8 +248,7 @@ impl World {
                     let _unheard = process.writer.complete_sync(Duration::ZERO);
                 }
                 (InterruptedWork::Snapshot, Some(BackgroundJob::WriteSnapshot { image, configuration })) => {
-                    flushed =
-                        image.tree_frozen_at_this_position().map(|frozen| (frozen.name(), image.applied()));
+                    flushed = image.own_frozen_tree().map(|frozen| (frozen.name(), image.applied()));
                     let _unheard =
                         process.table_jobs.write_snapshot(&self.nodes[node_index], image, &configuration);
                     self.trace.sometimes("a node died writing a snapshot");

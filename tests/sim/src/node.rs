@@ -7,13 +7,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::clerk::machine::MapLentForInProcessReads;
+use raftmap::clerk::machine::LentMap;
 use raftmap::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
 use raftmap::node::io::inbox::{Inbox, InboxLimits};
 use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::io::ticker::Ticker;
-use raftmap::node::log::evicted::SegmentReadOrDropJob;
-use raftmap::node::membership::files::{StateFileWrite, StateFileWriteError};
+use raftmap::node::log::evicted::SegmentJob;
+use raftmap::node::membership::files::{StateFileError, StateFileWrite};
 use raftmap::node::membership::{PeerAdmission, RequestToLeader};
 use raftmap::node::monitor::ClusterView;
 use raftmap::node::replica::{BackgroundJob, ClientId, Replica, WallClockAnchor};
@@ -176,7 +176,7 @@ pub struct SimProcess {
     pub is_wake_scheduled: bool,
     pub jobs: VecDeque<BackgroundJob>,
     /// The queue of the thread that reads evicted log entries.
-    pub read_jobs: VecDeque<SegmentReadOrDropJob>,
+    pub read_jobs: VecDeque<SegmentJob>,
     pub table_jobs: TableJobs,
     pub arrivals: SnapshotReceiver<ModelFs>,
     /// The events that arrived while the process was paused.
@@ -208,7 +208,7 @@ pub struct SimProcess {
     /// In worlds with an operator: whether this process must or may be fenced.
     pub fencing: FencingState,
     /// The map that the replica lends to in-process readers.
-    pub lent: Option<MapLentForInProcessReads>,
+    pub lent: Option<LentMap>,
     /// The index at which in-process readers read linearizably. Unlike `lent`, this field changes in the order of the replica's
     /// other effects.
     pub lent_linearizable_index: Option<Index>,
@@ -274,7 +274,7 @@ pub struct EffectBuffer {
     /// The usable memory of the node whose replica is running.
     pub memory: Option<u64>,
     /// The lent map of the node whose replica is running.
-    pub lent: Option<MapLentForInProcessReads>,
+    pub lent: Option<LentMap>,
 }
 
 impl ReplicaEffects for EffectBuffer {
@@ -303,7 +303,7 @@ impl ReplicaEffects for EffectBuffer {
         responses.into_iter().for_each(|(client, response)| self.reply(client, response));
     }
 
-    fn lend_map(&mut self, lent: Option<MapLentForInProcessReads>) {
+    fn lend_map(&mut self, lent: Option<LentMap>) {
         self.others.push(Effect::LendLinearizable(
             lent.as_ref().and_then(crate::lent_maps::linearizable_read_index),
         ));
@@ -326,7 +326,7 @@ impl ReplicaEffects for EffectBuffer {
         self.others.push(Effect::StaleDirectory(why.into()));
     }
 
-    fn request_snapshot_or_merge_pause(&mut self) {}
+    fn request_background_pause(&mut self) {}
     fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
     fn publish_cluster_view(&mut self, _view: ClusterView) {}
     fn store_clock_anchor(&mut self, _anchor: WallClockAnchor) -> Result<bool, StopReason> {
@@ -355,7 +355,7 @@ impl MembershipEffects for EffectBuffer {
         self.others.push(Effect::Probe(address));
     }
 
-    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileWriteError> {
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError> {
         self.files.as_ref().map_or(Ok(()), |files| files.store(&file))
     }
 
@@ -531,7 +531,7 @@ impl SimNode {
 
     /// Opens the directory on `disk`, as a starting process does.
     pub fn open_on_disk(&self, disk: &ModelFs) -> Result<OpenedNode<ModelFs>, StartError> {
-        open::open_node_with_size_limits(disk, &self.options(self.config.clone()), CLUSTER, &self.sizes)
+        open::open_node_with_sizes(disk, &self.options(self.config.clone()), CLUSTER, &self.sizes)
     }
 
     /// Opens the directory as a starting process does.
@@ -551,8 +551,7 @@ impl SimNode {
         if self.has_page_cache {
             self.disk.enable_page_cache();
         }
-        let opened =
-            open::open_node_with_size_limits(&self.disk, &self.options(config), CLUSTER, &self.sizes);
+        let opened = open::open_node_with_sizes(&self.disk, &self.options(config), CLUSTER, &self.sizes);
         let opened = opened.map_err(|error| error_chain(&error))?;
         self.process_number += 1;
         self.repaired_by.clear();
@@ -577,7 +576,7 @@ impl SimNode {
             jobs: VecDeque::new(),
             read_jobs: VecDeque::new(),
             arrivals: SnapshotReceiver::new(self.disk.clone(), self.config.dir.clone(), CLUSTER)
-                .with_tables_for_snapshots_above(opened.tables.clone(), opened.table_sizes.map_bytes),
+                .with_tables_above(opened.tables.clone(), opened.table_sizes.map_bytes),
             table_jobs: TableJobs::new(opened.tables),
             paused: None,
             confirmed: BTreeMap::new(),

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::node::io::inbox::InboxLane;
-use raftmap::node::membership::{PeerAdmission, PeerEvent, PeerHandshake, RestoredNodeWaitReason};
+use raftmap::node::membership::{PeerAdmission, PeerEvent, PeerHandshake, SiblingWait};
 use raftmap::node::replica::ReplicaInput;
 use raftmap::raft::membership::configuration::Address;
 use raftmap::storage::types::NodeId;
@@ -158,9 +158,10 @@ impl World {
 
     /// Reports the address of `other` as answered to a restored node that waits for its addresses.
     fn report_address_answered(&mut self, node_index: usize, other: usize) {
-        if self.admission(node_index).is_some_and(|admission| {
-            admission.restored_node_not_serving_reason() != RestoredNodeWaitReason::Nothing
-        }) {
+        if self
+            .admission(node_index)
+            .is_some_and(|admission| admission.sibling_wait() != SiblingWait::Nothing)
+        {
             self.push_input(
                 node_index,
                 ReplicaInput::Connection(PeerEvent::SeedAnswered(node_address(other).into())),
@@ -204,7 +205,7 @@ impl World {
             admission.seed_addresses().iter().filter_map(|address| address.socket()).map(node_index_of);
         let sought = joined.filter(|to| wanted_role && links.values().all(|link| link.peer_index != *to));
         let sought = sought.map(|to| Dial { target: DialTarget::JoinAddress(to), remaining_nodes: vec![to] });
-        let is_patient = admission.restored_node_not_serving_reason() == RestoredNodeWaitReason::Nothing;
+        let is_patient = admission.sibling_wait() == SiblingWait::Nothing;
         let first = |target| {
             if matches!(target, DialTarget::JoinAddress(_)) && is_patient {
                 process.started_at + REDIAL_DELAY
@@ -246,8 +247,7 @@ impl World {
         let is_needed = match dial.target {
             DialTarget::Member(id) => self.peer_link(from, id).is_none(),
             DialTarget::JoinAddress(_) => self.peer_link(from, self.nodes[to].id()).is_none_or(|link| {
-                link.peer_index != to
-                    && self.admission(from).is_some_and(|it| it.must_identify_every_dialled_peer())
+                link.peer_index != to && self.admission(from).is_some_and(|it| it.must_identify_peers())
             }),
         };
         let is_through =
@@ -352,7 +352,7 @@ impl World {
         if let Some(process) = self.nodes[node_index]
             .process
             .as_ref()
-            .filter(|_| contact.dialled_address.is_some() && admission.must_identify_every_dialled_peer())
+            .filter(|_| contact.dialled_address.is_some() && admission.must_identify_peers())
         {
             // The next input or tick wakes the replica.
             let dialled = ReplicaInput::Connection(PeerEvent::Dialled(contact.clone()));

@@ -219,7 +219,7 @@ impl World {
         process.note_configuration();
         self.nodes[node_index].configuration = process.configurations.last().cloned();
         let Some(process) = &mut self.nodes[node_index].process else { return };
-        let (named, latest) = process.replica.follower_regression_count_and_latest();
+        let (named, latest) = process.replica.follower_regressions();
         if named > process.regressions_reported {
             process.regressions_reported = named;
             self.check_reported_regression(node_index, latest);

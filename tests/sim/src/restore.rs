@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raftmap::node::snapshot::save;
 use raftmap::raft::membership::request::JoinerWantedRole;
-use raftmap::restore::{AcceptLostWrites, read_restore_sources_with_fs};
+use raftmap::restore::{AcceptLostWrites, read_sources_on};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::file_name;
@@ -22,7 +22,7 @@ impl World {
         let sources = self.prepare_restore_sources(&disk);
         let last = self.checker.committed().len() as u64;
         self.existing_machines().collect::<Vec<_>>().into_iter().for_each(|at| self.retire_node(at));
-        let found = read_restore_sources_with_fs(disk.clone(), &sources).expect("one source is whole");
+        let found = read_sources_on(disk.clone(), &sources).expect("one source is whole");
         assert_eq!((found.index(), found.missing()), (last, None), "restored from {found:?}");
         let config = NodeConfig { max_raft_state: Some(MAX_RAFT_STATE_MIN), ..self.nodes[0].config.clone() };
         let restored = found.restore(&config.into(), AcceptLostWrites).expect("the disk is well");

@@ -4,9 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use raftmap::kv::{Limits, MultiWriteSpan, Proposal};
-use raftmap::raft::entry::{
-    EntryKind, command_body, entry_kind, spanned_positions, split_multi_write_span_payload,
-};
+use raftmap::raft::entry::{EntryKind, command_body, entry_kind, spanned_positions, split_span_payload};
 use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, Position, SnapshotMark, Term};
 use raftmap_storage::{RecoveredLog, find};
 
@@ -21,7 +19,7 @@ pub fn fingerprints(entry: &Entry) -> impl Iterator<Item = (Index, EntryFingerpr
 
 /// Whether the entry needs cluster version 4.
 pub fn is_span_with_transaction(entry: &Entry) -> bool {
-    let (count, body) = split_multi_write_span_payload(&entry.payload);
+    let (count, body) = split_span_payload(&entry.payload);
     entry_kind(&entry.payload) == Ok(EntryKind::Span)
         && MultiWriteSpan::decode(count, body).is_ok_and(|span| span.transaction_count() > 0)
 }
@@ -29,7 +27,7 @@ pub fn is_span_with_transaction(entry: &Entry) -> bool {
 /// The proposal at each index of an entry; none for an entry that Raft itself appends.
 pub fn proposals(entry: &Entry, limits: &Limits) -> Vec<Proposal> {
     if entry_kind(&entry.payload) == Ok(EntryKind::Span) {
-        let (count, body) = split_multi_write_span_payload(&entry.payload);
+        let (count, body) = split_span_payload(&entry.payload);
         return MultiWriteSpan::decode(count, body)
             .expect("a leader wrote it")
             .copy_writes_as_proposals()

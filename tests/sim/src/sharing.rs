@@ -10,14 +10,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::clerk::machine::{
-    CallOutcome, ClientAction, ClientMachine, MapLentForInProcessReads, ServerAddress, ServerClusterInfo,
-    ServerId,
+    CallOutcome, ClientAction, ClientMachine, LentMap, ServerAddress, ServerClusterInfo, ServerId,
 };
 use raftmap::cluster::ClusterView;
 use raftmap::kv::Transacted;
 use raftmap::node::host::{BackgroundJob, HostMeasurements, MembershipEffects, ReplicaEffects};
 use raftmap::node::io::ticker::Ticker;
-use raftmap::node::membership::files::{StateFileWrite, StateFileWriteError};
+use raftmap::node::membership::files::{StateFileError, StateFileWrite};
 use raftmap::node::membership::{PeerAdmission, RequestToLeader};
 use raftmap::node::replica::{ClientId, Replica, ReplicaAdvanceOutcome, ReplicaInput, WallClockAnchor};
 use raftmap::node::sharing::succession::{Opening, Succession, Vacancy};
@@ -377,7 +376,7 @@ impl SharingWorld {
             &mut node.effects,
         );
         while node.replica.advance(clock, &mut node.effects).unwrap() == ReplicaAdvanceOutcome::MoreWork {}
-        node.is_serving |= !node.replica.awaits_startup_session_and_key_cleanup();
+        node.is_serving |= !node.replica.awaits_cleanup();
         let has_stopped = node.replica.is_ready_to_stop();
         if has_stopped {
             node.replica.step(clock, ReplicaInput::Stop, &mut node.effects);
@@ -457,9 +456,9 @@ impl ReplicaEffects for Effects {
     }
 
     fn send(&mut self, _outbound: Outbound) {}
-    fn lend_map(&mut self, _lent: Option<MapLentForInProcessReads>) {}
+    fn lend_map(&mut self, _lent: Option<LentMap>) {}
     fn publish_read_stamp(&mut self, _stamp: Option<ReadStamp>) {}
-    fn request_snapshot_or_merge_pause(&mut self) {}
+    fn request_background_pause(&mut self) {}
     fn publish_soft_state(&mut self, _state: SoftState) {}
     fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
     fn publish_cluster_view(&mut self, _view: ClusterView) {}
@@ -467,7 +466,7 @@ impl ReplicaEffects for Effects {
 }
 
 impl MembershipEffects for Effects {
-    fn store_state_file(&mut self, _file: StateFileWrite) -> Result<(), StateFileWriteError> {
+    fn store_state_file(&mut self, _file: StateFileWrite) -> Result<(), StateFileError> {
         Ok(())
     }
 

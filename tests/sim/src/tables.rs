@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::kv::StateMachine;
-use raftmap::node::snapshot::tables::{load_table_backed_map_from_snapshot, snapshot_needs_tables};
+use raftmap::node::snapshot::tables::{load_map_with_tables, snapshot_needs_tables};
 use raftmap::node::tables::sizes::TableSizeLimits;
 use raftmap::storage::model::{ModelFs, PowerCutEffect};
 use raftmap::storage::snapshot::{SnapshotError, SnapshotFileReader};
@@ -215,7 +215,7 @@ impl SimNode {
         let (tables, TableSizeLimits { slack_bytes, tables_max: most, .. }) =
             (map.tables(), self.sizes.tables);
         let (live, bytes) =
-            (map.bytes_if_merged_into_one_table(), tables.iter().map(Table::record_bytes).sum::<u64>());
+            (map.bytes_after_full_merge(), tables.iter().map(Table::record_bytes).sum::<u64>());
         if bytes > (live * 8 / 7 + slack_bytes + 1) * 3 / 2 + slack_bytes || tables.len() > most {
             return Err(format!("node {id} has {bytes} bytes of records for {live}, in {tables:?}"));
         }
@@ -248,7 +248,7 @@ impl World {
         let tables =
             TableDir::new(disk, node.dir(), disk_id, BlockCache::new(0)).open_snapshot_tables(index.0);
         let Some(tables) = node.ok_unless_damaged(tables.map_err(TableError::from)) else { return };
-        let map = load_table_backed_map_from_snapshot(&reader, tables)
+        let map = load_map_with_tables(&reader, tables)
             .unwrap_or_else(|error| panic!("{id} after a power cut: {error}"));
         let Some(digest) = node.ok_unless_damaged(map.digest()) else { return };
         let checked = self.checker.check_map_digest(id, index, digest);

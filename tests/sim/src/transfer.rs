@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raftmap::node::replica::ReplicaInput;
 use raftmap::node::snapshot::load::SnapshotLoadError;
 use raftmap::node::snapshot::receive::{IncomingSnapshot, SnapshotReceiveError};
-use raftmap::node::snapshot::stream::{OutgoingSnapshotStream, SnapshotStreamSendError};
+use raftmap::node::snapshot::stream::{OutgoingSnapshotStream, StreamSendError};
 use raftmap::node::snapshot::tables::snapshot_with_all_pairs;
 use raftmap::node::tables::jobs::input_for_read_error;
 use raftmap::raft::Incarnation;
@@ -123,8 +123,7 @@ impl World {
             self.push_input(from, ReplicaInput::SnapshotDamaged(snapshot));
             return None;
         };
-        let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::is_snapshot_file_without_pairs(&own))
-        else {
+        let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::lacks_pairs(&own)) else {
             let whole = self.self_contained_snapshot(from, own, tables)?;
             return Some((*whole.id(), TransferBody::File(whole.raw()), whole.id().length as usize));
         };
@@ -133,14 +132,12 @@ impl World {
         Some((snapshot, TransferBody::Stream(stream), length as usize))
     }
 
-    fn on_snapshot_send_error(&mut self, node_index: usize, error: SnapshotStreamSendError) {
+    fn on_snapshot_send_error(&mut self, node_index: usize, error: StreamSendError) {
         match error {
-            SnapshotStreamSendError::Load(SnapshotLoadError::File(error)) => {
-                match input_for_read_error(&error) {
-                    Some(input) => self.push_input(node_index, input),
-                    None => self.trace.sometimes("a snapshot for a member could not be written"),
-                }
-            }
+            StreamSendError::Load(SnapshotLoadError::File(error)) => match input_for_read_error(&error) {
+                Some(input) => self.push_input(node_index, input),
+                None => self.trace.sometimes("a snapshot for a member could not be written"),
+            },
             error => panic!("{}: its tables do not fit its snapshot: {error}", self.nodes[node_index].id()),
         }
     }

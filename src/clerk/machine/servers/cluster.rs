@@ -22,14 +22,14 @@ impl ServerList {
     }
 
     /// Treats a server that is too old to report its cluster like one that has none.
-    pub fn treat_old_server_as_reporting_no_id(&mut self, server: ServerId) {
+    pub fn assume_no_cluster_id(&mut self, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0).filter(|found| !found.is_since_0_3) {
             found.cluster = ReportedClusterId::NoId;
         }
     }
 
     /// Whether the server can decode the requests that version 0.3.0 added.
-    pub fn supports_release_0_3_requests(&self, server: ServerId) -> bool {
+    pub fn supports_0_3(&self, server: ServerId) -> bool {
         self.list.get(server.0).is_some_and(|server| server.is_since_0_3)
     }
 
@@ -42,24 +42,24 @@ impl ServerList {
     }
 
     /// Whether the server reads wide transactions, and the pages of client protocol 5.
-    pub fn supports_release_0_5_requests(&self, server: ServerId) -> bool {
+    pub fn supports_0_5(&self, server: ServerId) -> bool {
         self.list.get(server.0).is_some_and(|server| server.is_since_0_5)
     }
 
     /// Whether the server can decode the requests that version 0.4.0 added.
-    pub fn supports_release_0_4_requests(&self, server: ServerId) -> bool {
+    pub fn supports_0_4(&self, server: ServerId) -> bool {
         self.list.get(server.0).is_some_and(|server| server.is_since_0_4)
     }
 
     /// Ignores the server's responses until its next connection is accepted.
-    pub fn mark_rejected_for_wrong_cluster(&mut self, server: ServerId) {
+    pub fn mark_foreign(&mut self, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.is_refused = true;
         }
     }
 
     /// Whether the server's latest connection was closed because of its cluster.
-    pub fn is_rejected_for_wrong_cluster(&self, server: ServerId) -> bool {
+    pub fn is_foreign(&self, server: ServerId) -> bool {
         self.list.get(server.0).is_some_and(|server| server.is_refused)
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::wire::client::RaftTimingReportedToClient;
+use crate::wire::client::ServerTiming;
 
 /// No server can make a client poll faster than this.
 const ASSUMED_HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
@@ -31,7 +31,7 @@ impl Default for RetryTiming {
 impl RetryTiming {
     /// The pace for members with these timings. The quickest of them is the first to campaign.
     pub(in crate::clerk::machine) fn from_server_timings(
-        timings: impl Iterator<Item = RaftTimingReportedToClient>,
+        timings: impl Iterator<Item = ServerTiming>,
     ) -> Self {
         timings.fold(Self::default(), |retry_timing, timing| {
             let heartbeat =

@@ -6,16 +6,11 @@ use raftmap_storage::types::NodeId;
 
 use super::pace::RetryTiming;
 use super::{LinkState, SERVER_SILENCE_TIMEOUT, SERVER_SUSPECT_DURATION, ServerId, ServerList};
-use crate::wire::client::RaftTimingReportedToClient;
+use crate::wire::client::ServerTiming;
 
 impl ServerList {
     /// Records what a server's welcome says of its node.
-    pub fn record_welcome(
-        &mut self,
-        server: ServerId,
-        node: NodeId,
-        timing: Option<RaftTimingReportedToClient>,
-    ) {
+    pub fn record_welcome(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
         if let Some(found) = self.list.get_mut(server.0) {
             (found.node, found.timing) = (Some(node), timing);
         }
@@ -48,10 +43,7 @@ impl ServerList {
     }
 
     /// If a search is due, returns the silence that it takes.
-    pub(in crate::clerk::machine) fn take_due_search_silence_threshold(
-        &mut self,
-        now: Duration,
-    ) -> Option<Duration> {
+    pub(in crate::clerk::machine) fn take_due_search(&mut self, now: Duration) -> Option<Duration> {
         self.search_at
             .take_if(|at| *at <= now)
             .and(self.retry_timing.search_after)

@@ -46,7 +46,7 @@ impl BenchKeyChooser {
     }
 
     /// Whether a failed operation is repeated on the same key, so that a load leaves no gap.
-    pub(super) fn retries_same_key_after_error(&self) -> bool {
+    pub(super) fn retries_same_key(&self) -> bool {
         matches!(self, Self::Sequential { .. })
     }
 }

@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use self::histogram::LatencyHistogram;
 use self::keys::{BenchKeyChooser, BenchKeyOrder};
 use self::recipes::BenchClientWorkload;
-use self::stages::MeanWriteStageLatencies;
+use self::stages::StageLatencies;
 use self::target::BenchCluster;
 use self::values::BenchValues;
 
@@ -177,7 +177,7 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
             .add(task.await.map_err(|error| CliFailure::not_done(format!("a client ended early: {error}")))?);
     }
     let measured = Instant::now().min(end).saturating_duration_since(begin);
-    let stages = MeanWriteStageLatencies::between(&before, &target.counter_sums().await);
+    let stages = StageLatencies::between(&before, &target.counter_sums().await);
     close_sessions(clerks).await;
     target.shut_down().await?;
     let summary = BenchSummary::new(&args, measured, measurements, stages);
@@ -259,7 +259,7 @@ impl BenchClient {
                     if ended >= begin {
                         measurements.record_error(error);
                     }
-                    repeated = self.numbers.retries_same_key_after_error().then_some(number);
+                    repeated = self.numbers.retries_same_key().then_some(number);
                     tokio::time::sleep(ERROR_BACKOFF).await;
                 }
             }
@@ -340,7 +340,7 @@ struct BenchSummary {
     errors: u64,
     first_errors: Vec<String>,
     histogram: LatencyHistogram,
-    stages: Option<MeanWriteStageLatencies>,
+    stages: Option<StageLatencies>,
 }
 
 impl BenchSummary {
@@ -348,7 +348,7 @@ impl BenchSummary {
         args: &BenchArgs,
         measured: Duration,
         mut measurements: BenchMeasurements,
-        stages: Option<MeanWriteStageLatencies>,
+        stages: Option<StageLatencies>,
     ) -> Self {
         measurements.microseconds.sort_unstable();
         let times = &measurements.microseconds;
@@ -389,7 +389,7 @@ impl BenchSummary {
             self.p99,
             self.max,
             self.errors,
-            self.stages.as_ref().map(MeanWriteStageLatencies::to_text).unwrap_or_default(),
+            self.stages.as_ref().map(StageLatencies::to_text).unwrap_or_default(),
             self.histogram.to_text()
         )
     }
@@ -407,7 +407,7 @@ impl BenchSummary {
             "max_us": self.max,
             "errors": self.errors,
             "histogram": self.histogram.buckets_json(),
-            "stages_us": self.stages.as_ref().map(MeanWriteStageLatencies::json),
+            "stages_us": self.stages.as_ref().map(StageLatencies::json),
         })
     }
 }

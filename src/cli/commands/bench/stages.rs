@@ -33,9 +33,9 @@ impl NodeCounterSums {
 
 /// Mean microseconds at each stage.
 #[derive(Debug, PartialEq)]
-pub(super) struct MeanWriteStageLatencies(Vec<(&'static str, u64)>);
+pub(super) struct StageLatencies(Vec<(&'static str, u64)>);
 
-impl MeanWriteStageLatencies {
+impl StageLatencies {
     /// `None` if nothing was written, or the nodes run an old version without these counters.
     pub(super) fn between(before: &NodeCounterSums, after: &NodeCounterSums) -> Option<Self> {
         let mean = |(stage, time, count): &(&'static str, &str, &str)| {
@@ -72,18 +72,15 @@ mod tests {
             }
             counter_sums
         };
-        let stages = MeanWriteStageLatencies::between(&counter_sums(1), &counter_sums(3))
-            .expect("something was written");
+        let stages =
+            StageLatencies::between(&counter_sums(1), &counter_sums(3)).expect("something was written");
         assert_eq!(
             stages.to_text().lines().last(),
             Some(
                 "on the leader, mean us of a write: queue 10, propose 20, sync 30, replicate 40, apply 50, reply 60"
             )
         );
-        assert_eq!(MeanWriteStageLatencies::between(&counter_sums(1), &counter_sums(1)), None);
-        assert_eq!(
-            MeanWriteStageLatencies::between(&NodeCounterSums::default(), &NodeCounterSums::default()),
-            None
-        );
+        assert_eq!(StageLatencies::between(&counter_sums(1), &counter_sums(1)), None);
+        assert_eq!(StageLatencies::between(&NodeCounterSums::default(), &NodeCounterSums::default()), None);
     }
 }

@@ -44,7 +44,7 @@ pub(super) async fn put_batch(
 }
 
 /// A put that was in flight when the cluster changed reports only an expired session. The next call reveals the cause.
-pub(super) async fn is_caused_by_cluster_change(clerk: &Clerk, error: &raftmap::Error) -> bool {
+pub(super) async fn is_cluster_change(clerk: &Clerk, error: &raftmap::Error) -> bool {
     use raftmap::Error::{ClusterChanged, SessionExpired};
     matches!(error, ClusterChanged | SessionExpired) && matches!(clerk.len().await, Err(ClusterChanged))
 }

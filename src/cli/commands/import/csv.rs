@@ -47,7 +47,7 @@ fn normalize_column_name(text: &str) -> String {
 }
 
 /// The delimiter that Excel's first line `sep=;` announces.
-fn delimiter_from_csv_sep_line(head: &str) -> Option<u8> {
+fn declared_delimiter(head: &str) -> Option<u8> {
     let first = head.split(['\r', '\n']).next()?.trim_matches('"');
     let (word, rest) = first.split_once('=')?;
     let (delimiter, padding) = rest.as_bytes().split_first()?;
@@ -56,8 +56,8 @@ fn delimiter_from_csv_sep_line(head: &str) -> Option<u8> {
 }
 
 /// Whether a file that starts with `head` is a table, even if its first line looks like an assignment.
-pub(super) fn has_csv_sep_line_and_header(head: &str) -> bool {
-    delimiter_from_csv_sep_line(head).is_some() && has_csv_header(head)
+pub(super) fn has_declared_header(head: &str) -> bool {
+    declared_delimiter(head).is_some() && has_csv_header(head)
 }
 
 /// Whether `line` may be a row.
@@ -83,21 +83,21 @@ impl CsvLayoutArgs {
         *self != Self::default()
     }
 
-    fn has_key_or_value_column(&self) -> bool {
+    fn has_known_column(&self) -> bool {
         self.key_column.is_some() || self.value_column.is_some()
     }
 
     /// The names of the key's and the value's column.
-    fn key_and_value_column_names(&self) -> [String; 2] {
+    fn column_names(&self) -> [String; 2] {
         [(&self.key_column, "key"), (&self.value_column, "value")].map(|(given, usual)| {
             normalize_column_name(given.as_deref().filter(|_| !self.no_header).unwrap_or(usual))
         })
     }
 
     fn dialect(&self, head: &str) -> Result<CsvDialect, String> {
-        let known = self.delimiter.or(delimiter_from_csv_sep_line(head));
+        let known = self.delimiter.or(declared_delimiter(head));
         let delimiters = known.as_ref().map_or(&CSV_DELIMITERS[..], std::slice::from_ref);
-        let lines = head.split(['\r', '\n']).skip(usize::from(delimiter_from_csv_sep_line(head).is_some()));
+        let lines = head.split(['\r', '\n']).skip(usize::from(declared_delimiter(head).is_some()));
         let mut lines = lines.filter(|line| !line.trim().is_empty());
         if self.no_header {
             let first = lines.next().unwrap_or_default();
@@ -109,7 +109,7 @@ impl CsvLayoutArgs {
                 delimiter.ok_or("its first row does not show the delimiter: name it with --delimiter")?;
             return Ok(CsvDialect { delimiter, is_padded: false, is_aligned: false });
         }
-        let names = self.key_and_value_column_names();
+        let names = self.column_names();
         let header = lines.take(LINES_ABOVE_CSV_HEADER_MAX + 1).find_map(|line| {
             delimiters.iter().find_map(|delimiter| CsvDialect::of_header(line, *delimiter, &names))
         });
@@ -181,7 +181,7 @@ impl CsvColumns {
             0 | 1 => Ok(names.iter().position(|name| name == wanted)),
             _ => Err(format!("two columns are named `{wanted}`")),
         };
-        let [key, value] = layout.key_and_value_column_names();
+        let [key, value] = layout.column_names();
         let (Some(key), Some(value)) = (find(&key)?, find(&value)?) else {
             return Err("has several cells, and stands above the header: move the header to the top".into());
         };
@@ -197,14 +197,14 @@ impl CsvColumns {
                     || UNIGNORABLE_CSV_COLUMN_PREFIXES.iter().any(|start| word.starts_with(start))
             })
         };
-        if let Some(at) = others.iter().find(is_essential).filter(|_| !layout.has_key_or_value_column()) {
+        if let Some(at) = others.iter().find(is_essential).filter(|_| !layout.has_known_column()) {
             return Err(format!(
                 "the column `{}` would be lost: a TTL is whole milliseconds in a column `for_ms`; --key-column and \
                  --value-column leave other columns out",
                 names[*at]
             ));
         }
-        if !others.is_empty() && !layout.has_key_or_value_column() {
+        if !others.is_empty() && !layout.has_known_column() {
             let label = |at: &usize| match names[*at].as_str() {
                 "" => format!("number {}", at + 1),
                 name => format!("`{name}`"),
@@ -219,7 +219,7 @@ impl CsvColumns {
         Ok(Self { key, value, ttl, count, count_min, is_aligned })
     }
 
-    fn from_first_row_without_header(row: &CsvRow, layout: &CsvLayoutArgs) -> Result<Self, String> {
+    fn from_headerless_row(row: &CsvRow, layout: &CsvLayoutArgs) -> Result<Self, String> {
         let position = |given: &Option<String>, usual| match given {
             None => Ok(usual),
             Some(text) => text.parse().map(|number: NonZeroUsize| number.get() - 1).map_err(|_| {
@@ -227,7 +227,7 @@ impl CsvColumns {
             }),
         };
         let (key, value) = (position(&layout.key_column, 0)?, position(&layout.value_column, 1)?);
-        let count = if layout.has_key_or_value_column() { row.cells.len() } else { 2 };
+        let count = if layout.has_known_column() { row.cells.len() } else { 2 };
         Ok(Self { key, value, ttl: None, count, count_min: count, is_aligned: false })
     }
 
@@ -286,19 +286,18 @@ pub(super) fn read_csv_pairs(
     let text = String::from_utf8_lossy(head);
     let CsvDialect { delimiter, is_padded, is_aligned } = layout.dialect(&text)?;
     let mut rows = CsvRowReader::new(io::BufReader::new(head.chain(input)), delimiter, is_padded);
-    if delimiter_from_csv_sep_line(&text).is_some() {
+    if declared_delimiter(&text).is_some() {
         rows.next_row()?;
     }
 
-    let (names, mut notes, mut columns) =
-        (layout.key_and_value_column_names(), Vec::new(), None::<CsvColumns>);
+    let (names, mut notes, mut columns) = (layout.column_names(), Vec::new(), None::<CsvColumns>);
     let (mut first_blank, mut first_with_rows) = (None, None);
     while let Some(row) = rows.next_row()? {
         let (line, filled) = (row.line, row.cells.iter().filter(|cell| !cell.is_blank()).count());
         let at_line = |why: String| format!("line {line}: {why}");
         let is_header = is_header(&row.cells, &names);
         if columns.is_none() && filled > 0 && layout.no_header {
-            columns = Some(CsvColumns::from_first_row_without_header(&row, layout).map_err(at_line)?);
+            columns = Some(CsvColumns::from_headerless_row(&row, layout).map_err(at_line)?);
         }
         match &columns {
             _ if filled == 0 => {}

@@ -61,7 +61,7 @@ pub(super) fn read_dotenv_pairs(
             }
         }
         let written = &text[start..];
-        if is_guessed && has_escape_of_other_formats(written) {
+        if is_guessed && has_foreign_escape(written) {
             return Err(format!(
                 "line {line}: has a backslash, which .env files, Java properties and TOML read differently: name the format with \
                  --format env or --format properties, or convert TOML to a JSON object"
@@ -80,7 +80,7 @@ pub(super) fn read_dotenv_pairs(
 }
 
 /// TOML agrees with a `.env` file on single quotes, and on `\n` and `\r` in double quotes.
-fn has_escape_of_other_formats(written: &str) -> bool {
+fn has_foreign_escape(written: &str) -> bool {
     let mut escaped = written.match_indices('\\').map(|(at, _)| &written[at + 1..]);
     match written.chars().next() {
         Some('\'') => false,

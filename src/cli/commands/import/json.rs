@@ -4,19 +4,19 @@ use std::cell::Cell;
 use std::fmt;
 use std::io::{BufRead, BufReader, Read};
 
-use raftmap::lines::pairs::{EtcdOrConsulExportDecoder, EtcdOrConsulPair, ImportedPair};
+use raftmap::lines::pairs::{ForeignExportDecoder, ForeignPair, ImportedPair};
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::formats::{ImportFormat, ImportOptions, PairSink, RecordSizeLimitedReader};
+use super::formats::{ImportFormat, ImportOptions, LimitedReader, PairSink};
 
 /// Reads the document, or a list of pairs in it.
 struct JsonPairReader<'a, 'b> {
     format: ImportFormat,
     options: &'a ImportOptions,
-    export: EtcdOrConsulExportDecoder,
+    export: ForeignExportDecoder,
     sink: PairSink<'b>,
-    /// See [`RecordSizeLimitedReader`].
+    /// See [`LimitedReader`].
     read: &'a Cell<usize>,
     pairs: usize,
     /// The sink's error, kept separate from parse errors.
@@ -40,11 +40,11 @@ pub(super) fn read_json_pairs(
     let input = head.strip_prefix(mark).unwrap_or(&head).chain(input);
     let read = Cell::new(0);
     let mut document =
-        serde_json::Deserializer::from_reader(BufReader::new(RecordSizeLimitedReader { input, read: &read }));
+        serde_json::Deserializer::from_reader(BufReader::new(LimitedReader { input, read: &read }));
     let mut reader = JsonPairReader {
         format,
         options,
-        export: EtcdOrConsulExportDecoder::default(),
+        export: ForeignExportDecoder::default(),
         sink,
         read: &read,
         pairs: 0,
@@ -61,9 +61,7 @@ pub(super) fn read_json_pairs(
         | ImportFormat::Properties => ("a JSON object", document.deserialize_map(&mut reader)),
     };
     match ended.and_then(|()| document.end()) {
-        Ok(()) => {
-            options.reject_keys_only_export(reader.export.is_keys_only_etcd_export()).map(|()| reader.pairs)
-        }
+        Ok(()) => options.reject_keys_only_export(reader.export.is_keys_only_export()).map(|()| reader.pairs),
         Err(error) => Err(reader.stopped.unwrap_or_else(|| format!("as {name}: {error}"))),
     }
 }
@@ -143,7 +141,7 @@ impl<'de> Visitor<'de> for &mut JsonPairReader<'_, '_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        while let Some(entry) = list.next_element::<EtcdOrConsulPair>()? {
+        while let Some(entry) = list.next_element::<ForeignPair>()? {
             let pair = self.export.decode_next_pair(entry, self.options.lossy);
             self.send_pair_to_sink(pair)?;
         }

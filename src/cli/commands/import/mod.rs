@@ -22,9 +22,9 @@ use raftmap::lines::pairs::ImportedPair;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
-use self::batches::{is_caused_by_cluster_change, put_batch};
+use self::batches::{is_cluster_change, put_batch};
 use self::formats::{ImportFileSummary, ImportFormat, ImportOptions};
-use self::versions::{LogIndexAdvancer, version_of_auto_generated_key};
+use self::versions::{LogIndexAdvancer, pushed_key_version};
 use crate::cli::args::files::TextReader;
 use crate::cli::args::map::{MapArgs, MapUse};
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
@@ -139,7 +139,7 @@ async fn put_pairs(
     let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
     while let Some(batch) = batches.recv().await {
         // Before the pairs are put, so that no concurrent `insert` can replace one of them.
-        let inserted: Vec<u64> = batch.values().filter_map(version_of_auto_generated_key).collect();
+        let inserted: Vec<u64> = batch.values().filter_map(pushed_key_version).collect();
         let passed = async {
             versions.reject_unreachable_insert_version(inserted.iter().copied().max()).await?;
             versions.advance_past(inserted, &mut progress).await.map_err(log_advance_failure)
@@ -147,7 +147,7 @@ async fn put_pairs(
         passed.await.map_err(|failure| with_resume_hint(failure, &done, Some(next_line.get())))?;
         let last = batch.values().map(|pair| pair.line).max().unwrap_or(0);
         if let Err((line, error)) = put_batch(clerk, batch, args.if_absent, &mut done).await {
-            if is_caused_by_cluster_change(clerk, &error).await {
+            if is_cluster_change(clerk, &error).await {
                 // No `--from-line`: the earlier lines went into the old cluster.
                 let failure = CliFailure::from(raftmap::Error::ClusterChanged);
                 return Err(failure
@@ -163,7 +163,7 @@ async fn put_pairs(
     }
     let end = end.await.unwrap_or_else(|_| Err("cannot be read: its reader has ended".into()));
     let end = end.map_err(|why| with_resume_hint(args.invalid_input(why), &done, Some(next_line.get())))?;
-    let inserts_behind = versions.is_log_behind_imported_versions();
+    let inserts_behind = versions.is_log_behind();
     let passed = versions.advance_past(vec![end.index], &mut progress).await;
     passed.map_err(|error| with_resume_hint(log_advance_failure(error), &done, None))?;
     drop(progress);
@@ -175,7 +175,7 @@ async fn put_pairs(
         };
         output::print_note(&format!(
             "raftmap: this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: {}",
-            versions::advice_for_log_behind_imported_versions(entries)
+            versions::lag_advice(entries)
         ));
     }
     // If closing fails, the session expires.

@@ -57,7 +57,7 @@ pub(super) fn read_java_properties(
 }
 
 /// Whether `text` has the comment with the date that `Properties.store` writes before its pairs.
-pub(super) fn has_date_of_java_writer(text: &str) -> bool {
+pub(super) fn has_java_date(text: &str) -> bool {
     let is_date = |comment: &str| {
         let lengths: Vec<usize> = comment.split(' ').map(str::len).collect();
         matches!(lengths[..], [4, 3, 2, 8, _, 4]) && comment.matches(':').count() >= 2

@@ -17,7 +17,7 @@ const UNSUPPORTED_FILE_SIGNATURES: &[(&[u8], &str)] = &[
     (b"\"ClusterID\" :", "is what `etcdctl -w fields` prints: use `-w json`"),
 ];
 
-fn import_advice_by_file_kind(kind: &PathKind) -> Option<String> {
+fn advice_by_kind(kind: &PathKind) -> Option<String> {
     let advice = match kind {
         PathKind::Backup => "`raftmap export --from` converts it to JSON lines",
         PathKind::PartOfDirectory => "`raftmap export --from` converts the data directory to JSON lines",
@@ -46,12 +46,12 @@ pub(super) fn import_advice_by_content(head: &[u8]) -> Option<String> {
     let is_binary = has_codes && std::str::from_utf8(head).is_err_and(|error| error.error_len().is_some());
     let is_wide = head.iter().take(4).any(|byte| *byte == 0);
     known
-        .or_else(|| import_advice_by_file_kind(&PathKind::detect_from_first_bytes(head)))
+        .or_else(|| advice_by_kind(&PathKind::detect_from_first_bytes(head)))
         .or_else(|| (is_binary || is_wide).then(|| BINARY_IMPORT_ADVICE.into()))
 }
 
 /// The same for a file whose name, in lower case, promises a format with another grammar.
-pub(super) fn unsupported_format_advice_by_extension(name: &str) -> Option<&'static str> {
+pub(super) fn advice_by_extension(name: &str) -> Option<&'static str> {
     match name.rsplit_once('.')?.1 {
         "yaml" | "yml" => Some(YAML_IMPORT_ADVICE),
         "toml" | "ini" => Some(TOML_IMPORT_ADVICE),
@@ -60,7 +60,7 @@ pub(super) fn unsupported_format_advice_by_extension(name: &str) -> Option<&'sta
 }
 
 /// The same by the first line that is neither empty nor a comment.
-pub(super) fn import_advice_by_first_line(line: &str) -> Option<&'static str> {
+pub(super) fn advice_by_first_line(line: &str) -> Option<&'static str> {
     let is_name = |text: &str| {
         text.starts_with(char::is_alphabetic)
             && text.chars().all(|char| char.is_alphanumeric() || "_.-/ ".contains(char))

@@ -10,7 +10,7 @@ use raftmap::{Clerk, Limits};
 
 use super::duplicates::DuplicateKeyDetector;
 use super::formats::{self, ImportFileSummary, ImportFormat};
-use super::versions::{LogIndexAdvancer, version_of_auto_generated_key};
+use super::versions::{LogIndexAdvancer, pushed_key_version};
 use super::{ImportArgs, ImportInput};
 use crate::cli::args::files::{self, TextReader};
 use crate::cli::exit::{CliExitCode, CliFailure};
@@ -27,7 +27,7 @@ impl ImportArgs {
         // Only their end shows whether other JSON lines have the count that they need.
         if format == ImportFormat::Jsonl
             && (self.partial || formats::is_own_export(head))
-            && (self.empty_values || !formats::may_be_export_without_values(head))
+            && (self.empty_values || !formats::may_be_keys_only(head))
         {
             return Ok(None);
         }
@@ -107,7 +107,7 @@ impl ImportArgs {
                 let key = String::from_utf8_lossy(key);
                 return Err(format!("{unit} {line}: permission denied: this certificate does not allow writing the key {key:?}"));
             }
-            inserted = inserted.max(version_of_auto_generated_key(&pair));
+            inserted = inserted.max(pushed_key_version(&pair));
             let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
             fits.map_err(|error| format!("{unit} {line}: {error}"))
         });

@@ -18,7 +18,7 @@ const NO_OP_ENTRIES_IN_FLIGHT_MAX: u64 = 256;
 const ADVISED_NO_OP_ENTRIES_MAX: u64 = 100_000_000;
 
 /// What to do about a log that is `entries` behind the versions of an import.
-pub(super) fn advice_for_log_behind_imported_versions(entries: u64) -> String {
+pub(super) fn lag_advice(entries: u64) -> String {
     const RESTORE_TO_KEEP_VERSIONS_ADVICE: &str =
         "use `raftmap backup` and `raftmap restore`, which keep versions";
     match entries {
@@ -65,7 +65,7 @@ impl<'a> LogIndexAdvancer<'a> {
             entries => Err(CliFailure::not_done(format!(
                 "keys were made by `insert` {entries} log entries ahead of this cluster, where `insert` would sort before them and \
                  could replace them: {}; --max-advance 0 takes them as they are",
-                advice_for_log_behind_imported_versions(entries)
+                lag_advice(entries)
             ))),
         }
     }
@@ -77,7 +77,7 @@ impl<'a> LogIndexAdvancer<'a> {
         progress: &mut ThrottledProgressPrinter,
     ) -> raftmap::Result<()> {
         self.wanted = versions.iter().copied().fold(self.wanted, u64::max);
-        if !self.is_log_behind_imported_versions() || versions.is_empty() {
+        if !self.is_log_behind() || versions.is_empty() {
             return Ok(());
         }
         self.reached = self.clerk.read_index().await?;
@@ -94,7 +94,7 @@ impl<'a> LogIndexAdvancer<'a> {
     }
 
     /// Whether any version seen so far is beyond the end of the log.
-    pub(super) fn is_log_behind_imported_versions(&self) -> bool {
+    pub(super) fn is_log_behind(&self) -> bool {
         self.missing_entries().is_some()
     }
 
@@ -115,12 +115,12 @@ async fn write_no_op_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap
 }
 
 /// The version at which `insert` created this pair's key. A zero-padded number has the same form, but is rarely that low.
-pub(super) fn version_of_auto_generated_key(pair: &ImportedPair) -> Option<u64> {
-    parse_version_from_generated_key(&pair.key).filter(|version| *version <= pair.version)
+pub(super) fn pushed_key_version(pair: &ImportedPair) -> Option<u64> {
+    parse_key_version(&pair.key).filter(|version| *version <= pair.version)
 }
 
 /// The version in a key of the form that `insert` makes: a prefix, the version in 16 hexadecimal digits, and the step in 3.
-fn parse_version_from_generated_key(key: &[u8]) -> Option<u64> {
+fn parse_key_version(key: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(key.last_chunk::<19>()?).ok()?;
     // No log reaches 2^48 entries, so keys that end in a hash are not mistaken for inserted ones.
     if !digits.starts_with("0000") || !digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
@@ -135,14 +135,14 @@ mod tests {
 
     #[test]
     fn max_advance_is_not_advised_for_an_index_gap_as_large_as_a_restore_leaves() {
-        assert!(advice_for_log_behind_imported_versions(2_000_000).contains("--max-advance 2000000"));
-        assert!(!advice_for_log_behind_imported_versions((1 << 32) + 415).contains("--max-advance"));
+        assert!(lag_advice(2_000_000).contains("--max-advance 2000000"));
+        assert!(!lag_advice((1 << 32) + 415).contains("--max-advance"));
     }
 
     #[test]
     fn a_version_is_parsed_only_from_keys_in_the_format_that_insert_generates() {
-        assert_eq!(parse_version_from_generated_key(b"jobs/00000000000001af002"), Some(0x1af));
-        assert_eq!(parse_version_from_generated_key(b"\xff0000000100000007000"), Some((1 << 32) + 7));
+        assert_eq!(parse_key_version(b"jobs/00000000000001af002"), Some(0x1af));
+        assert_eq!(parse_key_version(b"\xff0000000100000007000"), Some((1 << 32) + 7));
         for key in [
             "",
             "jobs/1",
@@ -151,7 +151,7 @@ mod tests {
             "00000000000001AF002",
             "000000000000001éf02",
         ] {
-            assert_eq!(parse_version_from_generated_key(key.as_bytes()), None, "{key}");
+            assert_eq!(parse_key_version(key.as_bytes()), None, "{key}");
         }
     }
 }

@@ -65,7 +65,7 @@ impl ChildProcessTree {
                 _ = self.child_ended.recv() => {}
             }
             // Reaps the orphans.
-            self.reap_and_list_running_pids();
+            self.running_pids();
         }
     }
 
@@ -73,7 +73,7 @@ impl ChildProcessTree {
     pub(super) async fn wait_for_all(&mut self) -> io::Result<ExitStatus> {
         let status = self.wait().await?;
         let mut pause = PROCESS_POLL_INTERVAL;
-        while !self.reap_and_list_running_pids().is_empty() {
+        while !self.running_pids().is_empty() {
             let _or_a_child_ended = tokio::time::timeout(pause, self.child_ended.recv()).await;
             pause = (pause * 2).min(Duration::from_secs(1));
         }
@@ -106,11 +106,11 @@ impl ChildProcessTree {
     }
 
     pub(super) fn signal_all(&self, signal: Signal) {
-        self.reap_and_list_running_pids().into_iter().for_each(|id| _ = signals::send_signal(id, signal));
+        self.running_pids().into_iter().for_each(|id| _ = signals::send_signal(id, signal));
     }
 
     /// The running processes among the command and its descendants, parents first. Reaps the orphans that have exited.
-    pub(super) fn reap_and_list_running_pids(&self) -> Vec<u32> {
+    pub(super) fn running_pids(&self) -> Vec<u32> {
         let (mut children, own) = (child_pids_by_parent(), std::process::id());
         let is_orphan = |id: &u32| {
             ![self.command.id(), self.watchdog.id()].contains(&Some(*id)) && !self.inherited.contains(id)
@@ -125,7 +125,7 @@ impl ChildProcessTree {
             self.command.id().into_iter().chain(orphans.iter().copied().filter(runs)).collect();
         // An orphan may have forked after the table was read, and ended since. Its children are in the next one.
         if found.is_empty() && !orphans.is_empty() {
-            return self.reap_and_list_running_pids();
+            return self.running_pids();
         }
         with_descendant_pids(found, &mut children)
     }

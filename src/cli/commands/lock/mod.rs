@@ -113,12 +113,12 @@ impl LockArgs {
         let clerk = self.cluster.open(MapUse::Lock).await?;
         let lease = tokio::select! {
             lease = clerk.lease(self.ttl) => lease?,
-            signal = relay.next_stop_while_no_child_runs() => return Err(stopped(signal)),
+            signal = relay.next_stop() => return Err(stopped(signal)),
         };
         let given_up = tokio::select! {
             lock = self.wait_for_lock(&lease) => return Ok(lock?),
             () = tokio::time::sleep(self.wait.unwrap_or_default()), if self.wait.is_some() => Ok(None),
-            signal = relay.next_stop_while_no_child_runs() => Err(stopped(signal)),
+            signal = relay.next_stop() => Err(stopped(signal)),
         };
         let _expires_otherwise = tokio::time::timeout(KILL_GRACE_PERIOD, lease.release_all()).await;
         given_up
@@ -165,7 +165,7 @@ impl LockArgs {
         };
         tokio::select! {
             () = long_enough, if !was_stopped => {}
-            _ = relay.next_stop_while_no_child_runs(), if !was_stopped => {}
+            _ = relay.next_stop(), if !was_stopped => {}
             else => {}
         }
         Ok(Some(status))
@@ -210,7 +210,7 @@ async fn supervise_locked_command(
             }
             () = tokio::time::sleep(LOCK_WAIT_NOTICE_DELAY), if has_ended && !has_reported => {
                 has_reported = true;
-                let left: Vec<String> = job.reap_and_list_running_pids().iter().map(u32::to_string).collect();
+                let left: Vec<String> = job.running_pids().iter().map(u32::to_string).collect();
                 output::print_note(&format!("raftmap: the command has ended; the lock is held until its processes {} have exited", left.join(", ")));
             }
         }

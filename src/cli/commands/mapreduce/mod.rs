@@ -98,7 +98,7 @@ pub(crate) struct MapReduceRunArgs {
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
     /// Files larger than this are split at line ends, and the map command runs once per part
-    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = size::parse_byte_size_requiring_unit_below::<1_024>)]
+    #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = size::parse_size_with_unit::<1_024>)]
     split: u64,
     /// Reassign a task if its worker is silent for this long
     #[arg(long, alias = "patience", value_name = "DURATION", default_value = "10s", value_parser = duration::parse_positive_duration)]

@@ -57,7 +57,7 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "RAFTMAP_LISTEN", value_name = "IP:PORT", value_parser = parse_listen_address)]
     listen: Option<SocketAddr>,
     /// All initial members, including this one. Without --join, a quorum of them with empty data directories bootstraps a cluster
-    #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = comma_list_parser(members::parse_member_id_and_address))]
+    #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = comma_list_parser(members::parse_member))]
     #[arg(requires_all = ["id", "dir", "listen"])]
     peers: Vec<CommaList<(u64, Address)>>,
     /// Addresses of members: this node joins their cluster, or waits for `raftmap init`, and never bootstraps by itself
@@ -92,19 +92,19 @@ pub(crate) struct ServeArgs {
     max_protocol: Option<u32>,
     /// Size limit of the log: at three quarters of it a snapshot is taken and the log is compacted. `never` keeps the whole log, and the map in memory.
     /// Default: 64MiB, or half the map's size (up to 2GiB) if that is larger and the disk has room
-    #[arg(long, env = "RAFTMAP_MAX_RAFT_STATE", value_name = "SIZE", value_parser = size::parse_byte_size_or_never)]
+    #[arg(long, env = "RAFTMAP_MAX_RAFT_STATE", value_name = "SIZE", value_parser = size::parse_size_limit)]
     max_raft_state: Option<SizeLimit>,
     /// The directory of `cert new-cluster`, or one with ca.pem, cert.pem and key.pem; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
     /// The leader's heartbeat interval [default: 50ms]
-    #[arg(long, env = "RAFTMAP_HEARTBEAT", value_name = "DURATION", value_parser = duration::parse_duration_catching_m_for_ms_typo)]
+    #[arg(long, env = "RAFTMAP_HEARTBEAT", value_name = "DURATION", value_parser = duration::parse_short_duration)]
     heartbeat: Option<Duration>,
     /// Minimum election timeout: time without a heartbeat before a follower starts an election [default: 250ms]
-    #[arg(long, env = "RAFTMAP_ELECTION_MIN", value_name = "DURATION", value_parser = duration::parse_duration_catching_m_for_ms_typo)]
+    #[arg(long, env = "RAFTMAP_ELECTION_MIN", value_name = "DURATION", value_parser = duration::parse_short_duration)]
     election_min: Option<Duration>,
     /// Maximum election timeout: each follower picks a random timeout between the two [default: 500ms]
-    #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_duration_catching_m_for_ms_typo)]
+    #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_short_duration)]
     election_max: Option<Duration>,
     /// Maximum key size; must be equal on all members, and is fixed at bootstrap [default: 4KiB]
     #[arg(long, env = "RAFTMAP_LIMIT_KEY", value_name = "SIZE", value_parser = parse_u32_size::<16>)]
@@ -116,11 +116,11 @@ pub(crate) struct ServeArgs {
     #[arg(long, env = "RAFTMAP_SESSION_TTL", value_name = "DURATION", value_parser = parse_session_ttl)]
     session_ttl: Option<BootstrapSetting<Duration>>,
     /// Size limit of the data directory, counting every file in it; at the limit the node behaves as on a full disk
-    #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_byte_size_requiring_unit_below::<{ 1 << 20 }>)]
+    #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_size_with_unit::<{ 1 << 20 }>)]
     pub(super) disk_quota: Option<u64>,
     /// Memory that this node may use on a shared machine; a larger map goes on in tables on disk. At least 16MiB. Default: the
     /// smallest of RAM, the cgroup limit and ulimit
-    #[arg(long, env = "RAFTMAP_MEMORY", value_name = "SIZE", value_parser = size::parse_byte_size_requiring_unit_below::<{ 16 << 20 }>)]
+    #[arg(long, env = "RAFTMAP_MEMORY", value_name = "SIZE", value_parser = size::parse_size_with_unit::<{ 16 << 20 }>)]
     pub(in crate::cli) memory: Option<u64>,
     /// Serve /livez, /readyz, /metrics, /status and a status page on this TCP address: read only, no keys or values, and
     /// without authentication
@@ -192,7 +192,7 @@ struct BootstrapSetting<T> {
 
 impl<T: Copy> BootstrapSetting<T> {
     /// Only a new data directory refuses a doubtful value: an existing one starts with no other.
-    fn value_checked_if_directory_is_new(&self, flag: &str, dir: &Path) -> Result<T, CliFailure> {
+    fn checked_limit(&self, flag: &str, dir: &Path) -> Result<T, CliFailure> {
         match self.objection.as_ref().filter(|_| !dir.join("NODE").exists()) {
             Some(objection) => Err(CliFailure::usage(format!("{flag}: {objection}"))),
             None => Ok(self.value),
@@ -204,10 +204,7 @@ fn parse_u32_size<const UNIT_BELOW: u64>(text: &str) -> Result<BootstrapSetting<
     let bytes = size::parse_byte_size(text)?;
     let value =
         u32::try_from(bytes).map_err(|_| format!("`{text}` is {bytes} bytes, more than {}", u32::MAX))?;
-    Ok(BootstrapSetting {
-        value,
-        objection: size::parse_byte_size_requiring_unit_below::<UNIT_BELOW>(text).err(),
-    })
+    Ok(BootstrapSetting { value, objection: size::parse_size_with_unit::<UNIT_BELOW>(text).err() })
 }
 
 fn parse_session_ttl(text: &str) -> Result<BootstrapSetting<Duration>, String> {
@@ -251,14 +248,13 @@ impl ServeArgs {
         config.timing.election_min = self.election_min.unwrap_or(config.timing.election_min);
         config.timing.election_max = self.election_max.unwrap_or(config.timing.election_max);
         if let Some(bytes) = &self.limit_key {
-            config.limits.key_bytes = bytes.value_checked_if_directory_is_new("--limit-key", &config.dir)?;
+            config.limits.key_bytes = bytes.checked_limit("--limit-key", &config.dir)?;
         }
         if let Some(bytes) = &self.limit_value {
-            config.limits.value_bytes =
-                bytes.value_checked_if_directory_is_new("--limit-value", &config.dir)?;
+            config.limits.value_bytes = bytes.checked_limit("--limit-value", &config.dir)?;
         }
         if let Some(ttl) = &self.session_ttl {
-            let ttl = ttl.value_checked_if_directory_is_new("--session-ttl", &config.dir)?;
+            let ttl = ttl.checked_limit("--session-ttl", &config.dir)?;
             config.limits.session_ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         }
         Ok(config)
@@ -357,11 +353,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let limits =
             [parse_u32_size::<16>("12").expect("a size"), parse_u32_size::<16>("12B").expect("a size")];
-        let taken = || {
-            limits
-                .each_ref()
-                .map(|limit| limit.value_checked_if_directory_is_new("--limit-key", dir.path()).ok())
-        };
+        let taken = || limits.each_ref().map(|limit| limit.checked_limit("--limit-key", dir.path()).ok());
         assert_eq!(taken(), [None, Some(12)]);
         std::fs::write(dir.path().join("NODE"), "").expect("a file");
         assert_eq!(taken(), [Some(12); 2]);

@@ -56,7 +56,7 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
     let asked = asked.map_err(|error| CliFailure::not_done(chain(&error)))?;
     let mut asked = std::pin::pin!(asked);
     if alone {
-        standalone::refuse_if_address_in_use(&config).await?;
+        standalone::check_address_is_free(&config).await?;
     }
     let report = |message: &str| output::print_note(&format!("raftmap: node {id} {message}"));
     let http = serve_http(http, report).await?;

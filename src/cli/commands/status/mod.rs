@@ -18,7 +18,7 @@ use crate::cli::args::cluster::{ClusterConnectionArgs, cluster_id_mismatch_messa
 use crate::cli::args::map::MapArgs;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, OutputStyle};
-use crate::cli::terminal::wording::replace_option_names_with_flags;
+use crate::cli::terminal::wording::with_flag_names;
 
 const STATUS_HELP: &str = "\
 One row per server, including unreachable servers and members that have moved to a new address. `lag` is the number of entries \
@@ -54,7 +54,7 @@ pub(crate) struct StatusArgs {
 }
 
 /// One row for each address of the name.
-async fn query_status_by_host_name(server: Address, cluster: ClusterConnectionArgs) -> Vec<NodeStatusRow> {
+async fn query_host(server: Address, cluster: ClusterConnectionArgs) -> Vec<NodeStatusRow> {
     let addresses = match resolve_server_address(&server).await {
         Ok(addresses) => addresses,
         Err(why) => return vec![NodeStatusRow::for_unreachable_server(server, why)],
@@ -117,7 +117,7 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
         OutputStyle::Human => format_status_table(&rows),
         OutputStyle::Json => with_readiness_verdicts(status_json(&rows), &verdicts).to_string(),
     };
-    output::print_line(&replace_option_names_with_flags(&report))?;
+    output::print_line(&with_flag_names(&report))?;
     for (row, why) in rows.iter().zip(&verdicts).filter(|(row, _)| row.answer.is_ok()) {
         why.iter()
             .for_each(|why| output::print_note(&format!("raftmap: {} is not ready: {why}", row.address)));
@@ -171,9 +171,8 @@ async fn query_server_statuses(
     servers: Vec<Address>,
     cluster: &ClusterConnectionArgs,
 ) -> Result<Vec<NodeStatusRow>, CliFailure> {
-    let queries = Vec::from_iter(
-        servers.into_iter().map(|server| tokio::spawn(query_status_by_host_name(server, cluster.clone()))),
-    );
+    let queries =
+        Vec::from_iter(servers.into_iter().map(|server| tokio::spawn(query_host(server, cluster.clone()))));
     let mut rows = Vec::new();
     for row in queries {
         rows.extend(row.await.map_err(|error| CliFailure::not_done(format!("cannot ask: {error}")))?);
@@ -184,15 +183,11 @@ async fn query_server_statuses(
 /// The addresses of members without a row, if an unreachable server is at no member's address, which means `--servers` is stale.
 fn moved_member_addresses(rows: &[NodeStatusRow]) -> Vec<Address> {
     let members = newest_members(rows);
-    if !rows.iter().any(|row| row.answer.is_err() && row.member_id_configured_at_address(members).is_none()) {
+    if !rows.iter().any(|row| row.answer.is_err() && row.configured_member_id(members).is_none()) {
         return Vec::new();
     }
     let id = |row: &NodeStatusRow| {
-        row.answer
-            .as_ref()
-            .ok()
-            .map(|node| node.id.0)
-            .or_else(|| row.member_id_configured_at_address(members))
+        row.answer.as_ref().ok().map(|node| node.id.0).or_else(|| row.configured_member_id(members))
     };
     let missing = members.members.iter().filter(|member| rows.iter().all(|row| id(row) != Some(member.id)));
     missing.filter_map(|member| member.address.clone()).collect()

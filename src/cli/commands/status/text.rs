@@ -37,7 +37,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
             Ok(node) => node_status_cells(row, node, leader, members),
             Err(_) => {
                 let state = if row.is_refused { "other cluster" } else { "unreachable" };
-                let id = row.member_id_configured_at_address(members).map_or("?".into(), |id| id.to_string());
+                let id = row.configured_member_id(members).map_or("?".into(), |id| id.to_string());
                 let silence = row.seconds_since_heard(members).filter(|_| !row.is_refused);
                 let silence = silence.map(|seconds| format!(" for {seconds} s")).unwrap_or_default();
                 vec![id, row.address.to_string(), format!("{state}{silence}")]

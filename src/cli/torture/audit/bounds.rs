@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use super::AUDIT_POLL_INTERVAL;
 use crate::cli::torture::cluster::nodes::NodeProcesses;
-use crate::cli::torture::large::map_memory_use_if_over_bound;
+use crate::cli::torture::large::excess_memory_use;
 use crate::cli::torture::settings::{
     BULK_DATA_EXTRA_DISK_BYTES_MAX, NODE_PEAK_MEMORY_BYTES_MAX, OBSERVED_LOG_BYTES_ALLOWED, disk_bytes_max,
 };
@@ -51,7 +51,7 @@ pub(crate) async fn check_resource_bounds(
         }
     }
     for (id, counters) in nodes.counters().await {
-        if let Some((held, bound)) = map_memory_use_if_over_bound(&counters) {
+        if let Some((held, bound)) = excess_memory_use(&counters) {
             stats.add_problem(format!(
                 "node {id} has {held} bytes of its map in memory, above the bound of {bound}"
             ));

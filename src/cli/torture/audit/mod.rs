@@ -21,7 +21,7 @@ use raftmap::{Clerk, Command};
 
 use super::clients::TortureSharedState;
 use super::cluster::outcomes;
-use super::ledger::{HistoryLedger, HistoryLedgerWriteError};
+use super::ledger::{HistoryLedger, LedgerError};
 use super::settings::{CLUSTER_SETTLE_TIMEOUT, SNAPSHOT_OVERHEAD_PER_PAIR};
 use super::stats::{Problem, TortureStats};
 
@@ -30,12 +30,12 @@ pub(crate) use self::settle::{check_one_cluster_id, wait_for_leader, wait_until_
 
 const AUDIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of past cycles whose keys are retained.
-const PAST_CYCLES_WHOSE_KEYS_ARE_RECHECKED: usize = 2;
+const RECHECKED_CYCLES: usize = 2;
 /// The number of cycles with live keys: the current one and the retained ones.
-pub(crate) const TORTURE_CYCLES_WHOSE_KEYS_ARE_KEPT: usize = PAST_CYCLES_WHOSE_KEYS_ARE_RECHECKED + 1;
+pub(crate) const KEPT_CYCLES: usize = RECHECKED_CYCLES + 1;
 
 /// An ordinary client that reads all keys after each cycle, and remembers the results of earlier cycles.
-pub(crate) struct TortureReadBackClient {
+pub(crate) struct AuditClient {
     id: u32,
     number: u32,
     clerk: Clerk,
@@ -46,7 +46,7 @@ pub(crate) struct TortureReadBackClient {
     map_bytes: u64,
 }
 
-impl TortureReadBackClient {
+impl AuditClient {
     /// `id` is the next client id after the workload's clients.
     pub(crate) fn new(id: u32, clerk: Clerk, shared: Arc<TortureSharedState>, ledger: HistoryLedger) -> Self {
         let (clerk, older) = (clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT), VecDeque::new());
@@ -105,7 +105,7 @@ impl TortureReadBackClient {
     /// # Errors
     /// A key could not be deleted.
     pub(crate) async fn delete_old_cycles(&mut self) -> Result<(), Problem> {
-        while self.older.len() > PAST_CYCLES_WHOSE_KEYS_ARE_RECHECKED {
+        while self.older.len() > RECHECKED_CYCLES {
             for name in self.older.pop_front().unwrap_or_default().into_keys() {
                 self.remove(&name).await?;
             }
@@ -178,7 +178,7 @@ fn pair_bytes((key, outcome): (&String, &HistoryOperationOutcome)) -> u64 {
     key.len() as u64 + u64::from(value) + SNAPSHOT_OVERHEAD_PER_PAIR
 }
 
-pub(crate) fn ledger_problem(_: HistoryLedgerWriteError) -> Problem {
+pub(crate) fn ledger_problem(_: LedgerError) -> Problem {
     "the ledger cannot be written".into()
 }
 

@@ -20,7 +20,7 @@ use tokio::process::{Child, Command};
 use crate::cli::random::random_seed;
 use crate::cli::terminal::output::SERVE_LISTENING_MESSAGE;
 use crate::cli::terminal::signals::{self, Signal};
-use crate::cli::torture::large::RandomNodeMemoryLimits;
+use crate::cli::torture::large::MemoryLimits;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 
 /// The nodes' ports, below the ephemeral range. Otherwise a client socket could take the port of a node that is briefly down.
@@ -34,11 +34,11 @@ const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(3);
 /// The digest of a large map takes time to compute.
 const DIGEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of log lines quoted when a node exits unexpectedly.
-const NODE_LOG_LINES_QUOTED_IN_FAILURE: usize = 3;
+const QUOTED_LOG_LINES: usize = 3;
 
 /// What a node's command line says about the other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum PeerCommandLineStyle {
+pub(crate) enum PeerFlags {
     /// `--peers`: a majority with empty data directories bootstraps a cluster.
     #[default]
     Peers,
@@ -54,7 +54,7 @@ pub(crate) struct NodeProcesses {
     /// Extra `serve` arguments for all nodes.
     settings: Vec<String>,
     /// With `--large`, their memories.
-    memories: Option<RandomNodeMemoryLimits>,
+    memories: Option<MemoryLimits>,
     members: BTreeMap<u64, NodeProcess>,
     /// Holding a TCP port of the same number keeps other runs from choosing it.
     reserved: Vec<TcpListener>,
@@ -64,7 +64,7 @@ struct NodeProcess {
     address: SocketAddr,
     /// The addresses of all nodes, as given to this node.
     peers: BTreeMap<u64, SocketAddr>,
-    peer_flags: PeerCommandLineStyle,
+    peer_flags: PeerFlags,
     child: Option<Child>,
     /// The size of the node's log file before its latest start.
     log_bytes_before: u64,
@@ -92,7 +92,7 @@ impl NodeProcesses {
         let member = |address: &SocketAddr| NodeProcess {
             address: *address,
             peers: addresses.clone(),
-            peer_flags: PeerCommandLineStyle::default(),
+            peer_flags: PeerFlags::default(),
             child: None,
             log_bytes_before: 0,
         };
@@ -107,7 +107,7 @@ impl NodeProcesses {
 
     /// Gives each node a `--memory`.
     pub(crate) fn with_memory_limits(self, seed: u64) -> Self {
-        Self { memories: Some(RandomNodeMemoryLimits::new(seed, &self.ids())), ..self }
+        Self { memories: Some(MemoryLimits::new(seed, &self.ids())), ..self }
     }
 
     /// Whether the map is to outgrow the nodes' memory.
@@ -122,18 +122,18 @@ impl NodeProcesses {
 
     /// A second set of nodes, as many as these and with their settings, at new addresses and with `--join`. The new nodes know
     /// only each other.
-    pub(crate) fn second_cluster_at_new_addresses(&self, dir: &Path) -> io::Result<Self> {
+    pub(crate) fn second_cluster(&self, dir: &Path) -> io::Result<Self> {
         let mut nodes = Self {
             settings: self.settings.clone(),
             memories: self.memories.clone(),
             ..Self::new(dir, self.members.len() as u64)?
         };
-        nodes.set_peer_flags(&self.ids(), PeerCommandLineStyle::Join);
+        nodes.set_peer_flags(&self.ids(), PeerFlags::Join);
         Ok(nodes)
     }
 
     /// Gives these nodes another command line, from their next start on.
-    pub(crate) fn set_peer_flags(&mut self, ids: &[u64], peer_flags: PeerCommandLineStyle) {
+    pub(crate) fn set_peer_flags(&mut self, ids: &[u64], peer_flags: PeerFlags) {
         for (_, member) in self.members.iter_mut().filter(|(id, _)| ids.contains(id)) {
             member.peer_flags = peer_flags;
         }
@@ -294,10 +294,7 @@ impl NodeProcesses {
         let log = fs::read(self.stderr_log_path(id)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log).into_owned();
         let lines: Vec<&str> = log.lines().collect();
-        let last = lines
-            .get(lines.len().saturating_sub(NODE_LOG_LINES_QUOTED_IN_FAILURE)..)
-            .unwrap_or_default()
-            .join(" | ");
+        let last = lines.get(lines.len().saturating_sub(QUOTED_LOG_LINES)..).unwrap_or_default().join(" | ");
         let message = format!("node {id} exited unexpectedly ({status}): {last}");
         UnexpectedNodeExit { node: id, code: status.code(), message }
     }
@@ -377,20 +374,20 @@ impl NodeProcess {
         self.peers.get(&id).copied().unwrap_or(self.address)
     }
 
-    /// The `serve` arguments for this member's [`PeerCommandLineStyle`].
+    /// The `serve` arguments for this member's [`PeerFlags`].
     fn arguments(&self, id: u64) -> Vec<String> {
         let list = |item: fn((&u64, &SocketAddr)) -> String| {
             self.peers.iter().map(item).collect::<Vec<_>>().join(",")
         };
         let advertise = format!("--advertise={}", self.advertised(id));
         match self.peer_flags {
-            PeerCommandLineStyle::Peers => {
+            PeerFlags::Peers => {
                 vec!["--peers".into(), list(|(peer, address)| format!("{peer}={address}"))]
             }
-            PeerCommandLineStyle::Join => {
+            PeerFlags::Join => {
                 vec![advertise, "--join".into(), list(|(_, address)| address.to_string())]
             }
-            PeerCommandLineStyle::Alone => vec![advertise],
+            PeerFlags::Alone => vec![advertise],
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use self::report::DemoSummary;
-use super::catalogue::TortureFaultKind;
+use super::catalogue::FaultKind;
 use super::cluster::directory::TortureRunDirectory;
 use super::ledger::{HistoryLedger, HistoryLedgerThread};
 use super::report::TortureReport;
@@ -87,7 +87,7 @@ pub(crate) async fn run(args: DemoArgs, style: OutputStyle) -> CliCommandResult 
         seed: args.seed.unwrap_or_else(random_seed),
         nodes: args.nodes,
         clients: args.clients.into(),
-        fault_kinds: [TortureFaultKind::Kill].into(),
+        fault_kinds: [FaultKind::Kill].into(),
         ..TortureReport::default()
     };
     let load = Duration::from_secs(args.seconds);

@@ -155,7 +155,7 @@ fn milliseconds(duration: Duration) -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{LinearizabilityCheckCounts, TotalAndUndecidedChecks};
+    use raftmap::check::{CheckTally, LinearizabilityCheckCounts};
 
     use super::*;
     use crate::cli::torture::stats::TortureStats;
@@ -172,7 +172,7 @@ mod tests {
             failovers: vec![Duration::from_millis(400)],
             replicas_equal: Some(true),
             checks: LinearizabilityCheckCounts {
-                answers: TotalAndUndecidedChecks { checks: 1_999, unknown: 1 },
+                answers: CheckTally { checks: 1_999, unknown: 1 },
                 ..LinearizabilityCheckCounts::default()
             },
             ..TortureStats::default()

@@ -13,7 +13,7 @@ use raftmap::storage::table::{TableName, tables_covering_index};
 use tokio::time::{Instant, sleep};
 
 use super::{FaultInjector, FaultStep};
-use crate::cli::torture::catalogue::{FaultVariant, TortureFaultKind};
+use crate::cli::torture::catalogue::{FaultKind, FaultVariant};
 use crate::cli::torture::plan::PlannedFault;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
@@ -27,7 +27,7 @@ const TABLE_FOOTER_BYTES: u64 = 32;
 
 /// A damaged table.
 #[derive(Debug)]
-pub(super) struct TableDamageAwaitingRepair {
+pub(super) struct UnrepairedDamage {
     node: u64,
     variant: FaultVariant,
     table: DamagedTable,
@@ -115,11 +115,11 @@ impl FaultInjector<'_> {
         leader: Option<u64>,
     ) -> Result<bool, Problem> {
         let has_victim = self.victim_with_tables(fault, leader).is_some();
-        let may_lose_member = self.can_cluster_afford_member_loss(fault.variant, leader).await;
+        let may_lose_member = self.tolerates_member_loss(fault.variant, leader).await;
         if may_lose_member && !has_victim && fault.variant.targets_leader() && self.active.is_empty() {
             let leader = Vec::from_iter(leader);
             self.kill(&leader).await?;
-            self.active.insert(TortureFaultKind::Kill);
+            self.active.insert(FaultKind::Kill);
             self.schedule(Instant::now() + fault.duration / 2, FaultStep::Start(leader));
         }
         Ok(may_lose_member && has_victim)
@@ -134,7 +134,7 @@ impl FaultInjector<'_> {
     ) -> Result<(), Problem> {
         let (variant, is_stopped) = (fault.variant, fault.variant == FaultVariant::DamageStopped);
         let Some(node) = self.victim_with_tables(fault, leader) else {
-            self.active.remove(&TortureFaultKind::Damage);
+            self.active.remove(&FaultKind::Damage);
             return Ok(());
         };
         if is_stopped {
@@ -146,13 +146,13 @@ impl FaultInjector<'_> {
         let flipped = DamagedTable::damage_random_table(&self.nodes.directory(node), is_stopped, &mut random);
         self.start(&[node])?;
         let Some(table) = flipped.map_err(|error| format!("cannot damage node {node}: {error}"))? else {
-            self.active.remove(&TortureFaultKind::Damage);
+            self.active.remove(&FaultKind::Damage);
             return Ok(());
         };
         self.shared.print_event(&format!("damaged {} of node {node} at byte {}", table.name, table.offset));
         self.stats.tables.damaged += 1;
         let since = Instant::now();
-        self.damage = Some(TableDamageAwaitingRepair {
+        self.damage = Some(UnrepairedDamage {
             node,
             variant,
             table,
@@ -169,7 +169,7 @@ impl FaultInjector<'_> {
     pub(super) async fn check_repaired(&mut self) {
         let Some(mut damage) = self.damage.take() else { return };
         let is_over = damage.table.is_gone() && self.has_caught_up(&mut damage).await;
-        let TableDamageAwaitingRepair { node, variant, log_bytes_before, since, .. } = damage;
+        let UnrepairedDamage { node, variant, log_bytes_before, since, .. } = damage;
         if !damage.is_found
             && self.nodes.has_logged_since(node, log_bytes_before, &damage.table.name.to_string())
         {
@@ -180,7 +180,7 @@ impl FaultInjector<'_> {
             self.damage = Some(damage);
             return self.schedule(Instant::now() + REPAIR_POLL_INTERVAL, FaultStep::CheckRepaired);
         }
-        self.active.remove(&TortureFaultKind::Damage);
+        self.active.remove(&FaultKind::Damage);
         if damage.is_found {
             self.stats.tables.damage_repaired += 1;
             self.count_fault(variant);
@@ -191,7 +191,7 @@ impl FaultInjector<'_> {
     }
 
     /// Whether the node votes with its present data directory, and applies entries.
-    async fn has_caught_up(&self, damage: &mut TableDamageAwaitingRepair) -> bool {
+    async fn has_caught_up(&self, damage: &mut UnrepairedDamage) -> bool {
         let statuses = self.nodes.statuses().await;
         let committed = raftmap::status::find_leader(statuses.values()).map(|leader| leader.committed.0);
         damage.wanted = damage.wanted.or(committed);
@@ -210,11 +210,8 @@ impl FaultInjector<'_> {
     /// It is not repaired in time, or a node exited unexpectedly.
     pub(super) async fn await_repaired(&mut self) -> Result<(), Problem> {
         let until = Instant::now() + CLUSTER_SETTLE_TIMEOUT;
-        while let Some(TableDamageAwaitingRepair {
-            node,
-            table: DamagedTable { name, offset, .. },
-            is_found,
-            ..
+        while let Some(UnrepairedDamage {
+            node, table: DamagedTable { name, offset, .. }, is_found, ..
         }) = &self.damage
         {
             if Instant::now() > until {

@@ -9,10 +9,10 @@ use raftmap::net::relay::{DatagramCounts, LinkFaults};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use self::damage::TableDamageAwaitingRepair;
+use self::damage::UnrepairedDamage;
 use self::periodic_kills::KilledNode;
 use self::rebuild::MemberRebuild;
-use super::catalogue::{FaultVariant, TortureFaultKind};
+use super::catalogue::{FaultKind, FaultVariant};
 use super::clients::TortureSharedState;
 use super::cluster::nodes::{NodeProcesses, leader_of};
 use super::network::FaultyNetwork;
@@ -22,7 +22,7 @@ use super::stats::{LeaderKill, Problem, TortureStats};
 use crate::cli::terminal::signals::Signal;
 
 /// The interval of checks for nodes that exited unexpectedly.
-const NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const NODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The retry interval of a fault that waits for an earlier one to end.
 const FAULT_POSTPONE_DELAY: Duration = Duration::from_millis(100);
@@ -64,9 +64,9 @@ pub(crate) struct FaultInjector<'a> {
     /// The member that lost its data directory and is not a voter again yet.
     rebuild: Option<MemberRebuild>,
     /// The table that is damaged and not replaced yet.
-    damage: Option<TableDamageAwaitingRepair>,
+    damage: Option<UnrepairedDamage>,
     /// The active fault kinds. One fault per kind runs at a time, because healing one would also heal the other.
-    active: BTreeSet<TortureFaultKind>,
+    active: BTreeSet<FaultKind>,
 }
 
 #[derive(Debug)]
@@ -197,25 +197,25 @@ impl<'a> FaultInjector<'a> {
         match step {
             FaultStep::Begin(fault) => self.begin(fault).await,
             FaultStep::Start(nodes) => {
-                self.active.remove(&TortureFaultKind::Kill);
+                self.active.remove(&FaultKind::Kill);
                 self.start(&nodes)
             }
             FaultStep::Continue(nodes) => {
-                self.active.remove(&TortureFaultKind::Stop);
+                self.active.remove(&FaultKind::Stop);
                 self.resume(&nodes)
             }
             FaultStep::Reconnect => {
-                self.active.remove(&TortureFaultKind::Partition);
+                self.active.remove(&FaultKind::Partition);
                 self.restore_links();
                 Ok(())
             }
             FaultStep::FreeDisks(nodes) => {
                 // A partitioned or paused node does not notice a full disk, so the disk stays full until the node does.
-                if !self.have_all_noticed_full_disk(1).await {
+                if !self.all_report_full_disk(1).await {
                     self.schedule(Instant::now() + FULL_DISK_POLL_INTERVAL, FaultStep::FreeDisks(nodes));
                     return Ok(());
                 }
-                self.active.remove(&TortureFaultKind::Disk);
+                self.active.remove(&FaultKind::Disk);
                 self.free_disks(nodes).await
             }
             FaultStep::AwaitRecovery(recovering) => {
@@ -223,14 +223,14 @@ impl<'a> FaultInjector<'a> {
                 Ok(())
             }
             FaultStep::EndRecovery(recovering) => self.kill_recovering_node(recovering).await,
-            FaultStep::RestartKilled(killed) => self.restart_and_await_catch_up(killed).await,
+            FaultStep::RestartKilled(killed) => self.bring_back(killed).await,
             FaultStep::CheckRebuilt => self.poll_rebuilt_member_votes().await,
             FaultStep::CheckRepaired => {
                 self.check_repaired().await;
                 Ok(())
             }
             FaultStep::CheckExits => {
-                self.schedule(Instant::now() + NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL, FaultStep::CheckExits);
+                self.schedule(Instant::now() + NODE_POLL_INTERVAL, FaultStep::CheckExits);
                 Ok(())
             }
         }
@@ -248,15 +248,13 @@ impl<'a> FaultInjector<'a> {
         }
         self.check_exits()?;
         let may_begin = match fault.variant.kind() {
-            TortureFaultKind::Wipe | TortureFaultKind::Replace => {
-                self.can_cluster_afford_member_loss(fault.variant, leader).await
-            }
-            TortureFaultKind::Damage => self.prepare_for_table_damage(&fault, leader).await?,
-            TortureFaultKind::Kill
-            | TortureFaultKind::Stop
-            | TortureFaultKind::Partition
-            | TortureFaultKind::Disk
-            | TortureFaultKind::Operator => !fault.is_periodic_kill || leader.is_some(),
+            FaultKind::Wipe | FaultKind::Replace => self.tolerates_member_loss(fault.variant, leader).await,
+            FaultKind::Damage => self.prepare_for_table_damage(&fault, leader).await?,
+            FaultKind::Kill
+            | FaultKind::Stop
+            | FaultKind::Partition
+            | FaultKind::Disk
+            | FaultKind::Operator => !fault.is_periodic_kill || leader.is_some(),
         };
         if !may_begin {
             self.postpone(fault);
@@ -275,19 +273,19 @@ impl<'a> FaultInjector<'a> {
         // End as planned, unless finding the leader left less than half of the duration.
         let end = (self.begun + fault.at + fault.duration).max(Instant::now() + fault.duration / 2);
         match fault.variant.kind() {
-            TortureFaultKind::Kill if fault.variant == FaultVariant::KillInRecovery => {
+            FaultKind::Kill if fault.variant == FaultVariant::KillInRecovery => {
                 self.begin_kills_in_recovery(fault).await
             }
-            TortureFaultKind::Kill => self.begin_kill(fault, leader, alone, end).await,
-            TortureFaultKind::Stop => self.begin_sigstop(&fault, leader, end),
-            TortureFaultKind::Partition => {
+            FaultKind::Kill => self.begin_kill(fault, leader, alone, end).await,
+            FaultKind::Stop => self.begin_sigstop(&fault, leader, end),
+            FaultKind::Partition => {
                 self.begin_network_fault(&fault, leader, end);
                 Ok(())
             }
-            TortureFaultKind::Disk => self.begin_disk_full(&fault, leader, end),
-            TortureFaultKind::Wipe | TortureFaultKind::Replace => self.begin_data_loss(fault, leader).await,
-            TortureFaultKind::Damage => self.begin_table_damage(&fault, leader).await,
-            TortureFaultKind::Operator => Err(format!("`{}` was planned among other faults", fault.variant)),
+            FaultKind::Disk => self.begin_disk_full(&fault, leader, end),
+            FaultKind::Wipe | FaultKind::Replace => self.begin_data_loss(fault, leader).await,
+            FaultKind::Damage => self.begin_table_damage(&fault, leader).await,
+            FaultKind::Operator => Err(format!("`{}` was planned among other faults", fault.variant)),
         }
     }
 
@@ -318,7 +316,7 @@ impl<'a> FaultInjector<'a> {
     ) -> Result<(), Problem> {
         let (victims, before) = (fault.victims(leader), self.shared.elapsed_ns());
         if self.kill(&victims).await? == victims.len() {
-            self.count_fault_if_target_hit(fault.variant, leader);
+            self.count_hit(fault.variant, leader);
         }
         let after = self.shared.elapsed_ns();
         let led = leader.is_some_and(|leader| victims.contains(&leader));
@@ -345,7 +343,7 @@ impl<'a> FaultInjector<'a> {
             stopped += usize::from(self.signal(*id, Signal::STOP)?);
         }
         if stopped == victims.len() {
-            self.count_fault_if_target_hit(fault.variant, leader);
+            self.count_hit(fault.variant, leader);
             self.paused_since = Some(Instant::now());
         }
         self.schedule(end, FaultStep::Continue(victims));
@@ -416,7 +414,7 @@ impl<'a> FaultInjector<'a> {
     }
 
     /// Whether all nodes with a full disk have noticed it, by reporting it or by refusing to start.
-    async fn have_all_noticed_full_disk(&mut self, queries_max: usize) -> bool {
+    async fn all_report_full_disk(&mut self, queries_max: usize) -> bool {
         for attempt in 0..queries_max {
             if self.disk_fault.is_none() {
                 break;
@@ -443,7 +441,7 @@ impl<'a> FaultInjector<'a> {
     }
 
     /// Counts the fault if it hit its intended target.
-    fn count_fault_if_target_hit(&mut self, variant: FaultVariant, leader: Option<u64>) {
+    fn count_hit(&mut self, variant: FaultVariant, leader: Option<u64>) {
         if variant.is_target_available(leader) {
             self.count_fault(variant);
         }
@@ -467,7 +465,7 @@ impl<'a> FaultInjector<'a> {
     fn restart_for_recovery_kill(&mut self, recovering: KillsDuringRecovery) -> Result<(), Problem> {
         self.start(&[recovering.node])?;
         match recovering.uptimes.is_empty() {
-            true => drop(self.active.remove(&TortureFaultKind::Kill)),
+            true => drop(self.active.remove(&FaultKind::Kill)),
             false => self.schedule(Instant::now(), FaultStep::AwaitRecovery(recovering)),
         }
         Ok(())
@@ -534,7 +532,7 @@ impl<'a> FaultInjector<'a> {
             return Ok(());
         }
         // With all other faults healed the nodes will notice, unless no client writes.
-        if !self.have_all_noticed_full_disk(FULL_DISK_QUERIES_MAX).await {
+        if !self.all_report_full_disk(FULL_DISK_QUERIES_MAX).await {
             self.disk_fault = None;
         }
         self.shared.set_large_values(false);

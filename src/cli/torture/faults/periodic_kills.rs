@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{FaultInjector, FaultStep, NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL};
-use crate::cli::torture::catalogue::TortureFaultKind;
+use super::{FaultInjector, FaultStep, NODE_POLL_INTERVAL};
+use crate::cli::torture::catalogue::FaultKind;
 use crate::cli::torture::settings::CLUSTER_SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
 use raftmap::status::find_leader;
@@ -29,14 +29,14 @@ impl FaultInjector<'_> {
         self.shared.print_event(&format!("killed node {node}{}", if led { " (leader)" } else { "" }));
         let at = Instant::now();
         let killed = KilledNode { node, at, down, leaderless: led, started: None, wanted: None };
-        self.schedule(at + NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL, FaultStep::RestartKilled(killed));
+        self.schedule(at + NODE_POLL_INTERVAL, FaultStep::RestartKilled(killed));
     }
 
     /// Restarts the node when due, and allows the next kill once the node has caught up.
     ///
     /// # Errors
     /// The node could not be started, or does not catch up.
-    pub(super) async fn restart_and_await_catch_up(&mut self, mut killed: KilledNode) -> Result<(), Problem> {
+    pub(super) async fn bring_back(&mut self, mut killed: KilledNode) -> Result<(), Problem> {
         let KilledNode { node, at, down, .. } = killed;
         if killed.started.is_none() && at.elapsed() >= down {
             self.start(&[node])?;
@@ -60,7 +60,7 @@ impl FaultInjector<'_> {
                 let message =
                     format!("restarted node {node} after {down} ms; it has caught up {back} ms later");
                 self.shared.print_event(&message);
-                self.active.remove(&TortureFaultKind::Kill);
+                self.active.remove(&FaultKind::Kill);
                 return Ok(());
             }
             if started.elapsed() > CLUSTER_SETTLE_TIMEOUT {
@@ -69,10 +69,7 @@ impl FaultInjector<'_> {
                 ));
             }
         }
-        self.schedule(
-            Instant::now() + NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL,
-            FaultStep::RestartKilled(killed),
-        );
+        self.schedule(Instant::now() + NODE_POLL_INTERVAL, FaultStep::RestartKilled(killed));
         Ok(())
     }
 }

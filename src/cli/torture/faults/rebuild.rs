@@ -9,7 +9,7 @@ use raftmap::{Clerk, ConnectOptions, MemberRole, Members};
 use tokio::time::{Instant, sleep};
 
 use super::{FaultInjector, FaultStep};
-use crate::cli::torture::catalogue::{FaultVariant, TortureFaultKind};
+use crate::cli::torture::catalogue::{FaultKind, FaultVariant};
 use crate::cli::torture::plan::PlannedFault;
 use crate::cli::torture::stats::Problem;
 
@@ -48,11 +48,7 @@ pub(super) fn are_all_voters(members: &Members) -> bool {
 
 impl FaultInjector<'_> {
     /// Whether the cluster can lose a member: all members are voters, and none is joining or leaving.
-    pub(super) async fn can_cluster_afford_member_loss(
-        &self,
-        variant: FaultVariant,
-        leader: Option<u64>,
-    ) -> bool {
+    pub(super) async fn tolerates_member_loss(&self, variant: FaultVariant, leader: Option<u64>) -> bool {
         variant.is_target_available(leader)
             && self.members().await.is_some_and(|members| are_all_voters(&members))
     }
@@ -80,12 +76,12 @@ impl FaultInjector<'_> {
             Ok(()) | Err(_) => {}
         }
         self.nodes.pick_new_memory_limit(node);
-        if variant.kind() == TortureFaultKind::Replace {
+        if variant.kind() == FaultKind::Replace {
             self.nodes
                 .move_to_new_address(node)
                 .map_err(|error| format!("cannot replace node {node}: {error}"))?;
         }
-        let told = self.network.update_addresses_for_wiped_node(self.nodes, node).await;
+        let told = self.network.readdress_wiped_node(self.nodes, node).await;
         told.map_err(|error| format!("cannot tell node {node} where the others are: {error}"))?;
         self.start(&[node])?;
         self.rebuild = Some(MemberRebuild { node, variant, since: Instant::now(), before });

@@ -55,7 +55,7 @@ async fn a_fault_on_several_nodes_counts_only_if_all_its_victims_were_running() 
             faults.start(running).expect("started");
             let (fault, end) = (fault(variant), Instant::now());
             match variant.kind() {
-                TortureFaultKind::Stop => faults.begin_sigstop(&fault, Some(3), end).expect("signalled"),
+                FaultKind::Stop => faults.begin_sigstop(&fault, Some(3), end).expect("signalled"),
                 _ => faults.begin_kill(fault, Some(3), false, end).await.expect("killed"),
             }
             assert_eq!(
@@ -82,7 +82,7 @@ async fn a_full_disk_fault_counts_once_all_its_victims_have_noticed() {
             "node {node}"
         );
     }
-    assert!(faults.have_all_noticed_full_disk(1).await);
+    assert!(faults.all_report_full_disk(1).await);
 }
 
 #[tokio::test]
@@ -151,7 +151,7 @@ async fn a_node_that_exited_unexpectedly_is_not_restarted() {
     let mut faults = fixture.faults();
     faults.start(&[1]).expect("started");
     while faults.check_exits().is_ok() {
-        sleep(NODE_EXIT_AND_CATCH_UP_POLL_INTERVAL).await;
+        sleep(NODE_POLL_INTERVAL).await;
     }
     faults.start(&[1, 2]).expect("started");
     assert!(!faults.nodes.is_running(1) && faults.nodes.is_running(2));

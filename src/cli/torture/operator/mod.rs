@@ -13,7 +13,7 @@ use raftmap::{Clerk, ClusterUuid, ConnectOptions, NodeConfig, NodeOptions};
 pub(super) use self::runner::OperatorMistakeRunner;
 use self::runner::{error_context, remove_directory, start_nodes};
 use super::catalogue::OperatorMistake;
-use super::cluster::nodes::{NodeProcesses, PeerCommandLineStyle};
+use super::cluster::nodes::{NodeProcesses, PeerFlags};
 use super::stats::Problem;
 
 mod runner;
@@ -34,12 +34,12 @@ impl OperatorMistakeRunner<'_> {
         let first = |count: usize| order.get(..count).unwrap_or(order);
         match mistake {
             OperatorMistake::Unmounted => self.boot_without_volumes(first(majority), order).await,
-            OperatorMistake::InitAgain => self.run_concurrent_inits_on_live_cluster().await,
-            OperatorMistake::CopyOne => self.run_copy_of_one_member(first(1)).await,
-            OperatorMistake::CopyAll => self.run_copies_of_all_members(order).await,
-            OperatorMistake::StrayNode => self.run_fresh_node_in_members_place(first(1)).await,
+            OperatorMistake::InitAgain => self.repeat_init().await,
+            OperatorMistake::CopyOne => self.run_member_copy(first(1)).await,
+            OperatorMistake::CopyAll => self.run_cluster_copy(order).await,
+            OperatorMistake::StrayNode => self.run_fresh_member(first(1)).await,
             OperatorMistake::ForeignVolume => self.boot_with_foreign_volumes(first(minority)).await,
-            OperatorMistake::EditedCommandLines => self.restart_with_changed_peer_flags(order).await,
+            OperatorMistake::EditedCommandLines => self.change_peer_flags(order).await,
             OperatorMistake::MoveAll => self.move_all_members(order).await,
             OperatorMistake::TrialRestore => self.run_trial_restore(order).await,
             OperatorMistake::DisksInTurn => self.replace_disks_in_turn(first(majority)).await,
@@ -49,8 +49,8 @@ impl OperatorMistakeRunner<'_> {
     /// After a power cut a majority boots without its volumes, and the other nodes boot late. `init` runs throughout.
     async fn boot_without_volumes(&mut self, majority: &[u64], all: &[u64]) -> Result<(), Problem> {
         self.kill(all).await?;
-        self.kill_and_move_data_away(majority).await?;
-        self.nodes.set_peer_flags(majority, PeerCommandLineStyle::Join);
+        self.unmount_volume(majority).await?;
+        self.nodes.set_peer_flags(majority, PeerFlags::Join);
         for (nodes, hold) in [(majority, MISTAKE_HOLD_TIME_LONG), (all, MISTAKE_HOLD_TIME)] {
             self.start(nodes)?;
             self.wait_until("the nodes listen", async |runner| {
@@ -63,7 +63,7 @@ impl OperatorMistakeRunner<'_> {
     }
 
     /// Two `init` calls run concurrently against a live cluster.
-    async fn run_concurrent_inits_on_live_cluster(&mut self) -> Result<(), Problem> {
+    async fn repeat_init(&mut self) -> Result<(), Problem> {
         let (one, other) = tokio::join!(self.nodes.init(self.timeout), self.nodes.init(self.timeout));
         for found in [one, other] {
             let found = found.map_err(error_context("run init"))?;
@@ -75,8 +75,8 @@ impl OperatorMistakeRunner<'_> {
     }
 
     /// A member's machine is cloned, and the clone boots with the original's `--join` at another address.
-    async fn run_copy_of_one_member(&mut self, original: &[u64]) -> Result<(), Problem> {
-        let mut copies = self.clone_members_to_new_addresses(original).await?;
+    async fn run_member_copy(&mut self, original: &[u64]) -> Result<(), Problem> {
+        let mut copies = self.clone_members(original).await?;
         for id in original {
             let others = self.nodes.advertised().into_iter().filter(|(peer, _)| peer != id);
             others
@@ -84,7 +84,7 @@ impl OperatorMistakeRunner<'_> {
                 .for_each(|(peer, at)| copies.set_peer_address(*id, peer, at));
         }
         self.start_extra_nodes(&mut copies, original).await?;
-        self.wait_and_check_members_unaffected(MISTAKE_HOLD_TIME).await?;
+        self.check_members_unaffected(MISTAKE_HOLD_TIME).await?;
         self.wait_until("the copy is refused", async |_| {
             original.iter().all(|id| copies.has_logged(*id, "runs twice"))
         })
@@ -93,24 +93,24 @@ impl OperatorMistakeRunner<'_> {
     }
 
     /// A backup of all data directories is tried out at other addresses, and written to.
-    async fn run_copies_of_all_members(&mut self, all: &[u64]) -> Result<(), Problem> {
-        let mut copies = self.clone_members_to_new_addresses(all).await?;
+    async fn run_cluster_copy(&mut self, all: &[u64]) -> Result<(), Problem> {
+        let mut copies = self.clone_members(all).await?;
         copies.set_peer_flags(all, self.peer_flags);
         self.start_extra_nodes(&mut copies, all).await?;
         let clerk = clerk_of(&copies)?.with_deadline(MISTAKE_HOLD_TIME);
         // Copies that have contacted their originals may refuse to serve, so the put may fail.
         let (_served, held) = tokio::join!(
             clerk.put(FOREIGN_CLUSTER_MARKER_KEY, "copy"),
-            self.wait_and_check_members_unaffected(MISTAKE_HOLD_TIME)
+            self.check_members_unaffected(MISTAKE_HOLD_TIME)
         );
         held?;
         stop_copied_nodes(copies).await
     }
 
     /// A plain `serve` with a new data directory runs under a member's id, at that member's address.
-    async fn run_fresh_node_in_members_place(&mut self, member: &[u64]) -> Result<(), Problem> {
-        self.kill_and_move_data_away(member).await?;
-        self.nodes.set_peer_flags(member, PeerCommandLineStyle::Alone);
+    async fn run_fresh_member(&mut self, member: &[u64]) -> Result<(), Problem> {
+        self.unmount_volume(member).await?;
+        self.nodes.set_peer_flags(member, PeerFlags::Alone);
         self.start_foreign_nodes(member)?;
         let is_fenced = |runner: &Self, id: &u64| runner.nodes.directory(*id).join("FENCED").exists();
         self.wait_until("the stray node is fenced", async |runner| {
@@ -123,14 +123,14 @@ impl OperatorMistakeRunner<'_> {
 
     /// A minority boots with the volumes of another cluster that has the same node ids.
     async fn boot_with_foreign_volumes(&mut self, minority: &[u64]) -> Result<(), Problem> {
-        let mut other = self.extra_nodes_at_new_addresses()?;
+        let mut other = self.extra_nodes()?;
         start_nodes(&mut other, &self.nodes.ids())?;
         other.init(self.timeout).await.map_err(error_context("bootstrap another cluster"))?;
         self.put_unique_value(&clerk_of(&other)?, FOREIGN_CLUSTER_MARKER_KEY).await?;
         let all_know = async |_: &mut Self| other.cluster_ids().await.len() == other.running_count();
         self.wait_until("the other cluster's members know its id", all_know).await?;
         other.kill_all().await;
-        self.kill_and_move_data_away(minority).await?;
+        self.unmount_volume(minority).await?;
         for id in minority {
             std::fs::rename(other.directory(*id), self.nodes.directory(*id))
                 .map_err(error_context("mount a volume"))?;
@@ -154,12 +154,10 @@ impl OperatorMistakeRunner<'_> {
     }
 
     /// The members get different command lines in a rolling restart. Later all restart at once.
-    async fn restart_with_changed_peer_flags(&mut self, all: &[u64]) -> Result<(), Problem> {
-        for (id, peer_flags) in all.iter().zip(
-            [PeerCommandLineStyle::Join, PeerCommandLineStyle::Alone, PeerCommandLineStyle::Peers]
-                .into_iter()
-                .cycle(),
-        ) {
+    async fn change_peer_flags(&mut self, all: &[u64]) -> Result<(), Problem> {
+        for (id, peer_flags) in
+            all.iter().zip([PeerFlags::Join, PeerFlags::Alone, PeerFlags::Peers].into_iter().cycle())
+        {
             self.nodes.set_peer_flags(&[*id], peer_flags);
             self.restart(&[*id]).await?;
         }
@@ -168,10 +166,8 @@ impl OperatorMistakeRunner<'_> {
 
     /// All members move to new addresses at once and take a write there. Then they move back, to where the clients are.
     async fn move_all_members(&mut self, all: &[u64]) -> Result<(), Problem> {
-        let mut moved = self
-            .nodes
-            .second_cluster_at_new_addresses(self.nodes.root())
-            .map_err(error_context("find addresses"))?;
+        let mut moved =
+            self.nodes.second_cluster(self.nodes.root()).map_err(error_context("find addresses"))?;
         self.kill(all).await?;
         std::mem::swap(self.nodes, &mut moved);
         let written = async {
@@ -189,10 +185,10 @@ impl OperatorMistakeRunner<'_> {
     /// `restore` is tried out on copies of all data directories, and its result is started elsewhere and written to.
     async fn run_trial_restore(&mut self, all: &[u64]) -> Result<(), Problem> {
         let value = self.put_unique_value(&self.clerk()?, OWN_CLUSTER_MARKER_KEY).await?;
-        let copies = self.clone_members_to_new_addresses(all).await?;
+        let copies = self.clone_members(all).await?;
         let sources: Vec<PathBuf> = all.iter().map(|id| copies.directory(*id)).collect();
         let mut trial = copies
-            .second_cluster_at_new_addresses(&copies.root().join("restored"))
+            .second_cluster(&copies.root().join("restored"))
             .map_err(error_context("find addresses"))?;
         let Some((id, address)) = all.first().and_then(|id| Some((*id, trial.address(*id)?))) else {
             return Ok(());
@@ -207,13 +203,13 @@ impl OperatorMistakeRunner<'_> {
         if Some(restored.cluster_id) == self.stats.cluster_id {
             return Err("the restored cluster has the id of its source".into());
         }
-        trial.set_peer_flags(&[id], PeerCommandLineStyle::Alone);
+        trial.set_peer_flags(&[id], PeerFlags::Alone);
         self.start_extra_nodes(&mut trial, &[id]).await?;
         let clerk =
             Clerk::connect(&[address], &ConnectOptions::default()).map_err(error_context("connect"))?;
         self.check_value(&clerk, OWN_CLUSTER_MARKER_KEY, Some(&value)).await?;
         self.put_unique_value(&clerk, FOREIGN_CLUSTER_MARKER_KEY).await?;
-        self.wait_and_check_members_unaffected(MISTAKE_HOLD_TIME).await?;
+        self.check_members_unaffected(MISTAKE_HOLD_TIME).await?;
         stop_copied_nodes(trial).await
     }
 

@@ -18,7 +18,7 @@ use crate::cli::terminal::signals::Signal;
 use crate::cli::torture::audit;
 use crate::cli::torture::catalogue::{FaultVariant, OperatorMistake};
 use crate::cli::torture::clients::TortureSharedState;
-use crate::cli::torture::cluster::nodes::{NodeProcesses, PeerCommandLineStyle};
+use crate::cli::torture::cluster::nodes::{NodeProcesses, PeerFlags};
 use crate::cli::torture::stats::{Problem, TortureStats};
 
 const MISTAKE_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -32,7 +32,7 @@ pub(crate) struct OperatorMistakeRunner<'a> {
     pub(super) nodes: &'a mut NodeProcesses,
     pub(super) stats: &'a mut TortureStats,
     /// The members' usual command line.
-    pub(super) peer_flags: PeerCommandLineStyle,
+    pub(super) peer_flags: PeerFlags,
     /// The timeout of each wait.
     pub(super) timeout: Duration,
     shared: &'a TortureSharedState,
@@ -49,7 +49,7 @@ impl<'a> OperatorMistakeRunner<'a> {
         nodes: &'a mut NodeProcesses,
         shared: &'a TortureSharedState,
         stats: &'a mut TortureStats,
-        peer_flags: PeerCommandLineStyle,
+        peer_flags: PeerFlags,
         timeout: Duration,
     ) -> Self {
         let scratch_dir = nodes.root().join("mistake");
@@ -140,7 +140,7 @@ impl OperatorMistakeRunner<'_> {
     }
 
     /// Kills these members, and takes their data directories away until the mistake is over.
-    pub(super) async fn kill_and_move_data_away(&mut self, ids: &[u64]) -> Result<(), Problem> {
+    pub(super) async fn unmount_volume(&mut self, ids: &[u64]) -> Result<(), Problem> {
         self.kill(ids).await?;
         for id in ids {
             fs::rename(self.nodes.directory(*id), self.unmounted_volume_path(*id))
@@ -151,17 +151,14 @@ impl OperatorMistakeRunner<'_> {
     }
 
     /// Nodes with other addresses and data directories. They are killed when they are dropped.
-    pub(super) fn extra_nodes_at_new_addresses(&self) -> Result<NodeProcesses, Problem> {
-        self.nodes.second_cluster_at_new_addresses(&self.scratch_dir).map_err(error_context("find addresses"))
+    pub(super) fn extra_nodes(&self) -> Result<NodeProcesses, Problem> {
+        self.nodes.second_cluster(&self.scratch_dir).map_err(error_context("find addresses"))
     }
 
     /// Returns nodes [`elsewhere`](Self::elsewhere), where `ids` have a copy of their member's data directory. The members are
     /// paused during the copy, as for a volume snapshot.
-    pub(super) async fn clone_members_to_new_addresses(
-        &mut self,
-        ids: &[u64],
-    ) -> Result<NodeProcesses, Problem> {
-        let (copies, nodes) = (self.extra_nodes_at_new_addresses()?, &*self.nodes);
+    pub(super) async fn clone_members(&mut self, ids: &[u64]) -> Result<NodeProcesses, Problem> {
+        let (copies, nodes) = (self.extra_nodes()?, &*self.nodes);
         let signal = |signal| ids.iter().try_for_each(|id| nodes.signal(*id, signal).map(drop));
         let frozen = signal(Signal::STOP);
         sleep(WAIT_AFTER_SIGSTOP).await;
@@ -210,7 +207,7 @@ impl OperatorMistakeRunner<'_> {
 /// Checks and waits.
 impl OperatorMistakeRunner<'_> {
     /// Fails if a member has exited or belongs to another cluster.
-    async fn check_exits_and_cluster_id(&mut self) -> Result<(), Problem> {
+    async fn check_cluster_intact(&mut self) -> Result<(), Problem> {
         while let Some(ended) = self.nodes.take_unexpected_exit() {
             if !self.foreign_nodes.contains(&ended.node) {
                 return Err(ended.message);
@@ -227,7 +224,7 @@ impl OperatorMistakeRunner<'_> {
     ) -> Result<(), Problem> {
         let end = Instant::now() + self.timeout;
         while !holds(self).await {
-            self.check_exits_and_cluster_id().await?;
+            self.check_cluster_intact().await?;
             if Instant::now() >= end {
                 return Err(format!("timed out after {:?} waiting until {what}", self.timeout));
             }
@@ -244,11 +241,11 @@ impl OperatorMistakeRunner<'_> {
             return Err(format!("init has bootstrapped a second cluster, {}", second.cluster_id));
         }
         sleep_until(end).await;
-        self.check_exits_and_cluster_id().await
+        self.check_cluster_intact().await
     }
 
     /// Like `hold`, while copies run: the members must keep their addresses, votes, connections and clients.
-    pub(super) async fn wait_and_check_members_unaffected(&mut self, time: Duration) -> Result<(), Problem> {
+    pub(super) async fn check_members_unaffected(&mut self, time: Duration) -> Result<(), Problem> {
         let end = Instant::now() + time;
         while Instant::now() < end {
             if let Some(id) = self.members().await.and_then(|members| self.node_at_wrong_address(&members)) {
@@ -278,7 +275,7 @@ impl OperatorMistakeRunner<'_> {
             })
         };
         self.wait_until("all members vote and answer at their addresses", is_whole).await?;
-        self.check_exits_and_cluster_id().await
+        self.check_cluster_intact().await
     }
 
     /// A node that is not listed at the address that it advertises.

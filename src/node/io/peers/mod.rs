@@ -15,7 +15,7 @@ use raftmap_storage::types::NodeId;
 
 pub use self::output::PeerSender;
 use super::inbox::{Inbox, InboxLane, InboxPushError};
-use crate::node::membership::{PeerAdmission, PeerEvent, PeerHandshake, RestoredNodeWaitReason};
+use crate::node::membership::{PeerAdmission, PeerEvent, PeerHandshake, SiblingWait};
 use crate::node::replica::ReplicaInput;
 use crate::node::shared::{ConnectedPeer, SharedNodeState, lock};
 use crate::node::snapshot::receive::{IncomingSnapshot, SnapshotReceiveError, SnapshotReceiver};
@@ -56,21 +56,21 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     }
 
     fn checks_all_discovery_addresses(&self) -> bool {
-        self.admission().must_identify_every_dialled_peer()
+        self.admission().must_identify_peers()
     }
 
     fn on_discovery_address_answered(&self, address: &str) {
-        if let Some(address) = address.parse().ok().filter(|_| {
-            self.admission().restored_node_not_serving_reason() != RestoredNodeWaitReason::Nothing
-        }) {
+        if let Some(address) =
+            address.parse().ok().filter(|_| self.admission().sibling_wait() != SiblingWait::Nothing)
+        {
             self.report_event(PeerEvent::SeedAnswered(address));
         }
     }
 
     fn on_discovery_found_own_node_id(&self, address: &str) {
-        if let Some(address) = address.parse().ok().filter(|_| {
-            self.admission().restored_node_not_serving_reason() != RestoredNodeWaitReason::Nothing
-        }) {
+        if let Some(address) =
+            address.parse().ok().filter(|_| self.admission().sibling_wait() != SiblingWait::Nothing)
+        {
             self.report_event(PeerEvent::SeedAnsweredWithOwnId(address));
         }
     }
@@ -92,7 +92,7 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
             self.report_event(PeerEvent::Refused(contact, refusal));
             return Err(message);
         }
-        if contact.dialled_address.is_some() && admission.must_identify_every_dialled_peer() {
+        if contact.dialled_address.is_some() && admission.must_identify_peers() {
             self.report_event(PeerEvent::Dialled(contact));
         }
         Ok(())

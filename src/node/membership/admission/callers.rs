@@ -20,10 +20,7 @@ pub(in crate::node::membership) type DialledClusters = BTreeMap<ClusterUuid, u64
 
 impl PeerAdmission {
     /// Refuses a call to this node, if that is empty, from a cluster that does not have it as a member.
-    pub(super) fn refuse_if_no_log_and_unlisted_by_caller(
-        &self,
-        contact: &PeerHandshake,
-    ) -> Result<(), HandshakeRefusal> {
+    pub(super) fn check_listed_by_caller(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let is_unlisted = contact.extension().is_some_and(|extension| extension.receiver.disk.is_none());
         if self.log.has_log() || contact.hello().cluster_id_fingerprint().is_none() || !is_unlisted {
             return Ok(());
@@ -36,10 +33,7 @@ impl PeerAdmission {
     }
 
     /// Refuses a peer of this node, if that is empty, whose cluster is not the one at this node's own addresses.
-    pub(super) fn refuse_undialled_cluster_if_no_log(
-        &self,
-        contact: &PeerHandshake,
-    ) -> Result<(), HandshakeRefusal> {
+    pub(super) fn check_cluster_was_dialled(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let is_decided =
             !self.log.has_log() && !self.dialled_clusters.is_empty() && contact.dialled_address.is_none();
         match contact.handshake.cluster_id().filter(|id| is_decided && !self.dialled_clusters.contains_key(id)) {
@@ -52,7 +46,7 @@ impl PeerAdmission {
     }
 
     /// Whether this node must learn who answers each dial, also where it makes no connection of it.
-    pub fn must_identify_every_dialled_peer(&self) -> bool {
+    pub fn must_identify_peers(&self) -> bool {
         !self.log.has_log() || self.is_restored_sole_voter() || self.has_restored_caller
     }
 }

@@ -21,7 +21,7 @@ impl PeerAdmission {
         }
         let of_member = |id: &NodeId, logged: Option<_>| {
             // A node that has moved may be a copy, whose log lists the addresses of the original cluster.
-            let ordered = if self.advertises_other_address_than_config() {
+            let ordered = if self.advertises_new_address() {
                 [configured.get(id), logged]
             } else {
                 [logged, configured.get(id)]
@@ -56,7 +56,7 @@ impl PeerAdmission {
     }
 
     /// Whether the configuration has another address for this node than the one that it advertises.
-    pub(in crate::node::membership) fn advertises_other_address_than_config(&self) -> bool {
+    pub(in crate::node::membership) fn advertises_new_address(&self) -> bool {
         let (own, listed) = (&self.local.process.address, self.log.newest.member(self.local.hello.node));
         can_be_dialled(own)
             && listed.and_then(|member| member.address.as_ref()).is_some_and(|listed| listed != own)

@@ -15,10 +15,7 @@ use crate::wire::hello::DiskIdPrefix;
 
 impl PeerAdmission {
     /// Refuses a handshake that fences this node, or would if it had no leader.
-    pub(super) fn refuse_if_handshake_fences_self(
-        &self,
-        contact: &PeerHandshake,
-    ) -> Result<(), HandshakeRefusal> {
+    pub(super) fn check_not_fenced_by(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
         let (own, peer) = (self.local.hello.node, contact.id);
         if self.is_restored_successor(contact) {
             return Err(
@@ -32,13 +29,13 @@ impl PeerAdmission {
             )
         } else if !self.is_of_other_cluster(contact) || self.is_parent_cluster_of(contact) {
             return Ok(());
-        } else if self.is_initial_member_with_rival_cluster(contact) {
+        } else if self.has_rival_cluster(contact) {
             format!(
                 "node {own} bootstrapped a cluster without node {peer}, which has the log of another cluster, with writes: were \
                  volumes not mounted, or was `NodeConfig::peers` extended? Start node {own} with its own volume, or with a new \
                  data directory and `NodeOptions::join`"
             )
-        } else if self.bootstrapped_alone_but_peer_lists_us(contact) {
+        } else if self.bootstrapped_alone_by_mistake(contact) {
             format!(
                 "node {own} began a new log alone, but is a member of the cluster of node {peer}: its volume is lost or not \
                  mounted; start it with that volume, or with a new data directory and `NodeOptions::join`"
@@ -77,7 +74,7 @@ impl PeerAdmission {
 
     /// Whether the peer is an initial member that this cluster was bootstrapped without and has not met since, and the peer's own
     /// cluster has writes and expects this node.
-    fn is_initial_member_with_rival_cluster(&self, contact: &PeerHandshake) -> bool {
+    fn has_rival_cluster(&self, contact: &PeerHandshake) -> bool {
         let configuration = &self.log.newest;
         let was_met = || {
             self.peers.get(contact.id).is_some_and(|peer| peer.last_start.is_some() && !peer.is_unconfirmed)
@@ -98,7 +95,7 @@ impl PeerAdmission {
     }
 
     /// Whether this run began the log alone, and the peer's cluster knows this node by another data directory.
-    fn bootstrapped_alone_but_peer_lists_us(&self, contact: &PeerHandshake) -> bool {
+    fn bootstrapped_alone_by_mistake(&self, contact: &PeerHandshake) -> bool {
         let own = DiskIdPrefix::of(self.local.hello.disk);
         self.log.bootstrapped_alone
             && self.is_only_voter()

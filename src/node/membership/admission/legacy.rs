@@ -52,8 +52,8 @@ pub(in crate::node::membership) fn check_same_cluster(
         .get(peer)
         .and_then(|peer| peer.last_start)
         .filter(|before| before.disk != LOST_MEMBER_PLACEHOLDER_DISK_ID);
-    let has_begun_anew = has_peer_bootstrapped_second_log(before, ours, theirs);
-    if has_begun_anew || peer_has_separately_bootstrapped_log(admission, theirs) {
+    let has_begun_anew = has_second_log(before, ours, theirs);
+    if has_begun_anew || peer_bootstrapped_separately(admission, theirs) {
         // An initial member that never connected may have the other log, and only a cluster id tells it from a late member.
         let stops = has_begun_anew && log.cluster_id.is_none();
         return Err(if stops { HandshakeRefusalCause::Indistinguishable } else { HandshakeRefusalCause::OtherCluster }.with_message(format!(
@@ -68,11 +68,7 @@ pub(in crate::node::membership) fn check_same_cluster(
 
 /// Whether an initial member has bootstrapped a second log in another data directory, while no configuration has disk ids yet.
 /// Under protocol 2 a replacement directory cannot get such a log in any other way.
-fn has_peer_bootstrapped_second_log(
-    before: Option<PeerStartRecord>,
-    ours: &MemberHello,
-    theirs: &MemberHello,
-) -> bool {
+fn has_second_log(before: Option<PeerStartRecord>, ours: &MemberHello, theirs: &MemberHello) -> bool {
     let is_level_1 = |hello: &MemberHello| {
         hello.protocol_max.has_dynamic_membership()
             && hello.has_log()
@@ -84,7 +80,7 @@ fn has_peer_bootstrapped_second_log(
 
 /// Whether another log was bootstrapped in a data directory that this node's configuration does not name. After a restart a node
 /// does not know which configuration is committed, so the newest counts.
-fn peer_has_separately_bootstrapped_log(admission: &PeerAdmission, theirs: &MemberHello) -> bool {
+fn peer_bootstrapped_separately(admission: &PeerAdmission, theirs: &MemberHello) -> bool {
     let newest = &admission.log.newest;
     let is_named = newest.contains_incarnation(Incarnation { id: theirs.node, disk: theirs.disk });
     newest.cluster_id().is_some_and(|id| theirs.has_log() && !is_named && !theirs.matches_cluster_id(id))
@@ -150,7 +146,7 @@ pub(in crate::node::membership) fn directory_change_warning(
 
 /// The peer incarnations to start with. A log at cluster version 1 that has had a leader, remembers no peer and has no cluster id
 /// was written by version 0.1.0.
-pub(in crate::node::membership) fn peer_start_records_at_startup(
+pub(in crate::node::membership) fn initial_start_records(
     remembered: PeerStartRecords,
     has_cluster_id: bool,
     raft: &Raft,

@@ -128,9 +128,9 @@ fn a_duplicate_process_suspends_itself_if_it_has_a_new_address_or_has_just_start
             node.accept(&node_connected_to(peer, &first)),
             is_suspended.then_some(HandshakeRefusalCause::SecondProcess)
         );
-        assert_eq!(node.admission().is_refused_as_duplicate_process(), is_suspended);
+        assert_eq!(node.admission().is_refused_duplicate(), is_suspended);
         assert_eq!(
-            node.membership.is_held_in_startup_check(&node.raft),
+            node.membership.is_held_at_startup(&node.raft),
             second.is_in_startup_check && is_suspended
         );
     };
@@ -151,7 +151,7 @@ fn a_copied_node_that_advertises_the_originals_address_suspends_itself() {
         copy.accept_seen_at(moved_address(1), &node_connected_to(voter(2), &voter(1))),
         Some(HandshakeRefusalCause::SecondProcess)
     );
-    assert!(copy.membership.is_held_in_startup_check(&copy.raft));
+    assert!(copy.membership.is_held_at_startup(&copy.raft));
 }
 
 #[test]

@@ -305,8 +305,8 @@ fn a_refused_init_request_changes_no_state_and_writes_no_file() {
 #[test]
 fn init_bootstraps_no_log_unless_its_member_list_is_durable() {
     for (fails, text, stops) in [
-        (StateFileWriteError::NoSpace, "is full", false),
-        (StateFileWriteError::Failed("bad disk".into()), "bad disk", true),
+        (StateFileError::NoSpace, "is full", false),
+        (StateFileError::Failed("bad disk".into()), "bad disk", true),
     ] {
         let mut node = NodeSetup::joiner(1).start();
         node.host.store_error = Some(fails);
@@ -330,10 +330,7 @@ fn init_bootstraps_a_sole_voter_that_serves_no_client_yet_even_after_a_crash() {
     restarted.tick(1);
     for mut node in [asked, restarted] {
         assert_eq!(node.raft.configuration().membership().voters, [NodeId(1)].into());
-        assert_eq!(
-            node.membership.leader_not_serving_yet_reason(&node.raft),
-            Some(LeaderNotServingYetReason::Initializing)
-        );
+        assert_eq!(node.membership.why_not_serving(&node.raft), Some(NotServing::Initializing));
         assert!(node.request_init(&[(1, 1), (4, 4)]).is_err());
     }
 }

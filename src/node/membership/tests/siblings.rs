@@ -58,13 +58,13 @@ enum SiblingOutcome {
 use SiblingOutcome::{IsFenced, Serves, Waits, Yields};
 
 fn outcome(node: &TestNode) -> SiblingOutcome {
-    match (node.membership.stop_reason(), node.membership.leader_not_serving_yet_reason(&node.raft)) {
+    match (node.membership.stop_reason(), node.membership.why_not_serving(&node.raft)) {
         (Some(StopReason::GaveWay(_)), _) => {
             assert!(matches!(node.host.files.last(), Some(StateFileWrite::Lineage(it)) if it.has_yielded));
             Yields
         }
         _ if node.is_fenced() => IsFenced,
-        (_, Some(LeaderNotServingYetReason::Restored)) => {
+        (_, Some(NotServing::Restored)) => {
             assert!(node.membership.reason_not_in_cluster(&node.raft).unwrap().contains("was restored"));
             Waits
         }

@@ -71,7 +71,7 @@ pub(super) fn apply_commands(
         }
         return Ok(0);
     }
-    let (count, body) = entry::split_multi_write_span_payload(&entry.payload);
+    let (count, body) = entry::split_span_payload(&entry.payload);
     let span = MultiWriteSpan::decode(count, body)
         .map_err(|error| ApplyBatchError::Entry(undecodable_entry_error(entry, &error)))?;
     for (position_in_batch, position) in entry::spanned_positions(entry).enumerate() {
@@ -104,7 +104,7 @@ impl ApplyBatch {
             self.entries.get(entries).filter(|_| entries == 0 || keys.count() < self.keys_max)
         {
             if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Span)) {
-                let (count, body) = entry::split_multi_write_span_payload(&entry.payload);
+                let (count, body) = entry::split_span_payload(&entry.payload);
                 MultiWriteSpan::decode(count, body).iter().for_each(|span| keys.add_span(span));
             } else {
                 keys.add_proposal(entry.payload.get(1..).unwrap_or_default());

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap_storage::table::TableError;
 
-use crate::clerk::machine::{LentMapLogClock, MapLentForInProcessReads};
+use crate::clerk::machine::{LentClock, LentMap};
 use crate::kv::{self, FootprintGrowth, ReadResult, WatchResponse};
 use crate::node::replica::pending::{ReadWaiter, WriteOrigin};
 use crate::node::replica::{BackgroundJob, LatencyKind, Replica, ReplicaHost, Requester};
@@ -94,13 +94,13 @@ impl Replica {
     ) {
         if !self.has_reader_for(&read.query) {
             sometimes!("a cold read waited for a reader thread");
-            return self.pending.queue_read_for_idle_disk_reader(read);
+            return self.pending.queue_cold_read(read);
         }
         sometimes!("a cold read started on a reader thread");
         let requester = Requester { client: read.client, id: read.id };
         let (pending, query) = match read.query {
             Query::WatchRequest(watch) => {
-                match self.map.watch_response_and_mirror_load_scan(self.watches.history(), &watch) {
+                match self.map.plan_watch_response(self.watches.history(), &watch) {
                     (response, Some(scan)) => {
                         (PendingColdRequest::Mirror(requester, response.into()), Query::Scan(scan))
                     }
@@ -131,8 +131,8 @@ impl Replica {
         if queries.len() > 1 {
             sometimes!("cold reads shared a job");
         }
-        let clock = Some(LentMapLogClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO });
-        let state = MapLentForInProcessReads {
+        let clock = Some(LentClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO });
+        let state = LentMap {
             map: self.map.without_sessions(),
             snapshots: self.read_snapshots.clone_held_states(),
             is_linearizable: false,
@@ -157,12 +157,7 @@ impl Replica {
             let Requester { client, id } = pending.requester();
             let body = match (pending, outcome) {
                 (PendingColdRequest::Query(_, arrived_at), ReadOutcome::Skipped(query)) => {
-                    self.pending.queue_read_for_idle_disk_reader(ReadWaiter {
-                        client,
-                        id,
-                        query,
-                        arrived_at,
-                    });
+                    self.pending.queue_cold_read(ReadWaiter { client, id, query, arrived_at });
                     continue;
                 }
                 (_, ReadOutcome::Served(Err(error))) => Err(self.refusal_for_table_error(&error, host)),
@@ -207,7 +202,7 @@ impl Replica {
         Ok(())
     }
 
-    pub(in crate::node::replica) fn on_cold_quota_check_finished(
+    pub(in crate::node::replica) fn on_cold_quota_check(
         &mut self,
         now: Duration,
         ticket: u64,

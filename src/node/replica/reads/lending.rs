@@ -11,7 +11,7 @@
 use raftmap_storage::table::DiskWaitPolicy;
 use raftmap_storage::types::Index;
 
-use crate::clerk::machine::{LentMapLogClock, MapLentForInProcessReads};
+use crate::clerk::machine::{LentClock, LentMap};
 use crate::kv::StateMachine;
 use crate::node::replica::expiry::LOG_CLOCK_STEP_MAX;
 use crate::node::replica::{Replica, ReplicaHost};
@@ -23,7 +23,7 @@ pub(in crate::node::replica) struct LentMapState {
     conditions: LentMapConditions,
     /// The revision of the read snapshots.
     read_snapshots_revision: u64,
-    clock: Option<LentMapLogClock>,
+    clock: Option<LentClock>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +39,7 @@ impl Replica {
         if self.check_fault().is_err()
             || !self.is_in_serving_cluster()
             || applied.index < self.recovered_last_index
-            || self.awaits_startup_session_and_key_cleanup()
+            || self.awaits_cleanup()
             || self.tables.awaits_repair()
         {
             return None;
@@ -47,13 +47,13 @@ impl Replica {
         let is_linearizable = state.role == RoleKind::Leader
             && self.raft.configuration().is_quorum(|voter| Some(voter.id) == state.leader)
             && applied.term == state.term
-            && (applied.index == self.raft.commit_index() || self.is_sole_member_with_apply_backlog())
-            && self.membership.leader_not_serving_yet_reason(&self.raft).is_none();
+            && (applied.index == self.raft.commit_index() || self.has_unshared_backlog())
+            && self.membership.why_not_serving(&self.raft).is_none();
         Some(LentMapConditions { applied: applied.index, is_linearizable })
     }
 
     /// Whether entries wait for the disk that no other node has. A member that was just removed may have shown some.
-    fn is_sole_member_with_apply_backlog(&self) -> bool {
+    fn has_unshared_backlog(&self) -> bool {
         !self.backlog.is_empty()
             && self.is_sole_member()
             && self.raft.configuration_positions()[0].index <= self.map.applied_index()
@@ -67,7 +67,7 @@ impl Replica {
     /// Lends the map if it may be lent, or brings the loan up to date.
     pub(in crate::node::replica) fn lend_map(&mut self, host: &mut impl ReplicaHost) {
         let has_clock = self.soft_state.role == RoleKind::Leader && self.map.keys_with_ttl_count() > 0;
-        let clock = has_clock.then(|| LentMapLogClock {
+        let clock = has_clock.then(|| LentClock {
             log_time: self.expiry.latest(),
             runs_for: self.private_time.as_ref().and(self.time_until_expiry_check()).unwrap_or_default()
                 + LOG_CLOCK_STEP_MAX,
@@ -79,7 +79,7 @@ impl Replica {
             clock,
         });
         if std::mem::replace(&mut self.map_loan, loan) != loan {
-            host.lend_map(loan.map(|loan| MapLentForInProcessReads {
+            host.lend_map(loan.map(|loan| LentMap {
                 map: self.map_for_callers(),
                 snapshots: self.read_snapshots.clone_held_states(),
                 is_linearizable: loan.conditions.is_linearizable,
@@ -102,7 +102,7 @@ impl Replica {
     }
 
     /// Withdraws a loan whose terms no longer hold.
-    pub(in crate::node::replica) fn withdraw_lent_map_if_outdated(&mut self, host: &mut impl ReplicaHost) {
+    pub(in crate::node::replica) fn withdraw_outdated_loan(&mut self, host: &mut impl ReplicaHost) {
         if self.map_loan.is_some_and(|loan| Some(loan.conditions) != self.lent_map_conditions()) {
             self.withdraw_lent_map(host);
         }

@@ -15,7 +15,7 @@ const WATCH_WAIT_MS_MAX: u32 = 10_000;
 /// The longest that a request waits for this member to catch up: a follower learns of a commit some ticks late.
 const WATCH_CATCH_UP_TIMEOUT_MS: u32 = 200;
 /// Scanning this many entries of history costs as much as reading one value.
-const HISTORY_ENTRIES_PER_READ_COST_UNIT: u64 = 128;
+const ENTRIES_PER_COST_UNIT: u64 = 128;
 
 /// The latest changes of the map, and the requests that wait for the next ones.
 #[derive(Debug)]
@@ -88,8 +88,7 @@ impl Watches {
     ) -> Result<usize, Box<WatchRequest>> {
         self.was_requested = true;
         self.history.set_bytes_max(self.history_bytes);
-        if watch.through != MirrorLoadProgress::Nothing
-            && self.leader_may_have_older_history(&source, watch.after)
+        if watch.through != MirrorLoadProgress::Nothing && self.leader_may_remember_more(&source, watch.after)
         {
             send_watch_response(requester, Err(source.redirect), host);
             return Ok(1);
@@ -104,7 +103,7 @@ impl Watches {
     }
 
     /// A follower that has restarted or installed a snapshot reports no gap: its leader may still have the history.
-    fn leader_may_have_older_history(&self, source: &WatchContext<'_>, after: u64) -> bool {
+    fn leader_may_remember_more(&self, source: &WatchContext<'_>, after: u64) -> bool {
         !source.is_leader && after < self.history.complete_after()
     }
 
@@ -143,14 +142,14 @@ impl Watches {
     ) -> Option<usize> {
         let ParkedWatch { requester, mut watch, unchanged_through } = self.parked.next_woken()?;
         if source.map.applied().index.0 < watch.after
-            || self.leader_may_have_older_history(source, unchanged_through)
+            || self.leader_may_remember_more(source, unchanged_through)
         {
             send_watch_response(requester, Err(source.redirect.clone()), host);
             return Some(1);
         }
         let asked_after = std::mem::replace(&mut watch.after, unchanged_through);
         // A request that gets a page is never parked.
-        let (mut response, _) = source.map.watch_response_and_mirror_load_scan(&self.history, &watch);
+        let (mut response, _) = source.map.plan_watch_response(&self.history, &watch);
         let cost = response_cost(&response);
         if response.after == unchanged_through {
             response.after = asked_after;
@@ -186,7 +185,7 @@ fn send_watch_response(
 
 /// The cost of a response, where reading one value costs 1.
 fn response_cost(response: &WatchResponse) -> usize {
-    let looked = (response.index - response.after) / HISTORY_ENTRIES_PER_READ_COST_UNIT;
+    let looked = (response.index - response.after) / ENTRIES_PER_COST_UNIT;
     let bytes: usize =
         response.changes.iter().flat_map(|change| &change.value).map(|value| value.len()).sum();
     let page = if response.page.is_some() { SCAN_PAGE_READ_COST } else { 0 };

@@ -16,7 +16,7 @@ const SNAPSHOT_BYTES_PER_SESSION: u64 = 64;
 /// The bytes of log, or of deleted pairs, that are not worth a compaction: some 25 runs of a program with one write.
 const WASTED_BYTES_TO_COMPACT_MIN: u64 = 16 << 10;
 /// A growing log's files have at most this many times its bytes: itself, the rest of the active segment, and a spare.
-const LOG_FILES_TO_LOG_BYTES_RATIO_MAX: u64 = 8;
+const LOG_FILES_RATIO_MAX: u64 = 8;
 
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct CompactionState {
@@ -95,7 +95,7 @@ impl Replica {
     pub(super) fn advance_space_reclaiming_compaction(&mut self, host: &mut impl ReplicaHost) {
         self.update_peak_map_size();
         match self.compaction.stage {
-            CompactionStage::Idle => self.compact_if_requested_or_map_shrank(host),
+            CompactionStage::Idle => self.maybe_begin_compaction(host),
             CompactionStage::Snapshotting(through) if self.raft.snapshot_index() >= through => {
                 // A deleted segment keeps its space for as long as it is mapped.
                 self.evicted
@@ -111,7 +111,7 @@ impl Replica {
                 self.compaction.stage = CompactionStage::Purging;
                 host.reclaim_log_space(SpaceReclaimStep::Purge);
             }
-            CompactionStage::Snapshotting(through) => self.compact_unbounded_log_to_snapshot(through),
+            CompactionStage::Snapshotting(through) => self.compact_unbounded_log(through),
             CompactionStage::Rotating | CompactionStage::Merging | CompactionStage::Purging => {}
         }
     }
@@ -122,7 +122,7 @@ impl Replica {
             && (!self.compaction.merges_all_tables || self.tables.is_full_merge_over())
     }
 
-    fn compact_if_requested_or_map_shrank(&mut self, host: &mut impl ReplicaHost) {
+    fn maybe_begin_compaction(&mut self, host: &mut impl ReplicaHost) {
         let is_wanted = |(_, condition): &(Requester, CompactCondition)| match condition {
             CompactCondition::Always => true,
             CompactCondition::IfWasteful => self.is_directory_wasteful(),
@@ -228,6 +228,6 @@ impl Replica {
             || self.tables.has_pairs_twice()
             || self.compaction.peak_map_bytes > fair
             || log > fair
-            || files > LOG_FILES_TO_LOG_BYTES_RATIO_MAX * (log + WASTED_BYTES_TO_COMPACT_MIN) + fair
+            || files > LOG_FILES_RATIO_MAX * (log + WASTED_BYTES_TO_COMPACT_MIN) + fair
     }
 }

@@ -26,12 +26,12 @@ impl Replica {
         }
         self.counters.count_received_snapshot(&arrived);
         self.received_snapshots.push(arrived);
-        self.offer_received_snapshots_to_raft();
+        self.offer_received_snapshots();
     }
 
     /// Tells the core which snapshots have arrived. Everything in a snapshot is committed, so a later term's
     /// leader has it too: an election makes no snapshot wrong.
-    pub(in crate::node::replica) fn offer_received_snapshots_to_raft(&mut self) {
+    pub(in crate::node::replica) fn offer_received_snapshots(&mut self) {
         for ReceivedSnapshot { from, term, snapshot, configuration, map, .. } in &self.received_snapshots {
             // Changes need the tables before them, also if another of these snapshots is installed first.
             let can_follow = |other: &ReceivedSnapshot| map.can_follow(&other.map);
@@ -95,7 +95,7 @@ impl Replica {
         self.backlog.clear();
         self.tables.on_snapshot_installed(&self.map, arrived.streamed_bytes.is_some());
         self.snapshot.no_space = false;
-        self.membership.adopt_cluster_id_after_snapshot(arrived.from, &self.map, &mut self.raft, host);
+        self.membership.adopt_snapshot_cluster_id(arrived.from, &self.map, &mut self.raft, host);
         self.pending.fail_writes_through(snapshot.position.index, host);
         Ok(())
     }

@@ -54,10 +54,8 @@ impl Replica {
         if let Some(transfer) = self.transfers.resume(to) {
             return self.start_transfer(peer, transfer, host);
         }
-        let Some(snapshot) = self
-            .snapshot
-            .latest_undamaged()
-            .filter(|latest| self.can_snapshot_seed_empty_member(latest.position.index))
+        let Some(snapshot) =
+            self.snapshot.latest_undamaged().filter(|latest| self.snapshot_can_seed(latest.position.index))
         else {
             sometimes!("a snapshot was taken for a member that waits for one");
             return self.transfers.wait_for_snapshot(peer);
@@ -84,14 +82,14 @@ impl Replica {
     pub(in crate::node::replica) fn tick_transfers(&mut self) {
         self.transfers.tick();
         self.transfers.retain_catching_up(|peer| self.raft.is_behind_snapshot(peer));
-        if self.tables.are_retired_tables_in_the_way(&self.map) {
+        if self.tables.retired_tables_block(&self.map) {
             self.transfers.drop_interrupted_streams();
         }
         self.update_trailing_log();
     }
 
     /// Sends the snapshot just written to the members that waited for it, or reports their transfers as failed.
-    pub(in crate::node::replica) fn send_snapshot_to_waiting_peers(
+    pub(in crate::node::replica) fn resume_waiting_transfers(
         &mut self,
         is_written: bool,
         host: &mut impl ReplicaHost,

@@ -17,7 +17,7 @@ use crate::wire::turn::{
 /// The most turns, waiting ones included, and the most bytes of their keys. Each event looks at them all.
 const TRANSACTION_TURNS_AND_BYTES_MAX: (usize, usize) = (1_024, 1 << 20);
 /// The most ranges of all turns. Each write during a turn is compared with them.
-const TRANSACTION_TURN_KEY_RANGES_TOTAL_MAX: usize = 256;
+const TURN_RANGES_MAX: usize = 256;
 /// The most writes that are held back, and their bytes.
 const HELD_WRITES_AND_BYTES_MAX: (usize, usize) = (8_192, 32 << 20);
 /// How long a client keeps its place without asking again. Meanwhile it is passed over.
@@ -45,7 +45,7 @@ impl KeySet {
         self.keys.extend(other.keys.iter().cloned());
         // Many writes may push under one prefix. Beyond the limit, only fairness suffers.
         for range in &other.ranges {
-            if self.ranges.len() < 2 * TRANSACTION_TURN_KEY_RANGES_TOTAL_MAX && !self.ranges.contains(range) {
+            if self.ranges.len() < 2 * TURN_RANGES_MAX && !self.ranges.contains(range) {
                 self.ranges.push(range.clone());
             }
         }
@@ -72,7 +72,7 @@ impl KeySet {
 
 /// A write that waits for the end of a turn.
 #[derive(Debug)]
-pub(super) struct WriteHeldByTransactionTurn {
+pub(super) struct HeldWrite {
     pub(super) client: ClientId,
     pub(super) owner: SessionOwner,
     pub(super) request: Request,
@@ -111,7 +111,7 @@ pub(in crate::node::replica) struct TransactionTurnQueue {
     /// In order of arrival.
     turns: Vec<QueuedTransactionTurn>,
     /// The same, each with its place.
-    writes: Vec<(u64, WriteHeldByTransactionTurn)>,
+    writes: Vec<(u64, HeldWrite)>,
     write_bytes: usize,
     arrivals: u64,
     /// The keys of the turns that are not queued.
@@ -124,7 +124,7 @@ pub(in crate::node::replica) struct TransactionTurnQueue {
 
 impl TransactionTurnQueue {
     /// The number of turns and of writes that are held back.
-    pub(in crate::node::replica) fn turn_and_held_write_count(&self) -> usize {
+    pub(in crate::node::replica) fn entry_count(&self) -> usize {
         self.turns.len() + self.writes.len()
     }
 
@@ -157,7 +157,7 @@ impl TransactionTurnQueue {
             });
         if self.turns.len() >= TRANSACTION_TURNS_AND_BYTES_MAX.0
             || all_bytes > TRANSACTION_TURNS_AND_BYTES_MAX.1
-            || ranges > TRANSACTION_TURN_KEY_RANGES_TOTAL_MAX
+            || ranges > TURN_RANGES_MAX
         {
             return Err(Refusal::Busy);
         }
@@ -192,7 +192,7 @@ impl TransactionTurnQueue {
             .for_each(|turn| self.locked_keys.add(&turn.keys));
     }
 
-    pub(super) fn hold_write(&mut self, write: WriteHeldByTransactionTurn) -> Result<(), Refusal> {
+    pub(super) fn hold_write(&mut self, write: HeldWrite) -> Result<(), Refusal> {
         let bytes = self.write_bytes + write.request.approximate_len();
         if self.writes.len() >= HELD_WRITES_AND_BYTES_MAX.0 || bytes > HELD_WRITES_AND_BYTES_MAX.1 {
             return Err(Refusal::Busy);
@@ -232,7 +232,7 @@ impl TransactionTurnQueue {
     }
 
     /// Takes the writes that no turn holds back any more.
-    pub(super) fn release_unblocked_writes(&mut self) -> Vec<WriteHeldByTransactionTurn> {
+    pub(super) fn release_unblocked_writes(&mut self) -> Vec<HeldWrite> {
         if !std::mem::take(&mut self.may_release) {
             return Vec::new();
         }
@@ -243,11 +243,8 @@ impl TransactionTurnQueue {
     }
 
     /// Takes the held writes that are `wanted`.
-    pub(super) fn take_writes(
-        &mut self,
-        wanted: impl Fn(&WriteHeldByTransactionTurn) -> bool,
-    ) -> Vec<WriteHeldByTransactionTurn> {
-        let taken: Vec<WriteHeldByTransactionTurn> =
+    pub(super) fn take_writes(&mut self, wanted: impl Fn(&HeldWrite) -> bool) -> Vec<HeldWrite> {
+        let taken: Vec<HeldWrite> =
             self.writes.extract_if(.., |(_, write)| wanted(write)).map(|(_, write)| write).collect();
         self.write_bytes -= taken.iter().map(|write| write.request.approximate_len()).sum::<usize>();
         self.may_claim |= !taken.is_empty();
@@ -255,7 +252,7 @@ impl TransactionTurnQueue {
     }
 
     /// Gives their keys to the turns that wait for nothing earlier. Returns whether there were any: [`Self::set_drain_index`] must follow.
-    pub(super) fn lock_keys_of_next_turns(&mut self, now: Duration) -> bool {
+    pub(super) fn lock_next_keys(&mut self, now: Duration) -> bool {
         if !std::mem::take(&mut self.may_claim) {
             return false;
         }

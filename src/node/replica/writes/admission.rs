@@ -110,7 +110,7 @@ impl Replica {
         let quota = self.quota();
         let set_by = quota.set_by.unwrap_or(QuotaSource::Setting);
         let quota = quota.limit.map(|limit| Bound { used: quota.used, limit, set_by });
-        if !self.map_exceeds_a_voters_memory() {
+        if !self.map_outgrows_a_voter() {
             return [quota, None, None];
         }
         let limit = space::ttl_memory_limit(&self.map, self.voter_limits.ttl_bytes);
@@ -205,7 +205,7 @@ impl Replica {
             bytes[TTLS] = self.map.ttl_bytes_growth_bound(write.operation);
         }
         let stores_values = write.operation.stores_values();
-        if self.map_exceeds_a_voters_memory()
+        if self.map_outgrows_a_voter()
             && (stores_values || self.map.allows_ttls_in_tables() && write.operation.has_touch())
         {
             bytes[ROOM] = bytes[QUOTA];
@@ -318,7 +318,7 @@ impl Replica {
                 let needed = if needed + net > space {
                     needed + net
                 } else {
-                    space + self.map.bytes_if_merged_into_one_table()
+                    space + self.map.bytes_after_full_merge()
                 };
                 Refusal::AtQuota {
                     used: needed,

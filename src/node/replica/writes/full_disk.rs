@@ -42,7 +42,7 @@ impl Replica {
         {
             return Err(Refusal::NoSpace);
         }
-        self.propose_open_multi_write_entry(host);
+        self.propose_open_span(host);
         let payload = cancellation.encode_entry_payload(COMMAND_ENTRY_TAG, self.map.log_time()).into();
         let position = self.raft.propose_ignoring_log_bound(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader_refusal(),

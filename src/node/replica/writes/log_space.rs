@@ -6,7 +6,7 @@ use crate::wire::client::Refusal;
 
 impl Replica {
     /// Lets the Raft core accept an entry with this payload if the disk has room for it.
-    pub(super) fn reserve_disk_space_for_entry(
+    pub(super) fn reserve_entry_space(
         &mut self,
         payload_len: usize,
         host: &impl ReplicaHost,

@@ -68,7 +68,7 @@ impl Replica {
 
     /// Whether this node has tables, or another voter has too little memory for the map.
     #[inline]
-    pub(super) fn map_exceeds_a_voters_memory(&self) -> bool {
+    pub(super) fn map_outgrows_a_voter(&self) -> bool {
         space::has_outgrown(&self.map, self.voter_limits.map_bytes)
     }
 
@@ -77,7 +77,7 @@ impl Replica {
         let view = self.view();
         let room = match voter == self.membership.node_id() {
             true => self.tables.room_for_quota(&self.map, view),
-            false => self.membership.peer_disk_bytes_for_tables(voter),
+            false => self.membership.peer_table_capacity(voter),
         }?;
         let memories =
             self.raft.configuration().voters().map(|voter| self.membership.memory_limit_of(voter.id));

@@ -21,7 +21,7 @@ const WRITE_ROUND_DELAY_MAX: Duration = Duration::from_millis(20);
 /// Writes that are worth a round of their own: by their number, or by their bytes.
 const FULL_ROUND_WRITES_AND_BYTES: (usize, usize) = (1_024, 512 << 10);
 /// A batch of this many writes starts a round at once: its client has gathered them already, and would only sit idle meanwhile.
-const BATCH_WRITES_TO_START_ROUND_AT_ONCE: usize = 16;
+const EAGER_ROUND_WRITES: usize = 16;
 
 /// A request that is not proposed yet.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl QueuedWriteRequest {
 }
 
 #[derive(Debug, Default)]
-pub(in crate::node::replica) struct WriteProposalRoundScheduler {
+pub(in crate::node::replica) struct Rounds {
     /// In order of arrival.
     queued: Vec<QueuedWriteRequest>,
     queued_write_count: usize,
@@ -80,7 +80,7 @@ pub(in crate::node::replica) struct WriteProposalRoundScheduler {
     slow_rounds: u8,
 }
 
-impl WriteProposalRoundScheduler {
+impl Rounds {
     /// Adds a request of this size to the next round. Returns whether that round is full.
     pub(in crate::node::replica) fn add_and_check_if_round_is_full(
         &mut self,
@@ -88,7 +88,7 @@ impl WriteProposalRoundScheduler {
         bytes: usize,
     ) -> bool {
         self.queued_write_count += request.write_count();
-        self.has_large_batch |= request.write_count() >= BATCH_WRITES_TO_START_ROUND_AT_ONCE;
+        self.has_large_batch |= request.write_count() >= EAGER_ROUND_WRITES;
         self.queued_bytes += bytes;
         self.queued.push(request);
         self.queued_write_count >= FULL_ROUND_WRITES_AND_BYTES.0
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn one_fast_replication_round_ends_the_overlapping_of_rounds() {
-        let (mut rounds, mut now) = (WriteProposalRoundScheduler::default(), Duration::ZERO);
+        let (mut rounds, mut now) = (Rounds::default(), Duration::ZERO);
         let mut overlaps_after = |last, took| {
             rounds.on_round_started(now, Index(last));
             rounds.on_round_started(now, Index(last + 1));

@@ -90,7 +90,7 @@ impl WriteLatencies {
     }
 
     /// The number of writes, and each stage's sum in microseconds, by name.
-    pub(in crate::node::replica) fn write_count_and_stage_micros(&self) -> [(&'static str, u64); 6] {
+    pub(in crate::node::replica) fn stage_counters(&self) -> [(&'static str, u64); 6] {
         let micros = |sum: Duration| u64::try_from(sum.as_micros()).unwrap_or(u64::MAX);
         [
             ("node_writes", self.writes),
@@ -121,12 +121,12 @@ mod tests {
         // A majority without this node's disk has committed both batches.
         stages.on_committed(Index(3), us(330));
         stages.on_answered(3, us(5), us(2));
-        let sums = stages.write_count_and_stage_micros().map(|(_, sum)| sum);
+        let sums = stages.stage_counters().map(|(_, sum)| sum);
         assert_eq!(sums, [3, 20 + 10, 2 * 200 + 200, 2 * 10, 15, 6]);
         stages.on_proposed(us(400));
         stages.forget_in_flight();
         stages.on_submitted(BatchNumber(4), Index(4), us(500));
         stages.on_committed(Index(4), us(600));
-        assert_eq!(stages.write_count_and_stage_micros().map(|(_, sum)| sum), sums);
+        assert_eq!(stages.stage_counters().map(|(_, sum)| sum), sums);
     }
 }

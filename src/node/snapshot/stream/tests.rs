@@ -44,8 +44,8 @@ impl TestMember {
         let dir = Arc::new(
             TableDir::new(fs.clone(), path, DiskId([id; 16]), BlockCache::new(0)).with_block_bytes(64),
         );
-        let arrivals = SnapshotReceiver::new(fs.clone(), path.into(), CLUSTER)
-            .with_tables_for_snapshots_above(dir.clone(), 0);
+        let arrivals =
+            SnapshotReceiver::new(fs.clone(), path.into(), CLUSTER).with_tables_above(dir.clone(), 0);
         let mut member = Self { fs, dir, arrivals, map: StateMachine::new(Limits::default()) };
         member.apply(StateMachineRequest::Open { owner: OWNER });
         member
@@ -224,7 +224,7 @@ fn a_map_in_memory_does_not_reuse_a_late_streams_file_without_pairs_as_its_snaps
 fn a_member_with_tables_builds_a_table_from_a_snapshot_file_whatever_its_memory() {
     let (mut leader, mut member, path) = (TestMember::new(1), TestMember::new(2), Path::new("/d"));
     member.write_snapshot();
-    member.arrivals = member.arrivals.with_tables_for_snapshots_above(member.dir.clone(), u64::MAX);
+    member.arrivals = member.arrivals.with_tables_above(member.dir.clone(), u64::MAX);
     leader.write("a", Some(2));
     let snapshot =
         write_snapshot(&leader.fs, path, CLUSTER, &leader.map.snapshot_image(), &configuration(), None)

@@ -21,9 +21,7 @@ use std::collections::BTreeMap;
 use bytes::{BufMut, Bytes, BytesMut};
 use raftmap_storage::types::{DiskId, NodeId};
 
-use super::{
-    Address, BARRED_NODES_OR_REVOKED_KEYS_MAX, Configuration, MEMBERS_MAX, Member, Role, WILDCARD_DISK_ID,
-};
+use super::{Address, BAN_LIST_MAX, Configuration, MEMBERS_MAX, Member, Role, WILDCARD_DISK_ID};
 use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
 
@@ -76,13 +74,13 @@ impl Configuration {
             bytes.put_u64_le(id.0);
             bytes.put_u8(role);
             bytes.put_u64_le(replacing.map_or(0, |id| id.0));
-            encode_member_disk_id_and_address(&mut bytes, member);
+            encode_member_record(&mut bytes, member);
         }
         put_count(&mut bytes, self.outgoing.len());
         for (id, voter) in &self.outgoing {
             bytes.put_u64_le(id.0);
             if !self.members.contains_key(id) {
-                encode_member_disk_id_and_address(&mut bytes, voter);
+                encode_member_record(&mut bytes, voter);
             }
         }
         put_count(&mut bytes, self.closed.len());
@@ -109,26 +107,20 @@ impl Configuration {
         let (cluster_version, era) =
             (Version(u16::from_le_bytes(input.array()?).into()), u32::from_le_bytes(input.array()?));
         let origin = input.array()?;
-        let members = input.read_map_with_ascending_keys(MEMBERS_MAX, |input| {
-            Ok((input.read_node_id()?, input.read_member()?))
-        })?;
+        let members =
+            input.read_sorted_map(MEMBERS_MAX, |input| Ok((input.read_node_id()?, input.read_member()?)))?;
         let configuration = Self {
             cluster_version,
             era,
             origin,
-            outgoing: input
-                .read_map_with_ascending_keys(MEMBERS_MAX, |input| input.read_outgoing_voter(&members))?,
+            outgoing: input.read_sorted_map(MEMBERS_MAX, |input| input.read_outgoing_voter(&members))?,
             members,
             closed: input
-                .read_map_with_ascending_keys(BARRED_NODES_OR_REVOKED_KEYS_MAX, |input| {
-                    Ok((input.read_node_id()?, ()))
-                })?
+                .read_sorted_map(BAN_LIST_MAX, |input| Ok((input.read_node_id()?, ())))?
                 .into_keys()
                 .collect(),
             revoked: input
-                .read_map_with_ascending_keys(BARRED_NODES_OR_REVOKED_KEYS_MAX, |input| {
-                    Ok((input.array()?, ()))
-                })?
+                .read_sorted_map(BAN_LIST_MAX, |input| Ok((input.array()?, ())))?
                 .into_keys()
                 .collect(),
             quota: (version == CONFIGURATION_FORMAT_VERSION)
@@ -153,8 +145,7 @@ impl Configuration {
             (self.cluster_version.has_dynamic_membership(), "cluster version 1 has only a bootstrap entry"),
             (named().count() <= MEMBERS_MAX, "more nodes than can be members"),
             (
-                self.closed.len() <= BARRED_NODES_OR_REVOKED_KEYS_MAX
-                    && self.revoked.len() <= BARRED_NODES_OR_REVOKED_KEYS_MAX,
+                self.closed.len() <= BAN_LIST_MAX && self.revoked.len() <= BAN_LIST_MAX,
                 "too many removed nodes or revoked keys",
             ),
             (self.voters().next().is_some(), "no voters"),
@@ -176,7 +167,7 @@ fn put_count(bytes: &mut BytesMut, count: usize) {
 }
 
 /// Writes a member's disk id and address.
-fn encode_member_disk_id_and_address(bytes: &mut BytesMut, member: &Member) {
+fn encode_member_record(bytes: &mut BytesMut, member: &Member) {
     let address = member.address.as_ref().map_or("", Address::as_str);
     bytes.put_slice(&member.disk.0);
     bytes.put_u8(address.len() as u8); // an address has at most 255 bytes
@@ -206,7 +197,7 @@ impl ConfigurationDecoder<'_> {
             (JOINING_ROLE_TAG, replacing) => Role::Joining { replacing },
             _ => return Err(Malformed("an unknown role")),
         };
-        self.read_member_disk_id_and_address(role)
+        self.read_member_record(role)
     }
 
     fn read_outgoing_voter(
@@ -214,17 +205,11 @@ impl ConfigurationDecoder<'_> {
         members: &BTreeMap<NodeId, Member>,
     ) -> Result<(NodeId, Member), ConfigurationError> {
         let id = self.read_node_id()?;
-        Ok((
-            id,
-            members
-                .get(&id)
-                .cloned()
-                .map_or_else(|| self.read_member_disk_id_and_address(Role::Voter), Ok)?,
-        ))
+        Ok((id, members.get(&id).cloned().map_or_else(|| self.read_member_record(Role::Voter), Ok)?))
     }
 
     /// Reads the disk id and address of a member with this role.
-    fn read_member_disk_id_and_address(&mut self, role: Role) -> Result<Member, ConfigurationError> {
+    fn read_member_record(&mut self, role: Role) -> Result<Member, ConfigurationError> {
         let disk = DiskId(self.array()?);
         let [length] = self.array()?;
         let (address, rest) =
@@ -235,7 +220,7 @@ impl ConfigurationDecoder<'_> {
     }
 
     /// Reads a two-byte count, then that many pairs with ascending keys.
-    fn read_map_with_ascending_keys<K: Ord, V>(
+    fn read_sorted_map<K: Ord, V>(
         &mut self,
         count_max: usize,
         read: impl Fn(&mut Self) -> Result<(K, V), ConfigurationError>,

@@ -39,7 +39,7 @@ impl ClusterUuid {
     }
 
     /// The first half of an origin.
-    pub(crate) fn from_first_half_of_origin(origin: &[u8; 32]) -> Self {
+    pub(crate) fn from_origin(origin: &[u8; 32]) -> Self {
         Self(std::array::from_fn(|at| origin[at]))
     }
 
@@ -78,8 +78,7 @@ impl FromStr for ClusterUuid {
 impl Configuration {
     /// The cluster id in this configuration. `None` at cluster version 1, where the id is in a log entry.
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
-        (self.cluster_version.has_dynamic_membership())
-            .then(|| ClusterUuid::from_first_half_of_origin(&self.origin))
+        (self.cluster_version.has_dynamic_membership()).then(|| ClusterUuid::from_origin(&self.origin))
     }
 
     /// The id of the cluster from which this one was restored. Version 0.2.0 wrote random bytes there, which match no cluster.
@@ -88,7 +87,7 @@ impl Configuration {
     }
 
     /// Whether a leader drew the origin at random, unaware of the id from cluster version 1, as release 0.2.0 does.
-    pub fn origin_ignores_version_1_cluster_id(&self) -> bool {
+    pub fn origin_ignores_v1_id(&self) -> bool {
         self.era == 0 && self.second_half_of_origin().is_some()
     }
 
@@ -121,7 +120,7 @@ mod tests {
             (
                 configuration.cluster_id(),
                 configuration.restored_from_cluster_id(),
-                configuration.origin_ignores_version_1_cluster_id(),
+                configuration.origin_ignores_v1_id(),
             )
         };
         assert_eq!(first.cluster_id(), None);

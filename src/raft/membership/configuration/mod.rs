@@ -24,7 +24,7 @@ pub use self::cluster_id::{ClusterUuid, ClusterUuidError};
 /// Maximum number of nodes in a configuration, including the outgoing voters.
 pub const MEMBERS_MAX: usize = VOTERS_MAX;
 /// Maximum number of closed ids, and of revoked keys, in a configuration.
-pub const BARRED_NODES_OR_REVOKED_KEYS_MAX: usize = 256;
+pub const BAN_LIST_MAX: usize = 256;
 
 /// A wildcard that matches any disk id. Only in configurations of [`Version::V1`].
 pub const WILDCARD_DISK_ID: DiskId = DiskId([0; 16]);
@@ -221,12 +221,12 @@ impl Configuration {
                 Err("the outgoing voters must leave first, and nothing else change")
             };
         }
-        self.check_same_cluster_and_no_downgrade(before)?;
+        self.check_may_follow(before)?;
         self.check_disk_ids_unchanged(before)?;
         self.check_voters_change_jointly(before)
     }
 
-    fn check_same_cluster_and_no_downgrade(&self, before: &Self) -> Result<(), &'static str> {
+    fn check_may_follow(&self, before: &Self) -> Result<(), &'static str> {
         let is_first = before.cluster_version.has_static_membership(); // `self` is the first with an origin
         if self.cluster_version < before.cluster_version {
             Err("the cluster version cannot decrease")

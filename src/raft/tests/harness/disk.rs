@@ -4,7 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use raftmap_storage::types::{Batch, Entry, EntryMeta, HardState, Index, Position, SnapshotId, SnapshotMark};
 
-use crate::raft::{BatchNumber, EvictedEntries, EvictedEntriesReadError, entry};
+use crate::raft::{BatchNumber, EvictedEntries, EvictedReadError, entry};
 
 /// The durable state, which a node finds after a crash.
 #[derive(Clone, Debug, Default)]
@@ -131,13 +131,13 @@ impl EvictedEntries for Disk {
         from: Index,
         through: Index,
         bytes_max: usize,
-    ) -> Result<Option<Vec<Entry>>, EvictedEntriesReadError> {
+    ) -> Result<Option<Vec<Entry>>, EvictedReadError> {
         if self.slow && !self.here.contains(&from) {
             self.reading.insert(from);
             return Ok(None);
         }
         let first = self.base().index.0 + 1 - self.evicted.len() as u64;
-        let skipped = from.0.checked_sub(first).ok_or(EvictedEntriesReadError::Missing { from })?;
+        let skipped = from.0.checked_sub(first).ok_or(EvictedReadError::Missing { from })?;
         let mut bytes = 0;
         let mut entries = Vec::new();
         let all = (from.0..).zip(self.evicted.iter().chain(&self.log).skip(skipped as usize));

@@ -84,15 +84,9 @@ fn missing_or_mismatched_entries_from_the_store_are_an_error() {
     let mut log = log(&[1, 1, 1, 1, 1], 0);
     log.mark_evictable_through(Index(5));
     let read = |mut store: Store| log.read(Index(1), Index(5), limits(9, 1000), &mut store);
-    assert!(matches!(read(Store(Vec::new())), Err(EvictedEntriesReadError::Missing { from: Index(1) })));
-    assert!(matches!(
-        read(Store(vec![entry_of_size(2, 1, 10)])),
-        Err(EvictedEntriesReadError::Mismatch { .. })
-    ));
-    assert!(matches!(
-        read(Store(vec![entry_of_size(1, 2, 10)])),
-        Err(EvictedEntriesReadError::Mismatch { .. })
-    ));
+    assert!(matches!(read(Store(Vec::new())), Err(EvictedReadError::Missing { from: Index(1) })));
+    assert!(matches!(read(Store(vec![entry_of_size(2, 1, 10)])), Err(EvictedReadError::Mismatch { .. })));
+    assert!(matches!(read(Store(vec![entry_of_size(1, 2, 10)])), Err(EvictedReadError::Mismatch { .. })));
     let gap = Store(vec![entry_of_size(1, 1, 10), entry_of_size(3, 1, 10)]);
-    assert!(matches!(read(gap), Err(EvictedEntriesReadError::Mismatch { wanted: Index(2), .. })));
+    assert!(matches!(read(gap), Err(EvictedReadError::Mismatch { wanted: Index(2), .. })));
 }

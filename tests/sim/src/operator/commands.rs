@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::admin::init_plan::{self, InitStep};
-use raftmap::restore::{AcceptLostWrites, read_restore_sources_with_fs};
+use raftmap::restore::{AcceptLostWrites, read_sources_on};
 use raftmap::storage::model::ModelFs;
 use raftmap::wire::client::{RequestBody, Response, ResponseBody};
 use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig};
@@ -199,7 +199,7 @@ impl World {
         let mut clusters: Vec<_> = sources.iter().filter_map(|(_, volume)| volume.cluster).collect();
         clusters.sort_unstable();
         clusters.dedup();
-        let Ok(found) = read_restore_sources_with_fs(disk.clone(), &paths) else {
+        let Ok(found) = read_sources_on(disk.clone(), &paths) else {
             return self.trace.sometimes("restore refused its sources");
         };
         assert!(clusters.len() <= 1, "restore takes the sources of several clusters: {clusters:?}");

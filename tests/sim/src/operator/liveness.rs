@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use raftmap::ClusterUuid;
-use raftmap::node::membership::RestoredNodeWaitReason;
+use raftmap::node::membership::SiblingWait;
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::wire::client::RequestBody;
@@ -109,8 +109,8 @@ impl World {
     /// A restored node waits until its own restart for a sibling that has served. Its log tells the operator so.
     fn restart_nodes_that_wait_for_a_moved_sibling(&mut self) {
         let waits = |at: &usize| {
-            let reason = self.admission(*at).map(|admission| admission.restored_node_not_serving_reason());
-            reason == Some(RestoredNodeWaitReason::Sibling)
+            let reason = self.admission(*at).map(|admission| admission.sibling_wait());
+            reason == Some(SiblingWait::Sibling)
                 && !self.lists_restored_cluster(*at)
                 && self.machines_listed_by(*at).into_iter().any(|other| self.nodes[other].is_retired)
         };

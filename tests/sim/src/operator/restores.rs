@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::node::snapshot::save;
-use raftmap::restore::{AcceptLostWrites, read_restore_sources_with_fs};
+use raftmap::restore::{AcceptLostWrites, read_sources_on};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::file_name;
@@ -105,7 +105,7 @@ impl World {
         self.stop_machine(node_index);
         self.unmount_and_keep_volume(node_index);
         let disk = copy_disk(source, self.disk_rng.draw());
-        let Ok(found) = read_restore_sources_with_fs(disk.clone(), std::slice::from_ref(path)) else {
+        let Ok(found) = read_sources_on(disk.clone(), std::slice::from_ref(path)) else {
             return;
         };
         let (node, parent) = (&self.nodes[node_index], found.cluster_id());
@@ -305,8 +305,7 @@ impl World {
             let other = &self.nodes[other];
             let sibling = other.volume.cluster.filter(|other| self.are_siblings(id, *other));
             let Some((sibling, theirs)) = sibling.zip(other.process.as_ref()) else { continue };
-            let serves =
-                theirs.replica.membership().leader_not_serving_yet_reason(theirs.replica.raft()).is_none();
+            let serves = theirs.replica.membership().why_not_serving(theirs.replica.raft()).is_none();
             assert!(
                 !(serves
                     && has_dialled(&process.fencing.handshakes, sibling)
@@ -346,7 +345,7 @@ impl World {
         let Some(replica) = node.process.as_ref().map(|process| &process.replica) else { return };
         let Some(lineage) = replica.membership().admission().restore_lineage() else { return };
         let is_unwritten = node.volume.unwritten_through >= Some(replica.raft().last_index())
-            && lineage.is_config_unchanged_since_restore(replica.raft().configuration());
+            && lineage.has_restored_configuration(replica.raft().configuration());
         assert!(
             !is_unwritten || lineage.no_writes_through.is_some(),
             "node {} was restored and has no write, but ranks as written after its restart",

@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::node::membership::{
-    MemberDiskAddressAndCluster, PeerHandshake, check_may_quarantine_damaged_directory,
-};
+use raftmap::node::membership::{MemberRecord, PeerHandshake, check_may_quarantine};
 use raftmap::raft::MessageBody;
 use raftmap::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use raftmap::storage::types::{Index, Term};
@@ -348,20 +346,15 @@ impl World {
         let node = &self.nodes[node_index];
         let (disk, own) = (node.disk.fork_after_process_kill(), disk_of(&node.disk, node.dir()));
         let here = node_address(node_index).into();
-        let found = MemberDiskAddressAndCluster {
-            disk: own,
-            address: Some(&here),
-            cluster_id: node.volume.quarantined,
-        };
+        let found = MemberRecord { disk: own, address: Some(&here), cluster_id: node.volume.quarantined };
         let confirms = |leader: &usize| {
             let Some(process) = &self.nodes[*leader].process else { return false };
             let (configuration, cluster_id) =
                 (process.replica.raft().configuration(), process.replica.membership().cluster_id());
             let address = configuration.member(node.id()).and_then(|member| member.address.as_ref());
-            let listed =
-                MemberDiskAddressAndCluster { disk: configuration.disk_of(node.id()), address, cluster_id };
+            let listed = MemberRecord { disk: configuration.disk_of(node.id()), address, cluster_id };
             let agrees = configuration.cluster_version.has_dynamic_membership()
-                && check_may_quarantine_damaged_directory(found, listed).is_ok();
+                && check_may_quarantine(found, listed).is_ok();
             self.is_leader(*leader)
                 && self.is_responsive(*leader)
                 && agrees

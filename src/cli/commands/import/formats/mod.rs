@@ -142,8 +142,8 @@ impl ImportFormat {
                 .any(|field| members.starts_with(&format!("\"header\":{{\"{field}\"")));
         let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
         let first = first.unwrap_or_default();
-        let other = unsupported::import_advice_by_first_line(first);
-        Ok(match (text.chars().next(), unsupported::unsupported_format_advice_by_extension(name)) {
+        let other = unsupported::advice_by_first_line(first);
+        Ok(match (text.chars().next(), unsupported::advice_by_extension(name)) {
             _ if ends(&[".csv", ".tsv"]) => Self::Csv,
             _ if ends(&[".jsonl", ".ndjson"]) || pairs::starts_like_export(head) => Self::Jsonl,
             (Some('['), _) if ends(&[".properties"]) && other.is_none() => Self::Properties,
@@ -152,10 +152,8 @@ impl ImportFormat {
             (Some('['), _) if other.is_none() => Self::Consul,
             (_, Some(why)) if !env::is_unambiguous_dotenv_assignment(first) => return Err(why),
             _ if ends(&[".env"]) || name.starts_with(".env") => Self::Env,
-            _ if name.contains(".properties") || properties::has_date_of_java_writer(text) => {
-                Self::Properties
-            }
-            _ if env::looks_like_dotenv_assignment(first) && !csv::has_csv_sep_line_and_header(text) => {
+            _ if name.contains(".properties") || properties::has_java_date(text) => Self::Properties,
+            _ if env::looks_like_dotenv_assignment(first) && !csv::has_declared_header(text) => {
                 Self::GuessedEnv
             }
             _ if csv::has_csv_header(text) => Self::Csv,
@@ -185,9 +183,9 @@ pub(super) fn is_own_export(head: &[u8]) -> bool {
 }
 
 /// Whether JSON lines that start with `head` may be a list of etcd's keys. Only their end can tell.
-pub(super) fn may_be_export_without_values(head: &[u8]) -> bool {
-    let mut pairs = ExportReader::new(head).allow_dropping_leases_and_flags(true);
-    !matches!(pairs.next(), Some(Ok(_))) || pairs.is_keys_only_etcd_export()
+pub(super) fn may_be_keys_only(head: &[u8]) -> bool {
+    let mut pairs = ExportReader::new(head).allow_dropping_metadata(true);
+    !matches!(pairs.next(), Some(Ok(_))) || pairs.is_keys_only_export()
 }
 
 fn read_json_lines(
@@ -195,14 +193,13 @@ fn read_json_lines(
     options: &ImportOptions,
     sink: PairSink<'_>,
 ) -> Result<ImportFileSummary, String> {
-    let mut pairs = ExportReader::new(input)
-        .allow_count_mismatch(options.partial)
-        .allow_dropping_leases_and_flags(options.lossy);
+    let mut pairs =
+        ExportReader::new(input).allow_count_mismatch(options.partial).allow_dropping_metadata(options.lossy);
     for pair in &mut pairs {
         sink(pair.map_err(|error| error.to_string())?)?;
     }
-    options.reject_keys_only_export(pairs.is_keys_only_etcd_export())?;
-    if !pairs.is_last_line_a_trailer() && !options.partial {
+    options.reject_keys_only_export(pairs.is_keys_only_export())?;
+    if !pairs.has_read_trailer() && !options.partial {
         return Err(
             "has no last line that says how many pairs there are, so some may be missing; --partial takes it as it is".into()
         );
@@ -215,12 +212,12 @@ fn read_json_lines(
 }
 
 /// Fails once more than [`IMPORT_RECORD_BYTES_MAX`] bytes were read since `read` was reset to 0: the parser would buffer them all.
-pub(super) struct RecordSizeLimitedReader<'a, R> {
+pub(super) struct LimitedReader<'a, R> {
     pub(super) input: R,
     pub(super) read: &'a Cell<usize>,
 }
 
-impl<R: Read> Read for RecordSizeLimitedReader<'_, R> {
+impl<R: Read> Read for LimitedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.read.get() > IMPORT_RECORD_BYTES_MAX {
             return Err(io::Error::other(format!(

@@ -344,7 +344,7 @@ fn a_keys_only_etcd_export_is_refused_unless_empty_values_are_allowed() {
     for text in export_shapes([a, full]) {
         assert_eq!(read("-", text, &lenient).as_deref(), Ok("a=|b=x"));
     }
-    assert!(may_be_export_without_values(a.as_bytes()) && !may_be_export_without_values(full.as_bytes()));
+    assert!(may_be_keys_only(a.as_bytes()) && !may_be_keys_only(full.as_bytes()));
 }
 
 #[test]
