@@ -123,7 +123,8 @@ pub(crate) fn decode_without_canonical_check<'de, T: Deserialize<'de>>(
     bytes: &'de [u8],
     limit: usize,
 ) -> Result<T, CodecError> {
-    let (length, limit) = (bytes.len(), limit.min(MESSAGE_BYTES_MAX));
+    let length = bytes.len();
+    let limit = limit.min(MESSAGE_BYTES_MAX);
     if length > limit {
         return Err(CodecError::TooLong { length, limit });
     }

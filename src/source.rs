@@ -176,7 +176,8 @@ impl<'a> BackupInputStream<'a> {
         room: u64,
         progress: &ProgressReporter,
     ) -> Result<SnapshotFileReader, OpenSourceError> {
-        let (path, gzipped) = (self.path, self.gzipped);
+        let path = self.path;
+        let gzipped = self.gzipped;
         let no_room = |source| SourceError::Spool { path: path.into(), dir: dir.into(), source };
         let begins_as = PathKind::detect_from_first_bytes(&self.piece);
         // The start of a backup may be damaged.
@@ -184,7 +185,8 @@ impl<'a> BackupInputStream<'a> {
             return Err(wrong_file_kind_error(path, begins_as, gzipped));
         }
         let file: OsFile = unnamed_file(dir).map_err(no_room)?;
-        let (mut arriving, mut length) = (ArrivingSnapshotVerifier::new(path), 0);
+        let mut arriving = ArrivingSnapshotVerifier::new(path);
+        let mut length = 0;
         while !self.piece.is_empty() {
             let end = length + self.piece.len() as u64;
             if end > room {
@@ -241,7 +243,8 @@ mod tests {
     #[test]
     fn a_piped_backup_is_spooled_only_while_its_checksums_match_and_there_is_room() {
         let temp = tempfile::tempdir().unwrap();
-        let (dir, path) = (temp.path(), Path::new("pipe"));
+        let dir = temp.path();
+        let path = Path::new("pipe");
         let spool = |input: &mut dyn Read, room| {
             BackupInputStream::new(path, input).unwrap().spool_to_temp_file(
                 dir,

@@ -237,7 +237,8 @@ pub fn role_in_configuration(
 }
 
 pub fn status_json(rows: &[NodeStatusRow]) -> Value {
-    let (leader, members) = (find_leader(responding_nodes(rows)), newest_members(rows));
+    let leader = find_leader(responding_nodes(rows));
+    let members = newest_members(rows);
     let level = Some(members.level).filter(|level| *level > 0);
     let nodes: Vec<Value> = rows
         .iter()
@@ -281,7 +282,8 @@ fn membership_change_json(members: &Members) -> Option<Value> {
     let ids = |role| -> Vec<u64> {
         members.members.iter().filter(|member| member.role == role).map(|member| member.id).collect()
     };
-    let (joining, leaving) = (ids(MemberRole::Joining), ids(MemberRole::Leaving));
+    let joining = ids(MemberRole::Joining);
+    let leaving = ids(MemberRole::Leaving);
     Some(json!({ "joining": joining, "leaving": leaving, "waits_for": waits_for }))
 }
 
@@ -293,7 +295,8 @@ pub fn node_json(
 ) -> Value {
     let own = Some(&row.members).filter(|own| !own.members.is_empty());
     let (filled_bytes, fill_bytes) = row.install_progress().unzip();
-    let (about, metrics) = (row.about.as_ref(), row.metrics());
+    let about = row.about.as_ref();
+    let metrics = row.metrics();
     let revoked =
         |about: &NodeInfo| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));
     let mut object = json!({

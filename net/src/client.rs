@@ -224,7 +224,8 @@ impl ClientEndpoint {
         handler: H,
         timeout: Duration,
     ) -> Result<ClientConnection, NodeConnectError> {
-        let (this, closing) = (self.clone(), self.0.closing.subscribe());
+        let this = self.clone();
+        let closing = self.0.closing.subscribe();
         let connecting = async move {
             let greeted = tokio::time::timeout(timeout, this.connect_and_exchange_hellos(addr, hello)).await;
             let greeted = greeted.map_err(|_| NodeConnectError::Timeout { addr, timeout })??;

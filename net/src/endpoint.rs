@@ -115,6 +115,7 @@ pub(crate) fn open_offline_endpoint(
     identity: &Identity,
     tasks: &TransportTaskSupervisor,
 ) -> io::Result<Endpoint> {
-    let (_context, runtime) = (tasks.handle().enter(), Arc::new(SupervisedRuntime(tasks.clone())));
+    let _context = tasks.handle().enter();
+    let runtime = Arc::new(SupervisedRuntime(tasks.clone()));
     Endpoint::new_with_abstract_socket(quic::endpoint_config(identity), None, Arc::new(NoSocket), runtime)
 }

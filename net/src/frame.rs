@@ -97,7 +97,9 @@ pub fn header(kind: u8, parts: &[Bytes]) -> Option<[u8; HEADER_LEN]> {
     checked[8..].copy_from_slice(&u32::try_from(length).ok()?.to_le_bytes());
     let mut crc = crc32fast::Hasher::new();
     crc.update(checked);
-    parts.iter().for_each(|part| crc.update(part));
+    for part in parts.iter() {
+        crc.update(part);
+    }
     crc_field.copy_from_slice(&crc.finalize().to_le_bytes());
     Some(header)
 }

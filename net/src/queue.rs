@@ -146,7 +146,8 @@ impl SendQueue {
         if !state.open {
             return Err(EnqueueError::Closed);
         }
-        let (waiting, bytes) = (state.queued + state.taken, bytes(&state));
+        let waiting = state.queued + state.taken;
+        let bytes = bytes(&state);
         let spare = if waiting == 0 { 0 } else { spare };
         if waiting + bytes > self.bounds.queue.saturating_sub(spare) {
             return Err(EnqueueError::Full);
@@ -220,7 +221,9 @@ impl SendQueueState {
         if !self.pack.1.is_empty() {
             let payload = [self.pack.1.split().freeze()];
             // A pack is far too short to have no header.
-            frame::header(self.pack.0, &payload).into_iter().for_each(|header| self.add(&header, &payload));
+            if let Some(header) = frame::header(self.pack.0, &payload) {
+                self.add(&header, &payload);
+            }
         }
     }
 
@@ -239,7 +242,8 @@ impl SendQueueState {
         self.flush_tail();
         self.taken = self.queued.min(most);
         self.queued -= self.taken;
-        let (mut taken, mut left) = (Vec::new(), self.taken);
+        let mut taken = Vec::new();
+        let mut left = self.taken;
         while left > 0
             && let Some(mut chunk) = self.chunks.pop_front()
         {
@@ -266,7 +270,9 @@ mod tests {
 
     fn frames(chunks: &[Bytes]) -> Vec<Frame> {
         let mut decoder = FrameDecoder::new(16..=255, 1 << 20);
-        chunks.iter().for_each(|chunk| decoder.extend(chunk));
+        for chunk in chunks.iter() {
+            decoder.extend(chunk);
+        }
         std::iter::from_fn(|| decoder.next().unwrap()).collect()
     }
 
@@ -340,7 +346,9 @@ mod tests {
     async fn a_partial_take_frees_queue_space_part_by_part() {
         let queue = open(4 * (COPIED_PART_BYTES_MAX + 100));
         let payload = |byte| [Bytes::from(vec![byte; COPIED_PART_BYTES_MAX + 1])];
-        (0..4).for_each(|byte| queue.push(16, &payload(byte)).unwrap());
+        for byte in 0..4 {
+            queue.push(16, &payload(byte)).unwrap();
+        }
         let mut chunks = queue.take_up_to(5_000).await;
         assert_eq!(chunks.concat().len(), 5_000);
         assert_eq!(queue.push(16, &payload(4)), Err(EnqueueError::Full));

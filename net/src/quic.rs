@@ -104,7 +104,9 @@ struct StatelessResetKey([u8; 32]);
 impl HmacKey for StatelessResetKey {
     fn sign(&self, data: &[u8], signature_out: &mut [u8]) {
         let signature = blake3::keyed_hash(&self.0, data);
-        signature_out.iter_mut().zip(signature.as_bytes()).for_each(|(out, byte)| *out = *byte);
+        for (out, byte) in signature_out.iter_mut().zip(signature.as_bytes()) {
+            *out = *byte;
+        }
     }
 
     fn signature_len(&self) -> usize {

@@ -186,7 +186,9 @@ impl FrameReader {
             return Err(StreamError::Ended);
         };
         self.decoder.reserve(chunks.iter().take(count).map(Bytes::len).sum());
-        chunks.iter().take(count).for_each(|chunk| self.decoder.extend(chunk));
+        for chunk in chunks.iter().take(count) {
+            self.decoder.extend(chunk);
+        }
         Ok(())
     }
 

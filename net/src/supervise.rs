@@ -167,7 +167,8 @@ impl Runtime for SupervisedRuntime {
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        let (inner, sent) = (TokioRuntime.wrap_udp_socket(socket)?, self.0.0.datagrams_sent.clone());
+        let inner = TokioRuntime.wrap_udp_socket(socket)?;
+        let sent = self.0.0.datagrams_sent.clone();
         Ok(Arc::new(CountingSocket { inner, sent }))
     }
 

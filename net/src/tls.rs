@@ -111,7 +111,8 @@ pub(crate) fn check_peer_handshake(
         peer_chain(connection).ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
     let leaf = chain.first().ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
     let certified = CertifiedPeer::read(leaf).map_err(AdmitError::Name)?;
-    let (theirs, ours) = (certified.name.cluster, ours.cluster());
+    let theirs = certified.name.cluster;
+    let ours = ours.cluster();
     if theirs != ours {
         return Err(AdmitError::Cluster { theirs, ours });
     }
@@ -179,15 +180,17 @@ pub(crate) fn check_identity_for_tls(identity: &Identity) -> Result<(), TlsError
 /// Checks that peers trusting the same CAs will accept this node certificate, both as a server and as a client.
 pub(crate) fn check_acceptable_to_peers(identity: &Identity) -> Result<(), String> {
     let verifiers = || {
-        let (roots, provider) = (root_store(identity)?, crypto_provider());
+        let roots = root_store(identity)?;
+        let provider = crypto_provider();
         let dialling =
             WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
         Ok::<_, TlsError>((dialling, WebPkiClientVerifier::builder_with_provider(roots, provider).build()?))
     };
     let (dialling, dialled) = verifiers().map_err(|why| why.to_string())?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|why| why.to_string())?;
-    let (certificate, moment, chain) =
-        (identity.certificate(), verification_time(identity.certificate()), identity.chain());
+    let certificate = identity.certificate();
+    let moment = verification_time(identity.certificate());
+    let chain = identity.chain();
     let intermediates = chain.get(1..).unwrap_or_default();
     dialling
         .verify_server_cert(certificate, intermediates, &name, &[], moment)
@@ -305,10 +308,8 @@ impl FixedTimeVerifier {
 
     /// Whether this is a restricted client's certificate, with that key usage and a valid chain to a trusted CA.
     fn is_restricted_client(&self, leaf: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -> bool {
-        let (algorithms, usage) = (
-            crypto_provider().signature_verification_algorithms.all,
-            KeyUsage::required_if_present(RESTRICTED_KEY_USAGE_DER),
-        );
+        let algorithms = crypto_provider().signature_verification_algorithms.all;
+        let usage = KeyUsage::required_if_present(RESTRICTED_KEY_USAGE_DER);
         let is_valid = |parsed: EndEntityCert<'_>| {
             parsed
                 .verify_for_usage(
@@ -373,7 +374,8 @@ pub(crate) const FOREIGN_CLUSTER_ERROR_PREFIX: &str = "not signed by this side's
 pub(crate) fn foreign_cluster_error(error: &quinn::ConnectionError, ours: &Identity) -> Option<AdmitError> {
     let quinn::ConnectionError::TransportError(error) = error else { return None };
     let (_, name) = error.reason.split_once(FOREIGN_CLUSTER_ERROR_PREFIX)?;
-    let (theirs, ours) = (name.parse::<CertificateName>().ok()?.cluster, ours.cluster());
+    let theirs = name.parse::<CertificateName>().ok()?.cluster;
+    let ours = ours.cluster();
     (theirs != ours).then_some(AdmitError::Cluster { theirs, ours })
 }
 
@@ -427,7 +429,8 @@ mod tests {
     /// The standard verifier is that of every Redis listener, and of the QUIC port of earlier releases.
     #[test]
     fn a_restricted_client_passes_only_the_raftmap_verifier_and_only_with_a_trusted_ca() {
-        let (ours, theirs) = (crate::Authority::new().unwrap(), crate::Authority::new().unwrap());
+        let ours = crate::Authority::new().unwrap();
+        let theirs = crate::Authority::new().unwrap();
         let verifier = FixedTimeVerifier::of(&ours.issue(&CertificateRole::Node(1)).unwrap()).unwrap();
         let verdicts = |authority: &crate::Authority, name: &str| {
             let client = authority

@@ -89,7 +89,8 @@ impl ReceiveWindow {
             return None;
         }
         let per_round_trip = self.read as u128 * rtt.as_micros() / elapsed.as_micros().max(1);
-        (self.since, self.read) = (now, 0);
+        self.since = now;
+        self.read = 0;
         if rtt >= WINDOW_WIDENING_RTT_MIN && per_round_trip >= self.size as u128 / 4 {
             self.widen()
         } else if is_calm && per_round_trip < RECEIVE_WINDOW_MIN as u128 / 8 {
@@ -109,7 +110,8 @@ impl ReceiveWindow {
 
     fn narrow(&mut self) -> Option<usize> {
         (self.size > RECEIVE_WINDOW_MIN).then(|| {
-            (self.excess, self.size) = (self.size - RECEIVE_WINDOW_MIN, RECEIVE_WINDOW_MIN);
+            self.excess = self.size - RECEIVE_WINDOW_MIN;
+            self.size = RECEIVE_WINDOW_MIN;
             RECEIVE_WINDOW_MIN
         })
     }
@@ -163,7 +165,8 @@ mod tests {
 
     #[test]
     fn all_receive_windows_together_stay_within_their_memory_budget() {
-        let (share, all) = (credit(2 * RECEIVE_WINDOW_MAX), credit(4 * RECEIVE_WINDOW_MAX));
+        let share = credit(2 * RECEIVE_WINDOW_MAX);
+        let all = credit(4 * RECEIVE_WINDOW_MAX);
         let mut links: Vec<_> = (0..4).map(|_| SimulatedLink::new(&share, &all)).collect();
         let sizes: Vec<_> = links.iter_mut().map(|link| link.send_round_trips(9, RTT, usize::MAX)).collect();
         assert_eq!(sizes, [RECEIVE_WINDOW_MAX, RECEIVE_WINDOW_MAX, RECEIVE_WINDOW_MIN, RECEIVE_WINDOW_MIN]);
@@ -181,7 +184,8 @@ mod tests {
 
     #[test]
     fn a_shrinking_receive_window_keeps_its_credit_until_the_excess_is_read() {
-        let (share, all) = (credit(RECEIVE_WINDOW_MAX), credit(RECEIVE_WINDOW_MAX));
+        let share = credit(RECEIVE_WINDOW_MAX);
+        let all = credit(RECEIVE_WINDOW_MAX);
         let mut link = SimulatedLink::new(&share, &all);
         link.send_round_trips(9, RTT, usize::MAX);
         assert!((0..1_000).any(|_| link.send_round_trips(1, RTT, FRAME) == RECEIVE_WINDOW_MIN));

@@ -172,8 +172,8 @@ impl ClusterInitRun<'_> {
                 None => self.bootstrap(init).await?,
             },
             InitStep::AwaitRead(cluster_id, addresses) => {
-                (self.has_begun, self.waits_for) =
-                    (true, format!("waiting for cluster {cluster_id} to have a quorum"));
+                self.has_begun = true;
+                self.waits_for = format!("waiting for cluster {cluster_id} to have a quorum");
                 let clerk = Clerk::connect_pinned(&addresses, self.options, cluster_id)?
                     .with_deadline(INIT_REQUEST_TIMEOUT);
                 let is_read = clerk.read_index().await.is_ok();
@@ -184,7 +184,8 @@ impl ClusterInitRun<'_> {
                 return Ok(serves.then_some(cluster_id));
             }
             InitStep::AwaitCluster(what) => {
-                (self.has_begun, self.waits_for) = (true, format!("waiting for {what}"))
+                self.has_begun = true;
+                self.waits_for = format!("waiting for {what}");
             }
             InitStep::AwaitNodes(why) => self.waits_for = why,
         }
@@ -193,8 +194,8 @@ impl ClusterInitRun<'_> {
 
     async fn bootstrap(&mut self, init: ClusterInitRequest) -> Result<(), InitError> {
         let Some(first) = init.members.first().cloned() else { return Ok(()) };
-        (self.has_begun, self.waits_for) =
-            (true, format!("waiting for node {} to bootstrap", first.incarnation.id));
+        self.has_begun = true;
+        self.waits_for = format!("waiting for node {} to bootstrap", first.incarnation.id);
         match resolve_and_request(&first.address, self.options, BOOTSTRAP_TIMEOUT, RequestBody::Init(init))
             .await
         {

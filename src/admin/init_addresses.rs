@@ -74,8 +74,8 @@ fn check_unlisted_node(
     address: &Address,
     other: &ClusterInfo,
 ) -> Result<Option<String>, InitError> {
-    let (id, is_listed) =
-        (other.node, init.members.iter().any(|member| member.incarnation.disk == other.disk));
+    let id = other.node;
+    let is_listed = init.members.iter().any(|member| member.incarnation.disk == other.disk);
     let is_lowest = init.members.iter().all(|member| id < member.incarnation.id.0);
     match other.state {
         _ if is_listed => Ok(None),

@@ -136,7 +136,8 @@ pub(super) async fn hold_local_image(
 pub(super) async fn hold_backup_image_remotely(clerk: &Clerk) -> Result<BackupImageHandle, Error> {
     // Tells why no server can be reached, which the lookups would hide.
     clerk.read_index().await?;
-    let ((names, endpoint), mut servers) = (clerk.remote_servers(), Vec::new());
+    let (names, endpoint) = clerk.remote_servers();
+    let mut servers = Vec::new();
     let endpoint = endpoint.ok_or(Error::Stopped)?;
     for name in names {
         servers.extend(tokio::net::lookup_host(name.as_str()).await.into_iter().flatten());
@@ -172,7 +173,8 @@ async fn rank_servers_followers_first(
     endpoints: EndpointFactory<'_>,
     timeout: Duration,
 ) -> Result<Vec<SocketAddr>, Error> {
-    let (mut found, mut failed) = (Vec::new(), None);
+    let mut found = Vec::new();
+    let mut failed = None;
     for server in servers {
         let status = async {
             AdminConnection::connect(
@@ -277,7 +279,8 @@ mod tests {
     /// The other cluster has applied more, so its node is asked first.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_backup_is_not_taken_from_a_node_of_another_cluster() {
-        let (dir, timeout) = (tempfile::tempdir().unwrap(), Duration::from_secs(60));
+        let dir = tempfile::tempdir().unwrap();
+        let timeout = Duration::from_secs(60);
         let servers: Vec<SocketAddr> = crate::free_addresses(2).unwrap().into_values().collect();
         let start =
             |name, address| crate::Node::start(crate::NodeConfig::new(1, dir.path().join(name), address));
@@ -315,8 +318,8 @@ mod tests {
             .encode()
             .unwrap()
         };
-        let (known, unknown) =
-            (SourceCluster { id: Some(ours), ..SourceCluster::default() }, SourceCluster::default());
+        let known = SourceCluster { id: Some(ours), ..SourceCluster::default() };
+        let unknown = SourceCluster::default();
         assert!(
             known.is_origin_of_snapshot(&configuration(ours), None)
                 && !known.is_origin_of_snapshot(&configuration(theirs), None)

@@ -331,14 +331,16 @@ async fn download_image<F: Fs>(
     progress: &ProgressReporter,
 ) -> Result<SnapshotFileWriter<F>, BackupError> {
     let mut writer = SnapshotFileWriter::with_roster(fs, dir, header, &configuration)?;
-    let (mut offset, mut last) = (0, false);
+    let mut offset = 0;
+    let mut last = false;
     while !last {
         let answer =
             request_retrying_while_busy(&mut member, RequestBody::Part { image, offset }, timeout).await?;
         let ResponseBody::Part { bytes, last: is_last } = answer else {
             return Err(unexpected_response(&answer).into());
         };
-        (offset, last) = (offset + bytes.len() as u64, is_last);
+        offset += bytes.len() as u64;
+        last = is_last;
         writer = run_blocking_io(move || writer.write(&bytes).map(|()| writer)).await??;
         received(offset);
         progress.report(Step::Receiving, offset, None);

@@ -26,7 +26,7 @@ impl PartialBackup {
 
     fn create(file: PathBuf) -> Result<Self, BackupError> {
         let failed = |path: &Path, source| BackupError::Io { path: path.to_path_buf(), source };
-        let name = file.file_name().filter(|_| !file.is_dir());
+        let name = if file.is_dir() { None } else { file.file_name() };
         let mut name = name.ok_or_else(|| failed(&file, io::ErrorKind::IsADirectory.into()))?.to_os_string();
         // The final rename would replace a device, a pipe or a link to one with a plain file.
         if file == Path::new("-") || file.symlink_metadata().is_ok_and(|found| !found.is_file()) {
@@ -84,7 +84,9 @@ fn remove_partial_backup_folder(folder: &Path) {
     let Ok(entries) = std::fs::read_dir(folder) else { return };
     let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
     if names.iter().all(|name| name.to_str().is_some_and(is_ours)) {
-        names.iter().for_each(|name| _ = std::fs::remove_file(folder.join(name)));
+        for name in names.iter() {
+            _ = std::fs::remove_file(folder.join(name));
+        }
         let _stays = std::fs::remove_dir(folder);
     }
 }
@@ -102,7 +104,9 @@ mod tests {
         let folder = |name: &str, files: &[&str]| {
             let folder = dir.path().join(name);
             std::fs::create_dir(&folder).unwrap();
-            files.iter().for_each(|file| std::fs::write(folder.join(file), "x").unwrap());
+            for file in files.iter() {
+                std::fs::write(folder.join(file), "x").unwrap();
+            }
             folder
         };
         let snapshot = file_name(raftmap_storage::types::Position::new(7, 1));

@@ -71,7 +71,8 @@ impl VerifiedBackup {
                 .map_err(backup_content_error(file))?;
         }
         let outline = restore.finish_without_pairs().map_err(backup_content_error(file))?;
-        let (checked, mut with_ttl) = (Self { path: file.into(), reader, outline }, 0);
+        let checked = Self { path: file.into(), reader, outline };
+        let mut with_ttl = 0;
         // The TTLs come after the pairs, so matching them takes a second pass.
         if checked.outline.ttl_count() > 0 {
             let count = |_: TableRecord<'_>, ttl: Option<Duration>| {
@@ -120,7 +121,8 @@ fn backup_content_error(file: &Path) -> impl Fn(SnapshotDecodeError) -> BackupEr
 }
 
 fn summarize_backup(reader: &SnapshotFileReader, pairs: u64) -> Backup {
-    let (id, cluster_id) = (reader.id(), cluster_id_in(reader.roster()));
+    let id = reader.id();
+    let cluster_id = cluster_id_in(reader.roster());
     Backup { index: id.position.index.0, pairs, bytes: id.length, cluster_id }
 }
 
@@ -173,8 +175,8 @@ mod tests {
     #[tokio::test]
     async fn a_backup_with_a_ttl_for_an_absent_key_fails_its_check() {
         let dir = tempfile::tempdir().unwrap();
-        let (map, file) =
-            (crate::Node::open(dir.path().join("map")).await.unwrap(), dir.path().join("backup"));
+        let map = crate::Node::open(dir.path().join("map")).await.unwrap();
+        let file = dir.path().join("backup");
         map.put_for("key", "value", Duration::from_secs(3_600)).await.unwrap();
         map.backup(&file).await.unwrap();
         let reader = SnapshotFileReader::open_file(&OsFs, &file).unwrap();

@@ -38,7 +38,10 @@ impl TokioExecutor {
     /// refilled while it blocks, so it must not apply.
     pub(super) fn block_on_reentrant<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
         let wait = || pollster::block_on(tokio::task::unconstrained(future));
-        let Some(runtime) = self.0.as_ref().filter(|_| has_tokio_context()) else { return wait() };
+        let Some(runtime) = self.0.as_ref() else { return wait() };
+        if !has_tokio_context() {
+            return wait();
+        }
         let _context = runtime.enter();
         // The client's only thread must first hand its tasks and timers to another.
         if IS_CLIENT_THREAD.get() { tokio::task::block_in_place(wait) } else { wait() }
@@ -59,7 +62,8 @@ fn has_tokio_context() -> bool {
 
 /// Runs `work` where tokio has its context: on this thread, or on a new one if this one is ending.
 pub(super) fn with_tokio_context<T: Send>(work: impl FnOnce() -> T + Send) -> T {
-    let (mut work, mut result) = (Some(work), None);
+    let mut work = Some(work);
+    let mut result = None;
     run_on_live_thread(&mut || result = work.take().map(|work| work()));
     result.unwrap_or_else(|| unreachable!("the work has run"))
 }

@@ -209,7 +209,9 @@ impl BlockingRuntimeInner {
         let Some((node, _executor)) = running else { return Ok(()) };
         let stopped = match (stop, node) {
             (NodeStopMode::Gracefully, node) => {
-                node.iter().for_each(|node| node.mark_stopping());
+                if let Some(node) = node.as_ref() {
+                    node.mark_stopping();
+                }
                 self.clerk
                     .close_gracefully(if self.clerk.is_private() {
                         DEFAULT_DEADLINE

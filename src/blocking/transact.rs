@@ -88,7 +88,8 @@ impl BlockingRuntime {
         clerk: &Clerk,
         body: &mut dyn FnMut(crate::Attempt) -> bool,
     ) -> Result<(), TransactFailure> {
-        let (_running, turn) = (self.keep_executor_alive(), Mutex::new(TransactThreadMessage::Call));
+        let _running = self.keep_executor_alive();
+        let turn = Mutex::new(TransactThreadMessage::Call);
         let swap = |next| std::mem::replace(&mut *turn.lock().unwrap_or_else(PoisonError::into_inner), next);
         let mut call = pin!(clerk.transact(|attempt| {
             let mut attempt = Some(attempt);

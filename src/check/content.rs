@@ -110,7 +110,8 @@ fn multiply_mod_prime(a: u64, b: u64) -> u64 {
 }
 
 fn fingerprint_base_power(mut exponent: u32) -> u64 {
-    let (mut result, mut square) = (1, FINGERPRINT_BASE);
+    let mut result = 1;
+    let mut square = FINGERPRINT_BASE;
     while exponent > 0 {
         if exponent & 1 == 1 {
             result = multiply_mod_prime(result, square);
@@ -131,7 +132,8 @@ mod tests {
         let whole = ValueFingerprint::of(&text);
         let prefixes = PrefixFingerprints::of(&text);
         for cut in [0, 1, 2, 63, 64, 1_000, 2_999, 3_000] {
-            let (front, back) = (ValueFingerprint::of(&text[..cut]), ValueFingerprint::of(&text[cut..]));
+            let front = ValueFingerprint::of(&text[..cut]);
+            let back = ValueFingerprint::of(&text[cut..]);
             assert_eq!(front.followed_by(back), whole, "cut at {cut}");
             assert_eq!(whole.strip_prefix(front), Some(back), "cut at {cut}");
             assert_eq!(prefixes.prefix(cut as u32), Some(front));

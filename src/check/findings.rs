@@ -88,7 +88,9 @@ impl Violations {
 
 impl AddAssign for Violations {
     fn add_assign(&mut self, more: Self) {
-        self.counts.iter_mut().zip(more.counts).for_each(|(count, more)| *count += more);
+        for (count, more) in self.counts.iter_mut().zip(more.counts) {
+            *count += more;
+        }
         self.examples.extend(more.examples);
         self.examples.truncate(VIOLATION_EXAMPLES_MAX);
     }
@@ -113,7 +115,9 @@ mod tests {
     #[test]
     fn violation_descriptions_are_capped_and_violation_counts_are_not() {
         let mut findings = Violations::default();
-        (0..100).for_each(|number| findings.note(ViolationKind::Lost, || number.to_string()));
+        for number in 0..100 {
+            findings.note(ViolationKind::Lost, || number.to_string());
+        }
         assert_eq!((findings.total(), findings.examples.len()), (100, VIOLATION_EXAMPLES_MAX));
         findings += findings.clone();
         assert_eq!(

@@ -181,7 +181,8 @@ impl OperationHistory {
         if let Some(id) = self.ids.get(name) {
             return *id;
         }
-        let (id, name): (_, Arc<[u8]>) = (KeyId(self.names.len() as u32), name.into());
+        let id = KeyId(self.names.len() as u32);
+        let name: Arc<[u8]> = name.into();
         self.names.push(name.clone());
         self.ids.insert(name, id);
         id
@@ -267,8 +268,10 @@ mod tests {
 
     #[test]
     fn merging_histories_translates_their_key_ids() {
-        let (mut one, mut other) = (OperationHistory::default(), OperationHistory::default());
-        let (a, b) = (one.intern_key(b"a"), one.intern_key(b"b"));
+        let mut one = OperationHistory::default();
+        let mut other = OperationHistory::default();
+        let a = one.intern_key(b"a");
+        let b = one.intern_key(b"b");
         assert_eq!((a, one.intern_key(b"a")), (KeyId(0), KeyId(0)));
         let there = other.intern_key(b"b");
         assert_eq!(there, KeyId(0));

@@ -84,7 +84,8 @@ impl<'a> AppendChecker<'a> {
     ) -> bool {
         let prefixes = PrefixFingerprints::of(value);
         let lengths: BTreeSet<u32> = tokens.keys().map(|token| token.length()).collect();
-        let (mut start, mut unknown_bytes) = (0, false);
+        let mut start = 0;
+        let mut unknown_bytes = false;
         while (start as usize) < value.len() {
             let parts = lengths.iter().filter_map(|length| prefixes.substring(start, *length));
             let mut found = parts.filter_map(|part| Some((part, *tokens.get(&part)?)));
@@ -94,13 +95,15 @@ impl<'a> AppendChecker<'a> {
                     findings
                         .note(ViolationKind::NeverSent, || format!("{name} has unsent data at byte {start}"));
                 }
-                (start, unknown_bytes) = (start + 1, true);
+                start += 1;
+                unknown_bytes = true;
                 continue;
             };
             if found.next().is_some() {
                 return false;
             }
-            (start, unknown_bytes) = (start + token.length(), false);
+            start += token.length();
+            unknown_bytes = false;
             self.record_token(
                 token,
                 append,
@@ -159,7 +162,8 @@ impl<'a> AppendChecker<'a> {
 
     /// A token that was acknowledged before another one was sent has the earlier place, and versions rise with places.
     fn check_append_order(&self, findings: &mut Violations) {
-        let (mut latest_invoked, mut highest_version) = (0, 0);
+        let mut latest_invoked = 0;
+        let mut highest_version = 0;
         for (position, (append, _)) in (1..).zip(&self.order) {
             if self.position_of(append) != Some(position) {
                 continue;
@@ -199,7 +203,8 @@ impl<'a> AppendChecker<'a> {
                 // A read concurrent with the last get may have seen a longer value.
                 None if returned_ns >= self.last.invoked_ns => {}
                 None => findings.note(ViolationKind::TornRead, || {
-                    let (length, name) = (value.length(), &self.key_history.name);
+                    let length = value.length();
+                    let name = &self.key_history.name;
                     format!("{length} bytes of {name}, not a prefix of its last value, by {read}")
                 }),
             }

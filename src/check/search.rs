@@ -82,7 +82,8 @@ struct KeyLinearizabilityChecker<'a> {
 impl KeyLinearizabilityChecker<'_> {
     fn on_invocation(&mut self, operation: &Operation) {
         if self.pending.len() == PENDING_OPERATIONS_MAX {
-            (self.is_out_of_budget, self.has_too_many_pending) = (true, true);
+            self.is_out_of_budget = true;
+            self.has_too_many_pending = true;
         }
         if !self.has_too_many_pending {
             let bit = 1 << self.free.trailing_zeros();
@@ -135,7 +136,8 @@ impl KeyLinearizabilityChecker<'_> {
             self.windows.unknown += covered;
             self.frontier.restart(ModelKeyState::Any);
         }
-        (self.responses, self.is_out_of_budget) = (0, false);
+        self.responses = 0;
+        self.is_out_of_budget = false;
         self.frontier.reset_budget();
     }
 

@@ -162,7 +162,8 @@ impl<'a> LogOrderReplay<'a> {
     }
 
     fn describe(&self, index: u64, operation: &Operation, state: ModelKeyState) -> String {
-        let (name, reply) = (&self.key_history.name, operation.reply());
+        let name = &self.key_history.name;
+        let reply = operation.reply();
         let reported = reply.map_or(String::new(), |reply| format!("{reply:?}"));
         format!("{operation} at index {index} of {name} got {reported}, but the state was {state:?}")
     }

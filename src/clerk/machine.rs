@@ -359,7 +359,9 @@ impl ClientMachine {
             return self.finish_call(call, CallOutcome::Expired);
         }
         // There may be room by now.
-        parked.cancellation.iter_mut().for_each(|cancellation| cancellation.is_next = false);
+        if let Some(cancellation) = &mut parked.cancellation {
+            cancellation.is_next = false;
+        }
         self.calls.set_deadline(call, deadline);
         self.calls.set_state(call, CallState::Ready);
         self.send_ready_calls();
@@ -473,7 +475,9 @@ impl ClientMachine {
     fn resend_long_polls(&mut self, silent: ServerId) {
         let waits = |call: &ClientCall| matches!(*call.state(), CallState::Sent { server, at, .. } if server == silent && at > self.now);
         let waiting: Vec<_> = self.calls.iter().filter(|(_, call)| waits(call)).map(|(id, _)| id).collect();
-        waiting.into_iter().for_each(|id| self.calls.set_state(id, CallState::Ready));
+        for id in waiting {
+            self.calls.set_state(id, CallState::Ready);
+        }
     }
 
     /// Pauses the call with exponential backoff.
@@ -514,7 +518,8 @@ impl ClientMachine {
 
     fn send_call(&mut self, id: CallId) {
         let Some(body) = self.request_body_for(id) else { return };
-        let (server, request) = (self.choose_server(id), self.next_request_id());
+        let server = self.choose_server(id);
+        let request = self.next_request_id();
         let (body, is_since_0_4) = self.downgrade_request(server, body);
         // An old server's refusal would not name the request that it means, and would put other calls in doubt.
         if body.needs_release_0_3() && !self.servers.supports_0_3(server)

@@ -153,7 +153,8 @@ impl Clerk {
     /// # Errors
     /// [`MemberError::Unfinished`] says what was missing at the timeout. [`MemberError::Call`]: as [`members`](Self::members).
     pub async fn wait_voter(&self, id: u64, timeout: Duration) -> Result<Members, MemberError> {
-        let (end, mut unfinished) = (DeadlineCountdown::start(timeout), None);
+        let end = DeadlineCountdown::start(timeout);
+        let mut unfinished = None;
         loop {
             let members = match self.with_deadline(end.remaining()).members().await {
                 Ok(members) => members,
@@ -276,9 +277,11 @@ impl Clerk {
             Some(to) => vec![to],
             None => leadership_transfer_candidates(&self.members().await?),
         };
-        let (mut has_begun, mut refusal) = (false, AdminError::Refused("no other voter answers".into()));
+        let mut has_begun = false;
+        let mut refusal = AdminError::Refused("no other voter answers".into());
         for to in candidates {
-            let (left, request) = (self.with_deadline(end.remaining()), AdminRequest::Lead(Some(NodeId(to))));
+            let left = self.with_deadline(end.remaining());
+            let request = AdminRequest::Lead(Some(NodeId(to)));
             match left.repeat_until_final(request, &mut has_begun).await? {
                 Some(error) => refusal = error,
                 None => return Ok(to),

@@ -190,7 +190,8 @@ impl Stream for Pairs {
             if let Err(error) = source.clerk().check_usable()
                 && (page.len() > 0 || scan.is_some())
             {
-                (*scan, *page) = (None, Vec::new().into_iter());
+                *scan = None;
+                *page = Vec::new().into_iter();
                 return Poll::Ready(Some(Err(error)));
             }
             if let Some(mut pair) = page.next() {
@@ -206,7 +207,8 @@ impl Stream for Pairs {
                 .get_or_insert_with(|| Box::pin(source.clone().fetch_page(next.clone(), *omits_values)));
             let fetched = ready!(fetch.as_mut().poll(context));
             *fetching = None;
-            let (asked, fetched) = (scan.take(), fetched?);
+            let asked = scan.take();
+            let fetched = fetched?;
             let rest = asked.and_then(|asked| asked.next(&fetched));
             *scan = rest.map(|rest| Scan { limit: SCAN_PAGE_PAIRS_MAX.min(4 * rest.limit), ..rest });
             *page = fetched.pairs.into_iter();

@@ -40,7 +40,9 @@ impl Clerk {
         {
             last.iter_mut().for_each(strip);
         } else if let ResponseBody::WatchResponse(followed) = answer {
-            followed.changes.iter_mut().for_each(|change| strip(&mut change.key));
+            for change in followed.changes.iter_mut() {
+                strip(&mut change.key);
+            }
             followed.page.iter_mut().for_each(strip_all);
         }
     }
@@ -55,7 +57,9 @@ impl Clerk {
     }
 
     async fn count_by_scan(&self) -> Result<u64> {
-        let (clerk, mut next, mut pairs) = (self.with_one_cluster(), Some(Scan::prefix("")), 0);
+        let clerk = self.with_one_cluster();
+        let mut next = Some(Scan::prefix(""));
+        let mut pairs = 0;
         while let Some(scan) = next {
             let page = clerk.scan(scan.clone()).await?;
             pairs += page.pairs.len() as u64;

@@ -56,7 +56,8 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots. [`Error::Unsupported`]: it is too old.
     pub async fn snapshot(&self) -> Result<Snapshot> {
-        let (clerk, token) = (self.with_one_cluster(), random_u64());
+        let clerk = self.with_one_cluster();
+        let token = random_u64();
         let mut opening = OpeningGuard { clerk: self, token, taken: None };
         match clerk.run_query(Query::Snapshot(ReadSnapshotRequest::Open { token }.into()), self.reads).await?
         {
@@ -194,11 +195,13 @@ async fn count_keys_in_parts<F: Future<Output = Result<ResponseBody>>>(
     keys: Keys,
     part: impl Fn(Scan) -> F,
 ) -> Result<u64> {
-    let (mut scan, mut count) = (Scan { keys, after: None, limit: u32::MAX }, 0_u64);
+    let mut scan = Scan { keys, after: None, limit: u32::MAX };
+    let mut count = 0_u64;
     loop {
         match part(scan.clone()).await? {
             ResponseBody::Snapshot { response: ReadSnapshotResponse::Counted { pairs, last }, .. } => {
-                (count, scan.after) = (count.saturating_add(pairs), last)
+                count = count.saturating_add(pairs);
+                scan.after = last;
             }
             other => return Err(unexpected_response(&other)),
         }
@@ -230,7 +233,8 @@ impl Drop for OpeningGuard<'_> {
 impl Drop for OpenReadSnapshot {
     /// Sends the request without waiting. If it is lost, the snapshot expires.
     fn drop(&mut self) {
-        let (close, reads) = (Query::Snapshot(ReadSnapshotRequest::Close(self.id).into()), self.clerk.reads);
+        let close = Query::Snapshot(ReadSnapshotRequest::Close(self.id).into());
+        let reads = self.clerk.reads;
         let clerk = self.clerk.with_retry_deadline(READ_SNAPSHOT_CLOSE_TIMEOUT);
         let _unawaited =
             clerk.start_call(|machine, now, deadline| machine.start_read(now, deadline, close, reads));

@@ -258,7 +258,8 @@ impl Clerk {
     ) -> Option<ResponseBody> {
         scan.prepend_prefix(&self.prefix);
         let _ban = self.page_cache_ban();
-        let (map, read) = (&loan.lent.map, read(scan));
+        let map = &loan.lent.map;
+        let read = read(scan);
         let response = map.serve_read_snapshot_query(&read).ok().or_else(|| {
             self.may_block_on_tables()
                 .then(|| map.clone_allowing_blocking_reads().serve_read_snapshot_query(&read).ok())?

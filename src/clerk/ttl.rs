@@ -13,7 +13,8 @@ impl Clerk {
     /// As [`get_with_ttl`](Self::get_with_ttl) for the keys of a whole page, in as many reads as that takes.
     #[doc(hidden)]
     pub async fn ttls_of(&self, pairs: &[Pair]) -> Result<Vec<Option<WithTtl>>> {
-        let (mut found, mut at_once) = (Vec::with_capacity(pairs.len()), KEYS_PER_READ_MAX);
+        let mut found = Vec::with_capacity(pairs.len());
+        let mut at_once = KEYS_PER_READ_MAX;
         while let Some(part) = pairs.get(found.len()..).and_then(|left| left.chunks(at_once).next()) {
             match self.get_with_ttl(part.iter().map(|pair| pair.key.clone()).collect::<Vec<_>>()).await {
                 Ok(ttls) if ttls.len() == part.len() => found.extend(ttls),

@@ -42,7 +42,8 @@ pub(super) fn init_logging(command: &CliSubcommand) {
     let targets = filter.as_deref().map_or_else(|| Ok(usual.clone()), parse_log_filter);
     let failed = targets.as_ref().err().cloned();
     let layer = tracing_subscriber::fmt::layer().with_writer(|| stderr::StderrLogWriter).with_ansi(false);
-    let (registry, targets) = (tracing_subscriber::registry(), targets.unwrap_or(usual));
+    let registry = tracing_subscriber::registry();
+    let targets = targets.unwrap_or(usual);
     if matches!(command, CliSubcommand::Serve(args) if args.log_format == serve::LogFormat::Json) {
         let targets = targets.with_target(stderr::CLI_MESSAGE_LOG_TARGET, LevelFilter::INFO);
         registry.with(layer.json().flatten_event(true)).with(targets).init();

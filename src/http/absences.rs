@@ -21,7 +21,7 @@ impl Absences {
     /// Takes every member's id, and whether it is connected now.
     pub(super) fn record_connections(&mut self, members: impl IntoIterator<Item = (u64, bool)>) {
         let seen = |(id, is_connected): (u64, bool)| {
-            let earlier = self.0.get(&id).copied().filter(|_| !is_connected);
+            let earlier = if is_connected { None } else { self.0.get(&id).copied() };
             (id, earlier.unwrap_or(MemberLastSeen { at: Instant::now(), was_connected: is_connected }))
         };
         self.0 = members.into_iter().map(seen).collect();
@@ -30,7 +30,10 @@ impl Absences {
     /// Fills in `silent_s` of an unreachable node, unless the leader knows it. `silent_longer`: it is only a lower bound.
     pub(super) fn add_to_json(&self, node: &mut Value) {
         let seen = node["id"].as_u64().and_then(|id| self.0.get(&id));
-        if let Some(seen) = seen.filter(|_| node["reachable"] == false && node["silent_s"].is_null()) {
+        if let Some(seen) = seen
+            && node["reachable"] == false
+            && node["silent_s"].is_null()
+        {
             node["silent_s"] = seen.at.elapsed().as_secs().into();
             node["silent_longer"] = (!seen.was_connected).into();
         }

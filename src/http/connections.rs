@@ -44,7 +44,8 @@ struct ConnectionActivity {
 }
 
 pub(super) async fn accept_connections(socket: TcpListener, site: Arc<HttpState>) {
-    let (mut tasks, queue) = (JoinSet::new(), Arc::new(Mutex::new(())));
+    let mut tasks = JoinSet::new();
+    let queue = Arc::new(Mutex::new(()));
     let mut open = VecDeque::<(AbortHandle, Arc<ConnectionActivity>)>::new();
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     let most = (files / OPEN_FILES_DIVISOR).clamp(2, HTTP_CONNECTIONS_MAX) as usize;
@@ -63,7 +64,9 @@ pub(super) async fn accept_connections(socket: TcpListener, site: Arc<HttpState>
                 let is_idle =
                     |(_, activity): &(_, Arc<ConnectionActivity>)| !activity.awaits_response.load(Relaxed);
                 let evicted = open.iter().take(most - young).position(is_idle).unwrap_or(0);
-                open.remove(evicted).into_iter().for_each(|(task, _)| task.abort());
+                if let Some((task, _)) = open.remove(evicted) {
+                    task.abort();
+                }
             }
             let activity = Arc::new(ConnectionActivity::default());
             open.push_back((
@@ -82,7 +85,9 @@ async fn serve_connection(
     queue: Arc<Mutex<()>>,
     activity: Arc<ConnectionActivity>,
 ) {
-    let (site, queue, activity) = (&site, &queue, &activity);
+    let site = &site;
+    let queue = &queue;
+    let activity = &activity;
     let service = service_fn(|request: hyper::Request<_>| async move {
         if activity.has_asked.swap(true, Relaxed) {
             let _turn = queue.lock().await;
@@ -117,8 +122,10 @@ mod tests {
 
     /// Sends the parts a second apart. Returns the status codes, and how long the listener kept the connection.
     async fn send_slowly(parts: Vec<String>) -> (Vec<String>, Duration) {
-        let ((client, server), begun) = (duplex(1 << 20), Instant::now());
-        let ((mut reader, mut writer), mut text) = (tokio::io::split(client), String::new());
+        let (client, server) = duplex(1 << 20);
+        let begun = Instant::now();
+        let (mut reader, mut writer) = tokio::io::split(client);
+        let mut text = String::new();
         tokio::spawn(serve_connection(server, Arc::default(), Arc::default(), Arc::default()));
         tokio::spawn(async move {
             for part in parts {

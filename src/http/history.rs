@@ -27,7 +27,9 @@ pub(super) struct CounterSample {
 impl CounterSample {
     pub(super) async fn take(monitor: &Monitor) -> Option<Self> {
         let status = monitor.status().await.ok()?;
-        let (applied, leader, term) = (status.applied.0, status.leader.map(|leader| leader.0), status.term.0);
+        let applied = status.applied.0;
+        let leader = status.leader.map(|leader| leader.0);
+        let term = status.term.0;
         let timed = [LatencyKind::Write, LatencyKind::Read, LatencyKind::Sync].map(|timed| {
             let histogram = monitor.shared.latencies(timed);
             (histogram.cumulative_buckets().last().map_or(0, |(_, count)| count), histogram.sum_seconds())

@@ -21,8 +21,10 @@ pub(super) async fn own_status_row(monitor: &Monitor) -> Result<NodeStatusRow> {
 
 /// This node's id, and a row for it and for each other member that it knows, ordered by id.
 pub(super) async fn member_rows(monitor: &Monitor) -> Result<(u64, Vec<NodeStatusRow>)> {
-    let (own, mut others) = (own_status_row(monitor).await?, JoinSet::new());
-    let (node, mut rows) = (own.members.node, Vec::new());
+    let own = own_status_row(monitor).await?;
+    let mut others = JoinSet::new();
+    let node = own.members.node;
+    let mut rows = Vec::new();
     for member in own.members.members.iter().filter(|member| member.id != node) {
         let (id, monitor, Some(address)) = (member.id, monitor.clone(), member.address.clone()) else {
             let wrong = own.wrong_addresses.iter().find(|wrong| wrong.node == member.id);

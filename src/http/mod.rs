@@ -48,7 +48,9 @@ pub struct Listener {
 /// The address cannot be bound.
 pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
     let socket = TcpListener::bind(address).await?;
-    let (address, site, mut tasks) = (socket.local_addr()?, Arc::new(HttpState::default()), JoinSet::new());
+    let address = socket.local_addr()?;
+    let site = Arc::new(HttpState::default());
+    let mut tasks = JoinSet::new();
     tasks.spawn(connections::accept_connections(socket, site.clone()));
     tasks.spawn(site.clone().sample_periodically());
     Ok(Listener { address, site, _tasks: tasks })

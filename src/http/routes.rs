@@ -160,7 +160,9 @@ impl HttpState {
                 let mut object = status::status_json(&rows.1);
                 (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).to_json());
                 let nodes = object["nodes"].as_array_mut().into_iter().flatten();
-                nodes.for_each(|node| lock(&self.absences).add_to_json(node));
+                for node in nodes {
+                    lock(&self.absences).add_to_json(node);
+                }
                 (object, verdict)
             }
         };

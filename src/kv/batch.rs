@@ -44,7 +44,9 @@ impl TryFrom<UncheckedWriteBatch> for WriteBatch {
     type Error = &'static str;
 
     fn try_from(UncheckedWriteBatch { first, commands }: UncheckedWriteBatch) -> Result<Self, Self::Error> {
-        let (mut rest, mut count, mut transactions) = (ZeroCopyDecoder(&commands), 0, 0);
+        let mut rest = ZeroCopyDecoder(&commands);
+        let mut count = 0;
+        let mut transactions = 0;
         while !rest.0.is_empty() && count < WRITES_PER_BATCH_MAX {
             let operation = WriteOperation::read(&mut rest).ok_or("a write of the batch is malformed")?;
             transactions += usize::from(operation.is_transaction());
@@ -177,7 +179,8 @@ impl WriteBatchBuilder {
     pub(crate) fn take_batch(&mut self, first: RequestId) -> WriteBatch {
         let commands = Bytes::copy_from_slice(&self.commands);
         self.commands.clear();
-        let (count, transactions) = (std::mem::take(&mut self.count), std::mem::take(&mut self.transactions));
+        let count = std::mem::take(&mut self.count);
+        let transactions = std::mem::take(&mut self.transactions);
         WriteBatch { first, commands, count, transactions }
     }
 }

@@ -127,7 +127,9 @@ fn hash_bytes(mut sum: u64, bytes: &[u8]) -> u64 {
         sum = sum.wrapping_add(folded_multiply(block as u64 ^ masks.0, (block >> 64) as u64 ^ masks.1));
         masks = (masks.0.wrapping_add(HASH_CONSTANTS[1]), masks.1.wrapping_add(HASH_CONSTANTS[2]));
     };
-    blocks.iter().for_each(|block| add(u128::from_le_bytes(*block)));
+    for block in blocks.iter() {
+        add(u128::from_le_bytes(*block));
+    }
     add(rest.iter().fold(0, |block, byte| block << 8 | u128::from(*byte)));
     folded_multiply(sum ^ HASH_CONSTANTS[2], bytes.len() as u64 ^ HASH_CONSTANTS[0])
 }

@@ -57,11 +57,13 @@ pub(crate) enum KeyRangeEnd<'a> {
 
 impl<'a> TransactionRef<'a> {
     pub(super) fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
-        let (start, mut counted) = (rest.0, 0_u32);
+        let start = rest.0;
+        let mut counted = 0_u32;
         for _ in 0..decode_clause_count(rest)? {
             counted = counted.saturating_add(decode_condition(rest, |_| Bytes::new())?.counted_pairs_max());
         }
-        let (step_count, steps_at) = (decode_clause_count(rest)?, start.len() - rest.0.len());
+        let step_count = decode_clause_count(rest)?;
+        let steps_at = start.len() - rest.0.len();
         (0..step_count).try_for_each(|_| TransactionStepRef::read(rest).map(drop))?;
         Some(Self { bytes: start.get(..start.len() - rest.0.len())?, steps_at, step_count, counted })
     }
@@ -91,7 +93,8 @@ impl<'a> TransactionRef<'a> {
 
     /// Whether [`Transaction::check`] is sure to pass.
     pub(super) fn is_surely_within_limits(&self, limits: &Limits) -> bool {
-        let (key_bytes, value_bytes) = (limits.key_bytes as usize, limits.value_bytes as usize);
+        let key_bytes = limits.key_bytes as usize;
+        let value_bytes = limits.value_bytes as usize;
         let fits = |TransactionStepRef { verb, key, value, .. }| {
             let added = if verb == StepKind::Insert { PUSHED_KEY_SUFFIX_DIGITS } else { 0 };
             matches!(verb, StepKind::Clear(_))
@@ -150,7 +153,8 @@ impl<'a> TransactionStepRef<'a> {
 
 impl From<TransactionStepRef<'_>> for TransactionWriteStep {
     fn from(TransactionStepRef { verb, key, value, ttl_ms }: TransactionStepRef<'_>) -> Self {
-        let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
+        let key = Bytes::copy_from_slice(key);
+        let value = Bytes::copy_from_slice(value);
         match verb {
             StepKind::Put => Self::Put { key, value, ttl_ms },
             StepKind::Append => Self::Append { key, value },

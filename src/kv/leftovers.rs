@@ -77,8 +77,9 @@ mod tests {
 
     #[test]
     fn a_key_counts_as_leased_only_if_a_lease_transaction_last_set_its_ttl() {
-        let (mut map, owner, ttl) =
-            (StateMachine::new(Limits::default()), SessionOwner::default(), Duration::MAX);
+        let mut map = StateMachine::new(Limits::default());
+        let owner = SessionOwner::default();
+        let ttl = Duration::MAX;
         map.apply(
             Position::new(1, 1),
             Proposal { at: LogTime(0), request: StateMachineRequest::Open { owner } },

@@ -228,7 +228,9 @@ impl StateMachine {
 
     fn set_applied(&mut self, position: Position) {
         self.applied = position;
-        self.pairs.layers.iter_mut().for_each(|layers| layers.index = position.index.0);
+        if let Some(layers) = &mut self.pairs.layers {
+            layers.index = position.index.0;
+        }
     }
 
     fn open_session(&mut self, owner: SessionOwner) -> ApplyOutcome {
@@ -272,7 +274,8 @@ impl StateMachine {
         run: impl FnOnce(&mut PairStore, u64, LogTime, &Limits) -> ReadResult<Result<Transacted, Aborted>>,
     ) -> ReadResult<ApplyOutcome> {
         self.version = NEWEST_SNAPSHOT_FORMAT_VERSION;
-        let (version, now) = (self.applied.index.0, self.log_time);
+        let version = self.applied.index.0;
+        let now = self.log_time;
         let run = |pairs: &mut PairStore, limits: &Limits| run(pairs, version, now, limits);
         Ok(match self.execute_once(owner, id, fingerprint, |kept| kept.to_transaction_result(), run)? {
             Ok((at, result)) => ApplyOutcome::Transacted { at, result },
@@ -299,8 +302,10 @@ impl StateMachine {
                 recall(reply).map(|result| (at, result)).ok_or(SessionError::NumberTaken)
             }
             Ok((None, vacancy)) => {
-                let (at, result) = (self.applied.index, run(&mut self.pairs, &self.limits)?);
-                let (reply, fingerprint) = (result.into(), Some(fingerprint));
+                let at = self.applied.index;
+                let result = run(&mut self.pairs, &self.limits)?;
+                let reply = result.into();
+                let fingerprint = Some(fingerprint);
                 vacancy.record(ExecutedRequest { sequence: id.sequence, at, reply, fingerprint });
                 Ok((at, result))
             }

@@ -126,8 +126,9 @@ impl<'a> WriteRef<'a> {
     /// for malformed bytes; `Proposal::decode` distinguishes those.
     pub(super) fn read_proposal(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Self)> {
         let mut rest = ZeroCopyDecoder(Some(bytes).filter(|bytes| bytes.len() <= limits.proposal_bytes())?);
-        let (at, [tag], (owner, id)) =
-            (LogTime(rest.read_varint()?), rest.read_byte_array()?, read_request_id(&mut rest)?);
+        let at = LogTime(rest.read_varint()?);
+        let [tag] = rest.read_byte_array()?;
+        let (owner, id) = read_request_id(&mut rest)?;
         let operation = match tag {
             WRITE_REQUEST_TAG => WriteOperation::Command(CommandRef::read(&mut rest)?),
             TRANSACT_REQUEST_TAG => WriteOperation::Transaction(TransactionRef::read(&mut rest)?),
@@ -165,11 +166,14 @@ impl From<WriteRef<'_>> for StateMachineRequest {
 }
 
 pub(super) fn read_request_id(rest: &mut ZeroCopyDecoder<'_>) -> Option<(SessionOwner, RequestId)> {
-    let (owner, session) = (SessionOwner(rest.read_byte_array()?), SessionId(rest.read_varint()?));
+    let owner = SessionOwner(rest.read_byte_array()?);
+    let session = SessionId(rest.read_varint()?);
     Some((owner, RequestId { session, sequence: rest.read_varint()?, acked_below: rest.read_varint()? }))
 }
 
 pub(super) fn encode_request_id(out: &mut Vec<u8>, owner: SessionOwner, id: RequestId) {
     out.extend_from_slice(&owner.0);
-    [id.session.0, id.sequence, id.acked_below].into_iter().for_each(|number| put_varint(out, number));
+    for number in [id.session.0, id.sequence, id.acked_below] {
+        put_varint(out, number);
+    }
 }

@@ -73,9 +73,11 @@ impl PairStore {
                 found => Some(found.map_or(0, |found| found.version())),
             },
             Condition::Count { keys, pairs, since } => {
-                let (mut count, mut too_new) = (0, None);
+                let mut count = 0;
+                let mut too_new = None;
                 self.for_each_key(keys, None, |_, version| {
-                    (count, too_new) = (count + 1, Some(version).filter(|version| version > since));
+                    count += 1;
+                    too_new = Some(version).filter(|version| version > since);
                     // One pair over the bound is enough to show that there are too many.
                     too_new.is_none() && count <= *pairs.end()
                 })?;
@@ -116,7 +118,9 @@ impl PairStore {
         }
         for (key, end) in expiries {
             self.set_expiry(&key, true, end)?;
-            if let Some(end) = end.filter(|_| transaction.has_lease_mark()) {
+            if let Some(end) = end
+                && transaction.has_lease_mark()
+            {
                 self.mark_leased(&key, end);
             }
         }
@@ -126,7 +130,8 @@ impl PairStore {
 
 impl<'a> TransactionOverlay<'a> {
     fn new(pairs: &'a PairStore, version: u64, now: LogTime, limits: &'a Limits) -> Self {
-        let (changed, expiries) = (BTreeMap::new(), BTreeMap::new());
+        let changed = BTreeMap::new();
+        let expiries = BTreeMap::new();
         Self { pairs, limits, version, now, changed, expiries, stored: 0, cleared: 0, number: 0 }
     }
 

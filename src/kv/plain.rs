@@ -77,7 +77,9 @@ impl PairStore {
             let Some(ttl_ms) = ttl_ms else { continue };
             let end = ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl)));
             self.set_expiry(key, has_existed, end)?;
-            if let Some(end) = end.filter(|_| is_of_lease) {
+            if let Some(end) = end
+                && is_of_lease
+            {
                 self.mark_leased(key, end);
             }
         }
@@ -91,7 +93,9 @@ impl PairStore {
         version: u64,
         limits: &Limits,
     ) -> ReadResult<Option<(StepPlan<'a>, i64)>> {
-        let (mut plan, mut number, mut stored) = (StepPlan::new(), 0, 0);
+        let mut plan = StepPlan::new();
+        let mut number = 0;
+        let mut stored = 0;
         for (position, TransactionStepRef { verb, key, value, ttl_ms }) in transaction.steps().enumerate() {
             let (value, ttl_ms) = match verb {
                 StepKind::Put | StepKind::Insert => (PlannedStepValue::Stored(value.into()), Some(ttl_ms)),
@@ -151,7 +155,9 @@ impl PairStore {
             pairs.dedup_by_key(|(key, _)| *key);
         }
         self.put_ascending(&pairs, version)?;
-        pairs.iter().for_each(|(key, value)| observer(key, KeyEffect::Stored(value)));
+        for (key, value) in pairs.iter() {
+            observer(key, KeyEffect::Stored(value));
+        }
         Ok(Some(Transacted::Done { version, number: 0 }))
     }
 }

@@ -79,7 +79,9 @@ impl PrefixableKeys for Condition {
 
 impl PrefixableKeys for Transaction {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
-        self.conditions.iter_mut().for_each(|condition| condition.prepend_prefix(prefix));
+        for condition in self.conditions.iter_mut() {
+            condition.prepend_prefix(prefix);
+        }
         for step in &mut self.steps {
             match step {
                 TransactionWriteStep::Put { key, .. }
@@ -98,16 +100,22 @@ impl PrefixableKeys for Transaction {
 impl PrefixableKeys for Scan {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
         self.keys.prepend_prefix(prefix);
-        self.after.iter_mut().for_each(|key| key.prepend_prefix(prefix));
+        if let Some(key) = &mut self.after {
+            key.prepend_prefix(prefix);
+        }
     }
 }
 
 impl PrefixableKeys for ConditionalSelect {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
-        self.conditions.iter_mut().for_each(|condition| condition.prepend_prefix(prefix));
+        for condition in self.conditions.iter_mut() {
+            condition.prepend_prefix(prefix);
+        }
         match &mut self.wanted {
             SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
-                keys.iter_mut().for_each(|key| key.0.prepend_prefix(prefix))
+                for key in keys.iter_mut() {
+                    key.0.prepend_prefix(prefix);
+                }
             }
             SelectTarget::Page(scan) | SelectTarget::PageBack(scan) | SelectTarget::KeyPage(scan) => {
                 scan.prepend_prefix(prefix)
@@ -121,7 +129,9 @@ impl PrefixableKeys for ReadSnapshotRequest {
         match self {
             Self::Open { .. } | Self::Close(_) => {}
             Self::Read(_, ReadSnapshotSelection::Keys(keys)) => {
-                keys.iter_mut().for_each(|key| key.0.prepend_prefix(prefix))
+                for key in keys.iter_mut() {
+                    key.0.prepend_prefix(prefix);
+                }
             }
             Self::Read(
                 _,

@@ -38,7 +38,9 @@ impl<'a> ReadAheadKeys<'a> {
     }
 
     pub(crate) fn add_span(&mut self, span: &MultiWriteSpan<'_>) {
-        span.writes.iter().for_each(|write| self.add_write(span.at, write.operation));
+        for write in span.writes.iter() {
+            self.add_write(span.at, write.operation);
+        }
     }
 
     fn add_write(&mut self, at: LogTime, operation: WriteOperation<'_>) {

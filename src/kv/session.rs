@@ -122,7 +122,8 @@ impl Sessions {
             sometimes!("a session was refused at the session limit");
             return false;
         }
-        let (last_used, queued) = (now, now);
+        let last_used = now;
+        let queued = now;
         self.insert(id, Session { owner, last_used, queued, acked_below: 1, replies: SmallVec::new() });
         true
     }
@@ -242,8 +243,8 @@ impl Session {
         if acked_below <= self.acked_below {
             return 0;
         }
-        let (before, acknowledged) =
-            (self.count_replies_below(self.acked_below), self.count_replies_below(acked_below));
+        let before = self.count_replies_below(self.acked_below);
+        let acknowledged = self.count_replies_below(acked_below);
         self.acked_below = acked_below;
         if acknowledged * 4 >= self.replies.len() {
             self.replies.drain(..acknowledged);

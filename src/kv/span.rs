@@ -38,10 +38,11 @@ impl<'a> MultiWriteSpan<'a> {
     }
 
     fn read(count: usize, mut rest: ZeroCopyDecoder<'a>) -> Option<Self> {
-        let (at, mut writes) =
-            (LogTime(rest.read_varint()?), Vec::with_capacity(count.min(rest.0.len() / 2)));
+        let at = LogTime(rest.read_varint()?);
+        let mut writes = Vec::with_capacity(count.min(rest.0.len() / 2));
         while writes.len() < count {
-            let ([more], (owner, first)) = (rest.read_byte_array()?, read_request_id(&mut rest)?);
+            let [more] = rest.read_byte_array()?;
+            let (owner, first) = read_request_id(&mut rest)?;
             for sequence in first.sequence..=first.sequence.checked_add(more.into())? {
                 writes.push(WriteRef {
                     owner,
@@ -115,14 +116,16 @@ impl SpanBuilder {
     /// Its write with the log time, if it has exactly one.
     pub(crate) fn single_write(&self) -> Option<(LogTime, WriteRef<'_>)> {
         let mut rest = ZeroCopyDecoder(Some(&self.bytes).filter(|_| self.count == 1)?);
-        let (at, [_], (owner, id)) =
-            (LogTime(rest.read_varint()?), rest.read_byte_array()?, read_request_id(&mut rest)?);
+        let at = LogTime(rest.read_varint()?);
+        let [_] = rest.read_byte_array()?;
+        let (owner, id) = read_request_id(&mut rest)?;
         Some((at, WriteRef { owner, id, operation: WriteOperation::read(&mut rest)? }))
     }
 
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
-        (self.count, self.run) = (0, None);
+        self.count = 0;
+        self.run = None;
     }
 }
 

@@ -560,7 +560,7 @@ pub(crate) fn add_to_decimal(value: Option<&[u8]>, by: i64) -> Result<i64, Abort
     let text = std::str::from_utf8(value.unwrap_or(b"0")).map_err(|_| AbortReason::NoNumber)?;
     // Accept the canonical form only: `007` or `+49` is more likely a name than a count.
     let is_canonical = matches!(text.as_bytes(), [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    let number = text.parse::<i64>().ok().filter(|_| is_canonical);
+    let number = if is_canonical { text.parse::<i64>().ok() } else { None };
     number.ok_or(AbortReason::NoNumber)?.checked_add(by).ok_or(AbortReason::Overflow)
 }
 

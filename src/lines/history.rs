@@ -95,7 +95,8 @@ pub fn read_partitioned_history(
     open: usize,
     mut done: impl FnMut(OperationHistory),
 ) -> Result<(), LineError> {
-    let (mut readers, mut over) = (BTreeMap::<u64, HistoryParser>::new(), 0);
+    let mut readers = BTreeMap::<u64, HistoryParser>::new();
+    let mut over = 0;
     let mut bytes = Vec::new();
     for line in 1.. {
         let error = |reason: String| LineError { line, reason };
@@ -120,7 +121,9 @@ pub fn read_partitioned_history(
             done(reader.finish());
         }
     }
-    readers.into_values().for_each(|reader| done(reader.finish()));
+    for reader in readers.into_values() {
+        done(reader.finish());
+    }
     Ok(())
 }
 

@@ -287,7 +287,8 @@ impl<R: BufRead> ExportReader<R> {
         value: Vec<u8>,
         for_ms: Option<NonZeroU64>,
     ) -> ImportedPair {
-        (self.counted, self.whole) = (self.counted + 1, false);
+        self.counted += 1;
+        self.whole = false;
         ImportedPair {
             line: self.line,
             key,

@@ -145,8 +145,12 @@ pub fn read_transaction_lines(
     mut input: impl BufRead,
     each_max: usize,
 ) -> Result<Vec<ClauseLine>, LineError> {
-    let (mut lines, mut bytes, mut number, mut length) = (Vec::new(), Vec::new(), 0, 0);
-    let (mut conditions, mut steps) = (0, 0);
+    let mut lines = Vec::new();
+    let mut bytes = Vec::new();
+    let mut number = 0;
+    let mut length = 0;
+    let mut conditions = 0;
+    let mut steps = 0;
     loop {
         number += 1;
         let wrong = |reason| LineError { line: number, reason };

@@ -74,10 +74,9 @@ pub(super) fn run_reduce_command(
     control: &TaskAttemptControl,
 ) -> Result<(), TaskAttemptFailure> {
     let feed = |stdin: CommandStdin<'_>| {
-        let (mut stdin, mut lines) = (
-            BufWriter::with_capacity(COMMAND_IO_BUFFER_BYTES, ProgressCountingWriter(stdin, control)),
-            Vec::new(),
-        );
+        let mut stdin =
+            BufWriter::with_capacity(COMMAND_IO_BUFFER_BYTES, ProgressCountingWriter(stdin, control));
+        let mut lines = Vec::new();
         while let Some((pair, times)) = merge.next_counted_pair()? {
             lines.clear();
             for bytes in [pair.key, pair.rest, b"\n"] {
@@ -176,7 +175,9 @@ fn run_with_pipes(
     let (ended, end) = io::pipe().map_err(Error::io_error_mapper("run", Path::new("sh")))?;
     let mut child = shell.spawn().map_err(Error::io_error_mapper("run", Path::new("sh")))?;
     control.register_child(&child);
-    let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
+    let stdin = child.stdin.take();
+    let stdout = child.stdout.take();
+    let stderr = child.stderr.take();
     let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
         return Err(TaskAttemptFailure::Program("it has no pipes".into()));
     };
@@ -212,7 +213,9 @@ fn format_exit_status(status: ExitStatus) -> String {
 
 /// Collects the tail of a command's standard error, from a line start on, until the command has `ended`.
 fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
-    let (mut kept, mut buffer, mut goes_on) = (Vec::new(), vec![0; PIPE_CAPACITY_BYTES], true);
+    let mut kept = Vec::new();
+    let mut buffer = vec![0; PIPE_CAPACITY_BYTES];
+    let mut goes_on = true;
     while goes_on {
         let mut ready = [PollFd::new(&stderr, PollFlags::IN), PollFd::new(ended, PollFlags::IN)];
         let polled = retry_on_intr(|| poll(&mut ready, None));
@@ -247,7 +250,8 @@ fn for_each_line(
         if buffer.is_empty() {
             return if begun.is_empty() { Ok(()) } else { take(&begun) };
         }
-        let (length, mut left) = (buffer.len(), buffer);
+        let length = buffer.len();
+        let mut left = buffer;
         while let Some(end) = memchr(b'\n', left) {
             if begun.is_empty() {
                 take(&left[..end])?;
@@ -285,14 +289,16 @@ mod tests {
 
     #[test]
     fn output_of_a_reduce_command_counts_as_progress() {
-        let (dir, control) = (tempfile::tempdir().unwrap(), TaskAttemptControl::default());
+        let dir = tempfile::tempdir().unwrap();
+        let control = TaskAttemptControl::default();
         reduce_empty_input("echo 1 2 3 4 5", dir.path(), &control).unwrap();
         assert!(control.progress() >= 10, "{}", control.progress());
     }
 
     #[test]
     fn a_task_does_not_wait_for_a_background_process_that_holds_its_stdin() {
-        let (dir, control) = (tempfile::tempdir().unwrap(), TaskAttemptControl::default());
+        let dir = tempfile::tempdir().unwrap();
+        let control = TaskAttemptControl::default();
         let daemon =
             "i=0; until [ -e go ] || [ $i = 600 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
         let command = format!("exec 3<&0; {{ {daemon}; }} <&3 > /dev/null 2>&1 &");
@@ -313,7 +319,8 @@ mod tests {
 
     #[test]
     fn a_task_does_not_wait_for_a_background_process_that_holds_its_stderr() {
-        let (dir, control) = (tempfile::tempdir().unwrap(), TaskAttemptControl::default());
+        let dir = tempfile::tempdir().unwrap();
+        let control = TaskAttemptControl::default();
         let daemon =
             "i=0; until [ -e go ] || [ $i = 600 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
         let command = format!("{{ {daemon}; }} > /dev/null & echo its last words >&2; exit 3");

@@ -104,10 +104,8 @@ impl InputSplit {
             )));
         }
         let mut find = || {
-            let (from, to) = (
-                next_line_start_offset(&file, self.from, size)?,
-                next_line_start_offset(&file, self.to, size)?,
-            );
+            let from = next_line_start_offset(&file, self.from, size)?;
+            let to = next_line_start_offset(&file, self.to, size)?;
             file.seek(SeekFrom::Start(from))?;
             Ok((from, to))
         };

@@ -77,7 +77,8 @@ impl Job {
 
     /// The input files, excluding the output folder, which `--out results *` also matches from the second run on.
     fn inputs_except_output_folder(&self) -> impl Iterator<Item = &Path> {
-        let (name, out) = (self.out.file_name(), canonical_or_same(&self.out));
+        let name = self.out.file_name();
+        let out = canonical_or_same(&self.out);
         let is_out = move |file: &Path| file.file_name() == name && canonical_or_same(file) == out;
         self.files.iter().map(PathBuf::as_path).filter(move |file| !is_out(file))
     }

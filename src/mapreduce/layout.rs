@@ -87,7 +87,8 @@ impl JobPaths {
         reduce: u32,
         attempt: u64,
     ) -> Result<(File, PathBuf), Error> {
-        let (last, first) = (self.map_output(map, reduce), self.attempt_map_output(map, reduce, attempt));
+        let last = self.map_output(map, reduce);
+        let first = self.attempt_map_output(map, reduce, attempt);
         let open = |path: &PathBuf| Ok((File::open(path)?, path.clone()));
         // The file may be renamed between two tries, but only once.
         let opened = open(&last).or_else(|_| open(&first)).or_else(|_| open(&last));
@@ -142,7 +143,8 @@ impl JobPaths {
 
 /// Instructions for restarting a job from scratch.
 pub(super) fn job_restart_instructions(name: &str, out: &Path) -> String {
-    let (out, key) = (out.display(), job_key(name));
+    let out = out.display();
+    let key = job_key(name);
     format!("to start over, remove {out} and, in a cluster, call `raftmap delete {key}`")
 }
 

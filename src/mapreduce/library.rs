@@ -128,7 +128,8 @@ mod tests {
 
     #[test]
     fn a_rust_reduce_program_reports_progress_and_can_be_stopped_between_keys() {
-        let (dir, control) = (tempfile::tempdir().unwrap(), Arc::new(TaskAttemptControl::default()));
+        let dir = tempfile::tempdir().unwrap();
+        let control = Arc::new(TaskAttemptControl::default());
         let path = dir.path().join("sorted");
         let mut writer = SortedListWriter::create(&path).unwrap();
         for (key, times) in [(b"a", 1_000), (b"b", 1), (b"c", 1)] {

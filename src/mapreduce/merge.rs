@@ -37,8 +37,8 @@ impl<'w> SortedListMerge<'w> {
         open_max: usize,
         scratch: impl Fn(usize) -> PathBuf,
     ) -> Result<Self, Error> {
-        let (mut sources, mut written) =
-            (sources.into_iter().collect::<VecDeque<_>>(), ScratchFiles::default());
+        let mut sources = sources.into_iter().collect::<VecDeque<_>>();
+        let mut written = ScratchFiles::default();
         while sources.len() > open_max.max(2) {
             let path = scratch(written.0.len());
             written.0.push(path.clone());
@@ -132,7 +132,8 @@ mod tests {
         for list in 0_u8..20 {
             let mut writer = SortedListWriter::create(&dir.path().join(list.to_string())).unwrap();
             for number in 0..u8::min(list, 9) {
-                let (key, rest) = ([number * (1 + list % 3)], [list % 2]);
+                let key = [number * (1 + list % 3)];
+                let rest = [list % 2];
                 expected.push((key, rest));
                 writer.add(MapOutputPair { key: &key, rest: &rest }, 1).unwrap();
             }

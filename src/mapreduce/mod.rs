@@ -148,9 +148,11 @@ pub async fn run(
     program: impl Into<Program>,
     workers: &Workers,
 ) -> Result<Progress, Error> {
-    let (store, program) = (RetryingClient::new(clerk), program.into());
+    let store = RetryingClient::new(clerk);
+    let program = program.into();
     let record = submit::create_or_resume_job(&store, job, &program).await?;
-    let (before, paths) = (record.is_done(), JobPaths::for_job(&job.name, &record));
+    let before = record.is_done();
+    let paths = JobPaths::for_job(&job.name, &record);
     if before {
         check_results_exist(&paths, &record)?;
     }
@@ -170,7 +172,8 @@ pub async fn join(
 ) -> Result<Progress, Error> {
     let store = RetryingClient::new(clerk);
     let record = submit::find_job(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
-    let (before, program) = (record.is_done(), program.into());
+    let before = record.is_done();
+    let program = program.into();
     if program.shell_commands() != (record.parameters.map.clone(), record.parameters.reduce.clone()) {
         return Err(Error::Refused(format!("the job `{name}` runs another program")));
     }
@@ -252,7 +255,8 @@ mod tests {
         let node = Node::start(NodeConfig::new(1, dir.path().join("node"), address)).await.unwrap();
         std::fs::write(dir.path().join("text"), "a\n").unwrap();
         let job = Job::new([dir.path().join("text")], dir.path().join("late"));
-        let (program, workers) = (Program::commands("cat", "uniq -c"), Workers::default());
+        let program = Program::commands("cat", "uniq -c");
+        let workers = Workers::default();
         let seen = submit::create_or_resume_job(&RetryingClient::new(&node), &job, &program).await.unwrap();
         run(&node, &job, program.clone(), &workers).await.unwrap();
         let late =

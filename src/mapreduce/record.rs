@@ -242,7 +242,8 @@ pub(super) fn task_number_in_key(key: &[u8]) -> Option<u32> {
 
 /// The files' names and sizes, cut into pages.
 pub(super) fn split_into_pages(files: &[InputFile]) -> Vec<InputPage> {
-    let (mut pages, mut bytes) = (Vec::new(), usize::MAX);
+    let mut pages = Vec::new();
+    let mut bytes = usize::MAX;
     for file in files {
         let more = file.0.len() + 24;
         if bytes.saturating_add(more) > INPUT_LIST_PAGE_BYTES {

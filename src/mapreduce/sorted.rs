@@ -55,7 +55,8 @@ impl SortedListWriter {
         self.flush_last_pair()?;
         self.last.extend_from_slice(pair.key);
         self.last.extend_from_slice(pair.rest);
-        (self.key, self.times) = (pair.key.len(), times);
+        self.key = pair.key.len();
+        self.times = times;
         Ok(())
     }
 
@@ -76,7 +77,8 @@ impl SortedListWriter {
     }
 
     fn write_block(&mut self) -> Result<(), Error> {
-        let (length, crc) = (self.block.len() as u32, crc32fast::hash(&self.block));
+        let length = self.block.len() as u32;
+        let crc = crc32fast::hash(&self.block);
         let written = [&length.to_le_bytes(), &crc.to_le_bytes(), &self.block[..]]
             .into_iter()
             .try_for_each(|bytes| self.file.write_all(bytes));
@@ -154,7 +156,9 @@ impl SortedListReader {
         };
         let middle = end(at, key).ok_or_else(damaged)?;
         let last = end(middle, rest).filter(|last| *last <= self.block.len()).ok_or_else(damaged)?;
-        (self.times, self.bounds, self.next) = (times, [at, middle, last], last);
+        self.times = times;
+        self.bounds = [at, middle, last];
+        self.next = last;
         Ok(true)
     }
 

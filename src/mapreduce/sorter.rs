@@ -112,7 +112,8 @@ impl<'a> MapOutputSorter<'a> {
     }
 
     fn buffer_pair(&mut self, pair: MapOutputPair<'_>, of_pair: u64) {
-        let (mut start, length) = ([0; INLINE_PAIR_BYTES], pair.key.len() + pair.rest.len());
+        let mut start = [0; INLINE_PAIR_BYTES];
+        let length = pair.key.len() + pair.rest.len();
         if length <= INLINE_PAIR_BYTES {
             start[..pair.key.len()].copy_from_slice(pair.key);
             start[pair.key.len()..length].copy_from_slice(pair.rest);
@@ -121,7 +122,8 @@ impl<'a> MapOutputSorter<'a> {
             self.text.extend_from_slice(pair.key);
             self.text.extend_from_slice(pair.rest);
         }
-        let (key, rest) = (pair.key.len() as u32, pair.rest.len() as u32);
+        let key = pair.key.len() as u32;
+        let rest = pair.rest.len() as u32;
         let kept = BufferedPair { start, key, rest, times: 1, reducer: reducer_of(pair.key, self.reducers) };
         let text = &self.text;
         match &mut self.seen {
@@ -149,7 +151,8 @@ impl<'a> MapOutputSorter<'a> {
         let mut writer = SortedListWriter::create(&path)?;
         // Register the file first, so that it is removed even if writing fails.
         self.spills.push(SpillFile { path, starts: Vec::new() });
-        let (mut starts, mut left) = (vec![0], self.pairs.as_slice());
+        let mut starts = vec![0];
+        let mut left = self.pairs.as_slice();
         for reducer in 0..self.reducers {
             left = write_pairs_of_reducer(&mut writer, left, reducer, &self.text)?;
             starts.push(writer.end_list()?);

@@ -65,7 +65,8 @@ impl Progress {
             JobState::Failed { reason, error_output } => Stage::Failed(format!("{reason}: {error_output}")),
             JobState::Done { .. } => Stage::Done,
         };
-        let (name, out) = (name.into(), record.parameters.out.clone());
+        let name = name.into();
+        let out = record.parameters.out.clone();
         Self { name, stage, out, maps, reduces, ..Self::default() }
     }
 
@@ -113,7 +114,9 @@ async fn read_progress(store: &RetryingClient, name: &str, record: &JobRecord) -
     if record.is_done() {
         return Ok(Progress::for_done_job(name, record));
     }
-    let (mut tallies, mut hands, mut failed) = (Vec::new(), Vec::new(), 0);
+    let mut tallies = Vec::new();
+    let mut hands = Vec::new();
+    let mut failed = 0;
     for kind in [TaskKind::Map, TaskKind::Reduce] {
         let mut tasks = PhaseTaskTable::new(record.task_count(kind));
         for pair in store.scan_all(Scan::prefix(tasks_key_prefix(name, &record.run, kind))).await? {

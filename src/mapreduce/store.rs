@@ -108,7 +108,8 @@ impl RetryingClient {
 
     /// All pairs of a scan.
     pub(super) async fn scan_all(&self, scan: Scan) -> Result<Vec<Pair>, Error> {
-        let (mut pairs, mut next) = (Vec::new(), Some(scan));
+        let mut pairs = Vec::new();
+        let mut next = Some(scan);
         while let Some(scan) = next {
             let mut page = retry_idempotent(&self.clerk, || self.clerk.scan(scan.clone())).await?;
             next = scan.next(&page);

@@ -24,7 +24,8 @@ pub(super) async fn create_or_resume_job(
     job: &Job,
     program: &Program,
 ) -> Result<JobRecord, Error> {
-    let (parameters, key) = (job.to_parameters(program)?, job_key(&job.name));
+    let parameters = job.to_parameters(program)?;
+    let key = job_key(&job.name);
     loop {
         let found = find_job(store, &job.name).await?;
         let begun = match found {
@@ -69,7 +70,9 @@ async fn resume_job(
     parameters: &JobParameters,
     found: VersionedValue<JobRecord>,
 ) -> Result<Option<JobRecord>, Error> {
-    let (paths, version, record) = (JobPaths::for_job(&job.name, &found.value), found.version, found.value);
+    let paths = JobPaths::for_job(&job.name, &found.value);
+    let version = found.version;
+    let record = found.value;
     let refuse = |difference: String| {
         Err(Error::Refused(format!(
             "there is a job `{}` with different parameters: {difference}. Use the same parameters to resume it, or name \
@@ -104,7 +107,8 @@ async fn resume_job(
         JobState::Running if record.timeout_ms == timeout_ms => return Ok(Some(record)),
         JobState::Running => JobRecord { timeout_ms, ..record },
         JobState::Failed { .. } => {
-            let (map, reduce) = (parameters.map.clone(), parameters.reduce.clone());
+            let map = parameters.map.clone();
+            let reduce = parameters.reduce.clone();
             let parameters = JobParameters { map, reduce, ..record.parameters };
             let round = record.round.saturating_add(1);
             JobRecord { state: JobState::Running, round, timeout_ms, parameters, ..record }
@@ -214,7 +218,8 @@ async fn create_job(
             // Remove the folders and pages left by crashed attempts to create this job, and tasks written late by workers of an
             // earlier job with this name.
             remove_stale_work_folders(&job.name, &paths);
-            let (all, ours) = (job_runs_key_prefix(&job.name), job_run_key_prefix(&job.name, &record.run));
+            let all = job_runs_key_prefix(&job.name);
+            let ours = job_run_key_prefix(&job.name, &record.run);
             store.delete_matching(&all, |key| !key.starts_with(ours.as_bytes()), version).await?;
             Ok(Some(record))
         }

@@ -190,7 +190,8 @@ impl MapReduceWorker {
             if kind == TaskKind::Reduce && !self.maps.all_done() {
                 break;
             }
-            let (now, timeout) = (self.time_since_start(), self.record.worker_heartbeat_timeout());
+            let now = self.time_since_start();
+            let timeout = self.record.worker_heartbeat_timeout();
             self.tasks_of_kind(kind).advance_observed_time(now, timeout);
             for number in self.tasks_of_kind(kind).running_tasks() {
                 self.refresh_task_record(TaskId { kind, number }).await?;
@@ -234,7 +235,9 @@ impl MapReduceWorker {
     fn record_task_state(&mut self, id: TaskId, version: u64, task: TaskRecord) {
         if task.is_done() {
             // The task is committed, so stop any local attempt at it.
-            self.local.iter().filter(|local| local.task == id).for_each(|local| local.control.stop());
+            for local in self.local.iter().filter(|local| local.task == id) {
+                local.control.stop();
+            }
         }
         let with_other = matches!(&task.state, TaskState::Running { by, .. } | TaskState::Done { by, .. } if !by.starts_with(&self.worker_name));
         if self.tasks_of_kind(id.kind).record_state(id.number, version, task) && with_other {
@@ -259,12 +262,10 @@ impl MapReduceWorker {
     async fn claim_tasks(&mut self) -> Result<(), Error> {
         while self.local.len() < self.workers.count && self.record.state == JobState::Running {
             let kind = if self.maps.all_done() { TaskKind::Reduce } else { TaskKind::Map };
-            let (timeout, left, round, worker_name) = (
-                self.record.worker_heartbeat_timeout(),
-                self.same_worker_retry_delay(),
-                self.record.round,
-                self.worker_name.clone(),
-            );
+            let timeout = self.record.worker_heartbeat_timeout();
+            let left = self.same_worker_retry_delay();
+            let round = self.record.round;
+            let worker_name = self.worker_name.clone();
             let failed_here = |task: &TaskRecord| {
                 (1..TRIES).contains(&task.failures_in_round(round))
                     && task.failed_by.starts_with(&worker_name)
@@ -273,7 +274,9 @@ impl MapReduceWorker {
             else {
                 return Ok(());
             };
-            let (id, version, task) = (TaskId { kind, number }, known.version, known.task.clone());
+            let id = TaskId { kind, number };
+            let version = known.version;
+            let task = known.task.clone();
             if task.failures_in_round(self.record.round) >= TRIES {
                 return self.fail_job(id, task.error_output).await;
             }
@@ -311,7 +314,8 @@ impl MapReduceWorker {
     }
 
     fn start_attempt(&mut self, task: TaskId, number: u64, by: String) {
-        let (control, now) = (Arc::new(TaskAttemptControl::default()), self.time_since_start());
+        let control = Arc::new(TaskAttemptControl::default());
+        let now = self.time_since_start();
         let attempt = TaskAttempt {
             task,
             number,
@@ -343,7 +347,9 @@ impl MapReduceWorker {
     ) -> Result<(), Error> {
         let Some(at) = self.local.iter().position(|local| local.number == number) else { return Ok(()) };
         let local = self.local.swap_remove(at);
-        let (id, by, round) = (local.task, local.by.clone(), self.record.round);
+        let id = local.task;
+        let by = local.by.clone();
+        let round = self.record.round;
         let concluded = match result {
             Ok(()) => {
                 let state = TaskState::Done { by: by.clone(), attempt: number };
@@ -353,7 +359,8 @@ impl MapReduceWorker {
                     ..task.clone()
                 };
                 let counts = self.update_task(id, done).await?;
-                let (paths, reducers) = (self.paths.clone(), self.record.parameters.reducers);
+                let paths = self.paths.clone();
+                let reducers = self.record.parameters.reducers;
                 run_blocking(move || {
                     if counts {
                         return paths.rename_committed_files(id, number, reducers);
@@ -425,12 +432,14 @@ impl MapReduceWorker {
 
     /// Sends a heartbeat for each task whose program has made progress recently.
     async fn send_heartbeats(&mut self) -> Result<(), Error> {
-        let (now, timeout) = (self.time_since_start(), self.record.worker_heartbeat_timeout());
+        let now = self.time_since_start();
+        let timeout = self.record.worker_heartbeat_timeout();
         let mut due = Vec::new();
         for local in self.local.iter_mut().filter(|local| now >= local.last_heartbeat + timeout / 3) {
             let progress = local.control.progress();
             if progress != local.progress {
-                (local.progress, local.last_progress) = (progress, now);
+                local.progress = progress;
+                local.last_progress = now;
             }
             if now < local.last_progress + timeout * STALLED_TASK_KEEPALIVE_TIMEOUTS_MAX {
                 local.last_heartbeat = now;
@@ -468,7 +477,8 @@ impl MapReduceWorker {
 
     /// Once all tasks are done, renames the results to their final names and marks the job as done.
     async fn finish_job(&mut self) -> Result<(), Error> {
-        let (paths, reduces) = (self.paths.clone(), self.reduces.committed_attempts());
+        let paths = self.paths.clone();
+        let reduces = self.reduces.committed_attempts();
         run_blocking(move || {
             for (number, attempt) in (0..).zip(reduces) {
                 paths.rename_committed_files(TaskId { kind: TaskKind::Reduce, number }, attempt, 0)?;
@@ -494,7 +504,9 @@ impl MapReduceWorker {
 
     /// Stops the attempts that still run here and, unless the map is `silent`, releases their tasks.
     async fn stop_attempts_and_release(&mut self, silent: bool) {
-        self.local.iter().for_each(|local| local.control.stop());
+        for local in self.local.iter() {
+            local.control.stop();
+        }
         let ended = async { while self.threads.join_next().await.is_some() {} };
         let _cut_off = tokio::time::timeout(TASK_STOP_GRACE_PERIOD, ended).await;
         if silent {

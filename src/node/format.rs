@@ -80,7 +80,8 @@ mod tests {
     #[test]
     fn the_directory_format_is_raised_before_a_new_cluster_version_is_logged_and_at_the_next_open() {
         let fs = ModelFs::new(1);
-        let (mut wal, mut before) = (open(&fs).wal, Vec::new());
+        let mut wal = open(&fs).wal;
+        let mut before = Vec::new();
         for version in [Version::V2, Version::V3, Version::V4, Version::V5] {
             before = fs.peek(Path::new(NODE)).unwrap();
             let payload = configuration_at_version(version, wal.disk_id()).encode().unwrap();
@@ -100,10 +101,13 @@ mod tests {
     #[test]
     fn a_snapshot_raises_the_directory_format_of_its_writer_and_its_receiver() {
         for version in [Version::V2, Version::V3, Version::V4, Version::V5] {
-            let (writer, receiver, dir) = (ModelFs::new(1), ModelFs::new(2), Path::new(DIR));
-            let (theirs, ours) = (open(&writer).wal, open(&receiver).wal);
-            let (mut map, configuration) =
-                (StateMachine::new(Limits::default()), configuration_at_version(version, ours.disk_id()));
+            let writer = ModelFs::new(1);
+            let receiver = ModelFs::new(2);
+            let dir = Path::new(DIR);
+            let theirs = open(&writer).wal;
+            let ours = open(&receiver).wal;
+            let mut map = StateMachine::new(Limits::default());
+            let configuration = configuration_at_version(version, ours.disk_id());
             map.skip_entry(Position::new(1, 1));
             let snapshot = save::write_snapshot(
                 &writer,

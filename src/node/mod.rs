@@ -508,7 +508,8 @@ async fn open_on_blocking_thread<F: Fs>(
     options: &NodeOptions,
     cluster: ClusterId,
 ) -> Result<OpenedNode<F>, StartError> {
-    let (fs, options) = (fs.clone(), options.clone());
+    let fs = fs.clone();
+    let options = options.clone();
     tokio::task::spawn_blocking(move || open::open_node(&fs, &options, cluster))
         .await
         .map_err(open_task_error)?

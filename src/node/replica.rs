@@ -200,7 +200,8 @@ impl Replica {
         config: ReplicaConfig,
     ) -> Self {
         let expiry = LogClock::new(map.log_time());
-        let (soft_state, recovered_last_index) = (raft.soft_state(), raft.status().last.index);
+        let soft_state = raft.soft_state();
+        let recovered_last_index = raft.status().last.index;
         let watches = Watches::new(config.history_bytes, map.applied().index.0);
         let tables = TablesConfig {
             sizes: config.tables,

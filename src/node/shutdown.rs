@@ -28,7 +28,8 @@ pub(super) fn supervise_threads<F: Fs>(
     threading: ThreadStartPolicy,
 ) -> std::io::Result<watch::Receiver<bool>> {
     let (ended, receiver) = watch::channel(false);
-    let (NodeThreads { replica, writer, jobs }, handle) = (threads, runtime.handle().clone());
+    let NodeThreads { replica, writer, jobs } = threads;
+    let handle = runtime.handle().clone();
     let mut stop = Some(move |replica: Result<Result<(), StopReason>, JoinError>| {
         let _runtime = runtime;
         let thread = |name: &str| Some(StopReason::Thread(name.into()));

@@ -515,7 +515,8 @@ impl RaftCore {
         }
         self.disk.queue_snapshot_mark(SnapshotMark { snapshot, reset });
         self.committed = self.committed.max(position.index);
-        (self.delivered, self.applied) = (position.index, position.index);
+        self.delivered = position.index;
+        self.applied = position.index;
         self.awaits_evicted = None;
         self.ready.restore = Some(snapshot);
     }

@@ -207,11 +207,14 @@ impl DurabilityTracker {
         let batch = Batch { hard_state, truncate: self.truncate.take(), entries, snapshot: self.mark.take() };
         self.submitted = log.last().index;
         self.last_number.0 += 1;
-        let (number, through) = (self.last_number, self.submitted);
+        let number = self.last_number;
+        let through = self.submitted;
         let bytes = batch.entries.iter().map(|entry| entry.payload.len() as u64).sum();
         self.in_flight_bytes += bytes;
         let term = hard_state.map(|state| state.term);
-        let (mark, entries, then) = (batch.snapshot, batch.entries.len() as u64, Vec::new());
+        let mark = batch.snapshot;
+        let entries = batch.entries.len() as u64;
+        let then = Vec::new();
         self.in_flight.push_back(UnsyncedBatch {
             number,
             since: now,

@@ -44,7 +44,9 @@ impl Raft {
             MessageBody::Vote { .. } => core.send(from, MessageBody::VoteReply { granted: false }),
             MessageBody::Append(Append { prev, .. }) => {
                 // The sender may lead again and have reused the append's number, so respond with a number that is never assigned.
-                let (number, prev, last) = (u64::MAX, prev.index, core.log.last().index);
+                let number = u64::MAX;
+                let prev = prev.index;
+                let last = core.log.last().index;
                 let outcome = AppendOutcome::Rejected { number, prev, last, conflict: None };
                 core.send(from, MessageBody::AppendReply(outcome));
             }

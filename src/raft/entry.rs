@@ -235,7 +235,9 @@ impl BootstrapEntry {
         bytes.put_u8(BOOTSTRAP_VERSION);
         bytes.put_slice(&self.cluster.0);
         bytes.put_u16_le(self.voters.len() as u16); // at most VOTERS_MAX
-        self.voters.iter().for_each(|voter| bytes.put_u64_le(voter.0));
+        for voter in self.voters.iter() {
+            bytes.put_u64_le(voter.0);
+        }
         bytes.put_u32_le(self.limits.len() as u32); // at most LIMITS_BYTES_MAX
         bytes.put_slice(&self.limits);
         Ok(bytes.freeze())

@@ -77,7 +77,8 @@ impl RaftLog {
     ) -> Self {
         let bytes = metas.iter().map(meta_frame_len).sum();
         let tail_bytes = tail.iter().map(|entry| entry.payload.len()).sum();
-        let (metas, tail) = (VecDeque::from(metas), VecDeque::from(tail));
+        let metas = VecDeque::from(metas);
+        let tail = VecDeque::from(tail);
         let mut log = Self {
             base,
             snapshot: base.index,
@@ -276,8 +277,12 @@ impl RaftLog {
     pub(super) fn reset(&mut self, snapshot: Position) {
         self.metas.clear();
         self.tail.clear();
-        (self.base, self.snapshot, self.sealed) = (snapshot, snapshot.index, snapshot.index);
-        (self.bytes, self.tail_bytes, self.trailing) = (0, 0, 0);
+        self.base = snapshot;
+        self.snapshot = snapshot.index;
+        self.sealed = snapshot.index;
+        self.bytes = 0;
+        self.tail_bytes = 0;
+        self.trailing = 0;
         self.forgotten = snapshot.index;
     }
 

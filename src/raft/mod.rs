@@ -160,7 +160,8 @@ impl Raft {
     /// If the log is not empty.
     pub fn bootstrap(&mut self, bootstrap: &BootstrapEntry) -> Result<(), BootstrapError> {
         assert!(!self.core.is_bootstrapped(), "a log is bootstrapped only once");
-        let (entry, leader) = (bootstrap.entry()?, self.leader());
+        let entry = bootstrap.entry()?;
+        let leader = self.leader();
         self.core.append_bootstrap(entry, Configuration::from_bootstrap_voters(&bootstrap.voters));
         self.apply_role_transition(RoleTransition::Follow { term: self.core.term(), leader });
         Ok(())
@@ -554,7 +555,8 @@ impl Raft {
         let batch = core.disk.take_batch(core.hard_state, &core.log, core.now);
         core.disk.release_held_messages(&mut core.ready.messages);
         let mut ready = std::mem::take(&mut core.ready);
-        (ready.batch, ready.committed) = (batch, committed);
+        ready.batch = batch;
+        ready.committed = committed;
         let soft_state = self.soft_state();
         if soft_state != self.reported_soft_state {
             self.reported_soft_state = soft_state;

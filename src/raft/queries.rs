@@ -21,7 +21,8 @@ pub enum EntryLookup {
 impl Raft {
     /// The current state of this core.
     pub fn status(&self) -> RaftStatus {
-        let (core, SoftState { term, leader, role }) = (&self.core, self.soft_state());
+        let core = &self.core;
+        let SoftState { term, leader, role } = self.soft_state();
         let peers = match &self.role {
             RaftRole::Leader(leader) => {
                 let peer = |(id, progress): (&NodeId, &_)| PeerStatus::new(core, *id, progress);
@@ -55,7 +56,8 @@ impl Raft {
         position: Position,
         evicted: &mut dyn EvictedEntries,
     ) -> Result<EntryLookup, EvictedReadError> {
-        let (log, index) = (&self.core.log, position.index);
+        let log = &self.core.log;
+        let index = position.index;
         let base = log.base();
         if index <= base.index {
             // Terms never go back.
@@ -75,7 +77,8 @@ impl Raft {
     /// The positions of the newest configuration and of the newest committed one. A configuration that came with a snapshot has
     /// the snapshot's position.
     pub fn configuration_positions(&self) -> [Position; 2] {
-        let (log, configurations) = (&self.core.log, &self.core.configurations);
+        let log = &self.core.log;
+        let configurations = &self.core.configurations;
         let indexes =
             [configurations.newest().0, configurations.newest_irrevocable_with_index(self.core.committed).0];
         indexes.map(|index| log.position_at(index).unwrap_or(log.base()))
@@ -136,7 +139,8 @@ impl Raft {
     /// Whether no tick has an effect before the next input: this node leads a cluster of one, all is committed, and the cluster
     /// version is final.
     pub fn is_idle_sole_leader(&self) -> bool {
-        let (core, configuration) = (&self.core, self.core.configuration());
+        let core = &self.core;
+        let configuration = self.core.configuration();
         matches!(&self.role, RaftRole::Leader(leader) if leader.peers().is_empty())
             && core.committed == core.log.last().index
             && !configuration.is_joint()
@@ -161,7 +165,8 @@ impl Raft {
     /// Whether this node leads and is sending a snapshot to a follower.
     pub fn sends_snapshot(&self) -> bool {
         let RaftRole::Leader(leader) = &self.role else { return false };
-        let (now, timeout) = (self.core.now, self.core.config.election_ticks.1);
+        let now = self.core.now;
+        let timeout = self.core.config.election_ticks.1;
         leader.peers().values().any(|peer| peer.awaits_snapshot(now, timeout))
     }
 

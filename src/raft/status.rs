@@ -72,7 +72,8 @@ impl PeerStatus {
             ReplicationMode::Replicate => PeerReplicationState::Replicate,
             ReplicationMode::Snapshot(_) => PeerReplicationState::Snapshot,
         };
-        let (matched, next) = (progress.matched(), progress.next());
+        let matched = progress.matched();
+        let next = progress.next();
         let heard_ms = progress.heard_at().map(|at| core.now.saturating_sub(at) * core.config.tick_ms);
         Self { id, matched, next, state, recent_active: progress.recent_active, heard_ms }
     }

@@ -18,7 +18,9 @@ impl RaftRng {
     /// Draws a unique origin: the seeds come from all members' entropy.
     pub(super) fn random_cluster_origin(&mut self) -> [u8; 32] {
         let mut origin = [0; 32];
-        origin.chunks_mut(8).for_each(|part| part.copy_from_slice(&self.next().to_le_bytes()));
+        for part in origin.chunks_mut(8) {
+            part.copy_from_slice(&self.next().to_le_bytes());
+        }
         origin
     }
 

@@ -96,6 +96,7 @@ pub(super) fn publish(draft: &mut TransactionDraft, command: &RedisCommand) -> C
 
 /// The channels and payloads in a value of [`PUBSUB_MESSAGES_KEY`]. Any client can write that key, so the first malformed message ends them.
 pub(super) fn decode_pubsub_messages(value: &[u8]) -> impl Iterator<Item = [Bytes; 2]> {
-    let (mut parser, mut input) = (RespParser::default(), BytesMut::from(value));
+    let mut parser = RespParser::default();
+    let mut input = BytesMut::from(value);
     std::iter::from_fn(move || parser.next_command(&mut input, 2 << 20).ok()??.try_into().ok())
 }

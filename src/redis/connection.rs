@@ -41,13 +41,16 @@ pub(super) async fn serve_redis_session(
 ) -> io::Result<()> {
     let mut cut_off = pin!(cut_off);
     let (mut reader, mut writer) = tokio::io::split(stream);
-    let (mut parser, mut input, mut unsent) = (RespParser::default(), BytesMut::new(), false);
-    let (mut login_ends, mut has_more) = (Instant::now() + LOGIN_TIMEOUT, false);
+    let mut parser = RespParser::default();
+    let mut input = BytesMut::new();
+    let mut unsent = false;
+    let mut login_ends = Instant::now() + LOGIN_TIMEOUT;
+    let mut has_more = false;
     while session.is_open() {
         input.reserve(SOCKET_READ_BYTES);
         unsent |= !session.output.is_empty();
-        let (is_authenticated, is_subscribed) =
-            (session.is_authenticated(), !session.subscriptions.is_empty());
+        let is_authenticated = session.is_authenticated();
+        let is_subscribed = !session.subscriptions.is_empty();
         if is_authenticated && !permit.try_count_as_authenticated() {
             session.output.extend_from_slice(b"-ERR max number of clients reached\r\n");
             break;

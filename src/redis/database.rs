@@ -24,8 +24,8 @@ impl RedisDatabase {
     pub(super) fn from_prefixes(prefixes: &[String]) -> Result<Vec<Self>, ListenError> {
         check_database_prefixes(prefixes).map_err(|why| ListenError::Prefixes { why })?;
         let whole = [String::new()];
-        let (prefixes, subscriber_counts) =
-            (if prefixes.is_empty() { &whole } else { prefixes }, Arc::default());
+        let prefixes = if prefixes.is_empty() { &whole } else { prefixes };
+        let subscriber_counts = Arc::default();
         let messages = Bytes::from([prefixes[0].as_bytes(), channels::PUBSUB_MESSAGES_KEY].concat());
         let database = |(number, prefix): (usize, &String)| Self {
             number,

@@ -62,7 +62,9 @@ impl TransactionDraft {
     /// A copy for the commands of another client, which have their own limit.
     pub(super) fn fork_for_next_client(&self) -> Self {
         let written = self.written.clone();
-        let (database, read, published) = (self.database.clone(), self.read.clone(), self.published.clone());
+        let database = self.database.clone();
+        let read = self.read.clone();
+        let published = self.published.clone();
         Self { database, read, written, published, missing_keys: BTreeSet::new(), handled: 0 }
     }
 

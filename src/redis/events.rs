@@ -80,7 +80,8 @@ impl PubSubSubscriptions {
         if self.messages.is_none() && !names.iter().all(|name| channels::is_keyspace_channel(name)) {
             self.messages = Some(clerk.watch(Keys::prefix(channels::PUBSUB_MESSAGES_KEY), after).await?);
         }
-        (self.events, self.clerk) = (self.events.take().or(events), Some(clerk));
+        self.events = self.events.take().or(events);
+        self.clerk = Some(clerk);
         let add = |(name, pattern): (&Bytes, Glob)| {
             self.topics.entry((topic, name.clone())).or_insert_with(|| {
                 self.subscriber_counts.add_subscriber((topic, name.clone()));
@@ -110,7 +111,9 @@ impl PubSubSubscriptions {
                 self.subscriber_counts.remove_subscriber((topic, name.clone()));
             }
             if self.topics.is_empty() {
-                (self.clerk, self.events, self.messages) = (None, None, None);
+                self.clerk = None;
+                self.events = None;
+                self.messages = None;
             }
             self.subscription_change_reply(topic, "unsubscribe", Some(name))
         };
@@ -171,9 +174,9 @@ impl PubSubSubscriptions {
 
 impl Drop for PubSubSubscriptions {
     fn drop(&mut self) {
-        std::mem::take(&mut self.topics)
-            .into_keys()
-            .for_each(|topic| self.subscriber_counts.remove_subscriber(topic));
+        for topic in std::mem::take(&mut self.topics).into_keys() {
+            self.subscriber_counts.remove_subscriber(topic);
+        }
     }
 }
 

@@ -25,17 +25,24 @@ impl Glob {
 
     pub(super) fn matches(&self, mut text: &[u8]) -> bool {
         // Backtrack only to the latest star, letting it consume one more byte.
-        let (mut pattern, mut star) = (&self.0[..], None);
+        let mut pattern = &self.0[..];
+        let mut star = None;
         loop {
             if let [b'*', rest @ ..] = pattern {
-                (pattern, star) = (rest, Some((rest, text)));
+                pattern = rest;
+                star = Some((rest, text));
                 continue;
             }
             let [byte, behind @ ..] = text else { return pattern.is_empty() };
             match (match_glob_byte(pattern, *byte), star) {
-                (Some(rest), _) => (pattern, text) = (rest, behind),
+                (Some(rest), _) => {
+                    pattern = rest;
+                    text = behind;
+                }
                 (None, Some((rest, [_, again @ ..]))) => {
-                    (pattern, text, star) = (rest, again, Some((rest, again)))
+                    pattern = rest;
+                    text = again;
+                    star = Some((rest, again));
                 }
                 (None, _) => return false,
             }

@@ -132,7 +132,8 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
     let unbound = |source| ListenError::Bind { address: options.address, source };
     let socket = TcpListener::bind(options.address).await.map_err(unbound)?;
     let address = socket.local_addr().map_err(unbound)?;
-    let (server, deadline) = (Arc::new(server), options.deadline);
+    let server = Arc::new(server);
+    let deadline = options.deadline;
     let task = tokio::spawn(async move {
         tokio::select! {
             () = accept_connections(socket, server.clone()) => {}
@@ -156,7 +157,8 @@ impl Drop for Listener {
 }
 
 async fn accept_connections(socket: TcpListener, server: Arc<RedisServerState>) {
-    let (mut connections, limiter) = (JoinSet::new(), Arc::new(ConnectionLimiter::new()));
+    let mut connections = JoinSet::new();
+    let limiter = Arc::new(ConnectionLimiter::new());
     for id in 1.. {
         let accepted = socket.accept().await;
         while connections.try_join_next().is_some() {}
@@ -182,7 +184,8 @@ async fn serve_connection(
     id: i64,
     permit: ConnectionPermit,
 ) {
-    let (evicted, opened) = (permit.evicted.clone(), tokio::time::Instant::now());
+    let evicted = permit.evicted.clone();
+    let opened = tokio::time::Instant::now();
     let served = async {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;

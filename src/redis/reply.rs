@@ -94,7 +94,9 @@ impl RespReply {
             }
         }
         if let Self::Array(items) | Self::Map(items) | Self::Push(items) = self {
-            items.iter().for_each(|item| item.encode(version, out));
+            for item in items.iter() {
+                item.encode(version, out);
+            }
         }
     }
 }

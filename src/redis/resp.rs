@@ -110,7 +110,8 @@ fn read_unquoted_arg(line: &[u8]) -> (Vec<u8>, &[u8]) {
 }
 
 fn read_quoted_arg(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
-    let (mut arg, digit) = (Vec::new(), |byte: &u8| char::from(*byte).to_digit(16));
+    let mut arg = Vec::new();
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
     loop {
         let byte;
         (byte, line) = match (quote, line) {

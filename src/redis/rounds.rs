@@ -103,10 +103,8 @@ impl CommandBatcher {
             watched: watched.clone(),
             cluster: bound.map(Clerk::cluster_changes),
         });
-        let (mut jobs, clerk) = (
-            vec![QueuedCommands { work, keys, end, done }],
-            bound.cloned().unwrap_or_else(|| self.root.with_one_cluster()),
-        );
+        let mut jobs = vec![QueuedCommands { work, keys, end, done }];
+        let clerk = bound.cloned().unwrap_or_else(|| self.root.with_one_cluster());
         // Only scripts declare keys. A round that reads none finds out which ones are needed, or needs none.
         if jobs.iter().all(|job| job.keys.is_empty()) {
             let AttemptOutcome::Done(mut results) = self.attempt_batch(&clerk, &mut jobs, None, None).await?
@@ -118,7 +116,11 @@ impl CommandBatcher {
             }
         }
         match jobs.iter().any(may_write) {
-            true => jobs.into_iter().for_each(|job| self.enqueue(job)),
+            true => {
+                for job in jobs {
+                    self.enqueue(job);
+                }
+            }
             false => self.attempt_batches_until_done(&clerk, jobs.into(), None).await,
         }
         result.await.unwrap_or(Err(Error::RuntimeEnded))
@@ -165,14 +167,17 @@ impl CommandBatcher {
             |job: &QueuedCommands| job.work.cluster.is_none_or(|cluster| cluster == clerk.cluster_changes());
         let (mut jobs, of_other_cluster): (VecDeque<QueuedCommands>, VecDeque<QueuedCommands>) =
             jobs.into_iter().partition(is_here);
-        of_other_cluster.into_iter().for_each(|job| _ = job.done.send(Err(Error::ClusterChanged)));
-        let (mut turn, mut most) =
-            (self.hot_key_reservation_time(&jobs), REDIS_BATCH_COMMANDS_AND_TIME_MAX.0);
+        for job in of_other_cluster {
+            _ = job.done.send(Err(Error::ClusterChanged));
+        }
+        let mut turn = self.hot_key_reservation_time(&jobs);
+        let mut most = REDIS_BATCH_COMMANDS_AND_TIME_MAX.0;
         while !jobs.is_empty() {
             let count = fitting_job_count(&jobs).min(most);
             let mut taken: Vec<QueuedCommands> = jobs.drain(..count).collect();
             // Jobs that are left over go before new ones.
-            let open_to = queue.filter(|_| jobs.is_empty() && most >= REDIS_BATCH_COMMANDS_AND_TIME_MAX.0);
+            let open_to =
+                if jobs.is_empty() && most >= REDIS_BATCH_COMMANDS_AND_TIME_MAX.0 { queue } else { None };
             let results = match self.attempt_batch(clerk, &mut taken, turn, open_to).await {
                 Ok(AttemptOutcome::Done(results)) => {
                     most += 1;
@@ -180,7 +185,9 @@ impl CommandBatcher {
                 }
                 Ok(AttemptOutcome::Conflict(key, took)) => {
                     let length = Turn::length_after_conflict(turn.unwrap_or_default(), took);
-                    key.into_iter().for_each(|key| self.mark_key_hot(key, length));
+                    if let Some(key) = key {
+                        self.mark_key_hot(key, length);
+                    }
                     turn = Some(length);
                     Vec::new()
                 }
@@ -202,7 +209,8 @@ impl CommandBatcher {
                         .collect()
                 }
             };
-            let (mut results, mut left) = (results.into_iter(), VecDeque::new());
+            let mut results = results.into_iter();
+            let mut left = VecDeque::new();
             for job in taken {
                 match results.next().flatten() {
                     Some(result) => _ = job.done.send(result),
@@ -239,7 +247,9 @@ impl CommandBatcher {
             Some(length) => in_database().wait_for_turn(&keys, &[], length).await?,
             None => None,
         };
-        if let Some(queue) = open_to.filter(|_| turn.is_some()) {
+        if let Some(queue) = open_to
+            && turn.is_some()
+        {
             let mut room = 0..REDIS_BATCH_COMMANDS_AND_TIME_MAX.0.saturating_sub(jobs.len());
             let is_covered = |job: &QueuedCommands| {
                 job.work.cluster.is_none() && job.keys.iter().all(|key| keys.binary_search(key).is_ok())
@@ -249,7 +259,8 @@ impl CommandBatcher {
                     .take_waiting_items_matching(queue, |job| is_covered(job) && room.next().is_some()),
             );
         }
-        let (begun, mut granted) = (Instant::now(), turn.as_mut().and_then(|turn| turn.found.take()));
+        let begun = Instant::now();
+        let mut granted = turn.as_mut().and_then(|turn| turn.found.take());
         let needs_lua =
             jobs.iter().flat_map(|job| &job.work.commands).any(|command| command.kind.needs_lua());
         let mut reads_left = if keys.is_empty() { 1 } else { READ_PASSES_MAX };
@@ -263,8 +274,8 @@ impl CommandBatcher {
             let draft =
                 TransactionDraft::new(self.database.clone(), keys.iter().cloned().zip(found).collect());
             reads_left -= 1;
-            let (works, looks_ahead) =
-                (Vec::from_iter(jobs.iter().map(|job| job.work.clone())), reads_left > 0);
+            let works = Vec::from_iter(jobs.iter().map(|job| job.work.clone()));
+            let looks_ahead = reads_left > 0;
             let (draft, evaluated) = match self.scripts.clone().filter(|_| needs_lua) {
                 Some(scripts) => {
                     scripts
@@ -322,7 +333,8 @@ fn evaluate_in_order(
     looks_ahead: bool,
     run: &mut EvaluateFn<'_>,
 ) -> (TransactionDraft, Vec<Evaluated>) {
-    let (mut evaluated, begun) = (Vec::new(), Instant::now());
+    let mut evaluated = Vec::new();
+    let begun = Instant::now();
     for work in works {
         let mut own = draft.fork_for_next_client();
         let is_changed =

@@ -89,10 +89,14 @@ impl RedisDatabaseStore {
     /// Executes a command that counts its keys: atomically if one transaction holds them, and otherwise in pieces that do.
     async fn execute_in_chunks(&self, command: &RedisCommand, mut end: Instant) -> CommandResult {
         let bound = self.root.with_one_cluster();
-        let (mut pieces, mut sum) = (Vec::from_iter(command.args.chunks(KEYS_PER_READ_MAX).rev()), 0);
+        let mut pieces = Vec::from_iter(command.args.chunks(KEYS_PER_READ_MAX).rev());
+        let mut sum = 0;
         while let Some(keys) = pieces.pop() {
             match self.execute_via_batcher(Some(&bound), &command.with_args(keys), end).await {
-                Ok(RespReply::Integer(count)) => (sum, end) = (sum + count, Instant::now() + self.deadline),
+                Ok(RespReply::Integer(count)) => {
+                    sum += count;
+                    end = Instant::now() + self.deadline;
+                }
                 Ok(other) => return Ok(other),
                 Err(Error::TooLarge(_)) if keys.len() > 1 => {
                     pieces.extend(keys.chunks(keys.len().div_ceil(2)).rev())

@@ -31,7 +31,8 @@ pub(super) const RESTORE_INDEX_GAP: u64 = 1 << 32;
 impl<F: Fs> Found<F> {
     pub(super) fn create(self, config: &NodeConfig, address: Address) -> Result<Restored, RestoreError> {
         let Self(left, fs) = self;
-        let (dir, node) = (&absolute_path_if_accessible(&config.dir), NodeId(config.id));
+        let dir = &absolute_path_if_accessible(&config.dir);
+        let node = NodeId(config.id);
         let identity = DataDirIdentity { cluster: left.cluster, node };
         let payload_max = u32::try_from(sizes::entry_payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = WalOptions::new(config.max_raft_state, payload_max);
@@ -48,13 +49,14 @@ impl<F: Fs> Found<F> {
             return Err(not_empty());
         }
         let RecoveredState { mut map, in_file, configuration, term, progress, .. } = left;
-        let (index, term) = (Index(map.applied().index.0.saturating_add(RESTORE_INDEX_GAP)), term.next());
+        let index = Index(map.applied().index.0.saturating_add(RESTORE_INDEX_GAP));
+        let term = term.next();
         let base = Position { index, term: map.applied().term };
         map.jump_to_position(Position { index, term });
         let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
         let configuration = restored_cluster_configuration(&fs, configuration, node, incarnation, dir)?;
-        let (cluster_id, source_cluster_id) =
-            (ClusterUuid::from_origin(&configuration.origin), left.cluster_id);
+        let cluster_id = ClusterUuid::from_origin(&configuration.origin);
+        let source_cluster_id = left.cluster_id;
         let configuration =
             Configuration { origin: cluster_id.concat_with_parent_id(source_cluster_id), ..configuration };
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
@@ -66,8 +68,8 @@ impl<F: Fs> Found<F> {
             cluster: identity.cluster,
             guard: Some(&wal.guard()),
         };
-        let (header, writing) =
-            ((map.applied(), &configuration), |bytes| progress.byte_counter(Step::Writing, bytes));
+        let header = (map.applied(), &configuration);
+        let writing = |bytes| progress.byte_counter(Step::Writing, bytes);
         let written = match &in_file {
             Some(file) => save::write_chunks(
                 target,

@@ -102,9 +102,11 @@ impl RestoreSourceFacts {
             entries: BTreeMap::new(),
             committed: source.headers.iter().map(|header| header.position).collect(),
         };
-        let (mut recorded, mut in_entry) = (None, None);
+        let mut recorded = None;
+        let mut in_entry = None;
         if let Some(log) = &mut source.log {
-            (recorded, in_entry) = (read_cluster_id(fs, &source.path), cluster_id_in_log(log));
+            recorded = read_cluster_id(fs, &source.path);
+            in_entry = cluster_id_in_log(log);
             evidence.fingerprint_log_entries(log);
             evidence.read_commit_mark(fs, &source.path);
         }
@@ -150,7 +152,8 @@ impl RestoreSourceFacts {
         in_entry: Option<(Position, ClusterUuid)>,
     ) {
         let configured = |configuration: &Configuration, pending| {
-            let (id, replaces) = (configuration.cluster_id()?, configuration.origin_ignores_v1_id());
+            let id = configuration.cluster_id()?;
+            let replaces = configuration.origin_ignores_v1_id();
             Some(SourceClusterId { id, pending, configured: true, replaces })
         };
         let plain = |id, pending| SourceClusterId { id, pending, configured: false, replaces: false };
@@ -188,7 +191,7 @@ fn check_snapshot_cluster_ids<F: Fs>(
         let Some(id) = header.configuration.cluster_id() else { continue };
         let newest = logged.last().filter(|(position, _)| position.index > header.position.index);
         let others = source.headers.iter().map(|it| &it.configuration).chain(newest.map(|(_, it)| it));
-        let recorded = recorded.filter(|_| !header.configuration.origin_ignores_v1_id());
+        let recorded = if header.configuration.origin_ignores_v1_id() { None } else { recorded };
         if others.filter_map(Configuration::cluster_id).chain(recorded).any(|other| other != id) {
             return Err(RestoreError::OtherCluster { one: source.path.clone(), other: header.path.clone() });
         }

@@ -143,7 +143,9 @@ impl Found {
                 visit(ExportedItem::Pair { key, value, version, ttl })
             });
         }
-        if let Some(past_damage) = left.past_damage.as_ref().filter(|_| left.map.has_tables()) {
+        if let Some(past_damage) = left.past_damage.as_ref()
+            && left.map.has_tables()
+        {
             return past_damage.for_each(&left.map, visit);
         }
         let mut rest = Some(Scan::prefix(prefix));

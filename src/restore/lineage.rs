@@ -92,7 +92,8 @@ impl<'a> RestoreSourceComparison<'a> {
             let outranks = !source.entries.is_empty() && up_to_date_rank(source.last) > up_to_date_rank(end);
             let has_more = source.has_data && (source.last.index > end.index || source.last.term > end.term);
             if outranks || has_more {
-                let (path, other) = (source.path.clone(), self.sources[self.anchor].path.clone());
+                let path = source.path.clone();
+                let other = self.sources[self.anchor].path.clone();
                 return Err(RestoreError::Unidentified { path, other });
             }
         }
@@ -109,8 +110,11 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     fn merge_source_groups(&mut self, one: usize, other: usize) {
-        let (kept, merged) = (self.groups[one], self.groups[other]);
-        self.groups.iter_mut().filter(|group| **group == merged).for_each(|group| *group = kept);
+        let kept = self.groups[one];
+        let merged = self.groups[other];
+        for group in self.groups.iter_mut().filter(|group| **group == merged) {
+            *group = kept;
+        }
     }
 
     /// An id not known to be committed is void if a log of a later term continued without it. The two logs must be linked, unless
@@ -142,7 +146,8 @@ impl<'a> RestoreSourceComparison<'a> {
                 && !self.has_replaced_cluster_id(one, other)
                 && !self.has_replaced_cluster_id(other, one);
             if ids_differ || authorities.is_some_and(|(one, other)| one != other) {
-                let (one, other) = (self.sources[one].path.clone(), self.sources[other].path.clone());
+                let one = self.sources[one].path.clone();
+                let other = self.sources[other].path.clone();
                 return Err(RestoreError::OtherCluster { one, other });
             }
         }
@@ -216,7 +221,9 @@ impl<'a> RestoreSourceComparison<'a> {
         };
         let peers: Vec<usize> =
             self.source_indexes().filter(|at| standing(*at) == standing(anchor) && is_needed(*at)).collect();
-        peers.into_iter().for_each(|peer| self.merge_source_groups(anchor, peer));
+        for peer in peers {
+            self.merge_source_groups(anchor, peer);
+        }
         self.anchor = anchor;
     }
 
@@ -236,7 +243,8 @@ impl<'a> RestoreSourceComparison<'a> {
     }
 
     fn diverged_error(&self, one: usize, other: usize, index: Index) -> RestoreError {
-        let (one, other) = (self.sources[one].path.clone(), self.sources[other].path.clone());
+        let one = self.sources[one].path.clone();
+        let other = self.sources[other].path.clone();
         RestoreError::Diverged { one, other, index: index.0 }
     }
 }

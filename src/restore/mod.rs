@@ -221,7 +221,7 @@ impl<F: Fs> Found<F> {
     /// longer be read, which is logged. A large snapshot is copied as for a [`scan`](Self::scan).
     pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
         let read = || {
-            let in_file = self.0.in_file.as_ref().filter(|_| self.0.map.keys_with_ttl_count() > 0);
+            let in_file = if self.0.map.keys_with_ttl_count() > 0 { self.0.in_file.as_ref() } else { None };
             let copied = in_file.map(in_file::FileBackedSnapshot::to_state_machine).transpose()?;
             copied.as_ref().unwrap_or(&self.0.map).remaining_ttl(key).map_err(snapshot::table_read_error)
         };

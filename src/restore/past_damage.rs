@@ -72,7 +72,8 @@ impl DamageTolerantReplay {
             .min()
             .map(|(_, at)| at)
         {
-            let (part, age) = (inputs[at].part, inputs[at].age);
+            let part = inputs[at].part;
+            let age = inputs[at].age;
             let visited = match inputs[at].advance().map_err(table_read_error)? {
                 Some(SalvagedTableItem::Lost { from, below }) => {
                     let is_one = below == next_possible_key(&from);
@@ -236,17 +237,17 @@ mod tests {
 
     fn entry(index: u64, random: &mut SplitMix64) -> Entry {
         let mut key = || [b'k', random.below(30) as u8];
-        let (one, other, value) = (key(), key(), vec![index as u8; [4, 40][index as usize % 2]]);
+        let one = key();
+        let other = key();
+        let value = vec![index as u8; [4, 40][index as usize % 2]];
         let transaction = match index % 5 {
             0 | 1 => Transaction::new().put(one, value),
             2 => Transaction::new().delete(one),
             3 => Transaction::new().when(Condition::present(other)).append(one, value),
             _ => Transaction::new().put_for(one, value, std::time::Duration::from_millis(9)),
         };
-        let (owner, id) = (
-            SessionOwner::default(),
-            RequestId { session: SessionId(1), sequence: index, acked_below: index },
-        );
+        let owner = SessionOwner::default();
+        let id = RequestId { session: SessionId(1), sequence: index, acked_below: index };
         let request = match index {
             1 => StateMachineRequest::Open { owner },
             _ => StateMachineRequest::Transact { owner, transact: Transact { id, transaction } },
@@ -258,10 +259,12 @@ mod tests {
 
     #[test]
     fn an_export_past_a_damaged_block_gives_each_pair_correctly_or_reports_it_lost() {
-        let (temp, mut random) = (tempfile::tempdir().unwrap(), SplitMix64(1));
+        let temp = tempfile::tempdir().unwrap();
+        let mut random = SplitMix64(1);
         let dir = TableDir::new(OsFs, temp.path(), DiskId([1; 16]), BlockCache::new(0)).with_block_bytes(64);
         let log = Vec::from_iter((1..=ENDS[3]).map(|index| entry(index, &mut random)));
-        let (mut map, mut snapshot) = (StateMachine::new(Limits::default()), Vec::new());
+        let mut map = StateMachine::new(Limits::default());
+        let mut snapshot = Vec::new();
         for entry in &log {
             map = map.clone_allowing_blocking_reads();
             source::apply_entry(&mut map, entry).unwrap();
@@ -269,7 +272,9 @@ mod tests {
                 map.freeze();
                 let frozen = map.frozen().unwrap();
                 let mut writer = dir.create(frozen.name(), frozen.tombstone_horizon_index()).unwrap();
-                frozen.records().for_each(|record| writer.add(record).unwrap());
+                for record in frozen.records() {
+                    writer.add(record).unwrap();
+                }
                 map.replace_frozen(&writer.publish().unwrap());
                 snapshot =
                     map.snapshot_image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
@@ -279,7 +284,8 @@ mod tests {
         let right =
             BTreeMap::from_iter(all.iter().map(|it| (it.key.to_vec(), (it.value.to_vec(), it.version))));
 
-        let (mut partial, mut cut_short) = (0, 0);
+        let mut partial = 0;
+        let mut cut_short = 0;
         for path in map.tables().iter().map(|table| temp.path().join(table.name().to_string())) {
             let sound = fs::read(&path).unwrap();
             for at in (0..sound.len()).step_by(11) {
@@ -287,14 +293,15 @@ mod tests {
                 bytes[at] ^= 1;
                 fs::write(&path, bytes).unwrap();
                 let Ok(tables) = dir.open_tables_or_placeholders(ENDS[2]) else { continue };
-                let (mut restore, mut past) =
-                    (SnapshotDecoder::without_keeping_pairs(), DamageTolerantReplay::default());
+                let mut restore = SnapshotDecoder::without_keeping_pairs();
+                let mut past = DamageTolerantReplay::default();
                 restore.feed(&snapshot).unwrap();
                 let mut map = restore.finish_on_tables(tables).unwrap().clone_allowing_blocking_reads();
-                log[ENDS[2] as usize..]
-                    .iter()
-                    .for_each(|entry| past.apply_or_skip_entry(&mut map, entry).unwrap());
-                let (mut missing, mut lost) = (right.clone(), Vec::new());
+                for entry in log[ENDS[2] as usize..].iter() {
+                    past.apply_or_skip_entry(&mut map, entry).unwrap();
+                }
+                let mut missing = right.clone();
+                let mut lost = Vec::new();
                 let check = |item: ExportedItem<'_>| {
                     match item {
                         ExportedItem::Pair { key, value, version, .. } => {

@@ -148,11 +148,15 @@ impl<F: Fs> RecoveredState<F> {
         let mut logs: Vec<&mut SalvagedLog<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
         let base = self.map.applied();
-        let (mut limit, mut is_cut_short) = (Index(u64::MAX), false);
+        let mut limit = Index(u64::MAX);
+        let mut is_cut_short = false;
         let (last, belongs) = loop {
             match select_log_pieces(&logs, base, limit) {
                 Ok(found) => break found,
-                Err(unknown) => (is_cut_short, limit) = (true, unknown.prev()),
+                Err(unknown) => {
+                    is_cut_short = true;
+                    limit = unknown.prev();
+                }
             }
         };
         while self.map.applied().index < last {

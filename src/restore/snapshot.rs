@@ -99,7 +99,8 @@ impl SourceSnapshot {
         if !tables::snapshot_needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Self::from_backup(reader, dir, reading);
         }
-        let (table_dir, index) = (table_dir(fs, dir, disk), reader.id().position.index.0);
+        let table_dir = table_dir(fs, dir, disk);
+        let index = reader.id().position.index.0;
         let tables = match reading.passes_damage {
             true => table_dir.open_tables_or_placeholders(index),
             false => table_dir

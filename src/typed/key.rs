@@ -21,7 +21,8 @@ pub trait MapKey: Sized {
 
     /// Decodes all of `bytes` as the output of [`write_last`](Self::write_last).
     fn read_last(mut bytes: &[u8]) -> Option<Self> {
-        Self::read(&mut bytes).filter(|_| bytes.is_empty())
+        let key = Self::read(&mut bytes)?;
+        bytes.is_empty().then_some(key)
     }
 }
 
@@ -165,7 +166,9 @@ mod tests {
         }
         keys.sort();
         assert!(keys.iter().map(bytes).is_sorted_by(|one, other| one < other));
-        keys.iter().for_each(|key| assert_eq!(MapKey::read_last(&bytes(key)).as_ref(), Some(key)));
+        for key in keys.iter() {
+            assert_eq!(MapKey::read_last(&bytes(key)).as_ref(), Some(key));
+        }
         assert_eq!(
             (u16::read_last(b"a"), u16::read_last(b"abc"), String::read_last(b"\xFF")),
             (None, None, None)

@@ -117,7 +117,8 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         &self,
         range: R,
     ) -> impl Future<Output = Result<u64>> + Send + use<K, V, R> {
-        let (clerk, keys) = (self.clerk.clone(), self.keys(range));
+        let clerk = self.clerk.clone();
+        let keys = self.keys(range);
         async move { Ok(clerk.count(keys).await?) }
     }
 

@@ -195,10 +195,8 @@ fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
     );
     assert_eq!(SnapshotAnnouncement::decode(&bytes), Ok(announcement.clone()));
     for (changes_after, more) in [(None, &[][..]), (Some(7), &[1, 7])] {
-        let (offer, bytes) = (
-            super::peer::SnapshotTransferOffer { announcement: announcement.clone(), changes_after },
-            [&bytes, more].concat(),
-        );
+        let offer = super::peer::SnapshotTransferOffer { announcement: announcement.clone(), changes_after };
+        let bytes = [&bytes, more].concat();
         assert_eq!(offer.encode().expect("encodes"), bytes);
         assert_eq!(super::peer::SnapshotTransferOffer::decode(&bytes), Ok(offer));
     }
@@ -212,8 +210,8 @@ fn the_hello_and_the_snapshot_announcement_have_their_golden_bytes() {
 #[test]
 fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
     let check = |extension: Option<HandshakeExtension>, golden: &str| {
-        let (handshake, plain) =
-            (Handshake { hello: sample_hello(), extension }, sample_hello().encode().expect("encodes"));
+        let handshake = Handshake { hello: sample_hello(), extension };
+        let plain = sample_hello().encode().expect("encodes");
         let bytes = handshake.encode().expect("encodes");
         assert_eq!(hex(&bytes), hex(&plain) + golden);
         assert_eq!(Handshake::decode(&bytes), Ok(handshake));
@@ -224,7 +222,9 @@ fn a_handshake_is_the_hello_followed_by_the_golden_bytes_of_its_extension() {
     };
     check(None, "");
     check(Some(sample_extension()), "0703613a3100000001000000000000");
-    let (id, parent, disk) = ("ab".repeat(16), "cd".repeat(16), "d3".repeat(16));
+    let id = "ab".repeat(16);
+    let parent = "cd".repeat(16);
+    let disk = "d3".repeat(16);
     for (source, code) in [
         (ClusterIdLocation::Entry, 0),
         (ClusterIdLocation::Configuration, 1),
@@ -301,8 +301,8 @@ fn turn_requests_and_responses_have_their_golden_bytes() {
     use super::turn::{TransactionTurnId, TransactionTurnKeys, TransactionTurnRequest};
     use crate::kv::{Keys, SelectedKey, Transact, Transaction};
 
-    let (ticket, turn) =
-        (TransactionTurnId(9), |request: TransactionTurnRequest| RequestBody::Turn(request.into()));
+    let ticket = TransactionTurnId(9);
+    let turn = |request: TransactionTurnRequest| RequestBody::Turn(request.into());
     let cover = TransactionTurnKeys { keys: vec![SelectedKey("k".into())], ranges: vec![Keys::prefix("p")] };
     let id = crate::kv::RequestId { session: crate::kv::SessionId(1), sequence: 2, acked_below: 2 };
     check_request(RequestBody::ReadAtLeader { at_least: Index(7), query: Query::Len }, "05140702");
@@ -418,7 +418,8 @@ fn notes_between_peers_have_their_golden_bytes() {
 
 #[test]
 fn cluster_info_and_init_messages_have_their_golden_bytes() {
-    let (disk, on) = (DiskId([0xd3; 16]), "d3".repeat(16));
+    let disk = DiskId([0xd3; 16]);
+    let on = "d3".repeat(16);
     check_request(RequestBody::ClusterInfo, "050f");
     let member = InitialMember {
         incarnation: Incarnation { id: NodeId(3), disk },
@@ -566,7 +567,8 @@ fn client_responses_have_their_golden_bytes() {
     );
     check_response(Ok(ResponseBody::Metrics([("a", 7)].into_iter().collect())), "05000801016107");
     let membership = StaticMembership { voters: [NodeId(1)].into() };
-    let (position, cluster) = (Position::new(9, 2), ClusterId([7; 16]));
+    let position = Position::new(9, 2);
+    let cluster = ClusterId([7; 16]);
     check_response(
         Ok(ResponseBody::Image {
             image: 1,
@@ -636,7 +638,8 @@ fn node_info_messages_have_their_golden_bytes() {
     check_request(RequestBody::NodeInfo, "050e");
     let limits =
         crate::kv::Limits { key_bytes: 1, value_bytes: 2, sessions: 3, session_ttl_ms: 4, window: 5 };
-    let (waits_for, forgot) = (Some("w".into()), Some("f".into()));
+    let waits_for = Some("w".into());
+    let forgot = Some("f".into());
     let about = NodeInfo {
         waits_for,
         forgot,
@@ -669,12 +672,14 @@ fn member_lists_and_admin_errors_have_their_golden_bytes() {
         members: vec![member, unknown],
         waits_for: Some("w".into()),
     };
-    let (origin, disk) = ("07".repeat(32), "d3".repeat(16));
+    let origin = "07".repeat(32);
+    let disk = "d3".repeat(16);
     let golden = format!("05000b0101010200{origin}090101020301{disk}020103613a31010405040003000000010177");
     check_response(Ok(ResponseBody::Members(Box::new(members))), &golden);
     check_response(Ok(ResponseBody::Members(Box::default())), &format!("05000b{}", "00".repeat(40)));
     check_response(Ok(ResponseBody::Granted), "05000c");
-    let (disk, address) = (DiskId([0xd3; 16]), "a".into());
+    let disk = DiskId([0xd3; 16]);
+    let address = "a".into();
     for (refusal, golden) in [
         (AdminError::NotLeader { leader: Some(NodeId(2)) }, "000102".into()),
         (AdminError::UnderWay { waits_for: "w".into() }, "010177".into()),

@@ -287,10 +287,8 @@ mod tests {
 
     #[test]
     fn a_hello_of_protocol_2_shows_whether_the_log_is_empty_and_its_origin() {
-        let (none, first) = (
-            Configuration::from_bootstrap_voters(&[].into()),
-            Configuration::from_bootstrap_voters(&[NodeId(1)].into()),
-        );
+        let none = Configuration::from_bootstrap_voters(&[].into());
+        let first = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
         let old = MemberHello { protocol_max: Version::V1, ..hello() };
         assert!(old.has_log() && !old.remembers_peer_disk_ids());
         let held_back = old.clone().with_log_state(&first, &first);

@@ -33,7 +33,7 @@ pub fn split_packed_client_frame(frame: &[u8]) -> Option<impl Iterator<Item = Re
     let mut rest = frame.strip_prefix(PACKED_FRAME_PREFIX)?;
     Some(std::iter::from_fn(move || {
         let unread = Some(std::mem::take(&mut rest)).filter(|unread| !unread.is_empty())?;
-        let split = unread.split_first_chunk().filter(|_| frame.len() <= PACKED_FRAME_BYTES_MAX);
+        let split = if frame.len() <= PACKED_FRAME_BYTES_MAX { unread.split_first_chunk() } else { None };
         let split =
             split.and_then(|(length, after)| after.split_at_checked(u16::from_le_bytes(*length).into()));
         let Some((message, after)) = split else {
@@ -53,7 +53,8 @@ mod tests {
     fn a_pack_has_its_golden_bytes_and_does_not_decode_as_a_single_message() {
         let requests =
             [(7, RequestBody::Open), (300, RequestBody::Status)].map(|(id, body)| Request { id, body });
-        let (mut frame, mut one) = (PACKED_FRAME_PREFIX.to_vec(), Vec::new());
+        let mut frame = PACKED_FRAME_PREFIX.to_vec();
+        let mut one = Vec::new();
         for request in &requests {
             assert!(try_encode_packed(request, &mut one));
             frame.extend(&one);

@@ -54,8 +54,8 @@ impl MemberHello {
     /// Sets the account of a restored cluster.
     pub fn with_restored_info(self, account: RestoredClusterInfo) -> Self {
         let RestoredClusterInfo { era, stage, base, has_served, represents_cluster } = account;
-        let (flags, base) =
-            ([stage as u8, has_served.into(), represents_cluster.into(), 0], base.unwrap_or_default());
+        let flags = [stage as u8, has_served.into(), represents_cluster.into(), 0];
+        let base = base.unwrap_or_default();
         let mut bootstrap = [0; 32];
         bootstrap[..8].copy_from_slice(RESTORED_CLUSTER_INFO_MAGIC);
         bootstrap[8..12].copy_from_slice(&era.to_le_bytes());

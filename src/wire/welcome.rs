@@ -188,7 +188,8 @@ impl ServerWelcome {
                 CLIENT_HELLO_BYTES_MAX,
             );
         }
-        if let Some(timing) = self.timing.filter(|_| hello.protocol_max >= PROTOCOL_WITH_BATCHED_TRANSACTIONS)
+        if let Some(timing) = self.timing
+            && hello.protocol_max >= PROTOCOL_WITH_BATCHED_TRANSACTIONS
         {
             let newest = if self.is_since_0_5 {
                 PROTOCOL_WITH_NAMED_BOUNDS
@@ -230,7 +231,8 @@ impl ServerWelcome {
         {
             return Ok(Self { node, era, cluster: id.into(), timing: None, is_since_0_5: false });
         }
-        let (cluster, timing) = (ReportedClusterId::NotReported, None);
+        let cluster = ReportedClusterId::NotReported;
+        let timing = None;
         match codec::decode(bytes, CLIENT_HELLO_BYTES_MAX) {
             Ok((ServerHello { protocol: PROTOCOL_WITH_RESTORE_EPOCH, node }, era)) => {
                 Ok(Self { node, era, cluster, timing, is_since_0_5: false })

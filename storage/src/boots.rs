@@ -56,7 +56,8 @@ fn write_boot_count<F: Fs>(fs: &F, dir: &Path, path: &Path, boots: u64) -> io::R
 
 pub(crate) fn read_boot_count<F: Fs>(fs: &F, path: &Path) -> Option<u64> {
     let file = fs.open(path, false).ok()?;
-    let (mut count, mut crc) = ([0; 8], [0; 4]);
+    let mut count = [0; 8];
+    let mut crc = [0; 4];
     read_exact_at(&file, &mut count, 0).ok()?;
     read_exact_at(&file, &mut crc, count.len() as u64).ok()?;
     (u32::from_le_bytes(crc) == crc32fast::hash(&count)).then(|| u64::from_le_bytes(count))
@@ -73,7 +74,8 @@ mod tests {
 
     #[test]
     fn a_full_disk_does_not_fail_the_boot_counter() {
-        let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
+        let fs = ModelFs::new(1);
+        let dir = Path::new("/d");
         fs.create_dir_all(dir).unwrap();
         assert_eq!(increment_boot_count(&fs, dir).unwrap(), 1);
         fs.set_quota(Some(fs.used()));
@@ -85,7 +87,8 @@ mod tests {
 
     #[test]
     fn a_failed_write_of_the_boot_counter_is_an_error() {
-        let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
+        let fs = ModelFs::new(1);
+        let dir = Path::new("/d");
         fs.create_dir_all(dir).unwrap();
         for call in 0..6 {
             let fs = fs.fork_after_process_kill();

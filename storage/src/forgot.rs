@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn a_directory_marked_as_stale_refuses_to_open_until_it_is_quarantined() {
-        let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
+        let fs = ModelFs::new(1);
+        let dir = Path::new("/data");
         let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
         let open = || crate::open(fs.clone(), dir, identity, WalOptions::new(Some(1), 100));
         let (wal, before) = open().unwrap();

@@ -108,9 +108,12 @@ pub fn fuzz_wal_recovery(data: &[u8]) -> u64 {
         _ => {
             let templates = fuzz_seed_wals();
             let template = &templates[usize::from(first) % templates.len()];
-            let (fs, steps) = (template.fs.fork_after_process_kill(), rest.as_chunks::<8>().0);
+            let fs = template.fs.fork_after_process_kill();
+            let steps = rest.as_chunks::<8>().0;
             let steps = &steps[..steps.len().min(64)];
-            steps.iter().for_each(|step| apply_edit(&fs, step));
+            for step in steps.iter() {
+                apply_edit(&fs, step);
+            }
             let forged =
                 steps.iter().any(|[kind, ..]| CHECKSUM_FORGING_EDITS.contains(&(kind % EDIT_KIND_COUNT)));
             (fs, (!forged).then_some(template))
@@ -266,7 +269,8 @@ const CHECKSUM_FORGING_EDITS: [u8; 2] = [8, 9];
 /// One edit: what (1 byte), name number (1), value (2), offset (4).
 fn apply_edit(fs: &ModelFs, step: &[u8; 8]) {
     let [kind, number, low, high, at @ ..] = *step;
-    let (path, value) = (file_name_for(number), u16::from_le_bytes([low, high]));
+    let path = file_name_for(number);
+    let value = u16::from_le_bytes([low, high]);
     let offset = u32::from_le_bytes(at) as usize;
     let Some(bytes) = fs.peek(&path) else { return };
     let offset = offset % (bytes.len() + 1);

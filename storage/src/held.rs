@@ -57,9 +57,12 @@ impl HeldFiles {
     ) -> Result<(), IoFailure> {
         let Err(failed) = node_file::read_own_node_file(fs, dir, disk) else { return Ok(()) };
         let held = self.node();
-        let Some(node) = held.filter(|_| failed.source.kind() == io::ErrorKind::NotFound) else {
+        let Some(node) = *held else {
             return Err(failed);
         };
+        if failed.source.kind() != io::ErrorKind::NotFound {
+            return Err(failed);
+        }
         let listed = fs.list(dir).map_err(IoFailure::without_effect("list", dir))?;
         if !listed.iter().any(|name| segment::parse_file_name(name).is_some()) {
             return Err(failed);

@@ -289,7 +289,9 @@ mod tests {
 
     #[test]
     fn a_damaged_backup_is_still_detected_as_a_backup_and_a_resized_backup_as_altered() {
-        let (fs, dir, position) = (ModelFs::new(1), Path::new("/d"), Position::new(1, 1));
+        let fs = ModelFs::new(1);
+        let dir = Path::new("/d");
+        let position = Position::new(1, 1);
         fs.create_dir_all(dir).unwrap();
         let header = snapshot::SnapshotFileHeader {
             position,
@@ -333,7 +335,8 @@ mod tests {
     }
 
     fn kind_of_file_with(bytes: Vec<u8>) -> PathKind {
-        let (fs, path) = (ModelFs::new(1), Path::new("/d/file"));
+        let fs = ModelFs::new(1);
+        let path = Path::new("/d/file");
         fs.put(path, bytes);
         PathKind::of_file(&fs.open(path, false).unwrap()).unwrap()
     }
@@ -346,7 +349,9 @@ mod tests {
 
     #[test]
     fn a_backup_of_a_later_format_may_have_bytes_after_its_trailer() {
-        let (fs, dir, position) = (ModelFs::new(1), Path::new("/d"), Position::new(1, 1));
+        let fs = ModelFs::new(1);
+        let dir = Path::new("/d");
+        let position = Position::new(1, 1);
         fs.create_dir_all(dir).unwrap();
         let membership = StaticMembership::default();
         let header = snapshot::SnapshotFileHeader { position, cluster: ClusterId([1; 16]), membership };

@@ -104,7 +104,9 @@ impl NodeFile {
                 supported: LATEST_FORMAT_VERSION,
             });
         }
-        let (mut disk, mut cluster, mut node) = (DiskId::default(), ClusterId::default(), [0; 8]);
+        let mut disk = DiskId::default();
+        let mut cluster = ClusterId::default();
+        let mut node = [0; 8];
         disk.0.copy_from_slice(&bytes[16..32]);
         cluster.0.copy_from_slice(&bytes[32..48]);
         node.copy_from_slice(&bytes[48..56]);

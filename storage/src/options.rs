@@ -60,7 +60,8 @@ impl WalOptions {
                 self.payload_max
             ));
         }
-        let (min, max) = (segment::segment_capacity_for(self.payload_max), segment::SEGMENT_CAPACITY_MAX);
+        let min = segment::segment_capacity_for(self.payload_max);
+        let max = segment::SEGMENT_CAPACITY_MAX;
         if !(min..=max).contains(&self.segment_bytes)
             || !self.segment_bytes.is_multiple_of(segment::SEGMENT_HEADER_LEN)
         {

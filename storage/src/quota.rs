@@ -75,7 +75,8 @@ impl<T: File, F: Fs> File for QuotaFile<T, F> {
 
     /// Like a real disk: writes the part that fits, and fails only if nothing fits.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
-        let (length, end) = (self.file.len()?, offset.saturating_add(buf.len() as u64));
+        let length = self.file.len()?;
+        let end = offset.saturating_add(buf.len() as u64);
         if end <= length {
             return self.file.write_at(buf, offset);
         }
@@ -201,7 +202,8 @@ mod tests {
     fn files_stop_growing_at_the_directory_quota_and_resume_when_space_is_freed() {
         let dir = tempfile::tempdir().unwrap();
         let fs = QuotaFs::new(OsFs, 100);
-        let (path, ballast) = (dir.path().join("a"), dir.path().join("ballast"));
+        let path = dir.path().join("a");
+        let ballast = dir.path().join("ballast");
         let file = fs.persist(fs.temp(dir.path()).unwrap(), &path).unwrap();
         std::fs::write(&ballast, [0; 60]).unwrap();
         assert_eq!(fs.available_space(dir.path()).unwrap(), 40);

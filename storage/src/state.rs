@@ -52,7 +52,8 @@ impl LogState {
             return Err(format!("entry {entry} after {}", self.last));
         }
         if entry.term < self.last.term || entry.term > self.hard_state.term {
-            let (last, term) = (self.last, self.hard_state.term);
+            let last = self.last;
+            let term = self.hard_state.term;
             return Err(format!("entry {entry} after {last} in term {term}"));
         }
         self.last = entry;

@@ -126,7 +126,8 @@ impl Authority {
     /// # Errors
     /// [`IdentityError`] if a file is missing or malformed, or the key is readable by other users or matches no certificate.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
-        let (cert_path, key_path) = (dir.join(CA_FILE), dir.join(CA_KEY_FILE));
+        let cert_path = dir.join(CA_FILE);
+        let key_path = dir.join(CA_KEY_FILE);
         let key = files::read_private_key_file(&key_path)?;
         let key = KeyPair::from_pem(&key).map_err(|why| {
             if ["BEGIN EC PRIVATE KEY", "BEGIN RSA PRIVATE KEY"].iter().any(|label| key.contains(label)) {
@@ -135,8 +136,8 @@ impl Authority {
             }
             malformed_file_error(&key_path, "private key", why.to_string())
         })?;
-        let (trusted, trusted_pem) =
-            (files::read_trusted_cas(&cert_path)?, files::read_pem_text(&cert_path)?);
+        let trusted = files::read_trusted_cas(&cert_path)?;
+        let trusted_pem = files::read_pem_text(&cert_path)?;
         let public_key = key.subject_public_key_info();
         for certificate in &trusted {
             let signer = CaCertificateInfo::read(certificate)

@@ -16,7 +16,8 @@ use super::{ClusterId, files};
 #[doc(hidden)]
 #[must_use]
 pub fn record_dev_cluster_id_at_port(port: u16, name: Option<ClusterId>) -> Option<fs::File> {
-    let (name, path) = (name?, name_file_path(port)?);
+    let name = name?;
+    let path = name_file_path(port)?;
     files::replace_file(&path, files::PRIVATE_FILE_MODE, &name.to_string()).ok()?;
     files::lock_file(fs::File::open(&path).ok()?, &path).ok()
 }

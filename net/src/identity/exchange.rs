@@ -55,14 +55,17 @@ pub enum ExchangeError {
 /// [`ExchangeError::UnderWay`] until the previous rotation's old CA is dropped, or any error from reading or writing the files.
 pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let _held_until_return = files::lock_dir(dir)?;
-    let (authority, path) = (Authority::load(dir)?, dir.join(CA_FILE));
+    let authority = Authority::load(dir)?;
+    let path = dir.join(CA_FILE);
     if authority.previous_ca().is_some() {
         return Err(ExchangeError::UnderWay { path });
     }
     // A crash between the two writes below leaves a successor CA that has no key and has signed nothing.
     let mut kept = authority.trusted_pem.clone();
     let stillborn = authority.cross_signed_successor_cas();
-    stillborn.iter().for_each(|unused| kept = files::pem_without_certificate(&kept, unused));
+    for unused in stillborn.iter() {
+        kept = files::pem_without_certificate(&kept, unused);
+    }
     if authority.trusted.len() - stillborn.len() >= TRUSTED_CAS_MAX {
         return Err(ExchangeError::Full { path });
     }
@@ -78,7 +81,8 @@ pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
 /// [`ExchangeError::NotBegun`] if there is no previous CA, or any error from reading or writing the files.
 pub fn drop_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let _held_until_return = files::lock_dir(dir)?;
-    let (authority, path) = (Authority::load(dir)?, dir.join(CA_FILE));
+    let authority = Authority::load(dir)?;
+    let path = dir.join(CA_FILE);
     let Some(before) = authority.previous_ca() else { return Err(ExchangeError::NotBegun { path }) };
     files::replace_file(&dir.join(CA_BUNDLE_BACKUP_FILE), PUBLIC_FILE_MODE, &authority.trusted_pem)?;
     files::replace_file(

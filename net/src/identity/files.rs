@@ -86,7 +86,8 @@ pub(super) fn make_dir(dir: &Path) -> Result<(), IdentityError> {
 
 /// The paths of the CA bundle, the certificate and the key of the identity in `dir`.
 pub(super) fn identity_file_paths(dir: &Path) -> [PathBuf; 3] {
-    let (own, secret) = ([CA_FILE, CERT_FILE, KEY_FILE], ["ca.crt", "tls.crt", "tls.key"]);
+    let own = [CA_FILE, CERT_FILE, KEY_FILE];
+    let secret = ["ca.crt", "tls.crt", "tls.key"];
     let is_secret = !dir.join(own[1]).exists() && dir.join(secret[1]).exists();
     if is_secret { secret } else { own }.map(|name| dir.join(name))
 }
@@ -196,7 +197,8 @@ mod tests {
 
     #[test]
     fn a_group_readable_key_is_accepted_only_if_root_owns_it() {
-        let (app, other) = (1000, 1001);
+        let app = 1000;
+        let other = 1001;
         for (mode, owner, user, closed) in [
             (0o600, app, app, true),
             (0o640, app, app, false),

@@ -209,8 +209,8 @@ impl Identity {
         let key = files::read_private_key_file(&key_path)?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
             .map_err(|why| malformed_file_error(&key_path, "private key", why.to_string()))?;
-        let (authorities, (certificate, mut intermediates)) =
-            (files::read_trusted_cas(&ca_path)?, files::read_certificate_chain(&cert_path)?);
+        let authorities = files::read_trusted_cas(&ca_path)?;
+        let (certificate, mut intermediates) = files::read_certificate_chain(&cert_path)?;
         intermediates.retain(|certificate| !authorities.contains(certificate));
         let identity = Self::from_der(authorities, certificate, intermediates, key)
             .map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
@@ -250,7 +250,8 @@ impl Identity {
         }
         let identity = Self::load(dir)?;
         if identity.role() != role {
-            let (found, wanted) = (identity.role().clone(), role.clone());
+            let found = identity.role().clone();
+            let wanted = role.clone();
             return Err(IdentityError::WrongRole { path: dir.into(), found, wanted });
         }
         Ok(identity)

@@ -224,7 +224,8 @@ mod tests {
 
     #[test]
     fn a_certificate_without_exactly_one_raftmap_uri_is_refused() {
-        let (one, two) = (format!("raftmap://{CLUSTER}/node/1"), format!("raftmap://{CLUSTER}/client/eve"));
+        let one = format!("raftmap://{CLUSTER}/node/1");
+        let two = format!("raftmap://{CLUSTER}/client/eve");
         let (name, fingerprint) = read_name_and_fingerprint(&certificate(&[&one])).unwrap();
         assert_eq!(name.to_string(), one);
         assert_ne!(
@@ -241,8 +242,8 @@ mod tests {
 
     #[test]
     fn a_certificate_with_rights_of_an_unknown_version_still_counts_as_restricted() {
-        let (plain, later) =
-            (format!("raftmap://{CLUSTER}/client/a"), format!("raftmap://{CLUSTER}/client/a?v=2"));
+        let plain = format!("raftmap://{CLUSTER}/client/a");
+        let later = format!("raftmap://{CLUSTER}/client/a?v=2");
         assert!(certificate_claims_restricted_rights(&certificate(&[&plain, &later])));
         assert!(!certificate_claims_restricted_rights(&certificate(&[&plain, "https://example.org/?a"])));
     }

@@ -15,7 +15,8 @@ impl Identity {
         if found.is_same(self) {
             return Ok(None);
         }
-        let (theirs, ours) = (found.cluster(), self.cluster());
+        let theirs = found.cluster();
+        let ours = self.cluster();
         if theirs != ours {
             let [ca_path, cert_path, _] = files::identity_file_paths(dir);
             let path = if found.0.seed.is_some() { ca_path } else { cert_path };

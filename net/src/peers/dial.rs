@@ -86,9 +86,13 @@ pub(super) async fn discover_peer_at(
             }
         }
         if heard.own_id && !heard.silence {
-            addresses.iter().for_each(|address| shared.handler.on_discovery_found_own_node_id(address));
+            for address in addresses.iter() {
+                shared.handler.on_discovery_found_own_node_id(address);
+            }
         } else if heard.answer && !heard.silence {
-            addresses.iter().for_each(|address| shared.handler.on_discovery_address_answered(address));
+            for address in addresses.iter() {
+                shared.handler.on_discovery_address_answered(address);
+            }
         }
     }
 }
@@ -160,7 +164,8 @@ async fn dial_any(
     addresses: &[Arc<str>],
     heard: &mut RoundAnswers,
 ) -> Result<(u64, EstablishedPeerConnection), String> {
-    let (mut tried, mut failures) = (Vec::new(), Vec::new());
+    let mut tried = Vec::new();
+    let mut failures = Vec::new();
     for address in addresses {
         // Resolve on every dial: the name may point to another machine by now.
         let found = match tokio::net::lookup_host(&**address).await {

@@ -142,7 +142,9 @@ pub(super) async fn greet_as_acceptor(
     // Build our hello before the check: what the handler learns from the peer's hello must not change the one that we send.
     let ours = remote.build_outgoing_hello(shared, &connection);
     let refusal = check_hello(shared, remote.node, &hello, &connection, None).err();
-    if let Some(why) = refusal.clone().filter(|_| !remote.supports_extended_hello()) {
+    if let Some(why) = refusal.clone()
+        && !remote.supports_extended_hello()
+    {
         return Err(refuse_greeting(&connection, why));
     }
     write_frame(&mut send, HELLO, ours).await?;

@@ -185,7 +185,9 @@ pub(super) async fn run_peer_link(
     link: Arc<LinkToPeer>,
     mut inbox: PeerConnectionReceiver,
 ) {
-    let (mut next, mut rivals, mut elsewhere) = (None, DuplicateNodeDetector::default(), None);
+    let mut next = None;
+    let mut rivals = DuplicateNodeDetector::default();
+    let mut elsewhere = None;
     let mut pauses = DialBackoff::new(&shared, link.peer);
     while !shared.tasks.is_stopping() {
         let established = match next.take() {
@@ -198,7 +200,8 @@ pub(super) async fn run_peer_link(
             }
             continue;
         };
-        let (connection, current) = (established.connection.clone(), established.process());
+        let connection = established.connection.clone();
+        let current = established.process();
         log_unlisted_address(&link, current.addr, &mut elsewhere);
         next = serve_connection(&shared, &link, established, &mut inbox).await;
         // A replacement that this side did not dial means that a second process runs as this node: keep backing off.
@@ -268,7 +271,9 @@ async fn serve_connection(
     established: EstablishedPeerConnection,
     inbox: &mut PeerConnectionReceiver,
 ) -> Option<EstablishedPeerConnection> {
-    let (peer, began, process) = (link.peer, Instant::now(), established.process());
+    let peer = link.peer;
+    let began = Instant::now();
+    let process = established.process();
     let EstablishedPeerConnection { connection, send, frames, hello, dialled_by_smaller_id, presented } =
         established;
     shared.counters.peer_connections.increment();

@@ -52,8 +52,10 @@ mod tests {
 
     #[test]
     fn two_processes_that_displace_each_other_under_one_node_id_are_reported() {
-        let (mut rivals, began) = (DuplicateNodeDetector::default(), Instant::now());
-        let (one, other) = (process(1, "boot 3"), process(2, "boot 3"));
+        let mut rivals = DuplicateNodeDetector::default();
+        let began = Instant::now();
+        let one = process(1, "boot 3");
+        let other = process(2, "boot 3");
         assert_eq!(rivals.on_replaced(one.clone(), &other, began), None, "a node may move");
         assert_eq!(rivals.on_replaced(other.clone(), &one, began), Some([other.clone(), one.clone()]));
         for turn in 0..1_000 {
@@ -66,7 +68,8 @@ mod tests {
 
     #[test]
     fn a_restarting_node_is_not_reported_as_a_duplicate_process() {
-        let (mut rivals, now) = (DuplicateNodeDetector::default(), Instant::now());
+        let mut rivals = DuplicateNodeDetector::default();
+        let now = Instant::now();
         let processes = ["boot 1", "boot 2", "boot 3", "boot 4"].map(|hello| process(1, hello));
         for pair in processes.windows(2) {
             assert_eq!(rivals.on_replaced(pair[0].clone(), &pair[1], now), None);

@@ -153,7 +153,8 @@ pub(super) fn start_sending_snapshot(
     if link.sending_snapshot.swap(true, Ordering::SeqCst) {
         return Err(SnapshotSendError::Busy);
     }
-    let (shared, link) = (shared.clone(), link.clone());
+    let shared = shared.clone();
+    let link = link.clone();
     shared.clone().tasks.spawn("snapshot sender", async move {
         let is_outrun = lock(&link.delivered).is_some_and(|(on, at)| {
             on == connection.stable_id() && at.elapsed() < UNTHROTTLED_SNAPSHOT_RESEND_WINDOW

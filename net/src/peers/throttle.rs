@@ -122,8 +122,12 @@ mod tests {
     /// busy, and for which more than two chunks are queued. `read` maps the arrival of bytes to the time at which the receiver
     /// reads them.
     fn simulate_minute_with(rate: impl Fn(f64) -> f64, read: impl Fn(f64) -> f64) -> (f64, f64) {
-        let (begun, mut throttle) = (Instant::now(), SnapshotThrottle::new());
-        let (mut now, mut free, mut busy, mut queued) = (0.0_f64, 0.0_f64, 0.0, 0.0);
+        let begun = Instant::now();
+        let mut throttle = SnapshotThrottle::new();
+        let mut now = 0.0_f64;
+        let mut free = 0.0_f64;
+        let mut busy = 0.0;
+        let mut queued = 0.0;
         let mut window = VecDeque::from(vec![0.0; (IN_FLIGHT_BYTES_MAX / CHUNK) as usize]);
         while now < 60.0 {
             now = now.max(window.pop_front().unwrap());
@@ -170,7 +174,8 @@ mod tests {
 
     #[test]
     fn log_traffic_keeps_the_rate_limit_of_a_long_snapshot_for_a_limited_time() {
-        let (mut now, mut throttle) = (Instant::now(), SnapshotThrottle::new());
+        let mut now = Instant::now();
+        let mut throttle = SnapshotThrottle::new();
         let begun = now;
         while throttle.rate_after_snapshot(now).is_none() {
             // 64 MiB a second, of which a probe measures at least 48.
@@ -181,7 +186,8 @@ mod tests {
         let pause = pace.pause_after_sending(now, 40 << 20).as_secs_f64();
         assert!((0.95..1.05).contains(&pause), "{pause}");
         let seconds_with = |bytes| {
-            let (mut pace, at) = (pace, |second| now + Duration::from_secs(second));
+            let mut pace = pace;
+            let at = |second| now + Duration::from_secs(second);
             let mut second = 1;
             while !pace.is_over(at(second)) {
                 pace.pause_after_sending(at(second), bytes);

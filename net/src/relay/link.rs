@@ -264,7 +264,8 @@ mod tests {
 
     #[test]
     fn relay_delays_vary_within_the_configured_jitter() {
-        let (delay, jitter) = (Duration::from_millis(30), Duration::from_millis(10));
+        let delay = Duration::from_millis(30);
+        let jitter = Duration::from_millis(10);
         let (deliveries, counts) = deliveries(LinkFaults { delay, jitter, ..LinkFaults::default() }, 3);
         let times: std::collections::BTreeSet<_> =
             deliveries.iter().filter_map(|delivery| delivery.first).collect();

@@ -68,7 +68,9 @@ impl DelayQueue {
         waiting.bytes += datagram.len();
         waiting.number += 1;
         let number = waiting.number;
-        let (link, through, datagram) = (link.clone(), through.clone(), datagram.to_vec());
+        let link = link.clone();
+        let through = through.clone();
+        let datagram = datagram.to_vec();
         waiting.datagrams.push(DelayedDatagram { due, number, link, through, to, datagram });
         drop(waiting);
         if sooner {

@@ -59,7 +59,8 @@ impl FaultyRoutes {
     }
 
     pub(super) fn counts(&self) -> (DatagramCounts, DatagramCounts) {
-        let (mut there, mut back) = (self.default_route.there.counts(), self.default_route.back.counts());
+        let mut there = self.default_route.there.counts();
+        let mut back = self.default_route.back.counts();
         for route in self.lock_per_source().values() {
             there += route.there.counts();
             back += route.back.counts();

@@ -74,7 +74,8 @@ impl Clerk {
             let call = self.begin_write(Command::Delete { key: pair.key.clone() })?;
             Ok((CallGuard { shared: &self.shared, id: Some(call.0) }, call))
         };
-        let (without_retry, mut failed) = (self.resolving(Duration::ZERO), None);
+        let without_retry = self.resolving(Duration::ZERO);
+        let mut failed = None;
         for (guard, call) in pairs.iter().map(begin).collect::<Result<Vec<_>>>()? {
             guard.disarm();
             // After one timeout, each further delete would wait out its own.

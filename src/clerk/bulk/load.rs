@@ -267,12 +267,14 @@ impl BulkLoad {
 
     /// Commits the next transaction. After a refusal that may be due to its size or to a later pair, the next one is half as long.
     async fn commit_next(&mut self) -> Result<()> {
-        let (mut count, mut bytes) = (0, 0);
+        let mut count = 0;
+        let mut bytes = 0;
         for pair in &self.queue {
             if count > 0 && bytes + encoded_put_bytes(pair) > self.budget {
                 break;
             }
-            (count, bytes) = (count + 1, bytes + encoded_put_bytes(pair));
+            count += 1;
+            bytes += encoded_put_bytes(pair);
         }
         let puts = self.queue.iter().take(count).cloned();
         let puts = puts.map(|(key, value)| TransactionWriteStep::Put { key, value, ttl_ms: self.ttl_ms });

@@ -83,8 +83,12 @@ impl Clerk {
         pairs: impl IntoIterator<Item = (impl AsRef<[u8]>, impl AsRef<[u8]>)>,
     ) -> Result<Vec<u64>, PutManyError> {
         let mut pairs = pairs.into_iter().map(|(key, value)| (copy_to_bytes(key), copy_to_bytes(value)));
-        let (mut results, mut failed, mut next) = (Vec::new(), None, pairs.next());
-        let (mut in_flight, mut keys, mut bytes) = (VecDeque::new(), HashSet::new(), 0);
+        let mut results = Vec::new();
+        let mut failed = None;
+        let mut next = pairs.next();
+        let mut in_flight = VecDeque::new();
+        let mut keys = HashSet::new();
+        let mut bytes = 0;
         let without_retry = self.resolving(Duration::ZERO);
         loop {
             let has_room = failed.is_none()

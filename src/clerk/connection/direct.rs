@@ -37,8 +37,8 @@ impl LocalNodeConnection {
 
     async fn send_and_wait(&mut self, body: RequestBody) -> Result<ResponseBody> {
         self.last_request_id += 1;
-        let (end, mut request) =
-            (DeadlineCountdown::start(self.deadline), Some(Request { id: self.last_request_id, body }));
+        let end = DeadlineCountdown::start(self.deadline);
+        let mut request = Some(Request { id: self.last_request_id, body });
         loop {
             if let Some(request) = request.take()
                 && self.link.send(request) == SendOutcome::Gone

@@ -88,7 +88,8 @@ impl ClientCore {
     pub(in crate::clerk) fn start(machine: ClientMachine, connector: Connector) -> Arc<Self> {
         let state = ClientDriverState::new(machine);
         let timer = Arc::new(Notify::new());
-        let (started, runtime) = (clock::time_since_boot(), Handle::current());
+        let started = clock::time_since_boot();
+        let runtime = Handle::current();
         let shared = Arc::new(Self {
             state: Mutex::new(state),
             connector,
@@ -187,7 +188,9 @@ impl ClientCore {
         let mut sends = work.sends;
         while !sends.is_empty() {
             // Outside the lock: the in-process node may respond synchronously.
-            sends.into_iter().for_each(|sending| self.send(sending));
+            for sending in sends {
+                self.send(sending);
+            }
             let mut state = self.lock();
             state.is_sending = false;
             sends = state.take_requests_to_send();
@@ -203,10 +206,14 @@ impl ClientCore {
         match handed {
             SendOutcome::Sent => {}
             SendOutcome::Busy => self.apply_input(|state, now| {
-                ids.for_each(|id| state.machine.on_request_unsent(now, id, UnsentRequestReason::NoRoom))
+                for id in ids {
+                    state.machine.on_request_unsent(now, id, UnsentRequestReason::NoRoom);
+                }
             }),
             SendOutcome::Gone => self.apply_input(|state, now| {
-                ids.for_each(|id| state.machine.on_request_unsent(now, id, UnsentRequestReason::NoLink));
+                for id in ids {
+                    state.machine.on_request_unsent(now, id, UnsentRequestReason::NoLink);
+                }
                 state.on_link_lost(now, server, generation);
             }),
         }
@@ -496,9 +503,9 @@ impl ConnectionEventForwarder {
     pub(crate) fn deliver_responses(&self, responses: impl IntoIterator<Item = Response>) {
         if let Some(shared) = self.shared.upgrade() {
             shared.apply_input(|state, now| {
-                responses
-                    .into_iter()
-                    .for_each(|response| state.on_response(now, self.server, self.generation, response));
+                for response in responses {
+                    state.on_response(now, self.server, self.generation, response);
+                }
             });
         }
     }
@@ -539,11 +546,12 @@ impl Drop for ClientCore {
     fn drop(&mut self) {
         self.timer.notify_one();
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let Some((server, request)) =
-            state.machine.take_close_session_request().filter(|_| !state.has_runtime_ended)
-        else {
+        let Some((server, request)) = state.machine.take_close_session_request() else {
             return;
         };
+        if state.has_runtime_ended {
+            return;
+        }
         let Some(Connection { link, .. }) = state.links.get(server.0).cloned().flatten() else { return };
         let sent = link.send(request) == SendOutcome::Sent;
         if let ServerLink::Remote(connection) = link

@@ -85,7 +85,9 @@ impl BatchFlushTask {
     fn flush_unless_grown(&self, state: &mut ClientDriverState, size: &mut usize) -> bool {
         let before = std::mem::replace(size, state.machine.open_batch_write_count());
         let is_done = *size == 0 || *size == before;
-        if let Some(flusher) = state.flushers.0[self.route as usize].as_mut().filter(|_| is_done) {
+        if let Some(flusher) = state.flushers.0[self.route as usize].as_mut()
+            && is_done
+        {
             flusher.is_woken = false;
             state.machine.flush_batch();
         }

@@ -39,7 +39,9 @@ pub(crate) trait ConnectionListener: Send + Sync + 'static {
     fn on_response(&self, response: Result<Response, WireError>);
     /// Several responses arrived together.
     fn on_responses(&self, responses: Vec<Response>) {
-        responses.into_iter().for_each(|response| self.on_response(Ok(response)));
+        for response in responses {
+            self.on_response(Ok(response));
+        }
     }
     /// The server's cluster id has changed: [`ServerLink::cluster_info`] has the new one.
     fn on_cluster_info_changed(&self) {}
@@ -124,7 +126,8 @@ impl Connector {
 
     /// The connector for `identity` on the current runtime, shared by all clients that exist at the same time.
     pub(crate) fn shared_for_identity(identity: Identity) -> Result<Self, TlsError> {
-        let (runtime, may_be_orphaned) = (Handle::current(), SHARED_CONNECTORS_ORIGIN.is_forked());
+        let runtime = Handle::current();
+        let may_be_orphaned = SHARED_CONNECTORS_ORIGIN.is_forked();
         let mut shared = match SHARED_CONNECTORS.try_lock() {
             Ok(shared) => shared,
             // The holder may be a thread of the parent, which never unlocks here.

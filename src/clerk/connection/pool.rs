@@ -246,7 +246,9 @@ impl ResponseRouter {
             let mut own: Vec<_> = responses
                 .extract_if(.., |response| response.id >> REQUEST_ID_CLIENT_SLOT_SHIFT == slot)
                 .collect();
-            own.iter_mut().for_each(|response| response.id &= (1 << REQUEST_ID_CLIENT_SLOT_SHIFT) - 1);
+            for response in own.iter_mut() {
+                response.id &= (1 << REQUEST_ID_CLIENT_SLOT_SHIFT) - 1;
+            }
             let listener = lock(&self.0).listeners.get(&slot).cloned();
             if let Some(listener) = listener {
                 listener.on_responses(own);
@@ -273,10 +275,12 @@ impl ReplyHandler for ResponseRouter {
                     slots.notice = notice.or(slots.notice);
                     slots.listeners.values().cloned().collect()
                 };
-                all.iter().for_each(|listener| match notice {
-                    Some(_) => listener.on_cluster_info_changed(),
-                    None => listener.on_response(decode_response(&payload)),
-                });
+                for listener in all.iter() {
+                    match notice {
+                        Some(_) => listener.on_cluster_info_changed(),
+                        None => listener.on_response(decode_response(&payload)),
+                    };
+                }
             }
         }
     }
@@ -288,7 +292,9 @@ impl ReplyHandler for ResponseRouter {
             slots.is_closed = true;
             std::mem::take(&mut slots.listeners)
         };
-        left.into_values().for_each(|listener| listener.on_closed());
+        for listener in left.into_values() {
+            listener.on_closed();
+        }
     }
 }
 

@@ -161,7 +161,8 @@ impl LentMapReader {
         now: impl FnOnce() -> Duration,
         read: impl FnOnce(&Arc<Loan>) -> Option<T>,
     ) -> Option<T> {
-        let (shelf, changes) = (self.shelf.get()?, self.cluster_changes()?);
+        let shelf = self.shelf.get()?;
+        let changes = self.cluster_changes()?;
         let confirmed = self.confirmed.load(Ordering::Acquire).checked_sub(1).map(Duration::from_nanos);
         let floor = ReadFreshnessFloor { seen: Index(self.seen.load(Ordering::Acquire)), confirmed };
         let guard = shelf.loan.load();
@@ -169,7 +170,8 @@ impl LentMapReader {
         if shelf.is_closed.load(Ordering::SeqCst) || bound.is_some_and(|bound| bound != changes) {
             return None;
         }
-        let (result, index) = (read(loan)?, loan.lent.map.applied_index());
+        let result = read(loan)?;
+        let index = loan.lent.map.applied_index();
         if index > floor.seen && index.0 > self.unreported.load(Ordering::SeqCst) {
             self.unreported.fetch_max(index.0, Ordering::SeqCst);
         }

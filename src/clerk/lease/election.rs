@@ -60,7 +60,8 @@ impl Election {
 
     /// As [`changed`](Self::changed), but waits at most `timeout` after a first look. Returns whether the holder has changed.
     pub(crate) async fn changed_timeout(&mut self, timeout: Duration) -> Result<bool> {
-        let (clerk, must_wait) = (self.clerk.clone(), Notify::new());
+        let clerk = self.clerk.clone();
+        let must_wait = Notify::new();
         Ok(clerk
             .timeout_after_first_check(timeout, &must_wait, self.wait_for_change(&must_wait))
             .await?
@@ -93,7 +94,8 @@ impl Election {
         let clerk = self.clerk.with_one_cluster();
         loop {
             // The index comes first, so that no change falls between the read and the watch.
-            let (after, holder) = (clerk.read_index().await?, clerk.holder(&self.name).await?);
+            let after = clerk.read_index().await?;
+            let holder = clerk.holder(&self.name).await?;
             if holder != self.holder {
                 return Ok(holder);
             }

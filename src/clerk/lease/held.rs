@@ -175,7 +175,8 @@ impl LeasedKeyGuard {
     }
 
     fn spawn_removal(&self, runtime: &Handle) -> JoinHandle<Result<()>> {
-        let (removal, in_flight) = (self.remove(), self.keeper.in_flight.clone().try_read_owned());
+        let removal = self.remove();
+        let in_flight = self.keeper.in_flight.clone().try_read_owned();
         runtime.spawn(async move {
             let removed = removal.await;
             drop(in_flight);
@@ -187,8 +188,10 @@ impl LeasedKeyGuard {
     pub(super) fn remove(&self) -> impl Future<Output = Result<()>> + use<> {
         self.stop_renewing();
         self.shared_validity.mark_lost();
-        let (clerk, entry, shared_validity, ttl) =
-            (self.clerk.clone(), self.entry.clone(), self.shared_validity.clone(), self.keeper.ttl);
+        let clerk = self.clerk.clone();
+        let entry = self.entry.clone();
+        let shared_validity = self.shared_validity.clone();
+        let ttl = self.keeper.ttl;
         async move {
             let transacted = match clerk.commit(entry.removal_transaction()).await {
                 Err(Error::Unknown(pending)) => pending.transacted(ttl).await?,

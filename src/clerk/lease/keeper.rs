@@ -72,7 +72,8 @@ impl Clerk {
         let (_, limits) = tokio::try_join!(self.commit_unconditional(Transaction::new()), async {
             Ok(self.cached_limits().await)
         })?;
-        let (clerk, runtime) = (self.with_reads(Reads::Newest), Handle::current());
+        let clerk = self.with_reads(Reads::Newest);
+        let runtime = Handle::current();
         let keeper = Arc::new(LeaseKeeper {
             clerk,
             ttl,
@@ -144,11 +145,9 @@ async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration) {
             }
             Err(error) => {
                 tracing::warn!(%error, "a lease cannot be renewed: its locks are lost");
-                keeper
-                    .keys_in_current_cluster()
-                    .1
-                    .iter()
-                    .for_each(|(_, shared_validity)| shared_validity.mark_lost());
+                for (_, shared_validity) in keeper.keys_in_current_cluster().1.iter() {
+                    shared_validity.mark_lost();
+                }
                 keeper.lock_renewed_keys().clear();
                 ttl / 4
             }
@@ -168,7 +167,9 @@ impl Lease {
         self.keeper.releases.fetch_add(1, Ordering::Relaxed);
         self.wait_for_background_writes().await;
         let (clerk, kept) = self.keeper.keys_in_current_cluster();
-        kept.iter().for_each(|(_, shared_validity)| shared_validity.mark_lost());
+        for (_, shared_validity) in kept.iter() {
+            shared_validity.mark_lost();
+        }
         let held = |(entry, shared_validity)| {
             LeasedKeyGuard::new(self.keeper.clone(), clerk.clone(), entry, shared_validity)
         };
@@ -203,10 +204,8 @@ impl LeaseKeeper {
         value: &[u8],
         condition: Option<Condition>,
     ) -> Result<Option<LeasedKeyGuard>> {
-        let (insert, queue) = (
-            condition.into_iter().fold(queue.join_transaction(value, self.ttl), Transaction::when),
-            queue.clone(),
-        );
+        let insert = condition.into_iter().fold(queue.join_transaction(value, self.ttl), Transaction::when);
+        let queue = queue.clone();
         self.store_and_renew(insert, move |version| queue.contender_key_at_version(version)).await
     }
 
@@ -224,7 +223,8 @@ impl LeaseKeeper {
                 "a lease keeps {KEYS_PER_LEASE_MAX} locks at most, make another one"
             )));
         }
-        let (keeper, in_flight) = (self.clone(), self.in_flight.clone().read_owned().await);
+        let keeper = self.clone();
+        let in_flight = self.in_flight.clone().read_owned().await;
         // A separate task: otherwise the key of a cancelled caller would stay in the queue until it expires.
         let (taken, waiting) = oneshot::channel();
         self.runtime.spawn(async move {
@@ -260,7 +260,8 @@ impl LeaseKeeper {
 
     /// Drops the keys of earlier clusters. Returns a handle for the current cluster, and the keys in it.
     fn keys_in_current_cluster(&self) -> (Clerk, Vec<(LeasedKey, Arc<SharedLeaseValidity>)>) {
-        let (changes, mut kept) = (self.clerk.cluster_changes(), self.lock_renewed_keys());
+        let changes = self.clerk.cluster_changes();
+        let mut kept = self.lock_renewed_keys();
         kept.retain(|(taken, _), _| *taken >= changes);
         let present = kept.iter().filter(|((taken, _), _)| *taken == changes);
         (
@@ -281,9 +282,9 @@ impl LeaseKeeper {
             let sent = clock::time_since_boot();
             match clerk.with_retry_deadline(self.ttl / 4).commit_renewal(touch).await {
                 Ok(Transacted::Done { .. }) => {
-                    left.drain(..at_once).for_each(|(_, shared_validity)| {
+                    for (_, shared_validity) in left.drain(..at_once) {
                         shared_validity.extend_after_renewal(sent, self.ttl)
-                    });
+                    }
                 }
                 Ok(Transacted::Unmet { condition, .. }) if condition < at_once => {
                     let (entry, shared_validity) = left.remove(condition);

@@ -222,7 +222,9 @@ impl LeasedKeyGuard {
         queue: &LockWaitQueue,
         permits: u32,
     ) -> Result<(u64, LockContenderState)> {
-        let (mut next, mut since, mut nearest) = (Some(queue.scan_up_to(&self.entry)), None, Vec::new());
+        let mut next = Some(queue.scan_up_to(&self.entry));
+        let mut since = None;
+        let mut nearest = Vec::new();
         while let Some(scan) = next {
             let (index, entries);
             (index, entries, next) = self.clerk.read_queue_page(queue, scan, Some(&self.entry)).await?;
@@ -287,7 +289,8 @@ impl Lock {
         if !self.is_claim {
             return Err(Error::Protocol("only the value of a claim can be set, not that of a lock".into()));
         }
-        let (keeper, key) = (self.held.keeper.clone(), self.held.entry.key.clone());
+        let keeper = self.held.keeper.clone();
+        let key = self.held.entry.key.clone();
         let store = Transaction::new().when(self.held()).put_for(&key, value, keeper.ttl);
         let Some(held) =
             keeper.store_and_renew(store, move |version| LeasedKey { key: key.clone(), version }).await?
@@ -360,7 +363,8 @@ impl Clerk {
             ResponseBody::Page { index, page } => (index.0, page),
             other => return Err(unexpected_response(&other)),
         };
-        let (next, mut entries) = (scan.next(&page), page.pairs);
+        let next = scan.next(&page);
+        let mut entries = page.pairs;
         entries.retain(|pair| queue.may_be_contender_key(pair));
         let own = entries.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
         // A key that was removed after the scan still counts, as in the page.

@@ -58,13 +58,16 @@ impl Clerk {
     ) -> Result<Registration> {
         check_lease_ttl(ttl)?;
         self.check_usable()?;
-        let (clerk, key, value) = (self.clone(), copy_to_bytes(key), copy_to_bytes(value));
+        let clerk = self.clone();
+        let key = copy_to_bytes(key);
+        let value = copy_to_bytes(value);
         self.check_renewal_fits(
             &LeasedKey { key: key.clone(), version: u64::MAX },
             ttl,
             &self.cached_limits().await?,
         )?;
-        let ((stored, storing), (kept, dropped)) = (oneshot::channel(), oneshot::channel());
+        let (stored, storing) = oneshot::channel();
+        let (kept, dropped) = oneshot::channel();
         // The task also does the first put: otherwise the key of a cancelled caller would stay until it expires.
         let task = tokio::spawn(async move {
             let version = match clerk.store_registration(&key, &value, ttl).await {

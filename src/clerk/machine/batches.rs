@@ -99,7 +99,8 @@ impl ClientMachine {
     /// Sends the open batch.
     pub fn flush_batch(&mut self) {
         let Some((head, first)) = self.batches.open.take() else { return };
-        let (batch, first_request) = (self.batches.commands.take_batch(first), self.next_request);
+        let batch = self.batches.commands.take_batch(first);
+        let first_request = self.next_request;
         self.next_request += batch.count() as u64;
         self.servers.record_request(head.at, head.server);
         let request = Request { id: first_request, body: RequestBody::WriteBatch(batch.clone()) };
@@ -115,7 +116,8 @@ impl ClientMachine {
         deadline: Duration,
         write: UnencodedWrite<'_>,
     ) -> Option<CallId> {
-        let (now, server) = (self.now.max(now), self.servers.current());
+        let now = self.now.max(now);
+        let server = self.servers.current();
         let is_in_flight = |id| !self.calls.get(id).is_some_and(ClientCall::is_parked);
         let is_concurrent = now < self.batches.expects_several_until
             || self.numbers.highest_unresolved_call().is_some_and(is_in_flight);
@@ -128,7 +130,8 @@ impl ClientMachine {
         }
         let id = CallId(self.next_call);
         let number = self.numbers.assign_next(id)?;
-        (self.now, self.next_call) = (now, id.0 + 1);
+        self.now = now;
+        self.next_call = id.0 + 1;
         if !self.batches.commands.try_push(write) {
             self.flush_batch();
             self.batches.commands.try_push(write);
@@ -195,18 +198,16 @@ impl ClientMachine {
 
     /// Splits the batch of this request, if it is part of one.
     pub(super) fn split_batch_of_request(&mut self, request: u64) {
-        self.batches
-            .find_sent_batch(request, |sent| sent.first_request)
-            .into_iter()
-            .for_each(|at| self.split_sent_batch(at));
+        if let Some(at) = self.batches.find_sent_batch(request, |sent| sent.first_request) {
+            self.split_sent_batch(at);
+        }
     }
 
     /// Splits the batch of this call, if it is part of one.
     pub(super) fn split_batch_of_call(&mut self, call: CallId) {
-        self.batches
-            .find_sent_batch(call.0, |sent| sent.head.first_call)
-            .into_iter()
-            .for_each(|at| self.split_sent_batch(at));
+        if let Some(at) = self.batches.find_sent_batch(call.0, |sent| sent.head.first_call) {
+            self.split_sent_batch(at);
+        }
     }
 
     /// Splits the batches whose timers are due.
@@ -233,7 +234,8 @@ impl ClientMachine {
         for (position, ((number, operation), deadline)) in
             (0..).zip(batch.operations().zip(head.deadlines)).skip(ended)
         {
-            let (id, request) = (CallId(head.first_call + position), first_request + position);
+            let id = CallId(head.first_call + position);
+            let request = first_request + position;
             let change = match operation {
                 WriteOperation::Command(change) => WritePayload::Command(change.into()),
                 WriteOperation::Transaction(transaction) => WritePayload::Transaction(transaction.into()),

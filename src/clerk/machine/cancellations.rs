@@ -55,9 +55,9 @@ impl ClientCall {
     pub(super) fn mark_attempt_never_executed(&mut self, request: u64) -> bool {
         let was_cancellation = self.is_write_cancellation_attempt(request);
         self.attempts.retain(|attempt| *attempt != request);
-        self.cancellation
-            .iter_mut()
-            .for_each(|cancellation| cancellation.attempts.retain(|attempt| *attempt != request));
+        if let Some(cancellation) = &mut self.cancellation {
+            cancellation.attempts.retain(|attempt| *attempt != request);
+        }
         if self.is_numbered_write() {
             self.doubtful &=
                 self.attempts.iter().any(|attempt| !self.is_write_cancellation_attempt(*attempt));
@@ -138,7 +138,8 @@ impl ClientMachine {
         if !was_cancellation && (!can_ask || cancellation.attempts.is_empty()) {
             return false;
         }
-        (cancellation.is_next, cancellation.was_rejected) = (!was_cancellation, was_cancellation);
+        cancellation.is_next = !was_cancellation;
+        cancellation.was_rejected = was_cancellation;
         self.calls.set_state(id, CallState::Ready);
         true
     }

@@ -63,7 +63,8 @@ enum ServerClusterVerdict {
 impl ClientMachine {
     /// Refuses every server that does not report this id. Call it before any other input.
     pub fn pin_cluster(&mut self, id: ClusterUuid) {
-        (self.cluster.id, self.cluster.is_pinned) = (Some(id), true);
+        self.cluster.id = Some(id);
+        self.cluster.is_pinned = true;
     }
 
     /// The id of this client's current cluster.
@@ -116,11 +117,14 @@ impl ClientMachine {
     }
 
     fn judge_server_cluster(&self, server: ServerId, info: ServerClusterInfo) -> ServerClusterVerdict {
-        let (ours, theirs) = (&self.cluster, info.cluster.id());
+        let ours = &self.cluster;
+        let theirs = info.cluster.id();
         if theirs.is_some() && theirs == ours.id {
             return ServerClusterVerdict::Accept;
         }
-        if let Some(pinned) = ours.id.filter(|_| ours.is_pinned) {
+        if let Some(pinned) = ours.id
+            && ours.is_pinned
+        {
             let (cause, what) = match info.cluster {
                 ReportedClusterId::Id(id) => {
                     (ConnectFailureKind::Stranger, format!("belongs to cluster {id}"))
@@ -135,7 +139,8 @@ impl ClientMachine {
                 format!("{what}, and this client is pinned to cluster {pinned}"),
             );
         }
-        let (era, conflict) = (info.era.unwrap_or(ours.era), theirs.zip(ours.id));
+        let era = info.era.unwrap_or(ours.era);
+        let conflict = theirs.zip(ours.id);
         if era == ours.era && conflict.is_none() {
             return ServerClusterVerdict::Accept;
         }
@@ -206,9 +211,12 @@ impl ClientMachine {
         if let Some(session) = self.numbers.session_id() {
             self.numbers.end_session(session);
         }
-        (self.opening, self.open_refusal) = (None, None);
-        (self.seen, self.seen_in_responses, self.confirmed, self.found_no_fresh_server) =
-            (Index(0), Index(0), None, false);
+        self.opening = None;
+        self.open_refusal = None;
+        self.seen = Index(0);
+        self.seen_in_responses = Index(0);
+        self.confirmed = None;
+        self.found_no_fresh_server = false;
     }
 
     /// Ends a call that belongs to the old cluster, and clears that cluster's sequence numbers and indexes from any other call.

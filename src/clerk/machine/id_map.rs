@@ -103,7 +103,9 @@ mod tests {
     #[test]
     fn an_id_map_matches_a_btree_map_and_keeps_few_empty_slots() {
         for seed in 0..20 {
-            let (mut random, mut ours, mut model) = (SplitMix64(seed), IdMap::default(), BTreeMap::new());
+            let mut random = SplitMix64(seed);
+            let mut ours = IdMap::default();
+            let mut model = BTreeMap::new();
             for next in 0..5_000_u64 {
                 let recent = next.saturating_sub(random.draw() % (1 + seed * seed));
                 let id = if random.draw() % 10 == 3 { recent } else { next + random.draw() % 2 };

@@ -76,13 +76,14 @@ impl LentMap {
         query: &Query,
         age: impl FnOnce() -> Duration,
     ) -> ReadResult<Option<ResponseBody>> {
-        let (map, index) = (&self.map, self.map.applied_index());
+        let map = &self.map;
+        let index = self.map.applied_index();
         Ok(match query {
             Query::Get { key } => Some(ResponseBody::Got { index, found: map.get(key)? }),
             Query::Scan(scan) => Some(ResponseBody::Page { index, page: map.scan(scan)? }),
             Query::Len => Some(ResponseBody::Len { index, pairs: map.len() as u64 }),
             Query::Select(select) => {
-                let clock = self.clock.filter(|_| matches!(select.wanted, SelectTarget::Ttls(_)));
+                let clock = if matches!(select.wanted, SelectTarget::Ttls(_)) { self.clock } else { None };
                 let now = clock.map_or(map.log_time(), |LentClock { log_time, runs_for }| {
                     LogTime(log_time.0.saturating_add(age().min(runs_for).as_millis() as u64))
                 });

@@ -55,7 +55,9 @@ impl ClientMachine {
         {
             self.numbers.mark_resolved(number);
         }
-        index.into_iter().for_each(|index| self.record_response_index(index));
+        if let Some(index) = index {
+            self.record_response_index(index);
+        }
     }
 
     /// Removes a write that has ended as unknown, if its outcome has become known since.

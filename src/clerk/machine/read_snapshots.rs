@@ -83,7 +83,9 @@ impl ClientMachine {
         self.begin_input(now);
         let is_surplus = |id: &ReadSnapshotId| id.token == token && Some(*id) != except;
         let surplus: Vec<_> = self.holders.held.keys().copied().filter(is_surplus).collect();
-        surplus.into_iter().for_each(|id| self.close_read_snapshot(id));
+        for id in surplus {
+            self.close_read_snapshot(id);
+        }
     }
 
     /// Closes a snapshot that `server` has just opened, unless a call has taken it.

@@ -99,7 +99,8 @@ impl ClientMachine {
                 self.confirmed = self.confirmed.max(Some(*begun));
                 // A confirmed read covers all that any client saw before it began, so a higher index came from another log.
                 if id >= self.first_since_saw {
-                    (self.seen, self.found_no_fresh_server) = (self.seen_in_responses, false);
+                    self.seen = self.seen_in_responses;
+                    self.found_no_fresh_server = false;
                 }
             }
             // Only a confirmed leader responds from a state before `at_least`, so that index came from another log.

@@ -91,7 +91,9 @@ impl ClientMachine {
             // Too late for its call, but follow the redirect: later calls with such short deadlines would all fail here.
             self.follow_redirect(server, &refusal);
         }
-        opened_snapshot.into_iter().for_each(|snapshot| self.close_unclaimed_snapshot(server, snapshot));
+        if let Some(snapshot) = opened_snapshot {
+            self.close_unclaimed_snapshot(server, snapshot);
+        }
     }
 
     /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.
@@ -249,7 +251,9 @@ impl ClientMachine {
     fn why_no_leader_served(&self, leader: Option<(NodeId, SocketAddr)>) -> CallOutcome {
         let is_connect_failing =
             leader.is_some_and(|(_, address)| self.servers.connect_failure_at(address).is_some());
-        if let Some((_, why)) = self.obstacle.as_ref().filter(|_| !is_connect_failing) {
+        if let Some((_, why)) = self.obstacle.as_ref()
+            && !is_connect_failing
+        {
             return CallOutcome::NotDone(Refusal::NotServing { leader, why: why.clone() });
         }
         let Some((leader, address)) = leader else {
@@ -264,7 +268,9 @@ impl ClientMachine {
     fn why_not_executed(&self, id: CallId) -> CallOutcome {
         let call = self.calls.get(id);
         let blocked = call.is_some_and(ClientCall::awaits_sequence_number);
-        if let Some(limit) = self.full_window_limit().filter(|_| blocked) {
+        if let Some(limit) = self.full_window_limit()
+            && blocked
+        {
             return CallOutcome::Full(limit);
         }
         if let Some(hostless @ Refusal::NotServing { .. }) = self.refusal_without_server() {

@@ -68,7 +68,10 @@ impl SequenceNumbers {
 
     /// The next number, if a session is open and its window has room.
     pub fn assign_next(&mut self, call: CallId) -> Option<RequestId> {
-        let session = self.id.filter(|_| self.free_sequence_number_count() > 0)?;
+        if self.free_sequence_number_count() == 0 {
+            return None;
+        }
+        let session = self.id?;
         let sequence = self.next;
         self.next += 1;
         self.unresolved.insert(sequence, call);

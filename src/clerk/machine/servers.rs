@@ -112,7 +112,8 @@ impl RedirectHistory {
         self.refused_between = Some((first, now));
         if leader == Some(named) || first + REDIRECT_LOOP_DETECTION_TIME <= now {
             sometimes!("a clerk detected a redirect loop");
-            (self.refused_between, self.ignored_until) = (None, now + REDIRECT_LOOP_AVOIDED_FOR);
+            self.refused_between = None;
+            self.ignored_until = now + REDIRECT_LOOP_AVOIDED_FOR;
         }
     }
 }
@@ -414,7 +415,8 @@ impl ServerList {
             && !found.is_unreachable(now, self.retry_timing.stagger)
             && found.redirects.ignored_until <= now
         {
-            (self.current, found.redirects.named) = (at, Some(id));
+            self.current = at;
+            found.redirects.named = Some(id);
             return found.awaits_reconnect().then_some(self.retry_timing.no_leader_pause);
         }
         self.switch_away_from(now, from);

@@ -23,7 +23,8 @@ impl ClientMachine {
         if !wanted || self.opening.is_some() || self.now < self.open_not_before {
             return;
         }
-        let (request, server) = (self.next_request_id(), self.servers.current());
+        let request = self.next_request_id();
+        let server = self.servers.current();
         self.opening = Some(SessionOpening {
             request,
             server,
@@ -125,7 +126,10 @@ impl ClientMachine {
 
     /// The request that closes the session of a dropped client, if a session is open and the current server is connected.
     pub fn take_close_session_request(&mut self) -> Option<(ServerId, Request)> {
-        let session = self.numbers.session_id().filter(|_| self.servers.current_is_up())?;
+        if !self.servers.current_is_up() {
+            return None;
+        }
+        let session = self.numbers.session_id()?;
         self.numbers.end_session(session);
         Some((
             self.servers.current(),

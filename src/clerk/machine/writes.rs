@@ -43,7 +43,7 @@ impl ClientMachine {
         if lowest.is_some_and(ClientCall::is_parked) {
             return Some(Limit::Unresolved);
         }
-        Some(Limit::Writes).filter(|_| self.servers.current_responded_recently(self.now))
+        self.servers.current_responded_recently(self.now).then_some(Limit::Writes)
     }
 
     /// The session has expired, or belongs to another client. A write that cannot have been executed is silently retried in a new

@@ -104,7 +104,7 @@ impl TransactionAttemptState {
             .written
             .steps()
             .fold(conditions.fold(Transaction::new(), Transaction::when), Transaction::with_step);
-        Some(whole).filter(|_| !self.is_stale)
+        (!self.is_stale).then_some(whole)
     }
 
     /// Adds what this attempt has read and written to the keys and ranges of the next turn, ahead of those of earlier attempts.
@@ -257,14 +257,18 @@ impl Attempt {
 
     fn buffer_steps(&self, mut steps: Transaction) {
         steps.prepend_prefix(&self.prefix);
-        steps.parts().1.iter().for_each(|step| self.lock_state().written.push(step.clone()));
+        for step in steps.parts().1.iter() {
+            self.lock_state().written.push(step.clone());
+        }
     }
 
     /// As `buffer_steps`, for one push under `prefix`.
     fn buffer_push(&self, prefix: Bytes, mut push: Transaction) -> PushedKey {
         push.prepend_prefix(&self.prefix);
         let written = &mut self.lock_state().written;
-        push.parts().1.iter().for_each(|step| written.push(step.clone()));
+        for step in push.parts().1.iter() {
+            written.push(step.clone());
+        }
         written.last_pushed_key(prefix)
     }
 
@@ -280,10 +284,8 @@ impl Attempt {
 
     /// Reads on the condition that all earlier reads are still current.
     async fn select_if_reads_current(&self, wanted: SelectTarget) -> Result<(u64, SelectResult)> {
-        let (clerk, conditions) = (
-            self.clerk.with_deadline(self.budget.next_request_deadline()?),
-            self.lock_state().read_conditions(),
-        );
+        let clerk = self.clerk.with_deadline(self.budget.next_request_deadline()?);
+        let conditions = self.lock_state().read_conditions();
         let select = ConditionalSelect { conditions, wanted: wanted.clone() };
         let read = match self.confirms_reads {
             true => clerk.conditional_read(select).await.map(|read| (read, true)),
@@ -293,7 +295,8 @@ impl Attempt {
         notes.is_unanswered =
             !matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
         let ((index, selected), is_confirmed) = read?;
-        (notes.is_unconfirmed, notes.granted) = (!is_confirmed, BTreeMap::new());
+        notes.is_unconfirmed = !is_confirmed;
+        notes.granted = BTreeMap::new();
         if selected == SelectResult::Unmet {
             notes.is_stale = true;
             notes.missed.0.extend(wanted.keys().iter().map(|key| key.0.clone()));
@@ -376,20 +379,23 @@ impl Clerk {
             slowest: Duration::ZERO,
             was_contended: false,
         };
-        let (clerk, mut pause) =
-            (Self { prefix: Bytes::new(), ..self.with_reads(Reads::Newest) }, Duration::from_millis(1));
-        let (mut cover, mut length, mut turn) = ((Vec::new(), Vec::new()), Duration::ZERO, None::<Turn>);
-        let (mut granted, mut confirms_reads) = (BTreeMap::new(), false);
+        let clerk = Self { prefix: Bytes::new(), ..self.with_reads(Reads::Newest) };
+        let mut pause = Duration::from_millis(1);
+        let mut cover = (Vec::new(), Vec::new());
+        let mut length = Duration::ZERO;
+        let mut turn = None::<Turn>;
+        let mut granted = BTreeMap::new();
+        let mut confirms_reads = false;
         let mut bound = clerk.with_one_cluster();
         loop {
-            let (notes, begun) = (
-                TransactionAttemptState {
-                    granted: std::mem::take(&mut granted),
-                    ..TransactionAttemptState::default()
-                },
-                Instant::now(),
-            );
-            let (notes, reads, prefix) = (Arc::new(Mutex::new(notes)), Arc::default(), self.prefix.clone());
+            let notes = TransactionAttemptState {
+                granted: std::mem::take(&mut granted),
+                ..TransactionAttemptState::default()
+            };
+            let begun = Instant::now();
+            let notes = Arc::new(Mutex::new(notes));
+            let reads = Arc::default();
+            let prefix = self.prefix.clone();
             let attempt = Attempt { clerk: bound.clone(), prefix, budget, confirms_reads, notes, reads };
             let result = body(attempt.clone()).await;
             let transaction = attempt.lock_state().to_transaction();
@@ -398,8 +404,8 @@ impl Clerk {
             };
             match (transaction, result) {
                 (Some(transaction), Ok(value)) if has_work(&transaction) => {
-                    let (clerk, sent) =
-                        (bound.with_deadline(budget.next_request_deadline()?), Instant::now());
+                    let clerk = bound.with_deadline(budget.next_request_deadline()?);
+                    let sent = Instant::now();
                     let transacted = match turn.take() {
                         Some(turn) => turn.commit(&clerk, transaction).await?,
                         None => clerk.commit(transaction).await?,
@@ -424,13 +430,15 @@ impl Clerk {
                         return result;
                     }
                     // Reads that are confirmed as they are made need no turn.
-                    (confirms_reads, turn) = (true, None);
+                    confirms_reads = true;
+                    turn = None;
                     continue;
                 }
                 (None, _) => {}
             }
             drop(turn);
-            (budget.was_contended, length) = (true, Turn::length_after_conflict(length, begun.elapsed()));
+            budget.was_contended = true;
+            length = Turn::length_after_conflict(length, begun.elapsed());
             attempt.lock_state().extend_next_turn(&mut cover);
             bound = clerk.with_one_cluster();
             turn = match bound

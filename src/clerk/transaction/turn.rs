@@ -73,15 +73,11 @@ impl Clerk {
         ranges: &[Keys],
         length: Duration,
     ) -> Result<Option<Turn>> {
-        let (cover, ticket, end) = (
-            self.keys_for_transaction_turn(keys, ranges),
-            TransactionTurnId(random_u64()),
-            DeadlineCountdown::start(self.deadline),
-        );
-        let (is_whole, length_ms) = (
-            cover.keys.len() == keys.len(),
-            length.min(TRANSACTION_TURN_DURATION_RANGE.1).as_millis() as u32,
-        );
+        let cover = self.keys_for_transaction_turn(keys, ranges);
+        let ticket = TransactionTurnId(random_u64());
+        let end = DeadlineCountdown::start(self.deadline);
+        let is_whole = cover.keys.len() == keys.len();
+        let length_ms = length.min(TRANSACTION_TURN_DURATION_RANGE.1).as_millis() as u32;
         let take = RequestBody::Turn(
             TransactionTurnRequest::Take { turn_id: ticket, keys: cover, length_ms }.into(),
         );
@@ -114,8 +110,12 @@ impl Clerk {
             keys: keys.iter().take(KEYS_PER_READ_MAX).cloned().map(SelectedKey).collect(),
             ranges: ranges.iter().take(KEY_RANGES_PER_TURN_MAX).cloned().collect(),
         };
-        cover.keys.iter_mut().for_each(|key| key.0.prepend_prefix(&self.prefix));
-        cover.ranges.iter_mut().for_each(|range| range.prepend_prefix(&self.prefix));
+        for key in cover.keys.iter_mut() {
+            key.0.prepend_prefix(&self.prefix);
+        }
+        for range in cover.ranges.iter_mut() {
+            range.prepend_prefix(&self.prefix);
+        }
         while cover.memory_bytes() > TRANSACTION_TURN_KEY_BYTES_MAX {
             cover.keys.truncate(cover.keys.len() / 2);
             cover.ranges.truncate(cover.ranges.len() / 2);

@@ -112,7 +112,7 @@ impl WriteSet {
         key: &Bytes,
         stored: Option<Versioned>,
     ) -> Result<Option<Versioned>> {
-        let mut found = stored.filter(|_| !self.is_cleared(key));
+        let mut found = if self.is_cleared(key) { None } else { stored };
         for (position, step) in self.on_keys.get(key).into_iter().flatten().enumerate() {
             let old = found.as_ref().map(|found| &found.value[..]);
             let new = match step {

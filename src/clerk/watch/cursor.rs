@@ -171,7 +171,8 @@ pub struct MirrorState {
 impl MirrorState {
     /// An empty copy that is yet to be loaded.
     pub fn new(keys: Keys) -> Self {
-        let (shown, loading) = (View::default(), Some((View::default(), MirrorLoadProgress::Nothing)));
+        let shown = View::default();
+        let loading = Some((View::default(), MirrorLoadProgress::Nothing));
         Self {
             keys,
             shown,
@@ -250,9 +251,11 @@ impl MirrorState {
         response: WatchResponse,
     ) {
         view.index = response.index;
-        response.changes.into_iter().for_each(|changed| _ = view.apply(changed));
+        for changed in response.changes {
+            _ = view.apply(changed);
+        }
         if let Some(page) = response.page {
-            let last = page.pairs.last().filter(|_| page.more);
+            let last = if page.more { page.pairs.last() } else { None };
             through = last.map_or(MirrorLoadProgress::All, |pair| MirrorLoadProgress::Key(pair.key.clone()));
             for pair in page.pairs {
                 view.pairs.insert(pair.key, Versioned { value: pair.value, version: pair.version });
@@ -273,7 +276,8 @@ impl MirrorState {
         }
         let came = new.pairs.keys().filter(|key| old.get(key).is_none());
         for key in old.pairs.keys().chain(came).filter(|key| old.get(key) != new.get(key)) {
-            let (before, now) = (old.get(key).cloned(), new.get(key).cloned());
+            let before = old.get(key).cloned();
+            let now = new.get(key).cloned();
             self.record_undelivered(Change { key: key.clone(), before, now, expired: false });
         }
         self.merged = true;

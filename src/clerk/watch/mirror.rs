@@ -71,7 +71,8 @@ impl SharedMirror {
         let confirmed = if response.may_be_cut_short() { copy.confirmed } else { clock::time_since_boot() };
         copy.replica.apply_response(request, response);
         if !copy.replica.is_loading() {
-            (copy.confirmed, copy.view_cluster) = (confirmed, changes);
+            copy.confirmed = confirmed;
+            copy.view_cluster = changes;
         }
     }
 
@@ -116,7 +117,8 @@ impl Clerk {
     /// # Errors
     /// As [`watch`](Self::watch); the deadline applies to each page. [`Error::Busy`]: the map changes faster than it loads.
     pub async fn mirror(&self, keys: Keys) -> Result<Mirror> {
-        let (replica, changes) = (MirrorState::new(keys), self.cluster_changes());
+        let replica = MirrorState::new(keys);
+        let changes = self.cluster_changes();
         let copy = MirrorCopy {
             replica,
             confirmed: clock::time_since_boot(),

@@ -55,8 +55,10 @@ impl Clerk {
         let mut cursor = WatchCursor { keys, after: after.unwrap_or(now) };
         let events = cursor.apply_response(bound.request_changes(cursor.next_request(0)).await?).into_iter();
         let (sender, deliveries) = mpsc::channel(BUFFERED_WATCH_RESPONSES_MAX);
-        let (reached, hurry) = (cursor.after, Arc::new(Notify::new()));
-        let (clerk, hurried) = (self.clone(), hurry.clone());
+        let reached = cursor.after;
+        let hurry = Arc::new(Notify::new());
+        let clerk = self.clone();
+        let hurried = hurry.clone();
         let task = tokio::spawn(async move {
             loop {
                 let (response, is_awaited) = bound.poll_changes(&cursor, &hurried).await;
@@ -69,7 +71,8 @@ impl Clerk {
                     }
                     response => response.map(|response| cursor.apply_response(response)),
                 };
-                let (is_last, is_empty) = (events.is_err(), events.as_ref().is_ok_and(Vec::is_empty));
+                let is_last = events.is_err();
+                let is_empty = events.as_ref().is_ok_and(Vec::is_empty);
                 let delivery = events.map(|events| (events, cursor.after));
                 if (is_awaited || !is_empty) && sender.send(delivery).await.is_err() || is_last {
                     return;
@@ -86,8 +89,8 @@ impl Clerk {
 
     /// One long poll, which `hurry` cuts short. Also returns whether it did.
     async fn poll_changes(&self, cursor: &WatchCursor, hurry: &Notify) -> (Result<WatchResponse>, bool) {
-        let (long_request, immediate_request) =
-            (cursor.next_request(LONG_POLL_WAIT_MS), cursor.next_request(0));
+        let long_request = cursor.next_request(LONG_POLL_WAIT_MS);
+        let immediate_request = cursor.next_request(0);
         let mut long_poll = pin!(self.request_changes_with_retry(&long_request));
         tokio::select! {
             response = &mut long_poll => return (response, false),
@@ -142,7 +145,8 @@ impl Watch {
                 std::future::poll_fn(|context| self.deliveries.poll_next(context, |delivered| delivered));
             let (events, reached) =
                 delivery.await.unwrap_or_else(|| Err(self.deliveries.error_after_end()))?;
-            (self.events, self.reached) = (events.into_iter(), reached);
+            self.events = events.into_iter();
+            self.reached = reached;
         }
     }
 }
@@ -155,7 +159,8 @@ impl Stream for Watch {
         let Self { events, reached, deliveries, .. } = self.get_mut();
         deliveries.poll_next(context, |delivered| {
             if let Some((delivered, index)) = delivered {
-                (*events, *reached) = (delivered.into_iter(), index);
+                *events = delivered.into_iter();
+                *reached = index;
             }
             events.next()
         })

@@ -64,7 +64,8 @@ impl ClusterConnectionArgs {
     /// Resolves the servers, skipping names that do not resolve: a dead machine's name may be gone too. With `--cluster-id`,
     /// keeps only the servers that report that id.
     pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, CliFailure> {
-        let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
+        let mut addresses = Vec::new();
+        let mut unknown = Vec::new();
         let resolve_and_check_id = |server| tokio::spawn(self.clone().resolve_and_check_id(server));
         for located in self.servers()?.into_iter().map(resolve_and_check_id).collect::<Vec<_>>() {
             match located.await.unwrap_or_else(|error| Err(error.to_string())) {
@@ -78,7 +79,8 @@ impl ClusterConnectionArgs {
     async fn resolve_and_check_id(self, server: Address) -> Result<Vec<SocketAddr>, String> {
         let addresses = resolve_server_address(&server).await?;
         let Some(pinned) = self.cluster_id else { return Ok(addresses) };
-        let (mut found, mut why) = (Vec::new(), String::new());
+        let mut found = Vec::new();
+        let mut why = String::new();
         for address in addresses {
             match admin::cluster_info(address, &self.options(), self.timeout)
                 .await

@@ -25,7 +25,8 @@ pub(crate) fn open_text_file(file: &Path) -> io::Result<TextReader> {
 
 pub(crate) fn decompress_and_decode(bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
     let (head, bytes) = read_first_two_bytes(bytes)?;
-    let (is_packed, bytes) = (head == GZIP_MAGIC, io::Cursor::new(head).chain(bytes));
+    let is_packed = head == GZIP_MAGIC;
+    let bytes = io::Cursor::new(head).chain(bytes);
     if is_packed { decode_utf16_if_marked(GzipReader::new(bytes)) } else { decode_utf16_if_marked(bytes) }
 }
 

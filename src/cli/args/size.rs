@@ -17,7 +17,8 @@ pub(crate) fn parse_byte_size(text: &str) -> Result<u64, String> {
 
 /// As [`parse_byte_size`], for a setting in which fewer than `BYTES` bytes are seldom meant: such a size needs a unit, if only `B`.
 pub(crate) fn parse_size_with_unit<const BYTES: u64>(text: &str) -> Result<u64, String> {
-    let (bytes, number) = (parse_byte_size(text)?, text.trim());
+    let bytes = parse_byte_size(text)?;
+    let number = text.trim();
     if bytes == 0 {
         return Err(format!(
             "`{text}` is no bytes at all: write a size such as 64MiB, or leave it out for the default"
@@ -64,7 +65,8 @@ pub(crate) fn format_bytes(bytes: u64) -> String {
     let Some((name, unit)) = units.into_iter().find(|(_, unit)| bytes >= *unit) else {
         return format!("{bytes}B");
     };
-    let (whole, tenths) = (bytes / unit, bytes % unit * 10 / unit);
+    let whole = bytes / unit;
+    let tenths = bytes % unit * 10 / unit;
     if bytes.is_multiple_of(unit) { format!("{whole}{name}") } else { format!("{whole}.{tenths}{name}") }
 }
 

@@ -132,7 +132,9 @@ pub(crate) struct PutArgs {
 
 impl PutArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
-        let (key, value, ttl) = (key_bytes(self.key), self.value.bytes()?, self.ttl);
+        let key = key_bytes(self.key);
+        let value = self.value.bytes()?;
+        let ttl = self.ttl;
         let version = call_once(&self.cluster, MapUse::Write, |clerk| async move {
             match ttl {
                 Some(ttl) => clerk.put_for(&key, &value, ttl).await,
@@ -164,7 +166,8 @@ pub(crate) struct AppendArgs {
 
 impl AppendArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
-        let (key, value) = (key_bytes(self.key), self.value.bytes()?);
+        let key = key_bytes(self.key);
+        let value = self.value.bytes()?;
         let version =
             call_once(&self.cluster, MapUse::Write, |clerk| async move { clerk.append(&key, &value).await })
                 .await?;
@@ -192,7 +195,8 @@ pub(crate) struct AddArgs {
 
 impl AddArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
-        let (key, by) = (key_bytes(self.key), self.by);
+        let key = key_bytes(self.key);
+        let by = self.by;
         let sum = call_once(&self.cluster, MapUse::Write, |clerk| async move {
             match clerk.add(&key, by).await {
                 Err(raftmap::Error::Undone(undone)) => Ok(Err(undone.why)),
@@ -219,7 +223,8 @@ pub(crate) struct TouchTtlArgs {
 
 impl TouchTtlArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
-        let (key, ttl) = (key_bytes(self.key), self.ttl);
+        let key = key_bytes(self.key);
+        let ttl = self.ttl;
         let existed =
             call_once(&self.cluster, MapUse::Write, |clerk| async move { clerk.touch(&key, ttl).await })
                 .await?;
@@ -267,7 +272,8 @@ fn parse_read_consistency(text: &str) -> Result<Reads, String> {
 
 impl GetArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
-        let (key, reads) = (key_bytes(self.key), if self.stale { Reads::Any } else { self.reads });
+        let key = key_bytes(self.key);
+        let reads = if self.stale { Reads::Any } else { self.reads };
         let wanted = key.clone();
         let found = call_once(&self.cluster, MapUse::Read, |clerk| async move {
             clerk.saw(self.seen);
@@ -331,7 +337,8 @@ impl DeleteArgs {
 }
 
 async fn delete_keys_with_prefix(cluster: &MapArgs, prefix: &[u8], style: OutputStyle) -> CliCommandResult {
-    let (clerk, mut deleted) = (cluster.open(MapUse::Write).await?, 0);
+    let clerk = cluster.open(MapUse::Write).await?;
+    let mut deleted = 0;
     let result = clerk.delete_all_counting(Keys::prefix(prefix), &mut deleted).await;
     let _expires = clerk.with_deadline(SESSION_CLOSE_TIMEOUT).close_session().await;
     result.map_err(|error| match error {
@@ -370,7 +377,9 @@ pub(crate) struct CasArgs {
 
 impl CasArgs {
     pub(crate) async fn run(self, style: OutputStyle) -> CliCommandResult {
-        let (key, version, value) = (key_bytes(self.key), self.version, self.value.bytes()?);
+        let key = key_bytes(self.key);
+        let version = self.version;
+        let value = self.value.bytes()?;
         let compared = call_once(&self.cluster, MapUse::Write, |clerk| async move {
             clerk.compare_and_put(&key, version, &value).await
         });

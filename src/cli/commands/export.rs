@@ -234,11 +234,14 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
     let mut list = ListPrinter::new(ListOutputStyle::JsonLines, "pairs");
     let index = source.read_log_index().await?;
     let mut progress = ThrottledProgressPrinter::new(StatusLine::unless_stdout_is_terminal());
-    let (mut count, mut bytes, mut losses) = (0, 0, 0);
+    let mut count = 0;
+    let mut bytes = 0;
+    let mut losses = 0;
     let take = |item| {
         match item {
             ExportItem::Line(line, length) => {
-                (count, bytes) = (count + 1, bytes + length as u64);
+                count += 1;
+                bytes += length as u64;
                 list.push(String::new, || line)?;
             }
             ExportItem::Skipped => {}

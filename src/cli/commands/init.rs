@@ -55,7 +55,8 @@ pub(crate) async fn run(
     });
     let cluster =
         progress::show_progress_during(init, async || state.borrow().clone()).await.map_err(to_failure)?;
-    let (id, created) = (cluster.cluster_id, cluster.created);
+    let id = cluster.cluster_id;
+    let created = cluster.created;
     let message = || match created {
         true => format!("cluster {id} is bootstrapped, and serves"),
         false => format!("cluster {id} exists, and serves"),

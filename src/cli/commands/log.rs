@@ -43,7 +43,8 @@ pub(crate) fn run(command: LogSubcommand, style: OutputStyle) -> CliCommandResul
 }
 
 fn verify_data_directory(dir: &Path, style: OutputStyle) -> CliCommandResult {
-    let (mut findings, mut tables) = (Vec::new(), Vec::new());
+    let mut findings = Vec::new();
+    let mut tables = Vec::new();
     let summary = raftmap::verify_directory(
         OsFs,
         dir,

@@ -77,7 +77,8 @@ pub(crate) async fn run(command: MemberSubcommand, style: OutputStyle) -> CliCom
     match command {
         MemberSubcommand::List(MemberListArgs { cluster }) => {
             let clerk = cluster.connect()?;
-            let (members, cluster_id) = (clerk.members().await?, clerk.cluster_id());
+            let members = clerk.members().await?;
+            let cluster_id = clerk.cluster_id();
             style.print(|| members_table(&members, cluster_id), || members_json(&members, cluster_id))?;
         }
         MemberSubcommand::Remove(MemberIdArgs { id, cluster }) => {
@@ -272,10 +273,14 @@ mod tests {
 
     fn members(tolerates: Option<u32>, roles: &[MemberRole]) -> Members {
         let mut members = Members::default();
-        (members.leader, members.level, members.tolerates) = (Some(1), 2, tolerates);
+        members.leader = Some(1);
+        members.level = 2;
+        members.tolerates = tolerates;
         for (id, role) in (1..).zip(roles) {
             let mut member = MemberStatus::default();
-            (member.id, member.role, member.matched) = (id, *role, 100 - 10 * (id - 1));
+            member.id = id;
+            member.role = *role;
+            member.matched = 100 - 10 * (id - 1);
             member.heard_ms = (id < 3).then_some(1_500 * (id - 1));
             members.members.push(member);
         }
@@ -295,9 +300,11 @@ mod tests {
 
     #[test]
     fn the_member_list_shows_the_cluster_id_and_marks_unreachable_members() {
-        let (mut members, id) = (members(Some(0), &[MemberRole::Voter; 4]), ClusterUuid::from_bytes([1; 16]));
+        let mut members = members(Some(0), &[MemberRole::Voter; 4]);
+        let id = ClusterUuid::from_bytes([1; 16]);
         members.members[3].heard_ms = Some(50);
-        let (list, object) = (members_table(&members, Some(id)), members_json(&members, Some(id)));
+        let list = members_table(&members, Some(id));
+        let object = members_json(&members, Some(id));
         let marked: Vec<bool> =
             list.lines().skip(1).take(4).map(|line| line.contains("unreachable")).collect();
         assert_eq!(marked, [false, true, true, false], "{list}");

@@ -99,15 +99,21 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
         };
         return Err(failure.with_details(restore_json_fields(&found, &unlisted)));
     }
-    let (mut fields, losses) = (restore_json_fields(&found, &unlisted), data_loss_warnings(&found));
+    let mut fields = restore_json_fields(&found, &unlisted);
+    let losses = data_loss_warnings(&found);
     let owner = ChownTargetUser::of(&args.dir);
     let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
     let restored = steps
         .run_blocking(&doing, move || found.restore(&options, AcceptLostWrites))
         .await
         .map_err(to_failure)?;
-    owner.iter().for_each(|owner| chown_restored_directory(owner, &args.dir));
-    let (id, era, index, pairs) = (args.id, restored.era, restored.index, restored.pairs);
+    if let Some(owner) = owner.as_ref() {
+        chown_restored_directory(owner, &args.dir);
+    }
+    let id = args.id;
+    let era = restored.era;
+    let index = restored.index;
+    let pairs = restored.pairs;
     let message = || {
         format!(
             "node {id} begins restore epoch {era} at entry {index} with {pairs} pairs; unless this is a trial, stop all old members; start it, then the others with \
@@ -121,7 +127,9 @@ pub(crate) async fn run(mut args: RestoreArgs, style: OutputStyle) -> CliCommand
         [("id", id), ("era", era.into()), ("index", index)].map(|(name, value)| (name.into(), value.into())),
     );
     fields.insert("cluster_id".into(), restored.cluster_id.to_string().into());
-    losses.iter().for_each(|loss| output::print_note(&format!("raftmap: {loss}")));
+    for loss in losses.iter() {
+        output::print_note(&format!("raftmap: {loss}"));
+    }
     style.print(message, || fields.into())?;
     Ok(CliExitCode::Done)
 }

@@ -84,6 +84,8 @@ fn change_text(index: u64, change: &Change) -> String {
 fn change_json(index: u64, change: &Change) -> Value {
     let mut object = output::json_object_with_key(&change.key);
     object.extend([("index".into(), index.into()), ("event".into(), event_name(change).into())]);
-    change.now.iter().for_each(|now| output::insert_bytes_field(&mut object, "value", &now.value));
+    if let Some(now) = &change.now {
+        output::insert_bytes_field(&mut object, "value", &now.value);
+    }
     object.into()
 }

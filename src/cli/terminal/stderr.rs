@@ -241,7 +241,9 @@ mod tests {
         STUCK.flush(Duration::from_millis(1));
 
         let all = 1 + STDERR_QUEUE_BYTES_MAX / line.len() + 1;
-        (0..all).for_each(|_| go.send(()).expect("it writes"));
+        for _ in 0..all {
+            go.send(()).expect("it writes");
+        }
         let output: Vec<String> = lines.iter().take(all).collect();
         assert_eq!(output[0], "first\n");
         assert!(output[all - 1].contains("7 lines were dropped"), "{}", output[all - 1]);

@@ -78,7 +78,8 @@ impl TortureBulkWriters {
         disk_quota: u64,
         shared: &Arc<TortureSharedState>,
     ) -> Result<Self, Problem> {
-        let (slow_clerk, begun) = (clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT), Instant::now());
+        let slow_clerk = clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT);
+        let begun = Instant::now();
         // The quota is that of the nodes' memory until the leader has heard of their disks.
         while let Err(error) =
             slow_clerk.load((0..BULK_KEY_COUNT).map(|it| (bulk_key(it), bulk_value(it, 0)))).await
@@ -120,8 +121,8 @@ impl TortureBulkWriters {
     /// A key is wrong, or cannot be read.
     pub(super) async fn audit(&mut self, usage: &mut TortureTableActivity) -> Result<(), Problem> {
         for writer in &mut self.writers {
-            let (clerk, all) =
-                (writer.clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT), writer.model.numbers.clone());
+            let clerk = writer.clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT);
+            let all = writer.model.numbers.clone();
             let read = writer.scan(&clerk, all).await?;
             read.map_err(|error| format!("cannot read the bulk keys after healing: {error}"))?;
             usage.bulk_reads += std::mem::take(&mut writer.reads);
@@ -189,7 +190,8 @@ impl TortureBulkWriter {
     ) -> Result<raftmap::Result<()>, Problem> {
         let stamp = puts.then(|| self.random.draw());
         let send = |number| {
-            let (clerk, shared) = (self.clerk.clone(), self.shared.clone());
+            let clerk = self.clerk.clone();
+            let shared = self.shared.clone();
             async move { (number, send_bulk_write(&clerk, &shared, number, stamp).await) }
         };
         let mut all = Ok(());
@@ -253,7 +255,8 @@ impl ExpectedValues {
             Some(value) => format!("{} bytes from {:02x?} on", value.len(), value.get(..8).unwrap_or(value)),
             None => "nothing".into(),
         };
-        let (found, written) = (describe(found), describe(content(written).as_deref()));
+        let found = describe(found);
+        let written = describe(content(written).as_deref());
         Err(format!("{} holds {found}, but its last write left {written}", bulk_key(number)))
     }
 }

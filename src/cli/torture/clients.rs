@@ -93,13 +93,17 @@ impl TortureSharedState {
     /// Updates the status line for as long as it is polled. `over` is the part of `load` that had elapsed before this call.
     pub(crate) async fn show_throughput<T>(&self, over: Duration, load: Duration) -> T {
         let done = || (self.acked.load(Ordering::Relaxed), self.reads.load(Ordering::Relaxed));
-        let (begun, mut last, mut before) = (Instant::now(), Instant::now(), done());
+        let begun = Instant::now();
+        let mut last = Instant::now();
+        let mut before = done();
         loop {
             tokio::time::sleep(THROUGHPUT_REFRESH_INTERVAL).await;
             let (acked, reads) = done();
             let rate = (acked + reads - before.0 - before.1) as f64 / last.elapsed().as_secs_f64().max(0.001);
-            (before, last) = ((acked, reads), Instant::now());
-            let (at, of) = ((over + begun.elapsed()).as_secs(), load.as_secs());
+            before = (acked, reads);
+            last = Instant::now();
+            let at = (over + begun.elapsed()).as_secs();
+            let of = load.as_secs();
             self.status_line
                 .show(&format!("{at:3}/{of} s  {acked} writes acknowledged, {reads} reads, {rate:.0}/s"));
         }
@@ -198,7 +202,8 @@ impl TortureClient {
         let token = format!("c{}-{:06};", self.id, self.number);
         match self.random.scaled_below(100) {
             0..40 => {
-                let (log, bytes) = (self.random.scaled_below(APPEND_KEY_COUNT), token.len() as u64);
+                let log = self.random.scaled_below(APPEND_KEY_COUNT);
+                let bytes = token.len() as u64;
                 let key = append_key_at(cycle, log, self.shared.add_appended_bytes(log, bytes));
                 let call = HistoryOperationRequest::Append(ValueFingerprint::of(token.as_bytes()));
                 (key.clone(), Some(Command::Append { key: key.into(), value: token.into() }), call)
@@ -317,7 +322,8 @@ impl TortureClient {
         key: &str,
         call: HistoryOperationRequest,
     ) -> Operation {
-        let (key, invoked_ns) = (history.intern_key(key.as_bytes()), self.shared.elapsed_ns());
+        let key = history.intern_key(key.as_bytes());
+        let invoked_ns = self.shared.elapsed_ns();
         Operation {
             client: self.id,
             number: self.number,

@@ -98,9 +98,13 @@ impl WorkloadObservations {
     }
 
     fn replay_transfers(&self) -> Result<BTreeMap<u64, Balances>, Problem> {
-        let (mut states, mut balances, mut called) = (BTreeMap::new(), Balances::default(), 0);
+        let mut states = BTreeMap::new();
+        let mut balances = Balances::default();
+        let mut called = 0;
         for transfer in &self.transfers {
-            balances.iter_mut().zip(transfer.moved).for_each(|(balance, by)| *balance += by);
+            for (balance, by) in balances.iter_mut().zip(transfer.moved) {
+                *balance += by;
+            }
             if states.insert(transfer.version, balances).is_some() || transfer.time.end < called {
                 return Err(format!(
                     "{transfer:?} shares its version with another transfer, or is ordered after one that started after its end"

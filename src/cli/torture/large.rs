@@ -20,7 +20,9 @@ pub(crate) struct MemoryLimits {
 impl MemoryLimits {
     pub(crate) fn new(seed: u64, ids: &[u64]) -> Self {
         let mut drawn = Self { random: random_stream(seed, u64::MAX - 3), memories: BTreeMap::new() };
-        ids.iter().for_each(|id| drawn.pick_new_limit(*id));
+        for id in ids.iter() {
+            drawn.pick_new_limit(*id);
+        }
         drawn
     }
 
@@ -123,10 +125,9 @@ impl TortureTableActivity {
             "damage_found": self.damage_found,
             "damage_repaired": self.damage_repaired,
         });
-        REPORTED_TABLE_COUNTERS
-            .iter()
-            .zip(self.counts)
-            .for_each(|((_, name, _), count)| all[name] = count.into());
+        for ((_, name, _), count) in REPORTED_TABLE_COUNTERS.iter().zip(self.counts) {
+            all[name] = count.into();
+        }
         all
     }
 }

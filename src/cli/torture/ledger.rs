@@ -146,10 +146,9 @@ mod tests {
     async fn assert_write_fails(device: &str) {
         let file = OpenOptions::new().append(true).open(device).expect("a device");
         let (sender, receiver) = mpsc::channel(8);
-        let (ledger, thread) = (
-            HistoryLedger(Some(sender)),
-            HistoryLedgerThread(Some(std::thread::spawn(move || run_ledger_writer(file, true, receiver)))),
-        );
+        let ledger = HistoryLedger(Some(sender));
+        let thread =
+            HistoryLedgerThread(Some(std::thread::spawn(move || run_ledger_writer(file, true, receiver))));
         assert_eq!(ledger.append_and_sync(|| "one".into()).await, Err(LedgerError), "{device}");
         assert_eq!(ledger.append(|| "two".into()).await, Err(LedgerError), "{device}");
         assert!(thread.finish().is_err(), "{device}");

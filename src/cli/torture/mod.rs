@@ -134,7 +134,8 @@ pub(crate) struct TortureArgs {
 }
 
 fn parse_disk_quota(text: &str) -> Result<u64, String> {
-    let (least, most) = (settings::LARGE_MAP_DISK_QUOTA_MIN, settings::LARGE_MAP_DISK_QUOTA);
+    let least = settings::LARGE_MAP_DISK_QUOTA_MIN;
+    let most = settings::LARGE_MAP_DISK_QUOTA;
     let bytes = crate::cli::args::size::parse_byte_size(text)?;
     let is_in_range = (least..=most).contains(&bytes);
     is_in_range
@@ -154,7 +155,8 @@ fn parse_node_count(text: &str) -> Result<u64, String> {
 const RUN_MINUTES_RANGE: std::ops::RangeInclusive<f64> = 0.2..=10_080.0;
 
 fn parse_minutes(text: &str) -> Result<Duration, String> {
-    let (least, most) = (RUN_MINUTES_RANGE.start(), RUN_MINUTES_RANGE.end());
+    let least = RUN_MINUTES_RANGE.start();
+    let most = RUN_MINUTES_RANGE.end();
     let minutes = text.parse::<f64>().ok().filter(|minutes| RUN_MINUTES_RANGE.contains(minutes));
     minutes
         .map(|minutes| Duration::from_secs_f64(minutes * 60.0))
@@ -173,10 +175,8 @@ fn fault_kind_parser() -> impl TypedValueParser<Value = Option<FaultKind>> {
 impl TortureArgs {
     fn fault_kinds(&self) -> Result<BTreeSet<FaultKind>, CliFailure> {
         if self.faults.is_empty() {
-            let (mistake, damage) = (
-                (self.minutes >= RUN_LENGTH_FOR_OPERATOR_FAULTS).then_some(FaultKind::Operator),
-                self.large.then_some(FaultKind::Damage),
-            );
+            let mistake = (self.minutes >= RUN_LENGTH_FOR_OPERATOR_FAULTS).then_some(FaultKind::Operator);
+            let damage = self.large.then_some(FaultKind::Damage);
             return Ok(DEFAULT_FAULT_KINDS.into_iter().chain(mistake).chain(damage).collect());
         }
         let named = self.faults.strip_suffix(&[None]).unwrap_or(&self.faults);
@@ -219,7 +219,8 @@ pub(crate) async fn run(args: TortureArgs, style: OutputStyle) -> CliCommandResu
     }
     let fault_kinds = args.fault_kinds()?;
     let directory = TortureRunDirectory::new(args.dir.as_deref(), "raftmap-torture-")?;
-    let (history, seed) = (args.history_path(&directory)?, args.seed()?);
+    let history = args.history_path(&directory)?;
+    let seed = args.seed()?;
     let peer_flags = if seed.is_multiple_of(2) { PeerFlags::Join } else { PeerFlags::Peers };
     let is_large = args.large || fault_kinds.contains(&FaultKind::Damage);
     let report = TortureReport {
@@ -278,7 +279,8 @@ async fn run_torture_until_done(
             return Ok(report);
         }
     };
-    let (dir, history) = (dir.to_owned(), Some(history.to_owned()));
+    let dir = dir.to_owned();
+    let history = Some(history.to_owned());
     let parameters = TortureParameters { dir, load, kill_every: None, ledger: history, disk_quota };
     let (stop, stopped) = watch::channel(None);
     let signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;

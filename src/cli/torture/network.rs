@@ -54,11 +54,14 @@ impl FaultyNetwork {
             .enable_all()
             .build()?;
         let mut network = Self::direct();
-        (network.runtime, network.random) = (Some(runtime), random);
+        network.runtime = Some(runtime);
+        network.random = random;
         for id in nodes.ids() {
             network.add_relay(nodes, id).await?;
         }
-        nodes.ids().into_iter().for_each(|id| network.set_addresses_of(nodes, id));
+        for id in nodes.ids() {
+            network.set_addresses_of(nodes, id);
+        }
         Ok(network)
     }
 
@@ -112,13 +115,15 @@ impl FaultyNetwork {
 
     /// Cuts these directed links, and restores all others.
     pub(crate) fn cut_links(&mut self, cuts: BTreeSet<(u64, u64)>) {
-        (self.cuts, self.conditions) = (cuts, LinkFaults::default());
+        self.cuts = cuts;
+        self.conditions = LinkFaults::default();
         self.update_relays();
     }
 
     /// Applies these conditions to all links, including the clients'.
     pub(crate) fn set_link_faults(&mut self, conditions: LinkFaults) {
-        (self.cuts, self.conditions) = (BTreeSet::new(), conditions);
+        self.cuts = BTreeSet::new();
+        self.conditions = conditions;
         self.update_relays();
     }
 
@@ -139,7 +144,8 @@ impl FaultyNetwork {
         let now = self.counts();
         let cut = now.cut > before.cut;
         let lost = now.lost > before.lost;
-        let (doubled, held) = (now.doubled > before.doubled, now.held > before.held);
+        let doubled = now.doubled > before.doubled;
+        let held = now.held > before.held;
         match variant {
             FaultVariant::Slow => now.delayed > before.delayed,
             FaultVariant::Lossy => lost,
@@ -197,12 +203,10 @@ mod tests {
     #[tokio::test]
     async fn a_network_fault_counts_only_if_datagrams_were_affected() {
         let calm = LinkFaults::default();
-        let (lossy, doubling) =
-            (LinkFaults { lost_per_mille: 300, ..calm }, LinkFaults { doubled_per_mille: 300, ..calm });
-        let (slow, held) = (
-            LinkFaults { delay: Duration::from_millis(1), ..calm },
-            LinkFaults { held_per_mille: 300, ..calm },
-        );
+        let lossy = LinkFaults { lost_per_mille: 300, ..calm };
+        let doubling = LinkFaults { doubled_per_mille: 300, ..calm };
+        let slow = LinkFaults { delay: Duration::from_millis(1), ..calm };
+        let held = LinkFaults { held_per_mille: 300, ..calm };
         let storm = LinkFaults { lost_per_mille: 300, doubled_per_mille: 300, held_per_mille: 300, ..calm };
         for (variant, conditions) in [
             (FaultVariant::Isolate, LinkFaults::CUT),
@@ -226,7 +230,8 @@ mod tests {
         let mut nodes = NodeProcesses::new(Path::new("unused"), 3).expect("ports");
         let mut network = FaultyNetwork::with_relays(&mut nodes, 1).await.expect("relays");
         let homes = nodes.addresses();
-        let (good, cut) = (LinkFaults::default(), LinkFaults::CUT);
+        let good = LinkFaults::default();
+        let cut = LinkFaults::CUT;
         network.cut_links([(1, 2)].into());
         assert_eq!(network.relays[&2].faults_for_source(homes[0]), (cut, good));
         assert_eq!(network.relays[&1].faults_for_source(homes[1]), (good, cut));

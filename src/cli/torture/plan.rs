@@ -38,7 +38,8 @@ impl PlannedFault {
     /// The nodes that this fault hits. If there is no leader, the first node of the random `self.order` stands in for it.
     pub(crate) fn victims(&self, leader: Option<u64>) -> Vec<u64> {
         let leads = leader.or(self.order.first().copied());
-        let (order, majority) = (self.order.iter().copied(), self.order.len() / 2 + 1);
+        let order = self.order.iter().copied();
+        let majority = self.order.len() / 2 + 1;
         match self.variant {
             variant if variant.targets_leader() => leads.into_iter().collect(),
             FaultVariant::KillMajority | FaultVariant::StopMajority => order.take(majority).collect(),
@@ -51,7 +52,8 @@ impl PlannedFault {
 
     /// The directed links that this fault cuts, as `(from, to)`.
     pub(crate) fn links_to_cut(&self, leader: Option<u64>) -> BTreeSet<(u64, u64)> {
-        let (order, victims) = (&self.order, self.victims(leader));
+        let order = &self.order;
+        let victims = self.victims(leader);
         let victim = |node: &u64| victims.contains(node);
         let place = |node: &u64| order.iter().position(|other| other == node).unwrap_or(0);
         let half = order.len() / 2;
@@ -200,7 +202,8 @@ impl FaultPlan {
     }
 
     fn draw_mixed_faults(&mut self, length: Duration) -> Vec<PlannedFault> {
-        let (mut planned_faults, mut free) = (Vec::new(), BTreeMap::new());
+        let mut planned_faults = Vec::new();
+        let mut free = BTreeMap::new();
         let mut clock = self.draw_between(Duration::ZERO, length / 40);
         while clock + length / 20 < length {
             let Some(variant) = self.draw_variant() else { break };
@@ -250,8 +253,11 @@ impl FaultPlan {
     fn draw_link_conditions(&mut self, variant: FaultVariant) -> LinkFaults {
         let millis = |random: &mut SplitMix64, most| Duration::from_millis(1 + random.scaled_below(most));
         let mut per_mille = |least: u64, most: u64| (least + self.random.scaled_below(most - least)) as u16;
-        let (lost, doubled, held) = (per_mille(20, 300), per_mille(50, 500), per_mille(50, 500));
-        let (delay, jitter) = (millis(&mut self.random, 60), millis(&mut self.random, 30));
+        let lost = per_mille(20, 300);
+        let doubled = per_mille(50, 500);
+        let held = per_mille(50, 500);
+        let delay = millis(&mut self.random, 60);
+        let jitter = millis(&mut self.random, 30);
         // From almost no delay to more than an election timeout, with each order of magnitude equally likely.
         let most = [10, 100, 1_000][self.random.scaled_below(3) as usize];
         let slow = millis(&mut self.random, most);
@@ -318,7 +324,8 @@ mod tests {
 
     fn fault(variant: FaultVariant, nodes: u64) -> PlannedFault {
         let order = (1..=nodes).collect();
-        let (at, duration) = (Duration::ZERO, Duration::from_secs(1));
+        let at = Duration::ZERO;
+        let duration = Duration::from_secs(1);
         PlannedFault {
             variant,
             order,
@@ -343,7 +350,8 @@ mod tests {
     #[test]
     fn operator_mistakes_each_occur_once_per_round_and_change_no_other_fault() {
         let all = BTreeSet::from(OperatorMistake::ALL);
-        let (mut without, mut seen) = (plan(5, 3), BTreeSet::new());
+        let mut without = plan(5, 3);
+        let mut seen = BTreeSet::new();
         let mut with =
             FaultPlan::new(5, vec![1, 2, 3], &kinds().into_iter().chain([FaultKind::Operator]).collect());
         for _ in &all {
@@ -438,12 +446,16 @@ mod tests {
     #[test]
     fn a_half_hour_plan_has_every_fault_variant_as_often_as_the_report_requires() {
         for (seed, nodes) in (0..20).flat_map(|seed| [(seed, 3), (seed, 5)]) {
-            let (mut plan, mut left) = (plan(seed, nodes), LONG);
-            let (mut planned_faults, mut seen) = (0, BTreeMap::new());
+            let mut plan = plan(seed, nodes);
+            let mut left = LONG;
+            let mut planned_faults = 0;
+            let mut seen = BTreeMap::new();
             while !left.is_zero() {
                 let (more, length) = plan.draw_next_cycle(left);
                 planned_faults += more.len() as u64;
-                more.iter().for_each(|fault| *seen.entry(fault.variant).or_insert(0_u64) += 1);
+                for fault in more.iter() {
+                    *seen.entry(fault.variant).or_insert(0_u64) += 1;
+                }
                 left -= length;
             }
             let variants = FaultVariant::applicable_variants(&kinds(), nodes);
@@ -482,7 +494,9 @@ mod tests {
         let every = Duration::from_secs(7);
         for seed in 0..50 {
             let mut plan = FaultPlan::periodic_kills(seed, vec![1, 2, 3], every);
-            let (mut begun, mut times, mut others) = (Duration::ZERO, Vec::new(), BTreeSet::new());
+            let mut begun = Duration::ZERO;
+            let mut times = Vec::new();
+            let mut others = BTreeSet::new();
             while begun < LONG {
                 let (planned_faults, length) = plan.draw_next_cycle(LONG - begun);
                 for (place, fault) in planned_faults.iter().enumerate() {

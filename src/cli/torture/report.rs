@@ -94,7 +94,8 @@ impl TortureReport {
             return Some("no cycle was checked".into());
         }
         if stats.idle_cycles * 10 > stats.cycles {
-            let (idle, cycles) = (stats.idle_cycles, stats.cycles);
+            let idle = stats.idle_cycles;
+            let cycles = stats.cycles;
             return Some(format!(
                 "{idle} of {cycles} cycles acknowledged fewer than {ACKED_OPERATIONS_PER_CYCLE_MIN} operations"
             ));
@@ -106,7 +107,8 @@ impl TortureReport {
     pub(crate) fn too_many_inconclusive_checks(&self) -> Option<String> {
         let checks = &self.stats.checks;
         checks.has_too_many_undecided().then(|| {
-            let (unknown, checks) = (checks.undecided_count(), checks.total());
+            let unknown = checks.undecided_count();
+            let checks = checks.total();
             format!("{unknown} of {checks} checks were inconclusive, more than one in a thousand of a kind")
         })
     }
@@ -132,8 +134,10 @@ impl TortureReport {
 
     /// Each applicable variant of a kind, and how often it took effect.
     fn effective_faults(&self, kind: FaultKind) -> Vec<(&'static str, u64)> {
+        if !self.fault_kinds.contains(&kind) {
+            return Vec::new();
+        }
         let variants = FaultVariant::applicable_variants(&[kind].into(), self.nodes).into_iter();
-        let variants = variants.filter(|_| self.fault_kinds.contains(&kind));
         variants.map(|variant| (variant.name().1, self.stats.effective_faults_of_variant(variant))).collect()
     }
 
@@ -178,7 +182,8 @@ impl TortureReport {
     }
 
     fn faults_json(&self) -> Value {
-        let (stats, datagrams) = (&self.stats, &self.datagrams);
+        let stats = &self.stats;
+        let datagrams = &self.datagrams;
         let by_variant = |kind| {
             let variants =
                 self.effective_faults(kind).into_iter().map(|(name, count)| (name.to_owned(), json!(count)));
@@ -285,16 +290,23 @@ impl TortureReport {
                 "datagrams   {came}: {cut} cut off, {lost} lost, {doubled} doubled, {held} held back"
             )?;
         }
-        let (kills, restarts, refused) = (stats.processes_killed, stats.restarts, stats.refused_starts);
+        let kills = stats.processes_killed;
+        let restarts = stats.restarts;
+        let refused = stats.refused_starts;
         writeln!(text, "processes   {kills} killed, {restarts} restarts, {refused} refused on a full disk")
     }
 
     fn write_statistics(&self, text: &mut String) -> fmt::Result {
         let stats = &self.stats;
-        let (cycles, operations, rate) = (stats.cycles, stats.operations(), self.operations_per_second());
+        let cycles = stats.cycles;
+        let operations = stats.operations();
+        let rate = self.operations_per_second();
         writeln!(text, "operations  {operations} in {} s and {cycles} cycles, {rate}/s", self.ran.as_secs())?;
-        let (acked, reads) = (stats.acknowledged_writes, stats.answered_reads);
-        let (unknown, refused, unanswered) = (stats.unknown, stats.refused, stats.unanswered_reads);
+        let acked = stats.acknowledged_writes;
+        let reads = stats.answered_reads;
+        let unknown = stats.unknown;
+        let refused = stats.refused;
+        let unanswered = stats.unanswered_reads;
         writeln!(
             text,
             "            {acked} writes acknowledged, {unknown} unknown, {refused} refused; {reads} reads, \
@@ -311,19 +323,25 @@ impl TortureReport {
             let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
             format!("{:.1} of {:.1} MiB", mib(most.bytes), mib(most.bound))
         };
-        let (log, disk, memory) = (taken(stats.log), taken(stats.disk), taken(stats.memory));
+        let log = taken(stats.log);
+        let disk = taken(stats.disk);
+        let memory = taken(stats.memory);
         writeln!(text, "a node      at most {log} of log, {disk} of disk, {memory} of memory")
     }
 
     fn write_findings(&self, text: &mut String) -> fmt::Result {
         let stats = &self.stats;
         let of = |kind| stats.findings_of_kind(kind);
-        let (lost, doubled, stale) = (of("lost"), of("doubled"), of("stale read"));
+        let lost = of("lost");
+        let doubled = of("doubled");
+        let stale = of("stale read");
         let others = stats.found.values().sum::<u64>() - lost - doubled - stale;
         writeln!(text, "checked     {lost} lost, {doubled} doubled, {stale} stale, {others} other findings")?;
-        let (checks, unknown, again) =
-            (stats.checks.total(), stats.checks.undecided_count(), stats.read_again);
-        let (changed, verified) = (stats.changed_later, stats.verified);
+        let checks = stats.checks.total();
+        let unknown = stats.checks.undecided_count();
+        let again = stats.read_again;
+        let changed = stats.changed_later;
+        let verified = stats.verified;
         writeln!(
             text,
             "            {checks} checks, {unknown} inconclusive; {again} keys of earlier cycles read again, {changed} changed"
@@ -450,10 +468,12 @@ mod tests {
         let mut large = TortureReport { is_large: true, ..passing_report() };
         large.stats.tables.add_counter_increases(1, None, [1; 5]);
         assert_fails(|report| *report = large.clone(), "the bulk keys were not both written and read");
-        (large.stats.tables.bulk_writes, large.stats.tables.bulk_reads) = (1, 1);
+        large.stats.tables.bulk_writes = 1;
+        large.stats.tables.bulk_reads = 1;
         assert!(large.passed() && large.json()["tables"]["written_min"] == 1, "{large}");
         large.fault_kinds.insert(FaultKind::Damage);
-        (large.stats.tables.damaged, large.stats.tables.damage_found) = (2, 1);
+        large.stats.tables.damaged = 2;
+        large.stats.tables.damage_found = 1;
         assert_fails(|report| *report = large.clone(), "none of 2 damaged tables was found and repaired");
         large.stats.fired.insert(FaultVariant::DamageStopped, 1);
         assert!(large.passed() && large.to_string().contains("2 damaged, 1 found"), "{large}");

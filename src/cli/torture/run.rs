@@ -89,7 +89,8 @@ impl TortureRun {
         ledger: (HistoryLedger, HistoryLedgerThread),
         stop: watch::Receiver<Option<&'static str>>,
     ) -> Self {
-        let (shared, begun) = (TortureSharedState::new(), Instant::now());
+        let shared = TortureSharedState::new();
+        let begun = Instant::now();
         Self { parameters, shared, ledger: Some(ledger), report, stop, begun, nodes: None, network: None }
     }
 
@@ -116,7 +117,8 @@ impl TortureRun {
 
     async fn run_phases(&mut self) -> Result<(), Problem> {
         let cannot = |error: &dyn std::error::Error| format!("cannot start: {}", chain(error));
-        let (seed, status_line) = (self.report.seed, self.shared.status_line);
+        let seed = self.report.seed;
+        let status_line = self.shared.status_line;
         let (ledger, ledger_thread) = self.ledger.take().unwrap_or_default();
         status_line.show(&format!("starting {} nodes", self.report.nodes));
         let nodes =
@@ -161,7 +163,8 @@ impl TortureRun {
 
     /// Runs cycles until the time is up or a stop is requested.
     async fn run_cycles(&mut self, mut workload: TortureWorkload) -> Result<(), Problem> {
-        let (begun, mut left) = (Instant::now(), self.parameters.load);
+        let begun = Instant::now();
+        let mut left = self.parameters.load;
         for cycle in 1.. {
             let (planned_faults, length) = workload.plan.draw_next_cycle(left);
             self.run_cycle(&mut workload, cycle, planned_faults, length, left).await?;
@@ -195,11 +198,13 @@ impl TortureRun {
         length: Duration,
         left: Duration,
     ) -> Result<(), Problem> {
-        let (status_line, shared, load) =
-            (self.shared.status_line, self.shared.clone(), self.parameters.load);
+        let status_line = self.shared.status_line;
+        let shared = self.shared.clone();
+        let load = self.parameters.load;
         let working = workload.start_clients(cycle, CLUSTER_SETTLE_TIMEOUT);
         let bulk = workload.bulk.take().map(TortureBulkWriters::spawn_all);
-        let (begun, ends) = (Instant::now(), self.parameters.kill_every.is_some());
+        let begun = Instant::now();
+        let ends = self.parameters.kill_every.is_some();
         let recipes = CoordinationWorkloads::new(
             &workload.recipe_clerks,
             cycle,
@@ -252,7 +257,9 @@ impl TortureRun {
         let (nodes, network, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
         for (mistake, order) in mistakes.into_iter().take_while(|_| self.stop.borrow().is_none()) {
             // A machine may have been replaced since the command lines were written.
-            nodes.ids().into_iter().for_each(|id| network.set_addresses_of(nodes, id));
+            for id in nodes.ids() {
+                network.set_addresses_of(nodes, id);
+            }
             let played =
                 OperatorMistakeRunner::new(nodes, &self.shared, stats, peer_flags, CLUSTER_SETTLE_TIMEOUT)
                     .inject_and_revert(mistake, &order)
@@ -482,7 +489,8 @@ mod tests {
                 Some(b"v"),
             ) + "\n"
         };
-        let (mut text, value) = (String::new(), ValueFingerprint::of(b"v"));
+        let mut text = String::new();
+        let value = ValueFingerprint::of(b"v");
         for cycle in 1..=cycles {
             let version = 100 * cycle;
             let found = HistoryOperationReply::Found { version, value };

@@ -175,10 +175,12 @@ impl TortureStats {
         }
         let checks = verdict.checks;
         if checks.has_too_many_undecided() {
-            let (unknown, checks) = (checks.undecided_count(), checks.total());
+            let unknown = checks.undecided_count();
+            let checks = checks.total();
             self.add_problem(format!("the ledger: {unknown} of {checks} checks were inconclusive"));
         }
-        let (held, done) = (verdict.operations, self.operations() + self.audited);
+        let held = verdict.operations;
+        let done = self.operations() + self.audited;
         if held != done {
             self.add_problem(format!("the ledger holds {held} operations, {done} were done"));
         }
@@ -244,7 +246,9 @@ mod tests {
 
     fn lost(count: u64) -> LinearizabilityVerdict {
         let mut verdict = LinearizabilityVerdict { operations: 10, ..LinearizabilityVerdict::default() };
-        (0..count).for_each(|number| verdict.order.note(Found::Lost, || number.to_string()));
+        for number in 0..count {
+            verdict.order.note(Found::Lost, || number.to_string());
+        }
         verdict
     }
 
@@ -338,7 +342,9 @@ mod tests {
     #[test]
     fn the_number_of_kept_problem_messages_is_capped() {
         let mut stats = TortureStats::default();
-        (0..1_000).for_each(|number| stats.add_problem(number.to_string()));
+        for number in 0..1_000 {
+            stats.add_problem(number.to_string());
+        }
         assert_eq!(stats.problems.len(), REPORTED_PROBLEMS_MAX);
     }
 }

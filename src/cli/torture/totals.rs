@@ -107,7 +107,9 @@ impl TortureTotals {
         self.checks += stats.checks.total();
         self.checks_unknown += stats.checks.undecided_count();
         let of = |kind| stats.findings_of_kind(kind);
-        let (lost, doubled, stale) = (of("lost"), of("doubled"), of("stale read"));
+        let lost = of("lost");
+        let doubled = of("doubled");
+        let stale = of("stale read");
         self.lost += lost;
         self.doubled += doubled;
         self.stale += stale;
@@ -236,7 +238,9 @@ mod tests {
     #[test]
     fn the_tally_file_lists_a_bounded_number_of_failed_runs() {
         let mut totals = TortureTotals::default();
-        (0..1_000).for_each(|seed| totals.add(&TortureReport { complete: false, ..report(seed) }));
+        for seed in 0..1_000 {
+            totals.add(&TortureReport { complete: false, ..report(seed) });
+        }
         assert_eq!((totals.runs, totals.passed, totals.not_passed.len()), (1_000, 0, FAILED_RUNS_LISTED_MAX));
     }
 }

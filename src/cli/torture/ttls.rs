@@ -63,7 +63,8 @@ impl TortureTtlWriter {
 
     async fn change_one_batch(&mut self) {
         let batch = self.random.scaled_below(self.batches.len() as u64);
-        let (state, keys) = (&mut self.batches[batch as usize], batch_keys(batch));
+        let state = &mut self.batches[batch as usize];
+        let keys = batch_keys(batch);
         let touch = |ttl| batch_keys(batch).fold(Transaction::new(), |all, key| all.touch(key, ttl));
         let (transaction, after) = match *state {
             BatchState::InDoubt => return,
@@ -88,7 +89,8 @@ impl TortureTtlWriter {
     /// A key is wrong, or cannot be read.
     pub(super) async fn audit(&self) -> Result<u64, Problem> {
         let unreadable = |error: Error| format!("cannot read the keys with a TTL after healing: {error}");
-        let (begun, mut checked) = (Instant::now(), 0);
+        let begun = Instant::now();
+        let mut checked = 0;
         for (batch, state) in (0..).zip(&self.batches) {
             match state {
                 BatchState::InDoubt => continue,

@@ -107,7 +107,8 @@ impl CoordinationWorkloads {
 
     /// Reads all accounts and records the result. Returns whether the read succeeded.
     async fn read_balances(&self, clerk: &Clerk, reads: Reads) -> bool {
-        let (now, at_least) = (self.shared.elapsed_ns(), clerk.seen());
+        let now = self.shared.elapsed_ns();
+        let at_least = clerk.seen();
         let (by, as_of) = match reads {
             Reads::Newest => ("a linearizable read", now),
             Reads::Within(age) => ("a bounded-staleness read", now.saturating_sub(age.as_nanos() as u64)),
@@ -132,8 +133,8 @@ impl CoordinationWorkloads {
         while self.pause_and_is_running().await || at_least < self.last_transfer_version() {
             let view = follower.view();
             if view.index() != at_least {
-                let (index, balances) =
-                    (view.index(), BANK_ACCOUNT_KEYS.map(|key| parse_number(view.get(key))));
+                let index = view.index();
+                let balances = BANK_ACCOUNT_KEYS.map(|key| parse_number(view.get(key)));
                 self.observations().views.push(ObservedBalances {
                     by: "a mirror",
                     index,

@@ -273,12 +273,13 @@ impl StateMachine {
     /// last one.
     pub fn freeze(&mut self) {
         let after = self.tables().last().map_or(0, |table| table.name().through);
-        let (name, bytes) =
-            (TableName { after, through: self.applied.index.0 }, self.active_tree_memory_bytes());
+        let name = TableName { after, through: self.applied.index.0 };
+        let bytes = self.active_tree_memory_bytes();
         if self.frozen().is_some() || name.through <= after {
             return;
         }
-        let (tables, pairs) = (self.tables().to_vec(), std::mem::take(&mut self.pairs.tree));
+        let tables = self.tables().to_vec();
+        let pairs = std::mem::take(&mut self.pairs.tree);
         self.pairs.tree.retained = pairs.retained.clone();
         let tombstones = self.pairs.layers.take().map(|layers| layers.tombstones).unwrap_or_default();
         let ttls = self.pairs.ttls.in_tables_since.map(|since| (since, self.pairs.ttls.floor.clone()));
@@ -348,7 +349,9 @@ impl StateMachine {
         let is_lacking = |table: &&Table| table.name().after < self.missing_tables_through_index();
         let tables = older.tables().iter().filter(is_lacking).chain(self.tables()).cloned().collect();
         let layers = ImmutableLayers::new(None, tables);
-        self.pairs.layers.iter_mut().for_each(|own| own.older = layers.clone());
+        if let Some(own) = &mut self.pairs.layers {
+            own.older = layers.clone();
+        }
         self.pairs.adopt_expiry_floor();
     }
 
@@ -356,7 +359,8 @@ impl StateMachine {
     /// and stay; its tree was not frozen. Returns the former state.
     pub fn replace_with_later_clone(&mut self, mut later: Self) -> Self {
         if let Some((own, later)) = self.pairs.layers.as_ref().zip(later.pairs.layers.as_mut()) {
-            (later.older, later.access) = (own.older.clone(), own.access);
+            later.older = own.older.clone();
+            later.access = own.access;
         }
         std::mem::replace(self, later)
     }

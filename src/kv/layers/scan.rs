@@ -315,7 +315,8 @@ impl RemovedRun {
         (space, direction): (KeySpace, Direction),
         settled_below: u64,
     ) -> ReadResult<()> {
-        let (table, key) = (cursor.table(), cursor.key().unwrap_or_default());
+        let table = cursor.table();
+        let key = cursor.key().unwrap_or_default();
         let hint = self
             .passed
             .is_multiple_of(REMOVED_RUN_RECORDING_INTERVAL_PAIRS / 2)
@@ -363,7 +364,8 @@ impl LayerCursor<'_> {
     }
 
     fn merge_order(&self, other: &Self, direction: Direction) -> std::cmp::Ordering {
-        let (key, other_key) = (self.key().unwrap_or_default(), other.key().unwrap_or_default());
+        let key = self.key().unwrap_or_default();
+        let other_key = other.key().unwrap_or_default();
         direction.order(key, other_key).then(self.age.cmp(&other.age))
     }
 }

@@ -123,7 +123,8 @@ impl ChangeHistoryBlock {
         let mut rest = &self.records[..];
         iter::from_fn(move || {
             let (mut head, body) = rest.split_at_checked(HISTORY_RECORD_HEADER_BYTES)?;
-            let (index, kind) = (head.get_u64_le(), head.get_u8());
+            let index = head.get_u64_le();
+            let kind = head.get_u8();
             let (key, body) = body.split_at_checked(head.get_u32_le() as usize)?;
             let (value, body) = body.split_at_checked(head.get_u32_le() as usize)?;
             rest = body;

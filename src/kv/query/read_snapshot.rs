@@ -257,8 +257,11 @@ impl ReadSnapshots {
 
     /// Releases the oldest, unless their client decides how long they are held. Returns whether it has released one.
     pub fn release_oldest(&mut self) -> bool {
-        let oldest =
-            self.held.0.get_min().map(|(id, _)| *id).filter(|_| self.limits.lifetime != Duration::MAX);
+        let oldest = if self.limits.lifetime != Duration::MAX {
+            self.held.0.get_min().map(|(id, _)| *id)
+        } else {
+            None
+        };
         oldest.inspect(|oldest| self.release(*oldest)).is_some()
     }
 
@@ -302,7 +305,9 @@ impl ReadSnapshots {
     /// Releases those whose lifetime is over.
     pub fn release_expired(&mut self, now: Duration) {
         let expired = self.held.0.iter().filter(|(_, (_, until))| *until <= now).map(|(id, _)| *id);
-        expired.collect::<Vec<_>>().into_iter().for_each(|id| self.release(id));
+        for id in expired.collect::<Vec<_>>() {
+            self.release(id);
+        }
     }
 
     fn release(&mut self, id: ReadSnapshotId) {
@@ -353,8 +358,9 @@ impl PairStore {
             ReadSnapshotSelection::Page(scan) => ReadSnapshotResponse::Page(self.scan(scan)?),
             ReadSnapshotSelection::PageBack(scan) => ReadSnapshotResponse::Page(self.scan_back(scan)?),
             ReadSnapshotSelection::Count(scan) => {
-                let (limit, mut seen, mut last) =
-                    (scan.limit.clamp(1, PAIRS_COUNTED_PER_REQUEST_MAX), 0, None);
+                let limit = scan.limit.clamp(1, PAIRS_COUNTED_PER_REQUEST_MAX);
+                let mut seen = 0;
+                let mut last = None;
                 self.for_each_key(&scan.keys, scan.after.as_deref(), |key, _| {
                     seen += 1;
                     if seen == limit {

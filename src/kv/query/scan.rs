@@ -59,7 +59,10 @@ impl Scan {
     /// The scan for the page after `page`, which this scan returned; `None` if that was the last page.
     #[must_use]
     pub fn next(self, page: &Page) -> Option<Self> {
-        let last = page.pairs.last().filter(|_| page.more)?;
+        if !page.more {
+            return None;
+        }
+        let last = page.pairs.last()?;
         Some(Self { after: Some(last.key.clone()), ..self })
     }
 }
@@ -116,8 +119,8 @@ impl Keys {
 
     /// The keys within `bounds`, such as `"a".."c"` or `"m"..`.
     pub fn range<K: AsRef<[u8]>>(bounds: impl RangeBounds<K>) -> Self {
-        let (same, next) =
-            (|key: &K| key.as_ref().to_vec().into(), |key: &K| [key.as_ref(), &[0]].concat().into());
+        let same = |key: &K| key.as_ref().to_vec().into();
+        let next = |key: &K| [key.as_ref(), &[0]].concat().into();
         let start = match bounds.start_bound() {
             Bound::Included(key) => same(key),
             Bound::Excluded(key) => next(key),
@@ -261,7 +264,8 @@ impl PairStore {
     /// A page in descending key order, of the keys below `scan.after`.
     pub(in crate::kv) fn scan_back(&self, scan: &Scan) -> ReadResult<Page> {
         let (start, end) = scan.remaining_bounds(Direction::Descending);
-        let (start, end) = (&*start, end.as_deref());
+        let start = &*start;
+        let end = end.as_deref();
         let Some(pairs) = self.layered_pairs() else {
             return Ok(fill_page(
                 self.tree.descending(end).take_while(|(_, pair)| pair.key >= start),
@@ -277,7 +281,8 @@ impl PairStore {
 
 /// The page that [`fill_page`] gives for the same pairs.
 fn fill_page_from_layers(mut pairs: MergedScan<'_>, limit: u32) -> ReadResult<Page> {
-    let (limit, mut bytes) = (limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize, 0);
+    let limit = limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize;
+    let mut bytes = 0;
     let mut page = Vec::with_capacity(limit.min(PREALLOCATED_PAGE_PAIRS_MAX));
     while page.len() < limit
         && let Some(pair) = pairs.current_pair()?
@@ -294,7 +299,8 @@ fn fill_page_from_layers(mut pairs: MergedScan<'_>, limit: u32) -> ReadResult<Pa
 
 /// Keys and values are slices of the stored pages: a stored page costs one allocation, and its pairs none.
 fn fill_page<'a>(pairs: impl Iterator<Item = Located<'a>>, limit: u32) -> Page {
-    let (limit, mut bytes) = (limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize, 0);
+    let limit = limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize;
+    let mut bytes = 0;
     let mut page = Page { pairs: Vec::with_capacity(limit.min(PREALLOCATED_PAGE_PAIRS_MAX)), more: false };
     let mut current: Option<(&LeafPage, Option<Bytes>)> = None;
     for (from, pair) in pairs {

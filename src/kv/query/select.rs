@@ -189,7 +189,8 @@ impl PairStore {
         keys: &[SelectedKey],
         convert: impl Fn(&[u8], Versioned) -> ReadResult<T>,
     ) -> ReadResult<Option<Vec<Option<T>>>> {
-        let (mut all, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        let mut all = Vec::with_capacity(keys.len());
+        let mut bytes = 0;
         for SelectedKey(key) in keys {
             let found = self.get(key)?;
             bytes += found.as_ref().map_or(0, |found| found.value.len());

@@ -154,7 +154,8 @@ impl StateMachine {
         watch: &WatchRequest,
         skip: u32,
     ) -> WatchResponse {
-        let (applied, mut bytes) = (self.applied.index.0, 0);
+        let applied = self.applied.index.0;
+        let mut bytes = 0;
         let after = watch.after.max(history.complete_after()).min(applied);
         let mut all = history.changes_after(after).filter(|(_, key, _)| watch.is_key_loaded(key)).peekable();
         let Some((entry, ..)) = all.peek().copied() else {
@@ -178,7 +179,8 @@ impl StateMachine {
 /// As many whole entries as fit into one response.
 fn whole_entries_response(history: &ChangeHistory, watch: &WatchRequest, applied: u64) -> WatchResponse {
     let after = watch.after.max(history.complete_after()).min(applied);
-    let (mut response, mut bytes) = (WatchResponse::without_changes(after..applied), 0);
+    let mut response = WatchResponse::without_changes(after..applied);
+    let mut bytes = 0;
     for changed in history
         .changes_after(after)
         .filter(|(_, key, _)| watch.is_key_loaded(key))

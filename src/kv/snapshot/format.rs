@@ -123,23 +123,28 @@ impl SnapshotHeadRecord {
     pub(in crate::kv) fn encode(&self, version: u8, out: &mut Vec<u8>) {
         encode_record_header(out, SnapshotRecordKind::Head, Self::encoded_bytes(version));
         let Limits { key_bytes, value_bytes, sessions, session_ttl_ms, window } = self.limits;
-        [key_bytes, value_bytes, sessions, window].into_iter().for_each(|number| out.put_u32_le(number));
+        for number in [key_bytes, value_bytes, sessions, window] {
+            out.put_u32_le(number);
+        }
         let Position { index, term } = self.applied;
-        [session_ttl_ms, self.log_time.0, index.0, term.0, self.pairs, self.sessions]
-            .into_iter()
-            .for_each(|number| out.put_u64_le(number));
+        for number in [session_ttl_ms, self.log_time.0, index.0, term.0, self.pairs, self.sessions] {
+            out.put_u64_le(number);
+        }
         if version != FIRST_SNAPSHOT_FORMAT_VERSION {
             out.put_u64_le(self.ttls);
         }
     }
 
     pub(in crate::kv) fn decode(version: u8, mut body: SnapshotRecordReader<'_>) -> Option<Self> {
-        let (key_bytes, value_bytes) = (body.u32()?, body.u32()?);
-        let (sessions, window) = (body.u32()?, body.u32()?);
+        let key_bytes = body.u32()?;
+        let value_bytes = body.u32()?;
+        let sessions = body.u32()?;
+        let window = body.u32()?;
         let limits = Limits { key_bytes, value_bytes, sessions, session_ttl_ms: body.u64()?, window };
         let log_time = LogTime(body.u64()?);
         let applied = Position::new(body.u64()?, body.u64()?);
-        let (pairs, sessions) = (body.u64()?, body.u64()?);
+        let pairs = body.u64()?;
+        let sessions = body.u64()?;
         let ttls = if version == FIRST_SNAPSHOT_FORMAT_VERSION { 0 } else { body.u64()? };
         body.is_empty().then_some(Self { limits, log_time, applied, pairs, sessions, ttls })
     }
@@ -204,9 +209,9 @@ pub(in crate::kv) fn encode_session(out: &mut Vec<u8>, id: SessionId, session: &
     );
     out.put_u64_le(id.0);
     out.put_slice(&session.owner.0);
-    [session.last_used.0, session.queued.0, session.acked_below]
-        .into_iter()
-        .for_each(|number| out.put_u64_le(number));
+    for number in [session.last_used.0, session.queued.0, session.acked_below] {
+        out.put_u64_le(number);
+    }
     for executed in session.unacknowledged() {
         let CachedReply { kind, first, second } = executed.reply;
         out.put_u64_le(executed.sequence);
@@ -230,7 +235,9 @@ pub(in crate::kv) fn encode_snapshot_tables_record(
 ) {
     let numbers = [data_bytes].into_iter().chain(ttl_key_bytes);
     encode_record_header(out, SnapshotRecordKind::Tables, size_of::<u64>() * numbers.clone().count());
-    numbers.for_each(|number| out.put_u64_le(number));
+    for number in numbers {
+        out.put_u64_le(number);
+    }
 }
 
 pub(in crate::kv) fn decode_ttl_record(mut body: SnapshotRecordReader<'_>) -> Option<(LogTime, &[u8])> {
@@ -244,11 +251,13 @@ pub(in crate::kv) fn decode_session(
 ) -> Option<(SessionId, Session)> {
     let id = SessionId(body.u64()?);
     let owner = SessionOwner(body.array()?);
-    let (last_used, queued) = (LogTime(body.u64()?), LogTime(body.u64()?));
+    let last_used = LogTime(body.u64()?);
+    let queued = LogTime(body.u64()?);
     let acked_below = body.u64()?;
     let mut replies = SmallVec::new();
     while !body.is_empty() {
-        let (sequence, at) = (body.u64()?, Index(body.u64()?));
+        let sequence = body.u64()?;
+        let at = Index(body.u64()?);
         let [kind] = body.array()?;
         let reply = CachedReply { kind, first: body.u64()?, second: body.u64()? };
         if !reply.is_valid_in_format(version) {

@@ -214,7 +214,8 @@ impl SnapshotDecoder {
     /// # Errors
     /// [`SnapshotDecodeError::Incomplete`] if the content is truncated, or the error that [`SnapshotDecoder::feed`] returned.
     pub fn finish(self) -> Result<StateMachine, SnapshotDecodeError> {
-        let (at, map) = (self.record, self.into_state_machine()?);
+        let at = self.record;
+        let map = self.into_state_machine()?;
         let has_pairs = map
             .pairs
             .ttls
@@ -319,7 +320,8 @@ impl SnapshotDecoder {
     fn into_state_machine(self) -> Result<StateMachine, SnapshotDecodeError> {
         self.check_complete()?;
         let pairs = self.pairs.finish();
-        let (length, bytes) = (self.head.pairs as usize, self.data_bytes.unwrap_or(pairs.bytes));
+        let length = self.head.pairs as usize;
+        let bytes = self.data_bytes.unwrap_or(pairs.bytes);
         let ttls = Arc::new(Ttls {
             in_tables_since: self.is_for_ttls_in_tables.then_some(self.head.applied.index.0),
             ..self.ttls

@@ -138,7 +138,8 @@ impl SnapshotImage {
     /// A table cannot be read.
     pub fn digest_unless_cancelled(&self, is_cancelled: impl Fn() -> bool) -> ReadResult<Option<[u8; 32]>> {
         let mut hasher = blake3::Hasher::new();
-        let (mut chunks, mut chunk) = (self.chunks(), Vec::new());
+        let mut chunks = self.chunks();
+        let mut chunk = Vec::new();
         while chunks.fill_chunk(&mut chunk)? {
             if is_cancelled() {
                 return Ok(None);
@@ -213,7 +214,8 @@ impl SnapshotChunks {
         if self.read == self.page.records().len()
             && let Some(page) = self.pages.next()
         {
-            (self.page, self.read) = (page, 0);
+            self.page = page;
+            self.read = 0;
         }
         let unread = &self.page.records()[self.read..];
         if !unread.is_empty() && chunk.len() + unread.len() <= SNAPSHOT_ENCODER_CHUNK_BYTES {

@@ -159,10 +159,15 @@ impl StateMachine {
     /// # Errors
     /// A table cannot be read.
     pub fn growth_of(&self, request: &StateMachineRequest) -> ReadResult<FootprintGrowth> {
-        let (mut trial, version, mut changed) = (self.pairs.clone(), self.applied.index.next().0, Vec::new());
+        let mut trial = self.pairs.clone();
+        let version = self.applied.index.next().0;
+        let mut changed = Vec::new();
         let mut observer = |key: &[u8], _: KeyEffect<'_>| changed.push(key.to_vec());
         let mut conditions = Vec::new();
-        trial.layers.iter_mut().for_each(|layers| (layers.index, layers.is_trial) = (version, true));
+        if let Some(layers) = &mut trial.layers {
+            layers.index = version;
+            layers.is_trial = true;
+        }
         match request {
             StateMachineRequest::Write { write, .. } if !self.sessions.has_executed(write.id) => {
                 let mut change = CommandRef::from(&write.command);
@@ -192,9 +197,11 @@ impl StateMachine {
             | StateMachineRequest::Close { .. }
             | StateMachineRequest::Tick => {}
         }
-        let (mut added, mut freed) = (0, Vec::new());
+        let mut added = 0;
+        let mut freed = Vec::new();
         for key in &changed {
-            let (before, after) = (self.pairs.footprint_of(key)?, trial.footprint_of(key)?);
+            let before = self.pairs.footprint_of(key)?;
+            let after = trial.footprint_of(key)?;
             added += after.saturating_sub(before);
             freed.extend((after < before).then(|| key.clone()));
         }

@@ -33,7 +33,9 @@ impl LeafPage {
         let mut page: Arc<[u8]> =
             iter::repeat_n(0, pairs.iter().map(StoredPair::record_bytes).sum()).collect();
         if let Some(mut room) = Arc::get_mut(&mut page) {
-            pairs.iter().for_each(|pair| pair.encode(&mut room));
+            for pair in pairs.iter() {
+                pair.encode(&mut room);
+            }
         }
         Self(page)
     }
@@ -118,15 +120,18 @@ impl LeafPage {
     /// Stores a pair, in place if the old value has the same length and the page is not shared. Returns the old value's length,
     /// if any, and the pages split off, which belong after this one.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> (Option<usize>, [Option<Self>; 2]) {
-        let (range, length) = (self.record_range(pair.key), pair.record_bytes());
-        let replaced = (pair.value.len() + range.len()).checked_sub(length).filter(|_| !range.is_empty());
+        let range = self.record_range(pair.key);
+        let length = pair.record_bytes();
+        let replaced =
+            if range.is_empty() { None } else { (pair.value.len() + range.len()).checked_sub(length) };
         if range.len() == length
             && let Some(page) = Arc::get_mut(&mut self.0)
         {
             pair.encode(&mut &mut page[range]);
             return (replaced, [None, None]);
         }
-        let (before, after) = (&self.0[..range.start], &self.0[range.end..]);
+        let before = &self.0[..range.start];
+        let after = &self.0[range.end..];
         let kept =
             |part: &[u8]| if part.len() == self.0.len() { self.clone() } else { Self::from_records(part) };
         let fits = |others: usize| others == 0 || others + length <= LEAF_PAGE_BYTES_MAX;

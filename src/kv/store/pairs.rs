@@ -158,13 +158,16 @@ impl PairStore {
     pub(in crate::kv) fn put_ascending(&mut self, pairs: &[(&[u8], &[u8])], version: u64) -> ReadResult<()> {
         let pairs: Vec<_> = pairs.iter().map(|&(key, value)| StoredPair { key, value, version }).collect();
         // `pairs[next..end]` are the next pairs that fit into a page, and have `bytes`.
-        let (mut next, mut end, mut bytes) = (0, 0, 0);
+        let mut next = 0;
+        let mut end = 0;
+        let mut bytes = 0;
         while let Some(first) = pairs.get(next) {
             while let Some(pair) = pairs
                 .get(end)
                 .filter(|pair| end == next || bytes + pair.record_bytes() <= LEAF_PAGE_BYTES_MAX)
             {
-                (end, bytes) = (end + 1, bytes + pair.record_bytes());
+                end += 1;
+                bytes += pair.record_bytes();
             }
             let page = &pairs[next..end];
             if self.tree.try_insert_page(page) {
@@ -172,11 +175,13 @@ impl PairStore {
                     let has_existed = self.count_stored_pair(*pair, None)?;
                     self.set_expiry(pair.key, has_existed, None)?;
                 }
-                (next, bytes) = (end, 0);
+                next = end;
+                bytes = 0;
             } else {
                 let has_existed = self.put(first.key, first.value, version)?;
                 self.set_expiry(first.key, has_existed, None)?;
-                (next, bytes) = (next + 1, bytes - first.record_bytes());
+                next += 1;
+                bytes -= first.record_bytes();
             }
         }
         Ok(())
@@ -208,8 +213,11 @@ impl PairStore {
     /// As [`delete`](Self::delete), and leaves the key's TTL to the caller.
     pub(super) fn remove_pair(&mut self, key: &[u8]) -> ReadResult<bool> {
         let Some(found) = self.find(key)? else { return Ok(false) };
-        let (length, is_in_table) = (found.value_length(), found.is_in_table());
-        if let Some(layers) = self.layers.as_mut().filter(|_| is_in_table) {
+        let length = found.value_length();
+        let is_in_table = found.is_in_table();
+        if let Some(layers) = self.layers.as_mut()
+            && is_in_table
+        {
             layers.count_lookup();
         }
         self.remove_existing_pair(key, length, !is_in_table);
@@ -224,6 +232,8 @@ impl PairStore {
         if is_in_tree {
             self.tree.remove(key);
         }
-        self.layers.iter_mut().for_each(|layers| layers.on_pair_removed(key, is_in_tree.then_some(length)));
+        if let Some(layers) = &mut self.layers {
+            layers.on_pair_removed(key, is_in_tree.then_some(length));
+        }
     }
 }

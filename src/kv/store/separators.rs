@@ -57,9 +57,12 @@ impl SeparatorKeys {
     pub(super) fn from_keys(keys: &[CompactKey]) -> Self {
         let ends = keys.first().zip(keys.last());
         let prefix = ends.map(|(first, last)| CompactKey::copy(&first[..common_prefix_length(first, last)]));
-        let (prefix, heads) = (prefix.unwrap_or_default(), [UNUSED_SEPARATOR_HEAD; BRANCH_CHILDREN_MAX + 1]);
+        let prefix = prefix.unwrap_or_default();
+        let heads = [UNUSED_SEPARATOR_HEAD; BRANCH_CHILDREN_MAX + 1];
         let mut separators = Self { prefix, length: 0, heads, tails: Vec::new() };
-        keys.iter().enumerate().for_each(|(at, key)| separators.insert(at, key));
+        for (at, key) in keys.iter().enumerate() {
+            separators.insert(at, key);
+        }
         separators
     }
 

@@ -200,7 +200,8 @@ impl PairTree {
 
     /// The pages in order, starting with the one that would hold `key`.
     pub(in crate::kv) fn pages_from(&self, key: &[u8]) -> LeafPageIter<'_> {
-        let (mut path, mut branch) = (Vec::new(), &self.root);
+        let mut path = Vec::new();
+        let mut branch = &self.root;
         loop {
             let rest = &branch.children[branch.separators.child_index(key)..];
             let [TreeChild::Branch(below), later @ ..] = rest else {
@@ -217,7 +218,8 @@ impl PairTree {
         &self,
         key: Option<&[u8]>,
     ) -> impl Iterator<Item = &LeafPage> + use<'_> {
-        let (mut path, mut branch) = (Vec::new(), &self.root);
+        let mut path = Vec::new();
+        let mut branch = &self.root;
         loop {
             let through = key.and_then(|key| branch.children.get(..=branch.separators.child_index(key)));
             let rest = through.unwrap_or(&branch.children);
@@ -247,7 +249,8 @@ impl PairTree {
     /// The number of branches, each checked against the rules of the tree.
     #[cfg(test)]
     pub(in crate::kv) fn check_and_count_branches(&self) -> usize {
-        let (mut level, mut count) = (vec![&self.root], 0);
+        let mut level = vec![&self.root];
+        let mut count = 0;
         while !level.is_empty() {
             count += level.len();
             for branch in &level {
@@ -335,7 +338,8 @@ impl TreeBranch {
                 replaced
             }
             Some(TreeChild::Page(page)) => {
-                let (held, old) = (retained.page_cost(page), page.records().as_ptr());
+                let held = retained.page_cost(page);
+                let old = page.records().as_ptr();
                 let (replaced, more) = page.put(pair);
                 // A pair that goes before or after a full page leaves that page as it is.
                 if held > 0
@@ -380,7 +384,8 @@ impl TreeBranch {
 
     /// Keeps the left half, and returns the right half with the separator between them.
     fn split(&mut self) -> (CompactKey, TreeChild) {
-        let (keys, half) = (self.separators.keys(), self.children.len() / 2);
+        let keys = self.separators.keys();
+        let half = self.children.len() / 2;
         let right = Self::new(&keys[half..], self.children.split_off(half));
         self.children.shrink_to_fit();
         self.separators = SeparatorKeys::from_keys(&keys[..half - 1]);

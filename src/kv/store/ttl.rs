@@ -173,7 +173,7 @@ impl PairStore {
     /// The layers below the TTLs' trees, if there are any.
     #[inline]
     pub(in crate::kv) fn ttl_layers(&self) -> Option<&StorageLayers> {
-        self.layers.as_ref().filter(|_| self.ttls.in_tables_since.is_some())
+        if self.ttls.in_tables_since.is_some() { self.layers.as_ref() } else { None }
     }
 
     /// The expiry time of `key`, if it has a TTL.
@@ -232,7 +232,7 @@ impl PairStore {
             return None;
         }
         let first = self.ttls.queue.records.page_for(&[]).and_then(|page| page.pairs().next());
-        let exact = first.filter(|_| self.ttl_layers().is_none());
+        let exact = if self.ttl_layers().is_none() { first } else { None };
         Some(split_queue_key(exact.map_or(&self.ttls.floor[..], |first| first.key)).0)
     }
 
@@ -341,7 +341,11 @@ pub(crate) fn map_key_length(record: TableRecord<'_>) -> Option<usize> {
         KeySpace::Expiries => (record.part.is_tombstones() || record.value.len() == EXPIRY_TIME_BYTES)
             .then_some(record.key.len()),
         KeySpace::ExpiryQueue => {
-            record.key.len().checked_sub(EXPIRY_TIME_BYTES).filter(|_| record.value.is_empty())
+            if record.value.is_empty() {
+                record.key.len().checked_sub(EXPIRY_TIME_BYTES)
+            } else {
+                None
+            }
         }
     }
     .filter(|length| *length > 0)

@@ -15,7 +15,9 @@ pub trait ResponseSink: Send + Sync {
 
     /// Sends several responses, in order.
     fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
-        responses.for_each(|response| self.reply(response));
+        for response in responses {
+            self.reply(response);
+        }
     }
 
     /// The replica has ended. A remote client learns that from its connection.
@@ -63,7 +65,9 @@ impl ConnectedClients {
     /// Tells every client that the replica has ended, and whether it has answered all that reached its inbox.
     pub fn notify_node_stopped(&self, has_answered_all: bool) {
         let connected: Vec<_> = lock(&self.connected).values().cloned().collect();
-        connected.iter().for_each(|reply_to| reply_to.notify_node_stopped(has_answered_all));
+        for reply_to in connected.iter() {
+            reply_to.notify_node_stopped(has_answered_all);
+        }
     }
 
     /// Whether a client is still connected.
@@ -93,7 +97,9 @@ impl ConnectedClients {
             let mut run =
                 std::iter::from_fn(|| responses.next_if(|(to, _)| *to == id)).map(|(_, response)| response);
             let found = lock(&self.connected).get(&id).cloned();
-            found.into_iter().for_each(|reply_to| reply_to.reply_all(&mut run));
+            if let Some(reply_to) = found {
+                reply_to.reply_all(&mut run);
+            }
             run.for_each(drop);
         }
     }

@@ -49,7 +49,8 @@ enum ReplicaDriverAction {
 impl<H: ReplicaHost> ReplicaDriver<H> {
     /// A driver for the inbox of `shared`. Nothing happens before [`run`](Self::run).
     pub fn new(replica: Replica, host: H, shared: Arc<SharedNodeState>) -> Self {
-        let (ticker, started) = (Ticker::new(Duration::ZERO), Instant::now());
+        let ticker = Ticker::new(Duration::ZERO);
+        let started = Instant::now();
         let engine = ReplicaDriverState {
             replica,
             host,
@@ -130,7 +131,9 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
             Ok(Ok(ReplicaAdvanceOutcome::MoreWork)) => ReplicaDriverAction::RunAgain,
         };
         if let ReplicaDriverAction::End(result) = &self.next {
-            result.as_ref().err().into_iter().for_each(|fault| shared.failure.set(fault));
+            if let Some(fault) = result.as_ref().err() {
+                shared.failure.set(fault);
+            }
             shared.close();
         }
     }
@@ -154,7 +157,9 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
         let has_panicked = matches!(result, Err(StopReason::Thread(_)));
         if !shared.crashed.load(Ordering::Acquire) && !has_panicked {
             let unread = shared.inbox.drain().unwrap_or_default();
-            unread.into_iter().for_each(|input| refuse_at_shutdown(input, &mut self.host));
+            for input in unread {
+                refuse_at_shutdown(input, &mut self.host);
+            }
             self.replica.step(self.started.elapsed(), ReplicaInput::Stop, &mut self.host);
             shared.clients.notify_node_stopped(true);
         }
@@ -165,8 +170,8 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
 /// Refuses a request that was still queued when the node stopped.
 fn refuse_at_shutdown(input: ReplicaInput, host: &mut impl ReplicaHost) {
     if let ReplicaInput::Client { client, request, .. } = input {
-        request
-            .response_ids()
-            .for_each(|id| host.reply(client, Response { id, body: Err(Refusal::Stopping) }));
+        for id in request.response_ids() {
+            host.reply(client, Response { id, body: Err(Refusal::Stopping) });
+        }
     }
 }

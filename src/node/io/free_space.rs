@@ -70,7 +70,8 @@ mod tests {
 
     #[test]
     fn a_hanging_free_space_measurement_is_started_once_and_blocks_no_caller() {
-        let (free, (response, disk)) = (FreeSpaceCache::new(None), sync_channel(0));
+        let free = FreeSpaceCache::new(None);
+        let (response, disk) = sync_channel(0);
         free.latest.set(FreeSpaceMeasurement {
             at: Instant::now() - FREE_SPACE_MEASUREMENT_INTERVAL,
             bytes: Some(7),

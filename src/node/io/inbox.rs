@@ -269,7 +269,8 @@ mod tests {
 
     #[test]
     fn each_inbox_lane_refuses_inputs_at_its_limit_until_the_inbox_is_drained() {
-        let (inbox, bounds) = (Inbox::default(), InboxLimits::default());
+        let inbox = Inbox::default();
+        let bounds = InboxLimits::default();
         assert!(inbox.push(InboxLane::Peer(bounds.peer_bytes), ReplicaInput::Tick).is_ok());
         assert_eq!(inbox.push(InboxLane::Peer(1), ReplicaInput::Tick), Err(InboxPushError::Full));
         assert!(inbox.push(InboxLane::Urgent(bounds.urgent_bytes), ReplicaInput::Tick).is_ok());
@@ -296,7 +297,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_wait_on_the_inbox_ends_at_an_input_at_the_timeout_and_at_the_close() {
-        let (inbox, long) = (Inbox::default(), Duration::from_secs(60));
+        let inbox = Inbox::default();
+        let long = Duration::from_secs(60);
         let started = tokio::time::Instant::now();
         tokio::join!(inbox.wait(long), async { inbox.push(InboxLane::Internal, ReplicaInput::Tick) })
             .1

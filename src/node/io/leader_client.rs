@@ -39,7 +39,9 @@ async fn send_leader_request(
     clerk: &Clerk,
     RequestToLeader { joiner, peer_sockets }: RequestToLeader,
 ) -> Option<LeaderResponse> {
-    peer_sockets.into_iter().for_each(|address| clerk.add_server(&address.into()));
+    for address in peer_sockets {
+        clerk.add_server(&address.into());
+    }
     match joiner {
         Some(joiner) => {
             clerk.admin_request_once(AdminRequest::Join(joiner)).await.ok()?.map(LeaderResponse::Refused)

@@ -147,7 +147,8 @@ impl LocalServer for LocalConnection {
     }
 
     fn send(&self, request: Request) -> SendOutcome {
-        let (ids, length) = (request.response_ids(), request.approximate_len());
+        let ids = request.response_ids();
+        let length = request.approximate_len();
         // A closed inbox does not end the link: the responses to earlier requests may still come.
         if let Err(refusal) =
             serve::submit_request(&self.shared.inbox, self.client, self.owner, request, length)

@@ -292,7 +292,8 @@ mod tests {
     #[test]
     fn only_a_nodes_own_certificate_may_request_its_join() {
         let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
-        let (address, wanted_role) = ("a:1".parse().unwrap(), JoinerWantedRole::Copy);
+        let address = "a:1".parse().unwrap();
+        let wanted_role = JoinerWantedRole::Copy;
         let join = RequestBody::AdminRequest(AdminRequest::Join(JoinRequest {
             incarnation,
             max_protocol: Version::V2,
@@ -308,8 +309,8 @@ mod tests {
     #[test]
     fn a_restricted_client_may_read_only_its_own_prefix_from_a_read_snapshot() {
         use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotSelection, Scan, SelectedKey};
-        let (role, id) =
-            (CertificateRole::Client("app?v=1&read=a/".into()), ReadSnapshotId { index: Index(1), token: 1 });
+        let role = CertificateRole::Client("app?v=1&read=a/".into());
+        let id = ReadSnapshotId { index: Index(1), token: 1 };
         for (prefix, may) in [("a/", true), ("", false), ("b/", false)] {
             let scans =
                 [ReadSnapshotSelection::Page, ReadSnapshotSelection::PageBack, ReadSnapshotSelection::Count]
@@ -327,7 +328,8 @@ mod tests {
     #[test]
     fn each_condition_and_step_of_a_batched_transaction_needs_permission_for_its_keys() {
         use crate::kv::{RequestId, SessionId, WriteBatch};
-        let (role, new) = (CertificateRole::Client("app?v=1&write=a/".into()), Transaction::new);
+        let role = CertificateRole::Client("app?v=1&write=a/".into());
+        let new = Transaction::new;
         let first = RequestId { session: SessionId(1), sequence: 1, acked_below: 1 };
         for (last, may) in [
             (new().when(Condition::present("a/k")).clear(Keys::prefix("a/")), true),

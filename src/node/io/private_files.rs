@@ -80,7 +80,9 @@ impl<F: Fs> StateFiles<F> {
         }
         let found = self.read_optional(LEASED_KEYS_FILE, LEASES_FILE_BYTES_MAX, decode_leases_file);
         if let Some((_, leased)) = found.filter(|(index, _)| *index >= map.applied_index()) {
-            leased.iter().for_each(|key| map.restore_leased_key(key));
+            for key in leased.iter() {
+                map.restore_leased_key(key);
+            }
         }
     }
 }
@@ -107,7 +109,8 @@ fn encode_leases_file(disk: DiskId, index: Index, leased: impl Iterator<Item = L
 
 fn decode_leases_file(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<LeasedKeyExpiry>))> {
     let (disk, rest) = strip_magic_and_hash(bytes, LEASES_FILE_MAGIC)?.split_first_chunk()?;
-    let ((index, mut rest), mut leased) = (rest.split_first_chunk()?, Vec::new());
+    let (index, mut rest) = rest.split_first_chunk()?;
+    let mut leased = Vec::new();
     while !rest.is_empty() {
         let (end, after) = rest.split_first_chunk()?;
         let (length, after) = after.split_first_chunk()?;

@@ -65,7 +65,8 @@ impl ResponseSink for RemoteSink {
     }
 
     fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
-        let (takes_packs, mut packed) = (self.accepts_packs.load(Ordering::Relaxed), Vec::with_capacity(512));
+        let takes_packs = self.accepts_packs.load(Ordering::Relaxed);
+        let mut packed = Vec::with_capacity(512);
         for mut response in responses {
             if let Some(notices) = &self.notifier {
                 notices.send_notice_if_changed(&response, &self.hello, &self.replies);

@@ -23,7 +23,8 @@ impl IdentityReloader {
     pub(in crate::node) async fn reload(&self, peers: &PeerTransport) -> Result<bool, IdentityError> {
         let Some(dir) = &self.dir else { return Ok(false) };
         let mut shown = self.current_identity.lock().await;
-        let (before, place) = (shown.clone(), dir.clone());
+        let before = shown.clone();
+        let place = dir.clone();
         // The directory may be on a slow or remote disk.
         let found = tokio::task::spawn_blocking(move || before.renewed(&place)).await;
         let unread =

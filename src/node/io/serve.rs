@@ -27,7 +27,9 @@ use crate::wire::{WireError, pack};
 pub fn session_owner_for_certificate(name: &CertificateName) -> SessionOwner {
     let digest = blake3::hash(name.to_string().as_bytes());
     let mut owner = SessionOwner::default();
-    owner.0.iter_mut().zip(digest.as_bytes()).for_each(|(to, from)| *to = *from);
+    for (to, from) in owner.0.iter_mut().zip(digest.as_bytes()) {
+        *to = *from;
+    }
     owner
 }
 
@@ -96,8 +98,10 @@ struct RequestHandler {
 impl RequestHandler {
     /// Submits a join request after a probe of its address, by which the replica judges it.
     fn probe_and_submit_join(&self, id: u64, joiner: JoinRequest, length: usize) {
-        let (shared, replies, client, owner) =
-            (self.shared.clone(), self.replies.clone(), self.client, self.owner);
+        let shared = self.shared.clone();
+        let replies = self.replies.clone();
+        let client = self.client;
+        let owner = self.owner;
         self.prober.probe(joiner.address.clone(), move || {
             let request = Request { id, body: RequestBody::AdminRequest(AdminRequest::Join(joiner)) };
             if let Err(refusal) = submit_request(&shared.inbox, client, owner, request, length) {
@@ -114,7 +118,9 @@ impl ClientSession for RequestHandler {
             return self.decode_and_serve(Ok(&payload));
         };
         self.replies.accepts_packs.store(true, Ordering::Relaxed);
-        messages.for_each(|message| self.decode_and_serve(message));
+        for message in messages {
+            self.decode_and_serve(message);
+        }
     }
 }
 
@@ -139,10 +145,11 @@ impl RequestHandler {
         let served = match (self.permissions.check(&request.body, is_removed), request.body) {
             // Each write has its own outcome: the permitted ones go on.
             (Err(_), body @ RequestBody::WriteBatch(_)) => {
-                return Request { id: request.id, body }
-                    .into_singles()
-                    .into_iter()
-                    .for_each(|single| self.authorize_and_submit(single, 0));
+                let batch = Request { id: request.id, body };
+                for single in batch.into_singles() {
+                    self.authorize_and_submit(single, 0);
+                }
+                return;
             }
             (Err(refusal), _) => Err(refusal),
             (Ok(()), RequestBody::AdminRequest(AdminRequest::Revoke(key))) if key == self.key_fingerprint => {

@@ -324,8 +324,8 @@ mod tests {
         let (files, _wal) = open(&fs);
         files.store(&StateFileWrite::Commit { mark: mark(1), sync: false }).unwrap();
         for (index, sync) in [(2, false), (3, true)] {
-            let (renames, syncs) =
-                (fs.call_count_of(FsOperation::Persist), fs.call_count_of(FsOperation::SyncData));
+            let renames = fs.call_count_of(FsOperation::Persist);
+            let syncs = fs.call_count_of(FsOperation::SyncData);
             files.store(&StateFileWrite::Commit { mark: mark(index), sync }).unwrap();
             assert_eq!(
                 (fs.call_count_of(FsOperation::Persist), fs.call_count_of(FsOperation::SyncData) > syncs),
@@ -337,7 +337,9 @@ mod tests {
 
     #[test]
     fn state_files_of_another_data_directory_are_ignored_and_a_corrupt_cluster_file_is_not() {
-        let (fs, dir, other) = (ModelFs::new(1), Path::new(DIR), DiskId([8; 16]));
+        let fs = ModelFs::new(1);
+        let dir = Path::new(DIR);
+        let other = DiskId([8; 16]);
         let (files, _wal) = open(&fs);
         fs.put(&dir.join(CLUSTER), sample_record().encode(other));
         fs.put(&dir.join(COMMIT), files::encode_commit_file(other, mark(9)));
@@ -350,10 +352,13 @@ mod tests {
 
     #[test]
     fn no_state_file_is_written_after_the_data_directory_was_swapped() {
-        let (fs, theirs) = (ModelFs::new(1), ModelFs::new(2));
+        let fs = ModelFs::new(1);
+        let theirs = ModelFs::new(2);
         let (files, _wal) = open(&fs);
         drop(open(&theirs));
-        theirs.files().iter().for_each(|path| fs.put(path, theirs.peek(path).unwrap()));
+        for path in theirs.files().iter() {
+            fs.put(path, theirs.peek(path).unwrap());
+        }
         for (name, file) in sample_files() {
             assert_eq!(files.store(&file).is_err(), [CLUSTER, FENCED].contains(&name), "{name}");
             assert_eq!(fs.peek(&Path::new(DIR).join(name)), None);

@@ -47,12 +47,18 @@ impl Ticker {
         let deferred = self.deferred_ticks.min(u32::try_from(passed).unwrap_or(u32::MAX));
         // A replica that slept for longer had no timer that counts ticks.
         let put_off = deferred.min(IDLE_SLEEP_TICKS_MAX);
-        (0..put_off).for_each(|_| replica.step(now, ReplicaInput::Tick, host));
+        for _ in 0..put_off {
+            replica.step(now, ReplicaInput::Tick, host);
+        }
         self.next_tick_at += RAFT_TICK * deferred;
         // Inputs go before any tick that acts, so that after a pause the leader is heard before the election timeout fires.
-        inputs.into_iter().for_each(|input| replica.step(now, input, host));
+        for input in inputs {
+            replica.step(now, input, host);
+        }
         let (ticks, next_tick_at) = ticks_due(self.next_tick_at, now);
-        (0..ticks).for_each(|_| replica.step(now, ReplicaInput::Tick, host));
+        for _ in 0..ticks {
+            replica.step(now, ReplicaInput::Tick, host);
+        }
         *self = Self { next_tick_at, deferred_ticks: 0 };
         put_off + ticks
     }

@@ -128,7 +128,8 @@ impl<T: Send + 'static> Worker<T> {
             let waited = self.changed.wait_timeout_while(lock(&self.state), linger, is_idle);
             let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
             let Some(item) = state.queue.pop_front() else {
-                (state.run, state.has_thread) = (run, false);
+                state.run = run;
+                state.has_thread = false;
                 return self.changed.notify_all();
             };
             drop(state);
@@ -142,7 +143,8 @@ impl<T: Send + 'static> Worker<T> {
     fn join_and_report_panic(&self) -> bool {
         let waited = self.changed.wait_while(lock(&self.state), |state| state.has_sender || state.has_thread);
         let mut state = waited.unwrap_or_else(PoisonError::into_inner);
-        let (run, has_panicked) = (state.run.take(), state.has_panicked);
+        let run = state.run.take();
+        let has_panicked = state.has_panicked;
         drop(state);
         drop(run);
         has_panicked
@@ -161,9 +163,13 @@ mod tests {
         let run = move |item| done.send((item, std::thread::current().id())).unwrap();
         let (sender, end) = start_worker("test", ThreadStartPolicy::OnDemand, run).unwrap();
         assert!(!lock(&sender.0.state).has_thread);
-        (0..100).for_each(|item| sender.send(item));
+        for item in 0..100 {
+            sender.send(item);
+        }
         drop(sender.0.changed.wait_while(lock(&sender.0.state), |state| state.has_thread).unwrap());
-        (100..200).for_each(|item| sender.send(item));
+        for item in 100..200 {
+            sender.send(item);
+        }
         drop(sender);
         assert!(!end.join_and_report_panic());
         let results: Vec<_> = results.iter().collect();
@@ -177,7 +183,9 @@ mod tests {
             let (done, results) = channel();
             let run = move |item| done.send(if item == 2 { panic!("planted") } else { item }).unwrap();
             let (sender, end) = start_worker("test", threading, run).unwrap();
-            (1..=3).for_each(|item| sender.send(item));
+            for item in 1..=3 {
+                sender.send(item);
+            }
             assert_eq!(results.iter().collect::<Vec<_>>(), [1]);
             drop(sender);
             assert!(end.join_and_report_panic());

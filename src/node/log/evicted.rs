@@ -87,7 +87,9 @@ impl SegmentJob {
 impl SegmentRead {
     fn run(self) -> Result<Vec<Entry>, EvictedReadError> {
         let Self { segments, request: EvictedRange { from, bytes_max }, through } = self;
-        let (mut entries, mut bytes, mut index) = (Vec::new(), 0, from);
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut index = from;
         while index <= through {
             let (last, segment) = segments.range(index..).next().ok_or_else(|| {
                 EvictedReadError::from_store_error(format!("no sealed segment holds entry {index}"))
@@ -121,7 +123,9 @@ impl EvictedLogReader {
             last_result: None,
             obsolete_segments: Vec::new(),
         };
-        segments.into_iter().for_each(|segment| evicted.add_segment(segment));
+        for segment in segments {
+            evicted.add_segment(segment);
+        }
         evicted
     }
 
@@ -154,7 +158,9 @@ impl EvictedLogReader {
     /// The log was truncated: cached and pending reads are stale.
     pub fn on_log_truncated(&mut self) {
         self.last_result = None;
-        self.queued_reads.iter_mut().for_each(|wanted| wanted.is_stale = true);
+        for wanted in self.queued_reads.iter_mut() {
+            wanted.is_stale = true;
+        }
     }
 
     /// The running read has finished. All waiting readers then repeat their requests.
@@ -246,7 +252,9 @@ mod tests {
         wal.push(number, batch).expect("queued");
         while wal.queued() {
             let synced = wal.sync().expect("synced");
-            synced.sealed.into_iter().for_each(|segment| evicted.add_segment(segment));
+            if let Some(segment) = synced.sealed {
+                evicted.add_segment(segment);
+            }
             while let Some(job) = wal.next_maintenance_job() {
                 wal.finish_maintenance_job(job.run().expect("done")).expect("taken");
             }
@@ -280,7 +288,8 @@ mod tests {
     #[test]
     fn evicted_entries_are_read_across_segments_up_to_the_byte_limit() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLogReader::new(vec![]));
+        let mut wal = open_log(dir.path());
+        let mut evicted = EvictedLogReader::new(vec![]);
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
         assert!(evicted.segments.len() >= 3, "{}", evicted.segments.len());
         assert_eq!(read_terms(&mut evicted, 1, 300), vec![1; 300]);
@@ -292,7 +301,8 @@ mod tests {
     #[test]
     fn a_read_of_evicted_entries_skips_entries_that_a_truncation_replaced() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLogReader::new(vec![]));
+        let mut wal = open_log(dir.path());
+        let mut evicted = EvictedLogReader::new(vec![]);
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=130, 1), ..Batch::default() });
         let truncate = Some(Position::new(100, 1));
         write(
@@ -313,7 +323,8 @@ mod tests {
     #[test]
     fn queued_reads_of_evicted_entries_run_once_each_in_order_despite_compaction() {
         let dir = tempfile::tempdir().expect("a directory");
-        let (mut wal, mut evicted) = (open_log(dir.path()), EvictedLogReader::new(vec![]));
+        let mut wal = open_log(dir.path());
+        let mut evicted = EvictedLogReader::new(vec![]);
         write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
         let request = |evicted: &mut EvictedLogReader, from: u64| {
             let found = evicted.read(Index(from), Index(300), PAYLOAD).expect("can be read");

@@ -47,8 +47,12 @@ mod tests {
     fn sync_latency_percentiles_cover_only_the_latest_syncs() {
         let mut times = LogSyncLatencies::default();
         assert_eq!(times.p50_and_p99_us(), (0, 0));
-        (0..SYNC_LATENCY_SAMPLES as u64).for_each(|_| times.record(Duration::from_secs(1)));
-        (1..=SYNC_LATENCY_SAMPLES as u64).for_each(|micros| times.record(Duration::from_micros(micros)));
+        for _ in 0..SYNC_LATENCY_SAMPLES as u64 {
+            times.record(Duration::from_secs(1));
+        }
+        for micros in 1..=SYNC_LATENCY_SAMPLES as u64 {
+            times.record(Duration::from_micros(micros));
+        }
         assert_eq!((times.count(), times.p50_and_p99_us()), (2 * SYNC_LATENCY_SAMPLES as u64, (512, 1013)));
     }
 }

@@ -173,8 +173,12 @@ impl<F: Fs> LogWriterState<F> {
 
     fn poll(&mut self) -> LogWriterAction {
         let LogWriterOutput { report, job, step } = self.log.poll(self.now());
-        report.into_iter().for_each(|input| self.report_to_replica(input));
-        job.into_iter().for_each(|job| self.maintenance.send(job));
+        if let Some(input) = report {
+            self.report_to_replica(input);
+        }
+        if let Some(job) = job {
+            self.maintenance.send(job);
+        }
         step
     }
 
@@ -190,7 +194,9 @@ impl<F: Fs> LogWriterState<F> {
     fn sync(&mut self) -> Result<(), StoreError> {
         let synced = self.log.sync()?;
         let reports = self.log.on_synced(synced, self.now());
-        reports.into_iter().for_each(|input| self.report_to_replica(input));
+        if let Some(input) = reports {
+            self.report_to_replica(input);
+        }
         Ok(())
     }
 

@@ -104,7 +104,9 @@ impl AddressProbeTracker {
     fn probe_state_mut(&mut self, address: Address) -> &mut AddressProbeState {
         if self.probes.len() >= REMEMBERED_ADDRESS_PROBES_MAX && !self.probes.contains_key(&address) {
             let first = self.probes.iter().min_by_key(|(_, probe)| probe.due_tick).map(|(at, _)| at.clone());
-            first.into_iter().for_each(|first| _ = self.probes.remove(&first));
+            if let Some(first) = first {
+                _ = self.probes.remove(&first);
+            }
         }
         self.probes.entry(address).or_default()
     }
@@ -117,18 +119,22 @@ impl Membership {
         if self.now_tick < self.addresses.next_check_tick || self.addresses.listen.is_none() {
             return;
         }
-        let (now, claims) = (self.now_tick, self.addresses_to_verify());
+        let now = self.now_tick;
+        let claims = self.addresses_to_verify();
         let mut wrong: Vec<WrongAddress> =
             claims.iter().filter_map(|claim| self.wrong_probed_address(*claim)).collect();
         wrong.dedup_by_key(|wrong| wrong.node);
         wrong.truncate(MEMBERS_MAX);
         let due = claims.iter().filter(|claim| self.needs_probe(**claim)).map(|claim| claim.address.clone());
-        let (due, claimed): (Vec<Address>, Vec<Address>) =
-            (due.collect(), claims.iter().map(|claim| claim.address.clone()).collect());
+        let due: Vec<Address> = due.collect();
+        let claimed: Vec<Address> = claims.iter().map(|claim| claim.address.clone()).collect();
 
         let book = &mut self.addresses;
-        wrong.iter().filter(|new| !book.wrong.contains(new)).for_each(|new| tracing::warn!("{new}"));
-        (book.wrong, book.next_check_tick) = (wrong, now + ADDRESS_CHECK_INTERVAL_TICKS);
+        for new in wrong.iter().filter(|new| !book.wrong.contains(new)) {
+            tracing::warn!("{new}");
+        }
+        book.wrong = wrong;
+        book.next_check_tick = now + ADDRESS_CHECK_INTERVAL_TICKS;
         book.probes.retain(|address, probe| now < probe.due_tick || claimed.contains(address));
         for address in due {
             let probe = book.probe_state_mut(address.clone());
@@ -166,9 +172,9 @@ impl Membership {
         for address in of_peer.map(|claim| claim.address.clone()).collect::<Vec<_>>() {
             self.addresses.probes.remove(&address);
         }
-        self.addresses.probes.values_mut().for_each(|probe| {
+        for probe in self.addresses.probes.values_mut() {
             probe.due_tick = probe.due_tick.min(self.now_tick + ADDRESS_CHECK_INTERVAL_TICKS)
-        });
+        }
         self.addresses.next_check_tick = 0;
         self.check_addresses(host);
     }
@@ -185,7 +191,8 @@ impl Membership {
 
     /// The addresses that clients or the configuration may get, in order of node id.
     fn addresses_to_verify(&self) -> Vec<ExpectedNode<'_>> {
-        let (admission, configuration) = (&self.admission, &self.admission.log.newest);
+        let admission = &self.admission;
+        let configuration = &self.admission.log.newest;
         let own = self.own_address_claim();
         let advertised = admission.peers.connected().filter_map(|contact| {
             let address = &contact.extension()?.process.address;
@@ -344,7 +351,8 @@ impl Membership {
         listed: Option<&Address>,
         configured: Option<&Address>,
     ) -> Option<Address> {
-        let (admission, liveness) = (&self.admission, self.liveness_of(member));
+        let admission = &self.admission;
+        let liveness = self.liveness_of(member);
         let verdict = |address| self.judge_probed_address(ExpectedNode { id: member.id, address, liveness });
         let is_usable = |address: &_| !matches!(verdict(*address), AddressVerdict::Wrong(_));
         let listen = || self.addresses.listen.map(Address::from).filter(can_be_dialled);
@@ -386,9 +394,10 @@ impl Membership {
 
     /// Whether this node, as the leader, may write the address that it advertises into the configuration.
     pub(super) fn check_own_address(&self) -> Result<(), AdminError> {
-        let (own, configuration) = (self.own_address_claim(), &self.admission.log.newest);
+        let own = self.own_address_claim();
+        let configuration = &self.admission.log.newest;
         let listed = configuration.member(own.id).and_then(|member| member.address.as_ref());
-        let listed = listed.filter(|_| configuration.members.len() > 1);
+        let listed = if configuration.members.len() > 1 { listed } else { None };
         let fault = match self.judge_probed_address(own) {
             _ if self.addresses.listen.is_none() => return Ok(()),
             AddressVerdict::Confirmed => return Ok(()),

@@ -160,8 +160,9 @@ impl PeerAdmission {
         };
         let others = local.peers.iter().filter(is_sought).map(|(_, address)| address);
         let seed_addresses = local.join.iter().chain(others).cloned().collect();
-        let (local, dialled_clusters, restore_wait) =
-            (Arc::new(local), DialledClusters::new(), SiblingWait::Nothing);
+        let local = Arc::new(local);
+        let dialled_clusters = DialledClusters::new();
+        let restore_wait = SiblingWait::Nothing;
         Self {
             local,
             log,
@@ -197,7 +198,8 @@ impl PeerAdmission {
 
     /// The hello for `peer` with its extension, for a peer at `socket` that can read one.
     pub fn handshake_for(&self, peer: NodeId, socket: SocketAddr) -> Handshake {
-        let (log, member) = (&self.log, self.log.newest.member(peer));
+        let log = &self.log;
+        let member = self.log.newest.member(peer);
         let process =
             |contact: &PeerHandshake| Some((contact.extension()?.process.clone(), contact.hello().disk));
         let extension = self.uses_handshake_extension().then(|| HandshakeExtension {
@@ -226,8 +228,11 @@ impl PeerAdmission {
     /// member of version 0.3.0, which believes callers.
     pub fn outbound_handshake_for(&self, peer: NodeId, socket: SocketAddr) -> Handshake {
         let mut handshake = self.handshake_for(peer, socket);
-        if let Some(extension) = handshake.extension.as_mut().filter(|_| self.is_restored_sole_voter()) {
-            (extension.parent_id, extension.has_writes) = (None, false);
+        if let Some(extension) = handshake.extension.as_mut()
+            && self.is_restored_sole_voter()
+        {
+            extension.parent_id = None;
+            extension.has_writes = false;
         }
         handshake
     }
@@ -268,7 +273,8 @@ impl PeerAdmission {
 
     /// Whether a peer may stay connected, whichever side has dialled.
     pub(super) fn recheck_peer(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
-        let (ours, theirs) = (self.hello_for(contact.id), contact.hello());
+        let ours = self.hello_for(contact.id);
+        let theirs = contact.hello();
         if theirs.node == contact.id && theirs.cluster == ours.cluster {
             self.check_not_fenced_by(contact)?;
         }
@@ -315,8 +321,8 @@ impl PeerAdmission {
     /// Whether the peer's cluster id is this node's. `None`: one of the two has none, or does not send it.
     pub(super) fn is_same_cluster(&self, contact: &PeerHandshake) -> Option<bool> {
         let extension = contact.extension()?;
-        let ((ours, our_source), (theirs, their_source)) =
-            (self.log.cluster_id_with_source()?, extension.cluster_id?);
+        let (ours, our_source) = self.log.cluster_id_with_source()?;
+        let (theirs, their_source) = extension.cluster_id?;
         Some(match (our_source, their_source) {
             _ if ours == theirs => true,
             // The new id holds for every data directory that its configuration names.
@@ -336,7 +342,8 @@ impl PeerAdmission {
     /// A process that a voter refuses as the second one of its data directory holds no other voter's connection: the first
     /// process may be cut off from that voter for a moment, and then both would have a quorum.
     fn check_not_duplicate_process(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
-        let (id, log) = (self.local.hello.node, &self.log);
+        let id = self.local.hello.node;
+        let log = &self.log;
         if let Some(first) = self.prevailing_rival(contact) {
             return Err(HandshakeRefusalCause::SecondProcess.with_message(format!(
                 "node {id} runs twice, from one data directory and its copy: node {} is connected to the process at {first}, which \
@@ -362,7 +369,8 @@ impl PeerAdmission {
     /// The address of another process of this data directory that is connected to this voter, if this process must stand back: it
     /// has only just started, or its address is not the one in the voter's configuration.
     fn prevailing_rival<'a>(&self, contact: &'a PeerHandshake) -> Option<&'a Address> {
-        let (own, receiver) = (&self.local.process, &contact.extension()?.receiver);
+        let own = &self.local.process;
+        let receiver = &contact.extension()?.receiver;
         let (first, disk) = receiver.connected.as_ref()?;
         let is_other = *disk == self.local.hello.disk && first.id != own.id;
         let has_moved = receiver.address.as_ref().is_some_and(|listed| *listed != own.address);
@@ -384,7 +392,9 @@ impl PeerAdmission {
         existing: &PeerHandshake,
         newer: &PeerHandshake,
     ) -> Result<bool, String> {
-        let (peer, at, disk) = (existing.id, existing.socket, DiskIdPrefix::of(existing.hello().disk));
+        let peer = existing.id;
+        let at = existing.socket;
+        let disk = DiskIdPrefix::of(existing.hello().disk);
         // Protocol 1 identifies members by node id only.
         let by_id_alone = self.local.hello.protocol_max.has_static_membership();
         if existing.incarnation() != newer.incarnation() {

@@ -19,7 +19,7 @@ impl Membership {
 
     /// The cluster id that this node would propose, while the log has none and no command either.
     pub fn cluster_id_to_propose(&self) -> Option<ClusterUuid> {
-        self.proposed_cluster_id.filter(|_| self.cluster_id().is_none())
+        if self.cluster_id().is_none() { self.proposed_cluster_id } else { None }
     }
 
     /// This command is applied to `map` next: it may be the one that gives the cluster its id.
@@ -41,7 +41,8 @@ impl Membership {
         {
             Some(id) if self.cluster_id().is_none() => {
                 self.update_cluster_record(host, |record| {
-                    (record.id, record.id_entry) = (Some(id), Some(CommittedEntryFingerprint::of(entry)))
+                    record.id = Some(id);
+                    record.id_entry = Some(CommittedEntryFingerprint::of(entry));
                 });
             }
             Some(_) => {}
@@ -86,13 +87,17 @@ impl Membership {
         let mut record = self.cluster_record.clone().unwrap_or_default();
         change(&mut record);
         if self.cluster_record.as_ref() != Some(&record) {
-            (self.cluster_record, self.record_needs_storing) = (Some(record), true);
+            self.cluster_record = Some(record);
+            self.record_needs_storing = true;
             self.store_cluster_record(host);
         }
     }
 
     pub(super) fn store_cluster_record(&mut self, host: &mut impl MembershipEffects) {
-        let Some(record) = self.cluster_record.clone().filter(|_| self.record_needs_storing) else { return };
+        let Some(record) = self.cluster_record.clone() else { return };
+        if !self.record_needs_storing {
+            return;
+        }
         match host.store_state_file(StateFileWrite::Cluster(record)) {
             Ok(()) => self.record_needs_storing = false,
             // A full disk is no reason to stop: the log has the same id.

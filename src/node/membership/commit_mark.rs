@@ -84,7 +84,9 @@ impl Membership {
         } else {
             durable.filter(|mark| marks.written != Some(*mark))
         };
-        if let Some(mark) = due.filter(|_| self.admission.uses_handshake_extension()) {
+        if let Some(mark) = due
+            && self.admission.uses_handshake_extension()
+        {
             marks.written = Some(mark);
             let _nothing_depends_on_it = host.store_state_file(StateFileWrite::Commit { mark, sync });
         }
@@ -100,7 +102,9 @@ impl Membership {
     /// Asks a peer to confirm the mark. Returns whether this node needs the response before it follows that peer.
     pub fn request_commit_mark_confirmation(&self, peer: NodeId, host: &mut impl MembershipEffects) -> bool {
         let mark = self.commit_mark_unconfirmed_by(peer);
-        mark.into_iter().for_each(|mark| host.send_peer_control_message(peer, PeerNote::CompareMark(mark)));
+        if let Some(mark) = mark {
+            host.send_peer_control_message(peer, PeerNote::CompareMark(mark));
+        }
         mark.is_some()
     }
 

@@ -101,11 +101,13 @@ impl Membership {
     }
 
     fn on_connected(&mut self, contact: PeerHandshake, raft: &mut Raft, host: &mut impl MembershipEffects) {
-        let (id, hello) = (contact.id, contact.hello());
+        let id = contact.id;
+        let hello = contact.hello();
         let max_protocol = hello.protocol_max;
         let peer = self.peer_mut(id);
-        (peer.connection, peer.has_confirmed_mark, peer.mark_to_compare) =
-            (ConnectionState::Down, false, None);
+        peer.connection = ConnectionState::Down;
+        peer.has_confirmed_mark = false;
+        peer.mark_to_compare = None;
         if !self.admit_connection(&contact, host) {
             return;
         }
@@ -171,8 +173,9 @@ impl Membership {
         self.record_peer_start(contact, host);
         self.learn_restore_base(contact, host);
         let peer = self.peer_mut(contact.id);
-        (peer.contact, peer.connection, peer.last_refusal) =
-            (Some(contact.clone()), ConnectionState::Up, None);
+        peer.contact = Some(contact.clone());
+        peer.connection = ConnectionState::Up;
+        peer.last_refusal = None;
         true
     }
 
@@ -304,7 +307,9 @@ impl Membership {
             .filter(|(_, peer)| is_over(peer.last_refusal))
             .map(|(id, _)| id)
             .collect();
-        over.into_iter().for_each(|id| self.peer_mut(id).last_refusal = None);
+        for id in over {
+            self.peer_mut(id).last_refusal = None;
+        }
     }
 
     /// Logs an error about a peer, with a rate limit: a refused peer keeps dialling.

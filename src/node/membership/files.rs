@@ -121,7 +121,8 @@ fn decode_state_file_body<T: Serialize + DeserializeOwned>(body: &[u8]) -> Optio
 /// The bytes of `COMMIT` in the data directory `disk`.
 pub fn encode_commit_file(disk: DiskId, mark: CommittedEntryFingerprint) -> Vec<u8> {
     let CommittedEntryFingerprint { position: Position { index, term }, checksum } = mark;
-    let (index, term) = (index.0.to_le_bytes(), term.0.to_le_bytes());
+    let index = index.0.to_le_bytes();
+    let term = term.0.to_le_bytes();
     append_hash([COMMIT_FILE_MAGIC, &disk.0, &index, &term, &checksum.to_le_bytes()].concat())
 }
 
@@ -263,7 +264,8 @@ pub(in crate::node) mod tests {
             id_entry: Some(MARK),
             init: Some(ClusterInitRequest { members: vec![member] }),
         };
-        let (disk, id) = ("d1".repeat(16), "07".repeat(16));
+        let disk = "d1".repeat(16);
+        let id = "07".repeat(16);
         let golden = format!("52414654434c555301000000{disk}01{id}010903fc0d0c0b0a010102{disk}03613a31");
         check_golden_file(
             &record.encode(SAMPLE_DISK_ID),
@@ -291,7 +293,8 @@ pub(in crate::node) mod tests {
             table: TableName { after: first, through: first + 1 },
             offset: first + 2,
         };
-        let (head, disk) = ("524146545343524201000000", "d1".repeat(16));
+        let head = "524146545343524201000000";
+        let disk = "d1".repeat(16);
         for (suspect, numbers) in [(Some(location(5)), [1, 2, 3, 4, 5, 6, 7]), (None, [1, 2, 3, 4, 0, 0, 0])]
         {
             let mark = ScrubResumeMark { through_index: 1, next: location(2), suspect };

@@ -51,7 +51,8 @@ mod tests {
 
     #[test]
     fn only_the_first_command_of_a_log_sets_the_cluster_id() {
-        let (mut map, id) = (StateMachine::new(Limits::default()), ClusterUuid::from_bytes([7; 16]));
+        let mut map = StateMachine::new(Limits::default());
+        let id = ClusterUuid::from_bytes([7; 16]);
         let mut body = Vec::new();
         cluster_id_proposal(id).encode_into(&mut body, map.limits()).unwrap();
         assert_eq!(body, [[1, 1].as_slice(), &[7; 16], &[0]].concat(), "the bytes are a format");

@@ -64,7 +64,8 @@ impl Membership {
     /// Takes the next step towards a configuration in which all initial members vote.
     pub(super) fn add_initial_members(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
         let Some(init) = self.pending_init() else { return };
-        let (own, settled) = (self.admission.incarnation(), raft.newest_irrevocable_configuration());
+        let own = self.admission.incarnation();
+        let settled = raft.newest_irrevocable_configuration();
         let has_others = settled.voters().any(|voter| voter.id != own.id);
         if self.cluster_id().is_some() && !settled.is_joint() && (has_others || init.members.len() == 1) {
             raft.defer_promotions(Vec::new());
@@ -79,7 +80,9 @@ impl Membership {
             .iter()
             .find(|member| !raft.configuration().contains_incarnation(member.incarnation))
             .cloned();
-        if let Some(member) = missing.filter(|_| self.record_own_address(raft).is_ok()) {
+        if let Some(member) = missing
+            && self.record_own_address(raft).is_ok()
+        {
             let wanted_role = JoinerWantedRole::Vote { replacing: None };
             let joiner = JoinRequest {
                 incarnation: member.incarnation,

@@ -145,7 +145,9 @@ impl Membership {
                 "this node joins the cluster at its `NodeOptions::join` addresses; to bootstrap a new one, run `admin::init`"
             );
         }
-        let (id, own_role, join) = (self.admission.incarnation().id, self.own_role(raft), &mut self.join);
+        let id = self.admission.incarnation().id;
+        let own_role = self.own_role(raft);
+        let join = &mut self.join;
         (join.next_check_tick, join.checks) =
             (self.now_tick + MEMBERSHIP_CHECK_INTERVAL_TICKS, join.checks.wrapping_add(1));
         join.leaderless_checks =
@@ -182,8 +184,8 @@ impl Membership {
         } else if own_role == OwnMemberRole::Voter && self.join.is_joining {
             self.poll_leader(None, host);
         }
-        if let Some((here, of)) =
-            host.snapshot_receive_progress().filter(|_| own_role != OwnMemberRole::Voter)
+        if let Some((here, of)) = host.snapshot_receive_progress()
+            && own_role != OwnMemberRole::Voter
         {
             let message =
                 format!("node {id} is receiving a snapshot: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
@@ -243,7 +245,9 @@ impl Membership {
     }
 
     fn on_member_list(&mut self, members: &Members, raft: &Raft, host: &mut impl MembershipEffects) {
-        let (id, own_role, join) = (self.admission.incarnation().id.0, self.own_role(raft), &mut self.join);
+        let id = self.admission.incarnation().id.0;
+        let own_role = self.own_role(raft);
+        let join = &mut self.join;
         if own_role == OwnMemberRole::NonMember && !join.is_joining {
             join.is_joining = true;
             // This id is already a voter, so the replacement is complete: a node that has the other id now joined later.
@@ -276,7 +280,9 @@ impl Membership {
     }
 
     fn on_join_refused(&mut self, error: &AdminError, raft: &Raft) {
-        let (id, dir, now) = (self.admission.incarnation().id, &self.dir, self.now_tick);
+        let id = self.admission.incarnation().id;
+        let dir = &self.dir;
+        let now = self.now_tick;
         let over = match error {
             AdminError::NotLeader { .. } => return,
             AdminError::Older { ids } if ids.is_empty() => return,

@@ -184,7 +184,8 @@ impl Membership {
             bootstrapped_alone,
             lineage,
         } = found;
-        let (is_empty, joins) = (!raft.is_bootstrapped(), !local.join.is_empty());
+        let is_empty = !raft.is_bootstrapped();
+        let joins = !local.join.is_empty();
         let may_bootstrap = is_empty && !joins && cluster_record.is_none() && quarantine.is_none();
         let has_id = cluster_record.as_ref().is_some_and(|cluster_record| cluster_record.id.is_some());
         let peers = PeerTable::new(legacy::initial_start_records(last_starts, has_id, raft));
@@ -313,9 +314,10 @@ impl Membership {
     /// Which cluster this node belongs to.
     pub fn cluster_info(&self, raft: &Raft) -> ClusterInfo {
         let incarnation = self.admission.incarnation();
-        let (cluster_id, state) = (self.cluster_id(), self.bootstrap_state(raft));
-        let (advises_join, is_learner) =
-            (self.should_recommend_join_option(), self.join.configured_role == JoinerWantedRole::Copy);
+        let cluster_id = self.cluster_id();
+        let state = self.bootstrap_state(raft);
+        let advises_join = self.should_recommend_join_option();
+        let is_learner = self.join.configured_role == JoinerWantedRole::Copy;
         ClusterInfo {
             node: incarnation.id.0,
             disk: incarnation.disk,
@@ -356,7 +358,8 @@ impl Membership {
 
     /// Takes in what has changed in Raft: the configuration, the leader, the end of the startup check.
     pub fn refresh_from_raft(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
-        let (before, view) = (&self.admission.log, self.admission_log_summary(raft));
+        let before = &self.admission.log;
+        let view = self.admission_log_summary(raft);
         let has_other_log = (before.cluster_id, before.has_log(), before.awaits_leader)
             != (view.cluster_id, view.has_log(), view.awaits_leader);
         // A member that has just started learns only now that it must not replicate to an older release.
@@ -377,7 +380,9 @@ impl Membership {
             self.recheck_connections(host);
         }
         if has_other_log {
-            self.admission.peers.connected().for_each(|peer| self.resend_handshake(peer, host));
+            for peer in self.admission.peers.connected() {
+                self.resend_handshake(peer, host);
+            }
         }
         if std::mem::take(&mut self.admission_needs_publishing) {
             self.replaced_peers = self.admission.peers_on_unlisted_disks().collect();
@@ -400,8 +405,9 @@ impl Membership {
     }
 
     fn admission_log_summary(&self, raft: &Raft) -> AdmissionLogSummary {
-        let (newest, settled, has_begun) =
-            (raft.configuration(), raft.newest_irrevocable_configuration(), raft.is_bootstrapped());
+        let newest = raft.configuration();
+        let settled = raft.newest_irrevocable_configuration();
+        let has_begun = raft.is_bootstrapped();
         let before = &self.admission.log;
         let is_same = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.committed, settled);
         let recorded = self.cluster_record.as_ref().and_then(|record| record.id);

@@ -82,7 +82,7 @@ pub(super) enum ConnectionState {
 impl Peer {
     /// Its handshake, while it is connected.
     pub(super) fn handshake_if_connected(&self) -> Option<&PeerHandshake> {
-        self.contact.as_ref().filter(|_| self.connection == ConnectionState::Up)
+        if self.connection == ConnectionState::Up { self.contact.as_ref() } else { None }
     }
 
     /// The memory that it may use, by its latest handshake in this run or an earlier one.

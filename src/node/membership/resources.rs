@@ -69,7 +69,9 @@ impl Membership {
     pub(super) fn set_own_memory_limit(&mut self, memory: Option<u64>, host: &mut impl MembershipEffects) {
         if self.admission.memory != memory {
             self.admission_mut().memory = memory;
-            self.admission.peers.connected().for_each(|peer| self.resend_handshake(peer, host));
+            for peer in self.admission.peers.connected() {
+                self.resend_handshake(peer, host);
+            }
         }
     }
 }

@@ -136,7 +136,8 @@ fn judge_restored_sibling_cluster(
     sighting: &SiblingClusterSighting,
     is_mutual: bool,
 ) -> Option<SiblingClusterVerdict> {
-    let (ours, has_writes) = (own.0, own.0.stage >= RestoredClusterStage::Written);
+    let ours = own.0;
+    let has_writes = own.0.stage >= RestoredClusterStage::Written;
     if !sighting.is_sibling {
         return (is_mutual && !has_writes).then_some(SiblingClusterVerdict::AwaitOperator);
     }
@@ -179,7 +180,8 @@ impl PeerAdmission {
 
     /// What this node tells of its cluster, if that was restored.
     pub(super) fn restored_info(&self) -> Option<RestoredClusterInfo> {
-        let (newest, is_alone) = (&self.log.newest, self.is_only_voter());
+        let newest = &self.log.newest;
+        let is_alone = self.is_only_voter();
         let stage = if newest.is_joint() || newest.voters().count() > 1 {
             RestoredClusterStage::Grown
         } else if is_alone && !self.has_no_writes_since_restore() {
@@ -210,8 +212,9 @@ impl PeerAdmission {
 
     /// The peer's cluster, if both it and this node's were restored, and neither from the other.
     fn sibling_cluster_id(&self, contact: &PeerHandshake) -> Option<ClusterUuid> {
-        let (ours, extension, theirs) =
-            (&self.log.newest, contact.extension()?, contact.handshake.cluster_id()?);
+        let ours = &self.log.newest;
+        let extension = contact.extension()?;
+        let theirs = contact.handshake.cluster_id()?;
         let is_restored = extension.parent_id.is_some() || contact.hello().restored_info().is_some();
         let is_in_line = [ours.cluster_id(), ours.restored_from_cluster_id()].contains(&Some(theirs))
             || extension.parent_id == ours.cluster_id();
@@ -221,7 +224,8 @@ impl PeerAdmission {
 
     /// Whether the peer's cluster is a sibling of this node's. A sole voter tells its parent only when it is dialled.
     pub(super) fn has_same_parent(&self, contact: &PeerHandshake) -> bool {
-        let (ours, era) = (&self.log.newest, contact.hello().restored_info().map(|account| account.era));
+        let ours = &self.log.newest;
+        let era = contact.hello().restored_info().map(|account| account.era);
         let parent = contact.extension().and_then(|extension| extension.parent_id);
         self.sibling_cluster_id(contact).is_some()
             && (parent == ours.restored_from_cluster_id()
@@ -233,7 +237,8 @@ impl PeerAdmission {
 impl Membership {
     /// Takes in a handshake, whether or not it was admitted.
     pub(super) fn record_separately_restored_cluster(&mut self, contact: &PeerHandshake) {
-        let (siblings, seen_tick) = (&mut self.siblings, self.now_tick);
+        let siblings = &mut self.siblings;
+        let seen_tick = self.now_tick;
         siblings.dialled.retain(|(_, id), sighting| {
             (*id, sighting.socket) != (contact.id, contact.socket) || {
                 // A call tells too little to replace what a dial has shown of the same cluster.
@@ -243,8 +248,8 @@ impl Membership {
         let Some(cluster) = self.admission.sibling_cluster_id(contact) else { return };
         match contact.dialled_address.clone() {
             Some(address) if siblings.dialled.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
-                let (is_sibling, restored_info) =
-                    (self.admission.has_same_parent(contact), contact.hello().restored_info());
+                let is_sibling = self.admission.has_same_parent(contact);
+                let restored_info = contact.hello().restored_info();
                 let has_dialled_us = siblings.callers.contains_key(&cluster);
                 let sighting = SiblingClusterSighting {
                     cluster,
@@ -258,10 +263,9 @@ impl Membership {
             }
             None if siblings.callers.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
                 siblings.callers.entry(cluster).or_insert((seen_tick, seen_tick)).1 = seen_tick;
-                siblings
-                    .dialled
-                    .values_mut()
-                    .for_each(|sighting| sighting.has_dialled_us |= sighting.cluster == cluster);
+                for sighting in siblings.dialled.values_mut() {
+                    sighting.has_dialled_us |= sighting.cluster == cluster;
+                }
             }
             Some(_) | None => {}
         }
@@ -301,8 +305,8 @@ impl Membership {
     pub(super) fn learn_restore_base(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) {
         let is_wanted =
             self.admission.lineage.is_none() && self.admission.is_same_cluster(contact) == Some(true);
-        if let Some(base) =
-            contact.hello().restored_info().and_then(|account| account.base).filter(|_| is_wanted)
+        if let Some(base) = contact.hello().restored_info().and_then(|account| account.base)
+            && is_wanted
         {
             let lineage = RestoreLineage::for_joined_cluster(&self.admission.log.newest, base);
             self.admission_mut().lineage = Some(lineage);
@@ -318,7 +322,9 @@ impl Membership {
     }
 
     fn mark_written(&mut self) {
-        self.admission_mut().lineage.iter_mut().for_each(|lineage| lineage.no_writes_through = None);
+        if let Some(lineage) = &mut self.admission_mut().lineage {
+            lineage.no_writes_through = None;
+        }
     }
 
     /// Decides whether this node serves, waits or stops.
@@ -336,8 +342,8 @@ impl Membership {
             self.mark_written();
         }
         let own = self.admission.restored_info().map(|account| (account, self.admission.incarnation().id));
-        let (now, Siblings { startup_wait_ticks, dialled, callers, .. }) =
-            (self.now_tick, &mut self.siblings);
+        let now = self.now_tick;
+        let Siblings { startup_wait_ticks, dialled, callers, .. } = &mut self.siblings;
         dialled.retain(|(_, id), sighting| {
             let defers = |own| {
                 judge_restored_sibling_cluster(own, *id, sighting, false)
@@ -393,8 +399,12 @@ impl Membership {
 
     /// The gravest consequence of all sightings, and the node that causes it, in words.
     fn most_severe_sibling_verdict(&self) -> Option<(SiblingClusterVerdict, String)> {
-        let account = self.admission.restored_info().filter(|_| self.admission.is_restored_sole_voter())?;
-        let (own, siblings) = ((account, self.admission.incarnation().id), &self.siblings);
+        if !self.admission.is_restored_sole_voter() {
+            return None;
+        }
+        let account = self.admission.restored_info()?;
+        let own = (account, self.admission.incarnation().id);
+        let siblings = &self.siblings;
         let verdicts = siblings.dialled.iter().filter_map(|((address, id), sighting)| {
             let is_mutual = siblings.callers.contains_key(&sighting.cluster);
             Some((
@@ -466,7 +476,8 @@ impl Membership {
                 (SiblingWait::Answers, Some(message))
             }
         };
-        let (before, is_new) = (self.admission.restore_wait, waits_for != self.siblings.waits_for);
+        let before = self.admission.restore_wait;
+        let is_new = waits_for != self.siblings.waits_for;
         match (&waits_for, awaits) {
             (Some(message), SiblingWait::Sibling) if is_new => tracing::warn!("{message}"),
             (Some(message), _) if awaits != before => tracing::info!("{message}"),

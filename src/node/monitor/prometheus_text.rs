@@ -17,9 +17,10 @@ pub(super) fn encode_prometheus_text(
     shared: &SharedNodeState,
     expects_peers: bool,
 ) -> prometheus::Result<String> {
-    let (mut all, status) = (MetricFamilies::default(), &report.status);
-    let (metrics, members) =
-        (report.metrics.clone().unwrap_or_default(), report.members.clone().unwrap_or_default());
+    let mut all = MetricFamilies::default();
+    let status = &report.status;
+    let metrics = report.metrics.clone().unwrap_or_default();
+    let members = report.members.clone().unwrap_or_default();
     let counters = &metrics.counters;
     let count = |name: &str| counters.get(name).copied();
     let named = |prefix: &'static str| {
@@ -260,8 +261,9 @@ impl MetricFamilies {
         let kind = if name.ends_with("_total") { MetricType::COUNTER } else { MetricType::GAUGE };
         // The encoder reads the one that fits the kind.
         let metric = |(labels, value)| {
-            let (mut metric, mut counter, mut gauge) =
-                (Metric::from_label(labels), Counter::default(), Gauge::default());
+            let mut metric = Metric::from_label(labels);
+            let mut counter = Counter::default();
+            let mut gauge = Gauge::default();
             counter.set_value(value);
             gauge.set_value(value);
             metric.set_counter(counter);
@@ -291,7 +293,8 @@ fn prometheus_label(name: &str, value: impl ToString) -> Vec<LabelPair> {
 }
 
 fn histogram_metric(labels: Vec<LabelPair>, timed: &timings::Histogram) -> Metric {
-    let (mut histogram, mut buckets) = (Histogram::default(), Vec::new());
+    let mut histogram = Histogram::default();
+    let mut buckets = Vec::new();
     for (bound, count) in timed.cumulative_buckets() {
         let mut bucket = Bucket::default();
         bucket.set_upper_bound(bound);

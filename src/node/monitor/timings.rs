@@ -73,10 +73,9 @@ mod tests {
     #[test]
     fn a_latency_is_counted_in_the_first_histogram_bucket_whose_bound_covers_it() {
         let histogram = Histogram::default();
-        [0, 64, 65, 128, 129, 9_000_000]
-            .map(Duration::from_micros)
-            .into_iter()
-            .for_each(|took| histogram.record(took));
+        for took in [0, 64, 65, 128, 129, 9_000_000].map(Duration::from_micros) {
+            histogram.record(took);
+        }
         let all: Vec<_> = histogram.cumulative_buckets().collect();
         assert_eq!(all[..3], [(0.000_064, 2), (0.000_128, 4), (0.000_256, 5)]);
         assert_eq!(all[HISTOGRAM_BOUND_COUNT - 1..], [(8.388_608, 5), (f64::INFINITY, 6)]);

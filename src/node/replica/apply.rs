@@ -173,11 +173,9 @@ impl Replica {
             Err(ApplyBatchError::Entry(fault)) => return Err(fault),
             Err(ApplyBatchError::Table(_)) => {
                 sometimes!("a batch of entries was applied by a background job");
-                let (map, entries, keys_max) = (
-                    self.map.clone_allowing_blocking_reads(),
-                    commands.cloned().collect(),
-                    self.tables.sizes().batch_keys,
-                );
+                let map = self.map.clone_allowing_blocking_reads();
+                let entries = commands.cloned().collect();
+                let keys_max = self.tables.sizes().batch_keys;
                 host.start_job(BackgroundJob::Tables(TableJob::Apply(
                     ApplyBatch { map, entries, tree_bytes_max, keys_max }.into(),
                 )));
@@ -224,22 +222,23 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) {
         let entries: Vec<Entry> = self.backlog.entries.drain(..applied.entries).collect();
-        entries
-            .iter()
-            .for_each(|entry| self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host));
+        for entry in entries.iter() {
+            self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host);
+        }
         self.withdraw_lent_map(host);
         let before = self.map.replace_with_later_clone(applied.map);
-        applied
-            .changes
-            .changes_after(0)
-            .for_each(|(index, key, effect)| self.watches.on_key_changed(index, key, effect));
+        for (index, key, effect) in applied.changes.changes_after(0) {
+            self.watches.on_key_changed(index, key, effect);
+        }
         self.count_span_transactions(applied.span_transactions);
         self.lend_map(host);
-        let (mut unsent, Self { watches, pending, write_latencies, .. }) =
-            (UnsentResponses::new(host), self as &mut Self);
+        let mut unsent = UnsentResponses::new(host);
+        let Self { watches, pending, write_latencies, .. } = self as &mut Self;
         let mut answering =
             WriteResultDispatcher { now, watches, pending, write_latencies, unsent: &mut unsent, host };
-        applied.outcomes.into_iter().for_each(|(position, outcome)| answering.on_outcome(position, outcome));
+        for (position, outcome) in applied.outcomes {
+            answering.on_outcome(position, outcome);
+        }
         unsent.send(&mut self.write_latencies, host);
         drop(before);
         self.after_apply(&entries, host);
@@ -334,9 +333,12 @@ impl<H: ReplicaHost> WriteObserver for WriteResultDispatcher<'_, H> {
 
     /// Answers the requests that wait for the command at `position`.
     fn on_outcome(&mut self, position: Position, outcome: ApplyOutcome) {
-        let (body, is_batched) = (response_for_outcome(outcome), self.pending.next_write_is_batched());
+        let body = response_for_outcome(outcome);
+        let is_batched = self.pending.next_write_is_batched();
         let requesters = self.pending.take_requesters_at(self.now, position, self.host);
-        requesters.for_each(|requester| self.unsent.responses.push(requester, &body, is_batched));
+        for requester in requesters {
+            self.unsent.responses.push(requester, &body, is_batched);
+        }
         self.unsent.indexes += 1;
         if self.unsent.indexes == APPLIED_INDEXES_PER_RESPONSE_FLUSH {
             self.unsent.send(self.write_latencies, self.host);
@@ -350,11 +352,12 @@ impl UnsentResponses {
     }
 
     fn send(&mut self, stages: &mut WriteLatencies, host: &mut impl ReplicaHost) {
-        let (ResponseBatcher { list, request_count }, done) =
-            (std::mem::take(&mut self.responses), host.monotonic_time());
+        let ResponseBatcher { list, request_count } = std::mem::take(&mut self.responses);
+        let done = host.monotonic_time();
         host.reply_all(list);
         let sent = host.monotonic_time();
         stages.on_answered(request_count, done.saturating_sub(self.since), sent.saturating_sub(done));
-        (self.indexes, self.since) = (0, sent);
+        self.indexes = 0;
+        self.since = sent;
     }
 }

@@ -76,8 +76,10 @@ impl LogClock {
     /// This node leads from `now` on, and the log has reached `latest`. Log time that this node counted in an earlier term
     /// and never wrote is discarded: later leaders have continued from the written time.
     pub(super) fn restart_at(&mut self, now: Duration, latest: LogTime) {
-        (self.base, self.latest) = (latest, latest);
-        (self.elapsed, self.last_reading) = (Duration::ZERO, now);
+        self.base = latest;
+        self.latest = latest;
+        self.elapsed = Duration::ZERO;
+        self.last_reading = now;
     }
 
     pub(super) fn latest(&self) -> LogTime {
@@ -106,14 +108,16 @@ impl LogClock {
         if slept > LOG_CLOCK_STEP_MAX
             && self.time_until_entry(map).is_some_and(|due| slept <= due.saturating_add(LOG_CLOCK_STEP_MAX))
         {
-            (self.elapsed, self.last_reading) = (self.elapsed + slept, now);
+            self.elapsed += slept;
+            self.last_reading = now;
         }
         self.log_time_at(now);
     }
 
     /// The log time at which an entry is due that only advances it.
     fn time_entry_due_at(&self, map: &StateMachine) -> Option<LogTime> {
-        let (key_expiry, logged) = (map.next_key_expiry(), map.log_time().0);
+        let key_expiry = map.next_key_expiry();
+        let logged = map.log_time().0;
         let unwritten =
             logged.saturating_sub(self.base.0).clamp(FIRST_UNLOGGED_TIME_MS, UNLOGGED_TIME_MS_MAX);
         let checkpoint = key_expiry
@@ -159,8 +163,9 @@ impl LogClock {
     /// Whether the leader should propose an entry now, because log time stands still without writes. If so, a pause begins.
     pub(super) fn poll_time_entry(&mut self, now: Duration, map: &StateMachine) -> bool {
         let is_paced = self.is_removal_paced(now, map.has_expired_keys());
-        let (now, key_expiry, due) =
-            (self.log_time_at(now), map.next_key_expiry(), self.time_entry_due_at(map));
+        let now = self.log_time_at(now);
+        let key_expiry = map.next_key_expiry();
+        let due = self.time_entry_due_at(map);
         if key_expiry.is_some() {
             self.ticks_until_entry = self.ticks_until_entry.min(TTL_TIME_ENTRY_INTERVAL_TICKS);
         }
@@ -195,7 +200,8 @@ mod tests {
     /// Fifty-five idle minutes, a second under another leader who writes, and this one again.
     #[test]
     fn unwritten_log_time_of_an_earlier_term_is_discarded_at_reelection() {
-        let (mut clock, idle) = (LogClock::new(LogTime(1_000)), 55 * 60);
+        let mut clock = LogClock::new(LogTime(1_000));
+        let idle = 55 * 60;
         clock.restart_at(Duration::ZERO, LogTime(1_000));
         assert_eq!(
             (1..=idle).map(|second| clock.log_time_at(Duration::from_secs(second))).max(),
@@ -217,7 +223,8 @@ mod tests {
 
     #[test]
     fn the_next_removal_waits_until_the_last_is_applied_and_then_as_long_again() {
-        let (mut clock, millis) = (LogClock::new(LogTime(0)), Duration::from_millis);
+        let mut clock = LogClock::new(LogTime(0));
+        let millis = Duration::from_millis;
         clock.on_removal_proposed(millis(100), Index(7));
         clock.tick(millis(150), Index(6));
         assert!(clock.is_removal_paced(millis(9_000), true));

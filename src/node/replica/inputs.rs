@@ -112,20 +112,27 @@ impl Replica {
             self.transfers.on_report(peer, report);
         }
         self.membership.on_peer_event(event, &mut self.raft, &mut self.evicted, host);
-        connected.or(disconnected).into_iter().for_each(|peer| self.reset_table_reports(peer, host));
-        connected.into_iter().for_each(|peer| self.membership.reprobe_peer(peer, host));
-        self.evicted
-            .take_next_read()
-            .into_iter()
-            .for_each(|read_job| host.start_job(BackgroundJob::ReadEvicted(read_job)));
+        if let Some(peer) = connected.or(disconnected) {
+            self.reset_table_reports(peer, host);
+        }
+        if let Some(peer) = connected {
+            self.membership.reprobe_peer(peer, host);
+        }
+        if let Some(read_job) = self.evicted.take_next_read() {
+            host.start_job(BackgroundJob::ReadEvicted(read_job));
+        }
         self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
     }
 
     fn on_durable(&mut self, now: Duration, durable: LogSyncReport) {
         self.disk.syncs.record(durable.sync_duration);
-        durable.through.into_iter().for_each(|through| self.write_latencies.on_durable(through, now));
+        if let Some(through) = durable.through {
+            self.write_latencies.on_durable(through, now);
+        }
         self.record_disk_usage(&durable);
-        durable.through.into_iter().for_each(|through| self.tables.on_durable(through));
+        if let Some(through) = durable.through {
+            self.tables.on_durable(through);
+        }
         match durable.through {
             Some(through) => self.raft.on_durable(through),
             None => self.raft.on_sync_progress(),
@@ -168,10 +175,9 @@ impl Replica {
         }
         self.raft.on_evicted_read();
         self.membership.confirm_commit_marks(&self.raft, &mut self.evicted, host);
-        self.evicted
-            .take_next_read()
-            .into_iter()
-            .for_each(|read_job| host.start_job(BackgroundJob::ReadEvicted(read_job)));
+        if let Some(read_job) = self.evicted.take_next_read() {
+            host.start_job(BackgroundJob::ReadEvicted(read_job));
+        }
     }
 
     pub(super) fn tick(&mut self, now: Duration, host: &mut impl ReplicaHost) {

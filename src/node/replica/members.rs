@@ -112,7 +112,8 @@ impl Replica {
     /// The members of the newest configuration. Only a leader knows their progress. A new voter is still joining while `in_force`
     /// or the newest configuration needs a quorum of the old ones.
     fn member_list(&self, tolerates: Option<u32>, in_force: &Configuration) -> Members {
-        let (status, configuration) = (self.raft.status(), self.raft.configuration());
+        let status = self.raft.status();
+        let configuration = self.raft.configuration();
         let listed = configuration.members.iter().map(|(id, member)| {
             let listed = self.member_status(&status, *id, member);
             let is_new =

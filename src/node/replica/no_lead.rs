@@ -42,7 +42,8 @@ impl LeaderTransferSchedule {
         } else {
             LEADER_TRANSFER_BACKOFF_RANGE.0
         };
-        (self.last_target, self.last_transfer_at) = (Some(to), now);
+        self.last_target = Some(to);
+        self.last_transfer_at = now;
         Some(to)
     }
 }
@@ -70,7 +71,8 @@ impl Replica {
         {
             return;
         }
-        let (status, configuration) = (self.raft.status(), self.raft.configuration());
+        let status = self.raft.status();
+        let configuration = self.raft.configuration();
         let is_able = |peer: &&PeerStatus| {
             let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
             let is_heard = peer.heard_ms.is_some_and(|ms| ms <= SUCCESSOR_SILENCE_MS_MAX);
@@ -93,7 +95,8 @@ mod tests {
 
     #[test]
     fn a_no_lead_voter_rotates_its_transfer_targets_and_backs_off() {
-        let (mut no_lead, able) = (LeaderTransferSchedule::default(), [NodeId(1), NodeId(2)]);
+        let mut no_lead = LeaderTransferSchedule::default();
+        let able = [NodeId(1), NodeId(2)];
         let mut due = |second| {
             let now = FIRST_LEADER_TRANSFER_DELAY + Duration::from_secs(second);
             no_lead

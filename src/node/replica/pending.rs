@@ -332,14 +332,18 @@ impl PendingRequests {
     ) {
         for waiter in writes {
             let requesters = self.remove_write(waiter);
-            requesters.for_each(|Requester { client, id }| refuse_request(client, id, refusal, host));
+            for Requester { client, id } in requesters {
+                refuse_request(client, id, refusal, host);
+            }
         }
     }
 
     fn refuse_reads(&mut self, reads: Vec<ReadWaiter>, refusal: &Refusal, host: &mut impl ReplicaHost) {
         self.read_count -= reads.len();
         self.read_bytes -= reads.iter().map(|read| read.query.memory_bytes()).sum::<usize>();
-        reads.into_iter().for_each(|read| refuse_request(read.client, read.id, refusal, host));
+        for read in reads {
+            refuse_request(read.client, read.id, refusal, host);
+        }
     }
 }
 
@@ -362,7 +366,8 @@ mod tests {
 
     #[test]
     fn a_pending_write_is_refused_as_lost_if_another_terms_entry_takes_its_index() {
-        let (mut waiting, mut host) = (PendingRequests::new(2), RecordingHost::default());
+        let mut waiting = PendingRequests::new(2);
+        let mut host = RecordingHost::default();
         waiting.add_write(Position::new(5, 2), None, unbatched_origin(1, 10));
         assert_eq!(waiting.take_requesters_at(Duration::ZERO, Position::new(5, 3), &mut host).count(), 0);
         assert_eq!(host.replies, vec![Response { id: 10, body: Err(Refusal::Lost) }]);
@@ -375,9 +380,11 @@ mod tests {
 
     #[test]
     fn pending_writes_below_a_snapshot_or_above_a_truncation_are_refused_as_lost() {
-        let (mut waiting, mut host) = (PendingRequests::new(9), RecordingHost::default());
-        (1..=6)
-            .for_each(|index| waiting.add_write(Position::new(index, 1), None, unbatched_origin(1, index)));
+        let mut waiting = PendingRequests::new(9);
+        let mut host = RecordingHost::default();
+        for index in 1..=6 {
+            waiting.add_write(Position::new(index, 1), None, unbatched_origin(1, index));
+        }
         waiting.fail_writes_through(Index(2), &mut host);
         waiting.fail_writes_from(Index(5), &mut host);
         let lost: Vec<u64> = host.replies.iter().map(|response| response.id).collect();
@@ -389,7 +396,8 @@ mod tests {
 
     #[test]
     fn a_retry_of_a_pending_write_waits_for_the_same_entry_and_gets_the_same_response() {
-        let (mut waiting, mut host) = (PendingRequests::new(9), RecordingHost::default());
+        let mut waiting = PendingRequests::new(9);
+        let mut host = RecordingHost::default();
         let write = |sequence| (SessionId(7), sequence, SessionOwner([1; 16]), WriteFingerprint(5));
         waiting.add_write(Position::new(1, 1), Some(write(1)), unbatched_origin(1, 10));
         waiting.add_write(Position::new(2, 1), Some(write(2)), unbatched_origin(1, 11));

@@ -113,9 +113,12 @@ impl Replica {
             return self.expiry.count_idle_sleep(now, &self.map);
         };
         self.expiry.restart_at(now, clock.read_log_time(wall_ms, self.expiry.latest(), self.soft_state.term));
-        let Some(anchor) = clock.anchor.filter(|_| clock.store_at.is_some_and(|at| at <= now)) else {
+        let Some(anchor) = clock.anchor else {
             return;
         };
+        if clock.store_at.is_none_or(|at| at > now) {
+            return;
+        }
         match host.store_clock_anchor(anchor) {
             Ok(is_stored) => clock.store_at = (!is_stored).then_some(now + CLOCK_ANCHOR_STORE_RETRY_DELAY),
             Err(fault) => self.fault = Some(fault),
@@ -128,7 +131,9 @@ impl Replica {
             return Ok(());
         }
         let step = self.map.limits().session_ttl_ms.div_ceil(2);
-        while let Some(time) = self.private_time.as_mut().filter(|_| self.cleanup.is_none()) {
+        while let Some(time) = self.private_time.as_mut()
+            && self.cleanup.is_none()
+        {
             let latest = self.expiry.log_time_at(now);
             let is_near =
                 |renewed: &LogTime| latest.0.saturating_sub(renewed.0) / step.max(1) <= RENEWALS_IN_A_ROW_MAX;
@@ -148,7 +153,9 @@ impl Replica {
                 let write = Write { id, command: Command::Delete { key: Bytes::new() } };
                 self.append_proposal(Proposal { at, request: StateMachineRequest::Write { owner, write } })?;
             }
-            self.private_time.iter_mut().for_each(|time| time.sessions_renewed_at = Some(at));
+            if let Some(time) = &mut self.private_time {
+                time.sessions_renewed_at = Some(at);
+            }
         }
         Ok(())
     }

@@ -54,7 +54,8 @@ impl Replica {
     /// Any member that has applied `at_least` serves the read. Otherwise it redirects to the leader, which is faster than waiting
     /// for replication. The leader confirms the read, so a response below `at_least` means a different log.
     pub(super) fn handle_read_at(&mut self, at_least: Index, read: ReadWaiter, host: &mut impl ReplicaHost) {
-        let (applied, requester) = (self.map.applied().index, Requester { client: read.client, id: read.id });
+        let applied = self.map.applied().index;
+        let requester = Requester { client: read.client, id: read.id };
         let is_led = self.soft_state.leader.is_some() && !self.raft.cannot_catch_up();
         let is_follower = self.soft_state.role == RoleKind::Follower;
         match read.query {
@@ -138,7 +139,8 @@ impl Replica {
         if applied >= self.recovered_last_index {
             self.pending.on_log_replayed();
         }
-        let (mut cost, mut responses) = (0, Vec::new());
+        let mut cost = 0;
+        let mut responses = Vec::new();
         for answered in 0.. {
             if answered % KEYS_PER_PREFETCH_MAX == 0 && self.pending.ready_read_keys().nth(1).is_some() {
                 self.map.prefetch_keys(self.pending.ready_read_keys());
@@ -157,7 +159,8 @@ impl Replica {
         host.reply_all(responses);
         self.grant_transaction_turns(now, host);
         // Watches have their own budget, so that neither they nor reads starve the other.
-        let (mut cost, is_leader) = (0, self.soft_state.role == RoleKind::Leader);
+        let mut cost = 0;
+        let is_leader = self.soft_state.role == RoleKind::Leader;
         let source = WatchContext { map: &self.map, is_leader, redirect: self.not_leader_refusal() };
         while cost < READ_BATCH_COST_MAX
             && let Some(one) = self.watches.answer_woken(&source, host)

@@ -122,11 +122,9 @@ impl Replica {
         let is_withheld = |to| {
             self.soft_state.role == RoleKind::Leader && self.membership.is_replaced_incarnation_connected(to)
         };
-        ready
-            .messages
-            .into_iter()
-            .filter(|outbound| !is_withheld(outbound.to))
-            .for_each(|outbound| host.send(outbound));
+        for outbound in ready.messages.into_iter().filter(|outbound| !is_withheld(outbound.to)) {
+            host.send(outbound);
+        }
         let marked = ready.batch.as_ref().and_then(|(number, batch)| Some((*number, batch.snapshot?)));
         if let Some((number, batch)) = ready.batch {
             let last = batch.entries.last().map(|entry| entry.position.index);
@@ -134,7 +132,9 @@ impl Replica {
                 true => host.submit_batch_inline(number, batch),
                 false => host.submit_batch(number, batch),
             }
-            last.into_iter().for_each(|last| self.write_latencies.on_submitted(number, last, now));
+            if let Some(last) = last {
+                self.write_latencies.on_submitted(number, last, now);
+            }
         }
         if let Some(state) = ready.status {
             self.on_role_changed(now, state, host);
@@ -150,9 +150,9 @@ impl Replica {
             self.install_snapshot(snapshot, host)?;
             self.update_repair(host);
         }
-        marked.into_iter().for_each(|(number, mark)| {
+        if let Some((number, mark)) = marked {
             self.tables.on_snapshot_submitted(number, mark.snapshot.position.index)
-        });
+        }
         // Before anything is acknowledged: the cluster id is recorded first.
         self.membership.refresh_from_raft(&self.raft, host);
         self.check_fault()?;
@@ -167,8 +167,12 @@ impl Replica {
         for (id, index) in ready.reads {
             self.pending.on_read_index_confirmed(id, index);
         }
-        self.evicted.take_jobs().for_each(|read_job| host.start_job(BackgroundJob::ReadEvicted(read_job)));
-        ready.snapshots_wanted.into_iter().for_each(|peer| self.send_snapshot(peer, host));
+        for read_job in self.evicted.take_jobs() {
+            host.start_job(BackgroundJob::ReadEvicted(read_job));
+        }
+        for peer in ready.snapshots_wanted {
+            self.send_snapshot(peer, host);
+        }
         for regression in ready.regressions {
             self.regressions = (self.regressions.0 + 1, Some(regression));
             tracing::error!(

@@ -23,9 +23,10 @@ impl Replica {
         if self.tables.awaits_repair()
             && let Some(refusal) = self.refusal_until_repaired(&request.body)
         {
-            return request
-                .response_ids()
-                .for_each(|id| host.reply(client, Response { id, body: Err(refusal.clone()) }));
+            for id in request.response_ids() {
+                host.reply(client, Response { id, body: Err(refusal.clone()) });
+            }
+            return;
         }
         self.admit_request(now, client, owner, request, host);
     }
@@ -68,7 +69,8 @@ impl Replica {
         request: Request,
         host: &mut impl ReplicaHost,
     ) {
-        let (id, bytes) = (request.id, request.approximate_len());
+        let id = request.id;
+        let bytes = request.approximate_len();
         let read = |query| ReadWaiter { client, id, query, arrived_at: now };
         let is_batched = matches!(request.body, RequestBody::WriteBatch(_));
         let writes = match request.body {

@@ -81,7 +81,9 @@ impl SnapshotState {
 
     /// The frozen tree has its table.
     pub(super) fn on_memtable_flushed(&mut self) {
-        self.frozen_image.iter_mut().for_each(|(image, _)| image.release_pairs());
+        if let Some((image, _)) = &mut self.frozen_image {
+            image.release_pairs();
+        }
     }
 
     /// `merged` has replaced tables of the map. An image that waits for room to be written must not keep those open.
@@ -121,7 +123,7 @@ impl SnapshotState {
     }
 
     pub(super) fn latest_undamaged(&self) -> Option<SnapshotId> {
-        self.latest.filter(|_| self.latest != self.damaged)
+        if self.latest != self.damaged { self.latest } else { None }
     }
 
     /// Whether none is being written, and the last one did not fail a moment ago.
@@ -145,10 +147,11 @@ impl Replica {
         let snapshot_bytes = self.snapshot.map_bytes_for_log_bound();
         let bound = self.config.log_growth.log_bound(self.config.max_raft_state?, snapshot_bytes);
         // While no snapshot fits, only the log can take the deletes that make room.
-        let on_disk = self
-            .tables
-            .log_bound_beside_snapshots(&self.map, snapshot_bytes)
-            .filter(|_| !self.snapshot.no_space);
+        let on_disk = if self.snapshot.no_space {
+            None
+        } else {
+            self.tables.log_bound_beside_snapshots(&self.map, snapshot_bytes)
+        };
         Some(on_disk.map_or(bound, |on_disk| on_disk.min(bound)))
     }
 

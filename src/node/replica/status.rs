@@ -111,7 +111,8 @@ impl Replica {
     }
 
     pub(super) fn node_info(&self, host: &impl ReplicaHost) -> NodeInfo {
-        let (configuration, host_info) = (self.raft.configuration(), host.node_info());
+        let configuration = self.raft.configuration();
+        let host_info = host.node_info();
         let startup_wait = || {
             format!(
                 "node {} is in its startup check until all voters have responded, or `NodeOptions::startup_wait` has elapsed",

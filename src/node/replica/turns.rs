@@ -41,9 +41,11 @@ impl Replica {
             TransactionTurnRequest::Take { turn_id, keys, length_ms } => {
                 let length = Duration::from_millis(length_ms.into());
                 match self.turns.enqueue(now, requester, (owner, turn_id), keys, length) {
-                    Ok(replaced) => replaced
-                        .into_iter()
-                        .for_each(|requester| requester.reply(Ok(ResponseBody::Queued), host)),
+                    Ok(replaced) => {
+                        if let Some(requester) = replaced {
+                            requester.reply(Ok(ResponseBody::Queued), host);
+                        }
+                    }
                     Err(refusal) => requester.reply(Err(refusal), host),
                 }
             }
@@ -74,7 +76,9 @@ impl Replica {
         host: &mut impl ReplicaHost,
     ) -> bool {
         let (had_begun, poll) = self.turns.end((owner, ticket));
-        poll.into_iter().for_each(|requester| requester.reply(Ok(ResponseBody::Queued), host));
+        if let Some(requester) = poll {
+            requester.reply(Ok(ResponseBody::Queued), host);
+        }
         had_begun
     }
 
@@ -120,12 +124,14 @@ impl Replica {
             let singles = request.clone().into_singles();
             // The batch's other writes do not wait.
             if singles.iter().any(|single| self.turns.locks_any_of(&keys_changed_by(&single.body))) {
-                return singles
-                    .into_iter()
-                    .for_each(|single| self.admit_during_turns(now, client, owner, single, host));
+                for single in singles {
+                    self.admit_during_turns(now, client, owner, single, host);
+                }
+                return;
             }
         }
-        let (keys, id) = (keys_changed_by(&request.body), request.id);
+        let keys = keys_changed_by(&request.body);
+        let id = request.id;
         if !self.turns.locks_any_of(&keys) {
             return self.dispatch_request(now, client, owner, request, host);
         }
@@ -140,10 +146,9 @@ impl Replica {
         if self.turns.entry_count() == 0 {
             return;
         }
-        self.turns
-            .expire(now)
-            .into_iter()
-            .for_each(|requester| requester.reply(Ok(ResponseBody::Queued), host));
+        for requester in self.turns.expire(now) {
+            requester.reply(Ok(ResponseBody::Queued), host);
+        }
         for HeldWrite { client, owner, request, .. } in self.turns.release_unblocked_writes() {
             self.dispatch_request(now, client, owner, request, host);
         }
@@ -156,13 +161,15 @@ impl Replica {
 
     /// Begins the turns whose earlier writes are applied.
     pub(super) fn grant_transaction_turns(&mut self, now: Duration, host: &mut impl ReplicaHost) {
-        let (index, log_time) = (self.map.applied().index, self.expiry.latest());
+        let index = self.map.applied().index;
+        let log_time = self.expiry.latest();
         for (requester, keys) in self.turns.activate_drained_turns(now, index) {
             let select = ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::Ttls(keys) };
             match self.map.select(&select, log_time) {
                 Ok(selected) => requester.reply(Ok(ResponseBody::Selected { index, selected }), host),
                 Err(_) => {
-                    let (Requester { client, id }, query) = (requester, Query::Select(select));
+                    let Requester { client, id } = requester;
+                    let query = Query::Select(select);
                     self.start_cold_read(ReadWaiter { client, id, query, arrived_at: now }, host);
                     self.start_gathered_cold_reads(host);
                 }
@@ -172,7 +179,9 @@ impl Replica {
 
     /// Refuses all that waits: this node no longer leads, or stops.
     pub(super) fn refuse_transaction_turn_waiters(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
-        self.turns.clear().into_iter().for_each(|requester| requester.reply(Err(refusal.clone()), host));
+        for requester in self.turns.clear() {
+            requester.reply(Err(refusal.clone()), host);
+        }
     }
 }
 

@@ -36,7 +36,9 @@ impl Replica {
         for queued in self.rounds.take_queued() {
             match (&leads, &queued.writes) {
                 (Err(refusal), _) => {
-                    queued.requesters().for_each(|requester| requester.reply(Err(refusal.clone()), host))
+                    for requester in queued.requesters() {
+                        requester.reply(Err(refusal.clone()), host);
+                    }
                 }
                 (Ok(at), QueuedWrites::Session(request)) => self
                     .propose_session_change(
@@ -46,10 +48,10 @@ impl Replica {
                     )
                     .unwrap_or_else(|refusal| queued.origin.requester.reply(Err(refusal), host)),
                 (Ok(at), QueuedWrites::Command(..) | QueuedWrites::Batch(..)) => {
-                    queued.writes().for_each(|(origin, write)| {
+                    for (origin, write) in queued.writes() {
                         self.propose_write((now, *at), write, origin, None, host)
                             .unwrap_or_else(|refusal| origin.requester.reply(Err(refusal), host))
-                    })
+                    }
                 }
             }
         }
@@ -77,10 +79,8 @@ impl Replica {
             | kv::StateMachineRequest::Close { .. }
             | kv::StateMachineRequest::Tick => return,
         };
-        let (queued, at) = (
-            QueuedWriteRequest { origin, writes },
-            self.check_leadership().map(|()| self.expiry.log_time_at(now)),
-        );
+        let queued = QueuedWriteRequest { origin, writes };
+        let at = self.check_leadership().map(|()| self.expiry.log_time_at(now));
         if let Some((origin, write)) = queued.writes().next() {
             at.and_then(|at| self.propose_write((now, at), write, origin, Some(growth), host))
                 .unwrap_or_else(|refusal| origin.requester.reply(Err(refusal), host));
@@ -226,11 +226,12 @@ impl Replica {
     /// Gives a new cluster its id by an entry, if the cluster version cannot be raised to 2 yet. Entries of earlier leaders are
     /// applied first: one of them may carry an id.
     pub(super) fn propose_cluster_id(&mut self) {
-        let Some(id) =
-            self.membership.cluster_id_to_propose().filter(|_| self.soft_state.role == RoleKind::Leader)
-        else {
+        let Some(id) = self.membership.cluster_id_to_propose() else {
             return;
         };
+        if self.soft_state.role != RoleKind::Leader {
+            return;
+        }
         let is_due = self.map.applied().term == self.soft_state.term
             && self.cluster_id_proposed_term < self.soft_state.term;
         if is_due

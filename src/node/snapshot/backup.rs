@@ -68,9 +68,11 @@ impl BackupImages {
         configuration: &Configuration,
     ) -> Result<ResponseBody, Refusal> {
         let unfit = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
-        let (membership, configuration) =
-            (configuration.membership(), encode_configuration(configuration).map_err(unfit)?);
-        let (number, position, shared) = (self.next_id, image.applied(), self.shared.clone());
+        let membership = configuration.membership();
+        let configuration = encode_configuration(configuration).map_err(unfit)?;
+        let number = self.next_id;
+        let position = image.applied();
+        let shared = self.shared.clone();
         let (part_requests, wanted) = channel();
         let thread = std::thread::Builder::new().name("raftmap-backup".into());
         let thread = thread
@@ -103,7 +105,8 @@ fn serve_image_parts(
     wanted: &Receiver<(Requester, u64)>,
     shared: &SharedNodeState,
 ) {
-    let (mut parts, mut asked) = (BackupImageParts::new(image.into_chunks()), Instant::now());
+    let mut parts = BackupImageParts::new(image.into_chunks());
+    let mut asked = Instant::now();
     while shared.clients.is_connected(holder) && asked.elapsed() < parts.timeout() {
         match wanted.recv_timeout(BACKUP_CLIENT_POLL_INTERVAL) {
             Ok((Requester { client, id }, offset)) => {
@@ -189,7 +192,8 @@ mod tests {
 
     fn sample_map() -> StateMachine {
         let mut map = StateMachine::new(Limits::default());
-        let (owner, session) = (SessionOwner::default(), SessionId(1));
+        let owner = SessionOwner::default();
+        let session = SessionId(1);
         let mut apply = |index, request| {
             map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request }).unwrap()
         };
@@ -233,8 +237,9 @@ mod tests {
 
     #[test]
     fn a_backup_image_is_released_when_its_client_disconnects() {
-        let (shared, image, (sender, responses)) =
-            (Arc::<SharedNodeState>::default(), sample_map().snapshot_image(), channel());
+        let shared = Arc::<SharedNodeState>::default();
+        let image = sample_map().snapshot_image();
+        let (sender, responses) = channel();
         let mut images = BackupImages::new(shared.clone(), ClusterId([1; 16]));
         let hold = |images: &mut BackupImages| {
             let client = shared.clients.add(Arc::new(ResponseChannel(sender.clone())));

@@ -147,11 +147,13 @@ impl<F: Fs> JobResources<F> {
         self,
         threading: ThreadStartPolicy,
     ) -> std::io::Result<(JobSender, [WorkerJoinHandle; 3])> {
-        let (shared, unwritten) = (self.shared.clone(), UnwrittenFiles::default());
+        let shared = self.shared.clone();
+        let unwritten = UnwrittenFiles::default();
         let (file_tasks, reader) =
             start_file_worker(&shared, self.files.clone(), unwritten.clone(), threading)?;
         let images = BackupImages::new(shared.clone(), self.cluster);
-        let (queued_digests, pause) = (Arc::<AtomicUsize>::default(), SnapshotPauseRequest::default());
+        let queued_digests = Arc::<AtomicUsize>::default();
+        let pause = SnapshotPauseRequest::default();
         let threads = TableThreads::new(shared.clone(), self.readers, pause.clone());
         let running = Arc::new(JobRunner {
             threads: threads.clone(),
@@ -160,7 +162,8 @@ impl<F: Fs> JobResources<F> {
             resources: self,
         });
         // The sender may outlive the node, and must not keep its directory locked.
-        let (close, weak) = (NodeGuard(shared.clone()), Arc::downgrade(&running));
+        let close = NodeGuard(shared.clone());
+        let weak = Arc::downgrade(&running);
         let (jobs, writer) = worker::start_worker("raftmap-snap", threading, move |job| {
             let _owned = &close;
             running.run(job);
@@ -226,8 +229,10 @@ impl<F: Fs> JobRunner<F> {
                 let Some(peers) = &self.resources.peers else { return };
                 let announcement =
                     SnapshotAnnouncement { term, snapshot, membership: configuration.membership() };
-                let (fs, dir, shared, threads) =
-                    (fs.clone(), dir.clone(), shared.clone(), self.threads.clone());
+                let fs = fs.clone();
+                let dir = dir.clone();
+                let shared = shared.clone();
+                let threads = self.threads.clone();
                 SnapshotSendAttempt { fs, dir, shared, threads, peer, announcement }
                     .start(peers, tables, stream);
             }
@@ -240,8 +245,8 @@ impl<F: Fs> JobRunner<F> {
             // Each image has a thread of its own.
             BackgroundJob::HoldImage { .. } | BackgroundJob::SendImagePart { .. } => {}
             BackgroundJob::Digest { client, id, image } => {
-                let (applied, digest) =
-                    (image.applied().index, image.digest_unless_cancelled(|| self.threads.is_cancelled()));
+                let applied = image.applied().index;
+                let digest = image.digest_unless_cancelled(|| self.threads.is_cancelled());
                 let body = match digest {
                     Ok(digest) => {
                         digest.map(|digest| ResponseBody::Digest { applied, digest }).ok_or(Refusal::Stopping)
@@ -273,14 +278,17 @@ fn start_file_worker<F: Fs>(
     unwritten: UnwrittenFiles,
     threading: ThreadStartPolicy,
 ) -> std::io::Result<(WorkSender<FileWorkerTask>, WorkerJoinHandle)> {
-    let (close, shared) = (NodeGuard(shared.clone()), shared.clone());
+    let close = NodeGuard(shared.clone());
+    let shared = shared.clone();
     worker::start_worker("raftmap-files", threading, move |task| {
         let _owned = &close;
         match task {
             FileWorkerTask::Segments(read_job) => run_segment_job(read_job, &shared.inbox),
             FileWorkerTask::StoreStateFiles => {
                 let waiting = std::mem::take(&mut *lock(&unwritten));
-                waiting.iter().for_each(|file| drop(files.store(file)));
+                for file in waiting.iter() {
+                    drop(files.store(file));
+                }
             }
         }
     })
@@ -301,7 +309,8 @@ mod tests {
 
     #[test]
     fn only_the_latest_content_of_each_state_file_is_queued_for_a_slow_disk() {
-        let (shared, (wake, woken)) = (Arc::<SharedNodeState>::default(), std::sync::mpsc::channel());
+        let shared = Arc::<SharedNodeState>::default();
+        let (wake, woken) = std::sync::mpsc::channel();
         let (file_tasks, _) =
             worker::start_worker("reader", ThreadStartPolicy::OnDemand, move |_| wake.send(()).unwrap())
                 .unwrap();

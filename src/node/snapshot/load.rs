@@ -162,7 +162,9 @@ mod tests {
         let whole: Vec<u8> = map.snapshot_image().chunks().flat_map(Result::unwrap).collect();
         let build = |length, content: &[u8]| {
             let mut building = SnapshotMapBuilder::new(length);
-            content.chunks(1).for_each(|byte| building.feed(byte));
+            for byte in content.chunks(1) {
+                building.feed(byte);
+            }
             building.finish().map(|map| map.digest().unwrap())
         };
         assert_eq!(build(THREADED_SNAPSHOT_LOAD_BYTES_MIN, &whole), Ok(map.digest().unwrap()));

@@ -46,7 +46,8 @@ impl<'a> SnapshotWriteThrottle<'a> {
                 .min(SNAPSHOT_PAUSE_MAX),
             false => Duration::ZERO,
         };
-        (self.step_started_at, self.step_bytes) = (now + pause, 0);
+        self.step_started_at = now + pause;
+        self.step_bytes = 0;
         pause
     }
 }
@@ -57,7 +58,8 @@ mod tests {
 
     #[test]
     fn each_pause_request_delays_a_snapshot_write_once_in_proportion_to_its_last_step() {
-        let (request, began) = (SnapshotPauseRequest::default(), Instant::now());
+        let request = SnapshotPauseRequest::default();
+        let began = Instant::now();
         let mut pace = SnapshotWriteThrottle::new(&request, began);
         let mut pause = |bytes, at| pace.pause_after(bytes, began + Duration::from_millis(at)).as_millis();
         request.request_pause();

@@ -241,8 +241,8 @@ impl<F: Fs> SnapshotReceiver<F> {
         if loading.is_none()
             && let Some(start) = receiver.read_back()?.map(|content| content.to_vec())
         {
-            let (SnapshotId { position, length, .. }, configuration) =
-                (*receiver.id(), Configuration::decode(receiver.roster()));
+            let SnapshotId { position, length, .. } = *receiver.id();
+            let configuration = Configuration::decode(receiver.roster());
             let version = configuration.map_or(Version::V1, |it| it.cluster_version);
             let is_for_tables = |(dir, bytes): &(Arc<TableDir<F>>, u64)| {
                 length > *bytes || dir.highest_index_covered_without_gap().is_ok_and(|through| through > 0)

@@ -59,11 +59,11 @@ pub fn run_snapshot_job<F: Fs>(
     wrote: impl FnMut(usize),
     mut report: impl FnMut(ReplicaInput),
 ) {
-    let (position, flushed) = (
-        image.applied(),
-        image.own_frozen_tree().map(|frozen| tables::flush_frozen_memtable(tables, frozen)),
-    );
-    let (fs, dir, has_tables) = (target.fs, target.dir, image.has_tables());
+    let position = image.applied();
+    let flushed = image.own_frozen_tree().map(|frozen| tables::flush_frozen_memtable(tables, frozen));
+    let fs = target.fs;
+    let dir = target.dir;
+    let has_tables = image.has_tables();
     let chunks = if has_tables { image.into_chunks_without_pairs() } else { image.into_chunks() };
     match flushed {
         Some(Err(error)) => return report(written_input(Err(error))),
@@ -140,7 +140,9 @@ mod tests {
     /// The table may not be published yet, or a start with more memory may have unlinked it and failed to unlink the file.
     #[test]
     fn a_map_in_memory_does_not_take_a_leaders_file_without_pairs_for_its_own_snapshot() {
-        let (fs, dir, cluster) = (ModelFs::new(1), Path::new("/d"), ClusterId([1; 16]));
+        let fs = ModelFs::new(1);
+        let dir = Path::new("/d");
+        let cluster = ClusterId([1; 16]);
         fs.create_dir_all(dir).unwrap();
         let tables = TableDir::new(fs.clone(), dir, DiskId([1; 16]), BlockCache::new(0));
         let configuration = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
@@ -163,12 +165,15 @@ mod tests {
 
     #[test]
     fn a_snapshot_file_preserves_the_cluster_configuration_and_the_map() {
-        let (fs, dir, cluster) = (ModelFs::new(1), Path::new("/d"), ClusterId([1; 16]));
+        let fs = ModelFs::new(1);
+        let dir = Path::new("/d");
+        let cluster = ClusterId([1; 16]);
         fs.create_dir_all(dir).unwrap();
         let first = Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into());
         let mut named = Configuration { cluster_version: crate::raft::Version::V2, ..first.clone() };
         for Member { disk, address, .. } in named.members.values_mut() {
-            (*disk, *address) = (DiskId([4; 16]), Some("a:1".parse().unwrap()));
+            *disk = DiskId([4; 16]);
+            *address = Some("a:1".parse().unwrap());
         }
         named.members.insert(NodeId(3), Member { role: Role::Learner, ..named.members[&NodeId(1)].clone() });
         let mut map = StateMachine::new(Limits::default());
@@ -177,10 +182,8 @@ mod tests {
             let snapshot =
                 write_snapshot(&fs, dir, cluster, &map.snapshot_image(), &configuration, None).unwrap();
             let reader = SnapshotFileReader::open(&fs, dir, &snapshot).unwrap();
-            let (found, restored) = (
-                read_configuration_of_cluster(&reader, cluster).unwrap(),
-                read_map_from_snapshot(&reader).unwrap(),
-            );
+            let found = read_configuration_of_cluster(&reader, cluster).unwrap();
+            let restored = read_map_from_snapshot(&reader).unwrap();
             assert_eq!((&*found, restored.digest().unwrap()), (&configuration, map.digest().unwrap()));
         }
     }

@@ -162,7 +162,8 @@ impl OutgoingSnapshotStream {
         is_cancelled: impl Fn() -> bool,
     ) -> Result<Bytes, StreamSendError> {
         let (snapshot, total) = self.opened.get().ok_or(StreamSendError::Cancelled)?;
-        let (file_end, end) = (snapshot.id().length, offset + length as u64);
+        let file_end = snapshot.id().length;
+        let end = offset + length as u64;
         let mut out = Vec::with_capacity(length);
         if offset < file_end {
             let bytes = snapshot.read_checked(offset, (end.min(file_end) - offset) as usize);
@@ -350,8 +351,8 @@ impl<F: Fs> IncomingSnapshotStream<F> {
     pub(super) fn feed(&mut self, bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
         ensure_stream_is_valid(bytes.len() as u64 <= self.length - self.offset, "its length")?;
         let up_to = |end: u64| end.saturating_sub(self.offset).min(bytes.len() as u64) as usize;
-        let (file_end, records_end) =
-            (up_to(self.snapshot.id().length), up_to(self.length - STREAM_CRC_BYTES));
+        let file_end = up_to(self.snapshot.id().length);
+        let records_end = up_to(self.length - STREAM_CRC_BYTES);
         self.offset += bytes.len() as u64;
         self.snapshot.write(&bytes[..file_end])?;
         if !self.has_read_start {
@@ -433,7 +434,9 @@ fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<TableRecord<'a>
         return Ok(None);
     };
     let header = u128::from_le_bytes(*header);
-    let (version, key_length, value_length) = (header as u64, (header >> 64) as u32, (header >> 96) as u32);
+    let version = header as u64;
+    let key_length = (header >> 64) as u32;
+    let value_length = (header >> 96) as u32;
     let space = KeySpace::from_number((key_length >> KEY_LENGTH_BITS).into());
     ensure_stream_is_valid(space.is_some(), "the length of a record")?;
     let key_length = key_length % (1 << KEY_LENGTH_BITS);

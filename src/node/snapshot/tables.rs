@@ -94,7 +94,9 @@ impl<F: Fs> TableConverter<F> {
     pub(crate) fn new(dir: &TableDir<F>, index: u64, format: TableFormat) -> Self {
         sometimes!("a snapshot was loaded into a table");
         let mut writer = dir.create_writer_for_received_table(TableName { after: 0, through: index }, 0);
-        writer.iter_mut().for_each(|writer| writer.set_format(format));
+        for writer in writer.iter_mut() {
+            writer.set_format(format);
+        }
         let restore = match format {
             TableFormat::First => SnapshotDecoder::without_keeping_pairs(),
             TableFormat::Second => SnapshotDecoder::without_keeping_ttls(),
@@ -121,7 +123,8 @@ impl<F: Fs> TableConverter<F> {
 
     /// Publishes the table, if the content is that of the whole map at `index`.
     pub(crate) fn finish(self, reader: &SnapshotFileReader) -> Result<StateMachine, SnapshotLoadError> {
-        let (mut writer, position) = (self.writer?, self.restore.check_complete_with_pairs()?);
+        let mut writer = self.writer?;
+        let position = self.restore.check_complete_with_pairs()?;
         if position != reader.id().position {
             return Err(SnapshotLoadError::OtherPosition { name: reader.id().position, found: position });
         }

@@ -53,7 +53,8 @@ pub(in crate::node) fn start_node<F: Fs>(
     network: Option<BoundNetwork>,
     opened: OpenedNode<F>,
 ) -> Result<Node, StartError> {
-    let (usual, usable) = (InboxLimits::default(), opened.memory);
+    let usual = InboxLimits::default();
+    let usable = opened.memory;
     memory::warn_if_low(usable.filter(|_| options.private.is_none()));
     let [peer_bytes, client_bytes] =
         [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes_max(usual, usable));
@@ -75,7 +76,8 @@ fn assemble_node<F: Fs>(
     }
     let options = options.max_protocol(hello.protocol_max.0);
     let config = &options.config;
-    let (cluster, guard) = (hello.cluster, wal.guard());
+    let cluster = hello.cluster;
+    let guard = wal.guard();
     let admission = replica.membership().admission().clone();
     shared.set_admission(&admission);
     let no_thread = |source| StartError::Io { path: config.dir.clone(), source };
@@ -104,7 +106,9 @@ fn assemble_node<F: Fs>(
     let receive_progress = snapshot_receiver.progress();
     let runtime = NodeRuntime::start(options.private.is_none()).map_err(no_thread)?;
     let (soft_sender, soft_state) = watch::channel(replica.soft_state());
-    let (mut peers, mut identity_reloader, mut prober) = (None, None, None);
+    let mut peers = None;
+    let mut identity_reloader = None;
+    let mut prober = None;
     if let Some((BoundNetwork { port, identity }, endpoint)) = network.zip(endpoint.clone()) {
         let input = InboundPeerHandler {
             shared: shared.clone(),
@@ -186,7 +190,8 @@ fn assemble_node<F: Fs>(
         supervise_threads(threads, peers.clone(), shared.clone(), runtime.clone(), options.thread_policy())
             .map_err(no_thread)?;
     tokio::spawn(stop_node_with_runtime(shared.clone(), has_stopped.clone()));
-    let (shared, peers) = (shared.clone(), Mutex::new(peers));
+    let shared = shared.clone();
+    let peers = Mutex::new(peers);
     let listen = config.listen.into();
     let monitor = Monitor {
         clerk: clerk.clone(),

@@ -105,7 +105,8 @@ impl Node {
         fs: F,
         options: NodeOptions,
     ) -> Result<Self, StartError> {
-        let (dir, is_read_only) = (options.config.dir.clone(), options.is_read_only());
+        let dir = options.config.dir.clone();
+        let is_read_only = options.is_read_only();
         options.validate()?;
         Handle::try_current().map_err(|_| StartError::NoRuntime)?;
         drop(tokio::time::sleep(Duration::ZERO));

@@ -208,7 +208,9 @@ fn try_open<F: Fs>(
         write_bootstrap_entry(&mut wal, &mut recovered, configured.entry().map_err(bootstrap_error)?)?;
         found.bootstrapped_alone = configured.voters.len() == 1;
     }
-    if let Some(quota) = fs.hidden_quota(&config.dir).filter(|_| !options.is_read_only()) {
+    if let Some(quota) = fs.hidden_quota(&config.dir)
+        && !options.is_read_only()
+    {
         tracing::warn!(
             "{quota}, which the free space does not show: at that quota even deletes fail, so \
              give the map a third of it with `Clerk::set_quota`"
@@ -233,15 +235,15 @@ fn try_open<F: Fs>(
                 }
                 let (voters, limits) =
                     if waits { (BTreeSet::new(), config.limits) } else { read_bootstrap_entry(&recovered)? };
-                let (configuration, map) =
-                    (Configuration::from_bootstrap_voters(&voters).into(), StateMachine::new(limits));
+                let configuration = Configuration::from_bootstrap_voters(&voters).into();
+                let map = StateMachine::new(limits);
                 LoadedSnapshot { configuration, map, has_built_table: false }
             }
         };
     files.load_leased_keys(&mut map);
     let membership = first_configuration.membership();
-    if let Some(snapshot) =
-        recovered.snapshot.filter(|_| first_configuration.cluster_version.has_dynamic_membership())
+    if let Some(snapshot) = recovered.snapshot
+        && first_configuration.cluster_version.has_dynamic_membership()
     {
         configurations.insert(0, (snapshot.position.index, first_configuration));
     }
@@ -317,7 +319,8 @@ fn try_open<F: Fs>(
     // An empty log may catch up from a cluster with any limits.
     let limits = if waits { &Limits::WIDEST } else { map.limits() };
     let raft_config = raft_config(options, limits, sizes, (wal.disk_id(), start), seed);
-    let (sealed, snapshot) = (std::mem::take(&mut recovered.sealed), recovered.snapshot);
+    let sealed = std::mem::take(&mut recovered.sealed);
+    let snapshot = recovered.snapshot;
     let mut raft = restore_raft(raft_config, recovered, membership, configurations)?;
     let membership = Membership::new(settings, found, &mut raft, &map);
     let mut replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
@@ -359,7 +362,8 @@ fn waits_for_peer_handshakes(options: &NodeOptions) -> bool {
 fn log_new_directory(options: &NodeOptions) {
     let config = &options.config;
     let dir = std::path::absolute(&config.dir).unwrap_or_else(|_| config.dir.clone());
-    let (node, dir) = (config.id, dir.display());
+    let node = config.id;
+    let dir = dir.display();
     if waits_for_peer_handshakes(options) {
         tracing::warn!(
             node,

@@ -28,7 +28,8 @@ const SOLE_LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A non-loopback address among those that the node listens on or dials, if any. One is enough to require a real identity.
 fn first_non_loopback_address(options: &NodeOptions) -> SocketAddr {
-    let (listen, members) = (options.config.listen, options.members());
+    let listen = options.config.listen;
+    let members = options.members();
     let others = members.values().chain(&options.join).filter_map(Address::socket);
     std::iter::once(listen).chain(others).find(|address| !is_loopback(*address)).unwrap_or(listen)
 }
@@ -36,7 +37,8 @@ fn first_non_loopback_address(options: &NodeOptions) -> SocketAddr {
 /// The node's mTLS identity.
 pub(in crate::node) fn load_identity(options: &NodeOptions) -> Result<Identity, StartError> {
     let config = &options.config;
-    let (role, farthest) = (CertificateRole::Node(config.id), first_non_loopback_address(options));
+    let role = CertificateRole::Node(config.id);
+    let farthest = first_non_loopback_address(options);
     Ok(match &config.identity {
         None if is_loopback(farthest) => dev_identity_beside(&config.dir, &role)?,
         dir => Identity::resolve(dir.as_deref(), farthest, &role)?,
@@ -92,13 +94,15 @@ pub(in crate::node) async fn wait_for_leader(mut soft: watch::Receiver<SoftState
 
 /// The error that names the process holding the node's directory, if there is one.
 async fn directory_in_use_error<F: Fs>(fs: &F, config: &NodeConfig) -> Option<OpenError> {
-    let (fs, dir) = (fs.clone(), config.dir.clone());
+    let fs = fs.clone();
+    let dir = config.dir.clone();
     tokio::task::spawn_blocking(move || raftmap_storage::in_use(&fs, &dir)).await.ok().flatten()
 }
 
 /// Checks that this node can reach the members with higher ids: the smaller id dials first, from its listening socket.
 pub(in crate::node) fn check_peers_reachable(options: &NodeOptions) -> Result<(), StartError> {
-    let (id, listen) = (NodeId(options.config.id), options.config.listen);
+    let id = NodeId(options.config.id);
+    let listen = options.config.listen;
     let family = |address: SocketAddr| address.ip().to_canonical().is_ipv4();
     // An IPv6 wildcard socket also covers IPv4.
     let reaches = |address: SocketAddr| match listen {

@@ -44,7 +44,8 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
     identity: &Identity,
 ) -> Option<Vec<Address>> {
     let damage = as_damage(error)?;
-    let (node, dir) = (options.config.id, options.config.dir.display());
+    let node = options.config.id;
+    let dir = options.config.dir.display();
     if options.repair == Repair::Never || options.max_protocol.has_static_membership() {
         return None;
     }
@@ -61,7 +62,8 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
         );
         return None;
     };
-    let (member, address) = (members.get(node), options.advertised_address());
+    let member = members.get(node);
+    let address = options.advertised_address();
     let found = MemberRecord {
         disk: disk_of(fs, &options.config.dir),
         address: Some(&address),
@@ -86,7 +88,9 @@ pub(in crate::node) async fn members_to_rebuild_from<F: Fs>(
 
 /// The addresses on the command line, then those in the log: the former may all have left the cluster.
 async fn other_member_addresses<F: Fs>(fs: &F, options: &NodeOptions) -> Vec<Address> {
-    let (fs, dir, id) = (fs.clone(), options.config.dir.clone(), NodeId(options.config.id));
+    let fs = fs.clone();
+    let dir = options.config.dir.clone();
+    let id = NodeId(options.config.id);
     let configurations =
         tokio::task::spawn_blocking(move || salvage_configurations(&fs, &dir)).await.unwrap_or_default();
     let logged = configurations.iter().flat_map(Configuration::members_and_leaving_voters);
@@ -128,7 +132,8 @@ pub(in crate::node) async fn quarantine_files<F: Fs>(
     fs: &F,
     options: &NodeOptions,
 ) -> Result<(), StartError> {
-    let (fs, dir) = (fs.clone(), options.config.dir.clone());
+    let fs = fs.clone();
+    let dir = options.config.dir.clone();
     let moved = tokio::task::spawn_blocking(move || raftmap_storage::quarantine_log(&fs, &dir)).await;
     Ok(moved.map_err(crate::node::open_task_error)??)
 }

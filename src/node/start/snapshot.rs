@@ -38,8 +38,8 @@ pub(super) fn load_recorded_snapshot<F: Fs>(
     (sizes, registration): (TableSizeLimits, Option<&ProcessRegistration>),
 ) -> Result<LoadedSnapshot, StartError> {
     let load = || {
-        let (reader, index) =
-            (SnapshotFileReader::open_verified(fs, &config.dir, snapshot)?, snapshot.position.index.0);
+        let reader = SnapshotFileReader::open_verified(fs, &config.dir, snapshot)?;
+        let index = snapshot.position.index.0;
         let configuration = load::read_configuration_of_cluster(&reader, cluster)?;
         let start = reader.content().next().transpose()?.unwrap_or_default();
         let has_tables = SnapshotDecoder::needs_tables(&start);

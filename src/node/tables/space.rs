@@ -128,7 +128,7 @@ impl Tables {
     /// What the disk has for a map in memory. `None`: that is not known, or this map writes no snapshots with all pairs.
     fn capacity_for_snapshots(&self, map: &StateMachine) -> Option<u64> {
         let writes_snapshots = self.config.max_raft_state.is_some() && self.sizes().merges_enabled;
-        self.space.capacity.filter(|_| writes_snapshots && !map.has_tables())
+        if writes_snapshots && !map.has_tables() { self.space.capacity } else { None }
     }
 
     /// The quota with which the disk holds two snapshots of a map in memory and its log, and the bytes that it follows from.
@@ -177,7 +177,10 @@ impl Tables {
 
     /// `None`: the map is in memory, or the disk's size is not known.
     pub fn room(&self, map: &StateMachine, view: ReplicaView) -> Option<Room> {
-        let space = self.space.room.filter(|_| map.has_tables())?;
+        if !map.has_tables() {
+            return None;
+        }
+        let space = self.space.room?;
         // Replaced tables may take the merge's room for a while, but not that of the deletes.
         let retired = self.sweeps.retired_bytes();
         let beside = full_merge_bytes(map).max(retired + retired / 8);

@@ -74,7 +74,8 @@ impl TableThreads {
         let [apply, reads, long_jobs] =
             ["raftmap-apply", "raftmap-read", "raftmap-tables"].map(|name| pool(name, usize::MAX));
         let page_reads = pool("raftmap-read", (readers / 4).max(2));
-        let (spare_readers, is_stopping) = (readers.saturating_sub(1).into(), false.into());
+        let spare_readers = readers.saturating_sub(1).into();
+        let is_stopping = false.into();
         Self(Arc::new(TableThreadPools {
             apply,
             reads,
@@ -120,8 +121,8 @@ impl TableJobContext for TableThreads {
     }
 
     fn merge_pacer(&self) -> impl Fn() -> bool {
-        let (pace, records) =
-            (RefCell::new(SnapshotWriteThrottle::new(&self.0.pause, Instant::now())), Cell::new(0_usize));
+        let pace = RefCell::new(SnapshotWriteThrottle::new(&self.0.pause, Instant::now()));
+        let records = Cell::new(0_usize);
         move || {
             if records
                 .replace(records.get().wrapping_add(1))
@@ -146,7 +147,9 @@ impl TableJobContext for TableThreads {
             while let Some(some) =
                 keys.chunks(READ_AHEAD_CHUNK_KEYS).nth(next.fetch_add(1, Ordering::Relaxed))
             {
-                some.iter().for_each(|key| map.warm_block_cache(key));
+                for key in some.iter() {
+                    map.warm_block_cache(key);
+                }
             }
         };
         let take = |spare: usize| spare.checked_sub(1);
@@ -158,7 +161,8 @@ impl TableJobContext for TableThreads {
                 self.0.spare_readers.fetch_add(1, Ordering::Relaxed);
                 break;
             };
-            let (work, pools) = (work.clone(), self.0.clone());
+            let work = work.clone();
+            let pools = self.0.clone();
             let help = move || {
                 read(&work);
                 pools.spare_readers.fetch_add(1, Ordering::Relaxed);

@@ -166,7 +166,8 @@ impl Leader {
         core: &RaftCore,
         joiner: &JoinRequest,
     ) -> Result<Option<Configuration>, AdminError> {
-        let (configuration, incarnation) = (core.configuration(), joiner.incarnation);
+        let configuration = core.configuration();
+        let incarnation = joiner.incarnation;
         if joiner.max_protocol < configuration.cluster_version.max(Version::V2) {
             return Err(AdminError::Older { ids: vec![incarnation.id] });
         }
@@ -391,7 +392,8 @@ fn with_new_member(configuration: &Configuration, joiner: &JoinRequest) -> Resul
         return Err(AdminError::Refused(format!("the limit is {MEMBERS_MAX} members: remove one first")));
     }
     let mut next = configuration.clone();
-    let (disk, address) = (incarnation.disk, Some(joiner.address.clone()));
+    let disk = incarnation.disk;
+    let address = Some(joiner.address.clone());
     next.members.insert(incarnation.id, Member { disk, role: Role::Learner, address });
     next.update_from_join_request(joiner);
     Ok(next)

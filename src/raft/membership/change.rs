@@ -71,7 +71,8 @@ impl Leader {
 
     /// Tracks progress for exactly the nodes of the newest configuration, so a new incarnation of a removed node starts afresh.
     pub(in crate::raft) fn sync_peers_with_configuration(&mut self, core: &RaftCore) {
-        let (others, voters) = (core.other_members(), core.other_voters());
+        let others = core.other_members();
+        let voters = core.other_voters();
         self.peers.retain(|id, _| others.contains(id));
         for id in others {
             let has_vote = voters.contains(&id);
@@ -156,11 +157,11 @@ impl Leader {
                 .all(|(id, _)| self.supports_version(core, *id, *version, at_once))
         };
         let least = Version::V3.0.max(core.configuration().cluster_version.0.saturating_add(1));
-        (least..=Version::NEWEST.0)
-            .rev()
-            .map(Version)
-            .find(is_of_all)
-            .filter(|_| core.initial_voters.is_empty())
+        if core.initial_voters.is_empty() {
+            (least..=Version::NEWEST.0).rev().map(Version).find(is_of_all)
+        } else {
+            None
+        }
     }
 
     /// The newest configuration at a later cluster version, once the upgrade to it is final.

@@ -23,7 +23,8 @@ pub(in crate::raft) struct ElectionCampaign {
 impl ElectionCampaign {
     /// Starts a pre-vote for the next term.
     pub(in crate::raft) fn start_pre_vote(core: &mut RaftCore) -> Self {
-        let (last, term) = (core.log.last(), core.term().next());
+        let last = core.log.last();
+        let term = core.term().next();
         for other in core.other_voters() {
             core.send_now(other, term, MessageBody::PreVote { last });
         }

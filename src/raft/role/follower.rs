@@ -126,10 +126,12 @@ impl Follower {
 
     /// After skipping entries, tells the leader that there is room again, without waiting for its next heartbeat.
     pub(in crate::raft) fn report_new_room(&mut self, core: &mut RaftCore) {
-        let Some(leader) = self.leader.filter(|_| self.has_skipped_entries && core.has_room_for_entries())
-        else {
+        let Some(leader) = self.leader else {
             return;
         };
+        if !self.has_skipped_entries || !core.has_room_for_entries() {
+            return;
+        }
         sometimes!("a follower said that it has room again");
         self.has_skipped_entries = false;
         core.send_after_sync(
@@ -148,7 +150,8 @@ impl Follower {
     ) {
         self.restart_timer(core);
         // A snapshot is committed, and terms never decrease within one history.
-        let (committed, shown) = (core.committed_position(), snapshot.position);
+        let committed = core.committed_position();
+        let shown = snapshot.position;
         let repairs = core.needs_snapshot && core.applied < shown.index && shown.index <= committed.index;
         if shown.index > committed.index && shown.term < committed.term || repairs && !core.log.holds(shown) {
             core.dropped += 1;

@@ -94,7 +94,8 @@ impl Leader {
             sometimes!("a proposal was refused for a full log");
             return Err(ProposeError::LogFull { bytes: core.raft_state_bytes(), max });
         }
-        let (bytes, max) = (self.uncommitted_or_unsynced_bytes(core), core.config.uncommitted_bytes_max);
+        let bytes = self.uncommitted_or_unsynced_bytes(core);
+        let max = core.config.uncommitted_bytes_max;
         if bytes > 0 && bytes.saturating_add(payload.len() as u64) > max {
             sometimes!("a proposal was refused at the limit of uncommitted bytes");
             return Err(ProposeError::Busy { bytes, max });
@@ -222,7 +223,8 @@ impl Leader {
     }
 
     fn retry_snapshots(&mut self, core: &mut RaftCore) {
-        let (now, rest) = (core.now, core.config.election_timeout_min());
+        let now = core.now;
+        let rest = core.config.election_timeout_min();
         for (id, peer) in &mut self.peers {
             if peer.should_retry_snapshot(now, rest) {
                 request_snapshot(core, *id, peer);
@@ -262,10 +264,9 @@ impl Leader {
             // A voter that is being removed may be the only one that can send a snapshot.
             let may_succeed =
                 core.is_voter(from) || core.needs_snapshot && core.other_voters().contains(&from);
-            self.transfer_leadership
-                .iter_mut()
-                .filter(|_| may_succeed)
-                .for_each(|transfer_leadership| transfer_leadership.on_voter_response(from));
+            for transfer_leadership in self.transfer_leadership.iter_mut().filter(|_| may_succeed) {
+                transfer_leadership.on_voter_response(from);
+            }
             self.maybe_send_timeout_now(core);
         }
     }
@@ -295,9 +296,12 @@ impl Leader {
         let last = core.log.last().index;
         // A leader that needs a snapshot can send none, and the quorum may need one before it takes another entry.
         let may_ask = core.committed == last || core.needs_snapshot;
-        let Some(transfer_leadership) = self.transfer_leadership.as_mut().filter(|_| may_ask) else {
+        let Some(transfer_leadership) = self.transfer_leadership.as_mut() else {
             return;
         };
+        if !may_ask {
+            return;
+        }
         let has_no_lead = |member| core.declines_leadership(member);
         let awaits_better = self.peers.iter().any(|(id, peer)| {
             let is_better = core.is_voter(*id) && !has_no_lead(*id) && peer.is_recently_active();
@@ -308,7 +312,8 @@ impl Leader {
                 self.peers.get(&member).is_some_and(|peer| peer.index_counted_for_commit() == last);
             holds_all && !(awaits_better && has_no_lead(member))
         };
-        let (now, timeout) = (core.now, core.config.heartbeat_ticks);
+        let now = core.now;
+        let timeout = core.config.heartbeat_ticks;
         if let Some(next) = transfer_leadership.next_transfer_target(now, timeout, is_able, has_no_lead) {
             sometimes!("a leader asked a follower to take over");
             core.send(next, MessageBody::TimeoutNow);
@@ -438,7 +443,9 @@ impl Leader {
         let result = result.map(|snapshot| snapshot.position.index.min(last));
         let is_named =
             incarnation.disk == WILDCARD_DISK_ID || core.configuration().contains_incarnation(incarnation);
-        if let Some(peer) = self.peers.get_mut(&incarnation.id).filter(|_| is_named) {
+        if let Some(peer) = self.peers.get_mut(&incarnation.id)
+            && is_named
+        {
             peer.on_snapshot_result(result, core.now);
         }
     }
@@ -471,7 +478,9 @@ impl Leader {
 
     /// Resumes sending to the followers that were waiting for evicted entries to be read back.
     pub(in crate::raft) fn on_evicted_read(&mut self) {
-        self.peers.values_mut().for_each(|peer| peer.awaits_evicted = false);
+        for peer in self.peers.values_mut() {
+            peer.awaits_evicted = false;
+        }
     }
 
     /// Every read that was not confirmed.
@@ -492,7 +501,9 @@ impl Leader {
         if self.first > core.log.base().index {
             assert_eq!(core.log.term_at(self.first), Some(core.term()), "6: our no-op at {}", self.first);
         }
-        self.peers.values().for_each(|peer| peer.check_invariants(last));
+        for peer in self.peers.values() {
+            peer.check_invariants(last);
+        }
         // Without building a set: the simulator checks this after every input.
         let others = || {
             core.configuration()

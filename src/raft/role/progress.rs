@@ -180,7 +180,7 @@ impl FollowerProgress {
 
     /// The follower's disk id, if it has sent a response.
     pub(in crate::raft) fn responding_disk_id(&self) -> Option<DiskId> {
-        self.last_heard_disk_id().filter(|_| self.has_responded)
+        if self.has_responded { self.last_heard_disk_id() } else { None }
     }
 
     /// The disk id that was heard last.
@@ -442,7 +442,9 @@ impl FollowerProgress {
             AckTrust::Regressed { acknowledged, doubted: true, .. } => acknowledged,
         };
         self.ack_trust = AckTrust::Regressed { acknowledged, asked, doubted: false };
-        (self.matched, self.sent, self.commit_sent) = (Index(0), shown, Index(0));
+        self.matched = Index(0);
+        self.sent = shown;
+        self.commit_sent = Index(0);
         self.become_probe(shown.next());
         AppendRejectionEffect::Regressed { acknowledged, shown }
     }

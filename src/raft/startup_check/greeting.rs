@@ -94,7 +94,8 @@ impl RaftCore {
 
     /// Adds a record for `incarnation` if there is none: a node whose log was empty when it connected never sent a `GreetingRequest`.
     fn states_with_record(&mut self, incarnation: Incarnation) -> &mut RememberedPeers {
-        let (others, configuration) = (&mut self.greetings.others, self.configurations.newest().1);
+        let others = &mut self.greetings.others;
+        let configuration = self.configurations.newest().1;
         if !others.has_record_of(incarnation) {
             others.on_startup_check_request(incarnation, NodeRunId::default(), |id| {
                 configuration.disk_of(id).is_some()
@@ -160,7 +161,8 @@ impl Raft {
         let core = &mut self.core;
         let can_be_filled =
             core.configurations.newest_irrevocable(core.committed).cluster_version.has_dynamic_membership();
-        let known = core.greetings.others.remembered_progress_for_run(from, start).filter(|_| can_be_filled);
+        let known =
+            if can_be_filled { core.greetings.others.remembered_progress_for_run(from, start) } else { None };
         let configuration = core.configurations.newest().1;
         core.greetings.others.on_startup_check_request(from, start, |id| configuration.disk_of(id).is_some());
         let voters = configuration.voters().chain(configuration.outgoing()).collect();
@@ -175,7 +177,8 @@ impl Raft {
     /// Copies the followers' progress into the memories, which outlast this leader's term.
     pub(in crate::raft) fn remember_progress(&mut self) {
         let RaftRole::Leader(leader) = &self.role else { return };
-        let (term, committed) = (self.core.term(), self.core.committed);
+        let term = self.core.term();
+        let committed = self.core.committed;
         for (incarnation, held) in leader.acknowledged_indexes() {
             self.core.states_with_record(incarnation).on_response(incarnation, term, held.min(committed));
         }
@@ -210,15 +213,15 @@ impl Raft {
     pub(in crate::raft) fn tick_startup_check(&mut self) {
         let core = &mut self.core;
         if core.now.is_multiple_of(u64::from(core.config.heartbeat_ticks)) {
-            core.greetings
-                .called
-                .clone()
-                .into_iter()
-                .for_each(|other| core.send_startup_check_request(other));
+            for other in core.greetings.called.clone() {
+                core.send_startup_check_request(other);
+            }
         }
         self.maybe_end_startup_wait();
-        let (is_led, core) = (self.soft_state().leader.is_some(), &mut self.core);
-        let (now, timeout) = (core.now, core.config.vote_restriction_timeout());
+        let is_led = self.soft_state().leader.is_some();
+        let core = &mut self.core;
+        let now = core.now;
+        let timeout = core.config.vote_restriction_timeout();
         if let Some(call) = core.greetings.startup_check.as_mut().filter(|call| !call.is_open) {
             if is_led {
                 call.until = now + timeout;
@@ -239,9 +242,11 @@ impl Raft {
         {
             return;
         }
-        let (highest, until) = (call.term, core.now + core.config.vote_restriction_timeout());
+        let highest = call.term;
+        let until = core.now + core.config.vote_restriction_timeout();
         if let Some(call) = &mut core.greetings.startup_check {
-            (call.is_open, call.until) = (false, until);
+            call.is_open = false;
+            call.until = until;
         }
         core.greetings.lost_votes_through = highest;
         if highest > core.term() {

@@ -226,7 +226,8 @@ mod tests {
     #[test]
     fn a_response_that_arrives_before_its_call_is_not_credited_to_a_cloned_directory() {
         let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
-        let (original, copy) = (NodeRunId { count: 1, mark: 7 }, NodeRunId { count: 2, mark: 8 });
+        let original = NodeRunId { count: 1, mark: 7 };
+        let copy = NodeRunId { count: 2, mark: 8 };
         let mut others = RememberedPeers::default();
         others.on_startup_check_request(incarnation, copy, |_| true);
         others.on_connected(incarnation);
@@ -286,7 +287,8 @@ mod tests {
 
     #[test]
     fn remembered_peer_state_is_tied_to_the_disk_id() {
-        let (mut others, first) = (RememberedPeers::default(), start(7, 0));
+        let mut others = RememberedPeers::default();
+        let first = start(7, 0);
         others.on_response(THIRD, Term(5), Index(9));
         assert_eq!(others.remembered_progress_for_run(THIRD, first), None, "the peer sent no call");
         others.on_startup_check_request(THIRD, first, |_| true);
@@ -332,7 +334,9 @@ mod tests {
 
     #[test]
     fn of_two_processes_with_one_disk_id_the_earlier_must_stop() {
-        let (first, later, copy) = (start(7, 1), start(8, 2), start(7, 3));
+        let first = start(7, 1);
+        let later = start(8, 2);
+        let copy = start(7, 3);
         check_superseded(&[(first, true), (later, true)], &[first], &[later]);
         check_superseded(&[(first, true), (copy, true)], &[first], &[copy]);
         check_superseded(&[(later, true), (first, true)], &[first], &[later]);
@@ -345,7 +349,8 @@ mod tests {
 
     #[test]
     fn a_full_table_of_peers_evicts_non_members() {
-        let (mut others, first) = (RememberedPeers::default(), start(1, 0));
+        let mut others = RememberedPeers::default();
+        let first = start(1, 0);
         for id in 1..=MEMBERS_MAX as u64 + 1 {
             others.on_startup_check_request(Incarnation { id: NodeId(id), ..THIRD }, first, |id| {
                 id > NodeId(2)

@@ -12,8 +12,8 @@ const FLOAT_ARG_TEXT_BYTES_MAX: usize = 5 << 10;
 
 pub(in crate::redis) fn incrbyfloat(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, by], _) = command.split_args()?;
-    let ((old, old_fixed), (by, by_fixed)) =
-        (parse_float(&draft.get(key).unwrap_or("0".into()))?, parse_float(by)?);
+    let (old, old_fixed) = parse_float(&draft.get(key).unwrap_or("0".into()))?;
+    let (by, by_fixed) = parse_float(by)?;
     let sum = match old_fixed.zip(by_fixed).and_then(|(old, by)| old.checked_add(by)) {
         Some(sum) => format_fixed_point(sum),
         None if (old + by).is_finite() => (old + by).to_string(),
@@ -35,7 +35,8 @@ fn parse_float(arg: &[u8]) -> Result<(f64, Option<i128>), ErrorReply> {
 }
 
 fn format_fixed_point(fixed: i128) -> String {
-    let (sign, size) = (if fixed < 0 { "-" } else { "" }, fixed.unsigned_abs());
+    let sign = if fixed < 0 { "-" } else { "" };
+    let size = fixed.unsigned_abs();
     let text = format!("{sign}{}.{:0FIXED_POINT_DECIMALS$}", size / FIXED_POINT_ONE, size % FIXED_POINT_ONE);
     text.trim_end_matches('0').trim_end_matches('.').into()
 }

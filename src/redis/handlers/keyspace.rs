@@ -28,7 +28,9 @@ pub(in crate::redis) async fn scan(
         .then(|| cursors.resume_key(cursor).ok_or_else(|| err_reply("invalid cursor")))
         .transpose()?;
     let (options, []) = options.as_chunks() else { return Err(syntax_error()) };
-    let (mut pattern, mut limit, mut wants_strings) = (Glob::new(&"*".into())?, 10, true);
+    let mut pattern = Glob::new(&"*".into())?;
+    let mut limit = 10;
+    let mut wants_strings = true;
     for [option, value] in options {
         match upper_case_arg(option).as_str() {
             "MATCH" => pattern = Glob::new(value)?,
@@ -52,7 +54,8 @@ pub(in crate::redis) async fn keys(clerk: &Clerk, command: &RedisCommand) -> Com
     let ([pattern], _) = command.split_args()?;
     let pattern = Glob::new(pattern)?;
     let clerk = clerk.with_one_cluster();
-    let (mut next, mut found) = (Some(Scan::prefix(pattern.literal_prefix())), Vec::new());
+    let mut next = Some(Scan::prefix(pattern.literal_prefix()));
+    let mut found = Vec::new();
     while let Some(scan) = next {
         let page = clerk.scan(scan.clone()).await?;
         next = scan.next(&page);

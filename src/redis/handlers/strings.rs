@@ -30,8 +30,9 @@ pub(in crate::redis) fn strlen(draft: &mut TransactionDraft, command: &RedisComm
 
 pub(in crate::redis) fn getrange(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, first, last], _) = command.split_args()?;
-    let (first, last, value) =
-        (parse_integer_arg(first)?, parse_integer_arg(last)?, draft.get(key).unwrap_or_default());
+    let first = parse_integer_arg(first)?;
+    let last = parse_integer_arg(last)?;
+    let value = draft.get(key).unwrap_or_default();
     let length = value.len() as i64;
     let offset = |at: i64| (if at < 0 { length + at } else { at }).clamp(0, length) as usize;
     let range = offset(first)..(offset(last) + 1).min(value.len());
@@ -75,8 +76,11 @@ fn set_exclusive_option<T: PartialEq + Copy>(chosen: &mut Option<T>, option: T) 
 
 pub(in crate::redis) fn set(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key, value], options) = command.split_args()?;
-    let (mut options, mut only, mut returns_old) = (options.iter(), None, false);
-    let (mut unit, mut time) = (None, &[][..]);
+    let mut options = options.iter();
+    let mut only = None;
+    let mut returns_old = false;
+    let mut unit = None;
+    let mut time = &[][..];
     while let Some(option) = options.next() {
         let mut argument = || options.next().ok_or_else(syntax_error);
         match upper_case_arg(option).as_str() {
@@ -119,7 +123,9 @@ pub(in crate::redis) fn setex(
 }
 
 pub(in crate::redis) fn mset(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
-    key_value_args(command)?.iter().for_each(|[key, value]| draft.set(key, value.clone(), NewTtl::Forever));
+    for [key, value] in key_value_args(command)?.iter() {
+        draft.set(key, value.clone(), NewTtl::Forever);
+    }
     Ok(OK_REPLY)
 }
 
@@ -150,7 +156,9 @@ pub(in crate::redis) fn getdel(draft: &mut TransactionDraft, command: &RedisComm
 
 pub(in crate::redis) fn getex(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([key], options) = command.split_args()?;
-    let (mut options, mut unit, mut time) = (options.iter(), None, &[][..]);
+    let mut options = options.iter();
+    let mut unit = None;
+    let mut time = &[][..];
     while let Some(option) = options.next() {
         match upper_case_arg(option).as_str() {
             "PERSIST" => set_exclusive_option(&mut unit, None)?,
@@ -202,7 +210,8 @@ fn overwrite_range(
     if end > STRING_VALUE_BYTES_MAX {
         return Err(err_reply("string exceeds maximum allowed size (1 MiB)"));
     }
-    let (mut value, length) = (old.to_vec(), old.len().max(end));
+    let mut value = old.to_vec();
+    let length = old.len().max(end);
     value.resize(length, 0);
     value[offset..end].copy_from_slice(part);
     draft.set(key, value.into(), NewTtl::Unchanged);
@@ -221,7 +230,8 @@ pub(in crate::redis) fn overflow_error() -> ErrorReply {
 }
 
 pub(in crate::redis) fn incrby(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
-    let (([key], _), by) = (command.split_args()?, parse_increment(command)?);
+    let ([key], _) = command.split_args()?;
+    let by = parse_increment(command)?;
     let sum = draft
         .get(key)
         .map_or(Ok(0), |value| parse_integer_arg(&value))?
@@ -276,7 +286,8 @@ pub(in crate::redis) fn renamenx(draft: &mut TransactionDraft, command: &RedisCo
 
 pub(in crate::redis) fn copy(draft: &mut TransactionDraft, command: &RedisCommand) -> CommandResult {
     let ([from, to], options) = command.split_args()?;
-    let (mut options, mut replaces) = (options.iter(), false);
+    let mut options = options.iter();
+    let mut replaces = false;
     while let Some(option) = options.next() {
         match upper_case_arg(option).as_str() {
             "REPLACE" => replaces = true,

@@ -114,7 +114,8 @@ impl Evaluator {
         command: &RedisCommand,
         sandbox: &mut LuaSandbox,
     ) -> CommandResult {
-        let (([script, _], rest), keys) = (command.split_args()?, command.keys()?);
+        let ([script, _], rest) = command.split_args()?;
+        let keys = command.keys()?;
         let (sha, source) = if command.name.starts_with("EVALSHA") {
             let unknown = || ErrorReply("NOSCRIPT No matching script. Please use EVAL.".into());
             let sha = upper_case_arg(script).to_ascii_lowercase();
@@ -123,7 +124,9 @@ impl Evaluator {
             (self.compile_and_cache(script)?, script.clone())
         };
         // The declared keys are read first. Any other key that the script uses costs it one more run.
-        keys.iter().filter(|key| !key.is_empty()).for_each(|key| _ = draft.version(key));
+        for key in keys.iter().filter(|key| !key.is_empty()) {
+            _ = draft.version(key);
+        }
         if keys.iter().any(|key| draft.missing_keys.contains(key)) {
             return Ok(RespReply::Nil);
         }

@@ -113,7 +113,8 @@ impl<'a> LuaPatternMatcher<'a> {
                 },
             };
             let Some(next) = next else { return Ok(None) };
-            (at, pattern) = (next, rest);
+            at = next;
+            pattern = rest;
         }
     }
 

@@ -311,8 +311,10 @@ fn string_find(
     budget: &ScriptBudget,
     (text, pattern, init, is_plain): (LuaString, LuaString, f64, bool),
 ) -> LuaResult<LuaMultiValue> {
-    let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
-    let (init, length) = (init.trunc(), text.len() as f64);
+    let text = text.as_bytes();
+    let pattern = pattern.as_bytes();
+    let init = init.trunc();
+    let length = text.len() as f64;
     let from = (if init < 0.0 { length + init } else { init - 1.0 }).clamp(0.0, length) as usize;
     let mut matcher = LuaPatternMatcher::new(&text, budget);
     let found = if is_plain { matcher.find_plain(&pattern, from) } else { matcher.find(&pattern, from) };

@@ -114,8 +114,9 @@ impl RedisSession {
 
     /// Returns the command if it is to run now, or `None` if `MULTI` queued it.
     fn admit_command(&mut self, command: RedisCommand) -> Result<Option<RedisCommand>, ErrorReply> {
-        let (name, is_authenticated, is_subscriber_only) =
-            (command.name, self.is_authenticated(), self.is_resp2_subscriber());
+        let name = command.name;
+        let is_authenticated = self.is_authenticated();
+        let is_subscriber_only = self.is_resp2_subscriber();
         let lacks_lua = command.kind.needs_lua() && !self.current_database().runs_scripts();
         let leaves_database = matches!(command.kind, RedisCommandKind::Select)
             && self.parse_database_number(&command).is_ok_and(|database| database != self.database);
@@ -260,7 +261,9 @@ impl RedisSession {
     }
 
     fn reply_all(&mut self, replies: Vec<RespReply>) {
-        replies.into_iter().for_each(|reply| self.reply(reply));
+        for reply in replies {
+            self.reply(reply);
+        }
     }
 
     fn reply(&mut self, reply: RespReply) {

@@ -31,7 +31,8 @@ impl RedisSession {
         parser: &mut RespParser,
         input: &mut BytesMut,
     ) -> bool {
-        let (mut batch, replied) = (Vec::new(), self.output.len());
+        let mut batch = Vec::new();
+        let replied = self.output.len();
         let begun = Instant::now();
         self.end = begun + self.current_database().deadline;
         while self.is_open() {

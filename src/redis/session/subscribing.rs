@@ -57,9 +57,11 @@ impl RedisSession {
 
     pub(in crate::redis) fn push_published(&mut self, published: Result<PublishedMessages, MissedMessages>) {
         match published {
-            Ok(PublishedMessages { index, messages }) => messages
-                .iter()
-                .for_each(|message| self.reply_all(self.subscriptions.pushes_for(index, message))),
+            Ok(PublishedMessages { index, messages }) => {
+                for message in messages.iter() {
+                    self.reply_all(self.subscriptions.pushes_for(index, message));
+                }
+            }
             Err(MissedMessages) => self
                 .close_with_error(err_reply("messages or keyspace events were missed: read the keys again")),
         }

@@ -54,7 +54,8 @@ pub fn clear_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
 
 /// Completes an interrupted quarantine, or cleans up after it. The caller holds the directory's lock.
 pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    let (part, damaged) = (dir.join(QUARANTINE_STAGING_DIR), dir.join(DAMAGED));
+    let part = dir.join(QUARANTINE_STAGING_DIR);
+    let damaged = dir.join(DAMAGED);
     // Without staged files, the marker is another program's file.
     if list_directory(fs, dir)?.iter().any(|name| name == QUARANTINE_IN_PROGRESS_MARKER_FILE)
         && !list_node_data_files(fs, &part)?.is_empty()

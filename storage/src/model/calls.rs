@@ -246,7 +246,8 @@ impl Fs for ModelFs {
     fn retire(&self, path: &Path) -> io::Result<ModelTempFile> {
         self.run_call_with_fault_injection(FsOperation::Persist, path, None, |state, effect| {
             let inode = state.disk.find(path).ok_or(io::ErrorKind::NotFound)?;
-            let (to, failed) = (temp_name(state, path.parent().unwrap_or(path)), injected_result(effect));
+            let to = temp_name(state, path.parent().unwrap_or(path));
+            let failed = injected_result(effect);
             if failed.is_ok() || effect != Some(FaultEffect::Enospc) && state.random.one_in(2) {
                 state.disk.rename(path, &to);
             }

@@ -67,7 +67,8 @@ impl ModelInode {
 
     /// Replaces the content, on the disk and in the cache. Bad sectors stay bad, and open files stay open.
     pub(super) fn replace(&mut self, bytes: Vec<u8>) {
-        let (unreadable, open) = (std::mem::take(&mut self.unreadable), self.open.clone());
+        let unreadable = std::mem::take(&mut self.unreadable);
+        let open = self.open.clone();
         *self = Self { unreadable, open, ..Self::durable_with(bytes) };
     }
 
@@ -78,7 +79,8 @@ impl ModelInode {
         let end = offset + bytes.len();
         self.cached.grow(end);
         self.dirty_length |= end > self.durable.len();
-        let (first, last) = ((offset / SECTOR_BYTES) as u64, ((end - 1) / SECTOR_BYTES) as u64);
+        let first = (offset / SECTOR_BYTES) as u64;
+        let last = ((end - 1) / SECTOR_BYTES) as u64;
         for sector in first..=last {
             let start = offset.max(sector as usize * SECTOR_BYTES);
             let part = &bytes[start - offset..end.min((sector as usize + 1) * SECTOR_BYTES) - offset];
@@ -166,7 +168,8 @@ impl ModelInode {
     /// What readers see and the disk does not hold, from the first such byte to the last.
     pub(super) fn only_unsynced_bytes(&self) -> Vec<u8> {
         let sectors: BTreeSet<u64> = self.dirty.keys().chain(&self.lost).copied().collect();
-        let (mut seen, mut held) = (Vec::new(), Vec::new());
+        let mut seen = Vec::new();
+        let mut held = Vec::new();
         for sector in sectors {
             seen.extend_from_slice(&self.cached.sector(sector));
             held.extend_from_slice(&self.durable.sector(sector));
@@ -280,7 +283,8 @@ impl ModelDisk {
         let Some(inode) = self.inodes.get_mut(&id) else { return };
         let dirty: Vec<u64> = inode.dirty.keys().copied().collect();
         let Some(stray) = pick_at_random(&dirty, random) else { return inode.sync() };
-        let (before, bytes) = (inode.durable.sector(stray), inode.cached.sector(stray));
+        let before = inode.durable.sector(stray);
+        let bytes = inode.cached.sector(stray);
         inode.sync();
         inode.write_behind_cache(stray, &before);
         if let Some(other) = self.inodes.get_mut(&target) {
@@ -354,7 +358,9 @@ impl ModelDisk {
                 part(&[u8::from(inode.dirty_length)]);
                 for (sector, versions) in &inode.dirty {
                     part(&sector.to_le_bytes());
-                    versions.iter().for_each(|version| part(version));
+                    for version in versions.iter() {
+                        part(version);
+                    }
                 }
             }
         }
@@ -388,7 +394,8 @@ fn differing_range(one: &[u8], other: &[u8]) -> Range<usize> {
     else {
         return 0..0;
     };
-    let (mut start, mut end) = (first * BLOCK, (last + 1) * BLOCK);
+    let mut start = first * BLOCK;
+    let mut end = (last + 1) * BLOCK;
     while one[start] == other[start] {
         start += 1;
     }

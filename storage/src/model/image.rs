@@ -42,7 +42,8 @@ impl ModelFileContent {
     /// Writes within the length; says whether that changed anything.
     pub(super) fn put(&mut self, offset: usize, bytes: &[u8]) -> bool {
         let mut changed = false;
-        let (mut at, mut left) = (offset, bytes);
+        let mut at = offset;
+        let mut left = bytes;
         while !left.is_empty() {
             let (part, rest) = left.split_at(left.len().min(PAGE_BYTES - at % PAGE_BYTES));
             let range = at % PAGE_BYTES..at % PAGE_BYTES + part.len();
@@ -53,7 +54,8 @@ impl ModelFileContent {
                 page.hash.take();
                 changed = true;
             }
-            (at, left) = (at + part.len(), rest);
+            at += part.len();
+            left = rest;
         }
         changed
     }
@@ -74,7 +76,9 @@ impl ModelFileContent {
 
     pub(super) fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.pages.len() * PAGE_BYTES);
-        self.pages.iter().for_each(|page| bytes.extend_from_slice(&page.bytes));
+        for page in self.pages.iter() {
+            bytes.extend_from_slice(&page.bytes);
+        }
         bytes.truncate(self.length);
         bytes
     }

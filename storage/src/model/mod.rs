@@ -242,7 +242,9 @@ impl ModelFs {
         work: impl FnOnce() -> T,
     ) -> T {
         let scheduled = std::mem::take(&mut self.state().plan);
-        faults.into_iter().for_each(|fault| self.schedule_fault(fault));
+        for fault in faults {
+            self.schedule_fault(fault);
+        }
         let result = work();
         self.state().plan = scheduled;
         result
@@ -401,7 +403,9 @@ impl ModelFs {
         }
         let result = act(&mut state, effect);
         let ModelFsState { disk, states, .. } = &mut *state;
-        if let Some(states) = states.as_mut().filter(|_| op.affects_crash_state()) {
+        if let Some(states) = states.as_mut()
+            && op.affects_crash_state()
+        {
             states.push((number, disk.clone()));
         }
         if let Some(mut hook) = state.hook.take() {

@@ -65,7 +65,8 @@ mod tests {
     const DISK: DiskId = DiskId([1; 16]);
 
     fn is_deleted(name: &str, content: &[u8]) -> bool {
-        let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
+        let fs = ModelFs::new(1);
+        let dir = Path::new("/data");
         fs.create_dir_all(dir).unwrap();
         fs.put(&dir.join(name), content.to_vec());
         is_leftover_temp_file(&fs, dir, name, DISK)

@@ -101,7 +101,8 @@ impl BaseDir {
     }
 
     pub(super) fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let (mut entries, mut names) = (Dir::new(self.open_dir(dir)?)?, Vec::new());
+        let mut entries = Dir::new(self.open_dir(dir)?)?;
+        let mut names = Vec::new();
         while let Some(entry) = entries.read().transpose()? {
             let kind = match entry.file_type() {
                 // Some file systems need a stat for the file type, and the file may be gone by then.

@@ -177,7 +177,8 @@ impl Fs for PinnedDirFs {
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let (from, to) = (self.resolve(from)?, self.resolve(to)?);
+        let from = self.resolve(from)?;
+        let to = self.resolve(to)?;
         match from.overlay.or(to.overlay) {
             Some(_) => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
             None => from.base.link(from.path, to.base, to.path),
@@ -206,7 +207,8 @@ impl Fs for PinnedDirFs {
             return lock.upgrade().map(OsLock::of_host).ok_or(LockError::Held { pid: None });
         }
         let ResolvedPath { base, path, overlay } = self.resolve(dir).map_err(LockError::Io)?;
-        let (mut request, stays) = (LockRequest::new(claim, self.lock_timeout), self.stays.clone());
+        let mut request = LockRequest::new(claim, self.lock_timeout);
+        let stays = self.stays.clone();
         let current = move || stays.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if claim == DirectoryLockMode::Write && current().is_some() {
             request.stays = Some(Arc::new(move || current().is_some_and(|stays| stays())));
@@ -367,7 +369,8 @@ mod tests {
 
     #[test]
     fn a_relative_path_is_made_absolute_if_the_current_directory_is_reachable() {
-        let (path, current) = (Path::new("data/log"), std::env::current_dir().unwrap());
+        let path = Path::new("data/log");
+        let current = std::env::current_dir().unwrap();
         let expected = if current.exists() { current.join(path) } else { path.into() };
         assert_eq!(absolute_path_if_accessible(path), expected);
     }

@@ -35,7 +35,8 @@ pub(super) struct LockHolderRegistration {
 impl LockHolderRegistration {
     pub(super) fn new(file: &Metadata, stays: Option<Stays>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let (number, pid) = (NEXT.fetch_add(1, Ordering::Relaxed), std::process::id());
+        let number = NEXT.fetch_add(1, Ordering::Relaxed);
+        let pid = std::process::id();
         local_lock_holders().push(LocalLockHolder { number, file: (file.dev(), file.ino()), pid, stays });
         Self { number, pid }
     }

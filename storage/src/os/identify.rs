@@ -165,7 +165,8 @@ mod tests {
     fn the_name_of_a_file_counts_only_beside_a_log() {
         use PathKind::{Backup, PartOfDirectory, Snapshot, Table, Text};
         let magic = snapshot::SNAPSHOT_MAGIC;
-        let (backup, text) = (magic.as_slice(), b"some words".as_slice());
+        let backup = magic.as_slice();
+        let text = b"some words".as_slice();
         for (name, content, beside_a_log, elsewhere) in [
             (SNAPSHOT, backup, Snapshot, Backup),
             ("nightly", backup, Backup, Backup),

@@ -122,8 +122,8 @@ pub(super) fn lock_directory(
 
 /// Locks only a lock file.
 pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
-    let (base, request) =
-        (&BaseDir::CURRENT, &LockRequest::new(DirectoryLockMode::Write, Some(INSPECTION_LOCK_TIMEOUT)));
+    let base = &BaseDir::CURRENT;
+    let request = &LockRequest::new(DirectoryLockMode::Write, Some(INSPECTION_LOCK_TIMEOUT));
     let opened = PidFile::open_or_create(base, path).map_err(LockError::Io)?;
     let inode = opened.file.metadata().map_err(LockError::Io)?;
     let file = DirectoryLockAcquirer {
@@ -411,9 +411,10 @@ mod tests {
 
     /// Locks `path` through a descriptor with these flags, and tries to write the process id.
     fn lock_file_opened_with(path: &Path, flags: OFlags) -> Result<FlockGuard, LockError> {
-        let (base, request) =
-            (&BaseDir::CURRENT, &LockRequest::new(DirectoryLockMode::Write, Some(Duration::ZERO)));
-        let (file, inode) = (base.open_with(path, flags, Mode::empty()).unwrap(), &path.metadata().unwrap());
+        let base = &BaseDir::CURRENT;
+        let request = &LockRequest::new(DirectoryLockMode::Write, Some(Duration::ZERO));
+        let file = base.open_with(path, flags, Mode::empty()).unwrap();
+        let inode = &path.metadata().unwrap();
         DirectoryLockAcquirer { base, named: path, lock_file: path, inode, request }
             .lock_and_write_pid(PidFile { file, takes_pid: true }, None)
     }

@@ -98,8 +98,8 @@ impl File for OsFile {
         const FOLIO_BYTES_MAX: u64 = 2 << 20;
         let start = range.start - range.start % FOLIO_BYTES_MAX;
         let end = range.end.next_multiple_of(FOLIO_BYTES_MAX);
-        if let Some(length) =
-            std::num::NonZeroU64::new(end.saturating_sub(start)).filter(|_| !range.is_empty())
+        if let Some(length) = std::num::NonZeroU64::new(end.saturating_sub(start))
+            && !range.is_empty()
         {
             let _a_hint = rustix::fs::fadvise(&self.0, start, Some(length), rustix::fs::Advice::DontNeed);
         }

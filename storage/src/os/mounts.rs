@@ -53,9 +53,12 @@ struct Mount<'a> {
 impl<'a> Mount<'a> {
     fn parse(line: &'a str) -> Option<Self> {
         let (mount, file_system) = line.split_once(" - ")?;
-        let (mut mount, mut file_system) = (mount.split(' '), file_system.split(' '));
-        let (id, at) = (mount.next()?.parse().ok()?, mount.nth(3)?);
-        let (kind, source) = (file_system.next()?, file_system.next()?);
+        let mut mount = mount.split(' ');
+        let mut file_system = file_system.split(' ');
+        let id = mount.next()?.parse().ok()?;
+        let at = mount.nth(3)?;
+        let kind = file_system.next()?;
+        let source = file_system.next()?;
         Some(Self { id, at, kind, source, options: file_system.next().unwrap_or_default() })
     }
 

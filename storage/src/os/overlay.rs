@@ -100,7 +100,8 @@ impl OverlayFileContent {
             self.pages.range(offset / OVERLAY_PAGE_BYTES as u64..end.div_ceil(OVERLAY_PAGE_BYTES as u64))
         {
             let start = number * OVERLAY_PAGE_BYTES as u64;
-            let (from, to) = (start.max(offset), (start + OVERLAY_PAGE_BYTES as u64).min(end));
+            let from = start.max(offset);
+            let to = (start + OVERLAY_PAGE_BYTES as u64).min(end);
             let page = page.as_deref().unwrap_or(&[0; OVERLAY_PAGE_BYTES]);
             buf[(from - offset) as usize..(to - offset) as usize]
                 .copy_from_slice(&page[(from - start) as usize..(to - start) as usize]);
@@ -109,7 +110,7 @@ impl OverlayFileContent {
     }
 
     fn file_if_unchanged(&self) -> Option<&OsFile> {
-        self.below.as_ref().map(|(file, _)| file).filter(|_| self.pages.is_empty())
+        if self.pages.is_empty() { self.below.as_ref().map(|(file, _)| file) } else { None }
     }
 }
 
@@ -126,8 +127,8 @@ impl File for OverlayFile {
 
     /// Writes up to the end of a page.
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
-        let (number, from) =
-            (offset / OVERLAY_PAGE_BYTES as u64, (offset % OVERLAY_PAGE_BYTES as u64) as usize);
+        let number = offset / OVERLAY_PAGE_BYTES as u64;
+        let from = (offset % OVERLAY_PAGE_BYTES as u64) as usize;
         let (mut content, mut page, length) =
             (lock(&self.0), [0; OVERLAY_PAGE_BYTES], buf.len().min(OVERLAY_PAGE_BYTES - from));
         if length < OVERLAY_PAGE_BYTES {
@@ -181,9 +182,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let on_disk: Vec<u8> = (0..10_000_u32).map(|at| (at % 251 + 1) as u8).collect();
         std::fs::write(dir.path().join("file"), &on_disk).unwrap();
-        let (overlay, base, path) =
-            (WriteOverlay::default(), BaseDir::of(dir.path()).unwrap(), Path::new("file"));
-        let (file, mut expected) = (overlay.open(&base, path, true).unwrap(), on_disk.clone());
+        let overlay = WriteOverlay::default();
+        let base = BaseDir::of(dir.path()).unwrap();
+        let path = Path::new("file");
+        let file = overlay.open(&base, path, true).unwrap();
+        let mut expected = on_disk.clone();
         for (offset, length, byte) in
             [(5, 1, 9), (4_000, 5_000, 0), (4_095, 2, 7), (9_990, 20, 8), (20_000, 3, 6)]
         {
@@ -205,8 +208,10 @@ mod tests {
     #[test]
     fn the_removal_of_a_file_that_is_only_in_memory_leaves_no_record() {
         let dir = tempfile::tempdir().unwrap();
-        let (overlay, base) = (WriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
-        let (path, file) = (Path::new("new"), OverlayFile::default());
+        let overlay = WriteOverlay::default();
+        let base = BaseDir::of(dir.path()).unwrap();
+        let path = Path::new("new");
+        let file = OverlayFile::default();
         write_all_at(&file, b"abc", 2).unwrap();
         overlay.persist(&file, path);
         assert_eq!(overlay.open(&base, path, false).unwrap().map().unwrap(), b"\0\0abc".as_slice());
@@ -217,7 +222,8 @@ mod tests {
     #[test]
     fn a_removed_file_stays_hidden_although_its_name_on_the_disk_cannot_be_opened() {
         let dir = tempfile::tempdir().unwrap();
-        let (overlay, base) = (WriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
+        let overlay = WriteOverlay::default();
+        let base = BaseDir::of(dir.path()).unwrap();
         let path = Path::new("loop");
         std::os::unix::fs::symlink(path, dir.path().join(path)).unwrap();
         overlay.persist(&OverlayFile::default(), path);
@@ -229,7 +235,8 @@ mod tests {
     fn a_file_that_is_only_read_is_not_kept_in_the_overlay() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("file"), "frames").unwrap();
-        let (overlay, base) = (WriteOverlay::default(), BaseDir::of(dir.path()).unwrap());
+        let overlay = WriteOverlay::default();
+        let base = BaseDir::of(dir.path()).unwrap();
         let file = overlay.open(&base, Path::new("file"), false).unwrap();
         assert_eq!(file.map().unwrap(), b"frames".as_slice());
         assert!(lock(&overlay.0).is_empty());

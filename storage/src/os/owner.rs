@@ -25,12 +25,14 @@ pub(super) fn explain_permission_error(base: BorrowedFd<'_>, path: &Path, error:
     let found = |path| Some((path, statat(base, path, AtFlags::empty()).ok()?));
     let Some((path, found)) = ancestors(path).find_map(found) else { return error };
     let name = if path == Path::new(".") { "the directory".into() } else { path.display().to_string() };
-    let (own, mode) = (geteuid().as_raw(), found.st_mode & 0o7777);
+    let own = geteuid().as_raw();
+    let mode = found.st_mode & 0o7777;
     let advice = match found.st_uid == own {
         true => "correct the mode",
         false => "run as the owner, or make this user the owner of all the files (chown)",
     };
-    let (owner, own) = (user_name(found.st_uid), user_name(own));
+    let owner = user_name(found.st_uid);
+    let own = user_name(own);
     let why = format!(
         "{error}: {name} has the owner {owner} and the mode {mode:04o}, and this process runs as {own}; {advice}"
     );
@@ -43,7 +45,8 @@ fn ancestors(path: &Path) -> impl Iterator<Item = &Path> {
 }
 
 fn user_name(uid: u32) -> String {
-    let (users, number) = (fs::read_to_string("/etc/passwd").unwrap_or_default(), uid.to_string());
+    let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let number = uid.to_string();
     let line = users.lines().find(|line| line.split(':').nth(2) == Some(&number));
     match line.and_then(|line| line.split(':').next()) {
         Some(name) => format!("{name} (uid {uid})"),
@@ -159,7 +162,8 @@ mod tests {
         fs::create_dir(dir.path().join("log")).unwrap();
         set_mode(dir.path(), 0o700);
         set_mode(&dir.path().join("log"), 0o750);
-        let (base, user) = (fs::File::open(dir.path()).unwrap(), user_name(geteuid().as_raw()));
+        let base = fs::File::open(dir.path()).unwrap();
+        let user = user_name(geteuid().as_raw());
         for (path, name, mode) in
             [("log", "log", "0750"), ("log/a/b", "log", "0750"), ("a", "the directory", "0700")]
         {
@@ -188,7 +192,8 @@ mod tests {
 
     #[test]
     fn only_root_gives_a_directory_away_and_only_within_the_private_directory_of_another_user() {
-        let (home, own) = (home_of_ordinary_user(), tempfile::tempdir().unwrap());
+        let home = home_of_ordinary_user();
+        let own = tempfile::tempdir().unwrap();
         let target = |dir: PathBuf| ChownTargetUser::of(&dir).map(|user| (user.uid, user.home, user.below));
         let owner = (home.path().metadata().unwrap().uid(), home.path().into(), "a/log".into());
         assert_eq!(target(home.path().join("a/log")), geteuid().is_root().then_some(owner));
@@ -201,7 +206,8 @@ mod tests {
     #[test]
     fn a_user_is_given_the_files_of_the_log_but_no_other_file_and_no_link() {
         let home = home_of_ordinary_user();
-        let (found, dir) = (home.path().metadata().unwrap(), home.path().join("log"));
+        let found = home.path().metadata().unwrap();
+        let dir = home.path().join("log");
         let user = ChownTargetUser {
             uid: found.uid(),
             gid: found.gid(),

@@ -437,7 +437,8 @@ impl FieldReader<'_> {
 
     /// The vote, and whether the snapshot flag is set.
     fn take_vote_field(&mut self) -> Option<(Option<NodeId>, bool)> {
-        let (vote, flags) = (self.number()?, self.number()?);
+        let vote = self.number()?;
+        let flags = self.number()?;
         let known =
             flags & !(HAS_VOTE_FLAG | HAS_SNAPSHOT_FLAG) == 0 && (flags & HAS_VOTE_FLAG != 0 || vote == 0);
         known

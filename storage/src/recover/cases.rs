@@ -160,7 +160,7 @@ fn damage_at_end(walked: &WalkedLog) -> Damage {
         LogEndContent::Zero => ("zeros instead of a frame".to_owned(), None),
         LogEndContent::Bad { kind: None, what, .. } => ((*what).to_owned(), None),
         LogEndContent::Bad { kind: Some(kind), position, what } => {
-            let entry: Option<Position> = position.filter(|_| *kind == 4);
+            let entry: Option<Position> = if *kind == 4 { *position } else { None };
             (format!("{} frame: {what}", kind_name(*kind)), entry)
         }
     };

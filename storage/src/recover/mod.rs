@@ -133,8 +133,11 @@ pub fn open_checking<F: Fs>(
     check.run(&survey, &walked, &roster)?;
 
     let dropped_tail_bytes = walked.bytes_after_end();
-    let unrepaired_from =
-        repair::unrepaired_offset(&walked, options.segment_bytes).filter(|_| dropped_tail_bytes == 0);
+    let unrepaired_from = if dropped_tail_bytes == 0 {
+        repair::unrepaired_offset(&walked, options.segment_bytes)
+    } else {
+        None
+    };
     repair::apply_tail_repair(&fs, &mut walked, ending, unrepaired_from)?;
     let cleared = repair::remove_obsolete_files(&fs, &survey, &walked)?;
     if dropped_tail_bytes > 0 {
@@ -228,7 +231,8 @@ fn build_recovered<F: Fs>(
         let found = survey.segment(segment.id)?;
         let file = fs.open(&found.path, false).map_err(OpenError::io("open", &found.path))?;
         let map = file.mapped().map_err(OpenError::io("map", &found.path))?;
-        let (path, table) = (found.path.clone(), segment.table.clone());
+        let path = found.path.clone();
+        let table = segment.table.clone();
         sealed.push(Arc::new(SealedSegment::new(path, segment.id, found.seed(), table, map)));
     }
     Ok(RecoveredLog {

@@ -112,7 +112,8 @@ pub(super) fn remove_obsolete_files<F: Fs>(
     let in_force = walked.replay.state.snapshot.map(|snapshot| snapshot.position);
     let others = survey.snapshots.iter().filter(|&&position| Some(position) != in_force);
     let snapshots = others.map(|&position| survey.dir.join(snapshot::file_name(position)));
-    let (mut removed, mut cleared) = (false, CleanupOutcome::Complete);
+    let mut removed = false;
+    let mut cleared = CleanupOutcome::Complete;
     for path in segments.chain(snapshots) {
         match fs.remove(&path) {
             Err(error) if is_no_space(&error) => {

@@ -168,7 +168,8 @@ impl WalReplay {
     ) -> Result<(), String> {
         self.state.append(position, extra_indexes)?;
         self.has_spans |= extra_indexes > 0;
-        let (term, inner) = (position.term, self.metas.len() + usize::from(extra_indexes));
+        let term = position.term;
+        let inner = self.metas.len() + usize::from(extra_indexes);
         self.metas.resize(inner, EntryMeta { term, payload_len: 0 });
         self.metas.push(EntryMeta { term, payload_len });
         self.ends.resize(inner, false);
@@ -226,7 +227,8 @@ impl WalReplay {
 
     /// Checks, after the last frame, that every entry above the snapshot was replayed.
     pub(crate) fn check_complete(&self) -> Result<(), String> {
-        let (base, last) = (self.state.snapshot_position().index, self.state.last.index);
+        let base = self.state.snapshot_position().index;
+        let last = self.state.last.index;
         match last.0.checked_sub(base.0) == Some(self.live_entries().len() as u64) {
             true => Ok(()),
             false => Err(format!("of the entries above {base} up to {last} some are missing")),

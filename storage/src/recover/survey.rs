@@ -51,7 +51,9 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
         return Err(OpenError::Empty { path: dir.to_owned() });
     }
     let node = node_file::read_node_file(fs, dir)?;
-    let (mut segments, mut snapshots, mut unfinished) = (BTreeMap::new(), Vec::new(), Vec::new());
+    let mut segments = BTreeMap::new();
+    let mut snapshots = Vec::new();
+    let mut unfinished = Vec::new();
     let furthest_file = names.iter().filter_map(|name| Some((last_index_of(name)?, name.clone()))).max();
     let marked_end = stop_mark::furthest_end(&names, node.disk);
     for name in names {

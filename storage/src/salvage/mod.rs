@@ -81,9 +81,14 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<SalvagedLog<F>, Ope
     };
     let node = node_file::read_node_file(&fs, dir).ok();
     let (identity, disk) = node.map(|node| (node.identity, node.disk)).unzip();
-    let (dir, entries) = (dir.to_owned(), BTreeMap::new());
-    let (term, piece, pieces, next, kept, loaded) =
-        (Term(0), ContiguousLogRun(0), 0, Lsn(0), Vec::new(), None);
+    let dir = dir.to_owned();
+    let entries = BTreeMap::new();
+    let term = Term(0);
+    let piece = ContiguousLogRun(0);
+    let pieces = 0;
+    let next = Lsn(0);
+    let kept = Vec::new();
+    let loaded = None;
     let mut log = SalvagedLog {
         fs,
         dir,
@@ -256,9 +261,12 @@ impl<F: Fs> SalvagedLog<F> {
                 {
                     self.piece = place.piece;
                 }
-                open.snapshot.into_iter().for_each(|snapshot| self.note_position(snapshot.position));
+                if let Some(snapshot) = open.snapshot {
+                    self.note_position(snapshot.position);
+                }
                 self.note_position(open.last);
-                (self.has_lost_end, self.sealed_to) = (false, None);
+                self.has_lost_end = false;
+                self.sealed_to = None;
             }
             Ok(WalRecord::HardState(hard_state)) => self.term = self.term.max(hard_state.term),
             Ok(WalRecord::Truncate(to)) => self.truncate(to.index),
@@ -286,7 +294,8 @@ impl<F: Fs> SalvagedLog<F> {
         self.term = self.term.max(position.term);
         let place = WrittenEntry { term: position.term, piece: self.piece, at };
         self.entries.extend(indexes.map(|index| (Index(index), place)));
-        (self.has_lost_end, self.sealed_to) = (false, None);
+        self.has_lost_end = false;
+        self.sealed_to = None;
     }
 
     /// Records that an entry existed at `position`, even if its frame was not found.
@@ -312,7 +321,8 @@ impl<F: Fs> SalvagedLog<F> {
 const FRAME_SCAN_STEP_BYTES: u64 = crate::types::FRAME_ALIGN;
 
 fn entry_from_frame(frame: &WalFrame<'_>) -> Entry {
-    let (position, payload_crc) = (frame.position, frame.payload_crc);
+    let position = frame.position;
+    let payload_crc = frame.payload_crc;
     Entry { position, payload: Bytes::copy_from_slice(frame.payload), payload_crc }
 }
 

@@ -109,7 +109,9 @@ impl SegmentHeader {
         }
         let mut disk = DiskId::default();
         disk.0.copy_from_slice(&fields[16..32]);
-        let (id, salt, capacity) = (SegmentId(u64_at(fields, 32)), u64_at(fields, 40), u64_at(fields, 48));
+        let id = SegmentId(u64_at(fields, 32));
+        let salt = u64_at(fields, 40);
+        let capacity = u64_at(fields, 48);
         let header = Self { disk, id, salt, capacity };
         let sized = (SEGMENT_CAPACITY_MIN..=SEGMENT_CAPACITY_MAX).contains(&header.capacity)
             && header.capacity.is_multiple_of(8);
@@ -259,7 +261,8 @@ pub(crate) fn fill_zeros(
     while from < to {
         let step = zeros.len().min((to - from) as usize);
         write_all_at(file, &zeros[..step], from)?;
-        (from, unsynced) = (from + step as u64, unsynced + step);
+        from += step as u64;
+        unsynced += step;
         if let Some(progress) = progress
             && from < to
             && unsynced >= progress.sync_interval_bytes()
@@ -324,7 +327,8 @@ mod tests {
     /// One long sync would delay the log's syncs.
     #[test]
     fn a_large_segment_is_synced_in_steps_while_it_is_zero_filled() {
-        let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
+        let fs = ModelFs::new(1);
+        let dir = Path::new("/d");
         fs.create_dir_all(dir).unwrap();
         let header = SegmentHeader {
             capacity: 3 * WalMaintenanceProgress::default().sync_interval_bytes() as u64 + SEGMENT_HEADER_LEN,

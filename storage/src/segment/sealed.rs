@@ -151,7 +151,8 @@ impl SealedSegment {
         &self,
         indexes: RangeInclusive<Index>,
     ) -> impl Iterator<Item = Result<Entry, ReadError>> + '_ {
-        let (mut start, mut ahead) = (0, Ok(Bytes::new()));
+        let mut start = 0;
+        let mut ahead = Ok(Bytes::new());
         let last = indexes.end().0;
         let is_last_of_entry =
             move |index: &u64| *index == last || !self.table.entry_spans_next_index(Index(*index));
@@ -162,7 +163,8 @@ impl SealedSegment {
                 if let Some(frame) = offset.checked_sub(start).and_then(|at| buffered_frame(bytes, at)) {
                     return Ok(frame);
                 }
-                (start, ahead) = (offset, self.file.read(offset, READ_AHEAD_BYTES));
+                start = offset;
+                ahead = self.file.read(offset, READ_AHEAD_BYTES);
                 let frame = ahead.as_ref().ok().and_then(|bytes| buffered_frame(bytes, 0));
                 frame.map_or_else(|| self.frame(offset), Ok)
             })

@@ -330,7 +330,8 @@ impl SnapshotVerifier {
         if self.layout.is_none() && missing.start >= missing.end.min(CHUNK_WITH_CRC_BYTES as u64) {
             let (_, roster, header_len) =
                 self.header(file, missing.end.saturating_sub(SNAPSHOT_TRAILER_BYTES as u64))?;
-            (self.layout, self.roster) = (SnapshotChunkLayout::of(missing.end, header_len), roster);
+            self.layout = SnapshotChunkLayout::of(missing.end, header_len);
+            self.roster = roster;
         }
         let Some(layout) = self.layout.filter(|layout| self.next < layout.chunks) else { return Ok(None) };
         let (offset, length) = layout.chunk(self.next);

@@ -46,7 +46,8 @@ impl BlockHandle {
 
     /// The handle of plain bytes.
     pub(super) fn take(bytes: &mut &[u8]) -> Option<Self> {
-        let (offset, length) = (take_varint(bytes)?, take_varint(bytes)?);
+        let offset = take_varint(bytes)?;
+        let length = take_varint(bytes)?;
         let (crc, rest) = bytes.split_first_chunk()?;
         *bytes = rest;
         let is_possible = length <= BLOCK_LENGTH_MAX as u64 && offset.checked_add(length).is_some();
@@ -170,7 +171,8 @@ impl TableBlock {
 
     /// The number of entries for whose keys `is_before` holds.
     pub(super) fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> Option<usize> {
-        let (mut low, mut high) = (0, self.count);
+        let mut low = 0;
+        let mut high = self.count;
         while low < high {
             let middle = low + (high - low) / 2;
             match is_before(&self.bytes[self.entry(middle)?.0]) {
@@ -221,7 +223,8 @@ pub(super) fn bloom_hash(key: &[u8]) -> u32 {
 fn filter_probes(hash: u32, length: usize) -> impl Iterator<Item = (usize, u8)> {
     let mixed = (u64::from(hash) + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let mixed = (mixed ^ mixed >> 32).wrapping_mul(0xBF58_476D_1CE4_E5B9);
-    let (first, step) = ((mixed >> 32) as u32, mixed as u32);
+    let first = (mixed >> 32) as u32;
+    let step = mixed as u32;
     (0..BLOOM_FILTER_PROBES).map(move |probe| {
         let bit = (u64::from(first.wrapping_add(step.wrapping_mul(probe))) * (length as u64 * 8)) >> 32;
         (bit as usize / 8, 1 << (bit % 8))
@@ -273,7 +276,9 @@ impl BlockBuilder {
         }
         let count = self.offsets.len() as u32;
         let numbers = self.offsets.drain(..).chain([self.entries.len() as u32, count]);
-        numbers.for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
+        for number in numbers {
+            out.extend_from_slice(&number.to_le_bytes());
+        }
         self.entries.clear();
     }
 }

@@ -79,9 +79,12 @@ mod tests {
 
     #[test]
     fn spares_above_the_limit_of_bytes_displace_the_oldest() {
-        let (pool, half) = (BufferPool::default(), BUFFER_POOL_TOTAL_BYTES_MAX / 2);
+        let pool = BufferPool::default();
+        let half = BUFFER_POOL_TOTAL_BYTES_MAX / 2;
         let mut buffers = [(); 3].map(|()| pool.take(half));
-        buffers.iter_mut().zip(1..).for_each(|(buffer, mark)| buffer.as_mut()[0] = mark);
+        for (buffer, mark) in buffers.iter_mut().zip(1..) {
+            buffer.as_mut()[0] = mark;
+        }
         drop(buffers);
         let marks: Vec<_> = pool.0.lock().unwrap().iter().map(|spare| spare[0]).collect();
         assert_eq!(marks, [2, 3]);

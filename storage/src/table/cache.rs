@@ -66,7 +66,9 @@ impl BlockCache {
     pub fn resize(&self, capacity: u64) {
         if self.0.capacity.swap(capacity, Ordering::Relaxed) != capacity {
             let blocks = self.0.blocks.get().into_iter().flatten().flatten();
-            blocks.zip(capacity_by_kind(capacity)).for_each(|(blocks, share)| blocks.set_capacity(share));
+            for (blocks, share) in blocks.zip(capacity_by_kind(capacity)) {
+                blocks.set_capacity(share);
+            }
         }
     }
 
@@ -169,7 +171,9 @@ struct KeyHasher(u64);
 
 impl Hasher for KeyHasher {
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
+        for byte in bytes.iter() {
+            self.write_u64((*byte).into());
+        }
     }
 
     fn write_u64(&mut self, number: u64) {

@@ -257,7 +257,9 @@ impl TableCursor {
     fn move_to_entry(&mut self, at: usize) -> Result<(), TableError> {
         let entry = self.data.entry(at).and_then(|(key, payload)| Some((key, self.data.record(payload)?)));
         (self.key, (self.version, self.value)) = self.table.require_well_formed(&self.data, entry)?;
-        (self.state, self.at, self.apart) = (TableCursorState::AtRecord, at, None);
+        self.state = TableCursorState::AtRecord;
+        self.at = at;
+        self.apart = None;
         Ok(())
     }
 
@@ -302,7 +304,9 @@ impl TableCursor {
         if is_index {
             return self.descend(block, key);
         }
-        (self.data, self.key, self.value) = (block, 0..0, BlockValue::Inline(0..0));
+        self.data = block;
+        self.key = 0..0;
+        self.value = BlockValue::Inline(0..0);
         Ok(())
     }
 

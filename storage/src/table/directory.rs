@@ -196,7 +196,9 @@ impl<F: Fs> TableDir<F> {
             self.open_table_checking_identity(file, *name)
         };
         let tables: Vec<Table> = needed.iter().map(open).collect::<Result<_, _>>()?;
-        tables.iter().for_each(|table| self.hold(table));
+        for table in tables.iter() {
+            self.hold(table);
+        }
         self.hints.retain_tables(|name| needed.contains(&name));
         self.unlink(names.into_iter().filter(|name| !needed.contains(name)).collect())?;
         Ok(tables)

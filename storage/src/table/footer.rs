@@ -77,11 +77,15 @@ impl TableFooter {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&self.disk.0);
-        [self.name.after, self.name.through, self.horizon].into_iter().for_each(|it| put_varint(out, it));
+        for it in [self.name.after, self.name.through, self.horizon] {
+            put_varint(out, it);
+        }
         for part in &self.parts[..self.part_count()] {
             put_varint(out, part.as_ref().map_or(0, |part| part.records));
             let Some(part) = part else { continue };
-            [part.bytes, part.levels as u64].into_iter().for_each(|number| put_varint(out, number));
+            for number in [part.bytes, part.levels as u64] {
+                put_varint(out, number);
+            }
             part.root.put(out);
             put_key(out, &part.first_key);
             put_key(out, &part.last_key);
@@ -89,8 +93,12 @@ impl TableFooter {
         if self.format == TableFormat::Second {
             put_varint(out, self.saved_bytes);
             out.push(self.expiry_floor.is_some().into());
-            self.expiry_floor.iter().for_each(|floor| put_key(out, floor));
-            self.hints.iter().for_each(|hint| hint.put(out));
+            if let Some(floor) = &self.expiry_floor {
+                put_key(out, floor);
+            }
+            for hint in self.hints.iter() {
+                hint.put(out);
+            }
         }
         out.extend_from_slice(&((out.len() - start) as u32).to_le_bytes());
         out.extend_from_slice(&(self.format as u32).to_le_bytes());
@@ -107,8 +115,9 @@ impl TableFooter {
         let Some(room) = length.checked_sub((TABLE_MAGIC.len() + TABLE_TRAILER_BYTES) as u64) else {
             return damaged(length, "the file is cut short");
         };
-        let (mut magic, mut trailer, trailer_at) =
-            (TABLE_MAGIC, [0; TABLE_TRAILER_BYTES], room + TABLE_MAGIC.len() as u64);
+        let mut magic = TABLE_MAGIC;
+        let mut trailer = [0; TABLE_TRAILER_BYTES];
+        let trailer_at = room + TABLE_MAGIC.len() as u64;
         read(&mut magic, 0)?;
         if magic != TABLE_MAGIC {
             return damaged(0, "wrong magic");
@@ -119,7 +128,8 @@ impl TableFooter {
         if u64::from(footer_bytes) > room.min(FOOTER_BYTES_MAX as u64) {
             return damaged(trailer_at, "the footer's length is impossible");
         }
-        let (mut footer, footer_at) = (vec![0; footer_bytes as usize], trailer_at - u64::from(footer_bytes));
+        let mut footer = vec![0; footer_bytes as usize];
+        let footer_at = trailer_at - u64::from(footer_bytes);
         read(&mut footer, footer_at)?;
         if crc32fast::hash(&[&footer, &trailer[..8]].concat()) != crc {
             return damaged(footer_at, "the footer's checksum does not match");

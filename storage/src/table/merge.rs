@@ -27,7 +27,8 @@ pub struct MergedTableView {
 impl MergedTableView {
     /// All that these consecutive tables hold, which are given oldest first. `None`: there is no table.
     pub fn merged(tables: &[Table], tombstones: TombstonePolicy) -> Option<Self> {
-        let (oldest, through) = (tables.first()?.name(), tables.last()?.name().through);
+        let oldest = tables.first()?.name();
+        let through = tables.last()?.name().through;
         let horizon = match tombstones {
             _ if oldest.after > 0 => 0,
             TombstonePolicy::KeepRecent => oldest.through,

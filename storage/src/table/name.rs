@@ -40,7 +40,8 @@ impl fmt::Display for TableName {
 pub fn tables_covering_index(names: &[TableName], index: u64) -> Result<Vec<TableName>, TableName> {
     let mut candidates: Vec<_> = names.iter().copied().filter(|name| name.through <= index).collect();
     candidates.sort_by_key(|name| (name.after, Reverse(name.through)));
-    let (mut chosen, mut covered) = (Vec::new(), 0);
+    let mut chosen = Vec::new();
+    let mut covered = 0;
     for name in candidates {
         if name.after > covered {
             return Err(TableName { after: covered, through: name.after });

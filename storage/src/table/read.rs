@@ -103,7 +103,9 @@ impl Table {
         mut disk_use: Option<DiskShare>,
     ) -> Result<Self, SnapshotError> {
         let length = file.len().map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, path, error))?;
-        disk_use.iter_mut().for_each(|disk_use| disk_use.grow_to(length));
+        if let Some(disk_use) = disk_use.as_mut() {
+            disk_use.grow_to(length);
+        }
         let mut shared = OpenTableFile {
             footer: TableFooter::read(&file, path, length)?,
             file: Arc::new(file),
@@ -329,9 +331,12 @@ impl Table {
     /// # Errors
     /// As [`verify`](Self::verify).
     pub fn verify_with_progress(&self, mut verified: impl FnMut(usize)) -> Result<(), SnapshotError> {
-        let (TableName { after, through }, damaged) = (self.name(), |what| self.damaged(self.0.length, what));
+        let TableName { after, through } = self.name();
+        let damaged = |what| self.damaged(self.0.length, what);
         for part in TablePart::ALL {
-            let (mut records, mut bytes, mut last) = (0, 0, Vec::new());
+            let mut records = 0;
+            let mut bytes = 0;
+            let mut last = Vec::new();
             let mut cursor =
                 TableCursor::new(self.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
             while cursor.key().is_some() {
@@ -340,7 +345,8 @@ impl Table {
                 {
                     return Err(damaged("a record is out of order, or of another range of the log").into());
                 }
-                (records, bytes) = (records + 1, bytes + (record.key.len() + record.value.len()) as u64);
+                records += 1;
+                bytes += (record.key.len() + record.value.len()) as u64;
                 verified(record.key.len() + record.value.len() + RECORD_OVERHEAD_BYTES as usize);
                 record.key.clone_into(&mut last);
                 cursor.step()?;

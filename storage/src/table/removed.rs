@@ -139,7 +139,9 @@ impl ScanSkipHints {
     }
 
     pub(super) fn load(&self, stored: Vec<StoredHint>) {
-        stored.into_iter().for_each(|StoredHint(subject, hint)| self.add(subject, hint));
+        for StoredHint(subject, hint) in stored {
+            self.add(subject, hint);
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, HintMap> {
@@ -195,9 +197,9 @@ impl StoredHint {
 
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         let Self((table, space), hint) = self;
-        [table.after, table.through, *space as u64, hint.index]
-            .into_iter()
-            .for_each(|it| put_varint(out, it));
+        for it in [table.after, table.through, *space as u64, hint.index] {
+            put_varint(out, it);
+        }
         put_key(out, &hint.first);
         put_key(out, &hint.last);
     }

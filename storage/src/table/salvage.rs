@@ -69,9 +69,11 @@ impl Table {
 impl TableSalvageCursor {
     fn advance(&mut self) -> Result<Option<SalvagedTableItem>, TableError> {
         loop {
-            let (table, is_index) = (&self.table, self.path.len() <= self.levels);
+            let table = &self.table;
+            let is_index = self.path.len() <= self.levels;
             let Some(open) = self.path.last_mut() else { return Ok(None) };
-            let (block, at) = (&open.block, open.next);
+            let block = &open.block;
+            let at = open.next;
             if at == block.count {
                 self.path.pop();
                 continue;

@@ -41,7 +41,8 @@ impl Table {
 impl TableRangeScrubber<'_> {
     /// Checks a block with `levels` of blocks below it, none of which begins before `start`.
     fn descend(&self, handle: BlockHandle, levels: usize, mut start: u64) -> Result<(), TableError> {
-        let (table, range) = (self.table, &self.range);
+        let table = self.table;
+        let range = &self.range;
         let block = table.block_of(self.read(handle)?, handle)?;
         for at in 0..block.count {
             if levels == 0 {

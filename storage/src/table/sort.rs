@@ -81,7 +81,8 @@ impl<F: Fs> KeySorter<F> {
     fn write_keys(&mut self, writer: &mut TableWriter<F>) -> Result<(), SnapshotError> {
         self.keys.sort_unstable();
         self.key_bytes = 0;
-        let (part, version) = (self.part, self.name.through);
+        let part = self.part;
+        let version = self.name.through;
         self.keys
             .drain(..)
             .try_for_each(|key| writer.add(TableRecord { part, key: &key, value: &[], version }))

@@ -73,7 +73,8 @@ impl<F: Fs> TableWriter<F> {
             .fs
             .temp(&dir.path)
             .map_err(|error| SnapshotError::io(CREATE_TEMP_OPERATION_TEXT, &path, error))?;
-        let (block_bytes, disk_use) = (dir.block_bytes, dir.new_disk_usage_tracker());
+        let block_bytes = dir.block_bytes;
+        let disk_use = dir.new_disk_usage_tracker();
         let output = TableTempFile {
             temp,
             path,
@@ -274,7 +275,8 @@ impl<F: Fs> TableTempFile<F> {
     }
 
     fn append(&mut self, put: impl FnOnce(&mut Vec<u8>)) -> BlockHandle {
-        let (offset, start) = (self.offset(), self.buffer.len());
+        let offset = self.offset();
+        let start = self.buffer.len();
         put(&mut self.buffer);
         let bytes = &self.buffer[start..];
         BlockHandle { offset, length: bytes.len() as u32, crc: crc32fast::hash(bytes), unpacked_length: 0 }

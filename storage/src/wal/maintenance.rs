@@ -151,7 +151,8 @@ impl<F: Fs> Wal<F> {
             }
             OutcomeKind::NoRoom { unlinked } => {
                 self.stale.retain(|&(id, _)| Some(id) != unlinked);
-                (self.no_space, self.free) = (NoSpaceState::Wait, 0);
+                self.no_space = NoSpaceState::Wait;
+                self.free = 0;
                 self.release_kept_segments();
             }
             OutcomeKind::NotPurged => self.purge_waits = true,
@@ -200,7 +201,10 @@ impl<F: Fs> Wal<F> {
     /// above the snapshot, and whose OPEN is durable. Relying on an unsynced OPEN could leave a log without a start after a power
     /// cut.
     fn plan_segment_purge(&self) -> Option<WalMaintenanceWork<F>> {
-        let start = self.oldest_segment_to_keep(self.durable).filter(|_| !self.purge_waits)?;
+        if self.purge_waits {
+            return None;
+        }
+        let start = self.oldest_segment_to_keep(self.durable)?;
         self.release_segments_before(start);
         Some(WalMaintenanceWork::Purge {
             start,
@@ -359,12 +363,15 @@ impl<F: Fs> WalMaintenanceContext<F> {
         let names = self.fs.list(&self.dir).map_err(IoFailure::without_effect("list", &self.dir))?;
         let passed = |name: &&String| segment::parse_file_name(name).is_some_and(|id| id < start);
         let old = |name: &&String| snapshot::parse_file_name(name).is_some_and(|at| at.index < base.index);
-        let (mut reached, mut swept, mut kept) = (start, Some(base), Vec::new());
+        let mut reached = start;
+        let mut swept = Some(base);
+        let mut kept = Vec::new();
         for (at, name) in names.iter().filter(passed).chain(names.iter().filter(old)).enumerate() {
             let id = segment::parse_file_name(name);
             if at > 0 && self.progress.is_awaited() {
                 sometimes!("a purge was interrupted for a spare segment");
-                (reached, swept) = (id.unwrap_or(start), None);
+                reached = id.unwrap_or(start);
+                swept = None;
                 break;
             }
             let used = keep.segments.iter().find(|used| Some(used.header.id) == id);

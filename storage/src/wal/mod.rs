@@ -368,7 +368,8 @@ impl<F: Fs> Wal<F> {
     /// Allows a job that found no space to be retried. Call it about twice a second after [`WalMaintenanceOutcome::no_space`]. A purge that
     /// frees space triggers a retry at once.
     pub fn retry_maintenance(&mut self) {
-        (self.purge_waits, self.is_maintenance_deferred) = (false, false);
+        self.purge_waits = false;
+        self.is_maintenance_deferred = false;
         if self.no_space == NoSpaceState::Wait {
             sometimes!("a spare segment was retried after a full disk");
             self.no_space = NoSpaceState::Retry;
@@ -478,7 +479,8 @@ impl<F: Fs> Wal<F> {
     /// A guard that keeps the directory locked while it exists, even after the log is dropped. For other writers to the
     /// directory.
     pub fn guard(&self) -> DirGuard<F> {
-        let (fs, dir) = (self.fs.clone(), self.dir.clone());
+        let fs = self.fs.clone();
+        let dir = self.dir.clone();
         DirGuard { fs, dir, disk: self.disk, held: self.held.clone(), _lock: self.lock.clone() }
     }
 

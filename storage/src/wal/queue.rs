@@ -74,10 +74,12 @@ impl WalWriteQueue {
         let too_large =
             batch.entries.iter().find(|entry| entry.payload.len() as u64 > u64::from(payload_max));
         if let Some(Entry { position, payload, .. }) = too_large {
-            let (len, max) = (payload.len() as u64, u64::from(payload_max));
+            let len = payload.len() as u64;
+            let max = u64::from(payload_max);
             return Err(StoreError::TooLarge { index: position.index, len, max });
         }
-        let (before, planned) = (self.ops.len(), self.planned);
+        let before = self.ops.len();
+        let planned = self.planned;
         let mut ops = batch_to_ops(batch, self.span_of).peekable();
         while let Some(op) = ops.next() {
             if let Err(what) = op.apply(&mut self.planned) {

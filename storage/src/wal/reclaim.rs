@@ -43,7 +43,9 @@ impl<F: Fs> Wal<F> {
     /// [`Wal::take_space_reclaim_outcome`] reports its end.
     pub fn begin_space_reclaim(&mut self, step: SpaceReclaimStep) {
         self.retry_maintenance();
-        self.growth.iter_mut().for_each(|growth| growth.since = self.counters.bytes);
+        if let Some(growth) = &mut self.growth {
+            growth.since = self.counters.bytes;
+        }
         let is_fresh = self.active.header.capacity <= self.capacity_min()
             && self.live.back().is_some_and(|active| active.before == self.written.last.index);
         self.reclaiming = Some(match step {

@@ -47,7 +47,9 @@ impl<F: Fs> Wal<F> {
     pub fn hold_files(&mut self, sealed: &[Arc<SealedSegment>]) {
         self.upkeep = Some(Upkeep { snapshot: None, lacks_file: false });
         self.held.hold_node_file(self.node_at_open.with_format_at_least(self.format));
-        sealed.iter().for_each(|segment| self.hold_segment(segment));
+        for segment in sealed.iter() {
+            self.hold_segment(segment);
+        }
         self.hold_snapshot();
     }
 
@@ -107,7 +109,9 @@ impl<F: Fs> Wal<F> {
             }
             Err(IoFailure { op, path, source, .. }) => return Err(self.latch.fail(op, &path, 0, source)),
         };
-        self.upkeep.iter_mut().for_each(|upkeep| upkeep.lacks_file = lacks_file);
+        if let Some(upkeep) = &mut self.upkeep {
+            upkeep.lacks_file = lacks_file;
+        }
         Ok(())
     }
 

@@ -54,7 +54,8 @@ impl<F: Fs> Wal<F> {
         } else {
             synced.answered = true;
             if self.perform_write(&mut write)? {
-                (synced.through, synced.sealed) = (write.through, write.sealed);
+                synced.through = write.through;
+                synced.sealed = write.sealed;
                 // A spare may have become ready while this write was waiting for space.
                 synced.waiting_for_spare &= synced.sealed.is_none() && self.spares.is_empty();
             } else {
@@ -247,10 +248,13 @@ impl<F: Fs> Wal<F> {
     /// Encodes the witness that lets recovery after a kill prove the last sync: SYNCED, or the next segment's OPEN after a SEAL.
     fn encode_witness(&mut self, sealed: bool) {
         self.buffer.clear();
-        let (durable, state) = (self.durable, &self.written);
+        let durable = self.durable;
+        let state = &self.written;
         match self.spares.front().filter(|_| sealed) {
             Some(SpareSegment { header, .. }) => {
-                let (last, hard_state, snapshot) = (state.last, state.hard_state, state.snapshot);
+                let last = state.last;
+                let hard_state = state.hard_state;
+                let snapshot = state.snapshot;
                 let open =
                     WalRecord::Open(SegmentOpenRecord { previous: durable, last, hard_state, snapshot });
                 record::encode_wal_frame(

@@ -17,7 +17,8 @@ impl ServerList {
     /// Records what the server reports about its cluster.
     pub fn set_reported_cluster_id(&mut self, server: ServerId, cluster: ReportedClusterId) {
         if let Some(found) = self.list.get_mut(server.0) {
-            (found.cluster, found.is_since_0_3) = (cluster, cluster != ReportedClusterId::NotReported);
+            found.cluster = cluster;
+            found.is_since_0_3 = cluster != ReportedClusterId::NotReported;
         }
     }
 

@@ -42,7 +42,7 @@ impl ServerList {
     pub fn worst_connect_failure(&self) -> Option<&ConnectFailure> {
         let failures = self.list.iter().filter_map(|server| server.unreached.as_ref());
         let latest = failures.max_by_key(|(at, failure)| (failure.cause, *at));
-        latest.map(|(_, failure)| failure).filter(|_| !self.any_is_up())
+        if self.any_is_up() { None } else { latest.map(|(_, failure)| failure) }
     }
 
     /// Why the latest connection attempt to `address` failed, if it did.
@@ -77,7 +77,9 @@ impl ServerList {
 
     /// Makes the next call try all servers again.
     pub fn forget_failures(&mut self) {
-        self.list.iter_mut().for_each(|server| server.unreached = None);
+        for server in self.list.iter_mut() {
+            server.unreached = None;
+        }
     }
 
     /// A connection ended, or could not be made.

@@ -12,7 +12,8 @@ impl ServerList {
     /// Records what a server's welcome says of its node.
     pub fn record_welcome(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
         if let Some(found) = self.list.get_mut(server.0) {
-            (found.node, found.timing) = (Some(node), timing);
+            found.node = Some(node);
+            found.timing = timing;
         }
         self.retry_timing =
             RetryTiming::from_server_timings(self.list.iter().filter_map(|server| server.timing));

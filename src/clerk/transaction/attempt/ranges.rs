@@ -76,7 +76,9 @@ impl Attempt {
         let mut unread = Some(keys);
         // The attempt's own deletes shorten a page, and the next one is then longer.
         let mut passed = 0;
-        while let Some(keys) = unread.filter(|_| pairs.len() < count) {
+        while let Some(keys) = unread
+            && pairs.len() < count
+        {
             if pairs.len() + passed >= PAIRS_COUNTED_PER_TRANSACTION_MAX as usize {
                 return Err(Error::TooLarge(format!(
                     "an attempt cannot read more than {PAIRS_COUNTED_PER_TRANSACTION_MAX} pairs of ranges: ask `first` or `last` for \

@@ -13,13 +13,15 @@ impl LatencyHistogram {
     /// `sorted` holds latencies in microseconds, in ascending order.
     pub(super) fn of(sorted: &[u32]) -> Self {
         let mut buckets = Vec::new();
-        let (mut below, mut rest) = (1_u64, sorted);
+        let mut below = 1_u64;
+        let mut rest = sorted;
         while !rest.is_empty() {
             let (here, above) = rest.split_at(rest.partition_point(|time| u64::from(*time) < below));
             if !(here.is_empty() && buckets.is_empty()) {
                 buckets.push((below, here.len() as u64));
             }
-            (below, rest) = (below * 2, above);
+            below *= 2;
+            rest = above;
         }
         Self(buckets)
     }

@@ -57,7 +57,8 @@ mod tests {
 
     #[test]
     fn sequential_key_choosers_share_one_counter_and_stop_after_the_last_key() {
-        let (one, mut random) = (BenchKeyChooser::new(BenchKeyOrder::Sequential, 3), SplitMix64(1));
+        let one = BenchKeyChooser::new(BenchKeyOrder::Sequential, 3);
+        let mut random = SplitMix64(1);
         let other = one.clone();
         let drawn = [&one, &other, &one, &other, &one].map(|numbers| numbers.next(&mut random));
         assert_eq!(drawn, [Some(0), Some(1), Some(2), None, None]);
@@ -65,9 +66,12 @@ mod tests {
 
     #[test]
     fn the_most_popular_zipfian_key_gets_its_theoretical_share_of_draws() {
-        let (numbers, mut random) = (BenchKeyChooser::new(BenchKeyOrder::Zipfian, 1_000), SplitMix64(1));
+        let numbers = BenchKeyChooser::new(BenchKeyOrder::Zipfian, 1_000);
+        let mut random = SplitMix64(1);
         let mut hits = [0; 1_000];
-        (0..20_000).for_each(|_| hits[numbers.next(&mut random).unwrap() as usize] += 1);
+        for _ in 0..20_000 {
+            hits[numbers.next(&mut random).unwrap() as usize] += 1;
+        }
         // One in zeta(1,000) = 7.7.
         assert!((2_400..2_900).contains(hits.iter().max().unwrap()), "{:?}", hits.iter().max());
         for count in [1, 2, 3] {

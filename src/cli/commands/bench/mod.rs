@@ -166,8 +166,12 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
     let values = BenchValues::new(args.value_bytes as usize, random_stream(args.seed, u64::MAX));
     let mut tasks = Vec::new();
     for ((number, clerk), work) in (0..).zip(clerks.iter().cycle()).zip(works) {
-        let (clerk, values, random) = (clerk.clone(), values.clone(), random_stream(args.seed, number));
-        let (keys, numbers, read_ratio) = (args.keys, numbers.clone(), args.read_ratio);
+        let clerk = clerk.clone();
+        let values = values.clone();
+        let random = random_stream(args.seed, number);
+        let keys = args.keys;
+        let numbers = numbers.clone();
+        let read_ratio = args.read_ratio;
         let client = BenchClient { clerk, work, keys, numbers, read_ratio, values, random };
         tasks.push(tokio::spawn(client.run(begin, end)));
     }
@@ -423,9 +427,16 @@ mod tests {
     use super::*;
 
     fn summary(operations: u64, errors: u64) -> BenchSummary {
-        let (op, clients, value_bytes, seconds) = (BenchOperation::Put, 4, 256, 2);
-        let (p50, p99, max, first_errors) = (1, 2, 3, Vec::new());
-        let (histogram, stages) = (LatencyHistogram::of(&[]), None);
+        let op = BenchOperation::Put;
+        let clients = 4;
+        let value_bytes = 256;
+        let seconds = 2;
+        let p50 = 1;
+        let p99 = 2;
+        let max = 3;
+        let first_errors = Vec::new();
+        let histogram = LatencyHistogram::of(&[]);
+        let stages = None;
         BenchSummary {
             op,
             clients,

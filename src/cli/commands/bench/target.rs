@@ -56,12 +56,16 @@ impl BenchCluster {
             Self::External(cluster) => {
                 for address in cluster.addresses().await.unwrap_or_default() {
                     let metrics = admin::metrics(address, &cluster.options(), METRICS_TIMEOUT).await;
-                    metrics.iter().for_each(|metrics| counter_sums.add(&metrics.counters));
+                    for metrics in metrics.iter() {
+                        counter_sums.add(&metrics.counters);
+                    }
                 }
             }
             Self::Embedded(nodes, _) => {
                 for node in nodes {
-                    node.metrics().await.iter().for_each(|metrics| counter_sums.add(&metrics.counters));
+                    for metrics in node.metrics().await.iter() {
+                        counter_sums.add(&metrics.counters);
+                    }
                 }
             }
         }

@@ -8,7 +8,8 @@ const ZETA_TERMS_SUMMED: u64 = 10_000;
 
 /// Turns a random word into a number below `count`. The popular numbers are spread over the whole range.
 pub(super) fn scrambled_zipfian_sampler(count: u64) -> impl Fn(u64) -> u64 + Send + Sync {
-    let (all, two) = (zipfian_zeta(count), zipfian_zeta(2));
+    let all = zipfian_zeta(count);
+    let two = zipfian_zeta(2);
     let eta = (1.0 - (2.0 / count as f64).powf(1.0 - ZIPFIAN_THETA)) / (1.0 - two / all);
     move |random| {
         let uniform = (random >> 11) as f64 / (1_u64 << 53) as f64;

@@ -197,7 +197,9 @@ impl CsvColumns {
                     || UNIGNORABLE_CSV_COLUMN_PREFIXES.iter().any(|start| word.starts_with(start))
             })
         };
-        if let Some(at) = others.iter().find(is_essential).filter(|_| !layout.has_known_column()) {
+        if let Some(at) = others.iter().find(is_essential)
+            && !layout.has_known_column()
+        {
             return Err(format!(
                 "the column `{}` would be lost: a TTL is whole milliseconds in a column `for_ms`; --key-column and \
                  --value-column leave other columns out",
@@ -226,7 +228,8 @@ impl CsvColumns {
                 format!("without a header, no column is named `{text}`: give its number, counted from 1")
             }),
         };
-        let (key, value) = (position(&layout.key_column, 0)?, position(&layout.value_column, 1)?);
+        let key = position(&layout.key_column, 0)?;
+        let value = position(&layout.value_column, 1)?;
         let count = if layout.has_known_column() { row.cells.len() } else { 2 };
         Ok(Self { key, value, ttl: None, count, count_min: count, is_aligned: false })
     }
@@ -269,7 +272,8 @@ impl CsvColumns {
                 millis.map_err(|_| format!("`for_ms` is `{}`: write whole milliseconds", cell.text))?;
             Ok::<_, String>(Duration::from_millis(millis.get()))
         });
-        let (key, value) = (key.text.as_str().into(), value.text.as_str().into());
+        let key = key.text.as_str().into();
+        let value = value.text.as_str().into();
         Ok(ImportedPair { line, key, value, ttl: ttl.transpose()?, version: 0 })
     }
 }
@@ -290,10 +294,14 @@ pub(super) fn read_csv_pairs(
         rows.next_row()?;
     }
 
-    let (names, mut notes, mut columns) = (layout.column_names(), Vec::new(), None::<CsvColumns>);
-    let (mut first_blank, mut first_with_rows) = (None, None);
+    let names = layout.column_names();
+    let mut notes = Vec::new();
+    let mut columns = None::<CsvColumns>;
+    let mut first_blank = None;
+    let mut first_with_rows = None;
     while let Some(row) = rows.next_row()? {
-        let (line, filled) = (row.line, row.cells.iter().filter(|cell| !cell.is_blank()).count());
+        let line = row.line;
+        let filled = row.cells.iter().filter(|cell| !cell.is_blank()).count();
         let at_line = |why: String| format!("line {line}: {why}");
         let is_header = is_header(&row.cells, &names);
         if columns.is_none() && filled > 0 && layout.no_header {

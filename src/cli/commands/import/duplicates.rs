@@ -32,12 +32,15 @@ impl DuplicateKeyDetector {
             ImportFormat::Csv | ImportFormat::Json | ImportFormat::Etcd | ImportFormat::Consul => false,
         };
         let ttl = pair.ttl.unwrap_or_default().as_millis().to_le_bytes();
-        let (key, latest) = (hash(&[&pair.key]), (hash(&[&ttl, &pair.value]), pair.line));
+        let key = hash(&[&pair.key]);
+        let latest = (hash(&[&ttl, &pair.value]), pair.line);
         if self.seen.len() >= DUPLICATE_CHECK_KEYS_MAX && !self.seen.contains_key(&key) {
             return Ok(());
         }
         let Some((value, earlier)) = self.seen.insert(key, latest) else { return Ok(()) };
-        let (unit, line, key) = (format.position_unit(), pair.line, output::escape_for_terminal(&pair.key));
+        let unit = format.position_unit();
+        let line = pair.line;
+        let key = output::escape_for_terminal(&pair.key);
         if last_wins && self.replaced.len() < DUPLICATE_CHECK_KEYS_MAX {
             self.replaced.insert(earlier);
             self.first.get_or_insert_with(|| {
@@ -59,7 +62,8 @@ impl DuplicateKeyDetector {
 }
 
 fn hash(parts: &[&[u8]]) -> Hash {
-    let (mut hasher, mut hash) = (blake3::Hasher::new(), Hash::default());
+    let mut hasher = blake3::Hasher::new();
+    let mut hash = Hash::default();
     for part in parts {
         hasher.update(part);
     }

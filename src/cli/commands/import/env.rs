@@ -46,11 +46,13 @@ pub(super) fn read_dotenv_pairs(
     sink: PairSink<'_>,
 ) -> Result<ImportFileSummary, String> {
     let mut first_unlike_properties = None;
-    let (mut lines, mut text) = (RecordLineReader::new(input), String::new());
+    let mut lines = RecordLineReader::new(input);
+    let mut text = String::new();
     while let Some(line) = lines.start_record(&mut text)? {
         let refused = |doubt: DotenvAmbiguity| format!("line {line}: {}", doubt.to_text());
         let Some((key, rest)) = split_assignment(&text).map_err(refused)? else { continue };
-        let (key, start) = (key.into(), text.len() - rest.len());
+        let key = key.into();
+        let start = text.len() - rest.len();
         if let Some(quote) = rest.chars().next().filter(|first| DOTENV_QUOTES.contains(first)) {
             let mut searched = start + 1;
             while !text[searched..].contains(quote) {

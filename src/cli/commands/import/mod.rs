@@ -239,11 +239,15 @@ impl ImportArgs {
         &self,
         ImportInput { format, input, replaced }: ImportInput,
     ) -> (mpsc::Receiver<ImportBatch>, oneshot::Receiver<Result<ImportFileSummary, String>>) {
-        let ((sender, batches), (ended, end)) = (mpsc::channel(1), oneshot::channel());
-        let (options, from_line, if_absent) = (self.options(), self.from_line, self.if_absent);
+        let (sender, batches) = mpsc::channel(1);
+        let (ended, end) = oneshot::channel();
+        let options = self.options();
+        let from_line = self.from_line;
+        let if_absent = self.if_absent;
         // Detached: the thread may still be blocked on a pipe when the command ends. If it cannot start, `ended` is dropped.
         let _detached = std::thread::Builder::new().name("raftmap-import".into()).spawn(move || {
-            let (mut batch, mut bytes) = (ImportBatch::new(), 0);
+            let mut batch = ImportBatch::new();
+            let mut bytes = 0;
             let send = |batch| sender.blocking_send(batch).map_err(|_| "the import has stopped".to_owned());
             let end = format.read(input, &options, &mut |pair| {
                 let is_wanted = pair.line >= from_line && !replaced.contains(&pair.line);

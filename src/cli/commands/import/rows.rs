@@ -55,7 +55,8 @@ impl<R: BufRead> CsvRowReader<R> {
 
     /// `None` at the end of the input.
     pub(super) fn next_row(&mut self) -> Result<Option<CsvRow>, String> {
-        (self.first, self.bytes) = (self.line, 0);
+        self.first = self.line;
+        self.bytes = 0;
         if self.peek()?.is_none() {
             return Ok(None);
         }
@@ -72,7 +73,9 @@ impl<R: BufRead> CsvRowReader<R> {
 
     fn read_cell(&mut self) -> Result<CsvCell, String> {
         while self.is_padded && self.consume_if(b' ')? {}
-        let (mut bytes, delimiter, line) = (Vec::new(), self.delimiter, self.line);
+        let mut bytes = Vec::new();
+        let delimiter = self.delimiter;
+        let line = self.line;
         let ends_cell = |byte| byte == delimiter || byte == b'\r' || byte == b'\n';
         let is_quoted = self.consume_if(b'"')?;
         if is_quoted {

@@ -37,7 +37,8 @@ impl<R: BufRead> RecordLineReader<R> {
 
     /// Appends the next line to `record`, with its line end. `false` at the end of the input.
     pub(super) fn append_line(&mut self, record: &mut String) -> Result<bool, String> {
-        let (number, room) = (self.count + 1, IMPORT_RECORD_BYTES_MAX.saturating_sub(record.len()));
+        let number = self.count + 1;
+        let room = IMPORT_RECORD_BYTES_MAX.saturating_sub(record.len());
         let mut line = Vec::new();
         let read = self.input.by_ref().take(room as u64).read_until(b'\n', &mut line);
         match read.map_err(|error| format!("line {number}: cannot be read: {error}"))? {

@@ -70,16 +70,16 @@ impl ImportArgs {
             Err(raftmap::Error::Unsupported(_)) => Ok(Limits::WIDEST),
             limits => limits,
         };
-        let (input, mut duplicates) = (again().map_err(unreadable)?, DuplicateKeyDetector::default());
+        let input = again().map_err(unreadable)?;
+        let mut duplicates = DuplicateKeyDetector::default();
         let checked =
             self.validate_pairs(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
         let (end, inserted) = checked?;
         limits?;
         versions.reject_unreachable_insert_version(inserted).await?;
-        end.notes
-            .iter()
-            .chain(&duplicates.replaced_lines_warning())
-            .for_each(|note| self.print_note_about_input(note));
+        for note in end.notes.iter().chain(&duplicates.replaced_lines_warning()) {
+            self.print_note_about_input(note);
+        }
         Ok(ImportInput { format, input: again().map_err(unreadable)?, replaced: duplicates.replaced })
     }
 
@@ -91,10 +91,11 @@ impl ImportArgs {
         limits: &Limits,
         duplicates: &mut DuplicateKeyDetector,
     ) -> Result<(ImportFileSummary, Option<u64>), CliFailure> {
-        let (unit, mut progress, mut inserted) =
-            (format.position_unit(), ThrottledProgressPrinter::new(StatusLine::new()), None);
-        let (rights, mut exit) =
-            (self.cluster.certificate_rights().filter(|_| self.cluster.dir.is_none()), CliExitCode::Usage);
+        let unit = format.position_unit();
+        let mut progress = ThrottledProgressPrinter::new(StatusLine::new());
+        let mut inserted = None;
+        let rights = if self.cluster.dir.is_none() { self.cluster.certificate_rights() } else { None };
+        let mut exit = CliExitCode::Usage;
         let end = format.read(input, &self.options(), &mut |pair| {
             let ImportedPair { line, ref key, ref value, .. } = pair;
             progress.report_if_due(|| format!("checking {unit} {line}"));

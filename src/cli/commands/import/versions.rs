@@ -108,7 +108,8 @@ impl<'a> LogIndexAdvancer<'a> {
 async fn write_no_op_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap::Result<()> {
     let mut writes = JoinSet::new();
     for _ in 0..entries {
-        let (clerk, key) = (clerk.clone(), key.to_vec());
+        let clerk = clerk.clone();
+        let key = key.to_vec();
         writes.spawn(async move { clerk.compare_and_put(key, u64::MAX, "").await.map(drop) });
     }
     writes.join_all().await.into_iter().collect()

@@ -97,21 +97,28 @@ impl ChildProcessTree {
         // An editor restores the terminal before it suspends itself.
         tokio::time::sleep(PROCESS_SUSPEND_DELAY).await;
         // The second round catches processes forked during the first.
-        (0..2).for_each(|_| self.signal_all(Signal::STOP));
+        for _ in 0..2 {
+            self.signal_all(Signal::STOP);
+        }
         let _is_there = signals::send_signal(std::process::id(), Signal::STOP);
     }
 
     pub(super) fn signal_command(&self, signal: Signal) {
-        self.command.id().into_iter().for_each(|id| _ = signals::send_signal(id, signal));
+        if let Some(id) = self.command.id() {
+            _ = signals::send_signal(id, signal);
+        }
     }
 
     pub(super) fn signal_all(&self, signal: Signal) {
-        self.running_pids().into_iter().for_each(|id| _ = signals::send_signal(id, signal));
+        for id in self.running_pids() {
+            _ = signals::send_signal(id, signal);
+        }
     }
 
     /// The running processes among the command and its descendants, parents first. Reaps the orphans that have exited.
     pub(super) fn running_pids(&self) -> Vec<u32> {
-        let (mut children, own) = (child_pids_by_parent(), std::process::id());
+        let mut children = child_pids_by_parent();
+        let own = std::process::id();
         let is_orphan = |id: &u32| {
             ![self.command.id(), self.watchdog.id()].contains(&Some(*id)) && !self.inherited.contains(id)
         };
@@ -146,9 +153,9 @@ fn child_pids_by_parent() -> BTreeMap<u32, Vec<u32>> {
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(id) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
         let stat = std::fs::read(entry.path().join("stat")).unwrap_or_default();
-        parent_pid_in_stat(&String::from_utf8_lossy(&stat))
-            .into_iter()
-            .for_each(|parent| children.entry(parent).or_default().push(id));
+        if let Some(parent) = parent_pid_in_stat(&String::from_utf8_lossy(&stat)) {
+            children.entry(parent).or_default().push(id);
+        }
     }
     children
 }

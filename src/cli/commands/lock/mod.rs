@@ -147,8 +147,8 @@ impl LockArgs {
         let long_enough = tokio::time::sleep(self.at_least.unwrap_or_default());
         // Before the command starts: an uncaught SIGTSTP would stop this process alone, and the command would outlive the lease.
         let suspends = ForwardedSignalListener::of(signals::SUSPEND_SIGNALS.into_iter())?;
-        let (mut job, grace) =
-            (ChildProcessTree::start(&self.command, lock.token())?, KILL_GRACE_PERIOD.min(self.ttl / 10));
+        let mut job = ChildProcessTree::start(&self.command, lock.token())?;
+        let grace = KILL_GRACE_PERIOD.min(self.ttl / 10);
         let ended = tokio::select! {
             ended = supervise_locked_command(&mut job, lock, relay, suspends) => Some(ended?),
             () = wait_until_expiry_within(lock, grace) => None,
@@ -179,7 +179,10 @@ async fn supervise_locked_command(
     relay: &mut ForwardedSignalListener,
     mut suspends: ForwardedSignalListener,
 ) -> io::Result<(ExitStatus, bool)> {
-    let (mut stop, mut last, mut has_ended, mut has_reported) = (None, None::<Signal>, false, false);
+    let mut stop = None;
+    let mut last = None::<Signal>;
+    let mut has_ended = false;
+    let mut has_reported = false;
     loop {
         let waiting = async { if has_ended { job.wait_for_all().await } else { job.wait().await } };
         tokio::select! {

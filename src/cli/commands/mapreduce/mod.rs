@@ -198,7 +198,9 @@ impl MapReduceRunArgs {
     async fn run(self, style: OutputStyle) -> CliCommandResult {
         let mut job = Job::new(self.files, self.out);
         job.name = self.job.unwrap_or(job.name);
-        (job.reducers, job.split, job.patience) = (self.reducers, self.split, self.task_timeout);
+        job.reducers = self.reducers;
+        job.split = self.split;
+        job.patience = self.task_timeout;
         let program = Program::commands(self.map, self.reduce);
         let (mut workers, updates) = self.resources.workers();
         if !self.cluster.servers.is_empty() {
@@ -235,7 +237,9 @@ async fn run_with_progress(
     job: impl Future<Output = Result<Progress, Error>>,
 ) -> CliCommandResult {
     let stop_signal = signals::stop_signal_future().map_err(|error| CliFailure::not_done(chain(&error)))?;
-    let (begun, status_line, mut job) = (Instant::now(), StatusLine::new(), std::pin::pin!(job));
+    let begun = Instant::now();
+    let status_line = StatusLine::new();
+    let mut job = std::pin::pin!(job);
     let ended = tokio::select! {
         ended = &mut job => ended,
         never = view::show_progress(updates, status_line) => match never {},

@@ -15,12 +15,14 @@ const JOB_PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Shows each update for as long as it is polled: as a bar on a terminal, otherwise as an occasional line.
 pub(super) async fn show_progress(mut updates: Receiver<Progress>, status_line: StatusLine) -> Infallible {
-    let (mut printed, mut printed_at) = (String::new(), None::<Instant>);
+    let mut printed = String::new();
+    let mut printed_at = None::<Instant>;
     while updates.changed().await.is_ok() {
         let progress = updates.borrow_and_update().clone();
         let text = progress_text(&progress);
         if status_line.is_enabled {
-            let (maps, reduces) = (&progress.maps, &progress.reduces);
+            let maps = &progress.maps;
+            let reduces = &progress.reduces;
             status_line.show_with_bar(
                 (maps.done + reduces.done).into(),
                 (maps.all + reduces.all).into(),
@@ -28,7 +30,8 @@ pub(super) async fn show_progress(mut updates: Receiver<Progress>, status_line: 
             );
         } else if text != printed && printed_at.is_none_or(|at| at.elapsed() >= JOB_PROGRESS_LINE_INTERVAL) {
             output::print_note(&format!("raftmap: {text}"));
-            (printed, printed_at) = (text, Some(Instant::now()));
+            printed = text;
+            printed_at = Some(Instant::now());
         }
     }
     std::future::pending().await

@@ -262,8 +262,10 @@ impl ServeArgs {
 
     pub(super) fn redis_options(&self) -> Result<Option<redis::Options>, CliFailure> {
         let Some(mut options) = self.redis.map(redis::Options::new) else { return Ok(None) };
-        (options.tls, options.password_file) = (self.redis_tls.clone(), self.redis_password_file.clone());
-        (options.prefixes, options.advertise) = (self.redis_prefix.clone(), self.redis_advertise.clone());
+        options.tls = self.redis_tls.clone();
+        options.password_file = self.redis_password_file.clone();
+        options.prefixes = self.redis_prefix.clone();
+        options.advertise = self.redis_advertise.clone();
         options.scripts = !self.redis_no_scripts;
         options.deadline = self.redis_deadline.unwrap_or(options.deadline);
         options.validate().map_err(|error| CliFailure::usage(chain(&error)))?;
@@ -372,8 +374,8 @@ mod tests {
 
     #[test]
     fn omitted_serve_flags_take_the_defaults_of_the_library() {
-        let (parsed, default) =
-            (config("").expect("sound"), NodeConfig::new(1, "d", ([127, 0, 0, 1], 7001).into()));
+        let parsed = config("").expect("sound");
+        let default = NodeConfig::new(1, "d", ([127, 0, 0, 1], 7001).into());
         assert_eq!(
             (parsed.max_raft_state, parsed.timing, parsed.limits),
             (default.max_raft_state, default.timing, default.limits)

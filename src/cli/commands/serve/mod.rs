@@ -44,13 +44,18 @@ fn raise_file_limit() {
 
 /// Runs a node until it is asked to stop, or stops by itself.
 pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
-    let (exit_with_stdin, disk_quota, alone) = (args.exit_with_stdin, args.disk_quota, args.id.is_none());
+    let exit_with_stdin = args.exit_with_stdin;
+    let disk_quota = args.disk_quota;
+    let alone = args.id.is_none();
     raise_file_limit();
-    let (config, redis, http) = (args.node_config()?, args.redis_options()?, args.http);
+    let config = args.node_config()?;
+    let redis = args.redis_options()?;
+    let http = args.http;
     let options = args.options(config.clone())?;
     warn_of_small_sizes(&config);
-    let (id, listen, startup_hint) =
-        (config.id, config.listen, alone.then(|| standalone::standalone_startup_hint(&config)));
+    let id = config.id;
+    let listen = config.listen;
+    let startup_hint = alone.then(|| standalone::standalone_startup_hint(&config));
     // Before anything is opened, so that an early signal is not missed.
     let asked = signals::ignore_reload_signals().and_then(|()| signals::stop_signal_future());
     let asked = asked.map_err(|error| CliFailure::not_done(chain(&error)))?;
@@ -61,7 +66,9 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
     let report = |message: &str| output::print_note(&format!("raftmap: node {id} {message}"));
     let http = serve_http(http, report).await?;
     loop {
-        http.iter().for_each(|http| http.show(None));
+        if let Some(http) = http.as_ref() {
+            http.show(None);
+        }
         let node = tokio::select! {
             node = start_node(options.clone(), &config.dir, disk_quota) => node.map_err(to_failure)?,
             // Loading a large log and map is slow, and safe to abandon: no request has been answered yet.
@@ -70,10 +77,14 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
                 return Ok(CliExitCode::Done);
             }
         };
-        http.iter().for_each(|http| http.show(Some(node.monitor())));
+        if let Some(http) = http.as_ref() {
+            http.show(Some(node.monitor()));
+        }
         let _redis = serve_redis(&node, redis.as_ref(), report).await?;
         report(&format!("{SERVE_LISTENING_MESSAGE} {listen}"));
-        startup_hint.iter().flatten().for_each(|message| output::print_note(message));
+        for message in startup_hint.iter().flatten() {
+            output::print_note(message);
+        }
 
         let ready = async || {
             retry_while_progressing(
@@ -115,7 +126,8 @@ async fn serve_http(
     };
     let listener = http::listen(address).await.map_err(unbound)?;
     listener.append_metrics(|| {
-        let (name, dropped) = ("raftmap_log_lines_dropped_total", stderr::dropped_stderr_lines());
+        let name = "raftmap_log_lines_dropped_total";
+let dropped = stderr::dropped_stderr_lines();
         format!("# HELP {name} Log lines that standard error did not take in time.\n# TYPE {name} counter\n{name} {dropped}\n")
     });
     report(&format!("serves its status at http://{}", listener.address()));
@@ -214,7 +226,9 @@ async fn reload_identity_forever(
             }
             Err(error) => Some(chain(&error)),
         };
-        if let Some(why) = failure.as_ref().filter(|_| failure != reported) {
+        if let Some(why) = failure.as_ref()
+            && failure != reported
+        {
             report(&format!("keeps its current certificate until the new files are valid: {why}"));
         }
         reported = failure;
@@ -247,7 +261,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn certificate_reloads_go_on_after_errors_and_a_repeated_error_is_reported_once() {
-        let (reloads, reported) = (Cell::new(0), RefCell::new(Vec::new()));
+        let reloads = Cell::new(0);
+        let reported = RefCell::new(Vec::new());
         let reload = async || {
             reloads.set(reloads.get() + 1);
             match reloads.get() {

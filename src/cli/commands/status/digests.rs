@@ -11,7 +11,8 @@ use crate::cli::terminal::output;
 pub(super) async fn print_member_digests(cluster: &ClusterConnectionArgs) -> CliCommandResult {
     let mut queries = tokio::task::JoinSet::new();
     for address in cluster.addresses().await? {
-        let (options, timeout) = (cluster.options(), cluster.timeout);
+        let options = cluster.options();
+        let timeout = cluster.timeout;
         queries.spawn(async move {
             let (applied, digest) = admin::digest(address, &options, timeout).await?;
             let digest: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();

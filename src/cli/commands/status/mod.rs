@@ -119,8 +119,9 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
     };
     output::print_line(&with_flag_names(&report))?;
     for (row, why) in rows.iter().zip(&verdicts).filter(|(row, _)| row.answer.is_ok()) {
-        why.iter()
-            .for_each(|why| output::print_note(&format!("raftmap: {} is not ready: {why}", row.address)));
+        if let Some(why) = why.as_ref() {
+            output::print_note(&format!("raftmap: {} is not ready: {why}", row.address));
+        }
     }
     for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
         output::print_note(&format!("raftmap: {error}"));
@@ -140,8 +141,10 @@ pub(crate) async fn run(args: StatusArgs, style: OutputStyle) -> CliCommandResul
 /// For each row, why its server is not ready; `None` if it is.
 async fn readiness_verdicts(rows: &[NodeStatusRow], cluster: &ClusterConnectionArgs) -> Vec<Option<String>> {
     let check = |row: &NodeStatusRow| {
-        let (options, timeout) = (cluster.options(), cluster.timeout);
-        let (address, failed) = (row.address.socket(), row.answer.clone().err());
+        let options = cluster.options();
+        let timeout = cluster.timeout;
+        let address = row.address.socket();
+        let failed = row.answer.clone().err();
         tokio::spawn(async move {
             let (Some(address), None) = (address, &failed) else { return failed };
             match admin::readiness(address, &options, timeout).await {

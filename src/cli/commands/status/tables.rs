@@ -24,7 +24,8 @@ const TABLE_STATUS_HEADING: [&str; 13] = [
 
 /// A table with a row for each member that has tables, and a line for whatever needs attention. Nothing if no member has any.
 pub(super) fn table_status_lines(rows: &[NodeStatusRow]) -> Vec<String> {
-    let (mut body, mut notes) = (Vec::new(), Vec::new());
+    let mut body = Vec::new();
+    let mut notes = Vec::new();
     for row in rows {
         let metrics = row.metrics();
         let (Ok(node), Some(tables)) = (&row.answer, metrics.tables()) else { continue };
@@ -68,7 +69,8 @@ fn table_status_warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
 }
 
 fn table_status_cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<String> {
-    let (memory, known) = (metrics.memory(), |bytes: Option<u64>| bytes.map_or("?".into(), format_bytes));
+    let memory = metrics.memory();
+    let known = |bytes: Option<u64>| bytes.map_or("?".into(), format_bytes);
     let running = match tables.merges_running {
         0 => String::new(),
         count => format!(", {count} running"),

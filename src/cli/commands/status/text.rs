@@ -30,7 +30,8 @@ const NODE_STATUS_HEADING: [&str; 14] = [
 ];
 
 pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
-    let (leader, members) = (find_leader(responding_nodes(rows)), newest_members(rows));
+    let leader = find_leader(responding_nodes(rows));
+    let members = newest_members(rows);
     let body: Vec<Vec<String>> = rows
         .iter()
         .map(|row| match &row.answer {
@@ -38,7 +39,7 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
             Err(_) => {
                 let state = if row.is_refused { "other cluster" } else { "unreachable" };
                 let id = row.configured_member_id(members).map_or("?".into(), |id| id.to_string());
-                let silence = row.seconds_since_heard(members).filter(|_| !row.is_refused);
+                let silence = if row.is_refused { None } else { row.seconds_since_heard(members) };
                 let silence = silence.map(|seconds| format!(" for {seconds} s")).unwrap_or_default();
                 vec![id, row.address.to_string(), format!("{state}{silence}")]
             }

@@ -49,7 +49,8 @@ pub(crate) struct AuditClient {
 impl AuditClient {
     /// `id` is the next client id after the workload's clients.
     pub(crate) fn new(id: u32, clerk: Clerk, shared: Arc<TortureSharedState>, ledger: HistoryLedger) -> Self {
-        let (clerk, older) = (clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT), VecDeque::new());
+        let clerk = clerk.with_deadline(CLUSTER_SETTLE_TIMEOUT);
+        let older = VecDeque::new();
         Self { id, number: 0, clerk, shared, ledger, older, map_bytes: 0 }
     }
 
@@ -117,8 +118,8 @@ impl AuditClient {
         let mut operation = self.new_history_operation(HistoryOperationRequest::Get);
         let read = self.clerk.get_with_index(name).await;
         if let Ok((index, found)) = &read {
-            let (returned_ns, reply) =
-                (self.shared.elapsed_ns(), outcomes::history_reply_of_read(found.as_ref()));
+            let returned_ns = self.shared.elapsed_ns();
+            let reply = outcomes::history_reply_of_read(found.as_ref());
             operation.outcome = HistoryOperationOutcome::Done { returned_ns, index: *index, reply };
         }
         let value = read.as_ref().ok().and_then(|(_, found)| Some(found.as_ref()?.value.to_vec()));

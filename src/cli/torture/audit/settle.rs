@@ -55,7 +55,9 @@ pub(crate) async fn wait_for_leader(nodes: &mut NodeProcesses, limit: Duration) 
     while begun.elapsed() < limit {
         nodes.take_unexpected_exit().map_or(Ok(()), |ended| Err(ended.message))?;
         let statuses = nodes.statuses_with_growing_timeout(begun.elapsed()).await;
-        if let Some(leader) = leader_of(&statuses).filter(|_| statuses.len() == nodes.running_count()) {
+        if let Some(leader) = leader_of(&statuses)
+            && statuses.len() == nodes.running_count()
+        {
             return Ok(leader);
         }
         sleep(AUDIT_POLL_INTERVAL).await;
@@ -100,7 +102,9 @@ async fn wait_for_equal_replicas(
     while begun.elapsed() < timeout {
         nodes.take_unexpected_exit().map_or(Ok(()), |ended| Err(ended.message))?;
         digests = nodes.digests().await;
-        if let Some(equal) = are_digests_equal(&digests).filter(|_| digests.len() == nodes.running_count()) {
+        if let Some(equal) = are_digests_equal(&digests)
+            && digests.len() == nodes.running_count()
+        {
             stats.replicas_equal = Some(equal);
             return if equal { Ok(()) } else { Err(format!("replicas differ: {}", digests_text(&digests))) };
         }

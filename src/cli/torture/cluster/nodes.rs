@@ -83,7 +83,8 @@ pub(crate) struct UnexpectedNodeExit {
 impl NodeProcesses {
     /// Nodes 1 to `count`, none of them running yet, with their directories below `dir`.
     pub(crate) fn new(dir: &Path, count: u64) -> io::Result<Self> {
-        let (mut addresses, mut reserved) = (BTreeMap::new(), Vec::new());
+        let mut addresses = BTreeMap::new();
+        let mut reserved = Vec::new();
         for id in 1..=count {
             let (address, held) = free_address()?;
             addresses.insert(id, address);
@@ -117,7 +118,9 @@ impl NodeProcesses {
 
     /// Draws a new `--memory` for a node, if it has one.
     pub(crate) fn pick_new_memory_limit(&mut self, id: u64) {
-        self.memories.iter_mut().for_each(|memories| memories.pick_new_limit(id));
+        if let Some(memories) = &mut self.memories {
+            memories.pick_new_limit(id);
+        }
     }
 
     /// A second set of nodes, as many as these and with their settings, at new addresses and with `--join`. The new nodes know
@@ -446,7 +449,8 @@ mod tests {
         let mut nodes = NodeProcesses::new(Path::new("unused"), 3).expect("ports");
         let other = SocketAddr::from((Ipv4Addr::LOCALHOST, 9));
         nodes.set_peer_address(1, 2, other);
-        let (one, two) = (&nodes.members[&1], &nodes.members[&2]);
+        let one = &nodes.members[&1];
+        let two = &nodes.members[&2];
         assert_eq!((one.peers[&2], one.peers[&3]), (other, nodes.members[&3].address));
         assert_eq!(two.peers.values().copied().collect::<Vec<_>>(), nodes.addresses());
     }

@@ -91,7 +91,8 @@ pub(crate) async fn run(args: DemoArgs, style: OutputStyle) -> CliCommandResult 
         ..TortureReport::default()
     };
     let load = Duration::from_secs(args.seconds);
-    let (dir, kill_every) = (directory.path().to_owned(), Some(args.kill_every));
+    let dir = directory.path().to_owned();
+    let kill_every = Some(args.kill_every);
     let parameters = TortureParameters { dir, load, kill_every, ledger: None, disk_quota: None };
     // The demo has no graceful stop: a signal ends it at once, without checks.
     let (_never, stop) = watch::channel(None);

@@ -81,14 +81,19 @@ impl DemoSummary {
 
     fn write_statistics(&self, text: &mut String) -> fmt::Result {
         let stats = &self.0.stats;
-        let (acked, unknown, reads) = (stats.acknowledged_writes, stats.unknown, stats.answered_reads);
+        let acked = stats.acknowledged_writes;
+        let unknown = stats.unknown;
+        let reads = stats.answered_reads;
         writeln!(text, "writes      {acked} acknowledged, {unknown} unknown, {} refused", stats.refused)?;
         writeln!(text, "reads       {reads}; {} operations/s in all", self.operations_per_second())?;
-        let (kills, leaders, restarts) = (stats.processes_killed, stats.leaders_killed, stats.restarts);
+        let kills = stats.processes_killed;
+        let leaders = stats.leaders_killed;
+        let restarts = stats.restarts;
         writeln!(text, "kills       {kills}, {leaders} of them leaders; {restarts} restarts")?;
         match (median(&stats.failovers), stats.failovers.iter().max()) {
             (Some(median), Some(most)) => {
-                let (median, most) = (milliseconds(median), milliseconds(*most));
+                let median = milliseconds(median);
+                let most = milliseconds(*most);
                 writeln!(
                     text,
                     "failover    median {median} ms, longest {most} ms, to the next acknowledged write"
@@ -127,7 +132,8 @@ impl DemoSummary {
 
 impl fmt::Display for DemoSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (mut text, seed) = (String::new(), self.0.seed);
+        let mut text = String::new();
+        let seed = self.0.seed;
         self.write_statistics(&mut text)?;
         self.write_checks(&mut text)?;
         match (self.passed(), self.why_inconclusive()) {

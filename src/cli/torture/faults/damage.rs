@@ -73,7 +73,9 @@ impl DamagedTable {
         let offset = length - reach + random.scaled_below(reach);
         let mut bytes = vec![0; (1 + random.scaled_below(FLIPPED_BYTES_MAX)).min(length - offset) as usize];
         file.read_exact_at(&mut bytes, offset)?;
-        bytes.iter_mut().for_each(|byte| *byte ^= 1 + random.scaled_below(255) as u8);
+        for byte in bytes.iter_mut() {
+            *byte ^= 1 + random.scaled_below(255) as u8;
+        }
         file.write_all_at(&bytes, offset)?;
         Ok(Some(Self { name, path, file, offset }))
     }
@@ -132,7 +134,8 @@ impl FaultInjector<'_> {
         fault: &PlannedFault,
         leader: Option<u64>,
     ) -> Result<(), Problem> {
-        let (variant, is_stopped) = (fault.variant, fault.variant == FaultVariant::DamageStopped);
+        let variant = fault.variant;
+        let is_stopped = fault.variant == FaultVariant::DamageStopped;
         let Some(node) = self.victim_with_tables(fault, leader) else {
             self.active.remove(&FaultKind::Damage);
             return Ok(());

@@ -106,7 +106,8 @@ impl<'a> FaultInjector<'a> {
         shared: &'a TortureSharedState,
         stats: &'a mut TortureStats,
     ) -> Self {
-        let (steps, full) = (BTreeMap::new(), BTreeSet::new());
+        let steps = BTreeMap::new();
+        let full = BTreeSet::new();
         let begun = Instant::now();
         Self {
             nodes,
@@ -265,7 +266,9 @@ impl<'a> FaultInjector<'a> {
             self.shared.print_event(&format!("{fault} ({leads})"));
             // A failover that overlaps another fault is not measured.
             let now = self.shared.elapsed_ns();
-            self.stats.leader_kills.iter_mut().for_each(|kill| kill.until = kill.until.min(now));
+            for kill in self.stats.leader_kills.iter_mut() {
+                kill.until = kill.until.min(now);
+            }
         }
         self.stats.begun += 1;
         let alone = self.active.is_empty();
@@ -314,7 +317,8 @@ impl<'a> FaultInjector<'a> {
         alone: bool,
         end: Instant,
     ) -> Result<(), Problem> {
-        let (victims, before) = (fault.victims(leader), self.shared.elapsed_ns());
+        let victims = fault.victims(leader);
+        let before = self.shared.elapsed_ns();
         if self.kill(&victims).await? == victims.len() {
             self.count_hit(fault.variant, leader);
         }

@@ -47,7 +47,9 @@ impl FaultInjector<'_> {
             .statuses_with_growing_timeout(killed.started.map_or(Duration::ZERO, |at| at.elapsed()))
             .await;
         let leader = find_leader(statuses.values());
-        if let Some(leader) = leader.filter(|_| killed.leaderless) {
+        if let Some(leader) = leader
+            && killed.leaderless
+        {
             let after = at.elapsed().as_millis();
             self.shared.print_event(&format!("node {} leads after {after} ms", leader.id));
             killed.leaderless = false;
@@ -56,7 +58,8 @@ impl FaultInjector<'_> {
             killed.wanted = killed.wanted.or(leader.map(|leader| leader.committed.0));
             let applied = statuses.get(&node).map(|status| status.applied.0);
             if killed.wanted.is_some() && applied >= killed.wanted {
-                let (down, back) = ((started - at).as_millis(), started.elapsed().as_millis());
+                let down = (started - at).as_millis();
+                let back = started.elapsed().as_millis();
                 let message =
                     format!("restarted node {node} after {down} ms; it has caught up {back} ms later");
                 self.shared.print_event(&message);

@@ -62,7 +62,8 @@ impl FaultInjector<'_> {
         fault: PlannedFault,
         leader: Option<u64>,
     ) -> Result<(), Problem> {
-        let (variant, victim) = (fault.variant, fault.victims(leader).first().copied());
+        let variant = fault.variant;
+        let victim = fault.victims(leader).first().copied();
         let (Some(node), Some(before)) = (victim, self.members().await) else {
             self.active.remove(&variant.kind());
             return Ok(());

@@ -30,7 +30,8 @@ const FOREIGN_CLUSTER_MARKER_KEY: &str = "operator/foreign";
 impl OperatorMistakeRunner<'_> {
     /// Plays one mistake. `order` lists all nodes, the affected ones first.
     async fn run_mistake_scenario(&mut self, mistake: OperatorMistake, order: &[u64]) -> Result<(), Problem> {
-        let (minority, majority) = (order.len() / 2, order.len() / 2 + 1);
+        let minority = order.len() / 2;
+        let majority = order.len() / 2 + 1;
         let first = |count: usize| order.get(..count).unwrap_or(order);
         match mistake {
             OperatorMistake::Unmounted => self.boot_without_volumes(first(majority), order).await,
@@ -79,9 +80,9 @@ impl OperatorMistakeRunner<'_> {
         let mut copies = self.clone_members(original).await?;
         for id in original {
             let others = self.nodes.advertised().into_iter().filter(|(peer, _)| peer != id);
-            others
-                .filter_map(|(peer, address)| Some((peer, address.socket()?)))
-                .for_each(|(peer, at)| copies.set_peer_address(*id, peer, at));
+            for (peer, at) in others.filter_map(|(peer, address)| Some((peer, address.socket()?))) {
+                copies.set_peer_address(*id, peer, at);
+            }
         }
         self.start_extra_nodes(&mut copies, original).await?;
         self.check_members_unaffected(MISTAKE_HOLD_TIME).await?;

@@ -158,7 +158,8 @@ impl OperatorMistakeRunner<'_> {
     /// Returns nodes [`elsewhere`](Self::elsewhere), where `ids` have a copy of their member's data directory. The members are
     /// paused during the copy, as for a volume snapshot.
     pub(super) async fn clone_members(&mut self, ids: &[u64]) -> Result<NodeProcesses, Problem> {
-        let (copies, nodes) = (self.extra_nodes()?, &*self.nodes);
+        let copies = self.extra_nodes()?;
+        let nodes = &*self.nodes;
         let signal = |signal| ids.iter().try_for_each(|id| nodes.signal(*id, signal).map(drop));
         let frozen = signal(Signal::STOP);
         sleep(WAIT_AFTER_SIGSTOP).await;

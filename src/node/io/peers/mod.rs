@@ -60,16 +60,16 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
     }
 
     fn on_discovery_address_answered(&self, address: &str) {
-        if let Some(address) =
-            address.parse().ok().filter(|_| self.admission().sibling_wait() != SiblingWait::Nothing)
+        if let Some(address) = address.parse().ok()
+            && self.admission().sibling_wait() != SiblingWait::Nothing
         {
             self.report_event(PeerEvent::SeedAnswered(address));
         }
     }
 
     fn on_discovery_found_own_node_id(&self, address: &str) {
-        if let Some(address) =
-            address.parse().ok().filter(|_| self.admission().sibling_wait() != SiblingWait::Nothing)
+        if let Some(address) = address.parse().ok()
+            && self.admission().sibling_wait() != SiblingWait::Nothing
         {
             self.report_event(PeerEvent::SeedAnsweredWithOwnId(address));
         }

@@ -59,7 +59,10 @@ impl Membership {
         host: &mut impl MembershipEffects,
     ) {
         let has_room = !self.admission.log.has_log() && self.admission.dialled_clusters.len() < MEMBERS_MAX;
-        let Some(id) = contact.handshake.cluster_id().filter(|_| has_room) else { return };
+        let Some(id) = contact.handshake.cluster_id() else { return };
+        if !has_room {
+            return;
+        }
         let now = self.now_tick;
         if self.admission_mut().dialled_clusters.insert(id, now).is_none() {
             self.recheck_connections(host);
@@ -79,6 +82,8 @@ impl Membership {
             .filter(|(id, at)| is_gone(id, **at))
             .map(|(id, _)| *id)
             .collect();
-        gone.iter().for_each(|id| _ = self.admission_mut().dialled_clusters.remove(id));
+        for id in gone.iter() {
+            _ = self.admission_mut().dialled_clusters.remove(id);
+        }
     }
 }

@@ -15,7 +15,8 @@ pub(in crate::node::membership) fn can_be_dialled(address: &Address) -> bool {
 impl PeerAdmission {
     /// The addresses of each member, in the order in which they are dialled. Without a log: those of the command line.
     pub fn addresses_to_dial(&self) -> BTreeMap<NodeId, Vec<&Address>> {
-        let (configured, configuration) = (&self.local.peers, &self.log.newest);
+        let configured = &self.local.peers;
+        let configuration = &self.log.newest;
         if !self.log.has_log() {
             return configured.iter().map(|(id, address)| (*id, vec![address])).collect();
         }
@@ -57,7 +58,8 @@ impl PeerAdmission {
 
     /// Whether the configuration has another address for this node than the one that it advertises.
     pub(in crate::node::membership) fn advertises_new_address(&self) -> bool {
-        let (own, listed) = (&self.local.process.address, self.log.newest.member(self.local.hello.node));
+        let own = &self.local.process.address;
+        let listed = self.log.newest.member(self.local.hello.node);
         can_be_dialled(own)
             && listed.and_then(|member| member.address.as_ref()).is_some_and(|listed| listed != own)
     }

@@ -16,7 +16,8 @@ use crate::wire::hello::DiskIdPrefix;
 impl PeerAdmission {
     /// Refuses a handshake that fences this node, or would if it had no leader.
     pub(super) fn check_not_fenced_by(&self, contact: &PeerHandshake) -> Result<(), HandshakeRefusal> {
-        let (own, peer) = (self.local.hello.node, contact.id);
+        let own = self.local.hello.node;
+        let peer = contact.id;
         if self.is_restored_successor(contact) {
             return Err(
                 HandshakeRefusalCause::Successor.with_message(self.superseded_by_restore_message(peer))
@@ -59,7 +60,8 @@ impl PeerAdmission {
     fn is_of_other_cluster(&self, contact: &PeerHandshake) -> bool {
         // If a cluster id is missing: the peer's configuration names data directories, and not this one.
         let by_hello = || {
-            let (theirs, own) = (contact.hello(), DiskIdPrefix::of(self.local.hello.disk));
+            let theirs = contact.hello();
+            let own = DiskIdPrefix::of(self.local.hello.disk);
             let is_ours = [self.log.cluster_id, self.log.newest.cluster_id()]
                 .into_iter()
                 .flatten()
@@ -137,7 +139,8 @@ impl PeerAdmission {
     }
 
     pub(in crate::node::membership) fn is_only_voter(&self) -> bool {
-        let (configuration, own) = (&self.log.newest, self.incarnation());
+        let configuration = &self.log.newest;
+        let own = self.incarnation();
         // A new data directory starts from a snapshot, in which an earlier incarnation of its node id may be the only voter.
         configuration.has_vote(own)
             && configuration.voters().chain(configuration.outgoing()).all(|voter| voter.id == own.id)

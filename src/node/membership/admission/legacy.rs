@@ -22,7 +22,8 @@ pub(in crate::node::membership) fn check_same_cluster(
     ours: &MemberHello,
     theirs: &MemberHello,
 ) -> Result<(), HandshakeRefusal> {
-    let (peer, log) = (theirs.node, &admission.log);
+    let peer = theirs.node;
+    let log = &admission.log;
     let only_joins = |hello: &MemberHello| !hello.has_log() && hello.protocol_min.has_dynamic_membership();
     match (ours.cluster_id_fingerprint(), theirs.cluster_id_fingerprint()) {
         (Some(one), Some(other)) if one == other => return Ok(()),
@@ -92,11 +93,11 @@ fn conflicting_histories_message(
     ours: &MemberHello,
     theirs: &MemberHello,
 ) -> Option<String> {
-    let (before, knows) = (
-        before?.disk,
-        theirs.receiver_disk().filter(|disk| *disk != DiskIdPrefix::of(LOST_MEMBER_PLACEHOLDER_DISK_ID))?,
-    );
-    let (here, there) = (DiskIdPrefix::of(ours.disk), DiskIdPrefix::of(theirs.disk));
+    let before = before?.disk;
+    let knows =
+        theirs.receiver_disk().filter(|disk| *disk != DiskIdPrefix::of(LOST_MEMBER_PLACEHOLDER_DISK_ID))?;
+    let here = DiskIdPrefix::of(ours.disk);
+    let there = DiskIdPrefix::of(theirs.disk);
     // An empty log has no history, whichever peers its node has met.
     (ours.has_log() && theirs.has_log() && before != theirs.disk && knows != here).then(|| {
         format!(
@@ -151,7 +152,8 @@ pub(in crate::node::membership) fn initial_start_records(
     has_cluster_id: bool,
     raft: &Raft,
 ) -> PeerStartRecords {
-    let (configuration, status) = (raft.configuration(), raft.status());
+    let configuration = raft.configuration();
+    let status = raft.status();
     if !remembered.is_empty()
         || has_cluster_id
         || configuration.cluster_version.has_dynamic_membership()

@@ -100,12 +100,14 @@ impl ApplyBatch {
     ) -> Result<AppliedEntryBatch, ApplyBatchError> {
         let mut keys = ReadAheadKeys::new(&self.map);
         let mut entries = 0;
-        while let Some(entry) =
-            self.entries.get(entries).filter(|_| entries == 0 || keys.count() < self.keys_max)
+        while let Some(entry) = self.entries.get(entries)
+            && (entries == 0 || keys.count() < self.keys_max)
         {
             if matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Span)) {
                 let (count, body) = entry::split_span_payload(&entry.payload);
-                MultiWriteSpan::decode(count, body).iter().for_each(|span| keys.add_span(span));
+                for span in MultiWriteSpan::decode(count, body).iter() {
+                    keys.add_span(span);
+                }
             } else {
                 keys.add_proposal(entry.payload.get(1..).unwrap_or_default());
             }
@@ -125,7 +127,9 @@ pub(super) fn apply_to_clone<'a>(
 ) -> Result<AppliedEntryBatch, ApplyBatchError> {
     let mut kept =
         BufferedApplyResults { outcomes: Vec::new(), changes: ChangeHistory::new(usize::MAX), bytes: 0 };
-    let (base, mut applied, mut span_transactions) = (map.applied(), 0, 0);
+    let base = map.applied();
+    let mut applied = 0;
+    let mut span_transactions = 0;
     for entry in entries {
         span_transactions += apply_commands(&mut map, entry, &mut kept)?;
         applied += 1;

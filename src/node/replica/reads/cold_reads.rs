@@ -190,10 +190,8 @@ impl Replica {
             return Err(Refusal::Busy);
         }
         sometimes!("a write near the quota waited for a cold read");
-        let (ticket, map) = (
-            self.cold_reads.add(vec![PendingColdRequest::Write(origin, request.clone().into())]),
-            self.map.clone_allowing_blocking_reads(),
-        );
+        let ticket = self.cold_reads.add(vec![PendingColdRequest::Write(origin, request.clone().into())]);
+        let map = self.map.clone_allowing_blocking_reads();
         host.start_job(BackgroundJob::Tables(TableJob::MeasureGrowth {
             job_id: ticket,
             map: map.into(),

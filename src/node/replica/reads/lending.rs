@@ -35,7 +35,8 @@ struct LentMapConditions {
 impl Replica {
     /// The terms on which the map could be lent now.
     fn lent_map_conditions(&self) -> Option<LentMapConditions> {
-        let (applied, state) = (self.map.applied(), self.raft.soft_state());
+        let applied = self.map.applied();
+        let state = self.raft.soft_state();
         if self.check_fault().is_err()
             || !self.is_in_serving_cluster()
             || applied.index < self.recovered_last_index

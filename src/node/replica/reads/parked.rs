@@ -58,7 +58,8 @@ impl ParkedWatches {
         *self.count_by_client.entry(requester.client).or_default() += 1;
         self.bytes += watch_request_memory_bytes(&watch);
         self.last_sequence += 1;
-        let (ticket, prefix) = ((self.ticks + u64::from(ticks), self.last_sequence), indexed_prefix(&watch));
+        let ticket = (self.ticks + u64::from(ticks), self.last_sequence);
+        let prefix = indexed_prefix(&watch);
         self.by_prefix.entry(prefix.len()).or_default().entry(prefix.to_vec()).or_default().insert(ticket);
         self.parked.insert(ticket, ParkedWatch { requester, unchanged_through: watch.after, watch });
         true

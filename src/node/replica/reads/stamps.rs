@@ -7,7 +7,7 @@ use crate::raft::ReadStamp;
 impl Replica {
     /// Brings the published stamp up to date. Call it before anything of a `Ready` is sent.
     pub(in crate::node::replica) fn update_read_stamp(&mut self, host: &mut impl ReplicaHost) {
-        let stamp = self.raft.read_stamp().filter(|_| self.hears_leader());
+        let stamp = if self.hears_leader() { self.raft.read_stamp() } else { None };
         if std::mem::replace(&mut self.read_stamp, stamp) != stamp {
             host.publish_read_stamp(stamp);
         }

@@ -98,9 +98,9 @@ impl Replica {
             CompactionStage::Idle => self.maybe_begin_compaction(host),
             CompactionStage::Snapshotting(through) if self.raft.snapshot_index() >= through => {
                 // A deleted segment keeps its space for as long as it is mapped.
-                self.evicted
-                    .take_jobs()
-                    .for_each(|read_job| host.start_job(BackgroundJob::ReadEvicted(read_job)));
+                for read_job in self.evicted.take_jobs() {
+                    host.start_job(BackgroundJob::ReadEvicted(read_job));
+                }
                 self.compaction.stage = CompactionStage::Merging;
                 if self.compaction.merges_all_tables {
                     self.tables.request_full_merge(&self.map, through);
@@ -221,8 +221,8 @@ impl Replica {
 
     /// Whether the deleted pairs, the log or the log's files are out of proportion to the map.
     fn is_directory_wasteful(&self) -> bool {
-        let (fair, log) =
-            (2 * self.estimated_snapshot_bytes() + WASTED_BYTES_TO_COMPACT_MIN, self.disk.log_bytes);
+        let fair = 2 * self.estimated_snapshot_bytes() + WASTED_BYTES_TO_COMPACT_MIN;
+        let log = self.disk.log_bytes;
         let files = self.disk.disk_bytes.saturating_sub(self.snapshot.latest_bytes());
         self.tables.are_bloated(&self.map, self.estimated_snapshot_bytes())
             || self.tables.has_pairs_twice()

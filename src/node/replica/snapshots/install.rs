@@ -38,13 +38,15 @@ impl Replica {
             if !map.can_stack_on_tables_of(&self.map) || !self.received_snapshots.iter().all(can_follow) {
                 continue;
             }
-            let (mut from, mut term) = (*from, *term);
+            let mut from = *from;
+            let mut term = *term;
             if let SoftState { term: now, leader: Some(leader), role: RoleKind::Follower } =
                 self.raft.soft_state()
                 && now > term
             {
                 sometimes!("a snapshot arrived under a later leader");
-                (from, term) = (leader, now);
+                from = leader;
+                term = now;
             }
             let body =
                 MessageBody::InstallSnapshot { snapshot: *snapshot, configuration: configuration.clone() };

@@ -185,11 +185,12 @@ impl TransactionTurnQueue {
     }
 
     fn recompute_locked_keys(&mut self) {
-        (self.locked_keys, self.may_release, self.may_claim) = (KeySet::default(), true, true);
-        self.turns
-            .iter()
-            .filter(|turn| turn.state != TransactionTurnState::Queued)
-            .for_each(|turn| self.locked_keys.add(&turn.keys));
+        self.locked_keys = KeySet::default();
+        self.may_release = true;
+        self.may_claim = true;
+        for turn in self.turns.iter().filter(|turn| turn.state != TransactionTurnState::Queued) {
+            self.locked_keys.add(&turn.keys);
+        }
     }
 
     pub(super) fn hold_write(&mut self, write: HeldWrite) -> Result<(), Refusal> {
@@ -197,14 +198,16 @@ impl TransactionTurnQueue {
         if self.writes.len() >= HELD_WRITES_AND_BYTES_MAX.0 || bytes > HELD_WRITES_AND_BYTES_MAX.1 {
             return Err(Refusal::Busy);
         }
-        (self.arrivals, self.write_bytes) = (self.arrivals + 1, bytes);
+        self.arrivals += 1;
+        self.write_bytes = bytes;
         self.writes.push((self.arrivals, write));
         Ok(())
     }
 
     /// Removes the turns whose time is over or whose client is gone. Returns the requests that have waited long enough.
     pub(super) fn expire(&mut self, now: Duration) -> Vec<Requester> {
-        let (mut waited, before) = (Vec::new(), self.turns.len());
+        let mut waited = Vec::new();
+        let before = self.turns.len();
         self.turns.retain_mut(|turn| {
             let is_over = match turn.state {
                 TransactionTurnState::Active { until } => until <= now,
@@ -256,8 +259,9 @@ impl TransactionTurnQueue {
         if !std::mem::take(&mut self.may_claim) {
             return false;
         }
-        let (mut taken, mut writes, mut has_claimed) =
-            (self.locked_keys.clone(), self.writes.iter().peekable(), false);
+        let mut taken = self.locked_keys.clone();
+        let mut writes = self.writes.iter().peekable();
+        let mut has_claimed = false;
         for turn in self
             .turns
             .iter_mut()
@@ -267,13 +271,11 @@ impl TransactionTurnQueue {
                 taken.add(&write.keys);
             }
             if !taken.overlaps(&turn.keys) {
-                (turn.state, has_claimed) = (
-                    TransactionTurnState::Draining {
-                        through: None,
-                        until: now + TRANSACTION_TURN_WRITE_DRAIN_TIMEOUT,
-                    },
-                    true,
-                );
+                turn.state = TransactionTurnState::Draining {
+                    through: None,
+                    until: now + TRANSACTION_TURN_WRITE_DRAIN_TIMEOUT,
+                };
+                has_claimed = true;
                 self.locked_keys.add(&turn.keys);
             }
             taken.add(&turn.keys);

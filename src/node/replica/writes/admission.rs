@@ -237,8 +237,9 @@ impl Replica {
         tried: Option<FootprintGrowth>,
     ) -> Result<Option<Reservation>, Refusal> {
         // An overwrite takes room too, so no trial could help.
-        if let Some(room) =
-            bounds[ROOM].filter(|_| stores_values && HeadroomShare::of_shape(request).is_none())
+        if let Some(room) = bounds[ROOM]
+            && stores_values
+            && HeadroomShare::of_shape(request).is_none()
         {
             return Err(self.refusal_at(now, room, bytes[ROOM]));
         }

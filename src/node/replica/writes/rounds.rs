@@ -119,7 +119,9 @@ impl Rounds {
 
     /// Takes the writes of the next round.
     pub(in crate::node::replica) fn take_queued(&mut self) -> Vec<QueuedWriteRequest> {
-        (self.queued_write_count, self.queued_bytes, self.has_large_batch) = (0, 0, false);
+        self.queued_write_count = 0;
+        self.queued_bytes = 0;
+        self.has_large_batch = false;
         let capacity = self.queued.len();
         std::mem::replace(&mut self.queued, Vec::with_capacity(capacity))
     }
@@ -131,7 +133,8 @@ mod tests {
 
     #[test]
     fn one_fast_replication_round_ends_the_overlapping_of_rounds() {
-        let (mut rounds, mut now) = (Rounds::default(), Duration::ZERO);
+        let mut rounds = Rounds::default();
+        let mut now = Duration::ZERO;
         let mut overlaps_after = |last, took| {
             rounds.on_round_started(now, Index(last));
             rounds.on_round_started(now, Index(last + 1));

@@ -49,8 +49,8 @@ impl Replica {
             self.propose_open_span(host);
             // The Raft core of a node that began with an empty log allows any limits. That of a restarted follower does not.
             let room = self.raft.span_room().min(entry_payload_max(self.map.limits()) as u64);
-            (self.open_span.bytes_max, self.open_span.amplifying_writes_left) =
-                (room, self.voter_limits.amplifying_writes);
+            self.open_span.bytes_max = room;
+            self.open_span.amplifying_writes_left = self.voter_limits.amplifying_writes;
         }
         if !(may_join && self.open_span.has_room(write.operation)) {
             return self.append_entry(write.encode_entry_payload(COMMAND_ENTRY_TAG, at).into(), host);

@@ -63,7 +63,9 @@ impl WriteLatencies {
     /// This node's own disk has everything up to this batch.
     pub(in crate::node::replica) fn on_durable(&mut self, through: BatchNumber, now: Duration) {
         let here = self.batches.iter_mut().take_while(|sent| sent.number <= through);
-        here.for_each(|sent| _ = sent.durable_at.get_or_insert(now));
+        for sent in here {
+            _ = sent.durable_at.get_or_insert(now);
+        }
     }
 
     /// A quorum has everything up to this entry.
@@ -109,7 +111,8 @@ mod tests {
 
     #[test]
     fn write_latencies_are_summed_by_stage_for_each_write() {
-        let (mut stages, us) = (WriteLatencies::default(), Duration::from_micros);
+        let mut stages = WriteLatencies::default();
+        let us = Duration::from_micros;
         stages.on_proposed(us(100));
         stages.on_proposed(us(110));
         stages.on_submitted(BatchNumber(1), Index(2), us(120));

@@ -84,10 +84,16 @@ impl Configuration {
             }
         }
         put_count(&mut bytes, self.closed.len());
-        self.closed.iter().for_each(|id| bytes.put_u64_le(id.0));
+        for id in self.closed.iter() {
+            bytes.put_u64_le(id.0);
+        }
         put_count(&mut bytes, self.revoked.len());
-        self.revoked.iter().for_each(|key| bytes.put_slice(key));
-        self.quota.iter().for_each(|quota| bytes.put_u64_le(*quota));
+        for key in self.revoked.iter() {
+            bytes.put_slice(key);
+        }
+        if let Some(quota) = &self.quota {
+            bytes.put_u64_le(*quota);
+        }
         Ok(bytes.freeze())
     }
 
@@ -104,8 +110,8 @@ impl Configuration {
         if !(FORMAT_VERSION_WITHOUT_QUOTA..=CONFIGURATION_FORMAT_VERSION).contains(&version) {
             return Err(ConfigurationError::Version(version));
         }
-        let (cluster_version, era) =
-            (Version(u16::from_le_bytes(input.array()?).into()), u32::from_le_bytes(input.array()?));
+        let cluster_version = Version(u16::from_le_bytes(input.array()?).into());
+        let era = u32::from_le_bytes(input.array()?);
         let origin = input.array()?;
         let members =
             input.read_sorted_map(MEMBERS_MAX, |input| Ok((input.read_node_id()?, input.read_member()?)))?;

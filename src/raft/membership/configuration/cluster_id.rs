@@ -83,7 +83,7 @@ impl Configuration {
 
     /// The id of the cluster from which this one was restored. Version 0.2.0 wrote random bytes there, which match no cluster.
     pub fn restored_from_cluster_id(&self) -> Option<ClusterUuid> {
-        self.second_half_of_origin().filter(|_| self.era > 0)
+        if self.era > 0 { self.second_half_of_origin() } else { None }
     }
 
     /// Whether a leader drew the origin at random, unaware of the id from cluster version 1, as release 0.2.0 does.
@@ -112,7 +112,8 @@ mod tests {
 
     #[test]
     fn an_origin_holds_the_cluster_id_and_the_parent_cluster_id() {
-        let (id, parent) = (ClusterUuid([1; 16]), ClusterUuid([2; 16]));
+        let id = ClusterUuid([1; 16]);
+        let parent = ClusterUuid([2; 16]);
         let first = Configuration::from_bootstrap_voters(&[].into());
         let read = |era, origin| {
             let configuration =

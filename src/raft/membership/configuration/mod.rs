@@ -250,7 +250,8 @@ impl Configuration {
     }
 
     fn check_voters_change_jointly(&self, before: &Self) -> Result<(), &'static str> {
-        let (now, then) = (self.voter_ids(), before.voter_ids());
+        let now = self.voter_ids();
+        let then = before.voter_ids();
         if now.is_empty() {
             return Err("the last voter cannot leave");
         }

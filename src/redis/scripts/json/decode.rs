@@ -53,12 +53,14 @@ pub(super) fn decode_json_to_lua(
 
 impl LuaJsonDecoder<'_> {
     fn read_value(&mut self, depth_max: usize) -> Result<LuaValue, LuaCjsonError> {
-        let (mut open, mut token) = (Vec::new(), self.next_token()?);
+        let mut open = Vec::new();
+        let mut token = self.next_token()?;
         loop {
             let mut value = match token {
                 JsonToken::Value(value) => value,
                 JsonToken::Mark(b'[' | b'{') if open.len() == depth_max => {
-                    let (depth, at) = (depth_max + 1, self.at);
+                    let depth = depth_max + 1;
+                    let at = self.at;
                     let why = format!("Found too many nested data structures ({depth}) at character {at}");
                     return Err(LuaCjsonError::Invalid(why));
                 }
@@ -151,8 +153,8 @@ impl LuaJsonDecoder<'_> {
             _ if rest.starts_with(b"false") => (JsonToken::Value(LuaValue::Boolean(false)), 5),
             _ if rest.starts_with(b"null") => (JsonToken::Value(LuaValue::NULL), 4),
             [first, ..] => {
-                let (is_usual, is_beyond) =
-                    (matches!(first, b'-' | b'0'..=b'9'), number::is_non_json_number(rest));
+                let is_usual = matches!(first, b'-' | b'0'..=b'9');
+                let is_beyond = number::is_non_json_number(rest);
                 match number::strtod(rest)
                     .filter(|_| if is_beyond { self.takes_any_number } else { is_usual })
                 {

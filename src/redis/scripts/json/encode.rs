@@ -39,7 +39,8 @@ pub(super) fn encode_lua_as_json(
     let depth_max = JSON_DEPTH_MAX.min(settings.raw_get("encode_max_depth")?);
     let digits = settings.raw_get("encode_number_precision")?;
     let mut encoder = LuaJsonEncoder { budget, settings, next, digits, text: Vec::new() };
-    let (mut open, mut due) = (Vec::new(), Some(value));
+    let mut open = Vec::new();
+    let mut due = Some(value);
     loop {
         match due {
             Some(LuaValue::Table(_)) if open.len() == depth_max => {
@@ -93,8 +94,8 @@ impl LuaJsonEncoder<'_> {
                 Ok(Some(table.raw_get(*written)?))
             }
             TableBeingEncoded::Object { table, key } => {
-                let (is_first, value) =
-                    (key.is_nil(), self.next.call::<(LuaValue, LuaValue)>((&*table, &*key))?);
+                let is_first = key.is_nil();
+                let value = self.next.call::<(LuaValue, LuaValue)>((&*table, &*key))?;
                 *key = value.0;
                 if key.is_nil() {
                     return self.write(b"}").map(|()| None);
@@ -107,12 +108,14 @@ impl LuaJsonEncoder<'_> {
 
     /// 0 for an object.
     fn array_length(&self, table: &LuaTable) -> Result<usize, LuaCjsonError> {
-        let (mut length, mut items) = (0, 0_usize);
+        let mut length = 0;
+        let mut items = 0_usize;
         for pair in table.pairs::<LuaValue, LuaValue>() {
             self.budget.spend_steps(SCRIPT_STEPS_PER_JSON_VALUE / 2)?;
             match as_number(&pair?.0) {
                 Some(key) if key.fract() == 0.0 && (1.0..=f64::from(i32::MAX)).contains(&key) => {
-                    (length, items) = (length.max(key as usize), items + 1);
+                    length = length.max(key as usize);
+                    items += 1;
                 }
                 Some(_) | None => return Ok(0),
             }
@@ -120,8 +123,8 @@ impl LuaJsonEncoder<'_> {
         if length == items {
             return Ok(length);
         }
-        let (ratio, safe): (usize, usize) =
-            (self.settings.raw_get("sparse_ratio")?, self.settings.raw_get("sparse_safe")?);
+        let ratio: usize = self.settings.raw_get("sparse_ratio")?;
+        let safe: usize = self.settings.raw_get("sparse_safe")?;
         match ratio > 0 && length > items.saturating_mul(ratio) && length > safe {
             false => Ok(length),
             true if self.settings.raw_get("sparse_convert")? => Ok(0),

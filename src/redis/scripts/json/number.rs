@@ -47,7 +47,10 @@ fn read_decimal(text: &[u8]) -> Option<(f64, usize)> {
 }
 
 fn read_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
-    let text = text.get(2..).filter(|_| starts_with_ignoring_case(text, "0x"))?;
+    if !starts_with_ignoring_case(text, "0x") {
+        return None;
+    }
+    let text = text.get(2..)?;
     let (whole, fraction) = mantissa_lengths(text, u8::is_ascii_hexdigit)?;
     let (digits, rest) = text.split_at(whole + fraction);
     let digits = digits.iter().filter_map(|digit| char::from(*digit).to_digit(16));

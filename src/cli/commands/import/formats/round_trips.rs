@@ -78,14 +78,17 @@ fn random_etcd_file(random: &mut Lcg) -> GeneratedImportFile {
 }
 
 fn random_consul_file(random: &mut Lcg) -> GeneratedImportFile {
-    let (map, namespace) = (random_map(random), random.pick(&[None, Some("team")]));
+    let map = random_map(random);
+    let namespace = random.pick(&[None, Some("team")]);
     let pair = |(key, value)| json!({ "key": key, "flags": 0, "value": STANDARD.encode(value), "namespace": namespace });
     json_document_file(random, map.iter().map(pair).collect(), map)
 }
 
 fn random_csv_file(random: &mut Lcg) -> GeneratedImportFile {
-    let (map, delimiter) = (random_map(random), random.pick(&[",", ";", "\t", "|"]));
-    let (line_end, quotes_all) = (random.pick(&["\n", "\r\n", "\r"]), random.below(3) == 0);
+    let map = random_map(random);
+    let delimiter = random.pick(&[",", ";", "\t", "|"]);
+    let line_end = random.pick(&["\n", "\r\n", "\r"]);
+    let quotes_all = random.below(3) == 0;
     let cell = |text: &str| {
         let needs_quotes = text.contains(delimiter) || text.contains(['"', '\r', '\n']);
         if quotes_all || needs_quotes {
@@ -98,7 +101,8 @@ fn random_csv_file(random: &mut Lcg) -> GeneratedImportFile {
     let order: &[usize] = random.pick(&[&[0, 1][..], &[1, 0], &[2, 0, 1], &[0, 1, 3], &[3, 1, 2, 0]]);
     let row = |cells: [&str; 4]| order.iter().map(|at| cell(cells[*at])).collect::<Vec<_>>().join(delimiter);
     let number = |wanted| order.iter().position(|at| *at == wanted).map(|at| (at + 1).to_string());
-    let (mut rows, mut layout) = (Vec::new(), csv::CsvLayoutArgs::default());
+    let mut rows = Vec::new();
+    let mut layout = csv::CsvLayoutArgs::default();
     if random.below(4) == 0 {
         rows.push(format!("sep={delimiter}"));
     }
@@ -106,11 +110,14 @@ fn random_csv_file(random: &mut Lcg) -> GeneratedImportFile {
         0 => rows.push(row(["Key", "VALUE", "", "comment"])),
         1 => {
             rows.push(row(["name", "größe", "id", "key"]));
-            (layout.key_column, layout.value_column) = (Some("Name".into()), Some("größe".into()));
+            layout.key_column = Some("Name".into());
+            layout.value_column = Some("größe".into());
         }
         _ => {
-            (layout.key_column, layout.value_column) = (number(0), number(1));
-            (layout.no_header, layout.delimiter) = (true, delimiter.bytes().next());
+            layout.key_column = number(0);
+            layout.value_column = number(1);
+            layout.no_header = true;
+            layout.delimiter = delimiter.bytes().next();
         }
     }
     for (at, (key, value)) in map.iter().enumerate() {
@@ -128,10 +135,12 @@ fn random_csv_file(random: &mut Lcg) -> GeneratedImportFile {
 
 /// Leaves out a value that has no spelling on which the three readers agree.
 fn random_dotenv_file(random: &mut Lcg) -> GeneratedImportFile {
-    let (mut map, mut text, line_end) = (Map::new(), String::new(), random.pick(&["\n", "\r\n"]));
+    let mut map = Map::new();
+    let mut text = String::new();
+    let line_end = random.pick(&["\n", "\r\n"]);
     for at in 0..10 {
-        let (key, value) =
-            (format!("{}{at}", random.pick(&["K", "log-", "a.b_", "export"])), random_text(random));
+        let key = format!("{}{at}", random.pick(&["K", "log-", "a.b_", "export"]));
+        let value = random_text(random);
         let has = |parts: &[&str]| parts.iter().any(|part| value.contains(part));
         let is_bare = !has(&["#", "$", "\n", "\r", "\u{2028}"]) && !value.starts_with(['"', '\'', '`']);
         let spellings = [
@@ -143,10 +152,10 @@ fn random_dotenv_file(random: &mut Lcg) -> GeneratedImportFile {
         ];
         let spellings: Vec<&String> = spellings.iter().flatten().collect();
         if !spellings.is_empty() {
-            let (before, equals) =
-                (random.pick(&["", "export ", "  ", "# it's\n", "\n"]), random.pick(&["=", " = "]));
-            let (spelling, after) =
-                (random.pick(&spellings), random.pick(&["", " ", " # don't", "  # \"$x"]));
+            let before = random.pick(&["", "export ", "  ", "# it's\n", "\n"]);
+            let equals = random.pick(&["=", " = "]);
+            let spelling = random.pick(&spellings);
+            let after = random.pick(&["", " ", " # don't", "  # \"$x"]);
             text += &format!("{before}{key}{equals}{spelling}{after}{line_end}");
             map.insert(key, value);
         }
@@ -208,7 +217,9 @@ fn random_maps_round_trip_through_each_import_format() {
                 )
             });
             let mut found = found.unwrap_or_else(|_| Err("a panic".into()));
-            found.iter_mut().for_each(|pairs| pairs.sort());
+            for pairs in found.iter_mut() {
+                pairs.sort();
+            }
             assert_eq!(
                 found,
                 Ok(map.into_iter().collect()),
