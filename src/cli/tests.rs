@@ -20,7 +20,7 @@ const PAGES: &[&str] = &[
     include_str!("../../docs/operations/quota.md"),
     include_str!("../../docs/operations/monitoring.md"),
     include_str!("../../docs/operations/storage.md"),
-    include_str!("../../docs/operations/systemd.md"),
+    include_str!("../../examples/deploy/systemd/README.md"),
     include_str!("../../docs/operations/rotate-certificates.md"),
     include_str!("../../docs/tutorial.md"),
     include_str!("../../docs/redis.md"),

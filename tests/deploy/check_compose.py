@@ -133,7 +133,7 @@ def check(sandbox: Sandbox) -> None:
 
 
 def follow_manual(project: Project) -> None:
-    for line in manual("operations/docker.md", "Three members with Compose").splitlines():
+    for line in manual("examples/deploy/docker/README.md", "Three members with Compose").splitlines():
         match shlex.split(line, comments=True):
             case ["cd", "examples/deploy/docker"]:
                 pass

@@ -59,8 +59,8 @@ class Check:
         passed("the API server accepts the manifests, as restricted pods and without a warning")
 
     def first_start(self) -> None:
-        self.shell(manual("operations/kubernetes.md", "Create the Secrets"))
-        apply, rest = manual("operations/kubernetes.md", "Bootstrap").split("\n", 1)
+        self.shell(manual("examples/deploy/kubernetes/README.md", "Create the Secrets"))
+        apply, rest = manual("examples/deploy/kubernetes/README.md", "Bootstrap").split("\n", 1)
         self.shell(apply)
         pods = self.kubelet.running
         self.kubelet.wait_until(
@@ -79,7 +79,7 @@ class Check:
                 {file.read_text() for file in files} == {own.read_text()}, f"{name} holds the keys {files}"
             )
         passed("a running container holds its own key alone")
-        for line in manual("operations/kubernetes.md", "Connect").splitlines():
+        for line in manual("examples/deploy/kubernetes/README.md", "Connect").splitlines():
             _, _, name, _, *command = line.partition(" > ")[0].split()
             container = self.kubelet.running[name].container
             self.sandbox.run(container, "sh", "-c", '"$@" >/dev/null', "sh", *command)
@@ -88,7 +88,7 @@ class Check:
     def rolling_restart(self) -> None:
         before, self.kubelet.most_unready = self.addresses(), 0
         with self.workload.writing():
-            self.shell(manual("operations/kubernetes.md", "Restart and upgrade"))
+            self.shell(manual("examples/deploy/kubernetes/README.md", "Restart and upgrade"))
             self.await_new_pods(PODS, before)
         require(self.kubelet.most_unready == 1, f"{self.kubelet.most_unready} pods were not ready at once")
         passed(f"rolling restart, one pod at a time and with no failed write: {self.workload.verify()}")
@@ -112,7 +112,7 @@ class Check:
     def lose_volume(self) -> None:
         before, disks = self.addresses(), self.disks()
         with self.workload.writing():
-            self.shell(manual("operations/kubernetes.md", "Replace a lost volume"))
+            self.shell(manual("examples/deploy/kubernetes/README.md", "Replace a lost volume"))
             self.await_new_pods(PODS[2:], before)
         summary = self.workload.verify()
         require(len(self.disks() - disks) == 1, "no member has a new data directory")

@@ -46,7 +46,7 @@ class Machine:
             Mount(sandbox.binary, "/clone/target/release/raftmap"),
         ]
         self.admin = replace(self.base, mounts=mounts, writable_root=True, capabilities=ROOT_CAPABILITIES)
-        script = manual("operations/systemd.md", "Install a member").replace("node-1", self.name)
+        script = manual("examples/deploy/systemd/README.md", "Install a member").replace("node-1", self.name)
         sandbox.run(self.admin, "sh", "-ec", f"cd /clone\n{script}")
         own = f"s/^RAFTMAP_ID=1/RAFTMAP_ID={node}/; /^RAFTMAP_ADVERTISE=/s/node-1/{self.name}/"
         sandbox.run(self.admin, "sed", "-i", own, "/etc/raftmap/raftmap.env")
@@ -120,7 +120,7 @@ def create_certificates(sandbox: Sandbox) -> Path:
     secrets = sandbox.directory("secrets")
     mounts = [Mount(secrets, "/secrets", writable=True)]
     workstation = Container(sandbox.add_host(), sandbox.new_root(), mounts=mounts)
-    sandbox.run(workstation, "sh", "-ec", manual("tutorial.md", "Create certificates"))
+    sandbox.run(workstation, "sh", "-ec", manual("docs/certificates.md", "Issue certificates"))
     return secrets
 
 

@@ -69,8 +69,8 @@ def run(*command: str | Path, cwd: Path | None = None) -> str:
 
 
 def manual(page: str, heading: str) -> str:
-    """The first shell block below a heading of the manual."""
-    _, _, section = (ROOT / "docs" / page).read_text().partition(f"\n## {heading}\n")
+    """The first shell block below a heading of a page, whose path starts at the repository's root."""
+    _, _, section = (ROOT / page).read_text().partition(f"\n## {heading}\n")
     block = re.search(r"```sh\n(.*?)```", section.partition("\n## ")[0], re.DOTALL)
     if block is None:
         raise Failed(f"{page} has no commands below `{heading}`")

@@ -1,4 +1,4 @@
-# Three members on one machine. docs/operations/docker.md starts them.
+# Three members on one machine. README.md starts them.
 name: raftmap
 
 x-container: &container

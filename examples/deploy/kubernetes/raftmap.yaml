@@ -1,4 +1,4 @@
-# Three members. docs/operations/kubernetes.md creates their Secrets, and bootstraps them with init.yaml.
+# Three members. README.md creates their Secrets, and bootstraps them with init.yaml.
 apiVersion: v1
 kind: Service
 metadata:
