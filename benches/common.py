@@ -1,6 +1,6 @@
 """What `compare` and `scale` share: three nodes on loopback, and their figures on the page."""
 
-import json, os, socket, statistics, subprocess, time
+import json, os, re, socket, statistics, subprocess, time
 from typing import Any
 
 HERE = os.path.dirname(os.path.realpath(__file__))
@@ -116,8 +116,35 @@ def spread(values, digits=2):
     return "{1:,.{0}f} ({2:,.{0}f} to {3:,.{0}f})".format(digits, statistics.median(values), min(values), max(values))
 
 
+def rewrite(page, script, change):
+    """Replaces what this script made on a page, if the page has a place for it, with `change` of it."""
+    begin, end = f"<!-- made by benches/{script} -->\n", "<!-- until here -->\n"
+    before, found, rest = open(page, encoding="utf-8").read().partition(begin)
+    if found:
+        old, after = rest.split(end, 1)
+        new = change(old)
+        open(page, "w", encoding="utf-8").write(before + begin + new + end + after)
+    return bool(found)
+
+
+def row_name(row):
+    """What identifies a row from run to run: its words without the figures, and without the verdict in the last cell."""
+    return re.sub(r"[^A-Za-z|]", "", row.rsplit("|", 2)[0])
+
+
+def excerpt(old, text):
+    """The rows of the new `text` that the `old` excerpt quotes. What is no table is quoted whole."""
+    if not old.startswith("|"):
+        return text
+    rows = {row_name(row): row for row in text.splitlines() if row.startswith("|")}
+    gone = [row for row in old.splitlines() if row_name(row) not in rows]
+    if gone:
+        raise SystemExit(f"docs/benchmarks.md quotes a row that was not measured; correct or remove it: {gone[0]}")
+    return "".join(rows[row_name(row)] + "\n" for row in old.splitlines())
+
+
 def publish(script, text):
-    """Puts it into docs/benchmarks.md, in the place of what this script made before."""
-    page, begin, end = os.path.join(DOCS, "benchmarks.md"), f"<!-- made by benches/{script} -->\n", "<!-- until here -->\n"
-    before, rest = open(page, encoding="utf-8").read().split(begin)
-    open(page, "w", encoding="utf-8").write(before + begin + text + end + rest.split(end, 1)[1])
+    """Puts it into benches/README.md, in the place of what this script made before, and renews the rows that the manual quotes."""
+    if not rewrite(os.path.join(HERE, "README.md"), script, lambda _: text):
+        raise SystemExit(f"benches/README.md has no place that is marked `made by benches/{script}`")
+    rewrite(os.path.join(DOCS, "benchmarks.md"), script, lambda old: excerpt(old, text))

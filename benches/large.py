@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A map larger than memory, beside fjall and redb. docs/benchmarks.md has the method.
+"""A map larger than memory, beside fjall and redb. benches/README.md has the method.
 
 Needs Linux, the right to make a memory cgroup, and 15 GB of disk; with --alone, up to three times its data.
 Prints Markdown, or JSON. Progress and a table of the phases go to stderr.

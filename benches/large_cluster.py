@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Three members with a map larger than their memory, beside etcd. docs/benchmarks.md has the method.
+"""Three members with a map larger than their memory, beside etcd. benches/README.md has the method.
 
 Needs Linux, root, tc, etcd, protoc, 24 GB of memory for etcd, and 35 GB of disk.
 Prints Markdown. Each result goes to stderr as it comes. The exit code is 1 if a row failed."""

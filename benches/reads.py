@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Reads at a follower and from tables, and a member's disk bytes, beside release 0.4.0 and etcd.
 
-docs/benchmarks.md has the method. Needs Linux, root, iproute2, etcd, protoc and 10 GB of disk.
+benches/README.md has the method. Needs Linux, root, iproute2, etcd, protoc and 10 GB of disk.
 Prints Markdown. Progress goes to stderr."""
 
 import argparse

@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """A map that several processes share, beside a private map, a bare Unix socket and SQLite.
 
-docs/benchmarks.md has the method. Needs libsqlite3-dev. Prints Markdown."""
+benches/README.md has the method. Needs libsqlite3-dev. Prints Markdown."""
 
 import argparse
 import statistics

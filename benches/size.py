@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""TTLs on disk, compression and deletes, beside redb, fjall and release 0.4.0. docs/benchmarks.md has the method.
+"""TTLs on disk, compression and deletes, beside redb, fjall and release 0.4.0. benches/README.md has the method.
 
 Needs Linux, the right to make a memory cgroup, 12 GB of disk, and `apt-cache` for the documents.
 Prints each figure's median, least and greatest value. Progress goes to stderr."""
