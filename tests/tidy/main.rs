@@ -7,6 +7,7 @@
 mod absent;
 mod clocks;
 mod faults;
+mod figures;
 mod messages;
 mod pages;
 mod rules;
@@ -237,6 +238,13 @@ fn paths_and_identifiers_named_in_the_docs_exist() {
     assert_no_violations(pages::find_undocumented_suites(&files, page("docs/internals/testing.md")));
     assert_no_violations(pages::find_untested_examples(&files));
     assert_no_violations(pages::find_stale_quotes(&files, page("docs/messages.md")));
+}
+
+#[test]
+fn the_figures_of_the_readme_and_the_manual_are_the_measured_ones() {
+    let benchmarks = include_str!("../../docs/benchmarks.md");
+    assert_no_violations(figures::find_stale_figures(include_str!("../../README.md"), benchmarks));
+    assert_no_violations(figures::find_stale_rows(benchmarks, include_str!("../../benches/README.md")));
 }
 
 #[test]
