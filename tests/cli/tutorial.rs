@@ -1,5 +1,7 @@
 //! The commands of `docs/tutorial.md`, run as one script with loopback addresses in place of its machines.
 
+use raftmap::OpenOptions;
+use raftmap::blocking::Map;
 use support::{
     Program, RunningProcess, SHORT_WAITS, TIMEOUT, TIMING, free_address, raftmap_command, with_environment_of,
 };
@@ -28,7 +30,7 @@ fn shell_prelude() -> String {
 fn tutorial_script() -> String {
     let blocks = PAGE.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     let mut text = blocks.collect::<String>().replace("\\\n", " ");
-    for address in ["127.0.0.1:7001", "10.0.0.1:7001", "10.0.0.2:7001", "10.0.0.3:7001"] {
+    for address in ["10.0.0.1:7001", "10.0.0.2:7001", "10.0.0.3:7001"] {
         text = text.replace(address, &free_address().to_string());
     }
     let line = |line: &str| {
@@ -53,6 +55,9 @@ fn tutorial_script() -> String {
 fn the_commands_of_the_tutorial_give_the_documented_output() {
     let (dir, script) = (tempfile::tempdir().unwrap(), tutorial_script());
     assert!(script.contains("kill -9 $node") && script.matches("grep -qF").count() >= 2, "{script}");
+    // The tutorial's programs have stored this, and still run beside its first commands.
+    let map = Map::open_with(dir.path().join("data/map"), OpenOptions::new().shared()).unwrap();
+    map.put("color", "green").unwrap();
     // On a hang, `timeout` ends the script together with its servers.
     let mut bash = with_environment_of("timeout", &raftmap_command(&[]));
     bash.args(["240", "bash", "-exc", &script]).arg(Program::current().path()).current_dir(&dir);
