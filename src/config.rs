@@ -38,6 +38,29 @@ pub struct NodeConfig {
     ///
     /// The default limit [grows with the map](crate::NodeOptions::let_log_follow_map), which makes writes to a large one faster.
     /// Any other is kept, and so is 64 MiB after [`NodeOptions::keep_log_bound`](crate::NodeOptions::keep_log_bound).
+    ///
+    /// Each snapshot writes the whole map, so two kinds of node let the bound grow with the map:
+    ///
+    /// | node | bound | map of 16 MiB | 100 MiB | 600 MiB | 6 GiB |
+    /// |---|---|---|---|---|---|
+    /// | a member with the default bound, or after `NodeOptions::let_log_follow_map` | half of the map | 64 MiB | 64 MiB | 300 MiB | 2 GiB, the most |
+    /// | `Node::open`, `blocking::Map::open` | eight times the map, up to 256 MiB; or four thirds of it, if that is more | 128 MiB | 256 MiB | 800 MiB | 2 GiB |
+    ///
+    /// The first row counts the latest snapshot, the second the map at its largest since then. A node whose disk may lack room
+    /// for the next snapshot compacts as if the bound had not grown, and on a small disk the bound is at most a quarter of what
+    /// two snapshots leave. With tables a snapshot writes only the changes, so the bound does not grow, and is at most two thirds
+    /// of a share and 256 MiB.
+    ///
+    /// A node that starts with more log than its bound allows delays writes until it has written a snapshot. Members stagger
+    /// their first snapshots, so that they do not all write at once. While writes arrive and the log is below the bound, a large
+    /// snapshot pauses for up to three quarters of the time.
+    ///
+    /// | on disk | size |
+    /// |---|---|
+    /// | log | below twice the bound, plus one write and a few bytes per election; if the leader has a larger bound, plus one entry of up to 64 KiB. A member that awaits repair of a table may hold a new leader's uncommitted entries besides |
+    /// | partly used and spare log files | each a quarter of the bound, up to 16 MiB and a thirty-second of the memory; those of a private map start at 32 KiB and double up to that |
+    /// | compacted log files, kept for reuse as `tmp-*` | no more than the log has needed at once; deleted after 10 s without reuse, or if the disk is nearly full |
+    /// | snapshots | each as large as the map; two while one is written, more during a transfer |
     pub max_raft_state: Option<u64>,
     /// The cluster's secret, which [`new_cluster`](crate::net::identity::new_cluster) makes and from which the node issues its own
     /// certificate, or a directory with `ca.pem`, `cert.pem` and `key.pem`. `None` uses the development identity, which works on loopback addresses

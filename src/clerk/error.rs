@@ -73,6 +73,13 @@ pub enum Error {
     #[error("busy: {0}")]
     Busy(&'static str),
     /// The leader's disk is full. Free some space; reads and elections continue meanwhile.
+    ///
+    /// A write with an unknown outcome can still be resolved. If it was not applied, that takes one entry of less than 400 bytes,
+    /// which must fit into the leader's existing log files and reach a quorum. The outcome stays unknown until there is space if
+    /// so many followers are full that no quorum remains, and after 4,096 such entries.
+    ///
+    /// A private map reserves little space. It refuses a write that exceeds its log files and half of the free space. If another
+    /// program takes that space meanwhile, the write waits.
     #[error("no space left for the log: free disk space; reads still work")]
     NoSpace,
     /// A key or value is over its limit, or a key is empty; [`limit`](Self::limit) says which.

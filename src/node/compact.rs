@@ -13,6 +13,17 @@ impl Node {
     /// It is rarely needed. A node compacts by itself when its log nears the bound, and when most of the map was deleted. A
     /// private map also does when it is opened or closed, if its directory is several times as large as its pairs.
     ///
+    /// A node compacts before its log nears the bound if that frees more than it writes:
+    ///
+    /// | when | condition |
+    /// |---|---|
+    /// | the map has shrunk | more than half of it is gone since the last such compaction, as from 100 MiB to 49 MiB. By default that must be more than 32 MiB (two log files), or for a private map 4 MiB (a quarter of one) |
+    /// | a private map is opened or closed | its log, or the map at its largest, exceeds twice the map plus 16 KiB; or its log files are mostly empty. The call waits for the compaction |
+    ///
+    /// After this call a private map is left with its snapshot and a log file of 32 KiB. A member keeps two full-sized log files,
+    /// which reserve space for its leader's entries, and a third if writes were in flight. A leader also keeps the entries that a
+    /// follower still needs.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// let map = raftmap::Node::open(dir.path()).await?;

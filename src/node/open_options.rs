@@ -66,6 +66,24 @@ impl OpenOptions {
 
     /// The bytes of memory that the map may use, as [`NodeOptions::memory`](crate::NodeOptions::memory). At least 1 MiB.
     /// A map that outgrows it goes on in tables on disk.
+    ///
+    /// Maps that were given no `memory` share that of their process. Each further one first takes 4 MiB for its buffers, and
+    /// under `ulimit -d` or `-v` 14 MiB for its threads. With N of them:
+    ///
+    /// - A private map moves to tables once all together exceed the size at which one map would, and it has more than an Nth of
+    ///   that. So a large map stays in memory beside a tiny one. Each counts with its largest size in this run, and with tables
+    ///   as at least an Nth.
+    /// - Its cache, its latest changes and its queues get an Nth.
+    /// - A member counts in the sum, and gives up nothing.
+    /// - Under `ulimit -d` or `-v`, an open fails with `StartError::Memory` if the threads and buffers of all would not fit.
+    ///
+    /// The program's own memory is not counted. A warning says when the process has nine tenths of its limit: then give each map
+    /// its `memory`.
+    ///
+    /// Each table holds a file descriptor, and a map about twelve more. The maps divide a quarter of the open-file limit among
+    /// their tables, from 8 to 96 each, and merge sooner if that is few. After ten seconds without a free descriptor, writes fail
+    /// with `Error::Busy`, whose limit is `Limit::Descriptors`, and those that are in the log already end as `Error::Unknown`.
+    /// Writes resume by themselves.
     #[must_use]
     pub fn memory(self, bytes: u64) -> Self {
         Self { memory: Some(bytes), ..self }

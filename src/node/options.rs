@@ -181,6 +181,9 @@ impl NodeOptions {
 
     /// Makes this voter transfer leadership as soon as another voter can take it: for a small or distant machine that is there to
     /// complete a quorum. It still holds all data, and leads while no other voter has caught up.
+    ///
+    /// Writes pause briefly for the transfer, as in a rolling restart. A leader that stops or is removed chooses this node only
+    /// if no other voter can take over, and a requested transfer of leadership never does.
     #[must_use]
     pub fn no_lead(self) -> Self {
         Self { no_lead: true, ..self }
@@ -239,6 +242,13 @@ impl NodeOptions {
     /// cluster's [quota](crate::Clerk::quota) are derived from it, and so is the size at which the map of a node that is alone
     /// moves to tables on disk. The default and the maximum are the smallest of the machine's RAM, the cgroup's limit and the
     /// process's resource limits. The minimum is 16 MiB.
+    ///
+    /// With less than 96 MiB a member warns that load alone may exhaust its memory.
+    ///
+    /// `ulimit -v` and `ulimit -d` also count thread stacks, buffers and what the process had mapped at startup, so a member has
+    /// that much less. Under `ulimit -v`, glibc reserves another 64 MiB for each thread. `raftmap serve` prevents that by
+    /// restarting itself with `MALLOC_ARENA_MAX=1`. Start a program that embeds a node with that variable: otherwise the quota is
+    /// much smaller, and the program's own threads may still use up the limit.
     #[must_use]
     pub fn memory(self, bytes: u64) -> Self {
         Self { memory: Some(bytes), ..self }

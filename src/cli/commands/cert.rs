@@ -100,6 +100,15 @@ const CERT_CLIENT_HELP: &str = "\
 Without --read and --write the client may access every key. With either it may access only those prefixes, and members before \
 version 0.3.0 refuse it. The prefix '' matches every key.
 
+A restricted client needs these rights:
+  scan, watch, mirror, clearing a range: the whole range within one prefix; results are never filtered
+  transaction: read for each condition, write for each step
+  lock, semaphore or election `NAME`: write for `NAME/`
+  MapReduce: write for `mapreduce/`, which lets its holder run commands on the workers
+  `export`: read for every key, or for its `--prefix`
+  `import`, `delete --prefix`: write for the file's keys, or for the prefix
+  `bench`: write for its `--prefix`
+
 Examples:
   raftmap cert client --cluster secrets/cluster --name alice --out secrets/alice
   raftmap cert client --cluster secrets/cluster --name billing --read users/ --write bills/ --out secrets/billing";
@@ -108,6 +117,10 @@ const CERT_REVOKE_HELP: &str = "\
 Requires a member's certificate, or a client certificate named `operator` or `operator-*`, other than the one being revoked.
 
 Exit codes: 0 revoked, 1 refused, 3 requested but not committed in time, 4 not allowed, or no server responded.
+
+A partitioned member learns of a revocation on its return. The watches, mirrors and waits for a lock of a client with that key \
+end, and its locks are lost. A member with that key is cut off as in a partition, until it is renewed. A revocation that ended \
+without a response may apply on only some members, and separate them from a member that still uses the key: renew that member.
 
 Example: raftmap cert revoke secrets/app --identity secrets/operator";
 

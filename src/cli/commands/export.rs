@@ -35,6 +35,10 @@ deleted key. The keys that may be left out are named on standard error. The last
 Exit codes: 0 all pairs were read, 1 the source is damaged or no backup, 4 the servers failed part way, and the last line is \
 missing, 5 the source cannot be read.
 
+If an entry of the log needs a damaged block, --skip-damaged leaves out and names the keys of that entry and of all later ones. \
+Nothing is exported if one of those entries clears a range. If a table is missing, or its last blocks are damaged, only the \
+pairs of newer tables are certain. `raftmap restore --help` lists what a source may be.
+
 Examples:
   raftmap export > map.jsonl
   raftmap export --from map.backup > map.jsonl

@@ -24,6 +24,12 @@ Requires a member's certificate, or a client certificate named `operator` or `op
 Exit codes: 0 the cluster is serving, 1 refused, 2 invalid arguments, 3 the cluster is bootstrapped but not serving yet, 4 not \
 every node was ready, and nothing was changed.
 
+Concurrent runs with the same list make one cluster. So do runs with different lists, if all nodes are up and list each other in \
+`--join`, because a list without the lowest id is refused. Of `--peers 1=…,2=…` and `--peers 2=…,3=…` only the first bootstraps, \
+and node 3 then joins by itself.
+
+--json prints `cluster_id` and `created`.
+
 Example:
   raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
   (the same for nodes 2 and 3)

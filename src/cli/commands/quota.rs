@@ -17,6 +17,30 @@ and ends the way back to release 0.2.0, so it is refused while a member runs wit
 
 Exit codes: 0 done, 1 refused, 3 requested but not committed in time, 4 no server responded, or not allowed.
 
+In detail, the default is a third of the space that the smallest voter has for tables: what is free, also within `--disk-quota`, \
+and what they take now. With 80 GiB free and 10 GiB of tables, that is 30 GiB. It is a quarter if some voter could keep so large \
+a map in memory, because that voter's snapshot takes the space twice.
+
+A map that fits in memory may have its voters' share, but at most a third of the most space that its leader's disk has had since \
+its start.
+
+On a small disk the log takes at most a twelfth of that space, and the latest changes are written sooner.
+
+The quota falls when other programs fill a disk, and while a copy of the map for another member lies on one. So one voter's full \
+disk can keep the map from growing, even while that voter is down: free some space there, remove the voter, or set a quota.
+
+If an upgrade or reduced memory leaves a cluster's map more than an eighth above its default quota, that quota rises to twice \
+what fits in memory, unless the disks allow more. A map of 600 MiB on members with room for 512 MiB thus gets 1 GiB, and writes \
+go on. Where tables are not possible, the members log a warning.
+
+A few writes may also use a *headroom* beyond each bound. It is a sixteenth of the bound, from 64 KiB to 16 MiB, and at most an \
+eighth of the default quota or a larger one that is set. If the map is far beyond its quota, the headroom begins at the map's \
+size. A lock takes about 300 bytes, so a map at a quota of 16 MiB still has room for some 3,000 locks. Each kind of write may \
+fill a part of the headroom:
+  a lock, or a permit of a semaphore: all of it
+  a campaign in an election with a value of up to 1 KiB; a `push_for` of the same shape: three quarters
+  a claim, a registration or Redis `SET NX PX` with a value of up to 1 KiB; a TTL for an existing key: half
+
 Examples:
   raftmap quota
   raftmap quota 2GiB

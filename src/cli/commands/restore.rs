@@ -31,6 +31,36 @@ directories until you have checked the restored data.
 Exit codes: 0 done, 2 --accept-lost-writes is missing or an argument is invalid, 5 the sources or the new directory are \
 unusable.
 
+`backup --check`, `export --from` and `restore --from` find out what a path is before they read it, and name what they cannot \
+read:
+  a backup: plain, gzipped or piped: read
+  a stopped node's data directory: `export` reads an intact one, and `restore` also a damaged one. Check it with `log verify`
+  a data directory's snapshot file: read with a warning, because it lacks the writes in the log. Beside tables it has no pairs, \
+and is refused
+  a backup that is corrupt, cut short or has converted line endings; an empty file, text, unknown bytes: exit code 1, or 5 from \
+`restore`. For a plain backup that fails a checksum or is cut short, `restore` reports it and uses the other sources
+  something that may be intact: encrypted, compressed other than by gzip, an archive, an export, a later format, the parent of \
+data directories: exit code 5
+
+A snapshot above 16 MiB that a log continues needs room for the map in TMPDIR, for a private, unencrypted file, unless its \
+directory has tables. Without room there, it is loaded if memory allows. The restored directory holds one whole snapshot, which \
+its first start copies to a table if the map is large.
+
+With --json the report has these fields:
+  `source_cluster_id`, `cluster_id`: the old and the new cluster id
+  `missing`: an entry that no source has intact; the restored log ends before it
+  `ends_below`: sources that extend beyond the restored log: keep them
+  `unlisted_damaged`: `damaged` folders that you did not list
+  `cluster_id`, `ignored` in `sources`: each source's id, and whether it was skipped because nothing links it to the others
+
+The command exits with 5 if the sources' cluster ids or entries conflict. Beside a source with a cluster id, a backup without \
+one is used only if that source yields the same map.
+
+Sources from cluster version 1 may have no id, and `restore` can then compare only entries with the same index and term. Suppose \
+that you list a corrupt directory of production with entries 1 to 900, and by mistake one of staging whose log begins at 5,000. \
+If both have the same CA, nothing shows that they are two clusters, and staging's map is restored. If the report gives no \
+cluster id, check that each path is what you mean.
+
 Examples:
   raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001
   raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001 --accept-lost-writes

@@ -1,4 +1,4 @@
-//! A node's metrics in the Prometheus text format. docs/operations/monitoring.md lists them.
+//! A node's metrics in the Prometheus text format. examples/deploy/monitoring/README.md lists them.
 
 use std::collections::BTreeMap;
 

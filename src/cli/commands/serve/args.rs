@@ -39,6 +39,18 @@ also where commands without --servers connect.
 On loopback --identity is optional: the node creates a development identity in RAFTMAP_DEV_DIR, or else in raftmap/dev in the \
 user's state directory (~/.local/state). Only commands that find the same identity can connect.
 
+You can leave `--replace` on the command line. It applies again only if that member starts as a non-voter: after its removal, or \
+while catching up.
+
+To cancel a replacement, remove the new member. Restarting it without --replace is not enough, because the leader may take ten \
+seconds to learn of its new flags. If node 4 was started with `--replace 3`, and catches up within ten seconds of such a \
+restart, node 3 is still removed.
+
+The state directory is XDG_STATE_HOME, or else ~/.local/state; without HOME, the account's home directory is used. If none is \
+available, the development identity is kept in dev-identity beside the node's data, and commands need RAFTMAP_DEV_DIR. A node \
+whose log has another cluster name, such as a private map's, records that name in RAFTMAP_DEV_DIR or the state directory: start \
+it before the nodes that join it.
+
 Examples:
   raftmap serve
   raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 \\

@@ -38,6 +38,39 @@ reach the leader too.
 
 With --dir it prints which process hosts that private map, and what the map holds. --ready then exits with 1 if none does.
 
+/readyz and the metric `ready` allow a second for the check of readiness, and --ready allows its --timeout. A member with a full \
+disk stays ready as long as it lacks no write.
+
+`tolerates` counts a voter only if it answers a fresh heartbeat, from its configured data directory, with a working disk and all \
+committed entries. The check takes at most about 200 ms and errs low. During joint consensus, the lower count applies.
+
+With --json, these fields describe a node:
+  `bootstrap_state` is not `has_log`: the node `awaits_init`, `awaits_peers`, `awaits_leader` or is `initializing`
+  `seat` is `waiting` or `filling`: its data directory is empty, or it is installing a snapshot
+  `seat` is `retired` or `out`: it was replaced or is no member, and will stop. Members are `voter`, `learner`, `joining` or \
+`leaving`
+  a node's `waits_for`: why it does not participate yet
+  `silent_s`: how long the leader has not heard an unreachable member
+
+Without a leader, `used_bytes` is from the node that has applied the most, which `usage_from` names. A node's `memory` and \
+`tables` have the fields of the library's `MemoryStatus` and `TableStatus`. `removed` lists the ids that need `member allow`, \
+and `revoked` the refused keys. These names in JSON, among its `counters` and in files are unusual:
+  `level`: the cluster version as clients see it: 2 also at later versions
+  `speaks`, `era`: protocol version, restore epoch
+  `disk`, `boot`: disk id, number of starts from this data directory
+  `seat`: the incarnation's role in the cluster configuration
+  `filling`, `filled_bytes`, `fill_bytes`: installing a snapshot, bytes received, total bytes
+  `forgot`, `FORGOT`: why the data directory was found stale or corrupt
+  `for_ms`: TTL in milliseconds
+  `map_followers_now`: mirrors and watches waiting at this member
+  `map_lives_now`: keys with a TTL
+  `map_read_snapshots_now`, `map_read_snapshot_bytes_now`: open read snapshots, and the most memory that they keep alive
+  `map_quota_member_now`, `map_quota_memory_bytes_now`, `map_quota_disk_bytes_now`: the member and its memory, or the disk \
+space, from which the default quota follows
+  `node_span_transactions`: transactions that shared a log entry (a *span*) with other writes. Figures that count entries count \
+each write
+  `map_history_since`: the oldest index from which a watch can resume
+
 Example: raftmap status --servers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
 
 #[derive(Debug, clap::Args)]
