@@ -271,10 +271,11 @@ pub mod settings {
 #[doc = include_str!("../docs/sharing.md")]
 #[doc = include_str!("../docs/embedding.md")]
 #[doc = include_str!("../docs/calls.md")]
+#[doc = include_str!("../docs/transactions.md")]
+#[doc = include_str!("../docs/locks.md")]
 #[doc = include_str!("../docs/watches.md")]
 #[doc = include_str!("../docs/tutorial.md")]
 #[doc = include_str!("../docs/reads.md")]
-#[doc = include_str!("../docs/snapshots.md")]
 #[doc = include_str!("../docs/operations/backup-and-restore.md")]
 #[cfg_attr(feature = "json", doc = include_str!("../docs/typed.md"))]
 struct ManualDoctests;

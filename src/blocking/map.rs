@@ -20,6 +20,10 @@ wrapper! {
     ///
     /// Handles may be used and dropped on any thread, also in an async task or in the destructor of a thread-local. They do not
     /// survive a `fork`: in the child their calls fail with [`Error::Forked`](crate::Error::Forked), and their drops do nothing.
+    ///
+    /// Reads of a private map run on the caller's thread, and so does a write without a deadline while no other is in progress.
+    /// An idle map has three threads, which sleep. Keys with a TTL wake it when they expire, and every five seconds to record the
+    /// time, unless they run by the wall clock. Leases and watches wake it too.
     #[doc(alias("Database", "Db"))]
     #[derive(Clone)]
     Map(Clerk)

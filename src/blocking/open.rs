@@ -94,6 +94,9 @@ impl Map {
     /// after that error. Locks and registrations are no longer renewed: they expire after their TTL, and those of a private map
     /// are gone at its next open.
     ///
+    /// The close of a private map waits for a snapshot that is being written, and for a merge of up to 256 MiB. A larger merge is
+    /// left to the next run that writes, whose close waits for it.
+    ///
     /// # Errors
     /// The node had stopped by itself, for this reason. Or this process is a forked child, which leaves the map open.
     pub fn close(self) -> Result<(), Fault> {

@@ -20,6 +20,10 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// of many writes, such as [`load`](crate::Clerk::load), that holds for the write that failed.
 ///
 /// `?` converts the crate's other errors into this one, so `fn main() -> raftmap::Result<()>` can open, use and close a map.
+///
+/// An error that wraps a call's error, such as `LoadError`, becomes that error, so an unknown outcome stays one. Others, such as
+/// `StartError`, become `Error::Other`, whose `downcast` returns the original. `Error::limit` identifies the limit that a call
+/// reached, such as a full session table.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -132,6 +136,19 @@ pub enum Error {
     Stopped,
     /// The call belongs to a cluster that this client has left: the servers were restored or bootstrapped again.
     /// Versions, indexes and fencing tokens from before mean nothing in the new cluster. Read again, then repeat the call.
+    ///
+    /// A client switches when all servers that it knows have failed or belong to another cluster, or at once when it meets a
+    /// later restore. It then logs a warning, and refuses clusters from before that restore until it is restarted. An embedded
+    /// node's own client never switches.
+    ///
+    /// | at a switch | result |
+    /// |---|---|
+    /// | a write that the old cluster may have applied | `Error::SessionExpired`, also from its `Pending` |
+    /// | other calls sent to the old cluster; unsent writes with a condition or version; `transact` | this error, with no effect |
+    /// | other unsent calls, and new calls | go to the new cluster |
+    /// | locks, semaphores, elections | are lost; waiters queue again, and the `Lease` stays usable |
+    /// | a watch | gets `Event::Gap`, and continues from the new cluster's current index |
+    /// | a mirror | reloads, and reports the difference as one update |
     #[error(
         "the cluster id has changed: the servers were restored or bootstrapped again, and earlier writes may be missing"
     )]
@@ -166,6 +183,10 @@ pub enum Error {
         is_write: bool,
     },
     /// The [`Snapshot`](crate::Snapshot) can no longer be read. Open a new one, and start again.
+    ///
+    /// A snapshot expires at the age of five minutes. The oldest ones expire when a member's snapshots reach their limit on
+    /// memory, or keep more than 96 replaced tables. A snapshot is also lost when its member stops or replaces its map to catch
+    /// up with the leader, and while the client has no connection to that member.
     #[error(
         "the read snapshot has expired: it is over five minutes old, later writes have replaced too much of it, or its member is \
          gone; open a new snapshot"

@@ -94,6 +94,20 @@ const REFUSED_BEFORE_START_CALL_ID: CallId = CallId(0);
 ///
 /// A `tokio::time::timeout` around a write discards its `Pending`, and with it the way to learn the write's outcome. Give the
 /// client a [deadline](Self::with_deadline) instead.
+///
+/// At the quota and on a full disk, a retry returns the write's result if an earlier attempt was applied. Otherwise it returns
+/// `Error::QuotaExceeded` or `Error::NoSpace`, and no earlier attempt can take effect after that.
+///
+/// Any future can be dropped at any time. A write is then applied once or not at all, and what the call held on a member is
+/// released: a read snapshot at once, the request of a watch or a mirror within five seconds.
+///
+/// A call fails before its deadline if waiting cannot help: the certificate belongs to another cluster, or the node or runtime
+/// has stopped. Watches, mirrors and waits for a lock fail in the same cases.
+///
+/// A client that outlives its cluster never gets another client's result. Restart a client whose process was cloned, for example
+/// by a VM snapshot: both clones number their writes alike. If each then sends `add("n", 1)`, the cluster takes the second for a
+/// retry and adds only once. After the leader has installed a snapshot, one clone may even get the response to the other's
+/// different write.
 #[doc(alias("Client"))]
 #[derive(Clone)]
 pub struct Clerk {

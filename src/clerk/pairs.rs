@@ -20,6 +20,9 @@ use crate::wire::client::ResponseBody;
 const FIRST_SCAN_PAGE_PAIRS: u32 = 16;
 
 /// The pairs of a range, from [`Clerk::pairs`] or a [`Snapshot`]. Holds one page at a time, and ends after the first error.
+///
+/// The keys and values share memory with the map, in pages of up to 1 KB, or with the blocks of a table. Copy those that you keep
+/// for long. `visit` shares nothing.
 #[must_use = "nothing is read until the stream is polled"]
 pub struct Pairs {
     source: ScanPageSource,

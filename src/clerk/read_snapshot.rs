@@ -20,6 +20,11 @@ use crate::wire::client::{Query, ResponseBody};
 /// Its calls need no quorum. They fail with [`Error::SnapshotExpired`] after five minutes, once later writes have replaced too
 /// much of its data, or if the member that holds it has stopped or is disconnected. Those of a
 /// [private map](crate::Node::open) do not expire: each keeps the data that later writes replace in memory until it is dropped.
+///
+/// A snapshot keeps alive about 1 KiB for each key that later writes change, or the whole pair if that is larger. The quota does
+/// not count that memory, which is up to one copy of the map for each. With tables, each keeps the changes that were in memory
+/// when it was opened, and the disk space of the tables of that moment. Dropping the future that opens a snapshot releases it
+/// too. That of a dead client stays until it expires.
 #[doc(alias("ReadTransaction", "revision"))]
 #[derive(Clone, Debug)]
 pub struct Snapshot {

@@ -17,6 +17,25 @@ impl Clerk {
     /// A handle to the same client whose reads, snapshots, watches and mirrors use the consistency level
     /// `reads`, so that any member may serve them. [`transact`](Self::transact) and locks always read the newest state.
     ///
+    /// A seen index beyond the end of the log, such as one from another cluster, counts as the newest state, and the first read
+    /// corrects it.
+    ///
+    /// A node lends its map to its own client. A read then runs on the thread that calls it, without a lock, and is as consistent
+    /// as if it had gone to a server.
+    ///
+    /// | node | reads on the caller's thread |
+    /// |---|---|
+    /// | a private map, or the only voter of a cluster | all |
+    /// | any other member | `Own`, `Any`, `Within` while it needs no quorum, and those of a read snapshot that this member holds |
+    ///
+    /// The node withdraws the map while it applies a batch of writes, and a read at that moment waits for the batch. Watches,
+    /// `read_index`, and opening or closing a read snapshot always go to the replica. The node's metrics count a read of the lent
+    /// map with a latency of zero.
+    ///
+    /// With tables, only a blocking call without a deadline waits for the disk on its own thread. Any other call tries the block
+    /// cache, and then goes to the node. On Linux, an async call without a deadline also tries the page cache, which may block
+    /// its thread while the disk hangs.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);
@@ -96,6 +115,9 @@ impl Clerk {
     /// The value is no older than what this client and its clones have written and read: a node that has not applied all of that
     /// is skipped. If no such up-to-date node is found within half the deadline, and at most a second, the stale value is
     /// returned, so that a node stays readable after a permanent loss of quorum.
+    ///
+    /// For example, a client writes through nodes 1 and 2, and both die before node 3 has that write: the next `get_stale` waits
+    /// a second, and returns node 3's value. Until a member has caught up, later reads try only the connected members.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

@@ -30,6 +30,9 @@ pub(super) const PUSHED_KEY_SUFFIX_DIGITS: usize = 19;
 
 /// Several changes that are applied atomically, and only if all conditions are met: see [`Clerk::commit`](crate::Clerk::commit).
 ///
+/// `add` works on 64-bit decimal numbers: an absent key counts as 0, and `007` and `+7` are invalid. A key from `push` sorts
+/// after all keys pushed with its prefix, including imported ones.
+///
 /// ```
 /// use raftmap::{Condition, Transaction};
 ///

@@ -389,6 +389,10 @@ impl Node {
     /// half a second at most. Then the node responds to all pending requests, syncs the log's last witness, and unlocks the data
     /// directory.
     ///
+    /// A `Clerk` from a member's `Node` outlives it as a client of the other members, and its locks stay held until they are
+    /// dropped. `Map::close` ends all handles of its map; their locks then expire after their TTL. A forked child keeps a
+    /// member's UDP port bound until it exits or calls `exec`.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);

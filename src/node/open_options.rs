@@ -46,6 +46,8 @@ impl OpenOptions {
     /// The time between two runs counts only if both have this option. Setting the clock forward ages all keys. Setting it back
     /// adds nothing to a TTL.
     ///
+    /// A clock that is set forward ends TTLs and leases early, within a minute.
+    ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// use raftmap::{OpenOptions, blocking::Map};
@@ -125,6 +127,8 @@ impl OpenOptions {
     ///
     /// Read-only opens share the directory with each other, and exclude a writer. Keys expire as usual, but only for this open.
     /// With [`shared`](Self::shared), the process is instead a guest that reads beside the writers.
+    ///
+    /// With too little `memory` for a map that has no tables, the open fails with `StartError::Memory`.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

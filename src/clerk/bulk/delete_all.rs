@@ -20,6 +20,8 @@ impl Clerk {
     /// transactions of up to 1,024 that each have the client's deadline. Other clients may see a partial result, and a key that
     /// is stored meanwhile may remain.
     ///
+    /// If the call fails at its third transaction, up to 2,048 keys are gone, or 3,072 if the outcome of that one is unknown.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);

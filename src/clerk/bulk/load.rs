@@ -125,6 +125,9 @@ impl Clerk {
     /// The load is not atomic. It commits transactions of up to 1,024 rows, each within the client's deadline, and readers and
     /// watches see each of them as one change. Dropping the future leaves the first rows stored, and does not tell how many.
     ///
+    /// At cluster version 1 the load falls back to independent puts, so a failure may leave rows in doubt. `put_many` is slower
+    /// than a load, and returns a version for each pair; a repeated key waits there for its earlier put.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::Node::open(dir.path()).await?;

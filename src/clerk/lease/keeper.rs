@@ -27,6 +27,8 @@ const KEYS_PER_RENEWAL_MAX: usize = 128;
 /// Holds locks and [keys](Self::claim), and renews them until the lease and the locks are dropped. One lease per process is
 /// enough.
 ///
+/// A lease renews its locks in batches every quarter of the TTL, ahead of its client's other writes.
+///
 /// ```
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
 /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);

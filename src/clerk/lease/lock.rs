@@ -56,6 +56,10 @@ impl Lease {
     /// Acquires the lock `name`. Waits without a time limit, first come, first served. Dropping the future leaves the wait queue.
     /// A free lock takes one round trip. The lock's keys begin with `name` and a slash.
     ///
+    /// A caller that finds the lock held joins the queue with a second round trip, and is woken by a watch. A release takes one
+    /// round trip. Other keys under the lock's prefix are ignored, unless they look like a lock's and have a TTL. A name segment
+    /// that begins with `0000` or `~` is escaped with a leading `~`.
+    ///
     /// # Errors
     /// As [`Clerk::commit`], if joining the queue fails. While waiting, an outage is not an error, but a permanent refusal is.
     /// [`Error::Released`]: see [`release_all`](Self::release_all).
@@ -125,6 +129,9 @@ impl Lease {
     /// Stores `value` under `key` if that is absent, and ties the key to this lease. `None`: the key exists. The key is held
     /// like a lock, and removed when the lock is released or the lease expires. [`Lock::set_value`] changes the value.
     /// Every other write of the key loses the claim, also `replace`, `append` and `add`. Only the lease may change its TTL.
+    ///
+    /// A `put` takes a claimed key over. After `replace`, `append`, `add` or `put_for` the key has a TTL and no holder: it stays
+    /// until it expires, and the claim's `release` fails with `Error::ClaimLost`.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

@@ -37,6 +37,8 @@ impl Clerk {
     /// Stores `value` under `key` and keeps renewing its TTL. The key expires `ttl` after this process dies or is cut off, and is
     /// stored again when the process reconnects. A value that another client stores under the key is left alone.
     ///
+    /// Registering overwrites a value that the key has already.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);

@@ -20,6 +20,11 @@ const FRESH_SERVER_SEARCH_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum Reads {
     /// Linearizable: sees every write that was acknowledged before the read began. Served by the leader, once a quorum
     /// has confirmed its leadership.
+    ///
+    /// The leader's own client needs one round of heartbeats, which concurrent reads share. The client of a follower among two or
+    /// three voters needs one round trip to the leader, because the two are a quorum already; the leader's metric
+    /// `node_stamped_reads` counts these reads. Any other client, and any with a leader of 0.4.0 or earlier, needs both. A
+    /// member's Redis listener uses that member's client.
     #[default]
     Newest,
     /// Read-your-writes: sees nothing older than this client has written or read. The nearest up-to-date member serves it.

@@ -31,6 +31,11 @@ const COMMIT_DEADLINE_MARGIN_MAX: Duration = Duration::from_secs(1);
 /// One run of the closure given to [`Clerk::transact`]. It reads the map, and buffers writes until the commit.
 ///
 /// All reads of an attempt see one state of the map, plus its own writes except pushes. Clones refer to the same attempt.
+///
+/// Each read checks the earlier ones again, so read many keys with one `get_many`. `add` and `append` read nothing, and cause no
+/// conflict. `push` returns a handle that has the key after the commit. A condition from `when` that is not met ends the call
+/// with `Error::Unmet`, without a retry. The steps are committed by key, after clears and pushes, and `Error::Undone` counts them
+/// in that order.
 #[derive(Clone, Debug)]
 pub struct Attempt {
     /// Has no prefix, and `notes` holds full keys: handles with different prefixes may share both.
@@ -339,6 +344,13 @@ impl Clerk {
     /// After a conflict the call waits for its turn on the keys, in order of arrival, and the leader holds back other writes to them
     /// for up to a second. So contention only makes the call slower, unless it gets no turn: the leader is of version 0.3.0,
     /// or this client may not write a key that `body` reads.
+    ///
+    /// Reads ask no quorum, because the commit checks them. A body that writes nothing, or fails, has them confirmed at its end.
+    ///
+    /// If ten calls increment one key, the last one waits for nine round trips and commits; other keys do not wait. A turn ends
+    /// with the commit, or after twice the time of the attempt or turn before it, between 0.1 s and 1 s. A client that stalls or
+    /// dies holds up a key that long, and its other waiting calls can add 0.2 s. A body that takes over a second can keep
+    /// conflicting. A call without a turn retries after a backoff of up to 64 ms.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

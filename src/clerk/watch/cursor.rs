@@ -52,6 +52,14 @@ pub enum Event {
         changes: Vec<Change>,
     },
     /// Changes may have been missed: read the keys again. The watch continues after `until`.
+    ///
+    /// A watch gets a gap in these cases:
+    ///
+    /// - It has fallen behind the short change history that members keep in memory.
+    /// - It was idle and lost its member while the whole map changed by more than 0.8 MiB/s. An idle watch learns the current
+    ///   index only every 5 s, so this gap may hide no change.
+    /// - It starts beyond the end of the log. The gap's `until` is then lower than the requested index.
+    /// - The client switched clusters.
     Gap {
         /// All changes up to this index were delivered.
         after: u64,

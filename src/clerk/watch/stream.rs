@@ -18,6 +18,9 @@ use crate::kv::{Keys, WatchResponse};
 const BUFFERED_WATCH_RESPONSES_MAX: usize = 8;
 
 /// A stream of all changes of some keys, in log order: see [`Clerk::watch`]. Dropping it ends the watch.
+///
+/// An outage is no error, and is logged as a warning after 10 to 15 seconds. Watches and mirrors end with `Error::NotConnected`
+/// if the servers refuse the client for good: its key is revoked, its CA was dropped, or it is pinned to another cluster id.
 #[derive(Debug)]
 pub struct Watch {
     events: std::vec::IntoIter<Event>,
@@ -33,6 +36,12 @@ impl Clerk {
     /// Watches `keys` for changes after the log index `after`, or from now on with `None`. Changes arrive in order and never
     /// twice, across reconnects, leader changes and membership changes. [`Event::Gap`] reports changes that are no longer
     /// available, and a change of [cluster](Self::cluster_id).
+    ///
+    /// Watches use the leader, which learns of changes first, or the nearest member if the client has other `Reads`. A member
+    /// that is partitioned or has no room for log entries redirects to the leader.
+    ///
+    /// Each write is compared with every waiting watch or mirror whose prefix it matches, so prefer prefixes to ranges whose
+    /// bounds share no prefix.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;

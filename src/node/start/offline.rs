@@ -35,6 +35,20 @@ impl Node {
     /// 64 MiB to 256 MiB; for a map above 192 MiB it is four thirds of the map, up to 2 GiB. The log stays below twice its bound.
     /// [`OpenOptions::max_raft_state`] sets another bound.
     ///
+    /// A relative path starts at the current directory of the moment of the call. The map then holds the directory itself: a
+    /// `chdir`, a repointed link or a rename does not affect it.
+    ///
+    /// Disk space comes back by itself, also at an open or a close. A run begins no snapshot and no merge before its first write,
+    /// unless the directory is several times as large as its pairs or the map must move to tables. Any other run that only reads
+    /// writes less than 256 KiB.
+    ///
+    /// A write that is in the log already waits for space when the disk fills, or when a user's disk quota refuses the next file.
+    /// If snapshots keep failing for any other reason, which is logged, the log fills, and writes wait until one succeeds. On a
+    /// full disk the removal of earlier runs' locks waits, and precedes the next write; once the log has no room for an election
+    /// either, only a read-only open succeeds.
+    ///
+    /// Leases follow the clock: after a pause longer than its TTL, the holder of a lock counts it as lost.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// let map = raftmap::Node::open(dir.path()).await?;
