@@ -108,6 +108,11 @@ const REFUSED_BEFORE_START_CALL_ID: CallId = CallId(0);
 /// by a VM snapshot: both clones number their writes alike. If each then sends `add("n", 1)`, the cluster takes the second for a
 /// retry and adds only once. After the leader has installed a snapshot, one clone may even get the response to the other's
 /// different write.
+///
+/// | item | limit |
+/// |---|---|
+/// | responses in flight to one client | 1 MiB, so 100 MiB/s at a round trip of 10 ms |
+/// | requests in flight from one client | 64 KiB; on a long link up to 1 MiB, from a pool of 32 MiB per member. A connection returns its part when it closes, or has sent that much at a low rate |
 #[doc(alias("Client"))]
 #[derive(Clone)]
 pub struct Clerk {

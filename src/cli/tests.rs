@@ -25,6 +25,7 @@ const PAGES: &[&str] = &[
     include_str!("../../docs/tutorial.md"),
     include_str!("../../docs/redis.md"),
     include_str!("../../docs/torture.md"),
+    include_str!("../../docs/internals/torture.md"),
 ];
 
 #[track_caller]

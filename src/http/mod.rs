@@ -17,6 +17,16 @@
 //! println!("http://{}", listener.address());
 //! # Ok(()) }
 //! ```
+//!
+//! # Limits
+//!
+//! | item | limit |
+//! |---|---|
+//! | connections | 128, or a sixteenth of the open-file limit if that is less: 64 under `ulimit -n 1024`. A further one closes the oldest, an idle one first |
+//! | new connections | 2,000 a second; others wait |
+//! | requests after a connection's first | 1,000 a second in all; others wait. So a client that polls in a loop does not delay a probe, which opens a new connection |
+//! | a request's head | 32 KiB and 100 fields, or else status 431. It must arrive within 20 s |
+//! | age of a cached response | 250 ms |
 
 mod absences;
 mod connections;

@@ -1,5 +1,5 @@
 //! A history: one operation per line, with the fields `client`, `operation`, `key`, `value`, `invoked_ns`,
-//! `returned_ns`, `result` and `index`. docs/torture.md describes them.
+//! `returned_ns`, `result` and `index`. `raftmap check --help` describes them.
 //!
 //! Bytes that are not UTF-8 are written as base64, under a field name with the suffix `_base64`. A recorder that must not lose an
 //! operation writes its line twice, before sending and once the outcome is known; `client` and `invoked_ns` pair the two.

@@ -38,6 +38,24 @@
 //!
 //! Other processes that see the same files add workers with [`join`]. `docs/mapreduce.md` has the rules and
 //! limits, and the command `raftmap mapreduce` does the same with programs in any language.
+//!
+//! # How it works
+//!
+//! A job has the key `mapreduce/job/NAME`, and each task one under `mapreduce/task/NAME/`.
+//!
+//! - **Claiming.** A worker claims a task with `compare_and_put` on its key: waiting tasks first, in order. All map tasks finish
+//!   before any reduce task starts.
+//! - **Timeouts.** A worker updates its task's key every third of `--task-timeout`. Another worker may take over after observing
+//!   one version for the whole timeout. It counts only the time it spent observing, on its own clock, so machines never compare
+//!   clocks. Updates stop if a command neither reads nor prints for six timeouts; an idle worker then starts a second attempt.
+//! - **Committing.** An attempt writes and syncs files named with its number. One `compare_and_put` records the first attempt to
+//!   finish, and only then are its files renamed to `mr-X-Y` or `mr-out-Y`. After a crash between the two, readers try both
+//!   names, and the worker that finishes the job renames the rest. A slower attempt's files are removed.
+//! - **Lost files.** If a map task's output is missing or corrupt, the reduce task maps that input again.
+//! - **Sorting.** A map task sorts in memory, spills sorted runs to disk, and merges them at the end. Equal lines are stored once
+//!   with a count, and repeated for the reduce command. A reduce task merges the map outputs, at most 128 at a time.
+//!
+//! A file with a NUL byte in its first 64 KiB is never split, so a Rust program gets it in memory whole.
 
 mod attempt;
 mod commands;

@@ -153,6 +153,17 @@ impl OpenOptions {
     /// registrations outlast their process by up to their TTL, unless it was the last. Read snapshots expire as in a cluster, and
     /// with their host. [`memory`](Self::memory) and [`max_raft_state`](Self::max_raft_state) count while this process hosts.
     ///
+    /// The host bounds what each guest may use:
+    ///
+    /// | item | limit |
+    /// |---|---|
+    /// | a guest's requests without a response | 4 MiB, each counted as at least 1 KiB; further ones wait |
+    /// | responses that a guest has not read | 4 MiB; its requests then wait |
+    /// | a guest's turns | 256; further transactions pause and retry |
+    /// | a guest's waiting watches and mirrors | 4 MiB, counted in the same way; further ones pause and retry |
+    /// | a guest's read snapshots | 1,024; further ones fail with `Error::Busy` |
+    /// | a guest's sessions | 16; a further one closes the oldest |
+    ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # use raftmap::{OpenOptions, blocking::Map};

@@ -13,6 +13,98 @@
 //! println!("redis-cli -p {}", listener.address().port());
 //! # Ok(()) }
 //! ```
+//!
+//! # Limits
+//!
+//! The manual's page of limits has those that most clients meet. These are the others:
+//!
+//! | item | limit |
+//! |---|---|
+//! | connections per node | 2,048, or less under a low open-file limit, of which the node keeps a quarter, and of up to 512 half, but at least 64; the oldest unauthenticated one is then closed |
+//! | authenticated connections | 1,024, or seven eighths of the above |
+//! | an inline command | 64 KiB |
+//! | keys that `DEL`, `UNLINK` and `EXISTS` take outside `MULTI` and scripts | any number |
+//! | keys that a command or `MULTI` writes, and messages that it publishes | one transaction; below cluster version 5, 512 keys if it also reads them |
+//! | data that a command, `MULTI` or script handles in all | 16 MiB. `PUBLISH` counts its pattern matching: `news.sport` against the pattern `news.*t` costs 5 × 2 bytes, their lengths after `news.` |
+//! | unread replies | 32 MiB; the client is then disconnected |
+//! | pattern; channel name | 1,024 bytes |
+//! | `SCAN` cursors per node | 4,096 unused ones, and 4,096 used ones for retries; the oldest is then forgotten |
+//! | a library function of a script | one instruction for 32 bytes that it copies or scans, and for each step of a pattern; 8 to 16 for a JSON value |
+//! | nesting in `cjson` | 1,000 levels; 2,000 if a script raises the setting |
+//! | scripts that run at once per node | 4; others wait until their deadline |
+//! | cached scripts per node | 1,024, and 8 MiB; the least recently used one is then evicted |
+//!
+//! # Failover
+//!
+//! A Sentinel client looks for another master only when its connection ends. So after a command has timed out, and every second
+//! while there are subscribers, the member checks for a quorum. If it finds none for 3 s, it closes all connections that are
+//! older than that, each between two commands. Clients leave a member that is cut off after about 5 s. A `SUBSCRIBE` that times
+//! out also closes its connection, because libraries subscribe again after a lost connection, but not after an error.
+//!
+//! # Transactions and messages
+//!
+//! - **A `MULTI` is one log entry,** and so are up to 256 adjacent commands of a pipeline that use keys or publish, or 32 with
+//!   scripts. Events and watches report only each key's final result.
+//! - **`PUBLISH` is a write,** and reaches the subscribers of all members. Its reply counts only those of the receiving member.
+//!   Messages pass through the key `__raftmap__:published` of database 0, which other clients of the map see for a second.
+//! - **A subscriber gets exactly the messages and events between its `SUBSCRIBE` and `UNSUBSCRIBE` or `RESET`, or is
+//!   disconnected.** That holds at every member and across changes of leader, so these commands need a quorum. Beside many
+//!   writes, the end of a subscription can take 5 s.
+//! - `INCRBYFLOAT` adds exactly, to 17 decimals. `INFO` counts keys only if the section `keyspace` is named. Keys cannot be
+//!   empty.
+//!
+//! # Scripts
+//!
+//! A script that reads a key which it has not declared runs again. For example, `redis.call('get', 'limit')` returns nothing in
+//! the first run, which is discarded; the member then reads `limit`, and runs the script again. A renewal of a TTL by a Rust
+//! client does not count as a change of a key.
+//!
+//! The scripts and commands that wait for a common key at a member run one after another, and share a read and a commit. Their
+//! writes get one version, and watches and keyspace events show the last value. A removal never shares a commit with another
+//! client's write of that key.
+//!
+//! | name | contents |
+//! |---|---|
+//! | `redis` | `call`, `pcall`, `error_reply`, `status_reply`, `sha1hex`; `log` and `replicate_commands` do nothing |
+//! | commands | those on specific keys, `PUBLISH`, `TIME`, `PING`, `ECHO`; replies follow RESP2 |
+//! | `string`, `math` | all of Lua 5.1, except `string.dump` and `string.gfind` |
+//! | `table` | `concat`, `getn`, `insert`, `maxn`, `remove`, `sort` |
+//! | `cjson` | `encode`, `decode`, `null`, `new`, and the functions for settings |
+//! | functions | `assert`, `error`, `pcall`, `xpcall`, `pairs`, `ipairs`, `next`, `select`, `unpack`, `type`, `tonumber`, `tostring`, and those for raw access and metatables |
+//!
+//! A script is stopped at its limits on instructions, processor time and memory. `pcall` cannot catch the first two. No limit
+//! depends on the machine's load. The work of library functions counts as instructions; processor time bounds what cannot be
+//! counted, such as `..` and `<` on very long strings.
+//!
+//! - `SCRIPT` inside `MULTI` takes effect before the transaction, even if `EXEC` aborts.
+//! - A script cannot return a table with a field that marks a RESP3 type, such as `map`, `set` or `double`.
+//! - Of the flags on a `#!lua` line, only `no-writes` has an effect.
+//!
+//! ## Isolation
+//!
+//! No script can see or change what another has left, even after an error or a stop. Each run has its own globals, libraries and
+//! metatable of strings. A script may change them, for example with `string.trim = ...`, and the changes end with the run.
+//! Assigning to a new global is an error, as in Redis.
+//!
+//! `math.random` is unpredictable in each run. After `math.randomseed` it gives the sequence of POSIX's `lrand48`, on every
+//! member, until the run ends.
+//!
+//! A listener has up to four threads for scripts. They start on demand and end with the listener. Each keeps a Lua state of at
+//! most 1 MiB, with its latest compiled scripts. A script that fills this state, garbage included, starts again in a new state
+//! with the whole limit on memory. Both runs count as its processor time.
+//!
+//! ## JSON
+//!
+//! `cjson` gives the results and errors of Redis 7.0.
+//!
+//! | value | JSON |
+//! |---|---|
+//! | `cjson.null`, `nil` | `null`, which decodes to `cjson.null` |
+//! | a number | 14 significant digits, so large integers are rounded; NaN and infinity are errors |
+//! | a table whose keys are all positive integers | an array, with `null` for gaps; an error if it is longer than 10 and more than half empty |
+//! | any other table | an object; an empty table is `{}`, also one that was decoded from `[]` |
+//!
+//! Settings such as `cjson.encode_sparse_array(true)` last until the script ends, whereas Redis keeps them for later scripts.
 
 // | file               | purpose                                                   |
 // |--------------------|-----------------------------------------------------------|

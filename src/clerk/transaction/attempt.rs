@@ -352,6 +352,12 @@ impl Clerk {
     /// dies holds up a key that long, and its other waiting calls can add 0.2 s. A body that takes over a second can keep
     /// conflicting. A call without a turn retries after a backoff of up to 64 ms.
     ///
+    /// | item | limit |
+    /// |---|---|
+    /// | keys of a turn | its first 1,024 keys and 16 ranges, within 256 KiB |
+    /// | turns at a leader, waiting ones included | 1,024; further ones are retried until their deadline |
+    /// | writes that turns hold back | 8,192, within 32 MiB; the same |
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
     /// # let map = raftmap::local_cluster(1, dir.path()).await?.remove(0);

@@ -11,10 +11,33 @@ use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure};
 use crate::cli::terminal::output::OutputStyle;
 
 const CHECK_HELP: &str = "\
-FILE has one operation per line, as `raftmap demo` and `raftmap torture` write it with --history; docs/torture.md describes the \
-format. The history must start with an empty map, and all its times must come from one monotonic clock.
+FILE has one operation per line, as `raftmap demo` and `raftmap torture` write it with --history. \
+The history must start with an empty map, and all its times must come from one monotonic clock.
 
 Exit codes: 0 the history is consistent, 1 it is not, or more than one check in a thousand ran out of budget, 2 invalid file.
+
+Each line is a JSON object with these fields, whose times are nanoseconds:
+  `client`: the client's number
+  `operation`: `put`, `append`, `compare`, `delete` or `get`
+  `key`: the key
+  `value`: the value to write; for `compare`, `{\"version\": v, \"value\": …}` with the expected version; otherwise `null`
+  `invoked_ns`: a time before the operation was sent
+  `returned_ns`: when its outcome was known; `null` if unknown
+  `result`: see below; `null` exactly when `returned_ns` is
+  `index`: the log index of the write, or of the state that was read; `null` if not reported
+
+A result is one of these:
+  `{\"version\": v}`: the value was stored
+  `{\"mismatch\": v}`: `compare` found version `v`; 0 means absent
+  `{\"existed\": true}` or `false`: the result of `delete`
+  `{\"version\": v, \"value\": …}`: the result of `get`; 0 and `null` for an absent key
+  `\"refused\"`: the operation had no effect
+
+Bytes that are not UTF-8 appear as `key_base64` or `value_base64`. An operation may have one line before it is sent and another \
+with its outcome, with the same `client`, `operation`, `key`, `value` and `invoked_ns`.
+
+The command checks the order in which unique values appear and the log indexes, and searches each key for an order that real \
+time allows. A search that exceeds its budget counts as unknown. A file may have up to 20 million operations.
 
 Examples:
   raftmap check history.jsonl

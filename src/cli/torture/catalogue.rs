@@ -26,7 +26,7 @@ pub(crate) enum FaultKind {
 }
 
 impl FaultKind {
-    /// In the order of the table in docs/torture.md.
+    /// In the order of the table in docs/internals/torture.md.
     pub(crate) const ALL: [Self; 8] = [
         Self::Kill,
         Self::Stop,

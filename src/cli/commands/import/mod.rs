@@ -51,6 +51,52 @@ An import that fails or is interrupted part way prints the line to resume from w
 
 Exit codes: 0 all pairs were imported, 2 the file is invalid or lacks its last line, 3 some pairs were imported, 4 none were.
 
+The format is detected from the file's name and first bytes. Input may be gzipped, have CRLF line endings, and be UTF-8, or \
+UTF-16 with a byte order mark. Spreadsheets, archives, backups, and YAML, TOML or INI with more than `KEY=VALUE` lines are \
+refused, with a way to convert them. `KEY=VALUE` lines under another name than `.env` are read as `env`; a backslash that Java \
+or TOML would read otherwise then needs `--format`, and quotes or a comment give a warning.
+
+Of two values for one key, the last wins in `env` and `properties`, with a warning, and in JSON lines. The other formats refuse \
+the second. Only a file's first 250,000 keys are checked for this.
+
+json: numbers and booleans are stored as written; `null`, lists and objects are refused.
+
+properties: escapes and continued lines are read as in Java. `C:\\temp` and `\\d`, which Java would read against their intent, \
+are refused.
+
+env: a line is read as Docker Compose, python-dotenv and Node's dotenv all read it. These lines give these values:
+  `NAME=My App  # don't change`: `My App`
+  `export log-level = info`: `info`
+  `HOSTS=[\"a\",\"b\"]`, `OWNER=O'Brien`, `LOGIN=CORP\\nancy`: as written
+  `HASH='$2b$10$x#y'`: all between the quotes, which may span lines
+  `TEXT=\"one\\ntwo\"`: the same, but `\\n` and `\\r` are line ends
+
+Where those programs differ, the line is refused. Write it this way instead:
+  `COLOR=#ff0000`, `A=pa$word`: `COLOR='#ff0000'`, `A='pa$word'`
+  `A=${B}`, in any quotes: the value of `B`: nothing is expanded
+  `A=\"say \\\"hi\\\"\"`, `A=\"C:\\temp\"`: `A='say \"hi\"'`, `A='C:\\temp'`
+  `A='\\\\host\\share'`: no quotes
+  a key with characters other than ASCII letters, digits, `_`, `.` and `-`: CSV or JSON
+
+csv: the header names the columns `key`, `value` and optionally `for_ms`, a TTL in milliseconds, in any order and case. A title \
+or Excel's `sep=;` may stand above it. Empty rows are skipped. Other columns, such as an index or a comment, are left out with a \
+warning. One whose name suggests a TTL or base64 is refused, unless flags name the columns.
+
+Quotes follow RFC 4180, in TSV too. A quote inside an unquoted cell (`5\" disk`) is kept. So are blanks around a cell, with a \
+warning; but after a header like `key, value`, spaces at the start of a cell are padding. A quoted cell whose lines look like \
+rows causes a warning too.
+
+These are refused: an unclosed quote, text after a closing quote, a blank before an opening quote, a second header, a cell \
+beyond the header's columns, and a short row whose pair may have moved.
+
+etcd and consul: Consul's folders become keys with an empty value, and its namespace and partition are not part of a key. Some \
+exports need a flag:
+  etcd's leases: `--lossy`, because it has no TTLs, so those keys never expire
+  no value at all: `--empty-values`, because etcd omits empty values, so `--keys-only` gives the same file
+  fewer pairs than it counts: `--partial`, because `--limit` or `--count-only` left some out
+  Consul's flags: `--lossy`, because they are dropped
+  several namespaces or partitions: `--lossy`, because they are merged
+
 Examples:
   raftmap import map.jsonl
   raftmap import .env

@@ -35,6 +35,17 @@ has not completed a task.
 Exit codes: 0 all output files are written; 1 a command failed three times; 2 invalid arguments; 4 the job was stopped, or a \
 file cannot be read or written: run it again to resume; 5 another process is using OUT, or OUT is damaged.
 
+A file with a NUL byte in its first 64 KiB is one task. Keys and values are bytes. A key goes to output file (fnv1a32(key) & \
+0x7fffffff) % reducers; these rules come from the labs of MIT's course 6.5840. A command is finished when it has exited and its \
+standard output is closed, so its background processes must not keep that open.
+
+Retries prefer other workers, since a program may be missing on only one machine. If `run` gets SIGKILL, its commands keep \
+running until they next read or print. On Ctrl-C it releases its tasks. If the job is already done, `run` says so, and reports \
+whether the total input size has changed since.
+
+Without servers, `work` and `status` use this machine's `raftmap serve` node, and `run` starts its own node in \
+OUT/.raftmap/node, which stays to record completion. If that process crashes, the job waits until you run it again.
+
 Examples:
   raftmap mapreduce run --map 'tr -cs A-Za-z \"\\n\"' --reduce 'uniq -c' --out results books/*.txt
   raftmap mapreduce run --map ./map.py --reduce ./reduce.py --reducers 4 --out results logs/*";

@@ -51,6 +51,9 @@ available, the development identity is kept in dev-identity beside the node's da
 whose log has another cluster name, such as a private map's, records that name in RAFTMAP_DEV_DIR or the state directory: start \
 it before the nodes that join it.
 
+Clients learn the timing from the members, and find a new leader within about one heartbeat of its election, or 25 ms if that is \
+less. They leave any server that has been silent for 300 ms.
+
 Examples:
   raftmap serve
   raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 \\
