@@ -155,7 +155,7 @@ enum CliSubcommand {
     Man(man::ManPagesArgs),
 }
 
-/// Uses half the CPUs (1 to 8 threads) for network I/O. Each node also has a replica thread and a log writer thread, and with
+/// Uses half the CPUs (1 to 8 threads) for network I/O. Each node also has a runtime of its own and a log writer thread, and with
 /// more workers, passing a request between threads costs more than it gains.
 fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     let threads =
