@@ -55,6 +55,8 @@ pub struct NodeConfig {
     /// their first snapshots, so that they do not all write at once. While writes arrive and the log is below the bound, a large
     /// snapshot pauses for up to three quarters of the time.
     ///
+    /// The directory then takes this much space:
+    ///
     /// | on disk | size |
     /// |---|---|
     /// | log | below twice the bound, plus one write and a few bytes per election; if the leader has a larger bound, plus one entry of up to 64 KiB. A member that awaits repair of a table may hold a new leader's uncommitted entries besides |

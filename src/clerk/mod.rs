@@ -109,6 +109,8 @@ const REFUSED_BEFORE_START_CALL_ID: CallId = CallId(0);
 /// retry and adds only once. After the leader has installed a snapshot, one clone may even get the response to the other's
 /// different write.
 ///
+/// A connection bounds the data in flight:
+///
 /// | item | limit |
 /// |---|---|
 /// | responses in flight to one client | 1 MiB, so 100 MiB/s at a round trip of 10 ms |

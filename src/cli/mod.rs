@@ -59,23 +59,7 @@ Exit codes:
   5  storage error, or the data directory is in use
 
 Sizes: 4096, 64KiB, 512Mi, 1.5GiB, 2GB. Durations: 500ms, 1.5s, 1h30m, 7d.
-Logs go to standard error; RAFTMAP_LOG sets their level, for example `debug` or `warn,raftmap=debug`.
-
-A number without a unit is bytes. Where so few bytes are seldom meant, the command asks for a unit, which may be `B`. These \
-arguments need one below these sizes:
-  `--memory` of `serve`: 16 MiB
-  `--disk-quota`: 1 MiB
-  `raftmap quota`, except 1: 64 KiB
-  `--split`: 1 KiB
-  `--limit-value`; `--limit-key`, for a new data directory: 64 bytes; 16 bytes
-
-If the cluster id changes during a command, `watch` prints a gap and continues. Other commands exit with 4, or with 3 if a write \
-was in flight, a lock was held or an import had begun.
-
-A terminal never receives the control characters, direction marks or zero-width spaces of a key, value, path or message. They \
-appear as `\\u202e`, and bytes that are not UTF-8 as `\\xff`; JSON keeps its value. Messages, logs and one-off reports are \
-escaped wherever they go. Into a pipe or a file, `get` prints the exact value, and `scan`, `watch` and `export` add no such \
-escapes.";
+Logs go to standard error; RAFTMAP_LOG sets their level, for example `debug` or `warn,raftmap=debug`.";
 
 /// A replicated map on Raft: every acknowledged write is on the disks of a quorum, and is applied exactly once.
 #[derive(Debug, Parser)]

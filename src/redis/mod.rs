@@ -41,7 +41,7 @@
 //! older than that, each between two commands. Clients leave a member that is cut off after about 5 s. A `SUBSCRIBE` that times
 //! out also closes its connection, because libraries subscribe again after a lost connection, but not after an error.
 //!
-//! # Transactions and messages
+//! # Smaller differences from Redis
 //!
 //! - **A `MULTI` is one log entry,** and so are up to 256 adjacent commands of a pipeline that use keys or publish, or 32 with
 //!   scripts. Events and watches report only each key's final result.
@@ -62,6 +62,8 @@
 //! The scripts and commands that wait for a common key at a member run one after another, and share a read and a commit. Their
 //! writes get one version, and watches and keyspace events show the last value. A removal never shares a commit with another
 //! client's write of that key.
+//!
+//! A script can use these names:
 //!
 //! | name | contents |
 //! |---|---|

@@ -13,22 +13,6 @@
 //!
 //! Certificates effectively never expire: a cluster does not depend on wall clocks, and must not stop because a date has passed.
 //!
-//! # Certificates from another CA
-//!
-//! | certificate | subject alternative names | extended key usages, if listed |
-//! |---|---|---|
-//! | node | URI `raftmap://CLUSTER/node/ID`, DNS `node.raftmap` | `serverAuth`, `clientAuth` |
-//! | client | URI `raftmap://CLUSTER/client/NAME` | `clientAuth` |
-//! | restricted client | URI `raftmap://CLUSTER/client/NAME?v=1&read=PREFIX&write=PREFIX` | only `1.2.840.113556.1.8000.2554.23723.40471.4504.18681.47908.2117151.9567012` |
-//!
-//! In a prefix, every byte but letters, digits and `/:-._` is percent-encoded in upper case, and all `read` come first. Always
-//! list a restricted client's usage, which keeps it from older Redis ports.
-//!
-//! `CLUSTER` is any 32 lower-case hex digits, the same in all certificates. A certificate must have only one URI, and must not
-//! expire before 15 January 2027; its dates are otherwise ignored. Append intermediate CAs to `cert.pem`, in any order. Keys are
-//! unencrypted PEM, and `raftmap cert` needs `ca-key.pem` in PKCS #8. A node refuses to start with a certificate that its peers
-//! would reject.
-//!
 //! # CAs and the cluster name
 //!
 //! - `ca.pem` may hold several CAs, oldest first. A certificate from any of them is accepted if it names the same cluster.

@@ -352,6 +352,8 @@ impl Clerk {
     /// dies holds up a key that long, and its other waiting calls can add 0.2 s. A body that takes over a second can keep
     /// conflicting. A call without a turn retries after a backoff of up to 64 ms.
     ///
+    /// Turns have these limits:
+    ///
     /// | item | limit |
     /// |---|---|
     /// | keys of a turn | its first 1,024 keys and 16 ranges, within 256 KiB |

@@ -22,6 +22,8 @@ const BUFFERED_WATCH_RESPONSES_MAX: usize = 8;
 /// An outage is no error, and is logged as a warning after 10 to 15 seconds. Watches and mirrors end with `Error::NotConnected`
 /// if the servers refuse the client for good: its key is revoked, its CA was dropped, or it is pinned to another cluster id.
 ///
+/// Watches and mirrors have these limits:
+///
 /// | item | limit |
 /// |---|---|
 /// | restarts of a mirror's first load, because the history overflowed | the third fails with `Error::Busy` |

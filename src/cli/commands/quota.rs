@@ -21,7 +21,7 @@ In detail, the default is a third of the space that the smallest voter has for t
 and what they take now. With 80 GiB free and 10 GiB of tables, that is 30 GiB. It is a quarter if some voter could keep so large \
 a map in memory, because that voter's snapshot takes the space twice.
 
-A map that fits in memory may have its voters' share, but at most a third of the most space that its leader's disk has had since \
+A map that fits in memory may have its voters' share of memory, but at most a third of the most space that its leader's disk has had since \
 its start.
 
 On a small disk the log takes at most a twelfth of that space, and the latest changes are written sooner.
@@ -33,7 +33,9 @@ If an upgrade or reduced memory leaves a cluster's map more than an eighth above
 what fits in memory, unless the disks allow more. A map of 600 MiB on members with room for 512 MiB thus gets 1 GiB, and writes \
 go on. Where tables are not possible, the members log a warning.
 
-A few writes may also use a *headroom* beyond each bound. It is a sixteenth of the bound, from 64 KiB to 16 MiB, and at most an \
+A large map has two more bounds: the room for a merge and, at cluster version 4, the memory for TTLs. Members log a warning \
+at 80 % of each. \
+A few writes may use a headroom beyond each bound. It is a sixteenth of the bound, from 64 KiB to 16 MiB, and at most an \
 eighth of the default quota or a larger one that is set. If the map is far beyond its quota, the headroom begins at the map's \
 size. A lock takes about 300 bytes, so a map at a quota of 16 MiB still has room for some 3,000 locks. Each kind of write may \
 fill a part of the headroom:

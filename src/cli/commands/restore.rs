@@ -33,7 +33,7 @@ unusable.
 
 `backup --check`, `export --from` and `restore --from` find out what a path is before they read it, and name what they cannot \
 read:
-  a backup: plain, gzipped or piped: read
+  a backup that is plain, gzipped or piped: read
   a stopped node's data directory: `export` reads an intact one, and `restore` also a damaged one. Check it with `log verify`
   a data directory's snapshot file: read with a warning, because it lacks the writes in the log. Beside tables it has no pairs, \
 and is refused

@@ -24,6 +24,11 @@ instead. With --json a single object lists them in `pairs`, and `more` says whet
 
 Pairs are read page by page, so the output is not a point-in-time snapshot. Exit code 0 means that all pairs were read.
 
+This holds for every command: a terminal never receives the control characters, direction marks or zero-width spaces of a key, \
+value, path or message. They appear as `\\u202e`, and bytes that are not UTF-8 as `\\xff`; JSON keeps its value. Messages, logs \
+and one-off reports are escaped wherever they go. Into a pipe or a file, `get` prints the exact value, and `scan`, `watch` and \
+`export` add no such escapes.
+
 Examples:
   raftmap scan user/ --limit 10
   raftmap scan '' --json-lines > all.jsonl      every key";

@@ -65,18 +65,18 @@ properties: escapes and continued lines are read as in Java. `C:\\temp` and `\\d
 are refused.
 
 env: a line is read as Docker Compose, python-dotenv and Node's dotenv all read it. These lines give these values:
-  `NAME=My App  # don't change`: `My App`
-  `export log-level = info`: `info`
-  `HOSTS=[\"a\",\"b\"]`, `OWNER=O'Brien`, `LOGIN=CORP\\nancy`: as written
-  `HASH='$2b$10$x#y'`: all between the quotes, which may span lines
-  `TEXT=\"one\\ntwo\"`: the same, but `\\n` and `\\r` are line ends
+  `NAME=My App  # don't change`  ->  `My App`
+  `export log-level = info`  ->  `info`
+  `HOSTS=[\"a\",\"b\"]`, `OWNER=O'Brien`, `LOGIN=CORP\\nancy`  ->  as written
+  `HASH='$2b$10$x#y'`  ->  all between the quotes, which may span lines
+  `TEXT=\"one\\ntwo\"`  ->  the same, but `\\n` and `\\r` are line ends
 
 Where those programs differ, the line is refused. Write it this way instead:
-  `COLOR=#ff0000`, `A=pa$word`: `COLOR='#ff0000'`, `A='pa$word'`
-  `A=${B}`, in any quotes: the value of `B`: nothing is expanded
-  `A=\"say \\\"hi\\\"\"`, `A=\"C:\\temp\"`: `A='say \"hi\"'`, `A='C:\\temp'`
-  `A='\\\\host\\share'`: no quotes
-  a key with characters other than ASCII letters, digits, `_`, `.` and `-`: CSV or JSON
+  `COLOR=#ff0000`, `A=pa$word`  ->  `COLOR='#ff0000'`, `A='pa$word'`
+  `A=${B}`, in any quotes  ->  the value of `B`: nothing is expanded
+  `A=\"say \\\"hi\\\"\"`, `A=\"C:\\temp\"`  ->  `A='say \"hi\"'`, `A='C:\\temp'`
+  `A='\\\\host\\share'`  ->  no quotes
+  a key with characters other than ASCII letters, digits, `_`, `.` and `-`  ->  CSV or JSON
 
 csv: the header names the columns `key`, `value` and optionally `for_ms`, a TTL in milliseconds, in any order and case. A title \
 or Excel's `sep=;` may stand above it. Empty rows are skipped. Other columns, such as an index or a comment, are left out with a \

@@ -40,7 +40,8 @@ A file with a NUL byte in its first 64 KiB is one task. Keys and values are byte
 standard output is closed, so its background processes must not keep that open.
 
 Retries prefer other workers, since a program may be missing on only one machine. If `run` gets SIGKILL, its commands keep \
-running until they next read or print. On Ctrl-C it releases its tasks. If the job is already done, `run` says so, and reports \
+running until they next read or print. On Ctrl-C it releases its tasks. All workers exit when the job is done. \
+If the job is already done, `run` says so, and reports \
 whether the total input size has changed since.
 
 Without servers, `work` and `status` use this machine's `raftmap serve` node, and `run` starts its own node in \

@@ -67,7 +67,7 @@ and `revoked` the refused keys. These names in JSON, among its `counters` and in
   `map_read_snapshots_now`, `map_read_snapshot_bytes_now`: open read snapshots, and the most memory that they keep alive
   `map_quota_member_now`, `map_quota_memory_bytes_now`, `map_quota_disk_bytes_now`: the member and its memory, or the disk \
 space, from which the default quota follows
-  `node_span_transactions`: transactions that shared a log entry (a *span*) with other writes. Figures that count entries count \
+  `node_span_transactions`: transactions that shared a log entry (a span) with other writes. Figures that count entries count \
 each write
   `map_history_since`: the oldest index from which a watch can resume
 
