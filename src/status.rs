@@ -38,15 +38,14 @@ pub struct NodeStatusRow {
 
 impl NodeStatusRow {
     pub fn for_unreachable_server(server: Address, why: String) -> Self {
-        let (counters, members, about, info) = Default::default();
         Self {
             address: server.clone(),
             server,
             answer: Err(why),
-            counters,
-            members,
-            about,
-            info,
+            counters: Default::default(),
+            members: Default::default(),
+            about: Default::default(),
+            info: Default::default(),
             wrong_addresses: Vec::new(),
             is_refused: false,
         }
@@ -149,7 +148,7 @@ pub fn newest_members(rows: &[NodeStatusRow]) -> &Members {
     static EMPTY: LazyLock<Members> = LazyLock::new(Members::default);
     let rank = |NodeStatusRow { members, answer, .. }: &&NodeStatusRow| {
         let leads = members.tolerates.is_some();
-        let term = answer.as_ref().ok().filter(|_| leads).map(|node| node.term);
+        let term = if leads { answer.as_ref().ok().map(|node| node.term) } else { None };
         (leads, members.era, term, members.index)
     };
     let known = rows.iter().filter(|row| !row.members.members.is_empty());
@@ -251,7 +250,7 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
     let wrong = |wrong: &WrongAddress| json!({ "id": wrong.node, "address": wrong.address, "why": wrong.to_string() });
     json!({
         "wrong_addresses": Vec::from_iter(wrong_addresses(rows).into_iter().map(wrong)),
-        "cluster_id": ids.first().filter(|_| ids.len() == 1),
+        "cluster_id": if ids.len() == 1 { ids.first() } else { None },
         "cluster_ids": ids,
         "leader": leader.map(|node| node.id.0),
         "nodes": nodes,

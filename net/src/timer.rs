@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 use quinn::AsyncTimer;
 use tokio::time::{Sleep, sleep_until};
 
-/// A connection is busy while this many resets take less than this time. Heartbeats alone cause far fewer.
-const BUSY_CONNECTION_TIMER_RESET_RATE: (u32, Duration) = (64, Duration::from_millis(100));
+/// A connection is busy while this many resets take less than [`BUSY_WINDOW`]. Heartbeats alone cause far fewer.
+const BUSY_RESETS: u32 = 64;
+const BUSY_WINDOW: Duration = Duration::from_millis(100);
 
 /// Wakes its thread only at its latest deadline, unless its connection is busy. Must be created and reset within a runtime.
 #[derive(Debug)]
@@ -33,13 +34,9 @@ impl BusyConnectionDetector {
     /// Counts a reset. Returns whether the connection is busy.
     fn record_reset(&mut self, now: impl FnOnce() -> Instant) -> bool {
         self.resets += 1;
-        if self.resets == BUSY_CONNECTION_TIMER_RESET_RATE.0 {
+        if self.resets == BUSY_RESETS {
             let now = now();
-            *self = Self {
-                since: now,
-                resets: 0,
-                is_busy: now.duration_since(self.since) < BUSY_CONNECTION_TIMER_RESET_RATE.1,
-            };
+            *self = Self { since: now, resets: 0, is_busy: now.duration_since(self.since) < BUSY_WINDOW };
         }
         self.is_busy
     }
@@ -82,7 +79,7 @@ mod tests {
                 now += Duration::from_micros(gap_us);
                 reset_rate.record_reset(|| now)
             };
-            (0..BUSY_CONNECTION_TIMER_RESET_RATE.0).map(reset).fold(false, |_, is_busy| is_busy)
+            (0..BUSY_RESETS).map(reset).fold(false, |_, is_busy| is_busy)
         };
         assert_eq!([10_000, 200, 200, 10_000].map(&mut busy_after), [false, true, true, false]);
     }

@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::content::{PrefixFingerprints, ValueFingerprint};
-use super::history::{
-    FinalRead, HistoryOperationReply, HistoryOperationRequest, Operation, OperationHistory,
-};
+use super::history::{Call, FinalRead, HistoryOperationReply, Operation, OperationHistory};
 
 /// The operations of one key.
 pub(super) struct KeyHistory<'a> {
@@ -41,11 +39,9 @@ impl KeyHistory<'_> {
     /// Whether the key is a log: all its writes are appends of non-empty tokens.
     pub(super) fn is_append_only(&self) -> bool {
         self.operations.iter().all(|operation| match operation.call {
-            HistoryOperationRequest::Append(token) => !token.is_empty(),
-            HistoryOperationRequest::Get => true,
-            HistoryOperationRequest::Put(_)
-            | HistoryOperationRequest::Compare { .. }
-            | HistoryOperationRequest::Delete => false,
+            Call::Append(token) => !token.is_empty(),
+            Call::Get => true,
+            Call::Put(_) | Call::Compare { .. } | Call::Delete => false,
         })
     }
 

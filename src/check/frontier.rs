@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::by_key::AppendedValues;
-use super::history::{HistoryOperationReply, HistoryOperationRequest, Operation};
+use super::history::{Call, HistoryOperationReply, Operation};
 use super::model::{ModelKeyState, ModelKeyVersion};
 
 /// The budget of model steps for one window of a history, which also bounds memory.
@@ -172,20 +172,11 @@ impl LinearizationSearch<'_> {
     /// pending operations are indeterminate, so that none could have read the value that it overwrites.
     fn can_skip_other_orders(&self, state: ModelKeyState) -> bool {
         match (self.target.operation.call, self.target.operation.reply()) {
-            (HistoryOperationRequest::Get, Some(HistoryOperationReply::Found { version: reported, .. })) => {
+            (Call::Get, Some(HistoryOperationReply::Found { version: reported, .. })) => {
                 matches!(state, ModelKeyState::Present { version: ModelKeyVersion::Known(version), .. } if version == reported)
             }
-            (HistoryOperationRequest::Put(_), Some(HistoryOperationReply::Stored { version })) => {
-                self.alone && version != 0
-            }
-            (
-                HistoryOperationRequest::Get
-                | HistoryOperationRequest::Put(_)
-                | HistoryOperationRequest::Append(_)
-                | HistoryOperationRequest::Compare { .. }
-                | HistoryOperationRequest::Delete,
-                _,
-            ) => false,
+            (Call::Put(_), Some(HistoryOperationReply::Stored { version })) => self.alone && version != 0,
+            (Call::Get | Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete, _) => false,
         }
     }
 }

@@ -23,7 +23,7 @@ pub struct Operation {
     /// The key.
     pub key: KeyId,
     /// The request.
-    pub call: HistoryOperationRequest,
+    pub call: Call,
     /// The invocation time: the request was not sent before it.
     pub invoked_ns: u64,
     /// The outcome, and when it became known.
@@ -32,7 +32,7 @@ pub struct Operation {
 
 /// The request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HistoryOperationRequest {
+pub enum Call {
     /// Store this value.
     Put(ValueFingerprint),
     /// Append this to the value; an absent key counts as empty.
@@ -104,11 +104,8 @@ impl Operation {
     /// Whether the operation can change the key.
     pub fn is_write(&self) -> bool {
         match self.call {
-            HistoryOperationRequest::Put(_)
-            | HistoryOperationRequest::Append(_)
-            | HistoryOperationRequest::Compare { .. }
-            | HistoryOperationRequest::Delete => true,
-            HistoryOperationRequest::Get => false,
+            Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete => true,
+            Call::Get => false,
         }
     }
 
@@ -142,10 +139,8 @@ impl Operation {
     /// The value that it tried to write.
     pub fn value_to_write(&self) -> Option<ValueFingerprint> {
         match self.call {
-            HistoryOperationRequest::Put(value)
-            | HistoryOperationRequest::Append(value)
-            | HistoryOperationRequest::Compare { value, .. } => Some(value),
-            HistoryOperationRequest::Delete | HistoryOperationRequest::Get => None,
+            Call::Put(value) | Call::Append(value) | Call::Compare { value, .. } => Some(value),
+            Call::Delete | Call::Get => None,
         }
     }
 }
@@ -260,7 +255,7 @@ mod tests {
             client: 1,
             number: 7,
             key,
-            call: HistoryOperationRequest::Get,
+            call: Call::Get,
             invoked_ns: 3,
             outcome: HistoryOperationOutcome::Unknown,
         }

@@ -25,7 +25,6 @@ pub use self::budget::{CheckTally, LinearizabilityCheckCounts};
 pub use self::content::ValueFingerprint;
 pub use self::findings::{ViolationKind, Violations};
 pub use self::history::{
-    FinalRead, HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, KeyId, Operation,
-    OperationHistory,
+    Call, FinalRead, HistoryOperationOutcome, HistoryOperationReply, KeyId, Operation, OperationHistory,
 };
 pub use self::verdict::{LinearizabilityVerdict, run_linearizability_checkers};

@@ -1,7 +1,7 @@
 //! The sequential model of one key: the effect of each operation, and the responses that it may get.
 
 use super::content::ValueFingerprint;
-use super::history::{HistoryOperationReply, HistoryOperationRequest, Operation};
+use super::history::{Call, HistoryOperationReply, Operation};
 
 /// A key at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,32 +59,16 @@ impl ModelKeyState {
                 self.step_acknowledged_store(operation.call, version)
             }
             Some(HistoryOperationReply::Mismatch { current }) => match operation.call {
-                HistoryOperationRequest::Compare { version, .. } if version != current => {
-                    self.narrowed_to_version(current)
-                }
-                HistoryOperationRequest::Compare { .. }
-                | HistoryOperationRequest::Put(_)
-                | HistoryOperationRequest::Append(_)
-                | HistoryOperationRequest::Delete
-                | HistoryOperationRequest::Get => None,
+                Call::Compare { version, .. } if version != current => self.narrowed_to_version(current),
+                Call::Compare { .. } | Call::Put(_) | Call::Append(_) | Call::Delete | Call::Get => None,
             },
             Some(HistoryOperationReply::Deleted { existed }) => match (operation.call, existed) {
-                (HistoryOperationRequest::Delete, true) => self.after_delete(),
-                (HistoryOperationRequest::Delete, false) => self.narrowed_to_version(0),
-                (
-                    HistoryOperationRequest::Put(_)
-                    | HistoryOperationRequest::Append(_)
-                    | HistoryOperationRequest::Compare { .. }
-                    | HistoryOperationRequest::Get,
-                    _,
-                ) => None,
+                (Call::Delete, true) => self.after_delete(),
+                (Call::Delete, false) => self.narrowed_to_version(0),
+                (Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Get, _) => None,
             },
-            Some(HistoryOperationReply::Absent) if operation.call == HistoryOperationRequest::Get => {
-                self.narrowed_to_version(0)
-            }
-            Some(HistoryOperationReply::Found { version, value })
-                if operation.call == HistoryOperationRequest::Get =>
-            {
+            Some(HistoryOperationReply::Absent) if operation.call == Call::Get => self.narrowed_to_version(0),
+            Some(HistoryOperationReply::Found { version, value }) if operation.call == Call::Get => {
                 self.narrowed_to_read(version, value)
             }
             Some(HistoryOperationReply::Absent | HistoryOperationReply::Found { .. }) => None,
@@ -112,41 +96,39 @@ impl ModelKeyState {
         }
     }
 
-    fn step_acknowledged_store(self, call: HistoryOperationRequest, reported: u64) -> Option<Self> {
+    fn step_acknowledged_store(self, call: Call, reported: u64) -> Option<Self> {
         let before = match call {
-            HistoryOperationRequest::Put(_) | HistoryOperationRequest::Append(_) => self,
-            HistoryOperationRequest::Compare { version, .. } => self.narrowed_to_version(version)?,
-            HistoryOperationRequest::Delete | HistoryOperationRequest::Get => return None,
+            Call::Put(_) | Call::Append(_) => self,
+            Call::Compare { version, .. } => self.narrowed_to_version(version)?,
+            Call::Delete | Call::Get => return None,
         };
         let least = before.least_version();
         (reported == 0 || reported > least)
             .then(|| before.after_store(call, ModelKeyVersion::Above(least).narrowed_to(reported)))
     }
 
-    fn step_without_response(self, call: HistoryOperationRequest) -> Option<Self> {
+    fn step_without_response(self, call: Call) -> Option<Self> {
         match call {
-            HistoryOperationRequest::Put(_) | HistoryOperationRequest::Append(_) => {
+            Call::Put(_) | Call::Append(_) => {
                 Some(self.after_store(call, ModelKeyVersion::Above(self.least_version())))
             }
-            HistoryOperationRequest::Compare { version, .. } => {
+            Call::Compare { version, .. } => {
                 let matched = self.narrowed_to_version(version)?;
                 Some(matched.after_store(call, ModelKeyVersion::Above(matched.least_version())))
             }
-            HistoryOperationRequest::Delete => self.after_delete(),
-            HistoryOperationRequest::Get => None,
+            Call::Delete => self.after_delete(),
+            Call::Get => None,
         }
     }
 
     /// The state after a write that stores something.
-    fn after_store(self, call: HistoryOperationRequest, version: ModelKeyVersion) -> Self {
+    fn after_store(self, call: Call, version: ModelKeyVersion) -> Self {
         let value = match (call, self) {
-            (HistoryOperationRequest::Put(value) | HistoryOperationRequest::Compare { value, .. }, _) => {
-                value
-            }
-            (HistoryOperationRequest::Append(_), Self::Any) => return Self::Any,
-            (HistoryOperationRequest::Append(more), Self::Absent(_)) => more,
-            (HistoryOperationRequest::Append(more), Self::Present { value, .. }) => value.followed_by(more),
-            (HistoryOperationRequest::Delete | HistoryOperationRequest::Get, _) => return self,
+            (Call::Put(value) | Call::Compare { value, .. }, _) => value,
+            (Call::Append(_), Self::Any) => return Self::Any,
+            (Call::Append(more), Self::Absent(_)) => more,
+            (Call::Append(more), Self::Present { value, .. }) => value.followed_by(more),
+            (Call::Delete | Call::Get, _) => return self,
         };
         Self::Present { value, version }
     }

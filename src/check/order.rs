@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::by_key::KeyHistory;
 use super::content::{PrefixFingerprints, ValueFingerprint};
 use super::findings::{ViolationKind, Violations};
-use super::history::{HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, Operation};
+use super::history::{Call, HistoryOperationOutcome, HistoryOperationReply, Operation};
 use super::real_time::RealTimeFloor;
 
 /// Checks one key; `false` where it shows no order.
@@ -22,8 +22,8 @@ pub(super) fn check_key_order(key_history: &KeyHistory<'_>, findings: &mut Viola
     let writes = || key_history.operations.iter().filter(|operation| operation.is_write());
     let tokens: BTreeMap<ValueFingerprint, &Operation> =
         writes().filter_map(|write| Some((write.value_to_write()?, *write))).collect();
-    let is_log = writes().all(|write| matches!(write.call, HistoryOperationRequest::Append(_)));
-    let has_append = writes().any(|write| matches!(write.call, HistoryOperationRequest::Append(_)));
+    let is_log = writes().all(|write| matches!(write.call, Call::Append(_)));
+    let has_append = writes().any(|write| matches!(write.call, Call::Append(_)));
     let unique = tokens.len() == writes().filter(|write| write.value_to_write().is_some()).count();
     if !unique || tokens.contains_key(&ValueFingerprint::EMPTY) || has_append && !is_log {
         return false;
@@ -297,8 +297,7 @@ fn check_register_key(
         }
     }
     let floor = RealTimeFloor::new(steps);
-    let removed =
-        key_history.operations.iter().any(|operation| operation.call == HistoryOperationRequest::Delete);
+    let removed = key_history.operations.iter().any(|operation| operation.call == Call::Delete);
     for operation in &key_history.operations {
         let HistoryOperationOutcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
         let least = floor.for_invocation_at(operation.invoked_ns);

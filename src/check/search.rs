@@ -9,7 +9,7 @@ use super::budget::CheckTally;
 use super::by_key::{AppendedValues, KeyHistory};
 use super::findings::{ViolationKind, Violations};
 use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
-use super::history::{HistoryOperationOutcome, HistoryOperationRequest, Operation};
+use super::history::{Call, HistoryOperationOutcome, Operation};
 use super::model::ModelKeyState;
 
 /// The maximum number of responses in a window.
@@ -52,7 +52,7 @@ fn invocations_and_returns<'a>(key_history: &KeyHistory<'a>) -> Vec<(u64, bool, 
     for operation in &key_history.operations {
         match operation.outcome {
             HistoryOperationOutcome::Refused { .. } => {}
-            HistoryOperationOutcome::Unknown if operation.call == HistoryOperationRequest::Get => {}
+            HistoryOperationOutcome::Unknown if operation.call == Call::Get => {}
             HistoryOperationOutcome::Unknown => events.push((operation.invoked_ns, false, *operation)),
             HistoryOperationOutcome::Done { returned_ns, .. } => {
                 events.push((operation.invoked_ns, false, *operation));

@@ -5,9 +5,7 @@ use super::budget::CheckTally;
 use super::by_key::{AppendedValues, KeyHistory};
 use super::findings::{ViolationKind, Violations};
 use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
-use super::history::{
-    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, Operation, OperationHistory,
-};
+use super::history::{Call, HistoryOperationOutcome, HistoryOperationReply, Operation, OperationHistory};
 use super::model::{ModelKeyState, ModelKeyVersion};
 use super::real_time::RealTimeFloor;
 
@@ -193,22 +191,18 @@ fn with_version_at(operation: &Operation, index: u64) -> Operation {
 /// Classifies a response that no order explains.
 fn classify_violation(state: ModelKeyState, operation: &Operation) -> ViolationKind {
     match (operation.call, operation.reply(), state) {
-        (HistoryOperationRequest::Put(_) | HistoryOperationRequest::Append(_), _, _) => {
-            ViolationKind::Reordered
-        }
-        (HistoryOperationRequest::Compare { .. } | HistoryOperationRequest::Delete, _, _) => {
-            ViolationKind::Miscompared
-        }
-        (HistoryOperationRequest::Get, Some(HistoryOperationReply::Found { version, .. }), _)
+        (Call::Put(_) | Call::Append(_), _, _) => ViolationKind::Reordered,
+        (Call::Compare { .. } | Call::Delete, _, _) => ViolationKind::Miscompared,
+        (Call::Get, Some(HistoryOperationReply::Found { version, .. }), _)
             if version < state.least_version() =>
         {
             ViolationKind::StaleRead
         }
         (
-            HistoryOperationRequest::Get,
+            Call::Get,
             Some(HistoryOperationReply::Absent),
             ModelKeyState::Present { version: ModelKeyVersion::Known(_), .. },
         ) => ViolationKind::StaleRead,
-        (HistoryOperationRequest::Get, _, _) => ViolationKind::TornRead,
+        (Call::Get, _, _) => ViolationKind::TornRead,
     }
 }

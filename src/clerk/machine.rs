@@ -75,8 +75,9 @@ use crate::kv::{Command, SessionId, Transaction, UnencodedWrite};
 use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 use crate::wire::members::{Address, AdminError};
 
-/// The first and the longest pause of the exponential backoff while the leader is at a limit.
-const BUSY_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(160));
+/// The first pause of the exponential backoff while the leader is at a limit.
+const BUSY_BACKOFF_MIN: Duration = Duration::from_millis(5);
+const BUSY_BACKOFF_MAX: Duration = Duration::from_millis(160);
 /// The deadline of a call that has none, and the time of a timer that is not armed.
 pub(crate) const NO_DEADLINE: Duration = Duration::MAX;
 /// The most calls in flight per client, including those with an unknown outcome. Further calls are refused without being sent.
@@ -247,8 +248,8 @@ impl ClientMachine {
     /// When `tick` is due at the latest.
     pub fn next_tick_at(&self) -> Option<Duration> {
         let call = self.calls.next_timer_at();
-        let link = Some(()).filter(|()| !self.calls.are_all_sent() && !self.servers.current_is_up());
-        let link = link.and_then(|()| self.servers.next_connect_at(self.now));
+        let needs_link = !self.calls.are_all_sent() && !self.servers.current_is_up();
+        let link = if needs_link { self.servers.next_connect_at(self.now) } else { None };
         [
             call,
             link,
@@ -360,7 +361,7 @@ impl ClientMachine {
         }
         // There may be room by now.
         if let Some(cancellation) = &mut parked.cancellation {
-            cancellation.is_next = false;
+            cancellation.is_due = false;
         }
         self.calls.set_deadline(call, deadline);
         self.calls.set_state(call, CallState::Ready);
@@ -483,9 +484,9 @@ impl ClientMachine {
     /// Pauses the call with exponential backoff.
     fn back_off(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        let pause = BUSY_BACKOFF_RANGE.0 * 2u32.saturating_pow(call.pauses.min(5));
+        let pause = BUSY_BACKOFF_MIN * 2u32.saturating_pow(call.pauses.min(5));
         call.pauses = call.pauses.saturating_add(1);
-        self.pause_call(id, pause.min(BUSY_BACKOFF_RANGE.1));
+        self.pause_call(id, pause.min(BUSY_BACKOFF_MAX));
     }
 
     fn pause_call(&mut self, id: CallId, pause: Duration) {
@@ -536,7 +537,8 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
         call.is_bound |= !is_unidentified;
         call.record_attempt(request, &body);
-        let body = turns::attach_turn(body, call.turn.filter(|_| is_since_0_4));
+        let turn = if is_since_0_4 { call.turn } else { None };
+        let body = turns::attach_turn(body, turn);
         self.holders.record_request(&call.kind, request);
         self.requests.insert(request, id);
         // A long poll's response is not due before its wait is over.
@@ -551,7 +553,7 @@ impl ClientMachine {
     /// The request for this call. `None`: the call waits for a sequence number, or has ended.
     fn request_body_for(&mut self, id: CallId) -> Option<RequestBody> {
         match &self.calls.get(id)?.kind {
-            CallKind::Write { .. } => self.write_request_body(id),
+            CallKind::Write { .. } => self.request_for_write(id),
             CallKind::Read { query, stamp: Some(stamp), .. } => {
                 Some(RequestBody::StampedRead { stamp: *stamp, query: query.clone() })
             }

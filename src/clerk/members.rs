@@ -160,7 +160,10 @@ impl Clerk {
                 Ok(members) => members,
                 // What the change was waiting for is more informative than the timeout of the last poll.
                 Err(error) => {
-                    return Err(unfinished.filter(|_| end.remaining().is_zero()).unwrap_or(error.into()));
+                    return Err(match unfinished {
+                        Some(unfinished) if end.remaining().is_zero() => unfinished,
+                        _ => error.into(),
+                    });
                 }
             };
             // Up to version 0.3.0 a leader lists a voter before the change is final. Another joiner is not waited for.
@@ -331,7 +334,10 @@ impl Clerk {
                     *has_begun |= error.may_have_taken_effect();
                     if end.remaining() <= MEMBER_CHANGE_POLL_INTERVAL {
                         // The last attempt may have had no time for a response.
-                        return Err(unfinished.filter(|_| end.remaining().is_zero()).unwrap_or(error).into());
+                        return Err(match unfinished {
+                            Some(unfinished) if end.remaining().is_zero() => unfinished.into(),
+                            _ => error.into(),
+                        });
                     }
                     unfinished = Some(error);
                     tokio::time::sleep(MEMBER_CHANGE_POLL_INTERVAL).await;

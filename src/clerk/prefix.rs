@@ -28,22 +28,28 @@ impl Clerk {
 
     pub(super) fn strip_prefix(&self, answer: &mut ResponseBody) {
         let strip = |key: &mut Bytes| key.advance(self.prefix.len().min(key.len()));
-        let strip_all = |page: &mut Page| page.pairs.iter_mut().for_each(|pair| strip(&mut pair.key));
-        if let ResponseBody::Page { page, .. }
-        | ResponseBody::Selected { selected: SelectResult::Page(page), .. }
-        | ResponseBody::Snapshot { response: ReadSnapshotResponse::Page(page), .. } = answer
-        {
-            strip_all(page);
-        } else if let ResponseBody::Snapshot {
-            response: ReadSnapshotResponse::Counted { last, .. }, ..
-        } = answer
-        {
-            last.iter_mut().for_each(strip);
-        } else if let ResponseBody::WatchResponse(followed) = answer {
-            for change in followed.changes.iter_mut() {
-                strip(&mut change.key);
+        let strip_all = |page: &mut Page| {
+            for pair in &mut page.pairs {
+                strip(&mut pair.key);
             }
-            followed.page.iter_mut().for_each(strip_all);
+        };
+        match answer {
+            ResponseBody::Page { page, .. }
+            | ResponseBody::Selected { selected: SelectResult::Page(page), .. }
+            | ResponseBody::Snapshot { response: ReadSnapshotResponse::Page(page), .. } => strip_all(page),
+            ResponseBody::Snapshot {
+                response: ReadSnapshotResponse::Counted { last: Some(last), .. },
+                ..
+            } => strip(last),
+            ResponseBody::WatchResponse(followed) => {
+                for change in &mut followed.changes {
+                    strip(&mut change.key);
+                }
+                if let Some(page) = &mut followed.page {
+                    strip_all(page);
+                }
+            }
+            _ => {}
         }
     }
 

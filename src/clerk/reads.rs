@@ -221,9 +221,11 @@ impl Clerk {
         }
         self.read_from_lent_map(reads, |loan| {
             let map = &loan.lent.map;
-            let found = map.get(key).ok().or_else(|| {
-                self.may_block_on_tables().then(|| map.clone_allowing_blocking_reads().get(key).ok())?
-            })?;
+            let found = match map.get(key) {
+                Ok(found) => found,
+                Err(_) if self.may_block_on_tables() => map.clone_allowing_blocking_reads().get(key).ok()?,
+                Err(_) => return None,
+            };
             Some((map.applied_index().0, found))
         })
     }
@@ -282,10 +284,13 @@ impl Clerk {
         let _ban = self.page_cache_ban();
         let map = &loan.lent.map;
         let read = read(scan);
-        let response = map.serve_read_snapshot_query(&read).ok().or_else(|| {
-            self.may_block_on_tables()
-                .then(|| map.clone_allowing_blocking_reads().serve_read_snapshot_query(&read).ok())?
-        })?;
+        let response = match map.serve_read_snapshot_query(&read) {
+            Ok(response) => response,
+            Err(_) if self.may_block_on_tables() => {
+                map.clone_allowing_blocking_reads().serve_read_snapshot_query(&read).ok()?
+            }
+            Err(_) => return None,
+        };
         let mut answer = ResponseBody::Snapshot { index: map.applied_index(), response };
         self.strip_prefix(&mut answer);
         Some(answer)

@@ -24,8 +24,13 @@ pub(super) fn reexec_with_allocator_settings(memory: Option<u64>) {
     let is_limited =
         [Resource::As, Resource::Data].into_iter().any(|resource| getrlimit(resource).current.is_some());
     let is_small = memory.is_some_and(|bytes| bytes <= SMALL_MEMORY_MAX);
-    let mut settings = Vec::from_iter(ONE_ARENA.into_iter().filter(|_| is_limited));
-    settings.extend(LONG_BUFFERS_ARE_UNMAPPED.into_iter().filter(|_| is_small));
+    let mut settings = Vec::new();
+    if is_limited {
+        settings.extend(ONE_ARENA);
+    }
+    if is_small {
+        settings.extend(LONG_BUFFERS_ARE_UNMAPPED);
+    }
     settings.retain(|(name, _)| std::env::var_os(name).is_none());
     if !cfg!(all(target_os = "linux", target_env = "gnu"))
         || settings.is_empty()

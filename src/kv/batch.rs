@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::{RequestId, SessionOwner, StateMachineRequest};
+use super::command::{Request, RequestId, SessionOwner};
 use super::command_ref::CommandRef;
 use super::operation::{BATCHED_TRANSACTION_TAG, WRITE_OPERATION_OVERHEAD_BYTES, WriteOperation, WriteRef};
 use super::transaction::{Transact, Transaction};
@@ -119,7 +119,7 @@ impl WriteBatch {
     }
 
     /// Copies of the writes, in order, as requests of `owner`.
-    pub fn requests(&self, owner: SessionOwner) -> impl Iterator<Item = StateMachineRequest> {
+    pub fn requests(&self, owner: SessionOwner) -> impl Iterator<Item = Request> {
         self.operations().map(move |(id, operation)| WriteRef { owner, id, operation }.into())
     }
 }
@@ -226,7 +226,7 @@ mod tests {
             let expected = (2..)
                 .zip(commands)
                 .map(|(sequence, command)| Write { id: RequestId { sequence, ..FIRST }, command })
-                .map(|write| StateMachineRequest::Write { owner: SessionOwner::default(), write });
+                .map(|write| Request::Write { owner: SessionOwner::default(), write });
             assert!(
                 batch.count() > 10
                     && batch.requests(SessionOwner::default()).eq(expected.take(batch.count()))

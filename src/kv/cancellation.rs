@@ -7,7 +7,7 @@
 
 use raftmap_storage::types::Position;
 
-use super::command::{ApplyOutcome, Proposal, StateMachineRequest};
+use super::command::{ApplyOutcome, Proposal, Request};
 use super::machine::StateMachine;
 use super::operation::WriteOperation;
 use super::store::pairs::PairStore;
@@ -54,7 +54,7 @@ impl WriteOperation<'_> {
 
 impl StateMachine {
     /// The outcome of a request whose sequence number was executed before, which needs no new entry. `None`: it was not.
-    pub(crate) fn cached_outcome(&self, request: &StateMachineRequest) -> Option<ApplyOutcome> {
+    pub(crate) fn cached_outcome(&self, request: &Request) -> Option<ApplyOutcome> {
         request.owner_and_request_id().filter(|(_, id)| self.sessions.has_executed(*id))?;
         let next = Position { index: self.applied.index.next(), term: self.applied.term };
         // The session alone answers it.

@@ -3,7 +3,7 @@
 //! | type       | says                                                                  |
 //! |------------|-----------------------------------------------------------------------|
 //! | `Proposal` | a request, stamped with log time by the leader that writes it          |
-//! | `StateMachineRequest`  | open, close or use a session                                          |
+//! | `Request`  | open, close or use a session                                          |
 //! | `Command`  | one change of the map                                                  |
 //! | `Write`    | a command with its request id, executed exactly once                   |
 //! | `Reply`    | what the command did; small, kept until the client acknowledges it     |
@@ -189,12 +189,12 @@ pub struct Proposal {
     /// The leader's log time. If it is earlier than the map's log time, the map's is used.
     pub at: LogTime,
     /// The request.
-    pub request: StateMachineRequest,
+    pub request: Request,
 }
 
 /// A request to the state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StateMachineRequest {
+pub enum Request {
     /// Open a session. Not idempotent: a retry opens a second session, and the first is left to expire.
     Open {
         /// The new session's owner.
@@ -225,7 +225,7 @@ pub enum StateMachineRequest {
     },
 }
 
-impl StateMachineRequest {
+impl Request {
     /// The owner and id of a request that is executed exactly once.
     pub fn owner_and_request_id(&self) -> Option<(SessionOwner, RequestId)> {
         match self {

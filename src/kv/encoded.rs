@@ -144,8 +144,8 @@ impl<'a> TransactionStepRef<'a> {
         Some(Self { verb, key, value, ttl_ms })
     }
 
-    /// See [`TransactionWriteStep::keys_and_value_bytes`].
-    pub(super) fn keys_and_value_bytes(&self) -> usize {
+    /// See [`TransactionWriteStep::payload_bytes`].
+    pub(super) fn payload_bytes(&self) -> usize {
         let end = if let StepKind::Clear(KeyRangeEnd::Before(Some(end))) = self.verb { end.len() } else { 0 };
         self.key.len() + self.value.len() + end
     }

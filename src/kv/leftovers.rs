@@ -73,23 +73,20 @@ mod tests {
     use raftmap_storage::types::Position;
 
     use super::*;
-    use crate::kv::{Limits, PrefixableKeys, Proposal, RequestId, StateMachineRequest, Transact};
+    use crate::kv::{Limits, PrefixableKeys, Proposal, Request, RequestId, Transact};
 
     #[test]
     fn a_key_counts_as_leased_only_if_a_lease_transaction_last_set_its_ttl() {
         let mut map = StateMachine::new(Limits::default());
         let owner = SessionOwner::default();
         let ttl = Duration::MAX;
-        map.apply(
-            Position::new(1, 1),
-            Proposal { at: LogTime(0), request: StateMachineRequest::Open { owner } },
-        )
-        .unwrap();
+        map.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } })
+            .unwrap();
         let mut check = |mut transaction: Transaction, is_leased: bool| {
             transaction.prepend_prefix(b"prefix/");
             let index = map.applied_index().0 + 1;
             let id = RequestId { session: SessionId(1), sequence: index, acked_below: index };
-            let request = StateMachineRequest::Transact { owner, transact: Transact { id, transaction } };
+            let request = Request::Transact { owner, transact: Transact { id, transaction } };
             map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request }).unwrap();
             assert_eq!(map.leased_keys().count(), usize::from(is_leased), "entry {index}");
         };

@@ -7,7 +7,7 @@ use raftmap_storage::types::{Index, Position};
 
 use super::cached_reply::CachedReply;
 use super::command::{
-    ApplyOutcome, LogTime, Proposal, RequestId, SessionError, SessionId, SessionOwner, StateMachineRequest,
+    ApplyOutcome, LogTime, Proposal, Request, RequestId, SessionError, SessionId, SessionOwner,
     WriteFingerprint,
 };
 use super::command_ref::CommandRef;
@@ -31,16 +31,16 @@ use crate::codec::CodecError;
 ///
 /// ```
 /// use bytes::Bytes;
-/// use raftmap::kv::{ApplyOutcome, Command, Limits, LogTime, Proposal, StateMachineRequest, RequestId, SessionId, SessionOwner, StateMachine, Write};
+/// use raftmap::kv::{ApplyOutcome, Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write};
 /// use raftmap_storage::types::Position;
 ///
 /// let mut map = StateMachine::new(Limits::default());
 /// let owner = SessionOwner([7; 16]);
 /// map.skip_entry(Position::new(1, 1)); // the bootstrap entry
-/// map.apply(Position::new(2, 1), Proposal { at: LogTime(0), request: StateMachineRequest::Open { owner } })?;
+/// map.apply(Position::new(2, 1), Proposal { at: LogTime(0), request: Request::Open { owner } })?;
 /// let command = Command::Put { key: Bytes::from("colour"), value: Bytes::from("green") };
 /// let write = Write { id: RequestId { session: SessionId(2), sequence: 1, acked_below: 1 }, command };
-/// let put = StateMachineRequest::Write { owner, write };
+/// let put = Request::Write { owner, write };
 /// map.apply(Position::new(3, 1), Proposal { at: LogTime(5), request: put.clone() })?;
 /// let again = map.apply(Position::new(4, 1), Proposal { at: LogTime(9), request: put })?;
 /// assert!(matches!(again, ApplyOutcome::Duplicate { .. }));
@@ -102,16 +102,20 @@ impl StateMachine {
     ) -> ReadResult<ApplyOutcome> {
         self.advance_time(position, proposal.at, max_keys_expired_by(&proposal.request), observer)?;
         match proposal.request {
-            StateMachineRequest::Open { owner } => Ok(self.open_session(owner)),
-            StateMachineRequest::Close { owner, session } => Ok(self.close_session(owner, session)),
-            StateMachineRequest::Write { owner, write } => {
+            Request::Open { owner } => Ok(self.open_session(owner)),
+            Request::Close { owner, session } => Ok(self.close_session(owner, session)),
+            Request::Write { owner, write } => {
                 self.execute_command(owner, write.id, (&write.command).into(), observer)
             }
-            StateMachineRequest::Tick => Ok(ApplyOutcome::Ticked),
-            StateMachineRequest::Transact { owner, transact: Transact { id, transaction } } => self
-                .execute_transaction(owner, id, transaction.fingerprint(), |pairs, version, now, limits| {
+            Request::Tick => Ok(ApplyOutcome::Ticked),
+            Request::Transact { owner, transact: Transact { id, transaction } } => self.execute_transaction(
+                owner,
+                id,
+                transaction.fingerprint(),
+                |pairs, version, now, limits| {
                     pairs.transact_on_overlay(&transaction, version, now, limits, observer)
-                }),
+                },
+            ),
         }
     }
 
@@ -358,7 +362,7 @@ impl StateMachine {
         self.pairs.scan(scan)
     }
 
-    /// The earliest log time at which a [`StateMachineRequest::Tick`] may remove a key; `None` if no key has a TTL. With TTLs in
+    /// The earliest log time at which a [`Request::Tick`] may remove a key; `None` if no key has a TTL. With TTLs in
     /// tables it may be too early, until such an entry.
     pub fn next_key_expiry(&self) -> Option<LogTime> {
         self.pairs.earliest_expiry()
@@ -416,7 +420,7 @@ impl StateMachine {
         self.sessions.cached_reply_count()
     }
 
-    /// The earliest log time at which a [`StateMachineRequest::Tick`] may remove a session; `None` if there are no sessions.
+    /// The earliest log time at which a [`Request::Tick`] may remove a session; `None` if there are no sessions.
     pub fn next_session_expiry(&self) -> Option<LogTime> {
         self.sessions.next_expiry(&self.limits)
     }

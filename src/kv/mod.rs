@@ -33,8 +33,8 @@ mod transaction;
 pub use self::batch::{BATCH_BYTES_MAX, WRITES_PER_BATCH_MAX, WriteBatch};
 pub(crate) use self::batch::{UnencodedWrite, WriteBatchBuilder};
 pub use self::command::{
-    ApplyOutcome, Command, LogTime, Proposal, Reply, RequestId, SessionError, SessionId, SessionOwner,
-    StateMachineRequest, Write, WriteFingerprint,
+    ApplyOutcome, Command, LogTime, Proposal, Reply, Request, RequestId, SessionError, SessionId,
+    SessionOwner, Write, WriteFingerprint,
 };
 pub(crate) use self::command_ref::{CommandRef, MapCommandKind};
 pub use self::layers::{FrozenTree, ReadResult};

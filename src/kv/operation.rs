@@ -3,9 +3,7 @@
 
 use bytes::Bytes;
 
-use super::command::{
-    LogTime, RequestId, SessionId, SessionOwner, StateMachineRequest, Write, WriteFingerprint,
-};
+use super::command::{LogTime, Request, RequestId, SessionId, SessionOwner, Write, WriteFingerprint};
 use super::command_ref::CommandRef;
 use super::encoded::TransactionRef;
 use super::limits::Limits;
@@ -13,7 +11,7 @@ use super::store::ttl::KEYS_EXPIRED_PER_WRITE_MAX;
 use super::transaction::{Condition, Transact, TransactionLimitError};
 use crate::codec::{ZeroCopyDecoder, put_varint};
 
-/// The bincode tags of [`StateMachineRequest::Write`] and [`StateMachineRequest::Transact`].
+/// The bincode tags of [`Request::Write`] and [`Request::Transact`].
 const WRITE_REQUEST_TAG: u8 = 2;
 const TRANSACT_REQUEST_TAG: u8 = 4;
 /// Precedes a transaction in a batch or a span, where a command begins with its own tag, 0 to 3.
@@ -104,7 +102,7 @@ impl<'a> WriteOperation<'a> {
         }
     }
 
-    /// See [`StateMachineRequest::fingerprint`].
+    /// See [`Request::fingerprint`].
     pub(crate) fn fingerprint(&self) -> WriteFingerprint {
         match self {
             Self::Command(change) => change.fingerprint(),
@@ -125,7 +123,10 @@ impl<'a> WriteRef<'a> {
     /// Decodes the write in an encoded [`Proposal`](super::Proposal), with its log time. `None` for another kind of request and
     /// for malformed bytes; `Proposal::decode` distinguishes those.
     pub(super) fn read_proposal(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Self)> {
-        let mut rest = ZeroCopyDecoder(Some(bytes).filter(|bytes| bytes.len() <= limits.proposal_bytes())?);
+        if bytes.len() > limits.proposal_bytes() {
+            return None;
+        }
+        let mut rest = ZeroCopyDecoder(bytes);
         let at = LogTime(rest.read_varint()?);
         let [tag] = rest.read_byte_array()?;
         let (owner, id) = read_request_id(&mut rest)?;
@@ -152,7 +153,7 @@ impl<'a> WriteRef<'a> {
     }
 }
 
-impl From<WriteRef<'_>> for StateMachineRequest {
+impl From<WriteRef<'_>> for Request {
     fn from(WriteRef { owner, id, operation }: WriteRef<'_>) -> Self {
         match operation {
             WriteOperation::Command(change) => {

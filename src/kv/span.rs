@@ -115,7 +115,10 @@ impl SpanBuilder {
 
     /// Its write with the log time, if it has exactly one.
     pub(crate) fn single_write(&self) -> Option<(LogTime, WriteRef<'_>)> {
-        let mut rest = ZeroCopyDecoder(Some(&self.bytes).filter(|_| self.count == 1)?);
+        if self.count != 1 {
+            return None;
+        }
+        let mut rest = ZeroCopyDecoder(&self.bytes);
         let at = LogTime(rest.read_varint()?);
         let [_] = rest.read_byte_array()?;
         let (owner, id) = read_request_id(&mut rest)?;
@@ -194,7 +197,7 @@ mod tests {
         let expected = crate::kv::Transaction::new().when(crate::kv::Condition::present("k")).add("n", -1);
         let first = span.copy_writes_as_proposals().next().unwrap().request;
         assert!(
-            matches!(first, crate::kv::StateMachineRequest::Transact { transact, .. } if transact.transaction == expected)
+            matches!(first, crate::kv::Request::Transact { transact, .. } if transact.transaction == expected)
         );
         assert!((0..golden.len()).all(|length| MultiWriteSpan::decode(2, &golden[..length]).is_err()));
         assert_eq!(build_span(&writes[..1]).single_write(), Some((LogTime(9), writes[0])));

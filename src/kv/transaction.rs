@@ -302,7 +302,7 @@ impl Condition {
     }
 
     /// The total length of the keys and the value.
-    pub(super) fn keys_and_value_bytes(&self) -> usize {
+    pub(super) fn payload_bytes(&self) -> usize {
         match self {
             Self::At { key, .. } | Self::Present { key } => key.len(),
             Self::Holds { key, value } => key.len() + value.len(),
@@ -331,7 +331,7 @@ impl TransactionWriteStep {
     }
 
     /// The total length of the keys and the value.
-    pub(super) fn keys_and_value_bytes(&self) -> usize {
+    pub(super) fn payload_bytes(&self) -> usize {
         match self {
             Self::Put { key, value, .. }
             | Self::Append { key, value }
@@ -495,9 +495,8 @@ impl Transaction {
     /// The approximate memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let conditions =
-            self.conditions.iter().map(|condition| size_of::<Condition>() + condition.keys_and_value_bytes());
-        let steps =
-            self.steps.iter().map(|step| size_of::<TransactionWriteStep>() + step.keys_and_value_bytes());
+            self.conditions.iter().map(|condition| size_of::<Condition>() + condition.payload_bytes());
+        let steps = self.steps.iter().map(|step| size_of::<TransactionWriteStep>() + step.payload_bytes());
         conditions.chain(steps).sum()
     }
 
@@ -506,8 +505,8 @@ impl Transaction {
         let lengths = self
             .conditions
             .iter()
-            .map(Condition::keys_and_value_bytes)
-            .chain(self.steps.iter().map(TransactionWriteStep::keys_and_value_bytes));
+            .map(Condition::payload_bytes)
+            .chain(self.steps.iter().map(TransactionWriteStep::payload_bytes));
         lengths.fold(CONDITION_OR_STEP_OVERHEAD_BYTES, |bound, length| {
             bound + length + CONDITION_OR_STEP_OVERHEAD_BYTES
         })

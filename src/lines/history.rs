@@ -12,8 +12,8 @@ use serde_json::{Map, Value, json};
 
 use super::{LineError, decode_bytes_field, insert_bytes_field, next_line, strip_byte_order_mark};
 use crate::check::{
-    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, KeyId, Operation,
-    OperationHistory, ValueFingerprint,
+    Call, HistoryOperationOutcome, HistoryOperationReply, KeyId, Operation, OperationHistory,
+    ValueFingerprint,
 };
 
 /// The maximum number of operations read from one file, at about 100 bytes of memory each.
@@ -26,15 +26,11 @@ pub fn operation_to_json_line(operation: &Operation, key: &[u8], value: Option<&
     object.insert("operation".into(), call_name(operation.call).into());
     insert_bytes_field(&mut object, "key", key);
     match operation.call {
-        HistoryOperationRequest::Put(_) | HistoryOperationRequest::Append(_) => {
-            insert_bytes_field(&mut object, "value", value.unwrap_or_default())
-        }
-        HistoryOperationRequest::Compare { version, .. } => {
+        Call::Put(_) | Call::Append(_) => insert_bytes_field(&mut object, "value", value.unwrap_or_default()),
+        Call::Compare { version, .. } => {
             drop(object.insert("value".into(), versioned_json(version, value.unwrap_or_default())));
         }
-        HistoryOperationRequest::Delete | HistoryOperationRequest::Get => {
-            drop(object.insert("value".into(), Value::Null))
-        }
+        Call::Delete | Call::Get => drop(object.insert("value".into(), Value::Null)),
     }
     object.insert("invoked_ns".into(), operation.invoked_ns.into());
     object.insert("returned_ns".into(), json!(operation.returned_ns()));
@@ -43,13 +39,13 @@ pub fn operation_to_json_line(operation: &Operation, key: &[u8], value: Option<&
     Value::from(object).to_string()
 }
 
-fn call_name(call: HistoryOperationRequest) -> &'static str {
+fn call_name(call: Call) -> &'static str {
     match call {
-        HistoryOperationRequest::Put(_) => "put",
-        HistoryOperationRequest::Append(_) => "append",
-        HistoryOperationRequest::Compare { .. } => "compare",
-        HistoryOperationRequest::Delete => "delete",
-        HistoryOperationRequest::Get => "get",
+        Call::Put(_) => "put",
+        Call::Append(_) => "append",
+        Call::Compare { .. } => "compare",
+        Call::Delete => "delete",
+        Call::Get => "get",
     }
 }
 
@@ -181,7 +177,7 @@ impl HistoryParser {
         };
         check_result_matches_operation(&operation)?;
         let position = self.record_operation(operation);
-        if operation.call == HistoryOperationRequest::Get && operation.reply().is_some() {
+        if operation.call == Call::Get && operation.reply().is_some() {
             self.track_newest_get(position, operation, seen);
         }
         Ok(())
@@ -228,15 +224,15 @@ impl HistoryParser {
     }
 }
 
-fn parse_call(raw: &UnvalidatedHistoryLine) -> Result<HistoryOperationRequest, String> {
+fn parse_call(raw: &UnvalidatedHistoryLine) -> Result<Call, String> {
     let value = || {
         let text = raw.value.as_ref().and_then(Value::as_str);
         decode_bytes_field("value", text, raw.value_base64.as_deref())
             .map(|bytes| ValueFingerprint::of(&bytes))
     };
     match raw.operation.as_str() {
-        "put" => Ok(HistoryOperationRequest::Put(value()?)),
-        "append" => Ok(HistoryOperationRequest::Append(value()?)),
+        "put" => Ok(Call::Put(value()?)),
+        "append" => Ok(Call::Append(value()?)),
         "compare" => {
             let pair = raw
                 .value
@@ -244,13 +240,10 @@ fn parse_call(raw: &UnvalidatedHistoryLine) -> Result<HistoryOperationRequest, S
                 .and_then(Value::as_object)
                 .ok_or("is a compare, so its `value` must be an object")?;
             let version = parse_version_field(pair)?;
-            Ok(HistoryOperationRequest::Compare {
-                version,
-                value: ValueFingerprint::of(&parse_history_value_field(pair)?),
-            })
+            Ok(Call::Compare { version, value: ValueFingerprint::of(&parse_history_value_field(pair)?) })
         }
-        "delete" => Ok(HistoryOperationRequest::Delete),
-        "get" => Ok(HistoryOperationRequest::Get),
+        "delete" => Ok(Call::Delete),
+        "get" => Ok(Call::Get),
         other => Err(format!("`{other}` is not an operation: put, append, compare, delete or get")),
     }
 }
@@ -312,17 +305,12 @@ fn check_result_matches_operation(operation: &Operation) -> Result<(), String> {
     let fits = match (operation.call, operation.reply()) {
         (_, None) => true,
         (
-            HistoryOperationRequest::Put(_)
-            | HistoryOperationRequest::Append(_)
-            | HistoryOperationRequest::Compare { .. },
+            Call::Put(_) | Call::Append(_) | Call::Compare { .. },
             Some(HistoryOperationReply::Stored { .. }),
         ) => true,
-        (HistoryOperationRequest::Compare { .. }, Some(HistoryOperationReply::Mismatch { .. })) => true,
-        (HistoryOperationRequest::Delete, Some(HistoryOperationReply::Deleted { .. })) => true,
-        (
-            HistoryOperationRequest::Get,
-            Some(HistoryOperationReply::Absent | HistoryOperationReply::Found { .. }),
-        ) => true,
+        (Call::Compare { .. }, Some(HistoryOperationReply::Mismatch { .. })) => true,
+        (Call::Delete, Some(HistoryOperationReply::Deleted { .. })) => true,
+        (Call::Get, Some(HistoryOperationReply::Absent | HistoryOperationReply::Found { .. })) => true,
         (_, Some(_)) => false,
     };
     fits.then_some(())
@@ -334,7 +322,7 @@ mod tests {
     use super::super::LINE_BYTES_MAX;
     use super::*;
 
-    fn operation(call: HistoryOperationRequest, outcome: HistoryOperationOutcome) -> Operation {
+    fn operation(call: Call, outcome: HistoryOperationOutcome) -> Operation {
         Operation { client: 3, number: 1, key: KeyId(0), call, invoked_ns: 10, outcome }
     }
 
@@ -347,35 +335,19 @@ mod tests {
         let strange: &[u8] = &[0xff, 0, b'"'];
         for value in [b"text\n\"".as_slice(), strange, b""] {
             let content = ValueFingerprint::of(value);
-            let compare = HistoryOperationRequest::Compare { version: 5, value: content };
+            let compare = Call::Compare { version: 5, value: content };
             let found = HistoryOperationReply::Found { version: 6, value: content };
             for (call, outcome, bytes) in [
-                (
-                    HistoryOperationRequest::Put(content),
-                    done(HistoryOperationReply::Stored { version: 7 }),
-                    Some(value),
-                ),
-                (HistoryOperationRequest::Append(content), HistoryOperationOutcome::Unknown, Some(value)),
-                (
-                    HistoryOperationRequest::Append(content),
-                    HistoryOperationOutcome::Refused { returned_ns: 11 },
-                    Some(value),
-                ),
+                (Call::Put(content), done(HistoryOperationReply::Stored { version: 7 }), Some(value)),
+                (Call::Append(content), HistoryOperationOutcome::Unknown, Some(value)),
+                (Call::Append(content), HistoryOperationOutcome::Refused { returned_ns: 11 }, Some(value)),
                 (compare, done(HistoryOperationReply::Stored { version: 7 }), Some(value)),
                 (compare, done(HistoryOperationReply::Mismatch { current: 0 }), Some(value)),
-                (
-                    HistoryOperationRequest::Delete,
-                    done(HistoryOperationReply::Deleted { existed: true }),
-                    None,
-                ),
-                (
-                    HistoryOperationRequest::Delete,
-                    done(HistoryOperationReply::Deleted { existed: false }),
-                    None,
-                ),
-                (HistoryOperationRequest::Get, done(HistoryOperationReply::Absent), None),
-                (HistoryOperationRequest::Get, done(found), Some(value)),
-                (HistoryOperationRequest::Get, HistoryOperationOutcome::Unknown, None),
+                (Call::Delete, done(HistoryOperationReply::Deleted { existed: true }), None),
+                (Call::Delete, done(HistoryOperationReply::Deleted { existed: false }), None),
+                (Call::Get, done(HistoryOperationReply::Absent), None),
+                (Call::Get, done(found), Some(value)),
+                (Call::Get, HistoryOperationOutcome::Unknown, None),
             ] {
                 let written = operation(call, outcome);
                 let text = operation_to_json_line(&written, strange, bytes);
@@ -392,7 +364,7 @@ mod tests {
     #[test]
     fn a_history_line_has_the_documented_fields() {
         let put = operation(
-            HistoryOperationRequest::Put(ValueFingerprint::of(b"x")),
+            Call::Put(ValueFingerprint::of(b"x")),
             done(HistoryOperationReply::Stored { version: 7 }),
         );
         let expected = r#"{"client":3,"index":7,"invoked_ns":10,"key":"k","operation":"put","result":{"version":7},"returned_ns":20,"value":"x"}"#;
@@ -401,19 +373,12 @@ mod tests {
 
     #[test]
     fn an_invocation_line_and_a_return_line_merge_into_one_operation() {
-        let begun = operation(
-            HistoryOperationRequest::Put(ValueFingerprint::of(b"x")),
-            HistoryOperationOutcome::Unknown,
-        );
+        let begun = operation(Call::Put(ValueFingerprint::of(b"x")), HistoryOperationOutcome::Unknown);
         let ended = Operation { outcome: done(HistoryOperationReply::Stored { version: 7 }), ..begun };
         let text =
             [begun, ended].map(|operation| operation_to_json_line(&operation, b"k", Some(b"x"))).join("\n");
         assert_eq!(read_history(text.as_bytes()).expect("a history").operations(), [ended]);
-        let removal = Operation {
-            call: HistoryOperationRequest::Delete,
-            outcome: HistoryOperationOutcome::Unknown,
-            ..ended
-        };
+        let removal = Operation { call: Call::Delete, outcome: HistoryOperationOutcome::Unknown, ..ended };
         let mixed = format!(
             "{}\n{}",
             operation_to_json_line(&begun, b"k", Some(b"x")),
@@ -432,11 +397,7 @@ mod tests {
             let reply =
                 HistoryOperationReply::Found { version: 2, value: ValueFingerprint::of(value.as_bytes()) };
             let outcome = HistoryOperationOutcome::Done { returned_ns: 20, index, reply };
-            operation_to_json_line(
-                &operation(HistoryOperationRequest::Get, outcome),
-                b"k",
-                Some(value.as_bytes()),
-            )
+            operation_to_json_line(&operation(Call::Get, outcome), b"k", Some(value.as_bytes()))
         };
         let text = [get(4, "ab"), get(9, "abc"), get(5, "ab")].join("\n");
         let history = read_history(text.as_bytes()).expect("a history");
@@ -446,11 +407,8 @@ mod tests {
 
     #[test]
     fn an_invalid_history_line_is_reported_with_its_number_and_reason() {
-        let good = operation_to_json_line(
-            &operation(HistoryOperationRequest::Delete, HistoryOperationOutcome::Unknown),
-            b"k",
-            None,
-        );
+        let good =
+            operation_to_json_line(&operation(Call::Delete, HistoryOperationOutcome::Unknown), b"k", None);
         for (bad, expected) in [
             ("{", "EOF"),
             ("[]", "invalid"),
@@ -480,11 +438,8 @@ mod tests {
 
     #[test]
     fn a_history_file_may_have_a_byte_order_mark_and_reports_a_truncated_line() {
-        let good = operation_to_json_line(
-            &operation(HistoryOperationRequest::Delete, HistoryOperationOutcome::Unknown),
-            b"k",
-            None,
-        );
+        let good =
+            operation_to_json_line(&operation(Call::Delete, HistoryOperationOutcome::Unknown), b"k", None);
         assert_eq!(read_history(format!("\u{feff}{good}\r\n").as_bytes()).expect("a history").len(), 1);
         let error =
             read_history(format!("{good}\n{}", &good[..40]).as_bytes()).map(|_| ()).expect_err("cut off");

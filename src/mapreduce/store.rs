@@ -137,12 +137,13 @@ async fn retry_idempotent<T, F>(clerk: &Clerk, mut call: impl FnMut() -> F) -> R
 where
     F: Future<Output = crate::Result<T>>,
 {
-    let end = Instant::now() + STORE_CALL_GIVE_UP_TIMEOUT;
+    let deadline = Instant::now() + STORE_CALL_GIVE_UP_TIMEOUT;
     loop {
         match call().await {
             Ok(value) => return Ok(value),
-            Err(error) if error.is_in_doubt() && Instant::now() < end => {}
-            Err(error) if is_retryable(clerk, &error) && Instant::now() < end => {
+            // The call has waited already, so it needs no pause.
+            Err(error) if error.is_in_doubt() && Instant::now() < deadline => {}
+            Err(error) if is_retryable(clerk, &error) && Instant::now() < deadline => {
                 tokio::time::sleep(CALL_RETRY_PAUSE).await
             }
             Err(error) => return Err(error.into()),

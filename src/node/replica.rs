@@ -276,7 +276,10 @@ impl Replica {
     }
 
     fn other_leader(&self) -> Option<(NodeId, SocketAddr)> {
-        self.soft_state.leader.filter(|_| self.soft_state.role != RoleKind::Leader).zip(self.leader_address)
+        if self.soft_state.role == RoleKind::Leader {
+            return None;
+        }
+        self.soft_state.leader.zip(self.leader_address)
     }
 
     fn is_sole_member(&self) -> bool {

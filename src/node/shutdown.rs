@@ -37,10 +37,10 @@ pub(super) fn supervise_threads<F: Fs>(
         let LogWriterThreads { writer, maintenance, stop } = writer;
         drop(stop);
         let writer = writer.join().unwrap_or_else(|_| thread("the log writer"));
-        let maintenance =
-            thread("the segment maintenance thread").filter(|_| maintenance.join_and_report_panic());
-        let jobs = thread("the snapshot writer")
-            .filter(|_| jobs.map(WorkerJoinHandle::join_and_report_panic).contains(&true));
+        let has_panicked = maintenance.join_and_report_panic();
+        let maintenance = if has_panicked { thread("the segment maintenance thread") } else { None };
+        let has_panicked = jobs.map(WorkerJoinHandle::join_and_report_panic).contains(&true);
+        let jobs = if has_panicked { thread("the snapshot writer") } else { None };
         // The log writer's error takes precedence, because it says what to do.
         if let Some(found) = writer.or(replica).or(maintenance).or(jobs) {
             tracing::error!(fault = %found, "the node has stopped by itself");
@@ -54,7 +54,11 @@ pub(super) fn supervise_threads<F: Fs>(
             std::thread::sleep(SHUTDOWN_FLUSH_DELAY);
         }
     });
-    let run = move |replica| stop.take().into_iter().zip([replica]).for_each(|(stop, replica)| stop(replica));
+    let run = move |replica| {
+        if let Some(stop) = stop.take() {
+            stop(replica);
+        }
+    };
     let (stopper, _detached) = worker::start_worker("raftmap-stop", threading, run)?;
     handle.spawn(async move { stopper.send(replica.await) });
     Ok(receiver)

@@ -613,9 +613,10 @@ impl Raft {
     fn leader(&self) -> Option<NodeId> {
         match &self.role {
             // A non-voter does not campaign on a timeout, so it stops reporting its leader here: it may have been removed.
-            RaftRole::Follower(follower) => follower.leader.filter(|_| {
-                !follower.timed_out || self.core.is_self_voter() && self.core.has_passed_startup_check()
-            }),
+            RaftRole::Follower(follower) => {
+                let may_campaign = self.core.is_self_voter() && self.core.has_passed_startup_check();
+                if follower.timed_out && !may_campaign { None } else { follower.leader }
+            }
             RaftRole::PreCandidate(_) | RaftRole::Candidate(_) => None,
             RaftRole::Leader(_) => Some(self.core.id()),
         }

@@ -55,8 +55,14 @@ pub(super) struct Savepoint {
 
 impl TransactionDraft {
     pub(super) fn new(database: Arc<RedisDatabase>, read: BTreeMap<Bytes, Option<WithTtl>>) -> Self {
-        let (written, published, missing_keys) = Default::default();
-        Self { database, read: read.into(), written, published, missing_keys, handled: 0 }
+        Self {
+            database,
+            read: read.into(),
+            written: Default::default(),
+            published: Default::default(),
+            missing_keys: BTreeSet::new(),
+            handled: 0,
+        }
     }
 
     /// A copy for the commands of another client, which have their own limit.

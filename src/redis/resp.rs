@@ -137,7 +137,7 @@ fn read_quoted_arg(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
 /// Parses a decimal integer in canonical form: no plus sign, no leading zero.
 pub(super) fn parse_canonical_integer(digits: &[u8]) -> Option<i64> {
     let is_plain = matches!(digits, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
-    str::from_utf8(digits).ok().filter(|_| is_plain)?.parse().ok()
+    if is_plain { str::from_utf8(digits).ok()?.parse().ok() } else { None }
 }
 
 pub(super) fn parse_integer_arg(arg: &[u8]) -> Result<i64, ErrorReply> {

@@ -19,8 +19,10 @@ use crate::{Clerk, Error, Result, Transacted, Turn};
 
 /// A commit is not started with less time left, because a definite failure is more useful than an unknown outcome.
 pub(super) const TIME_LEFT_TO_COMMIT_MIN: Duration = Duration::from_millis(300);
-/// A round takes in no further command once it has this many commands or keys, or has evaluated for this long.
-const REDIS_BATCH_COMMANDS_AND_TIME_MAX: (usize, Duration) = (256, Duration::from_millis(50));
+/// A round takes in no further command once it has this many commands or keys.
+const ROUND_COMMANDS_MAX: usize = 256;
+/// Nor does a round that has evaluated for this long.
+const ROUND_TIME_MAX: Duration = Duration::from_millis(50);
 /// For this long after a conflict, a key's rounds begin with a turn.
 const HOT_KEY_DURATION: Duration = Duration::from_secs(1);
 /// The most keys that are remembered as hot.
@@ -171,13 +173,12 @@ impl CommandBatcher {
             _ = job.done.send(Err(Error::ClusterChanged));
         }
         let mut turn = self.hot_key_reservation_time(&jobs);
-        let mut most = REDIS_BATCH_COMMANDS_AND_TIME_MAX.0;
+        let mut most = ROUND_COMMANDS_MAX;
         while !jobs.is_empty() {
             let count = fitting_job_count(&jobs).min(most);
             let mut taken: Vec<QueuedCommands> = jobs.drain(..count).collect();
             // Jobs that are left over go before new ones.
-            let open_to =
-                if jobs.is_empty() && most >= REDIS_BATCH_COMMANDS_AND_TIME_MAX.0 { queue } else { None };
+            let open_to = if jobs.is_empty() && most >= ROUND_COMMANDS_MAX { queue } else { None };
             let results = match self.attempt_batch(clerk, &mut taken, turn, open_to).await {
                 Ok(AttemptOutcome::Done(results)) => {
                     most += 1;
@@ -250,7 +251,7 @@ impl CommandBatcher {
         if let Some(queue) = open_to
             && turn.is_some()
         {
-            let mut room = 0..REDIS_BATCH_COMMANDS_AND_TIME_MAX.0.saturating_sub(jobs.len());
+            let mut room = 0..ROUND_COMMANDS_MAX.saturating_sub(jobs.len());
             let is_covered = |job: &QueuedCommands| {
                 job.work.cluster.is_none() && job.keys.iter().all(|key| keys.binary_search(key).is_ok())
             };
@@ -359,7 +360,7 @@ fn evaluate_in_order(
                 Ok(Ok(Some(replies)))
             }
         });
-        if has_failed || begun.elapsed() > REDIS_BATCH_COMMANDS_AND_TIME_MAX.1 {
+        if has_failed || begun.elapsed() > ROUND_TIME_MAX {
             break;
         }
     }
@@ -376,9 +377,9 @@ fn fitting_job_count(jobs: &VecDeque<QueuedCommands>) -> usize {
     let mut keys = BTreeSet::new();
     let fits = |job: &&QueuedCommands| {
         keys.extend(job.keys.iter().cloned());
-        keys.len() <= REDIS_BATCH_COMMANDS_AND_TIME_MAX.0
+        keys.len() <= ROUND_COMMANDS_MAX
     };
-    jobs.iter().take(REDIS_BATCH_COMMANDS_AND_TIME_MAX.0).take_while(fits).count().max(1)
+    jobs.iter().take(ROUND_COMMANDS_MAX).take_while(fits).count().max(1)
 }
 
 fn may_write(job: &QueuedCommands) -> bool {

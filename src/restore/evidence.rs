@@ -19,7 +19,7 @@ use raftmap_storage::types::{ClusterId, DiskId, Entry, Index, Position, Term};
 
 use super::RestoreError;
 use super::source::OpenedSource;
-use crate::kv::{Limits, Proposal, StateMachine, StateMachineRequest};
+use crate::kv::{Limits, Proposal, Request, StateMachine};
 use crate::node::io::state_files::read_cluster_id;
 use crate::node::membership::files::{STATE_FILE_BYTES_MAX, decode_commit_file};
 use crate::node::membership::id_entry;
@@ -211,7 +211,5 @@ fn is_write(entry: &Entry) -> bool {
     let proposal =
         entry::command_body(&entry.payload).and_then(|it| Proposal::decode(&it, &Limits::WIDEST).ok());
     entry::entry_kind(&entry.payload) == Ok(EntryKind::Span)
-        || proposal.is_some_and(|it| {
-            matches!(it.request, StateMachineRequest::Write { .. } | StateMachineRequest::Transact { .. })
-        })
+        || proposal.is_some_and(|it| matches!(it.request, Request::Write { .. } | Request::Transact { .. }))
 }

@@ -14,8 +14,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::config::NodeConfig;
 use crate::kv::{
-    Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner, StateMachine,
-    StateMachineRequest, Write,
+    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
 use crate::node::io::state_files::read_cluster_id;
 use crate::node::membership::files::{self, ClusterRecord};
@@ -93,15 +92,12 @@ impl Log {
     /// A session, and `count` puts of keys that begin with `prefix`.
     fn puts(self, prefix: &str, count: u64) -> Self {
         let (at, owner, session) = (LogTime(2), SessionOwner::default(), SessionId(self.last() + 1));
-        (1..=count).fold(
-            self.command(Proposal { at, request: StateMachineRequest::Open { owner } }),
-            |log, sequence| {
-                let command =
-                    Command::Put { key: format!("{prefix}{sequence}").into(), value: vec![0; 50].into() };
-                let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
-                log.command(Proposal { at, request: StateMachineRequest::Write { owner, write } })
-            },
-        )
+        (1..=count).fold(self.command(Proposal { at, request: Request::Open { owner } }), |log, sequence| {
+            let command =
+                Command::Put { key: format!("{prefix}{sequence}").into(), value: vec![0; 50].into() };
+            let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
+            log.command(Proposal { at, request: Request::Write { owner, write } })
+        })
     }
 
     fn up_to(&self, index: u64) -> Self {

@@ -11,7 +11,7 @@ use raftmap_storage::types::Entry;
 use super::export::ExportedItem;
 use super::snapshot::table_read_error;
 use super::{RestoreError, source};
-use crate::kv::{Command, LogTime, Proposal, StateMachine, StateMachineRequest, TransactionWriteStep};
+use crate::kv::{Command, LogTime, Proposal, Request, StateMachine, TransactionWriteStep};
 
 /// A replay that goes on once an entry has needed a damaged block. The outcome of that entry is unknown, and so is that of each
 /// later one, which may depend on it.
@@ -124,19 +124,17 @@ impl DamageTolerantReplay {
 }
 
 /// The keys that a request at this log index may change. `None`: it clears a range.
-fn keys_written_by(request: &StateMachineRequest, index: u64) -> Option<Vec<Bytes>> {
+fn keys_written_by(request: &Request, index: u64) -> Option<Vec<Bytes>> {
     match request {
-        StateMachineRequest::Open { .. } | StateMachineRequest::Close { .. } | StateMachineRequest::Tick => {
-            Some(Vec::new())
-        }
-        StateMachineRequest::Write { write, .. } => {
+        Request::Open { .. } | Request::Close { .. } | Request::Tick => Some(Vec::new()),
+        Request::Write { write, .. } => {
             let (Command::Put { key, .. }
             | Command::Append { key, .. }
             | Command::Delete { key }
             | Command::CompareAndPut { key, .. }) = &write.command;
             Some(vec![key.clone()])
         }
-        StateMachineRequest::Transact { transact, .. } => {
+        Request::Transact { transact, .. } => {
             let mut keys = transact.transaction.pushed_keys(index);
             for step in transact.transaction.parts().1 {
                 match step {
@@ -249,8 +247,8 @@ mod tests {
         let owner = SessionOwner::default();
         let id = RequestId { session: SessionId(1), sequence: index, acked_below: index };
         let request = match index {
-            1 => StateMachineRequest::Open { owner },
-            _ => StateMachineRequest::Transact { owner, transact: Transact { id, transaction } },
+            1 => Request::Open { owner },
+            _ => Request::Transact { owner, transact: Transact { id, transaction } },
         };
         let mut body = Vec::new();
         Proposal { at: LogTime(index), request }.encode_into(&mut body, &Limits::default()).unwrap();

@@ -12,8 +12,7 @@ use super::create::RESTORE_INDEX_GAP;
 use super::*;
 use crate::config::NodeConfig;
 use crate::kv::{
-    Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner, StateMachine,
-    StateMachineRequest, Write,
+    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
 use crate::node::snapshot::save;
 use crate::node::start::open;
@@ -32,20 +31,20 @@ pub(super) fn committed_entry(index: u64) -> Entry {
             let limits = Limits::default().encode().unwrap().into();
             BootstrapEntry { cluster: CLUSTER, voters, limits }.encode().unwrap()
         }
-        2 => command(StateMachineRequest::Open { owner: SessionOwner::default() }),
+        2 => command(Request::Open { owner: SessionOwner::default() }),
         _ => {
             let (key, value) = (vec![index as u8 % 40].into(), vec![index as u8; 60].into());
             let write = Write {
                 id: RequestId { session: SessionId(2), sequence: index, acked_below: index },
                 command: Command::Put { key, value },
             };
-            command(StateMachineRequest::Write { owner: SessionOwner::default(), write })
+            command(Request::Write { owner: SessionOwner::default(), write })
         }
     };
     Entry::new(Position::new(index, term), payload)
 }
 
-fn command(request: StateMachineRequest) -> bytes::Bytes {
+fn command(request: Request) -> bytes::Bytes {
     let mut body = Vec::new();
     Proposal { at: LogTime(0), request }.encode_into(&mut body, &Limits::default()).unwrap();
     entry::command_payload(&body)
@@ -200,7 +199,7 @@ fn committed_span(first: u64, last: u64) -> Entry {
     let mut span = crate::kv::SpanBuilder::default();
     for entry in (first..=last).map(committed_entry) {
         let proposal = Proposal::decode(&entry.payload[1..], &Limits::default()).unwrap();
-        let StateMachineRequest::Write { owner, write } = proposal.request else { panic!("{proposal:?}") };
+        let Request::Write { owner, write } = proposal.request else { panic!("{proposal:?}") };
         let operation = crate::kv::WriteOperation::Command((&write.command).into());
         span.push(proposal.at, crate::kv::WriteRef { owner, id: write.id, operation });
     }

@@ -32,7 +32,10 @@ pub fn try_encode_packed(message: &impl Serialize, out: &mut Vec<u8>) -> bool {
 pub fn split_packed_client_frame(frame: &[u8]) -> Option<impl Iterator<Item = Result<&[u8], WireError>>> {
     let mut rest = frame.strip_prefix(PACKED_FRAME_PREFIX)?;
     Some(std::iter::from_fn(move || {
-        let unread = Some(std::mem::take(&mut rest)).filter(|unread| !unread.is_empty())?;
+        let unread = std::mem::take(&mut rest);
+        if unread.is_empty() {
+            return None;
+        }
         let split = if frame.len() <= PACKED_FRAME_BYTES_MAX { unread.split_first_chunk() } else { None };
         let split =
             split.and_then(|(length, after)| after.split_at_checked(u16::from_le_bytes(*length).into()));

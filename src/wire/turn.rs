@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 use crate::codec;
 use crate::kv::{KEYS_PER_READ_MAX, Keys, SESSION_WINDOW_MIN, SelectedKey, Transact};
 
-/// The shortest and the longest turn.
-pub const TRANSACTION_TURN_DURATION_RANGE: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_secs(1));
+/// The shortest turn.
+pub const TURN_DURATION_MIN: Duration = Duration::from_millis(100);
+/// The longest turn.
+pub const TURN_DURATION_MAX: Duration = Duration::from_secs(1);
 /// How long the leader holds back the response to a client that waits for its turn. The client then asks again.
 pub const TRANSACTION_TURN_POLL_TIMEOUT: Duration = Duration::from_millis(200);
 /// A write that is held back keeps its session's window from moving. Once the session is this many sequence numbers ahead, the
@@ -52,7 +53,7 @@ pub enum TransactionTurnRequest {
         turn_id: TransactionTurnId,
         /// Its keys.
         keys: TransactionTurnKeys,
-        /// How long it may last, within [`TRANSACTION_TURN_DURATION_RANGE`].
+        /// How long it may last, between [`TURN_DURATION_MIN`] and [`TURN_DURATION_MAX`].
         length_ms: u32,
     },
     /// Ends the turn with a transaction, which is executed as any other, also if there is no such turn.

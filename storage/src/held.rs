@@ -125,7 +125,7 @@ impl HeldFiles {
     fn lost_file(&self, fs: &impl Fs, dir: &Path, name: &str) -> Option<Arc<dyn MappedFile>> {
         let inode = self.files().get(name)?.inode();
         // Looked up again: its owner may have unlinked it meanwhile.
-        is_lost(fs, &dir.join(name), inode).then(|| self.files().get(name).cloned())?
+        if is_lost(fs, &dir.join(name), inode) { self.files().get(name).cloned() } else { None }
     }
 
     fn node(&self) -> MutexGuard<'_, Option<NodeFile>> {

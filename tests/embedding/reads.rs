@@ -9,8 +9,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use raftmap::check::{
-    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, Operation, OperationHistory,
-    ValueFingerprint, run_linearizability_checkers,
+    Call, HistoryOperationOutcome, HistoryOperationReply, Operation, OperationHistory, ValueFingerprint,
+    run_linearizability_checkers,
 };
 use raftmap::cluster::StopReason;
 use raftmap::results::{Pairs, Scan};
@@ -225,7 +225,7 @@ impl Recording {
         let (call, result) = if is_write {
             let put = clerk.with_deadline(DEADLINE).put("key", &value).await;
             (
-                HistoryOperationRequest::Put(ValueFingerprint::of(value.as_bytes())),
+                Call::Put(ValueFingerprint::of(value.as_bytes())),
                 put.map(|version| (version, HistoryOperationReply::Stored { version })),
             )
         } else {
@@ -234,10 +234,7 @@ impl Recording {
                 value: ValueFingerprint::of(&found.value),
             };
             let got = clerk.get_with_index("key").await;
-            (
-                HistoryOperationRequest::Get,
-                got.map(|(index, value)| (index, value.map_or(HistoryOperationReply::Absent, found))),
-            )
+            (Call::Get, got.map(|(index, value)| (index, value.map_or(HistoryOperationReply::Absent, found))))
         };
         let returned_ns = self.clock.fetch_add(1, SeqCst);
         let outcome = match result {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    ApplyOutcome, Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner, SnapshotDecoder,
-    StateMachine, StateMachineRequest, Write,
+    self, ApplyOutcome, Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner,
+    SnapshotDecoder, StateMachine, Write,
 };
 use raftmap::node::io::inbox::InboxLimits;
 use raftmap::node::replica::{ClientId, ReplicaInput};
@@ -39,13 +39,13 @@ fn value(byte: u8, length: usize) -> Bytes {
 // ---- Writes: the map and its sessions ----
 
 #[allow(clippy::unwrap_used, reason = "only a table can fail")]
-fn apply(map: &mut StateMachine, request: StateMachineRequest) -> ApplyOutcome {
+fn apply(map: &mut StateMachine, request: kv::Request) -> ApplyOutcome {
     let position = Position::new(map.applied().index.0 + 1, 1);
     map.apply(position, Proposal { at: LogTime(0), request }).unwrap()
 }
 
 fn open_session(map: &mut StateMachine) -> SessionId {
-    match apply(map, StateMachineRequest::Open { owner: SESSION_OWNER }) {
+    match apply(map, kv::Request::Open { owner: SESSION_OWNER }) {
         ApplyOutcome::Opened { session } => session,
         other => panic!("{other:?}"),
     }
@@ -56,7 +56,7 @@ fn execute(map: &mut StateMachine, session: SessionId, sequence: u64, command: C
     let owner: SessionOwner = SESSION_OWNER;
     let outcome = apply(
         map,
-        StateMachineRequest::Write {
+        kv::Request::Write {
             owner,
             write: Write { id: RequestId { session, sequence, acked_below: 1 }, command },
         },
@@ -129,7 +129,7 @@ fn the_session_of_a_client_that_has_put_costs_at_most_200_bytes() {
 fn put_proposal(session: SessionId, sequence: u64, key: u64, value: Bytes) -> Proposal {
     let command = Command::Put { key: Bytes::from(format!("key-{key:012}")), value };
     let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
-    Proposal { at: LogTime(0), request: StateMachineRequest::Write { owner: SESSION_OWNER, write } }
+    Proposal { at: LogTime(0), request: kv::Request::Write { owner: SESSION_OWNER, write } }
 }
 
 /// The overhead of pairs of 16 and 256 bytes, put in any order, and restored from a snapshot.

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raftmap::check::{
-    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, KeyId, Operation,
-    OperationHistory, ValueFingerprint,
+    Call, HistoryOperationOutcome, HistoryOperationReply, KeyId, Operation, OperationHistory,
+    ValueFingerprint,
 };
 use raftmap::net::relay::{LinkFaults, Relay};
 use raftmap::storage::random::SplitMix64;
@@ -321,7 +321,7 @@ impl Client {
                     let result = self.clerk.append(&name, &token).await;
                     self.record_write(
                         &name,
-                        HistoryOperationRequest::Append(ValueFingerprint::of(token.as_bytes())),
+                        Call::Append(ValueFingerprint::of(token.as_bytes())),
                         begun,
                         result,
                     )
@@ -333,7 +333,7 @@ impl Client {
                     let result = self.clerk.put(&name, &token).await;
                     self.record_write(
                         &name,
-                        HistoryOperationRequest::Put(ValueFingerprint::of(token.as_bytes())),
+                        Call::Put(ValueFingerprint::of(token.as_bytes())),
                         begun,
                         result,
                     )
@@ -349,13 +349,7 @@ impl Client {
         self.history
     }
 
-    async fn record_write(
-        &mut self,
-        name: &str,
-        call: HistoryOperationRequest,
-        invoked_ns: u64,
-        result: raftmap::Result<u64>,
-    ) {
+    async fn record_write(&mut self, name: &str, call: Call, invoked_ns: u64, result: raftmap::Result<u64>) {
         let version = match result {
             Ok(version) => Ok(version),
             Err(Error::Unknown(pending)) => {
@@ -387,14 +381,14 @@ impl Client {
             HistoryOperationReply::Found { version: found.version, value: ValueFingerprint::of(&found.value) }
         });
         let outcome = HistoryOperationOutcome::Done { returned_ns: self.now(), index, reply };
-        let place = self.record_operation(name, HistoryOperationRequest::Get, invoked_ns, outcome);
+        let place = self.record_operation(name, Call::Get, invoked_ns, outcome);
         Some((place, found.map_or_else(Vec::new, |found| found.value.to_vec())))
     }
 
     fn record_operation(
         &mut self,
         name: &str,
-        call: HistoryOperationRequest,
+        call: Call,
         invoked_ns: u64,
         outcome: HistoryOperationOutcome,
     ) -> usize {

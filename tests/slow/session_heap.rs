@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use raftmap::kv::{
-    ApplyOutcome, Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner, StateMachine,
-    StateMachineRequest, Write,
+    ApplyOutcome, Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner,
+    StateMachine, Write,
 };
 use raftmap_storage::types::Position;
 
@@ -12,7 +12,7 @@ use crate::counted::{HEAP, ran_in_own_process};
 const SESSIONS: u64 = 100_000;
 const BYTES_PER_SESSION: usize = 200;
 
-fn apply(map: &mut StateMachine, at: u64, request: StateMachineRequest) -> ApplyOutcome {
+fn apply(map: &mut StateMachine, at: u64, request: Request) -> ApplyOutcome {
     let position = Position::new(map.applied().index.0 + 1, 1);
     map.apply(position, Proposal { at: LogTime(at), request }).unwrap()
 }
@@ -24,10 +24,7 @@ fn write_in_session(map: &mut StateMachine, at: u64, session: u64, numbers: (u64
     let outcome = apply(
         map,
         at,
-        StateMachineRequest::Write {
-            owner,
-            write: Write { id: RequestId { session, sequence, acked_below }, command },
-        },
+        Request::Write { owner, write: Write { id: RequestId { session, sequence, acked_below }, command } },
     );
     assert!(matches!(outcome, ApplyOutcome::Executed { .. }), "{outcome:?}");
 }
@@ -43,7 +40,7 @@ fn idle_sessions_use_little_heap_and_snapshot_images_copy_none_of_them() {
 
     for session in 1..=SESSIONS {
         assert!(matches!(
-            apply(&mut map, 0, StateMachineRequest::Open { owner: SessionOwner([3; 16]) }),
+            apply(&mut map, 0, Request::Open { owner: SessionOwner([3; 16]) }),
             ApplyOutcome::Opened { .. }
         ));
         assert_eq!(map.applied().index.0, session);
@@ -61,7 +58,7 @@ fn idle_sessions_use_little_heap_and_snapshot_images_copy_none_of_them() {
 
     // All have been through the expiry queue, and stand in it in another order of use.
     while map.next_session_expiry() < Some(LogTime(3_602_000)) {
-        apply(&mut map, 3_601_999, StateMachineRequest::Tick);
+        apply(&mut map, 3_601_999, Request::Tick);
     }
     let queued = each();
     println!("bytes a session: opened {opened}, used {used}, after a burst {rested}, queued again {queued}");
@@ -86,7 +83,7 @@ fn idle_sessions_use_little_heap_and_snapshot_images_copy_none_of_them() {
 
     drop(image);
     while map.sessions_len() > 0 {
-        apply(&mut map, 10_000_000, StateMachineRequest::Tick);
+        apply(&mut map, 10_000_000, Request::Tick);
     }
     assert!(HEAP.current_usage() - empty < 16 * 1024, "expired sessions leave memory behind");
 }

@@ -14,8 +14,8 @@ pub(super) const BYTES_BETWEEN_PAUSES: usize = 64 * 1024;
 const SNAPSHOT_BANDWIDTH_SHARE: f64 = 0.85;
 /// Maximum bytes in flight on a stream.
 const IN_FLIGHT_BYTES_MAX: u64 = STREAM_WINDOW as u64;
-/// The minimum duration and the minimum bytes of a probe.
-const BANDWIDTH_PROBE_TIME_AND_BYTES: (Duration, u64) = (Duration::from_millis(60), 4 * IN_FLIGHT_BYTES_MAX);
+const PROBE_TIME_MIN: Duration = Duration::from_millis(60);
+const PROBE_BYTES_MIN: u64 = 4 * IN_FLIGHT_BYTES_MAX;
 /// Interval between two probes, and therefore a snapshot's longest pause.
 const BANDWIDTH_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the log keeps the snapshot's rate limit at most. The rate is not probed again: the log may have little to send.
@@ -78,9 +78,7 @@ impl SnapshotThrottle {
             }
             ThrottlePhase::Probing { since, bytes: taken } => {
                 *taken += bytes;
-                if now - *since >= BANDWIDTH_PROBE_TIME_AND_BYTES.0
-                    && *taken >= BANDWIDTH_PROBE_TIME_AND_BYTES.1
-                {
+                if now - *since >= PROBE_TIME_MIN && *taken >= PROBE_BYTES_MIN {
                     // Count only bytes that have certainly arrived: an overestimate would last for three probes.
                     let carried = (*taken - IN_FLIGHT_BYTES_MAX) as f64 / (now - *since).as_secs_f64();
                     self.probes.rotate_right(1);

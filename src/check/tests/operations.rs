@@ -1,8 +1,7 @@
 //! Operations with their values as text, so that tests can tamper with them, and their conversion to histories.
 
 use crate::check::{
-    HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, Operation, OperationHistory,
-    ValueFingerprint,
+    Call, HistoryOperationOutcome, HistoryOperationReply, Operation, OperationHistory, ValueFingerprint,
 };
 
 #[derive(Clone, Debug, PartialEq)]
@@ -67,13 +66,11 @@ impl TextOperation {
     fn operation(&self, history: &mut OperationHistory) -> Operation {
         let of = |text: &str| ValueFingerprint::of(text.as_bytes());
         let call = match &self.request {
-            TextRequest::Put(value) => HistoryOperationRequest::Put(of(value)),
-            TextRequest::Append(value) => HistoryOperationRequest::Append(of(value)),
-            TextRequest::Compare(version, value) => {
-                HistoryOperationRequest::Compare { version: *version, value: of(value) }
-            }
-            TextRequest::Delete => HistoryOperationRequest::Delete,
-            TextRequest::Get => HistoryOperationRequest::Get,
+            TextRequest::Put(value) => Call::Put(of(value)),
+            TextRequest::Append(value) => Call::Append(of(value)),
+            TextRequest::Compare(version, value) => Call::Compare { version: *version, value: of(value) },
+            TextRequest::Delete => Call::Delete,
+            TextRequest::Get => Call::Get,
         };
         let done =
             |reply| HistoryOperationOutcome::Done { returned_ns: self.returned, index: self.index, reply };

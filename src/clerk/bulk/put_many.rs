@@ -12,9 +12,9 @@ use crate::clerk::machine::{CallId, CallOutcome};
 use crate::clerk::writes::into_written;
 use crate::clerk::{CallGuard, Clerk, copy_to_bytes};
 
-/// Limits on the puts of one call that are in flight: their number, and their bytes. Half of the window is left to other callers.
-const PUTS_AND_BYTES_IN_FLIGHT_MAX: (usize, usize) =
-    (crate::clerk::UNRESOLVED_WRITES_MAX as usize / 2, 4 << 20);
+/// The most puts of one call that are in flight. Half of the window is left to other callers.
+const IN_FLIGHT_PUTS_MAX: usize = crate::clerk::UNRESOLVED_WRITES_MAX as usize / 2;
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 
 /// A [`Clerk::put_many`] in which a put failed.
 #[derive(Debug)]
@@ -91,9 +91,8 @@ impl Clerk {
         let mut bytes = 0;
         let without_retry = self.resolving(Duration::ZERO);
         loop {
-            let has_room = failed.is_none()
-                && in_flight.len() < PUTS_AND_BYTES_IN_FLIGHT_MAX.0
-                && bytes < PUTS_AND_BYTES_IN_FLIGHT_MAX.1;
+            let has_room =
+                failed.is_none() && in_flight.len() < IN_FLIGHT_PUTS_MAX && bytes < IN_FLIGHT_BYTES_MAX;
             if let Some((key, value)) = next.take_if(|(key, _)| has_room && keys.insert(key.clone())) {
                 let length = key.len() + value.len();
                 let call = self.begin_put(&key, &value);

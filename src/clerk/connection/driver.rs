@@ -152,13 +152,19 @@ impl ClientCore {
         self: &Arc<Self>,
         input: impl FnOnce(&mut ClientDriverState, Duration),
     ) {
-        let Some(replica) =
-            self.replica.get().filter(|_| inline::take_block_permission()).and_then(Weak::upgrade)
-        else {
+        let replica = match self.replica.get() {
+            Some(replica) if inline::take_block_permission() => replica.upgrade(),
+            _ => None,
+        };
+        let Some(replica) = replica else {
             return self.apply_input(input);
         };
         let mut input = Some(input);
-        replica.submit_and_serve(&mut || input.take().into_iter().for_each(|input| self.apply_input(input)));
+        replica.submit_and_serve(&mut || {
+            if let Some(input) = input.take() {
+                self.apply_input(input);
+            }
+        });
     }
 
     /// Applies `read` to the map that the in-process node has lent: see [`LentMapReader::read_if_fresh`].

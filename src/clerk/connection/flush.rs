@@ -40,7 +40,10 @@ impl BatchFlushTasks {
     pub(super) fn flusher_to_wake(&mut self, machine: &ClientMachine) -> Option<Arc<Notify>> {
         let is_in_process = machine.address(machine.open_batch_destination()?).is_none();
         let [remote, in_process] = &mut self.0;
-        let flusher = in_process.as_mut().filter(|_| is_in_process).or(remote.as_mut())?;
+        let flusher = match in_process {
+            Some(flusher) if is_in_process => flusher,
+            _ => remote.as_mut()?,
+        };
         (!std::mem::replace(&mut flusher.is_woken, true)).then(|| flusher.wake.clone())
     }
 }

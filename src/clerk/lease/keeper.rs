@@ -18,8 +18,8 @@ use crate::clerk::watch::feed::AbortOnDrop;
 use crate::clerk::{Clerk, Reads};
 use crate::kv::{Condition, Limits, PrefixableKeys, Transacted, Transaction, TransactionLimitError};
 
-/// The shortest and longest TTL of a lease.
-const LEASE_TTL_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(86_400));
+const LEASE_TTL_MIN: Duration = Duration::from_secs(1);
+const LEASE_TTL_MAX: Duration = Duration::from_secs(86_400);
 /// The most keys per lease.
 const KEYS_PER_LEASE_MAX: usize = 10_000;
 /// The most keys that one transaction renews: each needs a condition and a step.
@@ -119,11 +119,11 @@ impl Clerk {
 }
 
 pub(in crate::clerk) fn check_lease_ttl(ttl: Duration) -> Result<()> {
-    match (LEASE_TTL_RANGE.0..=LEASE_TTL_RANGE.1).contains(&ttl) {
+    match (LEASE_TTL_MIN..=LEASE_TTL_MAX).contains(&ttl) {
         true => Ok(()),
         false => Err(Error::TooLarge(format!(
             "a lease TTL of {ttl:?} is not in {:?} to {:?}",
-            LEASE_TTL_RANGE.0, LEASE_TTL_RANGE.1
+            LEASE_TTL_MIN, LEASE_TTL_MAX
         ))),
     }
 }

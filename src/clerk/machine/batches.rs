@@ -67,8 +67,11 @@ impl WriteBatcher {
 
     /// When the oldest batch has waited so long that its server must be checked.
     pub(super) fn next_timeout_at(&self) -> Option<Duration> {
+        if !self.is_timed {
+            return None;
+        }
         let oldest = self.sent.front().map(|sent| &sent.head).or(self.open.as_ref().map(|(head, _)| head));
-        oldest.filter(|_| self.is_timed).map(|head| head.at + SERVER_SILENCE_TIMEOUT)
+        oldest.map(|head| head.at + SERVER_SILENCE_TIMEOUT)
     }
 
     /// The position of the sent batch that has a write with this id, where `first` gives the id of a batch's first write.

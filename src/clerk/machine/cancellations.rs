@@ -10,7 +10,7 @@
 use smallvec::SmallVec;
 
 use super::calls::{CallKind, CallState, ClientCall, WritePayload};
-use super::{BUSY_BACKOFF_RANGE, CallId, CallOutcome, ClientMachine, ServerId};
+use super::{BUSY_BACKOFF_MAX, CallId, CallOutcome, ClientMachine, ServerId};
 use crate::kv::{Transacted, Transaction};
 use crate::wire::client::{Refusal, RequestBody, ResponseBody};
 
@@ -22,14 +22,14 @@ pub(super) struct Cancellation {
     /// Those of the call's attempts that are cancellations.
     attempts: SmallVec<[u64; 2]>,
     /// The next attempt is a cancellation.
-    pub(super) is_next: bool,
+    pub(super) is_due: bool,
     /// The latest cancellation found the number taken, the session gone, or a leader that is too old for it.
     was_rejected: bool,
 }
 
 impl WritePayload {
     /// `None`: the write has no effect even if it is executed.
-    pub(super) fn write_cancelling_transaction(&self) -> Option<Transaction> {
+    pub(super) fn cancelling_transaction(&self) -> Option<Transaction> {
         match self {
             Self::Command(command) => Some(Transaction::cancellation_of(command.key())),
             Self::Transaction(transaction) => {
@@ -85,10 +85,8 @@ impl ClientCall {
 
     /// The write's refusal, if a cancellation is no longer needed: every attempt of the write itself has been refused.
     pub(super) fn outcome_if_all_refused(&self) -> Option<CallOutcome> {
-        self.cancellation
-            .as_ref()
-            .filter(|_| !self.doubtful)
-            .map(|cancellation| CallOutcome::NotDone(cancellation.refusal.clone()))
+        let cancellation = self.cancellation.as_ref()?;
+        (!self.doubtful).then(|| CallOutcome::NotDone(cancellation.refusal.clone()))
     }
 }
 
@@ -104,10 +102,10 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
         match (&mut call.cancellation, &call.kind) {
             (Some(cancellation), _) => {
-                cancellation.is_next = !was_cancellation;
+                cancellation.is_due = !was_cancellation;
                 cancellation.was_rejected |= was_cancellation && matches!(refusal, Refusal::AdminRequest(_));
             }
-            (None, CallKind::Write { change, .. }) if change.write_cancelling_transaction().is_none() => {
+            (None, CallKind::Write { change, .. }) if change.cancelling_transaction().is_none() => {
                 return self.finish_call(id, CallOutcome::NotDone(refusal));
             }
             // Earlier releases have no quota, and accept nothing on a full disk.
@@ -116,11 +114,11 @@ impl ClientMachine {
                 sometimes!("a cancellation was sent for a write in doubt");
                 let attempts = SmallVec::new();
                 call.cancellation =
-                    Some(Box::new(Cancellation { refusal, attempts, is_next: true, was_rejected: false }));
+                    Some(Box::new(Cancellation { refusal, attempts, is_due: true, was_rejected: false }));
                 return self.calls.set_state(id, CallState::Ready);
             }
         }
-        self.pause_call(id, BUSY_BACKOFF_RANGE.1);
+        self.pause_call(id, BUSY_BACKOFF_MAX);
     }
 
     /// A server reports that the session is gone, as it also does for a number that another request has taken. Returns whether
@@ -138,7 +136,7 @@ impl ClientMachine {
         if !was_cancellation && (!can_ask || cancellation.attempts.is_empty()) {
             return false;
         }
-        cancellation.is_next = !was_cancellation;
+        cancellation.is_due = !was_cancellation;
         cancellation.was_rejected = was_cancellation;
         self.calls.set_state(id, CallState::Ready);
         true

@@ -1,7 +1,7 @@
 //! Which server holds each read snapshot. Its requests go there for as long as that server is connected, even if it is slow: any
 //! other server can only respond that the snapshot is gone.
 //!
-//! A snapshot that no caller gets is closed: that of a call which was dropped or has timed out, or of a second attempt.
+//! A snapshot that no caller gets is closed. That happens if its call was dropped or has timed out, or if two attempts each opened one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -88,11 +88,11 @@ impl ClientMachine {
         }
     }
 
-    /// Closes a snapshot that `server` has just opened, unless a call has taken it.
+    /// Closes a snapshot that `server` has just opened, unless a caller holds it.
     pub(super) fn close_unclaimed_snapshot(&mut self, server: ServerId, id: ReadSnapshotId) {
         match self.holders.held.get(&id) {
             Some(holder) if *holder == server => {}
-            // Two servers hold the same state, and a call would go to the other one.
+            // The caller holds this id at another server. A usual close would be routed there, so this one is sent directly.
             Some(_) => {
                 let request = Request {
                     id: self.next_request_id(),
@@ -101,6 +101,7 @@ impl ClientMachine {
                 self.outputs.push(ClientAction::Send(server, request));
             }
             None => {
+                // The entry routes the close to this server.
                 self.holders.held.insert(id, server);
                 self.close_read_snapshot(id);
             }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmap_storage::types::NodeId;
 
 use super::calls::{CallKind, CallState, ClientCall};
-use super::{BUSY_BACKOFF_RANGE, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
+use super::{BUSY_BACKOFF_MAX, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::wire::client::{Query, Refusal, Response, ResponseBody};
 use crate::wire::members::AdminError;
 
@@ -130,7 +130,7 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
         let ending = CallOutcome::NotDone(Refusal::AdminRequest(error));
         call.set_fallback(ending.clone());
-        if call.doubtful { self.pause_call(id, BUSY_BACKOFF_RANGE.1) } else { self.finish_call(id, ending) }
+        if call.doubtful { self.pause_call(id, BUSY_BACKOFF_MAX) } else { self.finish_call(id, ending) }
     }
 
     fn on_success(&mut self, server: ServerId, id: CallId, answer: ResponseBody) {
@@ -276,7 +276,7 @@ impl ClientMachine {
         if let Some(hostless @ Refusal::NotServing { .. }) = self.refusal_without_server() {
             return CallOutcome::NotDone(hostless);
         }
-        let open_refusal = self.open_refusal.clone().filter(|_| blocked).map(CallOutcome::NotDone);
+        let open_refusal = if blocked { self.open_refusal.clone().map(CallOutcome::NotDone) } else { None };
         let fallback = open_refusal.or_else(|| call.and_then(|call| call.fallback.clone()));
         match fallback {
             Some(CallOutcome::NotDone(Refusal::NotLeader { leader })) => {

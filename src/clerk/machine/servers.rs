@@ -20,9 +20,9 @@ pub(in crate::clerk) const SERVER_SILENCE_TIMEOUT: Duration = Duration::from_mil
 const REQUEST_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How long redirects to a silent or unreachable server are ignored, unless it responds meanwhile.
 const SERVER_SUSPECT_DURATION: Duration = Duration::from_millis(1_000);
-/// The first and the longest handshake timeout. Each failure doubles it: on a slow path or a busy machine, a fixed timeout would
-/// fail every attempt.
-const HANDSHAKE_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+/// The first handshake timeout. Each failure doubles it: on a slow path or a busy machine, a fixed timeout would fail every attempt.
+const HANDSHAKE_TIMEOUT_MIN: Duration = Duration::from_millis(500);
+const HANDSHAKE_TIMEOUT_MAX: Duration = Duration::from_secs(4);
 /// How long redirects must keep leading to a server that does not lead, before they count as a circle. A leader that has just
 /// stepped down is named for a moment too.
 const REDIRECT_LOOP_DETECTION_TIME: Duration = Duration::from_millis(1_000);
@@ -171,7 +171,7 @@ impl KnownServer {
             busy_since: None,
             suspect_until: never,
             redirects: RedirectHistory::default(),
-            handshake: HANDSHAKE_TIMEOUT_RANGE.0,
+            handshake: HANDSHAKE_TIMEOUT_MIN,
             unreached: None,
             cluster: ReportedClusterId::NotReported,
             is_since_0_3: false,
@@ -434,7 +434,10 @@ impl ServerList {
                 *place = new;
                 return Some(at);
             }
-            (self.list.len() < KNOWN_SERVERS_MAX).then(|| self.list.push(new))?;
+            if self.list.len() >= KNOWN_SERVERS_MAX {
+                return None;
+            }
+            self.list.push(new);
             Some(self.list.len() - 1)
         })
     }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::calls::{CallKind, ClientCall};
-use super::{BUSY_BACKOFF_RANGE, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
+use super::{BUSY_BACKOFF_MAX, BUSY_BACKOFF_MIN, CallId, CallOutcome, ClientAction, ClientMachine, ServerId};
 use crate::kv::SessionId;
 use crate::wire::client::{Refusal, Request, RequestBody, ResponseBody};
 
@@ -41,7 +41,7 @@ impl ClientMachine {
             Some(opening) => Some(opening.check),
             None => {
                 let wanted = self.calls.first_awaiting_sequence_number().is_some();
-                Some(self.open_not_before).filter(|at| *at > self.now && wanted)
+                (wanted && self.open_not_before > self.now).then_some(self.open_not_before)
             }
         }
     }
@@ -68,7 +68,7 @@ impl ClientMachine {
     pub(super) fn on_session_open_unsent(&mut self, request: u64) {
         if self.opening.is_some_and(|opening| opening.request == request) {
             self.opening = None;
-            self.open_not_before = self.now + BUSY_BACKOFF_RANGE.0;
+            self.open_not_before = self.now + BUSY_BACKOFF_MIN;
         }
     }
 
@@ -77,7 +77,7 @@ impl ClientMachine {
             Ok(ResponseBody::Opened { session }) => self.begin_session(session),
             Ok(_) => self.servers.switch_away_from(self.now, server),
             Err(refusal @ (Refusal::NoSpace | Refusal::NoDescriptors)) => {
-                self.open_not_before = self.now + BUSY_BACKOFF_RANGE.1;
+                self.open_not_before = self.now + BUSY_BACKOFF_MAX;
                 self.fail_blocked_writes(&refusal);
             }
             Err(refusal @ Refusal::SessionTableFull) if self.is_private => self.fail_blocked_writes(&refusal),
@@ -86,7 +86,7 @@ impl ClientMachine {
             }
             Err(refusal) => {
                 let pause = self.follow_redirect(server, &refusal).unwrap_or(Duration::ZERO);
-                let pause = if refusal == Refusal::SessionTableFull { BUSY_BACKOFF_RANGE.1 } else { pause };
+                let pause = if refusal == Refusal::SessionTableFull { BUSY_BACKOFF_MAX } else { pause };
                 self.open_not_before = self.now + pause;
                 self.open_refusal = Some(refusal);
             }

@@ -7,20 +7,28 @@ use crate::kv::{RequestId, Transact, Write};
 use crate::wire::client::{Refusal, RequestBody};
 
 impl ClientMachine {
-    /// The write's request, with the sequence number drawn at its first attempt. `None`: the write waits for a number.
-    pub(super) fn write_request_body(&mut self, id: CallId) -> Option<RequestBody> {
-        let call = self.calls.get_mut(id)?;
-        let sends_cancellation = call.cancellation.as_ref().is_some_and(|cancellation| cancellation.is_next)
-            && self.servers.supports_0_3(self.servers.current());
+    /// The request for a write's next attempt: the write itself, or its cancellation. The first attempt assigns the sequence number.
+    /// `None`: the call is no pending write, or it is now blocked until a number is free.
+    pub(super) fn request_for_write(&mut self, call_id: CallId) -> Option<RequestBody> {
+        let call = self.calls.get_mut(call_id)?;
+        let is_cancellation_due = call.cancellation.as_ref().is_some_and(|cancellation| cancellation.is_due);
+        let server_has_cancellations = self.servers.supports_0_3(self.servers.current());
         let CallKind::Write { number, change } = &mut call.kind else { return None };
-        let Some(drawn) = number.or_else(|| self.numbers.assign_next(id)) else {
-            self.calls.set_state(id, CallState::Blocked);
+        if number.is_none() {
+            *number = self.numbers.assign_next(call_id);
+        }
+        let Some(assigned) = *number else {
+            self.calls.set_state(call_id, CallState::Blocked);
             return None;
         };
-        *number = Some(drawn);
-        let id = RequestId { acked_below: self.numbers.acked_below(drawn), ..drawn };
-        let cancellation = if sends_cancellation { change.write_cancelling_transaction() } else { None };
-        Some(match cancellation.map_or_else(|| change.clone(), WritePayload::Transaction) {
+        let id = RequestId { acked_below: self.numbers.acked_below(assigned), ..assigned };
+        if is_cancellation_due
+            && server_has_cancellations
+            && let Some(transaction) = change.cancelling_transaction()
+        {
+            return Some(RequestBody::Transact(Transact { id, transaction }));
+        }
+        Some(match change.clone() {
             WritePayload::Command(command) => RequestBody::Write(Write { id, command }),
             WritePayload::Transaction(transaction) => RequestBody::Transact(Transact { id, transaction }),
         })

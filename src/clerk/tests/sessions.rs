@@ -204,8 +204,8 @@ fn two_clones_of_a_client_process_with_the_same_session_both_get_their_writes_ap
     let owner = SessionOwner([1; 16]);
     let mut apply = |request: &Request| {
         let request = match request.body.clone() {
-            RequestBody::Write(write) => kv::StateMachineRequest::Write { owner, write },
-            _ => kv::StateMachineRequest::Open { owner },
+            RequestBody::Write(write) => kv::Request::Write { owner, write },
+            _ => kv::Request::Open { owner },
         };
         let at = Position::new(map.applied().index.0 + 1, 1);
         let outcome = map.apply(at, Proposal { at: LogTime(0), request }).unwrap();

@@ -12,7 +12,7 @@ use crate::kv::{
 };
 use crate::wire::client::{RequestBody, ResponseBody};
 use crate::wire::turn::{
-    KEY_RANGES_PER_TURN_MAX, TRANSACTION_TURN_DURATION_RANGE, TransactionTurnId, TransactionTurnKeys,
+    KEY_RANGES_PER_TURN_MAX, TURN_DURATION_MAX, TURN_DURATION_MIN, TransactionTurnId, TransactionTurnKeys,
     TransactionTurnRequest,
 };
 
@@ -32,9 +32,7 @@ pub struct Turn {
 impl Turn {
     /// The length of the turn after a conflict: twice the longer of the last turn and the attempt.
     pub fn length_after_conflict(last: Duration, attempt: Duration) -> Duration {
-        last.max(attempt)
-            .saturating_mul(2)
-            .clamp(TRANSACTION_TURN_DURATION_RANGE.0, TRANSACTION_TURN_DURATION_RANGE.1)
+        last.max(attempt).saturating_mul(2).clamp(TURN_DURATION_MIN, TURN_DURATION_MAX)
     }
 
     /// As [`Clerk::commit`] on `clerk`, ahead of the writes that were held back.
@@ -56,7 +54,7 @@ impl Drop for Turn {
         if let Some(end) =
             self.ticket.map(|ticket| RequestBody::Turn(TransactionTurnRequest::End(ticket).into()))
         {
-            let clerk = self.clerk.with_retry_deadline(TRANSACTION_TURN_DURATION_RANGE.1);
+            let clerk = self.clerk.with_retry_deadline(TURN_DURATION_MAX);
             let _unawaited =
                 clerk.start_call(|machine, now, deadline| machine.start_node_call(now, deadline, end));
         }
@@ -77,7 +75,7 @@ impl Clerk {
         let ticket = TransactionTurnId(random_u64());
         let end = DeadlineCountdown::start(self.deadline);
         let is_whole = cover.keys.len() == keys.len();
-        let length_ms = length.min(TRANSACTION_TURN_DURATION_RANGE.1).as_millis() as u32;
+        let length_ms = length.min(TURN_DURATION_MAX).as_millis() as u32;
         let take = RequestBody::Turn(
             TransactionTurnRequest::Take { turn_id: ticket, keys: cover, length_ms }.into(),
         );

@@ -23,13 +23,15 @@ use crate::cli::random::random_stream;
 const TORTURE_BULK_WRITER_COUNT: u64 = 4;
 /// The most keys of a scan under load.
 const KEYS_PER_BULK_SCAN: u64 = 20;
-/// Each writer overwrites so many keys at once, at this interval. A member that is away for a few seconds thus misses more than its
-/// leader keeps of the log, also on a slow machine.
-const BULK_OVERWRITES_PER_BURST: (u64, Duration) = (64, Duration::from_secs(1));
+/// Each writer overwrites so many keys at once. A member that is away for a few seconds thus misses more than its leader keeps of
+/// the log, also on a slow machine.
+const BURST_OVERWRITES: u64 = 64;
+const BURST_INTERVAL: Duration = Duration::from_secs(1);
 const BULK_CALL_DEADLINE: Duration = Duration::from_secs(3);
-/// Between two operations of a writer: usually, and after a failure or during an operator mistake.
-const BULK_WRITER_USUAL_PAUSE_AND_BACKOFF: (Duration, Duration) =
-    (Duration::from_millis(5), Duration::from_millis(100));
+/// The usual time between two operations of a writer.
+const WRITER_PAUSE: Duration = Duration::from_millis(5);
+/// That time after a failure, or during an operator mistake.
+const WRITER_BACKOFF: Duration = Duration::from_millis(100);
 
 /// What a key holds: the value that follows from this stamp, or nothing.
 type ValueSeed = Option<u64>;
@@ -87,7 +89,7 @@ impl TortureBulkWriters {
             if begun.elapsed() > CLUSTER_SETTLE_TIMEOUT {
                 return Err(format!("cannot make the map outgrow the nodes' memory: {error}"));
             }
-            sleep(BULK_WRITER_USUAL_PAUSE_AND_BACKOFF.1).await;
+            sleep(WRITER_BACKOFF).await;
         }
         let writer = |number: u64| TortureBulkWriter {
             clerk: clerk.with_deadline(BULK_CALL_DEADLINE),
@@ -151,12 +153,7 @@ impl TortureBulkWriter {
     async fn work(mut self) -> Result<Self, Problem> {
         while !self.shared.is_stopped() {
             let is_served = self.run_one_operation().await?.is_ok();
-            sleep(if is_served && !self.shared.is_slow() {
-                BULK_WRITER_USUAL_PAUSE_AND_BACKOFF.0
-            } else {
-                BULK_WRITER_USUAL_PAUSE_AND_BACKOFF.1
-            })
-            .await;
+            sleep(if is_served && !self.shared.is_slow() { WRITER_PAUSE } else { WRITER_BACKOFF }).await;
         }
         Ok(self)
     }
@@ -168,9 +165,9 @@ impl TortureBulkWriter {
         // Any member may answer the second kind, from its own tables.
         let reader = self.clerk.with_reads([Reads::Newest, Reads::Own][self.random.scaled_below(2) as usize]);
         match self.random.scaled_below(100) {
-            _ if self.burst_at.elapsed() > BULK_OVERWRITES_PER_BURST.1 && !self.shared.is_slow() => {
+            _ if self.burst_at.elapsed() > BURST_INTERVAL && !self.shared.is_slow() => {
                 self.burst_at = Instant::now();
-                self.put_or_delete_keys(number..end.min(number + BULK_OVERWRITES_PER_BURST.0), true).await
+                self.put_or_delete_keys(number..end.min(number + BURST_OVERWRITES), true).await
             }
             0..30 => self.put_or_delete_keys(number..number + 1, true).await,
             30..40 => self.put_or_delete_keys(number..number + 1, false).await,

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use raftmap::check::{
-    HistoryOperationOutcome, HistoryOperationRequest, Operation, OperationHistory, ValueFingerprint,
-};
+use raftmap::check::{Call, HistoryOperationOutcome, Operation, OperationHistory, ValueFingerprint};
 use raftmap::lines;
 use raftmap::storage::random::SplitMix64;
 use raftmap::{Clerk, Command, Error, Written};
@@ -26,8 +24,10 @@ const REGISTER_KEY_COUNT: u64 = 4;
 const DELETABLE_KEY_COUNT: u64 = 2;
 /// After about this many bytes a log continues under a new key, so that reading it stays cheap.
 const APPEND_KEY_ROLLOVER_BYTES: u64 = 2 * 1024;
-/// The size of a put value: normally, and while the Raft logs should grow fast.
-const PUT_VALUE_BYTES_USUAL_AND_LARGE: (usize, usize) = (512, 6 * 1024);
+/// The usual size of a put value.
+const VALUE_BYTES: usize = 512;
+/// Its size while the Raft logs should grow fast.
+const LARGE_VALUE_BYTES: usize = 6 * 1024;
 /// The most operations that a client issues per cycle. Bounds memory, at about 100 bytes each.
 const CYCLE_OPERATIONS_MAX: usize = 200_000;
 /// The deadline of a call. After it the outcome is unknown and must be resolved.
@@ -197,7 +197,7 @@ impl TortureClient {
         let _expires = self.clerk.with_deadline(Duration::from_millis(500)).close_session().await;
     }
 
-    fn choose_operation(&mut self, cycle: u64) -> (String, Option<Command>, HistoryOperationRequest) {
+    fn choose_operation(&mut self, cycle: u64) -> (String, Option<Command>, Call) {
         self.number += 1;
         let token = format!("c{}-{:06};", self.id, self.number);
         match self.random.scaled_below(100) {
@@ -205,16 +205,12 @@ impl TortureClient {
                 let log = self.random.scaled_below(APPEND_KEY_COUNT);
                 let bytes = token.len() as u64;
                 let key = append_key_at(cycle, log, self.shared.add_appended_bytes(log, bytes));
-                let call = HistoryOperationRequest::Append(ValueFingerprint::of(token.as_bytes()));
+                let call = Call::Append(ValueFingerprint::of(token.as_bytes()));
                 (key.clone(), Some(Command::Append { key: key.into(), value: token.into() }), call)
             }
             40..55 => {
                 let log = self.random.scaled_below(APPEND_KEY_COUNT);
-                (
-                    append_key_at(cycle, log, self.shared.add_appended_bytes(log, 0)),
-                    None,
-                    HistoryOperationRequest::Get,
-                )
+                (append_key_at(cycle, log, self.shared.add_appended_bytes(log, 0)), None, Call::Get)
             }
             55..85 => {
                 let key = register_workload_key(cycle, self.random.scaled_below(REGISTER_KEY_COUNT));
@@ -227,21 +223,13 @@ impl TortureClient {
         }
     }
 
-    fn choose_register_operation(
-        &mut self,
-        key: String,
-        token: String,
-    ) -> (String, Option<Command>, HistoryOperationRequest) {
+    fn choose_register_operation(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
         let large = self.shared.large.load(Ordering::Relaxed);
-        let (bytes, puts) = if large {
-            (PUT_VALUE_BYTES_USUAL_AND_LARGE.1, 8)
-        } else {
-            (PUT_VALUE_BYTES_USUAL_AND_LARGE.0, 5)
-        };
+        let (bytes, puts) = if large { (LARGE_VALUE_BYTES, 8) } else { (VALUE_BYTES, 5) };
         let value = format!("{token:.<bytes$}");
         match self.random.scaled_below(10) {
             chance if chance < puts => put_operation(key, value),
-            _ => (key, None, HistoryOperationRequest::Get),
+            _ => (key, None, Call::Get),
         }
     }
 
@@ -249,21 +237,18 @@ impl TortureClient {
         &mut self,
         key: String,
         token: String,
-    ) -> (String, Option<Command>, HistoryOperationRequest) {
+    ) -> (String, Option<Command>, Call) {
         match self.random.scaled_below(10) {
             0..3 => put_operation(key, token),
-            3..5 => (key.clone(), Some(Command::Delete { key: key.into() }), HistoryOperationRequest::Delete),
+            3..5 => (key.clone(), Some(Command::Delete { key: key.into() }), Call::Delete),
             5..7 => {
                 // Put if absent: the reply shows whether another client was first.
-                let call = HistoryOperationRequest::Compare {
-                    version: 0,
-                    value: ValueFingerprint::of(token.as_bytes()),
-                };
+                let call = Call::Compare { version: 0, value: ValueFingerprint::of(token.as_bytes()) };
                 let command =
                     Command::CompareAndPut { key: key.clone().into(), version: 0, value: token.into() };
                 (key, Some(command), call)
             }
-            _ => (key, None, HistoryOperationRequest::Get),
+            _ => (key, None, Call::Get),
         }
     }
 
@@ -272,7 +257,7 @@ impl TortureClient {
         history: &mut OperationHistory,
         key: String,
         command: Command,
-        call: HistoryOperationRequest,
+        call: Call,
         timeout: Duration,
     ) -> Result<(), LedgerError> {
         let mut operation = self.new_history_operation(history, &key, call);
@@ -294,7 +279,7 @@ impl TortureClient {
     }
 
     async fn read(&mut self, history: &mut OperationHistory, key: String) -> Result<(), LedgerError> {
-        let mut operation = self.new_history_operation(history, &key, HistoryOperationRequest::Get);
+        let mut operation = self.new_history_operation(history, &key, Call::Get);
         let Ok((index, found)) = self.clerk.get_with_index(&key).await else {
             history.push(operation);
             tokio::time::sleep(ERROR_BACKOFF).await;
@@ -316,12 +301,7 @@ impl TortureClient {
             .await
     }
 
-    fn new_history_operation(
-        &self,
-        history: &mut OperationHistory,
-        key: &str,
-        call: HistoryOperationRequest,
-    ) -> Operation {
+    fn new_history_operation(&self, history: &mut OperationHistory, key: &str, call: Call) -> Operation {
         let key = history.intern_key(key.as_bytes());
         let invoked_ns = self.shared.elapsed_ns();
         Operation {
@@ -363,8 +343,8 @@ impl TortureClient {
     }
 }
 
-fn put_operation(key: String, value: String) -> (String, Option<Command>, HistoryOperationRequest) {
-    let call = HistoryOperationRequest::Put(ValueFingerprint::of(value.as_bytes()));
+fn put_operation(key: String, value: String) -> (String, Option<Command>, Call) {
+    let call = Call::Put(ValueFingerprint::of(value.as_bytes()));
     (key.clone(), Some(Command::Put { key: key.into(), value: value.into() }), call)
 }
 

@@ -97,20 +97,23 @@ impl WorkloadObservations {
         Ok(())
     }
 
+    /// The balances after each version. The transfers are sorted by version.
     fn replay_transfers(&self) -> Result<BTreeMap<u64, Balances>, Problem> {
         let mut states = BTreeMap::new();
         let mut balances = Balances::default();
-        let mut called = 0;
+        let mut latest_start = 0;
         for transfer in &self.transfers {
-            for (balance, by) in balances.iter_mut().zip(transfer.moved) {
-                *balance += by;
+            if states.contains_key(&transfer.version) {
+                return Err(format!("{transfer:?} shares its version with another transfer"));
             }
-            if states.insert(transfer.version, balances).is_some() || transfer.time.end < called {
-                return Err(format!(
-                    "{transfer:?} shares its version with another transfer, or is ordered after one that started after its end"
-                ));
+            if transfer.time.end < latest_start {
+                return Err(format!("{transfer:?} is ordered after a transfer that started after its end"));
             }
-            called = called.max(transfer.time.start);
+            for (balance, delta) in balances.iter_mut().zip(transfer.moved) {
+                *balance += delta;
+            }
+            states.insert(transfer.version, balances);
+            latest_start = latest_start.max(transfer.time.start);
         }
         Ok(states)
     }

@@ -120,8 +120,9 @@ const FAULT_DURATION_MAX: Duration = Duration::from_secs(10);
 const KILLED_NODE_DOWNTIME_MAX: Duration = Duration::from_secs(3);
 /// The shortest kill interval. No node restarts faster, so a shorter one would only make the plan long.
 const KILL_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// The approximate range of a cycle's length: faults run for this long before healing and checks.
-const TORTURE_CYCLE_LENGTHS: (Duration, Duration) = (Duration::from_secs(20), Duration::from_secs(40));
+/// In a cycle, faults run for about this long at least, before healing and checks.
+const CYCLE_LENGTH_MIN: Duration = Duration::from_secs(20);
+const CYCLE_LENGTH_MAX: Duration = Duration::from_secs(40);
 
 impl FaultPlan {
     pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<FaultKind>) -> Self {
@@ -166,9 +167,9 @@ impl FaultPlan {
         if self.has_only_mistakes() {
             return (Vec::new(), Duration::ZERO);
         }
-        let length = self.draw_between(TORTURE_CYCLE_LENGTHS.0, TORTURE_CYCLE_LENGTHS.1);
+        let length = self.draw_between(CYCLE_LENGTH_MIN, CYCLE_LENGTH_MAX);
         // A remainder that is too short for its own cycle is added to this one.
-        let length = if left < length + TORTURE_CYCLE_LENGTHS.0 / 2 { left } else { length };
+        let length = if left < length + CYCLE_LENGTH_MIN / 2 { left } else { length };
         let planned_faults = match self.schedule.take() {
             Some(schedule) => self.draw_periodic_kills(schedule, length),
             None => self.draw_mixed_faults(length),
@@ -474,7 +475,7 @@ mod tests {
     fn faults_end_within_their_cycle_and_faults_of_one_kind_never_overlap() {
         for seed in 0..100 {
             let (planned_faults, length) = plan(seed, 5).draw_next_cycle(LONG);
-            assert!(length >= TORTURE_CYCLE_LENGTHS.0 && length <= TORTURE_CYCLE_LENGTHS.1);
+            assert!(length >= CYCLE_LENGTH_MIN && length <= CYCLE_LENGTH_MAX);
             let mut free = BTreeMap::new();
             for fault in &planned_faults {
                 assert!(
@@ -526,11 +527,11 @@ mod tests {
         let (planned_faults, _) =
             FaultPlan::periodic_kills(1, vec![1], Duration::from_nanos(1)).draw_next_cycle(LONG);
         assert!(planned_faults.len() <= 800, "{}", planned_faults.len());
-        let (planned_faults, length) = FaultPlan::periodic_kills(1, vec![1], Duration::from_secs(15))
-            .draw_next_cycle(TORTURE_CYCLE_LENGTHS.0);
+        let (planned_faults, length) =
+            FaultPlan::periodic_kills(1, vec![1], Duration::from_secs(15)).draw_next_cycle(CYCLE_LENGTH_MIN);
         assert_eq!(
             (planned_faults.len(), length),
-            (1, TORTURE_CYCLE_LENGTHS.0),
+            (1, CYCLE_LENGTH_MIN),
             "a short remainder gets no cycle of its own"
         );
         assert!(planned_faults[0].duration <= KILLED_NODE_DOWNTIME_MAX);

@@ -469,8 +469,7 @@ async fn join_ledger_writer_thread(thread: HistoryLedgerThread) -> Result<(), Pr
 #[cfg(test)]
 mod tests {
     use raftmap::check::{
-        HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest, KeyId, Operation,
-        ValueFingerprint,
+        Call, HistoryOperationOutcome, HistoryOperationReply, KeyId, Operation, ValueFingerprint,
     };
 
     use super::*;
@@ -494,23 +493,18 @@ mod tests {
         for cycle in 1..=cycles {
             let version = 100 * cycle;
             let found = HistoryOperationReply::Found { version, value };
-            text += &line(
-                cycle,
-                version,
-                HistoryOperationRequest::Put(value),
-                HistoryOperationReply::Stored { version },
-            );
+            text += &line(cycle, version, Call::Put(value), HistoryOperationReply::Stored { version });
             text += &line(
                 cycle,
                 version + 10,
-                HistoryOperationRequest::Get,
+                Call::Get,
                 if cycle == stale { HistoryOperationReply::Absent } else { found },
             );
             if cycle > 2 {
                 text += &line(
                     cycle - 2,
                     version + 20,
-                    HistoryOperationRequest::Delete,
+                    Call::Delete,
                     HistoryOperationReply::Deleted { existed: true },
                 );
             }

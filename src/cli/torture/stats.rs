@@ -238,9 +238,7 @@ fn failover_durations(leader_kills: &[LeaderKill], history: &OperationHistory) -
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{
-        HistoryOperationReply, HistoryOperationRequest, KeyId, ValueFingerprint, ViolationKind as Found,
-    };
+    use raftmap::check::{Call, HistoryOperationReply, KeyId, ValueFingerprint, ViolationKind as Found};
 
     use super::*;
 
@@ -281,7 +279,7 @@ mod tests {
     }
 
     fn put(invoked_ns: u64, outcome: HistoryOperationOutcome) -> Operation {
-        let call = HistoryOperationRequest::Put(ValueFingerprint::of(b"x"));
+        let call = Call::Put(ValueFingerprint::of(b"x"));
         Operation { client: 0, number: 1, key: KeyId(0), call, invoked_ns, outcome }
     }
 

@@ -370,7 +370,7 @@ impl PairStore {
                 })?;
                 ReadSnapshotResponse::Counted {
                     pairs: seen.min(limit).into(),
-                    last: last.filter(|_| seen > limit),
+                    last: if seen > limit { last } else { None },
                 }
             }
         })

@@ -148,7 +148,7 @@ impl ConditionalSelect {
         keys + self
             .conditions
             .iter()
-            .map(|condition| size_of::<Condition>() + condition.keys_and_value_bytes())
+            .map(|condition| size_of::<Condition>() + condition.payload_bytes())
             .sum::<usize>()
     }
 }

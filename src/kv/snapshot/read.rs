@@ -239,9 +239,7 @@ impl SnapshotDecoder {
     }
 
     /// The position, the limits, and what the tables must have, once a content without pairs has been fed.
-    pub(crate) fn position_limits_and_totals(
-        &self,
-    ) -> Result<(Position, Limits, RecordTotals), SnapshotDecodeError> {
+    pub(crate) fn summary(&self) -> Result<(Position, Limits, RecordTotals), SnapshotDecodeError> {
         let SnapshotHeadRecord { applied, limits, pairs, ttls, .. } = self.head;
         let time_bytes = ttls.saturating_mul(EXPIRY_TIME_BYTES as u64);
         let ttls =

@@ -1,7 +1,7 @@
 //! The map's size as the quota counts it, and by how much a write would change that.
 
 use super::pairs::PairStore;
-use crate::kv::command::StateMachineRequest;
+use crate::kv::command::Request;
 use crate::kv::command_ref::{CommandRef, MapCommandKind};
 use crate::kv::encoded::{StepKind, TransactionStepRef};
 use crate::kv::layers::ReadResult;
@@ -78,7 +78,7 @@ impl WriteOperation<'_> {
                     + TTL_FOOTPRINT_BYTES
                     + COUNTER_VALUE_DIGITS_MAX
                     + 3 * PUSHED_KEY_SUFFIX_DIGITS as u64;
-                transaction.steps().map(|step| 3 * step.keys_and_value_bytes() as u64 + each).sum()
+                transaction.steps().map(|step| 3 * step.payload_bytes() as u64 + each).sum()
             }
         }
     }
@@ -158,7 +158,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn growth_of(&self, request: &StateMachineRequest) -> ReadResult<FootprintGrowth> {
+    pub fn growth_of(&self, request: &Request) -> ReadResult<FootprintGrowth> {
         let mut trial = self.pairs.clone();
         let version = self.applied.index.next().0;
         let mut changed = Vec::new();
@@ -169,7 +169,7 @@ impl StateMachine {
             layers.is_trial = true;
         }
         match request {
-            StateMachineRequest::Write { write, .. } if !self.sessions.has_executed(write.id) => {
+            Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {
                 let mut change = CommandRef::from(&write.command);
                 if let MapCommandKind::CompareAndPut { version } = change.verb {
                     conditions.push(Condition::at(change.key, version));
@@ -177,7 +177,7 @@ impl StateMachine {
                 }
                 trial.execute_command(change, version, &self.limits, &mut observer)?;
             }
-            StateMachineRequest::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
+            Request::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
                 let mut steps = transact.transaction.clone();
                 // A transaction outside the limits is aborted, and its conditions may count too many pairs.
                 if steps.check_parts(&self.limits).is_ok() {
@@ -191,11 +191,11 @@ impl StateMachine {
                     )?;
                 }
             }
-            StateMachineRequest::Write { .. }
-            | StateMachineRequest::Transact { .. }
-            | StateMachineRequest::Open { .. }
-            | StateMachineRequest::Close { .. }
-            | StateMachineRequest::Tick => {}
+            Request::Write { .. }
+            | Request::Transact { .. }
+            | Request::Open { .. }
+            | Request::Close { .. }
+            | Request::Tick => {}
         }
         let mut added = 0;
         let mut freed = Vec::new();
@@ -222,8 +222,8 @@ impl StateMachine {
     }
 
     /// See [`keeps_ttl`].
-    fn new_counter_ttl_bytes(&self, request: &StateMachineRequest) -> ReadResult<u64> {
-        let StateMachineRequest::Transact { transact, .. } = request else { return Ok(0) };
+    fn new_counter_ttl_bytes(&self, request: &Request) -> ReadResult<u64> {
+        let Request::Transact { transact, .. } = request else { return Ok(0) };
         let mut bytes = 0;
         for step in transact.transaction.parts().1 {
             if let TransactionWriteStep::Add { key, ttl_ms: None, .. }

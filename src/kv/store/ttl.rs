@@ -20,7 +20,7 @@ use smallvec::SmallVec;
 use super::key::CompactKey;
 use super::pairs::PairStore;
 use super::tree::PairTree;
-use crate::kv::command::{LogTime, StateMachineRequest};
+use crate::kv::command::{LogTime, Request};
 use crate::kv::layers::{LayeredSpace, MergedScan, ReadResult, StorageLayers};
 use crate::kv::query::history::{KeyChangeObserver, KeyEffect};
 use crate::kv::snapshot::format::StoredPair;
@@ -39,15 +39,11 @@ pub(in crate::kv) const KEYS_EXPIRED_PER_WRITE_MAX: usize = 1;
 pub(in crate::kv) const KEYS_EXPIRED_PER_TICK_MAX: usize = 1_024;
 
 /// The maximum number of expired keys that an entry removes: more than it can give a TTL, so expiry keeps up with any load.
-pub(in crate::kv) fn max_keys_expired_by(request: &StateMachineRequest) -> usize {
+pub(in crate::kv) fn max_keys_expired_by(request: &Request) -> usize {
     match request {
-        StateMachineRequest::Tick => KEYS_EXPIRED_PER_TICK_MAX,
-        StateMachineRequest::Transact { transact, .. } => {
-            KEYS_EXPIRED_PER_WRITE_MAX + transact.transaction.steps.len()
-        }
-        StateMachineRequest::Open { .. }
-        | StateMachineRequest::Close { .. }
-        | StateMachineRequest::Write { .. } => KEYS_EXPIRED_PER_WRITE_MAX,
+        Request::Tick => KEYS_EXPIRED_PER_TICK_MAX,
+        Request::Transact { transact, .. } => KEYS_EXPIRED_PER_WRITE_MAX + transact.transaction.steps.len(),
+        Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => KEYS_EXPIRED_PER_WRITE_MAX,
     }
 }
 

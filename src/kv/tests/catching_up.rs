@@ -24,7 +24,7 @@ const STEPS: u32 = 1_000;
 
 /// The committed entries, and the map in memory after each. The first opens the session of the others.
 struct CommittedLog {
-    requests: Vec<StateMachineRequest>,
+    requests: Vec<Request>,
     states: Vec<StateMachine>,
     /// The entry from which on TTLs go into tables.
     upgrade_index: u64,
@@ -100,9 +100,9 @@ impl CommittedLog {
     }
 }
 
-fn random_request(index: u64, random: &mut SplitMix64) -> StateMachineRequest {
+fn random_request(index: u64, random: &mut SplitMix64) -> Request {
     if index == 1 {
-        return StateMachineRequest::Open { owner: ALICE };
+        return Request::Open { owner: ALICE };
     }
     let (key, value) = (key(random.below(KEYS)), index.to_string());
     let ttl = Duration::from_millis(1 + random.below(80));

@@ -111,7 +111,7 @@ fn a_stored_pair_shares_no_memory_with_its_log_entry() {
     let session = log.open_session(0, ALICE);
     for (sequence, command) in (1..).zip([put("a", "x"), compare_and_put("b", 0, "x"), append("c", "x")]) {
         let write = Write { id: RequestId { session, sequence, acked_below: 1 }, command };
-        let request = StateMachineRequest::Write { owner: ALICE, write };
+        let request = Request::Write { owner: ALICE, write };
         let mut entry = Vec::new();
         Proposal { at: LogTime(0), request }.encode_into(&mut entry, &SMALL_LIMITS).unwrap();
         let entry = Bytes::from(entry);

@@ -38,7 +38,7 @@ fn log_with_every_record_kind() -> Log {
     }
     log.write(600, session, (14, 3), put("d", "late"));
     // The first pass over the expiry queue requeues Alice's session under its last use.
-    log.apply(1_009, StateMachineRequest::Tick);
+    log.apply(1_009, Request::Tick);
     log
 }
 
@@ -159,12 +159,12 @@ fn the_session_expiry_queue_round_trips_through_a_snapshot() {
     for session in &sessions[..100] {
         log.write(600, *session, (1, 1), put("a", "x"));
     }
-    log.apply(1_000, StateMachineRequest::Tick);
+    log.apply(1_000, Request::Tick);
     let mut restored =
         Log { map: restore_in_chunks(&snapshot_bytes(&log.map.snapshot_image()), 1_000).unwrap() };
     for at in [1_000, 1_000, 1_000, 1_600, 1_600] {
-        log.apply(at, StateMachineRequest::Tick);
-        restored.apply(at, StateMachineRequest::Tick);
+        log.apply(at, Request::Tick);
+        restored.apply(at, Request::Tick);
         assert_eq!(restored.map.sessions_len(), log.map.sessions_len());
         assert_eq!(restored.map.digest().unwrap(), log.map.digest().unwrap());
     }

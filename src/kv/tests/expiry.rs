@@ -23,16 +23,16 @@ fn every_request_of_its_owner_keeps_a_session_alive() {
     log.write(2_700, session, (99, 1), put("a", "x")); // refused by the window
     log.write(3_600, session, (0, 1), put("a", "x")); // refused as acknowledged
     assert!(matches!(log.write(4_599, session, (2, 1), put("a", "y")), ApplyOutcome::Executed { .. }));
-    assert_eq!(log.apply(5_598, StateMachineRequest::Tick), ApplyOutcome::Ticked);
+    assert_eq!(log.apply(5_598, Request::Tick), ApplyOutcome::Ticked);
     assert_eq!(log.map.sessions_len(), 1);
-    log.apply(5_599, StateMachineRequest::Tick);
+    log.apply(5_599, Request::Tick);
     assert_eq!(log.map.sessions_len(), 0);
 }
 
 #[test]
 fn log_time_never_goes_back() {
     let mut log = Log::new(SMALL_LIMITS);
-    log.apply(1_000, StateMachineRequest::Tick);
+    log.apply(1_000, Request::Tick);
     let session = log.open_session(3, ALICE); // a new leader with an earlier clock: counts as 1,000
     assert_eq!(log.map.log_time(), LogTime(1_000));
     assert!(matches!(log.write(1_999, session, (1, 1), put("a", "x")), ApplyOutcome::Executed { .. }));
@@ -49,7 +49,7 @@ fn a_session_past_its_ttl_is_refused_before_it_is_removed_from_the_table() {
     assert_eq!(log.map.sessions_len(), 66);
     assert_eq!(log.close_session(1_000, ALICE, last), refused(SessionError::SessionExpired));
     assert_eq!(log.map.sessions_len(), 2);
-    assert_eq!(log.apply(1_000, StateMachineRequest::Tick), ApplyOutcome::Ticked);
+    assert_eq!(log.apply(1_000, Request::Tick), ApplyOutcome::Ticked);
     assert_eq!((log.map.sessions_len(), log.map.next_session_expiry()), (0, None));
     assert!(log.map.is_empty());
 }
@@ -61,11 +61,11 @@ fn active_sessions_are_requeued_and_do_not_block_the_expiry_of_idle_sessions() {
     for session in &sessions[..100] {
         log.write(600, *session, (1, 1), put("a", "x"));
     }
-    log.apply(1_000, StateMachineRequest::Tick); // 64 of the used ones go back into the queue
+    log.apply(1_000, Request::Tick); // 64 of the used ones go back into the queue
     assert_eq!(log.map.sessions_len(), 130);
-    log.apply(1_000, StateMachineRequest::Tick); // 36 more, and 28 of the idle 30 go
+    log.apply(1_000, Request::Tick); // 36 more, and 28 of the idle 30 go
     assert_eq!(log.map.sessions_len(), 102);
-    log.apply(1_000, StateMachineRequest::Tick);
+    log.apply(1_000, Request::Tick);
     assert_eq!(log.map.sessions_len(), 100);
     assert_eq!(log.map.next_session_expiry(), Some(LogTime(1_600)));
 }
@@ -103,6 +103,6 @@ fn a_session_with_the_maximum_ttl_expires_only_at_the_maximum_log_time() {
     assert_eq!(log.write(u64::MAX, session, (2, 1), put("a", "x")), refused(SessionError::SessionExpired));
     // Log time cannot advance any further, and nothing overflows.
     log.open_session(u64::MAX, ALICE);
-    log.apply(u64::MAX, StateMachineRequest::Tick);
+    log.apply(u64::MAX, Request::Tick);
     assert_eq!(log.map.sessions_len(), 0);
 }

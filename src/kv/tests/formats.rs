@@ -15,13 +15,13 @@ where
     assert_eq!(codec::decode::<T>(&bytes, 1_000).unwrap(), value);
 }
 
-fn proposal(request: StateMachineRequest) -> Proposal {
+fn proposal(request: Request) -> Proposal {
     Proposal { at: LogTime(1_000), request }
 }
 
 fn write_proposal(command: Command) -> Proposal {
     let (owner, session) = (SessionOwner([0xA1; 16]), SessionId(300));
-    proposal(StateMachineRequest::Write {
+    proposal(Request::Write {
         owner,
         write: Write { id: RequestId { session, sequence: 7, acked_below: 5 }, command },
     })
@@ -33,12 +33,9 @@ const OWNER: &str = "a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1";
 fn proposals_match_their_golden_bytes() {
     let (owner, session) = (SessionOwner([0xA1; 16]), SessionId(300));
     // Log time 1000, the request's number, its fields.
-    assert_golden_bytes(proposal(StateMachineRequest::Open { owner }), &format!("fbe803 00 {OWNER}"));
-    assert_golden_bytes(
-        proposal(StateMachineRequest::Close { owner, session }),
-        &format!("fbe803 01 {OWNER} fb2c01"),
-    );
-    assert_golden_bytes(proposal(StateMachineRequest::Tick), "fbe803 03");
+    assert_golden_bytes(proposal(Request::Open { owner }), &format!("fbe803 00 {OWNER}"));
+    assert_golden_bytes(proposal(Request::Close { owner, session }), &format!("fbe803 01 {OWNER} fb2c01"));
+    assert_golden_bytes(proposal(Request::Tick), "fbe803 03");
     // Owner, session 300, sequence 7, acknowledged below 5, the command's number, its fields.
     let execute = format!("fbe803 02 {OWNER} fb2c01 07 05");
     assert_golden_bytes(write_proposal(put("key", "v1")), &format!("{execute} 00 03 6b6579 02 7631"));
@@ -137,7 +134,7 @@ fn the_longest_proposal_fits_its_limit_and_one_byte_more_does_not() {
     let encode = |value: usize| {
         let proposal = Proposal {
             at: LogTime(u64::MAX),
-            request: StateMachineRequest::Write {
+            request: Request::Write {
                 owner: ALICE,
                 write: Write {
                     id: RequestId { session: SessionId(u64::MAX), sequence: u64::MAX, acked_below: u64::MAX },

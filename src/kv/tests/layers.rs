@@ -300,7 +300,7 @@ impl LayeredMap {
     fn tick(&mut self, at: u64) -> u64 {
         let before = self.fs.total_call_count();
         let position = Position::new(self.map.applied_index().0 + 1, 1);
-        self.map.apply(position, Proposal { at: LogTime(at), request: StateMachineRequest::Tick }).unwrap();
+        self.map.apply(position, Proposal { at: LogTime(at), request: Request::Tick }).unwrap();
         self.fs.total_call_count() - before
     }
 

@@ -43,19 +43,19 @@ impl Log {
         Position::new(self.map.applied().index.0 + 1, 1)
     }
 
-    fn apply(&mut self, at: u64, request: StateMachineRequest) -> ApplyOutcome {
+    fn apply(&mut self, at: u64, request: Request) -> ApplyOutcome {
         self.map.apply(self.next_position(), Proposal { at: LogTime(at), request }).unwrap()
     }
 
     fn open_session(&mut self, at: u64, owner: SessionOwner) -> SessionId {
-        match self.apply(at, StateMachineRequest::Open { owner }) {
+        match self.apply(at, Request::Open { owner }) {
             ApplyOutcome::Opened { session } => session,
             other => panic!("not opened: {other:?}"),
         }
     }
 
     fn close_session(&mut self, at: u64, owner: SessionOwner, session: SessionId) -> ApplyOutcome {
-        self.apply(at, StateMachineRequest::Close { owner, session })
+        self.apply(at, Request::Close { owner, session })
     }
 
     /// Alice's request `sequence`, with all below `acked_below` acknowledged.
@@ -68,7 +68,7 @@ impl Log {
     ) -> ApplyOutcome {
         self.apply(
             at,
-            StateMachineRequest::Write {
+            Request::Write {
                 owner: ALICE,
                 write: Write { id: RequestId { session, sequence, acked_below }, command },
             },
@@ -95,12 +95,8 @@ impl Log {
     }
 }
 
-fn transact(
-    session: SessionId,
-    (sequence, acked_below): (u64, u64),
-    transaction: Transaction,
-) -> StateMachineRequest {
-    StateMachineRequest::Transact {
+fn transact(session: SessionId, (sequence, acked_below): (u64, u64), transaction: Transaction) -> Request {
+    Request::Transact {
         owner: ALICE,
         transact: Transact { id: RequestId { session, sequence, acked_below }, transaction },
     }

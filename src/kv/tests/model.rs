@@ -8,7 +8,7 @@ use super::naive::Model;
 use super::*;
 
 /// A random request, valid most of the time.
-pub(super) fn random_request(rng: &mut SplitMix64, model: &Model) -> StateMachineRequest {
+pub(super) fn random_request(rng: &mut SplitMix64, model: &Model) -> Request {
     let owner = if rng.below(8) == 0 { BOB } else { ALICE };
     let session = match rng.below(12) {
         0 => SessionId(rng.below(model.index + 2)),
@@ -18,9 +18,9 @@ pub(super) fn random_request(rng: &mut SplitMix64, model: &Model) -> StateMachin
         }
     };
     match rng.below(100) {
-        0..5 => StateMachineRequest::Open { owner },
-        5..7 => StateMachineRequest::Close { owner, session },
-        7..9 => StateMachineRequest::Tick,
+        0..5 => Request::Open { owner },
+        5..7 => Request::Close { owner, session },
+        7..9 => Request::Tick,
         _ => {
             let acked = model.sessions.get(&session.0).map_or(1, |found| found.acked_below);
             let sequence = (acked + rng.below(8)).saturating_sub(1);
@@ -31,12 +31,12 @@ pub(super) fn random_request(rng: &mut SplitMix64, model: &Model) -> StateMachin
             };
             if rng.below(4) == 0 {
                 let transaction = random_transaction(rng, model);
-                return StateMachineRequest::Transact {
+                return Request::Transact {
                     owner,
                     transact: Transact { id: RequestId { session, sequence, acked_below }, transaction },
                 };
             }
-            StateMachineRequest::Write {
+            Request::Write {
                 owner,
                 write: Write {
                     id: RequestId { session, sequence, acked_below },
@@ -177,9 +177,9 @@ fn requests_with_extreme_numbers_never_panic_the_state_machine() {
                 _ => put("", ""),
             };
             let request = match rng.below(6) {
-                0 | 1 => StateMachineRequest::Open { owner: ALICE },
-                2 => StateMachineRequest::Close { owner: ALICE, session },
-                _ => StateMachineRequest::Write {
+                0 | 1 => Request::Open { owner: ALICE },
+                2 => Request::Close { owner: ALICE, session },
+                _ => Request::Write {
                     owner: ALICE,
                     write: Write { id: RequestId { session, sequence, acked_below }, command },
                 },

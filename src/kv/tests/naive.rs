@@ -51,11 +51,9 @@ impl Model {
         let (now, ttl) = (self.time, limits.session_ttl_ms);
         self.sessions.retain(|_, session| now < session.last_used.saturating_add(ttl));
         let most = match &proposal.request {
-            StateMachineRequest::Tick => 1_024,
-            StateMachineRequest::Transact { transact, .. } => 1 + transact.transaction.parts().1.len(),
-            StateMachineRequest::Open { .. }
-            | StateMachineRequest::Close { .. }
-            | StateMachineRequest::Write { .. } => 1,
+            Request::Tick => 1_024,
+            Request::Transact { transact, .. } => 1 + transact.transaction.parts().1.len(),
+            Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => 1,
         };
         let over = self.expiries.iter().filter(|(_, end)| **end <= now);
         let mut over: Vec<_> = over.map(|(key, end)| (*end, key.clone())).collect();
@@ -65,17 +63,15 @@ impl Model {
             self.expiries.remove(&key);
         }
         match &proposal.request {
-            StateMachineRequest::Tick => ApplyOutcome::Ticked,
-            StateMachineRequest::Open { .. } if self.sessions.len() as u32 == limits.sessions => {
-                ApplyOutcome::TableFull
-            }
-            StateMachineRequest::Open { owner } => {
+            Request::Tick => ApplyOutcome::Ticked,
+            Request::Open { .. } if self.sessions.len() as u32 == limits.sessions => ApplyOutcome::TableFull,
+            Request::Open { owner } => {
                 let session =
                     ModelSession { owner: *owner, last_used: now, acked_below: 1, replies: BTreeMap::new() };
                 self.sessions.insert(self.index, session);
                 ApplyOutcome::Opened { session: SessionId(self.index) }
             }
-            StateMachineRequest::Close { owner, session } => match self.sessions.get(&session.0) {
+            Request::Close { owner, session } => match self.sessions.get(&session.0) {
                 None => refused(SessionError::SessionExpired),
                 Some(found) if found.owner != *owner => refused(SessionError::NotOwner),
                 Some(_) => {
@@ -83,14 +79,14 @@ impl Model {
                     ApplyOutcome::Closed
                 }
             },
-            StateMachineRequest::Write {
+            Request::Write {
                 owner,
                 write: Write { id: RequestId { session, sequence, acked_below }, command },
             } => {
                 let requested = ModelWrite::Command(command.clone());
                 self.execute(limits, *owner, session.0, (*sequence, *acked_below), requested)
             }
-            StateMachineRequest::Transact {
+            Request::Transact {
                 owner,
                 transact: Transact { id: RequestId { session, sequence, acked_below }, transaction },
             } => {

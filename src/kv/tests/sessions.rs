@@ -203,7 +203,7 @@ fn a_session_refuses_requests_from_a_client_other_than_its_owner() {
     // Another client's request neither keeps the session alive nor acknowledges a reply.
     log.write(999, session, (9, 9), put("a", "x"));
     let command = put("a", "bob");
-    let request = |sequence| StateMachineRequest::Write {
+    let request = |sequence| Request::Write {
         owner: BOB,
         write: Write { id: RequestId { session, sequence, acked_below: 1 }, command: command.clone() },
     };
@@ -238,15 +238,15 @@ fn sequence_numbers_of_different_sessions_are_independent() {
 fn a_full_session_table_refuses_new_sessions_and_evicts_no_session() {
     let mut log = Log::new(SMALL_LIMITS);
     let sessions: Vec<_> = (0..4).map(|_| log.open_session(0, ALICE)).collect();
-    assert_eq!(log.apply(999, StateMachineRequest::Open { owner: BOB }), ApplyOutcome::TableFull);
+    assert_eq!(log.apply(999, Request::Open { owner: BOB }), ApplyOutcome::TableFull);
     assert!(matches!(log.write(999, sessions[0], (1, 1), put("a", "x")), ApplyOutcome::Executed { .. }));
     log.close_session(999, ALICE, sessions[1]);
     log.open_session(999, BOB);
-    assert_eq!(log.apply(999, StateMachineRequest::Open { owner: BOB }), ApplyOutcome::TableFull);
+    assert_eq!(log.apply(999, Request::Open { owner: BOB }), ApplyOutcome::TableFull);
     // Two sessions have expired by now. The session that was used, and Bob's, have not.
     log.open_session(1_000, BOB);
     log.open_session(1_000, BOB);
-    assert_eq!(log.apply(1_000, StateMachineRequest::Open { owner: BOB }), ApplyOutcome::TableFull);
+    assert_eq!(log.apply(1_000, Request::Open { owner: BOB }), ApplyOutcome::TableFull);
 }
 
 #[test]

@@ -289,9 +289,9 @@ fn a_key_expires_exactly_at_the_end_of_its_ttl() {
     let mut log = Log::new(SMALL_LIMITS);
     let _done = log.transact(Transaction::new().put_for("a", "x", seconds(2)).put("b", "y"));
     assert_eq!(log.map.next_key_expiry(), Some(LogTime(2_000)));
-    log.apply(1_999, StateMachineRequest::Tick);
+    log.apply(1_999, Request::Tick);
     assert_eq!(log.value("a"), Some(b"x".to_vec()));
-    log.apply(2_000, StateMachineRequest::Tick);
+    log.apply(2_000, Request::Tick);
     assert_eq!((log.value("a"), log.value("b")), (None, Some(b"y".to_vec())));
     assert_eq!((log.map.next_key_expiry(), log.map.data_bytes()), (None, 2));
 }
@@ -301,7 +301,7 @@ fn a_ttl_is_changed_by_touch_and_put_but_not_by_add_or_append() {
     let mut log = Log::new(SMALL_LIMITS);
     let _done = log.transact(Transaction::new().put_for("a", "1", seconds(2)).add_for("n", 1, seconds(2)));
     let version = log.version("a");
-    log.apply(1_000, StateMachineRequest::Tick);
+    log.apply(1_000, Request::Tick);
     assert!(matches!(
         log.transact(Transaction::new().touch("a", seconds(9))),
         Ok(Transacted::Done { number: 1, .. })
@@ -313,7 +313,7 @@ fn a_ttl_is_changed_by_touch_and_put_but_not_by_add_or_append() {
     let _sum = log.transact(Transaction::new().add_for("n", 1, seconds(9)));
     log.write_in_new_session(append("n", "0"));
     assert_eq!((log.version("a"), log.map.keys_with_ttl_count()), (version, 2), "the same version");
-    log.apply(2_000, StateMachineRequest::Tick);
+    log.apply(2_000, Request::Tick);
     assert_eq!((log.value("a"), log.value("n")), (Some(b"1".to_vec()), None));
     log.write_in_new_session(put("a", "2"));
     assert_eq!(log.map.next_key_expiry(), None, "a put clears the TTL");
@@ -356,7 +356,7 @@ fn many_keys_that_expire_at_once_are_removed_over_several_entries() {
         let _done = log.transact(many);
     }
     let left = [1_976, 952, 0].map(|left| {
-        log.apply(1_000, StateMachineRequest::Tick);
+        log.apply(1_000, Request::Tick);
         (log.map.len(), left)
     });
     assert!(left.iter().all(|(found, expected)| found == expected), "{left:?}");

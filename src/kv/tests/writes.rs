@@ -17,7 +17,7 @@ fn assert_decoders_agree(bytes: &[u8]) {
     let Some(((at, write), Proposal { request, .. })) = read.zip(expected) else { return };
     assert_eq!(write.encode_entry_payload(1, at), [&[1], bytes].concat());
     assert_eq!(Some(write.operation.fingerprint()), request.fingerprint());
-    if let StateMachineRequest::Transact { transact: Transact { transaction, .. }, .. } = request {
+    if let Request::Transact { transact: Transact { transaction, .. }, .. } = request {
         assert!(write.operation.payload_bytes() <= transaction.encoded_length_bound());
         for limits in [SMALL_LIMITS, ROOMY_LIMITS, Limits { key_bytes: 20, value_bytes: 1, ..SMALL_LIMITS }] {
             assert_eq!(write.operation.check(&limits), transaction.check(&limits), "{transaction:?}");
@@ -25,7 +25,7 @@ fn assert_decoders_agree(bytes: &[u8]) {
     }
 }
 
-fn encoded(at: u64, request: StateMachineRequest) -> Vec<u8> {
+fn encoded(at: u64, request: Request) -> Vec<u8> {
     let mut out = Vec::new();
     Proposal { at: LogTime(at), request }.encode_into(&mut out, &ROOMY_LIMITS).unwrap();
     out
@@ -39,7 +39,7 @@ fn encoded_sample_writes() -> Vec<Vec<u8>> {
         let (session, acked_below) = (SessionId(number), number / 2);
         let write =
             Write { id: RequestId { session, sequence: number.rotate_left(8), acked_below }, command };
-        encoded(number, StateMachineRequest::Write { owner: ALICE, write })
+        encoded(number, Request::Write { owner: ALICE, write })
     };
     let transact = |transaction| encoded(300, transact(SessionId(1), (2, 1), transaction));
     commands.map(write).chain(sample_transactions().map(transact)).collect()
@@ -67,11 +67,7 @@ fn the_zero_copy_decoder_accepts_every_write_and_no_other_request() {
         assert_decoders_agree(&bytes);
     }
     let (owner, session) = (ALICE, SessionId(7));
-    for other in [
-        StateMachineRequest::Open { owner },
-        StateMachineRequest::Close { owner, session },
-        StateMachineRequest::Tick,
-    ] {
+    for other in [Request::Open { owner }, Request::Close { owner, session }, Request::Tick] {
         assert_decoders_agree(&encoded(1, other));
     }
 }
@@ -105,7 +101,7 @@ fn an_oversized_write_is_rejected_by_the_zero_copy_and_serde_decoders() {
         command: Command::Put { key: bytes("k"), value },
     };
     let mut out = Vec::new();
-    let proposal = Proposal { at: LogTime(1), request: StateMachineRequest::Write { owner: ALICE, write } };
+    let proposal = Proposal { at: LogTime(1), request: Request::Write { owner: ALICE, write } };
     proposal.encode_into(&mut out, &Limits::default()).unwrap();
     assert_decoders_agree(&out);
     assert!(WriteRef::read_proposal(&out, &Limits::default()).is_some());
@@ -132,7 +128,7 @@ fn applying_an_encoded_entry_equals_applying_its_decoded_proposal() {
     assert_eq!(other.open_session(0, ALICE), session);
     let commands = [put("a", "x"), append("a", "yz"), compare_and_put("a", 3, "w"), delete("a"), delete("a")];
     for (sequence, command) in (1..).zip(commands) {
-        let request = StateMachineRequest::Write {
+        let request = Request::Write {
             owner: ALICE,
             write: Write { id: RequestId { session, sequence, acked_below: 1 }, command },
         };

@@ -111,7 +111,8 @@ impl<H: ReplicaHost> ReplicaDriverState<H> {
         if matches!(self.next, ReplicaDriverAction::End(_)) {
             return;
         }
-        let inputs = shared.inbox.drain().filter(|_| !shared.crashed.load(Ordering::Acquire));
+        let inputs = shared.inbox.drain();
+        let inputs = if shared.crashed.load(Ordering::Acquire) { None } else { inputs };
         let Some(inputs) = inputs else { return self.next = ReplicaDriverAction::End(Ok(())) };
         // This may be the application's thread, which a bug of the replica must not unwind.
         let advanced = catch_unwind(AssertUnwindSafe(|| {

@@ -51,7 +51,7 @@ impl FreeSpaceCache {
             under_way => self.in_progress.set(under_way),
         }
         let FreeSpaceMeasurement { at, bytes } = self.latest.get();
-        bytes.filter(|_| at.elapsed() < REPORTED_FREE_SPACE_AGE_MAX)
+        if at.elapsed() < REPORTED_FREE_SPACE_AGE_MAX { bytes } else { None }
     }
 
     fn wait_for_running_measurement(&self, wait: Duration) {

@@ -46,6 +46,8 @@ impl NodeRuntime {
 impl Drop for RuntimeOwner {
     fn drop(&mut self) {
         // The drop may happen inside another runtime, where blocking is not allowed.
-        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+        if let Some(runtime) = self.0.take() {
+            runtime.shutdown_background();
+        }
     }
 }

@@ -213,7 +213,8 @@ impl<F: Fs> StateFiles<F> {
 /// The cluster id that `CLUSTER` records for the data directory `dir`, which may be damaged and need not be open.
 pub fn read_cluster_id(fs: &impl Fs, dir: &Path) -> Option<ClusterUuid> {
     let (disk, record) = ClusterRecord::decode(&read_state_file(fs, dir, CLUSTER).ok()??)?;
-    record.id.filter(|_| disk_of(fs, dir).is_none_or(|own| own == disk))
+    let id = record.id?;
+    disk_of(fs, dir).is_none_or(|own| own == disk).then_some(id)
 }
 
 /// The content of `LINEAGE` in the data directory `dir`, whose id is `disk`. Without it, a restored log counts as written to.

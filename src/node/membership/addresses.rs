@@ -382,7 +382,8 @@ impl Membership {
                 Some(advertised.or_else(|| others.find(is_usable)).cloned().unwrap_or(contact.socket.into()))
             }
             MemberLivenessEvidence::Joining(_) | MemberLivenessEvidence::Unknown => {
-                listed.filter(|_| !has_moved).into_iter().chain(configured).find(is_usable).cloned()
+                let listed = if has_moved { None } else { listed };
+                listed.into_iter().chain(configured).find(is_usable).cloned()
             }
         }
     }
@@ -424,12 +425,10 @@ impl Membership {
         let JoinRequest { incarnation, address, .. } = joiner;
         let configuration = &self.admission.log.newest;
         // A joiner with a log that is not a member is told that, wherever it is.
-        let is_written = match configuration
-            .member(incarnation.id)
-            .filter(|_| configuration.contains_incarnation(*incarnation))
-        {
-            Some(member) => member.address.as_ref() != Some(address),
-            None => joiner.origin.is_none(),
+        let is_member = configuration.contains_incarnation(*incarnation);
+        let is_written = match configuration.member(incarnation.id) {
+            Some(member) if is_member => member.address.as_ref() != Some(address),
+            _ => joiner.origin.is_none(),
         };
         if !is_written || self.addresses.listen.is_none() {
             return Ok(());

@@ -29,10 +29,9 @@ impl Membership {
             self.check_members_support_quota(raft)?;
         }
         if let AdminRequest::Join(joiner) = admin_request {
-            let advertised = self
-                .admission
-                .advertised_address_of(joiner.incarnation)
-                .filter(|_| raft.configuration().contains_incarnation(joiner.incarnation));
+            let is_member = raft.configuration().contains_incarnation(joiner.incarnation);
+            let advertised =
+                if is_member { self.admission.advertised_address_of(joiner.incarnation) } else { None };
             let own = (joiner.incarnation == self.admission.incarnation())
                 .then_some(&self.admission.local.process.address);
             if let Some(first) = advertised.or(own).filter(|address| **address != joiner.address) {

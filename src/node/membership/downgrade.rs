@@ -19,11 +19,15 @@ impl Membership {
     /// The one member without which the cluster version would rise. `None`: there are several, or none.
     pub fn sole_member_blocking_upgrade(&self, raft: &Raft) -> Option<NodeId> {
         let configuration = raft.configuration();
-        let version = Some(configuration.cluster_version).filter(|version| *version < Version::NEWEST)?;
+        let version = configuration.cluster_version;
+        if version >= Version::NEWEST {
+            return None;
+        }
         let members = configuration.members_and_leaving_voters().map(|(id, _)| *id);
         let mut holders =
             members.filter(|id| self.max_protocol_of(*id).is_some_and(|protocol| protocol <= version));
-        holders.next().filter(|_| holders.next().is_none())
+        let first = holders.next()?;
+        holders.next().is_none().then_some(first)
     }
 
     /// Warns when the member that held the cluster version down has been removed or replaced.

@@ -219,7 +219,7 @@ pub(in crate::node) fn append_hash(mut bytes: Vec<u8>) -> Vec<u8> {
 /// The bytes between the magic and the hash, if both are valid.
 pub(in crate::node) fn strip_magic_and_hash<'a>(bytes: &'a [u8], magic: &[u8]) -> Option<&'a [u8]> {
     let (content, hash) = bytes.split_last_chunk::<{ blake3::OUT_LEN }>()?;
-    content.strip_prefix(magic).filter(|_| blake3::hash(content) == *hash)
+    if blake3::hash(content) == *hash { content.strip_prefix(magic) } else { None }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! The entry closes session 0, which never exists, with the id as the session's owner: released versions apply it without
 //! effect. It counts only as the first command of a log, so that all members agree on one of several.
 
-use crate::kv::{LogTime, Proposal, SessionId, SessionOwner, StateMachine, StateMachineRequest};
+use crate::kv::{LogTime, Proposal, Request, SessionId, SessionOwner, StateMachine};
 use crate::raft::membership::configuration::ClusterUuid;
 
 /// The log time of the entry. It is not 0, so that a map shows that the entry was applied, also in a snapshot.
@@ -13,7 +13,7 @@ const CLUSTER_ID_ENTRY_LOG_TIME: LogTime = LogTime(1);
 pub fn cluster_id_proposal(id: ClusterUuid) -> Proposal {
     Proposal {
         at: CLUSTER_ID_ENTRY_LOG_TIME,
-        request: StateMachineRequest::Close { owner: SessionOwner(id.to_bytes()), session: SessionId(0) },
+        request: Request::Close { owner: SessionOwner(id.to_bytes()), session: SessionId(0) },
     }
 }
 
@@ -24,7 +24,7 @@ pub fn cluster_id_in_command(map: &StateMachine, body: &[u8]) -> Option<ClusterU
     }
     let Ok(Proposal {
         at: CLUSTER_ID_ENTRY_LOG_TIME,
-        request: StateMachineRequest::Close { owner, session: SessionId(0) },
+        request: Request::Close { owner, session: SessionId(0) },
     }) = Proposal::decode(body, map.limits())
     else {
         return None;
@@ -60,10 +60,7 @@ mod tests {
         let mut used = StateMachine::new(Limits::default());
         map.apply(Position::new(1, 1), cluster_id_proposal(id)).unwrap();
         assert_eq!((cluster_id_in_command(&map, &body), has_applied_client_command(&map)), (None, false));
-        let open = Proposal {
-            at: LogTime(0),
-            request: StateMachineRequest::Open { owner: SessionOwner::default() },
-        };
+        let open = Proposal { at: LogTime(0), request: Request::Open { owner: SessionOwner::default() } };
         used.apply(Position::new(1, 1), open).unwrap();
         assert_eq!((cluster_id_in_command(&used, &body), has_applied_client_command(&used)), (None, true));
     }

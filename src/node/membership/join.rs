@@ -227,7 +227,7 @@ impl Membership {
         let is_outside = !self.admission.log.newest.contains_incarnation(self.admission.incarnation());
         host.send_to_leader(RequestToLeader {
             joiner,
-            peer_sockets: connected.filter(|_| is_outside).collect(),
+            peer_sockets: if is_outside { connected.collect() } else { Default::default() },
         });
     }
 

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::files::{STATE_FILE_BYTES_MAX, append_hash, strip_magic_and_hash};
 use crate::codec;
-use crate::kv::{Limits, Proposal, StateMachineRequest};
+use crate::kv::{Limits, Proposal, Request};
 use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
@@ -39,7 +39,7 @@ impl RestoreLineage {
             parent: configuration.restored_from_cluster_id(),
             base,
             no_writes_through: Some(base.index),
-            settings_checksum: removals_revocations_quota_checksum(configuration),
+            settings_checksum: admin_checksum(configuration),
             has_served: false,
             has_yielded: false,
         }
@@ -52,9 +52,7 @@ impl RestoreLineage {
 
     /// Whether the newest configuration has one voter, and the removed nodes, the revoked keys and the quota of the restore.
     pub fn has_restored_configuration(&self, newest: &Configuration) -> bool {
-        newest.voters().count() == 1
-            && !newest.is_joint()
-            && removals_revocations_quota_checksum(newest) == self.settings_checksum
+        newest.voters().count() == 1 && !newest.is_joint() && admin_checksum(newest) == self.settings_checksum
     }
 
     /// Whether this restore has every committed entry that `other` has.
@@ -78,7 +76,7 @@ impl RestoreLineage {
     }
 }
 
-fn removals_revocations_quota_checksum(configuration: &Configuration) -> u32 {
+fn admin_checksum(configuration: &Configuration) -> u32 {
     codec::checksum(&(&configuration.closed, &configuration.revoked, configuration.quota))
 }
 
@@ -95,12 +93,8 @@ pub fn is_client_write(entry: &Entry, limits: &Limits) -> bool {
         Ok(EntryKind::Command) => {
             let body = entry.payload.get(1..).unwrap_or_default();
             match Proposal::decode(body, limits).map(|proposal| proposal.request) {
-                Ok(
-                    StateMachineRequest::Open { .. }
-                    | StateMachineRequest::Close { .. }
-                    | StateMachineRequest::Tick,
-                ) => false,
-                Ok(StateMachineRequest::Write { .. } | StateMachineRequest::Transact { .. }) | Err(_) => true,
+                Ok(Request::Open { .. } | Request::Close { .. } | Request::Tick) => false,
+                Ok(Request::Write { .. } | Request::Transact { .. }) | Err(_) => true,
             }
         }
     }

@@ -281,12 +281,16 @@ impl Membership {
             .find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess));
         let second = refusing.and_then(|(_, peer)| Some(peer.last_error.as_ref()?.0.clone()));
         let init = || {
-            self.pending_init()
-                .filter(|_| self.awaits_initial_promotions(raft))
-                .and(raft.describe_membership_change_wait())
+            self.pending_init()?;
+            if !self.awaits_initial_promotions(raft) {
+                return None;
+            }
+            Some(format!("init waits for {}", raft.describe_membership_change_wait()?))
         };
-        let second = second.or_else(|| self.siblings.waits_for.clone());
-        second.or_else(|| Some(format!("init waits for {}", init()?))).or_else(|| self.join.waits_for.clone())
+        second
+            .or_else(|| self.siblings.waits_for.clone())
+            .or_else(init)
+            .or_else(|| self.join.waits_for.clone())
     }
 
     /// Why this node, if it leads, answers no write and no confirmed read yet.
@@ -419,7 +423,7 @@ impl Membership {
             } else {
                 raft.configuration_positions()
             },
-            cluster_id: settled.cluster_id().or(recorded).filter(|_| has_begun),
+            cluster_id: if has_begun { settled.cluster_id().or(recorded) } else { None },
             has_writes: self.has_writes,
             awaits_leader: !has_begun && self.has_heard_of_cluster(),
             bootstrapped_alone: self.bootstrapped_alone,

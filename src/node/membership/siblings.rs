@@ -114,8 +114,11 @@ enum SiblingClusterVerdict {
 
 impl Siblings {
     pub(super) fn new(admission: &PeerAdmission, startup_wait_ticks: u64) -> Self {
-        let unanswered =
-            admission.seed_addresses.iter().filter(|_| admission.is_restored_sole_voter()).cloned().collect();
+        let unanswered = if admission.is_restored_sole_voter() {
+            admission.seed_addresses.iter().cloned().collect()
+        } else {
+            Default::default()
+        };
         Self {
             startup_wait_ticks,
             unanswered,
@@ -362,7 +365,7 @@ impl Membership {
         // An entry that is not applied yet may be a write.
         let applied =
             self.commit_marks.own_term_applied_index().filter(|applied| *applied == raft.last_index());
-        match self.most_severe_sibling_verdict().filter(|_| applied.is_some()) {
+        match applied.and(self.most_severe_sibling_verdict()) {
             Some((
                 verdict @ (SiblingClusterVerdict::FenceWithNewerSource
                 | SiblingClusterVerdict::FenceWithWrites

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use super::private_time::{PrivateMapClocks, WallClockMapping};
 use super::{Replica, ReplicaHost};
-use crate::kv::{Command, LogTime, Proposal, RequestId, SessionId, SessionOwner, StateMachineRequest, Write};
+use crate::kv::{Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
 use crate::raft::{RoleKind, Version};
 use crate::wire::client::Refusal;
 
@@ -98,7 +98,7 @@ impl Replica {
         };
         let closed_sessions = if keeps_clients { 0 } else { STARTUP_REMOVALS_PER_ROUND_MAX };
         for (session, owner) in map.session_owners().take(closed_sessions) {
-            propose(StateMachineRequest::Close { owner, session })?;
+            propose(Request::Close { owner, session })?;
         }
         // Deletes need a session, for which the table must have room.
         if !keeps_clients
@@ -106,17 +106,14 @@ impl Replica {
             && map.leased_keys().next().is_some()
         {
             let owner = SessionOwner::default();
-            let session = SessionId(propose(StateMachineRequest::Open { owner })?.index.0);
+            let session = SessionId(propose(Request::Open { owner })?.index.0);
             for (sequence, (key, _)) in (1..).zip(map.leased_keys().take(STARTUP_REMOVALS_PER_ROUND_MAX)) {
                 let id = RequestId { session, sequence, acked_below: sequence };
-                propose(StateMachineRequest::Write {
-                    owner,
-                    write: Write { id, command: Command::Delete { key } },
-                })?;
+                propose(Request::Write { owner, write: Write { id, command: Command::Delete { key } } })?;
             }
-            propose(StateMachineRequest::Close { owner, session })?;
+            propose(Request::Close { owner, session })?;
         }
         (0..map.expiry_ticks_needed(at, EXPIRY_ENTRIES_PER_ROUND_MAX))
-            .try_for_each(|_| propose(StateMachineRequest::Tick).map(drop))
+            .try_for_each(|_| propose(Request::Tick).map(drop))
     }
 }

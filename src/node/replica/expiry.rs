@@ -120,10 +120,9 @@ impl LogClock {
         let logged = map.log_time().0;
         let unwritten =
             logged.saturating_sub(self.base.0).clamp(FIRST_UNLOGGED_TIME_MS, UNLOGGED_TIME_MS_MAX);
-        let checkpoint = key_expiry
-            .filter(|_| self.policy.writes_log_time)
-            .map(|_| LogTime(logged.saturating_add(unwritten)));
-        let session_expiry = map.next_session_expiry().filter(|_| self.policy.expires_sessions);
+        let needs_checkpoint = key_expiry.is_some() && self.policy.writes_log_time;
+        let checkpoint = needs_checkpoint.then(|| LogTime(logged.saturating_add(unwritten)));
+        let session_expiry = if self.policy.expires_sessions { map.next_session_expiry() } else { None };
         [key_expiry, checkpoint, session_expiry].into_iter().flatten().min()
     }
 

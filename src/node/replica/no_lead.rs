@@ -13,8 +13,9 @@ use crate::raft::{PeerStatus, RoleKind};
 const SUCCESSOR_SILENCE_MS_MAX: u64 = 100;
 /// A new leader waits this long, so that a client that asked for it hears why it will not stay.
 const FIRST_LEADER_TRANSFER_DELAY: Duration = Duration::from_millis(250);
-/// The shortest and the longest pause between two transfers.
-const LEADER_TRANSFER_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+/// The shortest pause between two transfers.
+const TRANSFER_BACKOFF_MIN: Duration = Duration::from_secs(1);
+const TRANSFER_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 /// The latest transfer.
 #[derive(Debug, Default)]
@@ -37,11 +38,8 @@ impl LeaderTransferSchedule {
     fn choose_successor(&mut self, now: Duration, able: &[NodeId]) -> Option<NodeId> {
         let to = *able.iter().find(|id| Some(**id) > self.last_target).or(able.first())?;
         let is_again = now < self.last_transfer_at + 2 * self.backoff;
-        self.backoff = if is_again {
-            LEADER_TRANSFER_BACKOFF_RANGE.1.min(2 * self.backoff)
-        } else {
-            LEADER_TRANSFER_BACKOFF_RANGE.0
-        };
+        self.backoff =
+            if is_again { TRANSFER_BACKOFF_MAX.min(2 * self.backoff) } else { TRANSFER_BACKOFF_MIN };
         self.last_target = Some(to);
         self.last_transfer_at = now;
         Some(to)

@@ -10,7 +10,7 @@ use raftmap_storage::types::Term;
 
 use super::expiry::{LOG_CLOCK_STEP_MAX, LogClock, TimeEntryPolicy};
 use super::{Replica, ReplicaHost};
-use crate::kv::{Command, LogTime, Proposal, RequestId, StateMachineRequest, Write};
+use crate::kv::{Command, LogTime, Proposal, Request, RequestId, Write};
 use crate::raft::RoleKind;
 use crate::wire::client::Refusal;
 
@@ -151,7 +151,7 @@ impl Replica {
                 // Sequence numbers begin at 1, so this write is refused. It still counts as a use of its session.
                 let id = RequestId { session, sequence: 0, acked_below: 0 };
                 let write = Write { id, command: Command::Delete { key: Bytes::new() } };
-                self.append_proposal(Proposal { at, request: StateMachineRequest::Write { owner, write } })?;
+                self.append_proposal(Proposal { at, request: Request::Write { owner, write } })?;
             }
             if let Some(time) = &mut self.private_time {
                 time.sessions_renewed_at = Some(at);

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use super::{Replica, ReplicaHost};
-use crate::kv::StateMachineRequest;
+use crate::kv::Request;
 use crate::node::host::UsageResponse;
 use crate::node::stop::StopReason;
 use crate::node::tables::memory::{MapUsage, ProcessShare};
@@ -92,7 +92,7 @@ impl Replica {
     /// Proposes that entry.
     pub(super) fn propose_table_move_entry(&mut self, now: Duration) {
         if self.table_move_needs_entry() {
-            let _retried_at_the_next_tick = self.append_stamped_request(now, StateMachineRequest::Tick);
+            let _retried_at_the_next_tick = self.append_stamped_request(now, Request::Tick);
         }
     }
 }

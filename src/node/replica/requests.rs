@@ -83,10 +83,8 @@ impl Replica {
             {
                 return host.reply(client, Response { id, body: Err(self.not_leader_refusal()) });
             }
-            RequestBody::Open => QueuedWrites::Session(kv::StateMachineRequest::Open { owner }),
-            RequestBody::Close { session } => {
-                QueuedWrites::Session(kv::StateMachineRequest::Close { owner, session })
-            }
+            RequestBody::Open => QueuedWrites::Session(kv::Request::Open { owner }),
+            RequestBody::Close { session } => QueuedWrites::Session(kv::Request::Close { owner, session }),
             RequestBody::WriteBatch(batch) => QueuedWrites::Batch(owner, batch),
             RequestBody::Write(write) => QueuedWrites::Command(owner, write),
             RequestBody::Transact(transact) => {
@@ -212,9 +210,9 @@ impl Replica {
             }
         };
         let origin = WriteOrigin { requester: Requester { client, id }, arrived_at: now, is_batched };
-        let is_full =
-            self.rounds.add_and_check_if_round_is_full(QueuedWriteRequest { origin, writes }, bytes);
-        if is_full || self.pending.write_count() + self.rounds.queued_writes() > self.config.pending_max {
+        self.rounds.push(QueuedWriteRequest { origin, writes }, bytes);
+        let unanswered = self.pending.write_count() + self.rounds.queued_writes();
+        if self.rounds.is_full() || unanswered > self.config.pending_max {
             self.begin_write_round(now, host);
         }
     }

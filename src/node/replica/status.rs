@@ -105,7 +105,7 @@ impl Replica {
 
     /// What this node waits for, if that is a repair or room on its disk.
     pub(super) fn tables_wait_message(&self) -> Option<String> {
-        let damage = self.tables.damage_message(self.view()).filter(|_| self.tables.awaits_repair());
+        let damage = if self.tables.awaits_repair() { self.tables.damage_message(self.view()) } else { None };
         let room = self.tables.room_message(&self.map, self.view());
         damage.into_iter().chain(room).reduce(|damage, room| format!("{damage}; {room}"))
     }

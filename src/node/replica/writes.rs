@@ -64,20 +64,18 @@ impl Replica {
         &mut self,
         now: Duration,
         origin: WriteOrigin,
-        request: kv::StateMachineRequest,
+        request: kv::Request,
         growth: FootprintGrowth,
         host: &mut impl ReplicaHost,
     ) {
         self.update_private_time(now, host);
         let _reopened_by_the_client_otherwise = self.renew_private_map_sessions(now);
         let writes = match request {
-            kv::StateMachineRequest::Write { owner, write } => QueuedWrites::Command(owner, write),
-            kv::StateMachineRequest::Transact { owner, transact } => {
+            kv::Request::Write { owner, write } => QueuedWrites::Command(owner, write),
+            kv::Request::Transact { owner, transact } => {
                 QueuedWrites::Batch(owner, WriteBatch::from_one_transaction(&transact))
             }
-            kv::StateMachineRequest::Open { .. }
-            | kv::StateMachineRequest::Close { .. }
-            | kv::StateMachineRequest::Tick => return,
+            kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => return,
         };
         let queued = QueuedWriteRequest { origin, writes };
         let at = self.check_leadership().map(|()| self.expiry.log_time_at(now));
@@ -247,7 +245,7 @@ impl Replica {
     pub(super) fn append_stamped_request(
         &mut self,
         now: Duration,
-        request: kv::StateMachineRequest,
+        request: kv::Request,
     ) -> Result<Position, Refusal> {
         self.renew_private_map_sessions(now)?;
         let at = self.expiry.log_time_at(now);
@@ -289,7 +287,7 @@ impl Replica {
             sometimes!("a leader proposed an entry only to advance log time");
             let removes_keys = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
             // A refused entry is proposed again after the pause.
-            if let Ok(position) = self.append_stamped_request(now, kv::StateMachineRequest::Tick)
+            if let Ok(position) = self.append_stamped_request(now, kv::Request::Tick)
                 && removes_keys
             {
                 self.expiry.on_removal_proposed(now, position.index);
@@ -303,8 +301,7 @@ impl Replica {
             && self.map.next_key_expiry().is_some()
             && !self.is_disk_full()
         {
-            let _refused_while_it_hands_over =
-                self.append_stamped_request(now, kv::StateMachineRequest::Tick);
+            let _refused_while_it_hands_over = self.append_stamped_request(now, kv::Request::Tick);
         }
     }
 }

@@ -186,7 +186,7 @@ mod tests {
     use super::*;
     use crate::kv::RequestId;
     use crate::kv::{
-        Command, Limits, LogTime, Proposal, SessionId, SessionOwner, StateMachine, StateMachineRequest, Write,
+        Command, Limits, LogTime, Proposal, Request, SessionId, SessionOwner, StateMachine, Write,
     };
     use crate::node::io::clients::ResponseSink;
 
@@ -197,11 +197,11 @@ mod tests {
         let mut apply = |index, request| {
             map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request }).unwrap()
         };
-        apply(1, StateMachineRequest::Open { owner });
+        apply(1, Request::Open { owner });
         for sequence in 1..=40 {
             let command = Command::Put { key: vec![sequence as u8].into(), value: vec![7; 100_000].into() };
             let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
-            apply(sequence + 1, StateMachineRequest::Write { owner, write });
+            apply(sequence + 1, Request::Write { owner, write });
         }
         map
     }

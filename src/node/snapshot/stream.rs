@@ -290,8 +290,8 @@ pub(super) struct IncomingSnapshotStream<F: Fs> {
     last_key: (KeySpace, Vec<u8>),
     /// For each key space, the number of records and the bytes of their keys and values, without tombstones.
     totals: [(u64, u64); KeySpace::ALL.len()],
-    /// The longest key, and the longest value.
-    longest_key_and_value: (usize, usize),
+    longest_key: usize,
+    longest_value: usize,
     /// The start of the snapshot file has arrived.
     has_read_start: bool,
     live_bytes: Option<u64>,
@@ -311,18 +311,18 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             "its announcement",
         )?;
         let table = dir.create_writer_for_received_table(name, dir.highest_index_covered_without_gap()?)?;
-        let (pending, last_key, totals, longest_key_and_value) = Default::default();
         Ok(Self {
             snapshot,
             table,
             name,
             length,
             offset: 0,
-            pending,
+            pending: Vec::new(),
             crc: 0,
-            last_key,
-            totals,
-            longest_key_and_value,
+            last_key: Default::default(),
+            totals: Default::default(),
+            longest_key: 0,
+            longest_value: 0,
             has_read_start: false,
             live_bytes: None,
         })
@@ -388,10 +388,9 @@ impl<F: Fs> IncomingSnapshotStream<F> {
             *records += 1;
             *bytes += (key.len() + value.len()) as u64;
         }
-        let (longest_key, longest_value) = &mut self.longest_key_and_value;
-        *longest_key = key_length.unwrap_or(0).max(*longest_key);
+        self.longest_key = self.longest_key.max(key_length.unwrap_or(0));
         if space == KeySpace::Pairs {
-            *longest_value = value.len().max(*longest_value);
+            self.longest_value = self.longest_value.max(value.len());
         }
         Ok(self.table.add(record)?)
     }
@@ -415,11 +414,10 @@ impl<F: Fs> IncomingSnapshotStream<F> {
         let mut restore = SnapshotDecoder::without_keeping_pairs();
         reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
         let (position, Limits { key_bytes, value_bytes, .. }, totals) =
-            restore.position_limits_and_totals().map_err(SnapshotLoadError::from)?;
+            restore.summary().map_err(SnapshotLoadError::from)?;
         ensure_stream_is_valid(position == id.position, "its position")?;
         ensure_stream_is_valid(
-            self.longest_key_and_value.0 <= key_bytes as usize
-                && self.longest_key_and_value.1 <= value_bytes as usize,
+            self.longest_key <= key_bytes as usize && self.longest_value <= value_bytes as usize,
             "its limits",
         )?;
         ensure_stream_is_valid(self.name.after > 0 || self.totals == totals, "the count of its pairs")?;

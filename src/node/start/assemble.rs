@@ -55,7 +55,9 @@ pub(in crate::node) fn start_node<F: Fs>(
 ) -> Result<Node, StartError> {
     let usual = InboxLimits::default();
     let usable = opened.memory;
-    memory::warn_if_low(usable.filter(|_| options.private.is_none()));
+    if options.private.is_none() {
+        memory::warn_if_low(usable);
+    }
     let [peer_bytes, client_bytes] =
         [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes_max(usual, usable));
     let shared = Arc::new(SharedNodeState::new(InboxLimits { peer_bytes, client_bytes, ..usual }));

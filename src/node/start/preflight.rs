@@ -47,20 +47,27 @@ pub(in crate::node) fn load_identity(options: &NodeOptions) -> Result<Identity, 
 
 /// The cluster name for a new log: the certificate's, unless the node joins one that has another under the development identity.
 pub(in crate::node) fn cluster_name(options: &NodeOptions, identity: &Identity) -> ClusterId {
-    let joined = options.join.iter().filter(|_| options.config.identity.is_none());
-    let mut ports = joined.filter_map(|address| address.as_str().rsplit_once(':')?.1.parse().ok());
+    if options.config.identity.is_some() {
+        return ClusterId(identity.cluster().0);
+    }
+    let mut ports =
+        options.join.iter().filter_map(|address| address.as_str().rsplit_once(':')?.1.parse().ok());
     ClusterId(ports.find_map(recorded_dev_cluster_id_at_port).unwrap_or(identity.cluster()).0)
 }
 
-/// Lets other nodes of the development identity find the name of this node's log, until the returned file is closed.
+/// Lets other nodes of the development identity find this node's cluster name, until the returned file is closed. `None`: they
+/// need no file, or it could not be written.
 pub(in crate::node) fn publish_dev_cluster_name(
     options: &NodeOptions,
     identity: &Identity,
     name: ClusterId,
 ) -> Option<File> {
-    let name = Some(raftmap_net::ClusterId(name.0)).filter(|name| *name != identity.cluster());
-    let port = options.config.identity.is_none().then(|| options.config.listen.port())?;
-    record_dev_cluster_id_at_port(port, name)
+    let name = raftmap_net::ClusterId(name.0);
+    let has_dev_identity = options.config.identity.is_none();
+    if !has_dev_identity || name == identity.cluster() {
+        return None;
+    }
+    record_dev_cluster_id_at_port(options.config.listen.port(), Some(name))
 }
 
 /// Binds the node's address before its directory is touched. A process that holds the address is this node, running or exiting.

@@ -27,14 +27,21 @@ pub(super) fn current_lineage(
     (log, newest): (&RecoveredLog, &Configuration),
     limits: &Limits,
 ) -> Option<RestoreLineage> {
-    let snapshot = log.snapshot.filter(|_| newest.era > 0)?.position;
+    if newest.era == 0 {
+        return None;
+    }
+    let snapshot = log.snapshot?.position;
     // Version 0.3.0 wrote no such file. Its restore leaves a sole voter that has never voted, in a term that is one above the sources'.
     let is_new = log.last == snapshot
         && (log.hard_state.term, log.hard_state.vote) == (snapshot.term, None)
         && newest.members_and_leaving_voters().count() == 1
         && newest.has_vote(Incarnation { id, disk });
     let base = Position { term: Term(snapshot.term.0.saturating_sub(1)), ..snapshot };
-    let mut lineage = stored.or_else(|| is_new.then(|| RestoreLineage::for_restore(newest, base)))?;
+    let mut lineage = match stored {
+        Some(stored) => stored,
+        None if is_new => RestoreLineage::for_restore(newest, base),
+        None => return None,
+    };
     let may_be_write =
         |index| read_entry(log, Index(index)).map_or(true, |entry| is_client_write(&entry, limits));
     let is_unchanged = lineage.has_restored_configuration(newest);

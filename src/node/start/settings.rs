@@ -46,7 +46,7 @@ pub(super) fn replica_config(options: &NodeOptions, sizes: &NodeSizeLimits) -> R
         },
         tables: sizes.tables,
         no_lead: options.no_lead,
-        scrub_period: Some(options.scrub_period).filter(|_| !options.is_read_only()),
+        scrub_period: (!options.is_read_only()).then_some(options.scrub_period),
         repair_enabled: options.repair == Repair::Auto,
     }
 }

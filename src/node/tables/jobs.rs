@@ -32,7 +32,7 @@ pub enum TableJob {
         /// The state to read, which blocks.
         map: Box<StateMachine>,
         /// The write.
-        request: kv::StateMachineRequest,
+        request: kv::Request,
     },
     /// Merge tables, and report [`TableEvent::Merged`]. Two run at a time.
     Merge {

@@ -77,7 +77,7 @@ impl Merges {
     }
 
     /// For each running merge, the last index of its tables and the most bytes of its result.
-    pub(super) fn running_ends_and_bytes(&self) -> impl Iterator<Item = (u64, u64)> {
+    pub(super) fn promised_sizes(&self) -> impl Iterator<Item = (u64, u64)> {
         self.running.iter().map(|merge| (merge.name.through, merge.bytes))
     }
 

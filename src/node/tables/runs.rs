@@ -48,7 +48,7 @@ impl Tables {
         let is_awaited =
             |(through, bytes)| bytes <= AWAITED_MERGE_BYTES_MAX || self.run.has_inherited(through);
         self.snapshots.awaits_record() && self.config.max_raft_state.is_some()
-            || self.merges.running_ends_and_bytes().any(is_awaited)
+            || self.merges.promised_sizes().any(is_awaited)
             || map.has_tables() && self.sweeps.is_pending()
     }
 }

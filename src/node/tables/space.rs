@@ -220,7 +220,7 @@ impl Tables {
 
     /// The bytes that neither a table nor the result of a running merge takes.
     pub(super) fn unpromised_bytes(&self, map: &StateMachine) -> u64 {
-        let promised: u64 = self.merges.running_ends_and_bytes().map(|(_, bytes)| bytes).sum();
+        let promised: u64 = self.merges.promised_sizes().map(|(_, bytes)| bytes).sum();
         let taken = file_bytes(map.tables()) + self.sweeps.retired_bytes() + promised;
         self.space.room.map_or(u64::MAX, |room| room.saturating_sub(taken))
     }

@@ -15,9 +15,7 @@ use super::merges::MERGE_RETRY_TICKS;
 use super::space::{MEASUREMENT_AGE_MAX, full_merge_bytes};
 use super::sweeps::PINNED_AFTER;
 use super::*;
-use crate::kv::{
-    Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner, StateMachineRequest, Write,
-};
+use crate::kv::{Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
 use crate::raft::BatchNumber;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::table_report::MemberTableReport;
@@ -61,13 +59,13 @@ impl Member {
             now: Duration::from_secs(1),
             room: None,
         };
-        member.apply(StateMachineRequest::Open { owner: OWNER });
+        member.apply(Request::Open { owner: OWNER });
         member.put_table(0..40);
         member.run_jobs();
         member
     }
 
-    fn apply(&mut self, request: StateMachineRequest) {
+    fn apply(&mut self, request: Request) {
         let position = Position::new(self.map.applied_index().0 + 1, 1);
         self.map = self.map.clone_allowing_blocking_reads();
         self.map.apply(position, Proposal { at: LogTime(0), request }).unwrap();
@@ -76,7 +74,7 @@ impl Member {
     fn write(&mut self, command: Command) {
         let sequence = self.map.applied_index().0;
         let id = RequestId { session: SessionId(1), sequence, acked_below: sequence };
-        self.apply(StateMachineRequest::Write { owner: OWNER, write: Write { id, command } });
+        self.apply(Request::Write { owner: OWNER, write: Write { id, command } });
     }
 
     fn put(&mut self, keys: std::ops::Range<u32>) {

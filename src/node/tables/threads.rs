@@ -19,8 +19,10 @@ use crate::node::stop::StopReason;
 /// The keys that a thread takes at once when it reads ahead. Neighbours often share a block.
 const READ_AHEAD_CHUNK_KEYS: usize = 4;
 
-/// A merge looks at the clock after this many records, which count as this many bytes.
-const MERGE_THROTTLE_STEP_RECORDS_AND_BYTES: (usize, usize) = (256, 64 << 10);
+/// A merge looks at the clock after this many records.
+const PACE_STEP_RECORDS: usize = 256;
+/// Those records count as this many bytes.
+const PACE_STEP_BYTES: usize = 64 << 10;
 
 type Task = Box<dyn FnOnce() -> Option<ReplicaInput> + Send>;
 
@@ -124,13 +126,8 @@ impl TableJobContext for TableThreads {
         let pace = RefCell::new(SnapshotWriteThrottle::new(&self.0.pause, Instant::now()));
         let records = Cell::new(0_usize);
         move || {
-            if records
-                .replace(records.get().wrapping_add(1))
-                .is_multiple_of(MERGE_THROTTLE_STEP_RECORDS_AND_BYTES.0)
-            {
-                std::thread::sleep(
-                    pace.borrow_mut().pause_after(MERGE_THROTTLE_STEP_RECORDS_AND_BYTES.1, Instant::now()),
-                );
+            if records.replace(records.get().wrapping_add(1)).is_multiple_of(PACE_STEP_RECORDS) {
+                std::thread::sleep(pace.borrow_mut().pause_after(PACE_STEP_BYTES, Instant::now()));
             }
             self.is_cancelled()
         }

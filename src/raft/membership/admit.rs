@@ -16,7 +16,7 @@ use super::request::{
 use crate::raft::ChangeError;
 use crate::raft::Version;
 use crate::raft::core::RaftCore;
-use crate::raft::role::leader::Leader;
+use crate::raft::role::leader::{Leader, QuorumProbe};
 use crate::raft::role::progress::{FollowerProgress, ReplicationMode};
 
 /// How long a quorum check stays valid while waiting for the request to be repeated. A non-voter repeats its request every 10 s.
@@ -275,11 +275,8 @@ impl Leader {
         if id == core.id() {
             return Some(core.config.disk);
         }
-        let answers = self
-            .peers
-            .get(&id)
-            .filter(|_| !self.is_replaceable(core, id))
-            .and_then(FollowerProgress::last_heard_disk_id);
+        let peer = if self.is_replaceable(core, id) { None } else { self.peers.get(&id) };
+        let answers = peer.and_then(FollowerProgress::last_heard_disk_id);
         let disk = answers.or_else(|| core.hellos.get(&id).map(|known| known.disk));
         disk.filter(|disk| *disk != WILDCARD_DISK_ID)
     }
@@ -300,22 +297,20 @@ impl Leader {
         let overdue =
             |since| core.now.saturating_sub(since).saturating_sub(core.config.election_timeout_min().into());
         let is_fresh = |since| overdue(since).saturating_mul(core.config.tick_ms) < QUORUM_CHECK_VALID_MS;
-        let (round, since) = match self.asked.filter(|(_, since)| is_fresh(*since)) {
-            Some(asked) => asked,
-            None => {
-                let asked = (self.broadcast_heartbeat_round(core), core.now);
-                *self.asked.insert(asked)
-            }
+        let probe = match self.probe {
+            Some(probe) if is_fresh(probe.sent_at) => probe,
+            _ => QuorumProbe { round: self.broadcast_heartbeat_round(core), sent_at: core.now },
         };
-        let answers = |peer: &FollowerProgress| peer.round >= round && peer.is_recently_active();
+        self.probe = Some(probe);
+        let answers = |peer: &FollowerProgress| peer.round >= probe.round && peer.is_recently_active();
         if next.is_quorum(self.value_per_voter(core, true, answers)) {
-            self.asked = None;
+            self.probe = None;
             return Ok(());
         }
-        if core.now.saturating_sub(since) < u64::from(core.config.election_timeout_min()) {
+        if core.now.saturating_sub(probe.sent_at) < u64::from(core.config.election_timeout_min()) {
             return Err(AdminError::UnderWay { waits_for: "a majority to answer".into() });
         }
-        self.asked = None;
+        self.probe = None;
         Err(self.no_majority_error(core, answers))
     }
 

@@ -17,6 +17,14 @@ use crate::raft::message::{Append, AppendOutcome, MessageBody};
 use crate::raft::ready::{FollowerLogRegression, ReadId};
 use crate::raft::{EvictedEntries, EvictedReadError, ProposeError, ReadIndexError, RoleTransition};
 
+/// The heartbeat round that a quorum must answer before a change of voters starts.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::raft) struct QuorumProbe {
+    pub(in crate::raft) round: u64,
+    /// The tick at which it was sent.
+    pub(in crate::raft) sent_at: u64,
+}
+
 #[derive(Debug)]
 pub(in crate::raft) struct Leader {
     /// The progress of every other node in the newest configuration.
@@ -34,9 +42,8 @@ pub(in crate::raft) struct Leader {
     pub(in crate::raft) commit_at_quorum_check: Index,
     /// The tick at which this node became leader.
     pub(in crate::raft) began: u64,
-    /// The heartbeat round that a quorum must answer before a change of voters starts, and the tick at which it was sent.
-    pub(in crate::raft) asked: Option<(u64, u64)>,
-    transfer_leadership: Option<LeadershipTransfer>,
+    pub(in crate::raft) probe: Option<QuorumProbe>,
+    transfer: Option<LeadershipTransfer>,
 }
 
 impl Leader {
@@ -54,8 +61,8 @@ impl Leader {
             commit_at_last_tick: core.committed,
             commit_at_quorum_check: core.committed,
             began: core.now,
-            asked: None,
-            transfer_leadership: None,
+            probe: None,
+            transfer: None,
         };
         leader.sync_peers_with_configuration(core);
         // Keep all entries until the followers' first responses show what they need.
@@ -159,8 +166,7 @@ impl Leader {
                 core.probe_disk();
             }
         }
-        self.transfer_leadership
-            .take_if(|transfer_leadership| transfer_leadership.should_give_up(core.now, &core.config));
+        self.transfer.take_if(|transfer| transfer.should_give_up(core.now, &core.config));
         self.retry_snapshots(core);
         self.advance_membership(core);
         // The next append usually carries the commit index. Send an extra heartbeat only if a whole tick has passed without one.
@@ -169,7 +175,9 @@ impl Leader {
         self.heartbeat_elapsed = self.heartbeat_elapsed.saturating_add(1);
         if self.heartbeat_elapsed >= core.config.heartbeat_ticks {
             self.heartbeat_elapsed = 0;
-            self.peers.values_mut().for_each(FollowerProgress::end_heartbeat_interval);
+            for peer in self.peers.values_mut() {
+                peer.end_heartbeat_interval();
+            }
             self.send_heartbeats(core, |_| true);
         } else {
             self.send_heartbeats(core, |peer| peer.lacks_commit_index(before));
@@ -211,7 +219,9 @@ impl Leader {
     fn check_quorum(&mut self, core: &RaftCore) -> bool {
         let heard =
             core.configuration().is_quorum(self.value_per_voter(core, true, |peer| peer.recent_active));
-        self.peers.values_mut().for_each(FollowerProgress::on_quorum_check);
+        for peer in self.peers.values_mut() {
+            peer.on_quorum_check();
+        }
         heard
     }
 
@@ -219,7 +229,7 @@ impl Leader {
     /// load, a follower would need one snapshot after another. On a full disk the entries are not kept.
     fn retain_trailing_log(&self, core: &mut RaftCore) {
         let awaited = self.peers.values().filter_map(FollowerProgress::first_needed_index).min();
-        core.log.set_retained_from(awaited.filter(|_| !core.no_space));
+        core.log.set_retained_from(if core.no_space { None } else { awaited });
     }
 
     fn retry_snapshots(&mut self, core: &mut RaftCore) {
@@ -249,9 +259,12 @@ impl Leader {
         stuck: bool,
     ) {
         let from = incarnation.id;
-        let Some(peer) = self.peers.get_mut(&from).filter(|_| round <= self.reads.round()) else {
-            core.dropped += 1;
-            return;
+        let peer = match self.peers.get_mut(&from) {
+            Some(peer) if round <= self.reads.round() => peer,
+            _ => {
+                core.dropped += 1;
+                return;
+            }
         };
         peer.on_response(incarnation.disk, core.now);
         peer.stuck = stuck;
@@ -264,8 +277,8 @@ impl Leader {
             // A voter that is being removed may be the only one that can send a snapshot.
             let may_succeed =
                 core.is_voter(from) || core.needs_snapshot && core.other_voters().contains(&from);
-            for transfer_leadership in self.transfer_leadership.iter_mut().filter(|_| may_succeed) {
-                transfer_leadership.on_voter_response(from);
+            if may_succeed && let Some(transfer) = &mut self.transfer {
+                transfer.on_voter_response(from);
             }
             self.maybe_send_timeout_now(core);
         }
@@ -280,15 +293,15 @@ impl Leader {
 
     /// Starts a leadership transfer `to` one voter, or to any. Returns `false` if there is no other voter.
     pub(in crate::raft) fn transfer_leadership(&mut self, core: &mut RaftCore, to: Option<NodeId>) -> bool {
-        if self.transfer_leadership.is_none() && !core.other_voters().is_empty() {
-            self.transfer_leadership = Some(LeadershipTransfer::new(core.now, to));
+        if self.transfer.is_none() && !core.other_voters().is_empty() {
+            self.transfer = Some(LeadershipTransfer::new(core.now, to));
             self.send_heartbeats(core, |_| true);
         }
         self.is_transferring_leadership()
     }
 
     pub(in crate::raft) fn is_transferring_leadership(&self) -> bool {
-        self.transfer_leadership.is_some()
+        self.transfer.is_some()
     }
 
     /// During a leadership transfer, once all entries are committed, sends `TimeoutNow` to a voter that has the whole log.
@@ -296,7 +309,7 @@ impl Leader {
         let last = core.log.last().index;
         // A leader that needs a snapshot can send none, and the quorum may need one before it takes another entry.
         let may_ask = core.committed == last || core.needs_snapshot;
-        let Some(transfer_leadership) = self.transfer_leadership.as_mut() else {
+        let Some(transfer) = self.transfer.as_mut() else {
             return;
         };
         if !may_ask {
@@ -305,7 +318,7 @@ impl Leader {
         let has_no_lead = |member| core.declines_leadership(member);
         let awaits_better = self.peers.iter().any(|(id, peer)| {
             let is_better = core.is_voter(*id) && !has_no_lead(*id) && peer.is_recently_active();
-            is_better && transfer_leadership.is_still_preferred(*id, core.now, &core.config)
+            is_better && transfer.is_still_preferred(*id, core.now, &core.config)
         });
         let is_able = |member| {
             let holds_all =
@@ -314,7 +327,7 @@ impl Leader {
         };
         let now = core.now;
         let timeout = core.config.heartbeat_ticks;
-        if let Some(next) = transfer_leadership.next_transfer_target(now, timeout, is_able, has_no_lead) {
+        if let Some(next) = transfer.next_transfer_target(now, timeout, is_able, has_no_lead) {
             sometimes!("a leader asked a follower to take over");
             core.send(next, MessageBody::TimeoutNow);
         }

@@ -50,7 +50,9 @@ impl Raft {
     pub fn start_voter_liveness_check(&mut self) -> Option<VoterLivenessCheck> {
         let RaftRole::Leader(leader) = &mut self.role else { return None };
         let core = &mut self.core;
-        leader.peers.values_mut().for_each(FollowerProgress::schedule_append_if_reconnected);
+        for peer in leader.peers.values_mut() {
+            peer.schedule_append_if_reconnected();
+        }
         // A new leader's commit index may be behind its predecessor's, which is below the no-op (thesis 6.4).
         let committed = core.committed.max(leader.first);
         Some(VoterLivenessCheck {

@@ -301,7 +301,10 @@ pub(in crate::redis) fn copy(draft: &mut TransactionDraft, command: &RedisComman
         return Err(err_reply("source and destination objects are the same"));
     }
     let is_free = replaces || draft.get(to).is_none();
-    let Some(value) = draft.get(from).filter(|_| is_free) else { return Ok(RespReply::Integer(0)) };
+    let value = match draft.get(from) {
+        Some(value) if is_free => value,
+        _ => return Ok(RespReply::Integer(0)),
+    };
     let ttl = draft.remaining_ttl(from).map_or(NewTtl::Forever, NewTtl::For);
     draft.set(to, value, ttl);
     Ok(RespReply::Integer(1))
@@ -331,7 +334,10 @@ pub(in crate::redis) fn expire(
         None => if_any || if_longer,
         Some(left) => if_none || if_longer && ttl <= left || if_shorter && ttl >= left,
     };
-    let Some(value) = draft.get(key).filter(|_| !stays) else { return Ok(RespReply::Integer(0)) };
+    let value = match draft.get(key) {
+        Some(value) if !stays => value,
+        _ => return Ok(RespReply::Integer(0)),
+    };
     draft.set(key, value, NewTtl::For(ttl));
     Ok(RespReply::Integer(1))
 }

@@ -101,14 +101,12 @@ fn list_directory<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     fs.list(dir).map_err(OpenError::io("list", dir))
 }
 
-/// The names of the log's files, and of the files that a node keeps beside the log. None if the directory does not exist.
+/// The names of the log's files, and of the files that a node keeps beside the log. A missing directory has no files.
 fn list_node_data_files<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     match fs.list(dir) {
+        Ok(listed) => Ok(listed.into_iter().filter(|name| names::is_data_dir_file_name(name)).collect()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        listed => {
-            let listed = listed.map_err(OpenError::io("list", dir))?;
-            Ok(listed.into_iter().filter(|name| names::is_data_dir_file_name(name)).collect())
-        }
+        Err(error) => Err(OpenError::io("list", dir)(error)),
     }
 }
 

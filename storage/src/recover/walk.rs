@@ -112,7 +112,9 @@ pub(crate) fn walk_log<F: Fs>(
     let end = tail.id.at(offset);
     let durable = replay.durable.max(start.at(SEGMENT_HEADER_LEN));
     // An OPEN proves that all of the previous segment is durable.
-    before_tail = before_tail.filter(|_| offset == SEGMENT_HEADER_LEN);
+    if offset != SEGMENT_HEADER_LEN {
+        before_tail = None;
+    }
     let witnessed = highest_durable_lsn(fs, survey, &tail, offset)?;
     Ok(WalkedLog {
         replay,

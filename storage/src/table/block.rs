@@ -148,7 +148,10 @@ pub(super) struct TableBlock {
 impl TableBlock {
     pub(super) fn new(bytes: Bytes, offset: u64) -> Option<Self> {
         let (rest, count) = bytes.split_last_chunk::<ENTRY_OFFSET_BYTES>()?;
-        let count = Some(u32::from_le_bytes(*count) as usize).filter(|count| *count > 0)?;
+        let count = u32::from_le_bytes(*count) as usize;
+        if count == 0 {
+            return None;
+        }
         let offsets = rest.len().checked_sub(count.checked_add(1)?.checked_mul(ENTRY_OFFSET_BYTES)?)?;
         Some(Self { bytes, offset, count, offsets })
     }

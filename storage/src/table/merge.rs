@@ -41,7 +41,10 @@ impl MergedTableView {
     /// What a map that is at `index` lacks of the map of these tables. That is the whole map if tombstones since then are gone.
     /// `None`: it lacks nothing.
     pub fn changes_since(tables: &[Table], index: u64) -> Option<Self> {
-        let through = Some(tables.last()?.name().through).filter(|through| index < *through)?;
+        let through = tables.last()?.name().through;
+        if index >= through {
+            return None;
+        }
         let after = if index < tables.first()?.tombstone_horizon() { 0 } else { index };
         let tables = tables.iter().filter(|table| table.name().through > after).cloned().collect();
         Some(Self {

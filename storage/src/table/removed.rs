@@ -158,7 +158,10 @@ impl HintMap {
 
     fn take_overlapping(&mut self, subject: HintSubject, hint: &ScanSkipHint) -> Option<HintedRange> {
         let range = self.last_beginning_through(subject, &hint.last)?;
-        let first = (range.whole.last >= hint.first).then(|| range.whole.first.clone())?;
+        if range.whole.last < hint.first {
+            return None;
+        }
+        let first = range.whole.first.clone();
         self.remove(subject, &first)
     }
 

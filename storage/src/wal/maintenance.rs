@@ -193,7 +193,10 @@ impl<F: Fs> Wal<F> {
 
     /// Every open would read a stale spare that no new one replaces.
     fn plan_stale_spare_removal(&self) -> Option<WalMaintenanceWork<F>> {
-        let &(id, _) = self.stale.iter().max().filter(|_| !self.wants_spare() && !self.purge_waits)?;
+        if self.wants_spare() || self.purge_waits {
+            return None;
+        }
+        let &(id, _) = self.stale.iter().max()?;
         Some(WalMaintenanceWork::Discard(id))
     }
 

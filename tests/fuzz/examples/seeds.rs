@@ -7,9 +7,9 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Keys, Limits, LogTime, Page, Pair, Proposal, ReadSnapshotId, ReadSnapshotRequest,
+    self, Command, Keys, Limits, LogTime, Page, Pair, Proposal, ReadSnapshotId, ReadSnapshotRequest,
     ReadSnapshotResponse, ReadSnapshotSelection, Reply, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SelectedKey,
-    SessionId, SessionOwner, StateMachineRequest, Versioned, Write,
+    SessionId, SessionOwner, Versioned, Write,
 };
 use raftmap::raft::Version;
 use raftmap::raft::entry::{ENCODED_LIMITS_BYTES_MAX, VOTERS_MAX};
@@ -301,7 +301,7 @@ fn answers() {
         );
     }
     let owner = SessionOwner([3; 16]);
-    let request = StateMachineRequest::Write {
+    let request = kv::Request::Write {
         owner,
         write: Write { id: RequestId { session, sequence, acked_below }, command },
     };

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use raftmap::kv::{
     AbortReason, Aborted, ApplyOutcome, Command, Condition, Keys, LimitError, Limits, LogTime, Proposal,
-    Reply, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SessionError, SessionId, SessionOwner, SnapshotDecoder,
-    StateMachine, StateMachineRequest, Transact, Transacted, Transaction, TransactionWriteStep, Write,
+    Reply, Request, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SessionError, SessionId, SessionOwner,
+    SnapshotDecoder, StateMachine, Transact, Transacted, Transaction, TransactionWriteStep, Write,
 };
 use raftmap_storage::types::{Index, Position};
 
@@ -73,7 +73,7 @@ fn log_time(input: &mut Input<'_>, clock: &mut u64) -> LogTime {
     LogTime(clock.saturating_sub(input.below(4) as u64 * 20))
 }
 
-fn request(input: &mut Input<'_>, model: &Model) -> StateMachineRequest {
+fn request(input: &mut Input<'_>, model: &Model) -> Request {
     let kind = input.byte();
     let owner = SessionOwner([kind & 1; 16]);
     let session = match input.byte() {
@@ -84,9 +84,9 @@ fn request(input: &mut Input<'_>, model: &Model) -> StateMachineRequest {
         }
     };
     match kind {
-        0..=24 => StateMachineRequest::Open { owner },
-        25..=34 => StateMachineRequest::Close { owner, session },
-        35..=40 => StateMachineRequest::Tick,
+        0..=24 => Request::Open { owner },
+        25..=34 => Request::Close { owner, session },
+        35..=40 => Request::Tick,
         _ => {
             let (acked, owner) =
                 model.sessions.get(&session.0).map_or((1, owner), |found| (found.acked_below, found.owner));
@@ -101,7 +101,7 @@ fn request(input: &mut Input<'_>, model: &Model) -> StateMachineRequest {
                 near @ 200.. => acked.saturating_add(u64::from(near % 4)),
                 _ => acked,
             };
-            StateMachineRequest::Write {
+            Request::Write {
                 owner,
                 write: Write {
                     id: RequestId { session, sequence, acked_below },

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use raftmap::kv::{
-    Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner, SnapshotDecoder, StateMachine,
-    StateMachineRequest, Write,
+    Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, SnapshotDecoder,
+    StateMachine, Write,
 };
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::{ModelFs, SECTOR_BYTES};
@@ -255,8 +255,8 @@ fn contents() -> &'static [Vec<u8>] {
         let owner = SessionOwner([3; 16]);
         for index in 1..=20 {
             let request = match index {
-                1..=3 => StateMachineRequest::Open { owner },
-                _ => StateMachineRequest::Write {
+                1..=3 => Request::Open { owner },
+                _ => Request::Write {
                     owner,
                     write: Write {
                         id: RequestId {

@@ -1,6 +1,6 @@
 //! The payload of a span entry: refused, or applied exactly as an entry for each of its writes would be.
 
-use raftmap::kv::{Limits, LogTime, MultiWriteSpan, Proposal, StateMachine, StateMachineRequest};
+use raftmap::kv::{Limits, LogTime, MultiWriteSpan, Proposal, Request, StateMachine};
 use raftmap::raft::entry::{self, EntryKind};
 use raftmap_storage::types::Position;
 
@@ -24,9 +24,7 @@ pub(crate) fn span(data: &[u8]) {
         .next()
         .and_then(|first| first.request.owner_and_request_id())
         .expect("a span holds writes");
-    joined
-        .apply(Position::new(1, 1), Proposal { at: LogTime(0), request: StateMachineRequest::Open { owner } })
-        .unwrap();
+    joined.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } }).unwrap();
     let mut single = joined.clone();
     for (place, proposal) in span.copy_writes_as_proposals().enumerate() {
         let position = Position::new(2 + place as u64, 1);

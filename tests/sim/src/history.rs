@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftmap::check::{
-    CheckTally, HistoryOperationOutcome, HistoryOperationReply, HistoryOperationRequest as Ask, KeyId,
+    Call as Ask, CheckTally, HistoryOperationOutcome, HistoryOperationReply, KeyId,
     LinearizabilityCheckCounts, LinearizabilityVerdict, Operation, OperationHistory, ValueFingerprint,
     run_linearizability_checkers,
 };

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap::kv::{
     AbortReason, Aborted, ApplyOutcome, Command, Condition, Keys, LimitError, Limits, LogTime, Proposal,
-    Reply, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SessionError, SessionId, SessionOwner, StateMachine,
-    StateMachineRequest, Transact, Transacted, Transaction, TransactionWriteStep, Versioned, Write,
+    Reply, Request, RequestId, SCAN_PAGE_PAIRS_MAX, Scan, SessionError, SessionId, SessionOwner,
+    StateMachine, Transact, Transacted, Transaction, TransactionWriteStep, Versioned, Write,
 };
 use raftmap::storage::types::{Entry, Index};
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftmap::kv::{Limits, Proposal, SessionId, StateMachineRequest};
+use raftmap::kv::{Limits, Proposal, Request, SessionId};
 use raftmap::node::replica::ClientId;
 use raftmap::raft::{AppendOutcome, Message, MessageBody};
 use raftmap::storage::types::{Batch, Index, Term};
@@ -78,13 +78,9 @@ impl ScriptObserver {
 
     fn write_number(proposal: Proposal) -> Option<WriteNumber> {
         match proposal.request {
-            StateMachineRequest::Write { write, .. } => Some((write.id.session, write.id.sequence)),
-            StateMachineRequest::Transact { transact, .. } => {
-                Some((transact.id.session, transact.id.sequence))
-            }
-            StateMachineRequest::Open { .. }
-            | StateMachineRequest::Close { .. }
-            | StateMachineRequest::Tick => None,
+            Request::Write { write, .. } => Some((write.id.session, write.id.sequence)),
+            Request::Transact { transact, .. } => Some((transact.id.session, transact.id.sequence)),
+            Request::Open { .. } | Request::Close { .. } | Request::Tick => None,
         }
     }
 

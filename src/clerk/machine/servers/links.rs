@@ -4,8 +4,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use super::{
-    ConnectFailure, ConnectFailureKind, HANDSHAKE_TIMEOUT_RANGE, KnownServer, LinkState, ServerAddress,
-    ServerId, ServerList,
+    ConnectFailure, ConnectFailureKind, HANDSHAKE_TIMEOUT_MAX, HANDSHAKE_TIMEOUT_MIN, KnownServer, LinkState,
+    ServerAddress, ServerId, ServerList,
 };
 
 /// Pause before a server that could not be reached is tried again.
@@ -14,14 +14,14 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 impl ServerList {
     /// The server's current handshake timeout.
     pub fn handshake_timeout(&self, server: ServerId) -> Duration {
-        self.list.get(server.0).map_or(HANDSHAKE_TIMEOUT_RANGE.0, |server| server.handshake)
+        self.list.get(server.0).map_or(HANDSHAKE_TIMEOUT_MIN, |server| server.handshake)
     }
 
     /// A connection was established.
     pub fn mark_connected(&mut self, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
         found.link = LinkState::Up;
-        found.handshake = HANDSHAKE_TIMEOUT_RANGE.0;
+        found.handshake = HANDSHAKE_TIMEOUT_MIN;
         found.unreached = None;
         found.is_refused = false;
         if !self.current_is_up() {
@@ -33,7 +33,7 @@ impl ServerList {
     pub fn record_connect_failure(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.unreached = Some((now, why));
-            found.handshake = (found.handshake * 2).min(HANDSHAKE_TIMEOUT_RANGE.1);
+            found.handshake = (found.handshake * 2).min(HANDSHAKE_TIMEOUT_MAX);
         }
         self.mark_disconnected(now, server);
     }

@@ -45,10 +45,8 @@ impl ServerList {
 
     /// If a search is due, returns the silence that it takes.
     pub(in crate::clerk::machine) fn take_due_search(&mut self, now: Duration) -> Option<Duration> {
-        self.search_at
-            .take_if(|at| *at <= now)
-            .and(self.retry_timing.search_after)
-            .filter(|_| self.current_is_up())
+        self.search_at.take_if(|at| *at <= now)?;
+        if self.current_is_up() { self.retry_timing.search_after } else { None }
     }
 
     /// When the current server last sent any response.

@@ -46,7 +46,9 @@ impl Attempt {
     /// map.load((0..5_000).map(|number| (format!("jobs/{number:04}"), "new"))).await?;
     /// let taken = map.transact(|t| async move {
     ///     let head = t.first(raftmap::Keys::prefix("jobs/"), 1).await?.pop();
-    ///     head.iter().for_each(|job| t.delete(&job.key));
+    ///     for job in &head {
+    ///         t.delete(&job.key);
+    ///     }
     ///     Ok::<_, raftmap::Error>(head)
     /// });
     /// assert!(taken.await?.is_some_and(|job| job.key == "jobs/0000"));
@@ -95,7 +97,9 @@ impl Attempt {
             };
             let (index, page) = self.read_page(wanted).await?;
             let covered;
-            (covered, unread) = match page.pairs.last().filter(|_| page.more || page.pairs.len() == limit) {
+            let is_cut_short = page.more || page.pairs.len() == limit;
+            let last = if is_cut_short { page.pairs.last() } else { None };
+            (covered, unread) = match last {
                 Some(last) => split_behind(&keys, &last.key, direction),
                 None => (keys, None),
             };

@@ -89,31 +89,42 @@ impl CsvLayoutArgs {
 
     /// The names of the key's and the value's column.
     fn column_names(&self) -> [String; 2] {
-        [(&self.key_column, "key"), (&self.value_column, "value")].map(|(given, usual)| {
-            normalize_column_name(given.as_deref().filter(|_| !self.no_header).unwrap_or(usual))
+        [(&self.key_column, "key"), (&self.value_column, "value")].map(|(given, usual)| match given {
+            Some(given) if !self.no_header => normalize_column_name(given),
+            _ => normalize_column_name(usual),
         })
     }
 
+    /// Finds the dialect in the file's first bytes.
     fn dialect(&self, head: &str) -> Result<CsvDialect, String> {
-        let known = self.delimiter.or(declared_delimiter(head));
-        let delimiters = known.as_ref().map_or(&CSV_DELIMITERS[..], std::slice::from_ref);
-        let lines = head.split(['\r', '\n']).skip(usize::from(declared_delimiter(head).is_some()));
-        let mut lines = lines.filter(|line| !line.trim().is_empty());
-        if self.no_header {
-            let first = lines.next().unwrap_or_default();
-            let outside_quotes: String = first.split('"').step_by(2).collect();
-            let mut found = delimiters.iter().filter(|byte| outside_quotes.as_bytes().contains(byte));
-            let only = found.next().filter(|_| found.next().is_none());
-            let delimiter = known.or(only.copied()).or(first.is_empty().then_some(b','));
-            let delimiter =
-                delimiter.ok_or("its first row does not show the delimiter: name it with --delimiter")?;
-            return Ok(CsvDialect { delimiter, is_padded: false, is_aligned: false });
+        let mut lines = head.split(['\r', '\n']).filter(|line| !line.trim().is_empty());
+        let declared = declared_delimiter(head);
+        if declared.is_some() {
+            // The line `sep=` is no row.
+            lines.next();
         }
+        let known = self.delimiter.or(declared);
+        if !self.no_header {
+            return self.dialect_of_header(lines, known);
+        }
+        let delimiter = known
+            .or_else(|| delimiter_of_row(lines.next().unwrap_or_default()))
+            .ok_or("its first row does not show the delimiter: name it with --delimiter")?;
+        Ok(CsvDialect { delimiter, is_padded: false, is_aligned: false })
+    }
+
+    /// Searches the first lines for a header with both columns.
+    fn dialect_of_header<'a>(
+        &self,
+        lines: impl Iterator<Item = &'a str>,
+        known: Option<u8>,
+    ) -> Result<CsvDialect, String> {
+        let delimiters = if known.is_some() { known.as_slice() } else { &CSV_DELIMITERS };
         let names = self.column_names();
-        let header = lines.take(LINES_ABOVE_CSV_HEADER_MAX + 1).find_map(|line| {
+        let dialect = lines.take(LINES_ABOVE_CSV_HEADER_MAX + 1).find_map(|line| {
             delimiters.iter().find_map(|delimiter| CsvDialect::of_header(line, *delimiter, &names))
         });
-        header.ok_or_else(|| {
+        dialect.ok_or_else(|| {
             let [key, value] = names;
             format!(
                 "line 1: starts no header with the columns `{key}` and `{value}`: name the columns with --key-column and \
@@ -121,6 +132,17 @@ impl CsvLayoutArgs {
             )
         })
     }
+}
+
+/// The only delimiter that `row` has outside quotes. `None`: it has none, or several.
+fn delimiter_of_row(row: &str) -> Option<u8> {
+    if row.is_empty() {
+        return Some(b',');
+    }
+    let outside_quotes: String = row.split('"').step_by(2).collect();
+    let mut found = CSV_DELIMITERS.into_iter().filter(|byte| outside_quotes.as_bytes().contains(byte));
+    let first = found.next()?;
+    found.next().is_none().then_some(first)
 }
 
 impl CsvDialect {

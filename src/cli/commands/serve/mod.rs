@@ -98,7 +98,7 @@ pub(crate) async fn run(args: ServeArgs) -> CliCommandResult {
                 // The restart rebuilds a stale data directory from the other members. Without the mark on disk, as on a full one, it
                 // would stop for the same reason again.
                 let is_rebuilt = matches!(fault, Some(StopReason::GaveWay(_))) || is_directory_marked_stale(&config.dir);
-                if let Some(fault) = fault.as_ref().filter(|_| is_rebuilt) {
+                if is_rebuilt && let Some(fault) = &fault {
                     report(&format!("starts again: {fault}"));
                     continue;
                 }

@@ -13,8 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use raftmap::check::{
-    self, HistoryOperationOutcome, HistoryOperationRequest, LinearizabilityVerdict, Operation,
-    OperationHistory,
+    self, Call, HistoryOperationOutcome, LinearizabilityVerdict, Operation, OperationHistory,
 };
 use raftmap::lines;
 use raftmap::{Clerk, Command};
@@ -115,7 +114,7 @@ impl AuditClient {
     }
 
     async fn read(&mut self, name: &str) -> Result<(Operation, Vec<u8>), Problem> {
-        let mut operation = self.new_history_operation(HistoryOperationRequest::Get);
+        let mut operation = self.new_history_operation(Call::Get);
         let read = self.clerk.get_with_index(name).await;
         if let Ok((index, found)) = &read {
             let returned_ns = self.shared.elapsed_ns();
@@ -133,7 +132,7 @@ impl AuditClient {
     }
 
     async fn remove(&mut self, name: &str) -> Result<(), Problem> {
-        let mut operation = self.new_history_operation(HistoryOperationRequest::Delete);
+        let mut operation = self.new_history_operation(Call::Delete);
         self.ledger
             .append_and_sync(|| lines::operation_to_json_line(&operation, name.as_bytes(), None))
             .await
@@ -147,7 +146,7 @@ impl AuditClient {
         written.map(drop).map_err(|error| format!("cannot remove {name} after healing: {error}"))
     }
 
-    fn new_history_operation(&mut self, call: HistoryOperationRequest) -> Operation {
+    fn new_history_operation(&mut self, call: Call) -> Operation {
         self.number += 1;
         self.shared.audited.fetch_add(1, Ordering::Relaxed);
         let invoked_ns = self.shared.elapsed_ns();

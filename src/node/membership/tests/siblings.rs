@@ -1,7 +1,7 @@
 //! Which of two restored clusters goes on, and the encoding of what they compare.
 
 use super::*;
-use crate::kv::{LogTime, Proposal, SessionId, SessionOwner, StateMachineRequest};
+use crate::kv::{LogTime, Proposal, Request, SessionId, SessionOwner};
 use crate::node::membership::files::tests::{SAMPLE_DISK_ID, check_golden_file};
 use crate::raft::entry::{command_payload, multi_write_span_payload};
 use crate::wire::restored::{RestoredClusterInfo, RestoredClusterStage};
@@ -271,18 +271,13 @@ fn session_and_log_time_entries_do_not_count_as_writes_of_a_restored_cluster() {
         command_payload(&body)
     };
     let (owner, session) = (SessionOwner::default(), SessionId(7));
-    let others = [
-        StateMachineRequest::Tick,
-        StateMachineRequest::Open { owner },
-        StateMachineRequest::Close { owner, session },
-    ]
-    .map(proposed);
+    let others = [Request::Tick, Request::Open { owner }, Request::Close { owner, session }].map(proposed);
     assert!(!others.into_iter().chain([no_op_payload()]).any(is_write));
     let id = crate::kv::RequestId { session, sequence: 1, acked_below: 1 };
     let write = crate::kv::Write { id, command: crate::kv::Command::Delete { key: "key".into() } };
     assert!(
         [
-            proposed(StateMachineRequest::Write { owner, write }),
+            proposed(Request::Write { owner, write }),
             multi_write_span_payload(2, &[0; 64]),
             command_payload(b"?")
         ]

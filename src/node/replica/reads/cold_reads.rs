@@ -33,7 +33,7 @@ enum PendingColdRequest {
     /// The response to a mirror, which lacks its page. The changes are as of the clone that the page is read from.
     Mirror(Requester, Box<WatchResponse>),
     /// A write that waits for its trial against the quota.
-    Write(WriteOrigin, Box<kv::StateMachineRequest>),
+    Write(WriteOrigin, Box<kv::Request>),
 }
 
 impl ColdReads {
@@ -183,7 +183,7 @@ impl Replica {
     pub(in crate::node::replica) fn start_cold_quota_check(
         &mut self,
         origin: WriteOrigin,
-        request: kv::StateMachineRequest,
+        request: kv::Request,
         host: &mut impl ReplicaHost,
     ) -> Result<(), Refusal> {
         if !self.has_idle_disk_reader() {

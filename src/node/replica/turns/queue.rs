@@ -11,15 +11,19 @@ use crate::kv::{Keys, SelectedKey, SessionOwner};
 use crate::node::host::{ClientId, Requester};
 use crate::wire::client::{Refusal, Request};
 use crate::wire::turn::{
-    TRANSACTION_TURN_DURATION_RANGE, TRANSACTION_TURN_POLL_TIMEOUT, TransactionTurnId, TransactionTurnKeys,
+    TRANSACTION_TURN_POLL_TIMEOUT, TURN_DURATION_MAX, TURN_DURATION_MIN, TransactionTurnId,
+    TransactionTurnKeys,
 };
 
-/// The most turns, waiting ones included, and the most bytes of their keys. Each event looks at them all.
-const TRANSACTION_TURNS_AND_BYTES_MAX: (usize, usize) = (1_024, 1 << 20);
+/// The most turns, waiting ones included. Each event looks at them all.
+const TURNS_MAX: usize = 1_024;
+/// The most bytes of their keys.
+const TURN_KEY_BYTES_MAX: usize = 1 << 20;
 /// The most ranges of all turns. Each write during a turn is compared with them.
 const TURN_RANGES_MAX: usize = 256;
-/// The most writes that are held back, and their bytes.
-const HELD_WRITES_AND_BYTES_MAX: (usize, usize) = (8_192, 32 << 20);
+/// The most writes that are held back.
+const HELD_WRITES_MAX: usize = 8_192;
+const HELD_BYTES_MAX: usize = 32 << 20;
 /// How long a client keeps its place without asking again. Meanwhile it is passed over.
 const TRANSACTION_TURN_POLL_GAP_MAX: Duration = Duration::from_secs(1);
 /// How long a turn waits for the writes before it. On a full disk they might never be applied.
@@ -155,10 +159,7 @@ impl TransactionTurnQueue {
             .fold((bytes, cover.ranges.len()), |(bytes, ranges), turn| {
                 (bytes + turn.bytes, ranges + turn.keys.ranges.len())
             });
-        if self.turns.len() >= TRANSACTION_TURNS_AND_BYTES_MAX.0
-            || all_bytes > TRANSACTION_TURNS_AND_BYTES_MAX.1
-            || ranges > TURN_RANGES_MAX
-        {
+        if self.turns.len() >= TURNS_MAX || all_bytes > TURN_KEY_BYTES_MAX || ranges > TURN_RANGES_MAX {
             return Err(Refusal::Busy);
         }
         self.arrivals += 1;
@@ -168,7 +169,7 @@ impl TransactionTurnQueue {
             keys: KeySet { keys: cover.keys.iter().map(|key| key.0.clone()).collect(), ranges: cover.ranges },
             keys_to_read: cover.keys,
             bytes,
-            duration: length.clamp(TRANSACTION_TURN_DURATION_RANGE.0, TRANSACTION_TURN_DURATION_RANGE.1),
+            duration: length.clamp(TURN_DURATION_MIN, TURN_DURATION_MAX),
             state: TransactionTurnState::Queued,
             waiting_request: Some(requester),
             polled_at: now,
@@ -195,7 +196,7 @@ impl TransactionTurnQueue {
 
     pub(super) fn hold_write(&mut self, write: HeldWrite) -> Result<(), Refusal> {
         let bytes = self.write_bytes + write.request.approximate_len();
-        if self.writes.len() >= HELD_WRITES_AND_BYTES_MAX.0 || bytes > HELD_WRITES_AND_BYTES_MAX.1 {
+        if self.writes.len() >= HELD_WRITES_MAX || bytes > HELD_BYTES_MAX {
             return Err(Refusal::Busy);
         }
         self.arrivals += 1;

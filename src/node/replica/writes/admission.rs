@@ -9,7 +9,7 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::headroom::{Headroom, HeadroomShare};
-use crate::kv::{FootprintGrowth, StateMachineRequest, WriteConditionState, WriteRef};
+use crate::kv::{FootprintGrowth, Request, WriteConditionState, WriteRef};
 use crate::node::replica::Replica;
 use crate::node::tables::space::{self, Room};
 use crate::wire::client::Refusal;
@@ -230,7 +230,7 @@ impl Replica {
     fn admit_near_bounds(
         &mut self,
         now: Duration,
-        request: &StateMachineRequest,
+        request: &Request,
         stores_values: bool,
         bounds: PerBound<Option<Bound>>,
         bytes: PerBound<u64>,

@@ -2,7 +2,7 @@
 
 use raftmap_storage::types::Position;
 
-use crate::kv::{StateMachineRequest, WriteRef};
+use crate::kv::{Request, WriteRef};
 use crate::node::replica::{Replica, ReplicaHost, Requester};
 use crate::raft::ProposeError;
 use crate::raft::entry::COMMAND_ENTRY_TAG;
@@ -22,7 +22,7 @@ impl Replica {
     pub(super) fn reply_from_session_cache(
         &self,
         requester: Requester,
-        request: &StateMachineRequest,
+        request: &Request,
         host: &mut impl ReplicaHost,
     ) -> bool {
         let Some(outcome) = self.map.cached_outcome(request) else { return false };

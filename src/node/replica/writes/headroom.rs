@@ -3,7 +3,7 @@
 //! The leader knows such a write only by its shape, which other writes may have too. So the more common a shape is, the smaller its
 //! share of the headroom: a cache or a queue that has filled the map still leaves room for a lock.
 
-use crate::kv::{Condition, FootprintGrowth, StateMachineRequest, TransactionWriteStep, WriteConditionState};
+use crate::kv::{Condition, FootprintGrowth, Request, TransactionWriteStep, WriteConditionState};
 
 /// The headroom is this fraction of the quota, within [`HEADROOM_BYTES_MIN`] and [`HEADROOM_BYTES_MAX`].
 const HEADROOM_DIVISOR: u64 = 16;
@@ -62,14 +62,14 @@ pub(super) enum HeadroomShare {
 
 impl HeadroomShare {
     /// The share of a write with this growth. `None`: it stops at the bound.
-    pub(super) fn of(request: &StateMachineRequest, growth: &FootprintGrowth) -> Option<Self> {
+    pub(super) fn of(request: &Request, growth: &FootprintGrowth) -> Option<Self> {
         let is_harmless = growth.adds_only_ttls || growth.conditions != WriteConditionState::Met;
         Self::of_shape(request).or(is_harmless.then_some(Self::Half))
     }
 
     /// The share of a write that looks like one of a lock, an election or a claim.
-    pub(super) fn of_shape(request: &StateMachineRequest) -> Option<Self> {
-        let StateMachineRequest::Transact { transact, .. } = request else { return None };
+    pub(super) fn of_shape(request: &Request) -> Option<Self> {
+        let Request::Transact { transact, .. } = request else { return None };
         let (conditions, steps) = transact.transaction.parts();
         match steps {
             [TransactionWriteStep::Insert { prefix, value, ttl_ms: Some(_) }]

@@ -141,7 +141,10 @@ impl Replica {
             }
         }
         self.voter_limits.is_quota_doubled &= in_memory.is_some_and(|quota| used > quota / 5 * 4);
-        let least = in_memory.filter(|_| self.voter_limits.is_quota_doubled).map_or(0, |quota| quota * 2);
+        let least = match in_memory {
+            Some(quota) if self.voter_limits.is_quota_doubled => quota * 2,
+            _ => 0,
+        };
         self.voter_limits.automatic =
             self.smallest_voter_capacity(least).map(|quota| self.within_own_disk(quota));
         self.watch_bounds();

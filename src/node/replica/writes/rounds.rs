@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use crate::kv::{SessionOwner, StateMachineRequest, Write, WriteBatch, WriteOperation, WriteRef};
+use crate::kv::{Request, SessionOwner, Write, WriteBatch, WriteOperation, WriteRef};
 use crate::node::replica::Requester;
 use crate::node::replica::pending::WriteOrigin;
 
@@ -18,8 +18,10 @@ const SLOW_WRITE_ROUND_DURATION: Duration = Duration::from_millis(5);
 const SLOW_WRITE_ROUNDS_BEFORE_PIPELINING: u8 = 16;
 /// The longest that a round delays the next one.
 const WRITE_ROUND_DELAY_MAX: Duration = Duration::from_millis(20);
-/// Writes that are worth a round of their own: by their number, or by their bytes.
-const FULL_ROUND_WRITES_AND_BYTES: (usize, usize) = (1_024, 512 << 10);
+/// This many writes are worth a round of their own.
+const FULL_ROUND_WRITES: usize = 1_024;
+/// So are writes of this many bytes.
+const FULL_ROUND_BYTES: usize = 512 << 10;
 /// A batch of this many writes starts a round at once: its client has gathered them already, and would only sit idle meanwhile.
 const EAGER_ROUND_WRITES: usize = 16;
 
@@ -34,7 +36,7 @@ pub(in crate::node::replica) struct QueuedWriteRequest {
 #[derive(Debug)]
 pub(in crate::node::replica) enum QueuedWrites {
     /// Opens or closes a session.
-    Session(StateMachineRequest),
+    Session(Request),
     /// A batch of one command, whose value need not be copied.
     Command(SessionOwner, Write),
     Batch(SessionOwner, WriteBatch),
@@ -81,18 +83,17 @@ pub(in crate::node::replica) struct Rounds {
 }
 
 impl Rounds {
-    /// Adds a request of this size to the next round. Returns whether that round is full.
-    pub(in crate::node::replica) fn add_and_check_if_round_is_full(
-        &mut self,
-        request: QueuedWriteRequest,
-        bytes: usize,
-    ) -> bool {
+    /// Adds a request of this size to the next round.
+    pub(in crate::node::replica) fn push(&mut self, request: QueuedWriteRequest, bytes: usize) {
         self.queued_write_count += request.write_count();
         self.has_large_batch |= request.write_count() >= EAGER_ROUND_WRITES;
         self.queued_bytes += bytes;
         self.queued.push(request);
-        self.queued_write_count >= FULL_ROUND_WRITES_AND_BYTES.0
-            || self.queued_bytes >= FULL_ROUND_WRITES_AND_BYTES.1
+    }
+
+    /// Whether the next round is worth beginning at once.
+    pub(in crate::node::replica) fn is_full(&self) -> bool {
+        self.queued_write_count >= FULL_ROUND_WRITES || self.queued_bytes >= FULL_ROUND_BYTES
     }
 
     pub(in crate::node::replica) fn queued_writes(&self) -> usize {

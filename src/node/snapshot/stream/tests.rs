@@ -7,7 +7,7 @@ use raftmap_storage::table::BlockCache;
 use raftmap_storage::types::{ClusterId, DiskId, NodeId, Position, SnapshotId, Term};
 
 use super::*;
-use crate::kv::{Command, LogTime, Proposal, RequestId, SessionId, SessionOwner, StateMachineRequest, Write};
+use crate::kv::{Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
 use crate::node::host::{ReceivedSnapshot, ReplicaInput};
 use crate::node::snapshot::receive::SnapshotReceiver;
 use crate::node::snapshot::save::{SnapshotWriteDestination, run_snapshot_job, write_snapshot};
@@ -47,11 +47,11 @@ impl TestMember {
         let arrivals =
             SnapshotReceiver::new(fs.clone(), path.into(), CLUSTER).with_tables_above(dir.clone(), 0);
         let mut member = Self { fs, dir, arrivals, map: StateMachine::new(Limits::default()) };
-        member.apply(StateMachineRequest::Open { owner: OWNER });
+        member.apply(Request::Open { owner: OWNER });
         member
     }
 
-    fn apply(&mut self, request: StateMachineRequest) {
+    fn apply(&mut self, request: Request) {
         let (mut map, position) =
             (self.map.clone_allowing_blocking_reads(), Position::new(self.map.applied_index().0 + 1, 1));
         map.apply(position, Proposal { at: LogTime(0), request }).unwrap();
@@ -66,7 +66,7 @@ impl TestMember {
             None => Command::Delete { key },
         };
         let id = RequestId { session: SessionId(1), sequence, acked_below: sequence };
-        self.apply(StateMachineRequest::Write { owner: OWNER, write: Write { id, command } });
+        self.apply(Request::Write { owner: OWNER, write: Write { id, command } });
     }
 
     fn write_snapshot(&mut self) -> SnapshotId {

@@ -1,7 +1,7 @@
 //! The fixture of 0.2.0 has what its tests are meant to cover. A fixture that is made again must pass this too.
 
 use raftmap::Limits;
-use raftmap::kv::{Proposal, StateMachineRequest};
+use raftmap::kv::{Proposal, Request};
 use raftmap::storage::os::OsFs;
 use raftmap::storage::snapshot::Reader;
 use raftmap::storage::types::{Entry, Index};
@@ -52,5 +52,5 @@ fn each_member_has_ttls_and_replies_in_its_snapshot_and_in_its_log_tail() {
 
 fn is_transaction(entry: &Entry) -> bool {
     let request = || Proposal::decode(&entry.payload[1..], &Limits::default()).unwrap().request;
-    entry.payload[0] == COMMAND_ENTRY_TAG && matches!(request(), StateMachineRequest::Transact { .. })
+    entry.payload[0] == COMMAND_ENTRY_TAG && matches!(request(), Request::Transact { .. })
 }
