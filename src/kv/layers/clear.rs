@@ -21,6 +21,8 @@ struct ClearedPair {
 
 impl PairStore {
     /// Removes `keys`, and returns their number. `None`: there are too many or no layers, and nothing has changed.
+    ///
+    /// Only for a committed entry: the hints that it leaves in the tables are seen by every copy of the map.
     pub(in crate::kv) fn clear_through_layers(
         &mut self,
         keys: &Keys,
@@ -56,7 +58,7 @@ impl PairStore {
     }
 
     fn hint_cleared_range(&self, first: &[u8], last: &[u8]) {
-        let Some(layers) = self.layers.as_ref().filter(|layers| !layers.is_trial) else { return };
+        let Some(layers) = &self.layers else { return };
         let hint = ScanSkipHint {
             first: Bytes::copy_from_slice(first),
             last: Bytes::copy_from_slice(last),

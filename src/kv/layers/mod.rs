@@ -44,8 +44,6 @@ pub(super) struct StorageLayers {
     access: DiskWaitPolicy,
     /// The entry that is being applied, or was applied last.
     pub(super) index: u64,
-    /// That entry is only tried, and may never be in the log.
-    pub(super) is_trial: bool,
 }
 
 /// The layers that no entry changes.
@@ -94,7 +92,6 @@ impl StorageLayers {
             older,
             access: DiskWaitPolicy::Cached,
             index,
-            is_trial: false,
         }
     }
 }

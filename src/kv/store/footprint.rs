@@ -166,7 +166,6 @@ impl StateMachine {
         let mut conditions = Vec::new();
         if let Some(layers) = &mut trial.layers {
             layers.index = version;
-            layers.is_trial = true;
         }
         match request {
             Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {

@@ -302,6 +302,6 @@ fn run_seed(seed: u64) {
 
 #[test]
 fn members_that_merge_crash_and_catch_up_agree_with_a_plain_map() {
-    let seeds = std::env::var("RAFTMAP_SEEDS").map_or(12, |seeds| seeds.parse().unwrap());
+    let seeds = std::env::var("RAFTMAP_SEEDS").map_or(64, |seeds| seeds.parse().unwrap());
     for_each_seed("members_that_merge_crash_and_catch_up", 0..seeds, run_seed);
 }

@@ -89,6 +89,7 @@ impl Member {
         self.tables.on_snapshot_taken(&self.map);
         let frozen = self.map.frozen().unwrap();
         let mut writer = self.dir.create(frozen.name(), frozen.tombstone_horizon_index()).unwrap();
+        writer.set_format(frozen.table_format());
         frozen.records().try_for_each(|record| writer.add(record)).unwrap();
         self.tables.on_flushed(&mut self.map, writer.publish().unwrap()).unwrap();
         self.tables.on_snapshot_written();
@@ -210,6 +211,22 @@ fn a_merge_without_room_begins_after_a_scheduled_sweep_has_found_some() {
     }
     assert!(member.due_merges().is_empty());
     assert_eq!(member.run_jobs(), [2]);
+}
+
+/// Records that compress well beside their old neighbours may not do so beside their new ones.
+#[test]
+fn a_merge_of_packed_tables_is_promised_the_room_of_their_records() {
+    let mut member = Member::new();
+    member.map.allow_ttls_in_tables();
+    member.put_table(0..40);
+    assert_eq!(member.run_jobs(), [2]);
+    member.put_table(0..40);
+    let value_bytes = 40 * 200;
+    assert!(file_bytes(member.map.tables()) < value_bytes);
+    member.measure(u64::MAX);
+    assert_eq!(member.due_merges().len(), 1);
+    let promised: u64 = member.tables.merges.promised_sizes().map(|(_, bytes)| bytes).sum();
+    assert!(promised >= value_bytes, "{promised}");
 }
 
 #[test]
