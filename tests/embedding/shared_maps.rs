@@ -125,6 +125,29 @@ fn locks_outlive_a_host_and_go_only_when_no_process_is_left() {
 }
 
 #[test]
+fn locks_outlive_the_deletion_of_the_lock_file_between_two_hosts() {
+    let dir = tempfile::tempdir().unwrap();
+    let host = open(dir.path());
+    let guest = Map::open_with(dir.path(), shared().guest()).unwrap();
+    let lock = guest.lease(HOUR).unwrap().lock("job").unwrap();
+    host.crash();
+    std::fs::remove_file(dir.path().join("LOCK")).unwrap();
+    let newcomer = open(dir.path());
+    assert_eq!(newcomer.holder("job").unwrap().unwrap().version, lock.token());
+}
+
+#[test]
+fn an_open_names_the_deleted_socket_of_a_host() {
+    let dir = tempfile::tempdir().unwrap();
+    let _host = open(dir.path());
+    std::fs::remove_file(dir.path().join("SOCKET")).unwrap();
+    for options in [shared(), shared().guest()] {
+        let refused = open_at_once(dir.path(), options).unwrap_err();
+        assert!(refused.to_string().contains("`SOCKET` was deleted"), "{refused}");
+    }
+}
+
+#[test]
 fn sixteen_first_opens_at_once_make_one_map() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("new/map");
@@ -301,6 +324,12 @@ fn a_process_that_may_only_read_the_files_can_only_read() {
             rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(65_534)).unwrap();
         }
         let dir = home.join("map");
+        open(&dir).close().unwrap();
+        drop(UnixListener::bind(dir.join("SOCKET")).unwrap());
+        std::fs::set_permissions(dir.join("SOCKET"), PermissionsExt::from_mode(0o400)).unwrap();
+        let beside_stale_socket = open_at_once(&dir, shared().read_only());
+        assert!(matches!(beside_stale_socket, Err(StartError::NoHost { .. })), "{beside_stale_socket:?}");
+
         let host = open(&dir);
         host.put("key", "value").unwrap();
         std::fs::set_permissions(dir.join("NODE"), PermissionsExt::from_mode(0o400)).unwrap();

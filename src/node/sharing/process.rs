@@ -1,8 +1,10 @@
 //! The task that makes this process the host or a guest of a shared map, as [`Succession`] decides, until the map is closed.
 
+use std::convert::Infallible;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::socket::SOCKET;
@@ -24,6 +26,8 @@ use crate::node::replica::ReplicaInput;
 use crate::node::start::directory;
 use crate::node::stop::chain;
 use crate::node::{Node, OpenOptions, StartError, StopReason};
+
+const SILENT_HOST_WARNING_DELAY: Duration = Duration::from_secs(5);
 
 /// This process's part in a shared map.
 pub(super) struct SharingProcess {
@@ -163,6 +167,10 @@ impl SharingProcess {
             {
                 StartError::NoMap { dir }
             }
+            JoinError::NoHost if self.dir.has_host() && !dir.join(SOCKET).exists() => StartError::NotShared {
+                dir,
+                why: format!("a process hosts it, but `{SOCKET}` was deleted: restart that process"),
+            },
             JoinError::NoHost => match raftmap_storage::in_use(self.dir.fs(), &dir) {
                 Some(in_use) if self.options.may_host() => in_use.into(),
                 _ => StartError::NoHost { dir },
@@ -229,12 +237,33 @@ impl SharingProcess {
         let proof = self.dir.prove_access(self.options.access())?;
         let access = proof.access;
         let may_host = self.options.may_host() && proof.allows_hosting();
-        let connection = HostConnection::open(&self.dir, proof, may_host).await?;
+        let connection = tokio::select! {
+            opened = HostConnection::open(&self.dir, proof, may_host) => opened,
+            never = self.warn_of_silent_host() => match never {},
+        };
+        let connection = match connection {
+            // A stale socket is in nobody's way, whatever its mode.
+            Err(JoinError::Io(error))
+                if error.kind() == io::ErrorKind::PermissionDenied && !self.dir.has_host() =>
+            {
+                Err(JoinError::NoHost)
+            }
+            connection => connection,
+        }?;
         let presence = match access {
             Access::Write => Some(self.dir.try_join()?.ok_or(JoinError::NoHost)?),
             Access::Read => None,
         };
         Ok((connection, presence))
+    }
+
+    async fn warn_of_silent_host(&self) -> Infallible {
+        tokio::time::sleep(SILENT_HOST_WARNING_DELAY).await;
+        tracing::warn!(
+            dir = %self.path.display(),
+            "the host of a shared map does not answer: it is stopped or still recovers; this process waits until it answers or ends"
+        );
+        std::future::pending().await
     }
 
     /// Is a guest until the connection ends, or the map is to be closed.

@@ -68,7 +68,8 @@ pub struct HostLock {
     _file: SharedDirLock,
     _directory: SharedDirLock,
     _listed: LockHolderRegistration,
-    /// No other process held `LOCK`, so none has a session or a lease.
+    /// No other process held `LOCK`, so none has a session or a lease. A `LOCK` that was missing proves nothing: others may hold the
+    /// deleted one.
     pub is_alone: bool,
 }
 
@@ -136,13 +137,14 @@ impl SharedDir {
     /// The file cannot be opened or locked.
     pub fn try_host(&self, directory: SharedDirLock) -> io::Result<Option<HostLock>> {
         let base = self.0.base()?;
+        let was_there = statat(base.fd(), LOCK, AtFlags::empty()).is_ok();
         let mut takes_pid = false;
         let file = ParentOnly::open(|| {
             let opened = PidFile::open_or_create(base, Path::new(LOCK))?;
             takes_pid = opened.takes_pid;
             Ok(opened.file)
         })?;
-        let is_alone = try_flock(&file, FlockOperation::NonBlockingLockExclusive)?;
+        let is_alone = was_there && try_flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         let Some(file) = SharedDirLock::try_new(file, FlockOperation::NonBlockingLockShared)? else {
             return Ok(None);
         };
@@ -167,18 +169,26 @@ impl SharedDir {
 
     /// Whether processes that may write have outlived their host, so that one of them may be about to take over. Changes nothing.
     pub fn has_guests(&self) -> bool {
-        let is_free = |name: &str, operation| {
-            let file = ParentOnly::open(|| {
-                self.0.base()?.open_with(Path::new(name), OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())
-            });
-            !matches!(file.and_then(|file| SharedDirLock::try_new(file, operation)), Ok(None))
-        };
         // Read-only opens hold both locks shared.
         let has_readers = || {
-            !is_free(".", FlockOperation::NonBlockingLockExclusive)
-                && is_free(".", FlockOperation::NonBlockingLockShared)
+            !self.is_free(".", FlockOperation::NonBlockingLockExclusive)
+                && self.is_free(".", FlockOperation::NonBlockingLockShared)
         };
-        !is_free(LOCK, FlockOperation::NonBlockingLockExclusive) && !has_readers()
+        !self.is_free(LOCK, FlockOperation::NonBlockingLockExclusive) && !has_readers()
+    }
+
+    /// Whether a process holds the locks of a host, whether or not it listens. Changes nothing.
+    pub fn has_host(&self) -> bool {
+        !self.is_free(".", FlockOperation::NonBlockingLockShared)
+            && self.is_free(LOCK, FlockOperation::NonBlockingLockShared)
+    }
+
+    /// Whether no lock on `name` conflicts with `operation`.
+    fn is_free(&self, name: &str, operation: FlockOperation) -> bool {
+        let file = ParentOnly::open(|| {
+            self.0.base()?.open_with(Path::new(name), OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())
+        });
+        !matches!(file.and_then(|file| SharedDirLock::try_new(file, operation)), Ok(None))
     }
 
     /// Opens `NODE` for `wanted`, or for reading if this process may not write it.
