@@ -26,13 +26,7 @@ fn main() -> Result<(), Failed> {
     };
     let keys: Vec<String> = (0..KEYS).map(|number| format!("key-{number:012}")).collect();
     let keys: Vec<&[u8]> = keys.iter().map(String::as_bytes).collect();
-    // The value of `raftmap bench`, but numbered: SQLite writes no page whose bytes stay the same.
-    let (mut value, mut commits) = ([b'x'; 256], 0u64);
-    let mut commit = |keys: &[&[u8]]| {
-        commits += 1;
-        value[..8].copy_from_slice(&commits.to_le_bytes());
-        commit(keys, &value)
-    };
+    let mut commit = |keys: &[&[u8]]| commit(keys, values::next_value(256));
     keys.chunks(10_000).try_for_each(&mut commit)?;
     let mut random = 0x9E37_79B9_7F4A_7C15u64;
     let mut draw = || {

@@ -14,7 +14,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-const VALUE: [u8; 256] = [b'x'; 256];
+const VALUE_BYTES: usize = 256;
 /// etcd's default limit.
 const PUTS_IN_A_TRANSACTION: u64 = 128;
 const AFTER_ERROR: Duration = Duration::from_millis(10);
@@ -87,9 +87,9 @@ async fn load(mut client: KvClient, keys: u64, at_once: u64, end: Instant) -> Ve
 
 async fn store(client: &mut KvClient, numbers: Range<u64>) -> Result<(), Error> {
     if numbers.end - numbers.start == 1 {
-        return client.put(key(numbers.start), VALUE, None).await.map(drop);
+        return client.put(key(numbers.start), values::next_value(VALUE_BYTES), None).await.map(drop);
     }
-    let puts: Vec<_> = numbers.map(|number| TxnOp::put(key(number), VALUE, None)).collect();
+    let puts: Vec<_> = numbers.map(|number| TxnOp::put(key(number), values::next_value(VALUE_BYTES), None)).collect();
     client.txn(Txn::new().and_then(puts)).await.map(drop)
 }
 
@@ -99,7 +99,7 @@ async fn mixed(mut client: KvClient, keys: u64, reads: u64, mut random: StdRng, 
         let (key, begin) = (key(number(random.gen())), Instant::now());
         let done = match random.gen_range(0..100) < reads {
             true => client.get(key, None).await.map(|found| assert_eq!(found.count(), 1)),
-            false => client.put(key, VALUE, None).await.map(drop),
+            false => client.put(key, values::next_value(VALUE_BYTES), None).await.map(drop),
         };
         match done {
             Ok(()) if counted.contains(&Instant::now()) => micros.push(begin.elapsed().as_micros()),

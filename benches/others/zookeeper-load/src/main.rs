@@ -10,7 +10,7 @@ use zookeeper_client::{Acls, Client, CreateMode, Error};
 type Failed = Box<dyn std::error::Error>;
 
 const KEYS: u64 = 100_000;
-const VALUE: [u8; 256] = [b'x'; 256];
+const VALUE_BYTES: usize = 256;
 
 #[tokio::main(flavor = "multi_thread", worker_threads = 2)]
 async fn main() -> Result<(), Failed> {
@@ -56,7 +56,7 @@ async fn fill(client: &Client) -> Result<(), Failed> {
     let options = CreateMode::Persistent.with_acls(Acls::anyone_all());
     for first in (0..KEYS).step_by(500) {
         let mut writer = client.new_multi_writer();
-        (first..first + 500).try_for_each(|number| writer.add_create(&path(number), &VALUE, &options))?;
+        (first..first + 500).try_for_each(|number| writer.add_create(&path(number), values::next_value(VALUE_BYTES), &options))?;
         writer.commit().await?;
     }
     Ok(())
@@ -75,7 +75,7 @@ async fn work(
         random ^= random << 17;
         let (path, begun) = (path(random % KEYS), Instant::now());
         if writes {
-            client.set_data(&path, &VALUE, None).await?;
+            client.set_data(&path, values::next_value(VALUE_BYTES), None).await?;
         } else {
             // A session's requests are served in order, so the read need not wait for the reply to the sync.
             tokio::try_join!(client.sync(&path), client.get_data(&path))?;
