@@ -247,7 +247,7 @@ mod tests {
                 .claim(temp.path(), DirectoryLockMode::Write)
         };
         let first = host(&dir).unwrap();
-        assert!(first.is_alone);
+        assert!(!first.is_alone, "a new LOCK proves nothing");
         assert!(host(&dir).is_none());
         let guest = dir.try_join().unwrap().unwrap();
         drop(first);
