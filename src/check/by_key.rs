@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::content::{PrefixFingerprints, ValueFingerprint};
-use super::history::{Call, FinalRead, HistoryOperationReply, Operation, OperationHistory};
+use super::history::{Call, FinalRead, Operation, OperationHistory, Reply};
 
 /// The operations of one key.
 pub(super) struct KeyHistory<'a> {
@@ -51,13 +51,8 @@ impl KeyHistory<'_> {
             return None;
         }
         let seen = self.operations.iter().filter_map(|operation| match operation.reply() {
-            Some(HistoryOperationReply::Found { value, .. }) => Some((value.length(), value)),
-            Some(
-                HistoryOperationReply::Stored { .. }
-                | HistoryOperationReply::Mismatch { .. }
-                | HistoryOperationReply::Deleted { .. }
-                | HistoryOperationReply::Absent,
-            )
+            Some(Reply::Found { value, .. }) => Some((value.length(), value)),
+            Some(Reply::Stored { .. } | Reply::Mismatch { .. } | Reply::Deleted { .. } | Reply::Absent)
             | None => None,
         });
         let prefixes = self.last.map(|(_, last)| PrefixFingerprints::of(&last.value));

@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::by_key::AppendedValues;
-use super::history::{Call, HistoryOperationReply, Operation};
+use super::history::{Call, Operation, Reply};
 use super::model::{ModelKeyState, ModelKeyVersion};
 
 /// The budget of model steps for one window of a history, which also bounds memory.
@@ -172,10 +172,10 @@ impl LinearizationSearch<'_> {
     /// pending operations are indeterminate, so that none could have read the value that it overwrites.
     fn can_skip_other_orders(&self, state: ModelKeyState) -> bool {
         match (self.target.operation.call, self.target.operation.reply()) {
-            (Call::Get, Some(HistoryOperationReply::Found { version: reported, .. })) => {
+            (Call::Get, Some(Reply::Found { version: reported, .. })) => {
                 matches!(state, ModelKeyState::Present { version: ModelKeyVersion::Known(version), .. } if version == reported)
             }
-            (Call::Put(_), Some(HistoryOperationReply::Stored { version })) => self.alone && version != 0,
+            (Call::Put(_), Some(Reply::Stored { version })) => self.alone && version != 0,
             (Call::Get | Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete, _) => false,
         }
     }
@@ -184,14 +184,9 @@ impl LinearizationSearch<'_> {
 /// The maximum length of an append-only value at the time of this response.
 fn value_length_bound(target: &Operation) -> u32 {
     match target.reply() {
-        Some(HistoryOperationReply::Found { value, .. }) => value.length(),
-        Some(HistoryOperationReply::Absent) => 0,
-        Some(
-            HistoryOperationReply::Stored { .. }
-            | HistoryOperationReply::Mismatch { .. }
-            | HistoryOperationReply::Deleted { .. },
-        )
-        | None => u32::MAX,
+        Some(Reply::Found { value, .. }) => value.length(),
+        Some(Reply::Absent) => 0,
+        Some(Reply::Stored { .. } | Reply::Mismatch { .. } | Reply::Deleted { .. }) | None => u32::MAX,
     }
 }
 

@@ -27,7 +27,7 @@ pub struct Operation {
     /// The invocation time: the request was not sent before it.
     pub invoked_ns: u64,
     /// The outcome, and when it became known.
-    pub outcome: HistoryOperationOutcome,
+    pub outcome: Outcome,
 }
 
 /// The request.
@@ -52,7 +52,7 @@ pub enum Call {
 
 /// The outcome of an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HistoryOperationOutcome {
+pub enum Outcome {
     /// No response: the operation took effect once, may still take effect, or never will.
     Unknown,
     /// The operation was not executed, and never will be.
@@ -67,13 +67,13 @@ pub enum HistoryOperationOutcome {
         /// The log index of the write, or of the state that was read; 0: not reported.
         index: u64,
         /// The response.
-        reply: HistoryOperationReply,
+        reply: Reply,
     },
 }
 
 /// The response to an executed operation. For an existing key, version 0 means that the version was not reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum HistoryOperationReply {
+pub enum Reply {
     /// To a put, an append, and a compare whose version matched.
     Stored {
         /// The key's new version.
@@ -112,27 +112,24 @@ impl Operation {
     /// When its outcome was known, if that ever was.
     pub fn returned_ns(&self) -> Option<u64> {
         match self.outcome {
-            HistoryOperationOutcome::Unknown => None,
-            HistoryOperationOutcome::Refused { returned_ns }
-            | HistoryOperationOutcome::Done { returned_ns, .. } => Some(returned_ns),
+            Outcome::Unknown => None,
+            Outcome::Refused { returned_ns } | Outcome::Done { returned_ns, .. } => Some(returned_ns),
         }
     }
 
     /// Its log index, if reported.
     pub fn log_index(&self) -> Option<u64> {
         match self.outcome {
-            HistoryOperationOutcome::Done { index: 0, .. }
-            | HistoryOperationOutcome::Unknown
-            | HistoryOperationOutcome::Refused { .. } => None,
-            HistoryOperationOutcome::Done { index, .. } => Some(index),
+            Outcome::Done { index: 0, .. } | Outcome::Unknown | Outcome::Refused { .. } => None,
+            Outcome::Done { index, .. } => Some(index),
         }
     }
 
     /// Its response, if there was one.
-    pub fn reply(&self) -> Option<HistoryOperationReply> {
+    pub fn reply(&self) -> Option<Reply> {
         match self.outcome {
-            HistoryOperationOutcome::Unknown | HistoryOperationOutcome::Refused { .. } => None,
-            HistoryOperationOutcome::Done { reply, .. } => Some(reply),
+            Outcome::Unknown | Outcome::Refused { .. } => None,
+            Outcome::Done { reply, .. } => Some(reply),
         }
     }
 
@@ -200,7 +197,7 @@ impl OperationHistory {
     }
 
     /// Sets the outcome of the operation at `position`.
-    pub fn set_outcome(&mut self, position: usize, outcome: HistoryOperationOutcome) {
+    pub fn set_outcome(&mut self, position: usize, outcome: Outcome) {
         if let Some(operation) = self.operations.get_mut(position) {
             operation.outcome = outcome;
         }
@@ -251,14 +248,7 @@ mod tests {
     use super::*;
 
     fn get(key: KeyId) -> Operation {
-        Operation {
-            client: 1,
-            number: 7,
-            key,
-            call: Call::Get,
-            invoked_ns: 3,
-            outcome: HistoryOperationOutcome::Unknown,
-        }
+        Operation { client: 1, number: 7, key, call: Call::Get, invoked_ns: 3, outcome: Outcome::Unknown }
     }
 
     #[test]
@@ -287,14 +277,11 @@ mod tests {
         let key = history.intern_key(b"a");
         let position = history.push(get(key));
         assert_eq!(history.operations()[position].returned_ns(), None);
-        history.set_outcome(
-            position,
-            HistoryOperationOutcome::Done { returned_ns: 5, index: 2, reply: HistoryOperationReply::Absent },
-        );
+        history.set_outcome(position, Outcome::Done { returned_ns: 5, index: 2, reply: Reply::Absent });
         let done = history.operations()[position];
         assert_eq!(
             (done.returned_ns(), done.log_index(), done.reply()),
-            (Some(5), Some(2), Some(HistoryOperationReply::Absent))
+            (Some(5), Some(2), Some(Reply::Absent))
         );
         assert_eq!(done.to_string(), "c1-000007");
     }

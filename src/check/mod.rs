@@ -24,7 +24,5 @@ mod witness;
 pub use self::budget::{CheckTally, LinearizabilityCheckCounts};
 pub use self::content::ValueFingerprint;
 pub use self::findings::{ViolationKind, Violations};
-pub use self::history::{
-    Call, FinalRead, HistoryOperationOutcome, HistoryOperationReply, KeyId, Operation, OperationHistory,
-};
+pub use self::history::{Call, FinalRead, KeyId, Operation, OperationHistory, Outcome, Reply};
 pub use self::verdict::{LinearizabilityVerdict, run_linearizability_checkers};

@@ -1,7 +1,7 @@
 //! The sequential model of one key: the effect of each operation, and the responses that it may get.
 
 use super::content::ValueFingerprint;
-use super::history::{Call, HistoryOperationReply, Operation};
+use super::history::{Call, Operation, Reply};
 
 /// A key at one moment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,23 +55,21 @@ impl ModelKeyState {
     pub(super) fn step(self, operation: &Operation) -> Option<Self> {
         match operation.reply() {
             None => self.step_without_response(operation.call),
-            Some(HistoryOperationReply::Stored { version }) => {
-                self.step_acknowledged_store(operation.call, version)
-            }
-            Some(HistoryOperationReply::Mismatch { current }) => match operation.call {
+            Some(Reply::Stored { version }) => self.step_acknowledged_store(operation.call, version),
+            Some(Reply::Mismatch { current }) => match operation.call {
                 Call::Compare { version, .. } if version != current => self.narrowed_to_version(current),
                 Call::Compare { .. } | Call::Put(_) | Call::Append(_) | Call::Delete | Call::Get => None,
             },
-            Some(HistoryOperationReply::Deleted { existed }) => match (operation.call, existed) {
+            Some(Reply::Deleted { existed }) => match (operation.call, existed) {
                 (Call::Delete, true) => self.after_delete(),
                 (Call::Delete, false) => self.narrowed_to_version(0),
                 (Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Get, _) => None,
             },
-            Some(HistoryOperationReply::Absent) if operation.call == Call::Get => self.narrowed_to_version(0),
-            Some(HistoryOperationReply::Found { version, value }) if operation.call == Call::Get => {
+            Some(Reply::Absent) if operation.call == Call::Get => self.narrowed_to_version(0),
+            Some(Reply::Found { version, value }) if operation.call == Call::Get => {
                 self.narrowed_to_read(version, value)
             }
-            Some(HistoryOperationReply::Absent | HistoryOperationReply::Found { .. }) => None,
+            Some(Reply::Absent | Reply::Found { .. }) => None,
         }
     }
 

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::by_key::KeyHistory;
 use super::content::{PrefixFingerprints, ValueFingerprint};
 use super::findings::{ViolationKind, Violations};
-use super::history::{Call, HistoryOperationOutcome, HistoryOperationReply, Operation};
+use super::history::{Call, Operation, Outcome, Reply};
 use super::real_time::RealTimeFloor;
 
 /// Checks one key; `false` where it shows no order.
@@ -143,19 +143,15 @@ impl<'a> AppendChecker<'a> {
         for (token, append) in tokens {
             let is_there = self.positions.contains_key(token);
             match append.outcome {
-                HistoryOperationOutcome::Refused { .. } if is_there => {
+                Outcome::Refused { .. } if is_there => {
                     findings.note(ViolationKind::NeverSent, || {
                         format!("{append} appears in {name} though it was refused")
                     });
                 }
-                HistoryOperationOutcome::Done { returned_ns, .. }
-                    if !is_there && returned_ns < self.last.invoked_ns =>
-                {
+                Outcome::Done { returned_ns, .. } if !is_there && returned_ns < self.last.invoked_ns => {
                     findings.note(ViolationKind::Lost, || format!("{append} is not in {name}"));
                 }
-                HistoryOperationOutcome::Unknown
-                | HistoryOperationOutcome::Refused { .. }
-                | HistoryOperationOutcome::Done { .. } => {}
+                Outcome::Unknown | Outcome::Refused { .. } | Outcome::Done { .. } => {}
             }
         }
     }
@@ -168,12 +164,7 @@ impl<'a> AppendChecker<'a> {
             if self.position_of(append) != Some(position) {
                 continue;
             }
-            if let HistoryOperationOutcome::Done {
-                returned_ns,
-                reply: HistoryOperationReply::Stored { version },
-                ..
-            } = append.outcome
-            {
+            if let Outcome::Done { returned_ns, reply: Reply::Stored { version }, .. } = append.outcome {
                 if returned_ns < latest_invoked || version != 0 && version <= highest_version {
                     let name = &self.key_history.name;
                     findings
@@ -196,7 +187,7 @@ impl<'a> AppendChecker<'a> {
             .collect();
         let mut placed = Vec::new();
         for read in &self.key_history.operations {
-            let HistoryOperationOutcome::Done { returned_ns, .. } = read.outcome else { continue };
+            let Outcome::Done { returned_ns, .. } = read.outcome else { continue };
             let Some((version, value)) = read.reply().and_then(read_result) else { continue };
             match self.ends.get(&value) {
                 Some(position) => placed.push((*read, returned_ns, version, *position)),
@@ -245,8 +236,7 @@ impl<'a> AppendChecker<'a> {
         }
         // A log whose last token was acknowledged has the version that the acknowledgement named.
         let append = position.checked_sub(1).and_then(|before| self.order.get(before as usize));
-        if let Some(HistoryOperationReply::Stored { version: named }) =
-            append.and_then(|(append, _)| append.reply())
+        if let Some(Reply::Stored { version: named }) = append.and_then(|(append, _)| append.reply())
             && !is_last
             && named != version
             && named != 0
@@ -260,23 +250,21 @@ impl<'a> AppendChecker<'a> {
 }
 
 /// The version and value that a get returned; 0 and empty if the key was absent.
-fn read_result(reply: HistoryOperationReply) -> Option<(u64, ValueFingerprint)> {
+fn read_result(reply: Reply) -> Option<(u64, ValueFingerprint)> {
     match reply {
-        HistoryOperationReply::Absent => Some((0, ValueFingerprint::EMPTY)),
-        HistoryOperationReply::Found { version, value } => Some((version, value)),
-        HistoryOperationReply::Stored { .. }
-        | HistoryOperationReply::Mismatch { .. }
-        | HistoryOperationReply::Deleted { .. } => None,
+        Reply::Absent => Some((0, ValueFingerprint::EMPTY)),
+        Reply::Found { version, value } => Some((version, value)),
+        Reply::Stored { .. } | Reply::Mismatch { .. } | Reply::Deleted { .. } => None,
     }
 }
 
 /// The version that a response proves the key to have had.
-fn version_of(reply: HistoryOperationReply) -> Option<u64> {
+fn version_of(reply: Reply) -> Option<u64> {
     match reply {
-        HistoryOperationReply::Stored { version }
-        | HistoryOperationReply::Mismatch { current: version }
-        | HistoryOperationReply::Found { version, .. } => Some(version).filter(|version| *version != 0),
-        HistoryOperationReply::Deleted { .. } | HistoryOperationReply::Absent => None,
+        Reply::Stored { version } | Reply::Mismatch { current: version } | Reply::Found { version, .. } => {
+            Some(version).filter(|version| *version != 0)
+        }
+        Reply::Deleted { .. } | Reply::Absent => None,
     }
 }
 
@@ -289,21 +277,21 @@ fn check_register_key(
     let mut versions = WrittenVersions::default();
     let mut steps = Vec::new();
     for operation in &key_history.operations {
-        let HistoryOperationOutcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
+        let Outcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
         let Some(version) = version_of(reply) else { continue };
         steps.push((returned_ns, version));
-        if let (HistoryOperationReply::Stored { .. }, Some(token)) = (reply, operation.value_to_write()) {
+        if let (Reply::Stored { .. }, Some(token)) = (reply, operation.value_to_write()) {
             versions.record_version(name, token, operation, version, findings);
         }
     }
     let floor = RealTimeFloor::new(steps);
     let removed = key_history.operations.iter().any(|operation| operation.call == Call::Delete);
     for operation in &key_history.operations {
-        let HistoryOperationOutcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
+        let Outcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
         let least = floor.for_invocation_at(operation.invoked_ns);
         let version = match reply {
-            HistoryOperationReply::Stored { version: 0 } | HistoryOperationReply::Deleted { .. } => continue,
-            HistoryOperationReply::Stored { version } => {
+            Reply::Stored { version: 0 } | Reply::Deleted { .. } => continue,
+            Reply::Stored { version } => {
                 if version <= least {
                     findings.note(ViolationKind::Reordered, || {
                         format!("{operation} as version {version} of {name}")
@@ -311,13 +299,13 @@ fn check_register_key(
                 }
                 continue;
             }
-            HistoryOperationReply::Found { version: 0, .. } => continue,
-            HistoryOperationReply::Mismatch { current: 0 } | HistoryOperationReply::Absent if removed => {
+            Reply::Found { version: 0, .. } => continue,
+            Reply::Mismatch { current: 0 } | Reply::Absent if removed => {
                 continue;
             }
-            HistoryOperationReply::Mismatch { current } => current,
-            HistoryOperationReply::Absent => 0,
-            HistoryOperationReply::Found { version, value } => {
+            Reply::Mismatch { current } => current,
+            Reply::Absent => 0,
+            Reply::Found { version, value } => {
                 let read = ObservedRead { returned_ns, version, value };
                 check_read_value(name, tokens, &read, &mut versions, findings);
                 version
@@ -350,8 +338,8 @@ fn check_read_value(
         None => findings
             .note(ViolationKind::NeverSent, || format!("a value of {} bytes in {name}", read.value.length())),
         Some(write)
-            if matches!(write.outcome, HistoryOperationOutcome::Refused { .. })
-                || matches!(write.reply(), Some(HistoryOperationReply::Mismatch { .. }))
+            if matches!(write.outcome, Outcome::Refused { .. })
+                || matches!(write.reply(), Some(Reply::Mismatch { .. }))
                 || write.invoked_ns > read.returned_ns =>
         {
             findings.note(ViolationKind::NeverSent, || format!("{write} in {name}, refused or not sent yet"));

@@ -9,7 +9,7 @@ use super::budget::CheckTally;
 use super::by_key::{AppendedValues, KeyHistory};
 use super::findings::{ViolationKind, Violations};
 use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
-use super::history::{Call, HistoryOperationOutcome, Operation};
+use super::history::{Call, Operation, Outcome};
 use super::model::ModelKeyState;
 
 /// The maximum number of responses in a window.
@@ -51,10 +51,10 @@ fn invocations_and_returns<'a>(key_history: &KeyHistory<'a>) -> Vec<(u64, bool, 
     let mut events = Vec::with_capacity(key_history.operations.len() * 2);
     for operation in &key_history.operations {
         match operation.outcome {
-            HistoryOperationOutcome::Refused { .. } => {}
-            HistoryOperationOutcome::Unknown if operation.call == Call::Get => {}
-            HistoryOperationOutcome::Unknown => events.push((operation.invoked_ns, false, *operation)),
-            HistoryOperationOutcome::Done { returned_ns, .. } => {
+            Outcome::Refused { .. } => {}
+            Outcome::Unknown if operation.call == Call::Get => {}
+            Outcome::Unknown => events.push((operation.invoked_ns, false, *operation)),
+            Outcome::Done { returned_ns, .. } => {
                 events.push((operation.invoked_ns, false, *operation));
                 events.push((returned_ns.max(operation.invoked_ns), true, *operation));
             }

@@ -5,7 +5,7 @@ use super::budget::CheckTally;
 use super::by_key::{AppendedValues, KeyHistory};
 use super::findings::{ViolationKind, Violations};
 use super::frontier::{LinearizationFrontier, PendingOperation, ResponseCheck};
-use super::history::{Call, HistoryOperationOutcome, HistoryOperationReply, Operation, OperationHistory};
+use super::history::{Call, Operation, OperationHistory, Outcome, Reply};
 use super::model::{ModelKeyState, ModelKeyVersion};
 use super::real_time::RealTimeFloor;
 
@@ -44,22 +44,22 @@ pub(super) fn check_index_order(history: &OperationHistory, findings: &mut Viola
 
 fn check_version_at_index(operation: &Operation, index: u64, findings: &mut Violations) {
     match operation.reply() {
-        Some(HistoryOperationReply::Stored { version }) if version != 0 && version != index => {
+        Some(Reply::Stored { version }) if version != 0 && version != index => {
             findings.note(ViolationKind::Reordered, || {
                 format!("{operation} at index {index} as version {version}")
             });
         }
-        Some(HistoryOperationReply::Found { version, .. }) if version > index => {
+        Some(Reply::Found { version, .. }) if version > index => {
             findings.note(ViolationKind::NeverSent, || {
                 format!("{operation} saw version {version} in the state at index {index}")
             });
         }
         Some(
-            HistoryOperationReply::Stored { .. }
-            | HistoryOperationReply::Mismatch { .. }
-            | HistoryOperationReply::Deleted { .. }
-            | HistoryOperationReply::Absent
-            | HistoryOperationReply::Found { .. },
+            Reply::Stored { .. }
+            | Reply::Mismatch { .. }
+            | Reply::Deleted { .. }
+            | Reply::Absent
+            | Reply::Found { .. },
         )
         | None => {}
     }
@@ -101,9 +101,9 @@ impl<'a> LogOrderReplay<'a> {
     fn new(key_history: &'a KeyHistory<'a>, possible_values: Option<&'a AppendedValues>) -> Self {
         // A write whose response has no index counts as indeterminate.
         let unplaced = |operation: &Operation| {
-            let may_be = !matches!(operation.outcome, HistoryOperationOutcome::Refused { .. });
+            let may_be = !matches!(operation.outcome, Outcome::Refused { .. });
             (may_be && operation.is_write() && operation.log_index().is_none())
-                .then_some(Operation { outcome: HistoryOperationOutcome::Unknown, ..*operation })
+                .then_some(Operation { outcome: Outcome::Unknown, ..*operation })
         };
         let mut not_yet_invoked: Vec<Operation> =
             key_history.operations.iter().filter_map(|write| unplaced(write)).collect();
@@ -170,21 +170,11 @@ impl<'a> LogOrderReplay<'a> {
 /// The operation, with the version that it stored set to its log index.
 fn with_version_at(operation: &Operation, index: u64) -> Operation {
     match operation.outcome {
-        HistoryOperationOutcome::Done {
-            returned_ns,
-            index: reported,
-            reply: HistoryOperationReply::Stored { .. },
-        } => Operation {
-            outcome: HistoryOperationOutcome::Done {
-                returned_ns,
-                index: reported,
-                reply: HistoryOperationReply::Stored { version: index },
-            },
+        Outcome::Done { returned_ns, index: reported, reply: Reply::Stored { .. } } => Operation {
+            outcome: Outcome::Done { returned_ns, index: reported, reply: Reply::Stored { version: index } },
             ..*operation
         },
-        HistoryOperationOutcome::Done { .. }
-        | HistoryOperationOutcome::Unknown
-        | HistoryOperationOutcome::Refused { .. } => *operation,
+        Outcome::Done { .. } | Outcome::Unknown | Outcome::Refused { .. } => *operation,
     }
 }
 
@@ -193,14 +183,12 @@ fn classify_violation(state: ModelKeyState, operation: &Operation) -> ViolationK
     match (operation.call, operation.reply(), state) {
         (Call::Put(_) | Call::Append(_), _, _) => ViolationKind::Reordered,
         (Call::Compare { .. } | Call::Delete, _, _) => ViolationKind::Miscompared,
-        (Call::Get, Some(HistoryOperationReply::Found { version, .. }), _)
-            if version < state.least_version() =>
-        {
+        (Call::Get, Some(Reply::Found { version, .. }), _) if version < state.least_version() => {
             ViolationKind::StaleRead
         }
         (
             Call::Get,
-            Some(HistoryOperationReply::Absent),
+            Some(Reply::Absent),
             ModelKeyState::Present { version: ModelKeyVersion::Known(_), .. },
         ) => ViolationKind::StaleRead,
         (Call::Get, _, _) => ViolationKind::TornRead,

@@ -31,7 +31,8 @@ struct TransactionOverlay<'a> {
     /// Bytes of all values stored, including those that a later step overwrote.
     stored: u64,
     /// Pairs examined by clear steps.
-    cleared: usize,
+    examined: usize,
+    /// The number that the transaction returns.
     number: i64,
 }
 
@@ -132,7 +133,7 @@ impl<'a> TransactionOverlay<'a> {
     fn new(pairs: &'a PairStore, version: u64, now: LogTime, limits: &'a Limits) -> Self {
         let changed = BTreeMap::new();
         let expiries = BTreeMap::new();
-        Self { pairs, limits, version, now, changed, expiries, stored: 0, cleared: 0, number: 0 }
+        Self { pairs, limits, version, now, changed, expiries, stored: 0, examined: 0, number: 0 }
     }
 
     fn apply_step(
@@ -216,22 +217,25 @@ impl<'a> TransactionOverlay<'a> {
         Ok(())
     }
 
+    /// Removes a range, and returns as the transaction's number how many of its keys existed. A stored key that an earlier step has
+    /// changed is examined twice.
     fn clear(&mut self, keys: &Keys) -> Result<(), TransactionStepFailure> {
-        let room = (PAIRS_COUNTED_OR_CLEARED_MAX as usize).saturating_sub(self.cleared);
-        let mut there = Vec::new();
+        let room = (PAIRS_COUNTED_OR_CLEARED_MAX as usize).saturating_sub(self.examined);
+        // One key beyond the room shows that there are too many.
+        let mut candidates = Vec::new();
         self.pairs.for_each_key(keys, None, |key, _| {
-            there.push(Bytes::copy_from_slice(key));
-            there.len() <= room
+            candidates.push(Bytes::copy_from_slice(key));
+            candidates.len() <= room
         })?;
-        let new = self.changed.range(Bytes::copy_from_slice(keys.start_key())..);
-        let new = new.map(|(key, _)| key.clone()).take_while(|key| keys.is_before_end(key));
-        there.extend(new.take(room + 1));
-        if there.len() > room {
+        let changed = self.changed.range(Bytes::copy_from_slice(keys.start_key())..);
+        let changed_keys = changed.map(|(key, _)| key.clone()).take_while(|key| keys.is_before_end(key));
+        candidates.extend(changed_keys.take(room + 1));
+        if candidates.len() > room {
             return Err(AbortReason::TooMany.into());
         }
-        self.cleared += there.len();
+        self.examined += candidates.len();
         let mut removed = 0;
-        for key in there {
+        for key in candidates {
             removed += i64::from(self.contains_key(&key)?);
             self.remove(key);
         }

@@ -11,10 +11,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
 use super::{LineError, decode_bytes_field, insert_bytes_field, next_line, strip_byte_order_mark};
-use crate::check::{
-    Call, HistoryOperationOutcome, HistoryOperationReply, KeyId, Operation, OperationHistory,
-    ValueFingerprint,
-};
+use crate::check::{Call, KeyId, Operation, OperationHistory, Outcome, Reply, ValueFingerprint};
 
 /// The maximum number of operations read from one file, at about 100 bytes of memory each.
 const HISTORY_OPERATIONS_MAX: usize = 20_000_000;
@@ -56,16 +53,16 @@ fn versioned_json(version: u64, value: &[u8]) -> Value {
     object.into()
 }
 
-fn outcome_json(outcome: HistoryOperationOutcome, value: &[u8]) -> Value {
+fn outcome_json(outcome: Outcome, value: &[u8]) -> Value {
     match outcome {
-        HistoryOperationOutcome::Unknown => Value::Null,
-        HistoryOperationOutcome::Refused { .. } => "refused".into(),
-        HistoryOperationOutcome::Done { reply, .. } => match reply {
-            HistoryOperationReply::Stored { version } => json!({ "version": version }),
-            HistoryOperationReply::Mismatch { current } => json!({ "mismatch": current }),
-            HistoryOperationReply::Deleted { existed } => json!({ "existed": existed }),
-            HistoryOperationReply::Absent => json!({ "version": 0, "value": null }),
-            HistoryOperationReply::Found { version, .. } => versioned_json(version, value),
+        Outcome::Unknown => Value::Null,
+        Outcome::Refused { .. } => "refused".into(),
+        Outcome::Done { reply, .. } => match reply {
+            Reply::Stored { version } => json!({ "version": version }),
+            Reply::Mismatch { current } => json!({ "mismatch": current }),
+            Reply::Deleted { existed } => json!({ "existed": existed }),
+            Reply::Absent => json!({ "version": 0, "value": null }),
+            Reply::Found { version, .. } => versioned_json(version, value),
         },
     }
 }
@@ -192,12 +189,12 @@ impl HistoryParser {
         };
         let Some(begun) = self.open.get(&name).copied().filter(is_its_begin) else {
             let position = self.history.push(operation);
-            if operation.outcome == HistoryOperationOutcome::Unknown {
+            if operation.outcome == Outcome::Unknown {
                 self.open.insert(name, position);
             }
             return position;
         };
-        if operation.outcome != HistoryOperationOutcome::Unknown {
+        if operation.outcome != Outcome::Unknown {
             self.open.remove(&name);
         }
         self.history.set_outcome(begun, operation.outcome);
@@ -205,11 +202,7 @@ impl HistoryParser {
     }
 
     fn track_newest_get(&mut self, position: usize, operation: Operation, seen: Vec<u8>) {
-        let version = if let Some(HistoryOperationReply::Found { version, .. }) = operation.reply() {
-            version
-        } else {
-            0
-        };
+        let version = if let Some(Reply::Found { version, .. }) = operation.reply() { version } else { 0 };
         let age = (operation.log_index().unwrap_or(0), version, operation.invoked_ns);
         if self.newest.get(&operation.key).is_none_or(|(newest, _, _)| *newest <= age) {
             self.newest.insert(operation.key, (age, position, seen));
@@ -261,9 +254,9 @@ fn parse_history_value_field(object: &Map<String, Value>) -> Result<Vec<u8>, Str
 }
 
 /// The outcome, and the bytes that a get read.
-fn parse_outcome(raw: &UnvalidatedHistoryLine) -> Result<(HistoryOperationOutcome, Vec<u8>), String> {
+fn parse_outcome(raw: &UnvalidatedHistoryLine) -> Result<(Outcome, Vec<u8>), String> {
     let (result, returned_ns) = match (&raw.result, raw.returned_ns) {
-        (None, None) => return Ok((HistoryOperationOutcome::Unknown, Vec::new())),
+        (None, None) => return Ok((Outcome::Unknown, Vec::new())),
         (Some(result), Some(returned_ns)) if returned_ns >= raw.invoked_ns => (result, returned_ns),
         (Some(_), Some(_)) => return Err("returned before it was invoked".into()),
         (Some(_), None) | (None, Some(_)) => {
@@ -271,46 +264,40 @@ fn parse_outcome(raw: &UnvalidatedHistoryLine) -> Result<(HistoryOperationOutcom
         }
     };
     if result == "refused" {
-        return Ok((HistoryOperationOutcome::Refused { returned_ns }, Vec::new()));
+        return Ok((Outcome::Refused { returned_ns }, Vec::new()));
     }
     let object = result.as_object().ok_or_else(|| format!("`{result}` is not a result"))?;
     let (reply, seen) = parse_reply(&raw.operation, object)?;
-    Ok((HistoryOperationOutcome::Done { returned_ns, index: raw.index.unwrap_or(0), reply }, seen))
+    Ok((Outcome::Done { returned_ns, index: raw.index.unwrap_or(0), reply }, seen))
 }
 
-fn parse_reply(
-    operation: &str,
-    object: &Map<String, Value>,
-) -> Result<(HistoryOperationReply, Vec<u8>), String> {
+fn parse_reply(operation: &str, object: &Map<String, Value>) -> Result<(Reply, Vec<u8>), String> {
     let nothing = |reply| Ok((reply, Vec::new()));
     if let Some(current) = object.get("mismatch").and_then(Value::as_u64) {
-        return nothing(HistoryOperationReply::Mismatch { current });
+        return nothing(Reply::Mismatch { current });
     }
     if let Some(existed) = object.get("existed").and_then(Value::as_bool) {
-        return nothing(HistoryOperationReply::Deleted { existed });
+        return nothing(Reply::Deleted { existed });
     }
     let version = parse_version_field(object)?;
     if operation != "get" {
-        return nothing(HistoryOperationReply::Stored { version });
+        return nothing(Reply::Stored { version });
     }
     if object.get("value").is_some_and(Value::is_null) {
-        return nothing(HistoryOperationReply::Absent);
+        return nothing(Reply::Absent);
     }
     let value = parse_history_value_field(object)?;
-    Ok((HistoryOperationReply::Found { version, value: ValueFingerprint::of(&value) }, value))
+    Ok((Reply::Found { version, value: ValueFingerprint::of(&value) }, value))
 }
 
 /// Checks that the result matches the kind of operation.
 fn check_result_matches_operation(operation: &Operation) -> Result<(), String> {
     let fits = match (operation.call, operation.reply()) {
         (_, None) => true,
-        (
-            Call::Put(_) | Call::Append(_) | Call::Compare { .. },
-            Some(HistoryOperationReply::Stored { .. }),
-        ) => true,
-        (Call::Compare { .. }, Some(HistoryOperationReply::Mismatch { .. })) => true,
-        (Call::Delete, Some(HistoryOperationReply::Deleted { .. })) => true,
-        (Call::Get, Some(HistoryOperationReply::Absent | HistoryOperationReply::Found { .. })) => true,
+        (Call::Put(_) | Call::Append(_) | Call::Compare { .. }, Some(Reply::Stored { .. })) => true,
+        (Call::Compare { .. }, Some(Reply::Mismatch { .. })) => true,
+        (Call::Delete, Some(Reply::Deleted { .. })) => true,
+        (Call::Get, Some(Reply::Absent | Reply::Found { .. })) => true,
         (_, Some(_)) => false,
     };
     fits.then_some(())
@@ -322,12 +309,12 @@ mod tests {
     use super::super::LINE_BYTES_MAX;
     use super::*;
 
-    fn operation(call: Call, outcome: HistoryOperationOutcome) -> Operation {
+    fn operation(call: Call, outcome: Outcome) -> Operation {
         Operation { client: 3, number: 1, key: KeyId(0), call, invoked_ns: 10, outcome }
     }
 
-    fn done(reply: HistoryOperationReply) -> HistoryOperationOutcome {
-        HistoryOperationOutcome::Done { returned_ns: 20, index: 7, reply }
+    fn done(reply: Reply) -> Outcome {
+        Outcome::Done { returned_ns: 20, index: 7, reply }
     }
 
     #[test]
@@ -336,18 +323,18 @@ mod tests {
         for value in [b"text\n\"".as_slice(), strange, b""] {
             let content = ValueFingerprint::of(value);
             let compare = Call::Compare { version: 5, value: content };
-            let found = HistoryOperationReply::Found { version: 6, value: content };
+            let found = Reply::Found { version: 6, value: content };
             for (call, outcome, bytes) in [
-                (Call::Put(content), done(HistoryOperationReply::Stored { version: 7 }), Some(value)),
-                (Call::Append(content), HistoryOperationOutcome::Unknown, Some(value)),
-                (Call::Append(content), HistoryOperationOutcome::Refused { returned_ns: 11 }, Some(value)),
-                (compare, done(HistoryOperationReply::Stored { version: 7 }), Some(value)),
-                (compare, done(HistoryOperationReply::Mismatch { current: 0 }), Some(value)),
-                (Call::Delete, done(HistoryOperationReply::Deleted { existed: true }), None),
-                (Call::Delete, done(HistoryOperationReply::Deleted { existed: false }), None),
-                (Call::Get, done(HistoryOperationReply::Absent), None),
+                (Call::Put(content), done(Reply::Stored { version: 7 }), Some(value)),
+                (Call::Append(content), Outcome::Unknown, Some(value)),
+                (Call::Append(content), Outcome::Refused { returned_ns: 11 }, Some(value)),
+                (compare, done(Reply::Stored { version: 7 }), Some(value)),
+                (compare, done(Reply::Mismatch { current: 0 }), Some(value)),
+                (Call::Delete, done(Reply::Deleted { existed: true }), None),
+                (Call::Delete, done(Reply::Deleted { existed: false }), None),
+                (Call::Get, done(Reply::Absent), None),
                 (Call::Get, done(found), Some(value)),
-                (Call::Get, HistoryOperationOutcome::Unknown, None),
+                (Call::Get, Outcome::Unknown, None),
             ] {
                 let written = operation(call, outcome);
                 let text = operation_to_json_line(&written, strange, bytes);
@@ -363,22 +350,19 @@ mod tests {
 
     #[test]
     fn a_history_line_has_the_documented_fields() {
-        let put = operation(
-            Call::Put(ValueFingerprint::of(b"x")),
-            done(HistoryOperationReply::Stored { version: 7 }),
-        );
+        let put = operation(Call::Put(ValueFingerprint::of(b"x")), done(Reply::Stored { version: 7 }));
         let expected = r#"{"client":3,"index":7,"invoked_ns":10,"key":"k","operation":"put","result":{"version":7},"returned_ns":20,"value":"x"}"#;
         assert_eq!(operation_to_json_line(&put, b"k", Some(b"x")), expected);
     }
 
     #[test]
     fn an_invocation_line_and_a_return_line_merge_into_one_operation() {
-        let begun = operation(Call::Put(ValueFingerprint::of(b"x")), HistoryOperationOutcome::Unknown);
-        let ended = Operation { outcome: done(HistoryOperationReply::Stored { version: 7 }), ..begun };
+        let begun = operation(Call::Put(ValueFingerprint::of(b"x")), Outcome::Unknown);
+        let ended = Operation { outcome: done(Reply::Stored { version: 7 }), ..begun };
         let text =
             [begun, ended].map(|operation| operation_to_json_line(&operation, b"k", Some(b"x"))).join("\n");
         assert_eq!(read_history(text.as_bytes()).expect("a history").operations(), [ended]);
-        let removal = Operation { call: Call::Delete, outcome: HistoryOperationOutcome::Unknown, ..ended };
+        let removal = Operation { call: Call::Delete, outcome: Outcome::Unknown, ..ended };
         let mixed = format!(
             "{}\n{}",
             operation_to_json_line(&begun, b"k", Some(b"x")),
@@ -394,9 +378,8 @@ mod tests {
     #[test]
     fn the_get_with_the_highest_index_becomes_the_final_read_of_its_key() {
         let get = |index, value: &str| {
-            let reply =
-                HistoryOperationReply::Found { version: 2, value: ValueFingerprint::of(value.as_bytes()) };
-            let outcome = HistoryOperationOutcome::Done { returned_ns: 20, index, reply };
+            let reply = Reply::Found { version: 2, value: ValueFingerprint::of(value.as_bytes()) };
+            let outcome = Outcome::Done { returned_ns: 20, index, reply };
             operation_to_json_line(&operation(Call::Get, outcome), b"k", Some(value.as_bytes()))
         };
         let text = [get(4, "ab"), get(9, "abc"), get(5, "ab")].join("\n");
@@ -407,8 +390,7 @@ mod tests {
 
     #[test]
     fn an_invalid_history_line_is_reported_with_its_number_and_reason() {
-        let good =
-            operation_to_json_line(&operation(Call::Delete, HistoryOperationOutcome::Unknown), b"k", None);
+        let good = operation_to_json_line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
         for (bad, expected) in [
             ("{", "EOF"),
             ("[]", "invalid"),
@@ -438,8 +420,7 @@ mod tests {
 
     #[test]
     fn a_history_file_may_have_a_byte_order_mark_and_reports_a_truncated_line() {
-        let good =
-            operation_to_json_line(&operation(Call::Delete, HistoryOperationOutcome::Unknown), b"k", None);
+        let good = operation_to_json_line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
         assert_eq!(read_history(format!("\u{feff}{good}\r\n").as_bytes()).expect("a history").len(), 1);
         let error =
             read_history(format!("{good}\n{}", &good[..40]).as_bytes()).map(|_| ()).expect_err("cut off");

@@ -380,14 +380,14 @@ impl MapReduceWorker {
         self.release_task(id, &by).await.and(concluded)
     }
 
-    /// Releases a task if `by` still holds it, so that other workers need not wait for the task timeout.
-    async fn release_task(&mut self, id: TaskId, by: &str) -> Result<(), Error> {
+    /// Releases a task if `worker` still holds it, so that other workers need not wait for the task timeout.
+    async fn release_task(&mut self, id: TaskId, worker: &str) -> Result<(), Error> {
         loop {
             let known = self.tasks_of_kind(id.kind).get(id.number);
-            if !known.task.is_running_on(by) {
+            if !known.task.is_running_on(worker) {
                 return Ok(());
             }
-            let task = known.task.released_by(by);
+            let task = known.task.released_by(worker);
             if let Some(version) =
                 self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await?
             {

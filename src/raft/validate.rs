@@ -14,8 +14,8 @@ use super::startup_check::remembered::RememberedPeerProgress;
 
 pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: &Message) -> bool {
     let term = message.term;
-    let highest = TERM_MAX.0.min(core.term().0.saturating_add(TERM_JUMP_MAX));
-    if from.id == core.id() || !is_sender_accepted(core, from, &message.body) || term.0 > highest {
+    let highest_term = TERM_MAX.0.min(core.term().0.saturating_add(TERM_JUMP_MAX));
+    if from.id == core.id() || !is_sender_accepted(core, from, &message.body) || term.0 > highest_term {
         return false;
     }
     match &message.body {
@@ -31,28 +31,34 @@ pub(super) fn is_plausible_message(core: &RaftCore, from: Incarnation, message: 
         }
         MessageBody::AppendReply(AppendOutcome::Accepted { matched, full: _ }) => *matched <= INDEX_MAX,
         MessageBody::AppendReply(AppendOutcome::Rejected { number: _, prev, last, conflict }) => {
-            let before = |position: &Position| position.index <= *prev && is_valid_position(*position, term);
-            *prev <= INDEX_MAX && *last <= INDEX_MAX && conflict.as_ref().is_none_or(before)
+            let is_valid_conflict =
+                |position: &Position| position.index <= *prev && is_valid_position(*position, term);
+            *prev <= INDEX_MAX && *last <= INDEX_MAX && conflict.as_ref().is_none_or(is_valid_conflict)
         }
         MessageBody::Heartbeat { commit, round: _ } => *commit <= INDEX_MAX,
         MessageBody::InstallSnapshot { snapshot, configuration } => {
-            // An empty log accepts no version 1 snapshot: its node id could refer to another incarnation of this node.
-            let is_known = configuration.cluster_version.has_dynamic_membership()
-                || core.is_bootstrapped() && configuration.disk_of(core.id()).is_some();
+            // A version 1 snapshot names members by node id alone. An empty log cannot tell whether that means this incarnation.
+            let names_incarnations = configuration.cluster_version.has_dynamic_membership();
+            let is_listed = core.is_bootstrapped() && configuration.disk_of(core.id()).is_some();
             snapshot.position.index > Index(0)
                 && is_valid_position(snapshot.position, term)
                 && (1..=MEMBERS_MAX).contains(&configuration.voters().count())
-                && is_known
+                && (names_incarnations || is_listed)
         }
         MessageBody::Greeting(greeting) => {
             let Greeting { to: _, last, voters, known } = &**greeting;
-            let RememberedPeerProgress { followed: _, term: answered, voted, held } =
-                known.unwrap_or_default();
+            let RememberedPeerProgress {
+                followed: _,
+                term: answered_term,
+                voted: voted_term,
+                held: held_index,
+            } = known.unwrap_or_default();
+            // A joint configuration has two sets of voters.
             is_valid_position(*last, term)
                 && voters.len() <= 2 * MEMBERS_MAX
-                && held <= INDEX_MAX
-                && voted <= answered
-                && answered <= term
+                && held_index <= INDEX_MAX
+                && voted_term <= answered_term
+                && answered_term <= term
         }
         MessageBody::PreVoteReply { granted: _ }
         | MessageBody::VoteReply { granted: _ }

@@ -9,8 +9,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use raftmap::check::{
-    Call, HistoryOperationOutcome, HistoryOperationReply, Operation, OperationHistory, ValueFingerprint,
-    run_linearizability_checkers,
+    Call, Operation, OperationHistory, Outcome, Reply, ValueFingerprint, run_linearizability_checkers,
 };
 use raftmap::cluster::StopReason;
 use raftmap::results::{Pairs, Scan};
@@ -226,26 +225,26 @@ impl Recording {
             let put = clerk.with_deadline(DEADLINE).put("key", &value).await;
             (
                 Call::Put(ValueFingerprint::of(value.as_bytes())),
-                put.map(|version| (version, HistoryOperationReply::Stored { version })),
+                put.map(|version| (version, Reply::Stored { version })),
             )
         } else {
-            let found = |found: raftmap::Versioned| HistoryOperationReply::Found {
+            let found = |found: raftmap::Versioned| Reply::Found {
                 version: found.version,
                 value: ValueFingerprint::of(&found.value),
             };
             let got = clerk.get_with_index("key").await;
-            (Call::Get, got.map(|(index, value)| (index, value.map_or(HistoryOperationReply::Absent, found))))
+            (Call::Get, got.map(|(index, value)| (index, value.map_or(Reply::Absent, found))))
         };
         let returned_ns = self.clock.fetch_add(1, SeqCst);
         let outcome = match result {
-            Ok((index, reply)) => HistoryOperationOutcome::Done { returned_ns, index, reply },
-            Err(_) if is_write => HistoryOperationOutcome::Unknown,
+            Ok((index, reply)) => Outcome::Done { returned_ns, index, reply },
+            Err(_) if is_write => Outcome::Unknown,
             Err(_) => return false,
         };
         let mut history = self.history.lock().unwrap();
         let key = history.intern_key(b"key");
         history.push(Operation { client, number, key, call, invoked_ns, outcome });
-        outcome != HistoryOperationOutcome::Unknown
+        outcome != Outcome::Unknown
     }
 }
 

@@ -9,10 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use raftmap::check::{
-    Call, HistoryOperationOutcome, HistoryOperationReply, KeyId, Operation, OperationHistory,
-    ValueFingerprint,
-};
+use raftmap::check::{Call, KeyId, Operation, OperationHistory, Outcome, Reply, ValueFingerprint};
 use raftmap::net::relay::{LinkFaults, Relay};
 use raftmap::storage::random::SplitMix64;
 use raftmap::{Clerk, Error};
@@ -359,16 +356,16 @@ impl Client {
                     .await
                     .ok()
                     .and_then(|written| written.version())
-                    .ok_or(HistoryOperationOutcome::Unknown)
+                    .ok_or(Outcome::Unknown)
             }
-            Err(Error::SessionExpired) => Err(HistoryOperationOutcome::Unknown),
+            Err(Error::SessionExpired) => Err(Outcome::Unknown),
             // Every other error promises that it was not done.
-            Err(_) => Err(HistoryOperationOutcome::Refused { returned_ns: self.now() }),
+            Err(_) => Err(Outcome::Refused { returned_ns: self.now() }),
         };
-        let done = |version| HistoryOperationOutcome::Done {
+        let done = |version| Outcome::Done {
             returned_ns: self.now(),
             index: version,
-            reply: HistoryOperationReply::Stored { version },
+            reply: Reply::Stored { version },
         };
         self.record_operation(name, call, invoked_ns, version.map_or_else(|outcome| outcome, done));
     }
@@ -377,21 +374,16 @@ impl Client {
     async fn get(&mut self, name: &str) -> Option<(usize, Vec<u8>)> {
         let invoked_ns = self.now();
         let (index, found) = self.clerk.get_with_index(name).await.ok()?;
-        let reply = found.as_ref().map_or(HistoryOperationReply::Absent, |found| {
-            HistoryOperationReply::Found { version: found.version, value: ValueFingerprint::of(&found.value) }
+        let reply = found.as_ref().map_or(Reply::Absent, |found| Reply::Found {
+            version: found.version,
+            value: ValueFingerprint::of(&found.value),
         });
-        let outcome = HistoryOperationOutcome::Done { returned_ns: self.now(), index, reply };
+        let outcome = Outcome::Done { returned_ns: self.now(), index, reply };
         let place = self.record_operation(name, Call::Get, invoked_ns, outcome);
         Some((place, found.map_or_else(Vec::new, |found| found.value.to_vec())))
     }
 
-    fn record_operation(
-        &mut self,
-        name: &str,
-        call: Call,
-        invoked_ns: u64,
-        outcome: HistoryOperationOutcome,
-    ) -> usize {
+    fn record_operation(&mut self, name: &str, call: Call, invoked_ns: u64, outcome: Outcome) -> usize {
         let key = self.history.intern_key(name.as_bytes());
         self.history.push(Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome })
     }

@@ -110,13 +110,14 @@ pub(super) fn read_certificates(
 pub(super) fn read_certificate_chain(
     path: &Path,
 ) -> Result<(CertificateDer<'static>, Vec<CertificateDer<'static>>), IdentityError> {
-    let mut others = read_certificates(path, CERTIFICATE_CHAIN_MAX)?;
-    let certificate = others
-        .remove(others.iter().position(|found| name::read_name_and_fingerprint(found).is_ok()).unwrap_or(0));
+    let mut chain = read_certificates(path, CERTIFICATE_CHAIN_MAX)?;
+    let leaf_at = chain.iter().position(|found| name::read_name_and_fingerprint(found).is_ok());
+    // Without a leaf, the first certificate supplies the error. The chain is never empty.
+    let certificate = chain.remove(leaf_at.unwrap_or(0));
     let needed = "it needs exactly one URI among its alternative names: raftmap://CLUSTER/node/ID or raftmap://CLUSTER/client/NAME";
     name::read_name_and_fingerprint(&certificate)
         .map_err(|why| unusable_file_error(path, "certificate", format!("{why}; {needed}")))?;
-    Ok((certificate, others))
+    Ok((certificate, chain))
 }
 
 /// The CA certificates in a file, at least one. Those after the fourth are ignored.

@@ -1,8 +1,6 @@
 //! Operations with their values as text, so that tests can tamper with them, and their conversion to histories.
 
-use crate::check::{
-    Call, HistoryOperationOutcome, HistoryOperationReply, Operation, OperationHistory, ValueFingerprint,
-};
+use crate::check::{Call, Operation, OperationHistory, Outcome, Reply, ValueFingerprint};
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum TextRequest {
@@ -72,18 +70,15 @@ impl TextOperation {
             TextRequest::Delete => Call::Delete,
             TextRequest::Get => Call::Get,
         };
-        let done =
-            |reply| HistoryOperationOutcome::Done { returned_ns: self.returned, index: self.index, reply };
+        let done = |reply| Outcome::Done { returned_ns: self.returned, index: self.index, reply };
         let outcome = match &self.response {
-            TextResponse::Unknown => HistoryOperationOutcome::Unknown,
-            TextResponse::Refused => HistoryOperationOutcome::Refused { returned_ns: self.returned },
-            TextResponse::Stored(version) => done(HistoryOperationReply::Stored { version: *version }),
-            TextResponse::Mismatch(current) => done(HistoryOperationReply::Mismatch { current: *current }),
-            TextResponse::Deleted(existed) => done(HistoryOperationReply::Deleted { existed: *existed }),
-            TextResponse::Absent => done(HistoryOperationReply::Absent),
-            TextResponse::Found(version, value) => {
-                done(HistoryOperationReply::Found { version: *version, value: of(value) })
-            }
+            TextResponse::Unknown => Outcome::Unknown,
+            TextResponse::Refused => Outcome::Refused { returned_ns: self.returned },
+            TextResponse::Stored(version) => done(Reply::Stored { version: *version }),
+            TextResponse::Mismatch(current) => done(Reply::Mismatch { current: *current }),
+            TextResponse::Deleted(existed) => done(Reply::Deleted { existed: *existed }),
+            TextResponse::Absent => done(Reply::Absent),
+            TextResponse::Found(version, value) => done(Reply::Found { version: *version, value: of(value) }),
         };
         let (client, number, key) = (self.client, self.number, history.intern_key(self.key.as_bytes()));
         Operation { client, number, key, call, invoked_ns: self.invoked, outcome }

@@ -166,7 +166,8 @@ impl Lease {
         permits: u32,
         must_wait: &Notify,
     ) -> Result<Lock> {
-        let (queue, releases) = (LockWaitQueue::for_lock(name), self.keeper.release_all_count());
+        let queue = LockWaitQueue::for_lock(name);
+        let releases = self.keeper.release_all_count();
         // A free lock takes one round trip: the condition shows what otherwise a read of the queue must.
         match self.keeper.join_queue(&queue, value, Some(queue.free_permit_condition(permits))).await {
             Ok(Some(held)) if held.is_valid() && self.keeper.release_all_count() == releases => {
@@ -346,7 +347,8 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn holder(&self, name: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        let (queue, clerk) = (LockWaitQueue::for_lock(name.as_ref()), self.with_one_cluster());
+        let queue = LockWaitQueue::for_lock(name.as_ref());
+        let clerk = self.with_one_cluster();
         let mut next = Some(Scan { keys: queue.keys(), after: None, limit: 1 });
         while let Some(scan) = next {
             let (_, entries, rest) = clerk.read_queue_page(&queue, scan, None).await?;

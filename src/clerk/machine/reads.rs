@@ -93,7 +93,8 @@ impl ClientMachine {
     pub(super) fn record_response_index(&mut self, index: Index) {
         // This client's own response says nothing about an index that came from another client.
         self.found_no_fresh_server &= self.seen_in_responses < self.seen && index < self.seen;
-        (self.seen, self.seen_in_responses) = (self.seen.max(index), self.seen_in_responses.max(index));
+        self.seen = self.seen.max(index);
+        self.seen_in_responses = self.seen_in_responses.max(index);
     }
 
     /// As [`record_response_index`](Self::record_response_index), with what follows if the call is a read.

@@ -102,9 +102,8 @@ impl ClientMachine {
             |call: &ClientCall| call.needs_release_0_2() || matches!(call.kind, CallKind::NodeInfo(_));
         let new = self.calls.iter().filter(|(_, call)| is_new(call) && call.is_sent_to(server));
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
-            let (Some(call), older) = (self.calls.get_mut(id), AdminError::Older { ids: Vec::new() }) else {
-                continue;
-            };
+            let Some(call) = self.calls.get_mut(id) else { continue };
+            let older = AdminError::Older { ids: Vec::new() };
             match &call.kind {
                 // Any upgraded member can serve the watch.
                 CallKind::ReadAt { query: Query::WatchRequest(_), .. } => {

@@ -95,24 +95,30 @@ enum LinkState {
 struct RedirectHistory {
     /// The leader whom the latest redirect named, until the server refuses a request.
     named: Option<NodeId>,
-    /// When the server first and last refused a request that was redirected to it, without a long pause between.
-    refused_between: Option<(Duration, Duration)>,
+    refusals: Option<RefusalStreak>,
     /// Until this time, redirects to the server are ignored. It still has its turn among the others.
     ignored_until: Duration,
+}
+
+/// A server's refusals of requests that were redirected to it, without a long pause between them.
+#[derive(Clone, Copy, Debug)]
+struct RefusalStreak {
+    first_at: Duration,
+    last_at: Duration,
 }
 
 impl RedirectHistory {
     /// The server does not lead, and names `leader`. If that is whom it was taken for, the leader's address is wrong.
     fn record_refusal(&mut self, now: Duration, leader: Option<NodeId>) {
         let Some(named) = self.named.take() else { return };
-        let first = self
-            .refused_between
-            .filter(|(_, last)| now < *last + REDIRECT_LOOP_DETECTION_TIME)
-            .map_or(now, |(first, _)| first);
-        self.refused_between = Some((first, now));
-        if leader == Some(named) || first + REDIRECT_LOOP_DETECTION_TIME <= now {
+        let first_at = match self.refusals {
+            Some(streak) if now < streak.last_at + REDIRECT_LOOP_DETECTION_TIME => streak.first_at,
+            _ => now,
+        };
+        self.refusals = Some(RefusalStreak { first_at, last_at: now });
+        if leader == Some(named) || first_at + REDIRECT_LOOP_DETECTION_TIME <= now {
             sometimes!("a clerk detected a redirect loop");
-            self.refused_between = None;
+            self.refusals = None;
             self.ignored_until = now + REDIRECT_LOOP_AVOIDED_FOR;
         }
     }

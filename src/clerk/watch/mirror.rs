@@ -55,7 +55,8 @@ impl SharedMirror {
 
     /// The next request, and a handle that is bound to the cluster it is meant for.
     fn next_request(&self, clerk: &Clerk, wait_ms: u32) -> (WatchRequest, Clerk) {
-        let (changes, mut copy) = (clerk.cluster_changes(), self.lock());
+        let changes = clerk.cluster_changes();
+        let mut copy = self.lock();
         if changes > copy.request_cluster {
             copy.request_cluster = changes;
             copy.replica.reload();
@@ -64,7 +65,8 @@ impl SharedMirror {
     }
 
     fn apply_response(&self, bound: &Clerk, request: &WatchRequest, response: WatchResponse) {
-        let (changes, mut copy) = (bound.cluster_changes(), self.lock());
+        let changes = bound.cluster_changes();
+        let mut copy = self.lock();
         if changes != copy.request_cluster {
             return;
         }
@@ -168,7 +170,8 @@ impl Mirror {
     pub async fn reached(&self, index: u64) -> Result<()> {
         self.clerk.check_usable()?;
         let is_behind = || {
-            let (changes, copy) = (self.clerk.cluster_changes(), self.state.lock());
+            let changes = self.clerk.cluster_changes();
+            let copy = self.state.lock();
             copy.view_cluster < changes || copy.replica.view().index() < index
         };
         let catch_up = async {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use raftmap::check::{Call, HistoryOperationOutcome, Operation, OperationHistory, ValueFingerprint};
+use raftmap::check::{Call, Operation, OperationHistory, Outcome, ValueFingerprint};
 use raftmap::lines;
 use raftmap::storage::random::SplitMix64;
 use raftmap::{Clerk, Command, Error, Written};
@@ -141,6 +141,10 @@ impl TortureSharedState {
     fn add_appended_bytes(&self, log: u64, bytes: u64) -> u64 {
         self.logs.get(log as usize).map_or(0, |sent| sent.fetch_add(bytes, Ordering::Relaxed))
     }
+
+    fn appended_bytes(&self, log: u64) -> u64 {
+        self.logs.get(log as usize).map_or(0, |sent| sent.load(Ordering::Relaxed))
+    }
 }
 
 pub(crate) struct TortureClient {
@@ -197,6 +201,7 @@ impl TortureClient {
         let _expires = self.clerk.with_deadline(Duration::from_millis(500)).close_session().await;
     }
 
+    /// Returns the key, the command unless it is a get, and what the history records.
     fn choose_operation(&mut self, cycle: u64) -> (String, Option<Command>, Call) {
         self.number += 1;
         let token = format!("c{}-{:06};", self.id, self.number);
@@ -210,7 +215,7 @@ impl TortureClient {
             }
             40..55 => {
                 let log = self.random.scaled_below(APPEND_KEY_COUNT);
-                (append_key_at(cycle, log, self.shared.add_appended_bytes(log, 0)), None, Call::Get)
+                (append_key_at(cycle, log, self.shared.appended_bytes(log)), None, Call::Get)
             }
             55..85 => {
                 let key = register_workload_key(cycle, self.random.scaled_below(REGISTER_KEY_COUNT));
@@ -225,12 +230,13 @@ impl TortureClient {
 
     fn choose_register_operation(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
         let large = self.shared.large.load(Ordering::Relaxed);
-        let (bytes, puts) = if large { (LARGE_VALUE_BYTES, 8) } else { (VALUE_BYTES, 5) };
-        let value = format!("{token:.<bytes$}");
-        match self.random.scaled_below(10) {
-            chance if chance < puts => put_operation(key, value),
-            _ => (key, None, Call::Get),
+        let value_bytes = if large { LARGE_VALUE_BYTES } else { VALUE_BYTES };
+        let puts_in_ten = if large { 8 } else { 5 };
+        if self.random.scaled_below(10) >= puts_in_ten {
+            return (key, None, Call::Get);
         }
+        let padded_token = format!("{token:.<value_bytes$}");
+        put_operation(key, padded_token)
     }
 
     fn choose_deletable_key_operation(
@@ -288,7 +294,7 @@ impl TortureClient {
                 .append(|| lines::operation_to_json_line(&operation, key.as_bytes(), None))
                 .await;
         };
-        operation.outcome = HistoryOperationOutcome::Done {
+        operation.outcome = Outcome::Done {
             returned_ns: self.shared.elapsed_ns(),
             index,
             reply: outcomes::history_reply_of_read(found.as_ref()),
@@ -304,14 +310,7 @@ impl TortureClient {
     fn new_history_operation(&self, history: &mut OperationHistory, key: &str, call: Call) -> Operation {
         let key = history.intern_key(key.as_bytes());
         let invoked_ns = self.shared.elapsed_ns();
-        Operation {
-            client: self.id,
-            number: self.number,
-            key,
-            call,
-            invoked_ns,
-            outcome: HistoryOperationOutcome::Unknown,
-        }
+        Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome: Outcome::Unknown }
     }
 
     async fn back_off_after_failure(&self, operation: &Operation) {
@@ -321,11 +320,7 @@ impl TortureClient {
     }
 
     /// A write's outcome. An unknown outcome is retried until `timeout` after the client was told to stop.
-    async fn resolve_write_outcome(
-        &self,
-        result: raftmap::Result<Written>,
-        timeout: Duration,
-    ) -> HistoryOperationOutcome {
+    async fn resolve_write_outcome(&self, result: raftmap::Result<Written>, timeout: Duration) -> Outcome {
         let mut stopped = None;
         let more = || {
             let over =

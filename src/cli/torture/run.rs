@@ -468,9 +468,7 @@ async fn join_ledger_writer_thread(thread: HistoryLedgerThread) -> Result<(), Pr
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{
-        Call, HistoryOperationOutcome, HistoryOperationReply, KeyId, Operation, ValueFingerprint,
-    };
+    use raftmap::check::{Call, KeyId, Operation, Outcome, Reply, ValueFingerprint};
 
     use super::*;
     use crate::cli::torture::clients::cycle_key_prefix;
@@ -479,8 +477,7 @@ mod tests {
     /// the put.
     fn ledger(dir: &Path, cycles: u64, stale: u64) -> PathBuf {
         let line = |cycle: u64, invoked_ns: u64, call, reply| {
-            let outcome =
-                HistoryOperationOutcome::Done { returned_ns: invoked_ns + 5, index: invoked_ns, reply };
+            let outcome = Outcome::Done { returned_ns: invoked_ns + 5, index: invoked_ns, reply };
             let operation = Operation { client: 1, number: 1, key: KeyId(0), call, invoked_ns, outcome };
             lines::operation_to_json_line(
                 &operation,
@@ -492,21 +489,11 @@ mod tests {
         let value = ValueFingerprint::of(b"v");
         for cycle in 1..=cycles {
             let version = 100 * cycle;
-            let found = HistoryOperationReply::Found { version, value };
-            text += &line(cycle, version, Call::Put(value), HistoryOperationReply::Stored { version });
-            text += &line(
-                cycle,
-                version + 10,
-                Call::Get,
-                if cycle == stale { HistoryOperationReply::Absent } else { found },
-            );
+            let found = Reply::Found { version, value };
+            text += &line(cycle, version, Call::Put(value), Reply::Stored { version });
+            text += &line(cycle, version + 10, Call::Get, if cycle == stale { Reply::Absent } else { found });
             if cycle > 2 {
-                text += &line(
-                    cycle - 2,
-                    version + 20,
-                    Call::Delete,
-                    HistoryOperationReply::Deleted { existed: true },
-                );
+                text += &line(cycle - 2, version + 20, Call::Delete, Reply::Deleted { existed: true });
             }
         }
         let path = dir.join("ledger");

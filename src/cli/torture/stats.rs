@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::ClusterUuid;
 use raftmap::check::{
-    HistoryOperationOutcome, LinearizabilityCheckCounts, LinearizabilityVerdict, Operation, OperationHistory,
+    LinearizabilityCheckCounts, LinearizabilityVerdict, Operation, OperationHistory, Outcome,
 };
 
 use super::catalogue::{FaultKind, FaultVariant};
@@ -140,11 +140,11 @@ impl TortureStats {
         self.failovers.extend(failover_durations(&std::mem::take(&mut self.leader_kills), history));
         for operation in history.operations() {
             match operation.outcome {
-                HistoryOperationOutcome::Done { .. } if operation.is_write() => self.acknowledged_writes += 1,
-                HistoryOperationOutcome::Done { .. } => self.answered_reads += 1,
-                HistoryOperationOutcome::Unknown if operation.is_write() => self.unknown += 1,
-                HistoryOperationOutcome::Unknown => self.unanswered_reads += 1,
-                HistoryOperationOutcome::Refused { .. } => self.refused += 1,
+                Outcome::Done { .. } if operation.is_write() => self.acknowledged_writes += 1,
+                Outcome::Done { .. } => self.answered_reads += 1,
+                Outcome::Unknown if operation.is_write() => self.unknown += 1,
+                Outcome::Unknown => self.unanswered_reads += 1,
+                Outcome::Refused { .. } => self.refused += 1,
             }
         }
     }
@@ -238,7 +238,7 @@ fn failover_durations(leader_kills: &[LeaderKill], history: &OperationHistory) -
 
 #[cfg(test)]
 mod tests {
-    use raftmap::check::{Call, HistoryOperationReply, KeyId, ValueFingerprint, ViolationKind as Found};
+    use raftmap::check::{Call, KeyId, Reply, ValueFingerprint, ViolationKind as Found};
 
     use super::*;
 
@@ -278,17 +278,13 @@ mod tests {
         }
     }
 
-    fn put(invoked_ns: u64, outcome: HistoryOperationOutcome) -> Operation {
+    fn put(invoked_ns: u64, outcome: Outcome) -> Operation {
         let call = Call::Put(ValueFingerprint::of(b"x"));
         Operation { client: 0, number: 1, key: KeyId(0), call, invoked_ns, outcome }
     }
 
-    fn acked(returned_ns: u64, version: u64) -> HistoryOperationOutcome {
-        HistoryOperationOutcome::Done {
-            returned_ns,
-            index: version,
-            reply: HistoryOperationReply::Stored { version },
-        }
+    fn acked(returned_ns: u64, version: u64) -> Outcome {
+        Outcome::Done { returned_ns, index: version, reply: Reply::Stored { version } }
     }
 
     #[test]
@@ -298,7 +294,7 @@ mod tests {
         for write in [
             put(90, acked(101, 1)),  // may have been the killed leader's last response
             put(101, acked(140, 2)), // sent before it was gone
-            put(103, HistoryOperationOutcome::Unknown),
+            put(103, Outcome::Unknown),
             put(104, acked(510, 3)),
             put(511, acked(520, 4)),
         ] {

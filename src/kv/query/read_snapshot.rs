@@ -331,7 +331,8 @@ impl ReadSnapshots {
 
     /// Releases all, because the map is replaced: each would keep the whole old map alive.
     pub fn clear(&mut self) {
-        (self.held, self.revision) = (ReadSnapshotStates::default(), self.revision + 1);
+        self.held = ReadSnapshotStates::default();
+        self.revision += 1;
         self.written_trees.clear();
     }
 }

@@ -86,8 +86,9 @@ struct InboxState {
     sleeping: bool,
     /// The sum of the arrival times of the queued requests.
     arrival_time_sum: Duration,
-    /// The number of drained requests, and their total time in the queue.
-    drained_totals: (u64, Duration),
+    drained_requests: u64,
+    /// The total time of those requests in the queue.
+    drained_wait: Duration,
 }
 
 /// The replica's bounded input queue.
@@ -181,8 +182,8 @@ impl Inbox {
         if let Ok(clients @ 1..) = u32::try_from(state.clients) {
             let waited = (self.started.elapsed() * clients)
                 .saturating_sub(std::mem::take(&mut state.arrival_time_sum));
-            state.drained_totals.0 += u64::from(clients);
-            state.drained_totals.1 += waited;
+            state.drained_requests += u64::from(clients);
+            state.drained_wait += waited;
         }
         state.urgent_bytes = 0;
         state.peer_bytes = 0;
@@ -195,9 +196,9 @@ impl Inbox {
 
     /// The number of client requests drained so far, and their total time in the queue in microseconds.
     pub fn queue_counters(&self) -> [(&'static str, u64); 2] {
-        let (requests, waited) = self.lock().drained_totals;
-        let micros = u64::try_from(waited.as_micros()).unwrap_or(u64::MAX);
-        [("node_requests", requests), ("node_requests_us_queue", micros)]
+        let state = self.lock();
+        let micros = u64::try_from(state.drained_wait.as_micros()).unwrap_or(u64::MAX);
+        [("node_requests", state.drained_requests), ("node_requests_us_queue", micros)]
     }
 
     /// Refuses further inputs. Queued inputs can still be drained.

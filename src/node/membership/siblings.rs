@@ -70,12 +70,19 @@ pub(super) struct Siblings {
     probing: BTreeSet<Address>,
     /// The restored nodes that this node has dialled lately.
     dialled: BTreeMap<(Address, NodeId), SiblingClusterSighting>,
-    /// The restored clusters that have dialled this node lately: at which tick first, and at which last.
-    callers: BTreeMap<ClusterUuid, (u64, u64)>,
+    /// The restored clusters that have dialled this node lately.
+    callers: BTreeMap<ClusterUuid, Caller>,
     /// Why this node does not serve.
     pub(super) waits_for: Option<String>,
     /// The tick before which `LINEAGE` is not written again: the disk was full.
     next_store_tick: u64,
+}
+
+/// When a restored cluster has dialled this node.
+#[derive(Clone, Copy, Debug)]
+struct Caller {
+    first_tick: u64,
+    last_tick: u64,
 }
 
 /// A member of another restored cluster, as it answered a dial.
@@ -265,7 +272,8 @@ impl Membership {
                 siblings.dialled.insert((address, contact.id), sighting);
             }
             None if siblings.callers.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
-                siblings.callers.entry(cluster).or_insert((seen_tick, seen_tick)).1 = seen_tick;
+                let new = Caller { first_tick: seen_tick, last_tick: seen_tick };
+                siblings.callers.entry(cluster).or_insert(new).last_tick = seen_tick;
                 for sighting in siblings.dialled.values_mut() {
                     sighting.has_dialled_us |= sighting.cluster == cluster;
                 }
@@ -293,7 +301,10 @@ impl Membership {
     /// A probe has ended.
     pub(super) fn on_same_id_probe(&mut self, address: &Address, responder: &AddressProbeResult) {
         let was_asked = self.siblings.probing.remove(address);
-        let (AddressProbeResult::Node { cluster_id, .. }, true) = (responder, was_asked) else { return };
+        if !was_asked {
+            return;
+        }
+        let AddressProbeResult::Node { cluster_id, .. } = responder else { return };
         // A trial finds the cluster that it was restored from.
         let ours = &self.admission.log.newest;
         let is_twin = cluster_id.is_some()
@@ -355,7 +366,7 @@ impl Membership {
             now < sighting.seen_tick + SIBLING_CLUSTER_TTL_TICKS.max(*startup_wait_ticks)
                 || sighting.may_have_acknowledged_writes() && own.is_some_and(defers)
         });
-        callers.retain(|_, (_, last)| now < *last + SIBLING_CLUSTER_TTL_TICKS);
+        callers.retain(|_, caller| now < caller.last_tick + SIBLING_CLUSTER_TTL_TICKS);
         // A grown cluster dials only so that a late sibling learns that it is listed.
         let is_called = !callers.is_empty();
         if self.admission.has_restored_caller != is_called {
@@ -424,8 +435,8 @@ impl Membership {
     /// Whether a restored node has begun to call, and may be a sibling with a newer source that this node is about to dial.
     fn has_new_restored_caller(&self) -> bool {
         let Siblings { callers, dialled, .. } = &self.siblings;
-        let is_new = |(cluster, (first, _)): (&ClusterUuid, &(u64, u64))| {
-            self.now_tick < first + SIBLING_CALLER_DIAL_BACK_TICKS
+        let is_new = |(cluster, caller): (&ClusterUuid, &Caller)| {
+            self.now_tick < caller.first_tick + SIBLING_CALLER_DIAL_BACK_TICKS
                 && dialled.values().all(|sighting| sighting.cluster != *cluster)
         };
         self.admission.has_no_writes_since_restore() && callers.iter().any(is_new)

@@ -219,8 +219,9 @@ fn add_peer_metrics(all: &mut MetricFamilies, members: &Members, last: u64, shar
     let is_connected = |id| u64::from(shared.connected_peer(raftmap_storage::types::NodeId(id)).is_some());
     let connected = peers().map(|peer| (peer.id, is_connected(peer.id)));
     all.add_labelled("peer_connected", "1 if this node has a connection to the member.", "peer", connected);
-    let led = peers().filter(|_| members.leader == Some(members.node));
-    let lags = led.map(|peer| (peer.id, last.saturating_sub(peer.matched)));
+    let is_leader = members.leader == Some(members.node);
+    let followers: Vec<_> = if is_leader { peers().collect() } else { Vec::new() };
+    let lags = followers.into_iter().map(|peer| (peer.id, last.saturating_sub(peer.matched)));
     all.add_labelled(
         "peer_lag_entries",
         "Entries that are not on the member's disk; from the leader only.",

@@ -153,7 +153,8 @@ impl BackupImageParts {
 
     fn part_at(&mut self, offset: u64) -> ReadResult<Result<ResponseBody, Refusal>> {
         if offset == self.offset + self.latest_part.len() as u64 && !self.is_last {
-            (self.latest_part, self.offset) = (self.next_part()?, offset);
+            self.latest_part = self.next_part()?;
+            self.offset = offset;
         }
         if offset != self.offset {
             let what = format!(

@@ -125,7 +125,8 @@ impl<F: Fs> SnapshotSendAttempt<F> {
         }
         let own = SnapshotFileReader::open_verified(fs, dir, &announcement.snapshot)
             .map_err(|error| self.report_if_snapshot_damaged(&error))?;
-        let Some(stream) = stream.filter(|_| OutgoingSnapshotStream::lacks_pairs(&own)) else {
+        let stream = if OutgoingSnapshotStream::lacks_pairs(&own) { stream } else { None };
+        let Some(stream) = stream else {
             let whole = snapshot_with_all_pairs((fs, dir), own, tables, || threads.is_cancelled());
             let whole = whole
                 .map_err(StreamSendError::from)

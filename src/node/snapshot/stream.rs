@@ -170,7 +170,8 @@ impl OutgoingSnapshotStream {
             out.extend_from_slice(&bytes.map_err(SnapshotLoadError::File)?);
         }
         if end > file_end {
-            let (wanted, mut kept) = (offset.saturating_sub(file_end)..end - file_end, lock(&self.encoder));
+            let wanted = offset.saturating_sub(file_end)..end - file_end;
+            let mut kept = lock(&self.encoder);
             // After an error, no encoder is kept.
             let mut encoder = SnapshotStreamEncoder::resume_at(kept.take(), &self.changes, wanted.start)?;
             encoder.read(wanted, total - file_end - STREAM_CRC_BYTES, &mut out, is_cancelled)?;

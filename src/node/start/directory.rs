@@ -22,10 +22,8 @@ where
 {
     let config = &mut options.config;
     // The identity is not held by a descriptor: its files are renewed by replacing the directory, or a link to it.
-    (config.dir, config.identity) = (
-        absolute_path_if_accessible(&config.dir),
-        config.identity.as_deref().map(absolute_path_if_accessible),
-    );
+    config.dir = absolute_path_if_accessible(&config.dir);
+    config.identity = config.identity.as_deref().map(absolute_path_if_accessible);
     let mut dir = PinnedDirFs::new(&config.dir);
     if let Some(timeout) = options.private.as_ref().and_then(|private| private.lock_timeout) {
         dir = dir.lock_timeout(timeout);

@@ -94,7 +94,8 @@ impl RedisSession {
 
     pub(super) async fn exec(&mut self, exec: &RedisCommand) -> CommandResult {
         if !exec.args.is_empty() {
-            (self.multi, self.watched) = Default::default();
+            self.multi = Default::default();
+            self.watched = Default::default();
             return Err(ErrorReply(
                 "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
                     .into(),

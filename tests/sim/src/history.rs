@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftmap::check::{
-    Call as Ask, CheckTally, HistoryOperationOutcome, HistoryOperationReply, KeyId,
-    LinearizabilityCheckCounts, LinearizabilityVerdict, Operation, OperationHistory, ValueFingerprint,
-    run_linearizability_checkers,
+    Call as Ask, CheckTally, KeyId, LinearizabilityCheckCounts, LinearizabilityVerdict, Operation,
+    OperationHistory, Outcome, Reply, ValueFingerprint, run_linearizability_checkers,
 };
 use raftmap::lines;
 
@@ -144,20 +143,16 @@ fn to_checker_operation(number: u32, call: &RecordedCall, key: KeyId) -> Operati
         RecordedCallKind::Read => Ask::Get,
     };
     let returned_ns = call.returned.unwrap_or(Duration::MAX).as_nanos() as u64;
-    let done = |index: &u64, reply| HistoryOperationOutcome::Done { returned_ns, index: *index, reply };
+    let done = |index: &u64, reply| Outcome::Done { returned_ns, index: *index, reply };
     let outcome = match &call.outcome {
-        RecordedOutcome::Unknown => HistoryOperationOutcome::Unknown,
-        RecordedOutcome::NotDone => HistoryOperationOutcome::Refused { returned_ns },
-        RecordedOutcome::Written { index } => done(index, HistoryOperationReply::Stored { version: *index }),
-        RecordedOutcome::Removed { index, existed } => {
-            done(index, HistoryOperationReply::Deleted { existed: *existed })
-        }
-        RecordedOutcome::Mismatch { index, current } => {
-            done(index, HistoryOperationReply::Mismatch { current: *current })
-        }
-        RecordedOutcome::Read { index, found: None } => done(index, HistoryOperationReply::Absent),
+        RecordedOutcome::Unknown => Outcome::Unknown,
+        RecordedOutcome::NotDone => Outcome::Refused { returned_ns },
+        RecordedOutcome::Written { index } => done(index, Reply::Stored { version: *index }),
+        RecordedOutcome::Removed { index, existed } => done(index, Reply::Deleted { existed: *existed }),
+        RecordedOutcome::Mismatch { index, current } => done(index, Reply::Mismatch { current: *current }),
+        RecordedOutcome::Read { index, found: None } => done(index, Reply::Absent),
         RecordedOutcome::Read { index, found: Some((version, text)) } => {
-            done(index, HistoryOperationReply::Found { version: *version, value: value(text) })
+            done(index, Reply::Found { version: *version, value: value(text) })
         }
     };
     let invoked_ns = call.invoked.as_nanos() as u64;

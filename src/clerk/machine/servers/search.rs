@@ -78,7 +78,8 @@ impl ServerList {
     /// Leaves the silent current server for one that has proved to lead.
     pub(in crate::clerk::machine) fn switch_to_new_leader(&mut self, now: Duration, leader: ServerId) {
         if let Some(silent) = self.list.get_mut(self.current) {
-            (silent.suspect_until, silent.awaited_since) = (now + SERVER_SUSPECT_DURATION, None);
+            silent.suspect_until = now + SERVER_SUSPECT_DURATION;
+            silent.awaited_since = None;
         }
         self.current = leader.0;
     }

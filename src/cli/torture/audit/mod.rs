@@ -12,9 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raftmap::check::{
-    self, Call, HistoryOperationOutcome, LinearizabilityVerdict, Operation, OperationHistory,
-};
+use raftmap::check::{self, Call, LinearizabilityVerdict, Operation, OperationHistory, Outcome};
 use raftmap::lines;
 use raftmap::{Clerk, Command};
 
@@ -40,7 +38,7 @@ pub(crate) struct AuditClient {
     clerk: Clerk,
     shared: Arc<TortureSharedState>,
     ledger: HistoryLedger,
-    older: VecDeque<BTreeMap<String, HistoryOperationOutcome>>,
+    older: VecDeque<BTreeMap<String, Outcome>>,
     /// The peak total size of the keys and values of all retained cycles.
     map_bytes: u64,
 }
@@ -119,7 +117,7 @@ impl AuditClient {
         if let Ok((index, found)) = &read {
             let returned_ns = self.shared.elapsed_ns();
             let reply = outcomes::history_reply_of_read(found.as_ref());
-            operation.outcome = HistoryOperationOutcome::Done { returned_ns, index: *index, reply };
+            operation.outcome = Outcome::Done { returned_ns, index: *index, reply };
         }
         let value = read.as_ref().ok().and_then(|(_, found)| Some(found.as_ref()?.value.to_vec()));
         let written = self
@@ -151,28 +149,21 @@ impl AuditClient {
         self.shared.audited.fetch_add(1, Ordering::Relaxed);
         let invoked_ns = self.shared.elapsed_ns();
         let key = check::KeyId(0);
-        Operation {
-            client: self.id,
-            number: self.number,
-            key,
-            call,
-            invoked_ns,
-            outcome: HistoryOperationOutcome::Unknown,
-        }
+        Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome: Outcome::Unknown }
     }
 }
 
-fn reply_of(outcome: HistoryOperationOutcome) -> Option<check::HistoryOperationReply> {
+fn reply_of(outcome: Outcome) -> Option<check::Reply> {
     match outcome {
-        HistoryOperationOutcome::Done { reply, .. } => Some(reply),
-        HistoryOperationOutcome::Unknown | HistoryOperationOutcome::Refused { .. } => None,
+        Outcome::Done { reply, .. } => Some(reply),
+        Outcome::Unknown | Outcome::Refused { .. } => None,
     }
 }
 
 /// The bytes that a key and its value take in the map.
-fn pair_bytes((key, outcome): (&String, &HistoryOperationOutcome)) -> u64 {
+fn pair_bytes((key, outcome): (&String, &Outcome)) -> u64 {
     let value = match reply_of(*outcome) {
-        Some(check::HistoryOperationReply::Found { value, .. }) => value.length(),
+        Some(check::Reply::Found { value, .. }) => value.length(),
         _ => 0,
     };
     key.len() as u64 + u64::from(value) + SNAPSHOT_OVERHEAD_PER_PAIR
@@ -189,15 +180,9 @@ mod tests {
     #[test]
     fn a_pairs_size_is_its_key_plus_its_value_plus_a_fixed_overhead() {
         let value = check::ValueFingerprint::of(b"four");
-        let found = HistoryOperationOutcome::Done {
-            returned_ns: 2,
-            index: 1,
-            reply: check::HistoryOperationReply::Found { version: 1, value },
-        };
+        let found =
+            Outcome::Done { returned_ns: 2, index: 1, reply: check::Reply::Found { version: 1, value } };
         assert_eq!(pair_bytes((&"key".to_owned(), &found)), 3 + 4 + SNAPSHOT_OVERHEAD_PER_PAIR);
-        assert_eq!(
-            pair_bytes((&"key".to_owned(), &HistoryOperationOutcome::Unknown)),
-            3 + SNAPSHOT_OVERHEAD_PER_PAIR
-        );
+        assert_eq!(pair_bytes((&"key".to_owned(), &Outcome::Unknown)), 3 + SNAPSHOT_OVERHEAD_PER_PAIR);
     }
 }

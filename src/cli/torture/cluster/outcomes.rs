@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::check::{HistoryOperationOutcome, HistoryOperationReply, ValueFingerprint};
+use raftmap::check::{Outcome, Reply, ValueFingerprint};
 use raftmap::{Command, Error, Pending, Reply as Answer, Versioned, Written};
 
 /// The value that a command writes.
@@ -17,18 +17,15 @@ pub(crate) fn written_value(command: &Command) -> Option<Bytes> {
 }
 
 /// A write's outcome. An unknown write may take effect later, or never.
-pub(crate) fn history_outcome_of_write(
-    result: &raftmap::Result<Written>,
-    returned_ns: u64,
-) -> HistoryOperationOutcome {
+pub(crate) fn history_outcome_of_write(result: &raftmap::Result<Written>, returned_ns: u64) -> Outcome {
     match result {
         Ok(Written { index, reply }) => match history_reply_of_write(reply) {
-            Some(reply) => HistoryOperationOutcome::Done { returned_ns, index: *index, reply },
-            None => HistoryOperationOutcome::Refused { returned_ns },
+            Some(reply) => Outcome::Done { returned_ns, index: *index, reply },
+            None => Outcome::Refused { returned_ns },
         },
-        Err(Error::Unknown(_) | Error::SessionExpired) => HistoryOperationOutcome::Unknown,
+        Err(Error::Unknown(_) | Error::SessionExpired) => Outcome::Unknown,
         // Every other error guarantees that the write was not applied, and the checkers verify that.
-        Err(_) => HistoryOperationOutcome::Refused { returned_ns },
+        Err(_) => Outcome::Refused { returned_ns },
     }
 }
 
@@ -50,23 +47,21 @@ pub(crate) async fn resolve_unknown_outcome(
 }
 
 /// A write's reply, or [`None`] if the write exceeded a limit and was not applied.
-fn history_reply_of_write(answer: &Answer) -> Option<HistoryOperationReply> {
+fn history_reply_of_write(answer: &Answer) -> Option<Reply> {
     match answer {
         Answer::Put { version } | Answer::Append { version, .. } | Answer::Swapped { version } => {
-            Some(HistoryOperationReply::Stored { version: *version })
+            Some(Reply::Stored { version: *version })
         }
-        Answer::Mismatch { current } => Some(HistoryOperationReply::Mismatch { current: *current }),
-        Answer::Delete { existed } => Some(HistoryOperationReply::Deleted { existed: *existed }),
+        Answer::Mismatch { current } => Some(Reply::Mismatch { current: *current }),
+        Answer::Delete { existed } => Some(Reply::Deleted { existed: *existed }),
         Answer::OutsideLimits(_) => None,
     }
 }
 
 /// A read's reply.
-pub(crate) fn history_reply_of_read(found: Option<&Versioned>) -> HistoryOperationReply {
+pub(crate) fn history_reply_of_read(found: Option<&Versioned>) -> Reply {
     match found {
-        Some(found) => {
-            HistoryOperationReply::Found { version: found.version, value: ValueFingerprint::of(&found.value) }
-        }
-        None => HistoryOperationReply::Absent,
+        Some(found) => Reply::Found { version: found.version, value: ValueFingerprint::of(&found.value) },
+        None => Reply::Absent,
     }
 }

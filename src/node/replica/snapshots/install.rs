@@ -93,7 +93,8 @@ impl Replica {
         host.start_job(BackgroundJob::DropMap { map: old });
         self.snapshot.latest = Some(snapshot);
         self.update_log_bound();
-        (self.snapshot.awaiting_durable_log, self.snapshot.frozen_image) = (None, None);
+        self.snapshot.awaiting_durable_log = None;
+        self.snapshot.frozen_image = None;
         self.backlog.clear();
         self.tables.on_snapshot_installed(&self.map, arrived.streamed_bytes.is_some());
         self.snapshot.no_space = false;

@@ -11,8 +11,10 @@ use crate::raft::BatchNumber;
 /// Times are those of the host's monotonic clock.
 #[derive(Debug, Default)]
 pub(in crate::node::replica) struct WriteLatencies {
-    /// Writes that are in no batch yet: their number, and the sum of their arrival times.
-    proposed: (u32, Duration),
+    /// Writes that are in no batch yet.
+    proposed_writes: u32,
+    /// The sum of their arrival times.
+    proposed_arrivals: Duration,
     /// Batches with entries that are not committed, oldest first. Bounded by what may be uncommitted.
     batches: VecDeque<SubmittedLogBatch>,
     writes: u64,
@@ -35,9 +37,8 @@ struct SubmittedLogBatch {
 impl WriteLatencies {
     /// A write that `arrived` then has become an entry.
     pub(super) fn on_proposed(&mut self, arrived: Duration) {
-        let (writes, begun) = &mut self.proposed;
-        *writes += 1;
-        *begun += arrived;
+        self.proposed_writes += 1;
+        self.proposed_arrivals += arrived;
     }
 
     /// Everything proposed is on its way to the disks, in a batch that ends at `through`.
@@ -47,9 +48,10 @@ impl WriteLatencies {
         through: Index,
         now: Duration,
     ) {
-        let (writes, begun) = std::mem::take(&mut self.proposed);
+        let writes = std::mem::take(&mut self.proposed_writes);
+        let arrivals = std::mem::take(&mut self.proposed_arrivals);
         if writes > 0 {
-            self.propose += (now * writes).saturating_sub(begun);
+            self.propose += (now * writes).saturating_sub(arrivals);
             self.batches.push_back(SubmittedLogBatch {
                 number,
                 through,
@@ -88,7 +90,9 @@ impl WriteLatencies {
 
     /// Leadership has changed: stops tracking the writes in flight.
     pub(in crate::node::replica) fn forget_in_flight(&mut self) {
-        (self.proposed, self.batches) = Default::default();
+        self.proposed_writes = 0;
+        self.proposed_arrivals = Duration::ZERO;
+        self.batches = VecDeque::new();
     }
 
     /// The number of writes, and each stage's sum in microseconds, by name.
