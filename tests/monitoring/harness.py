@@ -139,8 +139,8 @@ def sandbox() -> Iterator[Sandbox]:
 class Cluster:
     """Three members with `--http`, started and ready."""
 
-    def __init__(self, binary: Path, box: Sandbox) -> None:
-        self.binary, self.box = binary, box
+    def __init__(self, binary: Path, box: Sandbox, *flags: str) -> None:
+        self.binary, self.box, self.flags = binary, box, flags
         self.addresses = {id: f"127.0.0.1:{free_port()}" for id in IDS}
         self.http = {id: f"127.0.0.1:{free_port()}" for id in IDS}
         self.running: dict[int, subprocess.Popen[bytes]] = {}
@@ -170,6 +170,7 @@ class Cluster:
             "--election-min=1s",
             "--election-max=2s",
             *([f"--memory={SMALL_MEMORY_MIB}MiB"] if id == SMALL else []),
+            *self.flags,
         )
 
     def kill(self, id: int) -> None:

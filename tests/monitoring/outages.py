@@ -72,7 +72,8 @@ def observe(binary: Path, box: Sandbox) -> Real:
         kill(node)
         return found
 
-    cluster = Cluster(binary, box)
+    # Cluster version 4 exports every series: only it has a limit on the memory of TTLs.
+    cluster = Cluster(binary, box, "--max-protocol=4")
     servers, backup = ",".join(cluster.addresses.values()), box.directory / "backup"
     run("backup", f"--servers={servers}", "--timeout=60s", f"--out={backup}")
     order = sorted(IDS, key=lambda id: id != cluster.leader())

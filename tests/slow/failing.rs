@@ -6,14 +6,16 @@ use std::process::Command;
 
 use support::{Cluster, CommandOutput, raftmap_command};
 
-/// Without privileges a disk fails in one way only: a file is gone.
+/// Without privileges a disk fails in one way only: a file reads as garbage. One that is gone would be written again.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
     let mut cluster = Cluster::start(&["--max-raft-state", "256KiB", "--limit-value", "8KiB"]).await;
     let clerk = cluster.clerk();
-    let (dir, gone) = (cluster.node_dir(3), cluster.dir.path().join("gone"));
-    fs::create_dir(&gone).unwrap();
-    fs::rename(dir.join("NODE"), gone.join("NODE")).unwrap();
+    let dir = cluster.node_dir(3);
+    let kept = cluster.dir.path().join("kept");
+    fs::create_dir(&kept).unwrap();
+    fs::copy(dir.join("NODE"), kept.join("NODE")).unwrap();
+    fs::write(dir.join("NODE"), "garbage").unwrap();
     for number in 0..75 {
         clerk.put(format!("key-{number}"), [b'v'; 8_192]).await.unwrap();
     }
@@ -24,7 +26,7 @@ async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
     clerk.put("still", "here").await.unwrap();
 
     // On a disk that works, it is one of them again.
-    fs::rename(gone.join("NODE"), dir.join("NODE")).unwrap();
+    fs::rename(kept.join("NODE"), dir.join("NODE")).unwrap();
     cluster.spawn(3);
     cluster.wait_all_applied().await;
     cluster.wait_equal_digests().await;

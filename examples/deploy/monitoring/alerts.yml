@@ -219,7 +219,7 @@ groups:
           severity: warning
         annotations:
           summary: "The TTLs on {{ $labels.instance }} use {{ $value | humanizePercentage }} of their memory"
-          description: "TTLs stay in memory beside tables. At the limit a leader refuses new ones: add memory, or shorten them."
+          description: "At cluster version 4, TTLs stay in memory, and new ones are refused at the limit. Finish the upgrade, or add memory."
 
       # A process with more than the limit embeds a member, which has only a share of it.
       - alert: RaftmapMemoryNearLimit
