@@ -46,7 +46,11 @@ async fn members_with_tables_are_upgraded_and_downgraded_under_load_and_sent_the
         bulk.put(&clerk, 0..MISSED_PAIRS).await;
         upgrade.bring_back(id, program).await;
 
-        assert!(count_received(&upgrade.cluster, id, "changes").await > 0, "node {id}, {program:?}");
+        assert!(
+            count_received(&upgrade.cluster, id, "changes").await > 0,
+            "node {id}, {program:?}: {:?}",
+            upgrade.cluster.counters(id).await
+        );
         assert_all_have_tables(&upgrade.cluster).await;
         bulk.check(&clerk).await;
     }
