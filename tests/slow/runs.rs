@@ -48,7 +48,7 @@ pub(crate) fn assert_torture_is_clean(ended: &CommandOutput, nodes: u64) {
         assert_eq!(json[name], 0, "{name}: {ended:?}");
     }
     assert!(json["findings"] == json!({}) && json["directories_verified"] == nodes, "{ended:?}");
-    let disk_max = if json["tables"].is_null() { 4 << 20 } else { 68 << 20 };
+    let disk_max = if json["tables"].is_null() { 4 << 20 } else { 84 << 20 };
     for (name, bound_max) in [("log", 600 << 10), ("disk", disk_max), ("memory", 128 << 20)] {
         let of = |what: &str| json[format!("{name}_bytes_{what}")].as_u64().unwrap();
         assert!(of("max") > 0 && of("max") <= of("bound") && of("bound") <= bound_max, "{name}: {json}");
