@@ -50,7 +50,8 @@ fn table_status_warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
     };
     let waits = (tables.writes_wait > 0).then(|| "writes wait until its merges have caught up".into());
     let TableStatus { room_bytes, room_needed_bytes, ttl_bytes, ttl_limit_bytes, .. } = *tables;
-    let room = (room_bytes > 0 && room_needed_bytes >= room_bytes).then(|| {
+    // The write that would pass a bound is refused, so a member at that bound is just below it.
+    let room = (room_bytes > 0 && room_needed_bytes > room_bytes / 5 * 4).then(|| {
         format!(
             "its disk has {} for tables, and needs {} to merge them; without that room on the leader or on a quorum, writes that \
              store a value are refused: free some space, or delete keys",
@@ -95,4 +96,21 @@ fn table_status_cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<S
             _ => "damaged".into(),
         },
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_room_for_a_merge_is_shown_before_it_is_used_up() {
+        let warnings_at = |needed| {
+            let mut tables = TableStatus::default();
+            tables.room_bytes = 1000;
+            tables.room_needed_bytes = needed;
+            table_status_warnings(&tables).collect::<String>()
+        };
+        assert_eq!(warnings_at(800), "");
+        assert!(warnings_at(998).contains("needs 998B to merge them"));
+    }
 }
