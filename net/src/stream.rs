@@ -62,8 +62,8 @@ pub(crate) fn describe_connection_error(error: &ConnectionError) -> String {
                 == quinn::TransportErrorCode::crypto(rustls::AlertDescription::UnknownCA.into()) =>
         {
             format!(
-                "the CA of this side's certificate was dropped there, or is not in its ca.pem; issue a new certificate with \
-                 `net::identity` ({close})"
+                "the CA of this side's certificate was dropped there, or is not in its ca.pem; copy the cluster's secret again, \
+                 or issue a new certificate with `net::identity` ({close})"
             )
         }
         other => other.to_string(),

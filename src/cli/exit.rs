@@ -64,10 +64,9 @@ pub(crate) struct CliFailure {
 
 /// What the command adds to a message of the library, which knows neither its flags nor that there is a cluster. Each hint is
 /// found by a phrase, because an error may arrive inside another.
-const ERROR_MESSAGE_HINTS: [(&str, &str); 4] = [
+const ERROR_MESSAGE_HINTS: [(&str, &str); 3] = [
     ("no answer within ", "`raftmap status` shows which nodes answer, and what they wait for"),
     ("no space left for the log", "the full disk is the leader's"),
-    ("a larger quota with", "the command for that is `raftmap quota`"),
     ("certificate does not allow", "so does `raftmap cert show`"),
 ];
 

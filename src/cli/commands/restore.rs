@@ -63,8 +63,10 @@ cluster id, check that each path is what you mean.
 
 Examples:
   raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001
-  raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001 --accept-lost-writes
-  raftmap serve --id 1 --dir data/new --listen 10.0.0.1:7001 --identity secrets/node-1";
+  raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001 \\
+    --accept-lost-writes
+  raftmap serve --id 1 --dir data/new --listen 10.0.0.1:7001 --identity secrets/node-1 \\
+    --join 10.0.0.1:7001,10.0.0.2:7001,10.0.0.3:7001";
 
 const LOST_WRITES_WARNING: &str = "revocations of keys and writes acknowledged later, or only by members that are not listed here, are lost";
 

@@ -29,6 +29,7 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ("`Clerk::allow_member` for", "raftmap member allow"),
     ("`Clerk::cluster_id`", "`raftmap status`"),
     ("`Clerk::set_quota`", "raftmap quota"),
+    ("`set_quota`", "`raftmap quota`"),
     ("`cluster::authority_for`, with the name", "raftmap cert new-cluster --name"),
     ("`identity::issue_node`", "`raftmap cert node --id ID --cluster DIR --out DIR`"),
     ("`identity::issue_client`", "`raftmap cert client --name NAME --cluster DIR --out DIR`"),

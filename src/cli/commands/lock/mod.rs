@@ -56,7 +56,7 @@ pub(crate) struct LockArgs {
     /// TTL of the lease: how long the lock stays held after this machine dies
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_ttl)]
     ttl: Duration,
-    /// Hold the lock at least this long, even if the command exits sooner: cron on another machine may start late
+    /// Keep running and hold the lock at least this long, even if the command exits sooner: cron on another machine may start late
     #[arg(long, value_name = "DURATION", value_parser = duration::parse_positive_duration)]
     at_least: Option<Duration>,
     /// What to run, with its arguments
