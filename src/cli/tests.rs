@@ -67,6 +67,20 @@ fn the_help_of_every_subcommand_matches_its_snapshot_file() {
     }
 }
 
+/// A shell would take the halves of a wrapped example for two commands.
+#[test]
+fn no_example_in_the_help_is_wrapped() {
+    fn check(command: &mut clap::Command) {
+        let rendered = command.render_long_help().to_string();
+        let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
+        for example in text.lines().filter(|line| line.starts_with("  raftmap ")) {
+            assert!(rendered.contains(example), "end the line with a backslash: {example}");
+        }
+        command.get_subcommands_mut().for_each(check);
+    }
+    check(&mut Cli::command());
+}
+
 #[test]
 fn the_command_line_definition_passes_claps_consistency_checks() {
     Cli::command().debug_assert();

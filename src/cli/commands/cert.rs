@@ -111,7 +111,8 @@ A restricted client needs these rights:
 
 Examples:
   raftmap cert client --cluster secrets/cluster --name alice --out secrets/alice
-  raftmap cert client --cluster secrets/cluster --name billing --read users/ --write bills/ --out secrets/billing";
+  raftmap cert client --cluster secrets/cluster --name billing --read users/ --write bills/ \\
+    --out secrets/billing";
 
 const CERT_REVOKE_HELP: &str = "\
 Requires a member's certificate, or a client certificate named `operator` or `operator-*`, other than the one being revoked.

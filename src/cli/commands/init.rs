@@ -31,7 +31,8 @@ and node 3 then joins by itself.
 --json prints `cluster_id` and `created`.
 
 Example:
-  raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
+  raftmap serve --id 1 --dir data/1 --listen 127.0.0.1:7001 \\
+    --join 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
   (the same for nodes 2 and 3)
   raftmap init --peers 1=127.0.0.1:7001,2=127.0.0.1:7002,3=127.0.0.1:7003";
 
