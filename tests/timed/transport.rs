@@ -344,13 +344,20 @@ const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Starts a transfer of so many bytes to node 2. The channel gets its end.
 fn send_snapshot(one: &RunningTransport, length: usize) -> Receiver<Result<(), SnapshotError>> {
+    send_body(one, Bytes::from(vec![0; length]))
+}
+
+fn send_body(
+    one: &RunningTransport,
+    body: impl SnapshotBody + 'static,
+) -> Receiver<Result<(), SnapshotError>> {
     let (report, end) = channel();
     let report = Box::new(move |output| {
         if let SnapshotReport::Ended(ended) = output {
             let _test_is_over = report.send(ended);
         }
     });
-    one.peers.send_snapshot(2, Bytes::new(), vec![0; length].into(), report).unwrap();
+    one.peers.send_streamed_snapshot(2, Bytes::new(), Arc::new(body), report).unwrap();
     end
 }
 
@@ -425,15 +432,29 @@ fn urgent_frames_overtake_a_snapshot_on_a_slow_link() {
     assert!(slowest < Duration::from_millis(500), "a heartbeat took {slowest:?}");
 }
 
-/// The receiver's disk is the narrowest place here, so that the log, which does not pass it, shows whose pace it keeps.
+/// A body on a disk that reads 5 MiB a second.
+struct SlowBody(Bytes);
+
+impl SnapshotBody for SlowBody {
+    fn length(&self) -> u64 {
+        self.0.length()
+    }
+
+    fn read(&self, offset: u64, length: usize) -> Result<Bytes, String> {
+        sleep(Duration::from_secs(length as u64) / (5 << 20));
+        self.0.read(offset, length)
+    }
+}
+
+/// The sender's disk is the narrowest place here, so that the log, which does not pass it, shows whose pace it keeps.
 #[test]
-fn log_frames_keep_their_throughput_during_a_long_snapshot_transfer() {
+fn log_frames_keep_the_pace_of_a_long_snapshot_before_them() {
     let runtime = runtime();
-    // 5 MiB a second at most.
-    let (one, two) = SlowReceiver { chunk_delay: Duration::from_millis(50), ..SlowReceiver::default() }
-        .pair(&runtime, UNREACHABLE_TIMEOUT);
-    assert_eq!(send_snapshot(&one, 40 << 20).recv_timeout(DEADLINE).unwrap(), Ok(()));
-    let (sent, frame) = (Instant::now(), Bytes::from(vec![7; 1 << 20]));
+    let (one, two) = SlowReceiver::default().pair(&runtime, UNREACHABLE_TIMEOUT);
+    let body = SlowBody(vec![0; 40 << 20].into());
+    assert_eq!(send_body(&one, body).recv_timeout(DEADLINE).unwrap(), Ok(()));
+    let sent = Instant::now();
+    let frame = Bytes::from(vec![7; 1 << 20]);
     let send = || one.peers.send(2, TrafficClass::Log, TEST_FRAME_KIND, std::slice::from_ref(&frame));
     // A window as a leader's: each frame that arrives makes room for another, and none may be dropped.
     for _ in 0..10 {
