@@ -322,7 +322,7 @@ fn worlds_with_restores_keep_all_invariants_when_every_machine_is_restored_from_
 
 /// In order: a member's id goes to another machine before that member hears of its removal; the same with a member of version
 /// 0.2.0; a copy's branch sends a snapshot of an earlier term; an empty node has met a member's earlier directory; an initial
-/// member bootstraps again at level 1.
+/// member bootstraps again at level 1; a sole voter is upgraded before the others have joined.
 #[test]
 fn seeds_that_once_found_membership_bugs_still_pass() {
     let found = [
@@ -334,6 +334,7 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
         (100_205, "a node that had bootstrapped again was given a new directory"),
         (103_495, "a member removed by an administrator could not rejoin"),
         (100_022, "a damaged directory was quarantined for a rebuild"),
+        (52_881_246_096, "a joiner was upgraded to its cluster's version"),
     ];
     for (seed, met) in found {
         let report = World::new(Setup::draw(seed)).run_to_end();

@@ -147,6 +147,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a job on the tables outlasted an election timeout",
     "a job on the tables overtook another",
     "a joiner was refused because its id was taken",
+    "a joiner was upgraded to its cluster's version",
     "a key expired",
     "a leader appended a no-op for a repair",
     "a leader asked a follower to take over",

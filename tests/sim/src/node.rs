@@ -139,6 +139,8 @@ pub struct SimNode {
     pub was_emptied: bool,
     /// Whether a peer has refused the node for bootstrapping a second time. The node then gets a new directory.
     pub has_bootstrapped_again: bool,
+    /// Whether a peer has refused the node for lack of a common protocol. An operator then upgrades the older one.
+    pub lacks_common_protocol: bool,
     /// The faults of the data directory, in worlds with membership changes.
     pub directory_faults: DirectoryFaults,
     /// Whether the log bound grows with the map.
@@ -428,6 +430,7 @@ impl SimNode {
             has_duplicate_id: false,
             was_emptied: false,
             has_bootstrapped_again: false,
+            lacks_common_protocol: false,
             directory_faults: DirectoryFaults::default(),
             log_follows_map: false,
             no_lead: false,

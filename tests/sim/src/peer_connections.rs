@@ -30,6 +30,8 @@ const REDIAL_DELAY: Duration = Duration::from_secs(1);
 
 /// Part of the refusal of an initial member that has bootstrapped a second time at cluster version 1.
 pub const SECOND_BOOTSTRAP_MESSAGE: &str = "bootstrapped another cluster";
+/// Part of the refusal between two nodes that have no protocol in common.
+const NO_COMMON_PROTOCOL_MESSAGE: &str = "upgrade the older one";
 
 /// The peer connections of one process.
 #[derive(Debug, Default)]
@@ -342,6 +344,7 @@ impl World {
             let peer = &mut self.nodes[other];
             peer.has_bootstrapped_again |=
                 peer.was_emptied && refusal.message.contains(SECOND_BOOTSTRAP_MESSAGE);
+            peer.lacks_common_protocol |= refusal.message.contains(NO_COMMON_PROTOCOL_MESSAGE);
             self.trace.record_event(self.now, node_index, "refuses", other as u64, 0);
             self.push_input(
                 node_index,

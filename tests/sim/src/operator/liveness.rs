@@ -60,6 +60,7 @@ impl World {
 
     pub(super) fn check_clusters_serve(&mut self) {
         self.restart_nodes_that_wait_for_a_moved_sibling();
+        self.upgrade_nodes_that_are_too_old();
         let since = self.ledger.liveness.since;
         let serves = |id: &ClusterUuid| self.ledger.clusters[id].last_served_at.is_some_and(|at| at > since);
         let follows = |at: &usize| {
@@ -116,6 +117,20 @@ impl World {
         };
         for at in (0..self.nodes.len()).filter(waits).collect::<Vec<_>>() {
             self.crash_and_restart(at);
+        }
+    }
+
+    /// A sole voter that is upgraded raises the cluster version at once, and tells the operator to upgrade a node that joins late.
+    fn upgrade_nodes_that_are_too_old(&mut self) {
+        for at in 0..self.nodes.len() {
+            let node = &mut self.nodes[at];
+            let lacks_common_protocol = std::mem::take(&mut node.lacks_common_protocol);
+            let awaits_upgrade = (node.process_number..u64::MAX).contains(&node.protocol_5_from_start);
+            if lacks_common_protocol && awaits_upgrade {
+                node.protocol_5_from_start = 0;
+                self.trace.sometimes("a joiner was upgraded to its cluster's version");
+                self.crash_and_restart(at);
+            }
         }
     }
 
