@@ -16,8 +16,11 @@ const PRIVATE_MEMORY: u64 = 256 << 20;
 
 fn main() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let node = runtime.block_on(open(&Vec::from_iter(std::env::args().skip(1))))?;
-    let map = node.clerk().with_deadline(Duration::from_secs(60));
+    let arguments = Vec::from_iter(std::env::args().skip(1));
+    let node = runtime.block_on(open(&arguments))?;
+    // A private map keeps its default, which is no deadline. A member may have to wait for the others.
+    let is_member = arguments.first().is_some_and(|kind| kind == "member");
+    let map = if is_member { node.clerk().with_deadline(Duration::from_secs(60)) } else { node.clerk() };
     for (round, line) in (0..).zip(std::io::stdin().lines()) {
         let line = line?;
         let mut words = line.split(' ');
