@@ -242,7 +242,7 @@ impl SharingProcess {
             never = self.warn_of_silent_host() => match never {},
         };
         let connection = match connection {
-            // A stale socket is in nobody's way, whatever its mode.
+            // A stale socket blocks no process, whatever its mode.
             Err(JoinError::Io(error))
                 if error.kind() == io::ErrorKind::PermissionDenied && !self.dir.has_host() =>
             {
