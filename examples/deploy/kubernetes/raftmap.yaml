@@ -65,7 +65,7 @@ spec:
       initContainers:
         # Pods of a StatefulSet all mount the same Secret. Only this container sees it, and passes on the pod's own identity.
         - name: identity
-          image: registry.example.com/raftmap:0.5.0
+          image: registry.example.com/raftmap:0.6.0
           command:
             - sh
             - -ec
@@ -84,7 +84,7 @@ spec:
             - { name: identity, mountPath: /identity }
       containers:
         - name: raftmap
-          image: registry.example.com/raftmap:0.5.0
+          image: registry.example.com/raftmap:0.6.0
           args: [serve]
           env:
             - name: POD
