@@ -22,6 +22,7 @@ use std::time::Duration;
 use raftmap::check::run_linearizability_checkers;
 use raftmap::lines;
 use raftmap_sim::damage::DirectorySwap;
+use raftmap_sim::features::{Feature, nth_seed};
 use raftmap_sim::history::{self, RecordedCall, RecordedCallKind, RecordedOutcome, json_lines};
 use raftmap_sim::hot_key::FaultFreePeriod;
 use raftmap_sim::lifecycle::Crash;
@@ -29,9 +30,8 @@ use raftmap_sim::marks;
 use raftmap_sim::net;
 use raftmap_sim::reduction::Reduction;
 use raftmap_sim::seeds::{random_setup, run_seeds};
-use raftmap_sim::setup::{EnabledFaults, LAST_SEED_BEFORE_VERSION_5, NetworkConditions, PlantedBug, Setup};
+use raftmap_sim::setup::{EnabledFaults, NetworkConditions, PlantedBug, Setup};
 use raftmap_sim::shrink::Shrinker;
-use raftmap_sim::tables::LAST_SEED_WITH_PLAIN_TABLES;
 use raftmap_sim::world::{Event, World, WorldReport};
 
 #[path = "sim/restore_tests.rs"]
@@ -54,6 +54,25 @@ const TIGHT_DISK_WORLDS: u64 = 24;
 /// The same for worlds with TTLs in tables.
 const VERSION_5_WORLDS: u64 = 16;
 
+/// The nth world from the seed `first` on that has `feature`.
+fn nth_world_with(feature: Feature, first: u64, nth: u64) -> Setup {
+    Setup::draw(nth_seed(first, nth, |features| features.has(feature)))
+}
+
+/// The nth world from the seed `first` on that has tables and no operator.
+fn nth_table_world(first: u64, nth: u64) -> Setup {
+    Setup::draw(nth_seed(first, nth, |features| {
+        features.has(Feature::Tables) && !features.has(Feature::Operator)
+    }))
+}
+
+/// The nth world whose operator makes other mistakes than wrong addresses.
+fn nth_operator_world(nth: u64) -> Setup {
+    Setup::draw(nth_seed(0, nth, |features| {
+        features.has(Feature::Operator) && !features.has(Feature::WrongAddresses)
+    }))
+}
+
 #[test]
 fn random_worlds_keep_all_invariants_under_random_faults() {
     let is_exhaustive = std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some();
@@ -74,7 +93,7 @@ fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resen
     let tally = run_seeds(
         "worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resent",
         12,
-        |seed| Setup::draw(8 * seed + 1),
+        |nth| nth_world_with(Feature::Packs, 0, nth),
     );
     tally.print();
     let usual = [
@@ -93,7 +112,7 @@ fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resen
 fn worlds_with_batched_transactions_keep_all_invariants() {
     let tally = run_seeds("worlds_with_batched_transactions_keep_all_invariants", 4, |seed| {
         let suits = |setup: &Setup| setup.runs_recipes && setup.nodes > 1 && setup.protocol_3_from_start == 0;
-        let setup = (16 * seed..).map(|seed| Setup::draw(8 * seed + 1)).find(suits).unwrap();
+        let setup = (16 * seed..).map(|nth| nth_world_with(Feature::Packs, 0, nth)).find(suits).unwrap();
         Setup { protocol_4_from_start: [0, u64::MAX][seed as usize % 2], short_hello_bits: 0, ..setup }
     });
     tally.print();
@@ -110,7 +129,7 @@ fn worlds_with_batched_transactions_keep_all_invariants() {
 fn worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory() {
     let tally =
         run_seeds("worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory", TABLE_WORLDS, |nth| {
-            Setup::draw(Setup::nth_seed_with_tables(nth))
+            nth_table_world(0, nth)
         });
     tally.print();
     let usual = [
@@ -142,7 +161,7 @@ fn worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory() {
 /// The map is near its quota, members stay away for many overwrites, and memories differ.
 #[test]
 fn on_tight_disks_every_member_catches_up_and_deletes_commit() {
-    let setup = |nth| Setup::draw(Setup::nth_seed_with_tight_disks(nth));
+    let setup = |nth| nth_world_with(Feature::TightDisks, Feature::TightDisks.first_seed(), nth);
     let tally =
         run_seeds("on_tight_disks_every_member_catches_up_and_deletes_commit", TIGHT_DISK_WORLDS, setup);
     tally.print();
@@ -160,13 +179,11 @@ fn on_tight_disks_every_member_catches_up_and_deletes_commit() {
 /// TTLs lie in the tables, blocks are packed, and the cluster version rises amid faults.
 #[test]
 fn worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disks() {
-    let setup = |nth: u64| {
-        Setup::draw(match nth % 2 {
-            0 => Setup::nth_seed_with_tables(1_000_000 + nth / 2),
-            _ => Setup::nth_seed_with_tight_disks(241_000 + nth / 2),
-        })
+    let setup = |nth: u64| match nth % 2 {
+        0 => nth_table_world(8_001_600, nth / 2),
+        _ => nth_world_with(Feature::TightDisks, 8_012_000, nth / 2),
     };
-    assert!(setup(0).seed.min(setup(1).seed) > LAST_SEED_BEFORE_VERSION_5);
+    assert!(Feature::Version5.is_in(setup(0).seed) && Feature::Version5.is_in(setup(1).seed));
     let name = "worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disks";
     let tally = run_seeds(name, VERSION_5_WORLDS, setup);
     tally.print();
@@ -183,7 +200,7 @@ fn worlds_with_ttls_in_tables_keep_all_invariants_with_ample_and_with_tight_disk
 #[test]
 fn worlds_with_stamped_reads_keep_all_invariants() {
     const WORLDS: u64 = 24;
-    let setup = |nth: u64| Setup::draw(raftmap_sim::stamps::LAST_SEED_BEFORE_STAMPS + 1 + nth);
+    let setup = |nth: u64| Setup::draw(Feature::Stamps.first_seed() + nth);
     let tally = run_seeds("worlds_with_stamped_reads_keep_all_invariants", WORLDS, setup);
     tally.print();
     let usual = ["a stamp confirmed a read", "a stamped read took a round"];
@@ -209,7 +226,7 @@ fn processes_that_share_a_map_keep_its_promises_through_takeovers() {
 #[test]
 fn worlds_with_a_page_cache_keep_all_invariants() {
     const WORLDS: u64 = 12;
-    let setup = |nth: u64| Setup::draw(Setup::nth_seed_with_tables(1_200_000 + nth));
+    let setup = |nth: u64| nth_table_world(9_601_600, nth);
     let tally = run_seeds("worlds_with_a_page_cache_keep_all_invariants", WORLDS, setup);
     tally.print();
     let usual =
@@ -236,10 +253,14 @@ fn operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes() {
         let world = nth / 2;
         let setup = match world {
             ..RESTORE_WORLDS => Setup::with_restores(world),
-            _ if world < RESTORE_WORLDS + OPERATOR_WORLDS => Setup::draw(4 * (world - RESTORE_WORLDS)),
-            _ => Setup::draw(64 * (world - RESTORE_WORLDS - OPERATOR_WORLDS) + 30),
+            _ if world < RESTORE_WORLDS + OPERATOR_WORLDS => nth_operator_world(world - RESTORE_WORLDS),
+            _ => nth_world_with(Feature::WrongAddresses, 0, world - RESTORE_WORLDS - OPERATOR_WORLDS),
         };
-        setup.with_nth_storage(1 + nth % 2)
+        if nth.is_multiple_of(2) {
+            setup.with_tables_for_operator()
+        } else {
+            setup.with_damaged_tables_for_operator()
+        }
     };
     let all = 2 * (RESTORE_WORLDS + OPERATOR_WORLDS + OPERATOR_WORLDS / 2);
     let count = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { all } else { 3 * RESTORE_WORLDS };
@@ -257,10 +278,10 @@ fn worlds_with_tables_keep_all_invariants_beside_upgrades_no_lead_members_and_wr
     let kinds: [fn(&Setup) -> bool; 3] = [
         |setup| setup.protocol_4_from_start > 0,
         |setup| setup.no_lead_bits > 0 && setup.damages_tables(),
-        |setup| setup.seed % 128 == 30,
+        |setup| setup.features().has(Feature::WrongAddresses),
     ];
     let setup = |nth: u64| {
-        let seeds = LAST_SEED_WITH_PLAIN_TABLES + 1_000 * (nth + 1)..;
+        let seeds = Feature::MixedTables.first_seed() - 1 + 1_000 * (nth + 1)..;
         seeds.map(Setup::draw).find(|setup| setup.tables.is_some() && kinds[nth as usize % 3](setup)).unwrap()
     };
     run_seeds(
@@ -277,7 +298,7 @@ fn operator_worlds_keep_all_invariants_when_volumes_are_lost_cloned_or_rolled_ba
     let tally = run_seeds(
         "operator_worlds_keep_all_invariants_when_volumes_are_lost_cloned_or_rolled_back",
         OPERATOR_WORLDS,
-        |seed| Setup::draw(4 * seed),
+        nth_operator_world,
     );
     tally.print();
     if tally.worlds >= OPERATOR_WORLDS {
@@ -301,7 +322,7 @@ fn address_worlds_keep_all_invariants_when_advertised_addresses_are_wrong() {
     run_seeds(
         "address_worlds_keep_all_invariants_when_advertised_addresses_are_wrong",
         OPERATOR_WORLDS / 2,
-        |seed| Setup::draw(64 * seed + 30),
+        |nth| nth_world_with(Feature::WrongAddresses, 0, nth),
     )
     .print();
 }

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap_sim::clocks::{ClockJump, check_at_most_one_campaign};
+use raftmap_sim::features::{Feature, Features};
 use raftmap_sim::marks;
 use raftmap_sim::net::{LinkEnd, Links};
 use raftmap_sim::queue::EventQueue;
@@ -74,6 +75,32 @@ fn each_kind_of_fault_can_be_removed_from_a_setup() {
             .any(|setup| text(&reduction.clone().apply_to(setup.clone())) != text(&setup));
         assert!(changed, "{harm} is in no setup, or is not left out");
     }
+}
+
+#[test]
+fn a_search_by_names_finds_the_next_world_with_all_of_those_features() {
+    let next = |names: &str, first| names.parse::<Features>().map(|wanted| wanted.next_seed(first));
+    assert_eq!(next("tables", 0), Ok(Some(1_603)));
+    assert_eq!(next("tables,operator", 0), Ok(Some(1_620)));
+    assert_eq!(next("stamps,tight-disks", 0), Ok(Some(9_000_027)));
+    assert_eq!(next("operator,tight-disks", 9_000_000), Ok(None));
+    assert!(
+        next("tables,tabels", 0).is_err_and(|error| error.contains("\"tabels\"; the features are operator,"))
+    );
+    for feature in Feature::all() {
+        assert!(matches!(next(&feature.name(), feature.first_seed()), Ok(Some(_))), "{feature:?}");
+    }
+}
+
+/// Tests and known bugs name seeds, so a new row of the table must leave these alone.
+#[test]
+fn old_seeds_keep_their_features() {
+    let check = |seed, names: &str| assert_eq!(Features::of(seed).to_string(), names, "seed {seed}");
+    check(2, "none");
+    check(1_596, "operator");
+    check(1_612, "operator,restores,announced-timing");
+    check(300_027, "tables,mixed-tables,tight-disks,announced-timing");
+    check(7_211_072, "operator,tables,damaged-tables,mixed-tables,announced-timing");
 }
 
 #[test]
@@ -164,6 +191,7 @@ fn an_unlisted_coverage_mark_panics() {
 fn sample_tally() -> Tally {
     let mut tally = Tally { next_seed: 9, worlds: 5, time: Duration::from_secs(3), ..Tally::default() };
     tally.marks.insert("a leader was elected".into(), 4);
+    tally.features.insert("tight-disks".into(), 3);
     tally.faults.insert("Crash".into(), 7);
     tally.never_triggered.insert("loss".into(), 2);
     tally

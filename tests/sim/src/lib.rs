@@ -22,6 +22,7 @@ pub mod disk_threads;
 pub mod entries;
 pub mod failure_allowance;
 pub mod faults;
+pub mod features;
 pub mod final_checks;
 pub mod history;
 pub mod hot_key;

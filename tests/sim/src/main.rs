@@ -10,6 +10,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 
+use raftmap_sim::features::Features;
 use raftmap_sim::history::{RecordedCall, json_lines};
 use raftmap_sim::reduction::{Reduction, parse_comma_separated};
 use raftmap_sim::setup::{PlantedBug, Setup};
@@ -21,8 +22,9 @@ use raftmap_sim::{soak, speed};
 static HEAP: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const USAGE: &str = "\
-raftmap-sim soak --tally FILE [--hours H] [--from SEED] [--step N] [--threads N]
-    worlds of random seeds, added to the tally in FILE; 1 hour, from seed 1000000 in steps of 1, on 2 threads
+raftmap-sim soak --tally FILE [--hours H] [--from SEED] [--with FEATURE,...] [--threads N]
+    worlds of random seeds, added to the tally in FILE; 1 hour, from seed 1000000, on 2 threads;
+    only worlds that have every given feature, such as tables,operator
 raftmap-sim replay --seed N [--without KIND,...] [--skip NUMBER,...]
                    [--nodes N] [--clients N] [--keys N] [--until MS] [--sabotage NAME] [--history FILE]
     the world of one seed, all of it or with less in it; FILE has what clients saw, for `raftmap check`
@@ -65,13 +67,16 @@ fn run(args: &[String]) -> Result<ExitCode, String> {
 fn soak_command(mut options: Flags<'_>) -> Result<ExitCode, String> {
     let file = PathBuf::from(options.take_text("--tally").ok_or("a run needs --tally FILE")?);
     let from = options.take_number("--from")?.unwrap_or(1_000_000);
-    let step = options.take_number("--step")?.unwrap_or(1);
+    let wanted = match options.take_text("--with") {
+        Some(names) => names.parse()?,
+        None => Features::default(),
+    };
     let threads = options.take_number("--threads")?.unwrap_or(2);
     let hours = options.take_hours(1.0)?;
     options.reject_unused()?;
     // Failures go into the tally, so the default hook's panic messages are silenced.
     std::panic::set_hook(Box::new(|_| ()));
-    let tally = soak::run(&file, (from, step), hours, threads)?;
+    let tally = soak::run(&file, from, wanted, hours, threads)?;
     tally.print();
     let red = tally.failure_reasons();
     red.iter().for_each(|why| println!("RED: {why}"));

@@ -12,6 +12,7 @@ use raftmap::kv::{ApplyOutcome, ConditionalSelect, SelectResult, SelectTarget, S
 use raftmap::wire::client::{Query, ResponseBody};
 use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};
 
+use crate::features::Feature;
 use crate::hot_key::{HotKeyTasks, TASKS_PER_CLIENT};
 use crate::model::Model;
 use crate::rng::SimRng;
@@ -432,7 +433,7 @@ impl World {
 
     /// The number of clients that may hold the lock at once: one in most worlds, and two (a semaphore) in the others.
     fn lock_permits(&self) -> u32 {
-        if self.setup.seed.is_multiple_of(5) { 2 } else { 1 }
+        if Feature::Semaphore.is_in(self.setup.seed) { 2 } else { 1 }
     }
 
     /// Checks that no key expires while its holder relies on it, and that every holder is within the first `permits` of the

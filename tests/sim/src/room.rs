@@ -17,16 +17,14 @@ use raftmap::node::replica::Replica;
 use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::node::tables::sizes::TableSizeLimits;
 
+use crate::features::Feature;
 use crate::history::{RecordedCallKind, RecordedOutcome};
 use crate::node::SimNode;
 use crate::rng::SimRng;
-use crate::setup::{EnabledFaults, LAST_SEED_BEFORE_VERSION_5, NetworkConditions, Protocols, Setup};
+use crate::setup::{EnabledFaults, NetworkConditions, Protocols, Setup};
 use crate::tables::TableFaultRates;
 use crate::world::World;
 
-/// Earlier seeds keep their worlds, because they are known to find earlier bugs.
-const FIRST_SEED: u64 = 300_027;
-const SEED_STEP: u64 = 32;
 /// The time for a call, and for a member to catch up with an idle cluster.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(120);
 /// A member has caught up before the writes beside it amount to this many maps.
@@ -84,15 +82,6 @@ pub enum Episode {
 }
 
 impl Setup {
-    pub fn seed_has_tight_disks(seed: u64) -> bool {
-        seed >= FIRST_SEED && (seed - FIRST_SEED).is_multiple_of(SEED_STEP)
-    }
-
-    /// The seed of the nth such world.
-    pub fn nth_seed_with_tight_disks(nth: u64) -> u64 {
-        FIRST_SEED + SEED_STEP * nth
-    }
-
     pub(crate) fn with_tight_disks(seed: u64) -> Self {
         let mut rng = SimRng::new(seed, "tight disks");
         let mut setup = Self::draw_with_static_members(seed);
@@ -101,7 +90,7 @@ impl Setup {
         setup.protocols = Protocols::AllV2;
         setup.protocol_3_from_start = 0;
         setup.protocol_4_from_start = 0;
-        setup.protocol_5_from_start = if seed > LAST_SEED_BEFORE_VERSION_5 { 0 } else { u64::MAX };
+        setup.protocol_5_from_start = if Feature::Version5.is_in(seed) { 0 } else { u64::MAX };
         setup.coalesces_ticks = true;
         setup.varies_log_bound = false;
         setup.checks_disks_often = false;
@@ -129,7 +118,7 @@ impl Setup {
         setup.sizes.tail_bytes = 4_000;
         setup.tables = Some(TableFaultRates::default());
         let mut plan = TightDisks::draw(&mut rng, setup.nodes);
-        if seed > LAST_SEED_BEFORE_VERSION_5 {
+        if Feature::Version5.is_in(seed) {
             plan.packing = rng.pick(&[Packing::Well, Packing::Badly, Packing::Unevenly, Packing::Unevenly]);
             plan.has_ttls = rng.below(2) == 0;
             plan.value_bytes /= if plan.has_ttls { rng.pick(&[1, 4]) } else { 1 };

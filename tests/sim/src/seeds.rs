@@ -44,12 +44,11 @@ pub fn run_seeds(test: &str, count: u64, setup: impl Fn(u64) -> Setup + Sync) ->
         while let Some(seed) = next() {
             let before = thread_cpu_time();
             let ended = World::try_run(setup(seed));
-            let ended = ended.map_err(|failure| {
+            if let Err(failure) = &ended {
                 failed.store(true, Ordering::Relaxed);
-                print_failure(test, seed, setup(seed), &failure);
-                failure.message
-            });
-            lock_ignoring_poison(&tally).record_result(seed, ended, thread_cpu_time() - before);
+                print_failure(test, seed, setup(seed), failure);
+            }
+            lock_ignoring_poison(&tally).record_result(seed, &ended, thread_cpu_time() - before);
         }
     };
     std::thread::scope(|scope| {

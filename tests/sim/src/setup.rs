@@ -12,11 +12,12 @@ use raftmap::storage::WalOptions;
 use raftmap::{Limits, NodeConfig, Timing};
 
 use crate::faults::enabled_fault_names;
+use crate::features::{Feature, Features};
 use crate::operator::Operator;
 use crate::reduction::Reduction;
 use crate::rng::SimRng;
 use crate::room::TightDisks;
-use crate::tables::{LAST_SEED_WITH_INTACT_OPERATOR_TABLES, LAST_SEED_WITH_PLAIN_TABLES, TableFaultRates};
+use crate::tables::TableFaultRates;
 
 const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -136,9 +137,6 @@ impl Protocols {
     }
 }
 
-/// Earlier seeds keep their worlds, because they are known to find earlier bugs.
-pub const LAST_SEED_BEFORE_VERSION_5: u64 = 8_000_000;
-
 /// The default of [`Setup::wake_delay_max`].
 pub const WAKE_DELAY_MAX: Duration = Duration::from_micros(200);
 
@@ -246,38 +244,41 @@ impl PlantedBug {
 }
 
 impl Setup {
-    /// Draws all parameters from the seed. One seed in four has an operator, one in eight has packs, one in eight has tables, and
-    /// one in 64 has wrong addresses.
+    /// Draws the world of a seed: its [features](crate::features) choose the kind, and its random generators all parameters.
     pub fn draw(seed: u64) -> Self {
-        // Seeds up to 1,600 keep their worlds unchanged, because they are known to find earlier bugs.
-        match seed % 64 {
-            _ if seed <= 1_600 => {}
-            _ if Self::seed_has_tight_disks(seed) => return Self::with_tight_disks(seed),
-            kind if seed > LAST_SEED_WITH_INTACT_OPERATOR_TABLES && (kind % 4 == 0 || kind == 30) => {
-                let setup = match kind {
-                    12 | 28 | 44 | 60 => Self::with_restores(seed),
-                    30 => Self::with_wrong_addresses(seed),
-                    _ => Self::with_operator(seed),
-                };
-                return setup.with_nth_storage(seed / 64);
-            }
-            60 => return Self::with_restores(seed).with_tables_for_operator(),
-            12 | 28 | 44 => return Self::with_restores(seed),
-            20 | 52 => return Self::with_operator(seed).with_tables_for_operator(),
-            _ => {}
+        let features = Features::of(seed);
+        if features.has(Feature::TightDisks) {
+            Self::with_tight_disks(seed)
+        } else if features.has(Feature::Operator) {
+            Self::draw_operator_world(seed, features)
+        } else {
+            Self::draw_ordinary_world(seed, features)
         }
-        if seed.is_multiple_of(4) {
-            return Self::with_operator(seed);
+    }
+
+    fn draw_operator_world(seed: u64, features: Features) -> Self {
+        let setup = if features.has(Feature::Restores) {
+            Self::with_restores(seed)
+        } else if features.has(Feature::WrongAddresses) {
+            Self::with_wrong_addresses(seed)
+        } else {
+            Self::with_operator(seed)
+        };
+
+        if features.has(Feature::DamagedTables) {
+            setup.with_damaged_tables_for_operator()
+        } else if features.has(Feature::Tables) {
+            setup.with_tables_for_operator()
+        } else {
+            setup
         }
-        if seed % 128 == 30 && seed > LAST_SEED_WITH_PLAIN_TABLES {
-            return Self::with_wrong_addresses(seed).with_tables_for_operator();
-        }
-        if seed % 64 == 30 {
-            return Self::with_wrong_addresses(seed);
-        }
+    }
+
+    /// A world with random faults and no mistakes, in which every invariant is checked.
+    fn draw_ordinary_world(seed: u64, features: Features) -> Self {
         let mut setup = Self::draw_with_static_members(seed).with_drawn_files();
         setup.protocols = Protocols::draw(&mut SimRng::new(seed, "protocols"), setup.nodes);
-        if Self::seed_has_tables(seed) {
+        if features.has(Feature::Tables) {
             setup.protocols = Protocols::AllV2;
         }
         (setup.protocol_3_from_start, setup.protocol_4_from_start) =
@@ -296,7 +297,7 @@ impl Setup {
             // The fault atlas assumes a fixed number of nodes, so here `directory_faults` damages disks instead.
             (faults.disk_damage, faults.directory_swap, faults.membership_changes) = (false, false, true);
             (setup.runs_recipes, setup.ends_with_restore) = (rng.below(2) == 0, rng.below(4) == 0);
-            setup.runs_recipes |= Self::seed_has_tables(seed) && seed > LAST_SEED_BEFORE_VERSION_5;
+            setup.runs_recipes |= features.has(Feature::Tables) && features.has(Feature::Version5);
             setup.sizes.history_bytes = rng.pick(&[1_000, 20_000, 1 << 20]);
             let (limits, mut limits_dice) =
                 (&mut setup.sizes.read_snapshots, SimRng::new(seed, "read snapshots"));
@@ -313,13 +314,13 @@ impl Setup {
         if quota.below(4) == 0 && !setup.runs_recipes {
             setup.memory = Some(6 * quota.pick(&[300, 1_000, 10_000]));
         }
-        if seed % 16 == 1 {
+        if features.has(Feature::NoLead) {
             setup = setup.with_no_lead_members();
         }
-        if Self::seed_has_tables(seed) {
+        if features.has(Feature::Tables) {
             return setup.with_tables();
         }
-        if seed % 8 == 1 { setup.with_packs() } else { setup }
+        if features.has(Feature::Packs) { setup.with_packs() } else { setup }
     }
 
     /// Starts some members with `--no-lead`, unless the world has a single node or clocks that jump.
@@ -331,16 +332,13 @@ impl Setup {
         self
     }
 
-    /// In two seeds of seven, lets segments grow as in a private map, or compacts the log as soon as the map has halved, or both.
+    /// Lets segments grow as in a private map, and compacts the log as soon as the map has halved, if the seed has those features.
     #[must_use]
     pub fn with_drawn_files(mut self) -> Self {
-        let (grows, compacts) = match self.seed % 7 {
-            4 => (true, true),
-            6 => SimRng::new(self.seed, "files").pick(&[(true, false), (false, true)]),
-            _ => return self,
-        };
-        self.sizes.first_segment_bytes = grows.then_some(8_192);
-        if compacts {
+        if Feature::GrowingSegments.is_in(self.seed) {
+            self.sizes.first_segment_bytes = Some(8_192);
+        }
+        if Feature::EarlyCompaction.is_in(self.seed) {
             self.sizes.shrink_threshold_bytes = 0;
         }
         self
@@ -491,7 +489,7 @@ impl Setup {
     /// Draws [`Setup::protocol_5_from_start`].
     fn draw_protocol_5_start(seed: u64) -> u64 {
         let drawn = SimRng::new(seed, "fifth protocol").pick(&[0, 0, 0, 0, 1, 1, 2, u64::MAX]);
-        if seed > LAST_SEED_BEFORE_VERSION_5 { drawn } else { u64::MAX }
+        if Feature::Version5.is_in(seed) { drawn } else { u64::MAX }
     }
 
     /// Adds clients that have many calls in flight and pack them, beside members and clients of earlier releases.
@@ -504,9 +502,9 @@ impl Setup {
         self
     }
 
-    /// Whether servers tell clients their timeouts. Most seeds up to 1,600, which find earlier bugs, act as 0.3.0 and do not.
+    /// Whether servers tell clients their timeouts. Servers that take packs always do.
     pub fn servers_announce_timing(&self) -> bool {
-        self.pack_delay.is_some() || self.seed > 1_600
+        self.pack_delay.is_some() || Feature::AnnouncedTiming.is_in(self.seed)
     }
 
     /// The generator of the table size limits for the node with this index.

@@ -107,7 +107,9 @@ impl Shrinker {
         let Self { setup, reduction, failure, attempts: tries, .. } = self;
         println!(
             "seed {} after {tries} worlds still fails at {:?}: {}",
-            setup.seed, failure.at, failure.message
+            setup.seed,
+            failure.at,
+            failure.summary()
         );
         println!("{} faults are left:", failure.injected.len());
         for struck in &failure.injected {

@@ -4,6 +4,7 @@ use std::path::Path;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use crate::features::Features;
 use crate::setup::Setup;
 use crate::speed::thread_cpu_time;
 use crate::tally::Tally;
@@ -12,13 +13,23 @@ use crate::world::World;
 /// How often the tally is saved.
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Runs worlds until `length` has passed, adding to the tally in `file`. A new tally begins at seed `from`. The seeds are
-/// `step` apart. A failure is printed immediately.
+/// Runs worlds that have all of the `wanted` features until `length` has passed, adding to the tally in `file`. A new tally begins
+/// at seed `from`. A failure is printed immediately.
 ///
 /// # Errors
-/// The file cannot be read, written or understood.
-pub fn run(file: &Path, (from, step): (u64, u64), length: Duration, threads: usize) -> Result<Tally, String> {
+/// No world has those features together, or the file cannot be read, written or understood.
+pub fn run(
+    file: &Path,
+    from: u64,
+    wanted: Features,
+    length: Duration,
+    threads: usize,
+) -> Result<Tally, String> {
     let mut tally = Tally::load(file, from)?;
+    if wanted.next_seed(tally.next_seed).is_none() {
+        return Err(format!("no world from seed {} on has all of {wanted}", tally.next_seed));
+    }
+
     let build = executable_hash()?;
     // The seeds that were running when the previous run stopped.
     let again = std::mem::take(&mut tally.running_seeds);
@@ -27,19 +38,20 @@ pub fn run(file: &Path, (from, step): (u64, u64), length: Duration, threads: usi
     let work = || {
         while begun.elapsed() < length {
             let left = lock_ignoring_poison(&again).pop_first();
-            let seed = left.unwrap_or_else(|| {
+            let next = left.or_else(|| {
                 let mut tally = lock_ignoring_poison(&tally);
-                let seed = tally.begin_next_seed();
-                tally.next_seed = seed + step.max(1);
-                seed
+                tally.next_seed = wanted.next_seed(tally.next_seed)?;
+                Some(tally.begin_next_seed())
             });
+            let Some(seed) = next else { return };
+
             let before = thread_cpu_time();
-            let ended = World::try_run(Setup::draw(seed)).map_err(|failure| failure.message);
-            if let Err(what) = &ended {
-                eprintln!("cargo sim replay --seed {seed}: {what}");
+            let ended = World::try_run(Setup::draw(seed));
+            if let Err(failure) = &ended {
+                eprintln!("cargo sim replay --seed {seed}: {}", failure.summary());
             }
             let mut tally = lock_ignoring_poison(&tally);
-            tally.record_result(seed, ended, thread_cpu_time() - before);
+            tally.record_result(seed, &ended, thread_cpu_time() - before);
             tally.count_world_of_build(&build);
         }
     };

@@ -3,10 +3,8 @@
 
 use raftmap::raft::{MessageBody, Outbound, ReadStamp};
 
+use crate::features::Feature;
 use crate::world::World;
-
-/// Up to this seed all clients are remote.
-pub const LAST_SEED_BEFORE_STAMPS: u64 = 9_000_000;
 
 impl World {
     pub fn set_read_stamp(&mut self, node_index: usize, stamp: Option<ReadStamp>) {
@@ -21,7 +19,7 @@ impl World {
 
     /// The stamp for a read that this client begins now. Every third client is remote, and each other one belongs to a node.
     pub fn read_stamp_for(&self, client_index: usize) -> Option<ReadStamp> {
-        if self.setup.seed <= LAST_SEED_BEFORE_STAMPS || client_index % 3 == 2 {
+        if !Feature::Stamps.is_in(self.setup.seed) || client_index % 3 == 2 {
             return None;
         }
         self.read_stamp_of(client_index % self.nodes.len())

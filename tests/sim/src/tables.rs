@@ -12,6 +12,7 @@ use raftmap::storage::model::{ModelFs, PowerCutEffect};
 use raftmap::storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap::storage::table::{BlockCache, Table, TableDir, TableError, TableName, tables_covering_index};
 
+use crate::features::Feature;
 use crate::node::SimNode;
 use crate::rng::SimRng;
 use crate::setup::Setup;
@@ -28,12 +29,6 @@ pub struct TableFaultRates {
     pub damaged: u64,
 }
 
-/// Later seeds mix tables with more of the other faults. Earlier ones keep their worlds, because they are known to find earlier bugs.
-pub const LAST_SEED_WITH_PLAIN_TABLES: u64 = 200_000;
-
-/// Later seeds give every kind of world with an operator every kind of storage.
-pub const LAST_SEED_WITH_INTACT_OPERATOR_TABLES: u64 = 7_000_000;
-
 impl TableFaultRates {
     fn draw(rng: &mut SimRng, seed: u64) -> Self {
         let (late, failing) = (rng.pick(&[0, 3, 20]), rng.pick(&[0, 10, 50]));
@@ -42,30 +37,21 @@ impl TableFaultRates {
 }
 
 impl Setup {
-    /// Whether this seed's maps outgrow memory. Seeds up to 1,600 keep their worlds, because they are known to find earlier bugs.
-    pub fn seed_has_tables(seed: u64) -> bool {
-        seed % 8 == 3 && seed > 1_600
-    }
-
     /// Whether reads find blocks in a page cache, announce others, and share jobs. So it is on Linux.
     pub fn has_page_cache(&self) -> bool {
-        self.seed > crate::stamps::LAST_SEED_BEFORE_STAMPS && !self.seed.is_multiple_of(5)
+        Feature::PageCache.is_in(self.seed)
     }
 
     pub fn damages_tables(&self) -> bool {
         self.tables.is_some_and(|faults| faults.damaged > 0)
     }
 
-    /// The seed of the nth world with tables.
-    pub fn nth_seed_with_tables(nth: u64) -> u64 {
-        1_603 + 8 * nth
-    }
-
     /// Moves a world with an operator to cluster version 4, with maps that outgrow memory.
     #[must_use]
     pub fn with_tables_for_operator(self) -> Self {
         let max_raft_state = self.max_raft_state.or(Some(16_000));
-        let faults = (self.seed > LAST_SEED_WITH_PLAIN_TABLES)
+        let faults = Feature::MixedTables
+            .is_in(self.seed)
             .then(|| TableFaultRates::draw(&mut SimRng::new(self.seed, "tables"), self.seed));
         Self {
             tables: Some(TableFaultRates { damaged: 0, ..faults.unwrap_or_default() }),
@@ -83,16 +69,6 @@ impl Setup {
         Self { tables: setup.tables.map(|faults| TableFaultRates { damaged: 400, ..faults }), ..setup }
     }
 
-    /// One of the three kinds of storage for a world with an operator: in memory, in tables, or in damaged tables.
-    #[must_use]
-    pub fn with_nth_storage(self, nth: u64) -> Self {
-        match nth % 3 {
-            0 => self,
-            1 => self.with_tables_for_operator(),
-            _ => self.with_damaged_tables_for_operator(),
-        }
-    }
-
     /// Moves the world to cluster version 4, with maps that outgrow memory. One such world in four begins with a single node.
     pub(crate) fn with_tables(mut self) -> Self {
         let mut rng = SimRng::new(self.seed, "tables");
@@ -106,7 +82,7 @@ impl Setup {
             self.faults.membership_changes = rng.below(2) == 0;
         }
         let mut mix = SimRng::new(self.seed, "beside tables");
-        if self.seed > LAST_SEED_WITH_PLAIN_TABLES {
+        if Feature::MixedTables.is_in(self.seed) {
             // Members are upgraded by their restarts, so the tables begin amid the faults.
             self.protocol_4_from_start = mix.pick(&[0, 0, 0, 1]);
             if mix.below(4) == 0 {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::history;
 use crate::marks;
-use crate::world::WorldReport;
+use crate::world::{WorldFailure, WorldReport};
 
 /// From this many counted worlds on, every coverage mark must have been reached. The rarest occurs once in about 5,000 worlds.
 const WORLDS_FOR_FULL_COVERAGE: u64 = 40_000;
@@ -21,7 +21,7 @@ pub struct Tally {
     /// The number of worlds that passed and were not vacuous.
     pub worlds: u64,
     /// The number of worlds with too few answered calls, or with an enabled fault that never took effect. Of the totals below,
-    /// only `idle`, `cpu`, `never_triggered` and `builds` include them.
+    /// only `idle`, `cpu`, `features`, `never_triggered` and `builds` include them.
     pub vacuous: u64,
     /// The number of vacuous worlds with fewer than 50 answered calls.
     pub idle: u64,
@@ -31,6 +31,8 @@ pub struct Tally {
     pub cpu: Duration,
     pub answered_calls: u64,
     pub events: u64,
+    /// By feature: the number of worlds that ran with it, whatever their result.
+    pub features: BTreeMap<String, u64>,
     pub checked: BTreeMap<String, u64>,
     pub faults: BTreeMap<String, u64>,
     /// By kind of fault: the number of worlds in which it was enabled and never took effect.
@@ -39,7 +41,7 @@ pub struct Tally {
     /// The number of worlds by the hash of the executable that ran them, so that results of several builds are not taken for
     /// one.
     pub builds: BTreeMap<String, u64>,
-    /// The message of each failed world, by seed.
+    /// The message and the features of each failed world, by seed.
     pub violations: BTreeMap<u64, String>,
 }
 
@@ -52,14 +54,22 @@ impl Tally {
         seed
     }
 
-    pub fn record_result(&mut self, seed: u64, ended: Result<WorldReport, String>, cpu: Duration) {
+    pub fn record_result(&mut self, seed: u64, ended: &Result<WorldReport, WorldFailure>, cpu: Duration) {
         self.running_seeds.remove(&seed);
         self.cpu += cpu;
-        match ended {
-            Ok(report) => self.add(&report),
-            Err(what) => {
-                self.violations.insert(seed, what.replace('\n', " "));
+
+        let features = match ended {
+            Ok(report) => {
+                self.add(report);
+                report.features
             }
+            Err(failure) => {
+                self.violations.insert(seed, failure.summary());
+                failure.features
+            }
+        };
+        for name in features.names() {
+            *self.features.entry(name).or_default() += 1;
         }
     }
 
@@ -127,6 +137,7 @@ impl Tally {
             hours(cpu)
         );
         let tables = [
+            ("worlds with", &self.features),
             ("checked by", &self.checked),
             ("fault", &self.faults),
             ("worlds without", &self.never_triggered),
@@ -162,6 +173,7 @@ impl Tally {
         numbers.iter().for_each(|(name, number)| line(format_args!("{name} {number}")));
         self.running_seeds.iter().for_each(|seed| line(format_args!("open {seed}")));
         let tables = [
+            ("feature", &self.features),
             ("checked", &self.checked),
             ("fault", &self.faults),
             ("never", &self.never_triggered),
@@ -199,6 +211,9 @@ impl Tally {
             "events" => self.events = number,
             "open" => {
                 self.running_seeds.insert(number);
+            }
+            "feature" => {
+                self.features.insert(message.to_owned(), number);
             }
             "checked" => {
                 self.checked.insert(message.to_owned(), number);

@@ -18,6 +18,7 @@ use crate::checker::InvariantChecker;
 use crate::client::Client;
 use crate::damage::DirectorySwap;
 use crate::faults;
+use crate::features::Features;
 use crate::final_checks::CatchUpProgress;
 use crate::final_checks::RECOVERY_TIMEOUT;
 use crate::history::RecordedCall;
@@ -262,6 +263,7 @@ pub struct World {
 /// The result of a world that passed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WorldReport {
+    pub features: Features,
     pub hash: u64,
     /// The number of events that were recorded in the trace.
     pub events: u64,
@@ -291,6 +293,7 @@ impl WorldReport {
 /// The result of a world that failed.
 #[derive(Clone, Debug)]
 pub struct WorldFailure {
+    pub features: Features,
     /// The panic message.
     pub message: String,
     /// The latest events, the nodes and the setup, as text.
@@ -298,6 +301,13 @@ pub struct WorldFailure {
     pub at: Duration,
     /// The faults that were injected before the failure.
     pub injected: Vec<InjectedFault>,
+}
+
+impl WorldFailure {
+    /// The message and the world's features, on one line.
+    pub fn summary(&self) -> String {
+        format!("{} (features: {})", self.message.replace('\n', " "), self.features)
+    }
 }
 
 impl World {
@@ -346,6 +356,7 @@ impl World {
             }
         }));
         lived.map(|()| self.report()).map_err(|payload| WorldFailure {
+            features: self.setup.features(),
             message: panic_message(&*payload),
             diagnostics: self.diagnostics(),
             at: self.now,
@@ -387,6 +398,7 @@ impl World {
 
     fn report(&self) -> WorldReport {
         WorldReport {
+            features: self.setup.features(),
             hash: self.trace.hash(),
             events: self.trace.events,
             events_handled: self.events_handled,
@@ -687,6 +699,7 @@ impl World {
         let Self { setup, now, .. } = self;
         story += &format!("members: {}\n", self.admin_requests.log.join(", "));
         story += &format!("{setup:#?}\nat {now:?}, the world of seed {}\n", setup.seed);
+        story += &format!("features: {}\n", setup.features());
         story
             + &shrink::replay_command_if_reproducible(setup)
                 .map_or_else(String::new, |command| command + "\n")
