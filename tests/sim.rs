@@ -34,6 +34,8 @@ use raftmap_sim::setup::{EnabledFaults, NetworkConditions, PlantedBug, Setup};
 use raftmap_sim::shrink::Shrinker;
 use raftmap_sim::world::{Event, World, WorldReport};
 
+#[path = "sim/repair_tests.rs"]
+mod repair_tests;
 #[path = "sim/restore_tests.rs"]
 mod restore_tests;
 #[path = "sim/schedule_tests.rs"]

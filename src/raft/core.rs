@@ -17,6 +17,7 @@ use super::membership::configuration::{ClusterUuid, Configuration, Incarnation, 
 use super::membership::history::ConfigurationHistory;
 use super::message::{Message, MessageBody, Outbound, TERM_MAX};
 use super::ready::{BatchNumber, ReadId, Ready};
+use super::repair::Handover;
 use super::startup_check::greeting::StartupCheckState;
 use super::timer::{ElectionTimer, RaftRng};
 use super::{EvictedEntries, EvictedReadError};
@@ -61,6 +62,7 @@ pub(super) struct RaftCore {
     pub(super) blocked_since: Option<u64>,
     /// The host's state is damaged, and it applies nothing until a snapshot replaces that.
     pub(super) needs_snapshot: bool,
+    pub(super) handover: Handover,
     /// The highest commit index in any append that has arrived.
     pub(super) leader_commit: Index,
     /// The peers that have sent a hello since this process started; at most [`MEMBERS_MAX`].
@@ -127,6 +129,7 @@ impl RaftCore {
             holds_committed: false,
             blocked_since: None,
             needs_snapshot: false,
+            handover: Handover::default(),
             leader_commit: Index(0),
             hellos: BTreeMap::new(),
             bootstrapped_with,
@@ -271,6 +274,7 @@ impl RaftCore {
             && !self.is_disk_stuck()
             && self.is_self_voter()
             && self.term() < TERM_MAX
+            && self.now >= self.handover.campaigns_from
     }
 
     pub(super) fn is_voter(&self, id: NodeId) -> bool {
@@ -360,6 +364,13 @@ impl RaftCore {
         if self.has_room_for_entries() {
             return true;
         }
+
+        // A repair needs a snapshot above the applied index, so the next entry must commit, and the quorum may need this copy.
+        if self.needs_snapshot && self.log.last().index <= self.applied && (has_place || !self.no_space) {
+            sometimes!("a full follower accepted the entry that its repair needs");
+            return true;
+        }
+
         let is_older = entry.position.term < self.term();
         // A node that needs a snapshot compacts nothing, and the leader has none for it until it has committed more than is applied here.
         let cannot_compact = self.committed.max(commit) <= self.log.snapshot_index()

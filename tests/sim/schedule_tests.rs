@@ -34,7 +34,7 @@ fn three_nodes_without_faults(seed: u64) -> Setup {
 }
 
 /// No faults other than those that the test injects, and clients with long deadlines.
-fn setup_without_faults(seed: u64, nodes: usize) -> Setup {
+pub(crate) fn setup_without_faults(seed: u64, nodes: usize) -> Setup {
     let mut setup = Setup::draw_with_static_members(seed);
     (setup.nodes, setup.faults) = (nodes, EnabledFaults::none());
     (setup.clock_rates, setup.clock_offsets) = (vec![1_000; nodes], vec![millis(0); nodes]);
@@ -63,7 +63,7 @@ fn run_until(world: &mut World, until: Duration) {
     while world.step_until(until) {}
 }
 
-fn run_for(world: &mut World, span: Duration) {
+pub(crate) fn run_for(world: &mut World, span: Duration) {
     run_until(world, world.now + span);
 }
 

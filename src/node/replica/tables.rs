@@ -85,7 +85,12 @@ impl Replica {
         // A leader that awaits repair leads only until another voter has its log.
         if self.tables.awaits_repair() && self.soft_state.role == RoleKind::Leader {
             sometimes!("a damaged leader began a leadership transfer");
-            self.raft.transfer_leadership();
+            if self.transfers.is_sending() {
+                // The snapshot may need only intact tables, and let its receiver take over. A step-down would waste it.
+                self.raft.transfer_leadership();
+            } else {
+                self.raft.hand_over_for_repair(|peer| self.transfers.is_damaged(peer));
+            }
         }
         self.serve_repairs(host);
         if let Some(job) = self.tables.tick(now, &self.map, self.view()) {

@@ -65,6 +65,11 @@ impl Transfers {
         self.sending.get(&peer) == Some(&true)
     }
 
+    /// Whether a snapshot is on its way to any member.
+    pub fn is_sending(&self) -> bool {
+        !self.sending.is_empty()
+    }
+
     /// The index above which a repair needs a snapshot, and had none at the last tick.
     pub fn repair_index(&self) -> Option<Index> {
         self.repairs.needs_snapshot_beyond

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raftmap_storage::types::{Index, NodeId, Position, SnapshotId};
 
 use super::harness::cluster::{Cluster, config};
-use super::harness::steady::{LEADER, dynamic_cluster, incarnation, node, settle};
+use super::harness::steady::{LEADER, dynamic_cluster, incarnation, node, run_ticks, settle};
 use super::units::{NoStore, drain_messages, follower_of_two, from_leader};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Append, AppendOutcome, Message, MessageBody, RoleKind, entry};
@@ -83,6 +83,45 @@ fn a_damaged_follower_campaigns_only_at_its_second_election_timeout() {
         for expected in [after_first, RoleKind::PreCandidate] {
             (0..raft.ticks_until_due()).for_each(|_| raft.tick());
             assert_eq!(raft.soft_state().role, expected);
+        }
+    }
+}
+
+/// Damages all nodes, so that none accepts a leadership transfer, and returns the leader of each of `ticks` ticks. The leaders take
+/// the nodes in `intact` for intact.
+fn leaders_among_damaged_nodes(intact: &[u64], ticks: usize) -> Vec<Option<NodeId>> {
+    let mut cluster = dynamic_cluster(3);
+    let mut leaders = Vec::new();
+    for _ in 0..ticks {
+        for id in 1..=3 {
+            node(&mut cluster, id).set_needs_snapshot(true);
+            node(&mut cluster, id).hand_over_for_repair(|peer| !intact.contains(&peer.0));
+        }
+        run_ticks(&mut cluster, 1);
+        leaders.push(cluster.leader());
+    }
+    leaders
+}
+
+#[test]
+fn a_damaged_leader_keeps_its_term_while_no_voter_is_intact() {
+    assert!(leaders_among_damaged_nodes(&[], 200).iter().all(|leader| *leader == Some(LEADER)));
+}
+
+/// The intact voter may need entries that only another damaged voter has.
+#[test]
+fn damaged_leaders_that_cannot_hand_over_take_turns_and_wait_ever_longer() {
+    let leaders = leaders_among_damaged_nodes(&[1, 2, 3], 1_500);
+    let mut reigns: Vec<&[Option<NodeId>]> = leaders.chunk_by(|one, next| one == next).collect();
+    reigns.retain(|reign| reign[0].is_some());
+    reigns.pop();
+    assert!(reigns.len() >= 6 && reigns.windows(2).all(|pair| pair[0][0] != pair[1][0]), "{reigns:?}");
+
+    let timeout = config(LEADER).election_ticks.1 as usize;
+    for id in 1..=3 {
+        let own = reigns.iter().filter(|reign| reign[0] == Some(NodeId(id)));
+        for (nth, reign) in own.enumerate() {
+            assert_eq!(reign.len() / timeout, 1 << nth, "reign {nth} of node {id}");
         }
     }
 }

@@ -57,6 +57,32 @@ fn a_follower_reports_room_when_its_log_limit_is_lifted() {
     assert_eq!(responses(&mut raft), [accepted(1, false)]);
 }
 
+/// The leader can send a repair only once it has committed more than the follower has applied.
+#[test]
+fn a_full_and_damaged_follower_accepts_one_entry_above_its_applied_index() {
+    let check = |needs_snapshot, fill: fn(&mut Raft), matched| {
+        let mut raft = follower_of_two(&[1], 1000);
+        from_leader(&mut raft, 2, MessageBody::Heartbeat { commit: Index(0), round: 0 });
+        let commit = Append { number: 1, prev: Position::new(1, 1), commit: Index(1), entries: Vec::new() };
+        from_leader(&mut raft, 2, MessageBody::Append(commit));
+        drain_messages(&mut raft);
+        raft.on_applied(Index(1));
+        raft.set_needs_snapshot(needs_snapshot);
+        fill(&mut raft);
+        from_leader(&mut raft, 2, append(&[2, 2]));
+        assert_eq!(responses(&mut raft), [accepted(matched, true)]);
+    };
+    let fill_log = |raft: &mut Raft| raft.set_log_bound(Some(1));
+    let fill_disk = |raft: &mut Raft| {
+        raft.set_disk_full(true);
+        raft.set_preallocated_bytes(Some(4096), false);
+    };
+    check(true, fill_log, 2);
+    check(true, fill_disk, 2);
+    check(true, |raft| raft.set_disk_full(true), 1);
+    check(false, fill_log, 1);
+}
+
 #[test]
 fn a_follower_with_a_full_disk_accepts_only_older_term_entries_that_fit_its_segments() {
     for (places, matched) in [(Some(4096), 2), (None, 1)] {

@@ -45,7 +45,8 @@ impl World {
         }
     }
 
-    fn flip_table_bit(&mut self, node_index: usize) {
+    /// Flips one bit in the tables of a running node.
+    pub fn flip_table_bit(&mut self, node_index: usize) {
         let (node, rng) = (&self.nodes[node_index], &mut self.table_rng);
         let tables = node.process.as_ref().map_or(&[][..], |process| process.replica.map().tables());
         // The byte is drawn from all tables together, so that old and large tables get their share.
