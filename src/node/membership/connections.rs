@@ -254,8 +254,16 @@ impl Membership {
         let is_caller =
             matches!(cause, HandshakeRefusalCause::OtherCluster | HandshakeRefusalCause::Uninvited)
                 && contact.dialled_address.is_none();
+        // Only the process that is connected to this node's original can tell that the original is gone. A second process with
+        // that voter's id, which this node refuses just because it stands back, tells nothing.
+        let is_bystander = |peer: &Peer| {
+            cause == HandshakeRefusalCause::Suspended
+                && peer.is_refused_for(HandshakeRefusalCause::SecondProcess)
+                && peer.last_refused_socket != Some(contact.socket)
+        };
         let stays = self.admission.peers.get(contact.id).is_some_and(|peer| {
             peer.handshake_if_connected().is_some()
+                || is_bystander(peer)
                 || is_caller
                     && peer.last_refusal.is_some_and(|(before, _)| before != HandshakeRefusalCause::Uninvited)
                 || is_stranger
@@ -265,6 +273,7 @@ impl Membership {
         if !stays {
             self.peer_mut(contact.id).last_refusal =
                 Some((if is_caller { HandshakeRefusalCause::Uninvited } else { cause }, self.now_tick));
+            self.peer_mut(contact.id).last_refused_socket = Some(contact.socket);
         }
         match cause {
             HandshakeRefusalCause::Incompatible

@@ -59,6 +59,8 @@ pub(super) struct Peer {
     pub(super) connection: ConnectionState,
     /// Why its latest handshake was refused, and at which tick. Cleared when it connects.
     pub(super) last_refusal: Option<(HandshakeRefusalCause, u64)>,
+    /// The socket address of the process whose handshake caused `last_refusal`. Several processes may run under one node id.
+    pub(super) last_refused_socket: Option<SocketAddr>,
     /// The latest error that was logged about it, and at which tick.
     pub(super) last_error: Option<(String, u64)>,
     /// The error before that: two processes that take turns under one id cause two.

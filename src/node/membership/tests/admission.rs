@@ -186,6 +186,24 @@ fn a_suspended_duplicate_process_disconnects_from_all_other_voters() {
 }
 
 #[test]
+fn a_duplicate_process_forgets_a_voters_refusal_only_on_the_word_of_that_voters_process() {
+    let mut copy = voter(1).copied_elsewhere().start();
+    let mut second = node_connected_to(voter(2).copied_elsewhere(), &voter(1));
+    let mut third = node_connected_to(voter(3), &voter(1));
+    assert_eq!(copy.accept(&second), Some(HandshakeRefusalCause::SecondProcess));
+    assert_eq!(copy.accept(&third), Some(HandshakeRefusalCause::SecondProcess));
+
+    // Another process of node 2 knows nothing of the original, and node 3 loses its connection to the original.
+    assert_eq!(copy.accept(&voter(2).start()), Some(HandshakeRefusalCause::Suspended));
+    third.deliver_event(PeerEvent::Disconnected(NodeId(1)));
+    assert_eq!(copy.accept(&third), Some(HandshakeRefusalCause::Suspended));
+    assert!(!copy.membership.accepts_messages_from(NodeId(3)));
+
+    second.deliver_event(PeerEvent::Disconnected(NodeId(1)));
+    assert_eq!([copy.accept(&second), copy.accept(&third)], [None; 2], "the original is gone");
+}
+
+#[test]
 fn a_duplicate_process_resumes_once_a_voters_refusal_has_expired() {
     let mut copy = voter(1).copied_elsewhere().start();
     assert_eq!(
