@@ -365,6 +365,21 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
     }
 }
 
+/// In order: three of four voters have damaged tables; a copy meets two processes of the voter that refuses it; a node gets the
+/// snapshot of a history that has reused the term of its commit mark.
+#[test]
+fn seeds_that_once_found_faults_of_repairs_and_copies_still_pass() {
+    let found = [
+        (8_100_035, "a damaged leader began a leadership transfer"),
+        (6_009_208, "a voter connected to the original refused its copy"),
+        (7_211_072, "a node that had applied its commit mark followed a leader of another history"),
+    ];
+    for (seed, met) in found {
+        let report = World::new(Setup::draw(seed)).run_to_end();
+        assert!(report.marks.contains_key(met), "seed {seed} makes another world by now");
+    }
+}
+
 /// Seeds of long runs that found a bug, or a neighbour if the seed now gives another world, each with a mark that it must still
 /// reach. The bugs: late rejections that reported a healthy follower as regressed (again when they came seconds late), or kept
 /// it waiting; a client that never left a silent server; leaders without space that did not notice their hung disk; a full

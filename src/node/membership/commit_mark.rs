@@ -4,6 +4,9 @@
 //! back, a leader can be elected that lacks a committed entry, or has another one under the same index and term. So the node
 //! writes a recent committed entry's position and checksum to `COMMIT`, and after a restart follows a leader only once it has
 //! confirmed the entry. If the leader lacks the entry, this node may hold the last copy, and is fenced.
+//!
+//! The mark has two limits. A leader that has compacted the entry can compare only its term. And once the node has applied the
+//! entry again, later leaders are compared by terms alone, as in any run.
 
 use raftmap_storage::types::{Entry, Index, NodeId, Term};
 

@@ -182,6 +182,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a node died in a merge or a sweep",
     "a node moved to a new address",
     "a node started on its tables",
+    "a node that had applied its commit mark followed a leader of another history",
     "a node that had bootstrapped again was given a new directory",
     "a node was fenced because a leader lacked a committed entry",
     "a node was fenced by a handshake",

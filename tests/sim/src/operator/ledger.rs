@@ -8,7 +8,8 @@
 //! One schedule exempts a cluster from the first two rules, and the world detects it itself: a data directory that lacks state
 //! which its disk id has acknowledged takes part, and not all others have answered its startup check. That covers a directory
 //! that was rolled back, a copy while each side has a quorum, and a wiped initial member at cluster version 1 that meets no
-//! member that knew it. Even then, a node must not follow a leader that lacks its commit mark.
+//! member that knew it. Even then, a node that has started must not follow a leader that lacks its commit mark, until it has
+//! applied that entry again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -18,7 +19,7 @@ use raftmap::node::membership::files::decode_commit_file;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::{AppendOutcome, MessageBody, Outbound};
 use raftmap::storage::model::ModelFs;
-use raftmap::storage::types::{Batch, DiskId, Index, NodeId};
+use raftmap::storage::types::{Batch, DiskId, Index, NodeId, Term};
 use raftmap::wire::client::{Response, ResponseBody};
 
 use super::commands::OperatorInit;
@@ -263,32 +264,24 @@ impl World {
         }
         self.record_participation(node_index);
         self.check_refused_copy_is_passive(node_index, body);
-        let (node, other) = (&self.nodes[node_index], &self.nodes[to]);
-        let (id, ours, theirs) = (node.id(), node.volume.cluster, other.volume.cluster);
-        if let MessageBody::AppendReply(AppendOutcome::Accepted { matched, .. }) = body
-            && self.is_leader(to)
-            && other
+        let is_to_leader = self.is_leader(to)
+            && self.nodes[to]
                 .process
                 .as_ref()
-                .is_some_and(|process| process.replica.soft_state().term == outbound.message.term)
-        {
-            let marked = node.process.as_ref().and_then(|process| process.fencing.commit_mark);
-            if let Some((index, mark)) =
-                marked.filter(|(index, mark)| index <= matched && mark.0 <= outbound.message.term)
-            {
-                let has_it = other.shadow.log.holds(index, mark);
-                // A copy and its original may have elected two leaders for one term. No message tells their entries apart.
-                let is_excused = ours.is_some_and(|id| self.ledger.clusters[&id].may_diverge);
-                let has_twin = |(index, ours): (Index, EntryFingerprint)| {
-                    let theirs = other.shadow.log.entries.get(index);
-                    theirs.is_some_and(|theirs| theirs.0 == ours.0 && theirs != ours)
-                };
-                let has_reused_term = || node.shadow.log.entries.iter_from(index.next()).any(has_twin);
-                assert!(
-                    has_it || is_excused && has_reused_term(),
-                    "node {id} follows a leader that lacks entry {index}, which it knew to be committed"
-                );
+                .is_some_and(|process| process.replica.soft_state().term == outbound.message.term);
+        let acknowledged = match body {
+            MessageBody::AppendReply(AppendOutcome::Accepted { matched, .. }) if is_to_leader => {
+                Some(matched)
             }
+            _ => None,
+        };
+        if let Some(matched) = acknowledged {
+            self.check_leader_has_commit_mark(node_index, to, *matched, outbound.message.term);
+        }
+
+        let (node, other) = (&self.nodes[node_index], &self.nodes[to]);
+        let (id, ours, theirs) = (node.id(), node.volume.cluster, other.volume.cluster);
+        if let Some(matched) = acknowledged {
             let is_other = ours.zip(theirs).is_some_and(|(ours, theirs)| ours != theirs);
             let holds_theirs = node
                 .shadow
@@ -308,6 +301,46 @@ impl World {
         if node.volume.has_bootstrapped_twice && ours.is_none_or(|ours| theirs == Some(ours)) {
             let earlier = theirs.filter(|id| self.ledger.clusters[id].machines.contains(&node_index));
             earlier.into_iter().for_each(|id| self.allow_cluster_divergence(id));
+        }
+    }
+
+    /// Checks that the leader of `term`, to which the node acknowledges its log up to `matched`, has the entry of the node's
+    /// commit mark.
+    fn check_leader_has_commit_mark(&mut self, node_index: usize, leader: usize, matched: Index, term: Term) {
+        let node = &self.nodes[node_index];
+        let Some(process) = &node.process else { return };
+        let Some((index, mark)) = process.fencing.commit_mark else { return };
+        if index > matched || mark.0 > term {
+            return;
+        }
+
+        let leaders_log = &self.nodes[leader].shadow.log;
+        if leaders_log.holds(index, mark) {
+            self.nodes[node_index].process.as_mut().expect("it runs").fencing.has_confirmed_commit_mark =
+                true;
+            return;
+        }
+
+        // A copy and its original may have elected two leaders for one term. No message tells their entries apart.
+        let is_twin = |(index, ours): (Index, EntryFingerprint)| {
+            leaders_log.entries.get(index).is_some_and(|theirs| theirs.0 == ours.0 && theirs != ours)
+        };
+        let has_reused_term = node.shadow.log.entries.iter_from(index.next()).any(is_twin);
+
+        // A mark guards the time from a start until the node has applied its entry under a leader that confirmed it. A later leader
+        // is compared by terms alone, and the twins that let it pass may have been compacted here.
+        let is_spent = process.fencing.has_confirmed_commit_mark
+            && process.replica.map().applied_index() >= index
+            && node.shadow.log.holds(index, mark);
+
+        assert!(
+            self.cluster_may_diverge(node.volume.cluster) && (has_reused_term || is_spent),
+            "node {} follows a leader that lacks entry {index}, which it knew to be committed",
+            node.id()
+        );
+        if is_spent {
+            self.trace
+                .sometimes("a node that had applied its commit mark followed a leader of another history");
         }
     }
 

@@ -26,6 +26,8 @@ const REFUSED_COPY_BACKOFF: Duration = Duration::from_secs(10);
 pub struct FencingState {
     /// The entry that the `COMMIT` file named when the process started.
     pub(super) commit_mark: Option<(Index, EntryFingerprint)>,
+    /// Whether the process has acknowledged that entry to a leader that has it.
+    pub(super) has_confirmed_commit_mark: bool,
     pub(super) has_bootstrapped_alone: bool,
     /// A description of the peer whose handshake requires fencing, and the time of that handshake.
     must_be_fenced: Option<(&'static str, Duration)>,
