@@ -58,7 +58,6 @@ const LAST: u64 = u64::MAX;
 
 /// A seed has a feature if any row of that feature says so.
 #[rustfmt::skip]
-#[expect(clippy::manual_is_multiple_of, reason = "remainders are easier to compare in one notation")]
 const TABLE: &[Row] = &[
     (Feature::Operator,        0..=LAST,            has_operator),
     (Feature::WrongAddresses,  0..=LAST,            |seed| seed % 64 == 30),
