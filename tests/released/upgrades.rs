@@ -33,6 +33,7 @@ mod sharing;
 mod stored {
     mod raw_client;
     mod steps;
+    mod writes;
     mod v0_1 {
         mod make;
     }

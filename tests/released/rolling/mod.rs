@@ -1,6 +1,7 @@
 //! Rolling upgrades from each release.
 
 mod growth;
+mod tables;
 mod upgrade;
 mod v0_1;
 mod v0_2;

@@ -16,7 +16,7 @@ use super::release::Release;
 
 pub(super) struct Upgrade {
     pub(super) cluster: Cluster,
-    release: Release,
+    pub(super) release: Release,
     old: Program,
     /// The member that runs this build with the release's `--max-protocol`. Without one, a downgrade is possible only within a
     /// minute after the last member was upgraded.

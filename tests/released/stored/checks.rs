@@ -4,13 +4,15 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use raftmap::blocking::Map;
 use raftmap::wire::client::Answer;
-use raftmap::{Clerk, Compared, Event, Keys, Reply};
-use serde_json::{Map, Value as Json};
-use support::{Cluster, CommandOutput, Program, eventually, raftmap_command, run, within_deadline};
+use raftmap::{Clerk, Compared, Event, Keys, OpenOptions, Reply};
+use serde_json::Value as Json;
+use support::{Cluster, CommandOutput, DEADLINE, Program, eventually, raftmap_command, run, within_deadline};
 
 use super::fixtures::contents::{Append, Contents, Value, escape_bytes};
 use super::fixtures::v0_2::EXPIRING_PREFIX;
+use super::fixtures::v0_4::{ALONE, CLAIMED, REMOVED_IN_LOG, REMOVED_IN_SNAPSHOT};
 use super::operate::{call, read_all_pairs, read_ttls};
 use super::raw_client::RawClient;
 
@@ -113,7 +115,7 @@ pub(super) fn restore(cluster: &Cluster, sources: impl IntoIterator<Item = PathB
 pub(super) fn assert_same_export(backup: &Path, export: &Path, written: &Contents) {
     let backup = backup.to_str().unwrap();
     run(&["backup", "--check", backup]).expect_code(0);
-    let lines = |bytes: &[u8]| -> Vec<Map<String, Json>> {
+    let lines = |bytes: &[u8]| -> Vec<serde_json::Map<String, Json>> {
         serde_json::Deserializer::from_slice(bytes).into_iter().map(Result::unwrap).collect()
     };
     let old = lines(&fs::read(export).unwrap());
@@ -154,4 +156,55 @@ pub(super) async fn wait_for_expiries(clerk: &Clerk, written: &Contents, index: 
         }
     }
     left
+}
+
+/// The cluster has this map, these sessions, these members, this quota and this id.
+pub(super) async fn assert_has_cluster_state(cluster: &Cluster, clerk: &Clerk, wanted: &Contents) {
+    assert_has_pairs(clerk, wanted).await;
+    assert_removed_keys_are_absent(clerk).await;
+    assert_sessions_are_kept(cluster, wanted).await;
+    let members = clerk.members().await.unwrap().members;
+    let disks = members.iter().map(|member| (member.id, member.disk.unwrap().to_string()));
+    assert_eq!(BTreeMap::from_iter(disks), wanted.members);
+    assert_eq!(clerk.quota().await.unwrap().set, wanted.quota);
+    assert_eq!(clerk.cluster_id().map(|id| id.to_string()), wanted.cluster_id);
+}
+
+/// A lookup finds a tombstone by other code than a scan does.
+async fn assert_removed_keys_are_absent(clerk: &Clerk) {
+    for key in REMOVED_IN_SNAPSHOT.into_iter().chain([REMOVED_IN_LOG, CLAIMED]) {
+        assert_eq!(clerk.get(key).await.unwrap(), None, "{key}");
+    }
+}
+
+pub(super) fn open_private_map(dir: &Path, options: OpenOptions) -> Map {
+    Map::open_with(dir, options).unwrap().with_deadline(DEADLINE)
+}
+
+/// The map has these pairs, takes writes, and has them all after a compaction, which also merges tables.
+pub(super) fn check_private_map(map: Map, dir: &Path, mut now: Contents) {
+    map.block_on(assert_has_pairs(map.clerk(), &now));
+    map.block_on(assert_removed_keys_are_absent(map.clerk()));
+    map.block_on(write_more(map.clerk(), &mut now, 0));
+    map.compact().unwrap();
+    map.close().unwrap();
+    verify_directory(dir);
+    let map = open_private_map(dir, OpenOptions::new());
+    map.block_on(assert_has_pairs(map.clerk(), &now));
+}
+
+/// `restore` makes a node with the whole map of `written`, which takes writes.
+pub(super) async fn check_restore(
+    folder: &Path,
+    written: &Contents,
+    sources: impl IntoIterator<Item = PathBuf>,
+) {
+    let mut cluster = ALONE.cluster(folder);
+    let restored = restore(&cluster, sources);
+    assert_eq!(restored["sources"][0]["cluster_id"].as_str(), written.cluster_id.as_deref(), "{restored}");
+    cluster.spawn(1);
+    let clerk = cluster.clerk();
+    let now = wait_for_expiries(&clerk, written, restored["index"].as_u64().unwrap()).await;
+    assert_has_pairs(&clerk, &now).await;
+    assert_eq!(clerk.add("span/7", 1).await.unwrap(), 8);
 }

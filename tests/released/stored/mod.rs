@@ -4,6 +4,7 @@ mod checks;
 mod growth;
 #[allow(dead_code, reason = "the suite `upgrades` uses the rest")]
 mod raw_client;
+mod shapes;
 mod v0_1;
 mod v0_2;
 mod v0_3;

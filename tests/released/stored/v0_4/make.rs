@@ -7,7 +7,7 @@
 //! overwrites the archive and `contents.txt`, and checks their shape; it needs a quiet machine. Without the variable, the files
 //! are only made in a temporary folder. This file is part of the target `upgrades`.
 //!
-//! The clusters get their writes from here, and the private maps the same ones from `client/private_map_v0_4.rs`:
+//! The clusters get their writes from `writes.rs`, and the private maps the same ones from `client/private_map_v0_4.rs`:
 //!
 //! | writes                                               | in memory | in tables                                     |
 //! |------------------------------------------------------|-----------|-----------------------------------------------|
@@ -17,32 +17,24 @@
 //! | a removal, more TTLs, and transactions in a span     | log       | log                                           |
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::Path;
-use std::time::Duration;
 
-use raftmap::{Clerk, Keys};
+use raftmap::Keys;
 use support::{Cluster, eventually};
-use tokio::task::JoinSet;
 
 use super::super::fixtures::contents::{self, Contents};
 use super::super::fixtures::v0_4::{
     BACKUP_OF_MEMORY, BACKUP_OF_TABLES, EXPORT, FILLER_BYTES, IN_MEMORY, IN_TABLES, ONE_SCRUB_STEP,
-    PRIVATE_IN_MEMORY, PRIVATE_IN_TABLES, REMOVED_IN_LOG, REMOVED_IN_SNAPSHOT,
+    PRIVATE_IN_MEMORY, PRIVATE_IN_TABLES,
 };
-use super::super::fixtures::{self, FixtureCluster, v0_4};
-use super::super::operate::{
-    call, read_all_pairs, read_table_status, read_ttls, start_all, stop_all, wait_for_membership,
-    wait_until_applied, with_membership,
-};
+use super::super::fixtures::{self, v0_4};
+use super::super::operate::{read_table_status, start_all, stop_all};
 use super::super::release::V0_4;
 use super::super::steps;
-
-const HOUR: Duration = Duration::from_secs(3_600);
-/// Long enough to last until the kill.
-const SHORT_TTL: Duration = Duration::from_secs(8);
-/// No scrub begins under this flag.
-const NO_SCRUB_STEP: [&str; 2] = ["--scrub-period", "365d"];
+use super::super::writes::{
+    SHORT_TTL, back_up_and_kill, fill_log_until_snapshot, make_cluster_in_memory, overwrite_and_remove,
+    start_cluster, write_first_pairs, write_tail,
+};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn make_the_stored_fixtures_of_release_0_4() {
@@ -52,7 +44,7 @@ async fn make_the_stored_fixtures_of_release_0_4() {
     steps::issue_identities(folder, &V0_4.server(), 3);
 
     let mut all = BTreeMap::new();
-    all.insert(IN_MEMORY.name.to_owned(), make_cluster_in_memory(folder, saves).await);
+    all.insert(IN_MEMORY.name.to_owned(), make_cluster_in_memory(folder, &V0_4.server(), saves).await);
     all.insert(IN_TABLES.name.to_owned(), make_cluster_in_tables(folder, saves).await);
     for (kind, name) in [("memory", PRIVATE_IN_MEMORY), ("tables", PRIVATE_IN_TABLES)] {
         let mut program = V0_4.program("private_map_v0_4").command();
@@ -69,21 +61,11 @@ async fn make_the_stored_fixtures_of_release_0_4() {
     }
 }
 
-async fn make_cluster_in_memory(folder: &Path, saves: bool) -> Contents {
-    let mut cluster = start_cluster(folder, IN_MEMORY, saves).await;
-    let mut contents = Contents::default();
-    write_first_pairs(&cluster, &mut contents).await;
-    overwrite_and_remove(&cluster.clerk()).await;
-    fill_log_until_snapshot(&cluster).await;
-    write_tail(&cluster, &mut contents).await;
-    fs::write(folder.join(EXPORT), call(&cluster, &V0_4.server(), &["export"]).stdout).unwrap();
-    back_up_and_kill(&mut cluster, contents, &folder.join(BACKUP_OF_MEMORY)).await
-}
-
 async fn make_cluster_in_tables(folder: &Path, saves: bool) -> Contents {
-    let mut cluster = start_cluster(folder, IN_TABLES, saves).await;
+    let mut cluster = start_cluster(folder, IN_TABLES, &V0_4.server(), saves).await;
     let mut contents = Contents::default();
-    write_first_pairs(&cluster, &mut contents).await;
+    write_first_pairs(&cluster.clerk()).await;
+    steps::session_with_commits(&cluster, &mut contents).await;
     grow_and_shrink(&cluster).await;
     overwrite_and_remove(&cluster.clerk()).await;
     fill_log_until_snapshot(&cluster).await;
@@ -99,29 +81,9 @@ async fn make_cluster_in_tables(folder: &Path, saves: bool) -> Contents {
     clerk.put_for("expiring/snapshot", "short", SHORT_TTL).await.unwrap();
     fill_log_until_snapshot(&cluster).await;
     clerk.put_for("expiring/tail", "short", SHORT_TTL).await.unwrap();
-    write_tail(&cluster, &mut contents).await;
-    back_up_and_kill(&mut cluster, contents, &folder.join(BACKUP_OF_TABLES)).await
-}
-
-async fn start_cluster(folder: &Path, kind: FixtureCluster, saves: bool) -> Cluster {
-    let mut cluster = kind.cluster(folder);
-    if saves {
-        fixtures::use_stored_addresses(&mut cluster);
-    }
-    start_all(&mut cluster, &V0_4.server(), &NO_SCRUB_STEP).await;
-    wait_for_membership(&cluster).await;
-    call(&cluster, &V0_4.server(), &["quota", "64MiB"]);
-    cluster
-}
-
-async fn write_first_pairs(cluster: &Cluster, contents: &mut Contents) {
-    let clerk = cluster.clerk();
-    steps::write_basics(&clerk).await;
-    clerk.put_many([("overwritten", "old"), ("journal", "after"), (REMOVED_IN_LOG, "old")]).await.unwrap();
-    clerk.put_many(REMOVED_IN_SNAPSHOT.map(|key| (key, "old"))).await.unwrap();
-    clerk.put(b"binary/\xff\x00", b"\xfe\n\x00\"").await.unwrap();
-    clerk.put_for("ttl/snapshot", "long", 1_000 * HOUR).await.unwrap();
-    steps::session_with_commits(cluster, contents).await;
+    steps::session_with_commits(&cluster, &mut contents).await;
+    write_tail(&cluster.clerk(), &mut contents).await;
+    back_up_and_kill(&mut cluster, &V0_4.server(), contents, &folder.join(BACKUP_OF_TABLES)).await
 }
 
 /// Makes the map outgrow its memory, and removes so much that each member merges all its tables. The ballast that stays is
@@ -138,61 +100,4 @@ async fn grow_and_shrink(cluster: &Cluster) {
         };
         eventually("a merge of all tables", is_merged).await;
     }
-}
-
-async fn overwrite_and_remove(clerk: &Clerk) {
-    clerk.put("overwritten", "new").await.unwrap();
-    clerk.append("journal", " a restart").await.unwrap();
-    assert!(clerk.delete("removed/key").await.unwrap());
-    assert_eq!(clerk.delete_all(Keys::prefix("removed/range/")).await.unwrap(), 2);
-}
-
-/// Returns once the snapshot of each member has all earlier writes.
-async fn fill_log_until_snapshot(cluster: &Cluster) {
-    let clerk = cluster.clerk();
-    let written = clerk.read_index().await.unwrap();
-    for id in cluster.ids() {
-        let has_snapshot = async || {
-            if cluster.status(id).await.snapshot.0 >= written {
-                return true;
-            }
-            clerk.put("large/0", vec![0; FILLER_BYTES]).await.unwrap();
-            false
-        };
-        eventually("a snapshot", has_snapshot).await;
-    }
-}
-
-/// These writes are too small together for another snapshot.
-async fn write_tail(cluster: &Cluster, contents: &mut Contents) {
-    let clerk = cluster.clerk();
-    clerk.put_many((0..5).map(|number| (format!("large/{number}"), "small"))).await.unwrap();
-    assert!(clerk.delete(REMOVED_IN_LOG).await.unwrap());
-    clerk.put_for("ttl/tail", "long", 2_000 * HOUR).await.unwrap();
-    clerk.push("pushed/", "first").await.unwrap();
-    steps::session_with_commits(cluster, contents).await;
-    // Concurrent transactions share a log entry.
-    let mut adds = JoinSet::new();
-    for number in 0..8 {
-        let clerk = clerk.clone();
-        adds.spawn(async move { clerk.add(format!("span/{number}"), number).await.unwrap() });
-    }
-    adds.join_all().await;
-    contents.index = Some(clerk.read_index().await.unwrap());
-}
-
-/// Takes the backup, notes what the cluster holds, and kills it.
-async fn back_up_and_kill(cluster: &mut Cluster, contents: Contents, backup: &Path) -> Contents {
-    wait_until_applied(cluster).await;
-    call(cluster, &V0_4.server(), &["backup", "--out", backup.to_str().unwrap()]);
-    let clerk = cluster.clerk();
-    let contents = Contents {
-        pairs: read_all_pairs(&clerk).await,
-        ttls: read_ttls(&clerk).await,
-        quota: clerk.quota().await.unwrap().set,
-        cluster_id: clerk.cluster_id().map(|id| id.to_string()),
-        ..with_membership(cluster, contents).await
-    };
-    cluster.kill_all();
-    contents
 }

@@ -3,23 +3,19 @@
 
 mod shape;
 
-use std::collections::BTreeMap;
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
-use raftmap::blocking::Map;
-use raftmap::{Clerk, OpenOptions};
-use support::{Cluster, DEADLINE, eventually};
+use raftmap::OpenOptions;
+use support::eventually;
 
 use super::checks::{
-    TTL_SLACK_MS, assert_has_pairs, assert_same_export, assert_sessions_are_kept, import_and_check, restore,
-    verify_directory, wait_for_expiries, write_more,
+    TTL_SLACK_MS, assert_has_cluster_state, assert_same_export, check_private_map, check_restore,
+    import_and_check, open_private_map, wait_for_expiries, write_more,
 };
-use super::fixtures::contents::Contents;
 use super::fixtures::v0_4::{
-    self, ALONE, BACKUP_OF_MEMORY, BACKUP_OF_TABLES, CLAIMED, EXPORT, IN_MEMORY, IN_TABLES, ONE_SCRUB_STEP,
-    PRIVATE_IN_MEMORY, PRIVATE_IN_TABLES, REMOVED_IN_LOG, REMOVED_IN_SNAPSHOT, SCRUBBED_BYTES,
+    self, ALONE, BACKUP_OF_MEMORY, BACKUP_OF_TABLES, EXPORT, IN_MEMORY, IN_TABLES, ONE_SCRUB_STEP,
+    PRIVATE_IN_MEMORY, PRIVATE_IN_TABLES, SCRUBBED_BYTES,
 };
 use super::operate::{read_table_status, read_ttls};
 
@@ -59,25 +55,6 @@ async fn the_released_directories_of_a_cluster_in_tables_open_with_all_their_dat
     write_more(&clerk, &mut now, 0).await;
 }
 
-/// The cluster has this map, these sessions, these members, this quota and this id.
-async fn assert_has_cluster_state(cluster: &Cluster, clerk: &Clerk, wanted: &Contents) {
-    assert_has_pairs(clerk, wanted).await;
-    assert_removed_keys_are_absent(clerk).await;
-    assert_sessions_are_kept(cluster, wanted).await;
-    let members = clerk.members().await.unwrap().members;
-    let disks = members.iter().map(|member| (member.id, member.disk.unwrap().to_string()));
-    assert_eq!(BTreeMap::from_iter(disks), wanted.members);
-    assert_eq!(clerk.quota().await.unwrap().set, wanted.quota);
-    assert_eq!(clerk.cluster_id().map(|id| id.to_string()), wanted.cluster_id);
-}
-
-/// A lookup finds a tombstone by other code than a scan does.
-async fn assert_removed_keys_are_absent(clerk: &Clerk) {
-    for key in REMOVED_IN_SNAPSHOT.into_iter().chain([REMOVED_IN_LOG, CLAIMED]) {
-        assert_eq!(clerk.get(key).await.unwrap(), None, "{key}");
-    }
-}
-
 #[test]
 fn the_released_directory_of_a_killed_private_map_in_memory_opens_with_all_its_data() {
     let folder = v0_4::unpack();
@@ -98,22 +75,6 @@ fn the_released_directory_of_a_killed_private_map_in_tables_opens_with_all_its_d
     check_private_map(map, &dir, now);
 }
 
-fn open_private_map(dir: &Path, options: OpenOptions) -> Map {
-    Map::open_with(dir, options).unwrap().with_deadline(DEADLINE)
-}
-
-/// The map has these pairs, takes writes, and has them all after a compaction, which also merges tables.
-fn check_private_map(map: Map, dir: &Path, mut now: Contents) {
-    map.block_on(assert_has_pairs(map.clerk(), &now));
-    map.block_on(assert_removed_keys_are_absent(map.clerk()));
-    map.block_on(write_more(map.clerk(), &mut now, 0));
-    map.compact().unwrap();
-    map.close().unwrap();
-    verify_directory(dir);
-    let map = open_private_map(dir, OpenOptions::new());
-    map.block_on(assert_has_pairs(map.clerk(), &now));
-}
-
 #[test]
 fn a_ttl_of_the_released_private_map_has_run_by_the_wall_clock_since_the_kill() {
     let folder = v0_4::unpack();
@@ -132,27 +93,16 @@ fn a_ttl_of_the_released_private_map_has_run_by_the_wall_clock_since_the_kill() 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_restored_from_the_released_backup_of_tables() {
     let folder = v0_4::unpack();
-    check_restore(folder.path(), [folder.path().join(BACKUP_OF_TABLES)]).await;
+    let written = v0_4::contents_of(IN_TABLES.name);
+    check_restore(folder.path(), &written, [folder.path().join(BACKUP_OF_TABLES)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_is_restored_from_the_released_directories_with_tables() {
     let folder = v0_4::unpack();
     let old = IN_TABLES.cluster(folder.path());
-    check_restore(folder.path(), old.ids().into_iter().map(|id| old.node_dir(id))).await;
-}
-
-/// `restore` makes a node with the whole map, which takes writes.
-async fn check_restore(folder: &Path, sources: impl IntoIterator<Item = PathBuf>) {
-    let mut cluster = ALONE.cluster(folder);
     let written = v0_4::contents_of(IN_TABLES.name);
-    let restored = restore(&cluster, sources);
-    assert_eq!(restored["sources"][0]["cluster_id"].as_str(), written.cluster_id.as_deref(), "{restored}");
-    cluster.spawn(1);
-    let clerk = cluster.clerk();
-    let now = wait_for_expiries(&clerk, &written, restored["index"].as_u64().unwrap()).await;
-    assert_has_pairs(&clerk, &now).await;
-    assert_eq!(clerk.add("span/7", 1).await.unwrap(), 8);
+    check_restore(folder.path(), &written, old.ids().into_iter().map(|id| old.node_dir(id))).await;
 }
 
 #[test]

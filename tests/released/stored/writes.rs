@@ -1,0 +1,124 @@
+//! The writes that the fixtures have in common since 0.4.0, which is the first release with tables. The `make.rs` of each release
+//! says which of them end up in a snapshot, a table or the log.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::{Clerk, Keys};
+use support::{Cluster, Program, eventually};
+use tokio::task::JoinSet;
+
+use super::fixtures::contents::Contents;
+use super::fixtures::v0_4::{
+    BACKUP_OF_MEMORY, EXPORT, FILLER_BYTES, IN_MEMORY, REMOVED_IN_LOG, REMOVED_IN_SNAPSHOT,
+};
+use super::fixtures::{self, FixtureCluster};
+use super::operate::{
+    call, read_all_pairs, read_ttls, start_all, wait_for_membership, wait_until_applied, with_membership,
+};
+use super::steps;
+
+pub(super) const HOUR: Duration = Duration::from_secs(3_600);
+/// Long enough to last until the kill.
+pub(super) const SHORT_TTL: Duration = Duration::from_secs(8);
+/// No scrub begins under this flag.
+const NO_SCRUB_STEP: [&str; 2] = ["--scrub-period", "365d"];
+
+/// Makes the cluster in memory with the release's `server`, and its backup and export. `saves`: the files will be archived.
+pub(super) async fn make_cluster_in_memory(folder: &Path, server: &Program, saves: bool) -> Contents {
+    let mut cluster = start_cluster(folder, IN_MEMORY, server, saves).await;
+    let mut contents = Contents::default();
+    write_first_pairs(&cluster.clerk()).await;
+    steps::session_with_commits(&cluster, &mut contents).await;
+    overwrite_and_remove(&cluster.clerk()).await;
+    fill_log_until_snapshot(&cluster).await;
+    steps::session_with_commits(&cluster, &mut contents).await;
+    write_tail(&cluster.clerk(), &mut contents).await;
+    fs::write(folder.join(EXPORT), call(&cluster, server, &["export"]).stdout).unwrap();
+    back_up_and_kill(&mut cluster, server, contents, &folder.join(BACKUP_OF_MEMORY)).await
+}
+
+pub(super) async fn start_cluster(
+    folder: &Path,
+    kind: FixtureCluster,
+    server: &Program,
+    saves: bool,
+) -> Cluster {
+    let mut cluster = kind.cluster(folder);
+    if saves {
+        fixtures::use_stored_addresses(&mut cluster);
+    }
+    start_all(&mut cluster, server, &NO_SCRUB_STEP).await;
+    wait_for_membership(&cluster).await;
+    call(&cluster, server, &["quota", "64MiB"]);
+    cluster
+}
+
+pub(super) async fn write_first_pairs(clerk: &Clerk) {
+    steps::write_basics(clerk).await;
+    clerk.put_many([("overwritten", "old"), ("journal", "after"), (REMOVED_IN_LOG, "old")]).await.unwrap();
+    clerk.put_many(REMOVED_IN_SNAPSHOT.map(|key| (key, "old"))).await.unwrap();
+    clerk.put(b"binary/\xff\x00", b"\xfe\n\x00\"").await.unwrap();
+    clerk.put_for("ttl/snapshot", "long", 1_000 * HOUR).await.unwrap();
+}
+
+pub(super) async fn overwrite_and_remove(clerk: &Clerk) {
+    clerk.put("overwritten", "new").await.unwrap();
+    clerk.append("journal", " a restart").await.unwrap();
+    assert!(clerk.delete("removed/key").await.unwrap());
+    assert_eq!(clerk.delete_all(Keys::prefix("removed/range/")).await.unwrap(), 2);
+}
+
+/// Returns once the snapshot of each member has all earlier writes.
+pub(super) async fn fill_log_until_snapshot(cluster: &Cluster) {
+    let clerk = cluster.clerk();
+    let written = clerk.read_index().await.unwrap();
+    for id in cluster.ids() {
+        let has_snapshot = async || {
+            if cluster.status(id).await.snapshot.0 >= written {
+                return true;
+            }
+            clerk.put("large/0", vec![0; FILLER_BYTES]).await.unwrap();
+            false
+        };
+        eventually("a snapshot", has_snapshot).await;
+    }
+}
+
+/// These writes are too small together for another snapshot.
+pub(super) async fn write_tail(clerk: &Clerk, contents: &mut Contents) {
+    clerk.put_many((0..5).map(|number| (format!("large/{number}"), "small"))).await.unwrap();
+    assert!(clerk.delete(REMOVED_IN_LOG).await.unwrap());
+    clerk.put_for("ttl/tail", "long", 2_000 * HOUR).await.unwrap();
+    clerk.push("pushed/", "first").await.unwrap();
+    // Concurrent transactions share a log entry.
+    let mut adds = JoinSet::new();
+    for number in 0..8 {
+        let clerk = clerk.clone();
+        adds.spawn(async move { clerk.add(format!("span/{number}"), number).await.unwrap() });
+    }
+    adds.join_all().await;
+    contents.index = Some(clerk.read_index().await.unwrap());
+}
+
+/// Takes the backup, notes what the cluster holds, and kills it.
+pub(super) async fn back_up_and_kill(
+    cluster: &mut Cluster,
+    server: &Program,
+    contents: Contents,
+    backup: &Path,
+) -> Contents {
+    wait_until_applied(cluster).await;
+    call(cluster, server, &["backup", "--out", backup.to_str().unwrap()]);
+    let clerk = cluster.clerk();
+    let contents = Contents {
+        pairs: read_all_pairs(&clerk).await,
+        ttls: read_ttls(&clerk).await,
+        quota: clerk.quota().await.unwrap().set,
+        cluster_id: clerk.cluster_id().map(|id| id.to_string()),
+        ..with_membership(cluster, contents).await
+    };
+    cluster.kill_all();
+    contents
+}
