@@ -18,6 +18,7 @@ pub(crate) const V0_2: Release =
     Release { version: "0.2", subcommands: ("member", Some("init")), protocol: 2 };
 pub(crate) const V0_3: Release = Release { version: "0.3", subcommands: ("init", None), protocol: 3 };
 pub(crate) const V0_4: Release = Release { version: "0.4", subcommands: ("init", None), protocol: 4 };
+pub(crate) const V0_5: Release = Release { version: "0.5", subcommands: ("init", None), protocol: 5 };
 
 impl Release {
     /// The command `raftmap`.

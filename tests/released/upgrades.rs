@@ -7,8 +7,9 @@
 //! | file       | its job                                          |
 //! |------------|--------------------------------------------------|
 //! | `rolling`  | members and clients of two builds in one cluster |
-//! | `sharing`  | a release beside the guests of a shared map      |
-//! | `client`   | the workloads of those clients                   |
+//! | `sharing`  | processes of two builds on one shared map        |
+//! | `client`   | the workloads of the clients and the processes   |
+//! | `workers`  | starts and steers those processes                |
 //! | `fixtures` | the data directories that the clusters start on  |
 //! | `operate`  | steps on a cluster of any build                  |
 //! | `release`  | finds the releases' programs                     |
@@ -28,6 +29,7 @@ mod operate;
 mod release;
 mod rolling;
 mod sharing;
+mod workers;
 
 /// The making of the fixtures, which is too slow for the suite `released`.
 mod stored {
@@ -46,6 +48,9 @@ mod stored {
     mod v0_4 {
         mod make;
     }
+    mod v0_5 {
+        mod make;
+    }
 
     use super::{fixtures, operate, release};
 }
@@ -59,6 +64,11 @@ mod face {
         use super::json;
     }
     mod v0_4 {
+        mod torture;
+
+        use super::json;
+    }
+    mod v0_5 {
         mod torture;
 
         use super::json;

@@ -1,5 +1,6 @@
 //! The clients that load a cluster during an upgrade. Each release's workload runs twice: in the test's process with this
-//! build's library, and in `program.rs` with the library of that release.
+//! build's library, and in `program.rs` with the library of that release. `worker_v0_5.rs` does the same for the
+//! processes of a shared map.
 //!
 //! The files of this folder are compiled against the releases, without the support crate.
 
@@ -7,4 +8,6 @@ pub(crate) mod v0_1;
 pub(crate) mod v0_2;
 pub(crate) mod v0_3;
 pub(crate) mod v0_4;
+pub(crate) mod v0_5;
+pub(crate) mod worker_v0_5;
 mod writes;

@@ -7,5 +7,6 @@ mod v0_1;
 mod v0_2;
 mod v0_3;
 mod v0_4;
+mod v0_5;
 
 use super::{client, fixtures, operate, release};

@@ -74,13 +74,18 @@ pub(super) async fn replace_members_with_the_other_build(mut upgrade: Upgrade) {
     upgrade.stop_and_check().await;
 }
 
-/// Under prefixes that the upgrade does not write, the fixture's pairs are unchanged, and no removed one is back.
+/// Under prefixes that the upgrade does not write, the fixture's pairs are unchanged, and no removed pair or TTL is back.
 pub(super) async fn assert_has_pairs_of_fixture(clerk: &Clerk, written: &Contents) {
     for prefix in ["ballast/", "overwritten", "removed/", "span/", "ttl/"] {
         let pairs = clerk.pairs(Keys::prefix(prefix)).into_vec().await.unwrap();
         let found = pairs.iter().map(|pair| (escape_bytes(&pair.key), Value::new(pair.version, &pair.value)));
         let wanted = written.pairs.clone().into_iter().filter(|(key, _)| key.starts_with(prefix));
         assert_eq!(Vec::from_iter(found), Vec::from_iter(wanted));
+    }
+
+    let keys = Vec::from_iter(written.pairs.keys().filter(|key| key.starts_with("ttl/")));
+    for (key, found) in keys.iter().zip(clerk.get_with_ttl(&keys).await.unwrap()) {
+        assert_eq!(found.unwrap().left.is_some(), written.ttls.contains_key(*key), "the TTL of {key}");
     }
 }
 

@@ -1,0 +1,4 @@
+//! The processes of a release and of this build on the directory of one private map.
+
+mod v0_4;
+mod v0_5;

@@ -1,0 +1,180 @@
+//! How the fixture of 0.5.0 was made, with the programs that `tests/released/build` makes of commit da24bd95, and GNU tar:
+//!
+//! ```text
+//! SAVE_FIXTURE=1 cargo test --test upgrades v0_5::make && cargo test --test released v0_5
+//! ```
+//!
+//! overwrites the archive and `contents.txt`, and checks their shape; it needs a quiet machine. Without the variable, the files
+//! are only made in a temporary folder. This file is part of the target `upgrades`.
+//!
+//! The test's process only sends the writes, as a client of the clusters and as a guest of the shared maps. The release's processes
+//! write every file.
+//!
+//! | writes to a map in tables                                         | end up in        |
+//! |-------------------------------------------------------------------|------------------|
+//! | the first pairs, some with a long TTL, and the ballast            | the oldest table |
+//! | overwrites and removals of those pairs, and changes of their TTLs | a later table    |
+//! | a key with a TTL of seconds                                       | a third table    |
+//! | a wide transaction, a removal, more TTLs, transactions in a span  | the log          |
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::os::unix::fs::FileTypeExt;
+use std::path::Path;
+
+use raftmap::{Clerk, Keys, Node, OpenOptions, Transaction};
+use support::{DEADLINE, copy_dir, eventually};
+
+use super::super::fixtures::contents::{self, Contents};
+use super::super::fixtures::v0_4::FILLER_BYTES;
+use super::super::fixtures::v0_5::{
+    BACKUP_OF_MEMORY, BACKUP_OF_SHARED, BACKUP_OF_TABLES, CLAIMED, ENDED_TTLS, EXPORT, GUESTS_LOCK,
+    HINTED_PREFIX, IN_MEMORY, IN_TABLES, SECRET, SHARED_CLOSED, SHARED_KILLED, TOUCHED, WIDE_SUM,
+};
+use super::super::fixtures::{self, v0_5};
+use super::super::operate::{read_all_pairs, read_ttls};
+use super::super::release::V0_5;
+use super::super::steps;
+use super::super::writes::{
+    HOUR, SHORT_TTL, back_up_and_kill, fill_log_until_snapshot, make_cluster_in_memory, overwrite_and_remove,
+    start_cluster, write_first_pairs, write_tail,
+};
+use crate::workers::{Build, RunningWorker};
+
+/// So many values of [`FILLER_BYTES`] move a member's map to tables.
+const MEMBERS_BALLAST: u64 = 60;
+/// The same for a shared map, whose host has less memory.
+const SHARED_BALLAST: u64 = 20;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn make_the_stored_fixtures_of_release_0_5() {
+    let temp = tempfile::tempdir().unwrap();
+    let folder = temp.path();
+    let saves = std::env::var_os("SAVE_FIXTURE").is_some();
+    make_identities(folder);
+
+    let mut all = BTreeMap::new();
+    all.insert(IN_MEMORY.name.to_owned(), make_cluster_in_memory(folder, &V0_5.server(), saves).await);
+    all.insert(IN_TABLES.name.to_owned(), make_cluster_in_tables(folder, saves).await);
+    all.insert(SHARED_KILLED.to_owned(), make_killed_shared_map(folder).await);
+    all.insert(SHARED_CLOSED.to_owned(), make_closed_shared_map(folder).await);
+    assert_eq!(contents::parse_contents(&contents::format_contents(&all)), all);
+
+    if saves {
+        let mut names = vec!["secrets", BACKUP_OF_MEMORY, BACKUP_OF_TABLES, BACKUP_OF_SHARED, EXPORT];
+        names.extend(all.keys().map(String::as_str));
+        fixtures::save(v0_5::RELEASE, folder, &names, &all);
+    }
+}
+
+/// Makes the secret and the certificates, and gives nodes 1 and 2 the secret in place of theirs.
+fn make_identities(folder: &Path) {
+    steps::issue_identities(folder, &V0_5.server(), 3);
+    for id in [1, 2] {
+        let identity = folder.join(format!("secrets/node-{id}"));
+        fs::remove_dir_all(&identity).unwrap();
+        copy_dir(&folder.join(SECRET), &identity);
+    }
+}
+
+async fn make_cluster_in_tables(folder: &Path, saves: bool) -> Contents {
+    let server = V0_5.server();
+    let mut cluster = start_cluster(folder, IN_TABLES, &server, saves).await;
+    let clerk = cluster.clerk();
+    let mut contents = Contents::default();
+
+    steps::session_with_commits(&cluster, &mut contents).await;
+    write_tables(&clerk, MEMBERS_BALLAST, async || fill_log_until_snapshot(&cluster).await).await;
+    steps::session_with_commits(&cluster, &mut contents).await;
+    write_tail(&clerk, &mut contents).await;
+
+    back_up_and_kill(&mut cluster, &server, contents, &folder.join(BACKUP_OF_TABLES)).await
+}
+
+async fn make_killed_shared_map(folder: &Path) -> Contents {
+    let dir = folder.join(SHARED_KILLED);
+    let mut host = RunningWorker::open(Build::Released, "shared", &dir);
+    let mut guest = RunningWorker::open(Build::Released, "guest", &dir);
+    assert_ne!(host.ask(&format!("claim {CLAIMED}")), "taken");
+    assert_ne!(guest.ask(&format!("lock {GUESTS_LOCK}")), "taken");
+
+    let writer = Node::open_with(&dir, OpenOptions::new().guest()).await.unwrap();
+    let clerk = writer.with_deadline(DEADLINE);
+    write_tables(&clerk, SHARED_BALLAST, async || fill_log_of_host_until_snapshot(&clerk, &dir).await).await;
+    let contents = write_tail_and_read(&clerk).await;
+    guest.ask(&format!("backup {}", folder.join(BACKUP_OF_SHARED).display()));
+
+    host.kill();
+    guest.kill();
+    assert!(fs::metadata(dir.join("SOCKET")).unwrap().file_type().is_socket());
+    contents
+}
+
+async fn make_closed_shared_map(folder: &Path) -> Contents {
+    let dir = folder.join(SHARED_CLOSED);
+    let mut host = RunningWorker::open(Build::Released, "shared", &dir);
+
+    let writer = Node::open_with(&dir, OpenOptions::new().guest()).await.unwrap();
+    let clerk = writer.with_deadline(DEADLINE);
+    write_first_pairs(&clerk).await;
+    overwrite_and_remove(&clerk).await;
+    let contents = write_tail_and_read(&clerk).await;
+
+    writer.shutdown().await.unwrap();
+    host.ask("close");
+    contents
+}
+
+/// Makes the writes of the table at the top of this file, up to the wide transaction and the second short TTL. `flush` returns
+/// once a snapshot has all earlier writes.
+async fn write_tables(clerk: &Clerk, ballast: u64, flush: impl AsyncFn()) {
+    write_first_pairs(clerk).await;
+    let keys_with_ttl = ENDED_TTLS.into_iter().chain([TOUCHED]);
+    clerk.load_for(keys_with_ttl.map(|key| (key, "long")), 500 * HOUR).await.unwrap();
+    clerk.load((0..20).map(|number| (format!("{HINTED_PREFIX}{number:02}"), "old"))).await.unwrap();
+    let filler = |number| (format!("ballast/{number:02}"), vec![0; FILLER_BYTES]);
+    clerk.load((0..ballast).map(filler)).await.unwrap();
+    flush().await;
+
+    overwrite_and_remove(clerk).await;
+    let [removed, cleared] = ENDED_TTLS;
+    assert!(clerk.delete(removed).await.unwrap());
+    clerk.put(cleared, "for ever").await.unwrap();
+    assert!(clerk.touch(TOUCHED, 3_000 * HOUR).await.unwrap());
+    assert_eq!(clerk.delete_all(Keys::prefix(HINTED_PREFIX)).await.unwrap(), 20);
+    flush().await;
+
+    clerk.put_for("expiring/snapshot", "short", SHORT_TTL).await.unwrap();
+    flush().await;
+
+    clerk.put_for("expiring/tail", "short", SHORT_TTL).await.unwrap();
+    clerk.apply((0..1_025).fold(Transaction::new(), |steps, _| steps.add(WIDE_SUM, 1))).await.unwrap();
+}
+
+/// Returns once the snapshot of the shared map in `dir` has all earlier writes.
+async fn fill_log_of_host_until_snapshot(clerk: &Clerk, dir: &Path) {
+    let written = clerk.read_index().await.unwrap();
+    let command = V0_5.server();
+    let has_snapshot = async || {
+        let status = command.run(&["status", "--json", "--dir", dir.to_str().unwrap()]).expect_code(0).json();
+        if status["nodes"][0]["snapshot"].as_u64().unwrap() >= written {
+            return true;
+        }
+        clerk.put("large/0", vec![0; FILLER_BYTES]).await.unwrap();
+        false
+    };
+    eventually("a snapshot", has_snapshot).await;
+}
+
+/// Makes the last writes to a shared map, and returns what its next open must find.
+async fn write_tail_and_read(clerk: &Clerk) -> Contents {
+    let mut contents = Contents::default();
+    write_tail(clerk, &mut contents).await;
+
+    contents.pairs = read_all_pairs(clerk).await;
+    contents.ttls = read_ttls(clerk).await;
+    let outlives_its_process = |key: &str| key != CLAIMED && !key.starts_with(GUESTS_LOCK);
+    contents.pairs.retain(|key, _| outlives_its_process(key));
+    contents.ttls.retain(|key, _| outlives_its_process(key));
+    contents
+}
