@@ -1,5 +1,6 @@
 //! Rolling upgrades from each release.
 
+mod endless_merge;
 mod growth;
 mod tables;
 mod upgrade;
