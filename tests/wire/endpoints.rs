@@ -38,6 +38,7 @@ pub(crate) struct TestHandler {
     /// Every hello that it was asked to check.
     pub(crate) checked_hellos: Mutex<Vec<(u64, Bytes, Option<String>)>>,
     pub(crate) seeks_peers: AtomicBool,
+    pub(crate) doubts_connections: AtomicBool,
     events: Mutex<Sender<TransportEvent>>,
     refuse_hello: Mutex<Option<String>>,
     refuse_rivals: Option<String>,
@@ -56,6 +57,10 @@ impl PeerHandler for TestHandler {
 
     fn seeks_peers(&self) -> bool {
         self.seeks_peers.load(Ordering::Relaxed)
+    }
+
+    fn doubts_connection(&self, _: u64) -> bool {
+        self.doubts_connections.load(Ordering::Relaxed)
     }
 
     fn check_peer(&self, peer: u64, name: &PeerProcess, dialled: Option<&str>) -> Result<(), String> {
@@ -186,6 +191,7 @@ impl TransportPlan {
             extended_hello: self.extended_hello,
             checked_hellos: Mutex::default(),
             seeks_peers: AtomicBool::new(false),
+            doubts_connections: AtomicBool::new(false),
             events: Mutex::new(events_in),
             refuse_hello: Mutex::new(self.refuse_hello),
             refuse_rivals: self.refuse_rivals,

@@ -110,6 +110,44 @@ fn every_address_is_dialled_while_the_handler_seeks_peers() {
 }
 
 #[test]
+fn the_other_addresses_of_a_connected_peer_are_dialled_only_while_the_handler_doubts_the_connection() {
+    for is_seed_address in [false, true] {
+        let (runtime, authority) = (runtime(), Authority::new().unwrap());
+        let [first, second] = ["first", "second"].map(|hello| {
+            let mut plan = TransportPlan::new(node_identity(&authority, 2), free_address(), &[]);
+            plan.extended_hello = Some(hello.into());
+            plan.start(&runtime)
+        });
+        let one = TransportPlan::new(node_identity(&authority, 1), free_address(), &[(2, first.addr)])
+            .start(&runtime);
+        assert_eq!(one.expect_connected(), (2, "first".into()));
+
+        if is_seed_address {
+            one.node.seeks_peers.store(true, Ordering::Relaxed);
+            one.peers.seek(vec![second.addr.to_string().into()]);
+        } else {
+            one.peers.set(peers(&[(2, &[first.addr.to_string(), second.addr.to_string()])]));
+        }
+        one.assert_no_event_for(Duration::from_millis(1_500));
+        assert!(second.node.checked_hellos.lock().unwrap().is_empty());
+
+        one.node.doubts_connections.store(true, Ordering::Relaxed);
+        assert_eq!((one.expect_disconnected(), one.expect_connected()), (2, (2, "second".into())));
+    }
+}
+
+#[test]
+fn a_doubted_connection_stays_if_the_same_process_answers_at_another_address() {
+    let runtime = runtime();
+    let (one, two) = connected_pair(&runtime, |_, _| ());
+    let relay = runtime.block_on(relay::Relay::bind(any_port(), two.addr, 0)).unwrap();
+    one.peers.set(peers(&[(2, &address_list(relay.address()))]));
+    one.node.doubts_connections.store(true, Ordering::Relaxed);
+    eventually_blocking("two more dials", || two.node.checked_hellos.lock().unwrap().len() >= 3);
+    one.assert_exchanges_frames_with(&two, [1, 2]);
+}
+
+#[test]
 fn both_sides_see_the_others_hello_before_either_refuses() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     // The last node has taken the address of node 2.

@@ -151,11 +151,7 @@ async fn admit_peer(
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_acceptor(shared, RemotePeer { node, alpn }, connection.clone(), presented);
     match greet::greet_peer(shared.limits.handshake, connection.clone(), greeting).await {
-        Ok(established) => {
-            if let Err(full) = shared.hand_to_link(node, established) {
-                stream::close(&connection, CloseCode::Refused, &full);
-            }
-        }
+        Ok(established) => shared.hand_to_link(node, established),
         Err(error) => {
             count_greet_error(shared, &error);
             if let Some(link) = shared.links.get(node) {
@@ -172,6 +168,7 @@ fn count_greet_error(shared: &PeerTransportState, error: &PeerHelloError) {
         PeerHelloError::Stream(StreamError::Frame(_)) => shared.counters.malformed.increment(),
         PeerHelloError::Refused(_)
         | PeerHelloError::RefusedByPeer(_)
+        | PeerHelloError::Connected
         | PeerHelloError::Connection(_)
         | PeerHelloError::Stream(_) => {}
     }

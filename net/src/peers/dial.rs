@@ -1,5 +1,6 @@
 //! Dials a peer at each of its addresses, with exponential backoff, until the expected node responds.
 
+use std::convert::Infallible;
 use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
@@ -80,10 +81,7 @@ pub(super) async fn discover_peer_at(
         }
         let mut heard = RoundAnswers::default();
         if let Ok((node, established)) = dial_any(&shared, None, &addresses, &mut heard).await {
-            let connection = established.connection.clone();
-            if let Err(full) = shared.hand_to_link(node, established) {
-                stream::close(&connection, CloseCode::Refused, &full);
-            }
+            shared.hand_to_link(node, established);
         }
         if heard.own_id && !heard.silence {
             for address in addresses.iter() {
@@ -92,6 +90,25 @@ pub(super) async fn discover_peer_at(
         } else if heard.answer && !heard.silence {
             for address in addresses.iter() {
                 shared.handler.on_discovery_address_answered(address);
+            }
+        }
+    }
+}
+
+/// Dials the other addresses of a connected peer, while the handler doubts the connection. The link decides whether a process that
+/// answers there replaces the connected one. The right process cannot be relied on to dial: it may not know where this node is.
+pub(super) async fn dial_while_in_doubt(shared: &Arc<PeerTransportState>, link: &LinkToPeer) -> Infallible {
+    loop {
+        tokio::time::sleep(DISCOVERY_INTERVAL).await;
+        if !shared.handler.doubts_connection(link.peer) {
+            continue;
+        }
+
+        let addresses = link.addresses();
+        match dial_any(shared, Some(link.peer), &addresses, &mut RoundAnswers::default()).await {
+            Ok((node, established)) => shared.hand_to_link(node, established),
+            Err(failure) => {
+                tracing::debug!(peer = link.peer, failure, "no other process of the peer was found")
             }
         }
     }
@@ -113,9 +130,9 @@ impl RoundAnswers {
         match error {
             DialError::Itself => self.own_id = true,
             DialError::Connected
-            | DialError::Greet(PeerHelloError::Refused(_) | PeerHelloError::RefusedByPeer(_)) => {
-                self.answer = true
-            }
+            | DialError::Greet(
+                PeerHelloError::Refused(_) | PeerHelloError::RefusedByPeer(_) | PeerHelloError::Connected,
+            ) => self.answer = true,
             // This node cannot send to that address at all.
             DialError::OutOfReach(_) | DialError::Connect(_) => {}
             DialError::Handshake(_)
@@ -177,7 +194,7 @@ async fn dial_any(
         };
         let mut found = found.take(RESOLVED_ADDRESSES_MAX).peekable();
         while let Some(addr) = found.next() {
-            let is_connected = peer.is_none() && shared.links.is_connected_at(addr);
+            let is_connected = shared.links.is_connected_at(peer, addr);
             heard.answer |= is_connected;
             if is_connected || tried.contains(&addr) {
                 continue;
@@ -248,7 +265,8 @@ async fn dial(
         stream::close(&connection, CloseCode::Refused, &distrust.to_string());
         return Err(DialError::Distrusted(distrust));
     }
-    if peer.is_none() && shared.links.get(node).is_some_and(|link| link.connected_process().is_some()) {
+    let is_connected = shared.links.connected_process(node).is_some();
+    if peer.is_none() && is_connected && !shared.handler.doubts_connection(node) {
         if remote.supports_extended_hello() && shared.handler.checks_all_discovery_addresses() {
             greet::greet_peer(
                 limit,

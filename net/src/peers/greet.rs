@@ -53,6 +53,8 @@ pub(super) enum PeerHelloError {
     Refused(String),
     #[error("{0}")]
     RefusedByPeer(String),
+    #[error("the two processes are connected already, so no second connection is needed")]
+    Connected,
     #[error("the peer connected, but sent no hello within {0:?}")]
     Silent(Duration),
     #[error(transparent)]
@@ -97,6 +99,15 @@ pub(super) async fn greet_as_dialler(
             return Err(PeerHelloError::RefusedByPeer(stream::format_close_reason(&refusal)));
         }
     }
+
+    // A process may have several addresses. Its second connection would replace a working one, and lose the frames on that.
+    let answering = PeerProcess { addr: connection.remote_address(), hello: hello.clone() };
+    if let Some(connected) = shared.links.connected_process(remote.node)
+        && shared.handler.is_another(remote.node, &connected, &answering) == Ok(false)
+    {
+        return Err(PeerHelloError::Connected);
+    }
+
     write_frame(&mut send, HELLO, Bytes::new()).await?;
     frames.accept(FIRST_USER_KIND..=u8::MAX, shared.limits.urgent_frame);
     Ok(EstablishedPeerConnection {
@@ -177,7 +188,7 @@ fn check_hello(
     connection: &Connection,
     dialled: Option<&str>,
 ) -> Result<(), String> {
-    let current_process = shared.links.get(peer).and_then(|link| link.connected_process());
+    let current_process = shared.links.connected_process(peer);
     let newer = PeerProcess { addr: connection.remote_address(), hello: hello.clone() };
     let checked = shared.handler.check_peer(peer, &newer, dialled).and_then(|()| match current_process {
         Some(current_process) => shared.handler.is_another(peer, &current_process, &newer).map(|_| ()),

@@ -82,6 +82,13 @@ pub trait PeerHandler: Send + Sync + 'static {
         false
     }
 
+    /// Whether the process that is connected as `peer` may be keeping out the right one. The addresses of `peer` are then dialled
+    /// once a second, and [`is_another`](Self::is_another) decides which process stays connected. Must not block.
+    #[doc(hidden)]
+    fn doubts_connection(&self, _peer: u64) -> bool {
+        false
+    }
+
     /// Whether membership can change. If not, only the smaller id of two dials, and nodes that are not peers are refused, so a
     /// second machine running as a member at another address reaches no node. Must not block.
     fn members_may_change(&self) -> bool {

@@ -289,8 +289,10 @@ async fn serve_connection(
 
     let mut streams = spawn_streams(shared, link, &connection, send, frames);
     let mut target = link.target.subscribe();
+    let mut dialling = std::pin::pin!(dial::dial_while_in_doubt(shared, link));
     let newer = loop {
         tokio::select! {
+            never = &mut dialling => match never {},
             _ = connection.closed() => break None,
             error = first_error(&mut streams) => {
                 close_after_error(shared, &connection, &error);

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use super::PeerTransportState;
 use super::greet::EstablishedPeerConnection;
 use super::link::{self, DesiredLinkState, LinkToPeer, PeerConnectionReceiver};
+use super::{PeerProcess, PeerTransportState};
+use crate::stream::{self, CloseCode};
 
 /// With this many links, a node refuses connections from further nodes that are not its peers.
 const PEER_LINKS_MAX: usize = 64;
@@ -24,8 +25,15 @@ impl PeerLinks {
         self.read().get(&peer).cloned()
     }
 
-    pub(super) fn is_connected_at(&self, addr: SocketAddr) -> bool {
-        self.read().values().any(|link| link.connected_process().is_some_and(|process| process.addr == addr))
+    pub(super) fn connected_process(&self, peer: u64) -> Option<PeerProcess> {
+        self.get(peer)?.connected_process()
+    }
+
+    /// Whether `peer` is connected from `addr`; with `None`, whether any node is.
+    pub(super) fn is_connected_at(&self, peer: Option<u64>, addr: SocketAddr) -> bool {
+        let links = self.read();
+        let candidates = links.values().filter(|link| peer.is_none_or(|peer| peer == link.peer));
+        candidates.filter_map(|link| link.connected_process()).any(|process| process.addr == addr)
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, BTreeMap<u64, Arc<LinkToPeer>>> {
@@ -59,11 +67,15 @@ impl PeerTransportState {
         }
     }
 
-    /// Passes an established connection with `peer` to its link, creating the link if needed.
-    ///
-    /// # Errors
-    /// Why the connection is refused.
-    pub(super) fn hand_to_link(
+    /// Passes an established connection with `peer` to its link, creating the link if needed. Without room, closes the connection.
+    pub(super) fn hand_to_link(self: &Arc<Self>, peer: u64, established: EstablishedPeerConnection) {
+        let connection = established.connection.clone();
+        if let Err(full) = self.queue_for_link(peer, established) {
+            stream::close(&connection, CloseCode::Refused, &full);
+        }
+    }
+
+    fn queue_for_link(
         self: &Arc<Self>,
         peer: u64,
         established: EstablishedPeerConnection,

@@ -3,9 +3,11 @@
 //! Of two nodes, the one with the smaller id dials. The other dials after a second without a connection, as it may have moved. A
 //! node that [seeks peers](PeerHandler::seeks_peers) dials every new address immediately. Of two connections, the one that the
 //! smaller id dialled is kept. If that node dials again, the new connection replaces the old one immediately, because the dialler
-//! uses the new one. Nodes of this cluster that are not peers are admitted too: they may know a newer configuration. On a
-//! connection, [`TrafficClass::Urgent`] frames have the stream with the highest priority, [`TrafficClass::Log`] frames a second
-//! stream, and each snapshot its own stream with the lowest priority.
+//! uses the new one. Nodes of this cluster that are not peers are admitted too: they may know a newer configuration. A node id
+//! has one connection, so a wrong process can keep out the right one: while the handler doubts a connection, dialling goes on.
+//!
+//! On a connection, [`TrafficClass::Urgent`] frames have the stream with the highest priority, [`TrafficClass::Log`] frames a
+//! second stream, and each snapshot its own stream with the lowest priority.
 //!
 //! Sending never blocks: a frame for a peer that is disconnected, or whose queue is full, is dropped and counted, since Raft
 //! tolerates message loss. Receiving applies backpressure per stream through [`ReceiveCredit`]: a stream is read only while its

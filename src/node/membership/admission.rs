@@ -6,6 +6,7 @@
 mod callers;
 pub(super) mod dialling;
 mod fencing;
+mod incarnations;
 pub(super) mod legacy;
 
 use std::collections::BTreeMap;
@@ -54,7 +55,7 @@ pub(super) struct AdmissionLogSummary {
     pub(super) awaits_leader: bool,
     /// This run bootstrapped the log, as the only voter.
     pub(super) bootstrapped_alone: bool,
-    pub(super) has_leader: bool,
+    pub(super) leader: Option<NodeId>,
     pub(super) is_in_startup_check: bool,
 }
 
@@ -63,20 +64,21 @@ impl AdmissionLogSummary {
         !self.newest.members.is_empty()
     }
 
+    pub(super) fn has_leader(&self) -> bool {
+        self.leader.is_some()
+    }
+
     /// Whether nothing has changed. Configurations are compared by pointer, which is cheap.
     pub(super) fn is_same_as(&self, other: &Self) -> bool {
         let flags = |view: &Self| {
-            [
-                view.has_writes,
-                view.awaits_leader,
-                view.bootstrapped_alone,
-                view.has_leader,
-                view.is_in_startup_check,
-            ]
+            [view.has_writes, view.awaits_leader, view.bootstrapped_alone, view.is_in_startup_check]
         };
         let is_same =
             Arc::ptr_eq(&self.newest, &other.newest) && Arc::ptr_eq(&self.committed, &other.committed);
-        is_same && self.cluster_id == other.cluster_id && flags(self) == flags(other)
+        is_same
+            && self.cluster_id == other.cluster_id
+            && self.leader == other.leader
+            && flags(self) == flags(other)
     }
 
     /// The cluster id, even if this node does not know yet that its configuration is committed.
@@ -146,6 +148,8 @@ pub struct PeerAdmission {
     pub(super) restore_wait: SiblingWait,
     /// This cluster was restored, and another restored one has dialled this node lately.
     pub(super) has_restored_caller: bool,
+    /// This node has had no leader for longer than elections take, so its configuration may be out of date.
+    pub(super) is_stranded: bool,
 }
 
 impl PeerAdmission {
@@ -173,6 +177,7 @@ impl PeerAdmission {
             lineage,
             restore_wait,
             has_restored_caller: false,
+            is_stranded: false,
         }
     }
 }
@@ -398,8 +403,7 @@ impl PeerAdmission {
         // Protocol 1 identifies members by node id only.
         let by_id_alone = self.local.hello.protocol_max.has_static_membership();
         if existing.incarnation() != newer.incarnation() {
-            let names = |contact: &PeerHandshake| self.log.newest.contains_incarnation(contact.incarnation());
-            if by_id_alone || names(newer) && !names(existing) {
+            if by_id_alone || self.prefers_incarnation(newer, existing) {
                 return Ok(true);
             }
             return Err(format!(

@@ -296,7 +296,9 @@ impl Membership {
             }
             HandshakeRefusalCause::Incompatible | HandshakeRefusalCause::Suspended => {}
             HandshakeRefusalCause::Fenced => self.fence(&message, host),
-            HandshakeRefusalCause::Successor if !self.admission.log.has_leader => self.fence(&message, host),
+            HandshakeRefusalCause::Successor if !self.admission.log.has_leader() => {
+                self.fence(&message, host)
+            }
             HandshakeRefusalCause::Indistinguishable => self.fault = Some(StopReason::WrongCluster(message)),
             HandshakeRefusalCause::OtherCluster
             | HandshakeRefusalCause::Successor

@@ -155,10 +155,13 @@ impl Membership {
         if own_role != OwnMemberRole::NonMember {
             join.waits_for = None;
         }
+        let is_leaderless = self.join.leaderless_checks >= LEADERLESS_MEMBERSHIP_CHECKS_MAX;
+        if self.admission.is_stranded != is_leaderless {
+            self.admission_mut().is_stranded = is_leaderless;
+        }
         if self.admission.is_refused_duplicate() {
             return;
         }
-        let is_leaderless = self.join.leaderless_checks >= LEADERLESS_MEMBERSHIP_CHECKS_MAX;
         if is_leaderless && self.foreign_peers_prevent_quorum(raft) {
             return self.stop_for_wrong_cluster();
         }

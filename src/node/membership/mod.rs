@@ -197,7 +197,7 @@ impl Membership {
             has_writes: false,
             awaits_leader: false,
             bootstrapped_alone,
-            has_leader: false,
+            leader: None,
             is_in_startup_check: false,
         };
         let admission = PeerAdmission::new(local, log, peers, lineage);
@@ -427,7 +427,7 @@ impl Membership {
             has_writes: self.has_writes,
             awaits_leader: !has_begun && self.has_heard_of_cluster(),
             bootstrapped_alone: self.bootstrapped_alone,
-            has_leader: raft.soft_state().leader.is_some(),
+            leader: raft.soft_state().leader,
             is_in_startup_check: raft.is_in_startup_check(),
         }
     }

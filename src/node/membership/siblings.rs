@@ -206,7 +206,7 @@ impl PeerAdmission {
             stage,
             base: self.lineage.map(|lineage| lineage.base),
             has_served: self.lineage.is_none_or(|lineage| lineage.has_served),
-            represents_cluster: self.log.has_leader && (is_alone || stage == RestoredClusterStage::Grown),
+            represents_cluster: self.log.has_leader() && (is_alone || stage == RestoredClusterStage::Grown),
         })
     }
 

@@ -25,6 +25,7 @@ mod admission;
 mod bootstrap;
 mod commit_mark;
 mod fencing;
+mod incarnations;
 mod legacy;
 mod siblings;
 
@@ -395,13 +396,13 @@ impl TestNode {
         self.receive_greeting(leader);
         self.raft.step(incarnation(leader), message);
         self.membership.refresh_from_raft(&self.raft, &mut self.host);
-        assert!(self.admission().log.has_leader);
+        assert!(self.admission().log.has_leader());
     }
 
     fn lose_leader(&mut self) {
         (0..2 * ELECTION_TICKS).for_each(|_| self.raft.tick());
         self.membership.refresh_from_raft(&self.raft, &mut self.host);
-        assert!(!self.admission().log.has_leader);
+        assert!(!self.admission().log.has_leader());
     }
 
     /// Whether it has written `FENCED`. Then it stops, too.

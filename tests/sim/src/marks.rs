@@ -132,6 +132,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a damaged leader began a leadership transfer",
     "a damaged leader stepped down for an intact voter",
     "a damaged table was replaced",
+    "a dial found a member whose place another process had",
     "a directory with tables was restored",
     "a disk fault kept a node from starting",
     "a duplicate write was answered from its session",

@@ -175,6 +175,12 @@ impl World {
         &mut self.nodes[node_index].process.as_mut().expect("it runs").peer_connections
     }
 
+    /// Whether the node has no connection under this id, or doubts the one that it has.
+    fn seeks_peer(&self, node_index: usize, id: NodeId) -> bool {
+        self.peer_link(node_index, id).is_none()
+            || self.admission(node_index).is_some_and(|admission| admission.doubts_connection(id))
+    }
+
     fn dials_due(&self, node_index: usize) -> Vec<Dial> {
         let (Some(process), own) = (&self.nodes[node_index].process, self.nodes[node_index].id()) else {
             return Vec::new();
@@ -182,26 +188,23 @@ impl World {
         let (admission, PeerConnections { links, next_dial }) =
             (process.replica.membership().admission(), &process.peer_connections);
         let configuration = process.replica.raft().configuration();
+        let is_found = |id: &NodeId| *id == own || !self.seeks_peer(node_index, *id);
         if !admission.dials_all_seed_addresses()
-            && configuration.members_and_leaving_voters().all(|(id, _)| *id == own || links.contains_key(id))
+            && configuration.members_and_leaving_voters().all(|(id, _)| is_found(id))
             && !links.is_empty()
         {
             return Vec::new();
         }
-        let dials = |id: &NodeId| {
-            *id != own && !links.contains_key(id) && (own < *id || admission.members_may_change())
+        let dials = |id: &NodeId| !is_found(id) && (own < *id || admission.members_may_change());
+        let dial_member = |(id, addresses): (NodeId, Vec<&Address>)| {
+            let connected = links.get(&id).map(|link| link.peer_index);
+            let machines = addresses.iter().filter_map(|address| address.socket()).map(node_index_of);
+            let remaining_nodes: Vec<usize> = machines.filter(|to| Some(*to) != connected).collect();
+            let is_pointless = connected.is_some() && remaining_nodes.is_empty();
+            (!is_pointless).then_some(Dial { target: DialTarget::Member(id), remaining_nodes })
         };
         let members =
-            admission.addresses_to_dial().into_iter().filter(|(id, _)| dials(id)).map(|(id, addresses)| {
-                Dial {
-                    target: DialTarget::Member(id),
-                    remaining_nodes: addresses
-                        .iter()
-                        .filter_map(|address| address.socket())
-                        .map(node_index_of)
-                        .collect(),
-                }
-            });
+            admission.addresses_to_dial().into_iter().filter(|(id, _)| dials(id)).filter_map(dial_member);
         let wanted_role = links.is_empty() || admission.dials_all_seed_addresses();
         let joined =
             admission.seed_addresses().iter().filter_map(|address| address.socket()).map(node_index_of);
@@ -236,6 +239,11 @@ impl World {
 
     fn schedule_redial(&mut self, node_index: usize, target: DialTarget) {
         let longest = match target {
+            DialTarget::Member(id)
+                if self.seeks_peer(node_index, id) && self.peer_link(node_index, id).is_some() =>
+            {
+                REDIAL_DELAY
+            }
             DialTarget::Member(id) if self.nodes[node_index].id() < id => HANDSHAKE_TIMEOUT,
             DialTarget::Member(_) | DialTarget::JoinAddress(_) => REDIAL_DELAY,
         };
@@ -246,15 +254,19 @@ impl World {
     /// Continues a dial that was answered or has timed out: shakes hands, or tries the next address.
     pub fn on_dial_finished(&mut self, from: usize, mut dial: Dial, is_answered: bool) {
         let to = dial.remaining_nodes.remove(0);
+        let answering = self.nodes[to].id();
         let is_needed = match dial.target {
-            DialTarget::Member(id) => self.peer_link(from, id).is_none(),
-            DialTarget::JoinAddress(_) => self.peer_link(from, self.nodes[to].id()).is_none_or(|link| {
-                link.peer_index != to && self.admission(from).is_some_and(|it| it.must_identify_peers())
-            }),
+            DialTarget::Member(id) => self.seeks_peer(from, id),
+            DialTarget::JoinAddress(_) => {
+                self.seeks_peer(from, answering)
+                    || self.admission(from).is_some_and(|it| it.must_identify_peers())
+            }
         };
-        let is_through =
-            is_answered && self.is_responsive(to) && self.nodes[from].id() != self.nodes[to].id();
-        if !is_needed || is_through && self.shake_hands(from, to, dial.target) {
+        let is_connected = self.node_reached_as(from, answering) == Some(to);
+        let is_expected = !matches!(dial.target, DialTarget::Member(id) if id != answering);
+        let is_through = is_answered && self.is_responsive(to) && self.nodes[from].id() != answering;
+        if !is_needed || is_connected && is_expected || is_through && self.shake_hands(from, to, dial.target)
+        {
             dial.remaining_nodes.clear();
         }
         if is_answered && self.is_responsive(to) && matches!(dial.target, DialTarget::JoinAddress(_)) {
@@ -267,8 +279,8 @@ impl World {
     fn shake_hands(&mut self, from: usize, to: usize, target: DialTarget) -> bool {
         let (ours, theirs) = (self.nodes[from].id(), self.nodes[to].id());
         let is_extended = !self.nodes[from].sends_0_2_hello && !self.nodes[to].sends_0_2_hello;
-        let is_wanted = !matches!(target, DialTarget::Member(id) if id != theirs)
-            && self.peer_link(from, theirs).is_none();
+        let is_wanted =
+            !matches!(target, DialTarget::Member(id) if id != theirs) && self.seeks_peer(from, theirs);
         let is_fixed = self.admission(to).is_some_and(|admission| !admission.members_may_change());
         if is_fixed && ours > theirs || !is_wanted && !is_extended {
             return false;
@@ -282,6 +294,9 @@ impl World {
         let takes = (accepts || is_extended) && self.judge_handshake(from, to, &at_dialler);
         if !(accepts && takes && is_wanted) {
             return false;
+        }
+        if self.peer_link(from, theirs).is_some() {
+            self.trace.sometimes("a dial found a member whose place another process had");
         }
         self.connections_made += 1;
         for (at, other, contact) in [(to, from, at_acceptor), (from, to, at_dialler)] {

@@ -75,6 +75,10 @@ impl<F: Fs> PeerHandler for InboundPeerHandler<F> {
         }
     }
 
+    fn doubts_connection(&self, peer: u64) -> bool {
+        self.admission().doubts_connection(NodeId(peer))
+    }
+
     fn members_may_change(&self) -> bool {
         self.admission().members_may_change()
     }

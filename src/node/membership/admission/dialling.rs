@@ -40,7 +40,7 @@ impl PeerAdmission {
     /// Whether to dial all `--join` addresses even though a peer is connected: that peer may be unable to lead, or a restored
     /// sibling may be at another.
     pub fn dials_all_seed_addresses(&self) -> bool {
-        !self.log.has_leader || self.is_restored_sole_voter() || self.has_restored_caller
+        !self.log.has_leader() || self.is_restored_sole_voter() || self.has_restored_caller
     }
 
     /// The addresses to dial whichever node is there.

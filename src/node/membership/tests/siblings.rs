@@ -44,7 +44,7 @@ fn start_as_leader(setup: &NodeSetup) -> TestNode {
         }
     }
     node.tick(1);
-    assert!(node.admission().log.has_leader);
+    assert!(node.admission().log.has_leader());
     node
 }
 
