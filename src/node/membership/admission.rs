@@ -39,6 +39,13 @@ pub struct LocalHandshake {
     pub join: Vec<Address>,
 }
 
+impl LocalHandshake {
+    /// Whether the command line has this address, after `--join` or `--peers`.
+    pub(super) fn lists(&self, address: &Address) -> bool {
+        self.join.contains(address) || self.peers.values().any(|listed| listed == address)
+    }
+}
+
 /// What admission needs to know of the log and of Raft.
 #[derive(Clone, Debug)]
 pub(super) struct AdmissionLogSummary {

@@ -17,7 +17,8 @@
 //! A node that waits for a sibling which has served goes on waiting when that one is down, until its own restart: the sibling may
 //! have acknowledged writes. Nodes with one id exchange no handshake, so a probe tells them apart, and the later one waits.
 //!
-//! No member dials a trial. So a trial has no effect on them, and is never drawn into their cluster.
+//! No member lists a trial. So a trial has no effect on them, and is never drawn into their cluster. A sole voter also dials its
+//! learners, whose machines may since run a trial. There only a sibling counts, and only while that dials this node too.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -247,17 +248,18 @@ impl PeerAdmission {
 impl Membership {
     /// Takes in a handshake, whether or not it was admitted.
     pub(super) fn record_separately_restored_cluster(&mut self, contact: &PeerHandshake) {
+        let is_sighting = self.is_sighting(contact);
         let siblings = &mut self.siblings;
         let seen_tick = self.now_tick;
         siblings.dialled.retain(|(_, id), sighting| {
             (*id, sighting.socket) != (contact.id, contact.socket) || {
-                // A call tells too little to replace what a dial has shown of the same cluster.
-                contact.dialled_address.is_none() && contact.handshake.cluster_id() == Some(sighting.cluster)
+                // Only a sighting tells enough to replace an earlier one of the same cluster.
+                !is_sighting && contact.handshake.cluster_id() == Some(sighting.cluster)
             }
         });
         let Some(cluster) = self.admission.sibling_cluster_id(contact) else { return };
         match contact.dialled_address.clone() {
-            Some(address) if siblings.dialled.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
+            Some(address) if is_sighting && siblings.dialled.len() < TRACKED_SIBLING_CLUSTERS_MAX => {
                 let is_sibling = self.admission.has_same_parent(contact);
                 let restored_info = contact.hello().restored_info();
                 let has_dialled_us = siblings.callers.contains_key(&cluster);
@@ -280,6 +282,14 @@ impl Membership {
             }
             Some(_) | None => {}
         }
+    }
+
+    /// Whether this node has dialled the peer at an address where another restored cluster concerns it.
+    fn is_sighting(&self, contact: &PeerHandshake) -> bool {
+        let Some(address) = &contact.dialled_address else { return false };
+        let is_caller =
+            contact.handshake.cluster_id().is_some_and(|id| self.siblings.callers.contains_key(&id));
+        self.admission.local.lists(address) || is_caller && self.admission.has_same_parent(contact)
     }
 
     /// A node has answered at this address.
@@ -358,13 +368,14 @@ impl Membership {
         let own = self.admission.restored_info().map(|account| (account, self.admission.incarnation().id));
         let now = self.now_tick;
         let Siblings { startup_wait_ticks, dialled, callers, .. } = &mut self.siblings;
-        dialled.retain(|(_, id), sighting| {
+        let local = &self.admission.local;
+        dialled.retain(|(address, id), sighting| {
             let defers = |own| {
                 judge_restored_sibling_cluster(own, *id, sighting, false)
                     == Some(SiblingClusterVerdict::AwaitOperator)
             };
             now < sighting.seen_tick + SIBLING_CLUSTER_TTL_TICKS.max(*startup_wait_ticks)
-                || sighting.may_have_acknowledged_writes() && own.is_some_and(defers)
+                || local.lists(address) && sighting.may_have_acknowledged_writes() && own.is_some_and(defers)
         });
         callers.retain(|_, caller| now < caller.last_tick + SIBLING_CLUSTER_TTL_TICKS);
         // A grown cluster dials only so that a late sibling learns that it is listed.

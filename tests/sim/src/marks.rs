@@ -206,6 +206,7 @@ pub const RARE_MARKS: &[&str] = &[
     "a recovered log needed no repair of its tail",
     "a rejected append made a leader suspect data loss",
     "a restored copy was quarantined for a sibling",
+    "a restored sole voter dialled a sibling at a learner's address",
     "a retry arrived after its client had acknowledged the reply",
     "a retry arrived before its write was applied",
     "a retry on a full disk was answered from its session",

@@ -126,6 +126,34 @@ fn separately_restored_nodes_rank_by_writes_then_source_then_having_served_then_
     check_outcomes(&with_own_writes(two), &with_own_writes(one), [Serves, Waits, IsFenced]);
 }
 
+/// Node 2 lists no address, so it dials node 1 only as its learner.
+#[test]
+fn a_sibling_at_an_unlisted_address_counts_only_while_it_dials_this_node_too() {
+    let sibling = start_as_leader(&with_own_writes(restored_node(1, 5)));
+    let mut node = start_as_leader(&NodeSetup { joins: false, ..restored_node(2, 5) });
+    node.dial(&sibling);
+    assert_eq!(outcome(&node), Serves);
+
+    node.accept(&sibling);
+    node.dial(&sibling);
+    assert_eq!(outcome(&node), Yields);
+}
+
+/// The command line may have a host name, and the log an IP address, of one machine.
+#[test]
+fn a_sibling_at_a_listed_address_still_counts_after_it_was_dialled_under_another_name() {
+    let sibling = start_as_leader(&with_own_writes(restored_node(1, 5)));
+    let mut node = start_as_leader(&restored_node(2, 5));
+    (1..=3).for_each(|id| node.deliver_event(PeerEvent::SeedAnswered(address(id))));
+    node.dial(&sibling);
+
+    let handshake = sibling.admission().handshake_for(NodeId(2), address(2).socket().unwrap());
+    let dialled_address = Some("localhost:7001".parse().unwrap());
+    let contact = PeerHandshake { dialled_address, ..node.inbound_handshake(handshake) };
+    assert!(node.check_and_report(contact).is_err());
+    assert_eq!(outcome(&node), Waits);
+}
+
 #[test]
 fn a_restored_node_yields_to_another_restore_only_if_no_data_is_lost() {
     let (one, two) = (with_own_writes(restored_node(1, 5)), restored_node(2, 5));

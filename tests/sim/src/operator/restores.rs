@@ -214,6 +214,11 @@ impl World {
         let is_unnamed_cluster = self.cluster_of(other).is_none()
             && origin_of(other)
                 .is_some_and(|origin| is_later_bootstrap || Some(origin) != origin_of(node_index));
+        let is_sibling = ours.zip(theirs).is_some_and(|(ours, theirs)| self.are_siblings(ours, theirs));
+        let is_unlisted = has_dialled && !self.machines_listed_by(node_index).contains(&other);
+        if is_sibling && is_unlisted && self.is_restored_sole_voter(node_index) {
+            self.trace.sometimes("a restored sole voter dialled a sibling at a learner's address");
+        }
         let Some(met) =
             self.nodes[node_index].process.as_mut().map(|process| &mut process.fencing.handshakes)
         else {
