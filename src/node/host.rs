@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use raftmap_storage::SpaceReclaimStep;
 use raftmap_storage::table::Table;
-use raftmap_storage::types::{Batch, NodeId, SnapshotId, Term};
+use raftmap_storage::types::{Batch, ClusterId, NodeId, SnapshotId, Term};
 
 pub use self::input::{ClientId, CompactCondition, LogSyncReport, ReceivedSnapshot, ReplicaInput, Requester};
 use super::log::evicted::SegmentJob;
@@ -163,7 +163,7 @@ pub trait ReplicaEffects {
 }
 
 /// The side effects of [`Membership`](super::membership::Membership). No method may block, except [`store_state_file`](Self::store_state_file) for
-/// the few files that it makes durable.
+/// the few files that it makes durable, and [`rename_cluster`](Self::rename_cluster).
 pub trait MembershipEffects {
     /// Handshakes are answered from this admission from now on, and its addresses are dialled.
     fn publish_handshake_admission_state(&mut self, admission: &Arc<PeerAdmission>);
@@ -182,6 +182,14 @@ pub trait MembershipEffects {
     /// # Errors
     /// A file that must be durable on return was not written.
     fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError>;
+    /// Gives the data directory, whose log is empty, another cluster name, durably. `false`: the name is final, as it is by
+    /// default, or the disk is full.
+    ///
+    /// # Errors
+    /// The disk has failed, for this reason: the node must stop.
+    fn rename_cluster(&mut self, _name: ClusterId) -> Result<bool, String> {
+        Ok(false)
+    }
     /// Deletes the files that a repair has quarantined.
     fn delete_quarantine(&mut self);
 }

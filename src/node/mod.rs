@@ -9,6 +9,7 @@
 //! bounded and says what happens at its bound.
 
 mod authority;
+pub mod cluster_name;
 mod compact;
 mod error;
 mod format;
@@ -95,7 +96,6 @@ pub struct Node {
     /// `Some` for a shared map, whose node is another one: in this process while it hosts, and otherwise in the host.
     sharing: Option<SharingHandle>,
     options: Box<NodeOptions>,
-    _dev_cluster_name_lock: Option<std::fs::File>,
     /// Dropped after all fields above.
     _runtime: NodeRuntime,
 }
@@ -177,14 +177,11 @@ impl Node {
                 open_on_blocking_thread(&fs, &options, preflight::cluster_name(&options, &identity)).await?
             }
         };
-        let dev_cluster_name_lock =
-            preflight::publish_dev_cluster_name(&options, &identity, opened.hello.cluster);
         let network = BoundNetwork { port, identity };
         let awaits_peers = opened.replica.membership().cluster_info(opened.replica.raft()).state
             == BootstrapState::AwaitsPeers;
         let listens_alone = awaits_peers && options.members().len() == 1;
-        let mut node = assemble::start_node(fs, options, Some(network), opened)?;
-        node._dev_cluster_name_lock = dev_cluster_name_lock;
+        let node = assemble::start_node(fs, options, Some(network), opened)?;
         lock(&node.shared.node_info).forgot = forgot;
         if listens_alone {
             preflight::wait_for_leader(node.soft_state.clone()).await;

@@ -213,6 +213,14 @@ impl BootstrapEntry {
         Ok(Entry::new(Position::new(1, 1), self.encode()?))
     }
 
+    /// The BLAKE3 of the payload, by which initial members compare their settings.
+    ///
+    /// # Errors
+    /// When voters or limits are out of range.
+    pub fn hash(&self) -> Result<[u8; 32], BootstrapError> {
+        Ok(*blake3::hash(&self.encode()?).as_bytes())
+    }
+
     /// The initial voters.
     pub fn membership(&self) -> StaticMembership {
         StaticMembership { voters: self.voters.clone() }

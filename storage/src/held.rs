@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::fs::{File, Fs, Inode, MappedFile, read_exact_at, write_all_at};
 use crate::node_file::{self, DataDirFormat, NODE_FILE_NAME, NodeFile};
 use crate::segment::{self, IoFailure};
-use crate::types::DiskId;
+use crate::types::{ClusterId, DiskId};
 
 const COPY_STEP_BYTES: usize = 1 << 20;
 
@@ -94,6 +94,22 @@ impl HeldFiles {
             }
             raised => raised,
         }
+    }
+
+    /// Replaces `NODE` by one with another cluster, also for a `NODE` that is written again.
+    pub(crate) fn set_cluster(
+        &self,
+        fs: &impl Fs,
+        dir: &Path,
+        disk: DiskId,
+        cluster: ClusterId,
+    ) -> Result<(), IoFailure> {
+        self.check_same_directory(fs, dir, disk)?;
+        let mut held = self.node();
+        let stored = node_file::read_own_node_file(fs, dir, disk)?;
+        node_file::write_node_file(fs, dir, &stored.with_cluster(cluster))?;
+        *held = held.map(|node| node.with_cluster(cluster));
+        Ok(())
     }
 
     pub(crate) fn lock_naming(&self) -> MutexGuard<'_, ()> {

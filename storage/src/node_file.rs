@@ -1,5 +1,6 @@
 //! The NODE file: the data directory's identity. It is published last when a directory is created, and rewritten with a
 //! later [`DataDirFormat`] once the directory may hold data that earlier readers do not support, so that they refuse to open it.
+//! While the log is empty, it may also be rewritten with another cluster.
 //!
 //! | offset | bytes | field          | note                        |
 //! |--------|-------|----------------|-----------------------------|
@@ -71,6 +72,10 @@ impl NodeFile {
 
     pub(crate) fn with_format_at_least(self, format: DataDirFormat) -> Self {
         Self { version: self.version.max(format as u32), ..self }
+    }
+
+    pub(crate) fn with_cluster(self, cluster: ClusterId) -> Self {
+        Self { identity: DataDirIdentity { cluster, ..self.identity }, ..self }
     }
 
     fn encode(&self) -> [u8; NODE_FILE_LEN] {

@@ -3,7 +3,8 @@
 //! With real certificates, a new member takes its cluster's name from its own. The development identity has one name for all of a
 //! user's nodes, but a log may have another: that of a private map, of a restored backup, or of an earlier development identity.
 //! Such a node records its name beside the identity, under its port, and a node that joins it takes the name from there. A record
-//! counts only while its node holds the lock on it: the port may since belong to another cluster.
+//! counts only while its node holds the lock on it: the port may since belong to another cluster. A joiner that starts before the
+//! record exists takes the name from a handshake instead.
 
 use std::fs;
 use std::path::PathBuf;

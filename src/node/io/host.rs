@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use raftmap_net::PeerTransport;
 use raftmap_storage::SpaceReclaimStep;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::types::{Batch, NodeId};
+use raftmap_storage::types::{Batch, ClusterId, NodeId};
 use tokio::sync::{mpsc, watch};
 
 use super::free_space::FreeSpaceCache;
@@ -16,6 +16,7 @@ use super::process::{self, ProcessRegistration};
 use super::reachability::AddressProber;
 use super::state_files::StateFiles;
 use crate::clerk::machine::LentMap;
+use crate::node::cluster_name::ClusterName;
 use crate::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects, UsageResponse};
 use crate::node::log::threads::LogWriterHandle;
 use crate::node::membership::files::{StateFileError, StateFileWrite};
@@ -27,6 +28,7 @@ use crate::node::shared::{SharedNodeState, lock};
 use crate::node::snapshot::jobs::JobSender;
 use crate::node::snapshot::receive::{SnapshotProgressGauge, SnapshotReceiveProgress};
 use crate::node::start::memory;
+use crate::node::start::preflight::DevNameRecord;
 use crate::node::stop::StopReason;
 use crate::node::tables::memory::MapUsage;
 use crate::raft::membership::configuration::{Address, Configuration};
@@ -55,6 +57,10 @@ pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
     pub(in crate::node) started: Instant,
     /// The hello of this process.
     pub(in crate::node) hello: MemberHello,
+    /// The name of the cluster. The one in `hello` is that of the start.
+    pub(in crate::node) cluster_name: ClusterName,
+    /// `None`: the node has no development identity, or no network.
+    pub(in crate::node) dev_name_record: Option<DevNameRecord>,
     /// Progress of an incoming snapshot.
     pub(in crate::node) receive_progress: SnapshotProgressGauge,
     /// See [`NodeOptions::memory`](crate::node::NodeOptions::memory).
@@ -176,6 +182,14 @@ impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
             }
         }
         Ok(())
+    }
+
+    fn rename_cluster(&mut self, name: ClusterId) -> Result<bool, String> {
+        let is_renamed = self.cluster_name.change(name, || self.files.store_cluster_name(name))?;
+        if is_renamed && let Some(record) = &mut self.dev_name_record {
+            record.publish(name);
+        }
+        Ok(is_renamed)
     }
 
     fn delete_quarantine(&mut self) {

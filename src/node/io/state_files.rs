@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
 use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, PEERS, RESTORE_LINEAGE_FILE, SCRUB_PROGRESS_FILE};
-use raftmap_storage::types::DiskId;
+use raftmap_storage::types::{ClusterId, DiskId};
 use raftmap_storage::{DirGuard, disk_of};
 
 use crate::node::membership::files::{
@@ -114,6 +114,12 @@ impl<F: Fs> StateFiles<F> {
         };
         self.warn_unless_written(name, written);
         Ok(())
+    }
+
+    /// Writes another cluster name to `NODE`. `false`: there is no room for that now.
+    pub(super) fn store_cluster_name(&self, name: ClusterId) -> Result<bool, String> {
+        let stored = self.guard.set_cluster(name);
+        stored.map_err(|error| format!("cannot write NODE in {}: {error}", self.dir.display()))
     }
 
     fn warn_unless_written(&self, name: &str, written: io::Result<()>) {
@@ -257,7 +263,7 @@ fn is_no_space(error: &io::Error) -> bool {
 mod tests {
     use raftmap_storage::Wal;
     use raftmap_storage::model::{FsOperation, ModelFs};
-    use raftmap_storage::types::{ClusterId, NodeId, Position};
+    use raftmap_storage::types::{NodeId, Position};
 
     use super::*;
     use crate::node::membership::files::PeerStartRecord;

@@ -58,7 +58,10 @@ impl Membership {
             PeerEvent::SeedAnswered(address) => self.on_seed_answered(&address),
             PeerEvent::SeedAnsweredWithOwnId(address) => self.probe_same_id_seed(address, host),
             PeerEvent::Connected(contact) => self.on_connected(contact, raft, host),
-            PeerEvent::Refused(contact, refusal) => self.on_handshake_refused(&contact, refusal, host),
+            PeerEvent::Refused(contact, refusal) => {
+                self.on_handshake_refused(&contact, refusal, host);
+                self.adopt_cluster_name(&contact, raft, host);
+            }
             PeerEvent::Disconnected(id) if self.admission.connected_peer(id).is_some() => {
                 self.peer_mut(id).connection = ConnectionState::Down;
             }

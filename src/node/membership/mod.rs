@@ -11,6 +11,7 @@ mod admin_requests;
 mod admission;
 mod bootstrap;
 mod cluster_id;
+mod cluster_name;
 mod commit_mark;
 mod connections;
 mod downgrade;

@@ -23,6 +23,7 @@ use crate::wire::hello::{DiskIdPrefix, MemberHello};
 mod addresses;
 mod admission;
 mod bootstrap;
+mod cluster_name;
 mod commit_mark;
 mod fencing;
 mod incarnations;
@@ -32,6 +33,8 @@ mod siblings;
 /// Two cluster ids.
 const CLUSTER_A: ClusterUuid = ClusterUuid::from_bytes([0xAA; 16]);
 const CLUSTER_B: ClusterUuid = ClusterUuid::from_bytes([0xBB; 16]);
+/// The cluster name of a node, unless a test gives it another.
+const DEVELOPMENT_NAME: ClusterId = ClusterId([9; 16]);
 /// Nodes 1 to 3, each on the data directory of its own number.
 const THREE_VOTERS: &[(u64, u8)] = &[(1, 1), (2, 2), (3, 3)];
 /// Ticks of the longest election timeout.
@@ -68,6 +71,7 @@ fn configuration_with_disks(cluster: ClusterUuid, voters: &[(u64, u8)]) -> Confi
 #[derive(Clone)]
 pub(in crate::node) struct NodeSetup {
     id: u64,
+    name: ClusterId,
     disk: DiskId,
     boot: u64,
     process: u64,
@@ -95,6 +99,7 @@ impl NodeSetup {
     pub(in crate::node) fn empty(id: u64) -> Self {
         let setup = Self {
             id,
+            name: DEVELOPMENT_NAME,
             disk: disk(id as u8),
             boot: 1,
             process: id,
@@ -175,7 +180,7 @@ impl NodeSetup {
 
     fn bootstrap(&self, voters: BTreeSet<NodeId>) -> BootstrapEntry {
         let limits = Limits::default().encode().unwrap().into();
-        BootstrapEntry { cluster: ClusterId([9; 16]), voters, limits }
+        BootstrapEntry { cluster: self.name, voters, limits }
     }
 
     /// The membership of this node over a core and a map of the caller's.
@@ -184,7 +189,7 @@ impl NodeSetup {
             protocol_min: if self.joins { Version::V2 } else { Version::V1 },
             protocol_max: self.max_protocol,
             features: 0,
-            cluster: ClusterId([9; 16]),
+            cluster: self.name,
             node: NodeId(self.id),
             disk: self.disk,
             boot: self.boot,
@@ -277,6 +282,8 @@ struct RecordingHost {
     disconnected: Vec<NodeId>,
     has_deleted_quarantine: bool,
     probes: Vec<Address>,
+    /// The cluster names that it has taken.
+    names: Vec<ClusterId>,
 }
 
 impl MembershipEffects for RecordingHost {
@@ -296,6 +303,15 @@ impl MembershipEffects for RecordingHost {
         self.store_error.clone().map_or(Ok(()), Err)?;
         self.files.push(file);
         Ok(())
+    }
+
+    fn rename_cluster(&mut self, name: ClusterId) -> Result<bool, String> {
+        match &self.store_error {
+            Some(StateFileError::NoSpace) => return Ok(false),
+            Some(StateFileError::Failed(why)) => return Err(why.clone()),
+            None => self.names.push(name),
+        }
+        Ok(true)
     }
 
     fn delete_quarantine(&mut self) {

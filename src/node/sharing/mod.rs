@@ -136,7 +136,6 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
             soft_state: watch::channel(leader).1,
             is_private: true,
             options: Box::new(node_options),
-            _dev_cluster_name_lock: None,
             _runtime: runtime,
         };
         has_opened.await.map_err(|_| StartError::NotReady("its task has ended unexpectedly".into()))??;

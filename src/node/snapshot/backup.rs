@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raftmap_storage::table::TableError;
-use raftmap_storage::types::ClusterId;
 
 use super::save::encode_configuration;
 use crate::kv::{ReadResult, SnapshotChunks, SnapshotImage};
+use crate::node::cluster_name::ClusterName;
 use crate::node::host::Requester;
 use crate::node::replica::ClientId;
 use crate::node::shared::SharedNodeState;
@@ -33,7 +33,7 @@ const BACKUP_CLIENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The images that are being served.
 pub struct BackupImages {
     shared: Arc<SharedNodeState>,
-    cluster: ClusterId,
+    cluster: ClusterName,
     next_id: u64,
     held: BTreeMap<u64, HeldBackupImage>,
 }
@@ -46,8 +46,8 @@ struct HeldBackupImage {
 
 impl BackupImages {
     /// An empty set, for a node of this cluster.
-    pub fn new(shared: Arc<SharedNodeState>, cluster: ClusterId) -> Self {
-        Self { shared, cluster, next_id: 1, held: BTreeMap::new() }
+    pub fn new(shared: Arc<SharedNodeState>, cluster: impl Into<ClusterName>) -> Self {
+        Self { shared, cluster: cluster.into(), next_id: 1, held: BTreeMap::new() }
     }
 
     /// Holds another image, and responds with its number.
@@ -80,7 +80,8 @@ impl BackupImages {
             .map_err(|_| Refusal::Busy)?;
         self.next_id += 1;
         self.held.insert(number, HeldBackupImage { client, part_requests, thread });
-        Ok(ResponseBody::Image { image: number, position, cluster: self.cluster, membership, configuration })
+        let cluster = self.cluster.settle();
+        Ok(ResponseBody::Image { image: number, position, cluster, membership, configuration })
     }
 
     /// Answers with the part at `offset`.
@@ -182,7 +183,7 @@ impl BackupImageParts {
 mod tests {
     use std::collections::BTreeSet;
 
-    use raftmap_storage::types::Position;
+    use raftmap_storage::types::{ClusterId, Position};
 
     use super::*;
     use crate::kv::RequestId;

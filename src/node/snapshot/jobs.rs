@@ -12,13 +12,13 @@ use raftmap_net::PeerTransport;
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::table::{TableDir, TableError};
-use raftmap_storage::types::ClusterId;
 
 use super::backup::BackupImages;
 use super::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
 use super::receive::SnapshotReceiver;
 use super::save::{SnapshotWriteDestination, run_snapshot_job};
 use super::send::SnapshotSendAttempt;
+use crate::node::cluster_name::ClusterName;
 use crate::node::io::inbox::{Inbox, InboxLane};
 use crate::node::io::state_files::StateFiles;
 use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
@@ -42,7 +42,7 @@ pub struct JobResources<F: Fs> {
     /// The node's directory.
     pub dir: PathBuf,
     /// The cluster that the snapshots belong to.
-    pub cluster: ClusterId,
+    pub cluster: ClusterName,
     /// Where results and answers go.
     pub shared: Arc<SharedNodeState>,
     /// How members are reached. `None` for a private map.
@@ -151,7 +151,7 @@ impl<F: Fs> JobResources<F> {
         let unwritten = UnwrittenFiles::default();
         let (file_tasks, reader) =
             start_file_worker(&shared, self.files.clone(), unwritten.clone(), threading)?;
-        let images = BackupImages::new(shared.clone(), self.cluster);
+        let images = BackupImages::new(shared.clone(), self.cluster.clone());
         let queued_digests = Arc::<AtomicUsize>::default();
         let pause = SnapshotPauseRequest::default();
         let threads = TableThreads::new(shared.clone(), self.readers, pause.clone());
@@ -218,7 +218,7 @@ impl<F: Fs> JobRunner<F> {
                 let wrote = |bytes| std::thread::sleep(pace.pause_after(bytes, Instant::now()));
                 let report = |input| _ = shared.inbox.push(InboxLane::Internal, input);
                 run_snapshot_job(
-                    SnapshotWriteDestination { fs, dir, cluster: *cluster, guard: Some(guard) },
+                    SnapshotWriteDestination { fs, dir, cluster: cluster.settle(), guard: Some(guard) },
                     tables,
                     (image, &configuration),
                     wrote,
@@ -302,7 +302,7 @@ fn run_segment_job(read_job: SegmentJob, inbox: &Inbox) {
 
 #[cfg(test)]
 mod tests {
-    use raftmap_storage::types::Position;
+    use raftmap_storage::types::{ClusterId, Position};
 
     use super::*;
     use crate::wire::cluster::CommittedEntryFingerprint;

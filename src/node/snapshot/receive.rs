@@ -7,13 +7,14 @@ use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{CHUNK, SnapshotError, SnapshotFileReader, SnapshotFileReceiver};
 use raftmap_storage::table::TableDir;
-use raftmap_storage::types::{ClusterId, Index, NodeId, SnapshotId};
+use raftmap_storage::types::{Index, NodeId, SnapshotId};
 
 use super::load::SnapshotMapBuilder;
 use super::load::{self, SnapshotLoadError};
 use super::stream::IncomingSnapshotStream;
 use super::tables::{TableConverter, room_to_convert_snapshot, table_format_at};
 use crate::kv::StateMachine;
+use crate::node::cluster_name::ClusterName;
 use crate::node::format;
 use crate::node::host::{ReceivedSnapshot, ReplicaInput};
 use crate::node::shared::lock;
@@ -31,7 +32,7 @@ const SNAPSHOT_BYTES_MAX: u64 = 1 << 40;
 pub struct SnapshotReceiver<F: Fs> {
     fs: F,
     dir: PathBuf,
-    cluster: ClusterId,
+    cluster: ClusterName,
     guard: Option<DirGuard<F>>,
     /// Where the pairs of a snapshot go that has more than this many bytes.
     tables: Option<(Arc<TableDir<F>>, u64)>,
@@ -140,7 +141,7 @@ impl<F: Fs> Clone for SnapshotReceiver<F> {
         Self {
             fs: self.fs.clone(),
             dir: self.dir.clone(),
-            cluster: self.cluster,
+            cluster: self.cluster.clone(),
             guard: self.guard.clone(),
             tables: self.tables.clone(),
             interrupted: self.interrupted.clone(),
@@ -151,11 +152,11 @@ impl<F: Fs> Clone for SnapshotReceiver<F> {
 
 impl<F: Fs> SnapshotReceiver<F> {
     /// Receives snapshots of `cluster` into `dir`.
-    pub fn new(fs: F, dir: PathBuf, cluster: ClusterId) -> Self {
+    pub fn new(fs: F, dir: PathBuf, cluster: impl Into<ClusterName>) -> Self {
         Self {
             fs,
             dir,
-            cluster,
+            cluster: cluster.into(),
             guard: None,
             tables: None,
             interrupted: Arc::default(),
@@ -419,7 +420,7 @@ impl<F: Fs> IncomingSnapshot<F> {
         &self,
         reader: &SnapshotFileReader,
     ) -> Result<Arc<Configuration>, SnapshotReceiveError> {
-        let configuration = load::read_configuration_of_cluster(reader, self.receiver.cluster)?;
+        let configuration = load::read_configuration_of_cluster(reader, self.receiver.cluster.settle())?;
         if configuration.membership() != self.announcement.membership {
             return Err("the snapshot and its announcement list different members".to_owned().into());
         }

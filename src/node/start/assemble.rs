@@ -14,9 +14,11 @@ use tokio::sync::watch;
 
 use super::memory;
 use super::open::OpenedNode;
+use super::preflight::DevNameRecord;
 use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
+use crate::node::cluster_name::ClusterName;
 use crate::node::error::StartError;
 use crate::node::io::driver::ReplicaDriver;
 use crate::node::io::free_space::FreeSpaceCache;
@@ -78,7 +80,12 @@ fn assemble_node<F: Fs>(
     }
     let options = options.max_protocol(hello.protocol_max.0);
     let config = &options.config;
-    let cluster = hello.cluster;
+    let dev_name_record =
+        network.as_ref().and_then(|network| DevNameRecord::new(&options, &network.identity, hello.cluster));
+    let cluster = match dev_name_record {
+        Some(_) => ClusterName::provisional(hello.cluster),
+        None => hello.cluster.into(),
+    };
     let guard = wal.guard();
     let admission = replica.membership().admission().clone();
     shared.set_admission(&admission);
@@ -103,7 +110,7 @@ fn assemble_node<F: Fs>(
     clerk.set_local_node_timing(NodeId(config.id), timing);
 
     let snapshot_receiver =
-        SnapshotReceiver::new(fs.clone(), config.dir.clone(), cluster).with_guard(guard.clone());
+        SnapshotReceiver::new(fs.clone(), config.dir.clone(), cluster.clone()).with_guard(guard.clone());
     let snapshot_receiver = snapshot_receiver.with_tables_above(tables.clone(), table_sizes.map_bytes);
     let receive_progress = snapshot_receiver.progress();
     let runtime = NodeRuntime::start(options.private.is_none()).map_err(no_thread)?;
@@ -147,7 +154,7 @@ fn assemble_node<F: Fs>(
     let jobs = JobResources {
         fs,
         dir: config.dir.clone(),
-        cluster,
+        cluster: cluster.clone(),
         shared: shared.clone(),
         peers: peers.clone(),
         guard,
@@ -173,6 +180,8 @@ fn assemble_node<F: Fs>(
         reachability: prober,
         started: Instant::now(),
         hello,
+        cluster_name: cluster,
+        dev_name_record,
         receive_progress,
         memory: options.memory,
         memory_at_start: memory.into(),
@@ -218,7 +227,6 @@ fn assemble_node<F: Fs>(
         is_private: false,
         sharing: None,
         options,
-        _dev_cluster_name_lock: None,
         _runtime: runtime,
     })
 }

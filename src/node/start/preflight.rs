@@ -46,6 +46,7 @@ pub(in crate::node) fn load_identity(options: &NodeOptions) -> Result<Identity, 
 }
 
 /// The cluster name for a new log: the certificate's, unless the node joins one that has another under the development identity.
+/// If that cluster is not running yet, the node takes its name later, from a handshake.
 pub(in crate::node) fn cluster_name(options: &NodeOptions, identity: &Identity) -> ClusterId {
     if options.config.identity.is_some() {
         return ClusterId(identity.cluster().0);
@@ -55,19 +56,33 @@ pub(in crate::node) fn cluster_name(options: &NodeOptions, identity: &Identity) 
     ClusterId(ports.find_map(recorded_dev_cluster_id_at_port).unwrap_or(identity.cluster()).0)
 }
 
-/// Lets other nodes of the development identity find this node's cluster name, until the returned file is closed. `None`: they
-/// need no file, or it could not be written.
-pub(in crate::node) fn publish_dev_cluster_name(
-    options: &NodeOptions,
-    identity: &Identity,
-    name: ClusterId,
-) -> Option<File> {
-    let name = raftmap_net::ClusterId(name.0);
-    let has_dev_identity = options.config.identity.is_none();
-    if !has_dev_identity || name == identity.cluster() {
-        return None;
+/// The record from which other nodes of the development identity take this node's cluster name when they start. It saves them a
+/// refused handshake, and releases up to 0.5.0 have no other source. It counts until this value is dropped.
+pub(in crate::node) struct DevNameRecord {
+    port: u16,
+    /// The name that needs no record.
+    identity_name: ClusterId,
+    /// `None`: the name needs no record, or that could not be written.
+    _lock: Option<File>,
+}
+
+impl DevNameRecord {
+    /// Publishes `name`. `None`: the node has certificates of its own, which carry the name.
+    pub(in crate::node) fn new(options: &NodeOptions, identity: &Identity, name: ClusterId) -> Option<Self> {
+        if options.config.identity.is_some() {
+            return None;
+        }
+        let identity_name = ClusterId(identity.cluster().0);
+        let mut record = Self { port: options.config.listen.port(), identity_name, _lock: None };
+        record.publish(name);
+        Some(record)
     }
-    record_dev_cluster_id_at_port(options.config.listen.port(), Some(name))
+
+    /// Replaces the published name.
+    pub(in crate::node) fn publish(&mut self, name: ClusterId) {
+        let other_name = (name != self.identity_name).then_some(raftmap_net::ClusterId(name.0));
+        self._lock = record_dev_cluster_id_at_port(self.port, other_name);
+    }
 }
 
 /// Binds the node's address before its directory is touched. A process that holds the address is this node, running or exiting.

@@ -124,7 +124,7 @@ pub(super) fn initial_hello<F: Fs>(
         disk: wal.disk_id(),
         boot,
         group: 0,
-        bootstrap: *blake3::hash(&begun.entry().map_err(bootstrap_error)?.payload).as_bytes(),
+        bootstrap: begun.hash().map_err(bootstrap_error)?,
         settings_text: describe_settings(&begun.voters, limits),
     })
 }

@@ -45,7 +45,7 @@ use crate::segment::sealed::{EntryOffsetTable, SealedSegment};
 use crate::segment::{self, IoFailure, SEGMENT_HEADER_LEN, SegmentHeader};
 use crate::snapshot::SnapshotError;
 use crate::state::LogState;
-use crate::types::{Batch, DiskId, Entry, Index, Position};
+use crate::types::{Batch, ClusterId, DiskId, Entry, Index, Position};
 use growth::SegmentSizeDoubling;
 use queue::WalWriteQueue;
 use reclaim::SpaceReclaimState;
@@ -218,6 +218,21 @@ impl<F: Fs> DirGuard<F> {
         self.held
             .raise_format(&self.fs, &self.dir, self.disk, format)
             .map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io { op, path, source })
+    }
+
+    /// Gives the directory to another cluster, durably. The log must have neither an entry nor a snapshot. `false`: there is no
+    /// space or no file descriptor for that now, and nothing has changed.
+    ///
+    /// # Errors
+    /// The disk has failed, or the directory was replaced.
+    #[doc(hidden)]
+    pub fn set_cluster(&self, cluster: ClusterId) -> io::Result<bool> {
+        match self.held.set_cluster(&self.fs, &self.dir, self.disk, cluster) {
+            Ok(()) => Ok(true),
+            Err(failed) if failed.directory_unknown => Err(failed.source),
+            Err(failed) if failed.lacks_space() || maintenance::is_transient_shortage(&failed) => Ok(false),
+            Err(failed) => Err(failed.source),
+        }
     }
 
     /// As `check_same_directory`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
