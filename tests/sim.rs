@@ -40,6 +40,8 @@ mod repair_tests;
 mod restore_tests;
 #[path = "sim/schedule_tests.rs"]
 mod schedule_tests;
+#[path = "sim/start_order_tests.rs"]
+mod start_order_tests;
 
 /// Worlds that must count.
 const RANDOM_WORLDS: u64 = 200;

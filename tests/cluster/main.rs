@@ -9,6 +9,7 @@
 //! | `cluster_id`   | clients whose servers turn into another cluster                    |
 //! | `init`         | nodes that only join, and the call that bootstraps them            |
 //! | `siblings`     | one backup that is restored on several nodes                       |
+//! | `start_order`  | members that meet in whichever order they start                    |
 //! | `no_lead`      | leadership transfers beside a voter that does not keep leadership  |
 //! | `small_limits` | calls that build their own transactions, under small limits        |
 //! | `damage`       | members whose tables are damaged                                   |
@@ -36,3 +37,4 @@ mod put_many;
 mod recipes;
 mod siblings;
 mod small_limits;
+mod start_order;

@@ -18,28 +18,33 @@ fn seconds(count: u64) -> Duration {
 
 /// Three members that have served their clients for a while.
 fn running_cluster(seed: u64, layout: BootstrapLayout) -> World {
+    running_cluster_of(3, seed, layout)
+}
+
+/// So many members that have served their clients for a while.
+pub(crate) fn running_cluster_of(nodes: usize, seed: u64, layout: BootstrapLayout) -> World {
     let mut setup = Setup::with_operator(seed);
-    (setup.nodes, setup.faults, setup.fault_duration) = (3, EnabledFaults::none(), seconds(1_000));
+    (setup.nodes, setup.faults, setup.fault_duration) = (nodes, EnabledFaults::none(), seconds(1_000));
     (setup.net.loss, setup.net.late, setup.net.broken) = (0, 0, 0);
-    (setup.clock_rates, setup.sync_durations) = (vec![1_000; 3], vec![setup.sync_durations[0]; 3]);
-    setup.clock_offsets = vec![Duration::ZERO; 3];
-    setup.operator.iter_mut().for_each(|operator| (operator.layout, operator.late_from) = (layout, 3));
+    (setup.clock_rates, setup.sync_durations) = (vec![1_000; nodes], vec![setup.sync_durations[0]; nodes]);
+    setup.clock_offsets = vec![Duration::ZERO; nodes];
+    setup.operator.iter_mut().for_each(|operator| (operator.layout, operator.late_from) = (layout, nodes));
     // A snapshot would count as a write, and hide whether log entries are recognised as writes.
     setup.max_raft_state = None;
     let mut world = World::new(setup);
-    run_until_one_cluster(&mut world, &ALL_NODES);
+    run_until_one_cluster(&mut world, &Vec::from_iter(0..nodes));
     run_for(&mut world, seconds(1));
     world
 }
 
-fn run_for(world: &mut World, time: Duration) {
+pub(crate) fn run_for(world: &mut World, time: Duration) {
     let until = world.now + time;
     while world.step_until(until) {}
 }
 
 /// Waits until these machines follow one leader and are its voters. Returns their cluster.
 #[track_caller]
-fn run_until_one_cluster(world: &mut World, machines: &[usize]) -> ClusterUuid {
+pub(crate) fn run_until_one_cluster(world: &mut World, machines: &[usize]) -> ClusterUuid {
     for _ in 0..150 {
         run_for(world, Duration::from_millis(200));
         let cluster_of = |at: &usize| {
@@ -62,7 +67,7 @@ fn stop_clients(world: &mut World) {
 }
 
 /// Lets the clients call for a while, and then stops them.
-fn serve_clients(world: &mut World) {
+pub(crate) fn serve_clients(world: &mut World) {
     for client in 0..world.clients.len() {
         if std::mem::take(&mut world.clients[client].stopped) {
             world.schedule_after(Duration::ZERO, Event::IssueCall(client));
