@@ -14,6 +14,7 @@ use raftmap_storage::types::{Index, SnapshotId};
 use super::{BackgroundJob, LogGrowthPolicy, Replica, ReplicaHost};
 use crate::kv::SnapshotImage;
 use crate::node::stop::chain;
+use crate::node::tables::budget::LOG_PEAK_RATIO;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::client::Refusal;
 
@@ -150,7 +151,9 @@ impl Replica {
         let on_disk = if self.snapshot.no_space {
             None
         } else {
-            self.tables.log_bound_beside_snapshots(&self.map, snapshot_bytes)
+            self.tables
+                .snapshot_budget(&self.map)
+                .map(|budget| budget.log_bound_beside_snapshots(snapshot_bytes))
         };
         Some(on_disk.map_or(bound, |on_disk| on_disk.min(bound)))
     }
@@ -164,7 +167,7 @@ impl Replica {
 
     /// The core takes no entries beyond twice the bound.
     pub(super) fn apply_log_bound(&mut self) {
-        self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
+        self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(LOG_PEAK_RATIO)));
     }
 
     pub(super) fn update_trailing_log(&mut self) {
@@ -232,7 +235,8 @@ impl Replica {
     }
 
     fn take_snapshot(&mut self, host: &mut impl ReplicaHost) {
-        let may_freeze = !self.backlog.has_running_job() && !self.tables.flush_awaits_merges(&self.map);
+        let may_freeze =
+            !self.backlog.has_running_job() && !self.tables.flush_awaits_merges(&self.map, self.view());
         let must_freeze = self.map.frozen().is_none() && self.tables.is_tree_full(&self.map);
         if self.snapshot.frozen_image.is_some() && !(may_freeze && must_freeze) {
             return self.snapshot.awaiting_durable_log.clone_from(&self.snapshot.frozen_image);

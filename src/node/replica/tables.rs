@@ -147,7 +147,7 @@ impl Replica {
             }
             TableEvent::Swept { disk_space, capacity, is_complete } => {
                 self.tables.on_swept(now, disk_space, is_complete);
-                self.tables.raise_capacity(capacity);
+                self.tables.raise_snapshot_capacity(capacity);
                 self.update_quota();
                 if self.tables.log_bound(&self.map).is_some() {
                     self.update_log_bound();
@@ -164,7 +164,7 @@ impl Replica {
         let is_dispensable = (is_outrun || self.tables.awaits_repair())
             && self.tables.can_be_repaired(self.view())
             && self.others().are_sound_quorum();
-        if self.tables.on_snapshot_refused(&self.map, refused) && is_dispensable {
+        if self.tables.on_snapshot_refused(&self.map, self.view(), refused) && is_dispensable {
             self.withdraw_lent_map(host);
             self.tables.drop_all(&mut self.map);
             self.snapshot.on_tables_dropped();

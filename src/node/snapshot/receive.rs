@@ -19,8 +19,8 @@ use crate::node::format;
 use crate::node::host::{ReceivedSnapshot, ReplicaInput};
 use crate::node::shared::lock;
 use crate::node::stop::{StopReason, chain};
+use crate::node::tables::budget::{DiskBudget, with_margin};
 use crate::node::tables::intake::RefusedSnapshot;
-use crate::node::tables::space::table_bytes_for;
 use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::peer::{SnapshotAnnouncement, SnapshotTransferOffer};
@@ -59,7 +59,7 @@ impl SnapshotTransferId {
     /// The bytes that are yet to be written once `offset` have arrived.
     fn bytes_left(&self, offset: u64) -> u64 {
         let left = self.length.saturating_sub(offset);
-        if self.changes_after.is_some() { table_bytes_for(left) } else { left }
+        if self.changes_after.is_some() { with_margin(left) } else { left }
     }
 }
 
@@ -282,8 +282,8 @@ impl<F: Fs> SnapshotReceiver<F> {
         offset: u64,
         live_bytes: u64,
     ) -> Result<(), SnapshotReceiveError> {
-        let merged = table_bytes_for(live_bytes);
-        self.check_free_space(transfer, transfer.bytes_left(offset).saturating_add(table_bytes_for(merged)))
+        let change_bytes = transfer.length.saturating_sub(offset);
+        self.check_free_space(transfer, DiskBudget::needed_for_changes(change_bytes, live_bytes))
     }
 
     /// Whether the disk has `needed` free bytes for a transfer.

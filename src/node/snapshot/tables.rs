@@ -12,7 +12,7 @@ use raftmap_storage::table::{
 
 use super::load::{SnapshotLoadError, complete_loaded_map};
 use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine, queue_key_of};
-use crate::node::tables::space::table_bytes_for;
+use crate::node::tables::budget::with_margin;
 use crate::raft::Version;
 
 /// Writes a frozen tree, even an empty one: the tables must cover every index.
@@ -34,7 +34,7 @@ pub(in crate::node) fn room_to_convert_snapshot(start: &[u8], length: u64, forma
         TableFormat::First => 0,
         TableFormat::Second => SnapshotDecoder::estimate_footprint(start, length).ttl_bytes,
     };
-    table_bytes_for(length.saturating_add(ttl_bytes))
+    with_margin(length.saturating_add(ttl_bytes))
 }
 
 /// The format of a table that is built from a snapshot of this cluster version.

@@ -72,9 +72,9 @@ impl Snapshots {
 
 impl Tables {
     /// Sets what the start has found: the bytes that the disk has for tables, and whether it has built a table from the snapshot.
-    pub fn on_started(&mut self, room: Option<u64>, log_file_bytes: u64, has_built_table: bool) {
-        self.set_room(room);
-        self.space.on_started(room.map(|room| room.saturating_add(log_file_bytes)));
+    pub fn on_started(&mut self, capacity: Option<u64>, log_file_bytes: u64, has_built_table: bool) {
+        self.set_capacity(capacity);
+        self.disk.snapshot_capacity = capacity.map(|capacity| capacity.saturating_add(log_file_bytes));
         self.snapshots.is_latest_whole = has_built_table;
     }
 
@@ -102,7 +102,12 @@ impl Tables {
         !map.has_tables()
             && map.footprint() > self.sizes().map_bytes
             && self.are_allowed(map, view)
-            && self.has_room_for_first_table(map)
+            && self.holds_first_table(map, view)
+    }
+
+    /// Whether the disk is large enough for the map to move to tables. On a smaller one no delete could ever free space.
+    pub(super) fn holds_first_table(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        self.budget_or_unlimited(map, view).holds_map(map.bytes_after_full_merge())
     }
 
     /// Whether the disk has the pairs twice: in tables, and in the snapshot of a leader or of a map in memory.
@@ -131,7 +136,9 @@ impl Tables {
         let bytes = if !map.has_tables() {
             0
         } else if view.is_sending_file || view.is_streaming {
-            map.bytes_after_full_merge().min(self.spare_bytes(map, view)).max(trailing_bytes)
+            let budget = self.budget_or_unlimited(map, view);
+            let fitting = budget.trailing_log_bytes(self.sizes().log_bytes, view.log_file_bytes);
+            map.bytes_after_full_merge().min(fitting).max(trailing_bytes)
         } else {
             trailing_bytes
         };

@@ -11,7 +11,7 @@ use raftmap_storage::table::TableName;
 use raftmap_storage::types::Index;
 
 use super::damage::{TableDamage, TableFileOffset};
-use super::space::table_bytes_for;
+use super::plan::Urgency;
 use super::{ReplicaView, Tables};
 use crate::kv::StateMachine;
 
@@ -68,15 +68,19 @@ impl Tables {
     }
 
     /// Takes one of the first two steps. Returns whether only the third is left, and would help.
-    pub fn on_snapshot_refused(&mut self, map: &StateMachine, refused: RefusedSnapshot) -> bool {
+    pub fn on_snapshot_refused(
+        &mut self,
+        map: &StateMachine,
+        view: ReplicaView,
+        refused: RefusedSnapshot,
+    ) -> bool {
         sometimes!("a snapshot was refused for lack of room");
         self.intake.refused = Some(refused);
         self.sweeps.request();
-        let is_passing = self.merges.is_running() || self.sweeps.will_free_space();
-        if !map.has_tables() || is_passing || self.refused_snapshot(map).is_none() {
+        if !map.has_tables() || self.frees_space_soon() || self.refused_snapshot(map).is_none() {
             return false;
         }
-        if self.reclaimable_bytes(map) > 0 && !self.awaits_repair() {
+        if self.reclaimable_bytes(map, view) > 0 && !self.awaits_repair() {
             self.request_full_merge(map, self.snapshots.recorded().index);
             return false;
         }
@@ -86,8 +90,7 @@ impl Tables {
             return false;
         }
         // On a smaller disk the new table could never be merged, and would be dropped in its turn.
-        let needed = table_bytes_for(refused.length).saturating_mul(2);
-        self.space.room().is_some_and(|room| room >= needed)
+        self.budget(map, view).is_some_and(|budget| budget.holds_map(refused.length))
             && self.sweeps.retired().is_empty()
             && !self.intake.has_dropped_tables_of(map.applied_index())
     }
@@ -123,14 +126,12 @@ impl Tables {
         view: ReplicaView,
         others_have_room: impl FnOnce() -> bool,
     ) -> bool {
-        let is_bloated = || {
-            self.space
-                .room()
-                .is_some_and(|room| room >= 2 * table_bytes_for(self.snapshots.recorded().live_bytes))
-        };
-        map.has_tables()
-            && !self.has_room_for_merge(map)
-            && (view.is_disk_full && view.is_outrun || is_bloated() && others_have_room())
+        let Some(budget) = self.budget(map, view) else { return false };
+        if budget.settled().plan_full_merge(self.contents(map), Urgency::Requested, view).fits {
+            return false;
+        }
+        view.is_disk_full && view.is_outrun
+            || budget.holds_map(self.snapshots.recorded().live_bytes) && others_have_room()
     }
 
     /// What this member waits for, if that is room on its disk.
@@ -138,8 +139,8 @@ impl Tables {
         let (what, has, needed) = match self.refused_snapshot(map) {
             Some(refused) => ("the leader's snapshot", refused.free, refused.needed),
             None if self.awaits_repair() && self.damage().is_none() => {
-                let room = self.room(map, view)?;
-                ("its tables and their merge", room.space, room.needed)
+                let budget = self.budget(map, view)?;
+                ("its tables and their merge", budget.capacity, budget.needed())
             }
             None => return None,
         };

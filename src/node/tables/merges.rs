@@ -2,17 +2,18 @@
 //!
 //! - A table is merged with all newer ones when these are three times its size. Tables whose keys do not overlap, as a load in key
 //!   order leaves them, cost a read almost nothing, and wait until they are 24 times its size.
-//! - All tables are merged when their records have one and a half times the bytes of those that are live, also on an idle node.
+//! - All tables are merged when the [plan](super::plan) finds enough superseded records, also on an idle node.
 //!
 //! Only tables up to the recorded snapshot are merged. A second merge may run beside a long one, on newer tables.
 
 use raftmap_storage::table::{KeySpace, Table, TableName, TombstonePolicy};
 use raftmap_storage::types::{Entry, Index};
 
+use super::budget::DiskBudget;
 use super::flushes::tables_through;
 use super::jobs::TableJob;
-use super::space::merged_bytes;
-use super::{ReplicaView, Tables, unpacked_bytes};
+use super::plan::{Contents, FullMerge, Urgency};
+use super::{ReplicaView, Tables, record_bytes, unpacked_bytes};
 use crate::kv::StateMachine;
 
 const MERGE_TIER_SIZE_RATIO: u64 = 3;
@@ -35,6 +36,8 @@ pub(super) struct Merges {
     full_merge_through: Option<Index>,
     /// The last wanted merge had no room, or has failed.
     full_merge_failed: bool,
+    /// A write waits for the space that a merge of all tables frees.
+    write_lacks_space: bool,
     /// The last merge has failed.
     has_failed: bool,
 }
@@ -44,6 +47,8 @@ struct RunningMerge {
     name: TableName,
     /// The most bytes of its result.
     bytes: u64,
+    /// The most bytes of records that the plan has left in its result.
+    record_bytes: u64,
     /// The live bytes when it began.
     live_bytes: u64,
 }
@@ -68,8 +73,9 @@ impl Merges {
         self.retry_ticks > 0
     }
 
-    pub(super) fn has_failed(&self) -> bool {
-        self.has_failed
+    pub(super) fn on_write_lacks_space(&mut self) {
+        self.write_lacks_space = true;
+        self.invalidate_plan();
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -121,22 +127,32 @@ impl Tables {
         tables_through(map, self.snapshots.recorded().index)
     }
 
-    /// The bytes of the records that a merge of all tables would drop.
-    pub fn superseded_bytes(&self, map: &StateMachine) -> u64 {
-        record_bytes(self.recorded_tables(map)).saturating_sub(self.snapshots.recorded().live_bytes)
+    /// What the tables of the recorded snapshot hold.
+    pub(super) fn contents(&self, map: &StateMachine) -> Contents {
+        Contents::of(self.recorded_tables(map), self.snapshots.recorded().live_bytes)
     }
 
-    /// Whether a disk that is short of space gains enough by a merge of all tables.
-    pub(super) fn is_merge_worthwhile(&self, map: &StateMachine) -> bool {
-        self.superseded_bytes(map) > self.worthwhile_bytes()
+    /// Plans a merge of all tables, for the moment when the running jobs have ended.
+    fn plan_full_merge(&self, map: &StateMachine, view: ReplicaView, urgency: Urgency) -> FullMerge {
+        let budget = self.budget_or_unlimited(map, view);
+        let replaced = if self.sweeps.is_pinned() { budget.replaced } else { 0 };
+        DiskBudget { replaced, ..budget.settled() }.plan_full_merge(self.contents(map), urgency, view)
     }
 
-    fn worthwhile_bytes(&self) -> u64 {
-        self.snapshots.recorded().live_bytes / 16
+    /// The bytes of records that a merge of all tables drops once the disk is low. 0 if no such merge would begin, or the last
+    /// merge has failed.
+    pub fn reclaimable_bytes(&self, map: &StateMachine, view: ReplicaView) -> u64 {
+        let merge = self.plan_full_merge(map, view, Urgency::LowDisk);
+        if merge.is_due && merge.fits && !self.merges.has_failed { merge.dropped_bytes } else { 0 }
+    }
+
+    /// An estimate of the disk space that the [reclaimable](Self::reclaimable_bytes) records take.
+    pub fn reclaimable_file_bytes(&self, map: &StateMachine, view: ReplicaView) -> u64 {
+        self.contents(map).file_bytes_of(self.reclaimable_bytes(map, view))
     }
 
     /// Whether the next table must wait, and so in the end the writers: merges have fallen behind, or one must make room first.
-    pub fn flush_awaits_merges(&self, map: &StateMachine) -> bool {
+    pub fn flush_awaits_merges(&self, map: &StateMachine, view: ReplicaView) -> bool {
         let tables = map.tables();
         let sizes = self.sizes();
         let is_outrun = |merge: &RunningMerge| {
@@ -145,14 +161,16 @@ impl Tables {
             // Runs that are killed never finish a merge, but each adds less than half the map beside it.
             let is_overdue = || {
                 self.run.has_inherited(merge.name.through)
-                    && self.superseded_bytes(map) > live + 4 * sizes.slack_bytes
+                    && self.contents(map).superseded > live + 4 * sizes.slack_bytes
             };
             merge.is_full() && (record_bytes(newer) > live / 2 + 4 * sizes.slack_bytes || is_overdue())
         };
         // Without room for a merge, deletes must still reach their tables.
         let most = if self.merges.is_running() { sizes.tables_max } else { 2 * sizes.tables_max };
         // Until a repair nothing is merged, and one more table may be needed to make room in the log.
-        (tables.len() >= most || self.merges.running.iter().any(is_outrun) || self.flush_awaits_room(map))
+        (tables.len() >= most
+            || self.merges.running.iter().any(is_outrun)
+            || self.flush_awaits_space(map, view))
             && !self.awaits_repair()
     }
 
@@ -175,78 +193,73 @@ impl Tables {
             return Vec::new();
         }
         self.merges.is_plan_current = true;
-        let recorded = self.snapshots.recorded();
-        let is_wanted = self.merges.full_merge_through.is_some_and(|index| index <= recorded.index);
-        let superseded = self.superseded_bytes(map);
-        let kept = if view.is_streaming { oldest_tombstone_bytes(map) } else { 0 };
-        if kept > 0 {
-            self.sweeps.schedule();
-        }
-        let is_due = superseded.saturating_sub(kept) > recorded.live_bytes / 2 + self.sizes().slack_bytes
-            || self.is_low_on_space(map, view) && self.is_merge_worthwhile(map)
-            || self.needs_merge_for_room(map)
-            || is_wanted && superseded > 0;
-        let tombstones =
-            if is_wanted { TombstonePolicy::DropAll } else { self.tombstones_to_keep(map, view) };
-        let is_merging_all = self.merges.running.iter().any(RunningMerge::is_full);
-        if is_due && !is_merging_all {
-            // No other merge begins meanwhile, or there might always be one.
-            if self.merges.is_running() {
-                return Vec::new();
+
+        let urgency = self.urgency(map, view);
+        let full = self.plan_full_merge(map, view, urgency);
+        if !self.merges.running.iter().any(RunningMerge::is_full) {
+            if full.is_due && (full.fits || self.sweeps.will_free_space()) {
+                return Vec::from_iter(self.begin_full_merge(map, view, full));
             }
-            let all = self.recorded_tables(map);
-            let job = self.begin_merge(map, all, tombstones);
-            // A sweep is about to make room, and then calls for the next plan.
-            if job.is_some() || self.sweeps.will_free_space() {
-                return Vec::from_iter(job);
-            }
-            if let Some(job) = self.begin_merge(map, all, TombstonePolicy::DropAll) {
-                return vec![job];
+            self.merges.write_lacks_space = false;
+            if urgency == Urgency::Requested {
+                self.merges.full_merge_through = None;
+                self.merges.full_merge_failed = full.is_due;
             }
         }
-        if is_wanted && !is_merging_all {
-            self.merges.full_merge_through = None;
-            self.merges.full_merge_failed = superseded > 0;
-        }
+
         let mut jobs = Vec::new();
         while self.merges.running.len() < RUNNING_MERGES_MAX
-            && let Some(tier) = self.next_tier(map)
-            && let Some(job) = self.begin_merge(map, tier, tombstones)
+            && let Some(tier) = self.next_tier(map, view)
         {
-            jobs.push(job);
+            jobs.extend(self.begin_merge(tier, full.tombstones, unpacked_bytes(tier), record_bytes(tier)));
         }
-        // Nothing tells an idle node that its disk has room again.
-        if !self.merges.is_running() && (is_due || self.recorded_tables(map).len() >= self.sizes().tables_max)
-        {
+
+        // No input tells an idle node that its disk has space again, or that a stream's receiver has caught up.
+        let lacks_space = full.is_due || self.recorded_tables(map).len() >= self.sizes().tables_max;
+        if lacks_space && !self.merges.is_running() {
+            sometimes!("a merge found no room on the disk");
+            self.sweeps.schedule();
+        } else if view.is_streaming && full.dropped_bytes < self.contents(map).superseded {
             self.sweeps.schedule();
         }
         jobs
     }
 
-    /// A member that catches up needs the tombstones since it left, but less than this one needs its disk. One that is sent a
-    /// stream needs those since its snapshot, or it would be sent the whole map again and again.
-    fn tombstones_to_keep(&self, map: &StateMachine, view: ReplicaView) -> TombstonePolicy {
-        let few = self.snapshots.recorded().live_bytes / 8 + self.sizes().slack_bytes / 4;
-        let gains_enough = || {
-            let tombstones = tombstone_bytes(self.recorded_tables(map));
-            self.superseded_bytes(map).saturating_sub(tombstones) > self.worthwhile_bytes()
-        };
-        if view.is_sole_member || self.is_low_on_space(map, view) && !(view.is_streaming && gains_enough()) {
-            TombstonePolicy::DropAll
-        } else if oldest_tombstone_bytes(map) <= few || view.is_streaming {
-            TombstonePolicy::KeepAll
+    fn urgency(&self, map: &StateMachine, view: ReplicaView) -> Urgency {
+        if self.merges.full_merge_through.is_some_and(|index| index <= self.snapshots.recorded().index) {
+            Urgency::Requested
+        } else if self.merges.write_lacks_space || self.is_low_on_space(map, view) {
+            Urgency::LowDisk
         } else {
-            TombstonePolicy::KeepRecent
+            Urgency::Usual { slack_bytes: self.sizes().slack_bytes }
         }
     }
 
+    /// Begins the planned merge of all tables. `None`: it waits for a job, whose end calls for the next plan. No other merge may
+    /// begin meanwhile, or there might always be one.
+    fn begin_full_merge(
+        &mut self,
+        map: &StateMachine,
+        view: ReplicaView,
+        full: FullMerge,
+    ) -> Option<TableJob> {
+        let delays_flush = full.output_bytes > self.budget_or_unlimited(map, view).free_beside_flush();
+        if self.merges.is_running() || delays_flush && self.sweeps.will_free_space() {
+            return None;
+        }
+
+        self.merges.write_lacks_space = false;
+        let all = self.recorded_tables(map);
+        self.begin_merge(all, full.tombstones, full.output_bytes, record_bytes(all) - full.dropped_bytes)
+    }
+
     /// The tables of the next merge by size.
-    fn next_tier<'a>(&self, map: &'a StateMachine) -> Option<&'a [Table]> {
+    fn next_tier<'a>(&self, map: &'a StateMachine, view: ReplicaView) -> Option<&'a [Table]> {
         let tables = self.recorded_tables(map);
         let busy_through = self.merges.running.iter().map(|merge| merge.name.through).max().unwrap_or(0);
         let first = tables.partition_point(|table| table.name().through <= busy_through);
         let bound = if self.merges.is_running() { SECOND_CONCURRENT_MERGE_BYTES_MAX } else { u64::MAX };
-        let bytes_max = bound.min(self.spare_bytes_for_merges(map));
+        let bytes_max = bound.min(self.budget_or_unlimited(map, view).free_beside_flush());
         let count = map.tables().len();
         let most = self.sizes().tables_max;
         let tiers = (first..tables.len().saturating_sub(1)).map(|at| &tables[at..]);
@@ -255,32 +268,18 @@ impl Tables {
         if due.is_none() && count >= most { fitting.next_back() } else { due }
     }
 
-    /// `None`: the disk has no room for the result.
+    /// Begins a merge whose result has at most `bytes` on the disk, and `record_bytes` of records. `None`: there are no inputs.
     fn begin_merge(
         &mut self,
-        map: &StateMachine,
         inputs: &[Table],
         tombstones: TombstonePolicy,
+        bytes: u64,
+        record_bytes: u64,
     ) -> Option<TableJob> {
         let recorded = self.snapshots.recorded();
         let name = TableName { after: inputs.first()?.name().after, through: inputs.last()?.name().through };
-        let mut bytes = unpacked_bytes(inputs);
-        if name.after == 0 && name.through == recorded.index.0 {
-            let kept = if tombstones == TombstonePolicy::DropAll { 0 } else { tombstone_bytes(inputs) };
-            bytes = bytes.min(merged_bytes(inputs, recorded.live_bytes + kept));
-        }
-        let can_wait = self.sweeps.will_free_space();
-        if bytes > if can_wait { self.spare_bytes_for_merges(map) } else { self.unpromised_bytes(map) } {
-            sometimes!("a merge found no room on the disk");
-            return None;
-        }
-        self.merges.running.push(RunningMerge { name, bytes, live_bytes: recorded.live_bytes });
+        self.merges.running.push(RunningMerge { name, bytes, record_bytes, live_bytes: recorded.live_bytes });
         Some(TableJob::Merge { inputs: inputs.to_vec(), recorded_index: recorded.index.0, tombstones })
-    }
-
-    /// The bytes that a merge may take if it can wait.
-    fn spare_bytes_for_merges(&self, map: &StateMachine) -> u64 {
-        self.unpromised_bytes(map).saturating_sub(self.reserve_bytes(map))
     }
 
     /// A merge of `inputs` has ended. `merged` takes their place in the map; `None`: it has failed.
@@ -295,6 +294,10 @@ impl Tables {
         merges.has_failed = merged.is_none();
         merges.invalidate_plan();
         if let Some(merged) = merged {
+            debug_assert!(
+                ended.iter().all(|merge| merged.record_bytes() <= merge.record_bytes),
+                "{ended:?}: {merged:?}"
+            );
             let bytes = merged.file_bytes();
             if self.adopt(map, merged) {
                 sometimes!("tables were merged");
@@ -323,19 +326,6 @@ fn is_tier_due(tier: &[Table], is_crowded: bool) -> bool {
     unpacked_bytes(newer) >= own * DISJOINT_TABLES_MERGE_SIZE_RATIO && is_even()
         || unpacked_bytes(newer) >= own * MERGE_TIER_SIZE_RATIO
             && (is_crowded || three_key_ranges_overlap(tier))
-}
-
-fn oldest_tombstone_bytes(map: &StateMachine) -> u64 {
-    tombstone_bytes(map.tables().get(..1).unwrap_or_default())
-}
-
-fn tombstone_bytes(tables: &[Table]) -> u64 {
-    let of_table = |table: &Table| KeySpace::ALL.map(|space| table.record_bytes_of(space.tombstones()));
-    tables.iter().flat_map(of_table).sum()
-}
-
-pub(super) fn record_bytes(tables: &[Table]) -> u64 {
-    tables.iter().map(Table::record_bytes).sum()
 }
 
 /// Whether some key lies within the key ranges of three of these tables. A touch changes only the expiries.

@@ -6,7 +6,9 @@
 //! | `flushes` | when the tree is frozen, and which snapshot is recorded          |
 //! | `merges`  | which tables are merged, and when                                |
 //! | `sweeps`  | when replaced tables are unlinked and closed                     |
-//! | `space`   | what the disk has room for                                       |
+//! | `plan`    | whether a merge of all tables is due, and what it frees          |
+//! | `budget`  | what the disk has space for                                      |
+//! | `space`   | when the disk is measured, and what waits for its space          |
 //! | `memory`  | what a map may take of its process                               |
 //! | `runs`    | what the run of a private map begins, and what it finishes       |
 //! | `scrub`   | which bytes are read next in search of damage                    |
@@ -16,18 +18,20 @@
 //!
 //! [`jobs`] has the work that waits for the disk, and `threads` runs it.
 
+pub mod budget;
 pub mod damage;
 mod flushes;
 pub mod intake;
 pub mod jobs;
 pub mod memory;
 mod merges;
+mod plan;
 pub mod reads;
 mod repair;
 mod runs;
 mod scrub;
 pub mod sizes;
-pub mod space;
+mod space;
 mod status;
 mod sweeps;
 #[cfg(test)]
@@ -48,7 +52,7 @@ use self::runs::Run;
 use self::scrub::Scrub;
 pub use self::scrub::{ScrubFinding, ScrubProgress};
 use self::sizes::TableSizeLimits;
-use self::space::Space;
+use self::space::Measurements;
 use self::status::Counters;
 pub use self::sweeps::SWEEP_DELAY_TICKS;
 use self::sweeps::Sweeps;
@@ -108,7 +112,7 @@ pub struct Tables {
     snapshots: Snapshots,
     merges: Merges,
     sweeps: Sweeps,
-    space: Space,
+    disk: Measurements,
     intake: Intake,
     run: Run,
     scrub: Scrub,
@@ -128,7 +132,7 @@ impl Tables {
             snapshots: Snapshots::new(map),
             merges: Merges::default(),
             sweeps: Sweeps::default(),
-            space: Space::default(),
+            disk: Measurements::default(),
             intake: Intake::default(),
             run: Run::default(),
             scrub: Scrub::default(),
@@ -151,8 +155,8 @@ impl Tables {
     fn update_sizes(&mut self) {
         let sizes = self.config.sizes.within_process(self.process_share);
         // A read-only map writes nothing to its disk.
-        self.sizes = match self.space.room() {
-            Some(room) if sizes.merges_enabled => sizes.within_disk(room),
+        self.sizes = match self.disk.capacity {
+            Some(capacity) if sizes.merges_enabled => sizes.within_disk(capacity),
             _ => sizes,
         };
     }
@@ -212,9 +216,14 @@ pub fn file_bytes(tables: &[Table]) -> u64 {
     tables.iter().map(Table::file_bytes).sum()
 }
 
-/// The same without compression. A merge may pack worse than its inputs, so its room is reckoned by this.
+/// The bytes that these tables' files would have without compression. A merge may pack worse than its inputs, so its room is reckoned by this.
 fn unpacked_bytes(tables: &[Table]) -> u64 {
     tables.iter().map(Table::unpacked_bytes).sum()
+}
+
+/// The bytes of these tables' records, without compression.
+fn record_bytes(tables: &[Table]) -> u64 {
+    tables.iter().map(Table::record_bytes).sum()
 }
 
 /// The memory of the tree and the frozen tree.

@@ -6,7 +6,9 @@
 
 use raftmap_storage::table::TABLE_BLOCK_BYTES;
 
+use super::budget::DiskBudget;
 use super::memory::ProcessShare;
+use crate::kv::StateMachine;
 use crate::node::replica::automatic_quota;
 
 /// The share of a node that knows no limit on its memory, and finds tables in its directory.
@@ -28,9 +30,6 @@ pub(super) const TABLES_MAX: usize = 96;
 /// However many maps share their process: smaller trees would be flushed after every few writes.
 const SHARE_BYTES_MIN: u64 = 768 << 10;
 const MEMORY_PER_LOG_INDEX: u64 = 16;
-/// The log's bound is at most this fraction of the disk, and the tree half of that. A map at its quota and the result of its merge
-/// take three quarters.
-const DISK_TO_LOG_RATIO: u64 = 24;
 
 /// The bounds of a node's tables. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -143,10 +142,10 @@ impl TableSizeLimits {
         }
     }
 
-    /// These sizes on a disk with this `room` for tables.
+    /// These sizes on a disk with this `capacity` for tables. The log holds two trees, so neither size may round to 0.
     #[must_use]
-    pub fn within_disk(self, room: u64) -> Self {
-        let log_bytes = (room / DISK_TO_LOG_RATIO).max(2);
+    pub fn within_disk(self, capacity: u64) -> Self {
+        let log_bytes = DiskBudget::new(capacity).log_bound().max(2);
         Self {
             tree_bytes: self.tree_bytes.min(log_bytes / 2),
             log_bytes: self.log_bytes.min(log_bytes),
@@ -176,4 +175,11 @@ impl TableSizeLimits {
             ..self.without_moving_to_tables()
         }
     }
+}
+
+/// The memory that TTLs may have, given half a share. A map that would fit in memory may have as many as it could have there.
+/// `None`: they go into tables.
+pub fn ttl_memory_limit(map: &StateMachine, half_share: u64) -> Option<u64> {
+    let pairs = map.footprint().saturating_sub(map.ttl_bytes());
+    (!map.allows_ttls_in_tables()).then(|| half_share.max(half_share.saturating_mul(2).saturating_sub(pairs)))
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::space::{full_merge_bytes, ttl_memory_limit};
+use super::sizes::ttl_memory_limit;
 use super::{ReplicaView, Tables, file_bytes, tree_bytes};
 use crate::kv::StateMachine;
 use crate::wire::footprint::TableStatus;
@@ -28,7 +28,7 @@ pub(super) struct Counters {
 
 impl Tables {
     fn writes_await_merges(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        map.has_tables() && self.apply_awaits_freeze(map, view) && self.flush_awaits_merges(map)
+        map.has_tables() && self.apply_awaits_freeze(map, view) && self.flush_awaits_merges(map, view)
     }
 
     /// For each tick.
@@ -48,7 +48,7 @@ impl Tables {
         MemberTableReport {
             base: if is_sound { self.base().unwrap_or_default().0 } else { 0 },
             map_bytes: if map.has_tables() { Some(0) } else { self.move_threshold() },
-            disk_space: if view.cluster_allows_tables { self.room_for_quota(map, view) } else { None },
+            disk_space: if view.cluster_allows_tables { self.capacity_for_quota(map, view) } else { None },
             is_low_on_space: self.is_low_on_space(map, view),
             damaged_at: self.awaits_repair().then(|| map.applied_index().0),
         }
@@ -72,15 +72,17 @@ impl Tables {
         let bytes = file_bytes(map.tables());
         let lookups = table.cache().lookups();
         let scrub = self.scrub_progress(map);
-        let room = self.room(map, view);
+        let budget = self.budget(map, view);
+        let contents = self.contents(map);
+        let reclaimable = self.reclaimable_file_bytes(map, view);
         TableStatus {
             count: map.tables().len() as u64,
             bytes,
-            superseded_bytes: self.superseded_bytes(map),
+            superseded_bytes: contents.superseded,
             transient_bytes: table.bytes_of_all_tables_in_dir().saturating_sub(bytes),
-            full_merge_bytes: full_merge_bytes(map),
-            room_bytes: room.map_or(0, |room| room.space),
-            room_needed_bytes: room.map_or(0, |room| room.needed.saturating_sub(self.reclaimable_bytes(map))),
+            full_merge_bytes: self.budget_or_unlimited(map, view).full_merge,
+            room_bytes: budget.map_or(0, |budget| budget.capacity),
+            room_needed_bytes: budget.map_or(0, |budget| budget.needed().saturating_sub(reclaimable)),
             tree_bytes: tree_bytes(map),
             cache_bytes: table.cache().bytes(),
             cache_limit_bytes: self.sizes().cache_bytes,

@@ -5,7 +5,6 @@ use std::time::Duration;
 use raftmap_storage::table::Table;
 
 use super::jobs::TableJob;
-use super::space::full_merge_bytes;
 use super::{ReplicaView, Tables, file_bytes};
 use crate::kv::StateMachine;
 
@@ -158,14 +157,16 @@ impl Tables {
     }
 
     /// Whether replaced tables leave no room for a merge of all.
-    pub fn retired_tables_block(&self, map: &StateMachine) -> bool {
-        !self.sweeps.retired.is_empty()
-            && self.unpromised_bytes(map) < full_merge_bytes(map) + self.reserve_bytes(map)
+    pub fn retired_tables_block(&self, map: &StateMachine, view: ReplicaView) -> bool {
+        !self.sweeps.retired.is_empty() && {
+            let budget = self.budget_or_unlimited(map, view);
+            budget.free_beside_flush() < budget.full_merge
+        }
     }
 
     /// Whether a merge or a sweep is about to free space, or has done so a moment ago.
     pub fn is_returning_space(&self) -> bool {
-        self.merges.is_running() || self.sweeps.will_free_space() || self.sweeps.freed_ticks > 0
+        self.frees_space_soon() || self.sweeps.freed_ticks > 0
     }
 
     pub(super) fn next_sweep(&mut self) -> Option<TableJob> {
@@ -189,8 +190,8 @@ impl Tables {
         })
     }
 
-    /// A sweep has ended, and has found `room` bytes for tables on the disk.
-    pub fn on_swept(&mut self, now: Duration, room: Option<u64>, is_complete: bool) {
+    /// A sweep has ended, and has found `capacity` bytes for tables on the disk.
+    pub fn on_swept(&mut self, now: Duration, capacity: Option<u64>, is_complete: bool) {
         self.sweeps.is_running = false;
         if std::mem::take(&mut self.sweeps.closing_bytes) > 0 {
             self.sweeps.freed_ticks = NO_SPACE_RETRY_TICKS;
@@ -198,9 +199,9 @@ impl Tables {
         if !is_complete {
             self.sweeps.schedule();
         }
-        self.space.on_measured(now);
         if !self.sweeps.has_unlisted_tables {
-            self.set_room(room);
+            self.disk.measured_at = Some(now);
+            self.set_capacity(capacity);
         }
         self.merges.invalidate_plan();
     }

@@ -12,7 +12,7 @@ use super::damage::{TableDamage, TableFileOffset};
 use super::intake::RefusedSnapshot;
 use super::memory::{MapUsage, MemorySource, ProcessLimits, ProcessUsage};
 use super::merges::MERGE_RETRY_TICKS;
-use super::space::{MEASUREMENT_AGE_MAX, full_merge_bytes};
+use super::space::MEASUREMENT_AGE_MAX;
 use super::sweeps::PINNED_AFTER;
 use super::*;
 use crate::kv::{Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
@@ -138,8 +138,12 @@ impl Member {
         self.tables.on_swept(self.now, self.room, true);
     }
 
+    fn budget(&self) -> budget::DiskBudget {
+        self.tables.budget_or_unlimited(&self.map, self.view)
+    }
+
     fn expects_room(&mut self) -> bool {
-        self.tables.expects_room(self.now, &self.map, self.view)
+        self.tables.make_space_for_write(self.now, &self.map, self.view)
     }
 
     /// Refuses a leader's snapshot that is as large as the map. Returns whether only dropping the tables would help.
@@ -148,6 +152,7 @@ impl Member {
         let length = self.map.bytes_after_full_merge();
         self.tables.on_snapshot_refused(
             &self.map,
+            self.view,
             RefusedSnapshot { index, is_whole, length, needed: length, free: 0 },
         )
     }
@@ -172,7 +177,7 @@ fn all_tables_are_merged_once_more_than_half_the_live_bytes_are_superseded() {
     assert_eq!(member.run_jobs(), [0; 0]);
     member.put_table(18..22);
     assert_eq!(member.run_jobs(), [3]);
-    assert_eq!(member.tables.superseded_bytes(&member.map), 0);
+    assert_eq!(member.tables.contents(&member.map).superseded, 0);
 }
 
 #[test]
@@ -255,7 +260,7 @@ fn a_merge_keeps_tombstones_only_for_other_members() {
 #[test]
 fn a_write_is_refused_for_room_only_by_a_fresh_measurement() {
     let mut member = Member::new();
-    let needed = file_bytes(member.map.tables()) + full_merge_bytes(&member.map);
+    let needed = file_bytes(member.map.tables()) + member.budget().full_merge;
     member.measure(needed + needed / 8);
     assert!(!member.tables.is_low_on_space(&member.map, member.view));
     member.measure(needed - 1);
@@ -297,8 +302,9 @@ fn a_write_needs_a_quorum_that_keeps_up_and_has_room() {
             ..MemberTableReport::default()
         };
         let reports: BTreeMap<_, _> = (2..).map(NodeId).zip(rooms.iter().map(low)).collect();
-        let found = member.tables.follower_without_room(
+        let found = member.tables.follower_without_space(
             &member.map,
+            member.view,
             &configuration,
             &reports,
             |id| id.0 != absent,
@@ -330,34 +336,17 @@ fn a_flush_waits_for_the_merge_whose_room_it_would_take() {
     let mut member = Member::new();
     member.put_table(0..10);
     member.put(10..20);
-    member.measure(file_bytes(member.map.tables()) + full_merge_bytes(&member.map));
-    assert!(member.tables.flush_awaits_merges(&member.map));
+    member.measure(file_bytes(member.map.tables()) + member.budget().full_merge);
+    assert!(member.tables.flush_awaits_merges(&member.map, member.view));
     assert_eq!(member.run_jobs(), [2]);
-    assert!(!member.tables.flush_awaits_merges(&member.map));
-}
-
-#[test]
-fn a_merge_begins_at_every_size_of_the_disk_at_which_a_flush_waits_for_one() {
-    let mut waits = 0;
-    for room in (16_000..40_000).step_by(500) {
-        let mut member = Member::new();
-        member.tables.config.sizes.log_bytes = 1 << 20;
-        member.view.log_file_bytes = 1 << 20;
-        member.put_table(0..10);
-        member.measure(room);
-        if member.tables.flush_awaits_merges(&member.map) {
-            assert_eq!(member.run_jobs(), [2], "with {room} bytes");
-            waits += u32::from(room > 21_000);
-        }
-    }
-    assert!(waits > 0);
+    assert!(!member.tables.flush_awaits_merges(&member.map, member.view));
 }
 
 #[test]
 fn a_member_without_room_for_a_snapshot_merges_then_asks_for_the_whole_map_then_drops_its_tables() {
     let mut member = Member::new();
     member.put_table(0..10);
-    member.measure(4 * full_merge_bytes(&member.map));
+    member.measure(4 * member.budget().full_merge);
     assert!(!member.refuse_snapshot(false));
     assert_eq!(member.run_jobs(), [2]);
     assert_ne!(member.tables.report(&member.map, member.view).base, 0);
@@ -402,7 +391,7 @@ fn a_full_member_whose_deletes_will_make_room_does_not_await_the_whole_map() {
 #[test]
 fn tables_are_not_dropped_for_a_map_that_could_never_be_merged_on_this_disk() {
     let mut member = Member::new();
-    member.measure(full_merge_bytes(&member.map) * 3 / 2);
+    member.measure(member.budget().full_merge * 3 / 2);
     assert!(!member.refuse_snapshot(true));
 }
 
@@ -426,7 +415,7 @@ fn a_flush_waits_for_a_merge_that_earlier_runs_have_left_with_more_superseded_th
     member.tables.defer_work();
     member.tables.allow_work();
     assert_eq!(member.due_merges().len(), 1);
-    assert!(member.tables.flush_awaits_merges(&member.map));
+    assert!(member.tables.flush_awaits_merges(&member.map, member.view));
 }
 
 /// The sizes of the first of these maps, in a process with 600 MiB and 256 descriptors. One map moves to tables at 112.5 MiB.

@@ -477,11 +477,11 @@ impl World {
                 replica.quota().limit,
                 map.tables().len(),
                 node.table_bytes(),
-                tables.reclaimable_bytes(map),
+                tables.reclaimable_bytes(map, view),
                 tables.status(map, view).merges_running,
                 node.disk.used(),
                 view.log_file_bytes,
-                tables.room(map, view),
+                tables.budget(map, view),
                 tables.awaits_repair(),
                 tables.refused_snapshot(map),
             )

@@ -82,7 +82,7 @@ impl Replica {
     pub(in crate::node::replica) fn tick_transfers(&mut self) {
         self.transfers.tick();
         self.transfers.retain_catching_up(|peer| self.raft.is_behind_snapshot(peer));
-        if self.tables.retired_tables_block(&self.map) {
+        if self.tables.retired_tables_block(&self.map, self.view()) {
             self.transfers.drop_interrupted_streams();
         }
         self.update_trailing_log();

@@ -11,7 +11,8 @@ use raftmap_storage::types::Index;
 use super::headroom::{Headroom, HeadroomShare};
 use crate::kv::{FootprintGrowth, Request, WriteConditionState, WriteRef};
 use crate::node::replica::Replica;
-use crate::node::tables::space::{self, Room};
+use crate::node::tables::budget::DiskBudget;
+use crate::node::tables::sizes::ttl_memory_limit;
 use crate::wire::client::Refusal;
 use crate::wire::quota::QuotaSource;
 
@@ -113,7 +114,7 @@ impl Replica {
         if !self.map_outgrows_a_voter() {
             return [quota, None, None];
         }
-        let limit = space::ttl_memory_limit(&self.map, self.voter_limits.ttl_bytes);
+        let limit = ttl_memory_limit(&self.map, self.voter_limits.ttl_bytes);
         [
             quota,
             limit.map(|limit| Bound { used: self.map.ttl_bytes(), limit, set_by: QuotaSource::Ttls }),
@@ -126,27 +127,31 @@ impl Replica {
     fn room_bound(&self) -> Option<Bound> {
         let view = self.view();
         let own_id = self.membership.node_id();
-        let own = self.tables.room(&self.map, view);
+        let own = self.tables.budget(&self.map, view);
         let is_connected = |id| id == own_id || self.membership.is_connected_peer(id);
         let is_behind = |id| id != own_id && self.raft.is_behind_snapshot(id);
-        let follower = self.tables.follower_without_room(
+        let follower = self.tables.follower_without_space(
             &self.map,
+            view,
             self.raft.configuration(),
             self.transfers.reports(),
             is_connected,
             is_behind,
         );
-        let (id, Room { space, needed }) = match follower {
-            Some(follower) if !own.is_some_and(Room::is_low) => follower,
+        let (id, budget) = match follower {
+            Some(follower) if !own.is_some_and(DiskBudget::is_low) => follower,
             _ => (own_id, own?),
         };
-        let used = own.map_or(needed, |own| own.needed);
-        let set_by = QuotaSource::Merge { id: (!view.is_sole_member).then_some(id.0), space, needed };
+        let space = budget.capacity;
+        let used = own.unwrap_or(budget).needed();
+        let set_by =
+            QuotaSource::Merge { id: (!view.is_sole_member).then_some(id.0), space, needed: budget.needed() };
         Some(Bound { used, limit: if id == own_id { space } else { space.min(used) }, set_by })
     }
 
     /// Lets the headrooms follow the bounds, and warns once when 80 % of any bound is used.
     pub(super) fn watch_bounds(&mut self) {
+        let view = self.view();
         let mut bounds = self.bounds();
         let quota = bounds[QUOTA];
         let admission = &mut self.admission;
@@ -164,7 +169,7 @@ impl Replica {
         }
         if let Some(room) = &mut bounds[ROOM] {
             // Merges keep what is superseded within the room.
-            room.used = room.used.saturating_sub(self.tables.superseded_bytes(&self.map));
+            room.used = room.used.saturating_sub(self.tables.reclaimable_file_bytes(&self.map, view));
         }
         let fullest =
             |tenths: u64| bounds.iter().flatten().find(|bound| bound.used > bound.limit / 10 * tenths);
@@ -208,7 +213,7 @@ impl Replica {
         if self.map_outgrows_a_voter()
             && (stores_values || self.map.allows_ttls_in_tables() && write.operation.has_touch())
         {
-            bytes[ROOM] = bytes[QUOTA];
+            bytes[ROOM] = DiskBudget::cost_of_write(bytes[QUOTA]);
         }
         let mut pending = self.admission.reserved;
         // Of an earlier leader's entries only the size is known, until they are applied.
@@ -255,8 +260,9 @@ impl Replica {
         }
         let share = HeadroomShare::of(request, &growth);
         // A renewal takes no room, and a key's first TTL does.
-        let gross = [growth.gross, bytes[TTLS], if stores_values { bytes[ROOM] } else { growth.gross }];
-        let net = [growth.net, growth.ttl_net, if stores_values { bytes[ROOM] } else { growth.net }];
+        let on_disk = |growth| if stores_values { bytes[ROOM] } else { DiskBudget::cost_of_write(growth) };
+        let gross = [growth.gross, bytes[TTLS], on_disk(growth.gross)];
+        let net = [growth.net, growth.ttl_net, on_disk(growth.net)];
         let mut exemption: Option<Exemption> = None;
         for (at, bound) in bounds.into_iter().enumerate() {
             let Some(bound @ Bound { used, limit, .. }) = bound else { continue };
@@ -303,7 +309,9 @@ impl Replica {
                 let expects_space = self.tables.has_pairs_twice() && !view.is_disk_full;
                 is_own(id) && (expects_space || !self.tables.confirm_measurement(now))
             }
-            QuotaSource::Merge { id, .. } if is_own(id) => self.tables.expects_room(now, &self.map, view),
+            QuotaSource::Merge { id, .. } if is_own(id) => {
+                self.tables.make_space_for_write(now, &self.map, view)
+            }
             QuotaSource::Merge { space, needed, .. } => {
                 needed < space
                     && now < *self.admission.follower_awaited_since.get_or_insert(now) + FOLLOWER_ROOM_TIMEOUT

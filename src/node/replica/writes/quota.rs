@@ -7,8 +7,8 @@
 use raftmap_storage::types::NodeId;
 
 use crate::node::replica::Replica;
+use crate::node::tables::budget::DiskBudget;
 use crate::node::tables::sizes::TableSizeLimits;
-use crate::node::tables::space;
 use crate::wire::quota::{Quota, QuotaSource};
 
 /// Memory reserved for the process itself, its queues and its log: this much, or half of the memory if that is less.
@@ -69,20 +69,24 @@ impl Replica {
     /// Whether this node has tables, or another voter has too little memory for the map.
     #[inline]
     pub(super) fn map_outgrows_a_voter(&self) -> bool {
-        space::has_outgrown(&self.map, self.voter_limits.map_bytes)
+        self.map.has_tables() || self.map.footprint() > self.voter_limits.map_bytes
     }
 
     /// The quota that a voter's disk allows, if its map may move to tables.
     fn voter_disk_quota(&self, voter: NodeId) -> Option<(u64, QuotaSource)> {
         let view = self.view();
-        let room = match voter == self.membership.node_id() {
-            true => self.tables.room_for_quota(&self.map, view),
+        let capacity = match voter == self.membership.node_id() {
+            true => self.tables.capacity_for_quota(&self.map, view),
             false => self.membership.peer_table_capacity(voter),
         }?;
+        let source = QuotaSource::Disk { id: (!view.is_sole_member).then_some(voter.0), space: capacity };
+
+        // A sole member is sent no snapshot.
         let memories =
             self.raft.configuration().voters().map(|voter| self.membership.memory_limit_of(voter.id));
-        let source = QuotaSource::Disk { id: (!view.is_sole_member).then_some(voter.0), space: room };
-        Some((space::disk_quota(room, view, memories), source))
+        let largest = memories.map(|memory| TableSizeLimits::for_memory(memory).map_bytes).max();
+        let in_memory_bytes = if view.is_sole_member { 0 } else { largest.unwrap_or(0) };
+        Some((DiskBudget::new(capacity).quota(in_memory_bytes), source))
     }
 
     /// What the voter with this memory can hold, and why. One that cannot move to tables holds at least `least`.
@@ -108,10 +112,12 @@ impl Replica {
     /// `quota`, or less if the snapshots of such a map would fill this node's disk.
     fn within_own_disk(&self, quota: (u64, QuotaSource)) -> (u64, QuotaSource) {
         let id = (!self.is_sole_member()).then_some(self.membership.node_id().0);
-        match self.tables.quota_for_snapshots(&self.map) {
-            Some((lower, space)) if lower < quota.0 => (lower, QuotaSource::Disk { id, space }),
-            _ => quota,
-        }
+        let Some(space) = self.tables.snapshot_budget(&self.map).and_then(DiskBudget::reported_capacity)
+        else {
+            return quota;
+        };
+        let on_disk = DiskBudget::new(space).quota(0);
+        if on_disk < quota.0 { (on_disk, QuotaSource::Disk { id, space }) } else { quota }
     }
 
     /// Updates the limits from the voters' memory and disks.
