@@ -22,7 +22,7 @@ use std::time::Duration;
 use raftmap::check::run_linearizability_checkers;
 use raftmap::lines;
 use raftmap_sim::damage::DirectorySwap;
-use raftmap_sim::features::{Feature, nth_seed};
+use raftmap_sim::features::{CROWDED_SEED_STEP, Feature, nth_seed};
 use raftmap_sim::history::{self, RecordedCall, RecordedCallKind, RecordedOutcome, json_lines};
 use raftmap_sim::hot_key::FaultFreePeriod;
 use raftmap_sim::lifecycle::Crash;
@@ -178,6 +178,20 @@ fn on_tight_disks_every_member_catches_up_and_deletes_commit() {
     ];
     let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
     assert!(tally.worlds < TIGHT_DISK_WORLDS || missed.is_empty(), "never met: {missed:?}");
+}
+
+/// Each share of tombstones meets values that pack well and badly, within the default quota and beyond it.
+#[test]
+fn on_crowded_disks_no_job_repeats_and_deletes_commit_at_every_free_space() {
+    let count = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { 64 } else { 8 };
+    let first = Feature::CrowdedDisks.first_seed().next_multiple_of(64 * CROWDED_SEED_STEP);
+    let setup = |nth| Setup::draw(nth_seed(first, nth, |features| features.has(Feature::CrowdedDisks)));
+    let tally =
+        run_seeds("on_crowded_disks_no_job_repeats_and_deletes_commit_at_every_free_space", count, setup);
+    tally.print();
+    let usual = ["a write was refused to keep room for a merge", "the free space was swept on crowded disks"];
+    let missed: Vec<_> = tally.unreached_marks(usual.into_iter()).collect();
+    assert!(tally.worlds < count || missed.is_empty(), "never met: {missed:?}");
 }
 
 /// TTLs lie in the tables, blocks are packed, and the cluster version rises amid faults.

@@ -241,6 +241,7 @@ impl World {
     // ---- The job threads ----
 
     pub fn start_job(&mut self, node_index: usize, job: BackgroundJob) {
+        self.check_job_makes_progress(node_index, &job);
         let Some(process) = &mut self.nodes[node_index].process else { return };
         let job = match job {
             BackgroundJob::ReadEvicted(read_job) => {

@@ -49,12 +49,17 @@ pub enum Feature {
     Version5,
     /// Most clients run in the process of a node, so their reads carry stamps.
     Stamps,
+    /// On tight disks, other programs take the free space of all members, down to less than the map.
+    CrowdedDisks,
 }
 
 /// A feature, the range of seeds in which it occurs, and which seeds of that range have it.
 type Row = (Feature, RangeInclusive<u64>, fn(u64) -> bool);
 
 const LAST: u64 = u64::MAX;
+
+/// The distance between two seeds with crowded disks, which are consecutive points of a grid.
+pub const CROWDED_SEED_STEP: u64 = 64;
 
 /// A seed has a feature if any row of that feature says so.
 #[rustfmt::skip]
@@ -78,6 +83,7 @@ const TABLE: &[Row] = &[
     (Feature::Version5,        8_000_001..=LAST,    |_| true),
     (Feature::Stamps,          9_000_001..=LAST,    |_| true),
     (Feature::PageCache,       9_000_001..=LAST,    |seed| seed % 5 != 0),
+    (Feature::CrowdedDisks,    10_000_001..=LAST,   |seed| seed % CROWDED_SEED_STEP == 27),
 ];
 
 fn has_operator(seed: u64) -> bool {

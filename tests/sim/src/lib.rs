@@ -39,6 +39,7 @@ pub mod node;
 pub mod operator;
 pub mod peer_connections;
 pub mod probes;
+pub mod progress;
 pub mod queue;
 pub mod reads;
 pub mod recipes;

@@ -308,6 +308,7 @@ pub const RARE_MARKS: &[&str] = &[
     "tables were merged",
     "tables were read as a power cut would leave them",
     "the fault atlas forbade damage to a disk",
+    "the free space was swept on crowded disks",
     "the log's queue exceeded the size of one write",
     "the operator made a mistake",
     "the removal of a member was requested",

@@ -38,6 +38,7 @@ use crate::disk_threads::DiskCallStarts;
 use crate::failure_allowance::FailureAllowance;
 use crate::operator::{FencingState, Volume};
 use crate::peer_connections::PeerConnections;
+use crate::progress::JobStreaks;
 use crate::rng::SimRng;
 use crate::setup::node_index_of;
 use crate::shadow::{ModelLog, ShadowLog};
@@ -180,6 +181,7 @@ pub struct SimProcess {
     /// The queue of the thread that reads evicted log entries.
     pub read_jobs: VecDeque<SegmentJob>,
     pub table_jobs: TableJobs,
+    pub job_streaks: JobStreaks,
     pub arrivals: SnapshotReceiver<ModelFs>,
     /// The events that arrived while the process was paused.
     pub paused: Option<Vec<crate::world::Event>>,
@@ -581,6 +583,7 @@ impl SimNode {
             arrivals: SnapshotReceiver::new(self.disk.clone(), self.config.dir.clone(), CLUSTER)
                 .with_tables_above(opened.tables.clone(), opened.table_sizes.map_bytes),
             table_jobs: TableJobs::new(opened.tables),
+            job_streaks: JobStreaks::default(),
             paused: None,
             confirmed: BTreeMap::new(),
             configurations: Vec::new(),

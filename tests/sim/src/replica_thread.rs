@@ -78,7 +78,11 @@ impl World {
 
     /// Puts an input from the node itself, or from a test, into the inbox.
     pub fn push_input(&mut self, node_index: usize, input: ReplicaInput) {
-        let Some(process) = &self.nodes[node_index].process else { return };
+        let id = self.nodes[node_index].id();
+        let Some(process) = &mut self.nodes[node_index].process else { return };
+        if let Err(error) = process.job_streaks.on_input(&input) {
+            panic!("{id}: {error}");
+        }
         process
             .inbox
             .push(InboxLane::Internal, input)

@@ -9,6 +9,8 @@
 //!
 //! With a quorum up, a delete always commits.
 
+mod crowding;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -17,6 +19,7 @@ use raftmap::node::replica::Replica;
 use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::node::tables::sizes::TableSizeLimits;
 
+pub use self::crowding::Crowding;
 use crate::features::Feature;
 use crate::history::{RecordedCallKind, RecordedOutcome};
 use crate::node::SimNode;
@@ -54,6 +57,8 @@ pub struct TightDisks {
     /// The bytes of a snapshot that a link carries in a second.
     pub link_bytes_per_second: u64,
     pub episodes: Vec<Episode>,
+    /// `Some` if the script sweeps the free space of all disks instead.
+    pub crowding: Option<Crowding>,
 }
 
 /// How well the values compress.
@@ -109,6 +114,9 @@ impl Setup {
         setup.load.deadline = PROGRESS_TIMEOUT;
         setup.load.abandon_per_mille = 0;
         setup.limits.value_bytes = 2_048;
+        if Feature::CrowdedDisks.is_in(seed) {
+            setup.limits.key_bytes = crowding::DOOMED_KEY_BYTES as u32;
+        }
         setup.limits.sessions = 64;
         setup.limits.session_ttl_ms = 3_600_000;
         setup.max_raft_state = Some(rng.pick(&[16_000, 32_000]));
@@ -124,7 +132,10 @@ impl Setup {
             plan.value_bytes /= if plan.has_ttls { rng.pick(&[1, 4]) } else { 1 };
         }
         setup.tight_disks = Some(plan);
-        setup
+        match crowding::grid_point(seed) {
+            Some(nth) => setup.with_crowded_disks(nth),
+            None => setup,
+        }
     }
 }
 
@@ -155,6 +166,7 @@ impl TightDisks {
             has_ttls: false,
             link_bytes_per_second: rng.pick(&[100_000, 400_000]),
             episodes: (0..3).map(|_| rng.pick(&kinds)).collect(),
+            crowding: None,
         }
     }
 
@@ -223,6 +235,9 @@ impl World {
         let mut script = Script { plan, rng, keys: Default::default(), keys_created: 0 };
         self.clients[0].stopped = true;
         self.fill_map(&mut script);
+        if let Some(crowding) = script.plan.crowding {
+            self.sweep_free_space(&mut script, crowding);
+        }
         for episode in script.plan.episodes.clone() {
             self.trace.record_event(self.now, 0, "episode", episode as u64, 0);
             match episode {
@@ -318,7 +333,11 @@ impl World {
     fn await_calls(&mut self, calls: &[usize]) -> bool {
         let timeout = self.now + PROGRESS_TIMEOUT + Duration::from_secs(1);
         while calls.iter().any(|call| self.history[*call].returned.is_none()) {
-            assert!(self.step_until(timeout), "a write does not commit while a quorum is up");
+            assert!(
+                self.step_until(timeout),
+                "a write does not commit while a quorum is up{}",
+                self.describe_members()
+            );
         }
         calls.iter().all(|call| self.history[*call].outcome != RecordedOutcome::NotDone)
     }
