@@ -9,6 +9,7 @@
 //! bounded and says what happens at its bound.
 
 mod authority;
+mod backoff;
 pub mod cluster_name;
 mod compact;
 mod error;

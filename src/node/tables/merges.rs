@@ -15,6 +15,7 @@ use super::jobs::TableJob;
 use super::plan::{Contents, FullMerge, Urgency};
 use super::{ReplicaView, Tables, record_bytes, unpacked_bytes};
 use crate::kv::StateMachine;
+use crate::node::backoff::Backoff;
 
 const MERGE_TIER_SIZE_RATIO: u64 = 3;
 const DISJOINT_TABLES_MERGE_SIZE_RATIO: u64 = 24;
@@ -23,23 +24,20 @@ const RUNNING_MERGES_MAX: usize = 2;
 const SECOND_CONCURRENT_MERGE_BYTES_MAX: u64 = 1 << 30;
 /// Entries of this many bytes at once are a light load.
 const LIGHT_WRITE_LOAD_BYTES: usize = 4 << 10;
-/// Ticks between a failed merge and the next.
-pub(super) const MERGE_RETRY_TICKS: u32 = 100;
 
 #[derive(Debug, Default)]
 pub(super) struct Merges {
     running: Vec<RunningMerge>,
     /// Nothing has changed since the last look at the tables.
     is_plan_current: bool,
-    retry_ticks: u32,
+    /// The merges that have failed since the last one that succeeded.
+    failures: Backoff,
     /// A merge of all tables is wanted, if it frees any bytes, once the snapshot at this index is recorded.
     full_merge_through: Option<Index>,
     /// The last wanted merge had no room, or has failed.
     full_merge_failed: bool,
     /// A write waits for the space that a merge of all tables frees.
     write_lacks_space: bool,
-    /// The last merge has failed.
-    has_failed: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -66,11 +64,11 @@ impl Merges {
     }
 
     pub(super) fn tick(&mut self) {
-        self.retry_ticks = self.retry_ticks.saturating_sub(1);
+        self.failures.tick();
     }
 
     pub(super) fn has_retry_pending(&self) -> bool {
-        self.retry_ticks > 0
+        self.failures.is_pausing()
     }
 
     pub(super) fn on_write_lacks_space(&mut self) {
@@ -143,7 +141,11 @@ impl Tables {
     /// merge has failed.
     pub fn reclaimable_bytes(&self, map: &StateMachine, view: ReplicaView) -> u64 {
         let merge = self.plan_full_merge(map, view, Urgency::LowDisk);
-        if merge.is_due && merge.fits && !self.merges.has_failed { merge.dropped_bytes } else { 0 }
+        if merge.is_due && merge.fits && !self.merges.failures.has_attempts() {
+            merge.dropped_bytes
+        } else {
+            0
+        }
     }
 
     /// An estimate of the disk space that the [reclaimable](Self::reclaimable_bytes) records take.
@@ -291,9 +293,9 @@ impl Tables {
             merges.full_merge_failed = merged.is_none();
             merges.full_merge_through.take_if(|wanted| wanted.0 <= through || merged.is_none());
         }
-        merges.has_failed = merged.is_none();
         merges.invalidate_plan();
         if let Some(merged) = merged {
+            merges.failures = Backoff::default();
             debug_assert!(
                 ended.iter().all(|merge| merged.record_bytes() <= merge.record_bytes),
                 "{ended:?}: {merged:?}"
@@ -305,7 +307,7 @@ impl Tables {
                 self.counters.merged_bytes += bytes;
             }
         } else {
-            merges.retry_ticks = MERGE_RETRY_TICKS;
+            merges.failures.begin_pause();
             self.sweeps.request();
         }
         // After a snapshot has replaced the map, the inputs may have no other holder.

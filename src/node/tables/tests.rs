@@ -11,11 +11,11 @@ use raftmap_storage::types::{DiskId, NodeId, Position};
 use super::damage::{TableDamage, TableFileOffset};
 use super::intake::RefusedSnapshot;
 use super::memory::{MapUsage, MemorySource, ProcessLimits, ProcessUsage};
-use super::merges::MERGE_RETRY_TICKS;
 use super::space::MEASUREMENT_AGE_MAX;
 use super::sweeps::PINNED_AFTER;
 use super::*;
 use crate::kv::{Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
+use crate::node::backoff::FIRST_PAUSE_TICKS;
 use crate::raft::BatchNumber;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::table_report::MemberTableReport;
@@ -235,14 +235,16 @@ fn a_merge_of_packed_tables_is_promised_the_room_of_their_records() {
 }
 
 #[test]
-fn a_failed_merge_is_repeated_after_a_pause() {
+fn a_failed_merge_is_repeated_after_pauses_that_double() {
     let mut member = Member::new();
     member.put_table(0..40);
-    let (inputs, _) = member.due_merges().pop().unwrap();
-    member.tables.on_merged(&mut member.map, inputs, None);
-    for _ in 0..MERGE_RETRY_TICKS {
-        assert_eq!(member.run_jobs(), [0; 0]);
-        member.tick();
+    for pause_ticks in [FIRST_PAUSE_TICKS, 2 * FIRST_PAUSE_TICKS] {
+        let (inputs, _) = member.due_merges().pop().unwrap();
+        member.tables.on_merged(&mut member.map, inputs, None);
+        for _ in 0..pause_ticks {
+            assert_eq!(member.run_jobs(), [0; 0]);
+            member.tick();
+        }
     }
     assert_eq!(member.run_jobs(), [2]);
 }

@@ -23,6 +23,7 @@ use raftmap_storage::types::{Index, NodeId, SnapshotId};
 
 pub use self::repairs::RepairStep;
 use self::repairs::Repairs;
+use crate::node::backoff::Backoff;
 use crate::node::snapshot::stream::OutgoingSnapshotStream;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::Configuration;
@@ -56,6 +57,8 @@ pub struct Transfers {
     /// The members that were sent a snapshot, and are still behind the leader's latest one.
     /// Each has the ticks since.
     catching_up: BTreeMap<NodeId, (TransferForm, u32)>,
+    /// The members to which a file could not be sent on their current connection.
+    failed_files: BTreeMap<NodeId, Backoff>,
     repairs: Repairs,
     whole_maps_sent: u64,
     changes_sent: u64,
@@ -128,6 +131,9 @@ impl Transfers {
             *ticks += 1;
             *ticks < REPORT_TIMEOUT_TICKS
         });
+        for failures in self.failed_files.values_mut() {
+            failures.tick();
+        }
     }
 
     /// Sets this node's report. Returns whether it has changed, so that the connected members must be told.
@@ -140,6 +146,7 @@ impl Transfers {
         self.reports.remove(&peer);
         self.delivered.remove(&peer);
         self.catching_up.remove(&peer);
+        self.failed_files.remove(&peer);
         if expects_report {
             self.unreported.insert(peer);
         } else {
@@ -223,7 +230,7 @@ impl Transfers {
     }
 
     /// A transfer of the latest snapshot; `source` is `None` for a map in memory. Returns `None` while a report of the member is
-    /// on its way, which may make the transfer smaller.
+    /// on its way, which may make the transfer smaller, and during the pause after a file that the member has not taken.
     pub fn begin(
         &mut self,
         to: Recipient,
@@ -255,6 +262,11 @@ impl Transfers {
                 furthest_offset: 0,
                 stalled_ticks: 0,
             }));
+        }
+
+        // Each attempt writes the whole map from the tables to a file, also for a member that has no space for that file.
+        if live_bytes.is_some() && self.failed_files.get(&id).is_some_and(|failures| failures.is_pausing()) {
+            return None;
         }
         self.mark_sending(to.peer);
         Some(Transfer { snapshot, configuration, tables, stream: None })
@@ -296,6 +308,7 @@ impl Transfers {
             }
             (Ok(_), None) => {
                 self.catching_up.insert(peer.id, (TransferForm::File, 0));
+                self.failed_files.remove(&peer.id);
                 self.whole_maps_sent += 1;
             }
             // One that was not even opened has nothing to resume.
@@ -308,7 +321,8 @@ impl Transfers {
                 }
                 self.streams.insert(peer.id, stream);
             }
-            (Err(()), _) => {}
+            (Err(()), Some(_)) => {}
+            (Err(()), None) => self.failed_files.entry(peer.id).or_default().begin_pause(),
         }
     }
 

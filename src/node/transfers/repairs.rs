@@ -6,38 +6,16 @@ use std::collections::BTreeMap;
 use raftmap_storage::types::{Index, NodeId};
 
 use super::Transfers;
+use crate::node::backoff::Backoff;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::Configuration;
-
-/// Ticks from the end of a transfer to the next for the same request, and how often they double.
-pub(super) const RESEND_BACKOFF_TICKS: u32 = 100;
-const RESEND_DOUBLINGS_MAX: u32 = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
     /// The requests for which a transfer has begun, by member and index.
-    attempts: BTreeMap<(NodeId, Index), Attempts>,
+    attempts: BTreeMap<(NodeId, Index), Backoff>,
     /// A snapshot above this index is missing.
     needs_snapshot_beyond: Option<Index>,
-}
-
-#[derive(Debug, Default)]
-struct Attempts {
-    count: u32,
-    backoff_ticks: u32,
-}
-
-impl Attempts {
-    /// Lets one tick pass, and returns whether the next attempt begins.
-    fn tick(&mut self) -> bool {
-        if self.backoff_ticks > 0 {
-            self.backoff_ticks -= 1;
-            return false;
-        }
-        self.backoff_ticks = RESEND_BACKOFF_TICKS << self.count.min(RESEND_DOUBLINGS_MAX);
-        self.count = self.count.saturating_add(1);
-        true
-    }
 }
 
 /// What a leader does next for a member that awaits repair.
@@ -95,8 +73,16 @@ impl Transfers {
                 steps.push(RepairStep::ExtendLog(applied));
                 continue;
             }
-            let is_served = self.sending.contains_key(&peer) || self.waiting.contains(&peer);
-            if !is_served && self.repairs.attempts.entry((id, applied)).or_default().tick() {
+            if self.sending.contains_key(&peer) || self.waiting.contains(&peer) {
+                continue;
+            }
+
+            // The pause counts from the end of a transfer.
+            let attempts = self.repairs.attempts.entry((id, applied)).or_default();
+            if attempts.is_pausing() {
+                attempts.tick();
+            } else {
+                attempts.begin_pause();
                 sometimes!("a snapshot was sent for a repair");
                 tracing::info!(node = %id, "a member cannot go on with its tables, and is sent the whole map");
                 steps.push(RepairStep::Send(peer));

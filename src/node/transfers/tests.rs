@@ -1,7 +1,7 @@
 //! The rules of [`Transfers`], without a replica or a cluster.
 
-use super::repairs::RESEND_BACKOFF_TICKS;
 use super::*;
+use crate::node::backoff::FIRST_PAUSE_TICKS;
 use crate::node::tables::tests::Member;
 use crate::raft::Version;
 
@@ -102,7 +102,24 @@ fn a_repair_needs_a_later_snapshot_and_is_repeated_after_pauses_that_double() {
     assert_eq!(leader.repair_steps(7), [RepairStep::ExtendLog(Index(7))]);
     assert_eq!(leader.transfers.repair_index(), Some(Index(7)));
     let send = [RepairStep::Send(leader.to.peer)];
-    let ticks: Vec<_> = (0..4 * RESEND_BACKOFF_TICKS).filter(|_| leader.repair_steps(8) == send).collect();
-    assert_eq!(ticks, [0, RESEND_BACKOFF_TICKS + 1, 3 * RESEND_BACKOFF_TICKS + 2]);
+    let ticks: Vec<_> = (0..4 * FIRST_PAUSE_TICKS).filter(|_| leader.repair_steps(8) == send).collect();
+    assert_eq!(ticks, [0, FIRST_PAUSE_TICKS + 1, 3 * FIRST_PAUSE_TICKS + 2]);
     assert_eq!(leader.transfers.repair_index(), None);
+}
+
+#[test]
+fn a_file_that_the_member_does_not_take_is_written_again_after_pauses_that_double() {
+    let mut leader = Leader::new();
+    let mut attempts = Vec::new();
+    for tick in 0..4 * FIRST_PAUSE_TICKS {
+        if leader.begin().is_some() {
+            attempts.push(tick);
+            leader.transfers.on_sent(leader.to.peer, Err(()));
+        }
+        leader.transfers.tick();
+    }
+    assert_eq!(attempts, [0, FIRST_PAUSE_TICKS, 3 * FIRST_PAUSE_TICKS]);
+
+    leader.transfers.on_connection_changed(PEER, false);
+    assert!(leader.begin().is_some(), "the member may have been started on a larger disk");
 }
