@@ -23,6 +23,12 @@ fn damaged_tables_are_repaired_under_kills_and_lose_nothing() {
 }
 
 #[test]
+fn a_large_map_loses_nothing_while_another_program_takes_the_free_space() {
+    let json = run_passing_torture(3, "--clients 2 --large --faults kill,disk --seed 1");
+    assert!(json["tables"]["disks_crowded"].as_u64() > Some(0), "{json}");
+}
+
+#[test]
 fn the_demo_passes_despite_a_stall_of_all_nodes() {
     let temp = tempfile::tempdir().unwrap();
     let demo = RunningProcess::start(&mut command(&temp, "demo --seconds 10 --kill-every 9s"));

@@ -79,6 +79,8 @@ pub(crate) struct TortureTableActivity {
     pub(crate) bulk_writes: u64,
     /// The reads of keys with a TTL that were checked.
     pub(crate) ttl_reads: u64,
+    /// How often another program has taken free space of a disk.
+    pub(crate) disks_crowded: u64,
     /// The tables that were damaged. Those that a node has reported; and those of them that it has replaced.
     pub(crate) damaged: u64,
     pub(crate) damage_found: u64,
@@ -121,6 +123,7 @@ impl TortureTableActivity {
             "bulk_reads": self.bulk_reads,
             "bulk_writes": self.bulk_writes,
             "ttl_reads": self.ttl_reads,
+            "disks_crowded": self.disks_crowded,
             "damaged": self.damaged,
             "damage_found": self.damage_found,
             "damage_repaired": self.damage_repaired,
@@ -141,6 +144,7 @@ impl fmt::Display for TortureTableActivity {
         writeln!(f, "tables      at least {}", counts.collect::<Vec<_>>().join(", "))?;
         let Self { mixed_cycles, bulk_reads, bulk_writes, damaged, damage_found, damage_repaired, .. } = self;
         writeln!(f, "            {damaged} damaged, {damage_found} found, {damage_repaired} repaired")?;
+        writeln!(f, "            {} times another program took free space of a disk", self.disks_crowded)?;
         writeln!(f, "            {} checked reads of keys with a TTL", self.ttl_reads)?;
         writeln!(
             f,

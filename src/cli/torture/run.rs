@@ -20,7 +20,7 @@ use super::bulk::{BulkWriters, TortureBulkWriters};
 use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
 use super::clients::{ClientCycleResult, TortureClient, TortureSharedState, torture_cycle_of_key};
 use super::cluster::nodes::{NodeProcesses, PeerFlags};
-use super::faults::FaultInjector;
+use super::faults::{Crowding, FaultInjector};
 use super::invariants::WorkloadObservations;
 use super::ledger::{HistoryLedger, HistoryLedgerThread};
 use super::network::FaultyNetwork;
@@ -221,7 +221,7 @@ impl TortureRun {
             std::future::pending().await
         };
         let healed = tokio::select! {
-            healed = self.inject_and_heal(workload.plan.next_mistakes(), planned_faults, length) => healed,
+            healed = self.inject_and_heal(cycle, workload.plan.next_mistakes(), planned_faults, length) => healed,
             never = shared.show_throughput(load.saturating_sub(left), load) => never,
             never = stopping => never,
         };
@@ -249,11 +249,15 @@ impl TortureRun {
     /// Plays the mistakes and then the faults, until they are done or a stop is requested, and heals all faults.
     async fn inject_and_heal(
         &mut self,
+        cycle: u64,
         mistakes: Vec<(OperatorMistake, Vec<u64>)>,
         planned_faults: Vec<PlannedFault>,
         length: Duration,
     ) -> Result<(), Problem> {
         let peer_flags = self.report.peer_flags;
+        let crowds_disks = self.report.is_large && self.report.fault_kinds.contains(&FaultKind::Disk);
+        let disk_bytes = self.parameters.disk_quota.unwrap_or(LARGE_MAP_DISK_QUOTA);
+        let crowding = Crowding::new(self.report.seed, cycle, disk_bytes);
         let (nodes, network, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
         for (mistake, order) in mistakes.into_iter().take_while(|_| self.stop.borrow().is_none()) {
             // A machine may have been replaced since the command lines were written.
@@ -267,6 +271,9 @@ impl TortureRun {
             played.map_err(|problem| format!("{}: {problem}", FaultVariant::Operator(mistake)))?;
         }
         let mut faults = FaultInjector::new(nodes, network, &self.shared, stats);
+        if crowds_disks {
+            faults.begin_crowding(crowding);
+        }
         let struck = faults.run(planned_faults, length, &mut self.stop).await;
         struck.and(faults.heal().await)
     }

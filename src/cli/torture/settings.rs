@@ -65,10 +65,14 @@ pub(crate) fn disk_bytes_max(map_bytes: u64) -> u64 {
         + SNAPSHOT_FILES_MAX * (map_bytes + EXTRA_SNAPSHOT_BYTES_ALLOWED)
 }
 
-/// What the bulk adds to that bound: tables of up to twice its size, their merge, and a transfer or quarantined tables.
-pub(crate) const BULK_DATA_EXTRA_DISK_BYTES_MAX: u64 = 5
-    * (BULK_KEY_COUNT * (BULK_VALUE_BYTES_MAX / 2 + SNAPSHOT_OVERHEAD_PER_PAIR)
-        + ttl_key_count(LARGE_MAP_DISK_QUOTA) * SNAPSHOT_OVERHEAD_PER_PAIR);
+/// Roughly the bytes of the bulk and of the keys with a TTL, on disks of this size.
+pub(crate) const fn bulk_bytes(disk_quota: u64) -> u64 {
+    BULK_KEY_COUNT * (BULK_VALUE_BYTES_MAX / 2 + SNAPSHOT_OVERHEAD_PER_PAIR)
+        + ttl_key_count(disk_quota) * SNAPSHOT_OVERHEAD_PER_PAIR
+}
+
+/// What the bulk adds to the bound on a directory: tables of up to twice its size, their merge, and a transfer or quarantined tables.
+pub(crate) const BULK_DATA_EXTRA_DISK_BYTES_MAX: u64 = 5 * bulk_bytes(LARGE_MAP_DISK_QUOTA);
 
 /// The bound on a node's peak memory: several times the usual 40 MB.
 pub(crate) const NODE_PEAK_MEMORY_BYTES_MAX: u64 = 128 << 20;

@@ -76,7 +76,7 @@ async fn wait_for_all_statuses(
 }
 
 /// The total size of a directory's files. A file that is deleted meanwhile counts as 0.
-fn directory_bytes(dir: &Path) -> std::io::Result<u64> {
+pub(crate) fn directory_bytes(dir: &Path) -> std::io::Result<u64> {
     let mut bytes = 0;
     for file in std::fs::read_dir(dir)? {
         match file?.metadata() {

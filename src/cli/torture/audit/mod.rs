@@ -4,7 +4,7 @@
 //! A cycle's keys are written only in that cycle, so each cycle is checked on its own and its history is then dropped. Its keys
 //! are read again for two more cycles and then deleted, so memory and the map stay bounded however long the run is.
 
-mod bounds;
+pub(super) mod bounds;
 mod settle;
 
 use std::collections::{BTreeMap, VecDeque};

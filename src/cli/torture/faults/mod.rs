@@ -9,6 +9,7 @@ use raftmap::net::relay::{DatagramCounts, LinkFaults};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+pub(crate) use self::crowding::Crowding;
 use self::damage::UnrepairedDamage;
 use self::periodic_kills::KilledNode;
 use self::rebuild::MemberRebuild;
@@ -76,6 +77,7 @@ enum FaultStep {
     Continue(Vec<u64>),
     Reconnect,
     FreeDisks(Vec<u64>),
+    Crowd(Crowding),
     AwaitRecovery(KillsDuringRecovery),
     EndRecovery(KillsDuringRecovery),
     RestartKilled(KilledNode),
@@ -165,6 +167,7 @@ impl<'a> FaultInjector<'a> {
         self.steps.clear();
         self.restore_links();
         self.resume(&self.nodes.ids())?;
+        self.remove_other_files()?;
         self.free_disks(self.nodes.ids()).await?;
         self.check_exits()?;
         // Restart these nodes instead of waiting to see whether they refuse to start: they have space now.
@@ -219,6 +222,7 @@ impl<'a> FaultInjector<'a> {
                 self.active.remove(&FaultKind::Disk);
                 self.free_disks(nodes).await
             }
+            FaultStep::Crowd(crowding) => self.crowd_disks(crowding),
             FaultStep::AwaitRecovery(recovering) => {
                 self.schedule_kill_during_recovery(recovering);
                 Ok(())
@@ -554,6 +558,7 @@ impl<'a> FaultInjector<'a> {
     }
 }
 
+mod crowding;
 mod damage;
 mod periodic_kills;
 mod rebuild;

@@ -23,7 +23,7 @@ const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 /// A member that restarted with an empty data directory.
 #[derive(Clone, Debug)]
 pub(super) struct MemberRebuild {
-    node: u64,
+    pub(super) node: u64,
     variant: FaultVariant,
     since: Instant,
     /// The membership before the loss.
