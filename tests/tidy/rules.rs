@@ -270,6 +270,7 @@ const PURE_PATHS: &[&str] = &[
     "src/node/replica",
     "src/node/sharing/holdings.rs",
     "src/node/sharing/succession.rs",
+    "src/node/backoff.rs",
     "src/node/tables",
     "src/node/transfers",
     "storage/src/random.rs",
@@ -281,6 +282,7 @@ const IMPURE_PATHS: &[&str] = &[
     "src/kv/tests",
     "src/wire/golden.rs",
     "src/node/tables/tests.rs",
+    "src/node/tables/tests",
     "src/node/tables/damage.rs",
     "src/node/tables/threads.rs",
 ];
