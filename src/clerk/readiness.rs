@@ -23,7 +23,13 @@ impl Clerk {
     {
         let begun = Instant::now();
         let committed = match self.with_deadline(timeout).read_index().await {
-            Err(busy @ Error::Busy(_)) => return Err(busy),
+            // The queue of a node that cannot apply fills up, and only its report has the cause.
+            Err(busy @ Error::Busy(_)) => {
+                return match report().await?.readiness(None) {
+                    verdict @ Readiness::NotAMember { .. } => Ok(verdict),
+                    Readiness::Ready | Readiness::NoLeader | Readiness::CatchingUp { .. } => Err(busy),
+                };
+            }
             committed => committed.ok(),
         };
         loop {

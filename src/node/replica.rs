@@ -18,6 +18,7 @@ mod reads;
 mod ready;
 mod requests;
 mod snapshots;
+pub(super) mod stall;
 mod status;
 mod tables;
 mod turns;
@@ -51,6 +52,7 @@ pub use self::ready::ReplicaAdvanceOutcome;
 use self::snapshots::SnapshotState;
 use self::snapshots::compaction::CompactionState;
 pub use self::snapshots::log_growth::LogGrowthPolicy;
+use self::stall::StallWatch;
 use self::status::ReplicaCounters;
 use self::turns::TransactionTurnQueue;
 use self::writes::admission::Admission;
@@ -144,6 +146,7 @@ pub struct Replica {
     admission: Admission,
     process: ProcessShareState,
     descriptors: DescriptorWatch,
+    stall_watch: StallWatch,
     snapshot: SnapshotState,
     compaction: CompactionState,
     /// Snapshots that arrived since the last `advance`, or while there is no leader. The core installs at most one.
@@ -226,6 +229,7 @@ impl Replica {
             admission: Admission::default(),
             process: ProcessShareState::new(),
             descriptors: DescriptorWatch::default(),
+            stall_watch: StallWatch::default(),
             evicted: EvictedLogReader::new(sealed),
             no_lead: LeaderTransferSchedule::default(),
             rounds: Rounds::default(),

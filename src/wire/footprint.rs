@@ -50,6 +50,8 @@ table_status! {
     bytes: "map_table_bytes_now",
     /// Their overwritten and deleted pairs, which a merge of all tables drops.
     superseded_bytes: "map_superseded_bytes_now",
+    /// An estimate of the disk space that those take, with compression. 0 from a release before 0.6.0.
+    superseded_file_bytes: "map_superseded_file_bytes_now",
     /// Other table files: those being written, and replaced ones that a reader still holds.
     transient_bytes: "map_transient_table_bytes_now",
     /// The space that a merge of all tables needs for its result, at most.
@@ -148,11 +150,8 @@ impl Metrics {
     /// not rise and fall with each merge. `None`: the node does not report its free space.
     pub fn disk_free_or_reclaimable_bytes(&self) -> Option<u64> {
         let tables = self.tables().unwrap_or_default();
-        Some(
-            self.counter(DISK_FREE_GAUGE)?
-                .saturating_add(tables.superseded_bytes)
-                .saturating_add(tables.transient_bytes),
-        )
+        let superseded = self.counter("map_superseded_file_bytes_now").unwrap_or(tables.superseded_bytes);
+        Some(self.counter(DISK_FREE_GAUGE)?.saturating_add(superseded).saturating_add(tables.transient_bytes))
     }
 
     fn counter(&self, name: &str) -> Option<u64> {

@@ -48,7 +48,7 @@ pub struct Members {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NodeInfo {
-    /// What the node is waiting for before it can take part as a member, as in its log messages.
+    /// What the node is waiting for before it can take part as a member or apply entries, as in its log messages.
     #[serde(deserialize_with = "deserialize_optional_text")]
     pub waits_for: Option<String>,
     /// Why this run quarantined its data directory, to be rebuilt from the leader.

@@ -32,7 +32,7 @@ pub enum Readiness {
     /// The node is a voter or a learner, a quorum has just confirmed the leader, and the node has applied every write that was
     /// acknowledged before the check.
     Ready,
-    /// The node is not a voter or a learner yet, or no longer.
+    /// The node is not a voter or a learner yet, or no longer, or it cannot apply entries.
     #[non_exhaustive]
     NotAMember {
         /// What it waits for, if it can tell.

@@ -310,6 +310,12 @@ def outages(real: Real) -> list[Case]:
             2,
             "DamageThreatensData! TableDamaged",
         ),
+        (
+            "a member cannot apply for lack of space",
+            [large().set([2], 'apply_stalled cause="space"', 1)],
+            3,
+            "MemberCannotApply",
+        ),
         ("the scrub is stuck", [large().set([2], "scrub_age_seconds", 15 * 86_400)], 16, "ScrubOverdue"),
         ("a member takes nearly all its memory", [three().use_memory(0.96)], 16, "MemoryNearLimit"),
         (

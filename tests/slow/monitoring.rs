@@ -6,7 +6,10 @@ use std::net::{SocketAddr, TcpStream};
 use raftmap::Readiness;
 use serde_json::Value;
 
-use support::{Cluster, DEADLINE, Nodes, TIMEOUT, eventually, eventually_blocking, within_deadline};
+use support::{
+    BulkPairs, Cluster, DEADLINE, Nodes, PAIRS_PER_MIB, TIMEOUT, eventually, eventually_blocking,
+    within_deadline,
+};
 
 fn send_http_request(address: SocketAddr, request: &str) -> std::io::Result<(u16, String)> {
     let (mut stream, mut text) = (TcpStream::connect(address)?, String::new());
@@ -222,4 +225,30 @@ async fn an_application_gets_metrics_and_leader_changes_without_an_http_listener
     }
     nodes[other].remove_member(old).await.unwrap();
     while within_deadline(changes.next()).await.unwrap().members.len() != 2 {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_joiner_whose_disk_is_too_small_says_so_in_status_at_readyz_and_in_a_metric() {
+    let mut cluster = Cluster::prepare(2, &["--memory", "32MiB"]);
+    cluster.initial_members = vec![1];
+    cluster.spawn(1);
+    let clerk = cluster.clerk_of(&[1]);
+    eventually("a quota by the disk", async || clerk.quota().await.is_ok_and(|it| it.limit > Some(32 << 20)))
+        .await;
+    BulkPairs::default().put(&clerk, 0..24 * PAIRS_PER_MIB).await;
+
+    let joiner = spawn_with_http_and_flags(&mut cluster, 2, &["--disk-quota", "20MiB"]);
+    let cause = "waits for room on its disk, which has";
+    eventually_blocking("status to name the disk", || {
+        cluster.call(&["status"]).stdout_text().contains(cause)
+    });
+    assert!(wait_for_http_status(joiner, "/readyz", 503).contains(cause));
+    let metrics = wait_for_http_status(joiner, "/metrics", 200);
+    assert_eq!(metric_value(&metrics, r#"raftmap_apply_stalled{cause="space"}"#), Some(1.0));
+
+    cluster.kill(2);
+    let joiner = spawn_with_http(&mut cluster, 2);
+    wait_for_http_status(joiner, "/readyz", 200);
+    let metrics = wait_for_http_status(joiner, "/metrics", 200);
+    assert_eq!(metric_value(&metrics, r#"raftmap_apply_stalled{cause="space"}"#), Some(0.0));
 }

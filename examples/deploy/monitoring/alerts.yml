@@ -106,7 +106,7 @@ groups:
           severity: critical
         annotations:
           summary: "Cluster {{ $labels.cluster }} refuses writes for lack of disk space"
-          description: "Free some space on the leader's disk, enlarge it, or delete keys; no restart is needed."
+          description: "Free some space on the disks that `raftmap status` names, enlarge them, or delete keys; no restart is needed."
 
       # A member is repaired from the leader's copy, so one damaged member of several is only a warning.
       - alert: RaftmapDamageThreatensData
@@ -173,6 +173,16 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} can be scraped, but is not ready"
           description: "It is cut off, behind, or waits to become a member. Its /readyz says which."
+
+      # The range bridges a disk that is full only most of the time. If no member applies, RaftmapNoLeader fires too.
+      - alert: RaftmapMemberCannotApply
+        expr: max_over_time(raftmap_apply_stalled[1m]) == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} cannot apply writes; the cause is: {{ $labels.cause }}"
+          description: "Its /readyz and `raftmap status` have the figures and the remedy. Writes fail while this member leads."
 
       # The count is kept on disk, so it includes the starts between two scrapes.
       - alert: RaftmapMemberRestarting

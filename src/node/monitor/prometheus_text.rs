@@ -68,6 +68,13 @@ pub(super) fn encode_prometheus_text(
     all.add_unlabelled("last_index", "The highest index in the log.", status.last.0);
     all.add_unlabelled("commit_index", "The highest log index known to be committed.", status.committed.0);
     all.add_unlabelled("applied_index", "The highest log index applied to the map.", status.applied.0);
+    let causes = named("node_stalled_by_").map(|(cause, holds)| (cause.trim_end_matches("_now"), holds));
+    all.add_labelled(
+        "apply_stalled",
+        "1 while this node cannot apply entries for this cause.",
+        "cause",
+        causes,
+    );
     add_peer_metrics(&mut all, &members, status.last.0, shared);
     let right = members.members.iter().map(|member| (member.id, 0));
     let wrong = BTreeMap::from_iter(right.chain(report.wrong_addresses.iter().map(|wrong| (wrong.node, 1))));

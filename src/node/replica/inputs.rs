@@ -202,6 +202,7 @@ impl Replica {
             self.pending.fail_unapplied_reads(&Refusal::NoSpace, host);
         }
         self.watch_descriptors(now, host);
+        self.watch_for_stall(host);
         self.expiry.tick(now, self.map.applied_index());
         self.shutdown = self.shutdown.map(ShutdownTimers::tick);
         self.update_private_time(now, host);

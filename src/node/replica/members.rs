@@ -71,7 +71,9 @@ impl Replica {
         }
         // A later check requires at least as much as an earlier one, so none ends before the oldest.
         while let Some((check, _)) = self.member_requests.running.front() {
-            let tolerates = match self.raft.tolerance_without(check, &self.damaged_members()) {
+            let mut failed = self.damaged_members();
+            failed.extend(self.is_stalled().then(|| self.membership.node_id()));
+            let tolerates = match self.raft.tolerance_without(check, &failed) {
                 ToleratedVoterFailures::Pending => return,
                 ToleratedVoterFailures::Voters(voters) => u32::try_from(voters).ok(),
                 ToleratedVoterFailures::NotLeader => None,

@@ -103,13 +103,6 @@ impl Replica {
         }
     }
 
-    /// What this node waits for, if that is a repair or room on its disk.
-    pub(super) fn tables_wait_message(&self) -> Option<String> {
-        let damage = if self.tables.awaits_repair() { self.tables.damage_message(self.view()) } else { None };
-        let room = self.tables.room_message(&self.map, self.view());
-        damage.into_iter().chain(room).reduce(|damage, room| format!("{damage}; {room}"))
-    }
-
     pub(super) fn node_info(&self, host: &impl ReplicaHost) -> NodeInfo {
         let configuration = self.raft.configuration();
         let host_info = host.node_info();
@@ -120,11 +113,11 @@ impl Replica {
             )
         };
         NodeInfo {
+            // A joiner that cannot apply is not let in, so the stall is the cause of whatever else it waits for.
             waits_for: self
-                .membership
-                .reason_not_in_cluster(&self.raft)
-                .or_else(|| self.raft.is_in_startup_check().then(startup_wait))
-                .or_else(|| self.tables_wait_message()),
+                .stall_message(host)
+                .or_else(|| self.membership.reason_not_in_cluster(&self.raft))
+                .or_else(|| self.raft.is_in_startup_check().then(startup_wait)),
             removed: configuration.closed.iter().map(|id| id.0).collect(),
             revoked: configuration.revoked.iter().copied().collect(),
             limits: self.raft.is_bootstrapped().then(|| *self.map.limits()),
@@ -178,6 +171,7 @@ impl Replica {
             )
             .chain(self.membership.own_memory_limit().map(|memory| (MEMORY_LIMIT_GAUGE, memory)))
             .chain(tables.counters())
+            .chain(self.stall_gauges())
             .chain(self.write_latencies.stage_counters());
         own.chain(self.disk.counters.named()).chain(host.counters()).collect()
     }

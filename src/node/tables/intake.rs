@@ -36,6 +36,8 @@ pub struct RefusedSnapshot {
 pub(super) struct Intake {
     /// The latest refusal since a snapshot was installed.
     refused: Option<RefusedSnapshot>,
+    /// The disk has been measured since that refusal, and had the space. The next transfer may take long.
+    has_found_space: bool,
     wants_whole_map: bool,
     /// The tables up to this index were dropped.
     dropped_through: Option<Index>,
@@ -76,6 +78,7 @@ impl Tables {
     ) -> bool {
         sometimes!("a snapshot was refused for lack of room");
         self.intake.refused = Some(refused);
+        self.intake.has_found_space = false;
         self.sweeps.request();
         if !map.has_tables() || self.frees_space_soon() || self.refused_snapshot(map).is_none() {
             return false;
@@ -93,6 +96,15 @@ impl Tables {
         self.budget(map, view).is_some_and(|budget| budget.holds_map(refused.length))
             && self.sweeps.retired().is_empty()
             && !self.intake.has_dropped_tables_of(map.applied_index())
+    }
+
+    /// Holds the latest measurement against the refused snapshot, and keeps measuring until there is space for that snapshot.
+    pub fn recheck_refused_snapshot(&mut self, map: &StateMachine, view: ReplicaView) {
+        let Some(refused) = self.refused_snapshot(map) else { return };
+        self.intake.has_found_space |= self.budget_or_unlimited(map, view).free() >= refused.needed;
+        if !self.intake.has_found_space {
+            self.sweeps.schedule();
+        }
     }
 
     /// Drops all tables. The caller has made sure that a quorum of the others can replace them.
@@ -137,12 +149,14 @@ impl Tables {
     /// What this member waits for, if that is room on its disk.
     pub fn room_message(&self, map: &StateMachine, view: ReplicaView) -> Option<String> {
         let (what, has, needed) = match self.refused_snapshot(map) {
-            Some(refused) => ("the leader's snapshot", refused.free, refused.needed),
-            None if self.awaits_repair() && self.damage().is_none() => {
+            Some(refused) if !self.intake.has_found_space => {
+                ("the leader's snapshot", refused.free, refused.needed)
+            }
+            Some(_) | None if self.awaits_repair() && self.damage().is_none() => {
                 let budget = self.budget(map, view)?;
                 ("its tables and their merge", budget.capacity, budget.needed())
             }
-            None => return None,
+            Some(_) | None => return None,
         };
         Some(format!(
             "this node waits for room on its disk, which has {} MiB for {what}, and needs {} MiB; if that lasts, free some space, \

@@ -74,6 +74,11 @@ impl Tables {
         self.repair.damage.as_ref().map(|(_, damage)| damage)
     }
 
+    /// Whether a table is damaged, and was not dropped for its space.
+    pub fn is_damaged(&self) -> bool {
+        self.damage().is_some() && !self.has_dropped_tables()
+    }
+
     /// Whether the node serves nothing and applies nothing until a leader has replaced its map.
     #[inline]
     pub fn awaits_repair(&self) -> bool {

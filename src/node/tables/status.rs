@@ -27,7 +27,8 @@ pub(super) struct Counters {
 }
 
 impl Tables {
-    fn writes_await_merges(&self, map: &StateMachine, view: ReplicaView) -> bool {
+    /// Whether applying waits for a flush, which waits for merges.
+    pub fn writes_await_merges(&self, map: &StateMachine, view: ReplicaView) -> bool {
         map.has_tables() && self.apply_awaits_freeze(map, view) && self.flush_awaits_merges(map, view)
     }
 
@@ -79,6 +80,7 @@ impl Tables {
             count: map.tables().len() as u64,
             bytes,
             superseded_bytes: contents.superseded,
+            superseded_file_bytes: contents.file_bytes_of(contents.superseded),
             transient_bytes: table.bytes_of_all_tables_in_dir().saturating_sub(bytes),
             full_merge_bytes: self.budget_or_unlimited(map, view).full_merge,
             room_bytes: budget.map_or(0, |budget| budget.capacity),
@@ -98,7 +100,7 @@ impl Tables {
             scrub_total_bytes: scrub.total_bytes,
             scrub_period_s: scrub.period.as_secs(),
             scrub_age_s: scrub.age.as_secs(),
-            damaged: (self.damage().is_some() && !self.has_dropped_tables()).into(),
+            damaged: self.is_damaged().into(),
             awaits_repair: self.awaits_repair().into(),
             ..counted
         }

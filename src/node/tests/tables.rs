@@ -2,6 +2,7 @@
 
 mod repair;
 mod scrub;
+mod stalls;
 mod transfers;
 
 use std::path::Path;

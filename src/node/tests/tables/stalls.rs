@@ -1,0 +1,115 @@
+//! A member that cannot apply entries names the cause, and stops doing so once it applies them again.
+
+use raftmap_storage::snapshot::SnapshotError;
+
+use super::*;
+use crate::node::replica::stall::STALL_TICKS;
+use crate::node::tables::intake::RefusedSnapshot;
+
+impl TableCluster {
+    /// What the node says that it waits for, and the causes whose gauges are 1.
+    fn stall(&mut self, at: usize) -> (Option<String>, Vec<String>) {
+        let Ok(ResponseBody::NodeInfo(info)) = self.cluster.call(at, RequestBody::NodeInfo) else {
+            panic!("it answers")
+        };
+        let Ok(ResponseBody::Metrics(metrics)) = self.cluster.call(at, RequestBody::Metrics) else {
+            panic!("it answers")
+        };
+        let raised = metrics.counters.into_iter().filter(|(_, value)| *value > 0);
+        let causes = raised.filter_map(|(name, _)| Some(name.strip_prefix("node_stalled_by_")?.to_owned()));
+        (info.waits_for, causes.collect())
+    }
+
+    #[track_caller]
+    fn assert_stalled(&mut self, at: usize, cause: &str, words: &str) {
+        let (message, causes) = self.stall(at);
+        assert_eq!(causes, [format!("{cause}_now")], "{message:?}");
+        assert!(message.as_deref().is_some_and(|message| message.contains(words)), "{message:?}");
+    }
+
+    /// Sends writes that fill a tree each, runs all jobs but those that are `held`, and returns those.
+    fn fill_trees_holding(&mut self, count: usize, held: fn(&BackgroundJob) -> bool) -> Vec<BackgroundJob> {
+        let mut jobs = Vec::new();
+        for _ in 0..count {
+            self.send_write(put(&format!("zz{}", self.sequence), &"x".repeat(2 * TREE_BYTES)));
+            while let Some(job) = self.take_job(0, |_| true) {
+                match held(&job) {
+                    true => jobs.push(job),
+                    false => self.run_job(0, job),
+                }
+            }
+        }
+        jobs
+    }
+}
+
+#[test]
+fn a_member_whose_read_hangs_says_so_only_after_a_while() {
+    let mut cluster = TableCluster::sole_node(small_table_sizes());
+    cluster.send_write(put(UNCACHED_KEY, "new"));
+    let hanging = cluster.take_job(0, is_apply_job).expect("the old value is not in the cache");
+
+    cluster.cluster.run_ticks(STALL_TICKS - 10);
+    assert_eq!(cluster.stall(0), (None, Vec::new()));
+    cluster.cluster.run_ticks(20);
+    cluster.assert_stalled(0, "disk", "applied no entry for 5 s");
+
+    cluster.run_job(0, hanging);
+    cluster.cluster.run_ticks(1);
+    assert_eq!(cluster.stall(0), (None, Vec::new()));
+}
+
+#[test]
+fn a_member_that_waits_for_merges_says_so_with_its_tables() {
+    let mut cluster = TableCluster::sole_node(TableSizeLimits { tables_max: 2, ..small_table_sizes() });
+    let merges = cluster.fill_trees_holding(6, is_merge_job);
+    cluster.cluster.run_ticks(STALL_TICKS + 1);
+    cluster.assert_stalled(0, "merges", "it waits for a merge of its 2 tables");
+
+    for merge in merges {
+        cluster.run_job(0, merge);
+    }
+    cluster.run_ticks_and_jobs(10);
+    assert_eq!(cluster.stall(0), (None, Vec::new()));
+}
+
+#[test]
+fn a_member_without_space_for_a_table_says_so() {
+    let mut cluster = TableCluster::sole_node(small_table_sizes());
+    cluster.fill_trees_holding(8, is_snapshot_job);
+    let full = SnapshotError::NoSpace { path: DIR.into(), source: std::io::ErrorKind::StorageFull.into() };
+    cluster.cluster.step(0, ReplicaInput::SnapshotWritten(Err(full)));
+    cluster.cluster.run_ticks(STALL_TICKS + 1);
+    cluster.assert_stalled(0, "space", "no room for more log or for 1 MiB of changes");
+}
+
+#[test]
+fn a_leader_that_cannot_apply_counts_as_failed() {
+    let mut cluster = TableCluster::of_three();
+    let leader = cluster.leader;
+    for _ in 0..4 {
+        cluster.send_write(put("zz", &"x".repeat(2 * TREE_BYTES)));
+    }
+    cluster.cluster.run_ticks(STALL_TICKS + 1);
+    let Ok(ResponseBody::Members(members)) = cluster.cluster.call(leader, RequestBody::Members) else {
+        panic!("it answers")
+    };
+    assert_eq!(members.tolerates, Some(0));
+}
+
+#[test]
+fn a_member_says_that_it_lacks_space_for_a_snapshot_until_it_has_measured_enough() {
+    let mut cluster = TableCluster::of_three();
+    let [follower, _] = cluster.followers();
+    cluster.disks[follower].0.set_quota(Some(1 << 20));
+    let needed = 3 << 20;
+    let refused =
+        RefusedSnapshot { index: Index(1_000), is_whole: false, length: needed, needed, free: 1 << 20 };
+    cluster.cluster.step(follower, ReplicaInput::SnapshotRefused(refused));
+    cluster.run_ticks_and_jobs(IDLE_SLEEP_TICKS_MAX + 1);
+    cluster.assert_stalled(follower, "space", "has 1 MiB for the leader's snapshot, and needs 3 MiB");
+
+    cluster.disks[follower].0.set_quota(Some(4 << 20));
+    cluster.run_ticks_and_jobs(IDLE_SLEEP_TICKS_MAX + 1);
+    assert_eq!(cluster.stall(follower), (None, Vec::new()));
+}
