@@ -49,7 +49,7 @@ With --json, these fields describe a node:
   `seat` is `waiting` or `filling`: its data directory is empty, or it is installing a snapshot
   `seat` is `retired` or `out`: it was replaced or is no member, and will stop. Members are `voter`, `learner`, `joining` or \
 `leaving`
-  a node's `waits_for`: why it does not participate yet
+  a node's `waits_for`: why it does not participate yet, or cannot apply writes
   `silent_s`: how long the leader has not heard an unreachable member
 
 Without a leader, `used_bytes` is from the node that has applied the most, which `usage_from` names. A node's `memory` and \
