@@ -148,7 +148,7 @@ impl Replica {
             TableEvent::Swept { disk_space, capacity, is_complete } => {
                 self.tables.on_swept(now, disk_space, is_complete);
                 self.tables.raise_snapshot_capacity(capacity);
-                self.tables.recheck_refused_snapshot(&self.map, self.view());
+                self.tables.recheck_refused_snapshot(now, &self.map, self.view());
                 self.update_quota();
                 if self.tables.log_bound(&self.map).is_some() {
                     self.update_log_bound();

@@ -7,6 +7,8 @@
 //!
 //! A member whose own tables have outgrown the room for their merge asks for the whole map in the same way.
 
+use std::time::Duration;
+
 use raftmap_storage::table::TableName;
 use raftmap_storage::types::Index;
 
@@ -36,7 +38,7 @@ pub struct RefusedSnapshot {
 pub(super) struct Intake {
     /// The latest refusal since a snapshot was installed.
     refused: Option<RefusedSnapshot>,
-    /// The disk has been measured since that refusal, and had the space. The next transfer may take long.
+    /// The disk has been measured since that refusal, and had the space. This member then only waits for the next transfer.
     has_found_space: bool,
     wants_whole_map: bool,
     /// The tables up to this index were dropped.
@@ -98,10 +100,12 @@ impl Tables {
             && !self.intake.has_dropped_tables_of(map.applied_index())
     }
 
-    /// Holds the latest measurement against the refused snapshot, and keeps measuring until there is space for that snapshot.
-    pub fn recheck_refused_snapshot(&mut self, map: &StateMachine, view: ReplicaView) {
+    /// Checks after a sweep whether the refused snapshot would fit now. Until it would, the disk is measured again and again.
+    pub fn recheck_refused_snapshot(&mut self, now: Duration, map: &StateMachine, view: ReplicaView) {
         let Some(refused) = self.refused_snapshot(map) else { return };
-        self.intake.has_found_space |= self.budget_or_unlimited(map, view).free() >= refused.needed;
+        let is_measured = self.disk.measured_at == Some(now);
+        self.intake.has_found_space |=
+            is_measured && self.budget_or_unlimited(map, view).free() >= refused.needed;
         if !self.intake.has_found_space {
             self.sweeps.schedule();
         }

@@ -36,7 +36,7 @@ pub(super) struct Merges {
     full_merge_through: Option<Index>,
     /// The last wanted merge had no room, or has failed.
     full_merge_failed: bool,
-    /// A write waits for the space that a merge of all tables frees.
+    /// A write has lacked the space that a merge of all tables frees, and no such merge has succeeded since.
     write_lacks_space: bool,
 }
 
@@ -250,7 +250,6 @@ impl Tables {
             return None;
         }
 
-        self.merges.write_lacks_space = false;
         let all = self.recorded_tables(map);
         self.begin_merge(all, full.tombstones, full.output_bytes, record_bytes(all) - full.dropped_bytes)
     }
@@ -291,6 +290,7 @@ impl Tables {
         let ended: Vec<_> = merges.running.extract_if(.., |merge| merge.name.through == through).collect();
         if ended.iter().any(RunningMerge::is_full) {
             merges.full_merge_failed = merged.is_none();
+            merges.write_lacks_space &= merged.is_none();
             merges.full_merge_through.take_if(|wanted| wanted.0 <= through || merged.is_none());
         }
         merges.invalidate_plan();

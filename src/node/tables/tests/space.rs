@@ -145,6 +145,20 @@ fn what_is_called_reclaimable_is_dropped_for_a_write_that_waits() {
 }
 
 #[test]
+fn the_merge_for_a_write_is_repeated_after_a_failure_although_the_disk_is_not_low() {
+    let mut member = Member::new();
+    member.put_table(0..10);
+    member.measure(1 << 20);
+    assert!(member.expects_room());
+    let (inputs, _) = member.due_merges().pop().unwrap();
+    member.tables.on_merged(&mut member.map, inputs, None);
+    for _ in 0..FIRST_PAUSE_TICKS {
+        member.tick();
+    }
+    assert_eq!(member.run_jobs(), [2]);
+}
+
+#[test]
 fn a_write_that_is_admitted_on_the_smallest_disk_can_be_flushed_and_merged() {
     for (history, length) in all_histories().into_iter().zip([10, 5_000, 60_000, 300_000].into_iter().cycle())
     {
