@@ -1,14 +1,15 @@
 //! Why a member cannot apply entries. It says so in `status`, at `/readyz`, in its log and in a metric.
 //!
-//! A member that awaits a repair or space knows that at once. Any other cause may pass in a moment, so it counts only once the
-//! member has had committed entries to apply for [`STALL_TICKS`], and has applied none of them.
+//! A damaged table or a refused snapshot is reported at once. Any other cause may pass in a moment, so it counts only once entries
+//! have waited for [`STALL_TICKS`], and the member has applied none of them.
 
 use raftmap_storage::types::Index;
 
 use super::{Replica, ReplicaHost};
 use crate::config::RAFT_TICK;
+use crate::kv::FrozenTree;
 
-/// Five seconds: several times what a flush takes. They are counted in ticks, so a process that was paused has not stalled.
+/// Five seconds, by when the clients' calls begin to fail. They are counted in ticks, so a process that was paused has not stalled.
 pub(in crate::node) const STALL_TICKS: u32 = 500;
 
 /// What keeps a member from applying entries. Each cause has another remedy.
@@ -22,27 +23,30 @@ enum StallCause {
     Descriptors,
     /// The next flush waits for merges.
     Merges,
-    /// A read or a write is slow, hangs, or fails again and again.
+    /// A snapshot or a table is being written, and the memory or the log is full until then.
+    Snapshot,
+    /// Another read or write is slow, hangs, or fails again and again.
     Disk,
 }
 
 impl StallCause {
     /// Each cause, and the name of its gauge.
-    const GAUGES: [(Self, &'static str); 5] = [
+    const GAUGES: [(Self, &'static str); 6] = [
         (Self::Damage, "node_stalled_by_damage_now"),
         (Self::Space, "node_stalled_by_space_now"),
         (Self::Descriptors, "node_stalled_by_descriptors_now"),
         (Self::Merges, "node_stalled_by_merges_now"),
+        (Self::Snapshot, "node_stalled_by_snapshot_now"),
         (Self::Disk, "node_stalled_by_disk_now"),
     ];
 }
 
-/// Notices that committed entries wait.
+/// Notices that entries wait.
 #[derive(Debug, Default)]
 pub(super) struct StallWatch {
     /// The applied index at the latest tick.
     applied: Index,
-    /// The ticks for which committed entries have waited at that index.
+    /// The ticks for which entries have waited at that index.
     waited_ticks: u32,
     /// The cause at the latest tick, once they have waited for [`STALL_TICKS`].
     cause: Option<StallCause>,
@@ -52,9 +56,7 @@ impl Replica {
     /// For each tick.
     pub(super) fn watch_for_stall(&mut self, host: &impl ReplicaHost) {
         let applied = self.map.applied_index();
-        // A follower with a full disk does not even append the committed entries.
-        let is_waiting = applied < self.raft.commit_index() || self.is_disk_full() && self.raft.is_outrun();
-        if !is_waiting || applied != self.stall_watch.applied {
+        if !self.has_waiting_entries() || applied != self.stall_watch.applied {
             self.stall_watch = StallWatch { applied, ..StallWatch::default() };
             return;
         }
@@ -68,7 +70,23 @@ impl Replica {
         }
     }
 
-    /// Whether committed entries have waited for [`STALL_TICKS`].
+    /// Whether entries wait for this node: to be applied, or even to be appended.
+    fn has_waiting_entries(&self) -> bool {
+        let applied = self.map.applied_index();
+        if applied < self.raft.commit_index() {
+            return true;
+        }
+
+        // A member with a full disk stays ready as long as it lacks no committed entry.
+        if self.is_disk_full() {
+            return self.raft.is_outrun();
+        }
+
+        // A log that only uncommitted entries fill waits for a quorum, and not for this node.
+        !self.raft.has_room_for_entries() && applied > self.raft.snapshot_index()
+    }
+
+    /// Whether entries have waited for [`STALL_TICKS`].
     pub(super) fn is_stalled(&self) -> bool {
         self.stall_watch.cause.is_some()
     }
@@ -78,7 +96,9 @@ impl Replica {
             StallCause::Space
         } else if host.lacks_descriptors() {
             StallCause::Descriptors
-        } else if self.tables.writes_await_merges(&self.map, self.view()) {
+        } else if self.snapshot.is_writing() {
+            StallCause::Snapshot
+        } else if self.tables.flush_awaits_merges(&self.map, self.view()) {
             StallCause::Merges
         } else {
             StallCause::Disk
@@ -118,12 +138,21 @@ impl Replica {
                 tables.room_bytes >> 20,
                 mebibytes(tables.full_merge_bytes)
             ),
+            StallCause::Snapshot => format!(
+                "it writes {} MiB of its map to the disk, and its memory or its log is full until then; if that lasts, check the \
+                 disk",
+                mebibytes(self.map.frozen().map_or(self.map.active_tree_memory_bytes(), FrozenTree::memory_bytes))
+            ),
             StallCause::Damage | StallCause::Disk => {
                 "a read or a write of its disk is slow, hangs or fails; its log names any error; check the disk".into()
             }
         };
         let seconds = RAFT_TICK.saturating_mul(self.stall_watch.waited_ticks).as_secs();
-        Some(format!("this node has applied no entry for {seconds} s: {why}"))
+        let applied = self.map.applied_index();
+        let committed = self.raft.commit_index();
+        Some(format!(
+            "this node has applied no entry for {seconds} s, and is at {applied} of {committed}: {why}"
+        ))
     }
 
     /// A gauge for each cause, which is 1 for the cause that holds.

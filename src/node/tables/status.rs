@@ -27,8 +27,7 @@ pub(super) struct Counters {
 }
 
 impl Tables {
-    /// Whether applying waits for a flush, which waits for merges.
-    pub fn writes_await_merges(&self, map: &StateMachine, view: ReplicaView) -> bool {
+    fn writes_await_merges(&self, map: &StateMachine, view: ReplicaView) -> bool {
         map.has_tables() && self.apply_awaits_freeze(map, view) && self.flush_awaits_merges(map, view)
     }
 

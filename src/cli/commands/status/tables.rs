@@ -30,14 +30,19 @@ pub(super) fn table_status_lines(rows: &[NodeStatusRow]) -> Vec<String> {
         let metrics = row.metrics();
         let (Ok(node), Some(tables)) = (&row.answer, metrics.tables()) else { continue };
         body.push(table_status_cells(node.id.0, &metrics, &tables));
-        notes.extend(table_status_warnings(&tables).map(|what| format!("{}: {what}", row.address)));
+        let is_stalled =
+            row.counters.iter().any(|(name, holds)| name.starts_with("node_stalled_by_") && *holds > 0);
+        notes.extend(
+            table_status_warnings(&tables, is_stalled).map(|what| format!("{}: {what}", row.address)),
+        );
     }
     let table = (!body.is_empty())
         .then(|| format!("\n{}\n", output::format_text_table(&TABLE_STATUS_HEADING, &body, 1)));
     table.into_iter().chain(notes).collect()
 }
 
-fn table_status_warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
+/// A member that `is_stalled` gives its own cause and remedy, and could apply no delete.
+fn table_status_warnings(tables: &TableStatus, is_stalled: bool) -> impl Iterator<Item = String> {
     let damage = match tables {
         TableStatus { awaits_repair: 1.., damaged: 1.., .. } => {
             Some("a table is damaged, awaiting repair by another member".into())
@@ -51,7 +56,7 @@ fn table_status_warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
     let waits = (tables.writes_wait > 0).then(|| "writes wait until its merges have caught up".into());
     let TableStatus { room_bytes, room_needed_bytes, ttl_bytes, ttl_limit_bytes, .. } = *tables;
     // The write that would pass a bound is refused, so a member at that bound is just below it.
-    let room = (room_bytes > 0 && room_needed_bytes > room_bytes / 5 * 4).then(|| {
+    let room = (!is_stalled && room_bytes > 0 && room_needed_bytes > room_bytes / 5 * 4).then(|| {
         format!(
             "its disk has {} for tables, and needs {} to merge them; without that room on the leader or on a quorum, writes that \
              store a value are refused: free some space, or delete keys",

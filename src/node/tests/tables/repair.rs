@@ -6,7 +6,7 @@ use crate::node::tables::intake::RefusedSnapshot;
 impl TableCluster {
     /// Damages a value, and has a stale read find that.
     #[track_caller]
-    fn damage_table(&mut self, at: usize) {
+    pub(super) fn damage_table(&mut self, at: usize) {
         self.flip_value_bit(at, UNCACHED_KEY);
         let read = self.cluster.send_request(at, RequestBody::Stale(Query::Get { key: UNCACHED_KEY.into() }));
         let job = self.take_job(at, is_read_job).expect("the value is not in the cache");

@@ -84,6 +84,26 @@ fn a_member_without_space_for_a_table_says_so() {
 }
 
 #[test]
+fn a_member_whose_log_is_full_behind_a_hanging_flush_says_so_with_all_entries_applied() {
+    let mut cluster = TableCluster::sole_node(TableSizeLimits { log_bytes: 8_000, ..small_table_sizes() });
+    cluster.fill_trees_holding(1, is_snapshot_job);
+    for _ in 0..200 {
+        cluster.send_write(put("zzz", &"x".repeat(100)));
+    }
+    cluster.cluster.run_ticks(STALL_TICKS + 1);
+    assert_eq!(cluster.replica(0).map().applied_index(), cluster.replica(0).raft().commit_index());
+    cluster.assert_stalled(0, "snapshot", "it writes 1 MiB of its map to the disk");
+}
+
+#[test]
+fn a_damaged_member_says_so_at_once() {
+    let mut cluster = TableCluster::of_three();
+    let [follower, _] = cluster.followers();
+    cluster.damage_table(follower);
+    cluster.assert_stalled(follower, "damage", "/d/table-");
+}
+
+#[test]
 fn a_leader_that_cannot_apply_counts_as_failed() {
     let mut cluster = TableCluster::of_three();
     let leader = cluster.leader;
