@@ -116,7 +116,11 @@ pub(super) fn encode_prometheus_text(
     );
     let log_growth = status.max_raft_state.unwrap_or(0).saturating_sub(status.raft_state_bytes);
     let copy = metrics.tables().map(|tables| tables.full_merge_bytes).or(count("map_used_bytes_now"));
-    let needed = copy.map(|copy| copy.saturating_add(log_growth));
+    // With tables the node's budget decides, so that the spare space falls below this figure when writes are refused.
+    let budgeted = metrics.tables().filter(|tables| tables.room_bytes > 0).map(|tables| {
+        tables.room_needed_bytes.saturating_add(tables.superseded_file_bytes).saturating_sub(tables.bytes)
+    });
+    let needed = budgeted.or(copy.map(|copy| copy.saturating_add(log_growth)));
     all.add_unlabelled(
         "disk_needed_bytes",
         "The space for the next snapshot or a merge of all tables, and for the log until then.",

@@ -1,4 +1,5 @@
-//! The account of a node's disk. Every question of disk space is a method of [`DiskBudget`], so no two answers can disagree.
+//! The account of a node's disk. Flushes, merges, transfers, admission and the quota all ask [`DiskBudget`] for space, so their
+//! answers agree.
 //!
 //! Tables are immutable, so a delete frees no space until a merge rewrites them, and that merge needs space for its output while
 //! its inputs still exist. A node that let its disk fill up could never shrink again. So the budget always sets aside the output
@@ -25,8 +26,8 @@ const DISK_TO_LOG_RATIO: u64 = 24;
 pub const LOG_PEAK_RATIO: u64 = 2;
 /// The log's files take up to this many times its bound: the log at its peak, and as many recycled segments.
 const LOG_FILES_RATIO: u64 = 2 * LOG_PEAK_RATIO;
-/// The margin of a table is one part in this many of its records. The table format keeps its indexes and padding within that
-/// share. They usually take far less, and the rest holds the deletes that reach a low disk.
+/// The margin of a table is one part in this many of its records, which is what indexes take with very long keys. They usually
+/// take far less, and the rest holds the deletes that reach a low disk.
 const MARGIN_DIVISOR: u64 = 8;
 /// A reported capacity has this many significant bits, so it is less than 2 % too small.
 const REPORTED_CAPACITY_BITS: u32 = 7;
@@ -93,6 +94,11 @@ impl DiskBudget {
         self.free() >= self.flush + self.log
     }
 
+    /// Whether a full merge fits now, beside the replaced tables and the next flush.
+    pub fn fits_full_merge(self) -> bool {
+        self.free_beside_flush() >= self.full_merge
+    }
+
     /// The budget once the running merges have ended and the replaced tables are closed, if those merges free nothing.
     #[must_use]
     pub fn settled(self) -> Self {
@@ -105,7 +111,7 @@ impl DiskBudget {
     }
 
     /// The budget that a disk of `capacity` would have with this map in one table, and with full trees and a full log.
-    pub fn at_rest(self, capacity: u64, log_bound: u64) -> Self {
+    pub fn under_load(self, capacity: u64, log_bound: u64) -> Self {
         let log = LOG_PEAK_RATIO * log_bound;
         // The tree and the frozen tree each have half of the log's bound.
         let flush = log_bound;
@@ -131,11 +137,16 @@ impl DiskBudget {
         Some(self.capacity >> dropped_bits << dropped_bits)
     }
 
-    /// The default quota, if no leader keeps a map of more than `in_memory_bytes` in memory.
-    pub fn quota(self, in_memory_bytes: u64) -> u64 {
-        // A leader with the map in memory sends a snapshot file, which is one more copy beside the table that is built from it.
+    /// The default quota.
+    pub fn quota(self) -> u64 {
+        self.capacity / DISK_TO_QUOTA_RATIO
+    }
+
+    /// The default quota in a cluster whose leader may keep a map of up to `in_memory_bytes` in memory. That leader sends a snapshot
+    /// file, which is one more copy beside the table that is built from it.
+    pub fn quota_in_cluster(self, in_memory_bytes: u64) -> u64 {
         let beside_file = self.capacity / (DISK_TO_QUOTA_RATIO + 1);
-        if in_memory_bytes > beside_file { beside_file } else { self.capacity / DISK_TO_QUOTA_RATIO }
+        if in_memory_bytes > beside_file { beside_file } else { self.quota() }
     }
 
     /// The highest bound for the log beside tables.
@@ -145,6 +156,6 @@ impl DiskBudget {
 
     /// The highest bound for the log of a map in memory, whose snapshot has `snapshot_bytes`.
     pub fn log_bound_beside_snapshots(self, snapshot_bytes: u64) -> u64 {
-        (self.capacity - COPIES_DURING_REWRITE * snapshot_bytes.min(self.quota(0))) / LOG_FILES_RATIO
+        (self.capacity - COPIES_DURING_REWRITE * snapshot_bytes.min(self.quota())) / LOG_FILES_RATIO
     }
 }

@@ -1,14 +1,15 @@
 //! The plan for a full merge: whether it is due, which tombstones it keeps, what it writes and what it frees.
 //!
-//! Whatever waits for a full merge, or counts on its gain, asks this one plan. A merge is due only for records that it drops, so
-//! each merge leaves fewer records, and none can repeat for ever.
+//! Whatever waits for a full merge, or counts on its gain, asks this one plan. A merge that is due drops at least half of
+//! the records that made it due, so none can repeat for ever.
 
 use raftmap_storage::table::{KeySpace, Table, TombstonePolicy};
 
 use super::budget::DiskBudget;
 use super::{ReplicaView, file_bytes, record_bytes, unpacked_bytes};
 
-/// Superseded records may take one part in this many of the live ones. A merge then writes two bytes for each that it frees.
+/// Superseded records may take one part in this many of the live ones. Without tombstones, a merge then writes two bytes for each
+/// that it frees.
 const USUAL_SUPERSEDED_DIVISOR: u64 = 2;
 /// The same on a low disk, where space is worth up to sixteen bytes written for each that is freed.
 const LOW_DISK_SUPERSEDED_DIVISOR: u64 = 16;

@@ -92,7 +92,7 @@ impl Tables {
     /// Measures the disk now and then if the map has half the quota that this disk allows. The disk may then limit the whole
     /// cluster, and no write would show a follower that it has space again.
     pub(super) fn watch_disk(&mut self, map: &StateMachine, view: ReplicaView) {
-        let is_near = |capacity| map.footprint() > DiskBudget::new(capacity).quota(0) / 2;
+        let is_near = |capacity| map.footprint() > DiskBudget::new(capacity).quota() / 2;
         if !view.is_sole_member && self.capacity_for_quota(map, view).is_some_and(is_near) {
             self.sweeps.schedule();
         }
@@ -153,8 +153,8 @@ impl Tables {
     }
 
     /// The follower for whose lack of space this leader has no quorum, and its budget once it has merged. Without that quorum not
-    /// even deletes would be committed for long. A voter that is not connected counts as one without space. While the quorum only
-    /// waits for a voter that is behind, the budget needs nothing.
+    /// even deletes would be committed for long. A voter that is not connected counts as one without space. If the quorum has
+    /// space and only waits for a voter that is behind, the returned budget is empty, so that writes wait for a while.
     pub fn follower_without_space(
         &self,
         map: &StateMachine,
@@ -181,6 +181,6 @@ impl Tables {
         }
 
         let log_bound = self.sizes().within_disk(capacity).log_bytes;
-        Some((id, self.budget_or_unlimited(map, view).at_rest(capacity, log_bound)))
+        Some((id, self.budget_or_unlimited(map, view).under_load(capacity, log_bound)))
     }
 }

@@ -158,10 +158,7 @@ impl Tables {
 
     /// Whether replaced tables leave no room for a merge of all.
     pub fn retired_tables_block(&self, map: &StateMachine, view: ReplicaView) -> bool {
-        !self.sweeps.retired.is_empty() && {
-            let budget = self.budget_or_unlimited(map, view);
-            budget.free_beside_flush() < budget.full_merge
-        }
+        !self.sweeps.retired.is_empty() && !self.budget_or_unlimited(map, view).fits_full_merge()
     }
 
     /// Whether a merge or a sweep is about to free space, or has done so a moment ago.

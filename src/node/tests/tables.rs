@@ -288,6 +288,23 @@ fn is_snapshot_job(job: &BackgroundJob) -> bool {
 }
 
 #[test]
+fn a_write_is_admitted_only_with_space_for_its_table_and_for_its_share_of_a_merge() {
+    const LENGTH: u64 = 200_000;
+    for (free, fits) in [(2 * LENGTH, false), (3 * LENGTH, true)] {
+        let mut cluster = TableCluster::sole_node(small_table_sizes());
+        let disk = &cluster.disks[0].0;
+        disk.set_quota(Some(disk.used() + free));
+        cluster.fill_tree();
+        cluster.run_ticks_and_jobs(2);
+
+        let write = cluster.send_write(put("zz", &"x".repeat(LENGTH as usize)));
+        cluster.run_all_jobs();
+        let response = cluster.take_response(write).expect("the request has a response");
+        assert_eq!(response.is_ok(), fits, "{free} bytes are free: {response:?}");
+    }
+}
+
+#[test]
 fn a_cold_read_that_hangs_delays_no_heartbeat_no_commit_and_no_other_read() {
     let mut cluster = TableCluster::of_three();
     let (leader, states) =

@@ -19,6 +19,8 @@ use crate::world::World;
 const REPEATS_WITHOUT_PAUSE_MAX: u32 = 20;
 /// From then on, the average pause between two of its beginnings is at least this long. The product pauses for twice as long or more.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
+/// The same for a sweep, which the product repeats at most twice a second to measure the disk.
+const SWEEP_PAUSE_MIN: Duration = Duration::from_millis(200);
 /// The deliveries of a snapshot that may leave its receiver as it was. The receiver may be slow to install the snapshot, may have
 /// no leader to take it from, or its report may be lost.
 const VAIN_DELIVERIES_MAX: u32 = 10;
@@ -67,7 +69,8 @@ impl JobStreaks {
             return Err(format!("a job {kind:?} has ended with the state that made it due: {state}"));
         }
         let pauses = streak.beginnings.saturating_sub(REPEATS_WITHOUT_PAUSE_MAX);
-        if now - streak.since < PAUSE_MIN * pauses {
+        let pause = if kind == JobKind::Sweep { SWEEP_PAUSE_MIN } else { PAUSE_MIN };
+        if now - streak.since < pause * pauses {
             return Err(format!("a job {kind:?} repeats without a pause, in the state {state}"));
         }
         Ok(())

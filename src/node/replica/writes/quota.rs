@@ -86,7 +86,7 @@ impl Replica {
             self.raft.configuration().voters().map(|voter| self.membership.memory_limit_of(voter.id));
         let largest = memories.map(|memory| TableSizeLimits::for_memory(memory).map_bytes).max();
         let in_memory_bytes = if view.is_sole_member { 0 } else { largest.unwrap_or(0) };
-        Some((DiskBudget::new(capacity).quota(in_memory_bytes), source))
+        Some((DiskBudget::new(capacity).quota_in_cluster(in_memory_bytes), source))
     }
 
     /// What the voter with this memory can hold, and why. One that cannot move to tables holds at least `least`.
@@ -116,7 +116,7 @@ impl Replica {
         else {
             return quota;
         };
-        let on_disk = DiskBudget::new(space).quota(0);
+        let on_disk = DiskBudget::new(space).quota();
         if on_disk < quota.0 { (on_disk, QuotaSource::Disk { id, space }) } else { quota }
     }
 

@@ -200,11 +200,11 @@ fn a_measurement_that_is_discarded_does_not_make_the_older_one_fresh() {
 fn the_budget_has_the_figures_of_the_manual() {
     assert!(DiskBudget::new(2_250).holds_map(1_000) && !DiskBudget::new(2_249).holds_map(1_000));
     let disk = DiskBudget::new(24_000);
-    assert_eq!([disk.quota(0), disk.quota(6_001), disk.log_bound()], [8_000, 6_000, 1_000]);
+    assert_eq!([disk.quota(), disk.quota_in_cluster(6_001), disk.log_bound()], [8_000, 6_000, 1_000]);
 
     // A map at either default quota is not low after its merge, also beside the snapshot file of a leader without tables.
     for (live, file) in [(8_000, 0), (6_000, 6_000)] {
         let map = DiskBudget { full_merge: budget::with_margin(live), ..disk };
-        assert!(!map.at_rest(disk.capacity - file, disk.log_bound()).is_low());
+        assert!(!map.under_load(disk.capacity - file, disk.log_bound()).is_low());
     }
 }
