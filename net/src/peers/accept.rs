@@ -154,7 +154,11 @@ async fn admit_peer(
         Ok(established) => shared.hand_to_link(node, established),
         Err(error) => {
             count_greet_error(shared, &error);
-            if let Some(link) = shared.links.get(node) {
+
+            // A connected peer breaks off its dial when it finds the same process at another address.
+            let is_broken_off = matches!(error, PeerHelloError::Connection(_) | PeerHelloError::Stream(_));
+            let is_second_dial = is_broken_off && shared.links.connected_process(node).is_some();
+            if !is_second_dial && let Some(link) = shared.links.get(node) {
                 link.log_connection_error(error.to_string());
             }
         }
