@@ -30,7 +30,7 @@ fn all_histories() -> Vec<History> {
 }
 
 impl Member {
-    /// A member with this history, whose tables no full merge has touched since. Its log has files of the size of its bound.
+    /// A member with this history. Its log has files of the size of its bound.
     fn with_history(history: History) -> Self {
         let mut member = Self::new();
         member.map.allow_ttls_in_tables();
@@ -50,6 +50,13 @@ impl Member {
         }
         member.put_pairs(0..PAIRS * history.overwritten_percent / 100, history);
         member.put_table(0..1);
+
+        // Without overwrites, the tombstones have outlived a merge, and are all that the next one could drop.
+        if history.overwritten_percent == 0 {
+            let merged = member.dir.merge(member.map.tables(), u64::MAX, TombstonePolicy::KeepAll, || false);
+            member.tables.adopt(&mut member.map, merged.unwrap().unwrap());
+            member.tables = Tables::new(member.tables.config, &member.map);
+        }
 
         member.view.is_streaming = history.is_streaming;
         member.view.log_file_bytes = 6_000;
