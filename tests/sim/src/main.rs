@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 
-use raftmap_sim::features::Features;
+use raftmap_sim::features::{Feature, Features};
 use raftmap_sim::history::{RecordedCall, json_lines};
 use raftmap_sim::reduction::{Reduction, parse_comma_separated};
 use raftmap_sim::setup::{PlantedBug, Setup};
@@ -23,7 +23,7 @@ static HEAP: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const USAGE: &str = "\
 raftmap-sim soak --tally FILE [--hours H] [--from SEED] [--with FEATURE,...] [--threads N]
-    worlds of random seeds, added to the tally in FILE; 1 hour, from seed 1000000, on 2 threads;
+    worlds of random seeds, added to the tally in FILE; 1 hour, from where seeds have every feature, on 2 threads;
     only worlds that have every given feature, such as tables,operator
 raftmap-sim replay --seed N [--without KIND,...] [--skip NUMBER,...]
                    [--nodes N] [--clients N] [--keys N] [--until MS] [--sabotage NAME] [--history FILE]
@@ -66,7 +66,8 @@ fn run(args: &[String]) -> Result<ExitCode, String> {
 
 fn soak_command(mut options: Flags<'_>) -> Result<ExitCode, String> {
     let file = PathBuf::from(options.take_text("--tally").ok_or("a run needs --tally FILE")?);
-    let from = options.take_number("--from")?.unwrap_or(1_000_000);
+    let first_with_all = Feature::all().into_iter().map(Feature::first_seed).max().unwrap_or(0);
+    let from = options.take_number("--from")?.unwrap_or(first_with_all);
     let wanted = match options.take_text("--with") {
         Some(names) => names.parse()?,
         None => Features::default(),
