@@ -113,7 +113,7 @@ mod tests {
             let mut tables = TableStatus::default();
             tables.room_bytes = 1000;
             tables.room_needed_bytes = needed;
-            table_status_warnings(&tables).collect::<String>()
+            table_status_warnings(&tables, false).collect::<String>()
         };
         assert_eq!(warnings_at(800), "");
         assert!(warnings_at(998).contains("needs 998B to merge them"));
