@@ -55,7 +55,7 @@ impl Setup {
             is_quota_raised: nth % 4 >= 2,
             offset_per_mille: rng.below((FREE_PER_MILLE_MAX - FREE_PER_MILLE_MIN) / STEPS),
         };
-        let badly = if nth / 32 % 2 == 0 { Packing::Badly } else { Packing::Unevenly };
+        let badly = if (nth / 32).is_multiple_of(2) { Packing::Badly } else { Packing::Unevenly };
 
         self.nodes = rng.pick(&[1, 3, 3, 3, 3, 3]);
         let disk_bytes = rng.between(700_000, 1_000_000);
@@ -64,7 +64,7 @@ impl Setup {
             memories: (0..self.nodes).map(|_| disk_bytes / rng.pick(&[2, 4, 8])).collect(),
             slow_member: None,
             fill_percent: 60,
-            packing: if nth % 2 == 0 { Packing::Well } else { badly },
+            packing: if nth.is_multiple_of(2) { Packing::Well } else { badly },
             episodes: Vec::new(),
             crowding: Some(crowding),
             ..plan
