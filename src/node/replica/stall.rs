@@ -56,7 +56,7 @@ impl Replica {
     /// For each tick.
     pub(super) fn watch_for_stall(&mut self, host: &impl ReplicaHost) {
         let applied = self.map.applied_index();
-        if !self.has_waiting_entries() || applied != self.stall_watch.applied {
+        if !self.has_waiting_entries(host) || applied != self.stall_watch.applied {
             self.stall_watch = StallWatch { applied, ..StallWatch::default() };
             return;
         }
@@ -71,7 +71,7 @@ impl Replica {
     }
 
     /// Whether entries wait for this node: to be applied, or even to be appended.
-    fn has_waiting_entries(&self) -> bool {
+    fn has_waiting_entries(&self, host: &impl ReplicaHost) -> bool {
         let applied = self.map.applied_index();
         if applied < self.raft.commit_index() {
             return true;
@@ -80,6 +80,11 @@ impl Replica {
         // A member with a full disk stays ready as long as it lacks no committed entry.
         if self.is_disk_full() {
             return self.raft.is_outrun();
+        }
+
+        // A follower that cannot create its next segment takes no entries.
+        if self.raft.is_outrun() && host.lacks_descriptors() {
+            return true;
         }
 
         // A log that only uncommitted entries fill waits for a quorum, and not for this node.

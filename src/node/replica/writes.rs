@@ -119,7 +119,8 @@ impl Replica {
         if self.descriptors.has_timed_out {
             return Err(Refusal::NoDescriptors);
         }
-        if self.raft.is_disk_full() {
+        // The log may still have space when no table fits, but a write would only wait there until its deadline.
+        if self.raft.is_disk_full() || self.is_stalled() && self.is_disk_full() {
             sometimes!("a write was refused for a full disk");
             return Err(self.full_disk_refusal());
         }

@@ -74,13 +74,17 @@ fn a_member_that_waits_for_merges_says_so_with_its_tables() {
 }
 
 #[test]
-fn a_member_without_space_for_a_table_says_so() {
+fn a_member_without_space_for_a_table_says_so_and_refuses_writes() {
     let mut cluster = TableCluster::sole_node(small_table_sizes());
     cluster.fill_trees_holding(8, is_snapshot_job);
     let full = SnapshotError::NoSpace { path: DIR.into(), source: std::io::ErrorKind::StorageFull.into() };
     cluster.cluster.step(0, ReplicaInput::SnapshotWritten(Err(full)));
     cluster.cluster.run_ticks(STALL_TICKS + 1);
     cluster.assert_stalled(0, "space", "no room for more log or for 1 MiB of changes");
+
+    let write = cluster.send_write(Command::Delete { key: CACHED_KEY.into() });
+    let response = cluster.take_response(write);
+    assert!(matches!(response, Some(Err(Refusal::NoSpace | Refusal::Busy))), "{response:?}");
 }
 
 #[test]
