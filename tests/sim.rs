@@ -264,6 +264,12 @@ fn seeds_that_once_found_faults_of_tight_disks_still_pass() {
     }
 }
 
+/// The leader kept the stream, and with it the tables that merges had replaced since.
+#[test]
+fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {
+    World::new(Setup::draw(20_000_315)).run_to_end();
+}
+
 /// The worlds of the three tests of an operator's mistakes, each with tables and with damaged ones.
 #[test]
 fn operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes() {

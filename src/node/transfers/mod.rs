@@ -116,12 +116,21 @@ struct Stream {
     stalled_ticks: u32,
 }
 
+impl Stream {
+    /// Whether the member's tables still end where this stream began, as far as its `report` tells.
+    fn continues(&self, report: Option<&MemberTableReport>) -> bool {
+        report.is_none_or(|report| report.base == self.base)
+    }
+}
+
 impl Transfers {
     /// Lets one tick pass.
     pub fn tick(&mut self) {
-        self.streams.retain(|_, stream| {
+        self.streams.retain(|peer, stream| {
             stream.stalled_ticks = stream.stalled_ticks.saturating_add(1);
-            stream.is_being_sent || stream.stalled_ticks < RESUME_TIMEOUT_TICKS
+            let may_resume =
+                stream.stalled_ticks < RESUME_TIMEOUT_TICKS && stream.continues(self.reports.get(peer));
+            stream.is_being_sent || may_resume
         });
         self.catching_up.retain(|_, (_, ticks)| {
             *ticks += 1;
@@ -225,8 +234,7 @@ impl Transfers {
     /// The stream that was interrupted, if the member can still have its beginning.
     pub fn resume(&mut self, to: Recipient) -> Option<Transfer> {
         let stream = self.streams.remove(&to.peer.id)?;
-        let has_same_base = self.reports.get(&to.peer.id).is_none_or(|report| report.base == stream.base);
-        (stream.to == to && has_same_base).then(|| self.send_stream(stream))
+        (stream.to == to && stream.continues(self.reports.get(&to.peer.id))).then(|| self.send_stream(stream))
     }
 
     /// A transfer of the latest snapshot; `source` is `None` for a map in memory. Returns `None` while a report of the member is
