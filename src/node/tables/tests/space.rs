@@ -171,7 +171,8 @@ fn a_write_that_is_admitted_on_the_smallest_disk_can_be_flushed_and_merged() {
     {
         let mut member = Member::with_history(history);
         member.view.log_file_bytes = u64::MAX;
-        member.put_pairs(PAIRS..PAIRS + 10, history);
+        // One of these is an overwrite, so the merge has something to drop.
+        member.put_pairs(PAIRS - 1..PAIRS + 10, history);
         let value = member.value(length, History { values_pack: false, ..history });
         let capacity = member.budget().needed() + DiskBudget::cost_of_write(length as u64 + 100);
 
