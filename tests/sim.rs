@@ -270,6 +270,12 @@ fn an_interrupted_stream_is_dropped_once_its_member_has_gone_on_without_it() {
     World::new(Setup::draw(20_000_315)).run_to_end();
 }
 
+/// Three followers lag, and the leader reads many ranges of its log for them within a few milliseconds.
+#[test]
+fn reads_of_different_ranges_of_the_log_are_no_repeated_job() {
+    World::new(Setup::draw(20_001_065)).run_to_end();
+}
+
 /// The worlds of the three tests of an operator's mistakes, each with tables and with damaged ones.
 #[test]
 fn operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes() {

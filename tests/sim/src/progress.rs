@@ -11,7 +11,7 @@ use raftmap::node::log::evicted::SegmentJob;
 use raftmap::node::replica::{BackgroundJob, Replica, ReplicaInput};
 use raftmap::node::tables::jobs::{TableEvent, TableJob};
 use raftmap::storage::table::Table;
-use raftmap::storage::types::NodeId;
+use raftmap::storage::types::{Index, NodeId};
 
 use crate::world::World;
 
@@ -52,6 +52,8 @@ pub struct JobStreaks {
     streaks: BTreeMap<JobKind, Streak>,
     /// The snapshots, transfers and merges that it has begun. Each of those writes or sends much.
     pub heavy_jobs: u64,
+    /// Where the latest read of evicted entries began. A leader reads range after range before a follower has answered.
+    last_read_from: Option<Index>,
 }
 
 impl JobStreaks {
@@ -86,6 +88,10 @@ impl JobStreaks {
                 if before == describe_tables(std::slice::from_ref(merged)) {
                     return Err(format!("a job Merge has ended with the state that made it due: {before}"));
                 }
+                return Ok(());
+            }
+            ReplicaInput::EvictedRead(Ok(entries)) => {
+                self.last_read_from = entries.first().map(|entry| entry.position.index);
                 return Ok(());
             }
             // The snapshot's file must be written again.
@@ -124,7 +130,11 @@ impl World {
             }
             BackgroundJob::ReadEvicted(SegmentJob::Read(_)) => {
                 let members = self.nodes.iter().map(|node| self.describe_receiver(node.id()));
-                (JobKind::ReadEvicted, members.collect())
+                let members: String = members.collect();
+                (
+                    JobKind::ReadEvicted,
+                    format!("{members} after a read from {:?}", process.job_streaks.last_read_from),
+                )
             }
             BackgroundJob::Tables(
                 TableJob::Read { .. } | TableJob::MeasureGrowth { .. } | TableJob::DropTree(_),
