@@ -117,7 +117,7 @@ fn one_intact_voter_repairs_the_others_although_its_log_is_full_of_the_damaged_l
     }
 }
 
-/// A transfer asks the first voter that responds, then one more in each heartbeat interval, lowest id first. It begins anew after
+/// A transfer asks the first voter that responds, then one more in each heartbeat interval, lowest id first. It begins again after
 /// an election timeout.
 #[test]
 fn one_intact_voter_repairs_the_others_although_each_transfer_ends_before_its_turn() {
