@@ -197,6 +197,16 @@ impl RequestBody {
         }
     }
 
+    /// The session and the sequence number of its first write, if it is a write or a batch of them.
+    pub(crate) fn first_write_id(&self) -> Option<kv::RequestId> {
+        match self {
+            Self::Write(write) => Some(write.id),
+            Self::Transact(transact) => Some(transact.id),
+            Self::WriteBatch(batch) => Some(batch.request_id_at(0)),
+            _ => None,
+        }
+    }
+
     /// Whether servers of version 0.4.0 and earlier cannot read it.
     pub fn needs_release_0_5(&self) -> bool {
         match self {

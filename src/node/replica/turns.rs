@@ -107,7 +107,9 @@ impl Replica {
         request: Request,
         host: &mut impl ReplicaHost,
     ) {
-        if let Some(number) = first_write_id(&request.body)
+        if let Some(number) = request
+            .body
+            .first_write_id()
             .filter(|it| it.sequence.saturating_sub(it.acked_below) >= HELD_WRITE_SEQUENCE_LAG_MAX)
         {
             let is_outrun = |held: RequestId| {
@@ -115,7 +117,7 @@ impl Replica {
                     && number.sequence.saturating_sub(held.sequence) >= HELD_WRITE_SEQUENCE_LAG_MAX
             };
             for held in self.turns.take_writes(|held| {
-                held.owner == owner && first_write_id(&held.request.body).is_some_and(is_outrun)
+                held.owner == owner && held.request.body.first_write_id().is_some_and(is_outrun)
             }) {
                 Requester { client: held.client, id: held.request.id }.reply(Err(Refusal::Busy), host);
             }
@@ -182,16 +184,6 @@ impl Replica {
         for requester in self.turns.clear() {
             requester.reply(Err(refusal.clone()), host);
         }
-    }
-}
-
-/// The sequence number of a request's first write.
-fn first_write_id(request_body: &RequestBody) -> Option<RequestId> {
-    match request_body {
-        RequestBody::Write(write) => Some(write.id),
-        RequestBody::Transact(transact) => Some(transact.id),
-        RequestBody::WriteBatch(batch) => Some(batch.request_id_at(0)),
-        _ => None,
     }
 }
 
