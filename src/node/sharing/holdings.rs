@@ -106,6 +106,11 @@ impl Holdings {
 
     /// Notes what a request takes or gives back. `None`: its response needs no attention.
     fn note(&mut self, body: &RequestBody, bytes: usize) -> Option<Awaited> {
+        // A guest that comes from an earlier host brings its session along, and only its writes name that.
+        if self.sessions.is_empty() {
+            self.sessions.extend(body.first_write_id().map(|id| id.session));
+        }
+
         match body {
             RequestBody::Open => return Some(Awaited::Session),
             RequestBody::Close { session } => self.sessions.retain(|held| held != session),
