@@ -30,16 +30,13 @@ use self::partial::PartialBackup;
 pub use self::read::VerifiedBackup;
 pub use self::read::{Contents, check, check_with_progress};
 use crate::clerk::error::Error;
-use crate::clerk::{Clerk, ConnectOptions};
+use crate::clerk::{Clerk, ConnectOptions, Restarts};
 use crate::kv::SnapshotDecodeError;
 use crate::progress::ProgressReporter;
 pub use crate::progress::{Progress, Step};
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::source::{OpenSourceError, SourceError};
 use crate::wire::client::{RequestBody, ResponseBody};
-
-/// How often a backup of a shared map begins, if host after host ends during it.
-const SHARED_MAP_ATTEMPTS_MAX: u32 = 16;
 
 /// A summary of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -212,6 +209,9 @@ impl Clerk {
     /// A [`Node`](crate::Node) and its clients read that node's own copy, without the network. Any other client reads from a
     /// member, as [`backup::create`](create) does, and needs the same identity. The deadline applies to each part of the map.
     ///
+    /// The backup of a [shared](crate::OpenOptions::shared) map begins again when the host changes, and so does its progress. A
+    /// host that closes first gives it up to two seconds to finish.
+    ///
     /// ```
     /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let temp = tempfile::tempdir()?; let home = temp.path();
     /// use raftmap::Node;
@@ -253,20 +253,29 @@ impl Clerk {
     ) -> Pin<Box<dyn Future<Output = Result<Backup, BackupError>> + Send + '_>> {
         Box::pin(async move {
             self.check_usable()?;
-            let mut attempts_left = if self.is_shared() { SHARED_MAP_ATTEMPTS_MAX } else { 1 };
-            loop {
-                let output = PartialBackup::begin(&file).await?;
-                let attempt = async {
-                    let held = self.hold_backup_image().await?;
-                    download_to_file(held, output, self.call_timeout(), drop, progress.clone()).await
-                };
-                attempts_left -= 1;
-                match attempt.await {
-                    Err(BackupError::Cluster(Error::Stopped)) if attempts_left > 0 => {}
-                    ended => return ended,
-                }
-            }
+            let (file, progress) = (&file, &progress);
+            let attempt = || async move {
+                let output = PartialBackup::begin(file).await?;
+                let held = self.hold_backup_image().await?;
+                download_to_file(held, output, self.call_timeout(), drop, progress.clone()).await
+            };
+            self.restart_with_each_host(attempt).await
         })
+    }
+
+    /// Runs `attempt`, which takes a whole backup. For a shared map it does so again whenever the host, and with it the image of
+    /// the map, has gone meanwhile.
+    async fn restart_with_each_host<T, F>(&self, attempt: impl Fn() -> F) -> Result<T, BackupError>
+    where
+        F: Future<Output = Result<T, BackupError>>,
+    {
+        let mut restarts = Restarts::new(self);
+        loop {
+            match attempt().await {
+                Err(BackupError::Cluster(error)) => restarts.after_failure(error).await?,
+                ended => return ended,
+            }
+        }
     }
 
     async fn hold_backup_image(&self) -> Result<BackupImageHandle, Error> {
@@ -287,8 +296,12 @@ impl Clerk {
         dir: &Path,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<VerifiedBackup, BackupError> {
-        let progress = ProgressReporter::from_callback(progress);
-        download_unnamed(self.hold_backup_image().await?, dir, self.call_timeout(), progress).await
+        let progress = &ProgressReporter::from_callback(progress);
+        let attempt = || async move {
+            download_unnamed(self.hold_backup_image().await?, dir, self.call_timeout(), progress.clone())
+                .await
+        };
+        self.restart_with_each_host(attempt).await
     }
 }
 

@@ -11,10 +11,9 @@ use futures_core::Stream;
 use super::error::{Error, Result};
 use super::{Clerk, Snapshot, unexpected_response};
 use crate::kv::{
-    ConditionalSelect, Direction, Keys, Page, Pair, ReadSnapshotResponse, ReadSnapshotSelection,
-    SCAN_PAGE_PAIRS_MAX, Scan, SelectResult, SelectTarget,
+    ConditionalSelect, Direction, Keys, Page, Pair, ReadSnapshotSelection, SCAN_PAGE_PAIRS_MAX, Scan,
+    SelectResult, SelectTarget,
 };
-use crate::wire::client::ResponseBody;
 
 /// The size of the first page. Each later page may be four times as large, so a reader that stops early has fetched little.
 const FIRST_SCAN_PAGE_PAIRS: u32 = 16;
@@ -66,7 +65,8 @@ impl Clerk {
         self.pairs(keys)
     }
 
-    /// As [`pairs`](Self::pairs), in descending key order. A server must be of version 0.3.0 or later.
+    /// As [`pairs`](Self::pairs), in descending key order: each page is linearizable by itself. A server must be of version 0.3.0
+    /// or later.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -83,26 +83,27 @@ impl Clerk {
 
     /// A page for its keys. A server of version 0.4.0 or earlier also sends their values.
     pub(in crate::clerk) async fn scan_keys(&self, scan: Scan) -> Result<Page> {
-        let select =
-            ConditionalSelect { conditions: Vec::new(), wanted: SelectTarget::KeyPage(scan.clone()) };
-        match self.conditional_read(select).await {
-            Ok((_, SelectResult::Page(page))) => Ok(page),
-            Ok((_, other)) => Err(unexpected_response(&other)),
+        match self.select_page(SelectTarget::KeyPage(scan.clone())).await {
             Err(Error::Unsupported(_)) => self.scan(scan).await,
-            Err(error) => Err(error),
+            page => page,
         }
     }
 
-    /// A page in descending key order. A server reads backwards only in a read snapshot.
+    /// A page in descending key order. A server of version 0.4.0 or earlier reads backwards only in a read snapshot.
     async fn scan_back(&self, scan: Scan) -> Result<Page> {
-        let lent = self
-            .lent_map_for_scan(&scan)
-            .await?
-            .and_then(|loan| self.read_page_from_loan(&loan, ReadSnapshotSelection::PageBack, scan.clone()));
-        match lent {
-            Some(ResponseBody::Snapshot { response: ReadSnapshotResponse::Page(page), .. }) => Ok(page),
-            Some(other) => Err(unexpected_response(&other)),
-            None => self.snapshot().await?.read_page(ReadSnapshotSelection::PageBack(scan)).await,
+        match self.select_page(SelectTarget::PageBack(scan.clone())).await {
+            Err(Error::Unsupported(_)) => {
+                self.snapshot().await?.read_page(ReadSnapshotSelection::PageBack(scan)).await
+            }
+            page => page,
+        }
+    }
+
+    /// Reads a page in a single request, which leaves nothing on its server and so can be resent to any other.
+    async fn select_page(&self, wanted: SelectTarget) -> Result<Page> {
+        match self.conditional_read(ConditionalSelect { conditions: Vec::new(), wanted }).await? {
+            (_, SelectResult::Page(page)) => Ok(page),
+            (_, other) => Err(unexpected_response(&other)),
         }
     }
 }

@@ -8,7 +8,7 @@ use super::error::{Error, Limit, Result};
 use super::machine::READ_SNAPSHOT_CLOSE_TIMEOUT;
 use super::pairs::{Pairs, ScanPageSource};
 use super::transaction::calls::{check_read_size, values_too_long_error};
-use super::{Clerk, Reads, copy_to_bytes, random_u64, unexpected_response};
+use super::{Clerk, Reads, Restarts, copy_to_bytes, random_u64, unexpected_response};
 use crate::kv::{
     Direction, Keys, Page, ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection,
     Scan, SelectedKey, Versioned,
@@ -20,6 +20,8 @@ use crate::wire::client::{Query, ResponseBody};
 /// Its calls need no quorum. They fail with [`Error::SnapshotExpired`] after five minutes, once later writes have replaced too
 /// much of its data, or if the member that holds it has stopped or is disconnected. Those of a
 /// [private map](crate::Node::open) do not expire: each keeps the data that later writes replace in memory until it is dropped.
+/// Those of a [shared](crate::OpenOptions::shared) map expire as a member's do, and with their host. A stream of its pairs then
+/// ends with that error, and never goes on in another state.
 ///
 /// A snapshot keeps alive about 1 KiB for each key that later writes change, or the whole pair if that is larger. The quota does
 /// not count that memory, which is up to one copy of the map for each. With tables, each keeps the changes that were in memory
@@ -77,26 +79,37 @@ impl Clerk {
         }
     }
 
-    /// The number of pairs in a range, at one point in time. The member counts them, and sends none.
+    /// The number of pairs in a range, at one point in time. The member counts them, and sends none. If the host of a
+    /// [shared](crate::OpenOptions::shared) map changes meanwhile, the count begins again.
     ///
     /// # Errors
     /// As [`snapshot`](Self::snapshot) and [`Snapshot::count`].
     pub async fn count(&self, keys: Keys) -> Result<u64> {
-        if let Some(loan) =
-            self.lent_map_for_scan(&Scan { keys: keys.clone(), after: None, limit: 1 }).await?
-        {
-            let part = |scan| async {
-                // The parts of a large range let the thread's other tasks run between them.
-                tokio::task::coop::consume_budget().await;
-                self.read_page_from_loan(&loan, ReadSnapshotSelection::Count, scan)
-                    .ok_or(Error::SnapshotExpired)
-            };
-            // A part that needs the disk is for the node, which then counts the whole range.
-            if let Ok(count) = count_keys_in_parts(keys.clone(), part).await {
+        let mut restarts = None;
+        loop {
+            if let Some(count) = self.count_in_lent_map(&keys).await? {
                 return Ok(count);
             }
+
+            let restarts = restarts.get_or_insert_with(|| Restarts::new(self));
+            match self.snapshot().await?.count(keys.clone()).await {
+                Err(expired @ Error::SnapshotExpired) => restarts.after_failure(expired).await?,
+                counted => return counted,
+            }
         }
-        self.snapshot().await?.count(keys).await
+    }
+
+    /// Counts on the caller's thread. `None`: no map is lent, or a part needs the disk, so the node must count the whole range.
+    async fn count_in_lent_map(&self, keys: &Keys) -> Result<Option<u64>> {
+        let range = Scan { keys: keys.clone(), after: None, limit: 1 };
+        let Some(loan) = self.lent_map_for_scan(&range).await? else { return Ok(None) };
+
+        let part = |scan| async {
+            // The parts of a large range let the thread's other tasks run between them.
+            tokio::task::coop::consume_budget().await;
+            self.count_part_in_loan(&loan, scan).ok_or(Error::SnapshotExpired)
+        };
+        Ok(count_keys_in_parts(range.keys, part).await.ok())
     }
 }
 

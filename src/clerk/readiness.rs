@@ -21,6 +21,20 @@ impl Clerk {
     where
         F: Future<Output = Result<NodeReport>>,
     {
+        // The report of a shared map waits through a takeover, which may outlast the read. The new host deserves a read of its own.
+        loop {
+            let host_count = self.host_count();
+            let verdict = self.check_readiness_once(&report, timeout).await?;
+            if verdict.is_ready() || self.host_count() == host_count {
+                return Ok(verdict);
+            }
+        }
+    }
+
+    async fn check_readiness_once<F>(&self, report: &impl Fn() -> F, timeout: Duration) -> Result<Readiness>
+    where
+        F: Future<Output = Result<NodeReport>>,
+    {
         let begun = Instant::now();
         let committed = match self.with_deadline(timeout).read_index().await {
             // The queue of a node that cannot apply fills up, and only its report has the cause.

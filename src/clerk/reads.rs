@@ -273,17 +273,13 @@ impl Clerk {
         Ok(self.read_from_lent_map(self.reads, |loan| Some(loan.clone())))
     }
 
-    /// Reads from a [`lent_map_for_scan`](Self::lent_map_for_scan), as a server would from a read snapshot. `None`: the node must.
-    pub(super) fn read_page_from_loan(
-        &self,
-        loan: &Loan,
-        read: fn(Scan) -> ReadSnapshotSelection,
-        mut scan: Scan,
-    ) -> Option<ResponseBody> {
+    /// Counts a part of a range in a [`lent_map_for_scan`](Self::lent_map_for_scan), as a server would in a read snapshot.
+    /// `None`: the node must.
+    pub(super) fn count_part_in_loan(&self, loan: &Loan, mut scan: Scan) -> Option<ResponseBody> {
         scan.prepend_prefix(&self.prefix);
         let _ban = self.page_cache_ban();
         let map = &loan.lent.map;
-        let read = read(scan);
+        let read = ReadSnapshotSelection::Count(scan);
         let response = match map.serve_read_snapshot_query(&read) {
             Ok(response) => response,
             Err(_) if self.may_block_on_tables() => {

@@ -46,6 +46,12 @@ impl Clerk {
         self.run_call(|machine, now, deadline| machine.start_node_call(now, deadline, body)).await
     }
 
+    /// The number of hosts that this client has had so far, including the current one. Always 0 if the map is not shared.
+    pub(super) fn host_count(&self) -> u64 {
+        // Such a client connects once to each host, and to nothing else.
+        if self.is_shared { self.shared.apply_input(|state, _| state.next_generation) } else { 0 }
+    }
+
     /// Whether this is the client of a shared map.
     pub(crate) fn is_shared(&self) -> bool {
         self.is_shared

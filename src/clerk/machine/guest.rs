@@ -42,8 +42,17 @@ impl ClientMachine {
     }
 
     pub(super) fn on_host_found(&mut self) {
-        if self.is_guest() {
-            self.guest = GuestState::Guest;
+        if !self.is_guest() {
+            return;
+        }
+        self.guest = GuestState::Guest;
+
+        // A call that times out reports its latest refusal. That the old host was stopping would now read as a closed map.
+        self.open_refusal.take_if(|refusal| *refusal == Refusal::Stopping);
+        for id in Vec::from_iter(self.calls.iter().map(|(id, _)| id)) {
+            if let Some(call) = self.calls.get_mut(id) {
+                call.fallback.take_if(|fallback| *fallback == CallOutcome::NotDone(Refusal::Stopping));
+            }
         }
     }
 

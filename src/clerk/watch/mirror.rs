@@ -13,7 +13,7 @@ use super::feed::WatchTaskReceiver;
 use super::poll::LONG_POLL_WAIT_MS;
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::{Clerk, Reads};
+use crate::clerk::{Clerk, Reads, Restarts};
 use crate::kv::{Keys, WatchRequest, WatchResponse};
 
 /// The limit on restarts of the initial load, which happen when more changes between two pages than the members' history holds.
@@ -128,12 +128,19 @@ impl Clerk {
             view_cluster: changes,
         };
         let state = Arc::new(SharedMirror(Mutex::new(copy)));
+
+        // A load also starts over if the next host of a shared map lacks the old one's history, which says nothing about its speed.
+        let mut restarts = Restarts::new(self);
+        let mut load_restarts_max = MIRROR_LOAD_RESTARTS_MAX;
         while state.with_state(|replica| replica.is_loading()) {
-            if state.with_state(|replica| replica.load_restarts()) >= MIRROR_LOAD_RESTARTS_MAX {
-                return Err(Error::Busy("the map changes faster than these keys are loaded: mirror fewer"));
+            if state.with_state(|replica| replica.load_restarts()) >= load_restarts_max {
+                let outrun = Error::Busy("the map changes faster than these keys are loaded: mirror fewer");
+                restarts.after_failure(outrun).await?;
+                load_restarts_max += MIRROR_LOAD_RESTARTS_MAX;
             }
             state.poll_once(self).await?;
         }
+
         let (sender, updates) = mpsc::channel(1);
         let task = tokio::spawn(state.clone().poll_until_error(self.clone(), sender));
         Ok(Mirror {

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use super::stream::{FrameReader, FrameStream};
 use crate::clerk::connection::link::{LocalServer, SendOutcome};
 use crate::clerk::machine::ServerClusterInfo;
-use crate::wire::client::{Request, Response, decode_response};
+use crate::wire::client::{Refusal, Request, Response, decode_response};
 use crate::wire::sharing::{GuestHello, HostWelcome, append_frame, decode_answer};
 
 /// The bytes of requests that the host has not read, from which on further ones are retried later.
@@ -157,18 +157,47 @@ impl LocalServer for BackupLink {
     }
 }
 
-/// Passes requests and responses over a new connection, until that or the [`BackupLink`] ends.
+/// Opens the connection of a backup, which takes one of the host's places as a guest does.
+async fn connect_for_backup(dir: &SharedDir) -> Result<HostConnection, JoinError> {
+    let as_reader = HostConnection::open(dir, dir.prove_access(Access::Read)?, false).await;
+
+    // The places for readers are few. A process that may write can also take one of the others.
+    match as_reader {
+        Err(JoinError::Refused(_)) => {
+            HostConnection::open(dir, dir.prove_access(Access::Write)?, false).await
+        }
+        opened => opened,
+    }
+}
+
+/// Passes requests and responses over a new connection, until that or the [`BackupLink`] ends. If there is no connection, the
+/// first request is refused with the reason.
 async fn relay(
     dir: SharedDir,
     mut requests: mpsc::UnboundedReceiver<Request>,
     responses: mpsc::UnboundedSender<Response>,
 ) {
-    let Ok(proof) = dir.prove_access(Access::Read) else { return };
     let opened = tokio::select! {
-        opened = HostConnection::open(&dir, proof, false) => opened,
+        opened = connect_for_backup(&dir) => opened,
         () = responses.closed() => return,
     };
-    let Ok(connection) = opened else { return };
+    let connection = match opened {
+        Ok(connection) => connection,
+        Err(error) => {
+            let Some(Request { id, .. }) = requests.recv().await else { return };
+            let why = match error {
+                // If the host has really ended, the backup begins again, and nobody reads this.
+                JoinError::NoHost => {
+                    format!("its host cannot be reached through `{}`: restart that process", socket::SOCKET)
+                }
+                JoinError::Refused(_) | JoinError::Io(_) => error.to_string(),
+            };
+            let why = format!("a backup needs a connection of its own to the shared map, but {why}");
+            let _gone = responses.send(Response { id, body: Err(Refusal::NotServing { leader: None, why }) });
+            return;
+        }
+    };
+
     let link = connection.link();
     let send = async {
         while let Some(request) = requests.recv().await {

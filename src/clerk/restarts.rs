@@ -1,0 +1,62 @@
+//! Calls of a shared map that begin again when its host changes.
+//!
+//! The client resends each single request to the next host. That is not enough for a call whose requests build on each other
+//! through something that only the old host had: the read snapshot of a count, the image of a backup, or the history of changes
+//! while a mirror loads. Such a call runs in a loop, and asks [`Restarts`] after each failed attempt whether to begin again.
+//!
+//! A host that closes in order gives a count or a backup some time to finish, so these calls also end if every host is
+//! short-lived. If each attempt is lost nevertheless, only a deadline ends the call, as it does any other wait for a host.
+
+use super::Clerk;
+use super::deadline::DeadlineCountdown;
+use super::error::{Error, Result};
+use crate::wire::client::RequestBody;
+
+/// The number of attempts that a call makes even if they outlast its deadline. That deadline is meant for each of its requests,
+/// so a single attempt may take far longer.
+const ATTEMPTS_MIN: u32 = 16;
+
+/// Decides whether a call begins again. The call of a map that is not shared never does.
+pub(crate) struct Restarts<'a> {
+    clerk: &'a Clerk,
+    /// The [`Clerk::host_count`] at the start of the current attempt.
+    host_count: u64,
+    /// The number of attempts that a change of host has ended.
+    lost_attempts: u32,
+    deadline: DeadlineCountdown,
+}
+
+impl<'a> Restarts<'a> {
+    /// Marks the start of a call's first attempt.
+    pub(crate) fn new(clerk: &'a Clerk) -> Self {
+        let deadline = DeadlineCountdown::start(clerk.deadline);
+        Self { clerk, host_count: clerk.host_count(), lost_attempts: 0, deadline }
+    }
+
+    /// Takes the `error` that has ended an attempt, and returns once the next attempt may begin.
+    ///
+    /// # Errors
+    /// The error with which the call ends: `error` itself if the host is still the same, or the reason why no host answers.
+    pub(crate) async fn after_failure(&mut self, error: Error) -> Result<()> {
+        // A request that has timed out has waited for the next host already.
+        if !self.clerk.is_shared() || matches!(error, Error::NoAnswer { .. }) {
+            return Err(error);
+        }
+
+        // The attempt may have noticed the end of the host before the client has. Only a running node answers this request, so
+        // the response comes from the next host if the old one is on its way out.
+        self.clerk.ask_host(RequestBody::Quota).await?;
+        let host_count = self.clerk.host_count();
+        if std::mem::replace(&mut self.host_count, host_count) == host_count {
+            return Err(error);
+        }
+
+        self.lost_attempts = self.lost_attempts.saturating_add(1);
+        if self.lost_attempts >= ATTEMPTS_MIN && self.deadline.remaining().is_zero() {
+            return Err(Error::Busy(
+                "host after host of the shared map has ended before this call could finish: let a long-lived process host it",
+            ));
+        }
+        Ok(())
+    }
+}
