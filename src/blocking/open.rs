@@ -95,7 +95,8 @@ impl Map {
     /// are gone at its next open.
     ///
     /// The close of a private map waits for a snapshot that is being written, and for a merge of up to 256 MiB. A larger merge is
-    /// left to the next run that writes, whose close waits for it.
+    /// left to the next run that writes, whose close waits for it. The host of a [shared](OpenOptions::shared) map does the same,
+    /// and waits up to two seconds for its guests' backups and counts. It serves the guests meanwhile.
     ///
     /// # Errors
     /// The node had stopped by itself, for this reason. Or this process is a forked child, which leaves the map open.

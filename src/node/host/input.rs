@@ -109,7 +109,7 @@ pub enum ReplicaInput {
     /// The node is asked to stop. A leader transfers leadership first: see
     /// [`Replica::is_ready_to_stop`](crate::node::replica::Replica::is_ready_to_stop).
     BeginShutdown,
-    /// The same for the host of a shared map whose guests wait: it leaves the work on its tables to the next host.
+    /// The same for the host of a shared map that has guests. It goes on serving them until it has finished the work on its tables.
     HandOver,
     /// The node stops: every pending request gets a response.
     Stop,

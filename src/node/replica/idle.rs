@@ -20,6 +20,7 @@ impl Replica {
             && self.turns.entry_count() == 0
             && self.backlog.is_empty()
             && self.shutdown.is_none()
+            && !self.tables.is_handing_over()
             && self.cleanup.is_none()
             && !self.membership.needs_next_tick()
             && self.member_requests.is_empty()

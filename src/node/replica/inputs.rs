@@ -82,8 +82,8 @@ impl Replica {
                 self.maybe_drop_trailing_log();
             }
             ReplicaInput::Failed(fault) => self.fault = Some(fault),
-            ReplicaInput::BeginShutdown => self.begin_shutdown(now, ShutdownTimers::INITIAL, host),
-            ReplicaInput::HandOver => self.begin_shutdown(now, ShutdownTimers::HANDOVER, host),
+            ReplicaInput::BeginShutdown => self.begin_shutdown(now, host),
+            ReplicaInput::HandOver => self.tables.begin_hand_over(self.raft.last_index()),
             ReplicaInput::Stop => {
                 self.withdraw_lent_map(host);
                 self.withdraw_read_stamp(host);

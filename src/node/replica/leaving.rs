@@ -18,38 +18,43 @@ pub(super) struct ShutdownTimers {
     membership_change_ticks: u32,
     /// For another leader; `None` until the transfer is due.
     transfer_ticks: Option<u32>,
-    /// Whether a private map waits for the work on its tables.
-    finishes_work: bool,
 }
 
 impl ShutdownTimers {
-    pub(super) const INITIAL: Self = Self {
-        membership_change_ticks: SHUTDOWN_MEMBERSHIP_WAIT_TICKS,
-        transfer_ticks: None,
-        finishes_work: true,
-    };
-    pub(super) const HANDOVER: Self = Self { finishes_work: false, ..Self::INITIAL };
+    const INITIAL: Self =
+        Self { membership_change_ticks: SHUTDOWN_MEMBERSHIP_WAIT_TICKS, transfer_ticks: None };
 
     pub(super) fn tick(self) -> Self {
         let transfer_ticks = self.transfer_ticks.map(|ticks| ticks.saturating_sub(1));
-        Self {
-            membership_change_ticks: self.membership_change_ticks.saturating_sub(1),
-            transfer_ticks,
-            ..self
-        }
+        Self { membership_change_ticks: self.membership_change_ticks.saturating_sub(1), transfer_ticks }
     }
 }
 
 impl Replica {
-    pub(super) fn begin_shutdown(
-        &mut self,
-        now: Duration,
-        timers: ShutdownTimers,
-        host: &mut impl ReplicaHost,
-    ) {
+    pub(super) fn begin_shutdown(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         self.begin_write_round(now, host);
-        self.shutdown = Some(timers);
+        self.shutdown = Some(ShutdownTimers::INITIAL);
         self.transfer_leadership_if_stopping(now);
+    }
+
+    /// Begins the shutdown of a shared map's host that hands over, once it has finished its work. A node that shuts down refuses
+    /// writes, so the guests would otherwise wait for that work too.
+    #[inline]
+    pub(super) fn advance_hand_over(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+        if !self.tables.is_handing_over() || self.shutdown.is_some() {
+            return;
+        }
+
+        // The job that has just ended may call for another.
+        self.maintain_tables(host);
+        if self.must_finish_work() {
+            return;
+        }
+
+        // The next host has no history from before the latest snapshot. A waiting watch that learns how far it has come needs
+        // none of that, and so reports no gap.
+        self.watches.wake_all(self.map.applied_index().0);
+        self.begin_shutdown(now, host);
     }
 
     /// Begins the leadership transfer of a stopping node, as soon as no membership change is left to finish.
@@ -81,13 +86,14 @@ impl Replica {
         (ticks == 0 || succeeded)
             && !self.awaits_membership_change(leaving)
             && !self.must_finish_writes()
-            && !(leaving.finishes_work && self.must_finish_work())
+            && !self.must_finish_work()
     }
 
     /// Whether a private map has [work](crate::node::tables) that its next run would begin again, and that nothing holds up.
     fn must_finish_work(&self) -> bool {
+        let must_finish_snapshot = self.snapshot.is_writing() && self.tables.awaits_next_snapshot();
         self.private_time.is_some()
-            && (self.snapshot.is_writing() || self.tables.has_work_to_finish(&self.map))
+            && (must_finish_snapshot || self.tables.has_work_to_finish(&self.map))
             && !self.is_disk_full()
             && !self.descriptors.has_timed_out
     }

@@ -53,6 +53,7 @@ impl Replica {
         self.report_usage(host);
         self.check_fault()?;
         self.choose_page_cache_reads();
+        self.advance_hand_over(now, host);
         self.transfer_leadership_if_stopping(now);
         self.answer_members_requests(host);
         self.start_read_round(host);

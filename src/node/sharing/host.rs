@@ -1,5 +1,7 @@
 //! The host's side of the socket: it checks each guest's rights, answers reads from the lent map, and queues all else for the replica.
 
+mod long_reads;
+
 use std::future::poll_fn;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -14,6 +16,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
+use self::long_reads::LongReads;
 use super::SESSION_OWNER;
 use super::holdings::{Admission, Holdings};
 use super::stream::{FrameReader, FrameStream};
@@ -53,6 +56,7 @@ pub(super) struct Host {
     reader_places: Semaphore,
     /// With those that have not sent a hello. Further ones wait in the backlog.
     connections_max: usize,
+    long_reads: LongReads,
 }
 
 impl Host {
@@ -68,6 +72,7 @@ impl Host {
             writer_places: Semaphore::new(writers),
             reader_places: Semaphore::new(readers),
             connections_max: writers + 2 * readers,
+            long_reads: LongReads::default(),
         })
     }
 
@@ -87,6 +92,11 @@ impl Host {
         }
     }
 
+    /// Gives the guests' backups and long counts a moment to finish before this host closes: see [`long_reads`].
+    pub(super) async fn wait_for_long_reads(&self) {
+        self.long_reads.wait_for_end().await;
+    }
+
     async fn serve(self: Arc<Self>, stream: FrameStream) {
         let Ok(Ok((hello, proof))) = tokio::time::timeout(HELLO_TIMEOUT, receive_hello(&stream)).await else {
             return;
@@ -102,7 +112,7 @@ impl Host {
         })));
         let connection = GuestConnection::new(self.node.clone(), stream, access);
         let error = tokio::select! {
-            Err(error) = connection.receive_requests() => error,
+            Err(error) = connection.receive_requests(&self.long_reads) => error,
             error = connection.guest.stream.send_backlog() => error,
         };
         tracing::debug!(%error, "a guest has left");
@@ -221,9 +231,10 @@ impl GuestConnection {
     }
 
     /// Serves requests until the guest leaves, or sends something else.
-    async fn receive_requests(&self) -> io::Result<()> {
+    async fn receive_requests(&self, long_reads: &LongReads) -> io::Result<()> {
         let stream = &self.guest.stream;
         let mut reader = FrameReader::default();
+        let mut long_read = None;
         loop {
             reader.wait_for_frame(stream).await?;
             while !self.guest.has_room() {
@@ -235,6 +246,7 @@ impl GuestConnection {
                 && let Some(frame) = reader.next_frame()?
             {
                 let request = decode_request(frame).map_err(io::Error::other)?;
+                long_reads.on_request(&mut long_read, &request.body);
                 self.serve(request, frame.len(), &mut answers)?;
                 tokio::task::coop::consume_budget().await;
             }

@@ -311,23 +311,46 @@ impl SharingProcess {
         self.clerk.become_host(&node.clerk, node._runtime.handle(), |events| {
             gateway.open_in_process_connection(events)
         });
-        self.finish_open(Ok(()));
         let host = Host::new(self.dir.clone(), node.shared.clone(), self.options.wall_clock_ttls);
         let mut guests = JoinSet::new();
+
+        // As for a private map, the open waits for the compaction of a wasteful directory, which hosts that were killed have left.
+        // The guests are served meanwhile.
+        let run = async {
+            tokio::select! {
+                () = node.compact_if_wasteful() => {}
+                _ = self.wait_for_ending() => {}
+            }
+            self.finish_open(Ok(()));
+            self.wait_for_ending().await
+        };
         let ending = tokio::select! {
             () = host.accept_guests(&seat.listener, &mut guests) => None,
             _ = node.stop_reason() => None,
-            ending = self.wait_for_ending() => Some(ending),
+            ending = run => Some(ending),
         };
+        self.finish_open(Ok(()));
         if ending.is_some() {
             self.presence = None;
         }
+
+        // A host with guests does all that the close of a private map does, but serves them until that is done.
+        let hand_over = async {
+            node.mark_stopping();
+            tokio::join!(node.compact_if_wasteful(), host.wait_for_long_reads());
+            let _ended_already = node.shared.inbox.push(InboxLane::Internal, ReplicaInput::HandOver);
+            node.stop_reason().await
+        };
         match ending {
             Some(Ending::Close) if guests.is_empty() => _ = node.stop().await,
-            Some(Ending::Close) => _ = node.shared.inbox.push(InboxLane::Internal, ReplicaInput::HandOver),
+            Some(Ending::Close) => tokio::select! {
+                () = host.accept_guests(&seat.listener, &mut guests) => {}
+                _ = hand_over => {}
+            },
             Some(Ending::Crash) => node.stop_abruptly(),
             None => {}
         }
+
         let reason = node.stop_reason().await;
         // The guests learn of the end once they can take over.
         drop(seat);

@@ -161,8 +161,8 @@ impl Node {
                 None => StartError::NotReady(chain(&error)),
             });
         }
-        // Guests wait for a takeover.
-        if !node.options.private.as_ref().is_some_and(|private| private.keeps_clients) {
+        // The host of a shared map does this itself, once it serves its guests.
+        if !node.options.private.as_ref().is_some_and(|private| private.is_shared) {
             node.compact_if_wasteful().await;
         }
         Ok(node)

@@ -117,7 +117,7 @@ impl Tables {
 
     /// Whether a snapshot may be slowed in favour of writes. A flush may not: applying would soon wait for it.
     pub fn may_throttle_snapshot(&self, map: &StateMachine) -> bool {
-        !map.has_tables()
+        !map.has_tables() && !self.is_handing_over()
     }
 
     /// The log's bound, which follows the tree. `None`: the map is in memory.

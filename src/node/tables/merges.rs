@@ -186,6 +186,7 @@ impl Tables {
     pub fn should_throttle_merges(&self, applied: &[Entry]) -> bool {
         self.merges.is_running()
             && self.merges.full_merge_through.is_none()
+            && !self.is_handing_over()
             && applied.iter().map(|entry| entry.payload.len()).sum::<usize>() <= LIGHT_WRITE_LOAD_BYTES
     }
 

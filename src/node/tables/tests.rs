@@ -412,6 +412,17 @@ fn a_run_begins_no_merge_before_it_writes_and_finishes_the_merge_that_it_has_beg
 }
 
 #[test]
+fn a_host_that_hands_over_finishes_a_merge_only_if_it_has_no_later_entries() {
+    for (later_entries, is_awaited) in [(0, true), (1, false)] {
+        let mut member = Member::new();
+        member.put_table(0..40);
+        member.tables.begin_hand_over(Index(member.map.applied_index().0 - later_entries));
+        assert_eq!(member.due_merges().len(), 1);
+        assert_eq!(member.tables.has_work_to_finish(&member.map), is_awaited);
+    }
+}
+
+#[test]
 fn a_flush_waits_for_a_merge_that_earlier_runs_have_left_with_more_superseded_than_live_bytes() {
     let mut member = Member::new();
     member.put_table(0..40);

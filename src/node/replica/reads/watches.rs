@@ -72,6 +72,11 @@ impl Watches {
         self.parked.tick(applied);
     }
 
+    /// Has all waiting requests answered now, with the news that nothing has changed up to `applied`.
+    pub(in crate::node::replica) fn wake_all(&mut self, applied: u64) {
+        self.parked.wake_all(applied);
+    }
+
     /// A snapshot at `index` replaces the map, which had applied the entries up to `applied`.
     pub(in crate::node::replica) fn on_snapshot_installed(&mut self, applied: u64, index: u64) {
         self.parked.wake_all(applied);

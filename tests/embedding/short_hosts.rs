@@ -1,0 +1,210 @@
+//! A shared map whose hosts each live for only a moment, while a guest stays: its upkeep, and the guest's long calls.
+
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use raftmap::backup::{Progress, Step};
+use raftmap::blocking::Map;
+use raftmap::results::Event;
+use raftmap::{Keys, OpenOptions};
+use support::{DEADLINE, eventually_blocking, noise, pause_blocking};
+
+use crate::shared_maps::{open, sessions, shared};
+
+const PAIRS: u32 = 4_000;
+const LIVE_BYTES: u64 = PAIRS as u64 * 1_020;
+
+fn with_tables() -> OpenOptions {
+    shared().memory(4 << 20)
+}
+
+fn guest_of(dir: &Path) -> Map {
+    Map::open_with(dir, shared().guest()).unwrap()
+}
+
+fn load(map: &Map, rows: std::ops::Range<u32>) {
+    map.load(rows.map(|row| (format!("key/{:04}", row % PAIRS), noise(row, 1_000)))).unwrap();
+}
+
+fn file_bytes(dir: &Path, prefix: &str) -> u64 {
+    let files = std::fs::read_dir(dir).unwrap().map(Result::unwrap);
+    let chosen = files.filter(|file| file.file_name().to_string_lossy().starts_with(prefix));
+    chosen.map(|file| file.metadata().unwrap().len()).sum()
+}
+
+/// The bound is the one that short runs of a private map keep.
+#[test]
+fn short_hosts_keep_the_tables_within_their_bound() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = Map::open_with(dir.path(), with_tables()).unwrap();
+    let guest = guest_of(dir.path());
+    load(&first, 0..PAIRS);
+    first.close().unwrap();
+
+    for run in 0..20 {
+        let host = Map::open_with(dir.path(), with_tables()).unwrap();
+        guest.len().unwrap();
+        load(&host, PAIRS + run * 300..PAIRS + (run + 1) * 300);
+        host.close().unwrap();
+        assert!(file_bytes(dir.path(), "table-") < LIVE_BYTES * 17 / 10, "after run {run}");
+    }
+}
+
+#[test]
+fn a_host_closes_although_its_guest_never_stops_writing() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut host = Map::open_with(dir.path(), with_tables()).unwrap();
+    let guest = guest_of(dir.path());
+    let loaded = Arc::new(AtomicU32::new(0));
+    let is_over = Arc::new(AtomicBool::new(false));
+    let writer = std::thread::spawn({
+        let (loaded, is_over) = (loaded.clone(), is_over.clone());
+        move || {
+            while !is_over.load(Ordering::SeqCst) {
+                let next = loaded.fetch_add(200, Ordering::SeqCst);
+                load(&guest, next..next + 200);
+            }
+        }
+    });
+
+    for round in 1..=3 {
+        eventually_blocking("work on the tables", || loaded.load(Ordering::SeqCst) > round * PAIRS);
+        let heir = Map::open_with(dir.path(), with_tables()).unwrap();
+        let closing = std::thread::spawn(move || host.close().unwrap());
+        eventually_blocking("the close", || closing.is_finished());
+        host = heir;
+    }
+
+    is_over.store(true, Ordering::SeqCst);
+    writer.join().unwrap();
+    assert_eq!(host.len().unwrap(), u64::from(PAIRS));
+}
+
+#[test]
+fn a_wasteful_log_is_compacted_by_a_host_that_closes_and_after_one_that_was_killed() {
+    for is_killed in [false, true] {
+        let dir = tempfile::tempdir().unwrap();
+        let host = open(dir.path());
+        let guest = guest_of(dir.path());
+        for round in 0..20_u32 {
+            guest.put("key", noise(round, 50_000)).unwrap();
+        }
+
+        let _next = match is_killed {
+            true => {
+                host.crash();
+                Some(open(dir.path()))
+            }
+            false => host.close().map(|()| None).unwrap(),
+        };
+        assert!(file_bytes(dir.path(), "") < 400_000, "killed: {is_killed}");
+    }
+}
+
+#[test]
+fn an_idle_watch_has_no_gap_although_the_closing_host_has_compacted_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let [host, heir] = [(); 2].map(|()| open(dir.path()));
+    let mut watch = heir.watch(Keys::prefix("watched"), None).unwrap();
+    let waiting_watches = || host.node().unwrap().metrics().unwrap().counters["map_followers_now"];
+    eventually_blocking("the long poll", || waiting_watches() == 1);
+    for round in 0..3_u32 {
+        host.put("other", noise(round, 50_000)).unwrap();
+    }
+    host.delete("other").unwrap();
+
+    host.close().unwrap();
+    let version = heir.put("watched", "1").unwrap();
+    let event = watch.next_timeout(DEADLINE).unwrap();
+    assert!(matches!(event, Some(Event::Changes { index, .. }) if index == version), "{event:?}");
+}
+
+#[test]
+fn the_session_of_a_killed_guest_goes_also_if_an_earlier_host_has_opened_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let [host, heir] = [(); 2].map(|()| open(dir.path()));
+    let guest = guest_of(dir.path());
+    guest.put("key", "before").unwrap();
+    host.close().unwrap();
+    guest.put("key", "after").unwrap();
+
+    assert_eq!(sessions(&heir), 1);
+    guest.crash();
+    eventually_blocking("the release", || sessions(&heir) == 0);
+}
+
+#[test]
+fn a_guest_is_ready_after_a_takeover_that_outlasts_the_check() {
+    let dir = tempfile::tempdir().unwrap();
+    let host = open(dir.path());
+    let guest = guest_of(dir.path());
+    host.close().unwrap();
+
+    let node = guest.node().unwrap();
+    let checking = std::thread::spawn(move || node.readiness().unwrap());
+    pause_blocking(Duration::from_millis(1_500));
+    let _next = open(dir.path());
+    assert!(checking.join().unwrap().is_ready());
+}
+
+/// Returns a callback for the progress of a backup that kills the host of `dir` and starts another, in each of the first `kills`
+/// attempts. The map must take several parts.
+fn kill_hosts_during_backup(dir: &Path, host: Map, kills: u32) -> impl Fn(Progress) + Send + Sync + 'static {
+    let dir = dir.to_owned();
+    let state = Mutex::new((Some(host), kills));
+    move |progress| {
+        let (host, kills) = &mut *state.lock().unwrap();
+        if progress.step == Step::Receiving && *kills > 0 {
+            *kills -= 1;
+            host.take().unwrap().crash();
+            *host = Some(open(&dir));
+        }
+    }
+}
+
+#[test]
+fn a_backup_begins_again_with_any_number_of_hosts() {
+    let home = tempfile::tempdir().unwrap();
+    let [dir, file] = ["map", "backup"].map(|name| home.path().join(name));
+    let host = open(&dir);
+    host.load((0..5_u32).map(|row| (row.to_string(), noise(row, 500_000)))).unwrap();
+    let guest = guest_of(&dir);
+    assert_eq!(guest.backup_with_progress(&file, kill_hosts_during_backup(&dir, host, 20)).unwrap().pairs, 5);
+}
+
+#[test]
+fn a_backup_that_cannot_connect_says_why() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("map");
+    let _host = open(&dir);
+    let guest = guest_of(&dir);
+    std::fs::remove_file(dir.join("SOCKET")).unwrap();
+    let refusal = raftmap::chain(&guest.backup(home.path().join("backup")).unwrap_err());
+    assert!(refusal.contains("cannot be reached through `SOCKET`"), "{refusal}");
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_backup_takes_any_free_place_of_the_host_and_names_the_limit_if_there_is_none() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    crate::child::run_in_own_process(|home| {
+        // The host reads its limit once, and then has places for 24 guests that may write and 4 that only read.
+        let [dir, file] = ["map", "backup"].map(|name| home.join(name));
+        let limits = getrlimit(Resource::Nofile);
+        setrlimit(Resource::Nofile, Rlimit { current: Some(64), ..limits }).unwrap();
+        let _host = open(&dir);
+        let guest = guest_of(&dir);
+        setrlimit(Resource::Nofile, Rlimit { current: limits.maximum, ..limits }).unwrap();
+        let join = |options: OpenOptions| Map::open_with(&dir, options.lock_timeout(Duration::ZERO)).ok();
+
+        let _readers = Vec::from_iter(std::iter::from_fn(|| join(shared().read_only())));
+        guest.backup(&file).unwrap();
+
+        // The place of that backup becomes free a moment after its end.
+        let _writers = [(); 23].map(|()| eventually_blocking("a place", || join(shared().guest())));
+        let refusal = raftmap::chain(&guest.backup(&file).unwrap_err());
+        assert!(refusal.contains("as many guests as it may"), "{refusal}");
+    });
+}
