@@ -74,7 +74,7 @@ impl VerifiedBackup {
         let checked = Self { path: file.into(), reader, outline };
         let mut with_ttl = 0;
         // The TTLs come after the pairs, so matching them takes a second pass.
-        if checked.outline.ttl_count() > 0 {
+        if checked.has_ttls() {
             let count = |_: TableRecord<'_>, ttl: Option<Duration>| {
                 with_ttl += u64::from(ttl.is_some());
                 Ok::<_, std::convert::Infallible>(())
@@ -92,6 +92,11 @@ impl VerifiedBackup {
     /// The backup's summary.
     pub fn summary(&self) -> Backup {
         summarize_backup(&self.reader, self.outline.pair_count())
+    }
+
+    /// Whether any pair has a TTL.
+    pub fn has_ttls(&self) -> bool {
+        self.outline.ttl_count() > 0
     }
 
     /// Passes each pair and its remaining TTL to `visit`, in key order, until that fails.

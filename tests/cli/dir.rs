@@ -1,6 +1,8 @@
 //! The calls of the command on the directory of a private map: beside the program that shares it, and without one.
 
+use std::io::{BufRead, BufReader};
 use std::path::Path;
+use std::process::Stdio;
 use std::time::Duration;
 
 use raftmap::OpenOptions;
@@ -141,4 +143,42 @@ fn a_short_torture_of_two_sharing_processes_passes() {
         .expect_code(0)
         .json();
     assert!(report["counts"]["hosts_killed"].as_u64() >= Some(1), "{report}");
+}
+
+/// The export waits at a full pipe, while the map changes and gets another host.
+#[test]
+fn an_export_is_of_one_moment_whatever_happens_while_it_prints() {
+    let dir = tempfile::tempdir().unwrap();
+    let [host, heir] = [(); 2].map(|()| share(dir.path()));
+    host.load((0..300).map(|number| (format!("{number:03}"), "old ".repeat(2_500)))).unwrap();
+
+    let mut export = command(dir.path(), TIMEOUT, &["export"]).stdout(Stdio::piped()).spawn().unwrap();
+    let mut lines = BufReader::new(export.stdout.take().unwrap()).lines().map(Result::unwrap);
+    assert!(lines.next().unwrap().contains("old"));
+    host.crash();
+    heir.load((0..301).map(|number| (format!("{number:03}"), "new"))).unwrap();
+
+    let rest = Vec::from_iter(lines);
+    assert!(export.wait().unwrap().success());
+    assert_eq!((rest.len(), rest.iter().filter(|line| line.contains("old")).count()), (300, 299));
+}
+
+#[test]
+fn an_export_has_the_ttls_of_now_and_needs_no_room_for_a_copy() {
+    const TTL: Duration = Duration::from_secs(3_600);
+    const IDLE_TIME: Duration = Duration::from_millis(1_500);
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open_with(dir.path(), OpenOptions::new().shared().wall_clock_ttls()).unwrap();
+    map.put_for("key", "value", TTL).unwrap();
+    support::pause_blocking(IDLE_TIME);
+
+    for (temporary, has_note) in [(std::env::temp_dir(), false), (dir.path().join("absent"), true)] {
+        let mut export = command(dir.path(), TIMEOUT, &["export"]);
+        let output = CommandOutput::run(export.env("TMPDIR", temporary)).expect_code(0);
+        assert_eq!(output.stderr.contains("page by page"), has_note, "{output:?}");
+
+        let pair: serde_json::Value =
+            serde_json::from_str(output.stdout_text().lines().next().unwrap()).unwrap();
+        assert!(Duration::from_millis(pair["for_ms"].as_u64().unwrap()) < TTL - IDLE_TIME / 2, "{output:?}");
+    }
 }

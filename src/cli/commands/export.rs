@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftmap::backup::{self as library, VerifiedBackup};
+use raftmap::backup::{self as library, BackupError, VerifiedBackup};
 use raftmap::lines::pairs;
 use raftmap::restore::{self, ExportedItem, Found, Remains, RestoreError};
 use raftmap::storage::fs::Fs;
@@ -19,7 +19,10 @@ use crate::cli::args::size;
 use crate::cli::args::spool;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::{self, ListOutputStyle, ListPrinter};
-use crate::cli::terminal::progress::{LatestBackupProgress, StatusLine, ThrottledProgressPrinter};
+use crate::cli::terminal::progress::{self, LatestBackupProgress, StatusLine, ThrottledProgressPrinter};
+
+/// The largest map that is copied whole for the export of a prefix, which may be a tiny part of it.
+const COPIED_FOR_PREFIX_BYTES_MAX: u64 = 256 << 20;
 
 const EXPORT_HELP: &str = "\
 One line per pair, in key order: {\"key\":\"color\",\"value\":\"green\",\"version\":812}. Bytes that are not UTF-8 are in \
@@ -28,6 +31,9 @@ as complete: it holds everything written up to log index I, so before the comman
 
 A cluster is read page by page, so its export is not a point-in-time snapshot. The export of a backup is one. So is that of a \
 stopped node's data directory, up to its last entry, which may be behind the cluster's or not yet committed.
+
+With --dir the map is first copied to a nameless file in TMPDIR, so the export is of one point in time, whoever hosts the map \
+meanwhile. If that copy fails, a note says so, and the map is read page by page. So is a --prefix of a map of over 256 MiB.
 
 With --skip-damaged, a directory whose tables are damaged or missing gives every pair that is still certain: never an older value, or a \
 deleted key. The keys that may be left out are named on standard error. The last line is then missing, and the exit code is 1.
@@ -62,7 +68,8 @@ pub(crate) struct ExportArgs {
 
 enum ExportSource {
     Cluster(Clerk),
-    Backup(Box<VerifiedBackup>),
+    /// A backup, and the time that has passed for its TTLs since it was taken.
+    Backup(Box<VerifiedBackup>, Duration),
     Directory(Box<Found>),
     DamagedDirectory(Box<Remains>),
 }
@@ -116,7 +123,7 @@ impl ExportSource {
     ) -> Result<Self, CliFailure> {
         if !OsFs.path_kind(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory())) {
             return VerifiedBackup::open(&path, progress)
-                .map(|checked| Self::Backup(checked.into()))
+                .map(|checked| Self::Backup(checked.into(), Duration::ZERO))
                 .map_err(backup::to_failure);
         }
         let source = match skip_damaged {
@@ -150,9 +157,37 @@ impl ExportSource {
         }
     }
 
+    /// Copies a private map, so that its export is of one moment. A read snapshot would not do: it has no TTLs, and it ends with
+    /// its host, when the lines that were printed cannot be taken back.
+    async fn copy_private_map(clerk: Clerk, has_prefix: bool) -> Result<Self, CliFailure> {
+        if has_prefix && clerk.quota().await?.used > COPIED_FOR_PREFIX_BYTES_MAX {
+            return Ok(Self::Cluster(clerk));
+        }
+
+        let dir = std::env::temp_dir();
+        let steps = LatestBackupProgress::default();
+        let copy = clerk.backup_unnamed(&dir, steps.progress_callback());
+        match progress::show_progress_during(copy, async || steps.to_text("copying the map")).await {
+            Ok(copy) => {
+                let passed = time_since_last_entry(&copy, &clerk).await?;
+                Ok(Self::Backup(copy.into(), passed))
+            }
+            Err(BackupError::Cluster(silence @ raftmap::Error::NoAnswer { .. })) => Err(silence.into()),
+            Err(error) => {
+                output::print_note(&format!(
+                    "raftmap: the export is read page by page, not at one point in time, because the map cannot be copied to \
+                     TMPDIR ({}): {}",
+                    dir.display(),
+                    chain(&error)
+                ));
+                Ok(Self::Cluster(clerk))
+            }
+        }
+    }
+
     fn damage_outside_tables(&self) -> Option<&str> {
         match self {
-            Self::Cluster(_) | Self::Backup(_) => None,
+            Self::Cluster(_) | Self::Backup(..) => None,
             Self::Directory(found) => found.sources().iter().find_map(|source| source.damage.as_deref()),
             Self::DamagedDirectory(remains) => remains.other_damage(),
         }
@@ -163,7 +198,7 @@ impl ExportSource {
         match self {
             // Any key will do, even an absent one: only the index matters.
             Self::Cluster(clerk) => Ok(clerk.read_index().await?),
-            Self::Backup(checked) => Ok(checked.summary().index),
+            Self::Backup(checked, _) => Ok(checked.summary().index),
             Self::Directory(found) => Ok(found.index()),
             Self::DamagedDirectory(remains) => Ok(remains.index()),
         }
@@ -188,9 +223,12 @@ impl ExportSource {
                     rest = scan.next(&page);
                 }
             }
-            Self::Backup(checked) => checked
+            Self::Backup(checked, passed) => checked
                 .for_each(|pair, ttl| match pair.key.starts_with(prefix) {
-                    true => take(ExportItem::of_pair(pair.key, pair.value, pair.version, ttl)),
+                    true => {
+                        let left = ttl.map(|ttl| ttl.saturating_sub(*passed));
+                        take(ExportItem::of_pair(pair.key, pair.value, pair.version, left))
+                    }
                     false => take(ExportItem::Skipped),
                 })
                 .map_err(backup::to_failure)??,
@@ -203,6 +241,21 @@ impl ExportSource {
         }
         Ok(())
     }
+}
+
+/// The time by which the TTLs in `copy` are too long. They count from the map's last log entry, which is old if the map is idle.
+/// Zero if the map has changed since the copy.
+async fn time_since_last_entry(copy: &VerifiedBackup, clerk: &Clerk) -> Result<Duration, CliFailure> {
+    if !copy.has_ttls() {
+        return Ok(Duration::ZERO);
+    }
+    let first_with_ttl = copy.for_each(|pair, ttl| ttl.map_or(Ok(()), |ttl| Err((pair.key.to_vec(), ttl))));
+    let Err((key, copied)) = first_with_ttl.map_err(backup::to_failure)? else { return Ok(Duration::ZERO) };
+
+    // Any one key shows how far the clock has run on, unless a later entry may have changed its TTL.
+    let left = clerk.get_with_ttl([key]).await?.pop().flatten().and_then(|found| found.left);
+    let is_unchanged = clerk.read_index().await? == copy.summary().index;
+    Ok(left.filter(|_| is_unchanged).map_or(Duration::ZERO, |left| copied.saturating_sub(left)))
 }
 
 /// The JSON lines of a page, with TTLs, which takes a second read. Keys that were deleted or expired since are omitted.
@@ -225,6 +278,7 @@ pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> ra
 }
 
 pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
+    let prefix = args.prefix.unwrap_or_default();
     let source = match args.from {
         Some(from) => {
             let steps = LatestBackupProgress::default();
@@ -233,7 +287,13 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
                 move || ExportSource::read(spool::backup_source_path(from), args.skip_damaged, reporter);
             steps.run_blocking("reading the source", read).await?
         }
-        None => ExportSource::Cluster(args.cluster.open(MapUse::Read).await?),
+        None => {
+            let clerk = args.cluster.open(MapUse::Read).await?;
+            match args.cluster.dir {
+                Some(_) => ExportSource::copy_private_map(clerk, !prefix.is_empty()).await?,
+                None => ExportSource::Cluster(clerk),
+            }
+        }
     };
     let mut list = ListPrinter::new(ListOutputStyle::JsonLines, "pairs");
     let index = source.read_log_index().await?;
@@ -257,7 +317,7 @@ pub(crate) async fn run(args: ExportArgs) -> CliCommandResult {
         progress.report_if_due(|| format!("{count} pairs, {}", size::format_bytes(bytes)));
         Ok(())
     };
-    let exported = source.export(args.prefix.unwrap_or_default().as_encoded_bytes(), take).await;
+    let exported = source.export(prefix.as_encoded_bytes(), take).await;
     let incomplete = (losses > 0).then(|| {
         CliFailure::new(CliExitCode::No, format!("the export has {count} pairs, and is incomplete"))
             .append_message("import it with --partial, and take the keys named above from a backup")
