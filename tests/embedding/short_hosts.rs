@@ -1,6 +1,8 @@
 //! A shared map whose hosts each live for only a moment, while a guest stays: its upkeep, and the guest's long calls.
 
+use std::future::poll_fn;
 use std::path::Path;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -172,6 +174,42 @@ fn a_backup_begins_again_with_any_number_of_hosts() {
     host.load((0..5_u32).map(|row| (row.to_string(), noise(row, 500_000)))).unwrap();
     let guest = guest_of(&dir);
     assert_eq!(guest.backup_with_progress(&file, kill_hosts_during_backup(&dir, host, 20)).unwrap().pairs, 5);
+}
+
+#[test]
+fn a_backup_with_a_deadline_ends_although_no_host_lives_long_enough() {
+    let home = tempfile::tempdir().unwrap();
+    let [dir, file] = ["map", "backup"].map(|name| home.path().join(name));
+    let host = open(&dir);
+    host.load((0..5_u32).map(|row| (row.to_string(), noise(row, 500_000)))).unwrap();
+    let hasty = guest_of(&dir).with_deadline(Duration::from_secs(1));
+
+    // On a slow machine a single request may time out first.
+    let ended = hasty.backup_with_progress(&file, kill_hosts_during_backup(&dir, host, 500));
+    let failure = raftmap::chain(&ended.unwrap_err());
+    assert!(failure.contains("host after host") || failure.contains("within 1s"), "{failure}");
+}
+
+#[test]
+fn a_mirror_loads_although_host_after_host_lacks_the_history_of_its_earlier_pages() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut host = open(dir.path());
+    host.load((0..3_u32).map(|row| (format!("large/{row}"), noise(row, 600_000)))).unwrap();
+    let guest = guest_of(dir.path());
+
+    // The future is polled when a response has arrived, so the host changes between two requests.
+    let mut loading = pin!(guest.clerk().mirror(Keys::prefix("large/")));
+    let mut changes = 0..10;
+    let mirror = guest.block_on(poll_fn(|context| {
+        if changes.next().is_some() {
+            host.put("other", "").unwrap();
+            host.compact().unwrap();
+            host.clone().crash();
+            host = open(dir.path());
+        }
+        loading.as_mut().poll(context)
+    }));
+    assert_eq!(mirror.unwrap().view().len(), 3);
 }
 
 #[test]
