@@ -143,3 +143,22 @@ fn a_write_that_ended_as_unknown_under_an_earlier_host_does_not_block_the_window
     machine.resume_unknown_call(ms(6), stranded, NO_DEADLINE);
     assert_eq!(take_outcome_of(&mut machine, stranded), CallOutcome::Expired);
 }
+
+#[test]
+fn a_call_that_times_out_at_a_new_host_does_not_report_that_the_old_one_was_stopping() {
+    let info = ServerClusterInfo { era: Some(0), is_since_0_4: true, ..ServerClusterInfo::default() };
+    let mut machine = ClientMachine::new(vec![local_server()], 4);
+    machine.make_guest();
+    machine.on_server_cluster_info(ms(0), A, info);
+    let call = machine.start_read(ms(0), ms(1_000), Query::Len, Reads::Newest);
+    let request = take_only_request(&mut machine, A);
+    respond(&mut machine, 1, A, request.id, Err(Refusal::Stopping));
+    machine.on_link_down(ms(2), A);
+
+    machine.on_server_cluster_info(ms(3), A, info);
+    machine.make_host(ms(3));
+    machine.tick(ms(500));
+    take_only_request(&mut machine, A);
+    machine.tick(ms(1_000));
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NoAnswer);
+}

@@ -16,7 +16,7 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
-use self::long_reads::LongReads;
+use self::long_reads::{LongReadObserver, LongReads};
 use super::SESSION_OWNER;
 use super::holdings::{Admission, Holdings};
 use super::stream::{FrameReader, FrameStream};
@@ -56,7 +56,7 @@ pub(super) struct Host {
     reader_places: Semaphore,
     /// With those that have not sent a hello. Further ones wait in the backlog.
     connections_max: usize,
-    long_reads: LongReads,
+    long_reads: Arc<LongReads>,
 }
 
 impl Host {
@@ -72,7 +72,7 @@ impl Host {
             writer_places: Semaphore::new(writers),
             reader_places: Semaphore::new(readers),
             connections_max: writers + 2 * readers,
-            long_reads: LongReads::default(),
+            long_reads: Arc::default(),
         })
     }
 
@@ -92,7 +92,7 @@ impl Host {
         }
     }
 
-    /// Gives the guests' backups and long counts a moment to finish before this host closes: see [`long_reads`].
+    /// Gives the guests' backups and counts a moment to finish before this host closes: see [`long_reads`].
     pub(super) async fn wait_for_long_reads(&self) {
         self.long_reads.wait_for_end().await;
     }
@@ -110,9 +110,9 @@ impl Host {
             era: self.node.restore_epoch().unwrap_or(0),
             cluster_id: self.node.cluster_id(),
         })));
-        let connection = GuestConnection::new(self.node.clone(), stream, access);
+        let connection = GuestConnection::new(&self, stream, access);
         let error = tokio::select! {
-            Err(error) = connection.receive_requests(&self.long_reads) => error,
+            Err(error) = connection.receive_requests() => error,
             error = connection.guest.stream.send_backlog() => error,
         };
         tracing::debug!(%error, "a guest has left");
@@ -167,6 +167,7 @@ struct Guest {
     node: Arc<SharedNodeState>,
     stream: FrameStream,
     holdings: Mutex<Holdings>,
+    long_reads: LongReadObserver,
 }
 
 impl Guest {
@@ -175,6 +176,15 @@ impl Guest {
         let input =
             ReplicaInput::Client { client: NOBODY, owner: SESSION_OWNER, request: Request { id: 0, body } };
         let _stopped_already = self.node.inbox.push(InboxLane::Internal, input);
+    }
+
+    /// Adds a response to the `frames` that are sent next.
+    fn append_response(&self, frames: &mut Vec<u8>, response: &Response) {
+        self.long_reads.on_response(response);
+        if let Err(error) = append_frame(frames, response) {
+            let body = Err(Refusal::TooLarge { what: error.to_string() });
+            let _always_fits = append_frame(frames, &Response { id: response.id, body });
+        }
     }
 
     fn has_room(&self) -> bool {
@@ -199,20 +209,13 @@ impl ResponseSink for Guest {
             if unread + frames.len() >= UNREAD_BYTES_MAX && is_response_to_read(&response) {
                 response.body = Err(Refusal::Busy);
             }
-            append_response(&mut frames, &response);
+            self.append_response(&mut frames, &response);
         }
         drop(holdings);
         self.stream.send(&frames);
         if is_awaited {
             self.stream.progress.notify_one();
         }
-    }
-}
-
-fn append_response(frames: &mut Vec<u8>, response: &Response) {
-    if let Err(error) = append_frame(frames, response) {
-        let body = Err(Refusal::TooLarge { what: error.to_string() });
-        let _always_fits = append_frame(frames, &Response { id: response.id, body });
     }
 }
 
@@ -224,17 +227,21 @@ struct GuestConnection {
 }
 
 impl GuestConnection {
-    fn new(node: Arc<SharedNodeState>, stream: FrameStream, access: Access) -> Self {
-        let guest = Arc::new(Guest { node, stream, holdings: Mutex::default() });
+    fn new(host: &Host, stream: FrameStream, access: Access) -> Self {
+        let guest = Arc::new(Guest {
+            node: host.node.clone(),
+            stream,
+            holdings: Mutex::default(),
+            long_reads: host.long_reads.observer(),
+        });
         let client = guest.node.clients.add(guest.clone());
         Self { guest, client, permissions: ClientPermissions::for_guest(access == Access::Write) }
     }
 
     /// Serves requests until the guest leaves, or sends something else.
-    async fn receive_requests(&self, long_reads: &LongReads) -> io::Result<()> {
+    async fn receive_requests(&self) -> io::Result<()> {
         let stream = &self.guest.stream;
         let mut reader = FrameReader::default();
-        let mut long_read = None;
         loop {
             reader.wait_for_frame(stream).await?;
             while !self.guest.has_room() {
@@ -246,7 +253,6 @@ impl GuestConnection {
                 && let Some(frame) = reader.next_frame()?
             {
                 let request = decode_request(frame).map_err(io::Error::other)?;
-                long_reads.on_request(&mut long_read, &request.body);
                 self.serve(request, frame.len(), &mut answers)?;
                 tokio::task::coop::consume_budget().await;
             }
@@ -258,7 +264,8 @@ impl GuestConnection {
 
     /// Queues a request that was `length` bytes long, or adds its response to `answers`.
     fn serve(&self, request: Request, length: usize, answers: &mut Vec<u8>) -> io::Result<()> {
-        let Guest { node, holdings, .. } = &*self.guest;
+        let Guest { node, holdings, long_reads, .. } = &*self.guest;
+        long_reads.on_request(&request);
         let ids = request.response_ids();
         let answer = match self.permissions.check_guest(&request.body) {
             Ok(()) => node.shelf.serve(&request.body).map(Ok),
@@ -274,10 +281,12 @@ impl GuestConnection {
                     node.clients.refuse(self.client, ids, &refusal);
                 }
             }
-            Admission::Answered(body @ Ok(_)) => append_response(answers, &Response { id: request.id, body }),
+            Admission::Answered(body @ Ok(_)) => {
+                self.guest.append_response(answers, &Response { id: request.id, body })
+            }
             Admission::Answered(refusal) => {
                 for id in ids {
-                    append_response(answers, &Response { id, body: refusal.clone() });
+                    self.guest.append_response(answers, &Response { id, body: refusal.clone() });
                 }
             }
             Admission::RepeatedId => return Err(io::Error::other("two requests have one id")),

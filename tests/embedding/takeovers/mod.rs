@@ -148,7 +148,7 @@ impl Round {
         let interrupted = self.interruptions(&rows, &mut commands);
 
         // The last responses of a host that closes, such as its refusals, may or may not arrive.
-        relay.end(self.end == HostEnd::Close && self.steps % 2 == 1);
+        relay.end(self.end == HostEnd::Close && self.steps > STEPS / 2);
         wait_for_rows(&rows, "the results", RunningRow::has_ended);
         let failures = Vec::from_iter(rows.into_iter().filter_map(RunningRow::title_if_failed));
         assert!(failures.is_empty(), "{self:?}: these rows have failed: {failures:#?}");

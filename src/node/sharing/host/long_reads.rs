@@ -1,121 +1,172 @@
-//! The guests' *long reads*: backups, and counts that take several requests.
+//! The guests' *long reads*: backups and counts, which read one state of the map in several parts.
 //!
-//! A long read needs one state of the map, which ends with its host, so the guest must begin again at the next one. Among hosts
-//! that each live for only a moment it would never finish. A host that closes therefore waits a little for the long reads that
-//! are under way. It serves all guests meanwhile.
+//! That state ends with its host, so the guest must begin again at the next one. Among hosts that each live for only a moment it
+//! would never finish. A host that closes therefore waits a little for the long reads that are under way, and serves all guests
+//! meanwhile.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use tokio::sync::{Notify, OwnedRwLockReadGuard, RwLock};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotSelection};
-use crate::wire::client::{Query, RequestBody};
+use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection};
+use crate::node::shared::lock;
+use crate::wire::client::{Query, Request, RequestBody, Response, ResponseBody};
 
 /// The longest that a close waits for long reads. The close of a private map may wait as long for a merge.
 const CLOSE_DELAY_MAX: Duration = Duration::from_secs(2);
 
-/// A close stops waiting once no long read has asked for a part within this time, so that a stopped guest does not delay it.
+/// The time that a guest has to ask for the next part. After that it counts as stopped, and a close no longer waits for it.
 const PAUSE_BETWEEN_PARTS_MAX: Duration = Duration::from_millis(250);
 
-/// The long reads of all guests.
+/// The time between two looks of a close at the long reads.
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The long reads of all guests. A guest's holdings bound those that await a part, and the others are dropped after their pause.
 #[derive(Debug, Default)]
 pub(super) struct LongReads {
-    /// Each long read holds this lock shared, and the close asks for it exclusively. The lock is fair, so a read that begins
-    /// during the close does not get it, and is not waited for.
-    under_way: Arc<RwLock<()>>,
-    /// Notified whenever a read that holds the lock asks for a part.
-    progress: Notify,
+    under_way: Mutex<Vec<LongRead>>,
+    next_connection: AtomicU64,
 }
 
-/// The long read of one connection. Dropping it ends the wait for it.
 #[derive(Debug)]
-pub(super) struct LongRead {
-    /// The read snapshot of a count. `None` for a backup, which has a connection of its own and ends with that.
+struct LongRead {
+    connection: u64,
+    /// The read snapshot of a count. `None` for a backup, which has a connection of its own.
     snapshot: Option<ReadSnapshotId>,
-    _under_way: OwnedRwLockReadGuard<()>,
+    stage: Stage,
+    /// Whether it was under way when the close began. A close waits for no later one, or there might always be one.
+    delays_close: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    /// The host works on the request with this id, which may take long if it needs the disk.
+    AwaitsPart(u64),
+    /// The host has sent a part at this time, and more are to follow.
+    HasPart(Instant),
+}
+
+impl LongRead {
+    fn is_stalled(&self) -> bool {
+        matches!(self.stage, Stage::HasPart(sent_at) if sent_at.elapsed() >= PAUSE_BETWEEN_PARTS_MAX)
+    }
 }
 
 impl LongReads {
-    /// Updates `current`, the long read of a connection, for a request that has arrived on that connection.
-    pub(super) fn on_request(&self, current: &mut Option<LongRead>, request: &RequestBody) {
-        let snapshot = match (request, request.query()) {
+    /// Returns the observer of a new connection.
+    pub(super) fn observer(self: &Arc<Self>) -> LongReadObserver {
+        LongReadObserver {
+            reads: self.clone(),
+            connection: self.next_connection.fetch_add(1, Ordering::Relaxed),
+        }
+    }
+
+    /// Returns once the long reads that are under way now have ended or stalled, or have taken too long.
+    pub(super) async fn wait_for_end(&self) {
+        for read in lock(&self.under_way).iter_mut() {
+            read.delays_close = true;
+        }
+
+        let is_delayed = || lock(&self.under_way).iter().any(|read| read.delays_close && !read.is_stalled());
+        let ended = async {
+            while is_delayed() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let _too_slow = timeout(CLOSE_DELAY_MAX, ended).await;
+    }
+}
+
+/// Finds the long reads among the requests and responses of one connection. Dropping it ends them.
+pub(super) struct LongReadObserver {
+    reads: Arc<LongReads>,
+    connection: u64,
+}
+
+impl LongReadObserver {
+    pub(super) fn on_request(&self, request: &Request) {
+        let snapshot = match (&request.body, request.body.query()) {
             (RequestBody::Image { .. } | RequestBody::Part { .. }, _) => None,
-            (_, Some(Query::Snapshot(request))) => match &**request {
-                ReadSnapshotRequest::Read(id, ReadSnapshotSelection::Count(part)) if part.after.is_some() => {
-                    Some(*id)
-                }
-                ReadSnapshotRequest::Close(id) => {
-                    current.take_if(|read| read.snapshot == Some(*id));
-                    return;
-                }
-                ReadSnapshotRequest::Open { .. } | ReadSnapshotRequest::Read(..) => return,
+            (_, Some(Query::Snapshot(request))) => match **request {
+                ReadSnapshotRequest::Read(id, ReadSnapshotSelection::Count(_)) => Some(id),
+                ReadSnapshotRequest::Read(..)
+                | ReadSnapshotRequest::Open { .. }
+                | ReadSnapshotRequest::Close(_) => return,
             },
             _ => return,
         };
 
-        let held = current.take().map(|read| read._under_way);
-        if let Some(_under_way) = held.or_else(|| self.under_way.clone().try_read_owned().ok()) {
-            *current = Some(LongRead { snapshot, _under_way });
-            self.progress.notify_waiters();
+        let mut reads = lock(&self.reads.under_way);
+        reads.retain(|read| !read.is_stalled());
+        let (connection, stage) = (self.connection, Stage::AwaitsPart(request.id));
+        match reads.iter_mut().find(|read| (read.connection, read.snapshot) == (connection, snapshot)) {
+            Some(read) => read.stage = stage,
+            None => reads.push(LongRead { connection, snapshot, stage, delays_close: false }),
         }
     }
 
-    /// Returns once the long reads that are under way now have ended, or are not worth a longer wait.
-    pub(super) async fn wait_for_end(&self) {
-        let stalled =
-            async { while timeout(PAUSE_BETWEEN_PARTS_MAX, self.progress.notified()).await.is_ok() {} };
-        tokio::select! {
-            _all_ended = self.under_way.write() => {}
-            _too_slow = timeout(CLOSE_DELAY_MAX, stalled) => {}
-        }
+    pub(super) fn on_response(&self, response: &Response) {
+        let has_more = match &response.body {
+            Ok(ResponseBody::Image { .. }) => true,
+            Ok(ResponseBody::Part { last, .. }) => !last,
+            Ok(ResponseBody::Snapshot { response, .. }) => {
+                matches!(response, ReadSnapshotResponse::Counted { last: Some(_), .. })
+            }
+            Err(_) => false,
+            Ok(_) => return,
+        };
+
+        let awaited = (self.connection, Stage::AwaitsPart(response.id));
+        lock(&self.reads.under_way).retain_mut(|read| {
+            if (read.connection, read.stage) != awaited {
+                return true;
+            }
+            read.stage = Stage::HasPart(Instant::now());
+            has_more
+        });
+    }
+}
+
+impl Drop for LongReadObserver {
+    fn drop(&mut self) {
+        lock(&self.reads.under_way).retain(|read| read.connection != self.connection);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use raftmap_storage::types::Index;
-    use tokio::time::{Instant, sleep};
-
     use super::*;
-    use crate::kv::Scan;
 
-    const PART: RequestBody = RequestBody::Part { image: 1, offset: 0 };
-    const STEP: Duration = Duration::from_millis(100);
-
-    /// Returns how long a close waits, on a paused clock, if one connection sends the first of `requests` before the close and
-    /// the others a `STEP` apart.
-    async fn close_delay(requests: Vec<RequestBody>) -> Duration {
-        let reads = LongReads::default();
-        let mut current = None;
-        reads.on_request(&mut current, &requests[0]);
-
+    /// Returns how many milliseconds a close waits, on a paused clock, for a guest that takes backups of this many `parts` without
+    /// end. The host needs `work_ms` for each part, and the guest then `pause_ms` for its next request.
+    async fn close_delay_ms(parts: u64, work_ms: u64, pause_ms: u64) -> u64 {
+        let reads = Arc::<LongReads>::default();
+        let observer = reads.observer();
         let guest = async {
-            for request in &requests[1..] {
-                sleep(STEP).await;
-                reads.on_request(&mut current, request);
+            for id in 1.. {
+                observer.on_request(&Request { id, body: RequestBody::Part { image: 1, offset: 0 } });
+                sleep(Duration::from_millis(work_ms)).await;
+                let part = ResponseBody::Part { bytes: "part".into(), last: id % parts == 0 };
+                observer.on_response(&Response { id, body: Ok(part) });
+                sleep(Duration::from_millis(pause_ms)).await;
             }
-            std::future::pending().await
         };
+
         let began = Instant::now();
         tokio::select! {
-            () = reads.wait_for_end() => began.elapsed(),
-            never = guest => never,
+            biased;
+            () = guest => {}
+            () = reads.wait_for_end() => {}
         }
+        began.elapsed().as_millis() as u64
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_close_waits_for_a_long_read_only_while_it_gets_on_and_up_to_a_limit() {
-        let id = ReadSnapshotId { index: Index(7), token: 1 };
-        let of_snapshot = |request: ReadSnapshotRequest| RequestBody::Read(Query::Snapshot(request.into()));
-        let later_part = Scan { after: Some("key".into()), ..Scan::prefix("") };
-        let count = of_snapshot(ReadSnapshotRequest::Read(id, ReadSnapshotSelection::Count(later_part)));
-        let close = of_snapshot(ReadSnapshotRequest::Close(id));
-
-        assert_eq!(close_delay(vec![RequestBody::Status, PART]).await, Duration::ZERO);
-        assert_eq!(close_delay(vec![count.clone(), count.clone(), count, close]).await, 3 * STEP);
-        assert_eq!(close_delay(vec![PART; 5]).await, 4 * STEP + PAUSE_BETWEEN_PARTS_MAX);
-        assert_eq!(close_delay(vec![PART; 100]).await, CLOSE_DELAY_MAX);
+        assert_eq!(close_delay_ms(3, 400, 100).await, 1_400, "it ends, and the next one does not count");
+        assert_eq!(close_delay_ms(3, 400, 9_000).await, 650, "its guest is stopped");
+        assert_eq!(close_delay_ms(99, 400, 100).await, 2_000, "it takes too long");
     }
 }
