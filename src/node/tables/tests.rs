@@ -8,7 +8,7 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::table::{BlockCache, TableDir, TombstonePolicy};
-use raftmap_storage::types::{DiskId, NodeId, Position};
+use raftmap_storage::types::{DiskId, Index, NodeId, Position};
 
 use super::damage::{TableDamage, TableFileOffset};
 use super::intake::RefusedSnapshot;
