@@ -10,6 +10,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::Duration;
 
+use raftmap_process::without_forks;
+
 use crate::config::NodeConfig;
 use crate::node::stop::chain;
 use crate::node::{Node, StartError};
@@ -61,16 +63,17 @@ const LOOPBACK_NODE_PORTS: Range<u16> = 16_384..32_768;
 
 fn free_address() -> io::Result<SocketAddr> {
     static NEXT: OnceLock<AtomicU16> = OnceLock::new();
+    let probe = |port| without_forks(|| UdpSocket::bind((Ipv4Addr::LOCALHOST, port))?.local_addr());
     // Concurrent processes start at different ports.
     let next = NEXT.get_or_init(|| AtomicU16::new(RandomState::new().hash_one(()) as u16));
     for _ in LOOPBACK_NODE_PORTS {
         let port = LOOPBACK_NODE_PORTS.start
             + next.fetch_add(1, Ordering::Relaxed) % (LOOPBACK_NODE_PORTS.end - LOOPBACK_NODE_PORTS.start);
-        if let Ok(socket) = UdpSocket::bind((Ipv4Addr::LOCALHOST, port)) {
-            return socket.local_addr();
+        if let Ok(address) = probe(port) {
+            return Ok(address);
         }
     }
-    UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()
+    probe(0)
 }
 
 #[cfg(test)]

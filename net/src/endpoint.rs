@@ -6,11 +6,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use quinn::{Endpoint, ServerConfig};
+use raftmap_process::ParentOnly;
+use raftmap_process::socket::check_runtime_can_watch;
 
 use crate::identity::Identity;
 use crate::limits::TransportLimits;
 use crate::quic;
-use crate::socket::NoSocket;
+use crate::socket::{CountingSocket, NoSocket};
 use crate::supervise::{SupervisedRuntime, TransportTaskSupervisor};
 
 /// How long to wait for an address that a stopping transport of this process may still hold.
@@ -22,7 +24,7 @@ const STALE_PACKETS_MAX: usize = 65_536;
 /// A bound socket, with its actual buffer size if that is smaller than requested.
 #[derive(Debug)]
 pub(crate) struct BoundSocket {
-    socket: UdpSocket,
+    socket: ParentOnly<UdpSocket>,
     short: Option<usize>,
 }
 
@@ -65,9 +67,8 @@ impl BoundSocket {
     /// Checks that the current runtime has a timer and can register the socket.
     pub(crate) fn check_runtime_drivers(self) -> io::Result<Self> {
         drop(tokio::time::sleep(Duration::ZERO));
-        self.socket.set_nonblocking(true)?;
-        let socket = tokio::net::UdpSocket::from_std(self.socket)?.into_std()?;
-        Ok(Self { socket, ..self })
+        check_runtime_can_watch(&*self.socket)?;
+        Ok(self)
     }
 
     /// Drops packets that arrived before the endpoint listened: their senders have given up, and they would delay new ones.
@@ -102,10 +103,10 @@ pub(crate) fn open_quic_endpoint(
         );
     }
     let _context = tasks.handle().enter();
-    Endpoint::new(
+    Endpoint::new_with_abstract_socket(
         quic::endpoint_config(identity),
         server,
-        bound.socket,
+        Arc::new(CountingSocket::new(bound.socket, tasks.datagram_counter())?),
         Arc::new(SupervisedRuntime(tasks.clone())),
     )
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{AckFrequencyConfig, EndpointConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
+use raftmap_process::ParentOnly;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::congestion::TolerantCubicFactory;
@@ -124,8 +125,9 @@ impl HmacKey for StatelessResetKey {
 pub(crate) fn bind_udp_socket(
     addr: SocketAddr,
     wanted: usize,
-) -> std::io::Result<(UdpSocket, Option<usize>)> {
-    let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP))?;
+) -> std::io::Result<(ParentOnly<UdpSocket>, Option<usize>)> {
+    let socket =
+        ParentOnly::open(|| Socket::new(Domain::for_address(addr), Type::DGRAM, Some(Protocol::UDP)))?;
     if addr.is_ipv6() {
         socket.set_only_v6(false)?;
     }
@@ -133,5 +135,5 @@ pub(crate) fn bind_udp_socket(
     let _refused = (socket.set_recv_buffer_size(wanted), socket.set_send_buffer_size(wanted));
     socket.bind(&addr.into())?;
     let got = socket.recv_buffer_size()?.min(socket.send_buffer_size()?);
-    Ok((socket.into(), (got < wanted).then_some(got)))
+    Ok((socket.convert(|socket| Ok(socket.into()))?, (got < wanted).then_some(got)))
 }

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime};
+use raftmap_process::ParentOnly;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -53,6 +54,11 @@ impl TransportTaskSupervisor {
             changed: watch::Sender::new(()),
             datagrams_sent: Arc::default(),
         }))
+    }
+
+    /// The count of sent packets, to which each socket of this transport adds.
+    pub(crate) fn datagram_counter(&self) -> Arc<AtomicU64> {
+        self.0.datagrams_sent.clone()
     }
 
     pub(crate) fn handle(&self) -> &Handle {
@@ -167,9 +173,7 @@ impl Runtime for SupervisedRuntime {
     }
 
     fn wrap_udp_socket(&self, socket: UdpSocket) -> io::Result<Arc<dyn AsyncUdpSocket>> {
-        let inner = TokioRuntime.wrap_udp_socket(socket)?;
-        let sent = self.0.0.datagrams_sent.clone();
-        Ok(Arc::new(CountingSocket { inner, sent }))
+        Ok(Arc::new(CountingSocket::new(ParentOnly::adopt(socket), self.0.datagram_counter())?))
     }
 
     fn now(&self) -> Instant {

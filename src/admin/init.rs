@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raftmap_process::runtime::lookup_host;
 use tokio::time::Instant;
 
 use super::init_addresses::{self, ReportedAddresses};
@@ -296,6 +297,6 @@ async fn resolve_and_request(
     body: RequestBody,
 ) -> Option<Result<ResponseBody, Error>> {
     // Prefers IPv4: `localhost` resolves to its IPv6 address first, on which few nodes listen.
-    let server = tokio::net::lookup_host(address.as_str()).await.ok()?.min_by_key(SocketAddr::is_ipv6)?;
+    let server = lookup_host(address.as_str()).await.ok()?.min_by_key(SocketAddr::is_ipv6)?;
     Some(super::request_once(server, options, timeout, body).await)
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_net::ClientEndpoint;
+use raftmap_process::runtime::lookup_host;
 use raftmap_storage::snapshot::SnapshotFileHeader;
 use raftmap_storage::types::Index;
 
@@ -140,7 +141,7 @@ pub(super) async fn hold_backup_image_remotely(clerk: &Clerk) -> Result<BackupIm
     let mut servers = Vec::new();
     let endpoint = endpoint.ok_or(Error::Stopped)?;
     for name in names {
-        servers.extend(tokio::net::lookup_host(name.as_str()).await.into_iter().flatten());
+        servers.extend(lookup_host(name.as_str()).await.into_iter().flatten());
     }
     Ok(hold_cluster_image(clerk, &servers, &|_| Ok(endpoint.clone()), clerk.call_timeout()).await?.0)
 }

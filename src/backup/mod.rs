@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::time::Duration;
 
+use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::PathKind;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::{OsFs, UnnamedFileFs};
@@ -363,5 +364,5 @@ async fn download_image<F: Fs>(
 
 /// Runs blocking disk I/O off the runtime's worker threads.
 async fn run_blocking_io<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
-    tokio::task::spawn_blocking(work).await.map_err(|_| Error::RuntimeEnded)
+    spawn_blocking(work).await.map_err(|_| Error::RuntimeEnded)
 }

@@ -4,6 +4,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use raftmap_process::without_forks;
 use raftmap_storage::fs::{DirectoryLockMode, Fs, LOCK};
 use raftmap_storage::os::{OsFs, absolute_path_if_accessible};
 use raftmap_storage::snapshot::parse_file_name;
@@ -49,7 +50,7 @@ impl PartialBackup {
     /// Renames the finished snapshot to the target file, and syncs the directory.
     pub(super) fn rename_to_target(&self, published: &Path) -> Result<(), BackupError> {
         let renamed = std::fs::rename(published, &self.file);
-        let synced = renamed.and_then(|()| std::fs::File::open(parent_directory(&self.file))?.sync_all());
+        let synced = renamed.and_then(|()| OsFs.sync_dir(parent_directory(&self.file)));
         synced.map_err(|source| BackupError::Io { path: self.file.clone(), source })
     }
 }
@@ -64,12 +65,19 @@ fn parent_directory(file: &Path) -> &Path {
     file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
+/// The names in `dir`, as far as they can be read.
+fn entry_names(dir: &Path) -> Vec<std::ffi::OsString> {
+    without_forks(|| {
+        std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name()).collect()
+    })
+}
+
 /// Removes the leftovers of killed backups to the same file: folders whose lock is not held.
 fn remove_abandoned_backup_folders(parent: &Path, prefix: &OsStr) {
-    for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
-        let folder = entry.path();
+    for entry in entry_names(parent) {
+        let folder = parent.join(&entry);
         let is_random = |rest: &[u8]| rest.len() == 32 && rest.iter().all(u8::is_ascii_hexdigit);
-        if entry.file_name().as_encoded_bytes().strip_prefix(prefix.as_encoded_bytes()).is_some_and(is_random)
+        if entry.as_encoded_bytes().strip_prefix(prefix.as_encoded_bytes()).is_some_and(is_random)
             && folder.join(LOCK).exists()
             && let Ok(_lock) = OsFs.claim(&folder, DirectoryLockMode::Look)
         {
@@ -81,8 +89,7 @@ fn remove_abandoned_backup_folders(parent: &Path, prefix: &OsStr) {
 /// Removes a folder that holds only a backup's temporary files. A folder with any other content is left alone.
 fn remove_partial_backup_folder(folder: &Path) {
     let is_ours = |name: &str| name == LOCK || name.starts_with("tmp-") || parse_file_name(name).is_some();
-    let Ok(entries) = std::fs::read_dir(folder) else { return };
-    let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
+    let names = entry_names(folder);
     if names.iter().all(|name| name.to_str().is_some_and(is_ours)) {
         for name in names.iter() {
             _ = std::fs::remove_file(folder.join(name));

@@ -36,7 +36,11 @@ impl Map {
     }
 
     /// Waits for an async call that has no blocking form, such as [`admin::init`](crate::admin::init). Tasks that it
-    /// spawns run on the map's background thread, and end when the map is closed.
+    /// spawns run on a background thread, and end when the map is closed. That thread blocks signals, and a program that such
+    /// a task starts inherits its mask.
+    ///
+    /// This is the only blocking call that starts tokio's I/O driver. If tokio has its feature `signal`, that driver opens a
+    /// socket for the whole process, which a daemon must not close between two calls of `block_on`.
     pub fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
         self.runtime.block_on_application_future(future)
     }

@@ -165,12 +165,9 @@ impl BlockingRuntime {
 
     /// Waits for a future of the application, which needs a running thread even if the map is closed.
     pub(super) fn block_on_application_future<T>(&self, future: impl Future<Output = T>) -> T {
-        let start = || {
-            with_tokio_context(TokioExecutor::start)
-                .unwrap_or_else(|_| TokioExecutor::threadless_for_failing_calls())
-        };
+        let start = TokioExecutor::start_for_application;
         match self.inner.executor() {
-            Some(_running) => self.wait_without_timers(future),
+            Some(running) => running.for_application().block_on_reentrant(pin!(future)),
             None if self.inner.is_forked() => start().block_on_reentrant(pin!(future)),
             None => self.inner.spare.get_or_init(start).block_on_reentrant(pin!(future)),
         }

@@ -13,6 +13,7 @@ use std::time::Duration;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
+use raftmap_process::ParentOnly;
 use rustix::process::{Resource, getrlimit};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -43,7 +44,7 @@ struct ConnectionActivity {
     awaits_response: AtomicBool,
 }
 
-pub(super) async fn accept_connections(socket: TcpListener, site: Arc<HttpState>) {
+pub(super) async fn accept_connections(socket: ParentOnly<TcpListener>, site: Arc<HttpState>) {
     let mut tasks = JoinSet::new();
     let queue = Arc::new(Mutex::new(()));
     let mut open = VecDeque::<(AbortHandle, Arc<ConnectionActivity>)>::new();
@@ -53,9 +54,8 @@ pub(super) async fn accept_connections(socket: TcpListener, site: Arc<HttpState>
         // The latest connections have had no turn to read their request yet.
         let young = HTTP_ACCEPTS_BETWEEN_PAUSES.min(most / 2);
         for _ in 0..young {
-            let accepted = socket.accept().await;
-            let Ok((stream, _)) =
-                accepted.inspect_err(|error| tracing::debug!(%error, "cannot accept for HTTP"))
+            let accepted = ParentOnly::open_async(async { Ok(socket.accept().await?.0) }).await;
+            let Ok(stream) = accepted.inspect_err(|error| tracing::debug!(%error, "cannot accept for HTTP"))
             else {
                 break;
             };

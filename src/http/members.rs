@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use raftmap_process::runtime::lookup_host;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -61,7 +62,7 @@ pub(super) async fn member_rows(monitor: &Monitor) -> Result<(u64, Vec<NodeStatu
 async fn request_report(monitor: &Monitor, name: &Address) -> Result<NodeReport, String> {
     let endpoint = monitor.endpoint.as_ref().ok_or("a private map has no network")?;
     let mut why = format!("{name} cannot be resolved");
-    for address in tokio::net::lookup_host(name.as_str()).await.into_iter().flatten() {
+    for address in lookup_host(name.as_str()).await.into_iter().flatten() {
         match admin::report_via_endpoint(endpoint.clone(), address, MEMBER_REPORT_TIMEOUT).await {
             Ok(report) => return Ok(report),
             Err(Error::NoAnswer { .. }) => why = format!("{name} does not respond"),

@@ -38,6 +38,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use raftmap_process::ParentOnly;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -57,7 +58,7 @@ pub struct Listener {
 /// # Errors
 /// The address cannot be bound.
 pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
-    let socket = TcpListener::bind(address).await?;
+    let socket = ParentOnly::open_async(TcpListener::bind(address)).await?;
     let address = socket.local_addr()?;
     let site = Arc::new(HttpState::default());
     let mut tasks = JoinSet::new();

@@ -8,6 +8,7 @@ use std::process::{ChildStderr, ChildStdin, ChildStdout, Command, ExitStatus, St
 use std::thread;
 
 use memchr::memchr;
+use raftmap_process::threads::{spawn_process, with_signals_blocked};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{ioctl_fionbio, retry_on_intr};
 
@@ -173,7 +174,7 @@ fn run_with_pipes(
     read: impl FnOnce(ChildStdout) -> Result<(), TaskAttemptFailure>,
 ) -> Result<(), TaskAttemptFailure> {
     let (ended, end) = io::pipe().map_err(Error::io_error_mapper("run", Path::new("sh")))?;
-    let mut child = shell.spawn().map_err(Error::io_error_mapper("run", Path::new("sh")))?;
+    let mut child = spawn_process(&mut shell).map_err(Error::io_error_mapper("run", Path::new("sh")))?;
     control.register_child(&child);
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
@@ -184,8 +185,8 @@ fn run_with_pipes(
     ioctl_fionbio(&stdin, true)
         .map_err(|error| Error::io_error_mapper("run", Path::new("sh"))(error.into()))?;
     thread::scope(|scope| {
-        let fed = scope.spawn(|| feed(CommandStdin { pipe: stdin, ended: &ended }));
-        let stderr_output = scope.spawn(|| stderr_tail(stderr, &ended));
+        let fed = with_signals_blocked(|| scope.spawn(|| feed(CommandStdin { pipe: stdin, ended: &ended })));
+        let stderr_output = with_signals_blocked(|| scope.spawn(|| stderr_tail(stderr, &ended)));
         let read = read(stdout);
         if read.is_err() {
             control.kill_group();

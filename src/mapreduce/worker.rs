@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raftmap_process::runtime::{spawn_blocking, with_pool_signal_mask};
 use tokio::task::JoinSet;
 
 use super::attempt::{TaskAttempt, TaskAttemptFailure, TaskAttemptLimits};
@@ -327,7 +328,7 @@ impl MapReduceWorker {
             limits: self.limits,
             control: control.clone(),
         };
-        self.threads.spawn_blocking(move || (number, attempt.run()));
+        with_pool_signal_mask(|| self.threads.spawn_blocking(move || (number, attempt.run())));
         self.local.push(LocalTaskAttempt {
             task,
             number,
@@ -547,7 +548,7 @@ pub(super) async fn clean_up_done_job(store: &RetryingClient, name: &str, record
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    let ended = tokio::task::spawn_blocking(work).await;
+    let ended = spawn_blocking(work).await;
     ended.unwrap_or_else(|error| Err(Error::Damaged(format!("a thread ended: {error}"))))
 }
 

@@ -40,6 +40,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raftmap_net::{IdentityError, PeerTransport};
+use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{ClusterId, Index};
 use tokio::runtime::Handle;
@@ -512,9 +513,7 @@ async fn open_on_blocking_thread<F: Fs>(
 ) -> Result<OpenedNode<F>, StartError> {
     let fs = fs.clone();
     let options = options.clone();
-    tokio::task::spawn_blocking(move || open::open_node(&fs, &options, cluster))
-        .await
-        .map_err(open_task_error)?
+    spawn_blocking(move || open::open_node(&fs, &options, cluster)).await.map_err(open_task_error)?
 }
 
 /// The error for a task that panicked or was cancelled while it opened the directory.

@@ -162,6 +162,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap_net::identity::tcp::keep_alive;
+use raftmap_process::ParentOnly;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -224,7 +225,7 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
         advertised: options.advertise.as_ref().and_then(HostAndPort::from_address),
     };
     let unbound = |source| ListenError::Bind { address: options.address, source };
-    let socket = TcpListener::bind(options.address).await.map_err(unbound)?;
+    let socket = ParentOnly::open_async(TcpListener::bind(options.address)).await.map_err(unbound)?;
     let address = socket.local_addr().map_err(unbound)?;
     let server = Arc::new(server);
     let deadline = options.deadline;
@@ -250,14 +251,14 @@ impl Drop for Listener {
     }
 }
 
-async fn accept_connections(socket: TcpListener, server: Arc<RedisServerState>) {
+async fn accept_connections(socket: ParentOnly<TcpListener>, server: Arc<RedisServerState>) {
     let mut connections = JoinSet::new();
     let limiter = Arc::new(ConnectionLimiter::new());
     for id in 1.. {
-        let accepted = socket.accept().await;
+        let accepted = ParentOnly::open_async(async { Ok(socket.accept().await?.0) }).await;
         while connections.try_join_next().is_some() {}
         match accepted {
-            Ok((stream, _)) => {
+            Ok(stream) => {
                 if connections.len() >= limiter.connections_max {
                     limiter.evict_oldest_unauthenticated();
                     connections.join_next().await;
@@ -273,7 +274,7 @@ async fn accept_connections(socket: TcpListener, server: Arc<RedisServerState>) 
 }
 
 async fn serve_connection(
-    stream: TcpStream,
+    stream: ParentOnly<TcpStream>,
     server: Arc<RedisServerState>,
     id: i64,
     permit: ConnectionPermit,

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use raftmap_net::identity::tcp::{TcpTls, TcpTlsError};
 use raftmap_net::is_loopback;
+use raftmap_process::ParentOnly;
 
 use super::database::RedisDatabase;
 use super::store;
@@ -144,7 +145,7 @@ impl std::fmt::Debug for PasswordHashes {
 
 fn read_password_hashes(path: &Path) -> io::Result<[blake3::Hash; 2]> {
     let mut text = String::new();
-    io::BufReader::new(std::fs::File::open(path)?.take(4_096)).read_line(&mut text)?;
+    io::BufReader::new(ParentOnly::adopt(std::fs::File::open(path)?).take(4_096)).read_line(&mut text)?;
     match text.trim_start_matches('\u{feff}').lines().next() {
         Some(line) if line.len() <= 1_024 && !line.trim().is_empty() => {
             Ok([line, line.trim()].map(|arg| blake3::hash(arg.as_bytes())))

@@ -16,7 +16,7 @@ use crate::child::run_in_own_process;
 use crate::handles::{HOUR, Handles, MAP_KINDS, MapKind};
 
 /// A forked process that has done its work. It keeps running until this is dropped.
-struct ForkedChild(i32);
+pub(crate) struct ForkedChild(i32, UnixStream);
 
 impl Drop for ForkedChild {
     fn drop(&mut self) {
@@ -26,8 +26,8 @@ impl Drop for ForkedChild {
 }
 
 /// Gives a forked child's copy of `inherited` to `work`, and returns the parent's once that has succeeded.
-fn run_in_forked_child<T>(inherited: T, work: impl FnOnce(T)) -> (T, ForkedChild) {
-    let (mut ours, mut theirs) = UnixStream::pair().unwrap();
+pub(crate) fn run_in_forked_child<T>(inherited: T, work: impl FnOnce(T)) -> (T, ForkedChild) {
+    let (ours, mut theirs) = UnixStream::pair().unwrap();
     let Fork::Parent(pid) = fork::fork().unwrap() else {
         drop(ours);
         let succeeded = catch_unwind(AssertUnwindSafe(|| work(inherited))).is_ok();
@@ -35,12 +35,11 @@ fn run_in_forked_child<T>(inherited: T, work: impl FnOnce(T)) -> (T, ForkedChild
         let _parent_is_gone = theirs.read(&mut [0]);
         std::process::abort()
     };
-    let (child, mut verdict) = (ForkedChild(pid), [0]);
+    let (mut child, mut verdict) = (ForkedChild(pid, ours), [0]);
     drop(theirs);
-    ours.set_read_timeout(Some(DEADLINE)).unwrap();
-    ours.read_exact(&mut verdict).expect("the child neither hangs nor dies");
+    child.1.set_read_timeout(Some(DEADLINE)).unwrap();
+    child.1.read_exact(&mut verdict).expect("the child neither hangs nor dies");
     assert_eq!(verdict, [1], "the child has panicked");
-    std::mem::forget(ours);
     (inherited, child)
 }
 

@@ -14,6 +14,7 @@ mod causes;
 mod child;
 mod closing;
 mod crashes;
+mod daemons;
 mod deadlines;
 mod directory;
 mod dropped;

@@ -8,6 +8,7 @@ mod absent;
 mod clocks;
 mod faults;
 mod figures;
+mod guest;
 mod messages;
 mod pages;
 mod rules;
@@ -128,6 +129,11 @@ fn library_messages_name_no_cli_flag_and_the_cli_maps_each_option_to_a_flag() {
 }
 
 #[test]
+fn the_library_makes_descriptors_threads_and_runtimes_in_one_place() {
+    assert_rule_holds(guest::find_unguarded_descriptors_and_threads);
+}
+
+#[test]
 fn no_code_enables_tls_early_data() {
     assert_rule_holds(absent::find_early_data);
 }
@@ -157,8 +163,8 @@ fn a_unit_test_builds_no_package_that_depends_on_its_library() {
             package.lines().filter_map(|line| line.strip_prefix(" \"raftmap")?.strip_suffix("\",")),
         )
     };
-    assert_eq!(own_dependencies("raftmap"), ["-net", "-storage"]);
-    assert_eq!(own_dependencies("raftmap-net"), [""; 0]);
+    assert_eq!(own_dependencies("raftmap"), ["-net", "-process", "-storage"]);
+    assert_eq!(own_dependencies("raftmap-net"), ["-process"]);
 }
 
 #[test]

@@ -185,7 +185,7 @@ fn the_keyword_rule_detects_planted_unsafe_todo_and_ignore() {
     ] {
         assert_flagged(find_forbidden_keywords, "storage/src/wal/mod.rs", code);
     }
-    assert_not_flagged(find_forbidden_keywords, UNSAFE_FILE, "let map = unsafe { f() };");
+    assert_not_flagged(find_forbidden_keywords, UNSAFE_FILES[0], "let map = unsafe { f() };");
     assert_not_flagged(
         find_forbidden_keywords,
         "src/a.rs",

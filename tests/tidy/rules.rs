@@ -14,7 +14,8 @@ pub(crate) struct Source {
 impl Source {
     pub(crate) fn new(path: &str, text: &str) -> Self {
         let tokens = scan::tokens(text);
-        let root = ["storage/src", "net/src", "src"].into_iter().find(|root| is_within(path, root));
+        let root =
+            ["process/src", "storage/src", "net/src", "src"].into_iter().find(|root| is_within(path, root));
         let paths = scan::paths(&tokens, &scan::module_path_of(path, root.unwrap_or_default()));
         Self { path: path.into(), tokens, paths }
     }
@@ -164,6 +165,8 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("src/lib.rs", &["crate", "raftmap_net", "raftmap_storage"]),
     ("src/main.rs", &["crate::cli"]),
     ("src/cli", &["crate::cli", "raftmap"]),
+    // Every package may import it, except in pure code.
+    ("process/src", &["crate"]),
     ("storage/src", &["crate"]),
     ("storage/tests", &["crate", "raftmap_storage"]),
     ("storage/benches", &["crate", "raftmap_storage"]),
@@ -346,7 +349,7 @@ pub(crate) fn find_impurities(source: &Source, packages: &[String]) -> Vec<Strin
     }
     let foreign = |path: &&Path| {
         let first = path.first_segment();
-        ["std", "core", "alloc"].contains(&first)
+        ["std", "core", "alloc", "raftmap_process"].contains(&first)
             || packages.iter().any(|package| package == first) && !first.starts_with("raftmap")
     };
     let allowed = |path: &Path| PURE_ALLOWED.iter().any(|allowed| path.is_below(allowed));
@@ -453,9 +456,9 @@ fn argument_count(source: &Source, open: usize) -> usize {
 /// A benchmark calls the C API of this rival.
 const LMDB_BENCH_FILE: &str = "benches/others/private-load/src/lmdb.rs";
 
-/// The two files of the product with unsafe code.
-const UNSAFE_FILE: &str = "storage/src/os/map.rs";
-const FORK_HANDLER_FILE: &str = "storage/src/os/fork.rs";
+/// The files of the product with unsafe code.
+const UNSAFE_FILES: &[&str] =
+    &["process/src/fork.rs", "process/src/peer.rs", "process/src/threads.rs", "storage/src/os/map.rs"];
 
 /// Keywords that mark unfinished, unsafe or disabled code.
 pub(crate) fn find_forbidden_keywords(source: &Source) -> Vec<String> {
@@ -465,7 +468,8 @@ pub(crate) fn find_forbidden_keywords(source: &Source) -> Vec<String> {
             ["todo", "unimplemented"].contains(&token.text.as_str()) && source.has_tokens_at(at + 1, &["!"]);
         let ignored = token.text == "ignore" && in_attribute(source, at);
         let unsafe_code = token.text == "unsafe"
-            && ![UNSAFE_FILE, FORK_HANDLER_FILE, LMDB_BENCH_FILE].contains(&&*source.path);
+            && !UNSAFE_FILES.contains(&&*source.path)
+            && source.path != LMDB_BENCH_FILE;
         // They would bring code in past the module that these rules take a file for.
         let smuggled = token.text == "include" && source.has_tokens_at(at + 1, &["!"])
             || source.has_tokens_at(at, &["path", "="])

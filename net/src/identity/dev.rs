@@ -13,6 +13,8 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use raftmap_process::ParentOnly;
+
 use super::files::{self, current_uid, identity_io_error};
 use super::{Authority, CertificateRole, Identity, IdentityError};
 
@@ -125,15 +127,12 @@ fn populate_once(
     files::sync_dir_and_parent(dir)
 }
 
-fn lock_dev_dir(dir: &Path) -> Result<File, IdentityError> {
+fn lock_dev_dir(dir: &Path) -> Result<ParentOnly<File>, IdentityError> {
     let path = dir.join("lock");
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .mode(files::PRIVATE_FILE_MODE)
-        .open(&path)
-        .map_err(|source| identity_io_error("open", &path, source))?;
+    let file = ParentOnly::open(|| {
+        OpenOptions::new().create(true).truncate(false).write(true).mode(files::PRIVATE_FILE_MODE).open(&path)
+    })
+    .map_err(|source| identity_io_error("open", &path, source))?;
     files::lock_file(file, &path)
 }
 

@@ -9,6 +9,8 @@
 use std::fs;
 use std::path::PathBuf;
 
+use raftmap_process::ParentOnly;
+
 use super::dev::dev_certificates_dir;
 use super::{ClusterId, files};
 
@@ -16,11 +18,11 @@ use super::{ClusterId, files};
 /// identity's. After a failure, the node refuses those that join it, and says why.
 #[doc(hidden)]
 #[must_use]
-pub fn record_dev_cluster_id_at_port(port: u16, name: Option<ClusterId>) -> Option<fs::File> {
+pub fn record_dev_cluster_id_at_port(port: u16, name: Option<ClusterId>) -> Option<ParentOnly<fs::File>> {
     let name = name?;
     let path = name_file_path(port)?;
     files::replace_file(&path, files::PRIVATE_FILE_MODE, &name.to_string()).ok()?;
-    files::lock_file(fs::File::open(&path).ok()?, &path).ok()
+    files::lock_file(files::open_file(&path).ok()?, &path).ok()
 }
 
 /// The name that the running node at this loopback port has recorded.

@@ -5,6 +5,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use raftmap_process::ParentOnly;
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
@@ -21,13 +22,14 @@ pub(super) const PRIVATE_FILE_MODE: u32 = 0o600;
 pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
 const ROOT_UID: u32 = 0;
 
+/// Opens a file or directory for reading. A forked child does not keep it, nor a lock on it.
+pub(super) fn open_file(path: &Path) -> std::io::Result<ParentOnly<fs::File>> {
+    ParentOnly::open(|| fs::File::open(path))
+}
+
 /// Makes a new file. `AlreadyExists` becomes [`IdentityError::Exists`].
 pub(super) fn write_new_file(path: &Path, mode: u32, content: &str) -> Result<(), IdentityError> {
-    let written = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(path)
+    let written = ParentOnly::open(|| OpenOptions::new().write(true).create_new(true).mode(mode).open(path))
         .and_then(|mut file| file.write_all(content.as_bytes()).and_then(|()| file.sync_all()));
     written.map_err(|source| match source.kind() {
         ErrorKind::AlreadyExists => IdentityError::Exists { path: path.into() },
@@ -52,19 +54,22 @@ pub(super) fn replace_file(path: &Path, mode: u32, content: &str) -> Result<(), 
 }
 
 /// Locks `dir` against concurrent changes until the returned file is dropped.
-pub(super) fn lock_dir(dir: &Path) -> Result<fs::File, IdentityError> {
-    lock_file(fs::File::open(dir).map_err(|source| identity_io_error("open", dir, source))?, dir)
+pub(super) fn lock_dir(dir: &Path) -> Result<ParentOnly<fs::File>, IdentityError> {
+    lock_file(open_file(dir).map_err(|source| identity_io_error("open", dir, source))?, dir)
 }
 
 /// Waits for an exclusive lock on `file`, held until the returned file is dropped.
-pub(super) fn lock_file(file: fs::File, path: &Path) -> Result<fs::File, IdentityError> {
-    fs2::FileExt::lock_exclusive(&file).map_err(|source| identity_io_error("lock", path, source))?;
+pub(super) fn lock_file(
+    file: ParentOnly<fs::File>,
+    path: &Path,
+) -> Result<ParentOnly<fs::File>, IdentityError> {
+    fs2::FileExt::lock_exclusive(&*file).map_err(|source| identity_io_error("lock", path, source))?;
     Ok(file)
 }
 
 /// Whether the lock of [`lock_file`] is held on this file.
 pub(super) fn is_locked(path: &Path) -> bool {
-    fs::File::open(path).is_ok_and(|file| fs2::FileExt::try_lock_shared(&file).is_err())
+    open_file(path).is_ok_and(|file| fs2::FileExt::try_lock_shared(&*file).is_err())
 }
 
 /// Fails if any of `files` exists. Called before the first write, so that no partial identity is left.
@@ -167,7 +172,7 @@ pub(super) fn current_uid() -> u32 {
 
 /// Fsyncs `dir` and its parent: a node whose identity is lost in a power cut cannot connect.
 pub(super) fn sync_dir_and_parent(dir: &Path) -> Result<(), IdentityError> {
-    let sync = |dir: &Path| fs::File::open(dir).and_then(|dir| dir.sync_all());
+    let sync = |dir: &Path| open_file(dir).and_then(|dir| dir.sync_all());
     sync(dir).map_err(|source| identity_io_error("sync", dir, source))?;
     // The parent may belong to another user and be unreadable.
     let _as_far_as_allowed = dir.parent().map(sync);
@@ -181,7 +186,9 @@ pub(super) fn identity_io_error(action: &'static str, path: &Path, source: std::
 /// The text of a PEM file, without the byte order mark that editors add.
 pub(super) fn read_pem_text(path: &Path) -> Result<String, IdentityError> {
     let mut content = Vec::new();
-    let file = fs::File::open(path).map_err(|source| identity_io_error("open", path, source))?;
+    // The file may be a named pipe, whose open waits for its writer.
+    let file =
+        ParentOnly::adopt(fs::File::open(path).map_err(|source| identity_io_error("open", path, source))?);
     file.take(PEM_FILE_BYTES_MAX)
         .read_to_end(&mut content)
         .map_err(|source| identity_io_error("read", path, source))?;

@@ -69,7 +69,10 @@ impl TcpTls {
     ///
     /// # Errors
     /// The client disconnected or was rejected.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<impl AsyncRead + AsyncWrite + Send + use<>> {
+    pub async fn accept<S: AsyncRead + AsyncWrite + Send + Unpin>(
+        &self,
+        stream: S,
+    ) -> io::Result<impl AsyncRead + AsyncWrite + Send + use<S>> {
         let stream = TlsAcceptor::from(self.config.clone()).accept(stream).await?;
         // Another CA may have issued it with `clientAuth`. Nothing behind this connection would enforce its rights.
         if stream

@@ -7,6 +7,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmap_process::runtime::lookup_host;
+
 use super::PeerTransportState;
 use super::greet::{self, EstablishedPeerConnection, PeerHelloError, RemotePeer};
 use super::link::LinkToPeer;
@@ -185,7 +187,7 @@ async fn dial_any(
     let mut failures = Vec::new();
     for address in addresses {
         // Resolve on every dial: the name may point to another machine by now.
-        let found = match tokio::net::lookup_host(&**address).await {
+        let found = match lookup_host(address).await {
             Ok(found) => found,
             Err(error) => {
                 failures.push((address, format!("the name is not resolved: {error}")));

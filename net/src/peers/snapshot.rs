@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream, WriteError};
+use raftmap_process::runtime::spawn_blocking;
 use tokio::sync::{mpsc, oneshot};
 
 use super::PeerTransportState;
@@ -269,7 +270,7 @@ impl PieceRead {
         let length = SNAPSHOT_SEND_READ_CHUNK_BYTES.min(body.length().saturating_sub(offset)) as usize;
         let body = body.clone();
         let read = move || body.read(offset, length);
-        (length > 0).then(|| Self { offset, length, thread: tokio::task::spawn_blocking(read) })
+        (length > 0).then(|| Self { offset, length, thread: spawn_blocking(read) })
     }
 
     async fn finish(self) -> Result<Bytes, SnapshotSendError> {
@@ -440,7 +441,7 @@ impl SnapshotWriterHandle {
         let (judge, verdict) = oneshot::channel();
         let reporter = shared.tasks.panic_reporter("snapshot writer");
         let shared = shared.clone();
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             let _reporter = reporter;
             let verdict = write_received_snapshot(&shared, offer, accept, inbox);
             // The receiving task may be gone.

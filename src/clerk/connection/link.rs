@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use raftmap_net::{ClientEndpoint, Identity, TlsError, TransportLimits};
+use raftmap_process::runtime::lookup_host;
 use tokio::runtime::{self, Handle};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -156,7 +157,7 @@ impl Connector {
         timeout: Duration,
         listener: impl ConnectionListener + Clone,
     ) -> Result<(ServerLink, SocketAddr), ConnectFailure> {
-        let found = tokio::time::timeout(DNS_LOOKUP_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
+        let found = tokio::time::timeout(DNS_LOOKUP_TIMEOUT, lookup_host(name.as_str())).await;
         let unknown = |why: &str| ConnectFailure {
             why: format!("{name} cannot be resolved: {why}"),
             cause: ConnectFailureKind::Silence,

@@ -42,9 +42,9 @@ impl FreeSpaceCache {
             None if self.latest.get().at.elapsed() >= FREE_SPACE_MEASUREMENT_INTERVAL => {
                 let (sender, receiver) = sync_channel(1);
                 // Without a thread the channel closes, and the next call tries again.
-                let _detached = std::thread::Builder::new()
-                    .name("raftmap-statfs".into())
-                    .spawn(move || sender.send(FreeSpaceMeasurement::now(measure())));
+                let _detached = raftmap_process::threads::spawn("raftmap-statfs", move || {
+                    sender.send(FreeSpaceMeasurement::now(measure()))
+                });
                 self.in_progress.set(Some(receiver));
                 self.wait_for_running_measurement(FREE_SPACE_MEASUREMENT_TIMEOUT);
             }

@@ -195,9 +195,7 @@ impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
     fn delete_quarantine(&mut self) {
         let files = self.files.clone();
         // Detached: nothing waits for the deletion. Without a thread, the next start deletes the files.
-        let _detached = std::thread::Builder::new()
-            .name("raftmap-unlink".into())
-            .spawn(move || files.delete_quarantine());
+        let _detached = raftmap_process::threads::spawn("raftmap-unlink", move || files.delete_quarantine());
     }
 }
 

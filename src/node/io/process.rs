@@ -144,5 +144,5 @@ fn wake_up(nodes: Vec<Weak<SharedNodeState>>) {
 
 /// Whether the process lacks the two descriptors with which a file is created and its directory is synced.
 pub(super) fn lacks_descriptors() -> bool {
-    std::io::pipe().is_err()
+    raftmap_process::without_forks(|| std::io::pipe().is_err())
 }

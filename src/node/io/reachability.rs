@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use raftmap_net::ClientEndpoint;
+use raftmap_process::runtime::lookup_host;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
@@ -72,7 +73,7 @@ async fn probe_all_resolved_addresses(
     endpoint: &ClientEndpoint,
     address: &Address,
 ) -> Result<AddressProbeResult, String> {
-    let found = tokio::net::lookup_host(address.as_str()).await.map_err(|error| error.to_string())?;
+    let found = lookup_host(address.as_str()).await.map_err(|error| error.to_string())?;
     let mut asking: JoinSet<_> = found
         .take(PROBED_ADDRESSES_PER_HOST_MAX)
         .map(|socket| probe_socket(endpoint.clone(), socket))

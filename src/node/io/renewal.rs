@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 
 use raftmap_net::{ClientEndpoint, Identity, IdentityError, PeerTransport};
+use raftmap_process::runtime::spawn_blocking;
 use tokio::sync::Mutex;
 
 /// The identity that the node presents, and the directory from which it is reloaded.
@@ -26,7 +27,7 @@ impl IdentityReloader {
         let before = shown.clone();
         let place = dir.clone();
         // The directory may be on a slow or remote disk.
-        let found = tokio::task::spawn_blocking(move || before.renewed(&place)).await;
+        let found = spawn_blocking(move || before.renewed(&place)).await;
         let unread =
             |error| IdentityError::Io { action: "read", path: dir.clone(), source: io::Error::other(error) };
         let Some(identity) = found.map_err(unread)?? else { return Ok(false) };

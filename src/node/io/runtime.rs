@@ -4,7 +4,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::runtime::{Builder, Handle, Runtime};
+use raftmap_process::runtime::{IoDriver, Runtime, uses_tokio_io_driver};
+use tokio::runtime::{Builder, Handle};
 
 /// Maximum of worker threads. The replica runs on one at a time; more than a few would only pass work around.
 const RUNTIME_WORKER_THREADS_MAX: usize = 8;
@@ -13,14 +14,12 @@ pub(in crate::node) const SHUTDOWN_FLUSH_DELAY: Duration = Duration::from_millis
 
 /// Shuts down when its last clone is dropped, without waiting for running tasks.
 #[derive(Clone, Debug)]
-pub(in crate::node) struct NodeRuntime(Arc<RuntimeOwner>);
-
-#[derive(Debug)]
-struct RuntimeOwner(Option<Runtime>, Handle);
+pub(in crate::node) struct NodeRuntime(Arc<Runtime>);
 
 /// Half of the processors: the log writer and other work have their own threads.
 pub(in crate::node) fn worker_thread_count() -> usize {
-    (std::thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, RUNTIME_WORKER_THREADS_MAX)
+    (raftmap_process::without_forks(std::thread::available_parallelism).map_or(1, usize::from) / 2)
+        .clamp(1, RUNTIME_WORKER_THREADS_MAX)
 }
 
 impl NodeRuntime {
@@ -29,25 +28,19 @@ impl NodeRuntime {
     /// # Errors
     /// The system is out of threads or file descriptors.
     pub(in crate::node) fn start(has_network: bool) -> io::Result<Self> {
-        let runtime = Builder::new_multi_thread()
+        // A program that starts a member from its own runtime depends on tokio's I/O driver already, so the member may use that
+        // faster one too. The blocking API must do without it, and so must a private map, which needs none from the program.
+        let driver =
+            if has_network && uses_tokio_io_driver() { IoDriver::Tokio } else { IoDriver::Inherited };
+
+        let mut builder = Builder::new_multi_thread();
+        builder
             .worker_threads(if has_network { worker_thread_count() } else { 1 })
-            .thread_name("raftmap-node")
-            .enable_all()
-            .build()?;
-        let handle = runtime.handle().clone();
-        Ok(Self(Arc::new(RuntimeOwner(Some(runtime), handle))))
+            .thread_name("raftmap-node");
+        Ok(Self(Arc::new(Runtime::start(&mut builder, driver, || ())?)))
     }
 
     pub(in crate::node) fn handle(&self) -> &Handle {
-        &self.0.1
-    }
-}
-
-impl Drop for RuntimeOwner {
-    fn drop(&mut self) {
-        // The drop may happen inside another runtime, where blocking is not allowed.
-        if let Some(runtime) = self.0.take() {
-            runtime.shutdown_background();
-        }
+        self.0.handle()
     }
 }

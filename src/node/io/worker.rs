@@ -113,10 +113,7 @@ impl WorkerJoinHandle {
 impl<T: Send + 'static> Worker<T> {
     fn spawn_thread(self: &Arc<Self>, linger: Duration) -> io::Result<()> {
         let worker = self.clone();
-        std::thread::Builder::new()
-            .name(self.name.into())
-            .spawn(move || worker.process_queue(linger))
-            .map(drop)
+        raftmap_process::threads::spawn(self.name, move || worker.process_queue(linger)).map(drop)
     }
 
     fn process_queue(&self, linger: Duration) {

@@ -109,7 +109,7 @@ pub fn start_log_writer<F: Fs>(
     }));
     let handle =
         LogWriterHandle { messages: messages.clone(), writer: Arc::downgrade(&writer), last_submitted: None };
-    let writer_thread = std::thread::Builder::new().name("raftmap-log".into()).spawn(move || {
+    let writer_thread = raftmap_process::threads::spawn("raftmap-log", move || {
         let close = close;
         let error = run_log_thread(&writer, &received).err()?;
         let fault = StopReason::Storage(crate::node::stop::chain(&error));

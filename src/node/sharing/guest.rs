@@ -4,8 +4,9 @@ use std::io;
 use std::os::fd::AsFd;
 use std::sync::Arc;
 
-use raftmap_storage::os::{Access, AccessProof, ParentOnly, SharedDir, socket};
-use tokio::net::UnixStream;
+use raftmap_process::peer_user;
+use raftmap_process::socket::AsyncSocket;
+use raftmap_storage::os::{Access, AccessProof, SharedDir, socket};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -53,14 +54,15 @@ pub(super) struct HostConnection {
 impl HostConnection {
     /// Connects, and waits without a limit for the answer of a host that listens.
     pub(super) async fn open(dir: &SharedDir, proof: AccessProof, may_host: bool) -> Result<Self, JoinError> {
-        let stream = FrameStream::new(ParentOnly::open(|| UnixStream::from_std(dir.connect()?))?);
+        let stream = FrameStream::new(AsyncSocket::new(dir.connect()?)?);
         // The proof is an open file, which must not go to a user who could not open it.
-        if stream.socket.peer_cred()?.uid() != proof.owner {
+        if stream.socket.with(peer_user)? != proof.owner {
             return Err(JoinError::Io(io::Error::other(
                 "the process that listens is not of the files' owner",
             )));
         }
-        socket::send_with_file(stream.socket.as_fd(), &GuestHello::new(may_host).encode(), proof.as_fd())?;
+        let hello = GuestHello::new(may_host).encode();
+        stream.socket.with(|socket| socket::send_with_file(socket.as_fd(), &hello, proof.as_fd()))?;
         let mut reader = FrameReader::default();
         reader.wait_for_frame(&stream).await?;
         let unknown = || Err("it speaks another protocol: run the same release in both".into());

@@ -2,17 +2,15 @@
 
 mod long_reads;
 
-use std::future::poll_fn;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::{Arc, Mutex};
-use std::task::Poll;
 use std::time::Duration;
 
+use raftmap_process::socket::{AsyncSocket, run_on_socket_thread};
 use raftmap_storage::os::{Access, ParentOnly, SharedDir, socket};
 use rustix::process::{Resource, getrlimit};
-use tokio::io::Interest;
-use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
 
@@ -77,11 +75,15 @@ impl Host {
     }
 
     /// Gives each new connection a task in `guests`, for ever.
-    pub(super) async fn accept_guests(self: &Arc<Self>, listener: &UnixListener, guests: &mut JoinSet<()>) {
+    pub(super) async fn accept_guests(
+        self: &Arc<Self>,
+        listener: &AsyncSocket<UnixListener>,
+        guests: &mut JoinSet<()>,
+    ) {
         loop {
             tokio::select! {
                 accepted = accept(listener), if guests.is_empty() || guests.len() < self.connections_max => match accepted {
-                    Ok(socket) => _ = guests.spawn(self.clone().serve(FrameStream::new(socket))),
+                    Ok(socket) => _ = guests.spawn(run_on_socket_thread(self.clone().serve(FrameStream::new(socket)))),
                     Err(error) => {
                         tracing::debug!(%error, "cannot accept a guest");
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -122,7 +124,7 @@ impl Host {
     fn admit(
         &self,
         hello: GuestHello,
-        proof: Option<OwnedFd>,
+        proof: Option<ParentOnly<OwnedFd>>,
     ) -> Result<(Access, SemaphorePermit<'_>), String> {
         let proof = proof.ok_or("it has received no descriptor, and may be at its limit of open files")?;
         let access =
@@ -140,24 +142,16 @@ impl Host {
     }
 }
 
-async fn accept(listener: &UnixListener) -> io::Result<ParentOnly<UnixStream>> {
-    poll_fn(|context| {
-        let accepted = ParentOnly::open(|| match listener.poll_accept(context) {
-            Poll::Ready(accepted) => accepted.map(|(socket, _)| socket),
-            Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
-        });
-        match accepted {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Poll::Pending,
-            accepted => Poll::Ready(accepted),
-        }
-    })
-    .await
+async fn accept(listener: &AsyncSocket<UnixListener>) -> io::Result<AsyncSocket<UnixStream>> {
+    let socket = listener.read(|listener| ParentOnly::open(|| Ok(listener.accept()?.0))).await?;
+    socket.set_nonblocking(true)?;
+    AsyncSocket::new(socket)
 }
 
-async fn receive_hello(stream: &FrameStream) -> io::Result<(GuestHello, Option<OwnedFd>)> {
+async fn receive_hello(stream: &FrameStream) -> io::Result<(GuestHello, Option<ParentOnly<OwnedFd>>)> {
     let mut bytes = [0; HELLO_BYTES_MAX];
-    let receive = || socket::receive_with_file(stream.socket.as_fd(), &mut bytes);
-    let (length, proof) = stream.socket.async_io(Interest::READABLE, receive).await?;
+    let (length, proof) =
+        stream.socket.read(|socket| socket::receive_with_file(socket.as_fd(), &mut bytes)).await?;
     let hello = bytes.get(..length).and_then(GuestHello::decode).ok_or(io::ErrorKind::InvalidData)?;
     Ok((hello, proof))
 }

@@ -22,6 +22,7 @@ pub mod succession;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
+use raftmap_process::socket::run_on_socket_thread;
 use raftmap_storage::os::absolute_path_if_accessible;
 use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
@@ -111,7 +112,7 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
             _runtime: runtime.clone(),
         };
         let views = task.views.clone();
-        runtime.handle().spawn(task.run());
+        runtime.handle().spawn(run_on_socket_thread(task.run()));
         let leader = SoftState {
             leader: Some(NodeId(PRIVATE_NODE_ID)),
             role: RoleKind::Leader,

@@ -2,15 +2,16 @@
 
 use std::convert::Infallible;
 use std::io;
+use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmap_process::socket::AsyncSocket;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::socket::SOCKET;
-use raftmap_storage::os::{Access, HostLock, ParentOnly, SharedDir, SharedDirLock};
+use raftmap_storage::os::{Access, HostLock, SharedDir, SharedDirLock};
 use raftmap_storage::{OpenError, has_log};
-use tokio::net::UnixListener;
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
@@ -52,7 +53,7 @@ struct Hosting {
 /// The socket and the locks. The socket's name goes first.
 struct Seat {
     dir: SharedDir,
-    listener: ParentOnly<UnixListener>,
+    listener: AsyncSocket<UnixListener>,
     lock: Arc<HostLock>,
 }
 
@@ -221,11 +222,9 @@ impl SharingProcess {
             return Err(StartError::NoMap { dir: path.into() });
         }
         let Some(lock) = self.dir.try_host(directory).map_err(failed("lock"))? else { return Ok(None) };
-        let listener = ParentOnly::open(|| UnixListener::from_std(self.dir.listen()?)).map_err(|error| {
-            match error.kind() {
-                io::ErrorKind::AddrInUse => StartError::ForeignFile { path: path.join(SOCKET) },
-                _ => failed("make a socket in")(error),
-            }
+        let listener = self.dir.listen().and_then(AsyncSocket::new).map_err(|error| match error.kind() {
+            io::ErrorKind::AddrInUse => StartError::ForeignFile { path: path.join(SOCKET) },
+            _ => failed("make a socket in")(error),
         })?;
         let seat = Seat { dir: self.dir.clone(), listener, lock: Arc::new(lock) };
         self.presence = self.dir.try_join().map_err(failed("lock"))?;

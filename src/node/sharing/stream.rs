@@ -2,12 +2,12 @@
 
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
 use std::sync::Mutex;
 
 use bytes::{Buf, BytesMut};
-use raftmap_storage::os::{ParentOnly, socket};
-use tokio::io::Interest;
-use tokio::net::UnixStream;
+use raftmap_process::socket::AsyncSocket;
+use raftmap_storage::os::socket;
 use tokio::sync::Notify;
 
 use crate::node::shared::lock;
@@ -18,7 +18,7 @@ const RECEIVE_BUFFER_BYTES: usize = 16 << 10;
 
 #[derive(Debug)]
 pub(super) struct FrameStream {
-    pub(super) socket: ParentOnly<UnixStream>,
+    pub(super) socket: AsyncSocket<UnixStream>,
     /// What the socket has not taken yet. The senders bound it.
     unsent: Mutex<BytesMut>,
     has_unsent: Notify,
@@ -27,7 +27,7 @@ pub(super) struct FrameStream {
 }
 
 impl FrameStream {
-    pub(super) fn new(socket: ParentOnly<UnixStream>) -> Self {
+    pub(super) fn new(socket: AsyncSocket<UnixStream>) -> Self {
         Self { socket, unsent: Mutex::default(), has_unsent: Notify::new(), progress: Notify::new() }
     }
 
@@ -35,7 +35,8 @@ impl FrameStream {
     pub(super) fn send(&self, frames: &[u8]) {
         let mut unsent = lock(&self.unsent);
         // After an error, `send_backlog` meets it again.
-        let sent = if unsent.is_empty() { socket::send(self.socket.as_fd(), frames).unwrap_or(0) } else { 0 };
+        let send = |socket: &UnixStream| socket::send(socket.as_fd(), frames);
+        let sent = if unsent.is_empty() { self.socket.with(send).unwrap_or(0) } else { 0 };
         if sent < frames.len() {
             unsent.extend_from_slice(&frames[sent..]);
             self.has_unsent.notify_one();
@@ -51,7 +52,7 @@ impl FrameStream {
         loop {
             self.has_unsent.notified().await;
             while self.unsent_bytes() > 0 {
-                if let Err(error) = self.socket.async_io(Interest::WRITABLE, || self.send_part()).await {
+                if let Err(error) = self.socket.write(|socket| self.send_part(socket)).await {
                     return error;
                 }
                 self.progress.notify_one();
@@ -59,9 +60,9 @@ impl FrameStream {
         }
     }
 
-    fn send_part(&self) -> io::Result<()> {
+    fn send_part(&self, socket: &UnixStream) -> io::Result<()> {
         let mut unsent = lock(&self.unsent);
-        let sent = socket::send(self.socket.as_fd(), &unsent)?;
+        let sent = socket::send(socket.as_fd(), &unsent)?;
         unsent.advance(sent);
         if unsent.is_empty() {
             *unsent = BytesMut::new();
@@ -71,7 +72,7 @@ impl FrameStream {
 
     /// Ends the connection for the other side too, whoever else has this descriptor.
     pub(super) fn shut_down(&self) {
-        let _ended_already = rustix::net::shutdown(&*self.socket, rustix::net::Shutdown::Both);
+        let _ended_already = self.socket.with(|socket| socket.shutdown(std::net::Shutdown::Both));
     }
 }
 
@@ -104,8 +105,7 @@ impl FrameReader {
         while self.whole_frame_length()?.is_none() {
             self.make_room();
             let room = &mut self.buffer[self.end..];
-            let read = || Ok(rustix::io::read(&*stream.socket, &mut *room)?);
-            match stream.socket.async_io(Interest::READABLE, read).await? {
+            match stream.socket.read(|socket| Ok(rustix::io::read(socket, &mut *room)?)).await? {
                 0 => return Err(io::ErrorKind::UnexpectedEof.into()),
                 length => self.end += length,
             }

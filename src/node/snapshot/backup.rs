@@ -74,10 +74,10 @@ impl BackupImages {
         let position = image.applied();
         let shared = self.shared.clone();
         let (part_requests, wanted) = channel();
-        let thread = std::thread::Builder::new().name("raftmap-backup".into());
-        let thread = thread
-            .spawn(move || serve_image_parts(client, image, &wanted, &shared))
-            .map_err(|_| Refusal::Busy)?;
+        let thread = raftmap_process::threads::spawn("raftmap-backup", move || {
+            serve_image_parts(client, image, &wanted, &shared)
+        })
+        .map_err(|_| Refusal::Busy)?;
         self.next_id += 1;
         self.held.insert(number, HeldBackupImage { client, part_requests, thread });
         let cluster = self.cluster.settle();

@@ -34,7 +34,7 @@ impl SnapshotMapBuilder {
 
     fn spawn_thread() -> Option<Self> {
         let (sender, chunks) = sync_channel::<Vec<u8>>(MAP_BUILDER_QUEUED_CHUNKS_MAX);
-        let thread = std::thread::Builder::new().name("raftmap-load".into()).spawn(move || {
+        let thread = raftmap_process::threads::spawn("raftmap-load", move || {
             let mut restore = SnapshotDecoder::new();
             for chunk in chunks {
                 // glibc grows a thread's heap only by the requested size, which would cost a system call for each page of the

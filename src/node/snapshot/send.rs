@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_net::{PeerTransport, SnapshotBody, SnapshotReport};
+use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, verify};
 use raftmap_storage::table::Table;
@@ -78,7 +79,7 @@ impl<F: Fs> SnapshotSendAttempt<F> {
                     if is_file =>
                 {
                     let this = this.clone();
-                    tokio::task::spawn_blocking(move || {
+                    spawn_blocking(move || {
                         let verified = verify(&this.fs, &this.dir, &this.announcement.snapshot);
                         this.report_result(
                             verified

@@ -4,6 +4,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use raftmap_process::ParentOnly;
+
 use super::address_space;
 use crate::config::MEMBER_MEMORY_MIN;
 use crate::node::io::runtime::worker_thread_count;
@@ -86,7 +88,12 @@ pub(super) fn parse_kb_field(text: &str, name: &str) -> Option<u64> {
 /// A file of `/proc` or `/sys`. These have no length, and would be read in pieces from 32 bytes up.
 pub(super) fn read_proc_file(path: &Path) -> Option<String> {
     let mut text = String::with_capacity(4_096);
-    std::fs::File::open(path).ok()?.take(u64::MAX).read_to_string(&mut text).ok().map(|_| text)
+    ParentOnly::open(|| std::fs::File::open(path))
+        .ok()?
+        .take(u64::MAX)
+        .read_to_string(&mut text)
+        .ok()
+        .map(|_| text)
 }
 
 /// The bound of one queue, in bytes: `usual`, or less if memory is short. A few of the largest requests always fit.

@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use raftmap_net::identity::{record_dev_cluster_id_at_port, recorded_dev_cluster_id_at_port};
 use raftmap_net::{BoundPort, CertificateRole, Identity, dev_identity_beside, is_loopback};
+use raftmap_process::ParentOnly;
+use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::os::is_dir_held_by_running_node_in_process;
@@ -63,7 +65,7 @@ pub(in crate::node) struct DevNameRecord {
     /// The name that needs no record.
     identity_name: ClusterId,
     /// `None`: the name needs no record, or that could not be written.
-    _lock: Option<File>,
+    _lock: Option<ParentOnly<File>>,
 }
 
 impl DevNameRecord {
@@ -118,7 +120,7 @@ pub(in crate::node) async fn wait_for_leader(mut soft: watch::Receiver<SoftState
 async fn directory_in_use_error<F: Fs>(fs: &F, config: &NodeConfig) -> Option<OpenError> {
     let fs = fs.clone();
     let dir = config.dir.clone();
-    tokio::task::spawn_blocking(move || raftmap_storage::in_use(&fs, &dir)).await.ok().flatten()
+    spawn_blocking(move || raftmap_storage::in_use(&fs, &dir)).await.ok().flatten()
 }
 
 /// Checks that this node can reach the members with higher ids: the smaller id dials first, from its listening socket.

@@ -9,6 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap_net::{ClientEndpoint, Identity};
+use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::names::is_data_dir_file_name;
 use raftmap_storage::snapshot::SnapshotFileReader;
@@ -91,8 +92,7 @@ async fn other_member_addresses<F: Fs>(fs: &F, options: &NodeOptions) -> Vec<Add
     let fs = fs.clone();
     let dir = options.config.dir.clone();
     let id = NodeId(options.config.id);
-    let configurations =
-        tokio::task::spawn_blocking(move || salvage_configurations(&fs, &dir)).await.unwrap_or_default();
+    let configurations = spawn_blocking(move || salvage_configurations(&fs, &dir)).await.unwrap_or_default();
     let logged = configurations.iter().flat_map(Configuration::members_and_leaving_voters);
     let logged = logged.filter_map(|(id, member)| Some((*id, member.address.clone()?)));
     let others = options.members().into_iter().chain(logged).filter(|(other, _)| *other != id);
@@ -134,7 +134,7 @@ pub(in crate::node) async fn quarantine_files<F: Fs>(
 ) -> Result<(), StartError> {
     let fs = fs.clone();
     let dir = options.config.dir.clone();
-    let moved = tokio::task::spawn_blocking(move || raftmap_storage::quarantine_log(&fs, &dir)).await;
+    let moved = spawn_blocking(move || raftmap_storage::quarantine_log(&fs, &dir)).await;
     Ok(moved.map_err(crate::node::open_task_error)??)
 }
 

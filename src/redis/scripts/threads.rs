@@ -84,7 +84,7 @@ impl ScriptThreads {
 
     fn start_thread(&self, queue: &mut Queue) {
         let shared = self.0.clone();
-        match thread::Builder::new().name("raftmap-script".into()).spawn(move || shared.serve()) {
+        match raftmap_process::threads::spawn("raftmap-script", move || shared.serve()) {
             Ok(_) => queue.threads += 1,
             Err(error) if queue.threads == 0 => {
                 tracing::warn!(%error, "cannot start a thread for scripts");

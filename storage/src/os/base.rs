@@ -2,11 +2,12 @@
 
 use std::fs;
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raftmap_process::ParentOnly;
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, fstatvfs, linkat, mkdirat, openat, renameat, statat, statvfs,
     unlinkat,
@@ -19,7 +20,7 @@ use crate::names::temporary;
 
 /// Where relative paths start: in an open directory, or in the current one.
 #[derive(Clone, Debug)]
-pub(super) struct BaseDir(Option<Arc<OwnedFd>>);
+pub(super) struct BaseDir(Option<Arc<ParentOnly<fs::File>>>);
 
 /// The name of a temporary file, which is unlinked when this is dropped.
 #[derive(Debug)]
@@ -37,9 +38,9 @@ impl Drop for TempName {
     }
 }
 
-impl From<fs::File> for BaseDir {
-    fn from(dir: fs::File) -> Self {
-        Self(Some(Arc::new(dir.into())))
+impl From<ParentOnly<fs::File>> for BaseDir {
+    fn from(dir: ParentOnly<fs::File>) -> Self {
+        Self(Some(Arc::new(dir)))
     }
 }
 
@@ -54,18 +55,23 @@ impl BaseDir {
         self.0.as_ref().map_or(CWD, |dir| dir.as_fd())
     }
 
-    /// `mode` is for a file that the call creates.
-    pub(super) fn open_with(&self, path: &Path, flags: OFlags, mode: Mode) -> io::Result<fs::File> {
+    /// Opens every file and directory of this package, so that no forked child keeps one. `mode` is for a file that the call creates.
+    pub(super) fn open_with(
+        &self,
+        path: &Path,
+        flags: OFlags,
+        mode: Mode,
+    ) -> io::Result<ParentOnly<fs::File>> {
         let flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY;
-        let opened = retry_on_intr(|| openat(self.fd(), path, flags, mode));
-        Ok(opened.map_err(|error| owner::explain_permission_error(self.fd(), path, error.into()))?.into())
+        let opened = ParentOnly::open(|| Ok(retry_on_intr(|| openat(self.fd(), path, flags, mode))?.into()));
+        opened.map_err(|error| owner::explain_permission_error(self.fd(), path, error))
     }
 
     pub(super) fn open(&self, path: &Path, writable: bool) -> io::Result<OsFile> {
         self.open_with(path, if writable { OFlags::RDWR } else { OFlags::RDONLY }, Mode::empty()).map(OsFile)
     }
 
-    pub(super) fn open_dir(&self, dir: &Path) -> io::Result<fs::File> {
+    pub(super) fn open_dir(&self, dir: &Path) -> io::Result<ParentOnly<fs::File>> {
         self.open_with(dir, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())
     }
 
@@ -101,7 +107,7 @@ impl BaseDir {
     }
 
     pub(super) fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let mut entries = Dir::new(self.open_dir(dir)?)?;
+        let mut entries = self.open_dir(dir)?.convert(|dir| Ok(Dir::new(dir)?))?;
         let mut names = Vec::new();
         while let Some(entry) = entries.read().transpose()? {
             let kind = match entry.file_type() {
@@ -166,7 +172,7 @@ impl BaseDir {
 
     /// Opens the directory anew: a failure is reported once to each open file, and threads must not take it from each other.
     pub(super) fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        sync::sync_data_and_metadata(&self.open_dir(dir)?)
+        sync::sync_data_and_metadata(&*self.open_dir(dir)?)
     }
 
     /// Needs no free descriptor. An open directory answers for all that is below it.
@@ -195,7 +201,7 @@ mod tests {
 
     #[test]
     fn the_creation_of_directories_fails_where_not_even_the_base_is_a_directory() {
-        let base = BaseDir::from(tempfile::tempfile().unwrap());
+        let base = BaseDir::from(ParentOnly::open(tempfile::tempfile).unwrap());
         assert_eq!(base.create_dir_all(Path::new("a/b")).unwrap_err().kind(), io::ErrorKind::NotADirectory);
     }
 

@@ -219,12 +219,12 @@ impl Fs for PinnedDirFs {
     fn fleeting(&self, dir: &Path) -> Option<String> {
         let ResolvedPath { base, path, .. } =
             self.resolve(dir).ok().filter(|resolved| resolved.overlay.is_none())?;
-        mounts::volatile_storage_reason(&base.open_dir(path).ok()?)
+        mounts::volatile_storage_reason(&*base.open_dir(path).ok()?)
     }
 
     fn hidden_quota(&self, dir: &Path) -> Option<String> {
         let ResolvedPath { base, path, .. } = self.resolve(dir).ok()?;
-        mounts::hidden_quota(&base.open_dir(path).ok()?)
+        mounts::hidden_quota(&*base.open_dir(path).ok()?)
     }
 
     fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {

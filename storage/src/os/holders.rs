@@ -6,48 +6,42 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use raftmap_process::fork::PerProcess;
+
 /// Answers whether a holder means to keep its lock. If not, the lock is worth waiting for.
 pub(super) type Stays = Arc<dyn Fn() -> bool + Send + Sync>;
 
-pub(super) struct LocalLockHolder {
+struct LocalLockHolder {
     number: u64,
     /// Device and inode of what is locked.
     file: (u64, u64),
-    /// A forked child inherits the list, and holds none of it.
-    pid: u32,
     stays: Option<Stays>,
 }
 
-pub(super) type HoldersGuard = MutexGuard<'static, Vec<LocalLockHolder>>;
-
-pub(super) fn local_lock_holders() -> HoldersGuard {
-    static HOLDERS: Mutex<Vec<LocalLockHolder>> = Mutex::new(Vec::new());
-    HOLDERS.lock().unwrap_or_else(PoisonError::into_inner)
+fn local_lock_holders() -> MutexGuard<'static, Vec<LocalLockHolder>> {
+    static HOLDERS: PerProcess<Mutex<Vec<LocalLockHolder>>> = PerProcess::new();
+    HOLDERS.get().lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// An entry in the list, until this is dropped.
 #[derive(Debug)]
 pub(super) struct LockHolderRegistration {
+    /// Unique also in a forked child, which has a list of its own but continues the count.
     number: u64,
-    pid: u32,
 }
 
 impl LockHolderRegistration {
     pub(super) fn new(file: &Metadata, stays: Option<Stays>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        let pid = std::process::id();
-        local_lock_holders().push(LocalLockHolder { number, file: (file.dev(), file.ino()), pid, stays });
-        Self { number, pid }
+        local_lock_holders().push(LocalLockHolder { number, file: (file.dev(), file.ino()), stays });
+        Self { number }
     }
 }
 
 impl Drop for LockHolderRegistration {
     fn drop(&mut self) {
-        // In a forked child the list may be locked by a thread that does not exist there.
-        if self.pid == std::process::id() {
-            local_lock_holders().retain(|holder| holder.number != self.number);
-        }
+        local_lock_holders().retain(|holder| holder.number != self.number);
     }
 }
 
@@ -61,13 +55,10 @@ pub(super) enum LocalLockState {
 }
 
 pub(super) fn local_lock_state(file: &Metadata) -> LocalLockState {
-    let wanted = ((file.dev(), file.ino()), std::process::id());
+    let wanted = (file.dev(), file.ino());
     // Asked outside the list's mutex: an answer may drop a lock.
-    let found: Vec<Option<Stays>> = local_lock_holders()
-        .iter()
-        .filter(|it| (it.file, it.pid) == wanted)
-        .map(|it| it.stays.clone())
-        .collect();
+    let found: Vec<Option<Stays>> =
+        local_lock_holders().iter().filter(|it| it.file == wanted).map(|it| it.stays.clone()).collect();
     match found.iter().flatten().any(|stays| stays()) {
         true => LocalLockState::Stays,
         false if found.is_empty() => LocalLockState::No,
@@ -80,13 +71,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_forked_child_leaves_the_list_of_holders_alone() {
+    fn a_holder_is_listed_until_it_is_dropped() {
         let file = tempfile::tempfile().unwrap();
         let inode = file.metadata().unwrap();
-        let parent = LockHolderRegistration::new(&inode, None);
-        drop(LockHolderRegistration { number: parent.number, pid: parent.pid + 1 });
+        let holder = LockHolderRegistration::new(&inode, None);
         assert_eq!(local_lock_state(&inode), LocalLockState::MayRelease);
-        drop(parent);
+        drop(holder);
         assert_eq!(local_lock_state(&inode), LocalLockState::No);
     }
 }

@@ -3,7 +3,10 @@
 use std::fs;
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::FileTypeExt;
 use std::path::{Path, PathBuf};
+
+use raftmap_process::{ParentOnly, without_forks};
 
 use super::base::{BaseDir, parent_directory};
 use super::{OsFile, OsTemp, absolute_path_if_accessible, owner};
@@ -94,16 +97,22 @@ fn has_log(dir: &Path) -> bool {
 
 /// The names of files and subdirectories, sorted.
 fn sorted_entry_names(dir: &Path) -> Vec<String> {
-    let entries = fs::read_dir(dir).into_iter().flatten().take(INSPECTED_DIR_ENTRIES_MAX).flatten();
-    let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    let mut names: Vec<String> = without_forks(|| {
+        let entries = fs::read_dir(dir).into_iter().flatten().take(INSPECTED_DIR_ENTRIES_MAX).flatten();
+        entries.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+    });
     names.sort();
     names
 }
 
 /// Opens a file or a pipe to be read in order. Standard input is not opened anew, which fails for a socket or another user's pipe.
-pub fn open_file_pipe_or_stdin(path: &Path) -> io::Result<fs::File> {
+pub fn open_file_pipe_or_stdin(path: &Path) -> io::Result<ParentOnly<fs::File>> {
     match path == Path::new(STDIN_PATH) {
-        true => Ok(io::stdin().as_fd().try_clone_to_owned()?.into()),
+        true => ParentOnly::open(|| Ok(io::stdin().as_fd().try_clone_to_owned()?.into())),
+        // The open of a named pipe waits for its writer, and no fork should wait with it.
+        false if path.metadata().is_ok_and(|found| found.file_type().is_fifo()) => {
+            Ok(ParentOnly::adopt(fs::File::open(path)?))
+        }
         false => Ok(BaseDir::CURRENT.open(path, false)?.0),
     }
 }

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 
+use super::ParentOnly;
 use super::base::{self, BaseDir};
 use super::holders::{self, LocalLockState, LockHolderRegistration, Stays};
 use super::shared::HostLock;
@@ -48,7 +49,7 @@ impl OsLock {
 
 #[derive(Debug)]
 struct FlockGuard {
-    file: fs::File,
+    file: ParentOnly<fs::File>,
     /// The process that took the lock.
     pid: u32,
 }
@@ -143,7 +144,7 @@ pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
 }
 
 pub(super) struct PidFile {
-    pub(super) file: fs::File,
+    pub(super) file: ParentOnly<fs::File>,
     /// The file is certainly raftmap's, and open for writing. Any other is locked, and not written.
     pub(super) takes_pid: bool,
 }
@@ -197,7 +198,11 @@ impl DirectoryLockAcquirer<'_> {
     /// flock belongs to the open file, not to the process, so a second open in this process is refused like any other.
     ///
     /// `directory` is released during each pause: the guests of a shared map hold `LOCK`, and one of them needs it to take over.
-    fn lock(&self, file: fs::File, directory: Option<&FlockGuard>) -> Result<FlockGuard, LockError> {
+    fn lock(
+        &self,
+        file: ParentOnly<fs::File>,
+        directory: Option<&FlockGuard>,
+    ) -> Result<FlockGuard, LockError> {
         let LockRequest { operation, began, timeout, .. } = *self.request;
         let lock_directory =
             |operation| directory.map_or(Ok(()), |directory| flock(&directory.file, operation));
@@ -233,7 +238,7 @@ impl DirectoryLockAcquirer<'_> {
 
     /// The id in the lock file, unless it would mislead: readers do not write theirs, and this process's own id stands for a
     /// process in another PID namespace.
-    fn other_holder_pid(&self, file: fs::File) -> Option<u32> {
+    fn other_holder_pid(&self, file: ParentOnly<fs::File>) -> Option<u32> {
         if flock(&file, FlockOperation::NonBlockingLockShared).is_ok() {
             drop(FlockGuard { file, pid: std::process::id() });
             return None;

@@ -15,6 +15,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 #[cfg(target_os = "linux")]
 use memmap2::{Advice, Mmap};
+use raftmap_process::ParentOnly;
+#[cfg(target_os = "linux")]
+use raftmap_process::{fork::Origin, without_forks};
 
 use crate::fs::{Inode, MappedFile};
 
@@ -23,27 +26,32 @@ use crate::fs::{Inode, MappedFile};
 const MAPPED_FILE_LEN_MAX: u64 = 32 << 20;
 
 #[cfg(not(target_os = "linux"))]
-pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
+pub(super) fn map_file(file: ParentOnly<File>) -> io::Result<Arc<dyn MappedFile>> {
     Ok(Arc::new(PreadFallback::new(file)?))
 }
 
 /// Maps the whole of `file`. The result keeps the file readable, even after it is unlinked.
 #[cfg(target_os = "linux")]
-pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
+pub(super) fn map_file(file: ParentOnly<File>) -> io::Result<Arc<dyn MappedFile>> {
     // Under a limit on address space, a map would take what the quota has promised to keys.
     let is_limited = rustix::process::getrlimit(rustix::process::Resource::As).current.is_some();
-    if is_limited || file.metadata()?.len() > MAPPED_FILE_LEN_MAX {
+    if is_limited || file.get()?.metadata()?.len() > MAPPED_FILE_LEN_MAX {
         return Ok(Arc::new(PreadFallback::new(file)?));
     }
     // SAFETY: only sealed segments and published snapshots are mapped. The directory is locked, and no file in it is ever
     // truncated. A snapshot is never written again. A segment is written again only when it is recycled, which is done only by
     // the writer that sealed it, after the one `SealedSegment` that maps it is dropped (`wal/recycle.rs`). So the mapped bytes do
     // not change.
-    match unsafe { Mmap::map(&file) } {
+    let map = || unsafe { Mmap::map(&*file) };
+
+    // A map keeps a deleted file on the disk just as a descriptor does, so no forked child may inherit it.
+    match without_forks(|| map().and_then(|map| map.advise(Advice::DontFork).map(|()| map))) {
         // Populating an empty range probes for kernel support (Linux 5.14 and later).
-        Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => {
-            Ok(Arc::new(PopulatingMmap(map, MappedFileReopener::of(&file))))
-        }
+        Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => Ok(Arc::new(PopulatingMmap {
+            map: Some(map),
+            reopener: MappedFileReopener::of(&file),
+            origin: Origin::current(),
+        })),
         // No kernel support, or no room for another map: fall back to positioned reads.
         Ok(_) | Err(_) => Ok(Arc::new(PreadFallback::new(file)?)),
     }
@@ -51,21 +59,39 @@ pub(super) fn map_file(file: File) -> io::Result<Arc<dyn MappedFile>> {
 
 /// A map of which only a range that was just populated may be touched.
 #[cfg(target_os = "linux")]
-struct PopulatingMmap(Mmap, Option<MappedFileReopener>);
+struct PopulatingMmap {
+    /// `None` only during the drop.
+    map: Option<Mmap>,
+    reopener: Option<MappedFileReopener>,
+    /// The only process that has the map. In a forked child, its addresses may belong to something else.
+    origin: Origin,
+}
+
+#[cfg(target_os = "linux")]
+impl Drop for PopulatingMmap {
+    fn drop(&mut self) {
+        if self.origin.is_ancestor() {
+            std::mem::forget(self.map.take());
+        }
+    }
+}
 
 #[cfg(target_os = "linux")]
 impl MappedFile for PopulatingMmap {
     fn len(&self) -> usize {
-        self.0.len()
+        self.map.as_ref().map_or(0, |map| map.len())
     }
 
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
+        self.origin.check_is_current()?;
+        let Some(map) = &self.map else { return Ok(Bytes::new()) };
+
         let end = offset.saturating_add(length).min(self.len());
         let offset = offset.min(end);
-        let Err(error) = self.0.advise_range(Advice::PopulateRead, offset, end - offset) else {
-            return Ok(Bytes::copy_from_slice(&self.0[offset..end]));
+        let Err(error) = map.advise_range(Advice::PopulateRead, offset, end - offset) else {
+            return Ok(Bytes::copy_from_slice(&map[offset..end]));
         };
-        match self.1.as_ref().and_then(MappedFileReopener::reopen) {
+        match self.reopener.as_ref().and_then(MappedFileReopener::reopen) {
             // The cause may be a lack of memory. Only a read tells whether the bytes are lost.
             Some(file) => PreadFallback { file, length: self.len() }.read(offset, length),
             // EFAULT means that touching the range would have raised SIGBUS.
@@ -77,7 +103,7 @@ impl MappedFile for PopulatingMmap {
     }
 
     fn inode(&self) -> Option<Inode> {
-        self.1.as_ref().map(|reopener| reopener.1)
+        self.reopener.as_ref().map(|reopener| reopener.1)
     }
 }
 
@@ -93,8 +119,8 @@ impl MappedFileReopener {
     }
 
     /// The same file, if it still has its name.
-    fn reopen(&self) -> Option<File> {
-        File::open(&self.0).ok().filter(|file| inode(file) == Some(self.1))
+    fn reopen(&self) -> Option<ParentOnly<File>> {
+        ParentOnly::open(|| File::open(&self.0)).ok().filter(|file| inode(file) == Some(self.1))
     }
 }
 
@@ -105,13 +131,13 @@ pub(super) fn inode(file: &File) -> Option<Inode> {
 
 /// The fallback: positioned reads, at the cost of one open descriptor per file.
 struct PreadFallback {
-    file: File,
+    file: ParentOnly<File>,
     length: usize,
 }
 
 impl PreadFallback {
-    fn new(file: File) -> io::Result<Self> {
-        let length = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
+    fn new(file: ParentOnly<File>) -> io::Result<Self> {
+        let length = usize::try_from(file.get()?.metadata()?.len()).map_err(io::Error::other)?;
         Ok(Self { file, length })
     }
 }
@@ -123,12 +149,12 @@ impl MappedFile for PreadFallback {
 
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
         let mut bytes = vec![0; length.min(self.length.saturating_sub(offset))];
-        self.file.read_exact_at(&mut bytes, offset as u64)?;
+        self.file.get()?.read_exact_at(&mut bytes, offset as u64)?;
         Ok(bytes.into())
     }
 
     fn inode(&self) -> Option<Inode> {
-        inode(&self.file)
+        inode(self.file.get().ok()?)
     }
 }
 
@@ -143,7 +169,7 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         let bytes: Vec<u8> = (0..length).map(|at| at as u8).collect();
         file.write_all_at(&bytes, 0).unwrap();
-        let again = || file.try_clone().unwrap();
+        let again = || ParentOnly::open(|| file.try_clone()).unwrap();
         let maps = vec![map_file(again()).unwrap(), Arc::new(PreadFallback::new(again()).unwrap())];
         (file, maps)
     }
@@ -163,7 +189,7 @@ mod tests {
     fn positioned_reads_reuse_the_open_file_descriptor() {
         let file = tempfile::tempfile().unwrap();
         let open = file.as_raw_fd();
-        assert_eq!(PreadFallback::new(file).unwrap().file.as_raw_fd(), open);
+        assert_eq!(PreadFallback::new(ParentOnly::adopt(file)).unwrap().file.as_raw_fd(), open);
     }
 
     #[cfg(target_os = "linux")]
@@ -197,7 +223,7 @@ mod tests {
     fn takes_address_space(length: u64) -> bool {
         let file = tempfile::NamedTempFile::new().unwrap();
         file.as_file().write_all_at(b"end", length - 3).unwrap();
-        let map = map_file(file.reopen().unwrap()).unwrap();
+        let map = map_file(ParentOnly::open(|| file.reopen()).unwrap()).unwrap();
         assert_eq!(map.read(map.len() - 3, 10).unwrap(), b"end".as_slice());
         let name = file.path().file_name().unwrap().to_str().unwrap();
         std::fs::read_to_string("/proc/self/maps").unwrap().contains(name)

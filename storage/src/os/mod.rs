@@ -4,7 +4,6 @@
 
 mod base;
 mod dir;
-mod fork;
 mod holders;
 mod identify;
 mod lock;
@@ -28,12 +27,12 @@ use base::{BaseDir, TempName};
 use bytes::Bytes;
 pub use dir::{PinnedDirFile, PinnedDirFs, absolute_path_if_accessible};
 #[doc(hidden)]
-pub use fork::ParentOnly;
-#[doc(hidden)]
 pub use identify::{STDIN_PATH, open_file_pipe_or_stdin, unnamed_file};
 pub use lock::{OsLock, is_dir_held_by_running_node_in_process, lock_holder};
 #[doc(hidden)]
 pub use owner::{ChownTargetUser, check_writable};
+#[doc(hidden)]
+pub use raftmap_process::ParentOnly;
 use rustix::process::{Resource, getrlimit};
 #[doc(hidden)]
 pub use shared::{Access, AccessProof, HostLock, SharedDir, SharedDirLock};
@@ -49,7 +48,7 @@ pub struct OsFs;
 
 /// An open file under its final name.
 #[derive(Debug)]
-pub struct OsFile(fs::File);
+pub struct OsFile(ParentOnly<fs::File>);
 
 /// A file that has no final name yet; unlinked when dropped.
 #[derive(Debug)]
@@ -60,20 +59,20 @@ pub struct OsTemp {
 
 impl File for OsFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.0.get()?.metadata()?.len())
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        FileExt::read_at(&self.0, buf, offset)
+        FileExt::read_at(self.0.get()?, buf, offset)
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
         check_file_size_limit(offset)?;
-        FileExt::write_at(&self.0, buf, offset)
+        FileExt::write_at(self.0.get()?, buf, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        sync::sync_file_data(&self.0)
+        sync::sync_file_data(self.0.get()?)
     }
 
     #[cfg(target_os = "linux")]
@@ -106,7 +105,7 @@ impl File for OsFile {
     }
 
     fn inode(&self) -> Option<crate::fs::Inode> {
-        map::inode(&self.0)
+        map::inode(self.0.get().ok()?)
     }
 
     fn map(&self) -> io::Result<Bytes> {
@@ -212,11 +211,11 @@ impl Fs for OsFs {
     }
 
     fn fleeting(&self, dir: &Path) -> Option<String> {
-        mounts::volatile_storage_reason(&BaseDir::CURRENT.open_dir(dir).ok()?)
+        mounts::volatile_storage_reason(&*BaseDir::CURRENT.open_dir(dir).ok()?)
     }
 
     fn hidden_quota(&self, dir: &Path) -> Option<String> {
-        mounts::hidden_quota(&BaseDir::CURRENT.open_dir(dir).ok()?)
+        mounts::hidden_quota(&*BaseDir::CURRENT.open_dir(dir).ok()?)
     }
 
     fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {
@@ -271,7 +270,7 @@ mod tests {
     fn a_write_is_refused_from_the_file_size_limit_on() {
         let test = "os::tests::a_write_is_refused_from_the_file_size_limit_on";
         run_under_limit(test, Resource::Fsize, 100, || {
-            let file = OsFile(tempfile::tempfile().unwrap());
+            let file = OsFile(ParentOnly::open(tempfile::tempfile).unwrap());
             assert_eq!(file.write_at(b"x", 99).unwrap(), 1);
             for offset in [100, 101] {
                 let error = file.write_at(b"x", offset).unwrap_err();
@@ -284,7 +283,7 @@ mod tests {
 
     #[test]
     fn an_eviction_of_any_range_from_the_page_cache_loses_no_bytes() {
-        let file = OsFile(tempfile::tempfile().unwrap());
+        let file = OsFile(ParentOnly::open(tempfile::tempfile).unwrap());
         crate::fs::write_all_at(&file, &[7; 8192], 0).unwrap();
         for (start, end) in [(0, 8192), (4096, 4096), (4096, 0), (4096, 1 << 20)] {
             file.evict_from_page_cache(start..end);

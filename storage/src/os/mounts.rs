@@ -5,9 +5,11 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
+use raftmap_process::without_forks;
+
 /// Why synced files in `dir` may be gone after a power cut; `None` where no reason is known.
 pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
+    let mounts = without_forks(|| fs::read_to_string("/proc/self/mountinfo")).ok()?;
     let mount = mount_id_of(dir).ok()?;
     let mounts: Vec<Mount<'_>> = mounts.lines().filter_map(Mount::parse).collect();
     non_durability_reason(&mounts, mount)
@@ -15,23 +17,26 @@ pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
 
 /// A quota that may bound `dir`, and that `statvfs` does not show. It does show those of projects.
 pub(super) fn hidden_quota(dir: &File) -> Option<String> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
+    let mounts = without_forks(|| fs::read_to_string("/proc/self/mountinfo")).ok()?;
     let id = mount_id_of(dir).ok()?;
     mounts.lines().filter_map(Mount::parse).find(|mount| mount.id == id)?.hidden_quota(has_btrfs_limit)
 }
 
 /// Whether a quota group of any btrfs has a limit. A container may not see the device that would tell which btrfs is ours.
 fn has_btrfs_limit() -> bool {
-    let entries = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let groups = entries("/sys/fs/btrfs".into()).flat_map(|btrfs| entries(btrfs.join("qgroups")));
-    let mut limits =
-        groups.flat_map(|group| ["max_referenced", "max_exclusive"].map(|name| group.join(name)));
-    limits.any(|file| fs::read_to_string(file).is_ok_and(|limit| limit.trim() != "0"))
+    without_forks(|| {
+        let entries =
+            |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let groups = entries("/sys/fs/btrfs".into()).flat_map(|btrfs| entries(btrfs.join("qgroups")));
+        let mut limits =
+            groups.flat_map(|group| ["max_referenced", "max_exclusive"].map(|name| group.join(name)));
+        limits.any(|file| fs::read_to_string(file).is_ok_and(|limit| limit.trim() != "0"))
+    })
 }
 
 /// The id of the mount that `dir` is on. The path alone is ambiguous when one mount covers another.
 fn mount_id_of(dir: &File) -> io::Result<u32> {
-    let reported = fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd()))?;
+    let reported = without_forks(|| fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd())))?;
     let id = reported.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
     id.ok_or_else(|| io::ErrorKind::NotFound.into())
 }

@@ -144,7 +144,7 @@ impl File for OverlayFile {
     fn sync_data(&self) -> io::Result<()> {
         let content = lock(&self.0);
         let Some(OsFile(file)) = content.file_if_unchanged() else { return Ok(()) };
-        sync::sync_file_data(file)
+        sync::sync_file_data(file.get()?)
             .or_else(|error| if sync::is_read_only_mount(file, &error) { Ok(()) } else { Err(error) })
     }
 
@@ -246,7 +246,9 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn a_sync_reaches_the_disk_only_while_the_file_is_unchanged() {
-        let pipe = OsFile(std::os::fd::OwnedFd::from(io::pipe().unwrap().0).into());
+        let pipe = OsFile(raftmap_process::ParentOnly::adopt(
+            std::os::fd::OwnedFd::from(io::pipe().unwrap().0).into(),
+        ));
         let content = OverlayFileContent { below: Some((pipe, 0)), ..OverlayFileContent::default() };
         let file = OverlayFile(Arc::new(Mutex::new(content)));
         assert_eq!(file.sync_data().unwrap_err().kind(), io::ErrorKind::InvalidInput);

@@ -6,6 +6,7 @@ use std::os::fd::BorrowedFd;
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Component, Path, PathBuf};
 
+use raftmap_process::without_forks;
 use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat, statat};
 use rustix::process::geteuid;
 
@@ -45,7 +46,7 @@ fn ancestors(path: &Path) -> impl Iterator<Item = &Path> {
 }
 
 fn user_name(uid: u32) -> String {
-    let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
+    let users = without_forks(|| fs::read_to_string("/etc/passwd")).unwrap_or_default();
     let number = uid.to_string();
     let line = users.lines().find(|line| line.split(':').nth(2) == Some(&number));
     match line.and_then(|line| line.split(':').next()) {

@@ -19,8 +19,8 @@ use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags, fcntl_getfl, flock, fsta
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
+use super::ParentOnly;
 use super::PinnedDirFs;
-use super::fork::ParentOnly;
 use super::holders::LockHolderRegistration;
 use super::lock::{self, PidFile};
 use crate::fs::LOCK;
@@ -85,7 +85,7 @@ pub enum Access {
 /// An open `NODE`, which a guest shows to the host as the proof of its rights.
 #[derive(Debug)]
 pub struct AccessProof {
-    file: fs::File,
+    file: ParentOnly<fs::File>,
     /// What it was opened for.
     pub access: Access,
     /// The user who owns it.
@@ -127,7 +127,7 @@ impl SharedDir {
     /// The directory cannot be opened, or its file system does not lock directories.
     pub fn try_lock(&self) -> io::Result<Option<SharedDirLock>> {
         let base = self.0.base()?;
-        let directory = ParentOnly::open(|| base.open_dir(Path::new(".")))?;
+        let directory = base.open_dir(Path::new("."))?;
         SharedDirLock::try_new(directory, FlockOperation::NonBlockingLockExclusive)
     }
 
@@ -138,12 +138,7 @@ impl SharedDir {
     pub fn try_host(&self, directory: SharedDirLock) -> io::Result<Option<HostLock>> {
         let base = self.0.base()?;
         let was_there = statat(base.fd(), LOCK, AtFlags::empty()).is_ok();
-        let mut takes_pid = false;
-        let file = ParentOnly::open(|| {
-            let opened = PidFile::open_or_create(base, Path::new(LOCK))?;
-            takes_pid = opened.takes_pid;
-            Ok(opened.file)
-        })?;
+        let PidFile { file, takes_pid } = PidFile::open_or_create(base, Path::new(LOCK))?;
         let is_alone = was_there && try_flock(&file, FlockOperation::NonBlockingLockExclusive)?;
         let Some(file) = SharedDirLock::try_new(file, FlockOperation::NonBlockingLockShared)? else {
             return Ok(None);
@@ -161,9 +156,7 @@ impl SharedDir {
     /// The file cannot be opened or locked.
     pub fn try_join(&self) -> io::Result<Option<SharedDirLock>> {
         let base = self.0.base()?;
-        let file = ParentOnly::open(|| {
-            base.open_with(Path::new(LOCK), OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())
-        })?;
+        let file = base.open_with(Path::new(LOCK), OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())?;
         SharedDirLock::try_new(file, FlockOperation::NonBlockingLockShared)
     }
 
@@ -185,8 +178,8 @@ impl SharedDir {
 
     /// Whether no lock on `name` conflicts with `operation`.
     fn is_free(&self, name: &str, operation: FlockOperation) -> bool {
-        let file = ParentOnly::open(|| {
-            self.0.base()?.open_with(Path::new(name), OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())
+        let file = self.0.base().and_then(|base| {
+            base.open_with(Path::new(name), OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())
         });
         !matches!(file.and_then(|file| SharedDirLock::try_new(file, operation)), Ok(None))
     }

@@ -8,6 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
+use raftmap_process::{ParentOnly, without_forks};
 use rustix::fs::{AtFlags, FileType, Mode, chmodat, fstat, statat};
 use rustix::net::{
     AddressFamily, RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -31,14 +32,14 @@ impl SharedDir {
     ///
     /// # Errors
     /// [`io::ErrorKind::AddrInUse`]: something else than a socket has that name. Or the file system has no sockets.
-    pub fn listen(&self) -> io::Result<UnixListener> {
+    pub fn listen(&self) -> io::Result<ParentOnly<UnixListener>> {
         self.remove_socket();
-        let socket = new_socket()?;
+        let socket = ParentOnly::open(new_socket)?;
         self.with_socket_address(|address| rustix::net::bind(&socket, address))?;
         // Nobody can connect before `listen`.
         chmodat(self.0.base()?.fd(), SOCKET, Mode::RUSR | Mode::WUSR, AtFlags::empty())?;
         rustix::net::listen(&socket, BACKLOG)?;
-        Ok(socket.into())
+        socket.convert(|socket| Ok(socket.into()))
     }
 
     /// Removes the socket's name, if it is a socket's. The caller holds the directory's lock.
@@ -54,10 +55,10 @@ impl SharedDir {
     ///
     /// # Errors
     /// Nobody listens, the host's backlog is full, or this process may not connect.
-    pub fn connect(&self) -> io::Result<UnixStream> {
-        let socket = new_socket()?;
+    pub fn connect(&self) -> io::Result<ParentOnly<UnixStream>> {
+        let socket = ParentOnly::open(new_socket)?;
         self.with_socket_address(|address| rustix::net::connect(&socket, address))?;
-        Ok(socket.into())
+        socket.convert(|socket| Ok(socket.into()))
     }
 
     fn with_socket_address(
@@ -165,19 +166,24 @@ pub fn send_with_file(socket: BorrowedFd<'_>, bytes: &[u8], file: BorrowedFd<'_>
 ///
 /// # Errors
 /// Nothing has arrived, or the connection has failed.
-pub fn receive_with_file(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
+pub fn receive_with_file(
+    socket: BorrowedFd<'_>,
+    buffer: &mut [u8],
+) -> io::Result<(usize, Option<ParentOnly<OwnedFd>>)> {
     #[cfg(not(target_os = "macos"))]
     let flags = RecvFlags::CMSG_CLOEXEC;
     #[cfg(target_os = "macos")]
     let flags = RecvFlags::empty();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received = rustix::net::recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut control, flags)?;
-    let file = control.drain().find_map(|message| match message {
-        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
-        _ => None,
-    });
-    Ok((received.bytes, file))
+    without_forks(|| {
+        let received = rustix::net::recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut control, flags)?;
+        let file = control.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(mut files) => files.next(),
+            _ => None,
+        });
+        Ok((received.bytes, file.map(ParentOnly::adopt)))
+    })
 }
 
 #[cfg(test)]

@@ -1,0 +1,372 @@
+//! Descriptors that a forked child does not keep.
+//!
+//! A child that kept a descriptor of its parent's map would keep a lock after its holder's death, a port after its node's close,
+//! or the blocks of a deleted table. So every descriptor of the library is a [`ParentOnly`], which is listed in a registry while
+//! it is open, and a fork handler closes all that are listed.
+//!
+//! The list must be exact at the moment of a fork. Therefore a fork waits while any thread is between opening a descriptor and
+//! listing it, or between closing one and striking it off. Those threads do not wait for each other.
+//!
+//! The handler unlocks nothing and shuts nothing down, because that would also act on the parent's open file.
+
+#![allow(unsafe_code)] // a fork handler cannot be had without it; the argument stands beside each call
+
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io;
+use std::marker::PhantomData;
+use std::mem::ManuallyDrop;
+use std::ops::{Deref, DerefMut};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
+use std::os::unix::net::UnixDatagram;
+use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard};
+
+use rustix::fs::{FileType, fstat};
+
+use crate::lock;
+
+/// How many forks lie between the process that installed the handlers and this one.
+static FORK_COUNT: AtomicUsize = AtomicUsize::new(0);
+
+/// The process in which a value was made. A process id would not do, since a child in a new namespace may have its parent's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Origin(usize);
+
+impl Origin {
+    /// The calling process.
+    pub fn current() -> Self {
+        // This fails only without memory. The next call tries again, and no descriptor is opened until one succeeds.
+        let _retried_later = install_handlers();
+        Self(FORK_COUNT.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether the calling process is a fork of this one. Costs one atomic load.
+    #[inline]
+    pub fn is_ancestor(self) -> bool {
+        self.0 != FORK_COUNT.load(Ordering::Relaxed)
+    }
+
+    /// Refuses the use of something that a forked child has inherited.
+    ///
+    /// # Errors
+    /// The calling process is a fork of this one.
+    #[inline]
+    pub fn check_is_current(self) -> io::Result<()> {
+        if self.is_ancestor() {
+            return Err(io::Error::other("it was opened before a fork: open it again in this process"));
+        }
+        Ok(())
+    }
+}
+
+/// A static of which each process has its own value. A forked child starts with the default and never touches its parent's value,
+/// whose locks may be held by threads that the child does not have.
+#[derive(Debug)]
+pub struct PerProcess<T> {
+    /// Null, or a leaked box.
+    current: AtomicPtr<(Origin, T)>,
+    value: PhantomData<T>,
+}
+
+impl<T: Default + Send + Sync> PerProcess<T> {
+    /// Creates the static. Its value is made by the first call of [`Self::get`].
+    pub const fn new() -> Self {
+        Self { current: AtomicPtr::new(std::ptr::null_mut()), value: PhantomData }
+    }
+
+    /// Returns the value of the calling process.
+    pub fn get(&'static self) -> &'static T {
+        loop {
+            let current = self.current.load(Ordering::Acquire);
+            // SAFETY: the pointer is null or comes from a box that is never freed, and only shared references to it are made.
+            if let Some((origin, value)) = unsafe { current.as_ref() }
+                && !origin.is_ancestor()
+            {
+                return value;
+            }
+
+            // A thread that loses this race leaks an empty value, once in its life.
+            let new = Box::into_raw(Box::new((Origin::current(), T::default())));
+            let _lost = self.current.compare_exchange(current, new, Ordering::AcqRel, Ordering::Acquire);
+        }
+    }
+}
+
+impl<T: Default + Send + Sync> Default for PerProcess<T> {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+#[derive(Default)]
+struct Registry {
+    /// Held shared during [`without_forks`], and exclusively during a fork.
+    gate: RwLock<()>,
+    /// The numbers of all open [`ParentOnly`] values. Changed only while the gate is held.
+    descriptors: Mutex<BTreeSet<RawFd>>,
+}
+
+static REGISTRY: PerProcess<Registry> = PerProcess::new();
+
+type ForkGuards = (RwLockWriteGuard<'static, ()>, MutexGuard<'static, BTreeSet<RawFd>>);
+
+// Neither has a destructor, so both can be used until the thread's very end.
+thread_local! {
+    /// The locks that this thread holds while it forks.
+    static FORK_GUARDS: Cell<Option<ManuallyDrop<ForkGuards>>> = const { Cell::new(None) };
+    /// Whether this thread is within [`without_forks`]. Taking the gate again would deadlock with a fork that waits for it.
+    static HOLDS_GATE: Cell<bool> = const { Cell::new(false) };
+}
+
+extern "C" fn before_fork() {
+    let lock_registry = || {
+        let registry = REGISTRY.get();
+        let gate = registry.gate.write().unwrap_or_else(PoisonError::into_inner);
+        ManuallyDrop::new((gate, lock(&registry.descriptors)))
+    };
+    FORK_GUARDS.set(Some(FORK_GUARDS.take().unwrap_or_else(lock_registry)));
+}
+
+extern "C" fn after_fork_in_parent() {
+    drop(FORK_GUARDS.take().map(ManuallyDrop::into_inner));
+}
+
+/// Leaves the parent's registry locked, and frees nothing: the allocator may not be usable yet.
+extern "C" fn after_fork_in_child() {
+    let Some(guards) = FORK_GUARDS.take() else { return };
+    let (_gate, descriptors) = &*guards;
+    FORK_COUNT.fetch_add(1, Ordering::Relaxed);
+    for &descriptor in descriptors.iter() {
+        // SAFETY: the call is async-signal-safe. The owner is a `ParentOnly`, which never closes the number in this process.
+        unsafe { libc::close(descriptor) };
+    }
+}
+
+/// Two threads may both install the handlers, which allow for that. A lock here could be inherited by a child, which would wait for
+/// it for ever.
+fn install_handlers() -> io::Result<()> {
+    static ARE_INSTALLED: AtomicBool = AtomicBool::new(false);
+    if ARE_INSTALLED.load(Ordering::Acquire) {
+        return Ok(());
+    }
+
+    // SAFETY: the handlers take no arguments, do not unwind, and live as long as the code of this crate.
+    let code = unsafe {
+        libc::pthread_atfork(Some(before_fork), Some(after_fork_in_parent), Some(after_fork_in_child))
+    };
+    if code != 0 {
+        return Err(io::Error::from_raw_os_error(code));
+    }
+    ARE_INSTALLED.store(true, Ordering::Release);
+    Ok(())
+}
+
+/// Runs `work`, during which no thread of this process forks. This suits a descriptor that `work` both opens and closes, as a read of
+/// a file in `/proc` does. A fork waits for `work`, so it must not wait for another thread or process.
+pub fn without_forks<T>(work: impl FnOnce() -> T) -> T {
+    struct GateMark;
+
+    impl Drop for GateMark {
+        fn drop(&mut self) {
+            HOLDS_GATE.set(false);
+        }
+    }
+
+    if HOLDS_GATE.replace(true) {
+        return work();
+    }
+    let _mark = GateMark;
+    let _gate = REGISTRY.get().gate.read().unwrap_or_else(PoisonError::into_inner);
+    work()
+}
+
+/// A file or socket that is closed in every forked child.
+///
+/// In the child, its number may soon belong to another file. So the drop does nothing there, and code that a child can reach asks
+/// [`Self::get`] for the value instead of dereferencing it.
+#[derive(Debug)]
+pub struct ParentOnly<T> {
+    /// `None` only while this is consumed.
+    value: Option<T>,
+    /// The one descriptor that the value owns.
+    descriptor: RawFd,
+    origin: Origin,
+}
+
+impl<T: AsRawFd> ParentOnly<T> {
+    /// Calls `open`, during which no thread of this process forks. It must not wait for another thread or process.
+    ///
+    /// # Errors
+    /// That of `open`, or the process is out of memory.
+    pub fn open(open: impl FnOnce() -> io::Result<T>) -> io::Result<Self> {
+        install_handlers()?;
+        without_forks(|| open().map(Self::adopt))
+    }
+
+    /// Takes a descriptor that is open already. A child that was forked before this call keeps it, unless the call and the open
+    /// share one [`without_forks`]. So prefer [`Self::open`], except for an open that may wait for long, as that of a pipe does.
+    pub fn adopt(value: T) -> Self {
+        let descriptor = value.as_raw_fd();
+        without_forks(|| lock(&REGISTRY.get().descriptors).insert(descriptor));
+        Self { value: Some(value), descriptor, origin: Origin::current() }
+    }
+}
+
+impl<T> ParentOnly<T> {
+    /// Returns the value, in the process that opened it.
+    ///
+    /// # Errors
+    /// The calling process is a fork of that one.
+    #[inline]
+    pub fn get(&self) -> io::Result<&T> {
+        self.origin.check_is_current().map(|()| &**self)
+    }
+
+    /// Converts the value into another owner of the same descriptor. If `convert` fails, it must have closed the descriptor.
+    ///
+    /// # Errors
+    /// That of `convert`, or of [`Self::get`].
+    pub fn convert<U>(mut self, convert: impl FnOnce(T) -> io::Result<U>) -> io::Result<ParentOnly<U>> {
+        self.origin.check_is_current()?;
+        let (value, descriptor, origin) = (self.value.take(), self.descriptor, self.origin);
+        without_forks(|| {
+            // The number is off the list meanwhile, so that it stays off if the conversion fails or panics.
+            let descriptors = &REGISTRY.get().descriptors;
+            lock(descriptors).remove(&descriptor);
+            let value = value.map(convert).transpose()?;
+            lock(descriptors).insert(descriptor);
+            Ok(ParentOnly { value, descriptor, origin })
+        })
+    }
+
+    /// Closing the last descriptor of a deleted file frees its blocks, which can take seconds. A fork must not wait for that, nor
+    /// every open that queues behind the fork. So this lets go of such a file while its number stays open and listed, by putting
+    /// an empty socket in its place. Without a free descriptor it leaves the work to the close.
+    fn release_deleted_file(&self) {
+        // SAFETY: the value owns the descriptor, and is alive in the process that opened it.
+        let file = unsafe { BorrowedFd::borrow_raw(self.descriptor) };
+        let is_deleted = fstat(file).is_ok_and(|found| {
+            found.st_nlink == 0 && FileType::from_raw_mode(found.st_mode) == FileType::RegularFile
+        });
+        if !is_deleted {
+            return;
+        }
+
+        let Ok(placeholder) = ParentOnly::open(UnixDatagram::unbound) else { return };
+        // SAFETY: both descriptors are open and stay open, and nothing uses the value's again except to close it.
+        unsafe {
+            #[cfg(target_os = "linux")]
+            libc::dup3(placeholder.descriptor, self.descriptor, libc::O_CLOEXEC);
+            #[cfg(not(target_os = "linux"))]
+            libc::dup2(placeholder.descriptor, self.descriptor);
+        }
+    }
+}
+
+impl ParentOnly<File> {
+    /// As [`File::try_clone`]. No forked child keeps the copy either.
+    ///
+    /// # Errors
+    /// The process is out of descriptors, or is a fork of the one that opened the file.
+    pub fn try_clone(&self) -> io::Result<Self> {
+        Self::open(|| self.get()?.try_clone())
+    }
+}
+
+impl<T> Deref for ParentOnly<T> {
+    type Target = T;
+
+    #[inline]
+    fn deref(&self) -> &T {
+        self.value.as_ref().unwrap_or_else(|| unreachable!("the value is taken only when this is consumed"))
+    }
+}
+
+impl<T> DerefMut for ParentOnly<T> {
+    fn deref_mut(&mut self) -> &mut T {
+        self.value.as_mut().unwrap_or_else(|| unreachable!("the value is taken only when this is consumed"))
+    }
+}
+
+impl<T: AsFd> AsFd for ParentOnly<T> {
+    /// In a forked child this is a number that no file can have, so a system call on it fails.
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        // SAFETY: the number is not -1, and it is above every limit on open files.
+        let no_file = || unsafe { BorrowedFd::borrow_raw(RawFd::MAX) };
+        if self.origin.is_ancestor() { no_file() } else { T::as_fd(self) }
+    }
+}
+
+impl<T: io::Read> io::Read for ParentOnly<T> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.origin.check_is_current()?;
+        T::read(self, buffer)
+    }
+}
+
+impl<T> Drop for ParentOnly<T> {
+    fn drop(&mut self) {
+        if self.value.is_none() || self.origin.is_ancestor() {
+            return std::mem::forget(self.value.take());
+        }
+
+        self.release_deleted_file();
+        without_forks(|| {
+            lock(&REGISTRY.get().descriptors).remove(&self.descriptor);
+            self.value = None;
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Read;
+
+    use super::*;
+
+    /// A value as a forked child finds it.
+    fn inherited(file: File) -> ParentOnly<File> {
+        let descriptor = file.as_raw_fd();
+        ParentOnly { value: Some(file), descriptor, origin: Origin(usize::MAX) }
+    }
+
+    #[test]
+    fn an_inherited_file_is_neither_used_nor_closed() {
+        let (ours, mut theirs) = std::os::unix::net::UnixStream::pair().unwrap();
+        let mut file = inherited(std::os::fd::OwnedFd::from(ours).into());
+        assert!(file.get().unwrap_err().to_string().contains("fork"));
+        assert!(file.read(&mut [0]).is_err() && file.try_clone().is_err() && fstat(&file).is_err());
+
+        drop(file);
+        theirs.set_nonblocking(true).unwrap();
+        assert_eq!(theirs.read(&mut [0]).unwrap_err().kind(), io::ErrorKind::WouldBlock);
+    }
+
+    #[test]
+    fn a_deleted_file_is_released_before_its_number() {
+        let named = tempfile::NamedTempFile::new().unwrap();
+        let file = ParentOnly::open(|| named.reopen()).unwrap();
+        let is_file = || {
+            file.release_deleted_file();
+            file.metadata().unwrap().is_file()
+        };
+        assert!(is_file());
+        drop(named);
+        assert!(!is_file());
+    }
+
+    #[test]
+    fn an_open_within_another_does_not_wait_for_a_fork_that_waits_for_the_outer_one() {
+        std::thread::scope(|scope| {
+            without_forks(|| {
+                scope.spawn(|| (before_fork(), after_fork_in_parent()));
+                while REGISTRY.get().gate.try_read().is_ok() {
+                    std::thread::yield_now();
+                }
+                ParentOnly::open(tempfile::tempfile).unwrap();
+            });
+        });
+    }
+}

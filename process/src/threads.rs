@@ -1,0 +1,135 @@
+//! Threads that take none of the program's signals.
+//!
+//! The kernel delivers a signal for the process to any thread that does not block it. A program that blocks `SIGTERM` and collects
+//! it with `sigwait` would be killed through a thread of ours that did not. A new thread inherits its creator's mask, so the
+//! creator blocks the signals while it starts the thread. A thread that blocked them itself would be too late.
+
+#![allow(unsafe_code)] // signal masks cannot be had without it; the argument stands beside each call
+
+use std::cell::Cell;
+use std::io;
+use std::mem::MaybeUninit;
+use std::os::unix::process::CommandExt;
+use std::process::{Child, Command};
+use std::thread::{Builder, JoinHandle};
+
+/// The signals by which a thread learns of its own fault. If one is blocked then, the process dies without the program's handler.
+const SYNCHRONOUS_SIGNALS: [libc::c_int; 7] =
+    [libc::SIGABRT, libc::SIGBUS, libc::SIGFPE, libc::SIGILL, libc::SIGSEGV, libc::SIGSYS, libc::SIGTRAP];
+
+thread_local! {
+    /// Whether the library has started this thread. Has no destructor, so it can be read until the thread's very end.
+    static IS_LIBRARY_THREAD: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Starts a thread of the library.
+///
+/// # Errors
+/// The system is out of threads or memory.
+pub fn spawn<T: Send + 'static>(
+    name: &str,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
+    with_signals_blocked(|| {
+        Builder::new().name(name.into()).spawn(|| {
+            mark_library_thread();
+            work()
+        })
+    })
+}
+
+/// Runs `start` with all asynchronous signals blocked, so that the threads which it starts have them blocked too. The caller's mask
+/// is then restored, and the caller receives any signal that has waited for it.
+pub fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
+    struct CallersMask(libc::sigset_t);
+
+    impl Drop for CallersMask {
+        fn drop(&mut self) {
+            change_mask(libc::SIG_SETMASK, &self.0);
+        }
+    }
+
+    let _restored_on_return = CallersMask(change_mask(libc::SIG_BLOCK, &asynchronous_signals()));
+    start()
+}
+
+/// Starts another program. A signal mask survives `exec`, so a child of one of the library's threads first unblocks the signals.
+/// A child of one of the program's threads keeps the mask that the program has chosen.
+///
+/// # Errors
+/// As [`Command::spawn`].
+pub fn spawn_process(command: &mut Command) -> io::Result<Child> {
+    if IS_LIBRARY_THREAD.get() {
+        let signals = asynchronous_signals();
+        // SAFETY: the closure makes one async-signal-safe call, and does not allocate.
+        unsafe {
+            command.pre_exec(move || {
+                change_mask(libc::SIG_UNBLOCK, &signals);
+                Ok(())
+            });
+        }
+    }
+    command.spawn()
+}
+
+/// Notes that the library has started the calling thread. Also blocks the signals, in case the thread's creator was the program's
+/// code, which can start a thread in a runtime of the library.
+pub(crate) fn mark_library_thread() {
+    IS_LIBRARY_THREAD.set(true);
+    change_mask(libc::SIG_BLOCK, &asynchronous_signals());
+}
+
+fn asynchronous_signals() -> libc::sigset_t {
+    let mut signals = MaybeUninit::zeroed();
+    // SAFETY: a set is plain integers, for which zeros are valid. The calls write only to the set.
+    unsafe {
+        libc::sigfillset(signals.as_mut_ptr());
+        for signal in SYNCHRONOUS_SIGNALS {
+            libc::sigdelset(signals.as_mut_ptr(), signal);
+        }
+        signals.assume_init()
+    }
+}
+
+/// Changes the mask of the calling thread, and returns the one that it had. The call fails only for an unknown `how`.
+fn change_mask(how: libc::c_int, signals: &libc::sigset_t) -> libc::sigset_t {
+    let mut before = MaybeUninit::zeroed();
+    // SAFETY: a set is plain integers, for which zeros are valid. The call writes only to `before`.
+    unsafe {
+        libc::pthread_sigmask(how, signals, before.as_mut_ptr());
+        before.assume_init()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt;
+
+    use super::*;
+
+    /// Whether the calling thread blocks `SIGTERM`, and whether it blocks `SIGSEGV`.
+    fn blocked() -> [bool; 2] {
+        let mask = change_mask(libc::SIG_BLOCK, &asynchronous_signals());
+        change_mask(libc::SIG_SETMASK, &mask);
+        // SAFETY: the call only reads the set.
+        [libc::SIGTERM, libc::SIGSEGV].map(|signal| unsafe { libc::sigismember(&mask, signal) } == 1)
+    }
+
+    #[test]
+    fn a_thread_is_born_with_asynchronous_signals_blocked_and_its_creator_keeps_its_mask() {
+        let thread = with_signals_blocked(|| std::thread::spawn(blocked));
+        assert_eq!(thread.join().unwrap(), [true, false]);
+        assert_eq!(blocked(), [false, false]);
+    }
+
+    #[test]
+    fn a_program_that_a_library_thread_starts_can_be_terminated() {
+        let run = || {
+            let mut child = spawn_process(Command::new("sleep").arg("60")).unwrap();
+            let pid = rustix::process::Pid::from_child(&child);
+            rustix::process::kill_process(pid, rustix::process::Signal::TERM).unwrap();
+            child.wait().unwrap()
+        };
+        assert_eq!(spawn("test", run).unwrap().join().unwrap().signal(), Some(libc::SIGTERM));
+    }
+}
