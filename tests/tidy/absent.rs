@@ -47,7 +47,7 @@ fn format_violation(source: &Source, line: usize, description: &str) -> String {
 
 /// The wall clock can be set, so no name, id, timeout or expiry may depend on it. This covers the product and its tests.
 const WALL_CLOCK_NAMES: &[&str] = &["SystemTime", "UNIX_EPOCH", "modified"];
-const DIRS_WITHOUT_WALL_CLOCK: &[&str] = &["src/", "process/src/", "storage/src/", "net/src/"];
+const DIRS_WITHOUT_WALL_CLOCK: &[&str] = &["src/", "storage/process/src/", "storage/src/", "net/src/"];
 /// Clients of Redis may name a date. It becomes a length of time before anything is written. A private map may ask for
 /// TTLs that run by the wall clock.
 const FILES_WITH_WALL_CLOCK: &[&str] = &["src/redis/handlers/expiry.rs", "src/node/io/private_files.rs"];

@@ -6,7 +6,7 @@ use super::scan::Token;
 /// The table by which the command puts its flags in the place of the library's options.
 pub(crate) const WORDING_FILE: &str = "src/cli/terminal/wording.rs";
 
-const LIBRARY_DIRS: &[&str] = &["src/", "process/src/", "storage/src/", "net/src/"];
+const LIBRARY_DIRS: &[&str] = &["src/", "storage/process/src/", "storage/src/", "net/src/"];
 /// The command, and the modules that only it uses or sets up.
 const CLI_PATHS: &[&str] =
     &["src/cli/", "src/lines/", "src/mapreduce/job.rs", "src/redis/session/mod.rs", "src/status.rs"];

@@ -15,7 +15,7 @@ impl Source {
     pub(crate) fn new(path: &str, text: &str) -> Self {
         let tokens = scan::tokens(text);
         let root =
-            ["process/src", "storage/src", "net/src", "src"].into_iter().find(|root| is_within(path, root));
+            ["storage/process/src", "storage/src", "net/src", "src"].into_iter().find(|root| is_within(path, root));
         let paths = scan::paths(&tokens, &scan::module_path_of(path, root.unwrap_or_default()));
         Self { path: path.into(), tokens, paths }
     }
@@ -166,7 +166,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
     ("src/main.rs", &["crate::cli"]),
     ("src/cli", &["crate::cli", "raftmap"]),
     // Every package may import it, except in pure code.
-    ("process/src", &["crate"]),
+    ("storage/process/src", &["crate"]),
     ("storage/src", &["crate"]),
     ("storage/tests", &["crate", "raftmap_storage"]),
     ("storage/benches", &["crate", "raftmap_storage"]),
@@ -458,7 +458,7 @@ const LMDB_BENCH_FILE: &str = "benches/others/private-load/src/lmdb.rs";
 
 /// The files of the product with unsafe code.
 const UNSAFE_FILES: &[&str] =
-    &["process/src/fork.rs", "process/src/peer.rs", "process/src/threads.rs", "storage/src/os/map.rs"];
+    &["storage/process/src/fork.rs", "storage/process/src/peer.rs", "storage/process/src/threads.rs", "storage/src/os/map.rs"];
 
 /// Keywords that mark unfinished, unsafe or disabled code.
 pub(crate) fn find_forbidden_keywords(source: &Source) -> Vec<String> {
