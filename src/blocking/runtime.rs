@@ -209,13 +209,12 @@ impl BlockingRuntimeInner {
                 if let Some(node) = node.as_ref() {
                     node.mark_stopping();
                 }
-                self.clerk
-                    .close_gracefully(if self.clerk.is_private() {
-                        DEFAULT_DEADLINE
-                    } else {
-                        CLUSTER_CLOSE_TIMEOUT
-                    })
-                    .await;
+                // The node of a shared map closes this client itself.
+                if !self.clerk.is_shared() {
+                    let timeout =
+                        if self.clerk.is_private() { DEFAULT_DEADLINE } else { CLUSTER_CLOSE_TIMEOUT };
+                    self.clerk.close_gracefully(timeout).await;
+                }
                 if let Some(node) = node { node.stop().await } else { Ok(()) }
             }
             (NodeStopMode::AtOnce, Some(node)) => {

@@ -9,12 +9,17 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 use super::Clerk;
 use super::error::{Error, Result, chain};
 
 /// Between two looks at the writes that are still in flight.
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// How long a guest of a shared map waits for its writes in flight. Its host may be stopped, or may not have begun its takeover.
+const GUEST_WRITES_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a guest waits to hear that its session is closed. The host reads the request even after the guest has left.
+const GUEST_SESSION_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// Why the in-process node has stopped by itself, once it has. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -92,23 +97,33 @@ impl Clerk {
         self.shared.refuse_new_calls();
     }
 
-    /// Refuses new calls, lets the writes that were sent end, and closes the session. Gives up after `timeout`.
+    /// Refuses new calls, lets the writes that were sent end, and closes the session. Gives up after `timeout`, and sooner as the
+    /// guest of a shared map.
     pub(crate) async fn close_gracefully(&self, timeout: Duration) {
         self.shared.refuse_new_calls();
-        let leave = async {
-            while self.shared.apply_input(|state, _| state.machine.has_writes_in_flight()) {
-                tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
-            }
-            let (sender, closed) = oneshot::channel();
-            self.shared.apply_input(|state, now| {
-                if state.machine.session().is_some() && !state.machine.awaits_host() {
-                    let id = state.machine.close_session(now, now.saturating_add(timeout));
-                    state.callers.insert(id, sender);
-                }
-            });
-            closed.await
+        let began = Instant::now();
+        // A guest may become the host meanwhile.
+        let time_left = |as_guest: Duration| {
+            let is_guest = self.shared.apply_input(|state, _| state.machine.is_guest());
+            let left = timeout.saturating_sub(began.elapsed());
+            if is_guest { left.min(as_guest) } else { left }
         };
-        let _expires_otherwise = tokio::time::timeout(timeout, leave).await;
+
+        while self.shared.apply_input(|state, _| state.machine.has_writes_in_flight()) {
+            if time_left(GUEST_WRITES_TIMEOUT.saturating_sub(began.elapsed())).is_zero() {
+                return;
+            }
+            tokio::time::sleep(CLOSE_POLL_INTERVAL).await;
+        }
+
+        let (sender, closed) = oneshot::channel();
+        self.shared.apply_input(|state, now| {
+            if state.machine.session().is_some() && !state.machine.awaits_host() {
+                let id = state.machine.close_session(now, now.saturating_add(timeout));
+                state.callers.insert(id, sender);
+            }
+        });
+        let _expires_otherwise = tokio::time::timeout(time_left(GUEST_SESSION_TIMEOUT), closed).await;
     }
 
     /// Ends every call of every handle at once, and all later ones.

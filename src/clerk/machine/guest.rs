@@ -56,7 +56,8 @@ impl ClientMachine {
         }
     }
 
-    pub(super) fn is_guest(&self) -> bool {
+    /// Whether this client's server is, or will be, another process on this machine.
+    pub fn is_guest(&self) -> bool {
         !matches!(self.guest, GuestState::NoGuest)
     }
 
