@@ -139,8 +139,8 @@ pub enum StoreError {
     /// A write or an fsync failed: what reached the disk is unknown, and the log accepts no more writes. Stop the node; recovery
     /// at the next open determines what is durable.
     #[error(
-        "cannot {op} {} at offset {offset}, and the log accepts no more writes; stop, fix the disk, restart",
-        path.display()
+        "cannot {op} {} at offset {offset}, and the log accepts no more writes; {}",
+        path.display(), advice_after_log_failure(source)
     )]
     Io {
         /// The operation that failed.
@@ -215,15 +215,26 @@ pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) 
     if source.get_ref().is_some_and(|inner| inner.is::<AdvisedIoError>()) { "" } else { advice }
 }
 
+/// The same text reaches callers that share a map and callers that do not, so it states the rule, and advises only what holds for both.
 fn describe_lock_holder(pid: Option<u32>) -> String {
-    const STOP_LOCK_HOLDER_ADVICE: &str = "which may run in another container; stop that process first, or let all processes of a private map open it with \
-         `OpenOptions::shared`";
+    const ADVICE: &str = "perhaps in another container; stop that process first: a map is open in several processes at once only if \
+                          every one of them uses `OpenOptions::shared`";
     match pid {
         Some(pid) if pid == std::process::id() => {
             format!("this process ({pid}): share the handle that is open, or close it first")
         }
-        Some(pid) => format!("process {pid}, {STOP_LOCK_HOLDER_ADVICE}"),
-        None => format!("another process, {STOP_LOCK_HOLDER_ADVICE}"),
+        Some(pid) => format!("process {pid}, which has it open for writing, {ADVICE}"),
+        None => format!("another process, such as a reader or a guest that awaits its host, {ADVICE}"),
+    }
+}
+
+/// What to do after the log has failed with `source`.
+fn advice_after_log_failure(source: &io::Error) -> &'static str {
+    match source.kind() {
+        io::ErrorKind::NotFound => {
+            "its files were deleted or replaced while they were in use: close the map or stop the node, and open what is at that path now"
+        }
+        _ => "stop, fix the disk, restart",
     }
 }
 

@@ -198,7 +198,10 @@ pub(crate) fn read_own_node_file<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Res
     let failed = IoFailure::without_effect("verify the identity of", dir);
     match read_node_file(fs, dir) {
         Ok(node) if node.disk == disk => Ok(node),
-        Ok(_) => Err(failed(io::Error::other("another directory was put in its place while in use"))),
+        Ok(_) => Err(failed(io::Error::new(
+            io::ErrorKind::NotFound,
+            "another directory was put in its place while in use",
+        ))),
         Err(OpenError::Io { op, path, source }) => Err(IoFailure::without_effect(op, &path)(source)),
         Err(error) => Err(failed(io::Error::other(error))),
     }
