@@ -103,6 +103,13 @@ pub fn look_past_damage_with_progress(
 }
 
 impl Remains {
+    /// As [`Found::unlocked`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unlocked(self) -> Self {
+        Self(self.0.unlocked())
+    }
+
     /// Passes the pairs with this prefix to `visit` in key order, and the keys that may be left out. No pair has an older value,
     /// and none was deleted.
     ///
@@ -128,6 +135,14 @@ impl Remains {
 }
 
 impl Found {
+    /// For an export, whose reader may be slow: lets nodes start from the sources.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unlocked(mut self) -> Self {
+        self.0.unlock_sources();
+        self
+    }
+
     /// Passes the pairs with this prefix to `visit`, until that fails with the inner error.
     #[doc(hidden)]
     pub fn for_each<E>(

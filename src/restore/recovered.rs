@@ -45,6 +45,13 @@ pub(super) struct RecoveredState<F: Fs> {
     _held: Vec<OpenedSource<F>>,
 }
 
+impl<F: Fs> RecoveredState<F> {
+    /// Lets nodes start from the sources. The state stays readable: it is in memory, or in files that are held open and never changed.
+    pub(super) fn unlock_sources(&mut self) {
+        self._held.clear();
+    }
+}
+
 /// Reads the sources and merges their content.
 pub(super) fn recover_from_sources<F: Fs>(
     fs: &F,

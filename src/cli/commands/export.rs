@@ -128,9 +128,9 @@ impl ExportSource {
         }
         let source = match skip_damaged {
             true => restore::look_past_damage_with_progress(&path, progress)
-                .map(|it| Self::DamagedDirectory(it.into())),
+                .map(|it| Self::DamagedDirectory(it.unlocked().into())),
             false => restore::look_with_progress(std::slice::from_ref(&path), progress)
-                .map(|it| Self::Directory(it.into())),
+                .map(|it| Self::Directory(it.unlocked().into())),
         };
         let source = source.map_err(|error| match error {
             RestoreError::Damaged { what, is_in_tables, .. } => {
