@@ -5,6 +5,7 @@ use std::time::Duration;
 use raftmap_storage::os::Access;
 
 use super::NodeOptions;
+use super::sharing::succession::Role;
 
 const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -32,6 +33,8 @@ pub struct OpenOptions {
     pub(super) keeps_clients: bool,
     /// TTLs run by the wall clock if they did in the last run.
     pub(super) keeps_clock: bool,
+    /// `Some` for an open by the command, with its timeout: see [`for_command`](Self::for_command).
+    pub(super) command_timeout: Option<Duration>,
 }
 
 impl OpenOptions {
@@ -105,7 +108,8 @@ impl OpenOptions {
     /// process is waited for only while it closes.
     ///
     /// For a [shared](Self::shared) map it is the longest time without a host: first for the open, and later, with at least a
-    /// second, for calls.
+    /// second, for calls. A takeover that is under way is waited for, and counts only if it fails. An open also fails after so
+    /// long beside a host that is stopped.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -126,6 +130,7 @@ impl OpenOptions {
     /// [`StartError::NoMap`](crate::errors::StartError::NoMap).
     ///
     /// Read-only opens share the directory with each other, and exclude a writer. Keys expire as usual, but only for this open.
+    /// The locks and registrations of a shared map's running processes stay.
     /// With [`shared`](Self::shared), the process is instead a guest that reads beside the writers.
     ///
     /// With too little `memory` for a map that has no tables, the open fails with `StartError::Memory`.
@@ -206,8 +211,28 @@ impl OpenOptions {
         Self { keeps_clock: true, ..self }
     }
 
-    pub(super) fn may_host(&self) -> bool {
-        !self.never_hosts && !self.is_read_only
+    /// For the command, which must never keep a program out of its directory.
+    ///
+    /// | with | the command |
+    /// |---|---|
+    /// | `shared()` | stands in while the map has no host, and gives way to any program |
+    /// | `read_only()` alone | takes no lock, and fails with `OpenError::InUse` if a program starts during the open |
+    ///
+    /// A host that does not answer the open, and a takeover, are waited for until `timeout`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_command(self, timeout: Duration) -> Self {
+        Self { command_timeout: Some(timeout), ..self }
+    }
+
+    pub(super) fn role(&self) -> Role {
+        if self.never_hosts || self.is_read_only {
+            Role::Guest
+        } else if self.command_timeout.is_some() {
+            Role::StandIn
+        } else {
+            Role::Heir
+        }
     }
 
     pub(super) fn access(&self) -> Access {

@@ -8,7 +8,8 @@
 //!        1, the reason as text                                                                 or a refusal
 //! both   frames with the requests and responses of the client protocol
 //! ```
-//! A frame is its length (u32) and that many bytes. A later release may append to the hello and the welcome.
+//! A frame is its length (u32) and that many bytes. A later release may append to the hello and the welcome. In place of a hello,
+//! a process that is no guest may [knock](raftmap_storage::os::socket::KNOCK).
 
 use serde::Serialize;
 

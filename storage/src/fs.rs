@@ -193,6 +193,12 @@ pub trait Fs: Clone + Send + Sync + 'static {
         None
     }
 
+    /// Whether the file at `path` can also be reached by another name, so that a write to it would change a copy of its directory.
+    #[doc(hidden)]
+    fn has_other_name(&self, _path: &Path) -> bool {
+        false
+    }
+
     /// What `path` is. `None`: there is nothing, or this file system cannot tell. Changes nothing.
     fn path_kind(&self, _path: &Path) -> io::Result<Option<PathKind>> {
         Ok(None)

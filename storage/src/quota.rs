@@ -173,6 +173,10 @@ impl<F: Fs> Fs for QuotaFs<F> {
         self.inner.fleeting(dir)
     }
 
+    fn has_other_name(&self, path: &Path) -> bool {
+        self.inner.has_other_name(path)
+    }
+
     fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {
         self.inner.path_kind(path)
     }

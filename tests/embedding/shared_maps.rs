@@ -251,7 +251,8 @@ fn a_takeover_creates_no_map_where_the_files_are_gone() {
     }
     host.crash();
     let error = heir.get("key").unwrap_err();
-    assert!(error.to_string().contains("cannot take over"), "{error}");
+    assert!(error.to_string().contains("deleted or emptied"), "{error}");
+    assert_eq!(dir.path().read_dir().unwrap().count(), 0);
 }
 
 #[test]

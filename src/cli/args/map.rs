@@ -1,6 +1,7 @@
 //! The flags that name a map: a cluster, or with `--dir` the directory of a private map.
 //!
-//! The command never hosts: it is a guest of the program that does. Without one, a short call opens the map itself.
+//! The command is a guest of the program that hosts the map. Without one, it opens the map itself, in a way that keeps no program out:
+//! a read takes no lock, and a write gives way to a program that starts.
 
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
@@ -10,7 +11,6 @@ use std::time::{Duration, Instant};
 use raftmap::cluster::Monitor;
 use raftmap::errors::StartError;
 use raftmap::storage::OpenError;
-use raftmap::storage::os::{Access, SharedDir};
 use raftmap::{Clerk, Node, OpenOptions};
 
 use super::cluster::ClusterConnectionArgs;
@@ -18,9 +18,6 @@ use crate::cli::exit::{CliExitCode, CliFailure, chain};
 
 /// The pause between two attempts while another process has the directory.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
-
-/// How long guests without a host get to take over.
-const TAKEOVER_WAIT: Duration = Duration::from_secs(1);
 
 /// The map that the command has opened, until [`close_opened_map`].
 static OPENED: Mutex<Option<Node>> = Mutex::new(None);
@@ -48,26 +45,16 @@ impl Deref for MapArgs {
 pub(crate) enum MapUse {
     Read,
     Write,
-    /// These two run for long, and would keep the program out of a map that they had opened.
+    /// These two are about what the program does, and so need it to run.
     Watch,
     Lock,
-}
-
-impl MapUse {
-    fn options(self) -> OpenOptions {
-        let options = OpenOptions::new().lock_timeout(Duration::ZERO).keep_clock();
-        match self {
-            Self::Read | Self::Watch => options.read_only(),
-            Self::Write | Self::Lock => options,
-        }
-    }
 }
 
 /// A private map that the command has open.
 pub(crate) struct OpenedMap {
     pub(crate) clerk: Clerk,
     pub(crate) monitor: Monitor,
-    /// Another process hosts it.
+    /// For a command that reads: another process hosts it.
     pub(crate) is_hosted: bool,
 }
 
@@ -99,7 +86,8 @@ impl MapArgs {
     }
 }
 
-/// Also returns whether the command is a guest.
+/// Opens the map in `dir`, and tries again until `timeout` while another process is in the way. Also returns whether the command has
+/// opened it as a guest.
 async fn open_beside_program(
     dir: &Path,
     map_use: MapUse,
@@ -107,66 +95,68 @@ async fn open_beside_program(
 ) -> Result<(Node, bool), CliFailure> {
     let began = Instant::now();
     loop {
-        let join = Node::open_with(dir, map_use.options().guest());
-        let joined = tokio::time::timeout(timeout, join).await.map_err(|_| {
-            CliFailure::not_done(format!(
-                "the process that hosts {} has not answered within {timeout:?}: it is stopped or still recovers; try again, or with \
-                 a longer --timeout",
-                dir.display()
-            ))
-        })?;
-        let obstacle = match joined {
-            Ok(node) => return Ok((node, true)),
-            // The command must not take the directory from the guest that is about to take over.
-            Err(error @ StartError::NoHost { .. })
-                if began.elapsed() < TAKEOVER_WAIT && SharedDir::new(dir).has_guests() =>
-            {
-                CliFailure::not_done(chain(&error))
-            }
-            Err(StartError::NoHost { .. }) => match open_alone(dir, map_use).await? {
-                Ok(node) => return Ok((node, false)),
-                Err(obstacle) => obstacle,
-            },
-            Err(error @ StartError::NoMap { .. }) => return Err(CliFailure::usage(chain(&error))),
-            Err(error) => storage_failure(&error),
+        let error = match try_open(dir, map_use, timeout).await {
+            Ok(opened) => return Ok(opened),
+            Err(error) => error,
         };
-        if began.elapsed() >= timeout {
-            return Err(obstacle);
+
+        let may_pass = matches!(
+            error,
+            StartError::NoHost { .. }
+                | StartError::NotShared { .. }
+                | StartError::Storage(OpenError::InUse { .. })
+        );
+        if !may_pass || began.elapsed() >= timeout {
+            return Err(open_failure(&error, dir, map_use));
         }
         tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 
-/// Opens a map that no process hosts. The inner error may pass, when a program that is starting or taking over begins to listen.
-async fn open_alone(dir: &Path, map_use: MapUse) -> Result<Result<Node, CliFailure>, CliFailure> {
+async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<(Node, bool), StartError> {
+    let options = OpenOptions::new().lock_timeout(Duration::ZERO).keep_clock().for_command(timeout);
+    let as_guest = async |options| Ok((Node::open_with(dir, options).await?, true));
+    let alone = async |options| Ok((Node::open_with(dir, options).await?, false));
+
+    match map_use {
+        MapUse::Watch => as_guest(options.read_only().guest()).await,
+        MapUse::Lock => as_guest(options.guest()).await,
+        MapUse::Read => match as_guest(options.clone().read_only().guest()).await {
+            Err(StartError::NoHost { .. }) => alone(options.read_only()).await,
+            joined => joined,
+        },
+        MapUse::Write => match as_guest(options.clone().shared().lock_timeout(timeout)).await {
+            // No program can share a map on a file system without sockets or locks of directories. Any other cause comes back.
+            Err(StartError::Storage(OpenError::Io { .. })) => alone(options).await,
+            joined => joined,
+        },
+    }
+}
+
+fn open_failure(error: &StartError, dir: &Path, map_use: MapUse) -> CliFailure {
     let no_host = |advice: &str| {
         CliFailure::not_done(format!("no process shares the map in {}, and {advice}", dir.display()))
     };
-    let is_owner =
-        || SharedDir::new(dir).prove_access(Access::Write).is_ok_and(|proof| proof.allows_hosting());
-    match map_use {
-        MapUse::Watch | MapUse::Lock => {
-            return Ok(Err(no_host(
-                "this command needs one: start a program that opens it with `OpenOptions::shared`",
-            )));
+    match error {
+        StartError::NoHost { .. } if map_use == MapUse::Write => no_host(
+            "only the owner of its files writes to them, since another user's would lock the program out: run this command as that \
+             user, with write access",
+        ),
+        StartError::NoHost { .. } => {
+            no_host("this command needs one: start a program that opens it with `OpenOptions::shared`")
         }
-        MapUse::Write if !is_owner() => {
-            return Ok(Err(no_host(
-                "only the owner of its files writes to them, since another user's would lock the program out: run this command as \
-                 that user, with write access",
-            )));
-        }
-        MapUse::Read | MapUse::Write => {}
-    }
-    match Node::open_with(dir, map_use.options()).await {
-        Ok(node) => Ok(Ok(node)),
-        Err(error @ StartError::Storage(OpenError::InUse { .. })) => Ok(Err(
-            storage_failure(&error).append_message("a node of `raftmap serve` is reached with --servers")
+        StartError::NotReady(why) => CliFailure::not_done(format!(
+            "cannot use the map in {}: {why}; try again, or with a longer --timeout",
+            dir.display()
         )),
-        Err(error @ StartError::NotAlone { .. }) => {
-            Err(storage_failure(&error).append_message("its cluster is reached with --servers"))
+        StartError::NoMap { .. } => CliFailure::usage(chain(error)),
+        StartError::Storage(OpenError::InUse { .. }) => {
+            storage_failure(error).append_message("a node of `raftmap serve` is reached with --servers")
         }
-        Err(error) => Err(storage_failure(&error)),
+        StartError::NotAlone { .. } => {
+            storage_failure(error).append_message("its cluster is reached with --servers")
+        }
+        _ => storage_failure(error),
     }
 }
 

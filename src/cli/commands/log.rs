@@ -1,8 +1,8 @@
-//! `raftmap log`: inspects the data directory of a stopped node, read-only.
+//! `raftmap log`: inspects the data directory of a stopped node, read-only. It takes no lock, so the node can start meanwhile.
 
 use std::path::{Path, PathBuf};
 
-use raftmap::storage::os::OsFs;
+use raftmap::storage::os::PinnedDirFs;
 use raftmap::storage::{
     self, Damage, DumpLine, OpenError, SegmentRole, VerifiedDirectorySummary, VerifiedLogFile,
 };
@@ -45,18 +45,38 @@ pub(crate) fn run(command: LogSubcommand, style: OutputStyle) -> CliCommandResul
 fn verify_data_directory(dir: &Path, style: OutputStyle) -> CliCommandResult {
     let mut findings = Vec::new();
     let mut tables = Vec::new();
-    let summary = raftmap::verify_directory(
-        OsFs,
-        dir,
-        |finding| findings.push(describe_intact_file(finding)),
-        |table| {
-            tables.push((table.path, if table.in_force { "table in force" } else { "superfluous table" }))
-        },
-    )
-    .map_err(to_failure)?;
+    let summary = read_without_lock(dir, |fs| {
+        raftmap::verify_directory(
+            fs,
+            dir,
+            |finding| findings.push(describe_intact_file(finding)),
+            |table| {
+                tables.push((table.path, if table.in_force { "table in force" } else { "superfluous table" }))
+            },
+        )
+    })?;
     findings.append(&mut tables);
     style.print(|| intact_files_text(&findings, &summary), || intact_files_json(&findings, &summary))?;
     Ok(CliExitCode::Done)
+}
+
+/// Calls `read` on the files of `dir`. Its result is void if a program has opened the directory meanwhile: what looks like damage
+/// may be that program's work.
+fn read_without_lock<T>(
+    dir: &Path,
+    read: impl FnOnce(PinnedDirFs) -> Result<T, OpenError>,
+) -> Result<T, CliFailure> {
+    let fs = PinnedDirFs::new(dir).unlocked();
+    let result = read(fs.clone());
+
+    if fs.was_overtaken() {
+        let message = format!(
+            "a program has opened {} while it was read: stop that program, and try again",
+            dir.display()
+        );
+        return Err(CliFailure::new(CliExitCode::Storage, message));
+    }
+    result.map_err(to_failure)
 }
 
 /// Corruption is a negative result (exit code 1). Any other error prevented the check (exit code 5).
@@ -138,14 +158,16 @@ fn intact_files_json(findings: &[IntactFile], summary: &VerifiedDirectorySummary
 fn dump_log(dir: &Path, style: OutputStyle) -> CliCommandResult {
     let mut list = ListPrinter::new(style.into(), "lines");
     let mut printed = Ok(());
-    let read = storage::dump(OsFs, dir, |line| {
-        if printed.is_ok() {
-            printed = list.push(|| dump_line_text(&line), || dump_line_json(&line));
-        }
+    let read = read_without_lock(dir, |fs| {
+        storage::dump(fs, dir, |line| {
+            if printed.is_ok() {
+                printed = list.push(|| dump_line_text(&line), || dump_line_json(&line));
+            }
+        })
     });
-    if let Err(error) = read {
+    if let Err(failure) = read {
         list.abandon();
-        return Err(to_failure(error));
+        return Err(failure);
     }
     printed.and_then(|()| list.end(&[]))?;
     Ok(CliExitCode::Done)

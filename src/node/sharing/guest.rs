@@ -2,11 +2,12 @@
 
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use raftmap_process::peer_user;
 use raftmap_process::socket::AsyncSocket;
-use raftmap_storage::os::{Access, AccessProof, SharedDir, socket};
+use raftmap_storage::os::{Access, AccessProof, ParentOnly, SharedDir, socket};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
@@ -22,9 +23,15 @@ const UNSENT_BYTES_MAX: usize = 8 << 20;
 /// Why a process has not become a guest.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum JoinError {
-    /// There is no map or no socket, nobody listens there, or the host has ended before its answer.
+    /// There is no map or no socket, or nobody listens there.
     #[error("no process hosts it")]
     NoHost,
+    /// A process has listened, and has ended the connection without an answer.
+    #[error("no process hosts it")]
+    HostLeft,
+    /// The host listens, and has not answered in time. The text says why.
+    #[error("{0}")]
+    Silent(String),
     #[error("its host refuses this process: {0}")]
     Refused(String),
     #[error("cannot connect to its host: {0}")]
@@ -37,11 +44,17 @@ impl From<io::Error> for JoinError {
             BrokenPipe, ConnectionRefused, ConnectionReset, NotConnected, NotFound, UnexpectedEof,
         };
         match error.kind() {
-            NotFound | ConnectionRefused | ConnectionReset | BrokenPipe | NotConnected | UnexpectedEof => {
-                Self::NoHost
-            }
+            NotFound | ConnectionRefused => Self::NoHost,
+            ConnectionReset | BrokenPipe | NotConnected | UnexpectedEof => Self::HostLeft,
             _ => Self::Io(error),
         }
+    }
+}
+
+impl JoinError {
+    /// Whether no host has answered or is about to.
+    pub(super) fn is_absence(&self) -> bool {
+        matches!(self, Self::NoHost | Self::HostLeft)
     }
 }
 
@@ -52,9 +65,14 @@ pub(super) struct HostConnection {
 }
 
 impl HostConnection {
-    /// Connects, and waits without a limit for the answer of a host that listens.
-    pub(super) async fn open(dir: &SharedDir, proof: AccessProof, may_host: bool) -> Result<Self, JoinError> {
-        let stream = FrameStream::new(AsyncSocket::new(dir.connect()?)?);
+    /// Greets the host at the other end of `socket`, and waits without a limit for its answer.
+    pub(super) async fn open(
+        socket: ParentOnly<UnixStream>,
+        dir: &SharedDir,
+        proof: AccessProof,
+        may_host: bool,
+    ) -> Result<Self, JoinError> {
+        let stream = FrameStream::new(AsyncSocket::new(socket)?);
         // The proof is an open file, which must not go to a user who could not open it.
         if stream.socket.with(peer_user)? != proof.owner {
             return Err(JoinError::Io(io::Error::other(
@@ -161,12 +179,12 @@ impl LocalServer for BackupLink {
 
 /// Opens the connection of a backup, which takes one of the host's places as a guest does.
 async fn connect_for_backup(dir: &SharedDir) -> Result<HostConnection, JoinError> {
-    let as_reader = HostConnection::open(dir, dir.prove_access(Access::Read)?, false).await;
+    let as_reader = HostConnection::open(dir.connect()?, dir, dir.prove_access(Access::Read)?, false).await;
 
     // The places for readers are few. A process that may write can also take one of the others.
     match as_reader {
         Err(JoinError::Refused(_)) => {
-            HostConnection::open(dir, dir.prove_access(Access::Write)?, false).await
+            HostConnection::open(dir.connect()?, dir, dir.prove_access(Access::Write)?, false).await
         }
         opened => opened,
     }
@@ -189,10 +207,10 @@ async fn relay(
             let Some(Request { id, .. }) = requests.recv().await else { return };
             let why = match error {
                 // If the host has really ended, the backup begins again, and nobody reads this.
-                JoinError::NoHost => {
+                JoinError::NoHost | JoinError::HostLeft => {
                     format!("its host cannot be reached through `{}`: restart that process", socket::SOCKET)
                 }
-                JoinError::Refused(_) | JoinError::Io(_) => error.to_string(),
+                JoinError::Silent(_) | JoinError::Refused(_) | JoinError::Io(_) => error.to_string(),
             };
             let why = format!("a backup needs a connection of its own to the shared map, but {why}");
             let _gone = responses.send(Response { id, body: Err(Refusal::NotServing { leader: None, why }) });

@@ -5,11 +5,11 @@ mod long_reads;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use raftmap_process::socket::{AsyncSocket, run_on_socket_thread};
-use raftmap_storage::os::{Access, ParentOnly, SharedDir, socket};
+use raftmap_storage::os::{Access, HostLock, ParentOnly, SharedDir, socket};
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::task::JoinSet;
@@ -48,6 +48,8 @@ const NOBODY: ClientId = ClientId(u64::MAX);
 /// What all connections of a host need.
 pub(super) struct Host {
     dir: SharedDir,
+    /// Weak, because a connection may outlive the seat for a moment.
+    lock: Weak<HostLock>,
     node: Arc<SharedNodeState>,
     wall_clock_ttls: bool,
     writer_places: Semaphore,
@@ -58,13 +60,19 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub(super) fn new(dir: SharedDir, node: Arc<SharedNodeState>, wall_clock_ttls: bool) -> Arc<Self> {
+    pub(super) fn new(
+        dir: SharedDir,
+        lock: &Arc<HostLock>,
+        node: Arc<SharedNodeState>,
+        wall_clock_ttls: bool,
+    ) -> Arc<Self> {
         // Half of the descriptors stay with the log and the application.
         let open_files_max = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
         let writers = (open_files_max / 8 * 3).min(GUESTS_MAX) as usize;
         let readers = writers / 6;
         Arc::new(Self {
             dir,
+            lock: Arc::downgrade(lock),
             node,
             wall_clock_ttls,
             writer_places: Semaphore::new(writers),
@@ -99,7 +107,7 @@ impl Host {
         self.long_reads.wait_for_end().await;
     }
 
-    async fn serve(self: Arc<Self>, stream: FrameStream) {
+    pub(super) async fn serve(self: Arc<Self>, stream: FrameStream) {
         let Ok(Ok((hello, proof))) = tokio::time::timeout(HELLO_TIMEOUT, receive_hello(&stream)).await else {
             return;
         };
@@ -134,6 +142,13 @@ impl Host {
                 "this process is too old to take over: upgrade it, or use `OpenOptions::guest`".into()
             );
         }
+        if access == Access::Write
+            && let Some(lock) = self.lock.upgrade()
+        {
+            lock.presence
+                .admit_others()
+                .map_err(|error| format!("it cannot share the file `LOCK`: {error}"))?;
+        }
         let places = if access == Access::Write { &self.writer_places } else { &self.reader_places };
         let place = places
             .try_acquire()
@@ -142,7 +157,7 @@ impl Host {
     }
 }
 
-async fn accept(listener: &AsyncSocket<UnixListener>) -> io::Result<AsyncSocket<UnixStream>> {
+pub(super) async fn accept(listener: &AsyncSocket<UnixListener>) -> io::Result<AsyncSocket<UnixStream>> {
     let socket = listener.read(|listener| ParentOnly::open(|| Ok(listener.accept()?.0))).await?;
     socket.set_nonblocking(true)?;
     AsyncSocket::new(socket)

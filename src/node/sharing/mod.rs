@@ -4,10 +4,15 @@
 //!
 //! Each process has one client for as long as its map is open, and only that client's server changes.
 //!
+//! `storage/src/os/lock.rs` has the table of all locks.
+//!
 //! | module | its job |
 //! |---|---|
 //! | `succession` | decides who tries to host, what its open may do, and how long calls wait; no I/O |
-//! | `process` | carries that out: locks, the open, the connection, and the end |
+//! | `process` | carries that out, from the open to the close |
+//! | `seat` | a new host's locks, socket and recovery |
+//! | `stand_in` | the command as the host of its own writes, until a program wants the map |
+//! | `obstacle` | the errors when no host is found |
 //! | `host`, `holdings` | serves guests; what each holds, and its bounds |
 //! | `guest` | the connection to the host |
 //! | `stream` | frames on the socket |
@@ -15,7 +20,10 @@
 mod guest;
 mod holdings;
 mod host;
+mod obstacle;
 mod process;
+mod seat;
+mod stand_in;
 mod stream;
 pub mod succession;
 

@@ -1,34 +1,34 @@
 //! The task that makes this process the host or a guest of a shared map, as [`Succession`] decides, until the map is closed.
 
-use std::convert::Infallible;
 use std::io;
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap_process::socket::AsyncSocket;
-use raftmap_storage::fs::Fs;
-use raftmap_storage::os::socket::SOCKET;
-use raftmap_storage::os::{Access, HostLock, SharedDir, SharedDirLock};
-use raftmap_storage::{OpenError, has_log};
+use raftmap_process::without_forks;
+use raftmap_storage::os::{Access, Occupant, ParentOnly, Presence, SharedDir};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::guest::{HostConnection, JoinError};
 use super::host::Host;
-use super::succession::{Opening, Succession, Vacancy};
+use super::obstacle::Obstacle;
+use super::seat::{Recovery, Seat};
+use super::stand_in::{self, Doorkeeper, WaitingProgram};
+use super::succession::{Role, Succession, Vacancy};
 use super::{Ending, SESSION_OWNER, host_options};
 use crate::clerk::Clerk;
 use crate::clerk::connection::link::ConnectionListener;
 use crate::node::io::inbox::InboxLane;
 use crate::node::io::local::LocalGateway;
 use crate::node::replica::ReplicaInput;
-use crate::node::start::directory;
 use crate::node::stop::chain;
-use crate::node::{Node, OpenOptions, StartError, StopReason};
+use crate::node::{Node, NodeOptions, OpenOptions, StartError, StopReason};
 
 const SILENT_HOST_WARNING_DELAY: Duration = Duration::from_secs(5);
+/// How often a process looks whether a host that has not answered is stopped.
+const SILENT_HOST_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// This process's part in a shared map.
 pub(super) struct SharingProcess {
@@ -40,8 +40,10 @@ pub(super) struct SharingProcess {
     /// Takes the result of the open.
     opened: Option<oneshot::Sender<Result<(), StartError>>>,
     ending: watch::Receiver<Option<Ending>>,
-    /// `LOCK`, held for as long as this process may believe that it has a lease.
-    presence: Option<SharedDirLock>,
+    /// `LOCK`, held for as long as this process may believe that it has a lease, or that a write of its session is in doubt.
+    presence: Option<Presence>,
+    /// Why this process's latest takeover has failed, if no host has welcomed it since.
+    failed_takeover: Option<String>,
 }
 
 /// A node that serves, with the socket and the locks of its directory.
@@ -50,17 +52,12 @@ struct Hosting {
     seat: Seat,
 }
 
-/// The socket and the locks. The socket's name goes first.
-struct Seat {
-    dir: SharedDir,
-    listener: AsyncSocket<UnixListener>,
-    lock: Arc<HostLock>,
-}
-
-impl Drop for Seat {
-    fn drop(&mut self) {
-        self.dir.remove_socket();
-    }
+/// What follows an attempt to run the map in this process.
+enum AfterAttempt {
+    /// The process looks for a host.
+    Search,
+    /// The process has run the map to its end. The reason is that of a node that has stopped by itself.
+    End(Option<StopReason>),
 }
 
 impl SharingProcess {
@@ -71,27 +68,27 @@ impl SharingProcess {
         opened: oneshot::Sender<Result<(), StartError>>,
         ending: watch::Receiver<Option<Ending>>,
     ) -> Self {
+        let open_timeout = options.lock_timeout_or_default();
+        let takeover_timeout = options.command_timeout.unwrap_or(open_timeout);
         Self {
             path: path.into(),
             dir: SharedDir::new(path),
-            succession: Succession::new(options.may_host(), options.lock_timeout_or_default()),
+            succession: Succession::new(options.role(), open_timeout, takeover_timeout),
             options,
             clerk,
             opened: Some(opened),
             ending,
             presence: None,
+            failed_takeover: None,
         }
     }
 
     /// Runs until the map is closed, or the open has failed. Returns the reason if this process's node has stopped by itself.
     pub(super) async fn run(&mut self) -> Option<StopReason> {
-        match self.find_host().await {
-            Ok(hosting) => self.host(hosting?).await,
-            Err(error) => {
-                self.finish_open(Err(error));
-                None
-            }
-        }
+        self.follow_hosts().await.unwrap_or_else(|error| {
+            self.finish_open(Err(error));
+            None
+        })
     }
 
     /// Returns once the map is to be closed.
@@ -107,77 +104,64 @@ impl SharingProcess {
         }
     }
 
-    /// Is a guest of one host after the other, until this process becomes the host. `None`: the map is to be closed.
-    async fn find_host(&mut self) -> Result<Option<Hosting>, StartError> {
-        let mut failed_takeover = None;
+    /// Is a guest of one host after the other, until the map is to be closed or this process has hosted it.
+    async fn follow_hosts(&mut self) -> Result<Option<StopReason>, StartError> {
         while self.ending.borrow().is_none() {
             if self.succession.tries_lock() {
-                match self.try_hosting().await {
-                    Ok(Some(hosting)) => return Ok(Some(hosting)),
-                    Ok(None) => {}
+                let began = Instant::now();
+                match self.try_running_map().await {
+                    Ok(AfterAttempt::End(fault)) => return Ok(fault),
+                    Ok(AfterAttempt::Search) => {}
                     Err(error) if !self.succession.has_joined() => return Err(error),
-                    Err(error) => {
-                        tracing::warn!(dir = %self.path.display(), error = chain(&error), "cannot take over a shared map");
-                        self.succession.on_takeover_failed();
-                        failed_takeover = Some(chain(&error));
-                    }
+                    Err(error) => self.on_takeover_failed(&error, began.elapsed()),
                 }
             }
-            let joined = tokio::select! {
-                joined = self.join() => joined,
-                _ = self.wait_for_ending() => break,
-            };
-            match joined {
-                Ok((connection, presence)) => {
-                    failed_takeover = None;
-                    self.visit(connection, presence).await?;
+
+            let began = Instant::now();
+            if let Err(error) = self.visit_host(None).await? {
+                if matches!(error, JoinError::HostLeft) {
+                    self.succession.on_wait_in_vain(began.elapsed());
                 }
-                Err(error) => self.pause(error, failed_takeover.as_deref()).await?,
+                self.pause(error).await?;
             }
         }
         Ok(None)
     }
 
-    async fn pause(&mut self, error: JoinError, failed_takeover: Option<&str>) -> Result<(), StartError> {
-        let is_denied =
-            matches!(&error, JoinError::Io(error) if error.kind() == io::ErrorKind::PermissionDenied);
+    fn on_takeover_failed(&mut self, error: &StartError, took: Duration) {
+        tracing::warn!(dir = %self.path.display(), error = chain(error), "cannot take over a shared map");
+        self.succession.on_takeover_failed();
+        self.succession.on_wait_in_vain(took);
+        self.failed_takeover = Some(chain(error));
+    }
+
+    /// Waits for the next attempt after `error`, and fails the open or the calls if their time is up.
+    async fn pause(&mut self, error: JoinError) -> Result<(), StartError> {
+        let is_final = match &error {
+            // The command tells a host that is late from a directory that is in use.
+            JoinError::Silent(why) if self.options.command_timeout.is_some() => {
+                return Err(StartError::NotReady(why.clone()));
+            }
+            JoinError::Io(error) => error.kind() == io::ErrorKind::PermissionDenied,
+            JoinError::Silent(_) => true,
+            JoinError::NoHost | JoinError::HostLeft | JoinError::Refused(_) => false,
+        };
+        let obstacle = Obstacle { dir: &self.dir, path: &self.path, role: self.options.role(), error };
+        if is_final && !self.succession.has_joined() {
+            return Err(obstacle.into_open_error());
+        }
+
         let pause = match self.succession.on_no_host() {
-            _ if is_denied && !self.succession.has_joined() => return Err(self.open_error(error)),
-            Vacancy::GiveUp => return Err(self.open_error(error)),
+            Vacancy::GiveUp => return Err(obstacle.into_open_error()),
             Vacancy::Pause(pause) => pause,
             Vacancy::Overdue(pause) => {
-                let advice = failed_takeover.map_or_else(
-                    || "calls work again once a process of the files' owner opens it with `OpenOptions::shared`".into(),
-                    |why| format!("this process cannot take over: {why}"),
-                );
-                let dir = self.path.display();
                 self.clerk
-                    .fail_calls_without_host(format!("the map in {dir} cannot be used: {error}; {advice}"));
+                    .fail_calls_without_host(obstacle.explain_failed_calls(self.failed_takeover.as_deref()));
                 pause
             }
         };
-        tokio::time::sleep(pause).await;
+        let _cut_short_by_a_close = tokio::time::timeout(pause, self.wait_for_ending()).await;
         Ok(())
-    }
-
-    fn open_error(&self, error: JoinError) -> StartError {
-        let dir = self.path.to_path_buf();
-        match error {
-            JoinError::NoHost
-                if has_log(self.dir.fs(), &dir).is_ok_and(|has_log| !has_log) && !self.options.may_host() =>
-            {
-                StartError::NoMap { dir }
-            }
-            JoinError::NoHost if self.dir.has_host() && !dir.join(SOCKET).exists() => StartError::NotShared {
-                dir,
-                why: format!("a process hosts it, but `{SOCKET}` was deleted: restart that process"),
-            },
-            JoinError::NoHost => match raftmap_storage::in_use(self.dir.fs(), &dir) {
-                Some(in_use) if self.options.may_host() => in_use.into(),
-                _ => StartError::NoHost { dir },
-            },
-            JoinError::Refused(_) | JoinError::Io(_) => StartError::NotShared { dir, why: error.to_string() },
-        }
     }
 
     /// Whether the files let this process host. Anybody may who creates the map.
@@ -189,66 +173,113 @@ impl SharingProcess {
         }
     }
 
-    /// `None`: another process has the directory, or this one must leave it to the files' owner.
-    async fn try_hosting(&mut self) -> Result<Option<Hosting>, StartError> {
+    /// Runs the map, unless another process has the directory, or this one must leave it to the files' owner.
+    async fn try_running_map(&mut self) -> Result<AfterAttempt, StartError> {
         if !self.files_allow_hosting() {
-            return Ok(None);
+            return Ok(AfterAttempt::Search);
         }
-        let Some(seat) = self.try_seat()? else { return Ok(None) };
+        let Some(seat) = Seat::try_take(&self.dir, &self.path, &self.options, &self.succession)? else {
+            return Ok(AfterAttempt::Search);
+        };
+
         let opening = self.succession.opening(seat.lock.is_alone);
         let options = host_options(&self.path, self.options.clone(), opening);
-        let node = Node::open_private(self.dir.fs_under(&seat.lock), options).await?;
-        Ok(Some(Hosting { node, seat }))
+        if self.options.role() == Role::StandIn {
+            return self.stand_in(seat, options).await;
+        }
+
+        let Recovery::Serves(node) = seat.recover(options, self.wait_for_ending()).await? else {
+            return Ok(AfterAttempt::End(None));
+        };
+        self.presence = Some(seat.lock.presence.clone());
+        Ok(AfterAttempt::End(self.host(Hosting { node: *node, seat }).await))
     }
 
-    /// Takes the locks, and listens at once: guests wait for the recovery in the socket's backlog.
-    fn try_seat(&mut self) -> Result<Option<Seat>, StartError> {
-        let path = &*self.path;
-        let fs = self.dir.fs();
-        let failed = |op| move |source| StartError::Storage(OpenError::Io { op, path: path.into(), source });
-        let Opening { creates, .. } = self.succession.opening(false);
-        let options = host_options(path, self.options.clone(), Opening { creates, cleans_up: false });
-        let locked = match self.dir.try_lock() {
-            Err(_) if creates && !path.is_dir() => {
-                directory::check_directory(fs, &options)?;
-                fs.create_dir_all(path).map_err(failed("make"))?;
-                self.dir.try_lock()
+    /// Runs the map for this process alone, until it is to be closed or a program wants it.
+    async fn stand_in(&mut self, seat: Seat, options: NodeOptions) -> Result<AfterAttempt, StartError> {
+        let mut doorkeeper = Doorkeeper::default();
+        let cancellation = async {
+            tokio::select! {
+                program = doorkeeper.wait_for_program(&seat.listener) => Some(program),
+                _ = self.wait_for_ending() => None,
             }
-            locked => locked,
         };
-        let Some(directory) = locked.map_err(failed("lock"))? else { return Ok(None) };
-        directory::check_directory(fs, &options)?;
-        if !creates && !has_log(fs, path)? {
-            return Err(StartError::NoMap { dir: path.into() });
+        let node = match seat.recover(options, cancellation).await? {
+            Recovery::Serves(node) => node,
+            Recovery::Cancelled(program) => {
+                drop(seat);
+                return Ok(self.give_way_to(program, None));
+            }
+        };
+
+        // The visit ends at the close, or when the stand-in has given way.
+        let (guest_end, host_end) = stand_in::socket_pair()
+            .map_err(|source| StartError::Io { path: self.path.to_path_buf(), source })?;
+        let host = Host::new(self.dir.clone(), &seat.lock, node.shared.clone(), self.options.wall_clock_ttls);
+        let serve = stand_in::serve(*node, seat, doorkeeper, host.serve(host_end));
+        let ((program, fault), visited) = tokio::join!(serve, self.visit_host(Some(guest_end)));
+
+        match visited? {
+            Err(error) if program.is_none() && fault.is_none() => {
+                Err(StartError::NotShared { dir: self.path.to_path_buf(), why: error.to_string() })
+            }
+            Ok(()) | Err(_) => Ok(self.give_way_to(program, fault)),
         }
-        let Some(lock) = self.dir.try_host(directory).map_err(failed("lock"))? else { return Ok(None) };
-        let listener = self.dir.listen().and_then(AsyncSocket::new).map_err(|error| match error.kind() {
-            io::ErrorKind::AddrInUse => StartError::ForeignFile { path: path.join(SOCKET) },
-            _ => failed("make a socket in")(error),
-        })?;
-        let seat = Seat { dir: self.dir.clone(), listener, lock: Arc::new(lock) };
-        self.presence = self.dir.try_join().map_err(failed("lock"))?;
-        Ok(Some(seat))
+    }
+
+    /// Decides what follows a stand-in that has released the directory.
+    fn give_way_to(&mut self, program: Option<WaitingProgram>, fault: Option<StopReason>) -> AfterAttempt {
+        if let Some(fault) = fault {
+            self.clerk.fail_calls_without_host(chain(&fault));
+            return AfterAttempt::End(Some(fault));
+        }
+        if program.is_some_and(|program| program.needs_map_alone) {
+            self.presence = None;
+        }
+        self.succession.on_gave_way();
+        AfterAttempt::Search
+    }
+
+    /// Is a guest of the current host until that ends, or the map is to be closed. The inner error says why this process has not
+    /// become its guest. With `own_host`, the host is this process's stand-in at the other end of that socket.
+    async fn visit_host(
+        &mut self,
+        own_host: Option<ParentOnly<UnixStream>>,
+    ) -> Result<Result<(), JoinError>, StartError> {
+        let joined = tokio::select! {
+            biased;
+            _ = self.wait_for_ending() => return Ok(Ok(())),
+            joined = self.join(own_host) => joined,
+        };
+        match joined {
+            Ok((connection, presence)) => self.visit(connection, presence).await.map(Ok),
+            Err(error) => Ok(Err(error)),
+        }
     }
 
     /// Connects to the host. A guest that may write also gets its hold of `LOCK`.
-    async fn join(&self) -> Result<(HostConnection, Option<SharedDirLock>), JoinError> {
+    async fn join(
+        &self,
+        own_host: Option<ParentOnly<UnixStream>>,
+    ) -> Result<(HostConnection, Option<Presence>), JoinError> {
         let proof = self.dir.prove_access(self.options.access())?;
         let access = proof.access;
-        let may_host = self.options.may_host() && proof.allows_hosting();
-        let connection = tokio::select! {
-            opened = HostConnection::open(&self.dir, proof, may_host) => opened,
-            never = self.warn_of_silent_host() => match never {},
-        };
-        let connection = match connection {
+        let may_host = self.options.role() == Role::Heir && proof.allows_hosting();
+        let socket = match own_host.map_or_else(|| self.dir.connect(), Ok) {
             // A stale socket blocks no process, whatever its mode.
-            Err(JoinError::Io(error))
-                if error.kind() == io::ErrorKind::PermissionDenied && !self.dir.has_host() =>
+            Err(error)
+                if error.kind() == io::ErrorKind::PermissionDenied
+                    && self.dir.occupant() != Occupant::Host =>
             {
-                Err(JoinError::NoHost)
+                return Err(JoinError::NoHost);
             }
-            connection => connection,
-        }?;
+            socket => socket?,
+        };
+
+        let connection = tokio::select! {
+            opened = HostConnection::open(socket, &self.dir, proof, may_host) => opened?,
+            why = self.give_up_on_silent_host() => return Err(JoinError::Silent(why)),
+        };
         let presence = match access {
             Access::Write => Some(self.dir.try_join()?.ok_or(JoinError::NoHost)?),
             Access::Read => None,
@@ -256,20 +287,50 @@ impl SharingProcess {
         Ok((connection, presence))
     }
 
-    async fn warn_of_silent_host(&self) -> Infallible {
-        tokio::time::sleep(SILENT_HOST_WARNING_DELAY).await;
-        tracing::warn!(
-            dir = %self.path.display(),
-            "the host of a shared map does not answer: it is stopped or still recovers; this process waits until it answers or ends"
-        );
-        std::future::pending().await
+    /// Returns the reason once the open should no longer wait for a host that listens and does not answer.
+    ///
+    /// A host that recovers answers in the end, so only the command gives up on one. A process that has joined waits for ever: its
+    /// calls have their deadlines.
+    async fn give_up_on_silent_host(&self) -> String {
+        let began = Instant::now();
+        let timeout = self.succession.takeover_timeout();
+        let mut last_seen_running = began;
+        let mut has_warned = false;
+        loop {
+            tokio::time::sleep(SILENT_HOST_POLL_INTERVAL).await;
+            if !has_warned && began.elapsed() >= SILENT_HOST_WARNING_DELAY {
+                has_warned = true;
+                tracing::warn!(
+                    dir = %self.path.display(),
+                    "the host of a shared map does not answer: it is stopped or still recovers; this process waits for it"
+                );
+            }
+            if self.succession.has_joined() {
+                continue;
+            }
+
+            match self.dir.latest_writer_pid().filter(|pid| is_stopped(*pid)) {
+                Some(pid) if last_seen_running.elapsed() >= timeout => {
+                    return format!(
+                        "the host, process {pid}, is stopped: let that process continue, or end it"
+                    );
+                }
+                Some(_) => continue,
+                None => last_seen_running = Instant::now(),
+            }
+            if self.options.command_timeout.is_some() && began.elapsed() >= timeout {
+                return format!(
+                    "the host has not answered within {timeout:?}: it is stopped or still recovers"
+                );
+            }
+        }
     }
 
     /// Is a guest until the connection ends, or the map is to be closed.
     async fn visit(
         &mut self,
         connection: HostConnection,
-        presence: Option<SharedDirLock>,
+        presence: Option<Presence>,
     ) -> Result<(), StartError> {
         if !self.succession.has_joined() {
             self.check_options(&connection)?;
@@ -277,6 +338,7 @@ impl SharingProcess {
                 self.clerk.refuse_writes();
             }
         }
+        self.failed_takeover = None;
         self.presence = presence.or(self.presence.take());
         self.succession.on_welcome();
         let events = self.clerk.attach_host(connection.link());
@@ -292,7 +354,10 @@ impl SharingProcess {
     /// After a takeover, a process with another kind of clock would let other keys expire.
     fn check_options(&self, connection: &HostConnection) -> Result<(), StartError> {
         let theirs = connection.welcome().wall_clock_ttls;
-        if self.options.wall_clock_ttls == theirs || !self.options.may_host() || !self.files_allow_hosting() {
+        if self.options.wall_clock_ttls == theirs
+            || self.options.role() != Role::Heir
+            || !self.files_allow_hosting()
+        {
             return Ok(());
         }
         let with = if theirs { "with" } else { "without" };
@@ -310,7 +375,7 @@ impl SharingProcess {
         self.clerk.become_host(&node.clerk, node._runtime.handle(), |events| {
             gateway.open_in_process_connection(events)
         });
-        let host = Host::new(self.dir.clone(), node.shared.clone(), self.options.wall_clock_ttls);
+        let host = Host::new(self.dir.clone(), &seat.lock, node.shared.clone(), self.options.wall_clock_ttls);
         let mut guests = JoinSet::new();
 
         // As for a private map, the open waits for the compaction of a wasteful directory, which hosts that were killed have left.
@@ -356,4 +421,10 @@ impl SharingProcess {
         guests.shutdown().await;
         reason
     }
+}
+
+/// Whether a signal or a debugger has stopped the process `pid`. Only Linux tells.
+fn is_stopped(pid: u32) -> bool {
+    let status = without_forks(|| std::fs::read_to_string(format!("/proc/{pid}/status"))).unwrap_or_default();
+    status.lines().any(|line| line.starts_with("State:") && line.contains("stop"))
 }

@@ -30,6 +30,9 @@ where
     }
     if options.is_read_only() {
         dir = dir.read_only_with_memory_overlay();
+        if options.private.as_ref().is_some_and(|private| private.command_timeout.is_some()) {
+            dir = dir.unlocked();
+        }
     }
     Box::pin(async move {
         let starting = Arc::new(());

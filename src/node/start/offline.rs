@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
+use raftmap_storage::os::{PinnedDirFs, SharedDir};
 use raftmap_storage::types::{ClusterId, NodeId};
 use tokio::runtime::Handle;
 
@@ -106,7 +107,11 @@ impl Node {
         if private.is_shared {
             return sharing::open(dir, private);
         }
-        directory::start_in_directory(private_map_node_options(dir, private), Self::open_private)
+        let options = private_map_node_options(dir, private);
+        if options.is_read_only() {
+            return directory::start_in_directory(options, Self::open_read_only);
+        }
+        directory::start_in_directory(options, Self::open_private)
     }
 
     /// As [`open_with`](Self::open_with), on another file system than the operating system's.
@@ -115,57 +120,89 @@ impl Node {
         Self::open_private(fs, private_map_node_options(dir, options)).await
     }
 
-    pub(in crate::node) async fn open_private<F: Fs>(
+    /// Opens a map for reading, and shows what a guest of it would see.
+    async fn open_read_only(fs: PinnedDirFs, mut options: NodeOptions) -> Result<Self, StartError> {
+        let path = options.config.dir.clone();
+        if let Some(private) = &mut options.private {
+            private.keeps_clients = SharedDir::new(&path).may_have_clients();
+        }
+
+        let opened = Self::open_private(fs.clone(), options).await;
+        if fs.was_overtaken() {
+            return Err(OpenError::InUse { path, pid: None }.into());
+        }
+        opened
+    }
+
+    async fn open_private<F: Fs>(fs: F, options: NodeOptions) -> Result<Self, StartError> {
+        let recovered = recover_private_map(&fs, &options).await?;
+        let mut node = Self::start_private(fs, options, recovered)?;
+        node.finish_private_open().await?;
+        Ok(node)
+    }
+
+    /// Starts the threads of a private map that [`recover_private_map`] has read. They then replay its log.
+    pub(in crate::node) fn start_private<F: Fs>(
         fs: F,
         options: NodeOptions,
+        recovered: OpenedNode<F>,
     ) -> Result<Self, StartError> {
-        let dir = options.config.dir.clone();
-        let is_read_only = options.is_read_only();
-        options.validate()?;
-        Handle::try_current().map_err(|_| StartError::NoRuntime)?;
-        drop(tokio::time::sleep(Duration::ZERO));
-        // A new log gets a name like that of a CA. One for this name can be made when the map grows into a cluster.
-        let name = fs.entropy().map_err(|source| StartError::Io { path: dir.clone(), source })?;
-        let is_alone = |opened: &OpenedNode<F>| {
-            opened
-                .replica
-                .raft()
-                .configuration()
-                .members_and_leaving_voters()
-                .map(|(id, _)| *id)
-                .eq([NodeId(PRIVATE_NODE_ID)])
-        };
-        let opened = match open_on_blocking_thread(&fs, &options, ClusterId(name)).await {
-            Ok(opened) if is_alone(&opened) => opened,
-            Ok(_) | Err(StartError::Storage(OpenError::WrongIdentity { .. })) => {
-                return Err(StartError::NotAlone { dir });
-            }
-            Err(error) => return Err(error),
-        };
-        let mut node = assemble::start_node(fs, options, None, opened)?;
+        let mut node = assemble::start_node(fs, options, None, recovered)?;
         node.is_private = true;
-        if is_read_only {
+        if node.options.is_read_only() {
             node.clerk.refuse_writes();
         }
+
         // A sole voter elects itself at its first tick, which need not wait for the clock.
         let _stopped_already = node.shared.inbox.push(InboxLane::Internal, ReplicaInput::Tick);
+        Ok(node)
+    }
+
+    /// Waits until a private map that was just started serves.
+    pub(in crate::node) async fn finish_private_open(&mut self) -> Result<(), StartError> {
         // A read before the election would be refused, and its retry would wait.
-        let _fails_below_if_stopped = node.soft_state.wait_for(|soft| soft.leader.is_some()).await.is_ok();
-        let ready = node.wait_ready(Duration::MAX).await;
-        if let Err(error) = ready {
+        let _fails_below_if_stopped = self.soft_state.wait_for(|soft| soft.leader.is_some()).await.is_ok();
+        if let Err(error) = self.wait_ready(Duration::MAX).await {
             // The reason is known once the threads have ended.
-            let fault = if node.shared.inbox.is_closed() { node.stop_reason().await } else { None };
+            let fault = if self.shared.inbox.is_closed() { self.stop_reason().await } else { None };
             return Err(match fault {
                 Some(StopReason::Memory(shortage)) => StartError::Memory(shortage),
                 Some(fault) => StartError::NotReady(chain(&fault)),
                 None => StartError::NotReady(chain(&error)),
             });
         }
+
         // The host of a shared map does this itself, once it serves its guests.
-        if !node.options.private.as_ref().is_some_and(|private| private.is_shared) {
-            node.compact_if_wasteful().await;
+        if !self.options.private.as_ref().is_some_and(|private| private.is_shared) {
+            self.compact_if_wasteful().await;
         }
-        Ok(node)
+        Ok(())
+    }
+}
+
+/// Locks the directory of a private map, recovers its log, and loads its snapshot.
+pub(in crate::node) async fn recover_private_map<F: Fs>(
+    fs: &F,
+    options: &NodeOptions,
+) -> Result<OpenedNode<F>, StartError> {
+    let dir = options.config.dir.clone();
+    options.validate()?;
+    Handle::try_current().map_err(|_| StartError::NoRuntime)?;
+    // Without a time driver, this panics before anything is touched.
+    drop(tokio::time::sleep(Duration::ZERO));
+
+    // A new log gets a name like that of a CA. One for this name can be made when the map grows into a cluster.
+    let name = fs.entropy().map_err(|source| StartError::Io { path: dir.clone(), source })?;
+    let is_alone = |opened: &OpenedNode<F>| {
+        let members = opened.replica.raft().configuration().members_and_leaving_voters();
+        members.map(|(id, _)| *id).eq([NodeId(PRIVATE_NODE_ID)])
+    };
+    match open_on_blocking_thread(fs, options, ClusterId(name)).await {
+        Ok(opened) if is_alone(&opened) => Ok(opened),
+        Ok(_) | Err(StartError::Storage(OpenError::WrongIdentity { .. })) => {
+            Err(StartError::NotAlone { dir })
+        }
+        Err(error) => Err(error),
     }
 }
 

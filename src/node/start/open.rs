@@ -334,7 +334,7 @@ fn try_open<F: Fs>(
         let wall_clock =
             follows_wall_clock.then(|| files.load_wall_clock(status.last.term, status.term.next()));
         replica.start_as_private_map(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
-        if private.is_shared {
+        if private.is_shared || private.keeps_clients {
             replica.share_private_map(private.keeps_clients);
         }
     }

@@ -14,6 +14,8 @@ pub const CLUSTER: &str = "CLUSTER";
 pub const COMMIT: &str = "COMMIT";
 /// Why the node must not start.
 pub const FENCED: &str = "FENCED";
+/// The lock that only the host of a shared map holds. It has the process id of the latest host, and does not make a directory used.
+pub const HOST_LOCK_FILE: &str = "RAFTMAP-HOST";
 /// The keys in the snapshot that belong to leases of a private map.
 pub const LEASED_KEYS_FILE: &str = "LEASES";
 /// What a restored cluster was made from.
@@ -35,6 +37,8 @@ pub(crate) const NODE_STATE_FILE_NAMES: [&str; 8] = [
     PEERS,
     SCRUB_PROGRESS_FILE,
 ];
+/// The state files that a node overwrites in place. It replaces the others by a rename.
+pub(crate) const OVERWRITTEN_STATE_FILE_NAMES: [&str; 3] = [LOG_CLOCK_FILE, COMMIT, SCRUB_PROGRESS_FILE];
 /// The fixed names of this crate's own files, but for the lock and the marker of a quarantine.
 pub(crate) const LOG_METADATA_FILE_NAMES: [&str; 4] =
     [node_file::NODE_FILE_NAME, boots::FILE_NAME, forgot::NAME, table::dropped::NAME];

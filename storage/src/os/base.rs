@@ -154,6 +154,13 @@ impl BaseDir {
         Ok(OsTemp { file, name: TempName { base: self.clone(), path, is_renamed: false } })
     }
 
+    /// Whether the file at `path` can also be reached by another name: it has a second hard link, or `path` is a symbolic link.
+    pub(super) fn has_other_name(&self, path: &Path) -> bool {
+        statat(self.fd(), path, AtFlags::SYMLINK_NOFOLLOW).is_ok_and(|found| {
+            found.st_nlink > 1 || FileType::from_raw_mode(found.st_mode) == FileType::Symlink
+        })
+    }
+
     pub(super) fn remove(&self, path: &Path) -> io::Result<()> {
         Ok(unlinkat(self.fd(), path, AtFlags::empty())?)
     }

@@ -9,9 +9,11 @@ use bytes::Bytes;
 
 use super::base::BaseDir;
 use super::holders::Stays;
+use super::interruption::Interruption;
 use super::lock::{self, LockRequest};
 use super::overlay::{OverlayFile, WriteOverlay};
 use super::shared::HostLock;
+use super::unlocked::UnlockedReading;
 use super::{OsFile, OsFs, OsLock, OsTemp, mounts};
 use crate::fs::{DirectoryLockMode, File, Fs, LockError, MappedFile};
 use crate::kind::PathKind;
@@ -26,8 +28,20 @@ pub struct PinnedDirFs {
     /// Only for a read-only directory.
     overlay: Option<Arc<WriteOverlay>>,
     stays: Arc<Mutex<Option<Stays>>>,
-    /// For the host of a shared map, which has locked the directory already.
-    host_lock: Option<Weak<HostLock>>,
+    locking: Locking,
+    /// Only for the host of a shared map.
+    interruption: Option<Interruption>,
+}
+
+/// What a claim of the directory does.
+#[derive(Clone)]
+enum Locking {
+    /// It waits for the directory's locks.
+    Wait,
+    /// It keeps the locks that the host of a shared map has taken already.
+    Host(Weak<HostLock>),
+    /// It takes no lock, and fails if a process writes to the directory.
+    None(Arc<UnlockedReading>),
 }
 
 /// Where a path leads.
@@ -47,7 +61,8 @@ impl PinnedDirFs {
             lock_timeout: None,
             overlay: None,
             stays: Arc::default(),
-            host_lock: None,
+            locking: Locking::Wait,
+            interruption: None,
         }
     }
 
@@ -70,8 +85,29 @@ impl PinnedDirFs {
         *self.stays.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(stays));
     }
 
-    pub(super) fn under_host_lock(self, lock: Weak<HostLock>) -> Self {
-        Self { host_lock: Some(lock), ..self }
+    /// Reads the directory without holding its locks. What was read counts only if the reader [was not overtaken](Self::was_overtaken).
+    #[doc(hidden)]
+    #[must_use]
+    pub fn unlocked(self) -> Self {
+        let overlay = self.overlay.map(|_| Arc::new(WriteOverlay::keeping_opened_files()));
+        Self { locking: Locking::None(Arc::default()), overlay, ..self }
+    }
+
+    /// Whether a writer has opened the directory since an [unlocked](Self::unlocked) claim of it.
+    #[doc(hidden)]
+    pub fn was_overtaken(&self) -> bool {
+        match (&self.locking, self.base()) {
+            (Locking::None(reading), Ok(base)) => reading.was_overtaken(base, Path::new(".")),
+            _ => false,
+        }
+    }
+
+    pub(super) fn under_host_lock(self, lock: Weak<HostLock>, interruption: Interruption) -> Self {
+        Self { locking: Locking::Host(lock), interruption: Some(interruption), ..self }
+    }
+
+    fn wrap<T>(&self, backing: Backing<T>) -> PinnedDirFile<T> {
+        PinnedDirFile { backing, interruption: self.interruption.clone() }
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -133,8 +169,9 @@ impl Fs for PinnedDirFs {
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
+        self.interruption.as_ref().map_or(Ok(()), Interruption::check)?;
         let ResolvedPath { base, path, overlay } = self.resolve(path)?;
-        Ok(PinnedDirFile(match overlay {
+        Ok(self.wrap(match overlay {
             Some(overlay) => Backing::InMemory(overlay.open(base, path, writable)?),
             None => Backing::OnDisk(base.open(path, writable)?),
         }))
@@ -142,7 +179,7 @@ impl Fs for PinnedDirFs {
 
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
         let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
-        Ok(PinnedDirFile(match overlay {
+        Ok(self.wrap(match overlay {
             Some(_) => Backing::InMemory(OverlayFile::default()),
             None => Backing::OnDisk(base.temp(path)?),
         }))
@@ -150,7 +187,7 @@ impl Fs for PinnedDirFs {
 
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
         let ResolvedPath { base, path, overlay } = self.resolve(to)?;
-        Ok(PinnedDirFile(match (temp.0, overlay) {
+        Ok(self.wrap(match (temp.backing, overlay) {
             (Backing::OnDisk(temp), None) => Backing::OnDisk(base.persist(temp, path)?),
             (Backing::InMemory(temp), Some(overlay)) => {
                 overlay.persist(&temp, path);
@@ -165,7 +202,7 @@ impl Fs for PinnedDirFs {
     fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
         match self.resolve(path)? {
             ResolvedPath { base, path, overlay: None } => {
-                Ok(PinnedDirFile(Backing::OnDisk(base.rename_to_temp_file(path)?)))
+                Ok(self.wrap(Backing::OnDisk(base.rename_to_temp_file(path)?)))
             }
             ResolvedPath { overlay: Some(_), .. } => Err(io::ErrorKind::Unsupported.into()),
         }
@@ -203,11 +240,17 @@ impl Fs for PinnedDirFs {
     }
 
     fn claim(&self, dir: &Path, claim: DirectoryLockMode) -> Result<OsLock, LockError> {
-        if let Some(lock) = &self.host_lock {
-            return lock.upgrade().map(OsLock::of_host).ok_or(LockError::Held { pid: None });
-        }
         let ResolvedPath { base, path, overlay } = self.resolve(dir).map_err(LockError::Io)?;
         let mut request = LockRequest::new(claim, self.lock_timeout);
+        match &self.locking {
+            Locking::Host(lock) => {
+                return lock.upgrade().map(OsLock::of_host).ok_or(LockError::Held { pid: None });
+            }
+            Locking::None(reading) => return reading.begin(base, path, &request).map(|()| OsLock::NONE),
+            Locking::Wait => {}
+        }
+
+        request.guards_a_log = claim == DirectoryLockMode::Write;
         let stays = self.stays.clone();
         let current = move || stays.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if claim == DirectoryLockMode::Write && current().is_some() {
@@ -227,6 +270,11 @@ impl Fs for PinnedDirFs {
         mounts::hidden_quota(&*base.open_dir(path).ok()?)
     }
 
+    fn has_other_name(&self, path: &Path) -> bool {
+        // With an overlay, no write reaches the file.
+        self.resolve(path).is_ok_and(|found| found.overlay.is_none() && found.base.has_other_name(found.path))
+    }
+
     fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {
         OsFs.path_kind(path)
     }
@@ -243,7 +291,10 @@ impl Fs for PinnedDirFs {
 
 /// An open file of an [`PinnedDirFs`].
 #[derive(Debug)]
-pub struct PinnedDirFile<T>(Backing<T>);
+pub struct PinnedDirFile<T> {
+    backing: Backing<T>,
+    interruption: Option<Interruption>,
+}
 
 #[derive(Debug)]
 enum Backing<T> {
@@ -253,7 +304,7 @@ enum Backing<T> {
 
 impl<T: File> PinnedDirFile<T> {
     fn file(&self) -> &dyn File {
-        match &self.0 {
+        match &self.backing {
             Backing::OnDisk(file) => file,
             Backing::InMemory(file) => file,
         }
@@ -298,10 +349,14 @@ impl<T: File> File for PinnedDirFile<T> {
     }
 
     fn mapped(self) -> io::Result<Arc<dyn MappedFile>> {
-        match self.0 {
-            Backing::OnDisk(file) => file.mapped(),
-            Backing::InMemory(file) => file.mapped(),
-        }
+        let mapped = match self.backing {
+            Backing::OnDisk(file) => file.mapped()?,
+            Backing::InMemory(file) => file.mapped()?,
+        };
+        Ok(match self.interruption {
+            Some(interruption) => interruption.guard(mapped),
+            None => mapped,
+        })
     }
 }
 

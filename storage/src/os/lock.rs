@@ -1,7 +1,29 @@
-//! The data directory's lock: `flock` on the directory itself and on the file `LOCK` in it.
+//! The locks of a data directory. They make sure that its log has one writer, by whatever path processes reach it.
 //!
-//! `LOCK` can be deleted as "stale" and recreated while it is held, but the directory cannot be replaced without its contents.
-//! Locking the file as well gives mutual exclusion with programs that lock only the file.
+//! Each lock is an `flock`, which the system releases when its process ends. All are taken without waiting, from left to right. A
+//! process that does not get one releases the others before it pauses.
+//!
+//! | who | from when, until when | the directory | `RAFTMAP-HOST` | `LOCK` |
+//! |---|---|---|---|---|
+//! | an unshared writer | open to close | exclusive | | exclusive |
+//! | the host of a [shared](super::shared) map | before its recovery, until its node has stopped | exclusive | exclusive | exclusive while it is the only process that may write, and otherwise shared |
+//! | a guest that may write | its first welcome to its close, also between hosts | | | shared |
+//! | a read-only open | open to close | shared | | shared |
+//! | a restore, or a check of the files | while it reads | exclusive | | exclusive |
+//! | a guest that only reads, or an [unlocked](super::unlocked) reader | | | | |
+//! | a host of 0.5.0 | as a host | exclusive | | shared |
+//!
+//! Each lock closes a gap that the others leave:
+//!
+//! - **`LOCK`** keeps an unshared writer away from all other processes, also between two hosts. It tells a new host whether any
+//!   process is left that may hold a lease. Every release takes it.
+//! - **`RAFTMAP-HOST`** keeps two hosts apart. The directory's lock cannot do that alone: a copy that is made of hard links has
+//!   another directory, and FUSE and NFS pass only the locks of regular files on to other mounts.
+//! - **The directory** keeps a second writer out after somebody has deleted a lock file as stale. It also keeps out the hosts of
+//!   0.5.0, which do not know `RAFTMAP-HOST`.
+//!
+//! A node refuses a file system that [keeps its locks within one mount](super::mounts::check_locks_reach_other_mounts). A copy
+//! that shares the log's files but not the lock files gets [files of its own](crate::recover) before it is written.
 
 use std::fs;
 use std::io;
@@ -10,15 +32,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FlockOperation, Mode, OFlags, flock};
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
-use super::ParentOnly;
 use super::base::{self, BaseDir};
+use super::file_lock::{FileLock, LockMode};
 use super::holders::{self, LocalLockState, LockHolderRegistration, Stays};
 use super::shared::HostLock;
+use super::{mounts, occupant, socket};
 use crate::fs::{DirectoryLockMode, LOCK, LockError};
 use crate::lock_file::{self, LockFileContent};
+use crate::names::HOST_LOCK_FILE;
 use crate::node_file;
 
 /// How long a start waits for the lock. A killed process releases its locks after its memory, which takes a second at 4 GiB. This
@@ -28,39 +52,29 @@ const LOCK_TIMEOUT: Duration = if cfg!(test) { Duration::from_secs(2) } else { D
 const INSPECTION_LOCK_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a holder in this process has to begin its stop, which another thread or task may just have been told to do.
 const IN_PROCESS_HOLDER_STOP_GRACE: Duration = Duration::from_millis(100);
+/// The shortest wait, even if the caller wants none. A process that only looks who is there takes each lock for a moment.
+pub const LOCK_WAIT_MIN: Duration = Duration::from_millis(20);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How often a waiting writer [knocks](socket::knock).
+const KNOCK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The lock on a directory. The OS releases it when the process exits, however it exits.
 #[derive(Debug)]
 pub struct OsLock {
     /// Released before the directory, so that the next holder of that finds this one free.
-    _file: Option<FlockGuard>,
-    _directory: Option<FlockGuard>,
+    _file: Option<FileLock>,
+    _directory: Option<FileLock>,
     _listed: Option<LockHolderRegistration>,
     _host: Option<Arc<HostLock>>,
 }
 
 impl OsLock {
+    /// What an unlocked reader holds.
+    pub(super) const NONE: Self = Self { _file: None, _directory: None, _listed: None, _host: None };
+
     /// Keeps the locks of a shared map's host.
     pub(super) fn of_host(lock: Arc<HostLock>) -> Self {
-        Self { _file: None, _directory: None, _listed: None, _host: Some(lock) }
-    }
-}
-
-#[derive(Debug)]
-struct FlockGuard {
-    file: ParentOnly<fs::File>,
-    /// The process that took the lock.
-    pid: u32,
-}
-
-/// A child process shares the open file from its fork until its exec or exit. So a close alone may not release the lock, and an
-/// unlock in the child would release the parent's.
-impl Drop for FlockGuard {
-    fn drop(&mut self) {
-        if self.pid == std::process::id() {
-            let _ends_with_the_close = flock(&self.file, FlockOperation::Unlock);
-        }
+        Self { _host: Some(lock), ..Self::NONE }
     }
 }
 
@@ -68,9 +82,11 @@ impl Drop for FlockGuard {
 pub(super) struct LockRequest {
     /// Whether `LOCK` is created and written.
     writes: bool,
-    operation: FlockOperation,
+    mode: LockMode,
     began: Instant,
     timeout: Duration,
+    /// Whether the lock must also hold against other mounts of the volume.
+    pub(super) guards_a_log: bool,
     /// Whether the lock is still wanted. The wait ends when it is not.
     pub(super) stays: Option<Stays>,
 }
@@ -79,16 +95,23 @@ impl LockRequest {
     /// `timeout` replaces the usual wait of a writer.
     pub(super) fn new(claim: DirectoryLockMode, timeout: Option<Duration>) -> Self {
         let (writes, timeout) = match claim {
-            DirectoryLockMode::Write => (true, timeout.unwrap_or(LOCK_TIMEOUT)),
+            DirectoryLockMode::Write => (true, timeout.unwrap_or(LOCK_TIMEOUT).max(LOCK_WAIT_MIN)),
             DirectoryLockMode::Look => (false, INSPECTION_LOCK_TIMEOUT),
         };
-        let operation = FlockOperation::NonBlockingLockExclusive;
-        Self { writes, operation, began: Instant::now(), timeout, stays: None }
+        let mode = LockMode::Exclusive;
+        Self { writes, mode, began: Instant::now(), timeout, guards_a_log: false, stays: None }
+    }
+
+    /// Sleeps until the next try, unless the timeout has passed. Returns whether to try again.
+    pub(super) fn pause(&self) -> bool {
+        let left = self.timeout.saturating_sub(self.began.elapsed());
+        std::thread::sleep(LOCK_POLL_INTERVAL.min(left));
+        !left.is_zero()
     }
 
     /// Beside other readers, and without a write.
     pub(super) fn shared(self) -> Self {
-        Self { writes: false, operation: FlockOperation::NonBlockingLockShared, ..self }
+        Self { writes: false, mode: LockMode::Shared, guards_a_log: false, ..self }
     }
 }
 
@@ -99,22 +122,26 @@ pub(super) fn lock_directory(
     dir: &Path,
     request: LockRequest,
 ) -> Result<OsLock, LockError> {
+    let directory = base.open_dir(dir).map(FileLock::new).map_err(LockError::Io)?;
+    let inode = directory.file().metadata().map_err(LockError::Io)?;
+    let acquirer = LockAcquirer { base, named, dir, inode: &inode, request: &request };
+
     // Lock the directory before touching LOCK: a new LOCK file must not hide the current holder's process id.
-    let directory = base.open_dir(dir).map_err(LockError::Io)?;
-    let inode = directory.metadata().map_err(LockError::Io)?;
-    let wait =
-        DirectoryLockAcquirer { base, named, lock_file: &dir.join(LOCK), inode: &inode, request: &request };
-    let directory = match wait.lock(directory, None) {
+    let directory = match acquirer.wait_for(&[&directory]) {
+        Ok(()) => Some(directory),
         Err(LockError::Io(error)) => {
             tracing::warn!(dir = %named.display(), %error, "this file system does not lock directories: LOCK alone guards it");
             None
         }
-        locked => Some(locked?),
+        Err(held) => return Err(held),
     };
-    let opened = PidFile::open(base, wait.lock_file, request.writes).map_err(LockError::Io)?;
-    let file = opened.map(|opened| wait.lock_and_write_pid(opened, directory.as_ref())).transpose()?;
+
+    let file = PidFile::open(base, &dir.join(LOCK), request.writes).map_err(LockError::Io)?;
+    if let Some(file) = &file {
+        acquirer.lock_and_write_pid(file, directory.as_ref())?;
+    }
     Ok(OsLock {
-        _file: file,
+        _file: file.map(|file| file.lock),
         _directory: directory,
         _listed: Some(LockHolderRegistration::new(&inode, request.stays)),
         _host: None,
@@ -124,29 +151,30 @@ pub(super) fn lock_directory(
 /// Locks only a lock file.
 pub(super) fn lock_file_at(path: &Path) -> Result<OsLock, LockError> {
     let base = &BaseDir::CURRENT;
+    let dir = base::parent_directory(path);
     let request = &LockRequest::new(DirectoryLockMode::Write, Some(INSPECTION_LOCK_TIMEOUT));
-    let opened = PidFile::open_or_create(base, path).map_err(LockError::Io)?;
-    let inode = opened.file.metadata().map_err(LockError::Io)?;
-    let file = DirectoryLockAcquirer {
-        base,
-        named: base::parent_directory(path),
-        lock_file: path,
-        inode: &inode,
-        request,
-    }
-    .lock_and_write_pid(opened, None)?;
+
+    let file = PidFile::open_or_create(base, path).map_err(LockError::Io)?;
+    let inode = &file.lock.file().metadata().map_err(LockError::Io)?;
+    let acquirer = LockAcquirer { base, named: dir, dir, inode, request };
+    acquirer.lock_and_write_pid(&file, None).map_err(|error| match error {
+        // The file may have any name, and all who lock it record their id.
+        LockError::Held { pid } => LockError::Held { pid: read_holder_pid(base, path).or(pid) },
+        LockError::Io(error) => LockError::Io(error),
+    })?;
     Ok(OsLock {
-        _file: Some(file),
-        _directory: None,
-        _listed: Some(LockHolderRegistration::new(&inode, None)),
-        _host: None,
+        _file: Some(file.lock),
+        _listed: Some(LockHolderRegistration::new(inode, None)),
+        ..OsLock::NONE
     })
 }
 
+/// A lock file, in which its holder records its process id.
+#[derive(Debug)]
 pub(super) struct PidFile {
-    pub(super) file: ParentOnly<fs::File>,
+    pub(super) lock: FileLock,
     /// The file is certainly raftmap's, and open for writing. Any other is locked, and not written.
-    pub(super) takes_pid: bool,
+    takes_pid: bool,
 }
 
 impl PidFile {
@@ -159,111 +187,121 @@ impl PidFile {
     }
 
     fn read_only(base: &BaseDir, path: &Path) -> io::Result<Self> {
-        Ok(Self { file: base.open(path, false)?.0, takes_pid: false })
+        Ok(Self { lock: FileLock::open_existing(base, path)?, takes_pid: false })
     }
 
     pub(super) fn open_or_create(base: &BaseDir, path: &Path) -> io::Result<Self> {
-        let create = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
-        match base.open_with(path, create, Mode::from_raw_mode(0o666)) {
+        let open = |flags, mode| base.open_with(path, OFlags::RDWR | flags, mode).map(FileLock::new);
+        match open(OFlags::CREATE | OFlags::EXCL, Mode::from_raw_mode(0o666)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            created => return Ok(Self { file: created?, takes_pid: true }),
+            created => return Ok(Self { lock: created?, takes_pid: true }),
         }
-        let file = match base.open_with(path, OFlags::RDWR | OFlags::NOFOLLOW, Mode::empty()) {
+
+        let lock = match open(OFlags::NOFOLLOW, Mode::empty()) {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::LOOP) => {
                 return Self::read_only(base, path);
             }
-            file => file?,
+            lock => lock?,
         };
-        let takes_pid = match read_lock_content(&file) {
+        let takes_pid = match read_lock_content(lock.file()) {
             LockFileContent::Padded(_) => true,
             LockFileContent::Plain(_) => {
                 base.open(&base::parent_directory(path).join(node_file::NODE_FILE_NAME), false).is_ok()
             }
-            LockFileContent::Blank | LockFileContent::Other => false,
+            // Other programs have an empty `LOCK` too, but none has a file of the host's name.
+            LockFileContent::Blank => path.ends_with(HOST_LOCK_FILE),
+            LockFileContent::Other => false,
         };
-        Ok(Self { file, takes_pid })
+        Ok(Self { lock, takes_pid })
+    }
+
+    /// Records this process's id. That is for information only: on a full disk the lock holds without it.
+    pub(super) fn write_pid(&self, dir: &Path) {
+        let content = lock_file::encode_lock_holder(std::process::id());
+        if self.takes_pid
+            && let Err(error) = self.lock.file().write_all_at(content.as_bytes(), 0)
+        {
+            tracing::warn!(dir = %dir.display(), %error, "cannot write the process id into the lock file");
+        }
     }
 }
 
-struct DirectoryLockAcquirer<'a> {
+/// One wait for the locks of a directory.
+struct LockAcquirer<'a> {
     base: &'a BaseDir,
+    /// The directory in messages.
     named: &'a Path,
-    lock_file: &'a Path,
+    /// The directory below `base`.
+    dir: &'a Path,
     /// By which holders in this process are listed.
     inode: &'a fs::Metadata,
     request: &'a LockRequest,
 }
 
-impl DirectoryLockAcquirer<'_> {
-    /// flock belongs to the open file, not to the process, so a second open in this process is refused like any other.
-    ///
-    /// `directory` is released during each pause: the guests of a shared map hold `LOCK`, and one of them needs it to take over.
-    fn lock(
-        &self,
-        file: ParentOnly<fs::File>,
-        directory: Option<&FlockGuard>,
-    ) -> Result<FlockGuard, LockError> {
-        let LockRequest { operation, began, timeout, .. } = *self.request;
-        let lock_directory =
-            |operation| directory.map_or(Ok(()), |directory| flock(&directory.file, operation));
+impl LockAcquirer<'_> {
+    /// Adds the lock of `file` to that of the directory.
+    fn lock_and_write_pid(&self, file: &PidFile, directory: Option<&FileLock>) -> Result<(), LockError> {
+        self.wait_for(&Vec::from_iter(directory.into_iter().chain([&file.lock])))?;
+        if self.request.guards_a_log {
+            mounts::check_locks_reach_other_mounts(file.lock.file()).map_err(LockError::Io)?;
+        }
+        file.write_pid(self.named);
+        Ok(())
+    }
+
+    /// Waits until this process has all of `locks`.
+    fn wait_for(&self, locks: &[&FileLock]) -> Result<(), LockError> {
         let mut has_logged = false;
-        while let Err(error) = lock_directory(operation).and_then(|()| flock(&file, operation)) {
-            let _ends_with_the_close = lock_directory(FlockOperation::Unlock);
-            if error != Errno::WOULDBLOCK && error != Errno::INTR {
-                return Err(LockError::Io(error.into()));
-            }
-            let hold = holders::local_lock_state(self.inode);
-            let timeout = if hold == LocalLockState::Stays {
-                timeout.min(IN_PROCESS_HOLDER_STOP_GRACE)
-            } else {
-                timeout
-            };
-            let left = timeout.saturating_sub(began.elapsed());
-            if left.is_zero() || self.request.stays.as_ref().is_some_and(|stays| !stays()) {
-                let pid = if hold == LocalLockState::No {
-                    self.other_holder_pid(file)
-                } else {
-                    Some(std::process::id())
-                };
+        let mut knock_at = Instant::now();
+        while !self.try_lock_all(locks).map_err(LockError::Io)? {
+            let local_holder = holders::local_lock_state(self.inode);
+            let is_held_elsewhere = local_holder == LocalLockState::No;
+            let left = self.time_left(local_holder);
+            if left.is_zero() {
+                let pid = if is_held_elsewhere { self.other_writer_pid() } else { Some(std::process::id()) };
                 return Err(LockError::Held { pid });
             }
-            if hold == LocalLockState::No && !std::mem::replace(&mut has_logged, true) {
-                let pid = read_holder_pid(self.base, self.lock_file);
+
+            if self.request.writes && Instant::now() >= knock_at {
+                socket::knock(self.base, self.named, self.dir);
+                knock_at = Instant::now() + KNOCK_INTERVAL;
+            }
+            if is_held_elsewhere && !has_logged && self.request.timeout > LOCK_WAIT_MIN {
+                has_logged = true;
+                let pid = self.other_writer_pid();
                 tracing::info!(dir = %self.named.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to exit");
             }
-            std::thread::sleep(LOCK_POLL_INTERVAL.min(left));
+            self.request.pause();
         }
-        Ok(FlockGuard { file, pid: std::process::id() })
+        Ok(())
     }
 
-    /// The id in the lock file, unless it would mislead: readers do not write theirs, and this process's own id stands for a
-    /// process in another PID namespace.
-    fn other_holder_pid(&self, file: ParentOnly<fs::File>) -> Option<u32> {
-        if flock(&file, FlockOperation::NonBlockingLockShared).is_ok() {
-            drop(FlockGuard { file, pid: std::process::id() });
-            return None;
+    /// Takes all of `locks` or none: the guests of a shared map hold `LOCK`, and one of them needs the directory to take over.
+    fn try_lock_all(&self, locks: &[&FileLock]) -> io::Result<bool> {
+        for lock in locks {
+            if !lock.try_lock(self.request.mode)? {
+                locks.iter().for_each(|lock| lock.unlock());
+                return Ok(false);
+            }
         }
-        read_holder_pid(self.base, self.lock_file).filter(|pid| *pid != std::process::id())
+        Ok(true)
     }
 
-    /// Also writes the process id, for information only: on a full disk the lock holds without it.
-    fn lock_and_write_pid(
-        &self,
-        opened: PidFile,
-        directory: Option<&FlockGuard>,
-    ) -> Result<FlockGuard, LockError> {
-        let locked = self.lock(opened.file, directory)?;
-        if opened.takes_pid
-            && let Err(error) = write_pid(&locked.file)
-        {
-            tracing::warn!(dir = %self.named.display(), %error, "cannot write the process id into the lock file");
+    fn time_left(&self, local_holder: LocalLockState) -> Duration {
+        let LockRequest { began, timeout, stays, .. } = self.request;
+        if stays.as_ref().is_some_and(|stays| !stays()) {
+            return Duration::ZERO;
         }
-        Ok(locked)
+        let timeout = match local_holder {
+            LocalLockState::Stays => IN_PROCESS_HOLDER_STOP_GRACE.min(*timeout),
+            LocalLockState::MayRelease | LocalLockState::No => *timeout,
+        };
+        timeout.saturating_sub(began.elapsed())
     }
-}
 
-pub(super) fn write_pid(lock_file: &fs::File) -> io::Result<()> {
-    lock_file.write_all_at(lock_file::encode_lock_holder(std::process::id()).as_bytes(), 0)
+    fn other_writer_pid(&self) -> Option<u32> {
+        occupant::writer_pid(self.base, self.dir)
+    }
 }
 
 /// The process that last locked `dir` for writing, according to the lock file. It may have exited, or have another id in this PID
@@ -278,7 +316,7 @@ pub fn is_dir_held_by_running_node_in_process(dir: &Path) -> bool {
     dir.metadata().is_ok_and(|inode| holders::local_lock_state(&inode) == LocalLockState::Stays)
 }
 
-fn read_holder_pid(base: &BaseDir, path: &Path) -> Option<u32> {
+pub(super) fn read_holder_pid(base: &BaseDir, path: &Path) -> Option<u32> {
     match read_lock_content(&base.open(path, false).ok()?.0) {
         LockFileContent::Padded(pid) | LockFileContent::Plain(pid) => Some(pid),
         LockFileContent::Blank | LockFileContent::Other => None,
@@ -292,6 +330,8 @@ fn read_lock_content(file: &fs::File) -> LockFileContent {
 
 #[cfg(test)]
 mod tests {
+    use rustix::fs::{FlockOperation, flock};
+
     use super::*;
     use crate::fs::Fs;
     use crate::os::{OsFs, PinnedDirFs};
@@ -346,28 +386,6 @@ mod tests {
         assert!(matches!(dir.claim(temp.path(), DirectoryLockMode::Write), Err(LockError::Held { .. })));
     }
 
-    /// Simulates a fork: other descriptors of the same open files.
-    fn forked(lock: &OsLock) -> Vec<FlockGuard> {
-        let inherit =
-            |locked: &FlockGuard| FlockGuard { file: locked.file.try_clone().unwrap(), pid: locked.pid + 1 };
-        lock._file.iter().chain(&lock._directory).map(inherit).collect()
-    }
-
-    #[test]
-    fn a_forked_child_does_not_keep_the_lock() {
-        let temp = tempfile::tempdir().unwrap();
-        let _child = forked(&lock_without_waiting(temp.path()).unwrap());
-        lock_without_waiting(temp.path()).unwrap();
-    }
-
-    #[test]
-    fn a_forked_child_does_not_release_the_lock() {
-        let temp = tempfile::tempdir().unwrap();
-        let parent = lock_without_waiting(temp.path()).unwrap();
-        drop(forked(&parent));
-        assert!(matches!(lock_without_waiting(temp.path()), Err(LockError::Held { .. })));
-    }
-
     #[test]
     fn a_lock_holder_with_the_same_pid_in_another_container_is_not_taken_for_this_process() {
         let temp = tempfile::tempdir().unwrap();
@@ -415,13 +433,14 @@ mod tests {
     }
 
     /// Locks `path` through a descriptor with these flags, and tries to write the process id.
-    fn lock_file_opened_with(path: &Path, flags: OFlags) -> Result<FlockGuard, LockError> {
+    fn lock_file_opened_with(path: &Path, flags: OFlags) -> Result<PidFile, LockError> {
         let base = &BaseDir::CURRENT;
         let request = &LockRequest::new(DirectoryLockMode::Write, Some(Duration::ZERO));
-        let file = base.open_with(path, flags, Mode::empty()).unwrap();
+        let lock = FileLock::new(base.open_with(path, flags, Mode::empty()).unwrap());
+        let file = PidFile { lock, takes_pid: true };
         let inode = &path.metadata().unwrap();
-        DirectoryLockAcquirer { base, named: path, lock_file: path, inode, request }
-            .lock_and_write_pid(PidFile { file, takes_pid: true }, None)
+        LockAcquirer { base, named: path, dir: path, inode, request }.lock_and_write_pid(&file, None)?;
+        Ok(file)
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub(super) fn map_file(file: ParentOnly<File>) -> io::Result<Arc<dyn MappedFile>
     // SAFETY: only sealed segments and published snapshots are mapped. The directory is locked, and no file in it is ever
     // truncated. A snapshot is never written again. A segment is written again only when it is recycled, which is done only by
     // the writer that sealed it, after the one `SealedSegment` that maps it is dropped (`wal/recycle.rs`). So the mapped bytes do
-    // not change.
+    // not change. A reader without locks may see a segment being recycled, but it only copies bytes, and checks the copy.
     let map = || unsafe { Mmap::map(&*file) };
 
     // A map keeps a deleted file on the disk just as a descriptor does, so no forked child may inherit it.

@@ -4,17 +4,21 @@
 
 mod base;
 mod dir;
+mod file_lock;
 mod holders;
 mod identify;
+mod interruption;
 mod lock;
 mod map;
 mod mounts;
+mod occupant;
 mod overlay;
 mod owner;
 mod shared;
 #[doc(hidden)]
 pub mod socket;
 mod sync;
+mod unlocked;
 mod unnamed;
 
 use std::fs;
@@ -27,15 +31,23 @@ use base::{BaseDir, TempName};
 use bytes::Bytes;
 pub use dir::{PinnedDirFile, PinnedDirFs, absolute_path_if_accessible};
 #[doc(hidden)]
+pub use file_lock::FileLock;
+#[doc(hidden)]
 pub use identify::{STDIN_PATH, open_file_pipe_or_stdin, unnamed_file};
+#[doc(hidden)]
+pub use interruption::Interruption;
+#[doc(hidden)]
+pub use lock::LOCK_WAIT_MIN;
 pub use lock::{OsLock, is_dir_held_by_running_node_in_process, lock_holder};
+#[doc(hidden)]
+pub use occupant::Occupant;
 #[doc(hidden)]
 pub use owner::{ChownTargetUser, check_writable};
 #[doc(hidden)]
 pub use raftmap_process::ParentOnly;
 use rustix::process::{Resource, getrlimit};
 #[doc(hidden)]
-pub use shared::{Access, AccessProof, HostLock, SharedDir, SharedDirLock};
+pub use shared::{Access, AccessProof, HostLock, Presence, SharedDir};
 #[doc(hidden)]
 pub use unnamed::UnnamedFileFs;
 
@@ -216,6 +228,10 @@ impl Fs for OsFs {
 
     fn hidden_quota(&self, dir: &Path) -> Option<String> {
         mounts::hidden_quota(&*BaseDir::CURRENT.open_dir(dir).ok()?)
+    }
+
+    fn has_other_name(&self, path: &Path) -> bool {
+        BaseDir::CURRENT.has_other_name(path)
     }
 
     fn path_kind(&self, path: &Path) -> io::Result<Option<PathKind>> {

@@ -1,11 +1,66 @@
-//! Detects file systems on which fsync gives no durability, and quotas that the free space does not show, from the kernel's mount list (proc(5), `/proc/pid/mountinfo`).
+//! Detects file systems on which fsync gives no durability, those whose locks stay within one mount, and quotas that the free space
+//! does not show, from the kernel's mount list (proc(5), `/proc/pid/mountinfo`).
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::path::{Path, PathBuf};
 
 use raftmap_process::without_forks;
+
+use crate::error::AdvisedIoError;
+
+/// The environment variable by which an operator promises that a volume is reached through one mount only.
+const SINGLE_MOUNT_VARIABLE: &str = "RAFTMAP_SINGLE_MOUNT";
+
+/// Refuses a file system on which the lock that `locked` holds would not keep out a process that comes through another mount.
+pub(super) fn check_locks_reach_other_mounts(locked: &File) -> io::Result<()> {
+    let is_promised = || std::env::var_os(SINGLE_MOUNT_VARIABLE).is_some_and(|value| value == "1");
+    if !may_be_mounted_twice(locked.as_fd()) || is_promised() {
+        return Ok(());
+    }
+
+    let Some(reason) = local_locks_reason(locked) else { return Ok(()) };
+    let advice = format!(
+        "{reason}, so a second writer could come through another mount and destroy the log: use a local disk; or, if nothing \
+         reaches this volume in another way, set {SINGLE_MOUNT_VARIABLE}=1"
+    );
+    Err(io::Error::new(io::ErrorKind::Unsupported, AdvisedIoError(advice)))
+}
+
+/// Whether `file` is on FUSE or a network file system, where each mount of one volume has its own inodes in the kernel.
+#[cfg(target_os = "linux")]
+pub(super) fn may_be_mounted_twice(file: BorrowedFd<'_>) -> bool {
+    // The types of statfs(2).
+    const FUSE: u32 = 0x6573_5546;
+    const NFS: u32 = 0x6969;
+    const CIFS: u32 = 0xFF53_4D42;
+    const SMB2: u32 = 0xFE53_4D42;
+    rustix::fs::fstatfs(file).is_ok_and(|found| [FUSE, NFS, CIFS, SMB2].contains(&(found.f_type as u32)))
+}
+
+/// Other systems do not tell where their locks reach.
+#[cfg(not(target_os = "linux"))]
+pub(super) fn may_be_mounted_twice(_file: BorrowedFd<'_>) -> bool {
+    false
+}
+
+/// Why the lock that `locked` holds is unknown to other mounts; `None` where no reason is known.
+fn local_locks_reason(locked: &File) -> Option<String> {
+    let mounts = without_forks(|| fs::read_to_string("/proc/self/mountinfo")).ok()?;
+    let id = mount_id_of(locked).ok()?;
+    let is_listed_by_kernel = describe_descriptor(locked).ok()?.lines().any(|line| line.starts_with("lock:"));
+    mounts
+        .lines()
+        .filter_map(Mount::parse)
+        .find(|mount| mount.id == id)?
+        .local_locks_reason(is_listed_by_kernel)
+}
+
+/// What the kernel reports about an open file.
+fn describe_descriptor(file: &File) -> io::Result<String> {
+    without_forks(|| fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd())))
+}
 
 /// Why synced files in `dir` may be gone after a power cut; `None` where no reason is known.
 pub(super) fn volatile_storage_reason(dir: &File) -> Option<String> {
@@ -36,7 +91,7 @@ fn has_btrfs_limit() -> bool {
 
 /// The id of the mount that `dir` is on. The path alone is ambiguous when one mount covers another.
 fn mount_id_of(dir: &File) -> io::Result<u32> {
-    let reported = without_forks(|| fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd())))?;
+    let reported = describe_descriptor(dir)?;
     let id = reported.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
     id.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
@@ -79,6 +134,25 @@ impl<'a> Mount<'a> {
             ["usrquota", "grpquota", "usrjquota=", "grpjquota="].iter().any(|it| option.starts_with(it))
         };
         Some(format!("{} has quotas for users or groups (`{}`)", self.at, self.option(enforces)?))
+    }
+
+    /// `is_listed_by_kernel` says that the kernel itself keeps a lock that was taken on this mount.
+    fn local_locks_reason(&self, is_listed_by_kernel: bool) -> Option<String> {
+        let Self { at, kind, .. } = self;
+
+        // A block device is mounted by one daemon at a time, and a container's own layer belongs to that container.
+        if matches!(*kind, "fuseblk" | "fuse.fuse-overlayfs") || kind.starts_with("fuseblk.") {
+            return None;
+        }
+        // The kernel either passes a lock to the FUSE daemon, or keeps it. It never does both.
+        if kind.starts_with("fuse") || *kind == "virtiofs" {
+            return is_listed_by_kernel
+                .then(|| format!("{at} is a FUSE mount ({kind}) that keeps file locks to itself"));
+        }
+
+        let option = self
+            .option(|option| ["nolock", "local_lock=all", "local_lock=flock", "nobrl"].contains(&option))?;
+        Some(format!("{at} is mounted `{option}`, which keeps file locks from its server"))
     }
 
     fn is_memory(&self) -> bool {
@@ -161,6 +235,20 @@ garbage
         assert!(is_hidden("ext4 /dev/sda rw,quota,usrquota", false));
         assert!(!is_hidden("xfs /dev/sda rw,prjquota", true));
         assert!(!is_hidden("xfs /dev/sda rw,noquota", true));
+    }
+
+    #[test]
+    fn mounts_that_keep_their_locks_are_told_from_those_that_pass_them_on() {
+        let keeps_locks = |file_system: &str, is_listed_by_kernel: bool| {
+            let line = format!("1 1 0:44 / /mnt rw - {file_system}");
+            Mount::parse(&line).unwrap().local_locks_reason(is_listed_by_kernel).is_some()
+        };
+        assert!(keeps_locks("fuse.sshfs host:/ rw", true) && keeps_locks("virtiofs share rw", true));
+        assert!(!keeps_locks("fuse /data rw", false));
+        assert!(!keeps_locks("fuseblk /dev/sda1 rw", true) && !keeps_locks("fuse.fuse-overlayfs x rw", true));
+        assert!(keeps_locks("nfs host:/ rw,vers=3,nolock,local_lock=all", true));
+        assert!(keeps_locks("cifs //host/share rw,nobrl", true));
+        assert!(!keeps_locks("nfs4 host:/ rw,vers=4.2,local_lock=none", true));
     }
 
     /// The kernel's own list, wherever the tests run.

@@ -18,14 +18,23 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The files that differ from the disk's, by their paths below the directory. `None`: removed.
+/// How a reader's view of a directory differs from the disk.
 #[derive(Debug, Default)]
-pub(super) struct WriteOverlay(Mutex<BTreeMap<PathBuf, Option<OverlayFile>>>);
+pub(super) struct WriteOverlay {
+    /// The files that differ from the disk's, by their paths below the directory. `None`: removed.
+    files: Mutex<BTreeMap<PathBuf, Option<OverlayFile>>>,
+    keeps_opened_files: bool,
+}
 
 impl WriteOverlay {
+    /// An overlay for a reader without locks. A file that it has opened once stays in its view when a writer unlinks it.
+    pub(super) fn keeping_opened_files() -> Self {
+        Self { keeps_opened_files: true, ..Self::default() }
+    }
+
     pub(super) fn list(&self, base: &BaseDir, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = base.list(dir)?;
-        for (path, file) in lock(&self.0).iter().filter(|(path, _)| parent_directory(path) == dir) {
+        for (path, file) in lock(&self.files).iter().filter(|(path, _)| parent_directory(path) == dir) {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
             names.retain(|other| *other != name);
             names.extend(file.as_ref().map(|_| name.into_owned()));
@@ -35,7 +44,7 @@ impl WriteOverlay {
     }
 
     pub(super) fn open(&self, base: &BaseDir, path: &Path, writable: bool) -> io::Result<OverlayFile> {
-        let mut files = lock(&self.0);
+        let mut files = lock(&self.files);
         if let Some(changed) = files.get(path) {
             return Ok(changed.clone().ok_or(io::ErrorKind::NotFound)?);
         }
@@ -46,19 +55,19 @@ impl WriteOverlay {
             len,
             ..OverlayFileContent::default()
         })));
-        if writable {
+        if writable || self.keeps_opened_files {
             files.insert(path.into(), Some(shadow.clone()));
         }
         Ok(shadow)
     }
 
     pub(super) fn persist(&self, temp: &OverlayFile, to: &Path) {
-        lock(&self.0).insert(to.into(), Some(temp.clone()));
+        lock(&self.files).insert(to.into(), Some(temp.clone()));
     }
 
     pub(super) fn remove(&self, base: &BaseDir, path: &Path) -> io::Result<()> {
         self.open(base, path, false)?;
-        let mut files = lock(&self.0);
+        let mut files = lock(&self.files);
         match base.open(path, false) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => files.remove(path),
             Ok(_) | Err(_) => files.insert(path.into(), None),

@@ -1,12 +1,6 @@
-//! The locks of a data directory that several processes share.
+//! A data directory that several processes share: how one of them becomes its host, and how the others prove their rights.
 //!
-//! | process | the directory's `flock` | that of `LOCK` |
-//! |---|---|---|
-//! | the host | exclusive | shared |
-//! | a guest that may write | | shared |
-//! | an unshared writer | exclusive | exclusive |
-//!
-//! So no unshared writer gets in between two hosts, and a new host can tell whether anybody is left of the earlier ones.
+//! The table in [`lock`](super::lock) says who holds which lock.
 
 use std::fs;
 use std::io;
@@ -15,62 +9,63 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustix::fs::{AtFlags, FlockOperation, Mode, OFlags, fcntl_getfl, flock, fstat, statat};
-use rustix::io::Errno;
+use rustix::fs::{AtFlags, Mode, OFlags, fcntl_getfl, fstat, statat};
 use rustix::process::geteuid;
 
-use super::ParentOnly;
-use super::PinnedDirFs;
+use super::base::BaseDir;
+use super::file_lock::{FileLock, LockMode};
 use super::holders::LockHolderRegistration;
-use super::lock::{self, PidFile};
+use super::interruption::Interruption;
+use super::lock::{PidFile, read_holder_pid};
+use super::occupant::{self, Occupant};
+use super::socket::SOCKET;
+use super::{ParentOnly, PinnedDirFs, mounts};
 use crate::fs::LOCK;
+use crate::names::HOST_LOCK_FILE;
 use crate::node_file::NODE_FILE_NAME;
+
+/// The directory itself, below its own descriptor.
+const HERE: &str = ".";
 
 /// A data directory, as one of the processes that share it holds it.
 #[derive(Clone, Debug)]
 pub struct SharedDir(pub(super) PinnedDirFs);
 
-/// An `flock` that ends with this process, whatever it has forked.
-#[derive(Debug)]
-pub struct SharedDirLock {
-    file: ParentOnly<fs::File>,
-    pid: u32,
-}
+/// A hold on `LOCK`, which tells other processes that this one may have a session and leases. Clones share it.
+#[derive(Clone, Debug)]
+pub struct Presence(Arc<FileLock>);
 
-impl SharedDirLock {
-    /// `None`: another open file has a lock that conflicts.
-    fn try_new(file: ParentOnly<fs::File>, operation: FlockOperation) -> io::Result<Option<Self>> {
-        Ok(try_flock(&file, operation)?.then(|| Self { file, pid: std::process::id() }))
+impl Presence {
+    /// Lets other processes hold `LOCK` too. A host calls this before it welcomes a guest that may write.
+    ///
+    /// # Errors
+    /// The file system has refused that.
+    pub fn admit_others(&self) -> io::Result<()> {
+        if self.0.try_lock(LockMode::Shared)? { Ok(()) } else { Err(io::ErrorKind::WouldBlock.into()) }
     }
 }
 
-/// A child that is about to `exec` shares the open file, so a close alone may not release the lock.
-impl Drop for SharedDirLock {
-    fn drop(&mut self) {
-        if self.pid == std::process::id() {
-            let _ends_with_the_close = flock(&*self.file, FlockOperation::Unlock);
-        }
-    }
-}
-
-fn try_flock(file: &fs::File, operation: FlockOperation) -> io::Result<bool> {
-    match flock(file, operation) {
-        Ok(()) => Ok(true),
-        Err(Errno::WOULDBLOCK | Errno::INTR) => Ok(false),
-        Err(error) => Err(error.into()),
-    }
-}
-
-/// The host's two locks.
+/// The host's three locks. They are released in the order of the fields, so that the next holder of the directory finds the others
+/// free.
 #[derive(Debug)]
 pub struct HostLock {
-    /// Released before the directory, so that the next holder of that finds this one free.
-    _file: SharedDirLock,
-    _directory: SharedDirLock,
+    /// The host's hold on `LOCK`.
+    pub presence: Presence,
+    _host_file: FileLock,
+    _directory: FileLock,
     _listed: LockHolderRegistration,
     /// No other process held `LOCK`, so none has a session or a lease. A `LOCK` that was missing proves nothing: others may hold the
     /// deleted one.
     pub is_alone: bool,
+}
+
+/// The process may keep a clone of its presence after its node has failed, and that must not keep the next host out.
+impl Drop for HostLock {
+    fn drop(&mut self) {
+        if Arc::strong_count(&self.presence.0) > 1 {
+            let _ends_with_the_process = self.presence.admit_others();
+        }
+    }
 }
 
 /// What a process may do with a map, as far as its files say.
@@ -117,71 +112,93 @@ impl SharedDir {
     }
 
     /// The files for the host's node. Its claim of the directory keeps `lock` held, and fails once that is dropped.
-    pub fn fs_under(&self, lock: &Arc<HostLock>) -> PinnedDirFs {
-        self.0.clone().under_host_lock(Arc::downgrade(lock))
+    pub fn fs_under(&self, lock: &Arc<HostLock>, interruption: Interruption) -> PinnedDirFs {
+        self.0.clone().under_host_lock(Arc::downgrade(lock), interruption)
     }
 
     /// Takes the directory's lock. `None`: it is held. Changes nothing.
     ///
     /// # Errors
     /// The directory cannot be opened, or its file system does not lock directories.
-    pub fn try_lock(&self) -> io::Result<Option<SharedDirLock>> {
+    pub fn try_lock(&self) -> io::Result<Option<FileLock>> {
         let base = self.0.base()?;
-        let directory = base.open_dir(Path::new("."))?;
-        SharedDirLock::try_new(directory, FlockOperation::NonBlockingLockExclusive)
+        let directory = FileLock::new(base.open_dir(Path::new(HERE))?);
+        Ok(directory.try_lock(LockMode::Exclusive)?.then_some(directory))
     }
 
-    /// Adds `LOCK` to the directory's lock, and creates that file if necessary. `None`: an unshared writer holds it.
+    /// Adds the two lock files to the directory's lock, and creates them if necessary. `None`: another process writes to the same
+    /// files, or may. `was_guest` says that this process has reached the latest host through this directory.
     ///
     /// # Errors
-    /// The file cannot be opened or locked.
-    pub fn try_host(&self, directory: SharedDirLock) -> io::Result<Option<HostLock>> {
+    /// A file cannot be opened or locked, or its lock would not keep a second host out.
+    pub fn try_host(&self, directory: FileLock, was_guest: bool) -> io::Result<Option<HostLock>> {
         let base = self.0.base()?;
-        let was_there = statat(base.fd(), LOCK, AtFlags::empty()).is_ok();
-        let PidFile { file, takes_pid } = PidFile::open_or_create(base, Path::new(LOCK))?;
-        let is_alone = was_there && try_flock(&file, FlockOperation::NonBlockingLockExclusive)?;
-        let Some(file) = SharedDirLock::try_new(file, FlockOperation::NonBlockingLockShared)? else {
+        let had_lock_file = statat(base.fd(), LOCK, AtFlags::empty()).is_ok();
+        let host_file = PidFile::open_or_create(base, Path::new(HOST_LOCK_FILE))?;
+        if !host_file.lock.try_lock(LockMode::Exclusive)? {
             return Ok(None);
-        };
-        if takes_pid && let Err(error) = lock::write_pid(&file.file) {
-            tracing::warn!(%error, "cannot write the process id into the lock file");
         }
-        let listed = LockHolderRegistration::new(&directory.file.metadata()?, None);
-        Ok(Some(HostLock { _file: file, _directory: directory, _listed: listed, is_alone }))
+        mounts::check_locks_reach_other_mounts(host_file.lock.file())?;
+
+        let lock_file = PidFile::open_or_create(base, Path::new(LOCK))?;
+        let is_only_holder = lock_file.lock.try_lock(LockMode::Exclusive)?;
+        if !is_only_holder {
+            let is_beside_guests = was_guest || !self.may_have_old_host_by_other_path();
+            if !is_beside_guests || !lock_file.lock.try_lock(LockMode::Shared)? {
+                return Ok(None);
+            }
+        }
+
+        lock_file.write_pid(self.0.path());
+        host_file.write_pid(self.0.path());
+        Ok(Some(HostLock {
+            presence: Presence(Arc::new(lock_file.lock)),
+            _host_file: host_file.lock,
+            _listed: LockHolderRegistration::new(&directory.file().metadata()?, None),
+            _directory: directory,
+            is_alone: had_lock_file && is_only_holder,
+        }))
     }
 
-    /// Takes `LOCK` beside the other processes. `None`: an unshared writer holds it, or a new host is looking who is left.
+    /// Whether a host of 0.5.0 may be writing to these files through another directory or mount, if somebody holds `LOCK`.
+    ///
+    /// Such a host shares `LOCK` as a guest does, and its lock of the directory does not show here. So this is `true` for as long
+    /// as it has not removed its socket, unless the directory's lock would show every host.
+    pub fn may_have_old_host_by_other_path(&self) -> bool {
+        let Ok(base) = self.0.base() else { return false };
+        let has_socket = statat(base.fd(), SOCKET, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+        let has_other_path = base.has_other_name(Path::new(LOCK)) || mounts::may_be_mounted_twice(base.fd());
+        has_socket && has_other_path && !occupant::has_latest_writer_taken_host_file(base, Path::new(HERE))
+    }
+
+    /// Takes `LOCK` beside the other processes. `None`: an unshared writer holds it, or a host that has welcomed nobody.
     ///
     /// # Errors
     /// The file cannot be opened or locked.
-    pub fn try_join(&self) -> io::Result<Option<SharedDirLock>> {
-        let base = self.0.base()?;
-        let file = base.open_with(Path::new(LOCK), OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())?;
-        SharedDirLock::try_new(file, FlockOperation::NonBlockingLockShared)
+    pub fn try_join(&self) -> io::Result<Option<Presence>> {
+        let lock = FileLock::open_existing(self.0.base()?, Path::new(LOCK))?;
+        Ok(lock.try_lock(LockMode::Shared)?.then(|| Presence(Arc::new(lock))))
     }
 
-    /// Whether processes that may write have outlived their host, so that one of them may be about to take over. Changes nothing.
-    pub fn has_guests(&self) -> bool {
-        // Read-only opens hold both locks shared.
-        let has_readers = || {
-            !self.is_free(".", FlockOperation::NonBlockingLockExclusive)
-                && self.is_free(".", FlockOperation::NonBlockingLockShared)
-        };
-        !self.is_free(LOCK, FlockOperation::NonBlockingLockExclusive) && !has_readers()
+    /// Who has the directory open now. Changes nothing.
+    pub fn occupant(&self) -> Occupant {
+        self.0.base().map_or(Occupant::Nobody, |base| Occupant::of(base, Path::new(HERE)))
     }
 
-    /// Whether a process holds the locks of a host, whether or not it listens. Changes nothing.
-    pub fn has_host(&self) -> bool {
-        !self.is_free(".", FlockOperation::NonBlockingLockShared)
-            && self.is_free(LOCK, FlockOperation::NonBlockingLockShared)
+    /// The process that has last locked the directory for writing. It may have ended, or have another id in this PID namespace.
+    pub fn latest_writer_pid(&self) -> Option<u32> {
+        read_holder_pid(self.0.base().ok()?, Path::new(LOCK))
     }
 
-    /// Whether no lock on `name` conflicts with `operation`.
-    fn is_free(&self, name: &str, operation: FlockOperation) -> bool {
-        let file = self.0.base().and_then(|base| {
-            base.open_with(Path::new(name), OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())
-        });
-        !matches!(file.and_then(|file| SharedDirLock::try_new(file, operation)), Ok(None))
+    /// Whether running processes may hold the sessions and leases that the map has. Changes nothing.
+    pub fn may_have_clients(&self) -> bool {
+        let was_hosted = |base: &BaseDir| occupant::has_latest_writer_taken_host_file(base, Path::new(HERE));
+        match self.occupant() {
+            Occupant::Host | Occupant::HostByOtherPath | Occupant::Guests => true,
+            // Readers hold `LOCK` as guests do, and so hide them.
+            Occupant::Readers => self.0.base().is_ok_and(was_hosted),
+            Occupant::UnsharedWriter | Occupant::Nobody => false,
+        }
     }
 
     /// Opens `NODE` for `wanted`, or for reading if this process may not write it.
@@ -227,7 +244,7 @@ mod tests {
     use crate::fs::{DirectoryLockMode, Fs};
 
     fn host(dir: &SharedDir) -> Option<HostLock> {
-        dir.try_host(dir.try_lock().unwrap()?).unwrap()
+        dir.try_host(dir.try_lock().unwrap()?, false).unwrap()
     }
 
     #[test]
@@ -242,19 +259,69 @@ mod tests {
         let first = host(&dir).unwrap();
         assert!(!first.is_alone, "a new LOCK proves nothing");
         assert!(host(&dir).is_none());
+        assert!(dir.try_join().unwrap().is_none(), "a host that is alone holds LOCK exclusively");
+        first.presence.admit_others().unwrap();
         let guest = dir.try_join().unwrap().unwrap();
+        assert_eq!(dir.occupant(), Occupant::Host);
         drop(first);
         assert!(unshared().is_err());
-        assert!(dir.has_guests());
+        assert_eq!(dir.occupant(), Occupant::Guests);
         assert!(!host(&dir).unwrap().is_alone);
         drop(guest);
         let reader = PinnedDirFs::new(temp.path()).read_only_with_memory_overlay();
         let reading = reader.claim(temp.path(), DirectoryLockMode::Write).unwrap();
-        assert!(!dir.has_guests());
+        assert_eq!(dir.occupant(), Occupant::Readers);
         drop(reading);
         assert!(host(&dir).unwrap().is_alone);
         let _writer = unshared().unwrap();
         assert!(dir.try_join().unwrap().is_none());
+        assert_eq!(dir.occupant(), Occupant::UnsharedWriter);
+    }
+
+    #[test]
+    fn the_presence_of_a_host_that_has_failed_keeps_no_other_host_out() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = SharedDir::new(temp.path());
+        let _presence = host(&dir).unwrap().presence.clone();
+        assert!(!host(&dir).unwrap().is_alone);
+    }
+
+    /// A second directory with hard links to the files of `dir`.
+    fn linked_copy(dir: &Path) -> tempfile::TempDir {
+        let copy = tempfile::tempdir().unwrap();
+        for file in fs::read_dir(dir).unwrap().map(Result::unwrap) {
+            fs::hard_link(file.path(), copy.path().join(file.file_name())).unwrap();
+        }
+        copy
+    }
+
+    #[test]
+    fn a_host_with_guests_keeps_out_a_host_that_comes_by_another_path() {
+        let temp = tempfile::tempdir().unwrap();
+        let first = host(&SharedDir::new(temp.path())).unwrap();
+        first.presence.admit_others().unwrap();
+        let copy = linked_copy(temp.path());
+        let other_path = SharedDir::new(copy.path());
+
+        assert!(host(&other_path).is_none());
+        assert_eq!(other_path.occupant(), Occupant::HostByOtherPath);
+        drop(first);
+        assert!(host(&other_path).is_some());
+    }
+
+    #[test]
+    fn a_host_of_the_last_release_keeps_out_a_host_that_comes_by_another_path() {
+        let temp = tempfile::tempdir().unwrap();
+        let dir = SharedDir::new(temp.path());
+        fs::write(temp.path().join(LOCK), crate::lock_file::encode_lock_holder(1)).unwrap();
+        let (directory, _presence) = (dir.try_lock().unwrap(), dir.try_join().unwrap());
+        let _listener = dir.listen().unwrap();
+        let copy = linked_copy(temp.path());
+        assert!(host(&SharedDir::new(copy.path())).is_none());
+
+        // Its own guests see its end by the directory's lock, and take over.
+        drop(directory);
+        assert!(dir.try_host(dir.try_lock().unwrap().unwrap(), true).unwrap().is_some());
     }
 
     #[test]

@@ -3,7 +3,7 @@
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
@@ -16,10 +16,14 @@ use rustix::net::{
 };
 
 use super::base::{self, BaseDir};
+use super::file_lock::{LockMode, is_blocked};
 use super::shared::SharedDir;
+use crate::names::HOST_LOCK_FILE;
 
 /// The socket's name in the directory.
 pub const SOCKET: &str = "SOCKET";
+/// The only message of a process that waits to open the directory unshared. A host ignores it, unless it only stands in for a program.
+pub const KNOCK: &[u8] = b"RAFTWANT";
 /// The longest path in a socket's address on every supported system.
 const SOCKET_PATH_BYTES_MAX: usize = 103;
 /// Connections that wait for a host that recovers. The system may allow fewer.
@@ -35,7 +39,7 @@ impl SharedDir {
     pub fn listen(&self) -> io::Result<ParentOnly<UnixListener>> {
         self.remove_socket();
         let socket = ParentOnly::open(new_socket)?;
-        self.with_socket_address(|address| rustix::net::bind(&socket, address))?;
+        with_socket_address(self.0.base()?, self.0.path(), |address| rustix::net::bind(&socket, address))?;
         // Nobody can connect before `listen`.
         chmodat(self.0.base()?.fd(), SOCKET, Mode::RUSR | Mode::WUSR, AtFlags::empty())?;
         rustix::net::listen(&socket, BACKLOG)?;
@@ -54,37 +58,63 @@ impl SharedDir {
     /// Connects to the host. No call of the stream blocks.
     ///
     /// # Errors
-    /// Nobody listens, the host's backlog is full, or this process may not connect.
+    /// No host of this directory listens, its backlog is full, or this process may not connect.
     pub fn connect(&self) -> io::Result<ParentOnly<UnixStream>> {
-        let socket = ParentOnly::open(new_socket)?;
-        self.with_socket_address(|address| rustix::net::connect(&socket, address))?;
-        socket.convert(|socket| Ok(socket.into()))
-    }
-
-    fn with_socket_address(
-        &self,
-        call: impl FnOnce(&SocketAddrUnix) -> rustix::io::Result<()>,
-    ) -> io::Result<()> {
-        let dir = self.current_path()?;
-        let path = dir.join(SOCKET);
-        if path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
-            return Ok(call(&SocketAddrUnix::new(path)?)?);
-        }
-        let link = ShortLink::to(&dir)?;
-        Ok(call(&SocketAddrUnix::new(link.path().join(SOCKET))?)?)
-    }
-
-    /// A path that leads to the directory now.
-    fn current_path(&self) -> io::Result<PathBuf> {
         let base = self.0.base()?;
-        let held = fstat(base.fd())?;
-        #[allow(clippy::unnecessary_cast, reason = "these types differ between systems")]
-        let is_held =
-            |found: std::fs::Metadata| found.dev() == held.st_dev as u64 && found.ino() == held.st_ino as u64;
-        let mut paths = [path_of_descriptor(base), self.0.path().into()].into_iter();
-        let found = paths.find(|path| path.metadata().is_ok_and(is_held));
-        found.ok_or_else(|| io::Error::other("the directory was moved, and this system cannot tell where to"))
+        let stream = connect_to(base, self.0.path())?;
+
+        // A copy that is made of hard links has the original's socket. Its guest would later take over from the copy's old files.
+        if !is_blocked(base, Path::new("."), LockMode::Shared) {
+            return Err(io::ErrorKind::ConnectionRefused.into());
+        }
+        Ok(stream)
     }
+}
+
+/// Sends [`KNOCK`] to the host of `dir`, if it has one. The directory is `dir` below `base`, and was opened as `named`.
+pub(super) fn knock(base: &BaseDir, named: &Path, dir: &Path) {
+    let send_knock = || {
+        let directory = BaseDir::from(base.open_dir(dir)?);
+        send(connect_to(&directory, named)?.as_fd(), KNOCK)
+    };
+    // Without a host, a socket of that name may be another program's.
+    if is_blocked(base, &dir.join(HOST_LOCK_FILE), LockMode::Shared) {
+        let _sent_again_later = send_knock();
+    }
+}
+
+fn connect_to(directory: &BaseDir, named: &Path) -> io::Result<ParentOnly<UnixStream>> {
+    let socket = ParentOnly::open(new_socket)?;
+    with_socket_address(directory, named, |address| rustix::net::connect(&socket, address))?;
+    socket.convert(|socket| Ok(socket.into()))
+}
+
+/// Calls `call` with the address of the socket in `directory`, which was opened as `named`.
+fn with_socket_address(
+    directory: &BaseDir,
+    named: &Path,
+    call: impl FnOnce(&SocketAddrUnix) -> rustix::io::Result<()>,
+) -> io::Result<()> {
+    let dir = current_path(directory, named)?;
+    let path = dir.join(SOCKET);
+    if path.as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
+        return Ok(call(&SocketAddrUnix::new(path)?)?);
+    }
+
+    let link = ShortLink::to(&dir)?;
+    Ok(call(&SocketAddrUnix::new(link.path().join(SOCKET))?)?)
+}
+
+/// A path that leads to `directory` now.
+fn current_path(directory: &BaseDir, named: &Path) -> io::Result<PathBuf> {
+    let held = fstat(directory.fd())?;
+    #[allow(clippy::unnecessary_cast, reason = "these types differ between systems")]
+    let is_held =
+        |found: std::fs::Metadata| found.dev() == held.st_dev as u64 && found.ino() == held.st_ino as u64;
+
+    let mut paths = [path_of_descriptor(directory), named.into()].into_iter();
+    let found = paths.find(|path| path.metadata().is_ok_and(is_held));
+    found.ok_or_else(|| io::Error::other("the directory was moved, and this system cannot tell where to"))
 }
 
 #[cfg(target_os = "macos")]

@@ -8,13 +8,15 @@
 //! 4. walk the frames from the log's start to the first offset without a valid frame ([`walk_log`]), replaying them ([`replay`]);
 //! 5. look for a witness after that offset (a frame that proves it was synced), to tell damage from a torn tail ([`cases`]);
 //! 6. sync the snapshot and verify it;
-//! 7. rewrite the tail, zero the rest of the segment, and write a witness ([`repair`]);
+//! 7. copy the files that have another name ([`detach`]); rewrite the tail, zero the rest of the segment, and write a witness
+//!    ([`repair`]);
 //! 8. only now unlink obsolete files.
 //!
 //! Nothing up to step 6 changes what a later open would find. Recovery is idempotent: a crash at any step leads to the same log.
 
 mod cases;
 mod create;
+mod detach;
 mod inspect;
 mod repair;
 mod replay;
@@ -138,6 +140,7 @@ pub fn open_checking<F: Fs>(
     } else {
         None
     };
+    detach::detach_linked_files(&fs, dir, &walked)?;
     repair::apply_tail_repair(&fs, &mut walked, ending, unrepaired_from)?;
     let cleared = repair::remove_obsolete_files(&fs, &survey, &walked)?;
     if dropped_tail_bytes > 0 {

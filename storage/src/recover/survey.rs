@@ -63,7 +63,9 @@ pub(crate) fn survey_data_dir<F: Fs>(fs: &F, dir: &Path) -> Result<DataDirSurvey
             snapshots.push(position);
         } else if temporary::is_leftover_temp_file(fs, dir, &name, node.disk) {
             unfinished.push(name);
-        } else if !names::is_reserved_name(&name) && name != names::RESTORE_MARKER_FILE {
+        } else if !names::is_reserved_name(&name)
+            && ![names::RESTORE_MARKER_FILE, names::HOST_LOCK_FILE].contains(&name.as_str())
+        {
             tracing::warn!(dir = %dir.display(), name, "unknown file ignored");
         }
     }

@@ -19,7 +19,7 @@ use raftmap::node::io::ticker::Ticker;
 use raftmap::node::membership::files::{StateFileError, StateFileWrite};
 use raftmap::node::membership::{PeerAdmission, RequestToLeader};
 use raftmap::node::replica::{ClientId, Replica, ReplicaAdvanceOutcome, ReplicaInput, WallClockAnchor};
-use raftmap::node::sharing::succession::{Opening, Succession, Vacancy};
+use raftmap::node::sharing::succession::{Opening, Role, Succession, Vacancy};
 use raftmap::node::sharing::{SESSION_OWNER, host_options};
 use raftmap::node::start::open::open_node;
 use raftmap::node::stop::StopReason;
@@ -151,7 +151,11 @@ impl SharingWorld {
         machine.set_batching(self.rng.chance_per_mille(500));
         let process = Process {
             machine,
-            succession: Succession::new(may_host, LOCK_TIMEOUT),
+            succession: Succession::new(
+                if may_host { Role::Heir } else { Role::Guest },
+                LOCK_TIMEOUT,
+                LOCK_TIMEOUT,
+            ),
             phase: Phase::Searching { at: self.now },
             holds_lock_file: false,
             is_closing: false,
