@@ -9,13 +9,13 @@ use raftmap::OpenOptions;
 use raftmap::blocking::Map;
 use support::{CommandOutput, Program, RunningProcess, TIMEOUT, raftmap_command};
 
-fn command(dir: &Path, timeout: &str, args: &[&str]) -> std::process::Command {
+pub(crate) fn command(dir: &Path, timeout: &str, args: &[&str]) -> std::process::Command {
     let mut command = raftmap_command(&args[..1]);
     command.arg("--dir").arg(dir).args(["--timeout", timeout]).args(&args[1..]);
     command
 }
 
-fn call(dir: &Path, args: &[&str]) -> CommandOutput {
+pub(crate) fn call(dir: &Path, args: &[&str]) -> CommandOutput {
     CommandOutput::run(&mut command(dir, TIMEOUT, args))
 }
 

@@ -16,6 +16,7 @@ mod cluster_id;
 mod crash;
 mod dir;
 mod examples;
+mod giving_way;
 mod init;
 mod interrupted;
 mod large;

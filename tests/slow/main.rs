@@ -46,6 +46,7 @@ mod restore;
 mod rights;
 #[allow(dead_code, reason = "tests/timed uses the rest")]
 mod runs;
+mod second_mounts;
 mod service;
 mod session_heap;
 mod shared_maps;

@@ -14,8 +14,9 @@ pub(crate) struct Source {
 impl Source {
     pub(crate) fn new(path: &str, text: &str) -> Self {
         let tokens = scan::tokens(text);
-        let root =
-            ["storage/process/src", "storage/src", "net/src", "src"].into_iter().find(|root| is_within(path, root));
+        let root = ["storage/process/src", "storage/src", "net/src", "src"]
+            .into_iter()
+            .find(|root| is_within(path, root));
         let paths = scan::paths(&tokens, &scan::module_path_of(path, root.unwrap_or_default()));
         Self { path: path.into(), tokens, paths }
     }
@@ -457,8 +458,12 @@ fn argument_count(source: &Source, open: usize) -> usize {
 const LMDB_BENCH_FILE: &str = "benches/others/private-load/src/lmdb.rs";
 
 /// The files of the product with unsafe code.
-const UNSAFE_FILES: &[&str] =
-    &["storage/process/src/fork.rs", "storage/process/src/peer.rs", "storage/process/src/threads.rs", "storage/src/os/map.rs"];
+const UNSAFE_FILES: &[&str] = &[
+    "storage/process/src/fork.rs",
+    "storage/process/src/peer.rs",
+    "storage/process/src/threads.rs",
+    "storage/src/os/map.rs",
+];
 
 /// Keywords that mark unfinished, unsafe or disabled code.
 pub(crate) fn find_forbidden_keywords(source: &Source) -> Vec<String> {

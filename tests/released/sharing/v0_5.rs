@@ -3,10 +3,14 @@
 //! No write may be lost or applied twice, no lock may have two holders or be lost, and no call may fail.
 
 use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
 
 use raftmap::OpenOptions;
 use raftmap::blocking::Map;
-use support::{BulkPairs, CommandOutput, DEADLINE, PAIRS_PER_MIB, TIMEOUT, eventually_blocking};
+use support::{
+    BulkPairs, CommandOutput, DEADLINE, PAIRS_PER_MIB, RunningProcess, TIMEOUT, eventually_blocking,
+};
 use tempfile::TempDir;
 
 use crate::client::worker_v0_5::{COUNTERS, Worker};
@@ -106,6 +110,47 @@ fn no_build_opens_the_map_unshared_beside_a_host_or_a_guest_of_the_other() {
         assert_eq!(successor.ask("lock kept"), "taken");
         assert_eq!(guest.ask("holds"), "1");
     }
+}
+
+/// A copy that is made of hard links has the same files, and a directory whose lock is free.
+#[test]
+fn no_build_hosts_through_a_second_path_beside_a_host_of_the_other() {
+    for build in Build::BOTH {
+        let folder = v0_5::unpack();
+        let [dir, copy] = [SHARED_KILLED, "copy"].map(|name| folder.path().join(name));
+        let mut host = RunningWorker::open(build, "shared", &dir);
+        support::link_dir(&dir, &copy);
+        let lock_holder = || raftmap::storage::os::lock_holder(&dir);
+
+        match build.other() {
+            Build::Current => {
+                let options = OpenOptions::new().shared().lock_timeout(Duration::ZERO);
+                let refusal = Map::open_with(&copy, options).unwrap_err().to_string();
+                assert!(refusal.contains("through another path"), "{refusal}");
+            }
+            // That release takes the socket in the copy for its own, and so becomes a guest.
+            Build::Released => {
+                let _guest = RunningWorker::open(Build::Released, "shared", &copy);
+                assert_eq!(lock_holder(), Some(host.pid()));
+            }
+        }
+        assert_eq!(lock_holder(), Some(host.pid()));
+        assert_ne!(host.ask("lock kept"), "taken");
+    }
+}
+
+#[test]
+fn a_command_that_writes_gives_way_to_a_program_of_the_release() {
+    let folder = v0_5::unpack();
+    let dir = folder.path().join(SHARED_KILLED);
+    let mut import = Build::Current.command().command();
+    import.args(["import", "-", "--timeout", TIMEOUT, "--dir"]).arg(&dir).stdin(Stdio::piped());
+    let import = RunningProcess::start(&mut import);
+    let has_taken_it = || (raftmap::storage::os::lock_holder(&dir) == Some(import.pid())).then_some(());
+    eventually_blocking("the import has the map", has_taken_it);
+
+    let program = RunningWorker::open(Build::Released, "shared", &dir);
+    assert_eq!(raftmap::storage::os::lock_holder(&dir), Some(program.pid()));
 }
 
 fn end(mut worker: RunningWorker, ending: Ending) {

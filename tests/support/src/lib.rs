@@ -32,7 +32,7 @@ pub use self::nodes::{Member, Nodes, TIMING, WAIT_UNIT, node_config};
 pub use self::noise::noise;
 pub use self::operator::{LONGER_THAN_BOOTSTRAP_WAIT, PeerGate, RunningInit, THREE_IDS, read_data_files};
 pub use self::ports::{free_address, free_addresses};
-pub use self::processes::{Cluster, ClusterFiles, Identities, SHORT_WAITS, copy_dir};
+pub use self::processes::{Cluster, ClusterFiles, Identities, SHORT_WAITS, copy_dir, link_dir};
 pub use self::program::Program;
 pub use self::running::{RunningProcess, SingleNode};
 pub use self::wait::{

@@ -355,3 +355,15 @@ pub fn copy_dir(from: &Path, to: &Path) {
         fs::copy(entry.path(), to.join(entry.file_name())).unwrap();
     }
 }
+
+/// Makes `to` a copy of the directory `from` that consists of hard links, as `cp -al` does.
+pub fn link_dir(from: &Path, to: &Path) {
+    std::fs::create_dir(to).unwrap();
+    for file in from.read_dir().unwrap().map(Result::unwrap) {
+        match std::fs::hard_link(file.path(), to.join(file.file_name())) {
+            // A running node has renamed a temporary file meanwhile.
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            linked => linked.unwrap(),
+        }
+    }
+}

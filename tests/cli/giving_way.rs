@@ -1,0 +1,161 @@
+//! The command on a private map that no program has open: it keeps no program out, and shows what a guest would see.
+
+use std::io::{Read, Write};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use raftmap::blocking::Map;
+use raftmap::storage::os::lock_holder;
+use raftmap::{Keys, OpenOptions};
+use support::{CommandOutput, DEADLINE, TIMEOUT, eventually_blocking, noise, raftmap_command};
+
+use crate::dir::{call, command};
+
+const PAIRS: u32 = 2_000;
+const HOUR: Duration = Duration::from_secs(3_600);
+
+/// Makes a map in tables whose export and whose log's dump are each far more than a pipe holds.
+fn fill(dir: &Path) {
+    let map = Map::open_with(dir, OpenOptions::new().memory(2 << 20)).unwrap();
+    map.load((0..PAIRS).map(|number| (format!("key/{number:04}"), noise(number, 1_000)))).unwrap();
+    map.close().unwrap();
+    assert!(
+        dir.read_dir().unwrap().any(|file| file.unwrap().file_name().to_string_lossy().starts_with("table-"))
+    );
+}
+
+/// Starts `command`, and returns once it has begun to print. It then waits for its reader.
+fn start_unread(command: &mut Command) -> Child {
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    child.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+    child
+}
+
+fn finish(child: Child) -> CommandOutput {
+    CommandOutput::from_output(child.wait_with_output().unwrap())
+}
+
+#[test]
+fn an_export_that_is_not_read_keeps_no_program_out_and_stays_of_its_moment() {
+    for options in [OpenOptions::new(), OpenOptions::new().shared()] {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path());
+        let mut exports = [
+            start_unread(&mut command(dir.path(), TIMEOUT, &["export"])),
+            start_unread(raftmap_command(&["export", "--from"]).arg(dir.path())),
+        ];
+
+        // The program replaces every file that the exports still have to read.
+        let program = Map::open_with(dir.path(), options.lock_timeout(Duration::ZERO)).unwrap();
+        program.delete_all(Keys::prefix("key/")).unwrap();
+        program.compact().unwrap();
+
+        assert!(exports.iter_mut().all(|export| export.try_wait().unwrap().is_none()));
+        for export in exports {
+            let output = finish(export).expect_code(0);
+            assert_eq!(output.stdout_text().matches("key/").count(), PAIRS as usize);
+        }
+    }
+}
+
+#[test]
+fn a_dump_that_is_not_read_keeps_no_program_out_and_says_that_one_has_come() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap();
+    // Each write is a frame or two of the log, and its line in JSON has more than a hundred bytes.
+    for number in 0..700 {
+        map.put(format!("key/{number}"), "value").unwrap();
+    }
+    map.crash();
+    let mut dump = start_unread(raftmap_command(&["log", "dump", "--json", "--dir"]).arg(dir.path()));
+
+    let program = Map::open_with(dir.path(), OpenOptions::new().lock_timeout(Duration::ZERO)).unwrap();
+    assert_eq!(program.len().unwrap(), 700);
+    assert!(dump.try_wait().unwrap().is_none());
+    let output = finish(dump).expect_code(5);
+    assert!(format!("{}{}", output.stdout_text(), output.stderr).contains("a program has opened"));
+}
+
+/// Each command either reads the files by itself, or is overtaken and asks the program, or finds the program at once.
+#[test]
+fn reads_are_right_while_programs_come_and_go() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(dir.path());
+    let acknowledged = std::sync::atomic::AtomicI64::new(0);
+    let ordering = std::sync::atomic::Ordering::SeqCst;
+    Map::open(dir.path()).unwrap().add("runs", 0).unwrap();
+
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| {
+            for _ in 0..15 {
+                let least = acknowledged.load(ordering);
+                let runs: i64 =
+                    call(dir.path(), &["get", "runs"]).expect_code(0).stdout_text().parse().unwrap();
+                assert!(runs >= least, "{runs} after {least}");
+            }
+        });
+        while !reader.is_finished() {
+            let program =
+                Map::open_with(dir.path(), OpenOptions::new().shared().lock_timeout(DEADLINE)).unwrap();
+            acknowledged.store(program.add("runs", 1).unwrap(), ordering);
+            program.close().unwrap();
+            support::pause_blocking(Duration::from_millis(30));
+        }
+    });
+}
+
+#[test]
+fn an_import_that_awaits_its_input_gives_way_to_a_program_and_goes_on() {
+    let source = tempfile::tempdir().unwrap();
+    Map::open(source.path()).unwrap().put("imported", "yes").unwrap();
+    let lines = call(source.path(), &["export"]).expect_code(0).stdout;
+
+    for is_shared in [true, false] {
+        let dir = tempfile::tempdir().unwrap();
+        Map::open(dir.path()).unwrap().close().unwrap();
+        let mut import = command(dir.path(), TIMEOUT, &["import", "-"]);
+        let mut import =
+            import.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        eventually_blocking("the import has the map", || {
+            (lock_holder(dir.path()) == Some(import.id())).then_some(())
+        });
+
+        // The program's own options count, and not those with which the command has run the map.
+        let options = OpenOptions::new().wall_clock_ttls().lock_timeout(DEADLINE);
+        let options = if is_shared { options.shared() } else { options };
+        let program = Map::open_with(dir.path(), options.clone()).unwrap();
+        assert_eq!(lock_holder(dir.path()), Some(std::process::id()));
+        program.put("own", "yes").unwrap();
+
+        // A shared program serves the import. After an unshared one, the command runs the map again.
+        if !is_shared {
+            program.clone().close().unwrap();
+        }
+        import.stdin.take().unwrap().write_all(&lines).unwrap();
+        finish(import).expect_code(0);
+        program.close().unwrap();
+        assert_eq!(Map::open_with(dir.path(), options).unwrap().len().unwrap(), 2);
+    }
+}
+
+#[test]
+fn commands_between_two_hosts_see_and_keep_the_claim_of_a_guest() {
+    let home = tempfile::tempdir().unwrap();
+    let dir = home.path().join("map");
+    let backup = home.path().join("backup").display().to_string();
+    let open = |options: OpenOptions| Map::open_with(&dir, options.lock_timeout(DEADLINE)).unwrap();
+    let host = open(OpenOptions::new().shared());
+    let worker = open(OpenOptions::new().guest());
+    let _claim = worker.lease(HOUR).unwrap().claim("job", "worker").unwrap().unwrap();
+    host.close().unwrap();
+
+    assert_eq!(call(&dir, &["get", "job"]).expect_code(0).stdout_text(), "worker");
+    assert_eq!(call(&dir, &["backup", "--out", &backup, "--json"]).expect_code(0).json()["pairs"], 1);
+    call(&dir, &["put", "other", "value"]).expect_code(0);
+    assert_eq!(call(&dir, &["scan", ""]).expect_code(0).stdout_text().lines().count(), 2);
+
+    // Once no process is left, the next program would remove the claim.
+    worker.crash();
+    call(&dir, &["get", "job"]).expect_code(1);
+}
