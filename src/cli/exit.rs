@@ -82,6 +82,10 @@ impl CliFailure {
         Self { exit, message: with_flag_names(&message.to_string()).into_owned(), details: Map::new() }
     }
 
+    pub(crate) fn message(&self) -> &str {
+        &self.message
+    }
+
     pub(crate) fn with_details(self, details: Map<String, Value>) -> Self {
         Self { details, ..self }
     }

@@ -143,6 +143,11 @@ fn a_short_torture_of_two_sharing_processes_passes() {
         .expect_code(0)
         .json();
     assert!(report["counts"]["hosts_killed"].as_u64() >= Some(1), "{report}");
+    for name in
+        ["idle_forks_that_outlived_their_host", "forks_that_worked", "commands_that_wrote", "slow_exports"]
+    {
+        assert!(report["counts"][name].as_u64() >= Some(1), "{report}");
+    }
 }
 
 /// The export waits at a full pipe, while the map changes and gets another host.

@@ -67,7 +67,8 @@ With --large, the nodes get little and unequal memory, and the map outgrows it: 
 `damage` then flips bytes in a table of one member at a time, which must find and repair that by itself.
 
 With --shared, processes on one private map add to counters and take a lock. Their host is killed or closes several times a
-second, and others are killed or paused. No write may be lost or applied twice, the lock never has two holders, and no call fails.
+second, others are killed, paused or forked, and commands use the map with --dir. No write may be lost or applied twice, the lock
+never has two holders, no call or command fails, and no forked child keeps a file of the map.
 
 Every operation of a cluster is recorded in the ledger (--history); a write is synced there before it is sent. `raftmap check FILE`
 rechecks a ledger. By default it is next to the nodes' directories, and deleted with them if a run without --dir passes.

@@ -1,25 +1,32 @@
-//! `raftmap torture --shared`: processes that share one private map are killed, closed and paused, while an unshared open keeps
-//! trying to get in between them. Each cycle ends with the kill of all, and a check of what the map holds.
+//! `raftmap torture --shared`: processes that share one private map are killed, closed, paused and forked, while commands use the
+//! map and an unshared open keeps trying to get in between them. Each cycle begins without a host, and ends with the kill of all
+//! and a check of what the map holds.
 
 mod checks;
+mod commands;
 pub(super) mod worker;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::MutexGuard;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use raftmap::storage::os::lock_holder;
 use raftmap::storage::random::SplitMix64;
 use raftmap::{Keys, Node};
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, test_kill_process};
 use serde_json::json;
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, ChildStdout, Command};
-use tokio::task::JoinHandle;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::process::{Child, ChildStdin, ChildStdout, Command};
+use tokio::task::JoinSet;
 
-use self::checks::{Checks, SUM_KEY, counter_key, read_counter};
+use self::checks::{
+    COMMAND_COUNTER_KEY, Checks, Event, SUM_KEY, SharedChecks, WORKER_PREFIX, counter_key, read_counter,
+};
+use self::commands::{BALLAST_KEY_COUNT, BALLAST_VALUE_BYTES, Commands, Hosting};
+use self::worker::Order;
 use super::cluster::directory::TortureRunDirectory;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::random::random_stream;
@@ -31,6 +38,8 @@ const ROUNDS_PER_CYCLE: usize = 8;
 /// How long the workers may take to write again after a fault.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The pause between two commands of one kind.
+const COMMAND_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest time between two faults, and the longest pause of a process, in milliseconds.
 const CALM_MS_MAX: u64 = 150;
 const PAUSE_MS_MAX: u64 = 400;
@@ -43,11 +52,21 @@ enum Fault {
     KillTwoHosts,
     KillAny,
     PauseAny,
+    /// The host forks an idle child before it is killed.
+    KillForkedHost,
+    ForkWorker,
 }
 
 impl Fault {
-    const ALL: [Self; 5] =
-        [Self::KillHost, Self::CloseHost, Self::KillTwoHosts, Self::KillAny, Self::PauseAny];
+    const ALL: [Self; 7] = [
+        Self::CloseHost,
+        Self::KillForkedHost,
+        Self::ForkWorker,
+        Self::KillHost,
+        Self::PauseAny,
+        Self::KillTwoHosts,
+        Self::KillAny,
+    ];
 
     fn name(self) -> &'static str {
         match self {
@@ -56,14 +75,18 @@ impl Fault {
             Self::KillTwoHosts => "hosts killed with their successor",
             Self::KillAny => "other kills",
             Self::PauseAny => "pauses",
+            Self::KillForkedHost => "hosts killed after a fork",
+            Self::ForkWorker => "workers forked",
         }
     }
 }
 
+/// A process that uses the map.
 struct Worker {
     number: u64,
-    child: Child,
-    reader: JoinHandle<()>,
+    pid: u32,
+    /// `None` for a forked child, which is not this process's own.
+    process: Option<Child>,
 }
 
 struct SharingRun {
@@ -71,10 +94,17 @@ struct SharingRun {
     processes: usize,
     random: SplitMix64,
     workers: Vec<Worker>,
+    /// The forked children of this cycle that do not use the map.
+    idle_children: Vec<Worker>,
+    /// The process ids of the forked children that were killed in this cycle, and may still be ending.
+    killed_children: Vec<u32>,
+    /// The standard input of each worker that this cycle has started. It stays open after the worker's end, for its children.
+    orders: BTreeMap<u64, ChildStdin>,
+    readers: JoinSet<()>,
     /// The workers of this cycle have the numbers from `first_worker` to before `next_worker`.
     first_worker: u64,
     next_worker: u64,
-    checks: Arc<Mutex<Checks>>,
+    checks: SharedChecks,
     faults: BTreeMap<Fault, u64>,
     unshared_opens_refused: u64,
     cycles: u64,
@@ -100,9 +130,13 @@ pub(super) async fn run(
         processes,
         random: random_stream(seed, 0),
         workers: Vec::new(),
+        idle_children: Vec::new(),
+        killed_children: Vec::new(),
+        orders: BTreeMap::new(),
+        readers: JoinSet::new(),
         first_worker: 0,
         next_worker: 0,
-        checks: Arc::default(),
+        checks: SharedChecks::default(),
         faults: BTreeMap::new(),
         unshared_opens_refused: 0,
         cycles: 0,
@@ -110,13 +144,15 @@ pub(super) async fn run(
     let stop = tokio::spawn(signals::stop_signal_future().map_err(CliFailure::not_done)?);
     let end = Instant::now() + length;
     let is_over = || Instant::now() >= end || stop.is_finished();
-    while !is_over() && run.checks().problem_count == 0 {
-        if let Err(problem) = run.run_cycle(&is_over).await {
-            run.checks().add_problem(problem);
-        }
+    if let Err(problem) = run.run_cycles(&is_over).await {
+        run.checks().add_problem(problem);
     }
-    for worker in &mut run.workers {
-        let _ended_already = worker.child.kill().await;
+    run.checks().end_run();
+
+    // After a problem there are processes left. The forked ones end when their standard input does.
+    run.orders.clear();
+    for process in run.workers.iter_mut().filter_map(|worker| worker.process.as_mut()) {
+        let _ended_already = process.kill().await;
     }
     let has_passed = run.checks().problem_count == 0;
     let kept = directory.keep_or_delete(has_passed && !keep);
@@ -126,12 +162,62 @@ pub(super) async fn run(
 
 impl SharingRun {
     fn checks(&self) -> MutexGuard<'_, Checks> {
-        self.checks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.checks.lock()
     }
 
-    /// A cycle has at least one fault of each kind.
+    async fn run_cycles(&mut self, is_over: &impl Fn() -> bool) -> Result<(), String> {
+        self.create_map().await.map_err(|error| format!("cannot create the map: {}", chain(&error)))?;
+        loop {
+            self.run_cycle(is_over).await?;
+            if is_over() || self.checks().problem_count > 0 {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn create_map(&self) -> raftmap::Result<()> {
+        let map = Node::open_with(&self.dir, worker::options().shared()).await?;
+        for number in 0..BALLAST_KEY_COUNT {
+            map.put(format!("ballast/{number}"), vec![b'b'; BALLAST_VALUE_BYTES]).await?;
+        }
+        map.put(SUM_KEY, "0").await?;
+        Ok(map.shutdown().await?)
+    }
+
+    /// A cycle has at least one fault and one command of each kind.
     async fn run_cycle(&mut self, is_over: &impl Fn() -> bool) -> Result<(), String> {
         self.first_worker = self.next_worker;
+        let commands = Commands { dir: self.dir.as_path().into(), checks: self.checks.clone() };
+
+        // Without a host the commands open the map themselves, and must let the workers in however slowly they are read.
+        commands.run_short_commands(Hosting::Never).await?;
+        let export = commands.begin_export().await?;
+        self.start_missing_workers()?;
+        self.wait_until_all_write().await?;
+        self.checks().count(Event::StartBesideExport);
+        commands.finish_export(export).await?;
+
+        // One fault kills two workers, which may be all.
+        let hosting = if self.processes > 2 { Hosting::Always } else { Hosting::Sometimes };
+
+        // A command that is under way when the faults end is finished, so that its result is known.
+        let have_faults_ended = AtomicBool::new(false);
+        let faults = async {
+            self.inject_faults(is_over).await?;
+            have_faults_ended.store(true, Ordering::Relaxed);
+            Ok(())
+        };
+        let short_commands = repeat_until(&have_faults_ended, || commands.run_short_commands(hosting));
+        let exports = repeat_until(&have_faults_ended, || commands.run_slow_export());
+        tokio::try_join!(faults, short_commands, exports)?;
+
+        self.kill_all().await?;
+        self.cycles += 1;
+        self.check_map().await.map_err(|error| format!("cannot check the map: {}", chain(&error)))
+    }
+
+    /// Ends with all workers running.
+    async fn inject_faults(&mut self, is_over: &impl Fn() -> bool) -> Result<(), String> {
         for _ in 0..ROUNDS_PER_CYCLE {
             for fault in Fault::ALL {
                 self.start_missing_workers()?;
@@ -148,29 +234,37 @@ impl SharingRun {
                 break;
             }
         }
-        while !self.workers.is_empty() {
-            self.kill(0).await?;
-        }
-        self.cycles += 1;
-        self.check_map().await.map_err(|error| format!("cannot check the map: {}", chain(&error)))
+        self.start_missing_workers()
     }
 
+    /// Forked workers come on top of those that this starts.
     fn start_missing_workers(&mut self) -> Result<(), String> {
         let failed = |error| format!("cannot start a worker: {error}");
-        while self.workers.len() < self.processes {
-            let number = self.next_worker;
-            self.next_worker += 1;
+        while self.workers.iter().filter(|worker| worker.process.is_some()).count() < self.processes {
+            let number = self.take_worker_number();
             let mut command = Command::new(std::env::current_exe().map_err(failed)?);
             command.args(["torture", "--shared", "--worker", &number.to_string(), "--dir"]).arg(&self.dir);
             // In its own process group, so that Ctrl-C reaches only this process.
             command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true).process_group(0);
-            let mut child = command.spawn().map_err(failed)?;
-            let lines = child.stdout.take().ok_or("a worker has no standard output")?;
-            self.checks().counters.insert(number, 0);
-            let reader = tokio::spawn(read_observations(number, lines, self.checks.clone()));
-            self.workers.push(Worker { number, child, reader });
+            let mut process = command.spawn().map_err(failed)?;
+
+            let (Some(pid), Some(orders), Some(lines)) =
+                (process.id(), process.stdin.take(), process.stdout.take())
+            else {
+                return Err("a worker has no pipes".into());
+            };
+            self.orders.insert(number, orders);
+            self.readers.spawn(read_observations(lines, self.checks.clone()));
+            self.workers.push(Worker { number, pid, process: Some(process) });
         }
         Ok(())
+    }
+
+    fn take_worker_number(&mut self) -> u64 {
+        let number = self.next_worker;
+        self.next_worker += 1;
+        self.checks().counters.insert(number, 0);
+        number
     }
 
     /// Waits until each worker has had two more writes acknowledged, of which the second began after this call.
@@ -181,8 +275,9 @@ impl SharingRun {
             let number = self.workers[at].number;
             let wanted = before.get(&number).map(|counter| counter + 2);
             while self.checks().counters.get(&number).copied() < wanted {
-                if let Ok(Some(status)) = self.workers[at].child.try_wait() {
-                    return Err(format!("worker {number} has ended by itself: {status}"));
+                self.workers[at].check_is_running()?;
+                if self.checks().problem_count > 0 {
+                    return Err("the run has stopped at its first problem".into());
                 }
                 if began.elapsed() > PROGRESS_TIMEOUT {
                     return Err(format!("worker {number} has not written for {PROGRESS_TIMEOUT:?}"));
@@ -201,7 +296,8 @@ impl SharingRun {
                 self.try_unshared_open().await
             }
             Fault::CloseHost => {
-                self.close(self.wait_for_host().await?).await?;
+                let host = self.wait_for_host_with_orders().await?;
+                self.close(host).await?;
                 self.try_unshared_open().await
             }
             Fault::KillTwoHosts => {
@@ -209,8 +305,10 @@ impl SharingRun {
                 self.kill(self.wait_for_host().await?).await
             }
             Fault::KillAny => self.kill(any).await,
+            Fault::KillForkedHost => self.orphan_idle_child().await,
+            Fault::ForkWorker => self.add_forked_worker().await,
             Fault::PauseAny => {
-                let pid = self.workers[any].child.id().ok_or("a worker has ended by itself")?;
+                let pid = self.workers[any].pid;
                 let signal = |signal| {
                     signals::send_signal(pid, signal)
                         .map_err(|error| format!("cannot pause a worker: {error}"))
@@ -227,8 +325,7 @@ impl SharingRun {
         let began = Instant::now();
         while began.elapsed() < PROGRESS_TIMEOUT {
             let pid = lock_holder(&self.dir);
-            if let Some(at) = self.workers.iter().position(|worker| pid.is_some() && worker.child.id() == pid)
-            {
+            if let Some(at) = self.workers.iter().position(|worker| Some(worker.pid) == pid) {
                 return Ok(at);
             }
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -236,20 +333,111 @@ impl SharingRun {
         Err(format!("no worker has taken over within {PROGRESS_TIMEOUT:?}"))
     }
 
+    /// As [`Self::wait_for_host`], for a host that takes orders. A forked one does not, so it is killed.
+    async fn wait_for_host_with_orders(&mut self) -> Result<usize, String> {
+        loop {
+            let at = self.wait_for_host().await?;
+            if self.workers[at].process.is_some() {
+                return Ok(at);
+            }
+            self.kill(at).await?;
+        }
+    }
+
+    /// Makes the host fork an idle child, and kills the host. The child must not keep the guests from taking over.
+    async fn orphan_idle_child(&mut self) -> Result<(), String> {
+        let host = self.wait_for_host_with_orders().await?;
+        let child = self.fork(host, false).await?;
+        self.kill(host).await?;
+        self.wait_until_all_write().await?;
+        if has_ended(child.pid) {
+            return Err(format!("the idle child {} has ended by itself", child.number));
+        }
+        self.checks().count(Event::ChildOutlivedHost);
+
+        // It stays until the end of the cycle, through all later hosts.
+        self.idle_children.push(child);
+        Ok(())
+    }
+
+    /// Makes any worker fork a child that opens the map, and is a worker from then on. It replaces the earlier one, if that is alive.
+    async fn add_forked_worker(&mut self) -> Result<(), String> {
+        if let Some(earlier) = self.workers.iter().position(|worker| worker.process.is_none()) {
+            self.kill(earlier).await?;
+        }
+        let parent = self.random.below(self.workers.len() as u64) as usize;
+        let child = self.fork(parent, true).await?;
+        self.workers.push(child);
+        self.wait_until_all_write().await?;
+        self.checks().count(Event::ChildWorked);
+        Ok(())
+    }
+
+    /// Returns the child once it has checked that it has no file of the map.
+    async fn fork(&mut self, parent: usize, works: bool) -> Result<Worker, String> {
+        let number = self.take_worker_number();
+        self.order(self.workers[parent].number, Order::Fork { number, works }).await?;
+
+        let began = Instant::now();
+        while began.elapsed() < PROGRESS_TIMEOUT {
+            let reported = self.checks().forked_pids.remove(&number);
+            if let Some(pid) = reported {
+                return Ok(Worker { number, pid, process: None });
+            }
+            self.workers[parent].check_is_running()?;
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        Err(format!("the forked child {number} has not reported within {PROGRESS_TIMEOUT:?}"))
+    }
+
+    async fn order(&mut self, worker: u64, order: Order) -> Result<(), String> {
+        let line = serde_json::to_string(&order).map_err(|error| error.to_string())? + "\n";
+        let orders = self.orders.get_mut(&worker).ok_or("a forked child takes no orders")?;
+        orders
+            .write_all(line.as_bytes())
+            .await
+            .map_err(|error| format!("worker {worker} takes no orders: {error}"))
+    }
+
     async fn kill(&mut self, at: usize) -> Result<(), String> {
         let mut worker = self.workers.remove(at);
-        if let Ok(Some(status)) = worker.child.try_wait() {
-            return Err(format!("worker {} has ended by itself: {status}", worker.number));
+        worker.check_is_running()?;
+        let killed = match &mut worker.process {
+            Some(process) => process.kill().await,
+            None => {
+                self.killed_children.push(worker.pid);
+                signals::send_signal(worker.pid, Signal::KILL).map(drop)
+            }
+        };
+        killed.map_err(|error| format!("cannot kill a worker: {error}"))
+    }
+
+    /// Returns once no process of this cycle has a file open, and all their lines are read.
+    async fn kill_all(&mut self) -> Result<(), String> {
+        self.workers.append(&mut self.idle_children);
+        while !self.workers.is_empty() {
+            self.kill(0).await?;
         }
-        worker.child.kill().await.map_err(|error| format!("cannot kill a worker: {error}"))?;
-        worker.reader.await.map_err(|error| error.to_string())
+        self.orders.clear();
+
+        let all_ended = async {
+            while self.readers.join_next().await.is_some() {}
+            for pid in std::mem::take(&mut self.killed_children) {
+                while !has_ended(pid) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+            }
+        };
+        let ended = tokio::time::timeout(PROGRESS_TIMEOUT, all_ended).await;
+        ended.map_err(|_| format!("a killed process has not ended within {PROGRESS_TIMEOUT:?}"))
     }
 
     async fn close(&mut self, at: usize) -> Result<(), String> {
-        let Worker { number, mut child, reader } = self.workers.remove(at);
-        // The wait closes its standard input.
-        match tokio::time::timeout(PROGRESS_TIMEOUT, child.wait()).await {
-            Ok(Ok(status)) if status.success() => reader.await.map_err(|error| error.to_string()),
+        let Worker { number, process, .. } = self.workers.remove(at);
+        self.order(number, Order::Close).await?;
+        let Some(mut process) = process else { return Ok(()) };
+        match tokio::time::timeout(PROGRESS_TIMEOUT, process.wait()).await {
+            Ok(Ok(status)) if status.success() => Ok(()),
             ended => Err(format!("worker {number} has not closed the map: {ended:?}")),
         }
     }
@@ -272,8 +460,12 @@ impl SharingRun {
         }
         let sum = read_counter(&map, SUM_KEY).await?;
         self.checks().end_cycle(&stored, sum);
-        map.delete_all(Keys::prefix("worker/")).await?;
-        if map.len().await? != 1 {
+        let command_counter = read_counter(&map, COMMAND_COUNTER_KEY).await?;
+        self.checks().check_command_counter(command_counter);
+
+        // Besides the ballast, only the sum and the commands' counter may be left.
+        map.delete_all(Keys::prefix(WORKER_PREFIX)).await?;
+        if map.len().await? != BALLAST_KEY_COUNT + 2 {
             self.checks().add_problem("a lock was still held after all processes were killed".into());
         }
         Ok(map.shutdown().await?)
@@ -281,7 +473,8 @@ impl SharingRun {
 
     fn print_report(&self, seed: u64, kept: Option<&Path>, style: OutputStyle) -> std::io::Result<()> {
         let checks = self.checks();
-        let counts = self.faults.iter().map(|(fault, count)| (fault.name(), *count)).chain([
+        let events = Event::ALL.map(|event| (event.name(), checks.count_of(event)));
+        let counts = self.faults.iter().map(|(fault, count)| (fault.name(), *count)).chain(events).chain([
             ("unshared opens refused", self.unshared_opens_refused),
             ("acknowledged writes", checks.write_count),
             ("holds of the lock", checks.hold_count),
@@ -289,7 +482,7 @@ impl SharingRun {
         ]);
         let text = || {
             let verdict = match checks.problem_count {
-                0 => "PASSED: every write took effect once, and the lock never had two holders".into(),
+                0 => "PASSED: every write took effect once, the lock never had two holders, and no fork kept a file".into(),
                 count => format!(
                     "FAILED with {count} problems; the same faults again: raftmap torture --shared --seed {seed}"
                 ),
@@ -309,12 +502,43 @@ impl SharingRun {
     }
 }
 
-async fn read_observations(worker: u64, output: ChildStdout, checks: Arc<Mutex<Checks>>) {
+impl Worker {
+    /// A forked child reports its failures instead of ending.
+    fn check_is_running(&mut self) -> Result<(), String> {
+        match self.process.as_mut().map(Child::try_wait) {
+            Some(Ok(Some(status))) => Err(format!("worker {} has ended by itself: {status}", self.number)),
+            Some(_) | None => Ok(()),
+        }
+    }
+}
+
+/// Returns whether a process that is not our child has ended, with all its threads. In a container, nobody may collect its remains.
+fn has_ended(pid: u32) -> bool {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let is_zombie = status.contains("State:\tZ") && status.contains("Threads:\t1\n");
+    is_zombie || Pid::from_raw(pid.cast_signed()).is_none_or(|pid| test_kill_process(pid).is_err())
+}
+
+/// Runs `command` at least once, and again and again until `is_done`.
+async fn repeat_until<F>(is_done: &AtomicBool, command: impl Fn() -> F) -> Result<(), String>
+where
+    F: Future<Output = Result<(), String>>,
+{
+    command().await?;
+    while !is_done.load(Ordering::Relaxed) {
+        tokio::time::sleep(COMMAND_INTERVAL).await;
+        command().await?;
+    }
+    Ok(())
+}
+
+/// Reads the lines of a worker and of its forked children, until the last of them has ended.
+async fn read_observations(output: ChildStdout, checks: SharedChecks) {
     let mut lines = BufReader::new(output).lines();
     while let Ok(Some(line)) = lines.next_line().await {
-        // A kill may cut the last line short.
-        if let Ok(observation) = serde_json::from_str(&line) {
-            checks.lock().unwrap_or_else(PoisonError::into_inner).observe(worker, observation);
+        match serde_json::from_str(&line) {
+            Ok((worker, observation)) => checks.lock().observe(worker, observation),
+            Err(_) => checks.lock().add_problem(format!("a worker has printed {line:?}")),
         }
     }
 }
