@@ -37,8 +37,10 @@ struct RuntimeInfo {
     reactor: Option<Arc<Reactor>>,
 }
 
-/// The library's runtimes. An entry is alive as long as any handle of its runtime is.
-static RUNTIMES: PerProcess<Mutex<Vec<(Id, Weak<RuntimeInfo>)>>> = PerProcess::new();
+/// One of the library's runtimes. Its information is alive as long as any of its handles is.
+type RuntimeEntry = (Id, Weak<RuntimeInfo>);
+
+static RUNTIMES: PerProcess<Mutex<Vec<RuntimeEntry>>> = PerProcess::new();
 
 /// A runtime whose threads take no signals. It may be dropped anywhere, and does not wait for its tasks then.
 #[derive(Debug)]
