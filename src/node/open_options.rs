@@ -216,7 +216,7 @@ impl OpenOptions {
     /// | with | the command |
     /// |---|---|
     /// | `shared()` | stands in while the map has no host, and gives way to any program |
-    /// | `read_only()` alone | takes no lock, and fails with `OpenError::InUse` if a program starts during the open |
+    /// | `read_only()` alone | takes no lock, and may fail with `OpenError::InUse` if a program starts during the open |
     ///
     /// A host that does not answer the open, and a takeover, are waited for until `timeout`.
     #[doc(hidden)]

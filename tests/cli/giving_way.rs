@@ -1,6 +1,7 @@
 //! The command on a private map that no program has open: it keeps no program out, and shows what a guest would see.
 
 use std::io::{Read, Write};
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -8,7 +9,9 @@ use std::time::Duration;
 use raftmap::blocking::Map;
 use raftmap::storage::os::lock_holder;
 use raftmap::{Keys, OpenOptions};
-use support::{CommandOutput, DEADLINE, TIMEOUT, eventually_blocking, noise, raftmap_command};
+use support::{
+    CommandOutput, DEADLINE, RunningProcess, TIMEOUT, eventually_blocking, noise, raftmap_command,
+};
 
 use crate::dir::{call, command};
 
@@ -137,6 +140,36 @@ fn an_import_that_awaits_its_input_gives_way_to_a_program_and_goes_on() {
         program.close().unwrap();
         assert_eq!(Map::open_with(dir.path(), options).unwrap().len().unwrap(), 2);
     }
+}
+
+#[test]
+fn an_import_that_awaits_its_input_gives_way_to_a_read_only_program() {
+    let dir = tempfile::tempdir().unwrap();
+    Map::open(dir.path()).unwrap().close().unwrap();
+    let import = RunningProcess::start(command(dir.path(), TIMEOUT, &["import", "-"]).stdin(Stdio::piped()));
+    eventually_blocking("the import has the map", || {
+        (lock_holder(dir.path()) == Some(import.pid())).then_some(())
+    });
+
+    let reader = Map::open_with(dir.path(), OpenOptions::new().read_only().lock_timeout(DEADLINE)).unwrap();
+    assert_eq!(reader.len().unwrap(), 0);
+}
+
+/// A private map may share its directory with the files of its program.
+#[test]
+fn a_write_leaves_a_file_or_a_socket_alone_that_the_program_has_named_as_a_hosts() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("SOCKET");
+    Map::open(dir.path()).unwrap().close().unwrap();
+
+    std::fs::write(&path, "the program's").unwrap();
+    call(dir.path(), &["add", "sum"]).expect_code(0);
+    assert_eq!(std::fs::read(&path).unwrap(), b"the program's");
+
+    std::fs::remove_file(&path).unwrap();
+    let _listener = UnixListener::bind(&path).unwrap();
+    assert_eq!(call(dir.path(), &["add", "sum"]).expect_code(0).stdout_text().trim(), "2");
+    UnixStream::connect(&path).unwrap();
 }
 
 #[test]

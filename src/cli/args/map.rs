@@ -126,8 +126,10 @@ async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<(Nod
             joined => joined,
         },
         MapUse::Write => match as_guest(options.clone().shared().lock_timeout(timeout)).await {
-            // No program can share a map on a file system without sockets or locks of directories. Any other cause comes back.
-            Err(StartError::Storage(OpenError::Io { .. })) => alone(options).await,
+            // No program can share a map that can have no socket, or whose directory cannot be locked. Any other cause comes back.
+            Err(StartError::Storage(OpenError::Io { .. }) | StartError::ForeignFile { .. }) => {
+                alone(options).await
+            }
             joined => joined,
         },
     }

@@ -111,6 +111,7 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
         let (views, view_changes) = watch::channel(ClusterView::default());
         let shared = Arc::<SharedNodeState>::default();
         let process = SharingProcess::new(&dir, options, clerk.clone(), opened, is_ending);
+        let timeout = process.takeover_timeout();
         let task = Task {
             process,
             clerk: clerk.clone(),
@@ -148,7 +149,9 @@ pub(super) fn open(dir: PathBuf, options: OpenOptions) -> StartFuture {
             _runtime: runtime,
         };
         has_opened.await.map_err(|_| StartError::NotReady("its task has ended unexpectedly".into()))??;
-        let members = node.members().await.map(|members| members.members).unwrap_or_default();
+        // A host that is stopped just now must not hold the open.
+        let members =
+            node.with_deadline(timeout).members().await.map(|members| members.members).unwrap_or_default();
         views.send_replace(ClusterView { leader: Some(PRIVATE_NODE_ID), members });
         Ok(node)
     })

@@ -42,6 +42,8 @@ pub(super) struct SharingProcess {
     ending: watch::Receiver<Option<Ending>>,
     /// `LOCK`, held for as long as this process may believe that it has a lease, or that a write of its session is in doubt.
     presence: Option<Presence>,
+    /// The process that has last welcomed this one.
+    known_host: Option<u32>,
     /// Why this process's latest takeover has failed, if no host has welcomed it since.
     failed_takeover: Option<String>,
 }
@@ -79,8 +81,14 @@ impl SharingProcess {
             opened: Some(opened),
             ending,
             presence: None,
+            known_host: None,
             failed_takeover: None,
         }
+    }
+
+    /// How long calls wait without a host.
+    pub(super) fn takeover_timeout(&self) -> Duration {
+        self.succession.takeover_timeout()
     }
 
     /// Runs until the map is closed, or the open has failed. Returns the reason if this process's node has stopped by itself.
@@ -178,7 +186,9 @@ impl SharingProcess {
         if !self.files_allow_hosting() {
             return Ok(AfterAttempt::Search);
         }
-        let Some(seat) = Seat::try_take(&self.dir, &self.path, &self.options, &self.succession)? else {
+        let Some(seat) =
+            Seat::try_take(&self.dir, &self.path, &self.options, &self.succession, self.known_host)?
+        else {
             return Ok(AfterAttempt::Search);
         };
 
@@ -339,6 +349,7 @@ impl SharingProcess {
             }
         }
         self.failed_takeover = None;
+        self.known_host = self.dir.latest_writer_pid();
         self.presence = presence.or(self.presence.take());
         self.succession.on_welcome();
         let events = self.clerk.attach_host(connection.link());

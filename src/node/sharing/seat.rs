@@ -13,7 +13,7 @@ use raftmap_storage::os::{HostLock, Interruption, SharedDir};
 use raftmap_storage::{OpenError, has_log};
 
 use super::host_options;
-use super::succession::{Opening, Succession};
+use super::succession::{Opening, Role, Succession};
 use crate::node::start::directory;
 use crate::node::start::offline::recover_private_map;
 use crate::node::{Node, NodeOptions, OpenOptions, StartError};
@@ -40,16 +40,18 @@ pub(super) enum Recovery<T> {
 
 impl Seat {
     /// Takes the locks, and listens at once: guests wait for the recovery in the socket's backlog. `None`: another process has
-    /// the directory.
+    /// the directory. `known_host` is the process that has last welcomed this one.
     pub(super) fn try_take(
         dir: &SharedDir,
         path: &Path,
         options: &OpenOptions,
         succession: &Succession,
+        known_host: Option<u32>,
     ) -> Result<Option<Self>, StartError> {
         let fs = dir.fs();
         let failed = |op| move |source| StartError::Storage(OpenError::Io { op, path: path.into(), source });
         let opening @ Opening { creates, .. } = succession.opening(false);
+        let is_stand_in = options.role() == Role::StandIn;
         let options = host_options(path, options.clone(), opening);
 
         let locked = match dir.try_lock() {
@@ -70,8 +72,12 @@ impl Seat {
         if !creates && !has_log(fs, path)? {
             return Err(StartError::NoMap { dir: path.into() });
         }
+        // The program of a map that is not shared may have a socket of its own under that name.
+        if is_stand_in && dir.has_listener() {
+            return Err(StartError::ForeignFile { path: path.join(SOCKET) });
+        }
 
-        let Some(lock) = dir.try_host(directory, succession.has_joined()).map_err(failed("lock"))? else {
+        let Some(lock) = dir.try_host(directory, known_host).map_err(failed("lock"))? else {
             return Ok(None);
         };
         let listener = dir.listen().and_then(AsyncSocket::new).map_err(|error| match error.kind() {

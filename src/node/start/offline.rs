@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap_storage::OpenError;
 use raftmap_storage::fs::Fs;
-use raftmap_storage::os::{PinnedDirFs, SharedDir};
+use raftmap_storage::os::{PinnedDirFs, SharedDir, lock_holder};
 use raftmap_storage::types::{ClusterId, NodeId};
 use tokio::runtime::Handle;
 
@@ -127,11 +127,11 @@ impl Node {
             private.keeps_clients = SharedDir::new(&path).may_have_clients();
         }
 
-        let opened = Self::open_private(fs.clone(), options).await;
-        if fs.was_overtaken() {
-            return Err(OpenError::InUse { path, pid: None }.into());
-        }
-        opened
+        // For the command, which holds no lock, a program that has started meanwhile explains any error.
+        Self::open_private(fs.clone(), options).await.map_err(|error| match fs.was_overtaken() {
+            true => OpenError::InUse { pid: lock_holder(&path), path }.into(),
+            false => error,
+        })
     }
 
     async fn open_private<F: Fs>(fs: F, options: NodeOptions) -> Result<Self, StartError> {

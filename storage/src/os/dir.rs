@@ -85,7 +85,8 @@ impl PinnedDirFs {
         *self.stays.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(stays));
     }
 
-    /// Reads the directory without holding its locks. What was read counts only if the reader [was not overtaken](Self::was_overtaken).
+    /// Reads the directory without holding its locks. A recovery fails if a writer [overtakes](Self::was_overtaken) it too early. Any
+    /// other reading, and any error, counts only if none has.
     #[doc(hidden)]
     #[must_use]
     pub fn unlocked(self) -> Self {
@@ -170,6 +171,10 @@ impl Fs for PinnedDirFs {
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
         self.interruption.as_ref().map_or(Ok(()), Interruption::check)?;
+        if writable && let Locking::None(reading) = &self.locking {
+            reading.confirm_log(self.base()?, Path::new("."))?;
+        }
+
         let ResolvedPath { base, path, overlay } = self.resolve(path)?;
         Ok(self.wrap(match overlay {
             Some(overlay) => Backing::InMemory(overlay.open(base, path, writable)?),

@@ -6,7 +6,7 @@
 //! | who | from when, until when | the directory | `RAFTMAP-HOST` | `LOCK` |
 //! |---|---|---|---|---|
 //! | an unshared writer | open to close | exclusive | | exclusive |
-//! | the host of a [shared](super::shared) map | before its recovery, until its node has stopped | exclusive | exclusive | exclusive while it is the only process that may write, and otherwise shared |
+//! | the host of a [shared](super::shared) map | before its recovery, until its node has stopped | exclusive | exclusive | exclusive if it is alone at its start, until it welcomes a guest that may write; otherwise shared |
 //! | a guest that may write | its first welcome to its close, also between hosts | | | shared |
 //! | a read-only open | open to close | shared | | shared |
 //! | a restore, or a check of the files | while it reads | exclusive | | exclusive |
@@ -21,6 +21,8 @@
 //!   another directory, and FUSE and NFS pass only the locks of regular files on to other mounts.
 //! - **The directory** keeps a second writer out after somebody has deleted a lock file as stale. It also keeps out the hosts of
 //!   0.5.0, which do not know `RAFTMAP-HOST`.
+//!
+//! A host of 0.5.0 that comes by another path meets only `LOCK`, and so gets in beside a host that shares that lock.
 //!
 //! A node refuses a file system that [keeps its locks within one mount](super::mounts::check_locks_reach_other_mounts). A copy
 //! that shares the log's files but not the lock files gets [files of its own](crate::recover) before it is written.
@@ -55,7 +57,7 @@ const IN_PROCESS_HOLDER_STOP_GRACE: Duration = Duration::from_millis(100);
 /// The shortest wait, even if the caller wants none. A process that only looks who is there takes each lock for a moment.
 pub const LOCK_WAIT_MIN: Duration = Duration::from_millis(20);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How often a waiting writer [knocks](socket::knock).
+/// How often a waiting program [knocks](socket::knock).
 const KNOCK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The lock on a directory. The OS releases it when the process exits, however it exits.
@@ -82,6 +84,8 @@ impl OsLock {
 pub(super) struct LockRequest {
     /// Whether `LOCK` is created and written.
     writes: bool,
+    /// Whether the caller is a program, to which a command gives way.
+    knocks: bool,
     mode: LockMode,
     began: Instant,
     timeout: Duration,
@@ -99,7 +103,15 @@ impl LockRequest {
             DirectoryLockMode::Look => (false, INSPECTION_LOCK_TIMEOUT),
         };
         let mode = LockMode::Exclusive;
-        Self { writes, mode, began: Instant::now(), timeout, guards_a_log: false, stays: None }
+        Self {
+            writes,
+            knocks: writes,
+            mode,
+            began: Instant::now(),
+            timeout,
+            guards_a_log: false,
+            stays: None,
+        }
     }
 
     /// Sleeps until the next try, unless the timeout has passed. Returns whether to try again.
@@ -262,7 +274,7 @@ impl LockAcquirer<'_> {
                 return Err(LockError::Held { pid });
             }
 
-            if self.request.writes && Instant::now() >= knock_at {
+            if self.request.knocks && Instant::now() >= knock_at {
                 socket::knock(self.base, self.named, self.dir);
                 knock_at = Instant::now() + KNOCK_INTERVAL;
             }

@@ -127,11 +127,11 @@ impl SharedDir {
     }
 
     /// Adds the two lock files to the directory's lock, and creates them if necessary. `None`: another process writes to the same
-    /// files, or may. `was_guest` says that this process has reached the latest host through this directory.
+    /// files, or may. `known_host` is the id of the host that this process has last reached through this directory.
     ///
     /// # Errors
     /// A file cannot be opened or locked, or its lock would not keep a second host out.
-    pub fn try_host(&self, directory: FileLock, was_guest: bool) -> io::Result<Option<HostLock>> {
+    pub fn try_host(&self, directory: FileLock, known_host: Option<u32>) -> io::Result<Option<HostLock>> {
         let base = self.0.base()?;
         let had_lock_file = statat(base.fd(), LOCK, AtFlags::empty()).is_ok();
         let host_file = PidFile::open_or_create(base, Path::new(HOST_LOCK_FILE))?;
@@ -143,7 +143,9 @@ impl SharedDir {
         let lock_file = PidFile::open_or_create(base, Path::new(LOCK))?;
         let is_only_holder = lock_file.lock.try_lock(LockMode::Exclusive)?;
         if !is_only_holder {
-            let is_beside_guests = was_guest || !self.may_have_old_host_by_other_path();
+            // The directory's lock proves that a host which came by this path has ended.
+            let follows_known_host = known_host.is_some() && known_host == self.latest_writer_pid();
+            let is_beside_guests = follows_known_host || !self.may_have_old_host_by_other_path();
             if !is_beside_guests || !lock_file.lock.try_lock(LockMode::Shared)? {
                 return Ok(None);
             }
@@ -244,7 +246,7 @@ mod tests {
     use crate::fs::{DirectoryLockMode, Fs};
 
     fn host(dir: &SharedDir) -> Option<HostLock> {
-        dir.try_host(dir.try_lock().unwrap()?, false).unwrap()
+        dir.try_host(dir.try_lock().unwrap()?, None).unwrap()
     }
 
     #[test]
@@ -319,9 +321,11 @@ mod tests {
         let copy = linked_copy(temp.path());
         assert!(host(&SharedDir::new(copy.path())).is_none());
 
-        // Its own guests see its end by the directory's lock, and take over.
+        // Its own guests see its end by the directory's lock, and take over. A guest of an earlier host cannot tell.
         drop(directory);
-        assert!(dir.try_host(dir.try_lock().unwrap().unwrap(), true).unwrap().is_some());
+        let take_over =
+            |known_host| dir.try_host(dir.try_lock().unwrap().unwrap(), Some(known_host)).unwrap();
+        assert!(take_over(2).is_none() && take_over(1).is_some());
     }
 
     #[test]

@@ -55,6 +55,11 @@ impl SharedDir {
         }
     }
 
+    /// Whether any process listens on the socket, be it a host or not.
+    pub fn has_listener(&self) -> bool {
+        self.0.base().and_then(|base| connect_to(base, self.0.path())).is_ok()
+    }
+
     /// Connects to the host. No call of the stream blocks.
     ///
     /// # Errors

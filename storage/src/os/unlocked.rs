@@ -1,8 +1,10 @@
 //! Reading a data directory without its locks, so that no program has to wait for the reader.
 //!
-//! The reader notes the state of the files while no process writes, reads what it needs, and compares. If the state is the same,
-//! it has read one version of the directory. If not, a program has started meanwhile, and the reader discards what it has read,
-//! errors included. The files that it holds open stay as they were: tables and snapshots are never changed, only unlinked.
+//! The reader notes the state of the files while no process writes, reads the log, and compares. If the state is the same, it has read
+//! one version of the log. If not, a program has started meanwhile and *overtaken* the reader, which then discards what it has read.
+//!
+//! A program that starts later cannot change the result. What remains to be loaded is named by that log and has checksums, so it is
+//! either right or an error. The files that the reader holds open stay as they were: tables and snapshots are only ever unlinked.
 
 use std::io;
 use std::path::Path;
@@ -21,6 +23,8 @@ use crate::names;
 pub(super) struct UnlockedReading {
     /// The state at which the reading began. The inner `None` stands for a directory that could not be listed.
     began_with: OnceLock<Option<DirectoryState>>,
+    /// Whether the log was read from one state.
+    is_log_consistent: OnceLock<bool>,
 }
 
 impl UnlockedReading {
@@ -38,6 +42,15 @@ impl UnlockedReading {
                 return Err(LockError::Held { pid: occupant::writer_pid(base, dir) });
             }
         }
+    }
+
+    /// Fails if the reader was overtaken before the first such call. Recovery has read the whole log when it first opens a file for
+    /// writing, so that is when to call this.
+    pub(super) fn confirm_log(&self, base: &BaseDir, dir: &Path) -> io::Result<()> {
+        if *self.is_log_consistent.get_or_init(|| !self.was_overtaken(base, dir)) {
+            return Ok(());
+        }
+        Err(io::Error::other("a program has opened the directory while its log was read"))
     }
 
     /// Whether a writer has opened `dir` since the reading began.
@@ -93,6 +106,7 @@ mod tests {
 
         let _writing = fs().claim(temp.path(), DirectoryLockMode::Write).unwrap();
         assert!(reader.was_overtaken());
+        assert!(reader.open(&temp.path().join(crate::fs::LOCK), true).is_err(), "recovery must not go on");
         assert!(matches!(
             fs().unlocked().claim(temp.path(), DirectoryLockMode::Look),
             Err(LockError::Held { .. })
