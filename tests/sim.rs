@@ -15,7 +15,8 @@
     reason = "all of this is a test, also what stands outside of #[test] functions"
 )]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::panic::catch_unwind;
 use std::time::Duration;
 
@@ -33,6 +34,7 @@ use raftmap_sim::seeds::{random_setup, run_seeds};
 use raftmap_sim::setup::{EnabledFaults, NetworkConditions, PlantedBug, Setup};
 use raftmap_sim::shrink::Shrinker;
 use raftmap_sim::world::{Event, World, WorldReport};
+use raftmap_sim::{sharing, wall_clocks};
 
 #[path = "sim/repair_tests.rs"]
 mod repair_tests;
@@ -228,17 +230,44 @@ fn worlds_with_stamped_reads_keep_all_invariants() {
 
 #[test]
 fn processes_that_share_a_map_keep_its_promises_through_takeovers() {
+    run_private_worlds("processes_that_share_a_map", 0..40, sharing::run_sharing_world, 8);
+}
+
+#[test]
+fn a_jumping_wall_clock_gives_no_lock_of_a_shared_map_two_holders() {
+    let first = sharing::FIRST_SEED_WITH_WALL_CLOCK;
+    run_private_worlds("a_jumping_wall_clock", first..first + 40, sharing::run_sharing_world, 10);
+}
+
+#[test]
+fn a_wall_clock_that_is_wrong_for_a_while_ends_no_ttl_early_and_stops_none() {
+    let marks = wall_clocks::MARK_COUNT;
+    run_private_worlds("a_wall_clock_that_is_wrong", 0..40, wall_clocks::run_wall_clock_world, marks);
+}
+
+/// Runs worlds of a private map, which have seeds of their own. The `usual` seeds together must reach `marks` different marks.
+fn run_private_worlds(
+    test: &str,
+    usual: Range<u64>,
+    run: fn(u64) -> BTreeMap<&'static str, u64>,
+    marks: usize,
+) {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let seeds =
-        number("RAFTMAP_SEED").map_or(0..number("RAFTMAP_SEEDS").unwrap_or(40), |seed| seed..seed + 1);
+    let end = number("RAFTMAP_SEEDS").map_or(usual.end, |count| usual.start + count);
+    let seeds = number("RAFTMAP_SEED").map_or(usual.start..end, |seed| seed..seed + 1);
+
     let mut met = BTreeSet::new();
     for seed in seeds.clone() {
-        let Ok(counts) = catch_unwind(|| raftmap_sim::sharing::run_sharing_world(seed)) else {
-            panic!("replay: RAFTMAP_SEED={seed} cargo slow --test sim processes_that_share_a_map");
+        let Ok(counts) = catch_unwind(|| run(seed)) else {
+            panic!("replay: RAFTMAP_SEED={seed} cargo slow --test sim {test}");
         };
         met.extend(counts.into_iter().filter(|(_, count)| *count > 0).map(|(what, _)| what));
     }
-    assert!(seeds.count() < 40 || met.len() == 8, "only these were met: {met:?}");
+    assert!(
+        seeds.count() < usual.count() || met.len() == marks,
+        "only these {} were met: {met:?}",
+        met.len()
+    );
 }
 
 #[test]

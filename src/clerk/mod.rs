@@ -4,7 +4,7 @@
 //! process share a connection. The logic is in `machine.rs`, the I/O in `connection/driver.rs`, and the public API here.
 
 mod bulk;
-mod clock;
+pub(crate) mod clock;
 mod close;
 mod cluster;
 pub(crate) mod connection;

@@ -294,7 +294,7 @@ impl Clerk {
 
     /// The answer of a lent map. `None`: the node must give it, which also deals with any error of a table.
     pub(super) fn query_lent_map(&self, loan: &Loan, query: &Query) -> Option<ResponseBody> {
-        let age = || loan.since.elapsed();
+        let age = || loan.age();
         match loan.lent.serve_query(query, age) {
             Err(_) if self.may_block_on_tables() => {
                 loan.lent.blocking_clone_for(query).serve_query(query, age).ok()?

@@ -54,6 +54,8 @@ pub struct StateMachine {
     pub(super) version: u8,
     pub(super) log_time: LogTime,
     pub(super) applied: Position,
+    /// No entry after this one has set a TTL. It is no replicated state: a snapshot counts as setting one.
+    pub(super) last_ttl_write: Index,
     pub(super) pairs: PairStore,
     pub(super) sessions: Sessions,
 }
@@ -77,6 +79,7 @@ impl StateMachine {
             version: FIRST_SNAPSHOT_FORMAT_VERSION,
             log_time: LogTime::default(),
             applied: Position::ZERO,
+            last_ttl_write: Index(0),
             pairs: PairStore::default(),
             sessions: Sessions::default(),
         }
@@ -281,7 +284,14 @@ impl StateMachine {
         let version = self.applied.index.0;
         let now = self.log_time;
         let run = |pairs: &mut PairStore, limits: &Limits| run(pairs, version, now, limits);
-        Ok(match self.execute_once(owner, id, fingerprint, |kept| kept.to_transaction_result(), run)? {
+
+        let ttls_set = self.pairs.ttls.set_count;
+        let executed = self.execute_once(owner, id, fingerprint, |kept| kept.to_transaction_result(), run)?;
+        if self.pairs.ttls.set_count != ttls_set {
+            self.last_ttl_write = self.applied.index;
+        }
+
+        Ok(match executed {
             Ok((at, result)) => ApplyOutcome::Transacted { at, result },
             Err(reason) => ApplyOutcome::Refused { reason },
         })
@@ -366,6 +376,11 @@ impl StateMachine {
     /// tables it may be too early, until such an entry.
     pub fn next_key_expiry(&self) -> Option<LogTime> {
         self.pairs.earliest_expiry()
+    }
+
+    /// An index after which no applied entry has set a TTL.
+    pub(crate) fn last_ttl_write(&self) -> Index {
+        self.last_ttl_write
     }
 
     /// Whether more keys have expired than the entries so far could remove.

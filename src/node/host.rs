@@ -157,7 +157,7 @@ pub trait ReplicaEffects {
     ///
     /// # Errors
     /// The disk has failed.
-    fn store_clock_anchor(&mut self, anchor: WallClockAnchor) -> Result<bool, StopReason>;
+    fn store_clock_anchor(&mut self, anchor: &WallClockAnchor) -> Result<bool, StopReason>;
     /// Records that this data directory has lost state that peers remember, so that the next start treats it as damaged.
     fn record_stale_directory(&mut self, why: &str);
 }
@@ -206,6 +206,10 @@ pub trait HostMeasurements {
     }
     /// Milliseconds since 1970. Read only by a private map whose TTLs run by the wall clock.
     fn wall_clock_ms(&self) -> Option<u64> {
+        None
+    }
+    /// The time since the machine's boot, including suspension. Read only by a private map.
+    fn uptime(&self) -> Option<Duration> {
         None
     }
     /// The bytes received so far of an incoming snapshot, and its length.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use raftmap_storage::os::Access;
 
 use super::NodeOptions;
+use super::replica::{BootId, ClockReading};
 use super::sharing::succession::Role;
 
 const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -35,6 +36,8 @@ pub struct OpenOptions {
     pub(super) keeps_clock: bool,
     /// `Some` for an open by the command, with its timeout: see [`for_command`](Self::for_command).
     pub(super) command_timeout: Option<Duration>,
+    /// What a simulated machine shows at the open. `None`: the real clocks are read.
+    pub(super) clocks_at_open: Option<(Option<BootId>, ClockReading)>,
 }
 
 impl OpenOptions {
@@ -46,10 +49,20 @@ impl OpenOptions {
     /// Lets TTLs run by the wall clock, and so also while the map is closed or the machine is suspended. Keys that have expired
     /// meanwhile are gone when the open returns, unless the disk is full. By default TTLs stand still during that time.
     ///
-    /// The time between two runs counts only if both have this option. Setting the clock forward ages all keys. Setting it back
-    /// adds nothing to a TTL.
+    /// The time between two runs counts only if both have this option.
     ///
-    /// A clock that is set forward ends TTLs and leases early, within a minute.
+    /// Until the machine restarts, TTLs follow its uptime, whether the map is open or closed. Setting the clock, forward or back,
+    /// then changes no TTL and no lease. The wall clock only measures the time from one boot to the next:
+    ///
+    /// - If the clock is behind after a boot, TTLs go on from where they were. The time in between counts within a minute of the
+    ///   clock's correction, unless a TTL has been set meanwhile, which that would end early.
+    /// - A clock that is ahead after a boot looks like a long time without power, and **ends TTLs early**. So does the right
+    ///   clock, if the map has taken a late one for right until that boot. It never does that with a date before 2025.
+    /// - If a clock that was ahead is set back, the time between boots counts again once the new time has lasted as long as the
+    ///   wrong one, or for a day.
+    ///
+    /// TTLs stand still for any time that only a jump of the clock reveals: the pause of a virtual machine, or the time without
+    /// power on a device that boots with the time of its last shutdown. Where `/proc` is missing, every open counts as a boot.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -209,6 +222,13 @@ impl OpenOptions {
     #[must_use]
     pub fn keep_clock(self) -> Self {
         Self { keeps_clock: true, ..self }
+    }
+
+    /// For the simulator, whose machines have their own clocks.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_clocks_at_open(self, boot: Option<BootId>, reading: ClockReading) -> Self {
+        Self { clocks_at_open: Some((boot, reading)), ..self }
     }
 
     /// For the command, which must never keep a program out of its directory.

@@ -76,6 +76,7 @@ pub(super) struct RecordingHost {
     /// Notes that have not arrived yet.
     notes: Vec<(NodeId, PeerNote)>,
     wall_ms: Option<u64>,
+    uptime: Duration,
     /// Each anchor that was stored.
     anchors: Vec<WallClockAnchor>,
     /// The content of `SCRUB`.
@@ -117,8 +118,8 @@ impl ReplicaEffects for RecordingHost {
 
     fn publish_soft_state(&mut self, _state: SoftState) {}
 
-    fn store_clock_anchor(&mut self, anchor: WallClockAnchor) -> Result<bool, StopReason> {
-        self.anchors.push(anchor);
+    fn store_clock_anchor(&mut self, anchor: &WallClockAnchor) -> Result<bool, StopReason> {
+        self.anchors.push(anchor.clone());
         Ok(true)
     }
 
@@ -154,6 +155,10 @@ impl MembershipEffects for RecordingHost {
 impl HostMeasurements for RecordingHost {
     fn wall_clock_ms(&self) -> Option<u64> {
         self.wall_ms
+    }
+
+    fn uptime(&self) -> Option<Duration> {
+        Some(self.uptime)
     }
 
     fn usable_memory(&self) -> Option<u64> {

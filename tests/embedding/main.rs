@@ -12,6 +12,7 @@
 mod backups;
 mod causes;
 mod child;
+mod clocks;
 mod closing;
 mod crashes;
 mod daemons;

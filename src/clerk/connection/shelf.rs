@@ -4,12 +4,13 @@
 use std::panic::RefUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use raftmap_storage::table::PageCacheBan;
 use raftmap_storage::types::Index;
 
+use crate::clerk::clock::time_since_boot;
 use crate::clerk::machine::{ClientMachine, LentMap, ReadFreshnessFloor, Reads};
 use crate::kv::KEY_BYTES_MAX;
 use crate::wire::client::{ReadStamp, RequestBody, ResponseBody};
@@ -32,7 +33,15 @@ impl RefUnwindSafe for LentMapCell {}
 #[derive(Debug)]
 pub(in crate::clerk) struct Loan {
     pub(in crate::clerk) lent: LentMap,
-    pub(in crate::clerk) since: Instant,
+    /// The machine's uptime at the start of the loan.
+    since: Duration,
+}
+
+impl Loan {
+    /// How long the loan has lasted, including suspension.
+    pub(in crate::clerk) fn age(&self) -> Duration {
+        time_since_boot().saturating_sub(self.since)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -42,7 +51,7 @@ struct ReadCounterStripe(AtomicU64);
 impl LentMapCell {
     /// Replaces the lent map. `None` withdraws it.
     pub(crate) fn set_lent_map(&self, lent: Option<LentMap>) {
-        self.loan.store(lent.map(|lent| Arc::new(Loan { lent, since: Instant::now() })));
+        self.loan.store(lent.map(|lent| Arc::new(Loan { lent, since: time_since_boot() })));
     }
 
     /// Replaces the read stamp. `None` withdraws it.
@@ -60,13 +69,15 @@ impl LentMapCell {
     pub(crate) fn serve(&self, request: &RequestBody) -> Option<ResponseBody> {
         let query = request.query()?;
         let guard = self.loan.load();
-        let loan = guard.as_ref().filter(|loan| loan.lent.is_linearizable)?;
+        let loan = guard
+            .as_ref()
+            .filter(|loan| loan.lent.is_linearizable && !loan.lent.is_overdue(time_since_boot))?;
         if self.is_closed.load(Ordering::SeqCst) || query.longest_key_len() > KEY_BYTES_MAX as usize {
             return None;
         }
         // This thread has the timers of the host's own calls.
         let _ban = PageCacheBan::begin();
-        let answer = loan.lent.serve_query(query, || loan.since.elapsed()).ok()??;
+        let answer = loan.lent.serve_query(query, || loan.age()).ok()??;
         self.count_read();
         Some(answer)
     }
@@ -168,6 +179,9 @@ impl LentMapReader {
         let guard = shelf.loan.load();
         let loan = guard.as_ref().filter(|loan| loan.lent.is_fresh_enough(reads, floor, now))?;
         if shelf.is_closed.load(Ordering::SeqCst) || bound.is_some_and(|bound| bound != changes) {
+            return None;
+        }
+        if loan.lent.is_overdue(time_since_boot) {
             return None;
         }
         let result = read(loan)?;

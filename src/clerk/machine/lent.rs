@@ -31,8 +31,20 @@ pub struct LentMap {
 pub struct LentClock {
     /// At the start of the loan.
     pub log_time: LogTime,
-    /// The leader renews the loan within this time, unless its process is paused, and then log time stands still too.
+    /// The leader renews the loan within this time, unless its process is paused. A cluster's log time then stands still too.
     pub runs_for: Duration,
+    /// The machine's uptime after which the loan serves no read, because keys may have expired that the node has not removed.
+    pub deadline: Option<Duration>,
+}
+
+impl LentClock {
+    /// The log time when the loan has lasted for `age`. `None`: a private map has not renewed the loan in time, and only its
+    /// replica knows how much of the delay counts.
+    fn log_time_after(self, age: Duration) -> Option<LogTime> {
+        let counted_ms = age.min(self.runs_for).as_millis() as u64;
+        (age <= self.runs_for || self.deadline.is_none())
+            .then_some(LogTime(self.log_time.0.saturating_add(counted_ms)))
+    }
 }
 
 /// What a client knows of the log, and so what its reads must see.
@@ -67,7 +79,14 @@ impl LentMap {
         self.map.applied_index() >= floor.seen && (self.is_linearizable || needs_no_quorum())
     }
 
-    /// The answer to `query`, when the loan has lasted for `age`. `None`: the query changes what the replica holds, or waits.
+    /// Whether the loan's deadline has passed. Only a private map with TTLs has one, so no other read asks for the `uptime`.
+    #[inline]
+    pub fn is_overdue(&self, uptime: impl FnOnce() -> Duration) -> bool {
+        self.clock.and_then(|clock| clock.deadline).is_some_and(|deadline| uptime() > deadline)
+    }
+
+    /// The answer to `query`, when the loan has lasted for `age`. `None`: the query changes what the replica holds, waits, or
+    /// needs the replica's clock.
     ///
     /// # Errors
     /// A table cannot be read, or not without waiting: see [`LentMap::blocking_clone_for`].
@@ -84,9 +103,10 @@ impl LentMap {
             Query::Len => Some(ResponseBody::Len { index, pairs: map.len() as u64 }),
             Query::Select(select) => {
                 let clock = if matches!(select.wanted, SelectTarget::Ttls(_)) { self.clock } else { None };
-                let now = clock.map_or(map.log_time(), |LentClock { log_time, runs_for }| {
-                    LogTime(log_time.0.saturating_add(age().min(runs_for).as_millis() as u64))
-                });
+                let Some(now) = clock.map_or(Some(map.log_time()), |clock| clock.log_time_after(age()))
+                else {
+                    return Ok(None);
+                };
                 Some(ResponseBody::Selected { index, selected: map.select(select, now)? })
             }
             Query::Snapshot(request) => match &**request {

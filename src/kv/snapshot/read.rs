@@ -445,6 +445,7 @@ impl SnapshotDecoder {
         self.require_or_report_damage(head.ttls <= head.pairs, "more TTLs than pairs")?;
         self.machine = StateMachine::new(head.limits);
         self.machine.log_time = head.log_time;
+        self.machine.last_ttl_write = head.applied.index;
         self.machine.applied = head.applied;
         self.machine.version = self.version;
         self.head = head;

@@ -64,6 +64,8 @@ pub(in crate::kv) struct Ttls {
     pub(in crate::kv) count: usize,
     /// The bytes of those keys.
     pub(in crate::kv) key_bytes: u64,
+    /// How often a TTL has been set since the map was loaded. No replicated state.
+    pub(in crate::kv) set_count: u64,
     /// No key of the queue is below this. One that is too low costs a tick, and changes no outcome.
     pub(in crate::kv) floor: Bytes,
     /// The entry from which on TTLs go into tables. It counts as setting every TTL, so the changes since any earlier index have all.
@@ -86,6 +88,7 @@ impl Default for Ttls {
             queue: TtlLayer::default(),
             count: 0,
             key_bytes: 0,
+            set_count: 0,
             floor: FLOOR_OF_EMPTY_QUEUE,
             in_tables_since: None,
             leased: OrdMap::new(),
@@ -148,6 +151,7 @@ impl Ttls {
         self.expiries.put(key, &end.0.to_le_bytes(), index);
         self.queue.put(&queue_key, &[], index);
         self.count += 1;
+        self.set_count += 1;
         self.key_bytes += key.len() as u64;
         if *queue_key < *self.floor {
             self.floor = Bytes::copy_from_slice(&queue_key);

@@ -15,6 +15,7 @@ use super::peers::PeerSender;
 use super::process::{self, ProcessRegistration};
 use super::reachability::AddressProber;
 use super::state_files::StateFiles;
+use crate::clerk::clock::time_since_boot;
 use crate::clerk::machine::LentMap;
 use crate::node::cluster_name::ClusterName;
 use crate::node::host::{HostMeasurements, MembershipEffects, ReplicaEffects, UsageResponse};
@@ -133,7 +134,7 @@ impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
         }
     }
 
-    fn store_clock_anchor(&mut self, anchor: WallClockAnchor) -> Result<bool, StopReason> {
+    fn store_clock_anchor(&mut self, anchor: &WallClockAnchor) -> Result<bool, StopReason> {
         self.files.store_clock_anchor(anchor).map_err(StopReason::Storage)
     }
 
@@ -210,6 +211,10 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
 
     fn wall_clock_ms(&self) -> Option<u64> {
         Some(super::private_files::wall_clock_ms())
+    }
+
+    fn uptime(&self) -> Option<Duration> {
+        Some(time_since_boot())
     }
 
     fn snapshot_receive_progress(&self) -> Option<(u64, u64)> {

@@ -1,6 +1,7 @@
 //! The replica's surroundings: its task and inbox, connections to peers and clients, and small files.
 
 pub mod clients;
+mod clock_file;
 pub mod driver;
 pub(super) mod free_space;
 pub(super) mod host;
@@ -9,7 +10,7 @@ pub(super) mod leader_client;
 pub(super) mod local;
 pub mod peers;
 pub(super) mod permissions;
-mod private_files;
+pub(super) mod private_files;
 pub mod process;
 pub(super) mod reachability;
 pub(super) mod remote_client;

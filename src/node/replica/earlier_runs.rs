@@ -1,14 +1,16 @@
 //! The start of a private map's run. No client outlives a private map, so before it serves, it closes all sessions and deletes
 //! the [leased](crate::kv::LeasedKeyExpiry) keys. It also removes the keys that have expired.
 //!
-//! A [shared](crate::node::sharing) map whose guests have outlived their host keeps its sessions and leased keys.
+//! A [shared](crate::node::sharing) map whose guests have outlived their host keeps its sessions and leased keys. So
+//! does a map that cleans up in the middle of a run, because it has [missed the end of a TTL](super::private_time).
 //!
 //! Each round proposes ordinary entries for what the applied map still holds. So a crash at any point leaves the rest to the next
 //! run, and a map without leftovers writes nothing. None of these entries counts against the quota.
 
 use std::time::Duration;
 
-use super::private_time::{PrivateMapClocks, WallClockMapping};
+use super::private_time::PrivateMapClocks;
+use super::wall_clock::WallClockMapping;
 use super::{Replica, ReplicaHost};
 use crate::kv::{Command, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, Write};
 use crate::raft::{RoleKind, Version};
@@ -33,6 +35,13 @@ pub(super) struct StartupCleanup {
     keeps_clients: bool,
 }
 
+impl StartupCleanup {
+    /// Whether the sessions in the map belong to clients that still run.
+    pub(super) fn keeps_clients(&self) -> bool {
+        self.keeps_clients
+    }
+}
+
 impl Replica {
     /// Makes this the replica of a private map. Call it before the first input. With `wall_clock`, log time follows that clock.
     pub fn start_as_private_map(&mut self, wall_clock: Option<WallClockMapping>) {
@@ -47,6 +56,13 @@ impl Replica {
     /// the sessions and leases in the map may be those of running processes.
     pub fn share_private_map(&mut self, keeps_clients: bool) {
         self.expiry.policy.expires_sessions = true;
+        self.cleanup = Some(StartupCleanup { keeps_clients, ..StartupCleanup::default() });
+    }
+
+    /// Removes the keys that have expired by now, before any request is served. A cleanup that is under way begins again, with the
+    /// new log time.
+    pub(super) fn begin_cleanup_of_expired_keys(&mut self) {
+        let keeps_clients = self.cleanup.as_ref().is_none_or(StartupCleanup::keeps_clients);
         self.cleanup = Some(StartupCleanup { keeps_clients, ..StartupCleanup::default() });
     }
 
@@ -66,19 +82,24 @@ impl Replica {
 
     /// Proposes the next round once the previous one is applied. Returns whether that has made more work ready.
     pub(super) fn advance_startup_cleanup(&mut self, now: Duration, host: &mut impl ReplicaHost) -> bool {
-        let Some(StartupCleanup { started_at, is_stalled: was_stalled, keeps_clients }) = self.cleanup else {
-            return false;
-        };
         let last = self.raft.last_index();
-        if self.soft_state.role != RoleKind::Leader
+        if self.cleanup.is_none()
+            || self.soft_state.role != RoleKind::Leader
             || self.map.applied_index() < last
             || !self.raft.configuration().cluster_version.has_transactions()
         {
             return false;
         }
         self.update_private_time(now, host);
+        let Some(StartupCleanup { started_at, is_stalled: was_stalled, keeps_clients }) = self.cleanup else {
+            return false;
+        };
         let (since, at) = started_at.unwrap_or_else(|| (now, self.expiry.log_time_at(now)));
-        let proposed = self.propose_startup_removals(at, keeps_clients);
+        let renewed = match self.raft.is_disk_full() {
+            true => Ok(()),
+            false => self.renew_private_map_sessions(now),
+        };
+        let proposed = renewed.and_then(|()| self.propose_startup_removals(at, keeps_clients));
         let has_proposed = self.raft.last_index() > last;
         if proposed.is_ok() && !has_proposed {
             self.cleanup = None;

@@ -1,6 +1,6 @@
 //! Log time: the clock by which TTLs and sessions expire. It is the last logged time plus the leader's monotonic time since its
 //! election, so it never goes back and ignores wall clocks. It stands still during an outage: while there is no leader, or the
-//! leader's process is paused. A [private map](super::private_time) may let it follow the wall clock instead.
+//! leader's process is paused. A [private map](super::private_time) counts a pause, and may follow the wall clock instead.
 
 use std::time::Duration;
 
@@ -102,16 +102,29 @@ impl LogClock {
             .saturating_sub(duration_to_ticks(now.saturating_sub(self.last_reading)).saturating_sub(1));
     }
 
-    /// Counts the whole time since the latest reading, if the host may have slept through it. It was paused if it woke up late.
+    /// Counts the time since the latest reading in a private map, whose host may have slept through it. It was paused if it woke
+    /// up late.
     pub(super) fn count_idle_sleep(&mut self, now: Duration, map: &StateMachine) {
         let slept = now.saturating_sub(self.last_reading);
-        if slept > LOG_CLOCK_STEP_MAX
-            && self.time_until_entry(map).is_some_and(|due| slept <= due.saturating_add(LOG_CLOCK_STEP_MAX))
-        {
-            self.elapsed += slept;
+        if slept > LOG_CLOCK_STEP_MAX {
+            let is_on_time =
+                self.time_until_entry(map).is_some_and(|due| slept <= due.saturating_add(LOG_CLOCK_STEP_MAX));
+            self.elapsed += if is_on_time { slept } else { slept.min(self.counted_pause_max(map)) };
             self.last_reading = now;
         }
         self.log_time_at(now);
+    }
+
+    /// How much of a pause of a private map's process counts. TTLs run on through it. But no holder could renew a lease meanwhile,
+    /// so each lease keeps half of its remaining time. Without TTLs, the pause would only age the sessions.
+    fn counted_pause_max(&self, map: &StateMachine) -> Duration {
+        if map.keys_with_ttl_count() == 0 {
+            return LOG_CLOCK_STEP_MAX;
+        }
+
+        let first_lease_end = map.leased_keys().map(|(_, end)| end).min();
+        let half_of_rest = |end: LogTime| Duration::from_millis(end.0.saturating_sub(self.latest.0) / 2);
+        first_lease_end.map_or(Duration::MAX, half_of_rest).max(LOG_CLOCK_STEP_MAX)
     }
 
     /// The log time at which an entry is due that only advances it.

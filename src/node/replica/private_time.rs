@@ -1,4 +1,9 @@
-//! Time in a private map: its sessions never expire, it sleeps while nothing is due, and its log time may follow the wall clock.
+//! Time in a private map: its sessions never expire, it sleeps while nothing is due, and its log time may follow the
+//! [wall clock](super::wall_clock).
+//!
+//! Only an entry removes a key, so a replica that was stopped or suspended wakes up with keys that have long expired. No request
+//! may see them. The map is therefore lent with a deadline, after which readers ask the replica, and the replica first
+//! [cleans up](super::earlier_runs).
 //!
 //! Every release must compute the same map from a log, so no session is exempt from its TTL. The replica renews the sessions
 //! instead, and only when it is about to append an entry whose log time could otherwise expire them.
@@ -6,77 +11,31 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap_storage::types::Term;
 
+use super::earlier_runs::StartupCleanup;
 use super::expiry::{LOG_CLOCK_STEP_MAX, LogClock, TimeEntryPolicy};
+use super::wall_clock::{ClockReading, LogProgress, WallClockMapping};
 use super::{Replica, ReplicaHost};
 use crate::kv::{Command, LogTime, Proposal, Request, RequestId, Write};
 use crate::raft::RoleKind;
 use crate::wire::client::Refusal;
 
-/// How far the wall clock may fall behind log time before it counts as set back. Until then log time waits for it.
-const WALL_CLOCK_LAG_MS_MAX: u64 = 1_000;
 /// The longest sleep while a TTL runs by the wall clock. Timers do not notice that it is set, or that the machine is suspended.
 const WALL_CLOCK_TTL_SLEEP_MAX: Duration = Duration::from_secs(60);
-/// The pause between two tries to store the anchor on a full disk.
-const CLOCK_ANCHOR_STORE_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// How long after the end of a TTL the replica may wake up. It then removes the key beside the requests, and otherwise before them.
+const EXPIRY_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The most renewals in a row: nearly two years with the default session TTL. After a longer sleep or leap of the wall clock the
 /// sessions expire, and their client opens a new one.
 const RENEWALS_IN_A_ROW_MAX: u64 = 32_768;
 
-/// A log time and a wall-clock time that were the same moment. It stays as long as the wall clock is not set back, so rounding
-/// errors do not add up over many runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WallClockAnchor {
-    /// The latest term whose log time follows this anchor. A log with a later term had a run that did not.
-    pub term: Term,
-    /// The log time.
-    pub log_time: LogTime,
-    /// The wall-clock time, in milliseconds since 1970.
-    pub wall_ms: u64,
-}
-
-impl WallClockAnchor {
-    fn log_time_at(&self, wall_ms: u64) -> LogTime {
-        LogTime(self.log_time.0.saturating_add(wall_ms).saturating_sub(self.wall_ms))
-    }
-}
-
-/// How log time relates to the wall clock.
-#[derive(Debug)]
-pub struct WallClockMapping {
-    anchor: Option<WallClockAnchor>,
-    /// When to store the anchor; `None` if it is stored.
-    store_at: Option<Duration>,
-}
-
-impl WallClockMapping {
-    /// Continues from a stored anchor. Without one, the time for which the map was closed does not count.
-    pub fn new(stored: Option<WallClockAnchor>) -> Self {
-        Self { anchor: stored, store_at: None }
-    }
-
-    /// The log time at `wall_ms`, which is never before `latest`.
-    fn read_log_time(&mut self, wall_ms: u64, latest: LogTime, term: Term) -> LogTime {
-        let holds = |anchor: &WallClockAnchor| {
-            anchor.log_time_at(wall_ms).0.saturating_add(WALL_CLOCK_LAG_MS_MAX) >= latest.0
-        };
-        let anchor = match self.anchor.filter(holds) {
-            Some(anchor) => WallClockAnchor { term: term.max(anchor.term), ..anchor },
-            None => WallClockAnchor { term, log_time: latest, wall_ms },
-        };
-        if self.anchor.replace(anchor) != Some(anchor) {
-            self.store_at = Some(Duration::ZERO);
-        }
-        anchor.log_time_at(wall_ms).max(latest)
-    }
-}
-
 /// The clocks of a private map.
 #[derive(Debug)]
 pub(super) struct PrivateMapClocks {
     wall_clock: Option<WallClockMapping>,
+    /// The machine's uptime when log time was last brought up to date, if it is known.
+    uptime: Option<Duration>,
     /// Every session was last used at this log time or later. `None` until this run's first entry.
     sessions_renewed_at: Option<LogTime>,
 }
@@ -84,7 +43,7 @@ pub(super) struct PrivateMapClocks {
 impl PrivateMapClocks {
     pub(super) fn new(wall_clock: Option<WallClockMapping>, expiry: &mut LogClock) -> Self {
         expiry.policy = TimeEntryPolicy { expires_sessions: false, writes_log_time: wall_clock.is_none() };
-        Self { wall_clock, sessions_renewed_at: None }
+        Self { wall_clock, uptime: None, sessions_renewed_at: None }
     }
 }
 
@@ -100,29 +59,72 @@ impl Replica {
         })
     }
 
-    /// Brings the log time of a private map up to date, before it is read.
+    /// Brings the log time of a private map up to date, before it is read. If the replica has missed the end of a TTL, requests
+    /// then wait until the expired keys are removed.
     pub(super) fn update_private_time(&mut self, now: Duration, host: &mut impl ReplicaHost) {
         let Some(time) = &mut self.private_time else { return };
         // Log time is known once the earlier terms are applied.
         if self.soft_state.role != RoleKind::Leader || self.map.applied().term != self.soft_state.term {
             return;
         }
+
+        let before = self.expiry.latest();
+        let wall_ms = time.wall_clock.as_ref().and_then(|_| host.wall_clock_ms());
+        time.uptime = host.uptime();
+
         self.expiry.deduct_slept_ticks(now);
-        let wall = time.wall_clock.as_mut().and_then(|clock| Some((clock, host.wall_clock_ms()?)));
-        let Some((clock, wall_ms)) = wall else {
-            return self.expiry.count_idle_sleep(now, &self.map);
-        };
-        self.expiry.restart_at(now, clock.read_log_time(wall_ms, self.expiry.latest(), self.soft_state.term));
-        let Some(anchor) = clock.anchor else {
-            return;
-        };
-        if clock.store_at.is_none_or(|at| at > now) {
-            return;
+        match wall_ms.zip(time.uptime) {
+            Some((wall_ms, uptime)) => {
+                self.follow_machine_clocks(now, ClockReading::new(wall_ms, uptime), host)
+            }
+            None => self.expiry.count_idle_sleep(now, &self.map),
         }
-        match host.store_clock_anchor(anchor) {
-            Ok(is_stored) => clock.store_at = (!is_stored).then_some(now + CLOCK_ANCHOR_STORE_RETRY_DELAY),
-            Err(fault) => self.fault = Some(fault),
+
+        if self.has_missed_expiry_since(before) {
+            self.begin_cleanup_of_expired_keys();
         }
+    }
+
+    /// Sets log time by the machine's clocks. The anchor is stored before any entry has that log time.
+    fn follow_machine_clocks(&mut self, now: Duration, reading: ClockReading, host: &mut impl ReplicaHost) {
+        let Some(PrivateMapClocks { wall_clock: Some(mapping), .. }) = &mut self.private_time else { return };
+        let log = LogProgress {
+            term: self.soft_state.term,
+            latest: self.expiry.latest(),
+            last_index: self.raft.last_index(),
+            applied: self.map.applied_index(),
+            last_ttl_write: self.map.last_ttl_write(),
+        };
+        self.expiry.restart_at(now, mapping.read_log_time(reading, log));
+
+        if self.map.keys_with_ttl_count() > 0 {
+            mapping.schedule_checkpoint(reading.wall_ms);
+        }
+        if let Err(fault) = mapping.store_if_due(now, |anchor| host.store_clock_anchor(anchor)) {
+            self.fault = Some(fault);
+        }
+    }
+
+    /// Whether log time has just leapt from `before` to well after the end of a TTL.
+    fn has_missed_expiry_since(&self, before: LogTime) -> bool {
+        let time_since = |then: LogTime| Duration::from_millis(self.expiry.latest().0.saturating_sub(then.0));
+
+        // A removal that is under way keeps its pace through a short delay, or that would make requests wait for all of its keys.
+        let leap = time_since(before);
+        leap > EXPIRY_DELAY_MAX
+            && self.map.next_key_expiry().is_some_and(|end| time_since(end) > EXPIRY_DELAY_MAX)
+            && (leap >= LOG_CLOCK_STEP_MAX || !self.map.has_expired_keys())
+    }
+
+    /// The uptime until which a lent map may be read. By then the replica has removed the next key that expires, unless it was kept
+    /// from running. `None`: no key has a TTL, or this is no private map.
+    pub(super) fn loan_deadline(&self) -> Option<Duration> {
+        let uptime = self.private_time.as_ref()?.uptime?;
+        let left_ms = self.map.next_key_expiry()?.0.saturating_sub(self.expiry.latest().0);
+
+        // Whole milliseconds, as log time has: each new deadline is a new loan.
+        let uptime_ms = u64::try_from(uptime.as_millis()).ok()?;
+        Some(Duration::from_millis(uptime_ms.saturating_add(left_ms)) + EXPIRY_DELAY_MAX)
     }
 
     /// Keeps the sessions of a private map from expiring by an entry that is stamped `now`, in steps of half their TTL.
@@ -132,7 +134,7 @@ impl Replica {
         }
         let step = self.map.limits().session_ttl_ms.div_ceil(2);
         while let Some(time) = self.private_time.as_mut()
-            && self.cleanup.is_none()
+            && self.cleanup.as_ref().is_none_or(StartupCleanup::keeps_clients)
         {
             let latest = self.expiry.log_time_at(now);
             let is_near =

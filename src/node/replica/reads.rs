@@ -139,6 +139,8 @@ impl Replica {
         if applied >= self.recovered_last_index {
             self.pending.on_log_replayed();
         }
+        // A read that needs no confirmation is ready at once, and must not see what a cleanup is about to remove.
+        let cost_max = if self.awaits_cleanup() { 0 } else { READ_BATCH_COST_MAX };
         let mut cost = 0;
         let mut responses = Vec::new();
         for answered in 0.. {
@@ -146,8 +148,7 @@ impl Replica {
                 self.map.prefetch_keys(self.pending.ready_read_keys());
             }
             let has_reader = self.pending.first_cold_query().is_some_and(|query| self.has_reader_for(query));
-            let Some(read) =
-                (cost < READ_BATCH_COST_MAX).then(|| self.pending.next_ready_read(has_reader)).flatten()
+            let Some(read) = (cost < cost_max).then(|| self.pending.next_ready_read(has_reader)).flatten()
             else {
                 break;
             };

@@ -50,6 +50,7 @@ impl Replica {
         now: Duration,
         host: &mut impl ReplicaHost,
     ) -> Result<ReplicaAdvanceOutcome, StopReason> {
+        self.update_private_time(now, host);
         self.report_usage(host);
         self.check_fault()?;
         self.choose_page_cache_reads();
@@ -84,12 +85,13 @@ impl Replica {
         self.maybe_snapshot(host);
         self.maintain_tables(host);
         self.answer_reads(now, host);
+        let has_reads = self.pending.has_ready_reads()
+            || self.pending.first_cold_query().is_some() && self.has_idle_disk_reader();
         let has_more = has_applied
             || self.raft.has_entries_to_apply()
             || has_cleaned
             || self.has_merged_for_compaction()
-            || self.pending.has_ready_reads()
-            || self.pending.first_cold_query().is_some() && self.has_idle_disk_reader()
+            || has_reads && !self.awaits_cleanup()
             || self.watches.has_woken()
             || self.is_compaction_snapshot_unrecorded();
         Ok(if has_more { ReplicaAdvanceOutcome::MoreWork } else { ReplicaAdvanceOutcome::Done })

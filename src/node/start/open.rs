@@ -22,6 +22,7 @@ use super::snapshot::{self, LoadedSnapshot};
 use super::{directory, memory, restored, whole};
 use crate::config::duration_to_ticks;
 use crate::kv::{Limits, StateMachine};
+use crate::node::io::private_files::read_machine_clocks;
 use crate::node::io::process::ProcessRegistration;
 use crate::node::io::state_files::{self, StateFiles};
 use crate::node::membership::files::{StateFileError, StateFileWrite};
@@ -331,8 +332,10 @@ fn try_open<F: Fs>(
         let status = replica.raft().status();
         let follows_wall_clock =
             private.wall_clock_ttls || private.keeps_clock && files.has_clock_anchor(status.last.term);
-        let wall_clock =
-            follows_wall_clock.then(|| files.load_wall_clock(status.last.term, status.term.next()));
+        let wall_clock = follows_wall_clock.then(|| {
+            let (boot, reading) = private.clocks_at_open.unwrap_or_else(read_machine_clocks);
+            files.load_wall_clock(status.last, status.term.next(), boot, reading)
+        });
         replica.start_as_private_map(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
         if private.is_shared || private.keeps_clients {
             replica.share_private_map(private.keeps_clients);

@@ -1,10 +1,12 @@
 //! A private map: the cleanup after earlier runs, sessions that never expire, and its two kinds of log time.
 
 use super::*;
-use crate::kv::{LogTime, Transact, Transaction};
-use crate::node::replica::WallClockMapping;
+use crate::kv::{Transact, Transaction};
+use crate::node::replica::{BootId, ClockReading, WallClockMapping};
 
 const HOUR: Duration = Duration::from_secs(3_600);
+/// A time in 2039.
+const WALL_MS: u64 = 1 << 41;
 
 /// A sole voter that serves, and is no private map yet.
 fn sole_voter(limits: Limits) -> TestCluster {
@@ -29,7 +31,14 @@ impl TestCluster {
     fn begin_next_run(&mut self, wall_ms: Option<u64>) {
         let (replica, host) = &mut self.nodes[0];
         host.wall_ms = wall_ms;
-        replica.start_as_private_map(wall_ms.map(|_| WallClockMapping::new(host.anchors.last().copied())));
+        let begin_run = |wall_ms: u64| {
+            // Each run has a boot of its own.
+            let (status, boot) = (replica.raft().status(), BootId(u128::from(wall_ms).to_le_bytes()));
+            let (stored, reading) = (host.anchors.last().cloned(), ClockReading::new(wall_ms, host.uptime));
+            WallClockMapping::begin_run(stored, (status.term, status.last.index), Some(boot), reading)
+        };
+        let mapping = wall_ms.map(begin_run);
+        replica.start_as_private_map(mapping);
         self.run_ticks(1);
     }
 
@@ -44,6 +53,19 @@ impl TestCluster {
         assert!(matches!(done, Ok(ResponseBody::Transacted { result: Ok(_), .. })), "{done:?}");
     }
 
+    /// Lets `time` pass while the machine is suspended, which the replica's own clock does not show.
+    fn suspend(&mut self, time: Duration) {
+        let host = &mut self.nodes[0].1;
+        host.wall_ms.iter_mut().for_each(|ms| *ms += time.as_millis() as u64);
+        host.uptime += time;
+    }
+
+    /// Lets `time` pass while the process is stopped.
+    fn pause(&mut self, time: Duration) {
+        self.suspend(time);
+        self.now += time;
+    }
+
     /// Lets `time` pass with a tick only where the replica asks for one. Returns their number.
     fn sleep(&mut self, time: Duration) -> u32 {
         let (end, mut woken) = (self.now + time, 0);
@@ -51,8 +73,7 @@ impl TestCluster {
             let asked =
                 self.nodes[0].0.time_until_expiry_check().map_or(Duration::MAX, |sleep| sleep.max(TICK));
             let slept = asked.min(end - self.now);
-            self.nodes[0].1.wall_ms.iter_mut().for_each(|ms| *ms += slept.as_millis() as u64);
-            self.now += slept;
+            self.pause(slept);
             self.step(0, ReplicaInput::Tick);
             self.run_until_idle();
             woken += 1;
@@ -125,7 +146,7 @@ fn requests_wait_for_a_private_maps_startup_cleanup_except_reads_on_a_full_disk(
 
 #[test]
 fn an_idle_private_map_writes_no_entry_needs_no_tick_and_keeps_its_session() {
-    for wall_ms in [None, Some(1 << 40)] {
+    for wall_ms in [None, Some(WALL_MS)] {
         let mut cluster = private_map(wall_ms);
         let session = cluster.open_session(0);
         let before = cluster.map().applied();
@@ -141,7 +162,7 @@ fn an_idle_private_map_writes_no_entry_needs_no_tick_and_keeps_its_session() {
 
 #[test]
 fn a_key_of_an_idle_private_map_expires_on_time_and_its_session_stays() {
-    for wall_ms in [None, Some(1 << 40)] {
+    for wall_ms in [None, Some(WALL_MS)] {
         let mut cluster = private_map(wall_ms);
         let session = cluster.open_session(0);
         cluster.commit(session, Transaction::new().put_for("k", "", HOUR * 3));
@@ -170,30 +191,83 @@ fn a_pause_of_a_private_maps_process_expires_no_lease() {
 }
 
 #[test]
-fn log_time_follows_the_wall_clock_forwards_and_never_backwards() {
-    let (mut cluster, hour) = (private_map(Some(1 << 40)), 3_600_000);
-    let session = cluster.open_session(0);
-    let start = cluster.map().log_time().0;
-    let mut check = |wall_ms: u64, log_ms: u64, anchors: usize| {
-        cluster.nodes[0].1.wall_ms = Some(wall_ms);
-        cluster.commit(session, Transaction::new());
-        assert_eq!((cluster.map().log_time().0 - start, cluster.nodes[0].1.anchors.len()), (log_ms, anchors));
-    };
-    check((1 << 40) + 5 * hour, 5 * hour, 1);
-    check((1 << 40) + 5 * hour - 500, 5 * hour, 1);
-    check((1 << 40) + 5 * hour + 7, 5 * hour + 7, 1);
-    check(0, 5 * hour + 7, 2);
-    check(3, 5 * hour + 10, 2);
-    let WallClockAnchor { log_time, wall_ms, .. } = cluster.nodes[0].1.anchors[1];
-    assert_eq!((log_time, wall_ms), (LogTime(start + 5 * hour + 7), 0));
+fn the_first_request_after_a_pause_sees_no_key_that_has_expired_meanwhile() {
+    let requests = [
+        RequestBody::Read(get_query()),
+        RequestBody::Stale(get_query()),
+        RequestBody::ReadAt { at_least: Index(1), query: get_query() },
+        RequestBody::ReadAtLeader { at_least: Index(1), query: get_query() },
+    ];
+    type Interruption = fn(&mut TestCluster, Duration);
+    let interruptions: [(_, Interruption); 3] = [
+        (None, TestCluster::pause),
+        (Some(WALL_MS), TestCluster::pause),
+        (Some(WALL_MS), TestCluster::suspend),
+    ];
+    for request in requests {
+        for (wall_ms, interrupt) in interruptions {
+            let mut cluster = private_map(wall_ms);
+            let session = cluster.open_session(0);
+            // More keys than one entry removes, and the one that is read is the last.
+            for thousand in 0..2 {
+                let keys = (0..1_000).map(|key| format!("{thousand}/{key}"));
+                cluster.commit(session, keys.fold(Transaction::new(), |all, key| all.put_for(key, "", HOUR)));
+            }
+            cluster.commit(session, Transaction::new().put_for("k", "old", HOUR * 2));
+
+            interrupt(&mut cluster, HOUR * 3);
+            assert_eq!(value_of(cluster.call(0, request.clone())), "", "{request:?}, {wall_ms:?}");
+            cluster.commit(session, Transaction::new().put("k", ""));
+        }
+    }
 }
 
 #[test]
-fn a_leap_of_the_wall_clock_by_years_does_not_fill_the_log_with_renewals() {
-    let mut cluster = private_map(Some(1 << 40));
+fn a_pause_counts_for_ttls_as_far_as_it_leaves_each_lease_half_of_its_time() {
+    let mut cluster = private_map(None);
+    let session = cluster.open_session(0);
+    cluster.commit(session, Transaction::new().put_for("lock", "", HOUR).with_lease_mark());
+    cluster.commit(session, Transaction::new().put_for("k", "", HOUR / 3).put_for("later", "", HOUR * 2 / 3));
+    cluster.pause(HOUR * 24);
+    cluster.run_ticks(20);
+    assert_eq!((cluster.map().len(), cluster.map().get(b"k").unwrap()), (2, None));
+}
+
+#[test]
+fn log_time_follows_the_uptime_and_no_jump_of_the_wall_clock() {
+    let mut cluster = private_map(Some(WALL_MS));
+    let session = cluster.open_session(0);
+    let start = cluster.map().log_time().0;
+    for (hours, wall_ms) in (1..).zip([WALL_MS * 2, 0, WALL_MS - 5_000, WALL_MS]) {
+        cluster.nodes[0].1.wall_ms = Some(wall_ms);
+        cluster.suspend(HOUR);
+        cluster.commit(session, Transaction::new());
+        assert_eq!(cluster.map().log_time().0 - start, hours * 3_600_000);
+    }
+}
+
+#[test]
+fn a_key_outlives_a_boot_in_1970_and_the_correction_of_the_clock() {
+    let mut cluster = private_map(Some(WALL_MS));
+    let session = cluster.open_session(0);
+    cluster.sleep(HOUR);
+    cluster.commit(session, Transaction::new().put_for("k", "", HOUR * 3));
+
+    // The machine is off for two hours, which count once the clock is right.
+    cluster.begin_next_run(Some(60_000));
+    cluster.nodes[0].1.wall_ms = Some(WALL_MS + 3 * 3_600_000);
+    cluster.sleep(HOUR - Duration::from_secs(1));
+    assert_eq!(cluster.map().len(), 1);
+    cluster.sleep(Duration::from_secs(2));
+    assert_eq!(cluster.map().len(), 0);
+}
+
+#[test]
+fn a_suspension_of_years_does_not_fill_the_log_with_renewals() {
+    let mut cluster = private_map(Some(WALL_MS));
     cluster.open_session(0);
     let before = cluster.map().applied();
-    cluster.nodes[0].1.wall_ms = Some((1 << 40) + 3 * 365 * 24 * 3_600_000);
+    cluster.suspend(HOUR * 3 * 365 * 24);
     let session = cluster.open_session(0);
     cluster.commit(session, Transaction::new().put("k", ""));
     assert!(cluster.map().applied().index.0 < before.index.0 + 10);
@@ -201,7 +275,7 @@ fn a_leap_of_the_wall_clock_by_years_does_not_fill_the_log_with_renewals() {
 
 #[test]
 fn wall_clock_ttls_do_not_drift_over_many_opens_and_expire_at_the_open() {
-    let mut cluster = private_map(Some(1 << 40));
+    let mut cluster = private_map(Some(WALL_MS));
     let session = cluster.open_session(0);
     for thousand in 0..3 {
         let keys = (0..1_000).map(|key| format!("{thousand}/{key}"));
@@ -209,7 +283,8 @@ fn wall_clock_ttls_do_not_drift_over_many_opens_and_expire_at_the_open() {
     }
     for run in 1..=1_000 {
         assert_eq!(cluster.map().len(), 3_000, "run {run}");
-        cluster.begin_next_run(Some((1 << 40) + run * 3_600));
+        cluster.begin_next_run(Some(WALL_MS + run * 3_600));
     }
-    assert_eq!((cluster.map().len(), cluster.nodes[0].1.anchors.len()), (0, 1));
+    // One store for each open.
+    assert_eq!((cluster.map().len(), cluster.nodes[0].1.anchors.len()), (0, 1_001));
 }

@@ -333,7 +333,7 @@ impl ReplicaEffects for EffectBuffer {
     fn request_background_pause(&mut self) {}
     fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
     fn publish_cluster_view(&mut self, _view: ClusterView) {}
-    fn store_clock_anchor(&mut self, _anchor: WallClockAnchor) -> Result<bool, StopReason> {
+    fn store_clock_anchor(&mut self, _anchor: &WallClockAnchor) -> Result<bool, StopReason> {
         Ok(true)
     }
 }

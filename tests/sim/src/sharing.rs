@@ -1,40 +1,33 @@
 //! Worlds of processes that share one private map. The clients, the decisions of a takeover, the replica and the log are the real
 //! ones, on a model disk. The two locks and the socket are modelled.
 //!
-//! Processes are killed and close, and opens fail or take long. No write may be lost or applied twice, a lock never has two
-//! holders, no call fails, and once the faults stop every process gets on.
+//! Processes are killed and close, opens fail or take long, and the wall clock jumps. No write may be lost or applied twice, a lock
+//! never has two holders, no call fails, and once the faults stop every process gets on.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::clerk::machine::{
-    CallOutcome, ClientAction, ClientMachine, LentMap, ServerAddress, ServerClusterInfo, ServerId,
+    CallOutcome, ClientAction, ClientMachine, ServerAddress, ServerClusterInfo, ServerId,
 };
-use raftmap::cluster::ClusterView;
 use raftmap::kv::Transacted;
-use raftmap::node::host::{BackgroundJob, HostMeasurements, MembershipEffects, ReplicaEffects};
 use raftmap::node::io::ticker::Ticker;
-use raftmap::node::membership::files::{StateFileError, StateFileWrite};
-use raftmap::node::membership::{PeerAdmission, RequestToLeader};
-use raftmap::node::replica::{ClientId, Replica, ReplicaAdvanceOutcome, ReplicaInput, WallClockAnchor};
+use raftmap::node::replica::{BootId, ClientId, ClockReading, Replica, ReplicaAdvanceOutcome, ReplicaInput};
 use raftmap::node::sharing::succession::{Opening, Role, Succession, Vacancy};
 use raftmap::node::sharing::{SESSION_OWNER, host_options};
 use raftmap::node::start::open::open_node;
-use raftmap::node::stop::StopReason;
-use raftmap::raft::membership::configuration::{Address, Configuration};
-use raftmap::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
-use raftmap::storage::SpaceReclaimStep;
 use raftmap::storage::model::ModelFs;
-use raftmap::storage::types::{Batch, NodeId};
 use raftmap::wire::client::{Request, Response, ResponseBody};
-use raftmap::wire::handshake::PeerNote;
 use raftmap::{Condition, OpenOptions, Transaction};
 
 use crate::node::CLUSTER;
+use crate::private_host::Effects;
 use crate::rng::SimRng;
-use crate::writer::SimLogWriter;
+use crate::wall_clocks::ClockError;
+
+/// From this seed on, the map has `wall_clock_ttls`, and the wall clock jumps.
+pub const FIRST_SEED_WITH_WALL_CLOCK: u64 = 1_000_000;
 
 const STEP: Duration = Duration::from_millis(1);
 const FAULTS_LAST: Duration = Duration::from_secs(4);
@@ -97,6 +90,8 @@ struct HostNode {
 struct SharingWorld {
     rng: SimRng,
     now: Duration,
+    /// The error of the wall clock. `None`: the map does not follow it.
+    clock_error: Option<ClockError>,
     disk: ModelFs,
     /// By process id.
     processes: BTreeMap<u64, Process>,
@@ -112,6 +107,7 @@ pub fn run_sharing_world(seed: u64) -> SharingCounts {
     let mut world = SharingWorld {
         rng: SimRng::new(seed, "sharing"),
         now: Duration::ZERO,
+        clock_error: (seed >= FIRST_SEED_WITH_WALL_CLOCK).then_some(ClockError::NONE),
         disk: ModelFs::new(seed),
         processes: BTreeMap::new(),
         next_pid: 1,
@@ -144,6 +140,11 @@ impl SharingWorld {
         self.processes.get_mut(&pid).unwrap()
     }
 
+    fn read_clocks(&self) -> ClockReading {
+        let wall_ms = self.clock_error.unwrap_or(ClockError::NONE).wall_ms_at(self.now);
+        ClockReading { wall_ms, uptime_ms: self.now.as_millis() as u64 }
+    }
+
     fn start_process(&mut self) {
         let may_host = self.now >= FAULTS_LAST || self.rng.chance_per_mille(800);
         let mut machine = ClientMachine::new(vec![ServerAddress::Local { alias: None }], 16);
@@ -171,6 +172,15 @@ impl SharingWorld {
     }
 
     fn inject_fault(&mut self) {
+        if self.clock_error.is_some() && self.rng.chance_per_mille(5) {
+            self.count(if self.node.is_some() {
+                "the clock jumped under a host"
+            } else {
+                "the clock jumped between hosts"
+            });
+            self.clock_error = Some(ClockError::draw(&mut self.rng));
+        }
+
         let pids = Vec::from_iter(self.processes.keys().copied());
         match (self.rng.below(1_000), self.seat) {
             (0..5, Some(host)) => {
@@ -283,16 +293,17 @@ impl SharingWorld {
             Opening { .. } if has_joined => "a guest took over",
             Opening { .. } => "a new process came between two hosts",
         });
-        let options = host_options(Path::new("/map"), OpenOptions::new().shared().memory(1 << 30), opening);
+        let mut options = OpenOptions::new().shared().memory(1 << 30);
+        if self.clock_error.is_some() {
+            options =
+                options.wall_clock_ttls().with_clocks_at_open(Some(BootId([1; 16])), self.read_clocks());
+        }
+        let options = host_options(Path::new("/map"), options, opening);
         let opened = open_node(&self.disk, &options, CLUSTER).unwrap();
         self.node = Some(HostNode {
             replica: opened.replica,
             ticker: Ticker::new(Duration::ZERO),
-            effects: Effects {
-                writer: SimLogWriter::new(opened.wal),
-                replies: Vec::new(),
-                finished_reads: Vec::new(),
-            },
+            effects: Effects::new(opened.wal, opened.files, self.read_clocks()),
             started_at: now,
             inputs: vec![ReplicaInput::Tick],
             is_serving: false,
@@ -354,7 +365,9 @@ impl SharingWorld {
     }
 
     fn run_node(&mut self) {
+        let clocks = self.read_clocks();
         let Some(node) = &mut self.node else { return };
+        node.effects.clocks = clocks;
         let clock = self.now - node.started_at;
         for (&pid, process) in &mut self.processes {
             if self.rng.chance_per_mille(700)
@@ -421,66 +434,3 @@ impl Process {
         }
     }
 }
-
-/// A sole voter with a short log has no other effects.
-struct Effects {
-    writer: SimLogWriter,
-    replies: Vec<(ClientId, Response)>,
-    finished_reads: Vec<ReplicaInput>,
-}
-
-impl ReplicaEffects for Effects {
-    fn submit_batch(&mut self, number: BatchNumber, batch: Batch) {
-        self.writer.submit(number, batch);
-    }
-
-    fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch) {
-        self.writer.submit(number, batch);
-    }
-
-    fn reclaim_log_space(&mut self, step: SpaceReclaimStep) {
-        self.writer.reclaim(step);
-    }
-
-    fn reply(&mut self, client: ClientId, response: Response) {
-        self.replies.push((client, response));
-    }
-
-    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
-        self.replies.extend(responses);
-    }
-
-    fn start_job(&mut self, job: BackgroundJob) {
-        let BackgroundJob::ReadEvicted(read) = job else { panic!("{job:?} in a world of sharing processes") };
-        self.finished_reads.extend(read.run());
-    }
-
-    fn store_clock_anchor(&mut self, _anchor: WallClockAnchor) -> Result<bool, StopReason> {
-        Ok(true)
-    }
-
-    fn send(&mut self, _outbound: Outbound) {}
-    fn lend_map(&mut self, _lent: Option<LentMap>) {}
-    fn publish_read_stamp(&mut self, _stamp: Option<ReadStamp>) {}
-    fn request_background_pause(&mut self) {}
-    fn publish_soft_state(&mut self, _state: SoftState) {}
-    fn publish_configuration(&mut self, _configuration: &Arc<Configuration>) {}
-    fn publish_cluster_view(&mut self, _view: ClusterView) {}
-    fn record_stale_directory(&mut self, _why: &str) {}
-}
-
-impl MembershipEffects for Effects {
-    fn store_state_file(&mut self, _file: StateFileWrite) -> Result<(), StateFileError> {
-        Ok(())
-    }
-
-    fn publish_handshake_admission_state(&mut self, _admission: &Arc<PeerAdmission>) {}
-    fn send_peer_control_message(&mut self, _to: NodeId, _note: PeerNote) {}
-    fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
-    fn reconnect_peers(&mut self) {}
-    fn send_to_leader(&mut self, _question: RequestToLeader) {}
-    fn probe_address(&mut self, _address: Address) {}
-    fn delete_quarantine(&mut self) {}
-}
-
-impl HostMeasurements for Effects {}

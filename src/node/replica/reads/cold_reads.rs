@@ -131,7 +131,8 @@ impl Replica {
         if queries.len() > 1 {
             sometimes!("cold reads shared a job");
         }
-        let clock = Some(LentClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO });
+        let clock =
+            Some(LentClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO, deadline: None });
         let state = LentMap {
             map: self.map.without_sessions(),
             snapshots: self.read_snapshots.clone_held_states(),

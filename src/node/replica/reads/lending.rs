@@ -72,6 +72,7 @@ impl Replica {
             log_time: self.expiry.latest(),
             runs_for: self.private_time.as_ref().and(self.time_until_expiry_check()).unwrap_or_default()
                 + LOG_CLOCK_STEP_MAX,
+            deadline: self.loan_deadline(),
         });
         let read_snapshots_revision = self.read_snapshots.open_and_release_counter();
         let loan = self.lent_map_conditions().map(|conditions| LentMapState {

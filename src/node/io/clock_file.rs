@@ -1,0 +1,253 @@
+//! The state file `CLOCK`, which holds a private map's [anchor](crate::node::replica::wall_clock). `storage/FORMAT.md` has its
+//! layout. It may be missing or corrupt: the time for which the map was closed then does not count, and nothing else is lost.
+//!
+//! The file has two records. Releases before 0.6.0 read and overwrite only the *short* one at its start, so they can run between
+//! two runs of this release. The *full* record follows it within the same sector, so both take one write and one sync.
+
+use std::time::Duration;
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::names::LOG_CLOCK_FILE;
+use raftmap_storage::types::{DiskId, Index, Position, Term};
+
+use super::state_files::StateFiles;
+use crate::kv::LogTime;
+use crate::node::membership::files::{StateFileError, append_hash, strip_magic_and_hash};
+use crate::node::replica::wall_clock::{CLOCK_SETTINGS_MAX, ClockSetting};
+use crate::node::replica::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
+
+/// The magic and format version of the short record.
+const SHORT_RECORD_MAGIC: &[u8] = b"RAFTCLCK\x01\0\0\0";
+
+/// The magic and format version of the full record.
+const FULL_RECORD_MAGIC: &[u8] = b"RAFTCLCK\x02\0\0\0";
+
+/// The bytes of the short record.
+const SHORT_RECORD_BYTES: usize = 84;
+
+/// The bytes of both records.
+const CLOCK_FILE_BYTES: usize = 288;
+
+/// Stands for a boot that is unknown.
+const NO_BOOT: BootId = BootId([0; 16]);
+
+/// Stands for the index of a setting without a gap.
+const NO_GAP: Index = Index(u64::MAX);
+
+/// The anchor as releases before 0.6.0 know it: a log time and a wall-clock time that were the same moment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct ShortRecord {
+    term: Term,
+    log_time: LogTime,
+    wall_ms: u64,
+}
+
+impl ShortRecord {
+    /// The short record of `anchor`. If that has never seen a plausible clock, the record has term 0, which is ignored.
+    fn of(anchor: &WallClockAnchor) -> Self {
+        let wall_ms = anchor.latest_wall_ms();
+        Self {
+            term: wall_ms.map_or(Term(0), |_| anchor.term),
+            log_time: anchor.log_time,
+            wall_ms: wall_ms.unwrap_or(0),
+        }
+    }
+}
+
+impl<F: Fs> StateFiles<F> {
+    /// The wall clock for the run that will lead in `term`, on a log whose last entry is at `last`. The anchor is extended to that
+    /// term before the log has it, so that a crash does not make this run look like one without the wall clock.
+    ///
+    /// # Errors
+    /// The disk has failed.
+    pub(in crate::node) fn load_wall_clock(
+        &self,
+        last: Position,
+        term: Term,
+        boot: Option<BootId>,
+        reading: ClockReading,
+    ) -> Result<WallClockMapping, String> {
+        let stored = self.read_clock_anchor(last.term);
+        let has_anchor = stored.is_some();
+        let mut mapping = WallClockMapping::begin_run(stored, (term, last.index), boot, reading);
+
+        // A first anchor needs the log time, which only the replica finds out.
+        if has_anchor {
+            mapping.store_if_due(Duration::ZERO, |anchor| self.store_clock_anchor(anchor))?;
+        }
+        Ok(mapping)
+    }
+
+    /// Whether the run that wrote the log's last entry, of term `logged`, followed the wall clock.
+    pub(in crate::node) fn has_clock_anchor(&self, logged: Term) -> bool {
+        self.read_clock_anchor(logged).is_some()
+    }
+
+    fn read_clock_anchor(&self, logged: Term) -> Option<WallClockAnchor> {
+        self.read_optional(LOG_CLOCK_FILE, CLOCK_FILE_BYTES, decode_clock_file)
+            .filter(|anchor| anchor.term >= logged)
+    }
+
+    /// Makes `CLOCK` durable. `false`: the disk is full.
+    ///
+    /// # Errors
+    /// The disk has failed, for this reason.
+    pub fn store_clock_anchor(&self, anchor: &WallClockAnchor) -> Result<bool, String> {
+        match self.overwrite_durably(LOG_CLOCK_FILE, &encode_clock_file(self.disk_id(), anchor)) {
+            Ok(()) => Ok(true),
+            Err(StateFileError::NoSpace) => Ok(false),
+            Err(StateFileError::Failed(why)) => Err(why),
+        }
+    }
+}
+
+fn encode_clock_file(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
+    [encode_short_record(disk, ShortRecord::of(anchor)), encode_full_record(disk, anchor)].concat()
+}
+
+fn decode_clock_file(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
+    let (short, full) = bytes.split_at_checked(SHORT_RECORD_BYTES)?;
+    let (disk, short) = decode_short_record(short)?;
+    let full = decode_full_record(full).filter(|(own, _)| *own == disk).map(|(_, anchor)| anchor);
+
+    // An older release raises the term at each open. It changes the times only if it no longer follows this anchor.
+    let still_holds =
+        |anchor: &WallClockAnchor| ShortRecord { term: short.term, ..ShortRecord::of(anchor) } == short;
+    let anchor = match full {
+        Some(anchor) if still_holds(&anchor) => {
+            WallClockAnchor { term: anchor.term.max(short.term), ..anchor }
+        }
+        full => WallClockAnchor::from_one_setting(short.term, short.log_time, short.wall_ms, full.as_ref()),
+    };
+    Some((disk, anchor))
+}
+
+fn encode_short_record(disk: DiskId, ShortRecord { term, log_time, wall_ms }: ShortRecord) -> Vec<u8> {
+    let numbers = [term.0, log_time.0, wall_ms].map(u64::to_le_bytes);
+    append_hash([SHORT_RECORD_MAGIC, &disk.0, numbers.as_flattened()].concat())
+}
+
+fn decode_short_record(bytes: &[u8]) -> Option<(DiskId, ShortRecord)> {
+    let (disk, rest) = strip_magic_and_hash(bytes, SHORT_RECORD_MAGIC)?.split_first_chunk()?;
+    let (&[term, log_time, wall_ms], []) = rest.as_chunks() else { return None };
+    let [term, log_time, wall_ms] = [term, log_time, wall_ms].map(u64::from_le_bytes);
+    Some((DiskId(*disk), ShortRecord { term: Term(term), log_time: LogTime(log_time), wall_ms }))
+}
+
+fn encode_full_record(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
+    let WallClockAnchor { term, log_time, boot, uptime_ms, settings } = anchor;
+    let numbers = [term.0, log_time.0, *uptime_ms, settings.len() as u64].map(u64::to_le_bytes);
+
+    // The record has a fixed length, so that it can be overwritten in place.
+    let mut slots = [[[0; 8]; 3]; CLOCK_SETTINGS_MAX];
+    for (slot, ClockSetting { offset_ms, lasted_ms, gap_after }) in slots.iter_mut().zip(settings) {
+        *slot =
+            [offset_ms.to_le_bytes(), lasted_ms.to_le_bytes(), gap_after.unwrap_or(NO_GAP).0.to_le_bytes()];
+    }
+
+    let (boot, slots) = (boot.unwrap_or(NO_BOOT), slots.as_flattened().as_flattened());
+    append_hash([FULL_RECORD_MAGIC, &disk.0, &boot.0, numbers.as_flattened(), slots].concat())
+}
+
+fn decode_full_record(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
+    let (disk, rest) = strip_magic_and_hash(bytes, FULL_RECORD_MAGIC)?.split_first_chunk()?;
+    let (boot, rest) = rest.split_first_chunk()?;
+    let (numbers, slots) = rest.as_chunks::<8>().0.split_first_chunk::<4>()?;
+    let [term, log_time, uptime_ms, count] = numbers.map(u64::from_le_bytes);
+
+    let decode_setting = |&[offset_ms, lasted_ms, gap_after]: &[[u8; 8]; 3]| ClockSetting {
+        offset_ms: i64::from_le_bytes(offset_ms),
+        lasted_ms: u64::from_le_bytes(lasted_ms),
+        gap_after: Some(Index(u64::from_le_bytes(gap_after))).filter(|index| *index != NO_GAP),
+    };
+    let settings =
+        slots.as_chunks().0.get(..usize::try_from(count).ok()?)?.iter().map(decode_setting).collect();
+
+    let boot = Some(BootId(*boot)).filter(|boot| *boot != NO_BOOT);
+    Some((
+        DiskId(*disk),
+        WallClockAnchor { term: Term(term), log_time: LogTime(log_time), boot, uptime_ms, settings },
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::membership::files::tests::{SAMPLE_DISK_ID, check_golden_file};
+
+    const WALL_MS: u64 = 1 << 41;
+
+    fn sample_anchor() -> WallClockAnchor {
+        let settings = vec![
+            ClockSetting { offset_ms: WALL_MS as i64 - 9, lasted_ms: 5, gap_after: Some(Index(6)) },
+            ClockSetting { offset_ms: -2, lasted_ms: 7, gap_after: None },
+        ];
+        WallClockAnchor {
+            term: Term(3),
+            log_time: LogTime(9),
+            boot: Some(BootId([0xb0; 16])),
+            uptime_ms: 4,
+            settings,
+        }
+    }
+
+    #[test]
+    fn the_short_record_of_the_clock_file_has_its_golden_bytes() {
+        let record = ShortRecord { term: Term(3), log_time: LogTime(9), wall_ms: 1 << 40 };
+        let numbers = "030000000000000009000000000000000000000000010000";
+        let golden = format!("52414654434c434b01000000{}{numbers}", "d1".repeat(16));
+        let bytes = encode_short_record(SAMPLE_DISK_ID, record);
+        check_golden_file(&bytes, &golden, decode_short_record, (SAMPLE_DISK_ID, record));
+        assert_eq!(bytes.len(), SHORT_RECORD_BYTES);
+    }
+
+    #[test]
+    fn the_full_record_of_the_clock_file_has_its_golden_bytes() {
+        let golden = [
+            "52414654434c434b02000000",
+            &"d1".repeat(16),
+            &"b0".repeat(16),
+            "0300000000000000090000000000000004000000000000000200000000000000",
+            "f7ffffffff01000005000000000000000600000000000000",
+            "feffffffffffffff0700000000000000ffffffffffffffff",
+            &"00".repeat(48),
+        ];
+        let bytes = encode_full_record(SAMPLE_DISK_ID, &sample_anchor());
+        check_golden_file(&bytes, &golden.concat(), decode_full_record, (SAMPLE_DISK_ID, sample_anchor()));
+        assert_eq!(SHORT_RECORD_BYTES + bytes.len(), CLOCK_FILE_BYTES);
+    }
+
+    #[test]
+    fn an_older_release_may_overwrite_the_short_record() {
+        let anchor = sample_anchor();
+        let overwrite = |record: ShortRecord, length: usize| {
+            let mut bytes = encode_clock_file(SAMPLE_DISK_ID, &anchor);
+            bytes.splice(..SHORT_RECORD_BYTES, encode_short_record(SAMPLE_DISK_ID, record));
+            decode_clock_file(&bytes[..length]).unwrap().1
+        };
+        let own = ShortRecord::of(&anchor);
+        assert_eq!(own, ShortRecord { term: Term(3), log_time: LogTime(9), wall_ms: WALL_MS });
+        assert_eq!(overwrite(own, CLOCK_FILE_BYTES), anchor);
+
+        let extended = ShortRecord { term: Term(4), ..own };
+        assert_eq!(
+            overwrite(extended, CLOCK_FILE_BYTES),
+            WallClockAnchor { term: Term(4), ..anchor.clone() }
+        );
+
+        let set_back = ShortRecord { wall_ms: WALL_MS - 5_000, ..extended };
+        let found = overwrite(set_back, CLOCK_FILE_BYTES);
+        assert_eq!((found.term, found.boot, found.latest_wall_ms()), (Term(4), None, Some(WALL_MS)));
+        assert_eq!(overwrite(set_back, SHORT_RECORD_BYTES).latest_wall_ms(), Some(WALL_MS - 5_000));
+    }
+
+    #[test]
+    fn an_older_release_ignores_the_anchor_of_a_clock_that_was_never_set() {
+        let anchor = WallClockAnchor { settings: Vec::new(), ..sample_anchor() };
+        assert_eq!(ShortRecord::of(&anchor).term, Term(0));
+        assert_eq!(
+            decode_clock_file(&encode_clock_file(SAMPLE_DISK_ID, &anchor)),
+            Some((SAMPLE_DISK_ID, anchor))
+        );
+    }
+}

@@ -1,0 +1,260 @@
+//! Stories of a wrong clock, each with the true time by which log time ends up early or late.
+
+use super::*;
+
+const MINUTE: i64 = 60_000;
+const HOUR: i64 = 60 * MINUTE;
+const DAY: i64 = 24 * HOUR;
+const YEAR: i64 = 365 * DAY;
+
+/// The true time at the start of a story: 2040.
+const START_MS: i64 = 70 * YEAR;
+/// The error of a clock that shows 1970, or any time before it.
+const UNSET: i64 = -100 * YEAR;
+
+#[derive(Clone, Copy, Debug)]
+enum Event {
+    /// Time passes while the map is open.
+    Run(i64),
+    /// The clock gets this error while the map is open.
+    Set(i64),
+    /// The map is closed for some time, and opened in the same boot under a clock with this error.
+    Reopen(i64, i64),
+    /// The machine is off for some time, and the map is opened under a clock with this error.
+    Reboot(i64, i64),
+    /// An entry sets a TTL.
+    WriteTtl,
+    /// The power is cut, and the machine is off for some time. The log has no entry since the last one that has set a TTL.
+    PowerCut(i64, i64),
+}
+use Event::*;
+
+/// A machine with one map, whose log has the latest log time unless the power is cut.
+struct Machine {
+    elapsed_ms: i64,
+    error_ms: i64,
+    boot: u8,
+    booted_at_ms: i64,
+    log: LogProgress,
+    logged: LogTime,
+    stored: Option<WallClockAnchor>,
+    stores: u32,
+    mapping: Option<WallClockMapping>,
+}
+
+impl Machine {
+    fn after(error_ms: i64, story: &[Event]) -> Self {
+        let zero = Index(0);
+        let log = LogProgress {
+            term: Term(0),
+            latest: LogTime(0),
+            last_index: zero,
+            applied: zero,
+            last_ttl_write: zero,
+        };
+        let mut machine = Self {
+            elapsed_ms: 0,
+            error_ms,
+            boot: 1,
+            booted_at_ms: -MINUTE,
+            log,
+            logged: LogTime(0),
+            stored: None,
+            stores: 0,
+            mapping: None,
+        };
+        machine.open();
+        story.iter().for_each(|event| machine.live(*event));
+        machine
+    }
+
+    fn reading(&self) -> ClockReading {
+        let wall_ms = (START_MS + self.elapsed_ms + self.error_ms).max(0) as u64;
+        ClockReading { wall_ms, uptime_ms: (self.elapsed_ms - self.booted_at_ms) as u64 }
+    }
+
+    fn append_entry(&mut self) {
+        self.log.last_index = self.log.last_index.next();
+        self.log.applied = self.log.last_index;
+    }
+
+    fn store_if_due(&mut self) {
+        let store = |anchor: &WallClockAnchor| {
+            self.stored = Some(anchor.clone());
+            self.stores += 1;
+            Ok::<_, ()>(true)
+        };
+        self.mapping.as_mut().unwrap().store_if_due(Duration::ZERO, store).unwrap();
+    }
+
+    fn open(&mut self) {
+        self.log.term = self.log.term.next();
+        let (run, boot) = ((self.log.term, self.log.last_index), Some(BootId([self.boot; 16])));
+        self.mapping = Some(WallClockMapping::begin_run(self.stored.clone(), run, boot, self.reading()));
+        if self.stored.is_some() {
+            self.store_if_due();
+        }
+        self.append_entry();
+        self.read_clocks();
+    }
+
+    fn read_clocks(&mut self) {
+        let reading = self.reading();
+        let mapping = self.mapping.as_mut().unwrap();
+        self.log.latest = mapping.read_log_time(reading, self.log);
+        mapping.schedule_checkpoint(reading.wall_ms);
+        self.store_if_due();
+    }
+
+    fn live(&mut self, event: Event) {
+        match event {
+            Run(time_ms) => self.elapsed_ms += time_ms,
+            Set(error_ms) => self.error_ms = error_ms,
+            Reopen(time_ms, error_ms) => {
+                (self.elapsed_ms, self.error_ms) = (self.elapsed_ms + time_ms, error_ms);
+                self.open();
+            }
+            Reboot(time_ms, error_ms) => {
+                self.boot += 1;
+                self.booted_at_ms = self.elapsed_ms + time_ms - MINUTE;
+                self.live(Reopen(time_ms, error_ms));
+            }
+            WriteTtl => {
+                self.append_entry();
+                (self.log.last_ttl_write, self.logged) = (self.log.last_index, self.log.latest);
+            }
+            PowerCut(time_ms, error_ms) => {
+                self.log.latest = self.logged;
+                self.live(Reboot(time_ms, error_ms));
+            }
+        }
+        self.read_clocks();
+    }
+
+    /// By how much a TTL from the start of the story ends late.
+    fn late_ms(&self) -> i64 {
+        self.elapsed_ms - self.log.latest.0 as i64
+    }
+}
+
+/// The map is created under a clock with the error `error_ms`. After `story`, its first TTLs end late by `late_ms`.
+#[track_caller]
+fn check(error_ms: i64, story: &[Event], late_ms: i64) {
+    assert_eq!(Machine::after(error_ms, story).late_ms(), late_ms, "{story:?}");
+}
+
+#[test]
+fn no_jump_of_the_clock_within_a_boot_moves_a_ttl() {
+    let errors = [0, 3_000, -3_000, HOUR, -HOUR, 30 * YEAR, -10 * YEAR, UNSET];
+    for (first, second, third) in
+        errors.iter().flat_map(|a| errors.iter().flat_map(move |b| errors.map(|c| (*a, *b, c))))
+    {
+        check(
+            first,
+            &[Run(HOUR), Set(second), WriteTtl, Run(HOUR), Reopen(DAY, third), Run(HOUR), Set(0)],
+            0,
+        );
+    }
+}
+
+#[test]
+fn the_time_between_boots_counts_once_a_late_clock_is_corrected() {
+    check(0, &[Run(DAY), Reboot(HOUR, 0)], 0);
+    for late in [UNSET, -YEAR, -2 * HOUR] {
+        check(0, &[Run(DAY), Reboot(HOUR, late), Run(MINUTE)], HOUR);
+        check(0, &[Run(DAY), Reboot(HOUR, late), Run(MINUTE), Set(0)], 0);
+        check(0, &[Run(DAY), Reboot(HOUR, late), Reopen(MINUTE, 0)], 0);
+        check(0, &[Run(DAY), Reboot(HOUR, late), Reboot(HOUR, late), Reboot(HOUR, 0)], 0);
+        check(0, &[Run(DAY), Set(late), WriteTtl, Run(HOUR), Reboot(HOUR, 0)], 0);
+    }
+
+    // The clock is corrected in steps, in one boot and over several.
+    let steps = [UNSET, -9 * YEAR, -8 * YEAR, -7 * YEAR, -6 * YEAR, -YEAR, -2 * DAY, 0];
+    check(0, &[&[Run(DAY), Reboot(HOUR, UNSET)], &steps.map(Set)[..]].concat(), 0);
+    check(0, &[&[Run(DAY)], &steps.map(|error| Reboot(HOUR, error))[..]].concat(), 0);
+}
+
+#[test]
+fn a_correction_ends_no_ttl_that_was_set_under_the_late_clock() {
+    for late in [UNSET, -YEAR] {
+        check(0, &[Run(DAY), Reboot(40 * DAY, late), WriteTtl, Set(0)], 40 * DAY);
+        check(0, &[Run(DAY), Reboot(40 * DAY, late), WriteTtl, Set(0), Reboot(HOUR, 0)], 40 * DAY);
+        check(0, &[Run(DAY), Reboot(40 * DAY, late), WriteTtl, Reboot(HOUR, 0)], 40 * DAY + HOUR);
+    }
+}
+
+#[test]
+fn a_gap_is_not_counted_while_an_entry_may_still_set_a_ttl() {
+    let mut machine = Machine::after(0, &[Run(DAY), Reboot(HOUR, UNSET)]);
+    machine.log.last_index = machine.log.last_index.next();
+    machine.live(Set(0));
+    assert_eq!(machine.late_ms(), HOUR);
+
+    machine.log.applied = machine.log.last_index;
+    machine.read_clocks();
+    assert_eq!(machine.late_ms(), 0);
+}
+
+#[test]
+fn a_map_that_was_created_under_a_late_clock_loses_no_key() {
+    check(UNSET, &[Run(DAY), Reboot(HOUR, 0), Reboot(DAY, 0)], HOUR);
+    check(UNSET, &[Run(DAY), Set(0), Reboot(HOUR, 0)], 0);
+    check(-YEAR, &[Run(DAY), Set(0), Reboot(HOUR, 0)], 0);
+    check(-YEAR, &[Run(DAY), Set(0), Reboot(HOUR, -2 * HOUR), Set(0)], 0);
+}
+
+#[test]
+fn a_clock_that_was_ahead_stops_no_ttl() {
+    check(0, &[Run(DAY), Set(HOUR), Set(2 * HOUR), Run(MINUTE), Set(0), Reboot(DAY, 0)], 0);
+    check(0, &[Run(DAY), Set(YEAR), Run(9 * DAY), Reboot(HOUR, 0), WriteTtl, Reboot(DAY, 0)], 0);
+    check(0, &[Run(DAY), Set(YEAR), Reboot(HOUR, UNSET), Set(0)], 0);
+    check(YEAR, &[Run(HOUR), Set(0), Run(HOUR), Reboot(DAY, 0)], 0);
+
+    // A second jump goes beyond the first, whose gap is still open.
+    let first = [Set(0), Reboot(0, UNSET), WriteTtl, Set(0), Run(DAY)];
+    check(YEAR, &[&[Run(DAY)][..], &first, &[Set(2 * YEAR), Reboot(HOUR, 0)]].concat(), 0);
+
+    // The right clock is believed once it has lasted as long as the wrong one, or for a day, over any number of boots.
+    let shift = [Run(8 * HOUR), Reboot(16 * HOUR, 0)];
+    check(YEAR, &[&[Run(30 * DAY), Set(0)][..], &shift, &shift, &shift, &shift].concat(), 32 * HOUR);
+}
+
+#[test]
+fn a_clock_that_is_never_set_loses_at_most_half_of_a_run_to_a_power_cut() {
+    let story = [&[WriteTtl][..], &[Run(MINUTE); 100], &[PowerCut(0, UNSET)]].concat();
+    check(UNSET, &story, 36 * MINUTE);
+}
+
+#[test]
+fn histories_that_look_the_same_have_the_same_outcome() {
+    // A clock that is ahead at a boot looks like a long gap.
+    check(0, &[Run(DAY), Reboot(HOUR, YEAR), Set(0), Run(DAY), Reboot(HOUR, 0)], -YEAR);
+    // So does the right clock, if the map has only seen a late one.
+    check(-YEAR, &[Run(DAY), Reboot(HOUR, 0)], -YEAR);
+    // The correction of a clock that was restored at the boot looks like a jump ahead.
+    check(0, &[Run(DAY), Reboot(HOUR, -HOUR), Set(0), Reboot(DAY, 0)], HOUR);
+}
+
+#[test]
+fn a_right_clock_costs_one_store_for_each_open_and_none_at_rest() {
+    let story =
+        [Run(DAY), Reopen(HOUR, 0), WriteTtl, Run(YEAR), Reboot(HOUR, 0), Run(DAY), PowerCut(HOUR, 0)];
+    let machine = Machine::after(0, &story);
+    assert_eq!((machine.stores, machine.late_ms()), (4, 0));
+}
+
+#[test]
+fn the_anchor_of_an_older_release_is_not_moved_by_a_late_clock() {
+    let rewritten_by_older_release = |error_ms: i64, is_overwritten: bool| {
+        let mut machine = Machine::after(0, &[WriteTtl, Run(DAY), Set(error_ms)]);
+        let overwritten = machine.stored.take().filter(|_| is_overwritten);
+        let (LogProgress { term, latest, .. }, wall_ms) = (machine.log, machine.reading().wall_ms);
+        machine.stored = Some(WallClockAnchor::from_one_setting(term, latest, wall_ms, overwritten.as_ref()));
+        machine.live(Reopen(HOUR, UNSET));
+        machine.live(Set(0));
+        machine.late_ms()
+    };
+    assert_eq!(rewritten_by_older_release(0, false), 0);
+    assert_eq!(rewritten_by_older_release(UNSET, false), HOUR);
+    assert_eq!(rewritten_by_older_release(-YEAR, true), HOUR);
+}
