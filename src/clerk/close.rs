@@ -131,3 +131,54 @@ impl Clerk {
         self.shared.close();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+
+    use super::*;
+    use crate::clerk::DEFAULT_DEADLINE;
+    use crate::clerk::connection::link::{ConnectionListener, LocalServer, SendOutcome};
+    use crate::kv::SessionId;
+    use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
+
+    /// A host whose requests the test reads.
+    struct Host(UnboundedSender<Request>);
+
+    impl LocalServer for Host {
+        fn send(&self, request: Request) -> SendOutcome {
+            let _test_has_ended = self.0.send(request);
+            SendOutcome::Sent
+        }
+    }
+
+    /// How long the close of a guest takes, on a paused clock, whose host has opened its session and is then stopped.
+    async fn close_time(has_write_in_flight: bool) -> Duration {
+        let guest = Clerk::for_shared_map();
+        let (host, mut requests) = unbounded_channel();
+        let connection = guest.attach_host(Arc::new(Host(host)));
+        let writer = guest.clone();
+        let write = tokio::spawn(async move { writer.put("key", "value").await });
+
+        let open = requests.recv().await.unwrap();
+        assert_eq!(open.body, RequestBody::Open);
+        let opened = ResponseBody::Opened { session: SessionId(1) };
+        connection.on_response(Ok(Response { id: open.id, body: Ok(opened) }));
+        let put = requests.recv().await.unwrap();
+        if !has_write_in_flight {
+            connection
+                .on_response(Ok(Response { id: put.id, body: Err(Refusal::TooLarge { what: "it".into() }) }));
+            write.await.unwrap().unwrap_err();
+        }
+
+        let began = Instant::now();
+        guest.close_gracefully(DEFAULT_DEADLINE).await;
+        began.elapsed()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_guest_closes_promptly_beside_a_stopped_host() {
+        assert!(close_time(false).await < 2 * GUEST_SESSION_TIMEOUT);
+        assert!((GUEST_WRITES_TIMEOUT..2 * GUEST_WRITES_TIMEOUT).contains(&close_time(true).await));
+    }
+}

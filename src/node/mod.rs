@@ -389,8 +389,7 @@ impl Node {
     /// directory.
     ///
     /// A `Clerk` from a member's `Node` outlives it as a client of the other members, and its locks stay held until they are
-    /// dropped. `Map::close` ends all handles of its map; their locks then expire after their TTL. A forked child keeps a
-    /// member's UDP port bound until it exits or calls `exec`.
+    /// dropped. `Map::close` ends all handles of its map; their locks then expire after their TTL.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
