@@ -225,7 +225,7 @@ mod tests {
         overlay.persist(&file, path);
         assert_eq!(overlay.open(&base, path, false).unwrap().map().unwrap(), b"\0\0abc".as_slice());
         overlay.remove(&base, path).unwrap();
-        assert!(lock(&overlay.0).is_empty());
+        assert!(lock(&overlay.files).is_empty());
     }
 
     #[test]
@@ -248,7 +248,7 @@ mod tests {
         let base = BaseDir::of(dir.path()).unwrap();
         let file = overlay.open(&base, Path::new("file"), false).unwrap();
         assert_eq!(file.map().unwrap(), b"frames".as_slice());
-        assert!(lock(&overlay.0).is_empty());
+        assert!(lock(&overlay.files).is_empty());
     }
 
     /// A pipe stands for a file whose sync fails.
