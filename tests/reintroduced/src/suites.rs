@@ -25,6 +25,7 @@ const BINARIES: &[Binary] = &[
     binary("lab", "raftmap-tests", Some("lab")),
     binary("cluster", "raftmap-tests", Some("cluster")),
     binary("embedding", "raftmap-tests", Some("embedding")),
+    binary("cli", "raftmap-tests", Some("cli")),
     binary("slow", "raftmap-tests", Some("slow")),
     binary("hostile", "raftmap-tests", Some("hostile")),
     binary("storage", "raftmap-storage", None),
