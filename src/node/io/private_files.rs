@@ -35,9 +35,9 @@ pub(in crate::node) fn read_machine_clocks() -> (Option<BootId>, ClockReading) {
 /// A text that two processes have in common only if their uptimes can be compared. A time namespace shifts the uptime.
 #[cfg(not(target_os = "macos"))]
 fn describe_boot() -> Option<String> {
-    let id =
-        std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok().filter(|id| !id.trim().is_empty())?;
-    Some(id + &std::fs::read_to_string("/proc/self/timens_offsets").unwrap_or_default())
+    let read = |path: &str| raftmap_process::without_forks(|| std::fs::read_to_string(path)).ok();
+    let id = read("/proc/sys/kernel/random/boot_id").filter(|id| !id.trim().is_empty())?;
+    Some(id + &read("/proc/self/timens_offsets").unwrap_or_default())
 }
 
 /// A text that two processes have in common only if their uptimes can be compared.
