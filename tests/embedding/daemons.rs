@@ -210,6 +210,24 @@ fn mask_of(signals: &[Signal]) -> u64 {
     signals.iter().map(|signal| 1 << (signal.as_raw() - 1)).sum()
 }
 
+/// A message of the program would overwrite that file.
+#[test]
+fn no_file_of_a_map_takes_the_place_of_a_standard_stream_that_a_daemon_has_closed() {
+    run_in_own_process(|dir| {
+        let has_only_null_streams = |()| {
+            fork::close_fd().unwrap();
+            let _map = Map::open_with(dir, OpenOptions::new().shared()).unwrap();
+            for stream in 0..3 {
+                assert_eq!(
+                    std::fs::read_link(format!("/proc/self/fd/{stream}")).unwrap(),
+                    Path::new("/dev/null")
+                );
+            }
+        };
+        run_in_forked_child((), has_only_null_streams);
+    });
+}
+
 #[test]
 fn every_thread_of_a_map_blocks_asynchronous_signals_and_the_programs_threads_are_unchanged() {
     let asynchronous = mask_of(&[

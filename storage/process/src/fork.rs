@@ -23,7 +23,7 @@ use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::{AtomicBool, AtomicPtr, AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockWriteGuard};
 
-use rustix::fs::{FileType, fstat};
+use rustix::fs::{FileType, Mode, OFlags, fstat};
 
 use crate::lock;
 
@@ -179,7 +179,28 @@ pub fn without_forks<T>(work: impl FnOnce() -> T) -> T {
     }
     let _mark = GateMark;
     let _gate = REGISTRY.get().gate.read().unwrap_or_else(PoisonError::into_inner);
+    fill_standard_streams();
     work()
+}
+
+/// Puts `/dev/null` in the place of each standard stream that the program has closed, as a daemon may. The system gives out the
+/// lowest free number, so a log segment could otherwise become standard output, and the program's next message would overwrite it.
+fn fill_standard_streams() {
+    // SAFETY: the call only asks whether the number is open.
+    let is_closed = |descriptor| unsafe { libc::fcntl(descriptor, libc::F_GETFD) } == -1;
+
+    while (0..=libc::STDERR_FILENO).any(is_closed) {
+        // Without `CLOEXEC`, as a standard stream is. Where there is no `/dev/null`, a directory takes no write either.
+        let null = rustix::fs::open("/dev/null", OFlags::RDWR, Mode::empty());
+        let Ok(filler) = null.or_else(|_| rustix::fs::open("/", OFlags::RDONLY, Mode::empty())) else {
+            return;
+        };
+
+        // Another thread may have filled the place meanwhile.
+        if filler.as_raw_fd() <= libc::STDERR_FILENO {
+            std::mem::forget(filler);
+        }
+    }
 }
 
 /// A file or socket that is closed in every forked child.

@@ -5,7 +5,7 @@
 //!
 //! | module | rule |
 //! |---|---|
-//! | [`fork`] | a forked child has none of the library's descriptors |
+//! | [`fork`] | a forked child has none of the library's descriptors, and none of them is a standard stream |
 //! | [`threads`] | a thread of the library takes none of the program's signals |
 //! | `runtime`, `socket` | a runtime of the library needs no descriptor that outlives it |
 
