@@ -73,7 +73,8 @@ const HIDING_IMPORTS: &[&str] = &[
 
 pub(crate) fn find_unguarded_descriptors_and_threads(source: &Source) -> Vec<String> {
     let is_within = |places: &[&str]| places.iter().any(|place| source.path.starts_with(place));
-    if !is_within(LIBRARY_DIRS) || is_within(PROGRAM_PATHS) || source.path.contains("/tests") {
+    let has_only_tests = source.path.contains("/tests") || source.path.ends_with("_tests.rs");
+    if !is_within(LIBRARY_DIRS) || is_within(PROGRAM_PATHS) || has_only_tests {
         return Vec::new();
     }
 
