@@ -97,6 +97,11 @@ impl Clerk {
         self.shared.refuse_new_calls();
     }
 
+    /// Whether a caller waits for a write that may have been executed.
+    pub(crate) fn has_writes_in_flight(&self) -> bool {
+        self.shared.apply_input(|state, _| state.machine.has_writes_in_flight())
+    }
+
     /// Refuses new calls, lets the writes that were sent end, and closes the session. Gives up after `timeout`, and sooner as the
     /// guest of a shared map.
     pub(crate) async fn close_gracefully(&self, timeout: Duration) {
@@ -109,7 +114,7 @@ impl Clerk {
             if is_guest { left.min(as_guest) } else { left }
         };
 
-        while self.shared.apply_input(|state, _| state.machine.has_writes_in_flight()) {
+        while self.has_writes_in_flight() {
             if time_left(GUEST_WRITES_TIMEOUT.saturating_sub(began.elapsed())).is_zero() {
                 return;
             }

@@ -236,6 +236,7 @@ impl OpenOptions {
     /// | with | the command |
     /// |---|---|
     /// | `shared()` | stands in while the map has no host, and gives way to any program |
+    /// | `shared().read_only()` | goes on as with `read_only()` alone if no host follows the one that it has joined |
     /// | `read_only()` alone | takes no lock, and may fail with `OpenError::InUse` if a program starts during the open |
     ///
     /// A host that does not answer the open, and a takeover, are waited for until `timeout`.
@@ -246,12 +247,12 @@ impl OpenOptions {
     }
 
     pub(super) fn role(&self) -> Role {
-        if self.never_hosts || self.is_read_only {
-            Role::Guest
-        } else if self.command_timeout.is_some() {
-            Role::StandIn
-        } else {
-            Role::Heir
+        match (self.is_read_only, self.command_timeout.is_some()) {
+            _ if self.never_hosts => Role::Guest,
+            (true, false) => Role::Guest,
+            (true, true) => Role::Reader,
+            (false, true) => Role::StandIn,
+            (false, false) => Role::Heir,
         }
     }
 

@@ -4,7 +4,8 @@
 //! guest  the hello, in one message with a descriptor of NODE:
 //!        "RAFTGUES", protocol (u32), client protocol (u32), newest cluster version (u32), may host (u8)
 //! host   a frame: "RAFTHOST", protocol (u32), and then
-//!        0, wall-clock TTLs (u8), restore epoch (u32), has a cluster id (u8), that id (16)     a welcome
+//!        0, wall-clock TTLs (u8), restore epoch (u32), has a cluster id (u8), that id (16),    a welcome
+//!           since 0.6.0 the device and the inode of the host's directory (u64 each)
 //!        1, the reason as text                                                                 or a refusal
 //! both   frames with the requests and responses of the client protocol
 //! ```
@@ -70,6 +71,8 @@ pub struct HostWelcome {
     pub era: u32,
     /// The cluster id.
     pub cluster_id: Option<ClusterUuid>,
+    /// The device and the inode of the host's directory. `None` from a host of 0.5.0.
+    pub directory: Option<[u64; 2]>,
 }
 
 /// The host's answer to a hello. The error is why it refuses the guest.
@@ -79,11 +82,12 @@ pub type HostAnswer = Result<HostWelcome, String>;
 pub fn encode_answer(answer: &HostAnswer) -> Vec<u8> {
     let mut body = [ANSWER_MAGIC, &SHARING_PROTOCOL.to_le_bytes()].concat();
     match answer {
-        Ok(HostWelcome { wall_clock_ttls, era, cluster_id }) => {
+        Ok(HostWelcome { wall_clock_ttls, era, cluster_id, directory }) => {
             body.extend([0, u8::from(*wall_clock_ttls)]);
             body.extend(era.to_le_bytes());
             body.push(cluster_id.is_some().into());
             body.extend(cluster_id.map_or([0; 16], ClusterUuid::to_bytes));
+            body.extend(directory.iter().flatten().flat_map(|number| number.to_le_bytes()));
         }
         Err(why) => {
             body.push(1);
@@ -100,11 +104,13 @@ pub fn decode_answer(body: &[u8]) -> Option<HostAnswer> {
         [0, wall_clock_ttls, rest @ ..] => {
             let (era, rest) = rest.split_first_chunk()?;
             let (has_id, rest) = rest.split_first()?;
-            let id = ClusterUuid::from_bytes(*rest.first_chunk()?);
+            let (id, rest) = rest.split_first_chunk()?;
+            let directory = rest.as_chunks().0.first_chunk().map(|numbers| numbers.map(u64::from_le_bytes));
             Some(Ok(HostWelcome {
                 wall_clock_ttls: *wall_clock_ttls != 0,
                 era: u32::from_le_bytes(*era),
-                cluster_id: (*has_id != 0).then_some(id),
+                cluster_id: (*has_id != 0).then_some(ClusterUuid::from_bytes(*id)),
+                directory,
             }))
         }
         [1, why @ ..] => Some(Err(String::from_utf8_lossy(why).into())),
@@ -166,8 +172,12 @@ mod tests {
     #[test]
     fn the_answers_have_their_golden_bytes() {
         let cluster_id = Some(ClusterUuid::from_bytes(*b"0123456789abcdef"));
-        let welcome = HostWelcome { wall_clock_ttls: true, era: 2, cluster_id };
-        let cases: [(HostAnswer, &[u8]); 2] = [
+        let welcome = HostWelcome { wall_clock_ttls: true, era: 2, cluster_id, directory: None };
+        let cases: [(HostAnswer, &[u8]); 3] = [
+            (
+                Ok(HostWelcome { directory: Some([7, 9]), ..welcome }),
+                b"\x33\0\0\0RAFTHOST\x01\0\0\0\0\x01\x02\0\0\0\x010123456789abcdef\x07\0\0\0\0\0\0\0\x09\0\0\0\0\0\0\0",
+            ),
             (Ok(welcome), b"\x23\0\0\0RAFTHOST\x01\0\0\0\0\x01\x02\0\0\0\x010123456789abcdef"),
             (Err("no".into()), b"\x0f\0\0\0RAFTHOST\x01\0\0\0\x01no"),
         ];

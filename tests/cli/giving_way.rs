@@ -63,6 +63,44 @@ fn an_export_that_is_not_read_keeps_no_program_out_and_stays_of_its_moment() {
 }
 
 #[test]
+fn a_scan_goes_on_by_itself_when_the_last_host_has_closed() {
+    let dir = tempfile::tempdir().unwrap();
+    fill(dir.path());
+    let host = Map::open_with(dir.path(), OpenOptions::new().shared()).unwrap();
+    let scan = start_unread(&mut command(dir.path(), TIMEOUT, &["scan", "key/"]));
+    host.close().unwrap();
+    assert_eq!(finish(scan).expect_code(0).stdout.split(|byte| *byte == b'\n').count(), PAIRS as usize + 1);
+}
+
+#[test]
+fn no_write_of_a_command_is_left_in_doubt_by_programs_that_do_not_share_the_map() {
+    let source = tempfile::tempdir().unwrap();
+    let lines = source.path().join("lines").display().to_string();
+    let line = |number| format!("{{\"key\":\"key/{number:05}\",\"value\":\"value\"}}\n");
+    std::fs::write(&lines, String::from_iter((0..6_000).map(line))).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    Map::open(dir.path()).unwrap().close().unwrap();
+    let mut import =
+        RunningProcess::start(&mut command(dir.path(), TIMEOUT, &["import", "--partial", &lines]));
+
+    // Each program starts as soon as the import writes again.
+    let keys_in_log = || {
+        let files = dir.path().read_dir().unwrap().flatten();
+        let segments = files.filter(|file| file.file_name().to_string_lossy().starts_with("seg-"));
+        let written = |bytes: Vec<u8>| bytes.windows(4).filter(|part| part == b"key/").count();
+        segments.flat_map(|file| std::fs::read(file.path())).map(written).sum::<usize>()
+    };
+    for _ in 0..4 {
+        let before = keys_in_log();
+        eventually_blocking("a write", || (import.has_ended() || keys_in_log() != before).then_some(()));
+        Map::open_with(dir.path(), OpenOptions::new().lock_timeout(DEADLINE)).unwrap().close().unwrap();
+    }
+
+    import.wait_output().expect_code(0);
+    assert_eq!(Map::open(dir.path()).unwrap().len().unwrap(), 6_000);
+}
+
+#[test]
 fn a_dump_that_is_not_read_keeps_no_program_out_and_says_that_one_has_come() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap();

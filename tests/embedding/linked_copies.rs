@@ -34,7 +34,14 @@ fn no_open_of_a_linked_copy_gets_in_beside_the_host_of_the_original() {
         let holder = format!("process {} hosts it through another path", std::process::id());
         assert!(refusal.contains(&holder) && !refusal.contains("OpenOptions::shared"), "{refusal}");
     }
-    assert!(refusal(OpenOptions::new()).contains("is in use"));
+    for options in [OpenOptions::new(), OpenOptions::new().read_only()] {
+        assert!(refusal(options).contains("is in use"));
+    }
+
+    // The copy looks hosted while another open holds its directory for a moment.
+    let copy_dir = std::fs::File::open(&copy).unwrap();
+    rustix::fs::flock(&copy_dir, rustix::fs::FlockOperation::LockExclusive).unwrap();
+    assert!(refusal(shared().guest()).contains("through another path"));
 
     // The original is not disturbed: it still takes guests, and changes its host.
     assert_eq!(open(&original).add("sum", 1).unwrap(), 1);

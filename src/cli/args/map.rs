@@ -121,7 +121,7 @@ async fn try_open(dir: &Path, map_use: MapUse, timeout: Duration) -> Result<(Nod
     match map_use {
         MapUse::Watch => as_guest(options.read_only().guest()).await,
         MapUse::Lock => as_guest(options.guest()).await,
-        MapUse::Read => match as_guest(options.clone().read_only().guest()).await {
+        MapUse::Read => match as_guest(options.clone().read_only().shared()).await {
             Err(StartError::NoHost { .. }) => alone(options.read_only()).await,
             joined => joined,
         },

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
 use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, PEERS, RESTORE_LINEAGE_FILE, SCRUB_PROGRESS_FILE};
+use raftmap_storage::os::Interruption;
 use raftmap_storage::types::{ClusterId, DiskId};
 use raftmap_storage::{DirGuard, disk_of};
 
@@ -140,6 +141,10 @@ impl<F: Fs> StateFiles<F> {
         decode: impl FnOnce(&[u8]) -> Option<(DiskId, T)>,
     ) -> Option<T> {
         let bytes = read_up_to(&self.fs, &self.dir, name, bytes_max).transpose()?;
+        if bytes.as_ref().is_err_and(Interruption::has_caused) {
+            return None;
+        }
+
         let Some((disk, content)) = bytes.ok().and_then(|bytes| decode(&bytes)) else {
             tracing::warn!(dir = %self.dir.display(), "{name} cannot be read: some keys with a TTL live longer");
             return None;

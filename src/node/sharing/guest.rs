@@ -86,6 +86,11 @@ impl HostConnection {
         let unknown = || Err("it speaks another protocol: run the same release in both".into());
         let answer = reader.next_frame()?.and_then(decode_answer).unwrap_or_else(unknown);
         let welcome = answer.map_err(JoinError::Refused)?;
+
+        // A copy that is made of hard links has the original's socket, but is another map.
+        if welcome.directory.is_some_and(|theirs| Some(theirs) != dir.device_and_inode()) {
+            return Err(JoinError::NoHost);
+        }
         let link = HostLink { stream, welcome, dir: dir.clone(), runtime: Handle::current() };
         Ok(Self { link: Arc::new(link), reader })
     }

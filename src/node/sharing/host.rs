@@ -119,6 +119,7 @@ impl Host {
             wall_clock_ttls: self.wall_clock_ttls,
             era: self.node.restore_epoch().unwrap_or(0),
             cluster_id: self.node.cluster_id(),
+            directory: self.dir.device_and_inode(),
         })));
         let connection = GuestConnection::new(&self, stream, access);
         let error = tokio::select! {

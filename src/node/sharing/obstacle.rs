@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use raftmap_storage::fs::LOCK;
 use raftmap_storage::os::socket::SOCKET;
 use raftmap_storage::os::{Occupant, SharedDir};
 use raftmap_storage::{OpenError, has_log};
@@ -25,7 +26,7 @@ impl Obstacle<'_> {
         if !self.error.is_absence() {
             return StartError::NotShared { dir, why: self.error.to_string() };
         }
-        if self.role == Role::Guest && self.lacks_log() {
+        if !self.role.may_write_files() && self.lacks_log() {
             return StartError::NoMap { dir };
         }
 
@@ -70,14 +71,17 @@ impl Obstacle<'_> {
         let host = self.writer();
 
         match (occupant, &self.error) {
-            (Occupant::HostByOtherPath, _) => Some(format!("{host} hosts it {OTHER_PATH}")),
             (Occupant::Guests, _) if self.dir.may_have_old_host_by_other_path() => Some(format!(
                 "{host} of release 0.5.0 may host it {OTHER_PATH}; if it has ended, delete its `{SOCKET}`"
             )),
-            (Occupant::Host, JoinError::NoHost) if !self.path.join(SOCKET).exists() => {
-                Some(format!("{host} hosts it, but `{SOCKET}` was deleted: restart that process"))
+            (Occupant::HostByOtherPath, _) => Some(format!("{host} hosts it {OTHER_PATH}")),
+            (Occupant::Host, JoinError::NoHost) => {
+                Some(match [SOCKET, LOCK].into_iter().find(|name| !self.path.join(name).exists()) {
+                    Some(name) => format!("{host} hosts it, but `{name}` was deleted: restart that process"),
+                    None => format!("{host} is taking it over, or hosts it {OTHER_PATH}"),
+                })
             }
-            (Occupant::Host, _) | (_, JoinError::HostLeft) => Some(format!(
+            (_, JoinError::HostLeft) => Some(format!(
                 "{host} has taken it, but has served no guest: it is a `raftmap` command that writes, or its takeover fails, \
                  and its log says why"
             )),
@@ -93,7 +97,7 @@ impl Obstacle<'_> {
             Occupant::Readers => {
                 "a takeover waits until the read-only opens of other processes are closed".into()
             }
-            _ if self.role == Role::Guest => {
+            _ if !self.role.may_write_files() => {
                 "calls work again once a process of the files' owner opens it with `OpenOptions::shared`"
                     .into()
             }

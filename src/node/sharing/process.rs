@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap_process::without_forks;
+use raftmap_storage::OpenError;
 use raftmap_storage::os::{Access, Occupant, ParentOnly, Presence, SharedDir};
 use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
@@ -15,7 +16,7 @@ use super::guest::{HostConnection, JoinError};
 use super::host::Host;
 use super::obstacle::Obstacle;
 use super::seat::{Recovery, Seat};
-use super::stand_in::{self, Doorkeeper, WaitingProgram};
+use super::stand_in::{self, Doorkeeper, RequestGate, WaitingProgram};
 use super::succession::{Role, Succession, Vacancy};
 use super::{Ending, SESSION_OWNER, host_options};
 use crate::clerk::Clerk;
@@ -71,7 +72,8 @@ impl SharingProcess {
         ending: watch::Receiver<Option<Ending>>,
     ) -> Self {
         let open_timeout = options.lock_timeout_or_default();
-        let takeover_timeout = options.command_timeout.unwrap_or(open_timeout);
+        // A command's calls should fail with the reason why there is no host, and not just after that with their deadline.
+        let takeover_timeout = options.command_timeout.map_or(open_timeout, |timeout| timeout / 4 * 3);
         Self {
             path: path.into(),
             dir: SharedDir::new(path),
@@ -183,6 +185,9 @@ impl SharingProcess {
 
     /// Runs the map, unless another process has the directory, or this one must leave it to the files' owner.
     async fn try_running_map(&mut self) -> Result<AfterAttempt, StartError> {
+        if self.options.role() == Role::Reader {
+            return self.read_alone().await;
+        }
         if !self.files_allow_hosting() {
             return Ok(AfterAttempt::Search);
         }
@@ -205,6 +210,34 @@ impl SharingProcess {
         Ok(AfterAttempt::End(self.host(Hosting { node: *node, seat }).await))
     }
 
+    /// Serves this process from the files as they are now, until the map is to be closed.
+    async fn read_alone(&self) -> Result<AfterAttempt, StartError> {
+        let options = OpenOptions { is_shared: false, ..self.options.clone() };
+        let opened = tokio::select! {
+            opened = Node::open_with(&*self.path, options) => opened,
+            _ = self.wait_for_ending() => return Ok(AfterAttempt::End(None)),
+        };
+        let node = match opened {
+            Err(StartError::Storage(OpenError::InUse { .. })) => return Ok(AfterAttempt::Search),
+            opened => opened?,
+        };
+
+        self.send_calls_to(&node);
+        tokio::select! {
+            _ = self.wait_for_ending() => node.stop_abruptly(),
+            _ = node.stop_reason() => {}
+        }
+        Ok(AfterAttempt::End(node.stop_reason().await))
+    }
+
+    /// Makes `node`, which runs in this process, the last server of this process's client.
+    fn send_calls_to(&self, node: &Node) {
+        let gateway = LocalGateway::new(node.shared.clone(), SESSION_OWNER);
+        self.clerk.become_host(&node.clerk, node._runtime.handle(), |events| {
+            gateway.open_in_process_connection(events)
+        });
+    }
+
     /// Runs the map for this process alone, until it is to be closed or a program wants it.
     async fn stand_in(&mut self, seat: Seat, options: NodeOptions) -> Result<AfterAttempt, StartError> {
         let mut doorkeeper = Doorkeeper::default();
@@ -223,11 +256,12 @@ impl SharingProcess {
         };
 
         // The visit ends at the close, or when the stand-in has given way.
-        let (guest_end, host_end) = stand_in::socket_pair()
+        let (socket, host_end) = stand_in::socket_pair()
             .map_err(|source| StartError::Io { path: self.path.to_path_buf(), source })?;
         let host = Host::new(self.dir.clone(), &seat.lock, node.shared.clone(), self.options.wall_clock_ttls);
-        let serve = stand_in::serve(*node, seat, doorkeeper, host.serve(host_end));
-        let ((program, fault), visited) = tokio::join!(serve, self.visit_host(Some(guest_end)));
+        let gate = RequestGate::new(self.clerk.clone());
+        let serve = stand_in::serve(*node, seat, doorkeeper, gate.clone(), host.serve(host_end));
+        let ((program, fault), visited) = tokio::join!(serve, self.visit_host(Some((socket, gate))));
 
         match visited? {
             Err(error) if program.is_none() && fault.is_none() => {
@@ -251,18 +285,19 @@ impl SharingProcess {
     }
 
     /// Is a guest of the current host until that ends, or the map is to be closed. The inner error says why this process has not
-    /// become its guest. With `own_host`, the host is this process's stand-in at the other end of that socket.
+    /// become its guest. With `own_host`, the host is this process's stand-in at the other end of that socket, and behind that gate.
     async fn visit_host(
         &mut self,
-        own_host: Option<ParentOnly<UnixStream>>,
+        own_host: Option<(ParentOnly<UnixStream>, RequestGate)>,
     ) -> Result<Result<(), JoinError>, StartError> {
+        let (own_socket, gate) = own_host.unzip();
         let joined = tokio::select! {
             biased;
             _ = self.wait_for_ending() => return Ok(Ok(())),
-            joined = self.join(own_host) => joined,
+            joined = self.join(own_socket) => joined,
         };
         match joined {
-            Ok((connection, presence)) => self.visit(connection, presence).await.map(Ok),
+            Ok((connection, presence)) => self.visit(connection, presence, gate).await.map(Ok),
             Err(error) => Ok(Err(error)),
         }
     }
@@ -303,7 +338,7 @@ impl SharingProcess {
     /// calls have their deadlines.
     async fn give_up_on_silent_host(&self) -> String {
         let began = Instant::now();
-        let timeout = self.succession.takeover_timeout();
+        let timeout = self.options.command_timeout.unwrap_or(self.succession.takeover_timeout());
         let mut last_seen_running = began;
         let mut has_warned = false;
         loop {
@@ -341,6 +376,7 @@ impl SharingProcess {
         &mut self,
         connection: HostConnection,
         presence: Option<Presence>,
+        gate: Option<RequestGate>,
     ) -> Result<(), StartError> {
         if !self.succession.has_joined() {
             self.check_options(&connection)?;
@@ -352,7 +388,8 @@ impl SharingProcess {
         self.known_host = self.dir.latest_writer_pid();
         self.presence = presence.or(self.presence.take());
         self.succession.on_welcome();
-        let events = self.clerk.attach_host(connection.link());
+        let link = gate.map_or_else(|| connection.link(), |gate| gate.in_front_of(connection.link()));
+        let events = self.clerk.attach_host(link);
         self.finish_open(Ok(()));
         tokio::select! {
             () = connection.run(|responses| events.deliver_responses(responses)) => {}
@@ -382,10 +419,7 @@ impl SharingProcess {
 
     /// Serves this process and the guests until the map is to be closed, or the node stops by itself.
     async fn host(&mut self, Hosting { node, seat }: Hosting) -> Option<StopReason> {
-        let gateway = LocalGateway::new(node.shared.clone(), SESSION_OWNER);
-        self.clerk.become_host(&node.clerk, node._runtime.handle(), |events| {
-            gateway.open_in_process_connection(events)
-        });
+        self.send_calls_to(&node);
         let host = Host::new(self.dir.clone(), &seat.lock, node.shared.clone(), self.options.wall_clock_ttls);
         let mut guests = JoinSet::new();
 

@@ -13,6 +13,8 @@
 
 use std::io;
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use raftmap_process::socket::{AsyncSocket, run_on_socket_thread};
@@ -23,9 +25,13 @@ use tokio::task::JoinSet;
 use super::host::accept;
 use super::seat::Seat;
 use super::stream::FrameStream;
+use crate::clerk::Clerk;
+use crate::clerk::connection::link::{LocalServer, SendOutcome};
+use crate::clerk::machine::ServerClusterInfo;
 use crate::node::io::inbox::InboxLane;
 use crate::node::replica::ReplicaInput;
 use crate::node::{Node, StopReason};
+use crate::wire::client::Request;
 use crate::wire::sharing::{GuestHello, HELLO_BYTES_MAX};
 
 /// The most connections whose first message is awaited. Further ones wait in the backlog.
@@ -34,6 +40,9 @@ const CALLERS_MAX: usize = 16;
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a failed `accept`, which usually lacks a descriptor.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
+/// The longest that a program waits for the command's writes in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// A program that waits for the directory.
 pub(super) struct WaitingProgram {
@@ -59,6 +68,7 @@ pub(super) async fn serve(
     node: Node,
     seat: Seat,
     mut doorkeeper: Doorkeeper,
+    gate: RequestGate,
     serve_command: impl Future<Output = ()> + Send + 'static,
 ) -> (Option<WaitingProgram>, Option<StopReason>) {
     // A task of its own goes on sending responses during the handover.
@@ -71,7 +81,10 @@ pub(super) async fn serve(
         _ = node.stop_reason() => None,
     };
     match program {
-        Some(_) => _ = node.shared.inbox.push(InboxLane::Internal, ReplicaInput::HandOver),
+        Some(_) => {
+            gate.close_and_drain().await;
+            let _ended_already = node.shared.inbox.push(InboxLane::Internal, ReplicaInput::HandOver);
+        }
         None => _ = node.stop().await,
     }
 
@@ -79,6 +92,52 @@ pub(super) async fn serve(
     drop(seat);
     command.shutdown().await;
     (program, fault)
+}
+
+/// Holds back the command's requests before a handover, so that no write is in doubt. A program that opens the map unshared ends all
+/// sessions, and nobody could then tell the outcome of such a write.
+#[derive(Clone)]
+pub(super) struct RequestGate {
+    command: Clerk,
+    is_closed: Arc<AtomicBool>,
+}
+
+impl RequestGate {
+    pub(super) fn new(command: Clerk) -> Self {
+        Self { command, is_closed: Arc::default() }
+    }
+
+    /// Returns `link` with this gate in front of it.
+    pub(super) fn in_front_of(self, link: Arc<dyn LocalServer>) -> Arc<dyn LocalServer> {
+        Arc::new(GatedLink { link, is_closed: self.is_closed })
+    }
+
+    /// Lets no further request pass, and waits for the responses to the writes that have passed.
+    async fn close_and_drain(&self) {
+        self.is_closed.store(true, Ordering::SeqCst);
+        let drained = async {
+            while self.command.has_writes_in_flight() {
+                tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
+            }
+        };
+        let _the_program_comes_first = tokio::time::timeout(DRAIN_TIMEOUT, drained).await;
+    }
+}
+
+struct GatedLink {
+    link: Arc<dyn LocalServer>,
+    is_closed: Arc<AtomicBool>,
+}
+
+impl LocalServer for GatedLink {
+    /// The client sends a request that was held back again, in the end to the next host.
+    fn send(&self, request: Request) -> SendOutcome {
+        if self.is_closed.load(Ordering::SeqCst) { SendOutcome::Busy } else { self.link.send(request) }
+    }
+
+    fn cluster_info(&self) -> ServerClusterInfo {
+        self.link.cluster_info()
+    }
 }
 
 /// Listens for programs on behalf of a stand-in.

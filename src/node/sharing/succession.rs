@@ -25,8 +25,8 @@ const TAKEOVER_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const FIRST_ABSTENTION: Duration = Duration::from_millis(250);
 const ABSTENTION_MAX: Duration = Duration::from_secs(60);
 
-/// How long a stand-in leaves the directory to the programs after it has lost a host, or given way itself.
-const STAND_IN_ABSTENTION: Duration = Duration::from_millis(500);
+/// How long a command leaves the directory to the programs after it has lost a host, or given way itself.
+const COMMAND_ABSTENTION: Duration = Duration::from_millis(500);
 /// The time that is left after the first failed takeover that has used up the timeout. One slow host that is killed during its
 /// recovery must not fail the calls that the next one would serve.
 const LAST_CHANCE: Duration = Duration::from_millis(250);
@@ -38,8 +38,20 @@ pub enum Role {
     Heir,
     /// It runs the map only for itself, and only until a program wants it: see `stand_in`.
     StandIn,
+    /// It needs a host for its open. If none follows that one, it reads the files by itself, and holds no lock.
+    Reader,
     /// It waits.
     Guest,
+}
+
+impl Role {
+    /// Whether the process may take the directory's locks, and write to its files.
+    pub fn may_write_files(self) -> bool {
+        match self {
+            Self::Heir | Self::StandIn => true,
+            Self::Reader | Self::Guest => false,
+        }
+    }
 }
 
 /// What the open of a new host may do.
@@ -87,7 +99,7 @@ impl Succession {
             role,
             takeover_timeout: takeover_timeout.max(TAKEOVER_TIMEOUT_MIN),
             has_joined: false,
-            time_left: if role == Role::Guest { open_timeout } else { open_timeout.max(LOCK_WAIT_MIN) },
+            time_left: if role.may_write_files() { open_timeout.max(LOCK_WAIT_MIN) } else { open_timeout },
             has_last_chance: true,
             paused: Duration::ZERO,
             abstains_for: Duration::ZERO,
@@ -105,9 +117,10 @@ impl Succession {
         self.has_joined
     }
 
-    /// Whether the process tries the directory's lock before it connects.
+    /// Whether the process tries to run the map itself before it connects.
     pub fn tries_lock(&self) -> bool {
-        self.role != Role::Guest && self.abstains_for.is_zero()
+        let may_run_map = self.role.may_write_files() || self.role == Role::Reader && self.has_joined;
+        may_run_map && self.abstains_for.is_zero()
     }
 
     /// The process has the directory's lock. `is_alone`: nobody else holds `LOCK`.
@@ -135,12 +148,12 @@ impl Succession {
 
     /// A stand-in has released the directory for a program.
     pub fn on_gave_way(&mut self) {
-        self.abstains_for = STAND_IN_ABSTENTION;
+        self.abstains_for = COMMAND_ABSTENTION;
     }
 
     /// A host has welcomed the process.
     pub fn on_welcome(&mut self) {
-        let abstains_for = if self.role == Role::StandIn { STAND_IN_ABSTENTION } else { Duration::ZERO };
+        let abstains_for = if self.role == Role::Heir { Duration::ZERO } else { COMMAND_ABSTENTION };
         let fresh = Self::new(self.role, self.takeover_timeout, self.takeover_timeout);
         *self = Self { has_joined: true, abstains_for, ..fresh };
     }
@@ -221,7 +234,7 @@ mod tests {
         while !succession.tries_lock() {
             assert!(matches!(succession.on_no_host(), Vacancy::Pause(_)));
         }
-        assert!(succession.paused >= STAND_IN_ABSTENTION);
+        assert!(succession.paused >= COMMAND_ABSTENTION);
     }
 
     #[test]

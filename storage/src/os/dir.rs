@@ -123,6 +123,7 @@ impl PinnedDirFs {
     }
 
     fn resolve<'a>(&'a self, path: &'a Path) -> io::Result<ResolvedPath<'a>> {
+        self.interruption.as_ref().map_or(Ok(()), Interruption::check)?;
         let Ok(below) = path.strip_prefix(&self.path) else {
             return Ok(ResolvedPath { base: &BaseDir::CURRENT, path, overlay: None });
         };
@@ -170,7 +171,6 @@ impl Fs for PinnedDirFs {
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
-        self.interruption.as_ref().map_or(Ok(()), Interruption::check)?;
         if writable && let Locking::None(reading) = &self.locking {
             reading.confirm_log(self.base()?, Path::new("."))?;
         }

@@ -13,15 +13,25 @@ use crate::fs::{Inode, MappedFile};
 #[derive(Clone, Debug, Default)]
 pub struct Interruption(Arc<AtomicBool>);
 
+#[derive(Debug, thiserror::Error)]
+#[error("the open was cancelled")]
+struct Interrupted;
+
 impl Interruption {
-    /// From now on no file can be opened, and no mapped file read.
+    /// Whether `error` comes from an interruption, and so says nothing about the file.
+    pub fn has_caused(error: &io::Error) -> bool {
+        error.get_ref().is_some_and(|inner| inner.is::<Interrupted>())
+    }
+
+    /// From now on every call that takes a path fails, and so does every read of a mapped file. So the recovery cannot act on a file
+    /// that it has failed to read.
     pub fn interrupt(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn check(&self) -> io::Result<()> {
         if self.0.load(Ordering::Relaxed) {
-            return Err(io::Error::other("the open was cancelled"));
+            return Err(io::Error::other(Interrupted));
         }
         Ok(())
     }

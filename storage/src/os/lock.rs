@@ -290,6 +290,12 @@ impl LockAcquirer<'_> {
 
     /// Takes all of `locks` or none: the guests of a shared map hold `LOCK`, and one of them needs the directory to take over.
     fn try_lock_all(&self, locks: &[&FileLock]) -> io::Result<bool> {
+        // A host that comes by another path may hold no lock that excludes a reader.
+        if self.request.mode == LockMode::Shared && occupant::is_host_file_locked(self.base, self.dir) {
+            locks.iter().for_each(|lock| lock.unlock());
+            return Ok(false);
+        }
+
         for lock in locks {
             if !lock.try_lock(self.request.mode)? {
                 locks.iter().for_each(|lock| lock.unlock());

@@ -34,7 +34,7 @@ impl Occupant {
         let is_held_exclusively = |path: &Path| is_blocked(base, path, LockMode::Shared);
         let lock_file = &dir.join(LOCK);
 
-        if is_held_exclusively(&dir.join(HOST_LOCK_FILE)) {
+        if is_host_file_locked(base, dir) {
             return if is_held_exclusively(dir) { Self::Host } else { Self::HostByOtherPath };
         }
         if is_held_exclusively(lock_file) {
@@ -56,6 +56,11 @@ impl Occupant {
     pub(super) fn writes(self) -> bool {
         matches!(self, Self::Host | Self::HostByOtherPath | Self::UnsharedWriter)
     }
+}
+
+/// Whether the files of `dir` have a host, by this path or by another. A host of 0.5.0 does not show here.
+pub(super) fn is_host_file_locked(base: &BaseDir, dir: &Path) -> bool {
+    is_blocked(base, &dir.join(HOST_LOCK_FILE), LockMode::Shared)
 }
 
 /// The id of the process that writes to `dir`, unless it would mislead: readers and guests do not record theirs, and this

@@ -116,12 +116,17 @@ impl SharedDir {
         self.0.clone().under_host_lock(Arc::downgrade(lock), interruption)
     }
 
-    /// Takes the directory's lock. `None`: it is held. Changes nothing.
+    /// Takes the directory's lock. `None`: it is held, or the map has a host. Changes nothing.
     ///
     /// # Errors
     /// The directory cannot be opened, or its file system does not lock directories.
     pub fn try_lock(&self) -> io::Result<Option<FileLock>> {
         let base = self.0.base()?;
+        // With the lock of a second path to a host's files, this process would look like their host for a moment.
+        if occupant::is_host_file_locked(base, Path::new(HERE)) {
+            return Ok(None);
+        }
+
         let directory = FileLock::new(base.open_dir(Path::new(HERE))?);
         Ok(directory.try_lock(LockMode::Exclusive)?.then_some(directory))
     }
@@ -180,6 +185,13 @@ impl SharedDir {
     pub fn try_join(&self) -> io::Result<Option<Presence>> {
         let lock = FileLock::open_existing(self.0.base()?, Path::new(LOCK))?;
         Ok(lock.try_lock(LockMode::Shared)?.then(|| Presence(Arc::new(lock))))
+    }
+
+    /// What tells this directory from all others on this machine.
+    pub fn device_and_inode(&self) -> Option<[u64; 2]> {
+        let found = fstat(self.0.base().ok()?.fd()).ok()?;
+        #[allow(clippy::unnecessary_cast, reason = "these types differ between systems")]
+        Some([found.st_dev as u64, found.st_ino as u64])
     }
 
     /// Who has the directory open now. Changes nothing.

@@ -17,8 +17,8 @@ use rustix::net::{
 
 use super::base::{self, BaseDir};
 use super::file_lock::{LockMode, is_blocked};
+use super::occupant::is_host_file_locked;
 use super::shared::SharedDir;
-use crate::names::HOST_LOCK_FILE;
 
 /// The socket's name in the directory.
 pub const SOCKET: &str = "SOCKET";
@@ -69,6 +69,7 @@ impl SharedDir {
         let stream = connect_to(base, self.0.path())?;
 
         // A copy that is made of hard links has the original's socket. Its guest would later take over from the copy's old files.
+        // A host names its directory in its welcome, but one of 0.5.0 does not.
         if !is_blocked(base, Path::new("."), LockMode::Shared) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
@@ -83,7 +84,7 @@ pub(super) fn knock(base: &BaseDir, named: &Path, dir: &Path) {
         send(connect_to(&directory, named)?.as_fd(), KNOCK)
     };
     // Without a host, a socket of that name may be another program's.
-    if is_blocked(base, &dir.join(HOST_LOCK_FILE), LockMode::Shared) {
+    if is_host_file_locked(base, dir) {
         let _sent_again_later = send_knock();
     }
 }
