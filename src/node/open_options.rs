@@ -55,11 +55,12 @@ impl OpenOptions {
     /// then changes no TTL and no lease. The wall clock only measures the time from one boot to the next:
     ///
     /// - If the clock is behind after a boot, TTLs go on from where they were. The time in between counts within a minute of the
-    ///   clock's correction, unless a TTL has been set meanwhile, which that would end early.
+    ///   clock's correction, unless a TTL has been set meanwhile, which that would end early. A correction that overshoots
+    ///   counts as well.
     /// - A clock that is ahead after a boot looks like a long time without power, and **ends TTLs early**. So does the right
     ///   clock, if the map has taken a late one for right until that boot. It never does that with a date before 2025.
     /// - If a clock that was ahead is set back, the time between boots counts again once the new time has lasted as long as the
-    ///   wrong one, or for a day.
+    ///   wrong one, or for a day. A long time between boots may still count short, by as much as the clock was ahead.
     ///
     /// TTLs stand still for any time that only a jump of the clock reveals: the pause of a virtual machine, or the time without
     /// power on a device that boots with the time of its last shutdown. Where `/proc` is missing, every open counts as a boot.

@@ -33,6 +33,8 @@ pub(super) struct StartupCleanup {
     is_stalled: bool,
     /// Only the expired keys are removed.
     keeps_clients: bool,
+    /// The map has served before, and only catches up after a pause.
+    is_mid_run: bool,
 }
 
 impl StartupCleanup {
@@ -63,7 +65,8 @@ impl Replica {
     /// new log time.
     pub(super) fn begin_cleanup_of_expired_keys(&mut self) {
         let keeps_clients = self.cleanup.as_ref().is_none_or(StartupCleanup::keeps_clients);
-        self.cleanup = Some(StartupCleanup { keeps_clients, ..StartupCleanup::default() });
+        let is_mid_run = self.cleanup.as_ref().is_none_or(|cleanup| cleanup.is_mid_run);
+        self.cleanup = Some(StartupCleanup { keeps_clients, is_mid_run, ..StartupCleanup::default() });
     }
 
     /// Whether the map may still hold what earlier runs have left, and reads wait for its removal. They do not on a full disk.
@@ -75,6 +78,8 @@ impl Replica {
     pub(super) fn check_startup_cleanup_finished(&self) -> Result<(), Refusal> {
         match self.cleanup {
             None => Ok(()),
+            // That cleanup may never end, and the usual rules of a full disk still resolve a write that is in doubt.
+            Some(StartupCleanup { is_mid_run: true, .. }) if self.is_disk_full() => Ok(()),
             Some(_) if self.is_disk_full() => Err(Refusal::NoSpace),
             Some(_) => Err(Refusal::Busy),
         }
@@ -91,7 +96,9 @@ impl Replica {
             return false;
         }
         self.update_private_time(now, host);
-        let Some(StartupCleanup { started_at, is_stalled: was_stalled, keeps_clients }) = self.cleanup else {
+        let Some(StartupCleanup { started_at, is_stalled: was_stalled, keeps_clients, is_mid_run }) =
+            self.cleanup
+        else {
             return false;
         };
         let (since, at) = started_at.unwrap_or_else(|| (now, self.expiry.log_time_at(now)));
@@ -107,7 +114,8 @@ impl Replica {
         }
         let is_stalled = !has_proposed
             && (self.raft.has_room_for_entries() || now >= since + STARTUP_CLEANUP_FULL_LOG_TIMEOUT);
-        self.cleanup = Some(StartupCleanup { started_at: Some((since, at)), is_stalled, keeps_clients });
+        self.cleanup =
+            Some(StartupCleanup { started_at: Some((since, at)), is_stalled, keeps_clients, is_mid_run });
         has_proposed || is_stalled && !was_stalled
     }
 

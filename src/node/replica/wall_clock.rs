@@ -283,6 +283,9 @@ pub struct WallClockMapping {
     begun_ms: u64,
     /// The uptime in the anchor that was stored last: `begun_ms <= stored_ms`.
     stored_ms: u64,
+    /// The run began in a new boot, under a clock that had advanced by less than that boot's uptime. Such a clock may show the same
+    /// time at every boot, however long it has been believed.
+    has_begun_late: bool,
 }
 
 impl WallClockMapping {
@@ -298,7 +301,10 @@ impl WallClockMapping {
         let mut anchor = WallClockAnchor { term, ..stored.unwrap_or(unset) };
 
         // The uptime of another boot proves nothing: the directory may have moved to a machine that has run for a year.
-        if boot.is_some() && boot == anchor.boot && uptime_ms >= anchor.uptime_ms {
+        let is_same_boot = boot.is_some() && boot == anchor.boot && uptime_ms >= anchor.uptime_ms;
+        let has_begun_late = !is_same_boot
+            && anchor.latest_wall_ms().is_some_and(|latest| wall_ms < latest.saturating_add(uptime_ms));
+        if is_same_boot {
             anchor.advance_to_uptime(uptime_ms);
         } else {
             (anchor.boot, anchor.uptime_ms) = (boot, uptime_ms);
@@ -316,7 +322,13 @@ impl WallClockMapping {
             anchor.count_gap(0, shown);
         }
 
-        Self { anchor, store_at: Some(Duration::ZERO), begun_ms: uptime_ms, stored_ms: uptime_ms }
+        Self {
+            anchor,
+            store_at: Some(Duration::ZERO),
+            begun_ms: uptime_ms,
+            stored_ms: uptime_ms,
+            has_begun_late,
+        }
     }
 
     /// The log time at `reading`, which is never before `log.latest`.
@@ -346,7 +358,7 @@ impl WallClockMapping {
         let run_ms = self.stored_ms.saturating_sub(self.begun_ms);
         let interval_ms = run_ms.clamp(CHECKPOINT_INTERVAL_MS_MIN, CHECKPOINT_INTERVAL_MS_MAX);
         let is_due = self.anchor.uptime_ms.saturating_sub(self.stored_ms) >= interval_ms;
-        if is_due && self.anchor.awaits_correction(wall_ms) {
+        if is_due && (self.has_begun_late || self.anchor.awaits_correction(wall_ms)) {
             self.store_at.get_or_insert(Duration::ZERO);
         }
     }

@@ -191,6 +191,21 @@ fn a_pause_of_a_private_maps_process_expires_no_lease() {
 }
 
 #[test]
+fn a_write_in_doubt_is_resolved_on_a_full_disk_also_after_a_pause() {
+    let mut cluster = private_map(Some(WALL_MS));
+    let id = RequestId { session: cluster.open_session(0), sequence: 1, acked_below: 1 };
+    let transaction = Transaction::new().put_for("k", "", Duration::from_secs(10));
+    let write = RequestBody::Transact(Transact { id, transaction });
+    cluster.call(0, write.clone()).unwrap();
+
+    cluster.step(0, ReplicaInput::NoSpace(true));
+    cluster.pause(Duration::from_secs(20));
+    cluster.call(0, RequestBody::Read(get_query())).unwrap();
+    let retried = cluster.call(0, write);
+    assert!(matches!(retried, Ok(ResponseBody::Transacted { result: Ok(_), .. })), "{retried:?}");
+}
+
+#[test]
 fn the_first_request_after_a_pause_sees_no_key_that_has_expired_meanwhile() {
     let requests = [
         RequestBody::Read(get_query()),

@@ -226,6 +226,17 @@ fn a_clock_that_is_never_set_loses_at_most_half_of_a_run_to_a_power_cut() {
 }
 
 #[test]
+fn a_clock_that_shows_one_plausible_date_at_every_boot_stops_no_ttl() {
+    let run = |minutes_so_far: i64| {
+        [&[Run(MINUTE); 100][..], &[PowerCut(MINUTE, -minutes_so_far * MINUTE)]].concat()
+    };
+    let story = [vec![WriteTtl], run(101), run(202)].concat();
+
+    // Nothing shows during the first run that the clock is wrong. Of the second, the 64 minutes up to its last checkpoint count.
+    check(0, &story, (202 - 64) * MINUTE);
+}
+
+#[test]
 fn histories_that_look_the_same_have_the_same_outcome() {
     // A clock that is ahead at a boot looks like a long gap.
     check(0, &[Run(DAY), Reboot(HOUR, YEAR), Set(0), Run(DAY), Reboot(HOUR, 0)], -YEAR);
