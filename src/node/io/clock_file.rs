@@ -145,7 +145,8 @@ fn encode_full_record(disk: DiskId, anchor: &WallClockAnchor) -> Vec<u8> {
             [offset_ms.to_le_bytes(), lasted_ms.to_le_bytes(), gap_after.unwrap_or(NO_GAP).0.to_le_bytes()];
     }
 
-    let (boot, slots) = (boot.unwrap_or(NO_BOOT), slots.as_flattened().as_flattened());
+    let boot = boot.unwrap_or(NO_BOOT);
+    let slots = slots.as_flattened().as_flattened();
     append_hash([FULL_RECORD_MAGIC, &disk.0, &boot.0, numbers.as_flattened(), slots].concat())
 }
 

@@ -205,7 +205,7 @@ impl WallClockAnchor {
         true
     }
 
-    /// The setting of a clock whose offset is `shown`, with its position. `None`: the clock was set anew.
+    /// The setting of a clock whose offset is `shown`, with its position. `None`: the clock has jumped to a new setting.
     fn find_setting(&self, shown: i64) -> Option<(usize, ClockSetting)> {
         let reached = self.settings.iter().copied().enumerate();
         let reached =

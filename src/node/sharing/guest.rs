@@ -23,7 +23,7 @@ const UNSENT_BYTES_MAX: usize = 8 << 20;
 /// Why a process has not become a guest.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum JoinError {
-    /// There is no map or no socket, or nobody listens there.
+    /// There is no map or no socket, or no process listens on the socket.
     #[error("no process hosts it")]
     NoHost,
     /// A process has listened, and has ended the connection without an answer.

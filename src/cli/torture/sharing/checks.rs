@@ -35,7 +35,7 @@ pub(super) enum Observation {
     Held { token: u64, since: u64, until: u64 },
     /// A forked child has checked what it has inherited.
     Forked { pid: u32 },
-    /// A check or a call has failed in a process whose exit code nobody sees.
+    /// A check or a call has failed in a forked child, whose exit code the run cannot read.
     Problem(String),
 }
 

@@ -512,7 +512,7 @@ impl Worker {
     }
 }
 
-/// Returns whether a process that is not our child has ended, with all its threads. In a container, nobody may collect its remains.
+/// Returns whether a process that is not our child has ended, with all its threads. In a container it may stay a zombie.
 fn has_ended(pid: u32) -> bool {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let is_zombie = status.contains("State:\tZ") && status.contains("Threads:\t1\n");
