@@ -413,7 +413,18 @@ impl TimeProvider for FixedClock {
 fn crypto_provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256};
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256];
-    Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
+    Arc::new(CryptoProvider { cipher_suites, ..ring_provider() })
+}
+
+/// Returns the algorithms of `ring`, which behave the same under every supported version of rustls.
+#[allow(
+    deprecated,
+    reason = "from 0.23.48 on, rustls deprecates `ring` because it has no post-quantum key exchange"
+)]
+pub(crate) fn ring_provider() -> CryptoProvider {
+    // Newer versions of rustls put P-384 first, which makes a handshake far slower.
+    use ring::kx_group::{SECP256R1, SECP384R1, X25519};
+    CryptoProvider { kx_groups: vec![X25519, SECP256R1, SECP384R1], ..ring::default_provider() }
 }
 
 fn root_store(identity: &Identity) -> Result<Arc<RootCertStore>, TlsError> {
