@@ -5,6 +5,7 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitCode, ExitStatus};
 
 pub(crate) use raftmap::chain;
+use raftmap::net::identity::hide_private_keys;
 use serde_json::{Map, Value};
 
 use super::terminal::output::{self, OutputStyle};
@@ -112,7 +113,7 @@ impl CliFailure {
         if self.message.is_empty() {
             return self.exit;
         }
-        let message = with_error_hint(self.message);
+        let message = with_error_hint(hide_private_keys(&self.message).into_owned());
         super::terminal::stderr::queue_stderr_message(&format!("raftmap: {message}"), true);
         if style == OutputStyle::Json {
             let mut object = self.details;

@@ -20,6 +20,7 @@ use std::time::Duration;
 use clap::builder::{BoolishValueParser, Resettable};
 use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
+use self::args::private_keys;
 use self::commands::{
     backup, bench, calls, cert, check, completions, export, import, init, lock, log, man, mapreduce, member,
     quota, restore, scan, serve, status, transact, watch,
@@ -150,12 +151,12 @@ fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
 /// Exits with code 2 on invalid arguments.
 fn parse_command_line() -> Cli {
     let matches = ignore_empty_env_variables(Cli::command()).try_get_matches();
+    let matches = matches.and_then(|matches| private_keys::refuse_keys_as_paths(&matches).map(|()| matches));
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).unwrap_or_else(|error| {
         if !error.use_stderr() {
             error.exit();
         }
-        // The message quotes the argument.
-        stderr::print_usage_error(&error.to_string());
+        stderr::print_usage_error(&private_keys::usage_error_without_keys(&error));
         std::process::exit(error.exit_code())
     })
 }
@@ -165,10 +166,8 @@ fn parse_command_line() -> Cli {
 fn ignore_empty_env_variables(command: clap::Command) -> clap::Command {
     let command = command.mut_args(|arg| {
         let Some(value) = arg.get_env().and_then(std::env::var_os) else { return arg };
-        // The help shows the value, and clap prints the help itself.
-        let is_printable =
-            value.to_str().is_some_and(|text| raftmap::printable::escape_to_one_line(text) == text);
-        let arg = if is_printable { arg } else { arg.hide_env_values(true) };
+        // The help would show the value, which may be a key or a password that was put there by mistake.
+        let arg = arg.hide_env_values(true);
         let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
         let says_no = ["false", "f", "no", "n", "off", "0"].iter().any(|no| value.eq_ignore_ascii_case(no));
         match is_switch {

@@ -57,7 +57,7 @@ pub enum ListenError {
     /// The password file cannot be read, or its first line is not a valid password.
     #[error("cannot read a password from {}", path.display())]
     Password {
-        /// The file.
+        /// The file. If there is no such file, this is a placeholder, because the name may be the password itself.
         path: PathBuf,
         /// The cause.
         source: io::Error,
@@ -111,9 +111,7 @@ impl Options {
 
     pub(super) fn load_access_control(&self) -> Result<Credentials, ListenError> {
         let tls = self.tls.as_deref().map(TcpTls::load).transpose()?;
-        let read = |path: &Path| {
-            self.read_password(path).map_err(|source| ListenError::Password { path: path.into(), source })
-        };
+        let read = |path: &Path| self.read_password(path).map_err(|source| password_error(path, source));
         let password = self.password_file.as_deref().map(read).transpose()?;
         let is_protected = tls.as_ref().is_some_and(|tls| tls.checks_clients() || password.is_some());
         match is_protected || is_loopback(self.address) {
@@ -134,6 +132,17 @@ impl Options {
     }
 }
 
+/// Returns the error for a password file. It names only a file that exists: any other name may be the password itself.
+fn password_error(path: &Path, source: io::Error) -> ListenError {
+    if path.symlink_metadata().is_ok() {
+        return ListenError::Password { path: path.into(), source };
+    }
+    let why = format!(
+        "{source}; give the path of a file, not the password; the name is not shown, in case it is one"
+    );
+    ListenError::Password { path: "the password file".into(), source: io::Error::new(source.kind(), why) }
+}
+
 /// Never printed: a hash lets a password be guessed.
 pub(super) struct PasswordHashes([blake3::Hash; 2]);
 
@@ -147,6 +156,10 @@ fn read_password_hashes(path: &Path) -> io::Result<[blake3::Hash; 2]> {
     let mut text = String::new();
     io::BufReader::new(ParentOnly::adopt(std::fs::File::open(path)?).take(4_096)).read_line(&mut text)?;
     match text.trim_start_matches('\u{feff}').lines().next() {
+        // The first line of a PEM file is the same for everyone.
+        Some(line) if line.starts_with("-----BEGIN ") && line.trim_end().ends_with("-----") => Err(
+            io::Error::other("it holds a key or a certificate; name a file whose first line is the password"),
+        ),
         Some(line) if line.len() <= 1_024 && !line.trim().is_empty() => {
             Ok([line, line.trim()].map(|arg| blake3::hash(arg.as_bytes())))
         }

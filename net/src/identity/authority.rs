@@ -12,8 +12,8 @@ use super::files::{self, PRIVATE_FILE_MODE, PUBLIC_FILE_MODE};
 use super::name::{self, CaCertificateInfo, CertificateName, CertificateRole, ClusterId};
 use super::rights::{self, Rights};
 use super::{
-    CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, malformed_file_error,
-    unusable_file_error,
+    CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, advice,
+    malformed_file_error, pem, unusable_file_error,
 };
 
 /// Creates the CA of a new cluster in `dir`: `ca.pem` and `ca-key.pem`. Either each member gets that directory as its identity,
@@ -68,6 +68,7 @@ pub struct Authority {
     cluster: ClusterId,
     /// The CAs in `ca.pem`, which issued identities trust: this CA and, during a rotation, the previous CA.
     pub(super) trusted: Vec<CertificateDer<'static>>,
+    /// The same CAs as PEM text, without anything else that `ca.pem` may hold.
     pub(super) trusted_pem: String,
     pub(super) issuer: Issuer<'static, KeyPair>,
 }
@@ -126,18 +127,24 @@ impl Authority {
     /// # Errors
     /// [`IdentityError`] if a file is missing or malformed, or the key is readable by other users or matches no certificate.
     pub fn load(dir: &Path) -> Result<Self, IdentityError> {
+        Self::read_files(dir).map_err(|error| advice::explain_secret_error(dir, error))
+    }
+
+    fn read_files(dir: &Path) -> Result<Self, IdentityError> {
         let cert_path = dir.join(CA_FILE);
         let key_path = dir.join(CA_KEY_FILE);
-        let key = files::read_private_key_file(&key_path)?;
-        let key = KeyPair::from_pem(&key).map_err(|why| {
-            if ["BEGIN EC PRIVATE KEY", "BEGIN RSA PRIVATE KEY"].iter().any(|label| key.contains(label)) {
-                let why = "it is SEC1 or PKCS #1, and PKCS #8 is needed; convert it with: openssl pkcs8 -topk8 -nocrypt";
-                return unusable_file_error(&key_path, "private key", why.into());
+        let key = files::read_private_key(&key_path)?;
+        let key = KeyPair::try_from(key.secret_der()).map_err(|_| {
+            if matches!(key, PrivateKeyDer::Pkcs8(_)) {
+                let why = "it is damaged, or of an unsupported algorithm";
+                return malformed_file_error(&key_path, "private key", why.into());
             }
-            malformed_file_error(&key_path, "private key", why.to_string())
+            let why = "it is SEC1 or PKCS #1, and PKCS #8 is needed; convert it with: openssl pkcs8 -topk8 -nocrypt";
+            unusable_file_error(&key_path, "private key", why.into())
         })?;
+
         let trusted = files::read_trusted_cas(&cert_path)?;
-        let trusted_pem = files::read_pem_text(&cert_path)?;
+        let trusted_pem = pem::select_certificates(&files::read_pem_text(&cert_path)?, |_| true);
         let public_key = key.subject_public_key_info();
         for certificate in &trusted {
             let signer = CaCertificateInfo::read(certificate)
@@ -154,13 +161,17 @@ impl Authority {
         ))
     }
 
-    /// Writes the CA into `dir`, creating the directory if needed.
+    /// Writes the CA into `dir`, creating the directory if needed. A `.gitignore` beside the files keeps them out of Git.
     ///
     /// # Errors
-    /// [`IdentityError::Exists`] if `dir` already holds a CA, [`IdentityError::Io`] if it cannot be written.
+    /// [`IdentityError::Exists`] if `dir` already holds a CA or a certificate, [`IdentityError::Io`] if it cannot be written.
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         files::make_dir(dir)?;
-        files::ensure_absent(dir, &[CA_FILE, CA_KEY_FILE])?;
+
+        // Beside a certificate, the new secret would never be used as an identity.
+        files::ensure_absent(dir, &[CA_FILE, CA_KEY_FILE, CERT_FILE, files::KUBERNETES_FILES[1]])?;
+
+        files::exclude_from_git(dir)?;
         files::write_new_file(&dir.join(CA_KEY_FILE), PRIVATE_FILE_MODE, &self.issuer.key().serialize_pem())?;
         files::write_new_file(&dir.join(CA_FILE), PUBLIC_FILE_MODE, &self.trusted_pem)?;
         files::sync_dir_and_parent(dir)
@@ -213,6 +224,7 @@ impl Authority {
         let (certificate, key) = self.generate_key_and_certificate(cluster, role)?;
         files::make_dir(out)?;
         files::ensure_absent(out, &[CERT_FILE, KEY_FILE, CA_FILE])?;
+        files::exclude_from_git(out)?;
         files::write_new_file(&out.join(KEY_FILE), PRIVATE_FILE_MODE, &key.serialize_pem())?;
         files::write_new_file(&out.join(CERT_FILE), PUBLIC_FILE_MODE, &certificate.pem())?;
         files::write_new_file(&out.join(CA_FILE), PUBLIC_FILE_MODE, &self.trusted_pem)?;

@@ -1,15 +1,17 @@
 //! Reads and writes identity files. Keys are readable by their owner only, and no file is overwritten in place.
 
+use std::borrow::Cow;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{ErrorKind, Read, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use raftmap_process::ParentOnly;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-use super::{CA_FILE, CERT_FILE, IdentityError, KEY_FILE, malformed_file_error, name, unusable_file_error};
+use super::{
+    CA_FILE, CERT_FILE, IdentityError, KEY_FILE, malformed_file_error, name, pem, unusable_file_error,
+};
 
 /// Limit on the bytes read from a file. A bundle of all public CAs is smaller.
 const PEM_FILE_BYTES_MAX: u64 = 1 << 20;
@@ -21,6 +23,20 @@ const CERTIFICATE_CHAIN_MAX: usize = 8;
 pub(super) const PRIVATE_FILE_MODE: u32 = 0o600;
 pub(super) const PUBLIC_FILE_MODE: u32 = 0o644;
 const ROOT_UID: u32 = 0;
+
+/// The names of the CA bundle, the certificate and the key in a TLS Secret of Kubernetes.
+pub(super) const KUBERNETES_FILES: [&str; 3] = ["ca.crt", "tls.crt", "tls.key"];
+
+/// The `.gitignore` of a new identity. It names each file, because the directory may also hold the user's own files.
+const GIT_IGNORE_TEXT: &str = "\
+# Written by raftmap: a key must not be committed.
+/ca.pem
+/ca-before.pem
+/ca-key.pem
+/cert.pem
+/key.pem
+/*.raftmap-new
+";
 
 /// Opens a file or directory for reading. A forked child does not keep it, nor a lock on it.
 pub(super) fn open_file(path: &Path) -> std::io::Result<ParentOnly<fs::File>> {
@@ -80,6 +96,14 @@ pub(super) fn ensure_absent(dir: &Path, files: &[&str]) -> Result<(), IdentityEr
     }
 }
 
+/// Keeps the files of an identity in `dir` out of any Git repository around it. An existing `.gitignore` is left as it is.
+pub(super) fn exclude_from_git(dir: &Path) -> Result<(), IdentityError> {
+    match write_new_file(&dir.join(".gitignore"), PUBLIC_FILE_MODE, GIT_IGNORE_TEXT) {
+        Err(IdentityError::Exists { .. }) => Ok(()),
+        written => written,
+    }
+}
+
 /// Creates a directory and its parents with mode 0700. An existing directory is left unchanged.
 pub(super) fn make_dir(dir: &Path) -> Result<(), IdentityError> {
     DirBuilder::new()
@@ -92,9 +116,8 @@ pub(super) fn make_dir(dir: &Path) -> Result<(), IdentityError> {
 /// The paths of the CA bundle, the certificate and the key of the identity in `dir`.
 pub(super) fn identity_file_paths(dir: &Path) -> [PathBuf; 3] {
     let own = [CA_FILE, CERT_FILE, KEY_FILE];
-    let secret = ["ca.crt", "tls.crt", "tls.key"];
-    let is_secret = !dir.join(own[1]).exists() && dir.join(secret[1]).exists();
-    if is_secret { secret } else { own }.map(|name| dir.join(name))
+    let is_kubernetes = !dir.join(CERT_FILE).exists() && dir.join(KUBERNETES_FILES[1]).exists();
+    if is_kubernetes { KUBERNETES_FILES } else { own }.map(|name| dir.join(name))
 }
 
 /// The certificates in a file, at least one and at most `most`.
@@ -102,13 +125,8 @@ pub(super) fn read_certificates(
     path: &Path,
     most: usize,
 ) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let text = read_pem_text(path)?;
-    match CertificateDer::pem_slice_iter(text.as_bytes()).take(most).collect::<Result<Vec<_>, _>>() {
-        Ok(found) if found.is_empty() => {
-            Err(malformed_file_error(path, "certificate", "the file contains none".into()))
-        }
-        found => found.map_err(|why| malformed_file_error(path, "certificate", why.to_string())),
-    }
+    pem::parse_certificates(&read_pem_text(path)?, most)
+        .map_err(|why| malformed_file_error(path, "certificate", why.into()))
 }
 
 /// The leaf certificate (the one that names a node or client), at any position in the file, and the other certificates.
@@ -132,21 +150,14 @@ pub(super) fn read_trusted_cas(path: &Path) -> Result<Vec<CertificateDer<'static
 
 /// The text of `ca.pem` with one CA removed.
 pub(super) fn pem_without_certificate(text: &str, unwanted: &CertificateDer<'_>) -> String {
-    let is_kept =
-        |part: &&str| CertificateDer::from_pem_slice(part.as_bytes()).is_ok_and(|found| found != *unwanted);
-    let kept: String = text.split_inclusive("-----END CERTIFICATE-----").filter(is_kept).collect();
-    format!("{}\n", kept.trim())
+    pem::select_certificates(text, |found| found != unwanted)
 }
 
 /// Reads a private key. Fails if its permissions are too open.
-pub(super) fn read_private_key_file(path: &Path) -> Result<String, IdentityError> {
+pub(super) fn read_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, IdentityError> {
     check_permissions(path, PRIVATE_FILE_MODE)?;
-    let key = read_pem_text(path)?;
-    if key.contains("BEGIN ENCRYPTED PRIVATE KEY") || key.contains("Proc-Type: 4,ENCRYPTED") {
-        let why = "it is encrypted; remove its passphrase with: openssl pkey -in ENCRYPTED -out key.pem";
-        return Err(unusable_file_error(path, "private key", why.into()));
-    }
-    Ok(key)
+    pem::parse_private_key(&read_pem_text(path)?)
+        .map_err(|why| unusable_file_error(path, "private key", why.into()))
 }
 
 /// Rejects a file or directory that grants permissions to group or others.
@@ -180,15 +191,37 @@ pub(super) fn sync_dir_and_parent(dir: &Path) -> Result<(), IdentityError> {
 }
 
 pub(super) fn identity_io_error(action: &'static str, path: &Path, source: std::io::Error) -> IdentityError {
-    IdentityError::Io { action, path: path.into(), source }
+    IdentityError::Io { action, path: path_without_keys(path), source }
 }
 
-/// The text of a PEM file, without the byte order mark that editors add.
+/// Returns the path as an error may hold it. A program may have passed the content of a key in place of its path.
+pub(super) fn path_without_keys(path: &Path) -> PathBuf {
+    match pem::hide_private_keys(&path.to_string_lossy()) {
+        Cow::Borrowed(_) => path.into(),
+        Cow::Owned(hidden) => hidden.into(),
+    }
+}
+
+/// Returns the error for a file that cannot be opened. If this user may not read the file, the error names its owner.
+fn open_error(path: &Path, source: std::io::Error) -> IdentityError {
+    let owner = fs::metadata(path).ok().filter(|_| source.kind() == ErrorKind::PermissionDenied);
+    let Some(owner) = owner.map(|metadata| metadata.uid()) else {
+        return identity_io_error("open", path, source);
+    };
+
+    let why = format!(
+        "{source}; it belongs to user {owner}, and this process runs as user {}: change its owner or mode; on Kubernetes, give \
+         the pod an fsGroup",
+        current_uid()
+    );
+    identity_io_error("open", path, std::io::Error::new(source.kind(), why))
+}
+
+/// The text of a PEM file, without the byte order mark that editors add, and with its line breaks.
 pub(super) fn read_pem_text(path: &Path) -> Result<String, IdentityError> {
     let mut content = Vec::new();
     // The file may be a named pipe, whose open waits for its writer.
-    let file =
-        ParentOnly::adopt(fs::File::open(path).map_err(|source| identity_io_error("open", path, source))?);
+    let file = ParentOnly::adopt(fs::File::open(path).map_err(|source| open_error(path, source))?);
     file.take(PEM_FILE_BYTES_MAX)
         .read_to_end(&mut content)
         .map_err(|source| identity_io_error("read", path, source))?;
@@ -196,7 +229,7 @@ pub(super) fn read_pem_text(path: &Path) -> Result<String, IdentityError> {
         let why = "it is DER, PKCS #12 or UTF-16; convert it with openssl, or save it as UTF-8";
         return Err(unusable_file_error(path, "PEM text", why.into()));
     }
-    Ok(String::from_utf8_lossy(&content).replace('\u{feff}', ""))
+    Ok(pem::restore_line_breaks(String::from_utf8_lossy(&content).replace('\u{feff}', "")))
 }
 
 #[cfg(test)]

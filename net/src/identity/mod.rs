@@ -19,6 +19,7 @@
 //! - The cluster name in a certificate derives from the first CA's key, unless `new-cluster --for-dir` or
 //!   `cluster::authority_for` takes it from a data directory. Unlike the cluster id in `status`, it survives a restore.
 
+mod advice;
 mod authority;
 mod dev;
 mod dev_names;
@@ -26,6 +27,7 @@ mod exchange;
 mod files;
 mod fingerprint;
 mod name;
+mod pem;
 mod renewal;
 pub(crate) mod rights;
 mod secret;
@@ -38,7 +40,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 pub use authority::{Authority, issue_client, issue_node, issue_restricted_client, new_cluster};
@@ -48,6 +49,8 @@ pub use exchange::{ExchangeError, drop_authority, new_authority};
 pub use fingerprint::Fingerprint;
 pub(crate) use name::certificate_claims_restricted_rights;
 pub use name::{CertificateName, CertificateRole, ClusterId};
+#[doc(hidden)]
+pub use pem::{find_private_key, hide_private_keys};
 pub use rights::{Rights, RightsError};
 #[doc(hidden)]
 pub use shown::CertificateSummary as Shown;
@@ -82,8 +85,8 @@ pub enum IdentityError {
     },
     /// A private key or its directory is accessible to other users. Restrict its permissions.
     #[error(
-        "{} has mode {mode:04o} and is open to other users; run: chmod {wanted:04o} {}; a secret of Kubernetes needs \
-         defaultMode: 0400",
+        "{} has mode {mode:04o} and is open to other users; run: chmod {wanted:04o} {}; on Kubernetes, give the Secret's volume \
+         defaultMode: 0440 and the pod an fsGroup",
         path.display(), path.display()
     )]
     Permissions {
@@ -135,7 +138,8 @@ pub enum IdentityError {
     },
     /// No identity was given, and the development identity is for loopback addresses only. Issue an identity.
     #[error(
-        "{addr} is not a loopback address, so an identity is needed: make one with {} and name it with the option `identity`",
+        "{addr} is not a loopback address, so an identity is needed: name the directory of the cluster's secret with the \
+         option `identity`; `identity::new_cluster` makes a secret, and {} issues a certificate to use in its place",
         library_function_for_command(command)
     )]
     Needed {
@@ -152,8 +156,8 @@ pub enum IdentityError {
 /// The development identity was about to be used with a non-loopback address. Issue an identity for this cluster.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{addr} is not a loopback address, and the development identity is for loopback only: make one with {} and name it \
-     with the option `identity`",
+    "{addr} is not a loopback address, and the development identity is for loopback only: name the directory of the cluster's \
+     secret with the option `identity`; `identity::new_cluster` makes a secret, and {} issues a certificate to use in its place",
     library_function_for_command(command)
 )]
 pub struct LoopbackOnlyIdentityError {
@@ -211,10 +215,12 @@ impl Identity {
         if secret::is_secret(dir) {
             return Self::issue_from_secret(dir, &secret::operator_role());
         }
+        Self::load_certificate(dir).map_err(|error| advice::explain_certificate_error(dir, error))
+    }
+
+    fn load_certificate(dir: &Path) -> Result<Self, IdentityError> {
         let [ca_path, cert_path, key_path] = files::identity_file_paths(dir);
-        let key = files::read_private_key_file(&key_path)?;
-        let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-            .map_err(|why| malformed_file_error(&key_path, "private key", why.to_string()))?;
+        let key = files::read_private_key(&key_path)?;
         let authorities = files::read_trusted_cas(&ca_path)?;
         let (certificate, mut intermediates) = files::read_certificate_chain(&cert_path)?;
         intermediates.retain(|certificate| !authorities.contains(certificate));
@@ -329,6 +335,12 @@ impl Identity {
         &self.0.authorities
     }
 
+    /// Returns whether `key` is the key of one of the trusted CAs.
+    pub(crate) fn is_authority_key(&self, key: Fingerprint) -> bool {
+        let mut authorities = self.0.authorities.iter().flat_map(name::CaCertificateInfo::read);
+        authorities.any(|authority| blake3::hash(&authority.public_key) == key.0)
+    }
+
     pub(crate) fn certificate(&self) -> &CertificateDer<'static> {
         &self.0.certificate
     }
@@ -386,9 +398,7 @@ fn library_function_for_command(command: &str) -> &'static str {
 
 /// The error for a corrupt file, or one with the wrong kind of content.
 fn malformed_file_error(path: &Path, what: &'static str, why: String) -> IdentityError {
-    let advice =
-        "restore it from a copy, or, unless it belongs to the CA, make it again with `net::identity`";
-    unusable_file_error(path, what, format!("{why}; {advice}"))
+    unusable_file_error(path, what, format!("{why}; restore it from a copy"))
 }
 
 /// The error for an intact file that is unusable as it is. `why` says what to do.

@@ -60,10 +60,11 @@ mod tests {
     fn a_secret_gives_a_node_its_id_and_a_client_the_operators_name_and_writes_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let cluster = new_cluster(dir.path()).unwrap();
+        let files_before = dir.path().read_dir().unwrap().count();
         let node = resolve(dir.path(), CertificateRole::Node(7));
         assert_eq!(*node.name(), CertificateName { cluster, role: CertificateRole::Node(7) });
         assert_eq!(*resolve(dir.path(), CertificateRole::Client("any".into())).role(), operator_role());
-        assert_eq!(dir.path().read_dir().unwrap().count(), 2);
+        assert_eq!(dir.path().read_dir().unwrap().count(), files_before);
     }
 
     #[test]

@@ -5,7 +5,7 @@ use std::path::Path;
 use rustls::pki_types::CertificateDer;
 
 use super::name::{self, CaCertificateInfo};
-use super::{CertificateName, Fingerprint, IdentityError, files, malformed_file_error, secret};
+use super::{CertificateName, Fingerprint, IdentityError, advice, files, malformed_file_error, secret};
 
 /// A summary of a certificate and of the CAs that its identity trusts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -19,7 +19,8 @@ pub struct CertificateSummary {
     pub authorities: usize,
     /// The position of the CA that signed the certificate, the oldest being 1; `None` if no trusted CA did.
     pub signed_by: Option<usize>,
-    /// The directory is the cluster's secret. The name is then the one that a client gets, and the fingerprint that of the CA's key.
+    /// The directory is the cluster's secret. The name is then the one that a client gets, and the fingerprint that of the CA's key,
+    /// which cannot be revoked.
     pub is_secret: bool,
 }
 
@@ -31,7 +32,13 @@ pub fn show(path: &Path) -> Result<CertificateSummary, IdentityError> {
     if secret::is_secret(path) {
         return secret::summarize(path);
     }
-    let is_dir = path.is_dir();
+    if !path.is_dir() {
+        return summarize_certificate(path, false);
+    }
+    summarize_certificate(path, true).map_err(|error| advice::explain_certificate_error(path, error))
+}
+
+fn summarize_certificate(path: &Path, is_dir: bool) -> Result<CertificateSummary, IdentityError> {
     let [ca_path, cert_path, _] = files::identity_file_paths(path);
     let cert_path = if is_dir { cert_path } else { path.into() };
     let (certificate, intermediates) = files::read_certificate_chain(&cert_path)?;

@@ -4,8 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustls::pki_types::PrivateKeyDer;
-use rustls::pki_types::pem::PemObject;
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -37,7 +35,7 @@ impl TcpTls {
     /// # Errors
     /// See [`TcpTlsError`].
     pub fn load(dir: &Path) -> Result<Self, TcpTlsError> {
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let provider = Arc::new(crate::tls::ring_provider());
         let [ca_path, cert_path, key_path] = files::identity_file_paths(dir);
         let certificates = |path: &Path| Ok::<_, Cause>(files::read_certificates(path, usize::MAX)?);
         let clients = load_file(ca_path, |path| {
@@ -52,7 +50,7 @@ impl TcpTls {
         let checks_clients = clients.client_auth_mandatory();
         let chain = load_file(cert_path, certificates)?;
         load_file(key_path, |path| {
-            let key = PrivateKeyDer::from_pem_slice(files::read_private_key_file(path)?.as_bytes())?;
+            let key = files::read_private_key(path)?;
             let config =
                 ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
             let config = config.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
@@ -101,5 +99,5 @@ pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
 }
 
 fn load_file<T>(path: PathBuf, make: impl FnOnce(&Path) -> Result<T, Cause>) -> Result<T, TcpTlsError> {
-    make(&path).map_err(|source| TcpTlsError { path, source })
+    make(&path).map_err(|source| TcpTlsError { path: files::path_without_keys(&path), source })
 }

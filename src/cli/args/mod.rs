@@ -7,6 +7,7 @@ pub(super) mod duration;
 pub(super) mod files;
 pub(super) mod map;
 pub(super) mod members;
+pub(super) mod private_keys;
 pub(super) mod size;
 pub(super) mod spool;
 pub(super) mod standalone;

@@ -1,13 +1,15 @@
 //! Non-blocking stderr, so that a node keeps running when its log is no longer read.
 //!
 //! Output is queued, and a thread writes it line by line. Lines that do not fit in the queue or cannot be written are dropped and
-//! counted. The count is reported once writing resumes. Messages and log events are made [`printable`] here.
+//! counted. The count is reported once writing resumes. Messages and log events are made [`printable`] here, and lose any
+//! private key that they quote.
 
 use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
+use raftmap::net::identity::hide_private_keys;
 use raftmap::printable;
 
 use super::output::RetryingWriter;
@@ -31,7 +33,8 @@ pub(crate) fn use_json_on_stderr() {
 
 /// Queues a message of the command itself, as opposed to one of the library's log. It is one line, whatever a key in it holds.
 pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
-    let text = &*with_flag_names(text);
+    let text = hide_private_keys(text);
+    let text = &*with_flag_names(&text);
     let bare = text.strip_prefix("raftmap: ").unwrap_or(text);
     match (IS_JSON.load(Ordering::Relaxed), is_error) {
         (false, _) => queue_stderr_lines(format!("{}\n", printable::escape_to_one_line(text)).as_bytes()),
@@ -42,8 +45,10 @@ pub(crate) fn queue_stderr_message(text: &str, is_error: bool) {
 
 /// Prints a refusal of the command line, before anything is queued.
 pub(crate) fn print_usage_error(text: &str) {
+    let text = hide_private_keys(text);
+
     // A failure cannot be reported anywhere.
-    let _gone = RetryingWriter(io::stderr()).write_all(printable::escape_controls(text).as_bytes());
+    let _gone = RetryingWriter(io::stderr()).write_all(printable::escape_controls(&text).as_bytes());
 }
 
 /// Queues whole lines, each with its newline, as they are: never a user's text.
@@ -102,6 +107,7 @@ impl Write for StderrLogWriter {
 
 /// A line feed within an event is escaped: what follows it would pass for another event.
 fn escape_log_event(event: &str) -> String {
+    let event = &*hide_private_keys(event);
     format!(
         "{}\n",
         printable::escape_to_one_line(&with_flag_names(event.strip_suffix('\n').unwrap_or(event)))

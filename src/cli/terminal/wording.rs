@@ -31,6 +31,11 @@ const OPTION_NAMES_AS_FLAGS: &[(&str, &str)] = &[
     ("`Clerk::set_quota`", "raftmap quota"),
     ("`set_quota`", "`raftmap quota`"),
     ("`cluster::authority_for`, with the name", "raftmap cert new-cluster --name"),
+    (
+        "`cluster::authority_for` and a data directory",
+        "raftmap cert new-cluster --for-dir DATA_DIR --out DIR",
+    ),
+    ("`identity::new_cluster`", "`raftmap cert new-cluster --out DIR`"),
     ("`identity::issue_node`", "`raftmap cert node --id ID --cluster DIR --out DIR`"),
     ("`identity::issue_client`", "`raftmap cert client --name NAME --cluster DIR --out DIR`"),
     ("`identity::new_authority`", "raftmap cert new-authority"),

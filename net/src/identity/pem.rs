@@ -1,0 +1,144 @@
+//! Parses PEM text, and keeps private keys out of messages.
+//!
+//! A key reaches a message in two ways, and this module closes both:
+//!
+//! 1. A parser quotes the input that it cannot read. All PEM text is therefore parsed here, and a parser's error is
+//!    replaced by a fixed sentence. The error type, `&'static str`, cannot carry any input.
+//! 2. A key is given in place of something that messages do quote, such as a path. [`hide_private_keys`] recognizes it.
+
+use std::borrow::Cow;
+
+use rustls::pki_types::pem::{Error, PemObject, SectionKind};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+/// The dashes on both sides of a BEGIN or END marker.
+const MARKER_DASHES: &str = "-----";
+const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
+
+/// The end of the markers of every kind of private key.
+const KEY_MARKER_END: &str = "PRIVATE KEY-----";
+/// The start of any PEM file after it was encoded in base64 once more, as in the manifest of a Kubernetes Secret.
+const ENCODED_PEM_START: &str = "LS0tLS1CRUdJTi";
+/// The fewest base64 digits in a row that may be a line of a key. The shortest key has 64.
+const KEY_LINE_DIGITS_MIN: usize = 32;
+/// The text that a message shows in place of a key.
+const HIDDEN_KEY: &str = "(a private key, which is not shown)";
+
+/// Returns the first private key in `text`, or the reason why there is none.
+pub(super) fn parse_private_key(text: &str) -> Result<PrivateKeyDer<'static>, &'static str> {
+    if text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED") {
+        return Err("it is encrypted; remove its passphrase with: openssl pkey -in ENCRYPTED -out PLAIN");
+    }
+    PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| describe_parse_error(&error, text))
+}
+
+/// Returns the certificates in `text`, at least one and at most `most`, or the reason why they cannot be read.
+pub(super) fn parse_certificates(
+    text: &str,
+    most: usize,
+) -> Result<Vec<CertificateDer<'static>>, &'static str> {
+    match CertificateDer::pem_slice_iter(text.as_bytes()).take(most).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if found.is_empty() => Err(describe_parse_error(&Error::NoItemsFound, text)),
+        found => found.map_err(|error| describe_parse_error(&error, text)),
+    }
+}
+
+/// Returns the text of the certificates that `is_wanted` accepts, and nothing else of `text`. A file of certificates
+/// may also hold a key, which must not be copied along with them.
+pub(super) fn select_certificates(text: &str, is_wanted: impl Fn(&CertificateDer<'_>) -> bool) -> String {
+    text.split_inclusive(CERTIFICATE_END)
+        .filter(|part| CertificateDer::from_pem_slice(part.as_bytes()).is_ok_and(|found| is_wanted(&found)))
+        .filter_map(|part| part.get(part.rfind(CERTIFICATE_BEGIN)?..))
+        .flat_map(|certificate| [certificate, "\n"])
+        .collect()
+}
+
+fn describe_parse_error(error: &Error, text: &str) -> &'static str {
+    match error {
+        Error::MissingSectionEnd { .. } => "its END line is missing, so it may have been cut off",
+        Error::IllegalSectionStart { .. } => "its BEGIN line is damaged",
+        Error::Base64Decode(_) => "the text between its BEGIN and END lines is not base64",
+        _ if text.trim().is_empty() => "the file is empty",
+        _ if text.contains(ENCODED_PEM_START) => "the whole file is in base64, and must be decoded",
+        _ if text.contains(CERTIFICATE_BEGIN) => "the file has a certificate instead",
+        _ if text.contains("-----BEGIN") && text.contains(KEY_MARKER_END) => {
+            "the file has a private key instead"
+        }
+        _ => "the file has no BEGIN line for one",
+    }
+}
+
+/// Repairs PEM text that has passed through a shell variable or a JSON string, where its line breaks became spaces
+/// or the two characters `\n`. Text that parses is returned as it is.
+pub(super) fn restore_line_breaks(text: String) -> String {
+    let sections = <(SectionKind, Vec<u8>)>::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
+    if sections.is_ok_and(|sections| !sections.is_empty()) {
+        return text;
+    }
+
+    // The parser skips whitespace within base64, so only the markers need lines of their own.
+    let unescaped = text.replace("\\r", "\n").replace("\\n", "\n");
+    let mut restored = String::new();
+    for part in unescaped.split(MARKER_DASHES).map(str::trim).filter(|part| !part.is_empty()) {
+        let is_marker = part.starts_with("BEGIN ") || part.starts_with("END ");
+        let dashes = if is_marker { MARKER_DASHES } else { "" };
+        restored.extend([dashes, part, dashes, "\n"]);
+    }
+    restored
+}
+
+/// Replaces each private key in a message by a note. The result is borrowed if the message holds no key.
+///
+/// A key is recognized as PEM text, as that text without its markers, and as that text in base64. Its line breaks may
+/// have any form. A message in JSON stays valid.
+pub fn hide_private_keys(message: &str) -> Cow<'_, str> {
+    let mut shown = String::new();
+    let mut rest = message;
+    while let Some(start) = find_private_key(rest) {
+        // The key ends at the first character that neither PEM text nor an escaped line break can have.
+        let (before, from_key) = rest.split_at(start);
+        let is_part_of_key =
+            |next: char| is_base64_digit(next) || next.is_whitespace() || "\\-".contains(next);
+        let length = from_key.find(|next| !is_part_of_key(next)).unwrap_or(from_key.len());
+
+        // A backslash before the key escapes a hidden character. One at its end escapes a character that stays.
+        shown.extend([before.trim_end_matches('\\'), HIDDEN_KEY]);
+        rest = &from_key[from_key[..length].trim_end_matches(['\\', '\n']).len()..];
+    }
+
+    if shown.is_empty() { message.into() } else { (shown + rest).into() }
+}
+
+/// Returns the offset at which the base64 digits of the first private key in `text` begin.
+pub fn find_private_key(text: &str) -> Option<usize> {
+    let marker = text.find(KEY_MARKER_END);
+    let mut offset = 0;
+    for piece in text.split_inclusive(|next| !is_base64_digit(next)) {
+        let is_key = || {
+            marker.is_some_and(|marker| marker < offset)
+                || piece.contains(ENCODED_PEM_START)
+                || piece.as_bytes().windows(9).any(is_start_of_encoded_key)
+        };
+        if piece.len() >= KEY_LINE_DIGITS_MIN && is_key() {
+            return Some(offset);
+        }
+        offset += piece.len();
+    }
+    None
+}
+
+/// Returns whether these base64 digits begin a key in PKCS #8, SEC1 or PKCS #1. All three are a DER sequence whose
+/// first element is the version 0 or 1. The patterns are for a sequence whose length takes one, two and three bytes.
+fn is_start_of_encoded_key(digits: &[u8]) -> bool {
+    matches!(
+        digits,
+        [b'M', _, _, b'C', b'A', b'Q', b'A' | b'E', ..]
+            | [b'M', b'I', _, _, b'A', b'g', b'E', b'A' | b'B', ..]
+            | [b'M', b'I', b'I', _, _, _, b'I', b'B', b'A', ..]
+    )
+}
+
+fn is_base64_digit(character: char) -> bool {
+    character.is_ascii_alphanumeric() || matches!(character, '+' | '/' | '=')
+}
