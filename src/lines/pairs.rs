@@ -77,21 +77,29 @@ pub fn starts_like_export(head: &[u8]) -> bool {
             && object.keys().all(|name| EXPORT_LINE_FIELDS.contains(&name.as_str()))
 }
 
-/// A pair as etcd or Consul export it. Their values are base64, and so are etcd's keys.
+/// A pair as etcd or Consul export it. Their values are base64, and so are etcd's keys. The capitalized names are
+/// those of Consul's HTTP API.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ForeignPair {
+    #[serde(alias = "Key")]
     key: String,
+    #[serde(alias = "Value")]
     value: Option<String>,
+    #[serde(alias = "Flags")]
     flags: Option<u64>,
     mod_revision: Option<IgnoredAny>,
     lease: Option<Value>,
+    #[serde(alias = "Namespace")]
     namespace: Option<String>,
+    #[serde(alias = "Partition")]
     partition: Option<String>,
-    #[serde(rename = "create_revision")]
+    #[serde(rename = "create_revision", alias = "CreateIndex")]
     _create_revision: Option<IgnoredAny>,
-    #[serde(rename = "version")]
+    #[serde(rename = "version", alias = "ModifyIndex")]
     _version: Option<IgnoredAny>,
+    #[serde(rename = "LockIndex")]
+    _lock_index: Option<IgnoredAny>,
 }
 
 impl ForeignPair {
@@ -108,7 +116,7 @@ impl ForeignPair {
             (None, Some(_)) => self.key.into(),
             _ => {
                 return Err("has neither etcd's `mod_revision` nor Consul's `flags`, so nothing says whether its value is base64; \
-                            if it is not, make lines of the list with `jq -c '.[]'`"
+                            if it is, pass --format consul or --format etcd; if not, make lines of the list with `jq -c '.[]'`"
                     .into());
             }
         };
@@ -134,14 +142,45 @@ pub struct ForeignExportDecoder {
     scope: Option<String>,
     /// `None` before the first pair.
     has_only_keys: Option<bool>,
+    /// The program that the export is known to be for. Without it, each pair must show that by its fields.
+    source: Option<ForeignSource>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum ForeignSource {
+    Etcd,
+    Consul,
 }
 
 impl ForeignExportDecoder {
+    /// Returns a decoder for a file that is known to be etcd's, whose pairs therefore need no `mod_revision`.
+    pub fn for_etcd() -> Self {
+        Self { source: Some(ForeignSource::Etcd), ..Self::default() }
+    }
+
+    /// Returns a decoder for a file that is known to be Consul's, whose pairs therefore need no `flags`.
+    pub fn for_consul() -> Self {
+        Self { source: Some(ForeignSource::Consul), ..Self::default() }
+    }
+
     /// The next key and value, as [`ForeignPair::decode_key_and_value`] gives them.
     ///
     /// # Errors
     /// Those of [`ForeignPair::decode_key_and_value`]. Unless `lossy` is set, also a pair from another Consul namespace than the first.
-    pub fn decode_next_pair(&mut self, pair: ForeignPair, lossy: bool) -> Result<(Vec<u8>, Vec<u8>), String> {
+    pub fn decode_next_pair(
+        &mut self,
+        mut pair: ForeignPair,
+        lossy: bool,
+    ) -> Result<(Vec<u8>, Vec<u8>), String> {
+        // A file that was written by hand omits the field that tells the two programs apart.
+        if pair.mod_revision.is_none() && pair.flags.is_none() {
+            match self.source {
+                Some(ForeignSource::Etcd) => pair.mod_revision = Some(IgnoredAny),
+                Some(ForeignSource::Consul) => pair.flags = Some(0),
+                None => {}
+            }
+        }
+
         let [partition, namespace] = [&pair.partition, &pair.namespace]
             .map(|name| name.as_deref().filter(|name| !name.is_empty()).unwrap_or("default"));
         let scope = format!("{partition}/{namespace}");

@@ -30,7 +30,11 @@ impl DuplicateKeyDetector {
             // JSON lines are a sequence of puts: files of them may be joined.
             ImportFormat::Jsonl => return Ok(()),
             ImportFormat::Env | ImportFormat::GuessedEnv | ImportFormat::Properties => true,
-            ImportFormat::Csv | ImportFormat::Json | ImportFormat::Etcd | ImportFormat::Consul => false,
+            ImportFormat::Csv
+            | ImportFormat::Json
+            | ImportFormat::Etcd
+            | ImportFormat::Consul
+            | ImportFormat::GuessedList => false,
         };
         let ttl = pair.ttl.unwrap_or_default().as_millis().to_le_bytes();
         let key_hash = hash(&[&pair.key]);

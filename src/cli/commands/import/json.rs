@@ -44,7 +44,11 @@ pub(super) fn read_json_pairs(
     let mut reader = JsonPairReader {
         format,
         options,
-        export: ForeignExportDecoder::default(),
+        export: match format {
+            ImportFormat::Etcd => ForeignExportDecoder::for_etcd(),
+            ImportFormat::Consul => ForeignExportDecoder::for_consul(),
+            _ => ForeignExportDecoder::default(),
+        },
         sink,
         read: &read,
         pairs: 0,
@@ -52,7 +56,9 @@ pub(super) fn read_json_pairs(
     };
     let (name, ended) = match format {
         ImportFormat::Consul => ("Consul's export", document.deserialize_seq(&mut reader)),
-        ImportFormat::Etcd => ("etcd's export", document.deserialize_map(&mut reader)),
+        ImportFormat::GuessedList => ("a list of pairs", document.deserialize_seq(&mut reader)),
+        // The whole document, or only its list `kvs`.
+        ImportFormat::Etcd => ("etcd's export", document.deserialize_any(&mut reader)),
         ImportFormat::Json
         | ImportFormat::Jsonl
         | ImportFormat::Csv
@@ -127,7 +133,11 @@ impl<'de> Visitor<'de> for &mut JsonPairReader<'_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.format == ImportFormat::Consul { "a list" } else { "an object" })
+        f.write_str(if matches!(self.format, ImportFormat::Consul | ImportFormat::GuessedList) {
+            "a list"
+        } else {
+            "an object"
+        })
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {

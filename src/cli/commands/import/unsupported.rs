@@ -1,5 +1,6 @@
 //! Names the files that people give to `import` although it does not read them, and says how to convert each.
 
+use raftmap::net::identity::find_private_key;
 use raftmap::storage::PathKind;
 
 const SPREADSHEET_IMPORT_ADVICE: &str = "is a spreadsheet: save its sheet as CSV UTF-8";
@@ -29,6 +30,21 @@ fn advice_by_kind(kind: &PathKind) -> Option<String> {
     Some(format!("is {kind}: {advice}"))
 }
 
+/// Returns whether the file is a private key, as opposed to a file of pairs in which some value is one. The readers would
+/// take its lines for names, and quote them in their errors.
+fn is_key_file(head: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(head);
+    let text = text.trim_start_matches(|next: char| next.is_whitespace() || "\u{feff}\"'".contains(next));
+    find_private_key(text)
+        .is_some_and(|start| text.starts_with("-----BEGIN") || start == 0 && !is_assignment(text))
+}
+
+/// Returns whether the first line has a value after an equals sign, which base64 has only at its end.
+fn is_assignment(text: &str) -> bool {
+    let first_word = text.split([' ', '\r', '\n', '\\']).next().unwrap_or_default();
+    first_word.trim_end_matches(['=', '"', '\'']).contains('=')
+}
+
 /// Why no format can read a file that starts with `head`, whatever its name.
 pub(super) fn import_advice_by_content(head: &[u8]) -> Option<String> {
     let has = |part: &[u8]| head.windows(part.len()).any(|window| window == part);
@@ -36,6 +52,11 @@ pub(super) fn import_advice_by_content(head: &[u8]) -> Option<String> {
         && (has(b"xl/workbook") || has(b"xl/worksheets") || has(b"opendocument.spreadsheet"))
     {
         return Some(SPREADSHEET_IMPORT_ADVICE.into());
+    }
+    if is_key_file(head) {
+        return Some(
+            "is a private key, not a file of pairs: `raftmap put` stores a file as one value".into(),
+        );
     }
     let known = UNSUPPORTED_FILE_SIGNATURES
         .iter()

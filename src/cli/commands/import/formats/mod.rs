@@ -32,6 +32,9 @@ pub(super) enum ImportFormat {
     Etcd,
     /// What `consul kv export` prints
     Consul,
+    /// A JSON list, whose pairs must show by their fields whether they are Consul's or etcd's
+    #[value(skip)]
+    GuessedList,
 }
 
 /// What the user allows, or says about the file.
@@ -77,7 +80,7 @@ impl ImportFormat {
     pub(super) fn position_unit(self) -> &'static str {
         match self {
             Self::Jsonl | Self::Csv | Self::Env | Self::GuessedEnv | Self::Properties => "line",
-            Self::Json | Self::Etcd | Self::Consul => "pair",
+            Self::Json | Self::Etcd | Self::Consul | Self::GuessedList => "pair",
         }
     }
 
@@ -102,7 +105,9 @@ impl ImportFormat {
                 return env::read_dotenv_pairs(input, self == Self::GuessedEnv, sink)
                     .map_err(|why| format!("as KEY=VALUE lines: {why}"));
             }
-            Self::Json | Self::Etcd | Self::Consul => json::read_json_pairs(self, input, options, sink)?,
+            Self::Json | Self::Etcd | Self::Consul | Self::GuessedList => {
+                json::read_json_pairs(self, input, options, sink)?
+            }
         };
         Ok(ImportFileSummary { lines, ..ImportFileSummary::default() })
     }
@@ -149,7 +154,7 @@ impl ImportFormat {
             (Some('['), _) if ends(&[".properties"]) && other.is_none() => Self::Properties,
             (Some('{'), _) if is_etcd => Self::Etcd,
             (Some('{'), _) => Self::Json,
-            (Some('['), _) if other.is_none() => Self::Consul,
+            (Some('['), _) if other.is_none() => Self::GuessedList,
             (_, Some(why)) if !env::is_unambiguous_dotenv_assignment(first) => return Err(why),
             _ if ends(&[".env"]) || name.starts_with(".env") => Self::Env,
             _ if name.contains(".properties") || properties::has_java_date(text) => Self::Properties,

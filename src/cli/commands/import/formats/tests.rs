@@ -319,6 +319,29 @@ fn exports_of_etcd_and_consul_are_decoded() {
     }
 }
 
+#[test]
+fn a_named_format_needs_no_field_that_only_tells_etcd_from_consul() {
+    let check = |format: ImportFormat, text: &str| {
+        let mut pairs = Vec::new();
+        let mut collect = |pair: ImportedPair| {
+            pairs.push((pair.key, pair.value));
+            Ok(())
+        };
+        format.read(text.as_bytes(), &ImportOptions::default(), &mut collect).unwrap();
+        assert_eq!(pairs, [(b"a".to_vec(), b"x".to_vec())], "{text}");
+    };
+    check(ImportFormat::Consul, r#"[{"key":"a","value":"eA=="}]"#);
+    check(ImportFormat::Consul, r#"[{"Key":"a","Value":"eA=="}]"#);
+    check(ImportFormat::Etcd, r#"{"kvs":[{"key":"YQ==","value":"eA=="}]}"#);
+    check(ImportFormat::Etcd, r#"[{"key":"YQ==","value":"eA=="}]"#);
+
+    assert_pairs(
+        r#"[{"LockIndex":0,"Key":"a","Flags":0,"Value":"eA==","CreateIndex":5,"ModifyIndex":7}]"#,
+        "a=x",
+    );
+    assert_refused("-", r#"[{"key":"a","value":"eA=="}]"#, "--format consul");
+}
+
 /// etcd's document, and what `jq .kvs` and `jq -c '.kvs[]'` make of it.
 fn export_shapes(pairs: [&str; 2]) -> [String; 3] {
     let list = pairs.join(",");
