@@ -117,19 +117,19 @@ def check(sandbox: Sandbox) -> None:
     workload = Workload(partial(project.run, "client"), [f"{name}:7001" for name in project.members])
     passed(f"the manual's commands start a healthy cluster: {workload.verify()}")
 
-    for name, (container, _) in project.running.items():
-        keys = [key for mount in container.mounts for key in mount.source.rglob("*key.pem")]
-        require(len(keys) == 1, f"{name} holds other keys than its own: {keys}")
-    passed("a member holds one key")
+    mounts = [mount for container, _ in project.running.values() for mount in container.mounts]
+    keys = {key for mount in mounts for key in mount.source.rglob("*key.pem")}
+    require([key.name for key in keys] == ["ca-key.pem"], f"the members hold the keys {keys}")
+    passed("the members hold the one secret, and no other key")
 
     pipe = "raftmap backup --out - | raftmap backup --check -"
     sandbox.run(project.tools["client"], "bash", "-o", "pipefail", "-c", pipe)
     passed("the client can send a backup to its standard output")
 
     project.down()
-    output(project.run("certificates"))
+    output(project.run("secret"))
     project.up()
-    passed(f"after down, certificates again, and up at new addresses: {workload.verify()}")
+    passed(f"after down, the service `secret` again, and up at new addresses: {workload.verify()}")
 
 
 def follow_manual(project: Project) -> None:

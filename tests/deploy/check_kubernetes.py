@@ -27,7 +27,7 @@ class Check:
             sandbox.add_host(),
             sandbox.new_root(),
             variables={"RAFTMAP_SERVERS": ",".join(members), "RAFTMAP_IDENTITY": "/operator"},
-            mounts=[Mount(self.clone / "secrets/operator", "/operator")],
+            mounts=[Mount(self.clone / "secret", "/operator")],
         )
         self.workload = Workload(partial(sandbox.attempt, client, "raftmap"), members)
 
@@ -59,7 +59,7 @@ class Check:
         passed("the API server accepts the manifests, as restricted pods and without a warning")
 
     def first_start(self) -> None:
-        self.shell(manual("examples/deploy/kubernetes/README.md", "Create the Secrets"))
+        self.shell(manual("examples/deploy/kubernetes/README.md", "Create the Secret"))
         apply, rest = manual("examples/deploy/kubernetes/README.md", "Bootstrap").split("\n", 1)
         self.shell(apply)
         pods = self.kubelet.running
@@ -72,13 +72,11 @@ class Check:
         passed(f"first start: live but not ready until init, then {self.workload.verify()}")
 
     def inside_pods(self) -> None:
+        secret = (self.clone / "secret/ca-key.pem").read_text()
         for name, pod in self.kubelet.running.items():
             files = [file for mount in pod.container.mounts for file in mount.source.rglob("*key.pem")]
-            own = self.clone / "secrets" / name.replace("raftmap", "node") / "key.pem"
-            require(
-                {file.read_text() for file in files} == {own.read_text()}, f"{name} holds the keys {files}"
-            )
-        passed("a running container holds its own key alone")
+            require({file.read_text() for file in files} == {secret}, f"{name} holds the keys {files}")
+        passed("a running container holds the secret, and no other key")
         for line in manual("examples/deploy/kubernetes/README.md", "Connect").splitlines():
             _, _, name, _, *command = line.partition(" > ")[0].split()
             container = self.kubelet.running[name].container

@@ -30,7 +30,7 @@ BACKUPS_KEPT = 7
 
 
 class Machine:
-    def __init__(self, sandbox: Sandbox, node: int, secrets: Path) -> None:
+    def __init__(self, sandbox: Sandbox, node: int, secret: Path) -> None:
         """Installs a member, by the manual."""
         self.sandbox, self.name = sandbox, f"node-{node}"
         self.root = sandbox.new_root()
@@ -42,11 +42,11 @@ class Machine:
         mounts = [
             replace(self.programs, writable=True),
             Mount(ROOT / "examples", "/clone/examples"),
-            Mount(secrets, "/clone/secrets"),
+            Mount(secret, "/clone/secret"),
             Mount(sandbox.binary, "/clone/target/release/raftmap"),
         ]
         self.admin = replace(self.base, mounts=mounts, writable_root=True, capabilities=ROOT_CAPABILITIES)
-        script = manual("examples/deploy/systemd/README.md", "Install a member").replace("node-1", self.name)
+        script = manual("examples/deploy/systemd/README.md", "Install a member")
         sandbox.run(self.admin, "sh", "-ec", f"cd /clone\n{script}")
         own = f"s/^RAFTMAP_ID=1/RAFTMAP_ID={node}/; /^RAFTMAP_ADVERTISE=/s/node-1/{self.name}/"
         sandbox.run(self.admin, "sed", "-i", own, "/etc/raftmap/raftmap.env")
@@ -92,7 +92,7 @@ class Machine:
 def check(sandbox: Sandbox) -> None:
     print(run("systemd-analyze", "--version").splitlines()[0])
     secrets = create_certificates(sandbox)
-    machines = [Machine(sandbox, node, secrets) for node in IDS]
+    machines = [Machine(sandbox, node, secrets / "cluster") for node in IDS]
     sandbox.publish({machine.name: machine.base.host.address for machine in machines})
     verify_units(machines[0])
 
@@ -117,6 +117,7 @@ def check(sandbox: Sandbox) -> None:
 
 
 def create_certificates(sandbox: Sandbox) -> Path:
+    """Creates the secret, which the members get, and certificates, of which the operator uses one."""
     secrets = sandbox.directory("secrets")
     mounts = [Mount(secrets, "/secrets", writable=True)]
     workstation = Container(sandbox.add_host(), sandbox.new_root(), mounts=mounts)

@@ -106,9 +106,6 @@ class Pod:
         self._api.call("POST", f"pods/{self.name}/binding", binding)
         volumes = {volume["name"]: self._volume(volume) for volume in self.spec["volumes"]}
         self._report("Pending")
-        for spec in self.spec.get("initContainers", []):
-            container, command = self._container(spec, volumes)
-            self._sandbox.run(container, *command)
         self.container, command = self._container(self.main, volumes)
         process = self._sandbox.start(self.container, command, self.name)
         self._report("Running")

@@ -11,7 +11,7 @@ x-container: &container
 x-member: &member
   <<: *container
   restart: unless-stopped
-  # The map's quota is derived from this.
+  # A map that outgrows this memory goes on in tables. Its quota follows the size of the disk.
   mem_limit: 2g
   healthcheck:
     test: [CMD, raftmap, status, --ready, --servers, "127.0.0.1:7001"]
@@ -26,7 +26,7 @@ x-operator: &operator
   profiles: [tools]
   environment:
     RAFTMAP_SERVERS: *members
-  volumes: ["operator:/etc/raftmap/identity:ro"]
+  volumes: ["authority:/etc/raftmap/identity:ro"]
   # For `backup --out -`.
   tmpfs: [/tmp]
 
@@ -37,7 +37,7 @@ services:
       RAFTMAP_ID: "1"
       RAFTMAP_ADVERTISE: node-1:7001
       RAFTMAP_JOIN: *members
-    volumes: ["data-1:/var/lib/raftmap", "identity-1:/etc/raftmap/identity:ro"]
+    volumes: ["data-1:/var/lib/raftmap", "authority:/etc/raftmap/identity:ro"]
     ports: ["127.0.0.1:7081:7080"]
 
   node-2:
@@ -46,7 +46,7 @@ services:
       RAFTMAP_ID: "2"
       RAFTMAP_ADVERTISE: node-2:7001
       RAFTMAP_JOIN: *members
-    volumes: ["data-2:/var/lib/raftmap", "identity-2:/etc/raftmap/identity:ro"]
+    volumes: ["data-2:/var/lib/raftmap", "authority:/etc/raftmap/identity:ro"]
     ports: ["127.0.0.1:7082:7080"]
 
   node-3:
@@ -55,11 +55,11 @@ services:
       RAFTMAP_ID: "3"
       RAFTMAP_ADVERTISE: node-3:7001
       RAFTMAP_JOIN: *members
-    volumes: ["data-3:/var/lib/raftmap", "identity-3:/etc/raftmap/identity:ro"]
+    volumes: ["data-3:/var/lib/raftmap", "authority:/etc/raftmap/identity:ro"]
     ports: ["127.0.0.1:7083:7080"]
 
-  # Creates the CA and the identities that are missing. Only this service mounts the CA's key.
-  certificates:
+  # Creates the cluster's secret, unless it exists.
+  secret:
     <<: *container
     profiles: [tools]
     # New volumes belong to root.
@@ -70,19 +70,9 @@ services:
       - sh
       - -ec
       - |
-        cd /secrets
-        [ -e cluster/ca.pem ] || raftmap cert new-cluster --out cluster
-        for id in 1 2 3; do
-          [ -e node-$$id/cert.pem ] || raftmap cert node --cluster cluster --id $$id --out node-$$id
-        done
-        [ -e operator/cert.pem ] || raftmap cert client --cluster cluster --name operator --out operator
-        chown -R 10001:10001 node-* operator
-    volumes:
-      - authority:/secrets/cluster
-      - identity-1:/secrets/node-1
-      - identity-2:/secrets/node-2
-      - identity-3:/secrets/node-3
-      - operator:/secrets/operator
+        [ -e /secret/ca.pem ] || raftmap cert new-cluster --out /secret
+        chown -R 10001:10001 /secret
+    volumes: ["authority:/secret"]
 
   # Run once, by hand: at every start, it would bootstrap a second cluster if the volumes were missing.
   init:
@@ -94,11 +84,8 @@ services:
     command: [status]
 
 volumes:
+  # The secret, which is the cluster's certificate authority.
   authority:
-  operator:
-  identity-1:
-  identity-2:
-  identity-3:
   data-1:
   data-2:
   data-3:

@@ -50,6 +50,6 @@ spec:
           volumeMounts:
             - { name: identity, mountPath: /etc/raftmap/identity, readOnly: true }
       volumes:
-        # raftmap accepts a key that root owns and fsGroup may read, but not the default mode, 0644.
+        # Root owns these files, so the key is readable only through fsGroup. The default mode, 0644, is refused.
         - name: identity
-          secret: { secretName: raftmap-operator, defaultMode: 0440 }
+          secret: { secretName: raftmap-secret, defaultMode: 0440 }

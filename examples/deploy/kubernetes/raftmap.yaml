@@ -1,4 +1,4 @@
-# Three members. README.md creates their Secrets, and bootstraps them with init.yaml.
+# Three members. README.md creates their Secret, and bootstraps them with init.yaml.
 apiVersion: v1
 kind: Service
 metadata:
@@ -62,26 +62,6 @@ spec:
               labelSelector:
                 matchLabels:
                   app.kubernetes.io/name: raftmap
-      initContainers:
-        # Pods of a StatefulSet all mount the same Secret. Only this container sees it, and passes on the pod's own identity.
-        - name: identity
-          image: registry.example.com/raftmap:0.6.0
-          command:
-            - sh
-            - -ec
-            - for file in ca.pem cert.pem key.pem; do install -m 600 "/secret/$RAFTMAP_ID-$file" "/identity/$file"; done
-          env:
-            - name: RAFTMAP_ID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities: { drop: [ALL] }
-          volumeMounts:
-            - { name: all-identities, mountPath: /secret, readOnly: true }
-            - { name: identity, mountPath: /identity }
       containers:
         - name: raftmap
           image: registry.example.com/raftmap:0.6.0
@@ -137,10 +117,9 @@ spec:
             - { name: identity, mountPath: /etc/raftmap/identity, readOnly: true }
             - { name: scratch, mountPath: /tmp }
       volumes:
-        - name: all-identities
-          secret: { secretName: raftmap-nodes, defaultMode: 0440 }
+        # Root owns these files, so the key is readable only through fsGroup. The default mode, 0644, is refused.
         - name: identity
-          emptyDir: { medium: Memory, sizeLimit: 1Mi }
+          secret: { secretName: raftmap-secret, defaultMode: 0440 }
         # For `backup --out -`.
         - name: scratch
           emptyDir: {}
