@@ -72,6 +72,10 @@ impl CertificateTrust {
         Fingerprint(self.0.borrow().identity.fingerprint())
     }
 
+    pub(crate) fn is_authority_key(&self, key: Fingerprint) -> bool {
+        self.0.borrow().identity.is_authority_key(key)
+    }
+
     /// Checks that the other side of this connection is trusted.
     pub(crate) fn check(&self, connection: &Connection) -> Result<(), TrustError> {
         let state = self.0.borrow().clone();

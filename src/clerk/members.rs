@@ -305,8 +305,8 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// See [`MemberError`]. The cluster refuses to revoke the caller's own key, the leader's key, and a key without which no
-    /// quorum would be connected.
+    /// See [`MemberError`]. The cluster refuses to revoke the caller's own key, the leader's key, the key of the secret, and a key
+    /// without which no quorum would be connected. It keeps no list of issued keys, so it accepts a key that nobody has.
     pub async fn revoke_key(&self, key: [u8; 32]) -> Result<(), MemberError> {
         self.admin_request(AdminRequest::Revoke(key)).await
     }

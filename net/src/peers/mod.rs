@@ -347,6 +347,11 @@ impl PeerTransport {
         self.shared.trust.own_key()
     }
 
+    /// Returns whether `key` is the key of a CA that this node trusts.
+    pub fn is_authority_key(&self, key: Fingerprint) -> bool {
+        self.shared.trust.is_authority_key(key)
+    }
+
     /// The key fingerprints of this node and of every connected node.
     pub fn keys(&self) -> BTreeMap<u64, Fingerprint> {
         let links: Vec<_> = self.shared.links.read().values().cloned().collect();

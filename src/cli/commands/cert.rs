@@ -2,11 +2,13 @@
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
 use raftmap::cluster::authority_for;
 use raftmap::net::identity::{
-    self, Authority, CertificateSummary, ClusterId, ExchangeError, Fingerprint, IdentityError, Rights,
+    self, Authority, CertificateRole, CertificateSummary, ClusterId, ExchangeError, Fingerprint, Identity,
+    IdentityError, Rights,
 };
 use serde_json::json;
 
@@ -23,7 +25,7 @@ pub(crate) enum CertSubcommand {
         /// The cluster name of a data directory that was created without a certificate, as `serve --identity` reports it
         #[arg(long, value_name = "HEX")]
         name: Option<ClusterId>,
-        /// A data directory that was created without a certificate, whose cluster name the CA gets
+        /// Take the cluster name from this data directory: one that was created without a secret, or whose secret is lost
         #[arg(long, value_name = "DIR", conflicts_with = "name")]
         for_dir: Option<PathBuf>,
         /// Output directory; created if missing, never overwritten
@@ -115,7 +117,8 @@ Examples:
     --out secrets/billing";
 
 const CERT_REVOKE_HELP: &str = "\
-Requires a member's certificate, or a client certificate named `operator` or `operator-*`, other than the one being revoked.
+Requires a member's certificate, or a client certificate named `operator` or `operator-*`, other than the one being revoked. \
+The secret cannot be revoked: replace it with `cert new-authority`. The Redis port does not check revocations.
 
 Exit codes: 0 revoked, 1 refused, 3 requested but not committed in time, 4 not allowed, or no server responded.
 
@@ -134,11 +137,7 @@ pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> CliComma
                 None => name.map_or_else(Authority::new, Authority::named).map_err(to_failure)?,
             };
             authority.save(&out).map_err(to_failure)?;
-            print_issued_certificate(
-                style,
-                &format!("the authority of cluster {}", authority.cluster()),
-                &out,
-            )
+            print_new_secret(style, authority.cluster(), &out)
         }
         CertSubcommand::Node { cluster, id, out } => {
             identity::issue_node(&cluster, id, &out).map_err(to_failure)?;
@@ -168,15 +167,7 @@ pub(crate) async fn run(command: CertSubcommand, style: OutputStyle) -> CliComma
             );
             print_ca_rotation_step(style, &format!("the only authority of cluster {cluster}"), &dir, &next)
         }
-        CertSubcommand::Revoke { key, cluster } => {
-            let key = resolve_fingerprint(&key, cluster.options().identity.as_deref())?;
-            cluster.connect()?.revoke_key(key.0).await.map_err(member::to_failure)?;
-            print_text_or_json(
-                style,
-                || format!("key {key} is revoked"),
-                || json!({ "revoked": key.to_string() }),
-            )
-        }
+        CertSubcommand::Revoke { key, cluster } => revoke(&key, &cluster, style).await,
         CertSubcommand::Show { path } => {
             let shown = identity::show(&path).map_err(to_failure)?;
             print_text_or_json(style, || identity_text(&shown), || identity_json(&shown))
@@ -202,6 +193,33 @@ fn client_rights(
     Rights::new(bytes(read), bytes(write)).map(Some).map_err(CliFailure::usage)
 }
 
+/// Revokes the key that `named` stands for, which is a path or a fingerprint.
+async fn revoke(named: &str, cluster: &ClusterConnectionArgs, style: OutputStyle) -> CliCommandResult {
+    let key = resolve_fingerprint(named, cluster.options().identity.as_deref())?;
+    cluster.connect()?.revoke_key(key.0).await.map_err(member::to_failure)?;
+
+    // In two cases the key is revoked, and yet its holder may not be shut out.
+    let path = Path::new(named);
+    if !path.exists() {
+        output::print_note(
+            "raftmap: the cluster keeps no list of issued keys, so it cannot tell whether a certificate has this fingerprint; \
+             compare it with `raftmap cert show`",
+        );
+    } else if path.join("ca-key.pem").exists() {
+        output::print_note(&format!(
+            "raftmap: {named} also holds the cluster's secret, which still works; replace that with raftmap cert new-authority"
+        ));
+    }
+
+    print_text_or_json(style, || format!("key {key} is revoked"), || json!({ "revoked": key.to_string() }))
+}
+
+/// Returns the cluster of the identity that this command connects with: the one in `own`, or the development identity.
+fn own_cluster(own: Option<&Path>) -> Option<ClusterId> {
+    let role = CertificateRole::Client("operator".into());
+    Identity::resolve(own, (Ipv4Addr::LOCALHOST, 0).into(), &role).ok().map(|own| own.cluster())
+}
+
 /// The fingerprint of the certificate or identity at the path `key`, or else `key` parsed as a fingerprint.
 fn resolve_fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, CliFailure> {
     if Path::new(key).exists() {
@@ -216,10 +234,7 @@ fn resolve_fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Cli
             ));
         }
         // A certificate of another cluster is a mix-up: revoking it would leave the intended key valid.
-        if own
-            .and_then(|own| identity::show(own).ok())
-            .is_some_and(|own| own.name.cluster != shown.name.cluster)
-        {
+        if own_cluster(own).is_some_and(|own| own != shown.name.cluster) {
             return Err(CliFailure::new(
                 CliExitCode::No,
                 format!("nothing was changed: {key} is of another cluster"),
@@ -238,7 +253,8 @@ fn identity_text(shown: &CertificateSummary) -> String {
         (_, Some(place)) => format!("\nsigned by    authority {place} of {authorities} in ca.pem"),
     };
     let owner = if shown.is_secret { "the secret".into() } else { name.role.to_string() };
-    format!("{owner} of cluster {}\nfingerprint  {fingerprint}{signed_by}", name.cluster)
+    let remark = if shown.is_secret { " (of the CA, which cannot be revoked)" } else { "" };
+    format!("{owner} of cluster {}\nfingerprint  {fingerprint}{remark}{signed_by}", name.cluster)
 }
 
 fn identity_json(shown: &CertificateSummary) -> serde_json::Value {
@@ -276,6 +292,20 @@ fn to_failure(error: IdentityError) -> CliFailure {
         | IdentityError::Needed { .. }
         | IdentityError::Make(_) => CliFailure::not_done(message),
     }
+}
+
+fn print_new_secret(style: OutputStyle, cluster: ClusterId, dir: &Path) -> CliCommandResult {
+    let human = || {
+        format!(
+            "the secret of cluster {cluster} is in {}; back it up, and give it only to members and operators",
+            dir.display()
+        )
+    };
+    print_text_or_json(
+        style,
+        human,
+        || json!({ "made": format!("the authority of cluster {cluster}"), "dir": dir }),
+    )
 }
 
 fn print_issued_certificate(style: OutputStyle, made: &str, dir: &Path) -> CliCommandResult {

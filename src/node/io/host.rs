@@ -225,6 +225,9 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
 
     fn check_revocation(&self, key: [u8; 32], configuration: &Configuration) -> Result<(), String> {
         let Some(peers) = self.network() else { return Ok(()) };
+        if peers.is_authority_key(raftmap_net::Fingerprint(key)) {
+            return Err(revocation::SECRET_CANNOT_BE_REVOKED.into());
+        }
         revocation::check_revocation(key, configuration, peers.own_key(), &peers.keys())
     }
 

@@ -6,6 +6,10 @@ use raftmap_net::Fingerprint;
 
 use crate::raft::membership::configuration::Configuration;
 
+/// The refusal for the key of a CA. No connection uses that key, so revoking it would shut nobody out.
+pub(in crate::node) const SECRET_CANNOT_BE_REVOKED: &str = "this is the key of the cluster's secret, whose holders issue their own \
+     keys, so revoking it would have no effect: replace the secret with `identity::new_authority`";
+
 /// Whether the cluster keeps working without this key. `own` is the leader's key; `keys` are those of the connected members,
 /// including the leader.
 ///
