@@ -19,6 +19,7 @@ mod examples;
 mod giving_way;
 mod init;
 mod interrupted;
+mod keys;
 mod large;
 mod mapreduce;
 mod single_node;
