@@ -26,6 +26,7 @@ const PAGES: &[&str] = &[
     include_str!("../../docs/redis.md"),
     include_str!("../../docs/torture.md"),
     include_str!("../../docs/internals/torture.md"),
+    include_str!("../../examples/deploy/kubernetes/README.md"),
 ];
 
 #[track_caller]

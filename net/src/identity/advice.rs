@@ -7,6 +7,8 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use raftmap_process::without_forks;
+
 use super::files::{self, identity_io_error};
 use super::{CA_FILE, CA_KEY_FILE, IdentityError, secret};
 
@@ -105,6 +107,9 @@ fn has_certificate_files(dir: &Path) -> bool {
 
 /// Returns the first subdirectory, by name, that holds a secret or a certificate.
 fn find_nested_identity(dir: &Path) -> Option<PathBuf> {
-    let entries = dir.read_dir().ok()?.take(SEARCHED_ENTRIES_MAX).flatten().map(|entry| entry.path());
-    entries.filter(|nested| secret::is_secret(nested) || has_certificate_files(nested)).min()
+    let entries: Vec<PathBuf> = without_forks(|| {
+        let entries = dir.read_dir().into_iter().flatten().take(SEARCHED_ENTRIES_MAX).flatten();
+        entries.map(|entry| entry.path()).collect()
+    });
+    entries.into_iter().filter(|nested| secret::is_secret(nested) || has_certificate_files(nested)).min()
 }
