@@ -81,4 +81,4 @@ pub use self::node::{ClusterChanges, Node};
 pub use self::reads::{Mirror, Pairs, Snapshot, Watch};
 pub use self::transact::Attempt;
 #[cfg(feature = "json")]
-pub use self::typed::{TypedAttempt, TypedMap, TypedMirror, TypedPairs, TypedSnapshot};
+pub use self::typed::{TypedAttempt, TypedMap, TypedMirror, TypedPairs, TypedSnapshot, TypedWatch};

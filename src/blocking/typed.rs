@@ -9,8 +9,8 @@ use serde::de::DeserializeOwned;
 
 use super::{Attempt, Snapshot};
 use crate::errors::LoadError;
-use crate::results::Row;
-use crate::typed::{self, MapKey, TypedChange, TypedError};
+use crate::results::{Compared, PushedKey, Row};
+use crate::typed::{self, MapKey, TupleKey, TypedChange, TypedError, TypedEvent, TypedView};
 use crate::{Condition, Error, Keys};
 
 type Result<T, E = TypedError> = std::result::Result<T, E>;
@@ -44,6 +44,19 @@ wrapper! {
     TypedMirror<K, V>(typed::TypedMirror<K, V>)
 }
 
+wrapper! {
+    /// An iterator over all changes of a range, in log order: see [`TypedMap::watch`]. `next` waits without a time limit. Ends
+    /// after the first error.
+    TypedWatch<K, V>(typed::TypedWatch<K, V>)
+}
+
+/// Lets the typed steps of a [`Transaction`](crate::Transaction) take this map.
+impl<K, V> AsRef<typed::TypedMap<K, V>> for TypedMap<K, V> {
+    fn as_ref(&self) -> &typed::TypedMap<K, V> {
+        &self.inner
+    }
+}
+
 impl<K, V> Clone for TypedMap<K, V> {
     fn clone(&self) -> Self {
         self.runtime.wrap_as_blocking(self.inner.clone())
@@ -56,16 +69,25 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         wait fn get(key: &K) -> Result<Option<V>>;
         /// The value of `key` and its version, or `None` if it is absent.
         wait fn get_versioned(key: &K) -> Result<Option<(V, u64)>>;
+        /// The values of up to 1,024 keys at one point in time, in the order of `keys`.
+        wait fn get_many(keys: &[K]) -> Result<Vec<Option<V>>>;
+        /// The value of `key` and the time until it expires, or `None` if it is absent.
+        wait fn get_with_ttl(key: &K) -> Result<Option<(V, Option<Duration>)>>;
         /// Stores `value` under `key`, and returns its version once it is on disk.
         wait fn put(key: &K, value: &V) -> Result<u64>;
         /// Stores `value` under `key`, which expires after `ttl`. Returns its version once it is on disk.
         wait fn put_for(key: &K, value: &V, ttl: Duration) -> Result<u64>;
+        /// Stores `value` only if `key` is at `version`, where 0 means absent. Returns the new version, or the current one if it
+        /// differs.
+        wait fn compare_and_put(key: &K, version: u64, value: &V) -> Result<Compared>;
         /// Sets `key` to expire `ttl` from now, and returns whether it exists. Its value and version are unchanged.
         wait fn touch(key: &K, ttl: Duration) -> Result<bool>;
         /// The number of pairs in a range, at one point in time. No pair is copied.
         timed fn count(range: impl RangeBounds<K>) -> Result<u64>;
         /// Removes `key`, and returns whether it existed, once the removal is on disk.
         wait fn delete(key: &K) -> Result<bool>;
+        /// Removes all keys of a range, however many, and returns their number. This is not atomic.
+        wait fn delete_all(range: impl RangeBounds<K>) -> Result<u64>;
         /// The first `limit` pairs of a range, in ascending key order.
         wait fn range(range: impl RangeBounds<K>, limit: usize) -> Result<Vec<(K, V)>>;
         /// An iterator over the pairs of a range in ascending key order. It may see writes that happen meanwhile.
@@ -77,10 +99,15 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         open fn snapshot() -> Result<TypedSnapshot<K, V>>;
         /// Copies this map into the process, and keeps the copy up to date in the background. Returns once it is complete.
         open fn mirror() -> Result<TypedMirror<K, V>>;
+        /// Starts to watch a range, and returns an iterator over its changes after the log index `after`, or from now on with
+        /// `None`.
+        open fn watch(range: impl RangeBounds<K>, after: Option<u64>) -> Result<TypedWatch<K, V>>;
         /// The bytes under which `key` is stored, for untyped calls and transactions.
         direct fn key(key: &K) -> Bytes;
-        /// The stored keys of a range, for untyped calls such as a watch.
+        /// The stored keys of a range, for untyped calls and transactions.
         direct fn keys(range: impl RangeBounds<K>) -> Keys;
+        /// The key that is stored under these bytes, which an untyped call has returned.
+        direct fn decode_key(key: &[u8]) -> Result<K>;
     }
 
     /// Stores any number of rows in constant memory, and returns their number once all are on disk. A row is a pair, or a
@@ -144,10 +171,36 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     }
 }
 
+impl<K: TupleKey, V> TypedMap<K, V> {
+    forward! { typed::TypedMap;
+        /// The pairs whose keys have `first` as their first part, as a map from the other parts. Sends no request.
+        #[must_use]
+        wrap fn within(first: &K::First) -> TypedMap<K::Rest, V>;
+    }
+}
+
+impl<K: MapKey> TypedMap<K, i64> {
+    forward! { typed::TypedMap;
+        /// Adds `by` to the value of `key`, and returns the sum once it is on disk. An absent key counts as 0.
+        wait fn add(key: &K, by: i64) -> Result<i64>;
+        /// Adds `by` to the value of `key`, and returns the sum. If that creates the key, it expires after `ttl`.
+        wait fn add_for(key: &K, by: i64, ttl: Duration) -> Result<i64>;
+    }
+}
+
+impl<V: Serialize + DeserializeOwned> TypedMap<String, V> {
+    forward! { typed::TypedMap;
+        /// Stores `value` under a new key that sorts after all keys that were pushed before, and returns that key.
+        wait fn push(value: &V) -> Result<String>;
+    }
+}
+
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     forward! { typed::TypedAttempt;
         /// The value of `key`, or `None` if it is absent. A later change of the key makes the closure run again.
         wait fn get(key: &K) -> Result<Option<V>>;
+        /// The values of several keys in their order, read in one request.
+        wait fn get_many(keys: &[K]) -> Result<Vec<Option<V>>>;
         /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB.
         wait fn range(range: impl RangeBounds<K>) -> Result<Vec<(K, V)>>;
         /// The first `count` pairs of a range of any length. A change beyond the last of them is no conflict.
@@ -173,12 +226,48 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     }
 }
 
+impl<K: TupleKey, V> TypedAttempt<K, V> {
+    forward! { typed::TypedAttempt;
+        /// The pairs whose keys have `first` as their first part, in the same attempt.
+        #[must_use]
+        wrap fn within(first: &K::First) -> TypedAttempt<K::Rest, V>;
+    }
+}
+
+impl<K: MapKey> TypedAttempt<K, i64> {
+    forward! { typed::TypedAttempt;
+        /// Adds `by` to the value of `key` at the commit. The key is not read, so other writers of it cause no conflict.
+        direct fn add(key: &K, by: i64);
+        /// Adds `by` to the value of `key` at the commit. If that creates the key, it expires after `ttl`.
+        direct fn add_for(key: &K, by: i64, ttl: Duration);
+    }
+}
+
+impl<V: Serialize + DeserializeOwned> TypedAttempt<String, V> {
+    forward! { typed::TypedAttempt;
+        /// Stores `value` under a new key that sorts after all pushed keys. After the commit, [`TypedMap::decode_key`] reads it.
+        direct fn push(value: &V) -> Result<PushedKey>;
+        /// Stores `value` under a new key that sorts after all pushed keys, and expires after `ttl`.
+        direct fn push_for(value: &V, ttl: Duration) -> Result<PushedKey>;
+    }
+}
+
+impl<K: TupleKey, V> TypedSnapshot<K, V> {
+    forward! { typed::TypedSnapshot;
+        /// The pairs whose keys have `first` as their first part, at the same point in time.
+        #[must_use]
+        wrap fn within(first: &K::First) -> TypedSnapshot<K::Rest, V>;
+    }
+}
+
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedSnapshot<K, V> {
     forward! { typed::TypedSnapshot;
         /// The log index of the snapshot's state.
         direct fn index() -> u64;
         /// The value that `key` had, or `None` if it was absent.
         wait fn get(key: &K) -> Result<Option<V>>;
+        /// The values that up to 1,024 keys had, in their order, read in one request.
+        wait fn get_many(keys: &[K]) -> Result<Vec<Option<V>>>;
         /// An iterator over the pairs of a range in ascending key order.
         wrap fn range(range: impl RangeBounds<K>) -> TypedPairs<K, V>;
         /// An iterator over the pairs of a range in descending key order.
@@ -213,11 +302,51 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
         direct fn get(key: &K) -> Result<Option<V>>;
         /// The pairs of a range in the local copy, all at one log index. Sends no request.
         direct fn range(range: impl RangeBounds<K>) -> Result<Vec<(K, V)>>;
+        /// The local copy at one log index, for several reads of one state. Sends no request, and copies nothing.
+        direct fn view() -> TypedView<K, V>;
+        /// How long ago the copy was last confirmed to be current: up to five seconds in a healthy cluster.
+        direct fn age() -> Duration;
+        /// Waits until the copy includes everything up to the log index `index`, such as the version of the caller's own write.
+        timed fn reached(index: u64) -> Result<(), Error>;
+    }
+
+    /// The next changes, or `None` if there are none within `timeout`.
+    ///
+    /// # Errors
+    /// As [`typed::TypedMirror::changed`].
+    #[allow(clippy::type_complexity, reason = "this is the iterator's item, and an alias would hide that")]
+    pub fn next_timeout(
+        &mut self,
+        timeout: Duration,
+    ) -> Result<Option<Vec<Result<TypedChange<K, V>>>>, Error> {
+        // The wait may move to another thread, so the changes are decoded after it: `K` and `V` need not be `Send`.
+        let update = self.runtime.wait_with_timeout(timeout, self.inner.mirror.changed()).transpose()?;
+        Ok(update.map(|update| self.inner.decode_update(update)))
     }
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> Iterator for TypedMirror<K, V> {
     type Item = Result<Vec<Result<TypedChange<K, V>>>, Error>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.runtime.wait_for_next(&mut self.inner)
+    }
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedWatch<K, V> {
+    /// The next event, or `None` if there is none within `timeout`.
+    ///
+    /// # Errors
+    /// As [`typed::TypedWatch::next`].
+    pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<TypedEvent<K, V>>, Error> {
+        // The wait may move to another thread, so the event is decoded after it: `K` and `V` need not be `Send`.
+        let event = self.runtime.wait_with_timeout(timeout, self.inner.watch.next()).transpose()?;
+        Ok(event.map(|event| self.inner.decode_event(event)))
+    }
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> Iterator for TypedWatch<K, V> {
+    type Item = Result<TypedEvent<K, V>, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
         self.runtime.wait_for_next(&mut self.inner)

@@ -26,6 +26,12 @@ impl Clerk {
         Self { prefix: [&self.prefix[..], prefix.as_ref()].concat().into(), ..self.clone() }
     }
 
+    /// The prefix that this handle prepends to all keys.
+    #[cfg(feature = "json")]
+    pub(crate) fn key_prefix(&self) -> &[u8] {
+        &self.prefix
+    }
+
     pub(super) fn strip_prefix(&self, answer: &mut ResponseBody) {
         let strip = |key: &mut Bytes| key.advance(self.prefix.len().min(key.len()));
         let strip_all = |page: &mut Page| {

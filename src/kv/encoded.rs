@@ -114,6 +114,7 @@ impl<'a> TransactionRef<'a> {
 impl From<TransactionRef<'_>> for Transaction {
     fn from(transaction: TransactionRef<'_>) -> Self {
         Self {
+            absolute: None,
             conditions: transaction.conditions().collect(),
             steps: transaction.steps().map(TransactionWriteStep::from).collect(),
         }

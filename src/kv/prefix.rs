@@ -79,10 +79,11 @@ impl PrefixableKeys for Condition {
 
 impl PrefixableKeys for Transaction {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
-        for condition in self.conditions.iter_mut() {
+        let absolute = self.absolute.as_deref();
+        for condition in except(&mut self.conditions, absolute.map_or(&[], |parts| &parts.conditions)) {
             condition.prepend_prefix(prefix);
         }
-        for step in &mut self.steps {
+        for step in except(&mut self.steps, absolute.map_or(&[], |parts| &parts.steps)) {
             match step {
                 TransactionWriteStep::Put { key, .. }
                 | TransactionWriteStep::Append { key, .. }
@@ -94,6 +95,27 @@ impl PrefixableKeys for Transaction {
                 TransactionWriteStep::Clear { keys } => keys.prepend_prefix(prefix),
             }
         }
+    }
+}
+
+/// Iterates over the parts of a transaction, except those at the ascending `positions`.
+fn except<'a, T>(parts: &'a mut [T], positions: &'a [usize]) -> impl Iterator<Item = &'a mut T> {
+    parts.iter_mut().enumerate().filter(|(at, _)| positions.binary_search(at).is_err()).map(|(_, part)| part)
+}
+
+#[cfg(feature = "json")]
+impl Transaction {
+    /// Appends the conditions and steps of `parts` with their keys under `prefix`. No later prefix applies to these keys.
+    pub(crate) fn with_absolute_parts(mut self, prefix: &[u8], mut parts: Self) -> Self {
+        parts.prepend_prefix(prefix);
+
+        let absolute = self.absolute.get_or_insert_default();
+        absolute.conditions.extend((self.conditions.len()..).take(parts.conditions.len()));
+        absolute.steps.extend((self.steps.len()..).take(parts.steps.len()));
+
+        self.conditions.append(&mut parts.conditions);
+        self.steps.append(&mut parts.steps);
+        self
     }
 }
 

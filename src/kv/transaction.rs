@@ -47,12 +47,26 @@ pub(super) const PUSHED_KEY_SUFFIX_DIGITS: usize = 19;
 ///
 /// All conditions are tested first. Steps run in the order in which they were added, and each sees the effects of earlier ones. A
 /// transaction holds up to 4,096 conditions and 4,096 steps (1,024 together while a member runs 0.4.0), and as many bytes as the longest key plus the longest value.
+///
+/// With the feature `json`, `put_in`, `when_absent` and their like take the keys and values
+/// of typed maps.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transaction {
     #[serde(deserialize_with = "codec::deserialize_at_most::<CONDITIONS_MAX, _, _>")]
     pub(super) conditions: Vec<Condition>,
     #[serde(deserialize_with = "codec::deserialize_at_most::<STEPS_MAX, _, _>")]
     pub(super) steps: Vec<TransactionWriteStep>,
+    /// The parts to which the committing client must not add its prefix. This is never sent, and is boxed because most
+    /// transactions have no such parts.
+    #[serde(skip)]
+    pub(super) absolute: Option<Box<AbsoluteParts>>,
+}
+
+/// The positions, in ascending order, of the conditions and steps whose keys have their client's prefix already.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct AbsoluteParts {
+    pub(super) conditions: Vec<usize>,
+    pub(super) steps: Vec<usize>,
 }
 
 /// A precondition of a [`Transaction`].
@@ -453,7 +467,7 @@ impl Transaction {
     }
 
     pub(crate) fn from_steps(steps: Vec<TransactionWriteStep>) -> Self {
-        Self { conditions: Vec::new(), steps }
+        Self { steps, ..Self::default() }
     }
 
     pub(crate) fn with_step(mut self, step: TransactionWriteStep) -> Self {

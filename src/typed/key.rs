@@ -26,6 +26,31 @@ pub trait MapKey: Sized {
     }
 }
 
+/// A key of several parts, whose pairs can be read by the first one: see [`TypedMap::within`](super::TypedMap::within).
+///
+/// Tuples are such keys. A type of your own can be one if its encoding is that of the tuple `(First, Rest)`.
+pub trait TupleKey: MapKey {
+    /// The first part.
+    type First: MapKey;
+    /// The only other part, or a tuple of the other parts.
+    type Rest: MapKey;
+}
+
+impl<A: MapKey, B: MapKey> TupleKey for (A, B) {
+    type First = A;
+    type Rest = B;
+}
+
+impl<A: MapKey, B: MapKey, C: MapKey> TupleKey for (A, B, C) {
+    type First = A;
+    type Rest = (B, C);
+}
+
+impl<A: MapKey, B: MapKey, C: MapKey, D: MapKey> TupleKey for (A, B, C, D) {
+    type First = A;
+    type Rest = (B, C, D);
+}
+
 macro_rules! integers {
     ($($integer:ty)*) => {$(
         impl MapKey for $integer {

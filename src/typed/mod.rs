@@ -4,7 +4,9 @@ mod finite;
 mod key;
 mod load;
 mod snapshot;
+mod transaction;
 mod views;
+mod watch;
 
 use std::marker::PhantomData;
 use std::ops::{Bound, RangeBounds};
@@ -14,9 +16,11 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-pub use self::key::MapKey;
+pub use self::key::{MapKey, TupleKey};
 pub use self::snapshot::{TypedPairs, TypedSnapshot};
-pub use self::views::{TypedAttempt, TypedChange, TypedMirror};
+pub use self::views::{TypedAttempt, TypedMirror, TypedView};
+pub use self::watch::{TypedChange, TypedEvent, TypedWatch};
+use crate::results::{Compared, WithTtl};
 use crate::{Clerk, Error, Keys, Versioned};
 
 type Result<T, E = TypedError> = std::result::Result<T, E>;
@@ -49,7 +53,7 @@ pub enum TypedError {
 #[derive(Debug)]
 pub struct TypedMap<K, V> {
     clerk: Clerk,
-    /// The name and a slash.
+    /// The name and a slash, and then the key parts that [`within`](Self::within) has fixed.
     prefix: Bytes,
     types: PhantomData<fn(K) -> V>,
 }
@@ -57,6 +61,13 @@ pub struct TypedMap<K, V> {
 impl<K, V> Clone for TypedMap<K, V> {
     fn clone(&self) -> Self {
         Self { clerk: self.clerk.clone(), prefix: self.prefix.clone(), types: PhantomData }
+    }
+}
+
+/// Lets the typed steps of a [`Transaction`](crate::Transaction) take this map and a blocking one alike.
+impl<K, V> AsRef<Self> for TypedMap<K, V> {
+    fn as_ref(&self) -> &Self {
+        self
     }
 }
 
@@ -94,6 +105,19 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
             .transpose()
     }
 
+    /// The values of up to 1,024 keys at one point in time, in the order of `keys`.
+    pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
+        let keys = self.encode_keys(keys);
+        decode_all_found(&keys, &self.clerk.get_many(&keys).await?.1)
+    }
+
+    /// The value of `key`, and the time until it expires if it has a TTL.
+    pub async fn get_with_ttl(&self, key: &K) -> Result<Option<(V, Option<Duration>)>> {
+        let key = self.key(key);
+        let found = self.clerk.get_with_ttl([&key]).await?.pop().flatten();
+        found.map(|WithTtl { found, left }| Ok((decode_value(&key, &found.value)?, left))).transpose()
+    }
+
     /// Stores `value`, and returns its version.
     pub async fn put(&self, key: &K, value: &V) -> Result<u64> {
         let key = self.key(key);
@@ -105,6 +129,12 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     pub async fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<u64> {
         let key = self.key(key);
         Ok(self.clerk.put_for(&key, encode_value(&key, value)?, ttl).await?)
+    }
+
+    /// Stores `value` only if `key` is at `version`, where 0 means absent, as [`Clerk::compare_and_put`].
+    pub async fn compare_and_put(&self, key: &K, version: u64, value: &V) -> Result<Compared> {
+        let key = self.key(key);
+        Ok(self.clerk.compare_and_put(&key, version, encode_value(&key, value)?).await?)
     }
 
     /// Sets `key` to expire `ttl` from now, and returns whether it exists. Its value and version are unchanged.
@@ -125,6 +155,11 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// Removes `key`, and returns whether it existed.
     pub async fn delete(&self, key: &K) -> Result<bool> {
         Ok(self.clerk.delete(self.key(key)).await?)
+    }
+
+    /// Removes all keys of a range, and returns their number. As [`Clerk::delete_all`], this is not atomic.
+    pub async fn delete_all(&self, range: impl RangeBounds<K>) -> Result<u64> {
+        Ok(self.clerk.delete_all(self.keys(range)).await?)
     }
 
     /// The first `limit` pairs of a range, in ascending key order. They are read page by page, as by [`Clerk::pairs`].
@@ -148,25 +183,87 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
             Bound::Unbounded => self.prefix.clone(),
         };
         let end = match range.end_bound() {
-            Bound::Included(key) => behind(key),
-            Bound::Excluded(key) => self.key(key),
-            Bound::Unbounded => [&self.prefix[..self.prefix.len() - 1], &[b'/' + 1]].concat().into(),
+            Bound::Included(key) => Some(behind(key)),
+            Bound::Excluded(key) => Some(self.key(key)),
+            Bound::Unbounded => Keys::Prefix(self.prefix.clone()).end_key(),
         };
-        Keys::Range { start, end: Some(end) }
+        Keys::Range { start, end }
+    }
+
+    /// The inverse of [`key`](Self::key), for a key that an untyped call has returned.
+    pub fn decode_key(&self, key: &[u8]) -> Result<K> {
+        key.strip_prefix(&self.prefix[..])
+            .and_then(K::read_last)
+            .ok_or_else(|| TypedError::Key { key: Bytes::copy_from_slice(key) })
     }
 
     pub(crate) fn clerk(&self) -> &Clerk {
         &self.clerk
     }
 
-    fn decode_key(&self, key: &[u8]) -> Result<K> {
-        key.strip_prefix(&self.prefix[..])
-            .and_then(K::read_last)
-            .ok_or_else(|| TypedError::Key { key: Bytes::copy_from_slice(key) })
+    fn encode_keys(&self, keys: &[K]) -> Vec<Bytes> {
+        keys.iter().map(|key| self.key(key)).collect()
     }
 
     fn decode_pair(&self, key: &[u8], value: &[u8]) -> Result<(K, V)> {
         Ok((self.decode_key(key)?, decode_value(key, value)?))
+    }
+}
+
+impl<K: TupleKey, V> TypedMap<K, V> {
+    /// The pairs whose keys have `first` as their first part, as a map from the other parts. Sends no request.
+    ///
+    /// The result has all calls of a typed map, and stores under the same keys as this one. Call `within` again to fix the second
+    /// part too. A part matches as a whole: the pairs within `"a"` do not include those of `"ab"`.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
+    /// # let map = raftmap::Node::open(dir.path()).await?;
+    /// let sales = map.typed::<(String, u16, u8), u32>("sales"); // by shop, year and month
+    /// sales.put(&("york".into(), 2026, 5), &70).await?;
+    /// sales.put(&("yorkshire".into(), 2026, 5), &900).await?;
+    ///
+    /// let york = sales.within(&"york".into());
+    /// assert_eq!(york.range(.., 100).await?, [((2026, 5), 70)]);
+    /// assert_eq!(york.within(&2026).range(4..=6, 100).await?, [(5, 70)]);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// Only the first part can be fixed, so a part of another type does not compile:
+    ///
+    /// ```compile_fail,E0308
+    /// fn of_year(sales: &raftmap::typed::TypedMap<(String, u16, u8), u32>) {
+    ///     let _ = sales.within(&2026_u16);
+    /// }
+    /// ```
+    #[doc(alias("prefix", "scan_prefix", "starts_with"))]
+    #[must_use]
+    pub fn within(&self, first: &K::First) -> TypedMap<K::Rest, V> {
+        // `write` ends the part with its delimiter, so the encoding of no other first part begins with these bytes.
+        let mut prefix = self.prefix.to_vec();
+        first.write(&mut prefix);
+        TypedMap { clerk: self.clerk.clone(), prefix: prefix.into(), types: PhantomData }
+    }
+}
+
+/// Counters. The JSON of an `i64` is the decimal number on which [`Clerk::add`] works.
+impl<K: MapKey> TypedMap<K, i64> {
+    /// Adds `by` to the value of `key`, and returns the sum. An absent key counts as 0.
+    pub async fn add(&self, key: &K, by: i64) -> Result<i64> {
+        Ok(self.clerk.add(self.key(key), by).await?)
+    }
+
+    /// As [`add`](Self::add). If this creates the key, the key expires after `ttl`.
+    pub async fn add_for(&self, key: &K, by: i64, ttl: Duration) -> Result<i64> {
+        Ok(self.clerk.add_for(self.key(key), by, ttl).await?)
+    }
+}
+
+/// Queues. The keys that [`Clerk::push`] makes are strings of hexadecimal digits.
+impl<V: Serialize + DeserializeOwned> TypedMap<String, V> {
+    /// Stores `value` under a new key that sorts after all keys that were pushed before, and returns that key.
+    pub async fn push(&self, value: &V) -> Result<String> {
+        self.decode_key(&self.clerk.push(&self.prefix, encode_value(&self.prefix, value)?).await?)
     }
 }
 
@@ -184,4 +281,11 @@ fn decode_value<V: DeserializeOwned>(key: &[u8], json: &[u8]) -> Result<V> {
 
 fn decode_if_found<V: DeserializeOwned>(key: &Bytes, found: Option<&Versioned>) -> Result<Option<V>> {
     found.map(|found| decode_value(key, &found.value)).transpose()
+}
+
+fn decode_all_found<V: DeserializeOwned>(
+    keys: &[Bytes],
+    found: &[Option<Versioned>],
+) -> Result<Vec<Option<V>>> {
+    keys.iter().zip(found).map(|(key, found)| decode_if_found(key, found.as_ref())).collect()
 }

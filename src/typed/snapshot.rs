@@ -8,7 +8,7 @@ use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{MapKey, Result, TypedError, TypedMap, decode_if_found};
+use super::{MapKey, Result, TupleKey, TypedError, TypedMap, decode_all_found, decode_if_found};
 use crate::Snapshot;
 use crate::results::PairRef;
 use crate::results::Pairs;
@@ -75,6 +75,12 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedSnapshot<K, V> {
         decode_if_found(&key, self.snapshot.get(&key).await?.as_ref())
     }
 
+    /// As [`Snapshot::get_many`].
+    pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
+        let keys = self.map.encode_keys(keys);
+        decode_all_found(&keys, &self.snapshot.get_many(&keys).await?)
+    }
+
     /// As [`Snapshot::range`].
     pub fn range(&self, range: impl RangeBounds<K>) -> TypedPairs<K, V> {
         TypedPairs { map: self.map.clone(), pairs: self.snapshot.range(self.map.keys(range)) }
@@ -88,6 +94,14 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedSnapshot<K, V> {
     /// As [`Snapshot::count`].
     pub async fn count(&self, range: impl RangeBounds<K>) -> Result<u64> {
         Ok(self.snapshot.count(self.map.keys(range)).await?)
+    }
+}
+
+impl<K: TupleKey, V> TypedSnapshot<K, V> {
+    /// As [`TypedMap::within`], at the same point in time.
+    #[must_use]
+    pub fn within(&self, first: &K::First) -> TypedSnapshot<K::Rest, V> {
+        TypedSnapshot { map: self.map.within(first), snapshot: self.snapshot.clone() }
     }
 }
 

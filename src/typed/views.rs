@@ -9,8 +9,11 @@ use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{MapKey, Result, TypedMap, decode_if_found, encode_value};
-use crate::{Attempt, Change, Condition, Error, Keys, Mirror, Update};
+use super::{
+    MapKey, Result, TupleKey, TypedChange, TypedMap, decode_all_found, decode_if_found, encode_value,
+};
+use crate::results::{PushedKey, View};
+use crate::{Attempt, Condition, Error, Keys, Mirror, Update};
 
 /// A [`TypedMap`] as one [`Attempt`] reads and writes it.
 #[derive(Debug)]
@@ -23,17 +26,14 @@ pub struct TypedAttempt<K, V> {
 #[derive(Debug)]
 pub struct TypedMirror<K, V> {
     map: TypedMap<K, V>,
-    mirror: Mirror,
+    pub(crate) mirror: Mirror,
 }
 
-/// The change of one key of a [`TypedMap`].
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TypedChange<K, V> {
-    /// The key.
-    pub key: K,
-    /// The new value; `None`: the key was removed.
-    pub now: Option<V>,
+/// The pairs of a [`TypedMirror`] at one log index. Its calls send no request.
+#[derive(Debug)]
+pub struct TypedView<K, V> {
+    map: TypedMap<K, V>,
+    view: View,
 }
 
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
@@ -71,6 +71,12 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
         decode_if_found(&key, self.attempt.get(&key).await?.as_ref())
+    }
+
+    /// As [`Attempt::get_many`].
+    pub async fn get_many(&self, keys: &[K]) -> Result<Vec<Option<V>>> {
+        let keys = self.map.encode_keys(keys);
+        decode_all_found(&keys, &self.attempt.get_many(&keys).await?)
     }
 
     /// As [`Attempt::range`].
@@ -136,22 +142,56 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     }
 }
 
+impl<K: TupleKey, V> TypedAttempt<K, V> {
+    /// As [`TypedMap::within`], in the same attempt.
+    #[must_use]
+    pub fn within(&self, first: &K::First) -> TypedAttempt<K::Rest, V> {
+        TypedAttempt { map: self.map.within(first), attempt: self.attempt.clone() }
+    }
+}
+
+impl<K: MapKey> TypedAttempt<K, i64> {
+    /// As [`Attempt::add`].
+    pub fn add(&self, key: &K, by: i64) {
+        self.attempt.add(self.map.key(key), by);
+    }
+
+    /// As [`Attempt::add_for`].
+    pub fn add_for(&self, key: &K, by: i64, ttl: Duration) {
+        self.attempt.add_for(self.map.key(key), by, ttl);
+    }
+}
+
+impl<V: Serialize + DeserializeOwned> TypedAttempt<String, V> {
+    /// As [`Attempt::push`]. After the commit, [`TypedMap::decode_key`] reads the new key.
+    pub fn push(&self, value: &V) -> Result<PushedKey> {
+        let prefix = &self.map.prefix;
+        encode_value(prefix, value).map(|json| self.attempt.push(prefix, json))
+    }
+
+    /// As [`push`](Self::push), and the new key expires after `ttl`.
+    pub fn push_for(&self, value: &V, ttl: Duration) -> Result<PushedKey> {
+        let prefix = &self.map.prefix;
+        encode_value(prefix, value).map(|json| self.attempt.push_for(prefix, json, ttl))
+    }
+}
+
 impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
+    /// As [`Mirror::view`], for several reads of one state.
+    pub fn view(&self) -> TypedView<K, V> {
+        TypedView { map: self.map.clone(), view: self.mirror.view() }
+    }
+
     /// The value of `key` in the local copy. Sends no request.
     pub fn get(&self, key: &K) -> Result<Option<V>> {
         self.map.clerk.check_usable()?;
-        let key = self.map.key(key);
-        decode_if_found(&key, self.mirror.view().get(&key))
+        self.view().get(key)
     }
 
     /// The pairs of a range, all at one log index. Sends no request.
     pub fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
         self.map.clerk.check_usable()?;
-        self.mirror
-            .view()
-            .range(self.map.keys(range))
-            .map(|(key, found)| self.map.decode_pair(key, &found.value))
-            .collect()
+        self.view().range(range)
     }
 
     /// As [`Mirror::changed`]. A pair that does not match the types yields its own error, and does not hide the other changes.
@@ -159,16 +199,52 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
         self.mirror.changed().await.map(|update| self.decode_update(update))
     }
 
-    fn decode_update(&self, update: Update) -> Vec<Result<TypedChange<K, V>>> {
-        let typed = |Change { key, now, .. }| {
-            Ok(TypedChange { key: self.map.decode_key(&key)?, now: decode_if_found(&key, now.as_ref())? })
-        };
-        update.changes.into_iter().map(typed).collect()
+    pub(crate) fn decode_update(&self, update: Update) -> Vec<Result<TypedChange<K, V>>> {
+        self.map.decode_changes(&update.changes)
     }
 
-    /// The underlying untyped mirror, for [`age`](Mirror::age) and [`reached`](Mirror::reached).
+    /// As [`Mirror::reached`].
+    pub async fn reached(&self, index: u64) -> Result<(), Error> {
+        self.mirror.reached(index).await
+    }
+
+    /// As [`Mirror::age`].
+    pub fn age(&self) -> Duration {
+        self.mirror.age()
+    }
+
+    /// The underlying untyped mirror.
     pub fn bytes(&self) -> &Mirror {
         &self.mirror
+    }
+}
+
+impl<K: MapKey, V: Serialize + DeserializeOwned> TypedView<K, V> {
+    /// The log index of the view's state.
+    pub fn index(&self) -> u64 {
+        self.view.index()
+    }
+
+    /// The value of `key`.
+    pub fn get(&self, key: &K) -> Result<Option<V>> {
+        let key = self.map.key(key);
+        decode_if_found(&key, self.view.get(&key))
+    }
+
+    /// The pairs of a range in ascending key order.
+    pub fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
+        self.view
+            .range(self.map.keys(range))
+            .map(|(key, found)| self.map.decode_pair(key, &found.value))
+            .collect()
+    }
+}
+
+impl<K: TupleKey, V> TypedView<K, V> {
+    /// As [`TypedMap::within`], at the same log index.
+    #[must_use]
+    pub fn within(&self, first: &K::First) -> TypedView<K::Rest, V> {
+        TypedView { map: self.map.within(first), view: self.view.clone() }
     }
 }
 

@@ -8,6 +8,7 @@ mod leases;
 mod mistakes;
 mod snapshots;
 mod typed;
+mod typed_parts;
 
 use std::time::Duration;
 

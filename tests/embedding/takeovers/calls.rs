@@ -11,7 +11,7 @@ use raftmap::backup::{Backup, Contents};
 use raftmap::blocking::Map;
 use raftmap::errors::MemberError;
 use raftmap::results::{Command, Compared, Event, Scan};
-use raftmap::typed::TypedError;
+use raftmap::typed::{TypedError, TypedEvent};
 use raftmap::{Condition, Error, Keys, Node, Pair, Transacted, Transaction, Versioned, redis};
 use support::DEADLINE;
 
@@ -312,6 +312,10 @@ fn read_snapshots() -> Vec<Vec<Row>> {
             let snapshot = it.wait(it.root.typed::<u32, u32>(FIXED_NUMBERS).snapshot()).unwrap();
             assert_right_or_expired(it.across(|| snapshot.get(&7)), Some(7));
         }),
+        both!("TypedSnapshot::get_many", |it| {
+            let snapshot = it.wait(it.root.typed::<u32, u32>(FIXED_NUMBERS).snapshot()).unwrap();
+            assert_right_or_expired(it.across(|| snapshot.get_many(&[7])), vec![Some(7)]);
+        }),
         both!("TypedSnapshot::count", |it| {
             let snapshot = it.wait(it.root.typed::<u32, u32>(FIXED_NUMBERS).snapshot()).unwrap();
             assert_right_or_expired(it.across(|| snapshot.count(..7)), 7);
@@ -392,12 +396,14 @@ fn transactions() -> Vec<Vec<Row>> {
             assert_eq!(it.across(|| it.own.transact(body)).unwrap(), [["in/a", "in/b"]; 2]);
         }),
         with_async!(
-            "TypedMap::transact TypedAttempt::get TypedAttempt::range TypedAttempt::first TypedAttempt::last",
+            "TypedMap::transact TypedAttempt::get TypedAttempt::get_many TypedAttempt::range TypedAttempt::first \
+             TypedAttempt::last",
             |it| {
                 store_operands(it);
                 let typed = it.own.typed::<u32, u32>("typed");
                 let body = async |attempt: raftmap::typed::TypedAttempt<u32, u32>| {
                     let old = attempt.get(&1).await?.unwrap();
+                    assert_eq!(attempt.get_many(&[2, 3]).await?, [Some(20), None]);
                     assert_eq!(
                         [attempt.first(.., 1).await?, attempt.last(.., 1).await?].concat(),
                         attempt.range(..).await?
@@ -409,12 +415,14 @@ fn transactions() -> Vec<Vec<Row>> {
             }
         ),
         blocking!(
-            "TypedMap::transact TypedAttempt::get TypedAttempt::range TypedAttempt::first TypedAttempt::last",
+            "TypedMap::transact TypedAttempt::get TypedAttempt::get_many TypedAttempt::range TypedAttempt::first \
+             TypedAttempt::last",
             |it| {
                 store_operands(it);
                 let typed = it.own.typed::<u32, u32>("typed");
                 let body = |attempt: &raftmap::blocking::TypedAttempt<u32, u32>| {
                     let old = attempt.get(&1)?.unwrap();
+                    assert_eq!(attempt.get_many(&[2, 3])?, [Some(20), None]);
                     assert_eq!([attempt.first(.., 1)?, attempt.last(.., 1)?].concat(), attempt.range(..)?);
                     attempt.put(&1, &(old + 1))
                 };
@@ -431,6 +439,14 @@ fn assert_reports_key(trial: &Trial, event: Event) {
     if let Event::Changes { index, changes } = event {
         assert_eq!(Vec::from_iter(changes.iter().map(|change| &change.key)), ["key"]);
         assert_eq!(trial.assert_holds("key", "1"), index);
+    }
+}
+
+/// As [`assert_reports_key`], for the key 7 of a typed map.
+#[track_caller]
+fn assert_reports_seven(event: TypedEvent<u32, u32>) {
+    if let TypedEvent::Changes { changes, .. } = event {
+        assert!(matches!(&changes[..], [Ok(change)] if (change.key, change.now) == (7, Some(1))));
     }
 }
 
@@ -501,6 +517,37 @@ fn watches() -> Vec<Vec<Row>> {
             let mut mirror = it.wait(typed.mirror()).unwrap();
             it.put_meanwhile(typed.key(&7));
             assert_eq!(it.across(|| mirror.changed()).unwrap().remove(0).unwrap().now, Some(1));
+        }),
+        both!("TypedMirror::reached", |it| {
+            let mirror = it.wait(it.own.typed::<u32, u32>("typed").mirror()).unwrap();
+            let later = it.wait(it.root.put("unwatched", "")).unwrap();
+            it.across(|| mirror.reached(later)).unwrap();
+            assert!(mirror.view().index() >= later);
+        }),
+        with_async!("TypedMap::watch TypedWatch::next", |it| {
+            let typed = it.own.typed::<u32, u32>("typed");
+            let version = it.wait(typed.put(&7, &1)).unwrap();
+            let event = it.across(async || typed.watch(.., Some(version - 1)).await?.next().await);
+            assert_reports_seven(event.unwrap());
+        }),
+        blocking!("TypedMap::watch TypedWatch::next", |it| {
+            let typed = it.own.typed::<u32, u32>("typed");
+            let version = typed.put(&7, &1).unwrap();
+            let event = it.across(|| typed.watch(.., Some(version - 1)).unwrap().next());
+            assert_reports_seven(event.unwrap().unwrap());
+        }),
+        blocking!("TypedWatch::next_timeout", |it| {
+            let typed = it.own.typed::<u32, u32>("typed");
+            let mut watch = typed.watch(.., None).unwrap();
+            it.put_meanwhile(typed.key(&7));
+            assert_reports_seven(it.across(|| watch.next_timeout(DEADLINE)).unwrap().unwrap());
+        }),
+        blocking!("TypedMirror::next_timeout", |it| {
+            let typed = it.own.typed::<u32, u32>("typed");
+            let mut mirror = typed.mirror().unwrap();
+            it.put_meanwhile(typed.key(&7));
+            let mut changes = it.across(|| mirror.next_timeout(DEADLINE)).unwrap().unwrap();
+            assert_eq!(changes.remove(0).unwrap().now, Some(1));
         }),
         blocking!("TypedMirror::next", |it| {
             let typed = it.own.typed::<u32, u32>("typed");
@@ -624,6 +671,14 @@ fn typed_maps() -> Vec<Vec<Row>> {
             let numbers = it.root.typed::<u32, u32>(FIXED_NUMBERS);
             assert_eq!(it.across(|| numbers.get_versioned(&7)).unwrap().unwrap().0, 7);
         }),
+        both!("TypedMap::get_many", |it| {
+            let numbers = it.root.typed::<u32, u32>(FIXED_NUMBERS);
+            assert_eq!(it.across(|| numbers.get_many(&[7, FIXED_PAIRS])).unwrap(), [Some(7), None]);
+        }),
+        both!("TypedMap::get_with_ttl", |it| {
+            let numbers = it.root.typed::<u32, u32>(FIXED_NUMBERS);
+            assert_eq!(it.across(|| numbers.get_with_ttl(&7)).unwrap(), Some((7, None)));
+        }),
         both!("TypedMap::count", |it| {
             let numbers = it.root.typed::<u32, u32>(FIXED_NUMBERS);
             assert_eq!(it.across(|| numbers.count(..7)).unwrap(), 7);
@@ -658,6 +713,32 @@ fn typed_maps() -> Vec<Vec<Row>> {
             let typed = it.own.typed::<u32, u32>("typed");
             let version = it.across(|| typed.put_for(&7, &1, HOUR)).unwrap();
             assert_eq!(it.assert_holds(typed.key(&7), "1"), version);
+        }),
+        both!("TypedMap::compare_and_put", |it| {
+            let typed = it.own.typed::<u32, u32>("typed");
+            let compared = it.across(|| typed.compare_and_put(&7, 0, &1)).unwrap();
+            assert_eq!(compared, Compared::Swapped { version: it.assert_holds(typed.key(&7), "1") });
+        }),
+        both!("TypedMap::add", |it| {
+            let typed = it.own.typed::<u32, i64>("typed");
+            assert_eq!(it.across(|| typed.add(&7, 1)).unwrap(), 1);
+            it.assert_holds(typed.key(&7), "1");
+        }),
+        both!("TypedMap::add_for", |it| {
+            let typed = it.own.typed::<u32, i64>("typed");
+            assert_eq!(it.across(|| typed.add_for(&7, 1, HOUR)).unwrap(), 1);
+            it.assert_holds(typed.key(&7), "1");
+        }),
+        both!("TypedMap::push", |it| {
+            let typed = it.own.typed::<String, u32>("typed");
+            it.assert_holds(typed.key(&it.across(|| typed.push(&1)).unwrap()), "1");
+            assert_eq!(it.key_count(), 1);
+        }),
+        both!("TypedMap::delete_all", |it| {
+            let typed = it.own.typed::<u32, u32>("typed");
+            it.wait(typed.put(&7, &1)).unwrap();
+            assert_eq!(it.across(|| typed.delete_all(..)).unwrap(), 1);
+            assert_eq!(it.key_count(), 0);
         }),
         both!("TypedMap::touch", |it| {
             let typed = it.own.typed::<u32, u32>("typed");

@@ -19,7 +19,9 @@ const EXEMPT_METHODS: &[(&str, &[&str])] = &[
             "Clerk within typed resolving with_deadline with_reads with_one_cluster",
             "Map clerk node block_on",
             "Node clerk monitor",
-            "TypedMap during at key keys",
+            "TypedMap during at within key keys decode_key",
+            "TypedAttempt within",
+            "TypedSnapshot within",
             "TypedMirror bytes",
         ],
     ),
@@ -33,7 +35,7 @@ const EXEMPT_METHODS: &[(&str, &[&str])] = &[
             "Snapshot index",
             "TypedSnapshot index",
             "Mirror view age",
-            "TypedMirror get range",
+            "TypedMirror get range view age",
             "Lock token held is_held valid_for lost",
             "Election holder",
         ],
@@ -42,7 +44,7 @@ const EXEMPT_METHODS: &[(&str, &[&str])] = &[
         "it adds a step or a condition to the commit of `transact`, which has a row",
         &[
             "Attempt when put put_for replace append add add_for touch keep delete clear push push_for",
-            "TypedAttempt when put put_for replace touch keep delete clear",
+            "TypedAttempt when put put_for replace add add_for touch keep delete clear push push_for",
         ],
     ),
     (
