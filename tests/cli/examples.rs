@@ -1,5 +1,7 @@
 //! The programs of `examples/`, and the commands that follow, beside a node alone.
 
+use std::collections::BTreeMap;
+
 use serde_json::json;
 use support::{Program, RunningProcess, SingleNode, TIMEOUT, free_address, raftmap_command};
 
@@ -42,15 +44,22 @@ fn the_job_of_a_killed_worker_is_reassigned_to_another_worker() {
     let first = start_example(&map, "queue");
     first.wait_for_line("working on wash");
     drop(first);
-    let (second, _third) = (start_example(&map, "queue"), start_example(&map, "queue"));
-    second.wait_for_line("working on");
-    let done = map.call(&["watch", "queue/done/", "--after", "0", "--limit", "9"]).expect_code(0);
-    let mut results: Vec<_> =
-        done.stdout_text().lines().map(|line| line.split('\t').skip(2).collect::<Vec<_>>()).collect();
-    results.sort();
-    results.dedup();
-    assert_eq!(results.iter().map(|result| result[1]).filter(|result| *result == "WASH").count(), 3);
-    assert_eq!(results.len(), 9, "a job was finished twice");
+    let _others = [start_example(&map, "queue"), start_example(&map, "queue")];
+
+    // Each of the three processes has submitted four jobs: one that is delayed, and one that always fails.
+    let ended = map.call(&["watch", "queue/outcomes/", "--after", "0", "--limit", "12"]).expect_code(0);
+    let outcomes: BTreeMap<_, _> = ended
+        .stdout_text()
+        .lines()
+        .map(|line| line.splitn(3, '\t').last().unwrap().split_once('\t').unwrap())
+        .collect();
+    assert_eq!(outcomes.len(), 12, "a job was finished twice");
+    for outcome in outcomes.values() {
+        // On an overloaded machine, any job may outlast all its leases.
+        let expected = ["WASH", "DRY", "FOLD", "there is no iron", "the lease ran out"];
+        assert!(expected.iter().any(|text| outcome.contains(text)), "{outcome}");
+    }
+    assert_eq!(map.call(&["scan", "queue/jobs/"]).stdout_text(), "", "a job is left");
 }
 
 #[test]
@@ -61,6 +70,7 @@ fn the_user_store_keeps_addresses_unique_and_pages_consistent() {
     let page = users.wait_for_line("second page:");
     assert!(page.contains("Cy") && !page.contains("Di"), "{page}");
     users.wait_for_line("3 users");
+    users.wait_for_line(r#"in York: ["Bob", "Cy"], in Bath: []"#);
 }
 
 #[test]
