@@ -35,9 +35,10 @@ pub enum StartError {
     },
     /// The log has this node's id, but belongs to another cluster than the certificate. Nothing was touched.
     #[error(
-        "the identity in {} is of cluster {certified}, the log in {} of cluster {log}: use the identity that this node was \
-         created with; if that is lost, any log can be opened without an identity, on loopback addresses; a single node that never \
-         had one needs a CA from `cluster::authority_for`, with the name {log}", identity.display(), dir.display()
+        "the identity in {} is of cluster {certified}, the log in {} of cluster {log}: use the secret or the certificate that this \
+         node was created with; if that is lost, any log can be opened without an identity, on loopback addresses; if the secret \
+         is lost, or a single node never had one, give every member a new one from `cluster::authority_for`, with the name {log}",
+        identity.display(), dir.display()
     )]
     OtherCluster {
         /// The identity's directory.

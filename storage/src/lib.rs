@@ -83,7 +83,7 @@ pub use lsn::Lsn;
 pub use node_file::{DataDirFormat, DataDirIdentity, disk_of, read_data_dir_identity};
 pub use options::{WalOptions, segment_bytes};
 #[doc(hidden)]
-pub use recover::{InspectedLog, LogCheck, open_checking};
+pub use recover::{InspectedLog, LogCheck, open_checking, rebind_if_unused};
 pub use recover::{RecoveredLog, open, open_keeping};
 #[doc(hidden)]
 pub use salvage::ContiguousLogRun as Piece;

@@ -1,6 +1,6 @@
 //! The NODE file: the data directory's identity. It is published last when a directory is created, and rewritten with a
 //! later [`DataDirFormat`] once the directory may hold data that earlier readers do not support, so that they refuse to open it.
-//! While the log is empty, it may also be rewritten with another cluster.
+//! While the log is empty, it may also be rewritten with another cluster or node.
 //!
 //! | offset | bytes | field          | note                        |
 //! |--------|-------|----------------|-----------------------------|

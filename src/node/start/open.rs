@@ -104,6 +104,13 @@ pub fn open_node<F: Fs>(
     let Err(StartError::Storage(OpenError::WrongIdentity { found_cluster, found_node, .. })) = &opened else {
         return opened;
     };
+
+    // A directory belongs to a cluster only once its node has joined: an earlier start may have had a wrong secret or a wrong id.
+    let is_mismatch = found_node.0 != config.id || config.identity.is_some();
+    if is_mismatch && options.private.is_none() && rebind_if_unused(fs, options, cluster)? {
+        return open(cluster);
+    }
+
     match &config.identity {
         _ if found_node.0 != config.id => opened,
         None => open(*found_cluster),
@@ -113,6 +120,25 @@ pub fn open_node<F: Fs>(
             dir: config.dir.clone(),
             log: *found_cluster,
         }),
+    }
+}
+
+/// Gives the data directory to this node of `cluster`, unless it has been used. Returns whether it did.
+fn rebind_if_unused<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<bool, StartError> {
+    let config = &options.config;
+    let identity = DataDirIdentity { cluster, node: NodeId(config.id) };
+    match raftmap_storage::rebind_if_unused(fs, &config.dir, identity) {
+        Ok(true) => {
+            tracing::info!(
+                node = config.id,
+                dir = %config.dir.display(),
+                "this directory was created with another id or identity, but has never joined a cluster: it is used as a new one"
+            );
+            Ok(true)
+        }
+        // Damage must not be reported here, because that would start a repair of another node's directory.
+        Ok(false) | Err(OpenError::Damaged(_)) => Ok(false),
+        Err(error) => Err(error.into()),
     }
 }
 

@@ -6,6 +6,7 @@ mod failed_reads;
 mod foreign;
 mod forged;
 mod os;
+mod rebinding;
 mod reclaim;
 mod recovery;
 mod recycling;
