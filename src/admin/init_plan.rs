@@ -83,14 +83,24 @@ pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, 
             incarnation: Incarnation { id: NodeId(*id), disk: info.disk },
             address: address.clone(),
         }),
-        Err(why) if why.contains(address.as_str()) => Err(format!("node {id} does not answer: {why}")),
-        Err(why) => Err(format!("node {id} does not answer at {address}: {why}")),
+        Err(why) => Err(describe_missing_response(*id, address, why)),
     };
     let members = nodes.iter().map(member).collect::<Result<_, _>>();
-    let wait = |why| {
-        InitStep::AwaitNodes(format!("{why}; it may hold the cluster, so start it rather than leave it out"))
-    };
-    Ok(members.map_or_else(wait, |members| InitStep::Bootstrap(ClusterInitRequest { members })))
+    Ok(members
+        .map_or_else(InitStep::AwaitNodes, |members| InitStep::Bootstrap(ClusterInitRequest { members })))
+}
+
+/// Why `init` waits for a node that has given no response, and what to do.
+fn describe_missing_response(id: u64, address: &Address, why: &str) -> String {
+    // A node whose handshake fails is running, and the transport's message has the remedy.
+    if [" refused: ", " is not a node of this cluster"].iter().any(|words| why.contains(words)) {
+        return format!("the handshake with node {id} fails: {why}");
+    }
+
+    let place = if why.contains(address.as_str()) { String::new() } else { format!(" at {address}") };
+    format!(
+        "node {id} does not answer{place}: {why}; it may hold the cluster, so start it rather than leave it out"
+    )
 }
 
 #[cfg(test)]
