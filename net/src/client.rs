@@ -101,8 +101,8 @@ impl NodeConnectError {
 fn advice_for_foreign_cluster(refusal: &AdmitError) -> &'static str {
     match refusal {
         AdmitError::Cluster { .. } => {
-            "; name an identity of its cluster with `ConnectOptions::identity`, and where it runs on a development \
-             identity, run as the same user, or with that user's RAFTMAP_DEV_DIR"
+            "; name the secret of its cluster, or a certificate from it, with `ConnectOptions::identity`, and where it runs on a \
+             development identity, run as the same user, or with that user's RAFTMAP_DEV_DIR"
         }
         AdmitError::Role { .. } | AdmitError::Name(_) | AdmitError::Protocol => "",
     }

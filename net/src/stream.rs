@@ -6,11 +6,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{ConnectionError, ReadError, RecvStream, SendStream, VarInt, WriteError};
+use rustls::AlertDescription;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::frame::{self, Frame, FrameDecoder, FrameError};
 use crate::queue::SendQueue;
+use crate::tls::FOREIGN_CLUSTER_ERROR_PREFIX;
 
 /// The QUIC application error code with which a connection is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,16 +60,42 @@ pub(crate) fn describe_connection_error(error: &ConnectionError) -> String {
         ConnectionError::ApplicationClosed(close) => format_close_reason(&close.reason),
         ConnectionError::TimedOut => "the connection timed out: is the node up, and does UDP pass?".into(),
         ConnectionError::ConnectionClosed(close)
-            if close.error_code
-                == quinn::TransportErrorCode::crypto(rustls::AlertDescription::UnknownCA.into()) =>
+            if is_alert(close, &[AlertDescription::UnknownCA, AlertDescription::DecryptError]) =>
         {
             format!(
                 "the CA of this side's certificate was dropped there, or is not in its ca.pem; copy the cluster's secret again, \
                  or issue a new certificate with `net::identity` ({close})"
             )
         }
+        ConnectionError::ConnectionClosed(close) if is_alert(close, UNUSABLE_CERTIFICATE_ALERTS) => {
+            format!(
+                "this side's certificate is not valid there; issue a new one with `net::identity` ({close})"
+            )
+        }
+        ConnectionError::TransportError(failure) => {
+            let Some((_, name)) = failure.reason.split_once(FOREIGN_CLUSTER_ERROR_PREFIX) else {
+                return error.to_string();
+            };
+            format!(
+                "the certificate there is {FOREIGN_CLUSTER_ERROR_PREFIX}{name}; one side has missed a rotation: give both the \
+                 current secret, or certificates from it with the current ca.pem"
+            )
+        }
         other => other.to_string(),
     }
+}
+
+/// The TLS alerts for a certificate that is refused for its own content, such as its dates or its key usages.
+const UNUSABLE_CERTIFICATE_ALERTS: &[AlertDescription] = &[
+    AlertDescription::BadCertificate,
+    AlertDescription::CertificateExpired,
+    AlertDescription::CertificateUnknown,
+    AlertDescription::UnsupportedCertificate,
+];
+
+/// Whether the other side has closed the connection with one of these TLS alerts.
+fn is_alert(close: &quinn::ConnectionClose, alerts: &[AlertDescription]) -> bool {
+    alerts.iter().any(|alert| close.error_code == quinn::TransportErrorCode::crypto((*alert).into()))
 }
 
 /// Why no more frames come out of a stream.

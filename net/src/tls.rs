@@ -261,7 +261,12 @@ impl ServerCertVerifier for ClusterVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let now = verification_time(end_entity);
         let verified = self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
-        let Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) = verified else {
+
+        // A signature is bad if another CA has the name of a trusted one, as the replacement of a lost secret has.
+        let Err(rustls::Error::InvalidCertificate(
+            CertificateError::UnknownIssuer | CertificateError::BadSignature,
+        )) = verified
+        else {
             return verified;
         };
         let Ok(CertifiedPeer { name, .. }) = CertifiedPeer::read(end_entity) else { return verified };

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quinn::Connection;
+use quinn::{Connection, ConnectionError};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 
@@ -20,12 +20,22 @@ pub(crate) const CA_DROPPED_CLOSE_REASON: &str = " was dropped";
 /// Why the other side is not trusted although its handshake succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum TrustError {
-    #[error("the certificate of {0} is from a CA that was dropped; it needs a new one, from `net::identity`")]
+    #[error(
+        "the certificate of {0} is from a CA that was dropped; it needs the current secret, or a new certificate from \
+         `net::identity`"
+    )]
     Authority(CertificateRole),
     #[error("the key of {0} is revoked; it needs a new identity, from `net::identity`")]
     Revoked(CertificateRole),
     #[error("no readable certificate was presented")]
     Unnamed,
+}
+
+/// Whether a connection has ended because one side does not accept the other's certificate, in the handshake or after it.
+pub(crate) fn is_certificate_refusal(error: &ConnectionError) -> bool {
+    let ConnectionError::ApplicationClosed(close) = error else { return tls::is_tls_alert(error) };
+    let reason = String::from_utf8_lossy(&close.reason);
+    reason.contains(REVOKED_CLOSE_REASON) || reason.contains(CA_DROPPED_CLOSE_REASON)
 }
 
 /// The trust state, watched by all connections of a node.

@@ -5,7 +5,8 @@
 //! 2. Every member and client gets a new identity, in any order.
 //! 3. [`drop_authority`]: new identities trust only the new CA, and the identities in use get the updated `ca.pem`.
 //!
-//! Each step changes one file at a time, and can be repeated after an interruption between two files.
+//! Each step changes one file at a time, and can be repeated after an interruption between two files. A running member
+//! may get the files of several steps at once: see [`transition`](super::transition).
 
 use std::path::{Path, PathBuf};
 
@@ -128,7 +129,8 @@ impl Identity {
             CaCertificateInfo::read(authority)
                 .is_ok_and(|signer| signer.is_cross_signed() && signer.is_issuer_of(self.certificate()))
         };
-        let signer = self.authorities().iter().find(has_signed).cloned();
+        let signer = self.authorities().iter().find(has_signed);
+        let signer = signer.filter(|signer| !self.0.intermediates.contains(signer)).cloned();
         std::iter::once(self.certificate().clone())
             .chain(self.0.intermediates.clone())
             .chain(signer)

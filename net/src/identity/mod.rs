@@ -34,6 +34,7 @@ mod secret;
 mod shown;
 #[cfg(feature = "tcp")]
 pub mod tcp;
+mod transition;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -55,6 +56,8 @@ pub use rights::{Rights, RightsError};
 #[doc(hidden)]
 pub use shown::CertificateSummary as Shown;
 pub use shown::{CertificateSummary, show};
+#[doc(hidden)]
+pub use transition::{MemberCertificate, TransitionStep};
 
 /// The server name that every node's certificate is valid for.
 pub const SERVER_NAME: &str = "node.raftmap";

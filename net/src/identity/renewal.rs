@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{Identity, IdentityError, files, malformed_file_error};
+use super::{Identity, IdentityError, files, unusable_file_error};
 
 impl Identity {
     /// Loads the replacement for this node identity from `dir`; `None` if it is unchanged. Reads files, so it may block.
@@ -20,11 +20,11 @@ impl Identity {
         if theirs != ours {
             let [ca_path, cert_path, _] = files::identity_file_paths(dir);
             let path = if found.0.seed.is_some() { ca_path } else { cert_path };
-            return Err(malformed_file_error(
-                &path,
-                "certificate",
-                format!("it belongs to cluster {theirs}, this node to {ours}"),
-            ));
+            let why = format!(
+                "it belongs to cluster {theirs}, this node to {ours}; restart a node that has not joined a cluster yet, and give \
+                 any other the files of its own cluster"
+            );
+            return Err(unusable_file_error(&path, "certificate", why));
         }
         found.check_node_certificate(dir)?;
         Ok(Some(found))

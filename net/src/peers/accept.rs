@@ -2,6 +2,7 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Instant;
 
 use quinn::{Connection, ConnectionError, Incoming};
 use rustls::pki_types::CertificateDer;
@@ -80,7 +81,7 @@ async fn accept_handshake_and_admit(
     let shaken = async { incoming.accept()?.await };
     let connection = match tokio::time::timeout(shared.limits.handshake, shaken).await {
         Ok(Ok(connection)) => connection,
-        // Any host can attempt a handshake, so a failure is only logged at debug level.
+        // Any host can attempt a handshake, so most failures are only logged at debug level.
         Ok(Err(error)) => {
             shared.counters.refused.increment();
             log_certificate_rejection(&shared, addr, &error);
@@ -109,16 +110,30 @@ async fn accept_handshake_and_admit(
     }
 }
 
-/// Logs a certificate rejection between this node and a member, in either direction. Otherwise only the dialler would log it.
+/// Logs a certificate rejection between this node and one that dials in, in either direction. Otherwise only the dialler would
+/// log it.
 fn log_certificate_rejection(shared: &PeerTransportState, addr: SocketAddr, error: &ConnectionError) {
+    if !tls::is_tls_alert(error) {
+        return;
+    }
+    let trouble = "it dials in, but one side rejects the other's certificate: both need the same secret, or certificates from it";
+    let now = Instant::now();
+
     let is_there =
         |link: &&Arc<LinkToPeer>| link.addresses().iter().any(|address| address.parse() == Ok(addr));
-    let links = shared.links.read();
-    if tls::is_tls_alert(error)
-        && let Some(link) = links.values().find(is_there)
-    {
-        let failure = "it dials in, but one side rejects the other's certificate: members need identities from the same CA";
-        link.log_connection_error(failure.into());
+    let link = shared.links.read().values().find(is_there).cloned();
+    match link {
+        Some(link) => {
+            // A node's own dials give a more exact cause, but under a fixed membership it does not dial smaller ids.
+            if !shared.handler.members_may_change() {
+                shared.failed_handshakes.record(addr, trouble, now);
+            }
+            link.log_connection_error(trouble.into());
+        }
+        None if shared.failed_handshakes.should_log_stranger(now) => {
+            tracing::warn!(%addr, trouble, "no connection to a client or a new node");
+        }
+        None => {}
     }
 }
 

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raftmap_process::runtime::lookup_host;
 
@@ -17,7 +17,7 @@ use crate::quic;
 use crate::stream::{self, CloseCode};
 use crate::supervise::lock;
 use crate::tls::{self, AdmitError};
-use crate::trust::TrustError;
+use crate::trust::{self, TrustError};
 
 #[derive(Debug, thiserror::Error)]
 enum DialError {
@@ -43,10 +43,28 @@ enum DialError {
     Greet(#[from] PeerHelloError),
 }
 
+impl DialError {
+    /// Whether a node has answered, and one side does not trust the other's identity.
+    fn is_about_identity(&self) -> bool {
+        match self {
+            Self::Handshake(error) => trust::is_certificate_refusal(error),
+            Self::Refused(refusal) => !matches!(refusal, AdmitError::Role { .. }),
+            Self::Distrusted(_) | Self::OutOfReach(_) => true,
+            Self::Connect(_) | Self::Timeout(_) | Self::Itself | Self::Connected | Self::Greet(_) => false,
+        }
+    }
+
+    /// Whether one side has refused the other's hello.
+    fn is_about_hello(&self) -> bool {
+        matches!(self, Self::Greet(PeerHelloError::Refused(_) | PeerHelloError::RefusedByPeer(_)))
+    }
+}
+
 fn advice_for_refusal(refusal: &AdmitError) -> &'static str {
     match refusal {
         AdmitError::Cluster { .. } => {
-            "; members need identities from the same CA or, with development identities, the same RAFTMAP_DEV_DIR"
+            "; all members need the same secret, or certificates from it (with development identities, the same \
+             RAFTMAP_DEV_DIR): correct the address, or restart the node that has the wrong identity with the right one"
         }
         AdmitError::Role { .. } => "; check the members' addresses",
         AdmitError::Name(_) | AdmitError::Protocol => "",
@@ -209,6 +227,7 @@ async fn dial_any(
                 }
                 Err(error) => {
                     heard.record_error(&error);
+                    record_failure(shared, peer, addr, &error);
                     failures.push((address, error.to_string()));
                 }
             }
@@ -221,6 +240,20 @@ async fn dial_any(
             several.iter().map(|(at, failure)| format!("{at}: {failure}")).collect::<Vec<_>>().join("; ")
         }
     })
+}
+
+/// Keeps the cause of a failed handshake for the node's reports.
+fn record_failure(shared: &PeerTransportState, peer: Option<u64>, addr: SocketAddr, error: &DialError) {
+    if !error.is_about_identity() && !error.is_about_hello() {
+        return shared.failed_handshakes.forget(addr);
+    }
+
+    // A link logs the failures of its own dials, and the handler logs refused hellos.
+    let trouble = error.to_string();
+    let is_news = shared.failed_handshakes.record(addr, &trouble, Instant::now());
+    if is_news && peer.is_none() && error.is_about_identity() {
+        tracing::warn!(%addr, trouble, "no connection to the node at this address");
+    }
 }
 
 /// Dials `addr`, one of the socket addresses that `address` resolves to.
@@ -282,7 +315,15 @@ async fn dial(
     }
     quic::widen_windows_for_peer(&connection);
     let greeting = greet::greet_as_dialler(shared, remote, address, connection.clone(), presented);
-    Ok((node, greet::greet_peer(limit, connection, greeting).await?))
+    let greeted = greet::greet_peer(limit, connection.clone(), greeting).await;
+
+    // In TLS 1.3 the dialling side finishes first, so it learns only during the hellos that its certificate was refused.
+    greeted.map(|established| (node, established)).map_err(|error| {
+        connection
+            .close_reason()
+            .filter(trust::is_certificate_refusal)
+            .map_or(error.into(), DialError::Handshake)
+    })
 }
 
 /// The backoff before each dial of a link.

@@ -21,11 +21,13 @@ use super::rivals::DuplicateNodeDetector;
 use super::throttle::{BYTES_BETWEEN_PAUSES, RateLimit};
 use super::{PeerProcess, PeerTransportState, TrafficClass, TransportEvent, snapshot};
 use crate::frame::{FIRST_USER_KIND, Frame};
+use crate::identity::MemberCertificate;
 use crate::limits::TransportLimits;
 use crate::queue::{SendQueue, SendQueueLimits};
 use crate::quic::STREAM_WINDOW;
 use crate::stream::{self, CloseCode, FrameReader, ReceiveCredit, StreamError, write_queue};
 use crate::supervise::lock;
+use crate::tls;
 
 const URGENT_STREAM_PRIORITY: i32 = 2;
 const LOG_STREAM_PRIORITY: i32 = 1;
@@ -33,6 +35,9 @@ const LOG_STREAM_PRIORITY: i32 = 1;
 const SHORT_CONNECTION_DURATION: Duration = Duration::from_secs(1);
 /// The close reason after a certificate renewal.
 pub(super) const RENEWAL_CLOSE_REASON: &str = "reconnecting with a new certificate";
+/// How long the certificate of a disconnected member still counts. Members reconnect after each renewal, and a node that looks
+/// just then must not take them for dead.
+const RECONNECT_GRACE: Duration = Duration::from_secs(5);
 /// Limit on the distinct connection errors that are remembered to avoid logging them repeatedly.
 const LOGGED_ERRORS_MAX: usize = 8;
 
@@ -58,6 +63,8 @@ pub(crate) struct LinkToPeer {
     urgent: SendQueue,
     log: SendQueue,
     current: Mutex<Option<(Connection, PeerProcess)>>,
+    /// The peer's certificate on the latest connection, and when that connection ended, if it has.
+    latest_certificate: Mutex<Option<(MemberCertificate, Option<Instant>)>>,
     pub(super) accepted: mpsc::Sender<EstablishedPeerConnection>,
     pub(super) sending_snapshot: AtomicBool,
     /// The connection (by stable id) and time of the latest snapshot delivery.
@@ -86,6 +93,7 @@ impl LinkToPeer {
             }),
             log: SendQueue::new(SendQueueLimits { queue: limits.log_queue, frame: limits.log_frame }),
             current: Mutex::new(None),
+            latest_certificate: Mutex::new(None),
             accepted,
             sending_snapshot: AtomicBool::new(false),
             delivered: Mutex::default(),
@@ -114,6 +122,13 @@ impl LinkToPeer {
             .as_ref()
             .filter(|(connection, _)| connection.close_reason().is_none())
             .map(|(_, process)| process.clone())
+    }
+
+    /// The peer's certificate, if the peer is a member that is connected or may be reconnecting.
+    pub(super) fn member_certificate(&self) -> Option<MemberCertificate> {
+        let is_member = matches!(*self.target.borrow(), DesiredLinkState::Peer(_));
+        let (certificate, ended) = lock(&self.latest_certificate).clone()?;
+        (is_member && ended.is_none_or(|ended| ended.elapsed() < RECONNECT_GRACE)).then_some(certificate)
     }
 
     /// The peer's addresses as they were given.
@@ -167,12 +182,20 @@ impl LinkToPeer {
     fn attach_connection(&self, connection: &Connection, process: PeerProcess) {
         self.urgent.open();
         self.log.open();
+        let certificate = |chain| {
+            (MemberCertificate { id: self.peer, address: process.addr, is_reconnecting: false, chain }, None)
+        };
+        *lock(&self.latest_certificate) = tls::peer_chain(connection).map(certificate);
         *lock(&self.current) = Some((connection.clone(), process));
         lock(&self.failures).clear();
     }
 
     fn detach_connection(&self) {
         *lock(&self.current) = None;
+        if let Some((certificate, ended)) = &mut *lock(&self.latest_certificate) {
+            certificate.is_reconnecting = true;
+            *ended = Some(Instant::now());
+        }
         *lock(&self.log_pace) = None;
         self.urgent.close();
         self.log.close();
@@ -281,6 +304,7 @@ async fn serve_connection(
         tracing::info!(peer, addr = %process.addr, "peer connected");
     }
     link.attach_connection(&connection, process.clone());
+    shared.failed_handshakes.forget(process.addr);
     // A renewal closes only established connections, so it missed one that was still in its handshake.
     if shared.trust.own_certificate() != presented {
         stream::close(&connection, CloseCode::Done, RENEWAL_CLOSE_REASON);

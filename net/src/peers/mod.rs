@@ -15,6 +15,7 @@
 
 mod accept;
 mod dial;
+mod failures;
 mod greet;
 mod handler;
 mod link;
@@ -37,7 +38,7 @@ use tokio::sync::Semaphore;
 use crate::endpoint::{self, BoundSocket};
 #[cfg(doc)]
 use crate::identity::Certified;
-use crate::identity::{CertificateRole, Fingerprint, Identity};
+use crate::identity::{CertificateRole, Fingerprint, Identity, MemberCertificate};
 use crate::limits::{TransportLimits, TransportLimitsError};
 use crate::queue::EnqueueError;
 use crate::server::ClientService;
@@ -47,6 +48,7 @@ use crate::supervise::{OnDead, TransportTaskSupervisor, lock};
 use crate::tls::{self, TlsError};
 use crate::trust::{self, CertificateTrust};
 use crate::{frame, is_loopback};
+use failures::FailedHandshakes;
 use link::LinkToPeer;
 use links::PeerLinks;
 
@@ -90,20 +92,30 @@ pub enum TransportStartError {
     },
 }
 
-/// Why a renewed identity was rejected. The node keeps its current identity.
+/// Why a renewed identity cannot be used, or not all of it yet.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RenewError {
-    /// These connected members would no longer be trusted. Give them new certificates first.
+    /// These connected members would no longer be trusted. Give them the new secret, or new certificates.
     #[error(
-        "{} connected with a certificate from a CA that the new ca.pem lacks: give every member a new certificate first",
+        "{} connected with a certificate from a CA that the new ca.pem lacks, so that CA is still trusted: {LAGGING_MEMBER_ADVICE}",
         describe_nodes(.0)
     )]
     Strangers(Vec<u64>),
+    /// These connected members refuse the new certificate. Give them the new secret, or the new `ca.pem`.
+    #[error(
+        "{} refusing the new certificate, so the old one is still presented: {LAGGING_MEMBER_ADVICE}",
+        describe_nodes(.0)
+    )]
+    Refused(Vec<u64>),
     /// The identity's certificate, key and CAs do not match.
     #[error(transparent)]
     Identity(#[from] TlsError),
 }
+
+/// Earlier releases load new files all at once or not at all, so two such members may wait for each other.
+const LAGGING_MEMBER_ADVICE: &str = "give every member the new secret, or a new certificate with the new ca.pem, and then restart \
+                                     those of release 0.5.0 or earlier";
 
 fn describe_nodes(ids: &[u64]) -> String {
     let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
@@ -184,6 +196,7 @@ pub(crate) struct PeerTransportState {
     dial_config: Mutex<quinn::ClientConfig>,
     pub(crate) trust: CertificateTrust,
     links: PeerLinks,
+    failed_handshakes: FailedHandshakes,
     handler: Arc<dyn PeerHandler>,
     pub(crate) clients: Arc<dyn ClientService>,
     pub(crate) client_slots: Arc<Semaphore>,
@@ -265,6 +278,7 @@ impl PeerTransport {
             local,
             dial_config: Mutex::new(dial_config),
             links: PeerLinks::default(),
+            failed_handshakes: FailedHandshakes::default(),
             handler,
             clients,
             client_slots: Arc::new(Semaphore::new(limits.clients)),
@@ -310,6 +324,18 @@ impl PeerTransport {
             connections().for_each(close);
         }
         Ok(())
+    }
+
+    /// The certificates of the members that are connected, or were a moment ago.
+    #[doc(hidden)]
+    pub fn member_certificates(&self) -> Vec<MemberCertificate> {
+        self.shared.links.read().values().filter_map(|link| link.member_certificate()).collect()
+    }
+
+    /// Why handshakes with other nodes fail at present, and what to do about it. Silence is not such a failure. Never blocks.
+    #[doc(hidden)]
+    pub fn describe_failed_handshakes(&self) -> Option<String> {
+        self.shared.failed_handshakes.describe(std::time::Instant::now())
     }
 
     /// Closes every peer connection because this node's hello has changed. Peers reconnect within a few milliseconds. Never
