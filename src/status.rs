@@ -14,6 +14,8 @@ use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members, NodeInfo};
 use crate::wire::quota::QuotaSource;
 use crate::wire::report::NodeReport;
+pub use crate::wire::software::LoadedAuthorities;
+use crate::wire::software::{NEWEST_CLUSTER_VERSION, peer_protocol_gauge};
 
 /// One server's responses, or the error.
 #[derive(Debug)]
@@ -75,12 +77,17 @@ impl NodeStatusRow {
     }
 
     /// The node's release. Earlier ones do not report it, and are known by what they do report.
-    fn software_release(&self) -> String {
+    pub fn software_release(&self) -> String {
         match self.counters.get("node_release") {
             Some(number) => format!("{}.{}.{}", number / 1_000_000, number / 1_000 % 1_000, number % 1_000),
             None if self.counters.is_empty() => "0.1".into(),
             None => "0.2".into(),
         }
+    }
+
+    /// The CAs that the node has loaded. Releases before 0.6.0 do not report them.
+    pub fn authorities(&self) -> Option<LoadedAuthorities> {
+        LoadedAuthorities::from_counters(&self.counters)
     }
 
     /// The counters, with their accessors.
@@ -159,6 +166,69 @@ pub fn newest_members(rows: &[NodeStatusRow]) -> &Members {
 pub fn cluster_version(rows: &[NodeStatusRow], members: &Members) -> u64 {
     let row = rows.iter().find(|row| row.members == *members);
     row.and_then(|row| row.counters.get("raft_cluster_version")).copied().unwrap_or(members.level.into())
+}
+
+/// The row of this member, if it has answered. A replaced data directory that still runs under its id does not count.
+pub fn row_of_member<'a>(rows: &'a [NodeStatusRow], member: &MemberStatus) -> Option<&'a NodeStatusRow> {
+    rows.iter().find(|row| {
+        let disks = member.disk.zip(row.about.as_ref().map(|about| about.disk));
+        row.answer.as_ref().is_ok_and(|node| node.id.0 == member.id)
+            && disks.is_none_or(|(listed, own)| listed == own)
+    })
+}
+
+/// The newest protocol version that a member supports: by its own word, or else as another node last met it.
+pub fn protocol_of_member(rows: &[NodeStatusRow], member: &MemberStatus) -> Option<u64> {
+    match row_of_member(rows, member) {
+        // Release 0.1.0 has no counters.
+        Some(row) => Some(row.counters.get("node_speaks").copied().unwrap_or(1)),
+        None => {
+            rows.iter().filter_map(|row| row.counters.get(&peer_protocol_gauge(member.id))).max().copied()
+        }
+    }
+}
+
+/// A member that keeps the cluster version from rising.
+#[derive(Debug)]
+pub struct VersionHolder {
+    pub id: u64,
+    /// The reason, as a predicate: "is down".
+    pub why: String,
+}
+
+/// The members that keep the cluster version from rising. It rises only while every member is up and supports a later one.
+/// `None`: no node has reported the members, or the version is the newest.
+pub fn version_holders(rows: &[NodeStatusRow]) -> Option<Vec<VersionHolder>> {
+    let members = newest_members(rows);
+    let version = cluster_version(rows, members);
+    if members.level == 0 || version >= NEWEST_CLUSTER_VERSION.into() {
+        return None;
+    }
+
+    let holder = |member: &MemberStatus| {
+        let row = row_of_member(rows, member);
+        let is_down = row.is_none() && is_known_to_be_down(rows, members, member);
+        let why = match (protocol_of_member(rows, member).filter(|protocol| *protocol <= version), row) {
+            (Some(protocol), Some(row)) => {
+                format!("runs release {} with protocol {protocol}", row.software_release())
+            }
+            (Some(protocol), None) if is_down => format!("is down, and last ran with protocol {protocol}"),
+            (Some(protocol), None) => format!("runs with protocol {protocol}"),
+            (None, _) => is_down.then(|| "is down".into())?,
+        };
+        Some(VersionHolder { id: member.id, why })
+    };
+    Some(members.members.iter().filter_map(holder).collect())
+}
+
+/// Whether the leader has not heard this member within the last second or, without a leader, the member was asked in vain.
+fn is_known_to_be_down(rows: &[NodeStatusRow], members: &Members, member: &MemberStatus) -> bool {
+    match members.tolerates {
+        Some(_) => member.heard_ms.is_none_or(|ms| ms >= 1_000),
+        None => {
+            rows.iter().any(|row| row.answer.is_err() && row.configured_member_id(members) == Some(member.id))
+        }
+    }
 }
 
 /// The servers, grouped by the cluster id that they report.
@@ -248,6 +318,7 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
         .collect();
     let ids: Vec<String> = servers_by_cluster_id(rows).keys().map(ToString::to_string).collect();
     let wrong = |wrong: &WrongAddress| json!({ "id": wrong.node, "address": wrong.address, "why": wrong.to_string() });
+    let holder = |VersionHolder { id, why }| json!({ "id": id, "why": why });
     json!({
         "wrong_addresses": Vec::from_iter(wrong_addresses(rows).into_iter().map(wrong)),
         "cluster_id": if ids.len() == 1 { ids.first() } else { None },
@@ -256,6 +327,7 @@ pub fn status_json(rows: &[NodeStatusRow]) -> Value {
         "nodes": nodes,
         "level": level,
         "cluster_version": level.map(|_| cluster_version(rows, members)),
+        "version_held_by": Vec::from_iter(version_holders(rows).into_iter().flatten().map(holder)),
         "voters": level.map(|_| members.voters()),
         "tolerates": members.tolerates,
         "waits_for": members.waits_for,
@@ -340,12 +412,21 @@ pub fn node_json(
         "lag": entries_behind_leader(node, leader),
         "counters": row.counters,
     });
+    object["ca"] = row.authorities().map(authorities_json).into();
     object["disk_spare_bytes"] = metrics.disk_free_or_reclaimable_bytes().into();
     (object["memory"], object["tables"]) = (json!(metrics.memory()), json!(metrics.tables()));
     let count = |name: &str| row.counters.get(&format!("node_snapshots_{name}"));
     let transfers = ["sent_whole", "sent_changes", "received_whole", "received_changes", "received_bytes"];
     object["transfers"] = transfers.into_iter().map(|name| (name, json!(count(name)))).collect();
     object
+}
+
+fn authorities_json(loaded: LoadedAuthorities) -> Value {
+    json!({
+        "issuer": loaded.issuer.map(|id| id.to_string()),
+        "trusted": Vec::from_iter(loaded.trusted.iter().map(ToString::to_string)),
+        "waits_for": loaded.waits_for,
+    })
 }
 
 pub fn membership_role_name(member: &MemberStatus) -> &'static str {

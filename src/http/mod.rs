@@ -42,7 +42,7 @@ use raftmap_process::ParentOnly;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
-use self::routes::HttpState;
+use self::routes::{HttpState, Rewording};
 use crate::Monitor;
 
 /// A running listener. Dropping it closes its port and its connections.
@@ -81,6 +81,12 @@ impl Listener {
     /// Appends the application's own metrics, in the Prometheus text format, to `/metrics`. Replaces an earlier function.
     pub fn append_metrics(&self, text: impl Fn() -> String + Send + Sync + 'static) {
         *lock(&self.site.more_metrics) = Some(Arc::new(text));
+    }
+
+    /// Passes all that the node responds through `rewording`, by which the command names its flags in place of Rust's options.
+    #[doc(hidden)]
+    pub fn reword_with(&self, rewording: Rewording) {
+        *lock(&self.site.rewording) = Some(rewording);
     }
 }
 

@@ -1,5 +1,6 @@
 //! What each path responds. However many clients ask, the node is asked a few times a second at most.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -59,12 +60,15 @@ enum NodeRoute {
 
 type CachedResponse = tokio::sync::Mutex<Option<(Instant, HttpReply)>>;
 type MoreMetrics = Arc<dyn Fn() -> String + Send + Sync>;
+pub(super) type Rewording = fn(&str) -> Cow<'_, str>;
 
 #[derive(Default)]
 pub(super) struct HttpState {
     /// `None` while the node loads.
     pub(super) monitor: Mutex<Option<Monitor>>,
     pub(super) more_metrics: Mutex<Option<MoreMetrics>>,
+    /// Turns the library's advice into that of the program. `None`: it is shown as it is.
+    pub(super) rewording: Mutex<Option<Rewording>>,
     history: Mutex<CounterSampleHistory>,
     absences: Mutex<Absences>,
     /// The latest response to each [`NodeRoute`]. Requests wait here while one of them asks the node.
@@ -125,10 +129,19 @@ impl HttpState {
                 Ok(reply) => reply.unwrap_or_else(|error| HttpReply::unavailable(chain(&error))),
                 Err(_) => HttpReply::unavailable("the node does not respond: its disk may hang"),
             };
+            let reply = site.reword(reply);
             *latest = Some((Instant::now(), reply.clone()));
             reply
         });
         refreshed.await.unwrap_or_else(HttpReply::unavailable)
+    }
+
+    fn reword(&self, reply: HttpReply) -> HttpReply {
+        let HttpReply(code, kind, body) = &reply;
+        match (*lock(&self.rewording), std::str::from_utf8(body)) {
+            (Some(reword), Ok(text)) => HttpReply(*code, kind, reword(text).into_owned().into()),
+            _ => reply,
+        }
     }
 
     async fn query_node(&self, query: NodeRoute, monitor: &Monitor) -> Result<HttpReply> {

@@ -26,6 +26,7 @@ use crate::raft::{BatchNumber, Incarnation, Outbound, ReadStamp, SoftState};
 use crate::wire::client::Response;
 use crate::wire::handshake::PeerNote;
 use crate::wire::members::NodeInfo;
+use crate::wire::software::LoadedAuthorities;
 
 /// Slow work that runs outside the replica's task.
 #[derive(Debug)]
@@ -241,6 +242,14 @@ pub trait HostMeasurements {
     /// The part of the node info that comes from outside the replica.
     fn node_info(&self) -> NodeInfo {
         NodeInfo::default()
+    }
+    /// Why handshakes with other nodes fail at present, and what to do about it.
+    fn failed_handshakes(&self) -> Option<String> {
+        None
+    }
+    /// The CAs of the node's identity.
+    fn loaded_authorities(&self) -> LoadedAuthorities {
+        LoadedAuthorities::default()
     }
     /// The named counters of the components outside the replica.
     fn counters(&self) -> Vec<(&'static str, u64)> {

@@ -90,7 +90,7 @@ pub struct Node {
     shared: Arc<SharedNodeState>,
     /// `None` once it stops, and for a private map.
     peers: Mutex<Option<Arc<PeerTransport>>>,
-    identity_reloader: Option<IdentityReloader>,
+    identity_reloader: Option<Arc<IdentityReloader>>,
     has_stopped: watch::Receiver<bool>,
     soft_state: watch::Receiver<SoftState>,
     /// The node is from [`open`](Self::open), and so the only server that its client will ever have.
@@ -301,21 +301,24 @@ impl Node {
     /// # let node = raftmap::local_cluster(1, dir.path()).await?.remove(0);
     /// match node.reload_identity().await {
     ///     Ok(renewed) => assert!(!renewed),
-    ///     Err(error) => eprintln!("the old certificate stays in use: {error}"),
+    ///     Err(error) => eprintln!("{}", raftmap::chain(&error)),
     /// }
     /// # Ok(()) }
     /// ```
     ///
     /// # Errors
-    /// The files are incomplete, do not belong together, are not for this node of this cluster, or do not trust a connected
-    /// member. The current identity stays in use. This may happen once while the files are being replaced.
+    /// The files are incomplete, do not belong together, or are not for this node of this cluster. The current identity stays in
+    /// use. This may happen once while the files are being replaced.
+    ///
+    /// Or a connected member, which the error names, has not got the files of a CA rotation yet. The node then uses as much of its
+    /// new identity as keeps that member connected, and takes the rest by itself once the member has its files too.
     pub async fn reload_identity(&self) -> Result<bool, IdentityError> {
         if self.is_forked() {
             return Ok(false);
         }
-        let peers = lock(&self.peers).clone();
+        let peers = lock(&self.peers).as_ref().map(Arc::downgrade);
         match peers.zip(self.identity_reloader.as_ref()) {
-            Some((peers, renewal)) => renewal.reload(&peers).await,
+            Some((peers, renewal)) => renewal.reload(peers).await,
             None => Ok(false),
         }
     }

@@ -259,9 +259,9 @@ impl NodeOptions {
         super::start::memory::resident_memory_limit(None)
     }
 
-    /// The newest protocol version that this node uses. While one member is limited to 1, 2 or 3, all can be downgraded to
-    /// release 0.1.0, 0.2.0 or 0.3.0. Membership changes need 2 on every member. Concurrent writes share log entries with 3, and
-    /// concurrent transactions with 4.
+    /// The newest protocol version that this node uses. While one member is limited to 1, 2, 3 or 4, all can be downgraded to
+    /// release 0.1.0, 0.2.0, 0.3.0 or 0.4.0. Membership changes need 2 on every member. Concurrent writes share log entries with 3.
+    /// With 4 concurrent transactions do too, and the map may outgrow memory. With 5 its tables are compressed, and hold TTLs.
     #[must_use]
     pub fn max_protocol(self, protocol: u32) -> Self {
         Self { max_protocol: Version(protocol), ..self }

@@ -16,6 +16,7 @@ use crate::clerk::connection::shelf::LentMapCell;
 use crate::raft::Version;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::members::NodeInfo;
+use crate::wire::software::LoadedAuthorities;
 
 /// The state that the replica, the network and the background threads share.
 #[derive(Debug, Default)]
@@ -34,6 +35,8 @@ pub struct SharedNodeState {
     pub is_stopping: AtomicBool,
     /// Why this start quarantined the log.
     pub node_info: Mutex<NodeInfo>,
+    /// The CAs of the identity in use.
+    pub authorities: Mutex<LoadedAuthorities>,
     /// The latencies that the replica has recorded.
     pub latency_histograms: LatencyHistograms,
     /// The map, while it is lent to the in-process client.

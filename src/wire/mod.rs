@@ -16,6 +16,7 @@ pub mod quota;
 pub mod report;
 pub mod restored;
 pub mod sharing;
+pub mod software;
 mod status;
 pub mod table_report;
 pub mod turn;

@@ -32,7 +32,8 @@ pub enum Readiness {
     /// The node is a voter or a learner, a quorum has just confirmed the leader, and the node has applied every write that was
     /// acknowledged before the check.
     Ready,
-    /// The node is not a voter or a learner yet, or no longer, or it cannot apply entries.
+    /// The node is not a voter or a learner yet, or no longer, or it cannot apply entries, or it has no leader and its handshakes
+    /// with other nodes fail.
     #[non_exhaustive]
     NotAMember {
         /// What it waits for, if it can tell.
@@ -124,7 +125,9 @@ impl NodeReport {
     /// Why the node has no log yet.
     fn reason_for_empty_log(&self) -> Option<&'static str> {
         match self.cluster_info.as_ref()?.state {
-            BootstrapState::AwaitsInit => Some("this node has no log, and waits for `init` or for a leader"),
+            BootstrapState::AwaitsInit => {
+                Some("this node has no log, and waits for `admin::init` or for a leader")
+            }
             BootstrapState::AwaitsPeers => Some("this node has no log, and waits for its peers"),
             BootstrapState::AwaitsLeader => Some("this node waits until a leader has sent it the data"),
             BootstrapState::Initializing | BootstrapState::HasLog => None,

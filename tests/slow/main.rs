@@ -47,6 +47,7 @@ mod rights;
 #[allow(dead_code, reason = "tests/timed uses the rest")]
 mod runs;
 mod second_mounts;
+mod secrets;
 mod service;
 mod session_heap;
 mod shared_maps;

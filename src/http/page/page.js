@@ -136,7 +136,7 @@ function verdictOf(report, needsAttention) {
 
 function withoutLeader(report) {
   const { bootstrap_state: state, seat } = servingNode(report) ?? {};
-  if (state === "awaits_init") return ["warn", "No cluster yet", "This node has no data, and waits for raftmap init."];
+  if (state === "awaits_init") return ["warn", "No cluster yet", "This node has no data, and waits for raftmap init, or for a program's call of init."];
   if (state === "awaits_peers") return ["warn", "No cluster yet", "This node has no data, and waits for its peers to bootstrap a cluster."];
   if (seat === "waiting" || seat === "filling") {
     const headline = seat === "filling" ? "This node is being rebuilt" : "This node is waiting for its data";

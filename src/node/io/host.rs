@@ -39,6 +39,7 @@ use crate::wire::footprint::{DISK_FREE_GAUGE, RESIDENT_MEMORY_GAUGE};
 use crate::wire::handshake::PeerNote;
 use crate::wire::hello::MemberHello;
 use crate::wire::members::NodeInfo;
+use crate::wire::software::LoadedAuthorities;
 
 pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
     /// `None` for a private map.
@@ -259,6 +260,14 @@ impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
 
     fn node_info(&self) -> NodeInfo {
         NodeInfo { disk: self.hello.disk, ..lock(&self.shared.node_info).clone() }
+    }
+
+    fn failed_handshakes(&self) -> Option<String> {
+        self.network()?.describe_failed_handshakes()
+    }
+
+    fn loaded_authorities(&self) -> LoadedAuthorities {
+        lock(&self.shared.authorities).clone()
     }
 
     fn counters(&self) -> Vec<(&'static str, u64)> {

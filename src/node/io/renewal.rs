@@ -1,45 +1,221 @@
 //! Certificate rotation while a node runs: its own connections are made anew with the new certificate, and its clients stay
 //! connected.
+//!
+//! The node takes as much of its new files as the other members allow, by [`Identity::step_towards`]. If a part must wait for one
+//! of them, a task goes on trying, so that a rotation ends even in a program that reloads only once.
 
 use std::io;
 use std::path::PathBuf;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
-use raftmap_net::{ClientEndpoint, Identity, IdentityError, PeerTransport};
+use raftmap_net::identity::MemberCertificate;
+use raftmap_net::{
+    ClientEndpoint, Fingerprint, Identity, IdentityError, PeerTransport, RenewError, TransportLimits,
+};
 use raftmap_process::runtime::spawn_blocking;
+use tokio::runtime::Handle;
 use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+
+use crate::clerk::connection::link::{ConnectionListener, Connector};
+use crate::clerk::machine::servers::ConnectFailureKind;
+use crate::node::shared::{SharedNodeState, lock};
+use crate::wire::WireError;
+use crate::wire::client::Response;
+use crate::wire::software::{AuthorityId, LoadedAuthorities};
+
+/// The pause between two steps towards an identity of which a part must wait.
+const STEP_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a member may take to accept or refuse a new certificate. A silent member holds nothing back.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How often, and how many times, a step looks whether members have reconnected. The limit is for one that keeps reconnecting.
+const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const RECONNECT_POLLS_MAX: usize = 300;
 
 /// The identity that the node presents, and the directory from which it is reloaded.
 #[derive(Debug)]
 pub(in crate::node) struct IdentityReloader {
     /// `None` for a development identity, which is made once.
-    pub(in crate::node) dir: Option<PathBuf>,
+    dir: Option<PathBuf>,
     /// Locked during a reload, so that the later of two concurrent reloads wins.
-    pub(in crate::node) current_identity: Mutex<Identity>,
+    progress: Mutex<ReloadProgress>,
     /// The endpoint through which the node's own client reaches other members.
-    pub(in crate::node) endpoint: ClientEndpoint,
+    endpoint: ClientEndpoint,
+    shared: Arc<SharedNodeState>,
+    runtime: Handle,
+}
+
+#[derive(Debug)]
+struct ReloadProgress {
+    /// The identity in the latest valid files.
+    wanted: Identity,
+    /// `wanted`, or a step on the way to it.
+    in_use: Identity,
+    /// No reload has yet told its caller that `wanted` is in use.
+    is_unreported: bool,
+    /// A task is taking further steps.
+    has_task: bool,
 }
 
 impl IdentityReloader {
-    /// Reloads the identity from the directory. Returns whether it changed.
-    pub(in crate::node) async fn reload(&self, peers: &PeerTransport) -> Result<bool, IdentityError> {
+    /// The reloader of a node that has started with `identity`. It runs its tasks on the current runtime.
+    pub(in crate::node) fn new(
+        dir: Option<PathBuf>,
+        identity: Identity,
+        endpoint: ClientEndpoint,
+        shared: Arc<SharedNodeState>,
+    ) -> Arc<Self> {
+        *lock(&shared.authorities) = loaded_authorities(&identity, Vec::new());
+        let progress = ReloadProgress {
+            wanted: identity.clone(),
+            in_use: identity,
+            is_unreported: false,
+            has_task: false,
+        };
+        Arc::new(Self { dir, progress: Mutex::new(progress), endpoint, shared, runtime: Handle::current() })
+    }
+
+    /// Reloads the identity from the directory. Returns whether it has changed since the last call that succeeded.
+    pub(in crate::node) async fn reload(
+        self: &Arc<Self>,
+        peers: Weak<PeerTransport>,
+    ) -> Result<bool, IdentityError> {
         let Some(dir) = &self.dir else { return Ok(false) };
-        let mut shown = self.current_identity.lock().await;
-        let before = shown.clone();
-        let place = dir.clone();
+        let mut progress = self.progress.lock().await;
+
         // The directory may be on a slow or remote disk.
+        let before = progress.wanted.clone();
+        let place = dir.clone();
         let found = spawn_blocking(move || before.renewed(&place)).await;
         let unread =
             |error| IdentityError::Io { action: "read", path: dir.clone(), source: io::Error::other(error) };
-        let Some(identity) = found.map_err(unread)?? else { return Ok(false) };
-        let renewed = peers.renew(&identity).and_then(|()| Ok(self.endpoint.renew(&identity)?));
-        renewed.map_err(|why| IdentityError::Io {
-            action: "use the identity in",
-            path: dir.clone(),
-            source: io::Error::other(why),
-        })?;
-        // Or the other members would later report the old certificate as this node's, when they stop trusting it.
-        self.endpoint.close_connections();
-        *shown = identity;
+        if let Some(identity) = found.map_err(unread)?? {
+            progress.wanted = identity;
+            progress.is_unreported = true;
+        }
+        if !progress.is_unreported {
+            return Ok(false);
+        }
+
+        if let Err(why) = self.take_step(&mut progress, &peers).await {
+            if !std::mem::replace(&mut progress.has_task, true) {
+                self.runtime.spawn(self.clone().take_remaining_steps(peers));
+            }
+            let source = io::Error::other(why);
+            return Err(IdentityError::Io {
+                action: "finish loading the identity in",
+                path: dir.clone(),
+                source,
+            });
+        }
+        progress.is_unreported = false;
         Ok(true)
+    }
+
+    /// Takes steps until the wanted identity is in use, or the node has stopped.
+    async fn take_remaining_steps(self: Arc<Self>, peers: Weak<PeerTransport>) {
+        loop {
+            tokio::time::sleep(STEP_INTERVAL).await;
+            let mut progress = self.progress.lock().await;
+            if self.shared.inbox.is_closed() || self.take_step(&mut progress, &peers).await.is_ok() {
+                progress.has_task = false;
+                return;
+            }
+        }
+    }
+
+    /// Uses as much of the wanted identity as the members allow. The error names those for which the rest waits.
+    ///
+    /// The transport is not held while members are asked, because it must release its port when the node stops.
+    async fn take_step(
+        &self,
+        progress: &mut ReloadProgress,
+        peers: &Weak<PeerTransport>,
+    ) -> Result<(), RenewError> {
+        let members = settled_member_certificates(peers).await;
+        let refusing = match progress.in_use.trial_identity_for(&progress.wanted) {
+            Some(trial) => self.members_that_refuse(trial, members).await?,
+            None => Vec::new(),
+        };
+
+        let Some(peers) = peers.upgrade() else { return Ok(()) };
+        let step = progress.in_use.step_towards(
+            &progress.wanted,
+            &peers.member_certificates(),
+            !refusing.is_empty(),
+        );
+        if let Some(identity) = step.identity {
+            peers.renew(&identity)?;
+            self.endpoint.renew(&identity)?;
+            // Or the other members would later report the old certificate as this node's, when they stop trusting it.
+            self.endpoint.close_connections();
+            progress.in_use = identity;
+        }
+
+        // While a member refuses the new certificate, the others keep their old ones too, and are not to blame.
+        let (waits_for, obstacle): (_, fn(_) -> _) = match refusing.is_empty() {
+            true => (step.outdated_members, RenewError::Strangers),
+            false => (refusing, RenewError::Refused),
+        };
+        *lock(&self.shared.authorities) = loaded_authorities(&progress.in_use, waits_for.clone());
+        if waits_for.is_empty() { Ok(()) } else { Err(obstacle(waits_for)) }
+    }
+
+    /// Connects to each member as a client with the identity `trial`, and returns the ids of those that refuse its certificate.
+    async fn members_that_refuse(
+        &self,
+        trial: Identity,
+        members: Vec<MemberCertificate>,
+    ) -> Result<Vec<u64>, RenewError> {
+        let endpoint = ClientEndpoint::new(trial, TransportLimits::default(), &self.runtime)?;
+        let mut trials = JoinSet::new();
+        for member in members {
+            let connector = Connector::new(endpoint.clone());
+            let trial = async move {
+                let failure = connector.connect(member.address, TRIAL_TIMEOUT, NoRequests).await.err()?;
+                matches!(failure.cause, ConnectFailureKind::Stranger | ConnectFailureKind::Revoked)
+                    .then_some(member.id)
+            };
+            trials.spawn_on(trial, &self.runtime);
+        }
+
+        let mut refusing = Vec::new();
+        while let Some(outcome) = trials.join_next().await {
+            refusing.extend(outcome.ok().flatten());
+        }
+        refusing.sort_unstable();
+        Ok(refusing)
+    }
+}
+
+/// The members' certificates, once those that are reconnecting are back or count as down. Otherwise a member that has just
+/// loaded its own files would be named as one that lacks them.
+async fn settled_member_certificates(peers: &Weak<PeerTransport>) -> Vec<MemberCertificate> {
+    let certificates = || peers.upgrade().map(|peers| peers.member_certificates()).unwrap_or_default();
+    for _ in 0..RECONNECT_POLLS_MAX {
+        if !certificates().iter().any(|member| member.is_reconnecting) {
+            break;
+        }
+        tokio::time::sleep(RECONNECT_POLL_INTERVAL).await;
+    }
+    certificates()
+}
+
+/// The listener of a connection that is closed right after its handshake.
+struct NoRequests;
+
+impl ConnectionListener for NoRequests {
+    fn on_response(&self, _response: Result<Response, WireError>) {}
+
+    fn on_closed(&self) {}
+}
+
+fn loaded_authorities(identity: &Identity, waits_for: Vec<u64>) -> LoadedAuthorities {
+    let id = |Fingerprint(key)| AuthorityId::of_key(key);
+    LoadedAuthorities {
+        issuer: identity.issuer_fingerprint().map(id),
+        trusted: identity.trusted_fingerprints().into_iter().map(id).collect(),
+        waits_for,
     }
 }

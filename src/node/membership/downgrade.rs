@@ -16,6 +16,24 @@ impl Membership {
         Some(hello.protocol_max)
     }
 
+    /// The newest protocol version of each other member that was met in this run, even if it is down now.
+    pub fn known_peer_protocols(&self, raft: &Raft) -> impl Iterator<Item = (NodeId, Version)> {
+        let members = raft.configuration().members_and_leaving_voters().map(|(id, _)| *id);
+        members.filter(|id| *id != self.node_id()).filter_map(|id| Some((id, self.max_protocol_of(id)?)))
+    }
+
+    /// Logs a cluster version that is new to this node's log. An earlier release refuses the directory as soon as the log has
+    /// that configuration, so this does not wait for the commit, which a restart would also repeat.
+    pub(super) fn log_version_rise(&mut self, raft: &Raft) {
+        let version = raft.configuration().cluster_version;
+        if version > self.highest_version {
+            self.highest_version = version;
+            tracing::info!(
+                "the cluster version has risen to {version}, which cannot be undone: no member can go back to a release that lacks it"
+            );
+        }
+    }
+
     /// The one member without which the cluster version would rise. `None`: there are several, or none.
     pub fn sole_member_blocking_upgrade(&self, raft: &Raft) -> Option<NodeId> {
         let configuration = raft.configuration();

@@ -166,7 +166,10 @@ impl Membership {
             return self.stop_for_wrong_cluster();
         }
         if own_role == OwnMemberRole::NonMember && !self.join.is_joining {
-            if self.join.leaderless_checks >= CHECKS_PER_LIST_REQUEST {
+            // Other nodes do answer if handshakes fail, and the advice to bootstrap or restore would then do harm.
+            if self.join.leaderless_checks > 0 && host.failed_handshakes().is_some() {
+                self.join.waits_for = None;
+            } else if self.join.leaderless_checks >= CHECKS_PER_LIST_REQUEST {
                 let message = format!(
                     "node {id} has no vote, and finds no leader to add it: start the other members, or bootstrap a new cluster \
                      with `admin::init`; if a majority of the data directories is permanently lost, see `raftmap::restore`"

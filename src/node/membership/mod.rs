@@ -151,6 +151,8 @@ pub struct Membership {
     has_advised_join: bool,
     /// The result of [`Self::sole_member_blocking_upgrade`] at the latest tick.
     version_holder: Option<NodeId>,
+    /// The highest cluster version that the log has had since the start, or had at the start.
+    highest_version: Version,
     join: JoinState,
     addresses: AddressProbeTracker,
     commit_marks: CommitMarkTracker,
@@ -220,6 +222,7 @@ impl Membership {
             has_writes: has_writes || id_entry::has_applied_client_command(map),
             has_advised_join: false,
             version_holder: None,
+            highest_version: raft.configuration().cluster_version,
             join: JoinState::new(wanted_role, is_empty && joins),
             addresses: AddressProbeTracker::new(listen),
             commit_marks: CommitMarkTracker::new(commit_mark),
@@ -393,6 +396,7 @@ impl Membership {
             self.replaced_peers = self.admission.peers_on_unlisted_disks().collect();
             host.publish_handshake_admission_state(&self.admission);
         }
+        self.log_version_rise(raft);
     }
 
     /// Stops this node, and keeps it from starting again.

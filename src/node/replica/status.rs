@@ -8,6 +8,7 @@ use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody};
 use crate::wire::footprint::{MEMORY_LIMIT_GAUGE, TableStatus};
 use crate::wire::members::NodeInfo;
 use crate::wire::quota::QuotaSource;
+use crate::wire::software::peer_protocol_gauge;
 use crate::wire::turn::TransactionTurnRequest;
 
 /// What has happened since the start, for metrics only.
@@ -112,11 +113,16 @@ impl Replica {
                 self.raft.status().id
             )
         };
+
+        // A node that has a leader takes part in the cluster, whatever is wrong with another member.
+        let failed_handshakes =
+            || host.failed_handshakes().filter(|_| self.raft.soft_state().leader.is_none());
         NodeInfo {
             // A joiner that cannot apply is not let in, so the stall is the cause of whatever else it waits for.
             waits_for: self
                 .stall_message(host)
                 .or_else(|| self.membership.reason_not_in_cluster(&self.raft))
+                .or_else(failed_handshakes)
                 .or_else(|| self.raft.is_in_startup_check().then(startup_wait)),
             removed: configuration.closed.iter().map(|id| id.0).collect(),
             revoked: configuration.revoked.iter().copied().collect(),
@@ -173,7 +179,14 @@ impl Replica {
             .chain(tables.counters())
             .chain(self.stall_gauges())
             .chain(self.write_latencies.stage_counters());
-        own.chain(self.disk.counters.named()).chain(host.counters()).collect()
+        let mut metrics: Metrics = own.chain(self.disk.counters.named()).chain(host.counters()).collect();
+
+        let protocols = self.membership.known_peer_protocols(&self.raft);
+        metrics
+            .counters
+            .extend(protocols.map(|(id, protocol)| (peer_protocol_gauge(id.0), protocol.0.into())));
+        metrics.counters.extend(host.loaded_authorities().counters());
+        metrics
     }
 }
 

@@ -134,9 +134,8 @@ fn assemble_node<F: Fs>(
             soft_state: soft_state.clone(),
             prober: reachability,
         };
-        let current_identity = tokio::sync::Mutex::new(identity.clone());
         identity_reloader =
-            Some(IdentityReloader { dir: config.identity.clone(), current_identity, endpoint });
+            Some(IdentityReloader::new(config.identity.clone(), identity.clone(), endpoint, shared.clone()));
         let peers = peers.insert(start_network(port, &options, identity, input, service, runtime.handle())?);
         // Use the newest configuration: after a restart a node does not know which one is committed.
         peers.revoke(&replica.raft().configuration().revoked);

@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
 
-use raftmap::net::IdentityError;
+use raftmap::net::{IdentityError, RenewError};
 use raftmap::storage::os::{OsFs, PinnedDirFs};
 use raftmap::storage::quota::QuotaFs;
 use raftmap::{Fault, Node, NodeOptions, StartError, StopReason, http, redis};
@@ -16,6 +16,7 @@ use self::args::warn_of_small_sizes;
 use crate::cli::args::standalone;
 use crate::cli::exit::{CliCommandResult, CliExitCode, CliFailure, chain};
 use crate::cli::terminal::output::SERVE_LISTENING_MESSAGE;
+use crate::cli::terminal::wording::with_flag_names;
 use crate::cli::terminal::{output, signals, stderr, systemd};
 
 pub(in crate::cli) use self::args::{LogFormat, ServeArgs, serve_environment_variables};
@@ -125,6 +126,7 @@ async fn serve_http(
         CliFailure::not_done(format!("cannot listen for HTTP on {address}: {error}; choose another --http"))
     };
     let listener = http::listen(address).await.map_err(unbound)?;
+    listener.reword_with(with_flag_names);
     listener.append_metrics(|| {
         let name = "raftmap_log_lines_dropped_total";
 let dropped = stderr::dropped_stderr_lines();
@@ -224,15 +226,28 @@ async fn reload_identity_forever(
                 }
                 None
             }
-            Err(error) => Some(chain(&error)),
+            Err(error) if waits_for_members(&error) => {
+                Some(format!("waits for other members, and then goes on by itself: {}", chain(&error)))
+            }
+            Err(error) => Some(format!(
+                "keeps its current certificate until the new files are valid: {}",
+                chain(&error)
+            )),
         };
         if let Some(why) = failure.as_ref()
             && failure != reported
         {
-            report(&format!("keeps its current certificate until the new files are valid: {why}"));
+            report(why);
         }
         reported = failure;
     }
+}
+
+/// Whether the new files are valid, and a part of them must wait until other members have theirs.
+fn waits_for_members(error: &IdentityError) -> bool {
+    let IdentityError::Io { source, .. } = error else { return false };
+    let cause = source.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(cause, Some(RenewError::Strangers(_) | RenewError::Refused(_)))
 }
 
 fn to_failure(error: StartError) -> CliFailure {

@@ -2,6 +2,7 @@
 
 mod digests;
 mod dir;
+mod software;
 mod tables;
 mod text;
 
@@ -23,7 +24,8 @@ use crate::cli::terminal::wording::with_flag_names;
 const STATUS_HELP: &str = "\
 One row per server, including unreachable servers and members that have moved to a new address. `lag` is the number of entries \
 in the leader's log that are not yet on this node's disk, and `free` is the space left on that disk. The lines below the table show how many more voters may fail without \
-stopping writes, and what a membership change is waiting for; `raftmap member list` has details.
+stopping writes, and what a membership change is waiting for; `raftmap member list` has details. Further lines show who holds the cluster \
+version back, and each node's release and loaded CAs. A CA is named by the first 8 digits of its key's fingerprint.
 
 Members whose map is larger than their memory get a second table. `memory` is resident, and holds the latest `changes`, the block \
 `cache` and, below cluster version 5, the `TTLs`. Merges give `superseded` bytes back, so `spare` counts them with the free space. Hits, cold reads and merges \
@@ -50,6 +52,7 @@ With --json, these fields describe a node:
   `seat` is `retired` or `out`: it was replaced or is no member, and will stop. Members are `voter`, `learner`, `joining` or \
 `leaving`
   a node's `waits_for`: why it does not participate yet, or cannot apply writes
+  `version`, `ca`: its release; the `issuer` of its certificate, the `trusted` CAs, and the members that its rotation `waits_for`
   `silent_s`: how long the leader has not heard an unreachable member
 
 Without a leader, `used_bytes` is from the node that has applied the most, which `usage_from` names. A node's `memory` and \

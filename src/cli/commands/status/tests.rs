@@ -248,3 +248,62 @@ fn the_status_json_has_the_leader_lag_counters_and_reachability() {
     assert_eq!(object["nodes"][0]["counters"], json!({ "refused": 3 }));
     assert_eq!(object["nodes"][2]["reachable"], false);
 }
+
+/// Rows of nodes 1 and 2 and of node 3, which is down, at cluster version 4.
+fn rows_at_version_4(counters: [&[(&str, u64)]; 2]) -> Vec<NodeStatusRow> {
+    let mut rows = rows();
+    for (id, heard_ms) in [(1, 0), (2, 10), (3, 9_000)] {
+        let mut member = raftmap::MemberStatus::default();
+        (member.id, member.heard_ms) = (id, Some(heard_ms));
+        rows[0].members.members.push(member);
+    }
+    (rows[0].members.level, rows[0].members.tolerates) = (2, Some(0));
+    for (row, counters) in rows.iter_mut().zip(counters) {
+        let counters = counters.iter().chain(&[("raft_cluster_version", 4)]);
+        row.counters = counters.map(|(name, count)| ((*name).into(), *count)).collect();
+    }
+    rows
+}
+
+#[test]
+fn status_names_every_member_that_holds_the_cluster_version_back() {
+    let new = [("node_release", 6_000), ("node_speaks", 5), ("node_protocol_of_2_now", 4)];
+    let mut rows = rows_at_version_4([&new, &[("node_release", 4_000), ("node_speaks", 4)]]);
+    let check = |rows: &[NodeStatusRow], holders: &str| {
+        let table = format_status_table(rows);
+        assert!(table.contains(&format!("held back: {holders}\n")), "{table}");
+    };
+    check(&rows, "node 2 runs release 0.4.0 with protocol 4; node 3 is down");
+    assert_eq!(status_json(&rows)["version_held_by"][1], json!({ "id": 3, "why": "is down" }));
+
+    rows[0].counters.insert("node_protocol_of_3_now".into(), 4);
+    check(&rows[..1], "node 2 runs with protocol 4; node 3 is down, and last ran with protocol 4");
+
+    rows[0].counters.insert("raft_cluster_version".into(), 5);
+    assert!(!format_status_table(&rows).contains("back"), "{}", format_status_table(&rows));
+    assert_eq!(status_json(&rows)["version_held_by"], json!([]));
+}
+
+#[test]
+fn status_shows_the_release_and_the_cas_of_each_member_or_that_they_are_unknown() {
+    let rotating = [
+        ("node_release", 6_000),
+        ("node_ca_issuer_now", 0xb),
+        ("node_ca_trusted_1_now", 0xa),
+        ("node_ca_trusted_2_now", 0xb),
+        ("node_ca_waits_for_2_now", 1),
+    ];
+    let rows = rows_at_version_4([&rotating, &[("node_release", 5_000)]]);
+    let table = format_status_table(&rows);
+    for line in [
+        "node 1: release 0.6.0; certificate from CA 0000000b, trusts 0000000a and 0000000b; the rotation waits for node 2",
+        "node 2: release 0.5.0; CAs not reported",
+        "node 3: release and CAs unknown",
+    ] {
+        assert!(table.contains(line), "{table}");
+    }
+
+    let nodes = status_json(&rows)["nodes"].take();
+    let loaded = json!({ "issuer": "0000000b", "trusted": ["0000000a", "0000000b"], "waits_for": [2] });
+    assert_eq!([&nodes[0]["ca"], &nodes[1]["ca"]], [&loaded, &Value::Null]);
+}

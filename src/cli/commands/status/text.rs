@@ -1,12 +1,13 @@
 //! The text of `raftmap status`: a row for each server, and the lines below them.
 
+use raftmap::cluster::BootstrapState;
 use raftmap::status::{
     NodeStatusRow, bootstrap_state_labels, cluster_version, entries_behind_leader, find_leader,
     map_bytes_and_quota, newest_members, responding_nodes, role_in_configuration, servers_by_cluster_id,
 };
 use raftmap::{Members, NodeStatus};
 
-use super::tables;
+use super::{software, tables};
 use crate::cli::args::size;
 use crate::cli::commands::member::fault_tolerance_text;
 use crate::cli::commands::quota;
@@ -60,6 +61,8 @@ pub(super) fn format_status_table(rows: &[NodeStatusRow]) -> String {
             fault_tolerance_text(members)
         )),
     }
+    lines.extend(software::version_holder_line(rows));
+    lines.extend(software::release_and_ca_lines(rows));
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     lines.extend(
         map_bytes_and_quota(rows)
@@ -141,9 +144,14 @@ fn cluster_summary_lines(rows: &[NodeStatusRow]) -> Vec<String> {
             std::iter::once(heading).chain(each).collect()
         }
     };
-    for NodeStatusRow { address, info, .. } in rows {
+    for NodeStatusRow { address, info, about, .. } in rows {
         let Some(info) = info else { continue };
-        lines.extend(bootstrap_state_labels(info.state).1.map(|state| format!("{address}: {state}")));
+
+        // A node's own account, which follows below, knows better whether `init` would help: its handshakes may be failing.
+        let has_cause = info.state == BootstrapState::AwaitsInit
+            && about.as_ref().is_some_and(|about| about.waits_for.is_some());
+        let state = bootstrap_state_labels(info.state).1.filter(|_| !has_cause);
+        lines.extend(state.map(|state| format!("{address}: {state}")));
         if info.advises_join {
             lines.push(format!(
                 "{address}: start it with --join: its present command line would bootstrap a second cluster if data \

@@ -1,0 +1,59 @@
+//! The lines of `raftmap status` that an operator reads before an upgrade becomes final or a CA is dropped.
+
+use raftmap::status::{
+    LoadedAuthorities, NodeStatusRow, VersionHolder, newest_members, row_of_member, version_holders,
+};
+
+/// Who keeps the cluster version from rising, unless it is the newest.
+pub(super) fn version_holder_line(rows: &[NodeStatusRow]) -> Option<String> {
+    let holders = version_holders(rows)?;
+    if holders.is_empty() {
+        // The line of version 1 has its own explanation.
+        return (newest_members(rows).level > 1).then(|| {
+            "no member is known to hold the cluster version back: it rises once all have been up for a minute".into()
+        });
+    }
+    let holders = holders.iter().map(|VersionHolder { id, why }| format!("node {id} {why}"));
+    Some(format!("the cluster version is held back: {}", Vec::from_iter(holders).join("; ")))
+}
+
+/// The release and the CAs of each node. Nodes that agree share a line, so that a difference stands out.
+pub(super) fn release_and_ca_lines(rows: &[NodeStatusRow]) -> Vec<String> {
+    let answered = rows.iter().filter_map(|row| Some((row.answer.as_ref().ok()?.id.0, describe_node(row))));
+    let silent = newest_members(rows).members.iter().filter(|member| row_of_member(rows, member).is_none());
+    let silent =
+        silent.map(|member| (member.id, "release and CAs unknown: not asked, or no answer".to_owned()));
+
+    let mut groups: Vec<(Vec<u64>, String)> = Vec::new();
+    for (id, description) in answered.chain(silent) {
+        match groups.iter_mut().find(|(_, known)| *known == description) {
+            Some((ids, _)) if ids.contains(&id) => {}
+            Some((ids, _)) => ids.push(id),
+            None => groups.push((vec![id], description)),
+        }
+    }
+    groups.iter().map(|(ids, description)| format!("{}: {description}", list_nodes(ids))).collect()
+}
+
+fn describe_node(row: &NodeStatusRow) -> String {
+    let authorities = row.authorities().map_or("CAs not reported".into(), describe_authorities);
+    format!("release {}; {authorities}", row.software_release())
+}
+
+fn describe_authorities(LoadedAuthorities { issuer, trusted, waits_for, .. }: LoadedAuthorities) -> String {
+    let issuer = issuer.map_or("?".into(), |id| id.to_string());
+    let trusted = Vec::from_iter(trusted.iter().map(ToString::to_string)).join(" and ");
+    let loaded = format!("certificate from CA {issuer}, trusts {trusted}");
+    if waits_for.is_empty() {
+        return loaded;
+    }
+    format!(
+        "{loaded}; the rotation waits for {} to load the new secret or certificate",
+        list_nodes(&waits_for)
+    )
+}
+
+fn list_nodes(ids: &[u64]) -> String {
+    let noun = if ids.len() == 1 { "node" } else { "nodes" };
+    format!("{noun} {}", Vec::from_iter(ids.iter().map(u64::to_string)).join(", "))
+}

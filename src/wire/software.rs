@@ -1,0 +1,100 @@
+//! What an operator must know of the members before a step that cannot be undone: their CAs and their protocol versions.
+//!
+//! These facts travel as gauges among a node's [`Metrics`](super::client::Metrics), which every release can read.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use crate::raft::Version;
+
+/// The newest cluster version that this build knows.
+pub const NEWEST_CLUSTER_VERSION: u32 = Version::NEWEST.0;
+
+const ISSUER_GAUGE: &str = "node_ca_issuer_now";
+/// Followed by a position, counted from 1, and `_now`.
+const TRUSTED_GAUGE_PREFIX: &str = "node_ca_trusted_";
+/// Followed by a member's id and `_now`.
+const WAITS_FOR_GAUGE_PREFIX: &str = "node_ca_waits_for_";
+
+/// The name of the gauge with the newest protocol version that this other member supported when it was last met.
+pub fn peer_protocol_gauge(id: u64) -> String {
+    format!("node_protocol_of_{id}_now")
+}
+
+/// The beginning of the fingerprint of a CA's key: enough for a person to tell a cluster's CAs apart, and no proof of anything.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AuthorityId(u32);
+
+impl AuthorityId {
+    /// The id of the CA whose key has this fingerprint.
+    pub fn of_key([first, second, third, fourth, ..]: [u8; 32]) -> Self {
+        Self(u32::from_be_bytes([first, second, third, fourth]))
+    }
+}
+
+impl fmt::Display for AuthorityId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:08x}", self.0)
+    }
+}
+
+/// The CAs of the identity that a node uses now, which may lag behind its files.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LoadedAuthorities {
+    /// The CA that has issued the node's certificate.
+    pub issuer: Option<AuthorityId>,
+    /// The CAs that the node trusts, oldest first.
+    pub trusted: Vec<AuthorityId>,
+    /// The members that must load their new files before this node can use all of its own.
+    pub waits_for: Vec<u64>,
+}
+
+impl LoadedAuthorities {
+    /// The gauges that carry these facts.
+    pub fn counters(&self) -> Vec<(String, u64)> {
+        let issuer = self.issuer.map(|issuer| (ISSUER_GAUGE.into(), issuer.0.into()));
+        let trusted = (1..).zip(&self.trusted);
+        let trusted =
+            trusted.map(|(position, id)| (format!("{TRUSTED_GAUGE_PREFIX}{position}_now"), id.0.into()));
+        let waits_for = self.waits_for.iter().map(|id| (format!("{WAITS_FOR_GAUGE_PREFIX}{id}_now"), 1));
+        issuer.into_iter().chain(trusted).chain(waits_for).collect()
+    }
+
+    /// Reads the gauges. `None`: the node has no network, or its release is 0.5.0 or earlier.
+    pub fn from_counters(counters: &BTreeMap<String, u64>) -> Option<Self> {
+        let authority = |name: &str| u32::try_from(*counters.get(name)?).ok().map(AuthorityId);
+        let member =
+            |name: &String| name.strip_prefix(WAITS_FOR_GAUGE_PREFIX)?.strip_suffix("_now")?.parse().ok();
+        let trusted = (1..).map_while(|position| authority(&format!("{TRUSTED_GAUGE_PREFIX}{position}_now")));
+
+        let loaded = Self {
+            issuer: authority(ISSUER_GAUGE),
+            trusted: trusted.collect(),
+            waits_for: counters.keys().filter_map(member).collect(),
+        };
+        (!loaded.trusted.is_empty()).then_some(loaded)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_gauges_of_loaded_cas_keep_their_names_and_are_read_back() {
+        let [old, new] = [1, 2].map(|byte| AuthorityId::of_key([byte; 32]));
+        let loaded = LoadedAuthorities { issuer: Some(new), trusted: vec![old, new], waits_for: vec![3] };
+        let gauges = [
+            ("node_ca_issuer_now", 0x0202_0202),
+            ("node_ca_trusted_1_now", 0x0101_0101),
+            ("node_ca_trusted_2_now", 0x0202_0202),
+            ("node_ca_waits_for_3_now", 1),
+        ];
+        let gauges = gauges.map(|(name, value)| (name.to_owned(), value));
+
+        assert_eq!(loaded.counters(), gauges);
+        assert_eq!(LoadedAuthorities::from_counters(&gauges.into()), Some(loaded));
+        assert_eq!(LoadedAuthorities::from_counters(&BTreeMap::new()), None);
+    }
+}
