@@ -96,8 +96,10 @@ fn watch_prints_changes_and_get_accepts_every_read_consistency_level() {
     assert_eq!(first, json!({ "index": version, "event": "put", "key": "w/a", "value": "one\ttwo" }));
     assert!(map.call(&["status"]).stdout_text().contains("cluster version 5; the only voter may not fail"));
     for op in ["add", "transfer", "follow", "lock", "put-for"] {
-        // The exit code depends on whether an operation ended within that second: see tests/timed.
-        let measured = map.call(&["bench", "--op", op, "--clients", "2", "--seconds", "1", "--json"]).json();
+        let measured = map
+            .call(&["bench", "--op", op, "--clients", "2", "--seconds", "1", "--json"])
+            .expect_code(0)
+            .json();
         assert_eq!((&measured["op"], &measured["errors"]), (&json!(op), &json!(0)), "{measured}");
     }
     let load = ["bench", "--order", "sequential", "--keys", "20", "--clients", "3", "--prefix", "l/"];

@@ -5,8 +5,12 @@ use std::fs::{self, File};
 use std::net::{SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
-use support::{CommandOutput, TIMEOUT, eventually_blocking, free_address, raftmap_command};
+use support::{
+    CommandOutput, RunningProcess, SingleNode, TIMEOUT, eventually_blocking, free_address, pause_blocking,
+    raftmap_command,
+};
 use tempfile::TempDir;
 
 /// One user's state directory and default address.
@@ -179,4 +183,20 @@ fn a_shell_completion_script_completes_a_partly_typed_command() {
             "{shell}"
         );
     }
+}
+
+#[test]
+fn a_bench_that_stalls_through_its_measurement_reports_its_late_operations() {
+    let node = SingleNode::start(&[]);
+    let mut command =
+        raftmap_command(&["bench", "--clients", "2", "--warm-up", "2s", "--seconds", "1", "--json"]);
+    let bench = RunningProcess::start(command.args(node.connection_args()));
+    eventually_blocking("the warm-up", || !node.call(&["scan", "", "--limit", "1"]).stdout_text().is_empty());
+
+    bench.signal("STOP");
+    pause_blocking(Duration::from_secs(3));
+    bench.signal("CONT");
+
+    let report = bench.wait_output().expect_code(0).json();
+    assert!(report["operations"].as_u64() > Some(0) && report["ops_per_s"].as_u64() > Some(0), "{report}");
 }

@@ -57,8 +57,7 @@ pub(super) fn check_calls(cluster: &Cluster, folder: &Path, calls: &[ExpectedCal
     }
 }
 
-/// `bench` reports its histogram only if a call ends within the measured second, and its stages only if the node also answers the
-/// requests for its metrics in time. It runs until that has happened.
+/// `bench` reports its stages only if the node answers the requests for its metrics in time. It runs until that has happened.
 pub(super) fn check_bench_report(cluster: &Cluster, folder: &Path, flags: &str, fields: &str) {
     let args = format!("bench --json --seconds 1 --timeout {TIMEOUT} {flags}");
     let measured = || {
@@ -67,7 +66,7 @@ pub(super) fn check_bench_report(cluster: &Cluster, folder: &Path, flags: &str, 
         assert_eq!(report["errors"], 0, "{ended:?}");
 
         let lacks_stages = fields.contains("stages_us") && report["stages_us"].is_null();
-        if report["ops_per_s"].as_f64() > Some(0.0) && !lacks_stages { Ok(ended) } else { Err(ended) }
+        if lacks_stages { Err(ended) } else { Ok(ended) }
     };
     assert_exit_code_and_fields(&args, &eventually_blocking("a measured call", measured), 0, fields);
 }

@@ -180,7 +180,15 @@ pub(crate) async fn run(args: BenchArgs, style: OutputStyle) -> CliCommandResult
         measurements
             .add(task.await.map_err(|error| CliFailure::not_done(format!("a client ended early: {error}")))?);
     }
-    let measured = Instant::now().min(end).saturating_duration_since(begin);
+
+    // If a stall let no operation end in time, the measurement lasts until those that were under way have ended.
+    let mut measured_until = Instant::now();
+    if measurements.microseconds.is_empty() {
+        measurements.microseconds.append(&mut measurements.late_microseconds);
+    } else {
+        measured_until = measured_until.min(end);
+    }
+    let measured = measured_until.saturating_duration_since(begin);
     let stages = StageLatencies::between(&before, &target.counter_sums().await);
     close_sessions(clerks).await;
     target.shut_down().await?;
@@ -238,6 +246,8 @@ struct BenchClient {
 #[derive(Debug, Default)]
 struct BenchMeasurements {
     microseconds: Vec<u32>,
+    /// The latencies of the operations that ended after the measurement: at most one for each client.
+    late_microseconds: Vec<u32>,
     errors: u64,
     first_errors: Vec<String>,
 }
@@ -250,15 +260,16 @@ impl BenchClient {
         while let Some(number) = repeated.take().or_else(|| self.numbers.next(&mut self.random)) {
             format_key(&mut key, number);
             let started = Instant::now();
-            if started >= end {
+            // A client that was not scheduled during the whole measurement still makes one call.
+            if started >= end && measurements.has_result() {
                 break;
             }
             let result = self.perform_operation(&key).await;
             let ended = Instant::now();
-            let counts = ended >= begin && ended < end;
             match result {
-                Ok(()) if counts => measurements.microseconds.push(microseconds(ended - started)),
-                Ok(()) => {}
+                Ok(()) if ended < begin => {}
+                Ok(()) if ended < end => measurements.microseconds.push(microseconds(ended - started)),
+                Ok(()) => measurements.late_microseconds.push(microseconds(ended - started)),
                 Err(error) => {
                     if ended >= begin {
                         measurements.record_error(error);
@@ -313,6 +324,10 @@ fn microseconds(duration: Duration) -> u32 {
 }
 
 impl BenchMeasurements {
+    fn has_result(&self) -> bool {
+        !self.microseconds.is_empty() || !self.late_microseconds.is_empty() || self.errors > 0
+    }
+
     fn record_error(&mut self, error: Error) {
         self.errors += 1;
         if self.first_errors.is_empty() {
@@ -322,6 +337,7 @@ impl BenchMeasurements {
 
     fn add(&mut self, other: Self) {
         self.microseconds.extend(other.microseconds);
+        self.late_microseconds.extend(other.late_microseconds);
         self.errors += other.errors;
         self.first_errors.extend(other.first_errors);
         self.first_errors.sort();
@@ -336,7 +352,7 @@ struct BenchSummary {
     value_bytes: u32,
     operations: u64,
     seconds: u64,
-    /// `seconds`, or less if a sequence ended earlier.
+    /// `seconds`; less if a sequence ended earlier, and more if no operation ended in time.
     measured: Duration,
     p50: u32,
     p99: u32,
@@ -379,7 +395,10 @@ impl BenchSummary {
     }
 
     fn operations_per_second(&self) -> u64 {
-        (self.operations as f64 / self.measured.as_secs_f64().max(1e-6)) as u64
+        let rate = self.operations as f64 / self.measured.as_secs_f64().max(1e-6);
+
+        // A rate of 0 is kept for a run in which nothing succeeded.
+        (rate as u64).max(self.operations.min(1))
     }
 
     fn to_text(&self) -> String {
