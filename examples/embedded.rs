@@ -1,14 +1,15 @@
 //! A page-view counter. Three processes, each with a member of the map inside; none of them is special.
 //!
-//! Start it three times, each in a terminal of its own:
+//! Make the cluster's secret, and start the program three times, each in a terminal of its own:
 //!
 //! ```text
-//! cargo run --example embedded -- 1
+//! cargo run -- cert new-cluster --out secret
+//! cargo run --example embedded -- 1 --init
 //! cargo run --example embedded -- 2
 //! cargo run --example embedded -- 3
 //! ```
 //!
-//! Two are enough to begin. Then type at any of them:
+//! `--init` begins the cluster, and is needed only the first time. Then type at any of them:
 //!
 //! ```text
 //! view /home       counts one view of the page
@@ -18,34 +19,34 @@
 //! ```
 //!
 //! Kill one with `kill -9` and go on at the others: no view is lost, and none counts twice. Start it again
-//! with the same command: it catches up from its directory, `data/embedded/<id>`. End of input (ctrl-D) stops
+//! with its id: it catches up from its directory, `data/embedded/<id>`. End of input (ctrl-D) stops
 //! a process in order.
 
 #![allow(clippy::print_stdout, reason = "it talks to whoever typed")]
 
-use std::collections::BTreeMap;
-use std::error::Error as AnyError;
 use std::io::BufRead;
-use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use raftmap::results::{Compared, Scan};
-use raftmap::{Error, Node, NodeConfig, Versioned};
+use raftmap::{Keys, Node};
 use tokio::sync::mpsc;
 
-/// How long the program retries a write of unknown outcome before it reports that to the user.
-const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
+const MEMBERS: [(u64, &str); 3] = [(1, "localhost:7101"), (2, "localhost:7102"), (3, "localhost:7103")];
+/// How long the first start waits for the two other terminals.
+const INIT_TIMEOUT: Duration = Duration::from_secs(600);
 /// Counters are the keys below this prefix.
 const VIEWS: &str = "views";
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn AnyError>> {
-    let id = std::env::args().nth(1).and_then(|id| id.parse().ok()).filter(|id| (1..=3).contains(id));
-    let id: u64 = id.ok_or("usage: cargo run --example embedded -- 1 (or 2, or 3)")?;
-    let node = Node::start(member_config(id)?).await?;
-    println!("node {id} runs; waiting for a majority");
-    while node.wait_ready(Duration::from_secs(5)).await.is_err() {
-        println!("still waiting: start another one");
+async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let id = std::env::args().nth(1).and_then(|id| id.parse().ok());
+    let id = id.ok_or("usage: cargo run --example embedded -- ID [--init], where ID is 1, 2 or 3")?;
+    let node = Node::start_member(format!("data/embedded/{id}"), id, MEMBERS, "secret").await?;
+    println!("node {id} runs");
+    if std::env::args().any(|arg| arg == "--init") {
+        node.init_cluster(INIT_TIMEOUT).await?;
+    }
+    while let Err(why) = node.wait_ready(Duration::from_secs(5)).await {
+        println!("still waiting: {why}");
     }
     println!("ready: view PAGE, count PAGE, pages, who");
 
@@ -57,23 +58,11 @@ async fn main() -> Result<(), Box<dyn AnyError>> {
                 None => break,
             },
             // A node stops by itself rather than put data at risk; so must the application.
-            Some(fault) = node.stopped() => return Err(fault.into()),
+            Some(reason) = node.stop_reason() => return Err(reason.into()),
         }
     }
     node.shutdown().await?;
     Ok(())
-}
-
-/// With `peers` a majority bootstraps by itself, which suits one machine. On several machines set `identity`, and use
-/// `NodeOptions::join` with `admin::init`: see docs/embedding.md.
-fn member_config(id: u64) -> Result<NodeConfig, Box<dyn AnyError>> {
-    let address = |id: u64| -> Result<SocketAddr, Box<dyn AnyError>> {
-        Ok((Ipv4Addr::LOCALHOST, 7100 + u16::try_from(id)?).into())
-    };
-    let mut config = NodeConfig::new(id, format!("data/embedded/{id}"), address(id)?);
-    config.peers =
-        (1..=3).map(|id| Ok((id, address(id)?))).collect::<Result<BTreeMap<_, _>, Box<dyn AnyError>>>()?;
-    Ok(config)
 }
 
 /// Standard input, line by line, without blocking the runtime.
@@ -103,57 +92,32 @@ async fn run_command(node: &Node, line: &str) {
     };
     match answer {
         Ok(words) => println!("{words}"),
-        Err(Error::Unknown(_)) => println!("unknown: it may have counted or may still; `count` will tell"),
-        Err(Error::SessionExpired) => println!("unknown: look whether it counted"),
+        Err(error) if error.is_in_doubt() => println!("unknown: it may have counted; `count` will tell"),
         Err(error) => println!("not done: {error}"),
     }
 }
 
-/// Counts one view: reads the counter and swaps it for one more, until no other write came in between.
+/// `add` counts exactly once, however often the client has to send it.
 async fn count_view(node: &Node, page: &str) -> raftmap::Result<String> {
-    let key = format!("{VIEWS}{page}");
-    loop {
-        let found = node.get(&key).await?;
-        let views = parse_count(found.as_ref()) + 1;
-        let version = found.map_or(0, |found| found.version);
-        match resolve_unknown(node.compare_and_put(&key, version, views.to_string()).await).await? {
-            Compared::Swapped { .. } => return Ok(format!("{page}: {views}")),
-            Compared::Mismatch { .. } => {}
-        }
-    }
-}
-
-/// A write whose outcome is unknown is retried with its sequence number, so it counts once. To send the
-/// swap again as a new request would find its own first attempt in the way and count twice.
-async fn resolve_unknown(result: raftmap::Result<Compared>) -> raftmap::Result<Compared> {
-    match result {
-        Err(Error::Unknown(pending)) => {
-            println!("no answer yet, asking again");
-            pending.resolve(RESOLVE_TIMEOUT).await?.compared()
-        }
-        settled => settled,
-    }
+    let views = node.within(VIEWS).add(page, 1).await?;
+    Ok(format!("{page}: {views}"))
 }
 
 async fn read_count(node: &Node, page: &str) -> raftmap::Result<String> {
-    let found = node.get(format!("{VIEWS}{page}")).await?;
-    Ok(format!("{page}: {}", parse_count(found.as_ref())))
+    let found = node.within(VIEWS).get(page).await?;
+    let views = found.map_or("0".into(), |found| found.value);
+    Ok(format!("{page}: {}", String::from_utf8_lossy(&views)))
 }
 
 async fn list_pages(node: &Node) -> raftmap::Result<String> {
-    let mut words = Vec::new();
-    let mut rest = Some(Scan::prefix(VIEWS));
-    while let Some(scan) = rest {
-        let page = node.scan(scan.clone()).await?;
-        for pair in &page.pairs {
-            let name = String::from_utf8_lossy(pair.key.get(VIEWS.len()..).unwrap_or_default()).into_owned();
-            words.push(format!("{name}: {}", String::from_utf8_lossy(&pair.value)));
-        }
-        rest = scan.next(&page);
+    let mut lines = Vec::new();
+    let mut pairs = node.within(VIEWS).pairs(Keys::all());
+    while let Some(pair) = pairs.next().await.transpose()? {
+        lines.push(format!(
+            "{}: {}",
+            String::from_utf8_lossy(&pair.key),
+            String::from_utf8_lossy(&pair.value)
+        ));
     }
-    Ok(words.join("\n"))
-}
-
-fn parse_count(found: Option<&Versioned>) -> u64 {
-    found.and_then(|found| std::str::from_utf8(&found.value).ok()?.parse().ok()).unwrap_or(0)
+    Ok(lines.join("\n"))
 }

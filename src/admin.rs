@@ -13,6 +13,7 @@ use std::time::Duration;
 use raftmap_net::ClientEndpoint;
 
 pub(crate) use self::conversation::AdminConnection;
+pub(crate) use self::init::check_member_list;
 pub use self::init::{InitError, Initialized, init, init_with_progress};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, ConnectOptions};

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raftmap_process::error::{apply, debug_with_message};
 use raftmap_storage::types::NodeId;
 
 pub use crate::kv::Limits;
@@ -193,7 +194,8 @@ pub(crate) fn duration_to_ticks(time: Duration) -> u32 {
 }
 
 /// An invalid setting.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// A node id is 0. Ids begin at 1.
     #[error("node ids begin at 1, 0 means no node")]

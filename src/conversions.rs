@@ -9,7 +9,10 @@ use crate::Error;
 use crate::admin::InitError;
 use crate::backup::BackupError;
 use crate::cluster::{Fault, StopReason};
-use crate::errors::{AddressError, BulkLoadStopCause, ConfigError, LoadError, MemberError, StartError};
+use crate::errors::{
+    AddressError, BulkLoadStopCause, ClusterUuidError, ConfigError, LoadError, MemberError, OptionsError,
+    SourceError, StartError,
+};
 use crate::restore::RestoreError;
 
 macro_rules! others {
@@ -22,7 +25,19 @@ macro_rules! others {
     )*};
 }
 
-others!(StartError, ConfigError, IdentityError, AddressError, Fault, StopReason, BackupError, RestoreError);
+others!(
+    StartError,
+    ConfigError,
+    OptionsError,
+    IdentityError,
+    AddressError,
+    ClusterUuidError,
+    Fault,
+    StopReason
+);
+others!(BackupError, RestoreError, SourceError);
+#[cfg(feature = "redis")]
+others!(crate::redis::ListenError);
 // A program meets these while it prepares a start: `free_addresses` returns one, and parsing a listen address the other.
 others!(std::io::Error, std::net::AddrParseError);
 
@@ -60,6 +75,14 @@ impl<E: Into<Box<dyn std::error::Error + Send + Sync>>, P> From<LoadError<E, P>>
             // The rows may come from a map too.
             BulkLoadStopCause::Row(error) => error.into().downcast().map_or_else(Self::Other, |error| *error),
         }
+    }
+}
+
+#[cfg(feature = "mapreduce")]
+impl From<crate::mapreduce::Error> for Error {
+    fn from(error: crate::mapreduce::Error) -> Self {
+        // Even a failed call stays wrapped: the job's message says that it can be resumed, and `is_in_doubt` looks inside.
+        Self::Other(error.into())
     }
 }
 

@@ -33,7 +33,7 @@
 //! | to                                | use                                                                         |
 //! |-----------------------------------|-----------------------------------------------------------------------------|
 //! | open a private map                | [`blocking::Map::open`], [`Node::open`], [`OpenOptions`]                    |
-//! | run a member                      | [`Node`], [`NodeConfig`], [`NodeOptions`], [`Address`]                      |
+//! | run a member                      | [`Node::start_member`], [`blocking::Map::start_member`], [`NodeOptions`]    |
 //! | make calls                        | [`Clerk`], [`ConnectOptions`], [`Error`]; without async, [`blocking::Map`]  |
 //! | read                              | [`Versioned`], [`Pair`], [`Keys`], [`Snapshot`]                             |
 //! | change several keys atomically    | [`Transaction`], [`Condition`], [`Transacted`], [`Attempt`]                 |
@@ -47,31 +47,28 @@
 //! Each of three processes runs one [`Node`]. Here all three are in one process, so that one can be killed:
 //!
 //! ```
-//! use raftmap::{Address, ConnectOptions, Node, NodeConfig, NodeOptions, admin};
-//! use std::{collections::BTreeMap, net::SocketAddr, path::Path, time::Duration};
-//!
-//! /// Run by each process at every start, with its own node id. The list of members is the same for all.
-//! async fn member(id: u64, members: &BTreeMap<u64, SocketAddr>, dir: &Path) -> Result<Node, raftmap::errors::StartError> {
-//!     let config = NodeConfig::new(id, dir.join(id.to_string()), members[&id]);
-//!     Node::start(NodeOptions::of(config).join(members.values().copied().map(Address::from))).await
-//! }
+//! use raftmap::Node;
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let dir = tempfile::tempdir()?;
-//!     let members = raftmap::free_addresses(3)?;
-//!     let first = member(1, &members, dir.path()).await?;
-//!     let second = member(2, &members, dir.path()).await?;
-//!     let third = member(3, &members, dir.path()).await?;
+//!     let secret = dir.path().join("secret");
+//!     raftmap::net::identity::new_cluster(&secret)?; // or `raftmap cert new-cluster --out secret`
 //!
-//!     // Bootstrap the cluster. This is needed only once.
-//!     let initial: Vec<_> = members.iter().map(|(id, address)| (*id, Address::from(*address))).collect();
-//!     admin::init(&initial, &ConnectOptions::default(), Duration::from_secs(60)).await?;
+//!     // Each process makes this call at every start, with its own id. The list and the secret are the same for all.
+//!     let members = raftmap::free_addresses(3)?; // or [(1, "db-1:7001"), (2, "db-2:7001"), (3, "db-3:7001")]
+//!     let member = |id: u64| Node::start_member(dir.path().join(id.to_string()), id, members.clone(), &secret);
+//!     let first = member(1).await?;
+//!     let second = member(2).await?;
+//!     let third = member(3).await?;
 //!
-//!     let version = first.put("greeting", "hello").await?;
+//!     // One of them begins the cluster. This is needed only once.
+//!     let minute = std::time::Duration::from_secs(60);
+//!     first.init_cluster(minute).await?;
+//!     let version = first.with_deadline(minute).put("greeting", "hello").await?;
 //!
 //!     first.crash(); // like SIGKILL
-//!     let found = second.get("greeting").await?.ok_or("lost")?;
+//!     let found = second.with_deadline(minute).get("greeting").await?.ok_or("lost")?;
 //!     assert_eq!((&found.value[..], found.version), (&b"hello"[..], version));
 //!
 //!     third.shutdown().await?;
@@ -79,9 +76,7 @@
 //! }
 //! ```
 //!
-//! On loopback addresses members need no certificates. Anywhere else each needs an mTLS [identity](NodeConfig::identity), which
-//! the command `raftmap cert` creates, or a program with [`net::identity`]. [`local_cluster`] starts a whole cluster in one process,
-//! for tests.
+//! [`local_cluster`] starts a whole cluster in one process, for tests.
 //!
 //! # Calls
 //!
@@ -131,7 +126,8 @@
 //! - [`delete_all`](Clerk::delete_all), [`put_many`](Clerk::put_many) and [`load`](Clerk::load) make many writes, and those that
 //!   succeeded stay.
 //!
-//! `?` converts the crate's other errors into an [`Error`], so one [`Result`] serves for opening and calling.
+//! `?` converts the crate's other errors into an [`Error`], so one [`Result`] serves for opening and calling. An error that `main`
+//! returns prints its message after its fields.
 //!
 //! # Limits
 //!
@@ -168,6 +164,7 @@ pub mod http;
 mod local;
 #[cfg(feature = "mapreduce")]
 pub mod mapreduce;
+mod member;
 mod progress;
 #[cfg(feature = "redis")]
 pub mod redis;

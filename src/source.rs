@@ -6,6 +6,7 @@
 use std::io::{self, IsTerminal, Read};
 use std::path::{Path, PathBuf};
 
+use raftmap_process::error::{apply, debug_with_message};
 use raftmap_storage::PathKind;
 use raftmap_storage::fs::{Fs, write_all_at};
 use raftmap_storage::os::{OsFile, OsFs, open_file_pipe_or_stdin, unnamed_file};
@@ -18,7 +19,8 @@ use crate::progress::{ProgressReporter, Step};
 const BACKUP_STREAM_UNVERIFIED_TAIL_BYTES: u64 = 16 << 20;
 
 /// Why something that was given as a backup was not read as one. It is not known to be damaged.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum SourceError {
     /// It is something else.

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::{ClientConfig, ConnectionError, Endpoint, SendStream};
+use raftmap_process::error::{apply, debug_with_message};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
@@ -32,7 +33,8 @@ pub trait ReplyHandler: Send + 'static {
 }
 
 /// Why a connection to a node failed.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 pub enum NodeConnectError {
     /// The node did not respond in time. Retry, or try another node.
     #[error(
@@ -109,7 +111,8 @@ fn advice_for_foreign_cluster(refusal: &AdmitError) -> &'static str {
 }
 
 /// Why a request or reply was not queued. In either case it was not sent.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SendError {
     /// The connection is gone. Connect again.
     #[error("the message was not sent, because the connection is closed: connect again")]

@@ -16,6 +16,7 @@
 use std::ops::RangeInclusive;
 
 use bytes::{Bytes, BytesMut};
+use raftmap_process::error::{apply, debug_with_message};
 
 /// Size of the frame header in bytes.
 pub const HEADER_LEN: usize = 16;
@@ -34,7 +35,8 @@ const FRAME_MAGIC: [u8; 4] = *b"rmap";
 const FRAME_VERSION: u8 = 1;
 
 /// Why a frame is malformed. The only remedy is to close its connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// The first four bytes are not the magic number.
     #[error("frame starts with {0:02x?}, not with raftmap's magic bytes: the sender uses another protocol")]

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use raftmap_process::error::{apply, debug_with_message};
+
 /// The transport's limits; sizes are in bytes. [`TransportLimits::default`] suits three to seven nodes on a local network.
 #[derive(Clone, Debug)]
 pub struct TransportLimits {
@@ -93,7 +95,8 @@ impl Default for TransportLimits {
 }
 
 /// Two limits that contradict each other.
-#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error, PartialEq, Eq)]
 #[error("limit {low} = {low_value} must be {rule} {high} = {high_value}")]
 pub struct TransportLimitsError {
     low: &'static str,

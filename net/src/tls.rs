@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quinn::crypto::rustls::{HandshakeData, NoInitialCipherSuite, QuicClientConfig, QuicServerConfig};
 use quinn::{ClientConfig, ServerConfig, VarInt};
+use raftmap_process::error::{apply, debug_with_message};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, ring};
@@ -59,7 +60,8 @@ impl Alpn {
 }
 
 /// Why no TLS configuration can be built from an identity.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 pub enum TlsError {
     /// The certificate, key and CA do not match.
     #[error(
@@ -75,7 +77,8 @@ pub enum TlsError {
 }
 
 /// Why a connection is refused although its handshake succeeded.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AdmitError {
     /// The certificate names another cluster than ours.
     #[error("the presented certificate says that it belongs to cluster {theirs}, this side to {ours}")]

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raftmap_process::error::{apply, debug_with_message};
 use raftmap_process::runtime::lookup_host;
 use tokio::time::Instant;
 
@@ -35,7 +36,8 @@ pub struct Initialized {
 }
 
 /// Why [`init`] failed.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum InitError {
     /// The list of members is invalid. Nothing was sent.
@@ -104,7 +106,7 @@ pub async fn init_with_progress(
     timeout: Duration,
     mut progress: impl FnMut(&str),
 ) -> Result<Initialized, InitError> {
-    check_member_list(members)?;
+    check_member_list(members).map_err(InitError::Members)?;
     let addresses: Vec<Address> = members.iter().map(|(_, address)| address.clone()).collect();
     options.new_endpoint(&addresses)?;
     let mut run = ClusterInitRun {
@@ -134,17 +136,17 @@ pub async fn init_with_progress(
     }
 }
 
-fn check_member_list(members: &[(u64, Address)]) -> Result<(), InitError> {
-    let refuse = |why: String| Err(InitError::Members(why));
+/// Checks the number of members, and that each has an id and an address of its own. The error says what is wrong.
+pub(crate) fn check_member_list(members: &[(u64, Address)]) -> Result<(), String> {
     if !(1..=MEMBERS_MAX).contains(&members.len()) {
-        return refuse(format!("{} members are listed: a cluster has 1 to {MEMBERS_MAX}", members.len()));
+        return Err(format!("{} members are listed: a cluster has 1 to {MEMBERS_MAX}", members.len()));
     }
     for (at, (id, address)) in members.iter().enumerate() {
         match members.iter().take(at).find(|(other, there)| other == id || there == address) {
-            _ if *id == 0 => return refuse("node 0 is listed: node ids begin at 1".into()),
-            Some((other, _)) if other == id => return refuse(format!("node {id} is listed twice")),
+            _ if *id == 0 => return Err("node 0 is listed: node ids begin at 1".into()),
+            Some((other, _)) if other == id => return Err(format!("node {id} is listed twice")),
             Some((other, _)) => {
-                return refuse(format!("nodes {other} and {id} have the same address {address}"));
+                return Err(format!("nodes {other} and {id} have the same address {address}"));
             }
             None => {}
         }

@@ -16,6 +16,7 @@ use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::time::Duration;
 
+use raftmap_process::error::{apply, debug_with_message};
 use raftmap_process::runtime::spawn_blocking;
 use raftmap_storage::PathKind;
 use raftmap_storage::fs::Fs;
@@ -54,7 +55,8 @@ pub struct Backup {
 }
 
 /// Why a backup could not be created or read.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
     /// The servers did not deliver the backup. Nothing was written under the file's name.

@@ -42,6 +42,17 @@ impl Map {
         Some(self.runtime.weak_handle().wrap_as_blocking(self.runtime.monitor()?))
     }
 
+    /// Waits until the cluster serves. A member also waits until it has applied everything that was committed before the call.
+    ///
+    /// # Errors
+    /// As [`crate::Node::wait_ready`], whose message says what the member was still waiting for.
+    pub fn wait_ready(&self, deadline: Duration) -> Result<()> {
+        match self.node() {
+            Some(node) => node.wait_ready(deadline),
+            None => self.with_deadline(deadline).read_index().map(drop),
+        }
+    }
+
     /// Gives disk space back now: writes a snapshot of the map, and returns once the older files are deleted. Other calls continue
     /// meanwhile. [`Node::compact`](crate::Node::compact) says when this happens by itself.
     ///

@@ -1,12 +1,16 @@
 //! Opening and closing a map.
 
+use std::fmt::Display;
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
+use std::time::Duration;
 
 use super::Map;
 use super::runtime::{BlockingRuntime, NodeStopMode};
+use crate::admin::{InitError, Initialized};
 use crate::cluster::Fault;
 use crate::errors::{ConnectError, StartError};
+use crate::member::{NO_LIST_OF_MEMBERS, member_options};
 use crate::{Address, Clerk, ConnectOptions, Node, NodeOptions, OpenOptions};
 
 impl Map {
@@ -58,10 +62,54 @@ impl Map {
     /// # Errors
     /// As [`Node::start`].
     pub fn start(options: impl Into<NodeOptions>) -> Result<Self, StartError> {
-        Self::start_member(options.into())
+        Self::start_with_options(options.into())
     }
 
-    fn start_member(options: NodeOptions) -> Result<Self, StartError> {
+    /// Runs member `id` of a cluster, with its data in `dir`. `members` has the id and the `host:port` of each member, and `secret` is
+    /// the cluster's secret. Returns once the node runs, which may be before the cluster serves: see
+    /// [`wait_ready`](Self::wait_ready). [`Node::start_member`] has the details.
+    ///
+    /// ```
+    /// # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?; let dir = dir.path();
+    /// use raftmap::blocking::Map;
+    ///
+    /// let secret = dir.join("secret");
+    /// raftmap::net::identity::new_cluster(&secret)?;
+    /// let members = raftmap::free_addresses(2)?; // or [(1, "db-1:7001"), (2, "db-2:7001")]
+    /// let first = Map::start_member(dir.join("1"), 1, members.clone(), &secret)?;
+    /// let second = Map::start_member(dir.join("2"), 2, members, &secret)?; // on another machine
+    ///
+    /// let minute = std::time::Duration::from_secs(60);
+    /// first.init_cluster(minute)?; // once
+    /// second.wait_ready(minute)?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Node::start_member`].
+    pub fn start_member(
+        dir: impl Into<PathBuf>,
+        id: u64,
+        members: impl IntoIterator<Item = (u64, impl Display)>,
+        secret: impl Into<PathBuf>,
+    ) -> Result<Self, StartError> {
+        Self::start_with_options(member_options(dir.into(), id, members, secret.into())?)
+    }
+
+    /// Begins the cluster of the members that this map was [started with](Self::start_member), and returns once it serves. Call it
+    /// once, on any one member, and not at every start: [`Node::init_cluster`] says why.
+    ///
+    /// # Errors
+    /// As [`Node::init_cluster`]. [`InitError::Refused`] if the map is closed.
+    pub fn init_cluster(&self, timeout: Duration) -> Result<Initialized, InitError> {
+        if self.runtime.monitor().is_none() {
+            return Err(InitError::Members(NO_LIST_OF_MEMBERS.into()));
+        }
+        let node = self.runtime.node().map_err(|closed| InitError::Refused(closed.to_string()))?;
+        self.runtime.wait_with_timers(node.init_cluster(timeout))
+    }
+
+    fn start_with_options(options: NodeOptions) -> Result<Self, StartError> {
         Self::from_node_future(options.config.dir.clone(), pin!(Node::start(options)))
     }
 

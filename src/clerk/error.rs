@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap_process::error::{apply, debug_with_message};
 
 use crate::clerk::{ConnectError, Pending};
 use crate::kv::LimitError;
@@ -24,7 +25,8 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// An error that wraps a call's error, such as `LoadError`, becomes that error, so an unknown outcome stays one. Others, such as
 /// `StartError`, become `Error::Other`, whose `downcast` returns the original. `Error::limit` identifies the limit that a call
 /// reached, such as a full session table.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The write may have been applied, or may be applied later. Find out with [`Pending::resolve`].

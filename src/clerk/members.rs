@@ -6,6 +6,7 @@
 use std::cmp::Reverse;
 use std::time::Duration;
 
+use raftmap_process::error::{apply, debug_with_message};
 use raftmap_storage::types::NodeId;
 
 use super::deadline::DeadlineCountdown;
@@ -24,7 +25,8 @@ const MEMBER_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CANDIDATE_EXTRA_SILENCE_MS_MAX: u64 = 1_000;
 
 /// Why a membership change or another admin request failed.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum MemberError {
     /// The change was not final before the deadline. A change that has begun continues. Repeating the call is safe.

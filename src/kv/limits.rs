@@ -1,6 +1,7 @@
 //! Limits on key and value length, and on the number and TTL of sessions. They affect what the map does, so they are replicated
 //! (in the bootstrap entry and in snapshots).
 
+use raftmap_process::error::{apply, debug_with_message};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -163,7 +164,8 @@ impl Limits {
 }
 
 /// A limit out of its range: the configuration is wrong.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, Copy, PartialEq, Eq, Error)]
 #[error("limit {limit} is {found}, choose one from {min} to {max}")]
 pub struct LimitsError {
     /// The field's name.
@@ -177,7 +179,8 @@ pub struct LimitsError {
 }
 
 /// A key or value that the limits do not allow. Such a command changes nothing.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
+#[apply(debug_with_message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
 pub enum LimitError {
     /// The key is empty. Values may be empty, but the empty key marks the start of a scan.
     #[error("{}, give it at least one byte", Self::KEY_EMPTY_MESSAGE)]

@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap_process::error::{apply, debug_with_message};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -213,7 +214,8 @@ pub enum Transacted {
 }
 
 /// A transaction was aborted although its conditions were met. Nothing has changed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
+#[apply(debug_with_message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
 #[error("{why} (step {step} of the transaction, counted from 0)")]
 pub struct Aborted {
     /// The index of the step that failed, from 0.
@@ -223,7 +225,8 @@ pub struct Aborted {
 }
 
 /// Why a step aborted its transaction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
+#[apply(debug_with_message)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Error, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum AbortReason {
     /// An add step needs a decimal integer in canonical form, as add steps write it.
@@ -244,7 +247,8 @@ pub enum AbortReason {
 }
 
 /// Why a transaction cannot be proposed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, Copy, PartialEq, Eq, Error)]
 pub enum TransactionLimitError {
     /// A key or a value is outside the limits.
     #[error(transparent)]

@@ -3,8 +3,11 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use raftmap_process::error::{apply, debug_with_message};
+
 /// Why a job did not complete in this process. Each variant calls for a different reaction.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The job cannot be created or resumed with these parameters. Nothing was started: change the request.

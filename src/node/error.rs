@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use raftmap_net::IdentityError;
+use raftmap_process::error::{apply, debug_with_message};
 use raftmap_storage::types::ClusterId;
 use raftmap_storage::{OpenError, StoreError};
 use tokio::task::JoinError;
@@ -13,7 +14,8 @@ use super::options::OptionsError;
 use crate::config::ConfigError;
 
 /// Why a node did not start. Each variant calls for a different reaction.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum StartError {
     /// A setting is invalid.

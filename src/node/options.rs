@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use raftmap_process::error::{apply, debug_with_message};
 use raftmap_storage::types::NodeId;
 
 use super::OpenOptions;
@@ -39,6 +40,8 @@ pub struct NodeOptions {
     pub(crate) config: NodeConfig,
     named_peers: BTreeMap<u64, Address>,
     pub(crate) join: Vec<Address>,
+    /// The list of [`join_members`](Self::join_members), of which [`init_cluster`](crate::Node::init_cluster) makes a cluster.
+    pub(crate) listed_members: Vec<(u64, Address)>,
     pub(super) advertise: Option<Address>,
     pub(crate) wanted_role: JoinerWantedRole,
     pub(crate) repair: Repair,
@@ -66,7 +69,8 @@ pub enum Repair {
 }
 
 /// An invalid option.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum OptionsError {
     /// Two members have the same address.
@@ -107,6 +111,13 @@ pub enum OptionsError {
         /// The minimum in bytes.
         least: u64,
     },
+    /// The list that was given to [`Node::start_member`](crate::Node::start_member) or [`NodeOptions::join_members`] is invalid.
+    #[error("invalid list of members: {why}")]
+    #[non_exhaustive]
+    Members {
+        /// The entry at fault, and what is wrong with it.
+        why: String,
+    },
 }
 
 impl From<NodeConfig> for NodeOptions {
@@ -128,6 +139,7 @@ impl NodeOptions {
             config,
             named_peers: BTreeMap::new(),
             join: Vec::new(),
+            listed_members: Vec::new(),
             advertise: None,
             wanted_role: JoinerWantedRole::Vote { replacing: None },
             repair: Repair::default(),

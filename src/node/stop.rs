@@ -2,13 +2,15 @@
 
 use std::sync::Arc;
 
+use raftmap_process::error::{apply, debug_with_message};
 use raftmap_storage::types::{Index, Term};
 
 pub(crate) use crate::clerk::error::chain;
 
 /// Why a node stopped by itself: going on would have put data at risk. Its data directory is kept. The text of a variant is for
 /// people, and says what to do.
-#[derive(Clone, Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum StopReason {
     /// A write, sync or read in the data directory failed. Check the disk.
@@ -66,7 +68,8 @@ impl StopReason {
 }
 
 /// A coarser [`StopReason`], which [`Node::stopped`](crate::Node::stopped) and [`Node::shutdown`](crate::Node::shutdown) return.
-#[derive(Clone, Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, thiserror::Error)]
 pub enum Fault {
     /// Any reason that concerns the data directory or the membership.
     #[error("this node cannot continue with its log: {0}")]

@@ -9,6 +9,7 @@ use std::time::Duration;
 use raftmap_net::identity::tcp::{TcpTls, TcpTlsError};
 use raftmap_net::is_loopback;
 use raftmap_process::ParentOnly;
+use raftmap_process::error::{apply, debug_with_message};
 
 use super::database::RedisDatabase;
 use super::store;
@@ -40,7 +41,8 @@ pub struct Options {
 }
 
 /// Why the listener could not start.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum ListenError {
     /// Any host that reaches the address could read and change the whole map. Configure TLS, and a password or a client CA.

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 
+use raftmap_process::error::{apply, debug_with_message};
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::{OpenError, StoreError};
 
@@ -10,7 +11,8 @@ use crate::node::StartError;
 use crate::source::{OpenSourceError, SourceError};
 
 /// Why nothing was restored.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
     /// Nothing to restore from.

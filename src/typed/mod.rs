@@ -13,6 +13,7 @@ use std::ops::{Bound, RangeBounds};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap_process::error::{apply, debug_with_message};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -26,7 +27,8 @@ use crate::{Clerk, Error, Keys, Versioned};
 type Result<T, E = TypedError> = std::result::Result<T, E>;
 
 /// Why a call on a [`TypedMap`] failed.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum TypedError {
     /// The underlying untyped call failed.

@@ -4,6 +4,8 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use raftmap_process::error::{apply, debug_with_message};
+
 use crate::types::{ClusterId, Index, NodeId, Position};
 
 /// Advice to the operator of a damaged data directory. Emptying it would let a voter vote twice in the same term.
@@ -36,7 +38,8 @@ impl fmt::Display for Damage {
 }
 
 /// Why a data directory could not be opened. No acknowledged data has been modified.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 pub enum OpenError {
     /// Another open store holds the directory, in this process or another.
     #[error("{} is in use by {}", path.display(), describe_lock_holder(*pid))]
@@ -134,7 +137,8 @@ impl OpenError {
 }
 
 /// Why the log rejected a call. After [`StoreError::Io`], every later call returns [`StoreError::Failed`].
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 pub enum StoreError {
     /// A write or an fsync failed: what reached the disk is unknown, and the log accepts no more writes. Stop the node; recovery
     /// at the next open determines what is durable.
@@ -179,7 +183,8 @@ pub enum StoreError {
 }
 
 /// Why an entry could not be read back.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 pub enum ReadError {
     /// The entry is not in this segment.
     #[error("{} does not hold entry {index}", path.display())]

@@ -8,6 +8,7 @@
 //! | `addresses`    | members that restart at other addresses                            |
 //! | `cluster_id`   | clients whose servers turn into another cluster                    |
 //! | `init`         | nodes that only join, and the call that bootstraps them            |
+//! | `one_call`     | members that start from one list and the secret                    |
 //! | `siblings`     | one backup that is restored on several nodes                       |
 //! | `start_order`  | members that meet in whichever order they start                    |
 //! | `no_lead`      | leadership transfers beside a voter that does not keep leadership  |
@@ -32,6 +33,7 @@ mod embedded;
 mod faults;
 mod init;
 mod no_lead;
+mod one_call;
 mod parts;
 mod put_many;
 mod recipes;

@@ -129,6 +129,11 @@ fn library_messages_name_no_cli_flag_and_the_cli_maps_each_option_to_a_flag() {
 }
 
 #[test]
+fn every_public_error_shows_its_message_when_main_returns_it() {
+    assert_rule_holds(messages::find_errors_that_debug_without_message);
+}
+
+#[test]
 fn the_library_makes_descriptors_threads_and_runtimes_in_one_place() {
     assert_rule_holds(guest::find_unguarded_descriptors_and_threads);
 }

@@ -78,10 +78,70 @@ pub(crate) fn find_options_without_flag(source: &Source, wording: &Source) -> Ve
     })
 }
 
+/// The errors that are `pub` only within a hidden module, or only for tests.
+const INTERNAL_ERRORS: &[&str] = &[
+    "AdminError",
+    "ApplyError",
+    "BootstrapError",
+    "ChangeError",
+    "CodecError",
+    "ConfigurationError",
+    "DetectedDataLoss",
+    "EntryKindError",
+    "EvictedReadError",
+    "MalformedSpan",
+    "ProposeError",
+    "RaftConfigError",
+    "ReadIndexError",
+    "RespProtocolError",
+    "SessionError",
+    "SnapshotDecodeError",
+    "SnapshotLoadError",
+    "StreamSendError",
+    "WireError",
+];
+
+/// Public errors that derive `Debug`, and so would show no message when `main` returns them.
+pub(crate) fn find_errors_that_debug_without_message(source: &Source) -> Vec<String> {
+    if !LIBRARY_DIRS.iter().any(|place| source.path.starts_with(place)) {
+        return Vec::new();
+    }
+    let words = Vec::from_iter(source.tokens.iter().filter(|token| !token.literal));
+    let mut violations = Vec::new();
+    for at in (0..words.len()).filter(|at| words[*at].text == "derive") {
+        let rest = Vec::from_iter(words[at..].iter().map(|token| token.text.as_str()).take(200));
+        let derived = rest.split(|word| *word == ")").next().unwrap_or_default();
+        if !derived.contains(&"Debug") || !derived.contains(&"Error") {
+            continue;
+        }
+
+        let item = rest.windows(3).find(|three| ["enum", "struct"].contains(&three[1]));
+        if let Some(["pub", _, name]) = item
+            && !INTERNAL_ERRORS.contains(name)
+        {
+            let line = words[at].line;
+            violations.push(format!("{}:{line}: use `#[apply(debug_with_message)]` for {name}", source.path));
+        }
+    }
+    violations
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::rules::tests::{assert_flagged, assert_not_flagged};
+
+    #[test]
+    fn the_debug_rule_detects_a_public_error_that_derives_debug() {
+        let rule = find_errors_that_debug_without_message;
+        assert_flagged(
+            rule,
+            "net/src/tls.rs",
+            "#[derive(Debug, thiserror::Error)] #[non_exhaustive] pub enum E {}",
+        );
+        assert_not_flagged(rule, "net/src/tls.rs", "#[derive(Debug, thiserror::Error)] pub(crate) enum E {}");
+        assert_not_flagged(rule, "net/src/tls.rs", "#[derive(thiserror::Error)] pub enum E {}");
+    }
 
     #[test]
     fn the_message_rule_detects_planted_cli_flags_in_library_messages() {

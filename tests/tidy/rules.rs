@@ -105,6 +105,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     ("src/local.rs", &["crate::local", "crate::config", "crate::node"]),
+    ("src/member.rs", &["crate::member", "crate::admin", PUBLIC_API]),
     ("src/admin", &["crate::admin", "crate::clerk", "crate::wire", "raftmap_net", "raftmap_storage::types"]),
     ("src/admin.rs", &["crate::admin", "crate::clerk", "crate::compat", "crate::wire", "raftmap_net"]),
     (
@@ -323,6 +324,7 @@ const PURE_ALLOWED: &[&str] = &[
     "imbl::OrdSet",
     "imbl::ordmap",
     "imbl::shared_ptr",
+    "raftmap_process::error",
     "serde",
     "smallvec",
     "thiserror",

@@ -10,6 +10,7 @@
 
 use std::path::{Path, PathBuf};
 
+use raftmap_process::error::{apply, debug_with_message};
 use rcgen::PublicKeyData;
 use rustls::pki_types::CertificateDer;
 
@@ -21,7 +22,8 @@ use super::{Authority, CA_FILE, CA_KEY_FILE, ClusterId, Identity, IdentityError}
 const CA_BUNDLE_BACKUP_FILE: &str = "ca-before.pem";
 
 /// Why a step of a CA rotation was refused. Nothing was changed.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum ExchangeError {
     /// A rotation is in progress: the previous CA is still trusted. Drop it first.

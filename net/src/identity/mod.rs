@@ -41,6 +41,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raftmap_process::error::{apply, debug_with_message};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 pub use authority::{Authority, issue_client, issue_node, issue_restricted_client, new_cluster};
@@ -68,7 +69,8 @@ pub(crate) const CERT_FILE: &str = "cert.pem";
 pub(crate) const KEY_FILE: &str = "key.pem";
 
 /// Why an identity cannot be made, read or used.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 pub enum IdentityError {
     /// A file or directory cannot be read or written.
     #[error("cannot {action} {}", path.display())]
@@ -157,7 +159,8 @@ pub enum IdentityError {
 }
 
 /// The development identity was about to be used with a non-loopback address. Issue an identity for this cluster.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{addr} is not a loopback address, and the development identity is for loopback only: name the directory of the cluster's \
      secret with the option `identity`; `identity::new_cluster` makes a secret, and {} issues a certificate to use in its place",

@@ -9,6 +9,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
+use raftmap_process::error::{apply, debug_with_message};
 
 /// The extended key usage of a restricted client's certificate, derived from a UUID.
 pub(crate) const RESTRICTED_KEY_USAGE_OID: &[u64] =
@@ -34,7 +35,8 @@ pub struct Rights {
 }
 
 /// The prefixes do not fit into a certificate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "a certificate holds up to {PREFIXES_MAX} prefixes of up to {PREFIX_BYTES_MAX} bytes: use fewer or shorter ones"
 )]

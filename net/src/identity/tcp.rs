@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use raftmap_process::error::{apply, debug_with_message};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -22,7 +23,8 @@ pub struct TcpTls {
 }
 
 /// A TLS file is missing or invalid.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[error("cannot use {} for TLS", path.display())]
 pub struct TcpTlsError {
     path: PathBuf,

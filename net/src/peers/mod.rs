@@ -32,6 +32,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quinn::Endpoint;
+use raftmap_process::error::{apply, debug_with_message};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
@@ -71,7 +72,8 @@ pub struct PeerConfig {
 }
 
 /// Why a node's transport does not start.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 pub enum TransportStartError {
     /// The limits contradict each other.
     #[error("the configured network limits contradict each other")]
@@ -93,7 +95,8 @@ pub enum TransportStartError {
 }
 
 /// Why a renewed identity cannot be used, or not all of it yet.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum RenewError {
     /// These connected members would no longer be trusted. Give them the new secret, or new certificates.

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quinn::{Connection, RecvStream, SendStream, WriteError};
+use raftmap_process::error::{apply, debug_with_message};
 use raftmap_process::runtime::spawn_blocking;
 use tokio::sync::{mpsc, oneshot};
 
@@ -115,7 +116,8 @@ pub enum SnapshotReport {
 }
 
 /// Why a snapshot was not transferred.
-#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error, PartialEq, Eq)]
 pub enum SnapshotSendError {
     /// The node is not connected. Retry once it is.
     #[error("the snapshot was not sent, because the receiving node is not connected: try again once it is")]

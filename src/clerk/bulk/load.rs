@@ -7,6 +7,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use raftmap_process::error::append_message;
 
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
@@ -84,22 +85,37 @@ pub enum BulkLoadStopCause<E> {
     Map(Error),
 }
 
-/// Counts the pairs: they may be a mebibyte.
+/// Counts the pairs, which may be a mebibyte. Like the other errors, it ends with its message.
 impl<E: fmt::Debug, P> fmt::Debug for LoadError<E, P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LoadError")
-            .field("stored", &self.stored)
-            .field("unstored", &self.unstored.len())
-            .field("in_doubt", &self.in_doubt)
-            .field("cause", &self.cause)
-            .field("later", &self.later)
-            .finish()
+        // A row's error need not implement `Display`, so it appears only among the fields.
+        let source: Option<&(dyn std::error::Error + 'static)> = match &self.cause {
+            BulkLoadStopCause::Row(_) => None,
+            BulkLoadStopCause::Map(error) => Some(error),
+        };
+        let write_fields = |f: &mut fmt::Formatter<'_>| {
+            f.debug_struct("LoadError")
+                .field("stored", &self.stored)
+                .field("unstored", &self.unstored.len())
+                .field("in_doubt", &self.in_doubt)
+                .field("cause", &self.cause)
+                .field("later", &self.later)
+                .finish()
+        };
+        append_message(f, &self.summary(), source, &write_fields)
+    }
+}
+
+impl<E, P> LoadError<E, P> {
+    /// The message, without the cause.
+    fn summary(&self) -> String {
+        format!("the load ended after {} rows were stored", self.stored)
     }
 }
 
 impl<E: fmt::Display, P> fmt::Display for LoadError<E, P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "the load ended after {} rows were stored", self.stored)?;
+        f.write_str(&self.summary())?;
         match &self.cause {
             BulkLoadStopCause::Row(error) => write!(f, ": {error}"),
             BulkLoadStopCause::Map(_) => Ok(()),

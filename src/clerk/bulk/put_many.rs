@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap_process::error::{apply, debug_with_message};
 use tokio::sync::oneshot;
 
 use crate::clerk::error::{Error, Result};
@@ -17,7 +18,7 @@ const IN_FLIGHT_PUTS_MAX: usize = crate::clerk::UNRESOLVED_WRITES_MAX as usize /
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 
 /// A [`Clerk::put_many`] in which a put failed.
-#[derive(Debug)]
+#[apply(debug_with_message)]
 #[non_exhaustive]
 pub struct PutManyError {
     /// The result of each pair that was taken from the iterator, in their order, as [`Clerk::put`] would return it.

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 use raftmap_net::{CertificateRole, ClientEndpoint, Identity, IdentityError, TlsError, is_loopback};
+use raftmap_process::error::{apply, debug_with_message};
 use tokio::runtime::Handle;
 
 use super::link::Connector;
@@ -21,7 +22,8 @@ pub struct ConnectOptions {
 }
 
 /// Why a client could not be created.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
     /// The list of servers is empty.

@@ -8,9 +8,12 @@
 //! | [`fork`] | a forked child has none of the library's descriptors, and none of them is a standard stream |
 //! | [`threads`] | a thread of the library takes none of the program's signals |
 //! | `runtime`, `socket` | a runtime of the library needs no descriptor that outlives it |
+//!
+//! The program may also end with one of the library's errors, which then shows its message: see [`error`].
 
 #[cfg(feature = "runtime")]
 mod async_io;
+pub mod error;
 pub mod fork;
 mod peer;
 #[cfg(feature = "runtime")]

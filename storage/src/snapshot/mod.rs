@@ -23,6 +23,8 @@ mod write;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use raftmap_process::error::{apply, debug_with_message};
+
 use crate::error::{advice_unless_explained, is_out_of_file_descriptors};
 use crate::media::ReadFailure;
 use crate::types::{ClusterId, Index, Position, StaticMembership, Term};
@@ -61,7 +63,8 @@ pub(crate) const READ_OPERATION_TEXT: &str = "read";
 pub(crate) const CREATE_TEMP_OPERATION_TEXT: &str = "make a temporary file for";
 
 /// Why a snapshot file could not be written or read.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 pub enum SnapshotError {
     /// The file is corrupt or incomplete. It is left untouched.
     #[error("{} is damaged at byte {offset}: {what}; keep the file, and use another copy", path.display())]

@@ -61,6 +61,8 @@ pub use self::removed::ScanSkipHint;
 pub use self::salvage::{SalvagedTableItem, TableSalvageCursor, next_possible_key};
 pub use self::sort::KeySorter;
 pub use self::write::TableWriter;
+use raftmap_process::error::{apply, debug_with_message};
+
 use crate::snapshot::SnapshotError;
 
 /// The usual size of a block in bytes.
@@ -104,7 +106,8 @@ pub enum DiskWaitPolicy {
 }
 
 /// Why a read has no result. No case says that a key is absent.
-#[derive(Debug, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(thiserror::Error)]
 pub enum TableError {
     /// Not with [`DiskWaitPolicy::Blocking`]: repeat the read on a thread that may block.
     #[error("the read needs blocks that are not in the cache; repeat it on a thread that may block")]

@@ -51,10 +51,12 @@ const EXEMPT_METHODS: &[(&str, &[&str])] = &[
         "it makes a map that is not shared",
         &[
             "Clerk connect connect_by_name connect_pinned",
-            "Node open start temporary",
-            "Map open start temporary",
+            "Node open start start_member temporary",
+            "Map open start start_member temporary",
         ],
     ),
+    ("it needs a list of members, which a shared map lacks", &["Node init_cluster", "Map init_cluster"]),
+    ("it only calls `Node::wait_ready`, which has a row", &["Map wait_ready"]),
     ("it ends the handle, and must not wait for a host", &["Node shutdown crash", "Map close crash"]),
     ("its type is hidden, and serves `transact`, which has a row", &["Turn commit length_after_conflict"]),
 ];

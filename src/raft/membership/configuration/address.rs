@@ -4,6 +4,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
+use raftmap_process::error::{apply, debug_with_message};
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer, Serialize};
 
@@ -15,7 +16,8 @@ const ADDRESS_BYTES_MAX: usize = 255;
 pub struct Address(String);
 
 /// Why a text is not an [`Address`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AddressError {
     /// The text is too long; holds its length in bytes.
@@ -46,6 +48,11 @@ impl Address {
     /// The socket address, unless the host is a name.
     pub fn socket(&self) -> Option<SocketAddr> {
         self.0.parse().ok()
+    }
+
+    /// The port after the last colon, which parsing has checked.
+    pub(crate) fn port(&self) -> u16 {
+        self.0.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or_default()
     }
 
     /// Whether the address leads each machine to itself.

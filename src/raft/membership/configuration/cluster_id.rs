@@ -3,6 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
+use raftmap_process::error::{apply, debug_with_message};
 use serde::{Deserialize, Serialize};
 
 use super::Configuration;
@@ -22,7 +23,8 @@ use super::Configuration;
 pub struct ClusterUuid([u8; 16]);
 
 /// The text is not a [`ClusterUuid`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[apply(debug_with_message)]
+#[derive(Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[error("a cluster id has 32 hexadecimal digits: copy it from `Clerk::cluster_id`")]
 pub struct ClusterUuidError;

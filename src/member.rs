@@ -1,0 +1,224 @@
+//! The short way to a cluster: one call starts a member, and one more, made once, begins the cluster.
+//!
+//! Both take everything from one list of the members, which is the same on every machine. They add no rule of their own. The
+//! member runs with [`NodeOptions::join`], so it never bootstraps by itself, and [`admin::init`] begins the cluster.
+
+use std::fmt::Display;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raftmap_process::without_forks;
+
+use crate::admin::{self, InitError, Initialized};
+use crate::errors::{OptionsError, StartError};
+use crate::{Address, ConnectOptions, Node, NodeConfig, NodeOptions};
+
+impl Node {
+    /// Runs member `id` of a cluster, with its data in `dir`. Returns once the node runs, which may be before the cluster serves:
+    /// see [`wait_ready`](Self::wait_ready).
+    ///
+    /// `members` has the id and the `host:port` of each member, this one included, and `secret` is the directory that
+    /// `raftmap cert new-cluster` or [`new_cluster`](crate::net::identity::new_cluster) has made. Both are the same on every machine.
+    ///
+    /// Make the same call at every start. With an empty directory the node joins the cluster of the others, which is also how a
+    /// member is added or a lost disk is replaced. If there is no cluster yet, it waits for [`init_cluster`](Self::init_cluster).
+    ///
+    /// If the member's own address is an IP address or `localhost`, the node listens there. If it is another name, the node
+    /// listens on that port of all interfaces. For another listen address, as behind a NAT, or for other settings, pass
+    /// [`NodeOptions::join_members`] to [`start`](Self::start).
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?; let dir = dir.path();
+    /// use raftmap::Node;
+    ///
+    /// let secret = dir.join("secret");
+    /// raftmap::net::identity::new_cluster(&secret)?;
+    /// let members = raftmap::free_addresses(2)?; // or [(1, "db-1:7001"), (2, "db-2:7001")]
+    /// let first = Node::start_member(dir.join("1"), 1, members.clone(), &secret).await?;
+    /// let second = Node::start_member(dir.join("2"), 2, members, &secret).await?; // on another machine
+    ///
+    /// let minute = std::time::Duration::from_secs(60);
+    /// first.init_cluster(minute).await?; // once
+    /// second.wait_ready(minute).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// [`StartError::Options`] if the list of members is invalid or lacks `id`; nothing is touched then. Otherwise as
+    /// [`start`](Self::start).
+    pub fn start_member(
+        dir: impl Into<PathBuf>,
+        id: u64,
+        members: impl IntoIterator<Item = (u64, impl Display)>,
+        secret: impl Into<PathBuf>,
+    ) -> impl Future<Output = Result<Self, StartError>> {
+        let start = member_options(dir.into(), id, members, secret.into()).map(Self::start);
+        async move { start?.await }
+    }
+
+    /// Begins the cluster of the members that this node was [started with](Self::start_member), and returns once it serves. Call it
+    /// on any one of them. All must be running within `timeout`.
+    ///
+    /// An existing cluster is left unchanged, so the call may be repeated. Still, do not make it at every start: if all members
+    /// ever start without their volumes, it would begin a second, empty cluster.
+    ///
+    /// # Errors
+    /// As [`admin::init`]. [`InitError::Members`]: the node was started without a list of members.
+    pub async fn init_cluster(&self, timeout: Duration) -> Result<Initialized, InitError> {
+        if self.is_forked() {
+            return Err(InitError::Refused(crate::Error::Forked.to_string()));
+        }
+        let Some(options) = self.options().filter(|options| !options.listed_members.is_empty()) else {
+            return Err(InitError::Members(NO_LIST_OF_MEMBERS.into()));
+        };
+
+        let connect = ConnectOptions { identity: options.config.identity };
+        admin::init(&options.listed_members, &connect, timeout).await
+    }
+}
+
+/// Why a map that is not from `start_member` cannot begin a cluster.
+pub(crate) const NO_LIST_OF_MEMBERS: &str =
+    "this map has no list of members: start it with `start_member`, or pass the list to `admin::init`";
+
+impl NodeOptions {
+    /// As [`join`](Self::join), from the list that [`Node::start_member`] takes: the id and the `host:port` of each member. The node
+    /// advertises its own entry, and [`Node::init_cluster`] can begin the cluster.
+    ///
+    /// ```
+    /// use raftmap::{NodeConfig, NodeOptions};
+    ///
+    /// let mut config = NodeConfig::new(2, "data/2", "0.0.0.0:7001".parse()?);
+    /// config.identity = Some("secret".into());
+    /// let members = [(1, "203.0.113.1:7001"), (2, "203.0.113.2:7001"), (3, "203.0.113.3:7001")];
+    /// let options = NodeOptions::of(config).join_members(members)?.memory(512 << 20);
+    /// # Ok::<(), raftmap::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// An address cannot be dialled, an id or an address is listed twice, or this node's id is missing.
+    pub fn join_members(
+        self,
+        members: impl IntoIterator<Item = (u64, impl Display)>,
+    ) -> Result<Self, OptionsError> {
+        let list = MemberList::parse(self.config.id, members)?;
+        Ok(list.add_to(self))
+    }
+}
+
+/// The options of [`Node::start_member`].
+pub(crate) fn member_options(
+    dir: PathBuf,
+    id: u64,
+    members: impl IntoIterator<Item = (u64, impl Display)>,
+    secret: PathBuf,
+) -> Result<NodeOptions, OptionsError> {
+    let list = MemberList::parse(id, members)?;
+    let mut config = NodeConfig::new(id, dir, listen_address_for(&list.own_address));
+    config.identity = Some(secret);
+    Ok(list.add_to(NodeOptions::of(config)))
+}
+
+/// A valid list of members, and the entry of the node that is about to start.
+struct MemberList {
+    members: Vec<(u64, Address)>,
+    own_address: Address,
+}
+
+impl MemberList {
+    fn parse(
+        own_id: u64,
+        entries: impl IntoIterator<Item = (u64, impl Display)>,
+    ) -> Result<Self, OptionsError> {
+        let mut members = Vec::new();
+        for (id, text) in entries {
+            members.push((id, parse_member_address(id, &text.to_string())?));
+        }
+        admin::check_member_list(&members).map_err(|why| OptionsError::Members { why })?;
+
+        let Some((_, own_address)) = members.iter().find(|(id, _)| *id == own_id) else {
+            let ids = Vec::from_iter(members.iter().map(|(id, _)| id));
+            let why = format!(
+                "this node's id {own_id} is not among {ids:?}: correct the id, or list this node too"
+            );
+            return Err(OptionsError::Members { why });
+        };
+        Ok(Self { own_address: own_address.clone(), members })
+    }
+
+    fn add_to(self, options: NodeOptions) -> NodeOptions {
+        let addresses = self.members.iter().map(|(_, address)| address.clone());
+        let mut options = options.join(addresses).advertise(self.own_address);
+        options.listed_members = self.members;
+        options
+    }
+}
+
+fn parse_member_address(id: u64, text: &str) -> Result<Address, OptionsError> {
+    let invalid = |why: &dyn Display| OptionsError::Members { why: format!("node {id} has {text:?}: {why}") };
+    let address: Address = text.parse().map_err(|error| invalid(&error))?;
+    if address.socket().is_some_and(|socket| socket.ip().is_unspecified()) {
+        return Err(invalid(
+            &"that is a listen address; list the one at which the other members reach the node",
+        ));
+    }
+    Ok(address)
+}
+
+/// Where a member listens, given the address at which the others reach it.
+fn listen_address_for(advertised: &Address) -> SocketAddr {
+    if let Some(socket) = advertised.socket() {
+        return socket;
+    }
+    let port = advertised.port();
+    if advertised.is_loopback() {
+        return (Ipv4Addr::LOCALHOST, port).into();
+    }
+
+    // Resolving the name would not tell where to listen: it may not resolve yet, and many machines resolve their own name to
+    // loopback. A socket on all IPv6 interfaces also serves IPv4, but not every machine has IPv6.
+    let has_ipv6 = without_forks(|| UdpSocket::bind((Ipv6Addr::LOCALHOST, 0)).is_ok());
+    if has_ipv6 { (Ipv6Addr::UNSPECIFIED, port).into() } else { (Ipv4Addr::UNSPECIFIED, port).into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn options(id: u64, members: &[(u64, &str)]) -> Result<NodeOptions, OptionsError> {
+        member_options("data".into(), id, members.iter().copied(), "secret".into())
+    }
+
+    #[test]
+    fn a_member_listens_on_its_own_ip_address_or_on_all_interfaces_for_a_name() {
+        let members = [(1, "10.0.0.1:7001"), (2, "[fd00::2]:7002"), (3, "localhost:7003"), (4, "db-4:7004")];
+        let listen = |id| options(id, &members).unwrap().config.listen;
+        assert_eq!(
+            [1, 2, 3].map(|id| listen(id).to_string()),
+            ["10.0.0.1:7001", "[fd00::2]:7002", "127.0.0.1:7003"]
+        );
+        assert_eq!((listen(4).ip().is_unspecified(), listen(4).port()), (true, 7004));
+        assert_eq!(options(4, &members).unwrap().advertised_address().as_str(), "db-4:7004");
+    }
+
+    #[test]
+    fn a_member_never_bootstraps_by_itself_even_if_it_is_the_only_one() {
+        assert_eq!(options(1, &[(1, "a:1")]).unwrap().initial_members(), None);
+    }
+
+    #[test]
+    fn an_invalid_list_of_members_is_refused_with_the_entry_at_fault() {
+        let check = |members: &[(u64, &str)], expected: &str| {
+            let message = options(1, members).unwrap_err().to_string();
+            assert!(message.contains(expected), "{message}");
+        };
+        check(&[], "0 members are listed");
+        check(&[(2, "b:1"), (3, "c:1")], "id 1 is not among [2, 3]");
+        check(&[(1, "a:1"), (1, "b:1")], "node 1 is listed twice");
+        check(&[(1, "a:1"), (2, "a:1")], "nodes 1 and 2 have the same address");
+        check(&[(1, "a:1"), (0, "b:1")], "ids begin at 1");
+        check(&[(1, "a:1"), (2, "b")], "node 2 has \"b\": no port");
+        check(&[(1, "0.0.0.0:1")], "listen address");
+    }
+}

@@ -1,0 +1,130 @@
+//! An error that ends the program shows its message.
+//!
+//! When `main` returns an error, Rust prints it with `Debug`, which normally gives only the variant and its fields. The message,
+//! with its advice, would never be seen. So each public error type replaces `#[derive(Debug)]` by [`debug_with_message`], and
+//! prints both:
+//!
+//! ```text
+//! Error: Storage(Empty { path: "data" }): data holds no log; check the path, and that its volume is mounted
+//! ```
+//!
+//! Only the outermost error adds its message, which includes those of its causes.
+
+use std::cell::Cell;
+use std::error::Error;
+use std::fmt::{self, Write};
+
+pub use macro_rules_attribute::apply;
+
+pub use crate::debug_with_message;
+
+thread_local! {
+    /// Whether this thread is printing an error with [`append_message`]. Errors within that one then print only their fields.
+    static IS_PRINTING_ERROR: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Clears [`IS_PRINTING_ERROR`] when dropped, so also if the printing fails or panics.
+struct OutermostError;
+
+impl Drop for OutermostError {
+    fn drop(&mut self) {
+        IS_PRINTING_ERROR.set(false);
+    }
+}
+
+/// Runs `write_fields`, which prints an error as `#[derive(Debug)]` would, and then appends `message` and the messages of `source`
+/// and of its causes.
+///
+/// # Errors
+/// The formatter's.
+pub fn append_message(
+    f: &mut fmt::Formatter<'_>,
+    message: &dyn fmt::Display,
+    source: Option<&(dyn Error + 'static)>,
+    write_fields: &dyn Fn(&mut fmt::Formatter<'_>) -> fmt::Result,
+) -> fmt::Result {
+    let is_within_another_error = IS_PRINTING_ERROR.replace(true);
+    if is_within_another_error {
+        return write_fields(f);
+    }
+    let _outermost = OutermostError;
+    write_fields(f)?;
+
+    let mut escaped = EscapeControls(f);
+    write!(escaped, ": {message}")?;
+    for cause in std::iter::successors(source, |&cause| cause.source()) {
+        write!(escaped, ": {cause}")?;
+    }
+    Ok(())
+}
+
+/// Escapes control characters, as `Debug` does in strings: a message may quote a path or a key, and goes to a terminal or a log.
+struct EscapeControls<W>(W);
+
+impl<W: Write> Write for EscapeControls<W> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        for character in text.chars() {
+            if character.is_control() {
+                write!(self.0, "{}", character.escape_default())?;
+            } else {
+                self.0.write_char(character)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Implements `Debug` for an error type: what `#[derive(Debug)]` prints, and then the message. Use it as
+/// `#[apply(debug_with_message)]`, above the type's `derive`. The type has no generic parameters, and a tuple has one field.
+#[macro_export]
+macro_rules! debug_with_message {
+    // Prints one variant, or the struct, if `$error` matches it.
+    (@print $error:ident $f:ident $name:ident [$($path:tt)*] $(;)?) => {
+        if let $($path)* = $error {
+            return $f.write_str(stringify!($name));
+        }
+    };
+    (@print $error:ident $f:ident $name:ident [$($path:tt)*] ($($type:tt)*) $(;)?) => {
+        if let $($path)*(field) = $error {
+            return $f.debug_tuple(stringify!($name)).field(field).finish();
+        }
+    };
+    (@print $error:ident $f:ident $name:ident [$($path:tt)*] {
+        $($(#[$attribute:meta])* $visibility:vis $field:ident: $type:ty),* $(,)?
+    }) => {
+        if let $($path)* { $($field),* } = $error {
+            return $f.debug_struct(stringify!($name))$(.field(stringify!($field), $field))*.finish();
+        }
+    };
+
+    (@implement $name:ident |$error:ident, $f:ident| $print:block) => {
+        impl ::std::fmt::Debug for $name {
+            #[allow(irrefutable_let_patterns, deprecated, reason = "every variant is printed, even a sole or an old one")]
+            fn fmt(&self, formatter: &mut ::std::fmt::Formatter<'_>) -> ::std::fmt::Result {
+                let $error = self;
+                $crate::error::append_message(formatter, self, ::std::error::Error::source(self), &|$f| {
+                    $print
+                    Ok(())
+                })
+            }
+        }
+    };
+
+    (@parse $(#[$attribute:meta])* $visibility:vis enum $name:ident {
+        $($(#[$variant_attribute:meta])* $variant:ident $(($($tuple:tt)*))? $({$($fields:tt)*})?),* $(,)?
+    }) => {
+        $crate::debug_with_message!(@implement $name |error, f| {$(
+            $crate::debug_with_message!(@print error f $variant [Self::$variant] $(($($tuple)*))? $({$($fields)*})?);
+        )*});
+    };
+    (@parse $(#[$attribute:meta])* $visibility:vis struct $name:ident $($fields:tt)*) => {
+        $crate::debug_with_message!(@implement $name |error, f| {
+            $crate::debug_with_message!(@print error f $name [Self] $($fields)*);
+        });
+    };
+
+    (# $($item:tt)*) => {
+        # $($item)*
+        $crate::debug_with_message!(@parse # $($item)*);
+    };
+}
