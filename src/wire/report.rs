@@ -32,8 +32,8 @@ pub enum Readiness {
     /// The node is a voter or a learner, a quorum has just confirmed the leader, and the node has applied every write that was
     /// acknowledged before the check.
     Ready,
-    /// The node is not a voter or a learner yet, or no longer, or it cannot apply entries, or it has no leader and its handshakes
-    /// with other nodes fail.
+    /// The node is not a voter or a learner yet, or no longer, or it cannot apply entries, or it reaches no quorum and its
+    /// handshakes with other nodes fail.
     #[non_exhaustive]
     NotAMember {
         /// What it waits for, if it can tell.

@@ -402,6 +402,14 @@ fn a_revocation_that_would_shut_nobody_out_is_refused() {
         assert!(refused.stderr.contains("raftmap cert new-authority"), "{refused:?}");
     }
 
+    // The node does not know this CA, as a leader of an earlier release would not: the command itself must refuse.
+    folder.run("cert new-cluster --out next").expect_code(0);
+    let next = folder.path("next").display().to_string();
+    let shown = folder.run("cert show next --json").json();
+    let unloaded =
+        node.call(&["cert", "revoke", shown["fingerprint"].as_str().unwrap(), "--identity", &next]);
+    assert!(unloaded.stderr.contains("raftmap cert new-authority"), "{unloaded:?}");
+
     // Without an identity, the command belongs to the cluster of the development identity.
     let foreign = node.call(&["cert", "revoke", &folder.path("node").display().to_string()]).expect_code(1);
     assert!(foreign.stderr.contains("another cluster"), "{foreign:?}");

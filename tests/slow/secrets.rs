@@ -139,17 +139,25 @@ async fn both_steps_of_one_or_two_rotations_are_loaded_when_they_are_copied_at_o
 async fn a_member_that_is_ahead_in_a_rotation_stays_connected_and_names_the_one_behind() {
     let site = Site::new();
     let members = site.start_cluster(2).await;
-    for obstacle in ["node 2 is connected with a certificate", "node 2 is refusing the new certificate"] {
+    for obstacle in ["node 2 is connected with a certificate", "node 2 is not accepting the new certificate"]
+    {
         site.rotate();
         site.copy("secret", "id-1");
-        let unfinished = chain(&members[0].node.reload_identity().await.unwrap_err());
-        assert!(unfinished.contains(obstacle), "{unfinished}");
+        members[0].put("both", "are connected").await.unwrap();
+        eventually(obstacle, async || {
+            let unfinished = chain(&members[0].node.reload_identity().await.unwrap_err());
+            if unfinished.contains(obstacle) { Ok(()) } else { Err(unfinished) }
+        })
+        .await;
         members[0].put("both", "vote").await.unwrap();
 
         let servers = site.addresses[&1].to_string();
         let secret = site.path("first").display().to_string();
-        let status = run(&["status", "--timeout", TIMEOUT, "--servers", &servers, "--identity", &secret]);
-        assert!(status.stdout_text().contains("the rotation waits for node 2"), "{status:?}");
+        eventually("the member that is behind", async || {
+            let status = run(&["status", "--timeout", TIMEOUT, "--servers", &servers, "--identity", &secret]);
+            if status.stdout_text().contains("the rotation waits for node 2") { Ok(()) } else { Err(status) }
+        })
+        .await;
     }
 
     site.copy("secret", "id-2");

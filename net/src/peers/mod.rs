@@ -105,9 +105,9 @@ pub enum RenewError {
         describe_nodes(.0)
     )]
     Strangers(Vec<u64>),
-    /// These connected members refuse the new certificate. Give them the new secret, or the new `ca.pem`.
+    /// These connected members refuse the new certificate, or are too slow to accept it. Give them the new secret, or the new `ca.pem`.
     #[error(
-        "{} refusing the new certificate, so the old one is still presented: {LAGGING_MEMBER_ADVICE}",
+        "{} not accepting the new certificate, so the old one is still presented: {LAGGING_MEMBER_ADVICE}",
         describe_nodes(.0)
     )]
     Refused(Vec<u64>),

@@ -214,35 +214,38 @@ async fn revoke(named: &str, cluster: &ClusterConnectionArgs, style: OutputStyle
     print_text_or_json(style, || format!("key {key} is revoked"), || json!({ "revoked": key.to_string() }))
 }
 
-/// Returns the cluster of the identity that this command connects with: the one in `own`, or the development identity.
-fn own_cluster(own: Option<&Path>) -> Option<ClusterId> {
+/// Returns the identity that this command connects with: the one in `own`, or the development identity.
+fn own_identity(own: Option<&Path>) -> Option<Identity> {
     let role = CertificateRole::Client("operator".into());
-    Identity::resolve(own, (Ipv4Addr::LOCALHOST, 0).into(), &role).ok().map(|own| own.cluster())
+    Identity::resolve(own, (Ipv4Addr::LOCALHOST, 0).into(), &role).ok()
 }
 
 /// The fingerprint of the certificate or identity at the path `key`, or else `key` parsed as a fingerprint.
 fn resolve_fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, CliFailure> {
+    let own = own_identity(own);
+    let refuse =
+        |why: &str| Err(CliFailure::new(CliExitCode::No, format!("nothing was changed: {key} {why}")));
+    let is_the_secret = "is the cluster's secret, whose holders issue their own keys; replace it with raftmap cert new-authority";
+
     if Path::new(key).exists() {
         let shown = identity::show(Path::new(key)).map_err(to_failure)?;
         if shown.is_secret {
-            return Err(CliFailure::new(
-                CliExitCode::No,
-                format!(
-                    "nothing was changed: {key} is the cluster's secret, whose holders issue their own keys; replace it with \
-                     raftmap cert new-authority"
-                ),
-            ));
+            return refuse(is_the_secret);
         }
         // A certificate of another cluster is a mix-up: revoking it would leave the intended key valid.
-        if own_cluster(own).is_some_and(|own| own != shown.name.cluster) {
-            return Err(CliFailure::new(
-                CliExitCode::No,
-                format!("nothing was changed: {key} is of another cluster"),
-            ));
+        if own.is_some_and(|own| own.cluster() != shown.name.cluster) {
+            return refuse("is of another cluster");
         }
         return Ok(shown.fingerprint);
     }
-    key.parse().map_err(|why| CliFailure::usage(format!("there is no file {key:?}, and {why}")))
+
+    // The leader refuses a CA's key too, unless it runs an earlier release, or has not loaded that CA yet.
+    let fingerprint =
+        key.parse().map_err(|why| CliFailure::usage(format!("there is no file {key:?}, and {why}")))?;
+    if own.is_some_and(|own| own.trusted_fingerprints().contains(&fingerprint)) {
+        return refuse(is_the_secret);
+    }
+    Ok(fingerprint)
 }
 
 fn identity_text(shown: &CertificateSummary) -> String {

@@ -27,8 +27,11 @@ use crate::wire::software::{AuthorityId, LoadedAuthorities};
 
 /// The pause between two steps towards an identity of which a part must wait.
 const STEP_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a member may take to accept or refuse a new certificate. A silent member holds nothing back.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a member may take to accept or refuse a new certificate.
+const TRIAL_TIMEOUT: Duration = Duration::from_secs(10);
+/// For so many trials in a row, a connected member that stays silent counts as refusing: it may only be slow. After that it holds
+/// nothing back, because a trial may never reach a member behind a NAT.
+const SILENT_TRIALS_MAX: u32 = 6;
 /// How often, and how many times, a step looks whether members have reconnected. The limit is for one that keeps reconnecting.
 const RECONNECT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RECONNECT_POLLS_MAX: usize = 300;
@@ -54,6 +57,8 @@ struct ReloadProgress {
     in_use: Identity,
     /// No reload has yet told its caller that `wanted` is in use.
     is_unreported: bool,
+    /// The trials of `wanted` in a row to which some member has given no answer.
+    silent_trials: u32,
     /// A task is taking further steps.
     has_task: bool,
 }
@@ -71,6 +76,7 @@ impl IdentityReloader {
             wanted: identity.clone(),
             in_use: identity,
             is_unreported: false,
+            silent_trials: 0,
             has_task: false,
         };
         Arc::new(Self { dir, progress: Mutex::new(progress), endpoint, shared, runtime: Handle::current() })
@@ -93,6 +99,7 @@ impl IdentityReloader {
         if let Some(identity) = found.map_err(unread)?? {
             progress.wanted = identity;
             progress.is_unreported = true;
+            progress.silent_trials = 0;
         }
         if !progress.is_unreported {
             return Ok(false);
@@ -109,8 +116,10 @@ impl IdentityReloader {
                 source,
             });
         }
+
+        // A node that has stopped meanwhile has taken no step.
         progress.is_unreported = false;
-        Ok(true)
+        Ok(peers.strong_count() > 0)
     }
 
     /// Takes steps until the wanted identity is in use, or the node has stopped.
@@ -134,17 +143,23 @@ impl IdentityReloader {
         peers: &Weak<PeerTransport>,
     ) -> Result<(), RenewError> {
         let members = settled_member_certificates(peers).await;
-        let refusing = match progress.in_use.trial_identity_for(&progress.wanted) {
-            Some(trial) => self.members_that_refuse(trial, members).await?,
-            None => Vec::new(),
-        };
-
+        let TrialOutcome { mut refusing, mut silent } =
+            match progress.in_use.trial_identity_for(&progress.wanted) {
+                Some(trial) => self.try_on_members(trial, members).await?,
+                None => TrialOutcome::default(),
+            };
         let Some(peers) = peers.upgrade() else { return Ok(()) };
-        let step = progress.in_use.step_towards(
-            &progress.wanted,
-            &peers.member_certificates(),
-            !refusing.is_empty(),
-        );
+
+        // A silent member whose connection has ended meanwhile is down, and holds nothing back.
+        let members = peers.member_certificates();
+        silent.retain(|id| members.iter().any(|member| member.id == *id && !member.is_reconnecting));
+        progress.silent_trials = if silent.is_empty() { 0 } else { progress.silent_trials.saturating_add(1) };
+        if progress.silent_trials <= SILENT_TRIALS_MAX {
+            refusing.append(&mut silent);
+        }
+        refusing.sort_unstable();
+
+        let step = progress.in_use.step_towards(&progress.wanted, &members, !refusing.is_empty());
         if let Some(identity) = step.identity {
             peers.renew(&identity)?;
             self.endpoint.renew(&identity)?;
@@ -162,31 +177,42 @@ impl IdentityReloader {
         if waits_for.is_empty() { Ok(()) } else { Err(obstacle(waits_for)) }
     }
 
-    /// Connects to each member as a client with the identity `trial`, and returns the ids of those that refuse its certificate.
-    async fn members_that_refuse(
+    /// Connects to each member as a client with the identity `trial`, to find out whether the member accepts its certificate.
+    async fn try_on_members(
         &self,
         trial: Identity,
         members: Vec<MemberCertificate>,
-    ) -> Result<Vec<u64>, RenewError> {
+    ) -> Result<TrialOutcome, RenewError> {
         let endpoint = ClientEndpoint::new(trial, TransportLimits::default(), &self.runtime)?;
         let mut trials = JoinSet::new();
         for member in members {
             let connector = Connector::new(endpoint.clone());
             let trial = async move {
                 let failure = connector.connect(member.address, TRIAL_TIMEOUT, NoRequests).await.err()?;
-                matches!(failure.cause, ConnectFailureKind::Stranger | ConnectFailureKind::Revoked)
-                    .then_some(member.id)
+                Some((member.id, failure.cause))
             };
             trials.spawn_on(trial, &self.runtime);
         }
 
-        let mut refusing = Vec::new();
-        while let Some(outcome) = trials.join_next().await {
-            refusing.extend(outcome.ok().flatten());
+        let mut outcome = TrialOutcome::default();
+        while let Some(ended) = trials.join_next().await {
+            let Ok(Some((id, cause))) = ended else { continue };
+            match cause {
+                ConnectFailureKind::Stranger | ConnectFailureKind::Revoked => outcome.refusing.push(id),
+                ConnectFailureKind::Silence => outcome.silent.push(id),
+                // These failures come after the certificate was accepted.
+                ConnectFailureKind::Refusal | ConnectFailureKind::OtherCluster => {}
+            }
         }
-        refusing.sort_unstable();
-        Ok(refusing)
+        Ok(outcome)
     }
+}
+
+/// The ids of the members that have not accepted a new certificate in a trial.
+#[derive(Debug, Default)]
+struct TrialOutcome {
+    refusing: Vec<u64>,
+    silent: Vec<u64>,
 }
 
 /// The members' certificates, once those that are reconnecting are back or count as down. Otherwise a member that has just

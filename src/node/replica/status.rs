@@ -114,9 +114,13 @@ impl Replica {
             )
         };
 
-        // A node that has a leader takes part in the cluster, whatever is wrong with another member.
-        let failed_handshakes =
-            || host.failed_handshakes().filter(|_| self.raft.soft_state().leader.is_none());
+        // A node that has a leader, or reaches enough voters to elect one, waits for nothing that a handshake could mend.
+        let own_id = self.membership.node_id();
+        let reaches_quorum = configuration.voters().next().is_some()
+            && configuration
+                .is_quorum(|voter| voter.id == own_id || self.membership.is_connected_peer(voter.id));
+        let is_cut_off = self.raft.soft_state().leader.is_none() && !reaches_quorum;
+        let failed_handshakes = || host.failed_handshakes().filter(|_| is_cut_off);
         NodeInfo {
             // A joiner that cannot apply is not let in, so the stall is the cause of whatever else it waits for.
             waits_for: self
