@@ -5,6 +5,7 @@
 //! of them, a task goes on trying, so that a rotation ends even in a program that reloads only once.
 
 use std::io;
+use std::panic::RefUnwindSafe;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -48,6 +49,9 @@ pub(in crate::node) struct IdentityReloader {
     shared: Arc<SharedNodeState>,
     runtime: Handle,
 }
+
+// `Node` is `UnwindSafe`. A reload that a panic of its caller has ended is taken up by the next one.
+impl RefUnwindSafe for IdentityReloader {}
 
 #[derive(Debug)]
 struct ReloadProgress {
