@@ -13,7 +13,7 @@ use std::time::Duration;
 use raftmap_process::without_forks;
 
 use crate::config::NodeConfig;
-use crate::node::stop::chain;
+use crate::node::core::stop::chain;
 use crate::node::{Node, StartError};
 
 /// How long [`local_cluster`] waits for each node.

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use crate::Monitor;
-use crate::node::host::LatencyKind;
+use crate::node::core::effects::LatencyKind;
 
 pub(super) const COUNTER_SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// One more than the intervals that are shown.

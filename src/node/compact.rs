@@ -1,8 +1,8 @@
 //! Compaction on request.
 
 use super::Node;
-use super::replica::{CompactCondition, ReplicaInput};
 use crate::clerk::error::{Error, Result};
+use crate::node::core::replica::{CompactCondition, ReplicaInput};
 use crate::wire::client::RequestBody;
 
 impl Node {

@@ -1,37 +1,31 @@
-//! A node: the one place where protocol, map, disk and network meet.
+//! A running member: the one place where the Raft core, the map, the disk and the network meet.
+//!
+//! A node has two halves. [`core`] makes every decision, and has no thread, socket or clock, so the simulator runs that very code.
+//! [`io`] has the threads, the connections and the files, and carries the decisions out. [`start`] assembles both from a data
+//! directory, [`sharing`] lets several processes use one node, and [`Node`] is the handle that a program holds.
 //!
 //! ```text
-//! clients ── serve ──┐                     ┌── log::threads, log::writer ── disk
+//! clients ── serve ──┐                     ┌── log threads ── log writer ── disk
 //!                    ├── inbox ── replica ─┼── peers ── other members
-//! members ── peers ──┘    (one task)       └── jobs (snapshots, digests)
+//! members ── peers ──┘    (one task)       └── jobs (snapshots, digests, tables)
 //! ```
-//! One task owns the replica; nothing else touches protocol state, log positions or map. Every queue is
-//! bounded and says what happens at its bound.
+//!
+//! One task owns the [replica](core::replica), and nothing else touches the protocol's state or the map. Every queue has a bound,
+//! and says what happens there.
 
 mod authority;
-mod backoff;
-pub mod cluster_name;
 mod compact;
+pub mod core;
 mod error;
-mod format;
-pub mod host;
 pub mod io;
-pub mod log;
-pub mod membership;
 pub mod monitor;
 mod open_options;
 mod options;
-pub mod replica;
-pub mod shared;
 pub mod sharing;
 mod shutdown;
-pub mod snapshot;
 pub mod start;
-pub mod stop;
-pub mod tables;
 #[cfg(test)]
 mod tests;
-pub mod transfers;
 
 use std::ops::Deref;
 use std::pin::Pin;
@@ -48,15 +42,17 @@ use tokio::sync::watch;
 use tokio::task::JoinError;
 
 pub use self::authority::authority_for;
+pub use self::core::cluster_view::ClusterView;
+use self::core::replica::ReplicaInput;
+pub use self::core::stop::{Fault, StopReason};
 pub use self::error::StartError;
 use self::io::inbox::InboxLane;
+use self::io::node_state::{SharedNodeState, lock};
 use self::io::renewal::IdentityReloader;
 use self::io::runtime::{NodeRuntime, SHUTDOWN_FLUSH_DELAY};
-pub use self::monitor::{ClusterChanges, ClusterView, Monitor};
+pub use self::monitor::{ClusterChanges, Monitor};
 pub use self::open_options::OpenOptions;
 pub use self::options::{NodeOptions, OptionsError, Repair};
-use self::replica::ReplicaInput;
-use self::shared::{SharedNodeState, lock};
 use self::sharing::SharingHandle;
 use self::start::assemble;
 use self::start::assemble::BoundNetwork;
@@ -66,7 +62,6 @@ use self::start::open::OpenedNode;
 use self::start::preflight;
 use self::start::repair;
 use self::start::restored;
-pub use self::stop::{Fault, StopReason};
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
 use crate::raft::SoftState;

@@ -5,8 +5,8 @@ use std::time::Duration;
 use raftmap_storage::os::Access;
 
 use super::NodeOptions;
-use super::replica::{BootId, ClockReading};
 use super::sharing::succession::Role;
+use crate::node::core::replica::{BootId, ClockReading};
 
 const DEFAULT_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 

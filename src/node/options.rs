@@ -9,10 +9,10 @@ use raftmap_storage::types::NodeId;
 
 use super::OpenOptions;
 use super::io::worker::ThreadStartPolicy;
-use super::replica::LogGrowthPolicy;
 use crate::config::{
     MAX_RAFT_STATE_DEFAULT, MEMBER_MEMORY_MIN, NodeConfig, PRIVATE_MAP_MEMORY_MIN, duration_to_ticks,
 };
+use crate::node::core::replica::LogGrowthPolicy;
 use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::JoinerWantedRole;

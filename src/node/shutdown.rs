@@ -9,9 +9,9 @@ use tokio::task::{JoinError, JoinHandle as Task};
 
 use super::io::runtime::{NodeRuntime, SHUTDOWN_FLUSH_DELAY};
 use super::io::worker::{self, ThreadStartPolicy, WorkerJoinHandle};
-use super::log::threads::LogWriterThreads;
-use super::shared::SharedNodeState;
-use super::stop::StopReason;
+use crate::node::core::stop::StopReason;
+use crate::node::io::log_threads::LogWriterThreads;
+use crate::node::io::node_state::SharedNodeState;
 
 pub(super) struct NodeThreads<F: Fs> {
     pub(super) replica: Task<Result<(), StopReason>>,

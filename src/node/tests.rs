@@ -12,18 +12,18 @@ use raftmap_storage::types::{
     Batch, ClusterId, DiskId, Entry, EntryMeta, HardState, Index, NodeId, Position, StaticMembership, Term,
 };
 
-use super::host::{HostMeasurements, MembershipEffects, ReplicaEffects};
-use super::membership::files::{StateFileError, StateFileWrite};
-use super::membership::tests::NodeSetup;
-use super::membership::{PeerAdmission, PeerEvent, RequestToLeader};
-use super::monitor::ClusterView;
-use super::replica::{
+use crate::clerk::machine::LentMap;
+use crate::kv::{Command, Limits, RequestId, SessionId, SessionOwner, SnapshotImage, StateMachine, Write};
+use crate::node::core::cluster_view::ClusterView;
+use crate::node::core::effects::{HostMeasurements, MembershipEffects, ReplicaEffects};
+use crate::node::core::membership::files::{StateFileError, StateFileWrite};
+use crate::node::core::membership::tests::NodeSetup;
+use crate::node::core::membership::{PeerAdmission, PeerEvent, RequestToLeader};
+use crate::node::core::replica::{
     BackgroundJob, ClientId, LogGrowthPolicy, LogSyncReport, Replica, ReplicaAdvanceOutcome, ReplicaConfig,
     ReplicaInput, WallClockAnchor,
 };
-use super::stop::StopReason;
-use crate::clerk::machine::LentMap;
-use crate::kv::{Command, Limits, RequestId, SessionId, SessionOwner, SnapshotImage, StateMachine, Write};
+use crate::node::core::stop::StopReason;
 use crate::raft::Version;
 use crate::raft::entry::{BootstrapEntry, no_op_payload};
 use crate::raft::membership::configuration::{Address, Configuration, WILDCARD_DISK_ID};
@@ -80,7 +80,7 @@ pub(super) struct RecordingHost {
     /// Each anchor that was stored.
     anchors: Vec<WallClockAnchor>,
     /// The content of `SCRUB`.
-    scrub_mark: super::tables::damage::ScrubResumeMark,
+    scrub_mark: crate::node::core::tables::damage::ScrubResumeMark,
 }
 
 impl ReplicaEffects for RecordingHost {
@@ -414,7 +414,7 @@ fn replica_config(membership: &StaticMembership, max_raft_state: Option<u64>) ->
         addresses: membership.voters.iter().map(|id| (*id, address(*id))).collect(),
         pending_max: 8,
         writes_before_batching: 1,
-        tables: super::tables::sizes::TableSizeLimits::for_memory(None),
+        tables: crate::node::core::tables::sizes::TableSizeLimits::for_memory(None),
         no_lead: false,
         scrub_period: None,
         repair_enabled: true,

@@ -20,9 +20,9 @@ use raftmap_storage::types::{ClusterId, DiskId, Entry, Index, Position, Term};
 use super::RestoreError;
 use super::source::OpenedSource;
 use crate::kv::{Limits, Proposal, Request, StateMachine};
+use crate::node::core::membership::files::{STATE_FILE_BYTES_MAX, decode_commit_file};
+use crate::node::core::membership::id_entry;
 use crate::node::io::state_files::read_cluster_id;
-use crate::node::membership::files::{STATE_FILE_BYTES_MAX, decode_commit_file};
-use crate::node::membership::id_entry;
 use crate::raft::entry::{self, EntryKind};
 use crate::raft::membership::configuration::{
     ClusterUuid, Configuration, LOST_MEMBER_PLACEHOLDER_DISK_ID, WILDCARD_DISK_ID,

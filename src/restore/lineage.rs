@@ -23,7 +23,7 @@ use super::snapshot::{SourceSnapshot, table_read_error};
 use super::source::{OpenedSource, up_to_date_rank};
 use super::{RestoreError, Source};
 use crate::kv::StateMachine;
-use crate::node::membership::id_entry::has_applied_client_command;
+use crate::node::core::membership::id_entry::has_applied_client_command;
 use crate::raft::membership::configuration::ClusterUuid;
 
 /// The verdict on the sources. All lists are in the order of the sources.

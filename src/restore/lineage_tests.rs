@@ -16,10 +16,10 @@ use crate::config::NodeConfig;
 use crate::kv::{
     Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
+use crate::node::core::membership::files::{self, ClusterRecord};
+use crate::node::core::membership::id_entry;
+use crate::node::io::snapshot::save;
 use crate::node::io::state_files::read_cluster_id;
-use crate::node::membership::files::{self, ClusterRecord};
-use crate::node::membership::id_entry;
-use crate::node::snapshot::save;
 use crate::node::start::open;
 use crate::raft::Version;
 use crate::raft::entry::{self, BootstrapEntry};

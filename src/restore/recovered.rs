@@ -19,7 +19,7 @@ use super::snapshot::{SourceReadOptions, SourceSnapshot};
 use super::source::{self, OpenedSource, more_up_to_date, up_to_date_rank};
 use super::{RestoreError, Source, canonical_path};
 use crate::kv::StateMachine;
-use crate::node::snapshot::load;
+use crate::node::io::snapshot::load;
 use crate::progress::ProgressReporter;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 

@@ -11,10 +11,10 @@ use raftmap_storage::types::{DiskId, Position};
 
 use super::RestoreError;
 use crate::kv::{SnapshotDecoder, SnapshotWithoutPairs, StateMachine};
-use crate::node::snapshot::load::{self, SnapshotLoadError};
-use crate::node::snapshot::tables::{self, TableConverter};
+use crate::node::core::tables::sizes::TableSizeLimits;
+use crate::node::io::snapshot::load::{self, SnapshotLoadError};
+use crate::node::io::snapshot::tables::{self, TableConverter};
 use crate::node::start::memory;
-use crate::node::tables::sizes::TableSizeLimits;
 use crate::progress::{ProgressReporter, Step};
 use crate::source::SourceError;
 

@@ -11,10 +11,10 @@ use raftmap_storage::{DataDirIdentity, OpenError, WalOptions};
 use super::tests::{CLUSTER, LAST, all, committed_entry, maps, write};
 use super::*;
 use crate::kv::{Limits, StateMachine};
-use crate::node::replica::ReplicaInput;
-use crate::node::snapshot::save;
+use crate::node::core::replica::ReplicaInput;
+use crate::node::core::tables::jobs::TableEvent;
+use crate::node::io::snapshot::save;
 use crate::node::start::open;
-use crate::node::tables::jobs::TableEvent;
 use crate::progress::Step;
 use crate::raft::membership::configuration::Configuration;
 

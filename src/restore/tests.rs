@@ -14,7 +14,7 @@ use crate::config::NodeConfig;
 use crate::kv::{
     Command, Limits, LogTime, Proposal, Request, RequestId, SessionId, SessionOwner, StateMachine, Write,
 };
-use crate::node::snapshot::save;
+use crate::node::io::snapshot::save;
 use crate::node::start::open;
 use crate::raft::entry::{self, BootstrapEntry};
 use crate::raft::membership::configuration::Configuration;

@@ -1,5 +1,5 @@
 //! Turns: how a transaction that has met a conflict gets its keys to itself for a moment. The leader's side is
-//! `node/replica/turns.rs`. Since client protocol 4.
+//! `node/core/replica/turns.rs`. Since client protocol 4.
 
 use std::time::Duration;
 

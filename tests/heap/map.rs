@@ -9,8 +9,8 @@ use raftmap::kv::{
     self, ApplyOutcome, Command, Limits, LogTime, Proposal, RequestId, SessionId, SessionOwner,
     SnapshotDecoder, StateMachine, Write,
 };
+use raftmap::node::core::replica::{ClientId, ReplicaInput};
 use raftmap::node::io::inbox::InboxLimits;
-use raftmap::node::replica::{ClientId, ReplicaInput};
 use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::raft::RoleKind;
 use raftmap::storage::WalOptions;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use raftmap::check::LinearizabilityCheckCounts;
 use raftmap::kv::SessionId;
+use raftmap::node::core::replica::ReplicaInput;
 use raftmap::node::io::inbox::InboxLimits;
-use raftmap::node::replica::ReplicaInput;
 use raftmap::node::start::sizes::NodeSizeLimits;
 use raftmap::raft::{RaftStatus, RoleKind};
 use raftmap::storage::WalOptions;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use raftmap::node::tables::sizes::TableSizeLimits;
+use raftmap::node::core::tables::sizes::TableSizeLimits;
 use raftmap_sim::lifecycle::Crash;
 use raftmap_sim::net::{LinkDegradation, LinkEnd};
 use raftmap_sim::rng::SimRng;

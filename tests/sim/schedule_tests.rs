@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use raftmap::cluster::StopReason;
-use raftmap::node::replica::ReplicaInput;
-use raftmap::node::tables::sizes::TableSizeLimits;
+use raftmap::node::core::replica::ReplicaInput;
+use raftmap::node::core::tables::sizes::TableSizeLimits;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::membership::request::{AdminRequest, JoinerWantedRole};
 use raftmap::raft::{AppendOutcome, Message, MessageBody, NodeRunId, RaftStatus, RoleKind};

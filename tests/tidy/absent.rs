@@ -181,7 +181,7 @@ mod tests {
         for code in ["use std::fs::File;", "fn f(name: std::path::PathBuf) {}", "tokio::fs::read(name)"] {
             assert_flagged(find_file_paths_in_transport, "net/src/peers/snapshot.rs", code);
             assert_not_flagged(find_file_paths_in_transport, "net/src/identity/mod.rs", code);
-            assert_not_flagged(find_file_paths_in_transport, "src/node/snapshot/jobs.rs", code);
+            assert_not_flagged(find_file_paths_in_transport, "src/node/io/jobs.rs", code);
         }
         assert_flagged(find_gzip_uses, "src/http/mod.rs", "use flate2::read::GzDecoder;");
         assert_not_flagged(find_gzip_uses, "src/source.rs", "use flate2::read::GzDecoder;");

@@ -22,15 +22,17 @@ const PRIVATE_MAP_PATHS: &[&str] = &[
     "src/config.rs",
     "src/kv/",
     "src/node/error.rs",
+    "src/node/io/jobs.rs",
+    "src/node/io/log_threads.rs",
     "src/node/io/private_files.rs",
     "src/node/io/state_files.rs",
-    "src/node/log/",
+    "src/node/core/log/",
     "src/node/options.rs",
-    "src/node/replica/",
+    "src/node/core/replica/",
     "src/node/shutdown.rs",
-    "src/node/snapshot/",
+    "src/node/io/snapshot/",
     "src/node/start/",
-    "src/node/stop.rs",
+    "src/node/core/stop.rs",
     "storage/src/",
 ];
 
@@ -154,7 +156,7 @@ mod tests {
             "src/node/error.rs",
             "\"see `raftmap::restore`\" // --join",
         );
-        assert_flagged(find_quorum_terms_in_private_map, "src/node/stop.rs", "\"is a quorum up?\"");
+        assert_flagged(find_quorum_terms_in_private_map, "src/node/core/stop.rs", "\"is a quorum up?\"");
         let wording = Source::new(WORDING_FILE, "(\"`NodeOptions::join`\", \"--join\")");
         let check = |code| find_options_without_flag(&Source::new("src/node/error.rs", code), &wording).len();
         assert_eq!([check("\"use `NodeOptions::join`\""), check("\"use `NodeOptions::memory`\"")], [0, 1]);

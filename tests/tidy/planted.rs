@@ -129,7 +129,7 @@ fn the_purity_rule_detects_planted_io_and_clocks() {
         "mod tests { use std::thread::sleep; }",
     ] {
         assert_flagged(find_impurities_in_sample, "src/raft/log.rs", code);
-        assert_flagged(find_impurities_in_sample, "src/node/replica.rs", code);
+        assert_flagged(find_impurities_in_sample, "src/node/core/replica.rs", code);
         assert_not_flagged(find_impurities_in_sample, "src/node/mod.rs", code);
         assert_not_flagged(find_impurities_in_sample, "src/raft/tests/harness/disk.rs", code);
     }

@@ -90,6 +90,21 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "src/node/core",
+        &[
+            "crate::node::core",
+            "crate::node::tests",
+            "crate::clerk",
+            "crate::codec",
+            "crate::config",
+            "crate::kv",
+            "crate::raft",
+            "crate::wire",
+            "raftmap_net",
+            "raftmap_storage",
+        ],
+    ),
+    (
         "src/node",
         &[
             "crate::node",
@@ -152,7 +167,7 @@ pub(crate) const ALLOWED_IMPORTS: &[(&str, &[&str])] = &[
             PUBLIC_API,
             "crate::admin",
             "crate::chain",
-            "crate::node::host::LatencyKind",
+            "crate::node::core::effects::LatencyKind",
             "crate::printable",
             "crate::status",
         ],
@@ -267,29 +282,22 @@ const PURE_PATHS: &[&str] = &[
     "src/clerk/machine",
     "src/clerk/watch/cursor.rs",
     "src/clerk/lease/queue.rs",
-    "src/node/log/writer.rs",
-    "src/node/host.rs",
-    "src/node/host",
-    "src/node/membership",
-    "src/node/replica.rs",
-    "src/node/replica",
+    "src/node/core",
     "src/node/sharing/holdings.rs",
     "src/node/sharing/succession.rs",
-    "src/node/backoff.rs",
-    "src/node/tables",
-    "src/node/transfers",
     "storage/src/random.rs",
     "storage/src/types.rs",
 ];
-/// Within those: tests that read scripts, the environment or a model disk, the threads for tables, and the paths in their errors.
+/// Within those: tests that read scripts, the environment or a model disk, the paths in the errors of tables, and the state of
+/// a stream, which its job shares.
 const IMPURE_PATHS: &[&str] = &[
     "src/raft/tests",
     "src/kv/tests",
     "src/wire/golden.rs",
-    "src/node/tables/tests.rs",
-    "src/node/tables/tests",
-    "src/node/tables/damage.rs",
-    "src/node/tables/threads.rs",
+    "src/node/core/tables/tests.rs",
+    "src/node/core/tables/tests",
+    "src/node/core/tables/damage.rs",
+    "src/node/core/transfers/stream.rs",
 ];
 
 /// The external items that pure code may use.

@@ -1,6 +1,6 @@
 //! The map that the in-process node lends to its client, and which reads it may serve.
 //!
-//! The replica decides when the map is lent (`node/replica/reads/lending.rs`). A read that the loan does not serve goes through the
+//! The replica decides when the map is lent (`node/core/replica/reads/lending.rs`). A read that the loan does not serve goes through the
 //! replica's inbox, as that of a remote client does.
 
 use std::time::Duration;

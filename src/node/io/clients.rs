@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use crate::node::replica::ClientId;
-use crate::node::shared::lock;
+use crate::node::core::replica::ClientId;
+use crate::node::io::node_state::lock;
 use crate::wire::client::{Refusal, Response};
 use crate::wire::quota::QuotaSource;
 

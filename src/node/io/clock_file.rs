@@ -1,4 +1,4 @@
-//! The state file `CLOCK`, which holds a private map's [anchor](crate::node::replica::wall_clock). `storage/FORMAT.md` has its
+//! The state file `CLOCK`, which holds a private map's [anchor](crate::node::core::replica::wall_clock). `storage/FORMAT.md` has its
 //! layout. It may be missing or corrupt: the time for which the map was closed then does not count, and nothing else is lost.
 //!
 //! The file has two records. Releases before 0.6.0 read and overwrite only the *short* one at its start, so they can run between
@@ -12,9 +12,9 @@ use raftmap_storage::types::{DiskId, Index, Position, Term};
 
 use super::state_files::StateFiles;
 use crate::kv::LogTime;
-use crate::node::membership::files::{StateFileError, append_hash, strip_magic_and_hash};
-use crate::node::replica::wall_clock::{CLOCK_SETTINGS_MAX, ClockSetting};
-use crate::node::replica::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
+use crate::node::core::membership::files::{StateFileError, append_hash, strip_magic_and_hash};
+use crate::node::core::replica::wall_clock::{CLOCK_SETTINGS_MAX, ClockSetting};
+use crate::node::core::replica::{BootId, ClockReading, WallClockAnchor, WallClockMapping};
 
 /// The magic and format version of the short record.
 const SHORT_RECORD_MAGIC: &[u8] = b"RAFTCLCK\x01\0\0\0";
@@ -174,7 +174,7 @@ fn decode_full_record(bytes: &[u8]) -> Option<(DiskId, WallClockAnchor)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::membership::files::tests::{SAMPLE_DISK_ID, check_golden_file};
+    use crate::node::core::membership::files::tests::{SAMPLE_DISK_ID, check_golden_file};
 
     const WALL_MS: u64 = 1 << 41;
 

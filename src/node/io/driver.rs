@@ -12,9 +12,9 @@ use std::time::{Duration, Instant};
 use super::local::LocalLinksGuard;
 use super::ticker::Ticker;
 use crate::clerk::connection::inline::CallerThreadReplica;
-use crate::node::replica::{Replica, ReplicaAdvanceOutcome, ReplicaHost, ReplicaInput};
-use crate::node::shared::{SharedNodeState, lock};
-use crate::node::stop::StopReason;
+use crate::node::core::replica::{Replica, ReplicaAdvanceOutcome, ReplicaHost, ReplicaInput};
+use crate::node::core::stop::StopReason;
+use crate::node::io::node_state::{SharedNodeState, lock};
 use crate::wire::client::{Refusal, Response};
 
 /// The turns that a caller takes at most: one proposes and syncs its write, the next applies it and responds.

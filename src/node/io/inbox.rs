@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::Notify;
 
-use crate::node::replica::ReplicaInput;
+use crate::node::core::replica::ReplicaInput;
 use crate::raft::{Message, MessageBody};
 
 /// Maximum preallocated capacity of an empty inbox, in inputs.

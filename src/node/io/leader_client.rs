@@ -7,9 +7,9 @@ use tokio::sync::mpsc;
 
 use super::inbox::InboxLane;
 use crate::clerk::Clerk;
-use crate::node::membership::{LeaderResponse, RequestToLeader};
-use crate::node::replica::ReplicaInput;
-use crate::node::shared::SharedNodeState;
+use crate::node::core::membership::{LeaderResponse, RequestToLeader};
+use crate::node::core::replica::ReplicaInput;
+use crate::node::io::node_state::SharedNodeState;
 use crate::wire::members::AdminRequest;
 
 /// Timeout of one request.

@@ -14,8 +14,8 @@ use crate::clerk::connection::link::{ConnectionListener, LocalServer, SendOutcom
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::ServerClusterInfo;
 use crate::kv::SessionOwner;
-use crate::node::replica::{ClientId, ReplicaInput, Requester};
-use crate::node::shared::{SharedNodeState, lock};
+use crate::node::core::replica::{ClientId, ReplicaInput, Requester};
+use crate::node::io::node_state::{SharedNodeState, lock};
 use crate::wire::client::{Refusal, Request, RequestBody, Response, ResponseBody};
 
 #[derive(Clone, Debug)]

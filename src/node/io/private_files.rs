@@ -11,8 +11,8 @@ use raftmap_storage::types::{DiskId, Index};
 use super::state_files::StateFiles;
 use crate::clerk::clock::time_since_boot;
 use crate::kv::{LeasedKeyExpiry, LogTime, SnapshotImage, StateMachine};
-use crate::node::membership::files::{append_hash, strip_magic_and_hash};
-use crate::node::replica::{BootId, ClockReading};
+use crate::node::core::membership::files::{append_hash, strip_magic_and_hash};
+use crate::node::core::replica::{BootId, ClockReading};
 
 /// Magic and format version.
 const LEASES_FILE_MAGIC: &[u8] = b"RAFTLEAS\x01\0\0\0";
@@ -99,7 +99,7 @@ fn decode_leases_file(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<LeasedKeyExpi
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::membership::files::tests::{SAMPLE_DISK_ID, check_golden_file};
+    use crate::node::core::membership::files::tests::{SAMPLE_DISK_ID, check_golden_file};
 
     #[test]
     fn the_leases_file_has_its_golden_bytes() {

@@ -1,4 +1,4 @@
-//! The open maps of this process, which [share](crate::node::tables::memory) its memory and its descriptors.
+//! The open maps of this process, which [share](crate::node::core::tables::memory) its memory and its descriptors.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -7,12 +7,12 @@ use arc_swap::ArcSwapOption;
 use rustix::process::{Resource, getrlimit};
 
 use super::inbox::InboxLane;
-use crate::node::host::{ReplicaInput, UsageResponse};
-use crate::node::shared::{SharedNodeState, lock};
-use crate::node::start::memory;
-use crate::node::tables::memory::{
+use crate::node::core::effects::{ReplicaInput, UsageResponse};
+use crate::node::core::tables::memory::{
     MapUsage, MemoryShortage, MemorySource, ProcessLimits, ProcessShare, ProcessUsage,
 };
+use crate::node::io::node_state::{SharedNodeState, lock};
+use crate::node::start::memory;
 
 struct OpenMap {
     number: u64,

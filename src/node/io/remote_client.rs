@@ -8,7 +8,7 @@ use raftmap_storage::types::NodeId;
 
 use super::clients::ResponseSink;
 use crate::kv::ReadSnapshotResponse;
-use crate::node::shared::{SharedNodeState, lock};
+use crate::node::io::node_state::{SharedNodeState, lock};
 use crate::wire::client::{
     ClientHello, Refusal, ReportedClusterId, Response, ResponseBody, ServerTiming, ServerWelcome,
     encode_response,

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 
 use crate::clerk::connection::link::{ConnectionListener, Connector};
 use crate::clerk::machine::servers::ConnectFailureKind;
-use crate::node::shared::{SharedNodeState, lock};
+use crate::node::io::node_state::{SharedNodeState, lock};
 use crate::wire::WireError;
 use crate::wire::client::Response;
 use crate::wire::software::{AuthorityId, LoadedAuthorities};

@@ -14,8 +14,8 @@ use super::permissions::ClientPermissions;
 use super::reachability::AddressProber;
 use super::remote_client::{ClusterIdNotifier, RemoteSink};
 use crate::kv::SessionOwner;
-use crate::node::replica::{ClientId, ReplicaInput};
-use crate::node::shared::SharedNodeState;
+use crate::node::core::replica::{ClientId, ReplicaInput};
+use crate::node::io::node_state::SharedNodeState;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest};
 use crate::raft::{RoleKind, SoftState};
 use crate::wire::client::{

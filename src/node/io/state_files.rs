@@ -1,4 +1,4 @@
-//! Reads and writes the small files beside the log. [`membership::files`](crate::node::membership::files) has their content.
+//! Reads and writes the small files beside the log. [`membership::files`](crate::node::core::membership::files) has their content.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -9,12 +9,12 @@ use raftmap_storage::os::Interruption;
 use raftmap_storage::types::{ClusterId, DiskId};
 use raftmap_storage::{DirGuard, disk_of};
 
-use crate::node::membership::files::{
+use crate::node::core::membership::files::{
     self, ClusterRecord, PeerStartRecords, STATE_FILE_BYTES_MAX, StateFileError, StateFileWrite,
 };
-use crate::node::membership::lineage::RestoreLineage;
-use crate::node::stop::chain;
-use crate::node::tables::damage::ScrubResumeMark;
+use crate::node::core::membership::lineage::RestoreLineage;
+use crate::node::core::stop::chain;
+use crate::node::core::tables::damage::ScrubResumeMark;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::CommittedEntryFingerprint;
 
@@ -271,7 +271,7 @@ mod tests {
     use raftmap_storage::types::{NodeId, Position};
 
     use super::*;
-    use crate::node::membership::files::PeerStartRecord;
+    use crate::node::core::membership::files::PeerStartRecord;
 
     const DIR: &str = "/ours";
     const ID: ClusterUuid = ClusterUuid::from_bytes([7; 16]);

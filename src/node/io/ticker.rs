@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::config::RAFT_TICK;
-use crate::node::replica::{IDLE_SLEEP_TICKS_MAX, Replica, ReplicaHost, ReplicaInput};
+use crate::node::core::replica::{IDLE_SLEEP_TICKS_MAX, Replica, ReplicaHost, ReplicaInput};
 
 /// Maximum of late ticks that are made up for, so that a busy leader still sends heartbeats. Less than the shortest election
 /// timeout, because no message is received between them.

@@ -7,7 +7,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::node::shared::lock;
+use crate::node::io::node_state::lock;
 
 /// How long a thread that is started on demand waits for more work.
 const WORKER_THREAD_IDLE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -7,18 +7,7 @@ use std::task::{Context, Poll, ready};
 use futures_core::Stream;
 use tokio::sync::watch;
 
-use crate::wire::members::MemberStatus;
-
-/// The leader and the members, as one node knows them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ClusterView {
-    /// The leader; `None` during an election, and without a quorum.
-    pub leader: Option<u64>,
-    /// The members of the newest configuration in this node's log, ordered by id. Their progress is not filled in:
-    /// [`Clerk::members`](crate::Clerk::members) has it.
-    pub members: Vec<MemberStatus>,
-}
+use crate::node::core::cluster_view::ClusterView;
 
 type NextViewFuture =
     Pin<Box<dyn Future<Output = Option<(ClusterView, watch::Receiver<ClusterView>)>> + Send>>;

@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-pub use self::changes::{ClusterChanges, ClusterView};
+pub use self::changes::ClusterChanges;
 use super::io::local::LocalGateway;
-use super::shared::SharedNodeState;
-use super::stop::StopReason;
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
+use crate::node::core::cluster_view::ClusterView;
+use crate::node::core::stop::StopReason;
+use crate::node::io::node_state::SharedNodeState;
 use crate::wire::client::{NodeStatus, RequestBody, ResponseBody};
 use crate::wire::members::Address;
 use crate::wire::report::{NodeReport, Readiness};

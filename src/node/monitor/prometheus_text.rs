@@ -6,8 +6,8 @@ use prometheus::TextEncoder;
 use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType};
 
 use super::timings;
-use crate::node::host::LatencyKind;
-use crate::node::shared::SharedNodeState;
+use crate::node::core::effects::LatencyKind;
+use crate::node::io::node_state::SharedNodeState;
 use crate::wire::footprint::TableStatus;
 use crate::wire::members::Members;
 use crate::wire::report::NodeReport;

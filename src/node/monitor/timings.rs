@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use crate::node::host::LatencyKind;
+use crate::node::core::effects::LatencyKind;
 
 /// The upper bound of the first bucket. Each further bound is twice the one before, up to 8.4 s.
 const FIRST_HISTOGRAM_BUCKET_MICROS: u64 = 64;

@@ -18,13 +18,13 @@ use self::long_reads::{LongReadObserver, LongReads};
 use super::SESSION_OWNER;
 use super::holdings::{Admission, Holdings};
 use super::stream::{FrameReader, FrameStream};
+use crate::node::core::replica::{ClientId, ReplicaInput};
 use crate::node::io::clients::ResponseSink;
 use crate::node::io::inbox::InboxLane;
+use crate::node::io::node_state::{SharedNodeState, lock};
 use crate::node::io::permissions::ClientPermissions;
 use crate::node::io::remote_client::is_response_to_read;
 use crate::node::io::serve::submit_request;
-use crate::node::replica::{ClientId, ReplicaInput};
-use crate::node::shared::{SharedNodeState, lock};
 use crate::raft::Version;
 use crate::wire::client::{Refusal, Request, RequestBody, Response};
 use crate::wire::sharing::{

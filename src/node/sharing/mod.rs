@@ -39,11 +39,11 @@ use tokio::sync::{oneshot, watch};
 use self::process::SharingProcess;
 use self::succession::Opening;
 use super::io::runtime::NodeRuntime;
-use super::shared::SharedNodeState;
 use super::start::offline::{PRIVATE_NODE_ID, private_map_node_options};
 use super::{ClusterView, Monitor, Node, NodeOptions, OpenOptions, StartError, StartFuture};
 use crate::clerk::{Clerk, DEFAULT_DEADLINE};
 use crate::kv::SessionOwner;
+use crate::node::io::node_state::SharedNodeState;
 use crate::raft::{RoleKind, SoftState};
 
 /// The owner of the sessions of all processes that may write, under every host. Another owner's resent write would be refused.

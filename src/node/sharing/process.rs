@@ -21,10 +21,10 @@ use super::succession::{Role, Succession, Vacancy};
 use super::{Ending, SESSION_OWNER, host_options};
 use crate::clerk::Clerk;
 use crate::clerk::connection::link::ConnectionListener;
+use crate::node::core::replica::ReplicaInput;
+use crate::node::core::stop::chain;
 use crate::node::io::inbox::InboxLane;
 use crate::node::io::local::LocalGateway;
-use crate::node::replica::ReplicaInput;
-use crate::node::stop::chain;
 use crate::node::{Node, NodeOptions, OpenOptions, StartError, StopReason};
 
 const SILENT_HOST_WARNING_DELAY: Duration = Duration::from_secs(5);

@@ -10,7 +10,7 @@ use raftmap_process::socket::AsyncSocket;
 use raftmap_storage::os::socket;
 use tokio::sync::Notify;
 
-use crate::node::shared::lock;
+use crate::node::io::node_state::lock;
 use crate::wire::sharing::{FRAME_HEADER_BYTES, frame_length};
 
 /// The receive buffer of a connection without long frames.

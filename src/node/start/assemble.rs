@@ -18,27 +18,27 @@ use super::preflight::DevNameRecord;
 use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
-use crate::node::cluster_name::ClusterName;
+use crate::node::core::membership::SiblingWait;
+use crate::node::core::stop::StopReason;
 use crate::node::error::StartError;
+use crate::node::io::cluster_name::ClusterName;
 use crate::node::io::driver::ReplicaDriver;
+use crate::node::io::effects::{self, ProductionReplicaHost};
 use crate::node::io::free_space::FreeSpaceCache;
-use crate::node::io::host::{self, ProductionReplicaHost};
 use crate::node::io::inbox::InboxLimits;
+use crate::node::io::jobs::JobResources;
 use crate::node::io::local::LocalGateway;
+use crate::node::io::log_threads;
+use crate::node::io::node_state::{NodeGuard, SharedNodeState};
 use crate::node::io::peers::{InboundPeerHandler, PeerSender};
 use crate::node::io::reachability::AddressProber;
 use crate::node::io::renewal::IdentityReloader;
 use crate::node::io::runtime::NodeRuntime;
 use crate::node::io::serve::ClientAcceptor;
+use crate::node::io::snapshot::receive::SnapshotReceiver;
 use crate::node::io::{leader_client, serve};
-use crate::node::log::threads;
-use crate::node::membership::SiblingWait;
 use crate::node::options::NodeOptions;
-use crate::node::shared::{NodeGuard, SharedNodeState};
 use crate::node::shutdown::{NodeThreads, stop_node_with_runtime, supervise_threads};
-use crate::node::snapshot::jobs::JobResources;
-use crate::node::snapshot::receive::SnapshotReceiver;
-use crate::node::stop::StopReason;
 use crate::node::{Monitor, Node};
 use crate::wire::client::ServerTiming;
 
@@ -139,7 +139,7 @@ fn assemble_node<F: Fs>(
         let peers = peers.insert(start_network(port, &options, identity, input, service, runtime.handle())?);
         // Use the newest configuration: after a restart a node does not know which one is committed.
         peers.revoke(&replica.raft().configuration().revoked);
-        host::set_dial_addresses(peers, &admission);
+        effects::set_dial_addresses(peers, &admission);
         let sought = admission.seed_addresses().iter().map(|address| address.as_str().into()).collect();
         if admission.sibling_wait() == SiblingWait::Answers {
             peers.seek_peers_without_delay(sought)
@@ -149,7 +149,7 @@ fn assemble_node<F: Fs>(
     }
 
     let (writer, writer_threads) =
-        threads::start_log_writer(wal, shared.clone(), options.thread_policy()).map_err(no_thread)?;
+        log_threads::start_log_writer(wal, shared.clone(), options.thread_policy()).map_err(no_thread)?;
     let jobs = JobResources {
         fs,
         dir: config.dir.clone(),

@@ -10,9 +10,9 @@ use super::open::sync_all_queued;
 use super::recovered::read_entry;
 use crate::kv::Limits;
 use crate::node::StartError;
+use crate::node::core::replica::BOOTSTRAP_HARD_STATE;
+use crate::node::core::stop::chain;
 use crate::node::options::NodeOptions;
-use crate::node::replica::BOOTSTRAP_HARD_STATE;
-use crate::node::stop::chain;
 use crate::raft::entry::BootstrapEntry;
 
 /// The first entry of the log, equal on every member.

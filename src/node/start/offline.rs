@@ -14,9 +14,9 @@ use super::assemble;
 use super::directory;
 use super::open::OpenedNode;
 use crate::config::NodeConfig;
+use crate::node::core::replica::{LogGrowthPolicy, ReplicaInput};
+use crate::node::core::stop::{StopReason, chain};
 use crate::node::io::inbox::InboxLane;
-use crate::node::replica::{LogGrowthPolicy, ReplicaInput};
-use crate::node::stop::{StopReason, chain};
 use crate::node::{
     Node, NodeOptions, OpenOptions, StartError, StartFuture, open_on_blocking_thread, sharing,
 };

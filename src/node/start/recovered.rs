@@ -10,9 +10,9 @@ use raftmap_storage::types::{Entry, Index};
 
 use super::repair;
 use crate::node::StartError;
+use crate::node::core::membership::RecoveredMembership;
+use crate::node::core::stop::chain;
 use crate::node::io::state_files::StateFiles;
-use crate::node::membership::RecoveredMembership;
-use crate::node::stop::chain;
 use crate::raft::entry;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::cluster::CommittedEntryFingerprint;

@@ -8,8 +8,8 @@ use tokio::time::{Instant, sleep};
 
 use super::recovered::read_entry;
 use crate::kv::Limits;
-use crate::node::membership::SiblingWait;
-use crate::node::membership::lineage::{RestoreLineage, is_client_write};
+use crate::node::core::membership::SiblingWait;
+use crate::node::core::membership::lineage::{RestoreLineage, is_client_write};
 use crate::node::{Node, StopReason};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::Configuration;

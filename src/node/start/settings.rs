@@ -9,12 +9,13 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{DiskId, Index, NodeId};
 
 use super::bootstrap::{bootstrap_error, describe_settings};
-use super::sizes::{NodeSizeLimits, entry_payload_max};
+use super::sizes::NodeSizeLimits;
 use crate::config::{RAFT_TICK, duration_to_ticks};
 use crate::kv::Limits;
 use crate::node::StartError;
+use crate::node::core::replica::ReplicaConfig;
+use crate::node::core::sizes::entry_payload_max;
 use crate::node::options::{NodeOptions, Repair};
-use crate::node::replica::ReplicaConfig;
 use crate::raft::entry::BootstrapEntry;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::raft::{NodeRunId, RaftConfig, Version};

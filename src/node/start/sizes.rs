@@ -3,10 +3,8 @@
 use raftmap_storage::WalOptions;
 
 use super::memory;
-use crate::kv::{Limits, ReadSnapshotLimits};
-use crate::node::tables::sizes::TableSizeLimits;
-use crate::raft::entry::{ENCODED_LIMITS_BYTES_MAX, VOTERS_MAX};
-use crate::raft::membership::configuration::CONFIGURATION_BYTES_MAX;
+use crate::kv::ReadSnapshotLimits;
+use crate::node::core::tables::sizes::TableSizeLimits;
 use crate::wire::peer::ENTRIES_PER_MESSAGE_MAX;
 
 /// Sizes that are not settings, because they suit every node in production. The simulator picks smaller ones.
@@ -118,11 +116,3 @@ const FIRST_SEGMENT_BYTES: u64 = 32 << 10;
 
 /// The upper limit of [`NodeSizeLimits::tail_bytes`].
 const LOG_TAIL_BYTES_MAX: usize = 8 << 20;
-
-/// Room for a bootstrap entry with the maximum number of members.
-const BOOTSTRAP_ENTRY_BYTES_MAX: usize = 8 * VOTERS_MAX + ENCODED_LIMITS_BYTES_MAX + 64;
-
-/// Bytes of the largest entry: its kind and a proposal, the bootstrap entry, or a configuration.
-pub fn entry_payload_max(limits: &Limits) -> usize {
-    limits.proposal_bytes().max(BOOTSTRAP_ENTRY_BYTES_MAX).max(CONFIGURATION_BYTES_MAX) + 1
-}

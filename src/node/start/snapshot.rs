@@ -10,14 +10,14 @@ use raftmap_storage::types::{ClusterId, SnapshotId};
 
 use super::memory;
 use crate::kv::{FootprintEstimate, SnapshotDecoder, StateMachine};
-use crate::node::host::UsageResponse;
+use crate::node::core::effects::UsageResponse;
+use crate::node::core::stop::chain;
+use crate::node::core::tables::memory::{MapUsage, MemoryNeed};
+use crate::node::core::tables::sizes::TableSizeLimits;
 use crate::node::io::process::ProcessRegistration;
+use crate::node::io::snapshot::load::{self, SnapshotLoadError};
+use crate::node::io::snapshot::tables::{self, TableConverter};
 use crate::node::options::Repair;
-use crate::node::snapshot::load::{self, SnapshotLoadError};
-use crate::node::snapshot::tables::{self, TableConverter};
-use crate::node::stop::chain;
-use crate::node::tables::memory::{MapUsage, MemoryNeed};
-use crate::node::tables::sizes::TableSizeLimits;
 use crate::node::{NodeOptions, StartError};
 use crate::raft::membership::configuration::Configuration;
 

@@ -12,8 +12,8 @@ use raftmap_storage::{
     Damage, InspectedLog, LogCheck, OpenError, VerifiedDirectorySummary, VerifiedLogFile, VerifiedTableFile,
 };
 
+use crate::node::io::snapshot::tables::snapshot_needs_tables;
 use crate::node::io::state_files::read_restore_lineage;
-use crate::node::snapshot::tables::snapshot_needs_tables;
 use crate::raft::Incarnation;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::Configuration;

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::kv::{AbortReason, Aborted, Condition, Reply, Transact, Transacted, Transaction, WriteBatch};
+use crate::node::core::sizes::entry_payload_max;
 use crate::node::io::inbox::{Inbox, InboxLimits};
 use crate::node::io::serve::submit_request;
-use crate::node::start::sizes::entry_payload_max;
 
 /// Appends of these values, numbered from 1.
 fn append_batch(session: SessionId, values: &[&str]) -> RequestBody {

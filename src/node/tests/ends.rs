@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::*;
 use crate::node::io::driver::ReplicaDriver;
 use crate::node::io::inbox::{InboxLane, InboxPushError};
-use crate::node::shared::SharedNodeState;
+use crate::node::io::node_state::SharedNodeState;
 
 #[test]
 fn a_stopping_replica_responds_to_all_pending_requests() {

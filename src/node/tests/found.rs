@@ -3,7 +3,7 @@
 use raftmap_storage::types::SnapshotId;
 
 use super::*;
-use crate::node::log::evicted::SegmentJob;
+use crate::node::core::log::evicted::SegmentJob;
 use crate::raft::{Append, EvictedReadError};
 
 fn stale_read_input(id: u64) -> ReplicaInput {

@@ -7,7 +7,7 @@ use crate::kv::{
     ConditionalSelect, SelectResult, SelectTarget, SelectedKey, SnapshotDecoder, SnapshotImage, Transact,
     Transacted, Transaction,
 };
-use crate::node::replica::ReceivedSnapshot;
+use crate::node::core::replica::ReceivedSnapshot;
 use crate::raft::membership::request::{AdminError, AdminRequest, JoinRequest, JoinerWantedRole};
 
 /// A node whose log is empty, and which may begin a cluster of three.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::kv::{Transact, Transaction};
-use crate::node::replica::{BootId, ClockReading, WallClockMapping};
+use crate::node::core::replica::{BootId, ClockReading, WallClockMapping};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 /// A time in 2039.

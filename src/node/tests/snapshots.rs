@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raftmap_storage::types::SnapshotId;
 
 use super::*;
-use crate::node::replica::ReceivedSnapshot;
+use crate::node::core::replica::ReceivedSnapshot;
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Append, RaftStatus};
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::kv::StateMachine;
-use raftmap::node::membership::{
+use raftmap::node::core::membership::{
     LocalHandshake, Membership, MembershipSettings, PeerAdmission, RecoveredMembership,
 };
 use raftmap::raft::Version;

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftmap::node::replica::ReplicaInput;
+use raftmap::node::core::replica::ReplicaInput;
 use raftmap::node::start::open;
 use raftmap::raft::EvictedReadError;
 use raftmap::storage::model::{FaultEffect, FsOperation, ModelFs, ScheduledFsFault};

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use raftmap::kv::SnapshotImage;
-use raftmap::node::log::evicted::SegmentJob;
-use raftmap::node::replica::{BackgroundJob, LogSyncReport, ReplicaInput};
+use raftmap::node::core::log::evicted::SegmentJob;
+use raftmap::node::core::replica::{BackgroundJob, LogSyncReport, ReplicaInput};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::RecoveredLog;
 use raftmap::storage::model::PowerCutEffect;

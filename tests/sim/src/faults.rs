@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raftmap::node::replica::ReplicaInput;
+use raftmap::node::core::replica::ReplicaInput;
 use raftmap::raft::RoleKind;
 use raftmap::storage::model::{FaultEffect, FsOperation, PowerCutEffect, ScheduledFsFault};
 

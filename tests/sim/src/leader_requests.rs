@@ -1,7 +1,7 @@
 //! A node's own requests to the leader, routed as its internal client does: to a known member, and then along redirects.
 
-use raftmap::node::membership::{LeaderResponse, RequestToLeader};
-use raftmap::node::replica::ReplicaInput;
+use raftmap::node::core::membership::{LeaderResponse, RequestToLeader};
+use raftmap::node::core::replica::ReplicaInput;
 use raftmap::raft::membership::request::{AdminError, AdminRequest};
 use raftmap::wire::client::{Refusal, RequestBody, Response, ResponseBody};
 

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
+use raftmap::node::core::membership::RequestToLeader;
+use raftmap::node::core::replica::{ClientId, automatic_quota};
 use raftmap::node::io::serve::submit_request;
-use raftmap::node::membership::RequestToLeader;
-use raftmap::node::replica::{ClientId, automatic_quota};
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::{Address, Configuration, Role};
 use raftmap::raft::membership::request::{AdminError, AdminRequest, JoinerWantedRole};

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raftmap::node::core::membership::{PeerAdmission, PeerEvent, PeerHandshake, SiblingWait};
+use raftmap::node::core::replica::ReplicaInput;
 use raftmap::node::io::inbox::InboxLane;
-use raftmap::node::membership::{PeerAdmission, PeerEvent, PeerHandshake, SiblingWait};
-use raftmap::node::replica::ReplicaInput;
 use raftmap::raft::membership::configuration::Address;
 use raftmap::storage::types::NodeId;
 use raftmap::wire::handshake::{Handshake, PeerNote};

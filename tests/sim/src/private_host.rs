@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use raftmap::clerk::machine::LentMap;
 use raftmap::cluster::ClusterView;
-use raftmap::node::host::{BackgroundJob, HostMeasurements, MembershipEffects, ReplicaEffects};
+use raftmap::node::core::effects::{BackgroundJob, HostMeasurements, MembershipEffects, ReplicaEffects};
+use raftmap::node::core::membership::files::{StateFileError, StateFileWrite};
+use raftmap::node::core::membership::{PeerAdmission, RequestToLeader};
+use raftmap::node::core::replica::{ClientId, ClockReading, ReplicaInput, WallClockAnchor};
+use raftmap::node::core::stop::StopReason;
 use raftmap::node::io::state_files::StateFiles;
-use raftmap::node::membership::files::{StateFileError, StateFileWrite};
-use raftmap::node::membership::{PeerAdmission, RequestToLeader};
-use raftmap::node::replica::{ClientId, ClockReading, ReplicaInput, WallClockAnchor};
-use raftmap::node::stop::StopReason;
 use raftmap::raft::membership::configuration::{Address, Configuration};
 use raftmap::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
 use raftmap::storage::model::ModelFs;

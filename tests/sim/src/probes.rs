@@ -4,9 +4,9 @@
 use std::time::Duration;
 
 use raftmap::Address;
+use raftmap::node::core::membership::AddressProbeResult;
+use raftmap::node::core::replica::ReplicaInput;
 use raftmap::node::io::inbox::InboxLane;
-use raftmap::node::membership::AddressProbeResult;
-use raftmap::node::replica::ReplicaInput;
 
 use crate::net::LinkEnd;
 use crate::setup::node_index_of;

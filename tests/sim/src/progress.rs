@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftmap::node::log::evicted::SegmentJob;
-use raftmap::node::replica::{BackgroundJob, Replica, ReplicaInput};
-use raftmap::node::tables::jobs::{TableEvent, TableJob};
+use raftmap::node::core::log::evicted::SegmentJob;
+use raftmap::node::core::replica::{BackgroundJob, Replica, ReplicaInput};
+use raftmap::node::core::tables::jobs::{TableEvent, TableJob};
 use raftmap::storage::table::Table;
 use raftmap::storage::types::{Index, NodeId};
 

@@ -5,10 +5,12 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use raftmap::QuotaSource;
+use raftmap::node::core::replica::{
+    ClientId, LogSyncReport, ReplicaAdvanceOutcome, ReplicaInput, automatic_quota,
+};
 use raftmap::node::io::inbox::InboxLane;
 use raftmap::node::io::serve::submit_request;
 use raftmap::node::io::state_files::StateFiles;
-use raftmap::node::replica::{ClientId, LogSyncReport, ReplicaAdvanceOutcome, ReplicaInput, automatic_quota};
 use raftmap::raft::{
     BatchNumber, FollowerLogRegression, Incarnation, Message, MessageBody, Outbound, RoleKind, SoftState,
 };

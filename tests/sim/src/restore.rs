@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use raftmap::node::snapshot::save;
+use raftmap::node::io::snapshot::save;
 use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::restore::{AcceptLostWrites, read_sources_on};
 use raftmap::storage::fs::Fs;

@@ -15,9 +15,9 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use raftmap::QuotaSource;
-use raftmap::node::replica::Replica;
+use raftmap::node::core::replica::Replica;
+use raftmap::node::core::tables::sizes::TableSizeLimits;
 use raftmap::node::start::sizes::NodeSizeLimits;
-use raftmap::node::tables::sizes::TableSizeLimits;
 
 pub use self::crowding::Crowding;
 use crate::features::Feature;

@@ -12,8 +12,10 @@ use raftmap::clerk::machine::{
     CallOutcome, ClientAction, ClientMachine, ServerAddress, ServerClusterInfo, ServerId,
 };
 use raftmap::kv::Transacted;
+use raftmap::node::core::replica::{
+    BootId, ClientId, ClockReading, Replica, ReplicaAdvanceOutcome, ReplicaInput,
+};
 use raftmap::node::io::ticker::Ticker;
-use raftmap::node::replica::{BootId, ClientId, ClockReading, Replica, ReplicaAdvanceOutcome, ReplicaInput};
 use raftmap::node::sharing::succession::{Opening, Role, Succession, Vacancy};
 use raftmap::node::sharing::{SESSION_OWNER, host_options};
 use raftmap::node::start::open::open_node;

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::kv::StateMachine;
-use raftmap::node::snapshot::tables::{load_map_with_tables, snapshot_needs_tables};
-use raftmap::node::tables::sizes::TableSizeLimits;
+use raftmap::node::core::tables::sizes::TableSizeLimits;
+use raftmap::node::io::snapshot::tables::{load_map_with_tables, snapshot_needs_tables};
 use raftmap::storage::model::{ModelFs, PowerCutEffect};
 use raftmap::storage::snapshot::{SnapshotError, SnapshotFileReader};
 use raftmap::storage::table::{BlockCache, Table, TableDir, TableError, TableName, tables_covering_index};

@@ -11,8 +11,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use raftmap::kv::{ConditionalSelect, RequestId, SelectResult, SelectTarget, SelectedKey, Transact, WithTtl};
+use raftmap::node::core::replica::{
+    BootId, ClientId, ClockReading, Replica, ReplicaAdvanceOutcome, ReplicaInput,
+};
 use raftmap::node::io::ticker::Ticker;
-use raftmap::node::replica::{BootId, ClientId, ClockReading, Replica, ReplicaAdvanceOutcome, ReplicaInput};
 use raftmap::node::sharing::succession::Opening;
 use raftmap::node::sharing::{SESSION_OWNER, host_options};
 use raftmap::node::start::open::open_node;

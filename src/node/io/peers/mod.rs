@@ -15,10 +15,10 @@ use raftmap_storage::types::NodeId;
 
 pub use self::output::PeerSender;
 use super::inbox::{Inbox, InboxLane, InboxPushError};
-use crate::node::membership::{PeerAdmission, PeerEvent, PeerHandshake, SiblingWait};
-use crate::node::replica::ReplicaInput;
-use crate::node::shared::{ConnectedPeer, SharedNodeState, lock};
-use crate::node::snapshot::receive::{IncomingSnapshot, SnapshotReceiveError, SnapshotReceiver};
+use crate::node::core::membership::{PeerAdmission, PeerEvent, PeerHandshake, SiblingWait};
+use crate::node::core::replica::ReplicaInput;
+use crate::node::io::node_state::{ConnectedPeer, SharedNodeState, lock};
+use crate::node::io::snapshot::receive::{IncomingSnapshot, SnapshotReceiveError, SnapshotReceiver};
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::WILDCARD_DISK_ID;
 use crate::wire::handshake::{Handshake, PeerNote};

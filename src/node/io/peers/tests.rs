@@ -11,8 +11,8 @@ use super::*;
 use crate::kv::{
     Command, KEY_BYTES_MAX, Limits, Page, Pair, RequestId, SessionId, StateMachine, VALUE_BYTES_MAX, Write,
 };
-use crate::node::membership::tests::NodeSetup;
-use crate::node::stop::StopReason;
+use crate::node::core::membership::tests::NodeSetup;
+use crate::node::core::stop::StopReason;
 use crate::raft::Append;
 use crate::raft::{Message, MessageBody};
 use crate::wire::client::{Request, RequestBody, Response, ResponseBody, encode_request, encode_response};

@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::kv::{ReadSnapshotId, ReadSnapshotRequest, ReadSnapshotResponse, ReadSnapshotSelection};
-use crate::node::shared::lock;
+use crate::node::io::node_state::lock;
 use crate::wire::client::{Query, Request, RequestBody, Response, ResponseBody};
 
 /// The longest that a close waits for long reads. The close of a private map may wait as long for a merge.

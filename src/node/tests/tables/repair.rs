@@ -1,7 +1,7 @@
 //! Members whose tables are damaged.
 
 use super::*;
-use crate::node::tables::intake::RefusedSnapshot;
+use crate::node::core::tables::intake::RefusedSnapshot;
 
 impl TableCluster {
     /// Damages a value, and has a stale read find that.

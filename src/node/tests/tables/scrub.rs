@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use super::*;
-use crate::node::stop::StopReason;
+use crate::node::core::stop::StopReason;
 
 /// In ticks.
 const PERIOD_TICKS: u32 = 2_000;

@@ -3,8 +3,8 @@
 use raftmap_storage::snapshot::SnapshotError;
 
 use super::*;
-use crate::node::replica::stall::STALL_TICKS;
-use crate::node::tables::intake::RefusedSnapshot;
+use crate::node::core::replica::stall::STALL_TICKS;
+use crate::node::core::tables::intake::RefusedSnapshot;
 
 impl TableCluster {
     /// What the node says that it waits for, and the causes whose gauges are 1.

@@ -4,7 +4,7 @@ use raftmap_storage::snapshot::parse_file_name;
 use raftmap_storage::table::{MergedTableView, Table};
 
 use super::*;
-use crate::node::snapshot::stream::OutgoingSnapshotStream;
+use crate::node::core::transfers::stream::OutgoingSnapshotStream;
 
 #[test]
 fn a_follower_that_lags_by_a_few_tables_is_sent_the_log() {

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use raftmap::ClusterUuid;
-use raftmap::node::membership::files::decode_commit_file;
+use raftmap::node::core::membership::files::decode_commit_file;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::{AppendOutcome, MessageBody, Outbound};
 use raftmap::storage::model::ModelFs;

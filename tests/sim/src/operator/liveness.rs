@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use raftmap::ClusterUuid;
-use raftmap::node::membership::SiblingWait;
+use raftmap::node::core::membership::SiblingWait;
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::wire::client::RequestBody;

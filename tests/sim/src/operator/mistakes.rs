@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use raftmap::node::replica::ReplicaInput;
+use raftmap::node::core::replica::ReplicaInput;
 use raftmap::raft::membership::request::JoinerWantedRole;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::NodeId;

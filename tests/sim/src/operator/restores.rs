@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftmap::node::snapshot::save;
+use raftmap::node::io::snapshot::save;
 use raftmap::restore::{AcceptLostWrites, read_sources_on};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::model::ModelFs;

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::node::membership::{MemberRecord, PeerHandshake, check_may_quarantine};
+use raftmap::node::core::membership::{MemberRecord, PeerHandshake, check_may_quarantine};
 use raftmap::raft::MessageBody;
 use raftmap::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
 use raftmap::storage::types::{Index, Term};

@@ -1,0 +1,359 @@
+//! Log entries that were evicted from memory, and the queue of reads that fetch them from sealed segments.
+//!
+//! Reading a segment may block on the disk, and so may dropping one whose file is unlinked. Both are [`SegmentJob`]s for a
+//! background thread, one read at a time: a slow disk delays only the work that needs these entries.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use raftmap_storage::SealedSegment;
+use raftmap_storage::types::{Entry, Index};
+
+use crate::node::core::effects::ReplicaInput;
+use crate::raft::{EvictedEntries, EvictedReadError};
+
+/// Maximum of queued reads, enough for one per member and one for the map. A read that does not fit is retried after the next
+/// one.
+const QUEUED_LOG_READS_MAX: usize = 16;
+
+/// The sealed segments, each with the range of it that is still part of the log.
+#[derive(Debug)]
+pub struct EvictedLogReader {
+    /// Keyed by the segment's last valid entry.
+    segments: BTreeMap<Index, Arc<SealedSegment>>,
+    /// Pending reads, in request order.
+    queued_reads: VecDeque<QueuedLogRead>,
+    /// The latest result. It is dropped unless the next `Ready` takes it.
+    last_result: Option<(EvictedRange, Vec<Entry>)>,
+    /// Obsolete segments, to be dropped in the background.
+    obsolete_segments: Vec<Arc<SealedSegment>>,
+}
+
+/// Where a read begins, and how many payload bytes it may bring.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct EvictedRange {
+    from: Index,
+    bytes_max: usize,
+}
+
+#[derive(Debug)]
+struct QueuedLogRead {
+    request: EvictedRange,
+    /// `None` while it is being read.
+    unstarted: Option<SegmentRead>,
+    /// The log was truncated since the request, so the result may hold removed entries.
+    is_stale: bool,
+}
+
+/// An entry that cannot be read back.
+#[derive(Debug)]
+pub struct UnreadableEntry {
+    /// Its index.
+    pub from: Index,
+    /// The cause.
+    pub error: EvictedReadError,
+}
+
+/// Work that may block on the disk.
+#[derive(Debug)]
+pub enum SegmentJob {
+    /// Read entries and report [`ReplicaInput::EvictedRead`].
+    Read(SegmentRead),
+    /// Drop the segments: the file system frees an unlinked file when its last handle closes.
+    DropSegments(Vec<Arc<SealedSegment>>),
+}
+
+/// A range of entries to read. It holds their segments, so compaction meanwhile does not affect it.
+#[derive(Debug)]
+pub struct SegmentRead {
+    segments: BTreeMap<Index, Arc<SealedSegment>>,
+    request: EvictedRange,
+    through: Index,
+}
+
+impl SegmentJob {
+    /// Runs the job, blocking on the disk. Returns the input for the replica, if any.
+    pub fn run(self) -> Option<ReplicaInput> {
+        match self {
+            Self::Read(reading) => Some(ReplicaInput::EvictedRead(reading.run())),
+            Self::DropSegments(segments) => {
+                drop(segments);
+                None
+            }
+        }
+    }
+}
+
+impl SegmentRead {
+    fn run(self) -> Result<Vec<Entry>, EvictedReadError> {
+        let Self { segments, request: EvictedRange { from, bytes_max }, through } = self;
+        let mut entries = Vec::new();
+        let mut bytes = 0;
+        let mut index = from;
+        while index <= through {
+            let (last, segment) = segments.range(index..).next().ok_or_else(|| {
+                EvictedReadError::from_store_error(format!("no sealed segment holds entry {index}"))
+            })?;
+            for entry in segment.entries(index..=through.min(*last)) {
+                let entry = match entry {
+                    Ok(entry) => entry,
+                    Err(error) if entries.is_empty() => {
+                        return Err(EvictedReadError::from_store_error(error));
+                    }
+                    Err(_) => return Ok(entries), // the next read reports this error
+                };
+                bytes += entry.payload.len();
+                if bytes > bytes_max && !entries.is_empty() {
+                    return Ok(entries);
+                }
+                index = entry.position.index.next();
+                entries.push(entry);
+            }
+        }
+        Ok(entries)
+    }
+}
+
+impl EvictedLogReader {
+    /// Starts with the segments found at opening, oldest first.
+    pub fn new(segments: Vec<Arc<SealedSegment>>) -> Self {
+        let mut evicted = Self {
+            segments: BTreeMap::new(),
+            queued_reads: VecDeque::new(),
+            last_result: None,
+            obsolete_segments: Vec::new(),
+        };
+        for segment in segments {
+            evicted.add_segment(segment);
+        }
+        evicted
+    }
+
+    /// Adds a newly sealed segment.
+    pub fn add_segment(&mut self, segment: Arc<SealedSegment>) {
+        if segment.first() > segment.last() {
+            return;
+        }
+        // An overlap with an earlier segment means a truncation: the earlier segment is valid only up to the overlap.
+        let mut cut = self.segments.split_off(&segment.first()).into_values();
+        if let Some(evicted) = cut.next() {
+            if evicted.first() < segment.first() {
+                self.segments.insert(segment.first().prev(), evicted);
+            } else {
+                self.obsolete_segments.push(evicted);
+            }
+        }
+        self.obsolete_segments.extend(cut);
+        self.segments.insert(segment.last(), segment);
+    }
+
+    /// Drops the segments that end at or before `through`, whose entries are no longer needed.
+    pub fn drop_segments_through(&mut self, through: Index) {
+        if self.segments.first_key_value().is_some_and(|(last, _)| *last <= through) {
+            let kept = self.segments.split_off(&through.next());
+            self.obsolete_segments.extend(std::mem::replace(&mut self.segments, kept).into_values());
+        }
+    }
+
+    /// The log was truncated: cached and pending reads are stale.
+    pub fn on_log_truncated(&mut self) {
+        self.last_result = None;
+        for wanted in self.queued_reads.iter_mut() {
+            wanted.is_stale = true;
+        }
+    }
+
+    /// The running read has finished. All waiting readers then repeat their requests.
+    ///
+    /// # Errors
+    /// The read failed, and the entries are still part of the log.
+    pub fn on_read_finished(
+        &mut self,
+        entries: Result<Vec<Entry>, EvictedReadError>,
+    ) -> Result<(), UnreadableEntry> {
+        self.last_result = None;
+        if let Some(QueuedLogRead { request, .. }) =
+            self.queued_reads.pop_front().filter(|wanted| !wanted.is_stale)
+        {
+            let entries = entries.map_err(|error| UnreadableEntry { from: request.from, error })?;
+            self.last_result = Some((request, entries));
+        }
+        Ok(())
+    }
+
+    /// The background jobs to start now. Call after each `Ready`.
+    pub fn take_jobs(&mut self) -> impl Iterator<Item = SegmentJob> + use<> {
+        self.last_result = None;
+        let gone = std::mem::take(&mut self.obsolete_segments);
+        let let_go = (!gone.is_empty()).then_some(SegmentJob::DropSegments(gone));
+        self.take_next_read().into_iter().chain(let_go)
+    }
+
+    /// The read at the front of the queue, if it has not been started.
+    pub fn take_next_read(&mut self) -> Option<SegmentJob> {
+        self.queued_reads.front_mut().and_then(|wanted| wanted.unstarted.take()).map(SegmentJob::Read)
+    }
+
+    fn prepare_read(&self, request: EvictedRange, through: Index) -> SegmentRead {
+        let last = self.segments.range(through..).next().map_or(through, |(last, _)| *last);
+        let segments =
+            self.segments.range(request.from..=last).map(|(last, segment)| (*last, segment.clone()));
+        SegmentRead { segments: segments.collect(), request, through }
+    }
+}
+
+impl EvictedEntries for EvictedLogReader {
+    fn read(
+        &mut self,
+        from: Index,
+        through: Index,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Entry>>, EvictedReadError> {
+        let request = EvictedRange { from, bytes_max };
+        if let Some((_, entries)) = self.last_result.as_ref().filter(|(here, _)| *here == request) {
+            return Ok(Some(entries.clone()));
+        }
+        if self.queued_reads.len() < QUEUED_LOG_READS_MAX
+            && self.queued_reads.iter().all(|wanted| wanted.request != request)
+        {
+            let unstarted = Some(self.prepare_read(request, through));
+            self.queued_reads.push_back(QueuedLogRead { request, unstarted, is_stale: false });
+        }
+        Ok(None)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use raftmap_storage::os::OsFs;
+    use raftmap_storage::types::{Batch, ClusterId, HardState, NodeId, Position, Term};
+    use raftmap_storage::{DataDirIdentity, Wal, WalOptions};
+
+    use super::*;
+
+    const PAYLOAD: usize = 500;
+
+    /// A log of 64 KiB segments, which hold some 120 entries each.
+    fn open_log(dir: &std::path::Path) -> Wal<OsFs> {
+        let identity = DataDirIdentity { cluster: ClusterId([1; 16]), node: NodeId(1) };
+        let options = WalOptions::new(Some(1_000), 512);
+        let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).expect("opens");
+        let hard_state = Some(HardState { term: Term(2), vote: None });
+        wal.push(1, Batch { hard_state, ..Batch::default() }).expect("queued");
+        wal
+    }
+
+    fn entries(indexes: std::ops::RangeInclusive<u64>, term: u64) -> Vec<Entry> {
+        indexes.map(|index| Entry::new(Position::new(index, term), Bytes::from(vec![7; PAYLOAD]))).collect()
+    }
+
+    fn write(wal: &mut Wal<OsFs>, evicted: &mut EvictedLogReader, number: u64, batch: Batch) {
+        wal.push(number, batch).expect("queued");
+        while wal.queued() {
+            let synced = wal.sync().expect("synced");
+            if let Some(segment) = synced.sealed {
+                evicted.add_segment(segment);
+            }
+            while let Some(job) = wal.next_maintenance_job() {
+                wal.finish_maintenance_job(job.run().expect("done")).expect("taken");
+            }
+        }
+    }
+
+    /// Requests the entries, runs the read job, and requests them again.
+    fn read(
+        evicted: &mut EvictedLogReader,
+        from: u64,
+        through: u64,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, EvictedReadError> {
+        let request = |evicted: &mut EvictedLogReader| evicted.read(Index(from), Index(through), bytes_max);
+        assert!(request(evicted)?.is_none(), "the read has not run yet");
+        for read_job in evicted.take_jobs() {
+            if let Some(ReplicaInput::EvictedRead(entries)) = read_job.run() {
+                evicted.on_read_finished(entries).map_err(|unreadable| unreadable.error)?;
+            }
+        }
+        Ok(request(evicted)?.expect("the read has finished"))
+    }
+
+    fn read_terms(evicted: &mut EvictedLogReader, from: u64, through: u64) -> Vec<u64> {
+        let entries = read(evicted, from, through, usize::MAX).expect("is there");
+        let indexes: Vec<u64> = entries.iter().map(|entry| entry.position.index.0).collect();
+        assert_eq!(indexes, (from..=through).collect::<Vec<_>>());
+        entries.iter().map(|entry| entry.position.term.0).collect()
+    }
+
+    #[test]
+    fn evicted_entries_are_read_across_segments_up_to_the_byte_limit() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut wal = open_log(dir.path());
+        let mut evicted = EvictedLogReader::new(vec![]);
+        write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
+        assert!(evicted.segments.len() >= 3, "{}", evicted.segments.len());
+        assert_eq!(read_terms(&mut evicted, 1, 300), vec![1; 300]);
+        assert_eq!(read(&mut evicted, 5, 300, 3 * PAYLOAD).expect("is there").len(), 3);
+        assert_eq!(read(&mut evicted, 5, 300, 1).expect("one always fits").len(), 1);
+        assert!(read(&mut evicted, 399, 400, usize::MAX).is_err(), "not sealed yet");
+    }
+
+    #[test]
+    fn a_read_of_evicted_entries_skips_entries_that_a_truncation_replaced() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut wal = open_log(dir.path());
+        let mut evicted = EvictedLogReader::new(vec![]);
+        write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=130, 1), ..Batch::default() });
+        let truncate = Some(Position::new(100, 1));
+        write(
+            &mut wal,
+            &mut evicted,
+            3,
+            Batch { truncate, entries: entries(101..=600, 2), ..Batch::default() },
+        );
+        assert_eq!(read_terms(&mut evicted, 50, 100), vec![1; 51]);
+        assert_eq!(read_terms(&mut evicted, 101, 200), vec![2; 100]);
+        evicted.drop_segments_through(Index(300));
+        assert!(read(&mut evicted, 10, 20, usize::MAX).is_err(), "in the snapshot");
+        evicted.on_log_truncated();
+        assert_eq!(read_terms(&mut evicted, 301, 310), vec![2; 10]);
+    }
+
+    /// Two lagging members and the map repeat their requests while the reads run one at a time.
+    #[test]
+    fn queued_reads_of_evicted_entries_run_once_each_in_order_despite_compaction() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let mut wal = open_log(dir.path());
+        let mut evicted = EvictedLogReader::new(vec![]);
+        write(&mut wal, &mut evicted, 2, Batch { entries: entries(1..=400, 1), ..Batch::default() });
+        let request = |evicted: &mut EvictedLogReader, from: u64| {
+            let found = evicted.read(Index(from), Index(300), PAYLOAD).expect("can be read");
+            found.map(|entries| entries.iter().map(|entry| entry.position.index.0).collect::<Vec<_>>())
+        };
+        for from in [7, 9, 7, 9] {
+            assert_eq!(request(&mut evicted, from), None);
+        }
+        for turn in [7, 9] {
+            let Some(SegmentJob::Read(reading)) = evicted.take_jobs().next() else {
+                panic!("nothing to read")
+            };
+            assert_eq!(evicted.take_jobs().count(), 0, "one read at a time");
+            evicted.drop_segments_through(Index(300));
+            evicted.on_read_finished(reading.run()).expect("can be read");
+            assert_eq!(request(&mut evicted, turn), Some(vec![turn]));
+        }
+        assert_eq!(evicted.take_jobs().count(), 0, "each is read once");
+        // A read that ends after a truncation may hold truncated entries.
+        assert_eq!(request(&mut evicted, 301), None);
+        let Some(SegmentJob::Read(reading)) = evicted.take_jobs().next() else { panic!("nothing to read") };
+        evicted.on_log_truncated();
+        evicted.on_read_finished(reading.run()).expect("can be read");
+        assert_eq!(request(&mut evicted, 301), None);
+        // A read that fails after a truncation may have failed on truncated entries.
+        assert_eq!(evicted.take_jobs().count(), 1);
+        evicted.on_log_truncated();
+        evicted
+            .on_read_finished(Err(EvictedReadError::from_store_error("damaged")))
+            .expect("the entries were truncated");
+    }
+}

@@ -1,0 +1,108 @@
+//! How this node learns its cluster's id from the log or from a snapshot, and records it in `CLUSTER`.
+
+use raftmap_storage::types::{Entry, NodeId};
+
+use super::files::{ClusterRecord, StateFileError, StateFileWrite};
+use super::{Membership, id_entry};
+use crate::kv::StateMachine;
+use crate::node::core::effects::MembershipEffects;
+use crate::node::core::stop::StopReason;
+use crate::raft::Raft;
+use crate::raft::membership::configuration::ClusterUuid;
+use crate::wire::cluster::CommittedEntryFingerprint;
+
+impl Membership {
+    /// The cluster id, once this node knows that it is committed.
+    pub fn cluster_id(&self) -> Option<ClusterUuid> {
+        self.admission.log.cluster_id
+    }
+
+    /// The cluster id that this node would propose, while the log has none and no command either.
+    pub fn cluster_id_to_propose(&self) -> Option<ClusterUuid> {
+        if self.cluster_id().is_none() { self.proposed_cluster_id } else { None }
+    }
+
+    /// This command is applied to `map` next: it may be the one that gives the cluster its id.
+    pub fn learn_cluster_id(
+        &mut self,
+        entry: &Entry,
+        map: &StateMachine,
+        raft: &mut Raft,
+        host: &mut impl MembershipEffects,
+    ) {
+        if self.admission.has_no_writes_since_restore() {
+            self.note_client_write(entry, map);
+        }
+        if self.has_writes && self.proposed_cluster_id.is_none() && !id_entry::has_applied_nothing(map) {
+            return;
+        }
+        match crate::raft::entry::command_body(&entry.payload)
+            .and_then(|body| id_entry::cluster_id_in_command(map, &body))
+        {
+            Some(id) if self.cluster_id().is_none() => {
+                self.update_cluster_record(host, |record| {
+                    record.id = Some(id);
+                    record.id_entry = Some(CommittedEntryFingerprint::of(entry));
+                });
+            }
+            Some(_) => {}
+            None => self.has_writes = true,
+        }
+        self.proposed_cluster_id = None;
+        self.refresh_from_raft(raft, host);
+        raft.set_cluster_id(self.cluster_id());
+    }
+
+    /// A snapshot from this leader has replaced the map. At cluster version 1 it has no cluster id, so the leader's is adopted.
+    pub fn adopt_snapshot_cluster_id(
+        &mut self,
+        leader: NodeId,
+        map: &StateMachine,
+        raft: &mut Raft,
+        host: &mut impl MembershipEffects,
+    ) {
+        self.has_writes |= id_entry::has_applied_client_command(map);
+        let theirs = self.admission.connected_peer(leader).and_then(|contact| contact.handshake.cluster_id());
+        if !id_entry::has_applied_nothing(map) {
+            self.proposed_cluster_id = None;
+            if self.cluster_id().is_none() && raft.configuration().cluster_id().is_none() && theirs.is_some()
+            {
+                self.update_cluster_record(host, |record| record.id = theirs);
+            }
+        }
+        self.refresh_from_raft(raft, host);
+        raft.set_cluster_id(self.cluster_id().or(self.proposed_cluster_id));
+    }
+
+    pub(super) fn has_heard_of_cluster(&self) -> bool {
+        self.cluster_record.is_some() || self.quarantine.is_some()
+    }
+
+    /// Updates or creates `CLUSTER`.
+    pub(super) fn update_cluster_record(
+        &mut self,
+        host: &mut impl MembershipEffects,
+        change: impl FnOnce(&mut ClusterRecord),
+    ) {
+        let mut record = self.cluster_record.clone().unwrap_or_default();
+        change(&mut record);
+        if self.cluster_record.as_ref() != Some(&record) {
+            self.cluster_record = Some(record);
+            self.record_needs_storing = true;
+            self.store_cluster_record(host);
+        }
+    }
+
+    pub(super) fn store_cluster_record(&mut self, host: &mut impl MembershipEffects) {
+        let Some(record) = self.cluster_record.clone() else { return };
+        if !self.record_needs_storing {
+            return;
+        }
+        match host.store_state_file(StateFileWrite::Cluster(record)) {
+            Ok(()) => self.record_needs_storing = false,
+            // A full disk is no reason to stop: the log has the same id.
+            Err(StateFileError::NoSpace) => {}
+            Err(StateFileError::Failed(why)) => self.fault = Some(StopReason::Storage(why)),
+        }
+    }
+}

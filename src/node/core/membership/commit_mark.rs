@@ -1,0 +1,201 @@
+//! The commit mark: an entry that this node knew to be committed is not truncated after a restart.
+//!
+//! Raft does not persist the commit index, and need not while data directories keep what they have synced. If one was rolled
+//! back, a leader can be elected that lacks a committed entry, or has another one under the same index and term. So the node
+//! writes a recent committed entry's position and checksum to `COMMIT`, and after a restart follows a leader only once it has
+//! confirmed the entry. If the leader lacks the entry, this node may hold the last copy, and is fenced.
+//!
+//! The mark has two limits. A leader that has compacted the entry can compare only its term. And once the node has applied the
+//! entry again, later leaders are compared by terms alone, as in any run.
+
+use raftmap_storage::types::{Entry, Index, NodeId, Term};
+
+use super::Membership;
+use super::files::StateFileWrite;
+use crate::node::core::effects::MembershipEffects;
+use crate::node::core::stop::{StopReason, chain};
+use crate::raft::{EntryLookup, EvictedEntries, Incarnation, Message, MessageBody, Raft, RoleKind};
+use crate::wire::cluster::CommittedEntryFingerprint;
+use crate::wire::handshake::PeerNote;
+
+/// Ticks between two writes of `COMMIT`. None is synced, and no client waits for one.
+const COMMIT_FILE_WRITE_INTERVAL_TICKS: u64 = 10;
+
+/// The marks of one run.
+#[derive(Debug, Default)]
+pub(super) struct CommitMarkTracker {
+    /// The mark that this run started with, until this node knows again that the entry is committed.
+    unconfirmed: Option<CommittedEntryFingerprint>,
+    /// The latest append from a leader that has not confirmed the mark yet.
+    held_append: Option<(Incarnation, Message)>,
+    /// The latest entry that was applied.
+    applied: Option<CommittedEntryFingerprint>,
+    /// An applied entry to record once it is durable here. Under load the latest applied entry may never be durable in time.
+    awaiting_sync: Option<CommittedEntryFingerprint>,
+    /// The mark that this run last wrote to `COMMIT`.
+    written: Option<CommittedEntryFingerprint>,
+}
+
+impl CommitMarkTracker {
+    /// The marks of a run that starts with this one, whose entry is in the log.
+    pub(super) fn new(mark: Option<CommittedEntryFingerprint>) -> Self {
+        Self { unconfirmed: mark, ..Self::default() }
+    }
+
+    /// Whether `COMMIT` has the latest mark.
+    pub(super) fn is_latest_mark_stored(&self) -> bool {
+        self.written == self.applied
+    }
+
+    /// The latest entry that was applied in its own term.
+    pub(super) fn own_term_applied_index(&self) -> Option<Index> {
+        self.applied.map(|mark| mark.position.index)
+    }
+}
+
+impl Membership {
+    /// Records the last entry just applied, while this node is in `term`.
+    pub fn advance_commit_mark(&mut self, last: &Entry, term: Term) {
+        let marks = &mut self.commit_marks;
+        marks.unconfirmed.take_if(|mark| mark.position.index <= last.position.index);
+        // An entry of an earlier term may be missing from a deposed leader of a term in between (Raft paper, Figure 8).
+        if last.position.term == term {
+            marks.applied = Some(CommittedEntryFingerprint::of(last));
+        }
+    }
+
+    pub(super) fn maybe_store_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
+        if self.now_tick.is_multiple_of(COMMIT_FILE_WRITE_INTERVAL_TICKS) {
+            self.store_commit_mark(false, raft, host);
+        }
+    }
+
+    /// Syncs the mark at a graceful shutdown.
+    pub fn sync_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
+        self.store_commit_mark(true, raft, host);
+    }
+
+    fn store_commit_mark(&mut self, sync: bool, raft: &Raft, host: &mut impl MembershipEffects) {
+        let marks = &mut self.commit_marks;
+        let is_durable = |mark: &CommittedEntryFingerprint| mark.position.index <= raft.durable_index();
+        let durable = marks.applied.filter(is_durable).or(marks.awaiting_sync.filter(is_durable));
+        if durable.is_some() || marks.awaiting_sync.is_none() {
+            marks.awaiting_sync = marks.applied;
+        }
+        let due = if sync {
+            durable.or(marks.written)
+        } else {
+            durable.filter(|mark| marks.written != Some(*mark))
+        };
+        if let Some(mark) = due
+            && self.admission.uses_handshake_extension()
+        {
+            marks.written = Some(mark);
+            let _nothing_depends_on_it = host.store_state_file(StateFileWrite::Commit { mark, sync });
+        }
+    }
+
+    /// The mark, if `peer` can confirm it and has not yet.
+    fn commit_mark_unconfirmed_by(&self, peer: NodeId) -> Option<CommittedEntryFingerprint> {
+        let mark = self.commit_marks.unconfirmed?;
+        let peer = self.admission.peers.get(peer).filter(|peer| !peer.has_confirmed_mark)?;
+        peer.contact.as_ref()?.extension().map(|_| mark)
+    }
+
+    /// Asks a peer to confirm the mark. Returns whether this node needs the response before it follows that peer.
+    pub fn request_commit_mark_confirmation(&self, peer: NodeId, host: &mut impl MembershipEffects) -> bool {
+        let mark = self.commit_mark_unconfirmed_by(peer);
+        if let Some(mark) = mark {
+            host.send_peer_control_message(peer, PeerNote::CompareMark(mark));
+        }
+        mark.is_some()
+    }
+
+    /// The message, unless it is from a leader that has yet to confirm the mark.
+    pub(super) fn hold_until_confirmed(
+        &mut self,
+        from: Incarnation,
+        message: Message,
+        host: &mut impl MembershipEffects,
+    ) -> Option<Message> {
+        let Some(mark) = self.commit_marks.unconfirmed else { return Some(message) };
+        let leads = matches!(message.body, MessageBody::Append(_) | MessageBody::Heartbeat { .. })
+            && message.term >= mark.position.term;
+        if !leads || !self.request_commit_mark_confirmation(from.id, host) {
+            return Some(message);
+        }
+        if matches!(message.body, MessageBody::Append(_)) {
+            self.commit_marks.held_append = Some((from, message));
+        }
+        None
+    }
+
+    /// Responds to peers that asked to confirm a mark, unless the entry is still being read from disk.
+    pub fn confirm_commit_marks(
+        &mut self,
+        raft: &Raft,
+        evicted: &mut dyn EvictedEntries,
+        host: &mut impl MembershipEffects,
+    ) {
+        let asked = self.admission.peers.iter().filter_map(|(id, peer)| Some((id, peer.mark_to_compare?)));
+        for (peer, mark) in asked.collect::<Vec<_>>() {
+            let is_absent = match raft.look_up_entry(mark.position, evicted) {
+                Ok(EntryLookup::Reading) => continue,
+                Ok(EntryLookup::Entry(checksum)) => checksum != mark.checksum,
+                Ok(EntryLookup::Absent) => true,
+                Ok(EntryLookup::Compacted) => false,
+                Err(error) => return self.fault = Some(StopReason::Storage(chain(&error))),
+            };
+            let state = raft.soft_state();
+            let leads = (state.role == RoleKind::Leader).then_some(state.term);
+            self.peer_mut(peer).mark_to_compare = None;
+            host.send_peer_control_message(
+                peer,
+                PeerNote::MarkCompared { mark, is_absent, leader_term: leads },
+            );
+        }
+    }
+
+    /// A peer's log has the entry of `mark`.
+    pub(super) fn on_commit_mark_confirmed(
+        &mut self,
+        peer: NodeId,
+        mark: CommittedEntryFingerprint,
+        raft: &mut Raft,
+    ) {
+        if self.commit_mark_unconfirmed_by(peer) != Some(mark) {
+            return;
+        }
+        self.peer_mut(peer).has_confirmed_mark = true;
+        if let Some((from, message)) = self.commit_marks.held_append.take_if(|(from, _)| from.id == peer) {
+            raft.step(from, message);
+        }
+    }
+
+    /// The leader of `term` lacks the entry of `mark`.
+    pub(super) fn on_commit_mark_contradicted(
+        &mut self,
+        leader: NodeId,
+        term: Term,
+        mark: CommittedEntryFingerprint,
+        host: &mut impl MembershipEffects,
+    ) {
+        if self.commit_mark_unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
+            return;
+        }
+        // A cluster that is still bootstrapping is refused once it has its own id. Until then its leader is not followed.
+        let has_id = self
+            .admission
+            .connected_peer(leader)
+            .is_some_and(|contact| contact.handshake.cluster_id().is_some());
+        if has_id || self.cluster_id().is_none() {
+            let position = mark.position;
+            let why = format!(
+                "entry {position} of this log is committed, and node {leader}, which the others have elected, lacks it: another \
+                 member's data directory was rolled back, and this one may hold the last copy of acknowledged writes; to \
+                 recover them, restore from this directory alone"
+            );
+            self.fence(&why, host);
+        }
+    }
+}

@@ -1,0 +1,344 @@
+//! Handles handshakes, notes and disconnects of peers.
+
+use std::sync::Arc;
+
+use raftmap_storage::types::NodeId;
+
+use super::Membership;
+use super::admission::{HandshakeRefusal, HandshakeRefusalCause, legacy};
+use super::files::{PeerStartRecord, StateFileWrite};
+use super::peers::{ConnectionState, Peer, PeerHandshake};
+use crate::node::core::effects::MembershipEffects;
+use crate::node::core::stop::StopReason;
+use crate::raft::membership::configuration::Address;
+use crate::raft::{EvictedEntries, Incarnation, Message, Raft};
+use crate::wire::handshake::PeerNote;
+use crate::wire::table_report::MemberTableReport;
+
+/// Ticks after which a refusal expires, unless another handshake renews it. The longest pause between two dials is 16 s.
+const HANDSHAKE_REFUSAL_TTL_TICKS: u64 = 2_000;
+/// Ticks before the same error about one peer is logged again.
+const PEER_ERROR_LOG_INTERVAL_TICKS: u64 = 6_000;
+
+/// What the network reports of a peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerEvent {
+    /// Both sides have admitted each other. The peer's messages follow.
+    Connected(PeerHandshake),
+    /// The network has refused this handshake, by its copy of the admission.
+    Refused(PeerHandshake, HandshakeRefusal),
+    /// This node has dialled a peer that it would admit. A connection may follow.
+    Dialled(PeerHandshake),
+    /// A node has answered at this address after `--join`. The event for its handshake, if there was one, came before.
+    SeedAnswered(Address),
+    /// A node with this node's own id has answered at this address after `--join`.
+    SeedAnsweredWithOwnId(Address),
+    /// The connection to this peer has ended.
+    Disconnected(NodeId),
+    /// A connected peer has sent a note.
+    Note(NodeId, PeerNote),
+}
+
+impl Membership {
+    /// Handles an event from the network.
+    pub fn on_peer_event(
+        &mut self,
+        event: PeerEvent,
+        raft: &mut Raft,
+        evicted: &mut dyn EvictedEntries,
+        host: &mut impl MembershipEffects,
+    ) {
+        if let PeerEvent::Connected(contact) | PeerEvent::Refused(contact, _) | PeerEvent::Dialled(contact) =
+            &event
+        {
+            self.record_separately_restored_cluster(contact);
+        }
+        match event {
+            PeerEvent::Dialled(contact) => self.record_dialled_cluster(&contact, host),
+            PeerEvent::SeedAnswered(address) => self.on_seed_answered(&address),
+            PeerEvent::SeedAnsweredWithOwnId(address) => self.probe_same_id_seed(address, host),
+            PeerEvent::Connected(contact) => self.on_connected(contact, raft, host),
+            PeerEvent::Refused(contact, refusal) => {
+                self.on_handshake_refused(&contact, refusal, host);
+                self.adopt_cluster_name(&contact, raft, host);
+            }
+            PeerEvent::Disconnected(id) if self.admission.connected_peer(id).is_some() => {
+                self.peer_mut(id).connection = ConnectionState::Down;
+            }
+            PeerEvent::Disconnected(_) => {}
+            PeerEvent::Note(id, note) => self.on_peer_control_message(id, note, raft, evicted, host),
+        }
+        self.apply_bootstrap_decision(raft, host);
+        self.resolve_restored_sibling_conflicts(raft, host);
+        self.refresh_from_raft(raft, host);
+    }
+
+    /// The message, if it may be passed to Raft.
+    pub fn filter_message(
+        &mut self,
+        from: Incarnation,
+        message: Message,
+        host: &mut impl MembershipEffects,
+    ) -> Option<Message> {
+        if self.accepts_messages_from(from.id) {
+            self.hold_until_confirmed(from, message, host)
+        } else {
+            None
+        }
+    }
+
+    /// Whether messages from this peer are accepted.
+    pub fn accepts_messages_from(&self, peer: NodeId) -> bool {
+        !self.is_suspended_as_duplicate
+            && self
+                .admission
+                .peers
+                .get(peer)
+                .is_none_or(|peer| peer.connection != ConnectionState::ClosedByUs)
+    }
+
+    /// Whether a leader's messages for this member would reach a replaced incarnation. That node would follow forever and hold
+    /// the connection; without messages it asks the leader, and learns that it was replaced.
+    pub fn is_replaced_incarnation_connected(&self, member: NodeId) -> bool {
+        self.replaced_peers.contains(&member)
+    }
+
+    fn on_connected(&mut self, contact: PeerHandshake, raft: &mut Raft, host: &mut impl MembershipEffects) {
+        let id = contact.id;
+        let hello = contact.hello();
+        let max_protocol = hello.protocol_max;
+        let peer = self.peer_mut(id);
+        peer.connection = ConnectionState::Down;
+        peer.has_confirmed_mark = false;
+        peer.mark_to_compare = None;
+        if !self.admit_connection(&contact, host) {
+            return;
+        }
+        raft.on_peer_connected(contact.incarnation(), max_protocol, contact.socket);
+        raft.set_peer_declines_leadership(id, hello.declines_leadership());
+        if contact.extension().is_some() {
+            // The handshake that the network sent may be from before this node's latest change.
+            self.resend_handshake(&contact, host);
+            self.request_commit_mark_confirmation(id, host);
+        }
+    }
+
+    /// Sends this node's current handshake to a connected peer, if the peer supports notes.
+    pub(super) fn resend_handshake(&self, peer: &PeerHandshake, host: &mut impl MembershipEffects) {
+        if peer.extension().is_some() {
+            host.send_peer_control_message(
+                peer.id,
+                PeerNote::Handshake(Box::new(self.admission.handshake_for(peer.id, peer.socket))),
+            );
+        }
+    }
+
+    fn on_peer_control_message(
+        &mut self,
+        id: NodeId,
+        note: PeerNote,
+        raft: &mut Raft,
+        evicted: &mut dyn EvictedEntries,
+        host: &mut impl MembershipEffects,
+    ) {
+        let Some(contact) = self.admission.connected_peer(id) else { return };
+        match note {
+            PeerNote::Handshake(handshake) if handshake.hello.disk == contact.hello().disk => {
+                self.admit_connection(
+                    &PeerHandshake { handshake: Arc::from(handshake), ..contact.clone() },
+                    host,
+                );
+            }
+            PeerNote::Handshake(_) => {}
+            PeerNote::CompareMark(mark) => {
+                self.peer_mut(id).mark_to_compare = Some(mark);
+                self.confirm_commit_marks(raft, evicted, host);
+            }
+            PeerNote::MarkCompared { mark, is_absent: false, .. } => {
+                self.on_commit_mark_confirmed(id, mark, raft)
+            }
+            PeerNote::MarkCompared { mark, leader_term: Some(term), .. } => {
+                self.on_commit_mark_contradicted(id, term, mark, host)
+            }
+            PeerNote::MarkCompared { leader_term: None, .. } => {}
+            PeerNote::Tables(report) => self.record_peer_disk_space(&contact.clone(), report, host),
+        }
+    }
+
+    /// Checks the handshake of an established connection, and records it or closes the connection.
+    fn admit_connection(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) -> bool {
+        if let Err(refusal) = self.admission.recheck_peer(contact) {
+            self.peer_mut(contact.id).connection = ConnectionState::ClosedByUs;
+            host.disconnect(contact.id, &refusal.message);
+            self.on_handshake_refused(contact, refusal, host);
+            return false;
+        }
+        self.record_peer_start(contact, host);
+        self.learn_restore_base(contact, host);
+        let peer = self.peer_mut(contact.id);
+        peer.contact = Some(contact.clone());
+        peer.connection = ConnectionState::Up;
+        peer.last_refusal = None;
+        true
+    }
+
+    /// Checks every established connection again: this node's log has changed, or it now stands back.
+    pub(super) fn recheck_connections(&mut self, host: &mut impl MembershipEffects) {
+        for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
+            self.admit_connection(&contact, host);
+        }
+    }
+
+    /// Records the peer's data directory. An empty one is not recorded: the peer must learn, also after a restart, that it had
+    /// another one before.
+    fn record_peer_start(&mut self, contact: &PeerHandshake, host: &mut impl MembershipEffects) {
+        let theirs = contact.hello();
+        if !theirs.has_log() {
+            return;
+        }
+        let is_confirmed = contact.extension().is_none() || self.admission.is_same_cluster(contact).is_some();
+        let memory = contact.extension().and_then(|extension| extension.memory);
+        let peer = self.peer_mut(contact.id);
+        // Until the peer reports it anew, or each of its restarts would lower the quota for a moment.
+        let is_same =
+            |before: &PeerStartRecord| before.disk == theirs.disk && theirs.protocol_max.allows_tables();
+        let disk_space = peer.last_start.filter(is_same).and_then(|before| before.disk_space);
+        let last_start = PeerStartRecord { disk: theirs.disk, boot: theirs.boot, memory, disk_space };
+        let before = peer.last_start.replace(last_start);
+        peer.is_unconfirmed = !is_confirmed && (before.is_none() || peer.is_unconfirmed);
+        if before == Some(last_start) {
+            return;
+        }
+        let before = before.filter(|before| PeerStartRecord { memory, disk_space, ..*before } != last_start);
+        if let Some(message) = before.and_then(|before| {
+            legacy::directory_change_warning(before, &self.admission.hello_for(contact.id), theirs)
+        }) {
+            self.log_peer_error(contact, message);
+        }
+        self.store_peers_file(host);
+    }
+
+    /// Records the space on a peer's disk. A peer that may move to tables, and has not measured its disk yet, keeps the last figure.
+    fn record_peer_disk_space(
+        &mut self,
+        contact: &PeerHandshake,
+        report: MemberTableReport,
+        host: &mut impl MembershipEffects,
+    ) {
+        let last_start = self.admission.peers.get(contact.id).and_then(|peer| peer.last_start);
+        let Some(before) = last_start.filter(|before| before.disk == contact.hello().disk) else { return };
+        let disk_space = report.map_bytes.and(report.disk_space.or(before.disk_space));
+        if disk_space != before.disk_space {
+            self.peer_mut(contact.id).last_start = Some(PeerStartRecord { disk_space, ..before });
+            self.store_peers_file(host);
+        }
+    }
+
+    fn store_peers_file(&self, host: &mut impl MembershipEffects) {
+        let last_starts = self.admission.peers.last_peer_start_records(&self.admission.log.newest);
+        // If the file is lost, the next handshake with each peer records it again.
+        let _best_effort = host.store_state_file(StateFileWrite::Peers(last_starts));
+    }
+
+    fn on_handshake_refused(
+        &mut self,
+        contact: &PeerHandshake,
+        HandshakeRefusal { cause, message }: HandshakeRefusal,
+        host: &mut impl MembershipEffects,
+    ) {
+        // Several processes may run under one node id. Refusing a foreign one must not erase the refusal recorded for another.
+        let is_stranger = matches!(
+            cause,
+            HandshakeRefusalCause::Incompatible
+                | HandshakeRefusalCause::OtherCluster
+                | HandshakeRefusalCause::Uninvited
+        );
+        // A caller of another cluster does not show that the member with its id is gone.
+        let is_caller =
+            matches!(cause, HandshakeRefusalCause::OtherCluster | HandshakeRefusalCause::Uninvited)
+                && contact.dialled_address.is_none();
+        // Only the process that is connected to this node's original can tell that the original is gone. A second process with
+        // that voter's id, which this node refuses just because it stands back, tells nothing.
+        let is_bystander = |peer: &Peer| {
+            cause == HandshakeRefusalCause::Suspended
+                && peer.is_refused_for(HandshakeRefusalCause::SecondProcess)
+                && peer.last_refused_socket != Some(contact.socket)
+        };
+        let stays = self.admission.peers.get(contact.id).is_some_and(|peer| {
+            peer.handshake_if_connected().is_some()
+                || is_bystander(peer)
+                || is_caller
+                    && peer.last_refusal.is_some_and(|(before, _)| before != HandshakeRefusalCause::Uninvited)
+                || is_stranger
+                    && (peer.is_refused_for(HandshakeRefusalCause::SecondProcess)
+                        || peer.is_refused_for(HandshakeRefusalCause::Successor))
+        });
+        if !stays {
+            self.peer_mut(contact.id).last_refusal =
+                Some((if is_caller { HandshakeRefusalCause::Uninvited } else { cause }, self.now_tick));
+            self.peer_mut(contact.id).last_refused_socket = Some(contact.socket);
+        }
+        match cause {
+            HandshakeRefusalCause::Incompatible
+                if self.admission.log.awaits_leader
+                    && contact.hello().protocol_max.has_static_membership() =>
+            {
+                let message = format!(
+                    "the log is empty, and a cluster exists: this node catches up once node {} is upgraded",
+                    contact.id
+                );
+                self.log_peer_error(contact, message);
+            }
+            HandshakeRefusalCause::Uninvited => {
+                if self.bootstrap_deadline_tick.take().is_some() {
+                    self.update_cluster_record(host, |_| {});
+                }
+                if self.admission.seed_addresses().is_empty() && self.admission.local.peers.len() == 1 {
+                    self.log_peer_error(contact, message);
+                }
+            }
+            HandshakeRefusalCause::Incompatible | HandshakeRefusalCause::Suspended => {}
+            HandshakeRefusalCause::Fenced => self.fence(&message, host),
+            HandshakeRefusalCause::Successor if !self.admission.log.has_leader() => {
+                self.fence(&message, host)
+            }
+            HandshakeRefusalCause::Indistinguishable => self.fault = Some(StopReason::WrongCluster(message)),
+            HandshakeRefusalCause::OtherCluster
+            | HandshakeRefusalCause::Successor
+            | HandshakeRefusalCause::SecondProcess => self.log_peer_error(contact, message),
+        }
+    }
+
+    /// Forgets refusals that no handshake has renewed: the peer may be gone.
+    pub(super) fn expire_handshake_refusals(&mut self) {
+        let is_over = |refused: Option<(HandshakeRefusalCause, u64)>| {
+            refused.is_some_and(|(_, at)| self.now_tick >= at + HANDSHAKE_REFUSAL_TTL_TICKS)
+        };
+        let over: Vec<NodeId> = self
+            .admission
+            .peers
+            .iter()
+            .filter(|(_, peer)| is_over(peer.last_refusal))
+            .map(|(id, _)| id)
+            .collect();
+        for id in over {
+            self.peer_mut(id).last_refusal = None;
+        }
+    }
+
+    /// Logs an error about a peer, with a rate limit: a refused peer keeps dialling.
+    fn log_peer_error(&mut self, contact: &PeerHandshake, message: String) {
+        let now = self.now_tick;
+        let Peer { last_error, previous_error, .. } = self.peer_mut(contact.id);
+        if last_error.as_ref().is_some_and(|(latest, _)| *latest != message) {
+            std::mem::swap(last_error, previous_error);
+        }
+        if last_error
+            .as_ref()
+            .is_none_or(|(before, at)| *before != message || now >= at + PEER_ERROR_LOG_INTERVAL_TICKS)
+        {
+            tracing::error!(peer = %contact.id, disk = %contact.hello().disk, "{message}");
+            *last_error = Some((message, now));
+        }
+    }
+}

@@ -1,0 +1,363 @@
+//! The state files beside the log, and their encoding. `storage/FORMAT.md` has their layout.
+//!
+//! `CLUSTER`, `COMMIT`, `FENCED`, `LINEAGE` and `SCRUB` contain a disk id, and are ignored in any other data directory: released versions leave them
+//! behind when they quarantine a log.
+
+use std::collections::BTreeMap;
+
+use raftmap_storage::table::TableName;
+use raftmap_storage::types::{DiskId, Entry, NodeId, Position};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::lineage::RestoreLineage;
+use crate::codec;
+use crate::node::core::tables::damage::{ScrubResumeMark, TableFileOffset};
+use crate::raft::membership::configuration::ClusterUuid;
+use crate::wire::cluster::{ClusterInitRequest, CommittedEntryFingerprint};
+
+/// Maximum size of any of these files.
+pub const STATE_FILE_BYTES_MAX: usize = 32 * 1024;
+
+/// Magic and format version.
+const CLUSTER_FILE_MAGIC: &[u8] = b"RAFTCLUS\x01\0\0\0";
+const COMMIT_FILE_MAGIC: &[u8] = b"RAFTCOMM\x01\0\0\0";
+const PEERS_FILE_MAGIC: &[u8] = b"RAFTPEER\x01\0\0\0";
+const SCRUB_FILE_MAGIC: &[u8] = b"RAFTSCRB\x01\0\0\0";
+/// Only once a peer has reported its disk, at a cluster version that no earlier release runs.
+const PEERS_WITH_DISK_MAGIC: &[u8] = b"RAFTPEER\x02\0\0\0";
+/// `FENCED` is text, for the operator who decides whether to delete it.
+const FENCED_FILE_PREFIX: &str = "raftmap fenced 1, data directory ";
+/// Bytes of `COMMIT`: it is overwritten in place, within one sector.
+const COMMIT_FILE_BYTES: usize = 80;
+/// The magic of `PEERS` and the bytes of one peer in it: of release 0.2.0, of 0.3.0, and of the second version.
+const PEERS_FILE_LAYOUTS: [(&[u8], usize); 3] =
+    [(PEERS_FILE_MAGIC, 32), (PEERS_FILE_MAGIC, 40), (PEERS_WITH_DISK_MAGIC, 48)];
+
+/// New content for one of the files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StateFileWrite {
+    /// `CLUSTER`: durable before the node goes on.
+    Cluster(ClusterRecord),
+    /// `FENCED`, with the reason: durable before the node exits.
+    Fenced(String),
+    /// `LINEAGE`: durable before the node goes on.
+    Lineage(RestoreLineage),
+    /// `COMMIT`: written in the background.
+    Commit {
+        /// The entry.
+        mark: CommittedEntryFingerprint,
+        /// Whether the file is synced, as it is at a graceful shutdown.
+        sync: bool,
+    },
+    /// `PEERS`: written in the background.
+    Peers(PeerStartRecords),
+    /// `SCRUB`: written in the background, and synced if it has a suspect.
+    Scrub(ScrubResumeMark),
+}
+
+/// Why a file was not written.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum StateFileError {
+    /// The disk is full. The old content stays, and a later try may succeed.
+    NoSpace,
+    /// The disk has failed, for this reason: the node must stop.
+    Failed(String),
+}
+
+/// The content of `CLUSTER`. A node that has this file never bootstraps a cluster by itself, whatever its `--peers`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterRecord {
+    /// The cluster id, once it is known to be committed.
+    pub id: Option<ClusterUuid>,
+    /// The entry that carried the id, at cluster version 1: the fallback commit mark.
+    pub id_entry: Option<CommittedEntryFingerprint>,
+    /// The initial members, from the request of `init` until they all vote.
+    pub init: Option<ClusterInitRequest>,
+}
+
+/// A peer's data directory at one of its starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PeerStartRecord {
+    /// The data directory.
+    pub disk: DiskId,
+    /// The boot counter: how often the peer had been started from that directory.
+    pub boot: u64,
+    /// The peer's memory limit. Versions before 0.3.0 do not report it.
+    pub memory: Option<u64>,
+    /// The bytes that the peer's disk has for tables, if it has reported them.
+    pub disk_space: Option<u64>,
+}
+
+/// The content of `PEERS`: the latest incarnation of each peer that had a log.
+pub type PeerStartRecords = BTreeMap<NodeId, PeerStartRecord>;
+
+impl CommittedEntryFingerprint {
+    /// The mark of an entry.
+    pub fn of(entry: &Entry) -> Self {
+        Self { position: entry.position, checksum: entry.payload_crc }
+    }
+}
+
+impl ClusterRecord {
+    /// The bytes of the file in the data directory `disk`.
+    pub fn encode(&self, disk: DiskId) -> Vec<u8> {
+        // A list of members is far below the limit. An empty body would be refused at the next start.
+        let body = codec::encode(self, STATE_FILE_BYTES_MAX).unwrap_or_default();
+        append_hash([CLUSTER_FILE_MAGIC, &disk.0, &body].concat())
+    }
+
+    /// The data directory that the file names, and the record. `None`: the file is corrupt.
+    pub fn decode(bytes: &[u8]) -> Option<(DiskId, Self)> {
+        let (disk, body) = strip_magic_and_hash(bytes, CLUSTER_FILE_MAGIC)?.split_first_chunk()?;
+        Some((DiskId(*disk), decode_state_file_body(body)?))
+    }
+}
+
+fn decode_state_file_body<T: Serialize + DeserializeOwned>(body: &[u8]) -> Option<T> {
+    codec::decode(body, STATE_FILE_BYTES_MAX).ok()
+}
+
+/// The bytes of `COMMIT` in the data directory `disk`.
+pub fn encode_commit_file(disk: DiskId, mark: CommittedEntryFingerprint) -> Vec<u8> {
+    let CommittedEntryFingerprint { position: Position { index, term }, checksum } = mark;
+    let index = index.0.to_le_bytes();
+    let term = term.0.to_le_bytes();
+    append_hash([COMMIT_FILE_MAGIC, &disk.0, &index, &term, &checksum.to_le_bytes()].concat())
+}
+
+/// The data directory that `COMMIT` names, and the mark. `None`: the file is torn or corrupt.
+pub fn decode_commit_file(bytes: &[u8]) -> Option<(DiskId, CommittedEntryFingerprint)> {
+    let (disk, rest) =
+        strip_magic_and_hash(bytes.get(..COMMIT_FILE_BYTES)?, COMMIT_FILE_MAGIC)?.split_first_chunk()?;
+    let (index, rest) = rest.split_first_chunk()?;
+    let (term, checksum) = rest.split_first_chunk()?;
+    let position = Position::new(u64::from_le_bytes(*index), u64::from_le_bytes(*term));
+    Some((
+        DiskId(*disk),
+        CommittedEntryFingerprint { position, checksum: u32::from_le_bytes(checksum.try_into().ok()?) },
+    ))
+}
+
+/// The bytes of `SCRUB` in the data directory `disk`.
+pub fn encode_scrub_file(disk: DiskId, mark: &ScrubResumeMark) -> Vec<u8> {
+    let numbers = |TableFileOffset { table, offset }| [table.after, table.through, offset];
+    let all = [mark.through_index]
+        .into_iter()
+        .chain(numbers(mark.next))
+        .chain(mark.suspect.map_or([0; 3], numbers));
+    append_hash([SCRUB_FILE_MAGIC, &disk.0, &all.flat_map(u64::to_le_bytes).collect::<Vec<_>>()].concat())
+}
+
+/// The data directory that `SCRUB` names, and the mark. `None`: the file is torn or corrupt.
+pub fn decode_scrub_file(bytes: &[u8]) -> Option<(DiskId, ScrubResumeMark)> {
+    let (disk, rest) = strip_magic_and_hash(bytes, SCRUB_FILE_MAGIC)?.split_first_chunk()?;
+    let (numbers, []) = rest.as_chunks() else { return None };
+    let numbers = <[[u8; 8]; 7]>::try_from(numbers).ok()?.map(u64::from_le_bytes);
+    let location = |at: usize| TableFileOffset {
+        table: TableName { after: numbers[at], through: numbers[at + 1] },
+        offset: numbers[at + 2],
+    };
+    let suspect = Some(location(4)).filter(|location| location.table.through > 0);
+    Some((DiskId(*disk), ScrubResumeMark { through_index: numbers[0], next: location(1), suspect }))
+}
+
+/// The bytes of `FENCED` in the data directory `disk`.
+pub fn encode_fenced_file(disk: DiskId, reason: &str) -> Vec<u8> {
+    format!("{FENCED_FILE_PREFIX}{disk}\n{reason}\n").into_bytes()
+}
+
+/// The reason in `FENCED`, unless the file names another data directory than `disk`. A corrupt file counts.
+pub fn decode_fenced_file(bytes: &[u8], disk: DiskId) -> Option<String> {
+    let text = String::from_utf8_lossy(bytes);
+    let named = text.strip_prefix(FENCED_FILE_PREFIX).and_then(|text| text.split_once('\n'));
+    match named {
+        Some((named, reason)) => (named == disk.to_string()).then(|| reason.trim_end().to_owned()),
+        None => Some("the reason cannot be read".into()),
+    }
+}
+
+/// The bytes of `PEERS`.
+pub fn encode_peers_file(peers: &PeerStartRecords) -> Vec<u8> {
+    let has_disks = peers.values().any(|peer| peer.disk_space.is_some());
+    let mut bytes = if has_disks { PEERS_WITH_DISK_MAGIC } else { PEERS_FILE_MAGIC }.to_vec();
+    for (node, PeerStartRecord { disk, boot, memory, disk_space }) in peers {
+        bytes.extend(node.0.to_le_bytes().into_iter().chain(disk.0).chain(boot.to_le_bytes()));
+        bytes.extend(memory.unwrap_or(0).to_le_bytes());
+        bytes.extend(has_disks.then(|| disk_space.unwrap_or(0).to_le_bytes()).into_iter().flatten());
+    }
+    append_hash(bytes)
+}
+
+/// The content of `PEERS`. `None`: the file is corrupt.
+pub fn decode_peers_file(bytes: &[u8]) -> Option<PeerStartRecords> {
+    PEERS_FILE_LAYOUTS.into_iter().find_map(|(magic, length)| {
+        let records = strip_magic_and_hash(bytes, magic).filter(|records| records.len() % length == 0)?;
+        let peers: Vec<_> = records.chunks(length).map(decode_peer_record).collect::<Option<_>>()?;
+        // Five records of 0.2.0 are as long as four of 0.3.0. Those four, misread, have a memory limit and then a boot count as ids.
+        peers.is_sorted_by(|(one, _), (next, _)| one < next).then(|| peers.into_iter().collect())
+    })
+}
+
+fn decode_peer_record(record: &[u8]) -> Option<(NodeId, PeerStartRecord)> {
+    let (node, rest) = record.split_first_chunk()?;
+    let (disk, rest) = rest.split_first_chunk()?;
+    let mut numbers = rest.as_chunks().0.iter().copied().map(u64::from_le_bytes);
+    let boot = numbers.next()?;
+    let mut known = || numbers.next().filter(|number| *number > 0);
+    let start = PeerStartRecord { disk: DiskId(*disk), boot, memory: known(), disk_space: known() };
+    Some((NodeId(u64::from_le_bytes(*node)), start))
+}
+
+/// The bytes, followed by their BLAKE3.
+pub(in crate::node) fn append_hash(mut bytes: Vec<u8>) -> Vec<u8> {
+    let hash = blake3::hash(&bytes);
+    bytes.extend(hash.as_bytes());
+    bytes
+}
+
+/// The bytes between the magic and the hash, if both are valid.
+pub(in crate::node) fn strip_magic_and_hash<'a>(bytes: &'a [u8], magic: &[u8]) -> Option<&'a [u8]> {
+    let (content, hash) = bytes.split_last_chunk::<{ blake3::OUT_LEN }>()?;
+    if blake3::hash(content) == *hash { content.strip_prefix(magic) } else { None }
+}
+
+#[cfg(test)]
+pub(in crate::node) mod tests {
+    use super::*;
+    use crate::raft::Incarnation;
+    use crate::wire::cluster::InitialMember;
+
+    pub(in crate::node) const SAMPLE_DISK_ID: DiskId = DiskId([0xD1; 16]);
+    const MARK: CommittedEntryFingerprint = CommittedEntryFingerprint {
+        position: Position { index: raftmap_storage::types::Index(9), term: raftmap_storage::types::Term(3) },
+        checksum: 0x0A0B_0C0D,
+    };
+
+    /// The bytes before the hash are these, and the file is refused with any bit flipped or any end cut off.
+    #[track_caller]
+    pub(in crate::node) fn check_golden_file<T: std::fmt::Debug + PartialEq>(
+        bytes: &[u8],
+        golden: &str,
+        decode: impl Fn(&[u8]) -> Option<T>,
+        content: T,
+    ) {
+        let body = &bytes[..bytes.len() - blake3::OUT_LEN];
+        assert_eq!(body.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden);
+        assert_eq!(decode(bytes), Some(content));
+        for bit in 0..bytes.len() * 8 {
+            let mut bad = bytes.to_vec();
+            bad[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(decode(&bad), None, "bit {bit}");
+        }
+        assert!((0..bytes.len()).all(|cut| decode(&bytes[..cut]).is_none()));
+    }
+
+    #[test]
+    fn the_cluster_file_has_its_golden_bytes() {
+        let member = InitialMember {
+            incarnation: Incarnation { id: NodeId(2), disk: SAMPLE_DISK_ID },
+            address: "a:1".parse().unwrap(),
+        };
+        let record = ClusterRecord {
+            id: Some(ClusterUuid::from_bytes([7; 16])),
+            id_entry: Some(MARK),
+            init: Some(ClusterInitRequest { members: vec![member] }),
+        };
+        let disk = "d1".repeat(16);
+        let id = "07".repeat(16);
+        let golden = format!("52414654434c555301000000{disk}01{id}010903fc0d0c0b0a010102{disk}03613a31");
+        check_golden_file(
+            &record.encode(SAMPLE_DISK_ID),
+            &golden,
+            ClusterRecord::decode,
+            (SAMPLE_DISK_ID, record.clone()),
+        );
+    }
+
+    #[test]
+    fn the_commit_file_has_its_golden_bytes() {
+        let golden =
+            format!("52414654434f4d4d01000000{}090000000000000003000000000000000d0c0b0a", "d1".repeat(16));
+        check_golden_file(
+            &encode_commit_file(SAMPLE_DISK_ID, MARK),
+            &golden,
+            decode_commit_file,
+            (SAMPLE_DISK_ID, MARK),
+        );
+    }
+
+    #[test]
+    fn the_scrub_file_has_its_golden_bytes() {
+        let location = |first| TableFileOffset {
+            table: TableName { after: first, through: first + 1 },
+            offset: first + 2,
+        };
+        let head = "524146545343524201000000";
+        let disk = "d1".repeat(16);
+        for (suspect, numbers) in [(Some(location(5)), [1, 2, 3, 4, 5, 6, 7]), (None, [1, 2, 3, 4, 0, 0, 0])]
+        {
+            let mark = ScrubResumeMark { through_index: 1, next: location(2), suspect };
+            let golden = numbers.map(|number| format!("0{number}00000000000000")).concat();
+            check_golden_file(
+                &encode_scrub_file(SAMPLE_DISK_ID, &mark),
+                &format!("{head}{disk}{golden}"),
+                decode_scrub_file,
+                (SAMPLE_DISK_ID, mark),
+            );
+        }
+    }
+
+    #[test]
+    fn the_peers_files_of_0_2_and_0_3_are_told_apart_at_every_number_of_peers() {
+        for (count, memory) in (1..=10).flat_map(|count| [(count, None), (count, Some(64 << 20))]) {
+            let record =
+                |id: u8| PeerStartRecord { disk: DiskId([id; 16]), boot: 9, memory, disk_space: None };
+            let peers: PeerStartRecords = (1..=count).map(|id| (NodeId(id.into()), record(id))).collect();
+            assert_eq!(decode_peers_file(&encode_peers_file(&peers)).as_ref(), Some(&peers));
+
+            let of_0_2 =
+                |id: u8| [&u64::from(id).to_le_bytes()[..], &[id; 16], &9_u64.to_le_bytes()].concat();
+            let file = b"RAFTPEER\x01\0\0\0".iter().copied().chain((1..=count).flat_map(of_0_2)).collect();
+            assert!(
+                memory.is_some() || decode_peers_file(&append_hash(file)) == Some(peers),
+                "{count} peers"
+            );
+        }
+    }
+
+    #[test]
+    fn the_peers_file_has_its_golden_bytes() {
+        let peers = PeerStartRecords::from([
+            (
+                NodeId(1),
+                PeerStartRecord { disk: SAMPLE_DISK_ID, boot: 7, memory: Some(1 << 32), disk_space: None },
+            ),
+            (
+                NodeId(3),
+                PeerStartRecord { disk: DiskId([0xD3; 16]), boot: 1, memory: None, disk_space: None },
+            ),
+        ]);
+        let golden = "524146545045455201000000\
+                      0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d107000000000000000000000001000000\
+                      0300000000000000d3d3d3d3d3d3d3d3d3d3d3d3d3d3d3d301000000000000000000000000000000";
+        check_golden_file(&encode_peers_file(&peers), golden, decode_peers_file, peers.clone());
+        let peers = PeerStartRecords::from([(
+            NodeId(1),
+            PeerStartRecord { disk_space: Some(5 << 32), ..peers[&NodeId(1)] },
+        )]);
+        let golden = "524146545045455202000000\
+                      0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1070000000000000000000000010000000000000005000000";
+        check_golden_file(&encode_peers_file(&peers), golden, decode_peers_file, peers.clone());
+    }
+
+    #[test]
+    fn the_fenced_file_is_text_and_is_ignored_only_if_it_names_another_data_directory() {
+        let bytes = encode_fenced_file(SAMPLE_DISK_ID, "why");
+        let golden = format!("raftmap fenced 1, data directory {}\nwhy\n", "d1".repeat(16));
+        assert_eq!(bytes, golden.as_bytes());
+        assert_eq!(decode_fenced_file(&bytes, SAMPLE_DISK_ID).as_deref(), Some("why"));
+        assert_eq!(decode_fenced_file(&bytes, DiskId([2; 16])), None);
+        assert!(decode_fenced_file(b"", SAMPLE_DISK_ID).is_some());
+    }
+}

@@ -1,0 +1,98 @@
+//! Bootstrap by the request of `raftmap init`, the only way for a node that was started with `--join`. The node is the only voter
+//! at first, adds the other initial members as learners, and serves once they all vote.
+
+use super::Membership;
+use super::files::{ClusterRecord, StateFileError, StateFileWrite};
+use crate::node::core::effects::MembershipEffects;
+use crate::node::core::stop::StopReason;
+use crate::raft::membership::request::{AdminRequest, JoinRequest, JoinerWantedRole};
+use crate::raft::{Raft, Version};
+use crate::wire::cluster::{BootstrapState, ClusterInitRequest};
+
+impl Membership {
+    /// Bootstraps a cluster for `raftmap init`. The list of members is durable when this returns.
+    ///
+    /// # Errors
+    /// Why nothing was done.
+    pub fn handle_init_request(
+        &mut self,
+        init: ClusterInitRequest,
+        raft: &mut Raft,
+        host: &mut impl MembershipEffects,
+    ) -> Result<(), String> {
+        let own = self.admission.incarnation();
+        if self.bootstrap_state(raft) != BootstrapState::AwaitsInit {
+            return Err(format!("node {} does not wait for init", own.id));
+        }
+        let ids = || init.members.iter().map(|member| member.incarnation.id);
+        if !ids().is_sorted_by(|one, next| one < next)
+            || init.members.first().is_none_or(|first| first.incarnation != own)
+        {
+            return Err(format!(
+                "node {} on disk {} is not the first of the members in ascending order of id",
+                own.id, own.disk
+            ));
+        }
+        let record = ClusterRecord { init: Some(init), ..ClusterRecord::default() };
+        match host.store_state_file(StateFileWrite::Cluster(record.clone())) {
+            Ok(()) => self.cluster_record = Some(record),
+            Err(StateFileError::NoSpace) => return Err(format!("the disk of node {} is full", own.id)),
+            Err(StateFileError::Failed(why)) => {
+                self.fault = Some(StopReason::Storage(why.clone()));
+                return Err(why);
+            }
+        }
+        tracing::info!("bootstrapping a new cluster for `admin::init`");
+        self.apply_bootstrap_decision(raft, host);
+        // The core must know of the other members before it chooses a cluster version.
+        self.add_initial_members(raft, host);
+        Ok(())
+    }
+
+    /// The request of `init`, until all initial members vote.
+    pub(super) fn pending_init(&self) -> Option<&ClusterInitRequest> {
+        self.cluster_record.as_ref()?.init.as_ref()
+    }
+
+    /// Whether this node has bootstrapped a cluster for `init`, and is still its only voter.
+    pub(super) fn awaits_initial_promotions(&self, raft: &Raft) -> bool {
+        self.pending_init().is_some_and(|init| {
+            !init.members.iter().all(|member| raft.configuration().has_vote(member.incarnation))
+        })
+    }
+
+    /// Takes the next step towards a configuration in which all initial members vote.
+    pub(super) fn add_initial_members(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
+        let Some(init) = self.pending_init() else { return };
+        let own = self.admission.incarnation();
+        let settled = raft.newest_irrevocable_configuration();
+        let has_others = settled.voters().any(|voter| voter.id != own.id);
+        if self.cluster_id().is_some() && !settled.is_joint() && (has_others || init.members.len() == 1) {
+            raft.defer_promotions(Vec::new());
+            return self.update_cluster_record(host, |record| record.init = None);
+        }
+        if raft.configuration().voters().count() > 1 {
+            return raft.defer_promotions(Vec::new());
+        }
+        raft.defer_promotions(init.members.iter().map(|member| member.incarnation).collect());
+        let missing = init
+            .members
+            .iter()
+            .find(|member| !raft.configuration().contains_incarnation(member.incarnation))
+            .cloned();
+        if let Some(member) = missing
+            && self.record_own_address(raft).is_ok()
+        {
+            let wanted_role = JoinerWantedRole::Vote { replacing: None };
+            let joiner = JoinRequest {
+                incarnation: member.incarnation,
+                // Its handshake was checked against the cluster version, and is again at each connection.
+                max_protocol: Version::NEWEST,
+                address: member.address,
+                wanted_role,
+                origin: None,
+            };
+            let _asked_again_at_the_next_tick = raft.admin_request(&AdminRequest::Join(joiner));
+        }
+    }
+}

@@ -1,0 +1,438 @@
+//! How a node joins a cluster, and how it learns that it was removed.
+//!
+//! A node whose incarnation is not in its newest configuration asks the leader to add it, once a second. So does a node that has
+//! had no leader for a while, because a removed member never sees the configuration that removes it, and a node that has moved,
+//! so that the configuration gets its new address. A permanent refusal stops the node.
+
+use std::net::SocketAddr;
+
+use raftmap_storage::types::NodeId;
+
+use super::Membership;
+use super::admission::HandshakeRefusalCause;
+use crate::node::core::effects::{HostMeasurements, MembershipEffects};
+use crate::node::core::stop::StopReason;
+use crate::raft::membership::configuration::LOST_MEMBER_PLACEHOLDER_DISK_ID;
+use crate::raft::{Raft, RoleKind};
+use crate::wire::cluster::BootstrapState;
+use crate::wire::hello::DiskIdPrefix;
+use crate::wire::members::{AdminError, JoinRequest, JoinerWantedRole, MemberRole, Members};
+
+/// Ticks between two checks of this node's membership.
+const MEMBERSHIP_CHECK_INTERVAL_TICKS: u64 = 100;
+/// Ticks until the first check, for a node that was started empty and with `--join`.
+const FIRST_MEMBERSHIP_CHECK_TICKS: u64 = 10;
+/// Checks without a leader after which a node asks whether it is still a member.
+const LEADERLESS_MEMBERSHIP_CHECKS_MAX: u32 = 5;
+/// Checks between two requests of a node that has no other reason to ask: at cluster version 1 others may know a configuration
+/// with disk ids, and a learner may have been restarted with other flags.
+const CHECKS_PER_LIST_REQUEST: u32 = 10;
+/// Ticks for which a refusal counts as evidence of which node is at a peer's address.
+const RECENT_HANDSHAKE_REFUSAL_TICKS: u64 = 300;
+/// Ticks between two log lines on the same topic.
+const JOIN_PROGRESS_LOG_INTERVAL_TICKS: u64 = 1_000;
+
+/// A request to the current leader. The response, if any, arrives as [`ReplicaInput::LeaderResponded`](crate::node::core::effects::ReplicaInput::LeaderResponded).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RequestToLeader {
+    /// The request to add this node, or to update its entry. `None` asks for the members.
+    pub joiner: Option<JoinRequest>,
+    /// More addresses at which to look for the leader: the command line may list no members, or only removed ones.
+    pub peer_sockets: Vec<SocketAddr>,
+}
+
+/// The leader's response to a [`RequestToLeader`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum LeaderResponse {
+    /// The members.
+    Members(Box<Members>),
+    /// Why the request was refused, permanently or for now.
+    Refused(AdminError),
+}
+
+/// This node's progress in joining its cluster.
+#[derive(Debug)]
+pub(super) struct JoinState {
+    /// The role that the command line asks for.
+    pub(super) configured_role: JoinerWantedRole,
+    /// The role that this node requests: `asked`, without the member to replace once that replacement is complete.
+    wanted_role: JoinerWantedRole,
+    next_check_tick: u64,
+    checks: u32,
+    /// Consecutive checks without a leader.
+    leaderless_checks: u32,
+    /// The leader has answered this node, which has no vote yet.
+    is_joining: bool,
+    /// This node has had the role that it asked for.
+    has_reached_role: bool,
+    /// The latest log line: its topic, text and tick.
+    last_logged: Option<(JoinLogTopic, String, u64)>,
+    /// What currently blocks the join, for `status`.
+    pub(super) waits_for: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum JoinLogTopic {
+    Started,
+    Waiting,
+    Failure,
+    Snapshot,
+    Finished,
+}
+
+/// A node's role in its newest configuration.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum OwnMemberRole {
+    NonMember,
+    Learner,
+    Voter,
+}
+
+impl JoinState {
+    pub(super) fn new(wanted_role: JoinerWantedRole, is_in_a_hurry: bool) -> Self {
+        Self {
+            configured_role: wanted_role,
+            wanted_role,
+            next_check_tick: if is_in_a_hurry {
+                FIRST_MEMBERSHIP_CHECK_TICKS
+            } else {
+                MEMBERSHIP_CHECK_INTERVAL_TICKS
+            },
+            checks: 0,
+            leaderless_checks: 0,
+            is_joining: false,
+            has_reached_role: false,
+            last_logged: None,
+            waits_for: None,
+        }
+    }
+
+    /// Logs a line, with a rate limit.
+    fn log_progress(&mut self, now: u64, topic: JoinLogTopic, message: String) {
+        self.waits_for =
+            matches!(topic, JoinLogTopic::Waiting | JoinLogTopic::Failure).then(|| message.clone());
+        let is_known = |(logged_topic, before, at): &(JoinLogTopic, String, u64)| {
+            *logged_topic == topic && (*before == message || now < at + JOIN_PROGRESS_LOG_INTERVAL_TICKS)
+        };
+        if self.last_logged.as_ref().is_some_and(is_known) {
+            return;
+        }
+        match topic {
+            JoinLogTopic::Failure => tracing::warn!("{message}"),
+            JoinLogTopic::Started
+            | JoinLogTopic::Waiting
+            | JoinLogTopic::Snapshot
+            | JoinLogTopic::Finished => {
+                tracing::info!("{message}")
+            }
+        }
+        self.last_logged = Some((topic, message, now));
+    }
+}
+
+impl Membership {
+    /// Checks this node's membership, if a check is due.
+    pub(super) fn check_own_membership(
+        &mut self,
+        raft: &Raft,
+        host: &mut (impl MembershipEffects + HostMeasurements),
+    ) {
+        if self.now_tick < self.join.next_check_tick || !self.admission.uses_handshake_extension() {
+            return;
+        }
+        if self.join.checks == 0 && self.bootstrap_state(raft) == BootstrapState::AwaitsInit {
+            tracing::info!(
+                "this node joins the cluster at its `NodeOptions::join` addresses; to bootstrap a new one, run `admin::init`"
+            );
+        }
+        let id = self.admission.incarnation().id;
+        let own_role = self.own_role(raft);
+        let join = &mut self.join;
+        (join.next_check_tick, join.checks) =
+            (self.now_tick + MEMBERSHIP_CHECK_INTERVAL_TICKS, join.checks.wrapping_add(1));
+        join.leaderless_checks =
+            if raft.soft_state().leader.is_some() { 0 } else { join.leaderless_checks.saturating_add(1) };
+        if own_role != OwnMemberRole::NonMember {
+            join.waits_for = None;
+        }
+        let is_leaderless = self.join.leaderless_checks >= LEADERLESS_MEMBERSHIP_CHECKS_MAX;
+        if self.admission.is_stranded != is_leaderless {
+            self.admission_mut().is_stranded = is_leaderless;
+        }
+        if self.admission.is_refused_duplicate() {
+            return;
+        }
+        if is_leaderless && self.foreign_peers_prevent_quorum(raft) {
+            return self.stop_for_wrong_cluster();
+        }
+        if own_role == OwnMemberRole::NonMember && !self.join.is_joining {
+            // Other nodes do answer if handshakes fail, and the advice to bootstrap or restore would then do harm.
+            if self.join.leaderless_checks > 0 && host.failed_handshakes().is_some() {
+                self.join.waits_for = None;
+            } else if self.join.leaderless_checks >= CHECKS_PER_LIST_REQUEST {
+                let message = format!(
+                    "node {id} has no vote, and finds no leader to add it: start the other members, or bootstrap a new cluster \
+                     with `admin::init`; if a majority of the data directories is permanently lost, see `raftmap::restore`"
+                );
+                self.join.log_progress(self.now_tick, JoinLogTopic::Failure, message);
+            }
+            return self.poll_leader(None, host);
+        }
+        let is_due = (raft.configuration().cluster_version.has_static_membership()
+            || own_role == OwnMemberRole::Learner)
+            && self.join.checks.is_multiple_of(CHECKS_PER_LIST_REQUEST);
+        // A node in its startup check may yet turn out to be a copy.
+        let has_moved = self.admission.advertises_new_address()
+            && !raft.is_in_startup_check()
+            && self.may_record_own_address(raft.soft_state().role == RoleKind::Leader);
+        if own_role == OwnMemberRole::NonMember || is_leaderless || has_moved || is_due {
+            self.poll_leader(Some(self.own_join_request(raft)), host);
+        } else if own_role == OwnMemberRole::Voter && self.join.is_joining {
+            self.poll_leader(None, host);
+        }
+        if let Some((here, of)) = host.snapshot_receive_progress()
+            && own_role != OwnMemberRole::Voter
+        {
+            let message =
+                format!("node {id} is receiving a snapshot: {} of {} MiB", here >> 20, of.div_ceil(1 << 20));
+            self.join.log_progress(self.now_tick, JoinLogTopic::Snapshot, message);
+        }
+        let wanted = if self.join.wanted_role == JoinerWantedRole::Copy {
+            OwnMemberRole::Learner
+        } else {
+            OwnMemberRole::Voter
+        };
+        if own_role >= wanted
+            && self.cluster_id().is_some()
+            && !std::mem::replace(&mut self.join.has_reached_role, true)
+        {
+            self.maybe_delete_quarantine(host);
+        }
+    }
+
+    fn own_role(&self, raft: &Raft) -> OwnMemberRole {
+        match (raft.configuration().has_vote(self.admission.incarnation()), raft.is_in_configuration()) {
+            (true, _) => OwnMemberRole::Voter,
+            (false, true) => OwnMemberRole::Learner,
+            (false, false) => OwnMemberRole::NonMember,
+        }
+    }
+
+    pub(super) fn own_join_request(&self, raft: &Raft) -> JoinRequest {
+        JoinRequest {
+            incarnation: self.admission.incarnation(),
+            max_protocol: self.admission.local.hello.protocol_max,
+            address: self.admission.local.process.address.clone(),
+            wanted_role: self.join.wanted_role,
+            origin: raft.is_bootstrapped().then(|| raft.configuration().origin),
+        }
+    }
+
+    fn poll_leader(&self, joiner: Option<JoinRequest>, host: &mut impl MembershipEffects) {
+        let connected = self.admission.peers.connected().map(|contact| contact.socket);
+        let is_outside = !self.admission.log.newest.contains_incarnation(self.admission.incarnation());
+        host.send_to_leader(RequestToLeader {
+            joiner,
+            peer_sockets: if is_outside { connected.collect() } else { Default::default() },
+        });
+    }
+
+    /// The leader has answered a [`RequestToLeader`].
+    pub fn on_leader_response(
+        &mut self,
+        response: LeaderResponse,
+        raft: &Raft,
+        host: &mut impl MembershipEffects,
+    ) {
+        match response {
+            LeaderResponse::Members(members) => self.on_member_list(&members, raft, host),
+            LeaderResponse::Refused(error) => self.on_join_refused(&error, raft),
+        }
+    }
+
+    fn on_member_list(&mut self, members: &Members, raft: &Raft, host: &mut impl MembershipEffects) {
+        let id = self.admission.incarnation().id.0;
+        let own_role = self.own_role(raft);
+        let join = &mut self.join;
+        if own_role == OwnMemberRole::NonMember && !join.is_joining {
+            join.is_joining = true;
+            // This id is already a voter, so the replacement is complete: a node that has the other id now joined later.
+            if has_vote(members, id) && join.wanted_role != JoinerWantedRole::Copy {
+                join.wanted_role = JoinerWantedRole::Vote { replacing: None };
+            }
+            join.log_progress(
+                self.now_tick,
+                JoinLogTopic::Started,
+                format!("node {id} {}", describe_incarnation_replacement(members, id)),
+            );
+            self.poll_leader(Some(self.own_join_request(raft)), host);
+        } else if own_role == OwnMemberRole::Voter && std::mem::take(&mut join.is_joining) {
+            let tolerates =
+                members.tolerates.map(|count| format!("; of {} voters {count} may fail", members.voters()));
+            join.log_progress(
+                self.now_tick,
+                JoinLogTopic::Finished,
+                format!("node {id} votes{}", tolerates.unwrap_or_default()),
+            );
+            if let JoinerWantedRole::Vote { replacing: Some(NodeId(other)) } = join.configured_role
+                && other != id
+                && has_vote(members, other)
+            {
+                tracing::info!(
+                    "node {other} stays: `NodeOptions::replacing` applies only to a node that joins as an additional member"
+                );
+            }
+        }
+    }
+
+    fn on_join_refused(&mut self, error: &AdminError, raft: &Raft) {
+        let id = self.admission.incarnation().id;
+        let dir = &self.dir;
+        let now = self.now_tick;
+        let over = match error {
+            AdminError::NotLeader { .. } => return,
+            AdminError::Older { ids } if ids.is_empty() => return,
+            AdminError::UnderWay { waits_for } => {
+                let message = format!("node {id} is not let in yet: waiting for {waits_for}");
+                return self.join.log_progress(now, JoinLogTopic::Waiting, message);
+            }
+            // A log at cluster version 1 does not identify its cluster.
+            AdminError::Retired { .. } if raft.configuration().cluster_version.has_static_membership() => {
+                format!(
+                    "this directory is another cluster's, or was replaced: keep it, and start node {id} with its own, or with a new one \
+                 in place of {dir}"
+                )
+            }
+            AdminError::Retired { disk } => format!(
+                "disk {} of node {id} was replaced, and its data is obsolete; to use this machine again, start it with a new \
+                 directory in place of {dir}, and with `NodeOptions::join`",
+                DiskIdPrefix::of(*disk)
+            ),
+            AdminError::Closed { .. } => format!(
+                "node {id} was removed by an operator; to add it again, use `Clerk::allow_member` for {id}, then start it with a new \
+                 directory in place of {dir}, and with `NodeOptions::join`"
+            ),
+            // A leader that sends its cluster id would be in the peer table.
+            AdminError::Foreign
+                if self
+                    .admission
+                    .peers
+                    .iter()
+                    .all(|(_, peer)| peer.contact.is_none() && peer.last_refusal.is_none()) =>
+            {
+                return self.stop_for_wrong_cluster();
+            }
+            // A running member is heard from several times a second.
+            AdminError::Taken { heard_ms, .. } if *heard_ms > 1_000 => {
+                let message = format!(
+                    "node {id} can join once the node with its previous data directory has been silent for 20 of the longest election timeouts: \
+                     10 s by default"
+                );
+                return self.join.log_progress(now, JoinLogTopic::Waiting, message);
+            }
+            AdminError::Foreign
+            | AdminError::NoMajority { .. }
+            | AdminError::LastVoter
+            | AdminError::Older { .. }
+            | AdminError::Taken { .. }
+            | AdminError::Refused(_) => {
+                return self.join.log_progress(
+                    now,
+                    JoinLogTopic::Failure,
+                    format!("node {id} is not let in yet: {error}"),
+                );
+            }
+        };
+        self.fault = Some(StopReason::Removed(over));
+    }
+
+    /// Whether nodes of another cluster respond in place of so many voters that the rest are not a quorum.
+    fn foreign_peers_prevent_quorum(&self, raft: &Raft) -> bool {
+        let is_stranger = |id| match self.admission.peers.get(id).and_then(|peer| peer.last_refusal) {
+            Some((HandshakeRefusalCause::OtherCluster, at)) => {
+                self.now_tick < at + RECENT_HANDSHAKE_REFUSAL_TICKS
+            }
+            Some(_) | None => false,
+        };
+        raft.is_bootstrapped() && !raft.configuration().is_quorum(|voter| !is_stranger(voter.id))
+    }
+
+    fn stop_for_wrong_cluster(&mut self) {
+        self.fault = Some(StopReason::WrongCluster(format!(
+            "{} belongs to another cluster than the nodes at the addresses that this one was given, and nothing was touched: keep \
+             the directory until you know which of the two is the right one",
+            self.dir
+        )));
+    }
+
+    /// Deletes the files that a repair has quarantined, if this node has the same cluster's log again.
+    fn maybe_delete_quarantine(&self, host: &mut impl MembershipEffects) {
+        match self.quarantine {
+            Some(quarantine) if quarantine.cluster_id == self.cluster_id() => host.delete_quarantine(),
+            Some(_) if self.cluster_covers_quarantine() => host.delete_quarantine(),
+            Some(_) => {
+                tracing::warn!(dir = %self.dir, "the files in `damaged` stay: they are not known to be of this cluster")
+            }
+            None => {}
+        }
+    }
+}
+
+fn has_vote(members: &Members, id: u64) -> bool {
+    members.get(id).is_some_and(|member| member.role == MemberRole::Voter)
+}
+
+/// Describes, for the log, whether a node with a new data directory replaces an earlier incarnation.
+fn describe_incarnation_replacement(members: &Members, id: u64) -> String {
+    let before = members.get(id).and_then(|member| Some((member.disk?, member.heard_ms)));
+    match before.filter(|(disk, _)| *disk != LOST_MEMBER_PLACEHOLDER_DISK_ID) {
+        Some((disk, heard_ms)) => {
+            let silent = heard_ms.map_or_else(String::new, |ms| format!(", silent for {} s", ms / 1_000));
+            format!(
+                "has an empty directory and its cluster has a log: it takes the place of disk {}{silent}",
+                DiskIdPrefix::of(disk)
+            )
+        }
+        None => "joins a cluster that exists".into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::DiskId;
+
+    use super::*;
+    use crate::wire::members::MemberStatus;
+
+    #[test]
+    fn the_join_message_of_a_new_data_directory_names_the_replaced_disk() {
+        let check = |disk, heard_ms, message: &str| {
+            let member = MemberStatus { id: 3, disk, heard_ms, ..MemberStatus::default() };
+            let members = Members { members: vec![member], ..Members::default() };
+            let logged_topic = describe_incarnation_replacement(&members, 3);
+            assert!(logged_topic.ends_with(message), "{logged_topic}");
+        };
+        let disk = Some(DiskId([0xd3; 16]));
+        check(disk, Some(41_234), "it takes the place of disk d3d3d3d3, silent for 41 s");
+        check(disk, None, "it takes the place of disk d3d3d3d3");
+        check(Some(LOST_MEMBER_PLACEHOLDER_DISK_ID), None, "joins a cluster that exists");
+        check(None, None, "joins a cluster that exists");
+        assert_eq!(describe_incarnation_replacement(&Members::default(), 3), "joins a cluster that exists");
+    }
+
+    #[test]
+    fn join_progress_is_logged_at_most_once_per_interval_unless_its_topic_changes() {
+        let mut join = JoinState::new(JoinerWantedRole::Copy, false);
+        let mut log = |now, topic, message: &str| {
+            join.log_progress(now, topic, message.into());
+            join.last_logged.as_ref().map(|(_, message, _)| message.clone()).unwrap()
+        };
+        log(0, JoinLogTopic::Snapshot, "1 MiB");
+        assert_eq!(log(100, JoinLogTopic::Snapshot, "2 MiB"), "1 MiB");
+        assert_eq!(log(JOIN_PROGRESS_LOG_INTERVAL_TICKS, JoinLogTopic::Snapshot, "3 MiB"), "3 MiB");
+        assert_eq!(
+            log(JOIN_PROGRESS_LOG_INTERVAL_TICKS, JoinLogTopic::Failure, "no majority"),
+            "no majority"
+        );
+    }
+}

@@ -1,0 +1,462 @@
+//! Admission, bootstrap and join: which cluster this node belongs to, and which peers it talks to. No I/O: the replica calls it,
+//! it acts through [`MembershipEffects`], and the simulator runs it unchanged.
+//!
+//! # The invariant
+//! Every acknowledged write belongs to one cluster id, and no node truncates, overwrites or deletes it because of another cluster
+//! or a second process of one member. So a node that knows of a log never bootstraps, and in doubt a node stops and keeps its
+//! files.
+
+mod addresses;
+mod admin_requests;
+mod admission;
+mod bootstrap;
+mod cluster_id;
+mod cluster_name;
+mod commit_mark;
+mod connections;
+mod downgrade;
+pub mod files;
+pub mod id_entry;
+mod init;
+mod join;
+pub mod lineage;
+mod peers;
+mod repair;
+mod resources;
+pub(in crate::node) mod revocation;
+mod siblings;
+#[cfg(test)]
+pub(in crate::node) mod tests;
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use raftmap_storage::types::NodeId;
+
+pub use self::addresses::AddressProbeResult;
+use self::addresses::AddressProbeTracker;
+use self::admission::{AdmissionLogSummary, legacy};
+pub use self::admission::{HandshakeRefusal, HandshakeRefusalCause, LocalHandshake, PeerAdmission};
+use self::commit_mark::CommitMarkTracker;
+pub use self::connections::PeerEvent;
+use self::files::{ClusterRecord, PeerStartRecords, StateFileWrite};
+use self::join::JoinState;
+pub use self::join::{LeaderResponse, RequestToLeader};
+use self::lineage::RestoreLineage;
+pub use self::peers::PeerHandshake;
+use self::peers::{Peer, PeerTable};
+pub use self::repair::{MemberRecord, check_may_quarantine};
+pub use self::siblings::SiblingWait;
+use self::siblings::Siblings;
+use crate::kv::StateMachine;
+use crate::node::core::effects::{HostMeasurements, MembershipEffects};
+use crate::node::core::stop::StopReason;
+use crate::raft::entry::BootstrapEntry;
+use crate::raft::membership::configuration::{Address, ClusterUuid};
+use crate::raft::membership::request::JoinerWantedRole;
+use crate::raft::{Raft, Version};
+use crate::wire::cluster::{ClusterInfo, CommittedEntryFingerprint};
+
+/// Ticks between two tries to write `CLUSTER` on a full disk.
+const CLUSTER_FILE_RETRY_TICKS: u64 = 100;
+
+/// Ticks between two checks of this node's memory limit, which may change while it runs.
+const MEMORY_CHECK_INTERVAL_TICKS: u64 = 300;
+
+/// The membership settings that a node starts with.
+#[derive(Clone, Debug)]
+pub struct MembershipSettings {
+    /// The node's own hello, process and addresses.
+    pub local: LocalHandshake,
+    /// The address of its socket. `None`: it has no network.
+    pub listen: Option<SocketAddr>,
+    /// The data directory's path, for messages.
+    pub dir: String,
+    /// The role that it asks for.
+    pub wanted_role: JoinerWantedRole,
+    /// The first log entry, if the node bootstraps from its command line.
+    pub bootstrap: BootstrapEntry,
+    /// The unit of the wait for missing initial members. Outside tests, the longest election timeout.
+    pub wait_unit_ticks: u32,
+    /// A random cluster id, in case this node is the one to propose it.
+    pub random_cluster_id: ClusterUuid,
+    /// How long a restored sole voter waits for an answer from its addresses.
+    pub startup_wait_ticks: u32,
+}
+
+/// The state that a node finds in its data directory at startup, besides the log.
+#[derive(Clone, Debug, Default)]
+pub struct RecoveredMembership {
+    /// The content of `CLUSTER`.
+    pub cluster_record: Option<ClusterRecord>,
+    /// The committed entry that the file `COMMIT` names, if the log has that entry.
+    pub commit_mark: Option<CommittedEntryFingerprint>,
+    /// The content of `PEERS`.
+    pub last_starts: PeerStartRecords,
+    /// The files that a repair has quarantined.
+    pub quarantine: Option<QuarantinedFiles>,
+    /// The entries that are not applied yet hold a client's command.
+    pub has_writes: bool,
+    /// This start has bootstrapped the log, with no other voter.
+    pub bootstrapped_alone: bool,
+    /// The content of `LINEAGE`, brought up to date with the log.
+    pub lineage: Option<RestoreLineage>,
+}
+
+/// The files in `damaged/`.
+#[derive(Clone, Copy, Debug)]
+pub struct QuarantinedFiles {
+    /// The cluster id in the quarantined files, if it can still be read.
+    pub cluster_id: Option<ClusterUuid>,
+    /// Their `LINEAGE`, if they are of a restored cluster.
+    pub lineage: Option<RestoreLineage>,
+}
+
+/// Why a leader serves no client yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NotServing {
+    /// The cluster id is about to be committed.
+    NoClusterId,
+    /// `init` has bootstrapped the cluster, and this node is its only voter so far.
+    Initializing,
+    /// This node is the only voter of a restored cluster, and another restored node may be serving.
+    Restored,
+}
+
+/// One node's state for admission, bootstrap and join.
+#[derive(Debug)]
+pub struct Membership {
+    admission: Arc<PeerAdmission>,
+    /// The host's copy of the admission is out of date.
+    admission_needs_publishing: bool,
+    /// [`PeerAdmission::is_refused_duplicate`], cached because every message needs it.
+    is_suspended_as_duplicate: bool,
+    /// [`PeerAdmission::peers_on_unlisted_disks`], cached because every message of a leader needs it.
+    replaced_peers: Vec<NodeId>,
+    dir: String,
+    /// Ticks since the start.
+    now_tick: u64,
+    /// The content of `CLUSTER`.
+    cluster_record: Option<ClusterRecord>,
+    /// The file lacks the latest change: the disk is full.
+    record_needs_storing: bool,
+    quarantine: Option<QuarantinedFiles>,
+    bootstrap: BootstrapEntry,
+    /// While this node may bootstrap by its command line: the tick from which a majority is enough.
+    bootstrap_deadline_tick: Option<u64>,
+    bootstrapped_alone: bool,
+    /// The cluster id that this node proposes, until the log has an id or any other command.
+    proposed_cluster_id: Option<ClusterUuid>,
+    has_writes: bool,
+    has_advised_join: bool,
+    /// The result of [`Self::sole_member_blocking_upgrade`] at the latest tick.
+    version_holder: Option<NodeId>,
+    /// The highest cluster version that the log has had since the start, or had at the start.
+    highest_version: Version,
+    join: JoinState,
+    addresses: AddressProbeTracker,
+    commit_marks: CommitMarkTracker,
+    siblings: Siblings,
+    fault: Option<StopReason>,
+}
+
+impl Membership {
+    /// The membership of a node that starts with this log and this map.
+    pub fn new(
+        settings: MembershipSettings,
+        found: RecoveredMembership,
+        raft: &mut Raft,
+        map: &StateMachine,
+    ) -> Self {
+        let MembershipSettings {
+            local,
+            listen,
+            dir,
+            wanted_role,
+            bootstrap,
+            wait_unit_ticks,
+            random_cluster_id,
+            startup_wait_ticks,
+        } = settings;
+        let RecoveredMembership {
+            cluster_record,
+            commit_mark,
+            last_starts,
+            quarantine,
+            has_writes,
+            bootstrapped_alone,
+            lineage,
+        } = found;
+        let is_empty = !raft.is_bootstrapped();
+        let joins = !local.join.is_empty();
+        let may_bootstrap = is_empty && !joins && cluster_record.is_none() && quarantine.is_none();
+        let has_id = cluster_record.as_ref().is_some_and(|cluster_record| cluster_record.id.is_some());
+        let peers = PeerTable::new(legacy::initial_start_records(last_starts, has_id, raft));
+        let log = AdmissionLogSummary {
+            newest: raft.configuration().clone(),
+            committed: raft.newest_irrevocable_configuration().clone(),
+            configuration_positions: raft.configuration_positions(),
+            cluster_id: None,
+            has_writes: false,
+            awaits_leader: false,
+            bootstrapped_alone,
+            leader: None,
+            is_in_startup_check: false,
+        };
+        let admission = PeerAdmission::new(local, log, peers, lineage);
+        let mut membership = Self {
+            admission_needs_publishing: true,
+            is_suspended_as_duplicate: false,
+            replaced_peers: Vec::new(),
+            dir,
+            now_tick: 0,
+            cluster_record,
+            record_needs_storing: false,
+            quarantine,
+            bootstrap_deadline_tick: may_bootstrap
+                .then(|| bootstrap::majority_bootstrap_tick(&bootstrap, wait_unit_ticks)),
+            bootstrap,
+            bootstrapped_alone,
+            proposed_cluster_id: (admission.uses_handshake_extension() && id_entry::has_applied_nothing(map))
+                .then_some(random_cluster_id),
+            has_writes: has_writes || id_entry::has_applied_client_command(map),
+            has_advised_join: false,
+            version_holder: None,
+            highest_version: raft.configuration().cluster_version,
+            join: JoinState::new(wanted_role, is_empty && joins),
+            addresses: AddressProbeTracker::new(listen),
+            commit_marks: CommitMarkTracker::new(commit_mark),
+            siblings: Siblings::new(&admission, startup_wait_ticks.into()),
+            fault: None,
+            admission: Arc::new(admission),
+        };
+        Arc::make_mut(&mut membership.admission).log = membership.admission_log_summary(raft);
+        membership.update_restore_wait();
+        raft.set_cluster_id(membership.cluster_id().or(membership.proposed_cluster_id));
+        // A log of release 0.1.0 gets no cluster id once it has writes. Any other is still at version 1 because its first start was
+        // cut short, and was not upgraded.
+        if raft.configuration().cluster_version.has_static_membership() && (has_id || !membership.has_writes)
+        {
+            raft.skip_upgrade_wait(Version::NEWEST);
+        }
+        membership
+    }
+
+    /// The admission from which the network answers handshakes.
+    pub fn admission(&self) -> &Arc<PeerAdmission> {
+        &self.admission
+    }
+
+    /// Why the node must stop, if it must.
+    pub fn stop_reason(&self) -> Option<&StopReason> {
+        self.fault.as_ref()
+    }
+
+    /// Whether this node stays in its startup check, regardless of timeouts.
+    pub fn is_held_at_startup(&self, raft: &Raft) -> bool {
+        self.is_suspended_as_duplicate && raft.is_in_startup_check()
+    }
+
+    /// Whether the next tick may do something.
+    pub fn needs_next_tick(&self) -> bool {
+        self.bootstrap_deadline_tick.is_some()
+            || self.pending_init().is_some()
+            || self.siblings.waits_for.is_some()
+    }
+
+    /// Whether no tick has an effect before the next input: no other node is known, and the configuration and the state files
+    /// are up to date.
+    pub fn is_quiescent(&self) -> bool {
+        (self.commit_marks.is_latest_mark_stored() || !self.admission.uses_handshake_extension())
+            && self.admission.peers.iter().next().is_none()
+            && self.admission.seed_addresses.is_empty()
+            && !self.admission.advertises_new_address()
+            && self.quarantine.is_none()
+            && self.cluster_id_to_propose().is_none()
+            && !self.record_needs_storing
+    }
+
+    /// What keeps this node out of its cluster, as it was logged.
+    pub fn reason_not_in_cluster(&self, raft: &Raft) -> Option<String> {
+        let refusing = self
+            .admission
+            .peers
+            .iter()
+            .find(|(_, peer)| peer.is_refused_for(HandshakeRefusalCause::SecondProcess));
+        let second = refusing.and_then(|(_, peer)| Some(peer.last_error.as_ref()?.0.clone()));
+        let init = || {
+            self.pending_init()?;
+            if !self.awaits_initial_promotions(raft) {
+                return None;
+            }
+            Some(format!("init waits for {}", raft.describe_membership_change_wait()?))
+        };
+        second
+            .or_else(|| self.siblings.waits_for.clone())
+            .or_else(init)
+            .or_else(|| self.join.waits_for.clone())
+    }
+
+    /// Why this node, if it leads, answers no write and no confirmed read yet.
+    pub fn why_not_serving(&self, raft: &Raft) -> Option<NotServing> {
+        if self.awaits_initial_promotions(raft) {
+            return Some(NotServing::Initializing);
+        }
+        if self.siblings.waits_for.is_some() {
+            return Some(NotServing::Restored);
+        }
+        self.cluster_id_to_propose().map(|_| NotServing::NoClusterId)
+    }
+
+    /// This node's id.
+    pub fn node_id(&self) -> NodeId {
+        self.admission.local.hello.node
+    }
+
+    /// The boot counter of a peer when it was last met in this run; 0 if it was not.
+    pub fn boot_count_of(&self, peer: NodeId) -> u64 {
+        let contact = self.admission.peers.get(peer).and_then(|peer| peer.contact.as_ref());
+        contact.map_or(0, |contact| contact.hello().boot)
+    }
+
+    /// Which cluster this node belongs to.
+    pub fn cluster_info(&self, raft: &Raft) -> ClusterInfo {
+        let incarnation = self.admission.incarnation();
+        let cluster_id = self.cluster_id();
+        let state = self.bootstrap_state(raft);
+        let advises_join = self.should_recommend_join_option();
+        let is_learner = self.join.configured_role == JoinerWantedRole::Copy;
+        ClusterInfo {
+            node: incarnation.id.0,
+            disk: incarnation.disk,
+            cluster_id,
+            state,
+            advises_join,
+            is_learner,
+        }
+    }
+
+    /// One tick has passed.
+    pub fn tick(&mut self, raft: &mut Raft, host: &mut (impl MembershipEffects + HostMeasurements)) {
+        if self.now_tick.is_multiple_of(MEMORY_CHECK_INTERVAL_TICKS) {
+            self.set_own_memory_limit(host.usable_memory(), host);
+        }
+        self.now_tick += 1;
+        if self.now_tick.is_multiple_of(CLUSTER_FILE_RETRY_TICKS) {
+            self.expire_handshake_refusals();
+            self.expire_dialled_clusters();
+            self.store_cluster_record(host);
+            if !self.has_advised_join && self.should_recommend_join_option() {
+                self.has_advised_join = true;
+                tracing::warn!(
+                    "this node was started without `NodeOptions::join`, and would bootstrap a second cluster if data directories were \
+                     lost or not mounted: add `NodeOptions::join` with the addresses of all members"
+                );
+            }
+        }
+        self.warn_of_unblocked_upgrade(raft);
+        self.apply_bootstrap_decision(raft, host);
+        self.refresh_from_raft(raft, host);
+        self.check_addresses(host);
+        self.add_initial_members(raft, host);
+        self.resolve_restored_sibling_conflicts(raft, host);
+        self.check_own_membership(raft, host);
+        self.maybe_store_commit_mark(raft, host);
+    }
+
+    /// Takes in what has changed in Raft: the configuration, the leader, the end of the startup check.
+    pub fn refresh_from_raft(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
+        let before = &self.admission.log;
+        let view = self.admission_log_summary(raft);
+        let has_other_log = (before.cluster_id, before.has_log(), before.awaits_leader)
+            != (view.cluster_id, view.has_log(), view.awaits_leader);
+        // A member that has just started learns only now that it must not replicate to an older release.
+        let is_raised = view.committed.cluster_version.has_multi_write_spans()
+            && view.committed.cluster_version > before.committed.cluster_version;
+        if !before.is_same_as(&view) {
+            self.admission_mut().log = view;
+        }
+        let recorded = self.cluster_record.as_ref().and_then(|record| record.id);
+        if let Some(id) = self.cluster_id().filter(|id| recorded != Some(*id)) {
+            self.update_cluster_record(host, |record| (record.id, record.id_entry) = (Some(id), None));
+        }
+        let stood_back = self.is_suspended_as_duplicate;
+        if self.admission_needs_publishing {
+            self.is_suspended_as_duplicate = self.admission.is_refused_duplicate();
+        }
+        if has_other_log || is_raised || self.is_suspended_as_duplicate && !stood_back {
+            self.recheck_connections(host);
+        }
+        if has_other_log {
+            for peer in self.admission.peers.connected() {
+                self.resend_handshake(peer, host);
+            }
+        }
+        if std::mem::take(&mut self.admission_needs_publishing) {
+            self.replaced_peers = self.admission.peers_on_unlisted_disks().collect();
+            host.publish_handshake_admission_state(&self.admission);
+        }
+        self.log_version_rise(raft);
+    }
+
+    /// Stops this node, and keeps it from starting again.
+    pub fn fence(&mut self, why: &str, host: &mut impl MembershipEffects) {
+        if self.fault.is_some() {
+            return;
+        }
+        let outcome = match host.store_state_file(StateFileWrite::Fenced(why.into())) {
+            Ok(()) => format!("it does not start again while {}/FENCED exists", self.dir),
+            Err(_) => "the file FENCED could not be written, so do not start it again".into(),
+        };
+        self.fault = Some(StopReason::Fenced(format!(
+            "{why}. This node is fenced: its log is kept, `raftmap::restore` can read it, and {outcome}"
+        )));
+    }
+
+    fn admission_log_summary(&self, raft: &Raft) -> AdmissionLogSummary {
+        let newest = raft.configuration();
+        let settled = raft.newest_irrevocable_configuration();
+        let has_begun = raft.is_bootstrapped();
+        let before = &self.admission.log;
+        let is_same = Arc::ptr_eq(&before.newest, newest) && Arc::ptr_eq(&before.committed, settled);
+        let recorded = self.cluster_record.as_ref().and_then(|record| record.id);
+        AdmissionLogSummary {
+            newest: newest.clone(),
+            committed: settled.clone(),
+            configuration_positions: if is_same {
+                before.configuration_positions
+            } else {
+                raft.configuration_positions()
+            },
+            cluster_id: if has_begun { settled.cluster_id().or(recorded) } else { None },
+            has_writes: self.has_writes,
+            awaits_leader: !has_begun && self.has_heard_of_cluster(),
+            bootstrapped_alone: self.bootstrapped_alone,
+            leader: raft.soft_state().leader,
+            is_in_startup_check: raft.is_in_startup_check(),
+        }
+    }
+
+    /// Whether the command line would bootstrap, and a member is on another host.
+    fn should_recommend_join_option(&self) -> bool {
+        let own = &self.admission.local;
+        let host = |address: &Address| address.as_str().rsplit_once(':').map(|(host, _)| host.to_owned());
+        let is_elsewhere =
+            |address: &&Address| !address.is_loopback() && host(address) != host(&own.process.address);
+        let others =
+            || self.admission.addresses_to_dial().into_iter().filter(|(id, _)| *id != own.hello.node);
+        let could_join =
+            own.join.is_empty() && self.admission.uses_handshake_extension() && self.admission.log.has_log();
+        could_join && others().any(|(_, addresses)| addresses.iter().any(is_elsewhere))
+    }
+
+    fn admission_mut(&mut self) -> &mut PeerAdmission {
+        self.admission_needs_publishing = true;
+        Arc::make_mut(&mut self.admission)
+    }
+
+    fn peer_mut(&mut self, id: NodeId) -> &mut Peer {
+        let PeerAdmission { peers, log, .. } = self.admission_mut();
+        peers.get_or_insert(id, &log.newest)
+    }
+}

@@ -1,0 +1,26 @@
+//! The half of a node that decides. It has no thread, socket, clock or source of randomness, and imports nothing else of `node`.
+//!
+//! The [`replica`] takes one input at a time, such as a request, a message or a tick. It asks for whatever must happen outside
+//! through the traits of [`effects`], which [`io`](super::io) implements with real threads, and the simulator with simulated ones.
+//!
+//! | module         | decides                                                                      |
+//! |----------------|------------------------------------------------------------------------------|
+//! | [`replica`]    | what each input leads to; it owns the Raft core, the map and the parts below |
+//! | [`membership`] | which peers are admitted, and how a node bootstraps or joins a cluster       |
+//! | [`tables`]     | when a map that is larger than memory is flushed, merged and repaired        |
+//! | [`transfers`]  | what a leader sends to a member that needs a snapshot                        |
+//! | [`log`]        | when the write-ahead log is written and synced                               |
+//!
+//! Work that needs the disk is a value, called a *job*. The code of some jobs is here too, beside the code that asks for them, but
+//! only a thread of `io` or the simulator runs it.
+
+mod backoff;
+pub mod cluster_view;
+pub mod effects;
+pub mod log;
+pub mod membership;
+pub mod replica;
+pub mod sizes;
+pub mod stop;
+pub mod tables;
+pub mod transfers;

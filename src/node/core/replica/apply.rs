@@ -1,0 +1,363 @@
+//! Committed entries: from the log to the map, and to the responses.
+//!
+//! A map in memory is changed in place. With tables, the replica applies a [batch](self::batch) to a clone, against the block
+//! cache alone. At the first miss it gives the batch to a job, and goes on with heartbeats, commits and reads of the applied state.
+//! One batch is out at a time. Meanwhile no entry is applied and the tree is not frozen.
+
+pub(super) mod batch;
+mod responses;
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raftmap_storage::types::{Entry, Position};
+
+use self::batch::{
+    AppliedEntryBatch, ApplyBatch, ApplyBatchError, WriteObserver, apply_commands, apply_to_clone,
+    undecodable_entry_error,
+};
+use self::responses::ResponseBatcher;
+use super::pending::PendingRequests;
+use super::reads::watches::Watches;
+use super::writes::stages::WriteLatencies;
+use super::{BackgroundJob, Replica, ReplicaHost};
+use crate::kv::{ApplyOutcome, KeyEffect};
+use crate::node::core::stop::{StopReason, chain};
+use crate::node::core::tables::damage::TableDamage;
+use crate::node::core::tables::jobs::{TableJob, storage_stop_reason};
+use crate::raft::RoleKind;
+use crate::raft::entry::{self, EntryKind};
+use crate::raft::membership::configuration::Configuration;
+use crate::wire::client::response_for_outcome;
+
+/// Responses leave after this many indexes, so that in-process callers run while the next ones are applied.
+const APPLIED_INDEXES_PER_RESPONSE_FLUSH: u64 = 64;
+/// Ticks between a failed read and the next try of its batch.
+const APPLY_READ_RETRY_TICKS: u32 = 10;
+
+/// The committed entries that the map has yet to take.
+#[derive(Debug, Default)]
+pub(super) struct ApplyBacklog {
+    /// At most those of one `Ready`: the Raft core holds further ones back.
+    entries: VecDeque<Entry>,
+    /// A job has the first of them, or had them before a snapshot replaced the map.
+    has_running_job: bool,
+    /// What it has returned.
+    result: Option<Box<Result<AppliedEntryBatch, ApplyBatchError>>>,
+    retry_ticks: u32,
+}
+
+impl ApplyBacklog {
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty() && !self.has_running_job
+    }
+
+    pub(super) fn has_running_job(&self) -> bool {
+        self.has_running_job
+    }
+
+    pub(super) fn on_job_finished(&mut self, result: Box<Result<AppliedEntryBatch, ApplyBatchError>>) {
+        self.result = Some(result);
+    }
+
+    /// A snapshot has replaced the map, and covers all of these entries.
+    pub(super) fn clear(&mut self) {
+        self.entries.clear();
+    }
+
+    pub(super) fn tick_read_retry_delay(&mut self) {
+        self.retry_ticks = self.retry_ticks.saturating_sub(1);
+    }
+}
+
+/// The responses that have not left yet.
+struct UnsentResponses {
+    responses: ResponseBatcher,
+    /// The indexes applied since the last responses left.
+    indexes: u64,
+    since: Duration,
+}
+
+/// Passes the results of writes on to watches and clients.
+struct WriteResultDispatcher<'a, H> {
+    now: Duration,
+    watches: &'a mut Watches,
+    pending: &'a mut PendingRequests,
+    write_latencies: &'a mut WriteLatencies,
+    unsent: &'a mut UnsentResponses,
+    host: &'a mut H,
+}
+
+impl Replica {
+    pub(super) fn apply_committed(
+        &mut self,
+        now: Duration,
+        committed: Vec<Entry>,
+        host: &mut impl ReplicaHost,
+    ) -> Result<(), StopReason> {
+        let Some(last) = committed.last().map(|entry| entry.position.index) else { return Ok(()) };
+        self.write_latencies.on_committed(last, now);
+        if self.backlog.is_empty() && self.tables.may_apply_in_place(&self.map, self.view()) {
+            return self.apply_in_place(now, &committed, host);
+        }
+        self.backlog.entries.extend(committed);
+        self.apply_backlog(now, host).map(drop)
+    }
+
+    /// Applies as much of the backlog as it can without waiting. Returns whether that was anything.
+    pub(super) fn apply_backlog(
+        &mut self,
+        now: Duration,
+        host: &mut impl ReplicaHost,
+    ) -> Result<bool, StopReason> {
+        if self.backlog.is_empty() {
+            self.raft.pause_applying(self.tables.awaits_repair(), false);
+            return Ok(false);
+        }
+        let before = self.map.applied();
+        if let Some(result) = self.backlog.result.take() {
+            self.backlog.has_running_job = false;
+            self.handle_batch_result(now, *result, host)?;
+        }
+        if self.tables.awaits_repair() {
+            // Not as blocked: it may be the only node that can be elected.
+            self.raft.pause_applying(true, false);
+            return Ok(false);
+        }
+        while !self.backlog.has_running_job
+            && self.backlog.retry_ticks == 0
+            && !self.backlog.entries.is_empty()
+        {
+            // Under load a batch is out at all other times.
+            self.maybe_snapshot(host);
+            if self.tables.apply_awaits_freeze(&self.map, self.view()) {
+                sometimes!("entries waited for a table to be written");
+                break;
+            }
+            self.apply_next_batch(now, host)?;
+        }
+        let is_waiting = !self.backlog.entries.is_empty();
+        let is_blocked = self.backlog.has_running_job || self.backlog.retry_ticks > 0 || self.is_disk_full();
+        self.raft.pause_applying(is_waiting, is_waiting && is_blocked);
+        Ok(self.map.applied() != before)
+    }
+
+    /// Whether committed entries wait for another try of a read, or of writing a table.
+    pub(super) fn apply_awaits_retry(&self) -> bool {
+        self.backlog.retry_ticks > 0
+            || self.apply_waits_for_space()
+            || !self.snapshot.has_no_retry_pending()
+                && self.tables.apply_awaits_freeze(&self.map, self.view())
+    }
+
+    /// Whether committed entries wait for disk space.
+    pub(super) fn apply_waits_for_space(&self) -> bool {
+        !self.backlog.entries.is_empty()
+            && self.is_disk_full()
+            && self.tables.apply_awaits_freeze(&self.map, self.view())
+    }
+
+    /// Applies the first entries of the backlog, or gives them to a job. Raft's own entries end a batch, and read no table.
+    fn apply_next_batch(&mut self, now: Duration, host: &mut impl ReplicaHost) -> Result<(), StopReason> {
+        let holds_commands = |entry: &&Entry| {
+            matches!(entry::entry_kind(&entry.payload), Ok(EntryKind::Command | EntryKind::Span))
+        };
+        let commands = self.backlog.entries.iter().take_while(holds_commands);
+        if self.tables.may_apply_in_place(&self.map, self.view()) || commands.clone().next().is_none() {
+            let next = self.backlog.entries.pop_front();
+            return self.apply_in_place(now, next.as_slice(), host);
+        }
+        let tree_bytes_max = self.tables.tree_bytes_max(&self.map, self.view());
+        match apply_to_clone(self.map.clone(), commands.clone(), tree_bytes_max) {
+            Ok(applied) => self.adopt_applied_batch(now, applied, host),
+            Err(ApplyBatchError::Entry(fault)) => return Err(fault),
+            Err(ApplyBatchError::Table(_)) => {
+                sometimes!("a batch of entries was applied by a background job");
+                let map = self.map.clone_allowing_blocking_reads();
+                let entries = commands.cloned().collect();
+                let keys_max = self.tables.sizes().batch_keys;
+                host.start_job(BackgroundJob::Tables(TableJob::Apply(
+                    ApplyBatch { map, entries, tree_bytes_max, keys_max }.into(),
+                )));
+                self.backlog.has_running_job = true;
+            }
+        }
+        Ok(())
+    }
+
+    fn handle_batch_result(
+        &mut self,
+        now: Duration,
+        result: Result<AppliedEntryBatch, ApplyBatchError>,
+        host: &mut impl ReplicaHost,
+    ) -> Result<(), StopReason> {
+        match result {
+            Ok(applied) if applied.base == self.map.applied() && !self.tables.awaits_repair() => {
+                self.adopt_applied_batch(now, applied, host)
+            }
+            Ok(late) => {
+                sometimes!("a snapshot overtook a batch of entries");
+                host.start_job(BackgroundJob::DropMap { map: late.map });
+            }
+            Err(ApplyBatchError::Entry(fault)) => return Err(fault),
+            Err(ApplyBatchError::Table(error)) => {
+                self.backlog.retry_ticks = APPLY_READ_RETRY_TICKS;
+                if let Some(damage) = TableDamage::from_read_error(&error) {
+                    sometimes!("applying a batch of entries hit a damaged table");
+                    self.on_needed_block_damaged(damage, host);
+                    return self.check_fault();
+                }
+                sometimes!("a batch of entries failed to read a table");
+                tracing::warn!(error = chain(&error), "entries could not be applied; trying again");
+            }
+        }
+        Ok(())
+    }
+
+    /// Makes the state after a batch the map's, in one step.
+    fn adopt_applied_batch(
+        &mut self,
+        now: Duration,
+        applied: AppliedEntryBatch,
+        host: &mut impl ReplicaHost,
+    ) {
+        let entries: Vec<Entry> = self.backlog.entries.drain(..applied.entries).collect();
+        for entry in entries.iter() {
+            self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host);
+        }
+        self.withdraw_lent_map(host);
+        let before = self.map.replace_with_later_clone(applied.map);
+        for (index, key, effect) in applied.changes.changes_after(0) {
+            self.watches.on_key_changed(index, key, effect);
+        }
+        self.count_span_transactions(applied.span_transactions);
+        self.lend_map(host);
+        let mut unsent = UnsentResponses::new(host);
+        let Self { watches, pending, write_latencies, .. } = self as &mut Self;
+        let mut answering =
+            WriteResultDispatcher { now, watches, pending, write_latencies, unsent: &mut unsent, host };
+        for (position, outcome) in applied.outcomes {
+            answering.on_outcome(position, outcome);
+        }
+        unsent.send(&mut self.write_latencies, host);
+        drop(before);
+        self.after_apply(&entries, host);
+    }
+
+    fn apply_in_place(
+        &mut self,
+        now: Duration,
+        entries: &[Entry],
+        host: &mut impl ReplicaHost,
+    ) -> Result<(), StopReason> {
+        self.withdraw_lent_map(host);
+        let mut unsent = UnsentResponses::new(host);
+        let applied = entries.iter().try_for_each(|entry| self.apply_entry(now, entry, host, &mut unsent));
+        if applied.is_ok() {
+            // Before the responses, so that a caller who reads next finds the map.
+            self.lend_map(host);
+        }
+        unsent.send(&mut self.write_latencies, host);
+        applied.map(|()| self.after_apply(entries, host))
+    }
+
+    fn after_apply(&mut self, entries: &[Entry], host: &mut impl ReplicaHost) {
+        let Some(last) = entries.last() else { return };
+        self.raft.on_applied(last.position.index);
+        if self.process.is_divided() {
+            // A private map has no follower that could ask for them before their segment is sealed.
+            self.raft.mark_evictable_through(last.position.index);
+        }
+        self.admission.release_through(last.position.index);
+        self.throttle_snapshot_writing(host);
+        if self.tables.should_throttle_merges(entries) {
+            host.request_background_pause();
+        }
+        self.membership.advance_commit_mark(last, self.soft_state.term);
+    }
+
+    fn apply_entry(
+        &mut self,
+        now: Duration,
+        entry: &Entry,
+        host: &mut impl ReplicaHost,
+        unsent: &mut UnsentResponses,
+    ) -> Result<(), StopReason> {
+        let position = entry.position;
+        match entry::entry_kind(&entry.payload).map_err(|error| undecodable_entry_error(entry, &error))? {
+            EntryKind::NoOp => {
+                self.map.skip_entry(position);
+                if self.soft_state.role == RoleKind::Leader && position.term == self.soft_state.term {
+                    // All entries of earlier terms are applied: log time continues from the latest of them.
+                    self.expiry.restart_at(now, self.map.log_time());
+                }
+            }
+            EntryKind::Bootstrap => self.map.skip_entry(position),
+            EntryKind::Configuration => {
+                self.map.skip_entry(position);
+                if Configuration::decode(&entry.payload)
+                    .is_ok_and(|it| it.cluster_version.allows_ttls_in_tables())
+                {
+                    self.map.allow_ttls_in_tables();
+                }
+            }
+            EntryKind::Command | EntryKind::Span => {
+                self.membership.learn_cluster_id(entry, &self.map, &mut self.raft, host);
+                let Self { map, watches, pending, write_latencies, .. } = self;
+                match apply_commands(
+                    map,
+                    entry,
+                    &mut WriteResultDispatcher { now, watches, pending, write_latencies, unsent, host },
+                ) {
+                    Ok(transactions) => self.count_span_transactions(transactions),
+                    Err(ApplyBatchError::Entry(fault)) => return Err(fault),
+                    Err(ApplyBatchError::Table(error)) => return Err(storage_stop_reason(&error)),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn count_span_transactions(&mut self, transactions: usize) {
+        if transactions > 0 {
+            sometimes!("a transaction was applied from a span");
+            self.counters.span_transactions += transactions as u64;
+        }
+    }
+}
+
+impl<H: ReplicaHost> WriteObserver for WriteResultDispatcher<'_, H> {
+    fn on_key_changed(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>) {
+        self.watches.on_key_changed(index, key, effect);
+    }
+
+    /// Answers the requests that wait for the command at `position`.
+    fn on_outcome(&mut self, position: Position, outcome: ApplyOutcome) {
+        let body = response_for_outcome(outcome);
+        let is_batched = self.pending.next_write_is_batched();
+        let requesters = self.pending.take_requesters_at(self.now, position, self.host);
+        for requester in requesters {
+            self.unsent.responses.push(requester, &body, is_batched);
+        }
+        self.unsent.indexes += 1;
+        if self.unsent.indexes == APPLIED_INDEXES_PER_RESPONSE_FLUSH {
+            self.unsent.send(self.write_latencies, self.host);
+        }
+    }
+}
+
+impl UnsentResponses {
+    fn new(host: &impl ReplicaHost) -> Self {
+        Self { responses: ResponseBatcher::default(), indexes: 0, since: host.monotonic_time() }
+    }
+
+    fn send(&mut self, stages: &mut WriteLatencies, host: &mut impl ReplicaHost) {
+        let ResponseBatcher { list, request_count } = std::mem::take(&mut self.responses);
+        let done = host.monotonic_time();
+        host.reply_all(list);
+        let sent = host.monotonic_time();
+        stages.on_answered(request_count, done.saturating_sub(self.since), sent.saturating_sub(done));
+        self.indexes = 0;
+        self.since = sent;
+    }
+}

@@ -1,0 +1,49 @@
+//! How long an idle replica may sleep. Its host defers the ticks meanwhile, and delivers them together when it wakes up.
+
+use std::time::Duration;
+
+use super::Replica;
+use crate::config::duration_to_ticks;
+use crate::node::core::tables::SWEEP_DELAY_TICKS;
+
+/// The most ticks that a replica with peers defers: waking up costs more than the work of an idle tick.
+const IDLE_DEFERRED_TICKS_MAX: u32 = 8;
+/// The longest sleep while a timer counts ticks. After a longer one the host delivers this many ticks, so that each periodic check,
+/// such as that of the memory limit, runs before the next request.
+pub const IDLE_SLEEP_TICKS_MAX: u32 = 300;
+const _: () = assert!(SWEEP_DELAY_TICKS <= IDLE_SLEEP_TICKS_MAX);
+
+impl Replica {
+    /// The number of ticks until one does something, at least 1. `u32::MAX`: none will before the next input.
+    pub fn ticks_until_next_action(&self) -> u32 {
+        let is_quiet = self.held_counts().pending_requests == 0
+            && self.turns.entry_count() == 0
+            && self.backlog.is_empty()
+            && self.shutdown.is_none()
+            && !self.tables.is_handing_over()
+            && self.cleanup.is_none()
+            && !self.membership.needs_next_tick()
+            && self.member_requests.is_empty()
+            && self.soft_state.leader.is_some()
+            && !self.map.has_expired_keys()
+            && !self.table_move_needs_entry();
+        if !is_quiet {
+            return 1;
+        }
+        let is_at_rest = self.raft.is_idle_sole_leader()
+            && self.membership.is_quiescent()
+            && self.snapshot.has_no_retry_pending()
+            && !self.tables.has_retry_pending()
+            && !self.descriptors.has_timed_out
+            && !self.is_disk_full();
+        if !is_at_rest {
+            return self.raft.ticks_until_due().min(IDLE_DEFERRED_TICKS_MAX);
+        }
+        let may_expire = self.config.read_snapshots.lifetime != Duration::MAX;
+        let read_snapshots = (may_expire && self.read_snapshots.count() > 0).then_some(IDLE_SLEEP_TICKS_MAX);
+        let watches = self.watches.ticks_until_timeout().map(|ticks| ticks.min(IDLE_SLEEP_TICKS_MAX));
+        let expiry = self.time_until_expiry_check().map(duration_to_ticks);
+        let timers = [watches, read_snapshots, expiry, self.tables.ticks_until_due(&self.map)];
+        timers.into_iter().flatten().min().map_or(u32::MAX, |ticks| ticks.max(1))
+    }
+}

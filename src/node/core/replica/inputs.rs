@@ -1,0 +1,215 @@
+//! A replica's inputs: each goes to the Raft core, to membership, or to the part of the replica that waits for it.
+
+use std::time::Duration;
+
+use raftmap_storage::types::Entry;
+
+use super::Replica;
+use super::leaving::ShutdownTimers;
+use super::writes::rounds::QueuedWriteRequest;
+use crate::node::core::effects::{
+    BackgroundJob, LatencyKind, LogSyncReport, ReplicaHost, ReplicaInput, Requester,
+};
+use crate::node::core::log::evicted::UnreadableEntry;
+use crate::node::core::membership::PeerEvent;
+use crate::node::core::stop::{StopReason, chain};
+use crate::raft::EvictedReadError;
+use crate::wire::client::{Refusal, Response};
+use crate::wire::handshake::PeerNote;
+
+impl Replica {
+    /// Takes one input. `now` is the host's monotonic clock, from which only log time is derived.
+    pub fn step(&mut self, now: Duration, input: ReplicaInput, host: &mut impl ReplicaHost) {
+        match input {
+            ReplicaInput::Tick => self.tick(now, host),
+            ReplicaInput::Peer { from, message } => {
+                if let Some(message) = self.membership.filter_message(from, message, host) {
+                    self.raft.step(from, message);
+                }
+            }
+            ReplicaInput::Connection(event) => self.on_peer_event(event, host),
+            ReplicaInput::LeaderResponded(response) => {
+                self.membership.on_leader_response(response, &self.raft, host)
+            }
+            ReplicaInput::ProbeFinished(address, responder) => {
+                self.membership.on_probe_finished(address, responder, host);
+                self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
+                host.publish_cluster_view(self.cluster_view());
+            }
+            ReplicaInput::Client { client, owner, request } => {
+                self.handle_client_request(now, client, owner, request, host)
+            }
+            ReplicaInput::Durable(durable) => {
+                host.record_latency(LatencyKind::Sync, durable.sync_duration);
+                if durable.through.is_none() && self.raft.is_disk_full() {
+                    self.abort_compaction(Refusal::NoSpace, host);
+                }
+                let base = self.tables.base();
+                self.on_durable(now, durable);
+                // Before a received snapshot is acknowledged: the leader may send the next one at once.
+                if base != self.tables.base() {
+                    self.broadcast_table_report(host);
+                }
+            }
+            ReplicaInput::Compact { requester, condition } => {
+                self.queue_compaction_request(requester, condition, host)
+            }
+            ReplicaInput::Reclaimed { outcome, no_space, disk } => {
+                if no_space != self.raft.is_disk_full() {
+                    self.step(now, ReplicaInput::NoSpace(no_space), host);
+                }
+                self.on_log_space_reclaimed(outcome, &disk, host);
+            }
+            ReplicaInput::EvictedRead(entries) => self.on_evicted_read(entries, host),
+            ReplicaInput::SnapshotWritten(result) => {
+                let is_written = result.is_ok();
+                self.counters.snapshots_written += u64::from(is_written);
+                self.on_snapshot_written(result, host);
+                self.resume_waiting_transfers(is_written, host);
+            }
+            ReplicaInput::SnapshotArrived(arrived) => self.on_snapshot_received(*arrived, host),
+            ReplicaInput::ProcessShareChanged => self.process.invalidate(),
+            ReplicaInput::SnapshotRefused(refused) => self.on_snapshot_refused(refused, host),
+            ReplicaInput::SnapshotSent { peer, result } => {
+                self.transfers.on_sent(peer, result);
+                self.raft.on_snapshot_transfer_result(peer, result);
+            }
+            ReplicaInput::SnapshotDamaged(snapshot) => {
+                self.snapshot.mark_damaged(snapshot);
+                self.transfers.drop_streams_of(snapshot);
+            }
+            ReplicaInput::Tables(event) => self.on_table_event(now, event, host),
+            ReplicaInput::NoSpace(no_space) => {
+                self.raft.set_disk_full(no_space);
+                self.maybe_drop_trailing_log();
+            }
+            ReplicaInput::Failed(fault) => self.fault = Some(fault),
+            ReplicaInput::BeginShutdown => self.begin_shutdown(now, host),
+            ReplicaInput::HandOver => self.tables.begin_hand_over(self.raft.last_index()),
+            ReplicaInput::Stop => {
+                self.withdraw_lent_map(host);
+                self.withdraw_read_stamp(host);
+                self.membership.sync_commit_mark(&self.raft, host);
+                self.compaction.refuse_all(host);
+                for Requester { client, id } in
+                    self.rounds.take_queued().iter().flat_map(QueuedWriteRequest::requesters)
+                {
+                    host.reply(client, Response { id, body: Err(Refusal::Stopping) });
+                }
+                self.refuse_transaction_turn_waiters(&Refusal::Stopping, host);
+                self.cold_reads.refuse_all(&Refusal::Stopping, host);
+                self.pending.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
+                self.watches.refuse_all(self.map.applied().index.0, &Refusal::Stopping, host);
+                self.member_requests.refuse_all(&Refusal::Stopping, host);
+            }
+        }
+    }
+
+    fn on_peer_event(&mut self, event: PeerEvent, host: &mut impl ReplicaHost) {
+        let connected = if let PeerEvent::Connected(contact) = &event { Some(contact.id) } else { None };
+        let disconnected = if let PeerEvent::Disconnected(peer) = event { Some(peer) } else { None };
+        if let PeerEvent::Note(peer, PeerNote::Tables(report)) = event
+            && self.membership.accepts_table_reports(peer)
+        {
+            self.transfers.on_report(peer, report);
+        }
+        self.membership.on_peer_event(event, &mut self.raft, &mut self.evicted, host);
+        if let Some(peer) = connected.or(disconnected) {
+            self.reset_table_reports(peer, host);
+        }
+        if let Some(peer) = connected {
+            self.membership.reprobe_peer(peer, host);
+        }
+        if let Some(read_job) = self.evicted.take_next_read() {
+            host.start_job(BackgroundJob::ReadEvicted(read_job));
+        }
+        self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
+    }
+
+    fn on_durable(&mut self, now: Duration, durable: LogSyncReport) {
+        self.disk.syncs.record(durable.sync_duration);
+        if let Some(through) = durable.through {
+            self.write_latencies.on_durable(through, now);
+        }
+        self.record_disk_usage(&durable);
+        if let Some(through) = durable.through {
+            self.tables.on_durable(through);
+        }
+        match durable.through {
+            Some(through) => self.raft.on_durable(through),
+            None => self.raft.on_sync_progress(),
+        }
+        self.raft.set_preallocated_bytes(durable.log_capacity_bytes, durable.expects_spare);
+        if let Some(segment) = durable.sealed {
+            // Must follow `on_durable`: the core treats only durable entries as sealed.
+            self.raft.mark_evictable_through(segment.last());
+            self.evicted.add_segment(segment);
+        }
+        self.evicted.drop_segments_through(self.raft.release_unneeded_evicted_entries());
+    }
+
+    pub(super) fn record_disk_usage(&mut self, durable: &LogSyncReport) {
+        self.disk.counters = durable.counters;
+        self.disk.disk_bytes = durable.disk_bytes;
+        self.disk.log_bytes = durable.log_bytes;
+        if durable.free_bytes != self.disk.free_bytes {
+            self.tables.on_free_bytes_changed(&self.map, durable.free_bytes);
+            self.apply_log_bound();
+        }
+        self.disk.free_bytes = durable.free_bytes;
+    }
+
+    fn on_evicted_read(
+        &mut self,
+        entries: Result<Vec<Entry>, EvictedReadError>,
+        host: &mut impl ReplicaHost,
+    ) {
+        match self.evicted.on_read_finished(entries) {
+            Ok(()) => {}
+            Err(UnreadableEntry { from, error }) if from <= self.raft.snapshot_index() => {
+                sometimes!("an entry that only a follower needed could not be read");
+                tracing::warn!(entry = %from, error = chain(&error), "cannot read a log entry; followers that need it will be sent a snapshot");
+                self.drop_trailing_log();
+            }
+            Err(UnreadableEntry { error, .. }) => {
+                return self.fault = Some(StopReason::Storage(chain(&error)));
+            }
+        }
+        self.raft.on_evicted_read();
+        self.membership.confirm_commit_marks(&self.raft, &mut self.evicted, host);
+        if let Some(read_job) = self.evicted.take_next_read() {
+            host.start_job(BackgroundJob::ReadEvicted(read_job));
+        }
+    }
+
+    pub(super) fn tick(&mut self, now: Duration, host: &mut impl ReplicaHost) {
+        let is_held = self.membership.is_held_at_startup(&self.raft);
+        if !is_held {
+            self.raft.tick();
+        }
+        if is_held || self.raft.cannot_catch_up() {
+            self.pending.fail_reads_awaiting_replay(&self.not_leader_refusal(), host);
+            self.watches.refuse_all(self.map.applied().index.0, &self.not_leader_refusal(), host);
+        }
+        self.watches.tick(self.map.applied().index.0);
+        self.read_snapshots.release_expired(now);
+        self.membership.tick(&mut self.raft, host);
+        self.propose_cluster_id();
+        self.update_quota();
+        self.maybe_decline_leadership(now);
+        self.snapshot.tick();
+        self.backlog.tick_read_retry_delay();
+        self.tick_tables(now, host);
+        if self.apply_waits_for_space() {
+            self.pending.fail_unapplied_reads(&Refusal::NoSpace, host);
+        }
+        self.watch_descriptors(now, host);
+        self.watch_for_stall(host);
+        self.expiry.tick(now, self.map.applied_index());
+        self.shutdown = self.shutdown.map(ShutdownTimers::tick);
+        self.update_private_time(now, host);
+        self.maybe_propose_time_entry(now);
+        self.propose_table_move_entry(now);
+        self.advance_transaction_turns(now, host);
+    }
+}

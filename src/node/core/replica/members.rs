@@ -1,0 +1,184 @@
+//! Serves requests for the member list and each member's health, as this node knows them.
+//!
+//! A follower answers at once. A leader first counts its voters ([`Raft::start_voter_liveness_check`](crate::raft::Raft::start_voter_liveness_check)).
+//! A request never joins a check that began before it arrived, and at most one check begins in a tick, so the
+//! heartbeats do not grow with the number of clients.
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+
+use raftmap_storage::types::{Index, NodeId};
+
+use super::{Replica, ReplicaHost, Requester};
+use crate::node::core::cluster_view::ClusterView;
+use crate::raft::membership::configuration::{Configuration, Member, Role, WILDCARD_DISK_ID};
+use crate::raft::{Incarnation, RaftStatus, RoleKind, ToleratedVoterFailures, VoterLivenessCheck};
+use crate::wire::client::{Refusal, Response, ResponseBody};
+use crate::wire::members::{Address, MemberRole, MemberStatus, Members};
+
+/// Pending requests for the member list at a leader.
+#[derive(Debug, Default)]
+pub(super) struct MemberListRequests {
+    /// Requests that arrived since the latest check began.
+    queued: Vec<Requester>,
+    /// Running checks, oldest first, each with the requests that it answers.
+    running: VecDeque<(VoterLivenessCheck, Vec<Requester>)>,
+    /// The check that began last, running or not.
+    latest_check: Option<VoterLivenessCheck>,
+}
+
+impl MemberListRequests {
+    pub(super) fn is_empty(&self) -> bool {
+        self.queued.is_empty() && self.running.is_empty()
+    }
+
+    fn len(&self) -> usize {
+        self.queued.len() + self.running.iter().map(|(_, requesters)| requesters.len()).sum::<usize>()
+    }
+
+    pub(super) fn refuse_all(&mut self, refusal: &Refusal, host: &mut impl ReplicaHost) {
+        let running = self.running.drain(..).flat_map(|(_, requesters)| requesters);
+        for Requester { client, id } in running.chain(self.queued.drain(..)) {
+            host.reply(client, Response { id, body: Err(refusal.clone()) });
+        }
+    }
+}
+
+impl Replica {
+    pub(super) fn handle_members_request(&mut self, requester: Requester, host: &mut impl ReplicaHost) {
+        if self.raft.soft_state().role != RoleKind::Leader {
+            self.reply_members(&[requester], None, host);
+        } else if self.member_requests.len() >= self.config.pending_max {
+            host.reply(requester.client, Response { id: requester.id, body: Err(Refusal::Busy) });
+        } else {
+            self.member_requests.queued.push(requester);
+        }
+    }
+
+    /// Begins a check for the queued requests, and answers those whose check has ended. Its heartbeats leave with
+    /// the next `Ready`.
+    pub(super) fn answer_members_requests(&mut self, host: &mut impl ReplicaHost) {
+        let requests = &mut self.member_requests;
+        if !requests.queued.is_empty()
+            && !requests.latest_check.is_some_and(|check| self.raft.is_check_from_this_tick(&check))
+        {
+            let requesters = std::mem::take(&mut requests.queued);
+            requests.latest_check = self.raft.start_voter_liveness_check();
+            match requests.latest_check {
+                Some(check) => requests.running.push_back((check, requesters)),
+                None => self.reply_members(&requesters, None, host),
+            }
+        }
+        // A later check requires at least as much as an earlier one, so none ends before the oldest.
+        while let Some((check, _)) = self.member_requests.running.front() {
+            let mut failed = self.damaged_members();
+            failed.extend(self.is_stalled().then(|| self.membership.node_id()));
+            let tolerates = match self.raft.tolerance_without(check, &failed) {
+                ToleratedVoterFailures::Pending => return,
+                ToleratedVoterFailures::Voters(voters) => u32::try_from(voters).ok(),
+                ToleratedVoterFailures::NotLeader => None,
+            };
+            let Some((_, requesters)) = self.member_requests.running.pop_front() else { return };
+            self.reply_members(&requesters, tolerates, host);
+        }
+    }
+
+    /// The members that await repair, this one included. Their logs fill up, and their maps are no copy to rely on.
+    fn damaged_members(&self) -> Vec<NodeId> {
+        let own = self.tables.awaits_repair().then(|| self.membership.node_id());
+        self.transfers.damaged_peers().map(|(id, _)| id).chain(own).collect()
+    }
+
+    fn reply_members(&self, requesters: &[Requester], tolerates: Option<u32>, host: &mut impl ReplicaHost) {
+        // Until the leader has committed the end of joint consensus, the next leader may still need the old voters.
+        let knows_commit =
+            self.soft_state.role == RoleKind::Leader && self.map.applied().term == self.soft_state.term;
+        let in_force = if knows_commit {
+            self.raft.newest_irrevocable_configuration()
+        } else {
+            self.raft.configuration()
+        };
+        let members = self.member_list(tolerates, in_force);
+        for &Requester { client, id } in requesters {
+            host.reply(client, Response { id, body: Ok(ResponseBody::Members(Box::new(members.clone()))) });
+        }
+    }
+
+    /// The leader and the members, without their progress.
+    pub fn cluster_view(&self) -> ClusterView {
+        let Members { leader, members, .. } = self.member_list(None, self.raft.configuration());
+        let members = members.into_iter().map(|member| MemberStatus { heard_ms: None, matched: 0, ..member });
+        ClusterView { leader, members: members.collect() }
+    }
+
+    /// The members of the newest configuration. Only a leader knows their progress. A new voter is still joining while `in_force`
+    /// or the newest configuration needs a quorum of the old ones.
+    fn member_list(&self, tolerates: Option<u32>, in_force: &Configuration) -> Members {
+        let status = self.raft.status();
+        let configuration = self.raft.configuration();
+        let listed = configuration.members.iter().map(|(id, member)| {
+            let listed = self.member_status(&status, *id, member);
+            let is_new =
+                |joint: &Configuration| joint.is_joint() && joint.outgoing().all(|old| old.id != *id);
+            match listed.role == MemberRole::Voter && (is_new(configuration) || is_new(in_force)) {
+                true => MemberStatus { role: MemberRole::Joining, ..listed },
+                false => listed,
+            }
+        });
+        let leaving = configuration.leaving().map(|(id, member)| MemberStatus {
+            role: MemberRole::Leaving,
+            ..self.member_status(&status, *id, member)
+        });
+        let mut members: Vec<MemberStatus> = listed.chain(leaving).collect();
+        members.sort_by_key(|member| member.id);
+        Members {
+            node: status.id.0,
+            leader: status.leader.map(|leader| leader.0),
+            level: configuration.cluster_version.client_visible_version(),
+            era: configuration.era,
+            origin: configuration.origin,
+            index: status.configuration.0,
+            tolerates,
+            waits_for: self.raft.describe_membership_change_wait(),
+            members,
+        }
+    }
+
+    /// Where clients are sent for this node, whether or not it is a member.
+    fn client_address_of(&self, id: NodeId, member: Option<&Member>) -> Option<Address> {
+        let incarnation = Incarnation { id, disk: member.map_or(WILDCARD_DISK_ID, |member| member.disk) };
+        let configured = self.config.addresses.get(&id).copied().map(Address::from);
+        let listed = member.and_then(|member| member.address.as_ref());
+        self.membership.address_for_clients(incarnation, listed, configured.as_ref())
+    }
+
+    /// The same for a redirect, which cannot hold a name.
+    pub(super) fn redirect_socket_of(&self, id: NodeId) -> Option<SocketAddr> {
+        let address = self.client_address_of(id, self.raft.configuration().member(id));
+        address.and_then(|address| address.socket()).or_else(|| self.membership.socket_of(id))
+    }
+
+    fn member_status(&self, status: &RaftStatus, id: NodeId, member: &Member) -> MemberStatus {
+        let (heard_ms, matched) = match status.peers.iter().find(|peer| peer.id == id) {
+            Some(peer) => (peer.heard_ms, peer.matched),
+            None if id == status.id && status.role == RoleKind::Leader => (Some(0), status.durable),
+            None => (None, Index(0)),
+        };
+        MemberStatus {
+            id: id.0,
+            disk: Some(member.disk).filter(|disk| *disk != WILDCARD_DISK_ID),
+            role: to_member_role(member.role),
+            address: self.client_address_of(id, Some(member)),
+            heard_ms,
+            matched: matched.0,
+        }
+    }
+}
+
+fn to_member_role(role: Role) -> MemberRole {
+    match role {
+        Role::Voter => MemberRole::Voter,
+        Role::Learner => MemberRole::Learner,
+        Role::Joining { .. } => MemberRole::Joining,
+    }
+}

@@ -1,0 +1,238 @@
+//! Reads that need blocks which are not in the cache. A job repeats them on a clone of the map, so neither a replica with
+//! peers nor the other jobs wait for the disk. The short reads of one round share a job. While all jobs are out, further reads wait without a
+//! clone, and then read a later state.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raftmap_storage::table::TableError;
+
+use crate::clerk::machine::{LentClock, LentMap};
+use crate::kv::{self, FootprintGrowth, ReadResult, WatchResponse};
+use crate::node::core::replica::pending::{ReadWaiter, WriteOrigin};
+use crate::node::core::replica::{BackgroundJob, LatencyKind, Replica, ReplicaHost, Requester};
+use crate::node::core::stop::chain;
+use crate::node::core::tables::damage::TableDamage;
+use crate::node::core::tables::jobs::TableJob;
+use crate::node::core::tables::reads::{ReadBatch, ReadOutcome, may_share_job};
+use crate::wire::client::{Query, Refusal, Response, ResponseBody};
+
+#[derive(Debug, Default)]
+pub(in crate::node::core::replica) struct ColdReads {
+    /// The requests whose reads are out, by job.
+    running: BTreeMap<u64, Vec<PendingColdRequest>>,
+    last_job_id: u64,
+    /// The short reads for the next job, which has its reader already. Empty between two rounds.
+    gathered: Vec<(PendingColdRequest, Query)>,
+}
+
+#[derive(Debug)]
+enum PendingColdRequest {
+    /// A query, and when it arrived.
+    Query(Requester, Duration),
+    /// The response to a mirror, which lacks its page. The changes are as of the clone that the page is read from.
+    Mirror(Requester, Box<WatchResponse>),
+    /// A write that waits for its trial against the quota.
+    Write(WriteOrigin, Box<kv::Request>),
+}
+
+impl ColdReads {
+    pub(in crate::node::core::replica) fn count(&self) -> usize {
+        self.running.values().map(Vec::len).sum()
+    }
+
+    fn job_count(&self) -> usize {
+        self.running.len() + usize::from(!self.gathered.is_empty())
+    }
+
+    fn add(&mut self, pending: Vec<PendingColdRequest>) -> u64 {
+        self.last_job_id += 1;
+        self.running.insert(self.last_job_id, pending);
+        self.last_job_id
+    }
+
+    pub(in crate::node::core::replica) fn refuse_all(
+        &mut self,
+        refusal: &Refusal,
+        host: &mut impl ReplicaHost,
+    ) {
+        for pending in std::mem::take(&mut self.running).into_values().flatten() {
+            pending.requester().reply(Err(refusal.clone()), host);
+        }
+    }
+}
+
+impl PendingColdRequest {
+    fn requester(&self) -> Requester {
+        let (Self::Query(requester, _)
+        | Self::Mirror(requester, _)
+        | Self::Write(WriteOrigin { requester, .. }, _)) = self;
+        *requester
+    }
+}
+
+impl Replica {
+    pub(in crate::node::core::replica) fn has_idle_disk_reader(&self) -> bool {
+        self.cold_reads.job_count() < self.tables.sizes().readers
+    }
+
+    /// Whether a read that has waited for a reader may get one now.
+    pub(in crate::node::core::replica) fn has_reader_for(&self, query: &Query) -> bool {
+        self.has_idle_disk_reader() || !self.cold_reads.gathered.is_empty() && may_share_job(query)
+    }
+
+    /// A node without peers tries the page cache in place. With peers it must not: on a hung disk that call may block, and the
+    /// heartbeats with it.
+    pub(in crate::node::core::replica) fn choose_page_cache_reads(&self) {
+        if let Some(table) = self.map.tables().first() {
+            table.cache().try_page_cache_by_default(self.is_sole_member());
+        }
+    }
+
+    /// Gives a read that the cache could not serve to a job, or lets it wait for one. End the round with
+    /// [`start_gathered_cold_reads`](Self::start_gathered_cold_reads).
+    pub(in crate::node::core::replica) fn start_cold_read(
+        &mut self,
+        read: ReadWaiter,
+        host: &mut impl ReplicaHost,
+    ) {
+        if !self.has_reader_for(&read.query) {
+            sometimes!("a cold read waited for a reader thread");
+            return self.pending.queue_cold_read(read);
+        }
+        sometimes!("a cold read started on a reader thread");
+        let requester = Requester { client: read.client, id: read.id };
+        let (pending, query) = match read.query {
+            Query::WatchRequest(watch) => {
+                match self.map.plan_watch_response(self.watches.history(), &watch) {
+                    (response, Some(scan)) => {
+                        (PendingColdRequest::Mirror(requester, response.into()), Query::Scan(scan))
+                    }
+                    (response, None) => {
+                        return requester.reply(Ok(ResponseBody::WatchResponse(response.into())), host);
+                    }
+                }
+            }
+            query => (PendingColdRequest::Query(requester, read.arrived_at), query),
+        };
+        if !may_share_job(&query) {
+            return self.start_read_job(vec![(pending, query)], host);
+        }
+        self.cold_reads.gathered.push((pending, query));
+        if self.cold_reads.gathered.len() >= self.tables.sizes().reads_per_job {
+            self.start_gathered_cold_reads(host);
+        }
+    }
+
+    pub(in crate::node::core::replica) fn start_gathered_cold_reads(&mut self, host: &mut impl ReplicaHost) {
+        let reads = std::mem::take(&mut self.cold_reads.gathered);
+        self.start_read_job(reads, host);
+    }
+
+    fn start_read_job(&mut self, reads: Vec<(PendingColdRequest, Query)>, host: &mut impl ReplicaHost) {
+        let (pending, queries): (Vec<_>, Vec<_>) = reads.into_iter().unzip();
+        let Some(first) = queries.first() else { return };
+        if queries.len() > 1 {
+            sometimes!("cold reads shared a job");
+        }
+        let clock =
+            Some(LentClock { log_time: self.log_time_for_ttls(), runs_for: Duration::ZERO, deadline: None });
+        let state = LentMap {
+            map: self.map.without_sessions(),
+            snapshots: self.read_snapshots.clone_held_states(),
+            is_linearizable: false,
+            clock,
+        };
+        let state = state.blocking_clone_for(first);
+        let job_id = self.cold_reads.add(pending);
+        let batch = Box::new(ReadBatch { state, queries });
+        host.start_job(BackgroundJob::Tables(TableJob::Read { job_id, batch }));
+    }
+
+    pub(in crate::node::core::replica) fn on_cold_reads_finished(
+        &mut self,
+        now: Duration,
+        job_id: u64,
+        outcomes: Vec<ReadOutcome>,
+        host: &mut impl ReplicaHost,
+    ) {
+        let Some(requests) = self.cold_reads.running.remove(&job_id) else { return };
+        let mut responses = Vec::with_capacity(outcomes.len());
+        for (pending, outcome) in requests.into_iter().zip(outcomes) {
+            let Requester { client, id } = pending.requester();
+            let body = match (pending, outcome) {
+                (PendingColdRequest::Query(_, arrived_at), ReadOutcome::Skipped(query)) => {
+                    self.pending.queue_cold_read(ReadWaiter { client, id, query, arrived_at });
+                    continue;
+                }
+                (_, ReadOutcome::Served(Err(error))) => Err(self.refusal_for_table_error(&error, host)),
+                (
+                    PendingColdRequest::Mirror(_, changes),
+                    ReadOutcome::Served(Ok(Some(ResponseBody::Page { page, .. }))),
+                ) => {
+                    Ok(ResponseBody::WatchResponse(Box::new(WatchResponse { page: Some(page), ..*changes })))
+                }
+                (PendingColdRequest::Query(_, arrived), ReadOutcome::Served(Ok(Some(response)))) => {
+                    host.record_latency(LatencyKind::Read, now.saturating_sub(arrived));
+                    Ok(response)
+                }
+                (_, ReadOutcome::Served(Ok(_)) | ReadOutcome::Skipped(_)) => Err(Refusal::Busy),
+            };
+            responses.push((client, Response { id, body }));
+        }
+        self.counters.cold_reads += responses.len() as u64;
+        host.reply_all(responses);
+    }
+
+    /// Starts a job for the trial of a write near the quota. The write is proposed when that ends.
+    pub(in crate::node::core::replica) fn start_cold_quota_check(
+        &mut self,
+        origin: WriteOrigin,
+        request: kv::Request,
+        host: &mut impl ReplicaHost,
+    ) -> Result<(), Refusal> {
+        if !self.has_idle_disk_reader() {
+            return Err(Refusal::Busy);
+        }
+        sometimes!("a write near the quota waited for a cold read");
+        let ticket = self.cold_reads.add(vec![PendingColdRequest::Write(origin, request.clone().into())]);
+        let map = self.map.clone_allowing_blocking_reads();
+        host.start_job(BackgroundJob::Tables(TableJob::MeasureGrowth {
+            job_id: ticket,
+            map: map.into(),
+            request,
+        }));
+        Ok(())
+    }
+
+    pub(in crate::node::core::replica) fn on_cold_quota_check(
+        &mut self,
+        now: Duration,
+        ticket: u64,
+        result: ReadResult<FootprintGrowth>,
+        host: &mut impl ReplicaHost,
+    ) {
+        let pending = self.cold_reads.running.remove(&ticket).and_then(|mut requests| requests.pop());
+        let Some(PendingColdRequest::Write(origin, request)) = pending else { return };
+        match result {
+            Ok(growth) => self.propose_after_quota_check(now, origin, *request, growth, host),
+            Err(error) => origin.requester.reply(Err(self.refusal_for_table_error(&error, host)), host),
+        }
+    }
+
+    /// The client tries again.
+    fn refusal_for_table_error(&mut self, error: &TableError, host: &mut impl ReplicaHost) -> Refusal {
+        if let Some(damage) = TableDamage::from_read_error(error) {
+            self.on_needed_block_damaged(damage, host);
+            sometimes!("a cold read hit a damaged table");
+            return match &self.fault {
+                Some(fault) => Refusal::NotServing { leader: None, why: format!("the node stops: {fault}") },
+                None if self.tables.awaits_repair() => self.not_serving_refusal(),
+                None => Refusal::Busy,
+            };
+        }
+        sometimes!("a cold read failed");
+        tracing::warn!(error = chain(error), "a table could not be read; the client tries again");
+        Refusal::Busy
+    }
+}

@@ -1,0 +1,222 @@
+//! Carries out the Raft core's `Ready` through the host, in the order that safety requires: send, persist, apply.
+
+use std::time::Duration;
+
+use raftmap_storage::types::{Batch, Index};
+
+use super::Replica;
+use crate::node::core::effects::{BackgroundJob, ReplicaHost};
+use crate::node::core::stop::{StopReason, chain};
+use crate::raft::{LeaderLacksEntries, Ready, RoleKind, SoftState, StaleDirectoryReport, entry};
+use crate::wire::client::Refusal;
+
+/// Whether everything that was ready is done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum ReplicaAdvanceOutcome {
+    /// All of it.
+    Done,
+    /// Work is left. Process new inputs and ticks first, because other members wait to hear from this node, then call again.
+    MoreWork,
+}
+
+/// The limits of a small batch: entries, and bytes per entry.
+const INLINE_SYNC_ENTRIES_MAX: usize = 2;
+
+const INLINE_SYNC_ENTRY_BYTES_MAX: usize = 4_096;
+
+impl Replica {
+    /// Carries out what is ready. Call after one or several steps: their effects are batched.
+    ///
+    /// # Errors
+    /// The log on this disk, or an entry that a majority committed, cannot be read: the node must stop.
+    pub fn advance(
+        &mut self,
+        now: Duration,
+        host: &mut impl ReplicaHost,
+    ) -> Result<ReplicaAdvanceOutcome, StopReason> {
+        let outcome = self.process_ready_work(now, host);
+        if outcome.is_ok() {
+            self.update_read_stamp(host);
+        } else {
+            self.withdraw_lent_map(host);
+            self.withdraw_read_stamp(host);
+        }
+        outcome
+    }
+
+    fn process_ready_work(
+        &mut self,
+        now: Duration,
+        host: &mut impl ReplicaHost,
+    ) -> Result<ReplicaAdvanceOutcome, StopReason> {
+        self.update_private_time(now, host);
+        self.report_usage(host);
+        self.check_fault()?;
+        self.choose_page_cache_reads();
+        self.advance_hand_over(now, host);
+        self.transfer_leadership_if_stopping(now);
+        self.answer_members_requests(host);
+        self.start_read_round(host);
+        // A node that does not lead has no pending writes, and so refuses new ones at once.
+        if self.rounds.may_begin_next(now, self.raft.commit_index())
+            || self.pending.write_count() < self.config.writes_before_batching
+        {
+            self.begin_write_round(now, host);
+        }
+        while self.raft.has_ready() {
+            let ready =
+                self.raft.ready(&mut self.evicted).map_err(|error| StopReason::Storage(chain(&error)))?;
+            self.handle_ready(now, ready, host)?;
+            self.check_fault()?;
+            if self.raft.has_entries_to_apply() {
+                // Under load there may always be more to apply, so snapshots and reads cannot wait until that ends.
+                self.maybe_snapshot(host);
+                self.maintain_tables(host);
+                self.answer_reads(now, host);
+                return Ok(ReplicaAdvanceOutcome::MoreWork);
+            }
+        }
+        let has_applied = self.apply_backlog(now, host)?;
+        self.report_usage(host);
+        self.check_fault()?;
+        let has_cleaned = self.advance_startup_cleanup(now, host);
+        self.discard_late_received_snapshots(host);
+        self.maybe_snapshot(host);
+        self.maintain_tables(host);
+        self.answer_reads(now, host);
+        let has_reads = self.pending.has_ready_reads()
+            || self.pending.first_cold_query().is_some() && self.has_idle_disk_reader();
+        let has_more = has_applied
+            || self.raft.has_entries_to_apply()
+            || has_cleaned
+            || self.has_merged_for_compaction()
+            || has_reads && !self.awaits_cleanup()
+            || self.watches.has_woken()
+            || self.is_compaction_snapshot_unrecorded();
+        Ok(if has_more { ReplicaAdvanceOutcome::MoreWork } else { ReplicaAdvanceOutcome::Done })
+    }
+
+    /// The order is the one that Raft requires: send messages, persist, apply.
+    fn handle_ready(
+        &mut self,
+        now: Duration,
+        ready: Ready,
+        host: &mut impl ReplicaHost,
+    ) -> Result<(), StopReason> {
+        self.withdraw_outdated_loan(host);
+        self.update_read_stamp(host);
+        if let Some(LeaderLacksEntries { leader, committed, shown }) = ready.contradiction {
+            let why = format!(
+                "this node has entry {committed}, which is committed, and node {leader}, elected by the others, has {shown}: some \
+                 member was started on the wrong data directory; stop all members, give each the directory that it last used, \
+                 and delete nothing"
+            );
+            self.membership.fence(&why, host);
+            return self.check_fault();
+        }
+        if let Some(StaleDirectoryReport { by, loss }) = ready.forgot {
+            let why = format!("a stale copy, or has lost synced data: {loss}, as node {by} remembers");
+            host.record_stale_directory(&why);
+            return Err(StopReason::StaleDirectory(format!(
+                "the data directory is {why}; start the node again, and it is rebuilt from the other members"
+            )));
+        }
+        let is_withheld = |to| {
+            self.soft_state.role == RoleKind::Leader && self.membership.is_replaced_incarnation_connected(to)
+        };
+        for outbound in ready.messages.into_iter().filter(|outbound| !is_withheld(outbound.to)) {
+            host.send(outbound);
+        }
+        let marked = ready.batch.as_ref().and_then(|(number, batch)| Some((*number, batch.snapshot?)));
+        if let Some((number, batch)) = ready.batch {
+            let last = batch.entries.last().map(|entry| entry.position.index);
+            match self.may_sync_inline(&batch) {
+                true => host.submit_batch_inline(number, batch),
+                false => host.submit_batch(number, batch),
+            }
+            if let Some(last) = last {
+                self.write_latencies.on_submitted(number, last, now);
+            }
+        }
+        if let Some(state) = ready.status {
+            self.on_role_changed(now, state, host);
+        }
+        if let Some(from) = ready.truncated_from {
+            self.evicted.on_log_truncated();
+            self.recovered_last_index = self.recovered_last_index.min(from.prev());
+            self.pending.fail_writes_from(from, host);
+        }
+        if let Some(snapshot) = ready.restore {
+            // Or the end of the loan would drop the old map on this thread.
+            self.withdraw_lent_map(host);
+            self.install_snapshot(snapshot, host)?;
+            self.update_repair(host);
+        }
+        if let Some((number, mark)) = marked {
+            self.tables.on_snapshot_submitted(number, mark.snapshot.position.index)
+        }
+        // Before anything is acknowledged: the cluster id is recorded first.
+        self.membership.refresh_from_raft(&self.raft, host);
+        self.check_fault()?;
+        if let Some(configuration) = &ready.configuration {
+            host.publish_configuration(configuration);
+            host.publish_cluster_view(self.cluster_view());
+            // A leader may have moved since it was elected.
+            self.leader_address = self.soft_state.leader.and_then(|id| self.redirect_socket_of(id));
+        }
+        self.apply_committed(now, ready.committed, host)?;
+        self.pending.fail_read_rounds(&ready.reads_failed, &self.not_leader_refusal(), host);
+        for (id, index) in ready.reads {
+            self.pending.on_read_index_confirmed(id, index);
+        }
+        for read_job in self.evicted.take_jobs() {
+            host.start_job(BackgroundJob::ReadEvicted(read_job));
+        }
+        for peer in ready.snapshots_wanted {
+            self.send_snapshot(peer, host);
+        }
+        for regression in ready.regressions {
+            self.regressions = (self.regressions.0 + 1, Some(regression));
+            tracing::error!(
+                node = %regression.peer, acknowledged = %regression.acknowledged, shown = %regression.shown,
+                "a member's log is shorter than it acknowledged: it lost data, and does not count for commits until it is rebuilt"
+            );
+        }
+        Ok(())
+    }
+
+    /// Whether this node may block while the batch is synced. A node without peers may. In a cluster only a minority of followers
+    /// do, so that a quorum still responds to the leader if all disks stall at once.
+    fn may_sync_inline(&self, batch: &Batch) -> bool {
+        let Batch { entries, hard_state: None, truncate: None, snapshot: None } = batch else { return false };
+        let indexes = entries.iter().map(|entry| entry::log_indexes_spanned(&entry.payload) as usize).sum();
+        let is_small = (1..=INLINE_SYNC_ENTRIES_MAX).contains(&indexes)
+            && entries.iter().all(|entry| entry.payload.len() <= INLINE_SYNC_ENTRY_BYTES_MAX);
+        is_small && (self.raft.is_spare_follower() || self.is_sole_member())
+    }
+
+    fn on_role_changed(&mut self, now: Duration, state: SoftState, host: &mut impl ReplicaHost) {
+        let was_leader = self.soft_state.role == RoleKind::Leader;
+        let is_new = (state.term, state.leader) != (self.soft_state.term, self.soft_state.leader);
+        self.counters.leader_changes += u64::from(is_new && state.leader.is_some());
+        self.soft_state = state;
+        self.write_latencies.forget_in_flight();
+        self.admission.release_through(Index(u64::MAX));
+        self.leader_address = state.leader.and_then(|id| self.redirect_socket_of(id));
+        if state.role == RoleKind::Leader {
+            self.expiry.restart_at(now, self.map.log_time());
+            self.expiry.forget_removal();
+        } else if was_leader {
+            // Our entries may still commit under the next leader, so their outcome is unknown.
+            self.pending.fail_all(&Refusal::Lost, &self.not_leader_refusal(), host);
+            self.refuse_transaction_turn_waiters(&self.not_leader_refusal(), host);
+            self.transfers.drop_streams();
+        }
+        if state.leader.is_some() {
+            self.offer_received_snapshots();
+        }
+        host.publish_soft_state(state);
+        host.publish_cluster_view(self.cluster_view());
+    }
+}

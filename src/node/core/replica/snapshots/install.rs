@@ -1,0 +1,108 @@
+//! Snapshots that have arrived from a leader: each is offered to the Raft core, and then installed or discarded.
+
+use raftmap_storage::types::{Position, SnapshotId};
+
+use crate::node::core::replica::{BackgroundJob, ReceivedSnapshot, Replica, ReplicaHost};
+use crate::node::core::stop::StopReason;
+use crate::raft::membership::configuration::WILDCARD_DISK_ID;
+use crate::raft::{Incarnation, Message, MessageBody, RoleKind, SoftState};
+
+impl Replica {
+    pub(in crate::node::core::replica) fn on_snapshot_received(
+        &mut self,
+        arrived: ReceivedSnapshot,
+        host: &mut impl ReplicaHost,
+    ) {
+        self.tables.on_snapshot_received(&arrived.map);
+        if !self.membership.accepts_messages_from(arrived.from)
+            || self.membership.request_commit_mark_confirmation(arrived.from, host)
+        {
+            return self.discard_received_snapshot(arrived, host);
+        }
+        // An empty log has no limits yet.
+        if arrived.map.limits() != self.map.limits() && self.map.applied() != Position::ZERO {
+            tracing::warn!(from = %arrived.from, "ignored a snapshot whose limits differ from this node's");
+            return;
+        }
+        self.counters.count_received_snapshot(&arrived);
+        self.received_snapshots.push(arrived);
+        self.offer_received_snapshots();
+    }
+
+    /// Tells the core which snapshots have arrived. Everything in a snapshot is committed, so a later term's
+    /// leader has it too: an election makes no snapshot wrong.
+    pub(in crate::node::core::replica) fn offer_received_snapshots(&mut self) {
+        for ReceivedSnapshot { from, term, snapshot, configuration, map, .. } in &self.received_snapshots {
+            // Changes need the tables before them, also if another of these snapshots is installed first.
+            let can_follow = |other: &ReceivedSnapshot| map.can_follow(&other.map);
+            if !map.can_stack_on_tables_of(&self.map) || !self.received_snapshots.iter().all(can_follow) {
+                continue;
+            }
+            let mut from = *from;
+            let mut term = *term;
+            if let SoftState { term: now, leader: Some(leader), role: RoleKind::Follower } =
+                self.raft.soft_state()
+                && now > term
+            {
+                sometimes!("a snapshot arrived under a later leader");
+                from = leader;
+                term = now;
+            }
+            let body =
+                MessageBody::InstallSnapshot { snapshot: *snapshot, configuration: configuration.clone() };
+            self.raft.step(Incarnation { id: from, disk: WILDCARD_DISK_ID }, Message { term, body });
+        }
+    }
+
+    /// Discards snapshots that came too late to be installed. While there is no leader, the newest one is kept for the next
+    /// leader.
+    pub(in crate::node::core::replica) fn discard_late_received_snapshots(
+        &mut self,
+        host: &mut impl ReplicaHost,
+    ) {
+        self.received_snapshots.sort_by_key(|arrived| arrived.snapshot.position.index);
+        let kept = if self.raft.soft_state().leader.is_none() { self.received_snapshots.pop() } else { None };
+        for late in std::mem::take(&mut self.received_snapshots) {
+            self.discard_received_snapshot(late, host);
+        }
+        self.received_snapshots.extend(kept);
+    }
+
+    fn discard_received_snapshot(&mut self, arrived: ReceivedSnapshot, host: &mut impl ReplicaHost) {
+        self.tables.on_snapshot_discarded(&arrived.map);
+        host.start_job(BackgroundJob::DropMap { map: arrived.map });
+    }
+
+    pub(in crate::node::core::replica) fn install_snapshot(
+        &mut self,
+        snapshot: SnapshotId,
+        host: &mut impl ReplicaHost,
+    ) -> Result<(), StopReason> {
+        let is_it = |arrived: &ReceivedSnapshot| {
+            arrived.snapshot == snapshot && arrived.map.can_stack_on_tables_of(&self.map)
+        };
+        let found = self.received_snapshots.iter().position(is_it);
+        let found = found.map(|at| self.received_snapshots.swap_remove(at));
+        let Some(mut arrived) = found else {
+            return Err(StopReason::Storage(format!(
+                "snapshot {} was accepted but never arrived",
+                snapshot.position
+            )));
+        };
+        self.watches.on_snapshot_installed(self.map.applied().index.0, snapshot.position.index.0);
+        self.read_snapshots.clear();
+        arrived.map.stack_on_tables_of(&self.map);
+        let old = std::mem::replace(&mut self.map, arrived.map);
+        host.start_job(BackgroundJob::DropMap { map: old });
+        self.snapshot.latest = Some(snapshot);
+        self.update_log_bound();
+        self.snapshot.awaiting_durable_log = None;
+        self.snapshot.frozen_image = None;
+        self.backlog.clear();
+        self.tables.on_snapshot_installed(&self.map, arrived.streamed_bytes.is_some());
+        self.snapshot.no_space = false;
+        self.membership.adopt_snapshot_cluster_id(arrived.from, &self.map, &mut self.raft, host);
+        self.pending.fail_writes_through(snapshot.position.index, host);
+        Ok(())
+    }
+}

@@ -1,0 +1,204 @@
+//! This node's status, node info and metrics.
+
+use super::{ReceivedSnapshot, Replica, ReplicaHost};
+use crate::node::core::tables;
+use crate::raft::RoleKind;
+use crate::wire::addresses::WRONG_ADDRESSES_GAUGE;
+use crate::wire::client::{Metrics, NodeStatus, Query, RequestBody};
+use crate::wire::footprint::{MEMORY_LIMIT_GAUGE, TableStatus};
+use crate::wire::members::NodeInfo;
+use crate::wire::quota::QuotaSource;
+use crate::wire::software::peer_protocol_gauge;
+use crate::wire::turn::TransactionTurnRequest;
+
+/// What has happened since the start, for metrics only.
+#[derive(Debug, Default)]
+pub(super) struct ReplicaCounters {
+    pub(super) leader_changes: u64,
+    pub(super) snapshots_written: u64,
+    /// Transactions that were applied from spans.
+    pub(super) span_transactions: u64,
+    /// Transactions that were proposed within their turn.
+    pub(super) turn_commits: u64,
+    /// Queries that a job has read from tables.
+    pub(super) cold_reads: u64,
+    /// Reads that their stamp has confirmed.
+    pub(super) stamped_reads: u64,
+    whole_maps_received: u64,
+    changes_received: u64,
+    snapshot_bytes_received: u64,
+    writes: u64,
+    write_batches: u64,
+    transactions: u64,
+    reads: u64,
+    watches: u64,
+    other_requests: u64,
+}
+
+impl ReplicaCounters {
+    pub(super) fn count_received_snapshot(
+        &mut self,
+        ReceivedSnapshot { snapshot, map, streamed_bytes, .. }: &ReceivedSnapshot,
+    ) {
+        let is_whole = map.missing_tables_through_index() == 0;
+        *if is_whole { &mut self.whole_maps_received } else { &mut self.changes_received } += 1;
+        self.snapshot_bytes_received += streamed_bytes.unwrap_or(snapshot.length);
+    }
+
+    pub(super) fn count_request(&mut self, request_body: &RequestBody) {
+        *match request_body {
+            RequestBody::Write(_) => &mut self.writes,
+            RequestBody::WriteBatch(batch) => {
+                self.writes += (batch.count() - batch.transaction_count()) as u64;
+                self.transactions += batch.transaction_count() as u64;
+                &mut self.write_batches
+            }
+            RequestBody::Transact(_) => &mut self.transactions,
+            RequestBody::Turn(request) if matches!(**request, TransactionTurnRequest::Commit { .. }) => {
+                &mut self.transactions
+            }
+            RequestBody::Read(query)
+            | RequestBody::Stale(query)
+            | RequestBody::ReadAt { query, .. }
+            | RequestBody::ReadAtLeader { query, .. }
+            | RequestBody::StampedRead { query, .. } => match query {
+                Query::WatchRequest(_) | Query::Entry { .. } => &mut self.watches,
+                Query::Get { .. } | Query::Scan(_) | Query::Len | Query::Select(_) | Query::Snapshot(_) => {
+                    &mut self.reads
+                }
+            },
+            _ => &mut self.other_requests,
+        } += 1;
+    }
+}
+
+impl Replica {
+    /// Sets the size of the files that were recovered. From its first sync on, the log writer reports it.
+    pub fn set_recovered_file_bytes(&mut self, bytes: u64) {
+        self.disk.disk_bytes = bytes;
+    }
+
+    /// This node's status.
+    pub fn status(&self) -> NodeStatus {
+        let raft = self.raft.status();
+        let (fsync_p50_us, fsync_p99_us) = self.disk.syncs.p50_and_p99_us();
+        NodeStatus {
+            id: raft.id,
+            role: role_name(raft.role).into(),
+            term: raft.term,
+            leader: raft.leader,
+            last: raft.last.index,
+            committed: raft.committed,
+            applied: self.map.applied().index,
+            durable: raft.durable,
+            raft_state_bytes: raft.raft_state_bytes,
+            max_raft_state: self.log_bound(),
+            disk_bytes: self.disk.disk_bytes + tables::file_bytes(self.map.tables()),
+            snapshot: raft.snapshot,
+            fsync_p50_us,
+            fsync_p99_us,
+            syncs: self.disk.syncs.count(),
+            pairs: self.map.len() as u64,
+            sessions: self.map.sessions_len() as u64,
+            no_space: self.is_disk_full(),
+        }
+    }
+
+    pub(super) fn node_info(&self, host: &impl ReplicaHost) -> NodeInfo {
+        let configuration = self.raft.configuration();
+        let host_info = host.node_info();
+        let startup_wait = || {
+            format!(
+                "node {} is in its startup check until all voters have responded, or `NodeOptions::startup_wait` has elapsed",
+                self.raft.status().id
+            )
+        };
+
+        // A node that has a leader, or reaches enough voters to elect one, waits for nothing that a handshake could mend.
+        let own_id = self.membership.node_id();
+        let reaches_quorum = configuration.voters().next().is_some()
+            && configuration
+                .is_quorum(|voter| voter.id == own_id || self.membership.is_connected_peer(voter.id));
+        let is_cut_off = self.raft.soft_state().leader.is_none() && !reaches_quorum;
+        let failed_handshakes = || host.failed_handshakes().filter(|_| is_cut_off);
+        NodeInfo {
+            // A joiner that cannot apply is not let in, so the stall is the cause of whatever else it waits for.
+            waits_for: self
+                .stall_message(host)
+                .or_else(|| self.membership.reason_not_in_cluster(&self.raft))
+                .or_else(failed_handshakes)
+                .or_else(|| self.raft.is_in_startup_check().then(startup_wait)),
+            removed: configuration.closed.iter().map(|id| id.0).collect(),
+            revoked: configuration.revoked.iter().copied().collect(),
+            limits: self.raft.is_bootstrapped().then(|| *self.map.limits()),
+            ..host_info
+        }
+    }
+
+    /// This node's metrics. Add a new counter of the replica here; other components have their own lists.
+    pub(super) fn metrics(&self, host: &impl ReplicaHost) -> Metrics {
+        let quota = self.quota();
+        let tables = TableStatus {
+            cold_reads: self.counters.cold_reads,
+            ..self.tables.status(&self.map, self.view())
+        };
+        let own = [
+            ("map_used_bytes_now", quota.used),
+            ("raft_cluster_version", self.raft.configuration().cluster_version.0.into()),
+            ("raft_leader_changes", self.counters.leader_changes),
+            ("node_no_lead", self.config.no_lead.into()),
+            ("node_snapshots_written", self.counters.snapshots_written),
+            ("node_snapshots_sent_whole", self.transfers.whole_maps_sent()),
+            ("node_snapshots_sent_changes", self.transfers.changes_sent()),
+            ("node_snapshots_received_whole", self.counters.whole_maps_received),
+            ("node_snapshots_received_changes", self.counters.changes_received),
+            ("node_snapshots_received_bytes", self.counters.snapshot_bytes_received),
+            ("node_write_batches", self.counters.write_batches),
+            ("node_span_transactions", self.counters.span_transactions),
+            ("node_turn_commits", self.counters.turn_commits),
+            ("node_stamped_reads", self.counters.stamped_reads),
+            ("node_asked_write", self.counters.writes),
+            ("node_asked_transaction", self.counters.transactions),
+            ("node_asked_read", self.counters.reads + host.lent_map_read_count()),
+            ("node_asked_watch", self.counters.watches),
+            ("node_asked_other", self.counters.other_requests),
+            (WRONG_ADDRESSES_GAUGE, self.membership.wrong_addresses().len() as u64),
+            ("raft_regressions", self.regressions.0),
+            ("map_followers_now", self.watches.len() as u64),
+            ("map_lives_now", self.map.keys_with_ttl_count() as u64),
+            ("map_read_snapshots_now", self.read_snapshots.count() as u64),
+            ("map_read_snapshot_bytes_now", self.read_snapshots.retained_bytes_bound(&self.map)),
+            ("map_history_since", self.watches.history().complete_after()),
+        ];
+        let own = own
+            .into_iter()
+            .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))
+            .chain(quota.set_by.into_iter().flat_map(QuotaSource::counters))
+            .chain(
+                self.membership
+                    .sole_member_blocking_upgrade(&self.raft)
+                    .map(|id| ("raft_version_held_by_now", id.0)),
+            )
+            .chain(self.membership.own_memory_limit().map(|memory| (MEMORY_LIMIT_GAUGE, memory)))
+            .chain(tables.counters())
+            .chain(self.stall_gauges())
+            .chain(self.write_latencies.stage_counters());
+        let mut metrics: Metrics = own.chain(self.disk.counters.named()).chain(host.counters()).collect();
+
+        let protocols = self.membership.known_peer_protocols(&self.raft);
+        metrics
+            .counters
+            .extend(protocols.map(|(id, protocol)| (peer_protocol_gauge(id.0), protocol.0.into())));
+        metrics.counters.extend(host.loaded_authorities().counters());
+        metrics
+    }
+}
+
+fn role_name(role: RoleKind) -> &'static str {
+    match role {
+        RoleKind::Follower => "follower",
+        RoleKind::PreCandidate => "pre-candidate",
+        RoleKind::Candidate => "candidate",
+        RoleKind::Leader => "leader",
+    }
+}

@@ -1,0 +1,158 @@
+//! The quota, and the other bounds that follow from the voters' memory and disks.
+//!
+//! A quota set by an operator is stored in the configuration. Otherwise it is the least that a voter can hold: what fits in its
+//! memory, or, from cluster version 4 on, on its disk if that is more. Each voter reports both, and `PEERS` keeps them across
+//! restarts. A map in memory must also fit this node's disk.
+
+use raftmap_storage::types::NodeId;
+
+use crate::node::core::replica::Replica;
+use crate::node::core::tables::budget::DiskBudget;
+use crate::node::core::tables::sizes::TableSizeLimits;
+use crate::wire::quota::{Quota, QuotaSource};
+
+/// Memory reserved for the process itself, its queues and its log: this much, or half of the memory if that is less.
+const PROCESS_RESERVED_MEMORY_BYTES: u64 = 512 << 20;
+/// Copies of the map that must fit: the map, the image that a snapshot or backup holds while every pair is overwritten, and a
+/// snapshot that is being installed.
+const MAP_COPIES_BUDGETED_IN_MEMORY: u64 = 3;
+
+/// The default quota, given the smallest memory of any voter.
+pub fn automatic_quota(memory: u64) -> u64 {
+    (memory - PROCESS_RESERVED_MEMORY_BYTES.min(memory / 2)) / MAP_COPIES_BUDGETED_IN_MEMORY
+}
+
+/// What the weakest voter can hold.
+#[derive(Debug)]
+pub(in crate::node::core::replica) struct VoterLimits {
+    /// The default quota, and the memory or the disk from which it follows.
+    automatic: Option<(u64, QuotaSource)>,
+    /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so the quota is at least
+    /// twice what fits in memory.
+    is_quota_doubled: bool,
+    /// The size from which another voter has the map in tables.
+    map_bytes: u64,
+    /// The least of these [`TableSizeLimits`] among this node and the voters.
+    pub(super) ttl_bytes: u64,
+    pub(super) amplifying_writes: usize,
+}
+
+impl VoterLimits {
+    pub(in crate::node::core::replica) fn new(own: TableSizeLimits) -> Self {
+        let TableSizeLimits { ttl_bytes, amplifying_writes, .. } = own;
+        Self { automatic: None, is_quota_doubled: false, map_bytes: u64::MAX, ttl_bytes, amplifying_writes }
+    }
+
+    /// `other` is the memory of another voter, if no voter has less.
+    fn set_sizes(&mut self, own: TableSizeLimits, other: Option<u64>) {
+        let other = other.map(|memory| TableSizeLimits::for_memory(Some(memory)));
+        self.map_bytes = other.map_or(u64::MAX, |other| other.map_bytes);
+        self.ttl_bytes = own.ttl_bytes.min(other.unwrap_or(own).ttl_bytes);
+        self.amplifying_writes = own.amplifying_writes.min(other.unwrap_or(own).amplifying_writes);
+    }
+
+    pub(super) fn automatic_quota(&self) -> Option<u64> {
+        self.automatic.map(|(quota, _)| quota)
+    }
+}
+
+impl Replica {
+    /// The quota and its use, as this node sees them.
+    #[inline]
+    pub fn quota(&self) -> Quota {
+        let set = self.raft.configuration().quota;
+        let (automatic, source) = self.voter_limits.automatic.unzip();
+        let set_by = set.map(|_| QuotaSource::Setting).or(source);
+        Quota { used: self.map.footprint(), limit: set.or(automatic), set, automatic, set_by }
+    }
+
+    /// Whether this node has tables, or another voter has too little memory for the map.
+    #[inline]
+    pub(super) fn map_outgrows_a_voter(&self) -> bool {
+        self.map.has_tables() || self.map.footprint() > self.voter_limits.map_bytes
+    }
+
+    /// The quota that a voter's disk allows, if its map may move to tables.
+    fn voter_disk_quota(&self, voter: NodeId) -> Option<(u64, QuotaSource)> {
+        let view = self.view();
+        let capacity = match voter == self.membership.node_id() {
+            true => self.tables.capacity_for_quota(&self.map, view),
+            false => self.membership.peer_table_capacity(voter),
+        }?;
+        let source = QuotaSource::Disk { id: (!view.is_sole_member).then_some(voter.0), space: capacity };
+
+        // A sole member is sent no snapshot.
+        let memories =
+            self.raft.configuration().voters().map(|voter| self.membership.memory_limit_of(voter.id));
+        let largest = memories.map(|memory| TableSizeLimits::for_memory(memory).map_bytes).max();
+        let in_memory_bytes = if view.is_sole_member { 0 } else { largest.unwrap_or(0) };
+        Some((DiskBudget::new(capacity).quota_in_cluster(in_memory_bytes), source))
+    }
+
+    /// What the voter with this memory can hold, and why. One that cannot move to tables holds at least `least`.
+    fn voter_capacity(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
+        let has_outgrown = self.map.footprint() > TableSizeLimits::for_memory(Some(memory)).map_bytes;
+        let in_memory = match self.voter_disk_quota(voter) {
+            Some(on_disk) if has_outgrown || on_disk.0 > automatic_quota(memory) => return on_disk,
+            Some(_) => automatic_quota(memory),
+            None => automatic_quota(memory).max(least),
+        };
+        match self.private_time {
+            Some(_) => (in_memory, QuotaSource::Process { memory }),
+            None => (in_memory, QuotaSource::Member { id: voter.0, memory }),
+        }
+    }
+
+    /// The least that a voter can hold.
+    fn smallest_voter_capacity(&self, least: u64) -> Option<(u64, QuotaSource)> {
+        let memories = self.membership.voter_memory_limits();
+        memories.map(|(memory, id)| self.voter_capacity(memory, id, least)).min_by_key(|(quota, _)| *quota)
+    }
+
+    /// `quota`, or less if the snapshots of such a map would fill this node's disk.
+    fn within_own_disk(&self, quota: (u64, QuotaSource)) -> (u64, QuotaSource) {
+        let id = (!self.is_sole_member()).then_some(self.membership.node_id().0);
+        let Some(space) = self.tables.snapshot_budget(&self.map).and_then(DiskBudget::reported_capacity)
+        else {
+            return quota;
+        };
+        let on_disk = DiskBudget::new(space).quota();
+        if on_disk < quota.0 { (on_disk, QuotaSource::Disk { id, space }) } else { quota }
+    }
+
+    /// Updates the limits from the voters' memory and disks.
+    pub(in crate::node::core::replica) fn update_quota(&mut self) {
+        self.tables.set_memory_limit(self.membership.own_memory_limit());
+        let used = self.map.footprint();
+        let smallest = self.membership.smallest_voter_memory();
+        let view = self.view();
+        let other =
+            smallest.filter(|(_, voter)| view.cluster_allows_tables && *voter != self.membership.node_id());
+        self.voter_limits.set_sizes(*self.tables.sizes(), other.map(|(memory, _)| memory));
+        let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
+        let is_set = self.raft.configuration().quota.is_some();
+        let capacity = self.smallest_voter_capacity(0).map(|(quota, _)| quota);
+        if let Some(quota) = capacity
+            .filter(|quota| !is_set && !self.voter_limits.is_quota_doubled && used > quota + quota / 8)
+        {
+            self.voter_limits.is_quota_doubled = true;
+            let may_move = view.cluster_allows_tables || self.tables.are_allowed(&self.map, view);
+            if !may_move || self.config.max_raft_state.is_none() {
+                tracing::warn!(
+                    used,
+                    quota,
+                    "the map is larger than the memory allows with a margin, so its quota is doubled: memory may run out under load; \
+                 delete keys, or add memory"
+                );
+            }
+        }
+        self.voter_limits.is_quota_doubled &= in_memory.is_some_and(|quota| used > quota / 5 * 4);
+        let least = match in_memory {
+            Some(quota) if self.voter_limits.is_quota_doubled => quota * 2,
+            _ => 0,
+        };
+        self.voter_limits.automatic =
+            self.smallest_voter_capacity(least).map(|quota| self.within_own_disk(quota));
+        self.watch_bounds();
+    }
+}

@@ -1,0 +1,125 @@
+//! The rules of [`Transfers`], without a replica or a cluster.
+
+use super::*;
+use crate::node::core::backoff::FIRST_PAUSE_TICKS;
+use crate::node::core::tables::tests::Member;
+use crate::raft::Version;
+
+const PEER: NodeId = NodeId(2);
+
+/// A leader with two tables, and what it knows of one other member.
+struct Leader {
+    member: Member,
+    transfers: Transfers,
+    configuration: Arc<Configuration>,
+    to: Recipient,
+}
+
+impl Leader {
+    fn new() -> Self {
+        let mut member = Member::new();
+        member.put_table(40..50);
+        let voters = Configuration::from_bootstrap_voters(&[NodeId(1), PEER].into());
+        let peer = Incarnation { id: PEER, disk: voters.disk_of(PEER).unwrap() };
+        Self {
+            member,
+            transfers: Transfers::default(),
+            configuration: Configuration { cluster_version: Version::V4, ..voters }.into(),
+            to: Recipient { peer, boot_count: 1 },
+        }
+    }
+
+    fn snapshot(&self) -> SnapshotId {
+        SnapshotId { position: self.member.map.applied(), length: 1, digest: [0; 32] }
+    }
+
+    fn report(&mut self, base: u64, map_bytes: Option<u64>) {
+        self.transfers.on_report(PEER, MemberTableReport { base, map_bytes, ..MemberTableReport::default() });
+    }
+
+    fn begin(&mut self) -> Option<Transfer> {
+        let snapshot = self.snapshot();
+        let source = self.member.tables.transfer_source(&self.member.map, snapshot.position.index);
+        self.transfers.begin(self.to, snapshot, self.configuration.clone(), source)
+    }
+
+    fn repair_steps(&mut self, latest: u64) -> Vec<RepairStep> {
+        self.transfers.repair_steps(&self.configuration, Index(latest))
+    }
+}
+
+#[test]
+fn a_member_is_sent_changes_a_whole_stream_or_a_file_by_its_report() {
+    let first_table = Leader::new().member.map.tables()[0].name().through;
+    let stream_base = |base, map_bytes| {
+        let mut leader = Leader::new();
+        leader.report(base, map_bytes);
+        leader.begin().unwrap().stream.map(|stream| stream.base_index())
+    };
+    assert_eq!(stream_base(first_table, Some(0)), Some(first_table));
+    assert_eq!(stream_base(0, Some(100)), Some(0));
+    assert_eq!(stream_base(0, Some(1 << 20)), None);
+    assert_eq!(stream_base(0, None), None);
+}
+
+#[test]
+fn a_transfer_waits_once_for_the_first_report_on_a_connection() {
+    let mut leader = Leader::new();
+    leader.transfers.on_connection_changed(PEER, true);
+    assert!(leader.begin().is_none());
+    assert!(leader.begin().is_some());
+}
+
+#[test]
+fn a_delivered_stream_is_repeated_only_if_its_report_stays_out() {
+    let mut leader = Leader::new();
+    leader.report(0, Some(0));
+    leader.begin().unwrap();
+    leader.transfers.on_sent(leader.to.peer, Ok(leader.snapshot()));
+    for _ in 0..REPORT_TIMEOUT_TICKS {
+        assert!(leader.begin().is_none());
+        leader.transfers.tick();
+    }
+    assert!(leader.begin().is_some());
+}
+
+#[test]
+fn a_stream_is_resumed_only_for_the_same_run_of_the_member() {
+    let mut leader = Leader::new();
+    leader.report(0, Some(0));
+    leader.begin().unwrap();
+    assert!(leader.transfers.resume(leader.to).is_some());
+    assert!(leader.transfers.resume(Recipient { boot_count: 2, ..leader.to }).is_none());
+    assert!(!leader.transfers.is_streaming());
+}
+
+#[test]
+fn a_repair_needs_a_later_snapshot_and_is_repeated_after_pauses_that_double() {
+    let mut leader = Leader::new();
+    leader
+        .transfers
+        .on_report(PEER, MemberTableReport { damaged_at: Some(7), ..MemberTableReport::default() });
+    assert_eq!(leader.repair_steps(7), [RepairStep::ExtendLog(Index(7))]);
+    assert_eq!(leader.transfers.repair_index(), Some(Index(7)));
+    let send = [RepairStep::Send(leader.to.peer)];
+    let ticks: Vec<_> = (0..4 * FIRST_PAUSE_TICKS).filter(|_| leader.repair_steps(8) == send).collect();
+    assert_eq!(ticks, [0, FIRST_PAUSE_TICKS + 1, 3 * FIRST_PAUSE_TICKS + 2]);
+    assert_eq!(leader.transfers.repair_index(), None);
+}
+
+#[test]
+fn a_file_that_the_member_does_not_take_is_written_again_after_pauses_that_double() {
+    let mut leader = Leader::new();
+    let mut attempts = Vec::new();
+    for tick in 0..4 * FIRST_PAUSE_TICKS {
+        if leader.begin().is_some() {
+            attempts.push(tick);
+            leader.transfers.on_sent(leader.to.peer, Err(()));
+        }
+        leader.transfers.tick();
+    }
+    assert_eq!(attempts, [0, FIRST_PAUSE_TICKS, 3 * FIRST_PAUSE_TICKS]);
+
+    leader.transfers.on_connection_changed(PEER, false);
+    assert!(leader.begin().is_some(), "the member may have been started on a larger disk");
+}

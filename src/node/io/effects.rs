@@ -1,0 +1,310 @@
+//! The host of a running node: the real network, log and threads.
+
+use std::cell::Cell;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raftmap_net::PeerTransport;
+use raftmap_storage::SpaceReclaimStep;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::types::{Batch, ClusterId, NodeId};
+use tokio::sync::{mpsc, watch};
+
+use super::free_space::FreeSpaceCache;
+use super::peers::PeerSender;
+use super::process::{self, ProcessRegistration};
+use super::reachability::AddressProber;
+use super::state_files::StateFiles;
+use crate::clerk::clock::time_since_boot;
+use crate::clerk::machine::LentMap;
+use crate::node::core::cluster_view::ClusterView;
+use crate::node::core::effects::{HostMeasurements, MembershipEffects, ReplicaEffects, UsageResponse};
+use crate::node::core::membership::files::{StateFileError, StateFileWrite};
+use crate::node::core::membership::revocation;
+use crate::node::core::membership::{PeerAdmission, RequestToLeader};
+use crate::node::core::replica::{BackgroundJob, ClientId, LatencyKind, WallClockAnchor};
+use crate::node::core::stop::StopReason;
+use crate::node::core::tables::memory::MapUsage;
+use crate::node::io::cluster_name::ClusterName;
+use crate::node::io::jobs::JobSender;
+use crate::node::io::log_threads::LogWriterHandle;
+use crate::node::io::node_state::{SharedNodeState, lock};
+use crate::node::io::snapshot::receive::{SnapshotProgressGauge, SnapshotReceiveProgress};
+use crate::node::start::memory;
+use crate::node::start::preflight::DevNameRecord;
+use crate::raft::membership::configuration::{Address, Configuration};
+use crate::raft::{BatchNumber, Outbound, ReadStamp, SoftState};
+use crate::wire::client::Response;
+use crate::wire::footprint::{DISK_FREE_GAUGE, RESIDENT_MEMORY_GAUGE};
+use crate::wire::handshake::PeerNote;
+use crate::wire::hello::MemberHello;
+use crate::wire::members::NodeInfo;
+use crate::wire::software::LoadedAuthorities;
+
+pub(in crate::node) struct ProductionReplicaHost<F: Fs> {
+    /// `None` for a private map.
+    pub(in crate::node) peers: Option<PeerSender>,
+    pub(in crate::node) writer: LogWriterHandle<F>,
+    pub(in crate::node) shared: Arc<SharedNodeState>,
+    pub(in crate::node) jobs: JobSender,
+    pub(in crate::node) soft_state: watch::Sender<SoftState>,
+    pub(in crate::node) views: watch::Sender<ClusterView>,
+    pub(in crate::node) files: StateFiles<F>,
+    /// `None` for a private map, which sends no heartbeats and so asks its disk directly.
+    pub(in crate::node) free_space: Option<FreeSpaceCache>,
+    /// Requests to the leader: see [`leader_client`](super::leader_client).
+    pub(in crate::node) leader_requests: mpsc::Sender<RequestToLeader>,
+    /// `None` for a private map.
+    pub(in crate::node) reachability: Option<Arc<AddressProber>>,
+    pub(in crate::node) started: Instant,
+    /// The hello of this process.
+    pub(in crate::node) hello: MemberHello,
+    /// The name of the cluster. The one in `hello` is that of the start.
+    pub(in crate::node) cluster_name: ClusterName,
+    /// `None`: the node has no development identity, or no network.
+    pub(in crate::node) dev_name_record: Option<DevNameRecord>,
+    /// Progress of an incoming snapshot.
+    pub(in crate::node) receive_progress: SnapshotProgressGauge,
+    /// See [`NodeOptions::memory`](crate::node::NodeOptions::memory).
+    pub(in crate::node) memory: Option<u64>,
+    /// The usable memory as the start has just found it, which answers the first poll.
+    pub(in crate::node) memory_at_start: Cell<Option<u64>>,
+    /// `None`: the node was opened with sizes of its own.
+    pub(in crate::node) registration: Option<ProcessRegistration>,
+}
+
+impl<F: Fs> ProductionReplicaHost<F> {
+    fn network(&self) -> Option<&PeerTransport> {
+        self.peers.as_ref().map(|output| &*output.peers)
+    }
+}
+
+impl<F: Fs> ReplicaEffects for ProductionReplicaHost<F> {
+    fn send(&mut self, outbound: Outbound) {
+        self.peers.as_ref().inspect(|peers| peers.send(&outbound));
+    }
+
+    fn submit_batch(&mut self, number: BatchNumber, batch: Batch) {
+        self.writer.submit(number, batch);
+    }
+
+    fn submit_batch_inline(&mut self, number: BatchNumber, batch: Batch) {
+        self.writer.submit_inline(number, batch);
+    }
+
+    fn reclaim_log_space(&mut self, step: SpaceReclaimStep) {
+        self.writer.reclaim(step);
+    }
+
+    fn reply(&mut self, client: ClientId, response: Response) {
+        self.shared.clients.reply(client, response);
+    }
+
+    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
+        self.shared.clients.reply_all(responses);
+    }
+
+    fn lend_map(&mut self, lent: Option<LentMap>) {
+        self.shared.shelf.set_lent_map(lent);
+    }
+
+    fn publish_read_stamp(&mut self, stamp: Option<ReadStamp>) {
+        self.shared.shelf.set_read_stamp(stamp);
+    }
+
+    fn start_job(&mut self, job: BackgroundJob) {
+        self.jobs.start(job);
+    }
+
+    fn request_background_pause(&mut self) {
+        self.jobs.pause_snapshot();
+    }
+
+    fn publish_soft_state(&mut self, state: SoftState) {
+        tracing::info!(term = %state.term, role = ?state.role, leader = ?state.leader, "role");
+        self.soft_state.send_replace(state);
+    }
+
+    fn publish_configuration(&mut self, configuration: &Arc<Configuration>) {
+        self.network().inspect(|peers| peers.revoke(&configuration.revoked));
+    }
+
+    fn publish_cluster_view(&mut self, view: ClusterView) {
+        if *self.views.borrow() != view {
+            self.views.send_replace(view);
+        }
+    }
+
+    fn store_clock_anchor(&mut self, anchor: &WallClockAnchor) -> Result<bool, StopReason> {
+        self.files.store_clock_anchor(anchor).map_err(StopReason::Storage)
+    }
+
+    fn record_stale_directory(&mut self, why: &str) {
+        self.files.record_stale_directory(why);
+    }
+}
+
+impl<F: Fs> MembershipEffects for ProductionReplicaHost<F> {
+    fn publish_handshake_admission_state(&mut self, admission: &Arc<PeerAdmission>) {
+        self.shared.set_admission(admission);
+        self.network().inspect(|peers| set_dial_addresses(peers, admission));
+    }
+
+    fn send_peer_control_message(&mut self, to: NodeId, note: PeerNote) {
+        self.peers.as_ref().inspect(|peers| peers.send_peer_control_message(to, &note));
+    }
+
+    fn disconnect(&mut self, peer: NodeId, why: &str) {
+        self.network().inspect(|peers| peers.disconnect(peer.0, why));
+    }
+
+    fn reconnect_peers(&mut self) {
+        self.network().inspect(|peers| peers.reconnect_all_peers());
+    }
+
+    fn send_to_leader(&mut self, request: RequestToLeader) {
+        let _asked_again_in_a_second = self.leader_requests.try_send(request);
+    }
+
+    fn probe_address(&mut self, address: Address) {
+        self.reachability.as_ref().inspect(|reachability| reachability.probe(address, || {}));
+    }
+
+    fn store_state_file(&mut self, file: StateFileWrite) -> Result<(), StateFileError> {
+        match file {
+            StateFileWrite::Cluster(_) | StateFileWrite::Fenced(_) | StateFileWrite::Lineage(_) => {
+                return self.files.store(&file);
+            }
+            // The mark is a hint for a restore: no other member can ask a sole voter to truncate its log.
+            StateFileWrite::Commit { mark, .. } if self.peers.is_none() => {
+                self.jobs.store_state_file(StateFileWrite::Commit { mark, sync: false });
+            }
+            StateFileWrite::Commit { .. } | StateFileWrite::Peers(_) | StateFileWrite::Scrub(_) => {
+                self.jobs.store_state_file(file)
+            }
+        }
+        Ok(())
+    }
+
+    fn rename_cluster(&mut self, name: ClusterId) -> Result<bool, String> {
+        let is_renamed = self.cluster_name.change(name, || self.files.store_cluster_name(name))?;
+        if is_renamed && let Some(record) = &mut self.dev_name_record {
+            record.publish(name);
+        }
+        Ok(is_renamed)
+    }
+
+    fn delete_quarantine(&mut self) {
+        let files = self.files.clone();
+        // Detached: nothing waits for the deletion. Without a thread, the next start deletes the files.
+        let _detached = raftmap_process::threads::spawn("raftmap-unlink", move || files.delete_quarantine());
+    }
+}
+
+impl<F: Fs> HostMeasurements for ProductionReplicaHost<F> {
+    fn free_bytes(&self) -> Option<u64> {
+        self.files.free_bytes()
+    }
+
+    fn lent_map_read_count(&self) -> u64 {
+        self.shared.shelf.reads_served()
+    }
+
+    fn wall_clock_ms(&self) -> Option<u64> {
+        Some(super::private_files::wall_clock_ms())
+    }
+
+    fn uptime(&self) -> Option<Duration> {
+        Some(time_since_boot())
+    }
+
+    fn snapshot_receive_progress(&self) -> Option<(u64, u64)> {
+        self.receive_progress
+            .read()
+            .map(|SnapshotReceiveProgress { received_bytes, total_bytes }| (received_bytes, total_bytes))
+    }
+
+    fn check_revocation(&self, key: [u8; 32], configuration: &Configuration) -> Result<(), String> {
+        let Some(peers) = self.network() else { return Ok(()) };
+        if peers.is_authority_key(raftmap_net::Fingerprint(key)) {
+            return Err(revocation::SECRET_CANNOT_BE_REVOKED.into());
+        }
+        revocation::check_revocation(key, configuration, peers.own_key(), &peers.keys())
+    }
+
+    fn usable_memory(&self) -> Option<u64> {
+        self.memory_at_start.take().or_else(|| {
+            let usable = memory::usable_memory(self.memory)?;
+            if self.memory.is_none() {
+                memory::warn_if_nearly_full(usable);
+            }
+            Some(usable)
+        })
+    }
+
+    fn report_usage(&self, usage: MapUsage) -> UsageResponse {
+        self.registration.as_ref().map_or(UsageResponse::ALONE, |registration| registration.report(usage))
+    }
+
+    fn lacks_descriptors(&self) -> bool {
+        process::lacks_descriptors()
+    }
+
+    fn monotonic_time(&self) -> Duration {
+        self.started.elapsed()
+    }
+
+    fn record_latency(&mut self, kind: LatencyKind, took: Duration) {
+        self.shared.latency_histograms.histogram_for(kind).record(took);
+    }
+
+    fn node_info(&self) -> NodeInfo {
+        NodeInfo { disk: self.hello.disk, ..lock(&self.shared.node_info).clone() }
+    }
+
+    fn failed_handshakes(&self) -> Option<String> {
+        self.network()?.describe_failed_handshakes()
+    }
+
+    fn loaded_authorities(&self) -> LoadedAuthorities {
+        lock(&self.shared.authorities).clone()
+    }
+
+    fn counters(&self) -> Vec<(&'static str, u64)> {
+        let mut counters =
+            self.network().map_or_else(PeerTransport::zeroed_counters, PeerTransport::counters);
+        counters.extend(self.shared.inbox.queue_counters());
+        counters.extend(self.shared.clients.refusal_counts_by_kind());
+        let SnapshotReceiveProgress { received_bytes, total_bytes } =
+            self.receive_progress.read().unwrap_or_default();
+        counters.extend([
+            ("node_release", build_version_as_number()),
+            ("node_boot", self.hello.boot),
+            ("node_speaks", self.hello.protocol_max.0.into()),
+            ("node_filled_bytes_now", received_bytes),
+            ("node_fill_bytes_now", total_bytes),
+        ]);
+        let files = self.files.clone();
+        let free = match &self.free_space {
+            Some(free_space) => free_space.free_bytes(move || files.free_bytes()),
+            None => files.free_bytes(),
+        };
+        // A file system without a limit reports the maximum.
+        counters.extend(free.filter(|free| *free < u64::MAX).map(|free| (DISK_FREE_GAUGE, free)));
+        counters.extend(memory::resident_memory().map(|bytes| (RESIDENT_MEMORY_GAUGE, bytes)));
+        counters
+    }
+}
+
+/// This build's version as one number: 0.3.1 is 3001.
+fn build_version_as_number() -> u64 {
+    let parts =
+        [env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"), env!("CARGO_PKG_VERSION_PATCH")];
+    parts.iter().fold(0, |number, part| number * 1_000 + part.parse().unwrap_or(0))
+}
+
+/// Gives the network the members' addresses to dial.
+pub(in crate::node) fn set_dial_addresses(peers: &PeerTransport, admission: &PeerAdmission) {
+    let members = admission.addresses_to_dial().into_iter();
+    peers.set(members.map(|(id, all)| (id.0, all.iter().map(|one| one.as_str().into()).collect())).collect());
+}

@@ -1,0 +1,342 @@
+//! Background jobs: writing a snapshot file, reading a received one, hashing an image. One thread runs these in sequence. A
+//! second thread reads the evicted log entries that members wait for, and writes the state files in between. Results go back
+//! through the inbox.
+
+use std::mem::discriminant;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use raftmap_net::PeerTransport;
+use raftmap_storage::DirGuard;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::table::{TableDir, TableError};
+
+use crate::node::core::log::evicted::SegmentJob;
+use crate::node::core::membership::files::StateFileWrite;
+use crate::node::core::replica::{BackgroundJob, ReplicaInput};
+use crate::node::core::tables::damage::TableDamage;
+use crate::node::core::tables::jobs::{TableEvent, TableJob, TableJobContext};
+use crate::node::io::cluster_name::ClusterName;
+use crate::node::io::inbox::{Inbox, InboxLane};
+use crate::node::io::node_state::{NodeGuard, SharedNodeState, lock};
+use crate::node::io::snapshot::backup::BackupImages;
+use crate::node::io::snapshot::pace::{SnapshotPauseRequest, SnapshotWriteThrottle};
+use crate::node::io::snapshot::receive::SnapshotReceiver;
+use crate::node::io::snapshot::save::{SnapshotWriteDestination, run_snapshot_job};
+use crate::node::io::snapshot::send::SnapshotSendAttempt;
+use crate::node::io::state_files::StateFiles;
+use crate::node::io::table_threads::TableThreads;
+use crate::node::io::worker::{self, ThreadStartPolicy, WorkSender, WorkerJoinHandle};
+use crate::wire::client::{Refusal, Response, ResponseBody};
+use crate::wire::peer::SnapshotAnnouncement;
+
+/// Maximum of queued digests. Overflow is refused with `Busy`.
+pub const QUEUED_DIGEST_JOBS_MAX: usize = 16;
+
+/// The resources of the job threads.
+pub struct JobResources<F: Fs> {
+    /// The disk.
+    pub fs: F,
+    /// The node's directory.
+    pub dir: PathBuf,
+    /// The cluster that the snapshots belong to.
+    pub cluster: ClusterName,
+    /// Where results and answers go.
+    pub shared: Arc<SharedNodeState>,
+    /// How members are reached. `None` for a private map.
+    pub peers: Option<Arc<PeerTransport>>,
+    /// Keeps the data directory locked while a snapshot is written.
+    pub guard: DirGuard<F>,
+    /// The small files beside the log.
+    pub files: StateFiles<F>,
+    /// The tables of a map that outgrows memory.
+    pub tables: Arc<TableDir<F>>,
+    /// The receiver of other members' snapshots.
+    pub snapshot_receiver: SnapshotReceiver<F>,
+    /// See [`TableSizeLimits::readers`](crate::node::core::tables::sizes::TableSizeLimits).
+    pub readers: usize,
+}
+
+/// A job for the second thread.
+enum FileWorkerTask {
+    Segments(SegmentJob),
+    /// [`UnwrittenFiles`] has a file.
+    StoreStateFiles,
+}
+
+/// The latest unwritten content of each file, so that a slow disk builds no queue.
+type UnwrittenFiles = Arc<Mutex<Vec<StateFileWrite>>>;
+
+/// Hands each thread its jobs, and never waits. Threads that have ended take none; the node is stopping then.
+pub struct JobSender {
+    jobs: WorkSender<BackgroundJob>,
+    file_tasks: WorkSender<FileWorkerTask>,
+    unwritten: UnwrittenFiles,
+    shared: Arc<SharedNodeState>,
+    /// How many digests wait.
+    queued_digests: Arc<AtomicUsize>,
+    images: BackupImages,
+    pause: SnapshotPauseRequest,
+    /// Starts a job on a thread of its own, or returns it if there is none to be had.
+    start_on_table_thread: Box<dyn Fn(BackgroundJob) -> Option<BackgroundJob> + Send>,
+}
+
+impl JobSender {
+    /// Starts a job, or responds `Busy` if too many of its kind are queued.
+    pub fn start(&mut self, job: BackgroundJob) {
+        match job {
+            BackgroundJob::HoldImage { requester, image, configuration } => {
+                return self.images.hold(requester, image, &configuration);
+            }
+            BackgroundJob::SendImagePart { requester, image, offset } => {
+                return self.images.send_part(requester, image, offset);
+            }
+            BackgroundJob::ReadEvicted(read_job) => {
+                return self.file_tasks.send(FileWorkerTask::Segments(read_job));
+            }
+            BackgroundJob::Digest { client, id, ref image }
+                if self.queued_digests.load(Ordering::Relaxed)
+                    >= image.copies_max(QUEUED_DIGEST_JOBS_MAX) =>
+            {
+                return self.shared.clients.reply(client, Response { id, body: Err(Refusal::Busy) });
+            }
+            BackgroundJob::Digest { .. } => {
+                self.queued_digests.fetch_add(1, Ordering::Relaxed);
+            }
+            BackgroundJob::WriteSnapshot { .. }
+            | BackgroundJob::SendSnapshot { .. }
+            | BackgroundJob::DropMap { .. }
+            | BackgroundJob::Tables(_) => {}
+        }
+        // The next table must not wait behind a job that reads all others.
+        let reads_tables = match &job {
+            BackgroundJob::Digest { image, .. } => image.has_tables(),
+            BackgroundJob::SendSnapshot { tables, stream, .. } => !tables.is_empty() || stream.is_some(),
+            job => matches!(job, BackgroundJob::Tables(_)),
+        };
+        if let Some(job) = if reads_tables { (self.start_on_table_thread)(job) } else { Some(job) } {
+            self.jobs.send(job);
+        }
+    }
+
+    /// Lets the snapshot that is being written pause once, unless a digest waits behind it.
+    pub fn pause_snapshot(&self) {
+        if self.queued_digests.load(Ordering::Relaxed) == 0 {
+            self.pause.request_pause();
+        }
+    }
+
+    /// Writes a file in the background, replacing earlier content that is still queued.
+    pub fn store_state_file(&self, file: StateFileWrite) {
+        let mut unwritten = lock(&self.unwritten);
+        let is_first = unwritten.is_empty();
+        unwritten.retain(|waiting| discriminant(waiting) != discriminant(&file));
+        unwritten.push(file);
+        drop(unwritten);
+        if is_first {
+            self.file_tasks.send(FileWorkerTask::StoreStateFiles);
+        }
+    }
+}
+
+impl<F: Fs> JobResources<F> {
+    /// Starts the two workers, which end when the sender is dropped. The threads for tables come on demand.
+    pub fn start_workers(
+        self,
+        threading: ThreadStartPolicy,
+    ) -> std::io::Result<(JobSender, [WorkerJoinHandle; 3])> {
+        let shared = self.shared.clone();
+        let unwritten = UnwrittenFiles::default();
+        let (file_tasks, reader) =
+            start_file_worker(&shared, self.files.clone(), unwritten.clone(), threading)?;
+        let images = BackupImages::new(shared.clone(), self.cluster.clone());
+        let queued_digests = Arc::<AtomicUsize>::default();
+        let pause = SnapshotPauseRequest::default();
+        let threads = TableThreads::new(shared.clone(), self.readers, pause.clone());
+        let running = Arc::new(JobRunner {
+            threads: threads.clone(),
+            queued_digests: queued_digests.clone(),
+            pause: pause.clone(),
+            resources: self,
+        });
+        // The sender may outlive the node, and must not keep its directory locked.
+        let close = NodeGuard(shared.clone());
+        let weak = Arc::downgrade(&running);
+        let (jobs, writer) = worker::start_worker("raftmap-snap", threading, move |job| {
+            let _owned = &close;
+            running.run(job);
+        })?;
+        let start_on_table_thread = Box::new(move |job| weak.upgrade()?.start_on_table_thread(job));
+        let ends = [WorkerJoinHandle::new(move || threads.join_all()), writer, reader];
+        Ok((
+            JobSender {
+                jobs,
+                file_tasks,
+                unwritten,
+                shared,
+                queued_digests,
+                images,
+                pause,
+                start_on_table_thread,
+            },
+            ends,
+        ))
+    }
+}
+
+/// What the threads of the jobs share.
+struct JobRunner<F: Fs> {
+    resources: JobResources<F>,
+    threads: TableThreads,
+    queued_digests: Arc<AtomicUsize>,
+    pause: SnapshotPauseRequest,
+}
+
+impl<F: Fs> JobRunner<F> {
+    fn start_on_table_thread(self: Arc<Self>, job: BackgroundJob) -> Option<BackgroundJob> {
+        let of_tables = if let BackgroundJob::Tables(job) = &job { Some(job) } else { None };
+        let Some(thread) = self.threads.reserve(of_tables) else { return Some(job) };
+        thread.run(move || match job {
+            BackgroundJob::Tables(job) => job.run(&self.resources.tables, &self.threads),
+            job => {
+                self.run(job);
+                None
+            }
+        });
+        None
+    }
+
+    fn run(&self, job: BackgroundJob) {
+        let JobResources { fs, dir, cluster, shared, guard, files, tables, .. } = &self.resources;
+        match job {
+            BackgroundJob::WriteSnapshot { image, configuration } => {
+                self.resources.snapshot_receiver.drop_obsolete_transfer(image.applied().index);
+                files.store_leased_keys(&image);
+                let mut pace = SnapshotWriteThrottle::new(&self.pause, Instant::now());
+                let wrote = |bytes| std::thread::sleep(pace.pause_after(bytes, Instant::now()));
+                let report = |input| _ = shared.inbox.push(InboxLane::Internal, input);
+                run_snapshot_job(
+                    SnapshotWriteDestination { fs, dir, cluster: cluster.settle(), guard: Some(guard) },
+                    tables,
+                    (image, &configuration),
+                    wrote,
+                    report,
+                );
+            }
+            BackgroundJob::SendSnapshot { peer, term, snapshot, tables, stream, configuration } => {
+                let Some(peers) = &self.resources.peers else { return };
+                let announcement =
+                    SnapshotAnnouncement { term, snapshot, membership: configuration.membership() };
+                let fs = fs.clone();
+                let dir = dir.clone();
+                let shared = shared.clone();
+                let threads = self.threads.clone();
+                SnapshotSendAttempt { fs, dir, shared, threads, peer, announcement }
+                    .start(peers, tables, stream);
+            }
+            BackgroundJob::DropMap { map } => drop(map),
+            BackgroundJob::ReadEvicted(read_job) => run_segment_job(read_job, &shared.inbox),
+            BackgroundJob::Tables(job) => {
+                _ = TableJob::run(job, tables, &self.threads)
+                    .map(|it| shared.inbox.push(InboxLane::Internal, it))
+            }
+            // Each image has a thread of its own.
+            BackgroundJob::HoldImage { .. } | BackgroundJob::SendImagePart { .. } => {}
+            BackgroundJob::Digest { client, id, image } => {
+                let applied = image.applied().index;
+                let digest = image.digest_unless_cancelled(|| self.threads.is_cancelled());
+                let body = match digest {
+                    Ok(digest) => {
+                        digest.map(|digest| ResponseBody::Digest { applied, digest }).ok_or(Refusal::Stopping)
+                    }
+                    Err(error) => {
+                        report_if_damage(&error, shared);
+                        Err(Refusal::Busy)
+                    }
+                };
+                drop(image);
+                self.queued_digests.fetch_sub(1, Ordering::Relaxed);
+                shared.clients.reply(client, Response { id, body });
+            }
+        }
+    }
+}
+
+/// Tells the replica of damage that a request for the whole map has met. Returns whether it is damage.
+pub(in crate::node) fn report_if_damage(error: &TableError, shared: &SharedNodeState) -> bool {
+    let report = |damage| {
+        shared.inbox.push(InboxLane::Internal, ReplicaInput::Tables(TableEvent::Damaged(damage, None)))
+    };
+    TableDamage::from_read_error(error).map(report).is_some()
+}
+
+fn start_file_worker<F: Fs>(
+    shared: &Arc<SharedNodeState>,
+    files: StateFiles<F>,
+    unwritten: UnwrittenFiles,
+    threading: ThreadStartPolicy,
+) -> std::io::Result<(WorkSender<FileWorkerTask>, WorkerJoinHandle)> {
+    let close = NodeGuard(shared.clone());
+    let shared = shared.clone();
+    worker::start_worker("raftmap-files", threading, move |task| {
+        let _owned = &close;
+        match task {
+            FileWorkerTask::Segments(read_job) => run_segment_job(read_job, &shared.inbox),
+            FileWorkerTask::StoreStateFiles => {
+                let waiting = std::mem::take(&mut *lock(&unwritten));
+                for file in waiting.iter() {
+                    drop(files.store(file));
+                }
+            }
+        }
+    })
+}
+
+fn run_segment_job(read_job: SegmentJob, inbox: &Inbox) {
+    if let Some(input) = read_job.run() {
+        let _stopping = inbox.push(InboxLane::Internal, input);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::types::{ClusterId, Position};
+
+    use super::*;
+    use crate::wire::cluster::CommittedEntryFingerprint;
+
+    #[test]
+    fn only_the_latest_content_of_each_state_file_is_queued_for_a_slow_disk() {
+        let shared = Arc::<SharedNodeState>::default();
+        let (wake, woken) = std::sync::mpsc::channel();
+        let (file_tasks, _) =
+            worker::start_worker("reader", ThreadStartPolicy::OnDemand, move |_| wake.send(()).unwrap())
+                .unwrap();
+        let (jobs, _) = worker::start_worker("writer", ThreadStartPolicy::OnDemand, drop).unwrap();
+        let images = BackupImages::new(shared.clone(), ClusterId([1; 16]));
+        let (unwritten, queued_digests, pause) = Default::default();
+        let sender = JobSender {
+            jobs,
+            file_tasks,
+            unwritten,
+            shared,
+            queued_digests,
+            images,
+            pause,
+            start_on_table_thread: Box::new(Some),
+        };
+        let commit = |checksum| StateFileWrite::Commit {
+            mark: CommittedEntryFingerprint { position: Position::ZERO, checksum },
+            sync: false,
+        };
+        for checksum in 0..100 {
+            sender.store_state_file(StateFileWrite::Peers([].into()));
+            sender.store_state_file(commit(checksum));
+        }
+        assert_eq!(*lock(&sender.unwritten), [StateFileWrite::Peers([].into()), commit(99)]);
+        drop(sender);
+        assert_eq!(woken.iter().count(), 1);
+    }
+}

@@ -1,0 +1,269 @@
+//! Point-in-time images of the map for backups, served in parts. Each image has its own thread: a backup does not wait for the
+//! snapshot that is being written, nor the snapshot for a slow backup.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use raftmap_storage::table::TableError;
+
+use super::save::encode_configuration;
+use crate::kv::{ReadResult, SnapshotChunks, SnapshotImage};
+use crate::node::core::effects::Requester;
+use crate::node::core::replica::ClientId;
+use crate::node::core::stop::chain;
+use crate::node::io::cluster_name::ClusterName;
+use crate::node::io::node_state::SharedNodeState;
+use crate::raft::membership::configuration::{Configuration, ConfigurationError};
+use crate::wire::client::{BACKUP_IMAGE_PART_BYTES, Refusal, Response, ResponseBody};
+
+/// Maximum of images held at once: each keeps in memory the pairs that the map overwrites meanwhile.
+const BACKUP_IMAGES_MAX: usize = 4;
+/// An image is released when its client has requested no part for this long.
+const BACKUP_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The timeout after the last part, which may have been lost and be requested again.
+const BACKUP_LAST_PART_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The polling interval: an image is released this soon after its client disconnects.
+const BACKUP_CLIENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The images that are being served.
+pub struct BackupImages {
+    shared: Arc<SharedNodeState>,
+    cluster: ClusterName,
+    next_id: u64,
+    held: BTreeMap<u64, HeldBackupImage>,
+}
+
+struct HeldBackupImage {
+    client: ClientId,
+    part_requests: Sender<(Requester, u64)>,
+    thread: JoinHandle<()>,
+}
+
+impl BackupImages {
+    /// An empty set, for a node of this cluster.
+    pub fn new(shared: Arc<SharedNodeState>, cluster: impl Into<ClusterName>) -> Self {
+        Self { shared, cluster: cluster.into(), next_id: 1, held: BTreeMap::new() }
+    }
+
+    /// Holds another image, and responds with its number.
+    pub fn hold(&mut self, requester: Requester, image: SnapshotImage, configuration: &Configuration) {
+        let clients = &self.shared.clients;
+        self.held.retain(|_, held| !held.thread.is_finished() && clients.is_connected(held.client));
+        let body = match self.held.len() < image.copies_max(BACKUP_IMAGES_MAX) {
+            true => self.spawn_image_thread(requester.client, image, configuration),
+            false => Err(Refusal::Busy),
+        };
+        self.reply(requester, body);
+    }
+
+    fn spawn_image_thread(
+        &mut self,
+        client: ClientId,
+        image: SnapshotImage,
+        configuration: &Configuration,
+    ) -> Result<ResponseBody, Refusal> {
+        let unfit = |error: ConfigurationError| Refusal::BadRequest { what: error.to_string() };
+        let membership = configuration.membership();
+        let configuration = encode_configuration(configuration).map_err(unfit)?;
+        let number = self.next_id;
+        let position = image.applied();
+        let shared = self.shared.clone();
+        let (part_requests, wanted) = channel();
+        let thread = raftmap_process::threads::spawn("raftmap-backup", move || {
+            serve_image_parts(client, image, &wanted, &shared)
+        })
+        .map_err(|_| Refusal::Busy)?;
+        self.next_id += 1;
+        self.held.insert(number, HeldBackupImage { client, part_requests, thread });
+        let cluster = self.cluster.settle();
+        Ok(ResponseBody::Image { image: number, position, cluster, membership, configuration })
+    }
+
+    /// Answers with the part at `offset`.
+    pub fn send_part(&self, requester: Requester, image: u64, offset: u64) {
+        let asked =
+            self.held.get(&image).is_some_and(|held| held.part_requests.send((requester, offset)).is_ok());
+        if !asked {
+            let what = format!("image {image} is not held any more: begin the backup again");
+            self.reply(requester, Err(Refusal::BadRequest { what }));
+        }
+    }
+
+    fn reply(&self, Requester { client, id }: Requester, body: Result<ResponseBody, Refusal>) {
+        self.shared.clients.reply(client, Response { id, body });
+    }
+}
+
+/// Serves parts until the client disconnects or times out.
+fn serve_image_parts(
+    holder: ClientId,
+    image: SnapshotImage,
+    wanted: &Receiver<(Requester, u64)>,
+    shared: &SharedNodeState,
+) {
+    let mut parts = BackupImageParts::new(image.into_chunks());
+    let mut asked = Instant::now();
+    while shared.clients.is_connected(holder) && asked.elapsed() < parts.timeout() {
+        match wanted.recv_timeout(BACKUP_CLIENT_POLL_INTERVAL) {
+            Ok((Requester { client, id }, offset)) => {
+                let body = parts
+                    .part_at(offset)
+                    .unwrap_or_else(|error| Err(refusal_for_table_error(&error, shared)));
+                shared.clients.reply(client, Response { id, body });
+                asked = Instant::now();
+            }
+            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Disconnected) => return,
+        }
+    }
+}
+
+/// After damage no retry of the part can succeed.
+fn refusal_for_table_error(error: &TableError, shared: &SharedNodeState) -> Refusal {
+    match crate::node::io::jobs::report_if_damage(error, shared) {
+        true => {
+            Refusal::BadRequest { what: format!("this copy of the map cannot be read: {}", chain(error)) }
+        }
+        false => Refusal::Busy,
+    }
+}
+
+/// An image's content in order. The latest part can be requested again.
+struct BackupImageParts {
+    chunks: SnapshotChunks,
+    offset: u64,
+    latest_part: Bytes,
+    is_last: bool,
+    /// The start of the next part, if a table has failed within it.
+    unfinished: Vec<u8>,
+}
+
+impl BackupImageParts {
+    fn new(chunks: SnapshotChunks) -> Self {
+        Self { chunks, offset: 0, latest_part: Bytes::new(), is_last: false, unfinished: Vec::new() }
+    }
+
+    fn timeout(&self) -> Duration {
+        if self.is_last { BACKUP_LAST_PART_TIMEOUT } else { BACKUP_IDLE_TIMEOUT }
+    }
+
+    fn part_at(&mut self, offset: u64) -> ReadResult<Result<ResponseBody, Refusal>> {
+        if offset == self.offset + self.latest_part.len() as u64 && !self.is_last {
+            self.latest_part = self.next_part()?;
+            self.offset = offset;
+        }
+        if offset != self.offset {
+            let what = format!(
+                "parts must be requested in order: got offset {offset}, the current part is at {}",
+                self.offset
+            );
+            return Ok(Err(Refusal::BadRequest { what }));
+        }
+        Ok(Ok(ResponseBody::Part { bytes: self.latest_part.clone(), last: self.is_last }))
+    }
+
+    fn next_part(&mut self) -> ReadResult<Bytes> {
+        self.unfinished.reserve(BACKUP_IMAGE_PART_BYTES);
+        while self.unfinished.len() < BACKUP_IMAGE_PART_BYTES && !self.is_last {
+            match self.chunks.next().transpose()? {
+                Some(mut chunk) => self.unfinished.append(&mut chunk),
+                None => self.is_last = true,
+            }
+        }
+        Ok(std::mem::take(&mut self.unfinished).into())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use raftmap_storage::types::{ClusterId, Position};
+
+    use super::*;
+    use crate::kv::RequestId;
+    use crate::kv::{
+        Command, Limits, LogTime, Proposal, Request, SessionId, SessionOwner, StateMachine, Write,
+    };
+    use crate::node::io::clients::ResponseSink;
+
+    fn sample_map() -> StateMachine {
+        let mut map = StateMachine::new(Limits::default());
+        let owner = SessionOwner::default();
+        let session = SessionId(1);
+        let mut apply = |index, request| {
+            map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request }).unwrap()
+        };
+        apply(1, Request::Open { owner });
+        for sequence in 1..=40 {
+            let command = Command::Put { key: vec![sequence as u8].into(), value: vec![7; 100_000].into() };
+            let write = Write { id: RequestId { session, sequence, acked_below: sequence }, command };
+            apply(sequence + 1, Request::Write { owner, write });
+        }
+        map
+    }
+
+    #[test]
+    fn the_parts_of_a_backup_add_up_to_the_image_and_the_latest_part_can_be_retried() {
+        let image = sample_map().snapshot_image();
+        let mut parts = BackupImageParts::new(image.chunks());
+        let mut content = Vec::new();
+        loop {
+            let offset = content.len() as u64;
+            let part = parts.part_at(offset).unwrap();
+            assert_eq!(parts.part_at(offset).unwrap(), part, "a retry gets the same part");
+            let Ok(ResponseBody::Part { bytes, last }) = part else { panic!("{part:?}") };
+            assert!(bytes.len() < 2 * BACKUP_IMAGE_PART_BYTES + 100_000);
+            content.extend_from_slice(&bytes);
+            if last {
+                break;
+            }
+            assert!(parts.part_at(offset + 1).unwrap().is_err(), "{offset}");
+        }
+        assert_eq!(content, image.chunks().flat_map(Result::unwrap).collect::<Vec<_>>());
+        assert!(content.len() > 3 * BACKUP_IMAGE_PART_BYTES);
+    }
+
+    struct ResponseChannel(Sender<Response>);
+
+    impl ResponseSink for ResponseChannel {
+        fn reply(&self, response: Response) {
+            self.0.send(response).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_backup_image_is_released_when_its_client_disconnects() {
+        let shared = Arc::<SharedNodeState>::default();
+        let image = sample_map().snapshot_image();
+        let (sender, responses) = channel();
+        let mut images = BackupImages::new(shared.clone(), ClusterId([1; 16]));
+        let hold = |images: &mut BackupImages| {
+            let client = shared.clients.add(Arc::new(ResponseChannel(sender.clone())));
+            images.hold(
+                Requester { client, id: 1 },
+                image.clone(),
+                &Configuration::from_bootstrap_voters(&BTreeSet::new()),
+            );
+            (client, responses.recv().unwrap().body)
+        };
+        let held: Vec<_> = (0..BACKUP_IMAGES_MAX).map(|_| hold(&mut images)).collect();
+        assert!(held.iter().all(|(_, response)| response.is_ok()), "{held:?}");
+        assert_eq!(hold(&mut images).1, Err(Refusal::Busy));
+
+        shared.clients.remove(held[0].0);
+        assert!(hold(&mut images).1.is_ok(), "there is room at once");
+        // Its memory is given back whether or not another backup begins.
+        shared.clients.remove(held[1].0);
+        let end = Instant::now() + Duration::from_secs(60);
+        while !images.held.values().any(|held| held.thread.is_finished()) {
+            assert!(Instant::now() < end, "the image is still held");
+            std::thread::sleep(BACKUP_CLIENT_POLL_INTERVAL / 20);
+        }
+    }
+}

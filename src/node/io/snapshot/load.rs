@@ -1,0 +1,175 @@
+//! Reads a snapshot file into a map and a configuration. A large map is built on its own thread, so that I/O and decoding
+//! overlap.
+
+use std::hint::black_box;
+use std::sync::Arc;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread::JoinHandle;
+
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader};
+use raftmap_storage::types::{ClusterId, Position};
+
+use crate::kv::{SnapshotDecodeError, SnapshotDecoder, StateMachine};
+use crate::node::core::tables::memory::MemoryShortage;
+use crate::raft::membership::configuration::{Configuration, ConfigurationError};
+
+/// The snapshot size from which a thread is worthwhile.
+const THREADED_SNAPSHOT_LOAD_BYTES_MIN: u64 = 4 << 20;
+/// Maximum of chunks queued for the thread: 8 MiB.
+const MAP_BUILDER_QUEUED_CHUNKS_MAX: usize = 128;
+
+/// A map under construction. Dropping it early leaves nothing behind.
+pub(in crate::node) enum SnapshotMapBuilder {
+    Inline(Box<SnapshotDecoder>),
+    OnThread(SyncSender<Vec<u8>>, JoinHandle<Result<StateMachine, SnapshotDecodeError>>),
+}
+
+impl SnapshotMapBuilder {
+    pub(in crate::node) fn new(length: u64) -> Self {
+        (length >= THREADED_SNAPSHOT_LOAD_BYTES_MIN)
+            .then(Self::spawn_thread)
+            .flatten()
+            .unwrap_or_else(|| Self::Inline(Box::default()))
+    }
+
+    fn spawn_thread() -> Option<Self> {
+        let (sender, chunks) = sync_channel::<Vec<u8>>(MAP_BUILDER_QUEUED_CHUNKS_MAX);
+        let thread = raftmap_process::threads::spawn("raftmap-load", move || {
+            let mut restore = SnapshotDecoder::new();
+            for chunk in chunks {
+                // glibc grows a thread's heap only by the requested size, which would cost a system call for each page of the
+                // map.
+                drop(black_box(Vec::<u8>::with_capacity(chunk.len() * 3 / 2)));
+                restore.feed(&chunk)?;
+            }
+            restore.finish()
+        });
+        Some(Self::OnThread(sender, thread.ok()?))
+    }
+
+    /// Takes the next chunk. [`SnapshotMapBuilder::finish`] reports any error in it.
+    pub(in crate::node) fn feed(&mut self, content: &[u8]) {
+        match self {
+            Self::Inline(restore) => drop(restore.feed(content)),
+            Self::OnThread(chunks, _) => drop(chunks.send(content.to_vec())),
+        }
+    }
+
+    pub(in crate::node) fn finish(self) -> Result<StateMachine, SnapshotDecodeError> {
+        match self {
+            Self::Inline(restore) => restore.finish(),
+            Self::OnThread(chunks, thread) => {
+                drop(chunks);
+                thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            }
+        }
+    }
+}
+
+/// Why a published snapshot cannot be loaded into a map.
+#[derive(Debug, thiserror::Error)]
+pub enum SnapshotLoadError {
+    /// The file is damaged or unreadable.
+    #[error(transparent)]
+    File(#[from] SnapshotError),
+    /// The snapshot's content is damaged, or another version wrote it.
+    #[error(transparent)]
+    Content(#[from] SnapshotDecodeError),
+    /// The snapshot's cluster configuration cannot be read.
+    #[error(transparent)]
+    Configuration(#[from] ConfigurationError),
+    /// The map does not fit this node's memory.
+    #[error(transparent)]
+    Memory(#[from] MemoryShortage),
+    /// The snapshot belongs to another cluster.
+    #[error("the snapshot is of cluster {found}, this node is of {ours}")]
+    OtherCluster {
+        /// The snapshot's cluster.
+        found: ClusterId,
+        /// This node's cluster.
+        ours: ClusterId,
+    },
+    /// The map's last entry differs from the position in the file name.
+    #[error("the snapshot is named for log position {name}, but its content ends at {found}")]
+    OtherPosition {
+        /// The position in the file name.
+        name: Position,
+        /// The last entry in the map.
+        found: Position,
+    },
+}
+
+/// A snapshot's map.
+///
+/// # Errors
+/// See [`SnapshotLoadError`].
+pub fn read_map_from_snapshot(reader: &SnapshotFileReader) -> Result<StateMachine, SnapshotLoadError> {
+    let mut building = SnapshotMapBuilder::new(reader.id().length);
+    for slice in reader.content() {
+        building.feed(&slice?);
+    }
+    complete_loaded_map(building.finish()?, reader)
+}
+
+/// The map at its snapshot's cluster version, if it ends where the snapshot's name says.
+pub(in crate::node) fn complete_loaded_map(
+    mut map: StateMachine,
+    reader: &SnapshotFileReader,
+) -> Result<StateMachine, SnapshotLoadError> {
+    if read_snapshot_configuration(reader).is_ok_and(|it| it.cluster_version.allows_ttls_in_tables()) {
+        map.allow_ttls_in_tables();
+    }
+    let name = reader.id().position;
+    match map.applied() {
+        found if found != name => Err(SnapshotLoadError::OtherPosition { name, found }),
+        _ => Ok(map),
+    }
+}
+
+/// The configuration at a snapshot's position.
+///
+/// # Errors
+/// The file is intact, but this version cannot decode its configuration.
+pub fn read_snapshot_configuration(reader: &SnapshotFileReader) -> Result<Configuration, ConfigurationError> {
+    match reader.roster() {
+        bytes if bytes.is_empty() => {
+            Ok(Configuration::from_bootstrap_voters(&reader.header().membership.voters))
+        }
+        bytes => Configuration::decode(bytes),
+    }
+}
+
+/// As [`read_snapshot_configuration`], if the snapshot is of this cluster.
+pub(in crate::node) fn read_configuration_of_cluster(
+    reader: &SnapshotFileReader,
+    cluster: ClusterId,
+) -> Result<Arc<Configuration>, SnapshotLoadError> {
+    let found = reader.header().cluster;
+    if found != cluster {
+        return Err(SnapshotLoadError::OtherCluster { found, ours: cluster });
+    }
+    Ok(Arc::new(read_snapshot_configuration(reader)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::Limits;
+
+    #[test]
+    fn loading_a_snapshot_on_a_thread_gives_the_same_map_and_errors_as_inline() {
+        let map = StateMachine::new(Limits::default());
+        let whole: Vec<u8> = map.snapshot_image().chunks().flat_map(Result::unwrap).collect();
+        let build = |length, content: &[u8]| {
+            let mut building = SnapshotMapBuilder::new(length);
+            for byte in content.chunks(1) {
+                building.feed(byte);
+            }
+            building.finish().map(|map| map.digest().unwrap())
+        };
+        assert_eq!(build(THREADED_SNAPSHOT_LOAD_BYTES_MIN, &whole), Ok(map.digest().unwrap()));
+        for wrong in [&whole[..9], &[0xff; 2 * MAP_BUILDER_QUEUED_CHUNKS_MAX]] {
+            assert_eq!(build(THREADED_SNAPSHOT_LOAD_BYTES_MIN, wrong), Err(build(0, wrong).unwrap_err()));
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Writes a snapshot file, after the table of a frozen tree if there is one, and publishes it.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use raftmap_storage::DirGuard;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::snapshot::{
+    SnapshotError, SnapshotFileHeader, SnapshotFileReader, SnapshotFileWriter, file_name,
+};
+use raftmap_storage::table::TableDir;
+use raftmap_storage::types::{ClusterId, Position, SnapshotId};
+
+use super::tables;
+use crate::kv::SnapshotImage;
+use crate::node::core::replica::ReplicaInput;
+use crate::node::core::stop::{StopReason, chain};
+use crate::node::core::tables::jobs::TableEvent;
+use crate::node::io::format;
+use crate::raft::membership::configuration::{Configuration, ConfigurationError};
+
+/// Where a snapshot is written.
+pub struct SnapshotWriteDestination<'a, F: Fs> {
+    /// The disk.
+    pub fs: &'a F,
+    /// The directory.
+    pub dir: &'a Path,
+    /// The cluster that the snapshot belongs to.
+    pub cluster: ClusterId,
+    /// If given, the snapshot is published only in the directory that it holds.
+    pub guard: Option<&'a DirGuard<F>>,
+}
+
+/// Writes and publishes a snapshot with all pairs of `image`. With a guard, only in the directory that the guard holds.
+///
+/// # Errors
+/// See [`SnapshotError`]; the snapshot does not count then.
+pub fn write_snapshot<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    cluster: ClusterId,
+    image: &SnapshotImage,
+    configuration: &Configuration,
+    guard: Option<&DirGuard<F>>,
+) -> Result<SnapshotId, SnapshotError> {
+    write_chunks(
+        SnapshotWriteDestination { fs, dir, cluster, guard },
+        (image.applied(), configuration),
+        image.chunks(),
+        drop,
+    )
+}
+
+/// Carries out [`BackgroundJob::WriteSnapshot`](crate::node::core::effects::BackgroundJob::WriteSnapshot), and passes its results to `report`. Calls `wrote` with the length of each chunk.
+pub fn run_snapshot_job<F: Fs>(
+    target: SnapshotWriteDestination<'_, F>,
+    tables: &TableDir<F>,
+    (image, configuration): (SnapshotImage, &Configuration),
+    wrote: impl FnMut(usize),
+    mut report: impl FnMut(ReplicaInput),
+) {
+    let position = image.applied();
+    let flushed = image.own_frozen_tree().map(|frozen| tables::flush_frozen_memtable(tables, frozen));
+    let fs = target.fs;
+    let dir = target.dir;
+    let has_tables = image.has_tables();
+    let chunks = if has_tables { image.into_chunks_without_pairs() } else { image.into_chunks() };
+    match flushed {
+        Some(Err(error)) => return report(written_input(Err(error))),
+        Some(Ok(table)) => report(ReplicaInput::Tables(TableEvent::Flushed(table))),
+        None => {}
+    }
+    let result = write_chunks(target, (position, configuration), chunks, wrote).and_then(|id| {
+        // A file at this position is kept. A leader's may have no pairs, and this map has no tables for it.
+        match !has_tables && tables::snapshot_needs_tables(&SnapshotFileReader::open_verified(fs, dir, &id)?)?
+        {
+            true => Err(SnapshotError::Exists { path: dir.join(file_name(position)) }),
+            false => Ok(id),
+        }
+    });
+    report(written_input(result));
+}
+
+/// As [`write_snapshot`], for any content at this position. Calls `wrote` with the length of each chunk.
+pub(crate) fn write_chunks<F: Fs>(
+    SnapshotWriteDestination { fs, dir, cluster, guard }: SnapshotWriteDestination<'_, F>,
+    (position, configuration): (Position, &Configuration),
+    chunks: impl Iterator<Item = Result<impl AsRef<[u8]>, impl Into<SnapshotError>>>,
+    mut wrote: impl FnMut(usize),
+) -> Result<SnapshotId, SnapshotError> {
+    let header = SnapshotFileHeader { position, cluster, membership: configuration.membership() };
+    let bytes = encode_configuration(configuration).map_err(|_| SnapshotError::Unsupported {
+        path: dir.join(file_name(position)),
+        what: "a configuration that cannot be written",
+    })?;
+    format::require_format_for(guard, configuration)?;
+    let mut writer = SnapshotFileWriter::with_roster(fs.clone(), dir, header, &bytes)?;
+    if let Some(guard) = guard {
+        writer = writer.guarded(guard.clone());
+    }
+    for chunk in chunks {
+        let chunk = chunk.map_err(Into::into)?;
+        writer.write(chunk.as_ref())?;
+        wrote(chunk.as_ref().len());
+    }
+    writer.publish()
+}
+
+/// Encodes a configuration for a snapshot. Empty at cluster version 1, so that old versions can read the snapshot.
+///
+/// # Errors
+/// The configuration cannot be encoded.
+pub fn encode_configuration(configuration: &Configuration) -> Result<Bytes, ConfigurationError> {
+    if configuration.cluster_version.has_static_membership() {
+        Ok(Bytes::new())
+    } else {
+        configuration.encode()
+    }
+}
+
+/// The replica's input for the result of writing a snapshot. After a disk failure its content is unknown, and the node must stop.
+pub fn written_input(result: Result<SnapshotId, SnapshotError>) -> ReplicaInput {
+    match result {
+        Err(error) if error.is_final() => ReplicaInput::Failed(StopReason::Storage(chain(&error))),
+        result => ReplicaInput::SnapshotWritten(result),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::model::ModelFs;
+    use raftmap_storage::table::BlockCache;
+    use raftmap_storage::types::{DiskId, NodeId};
+
+    use super::*;
+    use crate::kv::{Limits, StateMachine};
+    use crate::node::io::snapshot::load::{read_configuration_of_cluster, read_map_from_snapshot};
+    use crate::raft::membership::configuration::{Member, Role};
+
+    /// The table may not be published yet, or a start with more memory may have unlinked it and failed to unlink the file.
+    #[test]
+    fn a_map_in_memory_does_not_take_a_leaders_file_without_pairs_for_its_own_snapshot() {
+        let fs = ModelFs::new(1);
+        let dir = Path::new("/d");
+        let cluster = ClusterId([1; 16]);
+        fs.create_dir_all(dir).unwrap();
+        let tables = TableDir::new(fs.clone(), dir, DiskId([1; 16]), BlockCache::new(0));
+        let configuration = Configuration::from_bootstrap_voters(&[NodeId(1)].into());
+        let write = |map: &StateMachine| {
+            let mut inputs = Vec::new();
+            let target = SnapshotWriteDestination { fs: &fs, dir, cluster, guard: None };
+            run_snapshot_job(target, &tables, (map.snapshot_image(), &configuration), drop, |input| {
+                inputs.push(input)
+            });
+            inputs.pop().unwrap()
+        };
+        let mut own = StateMachine::new(Limits::default());
+        own.skip_entry(Position::new(1, 1));
+        let mut leaders = own.clone();
+        leaders.freeze();
+        assert!(matches!(write(&leaders), ReplicaInput::SnapshotWritten(Ok(_))));
+        tables.recover(0).unwrap();
+        assert!(matches!(write(&own), ReplicaInput::SnapshotWritten(Err(SnapshotError::Exists { .. }))));
+    }
+
+    #[test]
+    fn a_snapshot_file_preserves_the_cluster_configuration_and_the_map() {
+        let fs = ModelFs::new(1);
+        let dir = Path::new("/d");
+        let cluster = ClusterId([1; 16]);
+        fs.create_dir_all(dir).unwrap();
+        let first = Configuration::from_bootstrap_voters(&[NodeId(1), NodeId(2)].into());
+        let mut named = Configuration { cluster_version: crate::raft::Version::V2, ..first.clone() };
+        for Member { disk, address, .. } in named.members.values_mut() {
+            *disk = DiskId([4; 16]);
+            *address = Some("a:1".parse().unwrap());
+        }
+        named.members.insert(NodeId(3), Member { role: Role::Learner, ..named.members[&NodeId(1)].clone() });
+        let mut map = StateMachine::new(Limits::default());
+        for (index, configuration) in [(1, first), (2, named)] {
+            map.skip_entry(Position::new(index, 1));
+            let snapshot =
+                write_snapshot(&fs, dir, cluster, &map.snapshot_image(), &configuration, None).unwrap();
+            let reader = SnapshotFileReader::open(&fs, dir, &snapshot).unwrap();
+            let found = read_configuration_of_cluster(&reader, cluster).unwrap();
+            let restored = read_map_from_snapshot(&reader).unwrap();
+            assert_eq!((&*found, restored.digest().unwrap()), (&configuration, map.digest().unwrap()));
+        }
+    }
+}

@@ -1,0 +1,400 @@
+//! The transfer of a snapshot whose pairs are in tables, from tables to a table. It needs no temporary copy on either side.
+//!
+//! ```text
+//! stream := snapshot file, record*, CRC-32 of the records (4)
+//! record := version (8), key length (3), key space (1), value length (4), key, value
+//! ```
+//!
+//! Integers are little-endian. The key spaces follow each other, and in each the keys rise. A value length of 2^32 - 1 marks a
+//! tombstone. The snapshot file is the sender's own, and tells whether there are TTLs among the records. The records
+//! are the [`MergedTableView`] since the index that the [announcement](crate::wire::peer::SnapshotTransferOffer) names: all pairs
+//! if that is 0.
+
+#[cfg(test)]
+mod tests;
+
+use std::path::Path;
+use std::sync::atomic::Ordering;
+
+use bytes::{BufMut, Bytes};
+use raftmap_storage::fs::Fs;
+use raftmap_storage::snapshot::{SnapshotError, SnapshotFileReader, SnapshotFileReceiver};
+use raftmap_storage::table::{
+    KeySpace, MergedTableView, TABLE_KEY_BYTES_MAX, TableDir, TableFormat, TableName, TableRecord,
+    TableWriter,
+};
+
+use super::load::{SnapshotLoadError, complete_loaded_map};
+use super::receive::SnapshotReceiveError;
+use super::tables::{load_map_with_tables, snapshot_needs_tables};
+use crate::kv::{EXPIRY_TIME_BYTES, Limits, SnapshotDecoder, StateMachine, map_key_length};
+use crate::node::core::transfers::stream::{OutgoingSnapshotStream, SnapshotStreamEncoder};
+use crate::node::io::node_state::lock;
+
+const STREAM_RECORD_HEADER_BYTES: usize = 16;
+const STREAM_CRC_BYTES: u64 = 4;
+const TOMBSTONE_VALUE_LENGTH: u32 = u32::MAX;
+const KEY_LENGTH_BITS: u32 = 24;
+/// The longest value that any limits allow.
+const VALUE_BYTES_MAX: usize = 1 << 20;
+/// The reads of a stream that can be repeated without beginning again. Fewer are ever on their way to the receiver's disk.
+const STREAM_CHECKPOINTS_MAX: usize = 32;
+
+/// Why a stream cannot be sent.
+#[derive(Debug, thiserror::Error)]
+pub enum StreamSendError {
+    /// The snapshot file or a table cannot be read.
+    #[error(transparent)]
+    Load(#[from] SnapshotLoadError),
+    /// The node stops.
+    #[error("the node stops")]
+    Cancelled,
+    /// A defect: the tables do not have what their snapshot has counted.
+    #[error("the tables have other pairs than their snapshot has counted")]
+    Miscounted,
+}
+
+impl OutgoingSnapshotStream {
+    /// Whether a stream can begin with this file. One with all pairs is kept if it stands where its node writes one without, and
+    /// is sent as it is.
+    pub fn lacks_pairs(snapshot: &SnapshotFileReader) -> bool {
+        snapshot_needs_tables(snapshot).unwrap_or(true)
+    }
+
+    /// Takes the snapshot file, which has no pairs, and returns the length of the stream. Changes are read once to count them.
+    ///
+    /// # Errors
+    /// See [`StreamSendError`].
+    pub fn open(
+        &self,
+        snapshot: SnapshotFileReader,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<u64, StreamSendError> {
+        let mut bytes = 0;
+        if self.base_index() == 0 {
+            let map = load_map_with_tables(&snapshot, self.changes.tables().to_vec())?;
+            bytes = map.data_bytes() + map.len() as u64 * STREAM_RECORD_HEADER_BYTES as u64;
+            if map.allows_ttls_in_tables() {
+                let record_bytes = (STREAM_RECORD_HEADER_BYTES + EXPIRY_TIME_BYTES) as u64;
+                bytes += 2 * (map.keys_with_ttl_bytes() + map.keys_with_ttl_count() as u64 * record_bytes);
+            }
+        } else {
+            let count = |record: TableRecord<'_>| {
+                bytes += (STREAM_RECORD_HEADER_BYTES + record.key.len() + record.value.len()) as u64;
+                Ok(())
+            };
+            if !self.changes.for_each(is_cancelled, count).map_err(to_stream_send_error)? {
+                return Err(StreamSendError::Cancelled);
+            }
+        }
+        let length = snapshot.id().length + bytes + STREAM_CRC_BYTES;
+        Ok(self.opened.get_or_init(|| (snapshot, length)).1)
+    }
+
+    /// Reads a range of the open stream. Blocks on the disk, for long where few records have changed.
+    ///
+    /// # Errors
+    /// See [`StreamSendError`].
+    pub fn read(
+        &self,
+        offset: u64,
+        length: usize,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<Bytes, StreamSendError> {
+        let (snapshot, total) = self.opened.get().ok_or(StreamSendError::Cancelled)?;
+        let file_end = snapshot.id().length;
+        let end = offset + length as u64;
+        let mut out = Vec::with_capacity(length);
+        if offset < file_end {
+            let bytes = snapshot.read_checked(offset, (end.min(file_end) - offset) as usize);
+            out.extend_from_slice(&bytes.map_err(SnapshotLoadError::File)?);
+        }
+        if end > file_end {
+            let wanted = offset.saturating_sub(file_end)..end - file_end;
+            let mut kept = lock(&self.encoder);
+            // After an error, no encoder is kept.
+            let mut encoder = SnapshotStreamEncoder::resume_at(kept.take(), &self.changes, wanted.start)?;
+            encoder.read(wanted, total - file_end - STREAM_CRC_BYTES, &mut out, is_cancelled)?;
+            *kept = Some(encoder);
+        }
+        self.furthest_offset.fetch_max(end, Ordering::Relaxed);
+        Ok(out.into())
+    }
+}
+
+fn to_stream_send_error(error: impl Into<SnapshotError>) -> StreamSendError {
+    SnapshotLoadError::File(error.into()).into()
+}
+
+impl SnapshotStreamEncoder {
+    /// An encoder that has not passed `offset`: `kept` itself, or one from its last checkpoint before that.
+    fn resume_at(
+        kept: Option<Self>,
+        changes: &MergedTableView,
+        offset: u64,
+    ) -> Result<Self, StreamSendError> {
+        let mut checkpoints = match kept {
+            Some(kept) if kept.buffer_offset() <= offset => return Ok(kept),
+            kept => kept.map(|kept| kept.checkpoints).unwrap_or_default(),
+        };
+        checkpoints.retain(|checkpoint| checkpoint.offset <= offset);
+        let end = checkpoints.back().cloned().unwrap_or_default();
+        let records = changes.records_after(end.space, &end.key).map_err(to_stream_send_error)?;
+        Ok(Self { records, end, buffer: Vec::new(), checkpoints })
+    }
+
+    /// The offset of the buffer.
+    fn buffer_offset(&self) -> u64 {
+        self.end.offset - self.buffer.len() as u64
+    }
+
+    /// Appends `wanted` of the `total` bytes of records, and of the CRC after them.
+    fn read(
+        &mut self,
+        wanted: std::ops::Range<u64>,
+        total: u64,
+        out: &mut Vec<u8>,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<(), StreamSendError> {
+        while self.end.offset < wanted.end.min(total) {
+            if self.end.offset <= wanted.start {
+                self.buffer.clear();
+            }
+            self.encode_until(
+                wanted.end.min(total).min(self.end.offset + VALUE_BYTES_MAX as u64),
+                &is_cancelled,
+            )?;
+        }
+        if self.end.offset > total {
+            return Err(StreamSendError::Miscounted);
+        }
+        let [from, to] = [wanted.start, wanted.end].map(|at| (at.min(total) - self.buffer_offset()) as usize);
+        out.extend_from_slice(&self.buffer[from..to]);
+        self.buffer.drain(..to);
+        let [from, to] =
+            [wanted.start, wanted.end].map(|at| at.saturating_sub(total).min(STREAM_CRC_BYTES) as usize);
+        out.extend_from_slice(&self.end.crc.to_le_bytes()[from..to]);
+        Ok(())
+    }
+
+    /// Encodes records until they reach `offset`, and notes a checkpoint there.
+    fn encode_until(&mut self, offset: u64, is_cancelled: impl Fn() -> bool) -> Result<(), StreamSendError> {
+        let Self { records, end, buffer, checkpoints } = self;
+        let before = buffer.len();
+        while end.offset + ((buffer.len() - before) as u64) < offset {
+            let put = |TableRecord { part, key, value, version }: TableRecord<'_>| {
+                buffer.put_u64_le(version);
+                buffer.put_u32_le(key.len() as u32 | (part.space() as u32) << KEY_LENGTH_BITS);
+                buffer.put_u32_le(if part.is_tombstones() {
+                    TOMBSTONE_VALUE_LENGTH
+                } else {
+                    value.len() as u32
+                });
+                buffer.put_slice(key);
+                buffer.put_slice(value);
+                end.space = part.space();
+                key.clone_into(&mut end.key);
+                Ok(())
+            };
+            if is_cancelled() {
+                return Err(StreamSendError::Cancelled);
+            }
+            if !records.step(put).map_err(to_stream_send_error)? {
+                return Err(StreamSendError::Miscounted);
+            }
+        }
+        end.crc = extend_crc(end.crc, &buffer[before..]);
+        end.offset += (buffer.len() - before) as u64;
+        checkpoints.drain(..checkpoints.len().saturating_sub(STREAM_CHECKPOINTS_MAX));
+        checkpoints.push_back(end.clone());
+        Ok(())
+    }
+}
+
+fn extend_crc(crc: u32, bytes: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new_with_initial(crc);
+    hasher.update(bytes);
+    hasher.finalize()
+}
+
+/// The receiver's side. Dropped unfinished, it leaves nothing behind.
+pub(super) struct IncomingSnapshotStream<F: Fs> {
+    snapshot: SnapshotFileReceiver<F>,
+    table: TableWriter<F>,
+    name: TableName,
+    length: u64,
+    /// The bytes received.
+    offset: u64,
+    /// The start of a record that is incomplete; in the end, the CRC.
+    pending: Vec<u8>,
+    crc: u32,
+    last_key: (KeySpace, Vec<u8>),
+    /// For each key space, the number of records and the bytes of their keys and values, without tombstones.
+    totals: [(u64, u64); KeySpace::ALL.len()],
+    longest_key: usize,
+    longest_value: usize,
+    /// The start of the snapshot file has arrived.
+    has_read_start: bool,
+    live_bytes: Option<u64>,
+}
+
+impl<F: Fs> IncomingSnapshotStream<F> {
+    /// Begins a stream of `length` bytes with the changes after `after`.
+    pub(super) fn new(
+        snapshot: SnapshotFileReceiver<F>,
+        dir: &TableDir<F>,
+        after: u64,
+        length: u64,
+    ) -> Result<Self, SnapshotReceiveError> {
+        let name = TableName { after, through: snapshot.id().position.index.0 };
+        ensure_stream_is_valid(
+            after < name.through && length >= snapshot.id().length + STREAM_CRC_BYTES,
+            "its announcement",
+        )?;
+        let table = dir.create_writer_for_received_table(name, dir.highest_index_covered_without_gap()?)?;
+        Ok(Self {
+            snapshot,
+            table,
+            name,
+            length,
+            offset: 0,
+            pending: Vec::new(),
+            crc: 0,
+            last_key: Default::default(),
+            totals: Default::default(),
+            longest_key: 0,
+            longest_value: 0,
+            has_read_start: false,
+            live_bytes: None,
+        })
+    }
+
+    pub(super) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// The live bytes of the sender's map, once: as soon as the start of its snapshot file has arrived.
+    pub(super) fn take_live_bytes(&mut self) -> Option<u64> {
+        self.live_bytes.take()
+    }
+
+    fn read_start_of_snapshot(&mut self) -> Result<(), SnapshotReceiveError> {
+        let Some(start) = self.snapshot.read_back()? else { return Ok(()) };
+        self.has_read_start = true;
+        self.live_bytes = SnapshotDecoder::live_bytes_of(start);
+        if SnapshotDecoder::has_ttls_in_tables(start) {
+            self.table.set_format(TableFormat::Second);
+        }
+        Ok(())
+    }
+
+    /// Takes the next bytes.
+    pub(super) fn feed(&mut self, bytes: &[u8]) -> Result<(), SnapshotReceiveError> {
+        ensure_stream_is_valid(bytes.len() as u64 <= self.length - self.offset, "its length")?;
+        let up_to = |end: u64| end.saturating_sub(self.offset).min(bytes.len() as u64) as usize;
+        let file_end = up_to(self.snapshot.id().length);
+        let records_end = up_to(self.length - STREAM_CRC_BYTES);
+        self.offset += bytes.len() as u64;
+        self.snapshot.write(&bytes[..file_end])?;
+        if !self.has_read_start {
+            self.read_start_of_snapshot()?;
+        }
+        self.crc = extend_crc(self.crc, &bytes[file_end..records_end]);
+        let mut pending = std::mem::take(&mut self.pending);
+        pending.extend_from_slice(&bytes[file_end..]);
+        let mut rest = &pending[..];
+        while let Some(record) = take_stream_record(&mut rest)? {
+            self.add_record(record)?;
+        }
+        pending.drain(..pending.len() - rest.len());
+        self.pending = pending;
+        Ok(())
+    }
+
+    fn add_record(&mut self, record: TableRecord<'_>) -> Result<(), SnapshotReceiveError> {
+        let TableRecord { part, key, value, version } = record;
+        let space = part.space();
+        ensure_stream_is_valid((space, key) > (self.last_key.0, &self.last_key.1), "the order of its keys")?;
+        let key_length = map_key_length(record);
+        ensure_stream_is_valid(key_length.is_some(), "the form of a record")?;
+        ensure_stream_is_valid(
+            self.name.after < version && version <= self.name.through,
+            "the version of a record",
+        )?;
+        ensure_stream_is_valid(!part.is_tombstones() || self.name.after > 0, "a tombstone in a whole map")?;
+        self.last_key.0 = space;
+        key.clone_into(&mut self.last_key.1);
+        if !part.is_tombstones() {
+            let (records, bytes) = &mut self.totals[space as usize];
+            *records += 1;
+            *bytes += (key.len() + value.len()) as u64;
+        }
+        self.longest_key = self.longest_key.max(key_length.unwrap_or(0));
+        if space == KeySpace::Pairs {
+            self.longest_value = self.longest_value.max(value.len());
+        }
+        Ok(self.table.add(record)?)
+    }
+
+    /// Publishes the snapshot file, and the table if `admit` accepts that file. A map of changes has that table alone, and must be
+    /// [stacked](StateMachine::stack_on_tables_of) on the receiver's.
+    pub(super) fn finish<T>(
+        self,
+        (fs, dir): (&F, &Path),
+        admit: impl FnOnce(&SnapshotFileReader) -> Result<T, SnapshotReceiveError>,
+    ) -> Result<(T, StateMachine), SnapshotReceiveError> {
+        ensure_stream_is_valid(
+            self.offset == self.length && self.pending == self.crc.to_le_bytes(),
+            "its checksum",
+        )?;
+        let id = *self.snapshot.id();
+        self.snapshot.publish()?;
+        let reader = SnapshotFileReader::open_verified(fs, dir, &id)?;
+        let admitted = admit(&reader)?;
+        ensure_stream_is_valid(snapshot_needs_tables(&reader)?, "its snapshot file")?;
+        let mut restore = SnapshotDecoder::without_keeping_pairs();
+        reader.content().try_for_each(|chunk| Ok::<_, SnapshotLoadError>(restore.feed(&chunk?)?))?;
+        let (position, Limits { key_bytes, value_bytes, .. }, totals) =
+            restore.summary().map_err(SnapshotLoadError::from)?;
+        ensure_stream_is_valid(position == id.position, "its position")?;
+        ensure_stream_is_valid(
+            self.longest_key <= key_bytes as usize && self.longest_value <= value_bytes as usize,
+            "its limits",
+        )?;
+        ensure_stream_is_valid(self.name.after > 0 || self.totals == totals, "the count of its pairs")?;
+        let map = restore.finish_on_tables(vec![self.table.publish()?]).map_err(SnapshotLoadError::from)?;
+        Ok((admitted, complete_loaded_map(map, &reader)?))
+    }
+}
+
+/// The first record of `bytes`, which advance past it. `None`: it is incomplete.
+fn take_stream_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<TableRecord<'a>>, SnapshotReceiveError> {
+    let Some((header, rest)) = bytes.split_first_chunk::<STREAM_RECORD_HEADER_BYTES>() else {
+        return Ok(None);
+    };
+    let header = u128::from_le_bytes(*header);
+    let version = header as u64;
+    let key_length = (header >> 64) as u32;
+    let value_length = (header >> 96) as u32;
+    let space = KeySpace::from_number((key_length >> KEY_LENGTH_BITS).into());
+    ensure_stream_is_valid(space.is_some(), "the length of a record")?;
+    let key_length = key_length % (1 << KEY_LENGTH_BITS);
+    let (part, value_length) = match value_length {
+        TOMBSTONE_VALUE_LENGTH => (space.unwrap_or_default().tombstones(), 0),
+        length => (space.unwrap_or_default().records(), length as usize),
+    };
+    ensure_stream_is_valid(
+        key_length as usize <= TABLE_KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX,
+        "the length of a record",
+    )?;
+    let Some((both, rest)) = rest.split_at_checked(key_length as usize + value_length) else {
+        return Ok(None);
+    };
+    let (key, value) = both.split_at(key_length as usize);
+    *bytes = rest;
+    Ok(Some(TableRecord { part, key, value, version }))
+}
+
+fn ensure_stream_is_valid(holds: bool, what: &str) -> Result<(), SnapshotReceiveError> {
+    if holds { Ok(()) } else { Err(format!("the stream of the snapshot is invalid: {what}").into()) }
+}
