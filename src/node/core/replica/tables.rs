@@ -37,8 +37,7 @@ impl OtherVoters<'_> {
 
     /// Whether they can also go on taking writes without it.
     fn are_quorum_with_room(&self) -> bool {
-        let has_room =
-            |voter| self.transfers.reports().get(&voter).is_none_or(|report| !report.is_low_on_space);
+        let has_room = |voter| !self.transfers.report_of(voter).is_low_on_space;
         self.raft.configuration().is_quorum(|voter| self.is_sound(voter.id) && has_room(voter.id))
     }
 }

@@ -14,10 +14,9 @@ use raftmap_storage::types::Index;
 
 use super::damage::{TableDamage, TableFileOffset};
 use super::plan::Urgency;
+use super::repair::KnownDamage;
 use super::{ReplicaView, Tables};
 use crate::kv::StateMachine;
-
-const DROPPED: &str = "the tables were deleted to make room for the leader's map";
 
 /// A snapshot for which the disk had no room.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,11 +59,6 @@ impl Tables {
     /// The snapshot for whose room this member waits.
     pub fn refused_snapshot(&self, map: &StateMachine) -> Option<RefusedSnapshot> {
         self.intake.refused.filter(|refused| refused.index > map.applied_index())
-    }
-
-    /// Whether the map's tables were dropped, which is their only [damage](Self::damage).
-    pub(super) fn has_dropped_tables(&self) -> bool {
-        self.damage().is_some_and(|damage| damage.description == DROPPED)
     }
 
     pub(super) fn wants_whole_map(&self, map: &StateMachine) -> bool {
@@ -128,10 +122,11 @@ impl Tables {
     pub(super) fn on_tables_dropped(&mut self, map: &StateMachine) {
         self.intake.dropped_through = Some(map.applied_index());
         let table = TableName { after: 0, through: map.applied_index().0 };
-        let description = DROPPED.into();
+        let description = "the tables were deleted to make room for the leader's map".into();
         let damage =
             TableDamage { location: TableFileOffset { table, offset: 0 }, is_missing: true, description };
-        self.repair.set_damage(map.tables().first().map(|oldest| (oldest.clone(), damage)));
+        let oldest = map.tables().first().cloned();
+        self.repair.set_damage(oldest.map(|table| KnownDamage { table, damage, is_dropped: true }));
     }
 
     /// Whether this member cannot merge its tables, and is better off with the whole map: the others have gone on without it, or

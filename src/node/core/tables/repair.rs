@@ -25,10 +25,21 @@ const RECHECK_BACKOFF_MIN: Duration = Duration::from_secs(1);
 /// The longest, unless the block has relapsed.
 const RECHECK_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
+/// Damage to one of the map's tables.
+#[derive(Debug)]
+pub(super) struct KnownDamage {
+    /// The damaged table. If all tables were dropped, this is the oldest of them.
+    pub(super) table: Table,
+    /// The place and the description of the damage.
+    pub(super) damage: TableDamage,
+    /// Whether this member has deleted its tables on purpose, to [make space](super::intake) for the leader's map.
+    pub(super) is_dropped: bool,
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Repair {
     /// The first damage that was found in a table which the map still has.
-    damage: Option<(Table, TableDamage)>,
+    damage: Option<KnownDamage>,
     is_awaited: bool,
     /// How often that block was read again in vain.
     rechecks: u32,
@@ -37,7 +48,7 @@ pub(super) struct Repair {
 }
 
 impl Repair {
-    pub(super) fn set_damage(&mut self, damage: Option<(Table, TableDamage)>) {
+    pub(super) fn set_damage(&mut self, damage: Option<KnownDamage>) {
         self.damage = damage;
         self.rechecks = 0;
     }
@@ -52,7 +63,7 @@ impl Repair {
     /// The time between two reads of the damaged block: it may be the path to the disk that has failed, on all members at once.
     /// After each relapse a repair gets twice as long to finish. `None`: no read can clear the damage.
     pub(super) fn recheck_backoff(&self) -> Option<Duration> {
-        let (_, damage) = self.damage.as_ref().filter(|(_, damage)| !damage.is_missing)?;
+        let KnownDamage { damage, .. } = self.damage.as_ref().filter(|known| !known.damage.is_missing)?;
         let doubled = |times: u32| RECHECK_BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(times));
         let usual = doubled(self.rechecks).min(RECHECK_BACKOFF_MAX);
         Some(usual.max(doubled(self.relapses_at(damage.location))))
@@ -60,7 +71,9 @@ impl Repair {
 
     /// The damaged block was read again, and is intact. Returns whether that clears the damage.
     pub(super) fn on_block_intact(&mut self) -> bool {
-        let Some((_, damage)) = self.damage.take_if(|(_, damage)| !damage.is_missing) else { return false };
+        let Some(KnownDamage { damage, .. }) = self.damage.take_if(|known| !known.damage.is_missing) else {
+            return false;
+        };
         sometimes!("a damaged block could be read again");
         tracing::warn!(damage = damage.description, "the table can be read again; check the disk");
         self.relapses = Some((damage.location, self.relapses_at(damage.location).saturating_add(1)));
@@ -71,7 +84,12 @@ impl Repair {
 impl Tables {
     /// What is known to be damaged in the map's tables.
     pub fn damage(&self) -> Option<&TableDamage> {
-        self.repair.damage.as_ref().map(|(_, damage)| damage)
+        self.repair.damage.as_ref().map(|known| &known.damage)
+    }
+
+    /// Returns whether the known damage is only that this member has dropped its tables on purpose.
+    fn has_dropped_tables(&self) -> bool {
+        self.repair.damage.as_ref().is_some_and(|known| known.is_dropped)
     }
 
     /// Whether a table is damaged, and was not dropped for its space.
@@ -123,7 +141,7 @@ impl Tables {
         }
         self.counters.damage_found += 1;
         self.scrub.suspect(TableFileOffset { table: table.name(), ..damage.location });
-        self.repair.set_damage(Some((table.clone(), damage)));
+        self.repair.set_damage(Some(KnownDamage { table: table.clone(), damage, is_dropped: false }));
         tracing::error!("{}", self.damage_message(view).unwrap_or_default());
         true
     }
@@ -137,8 +155,8 @@ impl Tables {
         others_have_room: impl FnOnce() -> bool,
     ) -> bool {
         let was_damaged = !self.has_dropped_tables();
-        let is_replaced = |(damaged, _): &mut (Table, _)| !map.tables().iter().any(|table| table.is(damaged));
-        if let Some((table, _)) = self.repair.damage.take_if(is_replaced) {
+        let is_replaced = |known: &mut KnownDamage| !map.tables().iter().any(|table| table.is(&known.table));
+        if let Some(KnownDamage { table, .. }) = self.repair.damage.take_if(is_replaced) {
             sometimes!("a damaged table was replaced");
             if was_damaged {
                 tracing::info!(table = %table.name(), "the damaged table is replaced");

@@ -1,6 +1,5 @@
 //! The measurements of a node's disk, and the [`DiskBudget`] that follows from them and from the map.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
@@ -160,13 +159,13 @@ impl Tables {
         map: &StateMachine,
         view: ReplicaView,
         configuration: &Configuration,
-        reports: &BTreeMap<NodeId, MemberTableReport>,
+        report_of: impl Fn(NodeId) -> MemberTableReport,
         is_connected: impl Fn(NodeId) -> bool,
         is_behind: impl Fn(NodeId) -> bool,
     ) -> Option<(NodeId, DiskBudget)> {
         let capacity_if_low = |voter: NodeId| {
-            let report = reports.get(&voter).filter(|report| report.is_low_on_space)?;
-            Some(report.disk_space.unwrap_or(0))
+            let report = report_of(voter);
+            report.is_low_on_space.then_some(report.disk_space.unwrap_or(0))
         };
         let voters = configuration.voters().chain(configuration.outgoing());
         let (capacity, id) = voters.filter_map(|voter| Some((capacity_if_low(voter.id)?, voter.id))).max()?;

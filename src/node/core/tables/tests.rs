@@ -310,7 +310,7 @@ fn a_write_needs_a_quorum_that_keeps_up_and_has_room() {
             &member.map,
             member.view,
             &configuration,
-            &reports,
+            |id| reports.get(&id).copied().unwrap_or_default(),
             |id| id.0 != absent,
             |id| id.0 == behind,
         );

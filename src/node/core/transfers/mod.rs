@@ -11,64 +11,38 @@
 //! Until a member has caught up, the leader keeps what its next round needs: tombstones after a stream, and log after a file. If
 //! that log outgrows the leader's disk or memory all the same, the member is sent a stream, and moves to tables.
 
+mod member;
 mod repairs;
 pub mod stream;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftmap_storage::table::{MergedTableView, Table};
 use raftmap_storage::types::{Index, NodeId, SnapshotId};
 
+use self::member::{ConnectionState, MemberRecord, Stream};
 pub use self::repairs::RepairStep;
-use self::repairs::Repairs;
 use self::stream::OutgoingSnapshotStream;
-use crate::node::core::backoff::Backoff;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::Configuration;
 use crate::wire::table_report::MemberTableReport;
 
-/// Ticks for which an interrupted stream is kept without any progress. It holds the space of replaced tables.
-const RESUME_TIMEOUT_TICKS: u32 = 6_000;
-/// Ticks for which the next transfer waits until a member has reported the stream that it was sent.
-const REPORT_TIMEOUT_TICKS: u32 = 500;
-/// A leader keeps what a member's next round needs for this long after the last one. It may first have to merge its tables.
-const NEXT_ROUND_TIMEOUT_TICKS: u32 = 60_000;
-
-/// A leader's snapshot transfers, and the reports that members exchange for them.
+/// The state of a leader's snapshot transfers, and the table reports that all members exchange.
 #[derive(Debug, Default)]
 pub struct Transfers {
     /// The latest report that this node has sent.
     own_report: MemberTableReport,
-    /// The latest report of each connected member.
-    reports: BTreeMap<NodeId, MemberTableReport>,
-    /// The members whose first report on their connection is on its way. A transfer waits for it once.
-    unreported: BTreeSet<NodeId>,
-    /// The members that wait for a new snapshot, from which an empty log can start.
+    /// A record for each other member of which anything is known.
+    members: BTreeMap<NodeId, MemberRecord>,
+    /// The members that cannot use the latest snapshot and wait for the next, in the order of their requests.
     waiting: Vec<Incarnation>,
-    /// The members to which a snapshot is on its way, and whether each awaited repair when that began.
-    sending: BTreeMap<Incarnation, bool>,
-    /// The streams that are being sent, or were interrupted.
-    streams: BTreeMap<NodeId, Stream>,
-    /// The snapshot index of the stream that each member has just received, and the ticks since. Its report may come later than
-    /// the request for the next snapshot, which would then repeat the whole stream.
-    delivered: BTreeMap<NodeId, (Index, u32)>,
-    /// The members that were sent a snapshot, and are still behind the leader's latest one.
-    /// Each has the ticks since.
-    catching_up: BTreeMap<NodeId, (TransferForm, u32)>,
-    /// The members to which a file could not be sent on their current connection.
-    failed_files: BTreeMap<NodeId, Backoff>,
-    repairs: Repairs,
+    /// See [`repair_index`](Self::repair_index).
+    repair_index: Option<Index>,
     whole_maps_sent: u64,
     changes_sent: u64,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum TransferForm {
-    File,
-    Stream,
 }
 
 /// One run of a member. A restart loses what has arrived of a stream.
@@ -81,7 +55,7 @@ pub struct Recipient {
 }
 
 /// The tables beneath a snapshot.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct TableSource {
     /// Those that it needs, oldest first.
     pub tables: Vec<Table>,
@@ -102,144 +76,110 @@ pub struct Transfer {
     pub stream: Option<Arc<OutgoingSnapshotStream>>,
 }
 
-#[derive(Debug)]
-struct Stream {
-    to: Recipient,
-    /// The member's base when the stream began.
-    base: u64,
-    snapshot: SnapshotId,
-    configuration: Arc<Configuration>,
-    outgoing: Arc<OutgoingSnapshotStream>,
-    is_being_sent: bool,
-    /// How far its attempts have come.
-    furthest_offset: u64,
-    /// The ticks since one has come further.
-    stalled_ticks: u32,
-}
-
-impl Stream {
-    /// Whether the member's tables still end where this stream began, as far as its `report` tells.
-    fn continues(&self, report: Option<&MemberTableReport>) -> bool {
-        report.is_none_or(|report| report.base == self.base)
-    }
-}
-
 impl Transfers {
-    /// Lets one tick pass.
+    /// Advances the timers by one tick, and forgets whatever has timed out.
     pub fn tick(&mut self) {
-        self.streams.retain(|peer, stream| {
-            stream.stalled_ticks = stream.stalled_ticks.saturating_add(1);
-            let may_resume =
-                stream.stalled_ticks < RESUME_TIMEOUT_TICKS && stream.continues(self.reports.get(peer));
-            stream.is_being_sent || may_resume
-        });
-        self.catching_up.retain(|_, (_, ticks)| {
-            *ticks += 1;
-            *ticks < NEXT_ROUND_TIMEOUT_TICKS
-        });
-        self.delivered.retain(|_, (_, ticks)| {
-            *ticks += 1;
-            *ticks < REPORT_TIMEOUT_TICKS
-        });
-        for failures in self.failed_files.values_mut() {
-            failures.tick();
-        }
+        self.members.values_mut().for_each(MemberRecord::tick);
+        self.members.retain(|_, member| !member.is_empty());
     }
 
-    /// Sets this node's report. Returns whether it has changed, so that the connected members must be told.
+    /// Sets this node's report. Returns whether the report has changed, so that the connected members must be told.
     pub fn set_own_report(&mut self, report: MemberTableReport) -> bool {
         std::mem::replace(&mut self.own_report, report) != report
     }
 
-    /// A connection to `peer` has begun or ended. A new one may be to another data directory.
+    /// Forgets what was learned on the previous connection to `peer`, because the next connection may lead to another
+    /// data directory. `expects_report` tells whether a new connection has begun on which `peer` will send a report.
     pub fn on_connection_changed(&mut self, peer: NodeId, expects_report: bool) {
-        self.reports.remove(&peer);
-        self.delivered.remove(&peer);
-        self.catching_up.remove(&peer);
-        self.failed_files.remove(&peer);
-        if expects_report {
-            self.unreported.insert(peer);
-        } else {
-            self.unreported.remove(&peer);
-        }
+        self.members.entry(peer).or_default().connection = ConnectionState::new(expects_report);
     }
 
-    /// A connected member has sent its report.
+    /// Records the report that a connected member has sent.
     pub fn on_report(&mut self, peer: NodeId, report: MemberTableReport) {
-        self.delivered.retain(|id, (index, _)| *id != peer || report.base < index.0);
-        self.reports.insert(peer, report);
-        self.unreported.remove(&peer);
+        self.members.entry(peer).or_default().connection.on_report(report);
     }
 
-    /// The latest report of each connected member that has sent one.
-    pub fn reports(&self) -> &BTreeMap<NodeId, MemberTableReport> {
-        &self.reports
+    /// Returns the latest report of `peer` on its current connection. Without such a report, returns the default, which
+    /// describes a member that keeps every map in memory.
+    pub fn report_of(&self, peer: NodeId) -> MemberTableReport {
+        self.members.get(&peer).and_then(|member| member.connection.report).unwrap_or_default()
     }
 
-    fn report_of(&self, peer: NodeId) -> MemberTableReport {
-        self.reports.get(&peer).copied().unwrap_or_default()
-    }
-
-    /// Whether every member can keep a map of this size in memory.
+    /// Returns whether every member that has sent a report can keep a map of `map_bytes` in memory.
     pub fn fits_all_memories(&self, map_bytes: u64) -> bool {
-        self.reports.values().all(|report| report.map_bytes.is_none_or(|most| map_bytes <= most))
+        let mut limits = self.members.values().filter_map(|member| member.connection.report?.map_bytes);
+        limits.all(|limit| map_bytes <= limit)
     }
 
-    /// Has `peer` wait for the next snapshot.
+    /// Queues `peer` until this node has written its next snapshot.
     pub fn wait_for_snapshot(&mut self, peer: Incarnation) {
         self.waiting.push(peer);
     }
 
-    /// Whether a member waits for the next snapshot.
+    /// Returns whether any member waits for the next snapshot.
     pub fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
 
-    /// Those members.
+    /// Removes and returns the members that wait for the next snapshot.
     pub fn take_waiting(&mut self) -> Vec<Incarnation> {
         std::mem::take(&mut self.waiting)
     }
 
-    /// Whether a stream is under way, or another may have to follow one. One that its member refuses at once is not under way.
+    /// Returns whether any member is receiving a stream, or is still behind after a stream and may need another.
     pub fn is_streaming(&self) -> bool {
-        self.streams.values().any(|stream| stream.is_being_sent || stream.furthest_offset > 0)
-            || self.catching_up.values().any(|(form, _)| *form == TransferForm::Stream)
+        self.members.values().any(MemberRecord::is_streaming)
     }
 
-    /// Whether a file with all pairs is under way, or its member needs the log after it.
+    /// Returns whether any member is receiving a file with all pairs, or still needs the log that follows such a file.
     pub fn is_sending_file(&self) -> bool {
-        self.sending.keys().any(|peer| !self.streams.contains_key(&peer.id))
-            || self.catching_up.values().any(|(form, _)| *form == TransferForm::File)
+        self.members.values().any(MemberRecord::is_sending_file)
     }
 
-    /// Forgets the transfers of the members that have caught up.
+    /// Forgets the finished transfers of the members for which `is_behind` is false, because they have caught up.
     pub fn retain_catching_up(&mut self, is_behind: impl Fn(NodeId) -> bool) {
-        self.catching_up.retain(|peer, _| is_behind(*peer));
+        for (id, member) in &mut self.members {
+            member.connection.catch_up.take_if(|_| !is_behind(*id));
+        }
     }
 
-    /// Frees the tables of the streams that wait to be resumed.
+    /// Drops the streams that wait to be resumed, so that the disk space of their tables can be freed.
     pub fn drop_interrupted_streams(&mut self) {
-        self.streams.retain(|_, stream| stream.is_being_sent);
+        for member in self.members.values_mut() {
+            member.stream.take_if(|stream| !stream.is_being_sent);
+        }
     }
 
-    /// The file of this snapshot cannot be read.
+    /// Drops the streams of `snapshot`, because its file cannot be read.
     pub fn drop_streams_of(&mut self, snapshot: SnapshotId) {
-        self.streams.retain(|_, stream| stream.snapshot != snapshot);
+        for member in self.members.values_mut() {
+            member.stream.take_if(|stream| stream.snapshot == snapshot);
+        }
     }
 
-    /// This node no longer leads, or a stream may have a damaged table.
+    /// Drops all streams, because this node has lost its leadership, or because a stream may read a damaged table.
     pub fn drop_streams(&mut self) {
-        self.streams.clear();
+        for member in self.members.values_mut() {
+            member.stream = None;
+        }
     }
 
-    /// The stream that was interrupted, if the member can still have its beginning.
+    /// Returns the transfer that continues the interrupted stream to a member. Returns `None` if there is no such
+    /// stream, or if the member has restarted or changed its base since. The stream is then dropped.
     pub fn resume(&mut self, to: Recipient) -> Option<Transfer> {
-        let stream = self.streams.remove(&to.peer.id)?;
-        (stream.to == to && stream.continues(self.reports.get(&to.peer.id))).then(|| self.send_stream(stream))
+        let member = self.members.get_mut(&to.peer.id)?;
+        let stream = member.stream.take()?;
+        if stream.to != to || !stream.matches_base(member.connection.report) {
+            return None;
+        }
+
+        Some(member.send_stream(stream))
     }
 
-    /// A transfer of the latest snapshot; `source` is `None` for a map in memory. Returns `None` while a report of the member is
-    /// on its way, which may make the transfer smaller, and during the pause after a file that the member has not taken.
+    /// Begins a transfer of `snapshot`, the leader's latest, as a stream or as a file. `source` holds the snapshot's
+    /// tables, and is `None` for a map in memory.
+    ///
+    /// Returns `None` if the transfer should not begin yet. The Raft core then asks again later.
     pub fn begin(
         &mut self,
         to: Recipient,
@@ -247,21 +187,29 @@ impl Transfers {
         configuration: Arc<Configuration>,
         source: Option<TableSource>,
     ) -> Option<Transfer> {
-        let id = to.peer.id;
-        if source.is_some() && self.unreported.remove(&id) || self.awaits_report_of_delivery(id) {
+        let member = self.members.entry(to.peer.id).or_default();
+
+        // The member's report may allow a smaller transfer. Wait for that report once per connection.
+        if source.is_some() && member.connection.expects_report {
+            member.connection.expects_report = false;
             return None;
         }
-        let TableSource { tables, live_bytes } =
-            source.unwrap_or(TableSource { tables: Vec::new(), live_bytes: None });
-        let MemberTableReport { base, map_bytes, .. } = self.report_of(id);
-        // The log has not lasted through a file, and would not through the next. Changes can follow only a stream.
-        let has_missed_log = matches!(self.catching_up.get(&id), Some((TransferForm::File, _)));
+
+        // The member has not reported the previous stream yet. A transfer from its old base would repeat that stream.
+        if member.connection.awaits_report_of_delivery() {
+            return None;
+        }
+
+        let TableSource { tables, live_bytes } = source.unwrap_or_default();
         let is_streamed = configuration.cluster_version.allows_tables()
-            && live_bytes.zip(map_bytes).is_some_and(|(live, most)| live >= most || has_missed_log);
-        // A member may have a later snapshot than the leader knows of. It then ignores this one, which must still be valid.
+            && live_bytes.is_some_and(|live_bytes| member.connection.needs_stream(live_bytes));
+
+        // The member's base may be at or beyond this snapshot. The member then ignores the stream, but the stream must
+        // still be valid, so it begins below the snapshot's index.
+        let base = member.connection.report.unwrap_or_default().base;
         let after = base.min(snapshot.position.index.0.saturating_sub(1));
         if is_streamed && let Some(changes) = MergedTableView::changes_since(&tables, after) {
-            return Some(self.send_stream(Stream {
+            return Some(member.send_stream(Stream {
                 to,
                 base,
                 snapshot,
@@ -273,65 +221,37 @@ impl Transfers {
             }));
         }
 
-        // Each attempt writes the whole map from the tables to a file, also for a member that has no space for that file.
-        if live_bytes.is_some() && self.failed_files.get(&id).is_some_and(|failures| failures.is_pausing()) {
+        // Each attempt copies the whole map from the tables to a file, even if the member has no space for that file.
+        // So pause after a failure.
+        if live_bytes.is_some() && member.connection.file_backoff.is_pausing() {
             return None;
         }
-        self.mark_sending(to.peer);
+
+        member.mark_sending(to.peer);
         Some(Transfer { snapshot, configuration, tables, stream: None })
     }
 
-    fn awaits_report_of_delivery(&self, peer: NodeId) -> bool {
-        let MemberTableReport { base, damaged_at, .. } = self.report_of(peer);
-        self.delivered.get(&peer).is_some_and(|(index, _)| damaged_at.unwrap_or(base) < index.0)
-    }
-
-    fn send_stream(&mut self, stream: Stream) -> Transfer {
-        let peer = stream.to.peer;
-        let transfer = Transfer {
-            snapshot: stream.snapshot,
-            configuration: stream.configuration.clone(),
-            tables: Vec::new(),
-            stream: Some(stream.outgoing.clone()),
-        };
-        self.streams.insert(peer.id, Stream { is_being_sent: true, ..stream });
-        self.mark_sending(peer);
-        transfer
-    }
-
-    fn mark_sending(&mut self, peer: Incarnation) {
-        self.sending.insert(peer, self.is_damaged(peer.id));
-    }
-
-    /// A transfer has ended, with the snapshot that `peer` has received.
+    /// Records the end of a transfer. `result` is the snapshot that `peer` has received, or an error if the transfer
+    /// has failed.
     pub fn on_sent(&mut self, peer: Incarnation, result: Result<SnapshotId, ()>) {
-        self.sending.remove(&peer);
-        match (result, self.streams.remove(&peer.id)) {
+        let member = self.members.entry(peer.id).or_default();
+        member.sending.remove(&peer);
+
+        // A transfer without a stream was a file.
+        match (result, member.stream.take()) {
             (Ok(snapshot), Some(stream)) => {
-                self.delivered.insert(peer.id, (snapshot.position.index, 0));
-                self.catching_up.insert(peer.id, (TransferForm::Stream, 0));
+                member.connection.on_stream_delivered(snapshot.position.index);
                 match stream.outgoing.base_index() {
                     0 => self.whole_maps_sent += 1,
                     _ => self.changes_sent += 1,
                 }
             }
             (Ok(_), None) => {
-                self.catching_up.insert(peer.id, (TransferForm::File, 0));
-                self.failed_files.remove(&peer.id);
+                member.connection.on_file_delivered();
                 self.whole_maps_sent += 1;
             }
-            // One that was not even opened has nothing to resume.
-            (Err(()), Some(mut stream)) if stream.outgoing.length().is_some() => {
-                stream.is_being_sent = false;
-                let offset = stream.outgoing.furthest_offset();
-                if offset > stream.furthest_offset {
-                    stream.furthest_offset = offset;
-                    stream.stalled_ticks = 0;
-                }
-                self.streams.insert(peer.id, stream);
-            }
-            (Err(()), Some(_)) => {}
-            (Err(()), None) => self.failed_files.entry(peer.id).or_default().begin_pause(),
+            (Err(()), Some(stream)) => member.on_stream_interrupted(stream),
+            (Err(()), None) => member.connection.file_backoff.begin_pause(),
         }
     }
 

@@ -1,21 +1,21 @@
 //! A leader's side of a repair: a member reports the index at which its damaged map stands still, and is sent the whole map at a
 //! later one. The Raft core does not wait for that transfer, and goes on sending the member entries.
 
-use std::collections::BTreeMap;
-
 use raftmap_storage::types::{Index, NodeId};
 
 use super::Transfers;
+use super::member::TransferPurpose;
 use crate::node::core::backoff::Backoff;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::Configuration;
 
-#[derive(Debug, Default)]
-pub(super) struct Repairs {
-    /// The requests for which a transfer has begun, by member and index.
-    attempts: BTreeMap<(NodeId, Index), Backoff>,
-    /// A snapshot above this index is missing.
-    needs_snapshot_beyond: Option<Index>,
+/// The transfers that have begun for one member's request for repair.
+#[derive(Debug)]
+pub(super) struct RepairAttempts {
+    /// The applied index that the member has reported. A report with another index is a new request.
+    applied: Index,
+    /// The pause before the next transfer.
+    backoff: Backoff,
 }
 
 /// What a leader does next for a member that awaits repair.
@@ -28,66 +28,82 @@ pub enum RepairStep {
 }
 
 impl Transfers {
-    /// The connected members that await repair, and their applied indexes.
+    /// Returns the connected members that await repair, each with its applied index.
     pub fn damaged_peers(&self) -> impl Iterator<Item = (NodeId, Index)> {
-        self.reports.iter().filter_map(|(peer, report)| Some((*peer, Index(report.damaged_at?))))
+        self.members.iter().filter_map(|(id, member)| Some((*id, member.connection.damaged_at()?)))
     }
 
-    /// Whether `peer` is one of them.
+    /// Returns whether `peer` is connected and awaits repair.
     pub fn is_damaged(&self, peer: NodeId) -> bool {
         self.report_of(peer).damaged_at.is_some()
     }
 
-    /// Whether a snapshot is on its way to `peer` for a repair.
+    /// Returns whether a snapshot is being sent to `peer` for a repair.
     pub fn is_repairing(&self, peer: Incarnation) -> bool {
-        self.sending.get(&peer) == Some(&true)
+        let Some(member) = self.members.get(&peer.id) else { return false };
+        member.sending.get(&peer) == Some(&TransferPurpose::Repair)
     }
 
-    /// Whether a snapshot is on its way to any member.
+    /// Returns whether a snapshot is being sent to any member, for any reason.
     pub fn is_sending(&self) -> bool {
-        !self.sending.is_empty()
+        self.members.values().any(|member| !member.sending.is_empty())
     }
 
-    /// The index above which a repair needs a snapshot, and had none at the last tick.
+    /// Returns the index beyond which this node must take a snapshot before it can repair a member, as of the last
+    /// tick. With several such members, returns the lowest index. Returns `None` if no repair waits for a snapshot.
     pub fn repair_index(&self) -> Option<Index> {
-        self.repairs.needs_snapshot_beyond
+        self.repair_index
     }
 
-    /// This node cannot repair others: it does not lead, or is damaged itself.
+    /// Forgets all attempts at repair, because this node does not lead, or awaits repair itself.
     pub fn cancel_repairs(&mut self) {
-        self.repairs = Repairs::default();
+        self.repair_index = None;
+        for member in self.members.values_mut() {
+            member.repair = None;
+        }
     }
 
-    /// The next step for each member that awaits repair, given the index of the latest snapshot. For each tick.
+    /// Returns the steps that are due for the members that await repair. `latest` is the index of this node's latest
+    /// snapshot. A leader calls this once per tick.
     pub fn repair_steps(&mut self, configuration: &Configuration, latest: Index) -> Vec<RepairStep> {
-        let requests: Vec<_> = self.damaged_peers().collect();
-        self.repairs.attempts.retain(|request, _| requests.contains(request));
-        self.repairs.needs_snapshot_beyond = None;
+        self.repair_index = None;
         let mut steps = Vec::new();
-        for (id, applied) in requests {
+
+        for (&id, member) in &mut self.members {
+            // Forget the attempts for a request that the member has withdrawn or replaced.
+            let damaged_at = member.connection.damaged_at();
+            member.repair.take_if(|attempts| Some(attempts.applied) != damaged_at);
+
+            let Some(applied) = damaged_at else { continue };
             let Some(disk) = configuration.disk_of(id) else { continue };
             let peer = Incarnation { id, disk };
+
+            // The member can install only a snapshot beyond its applied index.
             if latest <= applied {
-                let needed = self.repairs.needs_snapshot_beyond.get_or_insert(applied);
-                *needed = applied.min(*needed);
+                let lowest = self.repair_index.unwrap_or(applied).min(applied);
+                self.repair_index = Some(lowest);
                 steps.push(RepairStep::ExtendLog(applied));
                 continue;
             }
-            if self.sending.contains_key(&peer) || self.waiting.contains(&peer) {
+
+            // The pause does not run during a transfer, so it counts from the end of that transfer.
+            if member.sending.contains_key(&peer) || self.waiting.contains(&peer) {
                 continue;
             }
 
-            // The pause counts from the end of a transfer.
-            let attempts = self.repairs.attempts.entry((id, applied)).or_default();
-            if attempts.is_pausing() {
-                attempts.tick();
-            } else {
-                attempts.begin_pause();
-                sometimes!("a snapshot was sent for a repair");
-                tracing::info!(node = %id, "a member cannot go on with its tables, and is sent the whole map");
-                steps.push(RepairStep::Send(peer));
+            let attempts =
+                member.repair.get_or_insert(RepairAttempts { applied, backoff: Backoff::default() });
+            if attempts.backoff.is_pausing() {
+                attempts.backoff.tick();
+                continue;
             }
+
+            attempts.backoff.begin_pause();
+            sometimes!("a snapshot was sent for a repair");
+            tracing::info!(node = %id, "a member cannot go on with its tables, and is sent the whole map");
+            steps.push(RepairStep::Send(peer));
         }
+
         steps
     }
 }

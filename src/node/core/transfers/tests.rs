@@ -1,5 +1,6 @@
 //! The rules of [`Transfers`], without a replica or a cluster.
 
+use super::member::REPORT_TIMEOUT_TICKS;
 use super::*;
 use crate::node::core::backoff::FIRST_PAUSE_TICKS;
 use crate::node::core::tables::tests::Member;

@@ -134,7 +134,7 @@ impl Replica {
             &self.map,
             view,
             self.raft.configuration(),
-            self.transfers.reports(),
+            |id| self.transfers.report_of(id),
             is_connected,
             is_behind,
         );
