@@ -1,4 +1,9 @@
-//! The file traits on the model disk, and the effect of each fault on them.
+//! Implements the [`File`] and [`Fs`] traits for the model disk, and with them the effect of each fault on each call.
+//!
+//! Nearly every method passes a closure to `run_call_with_fault_injection`, which locks the disk, counts and traces the
+//! call, and hands the closure the fault that is due, if any. Most calls simply fail without an effect. Writes, syncs
+//! and renames may fail and still take effect in part or in full, as they can on a real disk. A fault that does not
+//! apply to a call, such as a short write during a rename, is ignored.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,14 +15,19 @@ use super::{ModelFile, ModelFs, ModelFsState, ModelLock, ModelTempFile};
 use crate::fs::{DirectoryLockMode, File, Fs, LOCK, LockError};
 use crate::random::SplitMix64;
 
-/// What a sync does with the dirty data.
+/// What a sync does with the unsynced data, regardless of the result that it reports.
 enum SyncOutcome {
+    /// Everything reaches the disk.
     Whole,
+    /// Everything is marked clean, but only a random selection reaches the disk, or nothing if there is no generator.
     Dropped(Option<SplitMix64>),
+    /// The length and a random selection of the sectors reach the disk.
     Lied(SplitMix64),
+    /// One random sector is written to the wrong place.
     Strayed(SplitMix64),
 }
 
+/// Returns what a sync with the fault `effect` does to the disk, and the result that it reports.
 fn sync_outcome(effect: Option<FaultEffect>) -> (SyncOutcome, io::Result<()>) {
     match effect {
         None | Some(FaultEffect::Short | FaultEffect::Misread(_)) => (SyncOutcome::Whole, Ok(())),
@@ -33,7 +43,7 @@ fn sync_outcome(effect: Option<FaultEffect>) -> (SyncOutcome, io::Result<()>) {
     }
 }
 
-/// The result of a call that can only succeed or fail outright.
+/// Returns the result of a call that can only succeed or fail outright. Only `Eio` and `Enospc` make it fail.
 fn injected_result(effect: Option<FaultEffect>) -> io::Result<()> {
     match effect {
         Some(effect @ (FaultEffect::Eio | FaultEffect::Enospc)) => Err(effect.error()),
@@ -50,6 +60,7 @@ fn injected_result(effect: Option<FaultEffect>) -> io::Result<()> {
 
 impl File for ModelFile {
     fn read_if_cached(&self, buf: &mut [u8], offset: u64) -> bool {
+        // The offset decides whether the bytes count as cached, so that tests see both hits and misses.
         let has_page_cache = self.fs.state().has_page_cache;
         has_page_cache
             && self.read_at(buf, offset).is_ok_and(|read| read == buf.len())
@@ -79,6 +90,8 @@ impl File for ModelFile {
                 if inode.touches_unreadable(offset, buf.len()) {
                     return Err(FaultEffect::Eio.error());
                 }
+
+                // A short read returns half of the available bytes, but never 0, which would mean the end of the file.
                 let there = inode.cached.len().saturating_sub(offset as usize).min(buf.len());
                 let length = if short && there > 1 { there / 2 } else { there };
                 inode.cached.read(offset as usize, &mut buf[..length]);
@@ -105,6 +118,7 @@ impl File for ModelFile {
         self.fs.run_call_with_fault_injection(FsOperation::SyncData, &self.path, None, |state, effect| {
             let (outcome, result) = sync_outcome(effect);
             let inode = state.inode(self.inode)?;
+
             match outcome {
                 SyncOutcome::Whole => inode.sync(),
                 SyncOutcome::Dropped(None) => inode.fail_sync_and_mark_clean(|| false),
@@ -128,7 +142,7 @@ impl File for ModelFile {
     }
 }
 
-/// Flips one bit in the bytes before the trailing zeros.
+/// Flips one random bit in `bytes`. Trailing zeros, such as the unused part of a preallocated file, are spared.
 fn flip_read_bit(bytes: &mut [u8], mut random: SplitMix64) {
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
     if let Some(byte) = bytes.get_mut(random.below(end) as usize) {
@@ -172,7 +186,7 @@ impl Drop for ModelLock {
     }
 }
 
-/// An unused temporary name. Some may be left over from before a crash.
+/// Returns an unused name for a temporary file in `dir`. Skips the names of files left over from before a crash.
 fn temp_name(state: &mut ModelFsState, dir: &Path) -> PathBuf {
     loop {
         state.temps += 1;
@@ -202,6 +216,7 @@ impl Fs for ModelFs {
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
             }
+
             let there = state.disk.names.iter().filter(|(_, name)| name.current.is_some());
             let inside =
                 there.filter(|(path, _)| path.parent() == Some(dir)).filter_map(|(path, _)| path.file_name());
@@ -223,6 +238,7 @@ impl Fs for ModelFs {
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
             }
+
             let path = temp_name(state, dir);
             let inode = state.disk.create(&path);
             Ok(ModelTempFile { file: state.file(self, inode, &path, true)?, persisted: false })
@@ -233,11 +249,13 @@ impl Fs for ModelFs {
         let from = temp.file.path.clone();
         self.run_call_with_fault_injection(FsOperation::Persist, to, None, |state, effect| {
             let failed = injected_result(effect);
-            // A rename that finds no space changes nothing.
+
+            // A rename that fails for lack of space changes nothing. After an I/O error, it may have happened anyway.
             if failed.is_ok() || effect != Some(FaultEffect::Enospc) && state.random.one_in(2) {
                 state.disk.rename(&from, to);
                 temp.persisted = true;
             }
+
             failed?;
             state.file(self, temp.file.inode, to, true)
         })
@@ -247,10 +265,12 @@ impl Fs for ModelFs {
         self.run_call_with_fault_injection(FsOperation::Persist, path, None, |state, effect| {
             let inode = state.disk.find(path).ok_or(io::ErrorKind::NotFound)?;
             let to = temp_name(state, path.parent().unwrap_or(path));
+
             let failed = injected_result(effect);
             if failed.is_ok() || effect != Some(FaultEffect::Enospc) && state.random.one_in(2) {
                 state.disk.rename(path, &to);
             }
+
             failed?;
             Ok(ModelTempFile { file: state.file(self, inode, &to, true)?, persisted: false })
         })
@@ -274,7 +294,7 @@ impl Fs for ModelFs {
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
-        // The directory stays: names that a power cut brings back need it.
+        // The directory stays, because a power cut may bring back names inside it.
         self.run_call_with_fault_injection(FsOperation::RemoveDir, dir, None, |_, effect| {
             injected_result(effect)
         })
@@ -307,6 +327,8 @@ impl Fs for ModelFs {
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
             }
+
+            // A new writer creates the lock file, and stores a process id in it. In the model, that id is always 1.
             let fresh = state.locked.insert(dir.to_path_buf());
             if fresh && claim == DirectoryLockMode::Write {
                 let path = dir.join(LOCK);
@@ -320,6 +342,7 @@ impl Fs for ModelFs {
             }
             Ok(!fresh)
         });
+
         match held {
             Ok(false) => Ok(ModelLock { fs: self.clone(), dir: dir.to_path_buf() }),
             Ok(true) => Err(LockError::Held { pid: Some(1) }),

@@ -1,4 +1,11 @@
-//! Power cuts: the possible outcomes for a disk in a given state, enumerated if they are few, sampled by a seed if they are many.
+//! Computes the states in which a power cut can leave a model disk.
+//!
+//! Every unsynced *item* (a sector, a file's length, or a directory entry) survives or is lost independently. An item
+//! that was changed `n` times since its last sync has `n + 1` *choices*: choice 0 is its durable state, and choice `k`
+//! is its `k`-th change. An *outcome* of the power cut is one choice for every item.
+//!
+//! For example, a sector that was written twice and one unsynced new name give 3 × 2 = 6 outcomes. Tests enumerate the
+//! outcomes if there are few, and sample them by a seed if there are many.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -6,33 +13,36 @@ use std::path::PathBuf;
 use super::disk::{InodeId, ModelDisk, SECTOR_BYTES};
 use crate::random::SplitMix64;
 
-/// What a power cut does with what was not synced.
+/// What a power cut does with the changes that were not synced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PowerCutEffect {
-    /// All of it is gone.
+    /// All unsynced changes are lost.
     LoseAll,
-    /// All of it is there.
+    /// All unsynced changes survive.
     KeepAll,
-    /// Each sector, length and name is kept or lost independently, by this seed.
+    /// Each sector, length and name survives or is lost independently, as this seed decides.
     Some(u64),
-    /// As `Some`, and a sector may be torn: its front new, the rest old.
+    /// Like `Some`, but a sector may also be torn, with new bytes at its front and old bytes after them.
     Torn(u64),
 }
 
 /// One unsynced item that a power cut may keep or lose.
 #[derive(Clone, Debug)]
 enum UnsyncedItem {
+    /// The length of a file that has grown.
     Length(InodeId),
+    /// A sector of a file, by its number.
     Sector(InodeId, u64),
+    /// A name that was created, replaced or unlinked.
     DirEntry(PathBuf),
 }
 
-/// All unsynced items, each with its number of possible outcomes.
+/// All unsynced items of a disk, each with its number of choices.
 pub(super) struct UnsyncedItems(Vec<(UnsyncedItem, u64)>);
 
 impl UnsyncedItems {
-    /// The unsynced items of `disk`. The content of a file that can only have a `tmp-` name is left out: it is never read after a
-    /// crash.
+    /// Collects the unsynced items of `disk`. The content of a file that can only have a `tmp-` name is left out,
+    /// because it is never read after a crash.
     pub(super) fn of(disk: &ModelDisk) -> Self {
         let mut items = Vec::new();
         for (path, name) in &disk.names {
@@ -40,6 +50,7 @@ impl UnsyncedItems {
                 items.push((UnsyncedItem::DirEntry(path.clone()), 1 + name.dirty.len() as u64));
             }
         }
+
         for id in inodes_reachable_after_cut(disk) {
             let Some(inode) = disk.inodes.get(&id) else { continue };
             if inode.dirty_length {
@@ -51,16 +62,19 @@ impl UnsyncedItems {
                     (UnsyncedItem::Sector(id, *sector), 1 + versions.len() as u64)
                 }));
         }
+
         Self(items)
     }
 
-    /// How many outcomes there are; saturates.
+    /// Returns the number of outcomes, saturating at `u64::MAX`.
     pub(super) fn power_cut_outcome_count(&self) -> u64 {
         self.0.iter().fold(1, |product, (_, choices)| product.saturating_mul(*choices))
     }
 
-    /// Outcome `number` of [`UnsyncedItems::power_cut_outcome_count`]: 0 loses everything, the last keeps everything.
+    /// Returns the disk after outcome `number`, which is below [`UnsyncedItems::power_cut_outcome_count`]. Outcome 0
+    /// loses everything, and the last outcome keeps everything.
     pub(super) fn disk_for_power_cut_outcome(&self, disk: &ModelDisk, mut number: u64) -> ModelDisk {
+        // Read `number` in a mixed radix, with one digit for each item.
         self.apply_choices(disk, |choices| {
             let choice = number % choices;
             number /= choices;
@@ -68,6 +82,7 @@ impl UnsyncedItems {
         })
     }
 
+    /// Returns the disk after a power cut whose choices `cut` makes.
     pub(super) fn disk_after_power_cut(&self, disk: &ModelDisk, cut: PowerCutEffect) -> ModelDisk {
         match cut {
             PowerCutEffect::LoseAll => self.apply_choices(disk, |_| (0, SECTOR_BYTES)),
@@ -87,12 +102,15 @@ impl UnsyncedItems {
         }
     }
 
-    /// `choose` gets the number of choices and gives one, and how many bytes of a sector got through.
+    /// Returns the disk after a power cut, calling `choose` once for each item. `choose` is given the item's number of
+    /// choices. It returns the choice, and the number of leading bytes that reach the disk if the item is a sector.
     fn apply_choices(&self, disk: &ModelDisk, mut choose: impl FnMut(u64) -> (u64, usize)) -> ModelDisk {
         let mut after = disk.clone();
         for (item, choices) in &self.0 {
+            // Choice 0 leaves the durable state as it is. Any other choice makes one of the changes durable.
             let (choice, bytes) = choose(*choices);
             let Some(kept) = choice.checked_sub(1).map(|kept| kept as usize) else { continue };
+
             match item {
                 UnsyncedItem::DirEntry(path) => {
                     if let Some(name) = after.names.get_mut(path) {
@@ -109,22 +127,25 @@ impl UnsyncedItems {
                     let Some(new) = inode.dirty.get(sector).and_then(|versions| versions.get(kept)) else {
                         continue;
                     };
+
                     let mut written = inode.durable.sector(*sector);
                     written[..bytes].copy_from_slice(&new[..bytes]);
                     inode.persist_sector(*sector, &written);
                 }
             }
         }
+
         after.drop_cache();
         after
     }
 }
 
-/// Inodes that a name other than `tmp-…` may lead to after a cut.
+/// Returns the inodes to which a name other than `tmp-…` may lead after a power cut.
 fn inodes_reachable_after_cut(disk: &ModelDisk) -> BTreeSet<InodeId> {
     let temporary = |path: &PathBuf| {
         path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with("tmp-"))
     };
+
     disk.names
         .iter()
         .filter(|(path, _)| !temporary(path))

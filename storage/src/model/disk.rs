@@ -1,9 +1,15 @@
-//! The disk and its page cache: a durable and a cached image of every file and every name, and the dirty sectors and names, each
-//! of which a power cut may keep or lose independently.
+//! The state of the model disk and of its page cache.
 //!
-//! A dirty sector keeps every version since the last sync, because writeback may have stopped at any of them. After a failed
-//! sync, sectors are *lost*: the cache shows the new bytes and marks them clean, while the disk holds the old ones. A later write
-//! to the same page makes them dirty again, as in a real page cache.
+//! Every file and every name exists twice: a *cached* version, which readers see, and a *durable* version, which
+//! survives a power cut. This module implements writes, renames and syncs on that state, including the ways in which a
+//! sync can fail. A sector is in one of three states:
+//!
+//! - *Clean*: the cache and the disk agree.
+//! - *Dirty*: the sector was written and not yet synced. It keeps every version since the last sync, because writeback
+//!   may have stopped at any of them when the power is cut.
+//! - *Lost*: the cache and the disk differ, but the cache believes the sector to be clean, so no sync writes it. A
+//!   failed sync leaves this state behind. A later write to the same page makes the sector dirty again, as in a real
+//!   page cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -13,53 +19,61 @@ use std::sync::Arc;
 use super::image::ModelFileContent;
 use crate::random::SplitMix64;
 
-/// Bytes that a disk writes whole or not at all.
+/// The size of a sector, which a disk writes whole or not at all.
 pub const SECTOR_BYTES: usize = 512;
-/// Sectors that the page cache writes back together.
+
+/// The number of sectors in a page, which the page cache writes back together.
 const SECTORS_PER_PAGE: u64 = 8;
 
 pub(super) type InodeId = u64;
 pub(super) type Sector = [u8; SECTOR_BYTES];
 
-/// One file, whatever its names.
+/// The content and the state of one file, independent of its names.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ModelInode {
-    /// What readers see.
+    /// The content that readers see.
     pub(super) cached: ModelFileContent,
-    /// What survives a power cut if nothing else does.
+    /// The content that remains if a power cut loses every unsynced change.
     pub(super) durable: ModelFileContent,
-    /// Written and not synced: every version since then, oldest first, never empty.
+    /// The dirty sectors by their numbers, each with its versions since the last sync, oldest first. No list is empty.
     pub(super) dirty: BTreeMap<u64, Vec<Sector>>,
-    /// The length in the cache is not on the disk yet.
+    /// Whether the file has grown in the cache, and the new length is not on the disk yet.
     pub(super) dirty_length: bool,
-    /// Sectors that are clean in the cache but differ from the disk.
+    /// The numbers of the sectors that are clean in the cache, but differ from the disk.
     lost: BTreeSet<u64>,
-    /// Reading these is an error.
+    /// The numbers of the bad sectors. A read that touches a bad sector fails.
     pub(super) unreadable: BTreeSet<u64>,
     /// Each open file holds a clone, so the reference count shows whether the inode is open.
     pub(super) open: Arc<()>,
 }
 
-/// A directory entry: the inode it refers to, in the cache and on the disk.
+/// A directory entry: the inode to which a name refers, in the cache and on the disk. `None` means that the name does
+/// not exist.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ModelDirEntry {
+    /// The inode that readers find under the name.
     pub(super) current: Option<InodeId>,
+    /// The inode that the name has if a power cut loses every unsynced change.
     pub(super) durable: Option<InodeId>,
-    /// Not synced: every change since then, oldest first.
+    /// Every value that the name has been given since the directory was last synced, oldest first.
     pub(super) dirty: Vec<Option<InodeId>>,
 }
 
-/// All files and names.
+/// All files, names and directories of a model disk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ModelDisk {
     pub(super) inodes: BTreeMap<InodeId, ModelInode>,
+    /// The directory entries by their full paths. An unlinked name stays here as long as a power cut could bring it
+    /// back.
     pub(super) names: BTreeMap<PathBuf, ModelDirEntry>,
+    /// The directories that exist. Creating a directory is durable at once.
     pub(super) directories: BTreeSet<PathBuf>,
+    /// The id of the inode that was created last.
     next_inode: InodeId,
 }
 
 impl ModelInode {
-    /// A file that is on the disk already.
+    /// Creates a file whose content is already durable.
     pub(super) fn durable_with(bytes: Vec<u8>) -> Self {
         let bytes = ModelFileContent::from(bytes);
         Self { cached: bytes.clone(), durable: bytes, ..Self::default() }
@@ -72,13 +86,17 @@ impl ModelInode {
         *self = Self { unreadable, open, ..Self::durable_with(bytes) };
     }
 
+    /// Writes `bytes` at `offset` in the cache, extending the file if necessary.
     pub(super) fn write(&mut self, bytes: &[u8], offset: usize) {
         if bytes.is_empty() {
             return;
         }
+
         let end = offset + bytes.len();
         self.cached.grow(end);
         self.dirty_length |= end > self.durable.len();
+
+        // Each sector whose content changes becomes dirty, with one more version.
         let first = (offset / SECTOR_BYTES) as u64;
         let last = ((end - 1) / SECTOR_BYTES) as u64;
         for sector in first..=last {
@@ -90,12 +108,15 @@ impl ModelInode {
                 self.lost.remove(&sector);
             }
         }
+
+        // Writeback covers whole pages, so the lost sectors of the written pages get another chance.
         self.mark_lost_sectors_dirty(
             first / SECTORS_PER_PAGE * SECTORS_PER_PAGE,
             (last / SECTORS_PER_PAGE + 1) * SECTORS_PER_PAGE,
         );
     }
 
+    /// Makes the lost sectors in `from..to` dirty again.
     fn mark_lost_sectors_dirty(&mut self, from: u64, to: u64) {
         let again: Vec<u64> = self.lost.range(from..to).copied().collect();
         for sector in again {
@@ -104,7 +125,8 @@ impl ModelInode {
         }
     }
 
-    /// Everything dirty reaches the disk. What is lost stays lost: the cache thinks it clean.
+    /// Writes the length and all dirty sectors to the disk. Lost sectors stay lost, because the cache believes them to
+    /// be clean.
     pub(super) fn sync(&mut self) {
         if std::mem::take(&mut self.dirty_length) {
             self.persist_length();
@@ -114,11 +136,13 @@ impl ModelInode {
         }
     }
 
-    /// A sync that fails and marks everything clean. Each sector reaches the disk or not as `reaches` says.
+    /// Models a failed sync, which marks everything clean. `reaches` is called for an unsynced length and then for each
+    /// dirty sector, and returns whether that item reaches the disk.
     pub(super) fn fail_sync_and_mark_clean(&mut self, mut reaches: impl FnMut() -> bool) {
         if std::mem::take(&mut self.dirty_length) && reaches() {
             self.persist_length();
         }
+
         for sector in std::mem::take(&mut self.dirty).into_keys() {
             if reaches() {
                 self.durable.put_sector(sector, &self.cached.sector(sector));
@@ -128,17 +152,19 @@ impl ModelInode {
         }
     }
 
-    /// A sync that reports success but persists only the sectors for which `reaches` returns true.
+    /// Models a sync that reports success, but persists only the sectors for which `reaches` returns `true`.
     pub(super) fn sync_only_some_sectors(&mut self, mut reaches: impl FnMut() -> bool) {
         let dropped: Vec<u64> = self.dirty.keys().copied().filter(|_| !reaches()).collect();
         let before: Vec<Sector> = dropped.iter().map(|sector| self.durable.sector(*sector)).collect();
+
+        // Sync everything, and then put the old bytes of the dropped sectors back on the disk.
         self.sync();
         for (sector, bytes) in dropped.into_iter().zip(before) {
             self.write_behind_cache(sector, &bytes);
         }
     }
 
-    /// Puts `bytes` at `sector` on the disk only, bypassing the cache.
+    /// Writes `bytes` to `sector` on the disk only. Unless the sector is dirty, it becomes lost.
     fn write_behind_cache(&mut self, sector: u64, bytes: &Sector) {
         self.persist_sector(sector, bytes);
         if !self.dirty.contains_key(&sector) {
@@ -146,13 +172,15 @@ impl ModelInode {
         }
     }
 
-    /// Flips a bit on the disk. Readers do not see it until the page is evicted.
+    /// Flips a bit on the disk only, and returns whether the bit exists. Readers do not see the change until the page
+    /// is evicted.
     pub(super) fn flip_bit_behind_cache(&mut self, byte: usize, bit: u8) -> bool {
         let sector = (byte / SECTOR_BYTES) as u64;
         let mut bytes = self.durable.sector(sector);
         if byte >= self.durable.len() {
             return false;
         }
+
         bytes[byte % SECTOR_BYTES] ^= 1 << (bit % 8);
         self.write_behind_cache(sector, &bytes);
         true
@@ -165,7 +193,8 @@ impl ModelInode {
         }
     }
 
-    /// What readers see and the disk does not hold, from the first such byte to the last.
+    /// Returns the bytes that readers see and the disk does not hold. The result is the dirty and lost sectors joined
+    /// together, trimmed to run from the first differing byte to the last.
     pub(super) fn only_unsynced_bytes(&self) -> Vec<u8> {
         let sectors: BTreeSet<u64> = self.dirty.keys().chain(&self.lost).copied().collect();
         let mut seen = Vec::new();
@@ -174,23 +203,26 @@ impl ModelInode {
             seen.extend_from_slice(&self.cached.sector(sector));
             held.extend_from_slice(&self.durable.sector(sector));
         }
+
         seen[differing_range(&seen, &held)].to_vec()
     }
 
-    /// Whether the cache may show anything that the disk does not hold.
+    /// Returns whether the cache may show any sector that the disk does not hold.
     pub(super) fn has_unsynced(&self) -> bool {
         !self.dirty.is_empty() || !self.lost.is_empty()
     }
 
+    /// Makes the cached length durable. The added bytes are zeros until their sectors are persisted.
     pub(super) fn persist_length(&mut self) {
         self.durable.grow(self.cached.len());
     }
 
+    /// Writes `bytes` to `sector` on the disk, as far as the sector lies within the durable length.
     pub(super) fn persist_sector(&mut self, sector: u64, bytes: &Sector) {
         self.durable.put_sector(sector, bytes);
     }
 
-    /// Drops the cache: only the durable content remains.
+    /// Drops the cache, so that only the durable content remains.
     pub(super) fn drop_cache(&mut self) {
         self.cached = self.durable.clone();
         self.dirty.clear();
@@ -198,6 +230,7 @@ impl ModelInode {
         self.lost.clear();
     }
 
+    /// Returns whether a read of `length` bytes at `offset` includes a bad sector.
     pub(super) fn touches_unreadable(&self, offset: u64, length: usize) -> bool {
         let sector = SECTOR_BYTES as u64;
         length > 0
@@ -206,26 +239,29 @@ impl ModelInode {
 }
 
 impl ModelDirEntry {
+    /// Points the name at another inode in the cache, or unlinks it if `to` is `None`.
     fn set(&mut self, to: Option<InodeId>) {
         self.current = to;
         self.dirty.push(to);
     }
 
+    /// Makes the current value of the name durable, if the name is dirty.
     fn sync(&mut self) {
-        // A change that a failed sync dropped is clean, and so not written now either.
+        // A change that a failed sync has dropped counts as clean, and so is not written by this sync either.
         if !self.dirty.is_empty() {
             self.durable = self.current;
             self.dirty.clear();
         }
     }
 
-    /// Every inode this name may lead to after a power cut.
+    /// Yields every inode to which this name may lead after a power cut.
     pub(super) fn possible_inodes_after_power_cut(&self) -> impl Iterator<Item = InodeId> + '_ {
         self.dirty.iter().copied().chain([self.durable]).flatten()
     }
 }
 
 impl ModelDisk {
+    /// Creates an empty file at `path`, and returns its inode. The name is not durable yet.
     pub(super) fn create(&mut self, path: &Path) -> InodeId {
         self.next_inode += 1;
         self.inodes.insert(self.next_inode, ModelInode::default());
@@ -233,7 +269,7 @@ impl ModelDisk {
         self.next_inode
     }
 
-    /// Puts a file there as if it had always been there.
+    /// Creates a file at `path` whose name and content are durable at once.
     pub(super) fn put(&mut self, path: &Path, bytes: Vec<u8>) {
         self.next_inode += 1;
         self.inodes.insert(self.next_inode, ModelInode::durable_with(bytes));
@@ -242,16 +278,19 @@ impl ModelDisk {
             .insert(path.to_path_buf(), ModelDirEntry { current: inode, durable: inode, dirty: Vec::new() });
     }
 
+    /// Returns the inode that readers find at `path`, if any.
     pub(super) fn find(&self, path: &Path) -> Option<InodeId> {
         self.names.get(path)?.current
     }
 
+    /// Renames a file in the cache. A power cut may keep or lose the changes to the two names independently.
     pub(super) fn rename(&mut self, from: &Path, to: &Path) {
         let inode = self.find(from);
         self.unlink(from);
         self.names.entry(to.to_path_buf()).or_default().set(inode);
     }
 
+    /// Gives the file at `from` the additional name `to`. Returns whether the file exists.
     pub(super) fn link(&mut self, from: &Path, to: &Path) -> bool {
         let inode = self.find(from);
         if inode.is_some() {
@@ -260,6 +299,7 @@ impl ModelDisk {
         inode.is_some()
     }
 
+    /// Removes the name `path` in the cache. Returns whether the name existed.
     pub(super) fn unlink(&mut self, path: &Path) -> bool {
         match self.names.get_mut(path) {
             Some(name) if name.current.is_some() => {
@@ -270,23 +310,30 @@ impl ModelDisk {
         }
     }
 
+    /// Makes all names in `directory` durable, and forgets the names and files that can no longer come back.
     pub(super) fn sync_directory(&mut self, directory: &Path) {
         self.names_in(directory).for_each(ModelDirEntry::sync);
         self.drop_dead_names();
         self.drop_dead_files();
     }
 
-    /// A sync with one misdirected write: one sector lands at another offset or in another file.
+    /// Models a sync of the file `id` in which one write is misdirected. One dirty sector lands at another offset or in
+    /// another file, and its own place keeps the old bytes.
     pub(super) fn sync_misdirected(&mut self, id: InodeId, random: &mut SplitMix64) {
+        // Choose the file that receives the stray write, and the sector that strays.
         let whole: Vec<InodeId> = self.inodes.keys().copied().collect();
         let target = if random.one_in(2) { id } else { pick_at_random(&whole, random).unwrap_or(id) };
         let Some(inode) = self.inodes.get_mut(&id) else { return };
         let dirty: Vec<u64> = inode.dirty.keys().copied().collect();
         let Some(stray) = pick_at_random(&dirty, random) else { return inode.sync() };
+
+        // Sync the file, but leave the old bytes in the stray sector's place.
         let before = inode.durable.sector(stray);
         let bytes = inode.cached.sector(stray);
         inode.sync();
         inode.write_behind_cache(stray, &before);
+
+        // Overwrite a random sector of the target with the stray bytes.
         if let Some(other) = self.inodes.get_mut(&target) {
             let sectors = (other.durable.len() / SECTOR_BYTES) as u64;
             let there = random.below(sectors.max(1));
@@ -296,7 +343,8 @@ impl ModelDisk {
         }
     }
 
-    /// A directory sync that fails: each change reaches the disk or not, and all count as clean afterwards.
+    /// Models a failed directory sync, which marks all names clean. `reaches` is called for each dirty name, and
+    /// returns whether its change reaches the disk.
     pub(super) fn fail_directory_sync_and_mark_clean(
         &mut self,
         directory: &Path,
@@ -309,6 +357,7 @@ impl ModelDisk {
         }
     }
 
+    /// Yields the entries directly inside `directory`.
     fn names_in<'a>(&'a mut self, directory: &'a Path) -> impl Iterator<Item = &'a mut ModelDirEntry> {
         let inside = move |(path, name)| (Path::parent(path) == Some(directory)).then_some(name);
         self.names.iter_mut().map(|(path, name)| (path.as_path(), name)).filter_map(inside)
@@ -331,7 +380,7 @@ impl ModelDisk {
         self.inodes.retain(|id, inode| named.contains(id) || Arc::strong_count(&inode.open) > 1);
     }
 
-    /// Bytes of all files that have a name, or are still open.
+    /// Returns the total size in bytes of all files that have a name or are still open.
     pub(super) fn used(&self) -> u64 {
         let named: BTreeSet<InodeId> = self.names.values().filter_map(|name| name.current).collect();
         let inodes = self.inodes.iter();
@@ -339,13 +388,16 @@ impl ModelDisk {
         live.map(|(_, inode)| inode.cached.len() as u64).sum()
     }
 
-    /// Equal for disks that differ in nothing but inode numbers.
+    /// Returns a hash of all names and their cached, durable and dirty content. Inode numbers do not affect the hash.
     pub(super) fn fingerprint(&self) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new();
+
+        // Each part is prefixed with its length, so that different sequences of parts hash differently.
         let mut part = |bytes: &[u8]| {
             hasher.update(&(bytes.len() as u64).to_le_bytes());
             hasher.update(bytes);
         };
+
         for (path, name) in &self.names {
             part(path.as_os_str().as_encoded_bytes());
             for inode in [name.current, name.durable].into_iter().chain(name.dirty.iter().copied()) {
@@ -353,6 +405,7 @@ impl ModelDisk {
                     part(b"none");
                     continue;
                 };
+
                 part(&inode.cached.fingerprint());
                 part(&inode.durable.fingerprint());
                 part(&[u8::from(inode.dirty_length)]);
@@ -364,6 +417,7 @@ impl ModelDisk {
                 }
             }
         }
+
         *hasher.finalize().as_bytes()
     }
 
@@ -374,6 +428,7 @@ impl ModelDisk {
             name.dirty.clear();
         }
         self.names.retain(|_, name| name.current.is_some());
+
         let linked: BTreeSet<InodeId> = self.names.values().filter_map(|name| name.current).collect();
         self.inodes.retain(|inode, _| linked.contains(inode));
         self.inodes.values_mut().for_each(ModelInode::drop_cache);
@@ -385,15 +440,18 @@ impl ModelDisk {
     }
 }
 
-/// The range from the first to the last byte in which two runs of sectors differ. The simulator calls this after every sync, so
-/// equal bytes are skipped a block at a time.
+/// Returns the range from the first to the last byte in which two equally long runs of sectors differ. The simulator
+/// calls this after every sync, so equal bytes are skipped a block at a time.
 fn differing_range(one: &[u8], other: &[u8]) -> Range<usize> {
     const BLOCK: usize = 32;
+
     let blocks = || one.as_chunks::<BLOCK>().0.iter().zip(other.as_chunks::<BLOCK>().0);
     let (Some(first), Some(last)) = (blocks().position(|(a, b)| a != b), blocks().rposition(|(a, b)| a != b))
     else {
         return 0..0;
     };
+
+    // Narrow the range from whole blocks to bytes.
     let mut start = first * BLOCK;
     let mut end = (last + 1) * BLOCK;
     while one[start] == other[start] {
@@ -405,6 +463,7 @@ fn differing_range(one: &[u8], other: &[u8]) -> Range<usize> {
     start..end
 }
 
+/// Returns a random element of `from`. If `from` is empty, returns `None` without drawing a number.
 fn pick_at_random<T: Copy>(from: &[T], random: &mut SplitMix64) -> Option<T> {
     from.get(random.below(from.len() as u64) as usize).copied()
 }

@@ -1,8 +1,12 @@
-//! Fault injection: which call fails, and how.
+//! Describes the faults that a test can inject into the model disk: which call fails, and how.
+//!
+//! A test schedules a [`ScheduledFsFault`], such as "the third sync from now fails". The model disk reports each of its
+//! calls to [`ScheduledFsFaults`], which counts down and returns the [`FaultEffect`] when a fault is due. The `calls`
+//! module carries out that effect.
 
 use std::io;
 
-/// The kinds of calls that reach the disk.
+/// The kinds of file system calls that the model disk counts and can fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "each is the method of the same name")]
 pub enum FsOperation {
@@ -26,7 +30,7 @@ pub enum FsOperation {
 }
 
 impl FsOperation {
-    /// Whether the call changes what a power cut would leave.
+    /// Returns whether a call of this kind may change the state that a crash would leave.
     pub fn affects_crash_state(self) -> bool {
         match self {
             Self::WriteAt | Self::SyncData | Self::Temp | Self::Persist | Self::Remove | Self::SyncDir => {
@@ -42,31 +46,34 @@ impl FsOperation {
 /// How a call fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FaultEffect {
-    /// An I/O error. A write may have partly succeeded; a sync has dropped everything, as with [`FaultEffect::SyncDropped`]; a
-    /// rename may have happened.
+    /// The call fails with an I/O error. A write may have partly succeeded, and a rename may have happened. A sync has
+    /// dropped everything, as with [`FaultEffect::SyncDropped`].
     Eio,
-    /// No space left. As `Eio`, except that a rename has not happened.
+    /// The call fails for lack of space. The effects are those of `Eio`, except that a rename has not happened.
     Enospc,
-    /// A short read or write. Other calls are unaffected.
+    /// A read or a write transfers only some of its bytes. Other calls are unaffected.
     Short,
-    /// A sync fails and its pages are marked clean without being written: readers see the new bytes, the disk keeps the old ones,
-    /// later syncs succeed. Other calls are unaffected.
+    /// A sync fails, and its pages are marked clean without being written. Readers see the new bytes, the disk keeps
+    /// the old bytes, and later syncs succeed. Other calls are unaffected.
     SyncDropped,
-    /// As `SyncDropped`, but some sectors, chosen by this seed, reached the disk.
+    /// Like `SyncDropped`, but some sectors, chosen by this seed, have reached the disk.
     SyncDroppedSome(u64),
-    /// A sync fails although everything reached the disk. Other calls are unaffected.
+    /// A sync fails although everything has reached the disk. Other calls are unaffected.
     SyncKept,
-    /// A sync reports success, but some sectors, chosen by this seed, never reach the disk: they are silently lost as after
+    /// A sync reports success, but some sectors, chosen by this seed, never reach the disk. They are lost as after
     /// [`FaultEffect::SyncDropped`]. Other calls are unaffected.
     SyncLied(u64),
-    /// A sync reports success, but one sector, chosen by this seed, is misdirected within this file or into another, and its own
-    /// offset keeps the old bytes. The cache still shows what was written. Other calls are unaffected.
+    /// A sync reports success, but one sector, chosen by this seed, is written to the wrong place in this file or
+    /// another. The sector's own place keeps the old bytes, while the cache still shows what was written. Other calls
+    /// are unaffected.
     SyncStrayed(u64),
-    /// A map shows one flipped bit, chosen by this seed; the disk is intact. Other calls are unaffected.
+    /// A memory map of a file shows one flipped bit, chosen by this seed, although the disk is intact. Other calls are
+    /// unaffected.
     Misread(u64),
 }
 
 impl FaultEffect {
+    /// Returns the error that a call with this fault reports.
     pub(super) fn error(self) -> io::Error {
         match self {
             Self::Enospc => io::Error::new(io::ErrorKind::StorageFull, "no space left on the model disk"),
@@ -80,16 +87,16 @@ impl FaultEffect {
     }
 }
 
-/// A scheduled fault.
+/// A fault that fires after a given number of calls.
 #[derive(Clone, Copy, Debug)]
 pub struct ScheduledFsFault {
-    /// Only calls of this kind count; `None` counts all.
+    /// The kind of call that counts and fails, or `None` for calls of every kind.
     pub on: Option<FsOperation>,
-    /// The number of calls that succeed before the fault fires.
+    /// The number of such calls that pass before the fault fires.
     pub after: u64,
-    /// What happens then.
+    /// The effect on the call for which the fault fires.
     pub effect: FaultEffect,
-    /// Whether the fault keeps firing on every later call.
+    /// Whether the fault also fires on every later such call, instead of only once.
     pub lasting: bool,
 }
 
@@ -110,17 +117,21 @@ impl ScheduledFsFaults {
         self.0.clear();
     }
 
-    /// Counts one call, and returns the fault to inject into it, if any.
+    /// Counts one call of kind `op`, and returns the fault to inject into it, if any. If several faults are due, all of
+    /// them fire, but only the effect of the last one scheduled is returned.
     pub(super) fn next_effect(&mut self, op: FsOperation) -> Option<FaultEffect> {
         let mut injected = None;
         self.0.retain_mut(|fault| {
             if fault.on.is_some_and(|on| on != op) {
                 return true;
             }
+
             if let Some(left) = fault.after.checked_sub(1) {
                 fault.after = left;
                 return true;
             }
+
+            // The fault is due. It stays scheduled only if it is lasting.
             injected = Some(fault.effect);
             fault.lasting
         });

@@ -1,18 +1,25 @@
-//! A file's bytes, in copy-on-write pages: a model disk is copied often and changed little.
+//! Stores the bytes of a file on the model disk in copy-on-write pages.
+//!
+//! Crash tests copy the whole disk after every call, and each call changes little. Copies of a file therefore share
+//! their pages, and a page is duplicated only when a write changes it. Each page also caches its hash, so that
+//! comparing disks does not hash the same bytes again and again.
 
 use std::sync::{Arc, OnceLock};
 
 use super::disk::{SECTOR_BYTES, Sector};
 
+/// The size of the unit in which content is shared, copied and hashed.
 const PAGE_BYTES: usize = 4_096;
 
-/// Bytes of the last page beyond `length` are 0.
+/// The bytes of one file. Cloning is cheap, because clones share their pages.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ModelFileContent {
     pages: Vec<Arc<ModelPageWithHash>>,
+    /// The length of the file in bytes. Any bytes of the last page beyond it are 0.
     length: usize,
 }
 
+/// One page of a file's content.
 #[derive(Clone, Debug)]
 struct ModelPageWithHash {
     bytes: [u8; PAGE_BYTES],
@@ -32,21 +39,28 @@ impl ModelFileContent {
     /// Extends the file with zeros to `length`, if it is shorter.
     pub(super) fn grow(&mut self, length: usize) {
         let pages = length.div_ceil(PAGE_BYTES);
+
+        // All new pages share one page of zeros until they are written.
         if pages > self.pages.len() {
             self.pages
                 .resize(pages, Arc::new(ModelPageWithHash { bytes: [0; PAGE_BYTES], hash: OnceLock::new() }));
         }
+
         self.length = self.length.max(length);
     }
 
-    /// Writes within the length; says whether that changed anything.
+    /// Writes `bytes` at `offset`, and returns whether that changed anything. The bytes must lie within the file's
+    /// length.
     pub(super) fn put(&mut self, offset: usize, bytes: &[u8]) -> bool {
         let mut changed = false;
         let mut at = offset;
         let mut left = bytes;
+
         while !left.is_empty() {
             let (part, rest) = left.split_at(left.len().min(PAGE_BYTES - at % PAGE_BYTES));
             let range = at % PAGE_BYTES..at % PAGE_BYTES + part.len();
+
+            // Compare first, so that a page stays shared if the write leaves it as it is.
             let page = &mut self.pages[at / PAGE_BYTES];
             if page.bytes[range.clone()] != *part {
                 let page = Arc::make_mut(page);
@@ -54,15 +68,17 @@ impl ModelFileContent {
                 page.hash.take();
                 changed = true;
             }
+
             at += part.len();
             left = rest;
         }
         changed
     }
 
-    /// Reads from `offset` on, up to the end of the file.
+    /// Copies bytes from `offset` on into `buf`, and returns their number. Stops at the end of the file.
     pub(super) fn read(&self, offset: usize, buf: &mut [u8]) -> usize {
         let length = buf.len().min(self.length.saturating_sub(offset));
+
         let mut done = 0;
         while done < length {
             let at = offset + done;
@@ -74,6 +90,7 @@ impl ModelFileContent {
         length
     }
 
+    /// Returns a copy of the whole file.
     pub(super) fn to_vec(&self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(self.pages.len() * PAGE_BYTES);
         for page in self.pages.iter() {
@@ -83,7 +100,7 @@ impl ModelFileContent {
         bytes
     }
 
-    /// Equal for equal bytes.
+    /// Returns a summary that is equal for files with equal bytes: the length, followed by the hash of each page.
     pub(super) fn fingerprint(&self) -> Vec<u8> {
         let mut fingerprint = (self.length as u64).to_le_bytes().to_vec();
         for page in &self.pages {
@@ -92,14 +109,14 @@ impl ModelFileContent {
         fingerprint
     }
 
-    /// A sector, zeros where the file has ended.
+    /// Returns the bytes of sector `number`. Any part beyond the end of the file reads as zeros.
     pub(super) fn sector(&self, number: u64) -> Sector {
         let mut sector = [0; SECTOR_BYTES];
         self.read(number as usize * SECTOR_BYTES, &mut sector);
         sector
     }
 
-    /// Writes the part of the sector that lies within the file's length.
+    /// Overwrites sector `number`, as far as it lies within the file's length.
     pub(super) fn put_sector(&mut self, number: u64, sector: &Sector) {
         let start = number as usize * SECTOR_BYTES;
         let there = self.length.saturating_sub(start).min(SECTOR_BYTES);

@@ -1,6 +1,8 @@
-//! The bytes of a snapshot file. Integers are little-endian.
+//! Encodes and decodes the sections of a snapshot file: a header, checksummed chunks of content, and a trailer. This
+//! module does no I/O. All integers are little-endian.
 //!
-//! Header, 72 bytes plus the voters or the cluster configuration (`roster`):
+//! The header has 72 bytes, plus either the voters (version 1) or the *roster* (version 2). The roster is the encoded
+//! cluster configuration, which is opaque to this crate.
 //!
 //! | offset | bytes      | field                                                    |
 //! |--------|------------|----------------------------------------------------------|
@@ -19,10 +21,11 @@
 //! | …      | 4          | reserved, 0                                              |
 //! | …      | 4          | CRC-32 of every header byte before                       |
 //!
-//! Chunk: CRC-32 of (chunk number from 0 as 8 bytes, content), 4 bytes; then the content, [`CHUNK`] bytes and
-//! in the last chunk at least 1. No content, no chunk.
+//! The chunks follow without gaps, numbered from 0. A chunk starts with a CRC-32 (4 bytes) over its number (as 8 bytes)
+//! and its content. Then comes the content: [`CHUNK`] bytes, or at least 1 in the last chunk. A snapshot with empty
+//! content has no chunks.
 //!
-//! Trailer, 64 bytes:
+//! The trailer has 64 bytes:
 //!
 //! | offset | bytes | field                                    |
 //! |--------|-------|------------------------------------------|
@@ -41,81 +44,103 @@ use bytes::Bytes;
 use super::SnapshotFileHeader;
 use crate::types::{ClusterId, Index, NodeId, Position, StaticMembership, Term};
 
-/// Bytes of content in every chunk but the last.
+/// The number of content bytes in every chunk but the last.
 pub const CHUNK: usize = 64 * 1024;
-/// Most voters that a header holds.
+
+/// The maximum number of voters in a header.
 pub const MEMBERS_MAX: usize = 500;
-/// Largest encoded configuration that a header holds, in bytes.
+
+/// The maximum size in bytes of the encoded cluster configuration in a header.
 pub const ROSTER_MAX: usize = 32 * 1024;
 
-/// Bytes of a chunk's checksum, which precedes its content.
+/// The size of a chunk's checksum, which precedes its content.
 pub(super) const CHUNK_CRC_BYTES: usize = 4;
-/// Bytes of a full chunk in the file.
+/// The size of a full chunk in the file.
 pub(super) const CHUNK_WITH_CRC_BYTES: usize = CHUNK_CRC_BYTES + CHUNK;
+
 pub(crate) const SNAPSHOT_TRAILER_BYTES: usize = 64;
+/// The size of a header without voters or a roster.
 pub(super) const SNAPSHOT_HEADER_BYTES_MIN: usize = HEADER_FIXED_BYTES + HEADER_TAIL_BYTES;
+/// The maximum size of a version 1 header, which has 8 bytes for each voter.
 const SNAPSHOT_HEADER_BYTES_MAX: usize = SNAPSHOT_HEADER_BYTES_MIN + 8 * MEMBERS_MAX;
-/// From version 2 on.
+/// The maximum size of a header of version 2 or later.
 const LATER_FORMAT_HEADER_BYTES_MAX: usize = SNAPSHOT_HEADER_BYTES_MIN + ROSTER_MAX;
 
+/// The first bytes of a header. The last byte of each magic is a version.
 pub(crate) const SNAPSHOT_MAGIC: [u8; 8] = *b"RAFTSNP\x01";
+/// The first bytes of a trailer.
 pub(crate) const TRAILER_MAGIC: [u8; 8] = *b"SNAPEND\x01";
-/// The header lists voters.
+
+/// The format version whose header lists the voters.
 const FORMAT_VERSION_WITH_VOTERS: u32 = 1;
-/// The header holds a configuration.
+/// The format version whose header holds a roster.
 const FORMAT_VERSION_WITH_CONFIGURATION: u32 = 2;
-/// Bytes of a header before the node ids, and after them.
+
+/// The size of the header's fields before the voters or the roster.
 const HEADER_FIXED_BYTES: usize = 64;
+/// The size of the header's fields after the voters or the roster.
 const HEADER_TAIL_BYTES: usize = 8;
+/// The size of the checksum that ends a header or a trailer.
 const CRC_BYTES: usize = 4;
 
-/// Why a header or a trailer was rejected.
+/// The reason why a header or a trailer was rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SnapshotFormatError {
+    /// The bytes are corrupt. The text describes the check that failed.
     Damaged(&'static str),
-    /// Intact, but written by a version that this one does not support.
+    /// The bytes are intact, but were written by a later version. The text names the unknown feature.
     Unsupported(&'static str),
 }
 
+/// The decoded trailer of a snapshot file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SnapshotTrailer {
+    /// The length of the content in bytes, without the checksums of its chunks.
     pub(super) content: u64,
+    /// The length of the whole file in bytes.
     pub(super) length: u64,
+    /// The BLAKE3 hash of all bytes before the trailer.
     pub(super) digest: [u8; 32],
 }
 
-/// The layout of a file, which its length and its header's length fully determine.
+/// The positions of the chunks in a file. The lengths of the file and of its header fully determine them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SnapshotChunkLayout {
+    /// The length of the header in bytes, and so the offset of the first chunk.
     pub(super) header: u64,
+    /// The length of the content in bytes, without the checksums of its chunks.
     pub(super) content: u64,
+    /// The number of chunks.
     pub(super) chunks: u64,
 }
 
 impl SnapshotChunkLayout {
-    /// The layout of a file of `length` bytes with `header` bytes of header; `None` if no snapshot has that length.
+    /// Computes the layout of a file of `length` bytes whose header has `header` bytes. Returns `None` if no snapshot
+    /// can have that length.
     pub(super) fn of(length: u64, header: u64) -> Option<Self> {
         let body = length.checked_sub(header)?.checked_sub(SNAPSHOT_TRAILER_BYTES as u64)?;
         let chunks = body.div_ceil(CHUNK_WITH_CRC_BYTES as u64);
+
+        // The last chunk must have at least one byte of content after its checksum.
         let last = body.checked_sub(chunks.saturating_sub(1) * CHUNK_WITH_CRC_BYTES as u64)?;
         let whole = chunks == 0 || last > CHUNK_CRC_BYTES as u64;
         whole.then(|| Self { header, content: body - chunks * CHUNK_CRC_BYTES as u64, chunks })
     }
 
-    /// The numbers of the chunks that overlap this byte range of the file.
+    /// Returns the numbers of the chunks that overlap this byte range of the file.
     pub(super) fn chunks_overlapping(&self, bytes: Range<u64>) -> Range<u64> {
         let [start, end] = [bytes.start, bytes.end].map(|at| at.saturating_sub(self.header));
         start / CHUNK_WITH_CRC_BYTES as u64..end.div_ceil(CHUNK_WITH_CRC_BYTES as u64).min(self.chunks)
     }
 
-    /// The offset and length of chunk `number`, checksum included.
+    /// Returns the file offset and the length of chunk `number`, including its checksum.
     pub(super) fn chunk(&self, number: u64) -> (u64, usize) {
         let content = self.content.saturating_sub(number * CHUNK as u64).min(CHUNK as u64);
         (self.header + number * CHUNK_WITH_CRC_BYTES as u64, CHUNK_CRC_BYTES + content as usize)
     }
 }
 
-/// The checksum of chunk `number`. It covers the number, so that swapped chunks are detected at their offsets.
+/// Computes the checksum of chunk `number`. The checksum covers the number too, so that swapped chunks are detected.
 pub(super) fn chunk_crc(number: u64, content: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&number.to_le_bytes());
@@ -123,13 +148,14 @@ pub(super) fn chunk_crc(number: u64, content: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// Verifies `chunk` (checksum, then content) as chunk `number`, and returns its content.
+/// Verifies `chunk`, a checksum followed by content, as chunk `number`. Returns the content, or `None` if the checksum
+/// does not match.
 pub(super) fn verify_chunk(number: u64, chunk: &[u8]) -> Option<&[u8]> {
     let (crc, content) = chunk.split_first_chunk::<CHUNK_CRC_BYTES>()?;
     (u32::from_le_bytes(*crc) == chunk_crc(number, content)).then_some(content)
 }
 
-/// Encodes the header, with the configuration instead of the voters unless `roster` is empty. The caller has checked
+/// Encodes a header. If `roster` is not empty, it is stored instead of the voters. The caller must have checked
 /// [`MEMBERS_MAX`] and [`ROSTER_MAX`].
 pub(super) fn encode_header(header: &SnapshotFileHeader, roster: &[u8]) -> Vec<u8> {
     let voters: Vec<u8> = header.membership.voters.iter().flat_map(|voter| voter.0.to_le_bytes()).collect();
@@ -138,6 +164,7 @@ pub(super) fn encode_header(header: &SnapshotFileHeader, roster: &[u8]) -> Vec<u
         roster => (FORMAT_VERSION_WITH_CONFIGURATION, roster.len(), roster),
     };
     let length = SNAPSHOT_HEADER_BYTES_MIN + members.len();
+
     let mut bytes = Vec::with_capacity(length);
     bytes.extend_from_slice(&SNAPSHOT_MAGIC);
     bytes.extend_from_slice(&version.to_le_bytes());
@@ -145,6 +172,8 @@ pub(super) fn encode_header(header: &SnapshotFileHeader, roster: &[u8]) -> Vec<u
     bytes.extend_from_slice(&header.position.index.0.to_le_bytes());
     bytes.extend_from_slice(&header.position.term.0.to_le_bytes());
     bytes.extend_from_slice(&header.cluster.0);
+
+    // The group id is always 0, as are the number of learners and the reserved field below.
     bytes.extend_from_slice(&0u64.to_le_bytes());
     bytes.extend_from_slice(&(count as u32).to_le_bytes());
     bytes.extend_from_slice(&0u32.to_le_bytes());
@@ -153,12 +182,14 @@ pub(super) fn encode_header(header: &SnapshotFileHeader, roster: &[u8]) -> Vec<u
     append_crc(bytes)
 }
 
-/// The length that a header claims, checked against the bounds. `start` is at least its first [`SNAPSHOT_HEADER_BYTES_MIN`] bytes.
+/// Returns the length that a header claims to have, after checking its magic and the bounds of that length. `start`
+/// must hold at least the header's first [`SNAPSHOT_HEADER_BYTES_MIN`] bytes.
 pub(super) fn header_len(start: &[u8]) -> Result<usize, SnapshotFormatError> {
-    // The last byte of a magic is a version.
+    // Ignore the last byte of the magic, which is a version.
     if !start.starts_with(&SNAPSHOT_MAGIC[..7]) {
         return Err(SnapshotFormatError::Damaged("the header's magic is not there"));
     }
+
     let length = u32_at(start, 12)? as usize;
     let most = if u32_at(start, 8)? == FORMAT_VERSION_WITH_VOTERS {
         SNAPSHOT_HEADER_BYTES_MAX
@@ -173,11 +204,14 @@ pub(super) fn header_len(start: &[u8]) -> Result<usize, SnapshotFormatError> {
     }
 }
 
-/// Decodes a header of exactly its claimed length, and its configuration. Version 1 has no configuration, version 2 no voters.
+/// Decodes a header, and returns it with its roster. `bytes` must have exactly the length that the header claims. In
+/// version 1 the roster is empty, and in version 2 the set of voters is.
 pub(super) fn decode_header(bytes: &[u8]) -> Result<(SnapshotFileHeader, Bytes), SnapshotFormatError> {
     if header_len(bytes)? != bytes.len() || !has_valid_crc(bytes) {
         return Err(SnapshotFormatError::Damaged("the header's checksum does not match"));
     }
+
+    // The checksum matches, so unknown values mean a later format and not damage.
     let version = u32_at(bytes, 8)?;
     if !bytes.starts_with(&SNAPSHOT_MAGIC)
         || ![FORMAT_VERSION_WITH_VOTERS, FORMAT_VERSION_WITH_CONFIGURATION].contains(&version)
@@ -187,6 +221,7 @@ pub(super) fn decode_header(bytes: &[u8]) -> Result<(SnapshotFileHeader, Bytes),
     if u64_at(bytes, 48)? != 0 || u32_at(bytes, 60)? != 0 {
         return Err(SnapshotFormatError::Unsupported("a group or learners"));
     }
+
     let members = bytes.get(HEADER_FIXED_BYTES..bytes.len() - HEADER_TAIL_BYTES).unwrap_or_default();
     let count = u32_at(bytes, 56)? as usize;
     let (voters, roster) = match version {
@@ -196,9 +231,12 @@ pub(super) fn decode_header(bytes: &[u8]) -> Result<(SnapshotFileHeader, Bytes),
         }
         _ => (BTreeSet::new(), Bytes::copy_from_slice(members)),
     };
+
+    // A later format may also use the reserved field.
     if u32_at(bytes, bytes.len() - HEADER_TAIL_BYTES)? != 0 {
         return Err(SnapshotFormatError::Unsupported("a header field"));
     }
+
     let header = SnapshotFileHeader {
         position: Position { index: Index(u64_at(bytes, 16)?), term: Term(u64_at(bytes, 24)?) },
         cluster: ClusterId(array_at(bytes, 32)?),
@@ -207,11 +245,13 @@ pub(super) fn decode_header(bytes: &[u8]) -> Result<(SnapshotFileHeader, Bytes),
     Ok((header, roster))
 }
 
+/// Decodes `count` node ids, which must be nonzero and strictly ascending.
 fn decode_voters(bytes: &[u8], count: usize) -> Result<BTreeSet<NodeId>, SnapshotFormatError> {
     let (ids, rest) = bytes.as_chunks::<8>();
     if ids.len() != count || !rest.is_empty() {
         return Err(SnapshotFormatError::Damaged("the header's length does not fit its voters"));
     }
+
     let voters: Vec<u64> = ids.iter().map(|id| u64::from_le_bytes(*id)).collect();
     if voters.first() == Some(&0) || !voters.is_sorted_by(|low, high| low < high) {
         return Err(SnapshotFormatError::Damaged("the header's fields are out of order"));
@@ -219,6 +259,7 @@ fn decode_voters(bytes: &[u8], count: usize) -> Result<BTreeSet<NodeId>, Snapsho
     Ok(voters.into_iter().map(NodeId).collect())
 }
 
+/// Encodes a trailer, including its checksum.
 pub(super) fn encode_trailer(trailer: &SnapshotTrailer) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(SNAPSHOT_TRAILER_BYTES);
     bytes.extend_from_slice(&TRAILER_MAGIC);
@@ -229,6 +270,7 @@ pub(super) fn encode_trailer(trailer: &SnapshotTrailer) -> Vec<u8> {
     append_crc(bytes)
 }
 
+/// Decodes and checks the last [`SNAPSHOT_TRAILER_BYTES`] of a file.
 pub(super) fn decode_trailer(bytes: &[u8]) -> Result<SnapshotTrailer, SnapshotFormatError> {
     if !bytes.starts_with(&TRAILER_MAGIC[..7]) {
         return Err(SnapshotFormatError::Damaged(
@@ -238,9 +280,12 @@ pub(super) fn decode_trailer(bytes: &[u8]) -> Result<SnapshotTrailer, SnapshotFo
     if bytes.len() != SNAPSHOT_TRAILER_BYTES || !has_valid_crc(bytes) {
         return Err(SnapshotFormatError::Damaged("the trailer's checksum does not match"));
     }
+
+    // The checksum matches, so unknown values mean a later format and not damage.
     if !bytes.starts_with(&TRAILER_MAGIC) || u32_at(bytes, 56)? != 0 {
         return Err(SnapshotFormatError::Unsupported("a trailer format"));
     }
+
     Ok(SnapshotTrailer {
         content: u64_at(bytes, 8)?,
         length: u64_at(bytes, 16)?,
@@ -248,26 +293,29 @@ pub(super) fn decode_trailer(bytes: &[u8]) -> Result<SnapshotTrailer, SnapshotFo
     })
 }
 
-/// Whether `head` begins with an intact header of a later format, whose file may have any layout.
+/// Returns whether `head` begins with an intact header of a later format. The rest of such a file may have any layout.
 pub(crate) fn is_later_snapshot(head: &[u8]) -> bool {
     let header = header_len(head).ok().and_then(|length| head.get(..length));
     header.is_some_and(|header| matches!(decode_header(header), Err(SnapshotFormatError::Unsupported(_))))
 }
 
-/// Where a file has its trailer.
+/// Where a file has a snapshot's trailer. This helps to tell a damaged backup from one that was altered in transit, for
+/// example by a copy in text mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TrailerLocation {
-    /// At its end, intact or not.
+    /// The trailer is at the end of the file. It may be damaged.
     InPlace,
-    /// Before its end, or at the end of a file of another length than it records. No damage of a disk does that.
+    /// More bytes follow the trailer, or the file's length differs from the length that the trailer records. The file
+    /// has gained or lost bytes, which a failing disk does not cause.
     Moved,
-    /// Nowhere, or cut short.
+    /// The file has no complete trailer.
     Absent,
 }
 
 impl TrailerLocation {
-    /// `tail` is the last bytes of a file of `length` bytes.
+    /// Locates the trailer in `tail`, the last bytes of a file of `length` bytes.
     pub(crate) fn of(tail: &[u8], length: u64) -> Self {
+        // Search backwards. Each candidate is paired with the number of bytes that follow it.
         let mut places = tail.windows(SNAPSHOT_TRAILER_BYTES).rev().enumerate();
         match places.find(|(_, bytes)| bytes.starts_with(&TRAILER_MAGIC)) {
             Some((0, bytes)) if decode_trailer(bytes).ok().is_none_or(|it| it.length == length) => {
@@ -278,8 +326,8 @@ impl TrailerLocation {
         }
     }
 
-    /// The same for a long `tail` that has no trailer near its end. Only an intact one at the place that it records counts: the
-    /// content may hold anything.
+    /// Searches a long `tail` of a file of `length` bytes that has no trailer near its end, but may have been padded.
+    /// The content may hold any bytes, so only an intact trailer at the position that it records counts.
     pub(crate) fn find_before_padding(tail: &[u8], length: u64) -> Self {
         let is_trailer = |(after, bytes): (usize, &[u8])| {
             bytes.starts_with(&TRAILER_MAGIC)
@@ -300,12 +348,14 @@ fn append_crc(mut bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
+/// Returns whether `bytes` ends with the CRC-32 of all bytes before it.
 fn has_valid_crc(bytes: &[u8]) -> bool {
     bytes
         .split_last_chunk::<CRC_BYTES>()
         .is_some_and(|(before, crc)| u32::from_le_bytes(*crc) == crc32fast::hash(before))
 }
 
+/// Returns the `N` bytes at offset `at`, or an error if `bytes` is too short.
 fn array_at<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N], SnapshotFormatError> {
     let field = bytes.get(at..at + N).and_then(|field| field.try_into().ok());
     field.ok_or(SnapshotFormatError::Damaged("the header ends within a field"))

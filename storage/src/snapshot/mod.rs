@@ -1,18 +1,27 @@
-//! Snapshot files: one file holds the state up to and including one log position, checksummed end to end.
+//! Snapshot files. Each file holds the state of the map up to and including one log position, checksummed end to end.
 //!
-//! A snapshot is written under a temporary name and renamed only when it is complete and synced; then the directory is synced. So
-//! a file with a snapshot's name is either complete or damaged. It takes effect only with its record in the log, which is written
+//! The content is opaque to this crate. A node creates a snapshot file from its own map with a [`SnapshotFileWriter`],
+//! or from the bytes that its leader sends with a [`SnapshotFileReceiver`]. It checks a file with [`verify`], and reads
+//! it with a [`SnapshotFileReader`].
+//!
+//! A snapshot is written under a temporary name, and is renamed only when it is complete and synced. The directory is
+//! synced after that. A file that has a snapshot's name and fails its checks is therefore damaged, and never merely
+//! unfinished. The snapshot takes effect only with its record in the write-ahead log, which the caller writes
 //! afterwards.
 //!
-//! | part    | bytes            | what                                                                    |
+//! A file has three sections, whose bytes the `format` module defines:
+//!
+//! | section | bytes            | content                                                                 |
 //! |---------|------------------|-------------------------------------------------------------------------|
 //! | header  | 72 and more      | position, cluster, voters or configuration, CRC-32                      |
 //! | chunks  | 4 + up to 64 KiB | CRC-32 of (chunk number, content), then content; only the last is short |
 //! | trailer | 64               | content length, file length, BLAKE3 of all before the trailer, CRC-32   |
 //!
-//! No length is needed before the content is known, and each chunk's offset follows from the file's length alone. `format`
-//! defines the bytes, [`SnapshotFileWriter`] and [`SnapshotFileReceiver`] create files, [`SnapshotFileReader`] and [`verify`]
-//! read them. *Roster*, in this module's names, is the encoded cluster configuration, which this crate treats as opaque bytes.
+//! The lengths come last, so the writer can stream content of unknown size. A reader computes each chunk's offset from
+//! the lengths of the file and of its header.
+//!
+//! In this module's names, a *roster* is the encoded cluster configuration, which this crate also treats as opaque
+//! bytes.
 
 mod format;
 mod read;
@@ -48,21 +57,22 @@ pub use write::{SYNC_STEP, SnapshotFileReceiver, SnapshotFileWriter};
 /// A snapshot's metadata, stored before its content.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotFileHeader {
-    /// The last entry whose effect the content holds.
+    /// The position of the last log entry whose effect the content includes.
     pub position: Position,
-    /// The cluster it belongs to.
+    /// The cluster to which the snapshot belongs.
     pub cluster: ClusterId,
-    /// The voters at `position`: at most [`MEMBERS_MAX`], and empty if the file has a configuration, see
+    /// The voters at `position`, at most [`MEMBERS_MAX`]. Empty if the file stores a full configuration instead: see
     /// [`SnapshotFileReader::roster`].
     pub membership: StaticMembership,
 }
 
-/// Operations of [`SnapshotError::Io`] whose failure leaves the disk unchanged.
+// The operations of `SnapshotError::Io` whose failure leaves the disk unchanged. `SnapshotError::is_final` recognizes
+// them by these texts.
 pub(crate) const OPEN_OPERATION_TEXT: &str = "open";
 pub(crate) const READ_OPERATION_TEXT: &str = "read";
 pub(crate) const CREATE_TEMP_OPERATION_TEXT: &str = "make a temporary file for";
 
-/// Why a snapshot file could not be written or read.
+/// The reason why a snapshot file or a table could not be written or read.
 #[apply(debug_with_message)]
 #[derive(thiserror::Error)]
 pub enum SnapshotError {
@@ -74,7 +84,7 @@ pub enum SnapshotError {
         /// The start of the damaged header, chunk or trailer, or the offset at which the file ends too early or should have
         /// ended.
         offset: u64,
-        /// Which check failed.
+        /// A description of the check that failed.
         what: &'static str,
     },
     /// The disk reports the bytes as lost. A read that fails for another cause is [`SnapshotError::Io`].
@@ -82,7 +92,7 @@ pub enum SnapshotError {
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// Where reading failed.
+        /// The offset at which reading failed.
         offset: u64,
         /// The OS error.
         source: io::Error,
@@ -93,7 +103,7 @@ pub enum SnapshotError {
         /// The file that should be there.
         path: PathBuf,
     },
-    /// An intact file that uses a feature this version does not support.
+    /// The file is intact, but uses a feature that this version does not support.
     #[error(
         "snapshot {} has {what} that this version does not know; use the version that wrote it or a later one",
         path.display()
@@ -109,21 +119,21 @@ pub enum SnapshotError {
     Mismatch {
         /// The snapshot's intended path.
         path: PathBuf,
-        /// What differs.
+        /// A description of the difference.
         what: &'static str,
     },
     /// An announced snapshot is larger than the limit. None of it was received.
     #[error("announced snapshot of {length} bytes is over the limit of {limit}; raise the limit")]
     TooLarge {
-        /// Bytes announced.
+        /// The announced length in bytes.
         length: u64,
-        /// Bytes allowed.
+        /// The maximum length in bytes.
         limit: u64,
     },
-    /// More voters than a header holds.
+    /// There are more voters than a header can hold.
     #[error("{members} members do not fit into a snapshot header, which holds at most {MEMBERS_MAX}")]
     TooManyMembers {
-        /// Voters given.
+        /// The number of voters given.
         members: usize,
     },
     /// A different intact snapshot of the same position exists. It is kept, because the log may refer to it.
@@ -132,7 +142,7 @@ pub enum SnapshotError {
         /// The existing file.
         path: PathBuf,
     },
-    /// The disk is full. Nothing was published; an attempt made later, with space, may succeed.
+    /// The disk is full. Nothing was published, and a later attempt may succeed once space has been freed.
     #[error("no space for snapshot {}; free disk space or raise the disk quota", path.display())]
     NoSpace {
         /// The snapshot's intended path.
@@ -140,8 +150,8 @@ pub enum SnapshotError {
         /// The OS error.
         source: io::Error,
     },
-    /// A file system call failed. If [`SnapshotError::is_final`], what reached the disk is unknown: stop and reopen the
-    /// directory.
+    /// A file system call failed. If [`SnapshotError::is_final`] returns `true`, it is unknown what reached the disk,
+    /// and the caller must stop and reopen the directory.
     #[error("cannot {op} {}{}", path.display(), advice_for_io_error(source))]
     Io {
         /// The operation that failed, as a verb phrase.
@@ -151,7 +161,7 @@ pub enum SnapshotError {
         /// The OS error.
         source: io::Error,
     },
-    /// An earlier call on the same writer failed. Drop it and start over.
+    /// An earlier call on the same writer failed. Drop the writer and start over.
     #[error("an earlier write of snapshot {} failed; write the snapshot again from its beginning", path.display())]
     Failed {
         /// The snapshot's intended path.
@@ -160,12 +170,12 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
-    /// Whether the error is fatal: what reached the disk is unknown, so the directory must be reopened before it is trusted. A
-    /// retry could falsely report success.
+    /// Returns whether the error is fatal. After a fatal error it is unknown what reached the disk, and a retry could
+    /// falsely report success. The directory must then be reopened before it is trusted.
     pub fn is_final(&self) -> bool {
         match self {
-            // A failed open or create leaves nothing behind. A directory that could not be opened for its sync is synced when the
-            // same snapshot is published again.
+            // A failed open, read or create leaves nothing behind. If a lack of file descriptors prevented a directory
+            // sync, that sync takes place when the same snapshot is published again.
             Self::Io { op, source, .. } => {
                 ![OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, CREATE_TEMP_OPERATION_TEXT].contains(op)
                     && !is_out_of_file_descriptors(source)
@@ -180,6 +190,8 @@ impl SnapshotError {
         }
     }
 
+    /// Wraps the error of the operation `op` on `path`, as `NoSpace` if a full disk or a limit caused it, or else as
+    /// `Io`.
     pub(crate) fn io(op: &'static str, path: &Path, source: io::Error) -> Self {
         let path = path.to_path_buf();
         match source.kind() {
@@ -190,6 +202,7 @@ impl SnapshotError {
         }
     }
 
+    /// Wraps a failed read at `offset`, as `Unreadable` if the disk has lost the bytes, or else as `Io`.
     pub(crate) fn read(path: &Path, offset: u64, failure: ReadFailure) -> Self {
         match failure {
             ReadFailure::Media(source) => Self::Unreadable { path: path.into(), offset, source },
@@ -197,11 +210,13 @@ impl SnapshotError {
         }
     }
 
+    /// Returns the error for a file that fails the check `what` at `offset`.
     pub(crate) fn damaged(path: &Path, offset: u64, what: &'static str) -> Self {
         Self::Damaged { path: path.to_path_buf(), offset, what }
     }
 }
 
+/// Returns the advice for the operator that ends the message of an I/O error.
 fn advice_for_io_error(source: &io::Error) -> &'static str {
     let is_transient_shortage =
         is_out_of_file_descriptors(source) || source.kind() == io::ErrorKind::OutOfMemory;
@@ -211,16 +226,17 @@ fn advice_for_io_error(source: &io::Error) -> &'static str {
     )
 }
 
-/// The name of the snapshot of `position`: `snap-<index>-<term>.snap`, 16 hexadecimal digits each.
+/// Returns the file name of the snapshot at `position`: `snap-<index>-<term>.snap`, with 16 hexadecimal digits each.
 pub fn file_name(position: Position) -> String {
     format!("snap-{:016x}-{:016x}.snap", position.index.0, position.term.0)
 }
 
-/// The inverse of [`file_name`]; `None` for any name that it does not produce.
+/// Returns the position in a snapshot's file name, or `None` for any name that [`file_name`] does not produce.
 pub fn parse_file_name(name: &str) -> Option<Position> {
     let (index, term) = name.strip_prefix("snap-")?.strip_suffix(".snap")?.split_once('-')?;
     let number = |digits| u64::from_str_radix(digits, 16).ok();
     let position = Position { index: Index(number(index)?), term: Term(number(term)?) };
+
     // Reject signs, capitals and other widths, which would give one snapshot several names.
     (file_name(position) == name).then_some(position)
 }

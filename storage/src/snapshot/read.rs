@@ -1,5 +1,15 @@
-//! Reads snapshot files. Verification uses positioned reads. Only a verified file is mapped, and each chunk is verified again
-//! when it is returned.
+//! Verifies and reads snapshot files.
+//!
+//! A file consists of a header, chunks of content with a checksum each, and a trailer with a digest of everything
+//! before it. The snapshot's *id* is its log position, its file length and that digest. The header may hold a *roster*,
+//! the encoded cluster configuration.
+//!
+//! A file is read in two stages:
+//!
+//! 1. A [`SnapshotVerifier`] checks the trailer, the header, every chunk and the digest. It uses positioned reads, for
+//!    which a bad sector is an ordinary error. It can also follow a file that is still being received.
+//! 2. A [`SnapshotFileReader`] maps the verified file into memory. It checks each chunk again before returning it,
+//!    because the chunk's pages may have been evicted and read back corrupt.
 
 use std::io;
 use std::ops::Range;
@@ -20,20 +30,22 @@ use crate::types::SnapshotId;
 /// A verified, memory-mapped snapshot. The file may be unlinked while the reader exists.
 #[derive(Clone, Debug)]
 pub struct SnapshotFileReader {
+    /// The path of the file, for error messages.
     path: PathBuf,
     pub(super) map: Arc<dyn MappedFile>,
+    /// What the verification has found out about the file.
     checked: VerifiedSnapshotFile,
 }
 
-// The file is only read, so a panic leaves no broken state; `dyn Mapped` does not declare that.
+// The file is only read, so a panic leaves no broken state. `dyn MappedFile` does not declare that.
 impl std::panic::UnwindSafe for SnapshotFileReader {}
 impl std::panic::RefUnwindSafe for SnapshotFileReader {}
 
 impl SnapshotFileReader {
-    /// Checks the whole file of snapshot `id` in `dir`, then maps it.
+    /// Verifies the whole file of snapshot `id` in `dir`, and then maps it.
     ///
     /// # Errors
-    /// As [`verify`].
+    /// The same as for [`verify`].
     pub fn open<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<Self, SnapshotError> {
         let path = dir.join(file_name(id.position));
         let file = open_snapshot_file(fs, &path)?;
@@ -41,11 +53,11 @@ impl SnapshotFileReader {
         Self::map(path, file, checked)
     }
 
-    /// Maps snapshot `id` in `dir`, which this process has verified before. Reads only the header and the trailer; each chunk is
-    /// verified when it is returned.
+    /// Maps snapshot `id` in `dir`, which this process has verified before. Reads only the header and the trailer. Each
+    /// chunk is still verified when it is returned.
     ///
     /// # Errors
-    /// As [`verify`].
+    /// The same as for [`verify`].
     pub fn open_verified<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<Self, SnapshotError> {
         let path = dir.join(file_name(id.position));
         let file = open_snapshot_file(fs, &path)?;
@@ -55,26 +67,27 @@ impl SnapshotFileReader {
         Self::map(path, file, checked)
     }
 
-    /// Verifies the snapshot file at `path`, without an expected id, then maps it.
+    /// Verifies the snapshot file at `path`, without an expected id, and then maps it.
     ///
     /// # Errors
-    /// As [`verify`].
+    /// The same as for [`verify`].
     pub fn open_file<F: Fs>(fs: &F, path: &Path) -> Result<Self, SnapshotError> {
         Self::of_file(open_snapshot_file(fs, path)?, path)
     }
 
-    /// As [`SnapshotFileReader::open_file`], for a file that is open already. Errors call it `path`.
+    /// Like [`SnapshotFileReader::open_file`], for a file that is already open. `path` is used only in errors.
     ///
     /// # Errors
-    /// As [`verify`].
+    /// The same as for [`verify`].
     pub fn of_file(file: impl File, path: &Path) -> Result<Self, SnapshotError> {
         Self::of_file_with_progress(file, path, |_, _| {})
     }
 
-    /// As [`SnapshotFileReader::open_file`]. `progress` gets the bytes that are verified, and those of the file.
+    /// Like [`SnapshotFileReader::open_file`], but calls `progress` after each chunk, with the number of bytes verified
+    /// so far and the length of the file.
     ///
     /// # Errors
-    /// As [`verify`].
+    /// The same as for [`verify`].
     pub fn open_file_with_progress<F: Fs>(
         fs: &F,
         path: &Path,
@@ -83,10 +96,11 @@ impl SnapshotFileReader {
         Self::of_file_with_progress(open_snapshot_file(fs, path)?, path, progress)
     }
 
-    /// As [`SnapshotFileReader::of_file`], with the progress of [`SnapshotFileReader::open_file_with_progress`].
+    /// Like [`SnapshotFileReader::of_file`], but reports progress as [`SnapshotFileReader::open_file_with_progress`]
+    /// does.
     ///
     /// # Errors
-    /// As [`verify`].
+    /// The same as for [`verify`].
     pub fn of_file_with_progress(
         file: impl File,
         path: &Path,
@@ -96,6 +110,7 @@ impl SnapshotFileReader {
         Self::map(path.to_path_buf(), file, checked)
     }
 
+    /// Maps a verified file, and checks that its length has not changed since the verification.
     fn map(path: PathBuf, file: impl File, checked: VerifiedSnapshotFile) -> Result<Self, SnapshotError> {
         let map = file.mapped().map_err(|error| SnapshotError::io("map", &path, error))?;
         if map.len() as u64 != checked.id.length {
@@ -104,44 +119,45 @@ impl SnapshotFileReader {
         Ok(Self { path, map, checked })
     }
 
-    /// The snapshot's metadata.
+    /// Returns the snapshot's metadata.
     pub fn header(&self) -> &SnapshotFileHeader {
         &self.checked.header
     }
 
-    /// The cluster configuration at the snapshot's position, as the writer encoded it; empty if the header lists voters instead.
+    /// Returns the cluster configuration at the snapshot's position, as the writer encoded it. It is empty if the
+    /// header lists voters instead.
     pub fn roster(&self) -> &Bytes {
         &self.checked.roster
     }
 
-    /// The snapshot's identity, as announced to a peer.
+    /// Returns the snapshot's id, by which the log records it and a leader announces it.
     pub fn id(&self) -> &SnapshotId {
         &self.checked.id
     }
 
-    /// Bytes of the content.
+    /// Returns the length of the content in bytes.
     pub fn content_len(&self) -> u64 {
         self.checked.layout.content
     }
 
-    /// The content in order, in slices of [`super::CHUNK`] bytes (the last may be shorter). Each is verified again when it is
-    /// returned: its pages may have been evicted and read back corrupt.
+    /// Returns an iterator over the content, in slices of [`super::CHUNK`] bytes. The last slice may be shorter. Each
+    /// slice is verified again, because its pages may have been evicted and read back corrupt.
     pub fn content(&self) -> SnapshotContentReader<'_> {
         SnapshotContentReader { reader: self, next: 0 }
     }
 
-    /// Up to `length` raw bytes of the file from `offset` on, to be sent to a peer's [`super::SnapshotFileReceiver`]. Blocks on
-    /// the disk.
+    /// Returns up to `length` raw bytes of the file from `offset` on, to be sent to a peer's
+    /// [`super::SnapshotFileReceiver`]. Blocks on the disk.
     ///
     /// # Errors
-    /// [`SnapshotError::Unreadable`]: the bytes have become unreadable since the file was verified. [`SnapshotError::Io`]:
-    /// the read failed for another cause.
+    /// [`SnapshotError::Unreadable`] if the bytes have become unreadable since the file was verified, or
+    /// [`SnapshotError::Io`] if the read failed for another cause.
     pub fn read(&self, offset: u64, length: usize) -> Result<Bytes, SnapshotError> {
         let at = usize::try_from(offset).unwrap_or(usize::MAX);
         self.map.read(at, length).map_err(|error| SnapshotError::read(&self.path, offset, error.into()))
     }
 
-    /// As [`SnapshotFileReader::read`], and verifies every chunk that overlaps the range.
+    /// Like [`SnapshotFileReader::read`], but also verifies every chunk that overlaps the range.
     ///
     /// # Errors
     /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`].
@@ -152,11 +168,13 @@ impl SnapshotFileReader {
         Ok(bytes)
     }
 
-    /// The whole file; empty if any of it has become unreadable ([`SnapshotFileReader::read`] returns the error).
+    /// Returns the whole file, or no bytes if any of it has become unreadable. Use [`SnapshotFileReader::read`] to get
+    /// the error.
     pub fn raw(&self) -> Bytes {
         self.read(0, self.map.len()).unwrap_or_default()
     }
 
+    /// Verifies chunk `number`, and returns its content.
     fn chunk(&self, number: u64) -> Result<Bytes, SnapshotError> {
         let (offset, length) = self.checked.layout.chunk(number);
         let chunk = self.read(offset, length)?;
@@ -167,10 +185,11 @@ impl SnapshotFileReader {
     }
 }
 
-/// The content of a [`SnapshotFileReader`], chunk by chunk. Ends after the first error.
+/// An iterator over the content of a [`SnapshotFileReader`], chunk by chunk. It ends after the first error.
 #[derive(Debug)]
 pub struct SnapshotContentReader<'a> {
     reader: &'a SnapshotFileReader,
+    /// The number of the next chunk, or `u64::MAX` after an error.
     next: u64,
 }
 
@@ -181,6 +200,7 @@ impl Iterator for SnapshotContentReader<'_> {
         if self.next >= self.reader.checked.layout.chunks {
             return None;
         }
+
         let chunk = self.reader.chunk(self.next);
         self.next = if chunk.is_ok() { self.next + 1 } else { u64::MAX };
         Some(chunk)
@@ -188,18 +208,21 @@ impl Iterator for SnapshotContentReader<'_> {
 }
 
 impl SnapshotFileReader {
-    /// As [`content`](Self::content), from this offset of the content on.
+    /// Like [`content`](Self::content), but starts at byte `offset` of the content.
     #[doc(hidden)]
     pub fn content_from(&self, offset: u64) -> impl Iterator<Item = Result<Bytes, SnapshotError>> {
         let chunk_bytes = super::CHUNK as u64;
         let mut skipped = (offset % chunk_bytes) as usize;
         let chunks = SnapshotContentReader { reader: self, next: offset / chunk_bytes };
+
+        // Only the first chunk is shortened, because taking `skipped` leaves 0 behind.
         chunks
             .map(move |chunk| chunk.map(|chunk| chunk.slice(std::mem::take(&mut skipped).min(chunk.len())..)))
     }
 }
 
-/// Verifies that the file of snapshot `id` is in `dir` and intact: length, every checksum, digest, position.
+/// Verifies that the file of snapshot `id` is in `dir` and is intact, and returns its header. Checks the length, every
+/// checksum, the digest and the position.
 ///
 /// # Errors
 /// [`SnapshotError::Missing`], [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`],
@@ -208,7 +231,7 @@ pub fn verify<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<SnapshotFile
     verify_snapshot_with_details(fs, dir, id).map(|checked| checked.header)
 }
 
-/// As [`verify`], and returns everything that the check found.
+/// Like [`verify`], but returns everything that the verification has found out.
 pub(crate) fn verify_snapshot_with_details<F: Fs>(
     fs: &F,
     dir: &Path,
@@ -218,12 +241,14 @@ pub(crate) fn verify_snapshot_with_details<F: Fs>(
     verify_against_id(&open_snapshot_file(fs, &path)?, &path, id)
 }
 
-/// Verifies the snapshot file at `path`, without an expected id, and returns its id and header.
+/// Verifies the snapshot file at `path`, without an expected id, and returns its id and header. If the file has a
+/// snapshot's name, the position in that name must match the header.
 ///
 /// # Errors
-/// As [`verify`].
+/// The same as for [`verify`].
 pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, SnapshotFileHeader), SnapshotError> {
     let checked = verify_snapshot_file(&open_snapshot_file(fs, path)?, path)?;
+
     let name = path.file_name().and_then(|name| name.to_str()).and_then(parse_file_name);
     if name.is_some_and(|named| named != checked.id.position) {
         return Err(SnapshotError::damaged(
@@ -232,14 +257,16 @@ pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, SnapshotFi
             "the position in its header differs from the one in its name",
         ));
     }
+
     Ok((checked.id, checked.header))
 }
 
-/// The header of a snapshot file and the configuration in it, as [`SnapshotFileReader::roster`] gives it. The header has a
-/// checksum of its own, so it identifies a file whose content is corrupt or cut short.
+/// Reads only the header of a snapshot file, and returns it with the encoded configuration (see
+/// [`SnapshotFileReader::roster`]). The header has its own checksum, so it identifies even a file whose content is
+/// corrupt or cut short.
 ///
 /// # Errors
-/// As [`verify`], for the header alone.
+/// The same as for [`verify`], but only for the header.
 pub fn read_header<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotFileHeader, Bytes), SnapshotError> {
     let file = open_snapshot_file(fs, path)?;
     let (header, roster, _) = SnapshotVerifier::new(path).header(&file, file_len(&file, path)?)?;
@@ -248,10 +275,12 @@ pub fn read_header<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotFileHeader, By
 
 const BAD_CHUNK_TEXT: &str = "a chunk's checksum does not match";
 
+/// What the checked header and trailer of a snapshot file say about it.
 #[derive(Clone, Debug)]
 pub(crate) struct VerifiedSnapshotFile {
     pub(super) id: SnapshotId,
     pub(super) header: SnapshotFileHeader,
+    /// The encoded cluster configuration. Empty if the header lists voters instead.
     pub(crate) roster: Bytes,
     layout: SnapshotChunkLayout,
 }
@@ -263,6 +292,7 @@ fn open_snapshot_file<F: Fs>(fs: &F, path: &Path) -> Result<F::File, SnapshotErr
     })
 }
 
+/// Verifies the whole file, and that it is the snapshot `id`.
 fn verify_against_id(
     file: &impl File,
     path: &Path,
@@ -274,15 +304,18 @@ fn verify_against_id(
     Ok(checked)
 }
 
+/// Checks that the file has the length in `id`. Damage is reported where the file ends or should have ended.
 fn check_length(file: &impl File, path: &Path, id: &SnapshotId) -> Result<(), SnapshotError> {
     let length = file_len(file, path)?;
     if length == id.length {
         return Ok(());
     }
+
     let what = if length < id.length { "the file is cut short" } else { "the file is longer than recorded" };
     Err(SnapshotError::damaged(path, length.min(id.length), what))
 }
 
+/// Checks that the file's position, length and digest are those of `id`.
 fn check_id(checked: &VerifiedSnapshotFile, path: &Path, id: &SnapshotId) -> Result<(), SnapshotError> {
     if checked.id != *id {
         return Err(SnapshotError::damaged(path, 0, "it is not the snapshot that was recorded"));
@@ -290,19 +323,21 @@ fn check_id(checked: &VerifiedSnapshotFile, path: &Path, id: &SnapshotId) -> Res
     Ok(())
 }
 
-/// Verifies a whole file with a buffer of one chunk: first the trailer and the header, which determine the layout.
+/// Verifies a whole file, using a buffer of one chunk.
 fn verify_snapshot_file(file: &impl File, path: &Path) -> Result<VerifiedSnapshotFile, SnapshotError> {
     SnapshotVerifier::new(path).finish(file)
 }
 
-/// An incremental verification from the first byte to the last, which can follow a file while it grows.
+/// Verifies a file incrementally, from the first chunk to the last. It can follow a file that is still growing.
 pub(super) struct SnapshotVerifier {
     path: PathBuf,
+    /// Holds the bytes of the latest read, at most one chunk with its checksum.
     buffer: Vec<u8>,
+    /// The running hash of the header and of the chunks verified so far.
     digest: Box<blake3::Hasher>,
     /// The layout of a growing file, once its header has arrived.
     layout: Option<SnapshotChunkLayout>,
-    /// The first chunk that is not verified yet.
+    /// The number of the first chunk that has not been verified yet.
     next: u64,
     /// The encoded configuration, once [`SnapshotVerifier::verify_next_chunk`] has read the header.
     pub(super) roster: Bytes,
@@ -320,29 +355,36 @@ impl SnapshotVerifier {
         }
     }
 
-    /// The next chunk's content, if the chunk ends before `missing`, the part of the file that has not arrived yet.
+    /// Verifies the next chunk of a growing file, and returns its content. Returns `None` if that chunk has not fully
+    /// arrived, or if no chunk is left.
+    ///
+    /// `missing` is the byte range that has not arrived yet, and so ends at the file's final length.
     pub(super) fn verify_next_chunk(
         &mut self,
         file: &impl File,
         missing: Range<u64>,
     ) -> Result<Option<&[u8]>, SnapshotError> {
-        // No header is longer than a chunk.
+        // No header is longer than a chunk, so the header is complete once that many bytes or the whole file have
+        // arrived.
         if self.layout.is_none() && missing.start >= missing.end.min(CHUNK_WITH_CRC_BYTES as u64) {
             let (_, roster, header_len) =
                 self.header(file, missing.end.saturating_sub(SNAPSHOT_TRAILER_BYTES as u64))?;
             self.layout = SnapshotChunkLayout::of(missing.end, header_len);
             self.roster = roster;
         }
+
         let Some(layout) = self.layout.filter(|layout| self.next < layout.chunks) else { return Ok(None) };
         let (offset, length) = layout.chunk(self.next);
         (offset + length as u64 <= missing.start).then(|| self.chunk(file, &layout)).transpose()
     }
 
-    /// Verifies the rest of a complete file.
+    /// Verifies the remaining chunks and the digest of a file that is complete.
     pub(super) fn finish(&mut self, file: &impl File) -> Result<VerifiedSnapshotFile, SnapshotError> {
         self.finish_with_progress(file, |_, _| {})
     }
 
+    /// Like [`finish`](Self::finish), but calls `progress` after each chunk, with the bytes verified and the file's
+    /// length.
     fn finish_with_progress(
         &mut self,
         file: &impl File,
@@ -353,6 +395,7 @@ impl SnapshotVerifier {
             self.chunk(file, &checked.layout)?;
             progress(self.digest.count() + SNAPSHOT_TRAILER_BYTES as u64, checked.id.length);
         }
+
         if *self.digest.finalize().as_bytes() != checked.id.digest {
             let end = checked.id.length - SNAPSHOT_TRAILER_BYTES as u64;
             return Err(SnapshotError::damaged(&self.path, end, "the digest does not match"));
@@ -373,13 +416,15 @@ impl SnapshotVerifier {
                 "the file is cut short, too short for a header and a trailer",
             ));
         };
+
         let trailer = decode_trailer(self.read(file, end, SNAPSHOT_TRAILER_BYTES)?)
             .map_err(|fault| self.format_error(end, fault));
         let (trailer, (header, roster, header_len)) = match (trailer, self.header(file, end)) {
-            // A later format may end in any way.
+            // A later format may have any trailer, so an unsupported header takes precedence over a bad trailer.
             (_, Err(later @ SnapshotError::Unsupported { .. })) => return Err(later),
             (trailer, header) => (trailer?, header?),
         };
+
         let layout = SnapshotChunkLayout::of(length, header_len)
             .filter(|layout| trailer.length == length && trailer.content == layout.content)
             .ok_or_else(|| {
@@ -389,7 +434,8 @@ impl SnapshotVerifier {
         Ok(VerifiedSnapshotFile { id, header, roster, layout })
     }
 
-    /// `length` bytes at `offset`; at most a chunk with its checksum.
+    /// Reads `length` bytes at `offset` into the buffer, and returns them. `length` must not exceed a chunk with its
+    /// checksum.
     fn read(&mut self, file: &impl File, offset: u64, length: usize) -> Result<&[u8], SnapshotError> {
         let buffer = self.buffer.get_mut(..length).unwrap_or_default();
         match media::read_detecting_media_errors(file, buffer, offset) {
@@ -398,12 +444,14 @@ impl SnapshotVerifier {
         }
     }
 
-    /// The header, its roster, and its length; `end` is where the trailer begins.
+    /// Reads and checks the header, which must not extend beyond the offset `end`. Returns the header, its roster, and
+    /// its length in bytes.
     fn header(
         &mut self,
         file: &impl File,
         end: u64,
     ) -> Result<(SnapshotFileHeader, Bytes, u64), SnapshotError> {
+        // The start of the header tells how long it is.
         let claimed = format::header_len(self.read(file, 0, SNAPSHOT_HEADER_BYTES_MIN)?);
         let length = claimed.map_err(|fault| self.format_error(0, fault))?;
         if length as u64 > end {
@@ -411,25 +459,31 @@ impl SnapshotVerifier {
                 self.format_error(0, SnapshotFormatError::Damaged("the header does not fit the file"))
             );
         }
+
         let decoded = decode_header(self.read(file, 0, length)?);
         let (header, roster) = decoded.map_err(|fault| self.format_error(0, fault))?;
+
+        // The header may be read more than once, but must enter the digest only once.
         if self.digest.count() == 0 {
             self.digest.update(self.buffer.get(..length).unwrap_or_default());
         }
         Ok((header, roster, length as u64))
     }
 
+    /// Reads and verifies the next chunk, adds it to the digest, and returns its content.
     fn chunk(&mut self, file: &impl File, layout: &SnapshotChunkLayout) -> Result<&[u8], SnapshotError> {
         let (offset, length) = layout.chunk(self.next);
         self.read(file, offset, length)?;
         let chunk = self.buffer.get(..length).unwrap_or_default();
         let content = verify_chunk(self.next, chunk)
             .ok_or_else(|| SnapshotError::damaged(&self.path, offset, BAD_CHUNK_TEXT))?;
+
         self.digest.update(chunk);
         self.next += 1;
         Ok(content)
     }
 
+    /// Adds this file's path, and the `offset` of the header or trailer, to a decoding error.
     fn format_error(&self, offset: u64, fault: SnapshotFormatError) -> SnapshotError {
         match fault {
             SnapshotFormatError::Damaged(what) => SnapshotError::damaged(&self.path, offset, what),
@@ -440,26 +494,31 @@ impl SnapshotVerifier {
     }
 }
 
-/// Verifies the chunks of a snapshot file whose length is not known yet, so that a stream of other bytes is stopped early.
+/// Verifies the chunks of a snapshot file whose final length is not known yet. A caller that reads a backup from a
+/// stream can thus stop early if the stream holds something else.
 pub struct ArrivingSnapshotVerifier(SnapshotVerifier);
 
 impl ArrivingSnapshotVerifier {
-    /// Errors call the file `path`.
+    /// Creates a verifier. `path` is used only in errors.
     pub fn new(path: &Path) -> Self {
         Self(SnapshotVerifier::new(path))
     }
 
-    /// Verifies the header and the chunks that end by `end`, which is before the file's last chunk.
+    /// Verifies the header and the chunks that end at or before the offset `end`. `end` must lie before the file's last
+    /// chunk, which may be short.
     ///
     /// # Errors
-    /// As [`verify`].
+    /// The same as for [`verify`].
     pub fn verify_up_to(&mut self, file: &impl File, end: u64) -> Result<(), SnapshotError> {
         let check = &mut self.0;
-        // No header is longer than a chunk.
+
+        // No header is longer than a chunk. The file's length is unknown, so assume an endless run of full chunks.
         if check.layout.is_none() && end >= CHUNK_WITH_CRC_BYTES as u64 {
             let (.., header) = check.header(file, end)?;
             check.layout = Some(SnapshotChunkLayout { header, content: u64::MAX, chunks: u64::MAX });
         }
+
+        // A chunk ends where the next one begins.
         while let Some(layout) = check.layout.filter(|layout| layout.chunk(check.next + 1).0 <= end) {
             check.chunk(file, &layout)?;
         }

@@ -1,5 +1,17 @@
-//! Creates snapshot files, from the local map ([`SnapshotFileWriter`]) or from a peer's bytes ([`SnapshotFileReceiver`]). Both
-//! write a temporary file and share the code that publishes it.
+//! Creates snapshot files, either from the local map ([`SnapshotFileWriter`]) or from a peer's bytes
+//! ([`SnapshotFileReceiver`]).
+//!
+//! The writer is given content, and adds the header, the checksums and the trailer. The receiver is given a finished
+//! file, and verifies it against the *id* that the peer has announced: the log position, the file's length and its
+//! digest.
+//!
+//! Both append to a temporary file, and *publish* it in the same steps:
+//!
+//! 1. Sync the file.
+//! 2. Check that the data directory has not been replaced. If the header holds a *roster* (the encoded cluster
+//!    configuration), also raise the directory's format version, which keeps older releases out.
+//! 3. Rename the file, unless an intact snapshot of the same position exists. The log may refer to that one.
+//! 4. Sync the directory.
 
 use std::path::{Path, PathBuf};
 
@@ -15,25 +27,31 @@ use crate::segment::IoFailure;
 use crate::types::{Position, SnapshotId};
 use crate::wal::DirGuard;
 
-/// Upper bound on a snapshot's unsynced bytes, so that the log's next sync does not have to wait for the whole file.
+/// An upper bound on a snapshot's unsynced bytes. It keeps the log's next sync from waiting for the whole file.
 pub const SYNC_STEP: u64 = 8 * 1024 * 1024;
-/// Bytes between two syncs: what a disk writes in a millisecond or two. The log's spares are synced in steps too.
+
+/// The number of bytes between two syncs, which a disk writes in a millisecond or two. The log's spare segments are
+/// synced in steps for the same reason.
 const SYNC_INTERVAL_BYTES: u64 = 2 * 1024 * 1024;
 const _: () = assert!(SYNC_INTERVAL_BYTES <= SYNC_STEP, "SYNC_STEP bounds the unsynced bytes");
 
-/// Writes one snapshot, holding one chunk in memory. Dropped unpublished, it leaves nothing behind.
+/// Writes one snapshot, holding one chunk in memory. A writer that is dropped before it is published leaves nothing on
+/// the disk.
 pub struct SnapshotFileWriter<F: Fs> {
     output: SnapshotTempFile<F>,
     position: Position,
-    /// The chunk being filled, room for its checksum first; never full between two calls.
+    /// The chunk being filled. It starts with space for its checksum, and is never full between two calls.
     chunk: Vec<u8>,
+    /// The number of chunks written so far.
     chunks: u64,
+    /// The number of content bytes in those chunks.
     content: u64,
+    /// The running hash of the header and the chunks written so far.
     digest: Box<blake3::Hasher>,
 }
 
 impl<F: Fs> SnapshotFileWriter<F> {
-    /// Begins the snapshot of `header.position` in `dir`.
+    /// Starts the snapshot of `header.position` in a temporary file in `dir`.
     ///
     /// # Errors
     /// [`SnapshotError::TooManyMembers`], [`SnapshotError::NoSpace`], [`SnapshotError::Io`].
@@ -41,11 +59,13 @@ impl<F: Fs> SnapshotFileWriter<F> {
         Self::with_roster(fs, dir, header, &[])
     }
 
-    /// As [`SnapshotFileWriter::create`], with the encoded cluster configuration `roster` instead of the header's voters: at most
-    /// [`ROSTER_MAX`] bytes. The file then has format version 2, which older releases cannot read. An empty `roster` means none.
+    /// Like [`SnapshotFileWriter::create`], but stores `roster`, the encoded cluster configuration, instead of the
+    /// header's voters. The file then has format version 2, which older releases cannot read. An empty `roster` is the
+    /// same as none.
     ///
     /// # Errors
-    /// As [`SnapshotFileWriter::create`]; [`SnapshotError::Unsupported`] for a longer roster.
+    /// The errors of [`SnapshotFileWriter::create`], and [`SnapshotError::Unsupported`] if `roster` is longer than
+    /// [`ROSTER_MAX`] bytes.
     pub fn with_roster(
         fs: F,
         dir: &Path,
@@ -60,17 +80,19 @@ impl<F: Fs> SnapshotFileWriter<F> {
             let path = dir.join(file_name(header.position));
             return Err(SnapshotError::Unsupported { path, what: "a configuration of more than 32 KiB" });
         }
+
         let mut chunk = Vec::with_capacity(CHUNK_WITH_CRC_BYTES);
         chunk.resize(CHUNK_CRC_BYTES, 0);
         let mut output = SnapshotTempFile::create(fs, dir, header.position)?;
         output.has_roster = !roster.is_empty();
         let digest = Box::new(blake3::Hasher::new());
         let mut writer = Self { output, position: header.position, chunk, chunks: 0, content: 0, digest };
+
         writer.append_raw_and_digest(&encode_header(&header, roster))?;
         Ok(writer)
     }
 
-    /// Publishes only if the directory at the path is still the one that `guard` has locked.
+    /// Makes publishing fail unless the directory is still the one that `guard` has locked.
     #[must_use]
     pub fn guarded(mut self, guard: DirGuard<F>) -> Self {
         self.output.guard = Some(guard);
@@ -80,23 +102,27 @@ impl<F: Fs> SnapshotFileWriter<F> {
     /// Appends content. The file does not depend on how the content is split between calls.
     ///
     /// # Errors
-    /// [`SnapshotError::NoSpace`] or [`SnapshotError::Io`]; every later call returns [`SnapshotError::Failed`].
+    /// [`SnapshotError::NoSpace`] or [`SnapshotError::Io`]. After either, every call returns [`SnapshotError::Failed`].
     pub fn write(&mut self, mut content: &[u8]) -> Result<(), SnapshotError> {
         while !content.is_empty() {
             let room = CHUNK_WITH_CRC_BYTES - self.chunk.len();
             let (now, later) = content.split_at(room.min(content.len()));
             self.chunk.extend_from_slice(now);
             content = later;
+
             if self.chunk.len() == CHUNK_WITH_CRC_BYTES {
                 self.end_chunk()?;
             }
         }
+
         self.output.check_usable()
     }
 
-    /// Writes the trailer, syncs the file, renames it and syncs the directory. On `Ok` the file is durable under [`file_name`]
-    /// and may be recorded in the log. If an intact snapshot of the same position exists, that one is kept and its id is
-    /// returned, because the log may refer to it.
+    /// Writes the trailer, syncs the file, renames it and syncs the directory. On `Ok`, the file is durable under
+    /// [`file_name`] and may be recorded in the log.
+    ///
+    /// If an intact snapshot of the same position exists, the log may refer to it. That snapshot is then kept, and its
+    /// id is returned.
     ///
     /// # Errors
     /// [`SnapshotError::NoSpace`] leaves nothing behind. After [`SnapshotError::Io`] the file may or may not exist.
@@ -105,19 +131,22 @@ impl<F: Fs> SnapshotFileWriter<F> {
         self.output.publish(id)
     }
 
-    /// Writes the trailer, and opens the file without giving it a name. It is gone with the last clone of the reader.
+    /// Writes the trailer, and opens the file for reading without giving it a name. The file disappears when the last
+    /// clone of the reader is dropped.
     ///
     /// # Errors
-    /// As [`SnapshotFileWriter::write`], and [`Reader::of_file`](super::SnapshotFileReader::of_file).
+    /// The errors of [`SnapshotFileWriter::write`] and of [`of_file`](super::SnapshotFileReader::of_file).
     #[doc(hidden)]
     pub fn into_unpublished_reader(mut self) -> Result<super::SnapshotFileReader, SnapshotError> {
         self.write_trailer()?;
         super::SnapshotFileReader::of_file(self.output.temp, &self.output.path)
     }
 
+    /// Writes the last chunk and the trailer, and returns the id of the finished file.
     fn write_trailer(&mut self) -> Result<SnapshotId, SnapshotError> {
         self.output.check_usable()?;
         self.end_chunk()?;
+
         let length = self.output.offset + SNAPSHOT_TRAILER_BYTES as u64;
         let digest = *self.digest.finalize().as_bytes();
         self.output.append(&encode_trailer(&SnapshotTrailer { content: self.content, length, digest }))?;
@@ -132,9 +161,12 @@ impl<F: Fs> SnapshotFileWriter<F> {
         if content.is_empty() {
             return Ok(());
         }
+
         *crc = format::chunk_crc(self.chunks, content).to_le_bytes();
         self.content += content.len() as u64;
         self.chunks += 1;
+
+        // Move the buffer out, so that `self` can be borrowed for the write. Then reuse it for the next chunk.
         let mut chunk = std::mem::take(&mut self.chunk);
         let written = self.append_raw_and_digest(&chunk);
         chunk.truncate(CHUNK_CRC_BYTES);
@@ -142,23 +174,27 @@ impl<F: Fs> SnapshotFileWriter<F> {
         written
     }
 
+    /// Appends `bytes` to the file as they are, and adds them to the digest.
     fn append_raw_and_digest(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.digest.update(bytes);
         self.output.append(bytes)
     }
 }
 
-/// Receives a snapshot file from a peer, byte for byte and in order. After a broken connection the transfer resumes at
-/// [`SnapshotFileReceiver::offset`], but only if the peer announces the same id again. Dropped unpublished, it leaves nothing
-/// behind.
+/// Receives a snapshot file from a peer, byte for byte and in order.
+///
+/// After a broken connection the transfer resumes at [`SnapshotFileReceiver::offset`], but only if the peer announces
+/// the same id again. A receiver that is dropped before it is published leaves nothing on the disk.
 pub struct SnapshotFileReceiver<F: Fs> {
     output: SnapshotTempFile<F>,
+    /// The id that the peer has announced.
     id: SnapshotId,
+    /// Verifies the received bytes by reading them back from the file.
     check: read::SnapshotVerifier,
 }
 
 impl<F: Fs> SnapshotFileReceiver<F> {
-    /// Starts to receive the announced snapshot `id`, of at most `limit` bytes, into `dir`.
+    /// Starts to receive the announced snapshot `id` into `dir`. The snapshot may have at most `limit` bytes.
     ///
     /// # Errors
     /// [`SnapshotError::TooLarge`], [`SnapshotError::Mismatch`] for a length that no snapshot has,
@@ -171,23 +207,24 @@ impl<F: Fs> SnapshotFileReceiver<F> {
             let path = dir.join(file_name(id.position));
             return Err(SnapshotError::Mismatch { path, what: "no snapshot is that short" });
         }
+
         let output = SnapshotTempFile::create(fs, dir, id.position)?;
         Ok(Self { check: read::SnapshotVerifier::new(&output.path), output, id })
     }
 
-    /// As [`SnapshotFileWriter::guarded`].
+    /// Makes publishing fail unless the directory is still the one that `guard` has locked.
     #[must_use]
     pub fn guarded(mut self, guard: DirGuard<F>) -> Self {
         self.output.guard = Some(guard);
         self
     }
 
-    /// The announced snapshot id.
+    /// Returns the announced snapshot id.
     pub fn id(&self) -> &SnapshotId {
         &self.id
     }
 
-    /// Bytes received so far: where the next [`SnapshotFileReceiver::write`] continues.
+    /// Returns the number of bytes received so far, which is where the next [`SnapshotFileReceiver::write`] continues.
     pub fn offset(&self) -> u64 {
         self.output.offset
     }
@@ -195,8 +232,9 @@ impl<F: Fs> SnapshotFileReceiver<F> {
     /// Appends the file's next bytes.
     ///
     /// # Errors
-    /// [`SnapshotError::Mismatch`] for more bytes than announced (none of them is written), [`SnapshotError::NoSpace`],
-    /// [`SnapshotError::Io`]; after the last two every call returns [`SnapshotError::Failed`].
+    /// [`SnapshotError::Mismatch`] if there are more bytes than announced, in which case none of them is written.
+    /// [`SnapshotError::NoSpace`] or [`SnapshotError::Io`] if the write fails, after which every call returns
+    /// [`SnapshotError::Failed`].
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         if bytes.len() as u64 > self.id.length.saturating_sub(self.output.offset) {
             return Err(self.mismatch_error("more bytes than announced"));
@@ -204,8 +242,11 @@ impl<F: Fs> SnapshotFileReceiver<F> {
         self.output.append(bytes)
     }
 
-    /// Reads the next chunk's content back, if all of it has arrived. The chunk's checksum is verified, but only
-    /// [`SnapshotFileReceiver::publish`] proves that it belongs to the announced snapshot.
+    /// Reads the next chunk back from the file and returns its content, so that the caller can decode the snapshot
+    /// while it arrives. Returns `None` if that chunk has not fully arrived, or if no chunk is left.
+    ///
+    /// The chunk's checksum is verified, but only [`SnapshotFileReceiver::publish`] proves that the chunk belongs to
+    /// the announced snapshot.
     ///
     /// # Errors
     /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`], [`SnapshotError::Unsupported`].
@@ -213,8 +254,8 @@ impl<F: Fs> SnapshotFileReceiver<F> {
         self.check.verify_next_chunk(&self.output.temp, self.output.offset..self.id.length)
     }
 
-    /// The encoded configuration in the header, once [`SnapshotFileReceiver::read_back`] has returned content. Empty if there is
-    /// none.
+    /// Returns the encoded cluster configuration in the header, which is empty if the header has none. The result is
+    /// valid once [`SnapshotFileReceiver::read_back`] has returned content.
     #[doc(hidden)]
     pub fn roster(&self) -> &[u8] {
         &self.check.roster
@@ -229,18 +270,20 @@ impl<F: Fs> SnapshotFileReceiver<F> {
     /// [`SnapshotFileWriter::publish`] does.
     ///
     /// # Errors
-    /// [`SnapshotError::Mismatch`], [`SnapshotError::Damaged`] or [`SnapshotError::Unsupported`] publish nothing;
-    /// [`SnapshotError::Exists`] if a different intact snapshot of the same position exists; the others as for
-    /// [`SnapshotFileWriter::publish`].
+    /// [`SnapshotError::Mismatch`], [`SnapshotError::Damaged`] or [`SnapshotError::Unsupported`] if the verification
+    /// fails, in which case nothing is published. [`SnapshotError::Exists`] if a different intact snapshot of the same
+    /// position exists. The other errors are those of [`SnapshotFileWriter::publish`].
     pub fn publish(mut self) -> Result<SnapshotFileHeader, SnapshotError> {
         self.output.check_usable()?;
         if self.output.offset != self.id.length {
             return Err(self.mismatch_error("fewer bytes than announced"));
         }
+
         let found = self.check.finish(&self.output.temp)?;
         if found.id != self.id {
             return Err(self.mismatch_error("another position or digest"));
         }
+
         self.output.has_roster = !found.roster.is_empty();
         let path = self.output.path.clone();
         let existing = self.output.publish(self.id)?;
@@ -256,20 +299,24 @@ impl<F: Fs> SnapshotFileReceiver<F> {
 struct SnapshotTempFile<F: Fs> {
     fs: F,
     dir: PathBuf,
-    /// Set if `dir` is a log's directory.
+    /// The lock on `dir`, if `dir` is the data directory of an open log.
     guard: Option<DirGuard<F>>,
-    /// The final path.
+    /// The path that the file gets when it is published.
     path: PathBuf,
     temp: F::Temp,
+    /// The number of bytes written so far.
     offset: u64,
-    /// Bytes before this offset are synced. It lags `offset` by at most [`SYNC_INTERVAL_BYTES`], plus one write.
+    /// The number of bytes that have been synced. It lags `offset` by at most [`SYNC_INTERVAL_BYTES`], plus one write.
     synced: u64,
-    /// The file has format version 2, so NODE must be upgraded before it is published.
+    /// Whether the file has format version 2. If so, the format version in the directory's `NODE` file must be raised
+    /// before this file is published.
     has_roster: bool,
+    /// Whether a write or a sync has failed, so that the file's content is unknown.
     failed: bool,
 }
 
 impl<F: Fs> SnapshotTempFile<F> {
+    /// Creates an empty temporary file in `dir` for the snapshot at `position`.
     fn create(fs: F, dir: &Path, position: Position) -> Result<Self, SnapshotError> {
         let path = dir.join(file_name(position));
         let temp =
@@ -278,13 +325,16 @@ impl<F: Fs> SnapshotTempFile<F> {
         Ok(Self { fs, dir, guard: None, path, temp, offset: 0, synced: 0, has_roster: false, failed: false })
     }
 
+    /// Returns an error if an earlier write has failed.
     fn check_usable(&self) -> Result<(), SnapshotError> {
         if self.failed { Err(SnapshotError::Failed { path: self.path.clone() }) } else { Ok(()) }
     }
 
+    /// Writes `bytes` at the end of the file, and syncs the file if enough unsynced bytes have accumulated.
     fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         self.check_usable()?;
-        // Cleared only on full success: a failed write may leave bytes after `offset`.
+
+        // The flag is cleared only on full success, because a failed write may leave bytes after `offset`.
         self.failed = true;
         write_all_at(&self.temp, bytes, self.offset)
             .map_err(|error| SnapshotError::io("write", &self.path, error))?;
@@ -292,6 +342,7 @@ impl<F: Fs> SnapshotTempFile<F> {
         if self.offset - self.synced >= SYNC_INTERVAL_BYTES {
             self.sync()?;
         }
+
         self.failed = false;
         Ok(())
     }
@@ -302,10 +353,12 @@ impl<F: Fs> SnapshotTempFile<F> {
         Ok(())
     }
 
-    /// Syncs the file, renames it and syncs the directory, in this order and nowhere else. Returns the id of the file now in
-    /// place.
+    /// Syncs the file, renames it and syncs the directory, in this order. No other function gives a snapshot its name.
+    ///
+    /// Returns the id of the file that has the name afterwards: `id`, unless an existing snapshot was kept.
     fn publish(mut self, id: SnapshotId) -> Result<SnapshotId, SnapshotError> {
         self.sync()?;
+
         // If the directory was replaced, its files must be neither overwritten nor adopted.
         if let Some(guard) = &self.guard {
             let recognized =
@@ -316,7 +369,9 @@ impl<F: Fs> SnapshotTempFile<F> {
                 source,
             })?;
         }
-        // A leader's snapshot and this node's own may have the same position, and be published by two threads.
+
+        // Two threads may publish a leader's snapshot and this node's own at the same position. The lock keeps one from
+        // replacing the other.
         let _naming = self.guard.as_ref().map(|guard| guard.held.lock_naming());
         let existing = match self.existing_snapshot()? {
             Some(existing) => existing,
@@ -327,6 +382,8 @@ impl<F: Fs> SnapshotTempFile<F> {
                 id
             }
         };
+
+        // Sync even if an existing file was kept, because its name may not be durable yet.
         self.fs.sync_dir(&self.dir).map_err(|source| SnapshotError::Io {
             op: "sync directory",
             path: self.dir.clone(),
@@ -335,7 +392,8 @@ impl<F: Fs> SnapshotTempFile<F> {
         Ok(existing)
     }
 
-    /// The id of an intact snapshot that already has the final name. A damaged one may be replaced.
+    /// Returns the id of an intact snapshot that already has the final name. Returns `None` if there is no such file,
+    /// or if it is damaged or unsupported and so may be replaced.
     fn existing_snapshot(&self) -> Result<Option<SnapshotId>, SnapshotError> {
         match read::verify_file(&self.fs, &self.path) {
             Ok((id, _)) => Ok(Some(id)),

@@ -1,40 +1,60 @@
-//! A block: sorted entries, each a key and a payload. Numbers are little-endian; a *varint* is LEB128.
+//! Encodes and decodes blocks, the units in which a table is read, checked and cached.
+//!
+//! A block is a list of entries, sorted by key. *Data blocks* hold the records. *Index blocks* form a tree above them,
+//! in which each entry points to a child block by a *handle*: the child's location and checksum. A long value is stored
+//! *out of line*, outside its data block, and is found by a handle too. Data blocks and out-of-line values may be
+//! *packed*, which means compressed.
+//!
+//! Numbers are little-endian, and a *varint* is LEB128:
 //!
 //! ```text
 //! block   := entry+ extra offset(4)+ count(4)      the offset of each entry, and that of `extra`
 //! entry   := key length (varint), key, payload
 //! payload := version (varint), 0, value            in a data block
-//!          | version (varint), 1, handle           in a data block, for a value that lies apart
+//!          | version (varint), 1, handle           in a data block, for an out-of-line value
 //!          | handle                                in an index block
 //! handle  := offset (varint), length (varint), CRC-32 (4) of the bytes that it points to,
 //!            and their unpacked length (varint) if they are packed
 //! ```
 //!
-//! `extra` is padding in a data block, and the Bloom filter of all keys below it in an index block of the lowest level. The key of
-//! an index entry is above all keys of the child before, and at most the first key of its own.
+//! In a data block, `extra` is padding. In an index block of the lowest level, `extra` is the Bloom filter of all keys
+//! below that block. The key of an index entry is a *separator*: it is above all keys of the previous child, and at
+//! most the first key of the entry's own child.
+//!
+//! Throughout the table code, a `put` function appends an encoding to a buffer. A `take` function decodes from the
+//! front of a slice and advances the slice, or returns `None` if the bytes are malformed.
 
 use std::ops::Range;
 
 use bytes::Bytes;
 
-/// The most bytes that a handle may point to.
+/// The maximum length of a block or an out-of-line value, in bytes. It bounds the allocation that a handle can cause.
 pub(super) const BLOCK_LENGTH_MAX: usize = 2 << 20;
+
+/// The size of each entry offset, and of the entry count, at the end of a block.
 const ENTRY_OFFSET_BYTES: usize = 4;
-/// With these, one absent key in 120 passes a filter.
+
+/// The size of a Bloom filter. With this size and [`BLOOM_FILTER_PROBES`], one absent key in 120 passes the filter.
 const FILTER_BITS_PER_KEY: usize = 10;
+
+/// The number of bits that each key sets in a Bloom filter.
 const BLOOM_FILTER_PROBES: u32 = 7;
 
-/// Where a block or a long value lies, and its checksum.
+/// The location and the checksum of a block or an out-of-line value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct BlockHandle {
+    /// The position of the stored bytes in the file.
     pub(super) offset: u64,
+    /// The number of stored bytes.
     pub(super) length: u32,
+    /// The CRC-32 of the stored bytes.
     pub(super) crc: u32,
-    /// 0: the bytes are plain.
+    /// The length after decompression, or 0 if the stored bytes are not compressed.
     pub(super) unpacked_length: u32,
 }
 
 impl BlockHandle {
+    /// Appends the encoded handle to `out`.
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.offset);
         put_varint(out, self.length.into());
@@ -44,12 +64,13 @@ impl BlockHandle {
         }
     }
 
-    /// The handle of plain bytes.
+    /// Decodes a handle that has no unpacked length, such as the handle of a root block in the footer.
     pub(super) fn take(bytes: &mut &[u8]) -> Option<Self> {
         let offset = take_varint(bytes)?;
         let length = take_varint(bytes)?;
         let (crc, rest) = bytes.split_first_chunk()?;
         *bytes = rest;
+
         let is_possible = length <= BLOCK_LENGTH_MAX as u64 && offset.checked_add(length).is_some();
         is_possible.then(|| Self {
             offset,
@@ -59,32 +80,37 @@ impl BlockHandle {
         })
     }
 
-    /// The handle at the end of a payload.
+    /// Decodes the handle at the end of an entry. Any bytes after the checksum are the unpacked length.
     fn decode(mut bytes: &[u8]) -> Option<Self> {
         let handle = Self::take(&mut bytes)?;
         if bytes.is_empty() {
             return Some(handle);
         }
+
+        // Reject an impossible length before a buffer is allocated for it.
         let longest =
             (u64::from(handle.length) * super::packing::PACKING_RATIO_MAX).min(BLOCK_LENGTH_MAX as u64);
         let unpacked = take_varint(&mut bytes).filter(|length| *length <= longest)?;
         Some(Self { unpacked_length: unpacked as u32, ..handle })
     }
 
+    /// Returns whether the stored bytes are compressed.
     pub(super) fn is_packed(&self) -> bool {
         self.unpacked_length > 0
     }
 
-    /// The length of the block or the value itself.
+    /// Returns the length of the block or the value after any decompression.
     pub(super) fn content_length(&self) -> usize {
         (if self.is_packed() { self.unpacked_length } else { self.length }) as usize
     }
 
+    /// Returns the file offset just past the stored bytes.
     pub(super) fn end(&self) -> u64 {
         self.offset + u64::from(self.length)
     }
 }
 
+/// Appends `number` as LEB128: seven bits per byte, lowest first, with the top bit set in all but the last byte.
 pub(super) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number as u8 | 0x80);
@@ -93,16 +119,19 @@ pub(super) fn put_varint(out: &mut Vec<u8>, mut number: u64) {
     out.push(number as u8);
 }
 
+/// Appends the length of `key` as a varint, and then `key`.
 pub(super) fn put_key(out: &mut Vec<u8>, key: &[u8]) {
     put_varint(out, key.len() as u64);
     out.extend_from_slice(key);
 }
 
+/// Decodes a key that [`put_key`] has written, and returns a copy of it.
 pub(super) fn take_key(bytes: &mut &[u8]) -> Option<Bytes> {
     let length = usize::try_from(take_varint(bytes)?).ok()?;
     bytes.split_off(..length).map(Bytes::copy_from_slice)
 }
 
+/// Decodes a number that [`put_varint`] has written.
 #[inline]
 pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
@@ -119,12 +148,14 @@ pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 /// The value of an entry in a data block.
 #[derive(Clone, Debug)]
 pub(super) enum BlockValue {
-    /// These bytes of the block.
+    /// The value is this range of the block's bytes.
     Inline(Range<usize>),
+    /// The value is stored outside the block.
     OutOfLine(BlockHandle),
 }
 
 impl BlockValue {
+    /// Returns the uncompressed length of the value, without reading it.
     pub(super) fn length(&self) -> usize {
         match self {
             Self::Inline(range) => range.len(),
@@ -133,46 +164,53 @@ impl BlockValue {
     }
 }
 
-/// A block whose checksum was verified. Its methods return `None` if the bytes are malformed all the same.
+/// A block whose checksum has been verified. Its methods still check the structure, and return `None` if the bytes are
+/// malformed.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TableBlock {
+    /// The whole block, uncompressed.
     pub(super) bytes: Bytes,
-    /// Where it lies in its file.
+    /// The position of the block in its file.
     pub(super) offset: u64,
-    /// At least 1, but for the default.
+    /// The number of entries. It is at least 1, except in a default block.
     pub(super) count: usize,
-    /// Where the offsets begin.
+    /// The position in `bytes` at which the array of entry offsets begins.
     offsets: usize,
 }
 
 impl TableBlock {
+    /// Wraps the bytes of the block at file position `offset`. Returns `None` if the entry count is impossible.
     pub(super) fn new(bytes: Bytes, offset: u64) -> Option<Self> {
         let (rest, count) = bytes.split_last_chunk::<ENTRY_OFFSET_BYTES>()?;
         let count = u32::from_le_bytes(*count) as usize;
         if count == 0 {
             return None;
         }
+
+        // The array has one offset for each entry, and one more for `extra`.
         let offsets = rest.len().checked_sub(count.checked_add(1)?.checked_mul(ENTRY_OFFSET_BYTES)?)?;
         Some(Self { bytes, offset, count, offsets })
     }
 
+    /// Returns the position at which an entry begins. Entry number `count` stands for `extra`.
     #[inline]
     fn entry_start_offset(&self, entry: usize) -> Option<usize> {
         let offset = self.bytes.get(self.offsets + entry * ENTRY_OFFSET_BYTES..)?.first_chunk()?;
         Some(u32::from_le_bytes(*offset) as usize)
     }
 
-    /// The ranges of an entry's key and payload, both within the block.
+    /// Returns the ranges of an entry's key and of its payload. Both ranges lie within the block.
     #[inline]
     pub(super) fn entry(&self, entry: usize) -> Option<(Range<usize>, Range<usize>)> {
         let end = self.entry_start_offset(entry + 1)?;
         let mut rest = self.bytes.get(self.entry_start_offset(entry)?..end)?;
+
         let length = take_varint(&mut rest).filter(|length| *length <= rest.len() as u64)? as usize;
         let key = end - rest.len();
         Some((key..key + length, key + length..end))
     }
 
-    /// The number of entries for whose keys `is_before` holds.
+    /// Returns the number of leading entries whose keys satisfy `is_before`, by binary search.
     pub(super) fn partition_point(&self, is_before: impl Fn(&[u8]) -> bool) -> Option<usize> {
         let mut low = 0;
         let mut high = self.count;
@@ -186,21 +224,24 @@ impl TableBlock {
         Some(low)
     }
 
-    /// The entry of an index block whose child would hold `key`.
+    /// Returns the number of the entry in this index block whose child would hold `key`.
     pub(super) fn child_for(&self, key: &[u8]) -> Option<usize> {
         Some(self.partition_point(|separator| separator <= key)?.saturating_sub(1))
     }
 
-    /// The handle in an entry of an index block. A child lies before its parent.
+    /// Returns the handle in an entry of this index block. The child must precede this block in the file, which rules
+    /// out cycles.
     pub(super) fn child(&self, entry: usize) -> Option<BlockHandle> {
         BlockHandle::decode(&self.bytes[self.entry(entry)?.1]).filter(|child| child.end() <= self.offset)
     }
 
-    /// Decodes a payload of a data block: the version and the value.
+    /// Decodes a payload of this data block into the record's version and its value.
     #[inline]
     pub(super) fn record(&self, payload: Range<usize>) -> Option<(u64, BlockValue)> {
         let mut rest = &self.bytes[payload.clone()];
         let version = take_varint(&mut rest)?;
+
+        // An out-of-line value is written before its block, so its handle must point backwards.
         let value = match rest.split_off_first()? {
             0 => BlockValue::Inline(payload.end - rest.len()..payload.end),
             1 => BlockValue::OutOfLine(BlockHandle::decode(rest).filter(|value| value.end() <= self.offset)?),
@@ -209,7 +250,8 @@ impl TableBlock {
         Some((version, value))
     }
 
-    /// Whether a key with this hash may lie below an index block of the lowest level.
+    /// Returns whether a key with this hash may be stored below this block, which must be an index block of the lowest
+    /// level.
     pub(super) fn bloom_filter_may_contain(&self, hash: u32) -> Option<bool> {
         let filter =
             self.bytes.get(self.entry_start_offset(self.count)?..self.offsets).filter(|it| !it.is_empty())?;
@@ -217,24 +259,27 @@ impl TableBlock {
     }
 }
 
-/// The hash of a key for the filters.
+/// Returns the hash by which `key` is entered in a Bloom filter.
 pub(super) fn bloom_hash(key: &[u8]) -> u32 {
     crc32fast::hash(key)
 }
 
-/// The bytes and bits that stand for a key in a filter of this length.
+/// Yields the bits that stand for a key in a filter of `length` bytes, each as a byte position and a bit mask.
 fn filter_probes(hash: u32, length: usize) -> impl Iterator<Item = (usize, u8)> {
+    // Derive two numbers from the hash, for double hashing. The multipliers are part of the file format.
     let mixed = (u64::from(hash) + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let mixed = (mixed ^ mixed >> 32).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let first = (mixed >> 32) as u32;
     let step = mixed as u32;
+
+    // The multiplication and shift scale each 32-bit probe to the number of bits in the filter.
     (0..BLOOM_FILTER_PROBES).map(move |probe| {
         let bit = (u64::from(first.wrapping_add(step.wrapping_mul(probe))) * (length as u64 * 8)) >> 32;
         (bit as usize / 8, 1 << (bit % 8))
     })
 }
 
-/// The length of the filter for this many keys.
+/// Returns the length in bytes of the Bloom filter for this number of keys.
 pub(super) fn bloom_filter_bytes(keys: usize) -> usize {
     (keys * FILTER_BITS_PER_KEY).div_ceil(8)
 }
@@ -242,26 +287,31 @@ pub(super) fn bloom_filter_bytes(keys: usize) -> usize {
 /// A block that is being filled.
 #[derive(Debug, Default)]
 pub(super) struct BlockBuilder {
+    /// The encoded entries so far.
     entries: Vec<u8>,
+    /// The position of each entry in `entries`.
     offsets: Vec<u32>,
-    /// Its key in the index block above it.
+    /// The key under which this block will be entered in its parent index block.
     pub(super) separator: Vec<u8>,
 }
 
 impl BlockBuilder {
-    /// The most bytes that an entry of a data block adds to its key and its inline value.
+    /// The most bytes that an entry of a data block needs besides its key and its inline value: the key's length (3),
+    /// the version (10), the value's tag (1) and the entry's offset.
     pub(super) const ENTRY_OVERHEAD: usize = 3 + 10 + 1 + ENTRY_OFFSET_BYTES;
 
+    /// Returns the number of entries so far.
     pub(super) fn count(&self) -> usize {
         self.offsets.len()
     }
 
-    /// Its length if it ended now, without `extra`.
+    /// Returns the length that the block would have if it ended now, without `extra`.
     pub(super) fn length(&self) -> usize {
+        // The entry offsets are followed by two more numbers: the offset of `extra`, and the count.
         self.entries.len() + (self.offsets.len() + 2) * ENTRY_OFFSET_BYTES
     }
 
-    /// Begins an entry. The caller appends the payload.
+    /// Starts an entry with `key`, and returns the buffer to which the caller must append the payload.
     pub(super) fn begin_entry(&mut self, key: &[u8]) -> &mut Vec<u8> {
         self.offsets.push(self.entries.len() as u32);
         put_varint(&mut self.entries, key.len() as u64);
@@ -269,19 +319,26 @@ impl BlockBuilder {
         &mut self.entries
     }
 
-    /// Appends the block to `out` and begins the next. `extra` gets this many bytes, with a filter of `hashes` in them.
+    /// Appends the block to `out`, and empties the builder for the next block.
+    ///
+    /// The block gets `extra` bytes after its entries. They hold the Bloom filter of `hashes`, or zeros if there are no
+    /// hashes.
     pub(super) fn finish(&mut self, extra: usize, hashes: &[u32], out: &mut Vec<u8>) {
         out.extend_from_slice(&self.entries);
+
         let filter = out.len();
         out.resize(filter + extra, 0);
         for (byte, bit) in hashes.iter().flat_map(|hash| filter_probes(*hash, extra)) {
             out[filter + byte] |= bit;
         }
+
+        // End with the entry offsets, the offset of `extra`, and the count.
         let count = self.offsets.len() as u32;
         let numbers = self.offsets.drain(..).chain([self.entries.len() as u32, count]);
         for number in numbers {
             out.extend_from_slice(&number.to_le_bytes());
         }
+
         self.entries.clear();
     }
 }

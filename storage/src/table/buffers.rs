@@ -1,44 +1,54 @@
-//! The buffers of evicted blocks, kept for the next ones.
+//! A pool that reuses the buffers of evicted blocks for the next blocks that are read.
 //!
-//! Blocks are read by many threads, and an allocator gives each thread a heap that seldom shrinks. If every block had a new
-//! allocation, each heap would in time grow to the share of the cache that its thread once had, and their sum far beyond the cache.
+//! Many threads read blocks, and the allocator gives each thread a heap that seldom shrinks. If every block had a new
+//! allocation, each heap would grow to the largest part of the block cache that its thread ever filled. Together, the
+//! heaps would take far more memory than the cache's capacity.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
-/// The most spare buffers. An eviction and the next read follow each other closely.
+/// The maximum number of spare buffers. Few are needed, because an eviction and the next read follow each other
+/// closely.
 const POOLED_BUFFERS_MAX: usize = 64;
-/// Buffers are a multiple of this long, so that similar blocks fit into each other's.
+
+/// Buffer lengths are rounded up to a multiple of this many bytes, so that blocks of similar size can reuse each
+/// other's buffers.
 const BUFFER_SIZE_STEP: usize = 256;
-/// The most bytes of all spares.
+
+/// The maximum total size of the spare buffers.
 const BUFFER_POOL_TOTAL_BYTES_MAX: usize = 4 << 20;
 
-/// Spare buffers. Clones share them.
+/// The spare buffers, oldest first. Clones share the pool.
 #[derive(Clone, Default)]
 pub(super) struct BufferPool(Arc<Mutex<Vec<Vec<u8>>>>);
 
-/// A buffer that becomes a spare when it is dropped.
+/// A buffer that returns to its pool when it is dropped.
 pub(super) struct PooledBuffer {
+    /// The allocation, which may be longer than requested.
     bytes: Vec<u8>,
+    /// The requested length. Only this prefix of `bytes` is exposed.
     length: usize,
     spares: BufferPool,
 }
 
 impl BufferPool {
-    /// A buffer of `length` bytes with any content. It takes at most [`allocated_bytes_for`] that length.
+    /// Returns a buffer of `length` bytes with arbitrary content. Its allocation is at most [`allocated_bytes_for`]
+    /// that length.
     pub(super) fn take(&self, length: usize) -> PooledBuffer {
+        // Take the most recent spare that is long enough and wastes little.
         let mut spares = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let fitting =
             spares.iter().rposition(|spare| (length..=allocated_bytes_for(length)).contains(&spare.len()));
         let spare = fitting.map(|at| spares.remove(at));
         drop(spares);
+
         let bytes = spare.unwrap_or_else(|| vec![0; length.next_multiple_of(BUFFER_SIZE_STEP)]);
         PooledBuffer { bytes, length, spares: self.clone() }
     }
 }
 
-/// The most memory of a buffer for this many bytes.
+/// Returns the most memory that a buffer for `length` bytes may occupy. The block cache charges this amount.
 pub(super) fn allocated_bytes_for(length: usize) -> usize {
     length + BUFFER_SIZE_STEP.max(length / 16)
 }
@@ -65,6 +75,8 @@ impl Drop for PooledBuffer {
     fn drop(&mut self) {
         let mut spares = self.spares.0.lock().unwrap_or_else(PoisonError::into_inner);
         spares.push(std::mem::take(&mut self.bytes));
+
+        // Free the oldest spares until the pool is within both limits.
         while spares.len() > POOLED_BUFFERS_MAX
             || spares.iter().map(Vec::len).sum::<usize>() > BUFFER_POOL_TOTAL_BYTES_MAX
         {

@@ -1,5 +1,8 @@
-//! The block cache, which all tables of a directory share. Index blocks have a share of their own: each saves a read for a
-//! thousand keys, and data blocks would push them out.
+//! The block cache, which keeps recently read blocks in memory for all tables of a directory.
+//!
+//! Blocks are cached after they have been checked and decompressed. Index blocks and data blocks have separate caches,
+//! with three quarters and one quarter of the capacity. An index block saves a disk read for about a thousand keys, but
+//! in a common cache the far more numerous data blocks would push it out.
 
 use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,43 +17,58 @@ use super::buffers::{BufferPool, PooledBuffer, allocated_bytes_for};
 use super::lookups::{CacheLookupCounters, CacheLookupCounts};
 use super::page_cache::PageCacheTries;
 
-/// The memory of an entry besides its bytes: its slot, its reference count, and its share of the evicted keys.
+/// The memory that an entry needs besides its bytes: its slot, its reference count, and its part of the cache's history
+/// of evicted keys.
 const CACHE_ENTRY_OVERHEAD_BYTES: u64 = 128;
-/// A longer value is not cached.
+
+/// The length of the longest value that is cached. Longer values are left to the operating system's page cache.
 const CACHED_VALUE_BYTES_MAX: usize = 64 << 10;
-/// The number is fixed, so that the same reads leave the same blocks on every machine.
+
+/// The number of shards of each cache. It does not depend on the processors, so that the same reads leave the same
+/// blocks cached on every machine.
 const CACHE_SHARDS: usize = 4;
-/// The share of the blocks that were used more than once. The rest holds what was read ahead for a batch of writes.
+
+/// The fraction of a cache that is reserved for blocks that were used more than once. The rest holds new blocks, such
+/// as those read ahead for a batch of writes.
 const HOT_CACHE_SHARE: f64 = 0.7;
 
-/// A table's number in this cache, and an offset in it.
+/// Identifies a block by its table's number (see [`BlockCache::next_table_number`]) and its offset in the file.
 type Key = (u64, u64);
+
+/// The cache for one [`BlockKind`].
 type Blocks = Cache<Key, Bytes, LengthWeighter, BuildHasherDefault<KeyHasher>>;
 
-/// What a handle points to.
+/// The kinds of blocks, which are cached and counted separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BlockKind {
     Index,
-    /// A data block, or a value that lies apart.
+    /// A data block, or a long value that is stored outside its data block.
     Data,
 }
 
-/// Recently read blocks, up to a number of bytes. Clones share them. It takes no memory before its first block.
+/// A cache of recently read blocks, limited to a number of bytes. Clones share the cache, which allocates nothing for
+/// blocks until the first block is inserted.
 #[derive(Clone)]
 pub struct BlockCache(Arc<BlockCacheState>);
 
 struct BlockCacheState {
+    /// The limit in bytes for both kinds of blocks together.
     capacity: AtomicU64,
+    /// The number for the next table that is opened.
     tables: AtomicU64,
+    /// The buffers of evicted blocks, kept for reuse.
     buffers: BufferPool,
+    /// Decides whether a miss is looked up in the operating system's page cache.
     page_cache: PageCacheTries,
-    /// Indexed by [`BlockKind`].
+    /// The caches, indexed by [`BlockKind`] and created at the first insert. If they could not be created, the cell
+    /// holds `None` and nothing is cached.
     blocks: OnceLock<Option<[Blocks; 2]>>,
+    /// The counters of hits and misses, created at their first use.
     lookups: OnceLock<Box<CacheLookupCounters>>,
 }
 
 impl BlockCache {
-    /// An empty cache of this many bytes.
+    /// Creates an empty cache that holds up to `capacity` bytes.
     pub fn new(capacity: u64) -> Self {
         Self(Arc::new(BlockCacheState {
             capacity: capacity.into(),
@@ -62,7 +80,7 @@ impl BlockCache {
         }))
     }
 
-    /// Changes the number of bytes, and evicts what no longer fits.
+    /// Changes the capacity in bytes, and evicts the blocks that no longer fit.
     pub fn resize(&self, capacity: u64) {
         if self.0.capacity.swap(capacity, Ordering::Relaxed) != capacity {
             let blocks = self.0.blocks.get().into_iter().flatten().flatten();
@@ -72,10 +90,12 @@ impl BlockCache {
         }
     }
 
-    /// Makes [`DiskWaitPolicy::Cached`](super::DiskWaitPolicy::Cached) try the page cache too, or ends that.
+    /// Sets whether reads with [`DiskWaitPolicy::Cached`](super::DiskWaitPolicy::Cached) also try the operating
+    /// system's page cache.
     pub fn try_page_cache_by_default(&self, is_allowed: bool) {
         let is_default = &self.0.page_cache.is_default;
-        // Readers on other threads share the cache line.
+
+        // Store only on a change, because readers on other threads share the cache line.
         if is_default.load(Ordering::Relaxed) != is_allowed {
             is_default.store(is_allowed, Ordering::Relaxed);
         }
@@ -85,26 +105,28 @@ impl BlockCache {
         &self.0.page_cache
     }
 
-    /// The bytes that it holds.
+    /// Returns the bytes that the cached blocks occupy, including their overhead.
     pub fn bytes(&self) -> u64 {
         self.0.blocks.get().into_iter().flatten().flatten().map(Blocks::weight).sum()
     }
 
-    /// Its hits and misses so far.
+    /// Returns the numbers of hits and misses so far.
     pub fn lookups(&self) -> CacheLookupCounts {
         self.0.lookups.get().map(|lookups| lookups.sum()).unwrap_or_default()
     }
 
-    /// A number for a table that was just opened. A name would not do: a merge may replace a table under its own name.
+    /// Returns a unique number that identifies a newly opened table in this cache. The table's name is not unique,
+    /// because a merge may replace a table under its own name.
     pub(super) fn next_table_number(&self) -> u64 {
         self.0.tables.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A buffer for a block that is about to be read.
+    /// Returns a buffer of `length` bytes for a block that is about to be read.
     pub(super) fn buffer(&self, length: usize) -> PooledBuffer {
         self.0.buffers.take(length)
     }
 
+    /// Looks up a block, and counts a hit if it is cached.
     #[inline]
     pub(super) fn get(&self, kind: BlockKind, key: Key) -> Option<Bytes> {
         let bytes = self.0.blocks.get()?.as_ref()?[kind as usize].get(&key)?;
@@ -112,12 +134,13 @@ impl BlockCache {
         Some(bytes)
     }
 
-    /// Takes a block that was read after a miss. Long values are left to the operating system's cache.
+    /// Counts a miss, and caches the block that was read because of it. Long values are not cached.
     pub(super) fn insert(&self, kind: BlockKind, key: Key, bytes: Bytes) {
         self.0.lookups.get_or_init(Box::default).miss(kind);
         if kind == BlockKind::Data && bytes.len() > CACHED_VALUE_BYTES_MAX {
             return;
         }
+
         let create = || {
             let [index, data] =
                 capacity_by_kind(self.0.capacity.load(Ordering::Relaxed)).map(new_block_cache);
@@ -135,11 +158,12 @@ impl std::fmt::Debug for BlockCache {
     }
 }
 
-/// The bytes for each [`BlockKind`].
+/// Splits `capacity` into the bytes for index blocks and the bytes for data blocks.
 fn capacity_by_kind(capacity: u64) -> [u64; 2] {
     [capacity / 4 * 3, capacity / 4]
 }
 
+/// Creates the cache for one kind of block. Returns `None` if no cache can be built for `capacity` bytes.
 fn new_block_cache(capacity: u64) -> Option<Blocks> {
     let count = usize::try_from(capacity / TABLE_BLOCK_BYTES as u64).ok()?.max(1);
     let mut options = OptionsBuilder::new();
@@ -148,6 +172,7 @@ fn new_block_cache(capacity: u64) -> Option<Blocks> {
         .weight_capacity(capacity)
         .estimated_items_capacity(count)
         .hot_allocation(HOT_CACHE_SHARE);
+
     Some(Cache::with_options(
         options.build().ok()?,
         LengthWeighter,
@@ -156,6 +181,7 @@ fn new_block_cache(capacity: u64) -> Option<Blocks> {
     ))
 }
 
+/// Charges each block with the memory that it occupies.
 #[derive(Clone)]
 struct LengthWeighter;
 
@@ -165,7 +191,8 @@ impl Weighter<Key, Bytes> for LengthWeighter {
     }
 }
 
-/// Has no random seed: the keys are our own, and the simulator repeats its runs.
+/// A fast hasher without a random seed. The keys come from no untrusted source, and the simulator needs repeatable
+/// runs.
 #[derive(Default)]
 struct KeyHasher(u64);
 
@@ -177,6 +204,7 @@ impl Hasher for KeyHasher {
     }
 
     fn write_u64(&mut self, number: u64) {
+        // Multiply by a large odd constant, and fold the halves of the product to mix the high bits into the low bits.
         let product = u128::from(self.0 ^ number ^ 0xBF58_476D_1CE4_E5B9) * 0x9E37_79B9_7F4A_7C15;
         self.0 = product as u64 ^ (product >> 64) as u64;
     }

@@ -1,5 +1,13 @@
-//! The records of one part of a table, in order. A cursor that has read a few blocks in a row reads ahead, and past the cache: a
-//! scan or a merge evicts nothing.
+//! Iterates over the records of one part of a table, in ascending or descending key order.
+//!
+//! A part, such as a table's pairs or their tombstones, is a tree of index blocks with data blocks as its leaves. A
+//! [`TableCursor`] keeps the path from the root to its current data block. At the end of that block, it climbs to the
+//! nearest index block that has another entry, and descends again.
+//!
+//! The first few reads after a seek go through the block cache, which suits short scans. After them, the cursor
+//! bypasses the cache, so that a long scan or a merge evicts nothing. It then also reads ahead, fetching many blocks
+//! with one call into a buffer, its *window*. A cursor that must not wait for the disk returns
+//! [`TableError::NotCached`] at that point instead.
 
 use std::ops::Range;
 
@@ -10,12 +18,13 @@ use super::cache::BlockKind;
 use super::read::Table;
 use super::{DiskWaitPolicy, TABLE_BLOCK_BYTES, TableError, TablePart, TableRecord};
 
-/// The reads after a seek that go through the cache.
+/// The number of data blocks and out-of-line values that are read through the block cache after a seek.
 const CACHED_READS_AFTER_SEEK: u32 = 4;
-/// Each further read fetches more, up to this many bytes.
+
+/// The maximum size of the read-ahead window. The window grows with each read until it reaches this size.
 const READ_AHEAD_BYTES_MAX: usize = 128 << 10;
 
-/// The order of keys.
+/// The order in which a cursor visits keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
     /// The lowest key comes first.
@@ -25,7 +34,7 @@ pub enum Direction {
 }
 
 impl Direction {
-    /// Compares two keys by which comes first.
+    /// Compares two keys in this direction. `Less` means that `one` is visited first.
     #[inline]
     pub fn order(self, one: &[u8], other: &[u8]) -> std::cmp::Ordering {
         match self {
@@ -35,46 +44,54 @@ impl Direction {
     }
 }
 
-/// A position in one part of a table. After an error it is at no defined record.
+/// A position in one part of a table. After an error, the position is undefined.
 #[derive(Debug)]
 pub struct TableCursor {
     table: Table,
     part: TablePart,
     direction: Direction,
+    /// Whether reads may wait for the disk.
     access: DiskWaitPolicy,
     state: TableCursorState,
-    /// The index blocks from the root down, each with the entry that leads to `data`.
+    /// The index blocks from the root down, each with the number of its entry that leads to `data`.
     path: Vec<(TableBlock, usize)>,
+    /// The current data block.
     data: TableBlock,
-    /// The current entry of `data`, and what it holds.
+    /// The number of the current entry in `data`.
     at: usize,
+    /// The range of the current key in the bytes of `data`.
     key: Range<usize>,
+    /// The log index at which the current record was written.
     version: u64,
     value: BlockValue,
-    /// The current value, if it lies apart and was read.
+    /// The current value, if it is stored outside its data block and has been read.
     apart: Option<Bytes>,
-    /// Data blocks and values that were read since the last seek.
+    /// The number of data blocks and out-of-line values that were read since a seek last descended from the root.
     reads: u32,
-    /// Bytes that were read ahead, and their offset. They are not checked yet.
+    /// The bytes that were read ahead, and their offset in the file. Their checksums have not been verified.
     window: (Vec<u8>, u64),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TableCursorState {
-    /// At the first record, whose key the footer has: no block is read until more than that is needed.
+    /// The cursor is at the first record, but has read no block. The table's footer supplies the key, and the block is
+    /// read only when more than the key is needed.
     Unread,
+    /// The cursor is at entry `at` of its data block.
     AtRecord,
+    /// The cursor has passed the last record, or the part is empty.
     Ended,
 }
 
 impl TableCursor {
-    /// A cursor at the first record in this direction.
+    /// Creates a cursor at the first record in `direction`. Reads nothing from the file.
     pub fn new(table: Table, part: TablePart, direction: Direction, access: DiskWaitPolicy) -> Self {
         let state = if table.part_footer(part).is_some() {
             TableCursorState::Unread
         } else {
             TableCursorState::Ended
         };
+
         Self {
             table,
             part,
@@ -93,12 +110,12 @@ impl TableCursor {
         }
     }
 
-    /// The table that it reads.
+    /// Returns the table that this cursor reads.
     pub fn table(&self) -> &Table {
         &self.table
     }
 
-    /// The current key; `None` after the last record.
+    /// Returns the current key, or `None` if the cursor has passed the last record.
     #[inline]
     pub fn key(&self) -> Option<&[u8]> {
         match self.state {
@@ -108,13 +125,13 @@ impl TableCursor {
         }
     }
 
-    /// The first and the last key in this direction.
+    /// Returns the part's first and last key in the cursor's direction, or `None` if the part is empty.
     fn key_range_of(&self) -> Option<(&[u8], &[u8])> {
         let (lowest, highest) = self.table.key_range(self.part)?;
         Some(if self.direction == Direction::Ascending { (lowest, highest) } else { (highest, lowest) })
     }
 
-    /// The version of the current record.
+    /// Returns the version of the current record, which is the log index of its change.
     ///
     /// # Errors
     /// See [`TableError`].
@@ -123,7 +140,7 @@ impl TableCursor {
         self.load_first_record().map(|()| self.version)
     }
 
-    /// The length of the current value, which is known without reading it.
+    /// Returns the length of the current value, without reading a value that is stored outside its block.
     ///
     /// # Errors
     /// See [`TableError`].
@@ -132,7 +149,7 @@ impl TableCursor {
         self.load_first_record().map(|()| self.value.length())
     }
 
-    /// The current record.
+    /// Returns the current record.
     ///
     /// # Errors
     /// See [`TableError`].
@@ -143,6 +160,7 @@ impl TableCursor {
             BlockValue::Inline(range) => &self.data.bytes[range.clone()],
             BlockValue::OutOfLine(_) => self.apart.as_deref().unwrap_or_default(),
         };
+
         Ok(TableRecord {
             part: self.part,
             key: &self.data.bytes[self.key.clone()],
@@ -151,7 +169,7 @@ impl TableCursor {
         })
     }
 
-    /// The current key and value, which share the memory of their block.
+    /// Returns the current key and value without copying them. They keep their whole block in memory.
     ///
     /// # Errors
     /// See [`TableError`].
@@ -179,7 +197,8 @@ impl TableCursor {
         }
     }
 
-    /// Moves forward to `key`, or to the first record after it. A cursor that is there or beyond stays.
+    /// Advances to `key`, or to the first record after it in the cursor's direction. Does nothing if the cursor is
+    /// already there or beyond.
     ///
     /// # Errors
     /// See [`TableError`].
@@ -187,15 +206,21 @@ impl TableCursor {
         if self.key().is_none_or(|current| self.direction.order(current, key).is_ge()) {
             return Ok(());
         }
+
+        // The key lies beyond the part's last record.
         if self.key_range_of().is_some_and(|(_, last)| self.direction.order(last, key).is_lt()) {
             self.state = TableCursorState::Ended;
             return Ok(());
         }
+
+        // A short jump ends within the current data block.
         if self.state == TableCursorState::AtRecord
             && let Some(at) = self.data_block_entry_for(key)?
         {
             return self.move_to_entry(at);
         }
+
+        // Search from the root. If the key lies beyond all entries of the block found, the next block has the record.
         self.reads = 0;
         self.path.clear();
         self.descend(self.table.root(self.part).clone(), Some(key))?;
@@ -205,7 +230,8 @@ impl TableCursor {
         }
     }
 
-    /// The first entry of the data block that does not come before `key`.
+    /// Returns the first entry of the current data block that is at or after `key` in the cursor's direction. Returns
+    /// `None` if all entries come before `key`.
     fn data_block_entry_for(&self, key: &[u8]) -> Result<Option<usize>, TableError> {
         let found = match self.direction {
             Direction::Ascending => {
@@ -218,6 +244,7 @@ impl TableCursor {
         self.table.require_well_formed(&self.data, found)
     }
 
+    /// Returns the entry of `block` that follows entry `at` in the cursor's direction, if there is one.
     #[inline]
     fn next_entry(&self, block: &TableBlock, at: usize) -> Option<usize> {
         match self.direction {
@@ -226,24 +253,30 @@ impl TableCursor {
         }
     }
 
+    /// Returns the entry of `block` that comes first in the cursor's direction.
     fn first_entry_of(&self, block: &TableBlock) -> usize {
         if self.direction == Direction::Ascending { 0 } else { block.count - 1 }
     }
 
+    /// Reads the block of the first record, if the cursor has not read any block yet.
     #[inline]
     fn load_first_record(&mut self) -> Result<(), TableError> {
         if self.state != TableCursorState::Unread {
             return Ok(());
         }
+
         self.path.clear();
         self.descend(self.table.root(self.part).clone(), None)?;
         self.move_to_entry(self.first_entry_of(&self.data))?;
+
+        // The caller may already have seen the footer's key, so the block must agree with it.
         match self.key() == self.key_range_of().map(|(first, _)| first) {
             true => Ok(()),
             false => Err(self.table.damaged(self.data.offset, "the footer names another key")),
         }
     }
 
+    /// Makes the current value available, reading it if it is stored outside its block.
     #[inline]
     fn read_value(&mut self) -> Result<(), TableError> {
         self.load_first_record()?;
@@ -253,23 +286,30 @@ impl TableCursor {
         Ok(())
     }
 
+    /// Decodes entry `at` of the current data block, and makes it the current record.
     #[inline]
     fn move_to_entry(&mut self, at: usize) -> Result<(), TableError> {
         let entry = self.data.entry(at).and_then(|(key, payload)| Some((key, self.data.record(payload)?)));
         (self.key, (self.version, self.value)) = self.table.require_well_formed(&self.data, entry)?;
+
         self.state = TableCursorState::AtRecord;
         self.at = at;
         self.apart = None;
         Ok(())
     }
 
+    /// Moves to the first record of the next data block, or ends the cursor if there is no such block.
     fn next_block(&mut self) -> Result<(), TableError> {
         self.state = TableCursorState::Ended;
         let before = self.data.offset;
+
+        // Climb to the nearest index block that has another child.
         while let Some((index, at)) = self.path.pop() {
             if let Some(next) = self.next_entry(&index, at) {
                 self.descend_through(index, next, None)?;
-                // Blocks lie in key order, so no file can lead a cursor through one of them twice.
+
+                // Data blocks are stored in key order. Enforcing that keeps a malformed file from leading the cursor
+                // through a block twice.
                 if self.data.offset == before
                     || (self.data.offset > before) != (self.direction == Direction::Ascending)
                 {
@@ -281,7 +321,8 @@ impl TableCursor {
         Ok(())
     }
 
-    /// Goes from an index block down to the data block that would hold `key`, or to its first one.
+    /// Descends from `index` to the data block that would hold `key`. Without a key, descends to the first data block
+    /// in the cursor's direction.
     fn descend(&mut self, index: TableBlock, key: Option<&[u8]>) -> Result<(), TableError> {
         let at = match key {
             Some(key) => self.table.require_well_formed(&index, index.child_for(key))?,
@@ -290,6 +331,7 @@ impl TableCursor {
         self.descend_through(index, at, key)
     }
 
+    /// Follows entry `at` of `index`, and continues down as [`descend`](Self::descend) does.
     fn descend_through(
         &mut self,
         index: TableBlock,
@@ -298,18 +340,22 @@ impl TableCursor {
     ) -> Result<(), TableError> {
         let handle = self.table.require_well_formed(&index, index.child(at))?;
         self.path.push((index, at));
+
         let is_index = self.table.part_footer(self.part).is_some_and(|part| self.path.len() < part.levels);
         let bytes = self.fetch(if is_index { BlockKind::Index } else { BlockKind::Data }, handle)?;
         let block = self.table.block_of(bytes, handle)?;
         if is_index {
             return self.descend(block, key);
         }
+
+        // The old key and value are ranges of the previous block, and may be out of bounds in this one.
         self.data = block;
         self.key = 0..0;
         self.value = BlockValue::Inline(0..0);
         Ok(())
     }
 
+    /// Returns the checked content that `handle` points to, from the cache, the window or the file.
     fn fetch(&mut self, kind: BlockKind, handle: BlockHandle) -> Result<Bytes, TableError> {
         self.reads = self.reads.saturating_add((kind == BlockKind::Data).into());
         match (self.access, kind) {
@@ -320,14 +366,15 @@ impl TableCursor {
                 Err(TableError::NotCached)
             }
             (DiskWaitPolicy::Blocking, BlockKind::Index) => self.table.read_bypassing_cache(handle),
-            // Only a read of the block alone tells whether it is the block that is damaged.
+            // If the window fails, read the block alone. Only that read tells whether this block is the damaged one.
             (DiskWaitPolicy::Blocking, BlockKind::Data) => {
                 self.read_ahead(handle).map_or_else(|| self.table.read_bypassing_cache(handle), Ok)
             }
         }
     }
 
-    /// The checked bytes of a handle from the window, which is moved there if necessary.
+    /// Returns the checked content that `handle` points to, from the window. Moves the window there if necessary.
+    /// Returns `None` if the content is too long for the window, cannot be read, or is damaged.
     fn read_ahead(&mut self, handle: BlockHandle) -> Option<Bytes> {
         let (window, start) = &mut self.window;
         if handle.offset < *start || handle.end() > *start + window.len() as u64 {
@@ -336,6 +383,8 @@ impl TableCursor {
             if u64::from(handle.length) > length / 2 {
                 return None;
             }
+
+            // Place the window so that it extends in the direction of the scan.
             *start = match self.direction {
                 Direction::Ascending => handle.offset,
                 Direction::Descending => handle.end().saturating_sub(length),
@@ -345,6 +394,7 @@ impl TableCursor {
                 window.clear();
             }
         }
+
         let bytes = window.get((handle.offset - *start) as usize..)?.get(..handle.length as usize)?;
         self.table.checked_content(bytes, handle)
     }

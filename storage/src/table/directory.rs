@@ -1,12 +1,22 @@
-//! The tables of one data directory. With these rules a crash at any point leaves a cover of the snapshot that the log records:
+//! Manages the tables of one data directory: opens, creates, merges and unlinks them in an order that survives crashes.
 //!
-//! 1. A table is synced and renamed, and the directory is synced, before a snapshot that needs it is written.
-//! 2. A merge takes only tables up to the *recorded* snapshot: the one whose record in the log is durable. Its result would
-//!    otherwise replace tables that the recorded snapshot needs by one that ends too late for it.
-//! 3. A table is unlinked only after a directory sync that followed the renaming of what replaces it.
-//! 4. A start ignores the tables above the recorded snapshot, and unlinks them once it has opened the others.
-//! 5. After a failed directory sync a name may be visible and never reach the disk, whatever later syncs report. So nothing is
-//!    unlinked or published from then on, and a start prefers the inputs of a merge to its result while all of them are there.
+//! Two terms recur here. The *recorded* snapshot is the latest snapshot whose record in the write-ahead log is durable,
+//! and so the one from which the node would restart. A *cover* of a snapshot is a set of tables whose ranges of log
+//! indexes reach from 0 to the snapshot's index without a gap.
+//!
+//! There is no manifest. Instead, these rules ensure that a crash at any point leaves a cover of the recorded snapshot:
+//!
+//! 1. A table is synced and renamed, and the directory is synced, before a snapshot that needs the table is written.
+//! 2. A merge takes only tables that end at or below the recorded snapshot. Otherwise its result would end too late to
+//!    be part of that snapshot's cover, and could not replace its inputs.
+//! 3. A table is unlinked only after its replacement has been renamed into place and the directory has been synced.
+//! 4. A start ignores the tables above the recorded snapshot, and unlinks them once it has opened the cover.
+//! 5. After a failed directory sync, a name may be visible and yet never reach the disk, whatever later syncs report.
+//!    So nothing is unlinked or published from then on, and a start prefers the inputs of a merge to its result as long
+//!    as all inputs exist.
+//!
+//! A directory with a [`DirGuard`] also *holds* its tables: it keeps their files open, so that it can write a table
+//! again if another program deletes it.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -28,24 +38,30 @@ use crate::snapshot::{OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, SnapshotError};
 use crate::types::DiskId;
 use crate::wal::DirGuard;
 
-/// Opens, creates, merges and unlinks tables. Clones may work on different threads.
+/// Opens, creates, merges and unlinks the tables of one data directory. Clones share their state, and may work on
+/// different threads.
 #[derive(Clone)]
 pub struct TableDir<F: Fs> {
     pub(super) fs: F,
     pub(super) path: PathBuf,
+    /// The id of the data directory. Every table stores it, so that a table from another directory is detected.
     pub(super) disk: DiskId,
     pub(super) cache: BlockCache,
+    /// The key ranges of these tables that scans may skip, because their records were removed.
     pub(super) hints: ScanSkipHints,
+    /// The target size of the blocks in new tables.
     pub(super) block_bytes: usize,
+    /// The lock on the data directory, and its held files. `None` unless set by [`guarded`](Self::guarded).
     guard: Option<DirGuard<F>>,
-    /// The bytes of all tables that are open or being written.
+    /// The total size in bytes of all tables that are open or being written.
     used: Arc<AtomicU64>,
-    /// Locked during each directory sync, so that none succeeds beside one that fails.
+    /// Whether a directory sync has failed for good (rule 5). The mutex is held during each sync, so that no sync can
+    /// report success while another one fails.
     has_sync_failed: Arc<Mutex<bool>>,
 }
 
 impl<F: Fs> TableDir<F> {
-    /// The tables in `path`, a directory whose id is `disk`. Touches nothing.
+    /// Creates a handle for the tables in `path`, a data directory whose id is `disk`. Does not access the disk.
     pub fn new(fs: F, path: &Path, disk: DiskId, cache: BlockCache) -> Self {
         Self {
             fs,
@@ -60,36 +76,41 @@ impl<F: Fs> TableDir<F> {
         }
     }
 
-    /// Changes the directory only while it is the one that `guard` has locked, and keeps older releases out of it.
+    /// Attaches the directory's lock. The directory is then changed only while it is still the one that `guard` has
+    /// locked. Its format version is also raised before a table is published, which keeps older releases from opening
+    /// it.
     #[must_use]
     pub fn guarded(self, guard: DirGuard<F>) -> Self {
         Self { guard: Some(guard), ..self }
     }
 
-    /// Writes blocks of another size than [`TABLE_BLOCK_BYTES`]. Small ones give a few keys a deep index.
+    /// Sets the target size of new blocks, instead of [`TABLE_BLOCK_BYTES`]. Small blocks give even a few keys a deep
+    /// index, which is useful in tests.
     #[must_use]
     pub fn with_block_bytes(self, bytes: usize) -> Self {
         Self { block_bytes: bytes.clamp(16, 16 * TABLE_BLOCK_BYTES), ..self }
     }
 
-    /// The cache of the tables that it opens.
+    /// Returns the block cache that the tables of this directory share.
     pub fn cache(&self) -> &BlockCache {
         &self.cache
     }
 
-    /// The bytes that tables can have here: what is free, and what they take now. `None`: not known.
+    /// Returns the disk capacity for tables: the free bytes plus the bytes that tables occupy. Returns `None` if the
+    /// free space cannot be measured.
     pub fn capacity_bytes_for_tables(&self) -> Option<u64> {
+        // Tables may grow or be closed during the measurement, so take the larger of the usage before and after it.
         let before = self.used.load(Ordering::Relaxed);
         let free = self.fs.available_space(&self.path).ok()?;
         Some(free.saturating_add(before.max(self.used.load(Ordering::Relaxed))))
     }
 
-    /// See [`disk_capacity`](crate::disk_capacity).
+    /// Returns the disk capacity for the whole data directory. See [`disk_capacity`](crate::disk_capacity).
     pub fn capacity_bytes(&self) -> Option<u64> {
         crate::disk_capacity(&self.fs, &self.path)
     }
 
-    /// The names of all tables.
+    /// Returns the names of all tables, sorted.
     ///
     /// # Errors
     /// The directory cannot be listed.
@@ -101,7 +122,8 @@ impl<F: Fs> TableDir<F> {
         self.fs.list(&self.path).map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, &self.path, error))
     }
 
-    /// The tables among these files, and those that are held: a listing may skip a table while a merge replaces it.
+    /// Returns the sorted names of the tables among the `listed` files, together with the held tables. A listing alone
+    /// may skip a table while a merge replaces it.
     pub(crate) fn with_held_tables(&self, listed: Vec<String>) -> Vec<TableName> {
         let held = self.guard.iter().flat_map(|guard| guard.held.names());
         let names: BTreeSet<_> =
@@ -109,20 +131,22 @@ impl<F: Fs> TableDir<F> {
         names.into_iter().collect()
     }
 
-    /// Keeps the table's file open until this directory unlinks it, so that it can be written again if another program does.
+    /// Keeps the table's file open until this directory unlinks it, so that the file can be written again if another
+    /// program deletes it.
     pub(super) fn hold(&self, table: &Table) {
         if let Some(guard) = &self.guard {
             guard.held.hold(table.name().to_string(), Arc::new(table.open_file()));
         }
     }
 
-    /// Writes the held files again that another program has deleted.
+    /// Restores the held files that another program has deleted.
     fn rewrite_missing_files(&self) -> Result<(), SnapshotError> {
         let Some(guard) = &self.guard else { return Ok(()) };
         let lost = guard.held.lost_names(&self.fs, &self.path);
         if lost.is_empty() {
             return Ok(());
         }
+
         let rewritten =
             guard.check_same_directory().and_then(|()| guard.held.rewrite(&self.fs, &self.path, &lost));
         rewritten.map_err(|failed| match failed.lacks_space() {
@@ -131,7 +155,7 @@ impl<F: Fs> TableDir<F> {
         })
     }
 
-    /// The index up to which the tables leave no gap.
+    /// Returns the highest log index up to which the tables reach from 0 without a gap.
     ///
     /// # Errors
     /// The directory cannot be listed.
@@ -139,30 +163,32 @@ impl<F: Fs> TableDir<F> {
         Ok(tables_covering_index(&self.list()?, u64::MAX).map_or_else(|gap| gap.after, |_| u64::MAX))
     }
 
-    /// Opens one table.
+    /// Opens the table with this name.
     ///
     /// # Errors
-    /// It is missing, of another name or directory, or [`Table::open`] fails.
+    /// The file is missing, holds another table, or belongs to another directory, or [`Table::open`] fails.
     pub fn open(&self, name: TableName) -> Result<Table, SnapshotError> {
         self.open_file(name).and_then(|file| self.open_table_checking_identity(file, name))
     }
 
-    /// Opens the tables of the snapshot at `index`, oldest first. Changes nothing.
+    /// Opens the tables that cover the snapshot at `index`, oldest first. Changes nothing on the disk.
     ///
     /// # Errors
-    /// [`SnapshotError::Missing`] names a gap between them. Otherwise as [`open`](Self::open).
+    /// [`SnapshotError::Missing`] names a gap between the tables. The other errors are those of [`open`](Self::open).
     pub fn open_snapshot_tables(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
         self.cover(&self.list()?, index)?.into_iter().map(|name| self.open(name)).collect()
     }
 
-    /// As [`open_snapshot_tables`](Self::open_snapshot_tables), with a [placeholder](Self::placeholder) for each gap, and for each
-    /// table that is too damaged to be opened.
+    /// Like [`open_snapshot_tables`](Self::open_snapshot_tables), but substitutes a [placeholder](Self::placeholder)
+    /// for each gap, and for each table that is too damaged to be opened.
     ///
     /// # Errors
-    /// A call has failed, or a table is of a later format.
+    /// A file system call has failed, or a table has a later format.
     pub fn open_tables_or_placeholders(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
-        /// More than any table has.
+        /// The size that a placeholder reports. The true size is unknown, so this exceeds that of any real table.
         const RECORD_BYTES: u64 = 1 << 50;
+
+        // Add the name of each gap until the cover is complete. Opening such a name fails with `Missing`.
         let mut names = self.list()?;
         let cover = loop {
             match tables_covering_index(&names, index) {
@@ -170,6 +196,7 @@ impl<F: Fs> TableDir<F> {
                 Err(gap) => names.push(gap),
             }
         };
+
         let open = |name| match self.open(name) {
             Err(
                 SnapshotError::Missing { .. }
@@ -181,17 +208,20 @@ impl<F: Fs> TableDir<F> {
         cover.into_iter().map(open).collect()
     }
 
-    /// For a start: opens the tables of the recorded snapshot at `index`, and then unlinks all others. With `index` 0 the map has
-    /// no tables.
+    /// Prepares the directory when a node starts: opens the cover of the recorded snapshot at `index`, oldest table
+    /// first, and then unlinks all other tables. An `index` of 0 means that the map has no tables.
     ///
     /// # Errors
-    /// As [`open_snapshot_tables`](Self::open_snapshot_tables), and then nothing was unlinked. Or a call has failed.
+    /// The errors of [`open_snapshot_tables`](Self::open_snapshot_tables), after which nothing was unlinked, or a
+    /// failed file system call.
     pub fn recover(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
+        // Prefer the inputs of a merge to its result, whose name may not be durable (rule 5).
         let names = self.list()?;
         let needed = self.cover(&without_merge_results(&names), index)?;
+
         let open = |name: &TableName| {
             let file = self.open_file(*name)?;
-            // A copy of the directory may not be durable yet.
+            // The directory may be a fresh copy, whose files are not durable yet.
             file.sync_data().map_err(|error| SnapshotError::io("sync", &self.path_of(*name), error))?;
             self.open_table_checking_identity(file, *name)
         };
@@ -199,12 +229,14 @@ impl<F: Fs> TableDir<F> {
         for table in tables.iter() {
             self.hold(table);
         }
+
         self.hints.retain_tables(|name| needed.contains(&name));
         self.unlink(names.into_iter().filter(|name| !needed.contains(name)).collect())?;
         Ok(tables)
     }
 
-    /// Begins a table of what this node has applied. See [`Table::tombstone_horizon`].
+    /// Starts a new table for changes that this node has applied. Tombstones up to the log index `horizon` may be left
+    /// out: see [`Table::tombstone_horizon`].
     ///
     /// # Errors
     /// [`SnapshotError::NoSpace`], [`SnapshotError::Io`].
@@ -212,11 +244,12 @@ impl<F: Fs> TableDir<F> {
         TableWriter::create(self.clone(), name, horizon)
     }
 
-    /// Begins a table of another member's [`MergedTableView`], or of a whole map. This directory's own tables reach up to
-    /// `recorded`.
+    /// Starts a new table for records from elsewhere: another member's [`MergedTableView`], or a whole map. `recorded`
+    /// is the log index that this directory's own tables reach.
     ///
     /// # Errors
-    /// [`SnapshotError::Mismatch`] if the table would leave a gap. Otherwise as [`create`](Self::create).
+    /// [`SnapshotError::Mismatch`] if the table would leave a gap. The other errors are those of
+    /// [`create`](Self::create).
     pub fn create_writer_for_received_table(
         &self,
         name: TableName,
@@ -226,11 +259,16 @@ impl<F: Fs> TableDir<F> {
             let what = "the changes begin above this node's tables";
             return Err(SnapshotError::Mismatch { path: self.path_of(name), what });
         }
+
+        // A whole map arrives without tombstones, so its horizon is its end. A table of changes has them all.
         self.create(name, if name.after == 0 { name.through } else { 0 })
     }
 
-    /// Merges those of these consecutive tables that end at or below `recorded`, the index of the recorded snapshot. The inputs
-    /// stay until [`unlink_obsolete`](Self::unlink_obsolete). `None`: there is none, or the merge was cancelled.
+    /// Merges consecutive `tables`, given oldest first, into a new table. Tables that end above `recorded`, the index
+    /// of the recorded snapshot, are left out. The inputs stay on the disk until
+    /// [`unlink_obsolete`](Self::unlink_obsolete) removes them.
+    ///
+    /// Returns `None` if there is no table to merge, or if the merge was cancelled.
     ///
     /// # Errors
     /// An input cannot be read, or the result cannot be written.
@@ -243,28 +281,36 @@ impl<F: Fs> TableDir<F> {
     ) -> Result<Option<Table>, SnapshotError> {
         let inputs = &tables[..tables.partition_point(|table| table.name().through <= recorded)];
         let Some(changes) = MergedTableView::merged(inputs, tombstones) else { return Ok(None) };
+
         let mut writer = self.create(changes.name(), changes.tombstone_horizon())?;
         writer.set_format(inputs.iter().map(Table::format).max().unwrap_or_default());
         writer.set_expiry_floor(inputs.last().and_then(Table::expiry_floor).cloned());
+
         let is_complete = changes.for_each(is_cancelled, |record| Ok(writer.add(record)?))?;
         is_complete.then(|| writer.publish()).transpose()
     }
 
-    /// Unlinks the tables that end at or below `recorded`, the index of the recorded snapshot, and that it does not need. A
-    /// snapshot that holds all pairs itself needs none. `false`: some are left, for lack of space.
+    /// Unlinks the tables that end at or below `recorded`, the index of the recorded snapshot, and that are not part of
+    /// its cover. `needs_tables` is `false` if the snapshot holds all pairs in its own file, and so has no cover.
+    ///
+    /// Returns `false` if lack of space has left some of these tables for a later call.
     ///
     /// # Errors
-    /// [`SnapshotError::Missing`] if a needed table is gone, and then nothing was unlinked. Or a call has failed.
+    /// [`SnapshotError::Missing`] if a needed table is gone, after which nothing was unlinked, or a failed file system
+    /// call.
     pub fn unlink_obsolete(&self, recorded: u64, needs_tables: bool) -> Result<bool, SnapshotError> {
         let listed = self.list_files()?;
         self.rewrite_missing_files()?;
         let names = self.with_held_tables(listed);
+
+        // If the snapshot has all its tables, a marker for dropped tables is out of date.
         let needed = if needs_tables { self.cover(&names, recorded)? } else { Vec::new() };
         self.remove_dropped_marker();
         self.unlink_all_but(&needed, names, recorded)
     }
 
-    /// Unlinks those of `names` that end at or below `recorded`, and are not `needed`. Returns whether they are gone.
+    /// Unlinks the tables in `names` that end at or below `recorded` and are not `needed`. Returns whether all of them
+    /// are gone.
     pub(super) fn unlink_all_but(
         &self,
         needed: &[TableName],
@@ -277,11 +323,15 @@ impl<F: Fs> TableDir<F> {
         Ok(obsolete.is_empty() || self.list()?.iter().all(|name| !obsolete.contains(name)))
     }
 
-    /// The names must have been listed before this call: another thread may have renamed a table, and not synced that yet.
+    /// Syncs the directory, and then unlinks these tables (rule 3).
+    ///
+    /// The caller must have chosen `names` from a listing made before this call. Another thread may have renamed a
+    /// replacement into place without syncing it yet, and only a sync after the listing is sure to cover that rename.
     fn unlink(&self, names: Vec<TableName>) -> Result<(), SnapshotError> {
         if names.is_empty() {
             return Ok(());
         }
+
         if let Some(guard) = &self.guard {
             guard.check_same_directory().map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io {
                 op,
@@ -290,14 +340,17 @@ impl<F: Fs> TableDir<F> {
             })?;
         }
         self.sync()?;
+
+        // Release the files first, or they would be written again as if another program had deleted them.
         if let Some(guard) = &self.guard {
             guard.held.release(|held| TableName::parse(held).is_some_and(|held| names.contains(&held)));
         }
         self.hints.retain_tables(|name| !names.contains(&name));
+
         for path in names.into_iter().map(|name| self.path_of(name)) {
             sometimes!("a table was unlinked");
             match self.fs.remove(&path).map_err(|error| SnapshotError::io("unlink", &path, error)) {
-                // Some file systems need space to unlink. A later call tries again.
+                // Some file systems need free space to unlink a file. A later call tries again.
                 Ok(()) | Err(SnapshotError::NoSpace { .. }) => {}
                 Err(SnapshotError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
@@ -306,36 +359,41 @@ impl<F: Fs> TableDir<F> {
         Ok(())
     }
 
-    /// Gives a synced file its name, durably.
+    /// Renames the synced file `temp` to `path`, and syncs the directory. `format` is the table format that the file
+    /// needs its readers to know.
     pub(super) fn persist(
         &self,
         temp: F::Temp,
         path: &Path,
         format: TableFormat,
     ) -> Result<F::File, SnapshotError> {
+        // Raise the directory's format first, so that no release that cannot read the file opens the directory.
         let format = match format {
             TableFormat::First => DataDirFormat::Fourth,
             TableFormat::Second => DataDirFormat::Fifth,
         };
         self.guard.as_ref().map_or(Ok(()), |guard| guard.upgrade_directory_format(format))?;
+
         let renamed = self.fs.persist(temp, path);
         let file = renamed.map_err(|error| SnapshotError::io("rename a temporary file to", path, error))?;
         self.sync().map(|()| file)
     }
 
-    /// Makes the names of all tables durable.
+    /// Syncs the directory, which makes the names of all tables durable.
     ///
     /// # Errors
-    /// [`SnapshotError::Io`]. If that is final, so is the result of every later call.
+    /// [`SnapshotError::Io`]. If the error is [final](SnapshotError::is_final), every later call fails too.
     pub fn sync(&self) -> Result<(), SnapshotError> {
         let failed = |source| SnapshotError::Io { op: "sync directory", path: self.path.clone(), source };
         let mut has_failed = self.has_sync_failed.lock().unwrap_or_else(PoisonError::into_inner);
         if *has_failed {
             return Err(failed(std::io::Error::other("an earlier sync of it has failed")));
         }
+
         self.fs.sync_dir(&self.path).map_err(failed).inspect_err(|error| *has_failed = error.is_final())
     }
 
+    /// Selects the cover of the snapshot at `index` from `names`, oldest first. Reports a gap as a missing file.
     fn cover(&self, names: &[TableName], index: u64) -> Result<Vec<TableName>, SnapshotError> {
         tables_covering_index(names, index).map_err(|gap| SnapshotError::Missing { path: self.path_of(gap) })
     }
@@ -348,6 +406,7 @@ impl<F: Fs> TableDir<F> {
         })
     }
 
+    /// Opens `file` as a table, and checks that its footer agrees with `name` and with this directory's id.
     fn open_table_checking_identity(&self, file: F::File, name: TableName) -> Result<Table, SnapshotError> {
         let path = self.path_of(name);
         match Table::open_in_dir(file, &path, &self.cache, &self.hints, Some(self.new_disk_usage_tracker()))?
@@ -366,22 +425,27 @@ impl<F: Fs> TableDir<F> {
         self.path.join(name.to_string())
     }
 
+    /// Returns a tracker that counts one file, initially empty, towards the bytes that tables occupy.
     pub(super) fn new_disk_usage_tracker(&self) -> DiskShare {
         DiskShare { total: self.used.clone(), bytes: 0 }
     }
 }
 
-/// One file's share of the bytes that a directory's tables take, until it is dropped.
+/// Counts the size of one file towards the bytes that a directory's tables occupy, until this value is dropped.
 pub(super) struct DiskShare {
+    /// The bytes of all tables of the directory.
     total: Arc<AtomicU64>,
+    /// The bytes that this file has added to `total`.
     bytes: u64,
 }
 
 impl DiskShare {
+    /// Returns the bytes of all tables of the directory that are open or being written.
     pub(super) fn total(&self) -> u64 {
         self.total.load(Ordering::Relaxed)
     }
 
+    /// Records that the file is now `bytes` long. A size below the recorded one is ignored.
     pub(super) fn grow_to(&mut self, bytes: u64) {
         let more = bytes.saturating_sub(self.bytes);
         self.total.fetch_add(more, Ordering::Relaxed);

@@ -1,5 +1,9 @@
-//! The `DROPPED` marker: a member has unlinked tables that its recorded snapshot needs, to make room for its leader's map. Their
-//! absence is then no damage, and the log and the vote stay in use. The file is empty, so that it fits on a full disk.
+//! Lets a member with a full disk give up its tables, to free space for a copy of its leader's map.
+//!
+//! Normally, a missing table that the log's recorded snapshot needs means that the directory is damaged. A member that
+//! drops its tables on purpose therefore first creates the marker file `DROPPED`. With the marker, a start accepts the
+//! missing tables, and the member keeps its log and its vote while it waits for the leader's map. The marker is empty,
+//! so that it fits on a full disk.
 
 use super::directory::TableDir;
 use super::name::TableName;
@@ -7,37 +11,43 @@ use super::read::Table;
 use crate::fs::{File, Fs};
 use crate::snapshot::SnapshotError;
 
+/// The name of the marker file.
 pub(crate) const NAME: &str = "DROPPED";
 
 impl<F: Fs> TableDir<F> {
-    /// Marks the directory, and unlinks the tables that end at or below `recorded`. `false`: some of that is left, for lack of space.
+    /// Creates the marker, and unlinks the tables that end at or below `recorded`, the index of the snapshot that the
+    /// log records. Returns `false` if lack of space has left some of this work for a later call.
     ///
     /// # Errors
-    /// A call has failed.
+    /// A file system call has failed.
     pub fn drop_tables(&self, recorded: u64) -> Result<bool, SnapshotError> {
         let is_marked = match self.write_dropped_marker() {
             Ok(()) => true,
-            // Even an empty file may need the space of the tables.
+            // Even an empty file may fit only after the tables are unlinked.
             Err(SnapshotError::NoSpace { .. }) => false,
             Err(error) => return Err(error),
         };
+
         Ok(self.unlink_all_but(&[], self.list()?, recorded)? && is_marked)
     }
 
-    /// Whether missing tables may have been [dropped](Self::drop_tables).
+    /// Returns whether the marker exists, so that missing tables may have been [dropped](Self::drop_tables).
     pub fn has_dropped_tables(&self) -> bool {
         self.fs.open(&self.path.join(NAME), false).is_ok()
     }
 
-    /// What stands in for tables that are gone, whose pairs have `record_bytes`.
+    /// Returns a stand-in for missing tables, on which lookups fail. `record_bytes` is the size that it reports for its
+    /// pairs.
     pub fn placeholder(&self, name: TableName, record_bytes: u64) -> Table {
         Table::placeholder(&self.path_of(name), name, self.disk, record_bytes, &self.cache)
     }
 
+    /// Creates the marker durably, unless it exists.
     fn write_dropped_marker(&self) -> Result<(), SnapshotError> {
         if self.has_dropped_tables() {
             return Ok(());
         }
+
         let path = self.path.join(NAME);
         let failed = |error| SnapshotError::io("create", &path, error);
         let temp = self.fs.temp(&self.path).map_err(failed)?;
@@ -45,7 +55,8 @@ impl<F: Fs> TableDir<F> {
         self.persist(temp, &path, super::TableFormat::First).map(drop)
     }
 
-    /// The recorded snapshot has all that it needs. If this fails, a later call tries again.
+    /// Removes the marker. Call this once the recorded snapshot has all its tables again. A failure is ignored, because
+    /// a later call tries again.
     pub(super) fn remove_dropped_marker(&self) {
         if self.has_dropped_tables() {
             let _ = self.fs.remove(&self.path.join(NAME));

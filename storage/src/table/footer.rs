@@ -1,4 +1,9 @@
-//! The ends of a table. Every other byte is covered by the checksum in the handle that points to it.
+//! Encodes and checks the two ends of a table's file: the magic at its start, and the footer at its end.
+//!
+//! The footer is read when a table is opened. It identifies the table and describes each of its *parts*, the separately
+//! indexed sets of records or tombstones. For each part it holds the *handle* (location and checksum) of the root index
+//! block. Every byte between the magic and the footer is covered by the checksum in the handle that points to it. Three
+//! numbers, the *trailer*, follow the footer:
 //!
 //! ```text
 //! table  := "RAFTTBL\x01" (block | value)* footer length(4) version(4) crc(4)      the CRC-32 covers footer, length and version
@@ -10,7 +15,7 @@
 //!         | records, bytes of keys and values, index levels (varints), handle of the root, first key, last key
 //! ```
 //!
-//! Keys are a varint length and the bytes.
+//! A key is stored as its length (varint) and its bytes. [`TableFooter`] explains the fields.
 
 use std::path::Path;
 
@@ -26,60 +31,76 @@ use crate::media;
 use crate::snapshot::SnapshotError;
 use crate::types::DiskId;
 
+/// The first bytes of every table.
 pub(super) const TABLE_MAGIC: [u8; 8] = *b"RAFTTBL\x01";
+
+/// The size of the trailer: the footer's length, the format version and the checksum, at 4 bytes each.
 const TABLE_TRAILER_BYTES: usize = 12;
-/// Room for thirteen keys of the greatest length, the hints, and what later versions may add.
+
+/// The maximum size of a footer. It fits thirteen keys of the greatest length (two for each part, and the floor), the
+/// hints, and fields that later versions may add.
 const FOOTER_BYTES_MAX: usize = 2 << 20;
-/// Each index block but the last of its level has two children or more.
+
+/// The maximum depth of a part's index. No real table is deeper, because every index block except the last of its level
+/// has at least two children.
 const INDEX_LEVELS_MAX: u64 = 64;
 
+/// The decoded footer of a table.
 #[derive(Clone, Debug)]
 pub(super) struct TableFooter {
     pub(super) format: TableFormat,
+    /// The id of the data directory for which the table was written.
     pub(super) disk: DiskId,
+    /// The range of log indexes whose changes the table holds.
     pub(super) name: TableName,
+    /// The log index up to which tombstones may be missing from the table.
     pub(super) horizon: u64,
-    /// Indexed by [`TablePart`].
+    /// The parts, indexed by [`TablePart`]. A part without records is `None`.
     pub(super) parts: [Option<PartFooter>; TablePart::ALL.len()],
-    /// By how much packing has made the file shorter.
+    /// The number of bytes by which compression has shortened the file.
     pub(super) saved_bytes: u64,
-    /// See [`Table::expiry_floor`](super::Table::expiry_floor).
+    /// A lower bound on the keys of the expiry queue. See [`Table::expiry_floor`](super::Table::expiry_floor).
     pub(super) expiry_floor: Option<Bytes>,
-    /// An open table has passed them on, and has none here.
+    /// Key ranges of older tables whose records were all removed, which scans may skip. Opening a table moves these
+    /// hints to its directory, and leaves this list empty.
     pub(super) hints: Vec<StoredHint>,
 }
 
+/// The footer's description of one part that has records.
 #[derive(Clone, Debug, Default)]
 pub(super) struct PartFooter {
-    /// At least 1.
+    /// The number of records, at least 1.
     pub(super) records: u64,
-    /// Of all keys and values.
+    /// The total length of all keys and values.
     pub(super) bytes: u64,
-    /// Levels of index blocks, at least 1.
+    /// The number of levels of index blocks, at least 1.
     pub(super) levels: usize,
+    /// The handle of the topmost index block.
     pub(super) root: BlockHandle,
     pub(super) first_key: Bytes,
     pub(super) last_key: Bytes,
 }
 
 impl TableFooter {
-    /// That of a table without records.
+    /// Creates the footer of a table without records.
     pub(super) fn new(format: TableFormat, disk: DiskId, name: TableName, horizon: u64) -> Self {
         let parts = Default::default();
         Self { format, disk, name, horizon, parts, saved_bytes: 0, expiry_floor: None, hints: Vec::new() }
     }
 
+    /// Returns the number of parts that the format stores. The first format has only pairs and their tombstones.
     fn part_count(&self) -> usize {
         if self.format == TableFormat::First { 2 } else { self.parts.len() }
     }
 
-    /// Appends the footer and the numbers after it.
+    /// Appends the encoded footer and the trailer to `out`.
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&self.disk.0);
         for it in [self.name.after, self.name.through, self.horizon] {
             put_varint(out, it);
         }
+
         for part in &self.parts[..self.part_count()] {
             put_varint(out, part.as_ref().map_or(0, |part| part.records));
             let Some(part) = part else { continue };
@@ -90,6 +111,7 @@ impl TableFooter {
             put_key(out, &part.first_key);
             put_key(out, &part.last_key);
         }
+
         if self.format == TableFormat::Second {
             put_varint(out, self.saved_bytes);
             out.push(self.expiry_floor.is_some().into());
@@ -100,21 +122,25 @@ impl TableFooter {
                 hint.put(out);
             }
         }
+
+        // The trailer. Its checksum covers the footer and the two numbers before the checksum.
         out.extend_from_slice(&((out.len() - start) as u32).to_le_bytes());
         out.extend_from_slice(&(self.format as u32).to_le_bytes());
         out.extend_from_slice(&crc32fast::hash(&out[start..]).to_le_bytes());
     }
 
-    /// Reads and checks both ends of a file of `length` bytes.
+    /// Reads and checks the magic and the footer of a file of `length` bytes. `path` is used in errors.
     pub(super) fn read(file: &(impl File + ?Sized), path: &Path, length: u64) -> Result<Self, SnapshotError> {
         let read = |buffer: &mut [u8], offset| {
             media::read_detecting_media_errors(file, buffer, offset)
                 .map_err(|failure| SnapshotError::read(path, offset, failure))
         };
         let damaged = |offset, what| Err(SnapshotError::damaged(path, offset, what));
+
         let Some(room) = length.checked_sub((TABLE_MAGIC.len() + TABLE_TRAILER_BYTES) as u64) else {
             return damaged(length, "the file is cut short");
         };
+
         let mut magic = TABLE_MAGIC;
         let mut trailer = [0; TABLE_TRAILER_BYTES];
         let trailer_at = room + TABLE_MAGIC.len() as u64;
@@ -122,18 +148,23 @@ impl TableFooter {
         if magic != TABLE_MAGIC {
             return damaged(0, "wrong magic");
         }
+
+        // The trailer tells where the footer begins.
         read(&mut trailer, trailer_at)?;
         let [footer_bytes, version, crc] =
             std::array::from_fn(|at| u32::from_le_bytes(trailer.as_chunks().0[at]));
         if u64::from(footer_bytes) > room.min(FOOTER_BYTES_MAX as u64) {
             return damaged(trailer_at, "the footer's length is impossible");
         }
+
         let mut footer = vec![0; footer_bytes as usize];
         let footer_at = trailer_at - u64::from(footer_bytes);
         read(&mut footer, footer_at)?;
         if crc32fast::hash(&[&footer, &trailer[..8]].concat()) != crc {
             return damaged(footer_at, "the footer's checksum does not match");
         }
+
+        // Check the version after the checksum, so that damage is not mistaken for a later format.
         let format = match version {
             1 => TableFormat::First,
             2 => TableFormat::Second,
@@ -143,10 +174,12 @@ impl TableFooter {
             .map_or_else(|| damaged(footer_at, "the footer is malformed"), Ok)
     }
 
+    /// Decodes a footer that begins at file position `offset`. Returns `None` if it is malformed or implausible.
     fn take(format: TableFormat, bytes: &[u8], offset: u64) -> Option<Self> {
         let (disk, mut rest) = bytes.split_first_chunk()?;
         let name = TableName { after: take_varint(&mut rest)?, through: take_varint(&mut rest)? };
         let mut footer = Self::new(format, DiskId(*disk), name, take_varint(&mut rest)?);
+
         for at in 0..footer.part_count() {
             footer.parts[at] = match take_varint(&mut rest)? {
                 0 => None,
@@ -156,9 +189,11 @@ impl TableFooter {
         if format == TableFormat::Second {
             footer.take_v2_fields(&mut rest)?;
         }
+
         (rest.is_empty() && footer.is_possible(offset)).then_some(footer)
     }
 
+    /// Decodes the fields that only the second format has. The hints extend to the end of the footer.
     fn take_v2_fields(&mut self, rest: &mut &[u8]) -> Option<()> {
         self.saved_bytes = take_varint(rest)?;
         self.expiry_floor = match rest.split_off_first()? {
@@ -166,16 +201,18 @@ impl TableFooter {
             1 => Some(take_key(rest)?),
             _ => return None,
         };
+
         while !rest.is_empty() {
             self.hints.push(StoredHint::take(rest).filter(|hint| hint.may_be_stored_in(self.name))?);
         }
         Some(())
     }
 
-    /// `offset` is where the blocks end.
+    /// Returns whether the footer's numbers are plausible for a file whose blocks end at `offset`.
     fn is_possible(&self, offset: u64) -> bool {
         let parts = || self.parts.iter().flatten();
-        // No checksum would cover bytes between the last root and the footer.
+
+        // The last root must end where the footer begins, because no checksum would cover bytes between them.
         let end = parts().map(|part| part.root.end()).max().unwrap_or(TABLE_MAGIC.len() as u64);
         end == offset
             && self.horizon <= self.name.through
@@ -185,6 +222,7 @@ impl TableFooter {
 }
 
 impl PartFooter {
+    /// Decodes the fields of a part that follow its number of `records`.
     fn take(records: u64, rest: &mut &[u8]) -> Option<Self> {
         let bytes = take_varint(rest)?;
         let levels = take_varint(rest).filter(|levels| (1..=INDEX_LEVELS_MAX).contains(levels))? as usize;

@@ -1,35 +1,50 @@
-//! The newest record of each key in consecutive tables, and which tombstones must stay among them.
+//! Presents several consecutive tables as one: for each key, only the newest record.
+//!
+//! A [`MergedTableView`] is the input of a merge, which writes the records to a new table. It is also what a leader
+//! sends to a member that has fallen behind its log.
+//!
+//! A tombstone, the record of a removed key, is needed for two reasons. It hides the key's value in older tables, and
+//! it tells a lagging member to remove the key. A merge that includes the oldest table has no older value to hide, so
+//! it may drop the tombstones up to some log index. That index is the *horizon* of the resulting table. A member whose
+//! map is older than the horizon would miss removals, and is sent the whole map instead of the changes.
 
 use super::cursor::{Direction, TableCursor};
 use super::name::TableName;
 use super::read::Table;
 use super::{DiskWaitPolicy, KeySpace, TableError, TableRecord};
 
-/// Which tombstones a merge with the oldest table keeps. Any other merge keeps all: they hide pairs of older tables.
+/// Selects the tombstones that are kept by a merge that includes the oldest table. Any other merge keeps all
+/// tombstones, because they hide pairs in older tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TombstonePolicy {
-    /// All, so that the horizon stays.
+    /// Keeps all tombstones, so that the horizon does not move.
     KeepAll,
-    /// Those that the oldest table did not have yet, for members that catch up.
+    /// Drops the tombstones of the oldest table, and keeps the newer ones for members that catch up.
     KeepRecent,
-    /// None.
+    /// Drops all tombstones.
     DropAll,
 }
 
-/// What has changed within a range of log indexes, as a table of that name holds it.
+/// The changes within a range of log indexes, read from several tables as if they were one table for that range.
 #[derive(Clone, Debug)]
 pub struct MergedTableView {
+    /// The tables that hold the changes, oldest first.
     tables: Vec<Table>,
+    /// The range of log indexes. Records from before this range are left out.
     name: TableName,
+    /// The log index up to which tombstones are left out.
     horizon: u64,
 }
 
 impl MergedTableView {
-    /// All that these consecutive tables hold, which are given oldest first. `None`: there is no table.
+    /// Returns a view of everything in these consecutive tables, which are given oldest first. Returns `None` if
+    /// `tables` is empty.
     pub fn merged(tables: &[Table], tombstones: TombstonePolicy) -> Option<Self> {
         let oldest = tables.first()?.name();
         let through = tables.last()?.name().through;
+
         let horizon = match tombstones {
+            // Older tables exist, so every tombstone must stay.
             _ if oldest.after > 0 => 0,
             TombstonePolicy::KeepRecent => oldest.through,
             TombstonePolicy::DropAll => through,
@@ -38,15 +53,18 @@ impl MergedTableView {
         Some(Self { tables: tables.into(), name: TableName { after: oldest.after, through }, horizon })
     }
 
-    /// What a map that is at `index` lacks of the map of these tables. That is the whole map if tombstones since then are gone.
-    /// `None`: it lacks nothing.
+    /// Returns the changes that bring a map from log index `index` up to the end of `tables`, or `None` if that map is
+    /// up to date. If tombstones after `index` have been dropped, the view holds the whole map instead.
     pub fn changes_since(tables: &[Table], index: u64) -> Option<Self> {
         let through = tables.last()?.name().through;
         if index >= through {
             return None;
         }
+
         let after = if index < tables.first()?.tombstone_horizon() { 0 } else { index };
         let tables = tables.iter().filter(|table| table.name().through > after).cloned().collect();
+
+        // The whole map replaces the receiver's, and so needs no tombstones.
         Some(Self {
             tables,
             name: TableName { after, through },
@@ -54,22 +72,23 @@ impl MergedTableView {
         })
     }
 
-    /// The range of log indexes.
+    /// Returns the range of log indexes whose changes the view holds.
     pub fn name(&self) -> TableName {
         self.name
     }
 
-    /// See [`Table::tombstone_horizon`].
+    /// Returns the log index up to which the view omits tombstones. See [`Table::tombstone_horizon`].
     pub fn tombstone_horizon(&self) -> u64 {
         self.horizon
     }
 
-    /// The tables that have the changes, oldest first.
+    /// Returns the tables that hold the changes, oldest first.
     pub fn tables(&self) -> &[Table] {
         &self.tables
     }
 
-    /// Passes the records to `take` by key space and key, until `is_cancelled`. Returns whether it has passed all. Blocks on the disk.
+    /// Passes each record to `take`, ordered by key space and then by key. Returns `true` after the last record, or
+    /// `false` as soon as `is_cancelled` returns `true`. Blocks on the disk.
     ///
     /// # Errors
     /// A table cannot be read, or `take` has failed.
@@ -87,12 +106,13 @@ impl MergedTableView {
         Ok(false)
     }
 
-    /// The records of `space` whose keys are above `key`, all of them if that is empty, and those of the later spaces. Blocks on the
-    /// disk.
+    /// Returns a cursor that starts after `key` in `space`, and continues through the later key spaces. An empty `key`
+    /// starts at the beginning of `space`. Blocks on the disk.
     ///
     /// # Errors
     /// A table cannot be read.
     pub fn records_after(&self, space: KeySpace, key: &[u8]) -> Result<MergedRecordCursor, TableError> {
+        // Each table contributes two inputs: its records and its tombstones.
         let of_table = |(age, table): (usize, &Table)| {
             let parts =
                 [(space.records(), self.name.after), (space.tombstones(), self.name.after.max(self.horizon))];
@@ -103,9 +123,12 @@ impl MergedTableView {
             })
         };
         let mut inputs: Vec<_> = self.tables.iter().rev().enumerate().flat_map(of_table).collect();
+
         inputs.iter_mut().try_for_each(|input| input.cursor.seek(key))?;
         inputs.retain(|input| input.cursor.key().is_some());
         inputs.sort_by(|one, other| one.rank().cmp(&other.rank()));
+
+        // With `key` as the last key seen, the cursor skips the records of `key` itself.
         Ok(MergedRecordCursor {
             view: self.clone(),
             space,
@@ -115,27 +138,35 @@ impl MergedTableView {
     }
 }
 
-/// A position in the records of [`MergedTableView`].
+/// A position in the records of a [`MergedTableView`]. It performs a k-way merge of the tables, one key space at a
+/// time.
 #[derive(Debug)]
 pub struct MergedRecordCursor {
     view: MergedTableView,
+    /// The key space that is being merged.
     space: KeySpace,
-    /// In the order of their ranks.
+    /// The inputs that have records left, sorted by [`MergeInput::rank`]. The first input has the next record.
     #[allow(clippy::vec_box, reason = "they are rotated at each step")]
     inputs: Vec<Box<MergeInput>>,
+    /// The last key seen. Further records of this key come from older tables, and are skipped.
     last: Option<Vec<u8>>,
 }
 
 impl MergedRecordCursor {
-    /// Moves past one record of one table, and passes it to `take` unless it is left out. `false`: there was none.
+    /// Consumes one record of one table, and passes it to `take` if it belongs to the view. Returns `false` if no
+    /// record was left.
+    ///
+    /// A step may return `true` without calling `take`, because the record was superseded, too old, or a dropped
+    /// tombstone.
     ///
     /// # Errors
-    /// A table cannot be read, or `take` has failed. No further step may follow.
+    /// A table cannot be read, or `take` has failed. The cursor must not be used after an error.
     #[inline]
     pub fn step(
         &mut self,
         take: impl FnOnce(TableRecord<'_>) -> Result<(), TableError>,
     ) -> Result<bool, TableError> {
+        // Move on to the next key space that has records.
         while self.inputs.is_empty()
             && let Some(next) = KeySpace::from_number(self.space as u64 + 1)
         {
@@ -143,12 +174,16 @@ impl MergedRecordCursor {
         }
         let Self { inputs, last, .. } = self;
         let Some(first) = inputs.first_mut() else { return Ok(false) };
+
+        // The first record of each key is the newest, and the only one that counts.
         if first.cursor.key() != last.as_deref() {
             first.cursor.key().unwrap_or_default().clone_into(last.get_or_insert_default());
             if first.cursor.version()? > first.after {
                 take(first.cursor.record()?)?;
             }
         }
+
+        // Advance the input, and move it to its new place in the order.
         first.cursor.step()?;
         if first.cursor.key().is_none() {
             inputs.remove(0);
@@ -160,18 +195,18 @@ impl MergedRecordCursor {
     }
 }
 
-/// One part of one table.
+/// One sorted input of a merge: either the records or the tombstones of one table, in one key space.
 #[derive(Debug)]
 struct MergeInput {
     cursor: TableCursor,
-    /// 0 for the newest table.
+    /// The position of the table, counted from 0 for the newest.
     age: usize,
-    /// Records up to this version are left out.
+    /// Records whose version (log index) is at most this are left out of the view.
     after: u64,
 }
 
 impl MergeInput {
-    /// The lowest key comes first, and of equal keys the newest record.
+    /// Returns the sort key of this input. The lowest key comes first, and among equal keys the newest table.
     fn rank(&self) -> (Option<&[u8]>, usize) {
         (self.cursor.key(), self.age)
     }

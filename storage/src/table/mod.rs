@@ -1,29 +1,43 @@
 //! Tables: the sorted files (SSTables) of a map that is larger than memory.
 //!
-//! A table is immutable. It holds every key that changed within a range of log indexes, as of the end of that range: either as a
-//! pair, or as a tombstone. So each table is a true statement about the committed log, and any tables that
-//! [`tables_covering_index`] the indexes up to a snapshot's give the same map. There is no manifest.
+//! Such a map keeps its latest changes in memory, and flushes them to a new table whenever it takes a Raft snapshot. A
+//! table is immutable, and is named after a range of log indexes. It holds every key that changed within that range, as
+//! of the end of the range: either with its value, or as a *tombstone*, which records that the key was removed. A
+//! lookup asks the tables from the newest to the oldest, and the first record that it finds decides.
 //!
-//! | file        | job                                                                |
-//! |-------------|--------------------------------------------------------------------|
-//! | `block`     | the bytes of a block and of its Bloom filter                       |
-//! | `parts`     | [`KeySpace`], [`TablePart`] and [`TableFormat`]                    |
-//! | `packing`   | the compression of data blocks and values                          |
-//! | `footer`    | the bytes at the end of a table                                    |
-//! | `write`     | [`TableWriter`]: sorted records in, a durable file out                  |
-//! | `read`      | [`Table`]: checked reads of blocks, and lookups                    |
-//! | `cursor`    | [`TableCursor`]: the records in order, in either direction              |
-//! | `cache`     | [`BlockCache`]                                                     |
-//! | `page_cache`| when a read that must not wait tries the page cache                |
-//! | `lookups`   | [`CacheLookupCounts`]: its hits and misses                                   |
-//! | `buffers`   | the memory of its blocks                                           |
-//! | `removed`   | [`ScanSkipHint`]: notes that let a scan jump over removed pairs    |
-//! | `scrub`     | [`Table::scrub`]: checks a range of the file, past all caches      |
-//! | `salvage`   | [`TableSalvageCursor`]: what a damaged table still has                       |
-//! | `merge`     | the newest record of each key in several tables                    |
-//! | `sort`      | [`KeySorter`]: sorts more keys than memory holds                   |
-//! | `name`      | [`TableName`], and which tables make up a snapshot                 |
-//! | `directory` | [`TableDir`]: opens, creates, merges and unlinks in the safe order |
+//! Each table is therefore a true statement about the committed log, and any set of tables whose ranges reach from 0 to
+//! a snapshot's index without a gap gives the same map. Such a set is a *cover* of that index.
+//! [`tables_covering_index`] finds the cover from the file names alone, so there is no manifest.
+//!
+//! For example, with table names shortened to their ranges:
+//!
+//! 1. Snapshots at the indexes 100 and 200 flush the tables `0-100` and `100-200`. Together they cover index 200.
+//! 2. A merge writes the newest record of each key in both tables to a new table, `0-200`.
+//! 3. The cover of index 200 now consists of `0-200` alone, and the two inputs are unlinked.
+//!
+//! Start with [`TableDir`], which manages the tables of a data directory. `FORMAT.md` specifies the bytes.
+//!
+//! | file         | job                                                                |
+//! |--------------|--------------------------------------------------------------------|
+//! | `directory`  | [`TableDir`]: opens, creates, merges and unlinks in the safe order |
+//! | `name`       | [`TableName`], and which tables make up a snapshot                 |
+//! | `parts`      | [`KeySpace`], [`TablePart`] and [`TableFormat`]                    |
+//! | `write`      | [`TableWriter`]: turns sorted records into a durable file          |
+//! | `read`       | [`Table`]: checked reads of blocks, and lookups                    |
+//! | `cursor`     | [`TableCursor`]: the records in order, in either direction         |
+//! | `merge`      | the newest record of each key in several tables                    |
+//! | `block`      | the bytes of a block and of its Bloom filter                       |
+//! | `footer`     | the bytes at the end of a table                                    |
+//! | `packing`    | the compression of data blocks and values                          |
+//! | `cache`      | [`BlockCache`]: recently read blocks                               |
+//! | `lookups`    | [`CacheLookupCounts`]: the block cache's hits and misses           |
+//! | `buffers`    | reuses the memory of evicted blocks                                |
+//! | `page_cache` | decides whether a read that must not wait tries the page cache     |
+//! | `removed`    | [`ScanSkipHint`]: lets a scan jump over removed records            |
+//! | `scrub`      | [`Table::scrub`]: checks a range of the file, bypassing all caches |
+//! | `salvage`    | [`TableSalvageCursor`]: the intact records of a damaged table      |
+//! | `sort`       | [`KeySorter`]: sorts more keys than memory holds                   |
+//! | `dropped`    | marks a directory whose tables were unlinked to free disk space    |
 
 mod block;
 mod buffers;
@@ -65,63 +79,74 @@ use raftmap_process::error::{apply, debug_with_message};
 
 use crate::snapshot::SnapshotError;
 
-/// The usual size of a block in bytes.
+/// The size in bytes at which the writer aims for a block: one page of the operating system.
 pub const TABLE_BLOCK_BYTES: usize = 4_096;
-/// The longest key of a map, after an expiry time.
+
+/// The maximum length of a key in a table, in bytes: the longest key of a map (64 KiB), plus the 8 bytes of expiry time
+/// that precede it in the [expiry queue](KeySpace::ExpiryQueue).
 pub const TABLE_KEY_BYTES_MAX: usize = (64 << 10) + 8;
-/// What [`Table::record_bytes`] counts for a record besides its key and its value.
+
+/// The bytes that [`Table::record_bytes`] counts for each record in addition to its key and its value.
 pub const RECORD_OVERHEAD_BYTES: u64 = 12;
 
-/// Whether a snapshot whose content begins with `start` leaves its pairs to tables. Only the map knows the rest of the content.
+/// Returns whether a snapshot keeps its key-value pairs in tables instead of in its own file. `start` is the beginning
+/// of the snapshot's content, whose other bytes only the map can interpret.
 pub const fn snapshot_needs_tables(start: &[u8]) -> bool {
+    // The first byte is the content's version, 1 or 2. It has 128 added if the pairs are in tables, or 192 if the TTLs
+    // are in tables too.
     matches!(start, [129..=130 | 193..=194, ..])
 }
 
 /// One record of a table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TableRecord<'a> {
-    /// The part that holds it.
+    /// The part of the table that holds the record. The part tells whether the record is a tombstone.
     pub part: TablePart,
-    /// At most [`TABLE_KEY_BYTES_MAX`].
+    /// The key, of at most [`TABLE_KEY_BYTES_MAX`] bytes.
     pub key: &'a [u8],
-    /// At most 1 MiB; empty in a tombstone.
+    /// The value, of at most 1 MiB. It is empty in a tombstone.
     pub value: &'a [u8],
-    /// The log index of the change.
+    /// The log index at which the key was written or removed.
     pub version: u64,
 }
 
-/// Whether a read may wait for the disk.
+/// What a read does when a block is missing from the block cache. Only `Blocking` waits for the disk. The other
+/// policies return an error, and the caller repeats the read on a thread that may block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskWaitPolicy {
-    /// It uses the block cache alone, unless that [allows](BlockCache::try_page_cache_by_default) more, and gives up early if it
-    /// is long.
+    /// Uses only the block cache, unless the cache is [configured](BlockCache::try_page_cache_by_default) to try the
+    /// page cache too. A long scan gives up early, even if its blocks are cached.
     #[default]
     Cached,
-    /// It also tries the page cache. A hung disk may block that: see [`File::read_if_cached`](crate::fs::File::read_if_cached).
+    /// Also tries the operating system's page cache. A hung disk may block that attempt: see
+    /// [`File::read_if_cached`](crate::fs::File::read_if_cached).
     PageCached,
-    /// As `PageCached`, and it has the disk begin to read a data block that is in neither cache.
+    /// Like `PageCached`, but also *announces* a data block that is in neither cache: the operating system starts to
+    /// read the block in the background.
     Announcing,
-    /// It reads the file.
+    /// Reads the block from the file, and waits for the disk.
     Blocking,
 }
 
-/// Why a read has no result. No case says that a key is absent.
+/// The reason why a read has no result. An error never means that the key is absent.
 #[apply(debug_with_message)]
 #[derive(thiserror::Error)]
 pub enum TableError {
-    /// Not with [`DiskWaitPolicy::Blocking`]: repeat the read on a thread that may block.
+    /// The read would have to wait for the disk. Repeat it with [`DiskWaitPolicy::Blocking`], which never returns this
+    /// error.
     #[error("the read needs blocks that are not in the cache; repeat it on a thread that may block")]
     NotCached,
-    /// Only with [`DiskWaitPolicy::Announcing`]: the block is on its way, so repeat the read later, and block.
+    /// The disk has started to read the missing block. Repeat the read later with a blocking policy. Only
+    /// [`DiskWaitPolicy::Announcing`] returns this error.
     #[error("the read needs a block that the disk is still reading; repeat it on a thread that may block")]
     Announced,
-    /// The file is damaged, or a call on it has failed.
+    /// The file is damaged, or a file system call has failed.
     #[error(transparent)]
     File(Box<SnapshotError>),
 }
 
 impl TableError {
-    /// Whether the table is damaged, so that no retry can succeed.
+    /// Returns whether the table is damaged, so that no retry can succeed.
     pub fn is_damage(&self) -> bool {
         let Self::File(error) = self else { return false };
         matches!(**error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })

@@ -1,47 +1,59 @@
-//! LZ4 for data blocks and for values that lie apart. Index blocks stay plain, and so does the cache.
+//! Compresses (*packs*) data blocks and out-of-line values with LZ4. Index blocks are never packed, and the block cache
+//! holds only unpacked bytes.
+//!
+//! Packing costs time at every write and every read from the disk. Bytes are therefore stored packed only if they
+//! shrink considerably, and the writer tries less and less often while the data turns out to be incompressible.
 
-/// Bytes are stored packed if that saves this fraction of them. The common parts of sorted keys alone save a sixth beside short
-/// values, which would not pay for slower reads.
+/// Bytes are stored packed only if that saves at least one part in this many. With short values, the common prefixes of
+/// sorted keys alone save a sixth, which would not pay for the slower reads.
 const SAVING_DIVISOR_MIN: usize = 4;
-/// After bytes that did not pack, up to this many blocks or values are not tried.
+
+/// The maximum number of blocks or values that are stored without an attempt to pack them, after an attempt has failed.
 const UNTRIED_MAX: u32 = 15;
-/// No LZ4 block stands for more than this many times its length.
+
+/// The highest compression ratio that LZ4 can reach. Readers use it to reject impossible lengths.
 pub(super) const PACKING_RATIO_MAX: u64 = 256;
 
-/// Packs the blocks or the values of one part, and backs off while they do not shrink.
+/// Packs a sequence of blocks or values, and backs off exponentially while they do not shrink.
 #[derive(Default)]
 pub(super) struct Packer {
-    /// How many are left untried after the next failure.
+    /// The number of inputs to skip after the next failed attempt.
     backoff: u32,
+    /// The number of inputs that remain to be skipped before the next attempt.
     untried: u32,
     has_packed_last: bool,
 }
 
 impl Packer {
-    /// Appends the packed form of `plain` to `out`, if that is worthwhile.
+    /// Appends the packed form of `plain` to `out`, and returns `true`. If packing is skipped or saves too little,
+    /// leaves `out` as it was and returns `false`.
     pub(super) fn pack(&mut self, plain: &[u8], out: &mut Vec<u8>) -> bool {
         if self.untried > 0 {
             self.untried -= 1;
             return false;
         }
+
         let start = out.len();
         out.resize(start + lz4_flex::block::get_maximum_output_size(plain.len()), 0);
         let length = lz4_flex::block::compress_into(plain, &mut out[start..])
             .ok()
             .filter(|length| *length <= plain.len() - plain.len().div_ceil(SAVING_DIVISOR_MIN));
         out.truncate(start + length.unwrap_or(0));
+
+        // A success ends the backoff. Consecutive failures skip 0, 1, 3, 7 and then 15 inputs.
         self.has_packed_last = length.is_some();
         self.untried = if self.has_packed_last { 0 } else { self.backoff };
         self.backoff = if self.has_packed_last { 0 } else { UNTRIED_MAX.min(2 * self.backoff + 1) };
         self.has_packed_last
     }
 
+    /// Returns whether the latest attempt to pack succeeded.
     pub(super) fn has_packed_last(&self) -> bool {
         self.has_packed_last
     }
 }
 
-/// Whether `packed` stands for exactly as many bytes as `plain` has, which are then there.
+/// Decompresses `packed` into `plain`. Returns whether `packed` is valid and fills `plain` exactly.
 pub(super) fn unpack(packed: &[u8], plain: &mut [u8]) -> bool {
     lz4_flex::block::decompress_into(packed, plain).is_ok_and(|length| length == plain.len())
 }

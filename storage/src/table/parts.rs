@@ -1,58 +1,64 @@
-//! The key spaces of a map, and the sorted parts that a table has for each.
+//! The key spaces of a map, and the parts of a table that store them.
+//!
+//! A map keeps three independently sorted sets of keys, its *key spaces*: one for the key-value pairs, and two for
+//! TTLs. For each key space, a table has two *parts* with separate indexes. One part holds the keys that exist, and the
+//! other holds *tombstones* for the keys that were removed.
 
-/// Keys that are sorted and looked up together.
+/// A set of keys that are sorted and looked up together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum KeySpace {
     /// The map's keys, with their values.
     #[default]
     Pairs,
-    /// The keys that have a TTL, each with its expiry time.
+    /// The keys that have a TTL, each with its expiry time as the value.
     Expiries,
-    /// The same, with the expiry time before the key and without a value.
+    /// The keys that have a TTL, each prefixed with its expiry time and without a value. The first key is thus the next
+    /// to expire.
     ExpiryQueue,
 }
 
-/// A sorted part of a table. Each key space has two, and no key is in both.
+/// A sorted part of a table. Each key space has one part for records and one for tombstones, and no key is in both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TablePart {
-    /// Keys with their values and versions.
+    /// The records of [`KeySpace::Pairs`]: keys with their values and versions.
     Pairs,
-    /// Removed keys. The version of each is the log index of its removal.
+    /// The tombstones of [`KeySpace::Pairs`]. The version of a tombstone is the log index of the removal.
     Tombstones,
     /// The records of [`KeySpace::Expiries`].
     Expiries,
-    /// Their tombstones.
+    /// The tombstones of [`KeySpace::Expiries`].
     ExpiryTombstones,
     /// The records of [`KeySpace::ExpiryQueue`].
     ExpiryQueue,
-    /// Their tombstones.
+    /// The tombstones of [`KeySpace::ExpiryQueue`].
     ExpiryQueueTombstones,
 }
 
 impl KeySpace {
-    /// In the order of a table's parts, and of a stream.
+    /// All key spaces, in the order in which a table lists them and a leader sends them.
     pub const ALL: [Self; 3] = [Self::Pairs, Self::Expiries, Self::ExpiryQueue];
 
-    /// The part with the keys that exist.
+    /// Returns the part that holds the existing keys of this key space.
     #[inline]
     pub const fn records(self) -> TablePart {
         TablePart::ALL[2 * self as usize]
     }
 
-    /// The part with the keys that were removed.
+    /// Returns the part that holds the removed keys of this key space.
     #[inline]
     pub const fn tombstones(self) -> TablePart {
         TablePart::ALL[2 * self as usize + 1]
     }
 
-    /// The space with this number, which is its place in [`ALL`](Self::ALL).
+    /// Returns the key space at position `number` in [`ALL`](Self::ALL), if there is one.
     pub fn from_number(number: u64) -> Option<Self> {
         Self::ALL.get(usize::try_from(number).ok()?).copied()
     }
 }
 
 impl TablePart {
-    /// In the order of the footer.
+    /// All parts, in the order of a table's footer. The records of each key space are followed by its tombstones, and
+    /// the conversions between parts and key spaces rely on that.
     pub const ALL: [Self; 6] = [
         Self::Pairs,
         Self::Tombstones,
@@ -62,23 +68,23 @@ impl TablePart {
         Self::ExpiryQueueTombstones,
     ];
 
-    /// The space of its keys.
+    /// Returns the key space to which this part belongs.
     pub const fn space(self) -> KeySpace {
         KeySpace::ALL[self as usize / 2]
     }
 
-    /// Whether its keys were removed.
+    /// Returns whether this part holds tombstones.
     pub const fn is_tombstones(self) -> bool {
         self as usize % 2 == 1
     }
 }
 
-/// The versions of a table's file.
+/// The versions of the table file format.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TableFormat {
-    /// Pairs and their tombstones, which release 0.4.0 reads.
+    /// Holds only pairs and their tombstones. Release 0.4.0 reads this format.
     #[default]
     First = 1,
-    /// All key spaces, compressed blocks, and skip hints.
+    /// Adds the key spaces for TTLs, compression, and hints that let scans skip removed records.
     Second = 2,
 }

@@ -1,4 +1,19 @@
-//! An open table. Every byte that it returns has passed its checksum.
+//! An open table: looks up keys, and reads checked blocks for cursors, the scrub and salvage.
+//!
+//! A table consists of *parts*, such as its pairs and their tombstones. Each part is a tree of index blocks above data
+//! blocks. A *handle* points from a parent to a child and holds the child's checksum, so every byte that a table
+//! returns has been checked. Opening a table reads only its footer and the root of each part.
+//!
+//! [`Table::get`] takes these steps:
+//!
+//! 1. It compares the key with the part's first and last key, which the footer has.
+//! 2. It descends from the root to an index block of the lowest level.
+//! 3. It asks that block's Bloom filter, which rules out most absent keys.
+//! 4. It searches the one data block that may hold the key.
+//!
+//! A long value is stored *out of line*, outside its data block, and only [`Table::value`] reads it. All these reads go
+//! through the [`BlockCache`]. On a miss, the caller's [`DiskWaitPolicy`] decides whether to read the file or to return
+//! an error.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,30 +37,36 @@ use crate::media;
 use crate::snapshot::{READ_OPERATION_TEXT, SnapshotError};
 use crate::types::DiskId;
 
-/// An immutable sorted file. Clones share it, and keep it readable after it is unlinked. Dropping the last one closes the file,
-/// which is slow if that frees its space.
+/// An open, immutable sorted file. Clones share the file, and keep it readable after it is unlinked. Dropping the last
+/// clone closes the file, which is slow if that frees its disk space.
 #[derive(Clone)]
 pub struct Table(Arc<OpenTableFile>);
 
-// Nothing in it changes, but for caches.
+// A panic cannot leave a table inconsistent, because nothing in it changes except caches.
 impl std::panic::UnwindSafe for Table {}
 impl std::panic::RefUnwindSafe for Table {}
 
+/// The state that the clones of a [`Table`] share.
 struct OpenTableFile {
     file: Arc<dyn File>,
+    /// The path of the file, for error messages.
     path: PathBuf,
+    /// The length of the file in bytes, or 0 if the table has no file.
     length: u64,
     footer: TableFooter,
-    /// Indexed by [`TablePart`]. That of a part without records is empty.
+    /// The root index block of each part, indexed by [`TablePart`]. A part without records has an empty root.
     roots: [TableBlock; TablePart::ALL.len()],
     cache: BlockCache,
+    /// The number that identifies this table's blocks in `cache`.
     number: u64,
+    /// The ranges of removed records that scans may skip, shared by all tables of the directory.
     hints: ScanSkipHints,
-    /// Declared after the file, so that its bytes count until they are free.
+    /// Counts the file towards its directory's disk usage. It is declared after `file`, and so dropped after it: the
+    /// bytes count until they are really free.
     disk_use: Option<DiskShare>,
 }
 
-/// Stands in for a file that was given up.
+/// Stands in for the file of a table that has none. Reads find the end of the file at once, which counts as damage.
 struct EmptyFile;
 
 impl File for EmptyFile {
@@ -70,31 +91,35 @@ impl File for EmptyFile {
     }
 }
 
-/// What a table has under a key.
+/// A record that [`Table::get`] has found. [`Table::value`] returns its value.
 #[derive(Clone, Debug)]
 pub struct FoundRecord {
-    /// The log index of the change.
+    /// The log index at which the key was written or removed.
     pub version: u64,
+    /// The data block that holds the record.
     block: Bytes,
+    /// The location of the value, within `block` or out of line.
     value: BlockValue,
 }
 
 impl FoundRecord {
-    /// The length of the value, which is known without reading it.
+    /// Returns the length of the value, without reading it.
     pub fn value_length(&self) -> usize {
         self.value.length()
     }
 }
 
 impl Table {
-    /// Reads the footer and the roots of a file. `path` is for messages.
+    /// Opens `file` as a table, reading its footer and its root blocks. `path` is used only in error messages.
     ///
     /// # Errors
-    /// Those bytes are damaged, of a later format, or cannot be read.
+    /// The footer or a root is damaged or cannot be read, or the table has a later format.
     pub fn open(file: impl File, path: &Path, cache: &BlockCache) -> Result<Self, SnapshotError> {
         Self::open_in_dir(file, path, cache, &ScanSkipHints::default(), None)
     }
 
+    /// Like [`open`](Self::open), for a table of a directory. Adds the hints in the footer to the directory's `hints`,
+    /// and counts the file's length in `disk_use`.
     pub(super) fn open_in_dir(
         file: impl File,
         path: &Path,
@@ -106,6 +131,7 @@ impl Table {
         if let Some(disk_use) = disk_use.as_mut() {
             disk_use.grow_to(length);
         }
+
         let mut shared = OpenTableFile {
             footer: TableFooter::read(&file, path, length)?,
             file: Arc::new(file),
@@ -117,16 +143,19 @@ impl Table {
             hints: hints.clone(),
             disk_use,
         };
+
         for part in TablePart::ALL {
             if let Some(root) = shared.footer.parts[part as usize].as_ref().map(|part| part.root) {
                 shared.roots[part as usize] = shared.block_of(shared.read(root)?, root)?;
             }
         }
+
         hints.load(std::mem::take(&mut shared.footer.hints));
         Ok(Self(Arc::new(shared)))
     }
 
-    /// This table without its file, which can then be freed. Every read of a block fails as one of a damaged table.
+    /// Returns a copy of this table without its file, so that the file's disk space can be freed. In the copy, every
+    /// read of a block fails as if the table were damaged.
     #[doc(hidden)]
     #[must_use]
     pub fn without_file(&self) -> Self {
@@ -144,7 +173,8 @@ impl Table {
         }))
     }
 
-    /// A table without a file that may have any key, so that every read of it fails.
+    /// Creates a stand-in for a missing table. It has no file but claims that it may hold any key, so that a lookup
+    /// fails instead of reporting an absent key or an older value. It reports `record_bytes` as the size of its pairs.
     pub(super) fn placeholder(
         path: &Path,
         name: TableName,
@@ -152,10 +182,13 @@ impl Table {
         record_bytes: u64,
         cache: &BlockCache,
     ) -> Self {
+        // The root has one child, a single byte at offset 0, which cannot be read from the empty file.
         let mut builder = BlockBuilder::default();
         BlockHandle { length: 1, ..BlockHandle::default() }.put(builder.begin_entry(&[]));
         let mut root = Vec::new();
         builder.finish(0, &[], &mut root);
+
+        // Each key space claims all keys. With two index levels, a lookup reads the child before any Bloom filter.
         let above_all_keys = Bytes::from(vec![u8::MAX; super::TABLE_KEY_BYTES_MAX + 2]);
         let any_key = PartFooter { records: 1, levels: 2, last_key: above_all_keys, ..PartFooter::default() };
         let root = TableBlock::new(root.into(), 1).unwrap_or_default();
@@ -164,6 +197,7 @@ impl Table {
             let bytes = if space == KeySpace::Pairs { record_bytes } else { 0 };
             footer.parts[space.records() as usize] = Some(PartFooter { bytes, ..any_key.clone() });
         }
+
         Self(Arc::new(OpenTableFile {
             file: Arc::new(EmptyFile),
             path: path.into(),
@@ -177,87 +211,92 @@ impl Table {
         }))
     }
 
+    /// Returns a shared handle on the file, which keeps it readable.
     pub(super) fn open_file(&self) -> OpenFile {
         OpenFile { file: self.0.file.clone(), length: self.0.length }
     }
 
-    /// Whether it stands in for a table whose file was given up.
+    /// Returns whether this table is a stand-in that has no file.
     pub fn lacks_file(&self) -> bool {
         self.0.length == 0
     }
 
-    /// The range of log indexes whose changes it holds.
+    /// Returns the range of log indexes whose changes the table holds.
     pub fn name(&self) -> TableName {
         self.0.footer.name
     }
 
-    /// The directory that it was written for.
+    /// Returns the id of the data directory for which the table was written.
     pub fn disk(&self) -> DiskId {
         self.0.footer.disk
     }
 
-    /// It has every tombstone above this index. Only a table that begins at index 0 may lack any.
+    /// Returns the log index up to which a merge may have dropped tombstones. The table has every tombstone above this
+    /// index. Only a table that begins at index 0 may lack any.
     pub fn tombstone_horizon(&self) -> u64 {
         self.0.footer.horizon
     }
 
-    /// The length of its file.
+    /// Returns the length of the table's file.
     pub fn file_bytes(&self) -> u64 {
         self.0.length
     }
 
-    /// The length that its file would have without compression. A merge may need that much for its records.
+    /// Returns the length that the file would have without compression. A merge may need that much space for these
+    /// records.
     pub fn unpacked_bytes(&self) -> u64 {
         self.0.length.saturating_add(self.0.footer.saved_bytes)
     }
 
-    /// The format of its file.
+    /// Returns the format version of the table's file.
     pub fn format(&self) -> TableFormat {
         self.0.footer.format
     }
 
-    /// At its last index, no key of the [expiry queue](KeySpace::ExpiryQueue) was below this, in any table. `None`: not known.
+    /// Returns a lower bound on the keys of the [expiry queue](KeySpace::ExpiryQueue), or `None` if none is known. The
+    /// bound holds for the whole map, as of this table's last log index.
     pub fn expiry_floor(&self) -> Option<&Bytes> {
         self.0.footer.expiry_floor.as_ref()
     }
 
-    /// The bytes of all tables that are open or being written in its [`TableDir`](super::TableDir); 0 without one.
+    /// Returns the bytes of all tables that are open or being written in this table's [`TableDir`](super::TableDir), or
+    /// 0 if the table was opened without a directory.
     pub fn bytes_of_all_tables_in_dir(&self) -> u64 {
         self.0.disk_use.as_ref().map_or(0, DiskShare::total)
     }
 
-    /// The cache that it shares with those tables.
+    /// Returns the block cache that this table uses.
     pub fn cache(&self) -> &BlockCache {
         &self.0.cache
     }
 
-    /// The bytes of its keys and values, and [`RECORD_OVERHEAD_BYTES`] for each record.
+    /// Returns the total length of all keys and values, plus [`RECORD_OVERHEAD_BYTES`] for each record.
     pub fn record_bytes(&self) -> u64 {
         TablePart::ALL.into_iter().map(|part| self.record_bytes_of(part)).sum()
     }
 
-    /// One part's share of the [`record_bytes`](Self::record_bytes).
+    /// Returns the [`record_bytes`](Self::record_bytes) of one part.
     pub fn record_bytes_of(&self, part: TablePart) -> u64 {
         self.part_footer(part).map_or(0, |part| part.bytes + part.records * RECORD_OVERHEAD_BYTES)
     }
 
-    /// The first and the last key of a part; `None` if it has no records.
+    /// Returns the first and the last key of a part, or `None` if the part has no records.
     #[inline]
     pub fn key_range(&self, part: TablePart) -> Option<(&Bytes, &Bytes)> {
         self.part_footer(part).map(|part| (&part.first_key, &part.last_key))
     }
 
-    /// Whether both are clones of one table.
+    /// Returns whether `self` and `other` are clones of the same open table.
     pub fn is(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Whether there is another clone.
+    /// Returns whether another clone of this table exists, which keeps the file open.
     pub fn is_shared(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 
-    /// Looks a key up in one part.
+    /// Looks up `key` in one part. Returns `None` if the part has no record of it.
     ///
     /// # Errors
     /// See [`TableError`].
@@ -269,6 +308,8 @@ impl Table {
     ) -> Result<Option<FoundRecord>, TableError> {
         let in_range = |part: &&PartFooter| *part.first_key <= *key && *key <= *part.last_key;
         let Some(footer) = self.part_footer(part).filter(in_range) else { return Ok(None) };
+
+        // Descend to the index block of the lowest level, which may be the root itself.
         let child = |index: &TableBlock| {
             self.require_well_formed(index, index.child_for(key).and_then(|at| index.child(at)))
         };
@@ -281,9 +322,13 @@ impl Table {
             )?);
         }
         let index = below.as_ref().unwrap_or(self.root(part));
+
+        // The Bloom filter saves reading a data block for most absent keys.
         if !self.require_well_formed(index, index.bloom_filter_may_contain(block::bloom_hash(key)))? {
             return Ok(None);
         }
+
+        // Search the only data block that may hold the key.
         let data = self.block(BlockKind::Data, child(index)?, access)?;
         let at = self.require_well_formed(&data, data.partition_point(|other| other < key))?;
         if at == data.count {
@@ -293,11 +338,13 @@ impl Table {
         if data.bytes[found] != *key {
             return Ok(None);
         }
+
         let (version, value) = self.require_well_formed(&data, data.record(payload))?;
         Ok(Some(FoundRecord { version, block: data.bytes, value }))
     }
 
-    /// The value of a record that [`get`](Self::get) has found in this table. It keeps no block in memory.
+    /// Returns the value of a record that [`get`](Self::get) has found in this table. A value inside a data block is
+    /// copied, so that the result does not keep the block in memory.
     ///
     /// # Errors
     /// See [`TableError`].
@@ -308,35 +355,40 @@ impl Table {
         }
     }
 
-    /// Notes that newer tombstones hide all of this table's records in a range.
+    /// Records that newer tombstones hide all of this table's records in `range`, so that later scans can skip them.
     pub fn add_scan_skip_hint(&self, space: KeySpace, range: ScanSkipHint) {
         self.0.hints.add((self.name(), space), range);
     }
 
-    /// A noted range that holds `key`, and whose removals were all before `index`.
+    /// Returns a range of removed records that contains `key`, if one is known whose removals all happened before log
+    /// index `index`.
     pub fn scan_skip_hint_containing(&self, space: KeySpace, key: &[u8], index: u64) -> Option<ScanSkipHint> {
         self.0.hints.containing((self.name(), space), key, index)
     }
 
-    /// Reads every byte that is not in the cache, and checks the order, the versions and the number of the records.
+    /// Reads and checks all records, including their order, their versions and their number. Some blocks may come from
+    /// the block cache instead of the file.
     ///
     /// # Errors
-    /// The first damage, or a failed read.
+    /// The first damage found, or a failed read.
     pub fn verify(&self) -> Result<(), SnapshotError> {
         self.verify_with_progress(drop)
     }
 
-    /// As [`verify`](Self::verify). `verified` gets each record's share of the [`record_bytes`](Self::record_bytes).
+    /// Like [`verify`](Self::verify), but reports progress. For each record, `verified` is called with that record's
+    /// contribution to [`record_bytes`](Self::record_bytes).
     ///
     /// # Errors
-    /// As [`verify`](Self::verify).
+    /// The same as for [`verify`](Self::verify).
     pub fn verify_with_progress(&self, mut verified: impl FnMut(usize)) -> Result<(), SnapshotError> {
         let TableName { after, through } = self.name();
         let damaged = |what| self.damaged(self.0.length, what);
+
         for part in TablePart::ALL {
             let mut records = 0;
             let mut bytes = 0;
             let mut last = Vec::new();
+
             let mut cursor =
                 TableCursor::new(self.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
             while cursor.key().is_some() {
@@ -345,12 +397,14 @@ impl Table {
                 {
                     return Err(damaged("a record is out of order, or of another range of the log").into());
                 }
+
                 records += 1;
                 bytes += (record.key.len() + record.value.len()) as u64;
                 verified(record.key.len() + record.value.len() + RECORD_OVERHEAD_BYTES as usize);
                 record.key.clone_into(&mut last);
                 cursor.step()?;
             }
+
             let is_described =
                 |it: &PartFooter| (it.records, it.bytes, &*it.last_key) == (records, bytes, &last);
             if !self.part_footer(part).is_none_or(is_described) {
@@ -360,15 +414,18 @@ impl Table {
         Ok(())
     }
 
+    /// Returns the footer's description of `part`, or `None` if the part has no records.
     #[inline]
     pub(super) fn part_footer(&self, part: TablePart) -> Option<&PartFooter> {
         self.0.footer.parts[part as usize].as_ref()
     }
 
+    /// Returns the root index block of `part`.
     pub(super) fn root(&self, part: TablePart) -> &TableBlock {
         &self.0.roots[part as usize]
     }
 
+    /// Returns the block that `handle` points to, through the block cache.
     fn block(
         &self,
         kind: BlockKind,
@@ -378,11 +435,13 @@ impl Table {
         self.block_of(self.read_through_cache(kind, handle, access)?, handle)
     }
 
+    /// Interprets `bytes`, the checked content that `handle` points to, as a block.
     pub(super) fn block_of(&self, bytes: Bytes, handle: BlockHandle) -> Result<TableBlock, TableError> {
         self.0.block_of(bytes, handle)
     }
 
-    /// The bytes of a handle, through the cache.
+    /// Returns the checked content that `handle` points to, from the block cache if possible. Content that had to be
+    /// read is added to the cache.
     pub(super) fn read_through_cache(
         &self,
         kind: BlockKind,
@@ -393,17 +452,19 @@ impl Table {
         if let Some(bytes) = self.0.cache.get(kind, key) {
             return Ok(bytes);
         }
+
         let bytes = self.0.read_missed(kind, handle, access)?;
         self.0.cache.insert(kind, key, bytes.clone());
         Ok(bytes)
     }
 
-    /// The bytes of a handle, from the file.
+    /// Reads and checks the content that `handle` points to, without using the block cache. Blocks on the disk.
     pub(super) fn read_bypassing_cache(&self, handle: BlockHandle) -> Result<Bytes, TableError> {
         self.0.read(handle)
     }
 
-    /// The block or the value of a handle, from the bytes that it points to. `None`: they are damaged.
+    /// Checks `stored`, the bytes that `handle` points to, and returns their uncompressed content. Returns `None` if
+    /// they are damaged.
     pub(super) fn checked_content(&self, stored: &[u8], handle: BlockHandle) -> Option<Bytes> {
         self.0
             .check(stored, handle)
@@ -411,16 +472,18 @@ impl Table {
             .map(|unpacked| unpacked.unwrap_or_else(|| Bytes::copy_from_slice(stored)))
     }
 
-    /// Fills `buffer` from `offset` on. `false`: the read has failed. The caller checks the bytes.
+    /// Fills `buffer` from `offset` in the file, and returns whether the read succeeded. The caller must verify the
+    /// checksums.
     pub(super) fn read_unchecked(&self, buffer: &mut [u8], offset: u64) -> bool {
         crate::fs::read_exact_at(&*self.0.file, buffer, offset).is_ok()
     }
 
+    /// Asks the operating system to forget its copy of `range`, so that the next read reaches the disk.
     pub(super) fn evict_from_page_cache(&self, range: std::ops::Range<u64>) {
         self.0.file.evict_from_page_cache(range);
     }
 
-    /// Reads again what the open has read outside of blocks.
+    /// Checks the file's length, its magic and its footer again, as when the table was opened.
     pub(super) fn check_header_and_footer(&self) -> Result<(), TableError> {
         let OpenTableFile { file, path, length, .. } = &*self.0;
         match file.len().map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, path, error))? {
@@ -429,7 +492,7 @@ impl Table {
         }
     }
 
-    /// What was decoded from `block`.
+    /// Unwraps a value that was decoded from `block`, or reports the block as malformed if decoding has failed.
     #[inline]
     pub(super) fn require_well_formed<T>(
         &self,
@@ -439,6 +502,7 @@ impl Table {
         decoded.ok_or_else(|| self.damaged(block.offset, MALFORMED_BLOCK_TEXT))
     }
 
+    /// Returns the error for damage at `offset` in this table's file.
     #[cold]
     pub(super) fn damaged(&self, offset: u64, what: &'static str) -> TableError {
         SnapshotError::damaged(&self.0.path, offset, what).into()
@@ -447,11 +511,12 @@ impl Table {
 
 const MALFORMED_BLOCK_TEXT: &str = "a block is malformed";
 
-/// A longer value is not announced: the reads of one job would fetch far more than that job takes.
+/// The length of the longest block or value that is announced to the operating system. With longer values, one batch of
+/// reads would make the disk fetch far more than the batch goes on to use.
 const ANNOUNCED_BYTES_MAX: u32 = 64 << 10;
 
 impl OpenTableFile {
-    /// The bytes of a handle that the block cache lacks.
+    /// Reads content that is missing from the block cache, as far as `access` allows.
     fn read_missed(
         &self,
         kind: BlockKind,
@@ -472,7 +537,8 @@ impl OpenTableFile {
         }
     }
 
-    /// Damage is a miss here. The read that blocks reports it.
+    /// Returns the checked content if the operating system's page cache has it. Damage counts as a miss here, because
+    /// the blocking read that follows will report it.
     fn read_from_page_cache(&self, handle: BlockHandle) -> Option<Bytes> {
         let bytes = self.cache.page_cache().attempt(handle.length, || {
             let mut bytes = self.cache.buffer(handle.length as usize);
@@ -482,7 +548,11 @@ impl OpenTableFile {
         Some(self.check(bytes.as_ref(), handle).ok()?.unwrap_or_else(|| bytes.into()))
     }
 
-    /// An index block is not announced: the data block behind it would be read without notice.
+    /// Asks the operating system to start reading a data block, and returns the error that tells the caller whether it
+    /// did.
+    ///
+    /// An index block is not announced, because the repeated read would then fetch the data block below it without an
+    /// announcement.
     fn announce(&self, kind: BlockKind, handle: BlockHandle) -> TableError {
         let may_announce = kind == BlockKind::Data && handle.length <= ANNOUNCED_BYTES_MAX;
         if may_announce && self.file.announce_read(handle.offset..handle.end()) {
@@ -493,15 +563,18 @@ impl OpenTableFile {
         }
     }
 
+    /// Reads the content that `handle` points to from the file, checks it, and decompresses it if necessary.
     fn read(&self, handle: BlockHandle) -> Result<Bytes, TableError> {
         let mut bytes = self.cache.buffer(handle.length as usize);
         media::read_detecting_media_errors(&*self.file, bytes.as_mut(), handle.offset)
             .map_err(|failure| SnapshotError::read(&self.path, handle.offset, failure))?;
+
         let damaged = |what| SnapshotError::damaged(&self.path, handle.offset, what);
         Ok(self.check(bytes.as_ref(), handle).map_err(damaged)?.unwrap_or_else(|| bytes.into()))
     }
 
-    /// Checks the bytes that a handle points to. Returns their unpacked form, if they are packed.
+    /// Checks `stored`, the bytes that `handle` points to. Returns their decompressed form, or `None` if they are not
+    /// compressed and can be used as they are. An error describes the damage.
     fn check(&self, stored: &[u8], handle: BlockHandle) -> Result<Option<Bytes>, &'static str> {
         if crc32fast::hash(stored) != handle.crc {
             return Err("a block's checksum does not match");
@@ -509,6 +582,7 @@ impl OpenTableFile {
         if !handle.is_packed() {
             return Ok(None);
         }
+
         sometimes!("a packed block was read");
         let mut plain = self.cache.buffer(handle.content_length());
         if packing::unpack(stored, plain.as_mut()) {
@@ -518,6 +592,7 @@ impl OpenTableFile {
         }
     }
 
+    /// Interprets `bytes`, the checked content that `handle` points to, as a block.
     fn block_of(&self, bytes: Bytes, handle: BlockHandle) -> Result<TableBlock, TableError> {
         let malformed = || SnapshotError::damaged(&self.path, handle.offset, MALFORMED_BLOCK_TEXT).into();
         TableBlock::new(bytes, handle.offset).ok_or_else(malformed)

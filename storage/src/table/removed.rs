@@ -1,8 +1,19 @@
-//! Ranges of a table whose records are all known to be removed.
+//! Remembers ranges of a table whose records have all been removed, so that scans can skip them.
 //!
-//! Until a merge drops them, each scan of a queue's head would pass every item that was ever taken. So scans and clears leave a
-//! hint, and later scans jump. A hint never becomes false: a record of a table stays superseded, whatever is written later. Hints
-//! change no result. A new table stores those of older ones, for the first scan after a restart.
+//! A removal only adds a tombstone to a newer table, and the removed record stays in its own table until a merge drops
+//! it. If a map is used as a queue, every scan for the head would have to pass all the items that were ever taken. To
+//! avoid that, scans and clears leave a *hint* about the removed range, and later scans jump over it.
+//!
+//! A hint never becomes false, because a superseded record stays superseded whatever is written later. Hints also
+//! change no result, so they may be forgotten at any time. They live in memory, and each new table stores some hints
+//! about older tables in its footer, for the first scan after a restart.
+//!
+//! A hint carries the log index of its latest removal. A reader of an older state of the map must not use it, because
+//! that reader still sees some of the records. When a range grows, a few of its earlier hints are therefore kept:
+//!
+//! 1. A scan notes that the keys `a` to `f` were removed by index 10.
+//! 2. A later scan notes that `a` to `k` were removed by index 20. This hint now describes the whole range.
+//! 3. A reader at index 15 cannot use the second hint, but still finds the first.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -14,51 +25,63 @@ use super::block::{put_key, put_varint, take_key, take_varint};
 use super::name::TableName;
 use super::parts::KeySpace;
 
-/// The most memory for the hints of one directory.
+/// The memory limit for the hints of one directory. Beyond it, the least recently changed ranges are forgotten.
 const HINT_MEMORY_BYTES_MAX: usize = 1 << 20;
-/// The memory of a hint besides its keys.
+
+/// The estimated memory that a hint needs besides its keys.
 const HINT_OVERHEAD_BYTES: usize = 160;
-/// The most bytes of a stored hint besides its keys.
+
+/// The most bytes that an encoded hint needs besides its keys: three log indexes (10 each), the key space (1), and two
+/// key lengths (3 each).
 const STORED_HINT_OVERHEAD_BYTES: usize = 37;
-/// The most earlier forms of one growing range. They serve readers of a state that is a few entries old.
+
+/// The maximum number of earlier hints that are kept for one growing range. They serve readers of a state that is a few
+/// log entries old.
 const EARLIER_HINTS_MAX: usize = 3;
 
-/// All records of a table from `first` to `last`, both included, were removed by entries up to `index`.
+/// States that all records of a table from `first` to `last`, both included, were removed by log entries up to `index`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanSkipHint {
-    /// The lowest key.
+    /// The lowest key of the range.
     pub first: Bytes,
-    /// The highest key.
+    /// The highest key of the range.
     pub last: Bytes,
-    /// The latest of the removals.
+    /// The log index of the latest removal.
     pub index: u64,
 }
 
-/// The records that a hint is about. Tables of one name have the same ones.
+/// The table and the key space that a hint is about. The name suffices to identify the records, because tables of the
+/// same name hold the same records.
 pub(super) type HintSubject = (TableName, KeySpace);
 
-/// A hint in the footer of a newer table.
+/// A hint about an older table, as stored in the footer of a newer table.
 #[derive(Clone, Debug)]
 pub(super) struct StoredHint(HintSubject, ScanSkipHint);
 
-/// The hints of a directory's tables. Clones share them.
+/// The hints for all tables of a directory. Clones share the hints.
 #[derive(Clone, Default)]
 pub(super) struct ScanSkipHints(Arc<Mutex<HintMap>>);
 
+/// The hinted ranges, indexed both by key and by age.
 #[derive(Default)]
 struct HintMap {
-    /// Ranges that do not overlap, by their first keys.
+    /// The ranges of each subject, by their first keys. The ranges of one subject do not overlap.
     ranges: BTreeMap<HintSubject, BTreeMap<Bytes, HintedRange>>,
-    /// The same by the time of their last change.
+    /// The subject and the first key of each range, by its [`HintedRange::changed_at`].
     by_age: BTreeMap<u64, (HintSubject, Bytes)>,
+    /// The number of insertions so far, which serves as a logical clock.
     changes: u64,
+    /// The estimated memory of all ranges.
     bytes: usize,
 }
 
+/// A range of removed records, formed from one or more overlapping hints.
 struct HintedRange {
+    /// The hint for the whole range.
     whole: ScanSkipHint,
-    /// Parts of it with lower indexes, the highest first.
+    /// Hints for parts of the range that have lower indexes than `whole`, highest index first.
     earlier: Vec<ScanSkipHint>,
+    /// The value of [`HintMap::changes`] when the range was inserted.
     changed_at: u64,
 }
 
@@ -73,6 +96,7 @@ impl ScanSkipHint {
 }
 
 impl HintedRange {
+    /// Yields the hint for the whole range, and then the earlier hints.
     fn hints(&self) -> impl Iterator<Item = &ScanSkipHint> {
         std::iter::once(&self.whole).chain(&self.earlier)
     }
@@ -83,6 +107,7 @@ impl HintedRange {
 }
 
 impl ScanSkipHints {
+    /// Adds a hint, and joins it with all ranges that it overlaps.
     pub(super) fn add(&self, subject: HintSubject, hint: ScanSkipHint) {
         let mut map = self.lock();
         let mut hints = vec![hint.clone()];
@@ -90,28 +115,35 @@ impl ScanSkipHints {
             hints.push(overlapping.whole);
             hints.extend(overlapping.earlier);
         }
+
+        // The joined range extends over all these hints.
         let first = hints.iter().map(|it| &it.first).min().unwrap_or(&hint.first).clone();
         let last = hints.iter().map(|it| &it.last).max().unwrap_or(&hint.last).clone();
-        // Of equal indexes the widest stays.
+
+        // Sort by descending index. Among equal indexes the widest hint comes first, and so survives the deduplication.
         hints.sort_by(|one, other| {
             (other.index, &one.first, &other.last).cmp(&(one.index, &other.first, &one.last))
         });
+
+        // The joined range gets the highest index, unless a single hint already proves all of it at a lower index.
         let spanning = hints.iter().rev().find(|it| it.first == first && it.last == last);
         let index = spanning.or(hints.first()).map_or(hint.index, |it| it.index);
+
+        // Only hints with a lower index remain useful, for readers of older states.
         hints.retain(|it| it.index < index);
         hints.dedup_by_key(|it| it.index);
         hints.truncate(EARLIER_HINTS_MAX);
         map.insert(subject, ScanSkipHint { first, last, index }, hints);
     }
 
-    /// The widest hint that holds `key`, of removals before `index`.
+    /// Returns the most recent hint that contains `key` and whose removals all happened before log index `index`.
     pub(super) fn containing(&self, subject: HintSubject, key: &[u8], index: u64) -> Option<ScanSkipHint> {
         let map = self.lock();
         let range = map.last_beginning_through(subject, key)?;
         range.hints().find(|hint| hint.index < index && hint.contains(key)).cloned()
     }
 
-    /// Forgets the hints of tables that are gone.
+    /// Forgets the hints about all tables for which `is_kept` returns `false`.
     pub(super) fn retain_tables(&self, is_kept: impl Fn(TableName) -> bool) {
         let mut map = self.lock();
         let gone = map.by_age.values().filter(|((table, _), _)| !is_kept(*table));
@@ -120,7 +152,8 @@ impl ScanSkipHints {
         }
     }
 
-    /// The newest hints that the table `name` may store within `bytes`, oldest first.
+    /// Selects the hints for the footer of the new table `name`: the most recently changed hints that it may store and
+    /// that fit in `bytes`. Returns them oldest first.
     pub(super) fn to_store_in(&self, name: TableName, mut bytes: usize) -> Vec<StoredHint> {
         let map = self.lock();
         let storable = |(subject, first): &(HintSubject, Bytes)| {
@@ -133,11 +166,13 @@ impl ScanSkipHints {
                 .map(|left| bytes = left)
                 .is_some()
         };
+
         let mut stored: Vec<_> = map.by_age.values().rev().filter_map(storable).take_while(fits).collect();
         stored.reverse();
         stored
     }
 
+    /// Adds the hints from the footer of a table that was just opened.
     pub(super) fn load(&self, stored: Vec<StoredHint>) {
         for StoredHint(subject, hint) in stored {
             self.add(subject, hint);
@@ -150,28 +185,35 @@ impl ScanSkipHints {
 }
 
 impl HintMap {
+    /// Returns the last range that begins at or before `key`. No other range can contain `key`.
     fn last_beginning_through(&self, subject: HintSubject, key: &[u8]) -> Option<&HintedRange> {
         let mut ranges =
             self.ranges.get(&subject)?.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
         ranges.next_back().map(|(_, range)| range)
     }
 
+    /// Removes and returns a range that overlaps `hint`, if there is one.
     fn take_overlapping(&mut self, subject: HintSubject, hint: &ScanSkipHint) -> Option<HintedRange> {
         let range = self.last_beginning_through(subject, &hint.last)?;
         if range.whole.last < hint.first {
             return None;
         }
+
         let first = range.whole.first.clone();
         self.remove(subject, &first)
     }
 
+    /// Inserts a range that overlaps no other, and enforces the memory limit.
     fn insert(&mut self, subject: HintSubject, whole: ScanSkipHint, earlier: Vec<ScanSkipHint>) {
         self.changes += 1;
         let first = whole.first.clone();
         let range = HintedRange { whole, earlier, changed_at: self.changes };
+
         self.bytes += range.memory_bytes();
         self.by_age.insert(self.changes, (subject, first.clone()));
         self.ranges.entry(subject).or_default().insert(first, range);
+
+        // Forget the least recently changed ranges until the rest fits.
         while self.bytes > HINT_MEMORY_BYTES_MAX
             && let Some((_, (subject, first))) = self.by_age.pop_first()
         {
@@ -179,12 +221,14 @@ impl HintMap {
         }
     }
 
+    /// Removes and returns the range that begins with the key `first`.
     fn remove(&mut self, subject: HintSubject, first: &[u8]) -> Option<HintedRange> {
         let ranges = self.ranges.get_mut(&subject)?;
         let range = ranges.remove(first)?;
         if ranges.is_empty() {
             self.ranges.remove(&subject);
         }
+
         self.by_age.remove(&range.changed_at);
         self.bytes -= range.memory_bytes();
         Some(range)
@@ -192,12 +236,14 @@ impl HintMap {
 }
 
 impl StoredHint {
-    /// A table speaks only of older tables, and only of entries up to its end: a salvage may cut the log there.
+    /// Returns whether the table `name` may store this hint. The hint must be about an older table. Its removals must
+    /// also lie within the log up to the end of `name`, because a salvage of a damaged directory may cut the log there.
     pub(super) fn may_be_stored_in(&self, name: TableName) -> bool {
         let Self((table, _), hint) = self;
         table.through <= name.after && hint.index <= name.through && hint.first <= hint.last
     }
 
+    /// Appends the encoded hint to `out`.
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         let Self((table, space), hint) = self;
         for it in [table.after, table.through, *space as u64, hint.index] {
@@ -207,6 +253,7 @@ impl StoredHint {
         put_key(out, &hint.last);
     }
 
+    /// Decodes a hint from the front of `bytes`, and advances `bytes`. Returns `None` if the hint is malformed.
     pub(super) fn take(bytes: &mut &[u8]) -> Option<Self> {
         let table = TableName { after: take_varint(bytes)?, through: take_varint(bytes)? };
         let space = KeySpace::from_number(take_varint(bytes)?)?;

@@ -1,4 +1,11 @@
-//! An external merge sort of keys, whose runs are temporary tables.
+//! Sorts more keys than fit in memory, by an external merge sort.
+//!
+//! A node that builds a table from a snapshot file receives the TTLs in key order, but must also store them in the
+//! order of their expiry times. A [`KeySorter`] collects such keys in memory. Whenever it has collected enough, it
+//! writes them as a sorted *run*, a temporary table without a name. At the end, it merges all runs into the real table.
+//!
+//! To limit the number of open files, runs are merged along the way. A new run has level 0, and [`RUNS_PER_MERGE`] runs
+//! of one level are merged into one run of the next level.
 
 use super::directory::TableDir;
 use super::merge::{MergedTableView, TombstonePolicy};
@@ -10,41 +17,48 @@ use super::{TableError, TableRecord};
 use crate::fs::Fs;
 use crate::snapshot::SnapshotError;
 
-/// So many runs of one level become one of the next. Each holds a descriptor.
+/// The number of runs of one level that are merged into one run of the next. Each run holds a file descriptor.
 const RUNS_PER_MERGE: usize = 8;
-/// The memory of a key besides its bytes.
+
+/// The estimated memory that a key needs besides its bytes.
 const KEY_OVERHEAD_BYTES: usize = 32;
 
-/// Takes the keys of one part in any order, and adds them to a table of the whole map, without values.
+/// Accepts the keys of one table part in any order, and writes them in sorted order, with empty values, to a table that
+/// holds a whole map.
 pub struct KeySorter<F: Fs> {
     dir: TableDir<F>,
+    /// The name of the table that the keys are for.
     name: TableName,
     part: TablePart,
+    /// The keys that are not in a run yet, unsorted.
     keys: Vec<Box<[u8]>>,
+    /// The estimated memory of `keys`.
     key_bytes: usize,
-    /// Each with the number of merges that it has been through.
+    /// The runs, oldest first, each with its level: the number of merges that it has been through.
     runs: Vec<(usize, Table)>,
 }
 
 impl<F: Fs> KeySorter<F> {
-    /// For the table of the map at `index`, which becomes the version of all records.
+    /// Creates a sorter for `part` of the table that holds the map as of log index `index`. All records get `index` as
+    /// their version.
     pub fn new(dir: &TableDir<F>, index: u64, part: TablePart) -> Self {
         let name = TableName { after: 0, through: index };
         Self { dir: dir.clone(), name, part, keys: Vec::new(), key_bytes: 0, runs: Vec::new() }
     }
 
-    /// Takes a key that it has not had.
+    /// Adds a key, which must differ from all keys added before.
     ///
     /// # Errors
     /// A run cannot be written or read.
     pub fn add(&mut self, key: Box<[u8]>) -> Result<(), SnapshotError> {
         self.key_bytes += key.len() + KEY_OVERHEAD_BYTES;
         self.keys.push(key);
-        // 4 MiB with blocks of the usual size.
+
+        // The limit is 4 MiB with blocks of the usual size.
         if self.key_bytes >= self.dir.block_bytes.pow(2) / 4 { self.write_run() } else { Ok(()) }
     }
 
-    /// Adds all keys to `writer`.
+    /// Writes all keys to `writer`, in sorted order.
     ///
     /// # Errors
     /// A run cannot be written or read, or `writer` has failed.
@@ -52,14 +66,18 @@ impl<F: Fs> KeySorter<F> {
         if self.runs.is_empty() {
             return self.write_keys(writer);
         }
+
         self.write_run()?;
         self.merge_runs(0, writer)
     }
 
+    /// Writes the keys in memory as a new run, and then merges runs wherever a level is full.
     fn write_run(&mut self) -> Result<(), SnapshotError> {
         let mut writer = self.create_run()?;
         self.write_keys(&mut writer)?;
         self.runs.push((0, writer.finish_unnamed()?));
+
+        // Levels never rise along `runs`, so the newest runs all have one level if the first and the last of them do.
         while let Some(from) = self.runs.len().checked_sub(RUNS_PER_MERGE)
             && let [(level, _), .., (last_level, _)] = self.runs[from..]
             && level == last_level
@@ -72,15 +90,18 @@ impl<F: Fs> KeySorter<F> {
         Ok(())
     }
 
+    /// Starts the temporary table for a run. It uses the second format, which has every part.
     fn create_run(&self) -> Result<TableWriter<F>, SnapshotError> {
         let mut writer = self.dir.create(self.name, 0)?;
         writer.set_format(TableFormat::Second);
         Ok(writer)
     }
 
+    /// Sorts the keys in memory, and moves them to `writer`.
     fn write_keys(&mut self, writer: &mut TableWriter<F>) -> Result<(), SnapshotError> {
         self.keys.sort_unstable();
         self.key_bytes = 0;
+
         let part = self.part;
         let version = self.name.through;
         self.keys
@@ -88,6 +109,7 @@ impl<F: Fs> KeySorter<F> {
             .try_for_each(|key| writer.add(TableRecord { part, key: &key, value: &[], version }))
     }
 
+    /// Removes the runs from position `from` on, and merges their keys into `writer`.
     fn merge_runs(&mut self, from: usize, writer: &mut TableWriter<F>) -> Result<(), SnapshotError> {
         let runs: Vec<Table> = self.runs.drain(from..).map(|(_, run)| run).collect();
         let Some(merged) = MergedTableView::merged(&runs, TombstonePolicy::DropAll) else { return Ok(()) };
