@@ -1,6 +1,6 @@
 //! Implements the [`File`] and [`Fs`] traits for the model disk, and with them the effect of each fault on each call.
 //!
-//! Nearly every method passes a closure to `run_call_with_fault_injection`, which locks the disk, counts and traces the
+//! Nearly every method passes a closure to `run_call`, which locks the disk, counts and traces the
 //! call, and hands the closure the fault that is due, if any. Most calls simply fail without an effect. Writes, syncs
 //! and renames may fail and still take effect in part or in full, as they can on a real disk. A fault that does not
 //! apply to a call, such as a short write during a rename, is ignored.
@@ -58,13 +58,25 @@ fn injected_result(effect: Option<FaultEffect>) -> io::Result<()> {
     }
 }
 
+/// Decides whether a rename with the fault `effect` happens. A rename that fails for lack of space changes nothing.
+/// After an I/O error, it may have happened anyway.
+fn rename_takes_effect(effect: Option<FaultEffect>, random: &mut SplitMix64) -> bool {
+    if effect == Some(FaultEffect::Eio) {
+        return random.one_in(2);
+    }
+    effect != Some(FaultEffect::Enospc)
+}
+
 impl File for ModelFile {
     fn read_if_cached(&self, buf: &mut [u8], offset: u64) -> bool {
-        // The offset decides whether the bytes count as cached, so that tests see both hits and misses.
         let has_page_cache = self.fs.state().has_page_cache;
-        has_page_cache
-            && self.read_at(buf, offset).is_ok_and(|read| read == buf.len())
-            && !offset.is_multiple_of(3)
+        if !has_page_cache {
+            return false;
+        }
+
+        // The offset decides whether the bytes count as cached, so that tests see both hits and misses.
+        let is_filled = self.read_at(buf, offset).is_ok_and(|read| read == buf.len());
+        is_filled && !offset.is_multiple_of(3)
     }
 
     fn announce_read(&self, _range: std::ops::Range<u64>) -> bool {
@@ -72,50 +84,42 @@ impl File for ModelFile {
     }
 
     fn len(&self) -> io::Result<u64> {
-        self.fs.run_call_with_fault_injection(FsOperation::Len, &self.path, None, |state, effect| {
+        self.fs.run_call(FsOperation::Len, &self.path, None, |state, effect| {
             injected_result(effect)?;
             Ok(state.inode(self.inode)?.cached.len() as u64)
         })
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.fs.run_call_with_fault_injection(
-            FsOperation::ReadAt,
-            &self.path,
-            Some((offset, buf.len())),
-            |state, effect| {
-                injected_result(effect)?;
-                let short = effect == Some(FaultEffect::Short);
-                let inode = state.inode(self.inode)?;
-                if inode.touches_unreadable(offset, buf.len()) {
-                    return Err(FaultEffect::Eio.error());
-                }
+        let range = Some((offset, buf.len()));
+        self.fs.run_call(FsOperation::ReadAt, &self.path, range, |state, effect| {
+            injected_result(effect)?;
+            let inode = state.inode(self.inode)?;
+            if inode.touches_unreadable(offset, buf.len()) {
+                return Err(FaultEffect::Eio.error());
+            }
 
-                // A short read returns half of the available bytes, but never 0, which would mean the end of the file.
-                let there = inode.cached.len().saturating_sub(offset as usize).min(buf.len());
-                let length = if short && there > 1 { there / 2 } else { there };
-                inode.cached.read(offset as usize, &mut buf[..length]);
-                Ok(length)
-            },
-        )
+            // A short read returns half of the available bytes, but never 0, which would mean the end of the file.
+            let available = inode.cached.len().saturating_sub(offset as usize).min(buf.len());
+            let is_short = effect == Some(FaultEffect::Short) && available > 1;
+            let length = if is_short { available / 2 } else { available };
+
+            inode.cached.read(offset as usize, &mut buf[..length]);
+            Ok(length)
+        })
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
-        self.fs.run_call_with_fault_injection(
-            FsOperation::WriteAt,
-            &self.path,
-            Some((offset, buf.len())),
-            |state, effect| {
-                if !self.writable {
-                    return Err(io::ErrorKind::PermissionDenied.into());
-                }
-                state.write(self.inode, buf, offset, effect)
-            },
-        )
+        self.fs.run_call(FsOperation::WriteAt, &self.path, Some((offset, buf.len())), |state, effect| {
+            if !self.writable {
+                return Err(io::ErrorKind::PermissionDenied.into());
+            }
+            state.write(self.inode, buf, offset, effect)
+        })
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.fs.run_call_with_fault_injection(FsOperation::SyncData, &self.path, None, |state, effect| {
+        self.fs.run_call(FsOperation::SyncData, &self.path, None, |state, effect| {
             let (outcome, result) = sync_outcome(effect);
             let inode = state.inode(self.inode)?;
 
@@ -131,7 +135,7 @@ impl File for ModelFile {
     }
 
     fn map(&self) -> io::Result<Bytes> {
-        self.fs.run_call_with_fault_injection(FsOperation::Map, &self.path, None, |state, effect| {
+        self.fs.run_call(FsOperation::Map, &self.path, None, |state, effect| {
             injected_result(effect)?;
             let mut image = state.inode(self.inode)?.cached.to_vec();
             if let Some(FaultEffect::Misread(seed)) = effect {
@@ -197,13 +201,29 @@ fn temp_name(state: &mut ModelFsState, dir: &Path) -> PathBuf {
     }
 }
 
+/// Creates the lock file of `dir` if it is missing, and stores the holder's process id in it if it is empty. In the
+/// model, that id is always 1.
+fn write_lock_file(state: &mut ModelFsState, dir: &Path) -> io::Result<()> {
+    let path = dir.join(LOCK);
+    let id = match state.disk.find(&path) {
+        Some(id) => id,
+        None => state.disk.create(&path),
+    };
+
+    let inode = state.inode(id)?;
+    if inode.cached.is_empty() {
+        inode.write(crate::lock_file::encode_lock_holder(1).as_bytes(), 0);
+    }
+    Ok(())
+}
+
 impl Fs for ModelFs {
     type File = ModelFile;
     type Temp = ModelTempFile;
     type Lock = ModelLock;
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        self.run_call_with_fault_injection(FsOperation::CreateDirAll, dir, None, |state, effect| {
+        self.run_call(FsOperation::CreateDirAll, dir, None, |state, effect| {
             injected_result(effect)?;
             state.disk.directories.insert(dir.to_path_buf());
             Ok(())
@@ -211,21 +231,22 @@ impl Fs for ModelFs {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.run_call_with_fault_injection(FsOperation::List, dir, None, |state, effect| {
+        self.run_call(FsOperation::List, dir, None, |state, effect| {
             injected_result(effect)?;
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
             }
 
-            let there = state.disk.names.iter().filter(|(_, name)| name.current.is_some());
-            let inside =
-                there.filter(|(path, _)| path.parent() == Some(dir)).filter_map(|(path, _)| path.file_name());
+            let existing = state.disk.names.iter().filter(|(_, name)| name.current.is_some());
+            let inside = existing
+                .filter(|(path, _)| path.parent() == Some(dir))
+                .filter_map(|(path, _)| path.file_name());
             Ok(inside.map(|name| name.to_string_lossy().into_owned()).collect())
         })
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<ModelFile> {
-        self.run_call_with_fault_injection(FsOperation::Open, path, None, |state, effect| {
+        self.run_call(FsOperation::Open, path, None, |state, effect| {
             injected_result(effect)?;
             let inode = state.disk.find(path).ok_or(io::ErrorKind::NotFound)?;
             state.file(self, inode, path, writable)
@@ -233,7 +254,7 @@ impl Fs for ModelFs {
     }
 
     fn temp(&self, dir: &Path) -> io::Result<ModelTempFile> {
-        self.run_call_with_fault_injection(FsOperation::Temp, dir, None, |state, effect| {
+        self.run_call(FsOperation::Temp, dir, None, |state, effect| {
             injected_result(effect)?;
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
@@ -247,44 +268,42 @@ impl Fs for ModelFs {
 
     fn persist(&self, mut temp: ModelTempFile, to: &Path) -> io::Result<ModelFile> {
         let from = temp.file.path.clone();
-        self.run_call_with_fault_injection(FsOperation::Persist, to, None, |state, effect| {
-            let failed = injected_result(effect);
-
-            // A rename that fails for lack of space changes nothing. After an I/O error, it may have happened anyway.
-            if failed.is_ok() || effect != Some(FaultEffect::Enospc) && state.random.one_in(2) {
+        self.run_call(FsOperation::Persist, to, None, |state, effect| {
+            let is_renamed = rename_takes_effect(effect, &mut state.random);
+            if is_renamed {
                 state.disk.rename(&from, to);
                 temp.persisted = true;
             }
 
-            failed?;
+            injected_result(effect)?;
             state.file(self, temp.file.inode, to, true)
         })
     }
 
     fn retire(&self, path: &Path) -> io::Result<ModelTempFile> {
-        self.run_call_with_fault_injection(FsOperation::Persist, path, None, |state, effect| {
+        self.run_call(FsOperation::Persist, path, None, |state, effect| {
             let inode = state.disk.find(path).ok_or(io::ErrorKind::NotFound)?;
             let to = temp_name(state, path.parent().unwrap_or(path));
 
-            let failed = injected_result(effect);
-            if failed.is_ok() || effect != Some(FaultEffect::Enospc) && state.random.one_in(2) {
+            let is_renamed = rename_takes_effect(effect, &mut state.random);
+            if is_renamed {
                 state.disk.rename(path, &to);
             }
 
-            failed?;
+            injected_result(effect)?;
             Ok(ModelTempFile { file: state.file(self, inode, &to, true)?, persisted: false })
         })
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        self.run_call_with_fault_injection(FsOperation::Remove, path, None, |state, effect| {
+        self.run_call(FsOperation::Remove, path, None, |state, effect| {
             injected_result(effect)?;
             if state.disk.unlink(path) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
         })
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        self.run_call_with_fault_injection(FsOperation::Link, to, None, |state, effect| {
+        self.run_call(FsOperation::Link, to, None, |state, effect| {
             injected_result(effect)?;
             if state.disk.find(to).is_some() {
                 return Err(io::ErrorKind::AlreadyExists.into());
@@ -295,13 +314,11 @@ impl Fs for ModelFs {
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
         // The directory stays, because a power cut may bring back names inside it.
-        self.run_call_with_fault_injection(FsOperation::RemoveDir, dir, None, |_, effect| {
-            injected_result(effect)
-        })
+        self.run_call(FsOperation::RemoveDir, dir, None, |_, effect| injected_result(effect))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.run_call_with_fault_injection(FsOperation::SyncDir, dir, None, |state, effect| {
+        self.run_call(FsOperation::SyncDir, dir, None, |state, effect| {
             let (outcome, result) = sync_outcome(effect);
             match outcome {
                 // `Lied` and `Strayed` affect sectors, and a model directory has none.
@@ -322,43 +339,35 @@ impl Fs for ModelFs {
     }
 
     fn claim(&self, dir: &Path, claim: DirectoryLockMode) -> Result<ModelLock, LockError> {
-        let held = self.run_call_with_fault_injection(FsOperation::Lock, dir, None, |state, effect| {
+        let acquired = self.run_call(FsOperation::Lock, dir, None, |state, effect| {
             injected_result(effect)?;
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
             }
 
-            // A new writer creates the lock file, and stores a process id in it. In the model, that id is always 1.
-            let fresh = state.locked.insert(dir.to_path_buf());
-            if fresh && claim == DirectoryLockMode::Write {
-                let path = dir.join(LOCK);
-                let inode = match state.disk.find(&path) {
-                    Some(inode) => inode,
-                    None => state.disk.create(&path),
-                };
-                if state.inode(inode)?.cached.is_empty() {
-                    state.inode(inode)?.write(crate::lock_file::encode_lock_holder(1).as_bytes(), 0);
-                }
+            let is_acquired = state.locked.insert(dir.to_path_buf());
+            if is_acquired && claim == DirectoryLockMode::Write {
+                write_lock_file(state, dir)?;
             }
-            Ok(!fresh)
+            Ok(is_acquired)
         });
 
-        match held {
-            Ok(false) => Ok(ModelLock { fs: self.clone(), dir: dir.to_path_buf() }),
-            Ok(true) => Err(LockError::Held { pid: Some(1) }),
+        match acquired {
+            Ok(true) => Ok(ModelLock { fs: self.clone(), dir: dir.to_path_buf() }),
+            Ok(false) => Err(LockError::Held { pid: Some(1) }),
             Err(error) => Err(LockError::Io(error)),
         }
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
-        self.run_call_with_fault_injection(FsOperation::AvailableSpace, dir, None, |state, effect| {
+        self.run_call(FsOperation::AvailableSpace, dir, None, |state, effect| {
             injected_result(effect)?;
             Ok(state.quota.map_or(u64::MAX, |quota| quota.saturating_sub(state.disk.used())))
         })
     }
 
     fn entropy(&self) -> io::Result<[u8; 16]> {
-        self.run_call_with_fault_injection(FsOperation::Entropy, Path::new(""), None, |state, effect| {
+        self.run_call(FsOperation::Entropy, Path::new(""), None, |state, effect| {
             injected_result(effect)?;
             let mut bytes = [0; 16];
             bytes[..8].copy_from_slice(&state.random.draw().to_le_bytes());

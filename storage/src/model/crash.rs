@@ -8,7 +8,7 @@
 //! outcomes if there are few, and sample them by a seed if there are many.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::disk::{InodeId, ModelDisk, SECTOR_BYTES};
 use crate::random::SplitMix64;
@@ -37,6 +37,32 @@ enum UnsyncedItem {
     DirEntry(PathBuf),
 }
 
+impl UnsyncedItem {
+    /// Makes one of this item's unsynced changes durable on `disk`. `change` counts from 0 for the oldest. Of a
+    /// sector, only the first `sector_bytes` are written.
+    fn make_durable(&self, disk: &mut ModelDisk, change: usize, sector_bytes: usize) {
+        match self {
+            Self::DirEntry(path) => {
+                let Some(name) = disk.names.get_mut(path) else { return };
+                name.durable = name.dirty.get(change).copied().unwrap_or(name.durable);
+            }
+            Self::Length(id) => {
+                let Some(inode) = disk.inodes.get_mut(id) else { return };
+                inode.persist_length();
+            }
+            Self::Sector(id, sector) => {
+                let Some(inode) = disk.inodes.get_mut(id) else { return };
+                let Some(versions) = inode.dirty.get(sector) else { return };
+                let Some(new) = versions.get(change) else { return };
+
+                let mut written = inode.durable.sector(*sector);
+                written[..sector_bytes].copy_from_slice(&new[..sector_bytes]);
+                inode.persist_sector(*sector, &written);
+            }
+        }
+    }
+}
+
 /// All unsynced items of a disk, each with its number of choices.
 pub(super) struct UnsyncedItems(Vec<(UnsyncedItem, u64)>);
 
@@ -56,11 +82,9 @@ impl UnsyncedItems {
             if inode.dirty_length {
                 items.push((UnsyncedItem::Length(id), 2));
             }
-            let sectors = inode.dirty.iter();
-            items
-                .extend(sectors.map(|(sector, versions)| {
-                    (UnsyncedItem::Sector(id, *sector), 1 + versions.len() as u64)
-                }));
+            for (sector, versions) in &inode.dirty {
+                items.push((UnsyncedItem::Sector(id, *sector), 1 + versions.len() as u64));
+            }
         }
 
         Self(items)
@@ -106,32 +130,12 @@ impl UnsyncedItems {
     /// choices. It returns the choice, and the number of leading bytes that reach the disk if the item is a sector.
     fn apply_choices(&self, disk: &ModelDisk, mut choose: impl FnMut(u64) -> (u64, usize)) -> ModelDisk {
         let mut after = disk.clone();
+
+        // Choice 0 leaves the durable state as it is. Any other choice makes one of the changes durable.
         for (item, choices) in &self.0 {
-            // Choice 0 leaves the durable state as it is. Any other choice makes one of the changes durable.
-            let (choice, bytes) = choose(*choices);
-            let Some(kept) = choice.checked_sub(1).map(|kept| kept as usize) else { continue };
-
-            match item {
-                UnsyncedItem::DirEntry(path) => {
-                    if let Some(name) = after.names.get_mut(path) {
-                        name.durable = name.dirty.get(kept).copied().unwrap_or(name.durable);
-                    }
-                }
-                UnsyncedItem::Length(id) => {
-                    if let Some(inode) = after.inodes.get_mut(id) {
-                        inode.persist_length();
-                    }
-                }
-                UnsyncedItem::Sector(id, sector) => {
-                    let Some(inode) = after.inodes.get_mut(id) else { continue };
-                    let Some(new) = inode.dirty.get(sector).and_then(|versions| versions.get(kept)) else {
-                        continue;
-                    };
-
-                    let mut written = inode.durable.sector(*sector);
-                    written[..bytes].copy_from_slice(&new[..bytes]);
-                    inode.persist_sector(*sector, &written);
-                }
+            let (choice, sector_bytes) = choose(*choices);
+            if choice > 0 {
+                item.make_durable(&mut after, (choice - 1) as usize, sector_bytes);
             }
         }
 
@@ -142,13 +146,14 @@ impl UnsyncedItems {
 
 /// Returns the inodes to which a name other than `tmp-…` may lead after a power cut.
 fn inodes_reachable_after_cut(disk: &ModelDisk) -> BTreeSet<InodeId> {
-    let temporary = |path: &PathBuf| {
-        path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with("tmp-"))
-    };
-
     disk.names
         .iter()
-        .filter(|(path, _)| !temporary(path))
+        .filter(|(path, _)| !is_temporary(path))
         .flat_map(|(_, name)| name.possible_inodes_after_power_cut())
         .collect()
+}
+
+/// Returns whether `path` names a temporary file.
+fn is_temporary(path: &Path) -> bool {
+    path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with("tmp-"))
 }

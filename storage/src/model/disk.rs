@@ -100,9 +100,12 @@ impl ModelInode {
         let first = (offset / SECTOR_BYTES) as u64;
         let last = ((end - 1) / SECTOR_BYTES) as u64;
         for sector in first..=last {
-            let start = offset.max(sector as usize * SECTOR_BYTES);
-            let part = &bytes[start - offset..end.min((sector as usize + 1) * SECTOR_BYTES) - offset];
-            if self.cached.put(start, part) {
+            let sector_start = sector as usize * SECTOR_BYTES;
+            let part_start = offset.max(sector_start);
+            let part_end = end.min(sector_start + SECTOR_BYTES);
+
+            let has_changed = self.cached.put(part_start, &bytes[part_start - offset..part_end - offset]);
+            if has_changed {
                 let version = self.cached.sector(sector);
                 self.dirty.entry(sector).or_insert_with(|| Vec::with_capacity(1)).push(version);
                 self.lost.remove(&sector);
@@ -110,10 +113,9 @@ impl ModelInode {
         }
 
         // Writeback covers whole pages, so the lost sectors of the written pages get another chance.
-        self.mark_lost_sectors_dirty(
-            first / SECTORS_PER_PAGE * SECTORS_PER_PAGE,
-            (last / SECTORS_PER_PAGE + 1) * SECTORS_PER_PAGE,
-        );
+        let first_page = first / SECTORS_PER_PAGE;
+        let last_page = last / SECTORS_PER_PAGE;
+        self.mark_lost_sectors_dirty(first_page * SECTORS_PER_PAGE, (last_page + 1) * SECTORS_PER_PAGE);
     }
 
     /// Makes the lost sectors in `from..to` dirty again.
@@ -128,9 +130,11 @@ impl ModelInode {
     /// Writes the length and all dirty sectors to the disk. Lost sectors stay lost, because the cache believes them to
     /// be clean.
     pub(super) fn sync(&mut self) {
-        if std::mem::take(&mut self.dirty_length) {
+        if self.dirty_length {
             self.persist_length();
         }
+        self.dirty_length = false;
+
         for sector in std::mem::take(&mut self.dirty).into_keys() {
             self.durable.put_sector(sector, &self.cached.sector(sector));
         }
@@ -139,9 +143,10 @@ impl ModelInode {
     /// Models a failed sync, which marks everything clean. `reaches` is called for an unsynced length and then for each
     /// dirty sector, and returns whether that item reaches the disk.
     pub(super) fn fail_sync_and_mark_clean(&mut self, mut reaches: impl FnMut() -> bool) {
-        if std::mem::take(&mut self.dirty_length) && reaches() {
+        if self.dirty_length && reaches() {
             self.persist_length();
         }
+        self.dirty_length = false;
 
         for sector in std::mem::take(&mut self.dirty).into_keys() {
             if reaches() {
@@ -197,19 +202,24 @@ impl ModelInode {
     /// together, trimmed to run from the first differing byte to the last.
     pub(super) fn only_unsynced_bytes(&self) -> Vec<u8> {
         let sectors: BTreeSet<u64> = self.dirty.keys().chain(&self.lost).copied().collect();
-        let mut seen = Vec::new();
-        let mut held = Vec::new();
+        let mut cached = Vec::new();
+        let mut durable = Vec::new();
         for sector in sectors {
-            seen.extend_from_slice(&self.cached.sector(sector));
-            held.extend_from_slice(&self.durable.sector(sector));
+            cached.extend_from_slice(&self.cached.sector(sector));
+            durable.extend_from_slice(&self.durable.sector(sector));
         }
 
-        seen[differing_range(&seen, &held)].to_vec()
+        cached[differing_range(&cached, &durable)].to_vec()
     }
 
     /// Returns whether the cache may show any sector that the disk does not hold.
     pub(super) fn has_unsynced(&self) -> bool {
         !self.dirty.is_empty() || !self.lost.is_empty()
+    }
+
+    /// Returns whether any handle has this file open.
+    fn is_open(&self) -> bool {
+        Arc::strong_count(&self.open) > 1
     }
 
     /// Makes the cached length durable. The added bytes are zeros until their sectors are persisted.
@@ -232,9 +242,13 @@ impl ModelInode {
 
     /// Returns whether a read of `length` bytes at `offset` includes a bad sector.
     pub(super) fn touches_unreadable(&self, offset: u64, length: usize) -> bool {
-        let sector = SECTOR_BYTES as u64;
-        length > 0
-            && self.unreadable.range(offset / sector..=(offset + length as u64 - 1) / sector).next().is_some()
+        if length == 0 {
+            return false;
+        }
+
+        let first = offset / SECTOR_BYTES as u64;
+        let last = (offset + length as u64 - 1) / SECTOR_BYTES as u64;
+        self.unreadable.range(first..=last).next().is_some()
     }
 }
 
@@ -283,6 +297,12 @@ impl ModelDisk {
         self.names.get(path)?.current
     }
 
+    /// Returns the file that readers find at `path`, for modification.
+    pub(super) fn inode_at_mut(&mut self, path: &Path) -> Option<&mut ModelInode> {
+        let id = self.find(path)?;
+        self.inodes.get_mut(&id)
+    }
+
     /// Renames a file in the cache. A power cut may keep or lose the changes to the two names independently.
     pub(super) fn rename(&mut self, from: &Path, to: &Path) {
         let inode = self.find(from);
@@ -321,8 +341,8 @@ impl ModelDisk {
     /// another file, and its own place keeps the old bytes.
     pub(super) fn sync_misdirected(&mut self, id: InodeId, random: &mut SplitMix64) {
         // Choose the file that receives the stray write, and the sector that strays.
-        let whole: Vec<InodeId> = self.inodes.keys().copied().collect();
-        let target = if random.one_in(2) { id } else { pick_at_random(&whole, random).unwrap_or(id) };
+        let all_files: Vec<InodeId> = self.inodes.keys().copied().collect();
+        let target = if random.one_in(2) { id } else { pick_at_random(&all_files, random).unwrap_or(id) };
         let Some(inode) = self.inodes.get_mut(&id) else { return };
         let dirty: Vec<u64> = inode.dirty.keys().copied().collect();
         let Some(stray) = pick_at_random(&dirty, random) else { return inode.sync() };
@@ -336,9 +356,9 @@ impl ModelDisk {
         // Overwrite a random sector of the target with the stray bytes.
         if let Some(other) = self.inodes.get_mut(&target) {
             let sectors = (other.durable.len() / SECTOR_BYTES) as u64;
-            let there = random.below(sectors.max(1));
-            if sectors > 0 && (target, there) != (id, stray) {
-                other.write_behind_cache(there, &bytes);
+            let landing = random.below(sectors.max(1));
+            if sectors > 0 && (target, landing) != (id, stray) {
+                other.write_behind_cache(landing, &bytes);
             }
         }
     }
@@ -351,16 +371,16 @@ impl ModelDisk {
         mut reaches: impl FnMut() -> bool,
     ) {
         for name in self.names_in(directory) {
-            if !std::mem::take(&mut name.dirty).is_empty() && reaches() {
+            if !name.dirty.is_empty() && reaches() {
                 name.durable = name.current;
             }
+            name.dirty.clear();
         }
     }
 
     /// Yields the entries directly inside `directory`.
     fn names_in<'a>(&'a mut self, directory: &'a Path) -> impl Iterator<Item = &'a mut ModelDirEntry> {
-        let inside = move |(path, name)| (Path::parent(path) == Some(directory)).then_some(name);
-        self.names.iter_mut().map(|(path, name)| (path.as_path(), name)).filter_map(inside)
+        self.names.iter_mut().filter(move |(path, _)| path.parent() == Some(directory)).map(|(_, name)| name)
     }
 
     /// Removes names that refer to no inode, now or after any crash.
@@ -377,14 +397,14 @@ impl ModelDisk {
             .values()
             .flat_map(|name| name.possible_inodes_after_power_cut().chain(name.current))
             .collect();
-        self.inodes.retain(|id, inode| named.contains(id) || Arc::strong_count(&inode.open) > 1);
+        self.inodes.retain(|id, inode| named.contains(id) || inode.is_open());
     }
 
     /// Returns the total size in bytes of all files that have a name or are still open.
     pub(super) fn used(&self) -> u64 {
         let named: BTreeSet<InodeId> = self.names.values().filter_map(|name| name.current).collect();
         let inodes = self.inodes.iter();
-        let live = inodes.filter(|(id, inode)| named.contains(id) || Arc::strong_count(&inode.open) > 1);
+        let live = inodes.filter(|(id, inode)| named.contains(id) || inode.is_open());
         live.map(|(_, inode)| inode.cached.len() as u64).sum()
     }
 
@@ -436,7 +456,11 @@ impl ModelDisk {
 
     /// Evicts each file's clean pages with probability 1/2.
     pub(super) fn evict_some(&mut self, random: &mut SplitMix64) {
-        self.inodes.values_mut().filter(|_| random.one_in(2)).for_each(ModelInode::evict);
+        for inode in self.inodes.values_mut() {
+            if random.one_in(2) {
+                inode.evict();
+            }
+        }
     }
 }
 
@@ -446,10 +470,8 @@ fn differing_range(one: &[u8], other: &[u8]) -> Range<usize> {
     const BLOCK: usize = 32;
 
     let blocks = || one.as_chunks::<BLOCK>().0.iter().zip(other.as_chunks::<BLOCK>().0);
-    let (Some(first), Some(last)) = (blocks().position(|(a, b)| a != b), blocks().rposition(|(a, b)| a != b))
-    else {
-        return 0..0;
-    };
+    let Some(first) = blocks().position(|(a, b)| a != b) else { return 0..0 };
+    let Some(last) = blocks().rposition(|(a, b)| a != b) else { return 0..0 };
 
     // Narrow the range from whole blocks to bytes.
     let mut start = first * BLOCK;

@@ -122,12 +122,13 @@ impl ScheduledFsFaults {
     pub(super) fn next_effect(&mut self, op: FsOperation) -> Option<FaultEffect> {
         let mut injected = None;
         self.0.retain_mut(|fault| {
-            if fault.on.is_some_and(|on| on != op) {
+            let is_for_another_kind = fault.on.is_some_and(|on| on != op);
+            if is_for_another_kind {
                 return true;
             }
 
-            if let Some(left) = fault.after.checked_sub(1) {
-                fault.after = left;
+            if fault.after > 0 {
+                fault.after -= 1;
                 return true;
             }
 

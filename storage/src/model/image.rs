@@ -57,8 +57,9 @@ impl ModelFileContent {
         let mut left = bytes;
 
         while !left.is_empty() {
-            let (part, rest) = left.split_at(left.len().min(PAGE_BYTES - at % PAGE_BYTES));
-            let range = at % PAGE_BYTES..at % PAGE_BYTES + part.len();
+            let in_page = at % PAGE_BYTES;
+            let (part, rest) = left.split_at(left.len().min(PAGE_BYTES - in_page));
+            let range = in_page..in_page + part.len();
 
             // Compare first, so that a page stays shared if the write leaves it as it is.
             let page = &mut self.pages[at / PAGE_BYTES];
@@ -82,9 +83,11 @@ impl ModelFileContent {
         let mut done = 0;
         while done < length {
             let at = offset + done;
-            let part = (length - done).min(PAGE_BYTES - at % PAGE_BYTES);
-            buf[done..done + part]
-                .copy_from_slice(&self.pages[at / PAGE_BYTES].bytes[at % PAGE_BYTES..at % PAGE_BYTES + part]);
+            let page = &self.pages[at / PAGE_BYTES];
+            let in_page = at % PAGE_BYTES;
+
+            let part = (length - done).min(PAGE_BYTES - in_page);
+            buf[done..done + part].copy_from_slice(&page.bytes[in_page..in_page + part]);
             done += part;
         }
         length
@@ -119,8 +122,8 @@ impl ModelFileContent {
     /// Overwrites sector `number`, as far as it lies within the file's length.
     pub(super) fn put_sector(&mut self, number: u64, sector: &Sector) {
         let start = number as usize * SECTOR_BYTES;
-        let there = self.length.saturating_sub(start).min(SECTOR_BYTES);
-        self.put(start, &sector[..there]);
+        let within_file = self.length.saturating_sub(start).min(SECTOR_BYTES);
+        self.put(start, &sector[..within_file]);
     }
 }
 

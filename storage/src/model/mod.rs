@@ -331,14 +331,17 @@ impl ModelFs {
     /// Each result runs from the file's first such byte to its last, without the synced sectors in between.
     pub fn unsynced_bytes_per_file(&self, which: impl Fn(&Path) -> bool) -> Vec<Vec<u8>> {
         let state = self.state();
-        let files = state
-            .disk
-            .names
-            .iter()
-            .filter_map(|(path, name)| Some((path, state.disk.inodes.get(&name.current?)?)));
+        let mut per_file = Vec::new();
 
-        let dirty = files.filter(|(path, inode)| inode.has_unsynced() && which(path));
-        dirty.map(|(_, inode)| inode.only_unsynced_bytes()).filter(|bytes| !bytes.is_empty()).collect()
+        for (path, name) in &state.disk.names {
+            let Some(inode) = name.current.and_then(|id| state.disk.inodes.get(&id)) else { continue };
+            if inode.has_unsynced() && which(path) {
+                per_file.push(inode.only_unsynced_bytes());
+            }
+        }
+
+        per_file.retain(|bytes| !bytes.is_empty());
+        per_file
     }
 
     /// Starts to record calls for [`ModelFs::trace`].
@@ -359,8 +362,8 @@ impl ModelFs {
     /// Returns the paths of all files, sorted.
     pub fn files(&self) -> Vec<PathBuf> {
         let state = self.state();
-        let there = state.disk.names.iter().filter(|(_, name)| name.current.is_some());
-        there.map(|(path, _)| path.clone()).collect()
+        let existing = state.disk.names.iter().filter(|(_, name)| name.current.is_some());
+        existing.map(|(path, _)| path.clone()).collect()
     }
 
     /// Returns a file's bytes as readers see them, or `None` if it does not exist. Does not count as a call.
@@ -386,8 +389,9 @@ impl ModelFs {
     /// Flips one bit of a file, both in the cache and on the disk. Returns whether the bit exists.
     pub fn flip(&self, path: &Path, byte: usize, bit: u8) -> bool {
         self.damage(path, |bytes| {
-            let byte = bytes.get_mut(byte);
-            byte.map(|byte| *byte ^= 1 << (bit % 8)).is_some()
+            let Some(byte) = bytes.get_mut(byte) else { return false };
+            *byte ^= 1 << (bit % 8);
+            true
         })
     }
 
@@ -395,17 +399,15 @@ impl ModelFs {
     /// bit exists.
     pub fn flip_bit_behind_cache(&self, path: &Path, byte: usize, bit: u8) -> bool {
         let mut state = self.state();
-        let inode = state.disk.find(path);
-        let inode = inode.and_then(|inode| state.disk.inodes.get_mut(&inode));
-        inode.is_some_and(|inode| inode.flip_bit_behind_cache(byte, bit))
+        let Some(inode) = state.disk.inode_at_mut(path) else { return false };
+        inode.flip_bit_behind_cache(byte, bit)
     }
 
     /// Lets `change` edit a file's bytes directly, both in the cache and on the disk. Returns the result of `change`,
     /// or `false` if the file does not exist.
     pub fn damage(&self, path: &Path, change: impl FnOnce(&mut Vec<u8>) -> bool) -> bool {
         let mut state = self.state();
-        let Some(inode) = state.disk.find(path) else { return false };
-        let Some(inode) = state.disk.inodes.get_mut(&inode) else { return false };
+        let Some(inode) = state.disk.inode_at_mut(path) else { return false };
 
         let mut bytes = inode.cached.to_vec();
         let changed = change(&mut bytes);
@@ -416,15 +418,14 @@ impl ModelFs {
     /// Makes every later read of this sector of the file fail with an I/O error.
     pub fn make_unreadable(&self, path: &Path, sector: u64) {
         let mut state = self.state();
-        let inode = state.disk.find(path);
-        if let Some(inode) = inode.and_then(|inode| state.disk.inodes.get_mut(&inode)) {
+        if let Some(inode) = state.disk.inode_at_mut(path) {
             inode.unreadable.insert(sector);
         }
     }
 
     /// Runs one file system call. `act` carries out the call, and is given the fault that is due for it, if any. `op`,
     /// `path` and `range` describe the call for the counters and the trace.
-    fn run_call_with_fault_injection<T>(
+    fn run_call<T>(
         &self,
         op: FsOperation,
         path: &Path,
@@ -437,8 +438,10 @@ impl ModelFs {
 
         // Pick the fault, and record the call.
         let effect = state.plan.next_effect(op);
-        if state.injected.len() < RECORDED_FAULTS_MAX {
-            state.injected.extend(effect.map(|effect| (op, effect)));
+        if let Some(effect) = effect
+            && state.injected.len() < RECORDED_FAULTS_MAX
+        {
+            state.injected.push((op, effect));
         }
         let number = state.calls;
         if let Some(trace) = &mut state.trace {
@@ -476,10 +479,11 @@ impl ModelFsState {
 
     /// Returns the number of bytes that can be written to `inode` at `offset` without exceeding the quota. Overwriting
     /// existing bytes needs no quota.
-    fn room_under_quota(&self, inode: InodeId, offset: u64) -> u64 {
+    fn writable_under_quota(&self, inode: InodeId, offset: u64) -> u64 {
         let Some(quota) = self.quota else { return u64::MAX };
         let length = self.disk.inodes.get(&inode).map_or(0, |inode| inode.cached.len() as u64);
-        (length + quota.saturating_sub(self.disk.used())).saturating_sub(offset)
+        let free = quota.saturating_sub(self.disk.used());
+        (length + free).saturating_sub(offset)
     }
 
     /// Writes as much of `bytes` at `offset` as the quota and the fault `effect` allow, and returns the number of bytes
@@ -491,19 +495,22 @@ impl ModelFsState {
         offset: u64,
         effect: Option<FaultEffect>,
     ) -> io::Result<usize> {
-        let part = |length: usize, random: &mut SplitMix64| random.below(length as u64) as usize;
-        let room = self.room_under_quota(inode, offset).min(bytes.len() as u64) as usize;
-        self.quota_hit |= room < bytes.len();
+        let allowed = self.writable_under_quota(inode, offset).min(bytes.len() as u64) as usize;
+        self.quota_hit |= allowed < bytes.len();
 
         // A write that fails or is cut short still stores a prefix of random length.
         let (length, error) = match effect {
             Some(effect @ (FaultEffect::Eio | FaultEffect::Enospc)) => {
-                (part(bytes.len(), &mut self.random), Some(effect.error()))
+                let prefix = self.random.below(bytes.len() as u64) as usize;
+                (prefix, Some(effect.error()))
             }
-            Some(FaultEffect::Short) => (part(bytes.len(), &mut self.random).max(1).min(room), None),
+            Some(FaultEffect::Short) => {
+                let prefix = self.random.below(bytes.len() as u64) as usize;
+                (prefix.max(1).min(allowed), None)
+            }
             Some(FaultEffect::SyncDropped | FaultEffect::SyncDroppedSome(_) | FaultEffect::SyncKept)
             | Some(FaultEffect::SyncLied(_) | FaultEffect::SyncStrayed(_) | FaultEffect::Misread(_))
-            | None => (room, None),
+            | None => (allowed, None),
         };
 
         self.inode(inode)?.write(bytes.get(..length).unwrap_or(bytes), offset as usize);

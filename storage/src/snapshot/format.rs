@@ -82,6 +82,22 @@ const HEADER_FIXED_BYTES: usize = 64;
 const HEADER_TAIL_BYTES: usize = 8;
 /// The size of the checksum that ends a header or a trailer.
 const CRC_BYTES: usize = 4;
+/// The size of a magic without its last byte, which is a version.
+const MAGIC_PREFIX_BYTES: usize = 7;
+
+// The offsets of the fields, as in the tables at the top of this file.
+const HEADER_VERSION_AT: usize = 8;
+const HEADER_LENGTH_AT: usize = 12;
+const HEADER_INDEX_AT: usize = 16;
+const HEADER_TERM_AT: usize = 24;
+const HEADER_CLUSTER_AT: usize = 32;
+const HEADER_GROUP_AT: usize = 48;
+const HEADER_COUNT_AT: usize = 56;
+const HEADER_LEARNERS_AT: usize = 60;
+const TRAILER_CONTENT_LENGTH_AT: usize = 8;
+const TRAILER_FILE_LENGTH_AT: usize = 16;
+const TRAILER_DIGEST_AT: usize = 24;
+const TRAILER_RESERVED_AT: usize = 56;
 
 /// The reason why a header or a trailer was rejected.
 #[derive(Debug, PartialEq, Eq)]
@@ -123,14 +139,17 @@ impl SnapshotChunkLayout {
 
         // The last chunk must have at least one byte of content after its checksum.
         let last = body.checked_sub(chunks.saturating_sub(1) * CHUNK_WITH_CRC_BYTES as u64)?;
-        let whole = chunks == 0 || last > CHUNK_CRC_BYTES as u64;
-        whole.then(|| Self { header, content: body - chunks * CHUNK_CRC_BYTES as u64, chunks })
+        if chunks > 0 && last <= CHUNK_CRC_BYTES as u64 {
+            return None;
+        }
+        Some(Self { header, content: body - chunks * CHUNK_CRC_BYTES as u64, chunks })
     }
 
     /// Returns the numbers of the chunks that overlap this byte range of the file.
     pub(super) fn chunks_overlapping(&self, bytes: Range<u64>) -> Range<u64> {
-        let [start, end] = [bytes.start, bytes.end].map(|at| at.saturating_sub(self.header));
-        start / CHUNK_WITH_CRC_BYTES as u64..end.div_ceil(CHUNK_WITH_CRC_BYTES as u64).min(self.chunks)
+        let first = bytes.start.saturating_sub(self.header) / CHUNK_WITH_CRC_BYTES as u64;
+        let end = bytes.end.saturating_sub(self.header).div_ceil(CHUNK_WITH_CRC_BYTES as u64);
+        first..end.min(self.chunks)
     }
 
     /// Returns the file offset and the length of chunk `number`, including its checksum.
@@ -185,23 +204,19 @@ pub(super) fn encode_header(header: &SnapshotFileHeader, roster: &[u8]) -> Vec<u
 /// Returns the length that a header claims to have, after checking its magic and the bounds of that length. `start`
 /// must hold at least the header's first [`SNAPSHOT_HEADER_BYTES_MIN`] bytes.
 pub(super) fn header_len(start: &[u8]) -> Result<usize, SnapshotFormatError> {
-    // Ignore the last byte of the magic, which is a version.
-    if !start.starts_with(&SNAPSHOT_MAGIC[..7]) {
+    if !start.starts_with(&SNAPSHOT_MAGIC[..MAGIC_PREFIX_BYTES]) {
         return Err(SnapshotFormatError::Damaged("the header's magic is not there"));
     }
 
-    let length = u32_at(start, 12)? as usize;
-    let most = if u32_at(start, 8)? == FORMAT_VERSION_WITH_VOTERS {
-        SNAPSHOT_HEADER_BYTES_MAX
-    } else {
-        LATER_FORMAT_HEADER_BYTES_MAX
+    let length = u32_at(start, HEADER_LENGTH_AT)? as usize;
+    let length_max = match u32_at(start, HEADER_VERSION_AT)? {
+        FORMAT_VERSION_WITH_VOTERS => SNAPSHOT_HEADER_BYTES_MAX,
+        _ => LATER_FORMAT_HEADER_BYTES_MAX,
     };
-    let possible = (SNAPSHOT_HEADER_BYTES_MIN..=most).contains(&length);
-    if possible {
-        Ok(length)
-    } else {
-        Err(SnapshotFormatError::Damaged("the header's length is out of bounds"))
+    if !(SNAPSHOT_HEADER_BYTES_MIN..=length_max).contains(&length) {
+        return Err(SnapshotFormatError::Damaged("the header's length is out of bounds"));
     }
+    Ok(length)
 }
 
 /// Decodes a header, and returns it with its roster. `bytes` must have exactly the length that the header claims. In
@@ -212,37 +227,45 @@ pub(super) fn decode_header(bytes: &[u8]) -> Result<(SnapshotFileHeader, Bytes),
     }
 
     // The checksum matches, so unknown values mean a later format and not damage.
-    let version = u32_at(bytes, 8)?;
-    if !bytes.starts_with(&SNAPSHOT_MAGIC)
-        || ![FORMAT_VERSION_WITH_VOTERS, FORMAT_VERSION_WITH_CONFIGURATION].contains(&version)
-    {
+    let version = u32_at(bytes, HEADER_VERSION_AT)?;
+    let is_known_version = matches!(version, FORMAT_VERSION_WITH_VOTERS | FORMAT_VERSION_WITH_CONFIGURATION);
+    if !bytes.starts_with(&SNAPSHOT_MAGIC) || !is_known_version {
         return Err(SnapshotFormatError::Unsupported("a format version"));
     }
-    if u64_at(bytes, 48)? != 0 || u32_at(bytes, 60)? != 0 {
+    if u64_at(bytes, HEADER_GROUP_AT)? != 0 || u32_at(bytes, HEADER_LEARNERS_AT)? != 0 {
         return Err(SnapshotFormatError::Unsupported("a group or learners"));
     }
 
-    let members = bytes.get(HEADER_FIXED_BYTES..bytes.len() - HEADER_TAIL_BYTES).unwrap_or_default();
-    let count = u32_at(bytes, 56)? as usize;
-    let (voters, roster) = match version {
-        FORMAT_VERSION_WITH_VOTERS => (decode_voters(members, count)?, Bytes::new()),
-        _ if members.is_empty() || members.len() != count => {
-            return Err(SnapshotFormatError::Damaged("the header's length does not fit its configuration"));
-        }
-        _ => (BTreeSet::new(), Bytes::copy_from_slice(members)),
+    let reserved_at = bytes.len() - HEADER_TAIL_BYTES;
+    let members = bytes.get(HEADER_FIXED_BYTES..reserved_at).unwrap_or_default();
+    let count = u32_at(bytes, HEADER_COUNT_AT)? as usize;
+    let (voters, roster) = if version == FORMAT_VERSION_WITH_VOTERS {
+        (decode_voters(members, count)?, Bytes::new())
+    } else {
+        (BTreeSet::new(), decode_roster(members, count)?)
     };
 
     // A later format may also use the reserved field.
-    if u32_at(bytes, bytes.len() - HEADER_TAIL_BYTES)? != 0 {
+    if u32_at(bytes, reserved_at)? != 0 {
         return Err(SnapshotFormatError::Unsupported("a header field"));
     }
 
+    let index = Index(u64_at(bytes, HEADER_INDEX_AT)?);
+    let term = Term(u64_at(bytes, HEADER_TERM_AT)?);
     let header = SnapshotFileHeader {
-        position: Position { index: Index(u64_at(bytes, 16)?), term: Term(u64_at(bytes, 24)?) },
-        cluster: ClusterId(array_at(bytes, 32)?),
+        position: Position { index, term },
+        cluster: ClusterId(array_at(bytes, HEADER_CLUSTER_AT)?),
         membership: StaticMembership { voters },
     };
     Ok((header, roster))
+}
+
+/// Returns a copy of the roster, which must not be empty and must have the `length` that the header states.
+fn decode_roster(bytes: &[u8], length: usize) -> Result<Bytes, SnapshotFormatError> {
+    if bytes.is_empty() || bytes.len() != length {
+        return Err(SnapshotFormatError::Damaged("the header's length does not fit its configuration"));
+    }
+    Ok(Bytes::copy_from_slice(bytes))
 }
 
 /// Decodes `count` node ids, which must be nonzero and strictly ascending.
@@ -272,7 +295,7 @@ pub(super) fn encode_trailer(trailer: &SnapshotTrailer) -> Vec<u8> {
 
 /// Decodes and checks the last [`SNAPSHOT_TRAILER_BYTES`] of a file.
 pub(super) fn decode_trailer(bytes: &[u8]) -> Result<SnapshotTrailer, SnapshotFormatError> {
-    if !bytes.starts_with(&TRAILER_MAGIC[..7]) {
+    if !bytes.starts_with(&TRAILER_MAGIC[..MAGIC_PREFIX_BYTES]) {
         return Err(SnapshotFormatError::Damaged(
             "the trailer is not there: the file was cut short or overwritten",
         ));
@@ -282,21 +305,22 @@ pub(super) fn decode_trailer(bytes: &[u8]) -> Result<SnapshotTrailer, SnapshotFo
     }
 
     // The checksum matches, so unknown values mean a later format and not damage.
-    if !bytes.starts_with(&TRAILER_MAGIC) || u32_at(bytes, 56)? != 0 {
+    if !bytes.starts_with(&TRAILER_MAGIC) || u32_at(bytes, TRAILER_RESERVED_AT)? != 0 {
         return Err(SnapshotFormatError::Unsupported("a trailer format"));
     }
 
     Ok(SnapshotTrailer {
-        content: u64_at(bytes, 8)?,
-        length: u64_at(bytes, 16)?,
-        digest: array_at(bytes, 24)?,
+        content: u64_at(bytes, TRAILER_CONTENT_LENGTH_AT)?,
+        length: u64_at(bytes, TRAILER_FILE_LENGTH_AT)?,
+        digest: array_at(bytes, TRAILER_DIGEST_AT)?,
     })
 }
 
 /// Returns whether `head` begins with an intact header of a later format. The rest of such a file may have any layout.
 pub(crate) fn is_later_snapshot(head: &[u8]) -> bool {
-    let header = header_len(head).ok().and_then(|length| head.get(..length));
-    header.is_some_and(|header| matches!(decode_header(header), Err(SnapshotFormatError::Unsupported(_))))
+    let Ok(length) = header_len(head) else { return false };
+    let Some(header) = head.get(..length) else { return false };
+    matches!(decode_header(header), Err(SnapshotFormatError::Unsupported(_)))
 }
 
 /// Where a file has a snapshot's trailer. This helps to tell a damaged backup from one that was altered in transit, for
@@ -315,30 +339,36 @@ pub(crate) enum TrailerLocation {
 impl TrailerLocation {
     /// Locates the trailer in `tail`, the last bytes of a file of `length` bytes.
     pub(crate) fn of(tail: &[u8], length: u64) -> Self {
-        // Search backwards. Each candidate is paired with the number of bytes that follow it.
-        let mut places = tail.windows(SNAPSHOT_TRAILER_BYTES).rev().enumerate();
-        match places.find(|(_, bytes)| bytes.starts_with(&TRAILER_MAGIC)) {
-            Some((0, bytes)) if decode_trailer(bytes).ok().is_none_or(|it| it.length == length) => {
-                Self::InPlace
-            }
-            Some(_) => Self::Moved,
-            None => Self::Absent,
+        let Some((bytes_after, candidate)) = trailer_candidates(tail).next() else { return Self::Absent };
+        if bytes_after > 0 {
+            return Self::Moved;
+        }
+
+        match decode_trailer(candidate) {
+            Ok(trailer) if trailer.length != length => Self::Moved,
+            Ok(_) | Err(_) => Self::InPlace,
         }
     }
 
     /// Searches a long `tail` of a file of `length` bytes that has no trailer near its end, but may have been padded.
     /// The content may hold any bytes, so only an intact trailer at the position that it records counts.
     pub(crate) fn find_before_padding(tail: &[u8], length: u64) -> Self {
-        let is_trailer = |(after, bytes): (usize, &[u8])| {
-            bytes.starts_with(&TRAILER_MAGIC)
-                && decode_trailer(bytes).is_ok_and(|it| it.length == length - after as u64)
-        };
-        if tail.windows(SNAPSHOT_TRAILER_BYTES).rev().enumerate().any(is_trailer) {
-            Self::Moved
-        } else {
-            Self::Absent
+        for (bytes_after, candidate) in trailer_candidates(tail) {
+            if let Ok(trailer) = decode_trailer(candidate)
+                && trailer.length == length - bytes_after as u64
+            {
+                return Self::Moved;
+            }
         }
+        Self::Absent
     }
+}
+
+/// Searches `tail` backwards for slices that have a trailer's magic and length. Yields the number of bytes that follow
+/// each slice, and the slice.
+fn trailer_candidates(tail: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
+    let slices = tail.windows(SNAPSHOT_TRAILER_BYTES).rev().enumerate();
+    slices.filter(|(_, bytes)| bytes.starts_with(&TRAILER_MAGIC))
 }
 
 /// Appends the CRC-32 of `bytes`.
@@ -350,9 +380,8 @@ fn append_crc(mut bytes: Vec<u8>) -> Vec<u8> {
 
 /// Returns whether `bytes` ends with the CRC-32 of all bytes before it.
 fn has_valid_crc(bytes: &[u8]) -> bool {
-    bytes
-        .split_last_chunk::<CRC_BYTES>()
-        .is_some_and(|(before, crc)| u32::from_le_bytes(*crc) == crc32fast::hash(before))
+    let Some((before, crc)) = bytes.split_last_chunk::<CRC_BYTES>() else { return false };
+    u32::from_le_bytes(*crc) == crc32fast::hash(before)
 }
 
 /// Returns the `N` bytes at offset `at`, or an error if `bytes` is too short.

@@ -36,6 +36,7 @@ use raftmap_process::error::{apply, debug_with_message};
 
 use crate::error::{advice_unless_explained, is_out_of_file_descriptors};
 use crate::media::ReadFailure;
+use crate::segment::IoFailure;
 use crate::types::{ClusterId, Index, Position, StaticMembership, Term};
 
 pub use format::{CHUNK, MEMBERS_MAX, ROSTER_MAX};
@@ -177,8 +178,10 @@ impl SnapshotError {
             // A failed open, read or create leaves nothing behind. If a lack of file descriptors prevented a directory
             // sync, that sync takes place when the same snapshot is published again.
             Self::Io { op, source, .. } => {
-                ![OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, CREATE_TEMP_OPERATION_TEXT].contains(op)
-                    && !is_out_of_file_descriptors(source)
+                let harmless_operations =
+                    [OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, CREATE_TEMP_OPERATION_TEXT];
+                let can_retry = harmless_operations.contains(op) || is_out_of_file_descriptors(source);
+                !can_retry
             }
             Self::Failed { .. } => true,
             Self::Damaged { .. }
@@ -202,6 +205,11 @@ impl SnapshotError {
         }
     }
 
+    /// Wraps a failed check or update of the data directory as `Io`, whatever its cause.
+    pub(crate) fn from_io_failure(failure: IoFailure) -> Self {
+        Self::Io { op: failure.op, path: failure.path, source: failure.source }
+    }
+
     /// Wraps a failed read at `offset`, as `Unreadable` if the disk has lost the bytes, or else as `Io`.
     pub(crate) fn read(path: &Path, offset: u64, failure: ReadFailure) -> Self {
         match failure {
@@ -220,10 +228,8 @@ impl SnapshotError {
 fn advice_for_io_error(source: &io::Error) -> &'static str {
     let is_transient_shortage =
         is_out_of_file_descriptors(source) || source.kind() == io::ErrorKind::OutOfMemory;
-    advice_unless_explained(
-        source,
-        if is_transient_shortage { "; fix the cause and try again" } else { "; check the disk" },
-    )
+    let advice = if is_transient_shortage { "; fix the cause and try again" } else { "; check the disk" };
+    advice_unless_explained(source, advice)
 }
 
 /// Returns the file name of the snapshot at `position`: `snap-<index>-<term>.snap`, with 16 hexadecimal digits each.

@@ -27,6 +27,8 @@ use crate::fs::{File, Fs, MappedFile};
 use crate::media;
 use crate::types::SnapshotId;
 
+const BAD_CHUNK_TEXT: &str = "a chunk's checksum does not match";
+
 /// A verified, memory-mapped snapshot. The file may be unlinked while the reader exists.
 #[derive(Clone, Debug)]
 pub struct SnapshotFileReader {
@@ -163,8 +165,9 @@ impl SnapshotFileReader {
     /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`].
     pub fn read_checked(&self, offset: u64, length: usize) -> Result<Bytes, SnapshotError> {
         let bytes = self.read(offset, length)?;
-        let mut chunks = self.checked.layout.chunks_overlapping(offset..offset + bytes.len() as u64);
-        chunks.try_for_each(|number| self.chunk(number).map(drop))?;
+        for number in self.checked.layout.chunks_overlapping(offset..offset + bytes.len() as u64) {
+            self.chunk(number)?;
+        }
         Ok(bytes)
     }
 
@@ -216,8 +219,11 @@ impl SnapshotFileReader {
         let chunks = SnapshotContentReader { reader: self, next: offset / chunk_bytes };
 
         // Only the first chunk is shortened, because taking `skipped` leaves 0 behind.
-        chunks
-            .map(move |chunk| chunk.map(|chunk| chunk.slice(std::mem::take(&mut skipped).min(chunk.len())..)))
+        chunks.map(move |chunk| -> Result<Bytes, SnapshotError> {
+            let chunk = chunk?;
+            let start = std::mem::take(&mut skipped).min(chunk.len());
+            Ok(chunk.slice(start..))
+        })
     }
 }
 
@@ -269,11 +275,10 @@ pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, SnapshotFi
 /// The same as for [`verify`], but only for the header.
 pub fn read_header<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotFileHeader, Bytes), SnapshotError> {
     let file = open_snapshot_file(fs, path)?;
-    let (header, roster, _) = SnapshotVerifier::new(path).header(&file, file_len(&file, path)?)?;
-    Ok((header, roster))
+    let length = file_len(&file, path)?;
+    let checked = SnapshotVerifier::new(path).check_header(&file, length)?;
+    Ok((checked.header, checked.roster))
 }
-
-const BAD_CHUNK_TEXT: &str = "a chunk's checksum does not match";
 
 /// What the checked header and trailer of a snapshot file say about it.
 #[derive(Clone, Debug)]
@@ -328,6 +333,15 @@ fn verify_snapshot_file(file: &impl File, path: &Path) -> Result<VerifiedSnapsho
     SnapshotVerifier::new(path).finish(file)
 }
 
+/// The contents of a header whose checksum matches.
+struct CheckedHeader {
+    header: SnapshotFileHeader,
+    /// The encoded cluster configuration. Empty if the header lists voters instead.
+    roster: Bytes,
+    /// The length of the header in the file, in bytes.
+    length: u64,
+}
+
 /// Verifies a file incrementally, from the first chunk to the last. It can follow a file that is still growing.
 pub(super) struct SnapshotVerifier {
     path: PathBuf,
@@ -364,18 +378,28 @@ impl SnapshotVerifier {
         file: &impl File,
         missing: Range<u64>,
     ) -> Result<Option<&[u8]>, SnapshotError> {
-        // No header is longer than a chunk, so the header is complete once that many bytes or the whole file have
-        // arrived.
-        if self.layout.is_none() && missing.start >= missing.end.min(CHUNK_WITH_CRC_BYTES as u64) {
-            let (_, roster, header_len) =
-                self.header(file, missing.end.saturating_sub(SNAPSHOT_TRAILER_BYTES as u64))?;
-            self.layout = SnapshotChunkLayout::of(missing.end, header_len);
-            self.roster = roster;
+        let arrived = missing.start;
+        let file_length = missing.end;
+
+        // No header is longer than a chunk, so the header is complete once a chunk's length or the whole file is there.
+        let has_header_arrived = arrived >= file_length.min(CHUNK_WITH_CRC_BYTES as u64);
+        if self.layout.is_none() && has_header_arrived {
+            let trailer_at = file_length.saturating_sub(SNAPSHOT_TRAILER_BYTES as u64);
+            let header = self.check_header(file, trailer_at)?;
+            self.layout = SnapshotChunkLayout::of(file_length, header.length);
+            self.roster = header.roster;
         }
 
-        let Some(layout) = self.layout.filter(|layout| self.next < layout.chunks) else { return Ok(None) };
+        let Some(layout) = self.layout else { return Ok(None) };
+        if self.next >= layout.chunks {
+            return Ok(None);
+        }
+
         let (offset, length) = layout.chunk(self.next);
-        (offset + length as u64 <= missing.start).then(|| self.chunk(file, &layout)).transpose()
+        if offset + length as u64 > arrived {
+            return Ok(None);
+        }
+        self.check_chunk(file, &layout).map(Some)
     }
 
     /// Verifies the remaining chunks and the digest of a file that is complete.
@@ -392,7 +416,7 @@ impl SnapshotVerifier {
     ) -> Result<VerifiedSnapshotFile, SnapshotError> {
         let checked = self.read_header_and_trailer(file)?;
         while self.next < checked.layout.chunks {
-            self.chunk(file, &checked.layout)?;
+            self.check_chunk(file, &checked.layout)?;
             progress(self.digest.count() + SNAPSHOT_TRAILER_BYTES as u64, checked.id.length);
         }
 
@@ -406,30 +430,29 @@ impl SnapshotVerifier {
     /// Reads the header and the trailer, and checks them against the file's length.
     fn read_header_and_trailer(&mut self, file: &impl File) -> Result<VerifiedSnapshotFile, SnapshotError> {
         let length = file_len(file, &self.path)?;
-        let Some(end) = length
-            .checked_sub(SNAPSHOT_TRAILER_BYTES as u64)
-            .filter(|end| *end >= SNAPSHOT_HEADER_BYTES_MIN as u64)
-        else {
-            return Err(SnapshotError::damaged(
-                &self.path,
-                length,
-                "the file is cut short, too short for a header and a trailer",
-            ));
+        if length < (SNAPSHOT_HEADER_BYTES_MIN + SNAPSHOT_TRAILER_BYTES) as u64 {
+            let what = "the file is cut short, too short for a header and a trailer";
+            return Err(SnapshotError::damaged(&self.path, length, what));
+        }
+        let trailer_at = length - SNAPSHOT_TRAILER_BYTES as u64;
+
+        // A later format may have any trailer, so an unsupported header takes precedence over a bad trailer.
+        let trailer = decode_trailer(self.read(file, trailer_at, SNAPSHOT_TRAILER_BYTES)?);
+        let header = match self.check_header(file, trailer_at) {
+            Err(later @ SnapshotError::Unsupported { .. }) => return Err(later),
+            header => header,
+        };
+        let trailer = trailer.map_err(|fault| self.format_error(trailer_at, fault))?;
+        let CheckedHeader { header, roster, length: header_length } = header?;
+
+        let layout = match SnapshotChunkLayout::of(length, header_length) {
+            Some(layout) if trailer.length == length && trailer.content == layout.content => layout,
+            Some(_) | None => {
+                let what = "the trailer's lengths are not the file's";
+                return Err(SnapshotError::damaged(&self.path, trailer_at, what));
+            }
         };
 
-        let trailer = decode_trailer(self.read(file, end, SNAPSHOT_TRAILER_BYTES)?)
-            .map_err(|fault| self.format_error(end, fault));
-        let (trailer, (header, roster, header_len)) = match (trailer, self.header(file, end)) {
-            // A later format may have any trailer, so an unsupported header takes precedence over a bad trailer.
-            (_, Err(later @ SnapshotError::Unsupported { .. })) => return Err(later),
-            (trailer, header) => (trailer?, header?),
-        };
-
-        let layout = SnapshotChunkLayout::of(length, header_len)
-            .filter(|layout| trailer.length == length && trailer.content == layout.content)
-            .ok_or_else(|| {
-                SnapshotError::damaged(&self.path, end, "the trailer's lengths are not the file's")
-            })?;
         let id = SnapshotId { position: header.position, length, digest: trailer.digest };
         Ok(VerifiedSnapshotFile { id, header, roster, layout })
     }
@@ -444,20 +467,13 @@ impl SnapshotVerifier {
         }
     }
 
-    /// Reads and checks the header, which must not extend beyond the offset `end`. Returns the header, its roster, and
-    /// its length in bytes.
-    fn header(
-        &mut self,
-        file: &impl File,
-        end: u64,
-    ) -> Result<(SnapshotFileHeader, Bytes, u64), SnapshotError> {
+    /// Reads and checks the header, which must not extend beyond the offset `end`.
+    fn check_header(&mut self, file: &impl File, end: u64) -> Result<CheckedHeader, SnapshotError> {
         // The start of the header tells how long it is.
         let claimed = format::header_len(self.read(file, 0, SNAPSHOT_HEADER_BYTES_MIN)?);
         let length = claimed.map_err(|fault| self.format_error(0, fault))?;
         if length as u64 > end {
-            return Err(
-                self.format_error(0, SnapshotFormatError::Damaged("the header does not fit the file"))
-            );
+            return Err(SnapshotError::damaged(&self.path, 0, "the header does not fit the file"));
         }
 
         let decoded = decode_header(self.read(file, 0, length)?);
@@ -467,11 +483,15 @@ impl SnapshotVerifier {
         if self.digest.count() == 0 {
             self.digest.update(self.buffer.get(..length).unwrap_or_default());
         }
-        Ok((header, roster, length as u64))
+        Ok(CheckedHeader { header, roster, length: length as u64 })
     }
 
     /// Reads and verifies the next chunk, adds it to the digest, and returns its content.
-    fn chunk(&mut self, file: &impl File, layout: &SnapshotChunkLayout) -> Result<&[u8], SnapshotError> {
+    fn check_chunk(
+        &mut self,
+        file: &impl File,
+        layout: &SnapshotChunkLayout,
+    ) -> Result<&[u8], SnapshotError> {
         let (offset, length) = layout.chunk(self.next);
         self.read(file, offset, length)?;
         let chunk = self.buffer.get(..length).unwrap_or_default();
@@ -510,19 +530,23 @@ impl ArrivingSnapshotVerifier {
     /// # Errors
     /// The same as for [`verify`].
     pub fn verify_up_to(&mut self, file: &impl File, end: u64) -> Result<(), SnapshotError> {
-        let check = &mut self.0;
+        let verifier = &mut self.0;
 
         // No header is longer than a chunk. The file's length is unknown, so assume an endless run of full chunks.
-        if check.layout.is_none() && end >= CHUNK_WITH_CRC_BYTES as u64 {
-            let (.., header) = check.header(file, end)?;
-            check.layout = Some(SnapshotChunkLayout { header, content: u64::MAX, chunks: u64::MAX });
+        if verifier.layout.is_none() && end >= CHUNK_WITH_CRC_BYTES as u64 {
+            let header = verifier.check_header(file, end)?.length;
+            verifier.layout = Some(SnapshotChunkLayout { header, content: u64::MAX, chunks: u64::MAX });
         }
+        let Some(layout) = verifier.layout else { return Ok(()) };
 
-        // A chunk ends where the next one begins.
-        while let Some(layout) = check.layout.filter(|layout| layout.chunk(check.next + 1).0 <= end) {
-            check.chunk(file, &layout)?;
+        loop {
+            // A chunk ends where the following one begins.
+            let (chunk_end, _) = layout.chunk(verifier.next + 1);
+            if chunk_end > end {
+                return Ok(());
+            }
+            verifier.check_chunk(file, &layout)?;
         }
-        Ok(())
     }
 }
 

@@ -23,7 +23,6 @@ use super::{
     CREATE_TEMP_OPERATION_TEXT, MEMBERS_MAX, ROSTER_MAX, SnapshotError, SnapshotFileHeader, file_name, read,
 };
 use crate::fs::{File, Fs, write_all_at};
-use crate::segment::IoFailure;
 use crate::types::{Position, SnapshotId};
 use crate::wal::DirGuard;
 
@@ -105,8 +104,8 @@ impl<F: Fs> SnapshotFileWriter<F> {
     /// [`SnapshotError::NoSpace`] or [`SnapshotError::Io`]. After either, every call returns [`SnapshotError::Failed`].
     pub fn write(&mut self, mut content: &[u8]) -> Result<(), SnapshotError> {
         while !content.is_empty() {
-            let room = CHUNK_WITH_CRC_BYTES - self.chunk.len();
-            let (now, later) = content.split_at(room.min(content.len()));
+            let free = CHUNK_WITH_CRC_BYTES - self.chunk.len();
+            let (now, later) = content.split_at(free.min(content.len()));
             self.chunk.extend_from_slice(now);
             content = later;
 
@@ -190,7 +189,7 @@ pub struct SnapshotFileReceiver<F: Fs> {
     /// The id that the peer has announced.
     id: SnapshotId,
     /// Verifies the received bytes by reading them back from the file.
-    check: read::SnapshotVerifier,
+    verifier: read::SnapshotVerifier,
 }
 
 impl<F: Fs> SnapshotFileReceiver<F> {
@@ -209,7 +208,7 @@ impl<F: Fs> SnapshotFileReceiver<F> {
         }
 
         let output = SnapshotTempFile::create(fs, dir, id.position)?;
-        Ok(Self { check: read::SnapshotVerifier::new(&output.path), output, id })
+        Ok(Self { verifier: read::SnapshotVerifier::new(&output.path), output, id })
     }
 
     /// Makes publishing fail unless the directory is still the one that `guard` has locked.
@@ -251,19 +250,19 @@ impl<F: Fs> SnapshotFileReceiver<F> {
     /// # Errors
     /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`], [`SnapshotError::Unsupported`].
     pub fn read_back(&mut self) -> Result<Option<&[u8]>, SnapshotError> {
-        self.check.verify_next_chunk(&self.output.temp, self.output.offset..self.id.length)
+        self.verifier.verify_next_chunk(&self.output.temp, self.output.offset..self.id.length)
     }
 
     /// Returns the encoded cluster configuration in the header, which is empty if the header has none. The result is
     /// valid once [`SnapshotFileReceiver::read_back`] has returned content.
     #[doc(hidden)]
     pub fn roster(&self) -> &[u8] {
-        &self.check.roster
+        &self.verifier.roster
     }
 
     /// Restarts [`SnapshotFileReceiver::read_back`] at the first chunk.
     pub fn rewind(&mut self) {
-        self.check = read::SnapshotVerifier::new(&self.output.path);
+        self.verifier = read::SnapshotVerifier::new(&self.output.path);
     }
 
     /// Reads back the remaining chunks, verifies the file against the announced id, and publishes it as
@@ -279,15 +278,15 @@ impl<F: Fs> SnapshotFileReceiver<F> {
             return Err(self.mismatch_error("fewer bytes than announced"));
         }
 
-        let found = self.check.finish(&self.output.temp)?;
+        let found = self.verifier.finish(&self.output.temp)?;
         if found.id != self.id {
             return Err(self.mismatch_error("another position or digest"));
         }
 
         self.output.has_roster = !found.roster.is_empty();
         let path = self.output.path.clone();
-        let existing = self.output.publish(self.id)?;
-        if existing == self.id { Ok(found.header) } else { Err(SnapshotError::Exists { path }) }
+        let published = self.output.publish(self.id)?;
+        if published == self.id { Ok(found.header) } else { Err(SnapshotError::Exists { path }) }
     }
 
     fn mismatch_error(&self, what: &'static str) -> SnapshotError {
@@ -363,17 +362,13 @@ impl<F: Fs> SnapshotTempFile<F> {
         if let Some(guard) = &self.guard {
             let recognized =
                 if self.has_roster { guard.require_format_2() } else { guard.check_same_directory() };
-            recognized.map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io {
-                op,
-                path,
-                source,
-            })?;
+            recognized.map_err(SnapshotError::from_io_failure)?;
         }
 
         // Two threads may publish a leader's snapshot and this node's own at the same position. The lock keeps one from
         // replacing the other.
         let _naming = self.guard.as_ref().map(|guard| guard.held.lock_naming());
-        let existing = match self.existing_snapshot()? {
+        let published = match self.existing_snapshot()? {
             Some(existing) => existing,
             None => {
                 self.fs
@@ -389,7 +384,7 @@ impl<F: Fs> SnapshotTempFile<F> {
             path: self.dir.clone(),
             source,
         })?;
-        Ok(existing)
+        Ok(published)
     }
 
     /// Returns the id of an intact snapshot that already has the final name. Returns `None` if there is no such file,

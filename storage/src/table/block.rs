@@ -28,6 +28,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
+use super::packing::PACKING_RATIO_MAX;
+
 /// The maximum length of a block or an out-of-line value, in bytes. It bounds the allocation that a handle can cause.
 pub(super) const BLOCK_LENGTH_MAX: usize = 2 << 20;
 
@@ -39,6 +41,11 @@ const FILTER_BITS_PER_KEY: usize = 10;
 
 /// The number of bits that each key sets in a Bloom filter.
 const BLOOM_FILTER_PROBES: u32 = 7;
+
+/// The byte after a record's version if the value itself follows.
+pub(super) const INLINE_VALUE_TAG: u8 = 0;
+/// The byte after a record's version if the handle of an out-of-line value follows.
+pub(super) const OUT_OF_LINE_VALUE_TAG: u8 = 1;
 
 /// The location and the checksum of a block or an out-of-line value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -71,13 +78,10 @@ impl BlockHandle {
         let (crc, rest) = bytes.split_first_chunk()?;
         *bytes = rest;
 
-        let is_possible = length <= BLOCK_LENGTH_MAX as u64 && offset.checked_add(length).is_some();
-        is_possible.then(|| Self {
-            offset,
-            length: length as u32,
-            crc: u32::from_le_bytes(*crc),
-            unpacked_length: 0,
-        })
+        if length > BLOCK_LENGTH_MAX as u64 || offset.checked_add(length).is_none() {
+            return None;
+        }
+        Some(Self { offset, length: length as u32, crc: u32::from_le_bytes(*crc), unpacked_length: 0 })
     }
 
     /// Decodes the handle at the end of an entry. Any bytes after the checksum are the unpacked length.
@@ -88,10 +92,12 @@ impl BlockHandle {
         }
 
         // Reject an impossible length before a buffer is allocated for it.
-        let longest =
-            (u64::from(handle.length) * super::packing::PACKING_RATIO_MAX).min(BLOCK_LENGTH_MAX as u64);
-        let unpacked = take_varint(&mut bytes).filter(|length| *length <= longest)?;
-        Some(Self { unpacked_length: unpacked as u32, ..handle })
+        let unpacked_length = take_varint(&mut bytes)?;
+        let unpacked_max = (u64::from(handle.length) * PACKING_RATIO_MAX).min(BLOCK_LENGTH_MAX as u64);
+        if unpacked_length > unpacked_max {
+            return None;
+        }
+        Some(Self { unpacked_length: unpacked_length as u32, ..handle })
     }
 
     /// Returns whether the stored bytes are compressed.
@@ -188,7 +194,8 @@ impl TableBlock {
         }
 
         // The array has one offset for each entry, and one more for `extra`.
-        let offsets = rest.len().checked_sub(count.checked_add(1)?.checked_mul(ENTRY_OFFSET_BYTES)?)?;
+        let array_bytes = count.checked_add(1)?.checked_mul(ENTRY_OFFSET_BYTES)?;
+        let offsets = rest.len().checked_sub(array_bytes)?;
         Some(Self { bytes, offset, count, offsets })
     }
 
@@ -203,11 +210,17 @@ impl TableBlock {
     #[inline]
     pub(super) fn entry(&self, entry: usize) -> Option<(Range<usize>, Range<usize>)> {
         let end = self.entry_start_offset(entry + 1)?;
-        let mut rest = self.bytes.get(self.entry_start_offset(entry)?..end)?;
+        let start = self.entry_start_offset(entry)?;
+        let mut rest = self.bytes.get(start..end)?;
 
-        let length = take_varint(&mut rest).filter(|length| *length <= rest.len() as u64)? as usize;
-        let key = end - rest.len();
-        Some((key..key + length, key + length..end))
+        let key_length = take_varint(&mut rest)?;
+        if key_length > rest.len() as u64 {
+            return None;
+        }
+
+        let key_start = end - rest.len();
+        let key_end = key_start + key_length as usize;
+        Some((key_start..key_end, key_end..end))
     }
 
     /// Returns the number of leading entries whose keys satisfy `is_before`, by binary search.
@@ -216,9 +229,11 @@ impl TableBlock {
         let mut high = self.count;
         while low < high {
             let middle = low + (high - low) / 2;
-            match is_before(&self.bytes[self.entry(middle)?.0]) {
-                true => low = middle + 1,
-                false => high = middle,
+            let (key, _) = self.entry(middle)?;
+            if is_before(&self.bytes[key]) {
+                low = middle + 1;
+            } else {
+                high = middle;
             }
         }
         Some(low)
@@ -226,13 +241,16 @@ impl TableBlock {
 
     /// Returns the number of the entry in this index block whose child would hold `key`.
     pub(super) fn child_for(&self, key: &[u8]) -> Option<usize> {
-        Some(self.partition_point(|separator| separator <= key)?.saturating_sub(1))
+        // Choose the last entry whose separator is at most `key`, or else the first entry.
+        let candidates = self.partition_point(|separator| separator <= key)?;
+        Some(candidates.saturating_sub(1))
     }
 
     /// Returns the handle in an entry of this index block. The child must precede this block in the file, which rules
     /// out cycles.
     pub(super) fn child(&self, entry: usize) -> Option<BlockHandle> {
-        BlockHandle::decode(&self.bytes[self.entry(entry)?.1]).filter(|child| child.end() <= self.offset)
+        let (_, payload) = self.entry(entry)?;
+        BlockHandle::decode(&self.bytes[payload]).filter(|child| child.end() <= self.offset)
     }
 
     /// Decodes a payload of this data block into the record's version and its value.
@@ -240,11 +258,15 @@ impl TableBlock {
     pub(super) fn record(&self, payload: Range<usize>) -> Option<(u64, BlockValue)> {
         let mut rest = &self.bytes[payload.clone()];
         let version = take_varint(&mut rest)?;
+        let tag = *rest.split_off_first()?;
 
-        // An out-of-line value is written before its block, so its handle must point backwards.
-        let value = match rest.split_off_first()? {
-            0 => BlockValue::Inline(payload.end - rest.len()..payload.end),
-            1 => BlockValue::OutOfLine(BlockHandle::decode(rest).filter(|value| value.end() <= self.offset)?),
+        let value = match tag {
+            INLINE_VALUE_TAG => BlockValue::Inline(payload.end - rest.len()..payload.end),
+            OUT_OF_LINE_VALUE_TAG => {
+                // An out-of-line value is written before its block, so its handle must point backwards.
+                let handle = BlockHandle::decode(rest).filter(|value| value.end() <= self.offset)?;
+                BlockValue::OutOfLine(handle)
+            }
             _ => return None,
         };
         Some((version, value))
@@ -253,9 +275,12 @@ impl TableBlock {
     /// Returns whether a key with this hash may be stored below this block, which must be an index block of the lowest
     /// level.
     pub(super) fn bloom_filter_may_contain(&self, hash: u32) -> Option<bool> {
-        let filter =
-            self.bytes.get(self.entry_start_offset(self.count)?..self.offsets).filter(|it| !it.is_empty())?;
-        Some(filter_probes(hash, filter.len()).all(|(byte, bit)| filter[byte] & bit != 0))
+        let filter_start = self.entry_start_offset(self.count)?;
+        let filter = self.bytes.get(filter_start..self.offsets)?;
+        if filter.is_empty() {
+            return None;
+        }
+        Some(filter_probes(hash, filter.len()).all(|(byte, mask)| filter[byte] & mask != 0))
     }
 }
 
@@ -274,7 +299,8 @@ fn filter_probes(hash: u32, length: usize) -> impl Iterator<Item = (usize, u8)> 
 
     // The multiplication and shift scale each 32-bit probe to the number of bits in the filter.
     (0..BLOOM_FILTER_PROBES).map(move |probe| {
-        let bit = (u64::from(first.wrapping_add(step.wrapping_mul(probe))) * (length as u64 * 8)) >> 32;
+        let probe_hash = first.wrapping_add(step.wrapping_mul(probe));
+        let bit = (u64::from(probe_hash) * (length as u64 * 8)) >> 32;
         (bit as usize / 8, 1 << (bit % 8))
     })
 }
@@ -314,8 +340,7 @@ impl BlockBuilder {
     /// Starts an entry with `key`, and returns the buffer to which the caller must append the payload.
     pub(super) fn begin_entry(&mut self, key: &[u8]) -> &mut Vec<u8> {
         self.offsets.push(self.entries.len() as u32);
-        put_varint(&mut self.entries, key.len() as u64);
-        self.entries.extend_from_slice(key);
+        put_key(&mut self.entries, key);
         &mut self.entries
     }
 
@@ -326,10 +351,10 @@ impl BlockBuilder {
     pub(super) fn finish(&mut self, extra: usize, hashes: &[u32], out: &mut Vec<u8>) {
         out.extend_from_slice(&self.entries);
 
-        let filter = out.len();
-        out.resize(filter + extra, 0);
-        for (byte, bit) in hashes.iter().flat_map(|hash| filter_probes(*hash, extra)) {
-            out[filter + byte] |= bit;
+        let filter_start = out.len();
+        out.resize(filter_start + extra, 0);
+        for (byte, mask) in hashes.iter().flat_map(|hash| filter_probes(*hash, extra)) {
+            out[filter_start + byte] |= mask;
         }
 
         // End with the entry offsets, the offset of `extra`, and the count.

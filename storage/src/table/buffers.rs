@@ -16,6 +16,9 @@ const POOLED_BUFFERS_MAX: usize = 64;
 /// other's buffers.
 const BUFFER_SIZE_STEP: usize = 256;
 
+/// A long buffer may exceed the requested length by one part in this many.
+const BUFFER_SLACK_DIVISOR: usize = 16;
+
 /// The maximum total size of the spare buffers.
 const BUFFER_POOL_TOTAL_BYTES_MAX: usize = 4 << 20;
 
@@ -36,21 +39,26 @@ impl BufferPool {
     /// Returns a buffer of `length` bytes with arbitrary content. Its allocation is at most [`allocated_bytes_for`]
     /// that length.
     pub(super) fn take(&self, length: usize) -> PooledBuffer {
-        // Take the most recent spare that is long enough and wastes little.
-        let mut spares = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let fitting =
-            spares.iter().rposition(|spare| (length..=allocated_bytes_for(length)).contains(&spare.len()));
-        let spare = fitting.map(|at| spares.remove(at));
-        drop(spares);
-
-        let bytes = spare.unwrap_or_else(|| vec![0; length.next_multiple_of(BUFFER_SIZE_STEP)]);
+        let bytes = match self.take_spare(length) {
+            Some(spare) => spare,
+            None => vec![0; length.next_multiple_of(BUFFER_SIZE_STEP)],
+        };
         PooledBuffer { bytes, length, spares: self.clone() }
+    }
+
+    /// Removes and returns the most recent spare that holds `length` bytes and wastes little.
+    #[inline]
+    fn take_spare(&self, length: usize) -> Option<Vec<u8>> {
+        let suitable_lengths = length..=allocated_bytes_for(length);
+        let mut spares = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let position = spares.iter().rposition(|spare| suitable_lengths.contains(&spare.len()))?;
+        Some(spares.remove(position))
     }
 }
 
 /// Returns the most memory that a buffer for `length` bytes may occupy. The block cache charges this amount.
 pub(super) fn allocated_bytes_for(length: usize) -> usize {
-    length + BUFFER_SIZE_STEP.max(length / 16)
+    length + BUFFER_SIZE_STEP.max(length / BUFFER_SLACK_DIVISOR)
 }
 
 impl AsRef<[u8]> for PooledBuffer {

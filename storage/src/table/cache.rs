@@ -55,7 +55,7 @@ struct BlockCacheState {
     /// The limit in bytes for both kinds of blocks together.
     capacity: AtomicU64,
     /// The number for the next table that is opened.
-    tables: AtomicU64,
+    next_table_number: AtomicU64,
     /// The buffers of evicted blocks, kept for reuse.
     buffers: BufferPool,
     /// Decides whether a miss is looked up in the operating system's page cache.
@@ -72,7 +72,7 @@ impl BlockCache {
     pub fn new(capacity: u64) -> Self {
         Self(Arc::new(BlockCacheState {
             capacity: capacity.into(),
-            tables: 0.into(),
+            next_table_number: 0.into(),
             buffers: BufferPool::default(),
             page_cache: PageCacheTries::default(),
             blocks: OnceLock::new(),
@@ -82,11 +82,14 @@ impl BlockCache {
 
     /// Changes the capacity in bytes, and evicts the blocks that no longer fit.
     pub fn resize(&self, capacity: u64) {
-        if self.0.capacity.swap(capacity, Ordering::Relaxed) != capacity {
-            let blocks = self.0.blocks.get().into_iter().flatten().flatten();
-            for (blocks, share) in blocks.zip(capacity_by_kind(capacity)) {
-                blocks.set_capacity(share);
-            }
+        let old_capacity = self.0.capacity.swap(capacity, Ordering::Relaxed);
+        if old_capacity == capacity {
+            return;
+        }
+
+        let Some(caches) = self.caches() else { return };
+        for (cache, capacity) in caches.iter().zip(capacity_by_kind(capacity)) {
+            cache.set_capacity(capacity);
         }
     }
 
@@ -107,7 +110,8 @@ impl BlockCache {
 
     /// Returns the bytes that the cached blocks occupy, including their overhead.
     pub fn bytes(&self) -> u64 {
-        self.0.blocks.get().into_iter().flatten().flatten().map(Blocks::weight).sum()
+        let Some(caches) = self.caches() else { return 0 };
+        caches.iter().map(Blocks::weight).sum()
     }
 
     /// Returns the numbers of hits and misses so far.
@@ -118,7 +122,7 @@ impl BlockCache {
     /// Returns a unique number that identifies a newly opened table in this cache. The table's name is not unique,
     /// because a merge may replace a table under its own name.
     pub(super) fn next_table_number(&self) -> u64 {
-        self.0.tables.fetch_add(1, Ordering::Relaxed)
+        self.0.next_table_number.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Returns a buffer of `length` bytes for a block that is about to be read.
@@ -129,7 +133,7 @@ impl BlockCache {
     /// Looks up a block, and counts a hit if it is cached.
     #[inline]
     pub(super) fn get(&self, kind: BlockKind, key: Key) -> Option<Bytes> {
-        let bytes = self.0.blocks.get()?.as_ref()?[kind as usize].get(&key)?;
+        let bytes = self.caches()?[kind as usize].get(&key)?;
         self.0.lookups.get_or_init(Box::default).hit(kind);
         Some(bytes)
     }
@@ -141,14 +145,22 @@ impl BlockCache {
             return;
         }
 
-        let create = || {
-            let [index, data] =
-                capacity_by_kind(self.0.capacity.load(Ordering::Relaxed)).map(new_block_cache);
-            Some([index?, data?])
-        };
-        if let Some(blocks) = self.0.blocks.get_or_init(create) {
-            blocks[kind as usize].insert(key, bytes);
+        if let Some(caches) = self.0.blocks.get_or_init(|| self.create_caches()) {
+            caches[kind as usize].insert(key, bytes);
         }
+    }
+
+    /// Returns the caches, indexed by [`BlockKind`], or `None` if they have not been created.
+    #[inline]
+    fn caches(&self) -> Option<&[Blocks; 2]> {
+        self.0.blocks.get()?.as_ref()
+    }
+
+    /// Creates the cache of each [`BlockKind`] for the current capacity.
+    fn create_caches(&self) -> Option<[Blocks; 2]> {
+        let capacity = self.0.capacity.load(Ordering::Relaxed);
+        let [index, data] = capacity_by_kind(capacity).map(new_block_cache);
+        Some([index?, data?])
     }
 }
 

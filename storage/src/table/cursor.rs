@@ -24,6 +24,9 @@ const CACHED_READS_AFTER_SEEK: u32 = 4;
 /// The maximum size of the read-ahead window. The window grows with each read until it reaches this size.
 const READ_AHEAD_BYTES_MAX: usize = 128 << 10;
 
+/// The number of bytes by which the read-ahead window grows with each read.
+const READ_AHEAD_GROWTH_BYTES: usize = 2 * TABLE_BLOCK_BYTES;
+
 /// The order in which a cursor visits keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Direction {
@@ -120,13 +123,13 @@ impl TableCursor {
     pub fn key(&self) -> Option<&[u8]> {
         match self.state {
             TableCursorState::AtRecord => Some(&self.data.bytes[self.key.clone()]),
-            TableCursorState::Unread => self.key_range_of().map(|(first, _)| first),
+            TableCursorState::Unread => self.first_and_last_key().map(|(first, _)| first),
             TableCursorState::Ended => None,
         }
     }
 
     /// Returns the part's first and last key in the cursor's direction, or `None` if the part is empty.
-    fn key_range_of(&self) -> Option<(&[u8], &[u8])> {
+    fn first_and_last_key(&self) -> Option<(&[u8], &[u8])> {
         let (lowest, highest) = self.table.key_range(self.part)?;
         Some(if self.direction == Direction::Ascending { (lowest, highest) } else { (highest, lowest) })
     }
@@ -137,7 +140,8 @@ impl TableCursor {
     /// See [`TableError`].
     #[inline]
     pub fn version(&mut self) -> Result<u64, TableError> {
-        self.load_first_record().map(|()| self.version)
+        self.load_first_record()?;
+        Ok(self.version)
     }
 
     /// Returns the length of the current value, without reading a value that is stored outside its block.
@@ -146,7 +150,8 @@ impl TableCursor {
     /// See [`TableError`].
     #[inline]
     pub fn value_length(&mut self) -> Result<usize, TableError> {
-        self.load_first_record().map(|()| self.value.length())
+        self.load_first_record()?;
+        Ok(self.value.length())
     }
 
     /// Returns the current record.
@@ -190,8 +195,11 @@ impl TableCursor {
     #[inline]
     pub fn step(&mut self) -> Result<(), TableError> {
         self.load_first_record()?;
+        if self.state == TableCursorState::Ended {
+            return Ok(());
+        }
+
         match self.next_entry(&self.data, self.at) {
-            _ if self.state == TableCursorState::Ended => Ok(()),
             Some(at) => self.move_to_entry(at),
             None => self.next_block(),
         }
@@ -203,12 +211,15 @@ impl TableCursor {
     /// # Errors
     /// See [`TableError`].
     pub fn seek(&mut self, key: &[u8]) -> Result<(), TableError> {
-        if self.key().is_none_or(|current| self.direction.order(current, key).is_ge()) {
+        let Some(current) = self.key() else { return Ok(()) };
+        if self.direction.order(current, key).is_ge() {
             return Ok(());
         }
 
         // The key lies beyond the part's last record.
-        if self.key_range_of().is_some_and(|(_, last)| self.direction.order(last, key).is_lt()) {
+        if let Some((_, last)) = self.first_and_last_key()
+            && self.direction.order(last, key).is_lt()
+        {
             self.state = TableCursorState::Ended;
             return Ok(());
         }
@@ -233,22 +244,25 @@ impl TableCursor {
     /// Returns the first entry of the current data block that is at or after `key` in the cursor's direction. Returns
     /// `None` if all entries come before `key`.
     fn data_block_entry_for(&self, key: &[u8]) -> Result<Option<usize>, TableError> {
-        let found = match self.direction {
+        match self.direction {
             Direction::Ascending => {
-                self.data.partition_point(|other| other < key).map(|at| (at < self.data.count).then_some(at))
+                let lower_keys = self.data.partition_point(|other| other < key);
+                let at = self.table.require_well_formed(&self.data, lower_keys)?;
+                Ok(if at < self.data.count { Some(at) } else { None })
             }
             Direction::Descending => {
-                self.data.partition_point(|other| other <= key).map(|at| at.checked_sub(1))
+                let keys_up_to = self.data.partition_point(|other| other <= key);
+                let end = self.table.require_well_formed(&self.data, keys_up_to)?;
+                Ok(end.checked_sub(1))
             }
-        };
-        self.table.require_well_formed(&self.data, found)
+        }
     }
 
     /// Returns the entry of `block` that follows entry `at` in the cursor's direction, if there is one.
     #[inline]
     fn next_entry(&self, block: &TableBlock, at: usize) -> Option<usize> {
         match self.direction {
-            Direction::Ascending => Some(at + 1).filter(|next| *next < block.count),
+            Direction::Ascending => (at + 1 < block.count).then_some(at + 1),
             Direction::Descending => at.checked_sub(1),
         }
     }
@@ -270,18 +284,21 @@ impl TableCursor {
         self.move_to_entry(self.first_entry_of(&self.data))?;
 
         // The caller may already have seen the footer's key, so the block must agree with it.
-        match self.key() == self.key_range_of().map(|(first, _)| first) {
-            true => Ok(()),
-            false => Err(self.table.damaged(self.data.offset, "the footer names another key")),
+        let footer_key = self.first_and_last_key().map(|(first, _)| first);
+        if self.key() != footer_key {
+            return Err(self.table.damaged(self.data.offset, "the footer names another key"));
         }
+        Ok(())
     }
 
     /// Makes the current value available, reading it if it is stored outside its block.
     #[inline]
     fn read_value(&mut self) -> Result<(), TableError> {
         self.load_first_record()?;
-        if let (BlockValue::OutOfLine(handle), None) = (&self.value, &self.apart) {
-            self.apart = Some(self.fetch(BlockKind::Data, *handle)?);
+        if let BlockValue::OutOfLine(handle) = self.value
+            && self.apart.is_none()
+        {
+            self.apart = Some(self.fetch(BlockKind::Data, handle)?);
         }
         Ok(())
     }
@@ -289,11 +306,14 @@ impl TableCursor {
     /// Decodes entry `at` of the current data block, and makes it the current record.
     #[inline]
     fn move_to_entry(&mut self, at: usize) -> Result<(), TableError> {
-        let entry = self.data.entry(at).and_then(|(key, payload)| Some((key, self.data.record(payload)?)));
-        (self.key, (self.version, self.value)) = self.table.require_well_formed(&self.data, entry)?;
+        let (key, payload) = self.table.require_well_formed(&self.data, self.data.entry(at))?;
+        let (version, value) = self.table.require_well_formed(&self.data, self.data.record(payload))?;
 
         self.state = TableCursorState::AtRecord;
         self.at = at;
+        self.key = key;
+        self.version = version;
+        self.value = value;
         self.apart = None;
         Ok(())
     }
@@ -301,24 +321,28 @@ impl TableCursor {
     /// Moves to the first record of the next data block, or ends the cursor if there is no such block.
     fn next_block(&mut self) -> Result<(), TableError> {
         self.state = TableCursorState::Ended;
-        let before = self.data.offset;
+        let previous_offset = self.data.offset;
 
-        // Climb to the nearest index block that has another child.
-        while let Some((index, at)) = self.path.pop() {
+        // Climb to the nearest index block that has another child, and descend into that child.
+        let (index, next) = loop {
+            let Some((index, at)) = self.path.pop() else { return Ok(()) };
             if let Some(next) = self.next_entry(&index, at) {
-                self.descend_through(index, next, None)?;
-
-                // Data blocks are stored in key order. Enforcing that keeps a malformed file from leading the cursor
-                // through a block twice.
-                if self.data.offset == before
-                    || (self.data.offset > before) != (self.direction == Direction::Ascending)
-                {
-                    return Err(self.table.damaged(self.data.offset, "the blocks are out of order"));
-                }
-                return self.move_to_entry(self.first_entry_of(&self.data));
+                break (index, next);
             }
+        };
+        self.descend_through(index, next, None)?;
+
+        // Data blocks are stored in key order. Enforcing that keeps a malformed file from leading the cursor through
+        // a block twice.
+        let has_advanced = match self.direction {
+            Direction::Ascending => self.data.offset > previous_offset,
+            Direction::Descending => self.data.offset < previous_offset,
+        };
+        if !has_advanced {
+            return Err(self.table.damaged(self.data.offset, "the blocks are out of order"));
         }
-        Ok(())
+
+        self.move_to_entry(self.first_entry_of(&self.data))
     }
 
     /// Descends from `index` to the data block that would hold `key`. Without a key, descends to the first data block
@@ -341,8 +365,9 @@ impl TableCursor {
         let handle = self.table.require_well_formed(&index, index.child(at))?;
         self.path.push((index, at));
 
-        let is_index = self.table.part_footer(self.part).is_some_and(|part| self.path.len() < part.levels);
-        let bytes = self.fetch(if is_index { BlockKind::Index } else { BlockKind::Data }, handle)?;
+        let is_index = self.path.len() < self.table.index_levels(self.part);
+        let kind = if is_index { BlockKind::Index } else { BlockKind::Data };
+        let bytes = self.fetch(kind, handle)?;
         let block = self.table.block_of(bytes, handle)?;
         if is_index {
             return self.descend(block, key);
@@ -357,29 +382,37 @@ impl TableCursor {
 
     /// Returns the checked content that `handle` points to, from the cache, the window or the file.
     fn fetch(&mut self, kind: BlockKind, handle: BlockHandle) -> Result<Bytes, TableError> {
-        self.reads = self.reads.saturating_add((kind == BlockKind::Data).into());
-        match (self.access, kind) {
-            _ if self.reads <= CACHED_READS_AFTER_SEEK => {
-                self.table.read_through_cache(kind, handle, self.access)
-            }
-            (DiskWaitPolicy::Cached | DiskWaitPolicy::PageCached | DiskWaitPolicy::Announcing, _) => {
-                Err(TableError::NotCached)
-            }
-            (DiskWaitPolicy::Blocking, BlockKind::Index) => self.table.read_bypassing_cache(handle),
-            // If the window fails, read the block alone. Only that read tells whether this block is the damaged one.
-            (DiskWaitPolicy::Blocking, BlockKind::Data) => {
-                self.read_ahead(handle).map_or_else(|| self.table.read_bypassing_cache(handle), Ok)
-            }
+        if kind == BlockKind::Data {
+            self.reads = self.reads.saturating_add(1);
         }
+        if self.reads <= CACHED_READS_AFTER_SEEK {
+            return self.table.read_through_cache(kind, handle, self.access);
+        }
+
+        // This is a long scan. It bypasses the cache, and so must be allowed to wait for the disk.
+        if self.access != DiskWaitPolicy::Blocking {
+            return Err(TableError::NotCached);
+        }
+        if kind == BlockKind::Data
+            && let Some(bytes) = self.read_ahead(handle)
+        {
+            return Ok(bytes);
+        }
+
+        // Read the block alone. If the window has failed, only this read tells whether this block is the damaged one.
+        self.table.read_bypassing_cache(handle)
     }
 
     /// Returns the checked content that `handle` points to, from the window. Moves the window there if necessary.
     /// Returns `None` if the content is too long for the window, cannot be read, or is damaged.
     fn read_ahead(&mut self, handle: BlockHandle) -> Option<Bytes> {
         let (window, start) = &mut self.window;
-        if handle.offset < *start || handle.end() > *start + window.len() as u64 {
-            let length =
-                (self.reads as usize).saturating_mul(2 * TABLE_BLOCK_BYTES).min(READ_AHEAD_BYTES_MAX) as u64;
+        let is_in_window = *start <= handle.offset && handle.end() <= *start + window.len() as u64;
+
+        if !is_in_window {
+            // Reading ahead pays only if the window holds the content at least twice.
+            let wanted = (self.reads as usize).saturating_mul(READ_AHEAD_GROWTH_BYTES);
+            let length = wanted.min(READ_AHEAD_BYTES_MAX) as u64;
             if u64::from(handle.length) > length / 2 {
                 return None;
             }
@@ -389,13 +422,17 @@ impl TableCursor {
                 Direction::Ascending => handle.offset,
                 Direction::Descending => handle.end().saturating_sub(length),
             };
-            window.resize(length.min(self.table.file_bytes().saturating_sub(*start)) as usize, 0);
-            if !self.table.read_unchecked(window, *start) {
+            let left_in_file = self.table.file_bytes().saturating_sub(*start);
+            window.resize(length.min(left_in_file) as usize, 0);
+
+            let is_read = self.table.read_unchecked(window, *start);
+            if !is_read {
                 window.clear();
             }
         }
 
-        let bytes = window.get((handle.offset - *start) as usize..)?.get(..handle.length as usize)?;
-        self.table.checked_content(bytes, handle)
+        let position = (handle.offset - *start) as usize;
+        let stored = window.get(position..)?.get(..handle.length as usize)?;
+        self.table.checked_content(stored, handle)
     }
 }

@@ -33,10 +33,18 @@ use super::removed::ScanSkipHints;
 use super::write::TableWriter;
 use crate::fs::{File, Fs};
 use crate::node_file::DataDirFormat;
-use crate::segment::IoFailure;
 use crate::snapshot::{OPEN_OPERATION_TEXT, READ_OPERATION_TEXT, SnapshotError};
 use crate::types::DiskId;
 use crate::wal::DirGuard;
+
+/// The smallest block size that [`TableDir::with_block_bytes`] sets.
+const BLOCK_BYTES_MIN: usize = 16;
+/// The largest block size that [`TableDir::with_block_bytes`] sets.
+const BLOCK_BYTES_MAX: usize = 16 * TABLE_BLOCK_BYTES;
+
+/// The size that the placeholder for a missing or damaged table reports. The true size is unknown, so this exceeds
+/// that of any real table.
+const PLACEHOLDER_RECORD_BYTES: u64 = 1 << 50;
 
 /// Opens, creates, merges and unlinks the tables of one data directory. Clones share their state, and may work on
 /// different threads.
@@ -88,7 +96,7 @@ impl<F: Fs> TableDir<F> {
     /// index, which is useful in tests.
     #[must_use]
     pub fn with_block_bytes(self, bytes: usize) -> Self {
-        Self { block_bytes: bytes.clamp(16, 16 * TABLE_BLOCK_BYTES), ..self }
+        Self { block_bytes: bytes.clamp(BLOCK_BYTES_MIN, BLOCK_BYTES_MAX), ..self }
     }
 
     /// Returns the block cache that the tables of this directory share.
@@ -100,9 +108,10 @@ impl<F: Fs> TableDir<F> {
     /// free space cannot be measured.
     pub fn capacity_bytes_for_tables(&self) -> Option<u64> {
         // Tables may grow or be closed during the measurement, so take the larger of the usage before and after it.
-        let before = self.used.load(Ordering::Relaxed);
+        let used_before = self.used.load(Ordering::Relaxed);
         let free = self.fs.available_space(&self.path).ok()?;
-        Some(free.saturating_add(before.max(self.used.load(Ordering::Relaxed))))
+        let used_after = self.used.load(Ordering::Relaxed);
+        Some(free.saturating_add(used_before.max(used_after)))
     }
 
     /// Returns the disk capacity for the whole data directory. See [`disk_capacity`](crate::disk_capacity).
@@ -149,9 +158,12 @@ impl<F: Fs> TableDir<F> {
 
         let rewritten =
             guard.check_same_directory().and_then(|()| guard.held.rewrite(&self.fs, &self.path, &lost));
-        rewritten.map_err(|failed| match failed.lacks_space() {
-            true => SnapshotError::NoSpace { path: failed.path, source: failed.source },
-            false => SnapshotError::Io { op: failed.op, path: failed.path, source: failed.source },
+        rewritten.map_err(|failed| {
+            if failed.lacks_space() {
+                SnapshotError::NoSpace { path: failed.path, source: failed.source }
+            } else {
+                SnapshotError::from_io_failure(failed)
+            }
         })
     }
 
@@ -160,7 +172,11 @@ impl<F: Fs> TableDir<F> {
     /// # Errors
     /// The directory cannot be listed.
     pub fn highest_index_covered_without_gap(&self) -> Result<u64, SnapshotError> {
-        Ok(tables_covering_index(&self.list()?, u64::MAX).map_or_else(|gap| gap.after, |_| u64::MAX))
+        // Ask for a cover of every index, and see where its first gap begins.
+        match tables_covering_index(&self.list()?, u64::MAX) {
+            Ok(_) => Ok(u64::MAX),
+            Err(gap) => Ok(gap.after),
+        }
     }
 
     /// Opens the table with this name.
@@ -168,7 +184,8 @@ impl<F: Fs> TableDir<F> {
     /// # Errors
     /// The file is missing, holds another table, or belongs to another directory, or [`Table::open`] fails.
     pub fn open(&self, name: TableName) -> Result<Table, SnapshotError> {
-        self.open_file(name).and_then(|file| self.open_table_checking_identity(file, name))
+        let file = self.open_file(name)?;
+        self.open_table_checking_identity(file, name)
     }
 
     /// Opens the tables that cover the snapshot at `index`, oldest first. Changes nothing on the disk.
@@ -176,7 +193,8 @@ impl<F: Fs> TableDir<F> {
     /// # Errors
     /// [`SnapshotError::Missing`] names a gap between the tables. The other errors are those of [`open`](Self::open).
     pub fn open_snapshot_tables(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
-        self.cover(&self.list()?, index)?.into_iter().map(|name| self.open(name)).collect()
+        let cover = self.cover(&self.list()?, index)?;
+        cover.into_iter().map(|name| self.open(name)).collect()
     }
 
     /// Like [`open_snapshot_tables`](Self::open_snapshot_tables), but substitutes a [placeholder](Self::placeholder)
@@ -185,9 +203,6 @@ impl<F: Fs> TableDir<F> {
     /// # Errors
     /// A file system call has failed, or a table has a later format.
     pub fn open_tables_or_placeholders(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
-        /// The size that a placeholder reports. The true size is unknown, so this exceeds that of any real table.
-        const RECORD_BYTES: u64 = 1 << 50;
-
         // Add the name of each gap until the cover is complete. Opening such a name fails with `Missing`.
         let mut names = self.list()?;
         let cover = loop {
@@ -197,15 +212,19 @@ impl<F: Fs> TableDir<F> {
             }
         };
 
-        let open = |name| match self.open(name) {
+        cover.into_iter().map(|name| self.open_or_placeholder(name)).collect()
+    }
+
+    /// Opens the table `name`, or returns a placeholder if the table is missing or damaged.
+    fn open_or_placeholder(&self, name: TableName) -> Result<Table, SnapshotError> {
+        match self.open(name) {
             Err(
                 SnapshotError::Missing { .. }
                 | SnapshotError::Damaged { .. }
                 | SnapshotError::Unreadable { .. },
-            ) => Ok(self.placeholder(name, RECORD_BYTES)),
+            ) => Ok(self.placeholder(name, PLACEHOLDER_RECORD_BYTES)),
             opened => opened,
-        };
-        cover.into_iter().map(open).collect()
+        }
     }
 
     /// Prepares the directory when a node starts: opens the cover of the recorded snapshot at `index`, oldest table
@@ -219,20 +238,25 @@ impl<F: Fs> TableDir<F> {
         let names = self.list()?;
         let needed = self.cover(&without_merge_results(&names), index)?;
 
-        let open = |name: &TableName| {
-            let file = self.open_file(*name)?;
-            // The directory may be a fresh copy, whose files are not durable yet.
-            file.sync_data().map_err(|error| SnapshotError::io("sync", &self.path_of(*name), error))?;
-            self.open_table_checking_identity(file, *name)
-        };
-        let tables: Vec<Table> = needed.iter().map(open).collect::<Result<_, _>>()?;
-        for table in tables.iter() {
+        let mut tables = Vec::new();
+        for name in &needed {
+            tables.push(self.sync_and_open(*name)?);
+        }
+        for table in &tables {
             self.hold(table);
         }
 
+        // The whole cover is open, so all other tables can go (rule 4).
         self.hints.retain_tables(|name| needed.contains(&name));
         self.unlink(names.into_iter().filter(|name| !needed.contains(name)).collect())?;
         Ok(tables)
+    }
+
+    /// Opens the table `name` after syncing its file. The directory may be a fresh copy that is not durable yet.
+    fn sync_and_open(&self, name: TableName) -> Result<Table, SnapshotError> {
+        let file = self.open_file(name)?;
+        file.sync_data().map_err(|error| SnapshotError::io("sync", &self.path_of(name), error))?;
+        self.open_table_checking_identity(file, name)
     }
 
     /// Starts a new table for changes that this node has applied. Tombstones up to the log index `horizon` may be left
@@ -261,7 +285,8 @@ impl<F: Fs> TableDir<F> {
         }
 
         // A whole map arrives without tombstones, so its horizon is its end. A table of changes has them all.
-        self.create(name, if name.after == 0 { name.through } else { 0 })
+        let horizon = if name.after == 0 { name.through } else { 0 };
+        self.create(name, horizon)
     }
 
     /// Merges consecutive `tables`, given oldest first, into a new table. Tables that end above `recorded`, the index
@@ -287,7 +312,10 @@ impl<F: Fs> TableDir<F> {
         writer.set_expiry_floor(inputs.last().and_then(Table::expiry_floor).cloned());
 
         let is_complete = changes.for_each(is_cancelled, |record| Ok(writer.add(record)?))?;
-        is_complete.then(|| writer.publish()).transpose()
+        if !is_complete {
+            return Ok(None);
+        }
+        writer.publish().map(Some)
     }
 
     /// Unlinks the tables that end at or below `recorded`, the index of the recorded snapshot, and that are not part of
@@ -319,8 +347,13 @@ impl<F: Fs> TableDir<F> {
     ) -> Result<bool, SnapshotError> {
         let obsolete: Vec<_> =
             names.into_iter().filter(|name| name.through <= recorded && !needed.contains(name)).collect();
+        if obsolete.is_empty() {
+            return Ok(true);
+        }
+
         self.unlink(obsolete.clone())?;
-        Ok(obsolete.is_empty() || self.list()?.iter().all(|name| !obsolete.contains(name)))
+        let remaining = self.list()?;
+        Ok(remaining.iter().all(|name| !obsolete.contains(name)))
     }
 
     /// Syncs the directory, and then unlinks these tables (rule 3).
@@ -333,11 +366,7 @@ impl<F: Fs> TableDir<F> {
         }
 
         if let Some(guard) = &self.guard {
-            guard.check_same_directory().map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io {
-                op,
-                path,
-                source,
-            })?;
+            guard.check_same_directory().map_err(SnapshotError::from_io_failure)?;
         }
         self.sync()?;
 
@@ -372,11 +401,14 @@ impl<F: Fs> TableDir<F> {
             TableFormat::First => DataDirFormat::Fourth,
             TableFormat::Second => DataDirFormat::Fifth,
         };
-        self.guard.as_ref().map_or(Ok(()), |guard| guard.upgrade_directory_format(format))?;
+        if let Some(guard) = &self.guard {
+            guard.upgrade_directory_format(format)?;
+        }
 
         let renamed = self.fs.persist(temp, path);
         let file = renamed.map_err(|error| SnapshotError::io("rename a temporary file to", path, error))?;
-        self.sync().map(|()| file)
+        self.sync()?;
+        Ok(file)
     }
 
     /// Syncs the directory, which makes the names of all tables durable.
@@ -390,7 +422,11 @@ impl<F: Fs> TableDir<F> {
             return Err(failed(std::io::Error::other("an earlier sync of it has failed")));
         }
 
-        self.fs.sync_dir(&self.path).map_err(failed).inspect_err(|error| *has_failed = error.is_final())
+        let result = self.fs.sync_dir(&self.path).map_err(failed);
+        if let Err(error) = &result {
+            *has_failed = error.is_final();
+        }
+        result
     }
 
     /// Selects the cover of the snapshot at `index` from `names`, oldest first. Reports a gap as a missing file.
@@ -409,16 +445,16 @@ impl<F: Fs> TableDir<F> {
     /// Opens `file` as a table, and checks that its footer agrees with `name` and with this directory's id.
     fn open_table_checking_identity(&self, file: F::File, name: TableName) -> Result<Table, SnapshotError> {
         let path = self.path_of(name);
-        match Table::open_in_dir(file, &path, &self.cache, &self.hints, Some(self.new_disk_usage_tracker()))?
-        {
-            table if table.name() != name => {
-                Err(SnapshotError::damaged(&path, 0, "it is another table, renamed"))
-            }
-            table if table.disk() != self.disk => {
-                Err(SnapshotError::damaged(&path, 0, "it was written for another data directory"))
-            }
-            table => Ok(table),
+        let disk_use = self.new_disk_usage_tracker();
+        let table = Table::open_in_dir(file, &path, &self.cache, &self.hints, Some(disk_use))?;
+
+        if table.name() != name {
+            return Err(SnapshotError::damaged(&path, 0, "it is another table, renamed"));
         }
+        if table.disk() != self.disk {
+            return Err(SnapshotError::damaged(&path, 0, "it was written for another data directory"));
+        }
+        Ok(table)
     }
 
     pub(super) fn path_of(&self, name: TableName) -> PathBuf {

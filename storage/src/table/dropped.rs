@@ -28,7 +28,8 @@ impl<F: Fs> TableDir<F> {
             Err(error) => return Err(error),
         };
 
-        Ok(self.unlink_all_but(&[], self.list()?, recorded)? && is_marked)
+        let are_unlinked = self.unlink_all_but(&[], self.list()?, recorded)?;
+        Ok(are_unlinked && is_marked)
     }
 
     /// Returns whether the marker exists, so that missing tables may have been [dropped](Self::drop_tables).
@@ -52,7 +53,8 @@ impl<F: Fs> TableDir<F> {
         let failed = |error| SnapshotError::io("create", &path, error);
         let temp = self.fs.temp(&self.path).map_err(failed)?;
         temp.sync_data().map_err(failed)?;
-        self.persist(temp, &path, super::TableFormat::First).map(drop)
+        self.persist(temp, &path, super::TableFormat::First)?;
+        Ok(())
     }
 
     /// Removes the marker. Call this once the recorded snapshot has all its tables again. A failure is ignored, because

@@ -97,36 +97,38 @@ impl TableFooter {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&self.disk.0);
-        for it in [self.name.after, self.name.through, self.horizon] {
-            put_varint(out, it);
+        for index in [self.name.after, self.name.through, self.horizon] {
+            put_varint(out, index);
         }
 
         for part in &self.parts[..self.part_count()] {
-            put_varint(out, part.as_ref().map_or(0, |part| part.records));
-            let Some(part) = part else { continue };
-            for number in [part.bytes, part.levels as u64] {
-                put_varint(out, number);
+            match part {
+                Some(part) => part.put(out),
+                None => put_varint(out, 0),
             }
-            part.root.put(out);
-            put_key(out, &part.first_key);
-            put_key(out, &part.last_key);
         }
-
         if self.format == TableFormat::Second {
-            put_varint(out, self.saved_bytes);
-            out.push(self.expiry_floor.is_some().into());
-            if let Some(floor) = &self.expiry_floor {
-                put_key(out, floor);
-            }
-            for hint in self.hints.iter() {
-                hint.put(out);
-            }
+            self.put_v2_fields(out);
         }
 
         // The trailer. Its checksum covers the footer and the two numbers before the checksum.
         out.extend_from_slice(&((out.len() - start) as u32).to_le_bytes());
         out.extend_from_slice(&(self.format as u32).to_le_bytes());
         out.extend_from_slice(&crc32fast::hash(&out[start..]).to_le_bytes());
+    }
+
+    /// Appends the fields that only the second format has.
+    fn put_v2_fields(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.saved_bytes);
+
+        out.push(self.expiry_floor.is_some().into());
+        if let Some(floor) = &self.expiry_floor {
+            put_key(out, floor);
+        }
+
+        for hint in &self.hints {
+            hint.put(out);
+        }
     }
 
     /// Reads and checks the magic and the footer of a file of `length` bytes. `path` is used in errors.
@@ -137,30 +139,31 @@ impl TableFooter {
         };
         let damaged = |offset, what| Err(SnapshotError::damaged(path, offset, what));
 
-        let Some(room) = length.checked_sub((TABLE_MAGIC.len() + TABLE_TRAILER_BYTES) as u64) else {
+        let Some(body_bytes) = length.checked_sub((TABLE_MAGIC.len() + TABLE_TRAILER_BYTES) as u64) else {
             return damaged(length, "the file is cut short");
         };
 
         let mut magic = TABLE_MAGIC;
-        let mut trailer = [0; TABLE_TRAILER_BYTES];
-        let trailer_at = room + TABLE_MAGIC.len() as u64;
         read(&mut magic, 0)?;
         if magic != TABLE_MAGIC {
             return damaged(0, "wrong magic");
         }
 
         // The trailer tells where the footer begins.
+        let mut trailer = [0; TABLE_TRAILER_BYTES];
+        let trailer_at = length - TABLE_TRAILER_BYTES as u64;
         read(&mut trailer, trailer_at)?;
         let [footer_bytes, version, crc] =
             std::array::from_fn(|at| u32::from_le_bytes(trailer.as_chunks().0[at]));
-        if u64::from(footer_bytes) > room.min(FOOTER_BYTES_MAX as u64) {
+        if u64::from(footer_bytes) > body_bytes.min(FOOTER_BYTES_MAX as u64) {
             return damaged(trailer_at, "the footer's length is impossible");
         }
 
         let mut footer = vec![0; footer_bytes as usize];
         let footer_at = trailer_at - u64::from(footer_bytes);
         read(&mut footer, footer_at)?;
-        if crc32fast::hash(&[&footer, &trailer[..8]].concat()) != crc {
+        let length_and_version = &trailer[..8];
+        if crc32fast::hash(&[footer.as_slice(), length_and_version].concat()) != crc {
             return damaged(footer_at, "the footer's checksum does not match");
         }
 
@@ -170,15 +173,18 @@ impl TableFooter {
             2 => TableFormat::Second,
             _ => return Err(SnapshotError::Unsupported { path: path.into(), what: "a table format" }),
         };
-        Self::take(format, &footer, footer_at)
-            .map_or_else(|| damaged(footer_at, "the footer is malformed"), Ok)
+        match Self::decode(format, &footer, footer_at) {
+            Some(footer) => Ok(footer),
+            None => damaged(footer_at, "the footer is malformed"),
+        }
     }
 
     /// Decodes a footer that begins at file position `offset`. Returns `None` if it is malformed or implausible.
-    fn take(format: TableFormat, bytes: &[u8], offset: u64) -> Option<Self> {
+    fn decode(format: TableFormat, bytes: &[u8], offset: u64) -> Option<Self> {
         let (disk, mut rest) = bytes.split_first_chunk()?;
         let name = TableName { after: take_varint(&mut rest)?, through: take_varint(&mut rest)? };
-        let mut footer = Self::new(format, DiskId(*disk), name, take_varint(&mut rest)?);
+        let horizon = take_varint(&mut rest)?;
+        let mut footer = Self::new(format, DiskId(*disk), name, horizon);
 
         for at in 0..footer.part_count() {
             footer.parts[at] = match take_varint(&mut rest)? {
@@ -190,7 +196,7 @@ impl TableFooter {
             footer.take_v2_fields(&mut rest)?;
         }
 
-        (rest.is_empty() && footer.is_possible(offset)).then_some(footer)
+        if rest.is_empty() && footer.is_possible(offset) { Some(footer) } else { None }
     }
 
     /// Decodes the fields that only the second format has. The hints extend to the end of the footer.
@@ -203,30 +209,60 @@ impl TableFooter {
         };
 
         while !rest.is_empty() {
-            self.hints.push(StoredHint::take(rest).filter(|hint| hint.may_be_stored_in(self.name))?);
+            let hint = StoredHint::take(rest)?;
+            if !hint.may_be_stored_in(self.name) {
+                return None;
+            }
+            self.hints.push(hint);
         }
         Some(())
     }
 
     /// Returns whether the footer's numbers are plausible for a file whose blocks end at `offset`.
     fn is_possible(&self, offset: u64) -> bool {
-        let parts = || self.parts.iter().flatten();
-
         // The last root must end where the footer begins, because no checksum would cover bytes between them.
-        let end = parts().map(|part| part.root.end()).max().unwrap_or(TABLE_MAGIC.len() as u64);
-        end == offset
-            && self.horizon <= self.name.through
-            && self.saved_bytes / PACKING_RATIO_MAX <= offset
-            && parts().all(|part| part.records.max(part.bytes) <= offset.saturating_add(self.saved_bytes))
+        let last_root_end = self.parts.iter().flatten().map(|part| part.root.end()).max();
+        if last_root_end.unwrap_or(TABLE_MAGIC.len() as u64) != offset {
+            return false;
+        }
+
+        if self.horizon > self.name.through {
+            return false;
+        }
+
+        // Compression cannot have saved more than its highest ratio allows.
+        if self.saved_bytes / PACKING_RATIO_MAX > offset {
+            return false;
+        }
+
+        // No part can have more records or bytes than the uncompressed blocks have bytes.
+        let unpacked_bytes = offset.saturating_add(self.saved_bytes);
+        self.parts.iter().flatten().all(|part| part.records.max(part.bytes) <= unpacked_bytes)
     }
 }
 
 impl PartFooter {
+    /// Appends the encoded part to `out`, beginning with its number of records.
+    fn put(&self, out: &mut Vec<u8>) {
+        put_varint(out, self.records);
+        put_varint(out, self.bytes);
+        put_varint(out, self.levels as u64);
+        self.root.put(out);
+        put_key(out, &self.first_key);
+        put_key(out, &self.last_key);
+    }
+
     /// Decodes the fields of a part that follow its number of `records`.
     fn take(records: u64, rest: &mut &[u8]) -> Option<Self> {
         let bytes = take_varint(rest)?;
-        let levels = take_varint(rest).filter(|levels| (1..=INDEX_LEVELS_MAX).contains(levels))? as usize;
+        let levels = take_varint(rest)?;
+        if !(1..=INDEX_LEVELS_MAX).contains(&levels) {
+            return None;
+        }
+
         let root = BlockHandle::take(rest)?;
-        Some(Self { records, bytes, levels, root, first_key: take_key(rest)?, last_key: take_key(rest)? })
+        let first_key = take_key(rest)?;
+        let last_key = take_key(rest)?;
+        Some(Self { records, bytes, levels: levels as usize, root, first_key, last_key })
     }
 }

@@ -53,16 +53,17 @@ impl CacheLookupCounters {
 
     /// Returns the totals of all stripes.
     pub(super) fn sum(&self) -> CacheLookupCounts {
-        let sum = |of: fn(&CounterStripe) -> &[AtomicU64; 2], kind: BlockKind| {
-            self.0.iter().map(|stripe| of(stripe)[kind as usize].load(Ordering::Relaxed)).sum()
-        };
+        let index = BlockKind::Index as usize;
+        let data = BlockKind::Data as usize;
 
-        CacheLookupCounts {
-            index_hits: sum(|it| &it.hits, BlockKind::Index),
-            index_misses: sum(|it| &it.misses, BlockKind::Index),
-            data_hits: sum(|it| &it.hits, BlockKind::Data),
-            data_misses: sum(|it| &it.misses, BlockKind::Data),
+        let mut counts = CacheLookupCounts::default();
+        for stripe in &self.0 {
+            counts.index_hits += stripe.hits[index].load(Ordering::Relaxed);
+            counts.index_misses += stripe.misses[index].load(Ordering::Relaxed);
+            counts.data_hits += stripe.hits[data].load(Ordering::Relaxed);
+            counts.data_misses += stripe.misses[data].load(Ordering::Relaxed);
         }
+        counts
     }
 
     /// Returns the stripe of the calling thread, assigning one at the thread's first call.

@@ -11,7 +11,7 @@
 use super::cursor::{Direction, TableCursor};
 use super::name::TableName;
 use super::read::Table;
-use super::{DiskWaitPolicy, KeySpace, TableError, TableRecord};
+use super::{DiskWaitPolicy, KeySpace, TableError, TablePart, TableRecord};
 
 /// Selects the tombstones that are kept by a merge that includes the oldest table. Any other merge keeps all
 /// tombstones, because they hide pairs in older tables.
@@ -40,17 +40,21 @@ impl MergedTableView {
     /// Returns a view of everything in these consecutive tables, which are given oldest first. Returns `None` if
     /// `tables` is empty.
     pub fn merged(tables: &[Table], tombstones: TombstonePolicy) -> Option<Self> {
-        let oldest = tables.first()?.name();
-        let through = tables.last()?.name().through;
+        let oldest = tables.first()?;
+        let name = TableName { after: oldest.name().after, through: tables.last()?.name().through };
 
-        let horizon = match tombstones {
-            // Older tables exist, so every tombstone must stay.
-            _ if oldest.after > 0 => 0,
-            TombstonePolicy::KeepRecent => oldest.through,
-            TombstonePolicy::DropAll => through,
-            TombstonePolicy::KeepAll => tables.first()?.tombstone_horizon(),
+        // If there are tables older than these, every tombstone must stay.
+        let has_older_tables = name.after > 0;
+        let horizon = if has_older_tables {
+            0
+        } else {
+            match tombstones {
+                TombstonePolicy::KeepAll => oldest.tombstone_horizon(),
+                TombstonePolicy::KeepRecent => oldest.name().through,
+                TombstonePolicy::DropAll => name.through,
+            }
         };
-        Some(Self { tables: tables.into(), name: TableName { after: oldest.after, through }, horizon })
+        Some(Self { tables: tables.into(), name, horizon })
     }
 
     /// Returns the changes that bring a map from log index `index` up to the end of `tables`, or `None` if that map is
@@ -61,15 +65,13 @@ impl MergedTableView {
             return None;
         }
 
-        let after = if index < tables.first()?.tombstone_horizon() { 0 } else { index };
+        let lacks_tombstones = index < tables.first()?.tombstone_horizon();
+        let after = if lacks_tombstones { 0 } else { index };
         let tables = tables.iter().filter(|table| table.name().through > after).cloned().collect();
 
-        // The whole map replaces the receiver's, and so needs no tombstones.
-        Some(Self {
-            tables,
-            name: TableName { after, through },
-            horizon: if after == 0 { through } else { 0 },
-        })
+        // A whole map replaces the receiver's map, and so needs no tombstones.
+        let horizon = if after == 0 { through } else { 0 };
+        Some(Self { tables, name: TableName { after, through }, horizon })
     }
 
     /// Returns the range of log indexes whose changes the view holds.
@@ -99,7 +101,8 @@ impl MergedTableView {
     ) -> Result<bool, TableError> {
         let mut records = self.records_after(KeySpace::Pairs, &[])?;
         while !is_cancelled() {
-            if !records.step(&mut take)? {
+            let has_stepped = records.step(&mut take)?;
+            if !has_stepped {
                 return Ok(true);
             }
         }
@@ -113,28 +116,22 @@ impl MergedTableView {
     /// A table cannot be read.
     pub fn records_after(&self, space: KeySpace, key: &[u8]) -> Result<MergedRecordCursor, TableError> {
         // Each table contributes two inputs: its records and its tombstones.
-        let of_table = |(age, table): (usize, &Table)| {
-            let parts =
-                [(space.records(), self.name.after), (space.tombstones(), self.name.after.max(self.horizon))];
-            parts.map(|(part, after)| {
-                let cursor =
-                    TableCursor::new(table.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
-                Box::new(MergeInput { cursor, age, after })
-            })
-        };
-        let mut inputs: Vec<_> = self.tables.iter().rev().enumerate().flat_map(of_table).collect();
+        let tombstones_after = self.name.after.max(self.horizon);
+        let mut inputs = Vec::with_capacity(2 * self.tables.len());
+        for (age, table) in self.tables.iter().rev().enumerate() {
+            inputs.push(Box::new(MergeInput::new(table, space.records(), age, self.name.after)));
+            inputs.push(Box::new(MergeInput::new(table, space.tombstones(), age, tombstones_after)));
+        }
 
-        inputs.iter_mut().try_for_each(|input| input.cursor.seek(key))?;
+        for input in &mut inputs {
+            input.cursor.seek(key)?;
+        }
         inputs.retain(|input| input.cursor.key().is_some());
         inputs.sort_by(|one, other| one.rank().cmp(&other.rank()));
 
         // With `key` as the last key seen, the cursor skips the records of `key` itself.
-        Ok(MergedRecordCursor {
-            view: self.clone(),
-            space,
-            inputs,
-            last: (!key.is_empty()).then(|| key.into()),
-        })
+        let last = if key.is_empty() { None } else { Some(key.to_vec()) };
+        Ok(MergedRecordCursor { view: self.clone(), space, inputs, last })
     }
 }
 
@@ -176,8 +173,9 @@ impl MergedRecordCursor {
         let Some(first) = inputs.first_mut() else { return Ok(false) };
 
         // The first record of each key is the newest, and the only one that counts.
-        if first.cursor.key() != last.as_deref() {
-            first.cursor.key().unwrap_or_default().clone_into(last.get_or_insert_default());
+        let key = first.cursor.key();
+        if key != last.as_deref() {
+            key.unwrap_or_default().clone_into(last.get_or_insert_default());
             if first.cursor.version()? > first.after {
                 take(first.cursor.record()?)?;
             }
@@ -188,8 +186,8 @@ impl MergedRecordCursor {
         if first.cursor.key().is_none() {
             inputs.remove(0);
         } else {
-            let passed = inputs[1..].iter().take_while(|other| other.rank() < inputs[0].rank()).count();
-            inputs[..=passed].rotate_left(1);
+            let new_position = inputs[1..].iter().take_while(|other| other.rank() < inputs[0].rank()).count();
+            inputs[..=new_position].rotate_left(1);
         }
         Ok(true)
     }
@@ -206,6 +204,12 @@ struct MergeInput {
 }
 
 impl MergeInput {
+    /// Creates an input at the first record of `part` in `table`.
+    fn new(table: &Table, part: TablePart, age: usize, after: u64) -> Self {
+        let cursor = TableCursor::new(table.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
+        Self { cursor, age, after }
+    }
+
     /// Returns the sort key of this input. The lowest key comes first, and among equal keys the newest table.
     fn rank(&self) -> (Option<&[u8]>, usize) {
         (self.cursor.key(), self.age)

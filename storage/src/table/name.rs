@@ -71,12 +71,15 @@ pub fn tables_covering_index(names: &[TableName], index: u64) -> Result<Vec<Tabl
 /// Returns `names` without the results of merges whose inputs all still exist. A table counts as such a result if
 /// smaller tables within its range cover that whole range.
 pub(super) fn without_merge_results(names: &[TableName]) -> Vec<TableName> {
-    let is_result = |outer: &TableName| {
-        // A cover starts at 0, so an imaginary table fills the range below `outer`.
-        let inner = names.iter().copied().filter(|name| name != outer && name.after >= outer.after);
-        let below = TableName { after: 0, through: outer.after };
-        tables_covering_index(&inner.chain([below]).collect::<Vec<_>>(), outer.through).is_ok()
-    };
+    names.iter().copied().filter(|name| !is_covered_by_smaller_tables(*name, names)).collect()
+}
 
-    names.iter().copied().filter(|name| !is_result(name)).collect()
+/// Returns whether other tables in `names`, all within the range of `outer`, cover that whole range.
+fn is_covered_by_smaller_tables(outer: TableName, names: &[TableName]) -> bool {
+    let mut others: Vec<TableName> =
+        names.iter().copied().filter(|name| *name != outer && name.after >= outer.after).collect();
+
+    // A cover starts at 0, so an imaginary table fills the range below `outer`.
+    others.push(TableName { after: 0, through: outer.after });
+    tables_covering_index(&others, outer.through).is_ok()
 }

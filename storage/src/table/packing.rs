@@ -33,23 +33,38 @@ impl Packer {
             return false;
         }
 
-        let start = out.len();
-        out.resize(start + lz4_flex::block::get_maximum_output_size(plain.len()), 0);
-        let length = lz4_flex::block::compress_into(plain, &mut out[start..])
-            .ok()
-            .filter(|length| *length <= plain.len() - plain.len().div_ceil(SAVING_DIVISOR_MIN));
-        out.truncate(start + length.unwrap_or(0));
-
-        // A success ends the backoff. Consecutive failures skip 0, 1, 3, 7 and then 15 inputs.
-        self.has_packed_last = length.is_some();
-        self.untried = if self.has_packed_last { 0 } else { self.backoff };
-        self.backoff = if self.has_packed_last { 0 } else { UNTRIED_MAX.min(2 * self.backoff + 1) };
+        self.has_packed_last = append_if_much_shorter(plain, out);
+        if self.has_packed_last {
+            self.backoff = 0;
+        } else {
+            // Consecutive failures skip 0, 1, 3, 7 and then 15 inputs.
+            self.untried = self.backoff;
+            self.backoff = UNTRIED_MAX.min(2 * self.backoff + 1);
+        }
         self.has_packed_last
     }
 
     /// Returns whether the latest attempt to pack succeeded.
     pub(super) fn has_packed_last(&self) -> bool {
         self.has_packed_last
+    }
+}
+
+/// Compresses `plain`, and appends the result to `out` if it saves enough. Returns whether it was appended.
+fn append_if_much_shorter(plain: &[u8], out: &mut Vec<u8>) -> bool {
+    let start = out.len();
+    out.resize(start + lz4_flex::block::get_maximum_output_size(plain.len()), 0);
+
+    let length_max = plain.len() - plain.len().div_ceil(SAVING_DIVISOR_MIN);
+    match lz4_flex::block::compress_into(plain, &mut out[start..]) {
+        Ok(length) if length <= length_max => {
+            out.truncate(start + length);
+            true
+        }
+        Ok(_) | Err(_) => {
+            out.truncate(start);
+            false
+        }
     }
 }
 

@@ -37,6 +37,12 @@ use crate::media;
 use crate::snapshot::{READ_OPERATION_TEXT, SnapshotError};
 use crate::types::DiskId;
 
+const MALFORMED_BLOCK_TEXT: &str = "a block is malformed";
+
+/// The length of the longest block or value that is announced to the operating system. With longer values, one batch of
+/// reads would make the disk fetch far more than the batch goes on to use.
+const ANNOUNCED_BYTES_MAX: u32 = 64 << 10;
+
 /// An open, immutable sorted file. Clones share the file, and keep it readable after it is unlinked. Dropping the last
 /// clone closes the file, which is slow if that frees its disk space.
 #[derive(Clone)]
@@ -145,9 +151,9 @@ impl Table {
         };
 
         for part in TablePart::ALL {
-            if let Some(root) = shared.footer.parts[part as usize].as_ref().map(|part| part.root) {
-                shared.roots[part as usize] = shared.block_of(shared.read(root)?, root)?;
-            }
+            let Some(footer) = &shared.footer.parts[part as usize] else { continue };
+            let root = shared.block_of(shared.read(footer.root)?, footer.root)?;
+            shared.roots[part as usize] = root;
         }
 
         hints.load(std::mem::take(&mut shared.footer.hints));
@@ -187,11 +193,11 @@ impl Table {
         BlockHandle { length: 1, ..BlockHandle::default() }.put(builder.begin_entry(&[]));
         let mut root = Vec::new();
         builder.finish(0, &[], &mut root);
+        let root = TableBlock::new(root.into(), 1).unwrap_or_default();
 
         // Each key space claims all keys. With two index levels, a lookup reads the child before any Bloom filter.
         let above_all_keys = Bytes::from(vec![u8::MAX; super::TABLE_KEY_BYTES_MAX + 2]);
         let any_key = PartFooter { records: 1, levels: 2, last_key: above_all_keys, ..PartFooter::default() };
-        let root = TableBlock::new(root.into(), 1).unwrap_or_default();
         let mut footer = TableFooter::new(TableFormat::First, disk, name, name.through);
         for space in KeySpace::ALL {
             let bytes = if space == KeySpace::Pairs { record_bytes } else { 0 };
@@ -306,34 +312,44 @@ impl Table {
         key: &[u8],
         access: DiskWaitPolicy,
     ) -> Result<Option<FoundRecord>, TableError> {
-        let in_range = |part: &&PartFooter| *part.first_key <= *key && *key <= *part.last_key;
-        let Some(footer) = self.part_footer(part).filter(in_range) else { return Ok(None) };
-
-        // Descend to the index block of the lowest level, which may be the root itself.
-        let child = |index: &TableBlock| {
-            self.require_well_formed(index, index.child_for(key).and_then(|at| index.child(at)))
-        };
-        let mut below = None;
-        for _ in 1..footer.levels {
-            below = Some(self.block(
-                BlockKind::Index,
-                child(below.as_ref().unwrap_or(self.root(part)))?,
-                access,
-            )?);
-        }
-        let index = below.as_ref().unwrap_or(self.root(part));
-
-        // The Bloom filter saves reading a data block for most absent keys.
-        if !self.require_well_formed(index, index.bloom_filter_may_contain(block::bloom_hash(key)))? {
+        let Some(footer) = self.part_footer(part) else { return Ok(None) };
+        if *key < *footer.first_key || *key > *footer.last_key {
             return Ok(None);
         }
 
-        // Search the only data block that may hold the key.
-        let data = self.block(BlockKind::Data, child(index)?, access)?;
+        // Descend to the index block of the lowest level, which may be the root itself.
+        let mut below_root: Option<TableBlock> = None;
+        for _ in 1..footer.levels {
+            let parent = below_root.as_ref().unwrap_or(self.root(part));
+            let child = self.child_handle(parent, key)?;
+            below_root = Some(self.block(BlockKind::Index, child, access)?);
+        }
+        let index = below_root.as_ref().unwrap_or(self.root(part));
+
+        // The Bloom filter saves reading a data block for most absent keys.
+        let may_contain = index.bloom_filter_may_contain(block::bloom_hash(key));
+        if !self.require_well_formed(index, may_contain)? {
+            return Ok(None);
+        }
+
+        let data = self.block(BlockKind::Data, self.child_handle(index, key)?, access)?;
+        self.find_in_data_block(data, key)
+    }
+
+    /// Returns the handle of the child of `index` that would hold `key`.
+    #[inline]
+    fn child_handle(&self, index: &TableBlock, key: &[u8]) -> Result<BlockHandle, TableError> {
+        self.require_well_formed(index, index.child_for(key).and_then(|at| index.child(at)))
+    }
+
+    /// Searches the data block `data` for the record of `key`.
+    #[inline]
+    fn find_in_data_block(&self, data: TableBlock, key: &[u8]) -> Result<Option<FoundRecord>, TableError> {
         let at = self.require_well_formed(&data, data.partition_point(|other| other < key))?;
         if at == data.count {
             return Ok(None);
         }
+
         let (found, payload) = self.require_well_formed(&data, data.entry(at))?;
         if data.bytes[found] != *key {
             return Ok(None);
@@ -381,35 +397,40 @@ impl Table {
     /// # Errors
     /// The same as for [`verify`](Self::verify).
     pub fn verify_with_progress(&self, mut verified: impl FnMut(usize)) -> Result<(), SnapshotError> {
-        let TableName { after, through } = self.name();
-        let damaged = |what| self.damaged(self.0.length, what);
-
         for part in TablePart::ALL {
-            let mut records = 0;
-            let mut bytes = 0;
-            let mut last = Vec::new();
+            self.verify_part(part, &mut verified)?;
+        }
+        Ok(())
+    }
 
-            let mut cursor =
-                TableCursor::new(self.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
-            while cursor.key().is_some() {
-                let record = cursor.record()?;
-                if records > 0 && *record.key <= *last || record.version <= after || record.version > through
-                {
-                    return Err(damaged("a record is out of order, or of another range of the log").into());
-                }
+    /// Reads all records of `part`, and checks them against each other, the table's name and the footer.
+    fn verify_part(&self, part: TablePart, verified: &mut impl FnMut(usize)) -> Result<(), TableError> {
+        let TableName { after, through } = self.name();
+        let mut records = 0;
+        let mut bytes = 0;
+        let mut last_key: Vec<u8> = Vec::new();
 
-                records += 1;
-                bytes += (record.key.len() + record.value.len()) as u64;
-                verified(record.key.len() + record.value.len() + RECORD_OVERHEAD_BYTES as usize);
-                record.key.clone_into(&mut last);
-                cursor.step()?;
+        let mut cursor = TableCursor::new(self.clone(), part, Direction::Ascending, DiskWaitPolicy::Blocking);
+        while cursor.key().is_some() {
+            let record = cursor.record()?;
+            let is_in_order = records == 0 || *record.key > *last_key;
+            let is_in_log_range = after < record.version && record.version <= through;
+            if !is_in_order || !is_in_log_range {
+                let what = "a record is out of order, or of another range of the log";
+                return Err(self.damaged(self.0.length, what));
             }
 
-            let is_described =
-                |it: &PartFooter| (it.records, it.bytes, &*it.last_key) == (records, bytes, &last);
-            if !self.part_footer(part).is_none_or(is_described) {
-                return Err(damaged("the footer describes other records").into());
-            }
+            let length = record.key.len() + record.value.len();
+            records += 1;
+            bytes += length as u64;
+            verified(length + RECORD_OVERHEAD_BYTES as usize);
+            record.key.clone_into(&mut last_key);
+            cursor.step()?;
+        }
+
+        let Some(footer) = self.part_footer(part) else { return Ok(()) };
+        if footer.records != records || footer.bytes != bytes || *footer.last_key != *last_key {
+            return Err(self.damaged(self.0.length, "the footer describes other records"));
         }
         Ok(())
     }
@@ -418,6 +439,12 @@ impl Table {
     #[inline]
     pub(super) fn part_footer(&self, part: TablePart) -> Option<&PartFooter> {
         self.0.footer.parts[part as usize].as_ref()
+    }
+
+    /// Returns the number of levels of index blocks in `part`, or 0 if the part has no records.
+    #[inline]
+    pub(super) fn index_levels(&self, part: TablePart) -> usize {
+        self.part_footer(part).map_or(0, |footer| footer.levels)
     }
 
     /// Returns the root index block of `part`.
@@ -466,10 +493,8 @@ impl Table {
     /// Checks `stored`, the bytes that `handle` points to, and returns their uncompressed content. Returns `None` if
     /// they are damaged.
     pub(super) fn checked_content(&self, stored: &[u8], handle: BlockHandle) -> Option<Bytes> {
-        self.0
-            .check(stored, handle)
-            .ok()
-            .map(|unpacked| unpacked.unwrap_or_else(|| Bytes::copy_from_slice(stored)))
+        let unpacked = self.0.check_and_unpack(stored, handle).ok()?;
+        Some(unpacked.unwrap_or_else(|| Bytes::copy_from_slice(stored)))
     }
 
     /// Fills `buffer` from `offset` in the file, and returns whether the read succeeded. The caller must verify the
@@ -486,10 +511,13 @@ impl Table {
     /// Checks the file's length, its magic and its footer again, as when the table was opened.
     pub(super) fn check_header_and_footer(&self) -> Result<(), TableError> {
         let OpenTableFile { file, path, length, .. } = &*self.0;
-        match file.len().map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, path, error))? {
-            found if found == *length => Ok(TableFooter::read(&**file, path, found).map(drop)?),
-            found => Err(self.damaged(found.min(*length), "the file's length has changed")),
+        let found = file.len().map_err(|error| SnapshotError::io(READ_OPERATION_TEXT, path, error))?;
+        if found != *length {
+            return Err(self.damaged(found.min(*length), "the file's length has changed"));
         }
+
+        TableFooter::read(&**file, path, found)?;
+        Ok(())
     }
 
     /// Unwraps a value that was decoded from `block`, or reports the block as malformed if decoding has failed.
@@ -508,12 +536,6 @@ impl Table {
         SnapshotError::damaged(&self.0.path, offset, what).into()
     }
 }
-
-const MALFORMED_BLOCK_TEXT: &str = "a block is malformed";
-
-/// The length of the longest block or value that is announced to the operating system. With longer values, one batch of
-/// reads would make the disk fetch far more than the batch goes on to use.
-const ANNOUNCED_BYTES_MAX: u32 = 64 << 10;
 
 impl OpenTableFile {
     /// Reads content that is missing from the block cache, as far as `access` allows.
@@ -545,7 +567,9 @@ impl OpenTableFile {
             self.file.read_if_cached(bytes.as_mut(), handle.offset).then_some(bytes)
         })?;
         sometimes!("a block was read from the page cache in place");
-        Some(self.check(bytes.as_ref(), handle).ok()?.unwrap_or_else(|| bytes.into()))
+
+        let unpacked = self.check_and_unpack(bytes.as_ref(), handle).ok()?;
+        Some(unpacked.unwrap_or_else(|| bytes.into()))
     }
 
     /// Asks the operating system to start reading a data block, and returns the error that tells the caller whether it
@@ -569,13 +593,15 @@ impl OpenTableFile {
         media::read_detecting_media_errors(&*self.file, bytes.as_mut(), handle.offset)
             .map_err(|failure| SnapshotError::read(&self.path, handle.offset, failure))?;
 
-        let damaged = |what| SnapshotError::damaged(&self.path, handle.offset, what);
-        Ok(self.check(bytes.as_ref(), handle).map_err(damaged)?.unwrap_or_else(|| bytes.into()))
+        let unpacked = self
+            .check_and_unpack(bytes.as_ref(), handle)
+            .map_err(|what| SnapshotError::damaged(&self.path, handle.offset, what))?;
+        Ok(unpacked.unwrap_or_else(|| bytes.into()))
     }
 
     /// Checks `stored`, the bytes that `handle` points to. Returns their decompressed form, or `None` if they are not
     /// compressed and can be used as they are. An error describes the damage.
-    fn check(&self, stored: &[u8], handle: BlockHandle) -> Result<Option<Bytes>, &'static str> {
+    fn check_and_unpack(&self, stored: &[u8], handle: BlockHandle) -> Result<Option<Bytes>, &'static str> {
         if crc32fast::hash(stored) != handle.crc {
             return Err("a block's checksum does not match");
         }

@@ -15,6 +15,7 @@
 //! 2. A later scan notes that `a` to `k` were removed by index 20. This hint now describes the whole range.
 //! 3. A reader at index 15 cannot use the second hint, but still finds the first.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -95,6 +96,12 @@ impl ScanSkipHint {
     }
 }
 
+/// Orders hints by descending index. Among equal indexes, a hint comes before the hints that it contains.
+fn newest_and_widest_first(one: &ScanSkipHint, other: &ScanSkipHint) -> Ordering {
+    let by_index = other.index.cmp(&one.index);
+    by_index.then_with(|| one.first.cmp(&other.first)).then_with(|| other.last.cmp(&one.last))
+}
+
 impl HintedRange {
     /// Yields the hint for the whole range, and then the earlier hints.
     fn hints(&self) -> impl Iterator<Item = &ScanSkipHint> {
@@ -117,21 +124,17 @@ impl ScanSkipHints {
         }
 
         // The joined range extends over all these hints.
-        let first = hints.iter().map(|it| &it.first).min().unwrap_or(&hint.first).clone();
-        let last = hints.iter().map(|it| &it.last).max().unwrap_or(&hint.last).clone();
-
-        // Sort by descending index. Among equal indexes the widest hint comes first, and so survives the deduplication.
-        hints.sort_by(|one, other| {
-            (other.index, &one.first, &other.last).cmp(&(one.index, &other.first, &one.last))
-        });
+        let first = hints.iter().map(|other| &other.first).min().unwrap_or(&hint.first).clone();
+        let last = hints.iter().map(|other| &other.last).max().unwrap_or(&hint.last).clone();
 
         // The joined range gets the highest index, unless a single hint already proves all of it at a lower index.
-        let spanning = hints.iter().rev().find(|it| it.first == first && it.last == last);
-        let index = spanning.or(hints.first()).map_or(hint.index, |it| it.index);
+        hints.sort_by(newest_and_widest_first);
+        let oldest_spanning = hints.iter().rev().find(|other| other.first == first && other.last == last);
+        let index = oldest_spanning.or(hints.first()).unwrap_or(&hint).index;
 
-        // Only hints with a lower index remain useful, for readers of older states.
-        hints.retain(|it| it.index < index);
-        hints.dedup_by_key(|it| it.index);
+        // Only hints with a lower index remain useful, for readers of older states. Keep the widest for each index.
+        hints.retain(|earlier| earlier.index < index);
+        hints.dedup_by_key(|earlier| earlier.index);
         hints.truncate(EARLIER_HINTS_MAX);
         map.insert(subject, ScanSkipHint { first, last, index }, hints);
     }
@@ -139,7 +142,7 @@ impl ScanSkipHints {
     /// Returns the most recent hint that contains `key` and whose removals all happened before log index `index`.
     pub(super) fn containing(&self, subject: HintSubject, key: &[u8], index: u64) -> Option<ScanSkipHint> {
         let map = self.lock();
-        let range = map.last_beginning_through(subject, key)?;
+        let range = map.range_at_or_before(subject, key)?;
         range.hints().find(|hint| hint.index < index && hint.contains(key)).cloned()
     }
 
@@ -156,18 +159,18 @@ impl ScanSkipHints {
     /// that fit in `bytes`. Returns them oldest first.
     pub(super) fn to_store_in(&self, name: TableName, mut bytes: usize) -> Vec<StoredHint> {
         let map = self.lock();
-        let storable = |(subject, first): &(HintSubject, Bytes)| {
-            let hints = map.ranges.get(subject)?.get(first)?.hints();
-            hints.map(|hint| StoredHint(*subject, hint.clone())).find(|hint| hint.may_be_stored_in(name))
-        };
-        let fits = |StoredHint(_, hint): &StoredHint| {
-            bytes
-                .checked_sub(hint.key_bytes() + STORED_HINT_OVERHEAD_BYTES)
-                .map(|left| bytes = left)
-                .is_some()
-        };
+        let mut stored = Vec::new();
 
-        let mut stored: Vec<_> = map.by_age.values().rev().filter_map(storable).take_while(fits).collect();
+        for (subject, first) in map.by_age.values().rev() {
+            let Some(hint) = map.storable_hint(*subject, first, name) else { continue };
+            let needed = hint.encoded_bytes_max();
+            if needed > bytes {
+                break;
+            }
+            bytes -= needed;
+            stored.push(hint);
+        }
+
         stored.reverse();
         stored
     }
@@ -185,8 +188,14 @@ impl ScanSkipHints {
 }
 
 impl HintMap {
+    /// Returns the most recent hint of the range that begins with `first`, among those that the table `name` may store.
+    fn storable_hint(&self, subject: HintSubject, first: &[u8], name: TableName) -> Option<StoredHint> {
+        let range = self.ranges.get(&subject)?.get(first)?;
+        range.hints().map(|hint| StoredHint(subject, hint.clone())).find(|hint| hint.may_be_stored_in(name))
+    }
+
     /// Returns the last range that begins at or before `key`. No other range can contain `key`.
-    fn last_beginning_through(&self, subject: HintSubject, key: &[u8]) -> Option<&HintedRange> {
+    fn range_at_or_before(&self, subject: HintSubject, key: &[u8]) -> Option<&HintedRange> {
         let mut ranges =
             self.ranges.get(&subject)?.range::<[u8], _>((Bound::Unbounded, Bound::Included(key)));
         ranges.next_back().map(|(_, range)| range)
@@ -194,7 +203,7 @@ impl HintMap {
 
     /// Removes and returns a range that overlaps `hint`, if there is one.
     fn take_overlapping(&mut self, subject: HintSubject, hint: &ScanSkipHint) -> Option<HintedRange> {
-        let range = self.last_beginning_through(subject, &hint.last)?;
+        let range = self.range_at_or_before(subject, &hint.last)?;
         if range.whole.last < hint.first {
             return None;
         }
@@ -243,11 +252,17 @@ impl StoredHint {
         table.through <= name.after && hint.index <= name.through && hint.first <= hint.last
     }
 
+    /// Returns an upper bound on the length of the encoded hint.
+    fn encoded_bytes_max(&self) -> usize {
+        let Self(_, hint) = self;
+        hint.key_bytes() + STORED_HINT_OVERHEAD_BYTES
+    }
+
     /// Appends the encoded hint to `out`.
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         let Self((table, space), hint) = self;
-        for it in [table.after, table.through, *space as u64, hint.index] {
-            put_varint(out, it);
+        for number in [table.after, table.through, *space as u64, hint.index] {
+            put_varint(out, number);
         }
         put_key(out, &hint.first);
         put_key(out, &hint.last);

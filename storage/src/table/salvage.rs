@@ -70,7 +70,7 @@ impl Table {
             below: next_possible_key(last),
         });
 
-        let levels = self.part_footer(part).map_or(0, |part| part.levels);
+        let levels = self.index_levels(part);
         TableSalvageCursor { table: self.clone(), levels, path: root.into_iter().collect() }
     }
 }
@@ -80,45 +80,68 @@ impl TableSalvageCursor {
     fn advance(&mut self) -> Result<Option<SalvagedTableItem>, TableError> {
         loop {
             // Take the next entry of the deepest block, or return to its parent if it has no more.
-            let table = &self.table;
-            let is_index = self.path.len() <= self.levels;
-            let Some(open) = self.path.last_mut() else { return Ok(None) };
-            let block = &open.block;
-            let at = open.next;
-            if at == block.count {
+            let is_data_block = self.path.len() > self.levels;
+            let Some(level) = self.path.last_mut() else { return Ok(None) };
+            let at = level.next;
+            if at == level.block.count {
                 self.path.pop();
                 continue;
             }
-            open.next += 1;
-            let entry = |at| table.require_well_formed(block, block.entry(at));
-            let (key, payload) = entry(at).map(|(key, payload)| (block.bytes.slice(key), payload))?;
+            level.next += 1;
 
-            // An entry of a data block is a record. If its value is stored elsewhere and is damaged, only this key is
-            // lost.
-            if !is_index {
-                let (version, value) = table.require_well_formed(block, block.record(payload))?;
-                let value = match value {
-                    BlockValue::Inline(range) => Some(block.bytes.slice(range)),
-                    BlockValue::OutOfLine(handle) => none_if_damaged(table.read_bypassing_cache(handle))?,
-                };
-                return Ok(Some(match value {
-                    Some(value) => SalvagedTableItem::Record { key, value, version },
-                    None => SalvagedTableItem::Lost { below: next_possible_key(&key), from: key },
-                }));
+            if is_data_block {
+                return level.salvage_record(&self.table, at).map(Some);
             }
 
-            // An entry of an index block leads to a child, whose keys lie between this entry's key and the next.
-            let from = key.max(open.from.clone());
-            let below =
-                if at + 1 < block.count { block.bytes.slice(entry(at + 1)?.0) } else { open.below.clone() };
-            let child = table.require_well_formed(block, block.child(at))?;
-            match none_if_damaged(
-                table.read_bypassing_cache(child).and_then(|bytes| table.block_of(bytes, child)),
-            )? {
-                Some(block) => self.path.push(SalvageCursorLevel { block, next: 0, from, below }),
-                None => return Ok(Some(SalvagedTableItem::Lost { from, below })),
-            }
+            // Descend into the child, or report its keys as lost.
+            let (from, below) = level.child_bounds(&self.table, at)?;
+            let Some(block) = level.read_child(&self.table, at)? else {
+                return Ok(Some(SalvagedTableItem::Lost { from, below }));
+            };
+            self.path.push(SalvageCursorLevel { block, next: 0, from, below });
         }
+    }
+}
+
+impl SalvageCursorLevel {
+    /// Returns the record in entry `at` of this data block. If its value is stored outside the block and is damaged,
+    /// reports this one key as lost.
+    fn salvage_record(&self, table: &Table, at: usize) -> Result<SalvagedTableItem, TableError> {
+        let block = &self.block;
+        let (key, payload) = table.require_well_formed(block, block.entry(at))?;
+        let key = block.bytes.slice(key);
+        let (version, value) = table.require_well_formed(block, block.record(payload))?;
+
+        let value = match value {
+            BlockValue::Inline(range) => Some(block.bytes.slice(range)),
+            BlockValue::OutOfLine(handle) => none_if_damaged(table.read_bypassing_cache(handle))?,
+        };
+        match value {
+            Some(value) => Ok(SalvagedTableItem::Record { key, value, version }),
+            None => Ok(SalvagedTableItem::Lost { below: next_possible_key(&key), from: key }),
+        }
+    }
+
+    /// Returns the inclusive lower bound and the exclusive upper bound of the keys below entry `at` of this index
+    /// block. They are the keys of this entry and of the next one, within the bounds of the block itself.
+    fn child_bounds(&self, table: &Table, at: usize) -> Result<(Bytes, Bytes), TableError> {
+        let from = self.key_at(table, at)?.max(self.from.clone());
+        let is_last = at + 1 == self.block.count;
+        let below = if is_last { self.below.clone() } else { self.key_at(table, at + 1)? };
+        Ok((from, below))
+    }
+
+    /// Returns the key of entry `at` of this block.
+    fn key_at(&self, table: &Table, at: usize) -> Result<Bytes, TableError> {
+        let (key, _) = table.require_well_formed(&self.block, self.block.entry(at))?;
+        Ok(self.block.bytes.slice(key))
+    }
+
+    /// Reads the child that entry `at` of this index block points to. Returns `None` if the child is damaged.
+    fn read_child(&self, table: &Table, at: usize) -> Result<Option<TableBlock>, TableError> {
+        let handle = table.require_well_formed(&self.block, self.block.child(at))?;
+        let child = table.read_bypassing_cache(handle).and_then(|bytes| table.block_of(bytes, handle));
+        none_if_damaged(child)
     }
 }
 
@@ -134,6 +157,10 @@ impl Iterator for TableSalvageCursor {
     type Item = Result<SalvagedTableItem, TableError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.advance().inspect_err(|_| self.path.clear()).transpose()
+        let item = self.advance();
+        if item.is_err() {
+            self.path.clear();
+        }
+        item.transpose()
     }
 }

@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::block::{BlockHandle, BlockValue};
+use super::block::{BlockHandle, BlockValue, TableBlock};
 use super::read::Table;
 use super::{TableError, TablePart};
 
@@ -38,42 +38,59 @@ impl Table {
         // Read the range from the disk itself, since the page cache may hold an intact copy of damaged bytes.
         self.evict_from_page_cache(range.clone());
         let mut window = vec![0; range.end.saturating_sub(range.start) as usize];
-        if !self.read_unchecked(&mut window, range.start) {
+        let is_read = self.read_unchecked(&mut window, range.start);
+        if !is_read {
             window.clear();
         }
 
         self.check_header_and_footer()?;
-        let step = TableRangeScrubber { table: self, range, window };
-        let mut parts = TablePart::ALL.into_iter().filter_map(|part| self.part_footer(part));
-        parts.try_for_each(|part| step.descend(part.root, part.levels, 0))
+
+        let scrubber = TableRangeScrubber { table: self, range, window };
+        for part in TablePart::ALL {
+            if let Some(footer) = self.part_footer(part) {
+                scrubber.check_subtree(footer.root, footer.levels, 0)?;
+            }
+        }
+        Ok(())
     }
 }
 
 impl TableRangeScrubber<'_> {
     /// Checks the block at `handle`, and those of its descendants that overlap the range. `levels` is the number of
     /// levels below the block, and so 0 for a data block. No descendant may begin before the file offset `start`.
-    fn descend(&self, handle: BlockHandle, levels: usize, mut start: u64) -> Result<(), TableError> {
-        let table = self.table;
-        let range = &self.range;
-        let block = table.block_of(self.read(handle)?, handle)?;
+    fn check_subtree(&self, handle: BlockHandle, levels: usize, mut start: u64) -> Result<(), TableError> {
+        let block = self.table.block_of(self.read(handle)?, handle)?;
+        if levels == 0 {
+            return self.check_out_of_line_values(&block);
+        }
 
         for at in 0..block.count {
-            if levels == 0 {
-                // In a data block, only values that are stored outside the block remain to be checked.
-                let record = block.entry(at).and_then(|(_, payload)| block.record(payload));
-                if let (_, BlockValue::OutOfLine(value)) = table.require_well_formed(&block, record)?
-                    && range.contains(&value.offset)
-                {
-                    self.read(value)?;
-                }
-            } else if start < range.end {
-                // The child's subtree lies between `start` and the child's end.
-                let child =
-                    table.require_well_formed(&block, block.child(at).filter(|it| it.offset >= start))?;
-                if child.end() > range.start {
-                    self.descend(child, levels - 1, start)?;
-                }
-                start = child.end();
+            // The remaining children lie wholly beyond the range.
+            if start >= self.range.end {
+                break;
+            }
+
+            // The child's subtree lies between `start` and the child's end.
+            let child = block.child(at).filter(|child| child.offset >= start);
+            let child = self.table.require_well_formed(&block, child)?;
+            if child.end() > self.range.start {
+                self.check_subtree(child, levels - 1, start)?;
+            }
+            start = child.end();
+        }
+        Ok(())
+    }
+
+    /// Checks the values of a data block that are stored outside the block, if they begin in the range.
+    fn check_out_of_line_values(&self, block: &TableBlock) -> Result<(), TableError> {
+        for at in 0..block.count {
+            let (_, payload) = self.table.require_well_formed(block, block.entry(at))?;
+            let (_, value) = self.table.require_well_formed(block, block.record(payload))?;
+
+            if let BlockValue::OutOfLine(handle) = value
+                && self.range.contains(&handle.offset)
+            {
+                self.read(handle)?;
             }
         }
         Ok(())
@@ -82,11 +99,16 @@ impl TableRangeScrubber<'_> {
     /// Returns the checked content that `handle` points to, from the window if possible. Otherwise reads the content
     /// alone, because only that read tells whether this block is the damaged one.
     fn read(&self, handle: BlockHandle) -> Result<Bytes, TableError> {
-        let in_window = || {
-            let start = usize::try_from(handle.offset.checked_sub(self.range.start)?).ok()?;
-            let bytes = self.window.get(start..)?.get(..handle.length as usize)?;
-            self.table.checked_content(bytes, handle)
-        };
-        in_window().map_or_else(|| self.table.read_bypassing_cache(handle), Ok)
+        match self.read_from_window(handle) {
+            Some(bytes) => Ok(bytes),
+            None => self.table.read_bypassing_cache(handle),
+        }
+    }
+
+    /// Returns the checked content that `handle` points to, or `None` if it is outside the window or damaged.
+    fn read_from_window(&self, handle: BlockHandle) -> Option<Bytes> {
+        let position = usize::try_from(handle.offset.checked_sub(self.range.start)?).ok()?;
+        let stored = self.window.get(position..)?.get(..handle.length as usize)?;
+        self.table.checked_content(stored, handle)
     }
 }

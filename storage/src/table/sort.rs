@@ -54,8 +54,16 @@ impl<F: Fs> KeySorter<F> {
         self.key_bytes += key.len() + KEY_OVERHEAD_BYTES;
         self.keys.push(key);
 
-        // The limit is 4 MiB with blocks of the usual size.
-        if self.key_bytes >= self.dir.block_bytes.pow(2) / 4 { self.write_run() } else { Ok(()) }
+        if self.key_bytes >= self.key_bytes_max() {
+            self.write_run()?;
+        }
+        Ok(())
+    }
+
+    /// Returns the memory at which the keys are written as a run. That is 4 MiB with blocks of the usual size, and far
+    /// less with the small blocks of tests.
+    fn key_bytes_max(&self) -> usize {
+        self.dir.block_bytes.pow(2) / 4
     }
 
     /// Writes all keys to `writer`, in sorted order.
@@ -77,17 +85,21 @@ impl<F: Fs> KeySorter<F> {
         self.write_keys(&mut writer)?;
         self.runs.push((0, writer.finish_unnamed()?));
 
-        // Levels never rise along `runs`, so the newest runs all have one level if the first and the last of them do.
-        while let Some(from) = self.runs.len().checked_sub(RUNS_PER_MERGE)
-            && let [(level, _), .., (last_level, _)] = self.runs[from..]
-            && level == last_level
-        {
+        while let Some(level) = self.full_level() {
             sometimes!("sorted runs were merged");
+            let from = self.runs.len() - RUNS_PER_MERGE;
             let mut writer = self.create_run()?;
             self.merge_runs(from, &mut writer)?;
             self.runs.push((level + 1, writer.finish_unnamed()?));
         }
         Ok(())
+    }
+
+    /// Returns the level of the newest [`RUNS_PER_MERGE`] runs, if there are that many and all have the same level.
+    fn full_level(&self) -> Option<usize> {
+        // Levels never rise along `runs`, so it suffices to compare the first and the last of these runs.
+        let [(first_level, _), .., (last_level, _)] = self.runs.last_chunk::<RUNS_PER_MERGE>()?;
+        if first_level == last_level { Some(*first_level) } else { None }
     }
 
     /// Starts the temporary table for a run. It uses the second format, which has every part.
@@ -104,16 +116,19 @@ impl<F: Fs> KeySorter<F> {
 
         let part = self.part;
         let version = self.name.through;
-        self.keys
-            .drain(..)
-            .try_for_each(|key| writer.add(TableRecord { part, key: &key, value: &[], version }))
+        for key in self.keys.drain(..) {
+            writer.add(TableRecord { part, key: &key, value: &[], version })?;
+        }
+        Ok(())
     }
 
     /// Removes the runs from position `from` on, and merges their keys into `writer`.
     fn merge_runs(&mut self, from: usize, writer: &mut TableWriter<F>) -> Result<(), SnapshotError> {
         let runs: Vec<Table> = self.runs.drain(from..).map(|(_, run)| run).collect();
         let Some(merged) = MergedTableView::merged(&runs, TombstonePolicy::DropAll) else { return Ok(()) };
-        merged.for_each(|| false, |record| writer.add(record).map_err(TableError::from))?;
+
+        let is_cancelled = || false;
+        merged.for_each(is_cancelled, |record| writer.add(record).map_err(TableError::from))?;
         Ok(())
     }
 }

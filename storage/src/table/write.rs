@@ -18,7 +18,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::block::{self, BlockBuilder, BlockHandle, put_varint};
+use super::block::{self, BlockBuilder, BlockHandle, INLINE_VALUE_TAG, OUT_OF_LINE_VALUE_TAG, put_varint};
 use super::directory::{DiskShare, TableDir};
 use super::footer::{PartFooter, TABLE_MAGIC, TableFooter};
 use super::name::TableName;
@@ -45,9 +45,22 @@ const WRITE_BUFFER_BYTES: usize = 256 << 10;
 /// table.
 const BYTES_BETWEEN_SYNCS: u64 = 4 << 20;
 
-/// The maximum size of the hints about removed ranges of older tables in one footer. The hints are also limited to a
-/// sixteenth of the table that stores them.
+/// The maximum size of the hints about removed ranges of older tables in one footer.
 const STORED_HINT_BYTES_MAX: u64 = 256 << 10;
+
+/// The hints in a footer also take at most one part in this many of their table's uncompressed size.
+const TABLE_TO_HINT_SIZE_RATIO: u64 = 16;
+
+/// A data block is padded to a page boundary only if that takes at most one part in this many of the block size.
+const PADDING_DIVISOR: usize = 8;
+
+/// The length from which an uncompressed value is written directly, instead of being copied into the write buffer.
+const UNBUFFERED_VALUE_BYTES_MIN: usize = WRITE_BUFFER_BYTES / 4;
+
+/// The level of data blocks in a part's tree.
+const DATA_LEVEL: usize = 0;
+/// The level of the index blocks directly above the data blocks. Only these have Bloom filters.
+const LOWEST_INDEX_LEVEL: usize = 1;
 
 /// Writes one table. A writer that is dropped before it is published leaves nothing on the disk.
 pub struct TableWriter<F: Fs> {
@@ -169,7 +182,7 @@ impl<F: Fs> TableWriter<F> {
 
         part.add(record, &mut self.output)?;
         if self.output.buffer.len() >= WRITE_BUFFER_BYTES {
-            self.output.write(&[])?;
+            self.output.flush()?;
         }
 
         self.has_failed = false;
@@ -209,11 +222,12 @@ impl<F: Fs> TableWriter<F> {
         footer.expiry_floor = self.expiry_floor.take();
 
         // Store hints about removed ranges of older tables, so that they survive a restart.
-        let hint_bytes = STORED_HINT_BYTES_MAX.min((self.output.offset() + footer.saved_bytes) / 16);
+        let unpacked_bytes = self.output.offset() + footer.saved_bytes;
+        let hint_bytes = STORED_HINT_BYTES_MAX.min(unpacked_bytes / TABLE_TO_HINT_SIZE_RATIO);
         footer.hints = self.dir.hints.to_store_in(self.name, hint_bytes as usize);
 
         footer.put(&mut self.output.buffer);
-        self.output.write(&[])
+        self.output.flush()
     }
 
     /// Returns an error if an earlier call has failed.
@@ -226,39 +240,32 @@ impl TablePartBuilder {
     /// Appends a record to the data block, after ending that block if the record does not fit.
     fn add<F: Fs>(
         &mut self,
-        TableRecord { key, value, version, .. }: TableRecord<'_>,
+        record: TableRecord<'_>,
         output: &mut TableTempFile<F>,
     ) -> Result<(), SnapshotError> {
+        let TableRecord { key, value, version, .. } = record;
+
+        // Even the smallest part has a data block and an index block.
         if self.levels.is_empty() {
-            self.levels.resize_with(2, BlockBuilder::default);
+            self.levels.resize_with(LOWEST_INDEX_LEVEL + 1, BlockBuilder::default);
             self.footer.first_key = Bytes::copy_from_slice(key);
         }
 
-        // End the data block if the record does not fit. Packed blocks have unpredictable sizes, and are not aligned.
-        let is_apart = value.len() > output.block_bytes / 2;
-        let length = BlockBuilder::ENTRY_OVERHEAD + key.len() + if is_apart { 0 } else { value.len() };
-        let data = &self.levels[0];
-        let is_packing = self.block_packer.has_packed_last();
-        let room = if is_packing { output.block_bytes } else { output.length_to_boundary() };
-        if data.count() > 0 && data.length() + length > room {
-            let shared = key.iter().zip(&self.last_key).take_while(|(one, other)| one == other).count();
-            if data.length() >= BLOCK_TO_KEY_SIZE_RATIO * shared {
-                // A block that ends at a page boundary costs only one page to read, and lets the next block begin at
-                // one.
-                let gap = room.saturating_sub(data.length());
-                self.end_block(0, if gap <= output.block_bytes / 8 && !is_packing { gap } else { 0 }, output);
-                // The next block's key in the index is the shortest prefix of `key` that is above the previous key.
-                key[..=shared].clone_into(&mut self.levels[0].separator);
-            }
-        }
+        // A value of more than half a block is stored out of line.
+        let is_out_of_line = value.len() > output.block_bytes / 2;
+        let inline_bytes = if is_out_of_line { 0 } else { value.len() };
+        self.end_data_block_if_full(key, BlockBuilder::ENTRY_OVERHEAD + key.len() + inline_bytes, output);
 
-        let apart = is_apart.then(|| output.append_value(value, &mut self.value_packer)).transpose()?;
-        let payload = self.levels[0].begin_entry(key);
+        let handle =
+            if is_out_of_line { Some(output.append_value(value, &mut self.value_packer)?) } else { None };
+        let payload = self.levels[DATA_LEVEL].begin_entry(key);
         put_varint(payload, version);
-        payload.push(is_apart.into());
-        match apart {
-            Some(handle) => handle.put(payload),
-            None => payload.extend_from_slice(value),
+        if let Some(handle) = handle {
+            payload.push(OUT_OF_LINE_VALUE_TAG);
+            handle.put(payload);
+        } else {
+            payload.push(INLINE_VALUE_TAG);
+            payload.extend_from_slice(value);
         }
 
         self.hashes.push(block::bloom_hash(key));
@@ -266,6 +273,36 @@ impl TablePartBuilder {
         self.footer.bytes += (key.len() + value.len()) as u64;
         key.clone_into(&mut self.last_key);
         Ok(())
+    }
+
+    /// Ends the data block if the next entry, which has `key` and needs `entry_bytes`, would make it too long.
+    #[inline]
+    fn end_data_block_if_full<F: Fs>(
+        &mut self,
+        key: &[u8],
+        entry_bytes: usize,
+        output: &mut TableTempFile<F>,
+    ) {
+        // A block that ends at a page boundary costs only one page to read, and lets the next block begin at one.
+        // Packed blocks have unpredictable sizes, and are not aligned.
+        let is_packing = self.block_packer.has_packed_last();
+        let target_length = if is_packing { output.block_bytes } else { output.length_to_boundary() };
+        let data = &self.levels[DATA_LEVEL];
+        if data.count() == 0 || data.length() + entry_bytes <= target_length {
+            return;
+        }
+
+        // The next block's key in the index is the shortest prefix of `key` that is above the previous key. If that
+        // prefix would be long, this block grows beyond its target instead.
+        let common_prefix = key.iter().zip(&self.last_key).take_while(|(one, other)| one == other).count();
+        if data.length() < BLOCK_TO_KEY_SIZE_RATIO * common_prefix {
+            return;
+        }
+
+        let gap = target_length.saturating_sub(data.length());
+        let should_pad = !is_packing && gap <= output.block_bytes / PADDING_DIVISOR;
+        self.end_block(DATA_LEVEL, if should_pad { gap } else { 0 }, output);
+        key[..=common_prefix].clone_into(&mut self.levels[DATA_LEVEL].separator);
     }
 
     /// Writes the block of `level` with `padding` extra bytes, and enters it in its parent. Ends the parent too if that
@@ -283,12 +320,16 @@ impl TablePartBuilder {
         }
         handle.put(parent.begin_entry(&child.separator));
 
-        // A full parent needs at least two children, or the tree would never narrow to a root.
-        let (length, enough) = match level {
-            0 => (parent.length() + block::bloom_filter_bytes(self.hashes.len()), output.block_bytes),
-            _ => (parent.length(), UPPER_INDEX_BLOCK_FACTOR * output.block_bytes),
+        // An index block of the lowest level must also leave space for its Bloom filter.
+        let (length, target_length) = if level == DATA_LEVEL {
+            (parent.length() + block::bloom_filter_bytes(self.hashes.len()), output.block_bytes)
+        } else {
+            (parent.length(), UPPER_INDEX_BLOCK_FACTOR * output.block_bytes)
         };
-        if parent.count() >= 2 && length >= enough.max(BLOCK_TO_KEY_SIZE_RATIO * child.separator.len()) {
+        let is_full = length >= target_length.max(BLOCK_TO_KEY_SIZE_RATIO * child.separator.len());
+
+        // A parent needs at least two children, or the tree would never narrow to a root.
+        if is_full && parent.count() >= 2 {
             self.end_block(level + 1, 0, output);
         }
     }
@@ -301,16 +342,16 @@ impl TablePartBuilder {
         output: &mut TableTempFile<F>,
     ) -> BlockHandle {
         // Only the lowest index level has a Bloom filter.
-        let hashes = if level == 1 { std::mem::take(&mut self.hashes) } else { Vec::new() };
+        let hashes = if level == LOWEST_INDEX_LEVEL { std::mem::take(&mut self.hashes) } else { Vec::new() };
         let extra = padding + block::bloom_filter_bytes(hashes.len());
-        if level > 0 || output.format == TableFormat::First {
+        if level > DATA_LEVEL || output.format == TableFormat::First {
             return output.append(|out| self.levels[level].finish(extra, &hashes, out));
         }
 
         // A data block of the second format is assembled separately, so that it can be packed.
         let mut plain = std::mem::take(&mut output.plain);
         plain.clear();
-        self.levels[0].finish(extra, &hashes, &mut plain);
+        self.levels[DATA_LEVEL].finish(extra, &hashes, &mut plain);
         let packed = output.append_packed(&plain, &mut self.block_packer);
         let handle = packed.unwrap_or_else(|| output.append(|out| out.extend_from_slice(&plain)));
         output.plain = plain;
@@ -320,16 +361,21 @@ impl TablePartBuilder {
     /// Writes the unfinished blocks from the bottom up, and returns the part's description for the footer. Returns
     /// `None` if the part has no records.
     fn finish<F: Fs>(&mut self, output: &mut TableTempFile<F>) -> Option<PartFooter> {
-        // Ending a block may add a level, so the number of levels is read anew each time.
-        let mut level = 0;
-        while level < self.levels.len().checked_sub(1)? {
+        if self.levels.is_empty() {
+            return None;
+        }
+
+        // End every block below the top. That may add a level, so the number of levels is read anew each time.
+        let mut level = DATA_LEVEL;
+        while level + 1 < self.levels.len() {
             if self.levels[level].count() > 0 {
                 self.end_block(level, 0, output);
             }
             level += 1;
         }
 
-        let (root, last_key) = (self.write_block(level, 0, output), Bytes::copy_from_slice(&self.last_key));
+        let root = self.write_block(level, 0, output);
+        let last_key = Bytes::copy_from_slice(&self.last_key);
         Some(PartFooter { levels: level, root, last_key, ..self.footer.clone() })
     }
 }
@@ -343,8 +389,9 @@ impl<F: Fs> TableTempFile<F> {
     /// Returns the length at which a block that begins now would end at a multiple of the block size. If that block
     /// would be very short, it extends to the following multiple.
     fn length_to_boundary(&self) -> usize {
-        let room = self.block_bytes - (self.offset() % self.block_bytes as u64) as usize;
-        if room < self.block_bytes / 4 { room + self.block_bytes } else { room }
+        let length = self.block_bytes - (self.offset() % self.block_bytes as u64) as usize;
+        let is_very_short = length < self.block_bytes / 4;
+        if is_very_short { length + self.block_bytes } else { length }
     }
 
     /// Lets `put` append bytes to the buffer, and returns the handle of those bytes.
@@ -360,13 +407,18 @@ impl<F: Fs> TableTempFile<F> {
     /// Appends the packed form of `plain`, and returns its handle. Returns `None` and appends nothing if `plain` should
     /// be stored as it is.
     fn append_packed(&mut self, plain: &[u8], packer: &mut Packer) -> Option<BlockHandle> {
+        if self.format == TableFormat::First {
+            return None;
+        }
+
         let mut is_packed = false;
-        let may_pack = self.format > TableFormat::First;
-        let handle = self.append(|out| is_packed = may_pack && packer.pack(plain, out));
-        is_packed.then(|| {
-            self.saved_bytes += plain.len() as u64 - u64::from(handle.length);
-            BlockHandle { unpacked_length: plain.len() as u32, ..handle }
-        })
+        let handle = self.append(|out| is_packed = packer.pack(plain, out));
+        if !is_packed {
+            return None;
+        }
+
+        self.saved_bytes += plain.len() as u64 - u64::from(handle.length);
+        Some(BlockHandle { unpacked_length: plain.len() as u32, ..handle })
     }
 
     /// Appends an out-of-line value, packed if that is worthwhile, and returns its handle.
@@ -374,7 +426,7 @@ impl<F: Fs> TableTempFile<F> {
         if let Some(handle) = self.append_packed(value, packer) {
             return Ok(handle);
         }
-        if value.len() < WRITE_BUFFER_BYTES / 4 {
+        if value.len() < UNBUFFERED_VALUE_BYTES_MIN {
             return Ok(self.append(|out| out.extend_from_slice(value)));
         }
 
@@ -385,11 +437,17 @@ impl<F: Fs> TableTempFile<F> {
             crc: crc32fast::hash(value),
             unpacked_length: 0,
         };
-        self.write(value).map(|()| handle)
+        self.flush_and_write(value)?;
+        Ok(handle)
+    }
+
+    /// Writes the buffer to the file.
+    fn flush(&mut self) -> Result<(), SnapshotError> {
+        self.flush_and_write(&[])
     }
 
     /// Writes the buffer to the file, followed by `more`. Syncs the file if enough unsynced bytes have accumulated.
-    fn write(&mut self, more: &[u8]) -> Result<(), SnapshotError> {
+    fn flush_and_write(&mut self, more: &[u8]) -> Result<(), SnapshotError> {
         write_all_at(&self.temp, &self.buffer, self.written)
             .and_then(|()| write_all_at(&self.temp, more, self.offset()))
             .map_err(|error| SnapshotError::io("write", &self.path, error))?;
