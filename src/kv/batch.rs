@@ -1,7 +1,11 @@
-//! Write batches: consecutive writes of one session, kept in their encoded form, so that a write needs no allocation of its own.
+//! Write batches: several writes of one client session, sent to the server as a single request.
 //!
-//! A batch is not atomic. It means the same as its writes sent one by one: each has its own sequence number, log index, version
-//! and reply. A write is a command; from client protocol 4 on, it may be a transaction.
+//! A client with many writes in flight collects them in a [`WriteBatchBuilder`]. The resulting [`WriteBatch`] keeps
+//! them in one encoded buffer, so a write needs no allocation of its own. The server validates the buffer when it
+//! decodes the batch, and then reads the writes in place.
+//!
+//! A batch is not atomic. It has the same effect as its writes sent one by one: each has its own sequence number, log
+//! index, version and reply. A write is a command on one key or, from client protocol 4 on, a transaction.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -12,9 +16,9 @@ use super::operation::{BATCHED_TRANSACTION_TAG, WRITE_OPERATION_OVERHEAD_BYTES, 
 use super::transaction::{Transact, Transaction};
 use crate::codec::{self, ZeroCopyDecoder, octets};
 
-/// The most writes in a batch.
+/// The maximum number of writes in a batch.
 pub const WRITES_PER_BATCH_MAX: usize = 128;
-/// The most bytes of encoded writes in a batch.
+/// The maximum total length in bytes of a batch's encoded writes.
 pub const BATCH_BYTES_MAX: usize = 64 << 10;
 
 /// From 1 to [`WRITES_PER_BATCH_MAX`] writes with consecutive sequence numbers.
@@ -26,6 +30,7 @@ pub struct WriteBatch {
     /// The encoded writes, one after another.
     #[serde(with = "octets")]
     commands: Bytes,
+    /// The number of writes. It is not sent, because the receiver counts the writes as it validates them.
     #[serde(skip_serializing)]
     count: usize,
     /// How many of the writes are transactions.
@@ -33,6 +38,7 @@ pub struct WriteBatch {
     transactions: usize,
 }
 
+/// A batch as it arrives from the network, before its writes have been validated.
 #[derive(Deserialize)]
 struct UncheckedWriteBatch {
     first: RequestId,
@@ -44,6 +50,7 @@ impl TryFrom<UncheckedWriteBatch> for WriteBatch {
     type Error = &'static str;
 
     fn try_from(UncheckedWriteBatch { first, commands }: UncheckedWriteBatch) -> Result<Self, Self::Error> {
+        // Decode every write once, so that later iteration cannot fail.
         let mut rest = ZeroCopyDecoder(&commands);
         let mut count = 0;
         let mut transactions = 0;
@@ -52,16 +59,19 @@ impl TryFrom<UncheckedWriteBatch> for WriteBatch {
             transactions += usize::from(operation.is_transaction());
             count += 1;
         }
+
         if count == 0 || !rest.0.is_empty() || commands.len() > BATCH_BYTES_MAX {
             return Err("the batch is empty, or over its limits");
         }
         first.sequence.checked_add(count as u64).ok_or("the sequence numbers of the batch overflow")?;
+
         Ok(Self { first, commands, count, transactions })
     }
 }
 
 impl WriteBatch {
-    /// A batch of the first of these commands, as many as fit, numbered from `first` on. `None` if there is none.
+    /// Returns a batch of as many leading `commands` as fit, numbered from `first` on. Returns `None` if `commands` is
+    /// empty, or if the first command does not fit.
     pub fn from_commands_that_fit(first: RequestId, commands: &[super::Command]) -> Option<Self> {
         Self::from_writes_that_fit(
             first,
@@ -69,7 +79,7 @@ impl WriteBatch {
         )
     }
 
-    /// As [`WriteBatch::from_commands_that_fit`], for transactions.
+    /// Returns a batch of as many leading `transactions` as fit, like [`WriteBatch::from_commands_that_fit`].
     pub fn from_transactions_that_fit(first: RequestId, transactions: &[Transaction]) -> Option<Self> {
         Self::from_writes_that_fit(first, transactions.iter().map(UnencodedWrite::Transaction))
     }
@@ -83,7 +93,8 @@ impl WriteBatch {
         (builder.count > 0).then(|| builder.take_batch(first))
     }
 
-    /// A batch of one transaction that has passed its [check](Transaction::check). It may be too long to be sent.
+    /// Returns a batch of one transaction, which must have passed its [check](Transaction::check). The result may
+    /// exceed [`BATCH_BYTES_MAX`], in which case it cannot be sent.
     pub(crate) fn from_one_transaction(Transact { id, transaction }: &Transact) -> Self {
         let write = UnencodedWrite::Transaction(transaction);
         let mut commands = Vec::with_capacity(write.pair_bytes_bound() + WRITE_OPERATION_OVERHEAD_BYTES);
@@ -91,40 +102,40 @@ impl WriteBatch {
         Self { first: *id, commands: commands.into(), count: 1, transactions: 1 }
     }
 
-    /// The number of writes.
+    /// Returns the number of writes.
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// How many of its writes are transactions.
+    /// Returns the number of writes that are transactions.
     pub fn transaction_count(&self) -> usize {
         self.transactions
     }
 
-    /// The bytes of its encoded writes.
+    /// Returns the total length of the encoded writes in bytes.
     pub fn encoded_bytes(&self) -> usize {
         self.commands.len()
     }
 
-    /// The id of the write at position `position`, from 0.
+    /// Returns the id of the write at `position`, counted from 0.
     pub fn request_id_at(&self, position: usize) -> RequestId {
         RequestId { sequence: self.first.sequence.saturating_add(position as u64), ..self.first }
     }
 
-    /// The writes in order, without copies.
+    /// Returns the writes in order, each with its id, borrowed from the batch.
     pub(crate) fn operations(&self) -> impl Iterator<Item = (RequestId, WriteOperation<'_>)> {
         let mut rest = ZeroCopyDecoder(&self.commands);
         (0..self.count)
             .map_while(move |position| Some((self.request_id_at(position), WriteOperation::read(&mut rest)?)))
     }
 
-    /// Copies of the writes, in order, as requests of `owner`.
+    /// Returns copies of the writes in order, as requests of `owner`.
     pub fn requests(&self, owner: SessionOwner) -> impl Iterator<Item = Request> {
         self.operations().map(move |(id, operation)| WriteRef { owner, id, operation }.into())
     }
 }
 
-/// A write as its caller has it.
+/// A borrowed write that has not been encoded into a batch yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum UnencodedWrite<'a> {
     Command(CommandRef<'a>),
@@ -132,7 +143,7 @@ pub(crate) enum UnencodedWrite<'a> {
 }
 
 impl UnencodedWrite<'_> {
-    /// At least [`WriteOperation::payload_bytes`].
+    /// Returns an upper bound of the write's [`WriteOperation::payload_bytes`].
     pub(crate) fn pair_bytes_bound(&self) -> usize {
         match self {
             Self::Command(change) => WriteOperation::Command(*change).payload_bytes(),
@@ -140,7 +151,7 @@ impl UnencodedWrite<'_> {
         }
     }
 
-    /// As [`WriteOperation::encode`].
+    /// Appends the write to `out`, in the encoding of [`WriteOperation::encode`].
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Command(change) => change.encode(out),
@@ -153,17 +164,19 @@ impl UnencodedWrite<'_> {
     }
 }
 
-/// The writes of a batch that is being filled.
+/// Collects writes for one batch after another.
 #[derive(Debug, Default)]
 pub(crate) struct WriteBatchBuilder {
-    /// Kept from batch to batch.
+    /// The encoded writes. The allocation is reused for the next batch.
     commands: Vec<u8>,
+    /// The number of writes.
     count: usize,
+    /// The number of writes that are transactions.
     transactions: usize,
 }
 
 impl WriteBatchBuilder {
-    /// Adds a write, if there is room for it.
+    /// Adds a write. Returns `false`, and adds nothing, if the batch might then exceed its limits.
     pub(crate) fn try_push(&mut self, write: UnencodedWrite<'_>) -> bool {
         let bytes = self.commands.len() + write.pair_bytes_bound() + WRITE_OPERATION_OVERHEAD_BYTES;
         let has_room = self.count < WRITES_PER_BATCH_MAX && bytes <= BATCH_BYTES_MAX;
@@ -175,10 +188,12 @@ impl WriteBatchBuilder {
         has_room
     }
 
-    /// Takes the writes as a batch. There must be at least one.
+    /// Returns the collected writes as a batch that is numbered from `first` on, and empties the builder. There must be
+    /// at least one write.
     pub(crate) fn take_batch(&mut self, first: RequestId) -> WriteBatch {
         let commands = Bytes::copy_from_slice(&self.commands);
         self.commands.clear();
+
         let count = std::mem::take(&mut self.count);
         let transactions = std::mem::take(&mut self.transactions);
         WriteBatch { first, commands, count, transactions }

@@ -1,21 +1,32 @@
-//! The reply that a session caches for each executed request until the client acknowledges it: a kind and two numbers, both in
-//! memory and in snapshots.
+//! The compact form in which a client's session caches the result of a request.
 //!
-//! | kind   | stands for                        | first            | second                |
-//! |--------|-----------------------------------|------------------|-----------------------|
-//! | 1 to 5 | a write that was executed         | version          | length                |
-//! | 6 to 8 | a write outside the limits        | length           | limit                 |
-//! | 9      | a transaction that was executed   | version          | number                |
-//! | 10     | one with a condition unmet        | which condition  | what was found        |
-//! | 11     | one that was aborted              | which step       | the abort reason      |
+//! A session keeps each result until the client acknowledges it, so that a retry gets the same answer without being
+//! executed again. Results of commands and of transactions share one form, a kind and two numbers, both in memory and
+//! in snapshots:
 //!
-//! Unused numbers are 0. Kinds 9 and above occur only in snapshot format version 2.
+//! | kind | result                                      | first                  | second                  |
+//! |------|---------------------------------------------|------------------------|-------------------------|
+//! | 1    | a put                                       | new version            |                         |
+//! | 2    | an append                                   | new version            | new length of the value |
+//! | 3    | a delete                                    | 1 if the key existed   |                         |
+//! | 4    | a compare-and-put that stored its value     | new version            |                         |
+//! | 5    | a compare-and-put that met another version  | version found          |                         |
+//! | 6    | a command with an empty key                 |                        |                         |
+//! | 7    | a command whose key is too long             | length                 | limit                   |
+//! | 8    | a command whose value is too long           | length                 | limit                   |
+//! | 9    | a transaction that was applied              | new version            | the number it returned  |
+//! | 10   | a transaction with an unmet condition       | index of the condition | version or count found  |
+//! | 11   | a transaction that was aborted              | index of the step      | code of the reason      |
+//!
+//! Unused numbers are 0. The kinds are part of the snapshot format and must not change. Kinds 9 and above occur only in
+//! snapshot format version 2.
 
 use super::command::Reply;
 use super::limits::LimitError;
 use super::snapshot::format::FIRST_SNAPSHOT_FORMAT_VERSION;
 use super::transaction::{AbortReason, Aborted, Transacted};
 
+/// The result of a command or a transaction. The module's table gives the meaning of the fields for each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CachedReply {
     pub(super) kind: u8,
@@ -63,7 +74,7 @@ impl From<Result<Transacted, Aborted>> for CachedReply {
 }
 
 impl CachedReply {
-    /// The reply to a write; `None` if this is not a write's reply.
+    /// Returns the reply to a command, or `None` if this is not a valid reply to a command.
     pub(super) fn to_reply(self) -> Option<Reply> {
         Some(match (self.kind, self.first, self.second) {
             (1, version, 0) => Reply::Put { version },
@@ -82,7 +93,7 @@ impl CachedReply {
         })
     }
 
-    /// The result of a transaction; `None` if this is not a transaction's result.
+    /// Returns the result of a transaction, or `None` if this is not a valid result of a transaction.
     pub(super) fn to_transaction_result(self) -> Option<Result<Transacted, Aborted>> {
         let position = |number: u64| usize::try_from(number).ok();
         Some(match (self.kind, self.first, self.second) {
@@ -96,7 +107,7 @@ impl CachedReply {
         })
     }
 
-    /// Whether this is a valid reply in the given snapshot format version.
+    /// Returns whether a snapshot of the format `version` may contain this reply.
     pub(super) fn is_valid_in_format(self, version: u8) -> bool {
         self.to_reply().is_some()
             || version > FIRST_SNAPSHOT_FORMAT_VERSION && self.to_transaction_result().is_some()

@@ -1,9 +1,16 @@
-//! Settling a write that the leader has no room to execute, while an earlier attempt of it may still be on its way.
+//! Write cancellations, which give a definite outcome to a write that is in doubt.
 //!
-//! The client sends a *cancellation* with the write's sequence number: a transaction whose only condition is never met. A session executes
-//! each number once, so the log decides between the two. If the cancellation comes first, no attempt of the write is ever executed.
-//! Otherwise the cancellation is refused, and the session has the write's reply. To a member of any release a cancellation is an ordinary
-//! transaction.
+//! Suppose that a client's write gets no response, and the leader refuses the retry, for example because the map is at
+//! its quota. The client cannot report a failure yet: the first attempt may still be on its way, and be executed later.
+//!
+//! The client therefore sends a *cancellation* with the write's sequence number. This is a transaction without steps,
+//! whose only condition is never met. A client's session executes each sequence number once, so the order of the log
+//! decides between the two:
+//!
+//! - If the cancellation comes first, it uses up the number, and no attempt of the write is ever executed.
+//! - If the write comes first, the cancellation is refused, and the session holds the write's reply.
+//!
+//! A cancellation is an ordinary transaction, so members of any release that has transactions can apply it.
 
 use raftmap_storage::types::Position;
 
@@ -13,13 +20,14 @@ use super::operation::WriteOperation;
 use super::store::pairs::PairStore;
 use super::transaction::{Condition, Transaction, TransactionWriteStep};
 
-/// No key ever has this version.
+/// A version that no key ever has, because no log reaches this index.
 const IMPOSSIBLE_KEY_VERSION: u64 = u64::MAX;
-/// A cancellation names this much of a key: the longest prefix that a certificate's rights can have.
+/// The number of bytes of the write's key that a cancellation repeats. A certificate grants rights on key prefixes of
+/// at most this length, so the shortened key needs the same rights as the whole key.
 const WRITE_CANCELLATION_KEY_BYTES_MAX: usize = 256;
 
 impl Transaction {
-    /// The cancellation for a write of `key`. A client that may write the key may send it.
+    /// Returns the cancellation for a write of `key`. Any client that may write the key may also send the cancellation.
     pub(crate) fn cancellation_of(key: &[u8]) -> Self {
         Self::new().when(Condition::at(
             key.get(..WRITE_CANCELLATION_KEY_BYTES_MAX).unwrap_or(key),
@@ -27,11 +35,12 @@ impl Transaction {
         ))
     }
 
+    /// Returns whether this transaction has the form of a cancellation.
     pub(crate) fn cancels_in_doubt_write(&self) -> bool {
         matches!(self.parts(), ([Condition::At { key, version: IMPOSSIBLE_KEY_VERSION }], []) if key.len() <= WRITE_CANCELLATION_KEY_BYTES_MAX)
     }
 
-    /// The key of the first step, or where its range starts. `None`: there is no step.
+    /// Returns the key of the first step, or the start of its range. Returns `None` if there are no steps.
     pub(crate) fn first_written_key(&self) -> Option<&[u8]> {
         Some(match self.parts().1.first()? {
             TransactionWriteStep::Put { key, .. }
@@ -47,17 +56,18 @@ impl Transaction {
 }
 
 impl WriteOperation<'_> {
+    /// Returns whether this write has the form of a cancellation.
     pub(crate) fn cancels_in_doubt_write(&self) -> bool {
         matches!(self, Self::Transaction(it) if it.step_count == 0 && Transaction::from(*it).cancels_in_doubt_write())
     }
 }
 
 impl StateMachine {
-    /// The outcome of a request whose sequence number was executed before, which needs no new entry. `None`: it was not.
+    /// Returns the outcome of a request whose sequence number was executed before, so that the leader can answer a
+    /// retry without appending an entry. Returns `None` if the session has no reply for that number.
     pub(crate) fn cached_outcome(&self, request: &Request) -> Option<ApplyOutcome> {
         request.owner_and_request_id().filter(|(_, id)| self.sessions.has_executed(*id))?;
         let next = Position { index: self.applied.index.next(), term: self.applied.term };
-        // The session alone answers it.
         let mut sessions = Self { pairs: PairStore::default(), ..self.clone() };
         sessions.apply(next, Proposal { at: self.log_time, request: request.clone() }).ok()
     }

@@ -1,15 +1,22 @@
 //! The requests that log entries make of the map, and their results.
 //!
-//! | type       | says                                                                  |
-//! |------------|-----------------------------------------------------------------------|
-//! | `Proposal` | a request, stamped with log time by the leader that writes it          |
-//! | `Request`  | open, close or use a session                                          |
-//! | `Command`  | one change of the map                                                  |
-//! | `Write`    | a command with its request id, executed exactly once                   |
-//! | `Reply`    | what the command did; small, kept until the client acknowledges it     |
-//! | `ApplyOutcome`  | the result of the request                                             |
+//! A client that gets no response cannot know whether its write took effect, so it retries. To make that safe, the
+//! client opens a *session* and numbers its writes. The map executes each number once, and caches the reply until the
+//! client acknowledges it.
 //!
-//! Encoded by bincode: new variants and fields go to the end.
+//! The types nest as follows, from the log entry inwards:
+//!
+//! | type         | content                                                                |
+//! |--------------|------------------------------------------------------------------------|
+//! | [`Proposal`] | a request, and the leader's [`LogTime`] when it appended the entry     |
+//! | [`Request`]  | an action on a session, a write, a transaction, or just a tick of time |
+//! | [`Write`]    | a command, and the [`RequestId`] that identifies its retries           |
+//! | [`Command`]  | one change to one key                                                  |
+//!
+//! Applying a proposal yields an [`ApplyOutcome`], which contains the [`Reply`] if the request was a command.
+//!
+//! These types are stored in the log with bincode, which identifies variants and fields by position. New variants and
+//! fields must therefore go at the end.
 
 use std::fmt;
 
@@ -28,7 +35,8 @@ use crate::codec::{self, CodecError, octets};
 pub struct LogTime(pub u64);
 
 impl LogTime {
-    /// Whether something last used at `self` has expired by `now`. The boundary counts as expired.
+    /// Returns whether something that was last used at `self`, and lives for `ttl_ms`, has expired by `now`. The
+    /// boundary counts as expired.
     pub(super) fn has_expired(self, ttl_ms: u64, now: Self) -> bool {
         self.0.saturating_add(ttl_ms) <= now.0
     }
@@ -48,57 +56,61 @@ impl fmt::Display for SessionId {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SessionOwner(pub [u8; 16]);
 
-/// One change to the map. A key's version is the log index of its last change: it increases, with gaps; 0 means absent.
+/// One change to one key.
+///
+/// A key's *version* is the log index of its last change, so versions increase but have gaps. Version 0 means that the
+/// key is absent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Command {
     /// Store `value` under `key`, replacing any old value.
     Put {
-        /// Not empty, at most [`Limits::key_bytes`].
+        /// The key: not empty, and at most [`Limits::key_bytes`] long.
         #[serde(with = "octets")]
         key: Bytes,
-        /// May be empty, at most [`Limits::value_bytes`].
+        /// The value: possibly empty, and at most [`Limits::value_bytes`] long.
         #[serde(with = "octets")]
         value: Bytes,
     },
     /// Append `value` to the value of `key`; an absent key counts as empty and is created.
     Append {
-        /// Not empty, at most [`Limits::key_bytes`].
+        /// The key: not empty, and at most [`Limits::key_bytes`] long.
         #[serde(with = "octets")]
         key: Bytes,
-        /// May be empty. Old and new together at most [`Limits::value_bytes`].
+        /// The bytes to append, possibly none. The resulting value must be at most [`Limits::value_bytes`] long.
         #[serde(with = "octets")]
         value: Bytes,
     },
     /// Remove `key`.
     Delete {
-        /// Not empty, at most [`Limits::key_bytes`].
+        /// The key: not empty, and at most [`Limits::key_bytes`] long.
         #[serde(with = "octets")]
         key: Bytes,
     },
     /// Store `value` under `key` if its version is still `version`.
     CompareAndPut {
-        /// Not empty, at most [`Limits::key_bytes`].
+        /// The key: not empty, and at most [`Limits::key_bytes`] long.
         #[serde(with = "octets")]
         key: Bytes,
-        /// The version to replace; 0: only if the key is absent.
+        /// The version that the key must have, or 0 if the key must be absent.
         version: u64,
-        /// May be empty, at most [`Limits::value_bytes`].
+        /// The value: possibly empty, and at most [`Limits::value_bytes`] long.
         #[serde(with = "octets")]
         value: Bytes,
     },
 }
 
-/// A checksum that distinguishes commands. Kept in memory only, never in a file or a message.
+/// A checksum of a write, which tells a retry from a different write with the same sequence number. It is kept in
+/// memory only, never in a file or a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteFingerprint(pub u32);
 
 impl Command {
-    /// Equal for equal commands; different commands collide with a chance of about 1 in 2^32.
+    /// Returns a checksum of the command. Different commands collide with a chance of about 1 in 2^32.
     pub fn fingerprint(&self) -> WriteFingerprint {
         CommandRef::from(self).fingerprint()
     }
 
-    /// The key that the command changes.
+    /// Returns the key that the command changes.
     pub fn key(&self) -> &Bytes {
         match self {
             Self::Put { key, .. }
@@ -108,7 +120,7 @@ impl Command {
         }
     }
 
-    /// The length of the command's value in bytes.
+    /// Returns the length of the command's value in bytes, or 0 for a delete.
     pub fn value_len(&self) -> usize {
         match self {
             Self::Put { value, .. } | Self::Append { value, .. } | Self::CompareAndPut { value, .. } => {
@@ -143,21 +155,21 @@ pub struct RequestId {
 /// A command with its request id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Write {
-    /// Makes retries safe.
+    /// The id by which the map recognizes a retry.
     pub id: RequestId,
-    /// What to do.
+    /// The change to make.
     pub command: Command,
 }
 
 /// The result of a command. Never holds a value, so that a session's cached replies stay small.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Reply {
-    /// Stored.
+    /// The value was stored.
     Put {
         /// The key's new version.
         version: u64,
     },
-    /// Appended.
+    /// The bytes were appended.
     Append {
         /// The key's new version.
         version: u64,
@@ -176,10 +188,11 @@ pub enum Reply {
     },
     /// The version differed, and nothing changed.
     Mismatch {
-        /// The version found; 0: the key is absent.
+        /// The key's version, or 0 if the key is absent.
         current: u64,
     },
-    /// Key or value is outside the limits, and nothing changed. Counts as executed.
+    /// The key or the value is outside the limits, and nothing changed. The command counts as executed, so a retry gets
+    /// the same reply.
     OutsideLimits(LimitError),
 }
 
@@ -226,7 +239,7 @@ pub enum Request {
 }
 
 impl Request {
-    /// The owner and id of a request that is executed exactly once.
+    /// Returns the session owner and the request id of a write or a transaction, or `None` for any other request.
     pub fn owner_and_request_id(&self) -> Option<(SessionOwner, RequestId)> {
         match self {
             Self::Write { owner, write: Write { id, .. } }
@@ -235,7 +248,7 @@ impl Request {
         }
     }
 
-    /// The fingerprint of the request's command or transaction, if it has one.
+    /// Returns the fingerprint of the request's command or transaction, or `None` for any other request.
     pub fn fingerprint(&self) -> Option<WriteFingerprint> {
         match self {
             Self::Write { write, .. } => Some(write.command.fingerprint()),
@@ -257,7 +270,7 @@ impl Proposal {
     /// Decodes a proposal. Key and value are copied out of `bytes`.
     ///
     /// # Errors
-    /// [`CodecError`] where `bytes` are not exactly one proposal, or more than `limits` allow.
+    /// [`CodecError`] if `bytes` are not exactly one proposal, or are longer than `limits` allow.
     pub fn decode(bytes: &[u8], limits: &Limits) -> Result<Self, CodecError> {
         codec::decode(bytes, limits.proposal_bytes())
     }
@@ -271,7 +284,8 @@ pub enum ApplyOutcome {
         /// The session id: the index of this entry.
         session: SessionId,
     },
-    /// There are [`Limits::sessions`] already, none of them known to be expired: try again later.
+    /// No session was opened, because the map already has [`Limits::sessions`] sessions and none is known to have
+    /// expired. The client may try again later.
     TableFull,
     /// The session is closed.
     Closed,

@@ -1,7 +1,11 @@
-//! Commands that borrow their key and value: nothing is copied from a log entry until the map stores it.
+//! Commands that borrow their key and value, so that nothing is copied from a log entry until the map stores it.
 //!
-//! Most writes are commands, so this path avoids serde. It accepts exactly the commands that
-//! [`Proposal::decode`](super::Proposal::decode) accepts, and encodes the same bytes; the tests compare the two.
+//! Most writes are single commands, so [`CommandRef`] encodes and decodes them by hand instead of through serde. It
+//! must accept exactly the commands that [`Proposal::decode`](super::Proposal::decode) accepts, and produce the same
+//! bytes. The tests compare the two implementations.
+//!
+//! The module also computes a command's *fingerprint*: a fast checksum by which a client's session tells a retry from a
+//! different command with the same sequence number.
 
 use bytes::Bytes;
 
@@ -12,12 +16,14 @@ use crate::codec::{ZeroCopyDecoder, put_length_prefixed, put_varint};
 /// A [`Command`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CommandRef<'a> {
+    /// The kind of change.
     pub(crate) verb: MapCommandKind,
     pub(crate) key: &'a [u8],
-    /// Empty for a delete.
+    /// The value to store or append. Empty for a delete.
     pub(crate) value: &'a [u8],
 }
 
+/// The variants of [`Command`], without their keys and values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum MapCommandKind {
     Put,
@@ -54,11 +60,12 @@ impl From<CommandRef<'_>> for Command {
 }
 
 impl<'a> CommandRef<'a> {
-    /// Decodes a [`Command`], whose variants are matched by their bincode tags.
+    /// Decodes a [`Command`] from the front of `rest`, or returns `None` if the bytes are malformed.
     #[inline]
     pub(super) fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
         let tag = rest.read_varint()?;
         let key = rest.read_length_prefixed()?;
+
         let verb = match tag {
             0 => MapCommandKind::Put,
             1 => MapCommandKind::Append,
@@ -66,11 +73,12 @@ impl<'a> CommandRef<'a> {
             3 => MapCommandKind::CompareAndPut { version: rest.read_varint()? },
             _ => return None,
         };
+
         let value = if verb == MapCommandKind::Delete { &[] } else { rest.read_length_prefixed()? };
         Some(Self { verb, key, value })
     }
 
-    /// Appends the encoding of the [`Command`].
+    /// Appends the command to `out`, in the bincode encoding of a [`Command`].
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.push(match self.verb {
             MapCommandKind::Put => 0,
@@ -78,6 +86,7 @@ impl<'a> CommandRef<'a> {
             MapCommandKind::Delete => 2,
             MapCommandKind::CompareAndPut { .. } => 3,
         });
+
         put_length_prefixed(out, self.key);
         if let MapCommandKind::CompareAndPut { version } = self.verb {
             put_varint(out, version);
@@ -87,7 +96,7 @@ impl<'a> CommandRef<'a> {
         }
     }
 
-    /// See [`Command::fingerprint`].
+    /// Returns a checksum of the command's kind, expected version, key and value.
     pub(super) fn fingerprint(&self) -> WriteFingerprint {
         let (kind, version) = match self.verb {
             MapCommandKind::Put => (0, 0),
@@ -102,24 +111,27 @@ impl<'a> CommandRef<'a> {
         WriteFingerprint((sum ^ sum >> 32) as u32)
     }
 
-    /// See [`Command::check`].
+    /// Checks the lengths of the key and the value against `limits`. See [`Command::check`].
     pub(crate) fn check(&self, limits: &Limits) -> Result<(), LimitError> {
         limits.check_key(self.key)?;
         limits.check_value(self.value.len() as u64)
     }
 }
 
-/// Odd numbers without a pattern: those of SplitMix64.
+/// Odd numbers without a bit pattern, taken from SplitMix64.
 const HASH_CONSTANTS: [u64; 3] = [0x9E37_79B9_7F4A_7C15, 0xBF58_476D_1CE4_E5B9, 0x94D0_49BB_1331_11EB];
 
-/// Both halves of the product, folded into one.
+/// Multiplies two numbers into 128 bits, and returns the XOR of the product's two halves.
 fn folded_multiply(one: u64, other: u64) -> u64 {
     let product = u128::from(one) * u128::from(other);
     product as u64 ^ (product >> 64) as u64
 }
 
-/// Adds `bytes` and their length to a checksum. As in XXH3, each block is masked by its position and multiplied by itself, so no
-/// multiplication waits for another. Only accidents are guarded against: a session's clients have one owner.
+/// Mixes `bytes` and their length into the checksum `sum`, and returns the new checksum.
+///
+/// As in XXH3, the two halves of each 16-byte block are masked according to the block's position and multiplied with
+/// each other, so no multiplication waits for another. The hash only has to detect accidents, because all clients of a
+/// session have the same owner.
 fn hash_bytes(mut sum: u64, bytes: &[u8]) -> u64 {
     let (blocks, rest) = bytes.as_chunks::<16>();
     let mut masks = (HASH_CONSTANTS[0], HASH_CONSTANTS[1]);
@@ -127,9 +139,12 @@ fn hash_bytes(mut sum: u64, bytes: &[u8]) -> u64 {
         sum = sum.wrapping_add(folded_multiply(block as u64 ^ masks.0, (block >> 64) as u64 ^ masks.1));
         masks = (masks.0.wrapping_add(HASH_CONSTANTS[1]), masks.1.wrapping_add(HASH_CONSTANTS[2]));
     };
+
+    // Mix in the whole blocks, and then the remaining bytes as one short block.
     for block in blocks.iter() {
         add(u128::from_le_bytes(*block));
     }
     add(rest.iter().fold(0, |block, byte| block << 8 | u128::from(*byte)));
+
     folded_multiply(sum ^ HASH_CONSTANTS[2], bytes.len() as u64 ^ HASH_CONSTANTS[0])
 }

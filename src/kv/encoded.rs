@@ -1,7 +1,14 @@
-//! Transactions in their encoded form. The leader checks and copies these bytes, and the map runs most of them in place, so a
-//! transaction is encoded once on its way.
+//! Transactions in their encoded form, read in place.
 //!
-//! This path avoids serde. It accepts exactly the bytes that serde decodes as a [`Transaction`]; the tests compare the two.
+//! A [`Transaction`] is a list of conditions followed by a list of steps, and decoding it allocates for every key and
+//! value. To avoid that cost, the client encodes a transaction once and everyone else works on the bytes: the leader
+//! checks them and copies them into the log, and the map runs most transactions straight from the log entry.
+//!
+//! [`TransactionRef::read`] validates the bytes once, so that iterating over the conditions and steps cannot fail
+//! later.
+//!
+//! The decoders here are written by hand. They must accept exactly the bytes that serde decodes as a [`Transaction`]
+//! from bincode, and the tests compare the two.
 
 use bytes::Bytes;
 
@@ -17,25 +24,29 @@ use crate::codec::ZeroCopyDecoder;
 /// The bytes of a well-formed [`Transaction`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TransactionRef<'a> {
+    /// The whole encoding: the number of conditions, the conditions, the number of steps, and the steps.
     pub(super) bytes: &'a [u8],
     /// Where the first step begins in `bytes`.
     steps_at: usize,
     pub(super) step_count: usize,
-    /// The pairs that its conditions count at most, together.
+    /// The maximum number of pairs that all conditions together count.
     counted: u32,
 }
 
 /// A [`TransactionWriteStep`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TransactionStepRef<'a> {
+    /// The kind of step.
     pub(crate) verb: StepKind<'a>,
-    /// Of an insert: the prefix. Of a clear: where the range starts.
+    /// The step's key. For an insert this is the prefix of the new key, and for a clear the start of the range.
     pub(crate) key: &'a [u8],
-    /// Empty if the step has none.
+    /// The step's value, or empty if the step has none.
     pub(crate) value: &'a [u8],
+    /// The TTL in milliseconds, or `None` if the step has none.
     pub(crate) ttl_ms: Option<u64>,
 }
 
+/// The variants of [`TransactionWriteStep`], without their keys, values and TTLs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StepKind<'a> {
     Put,
@@ -51,11 +62,14 @@ pub(crate) enum StepKind<'a> {
 /// Where a range of [`Keys`] ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum KeyRangeEnd<'a> {
+    /// The start of the range is a prefix, and the range ends after the last key with that prefix.
     WithPrefix,
+    /// The range ends before this key, or is unbounded if there is none.
     Before(Option<&'a [u8]>),
 }
 
 impl<'a> TransactionRef<'a> {
+    /// Validates the transaction at the front of `rest`, and advances past it. Returns `None` if it is malformed.
     pub(super) fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
         let start = rest.0;
         let mut counted = 0_u32;
@@ -68,30 +82,32 @@ impl<'a> TransactionRef<'a> {
         Some(Self { bytes: start.get(..start.len() - rest.0.len())?, steps_at, step_count, counted })
     }
 
-    /// Copies of its conditions.
+    /// Decodes the conditions in order, copying their keys and values.
     pub(crate) fn conditions(&self) -> impl Iterator<Item = Condition> + use<'a> {
         let mut rest = ZeroCopyDecoder(self.bytes);
         (0..decode_clause_count(&mut rest).unwrap_or(0))
             .map_while(move |_| decode_condition(&mut rest, Bytes::copy_from_slice))
     }
 
+    /// Decodes the steps in order, without copying.
     pub(crate) fn steps(&self) -> impl Iterator<Item = TransactionStepRef<'a>> + use<'a> {
         let mut rest = ZeroCopyDecoder(self.bytes.get(self.steps_at..).unwrap_or_default());
         (0..self.step_count).map_while(move |_| TransactionStepRef::read(&mut rest))
     }
 
-    /// See [`Transaction::fingerprint`].
+    /// Returns the same checksum as [`Transaction::fingerprint`].
     pub(super) fn fingerprint(&self) -> WriteFingerprint {
         WriteFingerprint(crc32fast::hash(self.bytes))
     }
 
-    /// See [`Transaction::is_wide`].
+    /// Returns whether the transaction has more conditions and steps than clusters before version 5 accept.
     pub(crate) fn is_wide(&self) -> bool {
         let conditions = decode_clause_count(&mut ZeroCopyDecoder(self.bytes)).unwrap_or(0);
         conditions + self.step_count > NARROW_TRANSACTION_PARTS_MAX
     }
 
-    /// Whether [`Transaction::check`] is sure to pass.
+    /// Returns whether [`Transaction::check`] is sure to pass. This test is quick but conservative: after `false`, the
+    /// full check may still pass.
     pub(super) fn is_surely_within_limits(&self, limits: &Limits) -> bool {
         let key_bytes = limits.key_bytes as usize;
         let value_bytes = limits.value_bytes as usize;
@@ -105,7 +121,7 @@ impl<'a> TransactionRef<'a> {
             && self.steps().all(fits)
     }
 
-    /// See [`Transaction::check`].
+    /// Checks the transaction against `limits`, like [`Transaction::check`]. Only a doubtful transaction is copied.
     pub(super) fn check(&self, limits: &Limits) -> Result<(), TransactionLimitError> {
         if self.is_surely_within_limits(limits) { Ok(()) } else { Transaction::from(*self).check(limits) }
     }
@@ -122,14 +138,17 @@ impl From<TransactionRef<'_>> for Transaction {
 }
 
 impl<'a> TransactionStepRef<'a> {
-    /// Decodes a [`TransactionWriteStep`], whose variants are matched by their bincode tags.
+    /// Decodes a [`TransactionWriteStep`] from the front of `rest`, or returns `None` if the bytes are malformed.
     #[inline]
     fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
         let tag = rest.read_varint()?;
+
+        // A clear begins with a range. Every other step begins with a key.
         if tag == 5 {
             let (key, end) = decode_key_range(rest)?;
             return Some(Self { verb: StepKind::Clear(end), key, value: &[], ttl_ms: None });
         }
+
         let key = rest.read_length_prefixed()?;
         let (verb, value, has_ttl) = match tag {
             0 => (StepKind::Put, rest.read_length_prefixed()?, true),
@@ -141,11 +160,12 @@ impl<'a> TransactionStepRef<'a> {
             7 => (StepKind::Replace, rest.read_length_prefixed()?, false),
             _ => return None,
         };
+
         let ttl_ms = if has_ttl { rest.read_option(ZeroCopyDecoder::read_varint)? } else { None };
         Some(Self { verb, key, value, ttl_ms })
     }
 
-    /// See [`TransactionWriteStep::payload_bytes`].
+    /// Returns the total length in bytes of the step's keys and value.
     pub(super) fn payload_bytes(&self) -> usize {
         let end = if let StepKind::Clear(KeyRangeEnd::Before(Some(end))) = self.verb { end.len() } else { 0 };
         self.key.len() + self.value.len() + end
@@ -170,6 +190,7 @@ impl From<TransactionStepRef<'_>> for TransactionWriteStep {
 }
 
 impl KeyRangeEnd<'_> {
+    /// Returns the range from `start` to this end. `copy` converts the end key into owned bytes.
     pub(super) fn into_keys(self, start: Bytes, copy: impl Fn(&[u8]) -> Bytes) -> Keys {
         match self {
             Self::WithPrefix => Keys::Prefix(start),
@@ -178,11 +199,13 @@ impl KeyRangeEnd<'_> {
     }
 }
 
+/// Decodes the number of conditions or of steps. Returns `None` if it is malformed or over the limit.
 fn decode_clause_count(rest: &mut ZeroCopyDecoder<'_>) -> Option<usize> {
     const { assert!(CONDITIONS_MAX == STEPS_MAX) };
     usize::try_from(rest.read_varint()?).ok().filter(|count| *count <= STEPS_MAX)
 }
 
+/// Decodes [`Keys`] as the start of the range, or its prefix, and its end.
 fn decode_key_range<'a>(rest: &mut ZeroCopyDecoder<'a>) -> Option<(&'a [u8], KeyRangeEnd<'a>)> {
     match (rest.read_varint()?, rest.read_length_prefixed()?) {
         (0, prefix) => Some((prefix, KeyRangeEnd::WithPrefix)),
@@ -193,7 +216,8 @@ fn decode_key_range<'a>(rest: &mut ZeroCopyDecoder<'a>) -> Option<(&'a [u8], Key
     }
 }
 
-/// Decodes a [`Condition`]. A caller that needs no keys and values passes a `copy` that drops them.
+/// Decodes a [`Condition`]. `copy` converts each key and value into owned bytes. A caller that only validates the
+/// condition passes a function that returns empty bytes.
 fn decode_condition(rest: &mut ZeroCopyDecoder<'_>, copy: impl Fn(&[u8]) -> Bytes) -> Option<Condition> {
     Some(match rest.read_varint()? {
         0 => Condition::At { key: copy(rest.read_length_prefixed()?), version: rest.read_varint()? },

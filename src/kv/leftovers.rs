@@ -1,8 +1,16 @@
-//! What the runs of a private map leave behind: their sessions, and the keys of their leases.
+//! Finds the sessions and locks that an earlier run of a private map has left behind.
 //!
-//! The key of a lock, a claim or a registration is stored like any other key with a TTL. So the client of a private map marks the
-//! transactions of its leases, with a condition that is always met. A key is *leased* while its TTL was last set by such a
-//! transaction. That is no replicated state: it changes no outcome, releases without the mark ignore it, and snapshots omit it.
+//! A *private map* has a single node and no network, so its clients end when the node does. After a restart, their
+//! sessions and locks are of no use to anyone. The node removes them at once, instead of letting them block new clients
+//! until they expire. This module tells the node what to remove.
+//!
+//! A client holds its locks, claims and registrations through a *lease*: it stores them as keys with a TTL, and keeps
+//! renewing the TTL. To the map these look like any other key with a TTL. The client of a private map therefore *marks*
+//! the transactions of its leases, with an extra condition that is always met. A key counts as *leased* while the last
+//! transaction that set its TTL had the mark.
+//!
+//! The set of leased keys is not replicated state. It changes no outcome, releases that do not know the mark ignore it,
+//! and snapshots omit it. The node saves the set in a file of its own.
 
 use bytes::Bytes;
 
@@ -12,53 +20,57 @@ use super::query::scan::Keys;
 use super::store::ttl::KEYS_EXPIRED_PER_TICK_MAX;
 use super::transaction::{Condition, Transaction};
 
-/// The version bound of the mark's condition. No log reaches this index.
+/// The version bound that identifies the mark's condition. No log reaches this index.
 const LEASE_MARK: u64 = u64::from_be_bytes(*b"\xffleased!");
 
 /// A leased key, with the expiry time that its lease has set.
 pub type LeasedKeyExpiry = (Bytes, LogTime);
 
 impl Transaction {
-    /// Marks the TTLs that this transaction sets as those of a lease.
+    /// Marks the TTLs that this transaction sets as those of a lease. The mark must remain the last condition.
     #[doc(hidden)]
     #[must_use]
     pub fn with_lease_mark(self) -> Self {
+        // An empty range always has zero keys, so the condition is always met.
         let keys = Keys::Range { start: Bytes::new(), end: Some(Bytes::new()) };
         self.when(Condition::Count { keys, pairs: 0..=0, since: LEASE_MARK })
     }
 
+    /// Returns whether the TTLs that this transaction sets are those of a lease.
     pub(super) fn has_lease_mark(&self) -> bool {
         self.conditions.last().is_some_and(Condition::is_lease_mark)
     }
 }
 
 impl Condition {
-    /// Whether this is the mark, which counts as a transaction's last condition.
+    /// Returns whether this condition is the lease mark. The mark has effect only as a transaction's last condition.
     pub(super) fn is_lease_mark(&self) -> bool {
         matches!(self, Self::Count { since: LEASE_MARK, .. })
     }
 }
 
 impl StateMachine {
-    /// All sessions, each with its owner.
+    /// Returns the id and the owner of every session.
     pub(crate) fn session_owners(&self) -> impl Iterator<Item = (SessionId, SessionOwner)> {
         self.sessions.table.iter().map(|(id, session)| (*id, session.owner))
     }
 
-    /// The leased keys, in order.
+    /// Returns the leased keys with their expiry times, in key order.
     pub(crate) fn leased_keys(&self) -> impl Iterator<Item = LeasedKeyExpiry> {
         self.pairs.ttls.leased.iter().map(|(key, end)| (Bytes::copy_from_slice(key), *end))
     }
 
-    /// Tells a map that was loaded from a snapshot of a leased key. Ignored if the key has another expiry time, or that
-    /// cannot be read. May wait for the disk.
+    /// Marks a key as leased again, in a map that was loaded from a snapshot. May wait for the disk.
+    ///
+    /// Does nothing if the key's expiry time differs from the saved one, or cannot be read.
     pub(crate) fn restore_leased_key(&mut self, (key, end): &LeasedKeyExpiry) {
         if self.pairs.clone_allowing_blocking_reads().expiry(key).is_ok_and(|found| found == Some(*end)) {
             self.pairs.mark_leased(key, *end);
         }
     }
 
-    /// How many ticks, up to `most`, remove all keys that have expired by `now`. Too many, if the count needs the disk.
+    /// Returns the number of tick entries that it takes to remove all keys that have expired by `now`, up to a maximum.
+    /// If counting them needs a table that cannot be read at once, assumes that every key with a TTL has expired.
     pub(crate) fn expiry_ticks_needed(&self, now: LogTime, most: usize) -> usize {
         let keys_max = self.keys_with_ttl_count().min(most * KEYS_EXPIRED_PER_TICK_MAX);
         let keys = self.pairs.expired_keys(now, keys_max).map_or(keys_max, |keys| keys.len());

@@ -1,5 +1,10 @@
-//! Limits on key and value length, and on the number and TTL of sessions. They affect what the map does, so they are replicated
-//! (in the bootstrap entry and in snapshots).
+//! Limits on the length of keys and values, and on client sessions.
+//!
+//! The limits decide whether a request succeeds, so all members must apply the same limits or their maps would diverge.
+//! They are therefore replicated: the log's first entry fixes them, and every snapshot repeats them.
+//!
+//! The maximum sizes of encoded proposals and scan pages follow from the limits, and are computed here too. Decoders
+//! use these sizes to reject oversized input.
 
 use raftmap_process::error::{apply, debug_with_message};
 use serde::{Deserialize, Serialize};
@@ -14,22 +19,24 @@ pub const KEY_BYTES_MAX: u32 = 64 * 1024;
 /// before the client considers the server dead; a larger value would need a larger frame and a longer timeout.
 pub const VALUE_BYTES_MAX: u32 = 1024 * 1024;
 
-/// The smallest window that any cluster may have: a client may have this many writes in flight.
+/// The smallest [`Limits::window`] that any cluster may have. A client may keep this many writes in flight without
+/// knowing the cluster's window.
 pub const SESSION_WINDOW_MIN: u32 = 1_024;
 
-/// Bytes that a [`Proposal`](super::Proposal) takes beyond its key and its value, at most.
+/// The maximum number of bytes that encoding adds to the key and value of a [`Proposal`](super::Proposal).
 const PROPOSAL_OVERHEAD_BYTES: usize = 96;
-/// Bytes that a proposal takes beyond the transaction in it, at most: log time, two kinds, owner, three numbers.
+/// The maximum number of bytes that a proposal adds to its transaction: the log time, two tags, the session's owner,
+/// and the three numbers of the request id.
 const TRANSACTION_PROPOSAL_OVERHEAD_BYTES: usize = 54;
-/// Bytes that a pair of a page takes beyond its key and its value, at most: two lengths and a version.
+/// The maximum number of bytes that encoding adds to a key and value in a scan page: two lengths and a version.
 const SCAN_PAIR_OVERHEAD_BYTES: usize = 19;
-/// Bytes that encoded [`Limits`] take, at most.
+/// The maximum length of encoded [`Limits`] in bytes.
 const ENCODED_LIMITS_BYTES_MAX: usize = 64;
 
 /// The replicated limits, equal on every member for the life of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Limits {
-    /// Bytes of the longest key, 1 to 64 KiB. Default 4 KiB.
+    /// The maximum key length in bytes, 1 to 64 KiB. Default 4 KiB.
     pub key_bytes: u32,
     /// The maximum value length in bytes, 1 to 1 MiB, which also limits the result of appends. Default 1 MiB.
     pub value_bytes: u32,
@@ -62,23 +69,25 @@ impl Limits {
     /// The longest keys and values that any cluster may allow. A client refuses longer ones before sending them.
     pub const WIDEST: Self = Self { key_bytes: KEY_BYTES_MAX, value_bytes: VALUE_BYTES_MAX, ..Self::DEFAULT };
 
-    /// Whether every limit is in its range.
+    /// Checks that every limit is in its allowed range.
     ///
     /// # Errors
-    /// [`LimitsError`] names the first one that is not, and its range.
+    /// [`LimitsError`] names the first limit that is out of range, and the range.
     pub fn validate(&self) -> Result<(), LimitsError> {
         self.check_ranges(SESSION_WINDOW_MIN)
     }
 
-    /// Checks that a map can work with these limits. [`validate`](Self::validate) also requires the window that clients need.
+    /// Checks limits that were read from a snapshot. Unlike [`validate`](Self::validate), this accepts a window below
+    /// [`SESSION_WINDOW_MIN`], which only clients depend on.
     ///
     /// # Errors
-    /// [`LimitsError`] names the first one that is not in its range.
+    /// [`LimitsError`] names the first limit that is out of range.
     pub(super) fn check_stored_ranges(&self) -> Result<(), LimitsError> {
         self.check_ranges(1)
     }
 
     fn check_ranges(&self, window_min: u32) -> Result<(), LimitsError> {
+        // Each row holds a limit's name, value, minimum and maximum.
         let ranges = [
             ("key_bytes", u64::from(self.key_bytes), 1, u64::from(KEY_BYTES_MAX)),
             ("value_bytes", u64::from(self.value_bytes), 1, u64::from(VALUE_BYTES_MAX)),
@@ -86,6 +95,7 @@ impl Limits {
             ("session_ttl_ms", self.session_ttl_ms, 1, u64::MAX),
             ("window", u64::from(self.window), u64::from(window_min), 16 * 1024),
         ];
+
         for (limit, found, min, max) in ranges {
             if found < min || found > max {
                 return Err(LimitsError { limit, found, min, max });
@@ -108,7 +118,7 @@ impl Limits {
         }
     }
 
-    /// Whether a value may have `length` bytes.
+    /// Checks that a value of `length` bytes is not too long.
     ///
     /// # Errors
     /// [`LimitError::ValueTooLong`].
@@ -119,28 +129,29 @@ impl Limits {
         Ok(())
     }
 
-    /// Bytes of the longest encoded [`Proposal`](super::Proposal) under these limits.
+    /// Returns the maximum length in bytes of an encoded [`Proposal`](super::Proposal).
     pub const fn proposal_bytes(&self) -> usize {
         self.pair_bytes_max() + PROPOSAL_OVERHEAD_BYTES
     }
 
-    /// Bytes of the longest encoded [`Transaction`](super::Transaction) under these limits.
+    /// Returns the maximum length in bytes of an encoded [`Transaction`](super::Transaction).
     pub(super) const fn transaction_bytes_max(&self) -> usize {
         self.proposal_bytes() - TRANSACTION_PROPOSAL_OVERHEAD_BYTES
     }
 
-    /// Bytes of all values that one transaction may store.
+    /// Returns the maximum total length in bytes of the values that one transaction stores.
     pub(super) const fn transaction_stored_bytes_max(&self) -> u64 {
         self.value_bytes as u64 + KEY_BYTES_MAX as u64
     }
 
-    /// Bytes of the longest key and the longest value together.
+    /// Returns the length in bytes of the longest key and the longest value together.
     const fn pair_bytes_max(&self) -> usize {
         self.key_bytes as usize + self.value_bytes as usize
     }
 
-    /// Bytes of the longest encoded [`Page`](super::Page) under these limits.
+    /// Returns the maximum length in bytes of an encoded [`Page`](super::Page).
     pub const fn page_bytes(&self) -> usize {
+        // A page always includes its first pair, even if that pair alone exceeds the page size.
         let pair = self.pair_bytes_max();
         let data = if pair > SCAN_PAGE_BYTES_MAX as usize { pair } else { SCAN_PAGE_BYTES_MAX as usize };
         data + (SCAN_PAGE_PAIRS_MAX as usize + 1) * SCAN_PAIR_OVERHEAD_BYTES
@@ -163,7 +174,7 @@ impl Limits {
     }
 }
 
-/// A limit out of its range: the configuration is wrong.
+/// A configured limit is outside its allowed range.
 #[apply(debug_with_message)]
 #[derive(Clone, Copy, PartialEq, Eq, Error)]
 #[error("limit {limit} is {found}, choose one from {min} to {max}")]
@@ -188,17 +199,17 @@ pub enum LimitError {
     /// The key is longer than [`Limits::key_bytes`].
     #[error("{} {length} bytes is over the map's limit of {limit}", Self::KEY_TOO_LONG_MESSAGE_PREFIX)]
     KeyTooLong {
-        /// Bytes of the key.
+        /// The length of the key in bytes.
         length: u64,
-        /// Bytes allowed.
+        /// The maximum length in bytes.
         limit: u32,
     },
     /// The value, or the result of an append, is longer than [`Limits::value_bytes`].
     #[error("{} {length} bytes is over the map's limit of {limit}", Self::VALUE_TOO_LONG_MESSAGE_PREFIX)]
     ValueTooLong {
-        /// Bytes of the value.
+        /// The length of the value in bytes.
         length: u64,
-        /// Bytes allowed.
+        /// The maximum length in bytes.
         limit: u32,
     },
 }

@@ -1,4 +1,17 @@
-//! The state machine: one entry in, one outcome out.
+//! The state machine: applies committed log entries to the map, one at a time, and returns the outcome of each.
+//!
+//! The state consists of the key-value pairs and the client *sessions*, which cache replies so that a retried write is
+//! not executed twice. Applying an entry takes these steps:
+//!
+//! 1. The map advances to the entry's position and to its [`LogTime`], the leader's clock as carried by the log.
+//! 2. A bounded number of the sessions and keys that have expired by that time are removed.
+//! 3. The request runs. A write first consults its session, and returns the cached reply if it is a retry.
+//! 4. A write that is executed reports each changed key to the caller's *observer*, a callback that feeds watches, and
+//!    leaves its reply in the session.
+//!
+//! There are three entry points with the same effect. [`StateMachine::apply`] takes a decoded proposal.
+//! [`StateMachine::apply_bytes`] takes an encoded proposal, and avoids copying it. [`StateMachine::apply_from_span`]
+//! takes one write of a *span*, a log entry that holds several writes and has a log index for each.
 
 use std::fmt;
 
@@ -49,30 +62,37 @@ use crate::codec::CodecError;
 /// ```
 #[derive(Clone)]
 pub struct StateMachine {
+    /// The replicated limits on keys, values and sessions.
     pub(super) limits: Limits,
     /// The snapshot format version. Raised by the first entry that members of older releases cannot apply.
     pub(super) version: u8,
+    /// The highest log time of any applied entry.
     pub(super) log_time: LogTime,
+    /// The position of the last applied entry.
     pub(super) applied: Position,
-    /// No entry after this one has set a TTL. It is no replicated state: a snapshot counts as setting one.
+    /// No entry after this index has set a TTL. This is not replicated state: a map that is loaded from a snapshot
+    /// starts with the snapshot's index.
     pub(super) last_ttl_write: Index,
+    /// The key-value pairs and their TTLs.
     pub(super) pairs: PairStore,
+    /// The client sessions and their cached replies.
     pub(super) sessions: Sessions,
 }
 
 /// Why an encoded proposal was not applied.
 #[derive(Debug, thiserror::Error)]
 pub enum ApplyError {
-    /// As [`Proposal::decode`]. Nothing has changed.
+    /// The bytes are not a valid proposal: see [`Proposal::decode`]. The map is unchanged.
     #[error(transparent)]
     Malformed(#[from] CodecError),
-    /// As [`StateMachine::apply`].
+    /// A table could not be read, which leaves the map in an undefined state: see [`StateMachine::apply`].
     #[error(transparent)]
     Table(#[from] TableError),
 }
 
 impl StateMachine {
-    /// An empty map, before the first entry of the log. `limits` should be [valid](Limits::validate).
+    /// Creates an empty map, positioned before the first entry of the log. `limits` should be
+    /// [valid](Limits::validate).
     pub fn new(limits: Limits) -> Self {
         Self {
             limits,
@@ -85,10 +105,12 @@ impl StateMachine {
         }
     }
 
-    /// Applies the committed entry at `position`. No proposal makes it panic.
+    /// Applies the committed entry at `position`, and returns its outcome. No proposal, however invalid, causes a
+    /// panic.
     ///
     /// # Errors
-    /// A table cannot be read. The map is then in no defined state, so one with tables is changed only as a clone.
+    /// Fails if a table cannot be read, which leaves the map in an undefined state. A caller must therefore apply
+    /// entries to a clone of a map that has tables, and keep the clone only on success.
     ///
     /// # Panics
     /// If `position` does not directly follow [`StateMachine::applied`]: skipping or repeating an entry would make this replica
@@ -97,6 +119,7 @@ impl StateMachine {
         self.apply_decoded(position, proposal, &mut |_: &[u8], _: KeyEffect<'_>| {})
     }
 
+    /// Applies a decoded proposal, and calls `observer` for each key that changes.
     pub(super) fn apply_decoded(
         &mut self,
         position: Position,
@@ -104,6 +127,7 @@ impl StateMachine {
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<ApplyOutcome> {
         self.advance_time(position, proposal.at, max_keys_expired_by(&proposal.request), observer)?;
+
         match proposal.request {
             Request::Open { owner } => Ok(self.open_session(owner)),
             Request::Close { owner, session } => Ok(self.close_session(owner, session)),
@@ -122,8 +146,8 @@ impl StateMachine {
         }
     }
 
-    /// As [`StateMachine::apply`], for an encoded proposal. A write is read in place, and only what the map stores is copied.
-    /// `observer` is called for each key that changes.
+    /// Applies an encoded proposal, like [`StateMachine::apply`], and calls `observer` for each key that changes. A
+    /// write is read in place, so only the bytes that the map stores are copied.
     ///
     /// # Errors
     /// See [`ApplyError`].
@@ -136,13 +160,15 @@ impl StateMachine {
         bytes: &[u8],
         mut observer: impl FnMut(&[u8], KeyEffect<'_>),
     ) -> Result<ApplyOutcome, ApplyError> {
+        // Writes have a zero-copy decoder. Other requests are rare, and go through serde.
         Ok(match WriteRef::read_proposal(bytes, &self.limits) {
             Some((at, write)) => self.apply_write(position, at, write, &mut observer)?,
             None => self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer)?,
         })
     }
 
-    /// As [`StateMachine::apply_bytes`], for the write at `offset` of a span, from 0.
+    /// Applies the write at `offset` of `span`, counted from 0, and calls `observer` for each key that changes.
+    /// `position` is the log position of that write.
     ///
     /// # Errors
     /// As [`StateMachine::apply`].
@@ -156,12 +182,15 @@ impl StateMachine {
         offset: usize,
         mut observer: impl FnMut(&[u8], KeyEffect<'_>),
     ) -> ReadResult<ApplyOutcome> {
+        // Prefetch for a group of writes at a time, so that their cache misses overlap.
         if offset.is_multiple_of(KEYS_PER_PREFETCH_MAX) {
             self.prefetch_keys(span.writes[offset..].iter().flat_map(|write| write.operation.keys()));
         }
+
         self.apply_write(position, span.at, span.writes[offset], &mut observer)
     }
 
+    /// Applies a write that is borrowed from its log entry, whose log time is `at`.
     fn apply_write(
         &mut self,
         position: Position,
@@ -170,6 +199,7 @@ impl StateMachine {
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<ApplyOutcome> {
         self.advance_time(position, at, operation.keys_expired_max(), observer)?;
+
         match operation {
             WriteOperation::Command(change) => self.execute_command(owner, id, change, observer),
             WriteOperation::Transaction(transaction) => self.execute_transaction(
@@ -190,12 +220,13 @@ impl StateMachine {
         }
     }
 
-    /// Brings into the processor's cache what reads or writes of the first [`KEYS_PER_PREFETCH_MAX`] of these keys will need, so that
-    /// their cache misses overlap. Changes nothing.
+    /// Loads the parts of the map that hold the first [`KEYS_PER_PREFETCH_MAX`] of `keys` into the processor's cache.
+    /// The cache misses then overlap, instead of delaying each later read or write in turn. The map is unchanged.
     pub fn prefetch_keys<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         self.pairs.tree.prefetch(keys);
     }
 
+    /// Advances the map to an entry's position and log time, and removes a bounded number of expired sessions and keys.
     fn advance_time(
         &mut self,
         position: Position,
@@ -205,6 +236,7 @@ impl StateMachine {
     ) -> ReadResult<()> {
         self.advance_to_next_entry(position);
         self.log_time = self.log_time.max(at);
+
         self.sessions.expire_idle(self.log_time, &self.limits);
         self.pairs.remove_expired(self.log_time, ended_most, observer)
     }
@@ -226,6 +258,7 @@ impl StateMachine {
         self.set_applied(position);
     }
 
+    /// Records `position` as applied. Panics unless it directly follows the last applied entry.
     fn advance_to_next_entry(&mut self, position: Position) {
         let applied = self.applied;
         assert!(position.index == applied.index.next(), "entry {position} does not follow {applied}");
@@ -233,6 +266,7 @@ impl StateMachine {
         self.set_applied(position);
     }
 
+    /// Records `position` as applied, also in the LSM layers, which label their tombstones with the index.
     fn set_applied(&mut self, position: Position) {
         self.applied = position;
         if let Some(layers) = &mut self.pairs.layers {
@@ -240,6 +274,7 @@ impl StateMachine {
         }
     }
 
+    /// Opens a session whose id is the index of the current entry.
     fn open_session(&mut self, owner: SessionOwner) -> ApplyOutcome {
         let session = SessionId(self.applied.index.0);
         match self.sessions.open(session, owner, self.log_time, &self.limits) {
@@ -255,6 +290,7 @@ impl StateMachine {
         }
     }
 
+    /// Executes a command for the current entry, unless it is a retry.
     fn execute_command(
         &mut self,
         owner: SessionOwner,
@@ -265,6 +301,7 @@ impl StateMachine {
         let version = self.applied.index.0;
         let run =
             |pairs: &mut PairStore, limits: &Limits| pairs.execute_command(change, version, limits, observer);
+
         Ok(match self.execute_once(owner, id, change.fingerprint(), |kept| kept.to_reply(), run)? {
             Ok((at, reply)) if at == self.applied.index => ApplyOutcome::Executed { at, reply },
             Ok((at, reply)) => ApplyOutcome::Duplicate { at, reply },
@@ -272,7 +309,8 @@ impl StateMachine {
         })
     }
 
-    /// `run` gets the pairs, the entry's index, log time and the limits.
+    /// Executes a transaction for the current entry, unless it is a retry. `run` performs the transaction, and receives
+    /// the pairs, the entry's index, the log time and the limits.
     fn execute_transaction(
         &mut self,
         owner: SessionOwner,
@@ -280,11 +318,14 @@ impl StateMachine {
         fingerprint: WriteFingerprint,
         run: impl FnOnce(&mut PairStore, u64, LogTime, &Limits) -> ReadResult<Result<Transacted, Aborted>>,
     ) -> ReadResult<ApplyOutcome> {
+        // The first snapshot format can hold neither TTLs nor the cached result of a transaction.
         self.version = NEWEST_SNAPSHOT_FORMAT_VERSION;
+
         let version = self.applied.index.0;
         let now = self.log_time;
         let run = |pairs: &mut PairStore, limits: &Limits| run(pairs, version, now, limits);
 
+        // Only a transaction can set a TTL. The counter shows whether this one did.
         let ttls_set = self.pairs.ttls.set_count;
         let executed = self.execute_once(owner, id, fingerprint, |kept| kept.to_transaction_result(), run)?;
         if self.pairs.ttls.set_count != ttls_set {
@@ -297,7 +338,11 @@ impl StateMachine {
         })
     }
 
-    /// Runs a request unless its session has its result already. Returns the index of the entry that executed it, and the result.
+    /// Calls `run` and caches its result in the session, unless the session has already executed the request.
+    ///
+    /// Returns the index of the entry that executed the request, and the result. For a retry, `recall` converts the
+    /// cached reply back into a result, or returns `None` if the reply belongs to another kind of request. The inner
+    /// error is the session's refusal.
     fn execute_once<R: Copy + Into<CachedReply>>(
         &mut self,
         owner: SessionOwner,
@@ -308,16 +353,20 @@ impl StateMachine {
     ) -> ReadResult<Result<(Index, R), SessionError>> {
         Ok(match self.sessions.begin_request(owner, id, self.log_time, &self.limits) {
             Err(reason) => Err(reason),
+            // Another request has used this sequence number, and its reply must not go to this client.
             Ok((Some(executed), _)) if executed.has_different_fingerprint(fingerprint) => {
                 Err(SessionError::NumberTaken)
             }
+            // The request is a retry.
             Ok((Some(ExecutedRequest { at, reply, .. }), _)) => {
                 sometimes!("a duplicate write was answered from its session");
                 recall(reply).map(|result| (at, result)).ok_or(SessionError::NumberTaken)
             }
+            // The request is new.
             Ok((None, vacancy)) => {
                 let at = self.applied.index;
                 let result = run(&mut self.pairs, &self.limits)?;
+
                 let reply = result.into();
                 let fingerprint = Some(fingerprint);
                 vacancy.record(ExecutedRequest { sequence: id.sequence, at, reply, fingerprint });
@@ -326,27 +375,28 @@ impl StateMachine {
         })
     }
 
-    /// The last entry applied; [`Position::ZERO`] before the first.
+    /// Returns the position of the last applied entry, or [`Position::ZERO`] before the first.
     pub fn applied(&self) -> Position {
         self.applied
     }
 
-    /// The index of the last applied entry, which reads wait for.
+    /// Returns the index of the last applied entry.
     pub fn applied_index(&self) -> Index {
         self.applied.index
     }
 
-    /// The highest log time of any applied entry. A new leader continues from it.
+    /// Returns the highest log time of any applied entry. A new leader's clock continues from this time.
     pub fn log_time(&self) -> LogTime {
         self.log_time
     }
 
-    /// The limits that the map enforces.
+    /// Returns the limits that the map enforces.
     pub fn limits(&self) -> &Limits {
         &self.limits
     }
 
-    /// The value under `key` and its version. A long value shares its bytes with the map.
+    /// Returns the value and the version of `key`, or `None` if the key is absent. A long value is not copied, but
+    /// shares its bytes with the map.
     ///
     /// # Errors
     /// A table cannot be read.
@@ -354,17 +404,19 @@ impl StateMachine {
         self.pairs.get(key)
     }
 
-    /// This map without its sessions, for readers. It shares the pairs, so a write to either map then copies what it changes.
+    /// Returns a clone without sessions, for readers. The two maps share their pairs, so a later write to either map
+    /// copies the pages that it changes.
     #[must_use]
     pub fn without_sessions(&self) -> Self {
         Self { pairs: self.pairs.clone(), sessions: Sessions::default(), ..*self }
     }
 
+    /// Returns the current pairs, for a scan that borrows each pair instead of copying it.
     pub(crate) fn state_to_visit(&self) -> VisitedState<'_> {
         VisitedState(&self.pairs)
     }
 
-    /// The next page of `scan`.
+    /// Returns the next page of `scan`.
     ///
     /// # Errors
     /// A table cannot be read.
@@ -372,23 +424,23 @@ impl StateMachine {
         self.pairs.scan(scan)
     }
 
-    /// The earliest log time at which a [`Request::Tick`] may remove a key; `None` if no key has a TTL. With TTLs in
-    /// tables it may be too early, until such an entry.
+    /// Returns the earliest log time at which a [`Request::Tick`] may remove a key, or `None` if no key has a TTL. If
+    /// the TTLs are in tables, the result is only a lower bound, which the next entry at or after that time raises.
     pub fn next_key_expiry(&self) -> Option<LogTime> {
         self.pairs.earliest_expiry()
     }
 
-    /// An index after which no applied entry has set a TTL.
+    /// Returns an index after which no applied entry has set a TTL.
     pub(crate) fn last_ttl_write(&self) -> Index {
         self.last_ttl_write
     }
 
-    /// Whether more keys have expired than the entries so far could remove.
+    /// Returns whether expired keys are still waiting to be removed. Each entry removes only a bounded number.
     pub fn has_expired_keys(&self) -> bool {
         self.next_key_expiry().is_some_and(|end| end <= self.log_time)
     }
 
-    /// What is left of this key's TTL at the last entry's log time.
+    /// Returns the TTL that `key` has left at the last entry's log time, or `None` if the key is absent or has no TTL.
     ///
     /// # Errors
     /// A table cannot be read.
@@ -396,57 +448,60 @@ impl StateMachine {
         Ok(self.pairs.expiry(key)?.map(|end| self.time_until(end)))
     }
 
+    /// Returns the time from the map's log time until `end`, or zero if `end` has passed.
     pub(super) fn time_until(&self, end: LogTime) -> std::time::Duration {
         std::time::Duration::from_millis(end.0.saturating_sub(self.log_time.0))
     }
 
-    /// Number of keys with a TTL.
+    /// Returns the number of keys that have a TTL.
     pub fn keys_with_ttl_count(&self) -> usize {
         self.pairs.ttls.count
     }
 
-    /// Bytes of those keys.
+    /// Returns the total length in bytes of the keys that have a TTL.
     pub fn keys_with_ttl_bytes(&self) -> u64 {
         self.pairs.ttls.key_bytes
     }
 
-    /// Number of keys.
+    /// Returns the number of keys.
     pub fn len(&self) -> usize {
         self.pairs.length
     }
 
-    /// Whether there is no key.
+    /// Returns whether the map has no keys.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Bytes of all keys and values.
+    /// Returns the total length in bytes of all keys and values.
     pub fn data_bytes(&self) -> u64 {
         self.pairs.bytes
     }
 
-    /// Number of sessions, including expired ones that have not been removed yet.
+    /// Returns the number of sessions, including expired sessions that have not been removed yet.
     pub fn sessions_len(&self) -> usize {
         self.sessions.len()
     }
 
-    /// Number of cached replies that clients have not acknowledged, in all sessions.
+    /// Returns the number of cached replies that clients have not acknowledged, over all sessions.
     pub fn cached_reply_count(&self) -> usize {
         self.sessions.cached_reply_count()
     }
 
-    /// The earliest log time at which a [`Request::Tick`] may remove a session; `None` if there are no sessions.
+    /// Returns the earliest log time at which a [`Request::Tick`] may remove a session, or `None` if there are no
+    /// sessions.
     pub fn next_session_expiry(&self) -> Option<LogTime> {
         self.sessions.next_expiry(&self.limits)
     }
 
-    /// This state, held still while the map goes on: for a snapshot, or for a digest taken elsewhere.
+    /// Returns a point-in-time view of the state, which another thread can serialize or hash while the map keeps
+    /// changing.
     pub fn snapshot_image(&self) -> SnapshotImage {
         SnapshotImage::new(self.clone())
     }
 
-    /// BLAKE3 of the whole state: equal on all replicas that have applied the same entries. Reads everything; a large
-    /// map is better digested from an [`SnapshotImage`] in another thread.
+    /// Returns the BLAKE3 hash of the whole state, which is equal on all members that have applied the same entries.
+    /// This reads every pair, so a large map is better hashed through a [`SnapshotImage`] on another thread.
     ///
     /// # Errors
     /// A table cannot be read.

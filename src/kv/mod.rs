@@ -1,8 +1,25 @@
-//! The replicated map and its sessions: a pure function of the log.
+//! The replicated key-value map: the state machine that Raft's committed log entries are applied to.
 //!
-//! Committed entries are applied in index order, and replicas that have applied the same entries hold the same state and
-//! [digest](StateMachine::digest). This module uses no clock (entries carry log time), threads or random numbers, and
-//! always iterates in key order. It opens no file: a map that is larger than memory is given its tables (`layers`).
+//! A node passes each committed entry to [`StateMachine`], in index order, and sends the outcome to the client. A write
+//! takes these steps:
+//!
+//! 1. The client sends a [`Command`], which changes one key, or a [`Transaction`], which changes several keys
+//!    atomically. The request carries a sequence number in the client's *session*.
+//! 2. The leader appends the request to the log as a [`Proposal`], together with the current [`LogTime`], the clock by
+//!    which sessions and keys expire.
+//! 3. Once the entry commits, every member applies it. If the session has already executed the sequence number, the
+//!    request is a retry and gets the cached reply (`session`).
+//! 4. Otherwise the write changes the pairs (`store`). Each stored key gets the entry's index as its *version*.
+//!
+//! Reads do not pass through the log (`query`). The whole state can be serialized, so that the log can be compacted
+//! (`snapshot`). A map that outgrows memory keeps its older pairs in the tables of an LSM tree (`layers`).
+//!
+//! # Determinism
+//!
+//! Members that have applied the same entries must hold the same state, and so the same [digest](StateMachine::digest).
+//! This module therefore uses no clock, threads or random numbers, and always iterates in key order. It opens no file
+//! either: the node opens the tables and passes them in. Data that may differ between members is marked as "not
+//! replicated state".
 
 #![deny(clippy::disallowed_methods)]
 

@@ -1,5 +1,14 @@
-//! A write of either kind, a command or a transaction, borrowed from the request or the entry that holds it. Batches, spans, the
-//! leader and the map all handle writes in this form.
+//! A write of either kind, a command or a transaction, borrowed from the request or log entry that holds it.
+//!
+//! The leader and the map both handle writes in this form, so that a write is not decoded into owned values on its way.
+//! [`WriteOperation`] is the change itself, and [`WriteRef`] adds the client's session and sequence number.
+//!
+//! A write is encoded in one of two ways:
+//!
+//! - Alone in a log entry, it is the bincode encoding of a [`Proposal`](super::Proposal): the log time, the request's
+//!   tag, the owner, the request id, and the command or transaction.
+//! - In a *batch* (several writes in one client request) or a *span* (several writes in one log entry), only the
+//!   operation is encoded. The container holds the rest once for many writes.
 
 use bytes::Bytes;
 
@@ -11,33 +20,38 @@ use super::store::ttl::KEYS_EXPIRED_PER_WRITE_MAX;
 use super::transaction::{Condition, Transact, TransactionLimitError};
 use crate::codec::{ZeroCopyDecoder, put_varint};
 
-/// The bincode tags of [`Request::Write`] and [`Request::Transact`].
+/// The bincode tag of [`Request::Write`].
 const WRITE_REQUEST_TAG: u8 = 2;
+/// The bincode tag of [`Request::Transact`].
 const TRANSACT_REQUEST_TAG: u8 = 4;
-/// Precedes a transaction in a batch or a span, where a command begins with its own tag, 0 to 3.
+/// The byte that precedes a transaction in a batch or a span. A command begins with its own tag, 0 to 3.
 pub(super) const BATCHED_TRANSACTION_TAG: u8 = 4;
-/// The most bytes that the encoding adds to [`WriteOperation::payload_bytes`]: a tag, two lengths and a version.
+/// The maximum number of bytes that encoding adds to [`WriteOperation::payload_bytes`]: a tag, two lengths and a
+/// version. Each number takes up to 9 bytes.
 pub(super) const WRITE_OPERATION_OVERHEAD_BYTES: usize = 1 + 3 * 9;
-/// The same for a write that is the first of a span, or a proposal: also the log time, a byte, the owner and the id.
+/// The maximum number of bytes that encoding adds to a write that is alone in a proposal, or first in a span. Such a
+/// write also carries the log time, a tag or count of one byte, the owner, and the request id.
 pub(super) const ENCODED_WRITE_OVERHEAD_BYTES: usize = 9 + (1 + 16 + 3 * 9) + WRITE_OPERATION_OVERHEAD_BYTES;
 
-/// What a write does.
+/// The change that a write makes: a command on one key, or a transaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum WriteOperation<'a> {
     Command(CommandRef<'a>),
     Transaction(TransactionRef<'a>),
 }
 
-/// An operation that is executed exactly once.
+/// An operation together with the identity under which the map executes it exactly once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WriteRef<'a> {
+    /// The client that sent the write, which must own the session.
     pub(crate) owner: SessionOwner,
+    /// The session and the sequence number.
     pub(crate) id: RequestId,
     pub(crate) operation: WriteOperation<'a>,
 }
 
 impl<'a> WriteOperation<'a> {
-    /// Decodes a write of a batch or a span.
+    /// Decodes one write of a batch or a span from the front of `rest`. Returns `None` if the bytes are malformed.
     #[inline]
     pub(super) fn read(rest: &mut ZeroCopyDecoder<'a>) -> Option<Self> {
         let Some(after) = rest.0.strip_prefix(&[BATCHED_TRANSACTION_TAG]) else {
@@ -47,7 +61,7 @@ impl<'a> WriteOperation<'a> {
         TransactionRef::read(rest).map(Self::Transaction)
     }
 
-    /// Appends what [`WriteOperation::read`] reads.
+    /// Appends the operation to `out`, in the encoding of a batch or a span.
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::Command(change) => change.encode(out),
@@ -62,7 +76,7 @@ impl<'a> WriteOperation<'a> {
         matches!(self, Self::Transaction(_))
     }
 
-    /// The bytes of a command's key and value, or of a transaction.
+    /// Returns the length in bytes of a command's key and value, or of a whole encoded transaction.
     pub(super) fn payload_bytes(&self) -> usize {
         match self {
             Self::Command(change) => change.key.len() + change.value.len(),
@@ -70,7 +84,8 @@ impl<'a> WriteOperation<'a> {
         }
     }
 
-    /// The keys that it may change. A push has its prefix here, and a clear the start of its range.
+    /// Returns the keys that the operation may change. A transaction step that generates its key yields the key's
+    /// prefix, and a step that clears a range yields the start of the range.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let (key, steps) = match self {
             Self::Command(change) => (Some(change.key), None),
@@ -79,7 +94,7 @@ impl<'a> WriteOperation<'a> {
         key.into_iter().chain(steps.into_iter().flatten().map(|step| step.key))
     }
 
-    /// The keys that it looks up: those, and the keys of its conditions.
+    /// Returns the keys that the operation looks up: the keys that it may change, and the keys of its conditions.
     pub(crate) fn keys_read(&self) -> impl Iterator<Item = Bytes> + use<'a> {
         let conditions = match self {
             Self::Command(_) => None,
@@ -91,10 +106,12 @@ impl<'a> WriteOperation<'a> {
             }
             Condition::Count { .. } => None,
         });
+
         self.keys().map(Bytes::copy_from_slice).chain(tested)
     }
 
-    /// The most expired keys that its entry removes.
+    /// Returns the maximum number of expired keys that the map removes before it applies this operation. The number
+    /// exceeds the number of TTLs that the operation can set, so expiry keeps up with any load.
     pub(super) fn keys_expired_max(&self) -> usize {
         match self {
             Self::Command(_) => KEYS_EXPIRED_PER_WRITE_MAX,
@@ -102,7 +119,7 @@ impl<'a> WriteOperation<'a> {
         }
     }
 
-    /// See [`Request::fingerprint`].
+    /// Returns the checksum by which a session recognizes a retry. It equals [`Request::fingerprint`].
     pub(crate) fn fingerprint(&self) -> WriteFingerprint {
         match self {
             Self::Command(change) => change.fingerprint(),
@@ -110,7 +127,7 @@ impl<'a> WriteOperation<'a> {
         }
     }
 
-    /// Checks it against `limits`, as far as is possible without the map.
+    /// Checks the operation against `limits`, as far as is possible without the map.
     pub(crate) fn check(&self, limits: &Limits) -> Result<(), TransactionLimitError> {
         match self {
             Self::Command(change) => Ok(change.check(limits)?),
@@ -120,31 +137,40 @@ impl<'a> WriteOperation<'a> {
 }
 
 impl<'a> WriteRef<'a> {
-    /// Decodes the write in an encoded [`Proposal`](super::Proposal), with its log time. `None` for another kind of request and
-    /// for malformed bytes; `Proposal::decode` distinguishes those.
+    /// Decodes the write in an encoded [`Proposal`](super::Proposal), and returns it with its log time.
+    ///
+    /// Returns `None` for another kind of request and for malformed bytes. The caller tells the two apart with
+    /// `Proposal::decode`.
     pub(super) fn read_proposal(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Self)> {
         if bytes.len() > limits.proposal_bytes() {
             return None;
         }
+
         let mut rest = ZeroCopyDecoder(bytes);
         let at = LogTime(rest.read_varint()?);
         let [tag] = rest.read_byte_array()?;
         let (owner, id) = read_request_id(&mut rest)?;
+
         let operation = match tag {
             WRITE_REQUEST_TAG => WriteOperation::Command(CommandRef::read(&mut rest)?),
             TRANSACT_REQUEST_TAG => WriteOperation::Transaction(TransactionRef::read(&mut rest)?),
             _ => return None,
         };
+
+        // Trailing bytes make the proposal malformed.
         rest.0.is_empty().then_some((at, Self { owner, id, operation }))
     }
 
-    /// An entry's `kind`, and then the encoding of this write's [`Proposal`](super::Proposal).
+    /// Returns the payload of a log entry that holds only this write: the entry's `kind`, followed by an encoded
+    /// [`Proposal`](super::Proposal) with the log time `at`.
     pub(crate) fn encode_entry_payload(&self, kind: u8, at: LogTime) -> Vec<u8> {
         let mut out = Vec::with_capacity(1 + ENCODED_WRITE_OVERHEAD_BYTES + self.operation.payload_bytes());
         out.push(kind);
         put_varint(&mut out, at.0);
         out.push(if self.operation.is_transaction() { TRANSACT_REQUEST_TAG } else { WRITE_REQUEST_TAG });
         encode_request_id(&mut out, self.owner, self.id);
+
+        // The request's tag already identifies a transaction, so `BATCHED_TRANSACTION_TAG` is left out.
         match self.operation {
             WriteOperation::Command(change) => change.encode(&mut out),
             WriteOperation::Transaction(transaction) => out.extend_from_slice(transaction.bytes),
@@ -166,12 +192,14 @@ impl From<WriteRef<'_>> for Request {
     }
 }
 
+/// Decodes a session's owner and a request id from the front of `rest`.
 pub(super) fn read_request_id(rest: &mut ZeroCopyDecoder<'_>) -> Option<(SessionOwner, RequestId)> {
     let owner = SessionOwner(rest.read_byte_array()?);
     let session = SessionId(rest.read_varint()?);
     Some((owner, RequestId { session, sequence: rest.read_varint()?, acked_below: rest.read_varint()? }))
 }
 
+/// Appends a session's owner and a request id to `out`.
 pub(super) fn encode_request_id(out: &mut Vec<u8>, owner: SessionOwner, id: RequestId) {
     out.extend_from_slice(&owner.0);
     for number in [id.session.0, id.sequence, id.acked_below] {

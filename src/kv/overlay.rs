@@ -1,5 +1,13 @@
-//! Executes a transaction. Steps run against an overlay on the map, so each sees the effects of earlier ones; the overlay is
-//! written to the map once all have succeeded.
+//! Executes a transaction atomically. This is the general path, and `plain` is a faster one for simple transactions.
+//!
+//! A step must see the effects of earlier steps, but a step that fails must leave the map unchanged. The steps
+//! therefore write to an *overlay*, a set of pending changes on top of the unchanged map:
+//!
+//! 1. The transaction is checked against the limits, and its conditions are tested against the map.
+//! 2. Each step reads through the overlay and writes to it. If a step fails, the overlay is dropped.
+//! 3. Once all steps have succeeded, the overlay is written to the map in key order.
+//!
+//! Every stored key gets the index of the transaction's log entry as its *version*.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,27 +26,32 @@ use super::transaction::{
     TransactionWriteStep, add_to_decimal, pushed_key,
 };
 
-/// The pending changes of the steps so far.
+/// The pending changes of the steps that have run so far.
 struct TransactionOverlay<'a> {
+    /// The map as it was before the transaction.
     pairs: &'a PairStore,
     limits: &'a Limits,
+    /// The index of the transaction's log entry.
     version: u64,
+    /// The log time from which TTLs are measured.
     now: LogTime,
-    /// New values by key; `None`: removed.
+    /// The new value of each changed key, or `None` if the key is removed.
     changed: BTreeMap<Bytes, Option<Bytes>>,
-    /// New expiry times by key; `None`: no TTL.
+    /// The new expiry time of each key whose TTL is set, or `None` if the key is left without a TTL.
     expiries: BTreeMap<Bytes, Option<LogTime>>,
-    /// Bytes of all values stored, including those that a later step overwrote.
+    /// The total length of all values stored so far, including those that a later step overwrote.
     stored: u64,
-    /// Pairs examined by clear steps.
+    /// The number of pairs that clear steps have examined so far.
     examined: usize,
-    /// The number that the transaction returns.
+    /// The number that the transaction returns: the result of its last add, clear or touch step.
     number: i64,
 }
 
 /// Why a step has ended its transaction.
 enum TransactionStepFailure {
+    /// The step is invalid for the current data. All members reach this same outcome.
     Aborted(AbortReason),
+    /// This member could not read a table, so the transaction has no outcome yet.
     TableRead(TableError),
 }
 
@@ -55,7 +68,8 @@ impl From<TableError> for TransactionStepFailure {
 }
 
 impl PairStore {
-    /// The first condition that is not met, and what was found instead.
+    /// Returns the index of the first condition that is not met, and the version or count that was found instead.
+    /// Returns `None` if all conditions are met.
     pub(super) fn first_unmet_condition(&self, conditions: &[Condition]) -> ReadResult<Option<(usize, u64)>> {
         for (position, condition) in conditions.iter().enumerate() {
             if let Some(current) = self.check_condition(condition)? {
@@ -65,6 +79,7 @@ impl PairStore {
         Ok(None)
     }
 
+    /// Tests one condition. Returns `None` if it is met, and otherwise the version or count that was found instead.
     pub(super) fn check_condition(&self, condition: &Condition) -> ReadResult<Option<u64>> {
         Ok(match condition {
             Condition::At { key, version } => Some(self.version(key)?).filter(|current| current != version),
@@ -87,7 +102,8 @@ impl PairStore {
         })
     }
 
-    /// Executes a transaction atomically for the entry at index `version`.
+    /// Executes a transaction atomically for the entry at index `version`, and calls `observer` for each changed key.
+    /// The outer error is a failure to read a table.
     pub(super) fn transact_on_overlay(
         &mut self,
         transaction: &Transaction,
@@ -102,6 +118,8 @@ impl PairStore {
         if let Some((condition, current)) = self.first_unmet_condition(&transaction.conditions)? {
             return Ok(Ok(Transacted::Unmet { condition, current }));
         }
+
+        // Run the steps without changing the map.
         let mut overlay = TransactionOverlay::new(self, version, now, limits);
         for (position, step) in transaction.steps.iter().enumerate() {
             match overlay.apply_step(position, step) {
@@ -110,6 +128,8 @@ impl PairStore {
                 Err(TransactionStepFailure::TableRead(error)) => return Err(error),
             }
         }
+
+        // Every step has succeeded, so write the values to the map.
         let TransactionOverlay { changed, expiries, number, .. } = overlay;
         for (key, value) in changed {
             match value {
@@ -117,6 +137,8 @@ impl PairStore {
                 None => _ = self.delete_and_notify(&key, observer)?,
             }
         }
+
+        // Then write the TTLs. Those that a client's lease sets are remembered as such: see `leftovers`.
         for (key, end) in expiries {
             self.set_expiry(&key, true, end)?;
             if let Some(end) = end
@@ -125,6 +147,7 @@ impl PairStore {
                 self.mark_leased(&key, end);
             }
         }
+
         Ok(Ok(Transacted::Done { version, number }))
     }
 }
@@ -136,6 +159,7 @@ impl<'a> TransactionOverlay<'a> {
         Self { pairs, limits, version, now, changed, expiries, stored: 0, examined: 0, number: 0 }
     }
 
+    /// Runs the step at `position` of the transaction.
     fn apply_step(
         &mut self,
         position: usize,
@@ -157,6 +181,7 @@ impl<'a> TransactionOverlay<'a> {
             }
             TransactionWriteStep::Add { key, by, ttl_ms } => {
                 let found = self.value(key)?;
+                // The TTL applies only if this step creates the key.
                 if found.is_none() {
                     self.set_ttl(key, *ttl_ms);
                 }
@@ -180,17 +205,19 @@ impl<'a> TransactionOverlay<'a> {
         }
     }
 
+    /// Makes `key` expire `ttl_ms` from now, or never if that is `None`.
     fn set_ttl(&mut self, key: &Bytes, ttl_ms: Option<u64>) {
         let end = ttl_ms.map(|ttl| LogTime(self.now.0.saturating_add(ttl)));
         self.expiries.insert(key.clone(), end);
     }
 
+    /// Removes `key` and its TTL.
     fn remove(&mut self, key: Bytes) {
         self.expiries.insert(key.clone(), None);
         self.changed.insert(key, None);
     }
 
-    /// The key's value, including pending changes.
+    /// Returns the value of `key`, taking pending changes into account.
     fn value(&self, key: &[u8]) -> ReadResult<Option<Cow<'a, [u8]>>> {
         match self.changed.get(key) {
             Some(changed) => Ok(changed.as_ref().map(|value| value.to_vec().into())),
@@ -198,13 +225,15 @@ impl<'a> TransactionOverlay<'a> {
         }
     }
 
+    /// Returns whether `key` exists, taking pending changes into account.
     fn contains_key(&self, key: &[u8]) -> ReadResult<bool> {
         self.changed
             .get(key)
             .map_or_else(|| Ok(self.pairs.find(key)?.is_some()), |changed| Ok(changed.is_some()))
     }
 
-    /// The total is limited too: repeated appends to one value could copy far more bytes than the transaction holds.
+    /// Stores a value, unless it is too long. The total of all stored values is limited too, because repeated appends
+    /// to one value could copy far more bytes than the transaction holds.
     fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), TransactionStepFailure> {
         let length = value.len() as u64;
         self.stored += length;
@@ -213,15 +242,19 @@ impl<'a> TransactionOverlay<'a> {
         {
             return Err(AbortReason::TooLong.into());
         }
+
         self.changed.insert(key, Some(value));
         Ok(())
     }
 
-    /// Removes a range, and returns as the transaction's number how many of its keys existed. A stored key that an earlier step has
-    /// changed is examined twice.
+    /// Removes a range of keys, and sets the transaction's number to the count of those that existed.
+    ///
+    /// All clear steps together may examine `PAIRS_COUNTED_OR_CLEARED_MAX` keys. A key that is both in the map and in
+    /// the overlay counts twice.
     fn clear(&mut self, keys: &Keys) -> Result<(), TransactionStepFailure> {
         let room = (PAIRS_COUNTED_OR_CLEARED_MAX as usize).saturating_sub(self.examined);
-        // One key beyond the room shows that there are too many.
+        // Collect the range's keys from the map, and then from the overlay. One key over the limit is enough to show
+        // that there are too many.
         let mut candidates = Vec::new();
         self.pairs.for_each_key(keys, None, |key, _| {
             candidates.push(Bytes::copy_from_slice(key));
@@ -230,10 +263,13 @@ impl<'a> TransactionOverlay<'a> {
         let changed = self.changed.range(Bytes::copy_from_slice(keys.start_key())..);
         let changed_keys = changed.map(|(key, _)| key.clone()).take_while(|key| keys.is_before_end(key));
         candidates.extend(changed_keys.take(room + 1));
+
         if candidates.len() > room {
             return Err(AbortReason::TooMany.into());
         }
         self.examined += candidates.len();
+
+        // A key that is listed twice no longer exists the second time, so it is counted once.
         let mut removed = 0;
         for key in candidates {
             removed += i64::from(self.contains_key(&key)?);

@@ -1,7 +1,17 @@
-//! Plain transactions: no step sees the effect of another, and none fails. Counters, TTLs, locks, most transfers and bulk loads
-//! are such. They run in place, without an overlay.
+//! The fast path for *plain* transactions, in which no step sees the effect of another and no step fails.
 //!
-//! Outcome, state and the order of the reported changes are those of the [overlay](super::overlay); the tests compare the two.
+//! In general a transaction runs on an [overlay](super::overlay), which holds its changes back until every step has
+//! succeeded. That needs copies of all keys and values. Counters, TTLs, locks, most transfers and bulk loads do not
+//! need an overlay, and run in place, straight from their encoded bytes. After the conditions have been tested, there
+//! are three cases:
+//!
+//! 1. A single step that clears a range, in a map with LSM tables, removes the range in one scan.
+//! 2. A transaction of only puts inserts them in key order, whole pages at a time where possible.
+//! 3. Any other transaction is first *planned*: the effect of each step is computed without changing the map. The plan
+//!    is applied if all steps succeed and their keys are distinct.
+//!
+//! A transaction that turns out not to be plain has changed nothing, and the caller runs it on an overlay. Both paths
+//! must give the same outcome and state, and report changes in the same order. The tests compare the two.
 
 use std::borrow::Cow;
 
@@ -16,9 +26,10 @@ use super::query::history::{KeyChangeObserver, KeyEffect};
 use super::store::pairs::PairStore;
 use super::transaction::{Transacted, add_to_decimal, pushed_key};
 
-/// From this many puts on, whole pages may go into the tree.
+/// The minimum number of puts for which a transaction tries to insert whole pages into the tree.
 const PUTS_FOR_BULK_INSERT_MIN: usize = 3;
 
+/// The effects of a transaction's steps. Up to two steps need no allocation.
 type StepPlan<'a> = SmallVec<[PlannedTransactionStep<'a>; 2]>;
 
 /// What one step does to its key.
@@ -29,6 +40,7 @@ struct PlannedTransactionStep<'a> {
     ttl_ms: Option<Option<u64>>,
 }
 
+/// What one step does to its key's value.
 enum PlannedStepValue<'a> {
     Kept,
     Stored(Cow<'a, [u8]>),
@@ -36,7 +48,8 @@ enum PlannedStepValue<'a> {
 }
 
 impl PairStore {
-    /// As [`PairStore::transact_on_overlay`], if the transaction is plain. Otherwise `None`, and nothing has changed.
+    /// Executes a plain transaction for the entry at index `version`, with the same effect as
+    /// [`PairStore::transact_on_overlay`]. Returns `None`, and changes nothing, if the transaction is not plain.
     pub(super) fn transact_in_place(
         &mut self,
         transaction: TransactionRef<'_>,
@@ -48,6 +61,8 @@ impl PairStore {
         if !transaction.is_surely_within_limits(limits) {
             return Ok(None);
         }
+
+        // Test the conditions. The last one may mark the transaction's TTLs as those of a lease: see `leftovers`.
         let mut is_of_lease = false;
         for (position, condition) in transaction.conditions().enumerate() {
             if let Some(current) = self.check_condition(&condition)? {
@@ -55,6 +70,8 @@ impl PairStore {
             }
             is_of_lease = condition.is_lease_mark();
         }
+
+        // A single clear.
         if transaction.step_count == 1
             && let Some(TransactionStepRef { verb: StepKind::Clear(end), key, .. }) =
                 transaction.steps().next()
@@ -63,10 +80,14 @@ impl PairStore {
             let cleared = self.clear_through_layers(&keys, observer)?;
             return Ok(cleared.map(|count| Transacted::Done { version, number: count as i64 }));
         }
+
+        // Only puts, without TTLs.
         let is_put = |step: TransactionStepRef<'_>| step.verb == StepKind::Put && step.ttl_ms.is_none();
         if transaction.step_count >= PUTS_FOR_BULK_INSERT_MIN && transaction.steps().all(is_put) {
             return self.apply_bulk_puts(transaction, version, limits, observer);
         }
+
+        // Any other mix of steps.
         let Some((plan, number)) = self.plan_steps(transaction, version, limits)? else { return Ok(None) };
         for PlannedTransactionStep { key, value, ttl_ms } in &plan {
             let has_existed = match value {
@@ -86,7 +107,8 @@ impl PairStore {
         Ok(Some(Transacted::Done { version, number }))
     }
 
-    /// The effects of the steps in key order, and the transaction's number.
+    /// Computes the effects of the steps in key order, and the number that the transaction returns. Returns `None` if
+    /// the transaction is not plain.
     fn plan_steps<'a>(
         &self,
         transaction: TransactionRef<'a>,
@@ -96,6 +118,7 @@ impl PairStore {
         let mut plan = StepPlan::new();
         let mut number = 0;
         let mut stored = 0;
+
         for (position, TransactionStepRef { verb, key, value, ttl_ms }) in transaction.steps().enumerate() {
             let (value, ttl_ms) = match verb {
                 StepKind::Put | StepKind::Insert => (PlannedStepValue::Stored(value.into()), Some(ttl_ms)),
@@ -116,24 +139,30 @@ impl PairStore {
                 }
                 StepKind::Append | StepKind::Clear(_) => return Ok(None),
             };
+
+            // A step that would abort the transaction is left to the overlay, which reports the reason.
             if let PlannedStepValue::Stored(value) = &value {
                 if limits.check_value(value.len() as u64).is_err() {
                     return Ok(None);
                 }
                 stored += value.len() as u64;
             }
+
             let key = match verb == StepKind::Insert {
                 true => Vec::from(pushed_key(key, version, position)).into(),
                 false => key.into(),
             };
             plan.push(PlannedTransactionStep { key, value, ttl_ms });
         }
+
+        // The overlay reports changes in key order. Two steps on the same key need the overlay.
         plan.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         let are_distinct = plan.is_sorted_by(|one, next| one.key < next.key);
         Ok((are_distinct && stored <= limits.transaction_stored_bytes_max()).then_some((plan, number)))
     }
 
-    /// Runs steps that are all puts without a TTL.
+    /// Executes a transaction whose steps are all puts without a TTL. Returns `None`, and changes nothing, if the
+    /// values are too long in total.
     fn apply_bulk_puts(
         &mut self,
         transaction: TransactionRef<'_>,
@@ -148,12 +177,15 @@ impl PairStore {
         {
             return Ok(None);
         }
+
+        // Sort by key, and keep only the last put of each key. The sort is stable, so after the reversal that put comes
+        // first among its equals.
         if !pairs.is_sorted_by(|one, next| one.0 < next.0) {
-            // The sort is stable, so the last value of each key comes first, and stays.
             pairs.reverse();
             pairs.sort_by_key(|(key, _)| *key);
             pairs.dedup_by_key(|(key, _)| *key);
         }
+
         self.put_ascending(&pairs, version)?;
         for (key, value) in pairs.iter() {
             observer(key, KeyEffect::Stored(value));

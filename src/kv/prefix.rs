@@ -1,4 +1,8 @@
 //! Adds a key prefix to requests, so that one map can hold several namespaces.
+//!
+//! A client can be confined to a prefix. Before it sends a request, it calls [`PrefixableKeys::prepend_prefix`], which
+//! rewrites every key and range in the request. With the prefix `app/`, a put of `a` becomes a put of `app/a`, and a
+//! scan of all keys becomes a scan of the keys that start with `app/`. The map itself only ever sees whole keys.
 
 use bytes::Bytes;
 
@@ -9,7 +13,7 @@ use super::query::select::{ConditionalSelect, SelectTarget};
 use super::query::watch::{MirrorLoadProgress, WatchRequest};
 use super::transaction::{Condition, Transaction, TransactionWriteStep};
 
-/// A type that contains keys.
+/// A request, or a part of a request, that contains keys.
 pub trait PrefixableKeys {
     /// Prepends `prefix` to each key.
     fn prepend_prefix(&mut self, prefix: &[u8]);
@@ -31,6 +35,7 @@ impl PrefixableKeys for Keys {
                 start.prepend_prefix(prefix);
                 match end {
                     Some(end) => end.prepend_prefix(prefix),
+                    // An unbounded range must stop at the end of the namespace.
                     None => *end = first_key_after_prefix(prefix),
                 }
             }
@@ -38,14 +43,15 @@ impl PrefixableKeys for Keys {
     }
 }
 
-/// The first key after all keys that start with `prefix`; `None` if there is none.
+/// Returns the first key after all keys that start with `prefix`: for example, `b` for `a\xff`. Returns `None` if there
+/// is no such key, because the prefix is empty or has only the byte 0xFF.
 pub(super) fn first_key_after_prefix(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
     Some([&prefix[..last], &[prefix[last] + 1]].concat().into())
 }
 
 impl Keys {
-    /// Whether every key that can be in this range starts with `prefix`.
+    /// Returns whether every key that can be in this range starts with `prefix`.
     pub(crate) fn is_within_prefix(&self, prefix: &[u8]) -> bool {
         self.start_key().starts_with(prefix)
             && match self {
@@ -79,10 +85,12 @@ impl PrefixableKeys for Condition {
 
 impl PrefixableKeys for Transaction {
     fn prepend_prefix(&mut self, prefix: &[u8]) {
+        // Absolute parts already include their prefix, and are skipped.
         let absolute = self.absolute.as_deref();
         for condition in except(&mut self.conditions, absolute.map_or(&[], |parts| &parts.conditions)) {
             condition.prepend_prefix(prefix);
         }
+
         for step in except(&mut self.steps, absolute.map_or(&[], |parts| &parts.steps)) {
             match step {
                 TransactionWriteStep::Put { key, .. }
@@ -109,6 +117,7 @@ impl Transaction {
     pub(crate) fn with_absolute_parts(mut self, prefix: &[u8], mut parts: Self) -> Self {
         parts.prepend_prefix(prefix);
 
+        // Record the positions that the new parts are about to get.
         let absolute = self.absolute.get_or_insert_default();
         absolute.conditions.extend((self.conditions.len()..).take(parts.conditions.len()));
         absolute.steps.extend((self.steps.len()..).take(parts.steps.len()));
@@ -133,6 +142,7 @@ impl PrefixableKeys for ConditionalSelect {
         for condition in self.conditions.iter_mut() {
             condition.prepend_prefix(prefix);
         }
+
         match &mut self.wanted {
             SelectTarget::Keys(keys) | SelectTarget::Ttls(keys) => {
                 for key in keys.iter_mut() {

@@ -1,4 +1,11 @@
-//! The keys that some entries will look up, so that their blocks can be read at once and not in turn.
+//! Predicts the keys that a batch of log entries will look up.
+//!
+//! If a map has outgrown memory, applying a write may have to read the old value from an LSM table on disk. Entries are
+//! applied one at a time, so these reads would wait for each other. The node therefore passes the entries to
+//! [`ReadAheadKeys`] first, and reads the blocks of all resulting keys in parallel.
+//!
+//! An entry looks up the keys that it writes or tests, and also the expired keys that it removes. The prediction only
+//! affects speed: a key that it misses is read when its entry is applied.
 
 use bytes::Bytes;
 
@@ -11,9 +18,11 @@ use super::store::ttl::max_keys_expired_by;
 /// Collects the keys of consecutive entries that `map` is about to apply.
 pub(crate) struct ReadAheadKeys<'a> {
     map: &'a StateMachine,
+    /// The keys that the entries write or test.
     keys: Vec<Bytes>,
-    /// The highest log time of the entries, and the most expired keys that they remove.
+    /// The highest log time of the map and the entries. Keys that have expired by this time may be removed.
     log_time: LogTime,
+    /// The maximum number of expired keys that the entries remove in total.
     expired_max: usize,
 }
 
@@ -22,21 +31,23 @@ impl<'a> ReadAheadKeys<'a> {
         Self { map, keys: Vec::new(), log_time: map.log_time, expired_max: 0 }
     }
 
-    /// The most keys that there are so far.
+    /// Returns an upper bound of the number of keys that `finish` would return now. This reads no table.
     pub(crate) fn count(&self) -> usize {
         let may_expire = self.map.next_key_expiry().is_some_and(|end| end <= self.log_time);
         self.keys.len() + if may_expire { self.expired_max } else { 0 }
     }
 
-    /// Takes an encoded [`Proposal`].
+    /// Adds the keys of an entry that holds one encoded [`Proposal`]. A malformed proposal is ignored.
     pub(crate) fn add_proposal(&mut self, bytes: &[u8]) {
         if let Some((at, write)) = WriteRef::read_proposal(bytes, &self.map.limits) {
             self.add_write(at, write.operation);
         } else if let Ok(Proposal { at, request }) = Proposal::decode(bytes, &self.map.limits) {
+            // A request that is not a write names no key, but still removes expired keys.
             self.add_expiry(at, max_keys_expired_by(&request));
         }
     }
 
+    /// Adds the keys of a span, an entry that holds several writes.
     pub(crate) fn add_span(&mut self, span: &MultiWriteSpan<'_>) {
         for write in span.writes.iter() {
             self.add_write(span.at, write.operation);
@@ -48,12 +59,14 @@ impl<'a> ReadAheadKeys<'a> {
         self.add_expiry(at, operation.keys_expired_max());
     }
 
+    /// Accounts for an entry with the log time `at`, which removes a bounded number of expired keys.
     fn add_expiry(&mut self, at: LogTime, most: usize) {
         self.log_time = self.log_time.max(at);
         self.expired_max += most;
     }
 
-    /// May wait for the disk. An error is found again when the entries are applied.
+    /// Returns the collected keys, followed by the keys that will expire. Finding the latter may wait for the disk. A
+    /// read error is ignored, because it occurs again when the entries are applied.
     pub(crate) fn finish(mut self) -> Vec<Bytes> {
         self.keys.extend(self.map.pairs.expired_keys(self.log_time, self.expired_max).unwrap_or_default());
         self.keys

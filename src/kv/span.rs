@@ -1,13 +1,22 @@
-//! The body of a span entry: several writes with one log time. It means the same as an entry for each write, in order.
+//! Spans: log entries that hold several writes.
 //!
-//! | part      | bytes                                                                                           |
-//! |-----------|-------------------------------------------------------------------------------------------------|
-//! | log time  | a number, in bincode's variable-length encoding like all numbers here                           |
-//! | runs      | the fields below for each: writes of one session, with consecutive sequence numbers             |
-//! | … length  | 1: the number of its writes less one                                                            |
-//! | … id      | the owner (16), then the numbers of the first write's [`RequestId`]                             |
-//! | … writes  | each a [`Command`](super::Command); from cluster version 4 on, or the byte 4 and a transaction  |
-//! | padding   | zeros                                                                                           |
+//! Every log entry costs a header and some bookkeeping, so a busy leader packs the writes that arrive together into one
+//! entry with a [`SpanBuilder`]. A span has the same effect as one entry for each write, in order. Each write has its
+//! own log index, but all share one log time. To apply the entry, a member decodes it as a [`MultiWriteSpan`].
+//!
+//! # Format
+//!
+//! Writes are grouped into *runs*. A run holds writes of one client session with consecutive sequence numbers, so only
+//! its first write needs a request id.
+//!
+//! ```text
+//! body  := log time, run*, padding of zeros
+//! run   := number of writes minus one (1 byte), owner (16 bytes), first request id, write*
+//! write := command
+//!        | the byte 4, transaction        from cluster version 4 on
+//! ```
+//!
+//! Numbers use bincode's variable-length encoding. The total number of writes is stored before the body, in the entry.
 
 use super::command::{LogTime, Proposal, RequestId, SessionOwner};
 use super::operation::{
@@ -18,7 +27,9 @@ use crate::codec::{ZeroCopyDecoder, put_varint};
 /// The decoded body of a span entry.
 #[derive(Debug)]
 pub struct MultiWriteSpan<'a> {
+    /// The log time of all writes.
     pub(super) at: LogTime,
+    /// The writes in log order, borrowed from the entry.
     pub(super) writes: Vec<WriteRef<'a>>,
 }
 
@@ -32,13 +43,15 @@ impl<'a> MultiWriteSpan<'a> {
     /// Decodes a body of `count` writes.
     ///
     /// # Errors
-    /// The bytes are anything but that many writes, and zeros.
+    /// Fails unless `body` holds exactly `count` well-formed writes, followed only by zeros.
     pub fn decode(count: usize, body: &'a [u8]) -> Result<Self, MalformedSpan> {
         Self::read(count, ZeroCopyDecoder(body)).ok_or(MalformedSpan)
     }
 
     fn read(count: usize, mut rest: ZeroCopyDecoder<'a>) -> Option<Self> {
         let at = LogTime(rest.read_varint()?);
+
+        // A write takes at least two bytes, so a corrupt count cannot cause a huge allocation.
         let mut writes = Vec::with_capacity(count.min(rest.0.len() / 2));
         while writes.len() < count {
             let [more] = rest.read_byte_array()?;
@@ -54,37 +67,40 @@ impl<'a> MultiWriteSpan<'a> {
         (writes.len() == count && rest.0.iter().all(|byte| *byte == 0)).then_some(Self { at, writes })
     }
 
-    /// A copy of each write, as the proposal that it stands for.
+    /// Returns a copy of each write, as the proposal that it stands for.
     pub fn copy_writes_as_proposals(&self) -> impl Iterator<Item = Proposal> {
         self.writes.iter().map(|write| Proposal { at: self.at, request: (*write).into() })
     }
 
-    /// How many of its writes are transactions.
+    /// Returns the number of writes that are transactions.
     pub fn transaction_count(&self) -> usize {
         self.writes.iter().filter(|write| write.operation.is_transaction()).count()
     }
 }
 
-/// The body of a span entry that is being filled.
+/// Encodes the body of a span entry, one write at a time.
 #[derive(Debug, Default)]
 pub(crate) struct SpanBuilder {
-    /// Kept from span to span.
+    /// The body so far. The allocation is reused for the next span.
     bytes: Vec<u8>,
+    /// The number of writes.
     count: usize,
     /// The offset of the last run, and the write that would continue it.
     run: Option<(usize, (SessionOwner, RequestId))>,
 }
 
 impl SpanBuilder {
+    /// Returns the number of writes.
     pub(crate) fn count(&self) -> usize {
         self.count
     }
 
+    /// Returns the encoded body, without padding.
     pub(crate) fn bytes(&self) -> &[u8] {
         &self.bytes
     }
 
-    /// An upper bound of its bytes with one more write.
+    /// Returns an upper bound of the body's length in bytes after `operation` is added.
     pub(crate) fn bytes_bound_with(&self, operation: WriteOperation<'_>) -> usize {
         self.bytes.len() + operation.payload_bytes() + ENCODED_WRITE_OVERHEAD_BYTES
     }
@@ -94,6 +110,8 @@ impl SpanBuilder {
         if self.count == 0 {
             put_varint(&mut self.bytes, at.0);
         }
+
+        // Extend the last run if this write continues it and its one-byte length allows. Otherwise begin a run.
         let offset = match self.run {
             Some((offset, next)) if next == (owner, id) && self.bytes[offset] < u8::MAX => {
                 self.bytes[offset] += 1;
@@ -102,10 +120,12 @@ impl SpanBuilder {
             Some(_) | None => self.begin_same_session_run(owner, id),
         };
         self.run = id.sequence.checked_add(1).map(|sequence| (offset, (owner, RequestId { sequence, ..id })));
+
         operation.encode(&mut self.bytes);
         self.count += 1;
     }
 
+    /// Appends the header of a run of one write, and returns the offset of its length byte.
     fn begin_same_session_run(&mut self, owner: SessionOwner, id: RequestId) -> usize {
         let offset = self.bytes.len();
         self.bytes.push(0);
@@ -113,11 +133,12 @@ impl SpanBuilder {
         offset
     }
 
-    /// Its write with the log time, if it has exactly one.
+    /// Returns the span's only write with its log time, or `None` unless the span has exactly one write.
     pub(crate) fn single_write(&self) -> Option<(LogTime, WriteRef<'_>)> {
         if self.count != 1 {
             return None;
         }
+
         let mut rest = ZeroCopyDecoder(&self.bytes);
         let at = LogTime(rest.read_varint()?);
         let [_] = rest.read_byte_array()?;
@@ -125,6 +146,7 @@ impl SpanBuilder {
         Some((at, WriteRef { owner, id, operation: WriteOperation::read(&mut rest)? }))
     }
 
+    /// Empties the builder for the next span.
     pub(crate) fn clear(&mut self) {
         self.bytes.clear();
         self.count = 0;

@@ -1,4 +1,17 @@
-//! Transactions: conditions, then steps, in one log entry. The steps are applied atomically.
+//! Transactions: several changes that one log entry applies atomically, and only if its conditions are met.
+//!
+//! A [`Transaction`] consists of *conditions* and *steps*, which together are its *parts*. The map first tests every
+//! [`Condition`], and then runs each [`TransactionWriteStep`] in order. There are three outcomes:
+//!
+//! - [`Transacted::Done`]: all steps were applied. Each stored key has the entry's log index as its *version*.
+//! - [`Transacted::Unmet`]: a condition was not met, and nothing changed.
+//! - [`Aborted`]: a step failed, for example on an overflow, and nothing changed.
+//!
+//! TTLs are measured in *log time*, the leader's clock as carried by the log entries.
+//!
+//! This module defines the types, the builder methods and the limits. The `overlay` module executes a transaction, and
+//! `plain` is a faster path for simple ones. The types are stored in the log with bincode, so new variants must go at
+//! the end.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -15,18 +28,20 @@ use crate::codec::{self, octets};
 
 /// The maximum number of conditions in one transaction.
 pub const CONDITIONS_MAX: usize = 4_096;
-/// The maximum number of steps in one transaction. A pushed key has three hexadecimal digits for its step.
+/// The maximum number of steps in one transaction. The key that a push creates holds the step's index in three
+/// hexadecimal digits, which cannot express more.
 pub const STEPS_MAX: usize = 4_096;
-/// The maximum number of both together before cluster version 5. A transaction with more is *wide*.
+/// The maximum number of conditions and steps together before cluster version 5. A transaction with more is *wide*.
 pub const NARROW_TRANSACTION_PARTS_MAX: usize = 1_024;
 /// The maximum number of pairs that one condition counts, and that all steps of a transaction clear in total.
 pub const PAIRS_COUNTED_OR_CLEARED_MAX: u32 = 1_024;
 /// The maximum number of pairs that all conditions of a transaction count in total.
 pub const PAIRS_COUNTED_PER_TRANSACTION_MAX: u64 = 4_096;
-/// The most bytes that the encoding adds to the keys and the value of a part. A count has two tags, a byte, two lengths, two
-/// bounds and a version.
+/// The maximum number of bytes that encoding adds to the keys and the value of a condition or step. The worst case is
+/// [`Condition::Count`], with two tags, an option's byte, two lengths, two bounds and a version.
 const CONDITION_OR_STEP_OVERHEAD_BYTES: usize = 3 + 2 * 9 + 2 * 5 + 9;
-/// The number of digits that [`Transaction::push`] appends to a prefix.
+/// The number of hexadecimal digits that [`Transaction::push`] appends to a prefix: 16 for the version and 3 for the
+/// step.
 pub(super) const PUSHED_KEY_SUFFIX_DIGITS: usize = 19;
 
 /// Several changes that are applied atomically, and only if all conditions are met: see [`Clerk::commit`](crate::Clerk::commit).
@@ -46,8 +61,9 @@ pub(super) const PUSHED_KEY_SUFFIX_DIGITS: usize = 19;
 /// # drop(rename);
 /// ```
 ///
-/// All conditions are tested first. Steps run in the order in which they were added, and each sees the effects of earlier ones. A
-/// transaction holds up to 4,096 conditions and 4,096 steps (1,024 together while a member runs 0.4.0), and as many bytes as the longest key plus the longest value.
+/// All conditions are tested first. Steps run in the order in which they were added, and each sees the effects of
+/// earlier ones. A transaction holds up to 4,096 conditions and 4,096 steps (1,024 together while a member runs 0.4.0),
+/// and as many bytes as the longest key plus the longest value.
 ///
 /// With the feature `json`, `put_in`, `when_absent` and their like take the keys and values
 /// of typed maps.
@@ -57,13 +73,14 @@ pub struct Transaction {
     pub(super) conditions: Vec<Condition>,
     #[serde(deserialize_with = "codec::deserialize_at_most::<STEPS_MAX, _, _>")]
     pub(super) steps: Vec<TransactionWriteStep>,
-    /// The parts to which the committing client must not add its prefix. This is never sent, and is boxed because most
-    /// transactions have no such parts.
+    /// A client may be confined to a key prefix, which it prepends to all keys when it commits. This lists the parts
+    /// that it must leave as they are. The field is never sent, and is boxed because most transactions have no such
+    /// parts.
     #[serde(skip)]
     pub(super) absolute: Option<Box<AbsoluteParts>>,
 }
 
-/// The positions, in ascending order, of the conditions and steps whose keys have their client's prefix already.
+/// The positions, in ascending order, of the conditions and steps whose keys already include their prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AbsoluteParts {
     pub(super) conditions: Vec<usize>,
@@ -74,12 +91,12 @@ pub(super) struct AbsoluteParts {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum Condition {
-    /// The key has this version; 0: it is absent.
+    /// The key has this version. Version 0 means that the key is absent.
     At {
         /// The key.
         #[serde(with = "octets")]
         key: Bytes,
-        /// Its version.
+        /// The expected version.
         version: u64,
     },
     /// The key exists.
@@ -93,7 +110,7 @@ pub enum Condition {
         /// The key.
         #[serde(with = "octets")]
         key: Bytes,
-        /// Its value.
+        /// The expected value.
         #[serde(with = "octets")]
         value: Bytes,
     },
@@ -104,7 +121,7 @@ pub enum Condition {
         keys: Keys,
         /// The allowed number of keys. The upper bound is at most 1,024.
         pairs: RangeInclusive<u32>,
-        /// The highest allowed version; `u64::MAX`: any.
+        /// The highest allowed version. `u64::MAX` allows any version.
         since: u64,
     },
 }
@@ -186,9 +203,9 @@ pub enum TransactionWriteStep {
 /// A transaction with its request id.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Transact {
-    /// Makes retries safe.
+    /// The id by which the map recognizes a retry.
     pub id: super::RequestId,
-    /// What to do.
+    /// The transaction to execute.
     pub transaction: Transaction,
 }
 
@@ -267,9 +284,9 @@ pub enum TransactionLimitError {
         "transaction of {length} bytes is over the map's limit of {limit}: split it, if its parts need not be atomic together"
     )]
     Length {
-        /// Its length in bytes.
+        /// The encoded length in bytes.
         length: usize,
-        /// Bytes allowed.
+        /// The maximum length in bytes.
         limit: usize,
     },
     /// The transaction's conditions count too many pairs.
@@ -284,27 +301,27 @@ pub enum TransactionLimitError {
 }
 
 impl Condition {
-    /// The key has this version; 0: it is absent.
+    /// Requires that the key has this version. Version 0 means that the key is absent.
     pub fn at(key: impl AsRef<[u8]>, version: u64) -> Self {
         Self::At { key: copy_to_bytes(key), version }
     }
 
-    /// The key does not exist.
+    /// Requires that the key does not exist.
     pub fn absent(key: impl AsRef<[u8]>) -> Self {
         Self::at(key, 0)
     }
 
-    /// The key exists.
+    /// Requires that the key exists.
     pub fn present(key: impl AsRef<[u8]>) -> Self {
         Self::Present { key: copy_to_bytes(key) }
     }
 
-    /// The key has this value, byte for byte.
+    /// Requires that the key has this value, byte for byte.
     pub fn holds(key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
         Self::Holds { key: copy_to_bytes(key), value: copy_to_bytes(value) }
     }
 
-    /// The maximum number of pairs that the condition counts.
+    /// Returns the maximum number of pairs that the condition counts.
     pub(super) fn counted_pairs_max(&self) -> u32 {
         match self {
             Self::At { .. } | Self::Present { .. } | Self::Holds { .. } => 0,
@@ -312,6 +329,7 @@ impl Condition {
         }
     }
 
+    /// Returns the length in bytes of the condition's key, or of the longer bound of its range.
     pub(super) fn longest_key(&self) -> usize {
         match self {
             Self::At { key, .. } | Self::Present { key } | Self::Holds { key, .. } => key.len(),
@@ -319,7 +337,7 @@ impl Condition {
         }
     }
 
-    /// The total length of the keys and the value.
+    /// Returns the total length in bytes of the condition's keys and value.
     pub(super) fn payload_bytes(&self) -> usize {
         match self {
             Self::At { key, .. } | Self::Present { key } => key.len(),
@@ -330,6 +348,7 @@ impl Condition {
 }
 
 impl TransactionWriteStep {
+    /// Checks the lengths of the step's key and value against `limits`.
     fn check(&self, limits: &Limits) -> Result<(), LimitError> {
         match self {
             Self::Put { key, value, .. } | Self::Append { key, value } | Self::Replace { key, value } => {
@@ -338,6 +357,7 @@ impl TransactionWriteStep {
             }
             Self::Delete { key } | Self::Add { key, .. } | Self::Touch { key, .. } => limits.check_key(key),
             Self::Insert { prefix, value, .. } => {
+                // The limit applies to the generated key, so the prefix itself may be empty.
                 let length = (prefix.len() + PUSHED_KEY_SUFFIX_DIGITS) as u64;
                 if length > u64::from(limits.key_bytes) {
                     return Err(LimitError::KeyTooLong { length, limit: limits.key_bytes });
@@ -348,7 +368,7 @@ impl TransactionWriteStep {
         }
     }
 
-    /// The total length of the keys and the value.
+    /// Returns the total length in bytes of the step's keys and value.
     pub(super) fn payload_bytes(&self) -> usize {
         match self {
             Self::Put { key, value, .. }
@@ -362,7 +382,7 @@ impl TransactionWriteStep {
 }
 
 impl Transaction {
-    /// An empty transaction, which always succeeds and changes nothing.
+    /// Creates an empty transaction, which always succeeds and changes nothing.
     pub fn new() -> Self {
         Self::default()
     }
@@ -418,7 +438,8 @@ impl Transaction {
         self.with_step(TransactionWriteStep::Add { key: copy_to_bytes(key), by, ttl_ms: None })
     }
 
-    /// As [`add`](Self::add). If this creates the key, the key expires after `ttl`; later additions do not extend the TTL.
+    /// Adds to a number, like [`add`](Self::add). If this creates the key, the key expires after `ttl`. Later additions
+    /// do not extend the TTL.
     #[must_use]
     pub fn add_for(self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Self {
         self.with_step(TransactionWriteStep::Add {
@@ -439,7 +460,7 @@ impl Transaction {
         })
     }
 
-    /// As [`push`](Self::push), but the new key expires after `ttl`.
+    /// Stores `value` under a new key, like [`push`](Self::push). The new key expires after `ttl`.
     #[must_use]
     pub fn push_for(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
         self.with_step(TransactionWriteStep::Insert {
@@ -464,12 +485,13 @@ impl Transaction {
         self.with_step(TransactionWriteStep::Touch { key: copy_to_bytes(key), ttl_ms: None })
     }
 
-    /// Removes all keys in a range, which may hold at most 1,024.
+    /// Removes all keys in a range, which may hold at most 1,024 keys.
     #[must_use]
     pub fn clear(self, keys: Keys) -> Self {
         self.with_step(TransactionWriteStep::Clear { keys })
     }
 
+    /// Creates a transaction without conditions.
     pub(crate) fn from_steps(steps: Vec<TransactionWriteStep>) -> Self {
         Self { steps, ..Self::default() }
     }
@@ -479,7 +501,7 @@ impl Transaction {
         self
     }
 
-    /// The keys that the push steps create, in their order, if the transaction is committed at `version`.
+    /// Returns the keys that the push steps create if the transaction is committed at `version`, in step order.
     pub fn pushed_keys(&self, version: u64) -> Vec<Bytes> {
         let pushed = |(position, step): (usize, &TransactionWriteStep)| {
             if let TransactionWriteStep::Insert { prefix, .. } = step {
@@ -491,13 +513,14 @@ impl Transaction {
         self.steps.iter().enumerate().filter_map(pushed).collect()
     }
 
-    /// The conditions and steps, for tests that model the map.
+    /// Returns the conditions and the steps. This is public for tests that model the map.
     #[doc(hidden)]
     pub fn parts(&self) -> (&[Condition], &[TransactionWriteStep]) {
         (&self.conditions, &self.steps)
     }
 
-    /// See [`NARROW_TRANSACTION_PARTS_MAX`].
+    /// Returns whether the transaction has more than [`NARROW_TRANSACTION_PARTS_MAX`] parts, and so needs cluster
+    /// version 5.
     pub(crate) fn is_wide(&self) -> bool {
         self.conditions.len() + self.steps.len() > NARROW_TRANSACTION_PARTS_MAX
     }
@@ -506,11 +529,12 @@ impl Transaction {
         !self.conditions.is_empty()
     }
 
+    /// Returns whether the transaction has no steps.
     pub(crate) fn changes_nothing(&self) -> bool {
         self.steps.is_empty()
     }
 
-    /// The approximate memory use in bytes.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let conditions =
             self.conditions.iter().map(|condition| size_of::<Condition>() + condition.payload_bytes());
@@ -518,7 +542,7 @@ impl Transaction {
         conditions.chain(steps).sum()
     }
 
-    /// An upper bound of its encoded length.
+    /// Returns an upper bound of the encoded length in bytes, without encoding the transaction.
     pub(super) fn encoded_length_bound(&self) -> usize {
         let lengths = self
             .conditions
@@ -530,7 +554,7 @@ impl Transaction {
         })
     }
 
-    /// Equal for equal transactions; different transactions collide with a chance of about 1 in 2^32.
+    /// Returns a checksum of the transaction. Different transactions collide with a chance of about 1 in 2^32.
     pub fn fingerprint(&self) -> WriteFingerprint {
         WriteFingerprint(codec::checksum(self))
     }
@@ -548,7 +572,8 @@ impl Transaction {
         if length > limit { Err(TransactionLimitError::Length { length, limit }) } else { Ok(()) }
     }
 
-    /// As [`check`](Self::check) without the length check, for a transaction decoded from an entry, whose length is bounded.
+    /// Performs every [`check`](Self::check) except that of the encoded length. This suffices for a transaction that
+    /// was decoded from a log entry, whose length is already bounded.
     ///
     /// # Errors
     /// As [`check`](Self::check).
@@ -565,26 +590,30 @@ impl Transaction {
     }
 }
 
-/// The key that a push creates as step number `step` of the transaction at `version`.
+/// Returns the key that a push creates as step number `step` of the transaction at `version`. The digits have a fixed
+/// width, so later pushes sort after earlier ones.
 pub(crate) fn pushed_key(prefix: &[u8], version: u64, step: usize) -> Bytes {
     [prefix, format!("{version:016x}{step:03x}").as_bytes()].concat().into()
 }
 
-/// A range with the keys that pushes under `prefix` create, as long as log indexes are below 2^52.
+/// Returns a range that contains the keys that pushes under `prefix` create. While log indexes are below 2^52, the
+/// first three digits of every such key are zeros.
 pub(crate) fn pushed_keys_range(prefix: &[u8]) -> Keys {
     Keys::prefix([prefix, b"000"].concat())
 }
 
-/// The result of an add step on a key that holds `value`.
+/// Returns the sum of `by` and the decimal number in `value`. An absent value counts as 0.
 pub(crate) fn add_to_decimal(value: Option<&[u8]>, by: i64) -> Result<i64, AbortReason> {
     let text = std::str::from_utf8(value.unwrap_or(b"0")).map_err(|_| AbortReason::NoNumber)?;
+
     // Accept the canonical form only: `007` or `+49` is more likely a name than a count.
     let is_canonical = matches!(text.as_bytes(), [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     let number = if is_canonical { text.parse::<i64>().ok() } else { None };
+
     number.ok_or(AbortReason::NoNumber)?.checked_add(by).ok_or(AbortReason::Overflow)
 }
 
-/// Rounds up, so that a TTL is never shorter than requested.
+/// Converts a TTL to milliseconds. Rounds up, so that a TTL is never shorter than requested.
 pub(crate) fn ttl_as_millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

@@ -1,4 +1,10 @@
-//! Removes a range of a map with layers in one pass: the scan knows each pair's length, so no key is looked up.
+//! Removes a range of keys in one pass, in a map that keeps its older pairs in LSM tables.
+//!
+//! The map tracks its size, so a delete must know the length of the value that it removes. Deleting a range key by key
+//! would look up each key in the tables again. Here a single scan finds the keys together with those lengths.
+//!
+//! The removed pairs stay in their tables until a merge, and would slow down every later scan of the range. A large
+//! clear therefore leaves a *hint* in each table, which tells scans that they can jump over the range.
 
 use bytes::Bytes;
 use raftmap_storage::table::{Direction, KeySpace, ScanSkipHint, TablePart};
@@ -9,26 +15,32 @@ use crate::kv::query::scan::Keys;
 use crate::kv::store::pairs::PairStore;
 use crate::kv::transaction::PAIRS_COUNTED_OR_CLEARED_MAX;
 
-/// A clear of fewer pairs leaves no hint.
+/// The minimum number of pairs that a clear must remove to leave a hint.
 const HINTED_PAIRS_MIN: usize = 16;
 
-/// A pair that a clear has found. Its key ends at `key_end` of the keys of all.
+/// A pair that the scan has found, and that is about to be removed.
 struct ClearedPair {
+    /// The offset at which the key ends in the buffer of all keys. It begins where the previous key ends.
     key_end: usize,
     value_length: usize,
+    /// Whether the pair's current value is in a table, and not in memory.
     is_in_table: bool,
 }
 
 impl PairStore {
-    /// Removes `keys`, and returns their number. `None`: there are too many or no layers, and nothing has changed.
+    /// Removes the range `keys`, and returns the number of pairs removed. Returns `None`, and changes nothing, if the
+    /// map has no layers or the range has more than `PAIRS_COUNTED_OR_CLEARED_MAX` pairs.
     ///
-    /// Only for a committed entry: the hints that it leaves in the tables are seen by every copy of the map.
+    /// Call this only for a committed entry, never for a trial run on a clone: all clones of the map share the tables,
+    /// and so see the hints.
     pub(in crate::kv) fn clear_through_layers(
         &mut self,
         keys: &Keys,
         observer: &mut impl KeyChangeObserver,
     ) -> ReadResult<Option<usize>> {
         let Some(pairs) = self.layered_pairs() else { return Ok(None) };
+
+        // Collect the pairs first, because the scan borrows the map. All keys go into one buffer.
         let end = keys.end_key();
         let mut scan = MergedScan::new(pairs, (keys.start_key(), end.as_deref()), Direction::Ascending)?;
         let mut key_bytes = Vec::new();
@@ -43,6 +55,8 @@ impl PairStore {
             scan.advance()?;
         }
         drop(scan);
+
+        // Remove the pairs and their TTLs.
         let mut last = 0..0;
         for pair in &cleared {
             last = last.end..pair.key_end;
@@ -51,12 +65,14 @@ impl PairStore {
             self.set_expiry(key, true, None)?;
             observer(key, KeyEffect::Removed);
         }
+
         if cleared.len() >= HINTED_PAIRS_MIN {
             self.hint_cleared_range(keys.start_key(), &key_bytes[last]);
         }
         Ok(Some(cleared.len()))
     }
 
+    /// Notes in each overlapping table that the current entry has removed all keys from `first` to `last`, inclusive.
     fn hint_cleared_range(&self, first: &[u8], last: &[u8]) {
         let Some(layers) = &self.layers else { return };
         let hint = ScanSkipHint {
@@ -64,6 +80,7 @@ impl PairStore {
             last: Bytes::copy_from_slice(last),
             index: layers.index,
         };
+
         for table in &layers.older.tables {
             if table
                 .key_range(TablePart::Pairs)

@@ -1,4 +1,11 @@
-//! One key through the layers, and what a write leaves in the newest.
+//! Looks up a single key in the LSM layers, and keeps the newest layer's books as keys are written.
+//!
+//! The layers are the active tree, which takes all writes, a frozen tree that is being flushed, and the tables on disk.
+//! A lookup asks them from newest to oldest, and stops at the first that has either the key or a *tombstone*, the
+//! record of the key's removal. The caller has already searched the active tree's pairs.
+//!
+//! A write changes only the active tree. It must still look the key up in the older layers, because the map tracks its
+//! exact number of pairs and bytes.
 
 use std::borrow::Cow;
 
@@ -11,12 +18,15 @@ use crate::kv::store::page::LeafPage;
 use crate::kv::store::pairs::Versioned;
 use crate::kv::store::tree::PairTree;
 
-/// So many keys that a clear has passed cost a restart as much as one lookup.
+/// The cost of one table lookup, in keys that a range clear removes. Both are repeated when a restart replays the log,
+/// but a clear reads its keys sequentially.
 pub(super) const CLEARED_KEYS_PER_LOOKUP: u64 = 16;
 
-/// A pair in some layer. Its value is read only when it is needed.
+/// A pair that a lookup has found in some layer. Its value is read only when it is needed.
 pub(in crate::kv) enum FoundPair<'a> {
+    /// The pair is in memory, in this page of the active or the frozen tree.
     InTree(&'a LeafPage, StoredPair<'a>),
+    /// The pair is in this table. The policy says whether reading the value may wait for the disk.
     InTable(&'a Table, table::FoundRecord, DiskWaitPolicy),
 }
 
@@ -32,6 +42,7 @@ impl<'a> FoundPair<'a> {
         matches!(self, Self::InTable(..))
     }
 
+    /// Returns the length of the value in bytes, without reading the value.
     pub(in crate::kv) fn value_length(&self) -> usize {
         match self {
             Self::InTree(_, pair) => pair.value.len(),
@@ -39,6 +50,7 @@ impl<'a> FoundPair<'a> {
         }
     }
 
+    /// Returns the value: borrowed from a tree, or copied from a table.
     pub(in crate::kv) fn value(&self) -> ReadResult<Cow<'a, [u8]>> {
         match self {
             Self::InTree(_, pair) => Ok(pair.value.into()),
@@ -46,6 +58,7 @@ impl<'a> FoundPair<'a> {
         }
     }
 
+    /// Returns the value and its version, in a form that outlives the map.
     pub(in crate::kv) fn read_versioned(&self) -> ReadResult<Versioned> {
         let value = match self {
             Self::InTree(page, pair) => page.value(*pair),
@@ -56,21 +69,24 @@ impl<'a> FoundPair<'a> {
 }
 
 impl StorageLayers {
-    /// The pair of a key that has none in the newest layer.
+    /// Looks up a key that has no pair in the active tree.
     pub(in crate::kv) fn find_below_newest_layer(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
         self.find_below(KeySpace::Pairs, &self.tombstones, key)
     }
 
-    /// The same in any key space, whose newest layer has these `tombstones`.
+    /// Looks up a key of any key space (the pairs, or their TTLs) that has no record in the newest layer. `tombstones`
+    /// are the newest layer's tombstones for that key space.
     pub(in crate::kv) fn find_below(
         &self,
         space: KeySpace,
         tombstones: &PairTree,
         key: &[u8],
     ) -> ReadResult<Option<FoundPair<'_>>> {
+        // The key is above everything in the older layers, or the newest layer has removed it.
         if *key > *self.older.last_key || tombstones.get(key).is_some() {
             return Ok(None);
         }
+
         if let Some(frozen) = &self.older.frozen {
             if let Some((page, pair)) = frozen.tree(space.records()).get(key) {
                 return Ok(Some(FoundPair::InTree(page, pair)));
@@ -79,7 +95,8 @@ impl StorageLayers {
                 return Ok(None);
             }
         }
-        // Tombstones matter only above a pair, so a new key costs one filter a table.
+        // Find the newest table with a record, and only then ask the newer tables for a tombstone. An absent key thus
+        // costs one Bloom filter per table instead of two.
         for (at, table) in self.older.tables.iter().enumerate().rev() {
             let Some(found) = table.get(space.records(), key, self.access)? else { continue };
             for newer in &self.older.tables[at + 1..] {
@@ -89,26 +106,35 @@ impl StorageLayers {
             }
             return Ok(Some(FoundPair::InTable(table, found, self.access)));
         }
+
         Ok(None)
     }
 
-    /// The tree has stored `pair`, in place of a value of its own with the length `replaced`. Returns the length of the value
-    /// that the map had.
+    /// Accounts for a pair that was just stored in the active tree. `replaced` is the length of the value that the
+    /// active tree held for the key, if any.
+    ///
+    /// Returns the length of the key's previous value in any layer, or `None` if the key is new to the map.
     pub(in crate::kv) fn on_pair_stored(
         &mut self,
         pair: StoredPair<'_>,
         replaced: Option<usize>,
     ) -> ReadResult<Option<usize>> {
         self.tree_bytes += table_record_bytes(pair.key, pair.value.len());
+
+        // The active tree held the previous value.
         if let Some(length) = replaced {
             self.tree_bytes -= table_record_bytes(pair.key, length);
             return Ok(replaced);
         }
+
+        // The key was removed since the last freeze, which hides any value in the older layers.
         if self.tombstones.get(pair.key).is_some() {
             self.tombstones.remove(pair.key);
             self.tree_bytes -= table_record_bytes(pair.key, 0);
             return Ok(None);
         }
+
+        // Otherwise an older layer may hold the previous value.
         let found =
             self.find_below_newest_layer(pair.key)?.map(|found| (found.value_length(), found.is_in_table()));
         if found.is_some_and(|(_, is_in_table)| is_in_table) {
@@ -117,25 +143,27 @@ impl StorageLayers {
         Ok(found.map(|(length, _)| length))
     }
 
-    /// A write has found a key in a table.
+    /// Records that a write has found its key in a table. A restart would repeat that lookup.
     pub(in crate::kv) fn count_lookup(&mut self) {
         self.replay_cost += CLEARED_KEYS_PER_LOOKUP;
     }
 
-    /// The pair of `key` is removed. `in_tree` is the length of its value, if the tree had it.
+    /// Leaves a tombstone for a removed pair. `in_tree` is the length of the value, if the active tree held the pair.
     ///
-    /// There is a tombstone even if no older layer has the key: another member's table may, and that member may catch up from this
-    /// one's changes.
+    /// The tombstone is needed even if no older layer has the key. Another member's tables may have the key, and that
+    /// member may catch up from this member's changes.
     pub(in crate::kv) fn on_pair_removed(&mut self, key: &[u8], in_tree: Option<usize>) {
         match in_tree {
             Some(length) => self.tree_bytes -= table_record_bytes(key, length),
             None => self.replay_cost += 1,
         }
+
         self.tombstones.put(StoredPair { key, value: &[], version: self.index });
         self.tree_bytes += table_record_bytes(key, 0);
     }
 }
 
+/// Returns the memory in bytes that is charged for a pair or a tombstone in the newest layer.
 fn table_record_bytes(key: &[u8], value_length: usize) -> u64 {
     (key.len() + value_length) as u64 + PAIR_FOOTPRINT_BYTES
 }

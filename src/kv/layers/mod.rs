@@ -1,13 +1,29 @@
 //! The layers of a map that is larger than memory: a log-structured merge tree (LSM).
 //!
-//! From newest to oldest, they are the tree, the frozen tree while a snapshot writes it to a table, and the tables. Each layer has
-//! pairs and tombstones, and the newest layer that has a key decides. [TTLs](super::store::ttl) have key spaces of their own in
-//! each layer. A map that fits in memory is its tree alone, and has no
-//! [`StorageLayers`].
+//! A map that fits in memory is a single tree, and has no [`StorageLayers`]. A larger map consists of these layers,
+//! from newest to oldest:
 //!
-//! The layers are no replicated state: members with different layers have the same pairs, outcomes and digest. A read of a table
-//! may fail, and **an error is never an absence**. With [`DiskWaitPolicy::Cached`], which a map has unless it was made
-//! [`clone_allowing_blocking_reads`](StateMachine::clone_allowing_blocking_reads), no read touches a file.
+//! 1. The *active tree* (the memtable) holds the latest changes. All writes go here.
+//! 2. The *frozen tree*, if there is one, is the previous active tree while a snapshot writes it to a table.
+//! 3. The *tables* are immutable sorted files. Each is named by the range of log indexes whose changes it holds.
+//!
+//! Each layer has pairs and *tombstones*, which record that a key was removed. The newest layer that has a key decides.
+//! [TTLs](super::store::ttl) are stored beside the pairs, in two more *key spaces* of each layer.
+//!
+//! The node does all writing of files, and tells the map about the results:
+//!
+//! 1. When the active tree is full, [`StateMachine::freeze`] replaces it with an empty tree.
+//! 2. Once the frozen tree is written, [`StateMachine::replace_frozen`] puts the new table in its place.
+//! 3. Once several tables are merged, [`StateMachine::replace_tables`] puts the result in their place.
+//!
+//! A member that has fallen behind may receive only the leader's changes since some index, as one table.
+//! [`StateMachine::stack_on_tables_of`] completes that map with the member's own older tables.
+//!
+//! The layers are not replicated state: members with different layers have the same pairs, outcomes and digest.
+//!
+//! Reading a table may fail, and **an error never means that a key is absent**. By default a map has
+//! [`DiskWaitPolicy::Cached`], and a read fails instead of waiting for the disk. The caller then repeats the read on
+//! another thread, with [`clone_allowing_blocking_reads`](StateMachine::clone_allowing_blocking_reads).
 
 mod clear;
 mod lookup;
@@ -31,37 +47,44 @@ use super::store::ttl::{FLOOR_OF_EMPTY_QUEUE, TtlLayer};
 /// The result of anything that may read a table.
 pub type ReadResult<T> = Result<T, TableError>;
 
-/// What a map has besides the pairs of its tree.
+/// The state that a map with layers has in addition to the pairs of its active tree.
 #[derive(Clone, Debug)]
 pub(super) struct StorageLayers {
-    /// The tombstones of the newest layer, as pairs without a value.
+    /// The tombstones of the newest layer. Each is a pair without a value, whose version is the index of the removal.
     tombstones: PairTree,
-    /// The memory of the newest layer, counted as the quota counts pairs.
+    /// The memory of the newest layer's pairs and tombstones in bytes, with the same overhead per pair as in the quota.
     tree_bytes: u64,
-    /// What a restart would read from tables again for that layer, counted in keys of a clear.
+    /// An estimate of the table reads that a restart would repeat to rebuild the newest layer from the log. A key that
+    /// a range clear removes costs 1, and a lookup costs `CLEARED_KEYS_PER_LOOKUP`.
     replay_cost: u64,
+    /// The frozen tree and the tables, shared with clones of the map.
     older: Arc<ImmutableLayers>,
+    /// What a read does if it needs a block that is not in the cache.
     access: DiskWaitPolicy,
-    /// The entry that is being applied, or was applied last.
+    /// The index of the entry that is being applied, or was applied last.
     pub(super) index: u64,
 }
 
 /// The layers that no entry changes.
 #[derive(Debug, Default)]
 struct ImmutableLayers {
+    /// The tree that is being written to a table, if any.
     frozen: Option<FrozenTree>,
-    /// Oldest first. Each begins where the one before it ends, or earlier.
+    /// The tables, oldest first. The index range of each begins where the previous range ends, or earlier.
     tables: Vec<Table>,
-    /// No pair of these layers has a higher key, and so no key with a TTL has. A load in key order looks nothing up.
+    /// The highest key of any pair in these layers, and so an upper bound of their keys with a TTL. A higher key needs
+    /// no lookup, which speeds up a load in key order.
     last_key: Bytes,
 }
 
-/// A former tree, until its table is written.
+/// A former active tree, which stays readable until its table is written.
 #[derive(Clone, Debug)]
 pub struct FrozenTree {
+    /// The range of log indexes whose changes the tree holds.
     name: TableName,
-    /// Indexed by [`TablePart`].
+    /// The records and the tombstones of each key space, indexed by [`TablePart`].
     trees: [PairTree; TablePart::ALL.len()],
+    /// The memory of the trees in bytes.
     bytes: u64,
     /// If it has the TTLs: the entry that counts as setting all, and the floor of their queue.
     ttls: Option<(u64, Bytes)>,
@@ -73,13 +96,14 @@ impl ImmutableLayers {
         let of_frozen = frozen
             .iter()
             .filter_map(|frozen| Some(frozen.tree(TablePart::Pairs).descending(None).next()?.1.key));
+
         let last_key = Bytes::copy_from_slice(of_tables.chain(of_frozen).max().unwrap_or_default());
         Arc::new(Self { frozen, tables, last_key })
     }
 }
 
 impl StorageLayers {
-    /// An empty tree above these tables, which end at `index`.
+    /// Creates an empty newest layer above `tables`, which hold the map as of `index`.
     pub(super) fn above_tables(tables: Vec<Table>, index: u64) -> Self {
         Self::new(ImmutableLayers::new(None, tables), index)
     }
@@ -101,35 +125,38 @@ impl FrozenTree {
         &self.trees[part as usize]
     }
 
-    /// The format of its table.
+    /// Returns the format of the table to write. Only the second format can hold TTLs.
     pub fn table_format(&self) -> TableFormat {
         if self.ttls.is_some() { TableFormat::Second } else { TableFormat::First }
     }
 
-    /// See [`Table::expiry_floor`].
+    /// Returns a lower bound of the keys in the expiry queue, or `None` if the tree holds no TTLs. See
+    /// [`Table::expiry_floor`].
     pub fn expiry_floor(&self) -> Option<Bytes> {
         self.ttls.as_ref().map(|(_, floor)| floor.clone())
     }
 
-    /// The name of its table.
+    /// Returns the name of the table to write.
     pub fn name(&self) -> TableName {
         self.name
     }
 
-    /// The horizon of its table. The first frozen tree is a whole map, which kept no tombstones.
+    /// Returns the log index above which the tree has a tombstone for every removal. This is 0 except for a map's first
+    /// frozen tree, which is the whole map from a time when no tombstones were kept.
     pub fn tombstone_horizon_index(&self) -> u64 {
         if self.name.after == 0 { self.name.through } else { 0 }
     }
 
-    /// Its memory in bytes.
+    /// Returns the memory of the tree in bytes.
     pub fn memory_bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The records of its table, each part in key order.
+    /// Returns the records of the table to write, part by part, and each part in key order.
     pub fn records(&self) -> impl Iterator<Item = TableRecord<'_>> {
         let TableName { after, through } = self.name;
         let ttls_set_at = self.ttls.as_ref().map_or(0, |(since, _)| through.min(*since).max(after + 1));
+
         TablePart::ALL.into_iter().flat_map(move |part| {
             let least = if part.space() == KeySpace::Pairs { 0 } else { ttls_set_at };
             let records = self.tree(part).ascending(&[]);
@@ -144,15 +171,18 @@ impl FrozenTree {
 }
 
 impl PairStore {
-    /// Puts `tables` below an empty tree. They end at `index`.
+    /// Puts `tables`, which hold the map as of `index`, below the active tree, which must be empty.
     pub(super) fn set_tables(&mut self, tables: Vec<Table>, index: u64) {
         self.layers = Some(StorageLayers::above_tables(tables, index));
         self.adopt_expiry_floor();
     }
 
-    /// A table that has no floor of its own has only changes, or all of the queue.
+    /// Derives the *floor* of the expiry queue, a lower bound of its keys, from the tables.
     fn adopt_expiry_floor(&mut self) {
         let Some(layers) = self.ttl_layers() else { return };
+
+        // Go from the oldest table to the newest. A recorded floor is valid for all tables up to its own. A table
+        // without one holds either changes or the whole queue, and can only lower the floor to its first key.
         let floor = layers.older.tables.iter().fold(FLOOR_OF_EMPTY_QUEUE, |floor, table| {
             match (table.expiry_floor(), table.key_range(TablePart::ExpiryQueue)) {
                 (Some(own), _) => own.clone(),
@@ -160,10 +190,11 @@ impl PairStore {
                 (None, None) => floor,
             }
         });
+
         Arc::make_mut(&mut self.ttls).floor = floor;
     }
 
-    /// The pairs in all layers. `None`: the tree is the only one.
+    /// Returns a view of the pairs in all layers, or `None` if the map is a single tree.
     #[inline]
     pub(super) fn layered_pairs(&self) -> Option<LayeredSpace<'_>> {
         let layers = self.layers.as_ref()?;
@@ -175,7 +206,7 @@ impl PairStore {
         })
     }
 
-    /// These pairs, for a thread that may wait for the disk.
+    /// Returns a clone whose reads wait for the disk, for a thread that may block.
     pub(super) fn clone_allowing_blocking_reads(&self) -> Self {
         let layers =
             self.layers.clone().map(|layers| StorageLayers { access: DiskWaitPolicy::Blocking, ..layers });
@@ -184,36 +215,38 @@ impl PairStore {
 }
 
 impl StateMachine {
-    /// Whether the map has outgrown memory. It keeps its tables from then on.
+    /// Returns whether the map has outgrown memory. Once it has, it keeps its layers even if it shrinks.
     #[inline]
     pub fn has_tables(&self) -> bool {
         self.pairs.layers.is_some()
     }
 
-    /// From the last applied entry on, TTLs go into tables with the pairs, and tables have the second format.
+    /// Stores TTLs in tables along with the pairs, from the last applied entry on. New tables then have the second
+    /// format.
     pub fn allow_ttls_in_tables(&mut self) {
         if !self.allows_ttls_in_tables() {
             Arc::make_mut(&mut self.pairs.ttls).in_tables_since = Some(self.applied.index.0);
         }
     }
 
-    /// Whether [`allow_ttls_in_tables`](Self::allow_ttls_in_tables) holds.
+    /// Returns whether TTLs go into tables: see [`allow_ttls_in_tables`](Self::allow_ttls_in_tables).
     #[inline]
     pub fn allows_ttls_in_tables(&self) -> bool {
         self.pairs.ttls.in_tables_since.is_some()
     }
 
-    /// The tables, oldest first.
+    /// Returns the tables, oldest first.
     pub fn tables(&self) -> &[Table] {
         self.pairs.layers.as_ref().map_or(&[], |layers| &layers.older.tables)
     }
 
-    /// The tree that waits for its table.
+    /// Returns the tree that is waiting to be written to a table, if any.
     pub fn frozen(&self) -> Option<&FrozenTree> {
         self.pairs.layers.as_ref()?.older.frozen.as_ref()
     }
 
-    /// The memory of what has changed since the last freeze, in bytes. Before the first, that is the whole map.
+    /// Returns the memory in bytes of the changes since the last freeze. Before the first freeze, that is the whole
+    /// map.
     pub fn active_tree_memory_bytes(&self) -> u64 {
         self.pairs
             .layers
@@ -221,17 +254,18 @@ impl StateMachine {
             .map_or_else(|| self.footprint(), |layers| layers.tree_bytes + self.pairs.ttls.unflushed_bytes())
     }
 
-    /// How many keys that have changed since the last freeze were looked up in a table.
+    /// Returns about how many table lookups the writes since the last freeze have needed. A restart would repeat them
+    /// as it replays the log.
     pub fn table_lookups_since_freeze(&self) -> u64 {
         self.pairs.layers.as_ref().map_or(0, |layers| layers.replay_cost / lookup::CLEARED_KEYS_PER_LOOKUP)
     }
 
-    /// The [`Table::record_bytes`] of one table that holds the whole map.
+    /// Returns the [`Table::record_bytes`] of a single table that holds the whole map.
     pub fn bytes_after_full_merge(&self) -> u64 {
         self.pairs.bytes + self.pairs.length as u64 * RECORD_OVERHEAD_BYTES + self.pairs.ttls.table_bytes()
     }
 
-    /// A clone whose reads wait for the disk, where others end with [`TableError::NotCached`].
+    /// Returns a clone whose reads wait for the disk, instead of failing with [`TableError::NotCached`].
     #[must_use]
     pub fn clone_allowing_blocking_reads(&self) -> Self {
         Self { pairs: self.pairs.clone_allowing_blocking_reads(), sessions: self.sessions.clone(), ..*self }
@@ -244,10 +278,12 @@ impl StateMachine {
         }
     }
 
-    /// As [`warm_block_cache`](Self::warm_block_cache), for a map with [`DiskWaitPolicy::Announcing`].
+    /// Asks the disk to begin reading the blocks that a write of `key` will need, without waiting for them. The map
+    /// must have [`DiskWaitPolicy::Announcing`].
     ///
     /// # Errors
-    /// A block is neither in a cache nor on its way.
+    /// Fails if a block is not cached and could not be requested. The caller can then fall back on
+    /// [`warm_block_cache`](Self::warm_block_cache).
     pub fn announce_lookup(&self, key: &[u8]) -> ReadResult<()> {
         let unless_announced =
             |error| if matches!(error, TableError::Announced) { Ok(()) } else { Err(error) };
@@ -259,15 +295,16 @@ impl StateMachine {
         self.pairs.expiry(key).map(drop).or_else(unless_announced)
     }
 
-    /// Brings into the block cache what a write of `key` will read. Only a hint: the write finds any error again.
+    /// Reads the blocks that a write of `key` will need into the block cache. Errors are ignored, because the write
+    /// will meet them again.
     pub fn warm_block_cache(&self, key: &[u8]) {
         if self.pairs.find(key).is_ok_and(|found| found.is_some()) {
             let _found_again = self.pairs.expiry(key);
         }
     }
 
-    /// Freezes the tree, and begins an empty one. Does nothing while there is a frozen tree, or if no entry was applied since the
-    /// last one.
+    /// Freezes the active tree so that it can be written to a table, and begins an empty tree. Does nothing while there
+    /// is a frozen tree, or if no entry has been applied since the last freeze.
     pub fn freeze(&mut self) {
         let after = self.tables().last().map_or(0, |table| table.name().through);
         let name = TableName { after, through: self.applied.index.0 };
@@ -293,7 +330,8 @@ impl StateMachine {
         self.pairs.layers = Some(StorageLayers::new(older, name.through));
     }
 
-    /// Puts `table` in the place of the frozen tree, and returns that. `None`: it is not this map's frozen tree that was written.
+    /// Puts `table` in the place of the frozen tree, and returns that tree. Returns `None`, and changes nothing, if the
+    /// table was not written from this map's frozen tree.
     pub fn replace_frozen(&mut self, table: &Table) -> Option<FrozenTree> {
         let frozen = self.frozen().filter(|frozen| frozen.name == table.name())?.clone();
         let tables = [self.tables(), std::slice::from_ref(table)].concat();
@@ -301,21 +339,27 @@ impl StateMachine {
         Some(frozen)
     }
 
-    /// Puts `merged` in the place of the tables that it contains, and returns those. A snapshot may have replaced some of its
-    /// inputs meanwhile. `None`: this map has no use for it.
+    /// Puts `merged` in the place of the tables whose index ranges it contains, and returns those tables.
+    ///
+    /// A received snapshot may have replaced some of the merge's inputs meanwhile. Returns `None`, and changes nothing,
+    /// if the map has no use for the merged table any more.
     pub fn replace_tables(&mut self, merged: &Table) -> Option<Vec<Table>> {
         let (replaced, mut tables): (Vec<_>, Vec<_>) =
             self.tables().iter().cloned().partition(|table| merged.name().contains(table.name()));
+
+        // The table is of no use if another table contains it, or if it reaches beyond this map's tables.
         let is_superfluous = tables.iter().any(|table| table.name().contains(merged.name()));
         if is_superfluous || merged.name().through > self.tables().last()?.name().through {
             return None;
         }
+
         tables.insert(tables.partition_point(|table| table.name() < merged.name()), merged.clone());
         self.pairs.layers.as_mut()?.older = ImmutableLayers::new(self.frozen().cloned(), tables);
         Some(replaced)
     }
 
-    /// Gives up the files of all tables, and returns the tables that have them. A read that needs one fails from then on.
+    /// Detaches the files from all tables, so that they can be deleted, and returns the tables that hold the files.
+    /// From then on, any read that needs a file fails.
     pub fn take_table_files(&mut self) -> Vec<Table> {
         let tables = self.tables().to_vec();
         let older =
@@ -326,25 +370,29 @@ impl StateMachine {
         tables
     }
 
-    /// The index up to which this map lacks tables, because it was built from another member's changes. Usually 0.
+    /// Returns the index up to which this map lacks tables. This is 0 unless the map was built from another member's
+    /// changes since that index.
     pub fn missing_tables_through_index(&self) -> u64 {
         self.tables().first().map_or(0, |oldest| oldest.name().after)
     }
 
-    /// Whether `older` has the tables that this map lacks.
+    /// Returns whether `older` has the tables that this map lacks.
     pub fn can_stack_on_tables_of(&self, older: &Self) -> bool {
         self.missing_tables_through_index() <= older.tables().last().map_or(0, |newest| newest.name().through)
     }
 
-    /// Whether this received map can be installed after `other`. Changes need tables beneath them, which a map in memory lacks.
+    /// Returns whether this received map can be installed after `other`. A map of changes needs older tables beneath
+    /// it, so it cannot follow a map that is entirely in memory.
     pub fn can_follow(&self, other: &Self) -> bool {
         other.has_tables() || self.missing_tables_through_index() == 0
     }
 
-    /// Takes the tables that this map lacks from `older`, an earlier state of the same log that [has them](Self::can_stack_on_tables_of).
+    /// Completes this map with the tables that it lacks. They come from `older`, an earlier state of the same log that
+    /// [has them](Self::can_stack_on_tables_of).
     pub fn stack_on_tables_of(&mut self, older: &Self) {
         let is_lacking = |table: &&Table| table.name().after < self.missing_tables_through_index();
         let tables = older.tables().iter().filter(is_lacking).chain(self.tables()).cloned().collect();
+
         let layers = ImmutableLayers::new(None, tables);
         if let Some(own) = &mut self.pairs.layers {
             own.older = layers.clone();
@@ -352,8 +400,10 @@ impl StateMachine {
         self.pairs.adopt_expiry_floor();
     }
 
-    /// Continues as `later`: a clone of this map that has applied more entries. This map's tables may have been replaced meanwhile,
-    /// and stay; its tree was not frozen. Returns the former state.
+    /// Replaces this map with `later`, a clone that has applied more entries, and returns the former state.
+    ///
+    /// Tables may have been written or merged while the clone was at work, so this map's older layers are kept. This
+    /// map must not have been frozen since the clone was made.
     pub fn replace_with_later_clone(&mut self, mut later: Self) -> Self {
         if let Some((own, later)) = self.pairs.layers.as_ref().zip(later.pairs.layers.as_mut()) {
             later.older = own.older.clone();

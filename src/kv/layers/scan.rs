@@ -1,8 +1,25 @@
-//! A range of keys through the layers.
+//! Scans a range of keys across all layers of the LSM tree.
 //!
-//! A scan merges the layers' pairs, and asks the newer layers whether each was removed. It never walks over tombstones: every turn
-//! of a lock leaves one in the range that the next turn scans. It does pass removed pairs, and notes long runs of them in their
-//! table, so that the next scan of a queue's head can jump.
+//! The layers are the active tree, a frozen tree that is being flushed, and the tables on disk. Each holds pairs and,
+//! separately, *tombstones*, which record that a key was removed. A layer's *age* is 0 for the newest layer, and higher
+//! for older ones. [`MergedScan`] finds each next pair as follows:
+//!
+//! 1. It keeps a cursor over the pairs of each layer, sorted by their next keys. The first cursor has the candidate.
+//! 2. It asks the newer layers for a tombstone of that key. If there is one, it skips the key and starts again.
+//! 3. To move on, it advances every cursor that is at the key, which also skips the key's older values.
+//!
+//! The scan looks tombstones up, but never iterates over them. Each release of a lock leaves a tombstone in the range
+//! that the next holder scans, so iterating would make locks slower and slower.
+//!
+//! # Hints
+//!
+//! The scan does have to step over removed pairs that are still in a table. A range that is used as a queue has many of
+//! them at its head. The scan therefore notes each long run of removed pairs as a *hint* in the table, and later scans
+//! jump over the run.
+//!
+//! All clones of a map share the tables and their hints. A hint must therefore rest only on *settled* removals, whose
+//! entries are committed and fully applied. It carries the index of its latest removal, so that a scan of an older
+//! state can ignore it.
 
 use bytes::Bytes;
 use raftmap_storage::table::{
@@ -14,74 +31,89 @@ use crate::kv::query::scan::Pair;
 use crate::kv::query::visit::PairRef;
 use crate::kv::store::tree::{Located, PairTree};
 
-/// A run of removed pairs is noted whenever it has grown by this many.
+/// A run of removed pairs is noted as a hint whenever it has grown by this many pairs.
 const REMOVED_RUN_RECORDING_INTERVAL_PAIRS: u32 = 16;
-/// A scan that may not block gives up after this many removed pairs: it must not take long either.
+/// The maximum number of removed pairs that a non-blocking scan skips. Its thread must not be held up for long, so the
+/// scan then fails as if it needed the disk, and the caller repeats it on a thread that may block.
 const NONBLOCKING_SCAN_REMOVED_PAIRS_MAX: u32 = 2_048;
-/// An impatient scan passes this many removed pairs.
+/// The number of removed pairs after which a scan from [`MergedScan::impatient_from`] may stop skipping.
 const IMPATIENT_SCAN_REMOVED_PAIRS_MAX: u32 = 1_024;
 
-/// One key space: its newest layer, and those below.
+/// All layers of one key space: either the pairs, or one of the two indexes of their TTLs.
 #[derive(Clone, Copy)]
 pub(in crate::kv) struct LayeredSpace<'a> {
     pub(in crate::kv) space: KeySpace,
+    /// The records of the newest layer.
     pub(in crate::kv) records: &'a PairTree,
+    /// The tombstones of the newest layer.
     pub(in crate::kv) tombstones: &'a PairTree,
+    /// The older layers.
     pub(in crate::kv) layers: &'a StorageLayers,
 }
 
-/// The pairs of a range, in order. It is at a pair that exists, or at its end.
+/// A cursor over a range of keys in all layers. Between calls it is at a pair that exists, or at its end.
 pub(in crate::kv) struct MergedScan<'a> {
-    /// The layers that have pairs left, by their next keys, and the newer first.
+    /// The cursors of the layers that have pairs left, sorted by their next keys. For equal keys the newer layer comes
+    /// first, so the first cursor is at the current pair.
     #[expect(clippy::vec_box, reason = "they change places at every step, and a cursor is large")]
     sources: Vec<Box<LayerCursor<'a>>>,
-    /// The layers that have tombstones in the range, each with its age, newest first.
+    /// The layers that may have tombstones in the range, each with its age, newest first.
     tombstones: Vec<(usize, LayerTombstoneCursor<'a>)>,
+    /// The inclusive lower bound of the range.
     start: &'a [u8],
+    /// The exclusive upper bound of the range, or `None` if it is unbounded.
     end: Option<&'a [u8]>,
     direction: Direction,
     space: KeySpace,
     layers: &'a StorageLayers,
-    /// The entries below this index are applied in full. Only they make hints.
+    /// The entries below this index are settled. The scan records and follows hints only for their removals.
     settled_below: u64,
-    /// From this key on, the scan may stop at a removed pair.
+    /// The key from which on the scan may stop at a removed pair, or `None` if it must skip all removed pairs.
     impatient_from: Option<&'a [u8]>,
-    /// How many keys were passed as removed.
+    /// The number of keys that were skipped because they are removed.
     removed: u32,
-    /// How many more records were skipped than returned.
+    /// The number of records skipped minus the number returned by `current_pair`. If this is positive, the returned
+    /// pairs are sparse in their blocks.
     skipped: i64,
 }
 
-/// The pairs of one layer.
+/// A cursor over the pairs of one layer.
 struct LayerCursor<'a> {
-    /// 0 for the newest layer.
+    /// The layer's age: 0 for the active tree, 1 for the frozen tree, and 2 or more for tables.
     age: usize,
     pairs: LayerPairSource<'a>,
 }
 
+/// The position of a [`LayerCursor`].
 #[expect(clippy::large_enum_variant, reason = "it is boxed as a whole")]
 enum LayerPairSource<'a> {
+    /// The current pair of a tree, or `None` at the end, and an iterator over the pairs after it.
     Tree(Option<Located<'a>>, Box<dyn Iterator<Item = Located<'a>> + 'a>),
+    /// A table's cursor, and the run of removed pairs that it has just skipped, if any.
     Table(TableCursor, Option<RemovedRun>),
 }
 
 /// Consecutive pairs of a table that are all removed.
 struct RemovedRun {
-    /// The first key, in the scan's direction.
+    /// The run's first key, in the scan's direction.
     from: Bytes,
-    /// Pairs since the last jump.
+    /// The number of pairs stepped over since the run began, or since the last jump over a hint.
     passed: u32,
-    /// The latest of the removals.
+    /// The log index of the latest removal in the run.
     index: u64,
 }
 
+/// Looks up the tombstones of one layer.
 enum LayerTombstoneCursor<'a> {
     Tree(&'a PairTree),
     Table(Box<TableCursor>),
 }
 
 impl<'a> MergedScan<'a> {
-    /// The keys from `start` up to but excluding `end`. The current entry may be a trial, or applied in part.
+    /// Begins a scan of `range`, whose start is inclusive and whose end is exclusive.
+    ///
+    /// This is safe to call while an entry is being applied, or tried out on a clone, because the current entry does
+    /// not count as settled.
     pub(in crate::kv) fn new(
         space: LayeredSpace<'a>,
         range: (&'a [u8], Option<&'a [u8]>),
@@ -90,7 +122,7 @@ impl<'a> MergedScan<'a> {
         Self::without_sources(space, range, direction).begin(space)
     }
 
-    /// As [`new`](Self::new), for a read between two entries.
+    /// Begins a scan like [`new`](Self::new), for a read between two entries. The last applied entry counts as settled.
     pub(in crate::kv) fn of_applied_state(
         space: LayeredSpace<'a>,
         range: (&'a [u8], Option<&'a [u8]>),
@@ -100,7 +132,8 @@ impl<'a> MergedScan<'a> {
         Self { settled_below, ..Self::without_sources(space, range, direction) }.begin(space)
     }
 
-    /// The keys from `start` on. Beyond `impatient_from` it passes few removed pairs, and may then be at one.
+    /// Begins an ascending scan from `start`, for a caller that needs only a lower bound of the keys from
+    /// `impatient_from` on. There the scan skips a limited number of removed pairs, and may then return a removed pair.
     pub(in crate::kv) fn impatient_from(
         space: LayeredSpace<'a>,
         start: &'a [u8],
@@ -110,6 +143,7 @@ impl<'a> MergedScan<'a> {
             .begin(space)
     }
 
+    /// Creates a scan that has no cursors yet.
     fn without_sources(
         LayeredSpace { space, layers, .. }: LayeredSpace<'a>,
         (start, end): (&'a [u8], Option<&'a [u8]>),
@@ -130,6 +164,7 @@ impl<'a> MergedScan<'a> {
         }
     }
 
+    /// Opens the cursors of all layers, and moves to the first pair that exists.
     fn begin(mut self, newest: LayeredSpace<'a>) -> ReadResult<Self> {
         let Self { start, end, direction, space, layers, .. } = self;
         let frozen =
@@ -164,14 +199,14 @@ impl<'a> MergedScan<'a> {
         self.skip_removed().map(|()| self)
     }
 
-    /// A cursor, if the part may have keys in the range.
+    /// Opens a cursor over one part of a table, or returns `None` if that part has no keys in the range.
     fn cursor_if_overlapping(&self, table: &Table, part: TablePart) -> Option<TableCursor> {
         let (first, last) = table.key_range(part)?;
         let overlaps = **last >= *self.start && self.end.is_none_or(|end| **first < *end);
         overlaps.then(|| TableCursor::new(table.clone(), part, self.direction, self.layers.access))
     }
 
-    /// The current key and its version; `None` at the end.
+    /// Returns the current key and its version, or `None` at the end.
     pub(in crate::kv) fn current_key(&mut self) -> ReadResult<Option<(&[u8], u64)>> {
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => None,
@@ -183,7 +218,7 @@ impl<'a> MergedScan<'a> {
         })
     }
 
-    /// The length of the current value, and whether a table has it.
+    /// Returns the length of the current value, and whether the value is in a table.
     pub(in crate::kv) fn locate_current_value(&mut self) -> ReadResult<(usize, bool)> {
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => (0, false),
@@ -192,7 +227,7 @@ impl<'a> MergedScan<'a> {
         })
     }
 
-    /// The current pair, in place; `None` at the end.
+    /// Returns the current pair without copying it, or `None` at the end.
     #[inline]
     pub(in crate::kv) fn current_pair_ref(&mut self) -> ReadResult<Option<PairRef<'_>>> {
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
@@ -207,9 +242,11 @@ impl<'a> MergedScan<'a> {
         })
     }
 
-    /// The current pair; `None` at the end.
+    /// Returns the current pair in a form that outlives the scan, or `None` at the end.
     pub(in crate::kv) fn current_pair(&mut self) -> ReadResult<Option<Pair>> {
+        // Advancing past this pair will count it as skipped. Subtract that, and count the pair as returned.
         self.skipped -= 2;
+
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => None,
             Some(LayerPairSource::Tree(next, _)) => next.map(|(page, pair)| Pair {
@@ -217,7 +254,8 @@ impl<'a> MergedScan<'a> {
                 value: page.value(pair),
                 version: pair.version,
             }),
-            // Where most records are skipped, each pair would keep a block of its own in memory.
+            // A pair that shares its block keeps the whole block in memory. If most records are skipped, a copy is
+            // smaller.
             Some(LayerPairSource::Table(cursor, _)) if self.skipped > 0 => {
                 let TableRecord { key, value, version, .. } = cursor.record()?;
                 Some(Pair { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value), version })
@@ -233,12 +271,13 @@ impl<'a> MergedScan<'a> {
         self.sources.is_empty()
     }
 
-    /// Moves to the next pair.
+    /// Moves to the next pair that exists.
     pub(in crate::kv) fn advance(&mut self) -> ReadResult<()> {
         self.skip_current_key(None)?;
         self.skip_removed()
     }
 
+    /// Advances until the current key exists, or the range ends.
     fn skip_removed(&mut self) -> ReadResult<()> {
         while let Some((first, key)) = self.sources.first().and_then(|first| Some((first, first.key()?))) {
             let is_beyond = match self.direction {
@@ -270,25 +309,31 @@ impl<'a> MergedScan<'a> {
         Ok(())
     }
 
-    /// Moves every layer that has the current key beyond it. `removal` is the index of the entry that has removed the key.
+    /// Moves every layer that is at the current key past it. `removal` is the index of the entry that removed the key,
+    /// or `None` if the key exists or its removal is not settled.
     fn skip_current_key(&mut self, removal: Option<u64>) -> ReadResult<()> {
+        // Skip the key's older values first, while the first cursor still identifies the key.
         while matches!(&self.sources[..], [first, second, ..] if first.key() == second.key()) {
             self.advance_layer(1, removal)?;
         }
         self.advance_layer(0, removal)
     }
 
+    /// Advances the cursor `sources[at]`, and restores the order of `sources`. `removal` is as for `skip_current_key`.
     fn advance_layer(&mut self, at: usize, removal: Option<u64>) -> ReadResult<()> {
         self.skipped += 1;
         let Some((source, later)) = self.sources.get_mut(at..).and_then(<[_]>::split_first_mut) else {
             return Ok(());
         };
+
         match (&mut source.pairs, removal) {
             (LayerPairSource::Tree(next, rest), _) => *next = rest.next(),
+            // The pair may not be part of a hint, so it ends the run.
             (LayerPairSource::Table(cursor, run), None) => {
                 *run = None;
                 cursor.step()?;
             }
+            // The pair begins or extends a run of removed pairs.
             (LayerPairSource::Table(cursor, run), Some(index)) => {
                 let from = || Bytes::copy_from_slice(cursor.key().unwrap_or_default());
                 let run = run.get_or_insert_with(|| RemovedRun { from: from(), passed: 0, index });
@@ -296,6 +341,8 @@ impl<'a> MergedScan<'a> {
                 run.skip_removed_pair(cursor, (self.space, self.direction), self.settled_below)?;
             }
         }
+
+        // Drop the cursor if it is exhausted. Otherwise move it behind the cursors that now come before it.
         if source.key().is_none() {
             self.sources.remove(at);
         } else {
@@ -308,7 +355,7 @@ impl<'a> MergedScan<'a> {
 }
 
 impl RemovedRun {
-    /// Moves `cursor` beyond its removed pair, or beyond a hint around it.
+    /// Moves `cursor` past its current pair, which is removed. If a hint covers that pair, jumps past the whole hint.
     fn skip_removed_pair(
         &mut self,
         cursor: &mut TableCursor,
@@ -342,6 +389,7 @@ impl RemovedRun {
         seek_past(cursor, &far)
     }
 
+    /// Returns a hint for this run, from its first key through `key`.
     fn hint_through(&self, key: Bytes, direction: Direction) -> ScanSkipHint {
         let from = self.from.clone();
         let (first, last) = if direction == Direction::Ascending { (from, key) } else { (key, from) };
@@ -349,12 +397,14 @@ impl RemovedRun {
     }
 }
 
+/// Moves `cursor` to the first key beyond `key`, in the cursor's direction.
 fn seek_past(cursor: &mut TableCursor, key: &[u8]) -> ReadResult<()> {
     cursor.seek(key)?;
     if cursor.key() == Some(key) { cursor.step() } else { Ok(()) }
 }
 
 impl LayerCursor<'_> {
+    /// Returns the cursor's current key, or `None` if it is exhausted.
     #[inline]
     fn key(&self) -> Option<&[u8]> {
         match &self.pairs {
@@ -363,6 +413,7 @@ impl LayerCursor<'_> {
         }
     }
 
+    /// Orders two cursors by their current keys in the scan's direction, and the newer layer first for equal keys.
     fn merge_order(&self, other: &Self, direction: Direction) -> std::cmp::Ordering {
         let key = self.key().unwrap_or_default();
         let other_key = other.key().unwrap_or_default();
@@ -371,7 +422,8 @@ impl LayerCursor<'_> {
 }
 
 impl LayerTombstoneCursor<'_> {
-    /// The index at which this layer has removed `key`. Keys are asked for in the scan's order.
+    /// Returns the log index at which this layer removed `key`, or `None` if it has no tombstone for the key. Keys must
+    /// be asked for in the scan's order.
     fn tombstone_index_of(&mut self, key: &[u8]) -> ReadResult<Option<u64>> {
         match self {
             Self::Tree(tree) => Ok(tree.get(key).map(|(_, tombstone)| tombstone.version)),

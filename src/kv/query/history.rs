@@ -1,16 +1,25 @@
-//! The map's recent changes, which serve watches. The history is not replicated state: each member holds the changes that it
-//! applied itself, up to a memory limit.
+//! The map's recent changes, from which watches are served.
 //!
-//! Changes are appended to blocks, so that a write needs no allocation of its own here. An evicted block is used again.
+//! A *watch* asks what has changed in a range of keys since some log index. The map itself holds only current values,
+//! so the node records each change in a [`ChangeHistory`] as it applies entries. The history is not replicated state:
+//! each member holds the changes that it applied itself, and evicts the oldest at a memory limit.
+//!
+//! Changes are appended to blocks, so that recording one needs no allocation. Blocks are evicted whole, and their
+//! memory is reused. A change is encoded as follows, with little-endian numbers:
+//!
+//! ```text
+//! log index (8) | kind of effect (1) | key length (4) | value length (4) | key | value
+//! ```
 
 use std::collections::VecDeque;
 use std::iter;
 
 use bytes::{Buf, BufMut};
 
-/// The block size; a longer change gets its own block. A reader scans one block to find its starting index.
+/// The size of a block in bytes. A longer change gets a block of its own. A reader scans up to one block to find its
+/// starting index.
 const HISTORY_BLOCK_BYTES: usize = 16 << 10;
-/// Index (8), kind (1), bytes of the key (4) and of the value (4).
+/// The length in bytes of the fields before a change's key.
 const HISTORY_RECORD_HEADER_BYTES: usize = 17;
 
 /// What an entry has done to a key.
@@ -32,56 +41,65 @@ impl<F: FnMut(&[u8], KeyEffect<'_>)> KeyChangeObserver for F {}
 /// A bounded buffer of the map's most recent changes.
 #[derive(Debug)]
 pub struct ChangeHistory {
+    /// The encoded changes, oldest first.
     blocks: VecDeque<ChangeHistoryBlock>,
     /// The history holds every change after this index.
     since: u64,
+    /// The total capacity of the blocks in bytes.
     bytes: usize,
     /// Above this size the oldest changes are evicted.
     bytes_max: usize,
 }
 
+/// Consecutive changes in one allocation, which never grows.
 #[derive(Debug)]
 struct ChangeHistoryBlock {
-    /// The index of its last change.
+    /// The log index of the block's last change.
     last: u64,
+    /// The encoded changes.
     records: Vec<u8>,
 }
 
 impl ChangeHistory {
-    /// An empty history at the start of the log that uses at most `bytes_max` of memory.
+    /// Creates an empty history at the start of the log, which uses at most `bytes_max` of memory.
     pub fn new(bytes_max: usize) -> Self {
         Self { blocks: VecDeque::new(), since: 0, bytes: 0, bytes_max }
     }
 
-    /// Resets the history after the map was loaded from a snapshot at `index`: earlier changes are unknown.
+    /// Forgets all changes up to and including `index`, for example after the map was loaded from a snapshot at that
+    /// index.
     pub fn reset_at(&mut self, index: u64) {
         *self = Self { since: index, ..Self::new(self.bytes_max) };
     }
 
-    /// Sets the memory limit, effective from the next change.
+    /// Sets the memory limit in bytes. It takes effect when the next block is added.
     pub fn set_bytes_max(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
     }
 
-    /// The history holds every change after this index.
+    /// Returns the index after which the history holds every change.
     pub fn complete_after(&self) -> u64 {
         self.since
     }
 
-    /// Records what the entry at `index` did to `key`. Indexes never decrease.
+    /// Records what the entry at `index` did to `key`. The index must not be lower than in any earlier call.
     pub fn record_change(&mut self, index: u64, key: &[u8], effect: KeyEffect<'_>) {
         let (kind, value) = match effect {
             KeyEffect::Stored(value) => (0, value),
             KeyEffect::Removed => (1, &[][..]),
             KeyEffect::Expired => (2, &[][..]),
         };
+
+        // A change that can never fit leaves a gap, so the history is complete only after it.
         let length = HISTORY_RECORD_HEADER_BYTES + key.len() + value.len();
         if length > self.bytes_max {
             return self.reset_at(index);
         }
+
         if self.blocks.back().is_none_or(|block| block.records.len() + length > block.records.capacity()) {
             self.add_block(HISTORY_BLOCK_BYTES.min(self.bytes_max / 4).max(length));
         }
+
         let Some(ChangeHistoryBlock { last, records }) = self.blocks.back_mut() else { return };
         *last = index;
         records.put_u64_le(index);
@@ -93,6 +111,7 @@ impl ChangeHistory {
         records.put_slice(value);
     }
 
+    /// Appends an empty block of `capacity` bytes, evicting as many old blocks as the memory limit requires.
     fn add_block(&mut self, capacity: usize) {
         let mut spare = None;
         while self.bytes + capacity > self.bytes_max
@@ -102,13 +121,15 @@ impl ChangeHistory {
             self.since = oldest.last;
             spare = Some(oldest.records).filter(|records| records.capacity() == capacity);
         }
+
+        // Reuse the last evicted block if it has the right size.
         let mut records = spare.unwrap_or_else(|| Vec::with_capacity(capacity));
         records.clear();
         self.bytes += records.capacity();
         self.blocks.push_back(ChangeHistoryBlock { last: self.since, records });
     }
 
-    /// The retained changes after `index`, in order, each with its log index.
+    /// Returns the retained changes after `index`, in order, each as its log index, key and effect.
     pub(crate) fn changes_after(&self, index: u64) -> impl Iterator<Item = (u64, &[u8], KeyEffect<'_>)> {
         let first = self.blocks.partition_point(|block| block.last <= index);
         self.blocks
@@ -119,6 +140,7 @@ impl ChangeHistory {
 }
 
 impl ChangeHistoryBlock {
+    /// Decodes the block's changes, each as its log index, key and effect.
     fn changes(&self) -> impl Iterator<Item = (u64, &[u8], KeyEffect<'_>)> {
         let mut rest = &self.records[..];
         iter::from_fn(move || {
@@ -128,6 +150,7 @@ impl ChangeHistoryBlock {
             let (key, body) = body.split_at_checked(head.get_u32_le() as usize)?;
             let (value, body) = body.split_at_checked(head.get_u32_le() as usize)?;
             rest = body;
+
             let effect = match kind {
                 0 => KeyEffect::Stored(value),
                 1 => KeyEffect::Removed,

@@ -1,4 +1,9 @@
-//! Reads of the map: scans, conditional reads, read snapshots, and the change history that serves watches.
+//! Reads of the map. A read runs against one applied state, and writes nothing to the log.
+//!
+//! - `scan` returns a range of keys page by page, and `visit` lends the same pairs to a closure without copying them.
+//! - `select` reads several keys or a page, provided that some conditions hold.
+//! - `read_snapshot` keeps past states, so that a client can make many reads of the same state.
+//! - `history` keeps the most recent changes, from which `watch` tells a client what has changed in a range.
 
 pub(super) mod history;
 pub(super) mod read_snapshot;

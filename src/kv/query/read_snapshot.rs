@@ -1,7 +1,18 @@
-//! Read snapshots: past states of the map that one member holds for its clients. They are not replicated state.
+//! Read snapshots: past states of the map that one member holds, so that a client can make many reads of one state.
 //!
-//! A read snapshot shares its pages with the map, so it takes memory only as writes replace them. It also holds the map's
-//! layers, and so keeps a tree in memory after that is written to a table.
+//! Unlike a Raft snapshot, a read snapshot is not a file and is not replicated. A client opens it, reads from it by its
+//! [`ReadSnapshotId`], and closes it, all on the same member, which keeps it in [`ReadSnapshots`].
+//!
+//! # Memory
+//!
+//! A read snapshot is a copy-on-write clone of the map, so opening one is cheap. As the map moves on, the clone keeps
+//! two kinds of memory alive:
+//!
+//! - the pages of the map's tree that writes have replaced, and
+//! - in a map with LSM tables, whole trees (memtables) that have since been flushed to a table.
+//!
+//! A client may vanish without closing its read snapshots. The member therefore limits their number, their lifetime and
+//! their memory, and releases the oldest first. A later read then gets [`ReadSnapshotResponse::Gone`].
 
 use std::ops::RangeInclusive;
 use std::sync::Arc;
@@ -20,19 +31,20 @@ use crate::kv::machine::StateMachine;
 use crate::kv::query::select::KEYS_PER_READ_MAX;
 use crate::kv::store::pairs::{PairStore, Versioned};
 
-/// The most pairs that one request counts.
+/// The maximum number of pairs that one request counts. A longer range takes several requests.
 const PAIRS_COUNTED_PER_REQUEST_MAX: u32 = 5 * SCAN_PAGE_PAIRS_MAX;
 
-/// Names a read snapshot. A retried [`ReadSnapshotRequest::Open`] may find a later state, and never replaces the earlier one.
+/// Identifies a read snapshot. A retried [`ReadSnapshotRequest::Open`] may find a later state, and then opens a second
+/// read snapshot beside the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ReadSnapshotId {
-    /// The log index of its state.
+    /// The log index of the state that is held.
     pub index: Index,
-    /// A random number from its client, so that no client closes another's snapshot of the same state.
+    /// A random number chosen by the client, so that no client closes another's snapshot of the same state.
     pub token: u64,
 }
 
-/// A request about a read snapshot. Each may be repeated.
+/// A request about a read snapshot. Every request is safe to retry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ReadSnapshotRequest {
     /// Holds the applied state, whose index is in the response.
@@ -66,37 +78,37 @@ pub enum ReadSnapshotSelection {
 pub enum ReadSnapshotResponse {
     /// The state is held.
     Opened,
-    /// The member holds as many read snapshots as it may.
+    /// Nothing was opened, because the member already holds the maximum number of read snapshots.
     TooMany,
-    /// The member does not hold the read snapshot, or no longer.
+    /// The member does not hold the read snapshot. This is also the response to closing it.
     Gone,
-    /// The values of the keys, in request order.
+    /// The values of the keys in request order, with `None` for an absent key.
     Values(
         #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")]
         Vec<Option<Versioned>>,
     ),
     /// The values have more bytes than one response holds.
     TooLong,
-    /// The pairs.
+    /// The requested page.
     Page(Page),
-    /// A part of a count.
+    /// The number of pairs in the range, or in its next part.
     Counted {
-        /// The pairs that this request counted.
+        /// The number of pairs that this request counted.
         pairs: u64,
-        /// The last key that was counted, if the range has more.
+        /// The key after which the count continues, or `None` if the range has no more pairs.
         #[serde(with = "optional_octets")]
         last: Option<Bytes>,
     },
 }
 
-/// The bounds of one member's read snapshots.
+/// The limits on one member's read snapshots.
 #[derive(Clone, Copy, Debug)]
 pub struct ReadSnapshotLimits {
-    /// How many are held at once. Further ones are refused.
+    /// The maximum number of read snapshots that are held at once. Further ones are refused.
     pub count: usize,
-    /// How long each is held.
+    /// The time after which a read snapshot is released.
     pub lifetime: Duration,
-    /// The memory that all of them keep alive. Beyond it the oldest expire.
+    /// The maximum memory in bytes that all read snapshots keep alive. Beyond it, the oldest are released.
     pub bytes: usize,
 }
 
@@ -107,31 +119,34 @@ impl Default for ReadSnapshotLimits {
 }
 
 impl ReadSnapshotLimits {
-    /// These limits, where the only client is in the same process, and decides how long it holds a snapshot.
+    /// Returns these limits without those on lifetime and memory. This suits a map whose only client is in the same
+    /// process, and decides for itself how long it holds a read snapshot.
     #[must_use]
     pub fn without_expiry(self) -> Self {
         Self { lifetime: Duration::MAX, bytes: usize::MAX, ..self }
     }
 }
 
-/// One member's read snapshots, oldest state first.
+/// The read snapshots that one member holds, and the accounting of their memory.
 #[derive(Debug)]
 pub struct ReadSnapshots {
     limits: ReadSnapshotLimits,
     held: ReadSnapshotStates,
+    /// A counter that rises whenever `held` changes.
     revision: u64,
     /// The bytes of each tree that was written to a table, and the indexes of the states that hold it.
     written_trees: Vec<(RangeInclusive<u64>, u64)>,
-    /// How many of those bytes do not count against the limit.
+    /// The bytes of flushed trees that do not count against the memory limit.
     written_bytes_max: u64,
 }
 
-/// The states of a member's read snapshots, each with its expiry time by the member's clock. A clone is one pointer.
+/// The states of a member's read snapshots, oldest first, each with its expiry time by the member's clock. Cloning
+/// copies one pointer, so the states can be handed to readers on other threads.
 #[derive(Clone, Debug, Default)]
 pub struct ReadSnapshotStates(OrdMap<ReadSnapshotId, (Arc<PairStore>, Duration)>);
 
 impl ReadSnapshotStates {
-    /// Reads from a state, if it is held.
+    /// Reads from the state `id`. Returns `None` if that state is not held.
     ///
     /// # Errors
     /// A table cannot be read.
@@ -143,12 +158,13 @@ impl ReadSnapshotStates {
         self.0.get(&id).map(|(pairs, _)| pairs.serve_read_snapshot_query(read)).transpose()
     }
 
-    /// The state of `id`, if it is held.
+    /// Returns the state `id` for a scan that borrows its pairs, or `None` if that state is not held.
     pub(crate) fn state_to_visit(&self, id: ReadSnapshotId) -> Option<super::visit::VisitedState<'_>> {
         self.0.get(&id).map(|(pairs, _)| super::visit::VisitedState(pairs))
     }
 
-    /// Only the state of `id`, for a thread that may wait for the disk.
+    /// Returns a set with only the state `id`, whose reads wait for the disk. The set is empty if `id` is `None` or is
+    /// not held.
     #[must_use]
     pub fn blocking_clone_of(&self, id: Option<ReadSnapshotId>) -> Self {
         let held = id.and_then(|id| self.0.get_key_value(&id));
@@ -159,6 +175,7 @@ impl ReadSnapshotStates {
         )
     }
 
+    /// Returns whether any held state has its log index in `indexes`.
     fn has_state_in_range(&self, indexes: &RangeInclusive<u64>) -> bool {
         let first = self.0.get_next(&ReadSnapshotId { index: Index(*indexes.start()), token: 0 });
         first.is_some_and(|(id, _)| indexes.contains(&id.index.0))
@@ -166,7 +183,7 @@ impl ReadSnapshotStates {
 }
 
 impl ReadSnapshotRequest {
-    /// The read snapshot that it needs.
+    /// Returns the read snapshot that the request refers to, or `None` if it opens one.
     pub fn id(&self) -> Option<ReadSnapshotId> {
         match self {
             Self::Open { .. } => None,
@@ -174,7 +191,7 @@ impl ReadSnapshotRequest {
         }
     }
 
-    /// The keys that it lists, and the range that it scans.
+    /// Returns the keys that the request lists, and its scan if it has one.
     pub fn keys_and_scan(&self) -> (&[SelectedKey], Option<&Scan>) {
         match self {
             Self::Open { .. } | Self::Close(_) => (&[], None),
@@ -188,13 +205,13 @@ impl ReadSnapshotRequest {
         }
     }
 
-    /// The length of the longest key in the request.
+    /// Returns the length in bytes of the longest key in the request.
     pub fn longest_key(&self) -> usize {
         let (keys, scan) = self.keys_and_scan();
         keys.iter().map(|key| key.0.len()).chain(scan.map(Scan::longest_key)).max().unwrap_or_default()
     }
 
-    /// The approximate memory use in bytes.
+    /// Returns the approximate memory use in bytes.
     pub fn memory_bytes(&self) -> usize {
         let (keys, scan) = self.keys_and_scan();
         keys.iter()
@@ -205,7 +222,7 @@ impl ReadSnapshotRequest {
 }
 
 impl ReadSnapshots {
-    /// Holds none yet.
+    /// Creates an empty set of read snapshots.
     pub fn new(limits: ReadSnapshotLimits) -> Self {
         Self {
             limits,
@@ -216,26 +233,29 @@ impl ReadSnapshots {
         }
     }
 
-    /// The states that are held now.
+    /// Returns a cheap clone of the states that are currently held.
     pub fn clone_held_states(&self) -> ReadSnapshotStates {
         self.held.clone()
     }
 
-    /// A number that changes whenever a read snapshot is opened or released.
+    /// Returns a number that changes whenever a read snapshot is opened or released. It tells the caller when a clone
+    /// of the held states is out of date.
     pub fn open_and_release_counter(&self) -> u64 {
         self.revision
     }
 
-    /// How many are held.
+    /// Returns the number of read snapshots that are held.
     pub fn count(&self) -> usize {
         self.held.0.len()
     }
 
-    /// An upper bound of the memory that they keep alive beside `map`, in bytes.
+    /// Returns an upper bound of the memory in bytes that the read snapshots keep alive in addition to `map`.
     pub fn retained_bytes_bound(&self, map: &StateMachine) -> u64 {
         self.retained_overwritten_bytes(map) + self.retained_flushed_tree_bytes()
     }
 
+    /// Returns an upper bound of the replaced pages that are kept alive, in bytes. The map has a running total of such
+    /// pages, so this is the growth of that total since the oldest read snapshot was opened.
     fn retained_overwritten_bytes(&self, map: &StateMachine) -> u64 {
         let oldest = self.held.0.get_min();
         oldest.map_or(0, |(_, (pairs, _))| {
@@ -243,19 +263,22 @@ impl ReadSnapshots {
         })
     }
 
+    /// Returns the bytes of the flushed trees that some read snapshot still holds.
     fn retained_flushed_tree_bytes(&self) -> u64 {
         let held = self.written_trees.iter().filter(|(indexes, _)| self.held.has_state_in_range(indexes));
         held.map(|(_, bytes)| bytes).sum()
     }
 
-    /// A table has replaced `frozen` in `map`. From now on read snapshots may keep `bytes_max` of such trees beyond their limit.
+    /// Records that a table has replaced the tree `frozen` in `map`. From now on, read snapshots may keep `bytes_max`
+    /// of flushed trees in addition to their memory limit.
     pub fn on_frozen_tree_written(&mut self, frozen: &FrozenTree, map: &StateMachine, bytes_max: u64) {
         self.written_trees.push((frozen.name().after..=map.applied_index().0, frozen.memory_bytes()));
         self.written_trees.retain(|(indexes, _)| self.held.has_state_in_range(indexes));
         self.written_bytes_max = bytes_max;
     }
 
-    /// Releases the oldest, unless their client decides how long they are held. Returns whether it has released one.
+    /// Releases the oldest read snapshot, and returns whether it did. Read snapshots with an unlimited lifetime are
+    /// left for their client to close.
     pub fn release_oldest(&mut self) -> bool {
         let oldest = if self.limits.lifetime != Duration::MAX {
             self.held.0.get_min().map(|(id, _)| *id)
@@ -265,7 +288,8 @@ impl ReadSnapshots {
         oldest.inspect(|oldest| self.release(*oldest)).is_some()
     }
 
-    /// Serves a request at the member whose applied state is `map`. Also returns the index of the state that it is about.
+    /// Serves a request against `map`, the member's applied state. Returns the log index of the state that the response
+    /// is about, and the response.
     ///
     /// # Errors
     /// A table cannot be read.
@@ -302,7 +326,7 @@ impl ReadSnapshots {
         })
     }
 
-    /// Releases those whose lifetime is over.
+    /// Releases the read snapshots whose lifetime has ended by `now`.
     pub fn release_expired(&mut self, now: Duration) {
         let expired = self.held.0.iter().filter(|(_, (_, until))| *until <= now).map(|(id, _)| *id);
         for id in expired.collect::<Vec<_>>() {
@@ -314,7 +338,7 @@ impl ReadSnapshots {
         self.revision += u64::from(self.held.0.remove(&id).is_some());
     }
 
-    /// Releases the oldest while the writes to `map` have left them more memory than they may keep.
+    /// Releases the oldest read snapshots until the rest keep no more memory alive than the limit allows.
     pub fn enforce_memory_limit(&mut self, map: &mut StateMachine) {
         while self.retained_overwritten_bytes(map)
             + self.retained_flushed_tree_bytes().saturating_sub(self.written_bytes_max)
@@ -329,7 +353,8 @@ impl ReadSnapshots {
             .set_newest_snapshot_tree(self.held.0.get_max().map(|(_, (pairs, _))| &pairs.tree));
     }
 
-    /// Releases all, because the map is replaced: each would keep the whole old map alive.
+    /// Releases all read snapshots. Call this when the map is replaced, because each would keep the whole old map
+    /// alive.
     pub fn clear(&mut self) {
         self.held = ReadSnapshotStates::default();
         self.revision += 1;
@@ -338,7 +363,7 @@ impl ReadSnapshots {
 }
 
 impl StateMachine {
-    /// Reads from this state, as from a read snapshot of it.
+    /// Serves a read of the kind that read snapshots offer, but from the map's current state.
     ///
     /// # Errors
     /// A table cannot be read.

@@ -1,4 +1,12 @@
-//! Paginated scans in key order. Each page comes from one state of the map; the next page may see a later state.
+//! Paginated scans of a range of keys.
+//!
+//! A [`Scan`] names a range of [`Keys`], and the map answers with one [`Page`] of pairs, limited in number and in
+//! bytes. If the page says that there is more, the client sends [`Scan::next`], which continues after the page's last
+//! key. The server keeps no state between pages. Each page comes from one state of the map, but the next page may see a
+//! later state.
+//!
+//! Every kind of scan has two paths. A map that fits in memory iterates over its tree. A larger map has LSM *layers*,
+//! and merges them with a [`MergedScan`]. Both paths must return the same pages.
 
 use std::borrow::Cow;
 use std::ops::{Bound, RangeBounds};
@@ -19,10 +27,11 @@ pub const SCAN_PAGE_PAIRS_MAX: u32 = 10_000;
 /// The maximum size of a page's keys and values: 1 MiB. The first pair is always included, whatever its size.
 pub const SCAN_PAGE_BYTES_MAX: u64 = 1024 * 1024;
 
-/// The most pairs for which a page has room from the start: the limit of a scan says little about its range.
+/// The maximum number of pairs that a new page preallocates. A scan's limit is a poor guide, because its range may hold
+/// far fewer pairs.
 const PREALLOCATED_PAGE_PAIRS_MAX: usize = 16;
 
-/// Which keys to read.
+/// A request for one page of a range of keys.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scan {
     /// The key range.
@@ -35,20 +44,22 @@ pub struct Scan {
 }
 
 impl Scan {
-    /// A scan of all keys that start with `prefix`, with the largest page size.
+    /// Creates a scan of all keys that start with `prefix`, with the largest page size.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         Self { keys: Keys::prefix(prefix), after: None, limit: SCAN_PAGE_PAIRS_MAX }
     }
 
-    /// The length of the longest key in the request.
+    /// Returns the length in bytes of the longest key in the request.
     pub fn longest_key(&self) -> usize {
         self.keys.longest_bound_length().max(self.after.as_ref().map_or(0, Bytes::len))
     }
 
-    /// The first key of what is left of the range, and the first key after that.
+    /// Returns the inclusive start and the exclusive end of the part of the range that earlier pages have not covered.
+    /// An end of `None` is unbounded.
     pub(super) fn remaining_bounds(&self, direction: Direction) -> (Cow<'_, [u8]>, Option<Bytes>) {
         match direction {
             Direction::Ascending => self.keys.bounds_after(self.after.as_deref()),
+            // Going down, `after` is a second upper bound, and the lower of the two applies.
             Direction::Descending => (
                 self.keys.start_key().into(),
                 self.keys.end_key().into_iter().chain(self.after.clone()).min(),
@@ -56,7 +67,7 @@ impl Scan {
         }
     }
 
-    /// The scan for the page after `page`, which this scan returned; `None` if that was the last page.
+    /// Returns the scan for the page after `page`, which this scan returned, or `None` if that was the last page.
     #[must_use]
     pub fn next(self, page: &Page) -> Option<Self> {
         if !page.more {
@@ -74,10 +85,10 @@ pub enum Keys {
     Prefix(#[serde(with = "octets")] Bytes),
     /// Keys from `start` up to but excluding `end`. Empty if `end` is not after `start`.
     Range {
-        /// The inclusive lower bound; empty: unbounded.
+        /// The inclusive lower bound. An empty key leaves the range unbounded.
         #[serde(with = "octets")]
         start: Bytes,
-        /// The exclusive upper bound; `None`: unbounded.
+        /// The exclusive upper bound, or `None` if the range is unbounded.
         #[serde(with = "optional_octets")]
         end: Option<Bytes>,
     },
@@ -89,17 +100,17 @@ pub struct Pair {
     /// The key.
     #[serde(with = "octets")]
     pub key: Bytes,
-    /// Its value.
+    /// The key's value.
     #[serde(with = "octets")]
     pub value: Bytes,
-    /// Log index of its last change.
+    /// The log index of the key's last change.
     pub version: u64,
 }
 
-/// One page of a scan's results, in ascending key order.
+/// One page of a scan's results, in the scan's key order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Page {
-    /// At most [`SCAN_PAGE_PAIRS_MAX`] and about [`SCAN_PAGE_BYTES_MAX`].
+    /// The pairs: at most [`SCAN_PAGE_PAIRS_MAX`] of them, with about [`SCAN_PAGE_BYTES_MAX`] bytes at most.
     #[serde(deserialize_with = "codec::deserialize_at_most::<{ SCAN_PAGE_PAIRS_MAX as usize }, _, _>")]
     pub pairs: Vec<Pair>,
     /// Whether the range has more keys after this page.
@@ -107,20 +118,22 @@ pub struct Page {
 }
 
 impl Keys {
-    /// All keys that begin with `prefix`.
+    /// Returns the range of all keys that begin with `prefix`.
     pub fn prefix(prefix: impl AsRef<[u8]>) -> Self {
         Self::Prefix(Bytes::copy_from_slice(prefix.as_ref()))
     }
 
-    /// All keys.
+    /// Returns the range of all keys.
     pub fn all() -> Self {
         Self::prefix("")
     }
 
-    /// The keys within `bounds`, such as `"a".."c"` or `"m"..`.
+    /// Returns the range of the keys within `bounds`, such as `"a".."c"` or `"m"..`.
     pub fn range<K: AsRef<[u8]>>(bounds: impl RangeBounds<K>) -> Self {
+        // The next possible key after any key is that key followed by a zero byte.
         let same = |key: &K| key.as_ref().to_vec().into();
         let next = |key: &K| [key.as_ref(), &[0]].concat().into();
+
         let start = match bounds.start_bound() {
             Bound::Included(key) => same(key),
             Bound::Excluded(key) => next(key),
@@ -131,15 +144,16 @@ impl Keys {
             Bound::Excluded(key) => Some(same(key)),
             Bound::Unbounded => None,
         };
+
         Self::Range { start, end }
     }
 
-    /// Whether `key` is in the range.
+    /// Returns whether `key` is in the range.
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
         key.as_ref() >= self.start_key() && self.is_before_end(key.as_ref())
     }
 
-    /// A prefix common to all keys in the range.
+    /// Returns a prefix that all keys in the range share.
     pub(crate) fn common_prefix(&self) -> &[u8] {
         match self {
             Self::Prefix(prefix) => prefix,
@@ -150,7 +164,7 @@ impl Keys {
         }
     }
 
-    /// The total length of the bounds.
+    /// Returns the total length of the bounds in bytes.
     pub(crate) fn bounds_length(&self) -> usize {
         match self {
             Self::Prefix(prefix) => prefix.len(),
@@ -158,7 +172,7 @@ impl Keys {
         }
     }
 
-    /// The length of the longer bound.
+    /// Returns the length of the longer bound in bytes.
     pub(in crate::kv) fn longest_bound_length(&self) -> usize {
         match self {
             Self::Prefix(prefix) => prefix.len(),
@@ -166,6 +180,7 @@ impl Keys {
         }
     }
 
+    /// Returns the inclusive lower bound.
     pub(crate) fn start_key(&self) -> &[u8] {
         match self {
             Self::Prefix(prefix) => prefix,
@@ -173,7 +188,7 @@ impl Keys {
         }
     }
 
-    /// The first key after the range; `None` if there is none.
+    /// Returns the exclusive upper bound, or `None` if the range is unbounded.
     pub(crate) fn end_key(&self) -> Option<Bytes> {
         match self {
             Self::Prefix(prefix) => first_key_after_prefix(prefix),
@@ -181,13 +196,13 @@ impl Keys {
         }
     }
 
-    /// The first key that is in the range and above `after`, and the first key after the range.
+    /// Returns the inclusive start and the exclusive end of the part of the range that is above `after`.
     fn bounds_after(&self, after: Option<&[u8]>) -> (Cow<'_, [u8]>, Option<Bytes>) {
         let next = after.filter(|after| *after >= self.start_key()).map(|after| [after, &[0]].concat());
         (next.map_or(self.start_key().into(), Cow::Owned), self.end_key())
     }
 
-    /// Whether `key`, which must not be before [`Keys::start_key`], is in the range.
+    /// Returns whether `key`, which must not be before [`Keys::start_key`], is in the range.
     pub(in crate::kv) fn is_before_end(&self, key: &[u8]) -> bool {
         match self {
             Self::Prefix(prefix) => key.starts_with(prefix),
@@ -197,7 +212,7 @@ impl Keys {
 }
 
 impl PairStore {
-    /// The pairs of the tree that are in the range and above `after`.
+    /// Returns the pairs of the in-memory tree that are in the range and above `after`, in ascending order.
     fn ascending<'a>(&'a self, keys: &'a Keys, after: Option<&'a [u8]>) -> impl Iterator<Item = Located<'a>> {
         let pairs = self.tree.ascending(after.map_or(keys.start_key(), |after| after.max(keys.start_key())));
         pairs
@@ -205,7 +220,8 @@ impl PairStore {
             .take_while(|(_, pair)| keys.is_before_end(pair.key))
     }
 
-    /// Passes to `visit` each key in the range and above `after`, in ascending order and with its version, until it returns `false`.
+    /// Calls `visit` with each key that is in the range and above `after`, and with its version, in ascending order.
+    /// Stops when `visit` returns `false`.
     pub(in crate::kv) fn for_each_key(
         &self,
         keys: &Keys,
@@ -216,6 +232,7 @@ impl PairStore {
             self.ascending(keys, after).all(|(_, pair)| visit(pair.key, pair.version));
             return Ok(());
         };
+
         let (start, end) = keys.bounds_after(after);
         let mut pairs = MergedScan::new(pairs, (&start, end.as_deref()), Direction::Ascending)?;
         while pairs.current_key()?.is_some_and(|(key, version)| visit(key, version)) {
@@ -224,11 +241,13 @@ impl PairStore {
         Ok(())
     }
 
+    /// Returns the next page of `scan`, in ascending key order.
     pub(in crate::kv) fn scan(&self, scan: &Scan) -> ReadResult<Page> {
         let after = scan.after.as_deref();
         let Some(pairs) = self.layered_pairs() else {
             return Ok(fill_page(self.ascending(&scan.keys, after), scan.limit));
         };
+
         let (start, end) = scan.keys.bounds_after(after);
         fill_page_from_layers(
             MergedScan::of_applied_state(pairs, (&start, end.as_deref()), Direction::Ascending)?,
@@ -236,9 +255,11 @@ impl PairStore {
         )
     }
 
-    /// A page whose values are left empty.
+    /// Returns the next page of `scan` with all values left empty.
     pub(in crate::kv) fn scan_keys(&self, scan: &Scan) -> ReadResult<Page> {
         let limit = scan.limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize;
+
+        // Collect all keys in one buffer, so that the page needs one allocation for them.
         let mut key_bytes = Vec::new();
         let mut ends_and_versions = Vec::new();
         let mut more = false;
@@ -261,17 +282,19 @@ impl PairStore {
         Ok(Page { pairs: ends_and_versions.into_iter().map(pair).collect(), more })
     }
 
-    /// A page in descending key order, of the keys below `scan.after`.
+    /// Returns the next page of `scan` in descending key order, which holds keys below `scan.after`.
     pub(in crate::kv) fn scan_back(&self, scan: &Scan) -> ReadResult<Page> {
         let (start, end) = scan.remaining_bounds(Direction::Descending);
         let start = &*start;
         let end = end.as_deref();
+
         let Some(pairs) = self.layered_pairs() else {
             return Ok(fill_page(
                 self.tree.descending(end).take_while(|(_, pair)| pair.key >= start),
                 scan.limit,
             ));
         };
+
         fill_page_from_layers(
             MergedScan::of_applied_state(pairs, (start, end), Direction::Descending)?,
             scan.limit,
@@ -279,11 +302,12 @@ impl PairStore {
     }
 }
 
-/// The page that [`fill_page`] gives for the same pairs.
+/// Fills a page from a scan over LSM layers, with the same limits as [`fill_page`].
 fn fill_page_from_layers(mut pairs: MergedScan<'_>, limit: u32) -> ReadResult<Page> {
     let limit = limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize;
     let mut bytes = 0;
     let mut page = Vec::with_capacity(limit.min(PREALLOCATED_PAGE_PAIRS_MAX));
+
     while page.len() < limit
         && let Some(pair) = pairs.current_pair()?
     {
@@ -291,13 +315,18 @@ fn fill_page_from_layers(mut pairs: MergedScan<'_>, limit: u32) -> ReadResult<Pa
         if bytes > SCAN_PAGE_BYTES_MAX && !page.is_empty() {
             break;
         }
+
         page.push(pair);
         pairs.advance()?;
     }
+
     Ok(Page { pairs: page, more: !pairs.is_at_end() })
 }
 
-/// Keys and values are slices of the stored pages: a stored page costs one allocation, and its pairs none.
+/// Fills a page with up to `limit` pairs from the in-memory tree.
+///
+/// The tree stores its pairs in leaves ([`LeafPage`]). The returned keys and values are slices of those leaves, so each
+/// leaf costs one allocation and its pairs cost none.
 fn fill_page<'a>(pairs: impl Iterator<Item = Located<'a>>, limit: u32) -> Page {
     let limit = limit.clamp(1, SCAN_PAGE_PAIRS_MAX) as usize;
     let mut bytes = 0;

@@ -1,4 +1,11 @@
-//! Conditional reads: all reads of a transaction see one state, or the transaction starts again.
+//! Conditional reads, which return data only if some conditions hold in the same state of the map.
+//!
+//! A client's transaction may read several times before it commits, and other clients may write in between. The client
+//! therefore attaches a condition for everything that it has read so far, such as "key `a` still has version 7". If the
+//! conditions hold, the earlier reads and the new one are consistent with a single state. Otherwise the result is
+//! [`SelectResult::Unmet`], and the transaction starts again.
+//!
+//! A [`ConditionalSelect`] without conditions is an ordinary atomic read of several keys, or of one page of a scan.
 
 use std::time::Duration;
 
@@ -41,14 +48,14 @@ pub enum SelectTarget {
     Ttls(
         #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")] Vec<SelectedKey>,
     ),
-    /// A page in descending key order, of the keys below the scan's `after`. From client protocol 5 on.
+    /// A page in descending key order, of the keys below the scan's `after`. Requires client protocol 5.
     PageBack(Scan),
-    /// A page of pairs whose values are left empty. From client protocol 5 on.
+    /// A page of pairs whose values are left empty. Requires client protocol 5.
     KeyPage(Scan),
 }
 
 impl SelectTarget {
-    /// The individually listed keys; empty for a page.
+    /// Returns the individually listed keys, or an empty slice for a page.
     pub fn keys(&self) -> &[SelectedKey] {
         match self {
             Self::Keys(keys) | Self::Ttls(keys) => keys,
@@ -56,7 +63,7 @@ impl SelectTarget {
         }
     }
 
-    /// The scan of a page.
+    /// Returns the scan of a page, or `None` for individually listed keys.
     pub fn scan(&self) -> Option<&Scan> {
         match self {
             Self::Keys(_) | Self::Ttls(_) => None,
@@ -71,7 +78,7 @@ impl SelectTarget {
 pub struct WithTtl {
     /// The value and its version.
     pub found: Versioned,
-    /// The remaining TTL; `None`: the key never expires.
+    /// The remaining TTL, or `None` if the key never expires.
     pub left: Option<Duration>,
 }
 
@@ -82,18 +89,18 @@ pub struct SelectedKey(#[serde(with = "octets")] pub Bytes);
 /// The result of a [`ConditionalSelect`], read from one state of the map.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SelectResult {
-    /// The values of the keys, in request order.
+    /// The values of the keys in request order, with `None` for an absent key.
     Values(
         #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")]
         Vec<Option<Versioned>>,
     ),
-    /// The pairs.
+    /// The requested page.
     Page(Page),
     /// A condition was not met.
     Unmet,
     /// The values have more bytes than [`SELECT_RESPONSE_BYTES_MAX`].
     TooLong,
-    /// As `Values`, with their remaining TTLs.
+    /// The values of the keys and their remaining TTLs in request order, with `None` for an absent key.
     Ttls(
         #[serde(deserialize_with = "codec::deserialize_at_most::<KEYS_PER_READ_MAX, _, _>")]
         Vec<Option<WithTtl>>,
@@ -101,7 +108,7 @@ pub enum SelectResult {
 }
 
 impl SelectResult {
-    /// The approximate number of bytes read.
+    /// Returns the approximate number of bytes that were read to produce this result.
     pub fn approximate_bytes_read(&self) -> usize {
         match self {
             Self::Values(values) => values.iter().flatten().map(|found| found.value.len()).sum(),
@@ -116,7 +123,7 @@ impl SelectResult {
 }
 
 impl ConditionalSelect {
-    /// The length of the longest key in the request.
+    /// Returns the length in bytes of the longest key in the request.
     pub fn longest_key(&self) -> usize {
         let conditions = self.conditions.iter().map(Condition::longest_key).max().unwrap_or_default();
         conditions.max(match &self.wanted {
@@ -129,20 +136,20 @@ impl ConditionalSelect {
         })
     }
 
-    /// Whether a server before client protocol 5 cannot decode it.
+    /// Returns whether the request uses features that a server before client protocol 5 cannot decode.
     pub fn needs_client_protocol_5(&self) -> bool {
         self.conditions.len() > NARROW_TRANSACTION_PARTS_MAX
             || matches!(self.wanted, SelectTarget::PageBack(_) | SelectTarget::KeyPage(_))
     }
 
-    /// The approximate number of pairs that the read examines.
+    /// Returns the approximate number of pairs that the conditions and the listed keys examine. A page is not included.
     pub fn pairs_examined(&self) -> usize {
         let conditions: usize =
             self.conditions.iter().map(|condition| 1 + condition.counted_pairs_max() as usize).sum();
         conditions + self.wanted.keys().len()
     }
 
-    /// The approximate memory use in bytes.
+    /// Returns the approximate memory use in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         let keys: usize = self.wanted.keys().iter().map(|key| 32 + key.0.len()).sum();
         keys + self
@@ -163,6 +170,7 @@ impl StateMachine {
         if self.pairs.first_unmet_condition(&select.conditions)?.is_some() {
             return Ok(SelectResult::Unmet);
         }
+
         let with_ttl = |key: &[u8], found| {
             let left = |end: LogTime| Duration::from_millis(end.0.saturating_sub(now.max(self.log_time).0));
             Ok(WithTtl { found, left: self.pairs.expiry(key)?.map(left) })
@@ -183,7 +191,8 @@ impl StateMachine {
 }
 
 impl PairStore {
-    /// Maps each key's value through `convert`; `None` if the values exceed [`SELECT_RESPONSE_BYTES_MAX`] in total.
+    /// Looks up each key, and maps the value through `convert`. An absent key yields `None` in the list. Returns no
+    /// list if the values exceed [`SELECT_RESPONSE_BYTES_MAX`] in total.
     pub(super) fn get_each<T>(
         &self,
         keys: &[SelectedKey],
@@ -191,14 +200,17 @@ impl PairStore {
     ) -> ReadResult<Option<Vec<Option<T>>>> {
         let mut all = Vec::with_capacity(keys.len());
         let mut bytes = 0;
+
         for SelectedKey(key) in keys {
             let found = self.get(key)?;
             bytes += found.as_ref().map_or(0, |found| found.value.len());
             if bytes > SELECT_RESPONSE_BYTES_MAX {
                 return Ok(None);
             }
+
             all.push(found.map(|found| convert(key, found)).transpose()?);
         }
+
         Ok(Some(all))
     }
 }

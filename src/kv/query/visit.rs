@@ -1,4 +1,9 @@
-//! A scan that lends each pair to a closure, and so copies and shares nothing.
+//! A scan that lends each pair to a closure, and so copies nothing and touches no reference count.
+//!
+//! An ordinary scan returns a page of owned pairs. A client in the same process as the map can do better, and read the
+//! pairs where they are stored. Each call of [`Visit::run`] passes about one page's worth of pairs to the closure, and
+//! remembers the last key. The client calls it again, possibly on a later state of the map, until the range is
+//! exhausted or the closure breaks off.
 
 use std::ops::ControlFlow;
 
@@ -16,9 +21,9 @@ use crate::kv::store::tree::Located;
 pub struct PairRef<'a> {
     /// The key.
     pub key: &'a [u8],
-    /// Its value.
+    /// The key's value.
     pub value: &'a [u8],
-    /// Log index of its last change.
+    /// The log index of the key's last change.
     pub version: u64,
 }
 
@@ -28,36 +33,37 @@ impl<'a> From<&'a Pair> for PairRef<'a> {
     }
 }
 
-/// One state of the pairs, to be visited.
+/// An opaque reference to the pairs of one state of the map, on which a [`Visit`] can run.
 #[derive(Clone, Copy)]
 pub(crate) struct VisitedState<'a>(pub(in crate::kv) &'a PairStore);
 
-/// As many pairs as a page of `scan` would have.
+/// A visit of a range of keys that is in progress.
 pub(crate) struct Visit {
-    /// Its `after` follows the visit.
+    /// The range and the page size. `after` is the last key that was visited.
     pub(crate) scan: Scan,
     pub(crate) direction: Direction,
+    /// Whether the closure receives empty values, which saves reading them from tables.
     pub(crate) omits_values: bool,
 }
 
-/// Why a visit has ended.
+/// Why a call of [`Visit::run`] has ended.
 pub(crate) enum VisitEnd<B> {
-    /// The closure has ended it.
+    /// The closure broke off with this result.
     Broken(B),
     /// The range has no more pairs.
     Exhausted,
-    /// It has had a page's pairs or bytes.
+    /// A page's worth of pairs or bytes was visited. The range may have more.
     PageFull,
 }
 
-/// What is left of a page.
+/// The pairs and bytes that one call of [`Visit::run`] may still visit.
 struct PageBudget {
     pairs: u32,
     bytes: u64,
 }
 
 impl PageBudget {
-    /// Passes one pair to `visit`. Returns the end of the visit, if this is it.
+    /// Passes one pair to `visit`, and charges it to the budget. Returns the reason to stop, or `None` to go on.
     #[inline]
     fn spend<B>(
         &mut self,
@@ -67,6 +73,7 @@ impl PageBudget {
         if let ControlFlow::Break(result) = visit(pair) {
             return Some(VisitEnd::Broken(result));
         }
+
         self.pairs = self.pairs.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub((pair.key.len() + pair.value.len()) as u64);
         (self.pairs == 0 || self.bytes == 0).then_some(VisitEnd::PageFull)
@@ -74,10 +81,10 @@ impl PageBudget {
 }
 
 impl Visit {
-    /// Passes the next pairs of the range to `visit`.
+    /// Passes the next pairs of the range to `visit`, up to one page's worth.
     ///
     /// # Errors
-    /// A table cannot be read. The scan is then after the last pair that was visited.
+    /// Fails if a table cannot be read. Another call then resumes after the last pair that was visited.
     pub(crate) fn run<B>(
         &mut self,
         VisitedState(store): VisitedState<'_>,
@@ -86,6 +93,8 @@ impl Visit {
         let scan = self.scan.clone();
         let budget = PageBudget { pairs: scan.limit, bytes: SCAN_PAGE_BYTES_MAX };
         let (start, end) = scan.remaining_bounds(self.direction);
+
+        // A map that fits in memory is a single tree.
         let Some(layers) = store.layered_pairs() else {
             return Ok(match self.direction {
                 Direction::Ascending => {
@@ -103,6 +112,8 @@ impl Visit {
                 }
             });
         };
+
+        // A larger map merges its LSM layers. Record the progress even if that fails halfway.
         let pairs = MergedScan::of_applied_state(layers, (&start, end.as_deref()), self.direction)?;
         let mut last_key = None;
         let ended = self.visit_layers(pairs, budget, &mut last_key, visit);
@@ -110,6 +121,7 @@ impl Visit {
         ended
     }
 
+    /// Visits pairs of the in-memory tree, and records the last key unless the range is exhausted.
     fn visit_tree<'a, B>(
         &mut self,
         mut pairs: impl Iterator<Item = Located<'a>>,
@@ -126,6 +138,7 @@ impl Visit {
         end
     }
 
+    /// Visits the pairs of a scan over LSM layers. Keeps `last_key` at the last key visited, reusing its allocation.
     fn visit_layers<B>(
         &self,
         mut pairs: MergedScan<'_>,
@@ -139,6 +152,7 @@ impl Visit {
                 false => pairs.current_pair_ref()?,
             };
             let Some(pair) = pair else { return Ok(VisitEnd::Exhausted) };
+
             pair.key.clone_into(last_key.get_or_insert_default());
             if let Some(end) = budget.spend(pair, &mut visit) {
                 return Ok(end);

@@ -1,5 +1,19 @@
-//! Watches. A request asks what has changed in a key range since a log index; any member serves it, and keeps no state for it.
-//! After each response, the keys that the client's mirror has loaded so far equal the map at the response's index.
+//! Serves watches: requests for the changes in a range of keys since some log index.
+//!
+//! The request holds the client's whole position, so any member can serve it and keeps no state for it. The changes
+//! come from the member's [`ChangeHistory`], which reaches back only so far. If a response starts later than requested,
+//! the client has a *gap*.
+//!
+//! A client can use a watch to keep a *mirror*, a local copy of the range. A large range is loaded page by page, while
+//! it keeps changing:
+//!
+//! 1. The first response has the first page of pairs, and the log index at which it was read.
+//! 2. The client asks again with that index and the last key that it has loaded.
+//! 3. The response has the changes to the loaded keys since that index. If they reach the member's current state, it
+//!    also has the next page.
+//! 4. Once all pages are loaded, responses have only changes.
+//!
+//! After each response, the keys that the mirror has loaded thus equal the map at the response's index.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -10,10 +24,12 @@ use crate::codec::{self, octets, optional_octets};
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 
-/// The maximum size of the changes in one response. A larger entry is reported as a gap, and then requested in parts.
+/// The maximum size of the changes in one response, in bytes. A single entry with more changes is reported as a gap,
+/// and the client then requests it in parts.
 const WATCH_RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// The size charged for each change in addition to its key and value.
 const WATCH_CHANGE_OVERHEAD_BYTES: usize = 256;
+/// The maximum number of changes that fit into a response, which bounds what a client decodes.
 const CHANGES_PER_WATCH_RESPONSE_MAX: usize = WATCH_RESPONSE_BYTES_MAX / WATCH_CHANGE_OVERHEAD_BYTES;
 
 /// Requests the changes after the index `after`, for a mirror that has loaded `keys` up to `through`.
@@ -21,7 +37,7 @@ const CHANGES_PER_WATCH_RESPONSE_MAX: usize = WATCH_RESPONSE_BYTES_MAX / WATCH_C
 pub struct WatchRequest {
     /// The watched range.
     pub keys: Keys,
-    /// The log index of the client's mirror.
+    /// The log index up to which the client has seen all changes.
     pub after: u64,
     /// How much of the range the mirror has loaded.
     pub through: MirrorLoadProgress,
@@ -32,11 +48,11 @@ pub struct WatchRequest {
 /// How much of the watched range a mirror has loaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MirrorLoadProgress {
-    /// None yet.
+    /// No key is loaded yet.
     Nothing,
-    /// The keys up to and including this one.
+    /// The keys up to and including this key are loaded.
     Key(#[serde(with = "octets")] Bytes),
-    /// All keys, or the client keeps no mirror.
+    /// All keys are loaded, or the client keeps no mirror.
     All,
 }
 
@@ -50,7 +66,7 @@ pub struct WatchResponse {
     /// The changes to the mirrored keys, in log order, in whole entries.
     #[serde(deserialize_with = "codec::deserialize_at_most::<CHANGES_PER_WATCH_RESPONSE_MAX, _, _>")]
     pub changes: Vec<KeyChange>,
-    /// The pairs after the mirror's last key, as of `index`.
+    /// The next page for a mirror that is still loading: the pairs after its last key, as of `index`.
     pub page: Option<Page>,
 }
 
@@ -62,7 +78,7 @@ pub struct KeyChange {
     /// The key.
     #[serde(with = "octets")]
     pub key: Bytes,
-    /// The new value; `None`: the key was removed.
+    /// The new value, or `None` if the key was removed.
     #[serde(with = "optional_octets")]
     pub value: Option<Bytes>,
     /// Whether the key was removed because its TTL expired.
@@ -70,7 +86,7 @@ pub struct KeyChange {
 }
 
 impl WatchRequest {
-    /// The length of the longest key in the request.
+    /// Returns the length in bytes of the longest key in the request.
     pub fn longest_key(&self) -> usize {
         self.keys.longest_bound_length().max(if let MirrorLoadProgress::Key(key) = &self.through {
             key.len()
@@ -79,6 +95,8 @@ impl WatchRequest {
         })
     }
 
+    /// Returns whether the client needs the changes of `key`. A key that is not loaded yet will arrive with a later
+    /// page.
     fn is_key_loaded(&self, key: &[u8]) -> bool {
         match &self.through {
             MirrorLoadProgress::Nothing => false,
@@ -89,25 +107,27 @@ impl WatchRequest {
 }
 
 impl KeyChange {
+    /// Copies a change out of the history.
     fn from_history((index, key, effect): (u64, &[u8], KeyEffect<'_>)) -> Self {
         let value =
             if let KeyEffect::Stored(value) = effect { Some(Bytes::copy_from_slice(value)) } else { None };
         Self { index, key: Bytes::copy_from_slice(key), value, expired: effect == KeyEffect::Expired }
     }
 
-    /// The size charged against a response's limit.
+    /// Returns the size in bytes that the change counts against a response's limit.
     fn charged_bytes(&self) -> usize {
         WATCH_CHANGE_OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
 impl WatchResponse {
-    /// A response that reports no changes between two indexes.
+    /// Creates a response that reports no changes after `between.start`, up to and including `between.end`.
     pub fn without_changes(between: std::ops::Range<u64>) -> Self {
         Self { after: between.start, index: between.end, changes: Vec::new(), page: None }
     }
 
-    /// Whether this response is so long that it may end before the member's latest entry.
+    /// Returns whether this response is so long that it may have hit the size limit, and so may end before the member's
+    /// latest entry.
     pub(crate) fn may_be_cut_short(&self) -> bool {
         self.changes.iter().map(KeyChange::charged_bytes).sum::<usize>() > WATCH_RESPONSE_BYTES_MAX / 4
     }
@@ -123,7 +143,8 @@ impl StateMachine {
         Ok(WatchResponse { page: scan.map(|scan| self.scan(&scan)).transpose()?, ..response })
     }
 
-    /// The response to a watch request without its page, and the scan of this very state that gives the page, if it has one.
+    /// Returns the response to a watch request without its page. If the response needs a page, also returns the scan
+    /// that reads it, which the caller must run on this same state of the map.
     pub(crate) fn plan_watch_response(
         &self,
         history: &ChangeHistory,
@@ -136,6 +157,9 @@ impl StateMachine {
                 whole_entries_response(history, watch, applied)
             }
         };
+
+        // A page shows the current state, so it can only join a mirror that the changes bring up to that state without
+        // a gap.
         let after = match &watch.through {
             MirrorLoadProgress::Nothing => None,
             MirrorLoadProgress::Key(last) if (response.after, response.index) == (watch.after, applied) => {
@@ -143,11 +167,14 @@ impl StateMachine {
             }
             MirrorLoadProgress::Key(_) | MirrorLoadProgress::All => return (response, None),
         };
+
         (response, Some(Scan { keys: watch.keys.clone(), after, limit: SCAN_PAGE_PAIRS_MAX }))
     }
 
-    /// The changes of the first entry that has any, omitting the first `skip`. Until the last of them is included, the response's
-    /// index is the one before that entry.
+    /// Returns a part of an entry whose changes are too large for one response.
+    ///
+    /// The entry is the first after `watch.after` that changes a watched key, and its first `skip` changes are omitted.
+    /// The response's index stays just before the entry until a response includes the last change.
     pub(crate) fn partial_entry_response(
         &self,
         history: &ChangeHistory,
@@ -176,8 +203,9 @@ impl StateMachine {
     }
 }
 
-/// As many whole entries as fit into one response.
+/// Returns the changes of as many whole entries as fit into one response. `applied` is the map's last index.
 fn whole_entries_response(history: &ChangeHistory, watch: &WatchRequest, applied: u64) -> WatchResponse {
+    // Start later than requested if the history does not reach back far enough.
     let after = watch.after.max(history.complete_after()).min(applied);
     let mut response = WatchResponse::without_changes(after..applied);
     let mut bytes = 0;

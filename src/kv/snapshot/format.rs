@@ -1,4 +1,11 @@
-//! The format of a snapshot's content. Equal states encode to equal bytes; integers are little-endian.
+//! The format of a snapshot's content, and the encoding and decoding of its records.
+//!
+//! The *content* is the map's whole state: its key-value pairs, the client sessions with their cached replies, and the
+//! keys' TTLs. A map that has outgrown memory already keeps its pairs in LSM tables, and so writes a shorter form that
+//! leaves them out. The first byte tells the forms apart.
+//!
+//! Equal states encode to equal bytes, so members can compare their maps by a hash. Integers are little-endian, and the
+//! numbers below are lengths in bytes.
 //!
 //! ```text
 //! content := version (1) head pair* session* ttl*
@@ -20,8 +27,10 @@
 //!
 //! Pairs and TTLs are sorted by key, sessions by id, replies by sequence. Checksums are left to the enclosing file.
 //!
-//! Every release reads version 1. A map switches to version 2 at the first entry that not every release can apply. Backups,
-//! digests and transfers always have the first form, wherever the pairs are.
+//! Every release reads version 1. A map switches to version 2 at its first transaction, which not every release can
+//! apply. Backups, digests and transfers of a whole content always use the first form, even if the pairs are in tables.
+//!
+//! The in-memory tree also stores its pairs as `pair` records, so that a snapshot can copy whole pages.
 
 use bytes::BufMut;
 use raftmap_storage::table::snapshot_needs_tables;
@@ -38,10 +47,12 @@ use crate::kv::session::{ExecutedRequest, Session};
 pub(in crate::kv) const FIRST_SNAPSHOT_FORMAT_VERSION: u8 = 1;
 /// The newest format version.
 pub(in crate::kv) const NEWEST_SNAPSHOT_FORMAT_VERSION: u8 = 2;
-/// Added to the version of a content without pairs, which no earlier release can then take for an empty map.
+/// The flag in the first byte of a content whose pairs are in tables. An earlier release sees an unknown version, and
+/// so cannot mistake the content for an empty map.
 pub(in crate::kv) const SNAPSHOT_HAS_TABLES_FLAG: u8 = 128;
-/// Added besides, if the content has no TTLs either.
+/// The additional flag in the first byte of a content whose TTLs are in tables too.
 pub(in crate::kv) const SNAPSHOT_TTLS_IN_TABLES_FLAG: u8 = 64;
+
 const _: () = assert!(
     snapshot_needs_tables(&[SNAPSHOT_HAS_TABLES_FLAG
         + SNAPSHOT_TTLS_IN_TABLES_FLAG
@@ -50,16 +61,24 @@ const _: () = assert!(
         && snapshot_needs_tables(&[SNAPSHOT_HAS_TABLES_FLAG + NEWEST_SNAPSHOT_FORMAT_VERSION]),
     "storage verifies the tables of these versions"
 );
+
+/// The length in bytes of a record's header: its kind and the length of its body.
 /// Bytes before a record's body.
 pub(in crate::kv) const SNAPSHOT_RECORD_HEADER_BYTES: usize = 5;
+/// The length in bytes of the head's body in version 1.
 const SNAPSHOT_HEAD_RECORD_BYTES: usize = 64;
+/// The length in bytes of a TTL's body without the key.
 const TTL_RECORD_FIXED_BYTES: usize = 8;
+/// The maximum length in bytes of the tables record's body.
 const SNAPSHOT_TABLES_RECORD_BYTES_MAX: usize = 16;
+/// The length in bytes of a pair's body without the key and the value.
 pub(in crate::kv) const PAIR_RECORD_FIXED_BYTES: usize = 12;
+/// The length in bytes of a session's body without the replies.
 const SESSION_RECORD_FIXED_BYTES: usize = 48;
+/// The length in bytes of one reply in a session's body.
 const ENCODED_CACHED_REPLY_BYTES: usize = 33;
 
-/// Record kinds.
+/// The kind of a record, which is the first byte of its header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::kv) enum SnapshotRecordKind {
     Head = 1,
@@ -69,15 +88,19 @@ pub(in crate::kv) enum SnapshotRecordKind {
     Tables = 5,
 }
 
-/// The first record.
+/// The first record, which describes the map and says how many records of each kind follow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(in crate::kv) struct SnapshotHeadRecord {
     pub(in crate::kv) limits: Limits,
+    /// The highest log time of any applied entry.
     pub(in crate::kv) log_time: LogTime,
+    /// The position of the last entry whose effect the snapshot contains.
     pub(in crate::kv) applied: Position,
+    /// The number of pairs.
     pub(in crate::kv) pairs: u64,
+    /// The number of sessions.
     pub(in crate::kv) sessions: u64,
-    /// 0 in version 1.
+    /// The number of keys with a TTL. Always 0 in version 1.
     pub(in crate::kv) ttls: u64,
 }
 
@@ -88,7 +111,7 @@ impl SnapshotRecordKind {
             .find(|kind| *kind as u8 == byte)
     }
 
-    /// The maximum body length for this kind, checked before the body is buffered.
+    /// Returns the maximum body length in bytes for this kind. A reader checks it before buffering the body.
     pub(in crate::kv) fn body_bytes_max(self, version: u8, limits: &Limits) -> usize {
         match self {
             Self::Head => SnapshotHeadRecord::encoded_bytes(version),
@@ -112,6 +135,7 @@ impl SnapshotHeadRecord {
         }
     }
 
+    /// Returns the length of the body in bytes. Version 2 adds the number of TTLs.
     fn encoded_bytes(version: u8) -> usize {
         if version == FIRST_SNAPSHOT_FORMAT_VERSION {
             SNAPSHOT_HEAD_RECORD_BYTES
@@ -120,32 +144,39 @@ impl SnapshotHeadRecord {
         }
     }
 
+    /// Appends the record, including its header, to `out`.
     pub(in crate::kv) fn encode(&self, version: u8, out: &mut Vec<u8>) {
         encode_record_header(out, SnapshotRecordKind::Head, Self::encoded_bytes(version));
+
         let Limits { key_bytes, value_bytes, sessions, session_ttl_ms, window } = self.limits;
         for number in [key_bytes, value_bytes, sessions, window] {
             out.put_u32_le(number);
         }
+
         let Position { index, term } = self.applied;
         for number in [session_ttl_ms, self.log_time.0, index.0, term.0, self.pairs, self.sessions] {
             out.put_u64_le(number);
         }
+
         if version != FIRST_SNAPSHOT_FORMAT_VERSION {
             out.put_u64_le(self.ttls);
         }
     }
 
+    /// Decodes the record's body. Returns `None` if the body is too short or too long for `version`.
     pub(in crate::kv) fn decode(version: u8, mut body: SnapshotRecordReader<'_>) -> Option<Self> {
         let key_bytes = body.u32()?;
         let value_bytes = body.u32()?;
         let sessions = body.u32()?;
         let window = body.u32()?;
         let limits = Limits { key_bytes, value_bytes, sessions, session_ttl_ms: body.u64()?, window };
+
         let log_time = LogTime(body.u64()?);
         let applied = Position::new(body.u64()?, body.u64()?);
         let pairs = body.u64()?;
         let sessions = body.u64()?;
         let ttls = if version == FIRST_SNAPSHOT_FORMAT_VERSION { 0 } else { body.u64()? };
+
         body.is_empty().then_some(Self { limits, log_time, applied, pairs, sessions, ttls })
     }
 }
@@ -155,22 +186,24 @@ impl SnapshotHeadRecord {
 pub(in crate::kv) struct StoredPair<'a> {
     pub(in crate::kv) key: &'a [u8],
     pub(in crate::kv) value: &'a [u8],
-    /// Log index of the last change.
+    /// The log index of the key's last change.
     pub(in crate::kv) version: u64,
 }
 
 impl StoredPair<'_> {
-    /// The length of the pair's record in bytes.
+    /// Returns the length of the pair's record in bytes, including its header.
     pub(in crate::kv) fn record_bytes(&self) -> usize {
         SNAPSHOT_RECORD_HEADER_BYTES + PAIR_RECORD_FIXED_BYTES + self.key.len() + self.value.len()
     }
 
+    /// Appends the pair's record, including its header, to `out`.
     pub(in crate::kv) fn encode(&self, out: &mut impl BufMut) {
         encode_record_header(
             out,
             SnapshotRecordKind::Pair,
             self.record_bytes() - SNAPSHOT_RECORD_HEADER_BYTES,
         );
+
         out.put_u64_le(self.version);
         out.put_u32_le(length_as_u32(self.key.len()));
         out.put_slice(self.key);
@@ -194,6 +227,7 @@ impl<'a> Iterator for PairRecordIter<'a> {
     }
 }
 
+/// Decodes the body of a pair record. Returns `None` if the body is too short.
 pub(in crate::kv) fn decode_pair(mut body: SnapshotRecordReader<'_>) -> Option<StoredPair<'_>> {
     let version = body.u64()?;
     let key_length = body.u32()?;
@@ -201,17 +235,20 @@ pub(in crate::kv) fn decode_pair(mut body: SnapshotRecordReader<'_>) -> Option<S
     Some(StoredPair { key, value, version })
 }
 
+/// Appends a session's record to `out`. Replies that the client has acknowledged are left out.
 pub(in crate::kv) fn encode_session(out: &mut Vec<u8>, id: SessionId, session: &Session) {
     encode_record_header(
         out,
         SnapshotRecordKind::Session,
         SESSION_RECORD_FIXED_BYTES + session.unacknowledged().len() * ENCODED_CACHED_REPLY_BYTES,
     );
+
     out.put_u64_le(id.0);
     out.put_slice(&session.owner.0);
     for number in [session.last_used.0, session.queued.0, session.acked_below] {
         out.put_u64_le(number);
     }
+
     for executed in session.unacknowledged() {
         let CachedReply { kind, first, second } = executed.reply;
         out.put_u64_le(executed.sequence);
@@ -222,12 +259,15 @@ pub(in crate::kv) fn encode_session(out: &mut Vec<u8>, id: SessionId, session: &
     }
 }
 
+/// Appends the record that says that `key` expires at `end`.
 pub(in crate::kv) fn encode_ttl_record(out: &mut Vec<u8>, key: &[u8], end: LogTime) {
     encode_record_header(out, SnapshotRecordKind::Ttl, TTL_RECORD_FIXED_BYTES + key.len());
     out.put_u64_le(end.0);
     out.put_slice(key);
 }
 
+/// Appends the record that stands in for pairs that are in tables. `data_bytes` is the total length of all keys and
+/// values. `ttl_key_bytes` is the total length of the keys with a TTL, if the TTLs are in tables too.
 pub(in crate::kv) fn encode_snapshot_tables_record(
     out: &mut Vec<u8>,
     data_bytes: u64,
@@ -240,11 +280,13 @@ pub(in crate::kv) fn encode_snapshot_tables_record(
     }
 }
 
+/// Decodes the body of a TTL record as the expiry time and the key. Returns `None` if the body is too short.
 pub(in crate::kv) fn decode_ttl_record(mut body: SnapshotRecordReader<'_>) -> Option<(LogTime, &[u8])> {
     Some((LogTime(body.u64()?), body.0))
 }
 
-/// Decodes a session record of this format version.
+/// Decodes the body of a session record. Returns `None` if it is truncated, or has a reply that the format `version`
+/// does not allow.
 pub(in crate::kv) fn decode_session(
     version: u8,
     mut body: SnapshotRecordReader<'_>,
@@ -254,6 +296,8 @@ pub(in crate::kv) fn decode_session(
     let last_used = LogTime(body.u64()?);
     let queued = LogTime(body.u64()?);
     let acked_below = body.u64()?;
+
+    // The replies fill the rest of the body.
     let mut replies = SmallVec::new();
     while !body.is_empty() {
         let sequence = body.u64()?;
@@ -265,6 +309,7 @@ pub(in crate::kv) fn decode_session(
         }
         replies.push(ExecutedRequest { sequence, at, reply, fingerprint: None });
     }
+
     Some((id, Session { owner, last_used, queued, acked_below, replies }))
 }
 
@@ -273,12 +318,13 @@ fn encode_record_header(out: &mut impl BufMut, kind: SnapshotRecordKind, body: u
     out.put_u32_le(length_as_u32(body));
 }
 
-/// Lengths are sums of limits of at most 16 MiB each, so they fit. One that did not would be read back as corrupt.
+/// Converts a length for a record. Lengths are sums of limits of at most 16 MiB each, so they always fit. A length that
+/// did not fit would be read back as corrupt.
 fn length_as_u32(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 
-/// The unread rest of a record.
+/// The unread rest of a record. Each method consumes one field, or returns `None` if too few bytes are left.
 pub(in crate::kv) struct SnapshotRecordReader<'a>(pub(in crate::kv) &'a [u8]);
 
 impl SnapshotRecordReader<'_> {

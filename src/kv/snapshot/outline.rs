@@ -1,5 +1,10 @@
-//! A snapshot that is too large for memory: its counts and sessions, and a pass over its pairs with their TTLs. The TTLs come
-//! last in the content, so a second reader walks them beside the pairs.
+//! Reads a snapshot that may be too large for memory, such as a backup, without building its map.
+//!
+//! A snapshot's *content* holds the pairs, then the client sessions, and then the TTLs. It is read in two passes:
+//!
+//! 1. A [`SnapshotDecoder`] validates the content, and keeps only its counts and sessions: a [`SnapshotWithoutPairs`].
+//! 2. [`SnapshotWithoutPairs::for_each_pair`] reads the content again, and passes on each pair with its TTL. Pairs and
+//!    TTLs are both sorted by key, so a second reader walks through the TTLs in step with the pairs.
 
 use std::time::Duration;
 
@@ -11,25 +16,27 @@ use super::read::{SnapshotDecodeError, SnapshotDecoder, TTL_OF_ABSENT_KEY_MESSAG
 use crate::kv::command::LogTime;
 use crate::kv::machine::StateMachine;
 
-/// A content that was validated, without its pairs and TTLs.
+/// The outline of a validated content: everything except its pairs and TTLs.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotWithoutPairs {
+    /// A map with the content's counts and sessions, but without any pair or TTL.
     pub(super) map: StateMachine,
     /// The offset of the first TTL record.
     pub(super) ttls_at: u64,
-    /// The content's length.
+    /// The length of the content in bytes.
     pub(super) end: u64,
 }
 
-/// The TTL records of a validated content.
+/// A cursor over the TTL records of a validated content.
 struct TtlRecords<I> {
+    /// The rest of the content.
     chunks: I,
-    /// Begins with the current record.
+    /// The bytes that were taken from `chunks` and not yet passed. They begin with the current record.
     unread: Bytes,
 }
 
 impl SnapshotWithoutPairs {
-    /// A map with the content's counts and sessions, in which no lookup finds a pair or a TTL.
+    /// Returns a map with the content's counts and sessions, in which no lookup finds a pair or a TTL.
     pub(crate) fn to_map(&self) -> StateMachine {
         self.map.clone()
     }
@@ -42,7 +49,8 @@ impl SnapshotWithoutPairs {
         self.map.keys_with_ttl_count() as u64
     }
 
-    /// The check of [`SnapshotDecoder::finish`] that needs the pairs, of which `found` have a TTL.
+    /// Checks that every TTL belongs to a pair, given that a pass over all pairs has `found` so many with a TTL. The
+    /// first pass cannot check this, because it keeps no pairs.
     pub(crate) fn check_ttls(&self, found: u64) -> Result<(), SnapshotDecodeError> {
         if found == self.ttl_count() {
             Ok(())
@@ -51,8 +59,13 @@ impl SnapshotWithoutPairs {
         }
     }
 
-    /// Passes each pair and its remaining TTL to `visit`, in key order, until that fails with the inner error. `content_from`
-    /// reads the content from an offset on, and `has_read` gets the length of each chunk.
+    /// Calls `visit` with each pair and its remaining TTL, in key order.
+    ///
+    /// - `content_from` returns the chunks of the content from a byte offset on. It is called twice.
+    /// - `invalid` converts a decoding error into the caller's error type.
+    /// - `has_read` receives the length of each chunk, for reporting progress.
+    ///
+    /// The outer error is a failure to read or decode the content. The inner error is the first error of `visit`.
     pub(crate) fn for_each_pair<I: Iterator<Item = Result<Bytes, E>>, E, V>(
         &self,
         content_from: impl Fn(u64) -> I,
@@ -63,9 +76,12 @@ impl SnapshotWithoutPairs {
         let ttls_at = if self.ttl_count() == 0 { self.end } else { self.ttls_at };
         let mut ttls = TtlRecords { chunks: content_from(ttls_at), unread: Bytes::new() };
         let mut decoder = SnapshotDecoder::without_keeping_ttls();
+
         for chunk in content_from(0) {
             let chunk = chunk?;
             has_read(chunk.len());
+
+            // The decoder's callback cannot fail, so keep the first error and ignore the rest of the chunk.
             let mut visited = Ok(Ok(()));
             let pass = |pair: TableRecord<'_>| {
                 if pair.part == TablePart::Pairs && matches!(visited, Ok(Ok(()))) {
@@ -75,21 +91,24 @@ impl SnapshotWithoutPairs {
                 }
             };
             decoder.feed_and_pass_pairs(&chunk, pass).map_err(&invalid)?;
+
             if !matches!(visited, Ok(Ok(()))) {
                 return visited;
             }
         }
+
         Ok(Ok(()))
     }
 }
 
 impl<I: Iterator<Item = Result<Bytes, E>>, E> TtlRecords<I> {
-    /// Keys are asked for in ascending order.
+    /// Returns the expiry time of `key`, or `None` if it has no TTL. Keys must be asked for in ascending order.
     fn expiry_of(&mut self, key: &[u8]) -> Result<Option<LogTime>, E> {
         loop {
             match first_ttl_record(&self.unread) {
                 Some((_, found, length)) if found < key => self.unread.advance(length),
                 Some((end, found, _)) => return Ok((found == key).then_some(end)),
+                // The current record is incomplete, so read on.
                 None => match self.chunks.next().transpose()? {
                     Some(chunk) => self.unread = [&self.unread[..], &chunk].concat().into(),
                     None => return Ok(None),
@@ -99,7 +118,8 @@ impl<I: Iterator<Item = Result<Bytes, E>>, E> TtlRecords<I> {
     }
 }
 
-/// The expiry time, the key and the length of the record. `None`: it is incomplete.
+/// Decodes the TTL record at the start of `bytes` as its expiry time, its key, and its total length in bytes. Returns
+/// `None` if the record is incomplete.
 fn first_ttl_record(bytes: &[u8]) -> Option<(LogTime, &[u8], usize)> {
     let ([_, length @ ..], rest) = bytes.split_first_chunk::<SNAPSHOT_RECORD_HEADER_BYTES>()?;
     let body = rest.get(..u32::from_le_bytes(*length) as usize)?;

@@ -1,4 +1,24 @@
-//! Rebuilds a state machine from a snapshot's content, fed in chunks of any size. Every record is validated as untrusted input.
+//! Rebuilds a state machine from a snapshot's content.
+//!
+//! The *content* is the map's serialized state: a version byte, a head record with counts, and then the records of the
+//! pairs, the sessions and the TTLs. The `format` module describes the bytes. The content may come from a damaged disk
+//! or from the network, so every record is validated as untrusted input.
+//!
+//! The caller feeds the content to a [`SnapshotDecoder`] in chunks of any size. The decoder always expects one *item*:
+//! the version byte, a record's header, or a record's body. It buffers bytes until that item is complete, processes it,
+//! and derives the next item from the counts in the head.
+//!
+//! A map that is larger than memory keeps its pairs, and possibly its TTLs, in LSM tables. That affects both ends:
+//!
+//! - The *content* may omit the pairs or the TTLs, because they are in table files beside it.
+//! - The *decoder* may be told not to keep the pairs or the TTLs. If the content has them, the decoder passes them to a
+//!   callback, which can write them to a table.
+//!
+//! | constructor                                | kept in memory        | usual last call                       |
+//! |--------------------------------------------|-----------------------|---------------------------------------|
+//! | [`SnapshotDecoder::new`]                   | pairs, sessions, TTLs | [`SnapshotDecoder::finish`]           |
+//! | [`SnapshotDecoder::without_keeping_pairs`] | sessions, TTLs        | [`SnapshotDecoder::finish_on_tables`] |
+//! | [`SnapshotDecoder::without_keeping_ttls`]  | sessions              | [`SnapshotDecoder::finish_on_tables`] |
 
 use std::sync::Arc;
 
@@ -22,10 +42,10 @@ use crate::kv::store::pairs::PairStore;
 use crate::kv::store::ttl::{EXPIRY_TIME_BYTES, Ttls, ttl_table_bytes};
 use crate::kv::transaction::STEPS_MAX;
 
-/// Why a snapshot's content was rejected. No part of it is used then.
+/// Why a snapshot's content was rejected. No part of a rejected content is used.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SnapshotDecodeError {
-    /// Written by a later version of this program.
+    /// The content was written by a later version of this program.
     #[error(
         "snapshot content has version {found}, this program reads up to {NEWEST_SNAPSHOT_FORMAT_VERSION}: run the version that wrote it"
     )]
@@ -33,7 +53,7 @@ pub enum SnapshotDecodeError {
         /// The version found.
         found: u8,
     },
-    /// The content is not what an [`SnapshotImage`](crate::kv::SnapshotImage) writes: use another copy of the snapshot.
+    /// The content is not what a [`SnapshotImage`](crate::kv::SnapshotImage) writes: use another copy of the snapshot.
     #[error("snapshot content is invalid in the record at byte {at}: {what}")]
     Damaged {
         /// The record's byte offset in the content.
@@ -41,7 +61,7 @@ pub enum SnapshotDecodeError {
         /// The check that failed.
         what: &'static str,
     },
-    /// The snapshot is that of a map that is larger than memory.
+    /// The content omits its pairs, because they are in table files, but the caller needs a content with pairs.
     #[error(
         "the snapshot has no pairs: they are in the table files beside it; use its whole data directory, or a backup"
     )]
@@ -49,7 +69,7 @@ pub enum SnapshotDecodeError {
     /// The content is truncated: feed the rest, or use another copy of the snapshot.
     #[error("snapshot content ends after {at} bytes, before its last record is complete")]
     Incomplete {
-        /// Bytes fed.
+        /// The number of bytes that were fed.
         at: u64,
     },
 }
@@ -69,28 +89,35 @@ pub enum SnapshotDecodeError {
 /// ```
 #[derive(Debug)]
 pub struct SnapshotDecoder {
+    /// The map so far, with its sessions. The pairs and TTLs join it at the end.
     machine: StateMachine,
+    /// The pairs so far, or only their count if they are not kept.
     pairs: PairStoreBuilder,
+    /// The TTLs so far, or only their count if they are not kept.
     ttls: Ttls,
+    /// The key of the last TTL record, for checking the order.
     last_ttl_key: Vec<u8>,
     /// The offset of the first TTL record.
     ttls_at: u64,
+    /// The content's format version, without its flags.
     version: u8,
+    /// The head record, or a default until it has been read.
     head: SnapshotHeadRecord,
-    /// Whether the map will have its pairs in tables.
+    /// Whether the resulting map will have its pairs in tables, so that the decoder does not keep them.
     is_for_tables: bool,
-    /// Whether the content leaves them out.
+    /// Whether the content has no pair records.
     omits_pairs: bool,
-    /// Whether the map will have its TTLs in tables too.
+    /// Whether the resulting map will have its TTLs in tables too, so that the decoder does not keep them.
     is_for_ttls_in_tables: bool,
-    /// Whether the content leaves those out too.
+    /// Whether the content has no TTL records, because its TTLs are in tables.
     omits_ttls: bool,
-    /// What such a content says of the bytes of all keys and values.
+    /// The total length of all keys and values, once a content without pair records has stated it.
     data_bytes: Option<u64>,
+    /// The item that the next bytes belong to.
     next: ExpectedSnapshotItem,
     /// The part of the next header or body received so far.
     pending: Vec<u8>,
-    /// Bytes consumed.
+    /// The number of bytes consumed so far.
     fed: u64,
     /// The offset of the current record.
     record: u64,
@@ -98,31 +125,39 @@ pub struct SnapshotDecoder {
     failed: Option<SnapshotDecodeError>,
 }
 
-/// About the memory that a snapshot's map takes.
+/// An estimate of the memory that a snapshot's map takes once it is loaded.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FootprintEstimate {
-    /// With all pairs in memory.
+    /// The bytes needed with all pairs in memory.
     pub(crate) bytes: u64,
-    /// With the pairs in tables.
+    /// The bytes needed with the pairs in tables, which leaves only the TTLs in memory.
     pub(crate) ttl_bytes: u64,
 }
 
-/// For each key space, the number of records, and the bytes of their keys and values.
+/// The number of records and the total length of their keys and values, for each key space of a table: the pairs, the
+/// TTLs by key, and the TTLs by expiry time.
 type RecordTotals = [(u64, u64); 3];
 
-/// The head record ends within this many bytes.
+/// The number of bytes from the start of a content that is sure to include the head record.
 const HEAD_SEARCH_BYTES: usize = 256;
+/// The description of the damage if a TTL record has no matching pair.
 pub(super) const TTL_OF_ABSENT_KEY_MESSAGE: &str = "TTL of an absent key";
 
+/// The part of the content that the decoder expects next.
 #[derive(Clone, Copy, Debug)]
 enum ExpectedSnapshotItem {
+    /// The first byte, with the format version and its flags.
     Version,
+    /// The header of a record of this kind.
     Header(SnapshotRecordKind),
+    /// The body of a record of this kind, with the length that its header gave.
     Body(SnapshotRecordKind, usize),
+    /// Nothing: the content is complete.
     End,
 }
 
 impl ExpectedSnapshotItem {
+    /// Returns the length of the item in bytes.
     fn bytes_needed(self) -> usize {
         match self {
             Self::Version => 1,
@@ -140,7 +175,7 @@ impl Default for SnapshotDecoder {
 }
 
 impl SnapshotDecoder {
-    /// A decoder that expects the first byte.
+    /// Creates a decoder that builds the whole map in memory.
     pub fn new() -> Self {
         let head = SnapshotHeadRecord::default();
         Self {
@@ -164,24 +199,25 @@ impl SnapshotDecoder {
         }
     }
 
-    /// A decoder that keeps no pairs, for a map that will have them in tables. It also accepts a content without pairs.
+    /// Creates a decoder that keeps no pairs, for a map that will have them in tables. It also accepts a content
+    /// without pairs.
     pub fn without_keeping_pairs() -> Self {
         Self { is_for_tables: true, ..Self::new() }
     }
 
-    /// As [`without_keeping_pairs`](Self::without_keeping_pairs), and it keeps no TTLs either. It passes them on after the pairs, as
-    /// records of [`TablePart::Expiries`].
+    /// Creates a decoder that keeps neither pairs nor TTLs. It passes the TTLs on after the pairs, as records of
+    /// [`TablePart::Expiries`].
     pub fn without_keeping_ttls() -> Self {
         Self { is_for_ttls_in_tables: true, ..Self::without_keeping_pairs() }
     }
 
-    /// Whether a content that begins with these bytes leaves its TTLs to tables.
+    /// Returns whether a content that begins with the bytes `start` leaves its TTLs to tables.
     pub fn has_ttls_in_tables(start: &[u8]) -> bool {
         Self::needs_tables(start)
             && start.first().is_some_and(|version| version & SNAPSHOT_TTLS_IN_TABLES_FLAG != 0)
     }
 
-    /// Whether a content that begins with these bytes leaves its pairs to tables.
+    /// Returns whether a content that begins with the bytes `start` leaves its pairs to tables.
     pub fn needs_tables(start: &[u8]) -> bool {
         raftmap_storage::table::snapshot_needs_tables(start)
     }
@@ -194,7 +230,8 @@ impl SnapshotDecoder {
         self.feed_and_pass_pairs(bytes, |_| {})
     }
 
-    /// As [`SnapshotDecoder::feed`]. A decoder [`without_keeping_pairs`](Self::without_keeping_pairs) passes each pair to `pass`, in key order.
+    /// Consumes the next chunk, like [`SnapshotDecoder::feed`]. A decoder
+    /// [`without_keeping_pairs`](Self::without_keeping_pairs) calls `pass` with each pair, in key order.
     ///
     /// # Errors
     /// As [`SnapshotDecoder::feed`].
@@ -229,7 +266,7 @@ impl SnapshotDecoder {
         }
     }
 
-    /// Checks that a content with all pairs has been fed. Returns the position of its last entry.
+    /// Checks that the content is complete and includes its pairs. Returns the position of the snapshot's last entry.
     ///
     /// # Errors
     /// As [`SnapshotDecoder::finish`].
@@ -238,7 +275,8 @@ impl SnapshotDecoder {
         if self.omits_pairs { Err(SnapshotDecodeError::NeedsTables) } else { Ok(self.head.applied) }
     }
 
-    /// The position, the limits, and what the tables must have, once a content without pairs has been fed.
+    /// Checks that a content without pairs is complete. Returns its position, its limits, and the totals of the records
+    /// that its tables must hold.
     pub(crate) fn summary(&self) -> Result<(Position, Limits, RecordTotals), SnapshotDecodeError> {
         let SnapshotHeadRecord { applied, limits, pairs, ttls, .. } = self.head;
         let time_bytes = ttls.saturating_mul(EXPIRY_TIME_BYTES as u64);
@@ -247,7 +285,7 @@ impl SnapshotDecoder {
         self.check_complete().map(|()| (applied, limits, [(pairs, self.data_bytes.unwrap_or(0)), ttls, ttls]))
     }
 
-    /// For a content of `length` bytes that begins with `start`.
+    /// Estimates the memory of the map in a content of `length` bytes, from the content's first bytes `start`.
     pub(crate) fn estimate_footprint(start: &[u8], length: u64) -> FootprintEstimate {
         let mut decoder = Self::without_keeping_pairs();
         let _found_again_by_the_load = decoder.feed(&start[..start.len().min(HEAD_SEARCH_BYTES)]);
@@ -260,26 +298,30 @@ impl SnapshotDecoder {
         FootprintEstimate { bytes: length + pairs * beyond_record + ttl_bytes, ttl_bytes }
     }
 
-    /// The [`StateMachine::bytes_after_full_merge`] of a content without pairs that begins with these bytes.
+    /// Returns the [`StateMachine::bytes_after_full_merge`] of the map in a content without pairs, from the content's
+    /// first bytes `start`. Returns `None` if those bytes are invalid or too few, or if the content has pairs.
     pub(crate) fn live_bytes_of(start: &[u8]) -> Option<u64> {
         let mut decoder = Self::without_keeping_pairs();
         decoder.feed(start).ok()?;
+
         let pair_bytes =
             decoder.data_bytes?.saturating_add(decoder.head.pairs.saturating_mul(RECORD_OVERHEAD_BYTES));
         Some(pair_bytes.saturating_add(decoder.ttl_record_bytes()))
     }
 
-    /// The record bytes of the TTLs that the content leaves to tables.
+    /// Returns the bytes that the content's TTLs take as records in tables, or 0 if the content holds the TTLs itself.
     fn ttl_record_bytes(&self) -> u64 {
         if self.omits_ttls { ttl_table_bytes(self.head.ttls, self.ttls.key_bytes) } else { 0 }
     }
 
-    /// As [`SnapshotDecoder::check_complete_with_pairs`], and returns what a decoder [`without_keeping_ttls`](Self::without_keeping_ttls) has kept.
+    /// Checks that the content is complete and includes its pairs, and returns the counts and sessions that a decoder
+    /// [`without_keeping_ttls`](Self::without_keeping_ttls) has kept.
     pub(crate) fn finish_without_pairs(self) -> Result<SnapshotWithoutPairs, SnapshotDecodeError> {
         self.check_complete_with_pairs()?;
         Ok(SnapshotWithoutPairs { ttls_at: self.ttls_at, end: self.record, map: self.into_state_machine()? })
     }
 
+    /// Checks that the whole content has been fed without an error.
     fn check_complete(&self) -> Result<(), SnapshotDecodeError> {
         match (&self.failed, self.next) {
             (Some(error), _) => Err(error.clone()),
@@ -293,8 +335,11 @@ impl SnapshotDecoder {
         }
     }
 
-    /// As [`SnapshotDecoder::finish`], for a decoder [`without_keeping_pairs`](Self::without_keeping_pairs). `tables` have the pairs, oldest first. If
-    /// they do not begin at index 0, the map is of no use before [`StateMachine::stack_on_tables_of`].
+    /// Returns the state machine of a decoder [`without_keeping_pairs`](Self::without_keeping_pairs), with its pairs in
+    /// `tables`, oldest first.
+    ///
+    /// If the tables do not begin at log index 0, they hold only recent changes, and the map must be completed by
+    /// [`StateMachine::stack_on_tables_of`] before use.
     ///
     /// # Errors
     /// As [`SnapshotDecoder::finish`].
@@ -310,13 +355,16 @@ impl SnapshotDecoder {
         Ok(map)
     }
 
-    /// The fewest bytes of records in tables that have this snapshot's pairs.
+    /// Returns a lower bound of the record bytes in any tables that hold this snapshot's pairs.
     pub fn record_bytes_min(&self) -> u64 {
         self.head.pairs.saturating_add(self.data_bytes.unwrap_or(0)).saturating_add(self.ttl_record_bytes())
     }
 
+    /// Checks that the content is complete, and assembles the map from the decoded parts.
     fn into_state_machine(self) -> Result<StateMachine, SnapshotDecodeError> {
         self.check_complete()?;
+
+        // The counts cover the whole map, including any pairs that are in tables.
         let pairs = self.pairs.finish();
         let length = self.head.pairs as usize;
         let bytes = self.data_bytes.unwrap_or(pairs.bytes);
@@ -324,9 +372,11 @@ impl SnapshotDecoder {
             in_tables_since: self.is_for_ttls_in_tables.then_some(self.head.applied.index.0),
             ..self.ttls
         });
+
         Ok(StateMachine { pairs: PairStore { ttls, length, bytes, ..pairs }, ..self.machine })
     }
 
+    /// Splits a chunk into items, and processes each item that the chunk completes.
     fn consume(
         &mut self,
         mut bytes: &[u8],
@@ -337,13 +387,18 @@ impl SnapshotDecoder {
             if wanted == 0 {
                 return Err(self.damage_error("bytes after the last record"));
             }
+
             let (here, rest) = bytes.split_at(wanted.min(bytes.len()));
             self.fed += here.len() as u64;
             bytes = rest;
+
+            // The whole item is in this chunk, so it needs no copy.
             if self.pending.is_empty() && here.len() == wanted {
                 self.process_item(here, pass)?;
                 continue;
             }
+
+            // The item spans chunks. Buffer it until it is complete, and keep the buffer's allocation for the next.
             self.pending.extend_from_slice(here);
             if here.len() == wanted {
                 let whole = std::mem::take(&mut self.pending);
@@ -372,6 +427,7 @@ impl SnapshotDecoder {
                     SnapshotRecordKind::Ttl => self.read_ttl(bytes, pass)?,
                     SnapshotRecordKind::Tables => self.read_tables_record(bytes)?,
                 }
+
                 self.next = self.next_expected_record();
                 self.record = self.fed;
                 Ok(())
@@ -380,7 +436,7 @@ impl SnapshotDecoder {
         }
     }
 
-    /// The next record to expect, according to the counts in the head.
+    /// Returns the next record to expect, according to the counts in the head.
     fn next_expected_record(&self) -> ExpectedSnapshotItem {
         if self.omits_pairs && self.data_bytes.is_none() {
             ExpectedSnapshotItem::Header(SnapshotRecordKind::Tables)
@@ -395,9 +451,11 @@ impl SnapshotDecoder {
         }
     }
 
+    /// Reads the content's first byte.
     fn read_version(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         match bytes {
             [_] if Self::needs_tables(bytes) && !self.is_for_tables => Err(SnapshotDecodeError::NeedsTables),
+            // Note the flags, and read the byte again without them.
             [version] if Self::needs_tables(bytes) => {
                 self.omits_pairs = true;
                 self.omits_ttls = Self::has_ttls_in_tables(bytes);
@@ -415,10 +473,12 @@ impl SnapshotDecoder {
         }
     }
 
+    /// Reads a record's header, and checks the length before any of the body is buffered.
     fn read_header(&mut self, expected: SnapshotRecordKind, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         let mut header = SnapshotRecordReader(bytes);
         let kind = header.array().and_then(|[byte]| SnapshotRecordKind::from_byte(byte));
         self.require_or_report_damage(kind == Some(expected), "unexpected record kind")?;
+
         let length = header.u32().map_or(usize::MAX, |length| length as usize);
         self.require_or_report_damage(
             length <= expected.body_bytes_max(self.version, &self.head.limits),
@@ -426,10 +486,12 @@ impl SnapshotDecoder {
         )?;
         // No body is empty, and an empty one would never be complete.
         self.require_or_report_damage(length > 0, "empty body")?;
+
         self.next = ExpectedSnapshotItem::Body(expected, length);
         Ok(())
     }
 
+    /// Validates the head record, and begins the map with its limits, log time and position.
     fn read_head_record(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         let head = SnapshotHeadRecord::decode(self.version, SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("wrong head length"))?;
@@ -443,6 +505,7 @@ impl SnapshotDecoder {
         let made = head.pairs.div_ceil(together).saturating_add(head.sessions);
         self.require_or_report_damage(made <= head.applied.index.0, "more records than entries")?;
         self.require_or_report_damage(head.ttls <= head.pairs, "more TTLs than pairs")?;
+
         self.machine = StateMachine::new(head.limits);
         self.machine.log_time = head.log_time;
         self.machine.last_ttl_write = head.applied.index;
@@ -452,6 +515,7 @@ impl SnapshotDecoder {
         Ok(())
     }
 
+    /// Validates a pair, and then either keeps it or hands it to `pass`.
     fn read_pair(
         &mut self,
         bytes: &[u8],
@@ -459,6 +523,7 @@ impl SnapshotDecoder {
     ) -> Result<(), SnapshotDecodeError> {
         let pair = decode_pair(SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("pair shorter than its key"))?;
+
         let limits = &self.head.limits;
         self.require_or_report_damage(limits.check_key(pair.key).is_ok(), "key outside the limits")?;
         self.require_or_report_damage(
@@ -470,6 +535,7 @@ impl SnapshotDecoder {
             (1..=self.head.applied.index.0).contains(&pair.version),
             "version out of range",
         )?;
+
         if self.is_for_tables {
             self.pairs.count_without_storing(pair);
             pass(TableRecord {
@@ -484,25 +550,31 @@ impl SnapshotDecoder {
         Ok(())
     }
 
+    /// Validates a session, and adds it to the map.
     fn read_session(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         let (id, session) = decode_session(self.version, SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("malformed session"))?;
+
+        // Session ids are the indexes of the entries that opened the sessions.
         let rises = self.machine.sessions.table.get_max().is_none_or(|(last, _)| *last < id);
         self.require_or_report_damage(rises, "sessions out of order")?;
         self.require_or_report_damage(
             (1..=self.head.applied.index.0).contains(&id.0),
             "session id out of range",
         )?;
+
         self.require_or_report_damage(
             session.queued <= session.last_used,
             "session queued after its last use",
         )?;
         self.require_or_report_damage(session.last_used <= self.head.log_time, "session used in the future")?;
         self.check_replies(id, &session)?;
+
         self.machine.sessions.insert(id, session);
         Ok(())
     }
 
+    /// Reads the sizes that stand in for the pairs, and possibly the TTLs, that are in tables.
     fn read_tables_record(&mut self, bytes: &[u8]) -> Result<(), SnapshotDecodeError> {
         let mut body = SnapshotRecordReader(bytes);
         self.data_bytes = Some(body.u64().ok_or_else(|| self.damage_error("no size of the pairs"))?);
@@ -510,12 +582,14 @@ impl SnapshotDecoder {
             self.ttls.key_bytes = body.u64().ok_or_else(|| self.damage_error("no size of the TTLs"))?;
             self.ttls.count = self.head.ttls as usize;
         }
+
         self.require_or_report_damage(
             body.is_empty() && self.data_bytes >= Some(self.ttls.key_bytes),
             "wrong sizes",
         )
     }
 
+    /// Validates a TTL, and then either keeps it or hands it to `pass`. The TTL's pair is not checked here.
     fn read_ttl(
         &mut self,
         bytes: &[u8],
@@ -524,10 +598,12 @@ impl SnapshotDecoder {
         let (end, key) = decode_ttl_record(SnapshotRecordReader(bytes))
             .ok_or_else(|| self.damage_error("TTL without an expiry time"))?;
         self.require_or_report_damage(*self.last_ttl_key < *key, "TTLs out of order")?;
+
         key.clone_into(&mut self.last_ttl_key);
         if self.ttls.count == 0 {
             self.ttls_at = self.record;
         }
+
         if self.is_for_ttls_in_tables {
             self.ttls.count += 1;
             self.ttls.key_bytes += key.len() as u64;
@@ -543,10 +619,12 @@ impl SnapshotDecoder {
         Ok(())
     }
 
+    /// Checks that a session's cached replies are in order, within its window, and from entries after it was opened.
     fn check_replies(&self, id: SessionId, session: &Session) -> Result<(), SnapshotDecodeError> {
         self.require_or_report_damage(session.acked_below > 0, "sequence numbers start at 1")?;
         let rising = session.replies.is_sorted_by(|one, next| one.sequence < next.sequence);
         self.require_or_report_damage(rising, "replies out of order")?;
+
         let window = u64::from(self.head.limits.window);
         let entries = id.0.saturating_add(1)..=self.head.applied.index.0;
         for executed in &session.replies {
@@ -560,10 +638,12 @@ impl SnapshotDecoder {
         Ok(())
     }
 
+    /// Fails with `what` as the damage of the current record, unless the condition `holds`.
     fn require_or_report_damage(&self, holds: bool, what: &'static str) -> Result<(), SnapshotDecodeError> {
         if holds { Ok(()) } else { Err(self.damage_error(what)) }
     }
 
+    /// Returns the error for damage in the current record.
     fn damage_error(&self, what: &'static str) -> SnapshotDecodeError {
         SnapshotDecodeError::Damaged { at: self.record, what }
     }

@@ -1,4 +1,14 @@
-//! A point-in-time view of the state, serialized while the map keeps changing.
+//! Serializes a point-in-time view of the map, while the map itself keeps changing.
+//!
+//! A [`SnapshotImage`] is a copy-on-write clone of the map, so taking one does not delay the entries that follow.
+//! Another thread turns the image into [`SnapshotChunks`], which produces the snapshot's *content* piece by piece: a
+//! head record, the pairs, the client sessions, and the TTLs. The `format` module describes the bytes.
+//!
+//! The pairs come from one of three places:
+//!
+//! - A map in memory stores them in *pages* that already have the snapshot's format, so they are simply copied.
+//! - A map with LSM tables is scanned, which reads the disk. This is for backups, digests and transfers.
+//! - A map with tables that only compacts its log leaves the pairs out, because they are already on disk.
 
 use std::sync::Arc;
 
@@ -20,9 +30,9 @@ use crate::kv::store::page::{LEAF_PAGE_BYTES_MAX, LeafPage};
 use crate::kv::store::pairs::PairStore;
 use crate::kv::store::tree::{IntoPages, PairTree};
 
-/// A chunk ends with the record that fills it to this many bytes.
+/// The target length of a chunk in bytes. A chunk ends with the record that reaches this length.
 const SNAPSHOT_ENCODER_CHUNK_BYTES: usize = 64 * 1024;
-/// TTLs are read this many at a time.
+/// The number of TTLs that are fetched from the map at a time.
 const TTLS_PER_READ: usize = 256;
 
 /// The state at one log position. Cheap to take and to clone, and readable from another thread; it shares memory with the map
@@ -37,55 +47,65 @@ impl SnapshotImage {
         Self { machine }
     }
 
-    /// The last entry whose effect it contains.
+    /// Returns the position of the last entry whose effect the image contains.
     pub fn applied(&self) -> Position {
         self.machine.applied()
     }
 
-    /// Whether its pairs are in tables, so that reading all of them takes long.
+    /// Returns whether the pairs are in tables, so that reading all of them takes long.
     pub fn has_tables(&self) -> bool {
         self.machine.has_tables()
     }
 
-    /// How many such images a node may hold for one purpose, if it allows `in_memory` of a map in memory. One with tables keeps two
-    /// trees, and the tables that merges replace, for as long as it takes to read the whole map.
+    /// Returns how many images like this one a node may hold for one purpose, given that it allows `in_memory` images
+    /// of a map in memory.
+    ///
+    /// An image with tables is limited to one. For as long as it takes to read the whole map, it keeps up to two trees
+    /// in memory, and keeps the tables that merges replace on disk.
     pub fn copies_max(&self, in_memory: usize) -> usize {
         if self.has_tables() { 1 } else { in_memory }
     }
 
-    /// The frozen tree, if that was frozen at this very position: with the tables before it, it holds all pairs.
+    /// Returns the frozen tree (the memtable that awaits its flush), if it was frozen at exactly the image's position.
+    /// That tree and the tables before it then hold all pairs of the image.
     pub fn own_frozen_tree(&self) -> Option<&FrozenTree> {
         self.machine.frozen().filter(|frozen| frozen.name().through == self.applied().index.0)
     }
 
-    /// Lets go of the frozen tree and the tables, once all are durable. Only
-    /// [`into_chunks_without_pairs`](Self::into_chunks_without_pairs) may follow.
+    /// Drops the image's references to the frozen tree and the tables, once all are durable. Afterwards the image
+    /// supports only [`into_chunks_without_pairs`](Self::into_chunks_without_pairs).
     pub(crate) fn release_pairs(&mut self) {
         self.machine.pairs.layers = Some(StorageLayers::above_tables(Vec::new(), self.applied().index.0));
     }
 
-    /// As [`StateMachine::take_table_files`]. Its frozen tree can still be written.
+    /// Drops the image's references to the table files, so that they can be deleted. The frozen tree can still be
+    /// written.
     pub(crate) fn release_table_files(&mut self) {
         self.machine.take_table_files();
     }
 
-    /// As [`StateMachine::replace_tables`].
+    /// Puts `merged` in the place of the tables that it contains, so that the image no longer keeps those on disk.
     pub(crate) fn replace_tables(&mut self, merged: &raftmap_storage::table::Table) {
         self.machine.replace_tables(merged);
     }
 
-    /// The leased keys, which the content of a snapshot does not tell from other keys with a TTL.
+    /// Returns the keys that clients' leases hold, such as locks. The snapshot's content does not distinguish them from
+    /// other keys with a TTL.
     pub(crate) fn keys_held_by_leases(&self) -> impl Iterator<Item = crate::kv::LeasedKeyExpiry> {
         self.machine.leased_keys()
     }
 
-    /// The content of a snapshot, for [`SnapshotDecoder`](crate::kv::SnapshotDecoder): never empty, in lazily built chunks of at most 64 KiB plus
-    /// one record. Equal states give equal chunks, whatever their layers. With tables, the chunks wait for the disk.
+    /// Returns the snapshot's content for [`SnapshotDecoder`](crate::kv::SnapshotDecoder), in lazily built chunks of at
+    /// most 64 KiB plus one record.
+    ///
+    /// The content is never empty. Equal states give equal chunks, whether their pairs are in memory or in tables.
+    /// Reading tables waits for the disk.
     pub fn chunks(&self) -> SnapshotChunks {
         self.clone().into_chunks()
     }
 
-    /// As [`chunks`](Self::chunks), and releases each page once it is read: the map need not copy that page for a later write.
+    /// Returns the same content as [`chunks`](Self::chunks), and releases each page once it is read. The map then need
+    /// not copy that page for a later write.
     pub fn into_chunks(self) -> SnapshotChunks {
         let start = self.encoded_head();
         let scan = self
@@ -95,21 +115,24 @@ impl SnapshotImage {
         SnapshotChunks { scan, ttls, ..SnapshotChunks::new(start, self.machine) }
     }
 
-    /// The TTLs, and no pair that need not stay with them. Their reads wait for the disk.
+    /// Returns a reader of the TTLs that starts at the first key, and waits for the disk. It does not hold the tree of
+    /// pairs, whose pages can thus be released as they are read.
     fn ttls_alone(&self) -> (Box<PairStore>, Bytes) {
         let pairs = self.machine.pairs.clone_allowing_blocking_reads();
         let layers = pairs.ttl_layers().cloned();
         (Box::new(PairStore { layers, ttls: pairs.ttls, ..PairStore::default() }), Bytes::new())
     }
 
-    /// The start of that content: its version and its head, whose length depends on the version alone.
+    /// Returns the start of the content with pairs: the version byte and the head record. The length depends only on
+    /// the version.
     pub(crate) fn encoded_head(&self) -> Vec<u8> {
         let mut start = vec![self.machine.version];
         SnapshotHeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
         start
     }
 
-    /// The content of a snapshot whose pairs are in tables.
+    /// Returns the short content of a snapshot whose pairs are in tables. It holds the TTLs unless they are in tables
+    /// too.
     pub fn into_chunks_without_pairs(mut self) -> SnapshotChunks {
         let has_ttls = !self.machine.allows_ttls_in_tables();
         let flags = SNAPSHOT_HAS_TABLES_FLAG + if has_ttls { 0 } else { SNAPSHOT_TTLS_IN_TABLES_FLAG };
@@ -124,7 +147,7 @@ impl SnapshotImage {
         }
     }
 
-    /// BLAKE3 of the content.
+    /// Returns the BLAKE3 hash of the content.
     ///
     /// # Errors
     /// A table cannot be read.
@@ -132,7 +155,7 @@ impl SnapshotImage {
         self.digest_unless_cancelled(|| false).map(Option::unwrap_or_default)
     }
 
-    /// As [`digest`](Self::digest). `None`: `is_cancelled` has become true.
+    /// Returns the [`digest`](Self::digest), or `None` if `is_cancelled` returns `true`. It is asked once per chunk.
     ///
     /// # Errors
     /// A table cannot be read.
@@ -140,34 +163,45 @@ impl SnapshotImage {
         let mut hasher = blake3::Hasher::new();
         let mut chunks = self.chunks();
         let mut chunk = Vec::new();
+
         while chunks.fill_chunk(&mut chunk)? {
             if is_cancelled() {
                 return Ok(None);
             }
             hasher.update(&chunk);
         }
+
         Ok(Some(*hasher.finalize().as_bytes()))
     }
 }
 
-/// The content of an [`SnapshotImage`], piece by piece. A chunk that has failed can be asked for again.
+/// An iterator over the content of a [`SnapshotImage`], chunk by chunk. After an error, the next call retries the chunk
+/// that failed.
 pub struct SnapshotChunks {
-    /// The version and the head, or a chunk that has failed halfway: the start of the next chunk.
+    /// The bytes with which the next chunk begins: the version and the head at first, and later the completed part of a
+    /// chunk that has failed.
     start: Vec<u8>,
+    /// The pages of a map in memory that have not been begun. Empty for a map with tables.
     pages: IntoPages,
+    /// The page that is being copied.
     page: LeafPage,
-    /// The bytes of `page` that are in chunks already.
+    /// The number of bytes of `page` that are already in chunks.
     read: usize,
-    /// With layers, in place of the pages: the scan for the next pairs, and the rest of its last page.
+    /// For a map with tables: the pairs, and the scan that reads their next page. `None` once all have been read.
     scan: Option<(Box<PairStore>, Scan)>,
+    /// The pairs that the scan has read, and that are not in a chunk yet.
     scanned: std::vec::IntoIter<Pair>,
+    /// The sessions that are not in a chunk yet.
     sessions: ordmap::ConsumingIter<SessionId, Arc<Session>, DefaultSharedPtr>,
-    /// The TTLs from this key on are not read yet.
+    /// The TTLs, and the key from which the next read of them starts. `None` if there are no more to read.
     ttls: Option<(Box<PairStore>, Bytes)>,
+    /// The keys and expiry times that have been read, and that are not in a chunk yet.
     read_ttls: std::vec::IntoIter<(Bytes, LogTime)>,
 }
 
 impl SnapshotChunks {
+    /// Creates an iterator over `start`, the pages of a map in memory, and the sessions. The caller adds the sources of
+    /// scanned pairs and of TTLs.
     fn new(start: Vec<u8>, machine: StateMachine) -> Self {
         let PairStore { tree, layers, .. } = machine.pairs;
         Self {
@@ -183,7 +217,7 @@ impl SnapshotChunks {
         }
     }
 
-    /// The next pair of a map with layers.
+    /// Returns the next pair of a map with tables, scanning another page if needed. Returns `None` after the last.
     fn next_scanned_pair(&mut self) -> ReadResult<Option<Pair>> {
         if self.scanned.len() == 0
             && let Some((pairs, scan)) = &self.scan
@@ -192,9 +226,11 @@ impl SnapshotChunks {
             self.scan = self.scan.take().and_then(|(pairs, scan)| Some((pairs, scan.next(&page)?)));
             self.scanned = page.pairs.into_iter();
         }
+
         Ok(self.scanned.next())
     }
 
+    /// Returns the next key with a TTL and its expiry time, reading more if needed. Returns `None` after the last.
     fn next_ttl(&mut self) -> ReadResult<Option<(Bytes, LogTime)>> {
         if self.read_ttls.len() == 0
             && let Some((pairs, start)) = &mut self.ttls
@@ -206,10 +242,12 @@ impl SnapshotChunks {
             }
             self.read_ttls = read.into_iter();
         }
+
         Ok(self.read_ttls.next())
     }
 
-    /// Appends the next record, or all that are left of a page if they fit; `false` where there is none.
+    /// Appends the next record to `chunk`, or the whole rest of a page if it fits. Returns `false` if no record is
+    /// left.
     fn append_next_record(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
         if self.read == self.page.records().len()
             && let Some(page) = self.pages.next()
@@ -217,6 +255,8 @@ impl SnapshotChunks {
             self.page = page;
             self.read = 0;
         }
+
+        // Take from the first source that has anything left, in the order of the format.
         let unread = &self.page.records()[self.read..];
         if !unread.is_empty() && chunk.len() + unread.len() <= SNAPSHOT_ENCODER_CHUNK_BYTES {
             chunk.extend_from_slice(unread);
@@ -236,7 +276,7 @@ impl SnapshotChunks {
         Ok(true)
     }
 
-    /// Overwrites `chunk` with the next chunk; `false` if there is none.
+    /// Overwrites `chunk` with the next chunk. Returns `false` if the content has ended.
     fn fill_chunk(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
         chunk.clear();
         chunk.append(&mut self.start);

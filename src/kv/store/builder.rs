@@ -1,4 +1,8 @@
-//! Builds the pairs of a map from a snapshot, without a search for each.
+//! Bulk-loads the pairs of a map from a snapshot.
+//!
+//! A snapshot lists its pairs in key order, so no pair needs a search of the B+tree. The builder packs the pairs into
+//! *pages*, the leaves of the tree, one page after another. At the end it builds the branches above the pages, bottom
+//! up.
 
 use std::fmt;
 
@@ -12,12 +16,13 @@ use crate::kv::snapshot::format::StoredPair;
 /// Bulk-loads pairs in ascending key order: fills pages one by one, then builds the tree over them.
 #[derive(Default)]
 pub(in crate::kv) struct PairStoreBuilder {
-    /// Everything except the tree.
+    /// The number and the total size of the pairs so far. The tree stays empty until `finish`.
     pairs: PairStore,
-    /// Finished pages, each with its separator from the page before.
+    /// The finished pages, each with the key that separates it from the page before.
     pages: Vec<(CompactKey, LeafPage)>,
     /// The records of the page being filled.
     filling: Vec<u8>,
+    /// The key of the last pair, by which the caller checks the order.
     last_key: Vec<u8>,
 }
 
@@ -33,7 +38,7 @@ impl PairStoreBuilder {
         self.pairs.length as u64
     }
 
-    /// Empty before the first pair.
+    /// Returns the key of the last pair, or an empty key before the first pair.
     pub(in crate::kv) fn last_key(&self) -> &[u8] {
         &self.last_key
     }
@@ -43,18 +48,22 @@ impl PairStoreBuilder {
         if self.filling.len() + pair.record_bytes() > LEAF_PAGE_BYTES_MAX {
             self.end_page();
         }
+
         pair.encode(&mut self.filling);
         self.count_without_storing(pair);
     }
 
-    /// As [`PairStoreBuilder::push`], for a pair that goes into a table instead.
+    /// Counts a pair like [`PairStoreBuilder::push`], but does not keep it. This is for a pair that the caller writes
+    /// to an LSM table instead.
     pub(in crate::kv) fn count_without_storing(&mut self, pair: StoredPair<'_>) {
         self.pairs.length += 1;
         self.pairs.bytes += (pair.key.len() + pair.value.len()) as u64;
+
         self.last_key.clear();
         self.last_key.extend_from_slice(pair.key);
     }
 
+    /// Finishes the page that is being filled, unless it is empty.
     fn end_page(&mut self) {
         if !self.filling.is_empty() {
             let page = LeafPage::from_records(&self.filling);
@@ -64,6 +73,7 @@ impl PairStoreBuilder {
         }
     }
 
+    /// Builds the tree over the pages, and returns the pairs.
     pub(in crate::kv) fn finish(mut self) -> PairStore {
         self.end_page();
         PairStore { tree: PairTree::build(self.pages), ..self.pairs }

@@ -1,4 +1,17 @@
-//! The map's size as the quota counts it, and by how much a write would change that.
+//! Measures the map, and predicts how a write would change its size.
+//!
+//! The *footprint* is the size that the cluster's quota limits: the bytes of all keys and values, plus a fixed overhead
+//! for each pair and each TTL. It depends only on the map's content, so it is the same on every member.
+//!
+//! The leader enforces the quota before it appends a write to the log, in two stages:
+//!
+//! 1. [`WriteOperation::footprint_growth_bound`] gives a cheap upper bound from the write alone. Far from the quota,
+//!    that is enough to accept the write.
+//! 2. Near the quota, [`StateMachine::growth_of`] tries the write on a copy-on-write clone of the map, and measures the
+//!    effect. A write that frees as much as it adds can thus still be accepted.
+//!
+//! Before cluster version 5, TTLs cannot be stored in LSM tables and must fit in memory. Their share of the footprint
+//! has a bound of its own, and is therefore also measured separately.
 
 use super::pairs::PairStore;
 use crate::kv::command::Request;
@@ -11,41 +24,42 @@ use crate::kv::query::history::KeyEffect;
 use crate::kv::snapshot::format::StoredPair;
 use crate::kv::transaction::{Condition, PUSHED_KEY_SUFFIX_DIGITS, TransactionWriteStep};
 
-/// The overhead of a pair: its header, and its share of a page and of the tree.
+/// The overhead of a pair in bytes: its header, and its share of a page and of the tree.
 pub(in crate::kv) const PAIR_FOOTPRINT_BYTES: u64 = 64;
-/// The overhead of a TTL, in addition to two more copies of its key.
+/// The overhead of a TTL in bytes, in addition to the copies of its key.
 pub(in crate::kv) const TTL_FOOTPRINT_BYTES: u64 = 160;
-/// Digits of the longest number that an addition stores.
+/// The length of the longest number that an add step stores: a sign and 19 digits.
 const COUNTER_VALUE_DIGITS_MAX: u64 = 20;
 
 /// What a write would do to [`StateMachine::footprint`] if it were applied next and its conditions were met. Sizes are in bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct FootprintGrowth {
-    /// What it adds minus what it frees.
+    /// The bytes that the write adds minus the bytes that it frees, or 0 if it frees more.
     pub net: u64,
-    /// What it adds, ignoring what it frees under other keys. At least `net`.
+    /// The bytes that the write adds, ignoring what it frees under other keys. At least `net`.
     pub gross: u64,
-    /// The part of `net` that is due to TTLs, even if the whole is 0. A new counter counts as if it had one.
+    /// The net growth of the TTLs alone, which may be positive even if `net` is 0. A new counter is charged for a TTL
+    /// even if it has none yet.
     pub ttl_net: u64,
-    /// The keys that it stores or removes.
+    /// The keys that the write stores or removes.
     pub changed: Vec<Vec<u8>>,
-    /// Those of `changed` that it removes or makes smaller.
+    /// The keys in `changed` that the write removes or makes smaller.
     pub freed: Vec<Vec<u8>>,
-    /// Keys and values do not grow on balance: `net` is the overhead of TTLs.
+    /// Whether keys and values do not grow on balance, so that all of `net` is the overhead of TTLs.
     pub adds_only_ttls: bool,
-    /// The state of its conditions.
+    /// Whether the write's conditions are met in the current map.
     pub conditions: WriteConditionState,
 }
 
 /// Whether the conditions of a write are met.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteConditionState {
-    /// They are met now.
+    /// All conditions are currently met.
     #[default]
     Met,
-    /// They are not met now. An earlier write or an expiry may change that.
+    /// A condition is currently not met, but an earlier write in the log or an expiry may change that.
     Unmet,
-    /// One names a past version that its key does not have, and so never will.
+    /// A condition requires a past version that its key does not have, so it can never be met.
     Outdated,
 }
 
@@ -54,6 +68,7 @@ impl PairStore {
         self.footprint_without_ttls() + self.ttl_footprint()
     }
 
+    /// Returns the part of the footprint that is due to TTLs.
     fn ttl_footprint(&self) -> u64 {
         self.ttls.count as u64 * TTL_FOOTPRINT_BYTES + 2 * self.ttls.key_bytes
     }
@@ -62,13 +77,14 @@ impl PairStore {
         self.bytes + self.length as u64 * PAIR_FOOTPRINT_BYTES
     }
 
+    /// Returns the footprint of one pair without its TTL, or 0 if the key is absent.
     fn footprint_of(&self, key: &[u8]) -> ReadResult<u64> {
         Ok(self.find(key)?.map_or(0, |pair| (key.len() + pair.value_length()) as u64 + PAIR_FOOTPRINT_BYTES))
     }
 }
 
 impl WriteOperation<'_> {
-    /// An upper bound of this write's [`FootprintGrowth`], whatever the map holds.
+    /// Returns an upper bound of the bytes that this write adds to the footprint, whatever the map holds.
     pub(crate) fn footprint_growth_bound(&self) -> u64 {
         match self {
             Self::Command(CommandRef { verb: MapCommandKind::Delete, .. }) => 0,
@@ -83,7 +99,7 @@ impl WriteOperation<'_> {
         }
     }
 
-    /// Whether it may store a value.
+    /// Returns whether the write may store a value.
     pub(crate) fn stores_values(&self) -> bool {
         match self {
             Self::Command(change) => change.verb != MapCommandKind::Delete,
@@ -93,14 +109,14 @@ impl WriteOperation<'_> {
         }
     }
 
-    /// Whether it sets the TTL of a key without writing its value.
+    /// Returns whether the write has a touch step, which sets a key's TTL without writing its value.
     pub(crate) fn has_touch(&self) -> bool {
         let Self::Transaction(transaction) = self else { return false };
         transaction.steps().any(|step| step.verb == StepKind::Touch)
     }
 
-    /// Whether it may put much more into the tree than its own bytes: a copy of a value that a table holds, or a
-    /// thousand tombstones.
+    /// Returns whether the write may put much more into the in-memory tree than its own bytes. An append copies the old
+    /// value out of a table, and a clear leaves up to a thousand tombstones.
     pub(crate) fn may_amplify_writes(&self) -> bool {
         match self {
             Self::Command(change) => change.verb == MapCommandKind::Append,
@@ -111,26 +127,32 @@ impl WriteOperation<'_> {
     }
 }
 
-/// The most that a TTL adds for a key, or for one that is pushed under this prefix.
+/// Returns the maximum number of bytes that a TTL adds for `key`, or for a key that is generated with `key` as its
+/// prefix.
 fn ttl_bytes_of(key: &[u8]) -> u64 {
     TTL_FOOTPRINT_BYTES + 2 * (key.len() + PUSHED_KEY_SUFFIX_DIGITS) as u64
 }
 
-/// Whether a step changes a value and leaves its TTL alone, as one of a counter does. The TTL of a new counter often comes with
-/// the next write, and one that never got it would block its client for ever. So it is not created without room for one.
+/// Returns whether a step changes a value and leaves its TTL alone, as the steps of a counter do.
+///
+/// Such a step is charged for a TTL if it creates its key. A new counter, such as a rate limit, often gets its TTL with
+/// the next write. If that write were refused, the counter would never expire and would block its client for ever.
 fn keeps_ttl(step: &TransactionStepRef<'_>) -> bool {
     matches!(step.verb, StepKind::Add { .. } | StepKind::Replace)
 }
 
 impl StateMachine {
-    /// The part of the [`footprint`](Self::footprint) that is due to TTLs, if they must stay in memory: before cluster version 5.
+    /// Returns the part of the [`footprint`](Self::footprint) that is due to TTLs that must stay in memory. This is 0
+    /// from cluster version 5 on.
     pub(crate) fn ttl_bytes(&self) -> u64 {
         if self.allows_ttls_in_tables() { 0 } else { self.pairs.ttl_footprint() }
     }
 
-    /// An upper bound of what a write adds to [`ttl_bytes`](Self::ttl_bytes) if it is applied next.
+    /// Returns an upper bound of what a write adds to [`ttl_bytes`](Self::ttl_bytes) if it is applied next.
     pub(crate) fn ttl_bytes_growth_bound(&self, operation: WriteOperation<'_>) -> u64 {
         let WriteOperation::Transaction(transaction) = operation else { return 0 };
+
+        // Charge each step that may lead to a TTL, unless its key already has one.
         let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some() || keeps_ttl(step));
         let new = with_ttl.filter(|step| {
             step.verb == StepKind::Insert || self.pairs.ttls.expiries.records.get(step.key).is_none()
@@ -138,23 +160,26 @@ impl StateMachine {
         new.map(|step| ttl_bytes_of(step.key)).sum()
     }
 
-    /// Bytes of all keys and values, plus the overhead of each pair and each TTL.
+    /// Returns the map's size as the quota counts it: the bytes of all keys and values, plus the overhead of each pair
+    /// and each TTL.
     pub fn footprint(&self) -> u64 {
         self.pairs.footprint()
     }
 
-    /// The bytes that the pairs take in a snapshot.
+    /// Returns the bytes that the pairs take in a snapshot's content.
     pub(crate) fn pair_records_bytes(&self) -> u64 {
         let header = StoredPair { key: &[], value: &[], version: 0 }.record_bytes();
         self.pairs.bytes + (self.pairs.length * header) as u64
     }
 
-    /// The same, with the TTLs that are in tables.
+    /// Returns about the bytes that the pairs, and the TTLs that are in tables, take in a snapshot's content.
     pub(crate) fn table_record_bytes(&self) -> u64 {
+        // Tables hold each TTL twice, but a snapshot holds it once.
         self.pair_records_bytes() + self.pairs.ttls.table_bytes() / 2
     }
 
-    /// What this request would add if it were applied next.
+    /// Returns what this request would do to the footprint if it were applied next and its conditions were met. The map
+    /// is unchanged.
     ///
     /// # Errors
     /// A table cannot be read.
@@ -220,9 +245,10 @@ impl StateMachine {
         })
     }
 
-    /// See [`keeps_ttl`].
+    /// Returns the bytes to charge for the future TTLs of the counters that `request` creates. See [`keeps_ttl`].
     fn new_counter_ttl_bytes(&self, request: &Request) -> ReadResult<u64> {
         let Request::Transact { transact, .. } = request else { return Ok(0) };
+
         let mut bytes = 0;
         for step in transact.transaction.parts().1 {
             if let TransactionWriteStep::Add { key, ttl_ms: None, .. }
@@ -236,10 +262,13 @@ impl StateMachine {
         Ok(bytes)
     }
 
+    /// Returns whether `conditions` are met in the current map, or could still be met later.
     fn condition_state(&self, conditions: &[Condition]) -> ReadResult<WriteConditionState> {
         if self.pairs.first_unmet_condition(conditions)?.is_none() {
             return Ok(WriteConditionState::Met);
         }
+
+        // A key's next version is above the applied index, so a key never returns to a past version.
         for condition in conditions {
             if let Condition::At { key, version } = condition
                 && (1..=self.applied.index.0).contains(version)
@@ -248,6 +277,7 @@ impl StateMachine {
                 return Ok(WriteConditionState::Outdated);
             }
         }
+
         Ok(WriteConditionState::Unmet)
     }
 }

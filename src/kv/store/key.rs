@@ -1,18 +1,23 @@
-//! The in-memory representation of a key.
+//! An owned key that needs no allocation if it is short.
+//!
+//! The map's B+tree uses [`CompactKey`] for the separator keys in its branches. The keys of the pairs themselves are
+//! stored in the tree's leaves, next to their values.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// The longest short key: a UUID as text is one.
+/// The maximum length in bytes of a key that is stored inline. With its length and the enum's tag, a key takes 32
+/// bytes.
 const INLINE_KEY_BYTES_MAX: usize = 30;
 
-/// A key or a part of one, ordered by its bytes. Short keys are stored inline, so that a comparison follows no pointer. Long keys
-/// are shared, so that nodes are cheap to copy during a snapshot.
+/// A key or a part of a key, ordered by its bytes.
 #[derive(Clone, Debug)]
 pub(in crate::kv) enum CompactKey {
+    /// A key in the first `length` of `bytes`. It is stored inline, so that a comparison follows no pointer.
     Short { length: u8, bytes: [u8; INLINE_KEY_BYTES_MAX] },
+    /// A longer key. It is reference-counted, so that a branch is cheap to copy while a snapshot shares the tree.
     Long(Arc<[u8]>),
 }
 
@@ -23,7 +28,7 @@ impl Default for CompactKey {
 }
 
 impl CompactKey {
-    /// An owned copy, which keeps no larger buffer alive.
+    /// Returns an owned copy of `key`, which keeps no larger buffer alive.
     pub(in crate::kv) fn copy(key: &[u8]) -> Self {
         let mut bytes = [0; INLINE_KEY_BYTES_MAX];
         match bytes.get_mut(..key.len()) {

@@ -1,5 +1,12 @@
-//! A page holds pairs contiguously, in the snapshot record format. A pair needs no allocation of its own, a snapshot is written
-//! by copying, and sharing a page takes one pointer.
+//! The leaves of the map's B+tree, which are called *pages*.
+//!
+//! A page is one reference-counted allocation that holds a few pairs back to back, in key order. Each pair is a
+//! *record* in the snapshot format: a header with the lengths and the version, then the key and the value. This has
+//! three benefits. A pair needs no allocation of its own, a snapshot is written by copying pages, and clones of the map
+//! share a page through one pointer.
+//!
+//! A page has no index and no spare capacity. A lookup is a linear search, and a write builds a new page unless it can
+//! overwrite a record of the same length in an unshared page. Pages are small, so both are cheap.
 
 use std::cmp::Ordering;
 use std::iter;
@@ -10,12 +17,13 @@ use bytes::{BufMut, Bytes};
 
 use crate::kv::snapshot::format::{PairRecordIter, StoredPair};
 
-/// The maximum page size; a longer pair gets its own page. Writes during a snapshot copy each page once, so larger pages make
-/// them more expensive; smaller pages have more memory overhead.
+/// The maximum size of a page in bytes. A longer pair gets a page of its own. Writes during a snapshot copy each page
+/// once, so larger pages make them more expensive, while smaller pages have more memory overhead.
 pub(in crate::kv) const LEAF_PAGE_BYTES_MAX: usize = 1_000;
 
+/// The stride in bytes at which a page is prefetched.
 const CACHE_LINE_BYTES: usize = 64;
-/// The reference counts of a page, and the allocator's own header.
+/// The bytes that a page allocates beyond its records: the reference counts, and the allocator's own header.
 const PAGE_ALLOCATION_OVERHEAD_BYTES: usize = 32;
 
 /// Pair records in ascending key order.
@@ -28,8 +36,9 @@ impl LeafPage {
         Self(pairs.into())
     }
 
-    /// A page of these pairs, which must be in ascending key order.
+    /// Creates a page of `pairs`, which must be in ascending key order.
     pub(in crate::kv) fn from_pairs(pairs: &[StoredPair<'_>]) -> Self {
+        // Allocate the `Arc` at its final size and fill it in place, which saves a copy. A new `Arc` is never shared.
         let mut page: Arc<[u8]> =
             iter::repeat_n(0, pairs.iter().map(StoredPair::record_bytes).sum()).collect();
         if let Some(mut room) = Arc::get_mut(&mut page) {
@@ -40,7 +49,7 @@ impl LeafPage {
         Self(page)
     }
 
-    /// A page of the records `before`, then `pair`, then the records `after`.
+    /// Creates a page of the records `before`, then `pair`, then the records `after`.
     fn with_pair_between(before: &[u8], pair: StoredPair<'_>, after: &[u8]) -> Self {
         let mut page: Arc<[u8]> =
             iter::repeat_n(0, before.len() + pair.record_bytes() + after.len()).collect();
@@ -52,73 +61,84 @@ impl LeafPage {
         Self(page)
     }
 
-    /// A page of these records, then those of `next`.
+    /// Returns a page of this page's records, followed by those of `next`.
     pub(in crate::kv) fn concat(&self, next: &Self) -> Self {
         Self([self.records(), next.records()].concat().into())
     }
 
+    /// Returns the encoded records.
     pub(in crate::kv) fn records(&self) -> &[u8] {
         &self.0
     }
 
-    /// The reference count.
+    /// Returns the number of references to the page's allocation.
     pub(in crate::kv) fn reference_count(&self) -> usize {
         Arc::strong_count(&self.0)
     }
 
-    /// The bytes that it has allocated.
+    /// Returns the bytes that the page has allocated.
     pub(in crate::kv) fn memory_bytes(&self) -> u64 {
         (self.0.len() + PAGE_ALLOCATION_OVERHEAD_BYTES) as u64
     }
 
-    /// Whether both are the same allocation.
+    /// Returns whether both pages are the same allocation.
     pub(in crate::kv) fn is_same_allocation(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// Reads each cache line; of a long pair only the start, from which the processor reads ahead by itself. The result means
-    /// nothing.
+    /// Loads the page into the processor's cache, by reading a byte of each cache line. Of an oversized page only the
+    /// start is read, from which the processor reads ahead by itself.
+    ///
+    /// The result is meaningless. The caller passes it to `black_box`, so that the reads are not optimized away.
     pub(in crate::kv) fn prefetch(&self) -> usize {
         let start = &self.0[..self.0.len().min(LEAF_PAGE_BYTES_MAX)];
         let last = start.last().copied().unwrap_or_default();
         start.iter().step_by(CACHE_LINE_BYTES).fold(last, |sum, byte| sum ^ byte).into()
     }
 
+    /// Returns the pairs in key order.
     pub(in crate::kv) fn pairs(&self) -> PairRecordIter<'_> {
         PairRecordIter(&self.0)
     }
 
-    /// Empty where there is none.
+    /// Returns the lowest key, or an empty key if the page is empty.
     pub(in crate::kv) fn first_key(&self) -> &[u8] {
         self.pairs().next().map_or(&[], |pair| pair.key)
     }
 
-    /// Empty where there is none.
+    /// Returns the highest key, or an empty key if the page is empty.
     pub(in crate::kv) fn last_key(&self) -> &[u8] {
         self.pairs().last().map_or(&[], |pair| pair.key)
     }
 
+    /// Returns the pair of `key`, if the page has it.
     pub(in crate::kv) fn get(&self, key: &[u8]) -> Option<StoredPair<'_>> {
         PairRecordIter(&self.0[self.record_range(key)]).next()
     }
 
-    /// The value of a pair in this page: shared if it is most of the page, otherwise copied so as not to keep the page alive.
+    /// Returns the value of `pair`, which must be in this page. A value that makes up most of the page shares the
+    /// page's memory. A smaller value is copied, so that it does not keep the page alive.
     pub(in crate::kv) fn value(&self, pair: StoredPair<'_>) -> Bytes {
         if pair.value.len() * 2 <= self.0.len() {
             return Bytes::copy_from_slice(pair.value);
         }
+
+        // The value is the last field of its record.
         let page = Bytes::from_owner(Arc::clone(&self.0));
         let end = self.record_range(pair.key).end;
         page.slice(end - pair.value.len()..end)
     }
 
-    /// The records without a copy, for a scan to slice. `None` for the page of a long pair: its key must not keep it alive.
+    /// Returns the records without copying them, so that a scan can slice keys and values from them. Returns `None` for
+    /// an oversized page, whose long value a mere key must not keep alive.
     pub(in crate::kv) fn records_as_shared_bytes(&self) -> Option<Bytes> {
         (self.0.len() <= LEAF_PAGE_BYTES_MAX).then(|| Bytes::from_owner(Arc::clone(&self.0)))
     }
 
-    /// Stores a pair, in place if the old value has the same length and the page is not shared. Returns the old value's length,
-    /// if any, and the pages split off, which belong after this one.
+    /// Stores a pair, and splits the page if it would become too long.
+    ///
+    /// Returns the length of the replaced value, if any, and up to two new pages, which belong after this page in
+    /// order.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> (Option<usize>, [Option<Self>; 2]) {
         let range = self.record_range(pair.key);
         let length = pair.record_bytes();
@@ -135,7 +155,6 @@ impl LeafPage {
         let kept =
             |part: &[u8]| if part.len() == self.0.len() { self.clone() } else { Self::from_records(part) };
         let fits = |others: usize| others == 0 || others + length <= LEAF_PAGE_BYTES_MAX;
-        // Split at the new pair, so that inserts in ascending order leave full pages untouched.
         let (first, more) = if fits(before.len() + after.len()) {
             (Self::with_pair_between(before, pair, after), [None, None])
         } else if before.len() <= after.len() && fits(before.len()) {
@@ -149,6 +168,7 @@ impl LeafPage {
         (replaced, more)
     }
 
+    /// Removes the pair of `key`, if the page has it.
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) {
         let range = self.record_range(key);
         if !range.is_empty() {
@@ -156,7 +176,8 @@ impl LeafPage {
         }
     }
 
-    /// The records below `first` and those above `last`, unless others lie between them.
+    /// Splits the records into those below `first` and those above `last`. Returns `None` if any record lies between
+    /// the two keys, inclusive.
     pub(in crate::kv) fn records_before_and_after(
         &self,
         first: &[u8],
@@ -166,7 +187,8 @@ impl LeafPage {
         PairRecordIter(after).next().is_none_or(|next| next.key > last).then_some((before, after))
     }
 
-    /// The byte range of the record of `key`; if it is absent, an empty range at the insertion point.
+    /// Returns the byte range of the record of `key`. If the key is absent, returns an empty range at the point where
+    /// its record would be inserted.
     fn record_range(&self, key: &[u8]) -> Range<usize> {
         let mut start = 0;
         for pair in self.pairs() {

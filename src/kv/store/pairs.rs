@@ -1,4 +1,14 @@
-//! The key-value pairs, and the effect of each command on them.
+//! The key-value pairs of the map, and the effect of each command on them.
+//!
+//! [`PairStore`] hides where a pair lives. A small map keeps all pairs in one in-memory tree. A map that has outgrown
+//! memory keeps only recent changes in that tree, above older LSM *layers*, most of which are tables on disk. Any
+//! access may then fail to read a table, which is why most methods return a [`ReadResult`].
+//!
+//! Every write keeps three more things in step with the pairs: the exact counts of pairs and bytes, the key's TTL, and
+//! the caller's *observer*, a callback that learns of each changed key. A stored key gets the log index of the writing
+//! entry as its *version*.
+//!
+//! Other modules extend [`PairStore`] with scans, transactions and expiry.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -23,25 +33,29 @@ pub struct Versioned {
     /// The value, byte for byte.
     #[serde(with = "octets")]
     pub value: Bytes,
-    /// Log index of the last change, at least 1.
+    /// The log index of the key's last change, at least 1.
     pub version: u64,
 }
 
-/// After a change has failed to read a table, the pairs are in no defined state.
+/// The pairs of a map and their TTLs. Clones share their data copy-on-write.
+///
+/// If a write fails to read a table, the store is left in an undefined state and must be discarded.
 #[derive(Clone, Debug, Default)]
 pub(in crate::kv) struct PairStore {
-    /// All pairs; with `layers`, those that have changed since the last freeze.
+    /// All pairs of a map in memory. With `layers`, only the pairs that have changed since the last flush began.
     pub(in crate::kv) tree: PairTree,
+    /// The older layers, or `None` if the map fits in memory.
     pub(in crate::kv) layers: Option<StorageLayers>,
-    /// Number of pairs.
+    /// The number of pairs, in all layers.
     pub(in crate::kv) length: usize,
-    /// Bytes of all keys and values.
+    /// The total length of all keys and values, in all layers.
     pub(in crate::kv) bytes: u64,
-    /// Holds existing keys only.
+    /// The TTLs. Only a key that exists has a TTL.
     pub(in crate::kv) ttls: Arc<Ttls>,
 }
 
 impl PairStore {
+    /// Locates the pair of `key` without reading its value. Returns `None` if the key is absent.
     #[inline]
     pub(in crate::kv) fn find(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
         match (self.tree.get(key), &self.layers) {
@@ -51,28 +65,31 @@ impl PairStore {
         }
     }
 
-    /// The version of `key`; 0 if it is absent.
+    /// Returns the version of `key`, or 0 if the key is absent.
     pub(in crate::kv) fn version(&self, key: &[u8]) -> ReadResult<u64> {
         Ok(self.find(key)?.map_or(0, |found| found.version()))
     }
 
+    /// Returns the value of `key`, which is borrowed if it is in memory.
     pub(in crate::kv) fn value(&self, key: &[u8]) -> ReadResult<Option<Cow<'_, [u8]>>> {
         self.find(key)?.map(|found| found.value()).transpose()
     }
 
+    /// Returns the value and the version of `key`, in a form that outlives the store.
     pub(in crate::kv) fn get(&self, key: &[u8]) -> ReadResult<Option<Versioned>> {
         if let Some(page) = self.tree.page_for(key) {
-            // The search and the copy would each wait for their cache misses in turn.
+            // Load the whole page at once. Otherwise the search and the copy would wait for each cache miss in turn.
             std::hint::black_box(page.prefetch());
             if let Some(found) = page.get(key) {
                 return Ok(Some(Versioned { value: page.value(found), version: found.version }));
             }
         }
+
         let Some(layers) = &self.layers else { return Ok(None) };
         layers.find_below_newest_layer(key)?.map(|found| found.read_versioned()).transpose()
     }
 
-    /// Executes one change for the entry at index `version`.
+    /// Executes a command for the entry at index `version`. A put removes the key's TTL, but an append keeps it.
     pub(in crate::kv) fn execute_command(
         &mut self,
         change: CommandRef<'_>,
@@ -83,6 +100,7 @@ impl PairStore {
         if let Err(error) = change.check(limits) {
             return Ok(Reply::OutsideLimits(error));
         }
+
         let CommandRef { verb, key, value } = change;
         Ok(match verb {
             MapCommandKind::Put => {
@@ -97,6 +115,7 @@ impl PairStore {
                 if current != expected {
                     return Ok(Reply::Mismatch { current });
                 }
+
                 let has_existed = self.put_and_notify(key, value, version, observer)?;
                 self.set_expiry(key, has_existed, None)?;
                 Reply::Swapped { version }
@@ -104,7 +123,7 @@ impl PairStore {
         })
     }
 
-    /// Returns whether the key existed.
+    /// Stores a pair and tells `observer`, leaving the key's TTL as it is. Returns whether the key existed.
     pub(in crate::kv) fn put_and_notify(
         &mut self,
         key: &[u8],
@@ -117,7 +136,7 @@ impl PairStore {
         Ok(has_existed)
     }
 
-    /// Returns whether the key existed.
+    /// Removes a pair and its TTL, and tells `observer` if the key existed. Returns whether it existed.
     pub(in crate::kv) fn delete_and_notify(
         &mut self,
         key: &[u8],
@@ -130,19 +149,22 @@ impl PairStore {
         Ok(existed)
     }
 
+    /// Stores a pair, leaving the key's TTL as it is. Returns whether the key existed.
     pub(in crate::kv) fn put(&mut self, key: &[u8], value: &[u8], version: u64) -> ReadResult<bool> {
         let pair = StoredPair { key, value, version };
         let replaced = self.tree.put(pair);
         self.count_stored_pair(pair, replaced)
     }
 
-    /// Counts a pair that the tree has stored, in place of a value of its own with the length `replaced`. Returns whether the map
-    /// had the key.
+    /// Updates the counts for a pair that was just stored in the tree. `replaced` is the length of the value that the
+    /// tree held for the key, if any. Returns whether the key existed in any layer.
     #[inline]
     fn count_stored_pair(&mut self, pair: StoredPair<'_>, mut replaced: Option<usize>) -> ReadResult<bool> {
+        // If the tree did not have the key, an older layer may.
         if let Some(layers) = &mut self.layers {
             replaced = layers.on_pair_stored(pair, replaced)?;
         }
+
         self.bytes += pair.value.len() as u64;
         match replaced {
             Some(replaced) => self.bytes -= replaced as u64,
@@ -151,13 +173,15 @@ impl PairStore {
                 self.length += 1;
             }
         }
+
         Ok(replaced.is_some())
     }
 
-    /// Stores pairs without a TTL, whose keys ascend. Pairs that are new to the tree and fill a page go into it together.
+    /// Stores keys and values that are in ascending key order, and removes their TTLs. Where possible, inserts a whole
+    /// page (a leaf of the tree) at a time.
     pub(in crate::kv) fn put_ascending(&mut self, pairs: &[(&[u8], &[u8])], version: u64) -> ReadResult<()> {
         let pairs: Vec<_> = pairs.iter().map(|&(key, value)| StoredPair { key, value, version }).collect();
-        // `pairs[next..end]` are the next pairs that fit into a page, and have `bytes`.
+        // `pairs[next..end]` is a sliding window of the next pairs that fit into one page, and `bytes` is its size.
         let mut next = 0;
         let mut end = 0;
         let mut bytes = 0;
@@ -169,6 +193,8 @@ impl PairStore {
                 end += 1;
                 bytes += pair.record_bytes();
             }
+
+            // Insert the window as a page, or else insert only its first pair and try again.
             let page = &pairs[next..end];
             if self.tree.try_insert_page(page) {
                 for pair in page {
@@ -184,9 +210,11 @@ impl PairStore {
                 bytes -= first.record_bytes();
             }
         }
+
         Ok(())
     }
 
+    /// Appends `tail` to the value of `key`, unless the result would be too long. An absent key counts as empty.
     fn append(
         &mut self,
         key: &[u8],
@@ -200,38 +228,47 @@ impl PairStore {
         if let Err(error) = limits.check_value(length) {
             return Ok(Reply::OutsideLimits(error));
         }
+
         let value = [&head, tail].concat();
         self.put_and_notify(key, &value, version, observer)?;
         Ok(Reply::Append { version, length })
     }
 
+    /// Removes a pair and its TTL. Returns whether the key existed.
     pub(in crate::kv) fn delete(&mut self, key: &[u8]) -> ReadResult<bool> {
         let has_existed = self.remove_pair(key)?;
         self.set_expiry(key, has_existed, None).map(|()| has_existed)
     }
 
-    /// As [`delete`](Self::delete), and leaves the key's TTL to the caller.
+    /// Removes a pair, and leaves its TTL for the caller to remove. Returns whether the key existed.
     pub(super) fn remove_pair(&mut self, key: &[u8]) -> ReadResult<bool> {
         let Some(found) = self.find(key)? else { return Ok(false) };
         let length = found.value_length();
         let is_in_table = found.is_in_table();
+
         if let Some(layers) = self.layers.as_mut()
             && is_in_table
         {
             layers.count_lookup();
         }
+
         self.remove_existing_pair(key, length, !is_in_table);
         Ok(true)
     }
 
-    /// Removes a pair whose value has `length`, without a lookup in a table.
+    /// Removes a pair that is known to exist with a value of `length` bytes, without reading any table.
+    /// `may_be_in_tree` is `false` if the caller found the pair in a table.
     pub(in crate::kv) fn remove_existing_pair(&mut self, key: &[u8], length: usize, may_be_in_tree: bool) {
         self.bytes -= (key.len() + length) as u64;
         self.length -= 1;
+
+        // With layers, a pair in memory may be in the frozen tree, which is being flushed and never changes.
         let is_in_tree = may_be_in_tree && (self.layers.is_none() || self.tree.get(key).is_some());
         if is_in_tree {
             self.tree.remove(key);
         }
+
+        // A tombstone hides the key in the older layers.
         if let Some(layers) = &mut self.layers {
             layers.on_pair_removed(key, is_in_tree.then_some(length));
         }

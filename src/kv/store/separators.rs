@@ -1,37 +1,54 @@
-//! The keys that divide a branch's children, laid out so that a search compares numbers and follows no pointer.
+//! The separator keys of a branch in the map's B+tree, laid out for a fast search.
 //!
-//! A separator is the prefix that all of them share, then a head of up to seven bytes, then a tail, which is usually empty.
+//! A *separator* lies between two children of a branch, and a search finds its child by comparing its key with the
+//! separators. Comparing byte strings would follow a pointer for each one. Each separator is therefore split in three:
+//!
+//! 1. The *prefix* that all separators of the branch share is stored once.
+//! 2. The *head* is the next seven bytes, packed into a `u64` that compares as the bytes do.
+//! 3. The *tail* is the rest. Separators are chosen as short as possible, so tails are usually empty.
+//!
+//! For example, the separators `user/alice` and `user/bartholomew` have the prefix `user/`, the heads `alice` and
+//! `barthol`, and the tails "" and `omew`.
+//!
+//! A search compares the prefix once, and then only numbers in a flat array. It reads tails only if heads are equal.
 
 use super::key::CompactKey;
 
-/// Children of a branch, at most.
+/// The maximum number of children of a branch.
 pub(super) const BRANCH_CHILDREN_MAX: usize = 64;
-/// Bytes of a key in its head. The eighth byte of the number is their count.
+/// The number of key bytes in a head. They fill the `u64` from the top, padded with zeros. The lowest byte holds their
+/// count, so that a key sorts before its extensions by zero bytes.
 const KEY_BYTES_PER_SEPARATOR_HEAD: usize = 7;
-/// Heads in a cache line.
+/// The number of heads in a cache line of 64 bytes.
 const SEPARATOR_HEADS_PER_CACHE_LINE: usize = 8;
-/// The head of an unused slot, above that of any key.
+/// The head of an unused slot. It is above the head of any key, so a search need not check the length.
 const UNUSED_SEPARATOR_HEAD: u64 = u64::MAX;
 
-/// Keys in ascending order: fewer than [`BRANCH_CHILDREN_MAX`], except in a branch that is about to be split.
+/// The separators of one branch, in ascending order. There are fewer than [`BRANCH_CHILDREN_MAX`], except in a branch
+/// that is about to be split.
 #[derive(Clone, Debug)]
 pub(super) struct SeparatorKeys {
+    /// A prefix that all separators share.
     prefix: CompactKey,
+    /// The number of separators.
     length: usize,
-    /// [`UNUSED_SEPARATOR_HEAD`] from `length` on. The last slot is the spare for a page that splits in three.
+    /// The head of each separator, and [`UNUSED_SEPARATOR_HEAD`] from `length` on. There are two more slots than a full
+    /// branch needs, because a leaf can split in three before the branch itself is split.
     heads: [u64; BRANCH_CHILDREN_MAX + 1],
-    /// One for each separator, or none while all tails are empty.
+    /// The tail of each separator, or an empty vector while all tails are empty.
     tails: Vec<CompactKey>,
 }
 
-/// The head and the tail of what follows the prefix. These pairs compare as their keys do.
+/// Splits the part of a key after the prefix into its head and its tail. The results compare as their keys do.
 #[inline]
 fn split_key(rest: &[u8]) -> (u64, &[u8]) {
     match rest.first_chunk() {
+        // Eight bytes or more: load eight, and replace the last with the count.
         Some(bytes) => (
             u64::from_be_bytes(*bytes) & !0xFF | KEY_BYTES_PER_SEPARATOR_HEAD as u64,
             &rest[KEY_BYTES_PER_SEPARATOR_HEAD..],
         ),
+        // Up to seven bytes: shift each into its place, above the count.
         None => {
             let bytes = rest.iter().enumerate().map(|(at, byte)| u64::from(*byte) << (56 - 8 * at));
             (bytes.fold(rest.len() as u64, |head, byte| head | byte), &[])
@@ -43,21 +60,23 @@ fn common_prefix_length(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(one, other)| one == other).count()
 }
 
-/// The shortest key that is above `below` and at most `from`.
+/// Returns the shortest key that is above `below` and at most `from`. It is a prefix of `from`.
 pub(super) fn shortest_separator_between(below: &[u8], from: &[u8]) -> CompactKey {
     CompactKey::copy(from.get(..=common_prefix_length(below, from)).unwrap_or(from))
 }
 
 impl SeparatorKeys {
-    /// The bytes of its allocations, without those of long keys.
+    /// Returns the bytes allocated for the tails, without the separate allocations of long tails.
     pub(super) fn memory_bytes(&self) -> usize {
         size_of_val(&self.tails[..])
     }
 
+    /// Creates the separators from `keys`, which must be in ascending order.
     pub(super) fn from_keys(keys: &[CompactKey]) -> Self {
         let ends = keys.first().zip(keys.last());
         let prefix = ends.map(|(first, last)| CompactKey::copy(&first[..common_prefix_length(first, last)]));
         let prefix = prefix.unwrap_or_default();
+
         let heads = [UNUSED_SEPARATOR_HEAD; BRANCH_CHILDREN_MAX + 1];
         let mut separators = Self { prefix, length: 0, heads, tails: Vec::new() };
         for (at, key) in keys.iter().enumerate() {
@@ -66,24 +85,26 @@ impl SeparatorKeys {
         separators
     }
 
+    /// Reassembles all separators, in order.
     pub(super) fn keys(&self) -> Vec<CompactKey> {
         (0..self.length).map(|at| self.key(at)).collect()
     }
 
+    /// Reassembles the separator at index `at`.
     pub(super) fn key(&self, at: usize) -> CompactKey {
         let [head @ .., length] = self.heads[at].to_be_bytes();
         let tail = self.tails.get(at).map_or(&[][..], |tail| tail);
         CompactKey::copy(&[&self.prefix, &head[..usize::from(length)], tail].concat())
     }
 
-    /// How many separators are at most `key`: the index of the child that would hold it.
+    /// Returns the index of the child that would hold `key`, which is the number of separators that are at most `key`.
     #[inline]
     pub(super) fn child_index(&self, key: &[u8]) -> usize {
+        // A key without the prefix is below or above all separators.
         let Some(rest) = key.strip_prefix(&self.prefix[..]) else {
             return if *key < self.prefix[..] { 0 } else { self.length };
         };
         let (head, tail) = split_key(rest);
-        // One head of each cache line, then one line. A binary search would wait for each line in turn.
         let line = SEPARATOR_HEADS_PER_CACHE_LINE
             * (1..BRANCH_CHILDREN_MAX / SEPARATOR_HEADS_PER_CACHE_LINE)
                 .filter(|line| self.heads[line * SEPARATOR_HEADS_PER_CACHE_LINE] <= head)
@@ -100,34 +121,43 @@ impl SeparatorKeys {
         start + self.tails[start..end].partition_point(|other| other[..] <= *tail)
     }
 
-    /// Reads each cache line that a search needs. The result means nothing.
+    /// Loads each cache line that a search needs into the processor's cache. The result is meaningless, and serves only
+    /// to keep the reads from being optimized away.
     pub(super) fn prefetch(&self) -> usize {
         let heads = self.heads.iter().step_by(SEPARATOR_HEADS_PER_CACHE_LINE).fold(0, |sum, head| sum ^ head);
         heads as usize ^ self.prefix.len() ^ self.tails.len()
     }
 
+    /// Inserts `key` as the separator at index `at`.
     pub(super) fn insert(&mut self, at: usize, key: &CompactKey) {
+        // A key without the prefix needs a shorter prefix, which changes all heads.
         let Some(rest) = key.strip_prefix(&self.prefix[..]) else {
             let mut keys = self.keys();
             keys.insert(at, key.clone());
             *self = Self::from_keys(&keys);
             return;
         };
+
         let (head, tail) = split_key(rest);
         self.heads.copy_within(at..self.length, at + 1);
         self.heads[at] = head;
+
+        // The first tail that is not empty makes all separators store their tails.
         if !tail.is_empty() || !self.tails.is_empty() {
             self.tails.reserve_exact(self.length + 1 - self.tails.len());
             self.tails.resize(self.length, CompactKey::default());
             self.tails.insert(at, CompactKey::copy(tail));
         }
+
         self.length += 1;
     }
 
+    /// Removes the separator at index `at`.
     pub(super) fn remove(&mut self, at: usize) {
         self.heads.copy_within(at + 1..self.length, at);
         self.length -= 1;
         self.heads[self.length] = UNUSED_SEPARATOR_HEAD;
+
         if !self.tails.is_empty() {
             self.tails.remove(at);
             self.tails.shrink_to_fit();

@@ -1,10 +1,25 @@
-//! A wide copy-on-write B+tree of pages. A clone is one pointer; a write copies only the page and the branches above it.
+//! A wide copy-on-write B+tree that holds the map's pairs in memory.
 //!
-//! All pages are at the same depth, and no page or branch but the root is empty. A child that shrinks to half of its limit is
-//! merged with a neighbour if both fit into three quarters, so the memory of a map follows its size down.
+//! The leaves are *pages* ([`LeafPage`]), each of which packs a few pairs into one allocation. The inner nodes are
+//! *branches*, which hold children and the *separator* keys between them. All pages are at the same depth, and only the
+//! root may be empty.
 //!
-//! Most of the time in a large tree is spent waiting for memory. So whatever is about to visit many places reads them first, in
-//! a loop so short that the cache misses overlap.
+//! Pages and branches are reference-counted, so cloning the tree copies one pointer. A write to a shared tree copies
+//! only one page and the branches above it. Snapshots and readers on other threads rely on this.
+//!
+//! A page or branch that outgrows its limit is split. One that shrinks to half of its limit is merged with a neighbour
+//! if both together fit into three quarters of the limit, so a shrinking map gives its memory back.
+//!
+//! # Retained memory
+//!
+//! A *read snapshot* is a clone of the tree that a client holds for a while. It keeps alive every page and branch that
+//! later writes replace. [`RetainedMemory`] counts those bytes, so that the node can limit them.
+//!
+//! # Prefetching
+//!
+//! A large tree spends most of its time waiting for memory. Code that is about to visit many nodes therefore first
+//! reads a word of each, in a loop so short that the cache misses overlap. Reading a reference count often serves for
+//! that.
 
 mod whole_pages;
 
@@ -19,35 +34,39 @@ use super::page::{LEAF_PAGE_BYTES_MAX, LeafPage};
 use super::separators::{self, BRANCH_CHILDREN_MAX, SeparatorKeys};
 use crate::kv::snapshot::format::StoredPair;
 
-/// Keys that a prefetch takes down the tree together, at most.
+/// The maximum number of keys whose paths through the tree are prefetched together.
 pub const KEYS_PER_PREFETCH_MAX: usize = 16;
 
 /// A pair, and the page that stores it.
 pub(in crate::kv) type Located<'a> = (&'a LeafPage, StoredPair<'a>);
 
+/// An ordered map from keys to values and their versions. Clones share their data copy-on-write.
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct PairTree {
     root: Arc<TreeBranch>,
+    /// The count of the memory that writes to this tree have left to read snapshots.
     pub(in crate::kv) retained: RetainedMemory,
 }
 
 /// Counts the memory that writes leave to read snapshots.
 #[derive(Clone, Debug, Default)]
 pub(in crate::kv) struct RetainedMemory {
-    /// The root of the newest read snapshot. What an older one still shares with the map, this one holds too.
+    /// The root of the newest read snapshot. Any node that an older read snapshot still shares with the map is also in
+    /// the newest, so only the newest needs to be checked.
     newest: Weak<TreeBranch>,
-    /// Bytes of the pages and branches that were replaced while a read snapshot held them. No snapshot keeps more alive than this
-    /// number has grown since it was opened.
+    /// The running total, in bytes, of the pages and branches that were replaced while a read snapshot held them. A
+    /// read snapshot keeps no more memory alive than this total has grown since it was opened.
     pub(in crate::kv) bytes: u64,
 }
 
 impl RetainedMemory {
-    /// Sets the newest read snapshot's clone of the tree.
+    /// Sets the tree of the newest read snapshot, or `None` if there is no read snapshot.
     pub(in crate::kv) fn set_newest_snapshot_tree(&mut self, newest: Option<&PairTree>) {
         self.newest = newest.map_or_else(Weak::new, |tree| Arc::downgrade(&tree.root));
     }
 
-    /// The bytes that a read snapshot keeps alive if `child` is replaced. Other clones of the tree do not count.
+    /// Returns the bytes that a read snapshot keeps alive if `child` is replaced. Other clones of the tree do not
+    /// count.
     #[inline]
     fn child_cost(&self, child: &TreeChild) -> u64 {
         match child {
@@ -56,6 +75,7 @@ impl RetainedMemory {
         }
     }
 
+    /// Returns the size of `page` in bytes if the newest read snapshot holds it, and otherwise 0.
     #[inline]
     fn page_cost(&self, page: &LeafPage) -> u64 {
         let is_held = |root: Arc<TreeBranch>| {
@@ -68,6 +88,7 @@ impl RetainedMemory {
         }
     }
 
+    /// Returns the size of `branch` in bytes if the newest read snapshot holds it, and otherwise 0.
     #[inline]
     fn branch_cost(&self, branch: &Arc<TreeBranch>) -> u64 {
         // If the snapshot has the branch, any key below it leads there.
@@ -87,14 +108,16 @@ impl RetainedMemory {
     }
 }
 
+/// An inner node of the tree.
 #[derive(Debug)]
 struct TreeBranch {
-    /// One between each two children: above all keys of the left, and at most the first key of the right.
+    /// One key between each two children: above all keys of the left child, and at most the first key of the right.
     separators: SeparatorKeys,
-    /// At most [`BRANCH_CHILDREN_MAX`], without spare capacity.
+    /// The children in key order: at most [`BRANCH_CHILDREN_MAX`], without spare capacity.
     children: Vec<TreeChild>,
 }
 
+/// A child of a branch. The children of one branch are all of the same kind.
 #[derive(Clone, Debug)]
 enum TreeChild {
     Branch(Arc<TreeBranch>),
@@ -112,37 +135,41 @@ impl PairTree {
     pub(in crate::kv) fn build(pages: Vec<(CompactKey, LeafPage)>) -> Self {
         let mut level =
             group_into_branches(pages.into_iter().map(|(from, page)| (from, TreeChild::Page(page))));
+
+        // Add levels of branches until a single root is left.
         while level.len() > 1 {
             level = group_into_branches(
                 level.into_iter().map(|(from, branch)| (from, TreeChild::Branch(branch))),
             );
         }
+
         level.pop().map(|(_, root)| Self { root, retained: RetainedMemory::default() }).unwrap_or_default()
     }
 
-    /// The page that would hold `key`.
+    /// Returns the page that would hold `key`, or `None` if the tree is empty.
     pub(in crate::kv) fn page_for(&self, key: &[u8]) -> Option<&LeafPage> {
         self.root.page_for(key)
     }
 
-    /// The pair of `key`.
+    /// Returns the pair of `key` and its page, or `None` if the key is absent.
     #[inline]
     pub(in crate::kv) fn get(&self, key: &[u8]) -> Option<Located<'_>> {
         let page = self.page_for(key)?;
         Some((page, page.get(key)?))
     }
 
-    /// The pairs from `start` on.
+    /// Returns the pairs from `start` on, in ascending order.
     pub(in crate::kv) fn ascending<'a>(&'a self, start: &'a [u8]) -> impl Iterator<Item = Located<'a>> {
         let pairs = self.pages_from(start).flat_map(|page| page.pairs().map(move |pair| (page, pair)));
         pairs.skip_while(move |(_, pair)| pair.key < start)
     }
 
-    /// The pairs below `end`, or all, in descending order.
+    /// Returns the pairs below `end` in descending order, or all pairs if `end` is `None`.
     pub(in crate::kv) fn descending<'a>(
         &'a self,
         end: Option<&'a [u8]>,
     ) -> impl Iterator<Item = Located<'a>> {
+        // A page can only be read forwards, so collect its pairs to reverse them.
         let pairs = self.pages_back_from(end).flat_map(|page| {
             let pairs: SmallVec<[_; 8]> = page.pairs().map(|pair| (page, pair)).collect();
             pairs.into_iter().rev()
@@ -150,11 +177,13 @@ impl PairTree {
         pairs.skip_while(move |(_, pair)| end.is_some_and(|end| pair.key >= end))
     }
 
-    /// Brings the branches and pages of the first [`KEYS_PER_PREFETCH_MAX`] keys into the cache, level by level.
+    /// Loads the branches and pages of the first [`KEYS_PER_PREFETCH_MAX`] keys into the processor's cache.
     pub(in crate::kv) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let start = |key| Some((key, self.root.child_for(key)?));
         let mut paths: SmallVec<[_; KEYS_PER_PREFETCH_MAX]> =
             keys.take(KEYS_PER_PREFETCH_MAX).filter_map(start).collect();
+
+        // Descend one level at a time for all keys together, so that the misses of a level overlap.
         while let Some((_, TreeChild::Branch(_))) = paths.first() {
             force_prefetch_loads(paths.iter().map(|(_, child)| match child {
                 TreeChild::Branch(branch) => branch.separators.prefetch() ^ child.reference_count(),
@@ -166,6 +195,8 @@ impl PairTree {
                 }
             }
         }
+
+        // Load the first cache line of each page, and then the rest.
         force_prefetch_loads(paths.iter().map(|(_, child)| child.reference_count()));
         force_prefetch_loads(paths.iter().map(|(_, child)| child.prefetch_page()));
     }
@@ -184,6 +215,7 @@ impl PairTree {
         self.collapse_root();
     }
 
+    /// Splits the root if it has too many children, which makes the tree one level taller.
     fn split_root_if_wide(&mut self) {
         if self.root.children.len() > BRANCH_CHILDREN_MAX {
             let (separator, right) = Arc::make_mut(&mut self.root).split();
@@ -198,10 +230,12 @@ impl PairTree {
         }
     }
 
-    /// The pages in order, starting with the one that would hold `key`.
+    /// Returns the pages in ascending order, starting with the page that would hold `key`.
     pub(in crate::kv) fn pages_from(&self, key: &[u8]) -> LeafPageIter<'_> {
         let mut path = Vec::new();
         let mut branch = &self.root;
+
+        // Descend to the first page, and remember at each level the children that come after the path.
         loop {
             let rest = &branch.children[branch.separators.child_index(key)..];
             let [TreeChild::Branch(below), later @ ..] = rest else {
@@ -213,13 +247,16 @@ impl PairTree {
         }
     }
 
-    /// The pages in descending order, starting with the one that would hold `key`, or with the last.
+    /// Returns the pages in descending order, starting with the page that would hold `key`, or with the last page if
+    /// `key` is `None`.
     pub(in crate::kv) fn pages_back_from(
         &self,
         key: Option<&[u8]>,
     ) -> impl Iterator<Item = &LeafPage> + use<'_> {
         let mut path = Vec::new();
         let mut branch = &self.root;
+
+        // Descend to the first page, and remember at each level the children that come before the path.
         loop {
             let through = key.and_then(|key| branch.children.get(..=branch.separators.child_index(key)));
             let rest = through.unwrap_or(&branch.children);
@@ -230,6 +267,8 @@ impl PairTree {
             path.push(earlier.iter());
             branch = below;
         }
+
+        // Walk the remembered children backwards, depth first.
         iter::from_fn(move || {
             loop {
                 match path.last_mut()?.next_back() {
@@ -241,12 +280,13 @@ impl PairTree {
         })
     }
 
-    /// All pages in order. The iterator keeps none that it has passed.
+    /// Returns all pages in order. The iterator keeps no page that it has passed, so the map can change that page
+    /// without a copy.
     pub(in crate::kv) fn into_pages(self) -> IntoPages {
         IntoPages { path: vec![vec![TreeChild::Branch(self.root)].into_iter()] }
     }
 
-    /// The number of branches, each checked against the rules of the tree.
+    /// Checks every branch against the invariants of the tree, and returns the number of branches.
     #[cfg(test)]
     pub(in crate::kv) fn check_and_count_branches(&self) -> usize {
         let mut level = vec![&self.root];
@@ -257,8 +297,10 @@ impl PairTree {
                 assert!(branch.children.len() <= BRANCH_CHILDREN_MAX);
                 assert_eq!(branch.separators.keys().len(), branch.children.len().saturating_sub(1));
             }
+
             let children = level.iter().flat_map(|branch| &branch.children);
             assert!(children.clone().all(|child| child.size_and_limit().0 > 0));
+
             let below = children.clone().filter_map(|child| match child {
                 TreeChild::Branch(branch) => Some(branch),
                 TreeChild::Page(_) => None,
@@ -271,7 +313,7 @@ impl PairTree {
     }
 }
 
-/// The branch, copied first if a clone of the tree holds it too.
+/// Returns the branch for writing, after copying it if a clone of the tree holds it too.
 fn make_branch_writable<'a>(
     branch: &'a mut Arc<TreeBranch>,
     retained: &mut RetainedMemory,
@@ -280,17 +322,19 @@ fn make_branch_writable<'a>(
     Arc::make_mut(branch)
 }
 
-/// Performs the reads behind `values`, although nothing needs them.
+/// Performs the memory reads behind `values`, and keeps the compiler from removing them as unused.
 fn force_prefetch_loads(values: impl Iterator<Item = usize>) {
     black_box(values.fold(0, |sum, value| sum ^ value));
 }
 
-/// Gathers one level into full branches. Each child and each branch comes with its separator from the one before.
+/// Groups the nodes of one level into full branches, which form the next level. Each node, in the input and in the
+/// result, comes with its separator from the node before.
 fn group_into_branches(
     mut level: impl Iterator<Item = (CompactKey, TreeChild)>,
 ) -> Vec<(CompactKey, Arc<TreeBranch>)> {
     let next = || {
         let (keys, children): (Vec<_>, _) = level.by_ref().take(BRANCH_CHILDREN_MAX).unzip();
+        // The first child's separator divides this branch from the previous one, so it moves up a level.
         let (from, separators) = keys.split_first()?;
         Some((from.clone(), TreeBranch::new(separators, children)))
     };
@@ -302,12 +346,13 @@ impl TreeBranch {
         Arc::new(Self { separators: SeparatorKeys::from_keys(separators), children })
     }
 
+    /// Returns the child that would hold `key`, or `None` if the branch is empty.
     #[inline]
     fn child_for(&self, key: &[u8]) -> Option<&TreeChild> {
         self.children.get(self.separators.child_index(key))
     }
 
-    /// The page below this branch that would hold `key`.
+    /// Returns the page below this branch that would hold `key`, or `None` if the branch is empty.
     #[inline]
     fn page_for(&self, key: &[u8]) -> Option<&LeafPage> {
         let mut branch = self;
@@ -319,12 +364,13 @@ impl TreeBranch {
         }
     }
 
-    /// Its approximate size in bytes, without its children's.
+    /// Returns the approximate size of the branch in bytes, without the memory of its children.
     fn memory_bytes(&self) -> u64 {
         (size_of::<Self>() + size_of_val(&self.children[..]) + self.separators.memory_bytes()) as u64
     }
 
-    /// Returns the old value's length. The caller splits a branch that has become too wide.
+    /// Stores a pair below this branch, and returns the old value's length, if any. This branch may end up with too
+    /// many children, in which case the caller splits it.
     fn put(&mut self, pair: StoredPair<'_>, retained: &mut RetainedMemory) -> Option<usize> {
         let at = self.separators.child_index(pair.key);
         let replaced = match self.children.get_mut(at) {
@@ -358,17 +404,21 @@ impl TreeBranch {
                 }
                 replaced
             }
+            // The tree is empty, so give it a first page.
             None => {
                 self.children = vec![TreeChild::Page(LeafPage::default())];
                 return self.put(pair, retained);
             }
         };
+
+        // A shorter value has shrunk the child.
         if replaced.is_some_and(|length| length > pair.value.len()) {
             self.merge_or_remove_child(at, retained);
         }
         replaced
     }
 
+    /// Removes `key` from below this branch, if it exists.
     fn remove(&mut self, key: &[u8], retained: &mut RetainedMemory) {
         let at = self.separators.child_index(key);
         match self.children.get_mut(at) {
@@ -379,14 +429,16 @@ impl TreeBranch {
             }
             None => return,
         }
+
         self.merge_or_remove_child(at, retained);
     }
 
-    /// Keeps the left half, and returns the right half with the separator between them.
+    /// Splits the branch in two. Keeps the left half, and returns the separator between the halves and the right half.
     fn split(&mut self) -> (CompactKey, TreeChild) {
         let keys = self.separators.keys();
         let half = self.children.len() / 2;
         let right = Self::new(&keys[half..], self.children.split_off(half));
+
         self.children.shrink_to_fit();
         self.separators = SeparatorKeys::from_keys(&keys[..half - 1]);
         (keys[half - 1].clone(), TreeChild::Branch(right))
@@ -421,13 +473,15 @@ impl TreeBranch {
         self.remove_child(left + 1);
     }
 
+    /// Inserts `child` after the child at `at`, with `separator` between the two.
     fn insert_after(&mut self, at: usize, separator: &CompactKey, child: TreeChild) {
         self.separators.insert(at, separator);
         self.children.reserve_exact(1);
         self.children.insert(at + 1, child);
     }
 
-    /// Leaves the child's range of keys to the child before it, or to the next if it is the first.
+    /// Removes the child at `at`. Its range of keys goes to the previous child, or to the next child if it was the
+    /// first.
     fn remove_child(&mut self, at: usize) {
         self.children.remove(at);
         self.children.shrink_to_fit();
@@ -437,7 +491,8 @@ impl TreeBranch {
     }
 }
 
-/// An atomic change of a reference count waits for its cache miss alone, so the counts are read first.
+/// Cloning updates the reference count of every child. Atomic updates take their cache misses one after another, so the
+/// counts are first read in a plain loop, whose misses overlap.
 impl Clone for TreeBranch {
     fn clone(&self) -> Self {
         force_prefetch_loads(self.children.iter().map(TreeChild::reference_count));
@@ -445,7 +500,7 @@ impl Clone for TreeBranch {
     }
 }
 
-/// The counts are read first, as for a clone.
+/// Dropping updates the reference count of every child, so the counts are prefetched as for a clone.
 impl Drop for TreeBranch {
     fn drop(&mut self) {
         force_prefetch_loads(self.children.iter().map(TreeChild::reference_count));
@@ -453,7 +508,7 @@ impl Drop for TreeBranch {
 }
 
 impl TreeChild {
-    /// The size and its limit: in children for a branch, in bytes for a page.
+    /// Returns the child's size and the limit of that size: in children for a branch, and in bytes for a page.
     fn size_and_limit(&self) -> (usize, usize) {
         match self {
             Self::Branch(branch) => (branch.children.len(), BRANCH_CHILDREN_MAX),
@@ -461,7 +516,7 @@ impl TreeChild {
         }
     }
 
-    /// The reference count.
+    /// Returns the number of references to the child.
     fn reference_count(&self) -> usize {
         match self {
             Self::Branch(branch) => Arc::strong_count(branch),
@@ -469,6 +524,7 @@ impl TreeChild {
         }
     }
 
+    /// Loads a page into the processor's cache, and ignores a branch. The result is meaningless.
     fn prefetch_page(&self) -> usize {
         match self {
             Self::Branch(_) => 0,
@@ -477,7 +533,7 @@ impl TreeChild {
     }
 }
 
-/// The pages of a [`PairTree`] in order.
+/// An iterator over the pages of a [`PairTree`], in ascending order.
 pub(in crate::kv) struct LeafPageIter<'a> {
     /// The remaining children of each branch on the path from the root.
     path: Vec<slice::Iter<'a, TreeChild>>,
@@ -502,7 +558,7 @@ impl<'a> Iterator for LeafPageIter<'a> {
     }
 }
 
-/// The pages of a [`PairTree`] that is consumed.
+/// An iterator that consumes a [`PairTree`], and yields its pages in ascending order.
 pub(in crate::kv) struct IntoPages {
     /// The remaining children of each branch on the path from the root.
     path: Vec<vec::IntoIter<TreeChild>>,

@@ -1,14 +1,24 @@
-//! Keys with a TTL. Each has an expiry time in log time, and an entry at or after that time removes it. So all replicas agree,
-//! reads need no clock, and nothing expires while there is no leader.
+//! Keys that expire.
 //!
-//! A TTL has a record in two [key spaces](KeySpace) beside the pairs, so a new TTL does not copy its pair's value:
+//! A key with a TTL has an expiry time in *log time*, the leader's clock as carried by the log entries. The key is
+//! removed when an entry at or after that time is applied. All members therefore agree on expiry, reads need no clock,
+//! and nothing expires while there is no leader. Each entry removes only a bounded number of keys. To remove more, or
+//! if there are no writes, the leader appends *ticks*, entries that only advance the time.
+//!
+//! TTLs are stored apart from the pairs, so that setting a TTL does not copy the pair's value. Each TTL has a record in
+//! two sorted [key spaces](KeySpace). The *expiries* give the TTL of a key, and the *expiry queue* gives the keys in
+//! the order in which they expire:
 //!
 //! | space        | key                              | value                          |
 //! |--------------|----------------------------------|--------------------------------|
 //! | expiries     | the pair's key                   | expiry time (8, little-endian) |
 //! | expiry queue | expiry time (8, big-endian), key | none                           |
 //!
-//! From cluster version 5 on both have [layers](crate::kv::layers), as the pairs do. Before, they are in memory alone.
+//! From cluster version 5 on, a map that outgrows memory keeps both key spaces in LSM [layers](crate::kv::layers), as
+//! it does the pairs. Before that version, they stay in memory.
+//!
+//! Every entry must check for expired keys, and finding the head of the queue may need the disk. The map therefore
+//! keeps a *floor*, a lower bound of the queue's keys, and looks at the queue only once the floor's time has come.
 
 use std::sync::Arc;
 
@@ -25,11 +35,11 @@ use crate::kv::layers::{LayeredSpace, MergedScan, ReadResult, StorageLayers};
 use crate::kv::query::history::{KeyChangeObserver, KeyEffect};
 use crate::kv::snapshot::format::StoredPair;
 
-/// The length of an expiry time in a record.
+/// The length in bytes of an expiry time in a record.
 pub(crate) const EXPIRY_TIME_BYTES: usize = 8;
-/// The floor of an empty queue.
+/// The floor of an empty queue, which has the latest possible expiry time.
 pub(in crate::kv) const FLOOR_OF_EMPTY_QUEUE: Bytes = Bytes::from_static(&[u8::MAX; EXPIRY_TIME_BYTES + 1]);
-/// The memory of a record in a tree besides its key and its value.
+/// The memory in bytes that a record takes in a tree, in addition to its key and its value.
 const TREE_RECORD_OVERHEAD_BYTES: u64 = 32;
 
 /// The maximum number of expired pairs that one write removes. Hundreds of writes are applied in a batch, and each waits for the
@@ -38,7 +48,8 @@ pub(in crate::kv) const KEYS_EXPIRED_PER_WRITE_MAX: usize = 1;
 /// The maximum number of expired pairs that a tick removes.
 pub(in crate::kv) const KEYS_EXPIRED_PER_TICK_MAX: usize = 1_024;
 
-/// The maximum number of expired keys that an entry removes: more than it can give a TTL, so expiry keeps up with any load.
+/// Returns the maximum number of expired keys that the entry of `request` removes. This exceeds the number of TTLs that
+/// the entry can set, so expiry keeps up with any load.
 pub(in crate::kv) fn max_keys_expired_by(request: &Request) -> usize {
     match request {
         Request::Tick => KEYS_EXPIRED_PER_TICK_MAX,
@@ -47,37 +58,46 @@ pub(in crate::kv) fn max_keys_expired_by(request: &Request) -> usize {
     }
 }
 
-/// The newest layer of one of the two key spaces.
+/// The in-memory part of the expiries or of the expiry queue. In a map with layers, this is the newest layer.
 #[derive(Clone, Debug, Default)]
 pub(in crate::kv) struct TtlLayer {
     pub(in crate::kv) records: PairTree,
+    /// The keys that were removed, and that older layers may still hold. Empty in a map without layers.
     pub(in crate::kv) tombstones: PairTree,
+    /// The approximate memory of both trees in bytes.
     pub(in crate::kv) memory_bytes: u64,
 }
 
 /// The TTLs of a map.
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Ttls {
+    /// The expiry time of each key.
     pub(in crate::kv) expiries: TtlLayer,
+    /// The keys in the order of their expiry times.
     pub(in crate::kv) queue: TtlLayer,
     /// The number of keys with a TTL, in all layers.
     pub(in crate::kv) count: usize,
-    /// The bytes of those keys.
+    /// The total length in bytes of the keys with a TTL.
     pub(in crate::kv) key_bytes: u64,
-    /// How often a TTL has been set since the map was loaded. No replicated state.
+    /// The number of times that a TTL has been set since the map was loaded. This is not replicated state.
     pub(in crate::kv) set_count: u64,
-    /// No key of the queue is below this. One that is too low costs a tick, and changes no outcome.
+    /// A lower bound of the keys in the queue. A floor that is too low costs a needless tick, but changes no outcome.
     pub(in crate::kv) floor: Bytes,
-    /// The entry from which on TTLs go into tables. It counts as setting every TTL, so the changes since any earlier index have all.
+    /// The log index from which on TTLs go into tables, or `None` while they stay in memory.
+    ///
+    /// The entry at this index counts as having set every TTL. A member that catches up from the changes since any
+    /// earlier index therefore receives all TTLs.
     pub(in crate::kv) in_tables_since: Option<u64>,
-    /// The keys that are [leased](crate::kv::leftovers), with their expiry times. No replicated state.
+    /// The keys whose TTL belongs to a client's [lease](crate::kv::leftovers), with their expiry times. This is not
+    /// replicated state.
     pub(in crate::kv) leased: OrdMap<CompactKey, LogTime>,
 }
 
-/// The first keys of the queue.
+/// The expired keys at the head of the queue.
 struct ExpiredKeys {
+    /// The keys in their queue form, with the expiry time in front.
     queue_keys: Vec<Bytes>,
-    /// The floor once they are removed.
+    /// The floor of the queue once these keys are removed.
     floor: Bytes,
 }
 
@@ -97,23 +117,29 @@ impl Default for Ttls {
 }
 
 impl TtlLayer {
-    /// `index` is that of the entry, or `None` if there is no older layer.
+    /// Stores a record. `index` is the index of the current entry, or `None` if there are no older layers.
     fn put(&mut self, key: &[u8], value: &[u8], index: Option<u64>) {
         if self.tombstones.get(key).is_some() {
             self.tombstones.remove(key);
             self.memory_bytes -= tree_record_bytes(key, &[]);
         }
+
+        // All values of a key space have the same length, so only a new record takes more memory.
         if self.records.put(StoredPair { key, value, version: index.unwrap_or(0) }).is_none() {
             self.memory_bytes += tree_record_bytes(key, value);
         }
     }
 
-    /// Removes a record that some layer has, and whose value is as long as `value`.
+    /// Removes a record that exists in some layer. `value` only gives the length of the record's value. `index` is the
+    /// index of the current entry, or `None` if there are no older layers.
     fn remove(&mut self, key: &[u8], value: &[u8], index: Option<u64>) {
+        // Without older layers, the record must be in this tree.
         if index.is_none() || self.records.get(key).is_some() {
             self.memory_bytes -= tree_record_bytes(key, value);
             self.records.remove(key);
         }
+
+        // A tombstone hides the record in the older layers.
         if let Some(version) = index
             && self.tombstones.put(StoredPair { key, value: &[], version }).is_none()
         {
@@ -121,13 +147,15 @@ impl TtlLayer {
         }
     }
 
+    /// Returns a view of the key space `space`, with this layer on top of the older `layers`.
     fn above<'a>(&'a self, layers: &'a StorageLayers, space: KeySpace) -> LayeredSpace<'a> {
         LayeredSpace { space, records: &self.records, tombstones: &self.tombstones, layers }
     }
 }
 
 impl Ttls {
-    /// Changes the expiry time of `key` from `before` to `end`. `index` as for a layer.
+    /// Changes the expiry time of `key` from `before` to `end`. `None` stands for no TTL, and at least one of the two
+    /// must be a time. `index` is the index of the current entry, or `None` if there are no older layers.
     pub(in crate::kv) fn replace(
         &mut self,
         key: &[u8],
@@ -135,6 +163,7 @@ impl Ttls {
         end: Option<LogTime>,
         index: Option<u64>,
     ) {
+        // Take the old TTL out of the queue. The key stops being leased, unless the caller marks it again.
         if let Some(before) = before {
             self.queue.remove(&queue_key(before, key), &[], index);
             self.count = self.count.saturating_sub(1);
@@ -146,49 +175,55 @@ impl Ttls {
         if self.count == 0 {
             self.floor = FLOOR_OF_EMPTY_QUEUE;
         }
+
         let Some(end) = end else { return self.expiries.remove(key, &[0; EXPIRY_TIME_BYTES], index) };
+
+        // Store the new TTL in both key spaces.
         let queue_key = queue_key(end, key);
         self.expiries.put(key, &end.0.to_le_bytes(), index);
         self.queue.put(&queue_key, &[], index);
         self.count += 1;
         self.set_count += 1;
         self.key_bytes += key.len() as u64;
+
         if *queue_key < *self.floor {
             self.floor = Bytes::copy_from_slice(&queue_key);
         }
     }
 
-    /// The record bytes of all TTLs in one table; 0 while they stay in memory.
+    /// Returns the bytes that the records of all TTLs take in one table, or 0 while TTLs stay in memory.
     pub(in crate::kv) fn table_bytes(&self) -> u64 {
         self.in_tables_since.map_or(0, |_| ttl_table_bytes(self.count as u64, self.key_bytes))
     }
 
-    /// The memory that the next freeze takes along.
+    /// Returns the memory in bytes that the next flush moves to a table, or 0 while TTLs stay in memory.
     pub(in crate::kv) fn unflushed_bytes(&self) -> u64 {
         self.in_tables_since.map_or(0, |_| self.expiries.memory_bytes + self.queue.memory_bytes)
     }
 }
 
 impl PairStore {
-    /// The layers below the TTLs' trees, if there are any.
+    /// Returns the older layers that hold TTLs, or `None` if all TTLs are in memory.
     #[inline]
     pub(in crate::kv) fn ttl_layers(&self) -> Option<&StorageLayers> {
         if self.ttls.in_tables_since.is_some() { self.layers.as_ref() } else { None }
     }
 
-    /// The expiry time of `key`, if it has a TTL.
+    /// Returns the expiry time of `key`, or `None` if it has no TTL.
     pub(in crate::kv) fn expiry(&self, key: &[u8]) -> ReadResult<Option<LogTime>> {
         Ok(self.find_expiry(key)?.map(|(end, _)| end))
     }
 
-    /// Also returns whether a table has it.
+    /// Returns the expiry time of `key`, and whether it was found in a table. Returns `None` if the key has no TTL.
     fn find_expiry(&self, key: &[u8]) -> ReadResult<Option<(LogTime, bool)>> {
         if self.ttls.count == 0 {
             return Ok(None);
         }
+
         if let Some((_, found)) = self.ttls.expiries.records.get(key) {
             return Ok(Some((decode_expiry(found.value), false)));
         }
+
         let Some(layers) = self.ttl_layers() else { return Ok(None) };
         let Some(found) = layers.find_below(KeySpace::Expiries, &self.ttls.expiries.tombstones, key)? else {
             return Ok(None);
@@ -197,7 +232,9 @@ impl PairStore {
         Ok(Some((decode_expiry(&found.value()?), found.is_in_table())))
     }
 
-    /// Sets the expiry time of a key; `None`, the common case, removes its TTL. `has_existed`: the key may have had one.
+    /// Sets the expiry time of `key` to `end`. `None`, the common case, removes any TTL.
+    ///
+    /// `has_existed` says whether the key existed before the current write. A new key has no old TTL to look up.
     #[inline]
     pub(in crate::kv) fn set_expiry(
         &mut self,
@@ -210,23 +247,27 @@ impl PairStore {
         if let (Some((_, true)), Some(layers)) = (before, &mut self.layers) {
             layers.count_lookup();
         }
+
         if before.is_some() || end.is_some() {
             self.replace_expiry(key, before.map(|(before, _)| before), end);
         }
         Ok(())
     }
 
+    /// Changes the expiry time of `key` from `before` to `end`, as a change of the current entry.
     fn replace_expiry(&mut self, key: &[u8], before: Option<LogTime>, end: Option<LogTime>) {
         let index = self.ttl_layers().map(|layers| layers.index);
         Arc::make_mut(&mut self.ttls).replace(key, before, end, index);
     }
 
-    /// Counts a key that expires at `end` as leased, until its TTL is set again.
+    /// Records that the TTL of `key`, which ends at `end`, belongs to a client's lease. Setting the TTL again undoes
+    /// this.
     pub(in crate::kv) fn mark_leased(&mut self, key: &[u8], end: LogTime) {
         Arc::make_mut(&mut self.ttls).leased.insert(CompactKey::copy(key), end);
     }
 
-    /// The earliest expiry time; with layers, a time before which there is none. Reads no table.
+    /// Returns the earliest expiry time, or `None` if no key has a TTL. This reads no table, so with layers the result
+    /// is only a lower bound.
     pub(in crate::kv) fn earliest_expiry(&self) -> Option<LogTime> {
         if self.ttls.count == 0 {
             return None;
@@ -236,20 +277,23 @@ impl PairStore {
         Some(split_queue_key(exact.map_or(&self.ttls.floor[..], |first| first.key)).0)
     }
 
+    /// Returns whether the floor allows that a key has expired by `now`. This is the cheap test that every entry makes.
     #[inline]
     fn may_have_expired_keys(&self, now: LogTime) -> bool {
         self.ttls.count > 0 && split_queue_key(&self.ttls.floor).0 <= now
     }
 
-    /// Up to `most` of the keys that have expired by `now`, in the order of their removal.
+    /// Returns a bounded number of the keys that have expired by `now`, in the order of their removal.
     pub(in crate::kv) fn expired_keys(&self, now: LogTime, most: usize) -> ReadResult<Vec<Bytes>> {
         if !self.may_have_expired_keys(now) {
             return Ok(Vec::new());
         }
+
         let queue_keys = self.find_expired(now, most)?.queue_keys;
         Ok(queue_keys.iter().map(|key| key.slice_ref(split_queue_key(key).1)).collect())
     }
 
+    /// Returns a bounded number of expired keys from the head of the queue, and the floor of the keys that remain.
     fn find_expired(&self, now: LogTime, most: usize) -> ReadResult<ExpiredKeys> {
         let mut expired = ExpiredKeys { queue_keys: Vec::new(), floor: FLOOR_OF_EMPTY_QUEUE };
         let mut take = |key: &[u8]| {
@@ -274,7 +318,7 @@ impl PairStore {
         Ok(expired)
     }
 
-    /// Removes up to `most` expired pairs.
+    /// Removes a bounded number of the pairs that have expired by `now`, earliest first, and tells `observer` of each.
     #[inline]
     pub(in crate::kv) fn remove_expired(
         &mut self,
@@ -285,6 +329,7 @@ impl PairStore {
         if !self.may_have_expired_keys(now) {
             return Ok(());
         }
+
         let ExpiredKeys { queue_keys, floor } = self.find_expired(now, most)?;
         for (end, key) in queue_keys.iter().map(|key| split_queue_key(key)) {
             sometimes!("a key expired");
@@ -292,11 +337,12 @@ impl PairStore {
             self.replace_expiry(key, Some(end), None);
             observer(key, KeyEffect::Expired);
         }
+
         Arc::make_mut(&mut self.ttls).floor = floor;
         Ok(())
     }
 
-    /// The keys with a TTL from `start` on, with their expiry times: at most `most`.
+    /// Returns a bounded number of the keys with a TTL from `start` on, in key order, with their expiry times.
     pub(in crate::kv) fn expiries_from(
         &self,
         start: &[u8],
@@ -308,9 +354,11 @@ impl PairStore {
                 .map(|(_, it)| (Bytes::copy_from_slice(it.key), decode_expiry(it.value)))
                 .collect());
         };
+
         let expiries = self.ttls.expiries.above(layers, KeySpace::Expiries);
         let mut scan = MergedScan::new(expiries, (start, None), Direction::Ascending)?;
         let mut found = Vec::new();
+
         while found.len() < most
             && let Some(record) = scan.current_pair()?
         {
@@ -321,7 +369,8 @@ impl PairStore {
     }
 }
 
-/// The [record bytes](raftmap_storage::table::Table::record_bytes) of this many TTLs, whose keys have `key_bytes`.
+/// Returns the [record bytes](raftmap_storage::table::Table::record_bytes) that `count` TTLs take in a table, if their
+/// keys have `key_bytes` in total.
 pub(in crate::kv) fn ttl_table_bytes(count: u64, key_bytes: u64) -> u64 {
     count
         .saturating_mul(EXPIRY_TIME_BYTES as u64 + RECORD_OVERHEAD_BYTES)
@@ -329,12 +378,13 @@ pub(in crate::kv) fn ttl_table_bytes(count: u64, key_bytes: u64) -> u64 {
         .saturating_mul(2)
 }
 
-/// The key in the queue for a record of the expiries.
+/// Returns the key in the expiry queue that corresponds to a record of the expiries.
 pub(crate) fn queue_key_of(expiry: TableRecord<'_>) -> Box<[u8]> {
     queue_key(decode_expiry(expiry.value), expiry.key)[..].into()
 }
 
-/// The length of the map's key in a record, if the record has the form of its part.
+/// Returns the length of the map's key within a table record. Returns `None` if that key is empty, or if the record
+/// does not have the form that its key space requires.
 pub(crate) fn map_key_length(record: TableRecord<'_>) -> Option<usize> {
     match record.part.space() {
         KeySpace::Pairs => Some(record.key.len()),
@@ -351,12 +401,14 @@ pub(crate) fn map_key_length(record: TableRecord<'_>) -> Option<usize> {
     .filter(|length| *length > 0)
 }
 
+/// Returns the key under which `key` is in the expiry queue. The time is big-endian, so that keys sort by it.
 fn queue_key(end: LogTime, key: &[u8]) -> SmallVec<[u8; 128]> {
     let mut queue_key = SmallVec::from_slice(&end.0.to_be_bytes());
     queue_key.extend_from_slice(key);
     queue_key
 }
 
+/// Splits a key of the expiry queue into the expiry time and the map's key. A key that is too short gives time 0.
 #[inline]
 fn split_queue_key(queue_key: &[u8]) -> (LogTime, &[u8]) {
     queue_key
@@ -364,10 +416,12 @@ fn split_queue_key(queue_key: &[u8]) -> (LogTime, &[u8]) {
         .map_or((LogTime(0), &[]), |(end, key)| (LogTime(u64::from_be_bytes(*end)), key))
 }
 
+/// Decodes the value of a record of the expiries. A value that is too short gives the latest possible time.
 fn decode_expiry(value: &[u8]) -> LogTime {
     LogTime(value.first_chunk().map_or(u64::MAX, |end| u64::from_le_bytes(*end)))
 }
 
+/// Returns the memory in bytes that a record takes in a tree.
 fn tree_record_bytes(key: &[u8], value: &[u8]) -> u64 {
     (key.len() + value.len()) as u64 + TREE_RECORD_OVERHEAD_BYTES
 }
